@@ -21,7 +21,7 @@ from raftctl.base.arguments import Duration, attribute_error, to_s, validate_cal
 from raftctl.client.calls.chunks import ChunkDriver
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, add_inline_callback
-from raftctl.client.calls.interpreters import end_interpreters
+from raftctl.client.calls.interpreters import stop_interpreters
 from raftctl.client.calls.named_map import NamedMap
 from raftctl.client.calls.progress import CallProgress, iter_with_progress
 from raftctl.client.calls.submitter import map_items
@@ -539,11 +539,11 @@ class _Pool:
             if self._is_shut_down and not self._pending:
                 self._close()
 
-    def _end_interpreters(self) -> None:
+    def _stop_interpreters(self) -> None:
         """Stop this executor's dedicated interpreters, so that they flush their files."""
         if self._setup and self._was_used and not (self._interrupted or isinstance(self._error, ClusterLost)):
             try:
-                self._connection.thread.run(end_interpreters(self._connection.sender, self._setup.program))
+                self._connection.thread.run(stop_interpreters(self._connection.sender, self._setup.program))
             except RaftdError as error:
                 log.warning(
                     "executor processes may not have closed their files: %s\ntry: %s",
@@ -563,7 +563,7 @@ class _Pool:
                 # If this fails, the cluster cancels the tasks when the client's keepalive expires.
                 with contextlib.suppress(RaftdError):
                     self._client.cancel(*cancel_ids)
-            self._end_interpreters()
+            self._stop_interpreters()
             self._client.close()
 
         with self._condition:

@@ -176,9 +176,9 @@ class Executor:
         if self.is_attaching:
             log.warning("no leader acknowledged the shutdown; %s will be declared lost", self.config.name)
 
-    def end_interpreters(self, program: str) -> bool:
-        """See ``SlotPool.end_interpreters``."""
-        return self._pool.end_interpreters(program)
+    def stop_interpreters(self, program: str) -> bool:
+        """See ``SlotPool.stop_interpreters``."""
+        return self._pool.stop_interpreters(program)
 
     async def stack(self, task_id: int) -> str:
         """Return a running task's Python stacks, preceded by its ``map`` item if that is known.

@@ -2,7 +2,7 @@
 
 An interpreter holds on to GPU and host memory between calls, but the leader reallocates both as soon as a call
 finishes, possibly to a task in another slot. raftd therefore picks the interpreters to evict, and the new attempt's
-slot terminates them and waits for their exit before it starts (``RunRequest.end_first``).
+slot terminates them and waits for their exit before it starts (``RunRequest.stop_first``).
 """
 
 from __future__ import annotations

@@ -112,7 +112,7 @@ class SlotPool(SlotPort):
         self.attach: AttachLoop
         self.health: HealthMonitor
 
-    def end_interpreters(self, program: str) -> bool:
+    def stop_interpreters(self, program: str) -> bool:
         """Stop a program's idle interpreters in the background. Return whether any remain, idle or busy."""
         self._exiting = set(filter(is_running, self._exiting))
         has_any, idle = False, list[ProcessId]()
@@ -447,9 +447,9 @@ class SlotPool(SlotPort):
         )
         if assignment.gpus or assignment.memory_bytes:
             request.gpus, request.gpu_variable = assignment.gpus, config.gpu_variable
-            request.end_first = self._idle_interpreters.evict_for(attempt, interpreter_owner(request))
+            request.stop_first = self._idle_interpreters.evict_for(attempt, interpreter_owner(request))
         if self._exiting:  # the slot must not hand the attempt to an interpreter that is about to be killed
             self._exiting = set(filter(is_running, self._exiting))
             interpreters = self._links[assignment.slot].live_interpreters(assignment.program)
-            request.end_first += tuple(interpreters & self._exiting)
+            request.stop_first += tuple(interpreters & self._exiting)
         return request

@@ -3846,7 +3846,7 @@ class StackResponse(_message.Message):
 Global___StackResponse: _TypeAlias = StackResponse  # noqa: Y015
 
 @_typing.final
-class EndInterpretersRequest(_message.Message):
+class StopInterpretersRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PROGRAM_FIELD_NUMBER: _builtins.int
@@ -3863,10 +3863,10 @@ class EndInterpretersRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___EndInterpretersRequest: _TypeAlias = EndInterpretersRequest  # noqa: Y015
+Global___StopInterpretersRequest: _TypeAlias = StopInterpretersRequest  # noqa: Y015
 
 @_typing.final
-class EndInterpretersResponse(_message.Message):
+class StopInterpretersResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     HAS_MORE_FIELD_NUMBER: _builtins.int
@@ -3887,7 +3887,7 @@ class EndInterpretersResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___EndInterpretersResponse: _TypeAlias = EndInterpretersResponse  # noqa: Y015
+Global___StopInterpretersResponse: _TypeAlias = StopInterpretersResponse  # noqa: Y015
 
 @_typing.final
 class StoreLogsRequest(_message.Message):

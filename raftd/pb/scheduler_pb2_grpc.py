@@ -154,10 +154,10 @@ class SchedulerStub(object):
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.StackRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.StackResponse.FromString,
                 _registered_method=True)
-        self.EndInterpreters = channel.unary_unary(
-                '/raftd.v2.Scheduler/EndInterpreters',
-                request_serializer=raftd_dot_pb_dot_scheduler__pb2.EndInterpretersRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.EndInterpretersResponse.FromString,
+        self.StopInterpreters = channel.unary_unary(
+                '/raftd.v2.Scheduler/StopInterpreters',
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.StopInterpretersRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.StopInterpretersResponse.FromString,
                 _registered_method=True)
         self.StoreLogs = channel.unary_unary(
                 '/raftd.v2.Scheduler/StoreLogs',
@@ -348,7 +348,7 @@ class SchedulerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def EndInterpreters(self, request, context):
+    def StopInterpreters(self, request, context):
         """Shuts down a program's idle interpreters on all live nodes. Poll this RPC to wait until they have exited.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -509,10 +509,10 @@ def add_SchedulerServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_scheduler__pb2.StackRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_scheduler__pb2.StackResponse.SerializeToString,
             ),
-            'EndInterpreters': grpc.unary_unary_rpc_method_handler(
-                    servicer.EndInterpreters,
-                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.EndInterpretersRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.EndInterpretersResponse.SerializeToString,
+            'StopInterpreters': grpc.unary_unary_rpc_method_handler(
+                    servicer.StopInterpreters,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.StopInterpretersRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.StopInterpretersResponse.SerializeToString,
             ),
             'StoreLogs': grpc.unary_unary_rpc_method_handler(
                     servicer.StoreLogs,
@@ -1194,7 +1194,7 @@ class Scheduler(object):
             _registered_method=True)
 
     @staticmethod
-    def EndInterpreters(request,
+    def StopInterpreters(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1207,9 +1207,9 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v2.Scheduler/EndInterpreters',
-            raftd_dot_pb_dot_scheduler__pb2.EndInterpretersRequest.SerializeToString,
-            raftd_dot_pb_dot_scheduler__pb2.EndInterpretersResponse.FromString,
+            '/raftd.v2.Scheduler/StopInterpreters',
+            raftd_dot_pb_dot_scheduler__pb2.StopInterpretersRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.StopInterpretersResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -65,7 +65,7 @@ class SchedulerStub:
     """Sends a signal to a task's process. Fails with `not_running` unless the task is running."""
     Stack: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.StackRequest, _scheduler_pb2.StackResponse]
     """Returns a running task's Python stacks without stopping it."""
-    EndInterpreters: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.EndInterpretersRequest, _scheduler_pb2.EndInterpretersResponse]
+    StopInterpreters: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.StopInterpretersRequest, _scheduler_pb2.StopInterpretersResponse]
     """Shuts down a program's idle interpreters on all live nodes. Poll this RPC to wait until they have exited."""
     StoreLogs: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.StoreLogsRequest, _scheduler_pb2.StoreLogsResponse]
     """Stores replicas of task output on this node. Nodes only."""
@@ -272,11 +272,11 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         """Returns a running task's Python stacks without stopping it."""
 
     @_abc_1.abstractmethod
-    def EndInterpreters(
+    def StopInterpreters(
         self,
-        request: _scheduler_pb2.EndInterpretersRequest,
-        context: _aio.ServicerContext[_scheduler_pb2.EndInterpretersRequest, _abc.Awaitable[_scheduler_pb2.EndInterpretersResponse]],
-    ) -> _abc.Awaitable[_scheduler_pb2.EndInterpretersResponse]:
+        request: _scheduler_pb2.StopInterpretersRequest,
+        context: _aio.ServicerContext[_scheduler_pb2.StopInterpretersRequest, _abc.Awaitable[_scheduler_pb2.StopInterpretersResponse]],
+    ) -> _abc.Awaitable[_scheduler_pb2.StopInterpretersResponse]:
         """Shuts down a program's idle interpreters on all live nodes. Poll this RPC to wait until they have exited."""
 
     @_abc_1.abstractmethod

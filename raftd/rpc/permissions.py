@@ -53,7 +53,7 @@ PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     "Scheduler/Purge": _SUBMITTERS,
     "Scheduler/SetPriority": _SUBMITTERS,
     "Scheduler/SetPaused": _SUBMITTERS,
-    "Scheduler/EndInterpreters": _SUBMITTERS,
+    "Scheduler/StopInterpreters": _SUBMITTERS,
     "Scheduler/Signal": _SUBMITTERS,
     "Scheduler/Stack": _SUBMITTERS,
     "Scheduler/ConfirmOutput": _SUBMITTERS,

@@ -71,14 +71,14 @@ class WorkerService(LocalAttemptMixin, CredentialVerifier, _RejectingServices): 
             raise self._redirect_error()
 
     @rpc_handler
-    async def EndInterpreters(
-        self, request: pb.EndInterpretersRequest, context: Context
-    ) -> pb.EndInterpretersResponse:
+    async def StopInterpreters(
+        self, request: pb.StopInterpretersRequest, context: Context
+    ) -> pb.StopInterpretersResponse:
         """Shut down a program's idle interpreters on this node. Clients must go through a member."""
         self._reject_if_restricted()
         if not was_forwarded(context):
             raise self._redirect_error()
-        return pb.EndInterpretersResponse(has_more=self._executor.end_interpreters(request.program))
+        return pb.StopInterpretersResponse(has_more=self._executor.stop_interpreters(request.program))
 
     def _redirect_error(self) -> NotLeader:
         """Build the error for an RPC that only members serve."""

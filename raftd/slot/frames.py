@@ -59,7 +59,7 @@ class RunRequest(Frame, tag=1):
         allows_code: whether the node allows programs or Python functions. If not, no submitter code may run at all.
         is_last, gpus, memory_bytes, grace_ms, crashes, stdout, stderr: as in ``Assignment``.
         gpu_variable: the environment variable that exposes ``gpus``.
-        end_first: idle interpreters, in any slot, that must exit before the attempt starts.
+        stop_first: idle interpreters, in any slot, that must exit before the attempt starts.
         exit_grace_ms: the grace period for an idle interpreter's shutdown.
     """
 
@@ -89,7 +89,7 @@ class RunRequest(Frame, tag=1):
     gpu_variable: str = ""
     memory_bytes: int = 0
     grace_ms: int = 0
-    end_first: tuple[ProcessId, ...] = ()
+    stop_first: tuple[ProcessId, ...] = ()
     crashes: int = 0
     stdout: str = ""
     stderr: str = ""

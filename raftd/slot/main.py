@@ -131,7 +131,7 @@ class Slot:
             The next attempt, if the interpreter dequeued one that belongs to another program.
         """
         self._children.exit_grace_ms = request.exit_grace_ms
-        syscalls.stop_interpreters(request.end_first, request.exit_grace_ms)
+        syscalls.stop_interpreters(request.stop_first, request.exit_grace_ms)
         # The slot knows only the built-in kinds. Third-party kinds are imported in interpreters.
         kind = builtin.KINDS.get(request.kind)
         if kind is not None and kind.program is not None:

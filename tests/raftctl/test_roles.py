@@ -40,7 +40,7 @@ VIEWER = calls(
 SUBMITTER = VIEWER | calls(
     Scheduler="Submit SubmitGraph Run Retry Cancel Purge SetPriority SetPaused Signal Stack "
     "ConfirmOutput KeepAlive "
-    "EndInterpreters",
+    "StopInterpreters",
     Blobs="Put Record Name",
 )
 OF_ATTEMPTS = calls(Scheduler="DeclareWaiting")

@@ -8,17 +8,17 @@ from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 
 
-async def end_interpreters(sender: Sender, program: str) -> None:
+async def stop_interpreters(sender: Sender, program: str) -> None:
     """Stop a program's interpreters gracefully. Raises WaitTimedOut if that exceeds ``stop_grace_ms``."""
-    request = pb.EndInterpretersRequest(program=program)
+    request = pb.StopInterpretersRequest(program=program)
     now_s = asyncio.get_running_loop().time
     send_times_s: list[float] = []
     response = await sender.call(
-        lambda s: s.scheduler.EndInterpreters, request, before_send=lambda _: send_times_s.append(now_s())
+        lambda s: s.scheduler.StopInterpreters, request, before_send=lambda _: send_times_s.append(now_s())
     )
     while response.has_more:
         await asyncio.sleep(POLL_INTERVAL_S)
-        response = await sender.call(lambda s: s.scheduler.EndInterpreters, request)
+        response = await sender.call(lambda s: s.scheduler.StopInterpreters, request)
         # Report the timeout even if none remain: they may have been killed.
         if now_s() >= send_times_s[-1] + response.grace_ms / 1000:
             raise errors.WaitTimedOut(

@@ -25,7 +25,7 @@ M = TypeVar("M", bound=Message)
 SERVICE = "/raftd.v2.Scheduler/"
 
 _TIMEOUT_S = 0.5
-"""Per-node timeout for ``EndInterpreters``. If it were much longer, the client would fail over to another member."""
+"""Per-node timeout for ``StopInterpreters``. If it were much longer, the client would fail over to another member."""
 
 
 class AttemptProxyMixin(LocalAttemptMixin, MemberService):
@@ -85,13 +85,13 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
         raise LogsGone(f"attempt {request.attempt} of {request.task_id} not found on this node")
 
     @rpc_handler
-    async def EndInterpreters(
-        self, request: pb.EndInterpretersRequest, context: Context
-    ) -> pb.EndInterpretersResponse:
+    async def StopInterpreters(
+        self, request: pb.StopInterpretersRequest, context: Context
+    ) -> pb.StopInterpretersResponse:
         """Shut down a program's idle interpreters on all live nodes."""
         member = self._member
         request.program = ownership.scope_id(request.program)
-        has_more = [self._executor.end_interpreters(request.program)]
+        has_more = [self._executor.stop_interpreters(request.program)]
         if not was_forwarded(context):
             live = {name for name, node in member.state.nodes.items() if node.health is Health.UP} - {
                 member.local.name
@@ -99,17 +99,19 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
             has_more += await asyncio.gather(
                 *(self._end_remote(node, request) for node in member.members.all_nodes() if node.name in live)
             )
-        return pb.EndInterpretersResponse(has_more=any(has_more), grace_ms=member.config.stop_grace_ms)
+        return pb.StopInterpretersResponse(has_more=any(has_more), grace_ms=member.config.stop_grace_ms)
 
-    async def _end_remote(self, node: MemberView, request: pb.EndInterpretersRequest) -> bool:
+    async def _end_remote(self, node: MemberView, request: pb.StopInterpretersRequest) -> bool:
         """Forward the request, and return whether the node may still have such interpreters."""
-        method, data = SERVICE + "EndInterpreters", request.SerializeToString()
+        method, data = SERVICE + "StopInterpreters", request.SerializeToString()
         try:
             with sanitize_errors(node):
                 rpc = self._member.peer_client.unary(
                     node.remote, method, data, DEFAULT_DEADLINE_S, Purpose.LOGS
                 )
-                return pb.EndInterpretersResponse.FromString(await asyncio.wait_for(rpc, _TIMEOUT_S)).has_more
+                return pb.StopInterpretersResponse.FromString(
+                    await asyncio.wait_for(rpc, _TIMEOUT_S)
+                ).has_more
         except (RaftdError, RpcFailed):
             return False  # the node is down; its interpreters exit when its lease expires
         except TimeoutError:

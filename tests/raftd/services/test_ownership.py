@@ -195,7 +195,7 @@ async def test_output_is_not_found_beside_the_check(
         at_worker = connect(attempt_token(cluster, "t2", "w1"), "w1")
         for call in (
             read_all(at_worker.Logs(logs_request("t1", attempt=1, local_only=True))),
-            at_worker.EndInterpreters(pb.EndInterpretersRequest(program="p")),
+            at_worker.StopInterpreters(pb.StopInterpretersRequest(program="p")),
             at_worker.Signal(pb.SignalRequest(task_id="t1", signal="TERM")),
             at_worker.Stack(pb.StackRequest(task_id="t1")),
             at_worker.ConfirmOutput(pb.ConfirmOutputRequest(task_id="t1", attempt=1, release=True)),

@@ -28,9 +28,9 @@ async def test_an_idle_interpreter_exits(tmp_path: Path, cause: str, hangs: bool
     async with Node(tmp_path, stop_grace_ms=50 if hangs else 600_000) as node:
         await node.result(function(HANG if hangs else OPEN.format(path=str(path))), program="a", gpus=gpus)
         process = process_id(await node.result(PID, program="a", gpus=gpus))
-        assert not node.executor.end_interpreters("other")
+        assert not node.executor.stop_interpreters("other")
         if cause == "shutdown":
-            assert node.executor.end_interpreters("a")
+            assert node.executor.stop_interpreters("a")
         elif cause == "gpu":
             await node.result(program("print(1)"), gpus=gpus, slot=1)
             assert not is_running(process)
@@ -38,7 +38,7 @@ async def test_an_idle_interpreter_exits(tmp_path: Path, cause: str, hangs: bool
             for number in range(MAX_IDLE + 1):
                 await node.result(PID, program=f"p{number}")
         await eventually(lambda: not is_running(process), WAIT_S, "the interpreter to end")
-        assert not node.executor.end_interpreters("a")
+        assert not node.executor.stop_interpreters("a")
         if not hangs:
             assert not is_running(process_id(int(path.read_text())))
 
@@ -47,10 +47,10 @@ async def test_the_slot_goes_on_while_an_interpreter_exits(tmp_path: Path) -> No
     began = tmp_path / "began"
     async with Node(tmp_path, stop_grace_ms=600_000) as node:
         await node.result(function(f"{HANG}; atexit.register(open, {str(began)!r}, 'w')"), program="a")
-        node.executor.end_interpreters("a")
+        node.executor.stop_interpreters("a")
         await eventually(began.exists, WAIT_S, "the first exit handler")
         await node.result(PID, program="b")
-        assert node.executor.end_interpreters("a")
+        assert node.executor.stop_interpreters("a")
 
 
 async def test_exiting_interpreter_gets_no_new_attempt(tmp_path: Path) -> None:
@@ -58,6 +58,6 @@ async def test_exiting_interpreter_gets_no_new_attempt(tmp_path: Path) -> None:
     async with Node(tmp_path, stop_grace_ms=1_000) as node:
         await node.result(function(f"{HANG}; atexit.register(open, {str(began)!r}, 'w')"), program="a")
         exiting = await node.result(PID, program="a")
-        node.executor.end_interpreters("a")
+        node.executor.stop_interpreters("a")
         await eventually(began.exists, WAIT_S, "the first exit handler")
         assert await node.result(PID, program="a") != exiting

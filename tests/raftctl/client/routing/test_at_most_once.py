@@ -56,7 +56,7 @@ REPEATED = {
     **dict.fromkeys(
         ("PinReplicas", "RenewReplicas", "Decommission"), "it only verifies, keeps and adds copies"
     ),
-    "EndInterpreters": "an executor that was shut down needs no interpreter again",
+    "StopInterpreters": "an executor that was shut down needs no interpreter again",
     "HandOverLogs": "output that arrives twice is stored once",
     "Join": "a worker that joins again gets the same answer",
     "RecordBackup": "a repetition only shows the event twice",
