@@ -101,8 +101,8 @@ groups:
 
       - alert: RaftdCertificateNotRenewed
         expr: >-
-          raftd_certificate_end_timestamp_seconds - time()
-          < (raftd_certificate_end_timestamp_seconds - raftd_certificate_start_timestamp_seconds) / 2
+          raftd_certificate_expiry_timestamp_seconds - time()
+          < (raftd_certificate_expiry_timestamp_seconds - raftd_certificate_start_timestamp_seconds) / 2
         for: 10m
         labels:
           severity: warning

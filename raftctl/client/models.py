@@ -648,7 +648,7 @@ class JobRow(Record):
 
     Attributes:
         task: its name, or else its command line.
-        left_ms: the estimated time remaining; None if unknown.
+        remaining_ms: the estimated time remaining; None if unknown.
     """
 
     job_id: str
@@ -659,7 +659,7 @@ class JobRow(Record):
     succeeded: int
     failed: int
     cancelled: int
-    left_ms: int | None
+    remaining_ms: int | None
     owner: str = ""
     paused: bool = False
 
@@ -679,7 +679,7 @@ class NodeRow(Record):
         last_seen_ms: the time since its last contact with the leader; None if there was none.
         drain_deadline_ms: when a draining node's remaining tasks are requeued.
         prefetched: the number of prefetched attempts.
-        lease_left_ms: the time until its first task is rescheduled if it stays unreachable. None in follower reads.
+        lease_remaining_ms: the time until its first task is rescheduled if it stays unreachable. None in follower reads.
         memory_mib: its memory capacity, of which `memory_free_mib` is unallocated.
         gpus: its GPU count, of which `gpus_free` are unallocated.
         fault: why it is unhealthy and gets no new tasks; empty if it is healthy.
@@ -703,7 +703,7 @@ class NodeRow(Record):
     labels: Mapping[str, str] = field(default_factory=dict)
     drain_deadline_ms: int | None = None
     prefetched: int = 0
-    lease_left_ms: int | None = None
+    lease_remaining_ms: int | None = None
     memory_mib: int = 0
     memory_free_mib: int = 0
     gpus: int = 0

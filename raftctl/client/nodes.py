@@ -51,7 +51,7 @@ class NodeInfo(Record):
         restart_required: whether another version was installed over the node, which therefore accepts no new tasks.
         disk_full: whether it rejects submissions because its disk is full.
         transfer_target: the target of an ongoing leadership transfer.
-        old_certificate_ends_ms: its certificate's expiry in Unix milliseconds, if it is past half its lifetime and has
+        overdue_certificate_expires_at_ms: its certificate's expiry in Unix milliseconds, if it is past half its lifetime and has
             not been renewed; otherwise None.
         other_states: the members whose state diverged from this node's in the last consistency check.
         format: the cluster's data format version; 0 if unknown.
@@ -88,7 +88,7 @@ class NodeInfo(Record):
     transfer_target: str | None = None
     late_ms: float = 0.0
     fsync_max_ms: float = 0.0
-    old_certificate_ends_ms: int | None = None
+    overdue_certificate_expires_at_ms: int | None = None
     other_states: tuple[str, ...] = ()
     format: int = 0
     cuts: tuple[Cut, ...] = ()
@@ -233,14 +233,14 @@ class Invitation(Record):
     """A revocable credential for a user or for workers.
 
     Attributes:
-        left_ms: the remaining lifetime; None if it never expires or has already expired.
+        remaining_ms: the remaining lifetime; None if it never expires or has already expired.
         state: ``valid``, ``expired`` or ``revoked``. The last two are only listed while workers remain.
         workers: the names of the workers that joined with it.
     """
 
     name: str
     role: str
-    left_ms: int | None
+    remaining_ms: int | None
     state: str
     workers: tuple[str, ...]
 

@@ -433,8 +433,8 @@ def _check_node_health(info: NodeInfo) -> Iterator[Finding]:
         yield Finding(
             WARNING, f"{name}'s last fsync took {info.fsync_ms:.0f} ms", f"{prog()} bench", Runbook.SLOW_NODE
         )
-    if info.old_certificate_ends_ms is not None:
-        expires_at = datetime.fromtimestamp(info.old_certificate_ends_ms / 1000).astimezone()
+    if info.overdue_certificate_expires_at_ms is not None:
+        expires_at = datetime.fromtimestamp(info.overdue_certificate_expires_at_ms / 1000).astimezone()
         yield Finding(
             WARNING,
             f"{name}'s certificate expires at {expires_at:%Y-%m-%d %H:%M}, and renewal is overdue",

@@ -26,7 +26,7 @@ def dump_state(
     """
     leader = status.leader if status.leader not in process_states else None
     # Round the estimates here, or the state would change, and be sent and recorded, on every poll.
-    etas = {row.job_id: format_eta(row.left_ms) for row in status.jobs if row.left_ms is not None}
+    etas = {row.job_id: format_eta(row.remaining_ms) for row in status.jobs if row.remaining_ms is not None}
     return {
         "me": {"role": identity.role, "owner": identity.owner},
         "leader": leader,

@@ -238,7 +238,7 @@ def dump_status(view: ClusterView, cluster: str) -> Data:
                 "node": row.node.name,
                 "reasons": list(row.reasons),
                 "task_ids": list(row.task_ids),
-                "lease_left_ms": row.node.lease_left_ms,
+                "lease_remaining_ms": row.node.lease_remaining_ms,
             }
             for row in occupancy.unavailable
         ],

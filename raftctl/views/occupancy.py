@@ -94,7 +94,7 @@ def list_warnings(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
     warnings = []
     if info is not None and info.disk_full:
         warnings.append(DISK_FULL)
-    if info is not None and info.old_certificate_ends_ms is not None:
+    if info is not None and info.overdue_certificate_expires_at_ms is not None:
         warnings.append("certificate not renewed")
     if node.restart_required:
         warnings.append(RESTART_REQUIRED)

@@ -180,7 +180,9 @@ def render_nodes(
             if task_ids[node.name] and node.fault and node.health == "up":  # it keeps its lease
                 notes.insert(0, f"still running {join_names(task_ids[node.name])}")
             elif task_ids[node.name]:
-                remaining_ms = None if view.problem else node.lease_left_ms  # rescheduling requires a leader
+                remaining_ms = (
+                    None if view.problem else node.lease_remaining_ms
+                )  # rescheduling requires a leader
                 notes.insert(0, _format_requeue(remaining_ms, task_ids[node.name], age_ms))
             return Text(state, colour), Text("-", "dim"), Text(", ".join(notes), "red")
         if (node.last_seen_ms or 0) >= LAST_SEEN_WARNING_MS:
@@ -194,12 +196,12 @@ def render_nodes(
     return Section("Nodes", dict.fromkeys(("NODE", "STATE", ">BUSY", "NOTE"), ""), rows)
 
 
-def _format_requeue(lease_left_ms: int | None, task_ids: Sequence[str], age_ms: int) -> str:
+def _format_requeue(lease_remaining_ms: int | None, task_ids: Sequence[str], age_ms: int) -> str:
     """Describe when a lost node's tasks will be requeued. They may keep running until its lease expires."""
     tasks = f"{len(task_ids)} tasks restart" if task_ids[1:] else f"{task_ids[0]} restarts"
-    if lease_left_ms is None:
+    if lease_remaining_ms is None:
         return f"{tasks} later"
-    return f"{tasks} in {format_elapsed(max(lease_left_ms - age_ms, 1) + 999)}"
+    return f"{tasks} in {format_elapsed(max(lease_remaining_ms - age_ms, 1) + 999)}"
 
 
 def render_jobs(
@@ -214,7 +216,7 @@ def render_jobs(
         title.truncate(title_width or title.cell_len, overflow="ellipsis")
         reason = "" if row.running else _explain_wait(view, details, row.job_id, now)
         reason = "paused" if row.paused else reason
-        eta = "" if row.left_ms is None or view.problem else f"{format_eta(row.left_ms)} left"
+        eta = "" if row.remaining_ms is None or view.problem else f"{format_eta(row.remaining_ms)} left"
         count = f"{finished:>{len(str(row.total))}}/{row.total}"
         failed = Text(f"{row.failed} failed" if row.failed else "", "red")
         note = Text(reason, "yellow") if reason else eta

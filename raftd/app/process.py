@@ -101,13 +101,15 @@ def serve(config: NodeConfig, join_file: JoinFile) -> int:
 async def _serve_worker(base: NodeConfig, join_file: JoinFile) -> None:
     """Run a worker, retrying if it loses the race for its ports or its name to another worker."""
     signals = _Signals()  # install the handlers before there is a directory to clean up
-    name, ends_ms = base.name, worker_defaults.deadline_ms(base)
-    until_ms = min(boottime_ms() + (base.idle_timeout or math.inf), ends_ms or math.inf)
+    name, shutdown_at_ms = base.name, worker_defaults.deadline_ms(base)
+    until_ms = min(boottime_ms() + (base.idle_timeout or math.inf), shutdown_at_ms or math.inf)
     network = asyncio.ensure_future(wait_for_network(base, join_file, until_ms))
     if await _wait_or_cancel(network, signals.first):
         return
     for retries in reversed(range(WORKER_START_ATTEMPTS)):
-        with worker_defaults.apply_defaults(replace(network.result(), name=name, ends_ms=ends_ms)) as config:
+        with worker_defaults.apply_defaults(
+            replace(network.result(), name=name, shutdown_at_ms=shutdown_at_ms)
+        ) as config:
             directory = asyncio.ensure_future(open_worker(config, join_file, until_ms))
             if await _wait_or_cancel(directory, signals.first):
                 return

@@ -122,7 +122,7 @@ class WorkerServer:
         futures = [self._failure]
         if self._config.idle_timeout:
             futures.append(asyncio.ensure_future(self._wait_until_idle()))
-        if self._config.ends_ms:
+        if self._config.shutdown_at_ms:
             futures.append(asyncio.ensure_future(self._wait_for_deadline()))
         try:
             done, _ = await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
@@ -137,7 +137,7 @@ class WorkerServer:
             self._failure.set_exception(error)
 
     async def _wait_for_deadline(self) -> str:
-        while (wait_ms := self._config.ends_ms - boottime_ms()) > 0:  # noqa:ASYNC110  # suspend pauses timers
+        while (wait_ms := self._config.shutdown_at_ms - boottime_ms()) > 0:  # noqa:ASYNC110  # suspend pauses timers
             await asyncio.sleep(min(wait_ms / 1000, until_next_multiple_s(POLL_S)))
         return "time limit reached"
 

@@ -73,7 +73,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
         temporary: set for a worker without ``--data-dir``. Its directory is deleted on exit.
         any_host: set for a worker without ``--listen``. It listens on the address that routes to the members.
         any_port: set for a worker with neither ``--listen`` nor ``--advertise``. It may fall back to other ports.
-        ends_ms: the worker's shutdown deadline (``raftd.slot.syscalls.boottime_ms``), or 0 for none.
+        shutdown_at_ms: the worker's shutdown deadline (``raftd.slot.syscalls.boottime_ms``), or 0 for none.
         error_file: where to record a fatal error (``raftd.base.last_error``).
     """
 
@@ -110,7 +110,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     temporary: bool = False
     any_host: bool = False
     any_port: bool = False
-    ends_ms: int = 0
+    shutdown_at_ms: int = 0
     error_file: Path | None = None
     peers: Annotated[
         tuple[str, ...],

@@ -360,7 +360,7 @@ class AttachLoop:
             start=config.start,
             secret=self._secret,
             temporary=config.node.temporary,
-            left_ms=config.node.ends_ms and max(1, config.node.ends_ms - self._clock()),
+            remaining_ms=config.node.shutdown_at_ms and max(1, config.node.shutdown_at_ms - self._clock()),
         )
         try:
             async with asyncio.timeout(self._response_timeout_ms / 1000):

@@ -91,7 +91,7 @@ def certificate_metrics(certificate: bytes) -> Iterator[Metric]:
     validity = read_validity(certificate)
     issued, expires = validity.issued.timestamp(), validity.expires.timestamp()
     yield gauge("raftd_certificate_start_timestamp_seconds", "Issue time of the node certificate.", issued)
-    yield gauge("raftd_certificate_end_timestamp_seconds", "Expiry time of the node certificate.", expires)
+    yield gauge("raftd_certificate_expiry_timestamp_seconds", "Expiry time of the node certificate.", expires)
 
 
 @dataclass(frozen=True, slots=True)

@@ -108,7 +108,7 @@ class NodeInfoResponse(_message.Message):
     TRANSFER_TARGET_FIELD_NUMBER: _builtins.int
     LATE_MS_FIELD_NUMBER: _builtins.int
     FSYNC_MAX_MS_FIELD_NUMBER: _builtins.int
-    OLD_CERTIFICATE_ENDS_MS_FIELD_NUMBER: _builtins.int
+    OVERDUE_CERTIFICATE_EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
     OTHER_STATES_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
@@ -155,7 +155,7 @@ class NodeInfoResponse(_message.Message):
     """Maximum tick delay in the last 10 to 20 s; a high value indicates an overloaded process."""
     fsync_max_ms: _builtins.float
     """maximum log fsync latency since startup"""
-    old_certificate_ends_ms: _builtins.int
+    overdue_certificate_expires_at_ms: _builtins.int
     """Certificate expiry in Unix milliseconds, if it is past half its lifetime without renewal; otherwise 0."""
     format: _builtins.int
     """the format that the cluster uses (docs/internals/formats.md); 0 = unknown"""
@@ -211,7 +211,7 @@ class NodeInfoResponse(_message.Message):
         transfer_target: _builtins.str = ...,
         late_ms: _builtins.float = ...,
         fsync_max_ms: _builtins.float = ...,
-        old_certificate_ends_ms: _builtins.int = ...,
+        overdue_certificate_expires_at_ms: _builtins.int = ...,
         other_states: _abc.Iterable[_builtins.str] | None = ...,
         format: _builtins.int = ...,
         clock_ms: _builtins.int = ...,
@@ -222,7 +222,7 @@ class NodeInfoResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "cuts", b"cuts", "disk_full", b"disk_full", "election_timeout_ms", b"election_timeout_ms", "fault", b"fault", "fault_injection", b"fault_injection", "first_index", b"first_index", "format", b"format", "fsync_max_ms", b"fsync_max_ms", "fsync_ms", b"fsync_ms", "incarnation", b"incarnation", "last_applied", b"last_applied", "last_index", b"last_index", "late_ms", b"late_ms", "leader", b"leader", "leader_address", b"leader_address", "membership", b"membership", "name", b"name", "old_certificate_ends_ms", b"old_certificate_ends_ms", "other_states", b"other_states", "peers", b"peers", "pid", b"pid", "restart_required", b"restart_required", "role", b"role", "slots_ready", b"slots_ready", "snapshot_bytes", b"snapshot_bytes", "snapshot_index", b"snapshot_index", "started_at_ms", b"started_at_ms", "storage_queue", b"storage_queue", "store_id", b"store_id", "term", b"term", "transfer_target", b"transfer_target", "version", b"version", "voted_for", b"voted_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "cuts", b"cuts", "disk_full", b"disk_full", "election_timeout_ms", b"election_timeout_ms", "fault", b"fault", "fault_injection", b"fault_injection", "first_index", b"first_index", "format", b"format", "fsync_max_ms", b"fsync_max_ms", "fsync_ms", b"fsync_ms", "incarnation", b"incarnation", "last_applied", b"last_applied", "last_index", b"last_index", "late_ms", b"late_ms", "leader", b"leader", "leader_address", b"leader_address", "membership", b"membership", "name", b"name", "other_states", b"other_states", "overdue_certificate_expires_at_ms", b"overdue_certificate_expires_at_ms", "peers", b"peers", "pid", b"pid", "restart_required", b"restart_required", "role", b"role", "slots_ready", b"slots_ready", "snapshot_bytes", b"snapshot_bytes", "snapshot_index", b"snapshot_index", "started_at_ms", b"started_at_ms", "storage_queue", b"storage_queue", "store_id", b"store_id", "term", b"term", "transfer_target", b"transfer_target", "version", b"version", "voted_for", b"voted_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1407,12 +1407,12 @@ class Invitation(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
-    LEFT_MS_FIELD_NUMBER: _builtins.int
+    REMAINING_MS_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     WORKERS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     role: _builtins.str
-    left_ms: _builtins.int
+    remaining_ms: _builtins.int
     """remaining token lifetime; 0 = valid until revoked, or already expired"""
     state: _builtins.str
     """valid; or expired or revoked, if it still has workers"""
@@ -1423,13 +1423,13 @@ class Invitation(_message.Message):
         *,
         name: _builtins.str = ...,
         role: _builtins.str = ...,
-        left_ms: _builtins.int = ...,
+        remaining_ms: _builtins.int = ...,
         state: _builtins.str = ...,
         workers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["left_ms", b"left_ms", "name", b"name", "role", b"role", "state", b"state", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "remaining_ms", b"remaining_ms", "role", b"role", "state", b"state", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3117,7 +3117,7 @@ class NodeRow(_message.Message):
     LABELS_FIELD_NUMBER: _builtins.int
     DRAIN_DEADLINE_MS_FIELD_NUMBER: _builtins.int
     PREFETCHED_FIELD_NUMBER: _builtins.int
-    LEASE_LEFT_MS_FIELD_NUMBER: _builtins.int
+    LEASE_REMAINING_MS_FIELD_NUMBER: _builtins.int
     MEMORY_MIB_FIELD_NUMBER: _builtins.int
     MEMORY_FREE_MIB_FIELD_NUMBER: _builtins.int
     GPUS_FIELD_NUMBER: _builtins.int
@@ -3148,7 +3148,7 @@ class NodeRow(_message.Message):
     """when running attempts are requeued; 0 = never"""
     prefetched: _builtins.int
     """prefetched attempts"""
-    lease_left_ms: _builtins.int
+    lease_remaining_ms: _builtins.int
     """time until the first of its tasks is reassigned; only the leader sets it"""
     memory_mib: _builtins.int
     """memory capacity, from the label "mem" """
@@ -3186,7 +3186,7 @@ class NodeRow(_message.Message):
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         drain_deadline_ms: _builtins.int = ...,
         prefetched: _builtins.int = ...,
-        lease_left_ms: _builtins.int | None = ...,
+        lease_remaining_ms: _builtins.int | None = ...,
         memory_mib: _builtins.int = ...,
         memory_free_mib: _builtins.int = ...,
         gpus: _builtins.int = ...,
@@ -3194,18 +3194,18 @@ class NodeRow(_message.Message):
         fault: _builtins.str = ...,
         restart_required: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "_lease_left_ms", b"_lease_left_ms", "last_seen_ms", b"last_seen_ms", "lease_left_ms", b"lease_left_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "_lease_remaining_ms", b"_lease_remaining_ms", "last_seen_ms", b"last_seen_ms", "lease_remaining_ms", b"lease_remaining_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "_lease_left_ms", b"_lease_left_ms", "address", b"address", "drain_deadline_ms", b"drain_deadline_ms", "eligibility", b"eligibility", "fault", b"fault", "gpus", b"gpus", "gpus_free", b"gpus_free", "health", b"health", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "last_seen_ms", b"last_seen_ms", "lease_left_ms", b"lease_left_ms", "memory_free_mib", b"memory_free_mib", "memory_mib", b"memory_mib", "name", b"name", "pid", b"pid", "prefetched", b"prefetched", "raft_role", b"raft_role", "reachable", b"reachable", "restart_required", b"restart_required", "role", b"role", "slots", b"slots", "slots_free", b"slots_free", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "_lease_remaining_ms", b"_lease_remaining_ms", "address", b"address", "drain_deadline_ms", b"drain_deadline_ms", "eligibility", b"eligibility", "fault", b"fault", "gpus", b"gpus", "gpus_free", b"gpus_free", "health", b"health", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "last_seen_ms", b"last_seen_ms", "lease_remaining_ms", b"lease_remaining_ms", "memory_free_mib", b"memory_free_mib", "memory_mib", b"memory_mib", "name", b"name", "pid", b"pid", "prefetched", b"prefetched", "raft_role", b"raft_role", "reachable", b"reachable", "restart_required", b"restart_required", "role", b"role", "slots", b"slots", "slots_free", b"slots_free", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_seen_ms: _TypeAlias = _typing.Literal["last_seen_ms"]  # noqa: Y015
     _WhichOneofArgType__last_seen_ms: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms"]  # noqa: Y015
-    _WhichOneofReturnType__lease_left_ms: _TypeAlias = _typing.Literal["lease_left_ms"]  # noqa: Y015
-    _WhichOneofArgType__lease_left_ms: _TypeAlias = _typing.Literal["_lease_left_ms", b"_lease_left_ms"]  # noqa: Y015
+    _WhichOneofReturnType__lease_remaining_ms: _TypeAlias = _typing.Literal["lease_remaining_ms"]  # noqa: Y015
+    _WhichOneofArgType__lease_remaining_ms: _TypeAlias = _typing.Literal["_lease_remaining_ms", b"_lease_remaining_ms"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__last_seen_ms) -> _WhichOneofReturnType__last_seen_ms | None: ...
     @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__lease_left_ms) -> _WhichOneofReturnType__lease_left_ms | None: ...
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__lease_remaining_ms) -> _WhichOneofReturnType__lease_remaining_ms | None: ...
 
 Global___NodeRow: _TypeAlias = NodeRow  # noqa: Y015
 
@@ -3223,7 +3223,7 @@ class JobRow(_message.Message):
     SUCCEEDED_FIELD_NUMBER: _builtins.int
     FAILED_FIELD_NUMBER: _builtins.int
     CANCELLED_FIELD_NUMBER: _builtins.int
-    LEFT_MS_FIELD_NUMBER: _builtins.int
+    REMAINING_MS_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
@@ -3235,7 +3235,7 @@ class JobRow(_message.Message):
     succeeded: _builtins.int
     failed: _builtins.int
     cancelled: _builtins.int
-    left_ms: _builtins.int
+    remaining_ms: _builtins.int
     """estimated time to completion; absent = unknown"""
     owner: _builtins.str
     paused: _builtins.bool
@@ -3251,17 +3251,17 @@ class JobRow(_message.Message):
         succeeded: _builtins.int = ...,
         failed: _builtins.int = ...,
         cancelled: _builtins.int = ...,
-        left_ms: _builtins.int | None = ...,
+        remaining_ms: _builtins.int | None = ...,
         owner: _builtins.str = ...,
         paused: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_left_ms", b"_left_ms", "left_ms", b"left_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms", "remaining_ms", b"remaining_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_left_ms", b"_left_ms", "cancelled", b"cancelled", "failed", b"failed", "job_id", b"job_id", "left_ms", b"left_ms", "owner", b"owner", "paused", b"paused", "pending", b"pending", "running", b"running", "succeeded", b"succeeded", "task", b"task", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms", "cancelled", b"cancelled", "failed", b"failed", "job_id", b"job_id", "owner", b"owner", "paused", b"paused", "pending", b"pending", "remaining_ms", b"remaining_ms", "running", b"running", "succeeded", b"succeeded", "task", b"task", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__left_ms: _TypeAlias = _typing.Literal["left_ms"]  # noqa: Y015
-    _WhichOneofArgType__left_ms: _TypeAlias = _typing.Literal["_left_ms", b"_left_ms"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__left_ms) -> _WhichOneofReturnType__left_ms | None: ...
+    _WhichOneofReturnType__remaining_ms: _TypeAlias = _typing.Literal["remaining_ms"]  # noqa: Y015
+    _WhichOneofArgType__remaining_ms: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__remaining_ms) -> _WhichOneofReturnType__remaining_ms | None: ...
 
 Global___JobRow: _TypeAlias = JobRow  # noqa: Y015
 
@@ -4139,7 +4139,7 @@ class Hello(_message.Message):
     FORMAT_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     TEMPORARY_FIELD_NUMBER: _builtins.int
-    LEFT_MS_FIELD_NUMBER: _builtins.int
+    REMAINING_MS_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     role: _builtins.str
     """voter or worker"""
@@ -4156,7 +4156,7 @@ class Hello(_message.Message):
     """random; the leader derives this executor's attempt tokens from it"""
     temporary: _builtins.bool
     """a worker that deletes its data directory on exit"""
-    left_ms: _builtins.int
+    remaining_ms: _builtins.int
     """the worker's remaining lifetime; 0 = no limit"""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
@@ -4184,11 +4184,11 @@ class Hello(_message.Message):
         format: _builtins.int = ...,
         secret: _builtins.bytes = ...,
         temporary: _builtins.bool = ...,
-        left_ms: _builtins.int = ...,
+        remaining_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "format", b"format", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "left_ms", b"left_ms", "pid", b"pid", "role", b"role", "running", b"running", "secret", b"secret", "slots", b"slots", "start", b"start", "temporary", b"temporary", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "format", b"format", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "pid", b"pid", "remaining_ms", b"remaining_ms", "role", b"role", "running", b"running", "secret", b"secret", "slots", b"slots", "start", b"start", "temporary", b"temporary", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -54,12 +54,12 @@ class ServingNode:
             slots_ready=self.slots_ready,
             fault=self.executor.slots.fault,
             restart_required=self.executor.slots.restart_required,
-            old_certificate_ends_ms=old_certificate_ends_ms(self.local),
+            overdue_certificate_expires_at_ms=overdue_certificate_expires_at_ms(self.local),
             clock_ms=time.time_ns() // 1_000_000,
         )
 
 
-def old_certificate_ends_ms(local: LocalNode) -> int:
+def overdue_certificate_expires_at_ms(local: LocalNode) -> int:
     """Return the certificate's expiry time in Unix milliseconds if half its lifetime has elapsed, otherwise 0.
 
     Renewal is due much earlier, so a non-zero value indicates a persistent renewal failure.

@@ -16,7 +16,7 @@ def test_a_job_stays_paused_when_the_leader_is_killed(cluster: ClusterFactory, t
     three.run("kill", three.leader())
     three.run("run", "true")  # the new leader would have started the older tasks first
     [row] = three.status()["jobs"]
-    assert (row["succeeded"], row["pending"], row["paused"], row["left_ms"]) == (1, 5, True, None)
+    assert (row["succeeded"], row["pending"], row["paused"], row["remaining_ms"]) == (1, 5, True, None)
     three.run("resume", "conv")
     three.run("wait", "conv")
     assert [len(task["attempts"]) for task in three.tasks("j1")] == [1] * 6

@@ -262,7 +262,7 @@ def test_a_job_shows_its_failures_while_it_runs_and_afterwards(three: ProcessClu
         return rows[0] if rows and rows[0]["failed"] else None
 
     row = wait_until(failed, 60, "one task has failed") or {}
-    assert (row["total"], row["left_ms"] is not None) == (3, True)
+    assert (row["total"], row["remaining_ms"] is not None) == (3, True)
     assert job_id in three.run("status").stdout
     (tmp_path / "go").touch()
     assert "1 x no row 1 (1)" in three.run("job", "wait", job_id, code=5).stdout

@@ -109,7 +109,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     model.Node: {
         "name store_id incarnation role labels kinds address health eligibility executing changed_index "
         "operator_labels drain_deadline_ms prefetched out_of_memory_at_ms waiting added_slots finished_at_ms "
-        "invitation revocation temporary ends_at_ms stopped evict_at_ms down_at_ms": STORAGE_STEPS,
+        "invitation revocation temporary expires_at_ms stopped evict_at_ms down_at_ms": STORAGE_STEPS,
     },
     Settings: {
         "max_payload_bytes max_args_bytes max_queue max_array max_inline_result_bytes request_retention_ms tasks_kept "
@@ -123,7 +123,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     },
     model.BlobRecord: {"ref locations used_at_ms is_payload last_removed unreadable": STORAGE_STEPS},
     model.BlobName: {"name digest removed": STORAGE_STEPS},
-    model.Invitation: {"name role token_digest ends_ms revoked": STORAGE_STEPS},
+    model.Invitation: {"name role token_digest expires_at_ms revoked": STORAGE_STEPS},
     model.Keys: {"trusted new removed_count": STORAGE_STEPS},
     members.MemberRecord: {
         "name store_id address standing promote replaces by decommissioning": STORAGE_STEPS

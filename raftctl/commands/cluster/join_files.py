@@ -242,7 +242,7 @@ async def invitations(options: GlobalOptions, client: AsyncClient) -> None:
             return f"no invitations; to create one: {prog()} cluster invite NAME --role ROLE"
         table = views.style.make_table("Invitations", "NAME", "ROLE", "EXPIRES IN", "WORKERS")
         for entry in entries:
-            expiry = "never" if entry.left_ms is None else format_duration(entry.left_ms)
+            expiry = "never" if entry.remaining_ms is None else format_duration(entry.remaining_ms)
             validity = expiry if entry.state == "valid" else entry.state
             table.add_row(entry.name, entry.role, validity, ", ".join(entry.workers))
         return table
@@ -251,7 +251,7 @@ async def invitations(options: GlobalOptions, client: AsyncClient) -> None:
         {
             "name": entry.name,
             "role": entry.role,
-            "expires_in_ms": entry.left_ms,
+            "expires_in_ms": entry.remaining_ms,
             "state": entry.state,
             "workers": list(entry.workers),
         }

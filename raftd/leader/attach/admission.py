@@ -159,7 +159,7 @@ class AdmissionControl:
     def time_limit_drifted(self, session: Session) -> bool:
         """Return whether the recorded time limit is missing or stale."""
         node = self.live_record(session.hello)
-        return node is None or abs(node.ends_at_ms - session.ends_at_ms) >= TIME_LIMIT_DRIFT_MS
+        return node is None or abs(node.expires_at_ms - session.expires_at_ms) >= TIME_LIMIT_DRIFT_MS
 
     async def register(self, session: Session, *, out_of_memory: bool = False) -> None:
         """Commit the registration. Raises ``RaftdError`` if it is rejected."""
@@ -173,7 +173,7 @@ class AdmissionControl:
             out_of_memory=out_of_memory,
             heard_ms=heard_ms,
             invitation=session.invitation,
-            ends_at_ms=session.ends_at_ms,
+            expires_at_ms=session.expires_at_ms,
         )
         commands: tuple[Command, ...] = (command,)
         previous = self._member.state.nodes.get(session.hello.name)

@@ -217,8 +217,10 @@ class SessionManager:
         if old is not None:
             old.close(Unavailable("the executor has opened another stream"))
         self._sessions[hello.name] = session
-        if hello.left_ms:
-            session.ends_at_ms = self._member.cluster_clock.now_ms() + min(hello.left_ms, MAX_DURATION_MS)
+        if hello.remaining_ms:
+            session.expires_at_ms = self._member.cluster_clock.now_ms() + min(
+                hello.remaining_ms, MAX_DURATION_MS
+            )
         session.registered = self._admission.is_registered(hello)
         session.last_heard_ms = self._member.clock.monotonic_ms()
         self._send_welcome(session)

@@ -44,7 +44,7 @@ class Session:
     Attributes:
         hello: the executor's first message.
         invitation: the invitation id in its certificate; empty for a member.
-        ends_at_ms: the cluster time at which the worker's time limit expires; 0 for no limit.
+        expires_at_ms: the cluster time at which the worker's time limit expires; 0 for no limit.
         registered: whether the incarnation in ``hello`` is in the replicated state. Required to receive tasks.
         confirmed: whether the executor has responded to the Welcome, completing the handshake.
         leaving: whether the node accepts no new tasks, for example during shutdown. It still reports results.
@@ -63,7 +63,7 @@ class Session:
     def __init__(self, hello: Hello) -> None:
         self.hello = hello
         self.invitation = ""
-        self.ends_at_ms = 0
+        self.expires_at_ms = 0
         self.registered = False
         self.confirmed = False
         self.leaving = False

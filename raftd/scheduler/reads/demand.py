@@ -83,7 +83,7 @@ def estimate_demand(state: State, offer: WorkerOffer, now_ms: int) -> Demand:
         eligibility=Eligibility.READY,
         executing=(None,) * offer.slots,
         changed_index=0,
-        ends_at_ms=offer.time_limit_ms and now_ms + offer.time_limit_ms - startup_ms,
+        expires_at_ms=offer.time_limit_ms and now_ms + offer.time_limit_ms - startup_ms,
     )
     reasons = {cls: tuple(unfit_reasons(node, cls, now_ms)) for cls in counts}
     classes = (ClassBacklog(sample_ids[cls], count, reasons[cls]) for cls, count in counts.items())

@@ -73,7 +73,7 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
     old, member = state.nodes.get(command.name), state.member(command.store_id)
     if old is not None and old.incarnation == command.incarnation:
         updated = replace(old, labels=labels, kinds=kinds, address=command.address, health=Health.UP)
-        updated = replace(updated, ends_at_ms=command.ends_at_ms)
+        updated = replace(updated, expires_at_ms=command.expires_at_ms)
         if updated != old:
             ctx.change_node(NodeChange.UPDATED if old.health is Health.UP else NodeChange.UP, updated)
         return Registered(command.name, command.incarnation, repeated=True)
@@ -95,7 +95,7 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
         finished_at_ms=(ctx.now_ms,) * command.slots,
         invitation=command.invitation,
         temporary=command.temporary and member is None,
-        ends_at_ms=command.ends_at_ms,
+        expires_at_ms=command.expires_at_ms,
     )
     ctx.change_node(NodeChange.UP, node)
     if old is not None:

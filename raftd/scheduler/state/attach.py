@@ -49,7 +49,7 @@ class Hello(Message):
         format: the newest format the executor can read (``raftd.base.formats``).
         secret: used to derive access tokens for this executor's attempts. The leader never persists it.
         temporary: see ``Node``.
-        left_ms: time remaining until the worker's time limit; 0 if it has none.
+        remaining_ms: time remaining until the worker's time limit; 0 if it has none.
     """
 
     store_id: int
@@ -67,7 +67,7 @@ class Hello(Message):
     format: int = FORMAT
     secret: bytes = b""
     temporary: bool = False
-    left_ms: int = 0
+    remaining_ms: int = 0
 
 
 class AttemptProgress(Message):

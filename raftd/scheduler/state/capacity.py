@@ -162,8 +162,8 @@ def unfit_reasons(node: Node, task_class: TaskClass, now_ms: int) -> Iterator[st
     """Yield each reason why a node could not run a task of this class even when idle."""
     if node.health is not Health.UP:
         yield f"node is {node.health_status}"
-    elif task_class.time_ms and 0 < node.ends_at_ms < now_ms + task_class.time_ms:
-        remaining, needed = format_duration(node.ends_at_ms - now_ms), format_duration(task_class.time_ms)
+    elif task_class.time_ms and 0 < node.expires_at_ms < now_ms + task_class.time_ms:
+        remaining, needed = format_duration(node.expires_at_ms - now_ms), format_duration(task_class.time_ms)
         yield f"time limit expires in {remaining}, but the run timeout and grace period require {needed}"
     if node.eligibility is not Eligibility.READY:
         yield f"node is {node.eligibility.name.lower()}"

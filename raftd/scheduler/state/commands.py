@@ -61,7 +61,7 @@ class RegisterNode(Record, tag=1):
         out_of_memory: whether the machine has just run out of memory.
         heard_ms: the leader's last contact with the previous incarnation, used as the end time of its attempts; 0 if
             unknown.
-        invitation, temporary, ends_at_ms: see ``Node``.
+        invitation, temporary, expires_at_ms: see ``Node``.
     """
 
     name: str
@@ -76,7 +76,7 @@ class RegisterNode(Record, tag=1):
     heard_ms: int = 0
     invitation: str = ""
     temporary: bool = False
-    ends_at_ms: int = 0
+    expires_at_ms: int = 0
 
 
 class Variant(Record):

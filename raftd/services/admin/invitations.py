@@ -56,7 +56,7 @@ class InvitationMixin(MemberService):
             entry.id: pb.Invitation(
                 name=entry.name,
                 role=entry.role,
-                left_ms=max(0, entry.ends_ms - now_ms),
+                remaining_ms=max(0, entry.expires_at_ms - now_ms),
                 state="valid" if entry.is_valid(now_ms) else "revoked" if entry.revoked else "expired",
             )
             for entry in current_invitations(state, now_ms)

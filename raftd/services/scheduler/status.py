@@ -169,7 +169,7 @@ class ClusterView(MemberService):
                 succeeded=row.job.succeeded,
                 failed=row.job.failed,
                 cancelled=row.job.cancelled,
-                left_ms=row.left_ms,
+                remaining_ms=row.remaining_ms,
                 paused=row.paused,
             )
             for row in list_progress(state, self._member.cluster_clock.now_ms(), limit)
@@ -238,7 +238,7 @@ class ClusterView(MemberService):
             row.drain_deadline_ms = self._member.state.dates.date_ms(node.drain_deadline_ms)
             row.prefetched = sum(map(len, node.prefetched))
             if (ttl_ms := self._lease_ttl_ms(node)) is not None:
-                row.lease_left_ms = ttl_ms
+                row.lease_remaining_ms = ttl_ms
         return row
 
     def _lease_ttl_ms(self, node: Node) -> int | None:

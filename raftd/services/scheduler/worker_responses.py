@@ -61,7 +61,7 @@ def sanitize_info(node: MemberView, cluster_id: int, info: pb.NodeInfoResponse) 
         slots_ready=info.slots_ready,
         restart_required=info.restart_required,
         started_at_ms=min(info.started_at_ms, MAX_TIME_MS),
-        old_certificate_ends_ms=min(info.old_certificate_ends_ms, MAX_TIME_MS),
+        overdue_certificate_expires_at_ms=min(info.overdue_certificate_expires_at_ms, MAX_TIME_MS),
         clock_ms=min(info.clock_ms, MAX_TIME_MS),
     )
 

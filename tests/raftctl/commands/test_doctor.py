@@ -81,7 +81,7 @@ FAULTS: dict[Runbook, Callable[[ThreadedCluster], object]] = {
     ),
     Runbook.SLOW_NODE: lambda cluster: cluster.nodes["n2"].override_response("NodeInfo", late_ms=900),
     Runbook.CERTIFICATE: lambda cluster: cluster.nodes["n2"].override_response(
-        "NodeInfo", old_certificate_ends_ms=1_800_000_000_000
+        "NodeInfo", overdue_certificate_expires_at_ms=1_800_000_000_000
     ),
     Runbook.UPGRADE: lambda cluster: cluster.nodes["n2"].override_response("NodeInfo", version="0.0.9"),
     Runbook.RESTORE: cordon_all,
@@ -165,7 +165,7 @@ def test_nodes_with_different_states_are_errors(shell: Shell, cluster: ThreadedC
 
 @pytest.mark.cluster(2)
 def test_a_certificate_that_is_not_renewed_is_reported(shell: Shell, cluster: ThreadedCluster) -> None:
-    cluster.nodes["n2"].override_response("NodeInfo", old_certificate_ends_ms=1_700_000_000_000)
+    cluster.nodes["n2"].override_response("NodeInfo", overdue_certificate_expires_at_ms=1_700_000_000_000)
     assert re.search("warning  n2's certificate expires at 2023-11-1[45] .* overdue", shell("doctor").out)
     assert re.search("n2 .*certificate not renewed", shell("status").out)
 

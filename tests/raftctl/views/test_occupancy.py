@@ -36,7 +36,7 @@ def unhealthy_view(trouble: str, work: str) -> ClusterView:
             infos["n2"] = node_info("n2", disk_full=True)
         case "no slots":
             rows["n2"] = replace(rows["n2"], slots=0)
-    rows["n2"] = replace(rows["n2"], lease_left_ms=4_000)
+    rows["n2"] = replace(rows["n2"], lease_remaining_ms=4_000)
     seen = view()
     executing = (replace(seen.status.executing[0], node="n2", task_id="t9"),) if work == "executing" else ()
     free = (m.FreeNodeRow("n2", "voter", 1, 1, 90),) if work == "free" else ()

@@ -201,13 +201,13 @@ async def test_the_time_limit_of_a_worker_is_corrected_when_it_connects_again() 
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         worker = make_worker(101)
-        for left_ms in (7_200_000, 3_600_000):
-            worker.hello = replace(worker.hello, left_ms=left_ms)
+        for remaining_ms in (7_200_000, 3_600_000):
+            worker.hello = replace(worker.hello, remaining_ms=remaining_ms)
             worker.keeps_beating, worker.renewals = False, []
             worker.attach(leader)
             await eventually(lambda: worker.renewals, 10, "a renewal")
-            recorded_ms = leader.state.nodes["w1"].ends_at_ms - leader.state.cluster_time_ms
-            assert left_ms / 2 < recorded_ms <= left_ms
+            recorded_ms = leader.state.nodes["w1"].expires_at_ms - leader.state.cluster_time_ms
+            assert remaining_ms / 2 < recorded_ms <= remaining_ms
             await worker.detach()
 
 
@@ -221,9 +221,9 @@ async def test_a_worker_that_leaves_while_it_has_a_task_keeps_its_lease() -> Non
         await eventually(lambda: old.started, 10, "assignment")
         old.leave()
         await old.detach()
-        left_ms = leader.leadership.leases.ttl_ms("w1", 1)
-        assert left_ms is not None
-        assert left_ms > 0
+        remaining_ms = leader.leadership.leases.ttl_ms("w1", 1)
+        assert remaining_ms is not None
+        assert remaining_ms > 0
 
 
 async def test_a_new_worker_takes_the_name_of_a_lost_one_and_its_task_runs_once() -> None:
@@ -301,9 +301,9 @@ async def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
         await eventually(is_unreachable, 20, "the end of the node's lease")
         assert leader.state.tasks[long_id].state is TaskState.RUNNING
         assert leader.state.tasks[short_id].state is TaskState.PENDING
-        left_ms = leader.leadership.leases.attempt_ttl_ms(leader.state.tasks[long_id].attempts[-1])
-        assert left_ms is not None
-        assert left_ms > 30_000
+        remaining_ms = leader.leadership.leases.attempt_ttl_ms(leader.state.tasks[long_id].attempts[-1])
+        assert remaining_ms is not None
+        assert remaining_ms > 30_000
 
         # With a renewal on its old stream, the node would go on with the short attempt, which can start elsewhere.
         executor.beat(3)
@@ -313,9 +313,9 @@ async def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
 
         # A new leader does not know when the lease began, and waits for its whole length.
         leader.leadership.begin(leader.node.status().term)
-        left_ms = leader.leadership.leases.attempt_ttl_ms(leader.state.tasks[long_id].attempts[-1])
-        assert left_ms is not None
-        assert left_ms > 55_000
+        remaining_ms = leader.leadership.leases.attempt_ttl_ms(leader.state.tasks[long_id].attempts[-1])
+        assert remaining_ms is not None
+        assert remaining_ms > 55_000
 
         executor.attach(leader)
         await eventually(lambda: executor.welcomed, 10, "the welcome")

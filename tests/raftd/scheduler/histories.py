@@ -578,8 +578,8 @@ class Historian:
         if self._is_shared:
             known = replace(known, labels=random.choice(_OFFERS))
         invitations = [] if state.member(store_id) else [invitation.id for invitation in state.invitations]
-        ends_at_ms = 0 if store_id % 3 else state.cluster_time_ms + 2_000
-        known = replace(known, temporary=bool(store_id % 2), ends_at_ms=ends_at_ms)
+        expires_at_ms = 0 if store_id % 3 else state.cluster_time_ms + 2_000
+        known = replace(known, temporary=bool(store_id % 2), expires_at_ms=expires_at_ms)
         return replace(known, store_id=store_id, invitation=random.choice(("", *invitations, *invitations)))
 
     def _lose(self, state: State) -> Command:

@@ -13,19 +13,19 @@ class Invitation(Record):
     Attributes:
         role: one of ``raftd.security.join_file.INVITED_ROLES``.
         token_digest: the token's SHA-256 hash. The token itself is never stored.
-        ends_ms: the expiry in cluster time; 0 for never.
+        expires_at_ms: the expiry in cluster time; 0 for never.
         revoked: it is revoked, but some of its workers are still finishing their tasks.
     """
 
     name: str
     role: str
     token_digest: bytes
-    ends_ms: int = 0
+    expires_at_ms: int = 0
     revoked: bool = False
 
     def is_valid(self, now_ms: int) -> bool:
         """Return whether the invitation is neither expired nor revoked."""
-        return not self.revoked and not 0 < self.ends_ms <= now_ms
+        return not self.revoked and not 0 < self.expires_at_ms <= now_ms
 
     @property
     def id(self) -> str:

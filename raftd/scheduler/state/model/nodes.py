@@ -57,7 +57,7 @@ class Node(Record):
         finished_at_ms: per slot, when the last attempt finished, ignoring attempts that never started.
         invitation: the invitation id in a worker's certificate; empty for a member.
         temporary: an ephemeral worker, which deletes its data directory on exit and cannot restart.
-        ends_at_ms: when the worker reaches its time limit; 0 for never.
+        expires_at_ms: when the worker reaches its time limit; 0 for never.
         stopped: it shut down gracefully. Its health is then ``LOST``, since it holds no lease.
         evict_at_ms: when to evict a lost temporary worker; 0 for all other nodes.
         down_at_ms: when it became lost or unreachable, if it is not up.
@@ -84,7 +84,7 @@ class Node(Record):
     invitation: str = ""
     revocation: Revocation = Revocation.NONE
     temporary: bool = False
-    ends_at_ms: int = 0
+    expires_at_ms: int = 0
     stopped: bool = False
     evict_at_ms: int = 0
     down_at_ms: int = 0

@@ -157,8 +157,8 @@ def test_an_invitation_is_written_to_a_file_and_can_be_withdrawn(
     assert [address for _, address in worker.addresses] == [node.address for node in cluster.nodes.values()]
 
     rows = shell("cluster", "invitations", "-o", "json").value
-    left_ms = {row["name"]: row["expires_in_ms"] for row in rows}
-    assert left_ms == {"gpu": pytest.approx(86_400_000, rel=0.01), "anna": None}
+    remaining_ms = {row["name"]: row["expires_in_ms"] for row in rows}
+    assert remaining_ms == {"gpu": pytest.approx(86_400_000, rel=0.01), "anna": None}
     assert shell("cluster", "revoke", "gpu").out == "revoked invitation gpu\n"
     assert shell("cluster", "revoke", "gpu").code == ExitCode.NOT_FOUND
     assert shell("cluster", "invitations", "-o", "name").out == "anna\n"

@@ -258,7 +258,7 @@ def test_an_invitation_cannot_hide_behind_another_one_with_its_name(
 ) -> None:
     cluster.start_worker("w1")
     state = cluster.nodes["n1"].member.state
-    state.invitations = tuple(replace(one, ends_ms=1) for one in state.invitations)
+    state.invitations = tuple(replace(one, expires_at_ms=1) for one in state.invitations)
     cluster.invite("for-w1", "worker")
     assert renew(raftctl).out.splitlines()[-2:] == [
         "  invitation for-w1 (worker), expired",
@@ -271,7 +271,7 @@ def test_a_worker_whose_invitation_has_ended_gets_the_new_key(
 ) -> None:
     cluster.start_worker("w1")
     state = cluster.nodes["n1"].member.state
-    state.invitations = tuple(replace(one, ends_ms=1) for one in state.invitations)
+    state.invitations = tuple(replace(one, expires_at_ms=1) for one in state.invitations)
     cluster.invite("later", "viewer")  # this deletes the invitations that have ended and have no workers
     renew(raftctl)
     assert cluster.nodes["w1"].serving.local.tls.trusted == read_join_file("n1").signer.certificate

@@ -64,7 +64,7 @@ def unregistered_worker(cluster: ThreadedCluster, token: str, key: bytes) -> Loc
 
 def expire(cluster: ThreadedCluster) -> None:
     state = cluster.nodes["n1"].member.state
-    state.invitations = tuple(replace(one, ends_ms=1) for one in state.invitations)
+    state.invitations = tuple(replace(one, expires_at_ms=1) for one in state.invitations)
 
 
 def test_a_worker_gets_no_certificate_for_another_store(cluster: ThreadedCluster) -> None:

@@ -19,7 +19,7 @@ from raftd.pb.admin_pb2 import NodeInfoRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.security.certificates import Signer, create_signer
 from raftd.security.tls import CertificateSubject, TlsConfig, open_channel
-from raftd.services.context import old_certificate_ends_ms
+from raftd.services.context import overdue_certificate_expires_at_ms
 from raftd.transport.channels import LocalNode, Metadata, RemoteNode, rpc_metadata
 from raftd.transport.member_client import NODE_INFO
 from raftd.transport.partitions import FaultTable
@@ -170,5 +170,5 @@ async def test_an_error_says_why_a_connection_was_refused(
 def test_a_certificate_is_old_after_half_of_its_time(days: int, is_old: bool) -> None:
     began = datetime.now(UTC) - timedelta(days=days)
     local = n1(node(CertificateSubject(1, CLUSTER), now=began))
-    ends_ms = int((began + timedelta(days=365)).timestamp()) * 1000
-    assert old_certificate_ends_ms(local) == (ends_ms if is_old else 0)
+    expires_at_ms = int((began + timedelta(days=365)).timestamp()) * 1000
+    assert overdue_certificate_expires_at_ms(local) == (expires_at_ms if is_old else 0)

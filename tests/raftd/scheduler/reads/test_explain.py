@@ -26,7 +26,7 @@ def test_a_task_whose_node_is_unreachable_is_explained() -> None:
     task_id = world.submit()
     world.occupy(task_id)
     world.do(NodeLost("n1", 1, (world.attempt(task_id).token,)))
-    told = explain(world.state, world.task(task_id), world.now_ms, lease_left_ms=8_001)
+    told = explain(world.state, world.task(task_id), world.now_ms, lease_remaining_ms=8_001)
     wait = "n1 to reconnect; if it does not within 9 s, the task is requeued"
     assert (told.code, told.waits) == ("node_unreachable", (wait,))
     assert told.summary == f"t1 is running on n1, slot 0, attempt 1; waiting for {wait}"

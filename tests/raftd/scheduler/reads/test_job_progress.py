@@ -12,7 +12,9 @@ from tests.raftd.scheduler.world import SchedulerWorld
 
 def remaining_times(world: SchedulerWorld) -> list[int | None]:
     """Return the estimate for each unfinished job."""
-    return [row.left_ms for row in job_progress.list_progress(world.state, world.state.cluster_time_ms, 10)]
+    return [
+        row.remaining_ms for row in job_progress.list_progress(world.state, world.state.cluster_time_ms, 10)
+    ]
 
 
 def test_the_estimate_follows_the_rate_of_the_job() -> None:

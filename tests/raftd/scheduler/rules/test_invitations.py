@@ -45,7 +45,9 @@ def test_an_invitation_ends_by_itself() -> None:
     world.do(Invite("farm", "worker", DIGEST, 5_000))
     world.do(Invite("ben", "viewer", b"other"))
     (first, _) = world.state.invitations
-    assert [len(current_invitations(world.state, first.ends_ms - left_ms)) for left_ms in (1, 0)] == [2, 1]
+    assert [
+        len(current_invitations(world.state, first.expires_at_ms - remaining_ms)) for remaining_ms in (1, 0)
+    ] == [2, 1]
     world.later(5_000)
     assert names(world) == ["ben"]
     assert world.expect_rejection(RevokeInvitation("farm")) == "not_found"

@@ -30,7 +30,7 @@ def test_no_task_of_a_paused_job_gets_an_attempt() -> None:
         assert world.expect_rejection(Occupy(task_id, "n1", 1, 0)) == "rejected"
     assert explain(world.state, world.task(4), world.now_ms).paused_id == "j1"
     [row] = job_progress.list_progress(world.state, world.now_ms, 9)
-    assert (row.job.paused, row.left_ms) == (True, None)
+    assert (row.job.paused, row.remaining_ms) == (True, None)
     world.do(SetPaused(False, job_id=1))
     assert {world.run(task_id) for task_id in (1, 3, 4, 5)} == {TaskState.SUCCEEDED}
 

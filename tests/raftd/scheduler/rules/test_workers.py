@@ -18,10 +18,10 @@ MINUTE_MS = 60_000
 HOUR_MS = 60 * MINUTE_MS
 
 
-def worker(incarnation: int = 1, *, temporary: bool = False, left_ms: int = 0) -> RegisterNode:
+def worker(incarnation: int = 1, *, temporary: bool = False, remaining_ms: int = 0) -> RegisterNode:
     """Return the registration of the worker w7."""
     plain = replace(registration("w7", incarnation), role=NodeRole.WORKER)
-    return replace(plain, temporary=temporary, ends_at_ms=left_ms and START_MS + left_ms)
+    return replace(plain, temporary=temporary, expires_at_ms=remaining_ms and START_MS + remaining_ms)
 
 
 def with_worker(command: RegisterNode) -> SchedulerWorld:
@@ -87,7 +87,7 @@ def test_a_temporary_worker_never_counts_as_the_holder_of_a_blob() -> None:
 
 
 def test_a_task_that_is_too_long_for_a_worker_does_not_block_shorter_ones_and_says_why() -> None:
-    world = with_worker(worker(left_ms=HOUR_MS))
+    world = with_worker(worker(remaining_ms=HOUR_MS))
     world.later(10 * MINUTE_MS)
     long, graceful = (
         submit_with_timeout(world, 51 * MINUTE_MS),
@@ -105,7 +105,7 @@ def test_a_task_that_is_too_long_for_a_worker_does_not_block_shorter_ones_and_sa
 
 
 def test_a_task_that_is_too_long_is_neither_reserved_nor_placed_with_its_submission() -> None:
-    world = with_worker(worker(left_ms=HOUR_MS))
+    world = with_worker(worker(remaining_ms=HOUR_MS))
     world.later(HOUR_MS - MINUTE_MS)
     new = submission("new", TaskSpec("noop", run_timeout_ms=2 * MINUTE_MS))
     assert not place_new_tasks(PlanningView(world.state, InFlight()), Observations(), [new], world.now_ms)
@@ -123,11 +123,11 @@ def test_a_task_that_is_too_long_is_neither_reserved_nor_placed_with_its_submiss
 
 
 def test_a_worker_corrects_its_time_limit_without_losing_its_tasks() -> None:
-    world = with_worker(worker(left_ms=HOUR_MS))
+    world = with_worker(worker(remaining_ms=HOUR_MS))
     task_id = world.submit()
     world.place()
-    world.do(worker(left_ms=MINUTE_MS))
-    assert (world.state.nodes["w7"].ends_at_ms, world.on_slot("w7")) == (START_MS + MINUTE_MS, [task_id])
+    world.do(worker(remaining_ms=MINUTE_MS))
+    assert (world.state.nodes["w7"].expires_at_ms, world.on_slot("w7")) == (START_MS + MINUTE_MS, [task_id])
 
 
 def test_times_are_rounded_up_a_little_and_make_few_classes() -> None:
