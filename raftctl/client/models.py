@@ -422,7 +422,7 @@ class ReadInfo(Record):
     Attributes:
         stale: whether the read bypassed the leader and may be out of date.
         applied_index: the last log index that the response reflects.
-        date_ms: when the response was sent. Like all its timestamps, this uses the cluster's clock, not the local one.
+        wall_ms: when the response was sent. Like all its timestamps, this uses the cluster's clock, not the local one.
     """
 
     stale: bool
@@ -430,7 +430,7 @@ class ReadInfo(Record):
     served_by: str
     leader: str | None
     term: int
-    date_ms: int | None = None
+    wall_ms: int | None = None
 
 
 class Schedule(Record):
@@ -916,7 +916,7 @@ class Explanation(Record):
 
 def now_ms(read: ReadInfo | None = None) -> int:
     """Return the cluster's time from `read` if available, otherwise the local time, in Unix milliseconds."""
-    return time.time_ns() // 1_000_000 if read is None or read.date_ms is None else read.date_ms
+    return time.time_ns() // 1_000_000 if read is None or read.wall_ms is None else read.wall_ms
 
 
 Selector = str | Accepted | Task | Job | BaseFuture[Any] | Affected | ExecutingRow | JobRow

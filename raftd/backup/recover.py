@@ -54,7 +54,7 @@ class Recovery:
 
     Attributes:
         index: the last recovered entry.
-        last_date_ms: its timestamp by the leader's clock, in Unix milliseconds.
+        last_wall_ms: its timestamp by the leader's clock, in Unix milliseconds.
         commit_index: the highest index known to be committed.
         end_index: the last entry that any log is known to have contained.
         failure: the error from applying the entry after ``index``, if any.
@@ -69,7 +69,7 @@ class Recovery:
     """
 
     index: int
-    last_date_ms: int
+    last_wall_ms: int
     commit_index: int
     end_index: int
     failure: str
@@ -90,7 +90,7 @@ class Recovery:
 
     def text(self) -> str:
         """Return the human-readable report."""
-        dt = datetime.fromtimestamp(self.last_date_ms / 1000, UTC).astimezone()
+        dt = datetime.fromtimestamp(self.last_wall_ms / 1000, UTC).astimezone()
         headline = f"The log is complete up to entry {self.index:,}, written at {dt:%Y-%m-%d %H:%M:%S}."
         lines = [
             f"{headline} Tasks accepted later may be missing.",
@@ -200,7 +200,7 @@ def _recover(
     lost += [node.name for node in state.members if node.store_id not in available and node.name not in lost]
     return Recovery(
         index=state.applied_index,
-        last_date_ms=state.dates.date_ms(state.cluster_time_ms),
+        last_wall_ms=state.wall_clock.wall_ms(state.cluster_time_ms),
         commit_index=commit,
         end_index=merged.end_index,
         failure=failure.message if failure else "",

@@ -33,7 +33,7 @@ def due_commands(
     for task, schedule in state.schedules():
         if task.id in in_flight or budget <= 0:
             continue
-        is_due = schedule.next_date_ms <= wall_ms and not is_paused and not has_active_run(state, schedule)
+        is_due = schedule.next_wall_ms <= wall_ms and not is_paused and not has_active_run(state, schedule)
         if schedule.invitation and schedule.invitation not in invitations:
             yield Cancel(task.id, reason=Reason.of(ReasonCode.INVITATION_EXPIRED, name=task.spec.owner))
         elif (is_due or _is_ahead(schedule, wall_ms)) and (command := _fire_command(task, schedule, wall_ms)):
@@ -42,12 +42,12 @@ def due_commands(
 
 
 def _is_ahead(schedule: Schedule, wall_ms: int) -> bool:
-    return schedule.last_date_ms > wall_ms + MAX_CLOCK_SKEW_MS
+    return schedule.last_wall_ms > wall_ms + MAX_CLOCK_SKEW_MS
 
 
 def _fire_command(task: Task, schedule: Schedule, wall_ms: int) -> Fire | None:
     """Return a schedule's Fire command, or None if it is not due under this leader's time zone rules."""
-    cron, zone, last_ms = task.spec.cron, task.spec.zone, schedule.last_date_ms
+    cron, zone, last_ms = task.spec.cron, task.spec.zone, schedule.last_wall_ms
 
     def next_ms(after_ms: int) -> int:
         return next(fire_times(cron, zone, after_ms))

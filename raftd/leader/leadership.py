@@ -138,7 +138,7 @@ class Leadership:
             asyncio.get_running_loop().call_later(min(cooldown_ms, LEASE_CHECK_MS) / 1000, self._end_cooldown)
         is_idle = not indexes.pending_count and not indexes.count(TaskState.RUNNING)
         if (next_key := indexes.schedules.first) is not None:
-            wall_ms = self._member.cluster_clock.date_ms()
+            wall_ms = self._member.cluster_clock.wall_ms()
             is_idle = is_idle and key_order(next_key) > wall_ms + 3 * IDLE_LEASE_CHECK_MS
             if now_ms >= self._next_schedule_ms:
                 self._next_schedule_ms = now_ms + SCHEDULE_CHECK_MS

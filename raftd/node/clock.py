@@ -83,7 +83,7 @@ class ClusterClock:
         """Return the cluster time. On a follower it trails by the replication latency."""
         return (self._last_ms or START_MS) + self._clock.monotonic_ms() - self._observed_at_ms
 
-    def date_ms(self) -> int:
+    def wall_ms(self) -> int:
         """Return the local wall-clock time, which is used for display and cron schedules."""
         return self._clock.wall_ms()
 

@@ -459,10 +459,10 @@ class Proposer:
     def _encode(self, batch: Sequence[Proposal]) -> bytes:
         commands = tuple(command for proposal in batch for command in proposal.commands)
         self._timestamp_ms = self._cluster_clock.now_ms()
-        date_ms = max(0, self._cluster_clock.date_ms())
+        wall_ms = max(0, self._cluster_clock.wall_ms())
         formats = [command.format for command in commands if isinstance(command, UseFormat)]
         version = max([self._machine.state.format, *formats])
-        header = Header(self._timestamp_ms, self._random_u64(), version, date_ms=date_ms)
+        header = Header(self._timestamp_ms, self._random_u64(), version, wall_ms=wall_ms)
         return encode_batch(Batch(header, commands))
 
     def _append(self, batch: Sequence[Proposal], data: bytes) -> None:

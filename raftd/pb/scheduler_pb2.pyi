@@ -2242,14 +2242,14 @@ class ReadInfo(_message.Message):
     SERVED_BY_FIELD_NUMBER: _builtins.int
     LEADER_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
-    DATE_MS_FIELD_NUMBER: _builtins.int
+    WALL_MS_FIELD_NUMBER: _builtins.int
     stale: _builtins.bool
     """the response may be missing recent changes"""
     applied_index: _builtins.int
     served_by: _builtins.str
     leader: _builtins.str
     term: _builtins.int
-    date_ms: _builtins.int
+    wall_ms: _builtins.int
     """when the read was served, on the same clock as the other timestamps in the response"""
     def __init__(
         self,
@@ -2259,11 +2259,11 @@ class ReadInfo(_message.Message):
         served_by: _builtins.str = ...,
         leader: _builtins.str = ...,
         term: _builtins.int = ...,
-        date_ms: _builtins.int = ...,
+        wall_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "date_ms", b"date_ms", "leader", b"leader", "served_by", b"served_by", "stale", b"stale", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "leader", b"leader", "served_by", b"served_by", "stale", b"stale", "term", b"term", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -51,7 +51,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import pack, unpack
-from raftd.scheduler.state.wall_clock import Dates
+from raftd.scheduler.state.wall_clock import WallClock
 from raftd.spec.arrays import ArraySpec, Parameter, Value
 from raftd.spec.encoding import Record, SparseRecord
 from raftd.spec.records import Backoff, BlobRef, FencingToken
@@ -73,7 +73,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "outputs inputs": (f"log digest {STORAGE_STEPS} packed {CLIENT_STEPS}"),
         "backoff resources grace_ms cron zone stdout stderr": f"log digest {STORAGE_STEPS} packed {CLIENT_STEPS}",
         "payload delay_ms complete_output": f"log digest {STORAGE_STEPS} packed",
-        "schedule_id scheduled_date_ms paused": f"log {STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "schedule_id scheduled_wall_ms paused": f"log {STORAGE_STEPS} packed {CLIENT_STEPS}",
         "program shell payload_ref received": f"log {STORAGE_STEPS} packed",
     },
     Task: {
@@ -269,7 +269,7 @@ def test_every_command_is_decoded_unchanged() -> None:
         for name in field_names(command):
             hint = typing.get_type_hints(command)[name]
             changed = replace(value, **{name: different_value(hint, getattr(value, name))})
-            batch = commands.Batch(commands.Header(5, 6, date_ms=7), (changed,))
+            batch = commands.Batch(commands.Header(5, 6, wall_ms=7), (changed,))
             assert decode_batch(encode_batch(batch)) == batch, f"{command.__name__}.{name}"
 
 
@@ -363,9 +363,9 @@ def through_packing(task: Task) -> object:
 
 def through_api(record: Any) -> Any:
     return (
-        encode_job(record, Dates(), TaskSpec("noop"))
+        encode_job(record, WallClock(), TaskSpec("noop"))
         if isinstance(record, Job)
-        else encode_task(record, Dates())
+        else encode_task(record, WallClock())
     )
 
 

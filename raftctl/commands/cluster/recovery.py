@@ -64,7 +64,7 @@ async def recover(
         with interrupts.interruptible():
             stdout = run_raftd(*arguments)
     report = json.loads(stdout)
-    report["last_at"] = format_iso(report.pop("last_date_ms"))
+    report["last_at"] = format_iso(report.pop("last_wall_ms"))
     emit(options, report, [] if dry_run else [str(into)], lambda: report["text"])
     if not dry_run:
         notify(options, f"try: raftctl cluster up {directory.name}-2 --from {shlex.quote(str(into))}")

@@ -84,7 +84,7 @@ def report_schedules(options: GlobalOptions, submitted: Iterable[tuple[Submissio
         if submission.cron:
             zone = submission.zone or cron.local_zone()
             dates_ms = islice(cron.fire_times(submission.cron, zone, now_ms()), 3)
-            dates = ", ".join(cron.format_timestamp(date_ms, zone) for date_ms in dates_ms)
+            dates = ", ".join(cron.format_timestamp(wall_ms, zone) for wall_ms in dates_ms)
             output.notify(options, f"{task_id} is scheduled in time zone {zone}: {dates}, ...")
 
 

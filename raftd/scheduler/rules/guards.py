@@ -40,7 +40,7 @@ _UINT32 = range(1 << 32)
 
 def guard_spec(spec: TaskSpec) -> Rejection | None:
     """Check that a spec can be indexed, placed and sent to executors and clients."""
-    if spec.received or spec.schedule_id is not None or spec.scheduled_date_ms or spec.paused:
+    if spec.received or spec.schedule_id is not None or spec.scheduled_wall_ms or spec.paused:
         return Rejection("invalid_request", "schedule, pause and received-file fields are read-only")
     if spec.retries not in _UINT32 or spec.grace_ms not in _UINT32:
         return Rejection("invalid_request", "retries and the grace period must be unsigned 32-bit integers")
@@ -79,7 +79,7 @@ def guard_schedule(command: Submit) -> Rejection | None:
     if schedule is None:
         well_formed = not command.spec.cron
     else:
-        earliest_ms = min(schedule.last_date_ms, schedule.next_date_ms, schedule.run_date_ms)
+        earliest_ms = min(schedule.last_wall_ms, schedule.next_wall_ms, schedule.run_wall_ms)
         well_formed = bool(command.spec.cron) and command.array is None and earliest_ms >= 0
     if well_formed:
         return None

@@ -75,8 +75,8 @@ def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, schedule: S
         timing = previous if (spec.cron, spec.zone) == (task.spec.cron, task.spec.zone) else schedule
         schedule = replace(
             previous,
-            last_date_ms=timing.last_date_ms,
-            next_date_ms=timing.next_date_ms,
+            last_wall_ms=timing.last_wall_ms,
+            next_wall_ms=timing.next_wall_ms,
             invitation=schedule.invitation,
             submitted_by=schedule.submitted_by,
             submitted_on=schedule.submitted_on,
@@ -104,7 +104,7 @@ def validate_run_now(ctx: ApplyContext, task: Task, schedule: Schedule) -> Rejec
 
 def run_now(ctx: ApplyContext, task: Task, schedule: Schedule, request_id: str) -> int:
     """Trigger a schedule manually, even if paused, and return the run's id. Its fire times are unchanged."""
-    now_ms = max(0, ctx.state.dates.date_ms(ctx.now_ms))
+    now_ms = max(0, ctx.state.wall_clock.wall_ms(ctx.now_ms))
     return _add_run(
         ctx, task, replace(schedule, last_run_by_hand=True), request_id, now_ms, "because of a retry"
     )
@@ -115,7 +115,7 @@ def _add_run(ctx: ApplyContext, task: Task, sched: Schedule, request_id: str, at
     ctx.state.next_task_id += 1
     sched = replace(sched, last_run=run_id, last_run_state=None)
     _update(ctx, task, sched, TaskChange.FIRED, f"t{run_id} runs {cause}")
-    spec = replace(task.spec, cron="", zone="", schedule_id=task.id, scheduled_date_ms=at_ms, paused=False)
+    spec = replace(task.spec, cron="", zone="", schedule_id=task.id, scheduled_wall_ms=at_ms, paused=False)
     add_task(ctx, spec, request_id, run_id)
     return run_id
 
@@ -144,15 +144,15 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
     if command.error:
         finish_pending(ctx, task, TaskState.FAILED, Reason.of(ReasonCode.INVALID_SCHEDULE, command.error))
         return Affected(1, TaskState.FAILED)
-    sched = replace(prev, last_date_ms=command.date_ms, next_date_ms=command.next_date_ms)
-    when = format_utc(command.date_ms)
+    sched = replace(prev, last_wall_ms=command.wall_ms, next_wall_ms=command.next_wall_ms)
+    when = format_utc(command.wall_ms)
     if command.is_reset:
-        history = tuple(dict.fromkeys((*prev.used_dates_ms, prev.run_date_ms)))[-_MAX_FIRE_HISTORY:]
-        msg = f"last fire time {format_utc(prev.last_date_ms)} is ahead of the leader's clock; continuing from {when}"
-        _update(ctx, task, replace(sched, used_dates_ms=history), TaskChange.RESET, msg)
+        history = tuple(dict.fromkeys((*prev.used_wall_times_ms, prev.run_wall_ms)))[-_MAX_FIRE_HISTORY:]
+        msg = f"last fire time {format_utc(prev.last_wall_ms)} is ahead of the leader's clock; continuing from {when}"
+        _update(ctx, task, replace(sched, used_wall_times_ms=history), TaskChange.RESET, msg)
     elif task.spec.paused:
         _update(ctx, task, sched, TaskChange.SKIPPED, f"skipped {when}: the schedule is paused")
-    elif command.date_ms in prev.used_dates_ms:
+    elif command.wall_ms in prev.used_wall_times_ms:
         _update(ctx, task, sched, TaskChange.SKIPPED, f"skipped {when}: already ran before the reset")
     else:
         msg = f"for {when}"
@@ -160,27 +160,27 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
             msg += (
                 f"; missed runs coalesced: {command.merged}{' or more' * (command.merged >= MAX_COALESCED)}"
             )
-        sched = replace(sched, run_date_ms=command.date_ms, last_run_by_hand=False)
+        sched = replace(sched, run_wall_ms=command.wall_ms, last_run_by_hand=False)
         # Use a separate request id, or evicting the run would also evict the schedule's request record.
         request_id = f"{task.request_id}@{when}"
-        _add_run(ctx, task, sched, request_id, command.date_ms, msg)
+        _add_run(ctx, task, sched, request_id, command.wall_ms, msg)
     return Affected(1, TaskState.SCHEDULED)
 
 
 def _validate_fire(ctx: ApplyContext, schedule: Schedule, command: Fire) -> str:
-    if command.seen_date_ms != schedule.last_date_ms:
+    if command.seen_wall_ms != schedule.last_wall_ms:
         return "its last fire time has changed"
     if command.error:
         return ""
-    if min(command.date_ms, command.next_date_ms) < 0:
+    if min(command.wall_ms, command.next_wall_ms) < 0:
         return "the fire time is before 1970"
     if command.is_reset:
         return (
             ""
-            if schedule.last_date_ms > command.date_ms + MAX_CLOCK_SKEW_MS
+            if schedule.last_wall_ms > command.wall_ms + MAX_CLOCK_SKEW_MS
             else "its last fire time is too close for a reset"
         )
-    if command.date_ms <= schedule.last_date_ms:
+    if command.wall_ms <= schedule.last_wall_ms:
         return "the fire time is not after the last one"
     if _is_unauthorized(ctx, schedule):
         return "its invitation has expired"

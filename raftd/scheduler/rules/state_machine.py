@@ -205,8 +205,8 @@ class StateMachine:
         self._advance(index)
         state, header = self.state, batch.header
         time_ms = min(header.cluster_time_ms, MAX_TIME_MS)
-        if header.date_ms:
-            state.add_clock_reading(time_ms, min(header.date_ms, MAX_TIME_MS))
+        if header.wall_ms:
+            state.add_clock_sample(time_ms, min(header.wall_ms, MAX_TIME_MS))
         state.advance_clock(time_ms)
         ctx = ApplyContext(state, index, header.random_u64)
         replies = ctx.replies

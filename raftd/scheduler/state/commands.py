@@ -44,14 +44,14 @@ class Header(Record):
         random_u64: the seed for retry jitter.
         format: the entry's format (``raftd.base.formats``). A node halts on an unknown format rather than guess.
         release: the raftd version that wrote the entry (``raftd.base.formats.release_number``).
-        date_ms: the leader's wall clock in Unix milliseconds, for display only; 0 if unknown.
+        wall_ms: the leader's wall clock in Unix milliseconds, for display only; 0 if unknown.
     """
 
     cluster_time_ms: int
     random_u64: int
     format: int = FORMAT
     release: int = RELEASE
-    date_ms: int = 0
+    wall_ms: int = 0
 
 
 class RegisterNode(Record, tag=1):
@@ -224,17 +224,17 @@ class Fire(Record, tag=28):
     """Trigger a scheduled run. Fire times are in Unix milliseconds.
 
     Attributes:
-        seen_date_ms: compare-and-swap guard; the command is rejected unless this is still the last fire time.
-        date_ms, next_date_ms: the most recent fire time, which the run is for, and the following one.
+        seen_wall_ms: compare-and-swap guard; the command is rejected unless this is still the last fire time.
+        wall_ms, next_wall_ms: the most recent fire time, which the run is for, and the following one.
         merged: the number of earlier occurrences that were missed.
-        is_reset: instead of creating a run, rewind a last fire time that is far in the future to ``date_ms``.
+        is_reset: instead of creating a run, rewind a last fire time that is far in the future to ``wall_ms``.
         error: instead of creating a run, fail the schedule because of this parse error.
     """
 
     task_id: int
-    seen_date_ms: int
-    date_ms: int = 0
-    next_date_ms: int = 0
+    seen_wall_ms: int
+    wall_ms: int = 0
+    next_wall_ms: int = 0
     merged: int = 0
     is_reset: bool = False
     error: str = ""

@@ -17,7 +17,7 @@ from raftd.scheduler.state.model import (
     Task,
 )
 from raftd.scheduler.state.tables import PackedTask
-from raftd.scheduler.state.wall_clock import Dates
+from raftd.scheduler.state.wall_clock import WallClock
 from raftd.spec.encoding import Record
 from raftd.spec.settings import Settings
 
@@ -49,7 +49,7 @@ class Head(Record):
     kinds: tuple[str, ...]
     members: tuple[MemberRecord, ...]
     removed_stores: tuple[int, ...]
-    dates: Dates
+    wall_clock: WallClock
     invitations: tuple[Invitation, ...]
     format: int
     keys: Keys

@@ -27,65 +27,65 @@ JUMP_MS = 300_000
 The match need not be exact, because a cluster outage in between increases the offset by its duration.
 """
 
-EARLIEST_DATE_MS = 1_735_689_600_000
+EARLIEST_WALL_MS = 1_735_689_600_000
 """2025-01-01, which predates raftd. An earlier timestamp implies an unset clock."""
 
 
-_LATEST_DATE_S = 253_402_300_799  # the end of the year 9999
+_LATEST_WALL_S = 253_402_300_799  # the end of the year 9999
 
 
-def format_utc(date_ms: int) -> str:
+def format_utc(wall_ms: int) -> str:
     """Format Unix milliseconds like ``2026-01-31T01:30:00Z``. Frozen: the request ids of scheduled runs contain it."""
-    return datetime.fromtimestamp(min(max(date_ms // 1000, 0), _LATEST_DATE_S), UTC).strftime(
+    return datetime.fromtimestamp(min(max(wall_ms // 1000, 0), _LATEST_WALL_S), UTC).strftime(
         "%Y-%m-%dT%H:%M:%SZ"
     )
 
 
-class Reading(Record):
+class ClockSample(Record):
     """A clock sample: at cluster time ``time_ms``, the wall clock read ``time_ms + offset_ms`` (Unix milliseconds)."""
 
     time_ms: int
     offset_ms: int
 
     @property
-    def date_ms(self) -> int:
+    def wall_ms(self) -> int:
         """The sampled wall-clock time."""
         return self.time_ms + self.offset_ms
 
 
-class Dates(Record):
+class WallClock(Record):
     """A piecewise mapping from cluster time to wall-clock time.
 
     Attributes:
-        readings: sorted by cluster time.
+        samples: sorted by cluster time.
     """
 
-    readings: tuple[Reading, ...] = ()
+    samples: tuple[ClockSample, ...] = ()
 
-    def date_ms(self, time_ms: int) -> int:
+    def wall_ms(self, time_ms: int) -> int:
         """Convert a cluster time to Unix milliseconds. The sentinel 0 ("not yet") maps to 0."""
-        if not time_ms or not self.readings:
+        if not time_ms or not self.samples:
             return time_ms
-        reading = self.readings[-1]
-        if reading.time_ms > time_ms:
-            reading = next((r for r in reversed(self.readings) if r.time_ms <= time_ms), self.readings[0])
-        return max(1, time_ms + reading.offset_ms)
+        sample = self.samples[-1]
+        if sample.time_ms > time_ms:
+            sample = next((r for r in reversed(self.samples) if r.time_ms <= time_ms), self.samples[0])
+        return max(1, time_ms + sample.offset_ms)
 
-    def with_reading(self, time_ms: int, date_ms: int) -> Dates:
-        """Return the mapping after observing wall-clock time ``date_ms`` at cluster time ``time_ms``."""
-        sample = Reading(time_ms, date_ms - time_ms)
-        if self.readings and abs(self.readings[-1].offset_ms - sample.offset_ms) < JITTER_MS:
+    def with_sample(self, time_ms: int, wall_ms: int) -> WallClock:
+        """Return the mapping after observing wall-clock time ``wall_ms`` at cluster time ``time_ms``."""
+        sample = ClockSample(time_ms, wall_ms - time_ms)
+        if self.samples and abs(self.samples[-1].offset_ms - sample.offset_ms) < JITTER_MS:
             return self
-        readings = self.readings
-        if readings and (readings[-1].date_ms >= EARLIEST_DATE_MS) != (date_ms >= EARLIEST_DATE_MS):
-            if date_ms < EARLIEST_DATE_MS:
+        samples = self.samples
+        if samples and (samples[-1].wall_ms >= EARLIEST_WALL_MS) != (wall_ms >= EARLIEST_WALL_MS):
+            if wall_ms < EARLIEST_WALL_MS:
                 return self
-            readings = ()
-        if len(readings) > 1:
-            baseline, latest = readings[-2:]
+            samples = ()
+        if len(samples) > 1:
+            baseline, latest = samples[-2:]
             reverted = abs(baseline.offset_ms - sample.offset_ms) < JUMP_MS
             if reverted and abs(latest.offset_ms - sample.offset_ms) >= JUMP_MS:
-                readings = readings[:-1]
-        if readings and abs(readings[-1].offset_ms - sample.offset_ms) < JITTER_MS:
-            return Dates(readings)
-        return Dates((*readings, sample)[-MAX_READINGS:])
+                samples = samples[:-1]
+        if samples and abs(samples[-1].offset_ms - sample.offset_ms) < JITTER_MS:
+            return WallClock(samples)
+        return WallClock((*samples, sample)[-MAX_READINGS:])

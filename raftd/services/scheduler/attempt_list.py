@@ -12,7 +12,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.model import Attempt, Task
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import as_task
-from raftd.scheduler.state.wall_clock import Dates
+from raftd.scheduler.state.wall_clock import WallClock
 
 ATTEMPTS_PER_MESSAGE = 5_000
 
@@ -25,7 +25,7 @@ _COLUMNS = (
 
 async def list_attempts(state: State) -> AsyncIterator[pb.ListAttemptsResponse]:
     """Stream all started attempts in task order."""
-    rows, next_index = _BatchBuilder(state.dates), state.applied_index + 1
+    rows, next_index = _BatchBuilder(state.wall_clock), state.applied_index + 1
     for chunk in state.tasks.freeze():
         for record in chunk.values():
             task = as_task(record)
@@ -38,10 +38,10 @@ async def list_attempts(state: State) -> AsyncIterator[pb.ListAttemptsResponse]:
 
 
 class _BatchBuilder:
-    """Accumulates rows for the next response. ``dates`` converts cluster time to wall-clock time."""
+    """Accumulates rows for the next response. ``wall_clock`` converts cluster time to wall-clock time."""
 
-    def __init__(self, dates: Dates) -> None:
-        self._dates = dates
+    def __init__(self, wall_clock: WallClock) -> None:
+        self._wall_clock = wall_clock
         self._rows: list[tuple[int, ...]] = []
         self._strings: dict[str, int] = {}
         """Maps each string to its index in the string table, which the client builds incrementally."""
@@ -62,7 +62,7 @@ class _BatchBuilder:
         started_ms, finished_ms = attempt.started_at_ms or attempt.occupied_at_ms, attempt.finished_at_ms
         if not started_ms:
             return
-        to_wall_ms, strings = self._dates.date_ms, self._strings
+        to_wall_ms, strings = self._wall_clock.wall_ms, self._strings
         finished_at_ms = to_wall_ms(finished_ms)
         self._rows.append(
             (

@@ -45,7 +45,7 @@ class ClusterView(MemberService):
             served_by=self._member.local.name,
             leader=self._member.members.name_of(status.leader),
             term=status.term,
-            date_ms=self._member.state.dates.date_ms(self._member.cluster_clock.now_ms()),
+            wall_ms=self._member.state.wall_clock.wall_ms(self._member.cluster_clock.now_ms()),
         )
 
     def build_status(self, stale: bool, recent_count: int) -> pb.StatusResponse:
@@ -93,7 +93,7 @@ class ClusterView(MemberService):
         )
 
     def _encode_tasks(self, tasks: Iterable[Task]) -> list[pb.Task]:
-        return encode_page(map(redact, tasks), LIST_BYTES, self._member.state.dates)[0]
+        return encode_page(map(redact, tasks), LIST_BYTES, self._member.state.wall_clock)[0]
 
     def explain_task(self, task: Task, stale: bool) -> pb.ExplainResponse:
         """Explain a task's current state. On the leader, this accounts for unreachable executors."""
@@ -110,7 +110,7 @@ class ClusterView(MemberService):
         )
         if attempt and (progress := self._progress(attempt)) and progress.uploading:
             info = replace(info, cause=f"{info.cause}; it is storing a result: {progress.fraction:.0%} sent")
-        return encode_explanation(info, self.read_info(stale), state.dates)
+        return encode_explanation(info, self.read_info(stale), state.wall_clock)
 
     def _progress(self, attempt: Attempt) -> AttemptProgress | None:
         session = self._member.leadership.sessions.session(attempt.node)
@@ -235,7 +235,7 @@ class ClusterView(MemberService):
                 row.gpus, row.gpus_free = len(gpus), free.milli_gpus / WHOLE_GPU
             row.kinds.extend(node.kinds)
             row.labels.update(dict(node.all_labels))
-            row.drain_deadline_ms = self._member.state.dates.date_ms(node.drain_deadline_ms)
+            row.drain_deadline_ms = self._member.state.wall_clock.wall_ms(node.drain_deadline_ms)
             row.prefetched = sum(map(len, node.prefetched))
             if (ttl_ms := self._lease_ttl_ms(node)) is not None:
                 row.lease_remaining_ms = ttl_ms

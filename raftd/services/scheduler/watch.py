@@ -12,7 +12,7 @@ from raftd.codec.api import encode_change
 from raftd.node.change_feed import ALL_CHANGES, Change, Page, Topic, change_topics
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.replies import TaskChanged
-from raftd.scheduler.state.wall_clock import Dates
+from raftd.scheduler.state.wall_clock import WallClock
 from raftd.services import ownership
 
 WATCH_BYTES = 1024 * 1024
@@ -36,7 +36,9 @@ class WatchFanout:
         self._cache_bytes = 0
         self._paused_count = 0
 
-    def responses(self, page: Page, topics: frozenset[Topic], dates: Dates) -> Iterator[pb.WatchResponse]:
+    def responses(
+        self, page: Page, topics: frozenset[Topic], wall_clock: WallClock
+    ) -> Iterator[pb.WatchResponse]:
         """Filter and redact a page for the caller, and yield it as size-limited responses.
 
         If an entry's changes span several responses, ``next_index`` stays at that entry, so a reconnecting client
@@ -51,7 +53,7 @@ class WatchFanout:
                 yield _merge_responses(data, change.index, gap)
                 data, gap = bytearray(), False
             hidden = restricted and isinstance(change, TaskChanged) and ownership.is_hidden(change.task.spec)
-            data += (self._cache.get((id(change), hidden)) or self._encode(change, hidden, dates))[1]
+            data += (self._cache.get((id(change), hidden)) or self._encode(change, hidden, wall_clock))[1]
         if data or gap:
             yield _merge_responses(data, page.next_index, gap)
 
@@ -65,7 +67,7 @@ class WatchFanout:
             if not self._paused_count:  # all watchers have usually sent the cached changes by now
                 self._cache, self._cache_bytes = {}, 0
 
-    def _encode(self, change: Change, is_hidden: bool, dates: Dates) -> tuple[Change, bytes]:
+    def _encode(self, change: Change, is_hidden: bool, wall_clock: WallClock) -> tuple[Change, bytes]:
         if self._cache_bytes > _MAX_CACHE_BYTES:
             self._cache, self._cache_bytes = {}, 0
         visible = change
@@ -73,7 +75,7 @@ class WatchFanout:
             visible = TaskChanged(
                 change.index, change.time_ms, change.change, ownership.redact(change.task), change.node
             )
-        data = pb.WatchResponse(changes=[encode_change(visible, dates)]).SerializeToString()
+        data = pb.WatchResponse(changes=[encode_change(visible, wall_clock)]).SerializeToString()
         self._cache_bytes += len(data) + _CHANGE_BYTES
         entry = self._cache[id(change), is_hidden] = change, data
         return entry

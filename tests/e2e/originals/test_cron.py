@@ -24,7 +24,7 @@ from tests.e2e.originals.cron_cases import (
 
 def our_times(fields: str, start: str) -> str:
     dates_ms = fire_times(fields, ZONE, int(datetime.fromisoformat(start).timestamp()) * 1000)
-    return format_times(date_ms // 1000 for date_ms in islice(dates_ms, COUNT))
+    return format_times(wall_ms // 1000 for wall_ms in islice(dates_ms, COUNT))
 
 
 @pytest.mark.parametrize(("fields", "start", "times"), MATCHING_CASES)

@@ -185,7 +185,7 @@ def test_how_long_ago_something_was_does_not_depend_on_the_clock_of_this_machine
     later_ms = cluster.tasks["t1"].submitted_at_ms + 120_000
     for method in ("Get", "List"):
         cluster.nodes["n1"].response_hooks[method] = lambda response: setattr(
-            response.read, "date_ms", later_ms
+            response.read, "wall_ms", later_ms
         )
     for words in (("task", "info", "t1"), ("task", "list")):
         assert "2m00s ago" in shell(*words).out

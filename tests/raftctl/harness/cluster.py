@@ -360,7 +360,7 @@ class ThreadedCluster:
 
         def encode() -> dict[str, pb.Task]:
             state = self._state
-            return {f"t{task.id}": encode_task(task, state.dates) for task in state.tasks.values()}
+            return {f"t{task.id}": encode_task(task, state.wall_clock) for task in state.tasks.values()}
 
         return self.call(encode)
 

@@ -46,7 +46,7 @@ class KilledCluster:
                 1,
                 index,
                 EntryType.NORMAL,
-                encode_batch(Batch(Header(START_MS, 0, date_ms=DATE_MS), (command,))),
+                encode_batch(Batch(Header(START_MS, 0, wall_ms=DATE_MS), (command,))),
             )
             for index, command in enumerate(commands, 2)
         ]

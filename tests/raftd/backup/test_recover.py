@@ -36,7 +36,7 @@ def cluster(tmp_path: Path) -> KilledCluster:
 def test_one_disk_of_three_is_enough(cluster: KilledCluster) -> None:
     found = cluster.recover(1)
     last = cluster.entries[-1].index
-    assert (found.index, found.commit_index, found.last_date_ms) == (last, last - 1, DATE_MS)
+    assert (found.index, found.commit_index, found.last_wall_ms) == (last, last - 1, DATE_MS)
     assert (found.counts.pending, found.lost_nodes, found.tasks_without_files) == (
         SUBMITTED,
         ("n2", "n3"),

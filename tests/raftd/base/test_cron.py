@@ -27,8 +27,8 @@ def test_the_dates_are_the_same_from_each_minute_of_a_night_on_which_clocks_chan
     expected = [ms(f"{night}T{time}Z") for time in in_utc.split()]
     end_ms = ms(f"{night}T03:00Z")
     for now_ms in range(ms(f"{night}T00:00Z") - 1_800_000, end_ms, 60_000):
-        found = takewhile(lambda date_ms: date_ms < end_ms, fire_times(cron, BERLIN, now_ms))
-        assert list(found) == [date_ms for date_ms in expected if date_ms > now_ms]
+        found = takewhile(lambda wall_ms: wall_ms < end_ms, fire_times(cron, BERLIN, now_ms))
+        assert list(found) == [wall_ms for wall_ms in expected if wall_ms > now_ms]
 
 
 @pytest.mark.parametrize(

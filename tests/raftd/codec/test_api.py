@@ -14,18 +14,18 @@ from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import GraphEdge, GraphTask
 from raftd.scheduler.state.model import Attempt, Condition, Dependency, TaskSpec, TaskState
-from raftd.scheduler.state.wall_clock import Dates
+from raftd.scheduler.state.wall_clock import WallClock
 from raftd.spec.file_names import RUNTIME_ENV_VARIABLE
 from raftd.spec.records import FencingToken
 from tests.raftd.scheduler.world import SchedulerWorld, graph, submission
 
-DATES = Dates()
+DATES = WallClock()
 
 
 def test_the_duration_of_an_attempt_is_right_after_a_change_of_the_leaders_date() -> None:
-    dates = Dates().with_reading(1_000, 2_000_000).with_reading(5_000, 99_000_000)
+    wall_clock = WallClock().with_sample(1_000, 2_000_000).with_sample(5_000, 99_000_000)
     attempt = Attempt(1, "n1", 0, 1, FencingToken(1, 1), 2_000, started_at_ms=2_000, finished_at_ms=6_000)
-    message = encode_attempt(attempt, dates)
+    message = encode_attempt(attempt, wall_clock)
     assert (message.occupied_at_ms, message.finished_at_ms) == (2_001_000, 99_001_000)
     assert message.finished_at_ms - message.started_at_ms == 4_000
 

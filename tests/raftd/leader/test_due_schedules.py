@@ -37,9 +37,9 @@ HOUR = 60 * MINUTE
 NOON = ms("2027-01-04T12:00Z")
 
 
-def new_schedule(cron: str, date_ms: int = NOON, invitation: str = "", **fields: Any) -> Submit:
+def new_schedule(cron: str, wall_ms: int = NOON, invitation: str = "", **fields: Any) -> Submit:
     spec = TaskSpec("noop", cron=cron, **fields)
-    first = Schedule(date_ms, next(fire_times(cron, spec.zone, date_ms)), invitation)
+    first = Schedule(wall_ms, next(fire_times(cron, spec.zone, wall_ms)), invitation)
     return replace(submission("schedule", spec), schedule=first, payload_locations=("n1",))
 
 
@@ -47,18 +47,18 @@ class CronWorld(SchedulerWorld):
     """A world with the schedule t1.
 
     Attributes:
-        dates: the dates of its runs so far.
+        wall_clock: the dates of its runs so far.
         events: its events and their messages.
     """
 
     def __init__(self, command: Submit) -> None:
         super().__init__(["n1"])
         self.accept(command)
-        self.dates: list[int] = []
+        self.wall_clock: list[int] = []
         self.events: list[tuple[str, str]] = []
 
-    def due(self, date_ms: int) -> list[Command]:
-        return list(due_commands(self.state, date_ms, self.now_ms, frozenset()))
+    def due(self, wall_ms: int) -> list[Command]:
+        return list(due_commands(self.state, wall_ms, self.now_ms, frozenset()))
 
     def commit(self, commands: list[Command], *, ends: bool = True) -> None:
         """Apply commands. With ``ends``, immediately finish and purge the run that they create."""
@@ -69,15 +69,15 @@ class CronWorld(SchedulerWorld):
             if change.task.id == 1:
                 self.events.append((change.change, change.message))
             else:
-                self.dates.append(change.task.spec.scheduled_date_ms)
+                self.wall_clock.append(change.task.spec.scheduled_wall_ms)
                 if ends:
                     self.cancel(change.task.id)
                     self.do(Purge((change.task.id,)))
 
     def tick(self, *dates_ms: int, ends: bool = True) -> None:
         """Run a leader's planner at each of these wall-clock times."""
-        for date_ms in dates_ms:
-            self.commit(self.due(date_ms), ends=ends)
+        for wall_ms in dates_ms:
+            self.commit(self.due(wall_ms), ends=ends)
 
     @property
     def merged(self) -> int:
@@ -103,7 +103,7 @@ def test_a_paused_schedule_skips_its_times() -> None:
     assert "paused" in explain(world.state, world.task(1), world.now_ms).summary
     world.do(SetPaused(False, 1))
     world.tick(NOON + 2 * MINUTE + 5, NOON + 3 * MINUTE)
-    assert (world.dates, world.merged) == ([NOON + 3 * MINUTE], 0)
+    assert (world.wall_clock, world.merged) == ([NOON + 3 * MINUTE], 0)
 
 
 def test_times_that_pass_during_a_run_become_one_run_after_it() -> None:
@@ -113,7 +113,7 @@ def test_times_that_pass_during_a_run_become_one_run_after_it() -> None:
     assert "t2" in explain(world.state, world.task(1), world.now_ms).summary
     world.run(2)
     world.tick(NOON + 4 * MINUTE + 5, NOON + 4 * MINUTE + 6)
-    assert (world.dates, world.merged) == ([NOON + MINUTE, NOON + 4 * MINUTE], 2)
+    assert (world.wall_clock, world.merged) == ([NOON + MINUTE, NOON + 4 * MINUTE], 2)
 
 
 @pytest.mark.parametrize("missed", [MAX_COALESCED, MAX_COALESCED + 1, MAX_COALESCED + 2, 10**8])
@@ -141,9 +141,9 @@ def test_leaders_whose_clocks_differ_and_late_commands_give_each_time_one_run_or
     for now_ms in range(NOON, NOON + 10 * HOUR, 5 * MINUTE):
         proposed += world.due(now_ms + random.choice((0, 0, 900, -7 * MINUTE, 4 * MINUTE, -2 * HOUR)))
         world.commit([random.choice(proposed[-4:]) for _ in range(random.randrange(3)) if proposed])
-    assert len(world.dates) > 10
-    assert world.dates == sorted(set(world.dates))
-    assert len(world.dates) + world.merged == (world.dates[-1] - NOON) // MINUTE
+    assert len(world.wall_clock) > 10
+    assert world.wall_clock == sorted(set(world.wall_clock))
+    assert len(world.wall_clock) + world.merged == (world.wall_clock[-1] - NOON) // MINUTE
 
 
 @pytest.mark.parametrize(("night", "date"), [(SPRING, "01:00"), (AUTUMN, "00:30")])
@@ -151,7 +151,7 @@ def test_a_time_that_is_skipped_or_repeated_when_clocks_change_gets_one_run(nigh
     start_ms = ms(f"{night}T00:00Z") - 2 * HOUR
     world = CronWorld(new_schedule("30 2 * * *", start_ms, zone=BERLIN))
     world.tick(*range(start_ms, start_ms + 8 * HOUR, MINUTE))
-    assert world.dates == [ms(f"{night}T{date}Z")]
+    assert world.wall_clock == [ms(f"{night}T{date}Z")]
 
 
 def test_after_a_clock_that_was_far_ahead_the_schedule_goes_on_without_the_date_of_that_run() -> None:
@@ -159,15 +159,15 @@ def test_after_a_clock_that_was_far_ahead_the_schedule_goes_on_without_the_date_
     world.tick(NOON + 4 * HOUR)
     assert not world.due(NOON + HOUR), "three hours ahead are not too many"
     world.tick(NOON + 5)
-    assert (world.events[-1][0], len(world.dates)) == ("reset", 1)
+    assert (world.events[-1][0], len(world.wall_clock)) == ("reset", 1)
     world.tick(*range(NOON, NOON + 6 * HOUR, HOUR))
-    assert [(date_ms - NOON) // HOUR for date_ms in world.dates] == [4, 1, 2, 3, 5]
+    assert [(wall_ms - NOON) // HOUR for wall_ms in world.wall_clock] == [4, 1, 2, 3, 5]
 
 
 def test_a_leader_whose_clock_was_never_set_does_not_cause_a_second_run() -> None:
     world = CronWorld(new_schedule("0 13 * * *"))
     world.tick(NOON + HOUR, 5_000, NOON + 2 * HOUR, NOON + 25 * HOUR)
-    assert world.dates == [NOON + HOUR, NOON + 25 * HOUR]
+    assert world.wall_clock == [NOON + HOUR, NOON + 25 * HOUR]
 
 
 def test_a_schedule_that_the_leader_cannot_read_fails_with_the_reason() -> None:
@@ -184,7 +184,7 @@ def test_a_run_is_created_although_the_queue_is_full_and_finds_the_payload_of_it
     world.do(SetSettings((("max_queue", 1),)))
     world.submit()
     world.tick(NOON + MINUTE, NOON + 2 * MINUTE)
-    assert len(world.dates) == 2
+    assert len(world.wall_clock) == 2
     assert world.state.blob(payload.digest) is not None
     world.cancel(1)
     world.do(Purge((1,)))
@@ -213,7 +213,7 @@ def test_a_schedule_ends_with_its_invitation_even_if_the_name_is_invited_again()
     world.do(Invite("anna", "submitter", b"\1" * 32))
     world.commit(late)
     world.tick(NOON)
-    assert (world.task(1).state, world.dates) == (TaskState.CANCELLED, [])
+    assert (world.task(1).state, world.wall_clock) == (TaskState.CANCELLED, [])
 
 
 def test_a_restored_schedule_waits_for_an_uncordoned_node_and_can_still_be_withdrawn() -> None:
@@ -223,7 +223,7 @@ def test_a_restored_schedule_waits_for_an_uncordoned_node_and_can_still_be_withd
     assert not world.due(NOON + HOUR)
     world.set_eligibility("n1", Eligibility.READY)
     world.tick(NOON + HOUR)
-    assert (world.dates, world.merged) == ([NOON + HOUR], 59)
+    assert (world.wall_clock, world.merged) == ([NOON + HOUR], 59)
     world.apply(Invite("anna", "submitter", b"\1" * 32), RevokeInvitation("anna"))
     assert world.task(1).state is TaskState.CANCELLED
 
@@ -265,9 +265,9 @@ def test_an_owner_has_a_quarter_of_the_schedules(monkeypatch: pytest.MonkeyPatch
     assert f"t{ids['ada']} of ada" in refusal.message
 
 
-def replacement(cron: str, date_ms: int = NOON, **fields: Any) -> Submit:
+def replacement(cron: str, wall_ms: int = NOON, **fields: Any) -> Submit:
     return replace(
-        new_schedule(cron, date_ms, **{"name": "backup"} | fields), request_id="new", replaces=True
+        new_schedule(cron, wall_ms, **{"name": "backup"} | fields), request_id="new", replaces=True
     )
 
 
@@ -293,7 +293,7 @@ def test_a_replacement_takes_over_the_run_the_pause_and_a_due_time(cron: str, ne
     world.cancel(2)
     world.do(Purge((2,)))
     [(task, schedule)] = world.state.schedules()
-    assert (task.spec.paused, schedule.next_date_ms, schedule.last_run_state) == (
+    assert (task.spec.paused, schedule.next_wall_ms, schedule.last_run_state) == (
         True,
         next_ms,
         TaskState.CANCELLED,
@@ -307,7 +307,7 @@ def test_a_retry_of_a_schedule_moves_no_date_and_needs_its_invitation() -> None:
     assert not world.due(NOON + MINUTE)
     world.cancel(2)
     world.tick(NOON + MINUTE)
-    assert world.dates == [NOON + MINUTE]
+    assert world.wall_clock == [NOON + MINUTE]
     assert (
         CronWorld(new_schedule("* * * * *", invitation="gone")).expect_rejection(resubmission("now", 1))
         == "rejected"

@@ -392,11 +392,11 @@ class Historian:
         task, schedule = random.choice(known)
         if random.random() < 0.2:
             return resubmission(f"now{random.randrange(9)}", task.id)
-        date_ms = max(0, schedule.last_date_ms + random.choice((1, 1, 1, 0, -1, -(10**8))))
+        wall_ms = max(0, schedule.last_wall_ms + random.choice((1, 1, 1, 0, -1, -(10**8))))
         return Fire(
             task.id if random.random() < 0.9 else self._task_id(state),
-            schedule.last_date_ms if random.random() < 0.9 else 0,
-            min(date_ms, _U64) if random.random() < 0.95 else _U64,
+            schedule.last_wall_ms if random.random() < 0.9 else 0,
+            min(wall_ms, _U64) if random.random() < 0.95 else _U64,
             random.choice((START_MS, _U64)),
             random.choice((0, _U64)),
             is_reset=random.random() < 0.2,

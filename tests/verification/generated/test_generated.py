@@ -17,7 +17,7 @@ COUNT = 40
 LENGTH = 60
 
 INTERNAL_FIELDS = {
-    (TaskSpec, name) for name in ("received", "schedule_id", "scheduled_date_ms", "paused")
+    (TaskSpec, name) for name in ("received", "schedule_id", "scheduled_wall_ms", "paused")
 } | declared_fields(ReceivedFile)
 """Fields that only the rules may set. A command that sets one is rejected."""
 

@@ -175,8 +175,8 @@ class Client:
     async def _schedule(self) -> None:
         """Submit or replace a schedule that fires every second. Sometimes pause it or trigger it manually."""
         spec = replace(self._new_spec(), cron="* * * * * *", zone="UTC", delay_ms=0, name="tick")
-        date_ms = EPOCH_MS + int(self._world.loop.time()) * 1000
-        schedule = Schedule(last_date_ms=date_ms, next_date_ms=date_ms + 1000)
+        wall_ms = EPOCH_MS + int(self._world.loop.time()) * 1000
+        schedule = Schedule(last_wall_ms=wall_ms, next_wall_ms=wall_ms + 1000)
         command = Submit(
             self._new_id(), request_digest(spec, None, ()), 0, spec, schedule=schedule, replaces=True
         )

@@ -59,12 +59,12 @@ class OnlineChecker:
                     self._on_violation(f"two requests got the id {task_id}")
                 self._expected.add(task_id)
 
-    def record_scheduled(self, task_id: str, date_ms: int) -> None:
+    def record_scheduled(self, task_id: str, wall_ms: int) -> None:
         """Expect a scheduled run to finish, and to be the only one for its fire time."""
         with self._lock:
             self._expected.add(task_id)
-            if (first := self._runs.setdefault(date_ms, task_id)) != task_id:
-                self._on_violation(f"two runs for the date {date_ms}: {first} and {task_id}")
+            if (first := self._runs.setdefault(wall_ms, task_id)) != task_id:
+                self._on_violation(f"two runs for the date {wall_ms}: {first} and {task_id}")
 
     def check_finished(self, task: TaskView, *, by_watch: bool = False) -> None:
         """Check a finished task. Reads may report it repeatedly, but the watch only once."""

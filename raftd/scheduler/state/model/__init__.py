@@ -5,7 +5,7 @@ Records are immutable and are replaced on update, so snapshots, watchers and rep
 Enum values are persisted in logs and snapshots and must match protos/raftd/pb/scheduler.proto. Never renumber them.
 
 Fields named ``*_at_ms`` hold cluster time, with 0 meaning "not yet". Cluster time has an arbitrary origin and advances
-only while the cluster is running. ``State.dates`` converts it to wall-clock time.
+only while the cluster is running. ``State.wall_clock`` converts it to wall-clock time.
 """
 
 from raftd.scheduler.state.model.blobs import BlobName, BlobRecord

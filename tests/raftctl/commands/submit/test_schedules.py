@@ -21,7 +21,7 @@ RARE = "0 0 */28 2 1#5"
 def fire(cluster: ThreadedCluster, number: int = 1) -> None:
     schedule = cluster.nodes["n1"].member.state.tasks[number].schedule
     assert schedule is not None
-    cluster.propose(Fire(number, schedule.last_date_ms, schedule.last_date_ms + 1, schedule.next_date_ms))
+    cluster.propose(Fire(number, schedule.last_wall_ms, schedule.last_wall_ms + 1, schedule.next_wall_ms))
 
 
 def test_a_schedule_is_shown_with_its_dates_and_is_not_pending(

@@ -85,7 +85,7 @@ def test_in_an_array_a_file_can_be_for_one_index() -> None:
         world.occupy(reply.first_task_id + offset)
         task = world.task(reply.first_task_id + offset)
         assert build_assignment(task).files == {"all": DIGEST, **own}
-        assert encode_task(task, world.state.dates).files == {"all": DIGEST, **own}
+        assert encode_task(task, world.state.wall_clock).files == {"all": DIGEST, **own}
         world.end(task.id)
 
 

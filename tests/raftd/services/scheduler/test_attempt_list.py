@@ -33,8 +33,8 @@ async def test_the_list_contains_each_attempt_that_has_begun() -> None:
     assert list(message.task_ids) == [first, second], f"t{alone} has no attempt yet"
     assert [texts[position] for position in message.nodes] == ["n1", "n2"]
     assert [texts[position] for position in message.names] == [world.task(first).spec.kind] * 2
-    assert list(message.started_at_ms) == [world.state.dates.date_ms(began_ms)] * 2
-    assert list(message.finished_at_ms) == [0, world.state.dates.date_ms(heard_ms)]
+    assert list(message.started_at_ms) == [world.state.wall_clock.wall_ms(began_ms)] * 2
+    assert list(message.finished_at_ms) == [0, world.state.wall_clock.wall_ms(heard_ms)]
     assert list(message.outcomes) == [0, AttemptOutcome.LOST]
     assert list(message.array_indexes) == [world.task(task_id).array_index for task_id in (first, second)]
     assert list(message.job_ids) == [world.task(first).job_id] * 2

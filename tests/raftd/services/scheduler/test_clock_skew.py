@@ -25,7 +25,7 @@ def graph_request(request_id: str, age_ms: int) -> pb.SubmitGraphRequest:
 async def test_the_wall_clock_of_a_leader_affects_no_decision(tmp_path: Path, error_ms: int) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
-        date_ms = leader.member.clock.wall_ms()
+        wall_ms = leader.member.clock.wall_ms()
         await submit(
             leader, make_task("before", request_age_ms=0, queue_timeout_ms=HOUR_MS, delay_ms=HOUR_MS)
         )
@@ -41,7 +41,7 @@ async def test_the_wall_clock_of_a_leader_affects_no_decision(tmp_path: Path, er
         states = {task.request_id: task.state for task in answer.tasks}
         assert states["before"] == states["wrong"] == pb.TASK_STATE_PENDING
         for task in answer.tasks:
-            assert abs(task.submitted_at_ms - date_ms) < 60_000, task.request_id
+            assert abs(task.submitted_at_ms - wall_ms) < 60_000, task.request_id
         await executor.detach()
 
 

@@ -18,7 +18,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Command, SetSettings
 from raftd.scheduler.state.replies import Reply, TaskChanged
 from raftd.scheduler.state.task_text import MAX_TITLE_CHARS
-from raftd.scheduler.state.wall_clock import Dates
+from raftd.scheduler.state.wall_clock import WallClock
 from raftd.services.scheduler import service, submissions, validation
 from raftd.services.scheduler import watch as watchers
 from raftd.services.scheduler.watch import WATCH_BYTES
@@ -523,9 +523,9 @@ async def test_a_change_is_encoded_once_for_all_who_watch(
 ) -> None:
     encoded: list[Change] = []
 
-    def counted(change: Change, dates: Dates) -> pb.Change:
+    def counted(change: Change, wall_clock: WallClock) -> pb.Change:
         encoded.append(change)
-        return encode_change(change, dates)
+        return encode_change(change, wall_clock)
 
     monkeypatch.setattr(watchers, "encode_change", counted)
     async with served_cluster(tmp_path, 1) as served:
