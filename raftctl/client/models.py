@@ -640,7 +640,7 @@ class FreeNodeRow(Record):
     role: str
     slots_free: int
     slots: int
-    last_seen_ms: int | None
+    since_contact_ms: int | None
 
 
 class JobRow(Record):
@@ -676,7 +676,7 @@ class NodeRow(Record):
         role: voter, learner, worker or removed.
         raft_role: leader, follower, ...; ``unknown`` if the node did not respond.
         pid: None if the node did not respond.
-        last_seen_ms: the time since its last contact with the leader; None if there was none.
+        since_contact_ms: the time since its last contact with the leader; None if there was none.
         drain_deadline_ms: when a draining node's remaining tasks are requeued.
         prefetched: the number of prefetched attempts.
         lease_remaining_ms: the time until its first task is rescheduled if it stays unreachable. None in follower reads.
@@ -698,7 +698,7 @@ class NodeRow(Record):
     slots: int
     slots_free: int
     kinds: tuple[str, ...]
-    last_seen_ms: int | None
+    since_contact_ms: int | None
     reachable: bool
     labels: Mapping[str, str] = field(default_factory=dict)
     drain_deadline_ms: int | None = None

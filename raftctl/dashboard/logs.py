@@ -22,14 +22,14 @@ class LogTail:
     Attributes:
         terms: the entries' terms, up to `last_index`.
         commit_index: the highest index that this node knows to be committed.
-        known_at_ms: when the node stopped responding; None if it is reachable.
+        last_contact_at_ms: when the node stopped responding; None if it is reachable.
     """
 
     node: str
     terms: tuple[int, ...] = ()
     last_index: int = 0
     commit_index: int = 0
-    known_at_ms: int | None = None
+    last_contact_at_ms: int | None = None
 
 
 async def read_logs(
@@ -46,7 +46,7 @@ async def read_logs(
     """
 
     async def read(node: str) -> LogTail:
-        with suppress(Unavailable, NodeNotFound):  # reported through `known_at_ms`
+        with suppress(Unavailable, NodeNotFound):  # reported through `last_contact_at_ms`
             if node not in process_states:
                 log = await client.admin.read_log(
                     node, entry_count=TAIL_LENGTH, only_terms=True, timeout=timeouts.CLUSTER_PROBE_S
@@ -54,6 +54,6 @@ async def read_logs(
                 terms = tuple(entry.term for entry in log.entries)
                 return LogTail(node, terms, log.last_index, log.commit_index)
         tail = previous.get(node, LogTail(node))
-        return tail if tail.known_at_ms is not None else replace(tail, known_at_ms=now_ms())
+        return tail if tail.last_contact_at_ms is not None else replace(tail, last_contact_at_ms=now_ms())
 
     return {log.node: log for log in await asyncio.gather(*map(read, nodes))}

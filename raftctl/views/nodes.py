@@ -73,7 +73,7 @@ def _build_placeholder(node: NodeRecord) -> Data:
         "kinds": [],
         "is_leader": False,
         **dict.fromkeys(("memory_mib", "memory_free_mib", "gpus", "gpus_free")),
-        **dict.fromkeys(("incarnation", "slots", "slots_free", "last_seen_ms", *_INFO_KEYS, "stale")),
+        **dict.fromkeys(("incarnation", "slots", "slots_free", "since_contact_ms", *_INFO_KEYS, "stale")),
     }
 
 

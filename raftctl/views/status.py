@@ -185,8 +185,8 @@ def render_nodes(
                 )  # rescheduling requires a leader
                 notes.insert(0, _format_requeue(remaining_ms, task_ids[node.name], age_ms))
             return Text(state, colour), Text("-", "dim"), Text(", ".join(notes), "red")
-        if (node.last_seen_ms or 0) >= LAST_SEEN_WARNING_MS:
-            notes.append(f"last seen {format_elapsed((node.last_seen_ms or 0) + age_ms)} ago")
+        if (node.since_contact_ms or 0) >= LAST_SEEN_WARNING_MS:
+            notes.append(f"last seen {format_elapsed((node.since_contact_ms or 0) + age_ms)} ago")
         role = node.raft_role.removeprefix("pre_") if node.role == "voter" else node.role
         busy = f"{node.slots - node.slots_free}/{node.slots}"
         label = style.colorize("leader" if node.name == view.status.leader else role)

@@ -166,7 +166,7 @@ class Leadership:
         if not isinstance(command, NodeLost):
             return command
         node = self._member.state.nodes[command.name]
-        return replace(command, heard_ms=self.sessions.heard_ms(node))
+        return replace(command, last_contact_ms=self.sessions.last_contact_ms(node))
 
     def _plan_soon(self) -> None:
         """Request a full plan in the loop's next iteration."""

@@ -133,8 +133,8 @@ class MemberMetrics:
                 continue
             name = self.member.members.name_of(progress.node) or f"{progress.node:016x}"
             lags[name] = status.last_index - progress.match_index
-            if (silence_ms := self.member.node.loop.silence_ms(progress.node)) is not None:
-                silences_s[name] = silence_ms / 1000
+            if (since_contact_ms := self.member.node.loop.since_contact_ms(progress.node)) is not None:
+                silences_s[name] = since_contact_ms / 1000
         yield gauges(
             "raftd_raft_follower_lag_entries",
             "Log entries not yet persisted by the follower.",
@@ -142,7 +142,7 @@ class MemberMetrics:
             lags,
         )
         yield gauges(
-            "raftd_raft_follower_silence_seconds",
+            "raftd_raft_follower_last_contact_seconds",
             "Time since the follower's last message.",
             "follower",
             silences_s,

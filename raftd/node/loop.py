@@ -150,7 +150,7 @@ class RaftLoop:
         if not all(map(self.raw.can_wait, messages)):
             self.wake()
 
-    def silence_ms(self, store_id: raft.NodeId) -> int | None:
+    def since_contact_ms(self, store_id: raft.NodeId) -> int | None:
         """Return the time since a peer's last message, or None if it has sent none."""
         contact_ms = self._last_contact_ms.get(store_id)
         return None if contact_ms is None else self._clock.monotonic_ms() - contact_ms

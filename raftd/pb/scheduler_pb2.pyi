@@ -3050,12 +3050,12 @@ class FreeNodeRow(_message.Message):
     ROLE_FIELD_NUMBER: _builtins.int
     SLOTS_FREE_FIELD_NUMBER: _builtins.int
     SLOTS_FIELD_NUMBER: _builtins.int
-    LAST_SEEN_MS_FIELD_NUMBER: _builtins.int
+    SINCE_CONTACT_MS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     role: _builtins.str
     slots_free: _builtins.int
     slots: _builtins.int
-    last_seen_ms: _builtins.int
+    since_contact_ms: _builtins.int
     """milliseconds since the leader last heard from its executor; absent = never"""
     def __init__(
         self,
@@ -3064,15 +3064,15 @@ class FreeNodeRow(_message.Message):
         role: _builtins.str = ...,
         slots_free: _builtins.int = ...,
         slots: _builtins.int = ...,
-        last_seen_ms: _builtins.int | None = ...,
+        since_contact_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "last_seen_ms", b"last_seen_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_since_contact_ms", b"_since_contact_ms", "since_contact_ms", b"since_contact_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "last_seen_ms", b"last_seen_ms", "node", b"node", "role", b"role", "slots", b"slots", "slots_free", b"slots_free"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_since_contact_ms", b"_since_contact_ms", "node", b"node", "role", b"role", "since_contact_ms", b"since_contact_ms", "slots", b"slots", "slots_free", b"slots_free"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__last_seen_ms: _TypeAlias = _typing.Literal["last_seen_ms"]  # noqa: Y015
-    _WhichOneofArgType__last_seen_ms: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_seen_ms) -> _WhichOneofReturnType__last_seen_ms | None: ...
+    _WhichOneofReturnType__since_contact_ms: _TypeAlias = _typing.Literal["since_contact_ms"]  # noqa: Y015
+    _WhichOneofArgType__since_contact_ms: _TypeAlias = _typing.Literal["_since_contact_ms", b"_since_contact_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__since_contact_ms) -> _WhichOneofReturnType__since_contact_ms | None: ...
 
 Global___FreeNodeRow: _TypeAlias = FreeNodeRow  # noqa: Y015
 
@@ -3112,7 +3112,7 @@ class NodeRow(_message.Message):
     SLOTS_FIELD_NUMBER: _builtins.int
     SLOTS_FREE_FIELD_NUMBER: _builtins.int
     KINDS_FIELD_NUMBER: _builtins.int
-    LAST_SEEN_MS_FIELD_NUMBER: _builtins.int
+    SINCE_CONTACT_MS_FIELD_NUMBER: _builtins.int
     REACHABLE_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     DRAIN_DEADLINE_MS_FIELD_NUMBER: _builtins.int
@@ -3140,7 +3140,7 @@ class NodeRow(_message.Message):
     incarnation: _builtins.int
     slots: _builtins.int
     slots_free: _builtins.int
-    last_seen_ms: _builtins.int
+    since_contact_ms: _builtins.int
     """as in FreeNodeRow"""
     reachable: _builtins.bool
     """a voter from which the leader heard within the last election timeout"""
@@ -3181,7 +3181,7 @@ class NodeRow(_message.Message):
         slots: _builtins.int = ...,
         slots_free: _builtins.int = ...,
         kinds: _abc.Iterable[_builtins.str] | None = ...,
-        last_seen_ms: _builtins.int | None = ...,
+        since_contact_ms: _builtins.int | None = ...,
         reachable: _builtins.bool = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         drain_deadline_ms: _builtins.int = ...,
@@ -3194,18 +3194,18 @@ class NodeRow(_message.Message):
         fault: _builtins.str = ...,
         restart_required: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "_lease_remaining_ms", b"_lease_remaining_ms", "last_seen_ms", b"last_seen_ms", "lease_remaining_ms", b"lease_remaining_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_lease_remaining_ms", b"_lease_remaining_ms", "_since_contact_ms", b"_since_contact_ms", "lease_remaining_ms", b"lease_remaining_ms", "since_contact_ms", b"since_contact_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms", "_lease_remaining_ms", b"_lease_remaining_ms", "address", b"address", "drain_deadline_ms", b"drain_deadline_ms", "eligibility", b"eligibility", "fault", b"fault", "gpus", b"gpus", "gpus_free", b"gpus_free", "health", b"health", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "last_seen_ms", b"last_seen_ms", "lease_remaining_ms", b"lease_remaining_ms", "memory_free_mib", b"memory_free_mib", "memory_mib", b"memory_mib", "name", b"name", "pid", b"pid", "prefetched", b"prefetched", "raft_role", b"raft_role", "reachable", b"reachable", "restart_required", b"restart_required", "role", b"role", "slots", b"slots", "slots_free", b"slots_free", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_remaining_ms", b"_lease_remaining_ms", "_since_contact_ms", b"_since_contact_ms", "address", b"address", "drain_deadline_ms", b"drain_deadline_ms", "eligibility", b"eligibility", "fault", b"fault", "gpus", b"gpus", "gpus_free", b"gpus_free", "health", b"health", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "lease_remaining_ms", b"lease_remaining_ms", "memory_free_mib", b"memory_free_mib", "memory_mib", b"memory_mib", "name", b"name", "pid", b"pid", "prefetched", b"prefetched", "raft_role", b"raft_role", "reachable", b"reachable", "restart_required", b"restart_required", "role", b"role", "since_contact_ms", b"since_contact_ms", "slots", b"slots", "slots_free", b"slots_free", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__last_seen_ms: _TypeAlias = _typing.Literal["last_seen_ms"]  # noqa: Y015
-    _WhichOneofArgType__last_seen_ms: _TypeAlias = _typing.Literal["_last_seen_ms", b"_last_seen_ms"]  # noqa: Y015
     _WhichOneofReturnType__lease_remaining_ms: _TypeAlias = _typing.Literal["lease_remaining_ms"]  # noqa: Y015
     _WhichOneofArgType__lease_remaining_ms: _TypeAlias = _typing.Literal["_lease_remaining_ms", b"_lease_remaining_ms"]  # noqa: Y015
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_seen_ms) -> _WhichOneofReturnType__last_seen_ms | None: ...
+    _WhichOneofReturnType__since_contact_ms: _TypeAlias = _typing.Literal["since_contact_ms"]  # noqa: Y015
+    _WhichOneofArgType__since_contact_ms: _TypeAlias = _typing.Literal["_since_contact_ms", b"_since_contact_ms"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__lease_remaining_ms) -> _WhichOneofReturnType__lease_remaining_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__since_contact_ms) -> _WhichOneofReturnType__since_contact_ms | None: ...
 
 Global___NodeRow: _TypeAlias = NodeRow  # noqa: Y015
 

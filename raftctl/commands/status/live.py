@@ -209,7 +209,7 @@ class _JsonDisplay(_Display):
 
 def _strip_volatile(document: dict[str, Any]) -> dict[str, Any]:
     """Drop constantly changing fields, which should not trigger output on their own."""
-    timers = ("elapsed_ms", "last_seen_ms", "lease_remaining_ms", "remaining_ms")
+    timers = ("elapsed_ms", "since_contact_ms", "lease_remaining_ms", "remaining_ms")
     counters = ("served_by", "applied_index", "commit_index")
     stable = {key: value for key, value in document.items() if key not in counters}
     for key in ("executing", "free_nodes", "unavailable", "nodes", "jobs"):

@@ -70,7 +70,7 @@ export class RaftPanel {
     const { logs } = this.cluster
     const size = Math.floor(byId('log-numbers').clientWidth / BLOCK_WIDTH)
     const last = Math.max(0, ...logs.map(log => log.last_index))
-    const absent = logs.filter(log => log.last_index && (log.known_at_ms || this.cluster.faultState(log.node)))
+    const absent = logs.filter(log => log.last_index && (log.last_contact_at_ms || this.cluster.faultState(log.node)))
     const now = this.cluster.now()
     if (absent.length) {
       const from = Math.max(1, Math.min(...absent.map(log => log.commit_index)) + 1 - CONTEXT_ENTRIES)
@@ -96,8 +96,8 @@ export class RaftPanel {
     })
     blocks.ariaLabel = `The log ends at index ${log.last_index}; ${uncommitted ? `${uncommitted} not committed` : 'all are committed'}.`
     const fault = cluster.faultState(log.node)
-    const status = log.known_at_ms ? `${fault || 'unreachable'} since ${formatTime(log.known_at_ms)}` : fault
-    setText(note, status ? status + (uncommitted && !log.known_at_ms ? `, ${formatCount(uncommitted)} not committed` : '') : isLeader ? 'leader' : '')
+    const status = log.last_contact_at_ms ? `${fault || 'unreachable'} since ${formatTime(log.last_contact_at_ms)}` : fault
+    setText(note, status ? status + (uncommitted && !log.last_contact_at_ms ? `, ${formatCount(uncommitted)} not committed` : '') : isLeader ? 'leader' : '')
     note.className = status ? 'danger' : 'muted'
   }
 

@@ -163,15 +163,15 @@ class AdmissionControl:
 
     async def register(self, session: Session, *, out_of_memory: bool = False) -> None:
         """Commit the registration. Raises ``RaftdError`` if it is rejected."""
-        heard_ms = 0
-        if session.previous_heard_ms is not None:
-            heard_ms = self._member.cluster_clock.now_ms() - (
-                self._member.clock.monotonic_ms() - session.previous_heard_ms
+        last_contact_ms = 0
+        if session.previous_contact_ms is not None:
+            last_contact_ms = self._member.cluster_clock.now_ms() - (
+                self._member.clock.monotonic_ms() - session.previous_contact_ms
             )
         command = replace(
             register_command(session.hello),
             out_of_memory=out_of_memory,
-            heard_ms=heard_ms,
+            last_contact_ms=last_contact_ms,
             invitation=session.invitation,
             expires_at_ms=session.expires_at_ms,
         )

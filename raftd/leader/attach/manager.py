@@ -68,7 +68,7 @@ class SessionManager:
         self._plan_soon = plan_soon
         self.attached: frozenset[str] = frozenset()
         self._sessions: dict[str, Session] = {}
-        self._heard_ms: dict[str, int] = {}
+        self._last_contact_ms: dict[str, int] = {}
         self._admission = AdmissionControl(member, leases, self._is_responsive)
         self.results = ResultRecorder(member)
 
@@ -89,19 +89,22 @@ class SessionManager:
         session = self._sessions.get(name)
         return b"" if session is None else new_seal(session.hello.secret)
 
-    def silence_ms(self, name: str) -> int | None:
+    def since_contact_ms(self, name: str) -> int | None:
         """Return the time since an executor's last message, or None if this leader has received none."""
         session = self._sessions.get(name)
-        heard_ms = self._heard_ms.get(name) if session is None else session.last_heard_ms
-        return None if heard_ms is None else self._member.clock.monotonic_ms() - heard_ms
+        last_contact_ms = self._last_contact_ms.get(name) if session is None else session.last_contact_ms
+        return None if last_contact_ms is None else self._member.clock.monotonic_ms() - last_contact_ms
 
     def _is_responsive(self, name: str) -> bool:
-        silent_ms = self.silence_ms(name)
+        silent_ms = self.since_contact_ms(name)
         return name in self._sessions and silent_ms is not None and silent_ms < 2 * self._leases.heartbeat_ms
 
-    def heard_ms(self, node: Node) -> int:
+    def last_contact_ms(self, node: Node) -> int:
         """Return the cluster time of the last Attach or Raft message from a node, or 0 if there was none."""
-        silences_ms = (self.silence_ms(node.name), self._member.node.loop.silence_ms(node.store_id))
+        silences_ms = (
+            self.since_contact_ms(node.name),
+            self._member.node.loop.since_contact_ms(node.store_id),
+        )
         known_ms = [ms for ms in silences_ms if ms is not None]
         return self._member.cluster_clock.now_ms() - min(known_ms) if known_ms else 0
 
@@ -193,7 +196,7 @@ class SessionManager:
     def close_all(self, error: RaftdError) -> None:
         """Close all sessions after losing leadership."""
         self.attached = frozenset()
-        self._heard_ms.clear()
+        self._last_contact_ms.clear()
         self._admission.start_nonces.clear()
         for session in self._sessions.values():
             session.close(error)
@@ -213,7 +216,9 @@ class SessionManager:
         self._admission.admit(hello)
         session = Session(hello)
         old = self._sessions.get(hello.name)
-        session.previous_heard_ms = self._heard_ms.get(hello.name) if old is None else old.last_heard_ms
+        session.previous_contact_ms = (
+            self._last_contact_ms.get(hello.name) if old is None else old.last_contact_ms
+        )
         if old is not None:
             old.close(Unavailable("the executor has opened another stream"))
         self._sessions[hello.name] = session
@@ -222,7 +227,7 @@ class SessionManager:
                 hello.remaining_ms, MAX_DURATION_MS
             )
         session.registered = self._admission.is_registered(hello)
-        session.last_heard_ms = self._member.clock.monotonic_ms()
+        session.last_contact_ms = self._member.clock.monotonic_ms()
         self._send_welcome(session)
         return session
 
@@ -252,7 +257,7 @@ class SessionManager:
         """Remove a session, keeping its last contact time for the rest of this term."""
         del self._sessions[name]
         if name in self._member.state.nodes and not isinstance(session.error, NoLeader):
-            self._heard_ms[name] = session.last_heard_ms
+            self._last_contact_ms[name] = session.last_contact_ms
 
     def _desired_assignments(self, session: Session) -> tuple[Assignment, ...]:
         # An unreachable node must re-register, but keeps its attempts.
@@ -270,7 +275,7 @@ class SessionManager:
     async def _read(self, session: Session, incoming: AsyncIterator[AttachUp]) -> None:
         """Handle the executor's messages until the stream closes."""
         async for message in incoming:
-            session.last_heard_ms = received_ms = self._member.clock.monotonic_ms()
+            session.last_contact_ms = received_ms = self._member.clock.monotonic_ms()
             session.fault = message.fault[:MAX_FAULT_CHARS]
             session.restart_required = message.restart_required
             if not session.confirmed:
@@ -357,7 +362,7 @@ class SessionManager:
     def _on_node(self, effect: NodeChanged) -> None:
         session = self._sessions.get(effect.node.name)
         if effect.change is NodeChange.REMOVED:
-            self._heard_ms.pop(effect.node.name, None)
+            self._last_contact_ms.pop(effect.node.name, None)
             self._admission.start_nonces.pop((effect.node.store_id, effect.node.incarnation), None)
         if session is None or effect.change is NodeChange.REMOVED:
             return  # the session may belong to a new worker that reuses the name

@@ -54,8 +54,8 @@ class Session:
         progress: the latest progress report for each running attempt.
         waiting: the attempts that are blocked on other tasks.
         waiting_lock: held while ``waiting`` is being committed.
-        last_heard_ms: monotonic time of the last message.
-        previous_heard_ms: the same for the node's previous session with this leader, if any.
+        last_contact_ms: monotonic time of the last message.
+        previous_contact_ms: the same for the node's previous session with this leader, if any.
         oom_reported_ms: monotonic time at which an out-of-memory condition was last recorded, if ever.
         handlers: the asyncio tasks that are handling the executor's messages.
     """
@@ -73,8 +73,8 @@ class Session:
         self.progress: dict[FencingToken, AttemptProgress] = {}
         self.waiting: tuple[FencingToken, ...] = ()
         self.waiting_lock = asyncio.Lock()
-        self.last_heard_ms = 0
-        self.previous_heard_ms: int | None = None
+        self.last_contact_ms = 0
+        self.previous_contact_ms: int | None = None
         self.oom_reported_ms: int | None = None
         self.handlers = BackgroundTasks(self.fail)
         self._queue: deque[AttachDown] = deque()

@@ -99,7 +99,9 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
     )
     ctx.change_node(NodeChange.UP, node)
     if old is not None:
-        _finish_attempts(ctx, old, Reason.of(ReasonCode.NODE_RESTARTED, node=old.name), command.heard_ms)
+        _finish_attempts(
+            ctx, old, Reason.of(ReasonCode.NODE_RESTARTED, node=old.name), command.last_contact_ms
+        )
     return Registered(command.name, command.incarnation)
 
 
@@ -126,7 +128,7 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
         updated = replace(updated, evict_at_ms=ctx.now_ms + LOST_WORKER_TTL_MS)
     ctx.change_node(NodeChange.UNREACHABLE if kept else NodeChange.LOST, updated)
     reason = Reason.of(ReasonCode.NODE_LOST, node=node.name)
-    finished_count = _finish_attempts(ctx, node, reason, command.heard_ms, kept)
+    finished_count = _finish_attempts(ctx, node, reason, command.last_contact_ms, kept)
     if not kept and (node.revocation or node.store_id in state.removed_stores):
         drop_node(ctx, updated)
         if node.revocation is Revocation.GRACEFUL:

@@ -59,7 +59,7 @@ class RegisterNode(Record, tag=1):
 
     Attributes:
         out_of_memory: whether the machine has just run out of memory.
-        heard_ms: the leader's last contact with the previous incarnation, used as the end time of its attempts; 0 if
+        last_contact_ms: the leader's last contact with the previous incarnation, used as the end time of its attempts; 0 if
             unknown.
         invitation, temporary, expires_at_ms: see ``Node``.
     """
@@ -73,7 +73,7 @@ class RegisterNode(Record, tag=1):
     kinds: tuple[str, ...]
     address: str
     out_of_memory: bool = False
-    heard_ms: int = 0
+    last_contact_ms: int = 0
     invitation: str = ""
     temporary: bool = False
     expires_at_ms: int = 0
@@ -358,7 +358,7 @@ class NodeLost(Record, tag=7):
     Attributes:
         kept: attempts that keep running on their own leases. If there are any, the node becomes unreachable and may
             register again; otherwise this incarnation is lost.
-        heard_ms: the leader's last contact with the node, used as the attempts' end time; 0 if unknown.
+        last_contact_ms: the leader's last contact with the node, used as the attempts' end time; 0 if unknown.
         stopped: the worker released its lease in a graceful shutdown. Any remaining attempts were assigned while it was
             leaving and never started.
     """
@@ -366,7 +366,7 @@ class NodeLost(Record, tag=7):
     name: str
     incarnation: int
     kept: tuple[FencingToken, ...] = ()
-    heard_ms: int = 0
+    last_contact_ms: int = 0
     stopped: bool = False
 
 

@@ -124,8 +124,11 @@ class ClusterView(MemberService):
         alive, config = {status.id}, self._member.config
         if status.role is Role.LEADER:
             for store_id in status.configuration.members():
-                silence_ms = self._member.node.loop.silence_ms(store_id)
-                if silence_ms is not None and silence_ms <= 2 * config.election_ticks * config.tick_ms:
+                since_contact_ms = self._member.node.loop.since_contact_ms(store_id)
+                if (
+                    since_contact_ms is not None
+                    and since_contact_ms <= 2 * config.election_ticks * config.tick_ms
+                ):
                     alive.add(store_id)
         return frozenset(alive)
 
@@ -182,7 +185,7 @@ class ClusterView(MemberService):
                 role=node.role.name.lower(),
                 slots_free=node.slots_free,
                 slots=node.slots,
-                last_seen_ms=self._member.leadership.sessions.silence_ms(node.name),
+                since_contact_ms=self._member.leadership.sessions.since_contact_ms(node.name),
             )
             for node in sorted(queries.free_nodes(state), key=lambda node: _natural_key(node.name))
             if not self._member.leadership.sessions.restart_required(node.name)
@@ -213,7 +216,7 @@ class ClusterView(MemberService):
             raft_role=raft_role,
             health="unregistered",
             pid=os.getpid() if store_id == status.id else 0,
-            last_seen_ms=self._member.leadership.sessions.silence_ms(name),
+            since_contact_ms=self._member.leadership.sessions.since_contact_ms(name),
             reachable=store_id in reachable,
             fault=self._member.leadership.sessions.fault(name),
             restart_required=self._member.leadership.sessions.restart_required(name),

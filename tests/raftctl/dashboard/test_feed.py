@@ -211,12 +211,12 @@ async def test_pages_get_the_logs_and_keep_that_of_a_lost_node(cluster: Threaded
             "terms": terms,
             "last_index": last,
             "commit_index": last,
-            "known_at_ms": None,
+            "last_contact_at_ms": None,
         }
         cluster.stop("n3")
-        await page.read_until(lambda: page.logs["n3"]["known_at_ms"] is not None, "n3 does not answer")
-        assert page.logs["n3"] == known | {"known_at_ms": page.logs["n3"]["known_at_ms"]}
-        assert page.logs["n1"]["known_at_ms"] is None
+        await page.read_until(lambda: page.logs["n3"]["last_contact_at_ms"] is not None, "n3 does not answer")
+        assert page.logs["n3"] == known | {"last_contact_at_ms": page.logs["n3"]["last_contact_at_ms"]}
+        assert page.logs["n1"]["last_contact_at_ms"] is None
         late = open_page()
         await late.wait_for_snapshots(1)
         assert late.logs == page.logs

@@ -153,7 +153,9 @@ class Node(Faults):
                 directory = DataDirectory.open(path, segment_bytes=config.segment_bytes)
                 self._server = MemberServer(config, directory, fatal)
                 self.member.network.on_exited = lambda _: None
-                vars(self.member.node.loop)["silence_ms"] = lambda store_id: 0 if is_up(store_id) else None
+                vars(self.member.node.loop)["since_contact_ms"] = lambda store_id: (
+                    0 if is_up(store_id) else None
+                )
                 # A settings command in the log would not affect leases until the second leader.
                 state = self.member.state
                 state.change_settings(replace(state.settings, lease_ms=LONG_MS, client_timeout_ms=LONG_MS))

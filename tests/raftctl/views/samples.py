@@ -85,7 +85,7 @@ def node_row(name: str, **changes: object) -> m.NodeRow:
         slots=1,
         slots_free=1,
         kinds=("noop", "render-tile"),
-        last_seen_ms=120,
+        since_contact_ms=120,
         reachable=True,
     )
     return replace(row, **changes)

@@ -267,7 +267,7 @@ def test_unknown_times_are_dashes() -> None:
 
 
 def test_only_an_unusual_silence_of_a_node_is_shown() -> None:
-    rows = [node_row("n1", last_seen_ms=ms) for ms in (None, 100, 10**10)]
+    rows = [node_row("n1", since_contact_ms=ms) for ms in (None, 100, 10**10)]
     assert ["last seen" in row[-1] for row in status.render_nodes(view(), rows).rows] == [False, False, True]
 
 

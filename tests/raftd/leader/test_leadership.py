@@ -194,7 +194,7 @@ async def test_a_temporary_worker_takes_no_name_and_leaves_nothing_behind() -> N
             errors.append(type(await eventually(partial(getattr, worker, "error"), 10, "the answer")))
         assert errors == [NameTaken, NameTaken, IncarnationLost]
         assert {name: node.store_id for name, node in leader.state.nodes.items()} == {"w1": 101}
-        assert leader.sessions.silence_ms("w2") is None
+        assert leader.sessions.since_contact_ms("w2") is None
 
 
 async def test_the_time_limit_of_a_worker_is_corrected_when_it_connects_again() -> None:

@@ -100,7 +100,7 @@ MUTANTS = (
         (
             Edit(
                 REGISTRATION,
-                "    finished_count = _finish_attempts(ctx, node, reason, command.heard_ms, kept)\n",
+                "    finished_count = _finish_attempts(ctx, node, reason, command.last_contact_ms, kept)\n",
                 "    finished_count = 0\n",
             ),
         ),

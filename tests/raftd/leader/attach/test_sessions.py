@@ -202,21 +202,23 @@ async def test_a_leaving_executor_gets_no_tasks_but_can_report_ends() -> None:
 async def test_the_time_of_the_last_message_is_kept_after_the_stream_has_ended() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
-        assert leader.sessions.silence_ms("n1") is None, "a node without messages has no time"
+        assert leader.sessions.since_contact_ms("n1") is None, "a node without messages has no time"
         executor = await attach_executor(leader, "n1", 1)
-        heard_ms = leader.sessions.silence_ms("n1")
-        assert heard_ms is not None
-        assert heard_ms < 60_000
+        last_contact_ms = leader.sessions.since_contact_ms("n1")
+        assert last_contact_ms is not None
+        assert last_contact_ms < 60_000
         await executor.detach()
         await eventually(lambda: leader.sessions.session("n1") is None, 10, "the stream's end")
         leader.clock.shift_ms += 3_000
-        silence_ms = leader.sessions.silence_ms("n1")
-        assert silence_ms is not None
-        assert silence_ms >= 3_000
+        since_contact_ms = leader.sessions.since_contact_ms("n1")
+        assert since_contact_ms is not None
+        assert since_contact_ms >= 3_000
         cluster.wire.isolate(leader.store_id)
         leader.time_out()
         await eventually(lambda: not leader.node.is_leader, 20, "leadership is lost")
-        assert leader.sessions.silence_ms("n1") is None, "other leaders may have received messages since then"
+        assert leader.sessions.since_contact_ms("n1") is None, (
+            "other leaders may have received messages since then"
+        )
 
 
 # --- messages from executors --------------------------------------------------------------------------------------

@@ -106,7 +106,7 @@ def test_a_lost_attempt_does_not_end_before_it_began() -> None:
     task_id = world.submit()
     world.later(1_000)
     world.occupy(task_id)
-    world.do(NodeLost("n1", 1, heard_ms=world.now_ms - 900))
+    world.do(NodeLost("n1", 1, last_contact_ms=world.now_ms - 900))
     attempt = world.task(task_id).attempts[0]
     assert attempt.finished_at_ms == attempt.occupied_at_ms
 

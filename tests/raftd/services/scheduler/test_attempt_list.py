@@ -25,16 +25,16 @@ async def test_the_list_contains_each_attempt_that_has_begun() -> None:
     world.occupy(first, "n1")
     world.occupy(second, "n2")
     world.later(100)
-    heard_ms = world.now_ms
+    last_contact_ms = world.now_ms
     world.later(6_000)
-    world.do(NodeLost("n2", 1, heard_ms=heard_ms))
+    world.do(NodeLost("n2", 1, last_contact_ms=last_contact_ms))
     (message,) = await list_responses(world)
     texts = list(message.new_texts)
     assert list(message.task_ids) == [first, second], f"t{alone} has no attempt yet"
     assert [texts[position] for position in message.nodes] == ["n1", "n2"]
     assert [texts[position] for position in message.names] == [world.task(first).spec.kind] * 2
     assert list(message.started_at_ms) == [world.state.wall_clock.wall_ms(began_ms)] * 2
-    assert list(message.finished_at_ms) == [0, world.state.wall_clock.wall_ms(heard_ms)]
+    assert list(message.finished_at_ms) == [0, world.state.wall_clock.wall_ms(last_contact_ms)]
     assert list(message.outcomes) == [0, AttemptOutcome.LOST]
     assert list(message.array_indexes) == [world.task(task_id).array_index for task_id in (first, second)]
     assert list(message.job_ids) == [world.task(first).job_id] * 2

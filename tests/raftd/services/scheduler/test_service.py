@@ -388,18 +388,20 @@ async def test_status_distinguishes_nodes_that_were_never_heard(tmp_path: Path) 
         me = leader.member.name
         follower = await served.follower()
         answer = await follower.stub.Status(pb.StatusRequest(), timeout=30)
-        seen = {row.name: row.HasField("last_seen_ms") for row in answer.nodes}
+        seen = {row.name: row.HasField("since_contact_ms") for row in answer.nodes}
         assert seen == {name: name == me for name in ("n1", "n2", "n3")}
         await executor.detach()
         await eventually(lambda: leader.member.sessions.session(me) is None, 10, "the stream's end")
         leader.member.clock.shift_ms += 2_000
         answer = await leader.stub.Status(pb.StatusRequest(options=STALE), timeout=30)
         (row,) = answer.free_nodes
-        assert row.last_seen_ms >= 2_000
+        assert row.since_contact_ms >= 2_000
         await eventually(lambda: follower.member.state.nodes, 10, "it has applied the registration")
         stale = await follower.stub.Status(pb.StatusRequest(options=STALE), timeout=30)
         assert stale.read.stale
-        assert not stale.free_nodes[0].HasField("last_seen_ms"), "only a leader has connections to executors"
+        assert not stale.free_nodes[0].HasField("since_contact_ms"), (
+            "only a leader has connections to executors"
+        )
 
 
 async def test_a_dead_voter_is_shown_before_its_lease_ends(tmp_path: Path) -> None:
