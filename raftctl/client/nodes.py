@@ -45,7 +45,7 @@ class NodeInfo(Record):
         storage_queue: the number of queued disk writes.
         fsync_ms: the latency of the last log write, including fsync.
         fsync_max_ms: the highest such latency since startup.
-        late_ms: the maximum tick lag in the last 10 to 20 seconds. High values indicate an overloaded machine.
+        loop_lag_ms: the maximum tick lag in the last 10 to 20 seconds. High values indicate an overloaded machine.
         slots_ready: whether the node can run tasks.
         fault: why it is unhealthy and gets no new tasks; empty if it is healthy.
         restart_required: whether another version was installed over the node, which therefore accepts no new tasks.
@@ -86,7 +86,7 @@ class NodeInfo(Record):
     snapshot_bytes: int = 0
     disk_full: bool = False
     transfer_target: str | None = None
-    late_ms: float = 0.0
+    loop_lag_ms: float = 0.0
     fsync_max_ms: float = 0.0
     overdue_certificate_expires_at_ms: int | None = None
     other_states: tuple[str, ...] = ()

@@ -441,10 +441,10 @@ def _check_node_health(info: NodeInfo) -> Iterator[Finding]:
             f"check {name}'s log, then restart it with its join file",
             Runbook.CERTIFICATE,
         )
-    if info.late_ms > LATE_MS:
+    if info.loop_lag_ms > LATE_MS:
         yield Finding(
             WARNING,
-            f"{name} lagged by {info.late_ms:.0f} ms: its machine is overloaded",
+            f"{name} lagged by {info.loop_lag_ms:.0f} ms: its machine is overloaded",
             "stop other programs, or use fewer slots",
             Runbook.SLOW_NODE,
         )

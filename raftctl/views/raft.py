@@ -107,7 +107,7 @@ def _render_node(info: NodeInfo, *, wide: bool) -> list[RenderableType]:
             f"{info.fsync_ms:.1f}ms",
             f"{info.fsync_max_ms:.1f}ms",
             str(info.storage_queue),
-            f"{info.late_ms:.0f}ms",
+            f"{info.loop_lag_ms:.0f}ms",
             str(info.incarnation),
             info.store_id,
         ]

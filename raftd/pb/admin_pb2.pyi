@@ -106,7 +106,7 @@ class NodeInfoResponse(_message.Message):
     SNAPSHOT_BYTES_FIELD_NUMBER: _builtins.int
     DISK_FULL_FIELD_NUMBER: _builtins.int
     TRANSFER_TARGET_FIELD_NUMBER: _builtins.int
-    LATE_MS_FIELD_NUMBER: _builtins.int
+    LOOP_LAG_MS_FIELD_NUMBER: _builtins.int
     FSYNC_MAX_MS_FIELD_NUMBER: _builtins.int
     OVERDUE_CERTIFICATE_EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
     OTHER_STATES_FIELD_NUMBER: _builtins.int
@@ -151,7 +151,7 @@ class NodeInfoResponse(_message.Message):
     """the node rejects submissions until space is freed"""
     transfer_target: _builtins.str
     """target of the leadership transfer in progress"""
-    late_ms: _builtins.float
+    loop_lag_ms: _builtins.float
     """Maximum tick delay in the last 10 to 20 s; a high value indicates an overloaded process."""
     fsync_max_ms: _builtins.float
     """maximum log fsync latency since startup"""
@@ -209,7 +209,7 @@ class NodeInfoResponse(_message.Message):
         snapshot_bytes: _builtins.int = ...,
         disk_full: _builtins.bool = ...,
         transfer_target: _builtins.str = ...,
-        late_ms: _builtins.float = ...,
+        loop_lag_ms: _builtins.float = ...,
         fsync_max_ms: _builtins.float = ...,
         overdue_certificate_expires_at_ms: _builtins.int = ...,
         other_states: _abc.Iterable[_builtins.str] | None = ...,
@@ -222,7 +222,7 @@ class NodeInfoResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "cuts", b"cuts", "disk_full", b"disk_full", "election_timeout_ms", b"election_timeout_ms", "fault", b"fault", "fault_injection", b"fault_injection", "first_index", b"first_index", "format", b"format", "fsync_max_ms", b"fsync_max_ms", "fsync_ms", b"fsync_ms", "incarnation", b"incarnation", "last_applied", b"last_applied", "last_index", b"last_index", "late_ms", b"late_ms", "leader", b"leader", "leader_address", b"leader_address", "membership", b"membership", "name", b"name", "other_states", b"other_states", "overdue_certificate_expires_at_ms", b"overdue_certificate_expires_at_ms", "peers", b"peers", "pid", b"pid", "restart_required", b"restart_required", "role", b"role", "slots_ready", b"slots_ready", "snapshot_bytes", b"snapshot_bytes", "snapshot_index", b"snapshot_index", "started_at_ms", b"started_at_ms", "storage_queue", b"storage_queue", "store_id", b"store_id", "term", b"term", "transfer_target", b"transfer_target", "version", b"version", "voted_for", b"voted_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "cuts", b"cuts", "disk_full", b"disk_full", "election_timeout_ms", b"election_timeout_ms", "fault", b"fault", "fault_injection", b"fault_injection", "first_index", b"first_index", "format", b"format", "fsync_max_ms", b"fsync_max_ms", "fsync_ms", b"fsync_ms", "incarnation", b"incarnation", "last_applied", b"last_applied", "last_index", b"last_index", "leader", b"leader", "leader_address", b"leader_address", "loop_lag_ms", b"loop_lag_ms", "membership", b"membership", "name", b"name", "other_states", b"other_states", "overdue_certificate_expires_at_ms", b"overdue_certificate_expires_at_ms", "peers", b"peers", "pid", b"pid", "restart_required", b"restart_required", "role", b"role", "slots_ready", b"slots_ready", "snapshot_bytes", b"snapshot_bytes", "snapshot_index", b"snapshot_index", "started_at_ms", b"started_at_ms", "storage_queue", b"storage_queue", "store_id", b"store_id", "term", b"term", "transfer_target", b"transfer_target", "version", b"version", "voted_for", b"voted_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -222,13 +222,13 @@ class Baseline:
     Attributes:
         fsync_ms: each node's median log write latency, including fsync.
         fsync_max_ms: the slowest log write on any node since it started.
-        late_ms: the worst tick delay on any node in the last 10 to 20 seconds.
+        loop_lag_ms: the worst tick delay on any node in the last 10 to 20 seconds.
         load: this machine's load average per core; None for a remote cluster.
     """
 
     fsync_ms: Mapping[str, float]
     fsync_max_ms: float
-    late_ms: float
+    loop_lag_ms: float
     load: float | None
 
     @property
@@ -262,7 +262,7 @@ async def probe_baseline(bench: Workbench, *, local: bool) -> Baseline:
     return Baseline(
         fsync_ms={name: median(samples) for name, samples in sorted(writes.items())},
         fsync_max_ms=max((info.fsync_max_ms for info in infos.values()), default=0.0),
-        late_ms=max((info.late_ms for info in initial_infos.values()), default=0.0),
+        loop_lag_ms=max((info.loop_lag_ms for info in initial_infos.values()), default=0.0),
         load=load,
     )
 
@@ -277,8 +277,8 @@ def diagnose(baseline: Baseline, commit: BenchResult | None) -> list[Finding]:
     symptoms = []
     if baseline.load is not None and baseline.load > BUSY_LOAD:
         symptoms.append(f"the load was {baseline.load:.1f} per core")
-    if baseline.late_ms > LATE_MS:
-        symptoms.append(f"a node reacted {baseline.late_ms:.0f} ms late")
+    if baseline.loop_lag_ms > LATE_MS:
+        symptoms.append(f"a node reacted {baseline.loop_lag_ms:.0f} ms late")
     if symptoms:
         message = f"busy machine: before the measurements, {' and '.join(symptoms)}"
         findings.append(Finding("busy_machine", message, "rerun when the machine is idle"))

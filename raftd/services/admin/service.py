@@ -79,7 +79,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
             snapshot_bytes=0 if snapshot is None else snapshot.size_bytes,
             transfer_target=self._display_name(status.transfer_target),
             disk_full=member.node.loop.disk_full,
-            late_ms=member.node.lag_ms,
+            loop_lag_ms=member.node.lag_ms,
             fsync_ms=storage.fsync_last_s * 1000,
             fsync_max_ms=storage.fsync_max_s * 1000,
             election_timeout_ms=member.config.election_ticks * member.config.tick_ms,

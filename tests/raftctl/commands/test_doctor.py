@@ -79,7 +79,7 @@ FAULTS: dict[Runbook, Callable[[ThreadedCluster], object]] = {
     Runbook.WRONG_CLOCK: lambda cluster: cluster.nodes["n2"].override_response(
         "NodeInfo", clock_ms=round(time.time() + 2 * HOUR_S) * 1000
     ),
-    Runbook.SLOW_NODE: lambda cluster: cluster.nodes["n2"].override_response("NodeInfo", late_ms=900),
+    Runbook.SLOW_NODE: lambda cluster: cluster.nodes["n2"].override_response("NodeInfo", loop_lag_ms=900),
     Runbook.CERTIFICATE: lambda cluster: cluster.nodes["n2"].override_response(
         "NodeInfo", overdue_certificate_expires_at_ms=1_800_000_000_000
     ),

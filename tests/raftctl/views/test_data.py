@@ -38,7 +38,7 @@ JOB = m.Job("j3", "", "noop", NOW, None, 3, 1, 1, 1, 0, 0, 0, 8, 99)
 JOINING = n.Member("n4", "00000000000000dd", "127.0.0.1:4004", voter=False, promote=True, replaces="n2")
 VOTER = n.Member("n1", "00000000000000aa", "127.0.0.1:4001", voter=True, leaving=True)
 CHANGE = m.Change(12, NOW, "running", TASK, "", "")
-INFOS = {"n3": node_info("n3", "leader", late_ms=1.25), "n1": node_info("n1", started_at_ms=None)}
+INFOS = {"n3": node_info("n3", "leader", loop_lag_ms=1.25), "n1": node_info("n1", started_at_ms=None)}
 
 
 def sample_output() -> dict[str, Any]:

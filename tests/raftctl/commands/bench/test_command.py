@@ -105,7 +105,7 @@ def test_unknown_measurements_are_refused(shell: Shell) -> None:
 
 
 @pytest.mark.parametrize(
-    ("fsync_ms", "late_ms", "load", "codes"),
+    ("fsync_ms", "loop_lag_ms", "load", "codes"),
     [
         (0.5, 5.0, 0.1, ["good", "limit"]),
         (25.0, 5.0, None, ["slow_disk", "limit"]),
@@ -114,9 +114,9 @@ def test_unknown_measurements_are_refused(shell: Shell) -> None:
     ],
 )
 def test_slow_disks_and_busy_machines_are_reported(
-    fsync_ms: float, late_ms: float, load: float | None, codes: list[str]
+    fsync_ms: float, loop_lag_ms: float, load: float | None, codes: list[str]
 ) -> None:
-    found = Baseline({"n1": 0.4, "n2": fsync_ms, "n3": fsync_ms}, fsync_ms, late_ms, load)
+    found = Baseline({"n1": 0.4, "n2": fsync_ms, "n3": fsync_ms}, fsync_ms, loop_lag_ms, load)
     said = diagnose(found, BenchResult(times_ms=[2.0]))
     assert [one.code for one in said] == codes
     waits_for_disk = "disk-bound" in said[-1].message
