@@ -801,7 +801,7 @@ class AsyncClient(Caller, FileTransfers):
         """Yield chunks of a task's stdout and stderr.
 
         A finished attempt's output is verified against its recorded lengths: whatever was truncated, has expired or was
-        lost appears as a chunk with `left_out_bytes`. Only a lost attempt, whose lengths are unknown, can end early.
+        lost appears as a chunk with `gap_bytes`. Only a lost attempt, whose lengths are unknown, can end early.
 
         Args:
             task_id: the task, as a `Selector`.

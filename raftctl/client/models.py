@@ -826,7 +826,7 @@ class LogChunk(Record):
 
     Attributes:
         offset: its byte offset in the stored stream, where a call's log records are longer than their text.
-        left_out_bytes: the number of bytes missing here: truncated, expired or lost. If nonzero, `data` is empty.
+        gap_bytes: the number of bytes missing here: truncated, expired or lost. If nonzero, `data` is empty.
         superseded: whether a later attempt has replaced the one that wrote this output.
     """
 
@@ -835,7 +835,7 @@ class LogChunk(Record):
     node: str
     attempt: int
     offset: int
-    left_out_bytes: int = 0
+    gap_bytes: int = 0
     superseded: bool = False
 
 

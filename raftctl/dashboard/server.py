@@ -127,7 +127,7 @@ class Dashboard:
         try:
             async with aclosing(self._client.logs(task_id, follow=True)) as chunks:
                 async for chunk in chunks:
-                    yield f"\n{describe_gap(chunk)}\n".encode() if chunk.left_out_bytes else chunk.data
+                    yield f"\n{describe_gap(chunk)}\n".encode() if chunk.gap_bytes else chunk.data
         except RaftdError as error:  # the status code has already been sent
             yield f"\n[cannot read the remaining output: {error.message}]\n".encode()
 

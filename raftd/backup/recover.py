@@ -58,7 +58,7 @@ class Recovery:
         commit_index: the highest index known to be committed.
         end_index: the last entry that any log is known to have contained.
         failure: the error from applying the entry after ``index``, if any.
-        left_out: summaries of that entry and all later ones, by index.
+        skipped: summaries of that entry and all later ones, by index.
         lost_nodes: the members whose directories were not provided.
         unusable: the members that cannot start from their directories, with reasons. If a directory is a copy, the
             original may still be usable.
@@ -73,7 +73,7 @@ class Recovery:
     commit_index: int
     end_index: int
     failure: str
-    left_out: dict[int, str]
+    skipped: dict[int, str]
     lost_nodes: tuple[str, ...]
     unusable: dict[str, str]
     other_logs: dict[str, queries.TaskCounts]
@@ -98,12 +98,12 @@ class Recovery:
         ]
         if self.failure:
             # Hide the no-op that each failed restart appended.
-            rows = [f"  {index}: {summary}" for index, summary in self.left_out.items() if summary != NO_OP]
+            rows = [f"  {index}: {summary}" for index, summary in self.skipped.items() if summary != NO_OP]
             lines.append(f"warning: {self.failure}. Skipping it and all later entries:")
             lines += rows[:MAX_LISTED]
             if len(rows) > MAX_LISTED:
                 lines.append(f"  and {len(rows) - MAX_LISTED} more; -o json shows all")
-        if self.end_index > (last_intact := self.index + len(self.left_out)):
+        if self.end_index > (last_intact := self.index + len(self.skipped)):
             lines.append(f"warning: entries {last_intact + 1:,} to {self.end_index:,} are lost.")
         if self.commit_index < self.index:
             lines.append(
@@ -204,7 +204,7 @@ def _recover(
         commit_index=commit,
         end_index=merged.end_index,
         failure=failure.message if failure else "",
-        left_out={
+        skipped={
             entry.index: _summarize(entry) for entry in merged.entries if entry.index > state.applied_index
         },
         lost_nodes=tuple(lost),

@@ -3603,12 +3603,12 @@ class LogChunk(_message.Message):
     STREAM_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
-    LEFT_OUT_BYTES_FIELD_NUMBER: _builtins.int
+    GAP_BYTES_FIELD_NUMBER: _builtins.int
     stream: Global___LogStream.ValueType
     offset: _builtins.int
     """the chunk's position in the untruncated output"""
     data: _builtins.bytes
-    left_out_bytes: _builtins.int
+    gap_bytes: _builtins.int
     """if non-zero: this many bytes are missing at `offset`, and `data` is empty"""
     def __init__(
         self,
@@ -3616,11 +3616,11 @@ class LogChunk(_message.Message):
         stream: Global___LogStream.ValueType = ...,
         offset: _builtins.int = ...,
         data: _builtins.bytes = ...,
-        left_out_bytes: _builtins.int = ...,
+        gap_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "left_out_bytes", b"left_out_bytes", "offset", b"offset", "stream", b"stream"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "gap_bytes", b"gap_bytes", "offset", b"offset", "stream", b"stream"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -244,7 +244,7 @@ def read_output(client: Client, task_id: str, after_megabyte: Callable[[int], No
     """
     got, size, told = hashlib.sha256(), 0, ""
     for chunk in client.logs(task_id, attempt=1, follow=True, consume=True):
-        assert not chunk.left_out_bytes
+        assert not chunk.gap_bytes
         if chunk.stream is OutputStream.STDERR:
             told += chunk.data.decode()
             continue

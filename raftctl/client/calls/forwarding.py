@@ -169,10 +169,8 @@ class OutputForwarder:
                 case Output(chunk=chunk):
                     task.has_output = True
                     writes.append(partial(task.printer.write, chunk))
-                    if chunk.left_out_bytes:
-                        reason = (
-                            f"{chunk.left_out_bytes} bytes of {chunk.stream} were truncated, lost or expired"
-                        )
+                    if chunk.gap_bytes:
+                        reason = f"{chunk.gap_bytes} bytes of {chunk.stream} were truncated, lost or expired"
                         writes += self._record_missing(event.task_id, reason)
                 case Rerun():
                     writes.append(

@@ -102,7 +102,7 @@ class OutputPrinter:
 
     def write(self, chunk: LogChunk) -> None:
         """Print a chunk. A gap terminates the current line."""
-        if chunk.left_out_bytes:
+        if chunk.gap_bytes:
             self._end_line(chunk.stream)
         elif chunk.stream is OutputStream.STDOUT:
             self._stdout.write(chunk.data)

@@ -19,7 +19,7 @@ class TextDecoder:
         """Return the chunks to show for the next raw one."""
         if self._decoder is None or chunk.stream is OutputStream.STDOUT:
             return [chunk]
-        if chunk.left_out_bytes:
+        if chunk.gap_bytes:
             return [*self.flush(), chunk]
         self._last = replace(chunk, data=b"")
         return self._to_chunks(self._decoder.feed(chunk.data))

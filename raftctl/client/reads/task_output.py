@@ -65,7 +65,7 @@ class LogCursor(Record):
 
     def after(self, chunk: LogChunk) -> LogCursor:
         """Return the position after the next chunk."""
-        end = chunk.offset + (chunk.left_out_bytes or len(chunk.data))
+        end = chunk.offset + (chunk.gap_bytes or len(chunk.data))
         if chunk.stream is OutputStream.STDOUT:
             return replace(self, stdout_offset=end)
         return replace(self, stderr_offset=end)
@@ -103,7 +103,7 @@ _UPDATE = ProtoMapper(
 
 def describe_gap(chunk: LogChunk) -> str:
     """Return the marker that readers show in place of missing output."""
-    return f"... {format_size(chunk.left_out_bytes)} of {chunk.stream} missing here ..."
+    return f"... {format_size(chunk.gap_bytes)} of {chunk.stream} missing here ..."
 
 
 def describe_unknown_length(attempt: int) -> str:

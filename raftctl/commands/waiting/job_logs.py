@@ -162,7 +162,7 @@ class TaggedLines:
     def write(self, chunks: Sequence[LogChunk]) -> None:
         """Print the lines that these decoded chunks complete."""
         for chunk in chunks:
-            if chunk.left_out_bytes:
+            if chunk.gap_bytes:
                 self._end_line(chunk.stream)
                 output.print_error(f"{self._task_id}: {describe_gap(chunk)}")
                 continue

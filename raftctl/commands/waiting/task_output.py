@@ -45,7 +45,7 @@ class LogWriter:
 
     def write(self, chunk: LogChunk) -> None:
         """Write a chunk, or the size of the gap if the node discarded it."""
-        if chunk.left_out_bytes:
+        if chunk.gap_bytes:
             # Keep the marker out of stdout, which another program may be parsing.
             line_end = "\n" if self._mid_line else ""
             output.print_error(line_end + describe_gap(chunk))
@@ -137,7 +137,7 @@ async def _print_chunks(
             if heading and position == 0:
                 output.notify(options, heading)
             await asyncio.get_running_loop().run_in_executor(OUTPUT_THREAD, writer.write, chunk)
-            if chunk.left_out_bytes:
+            if chunk.gap_bytes:
                 is_complete = False
             if chunk.superseded:
                 superseded = chunk.attempt

@@ -136,7 +136,7 @@ class Transcript:
         if chunk.stream in self.skipped:
             return None
         stream = self._stdout if chunk.stream is OutputStream.STDOUT else self._stderr
-        if chunk.left_out_bytes:
+        if chunk.gap_bytes:
             self.mark_incomplete(chunk.stream, "its node discarded part of it, or could not store it")
             return chunk
         if isinstance(stream, DisplayStream):

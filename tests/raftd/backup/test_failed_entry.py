@@ -94,7 +94,7 @@ def test_everything_before_the_entry_is_recovered_with_accept_loss(
     found = cluster.recover(1, 2, 3, accept_loss=True)
     about = check_restorable(tmp_path / "a.backup").about
     assert (about.index, about.pending) == (FAILING - 1, SUBMITTED), "the failed entry has left nothing"
-    assert (found.index, list(found.left_out), found.other_logs) == (FAILING - 1, [FAILING, FAILING + 1], {})
+    assert (found.index, list(found.skipped), found.other_logs) == (FAILING - 1, [FAILING, FAILING + 1], {})
     assert "are lost" not in found.text()
 
 

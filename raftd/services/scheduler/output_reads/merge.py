@@ -79,7 +79,7 @@ class StreamMerge:
         gap_end = min(resumes_at, tail_start)
         if self.offset < gap_end < math.inf and not (may_recover and resumes_at == math.inf):
             size = int(gap_end) - self.offset
-            chunks.append(pb.LogChunk(stream=self._stream, offset=self.offset, left_out_bytes=size))
+            chunks.append(pb.LogChunk(stream=self._stream, offset=self.offset, gap_bytes=size))
             self.offset += size
         if self.offset >= tail_start:
             chunks += self._take(int(tail_start), self._tail)

@@ -197,8 +197,8 @@ async def test_logs_continue_after_a_reconnect_without_repetition(cluster: Threa
             stream: b"".join(chunk.data for chunk in chunks if chunk.stream is stream)
             for stream in OutputStream
         }
-        [gap] = [chunk for chunk in chunks if chunk.left_out_bytes]
-        kept = long[: gap.offset] + long[gap.offset + gap.left_out_bytes :]
+        [gap] = [chunk for chunk in chunks if chunk.gap_bytes]
+        kept = long[: gap.offset] + long[gap.offset + gap.gap_bytes :]
         assert text == {OutputStream.STDOUT: kept, OutputStream.STDERR: b"oops\n"}
     assert cluster.rpc_count("Logs") == 2
 

@@ -26,8 +26,8 @@ pieces = st.lists(st.sampled_from([b"a", b"b", b"ab", b"aab\n"]), max_size=6)
 """An attempt's output chunks. The small alphabet makes common prefixes between attempts likely."""
 
 
-def chunk(data: bytes, stream: OutputStream = STDOUT, *, left_out_bytes: int = 0) -> LogChunk:
-    return LogChunk(stream, data, "n1", 1, 0, left_out_bytes)
+def chunk(data: bytes, stream: OutputStream = STDOUT, *, gap_bytes: int = 0) -> LogChunk:
+    return LogChunk(stream, data, "n1", 1, 0, gap_bytes)
 
 
 def print_attempts(
@@ -100,12 +100,12 @@ def test_no_file_is_left_if_it_is_not_needed_or_the_disk_is_full(
 
 def test_gap_in_either_stream_is_an_error_but_only_one_in_stdout_stops_it() -> None:
     transcript = Transcript("t1", print, is_terminal=False)
-    missing = chunk(b"", STDERR, left_out_bytes=9)
+    missing = chunk(b"", STDERR, gap_bytes=9)
     assert transcript.feed(missing) == missing
     assert transcript.feed(chunk(b"start")) == chunk(b"start")
     with pytest.raises(OutputMismatch, match="stderr"):
         transcript.check_complete(SUCCEEDED)
-    transcript.feed(chunk(b"", left_out_bytes=9))
+    transcript.feed(chunk(b"", gap_bytes=9))
     assert transcript.feed(chunk(b"end")) is None
     with pytest.raises(OutputMismatch, match=r"t1 failed.*discarded"):
         transcript.check_complete(FAILED)

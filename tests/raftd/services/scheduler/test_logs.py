@@ -180,7 +180,7 @@ class LogNode:
         updates = await read_updates(self.control.read(logs_request(f"t{task_id}")))
         assert updates[-1].complete
         chunks = [chunk for update in updates for chunk in update.chunks]
-        return [(chunk.offset, chunk.left_out_bytes) for chunk in chunks if chunk.left_out_bytes]
+        return [(chunk.offset, chunk.gap_bytes) for chunk in chunks if chunk.gap_bytes]
 
 
 @asynccontextmanager

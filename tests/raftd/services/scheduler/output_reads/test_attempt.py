@@ -42,7 +42,7 @@ def merge(
     sent, merged = list(filter(None, updates)), b""
     for chunk in (chunk for update in sent for chunk in update.chunks):
         assert chunk.offset == offset + len(merged)
-        merged += chunk.data + b"." * chunk.left_out_bytes
+        merged += chunk.data + b"." * chunk.gap_bytes
     assert sent[-1].complete != sent[-1].HasField("error")
     return merged, sent[-1].error.code
 
