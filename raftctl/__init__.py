@@ -10,9 +10,9 @@ __version__ = "1.0.0.dev0"
 
 __all__ = [
     "Accepted", "Affected", "AmbiguousName", "ArrayRange", "AsyncClient", "Attempt", "AttemptHistory", "AttemptOutcome",
-    "Backoff", "BlobDamaged", "BlobNotFound", "BlobRef", "BlobStat", "BlobUnreadable", "Caller", "Change",
-    "ChangePending", "CliError", "Client", "ClientClosed", "ClusterLost", "ClusterView", "Condition", "ConfigError",
-    "Cut", "DeadlinePassed", "Demand", "Dependency", "DiskFull", "Endpoints", "ExecutingRow", "ExecutorOptions",
+    "Backoff", "BlobDamaged", "BlobNotFound", "BlobRef", "BlobStat", "BlobUnreadable", "BlockedLink", "Caller",
+    "Change", "ChangePending", "CliError", "Client", "ClientClosed", "ClusterLost", "ClusterView", "Condition",
+    "ConfigError", "DeadlinePassed", "Demand", "Dependency", "DiskFull", "Endpoints", "ExecutingRow", "ExecutorOptions",
     "Explanation", "ExplanationCode", "FencingToken", "FreeNodeRow", "Future", "Graph", "GraphEdge", "GraphTask",
     "InvalidArguments", "InvalidChange", "InvalidRequest", "Invitation", "Job", "JobNotFound", "JobRow", "KeyRenewal",
     "Leadership", "LocalCluster", "LogChunk", "LogRow", "LogsGone", "MajorityLost", "Member", "Membership", "NameTaken",
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
         Selector, Status, Submission, Task, TaskResult, TaskState, Usage, Value, WatchBatch, WhoAmI,
     )  # fmt: skip
     from raftctl.client.nodes import (
-        Cut, Demand, Invitation, KeyRenewal, Leadership, LogRow, Member, Membership, NodeInfo, NodeLog, PeerProgress,
+        BlockedLink, Demand, Invitation, KeyRenewal, Leadership, LogRow, Member, Membership, NodeInfo, NodeLog, PeerProgress,
         RaftEvent, RaftUpdate, Setting, SnapshotTaken, WaitingClass,
     )  # fmt: skip
     from raftctl.client.reads.cluster_view import ClusterView

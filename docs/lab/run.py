@@ -166,7 +166,7 @@ class Run:
             lost=False,
             nodes=[describe_node(cluster[node]) for node in sorted(cluster.peers)],
             messages=[describe_message(number, message) for number, message in cluster.in_flight().items()],
-            cuts=sorted(cluster.cuts),
+            blocked_links=sorted(cluster.blocked_links),
             properties=describe_properties(cluster),
             stopped=stopped,
         )

@@ -97,7 +97,7 @@ class Frame(Struct):
     lost: bool
     nodes: list[Node]
     messages: list[Packet]  # in flight, oldest first
-    cuts: list[tuple[int, int]]  # sender and receiver
+    blocked_links: list[tuple[int, int]]  # sender and receiver
     properties: list[Property]
     stopped: str  # why the core halted; if set, this is the last step
 

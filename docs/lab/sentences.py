@@ -106,7 +106,7 @@ def describe_step(observation: Observation) -> str:
 
 
 def _drop_reason(observation: Observation, message: Packet) -> str:
-    if (message.sender, message.receiver) in observation.after.cuts:
+    if (message.sender, message.receiver) in observation.after.blocked_links:
         return " because the link is down"
     if any(node.id == message.receiver and node.role == "down" for node in observation.after.nodes):
         return f" because S{message.receiver} is down"

@@ -11,7 +11,7 @@ const interpolate = (from, to, fraction) =>
   ({ x: from.x + fraction * (to.x - from.x), y: from.y + fraction * (to.y - from.y) })
 const isOnLink = (message, a, b) => [a, b].includes(message.sender) && [a, b].includes(message.receiver)
 
-export const isCut = (frame, a, b) => frame.cuts.some(cut => cut.includes(a) && cut.includes(b))
+export const isCut = (frame, a, b) => frame.blocked_links.some(cut => cut.includes(a) && cut.includes(b))
 export const messageTitle = message => `${message.kind} S${message.sender} → S${message.receiver}`
 
 function nodePosition(frame, id) {

@@ -27,7 +27,7 @@ class PeerProgress(Record):
     pending_snapshot: int | None = None
 
 
-class Cut(Record):
+class BlockedLink(Record):
     """An injected one-way partition: messages from `from_node` to `to_node` are dropped."""
 
     from_node: str
@@ -55,7 +55,7 @@ class NodeInfo(Record):
             not been renewed; otherwise None.
         other_states: the members whose state diverged from this node's in the last consistency check.
         format: the cluster's data format version; 0 if unknown.
-        cuts: the injected partitions that involve this node.
+        blocked_links: the injected partitions that involve this node.
         election_timeout_ms: its minimum election timeout; 0 if unknown.
     """
 
@@ -91,7 +91,7 @@ class NodeInfo(Record):
     overdue_certificate_expires_at_ms: int | None = None
     other_states: tuple[str, ...] = ()
     format: int = 0
-    cuts: tuple[Cut, ...] = ()
+    blocked_links: tuple[BlockedLink, ...] = ()
     fault: str = ""
     restart_required: bool = False
     election_timeout_ms: int = 0

@@ -484,7 +484,7 @@ class Launcher:
             directory.write(record.without_node(name))
             if not (node := record.node(name)).worker:
                 remove_file(directory.join_file(node))
-            partitions.update_cuts(directory)
+            partitions.update_blocked_links(directory)
             if resource_split.has_share(directory, name):
                 self.notify(
                     f"the next node that starts gets the memory and GPUs of {name}: {prog()} node restart NODE"

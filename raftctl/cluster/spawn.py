@@ -83,7 +83,7 @@ def build_run_args(directory: ClusterDirectory, record: ClusterRecord, node: Nod
         *build_common_args(options),
     ]
     if options.fault_injection:
-        args.append(f"--cuts-file={directory.partitions_file}")
+        args.append(f"--partitions-file={directory.partitions_file}")
     if options.metrics:
         args.append(f"--metrics={metrics_address(node)}")
     if options.slow:

@@ -349,7 +349,7 @@ def check_nodes(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
         yield Finding(
             ERROR, f"{name} lost acknowledged log entries", f"{prog()} node replace {name}", Runbook.DISK_LOST
         )
-    if view.cuts:
+    if view.blocked_links:
         yield Finding(WARNING, "nodes are partitioned by fault injection", f"{prog()} heal")
     yield from _check_versions(view, endpoints)
     for info in sorted(view.infos.values(), key=lambda info: info.name):

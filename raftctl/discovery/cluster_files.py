@@ -194,7 +194,7 @@ class ClusterDirectory:
     @property
     def partitions_file(self) -> Path:
         """The injected network partitions, read by every node. The file exists only while there are any."""
-        return self.path / "cuts.json"
+        return self.path / "partitions.json"
 
     @property
     def resource_split_file(self) -> Path:

@@ -242,7 +242,7 @@ def dump_status(view: ClusterView, cluster: str) -> Data:
             }
             for row in occupancy.unavailable
         ],
-        "cuts": [{"from": sender, "to": receiver} for sender, receiver in view.cuts],
+        "blocked_links": [{"from": sender, "to": receiver} for sender, receiver in view.blocked_links],
         "nodes": [dump_node(row, responsive=row.name in view.infos) for row in status.nodes],
     }
 

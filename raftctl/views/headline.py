@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from rich.text import Text
 
 from raftctl.client.reads.cluster_view import ClusterView
-from raftctl.cluster.partitions import Cut, connected_components
+from raftctl.cluster.partitions import BlockedLink, connected_components
 from raftctl.views.occupancy import RESTART_REQUIRED, find_unhealthy
 
 STALE_NOTICE = "Data is stale."
@@ -19,11 +19,11 @@ def join_names(names: Sequence[str], limit: int = 3) -> str:
     return f"{', '.join(first)} and {last}" if first else last
 
 
-def _describe_partitions(cuts: set[Cut], names: Sequence[str]) -> list[str]:
+def _describe_partitions(blocked_links: set[BlockedLink], names: Sequence[str]) -> list[str]:
     """Return clauses that describe the partitions between the named nodes."""
-    if len(groups := connected_components(cuts, names)) > 1:
+    if len(groups := connected_components(blocked_links, names)) > 1:
         return [f"{join_names(['+'.join(group) for group in groups], 5)} cannot reach each other"]
-    blocked = {node: [peer for peer in names if (node, peer) in cuts] for node in names}
+    blocked = {node: [peer for peer in names if (node, peer) in blocked_links] for node in names}
     return [f"{node} cannot reach {join_names(peers)}" for node, peers in blocked.items() if peers]
 
 
@@ -55,10 +55,12 @@ def build_headline(view: ClusterView, leaderless_ms: int = 0) -> tuple[Text, str
         names = [name for name in unhealthy if unhealthy[name] == state]
         faults.append(f"{join_names(names)} {'are' if names[1:] else 'is'} {state}")
     voters = [node.name for node in status.nodes if node.role == "voter"]
-    up, cuts = [name for name in voters if name in view.infos], set(view.cuts)
-    max_reach = max((sum(not cuts & {(node, peer), (peer, node)} for peer in up) for node in up), default=0)
+    up, blocked_links = [name for name in voters if name in view.infos], set(view.blocked_links)
+    max_reach = max(
+        (sum(not blocked_links & {(node, peer), (peer, node)} for peer in up) for node in up), default=0
+    )
     if not has_leader(view) and max_reach <= len(voters) // 2:
-        faults = _describe_partitions(cuts, up) + faults
+        faults = _describe_partitions(blocked_links, up) + faults
         return Text(f"No quorum: {'; '.join(faults)}.", "bold red"), STALE_NOTICE
     if not has_leader(view) and leaderless_ms > SLOW_ELECTION_MS:
         return Text(f"{join_names(up, 5)} are up, but cannot elect a leader.", "bold red"), STALE_NOTICE

@@ -34,7 +34,7 @@ from raftctl.client.models import (
 )
 from raftctl.client.process.user import current_user
 from raftctl.client.reads.cluster_view import ClusterView, find_truncated_nodes
-from raftctl.cluster.partitions import format_cuts
+from raftctl.cluster.partitions import format_blocked_links
 from raftctl.views import resources, style
 from raftctl.views.failure_groups import shorten_reason
 from raftctl.views.failures import truncate_title
@@ -148,8 +148,8 @@ def all_cordoned(nodes: Sequence[NodeRow]) -> bool:
 def format_partition(view: ClusterView) -> str:
     """Format injected partitions as ``partition: n1 n2 | n3 n4 n5``; empty if there are none."""
     names = [node.name for node in view.status.nodes if not node.is_removed]
-    names += sorted({name for cut in view.cuts for name in cut} - set(names))
-    groups = format_cuts(view.cuts, names)
+    names += sorted({name for link in view.blocked_links for name in link} - set(names))
+    groups = format_blocked_links(view.blocked_links, names)
     return f"partition: {groups}" if groups else ""
 
 

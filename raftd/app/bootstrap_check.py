@@ -76,7 +76,7 @@ async def confirm_first_start(config: NodeConfig, local: LocalNode, member_specs
             hint=f"start {missing or 'them'}, and check that the members can reach each other's ports",
         )
 
-    faults = FaultTable(local.name, config.cuts_file)
+    faults = FaultTable(local.name, config.partitions_file)
     server = StartupServer(
         config.listen, local, faults, lambda _: 0, lambda: tuple(peers.values()), removed, not_ready
     )

@@ -76,7 +76,7 @@ class NodeComponents:
         self.registry.check_allowed(self._allow)
         for name, reason in self.registry.broken.items():
             log.warning("ignoring the entry point %s in %s: %s", name, registry.GROUP, reason)
-        self.faults = FaultTable(identity.name, config.cuts_file)
+        self.faults = FaultTable(identity.name, config.partitions_file)
         self.client = PeerClient(self.local, self.faults)
         blobs = config.data_dir / BLOBS_DIRECTORY
         # Workers have no log to reserve space for.

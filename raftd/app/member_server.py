@@ -286,7 +286,7 @@ class MemberServer:
         self.member.node.loop.report_exited(store_id)
 
     def _on_partitions(self) -> None:
-        self._raft_events.on_partitions(self._common.local.name, self._common.faults.cuts)
+        self._raft_events.on_partitions(self._common.local.name, self._common.faults.blocked_links)
 
     def _on_transition(self, transition: Transition) -> None:
         self._raft_events.on_transition(transition)

@@ -126,7 +126,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     one_machine: Annotated[
         bool, Meta(description="All nodes share this machine, so leases ignore system suspend.")
     ] = False
-    cuts_file: Annotated[
+    partitions_file: Annotated[
         Path | None, Meta(description="File of simulated network faults, as written by `partition`.")
     ] = None
 

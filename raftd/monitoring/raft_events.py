@@ -17,7 +17,7 @@ from enum import StrEnum
 from raftd.raft.messages import Message, RequestVoteReply
 from raftd.raft.ready import Transition
 from raftd.raft.types import NO_NODE, Configuration, Event, NodeId, Role
-from raftd.transport.partitions import Cut
+from raftd.transport.partitions import BlockedLink
 
 MAX_EVENTS = 2_000
 """The ring buffer's capacity. An election produces about five events per node."""
@@ -181,7 +181,7 @@ class RaftEventLog:
         self._role = Role.FOLLOWER
         self._leader: NodeId = NO_NODE
         self._configuration: Configuration | None = None
-        self._links: frozenset[Cut] = frozenset()
+        self._links: frozenset[BlockedLink] = frozenset()
 
     # --- reading -----------------------------------------------------------------------------------------------
 
@@ -241,7 +241,7 @@ class RaftEventLog:
         """Record that a peer's process has exited."""
         self._add(Kind.PEER_EXITED, store_id)
 
-    def on_partitions(self, local: str, links: Iterable[Cut]) -> None:
+    def on_partitions(self, local: str, links: Iterable[BlockedLink]) -> None:
         """Record changes to the injected partitions. ``local`` is this node's name."""
         previous, self._links = self._links, frozenset(links)
         healed, added = previous - self._links, self._links - previous

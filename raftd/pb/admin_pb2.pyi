@@ -112,7 +112,7 @@ class NodeInfoResponse(_message.Message):
     OTHER_STATES_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
-    CUTS_FIELD_NUMBER: _builtins.int
+    BLOCKED_LINKS_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     RESTART_REQUIRED_FIELD_NUMBER: _builtins.int
     ELECTION_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
@@ -134,7 +134,7 @@ class NodeInfoResponse(_message.Message):
     first_index: _builtins.int
     last_index: _builtins.int
     fault_injection: _builtins.bool
-    """the node was started with --cuts-file"""
+    """the node was started with --partitions-file"""
     started_at_ms: _builtins.int
     fsync_ms: _builtins.float
     """latency of the last log fsync"""
@@ -176,7 +176,7 @@ class NodeInfoResponse(_message.Message):
         """Members whose state differed from this node's in the last consistency check."""
 
     @_builtins.property
-    def cuts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Cut]:
+    def blocked_links(self) -> _containers.RepeatedCompositeFieldContainer[Global___BlockedLink]:
         """injected partitions that involve this node"""
 
     def __init__(
@@ -215,14 +215,14 @@ class NodeInfoResponse(_message.Message):
         other_states: _abc.Iterable[_builtins.str] | None = ...,
         format: _builtins.int = ...,
         clock_ms: _builtins.int = ...,
-        cuts: _abc.Iterable[Global___Cut] | None = ...,
+        blocked_links: _abc.Iterable[Global___BlockedLink] | None = ...,
         fault: _builtins.str = ...,
         restart_required: _builtins.bool = ...,
         election_timeout_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "cuts", b"cuts", "disk_full", b"disk_full", "election_timeout_ms", b"election_timeout_ms", "fault", b"fault", "fault_injection", b"fault_injection", "first_index", b"first_index", "format", b"format", "fsync_max_ms", b"fsync_max_ms", "fsync_ms", b"fsync_ms", "incarnation", b"incarnation", "last_applied", b"last_applied", "last_index", b"last_index", "leader", b"leader", "leader_address", b"leader_address", "loop_lag_ms", b"loop_lag_ms", "membership", b"membership", "name", b"name", "other_states", b"other_states", "overdue_certificate_expires_at_ms", b"overdue_certificate_expires_at_ms", "peers", b"peers", "pid", b"pid", "restart_required", b"restart_required", "role", b"role", "slots_ready", b"slots_ready", "snapshot_bytes", b"snapshot_bytes", "snapshot_index", b"snapshot_index", "started_at_ms", b"started_at_ms", "storage_queue", b"storage_queue", "store_id", b"store_id", "term", b"term", "transfer_target", b"transfer_target", "version", b"version", "voted_for", b"voted_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "blocked_links", b"blocked_links", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "disk_full", b"disk_full", "election_timeout_ms", b"election_timeout_ms", "fault", b"fault", "fault_injection", b"fault_injection", "first_index", b"first_index", "format", b"format", "fsync_max_ms", b"fsync_max_ms", "fsync_ms", b"fsync_ms", "incarnation", b"incarnation", "last_applied", b"last_applied", "last_index", b"last_index", "leader", b"leader", "leader_address", b"leader_address", "loop_lag_ms", b"loop_lag_ms", "membership", b"membership", "name", b"name", "other_states", b"other_states", "overdue_certificate_expires_at_ms", b"overdue_certificate_expires_at_ms", "peers", b"peers", "pid", b"pid", "restart_required", b"restart_required", "role", b"role", "slots_ready", b"slots_ready", "snapshot_bytes", b"snapshot_bytes", "snapshot_index", b"snapshot_index", "started_at_ms", b"started_at_ms", "storage_queue", b"storage_queue", "store_id", b"store_id", "term", b"term", "transfer_target", b"transfer_target", "version", b"version", "voted_for", b"voted_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -909,7 +909,7 @@ class BackupResponse(_message.Message):
 Global___BackupResponse: _TypeAlias = BackupResponse  # noqa: Y015
 
 @_typing.final
-class Cut(_message.Message):
+class BlockedLink(_message.Message):
     """An injected partition: both nodes drop all traffic from `from_node` to `to_node`."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -930,7 +930,7 @@ class Cut(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Cut: _TypeAlias = Cut  # noqa: Y015
+Global___BlockedLink: _TypeAlias = BlockedLink  # noqa: Y015
 
 @_typing.final
 class SetEligibilityRequest(_message.Message):

@@ -49,7 +49,10 @@ class ServingNode:
             pid=os.getpid(),
             version=raftd.__version__,
             fault_injection=self.faults.enabled,
-            cuts=[admin_pb2.Cut(from_node=sender, to_node=receiver) for sender, receiver in self.faults.cuts],
+            blocked_links=[
+                admin_pb2.BlockedLink(from_node=sender, to_node=receiver)
+                for sender, receiver in self.faults.blocked_links
+            ],
             started_at_ms=self.started_at_ms,
             slots_ready=self.slots_ready,
             fault=self.executor.slots.fault,

@@ -1,7 +1,7 @@
 """Fault injection: simulated network partitions.
 
-A *cut* is an ordered pair of node names; all traffic from the first to the second is dropped. ``raftctl`` writes the
-cuts as a JSON list to a file shared by all nodes of a local cluster, so partitions also apply to nodes that are down or
+A *blocked link* is an ordered pair of node names; all traffic from the first to the second is dropped. ``raftctl`` writes the
+blocked links as a JSON list to a file shared by all nodes of a local cluster, so partitions also apply to nodes that are down or
 paused, and survive restarts.
 
 Raft messages are dropped individually (``raft_sender``, ``raftd.services.consensus``). All other RPCs fail: the client
@@ -20,29 +20,29 @@ from raftd.base.bounded_read import decode, read_small
 
 log = logging.getLogger(__name__)
 
-Cut = tuple[str, str]
+BlockedLink = tuple[str, str]
 """(from, to): traffic from the first node to the second is dropped."""
 
-_NO_CUTS = b"[]"
+_NO_BLOCKED_LINKS = b"[]"
 
 
 class FaultTable:
-    """The injected cuts that involve this node.
+    """The injected blocked links that involve this node.
 
     Every lookup rereads the file, which takes a few microseconds, so changes take effect immediately. A missing file
-    means no cuts. An unreadable file leaves the current cuts in place.
+    means no blocked links. An unreadable file leaves the current blocked links in place.
 
     Args:
         local: this node's name.
-        file: the cuts file; None disables fault injection.
+        file: the partitions file; None disables fault injection.
     """
 
     def __init__(self, local: str, file: Path | None) -> None:
         self._local = local
         self._file = file
-        self._content = _NO_CUTS
+        self._content = _NO_BLOCKED_LINKS
         self._last_error = ""
-        self._cuts: frozenset[Cut] = frozenset()
+        self._blocked_links: frozenset[BlockedLink] = frozenset()
         self._listeners: list[Callable[[], None]] = []
 
     @property
@@ -51,23 +51,23 @@ class FaultTable:
         return self._file is not None
 
     @property
-    def cuts(self) -> tuple[Cut, ...]:
-        """The cuts that involve this node, sorted."""
+    def blocked_links(self) -> tuple[BlockedLink, ...]:
+        """The blocked links that involve this node, sorted."""
         self.refresh()
-        return tuple(sorted(self._cuts))
+        return tuple(sorted(self._blocked_links))
 
     def drops_to(self, peer: str) -> bool:
         """Return whether messages from this node to ``peer`` are dropped."""
         self.refresh()
-        return (self._local, peer) in self._cuts
+        return (self._local, peer) in self._blocked_links
 
     def drops_from(self, peer: str) -> bool:
         """Return whether messages from ``peer`` to this node are dropped."""
         self.refresh()
-        return (peer, self._local) in self._cuts
+        return (peer, self._local) in self._blocked_links
 
     def is_partitioned(self, peer: str) -> bool:
-        """Return whether either direction is cut. Like a real connection, an RPC needs both."""
+        """Return whether either direction is blocked. Like a real connection, an RPC needs both."""
         return self.drops_to(peer) or self.drops_from(peer)
 
     def on_change(self, listener: Callable[[], None]) -> None:
@@ -75,34 +75,34 @@ class FaultTable:
         self._listeners.append(listener)
 
     def refresh(self) -> None:
-        """Reread the file, and notify the listeners if this node's cuts have changed."""
-        cuts = self._read()
-        if cuts == self._cuts:
+        """Reread the file, and notify the listeners if this node's blocked links have changed."""
+        blocked_links = self._read()
+        if blocked_links == self._blocked_links:
             return
-        self._cuts = cuts
+        self._blocked_links = blocked_links
         for listener in self._listeners:
             listener()
 
-    def _read(self) -> frozenset[Cut]:
+    def _read(self) -> frozenset[BlockedLink]:
         # This runs for every message. The file is usually missing, and ``access`` is cheaper than a failed ``open``.
-        if self._file is None or (not self._cuts and not os.access(self._file, os.F_OK)):
-            return self._cuts
+        if self._file is None or (not self._blocked_links and not os.access(self._file, os.F_OK)):
+            return self._blocked_links
         try:
-            content = _read_cuts_file(self._file)
+            content = _read_partitions_file(self._file)
             if content == self._content:
-                return self._cuts
-            cuts = decode(content, list[Cut])
+                return self._blocked_links
+            blocked_links = decode(content, list[BlockedLink])
         except (OSError, ValueError) as error:
             if str(error) != self._last_error:
                 log.warning("cannot read %s: %s; keeping the current partitions", self._file, error)
             self._last_error = str(error)
-            return self._cuts
+            return self._blocked_links
         self._content, self._last_error = content, ""
-        return frozenset(cut for cut in cuts if self._local in cut)
+        return frozenset(link for link in blocked_links if self._local in link)
 
 
-def _read_cuts_file(file: Path) -> bytes:
+def _read_partitions_file(file: Path) -> bytes:
     try:
         return read_small(file)
     except FileNotFoundError:
-        return _NO_CUTS
+        return _NO_BLOCKED_LINKS

@@ -287,17 +287,17 @@ def test_a_partition_is_created_shown_and_healed(three: ProcessCluster) -> None:
     assert sorted(map(sorted, found["groups"])) == sorted([[leader], others])
     assert wait_until(lambda: three.leader() in others, 30, "a leader on the majority's side")
     three.run("heal")
-    assert three.json("status")["cuts"] == []
+    assert three.json("status")["blocked_links"] == []
     wait_until(lambda: three.nodes()[leader]["raft_role"] == "follower", 30, f"{leader} to follow")
 
 
 def test_a_cut_has_one_direction_and_survives_a_restart(three: ProcessCluster) -> None:
     three.run("chaos", "cut", "n2", "n3")
-    assert three.json("status")["cuts"] == [{"from": "n2", "to": "n3"}]
+    assert three.json("status")["blocked_links"] == [{"from": "n2", "to": "n3"}]
     three.run("kill", "n2")
     three.run("kill", "n3")
     three.run("node", "start", "n2", "n3")
-    assert three.json("status")["cuts"] == [{"from": "n2", "to": "n3"}]
+    assert three.json("status")["blocked_links"] == [{"from": "n2", "to": "n3"}]
 
 
 def test_a_node_that_was_down_applies_a_heal_when_it_starts(three: ProcessCluster) -> None:
@@ -305,7 +305,7 @@ def test_a_node_that_was_down_applies_a_heal_when_it_starts(three: ProcessCluste
     three.run("kill", "n3")
     three.run("heal")
     three.run("node", "start", "n3")
-    assert three.json("status")["cuts"] == []
+    assert three.json("status")["blocked_links"] == []
 
 
 def test_a_failed_up_prints_the_reason_and_leaves_no_files(cluster: ClusterFactory) -> None:

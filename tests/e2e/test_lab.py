@@ -205,7 +205,7 @@ def test_a_read_is_served(lab: LabPage) -> None:
 
 
 def test_link_failures_and_partitions(lab: LabPage) -> None:
-    for buttons, cuts in [
+    for buttons, blocked_links in [
         (["#cuts button"], 1),
         (["#cuts button"], 0),
         (["#show-group", "#group input[value='2']", "#isolate"], 6),
@@ -213,7 +213,7 @@ def test_link_failures_and_partitions(lab: LabPage) -> None:
     ]:
         for button in buttons:
             lab.click(button)
-        assert lab.page.run("document.querySelectorAll('#links .cut').length") == cuts
+        assert lab.page.run("document.querySelectorAll('#links .cut').length") == blocked_links
 
 
 def test_a_message_shows_its_fields_and_the_real_function(lab: LabPage) -> None:

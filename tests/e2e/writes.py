@@ -175,7 +175,7 @@ async def _write_until_rejected(
             return response.replies[0].error.code or ACKNOWLEDGED
 
         async def submit_next() -> bool:
-            is_cut = bool((await admin.NodeInfo(NodeInfoRequest(), metadata=metadata)).cuts)
+            is_cut = bool((await admin.NodeInfo(NodeInfoRequest(), metadata=metadata)).blocked_links)
             name = f"amid-{len(sent)}"
             sent[name] = asyncio.create_task(submit(name))
             if is_cut:

@@ -150,7 +150,7 @@ def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
     about = json.dumps({"format": BASE_FORMAT, **msgspec.to_builtins(MANIFEST)}).encode()
     first = {"id": 1, "kind": "sleep", "args": ["1"], "retries": 1, "delay": "1s"}
     graph = json.dumps({"tasks": [first, {"kind": "noop", "after": [1]}]}).encode()
-    cuts = b'[["n1", "n2"]]'
+    blocked_links = b'[["n1", "n2"]]'
     return {
         **data_directory_readers(),
         "join file of a node": Reader("m1.join", JOIN_TEXT, node_settings, in_node=True),
@@ -168,8 +168,12 @@ def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
             b'{"pid": 1, "started": "2", "started_at": ""}',
             lambda _: local.live_process("n1"),
         ),
-        "cuts of a cluster": Reader("raftctl/c/cuts.json", cuts, lambda _: local.read_partitions()),
-        "cuts of a node": Reader("cuts.json", cuts, lambda path: FaultTable("n1", path).refresh()),
+        "cuts of a cluster": Reader(
+            "raftctl/c/partitions.json", blocked_links, lambda _: local.read_partitions()
+        ),
+        "cuts of a node": Reader(
+            "partitions.json", blocked_links, lambda path: FaultTable("n1", path).refresh()
+        ),
         "backup": Reader("b", VALID_ARCHIVE, check_restorable, in_node=True),
         "about.json in a backup": Reader(
             "b",

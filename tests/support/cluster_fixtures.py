@@ -93,7 +93,7 @@ def lend_cluster(request: pytest.FixtureRequest, shared: ProcessCluster) -> Iter
     nodes = shared.nodes()
     if any(node["process"] == "paused" for node in nodes.values()):
         shared.run("node", "thaw", *nodes, code=None)
-    if (shared.directory / "cuts.json").exists():
+    if (shared.directory / "partitions.json").exists():
         shared.run("heal")
     if any(node["process"] not in ("running", "paused") for node in nodes.values()):
         shared.run("cluster", "start")

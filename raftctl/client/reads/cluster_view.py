@@ -39,7 +39,7 @@ class ClusterView(Record):
         infos: the `NodeInfo` of each reachable node, by name.
         unresponsive: the names (or addresses) of unreachable nodes, excluding pool workers.
         problem: why the leader's status is unavailable; None if it was received or not requested.
-        cuts: injected partitions, as ``(sender, receiver)`` pairs whose messages are dropped.
+        blocked_links: injected partitions, as ``(sender, receiver)`` pairs whose messages are dropped.
         process_states: the process state of unreachable local nodes, by name: ``down`` or ``paused``.
         clocks_ahead_ms: each node's clock offset from this machine, by name; negative if the node is behind.
     """
@@ -48,7 +48,7 @@ class ClusterView(Record):
     infos: Mapping[str, NodeInfo]
     unresponsive: tuple[str, ...]
     problem: errors.RaftdError | None
-    cuts: tuple[tuple[str, str], ...] = ()
+    blocked_links: tuple[tuple[str, str], ...] = ()
     process_states: Mapping[str, str] = field(default_factory=dict)
     clocks_ahead_ms: Mapping[str, float] = field(default_factory=dict)
 
@@ -156,9 +156,9 @@ async def view_cluster(
         current_nodes = {*router.nodes.addresses, *(row.name for row in status.nodes if not row.is_removed)}
         unreachable = tuple(name for name in unreachable if name in current_nodes)
     status = _discount_absent(_merge_infos(status, prober.infos), process_states)
-    cuts = tuple(sorted(prober.cuts))
+    blocked_links = tuple(sorted(prober.blocked_links))
     return ClusterView(
-        status, prober.infos, unreachable, problem, cuts, process_states, prober.clocks_ahead_ms
+        status, prober.infos, unreachable, problem, blocked_links, process_states, prober.clocks_ahead_ms
     )
 
 

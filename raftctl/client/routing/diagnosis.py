@@ -95,7 +95,7 @@ async def _diagnose(router: Router, failure: errors.Unavailable) -> errors.Raftd
         return errors.DiskFull(message + detail, "free up disk space; the cluster resumes automatically")
     return errors.NoLeader(
         f"no leader elected, although {up} of {len(voters)} voters are up",
-        f"{prog()} heal" if prober.cuts else f"{prog()} raft status",
+        f"{prog()} heal" if prober.blocked_links else f"{prog()} raft status",
     )
 
 

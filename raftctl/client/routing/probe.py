@@ -24,7 +24,7 @@ class ClusterProbe:
         infos: the responses, by node name.
         unreachable: the addresses that did not respond.
         clocks_ahead_ms: each node's clock offset from this machine, by name; negative if the node is behind.
-        cuts: injected partitions, as ``(sender, receiver)`` pairs whose messages are dropped.
+        blocked_links: injected partitions, as ``(sender, receiver)`` pairs whose messages are dropped.
         status: the leader's cluster status.
         problem: the error from the status request, if it failed.
     """
@@ -39,7 +39,7 @@ class ClusterProbe:
         self.infos: dict[str, NodeInfo] = {}
         self.unreachable: set[str] = set()
         self.clocks_ahead_ms: dict[str, float] = {}
-        self.cuts: set[tuple[str, str]] = set()
+        self.blocked_links: set[tuple[str, str]] = set()
         self.status: Status | None = None
         self.problem: errors.RaftdError | None = None
 
@@ -106,7 +106,7 @@ class ClusterProbe:
             )
             info = wire.NODE_INFO.from_message(response)
             self.clocks_ahead_ms[info.name] = -clock_correction_ms(sent_ms, response.clock_ms, now_ms())
-            self.cuts.update((cut.from_node, cut.to_node) for cut in info.cuts)
+            self.blocked_links.update((link.from_node, link.to_node) for link in info.blocked_links)
         except errors.Unavailable:
             return None
         if not worker:

@@ -108,15 +108,15 @@ def _build_actions(options: GlobalOptions, *, can_partition: bool) -> Mapping[st
         if failures := (await launcher.start_nodes([name])).failures:
             raise NodesFailed(failures)
 
-    def find_links(name: str) -> set[partitions.Cut]:
+    def find_links(name: str) -> set[partitions.BlockedLink]:
         record = directory.require()
         return partitions.isolate([record.node(name).name], record.names)
 
     async def isolate(name: str) -> None:
-        partitions.update_cuts(directory, add=find_links(name))
+        partitions.update_blocked_links(directory, add=find_links(name))
 
     async def heal(name: str) -> None:
-        partitions.update_cuts(directory, remove=find_links(name))
+        partitions.update_blocked_links(directory, remove=find_links(name))
 
     signals = {"kill": signal.SIGKILL, "pause": signal.SIGSTOP, "resume": signal.SIGCONT}
     actions: dict[str, NodeAction] = {name: partial(send_signal, signum) for name, signum in signals.items()}

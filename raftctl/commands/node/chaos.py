@@ -13,7 +13,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster import partitions
 from raftctl.cluster.membership import PROBE_TIMEOUT_S, probe_node
-from raftctl.cluster.partitions import Cut
+from raftctl.cluster.partitions import BlockedLink
 from raftctl.commands.cluster.local import local_directory
 from raftctl.commands.node.names import Nodes, check_leader_alias, resolve_local_node, resolve_local_nodes
 from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState
@@ -30,7 +30,7 @@ async def partition(
 ) -> None:
     """Cut groups of nodes off from each other.
 
-    This replaces all earlier cuts. Nodes that are not named form one more group.
+    This replaces all earlier blocked links. Nodes that are not named form one more group.
 
     Examples:
       raftctl partition n1,n2
@@ -39,14 +39,16 @@ async def partition(
     directory = local_directory(options)
     record = directory.require()
     names = [await resolve_local_nodes(options, client, record, [group]) for group in groups]
-    await _add_cuts(options, client, directory, partitions.partition(names, record.names), clear=True)
+    await _add_blocked_links(
+        options, client, directory, partitions.partition(names, record.names), clear=True
+    )
 
 
 @app.command()
 async def isolate(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
     """Cut each of these nodes off from all other nodes.
 
-    Earlier cuts stay.
+    Earlier blocked links stay.
 
     Examples:
       raftctl isolate n3
@@ -55,7 +57,7 @@ async def isolate(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> 
     directory = local_directory(options)
     record = directory.require()
     names = await resolve_local_nodes(options, client, record, nodes)
-    await _add_cuts(options, client, directory, partitions.isolate(names, record.names))
+    await _add_blocked_links(options, client, directory, partitions.isolate(names, record.names))
 
 
 @app.command()
@@ -78,7 +80,7 @@ async def cut(
     target = await resolve_local_node(options, client, directory.require(), receiver)
     if source == target:
         raise UsageError(f"{source} cannot be partitioned from itself", f"{prog()} chaos cut n1 n2")
-    await _add_cuts(options, client, directory, [(source, target)])
+    await _add_blocked_links(options, client, directory, [(source, target)])
 
 
 @app.command()
@@ -99,24 +101,26 @@ async def heal(
     record = directory.require()
     names = await resolve_local_nodes(options, client, record, nodes or [])
     try:
-        previous = _read_active_cuts(directory)
+        previous = _read_active_blocked_links(directory)
     except CorruptState:
         previous = []  # a bare `heal` repairs the corrupt file
     isolated = partitions.find_isolated(previous, record.names)
     check_leader_alias(nodes or [], isolated, "partitioned", "heal", names)
-    partitions.update_cuts(directory, remove=partitions.isolate(names, record.names), clear=not names)
-    await _report_cuts(options, client, directory, previous)
+    partitions.update_blocked_links(
+        directory, remove=partitions.isolate(names, record.names), clear=not names
+    )
+    await _report_blocked_links(options, client, directory, previous)
 
 
-async def _add_cuts(
+async def _add_blocked_links(
     options: GlobalOptions,
     client: AsyncClient,
     directory: ClusterDirectory,
-    added: Iterable[Cut],
+    added: Iterable[BlockedLink],
     *,
     clear: bool = False,
 ) -> None:
-    """Add cuts and print the result. With `clear`, they replace the existing ones."""
+    """Add blocked links and print the result. With `clear`, they replace the existing ones."""
     record = directory.require()
     if record.uses_ssh:
         raise CliError(
@@ -126,7 +130,7 @@ async def _add_cuts(
     if not record.options.fault_injection:
         problem = f"cluster {record.name!r} was started without fault injection"
         raise CliError(problem, f"{prog()} cluster restart --fault-injection")
-    partitions.update_cuts(directory, add=added, clear=clear)
+    partitions.update_blocked_links(directory, add=added, clear=clear)
     members = {node.name for node in record.members}
     groups = partitions.find_exact_groups(directory.read_partitions(), record.names)
     if groups and all(len(members.intersection(group)) <= len(members) // 2 for group in groups):
@@ -135,19 +139,22 @@ async def _add_cuts(
             f"note: no group has a majority of the {len(members)} members, so the cluster is unavailable; to "
             f"undo: {prog()} heal",
         )
-    await _report_cuts(options, client, directory)
+    await _report_blocked_links(options, client, directory)
 
 
-def _read_active_cuts(directory: ClusterDirectory) -> list[Cut]:
+def _read_active_blocked_links(directory: ClusterDirectory) -> list[BlockedLink]:
     return sorted(directory.read_partitions()) if directory.require().options.fault_injection else []
 
 
-async def _report_cuts(
-    options: GlobalOptions, client: AsyncClient, directory: ClusterDirectory, previous: Collection[Cut] = ()
+async def _report_blocked_links(
+    options: GlobalOptions,
+    client: AsyncClient,
+    directory: ClusterDirectory,
+    previous: Collection[BlockedLink] = (),
 ) -> None:
-    """Print the active cuts, prefixed with "healed" if any of the `previous` ones was removed."""
-    record, cuts = directory.require(), _read_active_cuts(directory)
-    # A probe makes the node reload the cuts file, so its timeline shows the change now rather than on its next message.
+    """Print the active blocked links, prefixed with "healed" if any of the `previous` ones was removed."""
+    record, blocked_links = directory.require(), _read_active_blocked_links(directory)
+    # A probe makes the node reload the partitions file, so its timeline shows the change now rather than on its next message.
     running = [node for node in record.nodes if directory.status(node.name).label in ("running", "unknown")]
     timeout_s = options.timeout_s(PROBE_TIMEOUT_S)
     responses = await asyncio.gather(
@@ -155,26 +162,32 @@ async def _report_cuts(
     )
     infos = {info.name: info for info in responses if info is not None}
     unreachable = [name for name in record.names if name not in infos]
-    groups = partitions.find_exact_groups(cuts, record.names) if cuts else None
-    rows = [{"from": sender, "to": receiver} for sender, receiver in cuts]
+    groups = partitions.find_exact_groups(blocked_links, record.names) if blocked_links else None
+    rows = [{"from": sender, "to": receiver} for sender, receiver in blocked_links]
     nodes = [
         {
             "id": name,
             "responsive": name in infos,
             "fault_injection": infos[name].fault_injection if name in infos else None,
-            "cuts": [row for row in rows if name in row.values()],
+            "blocked_links": [row for row in rows if name in row.values()],
         }
         for name in record.names
     ]
     payload = {
         "cluster": record.name,
-        "cuts": rows,
+        "blocked_links": rows,
         "groups": groups,
         "nodes": nodes,
         "unresponsive": unreachable,
     }
-    text = "healed; " if set(previous).difference(cuts) else ""
+    text = "healed; " if set(previous).difference(blocked_links) else ""
     kind = "partitioned" if groups else "cut"
-    text += f"{kind}: {partitions.format_cuts(cuts, record.names)}" if cuts else "no partitions"
+    text += (
+        f"{kind}: {partitions.format_blocked_links(blocked_links, record.names)}"
+        if blocked_links
+        else "no partitions"
+    )
     text += f"  (unreachable: {', '.join(unreachable)})" if unreachable else ""
-    output.emit(options, payload, [f"{sender}->{receiver}" for sender, receiver in cuts], lambda: text)
+    output.emit(
+        options, payload, [f"{sender}->{receiver}" for sender, receiver in blocked_links], lambda: text
+    )

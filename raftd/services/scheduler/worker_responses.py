@@ -17,7 +17,7 @@ from raftd.transport.peer_client import RpcFailed
 MAX_TIME_MS = 10**14
 """A timestamp in the year 5138. Much larger values overflow clients' date conversions."""
 
-MAX_CUTS = 256
+MAX_BLOCKED_LINKS = 256
 
 _ATTEMPT_ERRORS = LogsGone, NotRunning, InvalidRequest, DeadlinePassed, UnknownFormat
 
@@ -43,7 +43,9 @@ def sanitize_errors(node: MemberView, *, about_attempt: bool = True) -> Iterator
 
 def sanitize_info(node: MemberView, cluster_id: int, info: pb.NodeInfoResponse) -> pb.NodeInfoResponse:
     """Take a worker's identity from the replicated state, trusting its response only for node-local facts."""
-    cuts = [cut for cut in info.cuts[:MAX_CUTS] if node.name in (cut.from_node, cut.to_node)]
+    blocked_links = [
+        link for link in info.blocked_links[:MAX_BLOCKED_LINKS] if node.name in (link.from_node, link.to_node)
+    ]
     return pb.NodeInfoResponse(
         name=node.name,
         cluster_id=hex_id(cluster_id),
@@ -57,7 +59,10 @@ def sanitize_info(node: MemberView, cluster_id: int, info: pb.NodeInfoResponse) 
         leader=_sanitize(info.leader),
         term=info.term,
         fault_injection=info.fault_injection,
-        cuts=[pb.Cut(from_node=_sanitize(cut.from_node), to_node=_sanitize(cut.to_node)) for cut in cuts],
+        blocked_links=[
+            pb.BlockedLink(from_node=_sanitize(link.from_node), to_node=_sanitize(link.to_node))
+            for link in blocked_links
+        ],
         slots_ready=info.slots_ready,
         restart_required=info.restart_required,
         started_at_ms=min(info.started_at_ms, MAX_TIME_MS),

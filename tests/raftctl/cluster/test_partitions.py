@@ -11,10 +11,10 @@ NAMES = ("n1", "n2", "n3", "n4", "n5")
 
 
 def test_a_partition_cuts_both_ways_between_groups_and_not_within() -> None:
-    cuts = partition([["n1", "n2"], ["n3", "n4", "n5"]], NAMES)
-    assert len(cuts) == 2 * 2 * 3
-    assert {("n1", "n3"), ("n3", "n1")} <= cuts
-    assert ("n1", "n2") not in cuts
+    blocked_links = partition([["n1", "n2"], ["n3", "n4", "n5"]], NAMES)
+    assert len(blocked_links) == 2 * 2 * 3
+    assert {("n1", "n3"), ("n3", "n1")} <= blocked_links
+    assert ("n1", "n2") not in blocked_links
 
 
 def test_nodes_that_are_not_named_form_a_group_of_their_own() -> None:

@@ -82,7 +82,7 @@ def test_commands_that_need_the_leader_say_why_there_is_none(
         timeouts, "LEADER_WATCH_DELAY_S", 20.0
     )  # otherwise the client would learn the other members
     cluster.no_leader()
-    cluster.nodes["n2"].override_response("NodeInfo", cuts=[{"from_node": "n1", "to_node": "n2"}])
+    cluster.nodes["n2"].override_response("NodeInfo", blocked_links=[{"from_node": "n1", "to_node": "n2"}])
     for words in ("raft snapshot", "node info leader", "node remove leader", "node promote leader"):
         ran = shell(*words.split())
         assert ran.code == ExitCode.UNAVAILABLE

@@ -79,7 +79,7 @@ def test_limits_of_a_working_node_are_shown() -> None:
 
 
 @pytest.mark.parametrize(
-    ("cuts", "said"),
+    ("blocked_links", "said"),
     [
         ((), None),
         ([(a, b) for a, b in product(("n1", "n2"), ("n3", "n4", "n5"))], "partition: n1 n2 | n3 n4 n5"),
@@ -87,8 +87,10 @@ def test_limits_of_a_working_node_are_shown() -> None:
         ([("n1", name) for name in ("n2", "n3", "n4", "n5")], "partition: n1 | n2 n3 n4 n5"),
     ],
 )
-def test_a_partition_is_at_the_top(cuts: list[tuple[str, str]], said: str | None) -> None:
-    one_way = cuts == [("n1", "n2")]
-    both = tuple(cuts) if one_way else (*cuts, *((b, a) for a, b in cuts))
-    lines = render_text(status.render_status(replace(view(), cuts=both), "default", NOW)).splitlines()
+def test_a_partition_is_at_the_top(blocked_links: list[tuple[str, str]], said: str | None) -> None:
+    one_way = blocked_links == [("n1", "n2")]
+    both = tuple(blocked_links) if one_way else (*blocked_links, *((b, a) for a, b in blocked_links))
+    lines = render_text(
+        status.render_status(replace(view(), blocked_links=both), "default", NOW)
+    ).splitlines()
     assert lines[2] == (said or "")

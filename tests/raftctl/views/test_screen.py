@@ -118,14 +118,14 @@ def test_the_sentence_names_the_trouble() -> None:
     old = replace(old, status=replace(old.status, nodes=tuple(map(node_row, side))))
     assert build_headline(old)[1] == "Electing a new leader. Data is stale."
     assert "cannot elect a leader" in build_headline(old, leaderless_ms=60_000)[0]
-    cut = replace(old, cuts=tuple((a, b) for a, b in permutations(side, 2) if side[a] != side[b]))
+    cut = replace(old, blocked_links=tuple((a, b) for a, b in permutations(side, 2) if side[a] != side[b]))
     assert (
         render_lines(cut)[0].strip()
         == "No quorum: n1+n2, n3+n4 and n5 cannot reach each other. Data is stale."
     )
     assert render_lines(cut, (50, 24))[0].endswith("Data is stale.")
     three = {name: node_info(name) for name in ("n1", "n2", "n3")}
-    one_way = replace(old, infos=three, cuts=(("n1", "n2"), ("n1", "n3")))
+    one_way = replace(old, infos=three, blocked_links=(("n1", "n2"), ("n1", "n3")))
     assert (
         build_headline(one_way)[0].plain == "No quorum: n1 cannot reach n2 and n3; n4 and n5 are unreachable."
     )

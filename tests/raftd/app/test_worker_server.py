@@ -174,9 +174,9 @@ async def test_an_idle_worker_ends_only_after_its_output_was_read_and_copied(
 
 
 async def test_a_cut_separates_a_worker_from_the_leader(tmp_path: Path) -> None:
-    file = tmp_path / "cuts.json"
-    member = bootstrap_config(tmp_path, 1, cuts_file=file)
-    config = worker_config(tmp_path, member.listen, cuts_file=file)
+    file = tmp_path / "partitions.json"
+    member = bootstrap_config(tmp_path, 1, partitions_file=file)
+    config = worker_config(tmp_path, member.listen, partitions_file=file)
     async with running(member) as (_, stub), running_worker(config) as worker:
         await eventually(lambda: worker.executor.attach.attached_to == "n1", 30, "it is attached")
 
@@ -185,8 +185,8 @@ async def test_a_cut_separates_a_worker_from_the_leader(tmp_path: Path) -> None:
             return any(row.name == "w1" and row.health == "up" for row in status.nodes)
 
         await until(registered, "it is registered")
-        for cuts in ('[["w1", "n1"]]', '[["n1", "w1"]]'):
-            file.write_text(cuts)
+        for blocked_links in ('[["w1", "n1"]]', '[["n1", "w1"]]'):
+            file.write_text(blocked_links)
             await eventually(lambda: not worker.executor.attach.attached_to, 30, "it is cut off")
             file.unlink()
             await eventually(

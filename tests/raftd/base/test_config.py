@@ -59,7 +59,7 @@ def test_an_empty_flag_overrides_a_list_in_the_file(tmp_path: Path) -> None:
 def test_a_setting_can_be_a_flag_a_variable_or_in_the_file(tmp_path: Path) -> None:
     text = {
         "data_dir": "/d", "listen": "127.0.0.1:1", "advertise": "127.0.0.1:2", "slots": "4", "allow": "shell",
-        "labels": "a=1,b=2", "cuts_file": "/c", "tick_ms": "60",
+        "labels": "a=1,b=2", "partitions_file": "/c", "tick_ms": "60",
         "heartbeat_ticks": "3", "election_ticks": "9", "segment_bytes": "65536", "slot_nice": "0",
         "stop_grace_ms": "0", "output_limit_bytes": "1024", "log_file": "/l", "log_file_bytes": "4096",
         "log_level": "error", "name": "n1", "snapshot_entries": "7", "snapshot_log_bytes": "4096",

@@ -108,11 +108,11 @@ def test_renewal_slower_than_the_lease_has_no_effect() -> None:
     st.lists(st.builds(BlobResponse, st.text(), path=st.binary(max_size=300)), max_size=8),
     st.lists(st.integers(1, 50), min_size=1),
 )
-def test_frames_are_decoded_from_any_pieces(frames: list[BlobResponse], cuts: list[int]) -> None:
+def test_frames_are_decoded_from_any_pieces(frames: list[BlobResponse], blocked_links: list[int]) -> None:
     data = b"".join(map(encode, frames))
     decoder, seen, at, turn = Decoder(), [], 0, 0
     while at < len(data):
-        size = cuts[turn % len(cuts)]
+        size = blocked_links[turn % len(blocked_links)]
         seen += list(decoder.feed(data[at : at + size]))
         at, turn = at + size, turn + 1
     assert seen == frames

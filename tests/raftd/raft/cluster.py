@@ -37,7 +37,7 @@ class CoreCluster:
         self.network: list[Message] = []
         self.streams: list[tuple[InstallSnapshot, tuple[Entry, ...]]] = []
         """Snapshots in flight, each with the applied entries that it covers."""
-        self.cuts: set[tuple[NodeId, NodeId]] = set()
+        self.blocked_links: set[tuple[NodeId, NodeId]] = set()
         self.is_lost: Callable[[Message], bool] = lambda message: False
         self.knows_removed: Callable[[Peer, NodeId], bool] = lambda peer, node: False
         """Whether a peer knows that a node was permanently removed, and so rejects its messages.
@@ -136,7 +136,7 @@ class CoreCluster:
     def is_unreachable(self, message: Message) -> bool:
         """Return whether the message would be lost if it were delivered now."""
         peer = self.peers.get(message.receiver)
-        if peer is None or not peer.is_up or (message.sender, message.receiver) in self.cuts:
+        if peer is None or not peer.is_up or (message.sender, message.receiver) in self.blocked_links:
             return True
         return self.is_lost(message) or self.knows_removed(peer, message.sender)
 
@@ -158,7 +158,7 @@ class CoreCluster:
 
     def cut(self, sender: NodeId, receiver: NodeId) -> None:
         """Drop all messages in this direction."""
-        self.cuts.add((sender, receiver))
+        self.blocked_links.add((sender, receiver))
 
     def isolate(self, *nodes: NodeId) -> None:
         """Partition these nodes from the rest, in both directions."""
@@ -168,7 +168,7 @@ class CoreCluster:
                 self.cut(outside, inside)
 
     def heal(self) -> None:
-        self.cuts.clear()
+        self.blocked_links.clear()
         self.is_lost = lambda message: False
 
     def crash(self, *nodes: NodeId) -> None:

@@ -70,7 +70,7 @@ class RemovalSoak(Soak):
             known_by |= {
                 other.id
                 for other in self._up()
-                if self._knows_removed(other, node) and (node, other.id) not in self.cluster.cuts
+                if self._knows_removed(other, node) and (node, other.id) not in self.cluster.blocked_links
             }
             voters = set(peer.configuration.all_voters()) - {node}
             if known_by and (not voters or len(voters & known_by) > len(voters) // 2):

@@ -162,7 +162,7 @@ class Interpreter:
         self._do_cut(other, source)
 
     def _do_mend(self, source: str, other: str) -> None:
-        self.cluster.cuts -= {(int(source), int(other)), (int(other), int(source))}
+        self.cluster.blocked_links -= {(int(source), int(other)), (int(other), int(source))}
 
     def _do_lose(self, sender: str, receiver: str, *kinds: str) -> None:
         """Drop messages of these types in this direction. ``any`` matches every node."""

@@ -533,7 +533,7 @@ def test_a_removed_node_with_an_earlier_term_reports_the_commit_of_its_removal()
     leaving.propose(b"never committed")
     leaving.raw.report_unreachable(2)
     cluster.settle()
-    cluster.cuts.discard((1, 2))
+    cluster.blocked_links.discard((1, 2))
     while leaving.pending:
         leaving.persist()
         cluster.settle()

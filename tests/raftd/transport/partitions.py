@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterable
 from pathlib import Path
 
-from raftd.transport.partitions import Cut, FaultTable
+from raftd.transport.partitions import BlockedLink, FaultTable
 
 
 class LocalFaultTable(FaultTable):
@@ -14,8 +14,8 @@ class LocalFaultTable(FaultTable):
         super().__init__(local, file)
         self.file = file
 
-    def change(self, add: Iterable[Cut], remove: Iterable[Cut], heal: bool) -> None:
+    def change(self, add: Iterable[BlockedLink], remove: Iterable[BlockedLink], heal: bool) -> None:
         """Remove the given partitions (all if `heal`), add new ones, and notify listeners immediately."""
-        kept = set() if heal else set(self.cuts).difference(remove)
+        kept = set() if heal else set(self.blocked_links).difference(remove)
         self.file.write_text(json.dumps([*kept, *add]))
         self.refresh()

@@ -11,7 +11,7 @@ from tests.raftd.transport.partitions import LocalFaultTable
 
 
 def table(path: Path) -> LocalFaultTable:
-    return LocalFaultTable("n1", path / "cuts.json")
+    return LocalFaultTable("n1", path / "partitions.json")
 
 
 def test_a_cut_holds_in_one_direction_as_soon_as_it_is_in_the_file(tmp_path: Path) -> None:
@@ -20,14 +20,14 @@ def test_a_cut_holds_in_one_direction_as_soon_as_it_is_in_the_file(tmp_path: Pat
     faults.file.write_text('[["n1", "n2"], ["n3", "n1"], ["n2", "n3"]]')
     assert (faults.drops_to("n2"), faults.drops_from("n2")) == (True, False)
     assert (faults.drops_to("n3"), faults.drops_from("n3")) == (False, True)
-    assert table(tmp_path).cuts == (("n1", "n2"), ("n3", "n1")), "a restart does not end the cuts"
+    assert table(tmp_path).blocked_links == (("n1", "n2"), ("n3", "n1")), "a restart does not end the cuts"
     faults.file.unlink()
     assert not faults.drops_from("n3")
 
 
 def test_without_fault_injection_nothing_is_cut() -> None:
     faults = FaultTable("n1", None)
-    assert (faults.enabled, faults.cuts) == (False, ())
+    assert (faults.enabled, faults.blocked_links) == (False, ())
 
 
 @pytest.mark.parametrize("content", [b"", b'[["\xff", ""]]', b"{}", b'[["n1"]]'])
@@ -39,12 +39,12 @@ def test_a_damaged_file_changes_nothing_and_is_logged_once(
     faults.file.write_bytes(content)
     assert faults.drops_to("n2")
     assert not faults.drops_from("n2")
-    assert ["cuts.json" in message for message in caplog.messages] == [True]
+    assert ["partitions.json" in message for message in caplog.messages] == [True]
 
 
 def test_listeners_are_called_after_each_change(tmp_path: Path) -> None:
     faults, heard = table(tmp_path), list[object]()
-    faults.on_change(lambda: heard.append(faults.cuts))
+    faults.on_change(lambda: heard.append(faults.blocked_links))
     faults.change([("n1", "n2")], [], heal=False)
     faults.change([("n1", "n2")], [], heal=False)
     faults.change([], [], heal=True)

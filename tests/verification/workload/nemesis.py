@@ -16,7 +16,7 @@ from random import Random
 
 from raftctl import Client
 from raftctl.cluster import partitions
-from raftctl.cluster.partitions import Cut
+from raftctl.cluster.partitions import BlockedLink
 from raftctl.discovery.cluster_files import replace_file
 from raftctl.discovery.process import is_alive, send_signal, wait_for_exit
 from tests.support.process_cluster import ProcessCluster
@@ -69,7 +69,7 @@ class Nemesis:
         self._cluster = cluster
         self._leader = leader
         self._members: tuple[str, ...] = NODES
-        self._blocked_links: frozenset[Cut] = frozenset()
+        self._blocked_links: frozenset[BlockedLink] = frozenset()
         self._random = Random(f"{seed}/nemesis")
         self._history = history
         self._stopping = stopping
@@ -162,7 +162,7 @@ class Nemesis:
             f"part {victim} {peer} from the rest", minority, partitions.partition([minority], self._nodes())
         )
 
-    def _partition(self, description: str, affected: tuple[str, ...], pairs: Iterable[Cut]) -> Fault:
+    def _partition(self, description: str, affected: tuple[str, ...], pairs: Iterable[BlockedLink]) -> Fault:
         self._write_partitions(pairs)
         return Fault(description, affected, lambda: self._write_partitions(()))
 
@@ -171,10 +171,10 @@ class Nemesis:
     def _start(self, *names: str) -> None:
         self._raftctl("node", "start", *names)
 
-    def _write_partitions(self, pairs: Iterable[Cut]) -> None:
+    def _write_partitions(self, pairs: Iterable[BlockedLink]) -> None:
         """Write the partition file directly, because a raftctl command would be slow on a busy machine."""
         self._blocked_links = frozenset(pairs)
-        replace_file(self._cluster.directory / "cuts.json", json.dumps(sorted(self._blocked_links)))
+        replace_file(self._cluster.directory / "partitions.json", json.dumps(sorted(self._blocked_links)))
 
     def _signal(self, signum: int, *names: str) -> None:
         """Send the signal directly, because a raftctl command would be slow on a busy machine."""

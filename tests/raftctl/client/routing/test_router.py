@@ -22,7 +22,7 @@ from raftctl.discovery.endpoints import NO_FILES, Endpoints
 from raftd import errors
 from raftd.blobs.ref import FRAME_BYTES
 from raftd.errors import INTERNAL_CODE, ExitCode
-from raftd.pb.admin_pb2 import Cut
+from raftd.pb.admin_pb2 import BlockedLink
 from raftd.security import tls
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
@@ -357,7 +357,9 @@ async def test_if_disks_are_full_the_error_names_the_nodes(
 
 async def test_if_faults_prevent_a_leader_the_error_suggests_heal(cluster: ThreadedCluster) -> None:
     cluster.no_leader()
-    cluster.nodes["n1"].override_response("NodeInfo", cuts=[Cut(from_node="n1", to_node="n2")])
+    cluster.nodes["n1"].override_response(
+        "NodeInfo", blocked_links=[BlockedLink(from_node="n1", to_node="n2")]
+    )
     async with make_client(cluster, timeout_s=0.5) as client:
         with pytest.raises(errors.NoLeader) as raised:
             await client.submit(NOOP)

@@ -96,7 +96,7 @@ def test_undoing_a_fault_of_the_former_leader_needs_its_name(
 def test_cuts_are_made_shown_and_healed(raftctl: Raftctl) -> None:
     assert raftctl("partition", "n1", "n2,n3") == CommandResult(0, "partitioned: n1 | n2 n3\n", "")
     ran = raftctl("isolate", "n2", "-o", "json")
-    assert (ran.value["groups"], len(ran.value["cuts"])) == ([["n1"], ["n2"], ["n3"]], 6)
+    assert (ran.value["groups"], len(ran.value["blocked_links"])) == ([["n1"], ["n2"], ["n3"]], 6)
     assert ran.err.startswith("note: no group has a majority of the 3 members")
     assert raftctl("heal", "n2").out == "healed; cut: n1 <-> n3\n"
     assert raftctl("partition", "n3").out == "partitioned: n1 n2 | n3\n"

@@ -14,7 +14,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Quorum
 from raftctl.client.routing import timeouts
 from raftd.errors import ExitCode
-from raftd.pb.admin_pb2 import Cut, PeerProgress
+from raftd.pb.admin_pb2 import BlockedLink, PeerProgress
 from raftd.pb.scheduler_pb2 import ReadInfo
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
@@ -186,12 +186,14 @@ async def test_a_leader_that_resumes_is_asked(cluster: ThreadedCluster) -> None:
 
 @pytest.mark.cluster(3)
 def test_status_says_which_nodes_cannot_reach_each_other(shell: Shell, cluster: ThreadedCluster) -> None:
-    cuts = [Cut(from_node=a, to_node=b) for a, b in permutations(cluster.nodes, 2) if "n2" in (a, b)]
-    cluster.nodes["n1"].override_response("NodeInfo", cuts=cuts[:1])
-    cluster.nodes["n2"].override_response("NodeInfo", cuts=cuts)
+    blocked_links = [
+        BlockedLink(from_node=a, to_node=b) for a, b in permutations(cluster.nodes, 2) if "n2" in (a, b)
+    ]
+    cluster.nodes["n1"].override_response("NodeInfo", blocked_links=blocked_links[:1])
+    cluster.nodes["n2"].override_response("NodeInfo", blocked_links=blocked_links)
     ran = shell("status")
     assert ran.out.splitlines()[2] == "partition: n1 n3 | n2"
-    shown = shell("status", "-o", "json").value["cuts"]
+    shown = shell("status", "-o", "json").value["blocked_links"]
     assert len(shown) == 4
     assert {"from": "n2", "to": "n3"} in shown
 

@@ -55,10 +55,12 @@ def _temporary_files(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 
 @settings(max_examples=200 * EFFORT)
-@given(output=pieces, cuts=st.lists(st.integers(0, 6), max_size=4))
-def test_a_program_that_writes_the_same_is_printed_once(output: list[bytes], cuts: list[int]) -> None:
+@given(output=pieces, blocked_links=st.lists(st.integers(0, 6), max_size=4))
+def test_a_program_that_writes_the_same_is_printed_once(
+    output: list[bytes], blocked_links: list[int]
+) -> None:
     """Each lost attempt has written a part of the output."""
-    attempts = [*(output[:cut] for cut in cuts), [b"".join(output)]]
+    attempts = [*(output[:cut] for cut in blocked_links), [b"".join(output)]]
     for stream, is_terminal in product(OutputStream, (False, True)):
         assert print_attempts(attempts, stream, is_terminal=is_terminal) == (b"".join(output), "")
 

@@ -61,7 +61,10 @@ async def test_node_info_contains_identity_and_raft_status(tmp_path: Path) -> No
         assert info.leader_address == f"127.0.0.1:{7000 + leader.member.store_id}"
         assert info.last_index >= info.commit_index >= info.last_applied >= taken.index > 0
         assert (info.snapshot_index, info.snapshot_bytes) == (taken.index, taken.size_bytes)
-        assert (info.fault_injection, list(info.cuts)) == (True, [pb.Cut(from_node="n9", to_node=name)])
+        assert (info.fault_injection, list(info.blocked_links)) == (
+            True,
+            [pb.BlockedLink(from_node="n9", to_node=name)],
+        )
         assert began_ms <= info.clock_ms <= time.time_ns() // 1_000_000
         assert not info.peers
 

@@ -79,9 +79,9 @@ async def test_a_follower_without_a_leader_answers_only_stale_reads(
         follower = await served.follower()
         await follower.stub.Get(pb.GetRequest(task_id=asked), timeout=30)
         me, other = follower.member.name, leader.member.name
-        cuts = [(me, other), (other, me)] if both_ways else [(other, me)]
+        blocked_links = [(me, other), (other, me)] if both_ways else [(other, me)]
         monkeypatch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.2)
-        follower.faults.change(cuts, [], heal=False)
+        follower.faults.change(blocked_links, [], heal=False)
         code, trailing = await rpc_failure(follower.stub.Get(pb.GetRequest(task_id=asked), timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "peer_unreachable")
         stale = await follower.stub.Get(pb.GetRequest(task_id=asked, options=STALE), timeout=30)
