@@ -36,7 +36,7 @@ MAX_STARTING_WORKERS = 4
 
 STATE_BY_SIGNAL: dict[int, ProcessState] = {
     signal.SIGKILL: ProcessState.GONE,
-    signal.SIGSTOP: ProcessState.PAUSED,
+    signal.SIGSTOP: ProcessState.FROZEN,
     signal.SIGCONT: ProcessState.RUNNING,
 }
 
@@ -173,7 +173,7 @@ class LocalBackend:
             self._progress(f"stopping {', '.join(targets)}")
         for process in targets.values():
             send_signal(process, signal.SIGTERM if graceful else signal.SIGQUIT)
-            send_signal(process, signal.SIGCONT)  # a paused process would not handle the signal
+            send_signal(process, signal.SIGCONT)  # a frozen process would not handle the signal
         await _kill_after(targets.values(), NODE_STOP_S if graceful else STOP_GRACE_S)
         for name in targets:
             directory.remove_pid_file(name)

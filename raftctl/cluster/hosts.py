@@ -151,7 +151,7 @@ class SshBackend:
         output = await self._run(name, _STATUS_SCRIPT)
         processes, identity, stderr, log, error, join_text = output.split("\0", 5)
         if fields := processes.split():
-            state = ProcessState.PAUSED if fields[1].startswith("T") else ProcessState.RUNNING
+            state = ProcessState.FROZEN if fields[1].startswith("T") else ProcessState.RUNNING
             directory.remote_status[name] = NodeStatus(state, str(state), int(fields[0]))
         else:
             is_lost = directory.has_store(name) and not identity

@@ -153,7 +153,7 @@ class Launcher:
     # --- starting -----------------------------------------------------------------------------------------------------
 
     async def start(self, *, wait: bool = True) -> StartResult:
-        """Start all stopped nodes and resume paused ones. With `wait`, block until they are ready.
+        """Start all stopped nodes and resume frozen ones. With `wait`, block until they are ready.
 
         Node failures are reported in the result and do not affect the other nodes.
 
@@ -173,8 +173,8 @@ class Launcher:
         record.require_nodes(names)
         with self._open_backend(record) as backend:
             host_failures = await backend.refresh(names, preflight=True)
-            paused = self._filter_by_state(names, ProcessState.PAUSED)
-            if resumed := await backend.signal(paused, signal.SIGCONT):
+            frozen = self._filter_by_state(names, ProcessState.FROZEN)
+            if resumed := await backend.signal(frozen, signal.SIGCONT):
                 self.notify(f"resumed {', '.join(resumed)}")
             if record.complete and not record.uses_ssh:
                 record = await self._reassign_ports(record, names)

@@ -388,7 +388,7 @@ def _diagnose_unreachable(view: ClusterView, node: NodeRow, endpoints: Endpoints
         # Replacing a node requires a quorum. The leader finding explains how to restore one.
         return Finding(ERROR, f"{name} is {reason}")
     if reason:
-        hint = f"{prog()} node {'thaw' if reason == 'paused' else 'start'} {name}"
+        hint = f"{prog()} node {'thaw' if reason == 'frozen' else 'start'} {name}"
         return Finding(ERROR, f"{name} is {reason}", hint, Runbook.NODE_DOWN)
     restart = f"{prog()} node restart {name}" if endpoints.cluster else remote_start_hint(name)
     return Finding(

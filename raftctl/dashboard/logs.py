@@ -41,7 +41,7 @@ async def read_logs(
     """Read all log tails concurrently. Sequential reads would make some nodes appear to lag.
 
     Args:
-        process_states: nodes to skip because they are down or paused.
+        process_states: nodes to skip because they are down or frozen.
         previous: the last result, used as a fallback for unreachable nodes.
     """
 

@@ -21,7 +21,7 @@ def dump_state(
 
     Args:
         jobs: the most recent jobs.
-        process_states: local nodes known to be down or paused, which the cluster may not have detected yet.
+        process_states: local nodes known to be down or frozen, which the cluster may not have detected yet.
         identity: the dashboard's user, whose role determines the available buttons.
     """
     leader = status.leader if status.leader not in process_states else None

@@ -131,7 +131,7 @@ class NodeStatus(Record):
     """A node's process status. `pid` and `started_at` are None if it is down or runs elsewhere.
 
     Attributes:
-        label: the display text, such as ``running``, ``paused``, ``down`` or ``running on HOST``.
+        label: the display text, such as ``running``, ``frozen``, ``down`` or ``running on HOST``.
     """
 
     state: ProcessState
@@ -405,7 +405,7 @@ class ClusterDirectory:
         return NodeProcess(identity.pid, identity.started, format_iso(1000 * lock.stat().st_mtime))
 
     def live_process(self, name: str) -> ProcessIdentity | None:
-        """Return a node's process if it is running or paused on this machine."""
+        """Return a node's process if it is running or frozen on this machine."""
         process = self.process(name)
         return process.identity if process is not None and is_alive(process.identity) else None
 
@@ -422,7 +422,7 @@ class ClusterDirectory:
         if name in self.failed_entries():
             has_quorum = self.require().has_quorum_without(unavailable)
             return f"{prog()} node replace {name}" if has_quorum else failed_entry_hint(self.name)
-        if reason == "paused":
+        if reason == "frozen":
             return f"{prog()} node thaw {name}"
         return f"{prog()} node replace {name}" if reason == NO_FILES else local_start_hint(name)
 

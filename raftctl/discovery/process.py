@@ -44,7 +44,7 @@ class ProcessState(StrEnum):
     """A process state. Zombies count as GONE. Only `ClusterDirectory.state` returns ELSEWHERE and UNKNOWN."""
 
     RUNNING = "running"
-    PAUSED = "paused"
+    FROZEN = "frozen"
     GONE = "gone"
     ELSEWHERE = "elsewhere"
     UNKNOWN = "unknown"  # the SSH host was not queried or did not respond
@@ -64,11 +64,11 @@ def get_state(identity: ProcessIdentity) -> ProcessState:
     letter = stat[0]
     if letter in "ZX":
         return ProcessState.GONE
-    return ProcessState.PAUSED if letter == "T" else ProcessState.RUNNING
+    return ProcessState.FROZEN if letter == "T" else ProcessState.RUNNING
 
 
 def is_alive(identity: ProcessIdentity) -> bool:
-    """Return whether a process is running or paused."""
+    """Return whether a process is running or frozen."""
     return get_state(identity) is not ProcessState.GONE
 
 

@@ -22,6 +22,7 @@ from raftctl.client.models import ReadInfo
 STATE_STYLES = {
     "pending": "yellow",
     "paused": "yellow",
+    "frozen": "yellow",
     "scheduled": "blue",
     "running": "cyan",
     "succeeded": "green",

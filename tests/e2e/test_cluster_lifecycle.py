@@ -167,7 +167,7 @@ def test_a_paused_leader_is_replaced_and_follows_when_resumed(three: ProcessClus
     three.run("node", "freeze", "leader")
     assert "already frozen" in three.run("node", "freeze", paused).stdout
     wait_until(lambda: three.leader() != paused, 20, "another leader")
-    assert three.nodes()[paused]["process"] == "paused"
+    assert three.nodes()[paused]["process"] == "frozen"
     three.run("node", "thaw", paused)
     wait_until(lambda: three.nodes()[paused]["raft_role"] == "follower", 20, f"{paused} to follow")
 

@@ -413,7 +413,7 @@ def test_the_page_is_small_and_asks_no_other_server(page: Page) -> None:
         ({}, "n1", "All 3 nodes are up. n1 is the leader."),
         ({"n1": "down"}, None, "Electing a new leader. Running tasks continue."),
         ({"n1": "down"}, "n2", "n1 is down. n2 is the leader; tasks keep running."),
-        ({"n1": "paused"}, "n2", "n1 is paused. n2 is the leader; tasks keep running."),
+        ({"n1": "frozen"}, "n2", "n1 is frozen. n2 is the leader; tasks keep running."),
         (
             {"n1": "down", "n2": "down"},
             None,

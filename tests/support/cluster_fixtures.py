@@ -91,11 +91,11 @@ def lend_cluster(request: pytest.FixtureRequest, shared: ProcessCluster) -> Iter
     if request.node.stash.get(_failed, False):
         show_logs(shared.home)
     nodes = shared.nodes()
-    if any(node["process"] == "paused" for node in nodes.values()):
+    if any(node["process"] == "frozen" for node in nodes.values()):
         shared.run("node", "thaw", *nodes, code=None)
     if (shared.directory / "partitions.json").exists():
         shared.run("heal")
-    if any(node["process"] not in ("running", "paused") for node in nodes.values()):
+    if any(node["process"] not in ("running", "frozen") for node in nodes.values()):
         shared.run("cluster", "start")
     unfinished = shared.tasks("--state", "pending", "--state", "running")
     if unfinished:

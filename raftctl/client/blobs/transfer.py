@@ -161,7 +161,7 @@ class Transfers:
                 await upload(call, request, None if is_inline else frames(), on_ack)
 
     async def _next_member(self, failover: Failover) -> str:
-        """Return the next node's address after probing it, because a paused node would consume the whole timeout.
+        """Return the next node's address after probing it, because a frozen node would consume the whole timeout.
 
         Raises:
             NotLeader: the node is a worker, which does not serve blobs. The probe has recorded the leader.

@@ -40,7 +40,7 @@ class ClusterView(Record):
         unresponsive: the names (or addresses) of unreachable nodes, excluding pool workers.
         problem: why the leader's status is unavailable; None if it was received or not requested.
         blocked_links: injected partitions, as ``(sender, receiver)`` pairs whose messages are dropped.
-        process_states: the process state of unreachable local nodes, by name: ``down`` or ``paused``.
+        process_states: the process state of unreachable local nodes, by name: ``down`` or ``frozen``.
         clocks_ahead_ms: each node's clock offset from this machine, by name; negative if the node is behind.
     """
 
@@ -214,7 +214,7 @@ def _merge_infos(status: Status, infos: Mapping[str, NodeInfo]) -> Status:
 
 
 def _discount_absent(status: Status, process_states: Mapping[str, str]) -> Status:
-    """Subtract voters whose processes are down or paused from the quorum, before the leader detects it."""
+    """Subtract voters whose processes are down or frozen from the quorum, before the leader detects it."""
     absent_count = sum(
         row.role == "voter" and row.reachable and row.name in process_states for row in status.nodes
     )

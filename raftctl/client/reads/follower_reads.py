@@ -28,7 +28,7 @@ class FollowerReads:
         """How often each address reported no leader. Such a node still responds, but its state grows stale."""
 
     def process_states(self) -> Mapping[str, str]:
-        """Return the process state of unavailable local nodes, by name: ``down`` or ``paused``."""
+        """Return the process state of unavailable local nodes, by name: ``down`` or ``frozen``."""
         return self._router.endpoints.process_states()
 
     async def status(self, *, recent_count: int = 0) -> Status:

@@ -62,8 +62,8 @@ _OPTIONS = (
     ("grpc.enable_retries", 0),  # only the router knows which RPCs are safe to retry
 )
 
-# These detect a paused node quickly, even on an idle connection. The bulk channel omits them: on a slow link, ping
-# acknowledgements queue behind blob data, and the node would appear paused. gRPC's bandwidth probes are disabled
+# These detect a frozen node quickly, even on an idle connection. The bulk channel omits them: on a slow link, ping
+# acknowledgements queue behind blob data, and the node would appear frozen. gRPC's bandwidth probes are disabled
 # because their acknowledgements can be late too.
 _LIVENESS_OPTIONS = (("grpc.http2.ping_timeout_ms", 3_000), ("grpc.http2.bdp_probe", 0))
 
@@ -321,7 +321,7 @@ class ChannelPool:
     async def probe(self, address: str, timeout_s: float) -> NodeInfoResponse:
         """Check that a node is responsive, and record the leader that it reports. Raises like `call_node`.
 
-        A paused node accepts connections but never responds, so a real request would block for its full timeout.
+        A frozen node accepts connections but never responds, so a real request would block for its full timeout.
         """
         info = await self.call_node(address, lambda s: s.admin.NodeInfo, NodeInfoRequest(), timeout_s)
         if info.leader_address:

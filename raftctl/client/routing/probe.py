@@ -19,7 +19,7 @@ class ClusterProbe:
     """Queries nodes concurrently and accumulates their responses.
 
     Attributes:
-        process_states: the process state of unavailable local nodes, by name: ``down`` or ``paused``.
+        process_states: the process state of unavailable local nodes, by name: ``down`` or ``frozen``.
         queried: the addresses queried so far.
         infos: the responses, by node name.
         unreachable: the addresses that did not respond.
@@ -50,7 +50,7 @@ class ClusterProbe:
         known_addresses = frozenset(self._nodes.addresses)
         self.process_states = (
             self._router.endpoints.process_states()
-        )  # reread: a paused node may have been resumed
+        )  # reread: a frozen node may have been resumed
 
         async def query_node(address: str) -> None:
             self.queried.add(address)
@@ -95,7 +95,7 @@ class ClusterProbe:
     async def _fetch_info(self, address: str) -> NodeInfo | None:
         worker = self._worker_names.get(address, "")
         name = worker or self._nodes.name_of(address)
-        if self.process_states.get(name) == "paused":  # it would accept the connection but never respond
+        if self.process_states.get(name) == "frozen":  # it would accept the connection but never respond
             return None
         # Clients send their token only to members, which forward the request to the worker.
         target = self._nodes.best if worker else address

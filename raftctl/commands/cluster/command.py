@@ -231,7 +231,7 @@ async def stop(options: GlobalOptions, cluster_name: Name = None) -> None:
 
 @app.command()
 async def start(options: GlobalOptions, cluster_name: Name = None, wait: Wait = True) -> None:
-    """Start all nodes that are down, and resume paused ones.
+    """Start all nodes that are down, and resume frozen ones.
 
     Examples:
       raftctl cluster start

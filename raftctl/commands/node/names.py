@@ -45,12 +45,12 @@ def check_leader_alias(
     """Reject the ``leader`` alias when the user probably means a former leader.
 
     For example, ``node freeze leader`` pauses n1, and n2 is elected. ``node thaw leader`` would then select n2, which
-    is not paused.
+    is not frozen.
 
     Args:
         selectors: the node arguments as typed.
-        candidates: the nodes that the command applies to, such as the paused ones for ``node thaw``.
-        state: describes the candidates in the error message, for example ``paused``.
+        candidates: the nodes that the command applies to, such as the frozen ones for ``node thaw``.
+        state: describes the candidates in the error message, for example ``frozen``.
         command: the subcommand to suggest, without node names.
         resolved: the names that `selectors` resolve to, if known.
 

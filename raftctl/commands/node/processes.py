@@ -19,14 +19,14 @@ app = CommandGroup()
 
 @app.command()
 async def start(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
-    """Start nodes that are down, and resume paused ones.
+    """Start nodes that are down, and resume frozen ones.
 
     Examples:
       raftctl node start n2
       raftctl node start n2 n3
     """
     with open_launcher(options, START_TIMEOUT_S) as launcher:
-        check_leader_alias(nodes, _select_nodes(launcher, "down", "paused"), "down or frozen", "node start")
+        check_leader_alias(nodes, _select_nodes(launcher, "down", "frozen"), "down or frozen", "node start")
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
         await _start(options, launcher, names, "started")
 
@@ -83,21 +83,21 @@ async def freeze(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> N
     """
     with open_launcher(options) as launcher:
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
-        _report(options, names, await launcher.signal(names, signal.SIGSTOP), "paused", "already frozen")
+        _report(options, names, await launcher.signal(names, signal.SIGSTOP), "frozen", "already frozen")
 
 
 @app.command()
 async def thaw(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
-    """Resume paused nodes with SIGCONT.
+    """Resume frozen nodes with SIGCONT.
 
     Examples:
       raftctl node thaw n1
       raftctl node thaw n2 n3
     """
     with open_launcher(options) as launcher:
-        check_leader_alias(nodes, _select_nodes(launcher, "paused"), "paused", "node thaw")
+        check_leader_alias(nodes, _select_nodes(launcher, "frozen"), "frozen", "node thaw")
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
-        _report(options, names, await launcher.signal(names, signal.SIGCONT), "resumed", "not frozen")
+        _report(options, names, await launcher.signal(names, signal.SIGCONT), "thawed", "not frozen")
 
 
 def _select_nodes(launcher: Launcher, *states: str) -> list[str]:

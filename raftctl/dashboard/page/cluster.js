@@ -88,10 +88,10 @@ export class Cluster {
     return this.absences.find(absence => absence.node === node && absence.start <= time && (!absence.end || absence.end > time))
   }
 
-  /** Return 'down', 'paused' or 'partitioned', or '' for a healthy node. */
+  /** Return 'down', 'frozen' or 'partitioned', or '' for a healthy node. */
   faultState(name) {
     const health = this.nodes.find(node => node.name === name)?.health
-    return health === 'down' || health === 'paused' ? health : this.findAbsence(name, this.now())?.cause ?? ''
+    return health === 'down' || health === 'frozen' ? health : this.findAbsence(name, this.now())?.cause ?? ''
   }
 
   /** Return a term's palette index. A term without a leader shares the next leader's colour. */

@@ -100,13 +100,13 @@ export function summarizeHealth({ leader, nodes, absences, isWorking, problem })
   if (problem) return 'The cluster is unreachable.'
   const listAbsent = cause => absences.filter(absence => !absence.end && absence.cause === cause).map(absence => absence.node).sort()
   const partitioned = listAbsent('partitioned')
-  const paused = nodes.filter(node => node.health === 'paused').map(node => node.name).sort()
+  const frozen = nodes.filter(node => node.health === 'frozen').map(node => node.name).sort()
   const down = [...new Set([...listAbsent('down'), ...nodes.filter(node => node.health !== 'up').map(node => node.name)])]
-    .filter(name => ![...partitioned, ...paused].includes(name) && nodes.some(node => node.name === name)).sort()
+    .filter(name => ![...partitioned, ...frozen].includes(name) && nodes.some(node => node.name === name)).sort()
   const voters = nodes.filter(node => node.role === 'voter')
-  const lost = voters.map(node => node.name).filter(name => [...down, ...paused].includes(name))
+  const lost = voters.map(node => node.name).filter(name => [...down, ...frozen].includes(name))
   if (lost.length * 2 >= voters.length && lost.length) {
-    return `${joinWithVerb(lost)} ${down.length ? 'down' : 'paused'}. No quorum: no leader can be elected, and no new tasks start.`
+    return `${joinWithVerb(lost)} ${down.length ? 'down' : 'frozen'}. No quorum: no leader can be elected, and no new tasks start.`
   }
   if (!leader) {
     return `Electing a new leader. ${isWorking ? 'Running tasks continue.' : ''}`.trim()
@@ -115,7 +115,7 @@ export function summarizeHealth({ leader, nodes, absences, isWorking, problem })
   const unhealthy = nodes.filter(node => node.fault).map(node => node.name)
   const outdated = nodes.filter(node => node.restart_required).map(node => node.name)
   if (down.length) return `${joinWithVerb(down)} down. ${leader} is the leader${progress}.`
-  if (paused.length) return `${joinWithVerb(paused)} paused. ${leader} is the leader${progress}.`
+  if (frozen.length) return `${joinWithVerb(frozen)} frozen. ${leader} is the leader${progress}.`
   if (partitioned.length) return `${joinWithVerb(partitioned)} partitioned. ${leader} is the leader${progress}.`
   if (unhealthy.length) return `${joinWithVerb(unhealthy)} unhealthy. ${leader} is the leader.`
   if (outdated.length) return `Restart required: ${joinWithVerb(outdated)} not accepting tasks. ${leader} is the leader.`

@@ -130,10 +130,10 @@ function renderBlocks(parent, indexes, fill) {
 function listFaultActions(cluster) {
   const { leader, nodes, nodeActions } = cluster
   const nodesInState = state => nodes.map(node => node.name).filter(name => cluster.faultState(name) === state)
-  const [down, paused, partitioned] = ['down', 'paused', 'partitioned'].map(nodesInState)
+  const [down, frozen, partitioned] = ['down', 'frozen', 'partitioned'].map(nodesInState)
   const repairs = [
     { action: 'start', names: down, text: `Start ${joinNames(down)}` },
-    { action: 'resume', names: paused, text: `Thaw ${joinNames(paused)}` },
+    { action: 'resume', names: frozen, text: `Thaw ${joinNames(frozen)}` },
     { action: 'heal', names: partitioned, text: 'Heal partition' },
   ].filter(repair => repair.names.length)
   const faultLabels = { kill: 'Kill', pause: 'Freeze', isolate: 'Isolate' }

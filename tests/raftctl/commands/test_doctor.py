@@ -234,7 +234,7 @@ def test_the_processes_of_a_paused_node_are_not_left_over(
             identity = identify(node.pid)
             assert identity is not None
             local.write_process("n1", identity)
-            wait_until(lambda: local.unavailable_nodes() == {"n1": "paused"}, 10, "the pause")
+            wait_until(lambda: local.unavailable_nodes() == {"n1": "frozen"}, 10, "the pause")
             found = run_doctor(capsys)
         finally:
             node.kill()  # a paused process never ends by itself

@@ -40,7 +40,7 @@ def test_a_process_is_found_running_paused_and_gone(
 ) -> None:
     assert process.get_state(identity) is ProcessState.RUNNING
     assert process.send_signal(identity, signal.SIGSTOP)
-    wait_until(lambda: process.get_state(identity) is ProcessState.PAUSED, 30, "the child to be paused")
+    wait_until(lambda: process.get_state(identity) is ProcessState.FROZEN, 30, "the child to be paused")
     assert process.send_signal(identity, signal.SIGKILL)
     assert process.wait_for_exit([identity], 5) == ()
     assert process.get_state(identity) is ProcessState.GONE
@@ -90,7 +90,7 @@ def test_a_process_is_not_gone_before_its_last_thread_has_ended() -> None:
 def test_running_and_paused_processes_are_not_ending(identity: process.ProcessIdentity) -> None:
     assert not process.is_exiting(identity)
     assert process.send_signal(identity, signal.SIGSTOP)
-    wait_until(lambda: process.get_state(identity) is ProcessState.PAUSED, 20, "the child to be paused")
+    wait_until(lambda: process.get_state(identity) is ProcessState.FROZEN, 20, "the child to be paused")
     assert not process.is_exiting(identity)
 
 

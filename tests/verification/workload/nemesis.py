@@ -187,9 +187,9 @@ class Nemesis:
         self._cluster.run(*argv)
 
     def _heal(self) -> None:
-        paused = [name for name, node in self._cluster.nodes().items() if node["process"] == "paused"]
-        if paused:
-            self._raftctl("node", "thaw", *paused)
+        frozen = [name for name, node in self._cluster.nodes().items() if node["process"] == "frozen"]
+        if frozen:
+            self._raftctl("node", "thaw", *frozen)
         self._raftctl("heal")
         self._raftctl("cluster", "start")
 

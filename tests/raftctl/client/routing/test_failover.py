@@ -78,6 +78,6 @@ async def test_data_that_is_sent_again_is_not_progress(router: Router) -> None:
 async def test_only_the_leader_is_asked_while_another_change_is_pending(
     router: Router, pauses_s: list[float]
 ) -> None:
-    """The other nodes would give the same answer, and a paused one would delay the change."""
+    """The other nodes would give the same answer, and a frozen one would delay the change."""
     assert await fail(Failover(router), *[errors.ChangePending("wait")] * 2) == [ADDRESSES[0]] * 2
     assert len(pauses_s) == 2

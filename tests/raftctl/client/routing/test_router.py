@@ -206,7 +206,7 @@ async def test_a_node_that_hangs_uses_only_part_of_the_timeout(
 async def test_a_paused_node_is_not_waited_for(cluster: ThreadedCluster, was_heard: bool) -> None:
     """The client must test whether a node answers before it sends a request.
 
-    The paused node is the first in the list, and still accepts connections. It would use up the timeout, and could
+    The frozen node is the first in the list, and still accepts connections. It would use up the timeout, and could
     execute the request when it resumes.
     """
     cluster.lead("n2")

@@ -168,17 +168,17 @@ async def test_status_asks_no_node_whose_process_is_paused(cluster: ThreadedClus
     """The kernel accepts connections for a paused process, but the process never answers."""
     cluster.pause("n3")
     cluster.nodes["n2"].hangs.add("Status")  # the client must ask the leader, n1
-    local = replace(cluster.endpoints, process_states=lambda: {"n3": "paused"})
+    local = replace(cluster.endpoints, process_states=lambda: {"n3": "frozen"})
     async with AsyncClient(local) as client:
         view = await client.cluster_view()
-    assert (view.unresponsive, view.process_states, view.stale) == (("n3",), {"n3": "paused"}, False)
+    assert (view.unresponsive, view.process_states, view.stale) == (("n3",), {"n3": "frozen"}, False)
     assert view.status.quorum == Quorum(voters=3, up=2, ok=True)
     assert cluster.nodes["n3"].calls["NodeInfo"] == 0
 
 
 @pytest.mark.cluster(2)
 async def test_a_leader_that_resumes_is_asked(cluster: ThreadedCluster) -> None:
-    states = iter([{"n1": "paused"}])
+    states = iter([{"n1": "frozen"}])
     local = replace(cluster.endpoints, process_states=lambda: next(states, {}))
     async with AsyncClient(local) as client:
         assert not (await client.cluster_view(leader_timeout=60)).stale
