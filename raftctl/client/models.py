@@ -682,7 +682,7 @@ class NodeRow(Record):
         lease_remaining_ms: the time until its first task is rescheduled if it stays unreachable. None in follower reads.
         memory_mib: its memory capacity, of which `memory_free_mib` is unallocated.
         gpus: its GPU count, of which `gpus_free` are unallocated.
-        fault: why it is unhealthy and gets no new tasks; empty if it is healthy.
+        health_error: why it is unhealthy and gets no new tasks; empty if it is healthy.
         restart_required: whether another version was installed over the node, which therefore accepts no new tasks.
     """
 
@@ -708,7 +708,7 @@ class NodeRow(Record):
     memory_free_mib: int = 0
     gpus: int = 0
     gpus_free: float = 0
-    fault: str = ""
+    health_error: str = ""
     restart_required: bool = False
 
     @property

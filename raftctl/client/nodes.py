@@ -47,7 +47,7 @@ class NodeInfo(Record):
         fsync_max_ms: the highest such latency since startup.
         loop_lag_ms: the maximum tick lag in the last 10 to 20 seconds. High values indicate an overloaded machine.
         slots_ready: whether the node can run tasks.
-        fault: why it is unhealthy and gets no new tasks; empty if it is healthy.
+        health_error: why it is unhealthy and gets no new tasks; empty if it is healthy.
         restart_required: whether another version was installed over the node, which therefore accepts no new tasks.
         disk_full: whether it rejects submissions because its disk is full.
         transfer_target: the target of an ongoing leadership transfer.
@@ -92,7 +92,7 @@ class NodeInfo(Record):
     other_states: tuple[str, ...] = ()
     format: int = 0
     blocked_links: tuple[BlockedLink, ...] = ()
-    fault: str = ""
+    health_error: str = ""
     restart_required: bool = False
     election_timeout_ms: int = 0
 

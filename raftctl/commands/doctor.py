@@ -51,7 +51,7 @@ from raftctl.discovery.process import ProcessState, find_by_variable
 from raftctl.discovery.target import state_home
 from raftctl.errors import format_error
 from raftctl.views.headline import describe_restart_required
-from raftctl.views.occupancy import describe_fault
+from raftctl.views.occupancy import describe_health_error
 from raftctl.views.status import all_cordoned
 from raftd import errors
 from raftd.base.paths import exists
@@ -337,8 +337,8 @@ def check_nodes(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
         name = node.name
         if node.is_removed or ((name in diverged or node.is_in_pool) and name not in view.infos):
             continue
-        if node.fault:
-            yield Finding(ERROR, *describe_fault(node), Runbook.UNHEALTHY)
+        if node.health_error:
+            yield Finding(ERROR, *describe_health_error(node), Runbook.UNHEALTHY)
         if name not in view.infos:
             yield _diagnose_unreachable(view, node, endpoints)
         elif node.eligibility not in ("ready", "") and not is_all_cordoned:

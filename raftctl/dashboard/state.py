@@ -8,7 +8,7 @@ from typing import Any
 from raftctl.base.identifiers import parse_id
 from raftctl.client.models import Job, NodeRow, Status, WhoAmI
 from raftctl.views import resources
-from raftctl.views.occupancy import describe_fault
+from raftctl.views.occupancy import describe_health_error
 from raftctl.views.status import format_eta
 
 Data = dict[str, Any]
@@ -49,7 +49,7 @@ def _is_schedulable(row: NodeRow, process_states: Mapping[str, str]) -> bool:
     return (
         (process_states.get(row.name, row.health), row.eligibility) == ("up", "ready")
         and row.slots > 0
-        and not row.fault
+        and not row.health_error
         and not row.restart_required
     )
 
@@ -66,7 +66,7 @@ def _dump_node(status: Status, row: NodeRow, process_states: Mapping[str, str]) 
         "role": row.role,
         "health": process_states.get(row.name, row.health),
         "eligibility": row.eligibility,
-        "fault": "; ".join(describe_fault(row)) if row.fault else "",
+        "health_error": "; ".join(describe_health_error(row)) if row.health_error else "",
         "restart_required": row.restart_required,
         "slots": row.slots,
         "slots_free": row.slots_free,

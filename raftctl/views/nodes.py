@@ -86,7 +86,7 @@ def render_table(nodes: Iterable[Data], view: ClusterView | None, *, wide: bool)
             row["id"],
             style.colorize(row["raft_role"] if row["role"] == "voter" or row["is_leader"] else row["role"]),
             style.colorize(row["process"]),
-            style.colorize("unhealthy" if row.get("fault") else row["health"]),
+            style.colorize("unhealthy" if row.get("health_error") else row["health"]),
             "-" if row["slots"] is None else f"{row['slots_free']}/{row['slots']}",
             *(_format_value(row[key]) for key in ("address", "pid", *extra.values())),
         )

@@ -73,7 +73,7 @@ def _diagnose(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
     info = view.infos.get(node.name)
     if info is None:
         reasons.append(view.process_states.get(node.name, "unresponsive"))
-    elif node.fault:
+    elif node.health_error:
         reasons.append("unhealthy")
     elif info.disk_full:
         pass  # still runs tasks, even though it cannot acknowledge log entries
@@ -82,10 +82,10 @@ def _diagnose(view: ClusterView, node: NodeRow) -> tuple[str, ...]:
     return tuple(reasons)
 
 
-def describe_fault(node: NodeRow) -> tuple[str, str]:
+def describe_health_error(node: NodeRow) -> tuple[str, str]:
     """Return the message and the hint for an unhealthy node."""
     hint = f"fix its disk or installation; to move its tasks: {prog()} node drain {node.name} --deadline 1s"
-    return f"{node.name} is unhealthy: {sanitize(node.fault)}", hint
+    return f"{node.name} is unhealthy: {sanitize(node.health_error)}", hint
 
 
 def list_warnings(view: ClusterView, node: NodeRow) -> tuple[str, ...]:

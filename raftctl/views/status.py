@@ -42,7 +42,7 @@ from raftctl.views.headline import build_headline, describe_restart_required, jo
 from raftctl.views.occupancy import (
     RESTART_REQUIRED,
     classify_nodes,
-    describe_fault,
+    describe_health_error,
     find_unhealthy,
     list_warnings,
 )
@@ -177,7 +177,7 @@ def render_nodes(
             colour = "dim" if state == "stopped" else "red"
             if downtime_ms and node.name in downtime_ms:
                 state += f" {format_elapsed(downtime_ms[node.name])}"
-            if task_ids[node.name] and node.fault and node.health == "up":  # it keeps its lease
+            if task_ids[node.name] and node.health_error and node.health == "up":  # it keeps its lease
                 notes.insert(0, f"still running {join_names(task_ids[node.name])}")
             elif task_ids[node.name]:
                 remaining_ms = (
@@ -426,10 +426,10 @@ def render_warnings(view: ClusterView) -> list[Text]:
     """Render one line per cluster-wide problem, most severe first."""
     errors = [f"{error.message}; try: {error.hint}" for error in view.different_states.values()]
     errors += [f"{view.under_replicated_blobs}; try: {prog()} doctor"] * bool(view.under_replicated_blobs)
-    if faulty := [node for node in list_nodes(view) if node.fault]:
+    if faulty := [node for node in list_nodes(view) if node.health_error]:
         first, names = faulty[0], join_names([node.name for node in faulty])
-        group = f"{names} are unhealthy ({first.name}: {sanitize(first.fault)})", f"{prog()} doctor"
-        errors.append("; try: ".join(group if faulty[1:] else describe_fault(first)))
+        group = f"{names} are unhealthy ({first.name}: {sanitize(first.health_error)})", f"{prog()} doctor"
+        errors.append("; try: ".join(group if faulty[1:] else describe_health_error(first)))
     warnings = [format_partition(view)]
     if message := describe_restart_required(view):
         warnings.append(f"{message}; try: {prog()} doctor")

@@ -75,7 +75,7 @@ _CLAUSES: Mapping[str, list[str]] = {
     ],
     ReasonCode.INSTALL_FAILED: ["cannot install the project's packages"],
     ReasonCode.OUT_OF_MEMORY: ["out of memory"],
-    ReasonCode.NODE_UNHEALTHY: ["{node} is unhealthy ({fault})"],
+    ReasonCode.NODE_UNHEALTHY: ["{node} is unhealthy ({health_error})"],
     ReasonCode.RESTART_REQUIRED: ["another version was installed over {node}: restart required"],
     ReasonCode.DISK_ERROR: ["{node} had a disk error"],
     ReasonCode.NODE_SHUTTING_DOWN: ["node {node} is shutting down"],

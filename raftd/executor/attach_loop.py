@@ -176,9 +176,9 @@ class AttachLoop:
         """Notify the leader that an attempt has started or stopped waiting for other tasks."""
         self._wakeup.set()
 
-    def set_fault(self, fault: str) -> None:
+    def set_health_error(self, health_error: str) -> None:
         """Tell the slots and the leader why this node is unhealthy, or with an empty string that it has recovered."""
-        self._attempts.set_fault(fault)
+        self._attempts.set_health_error(health_error)
         self._changed.set()
         self._wakeup.set()
 
@@ -397,9 +397,13 @@ class AttachLoop:
                     return
                 heartbeat = Heartbeat(self._lease.next_heartbeat(), self._progress(), self._out_of_memory())
                 last_beat, next_beat = now, now + until_next_multiple_s(self._heartbeat_ms / 1000)
-            fault, stopped, waiters = self._attempts.fault, self._is_stopped, self._attempts.waiting()
+            health_error, stopped, waiters = (
+                self._attempts.health_error,
+                self._is_stopped,
+                self._attempts.waiting(),
+            )
             restart_required = self._attempts.restart_required
-            leaving = self._attempts.is_closed or bool(fault) or restart_required
+            leaving = self._attempts.is_closed or bool(health_error) or restart_required
             if leaving_sent and not leaving:
                 return  # the node has recovered, but the flag lasts for the rest of the stream
             has_changed = (leaving, stopped, waiters) != (leaving_sent, stopped_sent, waiting_sent)
@@ -410,7 +414,15 @@ class AttachLoop:
                 waiting = Waiting(waiters) if waiters != waiting_sent else None
                 await stream.send(
                     AttachUp(
-                        None, heartbeat, reports, leaving, clock_ms, waiting, stopped, fault, restart_required
+                        None,
+                        heartbeat,
+                        reports,
+                        leaving,
+                        clock_ms,
+                        waiting,
+                        stopped,
+                        health_error,
+                        restart_required,
                     )
                 )
                 leaving_sent, stopped_sent, waiting_sent = leaving, stopped, waiters

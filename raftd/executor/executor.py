@@ -140,7 +140,7 @@ class Executor:
             probe_directories((self.config.node.data_dir / "work", self.logs.directory), sync)
 
         await asyncio.get_running_loop().run_in_executor(self._probe_thread, probe)
-        return self._pool.startup_fault()
+        return self._pool.startup_health_error()
 
     async def stop(self, grace_ms: int, leave: Callable[[], Awaitable[None]] | None = None) -> None:
         """Stop and report all attempts, then stop the supervisor, within roughly ``grace_ms``.

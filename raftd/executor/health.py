@@ -56,7 +56,7 @@ class HealthMonitor:
         self._name = name
         self._probe = probe
         self._attach = attach
-        self._fault = ""
+        self._health_error = ""
         self._held: deque[tuple[AttemptState, AttemptFinished, bool]] = deque()
         self._wakeup = asyncio.Event()
 
@@ -67,7 +67,7 @@ class HealthMonitor:
             return
         self._held.append((attempt, finished, can_defer))
         self._attach.has_held_reports = True
-        if self._fault:
+        if self._health_error:
             self._release(len(self._held))
         else:
             self._wakeup.set()
@@ -89,24 +89,26 @@ class HealthMonitor:
         self._wakeup.clear()
         count = len(self._held)  # a successful probe says nothing about attempts that fail after it starts
         hung = f"its disk has not responded for over {PROBE_TIMEOUT_S:g} s"
-        timer = asyncio.get_running_loop().call_later(PROBE_TIMEOUT_S, self._set_fault, hung)
+        timer = asyncio.get_running_loop().call_later(PROBE_TIMEOUT_S, self._set_health_error, hung)
         try:
-            self._set_fault(await self._probe(sync))
+            self._set_health_error(await self._probe(sync))
         except OSError as error:
             if not is_exhausted(error):  # a descriptor shortage says nothing about the disk
-                self._set_fault(f"cannot write to its data directory: {error.strerror}")
+                self._set_health_error(f"cannot write to its data directory: {error.strerror}")
         except StorageError as error:
-            self._set_fault(error.message)
+            self._set_health_error(error.message)
             raise
         finally:
             timer.cancel()
         self._release(min(count, len(self._held)))
 
-    def _set_fault(self, fault: str) -> None:
-        if fault != self._fault:
-            log.warning("node %s is %s", self._name, f"unhealthy: {fault}" if fault else "healthy again")
-            self._fault = fault
-            self._attach.set_fault(fault)
+    def _set_health_error(self, health_error: str) -> None:
+        if health_error != self._health_error:
+            log.warning(
+                "node %s is %s", self._name, f"unhealthy: {health_error}" if health_error else "healthy again"
+            )
+            self._health_error = health_error
+            self._attach.set_health_error(health_error)
             self._wakeup.clear()
             self._release(len(self._held))
 
@@ -120,7 +122,7 @@ class HealthMonitor:
         """Give a failure that this node caused an outcome that uses no retry."""
         report = attempt.report
         disk_error = attempt.disk_error or (report is not None and report.disk_error)
-        if _has_failed(finished) and (disk_error or self._fault):
+        if _has_failed(finished) and (disk_error or self._health_error):
             in_setup = report is not None and report.in_setup
         elif finished.outcome is AttemptOutcome.NOT_STARTED and disk_error:
             in_setup = True
@@ -128,9 +130,9 @@ class HealthMonitor:
             return finished
         is_free = in_setup and finished.attempt - attempt.assignment.input_waits <= MAX_FREE_ATTEMPTS
         outcome = AttemptOutcome.NOT_STARTED if is_free else AttemptOutcome.CRASHED
-        code = ReasonCode.NODE_UNHEALTHY if self._fault else ReasonCode.DISK_ERROR
+        code = ReasonCode.NODE_UNHEALTHY if self._health_error else ReasonCode.DISK_ERROR
         cause = finished.reason or Reason.of(ReasonCode.TASK_ERROR)
-        reason = cause.wrapped(code, node=self._name, fault=self._fault)
+        reason = cause.wrapped(code, node=self._name, health_error=self._health_error)
         return replace(finished, outcome=outcome, reason=reason, result=None)
 
 

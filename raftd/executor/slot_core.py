@@ -155,7 +155,7 @@ class SlotCore:
         stop_grace_ms: the default grace period between SIGTERM and SIGKILL.
 
     Attributes:
-        fault: why the node is unhealthy; empty if it is healthy.
+        health_error: why the node is unhealthy; empty if it is healthy.
         restart_required: whether another version was installed over the node, which therefore accepts no new tasks.
     """
 
@@ -176,7 +176,7 @@ class SlotCore:
         """When the node lease expires."""
         self.is_closed = False
         """Whether the node is shutting down."""
-        self.fault = ""
+        self.health_error = ""
         self.restart_required = False
 
     # --- queries ----------------------------------------------------------------------------------------------------
@@ -207,7 +207,7 @@ class SlotCore:
         attempts, cutoff_ms = self._attempts.values(), self._port.now_ms() - KILL_TIMEOUT_MS
         return all(
             attempt.killed_after_grace and attempt.kill_at_ms < cutoff_ms for attempt in attempts
-        ) and any(self.fault or attempt.stopping is StopReason.DRAINED for attempt in attempts)
+        ) and any(self.health_error or attempt.stopping is StopReason.DRAINED for attempt in attempts)
 
     def running(self) -> tuple[AttemptState, ...]:
         """Return the unfinished attempts in assignment order."""
@@ -394,14 +394,14 @@ class SlotCore:
 
     # --- events in the node -----------------------------------------------------------------------------------------
 
-    def set_fault(self, fault: str) -> None:
-        """Set ``fault``. An unhealthy node returns queued and new attempts as not started; running ones continue."""
-        self.fault = fault
-        if fault:
+    def set_health_error(self, health_error: str) -> None:
+        """Set ``health_error``. An unhealthy node returns queued and new attempts as not started; running ones continue."""
+        self.health_error = health_error
+        if health_error:
             self._return_unstarted()
 
     def set_restart_required(self, is_required: bool) -> None:
-        """Set ``restart_required``, which affects attempts like ``set_fault``."""
+        """Set ``restart_required``, which affects attempts like ``set_health_error``."""
         self.restart_required = is_required
         if is_required:
             self._return_unstarted()
@@ -474,8 +474,8 @@ class SlotCore:
     def _validate_assignment(self, assignment: Assignment) -> Reason | None:
         if self.is_closed:
             return Reason.of(ReasonCode.NODE_SHUTTING_DOWN, node=self._name)
-        if self.fault:
-            return Reason.of(ReasonCode.NODE_UNHEALTHY, node=self._name, fault=self.fault)
+        if self.health_error:
+            return Reason.of(ReasonCode.NODE_UNHEALTHY, node=self._name, health_error=self.health_error)
         if self.restart_required:
             return Reason.of(ReasonCode.RESTART_REQUIRED, node=self._name)
         if not 0 <= assignment.slot < self._base_count + MAX_WAITING:

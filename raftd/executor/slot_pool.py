@@ -128,7 +128,7 @@ class SlotPool(SlotPort):
             threading.Thread(target=stop_interpreters, args=arguments, daemon=True).start()
         return has_any
 
-    def startup_fault(self) -> str:
+    def startup_health_error(self) -> str:
         """Return the node's fault if a configured slot has exceeded ``START_TIMEOUT_MS``, or an empty string."""
         if self.core.restart_required:  # no slot can start, so the timeout does not run
             self._down_since_ms = dict.fromkeys(self._down_since_ms, self._clock())

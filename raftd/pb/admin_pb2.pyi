@@ -113,7 +113,7 @@ class NodeInfoResponse(_message.Message):
     FORMAT_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
     BLOCKED_LINKS_FIELD_NUMBER: _builtins.int
-    FAULT_FIELD_NUMBER: _builtins.int
+    HEALTH_ERROR_FIELD_NUMBER: _builtins.int
     RESTART_REQUIRED_FIELD_NUMBER: _builtins.int
     ELECTION_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
@@ -161,7 +161,7 @@ class NodeInfoResponse(_message.Message):
     """the format that the cluster uses (docs/internals/formats.md); 0 = unknown"""
     clock_ms: _builtins.int
     """the node's wall-clock time, in Unix milliseconds"""
-    fault: _builtins.str
+    health_error: _builtins.str
     """why the node is unhealthy; empty if it is healthy"""
     restart_required: _builtins.bool
     """another version was installed over the node, so it accepts no new tasks"""
@@ -216,13 +216,13 @@ class NodeInfoResponse(_message.Message):
         format: _builtins.int = ...,
         clock_ms: _builtins.int = ...,
         blocked_links: _abc.Iterable[Global___BlockedLink] | None = ...,
-        fault: _builtins.str = ...,
+        health_error: _builtins.str = ...,
         restart_required: _builtins.bool = ...,
         election_timeout_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "blocked_links", b"blocked_links", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "disk_full", b"disk_full", "election_timeout_ms", b"election_timeout_ms", "fault", b"fault", "fault_injection", b"fault_injection", "first_index", b"first_index", "format", b"format", "fsync_max_ms", b"fsync_max_ms", "fsync_ms", b"fsync_ms", "incarnation", b"incarnation", "last_applied", b"last_applied", "last_index", b"last_index", "leader", b"leader", "leader_address", b"leader_address", "loop_lag_ms", b"loop_lag_ms", "membership", b"membership", "name", b"name", "other_states", b"other_states", "overdue_certificate_expires_at_ms", b"overdue_certificate_expires_at_ms", "peers", b"peers", "pid", b"pid", "restart_required", b"restart_required", "role", b"role", "slots_ready", b"slots_ready", "snapshot_bytes", b"snapshot_bytes", "snapshot_index", b"snapshot_index", "started_at_ms", b"started_at_ms", "storage_queue", b"storage_queue", "store_id", b"store_id", "term", b"term", "transfer_target", b"transfer_target", "version", b"version", "voted_for", b"voted_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "blocked_links", b"blocked_links", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "disk_full", b"disk_full", "election_timeout_ms", b"election_timeout_ms", "fault_injection", b"fault_injection", "first_index", b"first_index", "format", b"format", "fsync_max_ms", b"fsync_max_ms", "fsync_ms", b"fsync_ms", "health_error", b"health_error", "incarnation", b"incarnation", "last_applied", b"last_applied", "last_index", b"last_index", "leader", b"leader", "leader_address", b"leader_address", "loop_lag_ms", b"loop_lag_ms", "membership", b"membership", "name", b"name", "other_states", b"other_states", "overdue_certificate_expires_at_ms", b"overdue_certificate_expires_at_ms", "peers", b"peers", "pid", b"pid", "restart_required", b"restart_required", "role", b"role", "slots_ready", b"slots_ready", "snapshot_bytes", b"snapshot_bytes", "snapshot_index", b"snapshot_index", "started_at_ms", b"started_at_ms", "storage_queue", b"storage_queue", "store_id", b"store_id", "term", b"term", "transfer_target", b"transfer_target", "version", b"version", "voted_for", b"voted_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3122,7 +3122,7 @@ class NodeRow(_message.Message):
     MEMORY_FREE_MIB_FIELD_NUMBER: _builtins.int
     GPUS_FIELD_NUMBER: _builtins.int
     GPUS_FREE_FIELD_NUMBER: _builtins.int
-    FAULT_FIELD_NUMBER: _builtins.int
+    HEALTH_ERROR_FIELD_NUMBER: _builtins.int
     RESTART_REQUIRED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     store_id: _builtins.str
@@ -3158,7 +3158,7 @@ class NodeRow(_message.Message):
     """GPU count, from the label "gpus" """
     gpus_free: _builtins.float
     """fractional, because tasks can share a GPU"""
-    fault: _builtins.str
+    health_error: _builtins.str
     """why the node is unhealthy; empty if it is healthy. Only the leader sets it"""
     restart_required: _builtins.bool
     """another version was installed over the node, so it accepts no new tasks"""
@@ -3191,12 +3191,12 @@ class NodeRow(_message.Message):
         memory_free_mib: _builtins.int = ...,
         gpus: _builtins.int = ...,
         gpus_free: _builtins.float = ...,
-        fault: _builtins.str = ...,
+        health_error: _builtins.str = ...,
         restart_required: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_lease_remaining_ms", b"_lease_remaining_ms", "_since_contact_ms", b"_since_contact_ms", "lease_remaining_ms", b"lease_remaining_ms", "since_contact_ms", b"since_contact_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_remaining_ms", b"_lease_remaining_ms", "_since_contact_ms", b"_since_contact_ms", "address", b"address", "drain_deadline_ms", b"drain_deadline_ms", "eligibility", b"eligibility", "fault", b"fault", "gpus", b"gpus", "gpus_free", b"gpus_free", "health", b"health", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "lease_remaining_ms", b"lease_remaining_ms", "memory_free_mib", b"memory_free_mib", "memory_mib", b"memory_mib", "name", b"name", "pid", b"pid", "prefetched", b"prefetched", "raft_role", b"raft_role", "reachable", b"reachable", "restart_required", b"restart_required", "role", b"role", "since_contact_ms", b"since_contact_ms", "slots", b"slots", "slots_free", b"slots_free", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_remaining_ms", b"_lease_remaining_ms", "_since_contact_ms", b"_since_contact_ms", "address", b"address", "drain_deadline_ms", b"drain_deadline_ms", "eligibility", b"eligibility", "gpus", b"gpus", "gpus_free", b"gpus_free", "health", b"health", "health_error", b"health_error", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "lease_remaining_ms", b"lease_remaining_ms", "memory_free_mib", b"memory_free_mib", "memory_mib", b"memory_mib", "name", b"name", "pid", b"pid", "prefetched", b"prefetched", "raft_role", b"raft_role", "reachable", b"reachable", "restart_required", b"restart_required", "role", b"role", "since_contact_ms", b"since_contact_ms", "slots", b"slots", "slots_free", b"slots_free", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lease_remaining_ms: _TypeAlias = _typing.Literal["lease_remaining_ms"]  # noqa: Y015
     _WhichOneofArgType__lease_remaining_ms: _TypeAlias = _typing.Literal["_lease_remaining_ms", b"_lease_remaining_ms"]  # noqa: Y015
@@ -4055,7 +4055,7 @@ class AttachUp(_message.Message):
     CLOCK_MS_FIELD_NUMBER: _builtins.int
     WAITING_FIELD_NUMBER: _builtins.int
     STOPPED_FIELD_NUMBER: _builtins.int
-    FAULT_FIELD_NUMBER: _builtins.int
+    HEALTH_ERROR_FIELD_NUMBER: _builtins.int
     RESTART_REQUIRED_FIELD_NUMBER: _builtins.int
     leaving: _builtins.bool
     """shutting down, unhealthy or restart required: no new attempts for the rest of the stream"""
@@ -4063,7 +4063,7 @@ class AttachUp(_message.Message):
     """the executor's monotonic clock when it sent this message; 0 if `finished` is empty"""
     stopped: _builtins.bool
     """a leaving worker releases its lease once all its results are recorded"""
-    fault: _builtins.str
+    health_error: _builtins.str
     """why the node is unhealthy; empty if it is healthy"""
     restart_required: _builtins.bool
     """another version was installed over the node, so it accepts no new tasks"""
@@ -4089,12 +4089,12 @@ class AttachUp(_message.Message):
         clock_ms: _builtins.int = ...,
         waiting: Global___Waiting | None = ...,
         stopped: _builtins.bool = ...,
-        fault: _builtins.str = ...,
+        health_error: _builtins.str = ...,
         restart_required: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "hello", b"hello", "waiting", b"waiting"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "fault", b"fault", "finished", b"finished", "heartbeat", b"heartbeat", "hello", b"hello", "leaving", b"leaving", "restart_required", b"restart_required", "stopped", b"stopped", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "finished", b"finished", "health_error", b"health_error", "heartbeat", b"heartbeat", "hello", b"hello", "leaving", b"leaving", "restart_required", b"restart_required", "stopped", b"stopped", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -55,7 +55,7 @@ class ServingNode:
             ],
             started_at_ms=self.started_at_ms,
             slots_ready=self.slots_ready,
-            fault=self.executor.slots.fault,
+            health_error=self.executor.slots.health_error,
             restart_required=self.executor.slots.restart_required,
             overdue_certificate_expires_at_ms=overdue_certificate_expires_at_ms(self.local),
             clock_ms=time.time_ns() // 1_000_000,

@@ -65,7 +65,7 @@ class ClusterView(Record):
             or self.status.leader is None
             or not self.status.quorum.ok
             or self.status.quorum.up < self.status.quorum.voters
-            or any(node.is_missing or node.fault for node in self.status.nodes)
+            or any(node.is_missing or node.health_error for node in self.status.nodes)
             or any(info.disk_full for info in self.infos.values())
             or bool(self.unresponsive)
             or bool(find_truncated_nodes(self.infos.values()))
@@ -206,7 +206,7 @@ def _merge_infos(status: Status, infos: Mapping[str, NodeInfo]) -> Status:
             pid=info.pid or None,
             raft_role=role,
             incarnation=info.incarnation,
-            fault=info.fault or node.fault,
+            health_error=info.health_error or node.health_error,
             restart_required=info.restart_required,
         )
 

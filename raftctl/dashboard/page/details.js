@@ -85,7 +85,7 @@ export class DetailPanel {
     this.#open(name, ...buttons)
     this.panel.append(createTable([
       ['State', node.health === 'up' ? node.eligibility : node.health],
-      ...(node.fault ? [['Health', node.fault]] : []),
+      ...(node.health_error ? [['Health', node.health_error]] : []),
       ...(node.restart_required ? [['Installation', 'version changed: restart required']] : []),
       ['Slots', `${node.slots - node.slots_free} of ${node.slots} busy`],
       ...(node.free ?? []).map(([resource, text]) => [`Free ${resource}`, text]),

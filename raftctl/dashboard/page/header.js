@@ -9,7 +9,7 @@ export const RATE_WINDOW_MS = 10_000
 
 export function renderHeader(cluster, connectionError) {
   const { state, leaderships } = cluster
-  setText(byId('error'), connectionError || cluster.problem || (cluster.nodes.find(node => node.fault)?.fault ?? ''))
+  setText(byId('error'), connectionError || cluster.problem || (cluster.nodes.find(node => node.health_error)?.health_error ?? ''))
   if (!state) return
   const { leader, nodes, absences, isWorking, problem } = cluster
   setText(byId('headline'), summarizeHealth({ leader, nodes, absences, isWorking, problem }))

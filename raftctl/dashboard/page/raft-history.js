@@ -112,7 +112,7 @@ export function summarizeHealth({ leader, nodes, absences, isWorking, problem })
     return `Electing a new leader. ${isWorking ? 'Running tasks continue.' : ''}`.trim()
   }
   const progress = isWorking ? '; tasks keep running' : ''
-  const unhealthy = nodes.filter(node => node.fault).map(node => node.name)
+  const unhealthy = nodes.filter(node => node.health_error).map(node => node.name)
   const outdated = nodes.filter(node => node.restart_required).map(node => node.name)
   if (down.length) return `${joinWithVerb(down)} down. ${leader} is the leader${progress}.`
   if (frozen.length) return `${joinWithVerb(frozen)} frozen. ${leader} is the leader${progress}.`

@@ -292,8 +292,8 @@ export class TimelineRenderer {
       context.font = `${name === leader ? '600 ' : ''}${FONT}`
       context.fillText(name, this.left < 100 ? 12 : 16, y)
       context.font = FONT
-      context.fillStyle = absence || node?.fault ? colours.failed : colours.muted
-      const text = absence ? absence.cause : node?.fault ? 'unhealthy'
+      context.fillStyle = absence || node?.health_error ? colours.failed : colours.muted
+      const text = absence ? absence.cause : node?.health_error ? 'unhealthy'
         : node?.restart_required ? 'restart' : name === leader ? 'leader' : isReady ? '' : node.eligibility
       if (this.left > 100) context.fillText(text, 56, y)
     }

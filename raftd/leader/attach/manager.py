@@ -45,7 +45,7 @@ from raftd.spec.resources import MIB
 
 log = logging.getLogger(__name__)
 
-MAX_FAULT_CHARS = 200
+MAX_HEALTH_ERROR_CHARS = 200
 HELLO_TIMEOUT_S = 5.0
 PAYLOADS_TIMEOUT_S = 0.5
 OOM_REPORT_INTERVAL_MS = 20_000
@@ -76,9 +76,9 @@ class SessionManager:
         """Return a node's session, if any."""
         return self._sessions.get(name)
 
-    def fault(self, name: str) -> str:
+    def health_error(self, name: str) -> str:
         """Return why a connected node is unhealthy, or an empty string."""
-        return self._sessions[name].fault if name in self._sessions else ""
+        return self._sessions[name].health_error if name in self._sessions else ""
 
     def restart_required(self, name: str) -> bool:
         """Return whether another version was installed over a connected node."""
@@ -276,7 +276,7 @@ class SessionManager:
         """Handle the executor's messages until the stream closes."""
         async for message in incoming:
             session.last_contact_ms = received_ms = self._member.clock.monotonic_ms()
-            session.fault = message.fault[:MAX_FAULT_CHARS]
+            session.health_error = message.health_error[:MAX_HEALTH_ERROR_CHARS]
             session.restart_required = message.restart_required
             if not session.confirmed:
                 if not session.registered or self._admission.time_limit_drifted(session):

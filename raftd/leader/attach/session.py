@@ -48,7 +48,7 @@ class Session:
         registered: whether the incarnation in ``hello`` is in the replicated state. Required to receive tasks.
         confirmed: whether the executor has responded to the Welcome, completing the handshake.
         leaving: whether the node accepts no new tasks, for example during shutdown. It still reports results.
-        fault: why the node is unhealthy; empty if it is healthy.
+        health_error: why the node is unhealthy; empty if it is healthy.
         restart_required: whether another version was installed over the node, which therefore accepts no new tasks.
         error: why the stream was closed; None while it is open.
         progress: the latest progress report for each running attempt.
@@ -67,7 +67,7 @@ class Session:
         self.registered = False
         self.confirmed = False
         self.leaving = False
-        self.fault = ""
+        self.health_error = ""
         self.restart_required = False
         self.error: RaftdError | None = None
         self.progress: dict[FencingToken, AttemptProgress] = {}

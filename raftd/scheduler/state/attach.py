@@ -134,7 +134,7 @@ class AttachUp(Message):
         waiting: attempts blocked on other tasks. Sent in the first message after Welcome, and on every change.
         stopped: the worker is leaving, all its results are acknowledged, and it releases its lease. The leader responds
             with ``IncarnationLost`` once the release is in the log.
-        fault: why the node is unhealthy; empty if it is healthy. Informational: ``leaving`` keeps tasks away.
+        health_error: why the node is unhealthy; empty if it is healthy. Informational: ``leaving`` keeps tasks away.
         restart_required: another version was installed over the node. Also informational.
     """
 
@@ -145,7 +145,7 @@ class AttachUp(Message):
     clock_ms: int = 0
     waiting: Waiting | None = None
     stopped: bool = False
-    fault: str = ""
+    health_error: str = ""
     restart_required: bool = False
 
 

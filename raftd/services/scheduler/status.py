@@ -106,7 +106,7 @@ class ClusterView(MemberService):
         ttl_ms = None if attempt is None else self._member.leadership.leases.attempt_ttl_ms(attempt)
         sessions, now_ms = self._member.leadership.sessions, self._member.cluster_clock.now_ms()
         info = explain(
-            state, task, now_ms, unreachable, ttl_ms, plan, sessions.fault, sessions.restart_required
+            state, task, now_ms, unreachable, ttl_ms, plan, sessions.health_error, sessions.restart_required
         )
         if attempt and (progress := self._progress(attempt)) and progress.uploading:
             info = replace(info, cause=f"{info.cause}; it is storing a result: {progress.fraction:.0%} sent")
@@ -218,7 +218,7 @@ class ClusterView(MemberService):
             pid=os.getpid() if store_id == status.id else 0,
             since_contact_ms=self._member.leadership.sessions.since_contact_ms(name),
             reachable=store_id in reachable,
-            fault=self._member.leadership.sessions.fault(name),
+            health_error=self._member.leadership.sessions.health_error(name),
             restart_required=self._member.leadership.sessions.restart_required(name),
         )
         if member is not None:

@@ -43,7 +43,7 @@ class FakeSlotCore:
     """The subset of `SlotCore` that the Attach loop uses. The head of each slot's queue is running."""
 
     is_closed = has_discarded = is_stuck = False
-    fault = ""
+    health_error = ""
     loop: AttachLoop
 
     def __init__(self, count: int, task_s: float) -> None:

@@ -71,7 +71,7 @@ FAULTS: dict[Runbook, Callable[[ThreadedCluster], object]] = {
     Runbook.NODE_DOWN: lambda cluster: cluster.stop("n2"),
     Runbook.DISK_FULL: lambda cluster: cluster.nodes["n2"].override_response("NodeInfo", disk_full=True),
     Runbook.UNHEALTHY: lambda cluster: cluster.nodes["n2"].override_response(
-        "NodeInfo", fault="its disk has not responded for over 30 s"
+        "NodeInfo", health_error="its disk has not responded for over 30 s"
     ),
     Runbook.DISK_LOST: lambda cluster: cluster.nodes["n1"].override_response(
         "NodeInfo", peers=[PeerProgress(name="n2", progress="lost")]

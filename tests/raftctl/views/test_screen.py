@@ -187,7 +187,9 @@ def test_finished_tasks_fill_only_the_spare_job_rows() -> None:
 
 
 def test_unhealthy_nodes_share_one_warning() -> None:
-    nodes = tuple(replace(node_row(f"w{number}"), fault=f"disk {number} hangs") for number in range(60))
+    nodes = tuple(
+        replace(node_row(f"w{number}"), health_error=f"disk {number} hangs") for number in range(60)
+    )
     [warning] = render_warnings(make_view(nodes=nodes))
     assert "w0, w1 and 58 more" in warning
     assert "disk 0 hangs" in warning

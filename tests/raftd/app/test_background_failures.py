@@ -22,7 +22,7 @@ runpy.run_module("raftd", run_name="__main__")
 @pytest.mark.parametrize(
     "method",
     [
-        "raftd.executor.slot_pool.SlotPool.startup_fault",  # the health task
+        "raftd.executor.slot_pool.SlotPool.startup_health_error",  # the health task
         "raftd.transport.raft_sender.RaftSender._run_stream",  # a task without an error handler
         "raftd.executor.slot_pool.SlotPool.on_frames",  # a socket callback
     ],

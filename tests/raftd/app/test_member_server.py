@@ -415,6 +415,6 @@ async def test_member_without_slots_is_unhealthy_while_a_blob_directory_is_unwri
     async with running(config) as (server, _):
         for link in links:
             redirect(link, Path("/dev/fd"))  # not even root can create files there
-            await eventually(lambda: server.executor.slots.fault, 20, f"a fault in {link.name}")
+            await eventually(lambda: server.executor.slots.health_error, 20, f"a fault in {link.name}")
             redirect(link, tmp_path / link.name)
-            await eventually(lambda: not server.executor.slots.fault, 20, "recovery")
+            await eventually(lambda: not server.executor.slots.health_error, 20, "recovery")

@@ -261,7 +261,7 @@ class FakeSlotCore(SlotCore):
         self._attempts = {}
         self._wait_counts = Counter()
         self.is_closed = False
-        self.fault = ""
+        self.health_error = ""
         self.restart_required = False
 
     @property

@@ -39,14 +39,14 @@ async def test_an_input_that_never_fits_is_not_requeued_forever(tmp_path: Path) 
             rig.store.pending_errors = [StorageError("no space")]
             start = replace(assignment(number, "shell", "true"), attempt=number, files={"in": "0" * 64})
             assert (await rig.run(start)).outcome is outcome
-        assert not rig.executor.slots.fault
+        assert not rig.executor.slots.health_error
 
 
 def test_an_unhealthy_node_returns_only_attempts_that_have_not_started() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
     world.begin()
-    world.core.set_fault("full")
+    world.core.set_health_error("full")
     world.check()
     assert world.outcomes() == dict.fromkeys((2, 3), AttemptOutcome.NOT_STARTED)
 
@@ -88,8 +88,8 @@ async def test_a_node_is_unhealthy_while_a_slot_cannot_start(
             await rig.run(assignment(1, "shell", "sh", "-c", "kill -9 $PPID"))
         else:
             os.kill(rig.executor.supervisor.pid, signal.SIGKILL)
-            await eventually(lambda: rig.executor.slots.fault, 60, "the node to become unhealthy")
+            await eventually(lambda: rig.executor.slots.health_error, 60, "the node to become unhealthy")
         assert (await rig.run(assignment(2, "shell", "true"))).outcome is AttemptOutcome.NOT_STARTED
         venv.symlink_to(sys.prefix)
-        await eventually(lambda: not rig.executor.slots.fault, 60, "the node to recover")
+        await eventually(lambda: not rig.executor.slots.health_error, 60, "the node to recover")
         assert (await rig.run(assignment(3, "shell", "true"))).outcome is AttemptOutcome.SUCCEEDED

@@ -124,7 +124,7 @@ async def test_dead_supervisor_releases_its_attempts_without_a_health_fault(
         os.kill(rig.executor.supervisor.pid, signal.SIGKILL)
         assert (await running).outcome is AttemptOutcome.CRASHED
         monkeypatch.setattr("raftd.executor.slot_pool.START_TIMEOUT_MS", -1)
-        assert not rig.executor._pool.startup_fault()
+        assert not rig.executor._pool.startup_health_error()
 
         version_file.write_text(f'__version__ = "{__version__}"')
         await eventually(lambda: rig.executor.slots.slots_ready > 0, 60, "a new slot")

@@ -69,7 +69,7 @@ class RecordingExecutor:
     incarnation = 4
     attached_to = "n1"
     slots_ready = 1
-    fault = ""
+    health_error = ""
     restart_required = False
 
     def __init__(self, path: Path) -> None:

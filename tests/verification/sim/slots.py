@@ -38,7 +38,7 @@ EVENTS = (
     "stop",
     "discard",
     "shut_down",
-    "set_fault",
+    "set_health_error",
     "set_restart_required",
     "on_stored",
 )

@@ -19,7 +19,7 @@ class HungDisk(Scenario):
         await sleep(0.5)
         victim.supervisor.hung_until_s = self.loop.time() + 100
         await sleep(PROBE_INTERVAL_S + PROBE_TIMEOUT_S + 1)
-        assert (await self.leader()).sessions.fault(victim.name)
+        assert (await self.leader()).sessions.health_error(victim.name)
         assert victim.name not in await self.finish(await self.submit(SLEEP, 24), 24)
 
         assert (await self.leader()).state.nodes[victim.name].task_ids, "its tasks are stuck"

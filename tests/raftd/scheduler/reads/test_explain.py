@@ -223,7 +223,9 @@ def test_unhealthy_node_is_blamed_only_for_tasks_that_fit_on_it() -> None:
     running, pending, oversized = world.submit(), world.submit(), world.submit(slots=2)
     world.occupy(running)
     codes = [
-        explain(world.state, world.task(task_id), world.now_ms, frozenset({"n1"}), fault=lambda _: "EIO").code
+        explain(
+            world.state, world.task(task_id), world.now_ms, frozenset({"n1"}), health_error=lambda _: "EIO"
+        ).code
         for task_id in (running, pending, oversized)
     ]
     assert codes == ["node_unhealthy", "no_healthy_node", "no_suitable_node"]
