@@ -219,7 +219,7 @@ class NodeComponents:
         """Abort the node, and ban its store if that is a stale copy, is in use twice, has lost entries or diverged."""
         if isinstance(error, OldCopy | StoreTwice | LostEntries | StateDiverged):
             try:
-                self.directory.condemn(error.message, error.code)
+                self.directory.tombstone(error.message, error.code)
             except StorageError as failure:
                 log.error("%s", failure.message)
         self.fatal(error)

@@ -10,8 +10,8 @@ from raftd.base.filesystem import FileSystem
 from raftd.errors import StorageError
 from raftd.raft.types import Snapshot
 from raftd.storage.directory import LOG_DIRECTORY, LOG_END_FILE, SNAPSHOT_DIRECTORY, must_install
-from raftd.storage.errors import Condemned, StateDiverged
-from raftd.storage.identity import Identity, check_condemned, check_not_copied, read_incarnation
+from raftd.storage.errors import StateDiverged, StoreTombstoned
+from raftd.storage.identity import Identity, check_not_copied, check_tombstone, read_incarnation
 from raftd.storage.snapshot_files import SUFFIX, open_snapshot
 from raftd.storage.start_history import StartHistory
 
@@ -62,7 +62,7 @@ def salvage_store(fs: FileSystem, path: str, identity: Identity) -> SalvagedStor
     reason = reason or log.corruption
     has_diverged, starts = False, None
     try:
-        check_condemned(fs, path)
+        check_tombstone(fs, path)
         saved = read_incarnation(fs, path, identity.store_id)
         starts = StartHistory(fs, path, saved.number)
         check_not_copied(fs, path, identity, saved)
@@ -70,5 +70,5 @@ def salvage_store(fs: FileSystem, path: str, identity: Identity) -> SalvagedStor
             must_install(path, log.intact, newest, received=received)
     except (StorageError, OSError) as error:
         reason = reason or (error.message if isinstance(error, StorageError) else str(error))
-        has_diverged = isinstance(error, Condemned) and error.reason_code == StateDiverged.code
+        has_diverged = isinstance(error, StoreTombstoned) and error.reason_code == StateDiverged.code
     return SalvagedStore(path, identity, log, snapshots, reason, has_diverged, starts)

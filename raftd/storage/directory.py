@@ -7,7 +7,7 @@
     DATA/incarnation.json   the incarnation, the directory's inodes and a clean-shutdown flag; required at startup
     DATA/own-starts.json    the nonce of every start of this store
     DATA/starts.json        the latest known start of every other store
-    DATA/condemned.json     exists if the cluster has permanently banned this store; contains the reason
+    DATA/tombstone.json     exists if the cluster has permanently banned this store; contains the reason
     DATA/log/               the write-ahead log
     DATA/log-end            the log position at the last acknowledgement; if the log is shorter at startup, the disk
                             has lost writes and the node does not start
@@ -40,13 +40,13 @@ from raftd.raft.types import Entry, HardState, Snapshot
 from raftd.scheduler.state.members import Member
 from raftd.storage.errors import (
     AlreadyInitialised,
-    Condemned,
     CorruptStore,
     DataDirectoryLocked,
     NoFileLocks,
     NotInitialised,
     StorageFailed,
     StorageFull,
+    StoreTombstoned,
     storage_errors,
 )
 from raftd.storage.identity import (
@@ -54,17 +54,17 @@ from raftd.storage.identity import (
     INCARNATION_FILE,
     Identity,
     Incarnation,
-    check_condemned,
     check_identity,
     check_not_copied,
+    check_tombstone,
     read_file,
     read_identity,
     read_incarnation,
     read_inodes,
     replace_file,
-    write_condemned,
     write_identity,
     write_incarnation,
+    write_tombstone,
 )
 from raftd.storage.key_files import CERTIFICATE_FILE
 from raftd.storage.replay import RecoveredLog
@@ -178,10 +178,10 @@ class OpenDirectory:
         self.start = secrets.randbits(64)
 
     def next_incarnation(self) -> int:
-        """Durably increment the incarnation and return it. Raises ``StorageFailed``, ``Condemned``."""
+        """Durably increment the incarnation and return it. Raises ``StorageFailed``, ``StoreTombstoned``."""
         with self._write_lock:
             if self._ban_reason is not None:
-                raise Condemned(self.path, self._ban_reason)
+                raise StoreTombstoned(self.path, self._ban_reason)
             with storage_errors(f"writing the incarnation in {self.path}"):
                 if self._closed:
                     raise OSError(errno.EBADF, "the directory is closed; another process may use it")
@@ -203,17 +203,17 @@ class OpenDirectory:
         incarnation = Incarnation(number, read_inodes(self._fs, self.path))
         write_incarnation(self._fs, self.path, self.identity.store_id, incarnation)
 
-    def condemn(self, reason: str, code: str = "") -> None:
+    def tombstone(self, reason: str, code: str = "") -> None:
         """Permanently ban this store from starting, because the cluster has rejected it.
 
         ``reason`` and ``code`` come from the rejection. Raises ``StorageFailed``.
         """
-        # On a full disk, write_condemned enforces the ban by deleting the incarnation file instead. Keep the ban in
+        # On a full disk, write_tombstone enforces the ban by deleting the incarnation file instead. Keep the ban in
         # memory too, so that next_incarnation does not recreate that file.
         with self._write_lock:
             self._ban_reason = self._ban_reason or reason
             with storage_errors(f"marking {self.path} as unusable"):
-                write_condemned(self._fs, self.path, reason, code)
+                write_tombstone(self._fs, self.path, reason, code)
 
     def close(self) -> None:
         """Release the lock. Close the log first.
@@ -278,14 +278,14 @@ class DataDirectory(OpenDirectory):
             kept_entries: how many entries covered by the snapshot to retain; None disables compaction at startup.
             kept_bytes: the maximum total size of those entries.
 
-        Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``Condemned``, ``CopiedDirectory``,
+        Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``StoreTombstoned``, ``CopiedDirectory``,
         ``UnknownFormat``, ``CorruptStore``, ``LostEntries``, ``StorageFailed``.
         """
         fs = fs or RealFileSystem()
         path = path.rstrip("/") or "/"
         with _open_store(fs, path) as (lock, identity):
             check_identity(identity, path, name=name, cluster_id=cluster_id, store_id=store_id)
-            check_condemned(fs, path)
+            check_tombstone(fs, path)
             if fs.exists(f"{path}/{INITIALISING_FILE}"):
                 fs.unlink(f"{path}/{INITIALISING_FILE}")
             saved = read_incarnation(fs, path, identity.store_id)
@@ -474,13 +474,13 @@ class WorkerDirectory(OpenDirectory):
     def open(cls, path: str, *, name: str | None = None, cluster_id: int | None = None) -> WorkerDirectory:
         """Lock the directory and increment its incarnation. See ``DataDirectory.open`` for the arguments.
 
-        Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``Condemned``, ``CopiedDirectory``,
+        Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``StoreTombstoned``, ``CopiedDirectory``,
         ``UnknownFormat``, ``CorruptStore``, ``StorageFailed``.
         """
         fs = RealFileSystem()
         with _open_store(fs, path) as (lock, identity):
             check_identity(identity, path, name=name, cluster_id=cluster_id, worker=True)
-            check_condemned(fs, path)
+            check_tombstone(fs, path)
             saved = read_incarnation(fs, path, identity.store_id)
             check_not_copied(fs, path, identity, saved)
             directory = cls(fs, path, lock, identity, saved.number)

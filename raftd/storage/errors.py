@@ -83,7 +83,7 @@ class NoFileLocks(StorageError):
         )
 
 
-class Condemned(StorageError):
+class StoreTombstoned(StorageError):
     """The cluster has permanently rejected this store, and the ban is recorded in its directory.
 
     Of two running copies of a store, peers reject the one with the lower incarnation. Every restart increments the
@@ -93,7 +93,7 @@ class Condemned(StorageError):
         reason_code: the ``code`` of the error that caused the ban.
     """
 
-    code = "condemned"
+    code = "store_tombstoned"
     remedy = Remedy.REPLACE
 
     def __init__(self, path: str, reason: str, reason_code: str = "") -> None:

@@ -19,11 +19,11 @@ from raftd.base.bounded_read import MAX_BYTES, decode
 from raftd.base.filesystem import FileSystem, Inode
 from raftd.base.formats import BASE_FORMAT, check_format
 from raftd.errors import WrongIdentity
-from raftd.storage.errors import Condemned, CopiedDirectory, CorruptStore
+from raftd.storage.errors import CopiedDirectory, CorruptStore, StoreTombstoned
 
 IDENTITY_FILE = "identity.json"
 INCARNATION_FILE = "incarnation.json"
-CONDEMNED_FILE = "condemned.json"
+TOMBSTONE_FILE = "tombstone.json"
 MAX_ID = (1 << 64) - 1
 
 
@@ -163,13 +163,13 @@ def _same_inode(a: Inode, b: Inode) -> bool:
     return a.number == b.number and (a.version == b.version or 0 in (a.version, b.version))
 
 
-def write_condemned(fs: FileSystem, directory: str, reason: str, code: str) -> None:
+def write_tombstone(fs: FileSystem, directory: str, reason: str, code: str) -> None:
     """Durably ban this store from starting. Raises ``OSError``.
 
     On a full disk, this falls back to deleting the incarnation file, which needs no space and also prevents startup.
     """
     try:
-        replace_file(fs, directory, CONDEMNED_FILE, encode_json({"reason": reason, "code": code}))
+        replace_file(fs, directory, TOMBSTONE_FILE, encode_json({"reason": reason, "code": code}))
     except OSError:
         path = f"{directory}/{INCARNATION_FILE}"
         if fs.exists(path):
@@ -177,12 +177,12 @@ def write_condemned(fs: FileSystem, directory: str, reason: str, code: str) -> N
         fs.fsync_dir(directory)
 
 
-def check_condemned(fs: FileSystem, directory: str) -> None:
-    """Check that the store is not banned. Raises ``Condemned``, ``CorruptStore``, ``OSError``."""
-    path = f"{directory}/{CONDEMNED_FILE}"
+def check_tombstone(fs: FileSystem, directory: str) -> None:
+    """Check that the store is not banned. Raises ``StoreTombstoned``, ``CorruptStore``, ``OSError``."""
+    path = f"{directory}/{TOMBSTONE_FILE}"
     if fs.exists(path):
         fields = decode_json(path, read_file(fs, path))
-        raise Condemned(directory, str(fields.get("reason", "")), str(fields.get("code", "")))
+        raise StoreTombstoned(directory, str(fields.get("reason", "")), str(fields.get("code", "")))
 
 
 def check_identity(

@@ -24,7 +24,7 @@ from raftd.output.store import OutputStore
 from raftd.scheduler.state.model import TaskState
 from raftd.security import join_file
 from raftd.storage.directory import DataDirectory, WorkerDirectory
-from raftd.storage.errors import Condemned, CopiedDirectory
+from raftd.storage.errors import CopiedDirectory, StoreTombstoned
 from raftd.storage.key_files import read_certificate, read_trusted
 from tests.compatibility.generate.cluster_files import write_cluster_files
 from tests.compatibility.releases import Release, release_fixture
@@ -78,7 +78,7 @@ def test_copied_store_is_detected(cluster: ClusterDirectory) -> None:
 
 
 def test_banned_store_stays_banned(cluster: ClusterDirectory) -> None:
-    with pytest.raises(Condemned, match="banned by"):
+    with pytest.raises(StoreTombstoned, match="banned by"):
         DataDirectory.open(str(cluster.data("n2")))
 
 

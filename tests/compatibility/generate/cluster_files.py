@@ -9,7 +9,7 @@ from pathlib import Path
 
 import raftctl
 from raftd.base.filesystem import RealFileSystem
-from raftd.storage.identity import write_condemned
+from raftd.storage.identity import write_tombstone
 from tests.compatibility import sources
 from tests.compatibility.releases import Release
 
@@ -46,7 +46,7 @@ def write_cluster_files(release: Release) -> None:
         home = Path(directory)
         run_cluster(home)
         cluster = home / "raftctl/default"
-        write_condemned(RealFileSystem(), str(cluster / "n2/data"), f"banned by {release}", "store_removed")
+        write_tombstone(RealFileSystem(), str(cluster / "n2/data"), f"banned by {release}", "store_removed")
         private = directory, str(sources.ROOT), sys.base_prefix, f'"{os.uname().nodename}"'
         with tarfile.open(release.directory / "cluster.tar.xz", "w:xz") as archive:
             for path in (home / "cluster.backup", *sorted(cluster.rglob("*"))):

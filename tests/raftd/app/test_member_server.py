@@ -39,7 +39,7 @@ from raftd.raft.types import HardState
 from raftd.security.certificates import create_key, create_signer, issue, public_key, read_validity
 from raftd.security.tls import CertificateSubject, TlsConfig
 from raftd.storage.directory import DataDirectory, init_directory
-from raftd.storage.errors import Condemned, CopiedDirectory, StorageFailed
+from raftd.storage.errors import CopiedDirectory, StorageFailed, StoreTombstoned
 from raftd.storage.identity import Identity, read_identity
 from raftd.tasks import registry
 from raftd.transport.channels import RemoteNode, rpc_metadata
@@ -258,7 +258,7 @@ async def test_an_old_copy_of_a_data_directory_ends_itself(tmp_path: Path) -> No
     await eventually(lambda: bool(finished), 30, "it notices")
     await asyncio.wait_for(server.stop(), 30)
     assert "is a stale copy" in str(finished[0])
-    with pytest.raises(Condemned, match=r"must not be reused: .* is a stale copy"):
+    with pytest.raises(StoreTombstoned, match=r"must not be reused: .* is a stale copy"):
         open_directory(config)
 
 
@@ -318,7 +318,7 @@ async def test_a_copy_that_is_one_start_old_ends_and_cannot_start_again(tmp_path
         await eventually(lambda: finished, 30, "it is refused")
         await asyncio.wait_for(server.stop(), 30)
         assert isinstance(finished[0], OldCopy)
-        with pytest.raises(Condemned, match="is a stale copy"):
+        with pytest.raises(StoreTombstoned, match="is a stale copy"):
             open_directory(second)
 
 

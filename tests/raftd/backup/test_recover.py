@@ -195,7 +195,7 @@ def test_a_snapshot_of_a_node_with_a_wrong_state_is_used_only_if_nothing_else_is
     cluster.take_snapshot(1, 7, missing=1)
     directory = DataDirectory.open(str(cluster.stores[0]), segment_bytes=SEGMENT_BYTES)
     directory.log.close()
-    directory.condemn("any words", StateDiverged.code)
+    directory.tombstone("any words", StateDiverged.code)
     directory.close()
     assert cluster.recover(1, 3).counts.pending == SUBMITTED
     with pytest.raises(StorageError, match=r"only n1 has a snapshot, and its state has diverged"):

@@ -24,13 +24,13 @@ from raftd.raft.types import HardState
 from raftd.storage.directory import DataDirectory, init_directory
 from raftd.storage.errors import (
     AlreadyInitialised,
-    Condemned,
     CopiedDirectory,
     CorruptStore,
     DataDirectoryLocked,
     NoFileLocks,
     NotInitialised,
     StorageFailed,
+    StoreTombstoned,
 )
 from raftd.storage.identity import Identity
 from raftd.storage.start_history import Start, StartHistory
@@ -381,12 +381,12 @@ def test_a_store_condemned_on_a_full_disk_stays_refused() -> None:
     init("/n1", disk)
     copy = open_directory("/n1", disk)
     disk.free_bytes = 0
-    copy.condemn("two processes use this store")
+    copy.tombstone("two processes use this store")
     disk.free_bytes = 0  # the first call has deleted a file, and another program has used that space
-    copy.condemn("another peer reports the same")
+    copy.tombstone("another peer reports the same")
     disk.free_bytes = None
     # An executor may have waited for free space until now. Its request for a new incarnation must be refused.
-    with pytest.raises(Condemned, match="two processes use this store"):
+    with pytest.raises(StoreTombstoned, match="two processes use this store"):
         copy.next_incarnation()
     for end in (disk.kill_process, disk.power_off):
         end()
@@ -399,13 +399,13 @@ def test_writing_an_incarnation_does_not_undo_a_concurrent_condemnation() -> Non
     disk = SimulatedDisk()
     init("/n1", disk)
     copy = open_directory("/n1", disk)
-    condemning = threading.Thread(target=copy.condemn, args=("two processes use this store",))
+    condemning = threading.Thread(target=copy.tombstone, args=("two processes use this store",))
 
     def meanwhile(what: str, path: str) -> int:
         if (what, path) == ("rename", "/n1/incarnation.json"):
             condemning.start()
-            condemning.join(0.2)  # times out, because `condemn` waits for the lock of `next_incarnation`
-        return errno.ENOSPC if "condemned" in path else 0
+            condemning.join(0.2)  # times out, because `tombstone` waits for the lock of `next_incarnation`
+        return errno.ENOSPC if "tombstone" in path else 0
 
     disk.fail_on = meanwhile
     assert copy.next_incarnation() == 2

@@ -20,13 +20,13 @@ from raftd.storage.directory import (
 )
 from raftd.storage.errors import (
     AlreadyInitialised,
-    Condemned,
     CorruptStore,
     DataDirectoryLocked,
     NotInitialised,
     StorageFailed,
+    StoreTombstoned,
 )
-from raftd.storage.identity import CONDEMNED_FILE, Identity, replace_file
+from raftd.storage.identity import TOMBSTONE_FILE, Identity, replace_file
 from tests.support.read_errors import fail_stat
 from tests.support.threads import races
 
@@ -48,17 +48,17 @@ def test_a_restart_increases_the_incarnation_and_keeps_the_members(tmp_path: Pat
     first.close()
     second = WorkerDirectory.open(path)
     assert (second.incarnation, second.nodes()) == (3, MEMBERS)
-    second.condemn("it was copied")
+    second.tombstone("it was copied")
     second.close()
-    with pytest.raises(Condemned):
+    with pytest.raises(StoreTombstoned):
         WorkerDirectory.open(path)
 
 
 def test_a_condemned_directory_is_refused_even_if_the_reason_cannot_be_written(tmp_path: Path) -> None:
     init_worker(str(tmp_path / "w1"), W1, b"key")
     copy = WorkerDirectory.open(str(tmp_path / "w1"))
-    (tmp_path / "w1" / "condemned.json.tmp").mkdir()
-    copy.condemn("it was copied")
+    (tmp_path / "w1" / "tombstone.json.tmp").mkdir()
+    copy.tombstone("it was copied")
     copy.close()
     with pytest.raises(CorruptStore, match="missing"):
         WorkerDirectory.open(str(tmp_path / "w1"))
@@ -114,8 +114,8 @@ def test_a_read_error_does_not_hide_that_a_store_is_banned(
 ) -> None:
     init_worker(str(tmp_path), W1, b"key")
     directory = WorkerDirectory.open(str(tmp_path))
-    directory.condemn("two processes use this store")
+    directory.tombstone("two processes use this store")
     directory.close()
-    fail_stat(monkeypatch, CONDEMNED_FILE)
+    fail_stat(monkeypatch, TOMBSTONE_FILE)
     with pytest.raises(StorageFailed):
         WorkerDirectory.open(str(tmp_path))
