@@ -10,9 +10,9 @@ __version__ = "1.0.0.dev0"
 
 __all__ = [
     "Accepted", "Affected", "AmbiguousName", "ArrayRange", "AsyncClient", "Attempt", "AttemptHistory", "AttemptOutcome",
-    "Backoff", "BlobDamaged", "BlobNotFound", "BlobRef", "BlobStat", "BlobUnreadable", "BlockedLink", "Caller",
+    "Backoff", "BlobCorrupt", "BlobNotFound", "BlobRef", "BlobStat", "BlobUnreadable", "BlockedLink", "Caller",
     "Change", "ChangePending", "CliError", "Client", "ClientClosed", "ClusterLost", "ClusterView", "Condition",
-    "ConfigError", "DeadlinePassed", "Demand", "Dependency", "DiskFull", "Endpoints", "ExecutingRow", "ExecutorOptions",
+    "ConfigError", "DeadlineExceeded", "Demand", "Dependency", "DiskFull", "Endpoints", "ExecutingRow", "ExecutorOptions",
     "Explanation", "ExplanationCode", "FencingToken", "FreeNodeRow", "Future", "Graph", "GraphEdge", "GraphTask",
     "InvalidArguments", "InvalidChange", "InvalidRequest", "Invitation", "Job", "JobNotFound", "JobRow", "KeyRenewal",
     "Leadership", "LocalCluster", "LogChunk", "LogRow", "LogsGone", "MajorityLost", "Member", "Membership", "NameTaken",
@@ -58,8 +58,8 @@ if TYPE_CHECKING:
     from raftctl.discovery.endpoints import Endpoints
     from raftctl.errors import CliError, UsageError
     from raftd.errors import (
-        AmbiguousName, BlobDamaged, BlobNotFound, BlobUnreadable, ChangePending, ClientClosed, ConfigError,
-        DeadlinePassed, DiskFull, InvalidArguments, InvalidChange, InvalidRequest, JobNotFound, LogsGone, MajorityLost,
+        AmbiguousName, BlobCorrupt, BlobNotFound, BlobUnreadable, ChangePending, ClientClosed, ConfigError,
+        DeadlineExceeded, DiskFull, InvalidArguments, InvalidChange, InvalidRequest, JobNotFound, LogsGone, MajorityLost,
         NameTaken, NoLeader, NoQuorum, NodeNotFound, NodeUnreachable, NotFound, NotInBackup, NotLeader, NotRunning,
         OutcomeUnknown, Overloaded, UnsafePath, PayloadTooLarge, QueueFull, RaftdError, PermissionDenied, Rejected,
         RequestExpired, RequestIdConflict, ResultUnreadable, ShuttingDown, StorageError, TaskFailed, TaskNotFound,

@@ -95,7 +95,7 @@ class Administration:
             force: see `remove_member`; applies to the member being replaced.
 
         Raises:
-            DeadlinePassed: the learner did not catch up in time.
+            DeadlineExceeded: the learner did not catch up in time.
             RaftdError: see `add_member`.
         """
         request = admin.PromoteMemberRequest(name=name, force=force)

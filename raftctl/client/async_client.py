@@ -767,7 +767,7 @@ class AsyncClient(Caller, FileTransfers):
             PermissionDenied: this client may not access another owner's task.
             TaskFailed: the task failed or was cancelled. The message gives the reason.
             WaitTimedOut: the timeout expired. The task continues.
-            BlobNotFound, BlobDamaged: the result blob has no intact replica.
+            BlobNotFound, BlobCorrupt: the result blob has no intact replica.
             NotInBackup: the cluster was restored from a backup without this result.
             LogsGone: the result is a program's stdout, and only part of it was kept. `Task.result` has its last 4 KiB.
         """

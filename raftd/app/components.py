@@ -21,7 +21,7 @@ from raftd.base.paths import exists
 from raftd.blobs.disk import HEADROOM_BYTES, DiskBlobs
 from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import PackStore
-from raftd.errors import DiskFull, OldCopy, StorageError, StoreTwice
+from raftd.errors import DiskFull, DuplicateStore, StaleStore, StorageError
 from raftd.executor.config import BlobStore, ExecutorConfig, LeaderWatcher
 from raftd.executor.executor import SHUTDOWN_MARGIN_MS, Executor
 from raftd.executor.health import probe_directories
@@ -217,7 +217,7 @@ class NodeComponents:
 
     def halt(self, error: BaseException) -> None:
         """Abort the node, and ban its store if that is a stale copy, is in use twice, has lost entries or diverged."""
-        if isinstance(error, OldCopy | StoreTwice | LostEntries | StateDiverged):
+        if isinstance(error, StaleStore | DuplicateStore | LostEntries | StateDiverged):
             try:
                 self.directory.tombstone(error.message, error.code)
             except StorageError as failure:

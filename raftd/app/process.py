@@ -32,14 +32,14 @@ from raftd.base.config import NodeConfig
 from raftd.base.fd_limits import raise_limit
 from raftd.errors import (
     ConfigError,
+    DuplicateStore,
     InvalidRequest,
     NameTaken,
-    OldCopy,
     PortInUse,
     RaftdError,
+    StaleStore,
     StorageError,
     StoreRemoved,
-    StoreTwice,
     UnknownFormat,
 )
 from raftd.monitoring.json_log import JsonFormatter
@@ -252,7 +252,7 @@ def abort_process(error_file: Path | None, error: BaseException) -> None:
     logging.shutdown()
     sys.stderr.flush()
     unusable = isinstance(
-        error, StorageError | UnknownFormat | OldCopy | StoreTwice | NameTaken | StoreRemoved
+        error, StorageError | UnknownFormat | StaleStore | DuplicateStore | NameTaken | StoreRemoved
     )
     os._exit(STORAGE_EXIT_CODE if unusable else FATAL_EXIT_CODE)
 

@@ -25,7 +25,7 @@ else from the project.
     │   ├── NoQuorum                  the leader cannot reach a majority
     │   │   └── MajorityLost          a majority of the voters have lost their data
     │   ├── OutcomeUnknown            the request may or may not have taken effect
-    │   ├── DeadlinePassed
+    │   ├── DeadlineExceeded
     │   ├── ShuttingDown
     │   ├── DiskFull
     │   ├── BlobUnreadable            replicas exist, but reading them fails
@@ -51,15 +51,15 @@ else from the project.
     │   ├── Unauthenticated
     │   ├── WrongIdentity             wrong cluster, store or node
     │   ├── IncarnationLost           the node's lease expired, or the node restarted
-    │   │   └── OldCopy               the data directory is a stale copy
-    │   └── StoreTwice                two processes use copies of one data directory
+    │   │   └── StaleStore               the data directory is a stale copy
+    │   └── DuplicateStore                two processes use copies of one data directory
     ├── TaskFailed                    there is no result                                     exit 5
     │   └── futures.TaskCancelled     also a CancelledError
     ├── WaitTimedOut                  also a TimeoutError; the task continues                exit 124
     ├── ResultUnreadable              a result cannot be unpickled in this process           exit 1
     ├── ClientClosed                  the client was closed first; accepted tasks continue   exit 1
     ├── UnsafePath                   an output file would escape its destination            exit 1
-    ├── BlobDamaged                   the bytes do not match the blob's digest               exit 1
+    ├── BlobCorrupt                   the bytes do not match the blob's digest               exit 1
     ├── StorageError                  disk failure or corruption                             exit 1
     └── UnknownFormat                 data or a request from an incompatible version         exit 1
         └── VersionTooOld             the cluster requires a newer version
@@ -285,10 +285,10 @@ class OutcomeUnknown(Unavailable):
     code = "outcome_unknown"
 
 
-class DeadlinePassed(Unavailable):
+class DeadlineExceeded(Unavailable):
     """The caller's deadline expired before the response was ready."""
 
-    code = "deadline_passed"
+    code = "deadline_exceeded"
 
 
 class ShuttingDown(Unavailable):
@@ -433,23 +433,23 @@ class IncarnationLost(PermissionDenied):
     code = "incarnation_lost"
 
 
-class OldCopy(IncarnationLost):
+class StaleStore(IncarnationLost):
     """The data directory is a stale copy: the cluster has seen a start that it has no record of. The node stops.
 
     A node persists each start and incarnation before announcing it, so this cannot happen to the original directory.
     """
 
-    code = "old_copy"
+    code = "stale_store"
     remedy = Remedy.REPLACE
 
 
-class StoreTwice(PermissionDenied):
+class DuplicateStore(PermissionDenied):
     """Two processes are running on copies of one data directory, with the same store id and incarnation.
 
     Neither knows which votes and acknowledgements the other has sent, so both must stop.
     """
 
-    code = "store_twice"
+    code = "duplicate_store"
     remedy = Remedy.REPLACE
 
 
@@ -531,7 +531,7 @@ class UnsafePath(RaftdError):
     code = ""
 
 
-class BlobDamaged(RaftdError):
+class BlobCorrupt(RaftdError):
     """A downloaded blob is corrupt: its content does not match its digest."""
 
     code = ""

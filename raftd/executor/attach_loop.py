@@ -21,12 +21,12 @@ from raftd.base.backoff import ExponentialBackoff, until_next_multiple_s
 from raftd.base.cancellation import cancel_and_wait
 from raftd.errors import (
     DiskFull,
+    DuplicateStore,
     IncarnationLost,
     NameTaken,
-    OldCopy,
     RaftdError,
+    StaleStore,
     StoreRemoved,
-    StoreTwice,
     Unavailable,
     VersionTooOld,
 )
@@ -229,7 +229,7 @@ class AttachLoop:
         """Run until cancelled, or until the leader acknowledges ``release_lease``.
 
         Raises:
-            OldCopy, StoreTwice: this data directory is a stale copy, or a duplicate exists elsewhere.
+            StaleStore, DuplicateStore: this data directory is a stale copy, or a duplicate exists elsewhere.
             VersionTooOld: the cluster no longer supports this raftd version.
             NameTaken, StoreRemoved: this worker's name is in use, or the worker was removed. A member retries instead:
                 its name was already accepted and becomes free when the previous holder's lease expires, and it learns
@@ -240,7 +240,7 @@ class AttachLoop:
         while True:
             try:
                 await self._attach()
-            except (OldCopy, StoreTwice):
+            except (StaleStore, DuplicateStore):
                 # The data directory was duplicated. Re-registering would increment the incarnation and hide the
                 # duplicate from the cluster.
                 raise
@@ -294,7 +294,7 @@ class AttachLoop:
             try:
                 await _race(self._run_session(leader), self._leaders.changed(leader))
                 self.last_error = None
-            except (IncarnationLost, StoreTwice, VersionTooOld):
+            except (IncarnationLost, DuplicateStore, VersionTooOld):
                 raise
             except RaftdError as error:
                 if self._config.role == "worker" and isinstance(error, NameTaken | StoreRemoved):

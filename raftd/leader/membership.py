@@ -6,7 +6,7 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from raftd.errors import DeadlinePassed, InvalidChange, NodeNotFound, RaftdError, TransferFailed
+from raftd.errors import DeadlineExceeded, InvalidChange, NodeNotFound, RaftdError, TransferFailed
 from raftd.leader.decommission import Decommissioner, DecommissionProgress
 from raftd.node.member_context import MemberContext
 from raftd.node.member_directory import MemberView
@@ -92,7 +92,7 @@ class MembershipManager:
             RaftdError: see ``RaftNode.change_membership``.
             NodeNotFound: there is no such member.
             InvalidChange: it is already a voter, or the replaced member cannot be decommissioned.
-            DeadlinePassed: catching up or decommissioning timed out.
+            DeadlineExceeded: catching up or decommissioning timed out.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
@@ -107,7 +107,7 @@ class MembershipManager:
                     self._promotion_changes(member, by), timeout=deadline - loop.time()
                 )
             if loop.time() + CHECK_INTERVAL_S > deadline:
-                raise DeadlinePassed(
+                raise DeadlineExceeded(
                     f"{name} has not caught up with the log",
                     hint=f"check that {name} is running: raftctl raft status",
                 )
@@ -124,7 +124,7 @@ class MembershipManager:
         Raises:
             RaftdError: see ``RaftNode.change_membership``.
             NodeNotFound: there is no such member.
-            InvalidChange, DeadlinePassed: decommissioning failed or timed out.
+            InvalidChange, DeadlineExceeded: decommissioning failed or timed out.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
@@ -145,7 +145,7 @@ class MembershipManager:
             NotLeader: this node is not the leader.
             NodeNotFound, InvalidChange: there is no such voter.
             TransferFailed: the target did not take over within an election timeout; this node remains the leader.
-            DeadlinePassed: no new leader is known after ``timeout`` seconds, though one may still be elected.
+            DeadlineExceeded: no new leader is known after ``timeout`` seconds, though one may still be elected.
         """
         target_id = NO_NODE
         if target:
@@ -163,7 +163,7 @@ class MembershipManager:
             async with asyncio.timeout(timeout):
                 await self._wait_for_transfer()
         except TimeoutError:
-            raise DeadlinePassed("no leader is known yet", hint="raftctl raft status") from None
+            raise DeadlineExceeded("no leader is known yet", hint="raftctl raft status") from None
         return self._members.name_of(self._node.leader), self._node.status().term
 
     async def step_down(self, timeout: float) -> None:
@@ -238,7 +238,7 @@ class MembershipManager:
             remaining_s = deadline - asyncio.get_running_loop().time()
             wait_s = remaining_s - min(RESPONSE_MARGIN_S, remaining_s / 2)
         if not (await self.check_decommission(name, successor, wait_s)).is_done:
-            raise DeadlinePassed(
+            raise DeadlineExceeded(
                 f"still replicating the blobs or task output of {name}",
                 hint="retry with a longer timeout; progress is kept",
                 parameter="timeout",

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 
-from raftd.errors import OldCopy, RaftdError, StoreRemoved, StoreTwice
+from raftd.errors import DuplicateStore, RaftdError, StaleStore, StoreRemoved
 from raftd.node.member_context import MemberContext
 from raftd.node.member_directory import MemberView
 from raftd.raft.types import NodeId
@@ -118,7 +118,7 @@ class MembershipMonitor:
         A single peer is trusted to report a removal: it has verified the cluster and store ids, and removal is
         permanent. The same goes for a cloned data directory. Other errors are ignored, since the peer may be at fault.
         """
-        if isinstance(error, OldCopy | StoreTwice):
+        if isinstance(error, StaleStore | DuplicateStore):
             self._member.node.loop.halt(error)
         if not isinstance(error, StoreRemoved):
             return
@@ -182,7 +182,7 @@ class MembershipMonitor:
             and node.incarnation > (local := self._directory.incarnation)
         ):
             self._member.node.loop.halt(
-                OldCopy(
+                StaleStore(
                     f"this data directory is a stale copy: store {self._store_id:016x} has registered "
                     f"incarnation {node.incarnation}, but the directory is at {local}",
                     hint="remove the node and rejoin with a new data directory",

@@ -19,7 +19,7 @@ from typing import Any
 from raftd.codec.entries import encode_batch, encode_conf_change, to_core
 from raftd.errors import (
     ChangePending,
-    DeadlinePassed,
+    DeadlineExceeded,
     InvalidChange,
     InvalidRequest,
     NoLeader,
@@ -190,7 +190,7 @@ class _Queue:
             self.waiting.popleft()
             self.size_bytes -= proposal.size_bytes
             if proposal.expires_at <= now:
-                fail([proposal], DeadlinePassed("timed out before the command was proposed"))
+                fail([proposal], DeadlineExceeded("timed out before the command was proposed"))
             elif not proposal.done.done():
                 batch.append(proposal)
                 free_bytes -= proposal.size_bytes
@@ -426,7 +426,7 @@ class Proposer:
 
     def _append_change(self, change: ProposedChange, now: float) -> None:
         if change.expires_at <= now:
-            raise DeadlinePassed("timed out before the change was proposed")
+            raise DeadlineExceeded("timed out before the change was proposed")
         if self._raw.state.configuration.outgoing:
             raise _change_pending_error()
         rejection = validate_changes(self._machine.state, change.changes)

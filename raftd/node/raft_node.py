@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from raftd.errors import DeadlinePassed, DiskFull, InvalidChange, OutcomeUnknown, ShuttingDown
+from raftd.errors import DeadlineExceeded, DiskFull, InvalidChange, OutcomeUnknown, ShuttingDown
 from raftd.node.loop import RaftLoop
 from raftd.node.proposals import Proposal, ProposedChange, Waiter
 from raftd.node.protocols import MemberClient
@@ -87,7 +87,7 @@ class RaftNode:
             DiskFull: there is no disk space for new tasks; nothing was appended.
             TooManyUncommitted: the uncommitted backlog is too large; nothing was appended.
             OutcomeUnknown: leadership was lost or the timeout expired after the entry was appended.
-            DeadlinePassed: the timeout expired before the entry was appended.
+            DeadlineExceeded: the timeout expired before the entry was appended.
         """
         self._require_leader()
         if not any(map(validate_command, commands)):
@@ -114,14 +114,14 @@ class RaftNode:
                 return await done
         except TimeoutError:
             if not proposal.appended:
-                raise DeadlinePassed("timed out before the command was proposed") from None
+                raise DeadlineExceeded("timed out before the command was proposed") from None
             raise OutcomeUnknown("not committed in time: no response from a quorum") from None
 
     async def change_membership(self, changes: Sequence[MembershipChange], *, timeout: float) -> int:
         """Commit and apply a membership change, and return its log index.
 
         Raises:
-            NotLeader, OutcomeUnknown, DeadlinePassed: see ``propose``.
+            NotLeader, OutcomeUnknown, DeadlineExceeded: see ``propose``.
             InvalidChange, NameTaken, StoreRemoved, NodeNotFound: the change conflicts with the current membership and
                 had no effect.
             ChangePending: another change is in progress; this one had no effect.
@@ -136,7 +136,7 @@ class RaftNode:
                 return await change.done
         except TimeoutError:
             if not change.appended:
-                raise DeadlinePassed("timed out before the change was proposed") from None
+                raise DeadlineExceeded("timed out before the change was proposed") from None
             raise OutcomeUnknown("not committed in time: check the membership before retrying") from None
 
     def transfer_leadership(self, to: raft.NodeId) -> None:
@@ -167,7 +167,7 @@ class RaftNode:
         Raises:
             NoLeader: no leader is known.
             NotLeader: leadership was lost before a quorum confirmed it.
-            DeadlinePassed: the timeout expired.
+            DeadlineExceeded: the timeout expired.
         """
         try:
             async with asyncio.timeout(timeout):
@@ -176,7 +176,7 @@ class RaftNode:
                 await self._wait_applied(await self._member_client.read_index(self._known_leader(), timeout))
                 return self.loop.applier.last_applied
         except TimeoutError:
-            raise DeadlinePassed("timed out waiting for a quorum to confirm the read") from None
+            raise DeadlineExceeded("timed out waiting for a quorum to confirm the read") from None
 
     async def catch_up(self, *, timeout: float) -> None:
         """Wait until this leader has applied its entire current log and confirmed its leadership.
@@ -185,14 +185,14 @@ class RaftNode:
 
         Raises:
             NotLeader: this node is not, or is no longer, the leader.
-            DeadlinePassed: the timeout expired.
+            DeadlineExceeded: the timeout expired.
         """
         try:
             async with asyncio.timeout(timeout):
                 await self._wait_applied(self._raw.state.log.last_index)
                 await self._read_as_leader()
         except TimeoutError:
-            raise DeadlinePassed("timed out waiting for a quorum") from None
+            raise DeadlineExceeded("timed out waiting for a quorum") from None
 
     async def read_index(
         self, *, timeout: float, reader: raft.NodeId = raft.NO_NODE, urgent: bool = True
@@ -211,7 +211,7 @@ class RaftNode:
             async with asyncio.timeout(timeout):
                 index = await self._read_as_leader(urgent=urgent)
         except TimeoutError:
-            raise DeadlinePassed("timed out waiting for a quorum to confirm the read") from None
+            raise DeadlineExceeded("timed out waiting for a quorum to confirm the read") from None
         if reader != raft.NO_NODE:
             self._raw.want_commit(reader, index)
             self.loop.wake()

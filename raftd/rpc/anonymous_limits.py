@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc
 
-from raftd.errors import DeadlinePassed, Overloaded, PayloadTooLarge
+from raftd.errors import DeadlineExceeded, Overloaded, PayloadTooLarge
 from raftd.rpc.grpc_status import Context, abort_with
 from raftd.rpc.handlers import MethodHandler, get_behaviour, write_responses
 
@@ -84,4 +84,4 @@ async def _first_request(handler: MethodHandler, context: Context) -> Any:
         async with asyncio.timeout(REQUEST_TIMEOUT_S), aclosing(_read_requests(handler, context)) as requests:
             return await anext(requests)
     except (TimeoutError, StopAsyncIteration):
-        return await abort_with(context, DeadlinePassed("the request did not arrive in time"))
+        return await abort_with(context, DeadlineExceeded("the request did not arrive in time"))

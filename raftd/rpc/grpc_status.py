@@ -56,7 +56,7 @@ STATUS_CODES: dict[type[errors.RaftdError], grpc.StatusCode] = {
     errors.NotFound: grpc.StatusCode.NOT_FOUND,
     errors.Unavailable: grpc.StatusCode.UNAVAILABLE,
     errors.OutcomeUnknown: grpc.StatusCode.ABORTED,
-    errors.DeadlinePassed: grpc.StatusCode.DEADLINE_EXCEEDED,
+    errors.DeadlineExceeded: grpc.StatusCode.DEADLINE_EXCEEDED,
     errors.DiskFull: grpc.StatusCode.RESOURCE_EXHAUSTED,  # not UNAVAILABLE, which generic clients retry
     errors.Rejected: grpc.StatusCode.FAILED_PRECONDITION,
     errors.QueueFull: grpc.StatusCode.RESOURCE_EXHAUSTED,
@@ -220,14 +220,14 @@ def remaining_s(context: Context) -> float:
     An RPC without a deadline gets ``DEFAULT_DEADLINE_S``.
 
     Raises:
-        DeadlinePassed: the deadline has already passed.
+        DeadlineExceeded: the deadline has already passed.
     """
     # None if the caller set no deadline, although gRPC's type stubs exclude it.
     remaining: float | None = context.time_remaining()
     if remaining is None:
         return DEFAULT_DEADLINE_S
     if remaining <= 0:
-        raise errors.DeadlinePassed("the deadline expired before the request was handled")
+        raise errors.DeadlineExceeded("the deadline expired before the request was handled")
     return remaining - min(RESPONSE_MARGIN_S + remaining / 100, remaining / 10)
 
 

@@ -16,7 +16,7 @@ from zlib import crc32
 
 from raftd.codec.raft_messages import INSTALL_SNAPSHOT, decode_message
 from raftd.codec.state_digest import DIGEST
-from raftd.errors import DeadlinePassed, InvalidRequest, PeerUnreachable, StoreRemoved
+from raftd.errors import DeadlineExceeded, InvalidRequest, PeerUnreachable, StoreRemoved
 from raftd.node.snapshots import registered_incarnations
 from raftd.pb import consensus_pb2 as pb
 from raftd.pb.consensus_pb2_grpc import ConsensusServicer
@@ -159,7 +159,7 @@ class ConsensusService(MemberService, ConsensusServicer):
             async with asyncio.timeout(IDLE_TIMEOUT_S):
                 return await anext(chunks, None)
         except TimeoutError:
-            raise DeadlinePassed(
+            raise DeadlineExceeded(
                 f"snapshot transfer stalled for {IDLE_TIMEOUT_S:.0f} s", hint="send it again"
             ) from None
 

@@ -112,7 +112,7 @@ class Forwarder:
             NoLeader: no leader was found in time, or this node was removed.
             OutcomeUnknown: the leader was lost after the request was sent.
             Unavailable: the leader rejects this node because it no longer belongs to the cluster.
-            DeadlinePassed: the caller's deadline expired.
+            DeadlineExceeded: the caller's deadline expired.
             RpcFailed: the leader's error, to be relayed to the client unchanged.
             RaftdError: raised by ``handler`` or, with a ``LocalContext``, by the leader.
         """

@@ -144,7 +144,7 @@ class CorruptStore(StorageError):
         detail: a description of the problem.
     """
 
-    code = "damaged_log"
+    code = "corrupt_store"
     remedy = Remedy.REPLACE
 
     def __init__(self, file: str, offset: int, detail: str) -> None:
@@ -157,7 +157,7 @@ class CorruptStore(StorageError):
 class StateDiverged(StorageError):
     """This node's replicated state has diverged from the majority's (``raftd.node.consistency_check``)."""
 
-    code = "wrong_state"
+    code = "state_diverged"
     remedy = Remedy.REPLACE
 
     def __init__(self, index: int) -> None:

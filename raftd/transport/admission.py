@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from typing import Never, Protocol
 
-from raftd.errors import OldCopy, RaftdError, StoreRemoved, WrongIdentity
+from raftd.errors import RaftdError, StaleStore, StoreRemoved, WrongIdentity
 from raftd.raft.types import NO_NODE, NodeId
 from raftd.transport.channels import CallerIdentity, LocalNode, hex_id
 
@@ -114,7 +114,7 @@ class Admission:
 
     def reject_stale_copy(self, reason: str) -> Never:
         """Reject a sender whose data directory is a stale copy."""
-        self._raise(OldCopy(reason, hint=STALE_COPY_HINT))
+        self._raise(StaleStore(reason, hint=STALE_COPY_HINT))
 
     def _raise(self, error: RaftdError) -> Never:
         self._log_once.log(logging.ERROR, f"rejected peer: {error.message}")

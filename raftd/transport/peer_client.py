@@ -14,7 +14,7 @@ import grpc
 
 from raftd.errors import (
     INTERNAL_CODE,
-    DeadlinePassed,
+    DeadlineExceeded,
     NotLeader,
     PayloadTooLarge,
     PeerUnreachable,
@@ -65,7 +65,7 @@ class Purpose(StrEnum):
 
 
 _GRPC_STATUSES: dict[grpc.StatusCode, type[RaftdError]] = {
-    grpc.StatusCode.DEADLINE_EXCEEDED: DeadlinePassed,
+    grpc.StatusCode.DEADLINE_EXCEEDED: DeadlineExceeded,
     grpc.StatusCode.RESOURCE_EXHAUSTED: PayloadTooLarge,
     grpc.StatusCode.UNIMPLEMENTED: UnknownFormat,
 }

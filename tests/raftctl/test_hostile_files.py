@@ -21,7 +21,7 @@ from raftctl import Client
 from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.placeholders import reject_path_traversal
 from raftd.base.replacing import replacing
-from raftd.errors import BlobDamaged, ExitCode, InvalidRequest, UnsafePath
+from raftd.errors import BlobCorrupt, ExitCode, InvalidRequest, UnsafePath
 from raftd.spec.placeholders import fill
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import BackgroundCommand, Shell
@@ -146,7 +146,7 @@ def test_the_sdk_writes_only_what_the_record_announces(cluster: ThreadedCluster,
             with pytest.raises(UnsafePath):
                 client.download_files(replace(task, output_files={"a": ref, name: ref}), ".")
         for size_bytes in (0, 4, 6):
-            with pytest.raises(BlobDamaged):
+            with pytest.raises(BlobCorrupt):
                 client.download_files(
                     replace(task, output_files={"a": replace(ref, size_bytes=size_bytes)}), "."
                 )

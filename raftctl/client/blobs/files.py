@@ -137,7 +137,7 @@ class FileTransfers(BlobStore, ABC):
         Raises:
             UnsafePath: a file name is absolute, contains ``..``, or traverses a symlink in `directory`.
             BlobNotFound: a file is no longer stored on any node.
-            BlobDamaged: a file does not match the size and digest recorded in `task`.
+            BlobCorrupt: a file does not match the size and digest recorded in `task`.
             NotInBackup: the cluster was restored from a backup that omitted the files.
             OSError: a file cannot be written.
         """

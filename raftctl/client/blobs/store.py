@@ -54,7 +54,7 @@ class BlobStore:
         Raises:
             BlobNotFound: no node has the blob.
             BlobUnreadable: no replica became readable in time.
-            BlobDamaged: every replica received was corrupt.
+            BlobCorrupt: every replica received was corrupt.
         """
         timeout_s = self._timeout_s if timeout is None else to_s(timeout)
         buffer = io.BytesIO()
@@ -72,7 +72,7 @@ class BlobStore:
         Raises:
             BlobNotFound: the blob is unknown, or no node has it.
             BlobUnreadable: no replica became readable in time.
-            BlobDamaged: every replica received was corrupt.
+            BlobCorrupt: every replica received was corrupt.
             OSError: the file cannot be written.
         """
         ref = (await self.blob_stat(blob)).blob
@@ -87,10 +87,10 @@ class BlobStore:
         return ref
 
     async def _receive(self, ref: BlobRef, file: BinaryIO) -> None:
-        """Download a blob into an open file. Raises BlobDamaged if its size does not match `ref`."""
+        """Download a blob into an open file. Raises BlobCorrupt if its size does not match `ref`."""
         await self._transfers.get(ref.digest, file, self._timeout_s, ref.size_bytes, ref.size_bytes)
         if file.tell() != ref.size_bytes:
-            raise errors.BlobDamaged(
+            raise errors.BlobCorrupt(
                 f"blob {ref.digest[:12]} is {file.tell()} bytes, expected {ref.size_bytes}"
             )
 

@@ -56,7 +56,7 @@ class Transfers:
         Raises:
             BlobNotFound: no node has the blob.
             BlobUnreadable: no replica became readable in time.
-            BlobDamaged: every replica received was corrupt.
+            BlobCorrupt: every replica received was corrupt.
             Unavailable: no node responded in time.
         """
         avoid = await self._find_other_nodes(digest, timeout_s) if size_bytes > DIRECT_READ_BYTES else None
@@ -74,8 +74,8 @@ class Transfers:
                 if await self._write(frames, file, failover, max_bytes) == digest:
                     return
                 name = self._router.nodes.name_of(address)
-                raise errors.BlobDamaged(f"{name} sent corrupt blob {digest[:12]} ({file.tell()} bytes)")
-            except (errors.Unavailable, errors.BlobNotFound, errors.BlobDamaged) as error:
+                raise errors.BlobCorrupt(f"{name} sent corrupt blob {digest[:12]} ({file.tell()} bytes)")
+            except (errors.Unavailable, errors.BlobNotFound, errors.BlobCorrupt) as error:
                 if file.tell() > max_bytes:
                     raise
                 if isinstance(error, errors.BlobNotFound):

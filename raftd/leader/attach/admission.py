@@ -10,13 +10,13 @@ from raftd import __version__
 from raftd.base.config import check_name, split_reachable_address
 from raftd.errors import (
     ConfigError,
+    DuplicateStore,
     IncarnationLost,
     InvalidRequest,
     NameTaken,
-    OldCopy,
     RaftdError,
+    StaleStore,
     StoreRemoved,
-    StoreTwice,
     Unavailable,
     VersionTooOld,
     WrongIdentity,
@@ -95,7 +95,7 @@ class AdmissionControl:
             raise self._name_conflict_error(node, hello)
         same_store = node is not None and node.store_id == hello.store_id
         if node is not None and same_store and node.incarnation > hello.incarnation:
-            raise OldCopy(
+            raise StaleStore(
                 f"the data directory of {hello.name}, store {hello.store_id:016x}, is a stale copy: "
                 f"incarnation {hello.incarnation}, but the latest is {node.incarnation}",
                 hint="remove the node and rejoin with a new data directory",
@@ -133,7 +133,7 @@ class AdmissionControl:
         """
         nonce = self.start_nonces.setdefault((hello.store_id, hello.incarnation), hello.start)
         if nonce != hello.start:
-            raise StoreTwice(
+            raise DuplicateStore(
                 f"{hello.name} at {hello.address} shares store {hello.store_id:016x}, incarnation "
                 f"{hello.incarnation}, with another process: its data directory was copied",
                 hint="stop both processes, and replace the node: raftctl node replace NODE",

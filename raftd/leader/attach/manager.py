@@ -143,8 +143,8 @@ class SessionManager:
             Unavailable: the name belongs to an executor that is unresponsive but not yet lost.
             StoreRemoved: the executor's node was removed from the cluster.
             IncarnationLost: the executor must re-register with a higher incarnation.
-            OldCopy: the data directory is stale; its store has registered with a higher incarnation.
-            StoreTwice: another process uses the same store and incarnation.
+            StaleStore: the data directory is stale; its store has registered with a higher incarnation.
+            DuplicateStore: another process uses the same store and incarnation.
             InvalidRequest: the stream does not start with a valid Hello.
         """
         session = await self._open(incoming)

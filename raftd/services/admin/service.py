@@ -15,7 +15,7 @@ from msgspec.structs import fields
 
 from raftd.base.config import check_name, parse_hex_id, split_reachable_address
 from raftd.base.frame_size import AdaptiveFrameSize
-from raftd.errors import DeadlinePassed, InvalidRequest, NodeNotFound, RaftdError
+from raftd.errors import DeadlineExceeded, InvalidRequest, NodeNotFound, RaftdError
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.raft.ready import Status
@@ -307,7 +307,9 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
             async with asyncio.timeout(remaining_s(context)):
                 snapshot = await self._member.snapshots.take_snapshot()
         except TimeoutError:
-            raise DeadlinePassed("the snapshot is still being written", hint="raftctl raft status") from None
+            raise DeadlineExceeded(
+                "the snapshot is still being written", hint="raftctl raft status"
+            ) from None
         return pb.TakeSnapshotResponse(
             index=snapshot.index,
             term=snapshot.term,

@@ -7,7 +7,14 @@ from contextlib import contextmanager
 
 from google.protobuf.message import DecodeError
 
-from raftd.errors import DeadlinePassed, InvalidRequest, LogsGone, NotRunning, PeerUnreachable, UnknownFormat
+from raftd.errors import (
+    DeadlineExceeded,
+    InvalidRequest,
+    LogsGone,
+    NotRunning,
+    PeerUnreachable,
+    UnknownFormat,
+)
 from raftd.node.member_directory import MemberView
 from raftd.pb import admin_pb2 as pb
 from raftd.scheduler.rules.guards import MAX_NAME_CHARS
@@ -19,7 +26,7 @@ MAX_TIME_MS = 10**14
 
 MAX_BLOCKED_LINKS = 256
 
-_ATTEMPT_ERRORS = LogsGone, NotRunning, InvalidRequest, DeadlinePassed, UnknownFormat
+_ATTEMPT_ERRORS = LogsGone, NotRunning, InvalidRequest, DeadlineExceeded, UnknownFormat
 
 
 @contextmanager

@@ -26,8 +26,8 @@ from raftd.base.formats import FORMAT
 from raftd.errors import (
     ConfigError,
     DiskFull,
-    OldCopy,
     PeerUnreachable,
+    StaleStore,
     StoreRemoved,
     Unavailable,
     WrongIdentity,
@@ -317,7 +317,7 @@ async def test_a_copy_that_is_one_start_old_ends_and_cannot_start_again(tmp_path
         await server.start()
         await eventually(lambda: finished, 30, "it is refused")
         await asyncio.wait_for(server.stop(), 30)
-        assert isinstance(finished[0], OldCopy)
+        assert isinstance(finished[0], StaleStore)
         with pytest.raises(StoreTombstoned, match="is a stale copy"):
             open_directory(second)
 

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from raftd.base.config import NodeConfig
 from raftd.errors import (
     DiskFull,
+    DuplicateStore,
     IncarnationLost,
     NotLeader,
-    OldCopy,
     RaftdError,
+    StaleStore,
     StorageError,
-    StoreTwice,
     VersionTooOld,
     WrongIdentity,
 )
@@ -335,7 +335,7 @@ async def test_refused_incarnation_kills_all_attempts_and_is_replaced() -> None:
         assert ("discard", token(1)) in s.attempts.calls
 
 
-@pytest.mark.parametrize("kind", [OldCopy, StoreTwice, VersionTooOld])
+@pytest.mark.parametrize("kind", [StaleStore, DuplicateStore, VersionTooOld])
 async def test_a_node_that_can_never_attach_ends_and_does_not_raise_its_incarnation(
     kind: type[RaftdError],
 ) -> None:

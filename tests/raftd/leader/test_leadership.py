@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.blobs.ref import NotEnoughReplicas, compute_ref
-from raftd.errors import IncarnationLost, NameTaken, NoLeader, OldCopy, Unavailable, WrongIdentity
+from raftd.errors import IncarnationLost, NameTaken, NoLeader, StaleStore, Unavailable, WrongIdentity
 from raftd.leader import leadership
 from raftd.leader.attach.admission import register_command
 from raftd.scheduler.state.attach import AttachUp, AttemptLease
@@ -133,7 +133,7 @@ async def test_the_task_of_a_silent_node_runs_elsewhere_after_its_lease() -> Non
         await eventually(lambda: leader.state.nodes["w1"].health is Health.UP, 10, "the return")
         late = first.attach(leader)
         await eventually(lambda: late.error, 10, "the refusal of an old copy")
-        assert isinstance(late.error, OldCopy)
+        assert isinstance(late.error, StaleStore)
         returned.end(assignment, AttemptOutcome.SUCCEEDED, b"stale")
         await eventually(
             lambda: assignment.token in returned.recorded, 10, "the end of an old attempt is answered"

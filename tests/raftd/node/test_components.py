@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from raftd.errors import DeadlinePassed, NotLeader, OutcomeUnknown, ShuttingDown, TooManyUncommitted
+from raftd.errors import DeadlineExceeded, NotLeader, OutcomeUnknown, ShuttingDown, TooManyUncommitted
 from raftd.node.change_feed import ChangeFeed, task_topic
 from raftd.node.clock import ClusterClock
 from raftd.node.member_context import MemberLeaderWatch
@@ -230,7 +230,7 @@ async def test_expired_and_cancelled_proposals_are_skipped() -> None:
         book.add(proposal)
     gone.done.cancel()
     assert book.dequeue(now=2) == [kept]
-    assert isinstance(late.done.exception(), DeadlinePassed)
+    assert isinstance(late.done.exception(), DeadlineExceeded)
     assert not len(book)
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from raftd.base.reasons import Reason
 from raftd.errors import (
-    DeadlinePassed,
+    DeadlineExceeded,
     OutcomeUnknown,
     PayloadTooLarge,
     RaftdError,
@@ -147,7 +147,7 @@ async def test_a_cancelled_caller_does_not_affect_others_in_the_same_entry() -> 
 async def test_a_proposal_that_was_not_appended_has_a_known_outcome() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        with pytest.raises(DeadlinePassed):
+        with pytest.raises(DeadlineExceeded):
             await leader.node.propose([make_submit("late")], timeout=0)
         await leader.node.read_barrier(timeout=10)
         assert leader.state.requests.get("late") is None

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import pytest
 
-from raftd.errors import NoLeader, OldCopy, StoreRemoved, StoreTwice, WrongIdentity
+from raftd.errors import DuplicateStore, NoLeader, StaleStore, StoreRemoved, WrongIdentity
 from raftd.node.applier import Applier
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.member_directory import MemberDirectory
@@ -114,7 +114,7 @@ async def test_a_node_that_is_refused_during_its_removal_ends_without_an_error()
 
 def test_a_node_ends_if_its_store_is_used_twice() -> None:
     harness = MonitorHarness()
-    fatal = [StoreTwice("two"), OldCopy("a later one")]
+    fatal = [DuplicateStore("two"), StaleStore("a later one")]
     for error in (NoLeader("no leader"), *fatal):
         harness.own_membership.on_rejected(2, error)
     assert harness.fatal == fatal

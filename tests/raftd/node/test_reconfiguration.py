@@ -11,7 +11,7 @@ import pytest
 from raftd.base.config import NodeConfig
 from raftd.errors import (
     ChangePending,
-    DeadlinePassed,
+    DeadlineExceeded,
     DiskFull,
     InvalidChange,
     NameTaken,
@@ -327,7 +327,7 @@ async def test_a_change_that_cannot_be_appended_is_refused_with_its_reason() -> 
         other = next(one.store_id for one in cluster.members if one is not leader)
         before, change = standing(leader), leader.node.change_membership
         removal = MembershipChange(MembershipChangeKind.REMOVE, other)
-        with pytest.raises(DeadlinePassed):
+        with pytest.raises(DeadlineExceeded):
             await change([removal], timeout=0)
         with pytest.raises(InvalidChange, match="already have these roles"):
             await change([MembershipChange(MembershipChangeKind.ADD_VOTER, other)], timeout=60)

@@ -40,7 +40,7 @@ def every_error(kind: type[errors.RaftdError] = errors.RaftdError) -> Iterator[t
         (errors.NotLeader, Code.UNAVAILABLE),
         (errors.NoQuorum, Code.UNAVAILABLE),
         (errors.OutcomeUnknown, Code.ABORTED),
-        (errors.DeadlinePassed, Code.DEADLINE_EXCEEDED),
+        (errors.DeadlineExceeded, Code.DEADLINE_EXCEEDED),
         (errors.QueueFull, Code.RESOURCE_EXHAUSTED),
         (errors.TooManyUncommitted, Code.RESOURCE_EXHAUSTED),
         (errors.RequestIdConflict, Code.ALREADY_EXISTS),
@@ -229,7 +229,7 @@ def test_a_failure_contains_the_known_leader() -> None:
     ("code", "kind"),
     [
         (Code.UNAVAILABLE, errors.PeerUnreachable),
-        (Code.DEADLINE_EXCEEDED, errors.DeadlinePassed),
+        (Code.DEADLINE_EXCEEDED, errors.DeadlineExceeded),
         (Code.RESOURCE_EXHAUSTED, errors.PayloadTooLarge),
     ],
 )

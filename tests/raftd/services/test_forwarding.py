@@ -164,7 +164,7 @@ async def test_a_leader_that_cannot_be_reached_is_waited_for(tmp_path: Path) -> 
     [
         (errors.OutcomeUnknown("?"), Code.ABORTED, "outcome_unknown"),
         (errors.QueueFull("full"), Code.RESOURCE_EXHAUSTED, "queue_full"),
-        (errors.DeadlinePassed("late"), Code.DEADLINE_EXCEEDED, "deadline_passed"),
+        (errors.DeadlineExceeded("late"), Code.DEADLINE_EXCEEDED, "deadline_exceeded"),
         (errors.PeerUnreachable("n1 cannot reach the new member"), Code.UNAVAILABLE, "peer_unreachable"),
     ],
 )

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from raftd.codec.raft_messages import encode_message
-from raftd.errors import OldCopy, PeerUnreachable, RaftdError
+from raftd.errors import PeerUnreachable, RaftdError, StaleStore
 from raftd.pb.consensus_pb2 import RaftBatch
 from raftd.storage.start_history import Start, StartHistory
 from raftd.transport.raft_sender import peer_header
@@ -24,9 +24,9 @@ from tests.support.waiting import eventually
         ({"incarnation": 2}, None),
         ({"incarnation": 2, "address": "n1:9", "start": 12, "earlier_starts": (11,)}, None),
         ({"incarnation": 900, "start": 12, "earlier_starts": (11, *range(100, 998))}, None),
-        ({"incarnation": 1, "start": 12}, OldCopy),
-        ({"incarnation": 3, "start": 14, "earlier_starts": (12, 13)}, OldCopy),
-        ({"incarnation": 0, "start": 12}, OldCopy),
+        ({"incarnation": 1, "start": 12}, StaleStore),
+        ({"incarnation": 3, "start": 14, "earlier_starts": (12, 13)}, StaleStore),
+        ({"incarnation": 0, "start": 12}, StaleStore),
     ],
     ids=[
         "redialled",
@@ -75,7 +75,7 @@ async def test_a_sender_older_than_its_registration_is_refused_after_a_restart(t
             return bool(copy.rejections)
 
         await eventually(refused, 20, "the refusal")
-        assert isinstance(copy.rejections[0], OldCopy)
+        assert isinstance(copy.rejections[0], StaleStore)
         assert "(incarnation 3)" in copy.rejections[0].message
         assert receiver.terms == []
 
@@ -96,7 +96,7 @@ async def test_the_original_is_refused_after_its_copy_was_heard(tmp_path: Path) 
 
         await eventually(refused, 20, "the refusal")
         (error,) = {type(error): error for error in first.rejections}.values()
-        assert isinstance(error, OldCopy)
+        assert isinstance(error, StaleStore)
         assert "at n1:1 is a stale copy" in error.message
         assert "stop every raftd that uses this data directory" in error.hint
         assert 3 not in receiver.terms

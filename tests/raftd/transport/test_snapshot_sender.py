@@ -234,7 +234,7 @@ async def test_a_sender_that_stops_sending_ends_the_transfer(
                 )
                 for chunk in [first, ALL_CHUNKS[0]][:count]:
                     await call.write(chunk)
-                assert (await rpc_failure(call))[1]["raftd-error"] == "deadline_passed"
+                assert (await rpc_failure(call))[1]["raftd-error"] == "deadline_exceeded"
         assert len(ends.receiver.intakes) == 2
         assert all(intake.aborted for intake in ends.receiver.intakes)
 

@@ -15,11 +15,11 @@ from raftd.base.formats import FORMAT
 from raftd.base.reasons import Reason, ReasonCode, code_of
 from raftd.codec.attach_messages import DOWN
 from raftd.errors import (
+    DuplicateStore,
     InvalidRequest,
     NameTaken,
     NoLeader,
     RaftdError,
-    StoreTwice,
     Unavailable,
     VersionTooOld,
     WrongIdentity,
@@ -459,7 +459,7 @@ async def test_a_second_worker_with_the_same_data_directory_is_refused() -> None
         assert await hello_error(member, first) is None, "the same worker may open a new stream"
         copy = replace(first, address="127.0.0.1:2", start=78)
         refused = await hello_error(member, copy)
-        assert isinstance(refused, StoreTwice)
+        assert isinstance(refused, DuplicateStore)
         assert "raftctl node replace" in refused.hint, "raftctl suggests this command, with the node's name"
         assert await hello_error(member, replace(copy, incarnation=2)) is None
 
