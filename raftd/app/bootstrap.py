@@ -1,6 +1,6 @@
 """Opens a node's data directory, bootstrapping it from the join file on first start.
 
-Every initial member writes the same genesis entry: log entry 1, which lists the initial members. A member that joins
+Every initial member writes the same bootstrap entry: log entry 1, which lists the initial members. A member that joins
 later starts with an empty log and catches up from the leader. Workers have no log.
 """
 
@@ -17,10 +17,10 @@ from raftd.app.credentials import accept_invitation, load_member
 from raftd.app.startup_retry import retry_until
 from raftd.base.config import NodeConfig, parse_member
 from raftd.base.filesystem import RealFileSystem
-from raftd.codec.entries import encode_genesis
+from raftd.codec.entries import encode_bootstrap
 from raftd.errors import ConfigError
 from raftd.raft.types import Entry, EntryType, HardState
-from raftd.scheduler.state.members import FIRST_EPOCH, Genesis, Member
+from raftd.scheduler.state.members import FIRST_EPOCH, Bootstrap, Member
 from raftd.security.certificates import create_key, derive_store_id, public_key
 from raftd.security.join_file import JoinFile, reread
 from raftd.storage.directory import (
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-GENESIS_TERM = 1
+BOOTSTRAP_TERM = 1
 
 
 def open_member(config: NodeConfig, join_file: JoinFile, runner: asyncio.Runner) -> DataDirectory:
@@ -136,19 +136,19 @@ def create_bootstrap_dir(
         cluster_id, members: in join file syntax. ``members`` must include ``name``.
         backup: the cluster's initial state, or None for an empty cluster.
     """
-    genesis = Genesis(int(cluster_id, 16), FIRST_EPOCH, _parse_members(members))
-    store_id = next(member.store_id for member in genesis.members if member.name == name)
-    path, identity = str(data_dir), Identity(genesis.cluster_id, store_id, name)
+    bootstrap = Bootstrap(int(cluster_id, 16), FIRST_EPOCH, _parse_members(members))
+    store_id = next(member.store_id for member in bootstrap.members if member.name == name)
+    path, identity = str(data_dir), Identity(bootstrap.cluster_id, store_id, name)
     if backup is None:
-        entry = Entry(GENESIS_TERM, 1, EntryType.CONFIGURATION, encode_genesis(genesis))
-        init_directory(path, identity, HardState(GENESIS_TERM, 0, 1), (entry,), segment_bytes=segment_bytes)
+        entry = Entry(BOOTSTRAP_TERM, 1, EntryType.CONFIGURATION, encode_bootstrap(bootstrap))
+        init_directory(path, identity, HardState(BOOTSTRAP_TERM, 0, 1), (entry,), segment_bytes=segment_bytes)
         return
     from raftd.backup.restore import restore_backup  # slow to import and rarely needed
 
     def fill() -> None:
-        restore_backup(RealFileSystem(), data_dir, backup, genesis, GENESIS_TERM)
+        restore_backup(RealFileSystem(), data_dir, backup, bootstrap, BOOTSTRAP_TERM)
 
-    # The snapshot replaces the genesis entry, so the log is empty.
+    # The snapshot replaces the bootstrap entry, so the log is empty.
     init_directory(path, identity, HardState(0, 0, 0), (), segment_bytes=segment_bytes, populate=fill)
 
 

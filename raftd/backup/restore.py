@@ -25,7 +25,7 @@ from raftd.errors import StorageError, UnknownFormat
 from raftd.raft.types import Configuration
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.frozen import FrozenState
-from raftd.scheduler.state.members import Genesis, Member
+from raftd.scheduler.state.members import Bootstrap, Member
 from raftd.scheduler.state.replicated import State
 from raftd.spec.records import BlobRef
 from raftd.storage.directory import BLOBS_DIRECTORY, SNAPSHOT_DIRECTORY
@@ -38,13 +38,13 @@ _Blobs = Iterable[tuple[str, int, Iterable[bytes]]]
 
 
 def restore_backup(
-    fs: FileSystem, data_dir: Path, source: RestoreSource, genesis: Genesis, term: int
+    fs: FileSystem, data_dir: Path, source: RestoreSource, bootstrap: Bootstrap, term: int
 ) -> None:
     """Durably write an initial member's blobs and first snapshot.
 
     Args:
         data_dir: the data directory, which has no identity yet.
-        genesis: the new cluster's id and members.
+        bootstrap: the new cluster's id and members.
         term: the snapshot's term.
 
     Raises:
@@ -56,7 +56,7 @@ def restore_backup(
     for name in (BLOBS_DIRECTORY, SNAPSHOT_DIRECTORY):
         with suppress(FileNotFoundError):
             shutil.rmtree(data_dir / name)
-    state = _initial_state(source, genesis, partial(_store_blobs, fs, data_dir))
+    state = _initial_state(source, bootstrap, partial(_store_blobs, fs, data_dir))
     _write_snapshot(fs, data_dir, state, term)
 
 
@@ -74,10 +74,10 @@ def check_restorable(path: Path) -> backup_archive.BackupReport:
 
 def restore_in_memory(path: Path, checksum: str) -> None:
     """Restore a backup whose checksum has been verified, and discard the result. Raises like ``check_restorable``."""
-    genesis = Genesis(1, 1, (Member("n1", 1, "127.0.0.1:1", voter=True),))
+    bootstrap = Bootstrap(1, 1, (Member("n1", 1, "127.0.0.1:1", voter=True),))
     source = RestoreSource(0, checksum, path)
     try:
-        state = _initial_state(source, genesis, _check_blobs)
+        state = _initial_state(source, bootstrap, _check_blobs)
         if not 0 < decode_snapshot(encode_snapshot(state)).applied_index < 1 << 63:
             raise ValueError("invalid log index")
     except (UnknownFormat, MemoryError):
@@ -89,7 +89,7 @@ def restore_in_memory(path: Path, checksum: str) -> None:
 
 
 def _initial_state(
-    source: RestoreSource, genesis: Genesis, store: Callable[[_Blobs], set[str]]
+    source: RestoreSource, bootstrap: Bootstrap, store: Callable[[_Blobs], set[str]]
 ) -> FrozenState:
     """Return the new cluster's initial state. ``store`` returns the blobs' digests."""
     reader = source.members()
@@ -105,8 +105,8 @@ def _initial_state(
     if state is None:
         raise StorageError("the tasks are missing")
     epoch = max(source.epoch, manifest.epoch + 1)
-    new_genesis = Genesis(genesis.cluster_id, epoch, genesis.members)
-    StateMachine(state).apply_restore(state.applied_index + 1, new_genesis, stored)
+    new_bootstrap = Bootstrap(bootstrap.cluster_id, epoch, bootstrap.members)
+    StateMachine(state).apply_restore(state.applied_index + 1, new_bootstrap, stored)
     return state.freeze()
 
 
@@ -155,9 +155,9 @@ def _store_blobs(fs: FileSystem, data_dir: Path, blobs: _Blobs) -> set[str]:
 
 def _write_snapshot(fs: FileSystem, data_dir: Path, state: FrozenState, term: int) -> None:
     """Write the state as a received snapshot, so that the node installs it over its empty log at startup."""
-    genesis = state.head.genesis
-    voters = tuple(member.store_id for member in genesis.members if member.voter)
-    snapshots = open_snapshots(fs, str(data_dir / SNAPSHOT_DIRECTORY), genesis.cluster_id)
+    bootstrap = state.head.bootstrap
+    voters = tuple(member.store_id for member in bootstrap.members if member.voter)
+    snapshots = open_snapshots(fs, str(data_dir / SNAPSHOT_DIRECTORY), bootstrap.cluster_id)
     writer = snapshots.begin(state.head.applied_index, term, Configuration(voters), received=True)
     try:
         for chunk in encode_snapshot(state):

@@ -1,4 +1,4 @@
-"""Serialization of log entries: command batches, the genesis entry and membership changes.
+"""Serialization of log entries: command batches, the bootstrap entry and membership changes.
 
 The encoding is derived from the record definitions (``raftd.spec.encoding.Record``); see
 docs/internals/formats.md for the compatibility rules. A node must stop at an entry in an unknown format, because
@@ -23,7 +23,7 @@ from raftd.scheduler.state.commands import (
     MembershipChange,
     RegisterNode,
 )
-from raftd.scheduler.state.members import Genesis
+from raftd.scheduler.state.members import Bootstrap
 from raftd.spec.encoding import Record, encode
 
 
@@ -37,9 +37,9 @@ class UndecodableEntry(UnknownFormat):
         )
 
 
-class _Genesis(Record):
+class _Bootstrap(Record):
     format: int
-    genesis: Genesis
+    bootstrap: Bootstrap
 
 
 class _Changes(Record):
@@ -55,7 +55,7 @@ class _BatchHeader(msgspec.Struct, array_like=True):
 
 _BATCH = msgspec.msgpack.Decoder(Batch)
 _BATCH_HEADER = msgspec.msgpack.Decoder(_BatchHeader)
-_GENESIS = msgspec.msgpack.Decoder(_Genesis)
+_BOOTSTRAP = msgspec.msgpack.Decoder(_Bootstrap)
 _CHANGES = msgspec.msgpack.Decoder(_Changes)
 
 
@@ -98,16 +98,16 @@ def iter_registrations(data: bytes) -> Iterator[tuple[int, int]]:
             yield command.store_id, command.incarnation
 
 
-def encode_genesis(genesis: Genesis) -> bytes:
+def encode_bootstrap(bootstrap: Bootstrap) -> bytes:
     """Encode entry 1. Each initial member writes it independently, so it must be identical across versions."""
-    return encode(_Genesis(BASE_FORMAT, genesis))
+    return encode(_Bootstrap(BASE_FORMAT, bootstrap))
 
 
-def decode_genesis(data: bytes) -> Genesis:
+def decode_bootstrap(data: bytes) -> Bootstrap:
     """Decode entry 1. Raises like ``decode_batch``."""
-    record: _Genesis = _decode(_GENESIS, data, "the data of entry 1")
+    record: _Bootstrap = _decode(_BOOTSTRAP, data, "the data of entry 1")
     check_format("the bootstrap entry", record.format, "")
-    return record.genesis
+    return record.bootstrap
 
 
 def encode_conf_change(changes: Sequence[MembershipChange], format_version: int = FORMAT) -> bytes:

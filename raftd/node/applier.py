@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from raftd.codec.entries import UndecodableEntry, decode_batch, decode_conf_change, decode_genesis, to_core
+from raftd.codec.entries import UndecodableEntry, decode_batch, decode_bootstrap, decode_conf_change, to_core
 from raftd.errors import UnknownFormat
 from raftd.node.clock import Clock, ClusterClock
 from raftd.node.proposals import Proposer
@@ -119,7 +119,7 @@ class Applier:
         replies: tuple[Reply, ...] = ()
         effects: Sequence[Effect] = ()
         if entry.type is EntryType.CONFIGURATION:
-            effects = self._apply_genesis(entry)
+            effects = self._apply_bootstrap(entry)
         elif entry.type is EntryType.CONF_CHANGE:
             effects = self._apply_conf_change(entry)
         elif not entry.data:
@@ -139,13 +139,13 @@ class Applier:
                 listener(entry.index, effects)
         return replies
 
-    def _apply_genesis(self, entry: Entry) -> Sequence[Effect]:
-        genesis = decode_genesis(entry.data)
+    def _apply_bootstrap(self, entry: Entry) -> Sequence[Effect]:
+        bootstrap = decode_bootstrap(entry.data)
         if self._core is not None:
             # Initial members start with this configuration; a joining node learns it here.
-            voters = tuple(member.store_id for member in genesis.members if member.voter)
+            voters = tuple(member.store_id for member in bootstrap.members if member.voter)
             self._core.apply_configuration(Configuration(voters))
-        return self.machine.apply_genesis(entry.index, genesis).effects
+        return self.machine.apply_bootstrap(entry.index, bootstrap).effects
 
     def _apply_conf_change(self, entry: Entry) -> Sequence[Effect]:
         changes = decode_conf_change(entry.data) if entry.data else ()

@@ -17,7 +17,7 @@ from typing import Any, Protocol
 from raftd.base.background import BackgroundTasks
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.config import NodeConfig
-from raftd.codec.entries import UndecodableEntry, decode_genesis, iter_registrations
+from raftd.codec.entries import UndecodableEntry, decode_bootstrap, iter_registrations
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable, UnknownFormat
 from raftd.node.applier import Applier, OfflineCore
@@ -382,10 +382,10 @@ class InitialState:
     Attributes:
         state: the snapshot's state, or the empty state if there is no snapshot.
         applied: the last index and term that ``state`` reflects.
-        configuration: the configuration at that index. Without a snapshot it comes from the genesis entry, and for a
+        configuration: the configuration at that index. Without a snapshot it comes from the bootstrap entry, and for a
             joining node with no log it is empty.
         snapshot: the snapshot that was loaded, if any.
-        members: member names, addresses and roles, from the state or the genesis entry.
+        members: member names, addresses and roles, from the state or the bootstrap entry.
     """
 
     state: State
@@ -402,7 +402,7 @@ def load_initial_state(directory: DataDirectory) -> InitialState:
 
     Raises:
         StorageError: the snapshot is unreadable, or its state does not match its index.
-        UnknownFormat: the snapshot was written by a newer raftd, or the log does not start with a genesis entry.
+        UnknownFormat: the snapshot was written by a newer raftd, or the log does not start with a bootstrap entry.
     """
     snapshot = directory.snapshots.newest
     if snapshot is None:
@@ -453,14 +453,14 @@ def _initial_from_log(directory: DataDirectory) -> InitialState:
         return InitialState(State(), (0, 0), Configuration(()), None, ())
     if entries[0].index != 1 or entries[0].type is not EntryType.CONFIGURATION:
         raise UnknownFormat(f"the log in {directory.path} has no bootstrap entry")
-    genesis = decode_genesis(entries[0].data)
+    bootstrap = decode_bootstrap(entries[0].data)
     return InitialState(
         State(),
         (0, 0),
-        Configuration(tuple(member.store_id for member in genesis.members if member.voter)),
+        Configuration(tuple(member.store_id for member in bootstrap.members if member.voter)),
         None,
         tuple(
             MemberView(member.name, member.store_id, member.address, member.voter)
-            for member in genesis.members
+            for member in bootstrap.members
         ),
     )

@@ -23,7 +23,7 @@ class LogEntry(Struct, array_like=True):
     """
 
     index: int
-    kind: Literal["genesis", "commands", "membership", "restore"]
+    kind: Literal["bootstrap", "commands", "membership", "restore"]
     data: bytes
     configuration: tuple[tuple[int, ...], ...] = ()
     digests: dict[str, bytes] = {}

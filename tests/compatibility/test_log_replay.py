@@ -15,7 +15,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftd.base.reasons import ReasonCode
-from raftd.codec.entries import decode_batch, decode_conf_change, decode_genesis
+from raftd.codec.entries import decode_batch, decode_bootstrap, decode_conf_change
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler import rules
 from raftd.scheduler.rules.request_ids import graph_digest, request_digest, retry_digest
@@ -55,8 +55,8 @@ def commands_in(release: Release, *groups: str) -> Iterator[Command]:
 
 def apply(machine: StateMachine, entry: LogEntry) -> None:
     match entry.kind:
-        case "genesis":
-            machine.apply_genesis(entry.index, decode_genesis(entry.data))
+        case "bootstrap":
+            machine.apply_bootstrap(entry.index, decode_bootstrap(entry.data))
         case "commands":
             machine.apply(entry.index, decode_batch(entry.data))
         case "membership":

@@ -29,11 +29,11 @@ from raftd.base.formats import FORMAT
 from raftd.codec.api import decode_submission, encode_job, encode_task
 from raftd.codec.entries import (
     decode_batch,
+    decode_bootstrap,
     decode_conf_change,
-    decode_genesis,
     encode_batch,
+    encode_bootstrap,
     encode_conf_change,
-    encode_genesis,
 )
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.pb import scheduler_pb2 as pb
@@ -128,7 +128,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     members.MemberRecord: {
         "name store_id address standing promote replaces by decommissioning": STORAGE_STEPS
     },
-    members.Genesis: {"cluster_id epoch members": f"log {STORAGE_STEPS}"},
+    members.Bootstrap: {"cluster_id epoch members": f"log {STORAGE_STEPS}"},
     members.Member: {"name store_id address voter": f"log {STORAGE_STEPS}"},
 }
 
@@ -329,17 +329,17 @@ def state_with(record: Any) -> State:
             state.keys = record
         case members.MemberRecord():
             state.members = (record,)
-        case members.Genesis():
-            state.genesis = record
+        case members.Bootstrap():
+            state.bootstrap = record
         case _:
             raise TypeError(f"no table holds {record!r}")
     return state
 
 
 def through_log(record: Any) -> object:
-    if isinstance(record, members.Genesis):
-        assert decode_genesis(encode_genesis(record)) == record
-        return encode_genesis(record)
+    if isinstance(record, members.Bootstrap):
+        assert decode_bootstrap(encode_bootstrap(record)) == record
+        return encode_bootstrap(record)
     submit = commands.Submit("r", b"", 0, record.spec, None, record.after)
     batch = commands.Batch(commands.Header(1, 1), (submit,))
     assert decode_batch(encode_batch(batch)) == batch
@@ -444,7 +444,7 @@ ATTEMPT = Attempt(1, "n1", 0, 1, FencingToken(1, 1), 1)
 JOB = Job(1, "", "noop", 0, 1, 2, 2, 0, 0, 0, 0, 0, False, 5, 0, 1)
 TASK = Task(1, TaskSpec("noop"), TaskState.PENDING, None, None, "r", 5, 0, (), 0, 0, 0, None, None, 0, 1)
 MEMBER = members.Member("n1", 1, "a:1")
-GENESIS = members.Genesis(1, 1, (MEMBER,))
+BOOTSTRAP = members.Bootstrap(1, 1, (MEMBER,))
 
 PLAIN: dict[type, Any] = {
     TaskSpec: TASK.spec,
@@ -463,7 +463,7 @@ PLAIN: dict[type, Any] = {
     model.PendingRetry: model.PendingRetry("r", None, "anna", 0, (1,)),
     model.Keys: model.Keys(),
     members.MemberRecord: members.MemberRecord("n1", 1, "a:1", members.Standing.VOTER),
-    members.Genesis: GENESIS,
+    members.Bootstrap: BOOTSTRAP,
     members.Member: MEMBER,
 }
 
@@ -490,6 +490,6 @@ def wrap_in_record(value: Any) -> Any:
         case Dependency():
             return replace(TASK, after=(value,))
         case members.Member():
-            return replace(GENESIS, members=(value,))
+            return replace(BOOTSTRAP, members=(value,))
         case _:
             return value

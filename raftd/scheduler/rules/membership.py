@@ -15,14 +15,14 @@ from raftd.scheduler.state.commands import (
     MembershipChangeKind,
     SetDecommissioning,
 )
-from raftd.scheduler.state.members import Genesis, MemberRecord, Standing
+from raftd.scheduler.state.members import Bootstrap, MemberRecord, Standing
 from raftd.scheduler.state.model import Eligibility, Health, NodeRole
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Affected, MembersChanged, NodeChange, Reply
 
 
-def add_initial_members(ctx: ApplyContext, genesis: Genesis) -> None:
-    """Initialize the member list from the genesis entry."""
+def add_initial_members(ctx: ApplyContext, bootstrap: Bootstrap) -> None:
+    """Initialize the member list from the bootstrap entry."""
     ctx.state.members = tuple(
         MemberRecord(
             member.name,
@@ -30,7 +30,7 @@ def add_initial_members(ctx: ApplyContext, genesis: Genesis) -> None:
             member.address,
             Standing.VOTER if member.voter else Standing.LEARNER,
         )
-        for member in genesis.members
+        for member in bootstrap.members
     )
     ctx.effects.append(MembersChanged(ctx.index, ctx.state.members))
 

@@ -17,7 +17,7 @@ from raftd.scheduler.rules.membership import add_initial_members
 from raftd.scheduler.rules.nodes import node_lost
 from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.frozen import FrozenState
-from raftd.scheduler.state.members import Genesis
+from raftd.scheduler.state.members import Bootstrap
 from raftd.scheduler.state.model import Keys, Node, StopReason, Task, TaskSpec
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.tables import PackedTask, SharedSpecTask, as_task, pack
@@ -34,17 +34,17 @@ SKIPPED_IDS = 1_000_000
 _PRESERVED_STOP_REASONS = (StopReason.CANCELLED, StopReason.TIMED_OUT)
 
 
-def reset_cluster(ctx: ApplyContext, genesis: Genesis, stored_blobs: Collection[str]) -> None:
+def reset_cluster(ctx: ApplyContext, bootstrap: Bootstrap, stored_blobs: Collection[str]) -> None:
     """Turn a restored state into a new cluster's initial state.
 
     Args:
-        genesis: the new cluster's id, epoch and members.
+        bootstrap: the new cluster's id, epoch and members.
         stored_blobs: digests of the blobs present on all new members.
     """
     state = ctx.state
     for node in list(state.nodes.values()):
         _remove_node(ctx, node)
-    state.genesis = genesis
+    state.bootstrap = bootstrap
     state.format = FORMAT  # an older version would derive a different state from the same backup
     state.removed_stores = frozenset()
     state.under_replicated_output = {}
@@ -52,11 +52,11 @@ def reset_cluster(ctx: ApplyContext, genesis: Genesis, stored_blobs: Collection[
     for task, schedule in state.schedules():  # otherwise the leader would cancel invited users' schedules
         state.replace_task(task, replace(task, schedule=replace(schedule, invitation="")))
     state.keys = Keys()
-    add_initial_members(ctx, genesis)
+    add_initial_members(ctx, bootstrap)
     state.next_task_id += SKIPPED_IDS
     state.next_job_id += SKIPPED_IDS
     state.change_settings(replace(state.settings, cordon_new_nodes=1))
-    members = tuple(sorted(member.name for member in genesis.members))
+    members = tuple(sorted(member.name for member in bootstrap.members))
     for key, record in list(state.blobs.items()):
         if record.ref.digest in stored_blobs:
             state.put_blob(replace(record, locations=members, last_removed="", unreadable=()))

@@ -90,7 +90,7 @@ from raftd.scheduler.state.commands import (
     UseFormat,
     Vacate,
 )
-from raftd.scheduler.state.members import Genesis
+from raftd.scheduler.state.members import Bootstrap
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Affected, ClusterChange, ComparisonDue, Effect, Reply
 from raftd.spec.limits import MAX_TIME_MS
@@ -229,19 +229,19 @@ class StateMachine:
         self._advance(index)
         return ApplyResult((), ())
 
-    def apply_genesis(self, index: int, genesis: Genesis) -> ApplyResult:
+    def apply_bootstrap(self, index: int, bootstrap: Bootstrap) -> ApplyResult:
         """Apply the bootstrap entry, which contains the cluster id and the initial members."""
         self._advance(index)
-        self.state.genesis = genesis
+        self.state.bootstrap = bootstrap
         ctx = ApplyContext(self.state, index, 0)
-        add_initial_members(ctx, genesis)
+        add_initial_members(ctx, bootstrap)
         return ApplyResult((), tuple(ctx.effects))
 
-    def apply_restore(self, index: int, genesis: Genesis, stored_blobs: Collection[str]) -> None:
+    def apply_restore(self, index: int, bootstrap: Bootstrap, stored_blobs: Collection[str]) -> None:
         """Turn a restored backup into a new cluster's initial state (``restore.reset_cluster``)."""
         self._advance(index)
         ctx = ApplyContext(self.state, index, 0)
-        reset_cluster(ctx, genesis, stored_blobs)
+        reset_cluster(ctx, bootstrap, stored_blobs)
         _flush(ctx)
 
     def apply_conf_change(

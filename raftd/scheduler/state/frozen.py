@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftd.scheduler.state.members import Genesis, MemberRecord
+from raftd.scheduler.state.members import Bootstrap, MemberRecord
 from raftd.scheduler.state.model import (
     BlobName,
     BlobRecord,
@@ -41,7 +41,7 @@ class Counters(Record):
 class Head(Record):
     """The snapshot of all ``State`` attributes other than the tables."""
 
-    genesis: Genesis
+    bootstrap: Bootstrap
     applied_index: int
     cluster_time_ms: int
     counters: Counters

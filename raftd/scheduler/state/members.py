@@ -23,7 +23,7 @@ class Member(Record):
     voter: bool = True
 
 
-class Genesis(Record):
+class Bootstrap(Record):
     """The bootstrap entry. Each initial member writes it at log index 1 on first start."""
 
     cluster_id: int

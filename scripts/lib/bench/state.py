@@ -18,7 +18,7 @@ from raftd.scheduler.state.model import AttemptOutcome, TaskSpec
 from raftd.scheduler.state.replies import Occupied, Reply
 from raftd.spec.resources import Resources, new_resources
 from scripts.lib.bench.clusters import print_result
-from tests.raftd.scheduler.world import GENESIS, START_MS, registration, submission
+from tests.raftd.scheduler.world import BOOTSTRAP, START_MS, registration, submission
 
 PENDING = (10, 1_000, 100_000)
 NODES = (5, 100, 1_000)
@@ -32,7 +32,7 @@ class Replica:
 
     def __init__(self, nodes: int, slots: int = 1) -> None:
         self.machine = StateMachine()
-        self.machine.apply_genesis(1, GENESIS)
+        self.machine.apply_bootstrap(1, BOOTSTRAP)
         self._counter = count(1)
         for index in range(1, nodes + 1):
             self.apply([registration(f"n{index}", slots=slots, labels=(("mem", "64G"),))])

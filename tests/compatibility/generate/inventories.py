@@ -27,7 +27,7 @@ STRUCTS = r"""
     dashboard.recording:_Message discovery.cluster_files:(HostFile|NodeProcess|_StoreIdentity)
     discovery.defaults:TaskDefaults backup_archive:(About|BackupReport|_VersionInfo) backup.recover:Recovery
     base.config:NodeConfig base.filesystem:Inode base.last_error:LastError
-    codec.entries:(_BatchHeader|_Changes|_Genesis) leader.decommission:DecommissionProgress output.batches:Piece
+    codec.entries:(_BatchHeader|_Changes|_Bootstrap) leader.decommission:DecommissionProgress output.batches:Piece
     rpc.principal:Principal reads.queries:TaskCounts security.join_file:JoinFile
     storage.wal:LogEnd tasks.runtime_env:(MainProgram|Setup|RuntimeEnv|_VersionHeader)
 """

@@ -7,7 +7,7 @@ from msgspec import Struct
 from msgspec.structs import astuple, replace
 
 from raftd.base.formats import BASE_FORMAT, FORMAT
-from raftd.codec.entries import encode_batch, encode_conf_change, encode_genesis
+from raftd.codec.entries import encode_batch, encode_bootstrap, encode_conf_change
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.rules.restore import redact_environments
 from raftd.scheduler.rules.state_machine import ApplyResult
@@ -19,7 +19,7 @@ from raftd.spec.records import BlobRef
 from tests.compatibility.log_corpus import History, LogEntry, StateHasher, state_tables
 from tests.raftd.codec.formats import describe
 from tests.raftd.scheduler.histories import Entry, play, reread
-from tests.raftd.scheduler.world import GENESIS, SchedulerWorld, job_resubmission, resubmission, submission
+from tests.raftd.scheduler.world import BOOTSTRAP, SchedulerWorld, job_resubmission, resubmission, submission
 
 BLOB = BlobRef("ab" * 32, 7)
 
@@ -42,7 +42,7 @@ class Recorder(SchedulerWorld):
     def __init__(self, name: str, interval: int = 1) -> None:
         super().__init__(format=BASE_FORMAT)
         self._name, self._interval = name, interval
-        self._entries = [LogEntry(1, "genesis", encode_genesis(GENESIS))]
+        self._entries = [LogEntry(1, "bootstrap", encode_bootstrap(BOOTSTRAP))]
         self._hasher = StateHasher(describe())
         self._stored, self._logged = set[object](), set[object]()
 
@@ -73,7 +73,7 @@ class Recorder(SchedulerWorld):
     def restore_without_blobs(self) -> None:
         self.machine.state = decode_snapshot(encode_snapshot(redact_environments(self.state.freeze())))
         index = self.state.applied_index + 1
-        self.machine.apply_restore(index, replace(GENESIS, epoch=2), ())
+        self.machine.apply_restore(index, replace(BOOTSTRAP, epoch=2), ())
         self._entries.append(LogEntry(index, "restore", self._snapshot()))
 
     def history(self) -> History:

@@ -14,7 +14,7 @@ from raftd.base.filesystem import RealFileSystem
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.packs import PackStore
 from raftd.blobs.ref import PACKED_BLOB_BYTES, compute_ref
-from raftd.codec.entries import decode_batch, decode_genesis, encode_batch, encode_conf_change
+from raftd.codec.entries import decode_batch, decode_bootstrap, encode_batch, encode_conf_change
 from raftd.codec.snapshot import encode_snapshot
 from raftd.raft.types import Configuration, Entry, EntryType, HardState
 from raftd.scheduler.rules.state_machine import StateMachine
@@ -122,7 +122,7 @@ class KilledCluster:
         """
         directory = DataDirectory.open(str(self.stores[number - 1]), segment_bytes=SEGMENT_BYTES)
         machine = StateMachine()
-        machine.apply_genesis(1, decode_genesis(directory.recovered.entries[0].data))
+        machine.apply_bootstrap(1, decode_bootstrap(directory.recovered.entries[0].data))
         for entry in self.entries[: index - 1]:
             machine.apply(entry.index, decode_batch(entry.data))
         if missing:

@@ -74,7 +74,7 @@ def test_all_members_begin_with_the_same_state_and_have_all_blobs(backup: Path) 
     directories = [restore_member(backup, name) for name in ("n1", "n2")]
     first, second = map(start, directories)
     assert b"".join(encode_snapshot(first.state.freeze())) == b"".join(encode_snapshot(second.state.freeze()))
-    assert first.applied == second.applied == (first.state.applied_index, bootstrap.GENESIS_TERM)
+    assert first.applied == second.applied == (first.state.applied_index, bootstrap.BOOTSTRAP_TERM)
     assert first.configuration.voters == (0xB1, 0xB2)
     assert (first.state.cluster_id, first.state.epoch) == (0xC2, EPOCH)
     assert [task.state for task in first.state.tasks.values()] == [TaskState.PENDING]

@@ -14,7 +14,7 @@ from raftd.backup.salvage_log import START, EntryId, SalvagedLog, salvage_log
 from raftd.raft.types import Configuration, Entry, HardState, Snapshot
 from raftd.storage.segment import SECTOR_BYTES
 from raftd.storage.wal import Wal
-from tests.raftd.storage.logs import CLUSTER, GENESIS, STORE, entry, make_log, reopen
+from tests.raftd.storage.logs import BOOTSTRAP, CLUSTER, STORE, entry, make_log, reopen
 from tests.support import EFFORT
 from tests.verification.sim.disk import SimulatedDisk
 
@@ -32,7 +32,7 @@ class Node:
         self.store_id = STORE + number
         make_log(self.disk, store_id=self.store_id)
         self.wal: Wal = reopen(self.disk, store_id=self.store_id)[0]
-        self.log = [GENESIS]
+        self.log = [BOOTSTRAP]
         self.term, self.commit = 1, 1
         self.matching: dict[int, int] = {}
         """If this node leads: up to which index other nodes have its log."""
@@ -299,8 +299,8 @@ class History:
     def __init__(self, chance: random.Random) -> None:
         self.chance = chance
         self.nodes = [Node(number) for number in range(5)]
-        self.committed = [GENESIS]
-        self.logs: dict[EntryId, tuple[Entry, ...]] = {EntryId(1, 1): (GENESIS,)}
+        self.committed = [BOOTSTRAP]
+        self.logs: dict[EntryId, tuple[Entry, ...]] = {EntryId(1, 1): (BOOTSTRAP,)}
         self.leaders: list[tuple[int, Node]] = []
         for _ in range(60):
             self.elect() if chance.random() < 0.2 else self.lead()
@@ -348,7 +348,7 @@ class History:
 def test_a_further_disk_never_loses_an_entry_that_is_known_to_be_committed(seed: int) -> None:
     """Each leader continues any part of any log. That includes all logs of Raft, and figure 8 is frequent."""
     chance = random.Random(seed)
-    logs = [[GENESIS]]
+    logs = [[BOOTSTRAP]]
     for term in range(2, 6):
         log = chance.choice(logs)
         log = log[: chance.randint(1, len(log))]

@@ -16,10 +16,10 @@ from raftd.codec import released_formats
 from raftd.codec.snapshot import Slice
 from raftd.raft.types import Entry
 from raftd.scheduler.state.commands import Batch, MembershipChange
-from raftd.scheduler.state.members import Genesis
+from raftd.scheduler.state.members import Bootstrap
 from raftd.scheduler.state.model import RequestRecord, Task
 
-ROOTS = (Batch, Genesis, MembershipChange, Slice, Task, RequestRecord, Entry)
+ROOTS = (Batch, Bootstrap, MembershipChange, Slice, Task, RequestRecord, Entry)
 """The root types of all stored records. Wire messages are defined in ``protos/``."""
 
 

@@ -11,11 +11,11 @@ from raftd.base.formats import BASE_FORMAT, FORMAT, release_number
 from raftd.base.reasons import Reason
 from raftd.codec.entries import (
     decode_batch,
+    decode_bootstrap,
     decode_conf_change,
-    decode_genesis,
     encode_batch,
+    encode_bootstrap,
     encode_conf_change,
-    encode_genesis,
     to_core,
 )
 from raftd.errors import UnknownFormat
@@ -66,7 +66,7 @@ from raftd.scheduler.state.commands import (
     Vacate,
     Variant,
 )
-from raftd.scheduler.state.members import Genesis, Member
+from raftd.scheduler.state.members import Bootstrap, Member
 from raftd.scheduler.state.model import (
     AttemptOutcome,
     Condition,
@@ -186,7 +186,7 @@ COMMANDS: list[Command] = [
 ]
 
 
-GENESIS = Genesis(2**64 - 1, 1, (Member("n1", 1, "127.0.0.1:7001"), Member("w1", 2, "", voter=False)))
+BOOTSTRAP = Bootstrap(2**64 - 1, 1, (Member("n1", 1, "127.0.0.1:7001"), Member("w1", 2, "", voter=False)))
 CHANGE = MembershipChange(
     MembershipChangeKind.ADD_LEARNER, 7, "n7", "127.0.0.1:7007", promote=True, replaces=2
 )
@@ -202,7 +202,7 @@ def test_entries_of_older_builds_are_readable(number: int) -> None:
 
 def test_the_first_entry_has_the_same_bytes_in_all_versions() -> None:
     """Each founding member writes it itself."""
-    assert golden(f"genesis-{BASE_FORMAT}", encode_genesis(GENESIS)) == encode_genesis(GENESIS)
+    assert golden(f"bootstrap-{BASE_FORMAT}", encode_bootstrap(BOOTSTRAP)) == encode_bootstrap(BOOTSTRAP)
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: type(command).__name__)
@@ -270,14 +270,14 @@ def test_an_invalid_entry_raises_an_error(data: bytes, why: str) -> None:
 
 
 def test_the_genesis_has_the_same_encoding_on_every_node() -> None:
-    assert decode_genesis(encode_genesis(GENESIS)) == GENESIS
-    assert encode_genesis(decode_genesis(encode_genesis(GENESIS))) == encode_genesis(GENESIS)
+    assert decode_bootstrap(encode_bootstrap(BOOTSTRAP)) == BOOTSTRAP
+    assert encode_bootstrap(decode_bootstrap(encode_bootstrap(BOOTSTRAP))) == encode_bootstrap(BOOTSTRAP)
 
 
-@pytest.mark.parametrize("data", [b"", b"\xff", encode((FORMAT + 1, GENESIS)), encode((BASE_FORMAT, 5))])
+@pytest.mark.parametrize("data", [b"", b"\xff", encode((FORMAT + 1, BOOTSTRAP)), encode((BASE_FORMAT, 5))])
 def test_a_genesis_of_a_later_version_raises_an_error(data: bytes) -> None:
     with pytest.raises(UnknownFormat):
-        decode_genesis(data)
+        decode_bootstrap(data)
 
 
 CHANGES = st.builds(

@@ -20,7 +20,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import as_task
 from tests.raftd.codec.formats import describe, previous_format
 from tests.raftd.scheduler.histories import SMALL, Historian, lengths, play, seeds
-from tests.raftd.scheduler.world import GENESIS
+from tests.raftd.scheduler.world import BOOTSTRAP
 
 OLD = FORMAT - 1
 
@@ -59,7 +59,7 @@ def test_the_state_contains_nothing_that_old_nodes_do_not_know(seed: int, length
     """
     for number in range(BASE_FORMAT, FORMAT):
         machine, historian = StateMachine(State(SMALL)), Historian(seed)
-        machine.apply_genesis(1, GENESIS)
+        machine.apply_bootstrap(1, BOOTSTRAP)
         machine.state.format = number
         for index in range(2, length + 2):
             entry = historian.entry(machine.state)

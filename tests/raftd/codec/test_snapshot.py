@@ -22,7 +22,7 @@ from raftd.spec.records import BlobRef, FencingToken
 from raftd.spec.settings import Settings
 from tests.raftd.codec.golden_files import golden
 from tests.raftd.scheduler import invariants
-from tests.raftd.scheduler.world import GENESIS, SchedulerWorld, submission
+from tests.raftd.scheduler.world import BOOTSTRAP, SchedulerWorld, submission
 from tests.support.reasons import task_error
 
 CRASHED = Attempt(
@@ -61,7 +61,7 @@ def test_a_state_is_decoded_unchanged() -> None:
     invariants.check(state)
     assert invariants.state_hash(state) == invariants.state_hash(world.state)
     assert state.freeze() == world.state.freeze()
-    assert state.genesis == GENESIS
+    assert state.bootstrap == BOOTSTRAP
     assert state.settings.max_queue == 12_345
     assert state.requests.get("request-1") == world.state.requests.get("request-1")
 

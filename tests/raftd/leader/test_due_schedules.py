@@ -29,7 +29,7 @@ from raftd.scheduler.state.replies import Rejection, TaskChanged
 from raftd.spec.arrays import ArraySpec
 from raftd.spec.records import BlobRef
 from tests.raftd.base.dates import AUTUMN, BERLIN, SPRING, ms
-from tests.raftd.scheduler.world import GENESIS, SchedulerWorld, graph, resubmission, submission
+from tests.raftd.scheduler.world import BOOTSTRAP, SchedulerWorld, graph, resubmission, submission
 from tests.support import EFFORT
 
 MINUTE = 60_000
@@ -218,7 +218,7 @@ def test_a_schedule_ends_with_its_invitation_even_if_the_name_is_invited_again()
 
 def test_a_restored_schedule_waits_for_an_uncordoned_node_and_can_still_be_withdrawn() -> None:
     world = world_with_invitation(0)
-    world.machine.apply_restore(world.state.applied_index + 1, replace(GENESIS, epoch=2), ())
+    world.machine.apply_restore(world.state.applied_index + 1, replace(BOOTSTRAP, epoch=2), ())
     world.register("n1")
     assert not world.due(NOON + HOUR)
     world.set_eligibility("n1", Eligibility.READY)

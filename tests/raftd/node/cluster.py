@@ -17,7 +17,7 @@ from typing import Self, cast
 from msgspec.structs import replace
 
 from raftd.base.config import NodeConfig as Settings
-from raftd.codec.entries import encode_genesis
+from raftd.codec.entries import encode_bootstrap
 from raftd.codec.snapshot import decode_snapshot
 from raftd.codec.state_digest import StateDigest
 from raftd.errors import InvalidChange, PeerUnreachable
@@ -40,7 +40,7 @@ from raftd.raft.raw_node import RawNode
 from raftd.raft.types import Config, Configuration, Entry, EntryType, HardState, Role
 from raftd.scheduler.rules.settings import SETTING_RANGES
 from raftd.scheduler.rules.state_machine import StateMachine
-from raftd.scheduler.state.members import Genesis
+from raftd.scheduler.state.members import Bootstrap
 from raftd.scheduler.state.members import Member as GenesisMember
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Effect, MembersChanged
@@ -338,10 +338,10 @@ class MemberCluster:
         self.snapshot_config = snapshot_config or Settings(Path())
         self.tick_ms = tick_ms
         self.voters = tuple(range(1, size + 1))
-        genesis = Genesis(
+        bootstrap = Bootstrap(
             CLUSTER_ID, 1, tuple(GenesisMember(f"n{i}", i, f"127.0.0.1:{7000 + i}") for i in self.voters)
         )
-        entry = Entry(1, 1, EntryType.CONFIGURATION, encode_genesis(genesis))
+        entry = Entry(1, 1, EntryType.CONFIGURATION, encode_bootstrap(bootstrap))
         self.directories = {
             i: MemoryDirectory(Identity(CLUSTER_ID, i, f"n{i}"), HardState(1, 0, 1), [entry])
             for i in self.voters

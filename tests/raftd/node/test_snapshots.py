@@ -19,7 +19,7 @@ from raftd.node.snapshots import IncomingSnapshot, SnapshotFiles, SnapshotManage
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, NodeId, Snapshot
 from raftd.scheduler.rules.state_machine import StateMachine
-from raftd.scheduler.state.members import Genesis, Member
+from raftd.scheduler.state.members import Bootstrap, Member
 from tests.raftd.node.snapshot_files import MemorySnapshotStore
 from tests.support.waiting import eventually
 
@@ -53,7 +53,7 @@ async def run_inline(work: Callable[..., Any], *args: Any, **named: Any) -> Any:
 def encoded_state(entries: int) -> bytes:
     """Return the encoded state after this many entries."""
     machine = StateMachine()
-    machine.apply_genesis(1, Genesis(0xC1, 1, (Member("n1", 1, "h:1"),)))
+    machine.apply_bootstrap(1, Bootstrap(0xC1, 1, (Member("n1", 1, "h:1"),)))
     for index in range(2, entries + 1):
         machine.apply_noop(index)
     return b"".join(encode_snapshot(machine.state.freeze()))

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from raftd.base.formats import FORMAT
-from raftd.codec.entries import encode_batch, encode_genesis
+from raftd.codec.entries import encode_batch, encode_bootstrap
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
 from raftd.node.snapshots import InitialState, load_initial_state, registered_incarnations
 from raftd.raft.types import Configuration, Entry, EntryType, HardState, Snapshot
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import Batch, Header, RegisterNode
-from raftd.scheduler.state.members import Genesis, Member
+from raftd.scheduler.state.members import Bootstrap, Member
 from raftd.scheduler.state.model import NodeRole
 from raftd.storage.directory import DataDirectory, init_directory
 from raftd.storage.identity import Identity
@@ -20,8 +20,8 @@ from tests.verification.sim.disk import SimulatedDisk
 
 CLUSTER = 0xC1
 STORE = 1
-GENESIS = Genesis(CLUSTER, 1, tuple(Member(f"n{i}", i, f"h:{i}") for i in (1, 2, 3)))
-FOUNDING = Entry(1, 1, EntryType.CONFIGURATION, encode_genesis(GENESIS))
+BOOTSTRAP = Bootstrap(CLUSTER, 1, tuple(Member(f"n{i}", i, f"h:{i}") for i in (1, 2, 3)))
+FOUNDING = Entry(1, 1, EntryType.CONFIGURATION, encode_bootstrap(BOOTSTRAP))
 LATER = Configuration((1, 2, 4), (5,))
 
 
@@ -35,7 +35,7 @@ def open_directory(*entries: Entry) -> DataDirectory:
 def with_snapshot(*, index: int = 4, removed: frozenset[int] = frozenset()) -> InitialState:
     """Load a data directory. Its newest snapshot is named after ``index``, but contains the state after entry 4."""
     machine = StateMachine()
-    machine.apply_genesis(1, GENESIS)
+    machine.apply_bootstrap(1, BOOTSTRAP)
     for number in (2, 3, 4):
         machine.apply_noop(number)
     machine.state.removed_stores = removed

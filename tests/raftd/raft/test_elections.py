@@ -179,9 +179,9 @@ def test_a_learner_votes_when_asked() -> None:
 
 
 def test_a_node_does_not_campaign_with_an_unapplied_configuration() -> None:
-    genesis = make_log(1)[0]
-    genesis = type(genesis)(genesis.term, genesis.index, EntryType.CONFIGURATION, b"who")
-    peer = Peer(1, THREE, log=[genesis], hard_state=HardState(1, 0, 1))
+    bootstrap = make_log(1)[0]
+    bootstrap = type(bootstrap)(bootstrap.term, bootstrap.index, EntryType.CONFIGURATION, b"who")
+    peer = Peer(1, THREE, log=[bootstrap], hard_state=HardState(1, 0, 1))
     peer.raw.campaign()
     assert peer.raw.status().role is Role.FOLLOWER
     peer.work()  # the node applies the configuration

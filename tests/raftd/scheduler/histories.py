@@ -85,7 +85,7 @@ from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.world import (
-    GENESIS,
+    BOOTSTRAP,
     START_MS,
     graph,
     job_resubmission,
@@ -217,7 +217,7 @@ class Historian:
         self.rejection_codes: set[str] = set()
         self._members_change = seed % 2 == 0
         self._is_shared = seed % 3 == 0  # tasks have resource requests and owners
-        self._configuration = Configuration(tuple(member.store_id for member in GENESIS.members))
+        self._configuration = Configuration(tuple(member.store_id for member in BOOTSTRAP.members))
         self._random = Random(seed)
         self._now_ms = START_MS
         # In some histories, a few entries carry the minimum or maximum timestamp.
@@ -674,7 +674,7 @@ class Historian:
 
 def bootstrap_machine() -> StateMachine:
     machine = StateMachine(State(SMALL))
-    machine.apply_genesis(1, GENESIS)
+    machine.apply_bootstrap(1, BOOTSTRAP)
     return machine
 
 

@@ -40,7 +40,7 @@ from raftd.scheduler.state.commands import (
     SubmitGraph,
     Vacate,
 )
-from raftd.scheduler.state.members import Genesis, Member
+from raftd.scheduler.state.members import Bootstrap, Member
 from raftd.scheduler.state.model import (
     Attempt,
     AttemptOutcome,
@@ -67,7 +67,7 @@ T = TypeVar("T")
 
 START_MS = 1_800_000_000_000
 KINDS = ("noop", "render-tile", "sleep")
-GENESIS = Genesis(
+BOOTSTRAP = Bootstrap(
     cluster_id=0xC0FFEE,
     epoch=1,
     members=tuple(Member(f"n{number}", number, f"127.0.0.1:{7000 + number}") for number in range(1, 6)),
@@ -146,7 +146,7 @@ class SchedulerWorld:
         self._last_token = FencingToken(0, 0)
         self._requests = 0
         self.last_plan = PlannerState()
-        self.machine.apply_genesis(1, GENESIS)
+        self.machine.apply_bootstrap(1, BOOTSTRAP)
         for name in nodes:
             self.register(name, slots=slots)
 

@@ -12,7 +12,7 @@ from tests.verification.sim.disk import SimulatedDisk
 
 CLUSTER, STORE = 0xC1, 0x51
 SEGMENT_BYTES = 4096
-GENESIS = Entry(1, 1, EntryType.CONFIGURATION, b"genesis")
+BOOTSTRAP = Entry(1, 1, EntryType.CONFIGURATION, b"bootstrap")
 FIRST = HardState(1, 0, 1)
 
 
@@ -33,7 +33,7 @@ class Content:
         return replace(self, hard_state=hard_state or self.hard_state, entries=(*kept, *entries))
 
 
-GENESIS_CONTENT = Content(FIRST, (GENESIS,))
+BOOTSTRAP_CONTENT = Content(FIRST, (BOOTSTRAP,))
 
 
 def content(recovered: RecoveredLog) -> Content:
@@ -51,7 +51,7 @@ def make_log(disk: SimulatedDisk, *, store_id: int = STORE, segment_bytes: int =
         cluster_id=CLUSTER,
         store_id=store_id,
         hard_state=FIRST,
-        entries=[GENESIS],
+        entries=[BOOTSTRAP],
         segment_bytes=segment_bytes,
     )
 

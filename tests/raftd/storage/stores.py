@@ -10,7 +10,7 @@ from raftd.storage.directory import DataDirectory, init_directory
 from raftd.storage.errors import StorageFull
 from raftd.storage.identity import Identity
 from raftd.storage.snapshot_files import SnapshotWriter
-from tests.raftd.storage.logs import CLUSTER, FIRST, GENESIS, STORE
+from tests.raftd.storage.logs import BOOTSTRAP, CLUSTER, FIRST, STORE
 from tests.verification.sim.disk import SimulatedDisk
 
 SEGMENT_BYTES = 4096
@@ -23,7 +23,7 @@ class Model:
     """The expected content: the hard state, and every entry after the newest snapshot. Older entries may be missing."""
 
     hard_state: HardState = FIRST
-    entries: tuple[tuple[int, Entry], ...] = ((1, GENESIS),)
+    entries: tuple[tuple[int, Entry], ...] = ((1, BOOTSTRAP),)
     last: tuple[int, int] = (1, 1)
     snapshot: int = 0
 
@@ -123,7 +123,7 @@ def open_store(disk: SimulatedDisk, kept_entries: int | None = None) -> DataDire
 def new_disk() -> SimulatedDisk:
     disk = SimulatedDisk()
     init_directory(
-        "/data", Identity(CLUSTER, STORE, "n1"), FIRST, [GENESIS], fs=disk, segment_bytes=SEGMENT_BYTES
+        "/data", Identity(CLUSTER, STORE, "n1"), FIRST, [BOOTSTRAP], fs=disk, segment_bytes=SEGMENT_BYTES
     )
     return disk
 

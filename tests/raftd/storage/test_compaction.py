@@ -15,7 +15,7 @@ from raftd.storage.errors import CorruptStore, SnapshotGone, StorageFailed, Stor
 from raftd.storage.identity import Identity
 from raftd.storage.writer_thread import LogStore
 from tests.raftd.storage.crashes import surviving_sectors
-from tests.raftd.storage.logs import CLUSTER, GENESIS, entry
+from tests.raftd.storage.logs import BOOTSTRAP, CLUSTER, entry
 from tests.raftd.storage.stores import BODY, VOTERS, Store, new_disk, open_store, reopen_store, write_snapshot
 from tests.support import EFFORT
 from tests.verification.sim.disk import Choose, SimulatedCrash, SimulatedDisk
@@ -244,7 +244,7 @@ def test_a_store_that_will_join_starts_with_an_empty_log() -> None:
     directory = open_store(disk)
     assert directory.recovered.entries == []
     assert directory.recovered.last_index == 0
-    directory.log.append(HardState(2, 0, 0), (GENESIS, entry(2, 2)), sync=True)
+    directory.log.append(HardState(2, 0, 0), (BOOTSTRAP, entry(2, 2)), sync=True)
     assert reopen_store(disk).recovered.last_index == 2
 
 

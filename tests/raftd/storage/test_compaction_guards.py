@@ -20,7 +20,7 @@ from raftd.storage.replay import Replay
 from raftd.storage.segment import RecordKind, WalRecord
 from raftd.storage.snapshot_files import SnapshotStore, open_snapshots
 from raftd.storage.wal import Wal, open_log
-from tests.raftd.storage.logs import CLUSTER, FIRST, GENESIS, SEGMENT_BYTES, STORE, entry, make_log, reopen
+from tests.raftd.storage.logs import BOOTSTRAP, CLUSTER, FIRST, SEGMENT_BYTES, STORE, entry, make_log, reopen
 from tests.raftd.storage.stores import BODY, VOTERS, Store, new_disk, open_store, reopen_store, write_snapshot
 from tests.verification.sim.disk import SimulatedCrash, SimulatedDisk
 
@@ -138,7 +138,7 @@ def test_a_snapshot_that_contradicts_a_committed_entry_is_damage(received: bool)
     _, untouched = open_log(
         disk, "/data/log", cluster_id=CLUSTER, store_id=STORE, segment_bytes=SEGMENT_BYTES
     )
-    assert untouched.entries == [GENESIS, entry(2, 2), entry(3, 2), entry(4, 2)]
+    assert untouched.entries == [BOOTSTRAP, entry(2, 2), entry(3, 2), entry(4, 2)]
 
 
 def test_a_damaged_snapshot_stops_the_start_before_the_older_one_is_removed() -> None:
@@ -345,7 +345,7 @@ def test_a_file_system_that_does_not_know_its_size_may_have_room(
 
 def test_a_refused_start_closes_all_files(tmp_path: Path) -> None:
     path = str(tmp_path / "n1")
-    init_directory(path, Identity(CLUSTER, STORE, "n1"), FIRST, [GENESIS], segment_bytes=SEGMENT_BYTES)
+    init_directory(path, Identity(CLUSTER, STORE, "n1"), FIRST, [BOOTSTRAP], segment_bytes=SEGMENT_BYTES)
     directory = DataDirectory.open(path, segment_bytes=SEGMENT_BYTES)
     directory.snapshots.publish(write_snapshot(directory, 9, 2))
     directory.log.close()
@@ -358,7 +358,7 @@ def test_a_refused_start_closes_all_files(tmp_path: Path) -> None:
 
 def test_a_compacted_store_on_a_real_file_system(tmp_path: Path) -> None:
     path = str(tmp_path / "n1")
-    init_directory(path, Identity(CLUSTER, STORE, "n1"), FIRST, [GENESIS], segment_bytes=SEGMENT_BYTES)
+    init_directory(path, Identity(CLUSTER, STORE, "n1"), FIRST, [BOOTSTRAP], segment_bytes=SEGMENT_BYTES)
     directory = DataDirectory.open(path, segment_bytes=SEGMENT_BYTES)
     for index in range(2, 30):
         directory.log.append(HardState(2, 7, index), [entry(index, 2, b"d" * 700)], sync=True)

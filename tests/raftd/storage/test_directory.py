@@ -35,10 +35,10 @@ from raftd.storage.errors import (
 from raftd.storage.identity import Identity
 from raftd.storage.start_history import Start, StartHistory
 from tests.raftd.storage.logs import (
+    BOOTSTRAP,
+    BOOTSTRAP_CONTENT,
     CLUSTER,
     FIRST,
-    GENESIS,
-    GENESIS_CONTENT,
     SEGMENT_BYTES,
     STORE,
     content,
@@ -51,7 +51,7 @@ IDENTITY = Identity(CLUSTER, STORE, "n1")
 
 
 def init(path: Path | str, fs: SimulatedDisk | None = None, identity: Identity = IDENTITY) -> None:
-    init_directory(str(path), identity, FIRST, [GENESIS], fs=fs, segment_bytes=SEGMENT_BYTES)
+    init_directory(str(path), identity, FIRST, [BOOTSTRAP], fs=fs, segment_bytes=SEGMENT_BYTES)
 
 
 def open_directory(path: Path | str, fs: SimulatedDisk | None = None) -> DataDirectory:
@@ -63,7 +63,7 @@ def test_a_store_keeps_its_content_when_it_is_reopened(tmp_path: Path) -> None:
     init(path)
     first = DataDirectory.open(str(path), name="n1", cluster_id=CLUSTER, segment_bytes=SEGMENT_BYTES)
     assert (first.identity, first.incarnation) == (IDENTITY, 1)
-    assert content(first.recovered) == GENESIS_CONTENT
+    assert content(first.recovered) == BOOTSTRAP_CONTENT
     for index in range(2, 40):
         first.log.append(HardState(1, 0, index), [entry(index, 1, b"d" * 300)], sync=True)
         first.log.preallocate_step()
@@ -321,7 +321,7 @@ def test_a_crash_during_init_leaves_no_store_or_a_complete_one(survivors: str) -
             assert open_directory("/data/n1", disk).identity.store_id == STORE + 1
         else:
             outcomes.add("whole")
-            assert (opened.identity, content(opened.recovered)) == (IDENTITY, GENESIS_CONTENT)
+            assert (opened.identity, content(opened.recovered)) == (IDENTITY, BOOTSTRAP_CONTENT)
             opened.close()
             with pytest.raises(AlreadyInitialised):
                 init("/data/n1", disk)
@@ -442,11 +442,11 @@ def test_a_closed_directory_has_no_next_incarnation() -> None:
 
 
 def test_the_in_memory_directory_has_the_same_interface() -> None:
-    twin = MemoryDirectory(IDENTITY, FIRST, [GENESIS])
-    assert (twin.identity, twin.incarnation, content(twin.recovered)) == (IDENTITY, 1, GENESIS_CONTENT)
+    twin = MemoryDirectory(IDENTITY, FIRST, [BOOTSTRAP])
+    assert (twin.identity, twin.incarnation, content(twin.recovered)) == (IDENTITY, 1, BOOTSTRAP_CONTENT)
     twin.log.append(HardState(2, 0, 1), [entry(2, 2)], sync=True)
     twin.log.append(None, [entry(2, 3), entry(3, 3)], sync=True)
-    assert content(twin.log.recovered()) == GENESIS_CONTENT.after(
+    assert content(twin.log.recovered()) == BOOTSTRAP_CONTENT.after(
         HardState(2, 0, 1), [entry(2, 3), entry(3, 3)]
     )
     assert twin.next_incarnation() == 2

@@ -11,8 +11,8 @@ from raftd.raft.types import HardState, LostEntries
 from raftd.storage.replay import scan_log
 from raftd.storage.wal import Wal
 from tests.raftd.storage.logs import (
+    BOOTSTRAP_CONTENT,
     CLUSTER,
-    GENESIS_CONTENT,
     STORE,
     WORKLOAD,
     content,
@@ -113,7 +113,7 @@ def test_the_loss_of_any_record_is_detected() -> None:
         disk = SimulatedDisk()
         make_log(disk)
         wal, _ = reopen(disk)
-        run_workload(wal, [GENESIS_CONTENT], WORKLOAD[:steps])
+        run_workload(wal, [BOOTSTRAP_CONTENT], WORKLOAD[:steps])
         disk.kill_process()
         tail = scan_log(disk, "/log", cluster_id=CLUSTER, store_id=STORE).tail
         disk.overwrite(tail.file, bytes(len(tail.last_record)), tail.offset - len(tail.last_record))

@@ -11,7 +11,7 @@ from raftd.raft.types import Entry, HardState
 from raftd.storage.errors import CorruptStore, StorageFailed, StorageFull
 from raftd.storage.segment import SECTOR_BYTES
 from tests.raftd.storage.logs import (
-    GENESIS_CONTENT,
+    BOOTSTRAP_CONTENT,
     STORE,
     WORKLOAD,
     Content,
@@ -33,7 +33,7 @@ def finished_log(store_id: int = STORE) -> tuple[SimulatedDisk, Content]:
     disk = SimulatedDisk()
     make_log(disk, store_id=store_id)
     wal, _ = reopen(disk, store_id=store_id)
-    acknowledged = [GENESIS_CONTENT]
+    acknowledged = [BOOTSTRAP_CONTENT]
     run_workload(wal, acknowledged)
     wal.close()
     disk.power_off()
@@ -100,7 +100,7 @@ def test_a_zeroed_sector_is_damage_except_in_the_last_record_where_it_is_torn() 
 
 
 def without_last_step() -> Content:
-    result = GENESIS_CONTENT
+    result = BOOTSTRAP_CONTENT
     for hard_state, entries in WORKLOAD[:-1]:
         result = result.after(hard_state, entries)
     return result
@@ -190,7 +190,7 @@ def test_a_segment_with_another_history_is_damage() -> None:
     make_log(other)
     wal, _ = reopen(other)
     changed = ((HardState(2, 8, 1), ()), *WORKLOAD[1:])
-    run_workload(wal, [GENESIS_CONTENT], changed)
+    run_workload(wal, [BOOTSTRAP_CONTENT], changed)
     assert segments(other) == segments(disk)
     path = segments(disk)[1]
     disk.put(path, other.read(path))
@@ -308,7 +308,7 @@ def test_a_full_disk_at_preallocation_is_reported() -> None:
     make_log(disk)
     wal, _ = reopen(disk)
     disk.free_bytes = 1000
-    acknowledged = [GENESIS_CONTENT]
+    acknowledged = [BOOTSTRAP_CONTENT]
     with pytest.raises(StorageFull) as raised:
         run_workload(wal, acknowledged)
     assert "space" in raised.value.hint

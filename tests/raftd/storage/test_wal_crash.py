@@ -9,7 +9,7 @@ import pytest
 from raftd.raft.types import HardState
 from tests.raftd.storage.crashes import surviving_sectors
 from tests.raftd.storage.logs import (
-    GENESIS_CONTENT,
+    BOOTSTRAP_CONTENT,
     WORKLOAD,
     Content,
     content,
@@ -28,12 +28,12 @@ def crashed_disk(step: int | None) -> tuple[SimulatedDisk, list[Content], int]:
     """
     disk = SimulatedDisk()
     make_log(disk)
-    acknowledged = [GENESIS_CONTENT]
+    acknowledged = [BOOTSTRAP_CONTENT]
     first = disk.step_count
     disk.crash_at = step
     try:
         wal, recovered = reopen(disk)
-        assert content(recovered) == GENESIS_CONTENT
+        assert content(recovered) == BOOTSTRAP_CONTENT
         run_workload(wal, acknowledged)
     except SimulatedCrash:
         assert step is not None
@@ -120,7 +120,7 @@ def test_a_torn_tail_is_cut_and_reported() -> None:
         wal.append(None, [entry(2, 1, b"d" * 1200)], sync=True)
     disk.power_off(lambda n: n == 1)
     _, recovered = reopen(disk)
-    assert content(recovered) == GENESIS_CONTENT
+    assert content(recovered) == BOOTSTRAP_CONTENT
     assert recovered.torn_tail is not None
     assert (recovered.torn_tail.offset, recovered.torn_tail.end) == (1024, 2048)
     disk.power_off()
@@ -138,7 +138,7 @@ def test_a_crash_during_creation_leaves_a_temporary_file_or_the_complete_log() -
         disk.power_off(lambda n: n % 2 == 0, lambda count: count)
         names = disk.listdir("/log") if disk.exists("/log") else []
         if [name for name in names if name.endswith(".wal")]:
-            assert content(reopen(disk)[1]) == GENESIS_CONTENT
+            assert content(reopen(disk)[1]) == BOOTSTRAP_CONTENT
         else:
             assert not made
     assert made

@@ -14,7 +14,7 @@ from raftd.raft.types import Configuration, Entry, HardState, Snapshot
 from raftd.storage.errors import StorageFailed, StorageFull
 from raftd.storage.snapshot_files import SnapshotWriter
 from raftd.storage.writer_thread import DurableLog, StorageThread
-from tests.raftd.storage.logs import FIRST, GENESIS, SEGMENT_BYTES, content, entry, make_log, reopen
+from tests.raftd.storage.logs import BOOTSTRAP, FIRST, SEGMENT_BYTES, content, entry, make_log, reopen
 from tests.raftd.storage.memory import MemoryLog
 from tests.support.waiting import wait_until
 from tests.verification.sim.disk import SimulatedDisk
@@ -24,7 +24,7 @@ class GatedLog(MemoryLog):
     """A log whose writes block until the test releases them."""
 
     def __init__(self) -> None:
-        super().__init__(FIRST, [GENESIS])
+        super().__init__(FIRST, [BOOTSTRAP])
         self.writing = threading.Semaphore(0)
         self.permits = threading.Semaphore(0)
         self.writes: list[tuple[HardState | None, list[int], bool]] = []
@@ -137,7 +137,7 @@ def test_a_held_back_commit_is_written_when_the_log_is_idle() -> None:
 
 
 def test_a_broken_invariant_is_reported_as_a_failure() -> None:
-    with running(MemoryLog(FIRST, [GENESIS])) as (thread, host):
+    with running(MemoryLog(FIRST, [BOOTSTRAP])) as (thread, host):
         thread.submit(1, None, [entry(5)], True)
         wait_until(lambda: host.failures, 10, "the failure")
     assert host.done == []
@@ -148,7 +148,7 @@ class FullLog(MemoryLog):
     """A log whose disk is full until the test clears ``full``."""
 
     def __init__(self) -> None:
-        super().__init__(FIRST, [GENESIS])
+        super().__init__(FIRST, [BOOTSTRAP])
         self.full = True
         self.tries = 0
         self.closed = False
@@ -176,7 +176,7 @@ def test_on_a_full_disk_submissions_wait_in_order() -> None:
         log.full = False
         wait_until(lambda: host.done and host.done[-1] == 2, 10, "both are written")
         wait_until(lambda: host.full == [True, False], 10, "there is room again")
-    assert content(log.recovered()).entries == (GENESIS, entry(2), entry(3))
+    assert content(log.recovered()).entries == (BOOTSTRAP, entry(2), entry(3))
     assert not host.failures
 
 

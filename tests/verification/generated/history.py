@@ -75,7 +75,7 @@ from raftd.wire.stream import MAX_MESSAGE_BYTES
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.histories import SMALL, Entry, Historian, play, reread
 from tests.raftd.scheduler.world import (
-    GENESIS,
+    BOOTSTRAP,
     INVITE_WORKERS,
     KINDS,
     START_MS,
@@ -192,7 +192,7 @@ class GeneratedHistory:
         self.accepted: set[tuple[type, str]] = set()
         self._random = Random(f"generated {seed}")
         self._machine = StateMachine(State(self._random.choice(_SETTINGS)))
-        self._machine.apply_genesis(1, GENESIS)
+        self._machine.apply_bootstrap(1, BOOTSTRAP)
         self._state = self._machine.state
         self._replica = self._from_snapshot()
         self._historian = Historian(seed)

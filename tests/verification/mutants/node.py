@@ -412,7 +412,7 @@ MUTANTS = (
             Edit(
                 NODE_SNAPSHOTS,
                 "snapshot.configuration, snapshot, members)",
-                "Configuration(tuple(member.store_id for member in state.genesis.members)), snapshot, members)",
+                "Configuration(tuple(member.store_id for member in state.bootstrap.members)), snapshot, members)",
             ),
         ),
         checks=DEFAULT_CHECKS,

@@ -55,7 +55,7 @@ from tests.verification.sim.disk import SimulatedDisk
 from tests.verification.sim.executor import KINDS, Supervisor
 from tests.verification.sim.loop import Process, sleep
 from tests.verification.sim.network import AttachPipe, Host
-from tests.verification.sim.plan import CLUSTER_ID, DATA_DIR, Plan, genesis_entry, node_name
+from tests.verification.sim.plan import CLUSTER_ID, DATA_DIR, Plan, bootstrap_entry, node_name
 from tests.verification.sim.settings_operator import initial_labels
 from tests.verification.sim.slots import SimulatedPool
 from tests.verification.sim.storage import CheckedLog, DurableState, SteppedStorage, UnsyncedWrite
@@ -531,7 +531,7 @@ class Machine:
         """Called in the middle of the next write."""
         self.disk_errno: dict[str, int] = {}
         hard_state = HardState(0, 0, 0) if joins else HardState(1, 0, 1)
-        entries = [] if joins else [genesis_entry(world.plan)]
+        entries = [] if joins else [bootstrap_entry(world.plan)]
         init_directory(
             DATA_DIR,
             Identity(CLUSTER_ID, store_id, self.name),

@@ -11,9 +11,9 @@ from random import Random
 
 from msgspec import structs
 
-from raftd.codec.entries import encode_genesis
+from raftd.codec.entries import encode_bootstrap
 from raftd.raft.types import Config, Entry, EntryType
-from raftd.scheduler.state.members import Genesis, Member
+from raftd.scheduler.state.members import Bootstrap, Member
 from raftd.spec.settings import Settings
 
 CLUSTER_ID = 0xC1
@@ -325,7 +325,7 @@ def node_name(store_id: int) -> str:
     return f"n{store_id}"
 
 
-def genesis_entry(plan: Plan) -> Entry:
+def bootstrap_entry(plan: Plan) -> Entry:
     """Return the bootstrap entry, which is identical on every node."""
     members = tuple(Member(node_name(store), store, f"{node_name(store)}:1") for store in plan.voters)
-    return Entry(1, 1, EntryType.CONFIGURATION, encode_genesis(Genesis(CLUSTER_ID, 1, members)))
+    return Entry(1, 1, EntryType.CONFIGURATION, encode_bootstrap(Bootstrap(CLUSTER_ID, 1, members)))

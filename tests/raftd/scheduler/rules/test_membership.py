@@ -21,11 +21,11 @@ from raftd.scheduler.state.replies import (
 from raftd.scheduler.validation.membership import validate_changes
 from raftd.spec.records import BlobRef
 from tests.raftd.scheduler import invariants
-from tests.raftd.scheduler.world import GENESIS, SchedulerWorld, registration
+from tests.raftd.scheduler.world import BOOTSTRAP, SchedulerWorld, registration
 
 ADD_VOTER, ADD_LEARNER, REMOVE = MembershipChangeKind
 BLOB = BlobRef("ab" * 32, 7)
-FOUNDERS = frozenset(member.store_id for member in GENESIS.members)
+FOUNDERS = frozenset(member.store_id for member in BOOTSTRAP.members)
 
 
 def learner(

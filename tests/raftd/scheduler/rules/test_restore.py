@@ -7,14 +7,14 @@ from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.rules.blob_records import is_missing_from_backup
 from raftd.scheduler.rules.restore import SKIPPED_IDS
 from raftd.scheduler.state.commands import Invite, NameBlob, RecordBlob, SetSettings
-from raftd.scheduler.state.members import Genesis, Member
+from raftd.scheduler.state.members import Bootstrap, Member
 from raftd.scheduler.state.model import AttemptOutcome, Eligibility, Health, StopReason, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
 from raftd.spec.records import BlobRef
 from tests.raftd.codec.formats import previous_format
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
-NEW = Genesis(0xC2, 7, (Member("n1", 1, "h:1"), Member("n2", 2, "h:2")))
+NEW = Bootstrap(0xC2, 7, (Member("n1", 1, "h:1"), Member("n2", 2, "h:2")))
 
 
 def restore(world: SchedulerWorld, stored_blobs: tuple[str, ...] = ()) -> SchedulerWorld:

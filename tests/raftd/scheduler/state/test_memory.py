@@ -13,7 +13,7 @@ from raftd.scheduler.state.commands import Batch, Command, Header, Occupy, Submi
 from raftd.scheduler.state.model import AttemptOutcome, TaskSpec
 from raftd.scheduler.state.replies import Occupied, Reply
 from raftd.spec.arrays import ArraySpec
-from tests.raftd.scheduler.world import GENESIS, START_MS, registration, submission
+from tests.raftd.scheduler.world import BOOTSTRAP, START_MS, registration, submission
 
 TASKS = 4_000
 SLOTS = 100
@@ -50,7 +50,7 @@ def test_the_memory_of_a_task_is_limited_and_smaller_after_its_end(
 ) -> None:
     monkeypatch.setattr(tables, "_MAX_DECODED_PENDING", 0)  # measure what each task needs if there are many
     machine = StateMachine()
-    machine.apply_genesis(1, GENESIS)
+    machine.apply_bootstrap(1, BOOTSTRAP)
 
     def apply(commands: list[Command]) -> tuple[Reply, ...]:
         index = machine.applied_index + 1
