@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from raftd.raft.types import NodeId
 from raftd.scheduler.rules.state_machine import StateMachine
-from raftd.scheduler.state.members import Standing
+from raftd.scheduler.state.members import MemberStatus
 from raftd.scheduler.state.replicated import State
 from raftd.transport.channels import RemoteNode
 
@@ -53,7 +53,7 @@ def list_members(state: State) -> tuple[MemberView, ...]:
                 member.store_id,
                 address,
                 member.voter,
-                member.standing is Standing.LEAVING,
+                member.status is MemberStatus.LEAVING,
                 member.promote,
                 member.replaces,
                 member.by,

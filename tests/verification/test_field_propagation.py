@@ -125,9 +125,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     model.BlobName: {"name digest removed": STORAGE_STEPS},
     model.Invitation: {"name role token_digest expires_at_ms revoked": STORAGE_STEPS},
     model.Keys: {"trusted new removed_count": STORAGE_STEPS},
-    members.MemberRecord: {
-        "name store_id address standing promote replaces by decommissioning": STORAGE_STEPS
-    },
+    members.MemberRecord: {"name store_id address status promote replaces by decommissioning": STORAGE_STEPS},
     members.Bootstrap: {"cluster_id epoch members": f"log {STORAGE_STEPS}"},
     members.Member: {"name store_id address voter": f"log {STORAGE_STEPS}"},
 }
@@ -462,7 +460,7 @@ PLAIN: dict[type, Any] = {
     model.Invitation: model.Invitation("anna", "operator", b"digest"),
     model.PendingRetry: model.PendingRetry("r", None, "anna", 0, (1,)),
     model.Keys: model.Keys(),
-    members.MemberRecord: members.MemberRecord("n1", 1, "a:1", members.Standing.VOTER),
+    members.MemberRecord: members.MemberRecord("n1", 1, "a:1", members.MemberStatus.VOTER),
     members.Bootstrap: BOOTSTRAP,
     members.Member: MEMBER,
 }

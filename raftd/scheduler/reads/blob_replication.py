@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sized
 from typing import NamedTuple
 
-from raftd.scheduler.state.members import Standing
+from raftd.scheduler.state.members import MemberStatus
 from raftd.scheduler.state.model import Health
 from raftd.scheduler.state.model.blobs import ReplicaSet
 from raftd.scheduler.state.replicated import State
@@ -21,7 +21,7 @@ def quorum_size(voters: Sized) -> int:
 
 def remaining_voters(state: State) -> list[str]:
     """Return the voter names, excluding voters whose removal is already in the log."""
-    return [member.name for member in state.members if member.standing is Standing.VOTER]
+    return [member.name for member in state.members if member.status is MemberStatus.VOTER]
 
 
 def next_voters(state: State) -> list[str]:
@@ -31,7 +31,7 @@ def next_voters(state: State) -> list[str]:
         member.name
         for member in state.members
         if not member.decommissioning
-        and (member.standing is Standing.VOTER or member.replaces in decommissioning)
+        and (member.status is MemberStatus.VOTER or member.replaces in decommissioning)
     ]
 
 

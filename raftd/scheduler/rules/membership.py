@@ -15,7 +15,7 @@ from raftd.scheduler.state.commands import (
     MembershipChangeKind,
     SetDecommissioning,
 )
-from raftd.scheduler.state.members import Bootstrap, MemberRecord, Standing
+from raftd.scheduler.state.members import Bootstrap, MemberRecord, MemberStatus
 from raftd.scheduler.state.model import Eligibility, Health, NodeRole
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Affected, MembersChanged, NodeChange, Reply
@@ -28,7 +28,7 @@ def add_initial_members(ctx: ApplyContext, bootstrap: Bootstrap) -> None:
             member.name,
             member.store_id,
             member.address,
-            Standing.VOTER if member.voter else Standing.LEARNER,
+            MemberStatus.VOTER if member.voter else MemberStatus.LEARNER,
         )
         for member in bootstrap.members
     )
@@ -48,11 +48,11 @@ def change_members(
     removed: list[MemberRecord] = []
     for member in _apply_changes(state.members, changes):
         if member.store_id in voters:
-            members.append(replace(member, standing=Standing.VOTER, promote=False, replaces=0))
+            members.append(replace(member, status=MemberStatus.VOTER, promote=False, replaces=0))
         elif member.store_id in learners:
-            members.append(replace(member, standing=Standing.LEARNER))
+            members.append(replace(member, status=MemberStatus.LEARNER))
         elif member.store_id in outgoing:
-            members.append(replace(member, standing=Standing.LEAVING, promote=False, replaces=0, by=actor))
+            members.append(replace(member, status=MemberStatus.LEAVING, promote=False, replaces=0, by=actor))
         else:
             removed.append(member)
     store_ids = {member.store_id for member in members}
@@ -65,7 +65,7 @@ def change_members(
     state.removed_stores |= {member.store_id for member in removed}
     for member in removed:
         # A leaving member is removed by a later entry, which does not record who requested the change.
-        ctx.by = member.by if member.standing is Standing.LEAVING else actor
+        ctx.by = member.by if member.status is MemberStatus.LEAVING else actor
         _retire_member(ctx, member)
     ctx.by = actor
     for member in state.members:
@@ -86,7 +86,7 @@ def _apply_changes(
             change.name if existing is None else existing.name,
             change.store_id,
             change.address if existing is None else existing.address,
-            Standing.LEARNER,
+            MemberStatus.LEARNER,
             change.promote,
             change.replaces,
             change.by if existing is None else existing.by,
@@ -139,5 +139,5 @@ def count_under_replicated_output(ctx: ApplyContext, command: CountUnderReplicat
 def _clear_handoffs(state: State) -> None:
     """Discard handoff results for members whose decommissioning was aborted or whose name has been reused."""
     for member in state.members:
-        if not member.decommissioning and member.standing is not Standing.LEAVING:
+        if not member.decommissioning and member.status is not MemberStatus.LEAVING:
             state.under_replicated_output.pop(member.name, None)

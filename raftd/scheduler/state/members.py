@@ -31,7 +31,7 @@ class Bootstrap(Record):
     members: tuple[Member, ...]
 
 
-class Standing(IntEnum):
+class MemberStatus(IntEnum):
     """A member's voting status in the current configuration."""
 
     VOTER = 1
@@ -52,7 +52,7 @@ class MemberRecord(Record):
     name: str
     store_id: int
     address: str
-    standing: Standing
+    status: MemberStatus
     promote: bool = False
     replaces: int = 0
     by: str = ""
@@ -61,7 +61,7 @@ class MemberRecord(Record):
     @property
     def voter(self) -> bool:
         """Whether the member votes, counting both halves of a joint configuration."""
-        return self.standing is not Standing.LEARNER
+        return self.status is not MemberStatus.LEARNER
 
     @property
     def role(self) -> NodeRole:

@@ -29,7 +29,7 @@ from raftd.blobs.ref import compute_ref
 from raftd.errors import PeerUnreachable, RaftdError
 from raftd.scheduler.reads import blob_replication
 from raftd.scheduler.state.commands import Command, RecordBlob
-from raftd.scheduler.state.members import MemberRecord, Standing
+from raftd.scheduler.state.members import MemberRecord, MemberStatus
 from raftd.scheduler.state.model import BlobRecord
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Reply
@@ -242,9 +242,9 @@ class FakeDirectory:
     def elect(self, *voters: str, **successors: str) -> None:
         """Set the voters, and the learners that will replace them, as in ``n4="n1"``. n4 has store id 4."""
         self.world.state.members = (
-            *(MemberRecord(name, int(name[1:]), name, Standing.VOTER) for name in voters),
+            *(MemberRecord(name, int(name[1:]), name, MemberStatus.VOTER) for name in voters),
             *(
-                MemberRecord(name, int(name[1:]), name, Standing.LEARNER, True, int(old[1:]))
+                MemberRecord(name, int(name[1:]), name, MemberStatus.LEARNER, True, int(old[1:]))
                 for name, old in successors.items()
             ),
         )

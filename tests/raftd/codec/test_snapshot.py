@@ -13,7 +13,7 @@ from raftd.base.reasons import MAX_REASON_CHARS
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import StorageError, UnknownFormat
 from raftd.scheduler.state.commands import SetPriority
-from raftd.scheduler.state.members import MemberRecord, Standing
+from raftd.scheduler.state.members import MemberRecord, MemberStatus
 from raftd.scheduler.state.model import Attempt, AttemptOutcome, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.spec.arrays import ArraySpec
@@ -75,7 +75,7 @@ MEMBERS = st.builds(
     st.text(max_size=70),
     st.integers(1, (1 << 64) - 1),
     st.text(max_size=70),
-    st.sampled_from(Standing),
+    st.sampled_from(MemberStatus),
     st.booleans(),
     st.integers(0, (1 << 64) - 1),
 )

@@ -19,7 +19,7 @@ from raftd.raft.ready import ProgressStatus, Status
 from raftd.raft.types import Configuration, Role
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind
-from raftd.scheduler.state.members import MemberRecord, Standing
+from raftd.scheduler.state.members import MemberRecord, MemberStatus
 from raftd.scheduler.state.replicated import State
 from tests.raftd.node.cluster import FakeDecommissioner
 from tests.support.waiting import eventually
@@ -67,7 +67,7 @@ class ScriptedLeader:
 async def checks_until_promotion(*answers: Status) -> int:
     """Return the number of checks until the learner was promoted."""
     state = State()
-    state.members = (MemberRecord("n4", 4, "h:4", Standing.LEARNER),)
+    state.members = (MemberRecord("n4", 4, "h:4", MemberStatus.LEARNER),)
     node = ScriptedLeader(*answers)
     member = SimpleNamespace(node=node, members=MemberDirectory(StateMachine(state), 1), client=None)
     membership = MembershipManager(
@@ -107,9 +107,9 @@ async def test_a_learner_replaces_a_member_only_after_its_blobs_are_copied(
     monkeypatch.setattr(member_changes, "DECOMMISSION_RETRY_S", 0)
     state = State()
     state.members = (
-        MemberRecord("n1", 1, "h:1", Standing.VOTER),
-        MemberRecord("n2", 2, "h:2", Standing.VOTER),
-        MemberRecord("n4", 4, "h:4", Standing.LEARNER, promote=True, replaces=2),
+        MemberRecord("n1", 1, "h:1", MemberStatus.VOTER),
+        MemberRecord("n2", 2, "h:2", MemberStatus.VOTER),
+        MemberRecord("n4", 4, "h:4", MemberStatus.LEARNER, promote=True, replaces=2),
     )
     node, upkeep = ScriptedLeader(), FakeDecommissioner()
     monkeypatch.setattr(node, "status", lambda: status(50, LEARNER))

@@ -29,7 +29,7 @@ from raftd.raft.types import Role, SoftState
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.rules.submit_batching import merge_submits
 from raftd.scheduler.state.commands import Cancel, Vacate
-from raftd.scheduler.state.members import MemberRecord, Standing
+from raftd.scheduler.state.members import MemberRecord, MemberStatus
 from raftd.scheduler.state.model import (
     AttemptOutcome,
     Eligibility,
@@ -393,8 +393,8 @@ def test_a_member_has_the_address_with_which_it_last_registered() -> None:
     assert members.all() == ()
     assert members.by_store_id(1) is None
     state.members = (
-        MemberRecord("n1", 1, "h:1", Standing.VOTER),
-        MemberRecord("n2", 2, "h:2", Standing.LEARNER, promote=True, replaces=1),
+        MemberRecord("n1", 1, "h:1", MemberStatus.VOTER),
+        MemberRecord("n2", 2, "h:2", MemberStatus.LEARNER, promote=True, replaces=1),
     )
     assert [(m.name, m.address, m.voter) for m in members.all()] == [
         ("n1", "h:1", True),

@@ -16,7 +16,7 @@ from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.member_directory import MemberDirectory
 from raftd.node.membership_monitor import MembershipMonitor
 from raftd.scheduler.rules.state_machine import StateMachine
-from raftd.scheduler.state.members import MemberRecord, Standing
+from raftd.scheduler.state.members import MemberRecord, MemberStatus
 from raftd.scheduler.state.model import Eligibility, Health, Node, NodeRole
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import MembersChanged
@@ -59,7 +59,7 @@ class MonitorHarness:
         """Apply a membership change."""
         stores = [int(name[1:]) for name in names]
         self.state.members = tuple(
-            MemberRecord(name, store, f"h:{store}", Standing.VOTER)
+            MemberRecord(name, store, f"h:{store}", MemberStatus.VOTER)
             for name, store in zip(names, stores, strict=True)
         )
         self.state.removed_stores |= removed

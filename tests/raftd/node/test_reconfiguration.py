@@ -34,7 +34,7 @@ from raftd.scheduler.state.commands import (
     Submit,
     SubmitGraph,
 )
-from raftd.scheduler.state.members import Standing
+from raftd.scheduler.state.members import MemberStatus
 from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replies import Accepted
 from raftd.storage.errors import CorruptStore, StorageFull
@@ -215,8 +215,8 @@ async def add(cluster: MemberCluster, store_id: int, **options: Any) -> Member:
     return member
 
 
-def standing(member: Member) -> dict[str, Standing]:
-    return {record.name: record.standing for record in member.state.members}
+def status(member: Member) -> dict[str, MemberStatus]:
+    return {record.name: record.status for record in member.state.members}
 
 
 async def wait_for_voters(cluster: MemberCluster, *names: str) -> None:
@@ -224,7 +224,8 @@ async def wait_for_voters(cluster: MemberCluster, *names: str) -> None:
 
     def agreed() -> bool:
         return all(
-            {name for name, where in standing(member).items() if where is not Standing.LEARNER} == set(names)
+            {name for name, where in status(member).items() if where is not MemberStatus.LEARNER}
+            == set(names)
             for member in cluster.members
             if member.name in names
         )
@@ -259,9 +260,9 @@ async def test_a_learner_stays_one_until_it_is_promoted() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         learner = await add(cluster, 2, learner=True)
-        await eventually(lambda: "n2" in standing(learner), 20, "it has the log")
+        await eventually(lambda: "n2" in status(learner), 20, "it has the log")
         await submit_many(cluster, "r", 3)
-        assert standing(leader)["n2"] is Standing.LEARNER
+        assert status(leader)["n2"] is MemberStatus.LEARNER
         with pytest.raises(InvalidChange, match="learner n2 cannot be the leader"):
             await leader.membership.transfer("n2", timeout=10)
         await leader.membership.promote("n2", timeout=10)
@@ -295,7 +296,7 @@ async def test_a_member_is_not_replaced_while_it_has_the_only_copy_of_a_blob() -
         await eventually(lambda: upkeep.rejected_count > 1, 20, "the leader tries to promote n7")
         with pytest.raises(InvalidChange):
             await leader.membership.promote("n7", timeout=10)
-        assert standing(leader)[old] is Standing.VOTER
+        assert status(leader)[old] is MemberStatus.VOTER
         upkeep.sole_locations.clear()
         await wait_for_voters(cluster, leader.name, other, "n7")
 
@@ -325,7 +326,7 @@ async def test_a_change_that_cannot_be_appended_is_refused_with_its_reason() -> 
         leader = await cluster.leader()
         await submit_many(cluster, "r", 1)
         other = next(one.store_id for one in cluster.members if one is not leader)
-        before, change = standing(leader), leader.node.change_membership
+        before, change = status(leader), leader.node.change_membership
         removal = MembershipChange(MembershipChangeKind.REMOVE, other)
         with pytest.raises(DeadlineExceeded):
             await change([removal], timeout=0)
@@ -337,7 +338,7 @@ async def test_a_change_that_cannot_be_appended_is_refused_with_its_reason() -> 
         leader.node.transfer_leadership(other)
         with pytest.raises(NoLeader, match="transfer in progress"):
             await change([removal], timeout=60)
-        assert standing(leader) == before
+        assert status(leader) == before
 
 
 async def test_a_second_membership_change_waits_for_the_first() -> None:
@@ -353,7 +354,7 @@ async def test_a_second_membership_change_waits_for_the_first() -> None:
         done = [result for result in results if isinstance(result, int)]
         assert done
         assert all(isinstance(result, int | ChangePending) for result in results)
-        assert len([name for name in standing(leader) if name in ("n6", "n7", "n8")]) == len(done)
+        assert len([name for name in status(leader) if name in ("n6", "n7", "n8")]) == len(done)
         repeated = await leader.membership.add("n6", 6, "h:6", learner=True, replaces="", timeout=10)
         assert repeated >= done[0], "a repeated request gets the lost answer"
 

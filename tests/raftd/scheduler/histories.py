@@ -63,7 +63,7 @@ from raftd.scheduler.state.commands import (
     Vacate,
     Variant,
 )
-from raftd.scheduler.state.members import Standing
+from raftd.scheduler.state.members import MemberStatus
 from raftd.scheduler.state.model import (
     AttemptOutcome,
     Condition,
@@ -187,10 +187,10 @@ def play(machine: StateMachine, index: int, entry: Entry) -> ApplyResult:
     after = entry.after
     voters, learners = frozenset(after.voters), frozenset(after.learners)
     outcome = machine.apply_conf_change(index, entry.changes, voters, learners, frozenset(after.outgoing))
-    standings = {member.store_id: member.standing for member in machine.state.members}
+    standings = {member.store_id: member.status for member in machine.state.members}
     assert standings.keys() == set(after.members())
-    assert {store for store, standing in standings.items() if standing is Standing.VOTER} == voters
-    assert {store for store, standing in standings.items() if standing is Standing.LEARNER} == learners
+    assert {store for store, status in standings.items() if status is MemberStatus.VOTER} == voters
+    assert {store for store, status in standings.items() if status is MemberStatus.LEARNER} == learners
     return outcome
 
 

@@ -12,7 +12,7 @@ from itertools import pairwise
 
 from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler.state.indexes import Indexes, blob_key, referenced_blobs, task_key
-from raftd.scheduler.state.members import Standing
+from raftd.scheduler.state.members import MemberStatus
 from raftd.scheduler.state.model import Eligibility, Health, Node, RequestRecord, Task, TaskState
 from raftd.scheduler.state.name_index import NameIndex
 from raftd.scheduler.state.replicated import State
@@ -636,12 +636,12 @@ def members_stand(state: State) -> None:
 
     A member's role also matches its record in ``state.nodes``.
     """
-    standings = {member.store_id: member.standing for member in state.members}
-    votes = not standings or Standing.VOTER in standings.values()
+    standings = {member.store_id: member.status for member in state.members}
+    votes = not standings or MemberStatus.VOTER in standings.values()
     _require(votes, "MembersStand", "there is no voter: {}", state.members)
     for member in state.members:
         waits = member.promote or member.replaces
-        _require(not waits or member.standing is Standing.LEARNER, "MembersStand", "{} waits", member)
+        _require(not waits or member.status is MemberStatus.LEARNER, "MembersStand", "{} waits", member)
         known = not member.replaces or member.replaces in standings.keys() - {member.store_id}
         _require(known, "MembersStand", "{} replaces nobody", member)
     for node in state.nodes.values():

@@ -13,7 +13,7 @@ from raftd.base.formats import FORMAT
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.rules.state_machine import OutOfOrder, StateMachine
 from raftd.scheduler.state.commands import Batch, OccupyNew, Purge, SetSettings
-from raftd.scheduler.state.members import Standing
+from raftd.scheduler.state.members import MemberStatus
 from raftd.scheduler.state.model import AttemptOutcome, BlobRecord, Condition, Dependency, NodeRole, TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import MembersChanged, Rejection
@@ -243,7 +243,7 @@ def test_histories_reach_every_case_of_a_membership_change() -> None:
             for reply in outcome.replies:
                 refused |= {reply.code} if isinstance(reply, Rejection) else set()
             if isinstance(entry, Change):
-                seen |= {f"is {member.standing.name.lower()}" for member in state.members}
+                seen |= {f"is {member.status.name.lower()}" for member in state.members}
                 seen |= {"replaces" for member in state.members if member.replaces}
             for effect in outcome.effects:
                 if isinstance(effect, MembersChanged) and effect.removed:
@@ -369,7 +369,7 @@ def _let_a_removed_node_take_work(state: State) -> None:
 
 
 def _leave_no_voter(state: State) -> None:
-    state.members = tuple(replace(member, standing=Standing.LEARNER) for member in state.members)
+    state.members = tuple(replace(member, status=MemberStatus.LEARNER) for member in state.members)
 
 
 def _let_a_voter_wait(state: State) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from raftd.scheduler.state.indexes import blob_key
-from raftd.scheduler.state.members import Standing
+from raftd.scheduler.state.members import MemberStatus
 from raftd.scheduler.state.model import BlobRecord
 from raftd.scheduler.state.replicated import State
 from tests.verification.sim.plan import REPLICA_FAULTS
@@ -46,7 +46,7 @@ class BlobInvariants:
 
     def on_applied(self, state: State) -> None:
         """Check the state after the latest entry."""
-        voters = {member.name for member in state.members if member.standing is Standing.VOTER}
+        voters = {member.name for member in state.members if member.status is MemberStatus.VOTER}
         for name in sorted(self._voters - voters):
             self._check_handoff(name, voters)
         self._voters, self.records = voters, list(state.blobs.values())

@@ -10,7 +10,7 @@ from random import Random
 from typing import TYPE_CHECKING, cast
 
 from raftd.errors import RaftdError
-from raftd.scheduler.state.members import MemberRecord, Standing
+from raftd.scheduler.state.members import MemberRecord, MemberStatus
 from tests.verification.sim.network import Host
 
 if TYPE_CHECKING:
@@ -55,9 +55,9 @@ class Operator:
         """Return whether this is a voter whose loss leaves a quorum, regardless of pending changes."""
         machines = [machine for machine in self._world.machines if not machine.retired]
         views = {host.state.members for host in self._world.hosts}
-        voters = {member.name for member in self._members() if member.standing is Standing.VOTER}
+        voters = {member.name for member in self._members() if member.status is MemberStatus.VOTER}
         is_settled = len(views) == 1 and all(machine.up for machine in machines)
-        is_joint = any(member.standing is Standing.LEAVING for member in self._members())
+        is_joint = any(member.status is MemberStatus.LEAVING for member in self._members())
         return is_settled and not is_joint and name in voters and len(voters - self._being_removed) >= 3
 
     def snapshot(self) -> None:

@@ -7,7 +7,7 @@ from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.rules.blob_records import find_blob
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import MembershipChange, MembershipChangeKind, RecordBlob
-from raftd.scheduler.state.members import MemberRecord, Standing
+from raftd.scheduler.state.members import MemberRecord, MemberStatus
 from raftd.scheduler.state.model import AttemptOutcome, Eligibility, NodeRole, TaskState
 from raftd.scheduler.state.replies import (
     Lost,
@@ -69,8 +69,8 @@ class MembershipWorld:
         return told
 
     @property
-    def standing(self) -> dict[str, Standing]:
-        return {member.name: member.standing for member in self.world.state.members}
+    def status(self) -> dict[str, MemberStatus]:
+        return {member.name: member.status for member in self.world.state.members}
 
 
 def record(world: SchedulerWorld, names: tuple[str, ...]) -> None:
@@ -95,17 +95,17 @@ def rejection_code(members: MembershipWorld, *changes: MembershipChange) -> str:
 
 def test_the_founders_are_the_first_members() -> None:
     members = MembershipWorld()
-    assert members.standing == dict.fromkeys(("n1", "n2", "n3", "n4", "n5"), Standing.VOTER)
+    assert members.status == dict.fromkeys(("n1", "n2", "n3", "n4", "n5"), MemberStatus.VOTER)
 
 
 def test_a_learner_is_added_and_promoted() -> None:
     members = MembershipWorld()
     members.change(learner(promote=True), learners=frozenset({6}))
     record = members.world.state.members[-1]
-    assert record == MemberRecord("n6", 6, "127.0.0.1:7006", Standing.LEARNER, promote=True)
+    assert record == MemberRecord("n6", 6, "127.0.0.1:7006", MemberStatus.LEARNER, promote=True)
     assert not record.voter
     members.change(voter(), voters=FOUNDERS | {6})
-    assert members.world.state.members[-1] == MemberRecord("n6", 6, "127.0.0.1:7006", Standing.VOTER)
+    assert members.world.state.members[-1] == MemberRecord("n6", 6, "127.0.0.1:7006", MemberStatus.VOTER)
 
 
 def test_a_replaced_voter_is_removed_with_the_joint_configuration() -> None:
@@ -114,11 +114,11 @@ def test_a_replaced_voter_is_removed_with_the_joint_configuration() -> None:
     after = FOUNDERS - {2} | {6}
     told = members.change(voter(), removal(2), voters=after, outgoing=FOUNDERS)
     assert not told.removed
-    assert members.standing["n2"] is Standing.LEAVING
+    assert members.status["n2"] is MemberStatus.LEAVING
     assert members.world.state.members[1].voter, "it still votes in the previous configuration"
     told = members.change(voters=after)
     assert [member.name for member in told.removed] == ["n2"]
-    assert "n2" not in members.standing
+    assert "n2" not in members.status
     assert members.world.state.removed_stores == {2}
     assert rejection_code(members, learner(2, "n2", "127.0.0.1:7002")) == "store_removed"
 
@@ -126,7 +126,7 @@ def test_a_replaced_voter_is_removed_with_the_joint_configuration() -> None:
 def test_a_demoted_voter_stays_as_a_learner() -> None:
     members = MembershipWorld()
     members.change(MembershipChange(ADD_LEARNER, 3), voters=FOUNDERS - {3}, learners=frozenset({3}))
-    assert members.standing["n3"] is Standing.LEARNER
+    assert members.status["n3"] is MemberStatus.LEARNER
     assert not members.world.state.removed_stores
 
 
