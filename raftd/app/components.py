@@ -70,7 +70,7 @@ class NodeComponents:
         self.exit_stack = AsyncExitStack()
         self._tasks = BackgroundTasks(fatal)
         self.started_at_ms = time.time_ns() // 1_000_000
-        self.local = (load_worker if identity.worker else load_member)(config, identity, directory.start)
+        self.local = (load_worker if identity.worker else load_member)(config, identity, directory.start_id)
         self.registry = registry.load()
         self._allow = self.registry.opt_in_kinds if ALLOW_ALL in config.allow else config.allow
         self.registry.check_allowed(self._allow)
@@ -91,7 +91,7 @@ class NodeComponents:
             ExecutorConfig(
                 node=config,
                 store_id=local.store_id,
-                start=local.start,
+                start_id=local.start_id,
                 name=local.name,
                 role=role,
                 kinds=self.registry.offered(self._allow),

@@ -49,11 +49,11 @@ MAX_SLEEP_S = 30.0
 JOIN_TIMEOUT_MS = 30_000
 
 
-def load_member(config: NodeConfig, identity: Identity, start: int = 0) -> LocalNode:
+def load_member(config: NodeConfig, identity: Identity, start_id: int = 0) -> LocalNode:
     """Return a member's network identity, with a freshly issued certificate.
 
     Args:
-        start: a random id for this process start, or 0 if peers need not detect restarts.
+        start_id: a random id for this process start, or 0 if peers need not detect restarts.
     """
     cluster_id, store_id = identity.cluster_id, identity.store_id
     join_file = reload_join_file(config, cluster_id)
@@ -61,10 +61,10 @@ def load_member(config: NodeConfig, identity: Identity, start: int = 0) -> Local
     tls = TlsConfig(keys.certificate, create_identity(config, keys, CertificateSubject(store_id, cluster_id)))
     tokens = {key_id(key.certificate): key.token for key in keys.keys.values()}
     tokens[tls.keys[0]] = join_file.token
-    return LocalNode(cluster_id, store_id, identity.name, tls, tokens, config.address, start)
+    return LocalNode(cluster_id, store_id, identity.name, tls, tokens, config.address, start_id)
 
 
-def load_worker(config: NodeConfig, identity: Identity, start: int) -> LocalNode:
+def load_worker(config: NodeConfig, identity: Identity, start_id: int) -> LocalNode:
     """Return a worker's network identity, using the credentials stored by ``accept_invitation``."""
     path = str(config.data_dir)
     return LocalNode(
@@ -73,7 +73,7 @@ def load_worker(config: NodeConfig, identity: Identity, start: int) -> LocalNode
         identity.name,
         TlsConfig(read_trusted(path), read_certificate(path)),
         address=config.address,
-        start=start,
+        start_id=start_id,
     )
 
 

@@ -87,7 +87,9 @@ class MemberServer:
         self._initial = load_initial_state(directory)
         self._machine = StateMachine(self._initial.state)
         self._network = Network(
-            replace(common.local, start_history=directory.starts.own_nonces), self._incarnation, common.faults
+            replace(common.local, start_history=directory.starts.own_start_ids),
+            self._incarnation,
+            common.faults,
         )
         self._members = MemberDirectory(self._machine, common.local.store_id, self._network.remote)
         self._trace = None if config.trace is None else TraceWriter(config.trace, self._node_name)

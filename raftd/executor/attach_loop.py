@@ -357,7 +357,7 @@ class AttachLoop:
             address=config.node.address,
             running=tuple(sorted(self._attempts.tokens())),
             pid=os.getpid(),
-            start=config.start,
+            start_id=config.start_id,
             secret=self._secret,
             temporary=config.node.temporary,
             remaining_ms=config.node.shutdown_at_ms and max(1, config.node.shutdown_at_ms - self._clock()),

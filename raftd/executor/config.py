@@ -29,7 +29,7 @@ class ExecutorConfig:
         store_id: the node's store id, used to tag every process that the executor spawns.
         role: voter, learner or worker.
         kinds: the supported task kinds. Other assignments are rejected.
-        start: a random per-process nonce. Two nonces for the same store id and incarnation tell the leader that the
+        start_id: a random per-process id. Two ids for the same store id and incarnation tell the leader that the
             data directory was duplicated.
         leftover_wait_ms: how long a program's descendants may outlive it.
         inline_result_bytes: the size limit for results that must be stored inline in the task record.
@@ -49,7 +49,7 @@ class ExecutorConfig:
     name: str
     role: str = "voter"
     kinds: tuple[str, ...] = ()
-    start: int = 0
+    start_id: int = 0
     leftover_wait_ms: int = 10_000
     inline_result_bytes: int = 4_096
     reported_result_bytes: int = 256 * 1024

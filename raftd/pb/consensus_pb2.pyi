@@ -534,17 +534,17 @@ class Receipt(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    KNOWN_START_FIELD_NUMBER: _builtins.int
-    known_start: _builtins.int
+    KNOWN_START_ID_FIELD_NUMBER: _builtins.int
+    known_start_id: _builtins.int
     """first receipt only: the caller's latest start id known to the receiver, or 0"""
     def __init__(
         self,
         *,
-        known_start: _builtins.int = ...,
+        known_start_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["known_start", b"known_start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["known_start_id", b"known_start_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -558,27 +558,27 @@ class PeerHeader(_message.Message):
 
     ADDRESS_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
-    START_FIELD_NUMBER: _builtins.int
-    SHOWN_START_FIELD_NUMBER: _builtins.int
+    START_ID_FIELD_NUMBER: _builtins.int
+    ECHOED_START_ID_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     """tells a joining node the leader's address"""
     incarnation: _builtins.int
     """the sender's current incarnation"""
-    start: _builtins.int
+    start_id: _builtins.int
     """the sender's start id"""
-    shown_start: _builtins.int
-    """echoes this stream's known_start if the sender's data directory contains it; else 0"""
+    echoed_start_id: _builtins.int
+    """echoes this stream's known_start_id if the sender's data directory contains it; else 0"""
     def __init__(
         self,
         *,
         address: _builtins.str = ...,
         incarnation: _builtins.int = ...,
-        start: _builtins.int = ...,
-        shown_start: _builtins.int = ...,
+        start_id: _builtins.int = ...,
+        echoed_start_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "incarnation", b"incarnation", "shown_start", b"shown_start", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "echoed_start_id", b"echoed_start_id", "incarnation", b"incarnation", "start_id", b"start_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4134,7 +4134,7 @@ class Hello(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     RUNNING_FIELD_NUMBER: _builtins.int
     PID_FIELD_NUMBER: _builtins.int
-    START_FIELD_NUMBER: _builtins.int
+    START_ID_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
@@ -4146,8 +4146,8 @@ class Hello(_message.Message):
     slots: _builtins.int
     address: _builtins.str
     pid: _builtins.int
-    start: _builtins.int
-    """a per-process nonce that distinguishes two processes using the same store"""
+    start_id: _builtins.int
+    """a per-process id that distinguishes two processes using the same store"""
     version: _builtins.str
     """raftd version"""
     format: _builtins.int
@@ -4179,7 +4179,7 @@ class Hello(_message.Message):
         address: _builtins.str = ...,
         running: _abc.Iterable[Global___FencingToken] | None = ...,
         pid: _builtins.int = ...,
-        start: _builtins.int = ...,
+        start_id: _builtins.int = ...,
         version: _builtins.str = ...,
         format: _builtins.int = ...,
         secret: _builtins.bytes = ...,
@@ -4188,7 +4188,7 @@ class Hello(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "format", b"format", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "pid", b"pid", "remaining_ms", b"remaining_ms", "role", b"role", "running", b"running", "secret", b"secret", "slots", b"slots", "start", b"start", "temporary", b"temporary", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "format", b"format", "incarnation", b"incarnation", "kinds", b"kinds", "labels", b"labels", "pid", b"pid", "remaining_ms", b"remaining_ms", "role", b"role", "running", b"running", "secret", b"secret", "slots", b"slots", "start_id", b"start_id", "temporary", b"temporary", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

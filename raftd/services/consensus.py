@@ -61,12 +61,12 @@ class ConsensusService(MemberService, ConsensusServicer):
         )
         # Capture the known start before the sender builds its headers from its data directory. A header without this
         # start then proves a stale directory, rather than a delayed message.
-        known_start = self._latest_start(sender.node, sender.store_id)
-        await respond(context, pb.Receipt(known_start=known_start.nonce))
+        known_start_id = self._latest_start(sender.node, sender.store_id)
+        await respond(context, pb.Receipt(known_start_id=known_start_id.start_id))
         batches = _with_receipts(request_iterator, context)
         try:
             async for batch in batches:
-                if not self._accept_start(sender, batch.header, known_start):
+                if not self._accept_start(sender, batch.header, known_start_id):
                     return
                 self._deliver(sender, batch)
                 # Streams stay open for days, so recheck that the sender has not been removed.
@@ -85,30 +85,30 @@ class ConsensusService(MemberService, ConsensusServicer):
         finally:
             self._member.network.connection_lost(sender.store_id)
 
-    def _accept_start(self, sender: Principal, header: pb.PeerHeader, known_start: Start) -> bool:
+    def _accept_start(self, sender: Principal, header: pb.PeerHeader, known_start_id: Start) -> bool:
         """Record the sender's start, or reject the sender if its data directory is a copy.
 
         Return False if another start of the store has been seen since the RPC began. A sender that is still alive then
         reconnects and must present that start.
 
         Args:
-            known_start: the start that the sender must present: the latest one when the RPC began.
+            known_start_id: the start that the sender must present: the latest one when the RPC began.
         """
         if sender.store_id == self._member.local.store_id:
             self._admission.reject(
                 f"{sender.node} uses the same store as this node ({hex_id(sender.store_id)}): a data "
                 "directory was copied"
             )
-        if _is_missing_start(header, known_start):
+        if _is_missing_start(header, known_start_id):
             self._admission.reject_stale_copy(
                 f"the data directory of {_describe(sender)} at {header.address} is a stale copy or was "
                 f"recreated: {self._member.local.name} has seen another start (incarnation "
-                f"{known_start.incarnation})"
+                f"{known_start_id.incarnation})"
             )
         if _is_missing_start(header, self._latest_start(sender.node, sender.store_id)):
             return False
         try:
-            self._starts.record(sender.store_id, Start(header.incarnation, header.start))
+            self._starts.record(sender.store_id, Start(header.incarnation, header.start_id))
         except StorageFailed as error:
             # Do not respond without a durable record, or a restart would lose track of this start.
             message = (
@@ -191,7 +191,7 @@ class ConsensusService(MemberService, ConsensusServicer):
         """Return a store's latest start, whether observed directly or registered in the log."""
         seen, node = self._starts.latest(store_id), self._member.state.nodes.get(name)
         applied = node.incarnation if node is not None and node.store_id == store_id else 0
-        return Start(max(seen.incarnation, applied, self._recovered.get(store_id, 0)), seen.nonce)
+        return Start(max(seen.incarnation, applied, self._recovered.get(store_id, 0)), seen.start_id)
 
 
 async def _with_receipts(
@@ -224,7 +224,10 @@ def _is_missing_start(header: pb.PeerHeader, start: Start) -> bool:
 
     Incarnations are compared as well, because the log does not record start numbers.
     """
-    return start.nonce not in (0, header.start, header.shown_start) or header.incarnation < start.incarnation
+    return (
+        start.start_id not in (0, header.start_id, header.echoed_start_id)
+        or header.incarnation < start.incarnation
+    )
 
 
 def _parse_announcement(chunk: pb.SnapshotChunk) -> InstallSnapshot:

@@ -5,7 +5,7 @@
     DATA/lock               flocked by the owning process; contains its pid
     DATA/identity.json      cluster id, store id and node name; written last during initialisation
     DATA/incarnation.json   the incarnation, the directory's inodes and a clean-shutdown flag; required at startup
-    DATA/own-starts.json    the nonce of every start of this store
+    DATA/own-starts.json    the id of every start of this store
     DATA/starts.json        the latest known start of every other store
     DATA/tombstone.json     exists if the cluster has permanently banned this store; contains the reason
     DATA/log/               the write-ahead log
@@ -163,7 +163,7 @@ class OpenDirectory:
 
     Attributes:
         incarnation: a persistent counter that increases with every start.
-        start: a nonce that identifies this start.
+        start_id: a random id that identifies this start.
     """
 
     def __init__(self, fs: FileSystem, path: str, lock: Lock, identity: Identity, incarnation: int) -> None:
@@ -175,7 +175,7 @@ class OpenDirectory:
         self.path = path
         self.identity = identity
         self.incarnation = incarnation
-        self.start = secrets.randbits(64)
+        self.start_id = secrets.randbits(64)
 
     def next_incarnation(self) -> int:
         """Durably increment the incarnation and return it. Raises ``StorageFailed``, ``StoreTombstoned``."""
@@ -308,7 +308,7 @@ class DataDirectory(OpenDirectory):
                     directory._compact(kept_entries, kept_bytes)
                 log.allocate_mark()
                 # The start must be durable before the node votes or acknowledges anything.
-                directory.starts.record_start(directory.start)
+                directory.starts.record_start(directory.start_id)
                 # This also fsyncs the directory, which persists any entries that an earlier process left unsynced.
                 directory.next_incarnation()
                 cleanup.pop_all()

@@ -1,6 +1,6 @@
 """The start history, which detects a data directory that was rolled back to a stale copy.
 
-Every start of a store is identified by a nonce. ``own-starts.json`` lists all of this store's nonces, each persisted
+Every start of a store is identified by a random id. ``own-starts.json`` lists all of this store's ids, each persisted
 before it appears in a message. ``starts.json`` holds each peer's latest start, persisted before any message from that
 start is handled. The original directory therefore contains every start that any member has seen. A directory that is
 missing one is stale, no matter how often it is restarted (see docs/internals/raft.md).
@@ -24,11 +24,11 @@ class Start(NamedTuple):
 
     Attributes:
         incarnation: the highest incarnation seen; 0 if unknown.
-        nonce: the random id of the start; 0 if unknown.
+        start_id: the random id of the start; 0 if unknown.
     """
 
     incarnation: int = 0
-    nonce: int = 0
+    start_id: int = 0
 
 
 class StartHistory:
@@ -42,7 +42,7 @@ class StartHistory:
         OSError: a file cannot be read.
 
     Attributes:
-        own_nonces: maps the nonce of each of this store's starts to its first incarnation.
+        own_start_ids: maps the id of each of this store's starts to its first incarnation.
     """
 
     def __init__(self, fs: FileSystem, directory: str, incarnation: int) -> None:
@@ -50,24 +50,24 @@ class StartHistory:
         self._directory = directory
         self._incarnation = incarnation
         self._incarnations = self._read(STARTS_FILE, "starts")
-        self._nonces = self._read(STARTS_FILE, "numbers")
+        self._start_ids = self._read(STARTS_FILE, "start_ids")
         # Ignore starts with a higher incarnation. Either they crashed before sending anything, or a copy without this
         # file was restored over the directory, and they do not match the other files.
         starts = self._read(OWN_STARTS_FILE, "starts")
-        self.own_nonces = {nonce: first for nonce, first in starts.items() if first <= incarnation}
+        self.own_start_ids = {start_id: first for start_id, first in starts.items() if first <= incarnation}
 
-    def record_start(self, nonce: int) -> None:
+    def record_start(self, start_id: int) -> None:
         """Persist a start of this store. Call this before writing its incarnation. Raises ``StorageFailed``."""
-        self.own_nonces[nonce] = self._incarnation + 1
-        self._write(OWN_STARTS_FILE, starts=self.own_nonces)
+        self.own_start_ids[start_id] = self._incarnation + 1
+        self._write(OWN_STARTS_FILE, starts=self.own_start_ids)
 
     def predates(self, seen: Start) -> bool:
         """Return whether this directory is older than a start that a peer has seen."""
-        return seen.incarnation > self._incarnation or seen.nonce not in (0, *self.own_nonces)
+        return seen.incarnation > self._incarnation or seen.start_id not in (0, *self.own_start_ids)
 
     def latest(self, store_id: int) -> Start:
         """Return the latest known start of another store."""
-        return Start(self._incarnations.get(store_id, 0), self._nonces.get(store_id, 0))
+        return Start(self._incarnations.get(store_id, 0), self._start_ids.get(store_id, 0))
 
     def record(self, store_id: int, start: Start) -> None:
         """Persist another store's latest start. Blocks on disk I/O only if it has changed.
@@ -78,9 +78,9 @@ class StartHistory:
         if start == self.latest(store_id):
             return
         incarnations = {**self._incarnations, store_id: start.incarnation}
-        nonces = {**self._nonces, store_id: start.nonce}
-        self._write(STARTS_FILE, starts=incarnations, numbers=nonces)
-        self._incarnations, self._nonces = incarnations, nonces
+        start_ids = {**self._start_ids, store_id: start.start_id}
+        self._write(STARTS_FILE, starts=incarnations, start_ids=start_ids)
+        self._incarnations, self._start_ids = incarnations, start_ids
 
     def _read(self, name: str, table: str) -> dict[int, int]:
         path = f"{self._directory}/{name}"

@@ -46,8 +46,8 @@ class LocalNode(Struct, frozen=True):
         tls: the node's certificate and the signing certificates that it trusts.
         tokens: the cluster token for each of ``TlsConfig.keys``; empty on a worker. Nodes never send them.
         address: the address that the node serves on.
-        start: a random per-process nonce that lets peers detect a restart; 0 if unknown.
-        start_history: all start nonces recorded in a member's data directory. Used only by Raft streams.
+        start_id: a random per-process id that lets peers detect a restart; 0 if unknown.
+        start_history: all start ids recorded in a member's data directory. Used only by Raft streams.
     """
 
     cluster_id: int
@@ -56,7 +56,7 @@ class LocalNode(Struct, frozen=True):
     tls: TlsConfig
     tokens: dict[str, str] = {}
     address: str = ""
-    start: int = 0
+    start_id: int = 0
     start_history: Container[int] = ()
 
 

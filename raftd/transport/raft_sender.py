@@ -58,13 +58,13 @@ def needs_receipt(messages: Iterable[pb.RaftMessage]) -> bool:
     return any(message.HasField("append_entries_reply") for message in messages)
 
 
-def peer_header(local: LocalNode, incarnation: int, known_start: int = 0) -> pb.PeerHeader:
-    """Build a batch header. Echo the peer's ``known_start`` if it is in this node's start history."""
+def peer_header(local: LocalNode, incarnation: int, known_start_id: int = 0) -> pb.PeerHeader:
+    """Build a batch header. Echo the peer's ``known_start_id`` if it is in this node's start history."""
     return pb.PeerHeader(
         address=local.address,
         incarnation=incarnation,
-        start=local.start,
-        shown_start=known_start if known_start in local.start_history else 0,
+        start_id=local.start_id,
+        echoed_start_id=known_start_id if known_start_id in local.start_history else 0,
     )
 
 
@@ -151,7 +151,7 @@ class RaftSender:
         # If the stream closes while idle, wake the loop below so that its write raises the status.
         stream.call.add_done_callback(lambda _: self._batch_due.set())
         try:
-            known_start = (await stream.read()).known_start
+            known_start_id = (await stream.read()).known_start_id
             self._on_connected()
             unacked_count = 0
             while True:
@@ -162,7 +162,7 @@ class RaftSender:
                     self._batch_due.clear()
                 # Always send the current incarnation. A receiver that has seen a higher one rejects this node's data
                 # directory as a stale copy.
-                header = peer_header(self._local, self._incarnation(), known_start)
+                header = peer_header(self._local, self._incarnation(), known_start_id)
                 await stream.write(pb.RaftBatch(header=header, messages=messages))
                 unacked_count += needs_receipt(messages)
                 if unacked_count > BATCHES_PER_RECEIPT:

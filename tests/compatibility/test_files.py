@@ -59,8 +59,8 @@ def test_member_recovers_its_snapshot_and_log(cluster: ClusterDirectory) -> None
         closing(DataDirectory.open(adopt_copy(cluster.data("n1")))) as directory,
         closing(directory.log),
     ):
-        assert directory.starts.own_nonces
-        assert directory.starts.latest(peer).nonce
+        assert directory.starts.own_start_ids
+        assert directory.starts.latest(peer).start_id
         snapshot, log = load_initial_state(directory), directory.recovered
         assert len(snapshot.state.tasks) == 1
         tasks = replay_committed(snapshot, log.entries, log.hard_state.commit).state.tasks

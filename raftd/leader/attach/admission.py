@@ -50,7 +50,7 @@ class AdmissionControl:
         is_responsive: whether the named node has a session with recent heartbeats.
 
     Attributes:
-        start_nonces: by (store id, incarnation), the random number of the first process that presented this pair.
+        start_ids: by (store id, incarnation), the random number of the first process that presented this pair.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class AdmissionControl:
         self._member = member
         self._leases = leases
         self._is_responsive = is_responsive
-        self.start_nonces: dict[tuple[int, int], int] = {}
+        self.start_ids: dict[tuple[int, int], int] = {}
 
     def admit(self, hello: Hello) -> None:
         """Admit an executor, or raise one of the errors listed in ``SessionManager.serve``."""
@@ -131,8 +131,8 @@ class AdmissionControl:
 
         Voters detect clones from Raft messages, but workers send none.
         """
-        nonce = self.start_nonces.setdefault((hello.store_id, hello.incarnation), hello.start)
-        if nonce != hello.start:
+        start_id = self.start_ids.setdefault((hello.store_id, hello.incarnation), hello.start_id)
+        if start_id != hello.start_id:
             raise DuplicateStore(
                 f"{hello.name} at {hello.address} shares store {hello.store_id:016x}, incarnation "
                 f"{hello.incarnation}, with another process: its data directory was copied",

@@ -197,7 +197,7 @@ class SessionManager:
         """Close all sessions after losing leadership."""
         self.attached = frozenset()
         self._last_contact_ms.clear()
-        self._admission.start_nonces.clear()
+        self._admission.start_ids.clear()
         for session in self._sessions.values():
             session.close(error)
 
@@ -363,7 +363,7 @@ class SessionManager:
         session = self._sessions.get(effect.node.name)
         if effect.change is NodeChange.REMOVED:
             self._last_contact_ms.pop(effect.node.name, None)
-            self._admission.start_nonces.pop((effect.node.store_id, effect.node.incarnation), None)
+            self._admission.start_ids.pop((effect.node.store_id, effect.node.incarnation), None)
         if session is None or effect.change is NodeChange.REMOVED:
             return  # the session may belong to a new worker that reuses the name
         incarnation = session.hello.incarnation

@@ -44,7 +44,7 @@ class Hello(Message):
 
     Attributes:
         store_id, name: not sent on the wire. The leader takes them from the RPC's authenticated principal.
-        start: a random per-process nonce that distinguishes two processes using the same store; 0 if unknown.
+        start_id: a random per-process id that distinguishes two processes using the same store; 0 if unknown.
         version: the raftd version.
         format: the newest format the executor can read (``raftd.base.formats``).
         secret: used to derive access tokens for this executor's attempts. The leader never persists it.
@@ -62,7 +62,7 @@ class Hello(Message):
     address: str
     running: tuple[FencingToken, ...]
     pid: int
-    start: int = 0
+    start_id: int = 0
     version: str = __version__
     format: int = FORMAT
     secret: bytes = b""

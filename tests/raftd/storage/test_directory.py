@@ -356,13 +356,13 @@ def test_a_crash_at_any_step_of_a_start_loses_no_start_that_was_sent(kept: int) 
         disk.crash_at = disk.step_count + steps
         with suppress(SimulatedCrash):
             opened = open_directory("/n1", disk)
-            sent.append(Start(opened.incarnation, opened.start))
+            sent.append(Start(opened.incarnation, opened.start_id))
             opened.mark_stopped()
             break
         disk.power_off(lambda n: n % 2 == 0, lambda count: min(count, kept))
         again = open_directory("/n1", disk)
-        assert all(one.nonce in again.starts.own_nonces for one in sent)
-        sent.append(Start(again.incarnation, again.start))
+        assert all(one.start_id in again.starts.own_start_ids for one in sent)
+        sent.append(Start(again.incarnation, again.start_id))
         disk.power_off()
     assert steps > 15
 
@@ -372,8 +372,8 @@ def test_starts_that_are_newer_than_the_other_files_do_not_count() -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
     later = open_directory("/n1", disk)
-    assert not StartHistory(disk, "/n1", 1).predates(Start(0, later.start))
-    assert StartHistory(disk, "/n1", 0).predates(Start(0, later.start))
+    assert not StartHistory(disk, "/n1", 1).predates(Start(0, later.start_id))
+    assert StartHistory(disk, "/n1", 0).predates(Start(0, later.start_id))
 
 
 def test_a_store_condemned_on_a_full_disk_stays_refused() -> None:

@@ -298,7 +298,7 @@ class Sender:
             member_node(CLUSTER, store_id, name),
             cluster_id=cluster,
             address=address,
-            start=start,
+            start_id=start,
             start_history={start, *earlier_starts},
         )
         if encryption is not None:
@@ -331,6 +331,6 @@ def channel_between(sender: Sender, receiver: Receiver) -> grpc.aio.Channel:
 async def open_stream(
     channel: grpc.aio.Channel, sender: Sender, receiver: Receiver
 ) -> tuple[Stream[pb.RaftBatch, pb.Receipt], int]:
-    """Open a raw Raft stream. Return it and the receiver's ``known_start``."""
+    """Open a raw Raft stream. Return it and the receiver's ``known_start_id``."""
     stream = Stream(ConsensusStub(channel).Stream(metadata=rpc_metadata(sender.local, receiver.remote)))
-    return stream, (await stream.read()).known_start
+    return stream, (await stream.read()).known_start_id

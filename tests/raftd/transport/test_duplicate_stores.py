@@ -56,7 +56,7 @@ async def test_a_copy_of_a_data_directory_is_detected(
         assert (2 not in receiver.terms) is (refused is not None)
         assert {type(error) for error in again.rejections} == ({refused} if refused else set())
         on_disk = StartHistory(receiver.disk, "/data", 0).latest(1)
-        assert on_disk == (Start(1, 11) if refused else Start(again.incarnation, again.local.start))
+        assert on_disk == (Start(1, 11) if refused else Start(again.incarnation, again.local.start_id))
         await again.network.close()
 
 

@@ -34,7 +34,7 @@ MUTANTS = (
     _mutant(
         "compare only the incarnations of a store",
         "a store must show the latest start that a member knows",
-        Edit(CONSENSUS, "start.nonce not in (0, header.start, header.shown_start)", "False"),
+        Edit(CONSENSUS, "start.start_id not in (0, header.start_id, header.echoed_start_id)", "False"),
         PEER_TESTS,
     ),
     _mutant(
@@ -42,7 +42,7 @@ MUTANTS = (
         "a sender is refused only for a start that was known when it connected",
         Edit(
             CONSENSUS,
-            "if _is_missing_start(header, known_start):",
+            "if _is_missing_start(header, known_start_id):",
             "if _is_missing_start(header, self._starts.latest(sender.store_id)):",
         ),
         PEER_TESTS,
@@ -53,14 +53,14 @@ MUTANTS = (
         Edit(
             START_HISTORY,
             "        self._write(STARTS_FILE,",
-            "        self._incarnations, self._nonces = incarnations, nonces\n        self._write(STARTS_FILE,",
+            "        self._incarnations, self._start_ids = incarnations, start_ids\n        self._write(STARTS_FILE,",
         ),
         DIRECTORY_TESTS,
     ),
     _mutant(
         "keep only the latest own start",
         "a store can show each of its starts",
-        Edit(START_HISTORY, "starts=self.own_nonces)", "starts={nonce: self.own_nonces[nonce]})"),
+        Edit(START_HISTORY, "starts=self.own_start_ids)", "starts={start_id: self.own_start_ids[start_id]})"),
         DIRECTORY_TESTS,
     ),
     _mutant(

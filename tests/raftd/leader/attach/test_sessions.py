@@ -454,10 +454,10 @@ async def test_messages_are_merged_without_changing_their_meaning() -> None:
 async def test_a_second_worker_with_the_same_data_directory_is_refused() -> None:
     async with MemberCluster(1) as cluster:
         member = await cluster.leader()
-        first = replace(HELLO, store_id=9, name="w1", role="worker", start=77)
+        first = replace(HELLO, store_id=9, name="w1", role="worker", start_id=77)
         assert await hello_error(member, first) is None
         assert await hello_error(member, first) is None, "the same worker may open a new stream"
-        copy = replace(first, address="127.0.0.1:2", start=78)
+        copy = replace(first, address="127.0.0.1:2", start_id=78)
         refused = await hello_error(member, copy)
         assert isinstance(refused, DuplicateStore)
         assert "raftctl node replace" in refused.hint, "raftctl suggests this command, with the node's name"
