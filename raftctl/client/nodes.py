@@ -53,7 +53,7 @@ class NodeInfo(Record):
         transfer_target: the target of an ongoing leadership transfer.
         overdue_certificate_expires_at_ms: its certificate's expiry in Unix milliseconds, if it is past half its lifetime and has
             not been renewed; otherwise None.
-        other_states: the members whose state diverged from this node's in the last consistency check.
+        diverged_members: the members whose state diverged from this node's in the last consistency check.
         format: the cluster's data format version; 0 if unknown.
         blocked_links: the injected partitions that involve this node.
         election_timeout_ms: its minimum election timeout; 0 if unknown.
@@ -89,7 +89,7 @@ class NodeInfo(Record):
     loop_lag_ms: float = 0.0
     fsync_max_ms: float = 0.0
     overdue_certificate_expires_at_ms: int | None = None
-    other_states: tuple[str, ...] = ()
+    diverged_members: tuple[str, ...] = ()
     format: int = 0
     blocked_links: tuple[BlockedLink, ...] = ()
     health_error: str = ""

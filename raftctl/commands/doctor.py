@@ -327,7 +327,7 @@ def check_files(directory: cluster_files.ClusterDirectory, record: ClusterRecord
 def check_nodes(view: ClusterView, endpoints: Endpoints) -> Iterator[Finding]:
     """Check a running cluster's leader, node health, versions, disks and clocks."""
     yield _check_leader(view)
-    diverged = view.different_states
+    diverged = view.diverged_members
     for error in diverged.values():
         yield Finding(ERROR, error.message, error.hint, Runbook.DISK_LOST)
     is_all_cordoned = all_cordoned(view.status.nodes)

@@ -1,7 +1,7 @@
 """Detects state machine divergence at runtime (docs/internals/decisions/raft.md).
 
 All members apply the same log, but a bug or faulty memory can still corrupt one member's state. The leader therefore
-periodically commits ``CompareStates``. Each member hashes its state as of that entry and exchanges the digest with its
+periodically commits ``CheckConsistency``. Each member hashes its state as of that entry and exchanges the digest with its
 peers. A node that disagrees with a majority of the voters exits and is banned from restarting.
 """
 
@@ -22,8 +22,8 @@ from raftd.errors import RaftdError
 from raftd.node.member_context import MemberContext
 from raftd.raft.quorum import has_quorum
 from raftd.raft.types import Configuration, NodeId
-from raftd.scheduler.state.commands import CompareStates
-from raftd.scheduler.state.replies import ComparisonDue, Effect
+from raftd.scheduler.state.commands import CheckConsistency
+from raftd.scheduler.state.replies import ConsistencyCheckDue, Effect
 from raftd.storage.errors import StateDiverged
 
 log = logging.getLogger(__name__)
@@ -81,12 +81,12 @@ class ConsistencyChecker:
             if self._is_computing:
                 continue  # each check would preempt the last, and none would complete
             try:
-                await self._member.node.propose((CompareStates(),), timeout=RPC_TIMEOUT_S)
+                await self._member.node.propose((CheckConsistency(),), timeout=RPC_TIMEOUT_S)
             except RaftdError as error:
                 log.info("skipping consistency check: %s", error.message)
 
     def _on_effects(self, index: int, effects: Sequence[Effect]) -> None:
-        if ComparisonDue not in map(type, effects):
+        if ConsistencyCheckDue not in map(type, effects):
             return
         # Freeze now, before the next entry is applied.
         chunks = encode_snapshot(self._member.state.freeze())

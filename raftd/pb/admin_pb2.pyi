@@ -109,7 +109,7 @@ class NodeInfoResponse(_message.Message):
     LOOP_LAG_MS_FIELD_NUMBER: _builtins.int
     FSYNC_MAX_MS_FIELD_NUMBER: _builtins.int
     OVERDUE_CERTIFICATE_EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
-    OTHER_STATES_FIELD_NUMBER: _builtins.int
+    DIVERGED_MEMBERS_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
     BLOCKED_LINKS_FIELD_NUMBER: _builtins.int
@@ -172,7 +172,7 @@ class NodeInfoResponse(_message.Message):
         """only from the leader"""
 
     @_builtins.property
-    def other_states(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    def diverged_members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Members whose state differed from this node's in the last consistency check."""
 
     @_builtins.property
@@ -212,7 +212,7 @@ class NodeInfoResponse(_message.Message):
         loop_lag_ms: _builtins.float = ...,
         fsync_max_ms: _builtins.float = ...,
         overdue_certificate_expires_at_ms: _builtins.int = ...,
-        other_states: _abc.Iterable[_builtins.str] | None = ...,
+        diverged_members: _abc.Iterable[_builtins.str] | None = ...,
         format: _builtins.int = ...,
         clock_ms: _builtins.int = ...,
         blocked_links: _abc.Iterable[Global___BlockedLink] | None = ...,
@@ -222,7 +222,7 @@ class NodeInfoResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "blocked_links", b"blocked_links", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "disk_full", b"disk_full", "election_timeout_ms", b"election_timeout_ms", "fault_injection", b"fault_injection", "first_index", b"first_index", "format", b"format", "fsync_max_ms", b"fsync_max_ms", "fsync_ms", b"fsync_ms", "health_error", b"health_error", "incarnation", b"incarnation", "last_applied", b"last_applied", "last_index", b"last_index", "leader", b"leader", "leader_address", b"leader_address", "loop_lag_ms", b"loop_lag_ms", "membership", b"membership", "name", b"name", "other_states", b"other_states", "overdue_certificate_expires_at_ms", b"overdue_certificate_expires_at_ms", "peers", b"peers", "pid", b"pid", "restart_required", b"restart_required", "role", b"role", "slots_ready", b"slots_ready", "snapshot_bytes", b"snapshot_bytes", "snapshot_index", b"snapshot_index", "started_at_ms", b"started_at_ms", "storage_queue", b"storage_queue", "store_id", b"store_id", "term", b"term", "transfer_target", b"transfer_target", "version", b"version", "voted_for", b"voted_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "blocked_links", b"blocked_links", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "disk_full", b"disk_full", "diverged_members", b"diverged_members", "election_timeout_ms", b"election_timeout_ms", "fault_injection", b"fault_injection", "first_index", b"first_index", "format", b"format", "fsync_max_ms", b"fsync_max_ms", "fsync_ms", b"fsync_ms", "health_error", b"health_error", "incarnation", b"incarnation", "last_applied", b"last_applied", "last_index", b"last_index", "leader", b"leader", "leader_address", b"leader_address", "loop_lag_ms", b"loop_lag_ms", "membership", b"membership", "name", b"name", "overdue_certificate_expires_at_ms", b"overdue_certificate_expires_at_ms", "peers", b"peers", "pid", b"pid", "restart_required", b"restart_required", "role", b"role", "slots_ready", b"slots_ready", "snapshot_bytes", b"snapshot_bytes", "snapshot_index", b"snapshot_index", "started_at_ms", b"started_at_ms", "storage_queue", b"storage_queue", "store_id", b"store_id", "term", b"term", "transfer_target", b"transfer_target", "version", b"version", "voted_for", b"voted_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

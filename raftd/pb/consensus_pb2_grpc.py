@@ -54,8 +54,8 @@ class ConsensusStub(object):
                 request_serializer=raftd_dot_pb_dot_consensus__pb2.LatestStartRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_consensus__pb2.LatestStartResponse.FromString,
                 _registered_method=True)
-        self.CompareStates = channel.unary_unary(
-                '/raftd.v2.Consensus/CompareStates',
+        self.CheckConsistency = channel.unary_unary(
+                '/raftd.v2.Consensus/CheckConsistency',
                 request_serializer=raftd_dot_pb_dot_consensus__pb2.StateDigest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_consensus__pb2.StateDigest.FromString,
                 _registered_method=True)
@@ -98,7 +98,7 @@ class ConsensusServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def CompareStates(self, request, context):
+    def CheckConsistency(self, request, context):
         """Exchanges state digests for a log index. The response is empty if the receiver has not computed its digest yet.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -128,8 +128,8 @@ def add_ConsensusServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_consensus__pb2.LatestStartRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_consensus__pb2.LatestStartResponse.SerializeToString,
             ),
-            'CompareStates': grpc.unary_unary_rpc_method_handler(
-                    servicer.CompareStates,
+            'CheckConsistency': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckConsistency,
                     request_deserializer=raftd_dot_pb_dot_consensus__pb2.StateDigest.FromString,
                     response_serializer=raftd_dot_pb_dot_consensus__pb2.StateDigest.SerializeToString,
             ),
@@ -253,7 +253,7 @@ class Consensus(object):
             _registered_method=True)
 
     @staticmethod
-    def CompareStates(request,
+    def CheckConsistency(request,
             target,
             options=(),
             channel_credentials=None,
@@ -266,7 +266,7 @@ class Consensus(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v2.Consensus/CompareStates',
+            '/raftd.v2.Consensus/CheckConsistency',
             raftd_dot_pb_dot_consensus__pb2.StateDigest.SerializeToString,
             raftd_dot_pb_dot_consensus__pb2.StateDigest.FromString,
             options,

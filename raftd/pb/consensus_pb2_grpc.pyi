@@ -37,7 +37,7 @@ class ConsensusStub:
     """Before it creates its data directory, an initial member checks with every peer that its store has never started
     before. Members serve this even while they are waiting for such responses themselves.
     """
-    CompareStates: _aio.UnaryUnaryMultiCallable[_consensus_pb2.StateDigest, _consensus_pb2.StateDigest]
+    CheckConsistency: _aio.UnaryUnaryMultiCallable[_consensus_pb2.StateDigest, _consensus_pb2.StateDigest]
     """Exchanges state digests for a log index. The response is empty if the receiver has not computed its digest yet."""
 
 class ConsensusServicer(metaclass=_abc_1.ABCMeta):
@@ -84,7 +84,7 @@ class ConsensusServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
-    def CompareStates(
+    def CheckConsistency(
         self,
         request: _consensus_pb2.StateDigest,
         context: _aio.ServicerContext[_consensus_pb2.StateDigest, _abc.Awaitable[_consensus_pb2.StateDigest]],

@@ -105,7 +105,7 @@ PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     "Consensus/InstallSnapshot": _MEMBERS,
     "Consensus/GetReadIndex": _MEMBERS,
     "Consensus/GetLatestStart": _MEMBERS,
-    "Consensus/CompareStates": _MEMBERS,
+    "Consensus/CheckConsistency": _MEMBERS,
 }
 """The permitted roles by method. The least privileged role comes first, because the error message names it."""
 

@@ -172,7 +172,7 @@ class ConsensusService(MemberService, ConsensusServicer):
         return pb.ReadIndexResponse(index=index)
 
     @rpc_handler
-    async def CompareStates(self, request: pb.StateDigest, context: Context) -> pb.StateDigest:
+    async def CheckConsistency(self, request: pb.StateDigest, context: Context) -> pb.StateDigest:
         """Exchange state digests with another member; see consensus.proto."""
         return DIGEST.to_message(
             self._member.consistency.receive(current_principal().store_id, DIGEST.from_message(request))

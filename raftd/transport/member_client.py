@@ -26,7 +26,7 @@ from raftd.transport.peer_client import PeerClient, Purpose, RpcFailed, wrap_rpc
 
 NODE_INFO = "/raftd.v2.Admin/NodeInfo"
 READ_INDEX = "/raftd.v2.Consensus/GetReadIndex"
-COMPARE_STATES = "/raftd.v2.Consensus/CompareStates"
+CHECK_CONSISTENCY = "/raftd.v2.Consensus/CheckConsistency"
 HAND_OVER_LOGS = "/raftd.v2.Scheduler/HandOverLogs"
 
 IDENTITY_TIMEOUT_S = 5.0
@@ -64,7 +64,7 @@ class GrpcMemberClient:
             PeerUnreachable: the member is unreachable.
             RaftdError: it rejected the RPC, or its version does not implement it.
         """
-        data = await self._unary(member, COMPARE_STATES, DIGEST.to_message(digest), timeout_s)
+        data = await self._unary(member, CHECK_CONSISTENCY, DIGEST.to_message(digest), timeout_s)
         return DIGEST.from_message(consensus_pb2.StateDigest.FromString(data))
 
     async def check_identity(self, remote: RemoteNode, timeout_s: float) -> None:

@@ -133,7 +133,7 @@ def last_command_has_effect(release: Release, state: State, batch: Batch) -> boo
 
 def test_every_command_changes_the_state_at_a_checkpoint(release: Release) -> None:
     # An empty entry continues retries too, and there may be no newer format.
-    stateless = {"CompareStates", "ContinueRetries", "RecordBackup", "UseFormat"}
+    stateless = {"CheckConsistency", "ContinueRetries", "RecordBackup", "UseFormat"}
     schema = schema_of(newest_format(release))
     missing = {name.removeprefix("tag of ") for name in schema if name.startswith("tag of ")}
     assert missing > stateless

@@ -69,7 +69,7 @@ class ClusterView(Record):
             or any(info.disk_full for info in self.infos.values())
             or bool(self.unresponsive)
             or bool(find_truncated_nodes(self.infos.values()))
-            or bool(self.different_states)
+            or bool(self.diverged_members)
             or bool(self.under_replicated_blobs)
         )
 
@@ -85,10 +85,12 @@ class ClusterView(Record):
         return ", ".join(f"{pluralize(count, 'blob')} {label}" for label, count in counts.items() if count)
 
     @property
-    def different_states(self) -> dict[str, errors.RaftdError]:
+    def diverged_members(self) -> dict[str, errors.RaftdError]:
         """An error with a hint for each member that diverged from the leader in the last consistency check, by name."""
         leader = probe.find_leader(self.infos.values())
-        return {} if leader is None else {name: self._divergence_error(name) for name in leader.other_states}
+        return (
+            {} if leader is None else {name: self._divergence_error(name) for name in leader.diverged_members}
+        )
 
     def _divergence_error(self, name: str) -> errors.RaftdError:
         if name in self.infos:  # it would have exited had it diverged from a majority

@@ -54,7 +54,7 @@ from raftd.scheduler.state.commands import (
     Batch,
     Cancel,
     ChangeKeys,
-    CompareStates,
+    CheckConsistency,
     ContinueRetries,
     CountUnderReplicatedOutput,
     DeclareDead,
@@ -92,12 +92,12 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.members import Bootstrap
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import Affected, ClusterChange, ComparisonDue, Effect, Reply
+from raftd.scheduler.state.replies import Affected, ClusterChange, ConsistencyCheckDue, Effect, Reply
 from raftd.spec.limits import MAX_TIME_MS
 
 
-def _compare_states(ctx: ApplyContext, _command: CompareStates) -> ComparisonDue:
-    due = ComparisonDue(ctx.index)
+def _check_consistency(ctx: ApplyContext, _command: CheckConsistency) -> ConsistencyCheckDue:
+    due = ConsistencyCheckDue(ctx.index)
     ctx.effects.append(due)
     return due
 
@@ -146,7 +146,7 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
     RevokeInvitation: revoke_invitation,
     ChangeKeys: change_keys,
     UseFormat: use_format,
-    CompareStates: _compare_states,
+    CheckConsistency: _check_consistency,
     RecordBackup: _record_backup,
 }
 

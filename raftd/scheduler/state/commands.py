@@ -494,7 +494,7 @@ class UseFormat(Record, tag=26):
     format: int
 
 
-class CompareStates(Record, tag=27):
+class CheckConsistency(Record, tag=27):
     """Trigger a consistency check after this entry (``raftd.node.consistency_check``). Does not modify the state."""
 
 
@@ -580,7 +580,7 @@ Command: TypeAlias = (
     | Invite
     | RevokeInvitation
     | UseFormat
-    | CompareStates
+    | CheckConsistency
     | RecordBackup
     | ChangeKeys
 )

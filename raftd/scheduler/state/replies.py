@@ -195,8 +195,8 @@ class SettingsUpdated(Struct, frozen=True, gc=False):
     """Reply to SetSettings."""
 
 
-class ComparisonDue(Struct, frozen=True, gc=False):
-    """Both the reply to CompareStates and its effect: every node must hash its state after this entry."""
+class ConsistencyCheckDue(Struct, frozen=True, gc=False):
+    """Both the reply to CheckConsistency and its effect: every node must hash its state after this entry."""
 
     index: int
 
@@ -219,7 +219,7 @@ Reply: TypeAlias = (
     | NodeDeleted
     | InvitationRevoked
     | SettingsUpdated
-    | ComparisonDue
+    | ConsistencyCheckDue
 )
 
 
@@ -401,5 +401,5 @@ Effect: TypeAlias = (
     | SlotFreed
     | WaitingChanged
     | MembersChanged
-    | ComparisonDue
+    | ConsistencyCheckDue
 )

@@ -122,7 +122,7 @@ VALIDATORS: Mapping[type, Callable[[Any], Rejection | None] | None] = {
     commands.RevokeInvitation: None,
     # The leader creates these itself.
     commands.ChangeKeys: None,
-    commands.CompareStates: None,
+    commands.CheckConsistency: None,
     commands.ContinueRetries: None,
     commands.CountUnderReplicatedOutput: None,
     commands.Expire: None,

@@ -84,7 +84,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
             fsync_max_ms=storage.fsync_max_s * 1000,
             election_timeout_ms=member.config.election_ticks * member.config.tick_ms,
             storage_queue=storage.queue_depth,
-            other_states=sorted(filter(None, map(member.members.name_of, member.consistency.diverged))),
+            diverged_members=sorted(filter(None, map(member.members.name_of, member.consistency.diverged))),
             format=member.state.format,
         )
         info.MergeFrom(member.node_info())

@@ -154,7 +154,7 @@ def test_an_entry_that_has_ended_a_majority_is_named(
 
 @pytest.mark.cluster(3)
 def test_nodes_with_different_states_are_errors(shell: Shell, cluster: ThreadedCluster) -> None:
-    cluster.nodes["n1"].override_response("NodeInfo", other_states=["n2", "n3"])
+    cluster.nodes["n1"].override_response("NodeInfo", diverged_members=["n2", "n3"])
     cluster.stop("n3")
     ran = shell("doctor")
     assert ran.code == ExitCode.ERROR

@@ -15,7 +15,7 @@ from raftd import scheduler
 from raftd.codec.state_digest import StateDigest
 from raftd.errors import Unavailable
 from raftd.node.consistency_check import ConsistencyChecker, code_version
-from raftd.scheduler.state.commands import Command, CompareStates
+from raftd.scheduler.state.commands import CheckConsistency, Command
 from raftd.storage.errors import StateDiverged
 from tests.raftd.node.cluster import Member, MemberCluster
 from tests.raftd.node.proposals import propose_with_retry
@@ -77,7 +77,7 @@ async def propose(cluster: MemberCluster, command: Command) -> None:
 
 async def compare(cluster: MemberCluster) -> None:
     """Trigger a consistency check on all members."""
-    await propose(cluster, CompareStates())
+    await propose(cluster, CheckConsistency())
 
 
 def diverge(member: Member) -> None:

@@ -27,8 +27,8 @@ from raftd.scheduler.state.commands import (
     Batch,
     Cancel,
     ChangeKeys,
+    CheckConsistency,
     Command,
-    CompareStates,
     ContinueRetries,
     CountUnderReplicatedOutput,
     DeleteNode,
@@ -637,7 +637,7 @@ class Historian:
                     (
                         invite,
                         RevokeInvitation(invited, now=random.random() < 0.5),
-                        CompareStates(),
+                        CheckConsistency(),
                         ContinueRetries(),
                         RecordBackup("n1"),
                         keys,

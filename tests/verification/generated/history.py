@@ -45,8 +45,8 @@ from raftd.scheduler.rules.submission import validate_request
 from raftd.scheduler.state.attach import AttachDown
 from raftd.scheduler.state.commands import (
     Batch,
+    CheckConsistency,
     Command,
-    CompareStates,
     GraphTask,
     Header,
     Occupy,
@@ -350,7 +350,7 @@ class GeneratedHistory:
             spec = TaskSpec("noop", slots=slots, owner=self._random.choice(PRINCIPALS).owner)
             submit = submission(f"r{self._random.getrandbits(64)}", spec, ArraySpec(0, 1))
             start = OccupyNew(1, 1, node.name, node.incarnation, 2 - slots, (1,) * (slots - 1))
-            self.propose([CompareStates(), submit, self._random.choice((start, self._mutate(start)))])
+            self.propose([CheckConsistency(), submit, self._random.choice((start, self._mutate(start)))])
 
     def _mutate(self, command: Command) -> Command:
         """Return a mutated command. For submissions, prefer a mutation that the rules accept."""
@@ -369,7 +369,7 @@ class GeneratedHistory:
         try:
             reread(Batch(Header(0, 0, max(FORMAT, getattr(mutated, "format", 0))), (mutated,)))
         except (ValueError, RaftdError):
-            return CompareStates()  # these values cannot occur in an entry that this version reads
+            return CheckConsistency()  # these values cannot occur in an entry that this version reads
         return mutated
 
     def _advance_tasks(self) -> None:

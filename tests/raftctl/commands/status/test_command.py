@@ -68,7 +68,7 @@ def test_a_node_whose_log_lost_entries_is_named_with_what_to_do(
 def test_nodes_with_different_states_are_named_with_what_to_do(
     shell: Shell, cluster: ThreadedCluster
 ) -> None:
-    cluster.nodes["n1"].override_response("NodeInfo", other_states=["n3"])
+    cluster.nodes["n1"].override_response("NodeInfo", diverged_members=["n3"])
     advice = "n3 has diverged from the leader, and neither state has a majority; try: compare"
     ran = shell("status", "--check")
     assert (ran.code, advice in ran.out) == (ExitCode.DEGRADED, True)
