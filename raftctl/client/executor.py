@@ -543,7 +543,9 @@ class _Pool:
         """Stop this executor's dedicated interpreters, so that they flush their files."""
         if self._setup and self._was_used and not (self._interrupted or isinstance(self._error, ClusterLost)):
             try:
-                self._connection.thread.run(stop_interpreters(self._connection.sender, self._setup.program))
+                self._connection.thread.run(
+                    stop_interpreters(self._connection.sender, self._setup.submitter_id)
+                )
             except RaftdError as error:
                 log.warning(
                     "executor processes may not have closed their files: %s\ntry: %s",

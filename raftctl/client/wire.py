@@ -44,7 +44,7 @@ _SUBMISSION = ProtoMapper(
     only_message=[
         "env",
         "request_age_ms",
-        "program",
+        "submitter_id",
         "shell",
         "resources",
         "refuse_other_python",

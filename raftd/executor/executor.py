@@ -176,9 +176,9 @@ class Executor:
         if self.is_attaching:
             log.warning("no leader acknowledged the shutdown; %s will be declared lost", self.config.name)
 
-    def stop_interpreters(self, program: str) -> bool:
+    def stop_interpreters(self, submitter_id: str) -> bool:
         """See ``SlotPool.stop_interpreters``."""
-        return self._pool.stop_interpreters(program)
+        return self._pool.stop_interpreters(submitter_id)
 
     async def stack(self, task_id: int) -> str:
         """Return a running task's Python stacks, preceded by its ``map`` item if that is known.

@@ -160,13 +160,13 @@ class SlotLink:
         for fd, stream in zip(fds, (STDOUT, STDERR), strict=False):
             self._output_pipes.append(_OutputPipe(self, self._handler, fd, stream, pipes))
 
-    def live_interpreters(self, program: str) -> set[syscalls.ProcessId]:
+    def live_interpreters(self, submitter_id: str) -> set[syscalls.ProcessId]:
         """Return a program's live interpreters in this slot."""
         registered = [pipe.pipes for pipe in self._output_pipes if pipe.pipes is not None]
         return {
             pipes.interpreter
             for pipes in registered
-            if pipes.program == program and syscalls.is_running(pipes.interpreter)
+            if pipes.submitter_id == submitter_id and syscalls.is_running(pipes.interpreter)
         }
 
     def drain_output(self) -> None:

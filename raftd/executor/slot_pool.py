@@ -112,14 +112,14 @@ class SlotPool(SlotPort):
         self.attach: AttachLoop
         self.health: HealthMonitor
 
-    def stop_interpreters(self, program: str) -> bool:
+    def stop_interpreters(self, submitter_id: str) -> bool:
         """Stop a program's idle interpreters in the background. Return whether any remain, idle or busy."""
         self._exiting = set(filter(is_running, self._exiting))
         has_any, idle = False, list[ProcessId]()
         for link in self._links.values():
-            live, attempt = link.live_interpreters(program), self.core.current(link.slot)
+            live, attempt = link.live_interpreters(submitter_id), self.core.current(link.slot)
             has_any = has_any or bool(live)
-            if attempt is None or attempt.assignment.program != program:
+            if attempt is None or attempt.assignment.submitter_id != submitter_id:
                 idle += live - self._exiting
         if idle:
             self._exiting.update(idle)
@@ -218,7 +218,10 @@ class SlotPool(SlotPort):
         if attempt is None:
             return None
         assignment = attempt.assignment
-        matches = pipes is None or (pipes.kind, pipes.program) == (assignment.kind, assignment.program)
+        matches = pipes is None or (pipes.kind, pipes.submitter_id) == (
+            assignment.kind,
+            assignment.submitter_id,
+        )
         return self._outputs.get(attempt) if matches else None
 
     def on_frames(self, link: SlotLink, frames: list[Frame]) -> bool:
@@ -434,7 +437,7 @@ class SlotPool(SlotPort):
             files=dict(assignment.files),
             outputs=assignment.outputs,
             runtime_env=assignment.files.get(RUNTIME_ENV, ""),
-            program=assignment.program,
+            submitter_id=assignment.submitter_id,
             slots=attempt.slot_count,
             leftover_wait_ms=config.leftover_wait_ms,
             is_last=assignment.is_last,
@@ -450,6 +453,6 @@ class SlotPool(SlotPort):
             request.stop_first = self._idle_interpreters.evict_for(attempt, interpreter_owner(request))
         if self._exiting:  # the slot must not hand the attempt to an interpreter that is about to be killed
             self._exiting = set(filter(is_running, self._exiting))
-            interpreters = self._links[assignment.slot].live_interpreters(assignment.program)
+            interpreters = self._links[assignment.slot].live_interpreters(assignment.submitter_id)
             request.stop_first += tuple(interpreters & self._exiting)
         return request

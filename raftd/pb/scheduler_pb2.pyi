@@ -463,7 +463,7 @@ class Submission(_message.Message):
     FILES_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
     OUTPUTS_FIELD_NUMBER: _builtins.int
-    PROGRAM_FIELD_NUMBER: _builtins.int
+    SUBMITTER_ID_FIELD_NUMBER: _builtins.int
     SHELL_FIELD_NUMBER: _builtins.int
     COMPLETE_OUTPUT_FIELD_NUMBER: _builtins.int
     INPUTS_FIELD_NUMBER: _builtins.int
@@ -503,7 +503,7 @@ class Submission(_message.Message):
     """honoured only with the cluster token; otherwise the token's name is the owner"""
     client: _builtins.str
     """A random client id. If set, the task is cancelled when that client stops calling KeepAlive."""
-    program: _builtins.str
+    submitter_id: _builtins.str
     """A random id of the submitting process. Only tasks of the same program share interpreter state, such as loaded
     modules. If empty, the task runs in its own interpreter.
     """
@@ -590,7 +590,7 @@ class Submission(_message.Message):
         files: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         client: _builtins.str = ...,
         outputs: _abc.Iterable[_builtins.str] | None = ...,
-        program: _builtins.str = ...,
+        submitter_id: _builtins.str = ...,
         shell: _builtins.str = ...,
         complete_output: _builtins.bool = ...,
         inputs: _abc.Iterable[_builtins.str] | None = ...,
@@ -605,7 +605,7 @@ class Submission(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "array", b"array", "backoff", b"backoff", "request_age_ms", b"request_age_ms", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "program", b"program", "queue_timeout_ms", b"queue_timeout_ms", "refuse_other_python", b"refuse_other_python", "replace", b"replace", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "resources", b"resources", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "shell", b"shell", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "refuse_other_python", b"refuse_other_python", "replace", b"replace", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "resources", b"resources", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "shell", b"shell", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "submitter_id", b"submitter_id", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__request_age_ms: _TypeAlias = _typing.Literal["request_age_ms"]  # noqa: Y015
     _WhichOneofArgType__request_age_ms: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms"]  # noqa: Y015
@@ -3849,17 +3849,17 @@ Global___StackResponse: _TypeAlias = StackResponse  # noqa: Y015
 class StopInterpretersRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    PROGRAM_FIELD_NUMBER: _builtins.int
-    program: _builtins.str
+    SUBMITTER_ID_FIELD_NUMBER: _builtins.int
+    submitter_id: _builtins.str
     """as in Submission"""
     def __init__(
         self,
         *,
-        program: _builtins.str = ...,
+        submitter_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["program", b"program"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["submitter_id", b"submitter_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4640,7 +4640,7 @@ class Assignment(_message.Message):
     FILES_FIELD_NUMBER: _builtins.int
     OUTPUTS_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
-    PROGRAM_FIELD_NUMBER: _builtins.int
+    SUBMITTER_ID_FIELD_NUMBER: _builtins.int
     COMPLETE_OUTPUT_FIELD_NUMBER: _builtins.int
     IS_LAST_FIELD_NUMBER: _builtins.int
     ACCESS_TOKEN_FIELD_NUMBER: _builtins.int
@@ -4664,7 +4664,7 @@ class Assignment(_message.Message):
     stop: Global___StopReason.ValueType
     """in a Welcome: the attempt was told to stop"""
     priority: _builtins.int
-    program: _builtins.str
+    submitter_id: _builtins.str
     complete_output: _builtins.bool
     is_last: _builtins.bool
     """the task does not run again if this attempt fails"""
@@ -4723,7 +4723,7 @@ class Assignment(_message.Message):
         files: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         outputs: _abc.Iterable[_builtins.str] | None = ...,
         priority: _builtins.int = ...,
-        program: _builtins.str = ...,
+        submitter_id: _builtins.str = ...,
         complete_output: _builtins.bool = ...,
         is_last: _builtins.bool = ...,
         access_token: _builtins.str = ...,
@@ -4739,7 +4739,7 @@ class Assignment(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "access_token", b"access_token", "args", b"args", "array_index", b"array_index", "attempt", b"attempt", "complete_output", b"complete_output", "crashes", b"crashes", "env", b"env", "extra_slots", b"extra_slots", "files", b"files", "gpus", b"gpus", "grace_ms", b"grace_ms", "input_waits", b"input_waits", "is_last", b"is_last", "job_id", b"job_id", "kind", b"kind", "memory_bytes", b"memory_bytes", "node_memory_bytes", b"node_memory_bytes", "outputs", b"outputs", "payload", b"payload", "priority", b"priority", "program", b"program", "run_timeout_ms", b"run_timeout_ms", "shares_gpu", b"shares_gpu", "slot", b"slot", "stderr", b"stderr", "stdout", b"stdout", "stop", b"stop", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "access_token", b"access_token", "args", b"args", "array_index", b"array_index", "attempt", b"attempt", "complete_output", b"complete_output", "crashes", b"crashes", "env", b"env", "extra_slots", b"extra_slots", "files", b"files", "gpus", b"gpus", "grace_ms", b"grace_ms", "input_waits", b"input_waits", "is_last", b"is_last", "job_id", b"job_id", "kind", b"kind", "memory_bytes", b"memory_bytes", "node_memory_bytes", b"node_memory_bytes", "outputs", b"outputs", "payload", b"payload", "priority", b"priority", "run_timeout_ms", b"run_timeout_ms", "shares_gpu", b"shares_gpu", "slot", b"slot", "stderr", b"stderr", "stdout", b"stdout", "stop", b"stop", "submitter_id", b"submitter_id", "task_id", b"task_id", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
     _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015

@@ -51,7 +51,7 @@ class RunRequest(Frame, tag=1):
         result_limit_bytes: the result size limit for all kinds. Exceeding either limit fails the attempt.
         node_limit_bytes: the node's memory limit per task, or 0.
         credentials: environment variables that identify the node and let the task's clients connect to the cluster.
-        files, outputs, program: as in ``TaskSpec``.
+        files, outputs, submitter_id: as in ``TaskSpec``.
         runtime_env: the digest of the runtime environment blob, if any.
         slots: the number of slots that the attempt occupies.
         reported_bytes: larger results are passed through a file.
@@ -79,7 +79,7 @@ class RunRequest(Frame, tag=1):
     files: dict[str, str] = {}
     outputs: tuple[str, ...] = ()
     runtime_env: str = ""
-    program: str = ""
+    submitter_id: str = ""
     slots: int = 1
     reported_bytes: int = 256 * 1024
     leftover_wait_ms: int = 0
@@ -120,7 +120,7 @@ class InterpreterOwner(NamedTuple):
 
     Attributes:
         kind: the task kind, so that a render never sees state left by a Python function.
-        program: the submitting program.
+        submitter_id: the submitting program.
         slots: slots per attempt. Numeric libraries read their thread count only once.
         project: the Python project's digest, if any.
         gpus: the assigned GPUs. CUDA reads them only once.
@@ -131,7 +131,7 @@ class InterpreterOwner(NamedTuple):
     """
 
     kind: str
-    program: str
+    submitter_id: str
     slots: int
     project: str
     gpus: tuple[str, ...]
@@ -149,14 +149,14 @@ def interpreter_owner(request: RunRequest) -> InterpreterOwner:
     - The node sets a memory limit, since usage is measured per process.
     """
     project = request.files.get(PROJECT, "")
-    is_dedicated = not request.program or (
+    is_dedicated = not request.submitter_id or (
         project and (len(request.files) > 1 or request.outputs or request.node_limit_bytes)
     )
     token = request.token if is_dedicated else ""
     reloads = request.env.get(RELOADS_VARIABLE, "")
     return InterpreterOwner(
         request.kind,
-        request.program,
+        request.submitter_id,
         request.slots,
         project,
         request.gpus,
@@ -265,7 +265,7 @@ class OutputPipes(Frame, tag=23):
     """Carries a new interpreter's stdout, stderr and dump file descriptors as ancillary data."""
 
     kind: str
-    program: str
+    submitter_id: str
     interpreter: ProcessId
 
 

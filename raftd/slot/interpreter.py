@@ -146,7 +146,8 @@ class Interpreter:
         dump_fd, dump_header = debugging.install_hooks()
         with redirect_to_pipes() as readers:
             self._channel.send(
-                OutputPipes(owner.kind, owner.program, syscalls.process_id(self._pid)), [*readers, dump_fd]
+                OutputPipes(owner.kind, owner.submitter_id, syscalls.process_id(self._pid)),
+                [*readers, dump_fd],
             )
         if owner.kind == call_output.KIND:
             call_output.WRITER.pipe = stderr_backup()
@@ -331,7 +332,7 @@ class Interpreter:
                 launch.runtime,
                 self._modules_dir,
                 launch.context.input,
-                program=request.program,
+                submitter_id=request.submitter_id,
                 project=self._project_dir,
             )
             if launch.runtime.main is not None:

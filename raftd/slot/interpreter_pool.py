@@ -159,7 +159,7 @@ class InterpreterPool:
         tmp_dir.mkdir(0o700)
         owner = interpreter_owner(launch.request)
         for proc in self._by_owner.values():
-            if proc.owner.program == owner.program and proc.owner.reloads < owner.reloads:
+            if proc.owner.submitter_id == owner.submitter_id and proc.owner.reloads < owner.reloads:
                 self._children.request_exit(proc.pid)  # its code is stale, and it may hold a lot of memory
         if not launch.request.allows_code:  # LD_PRELOAD would act before the kind can reject it
             launch.env = dict(self._environment.original)
@@ -396,7 +396,7 @@ def _startup_variables(env: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
 def _open_submitter_pidfd(launch: Launch) -> int:
     """Return a descriptor that becomes readable when the submitting program exits, or -1 if unavailable."""
     is_local = launch.runtime is not None and launch.runtime.is_local
-    pid = launch.request.program.rpartition(".")[2]
+    pid = launch.request.submitter_id.rpartition(".")[2]
     if not is_local or not pid.isdecimal() or not hasattr(os, "pidfd_open"):
         return -1
     try:

@@ -288,7 +288,7 @@ class _Program:
     """The program whose calls this process runs.
 
     Attributes:
-        name: see ``TaskSpec.program``.
+        name: see ``TaskSpec.submitter_id``.
         runtime: None until ``enter`` is called.
         modules: see ``RuntimeEnv.modules``.
         path: its ``sys.path``; None until ``enter`` is called.
@@ -374,7 +374,7 @@ def enter(
     directory: Path,
     find_blob: FindBlob,
     *,
-    program: str = "",
+    submitter_id: str = "",
     project: Path | None = None,
 ) -> None:
     """Make a program's modules importable in this process.
@@ -385,11 +385,11 @@ def enter(
     Args:
         directory: a process-private directory for the module bundle, created on demand.
         find_blob: fetches the module bundle. Its errors propagate.
-        program: ``TaskSpec.program``. Nested calls inherit it.
+        submitter_id: ``TaskSpec.submitter_id``. Nested calls inherit it.
         project: a copy of the task's Python project, if any. Its modules must already be on ``sys.path``, and are used
             instead of the program's.
     """
-    _program.name = program
+    _program.name = submitter_id
     if runtime is _program.runtime:
         return
     if project is None and runtime.modules:

@@ -74,7 +74,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "backoff resources grace_ms cron zone stdout stderr": f"log digest {STORAGE_STEPS} packed {CLIENT_STEPS}",
         "payload delay_ms complete_output": f"log digest {STORAGE_STEPS} packed",
         "schedule_id scheduled_wall_ms paused": f"log {STORAGE_STEPS} packed {CLIENT_STEPS}",
-        "program shell payload_ref received": f"log {STORAGE_STEPS} packed",
+        "submitter_id shell payload_ref received": f"log {STORAGE_STEPS} packed",
     },
     Task: {
         "id state job_id array_index request_id submitted_at_ms finished_at_ms attempts failures crashes result reason "

@@ -8,9 +8,9 @@ from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 
 
-async def stop_interpreters(sender: Sender, program: str) -> None:
+async def stop_interpreters(sender: Sender, submitter_id: str) -> None:
     """Stop a program's interpreters gracefully. Raises WaitTimedOut if that exceeds ``stop_grace_ms``."""
-    request = pb.StopInterpretersRequest(program=program)
+    request = pb.StopInterpretersRequest(submitter_id=submitter_id)
     now_s = asyncio.get_running_loop().time
     send_times_s: list[float] = []
     response = await sender.call(

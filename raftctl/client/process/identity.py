@@ -12,19 +12,19 @@ from raftd.tasks import runtime_env
 _ids: dict[int, str] = {}  # keyed by pid, so that a forked child has its own id
 
 
-def new_program_id() -> str:
+def new_submitter_id() -> str:
     """Return a new id: ``<random hex>.<pid>``."""
     return f"{os.urandom(8).hex()}.{os.getpid()}"
 
 
-def current_program_id() -> str:
+def current_submitter_id() -> str:
     """Return the id that tags all of this program's tasks.
 
     A forked child has its own id. Nested calls inherit the id of the program that submitted the outer call.
     """
     pid = os.getpid()
     # Unlike `functools.cache`, `setdefault` gives concurrent first callers the same value.
-    return runtime_env.entered()[0] or _ids.get(pid) or _ids.setdefault(pid, new_program_id())
+    return runtime_env.entered()[0] or _ids.get(pid) or _ids.setdefault(pid, new_submitter_id())
 
 
 class ForkGuard:

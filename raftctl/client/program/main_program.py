@@ -16,7 +16,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftctl.client.parts import pickle_call
-from raftctl.client.process.identity import new_program_id
+from raftctl.client.process.identity import new_submitter_id
 from raftd.base.paths import is_file
 from raftd.tasks.runtime_env import Forwarding, MainProgram, Setup, entered
 
@@ -61,10 +61,10 @@ class MainTracker:
             _LEVEL_PROBE.disabled = False  # ``dictConfig`` disables existing loggers
             _LEVEL_PROBE.isEnabledFor(logging.INFO)  # refills its cache
             key = (*key[:4], [*sys.argv])  # copied, because the program can mutate the list
-            program = entered()[1] or self._describe(variables)
-            program = replace(program, authkey=key[2], forwarding=Forwarding(_log_levels(), key[3]))
-            if program != self._program:
-                self._program = program
+            submitter_id = entered()[1] or self._describe(variables)
+            submitter_id = replace(submitter_id, authkey=key[2], forwarding=Forwarding(_log_levels(), key[3]))
+            if submitter_id != self._program:
+                self._program = submitter_id
             self._cache_key = key
         return self._program
 
@@ -120,13 +120,13 @@ class ExecutorSetup:
         initargs: the initializer's arguments.
 
     Attributes:
-        program: the program id for the executor's tasks.
+        submitter_id: the submitter id for the executor's tasks.
     """
 
     def __init__(
         self, imports_main: bool, initializer: Callable[..., object] | None, initargs: Iterable[Any]
     ) -> None:
-        self.program = new_program_id()
+        self.submitter_id = new_submitter_id()
         # A task that was sent the main file has no pickled definitions, so its nested calls need the file too.
         inherited = (entered()[1] or MainProgram()).setup.source
         self._source = inherited or (_read_main_source() if imports_main else b"")

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from raftctl.base.mounts import is_network_device
 from raftctl.base.record import Record
 from raftctl.client.models import Submission
-from raftctl.client.process.identity import current_program_id
+from raftctl.client.process.identity import current_submitter_id
 from raftctl.client.program.main_program import MAIN_TRACKER, ExecutorSetup
 from raftctl.client.program.modules import MODULE_TRACKER
 from raftctl.client.program.process_limits import process_limits
@@ -68,19 +68,19 @@ class PackedEnv(Record):
         env: `RUNTIME_ENV_VARIABLE`, and `Submission.env` with its values redacted.
         files: blob digests by file name.
         blobs: the blob contents by digest, which must be uploaded before submitting.
-        program: the program id; empty for this process's own.
+        submitter_id: the submitter id; empty for this process's own.
         by_name: whether interpreters import the main file, so that its definitions can be pickled by reference.
     """
 
     env: Mapping[str, str] = field(default_factory=dict)
     files: Mapping[str, str] = field(default_factory=dict)
     blobs: Mapping[str, bytes] = field(default_factory=dict)
-    program: str = ""
+    submitter_id: str = ""
     by_name: bool = False
 
     def add_to(self, message: pb.Submission) -> None:
-        """Add the variables, files and program id to a submission message."""
-        message.program = self.program or current_program_id()
+        """Add the variables, files and submitter id to a submission message."""
+        message.submitter_id = self.submitter_id or current_submitter_id()
         if self.env:
             message.env.update(self.env)
         if self.files:
@@ -273,7 +273,7 @@ class RuntimeEnvPacker:
         groups: dict[_Options, dict[int, _Variables]] = {}
         for position, message in messages.items():
             if not _needs_runtime_env(submission := submissions[position]):
-                message.program = current_program_id()
+                message.submitter_id = current_submitter_id()
                 continue
             try:
                 options = _extract_options(submission)
@@ -376,7 +376,9 @@ class RuntimeEnvPacker:
             files = {PINNED_PREFIX + digest: digest for digest in spec.main.setup.blobs}
             packed = replace(packed, files={**packed.files, **files}, by_name=bool(spec.main.setup.source))
         if (setup := self._options.setup) is not None:
-            packed = replace(packed, blobs={**packed.blobs, **setup.payload[1]}, program=setup.program)
+            packed = replace(
+                packed, blobs={**packed.blobs, **setup.payload[1]}, submitter_id=setup.submitter_id
+            )
         return packed
 
     def _encode(self, spec: RuntimeEnv, modules: bytes) -> PackedEnv:

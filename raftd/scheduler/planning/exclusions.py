@@ -226,7 +226,7 @@ def _missing_module(reason: Reason | None) -> str:
 
 def _key(task: Task | TaskSpec) -> tuple[str, int | str]:
     spec, job_id = (task.spec, task.job_id) if isinstance(task, Task) else (task, None)
-    return spec.owner, job_id if job_id and spec.kind != "python" else spec.program
+    return spec.owner, job_id if job_id and spec.kind != "python" else spec.submitter_id
 
 
 def _unexpired(expiry_ms: dict[str, int], now_ms: int) -> set[str]:

@@ -76,7 +76,7 @@ def _shape(task_class: TaskClass) -> tuple[tuple[TaskClass, int], int]:
     """Return the properties that determine where a class fits, as (everything but memory, memory)."""
     resources = task_class.resources or _NO_RESOURCES
     return (
-        replace(task_class, resources=None, owner="", program=""),
+        replace(task_class, resources=None, owner="", submitter_id=""),
         resources.milli_gpus,
     ), resources.memory_mib
 

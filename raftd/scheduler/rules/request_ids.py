@@ -67,8 +67,8 @@ def normalize_spec(spec: TaskSpec) -> TaskSpec:
     These are the submitter's environment, working directory and process. Shell variables may change before a user
     reruns a command, and each process encrypts the environment with a fresh key.
     """
-    if spec.program or spec.shell:
-        spec = replace(spec, program="", shell="")
+    if spec.submitter_id or spec.shell:
+        spec = replace(spec, submitter_id="", shell="")
     if RUNTIME_ENV_VARIABLE not in dict(spec.env):
         return spec
     env = tuple([item for item in spec.env if item[0] != RUNTIME_ENV_VARIABLE])

@@ -182,7 +182,7 @@ class Assignment(Message):
     files: Mapping[str, str] = {}
     outputs: tuple[str, ...] = ()
     priority: int = 0
-    program: str = ""
+    submitter_id: str = ""
     payload_ref: BlobRef | None = None
     complete_output: bool = False
     is_last: bool = False

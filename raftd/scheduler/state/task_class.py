@@ -15,7 +15,7 @@ class TaskClass(Record):
     Attributes:
         time_ms: run timeout plus grace period, rounded up; 0 without a run timeout.
         python: for Python calls, the version that pickled them.
-        program: for Python calls, ``TaskSpec.program``, so that excluding a node for one program does not affect
+        submitter_id: for Python calls, ``TaskSpec.submitter_id``, so that excluding a node for one program does not affect
             others.
         avoided: names of excluded nodes. Set only by the planner (``planning.exclusions``).
     """
@@ -27,7 +27,7 @@ class TaskClass(Record):
     owner: str = ""
     time_ms: int = 0
     python: str = ""
-    program: str = ""
+    submitter_id: str = ""
     avoided: frozenset[str] = frozenset()
 
 
@@ -43,7 +43,7 @@ def classify(spec: TaskSpec) -> TaskClass:
             spec.owner,
             time_ms,
             spec.args[0],
-            spec.program,
+            spec.submitter_id,
         )
     return TaskClass(spec.kind, spec.require, spec.slots, spec.resources, spec.owner, time_ms)
 

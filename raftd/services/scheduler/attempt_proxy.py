@@ -90,8 +90,8 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
     ) -> pb.StopInterpretersResponse:
         """Shut down a program's idle interpreters on all live nodes."""
         member = self._member
-        request.program = ownership.scope_id(request.program)
-        has_more = [self._executor.stop_interpreters(request.program)]
+        request.submitter_id = ownership.scope_id(request.submitter_id)
+        has_more = [self._executor.stop_interpreters(request.submitter_id)]
         if not was_forwarded(context):
             live = {name for name, node in member.state.nodes.items() if node.health is Health.UP} - {
                 member.local.name

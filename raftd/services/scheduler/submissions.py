@@ -90,7 +90,7 @@ class SubmissionHandler(MemberService):
         self._pending_ids: Counter[str] = Counter()
         """The number of in-flight proposals per request id."""
         self._large_lock = asyncio.Lock()
-        self._program_locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
+        self._submitter_locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
 
     async def submit(
         self, request: pb.SubmitRequest, context: Context, request_count: int = 1
@@ -198,8 +198,8 @@ class SubmissionHandler(MemberService):
         tasks would start first.
         """
         large_lock = self._large_lock if len(request.submissions) > CHECKS_PER_YIELD else nullcontext()
-        program = current_principal().owner, request.submissions[0].program
-        async with self._program_locks.setdefault(program, asyncio.Lock()):
+        submitter_id = current_principal().owner, request.submissions[0].submitter_id
+        async with self._submitter_locks.setdefault(submitter_id, asyncio.Lock()):
             async with large_lock:
                 size, submits, early_replies = await self._decode(request)
             rejected = await self._check_state(submits)

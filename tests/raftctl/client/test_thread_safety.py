@@ -111,10 +111,10 @@ def test_a_child_can_submit_if_it_was_forked_while_another_thread_submitted(tmp_
 
 
 def test_concurrent_first_calls_have_the_same_program_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    for number, race in enumerate(races(identity.new_program_id), 1):
+    for number, race in enumerate(races(identity.new_submitter_id), 1):
         with monkeypatch.context() as patch:
             patch.setattr(os, "getpid", partial(int, -number))  # a process that has no name yet
-            first, second = race.run(identity.current_program_id, identity.current_program_id)
+            first, second = race.run(identity.current_submitter_id, identity.current_submitter_id)
         assert first == second
 
 

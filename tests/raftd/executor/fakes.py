@@ -303,7 +303,7 @@ def token(counter: int) -> FencingToken:
 def assignment(
     counter: int, kind: str = "noop", *args: str, slot: int = 0, run_timeout_ms: int = 0, payload: bytes = b"",
     env: dict[str, str] | None = None, stop: StopReason | None = None, array_index: int | None = None,
-    program: str = "program",
+    submitter_id: str = "program",
 ) -> Assignment:  # fmt: skip
     return Assignment(
         task_id=counter,
@@ -317,7 +317,7 @@ def assignment(
         run_timeout_ms=run_timeout_ms,
         array_index=array_index,
         stop=stop,
-        program=program,
+        submitter_id=submitter_id,
         is_last=True,
     )
 

@@ -195,7 +195,7 @@ async def test_output_is_not_found_beside_the_check(
         at_worker = connect(attempt_token(cluster, "t2", "w1"), "w1")
         for call in (
             read_all(at_worker.Logs(logs_request("t1", attempt=1, local_only=True))),
-            at_worker.StopInterpreters(pb.StopInterpretersRequest(program="p")),
+            at_worker.StopInterpreters(pb.StopInterpretersRequest(submitter_id="p")),
             at_worker.Signal(pb.SignalRequest(task_id="t1", signal="TERM")),
             at_worker.Stack(pb.StackRequest(task_id="t1")),
             at_worker.ConfirmOutput(pb.ConfirmOutputRequest(task_id="t1", attempt=1, release=True)),
@@ -224,9 +224,9 @@ async def test_an_id_is_refused_before_another_owner_gets_it(cluster: ThreadedCl
 
 async def test_each_owner_has_its_own_request_ids_and_programs(cluster: ThreadedCluster) -> None:
     async with connections_to(cluster) as connect:
-        same = {"request_id": "x" * 128, "client": "one", "program": "one.1"}
+        same = {"request_id": "x" * 128, "client": "one", "submitter_id": "one.1"}
         streams = [await open_run(connect(name), **same) for name in ("anna", "bob")]
-        assert cluster.start("t1").program != cluster.start("t2").program
+        assert cluster.start("t1").submitter_id != cluster.start("t2").submitter_id
         renewed: list[str] = []
         vars(cluster.nodes["n1"].leadership)["renew_client"] = renewed.append
         await connect("bob").KeepAlive(pb.KeepAliveRequest(client="one"))

@@ -36,9 +36,9 @@ def with_runtime_env(
     return replace(task, files=files, env={**task.env, RUNTIME_ENV_VARIABLE: key})
 
 
-async def result(one: Rig, task: Assignment, program: str = "program") -> Any:
+async def result(one: Rig, task: Assignment, submitter_id: str = "program") -> Any:
     """Run a function on behalf of a client program and return its result."""
-    end = await one.run(replace(task, program=program))
+    end = await one.run(replace(task, submitter_id=submitter_id))
     assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
     assert isinstance(end.result, bytes)
     return cloudpickle.loads(end.result)

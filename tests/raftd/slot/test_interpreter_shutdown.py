@@ -26,8 +26,10 @@ async def test_an_idle_interpreter_exits(tmp_path: Path, cause: str, hangs: bool
     path = tmp_path / "written"
     gpus = ("0",) if cause == "gpu" else ()
     async with Node(tmp_path, stop_grace_ms=50 if hangs else 600_000) as node:
-        await node.result(function(HANG if hangs else OPEN.format(path=str(path))), program="a", gpus=gpus)
-        process = process_id(await node.result(PID, program="a", gpus=gpus))
+        await node.result(
+            function(HANG if hangs else OPEN.format(path=str(path))), submitter_id="a", gpus=gpus
+        )
+        process = process_id(await node.result(PID, submitter_id="a", gpus=gpus))
         assert not node.executor.stop_interpreters("other")
         if cause == "shutdown":
             assert node.executor.stop_interpreters("a")
@@ -36,7 +38,7 @@ async def test_an_idle_interpreter_exits(tmp_path: Path, cause: str, hangs: bool
             assert not is_running(process)
         else:
             for number in range(MAX_IDLE + 1):
-                await node.result(PID, program=f"p{number}")
+                await node.result(PID, submitter_id=f"p{number}")
         await eventually(lambda: not is_running(process), WAIT_S, "the interpreter to end")
         assert not node.executor.stop_interpreters("a")
         if not hangs:
@@ -46,18 +48,18 @@ async def test_an_idle_interpreter_exits(tmp_path: Path, cause: str, hangs: bool
 async def test_the_slot_goes_on_while_an_interpreter_exits(tmp_path: Path) -> None:
     began = tmp_path / "began"
     async with Node(tmp_path, stop_grace_ms=600_000) as node:
-        await node.result(function(f"{HANG}; atexit.register(open, {str(began)!r}, 'w')"), program="a")
+        await node.result(function(f"{HANG}; atexit.register(open, {str(began)!r}, 'w')"), submitter_id="a")
         node.executor.stop_interpreters("a")
         await eventually(began.exists, WAIT_S, "the first exit handler")
-        await node.result(PID, program="b")
+        await node.result(PID, submitter_id="b")
         assert node.executor.stop_interpreters("a")
 
 
 async def test_exiting_interpreter_gets_no_new_attempt(tmp_path: Path) -> None:
     began = tmp_path / "began"
     async with Node(tmp_path, stop_grace_ms=1_000) as node:
-        await node.result(function(f"{HANG}; atexit.register(open, {str(began)!r}, 'w')"), program="a")
-        exiting = await node.result(PID, program="a")
+        await node.result(function(f"{HANG}; atexit.register(open, {str(began)!r}, 'w')"), submitter_id="a")
+        exiting = await node.result(PID, submitter_id="a")
         node.executor.stop_interpreters("a")
         await eventually(began.exists, WAIT_S, "the first exit handler")
-        assert await node.result(PID, program="a") != exiting
+        assert await node.result(PID, submitter_id="a") != exiting

@@ -39,7 +39,7 @@ async def test_threads_and_children_stay_until_their_program_ends(
     async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
         name, found = f"name.{program.pid}", RuntimeEnv(env=dict(os.environb))
         pids = await result(one, with_runtime_env(one, call(1, leak_thread_and_daemon), found), name)
-        failed = await one.run(replace(call(2, int, "no number"), program=name))
+        failed = await one.run(replace(call(2, int, "no number"), submitter_id=name))
         assert failed.outcome is AttemptOutcome.FAILED
         await result(one, call(3, os.getpid), "another")
         assert await result(one, call(4, threading.active_count), name) == 2
@@ -117,7 +117,7 @@ async def test_output_of_a_child_reaches_no_other_program_and_does_not_block_it(
         assert [one.output(2), one.output(3), one.output(2, "stderr")] == [b"own\n", b"own\n", b""]
         # Here the interpreter of the child itself takes the calls of the other program from the queue.
         calls = [
-            replace(call(number, print, "own"), program=("program", "another")[number % 2])
+            replace(call(number, print, "own"), submitter_id=("program", "another")[number % 2])
             for number in range(4, 12)
         ]
         one.leader.start(*calls)

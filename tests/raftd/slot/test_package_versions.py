@@ -73,7 +73,7 @@ async def test_the_caller_is_warned_once_for_each_package_and_version(
     async with Rig(tmp_path / "node", kinds=("python",), task_env=variables) as rig:
         for number, (program, packages, is_sent, expected) in enumerate(steps, 1):
             task = assignment(
-                number, "python", PYTHON_VERSION, payload=dump_call(int, (), {}), program=program
+                number, "python", PYTHON_VERSION, payload=dump_call(int, (), {}), submitter_id=program
             )
             found = RuntimeEnv(with_node_env=True, packages=packages)
             end = await rig.run(with_runtime_env(rig, task, found, {"own.py": b""}))
@@ -107,7 +107,8 @@ async def test_an_import_inside_a_call_is_reported_once(tmp_path: Path) -> None:
     payload = dump_call(exec, ("import inner", {}), {})
     async with Rig(tmp_path / "node", kinds=("python",), task_env=variables) as rig:
         tasks = [
-            assignment(number, "python", PYTHON_VERSION, payload=payload, program="a") for number in (1, 2)
+            assignment(number, "python", PYTHON_VERSION, payload=payload, submitter_id="a")
+            for number in (1, 2)
         ]
         first, second = [(await rig.run(with_runtime_env(rig, task, runtime))).result for task in tasks]
     assert isinstance(first, bytes)

@@ -88,7 +88,7 @@ async def test_functions_import_the_modules_that_their_program_has_sent(tmp_path
             assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
             assert cloudpickle.loads(end.result) == (value, "data", "client")
 
-        task = assignment(4, "python", PYTHON_VERSION, payload=payload, program="another one")
+        task = assignment(4, "python", PYTHON_VERSION, payload=payload, submitter_id="another one")
         end = await rig.run(with_runtime_env(rig, task, RuntimeEnv(with_node_env=True)))
         assert describe_reason(end.reason) == "ModuleNotFoundError: No module named 'late'"
 
@@ -113,7 +113,9 @@ async def test_a_nested_call_sends_the_version_of_a_module_that_its_own_program_
             found = RuntimeEnv(path=(str(tmp_path),), sources=sources)
             end = await rig.run(
                 with_runtime_env(
-                    rig, assignment(number, "python", PYTHON_VERSION, payload=payload, program=text), found
+                    rig,
+                    assignment(number, "python", PYTHON_VERSION, payload=payload, submitter_id=text),
+                    found,
                 )
             )
             assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason

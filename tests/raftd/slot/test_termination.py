@@ -170,7 +170,7 @@ async def test_late_stop_retires_only_the_signalled_interpreter(tmp_path: Path) 
     async with make_rig(tmp_path) as rig:
         bystander = await result(rig, call(1, os.getpid), "other")
         signalled = await result(rig, call(2, os.getpid))
-        rig.executor.slots.assign(replace(call(3, int), program="program"))
+        rig.executor.slots.assign(replace(call(3, int), submitter_id="program"))
         # Block the event loop, so that the stop is issued while the report is in flight.
         assert select.select([rig.executor._pool._links[0]._sock], [], [], WAIT_S)[0]
         rig.executor.slots.stop(token(3), StopReason.TIMED_OUT)

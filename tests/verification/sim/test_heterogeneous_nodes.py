@@ -10,7 +10,7 @@ from tests.verification.sim.scenario import Scenario
 
 SEEDS = range(min(EFFORT, 5))
 
-CALL = TaskSpec("python", ("3.11",), program="a")
+CALL = TaskSpec("python", ("3.11",), submitter_id="a")
 
 
 class HeterogeneousNodes(Scenario):

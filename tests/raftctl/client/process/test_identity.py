@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from raftctl.client.models import ArrayRange, Submission
-from raftctl.client.process.identity import current_program_id
+from raftctl.client.process.identity import current_submitter_id
 from raftctl.client.sync_client import Client
 from raftd.tasks import runtime_env
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -27,12 +27,12 @@ def test_every_submission_names_the_program(
         client.submit(Submission("sleep", ("1",), array=ArrayRange(1, 2)))
         client.submit_many([Submission("noop"), Submission("shell", ("true",), env={"A": "1"})])
         client.call(abs, -1).result(DEADLINE_S)
-        programs = [cluster.spec(task_id).program for task_id in cluster.tasks.keys() - earlier]
+        programs = [cluster.spec(task_id).submitter_id for task_id in cluster.tasks.keys() - earlier]
         assert len(programs) == 6
         return set(programs)
 
     with FunctionRunner(cluster), Client(cluster.endpoints) as client:
-        assert submit() == {current_program_id()}
+        assert submit() == {current_submitter_id()}
     # In a slot, functions belong to the program that has submitted the function which calls them.
     monkeypatch.setattr(runtime_env._program, "name", "program.7")
     with FunctionRunner(cluster), Client(cluster.endpoints) as client:
@@ -41,11 +41,11 @@ def test_every_submission_names_the_program(
 
 FORK = """
 import os
-from raftctl.client.process.identity import current_program_id
-before = current_program_id()
+from raftctl.client.process.identity import current_submitter_id
+before = current_submitter_id()
 if child := os.fork():
     os.waitpid(child, 0)
-print(os.getpid(), current_program_id(), current_program_id() == before, flush=True)
+print(os.getpid(), current_submitter_id(), current_submitter_id() == before, flush=True)
 """
 
 

@@ -106,7 +106,7 @@ def test_tasks_of_other_kinds_get_only_the_variables_that_the_user_sets(
     message = pb.Submission()
     for kind in ("noop", "own"):
         assert not attach_env(packer, message, Submission(kind))
-        assert [field.name for field, _ in message.ListFields()] == ["program"]
+        assert [field.name for field, _ in message.ListFields()] == ["submitter_id"]
     blobs = attach_env(packer, message, Submission("own", env={"SECRET": "tiger"}))
     assert message.env["SECRET"] == "", "the record of the task contains only the name"
     found = decode_runtime_env(message.env[RUNTIME_ENV_VARIABLE], blobs[message.files[RUNTIME_ENV]])

@@ -381,7 +381,7 @@ async def test_the_queue_for_an_executor_that_does_not_read_is_limited() -> None
 
 
 @pytest.mark.parametrize(
-    "large", [{"payload": b"p" * 200_000}, {"program": "p" * 60_000}], ids=["payload", "other field"]
+    "large", [{"payload": b"p" * 200_000}, {"submitter_id": "p" * 60_000}], ids=["payload", "other field"]
 )
 async def test_large_assignments_are_split_into_valid_messages(large: dict[str, Any]) -> None:
     """40 large tasks are assigned at once. Together, they do not fit into one message."""

@@ -15,7 +15,7 @@ from tests.raftd.scheduler.planning.leader import Leader
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 from tests.support.reasons import task_error
 
-CALL = TaskSpec("python", ("3.11",), program="a")
+CALL = TaskSpec("python", ("3.11",), submitter_id="a")
 
 
 def with_nodes(*versions: str) -> SchedulerWorld:
@@ -70,7 +70,7 @@ def test_a_program_avoids_a_node_without_its_module_for_a_minute() -> None:
     world.place()
     view = PlanningView(world.state, InFlight(), memo=world.last_plan)
     assert not place_new_tasks(view, Observations(), [submission("new", CALL)], world.now_ms)
-    second, other = call(world), call(world, replace(CALL, program="b"))
+    second, other = call(world), call(world, replace(CALL, submitter_id="b"))
     verdict = explain(world.state, world.task(second), world.now_ms, memo=world.last_plan).nodes[0]
     assert "module was missing" in verdict.reasons[0]
     world.place()
@@ -86,7 +86,7 @@ def test_calls_are_neither_reserved_on_an_avoided_node_nor_withdrawn_for_it() ->
     leader = Leader(world)
     leader.train("python", 20)
     calls = [fail_on_missing_module(world, call(world), "n1").id, call(world), call(world)]
-    world.occupy(other := call(world, replace(CALL, program="b")))
+    world.occupy(other := call(world, replace(CALL, submitter_id="b")))
     leader.place()
     assert world.state.nodes["n2"].task_ids == tuple(calls)
     leader.end(other)

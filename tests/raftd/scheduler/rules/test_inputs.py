@@ -124,7 +124,7 @@ def test_the_inputs_of_unfinished_tasks_are_limited() -> None:
         {"args": ("",) * 1_000},
         {"args": ("\U0001f600" * 15_000,)},
         {"env": (("A", LONG),)},
-        *({name: LONG} for name in ("stdout", "stderr", "client", "program", "shell")),
+        *({name: LONG} for name in ("stdout", "stderr", "client", "submitter_id", "shell")),
     ],
     ids=lambda large: next(iter(large)),
 )

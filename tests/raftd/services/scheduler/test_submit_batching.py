@@ -98,12 +98,12 @@ def test_the_digest_does_not_depend_on_the_submission_before() -> None:
     common = {
         "env": {"A": "", RUNTIME_ENV_VARIABLE: "key"},
         "files": {RUNTIME_ENV: "ab" * 32},
-        "program": "p",
+        "submitter_id": "p",
     }
     for args, payload in [(("1",), b"x"), ((), b""), (("1", "2"), b"")]:
         message = pb.Submission(kind="shell", args=args, payload=payload, **common)  # type: ignore[arg-type]  # by name
         found = decode_submission(message, 0)
-        assert (found.spec.args, found.spec.payload, found.spec.program) == (args, payload, "p")
+        assert (found.spec.args, found.spec.payload, found.spec.submitter_id) == (args, payload, "p")
         assert found.digest == request_digest(TaskSpec("shell", args, payload, env=(("A", ""),)))
     assert (
         request_digest(TaskSpec("shell", ("1", "2"), env=(("A", ""),))).hex()
