@@ -160,9 +160,9 @@ class Leadership:
         self._member.node.loop.wake()
 
     def _annotate(self, command: Command) -> Command:
-        """Fill in what the planner cannot know: a new attempt's seal, or a lost node's last contact time."""
+        """Fill in what the planner cannot know: a new attempt's token verifier, or a lost node's last contact time."""
         if isinstance(command, Occupy | OccupyNew):
-            return replace(command, seal=self.sessions.new_seal(command.node))
+            return replace(command, token_verifier=self.sessions.new_token_verifier(command.node))
         if not isinstance(command, NodeLost):
             return command
         node = self._member.state.nodes[command.name]

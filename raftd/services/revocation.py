@@ -39,7 +39,7 @@ class MemberVerifier(CredentialVerifier):
         if not self._has_applied(attempt) and self._member.executor.slots.has_token(attempt.token, token):
             await self._member.forwarder.read_barrier(local_context())
         task = self._require_task(attempt)
-        if not attempt_tokens.verify(token, task.attempts[-1].seal):
+        if not attempt_tokens.verify(token, task.attempts[-1].token_verifier):
             raise invalid_attempt_token(attempt)
         owner = task.spec.owner
         return Principal(AccessRole.ATTEMPT, f"t{attempt.task_id}", owner, attempt=attempt)

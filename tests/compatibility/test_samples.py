@@ -61,6 +61,6 @@ def test_forwarded_output(release: Release) -> None:
 
 
 def test_attempt_token(release: Release) -> None:
-    seal, token = release.load("messages")["token"]
-    assert attempt_tokens.derive_token(b"secret", bytes.fromhex(seal), 7, "1.2") == token
-    assert attempt_tokens.verify(token, bytes.fromhex(seal))
+    token_verifier, token = release.load("messages")["token"]
+    assert attempt_tokens.derive_token(b"secret", bytes.fromhex(token_verifier), 7, "1.2") == token
+    assert attempt_tokens.verify(token, bytes.fromhex(token_verifier))

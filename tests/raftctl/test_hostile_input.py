@@ -84,7 +84,7 @@ def state_with_tasks() -> bytes:
     return b"".join(encode_snapshot(world.state.freeze()))
 
 
-def seal(data: bytes) -> bytes:
+def token_verifier(data: bytes) -> bytes:
     with suppress(ValueError, TypeError, RecursionError):
         return identity.encode_json(json.loads(data))
     return data
@@ -108,13 +108,17 @@ def data_directory_readers() -> dict[str, Reader]:
     store = b'{"cluster_id": "c1", "store_id": "0000000000000001", "name": "n1", "incarnation": 1, "inodes": [[1, 2]]}'
     return {
         "identity": Reader(
-            "identity.json", store, lambda path: identity.read_identity(fs, str(path.parent)), seal, True
+            "identity.json",
+            store,
+            lambda path: identity.read_identity(fs, str(path.parent)),
+            token_verifier,
+            True,
         ),
         "incarnation": Reader(
             "incarnation.json",
             store,
             lambda path: identity.read_incarnation(fs, str(path.parent), 1),
-            seal,
+            token_verifier,
             True,
         ),
         "own key": Reader(
@@ -223,7 +227,7 @@ def get_rejection(reader: Reader, directory: Path, create: Callable[[Path], obje
     except RaftdError as error:
         message, ends_node = error.message, exit_code(error) in (2, 3)
     except OSError as error:  # raftctl prints it as one line, and `DataDirectory` makes it a StorageError
-        message, ends_node = str(error), reader.pack is seal
+        message, ends_node = str(error), reader.pack is token_verifier
     else:
         return ""
     finally:

@@ -88,7 +88,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "number node slot token occupied_at_ms started_at_ms finished_at_ms outcome reason stopping extra_slots "
         "stats": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "incarnation gpus": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
-        "seal": f"{STORAGE_STEPS} packed",
+        "token_verifier": f"{STORAGE_STEPS} packed",
     },
     AttemptStats: {
         "exit_status usage stdout_bytes stderr_bytes files_deleted": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
@@ -136,7 +136,7 @@ MOVED: dict[type[Struct], str] = {
     Task: "id job_id state not_before_ms attempts failures crashes uncharged_attempts result reason finished_at_ms changed_index "
     "after output_files stored schedule upstream_failed attempts_before_retry input_waits",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms finished_at_ms outcome reason stopping "
-    "extra_slots seal gpus stats",
+    "extra_slots token_verifier gpus stats",
     Job: "id first_task_id total pending running succeeded failed cancelled evicted_count stopping finished_at_ms "
     "changed_index unmaterialized retained_files usage unmaterialized_cancelled retried",
     model.Node: "name store_id incarnation role health eligibility executing changed_index prefetched "

@@ -38,7 +38,7 @@ from raftd.scheduler.state.replies import (
     NodeChanged,
     StopRequested,
 )
-from raftd.security.attempt_tokens import new_seal
+from raftd.security.attempt_tokens import new_token_verifier
 from raftd.spec.file_names import STDIN
 from raftd.spec.limits import MAX_DURATION_MS
 from raftd.spec.resources import MIB
@@ -84,10 +84,10 @@ class SessionManager:
         """Return whether another version was installed over a connected node."""
         return name in self._sessions and self._sessions[name].restart_required
 
-    def new_seal(self, name: str) -> bytes:
-        """Return the seal for a new attempt. Without a session the seal is empty and matches no token."""
+    def new_token_verifier(self, name: str) -> bytes:
+        """Return the token verifier for a new attempt. Without a session the token verifier is empty and matches no token."""
         session = self._sessions.get(name)
-        return b"" if session is None else new_seal(session.hello.secret)
+        return b"" if session is None else new_token_verifier(session.hello.secret)
 
     def since_contact_ms(self, name: str) -> int | None:
         """Return the time since an executor's last message, or None if this leader has received none."""

@@ -97,7 +97,9 @@ class Session:
     def assignment(self, task: Task) -> Assignment:
         """Return the assignment for a task's current attempt, including its access token."""
         attempt = task.attempts[-1]
-        return build_assignment(task, derive_token(self.hello.secret, attempt.seal, task.id, attempt.token))
+        return build_assignment(
+            task, derive_token(self.hello.secret, attempt.token_verifier, task.id, attempt.token)
+        )
 
     def push_starts(self, assignments: Iterable[Assignment]) -> None:
         """Queue new attempts, split into size-limited messages."""

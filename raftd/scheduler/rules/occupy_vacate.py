@@ -292,7 +292,7 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
         token=FencingToken(state.epoch, state.token_counter),
         occupied_at_ms=0 if is_prefetch else ctx.now_ms,
         extra_slots=command.extra_slots,
-        seal=command.seal,
+        token_verifier=command.token_verifier,
         gpus=gpus,
     )
     history = task.attempts[-(state.settings.max_attempts_kept - 1) :] if task.attempts else ()
@@ -327,7 +327,7 @@ def occupy_new(ctx: ApplyContext, command: OccupyNew) -> Reply:
         )
     task_id = reply.first_task_id + offset
     target = (command.node, command.incarnation, command.slot, command.extra_slots)
-    return occupy(ctx, Occupy(task_id, *target, seal=command.seal))
+    return occupy(ctx, Occupy(task_id, *target, token_verifier=command.token_verifier))
 
 
 def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
@@ -456,7 +456,7 @@ def finish_attempt(
         outcome=outcome,
         reason=reason or attempt.reason,
         stats=stats,
-        seal=b"",
+        token_verifier=b"",
     )
     settled = _apply_settlement(ctx, task, finished, settlement, result)
     if output_files and settled.state is TaskState.SUCCEEDED:

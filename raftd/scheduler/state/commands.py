@@ -162,7 +162,7 @@ class Occupy(Record, tag=3):
     Attributes:
         extra_slots: additional slots for a multi-slot task, in ascending order.
         prefetch: if the slot is busy, prefetch the task to it instead of rejecting the command.
-        seal: see ``Attempt``.
+        token_verifier: see ``Attempt``.
     """
 
     task_id: int
@@ -171,7 +171,7 @@ class Occupy(Record, tag=3):
     slot: int
     extra_slots: tuple[int, ...] = ()
     prefetch: bool = False
-    seal: bytes = b""
+    token_verifier: bytes = b""
 
 
 class OccupyNew(Record, tag=10):
@@ -189,7 +189,7 @@ class OccupyNew(Record, tag=10):
     incarnation: int
     slot: int
     extra_slots: tuple[int, ...] = ()
-    seal: bytes = b""
+    token_verifier: bytes = b""
 
 
 class Retry(Record, tag=11):

@@ -21,10 +21,10 @@ def write_samples(release: Release) -> None:
     stderr = call_output.encode(call_logging.encode_record(record))
     stderr += call_output.encode(call_output.Diagnostic("x" * 5_000))
     key, blob = runtime_env.encrypt(runtime_env.RuntimeEnv(cwd="/project", env={b"A": b"1"}))
-    seal = attempt_tokens.new_seal(b"secret")
+    token_verifier = attempt_tokens.new_token_verifier(b"secret")
     messages = {
         "environment": [{"RAFTD_RUNTIME_ENV": key}, blob.decode()],
-        "token": [seal.hex(), attempt_tokens.derive_token(b"secret", seal, 7, "1.2")],
+        "token": [token_verifier.hex(), attempt_tokens.derive_token(b"secret", token_verifier, 7, "1.2")],
         "output": b"".join(stderr).hex(),
     }
     release.write("messages", messages)

@@ -434,8 +434,10 @@ class ThreadedCluster:
             free = [(one, slot) for one in records for slot, task in enumerate(one.executing) if task is None]
             assert free, f"no slot is free for t{task_id}"
             record, slot = free[0]
-            seal = self._leader_node.leadership.sessions.new_seal(record.name)
-            await self._propose(commands.Occupy(task_id, record.name, record.incarnation, slot, seal=seal))
+            token_verifier = self._leader_node.leadership.sessions.new_token_verifier(record.name)
+            await self._propose(
+                commands.Occupy(task_id, record.name, record.incarnation, slot, token_verifier=token_verifier)
+            )
         node = self.nodes[self._state.tasks[task_id].attempts[-1].node]
         await _until(lambda: task_id in node.slots.running, f"t{task_id} begins")
         return node, node.slots.request(task_id)

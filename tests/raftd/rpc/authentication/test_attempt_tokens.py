@@ -14,7 +14,7 @@ from raftd.pb.admin_pb2 import MembersRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.rpc.authentication.tokens import AttemptId
 from raftd.scheduler.state.commands import Occupy
-from raftd.security.attempt_tokens import derive_token, new_seal
+from raftd.security.attempt_tokens import derive_token, new_token_verifier
 from raftd.services.revocation import MemberVerifier
 from raftd.spec.records import FencingToken
 from raftd.transport.channels import open_channel
@@ -95,14 +95,14 @@ def test_no_node_stores_a_token_or_a_secret(cluster: ThreadedCluster) -> None:
 async def test_a_node_with_an_old_log_waits_only_for_the_start_of_its_own_attempts() -> None:
     """A task may call its node before the node has applied its start. A stranger must not cause such a wait."""
     world = SchedulerWorld(["n1"])
-    task_id, seal, reads = world.submit(), new_seal(b"secret"), 0
+    task_id, token_verifier, reads = world.submit(), new_token_verifier(b"secret"), 0
     attempt = AttemptId(task_id, FencingToken(world.state.epoch, world.state.token_counter + 1))
-    token = derive_token(b"secret", seal, task_id, attempt.token)
+    token = derive_token(b"secret", token_verifier, task_id, attempt.token)
 
     async def read_barrier(_: object) -> None:
         nonlocal reads
         reads += 1
-        world.apply(Occupy(task_id, "n1", 1, 0, seal=seal))
+        world.apply(Occupy(task_id, "n1", 1, 0, token_verifier=token_verifier))
 
     member = SimpleNamespace(
         state=world.state,
