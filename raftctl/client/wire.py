@@ -188,7 +188,7 @@ def task_count(message: pb.Submission) -> int:
     if not message.HasField("array"):
         return 1
     array = message.array
-    return array.last_index - array.first_index + 1 + len(array.further_indexes)
+    return array.last_index - array.first_index + 1 + len(array.extra_indexes)
 
 
 def _field_error(submission: m.Submission, error: Exception) -> InvalidRequest:

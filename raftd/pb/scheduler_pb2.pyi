@@ -239,7 +239,7 @@ class Array(_message.Message):
     FIRST_INDEX_FIELD_NUMBER: _builtins.int
     LAST_INDEX_FIELD_NUMBER: _builtins.int
     MAX_FAILURES_FIELD_NUMBER: _builtins.int
-    FURTHER_INDEXES_FIELD_NUMBER: _builtins.int
+    EXTRA_INDEXES_FIELD_NUMBER: _builtins.int
     MAX_RUNNING_FIELD_NUMBER: _builtins.int
     PARAMETERS_FIELD_NUMBER: _builtins.int
     first_index: _builtins.int
@@ -250,7 +250,7 @@ class Array(_message.Message):
     max_running: _builtins.int
     """maximum number of concurrently running tasks; 0 = no limit"""
     @_builtins.property
-    def further_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+    def extra_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """in ascending order, greater than last_index"""
 
     @_builtins.property
@@ -263,13 +263,13 @@ class Array(_message.Message):
         first_index: _builtins.int = ...,
         last_index: _builtins.int = ...,
         max_failures: _builtins.int = ...,
-        further_indexes: _abc.Iterable[_builtins.int] | None = ...,
+        extra_indexes: _abc.Iterable[_builtins.int] | None = ...,
         max_running: _builtins.int = ...,
         parameters: _abc.Iterable[Global___Parameter] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_index", b"first_index", "further_indexes", b"further_indexes", "last_index", b"last_index", "max_failures", b"max_failures", "max_running", b"max_running", "parameters", b"parameters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["extra_indexes", b"extra_indexes", "first_index", b"first_index", "last_index", b"last_index", "max_failures", b"max_failures", "max_running", b"max_running", "parameters", b"parameters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -111,11 +111,7 @@ class Authorizer:
             return
         for field, value in message.ListFields():
             # Job arrays are exempt: they can be as long as the queue, and their fields need no decoding.
-            if (
-                field.is_repeated
-                and len(value) > MAX_ITEMS
-                and field.name not in ("values", "further_indexes")
-            ):
+            if field.is_repeated and len(value) > MAX_ITEMS and field.name not in ("values", "extra_indexes"):
                 raise InvalidRequest(f"{field.name} has {len(value)} items (limit: {MAX_ITEMS})")
             if field.message_type is not None and not field.message_type.GetOptions().map_entry:
                 for inner in value if field.is_repeated else (value,):

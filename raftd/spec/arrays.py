@@ -40,7 +40,7 @@ class ArraySpec(Record):
     Attributes:
         first_index, last_index: an inclusive index range.
         max_failures: cancel the remaining tasks after this many have failed; 0 for no limit.
-        further_indexes: additional indexes above ``last_index``, in ascending order.
+        extra_indexes: additional indexes above ``last_index``, in ascending order.
         max_running: how many tasks may run concurrently; 0 for no limit.
         parameters: if given, the array sweeps their Cartesian product, and indexes number the combinations from 0. The
             last parameter varies fastest.
@@ -49,7 +49,7 @@ class ArraySpec(Record):
     first_index: int
     last_index: int
     max_failures: int = 0
-    further_indexes: tuple[int, ...] = ()
+    extra_indexes: tuple[int, ...] = ()
     max_running: int = 0
     parameters: tuple[Parameter, ...] = ()
 
@@ -103,7 +103,7 @@ class ArraySpec(Record):
     def index_at(self, position: int) -> int:
         """Return the array index at a zero-based position."""
         run = self.last_index - self.first_index + 1
-        return self.first_index + position if position < run else self.further_indexes[position - run]
+        return self.first_index + position if position < run else self.extra_indexes[position - run]
 
     def values_at(self, index: int) -> tuple[Value, ...]:
         """Return the parameter values for an index; empty if there are no parameters."""
@@ -129,9 +129,9 @@ class ArraySpec(Record):
     @property
     def size(self) -> int:
         """The number of tasks."""
-        return self.last_index - self.first_index + 1 + len(self.further_indexes)
+        return self.last_index - self.first_index + 1 + len(self.extra_indexes)
 
     @property
     def indexes(self) -> tuple[int, ...]:
         """All indexes, in ascending order."""
-        return (*range(self.first_index, self.last_index + 1), *self.further_indexes)
+        return (*range(self.first_index, self.last_index + 1), *self.extra_indexes)

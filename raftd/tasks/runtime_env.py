@@ -96,7 +96,7 @@ class RuntimeEnv(Struct):
         cwd_inode: its inode, since the same path may be a different directory on another machine. 0 skips this check.
         cwd_required: whether to fail the task if that directory is unavailable.
         env: the environment variables.
-        further_env: per-task variables for tasks that were submitted together. Each task record holds its index.
+        extra_env: per-task variables for tasks that were submitted together. Each task record holds its index.
         with_node_env: whether ``env`` is layered on top of the node's environment.
         path: the submitter's ``sys.path``.
         sources: the source of the program's own modules, by path.
@@ -117,7 +117,7 @@ class RuntimeEnv(Struct):
     path: tuple[str, ...] = ()
     sources: dict[str, bytes] = {}
     modules: str = ""
-    further_env: tuple[dict[bytes, bytes], ...] = ()
+    extra_env: tuple[dict[bytes, bytes], ...] = ()
     main: MainProgram | None = None
     umask: int | None = None
     limits: dict[str, tuple[int, int]] = {}
@@ -197,7 +197,7 @@ def read(variables: Mapping[str, str], digest: str, find_blob: FindBlob) -> Runt
 
     Args:
         variables: the environment variables in the task record. ``RUNTIME_ENV_VARIABLE`` holds ``KEY``, or
-            ``KEY:INDEX`` with an index into ``RuntimeEnv.further_env``.
+            ``KEY:INDEX`` with an index into ``RuntimeEnv.extra_env``.
         digest: the blob's digest, if any.
         find_blob: called on a cache miss. Its errors propagate.
 
@@ -221,7 +221,7 @@ def read(variables: Mapping[str, str], digest: str, find_blob: FindBlob) -> Runt
         if len(_cache) > 1:
             del _cache[next(iter(_cache))]
         _cache[digest, key] = runtime
-    return replace(runtime, env=runtime.env | runtime.further_env[int(position)]) if position else runtime
+    return replace(runtime, env=runtime.env | runtime.extra_env[int(position)]) if position else runtime
 
 
 _cache: dict[tuple[str, str], RuntimeEnv] = {}

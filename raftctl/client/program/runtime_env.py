@@ -99,7 +99,7 @@ class _Options(Record):
         env: ``(name, value)`` pairs that override the inherited variables.
         send_modules: whether to send local modules to remote machines.
         forward_output: whether this program receives its calls' output and log records.
-        further_env: the distinct `env` values of a batch whose tasks have different variables.
+        extra_env: the distinct `env` values of a batch whose tasks have different variables.
         setup: the executor's interpreter setup; None if the calls use the program's shared interpreters.
     """
 
@@ -109,7 +109,7 @@ class _Options(Record):
     env: _Variables = ()
     send_modules: bool = True
     forward_output: bool = False
-    further_env: tuple[_Variables, ...] = ()
+    extra_env: tuple[_Variables, ...] = ()
     setup: ExecutorSetup | None = None
 
 
@@ -286,7 +286,7 @@ class RuntimeEnvPacker:
             if len(indexes) == 1:
                 options = replace(common, env=next(iter(indexes)))
             else:
-                options = replace(common, further_env=tuple(indexes))
+                options = replace(common, extra_env=tuple(indexes))
             try:
                 packed = self._get_variant(options).pack()
             except InvalidRequest as error:
@@ -298,7 +298,7 @@ class RuntimeEnvPacker:
                 shell = os.path.basename(submissions[position].env.get(SHELL_VARIABLE, "")) if env else ""
                 if shell in USER_SHELLS and common.kind == "shell":
                     messages[position].shell = shell
-                if options.further_env:
+                if options.extra_env:
                     messages[position].env.update({name: "" for name, _ in env})
                     messages[position].env[RUNTIME_ENV_VARIABLE] += f":{indexes[env]}"
         return blobs, errors
@@ -403,15 +403,15 @@ class RuntimeEnvPacker:
         """Capture the working directory and environment variables, without modules."""
         options = self._options
         overrides, *task_envs = (
-            {name.encode(): value for name, value in env} for env in (options.env, *options.further_env)
+            {name.encode(): value for name, value in env} for env in (options.env, *options.extra_env)
         )
         if options.kind not in PROGRAM_KINDS:
-            return RuntimeEnv(env=overrides, with_node_env=True, further_env=tuple(task_envs))
+            return RuntimeEnv(env=overrides, with_node_env=True, extra_env=tuple(task_envs))
         env = _inherited_variables(options.inherit_env, inherit_all=self.is_local)
         if self.is_local and self._cluster:
             env[b"RAFTCTL_CLUSTER"] = os.fsencode(self._cluster)
         env |= overrides
-        spec = RuntimeEnv(env=env, with_node_env=not self.is_local, further_env=tuple(task_envs))
+        spec = RuntimeEnv(env=env, with_node_env=not self.is_local, extra_env=tuple(task_envs))
         self._add_directory(spec)
         if self.is_local or spec.cwd:
             spec.encoding = sys.getfilesystemencoding()

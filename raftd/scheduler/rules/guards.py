@@ -90,7 +90,7 @@ def guard_schedule(command: Submit) -> Rejection | None:
 
 def guard_array(array: ArraySpec) -> Rejection | None:
     """Check that an array can be expanded into tasks."""
-    indexes = (array.last_index, *array.further_indexes)
+    indexes = (array.last_index, *array.extra_indexes)
     ascending = all(lower < upper for lower, upper in pairwise(indexes))
     if not 0 <= array.first_index <= array.last_index <= indexes[-1] <= MAX_ARRAY_INDEX or not ascending:
         return Rejection(

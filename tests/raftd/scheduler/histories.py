@@ -353,7 +353,7 @@ class Historian:
                 3,
                 3 + random.choice((0, 2, 5)),
                 max_failures=random.choice((0, 1, 2)),
-                further_indexes=random.choice(((), (), (10,), (9, 12))),
+                extra_indexes=random.choice(((), (), (10,), (9, 12))),
                 max_running=random.choice((0, 0, 1, 2, 3)),
             )
             if random.random() < 0.4:

@@ -151,10 +151,10 @@ async def test_errors_name_the_wrong_part_of_a_file(tmp_path: Path, text: str, m
     [
         ("7", ArrayRange(7, 7)),
         ("0-99", ArrayRange(0, 99)),
-        ("4,8,15", ArrayRange(4, 4, further_indexes=(8, 15))),
+        ("4,8,15", ArrayRange(4, 4, extra_indexes=(8, 15))),
         ("1-9:2", ArrayRange.of(range(1, 10, 2))),
         ("0-99%4", ArrayRange(0, 99, max_running=4)),
-        ("8,0-2,1-3,20-30:5%2", ArrayRange(0, 3, further_indexes=(8, 20, 25, 30), max_running=2)),
+        ("8,0-2,1-3,20-30:5%2", ArrayRange(0, 3, extra_indexes=(8, 20, 25, 30), max_running=2)),
         ("0-99999999999", ArrayRange(0, 99_999_999_999)),
     ],
 )

@@ -26,7 +26,7 @@ def test_an_array_has_exactly_the_given_indexes(indexes: set[int]) -> None:
     array = ArraySpec.of(indexes)
     assert array.indexes == tuple(sorted(indexes))
     assert array.size == len(indexes)
-    assert all(before < after for before, after in pairwise((array.last_index, *array.further_indexes)))
+    assert all(before < after for before, after in pairwise((array.last_index, *array.extra_indexes)))
 
 
 def test_the_sdk_and_the_node_reject_an_oversized_concurrency_limit() -> None:
