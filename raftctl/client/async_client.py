@@ -773,7 +773,7 @@ class AsyncClient(Caller, FileTransfers):
         """
         async with wait_timeout(to_s(timeout) if m.is_unacknowledged(task) else None, ()):
             record = await self._task_record(task)
-        wire.reject_hidden(record)
+        wire.reject_redacted(record)
         if not record.state.terminal:
             [record] = await self.wait([record.task_id], timeout=timeout)
         if record.state is not m.TaskState.SUCCEEDED:

@@ -476,7 +476,7 @@ class Task(ReadResult):
             ``train lr=0.1`` or ``encode[7]``.
         values: its parameter values in an `ArrayRange.each` sweep.
         changed_index: the log index of its last change.
-        hidden: whether its arguments, files, result and reasons are redacted because it has another owner.
+        redacted: whether its arguments, files, result and reasons are redacted because it has another owner.
         resources: resource requests other than slots, or None.
         schedule: None unless it was submitted with `cron`.
         schedule_id: for a scheduled run, the schedule that created it.
@@ -522,7 +522,7 @@ class Task(ReadResult):
     title: str = ""
     values: tuple[Value, ...] = ()
     inputs: tuple[str, ...] = ()
-    hidden: bool = False
+    redacted: bool = False
     resources: Resources | None = None
     grace_ms: int = 0
     cron: str = ""

@@ -280,10 +280,10 @@ def decode_task(message: pb.Task, read: m.ReadInfo | None = None) -> m.Task:
     return _TASK.from_message(message, read=read)
 
 
-def reject_hidden(*tasks: m.Task) -> None:
+def reject_redacted(*tasks: m.Task) -> None:
     """Raise `PermissionDenied` for other owners' redacted tasks, whose results and files would appear empty."""
     for task in tasks:
-        if task.hidden:
+        if task.redacted:
             raise PermissionDenied(
                 f"permission denied: {task.task_id} belongs to {task.owner or 'another owner'}",
                 f"ask its owner or an operator, or list your own: {prog()} task list --mine",

@@ -116,7 +116,7 @@ class TaskQueries:
         jobs = {
             task.task_id: task.job_id
             async for task in self._find(query, [TaskState(query.state)], None)
-            if not task.hidden
+            if not task.redacted
         }
         whole_jobs = {}
         if query.state == "pending" and not query.search and not query.ids:

@@ -179,7 +179,7 @@ def render_task(task: Task, now: int) -> Group:
         ("job", _format_job(task)),
         ("request id", task.request_id or None),
         ("owner", task.owner or None),
-        ("hidden", "arguments, files, result and reasons (not your task)" if task.hidden else None),
+        ("redacted", "arguments, files, result and reasons (not your task)" if task.redacted else None),
         ("submitted", _format_time(task.submitted_at_ms, now)),
         ("not before", _format_time(task.not_before_ms, now) if task.not_before_ms else None),
         ("finished", _format_time(task.finished_at_ms, now) if task.finished_at_ms else None),

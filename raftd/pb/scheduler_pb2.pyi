@@ -1851,7 +1851,7 @@ class Task(_message.Message):
     TITLE_FIELD_NUMBER: _builtins.int
     VALUES_FIELD_NUMBER: _builtins.int
     INPUTS_FIELD_NUMBER: _builtins.int
-    HIDDEN_FIELD_NUMBER: _builtins.int
+    REDACTED_FIELD_NUMBER: _builtins.int
     RESOURCES_FIELD_NUMBER: _builtins.int
     GRACE_MS_FIELD_NUMBER: _builtins.int
     CRON_FIELD_NUMBER: _builtins.int
@@ -1894,7 +1894,7 @@ class Task(_message.Message):
     """as in Submission"""
     title: _builtins.str
     """its name or command line, with its array index or parameter values"""
-    hidden: _builtins.bool
+    redacted: _builtins.bool
     """The task belongs to another owner and has been redacted: arguments, files, result and reasons are omitted."""
     grace_ms: _builtins.int
     """as in Submission"""
@@ -2000,7 +2000,7 @@ class Task(_message.Message):
         title: _builtins.str = ...,
         values: _abc.Iterable[Global___Value] | None = ...,
         inputs: _abc.Iterable[_builtins.str] | None = ...,
-        hidden: _builtins.bool = ...,
+        redacted: _builtins.bool = ...,
         resources: Global___Resources | None = ...,
         grace_ms: _builtins.int = ...,
         cron: _builtins.str = ...,
@@ -2015,7 +2015,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "backoff", b"backoff", "resources", b"resources", "result", b"result", "schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "hidden", b"hidden", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "paused", b"paused", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "request_id", b"request_id", "require", b"require", "resources", b"resources", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "shell", b"shell", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "paused", b"paused", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "redacted", b"redacted", "request_id", b"request_id", "require", b"require", "resources", b"resources", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "shell", b"shell", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
     _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015

@@ -142,7 +142,7 @@ class FileTransfers(BlobStore, ABC):
             OSError: a file cannot be written.
         """
         task = await self._task_record(task)
-        wire.reject_hidden(task)
+        wire.reject_redacted(task)
         if not task.state.terminal:
             raise errors.Rejected(f"{task.task_id} has not finished", "wait for it first")
         destination = (

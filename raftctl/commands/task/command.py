@@ -18,7 +18,7 @@ from raftctl.cli.runner import stop_when_stdout_closes
 from raftctl.cli.selectors import IdKind, resolve_ids, resolve_newest
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Affected, TaskState, now_ms
-from raftctl.client.wire import reject_hidden, reject_schedule
+from raftctl.client.wire import reject_redacted, reject_schedule
 from raftctl.commands.task import listing
 from raftctl.commands.task.bulk import cancel_all, show_affected, show_cancelled, show_paused, show_requeued
 from raftctl.commands.task.results import print_results, save_image, save_outputs, wants_image
@@ -153,7 +153,7 @@ async def result(
     ids = await resolve_newest(options, client, ids, runs=True)
     task_ids = await resolve_ids(client, ids, IdKind.TASKS)
     tasks = await read_tasks(client, task_ids)
-    reject_hidden(*tasks)
+    reject_redacted(*tasks)
     is_frame = len(task_ids) > 1 or is_job(ids[0])
     if (file := options.output_file) and not into and is_frame and wants_image(tasks, file):
         await save_image(options, client, tasks, len(task_ids), file)

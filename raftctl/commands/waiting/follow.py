@@ -18,7 +18,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
 from raftctl.client.reads.output_events import describe_rerun
 from raftctl.client.reads.task_output import LogCursor, describe_unknown_length
-from raftctl.client.wire import reject_hidden
+from raftctl.client.wire import reject_redacted
 from raftctl.commands.waiting.messages import report_pending
 from raftctl.commands.waiting.task_output import OUTPUT_THREAD, LogWriter, last_lines, open_reader
 from raftctl.commands.waiting.transcript import Transcript, redirected_streams
@@ -165,7 +165,7 @@ async def follow_logs(
 ) -> None:
     """Follow a task's output until it finishes. See `print_output` for the arguments."""
     async with watch_task(options, client, task_id) as watch:
-        reject_hidden(watch.task)
+        reject_redacted(watch.task)
         if attempt:
             await _follow_attempt(options, client, watch, attempt, tail, None)
         else:

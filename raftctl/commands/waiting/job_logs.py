@@ -21,7 +21,7 @@ from raftctl.client.reads.output_events import Done, Missing, Output, OutputEven
 from raftctl.client.reads.output_follower import OutputFollower
 from raftctl.client.reads.output_text import TextDecoder, decode_chunks
 from raftctl.client.reads.task_output import LogCursor, describe_gap
-from raftctl.client.wire import reject_hidden
+from raftctl.client.wire import reject_redacted
 from raftctl.commands.waiting.bulk_read import raise_if_missing
 from raftctl.commands.waiting.messages import warn_evicted
 from raftctl.commands.waiting.task_output import (
@@ -90,7 +90,7 @@ async def _list_tasks(
             warn_evicted(await client.job(ident))
         else:
             tasks.append(await client.task(ident))
-    reject_hidden(*tasks)
+    reject_redacted(*tasks)
     return list({task.task_id: task for task in tasks if not states or task.state in states}.values())
 
 
@@ -231,7 +231,7 @@ class LiveLogs:
             self._follower.follow(task.task_id, cursor.attempt, (cursor.stdout_offset, cursor.stderr_offset))
 
     def _on_update(self, task: Task) -> None:
-        reject_hidden(task)
+        reject_redacted(task)
         attempt = _find_attempt(task, self._attempt)
         if attempt is None or task.task_id in self._finished_ids:
             return

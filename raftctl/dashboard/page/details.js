@@ -54,7 +54,7 @@ export class DetailPanel {
       setText(button, task.finished_at ? 'Retry' : 'Cancel')
       button.hidden = !this.cluster.canModify(task.owner) || task.state === 'succeeded' || Boolean(task.cron && task.finished_at)
       button.onclick = () => runAction(button, () => (task.finished_at ? retry : cancel)([id]))
-      if (isLive && !task.hidden) {
+      if (isLive && !task.redacted) {
         if (task.state === 'succeeded' && previous?.state !== task.state) this.#showResult(result, task, signal).catch(showErrorIn(result))
         // A retry adds an attempt, whose output replaces the previous one's.
         if (task.attempts.at(-1)?.number !== previous?.attempts.at(-1)?.number) this.#showOutput(output, id, signal).catch(showErrorIn(output))
@@ -203,7 +203,7 @@ function renderTask(task) {
   const required = Object.entries(task.require ?? {}).map(([name, value]) => `--require ${name}=${value}`)
   const fields = [
     ['State', task.state],
-    ['Command', !task.hidden && (task.kind === 'python' ? `function call (Python ${task.args})` : task.command)],
+    ['Command', !task.redacted && (task.kind === 'python' ? `function call (Python ${task.args})` : task.command)],
     ['Values', Object.entries(task.values ?? {}).map(([name, value]) => `${name}=${value}`).join(' ')],
     ['Job', task.job_id && createLink(task.job_id)],
     ['Schedule', task.cron ? `${task.cron} (${task.zone ?? 'UTC'})` : task.schedule_id && createLink(task.schedule_id)],
@@ -215,7 +215,7 @@ function renderTask(task) {
   ].filter(([, value]) => value).map(([name, value]) =>
     create('div', { className: ['Command', 'Values'].includes(name) ? 'long' : '' }, create('dt', { textContent: name }), create('dd', {}, value)))
   const notice = !isLive ? 'Recordings do not include output or results.'
-    : task.hidden && `This task belongs to ${task.owner || 'another owner'}; its arguments, reasons, output and result are hidden.`
+    : task.redacted && `This task belongs to ${task.owner || 'another owner'}; its arguments, reasons, output and result are hidden.`
   return [
     reason && create('p', { textContent: reason, className: task.state === 'failed' ? 'danger' : '' }),
     create('dl', {}, ...fields),

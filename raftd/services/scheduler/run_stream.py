@@ -381,7 +381,7 @@ class RunHandler:
             task = self._member.state.tasks.get(numeric_id)
             if task is None:
                 stream.report_missing(f"t{numeric_id}", request_id)
-            elif ownership.is_hidden(task.spec):
+            elif ownership.is_redacted(task.spec):
                 await ownership.authorize(self._member, f"t{numeric_id}", local_context())
             elif task.job_id is not None:
                 raise InvalidRequest(f"t{numeric_id} belongs to a job", hint="watch the job")

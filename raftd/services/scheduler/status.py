@@ -23,7 +23,7 @@ from raftd.scheduler.state.model import Attempt, Node, Task
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.task_text import task_title
 from raftd.services.member_service import MemberService
-from raftd.services.ownership import is_hidden, redact, redact_spec
+from raftd.services.ownership import is_redacted, redact, redact_spec
 from raftd.spec.resources import WHOLE_GPU
 
 LIST_BYTES = 1024 * 1024
@@ -154,7 +154,7 @@ class ClusterView(MemberService):
                     fencing_token=TOKEN.to_message(attempt.token),
                     elapsed_ms=max(0, now_ms - attempt.occupied_at_ms),
                     progress=-1.0 if progress is None else progress.fraction,
-                    message="" if progress is None or is_hidden(task.spec) else progress.message,
+                    message="" if progress is None or is_redacted(task.spec) else progress.message,
                     stopping=attempt.stopping is not None,
                 )
             )

@@ -32,7 +32,7 @@ class WatchFanout:
 
     def __init__(self) -> None:
         self._cache: dict[tuple[int, bool], tuple[Change, bytes]] = {}
-        """Keyed by ``(id(change), is_hidden)``. Entries keep the change alive so that its ``id`` is not reused."""
+        """Keyed by ``(id(change), is_redacted)``. Entries keep the change alive so that its ``id`` is not reused."""
         self._cache_bytes = 0
         self._paused_count = 0
 
@@ -52,8 +52,10 @@ class WatchFanout:
             if len(data) >= WATCH_BYTES:
                 yield _merge_responses(data, change.index, gap)
                 data, gap = bytearray(), False
-            hidden = restricted and isinstance(change, TaskChanged) and ownership.is_hidden(change.task.spec)
-            data += (self._cache.get((id(change), hidden)) or self._encode(change, hidden, wall_clock))[1]
+            redacted = (
+                restricted and isinstance(change, TaskChanged) and ownership.is_redacted(change.task.spec)
+            )
+            data += (self._cache.get((id(change), redacted)) or self._encode(change, redacted, wall_clock))[1]
         if data or gap:
             yield _merge_responses(data, page.next_index, gap)
 
@@ -67,17 +69,17 @@ class WatchFanout:
             if not self._paused_count:  # all watchers have usually sent the cached changes by now
                 self._cache, self._cache_bytes = {}, 0
 
-    def _encode(self, change: Change, is_hidden: bool, wall_clock: WallClock) -> tuple[Change, bytes]:
+    def _encode(self, change: Change, is_redacted: bool, wall_clock: WallClock) -> tuple[Change, bytes]:
         if self._cache_bytes > _MAX_CACHE_BYTES:
             self._cache, self._cache_bytes = {}, 0
         visible = change
-        if is_hidden and isinstance(change, TaskChanged):  # drop the message, which can quote output
+        if is_redacted and isinstance(change, TaskChanged):  # drop the message, which can quote output
             visible = TaskChanged(
                 change.index, change.time_ms, change.change, ownership.redact(change.task), change.node
             )
         data = pb.WatchResponse(changes=[encode_change(visible, wall_clock)]).SerializeToString()
         self._cache_bytes += len(data) + _CHANGE_BYTES
-        entry = self._cache[id(change), is_hidden] = change, data
+        entry = self._cache[id(change), is_redacted] = change, data
         return entry
 
 

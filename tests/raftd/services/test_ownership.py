@@ -279,12 +279,12 @@ async def test_others_are_listed_without_their_data(cluster: ThreadedCluster) ->
         for who in ("anna", "vera", "olga"):
             text = str(await all_read_responses(connect(who), cluster.index))
             assert all(one in text for one in secrets)
-            assert ("hidden" in text) == (who == "anna")
+            assert ("redacted" in text) == (who == "anna")
         for who in ("bob", attempt_token(cluster, "t5")):
             answers = await all_read_responses(connect(who), cluster.index)
             assert [one for one in secrets if one[:12] in str(answers)] == []
         *others, own = (await connect("bob").List(pb.ListRequest())).tasks
-        assert [(one.owner, one.title, one.hidden) for one in (others[1], own)] == [
+        assert [(one.owner, one.title, one.redacted) for one in (others[1], own)] == [
             ("anna", "noop [1]", True),
             ("bob", "noop", False),
         ]

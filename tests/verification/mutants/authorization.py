@@ -44,7 +44,7 @@ MUTANTS = (
     Mutant(
         "let a submitter use the tasks of others",
         "submitters and attempts change and read only their own tasks",
-        (Edit("raftd/services/ownership.py", "if not is_hidden(spec):", "if True:"),),
+        (Edit("raftd/services/ownership.py", "if not is_redacted(spec):", "if True:"),),
         checks=(TESTS,),
         tests=("tests/raftd/services/test_ownership.py",),
     ),
