@@ -46,7 +46,6 @@ _RENAMED_OPTIONS = {
     "inputs": "in",
     "limits": "limit",
     "outputs": "out",
-    "zone": "timezone",
 }
 
 

@@ -145,7 +145,7 @@ class Submission(Record):
         limits: cluster-wide concurrency limits: ``{"db": 2}`` waits until fewer than 2 ``db`` tasks are running.
         grace: the grace period between SIGTERM and SIGKILL, at most 10 minutes; 0 uses the node's default.
         cron: a cron expression such as ``"30 2 * * *"``. Creates a schedule that runs until cancelled.
-        zone: the time zone for `cron`, such as ``"Europe/Berlin"``. Defaults to the local one.
+        timezone: the time zone for `cron`, such as ``"Europe/Berlin"``. Defaults to the local one.
         stdout: a file on the node for the program's full stdout, such as ``logs/{}.log``. Relative paths are resolved
             against the working directory; the task fails if that is temporary.
         stderr: like `stdout`, for stderr.
@@ -184,7 +184,7 @@ class Submission(Record):
     limits: Mapping[str, int] = field(default_factory=dict)
     grace: Duration = 0.0
     cron: str = ""
-    zone: str = ""
+    timezone: str = ""
     stdout: str = ""
     stderr: str = ""
     replace: bool = False
@@ -526,7 +526,7 @@ class Task(ReadResult):
     resources: Resources | None = None
     grace_ms: int = 0
     cron: str = ""
-    zone: str = ""
+    timezone: str = ""
     schedule: Schedule | None = None
     schedule_id: str | None = None
     scheduled_at_ms: int | None = None

@@ -150,8 +150,8 @@ def _to_message(submission: m.Submission) -> pb.Submission:
                 setattr(message, f"{name}_ms", to_ms(duration))
     _add_resources(submission, message)
     if message.cron:
-        message.zone = message.zone or cron.local_zone()
-        next(cron.fire_times(message.cron, message.zone, m.now_ms()))  # raises InvalidRequest
+        message.timezone = message.timezone or cron.local_timezone()
+        next(cron.fire_times(message.cron, message.timezone, m.now_ms()))  # raises InvalidRequest
     return message
 
 

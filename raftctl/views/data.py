@@ -89,7 +89,7 @@ def dump_task(task: m.Task) -> Data:
         "stdout": task.stdout or None,
         "stderr": task.stderr or None,
         "cron": task.cron or None,
-        "zone": task.zone or None,
+        "timezone": task.timezone or None,
         "reason": task.reason or None,
         "run_timeout_ms": task.run_timeout_ms or None,
         "queue_timeout_ms": task.queue_timeout_ms or None,

@@ -85,7 +85,7 @@ def format_next_run(task: Task) -> str:
     """Format an active schedule's next run in its time zone; empty for any other task."""
     if task.schedule is None or task.state.terminal:
         return ""
-    return format_timestamp(task.schedule.next_at_ms, task.zone)
+    return format_timestamp(task.schedule.next_at_ms, task.timezone)
 
 
 def _format_submitter(task: Task) -> str:
@@ -100,7 +100,9 @@ def format_last_run(task: Task) -> str:
     if schedule is None or schedule.last_run is None:
         return ""
     trigger = (
-        "manual" if schedule.last_run_by_hand else format_timestamp(schedule.last_run_at_ms or 0, task.zone)
+        "manual"
+        if schedule.last_run_by_hand
+        else format_timestamp(schedule.last_run_at_ms or 0, task.timezone)
     )
     return f"{_format_run(schedule)} ({trigger})"
 
@@ -161,7 +163,7 @@ def render_task(task: Task, now: int) -> Group:
         ("paused", f"until `{prog()} resume {task.task_id}`" if is_paused else None),
         ("reason", Text(sanitize(task.reason), style="red") if task.reason else None),
         ("note", note if note and note != task.reason else None),
-        ("cron", f"{task.cron}  ({task.zone or 'UTC'})" if task.cron else None),
+        ("cron", f"{task.cron}  ({task.timezone or 'UTC'})" if task.cron else None),
         ("next run", format_next_run(task) or None),
         ("last run", format_last_run(task) or None),
         ("submitted by", _format_submitter(task) or None),

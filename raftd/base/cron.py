@@ -26,7 +26,7 @@ _MACROS = {
 _EXAMPLE = "minute, hour, day, month and weekday, in quotes: '30 2 * * *'"
 
 
-def fire_times(cron: str, zone: str, after_ms: int) -> Iterator[int]:
+def fire_times(cron: str, timezone: str, after_ms: int) -> Iterator[int]:
     """Yield the fire times after ``after_ms`` in ascending order, indefinitely.
 
     Raises:
@@ -43,7 +43,7 @@ def fire_times(cron: str, zone: str, after_ms: int) -> Iterator[int]:
             "@reboot is not supported: schedules are not tied to a machine",
             "add `raftctl run -d PROGRAM` to that machine's crontab",
         )
-    tz = _load_zone(zone)
+    tz = _load_timezone(timezone)
     try:
         for fire_time in CronSim(_MACROS.get(cron, cron), datetime.fromtimestamp(after_ms // 1000, tz)):
             # During the repeated hour at the end of DST, cronsim can return a time in the past.
@@ -56,15 +56,15 @@ def fire_times(cron: str, zone: str, after_ms: int) -> Iterator[int]:
     raise InvalidRequest(f"no date matches the cron expression {cron!r}", _EXAMPLE, parameter="cron")
 
 
-def format_timestamp(timestamp_ms: int, zone: str) -> str:
+def format_timestamp(timestamp_ms: int, timezone: str) -> str:
     """Format a timestamp as in ``2026-01-31 02:30 CET``, falling back to UTC for an unknown time zone."""
     dt = datetime.fromtimestamp(timestamp_ms // 1000, UTC)
     with suppress(InvalidRequest):
-        dt = dt.astimezone(_load_zone(zone))
+        dt = dt.astimezone(_load_timezone(timezone))
     return dt.strftime("%Y-%m-%d %H:%M:%S %Z" if dt.second else "%Y-%m-%d %H:%M %Z")
 
 
-def local_zone() -> str:
+def local_timezone() -> str:
     """Return the local time zone's name. Raises ``InvalidRequest`` if it cannot be determined."""
     setting = os.environ.get("TZ", "/etc/localtime").removeprefix(":")
     if not setting.startswith("/"):
@@ -75,12 +75,12 @@ def local_zone() -> str:
         raise InvalidRequest(
             f"cannot determine the time zone from {setting}",
             "specify one, such as Europe/Berlin",
-            parameter="zone",
+            parameter="timezone",
         )
     return "UTC"
 
 
-def _load_zone(name: str) -> tzinfo:
+def _load_timezone(name: str) -> tzinfo:
     if name in ("", "UTC"):  # works even without tzdata
         return UTC
     from zoneinfo import ZoneInfo
@@ -91,5 +91,5 @@ def _load_zone(name: str) -> tzinfo:
     raise InvalidRequest(
         f"unknown time zone {name[:MAX_CHARS]!r}",
         "a name such as Europe/Berlin; the machine needs the package tzdata",
-        parameter="zone",
+        parameter="timezone",
     )

@@ -47,15 +47,15 @@ def _is_ahead(schedule: Schedule, wall_ms: int) -> bool:
 
 def _fire_command(task: Task, schedule: Schedule, wall_ms: int) -> Fire | None:
     """Return a schedule's Fire command, or None if it is not due under this leader's time zone rules."""
-    cron, zone, last_ms = task.spec.cron, task.spec.zone, schedule.last_wall_ms
+    cron, timezone, last_ms = task.spec.cron, task.spec.timezone, schedule.last_wall_ms
 
     def next_ms(after_ms: int) -> int:
-        return next(fire_times(cron, zone, after_ms))
+        return next(fire_times(cron, timezone, after_ms))
 
     try:
         if _is_ahead(schedule, wall_ms):
             return Fire(task.id, last_ms, wall_ms, next_ms(wall_ms), is_reset=True)
-        elapsed = takewhile(lambda time_ms: time_ms <= wall_ms, fire_times(cron, zone, last_ms))
+        elapsed = takewhile(lambda time_ms: time_ms <= wall_ms, fire_times(cron, timezone, last_ms))
         times_ms = list(islice(elapsed, MAX_COALESCED + 1))
         if not times_ms:
             return None

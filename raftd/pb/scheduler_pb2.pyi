@@ -470,7 +470,7 @@ class Submission(_message.Message):
     RESOURCES_FIELD_NUMBER: _builtins.int
     GRACE_MS_FIELD_NUMBER: _builtins.int
     CRON_FIELD_NUMBER: _builtins.int
-    ZONE_FIELD_NUMBER: _builtins.int
+    TIMEZONE_FIELD_NUMBER: _builtins.int
     REPLACE_FIELD_NUMBER: _builtins.int
     STDOUT_FIELD_NUMBER: _builtins.int
     STDERR_FIELD_NUMBER: _builtins.int
@@ -519,7 +519,7 @@ class Submission(_message.Message):
     """A cron expression, such as "30 2 * * *". Makes the task a schedule: a template that never starts itself, but
     creates a run at each matching time. Runs do not overlap, and missed runs are coalesced into one.
     """
-    zone: _builtins.str
+    timezone: _builtins.str
     """the time zone of `cron`, such as Europe/Berlin; empty = UTC"""
     replace: _builtins.bool
     """with `cron`: replace any schedule with the same owner and name"""
@@ -597,7 +597,7 @@ class Submission(_message.Message):
         resources: Global___Resources | None = ...,
         grace_ms: _builtins.int = ...,
         cron: _builtins.str = ...,
-        zone: _builtins.str = ...,
+        timezone: _builtins.str = ...,
         replace: _builtins.bool = ...,
         stdout: _builtins.str = ...,
         stderr: _builtins.str = ...,
@@ -605,7 +605,7 @@ class Submission(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "array", b"array", "backoff", b"backoff", "request_age_ms", b"request_age_ms", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "refuse_other_python", b"refuse_other_python", "replace", b"replace", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "resources", b"resources", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "shell", b"shell", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "submitter_id", b"submitter_id", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "refuse_other_python", b"refuse_other_python", "replace", b"replace", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "resources", b"resources", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "shell", b"shell", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "submitter_id", b"submitter_id", "timezone", b"timezone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__request_age_ms: _TypeAlias = _typing.Literal["request_age_ms"]  # noqa: Y015
     _WhichOneofArgType__request_age_ms: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms"]  # noqa: Y015
@@ -1855,7 +1855,7 @@ class Task(_message.Message):
     RESOURCES_FIELD_NUMBER: _builtins.int
     GRACE_MS_FIELD_NUMBER: _builtins.int
     CRON_FIELD_NUMBER: _builtins.int
-    ZONE_FIELD_NUMBER: _builtins.int
+    TIMEZONE_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
     SCHEDULE_ID_FIELD_NUMBER: _builtins.int
     SCHEDULED_AT_MS_FIELD_NUMBER: _builtins.int
@@ -1900,7 +1900,7 @@ class Task(_message.Message):
     """as in Submission"""
     cron: _builtins.str
     """as in Submission"""
-    zone: _builtins.str
+    timezone: _builtins.str
     """as in Submission"""
     schedule_id: _builtins.str
     """for a scheduled run: the schedule that created it"""
@@ -2004,7 +2004,7 @@ class Task(_message.Message):
         resources: Global___Resources | None = ...,
         grace_ms: _builtins.int = ...,
         cron: _builtins.str = ...,
-        zone: _builtins.str = ...,
+        timezone: _builtins.str = ...,
         schedule: Global___Schedule | None = ...,
         schedule_id: _builtins.str = ...,
         scheduled_at_ms: _builtins.int = ...,
@@ -2015,7 +2015,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "array_index", b"array_index", "backoff", b"backoff", "resources", b"resources", "result", b"result", "schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "paused", b"paused", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "redacted", b"redacted", "request_id", b"request_id", "require", b"require", "resources", b"resources", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "shell", b"shell", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "title", b"title", "values", b"values", "waiting_for", b"waiting_for", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_array_index", b"_array_index", "args", b"args", "array_index", b"array_index", "attempts", b"attempts", "backoff", b"backoff", "changed_index", b"changed_index", "client", b"client", "crashes", b"crashes", "cron", b"cron", "env_names", b"env_names", "failures", b"failures", "files", b"files", "finished_at_ms", b"finished_at_ms", "grace_ms", b"grace_ms", "inputs", b"inputs", "job_id", b"job_id", "kind", b"kind", "name", b"name", "not_before_ms", b"not_before_ms", "output_files", b"output_files", "outputs", b"outputs", "owner", b"owner", "paused", b"paused", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "redacted", b"redacted", "request_id", b"request_id", "require", b"require", "resources", b"resources", "result", b"result", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "schedule", b"schedule", "schedule_id", b"schedule_id", "scheduled_at_ms", b"scheduled_at_ms", "shell", b"shell", "slots", b"slots", "state", b"state", "stderr", b"stderr", "stdout", b"stdout", "submitted_at_ms", b"submitted_at_ms", "task_id", b"task_id", "timezone", b"timezone", "title", b"title", "values", b"values", "waiting_for", b"waiting_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__array_index: _TypeAlias = _typing.Literal["array_index"]  # noqa: Y015
     _WhichOneofArgType__array_index: _TypeAlias = _typing.Literal["_array_index", b"_array_index"]  # noqa: Y015

@@ -71,7 +71,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     TaskSpec: {
         "kind args env name priority retries run_timeout_ms queue_timeout_ms require slots owner files client "
         "outputs inputs": (f"log digest {STORAGE_STEPS} packed {CLIENT_STEPS}"),
-        "backoff resources grace_ms cron zone stdout stderr": f"log digest {STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "backoff resources grace_ms cron timezone stdout stderr": f"log digest {STORAGE_STEPS} packed {CLIENT_STEPS}",
         "payload delay_ms complete_output": f"log digest {STORAGE_STEPS} packed",
         "schedule_id scheduled_wall_ms paused": f"log {STORAGE_STEPS} packed {CLIENT_STEPS}",
         "submitter_id shell payload_ref received": f"log {STORAGE_STEPS} packed",

@@ -42,7 +42,7 @@ _LARGE_CALL_WARNING = (
 )
 
 _RESERVED_FIELDS = frozenset(
-    {"kind", "args", "payload", "array", "request_id", "cron", "zone", "replace", "literal_braces"}
+    {"kind", "args", "payload", "array", "request_id", "cron", "timezone", "replace", "literal_braces"}
 )
 """`Submission` fields that are set per call, or that apply only to schedules, which have no result."""
 

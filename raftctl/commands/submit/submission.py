@@ -45,7 +45,7 @@ async def build_submission(
         require=dict(option_values.parse_pair("--require", text) for text in task_options.require or ()),
         slots=task_options.slots,
         cron=task_options.cron or "",
-        zone=task_options.zone,
+        timezone=task_options.timezone,
         replace=task_options.replace,
         mem=task_options.mem,
         gpus=task_options.gpus,

@@ -180,9 +180,9 @@ class TaskOptions(Record, kw_only=True):
     cron: Annotated[
         str | None, _option("--cron", "'30 2 * * *'", "Run on a schedule: minute hour day month weekday.")
     ] = None
-    zone: Annotated[str, _option("--timezone", "Europe/Berlin", "Time zone for --cron (default: local).")] = (
-        ""
-    )
+    timezone: Annotated[
+        str, _option("--timezone", "Europe/Berlin", "Time zone for --cron (default: local).")
+    ] = ""
     replace: Annotated[bool, typer.Option("--replace", help="Replace your schedule of this --name.")] = False
     run_timeout: Annotated[str, _option("--run-timeout", "5m", "Time limit for each attempt.")] = ""
     grace: Annotated[str, _option("--grace", "2m", "Grace period between SIGTERM and SIGKILL.")] = ""

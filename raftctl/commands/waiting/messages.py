@@ -82,10 +82,10 @@ def report_schedules(options: GlobalOptions, submitted: Iterable[tuple[Submissio
     """Print the time zone and next three run times for each submitted schedule."""
     for submission, task_id in submitted:
         if submission.cron:
-            zone = submission.zone or cron.local_zone()
-            dates_ms = islice(cron.fire_times(submission.cron, zone, now_ms()), 3)
-            dates = ", ".join(cron.format_timestamp(wall_ms, zone) for wall_ms in dates_ms)
-            output.notify(options, f"{task_id} is scheduled in time zone {zone}: {dates}, ...")
+            timezone = submission.timezone or cron.local_timezone()
+            dates_ms = islice(cron.fire_times(submission.cron, timezone, now_ms()), 3)
+            dates = ", ".join(cron.format_timestamp(wall_ms, timezone) for wall_ms in dates_ms)
+            output.notify(options, f"{task_id} is scheduled in time zone {timezone}: {dates}, ...")
 
 
 EXPLAIN_TIMEOUT_S = 1.0

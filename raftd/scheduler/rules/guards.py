@@ -143,7 +143,7 @@ def guard_graph(command: SubmitGraph) -> Rejection | None:
     if len({task.spec.owner for task in tasks}) > 1:
         return Rejection("invalid_request", "all tasks of a graph must have the same owner")
     for position, task in enumerate(tasks):
-        if task.spec.cron or task.spec.zone:
+        if task.spec.cron or task.spec.timezone:
             return Rejection(
                 "invalid_request",
                 "a graph cannot contain a schedule",

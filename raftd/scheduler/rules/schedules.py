@@ -72,7 +72,7 @@ def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, schedule: S
     if existing := find_schedule(ctx.state, spec):
         task, previous = existing
         # Keep the fire times if the timing is unchanged, so that a run that is due now is not skipped.
-        timing = previous if (spec.cron, spec.zone) == (task.spec.cron, task.spec.zone) else schedule
+        timing = previous if (spec.cron, spec.timezone) == (task.spec.cron, task.spec.timezone) else schedule
         schedule = replace(
             previous,
             last_wall_ms=timing.last_wall_ms,
@@ -115,7 +115,9 @@ def _add_run(ctx: ApplyContext, task: Task, sched: Schedule, request_id: str, at
     ctx.state.next_task_id += 1
     sched = replace(sched, last_run=run_id, last_run_state=None)
     _update(ctx, task, sched, TaskChange.FIRED, f"t{run_id} runs {cause}")
-    spec = replace(task.spec, cron="", zone="", schedule_id=task.id, scheduled_wall_ms=at_ms, paused=False)
+    spec = replace(
+        task.spec, cron="", timezone="", schedule_id=task.id, scheduled_wall_ms=at_ms, paused=False
+    )
     add_task(ctx, spec, request_id, run_id)
     return run_id
 

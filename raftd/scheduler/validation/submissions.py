@@ -134,7 +134,7 @@ def _validate_files(spec: TaskSpec, *, in_graph: bool) -> Rejection | None:
 
 def _validate_schedule(command: Submit) -> Rejection | None:
     spec = command.spec
-    if spec.zone and not spec.cron:
+    if spec.timezone and not spec.cron:
         return Rejection(
             "invalid_request",
             "a time zone requires a schedule",

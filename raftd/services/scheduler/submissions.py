@@ -245,7 +245,7 @@ class SubmissionHandler(MemberService):
         clock = self._member.cluster_clock
         invitation = ownership.invitation_for_schedule(self._member.state, clock.now_ms())
         start_ms = max(0, clock.wall_ms())
-        next_fire_ms, principal = next(fire_times(spec.cron, spec.zone, start_ms)), current_principal()
+        next_fire_ms, principal = next(fire_times(spec.cron, spec.timezone, start_ms)), current_principal()
         # If the calling attempt has since finished, ``revalidate_principal`` rejects it before the proposal.
         task = None if principal.attempt is None else self._member.state.tasks.get(principal.attempt.task_id)
         node = "" if task is None else task.attempts[-1].node

@@ -14,7 +14,7 @@ from tests.raftctl.harness.shell import Shell
     ("fields", "args", "parameter", "option"),
     [
         pytest.param({"mem": "8"}, "--mem 8", "mem=", "--mem", id="client"),
-        pytest.param({"zone": "UTC"}, "--timezone UTC", "cron=", "--cron", id="leader"),
+        pytest.param({"timezone": "UTC"}, "--timezone UTC", "cron=", "--cron", id="leader"),
         pytest.param({"limits": {"db": 3}}, "--limit db=3", "limits=", "--limit", id="state machine"),
     ],
 )

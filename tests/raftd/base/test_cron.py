@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.base.cron import fire_times, format_timestamp, local_zone
+from raftd.base.cron import fire_times, format_timestamp, local_timezone
 from raftd.errors import InvalidRequest
 from tests.raftd.base.dates import AUTUMN, BERLIN, SPRING, ms
 
@@ -32,20 +32,23 @@ def test_the_dates_are_the_same_from_each_minute_of_a_night_on_which_clocks_chan
 
 
 @pytest.mark.parametrize(
-    ("cron", "zone"),
+    ("cron", "timezone"),
     [
         ("61 * * * *", "UTC"),
         ("0 0 30 2 *", "UTC"),
         ("0 0 */31 2 1#5", "UTC"),
         ("* * *", "UTC"),
         ("0," * 200 + "0 * * * *", "UTC"),
-        *[("* * * * *", zone) for zone in ("Mars/Olympus", "Europe", "../etc/passwd", "localtime", "a\0")],
+        *[
+            ("* * * * *", timezone)
+            for timezone in ("Mars/Olympus", "Europe", "../etc/passwd", "localtime", "a\0")
+        ],
     ],
 )
-def test_bad_input_is_refused_with_an_example(cron: str, zone: str) -> None:
+def test_bad_input_is_refused_with_an_example(cron: str, timezone: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
-        next(fire_times(cron, zone, ms("2027-01-01T00:00Z")))
-    assert caught.value.parameter == ("cron" if zone == "UTC" else "zone")
+        next(fire_times(cron, timezone, ms("2027-01-01T00:00Z")))
+    assert caught.value.parameter == ("cron" if timezone == "UTC" else "timezone")
 
 
 def test_the_short_forms_of_crontab_work() -> None:
@@ -65,6 +68,6 @@ def test_the_local_zone_is_a_name_or_a_link_to_a_zone(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     (tmp_path / "localtime").symlink_to(tmp_path / "zoneinfo/Asia/Tokyo")
-    for given, zone in ((BERLIN, BERLIN), ("", "UTC"), (f":{tmp_path}/localtime", "Asia/Tokyo")):
+    for given, timezone in ((BERLIN, BERLIN), ("", "UTC"), (f":{tmp_path}/localtime", "Asia/Tokyo")):
         monkeypatch.setenv("TZ", given)
-        assert local_zone() == zone
+        assert local_timezone() == timezone

@@ -39,7 +39,7 @@ NOON = ms("2027-01-04T12:00Z")
 
 def new_schedule(cron: str, wall_ms: int = NOON, invitation: str = "", **fields: Any) -> Submit:
     spec = TaskSpec("noop", cron=cron, **fields)
-    first = Schedule(wall_ms, next(fire_times(cron, spec.zone, wall_ms)), invitation)
+    first = Schedule(wall_ms, next(fire_times(cron, spec.timezone, wall_ms)), invitation)
     return replace(submission("schedule", spec), schedule=first, payload_locations=("n1",))
 
 
@@ -149,7 +149,7 @@ def test_leaders_whose_clocks_differ_and_late_commands_give_each_time_one_run_or
 @pytest.mark.parametrize(("night", "date"), [(SPRING, "01:00"), (AUTUMN, "00:30")])
 def test_a_time_that_is_skipped_or_repeated_when_clocks_change_gets_one_run(night: str, date: str) -> None:
     start_ms = ms(f"{night}T00:00Z") - 2 * HOUR
-    world = CronWorld(new_schedule("30 2 * * *", start_ms, zone=BERLIN))
+    world = CronWorld(new_schedule("30 2 * * *", start_ms, timezone=BERLIN))
     world.tick(*range(start_ms, start_ms + 8 * HOUR, MINUTE))
     assert world.wall_clock == [ms(f"{night}T{date}Z")]
 
@@ -172,7 +172,7 @@ def test_a_leader_whose_clock_was_never_set_does_not_cause_a_second_run() -> Non
 
 def test_a_schedule_that_the_leader_cannot_read_fails_with_the_reason() -> None:
     command = new_schedule("* * * * *")
-    world = CronWorld(replace(command, spec=replace(command.spec, zone="Mars/Olympus")))
+    world = CronWorld(replace(command, spec=replace(command.spec, timezone="Mars/Olympus")))
     world.tick(NOON + MINUTE)
     assert world.task(1).state is TaskState.FAILED
     assert "Mars/Olympus" in describe_reason(world.task(1).reason)
@@ -238,7 +238,7 @@ def test_a_schedule_has_no_dependencies_no_dependents_and_no_client() -> None:
         replace(new, after=(Dependency(other),)),
         replace(new, schedule=None),
         *[replace(new, spec=replace(new.spec, **change)) for change in changes],
-        submission("new", TaskSpec("noop", zone=BERLIN)),
+        submission("new", TaskSpec("noop", timezone=BERLIN)),
         submission("new", TaskSpec("noop"), after=(Dependency(1),)),
         submission("new", TaskSpec("noop", inputs=("t1:a",))),
         graph("new", GraphTask(new.spec)),

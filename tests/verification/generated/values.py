@@ -26,7 +26,7 @@ R = TypeVar("R", bound=Struct)
 HINTS: dict[str, tuple[object, ...]] = {
     "kind": ("noop", "noop", "shell"),
     "cron": ("* * * * *",),
-    "zone": ("Europe/Berlin",),
+    "timezone": ("Europe/Berlin",),
     "eligibility": ("ready", "draining"),
     "role": ("submitter",),
 }

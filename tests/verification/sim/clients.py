@@ -174,7 +174,7 @@ class Client:
 
     async def _schedule(self) -> None:
         """Submit or replace a schedule that fires every second. Sometimes pause it or trigger it manually."""
-        spec = replace(self._new_spec(), cron="* * * * * *", zone="UTC", delay_ms=0, name="tick")
+        spec = replace(self._new_spec(), cron="* * * * * *", timezone="UTC", delay_ms=0, name="tick")
         wall_ms = EPOCH_MS + int(self._world.loop.time()) * 1000
         schedule = Schedule(last_wall_ms=wall_ms, next_wall_ms=wall_ms + 1000)
         command = Submit(

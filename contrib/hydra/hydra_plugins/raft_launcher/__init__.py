@@ -34,7 +34,7 @@ _EXCLUDED_FIELDS = [
     "client",
     "complete_output",
     "cron",
-    "zone",
+    "timezone",
 ]
 _EXCLUDED_FIELDS += ["stdout", "stderr", "literal_braces"]  # these apply only to programs
 OPTIONS = {name: None for name in Submission.__struct_fields__ if name not in _EXCLUDED_FIELDS}

@@ -27,7 +27,7 @@ def fire(cluster: ThreadedCluster, number: int = 1) -> None:
 def test_a_schedule_is_shown_with_its_dates_and_is_not_pending(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftd.base.cron.local_zone", lambda: "Asia/Tokyo")
+    monkeypatch.setattr("raftd.base.cron.local_timezone", lambda: "Asia/Tokyo")
     said = shell("run", "-d", "--cron", RARE, "--stdin", "/dev/null", "true").err
     assert "Asia/Tokyo" in said
     assert said.count("-02-29 00:00 JST") == 3
@@ -109,7 +109,9 @@ def test_bad_input_is_refused_with_what_to_type(
     shell: Shell, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
     file = tmp_path / "schedules.json"
-    file.write_text(json.dumps([{"kind": "noop", "cron": RARE, "zone": "Europe/Berlin"}, {"kind": "noop"}]))
+    file.write_text(
+        json.dumps([{"kind": "noop", "cron": RARE, "timezone": "Europe/Berlin"}, {"kind": "noop"}])
+    )
     assert "Europe/Berlin" in shell("submit", "--file", str(file)).err
     for words in (
         ("noop", "--cron", "61 * * * *"),
