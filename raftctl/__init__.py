@@ -12,19 +12,19 @@ __all__ = [
     "Accepted", "Affected", "AmbiguousName", "ArrayRange", "AsyncClient", "Attempt", "AttemptHistory", "AttemptOutcome",
     "Backoff", "BlobCorrupt", "BlobNotFound", "BlobRef", "BlobStat", "BlobUnreadable", "BlockedLink", "Caller",
     "Change", "ChangePending", "CliError", "Client", "ClientClosed", "ClusterLost", "ClusterView", "Condition",
-    "ConfigError", "DeadlineExceeded", "Demand", "Dependency", "DiskFull", "Endpoints", "ExecutingRow", "ExecutorOptions",
-    "Explanation", "ExplanationCode", "FencingToken", "FreeNodeRow", "Future", "Graph", "GraphEdge", "GraphTask",
-    "InvalidArguments", "InvalidChange", "InvalidRequest", "Invitation", "Job", "JobNotFound", "JobRow", "KeyRenewal",
-    "Leadership", "LocalCluster", "LogChunk", "LogRow", "LogsGone", "MajorityLost", "Member", "Membership", "NameTaken",
-    "NoLeader", "NoQuorum", "NodeInfo", "NodeLog", "NodeNotFound", "NodeRow", "NodeUnreachable", "NodeVerdict",
-    "NotFound", "NotInBackup", "NotLeader", "NotRunning", "OutcomeUnknown", "OutputStream", "Overloaded",
-    "PayloadTooLarge", "PeerProgress", "PermissionDenied", "Purged", "QueueFull", "Quorum", "RaftEvent", "RaftExecutor",
-    "RaftUpdate", "RaftdError", "ReadInfo", "Rejected", "RequestExpired", "RequestIdConflict", "Requeued", "Resources",
-    "ResultUnreadable", "Schedule", "Selector", "Setting", "ShuttingDown", "SnapshotTaken", "Status", "StorageError",
-    "Submission", "Task", "TaskCancelled", "TaskFailed", "TaskNotFound", "TaskResult", "TaskState",
-    "TooManyUncommitted", "TooManyWaiting", "TransferFailed", "Unauthenticated", "Unavailable", "UnknownFormat",
-    "UnknownKind", "UnknownName", "UnsafePath", "Usage", "UsageError", "Value", "VersionTooOld", "WaitTimedOut",
-    "WaitingClass", "WaitsForMembers", "WatchBatch", "WhoAmI", "WrongIdentity", "__version__",
+    "ConfigError", "DeadlineExceeded", "Demand", "DemandClass", "Dependency", "DiskFull", "Endpoints", "ExecutingRow",
+    "ExecutorOptions", "Explanation", "ExplanationCode", "FencingToken", "FreeNodeRow", "Future", "Graph", "GraphEdge",
+    "GraphTask", "InvalidArguments", "InvalidChange", "InvalidRequest", "Invitation", "Job", "JobNotFound", "JobRow",
+    "KeyRenewal", "Leadership", "LocalCluster", "LogChunk", "LogRow", "LogsGone", "MajorityLost", "Member",
+    "Membership", "NameTaken", "NoLeader", "NoQuorum", "NodeInfo", "NodeLog", "NodeNotFound", "NodeRow",
+    "NodeUnreachable", "NodeVerdict", "NotFound", "NotInBackup", "NotLeader", "NotRunning", "OutcomeUnknown",
+    "OutputStream", "Overloaded", "PayloadTooLarge", "PeerProgress", "PermissionDenied", "Purged", "QueueFull",
+    "Quorum", "RaftEvent", "RaftExecutor", "RaftUpdate", "RaftdError", "ReadInfo", "Rejected", "RequestExpired",
+    "RequestIdConflict", "Requeued", "Resources", "ResultUnreadable", "Schedule", "Selector", "Setting", "ShuttingDown",
+    "SnapshotTaken", "Status", "StorageError", "Submission", "Task", "TaskCancelled", "TaskFailed", "TaskNotFound",
+    "TaskResult", "TaskState", "TooManyUncommitted", "TooManyWaiting", "TransferFailed", "Unauthenticated",
+    "Unavailable", "UnknownFormat", "UnknownKind", "UnknownName", "UnsafePath", "Usage", "UsageError", "Value",
+    "VersionTooOld", "WaitTimedOut", "WaitsForMembers", "WatchBatch", "WhoAmI", "WrongIdentity", "__version__",
 ]  # fmt: skip
 
 # The lookup order for public names. Modules that do not load gRPC come first.
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     )  # fmt: skip
     from raftctl.client.nodes import (
         BlockedLink, Demand, Invitation, KeyRenewal, Leadership, LogRow, Member, Membership, NodeInfo, NodeLog, PeerProgress,
-        RaftEvent, RaftUpdate, Setting, SnapshotTaken, WaitingClass,
+        RaftEvent, RaftUpdate, Setting, SnapshotTaken, DemandClass,
     )  # fmt: skip
     from raftctl.client.reads.cluster_view import ClusterView
     from raftctl.client.reads.history import AttemptHistory

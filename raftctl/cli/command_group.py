@@ -94,7 +94,7 @@ def _create_client(options: GlobalOptions) -> AsyncClient:
     endpoints = locate(options.target)
     if len(endpoints.addresses) > 1:
         # Try the cached leader first, so that an unreachable first node does not delay every command.
-        endpoints = replace(endpoints, last_leader=last.load_leader(), note_leader=last.save_leader)
+        endpoints = replace(endpoints, last_leader=last.load_leader(), save_leader=last.save_leader)
     return AsyncClient(endpoints, timeout=options.configured_timeout_s())
 
 

@@ -377,7 +377,7 @@ class Attempt(Record, kw_only=True):
             was lost with its node.
         stderr_bytes: the same for stderr.
         cancelling: whether it is stopping because the task was cancelled.
-        files_deleted: whether a program without `outputs` left new files in its temporary directory.
+        undeclared_files_deleted: whether a program without `outputs` left new files in its temporary directory.
     """
 
     number: int
@@ -401,7 +401,7 @@ class Attempt(Record, kw_only=True):
     stdout_bytes: int | None = None
     stderr_bytes: int | None = None
     cancelling: bool = False
-    files_deleted: bool = False
+    undeclared_files_deleted: bool = False
 
     @property
     def may_have_output(self) -> bool:
@@ -443,7 +443,7 @@ class Schedule(Record):
         submitted_by: the user or task that submitted the schedule.
         submitted_on: if a task submitted it, the node that task ran on.
         last_run_state: ``succeeded``, ``failed`` or ``cancelled``; None if the run is active or outlived the schedule.
-        last_run_by_hand: whether the run was triggered manually with `retry`.
+        last_run_manual: whether the run was triggered manually with `retry`.
     """
 
     next_at_ms: int
@@ -452,7 +452,7 @@ class Schedule(Record):
     submitted_by: str | None = None
     submitted_on: str | None = None
     last_run_state: TaskState | None = None
-    last_run_by_hand: bool = False
+    last_run_manual: bool = False
 
 
 class Task(ReadResult):

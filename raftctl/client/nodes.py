@@ -265,11 +265,11 @@ class Setting(Record):
     name: str
     value: int
     default_value: int
-    least: int
-    most: int
+    min_value: int
+    max_value: int
 
 
-class WaitingClass(Record):
+class DemandClass(Record):
     """Runnable tasks with identical node requirements.
 
     Attributes:
@@ -289,5 +289,5 @@ class Demand(Record):
         workers: how many additional workers the pending tasks could fill within their limits, capped at 32.
     """
 
-    classes: tuple[WaitingClass, ...]
+    classes: tuple[DemandClass, ...]
     workers: int

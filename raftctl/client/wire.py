@@ -47,7 +47,7 @@ _SUBMISSION = ProtoMapper(
         "submitter_id",
         "shell",
         "resources",
-        "refuse_other_python",
+        "require_same_python",
         *(f"{name}_ms" for name in m.SUBMISSION_DURATIONS),
     ],
 )

@@ -81,7 +81,7 @@ async def backup(
 
 def _format_report(file: Path, report: BackupReport) -> str:
     header = report.about
-    created_at = datetime.fromtimestamp(header.made_at_ms / 1000, UTC).astimezone()
+    created_at = datetime.fromtimestamp(header.created_at_ms / 1000, UTC).astimezone()
     finished = header.succeeded + header.failed + header.cancelled
     text = (
         f"{sanitize(str(file))} is complete: {report.size_bytes} bytes, created {created_at:%Y-%m-%d at %H:%M:%S}\n"

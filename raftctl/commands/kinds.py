@@ -86,7 +86,7 @@ def _dump_kind(installed: Registry, name: str, offers: dict[str, list[str]] | No
     return {
         "kind": name,
         "description": text,
-        "must_be_allowed": None if kind is None else kind.opt_in,
+        "opt_in": None if kind is None else kind.opt_in,
         "nodes": None if offers is None else offers.get(name, []),
     }
 

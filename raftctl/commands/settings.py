@@ -68,7 +68,7 @@ def _render_table(current: Iterable[Setting]) -> Any:
     for setting in current:
         cells = [
             _format_value(setting.name, value)
-            for value in (setting.value, setting.default_value, setting.least, setting.most)
+            for value in (setting.value, setting.default_value, setting.min_value, setting.max_value)
         ]
         table.add_row(setting.name, *cells, style="bold" if setting.value != setting.default_value else "")
     return table

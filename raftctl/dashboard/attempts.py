@@ -25,20 +25,20 @@ class AttemptTable:
     """One row per attempt, initialized from a history and updated incrementally.
 
     Attributes:
-        texts: the string table of node and task names. It is append-only, so indexes stay valid.
+        strings: the string table of node and task names. It is append-only, so indexes stay valid.
     """
 
     def __init__(self, history: AttemptHistory | None = None) -> None:
         self._rows: dict[Row, Row] = {}
-        self.texts: list[str] = []
+        self.strings: list[str] = []
         if history is not None:
             columns = (
                 history.task_ids, history.numbers, history.nodes, history.slots, history.started_at_ms,
                 history.finished_at_ms, history.outcomes, history.job_ids, history.array_indexes, history.names,
             )  # fmt: skip
             self._rows = {row[:2]: row for row in zip(*columns, strict=True)}
-            self.texts = list(history.texts)
-        self._string_indexes = {text: index for index, text in enumerate(self.texts)}
+            self.strings = list(history.strings)
+        self._string_indexes = {text: index for index, text in enumerate(self.strings)}
         self._sent_string_count = 0
 
     def __len__(self) -> int:
@@ -60,8 +60,8 @@ class AttemptTable:
 
     def take_new_strings(self) -> list[str]:
         """Return the strings interned since the last call."""
-        strings = self.texts[self._sent_string_count :]
-        self._sent_string_count = len(self.texts)
+        strings = self.strings[self._sent_string_count :]
+        self._sent_string_count = len(self.strings)
         return strings
 
     def _build_rows(self, task: Task) -> list[Row]:
@@ -84,7 +84,7 @@ class AttemptTable:
         ]
 
     def _intern(self, text: str) -> int:
-        index = self._string_indexes.setdefault(text, len(self.texts))
-        if index == len(self.texts):
-            self.texts.append(text)
+        index = self._string_indexes.setdefault(text, len(self.strings))
+        if index == len(self.strings):
+            self.strings.append(text)
         return index

@@ -248,7 +248,7 @@ class Feed:
         task_ids = {row[0] for row in rows}
         message = {
             "type": "attempts",
-            "texts": self._attempts.take_new_strings(),
+            "strings": self._attempts.take_new_strings(),
             "rows": rows,
             "titles": {id_: self._titles[id_] for id_ in task_ids & self._titles.keys()},
             "labels": {id_: self._labels[id_] for id_ in task_ids & self._labels.keys()},
@@ -263,7 +263,7 @@ class Feed:
             **self._metadata,
             "columns": COLUMNS,
             "outcomes": OUTCOME_NAMES,
-            "texts": self._attempts.texts,
+            "strings": self._attempts.strings,
             "attempts": self._attempts.to_columns(),
             "titles": self._titles,
             "labels": self._labels,

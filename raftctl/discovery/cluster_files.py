@@ -545,8 +545,8 @@ class ClusterDirectory:
             None if record.uses_ssh else self.path,
             failed_entries=self.failed_entries,
             runs_elsewhere=lambda: ProcessState.ELSEWHERE in map(self.state, record.names),
-            least_timeout_s=slow_elections.TIMEOUT_S if record.options.slow else 0.0,
-            find_again=lambda: self.endpoints(self.require()),
+            min_timeout_s=slow_elections.TIMEOUT_S if record.options.slow else 0.0,
+            reload=lambda: self.endpoints(self.require()),
         )
 
 

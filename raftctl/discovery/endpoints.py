@@ -60,10 +60,10 @@ class Endpoints(Record):
         own_node: inside a task, the executing node's address and store id. The task may send its token to that node
             even if it is a worker.
         last_leader: the leader address cached by an earlier command, if any. It is tried first.
-        note_leader: called on close if the leader changed, with the new address or an empty string.
-        least_timeout_s: a lower bound on the default timeout, in seconds, for clusters with slow elections.
+        save_leader: called on close if the leader changed, with the new address or an empty string.
+        min_timeout_s: a lower bound on the default timeout, in seconds, for clusters with slow elections.
         join_file: the join file that supplied the addresses and token, if any.
-        find_again: reloads the token and certificates, which ``cluster renew-key`` rotates.
+        reload: reloads the token and certificates, which ``cluster renew-key`` rotates.
     """
 
     addresses: tuple[tuple[str, str], ...]
@@ -78,10 +78,10 @@ class Endpoints(Record):
     join_file: str = ""
     name_in_file: str = ""
     own_node: tuple[str, int] = ("", 0)
-    least_timeout_s: float = 0.0
+    min_timeout_s: float = 0.0
     last_leader: str = ""
-    note_leader: Callable[[str], None] = _noop
-    find_again: "Callable[[], Endpoints] | None" = None
+    save_leader: Callable[[str], None] = _noop
+    reload: "Callable[[], Endpoints] | None" = None
 
     @property
     def title(self) -> str:
@@ -96,7 +96,7 @@ class Endpoints(Record):
 
     def timeout_s(self, chosen_s: float | None) -> float:
         """Return the request timeout in seconds: `chosen_s`, or this cluster's default if it is None."""
-        return max(DEFAULT_TIMEOUT_S, self.least_timeout_s) if chosen_s is None else chosen_s
+        return max(DEFAULT_TIMEOUT_S, self.min_timeout_s) if chosen_s is None else chosen_s
 
     def command(self, words: str) -> str:
         """Return a ``raftctl`` command line that runs `words`, such as ``task list``, against this cluster."""

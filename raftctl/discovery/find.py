@@ -46,8 +46,8 @@ def find_endpoints(
 
 
 def _with_token(endpoints: Endpoints, token: str) -> Endpoints:
-    reload = endpoints.find_again
-    return replace(endpoints, token=token, find_again=reload and (lambda: _with_token(reload(), token)))
+    reload = endpoints.reload
+    return replace(endpoints, token=token, reload=reload and (lambda: _with_token(reload(), token)))
 
 
 def locate(target: Target) -> Endpoints:
@@ -103,7 +103,7 @@ def _from_task_environment(own_node: str, local: Endpoints | None) -> Endpoints:
     token, certificates = os.environ.get("RAFTCTL_TOKEN", ""), read_small(Path(path)).decode("latin-1")
     endpoints = local or Endpoints((), token, certificates, wake=remote_start_hint)
     endpoints = replace(endpoints, certificates=certificates, own_node=(address, int(store_id, 16)))
-    return _with_token(replace(endpoints, find_again=partial(_from_task_environment, own_node, local)), token)
+    return _with_token(replace(endpoints, reload=partial(_from_task_environment, own_node, local)), token)
 
 
 def _from_join_file(name: str) -> Endpoints:
@@ -116,7 +116,7 @@ def _from_join_file(name: str) -> Endpoints:
         wake=remote_start_hint,
         join_file=str(path),
         name_in_file=content.cluster,
-        find_again=partial(_from_join_file, str(path.absolute())),
+        reload=partial(_from_join_file, str(path.absolute())),
     )
 
 

@@ -101,7 +101,7 @@ def format_last_run(task: Task) -> str:
         return ""
     trigger = (
         "manual"
-        if schedule.last_run_by_hand
+        if schedule.last_run_manual
         else format_timestamp(schedule.last_run_at_ms or 0, task.timezone)
     )
     return f"{_format_run(schedule)} ({trigger})"

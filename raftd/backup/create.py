@@ -149,7 +149,7 @@ def _build_manifest(state: State, *, without_results: bool) -> About:
         cluster_id=f"{state.cluster_id:016x}",
         epoch=state.epoch,
         index=state.applied_index,
-        made_at_ms=time.time_ns() // 1_000_000,
+        created_at_ms=time.time_ns() // 1_000_000,
         version=raftd.__version__,
         pending=counts.pending,
         running=counts.running,

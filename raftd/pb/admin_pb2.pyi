@@ -1165,14 +1165,14 @@ class Setting(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     DEFAULT_VALUE_FIELD_NUMBER: _builtins.int
-    LEAST_FIELD_NUMBER: _builtins.int
-    MOST_FIELD_NUMBER: _builtins.int
+    MIN_VALUE_FIELD_NUMBER: _builtins.int
+    MAX_VALUE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     value: _builtins.int
     default_value: _builtins.int
-    least: _builtins.int
+    min_value: _builtins.int
     """lowest allowed value"""
-    most: _builtins.int
+    max_value: _builtins.int
     """highest allowed value"""
     def __init__(
         self,
@@ -1180,12 +1180,12 @@ class Setting(_message.Message):
         name: _builtins.str = ...,
         value: _builtins.int = ...,
         default_value: _builtins.int = ...,
-        least: _builtins.int = ...,
-        most: _builtins.int = ...,
+        min_value: _builtins.int = ...,
+        max_value: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["default_value", b"default_value", "least", b"least", "most", b"most", "name", b"name", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["default_value", b"default_value", "max_value", b"max_value", "min_value", b"min_value", "name", b"name", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -474,7 +474,7 @@ class Submission(_message.Message):
     REPLACE_FIELD_NUMBER: _builtins.int
     STDOUT_FIELD_NUMBER: _builtins.int
     STDERR_FIELD_NUMBER: _builtins.int
-    REFUSE_OTHER_PYTHON_FIELD_NUMBER: _builtins.int
+    REQUIRE_SAME_PYTHON_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """A client-chosen idempotency key, scoped to the name in the caller's token. Resending the same id returns the
     original reply. Without an id, resending creates a duplicate task.
@@ -526,7 +526,7 @@ class Submission(_message.Message):
     stdout: _builtins.str
     """Files on the node that receive the complete output. Relative paths are resolved against the task's directory."""
     stderr: _builtins.str
-    refuse_other_python: _builtins.bool
+    require_same_python: _builtins.bool
     """For python tasks outside graphs: reject the task if the nodes have only other Python versions, instead of waiting
     for a matching node.
     """
@@ -601,11 +601,11 @@ class Submission(_message.Message):
         replace: _builtins.bool = ...,
         stdout: _builtins.str = ...,
         stderr: _builtins.str = ...,
-        refuse_other_python: _builtins.bool = ...,
+        require_same_python: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "array", b"array", "backoff", b"backoff", "request_age_ms", b"request_age_ms", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "refuse_other_python", b"refuse_other_python", "replace", b"replace", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "resources", b"resources", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "shell", b"shell", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "submitter_id", b"submitter_id", "timezone", b"timezone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms", "after", b"after", "args", b"args", "array", b"array", "backoff", b"backoff", "client", b"client", "complete_output", b"complete_output", "cron", b"cron", "delay_ms", b"delay_ms", "env", b"env", "files", b"files", "grace_ms", b"grace_ms", "inputs", b"inputs", "kind", b"kind", "name", b"name", "outputs", b"outputs", "owner", b"owner", "payload", b"payload", "priority", b"priority", "queue_timeout_ms", b"queue_timeout_ms", "replace", b"replace", "request_age_ms", b"request_age_ms", "request_id", b"request_id", "require", b"require", "require_same_python", b"require_same_python", "resources", b"resources", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "shell", b"shell", "slots", b"slots", "stderr", b"stderr", "stdout", b"stdout", "submitter_id", b"submitter_id", "timezone", b"timezone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__request_age_ms: _TypeAlias = _typing.Literal["request_age_ms"]  # noqa: Y015
     _WhichOneofArgType__request_age_ms: _TypeAlias = _typing.Literal["_request_age_ms", b"_request_age_ms"]  # noqa: Y015
@@ -1614,7 +1614,7 @@ class Attempt(_message.Message):
     GPUS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     CANCELLING_FIELD_NUMBER: _builtins.int
-    FILES_DELETED_FIELD_NUMBER: _builtins.int
+    UNDECLARED_FILES_DELETED_FIELD_NUMBER: _builtins.int
     STDOUT_BYTES_FIELD_NUMBER: _builtins.int
     STDERR_BYTES_FIELD_NUMBER: _builtins.int
     number: _builtins.int
@@ -1639,7 +1639,7 @@ class Attempt(_message.Message):
     """Follows shell conventions: 128 + N after signal N, and 126 or 127 if the program could not be started."""
     cancelling: _builtins.bool
     """stopping because its task was cancelled"""
-    files_deleted: _builtins.bool
+    undeclared_files_deleted: _builtins.bool
     """it declared no outputs, but left new files in its temporary directory"""
     stdout_bytes: _builtins.int
     """The length of each stream, including bytes that were not retained. Absent if the attempt is unfinished or was lost."""
@@ -1682,13 +1682,13 @@ class Attempt(_message.Message):
         gpus: _abc.Iterable[_builtins.str] | None = ...,
         usage: Global___Usage | None = ...,
         cancelling: _builtins.bool = ...,
-        files_deleted: _builtins.bool = ...,
+        undeclared_files_deleted: _builtins.bool = ...,
         stdout_bytes: _builtins.int | None = ...,
         stderr_bytes: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "exit_status", b"exit_status", "fencing_token", b"fencing_token", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "cancelling", b"cancelling", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "files_deleted", b"files_deleted", "finished_at_ms", b"finished_at_ms", "gpus", b"gpus", "incarnation", b"incarnation", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "prefetched", b"prefetched", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "slot", b"slot", "started_at_ms", b"started_at_ms", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "stopping", b"stopping", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "cancelling", b"cancelling", "exit_status", b"exit_status", "extra_slots", b"extra_slots", "fencing_token", b"fencing_token", "finished_at_ms", b"finished_at_ms", "gpus", b"gpus", "incarnation", b"incarnation", "node", b"node", "number", b"number", "occupied_at_ms", b"occupied_at_ms", "outcome", b"outcome", "prefetched", b"prefetched", "reason", b"reason", "reason_code", b"reason_code", "reason_fields", b"reason_fields", "slot", b"slot", "started_at_ms", b"started_at_ms", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "stopping", b"stopping", "undeclared_files_deleted", b"undeclared_files_deleted", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
     _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015
@@ -2033,7 +2033,7 @@ class Schedule(_message.Message):
     SUBMITTED_BY_FIELD_NUMBER: _builtins.int
     SUBMITTED_ON_FIELD_NUMBER: _builtins.int
     LAST_RUN_STATE_FIELD_NUMBER: _builtins.int
-    LAST_RUN_BY_HAND_FIELD_NUMBER: _builtins.int
+    LAST_RUN_MANUAL_FIELD_NUMBER: _builtins.int
     next_at_ms: _builtins.int
     """when the next run is due; in the past while the previous run delays it"""
     last_run: _builtins.str
@@ -2046,7 +2046,7 @@ class Schedule(_message.Message):
     """if submitted by a task: the node that ran the attempt"""
     last_run_state: Global___TaskState.ValueType
     """unspecified until the schedule has seen that run finish"""
-    last_run_by_hand: _builtins.bool
+    last_run_manual: _builtins.bool
     """that run was triggered manually, through Retry"""
     def __init__(
         self,
@@ -2057,11 +2057,11 @@ class Schedule(_message.Message):
         submitted_by: _builtins.str = ...,
         submitted_on: _builtins.str = ...,
         last_run_state: Global___TaskState.ValueType = ...,
-        last_run_by_hand: _builtins.bool = ...,
+        last_run_manual: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_run", b"last_run", "last_run_at_ms", b"last_run_at_ms", "last_run_by_hand", b"last_run_by_hand", "last_run_state", b"last_run_state", "next_at_ms", b"next_at_ms", "submitted_by", b"submitted_by", "submitted_on", b"submitted_on"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_run", b"last_run", "last_run_at_ms", b"last_run_at_ms", "last_run_manual", b"last_run_manual", "last_run_state", b"last_run_state", "next_at_ms", b"next_at_ms", "submitted_by", b"submitted_by", "submitted_on", b"submitted_on"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2713,7 +2713,7 @@ class GetDemandRequest(_message.Message):
 Global___GetDemandRequest: _TypeAlias = GetDemandRequest  # noqa: Y015
 
 @_typing.final
-class WaitingClass(_message.Message):
+class DemandClass(_message.Message):
     """Runnable tasks with identical node requirements."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2741,7 +2741,7 @@ class WaitingClass(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___WaitingClass: _TypeAlias = WaitingClass  # noqa: Y015
+Global___DemandClass: _TypeAlias = DemandClass  # noqa: Y015
 
 @_typing.final
 class GetDemandResponse(_message.Message):
@@ -2752,13 +2752,13 @@ class GetDemandResponse(_message.Message):
     workers: _builtins.int
     """how many such workers these tasks would fill now, within their limits; at most 32"""
     @_builtins.property
-    def classes(self) -> _containers.RepeatedCompositeFieldContainer[Global___WaitingClass]:
+    def classes(self) -> _containers.RepeatedCompositeFieldContainer[Global___DemandClass]:
         """at most 1000"""
 
     def __init__(
         self,
         *,
-        classes: _abc.Iterable[Global___WaitingClass] | None = ...,
+        classes: _abc.Iterable[Global___DemandClass] | None = ...,
         workers: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
@@ -2900,7 +2900,7 @@ class ListAttemptsResponse(_message.Message):
     JOB_IDS_FIELD_NUMBER: _builtins.int
     ARRAY_INDEXES_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
-    NEW_TEXTS_FIELD_NUMBER: _builtins.int
+    NEW_STRINGS_FIELD_NUMBER: _builtins.int
     NEXT_INDEX_FIELD_NUMBER: _builtins.int
     next_index: _builtins.int
     """the from_index of a Watch that continues the list"""
@@ -2939,7 +2939,7 @@ class ListAttemptsResponse(_message.Message):
         """the task's name, or else its kind, as an index into the string table"""
 
     @_builtins.property
-    def new_texts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    def new_strings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """appended to the string table built from earlier messages"""
 
     def __init__(
@@ -2955,12 +2955,12 @@ class ListAttemptsResponse(_message.Message):
         job_ids: _abc.Iterable[_builtins.int] | None = ...,
         array_indexes: _abc.Iterable[_builtins.int] | None = ...,
         names: _abc.Iterable[_builtins.int] | None = ...,
-        new_texts: _abc.Iterable[_builtins.str] | None = ...,
+        new_strings: _abc.Iterable[_builtins.str] | None = ...,
         next_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["array_indexes", b"array_indexes", "finished_at_ms", b"finished_at_ms", "job_ids", b"job_ids", "names", b"names", "new_texts", b"new_texts", "next_index", b"next_index", "nodes", b"nodes", "numbers", b"numbers", "outcomes", b"outcomes", "slots", b"slots", "started_at_ms", b"started_at_ms", "task_ids", b"task_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["array_indexes", b"array_indexes", "finished_at_ms", b"finished_at_ms", "job_ids", b"job_ids", "names", b"names", "new_strings", b"new_strings", "next_index", b"next_index", "nodes", b"nodes", "numbers", b"numbers", "outcomes", b"outcomes", "slots", b"slots", "started_at_ms", b"started_at_ms", "task_ids", b"task_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4394,12 +4394,12 @@ class AttemptStats(_message.Message):
     EXIT_STATUS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     KILLED_AFTER_GRACE_FIELD_NUMBER: _builtins.int
-    FILES_DELETED_FIELD_NUMBER: _builtins.int
+    UNDECLARED_FILES_DELETED_FIELD_NUMBER: _builtins.int
     STDOUT_BYTES_FIELD_NUMBER: _builtins.int
     STDERR_BYTES_FIELD_NUMBER: _builtins.int
     exit_status: _builtins.int
     killed_after_grace: _builtins.bool
-    files_deleted: _builtins.bool
+    undeclared_files_deleted: _builtins.bool
     stdout_bytes: _builtins.int
     stderr_bytes: _builtins.int
     @_builtins.property
@@ -4410,13 +4410,13 @@ class AttemptStats(_message.Message):
         exit_status: _builtins.int | None = ...,
         usage: Global___Usage | None = ...,
         killed_after_grace: _builtins.bool = ...,
-        files_deleted: _builtins.bool = ...,
+        undeclared_files_deleted: _builtins.bool = ...,
         stdout_bytes: _builtins.int | None = ...,
         stderr_bytes: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "exit_status", b"exit_status", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "exit_status", b"exit_status", "files_deleted", b"files_deleted", "killed_after_grace", b"killed_after_grace", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status", "_stderr_bytes", b"_stderr_bytes", "_stdout_bytes", b"_stdout_bytes", "exit_status", b"exit_status", "killed_after_grace", b"killed_after_grace", "stderr_bytes", b"stderr_bytes", "stdout_bytes", b"stdout_bytes", "undeclared_files_deleted", b"undeclared_files_deleted", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_status: _TypeAlias = _typing.Literal["exit_status"]  # noqa: Y015
     _WhichOneofArgType__exit_status: _TypeAlias = _typing.Literal["_exit_status", b"_exit_status"]  # noqa: Y015

@@ -289,7 +289,7 @@ def _exec_failure(token: str, error: OSError, message: str) -> AttemptReport:
 def _flag_new_files(report: AttemptReport, workdir: Path, inputs: set[str]) -> AttemptReport:
     """Record in the report whether the program created files that will be lost with its temporary directory."""
     if report.outcome == "succeeded" and not inputs.issuperset(visible_files(workdir)):
-        report.stats = replace(report.stats, files_deleted=True)
+        report.stats = replace(report.stats, undeclared_files_deleted=True)
     return report
 
 

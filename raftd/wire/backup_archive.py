@@ -61,7 +61,7 @@ class About:
         cluster_id: the source cluster, as 16 hex digits.
         epoch: its fencing token epoch.
         index: the last log entry reflected in the backup.
-        made_at_ms: the creation time by the creating node's clock, in Unix milliseconds.
+        created_at_ms: the creation time by the creating node's clock, in Unix milliseconds.
         version: the raftd version that created it.
         pending, running, succeeded, failed, cancelled: the number of tasks in each state.
         without_results: whether the results of finished tasks were omitted.
@@ -70,7 +70,7 @@ class About:
     cluster_id: str
     epoch: _BoundedInt
     index: _BoundedInt
-    made_at_ms: _BoundedInt
+    created_at_ms: _BoundedInt
     version: str
     pending: _BoundedInt
     running: _BoundedInt

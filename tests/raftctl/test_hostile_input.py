@@ -317,7 +317,7 @@ def negative_size() -> bytes:
         ((encode_manifest(MANIFEST),), "the tasks are missing"),
         ((encode_manifest(MANIFEST), STATE, encode_member(BLOB, b"other")), "digest mismatch"),
         ((encode_manifest(MANIFEST), STATE, negative_size()), ": -1 bytes"),
-        ((encode_manifest(replace(MANIFEST, made_at_ms=10**30)), STATE), "made_at_ms"),
+        ((encode_manifest(replace(MANIFEST, created_at_ms=10**30)), STATE), "created_at_ms"),
         ((encode_header("about.json", 1 << 40),), ": 1099511627776 bytes"),
     ],
     ids=["junk", "no state", "wrong blob", "size", "date", "huge"],

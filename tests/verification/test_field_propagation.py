@@ -91,7 +91,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "token_verifier": f"{STORAGE_STEPS} packed",
     },
     AttemptStats: {
-        "exit_status usage stdout_bytes stderr_bytes files_deleted": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "exit_status usage stdout_bytes stderr_bytes undeclared_files_deleted": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "killed_after_grace": f"{STORAGE_STEPS} packed",
     },
     Dependency: {"target job condition": f"log digest {STORAGE_STEPS} {CLIENT_STEPS}"},

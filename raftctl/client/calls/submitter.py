@@ -198,7 +198,7 @@ class CallSubmitter:
             message = wire.encode_submission(replace(self.template, priority=priority))
             message.name = name  # not validated: a function may be called `all` or `t1`
             env.add_to(message)
-            message.refuse_other_python = self.runtime_env.is_local
+            message.require_same_python = self.runtime_env.is_local
             messages[name] = message
         return message
 

@@ -56,8 +56,8 @@ class AttemptHistory(Record):
     Attributes:
         task_ids: numeric task ids: 17 for t17.
         numbers: attempt numbers within each task, starting at 1.
-        nodes: node names, as indexes into `texts`.
-        names: task names, as indexes into `texts`.
+        nodes: node names, as indexes into `strings`.
+        names: task names, as indexes into `strings`.
         finished_at_ms: finish times; 0 while running.
         outcomes: values of the ``AttemptOutcome`` enum in ``scheduler.proto``; 0 while running.
         job_ids: numeric job ids: 3 for j3; 0 outside a job.
@@ -75,7 +75,7 @@ class AttemptHistory(Record):
     job_ids: Sequence[int]
     array_indexes: Sequence[int]
     names: Sequence[int]
-    texts: tuple[str, ...]
+    strings: tuple[str, ...]
     next_index: int
 
     def __len__(self) -> int:
@@ -87,14 +87,14 @@ class AttemptHistory(Record):
         return AttemptRow(
             task_id=f"t{self.task_ids[position]}",
             number=self.numbers[position],
-            node=self.texts[self.nodes[position]],
+            node=self.strings[self.nodes[position]],
             slot=self.slots[position],
             started_at_ms=self.started_at_ms[position],
             finished_at_ms=self.finished_at_ms[position] or None,
             outcome=OUTCOMES.get(self.outcomes[position], AttemptOutcome.RUNNING),
             job_id=f"j{job_id}" if job_id else None,
             array_index=None if index < 0 else index,
-            name=self.texts[self.names[position]],
+            name=self.strings[self.names[position]],
         )
 
 
@@ -114,7 +114,7 @@ async def read_history(router: Router, timeout_s: float) -> AttemptHistory:
 
 async def _receive(router: Router, address: str, failover: Failover) -> AttemptHistory:
     columns = {name: array("q") for name in _COLUMNS}
-    texts: list[str] = []
+    strings: list[str] = []
     next_index = 0
     request, idle_s = pb.ListAttemptsRequest(), min(failover.remaining_s, failover.rpc_s)
     responses = router.download(address, lambda s: s.scheduler.ListAttempts, request, idle_s)
@@ -122,7 +122,7 @@ async def _receive(router: Router, address: str, failover: Failover) -> AttemptH
         async for response in responses:
             for name, column in columns.items():
                 column.extend(getattr(response, name))
-            texts += response.new_texts
+            strings += response.new_strings
             next_index = response.next_index
             failover.progress(len(columns["task_ids"]))
-    return AttemptHistory(**columns, texts=tuple(texts), next_index=next_index)
+    return AttemptHistory(**columns, strings=tuple(strings), next_index=next_index)

@@ -155,7 +155,7 @@ class ChannelPool:
     async def close(self) -> None:
         """Close all channels. Pending RPCs fail with `ClientClosed`."""
         if not self._closed and self.nodes.last_leader != self.endpoints.last_leader:
-            self.endpoints.note_leader(self.nodes.last_leader)
+            self.endpoints.save_leader(self.nodes.last_leader)
         self._closed = True
         await asyncio.gather(*(stubs.close() for stubs in (*self._stubs.values(), *self._retired_stubs)))
         self._stubs.clear()
@@ -197,7 +197,7 @@ class ChannelPool:
         """Reload the token and certificates from the join file, unless it now belongs to another cluster."""
         with contextlib.suppress(errors.RaftdError, OSError):
             current = self.endpoints
-            latest = current if current.find_again is None else current.find_again()
+            latest = current if current.reload is None else current.reload()
             if latest.certificates != current.certificates:
                 tls = TlsConfig(latest.certificates.encode())
                 if tls.cluster_id != self._tls.cluster_id:

@@ -83,7 +83,7 @@ class Downloader:
 
     async def fetch(self, task: Task) -> None:
         """Download a finished task's files. Errors are deferred to `finish`, since other tasks are still running."""
-        if task.last_attempt and task.last_attempt.files_deleted:
+        if task.last_attempt and task.last_attempt.undeclared_files_deleted:
             self._deleted_files_task_id = task.task_id
         if task.state is not TaskState.SUCCEEDED or not self._into:
             return

@@ -25,9 +25,9 @@ export class AttemptTable {
    * @param columns the column names, in the server's row order
    * @param outcomes the outcome names, indexed by the `outcome` column
    */
-  constructor(columns = Object.keys(COLUMN_TYPES), outcomes = ['running'], texts = []) {
+  constructor(columns = Object.keys(COLUMN_TYPES), outcomes = ['running'], strings = []) {
     this.count = 0
-    this.texts = texts
+    this.strings = strings
     /** Each slot's rows, sorted by start time. Attempts on one slot never overlap. */
     this.lanes = new Map()
     this.failures = []
@@ -81,11 +81,11 @@ export class AttemptTable {
 
   category(row) { return this.categories[this.outcome[row]] }
   isRunning(row) { return this.finished[row] === 0 }
-  nodeName(row) { return this.texts[this.node[row]] }
+  nodeName(row) { return this.strings[this.node[row]] }
   /** Return an attempt's end time, or `now` if it is still running. */
   endTime(row, now) { return this.finished[row] || now }
   title(row) {
-    const name = this.texts[this.name[row]]
+    const name = this.strings[this.name[row]]
     return this.titles.get(this.task[row]) ?? (this.index[row] < 0 ? name : `${name}[${this.index[row]}]`)
   }
   outcomeLabel(row) {

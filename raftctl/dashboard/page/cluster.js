@@ -21,8 +21,8 @@ export class Cluster {
 
   apply(message) {
     if (message.type === 'everything') {
-      const { columns, outcomes, texts, attempts } = message
-      this.attempts = new AttemptTable(columns, outcomes, texts)
+      const { columns, outcomes, strings, attempts } = message
+      this.attempts = new AttemptTable(columns, outcomes, strings)
       const order = attempts.started.map((_, row) => row).sort((a, b) => attempts.started[a] - attempts.started[b])
       for (const row of order) this.attempts.upsert(columns.map(name => attempts[name][row]))
       this.name = message.cluster
@@ -33,7 +33,7 @@ export class Cluster {
       this.events = []
     }
     if (message.type === 'attempts') {
-      this.attempts.texts.push(...message.texts)
+      this.attempts.strings.push(...message.strings)
       message.rows.forEach(row => this.attempts.upsert(row))
     }
     if (message.type === 'problem') this.problem = message.problem

@@ -83,7 +83,7 @@ def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, schedule: S
         )
         spec = replace(spec, paused=task.spec.paused)
     else:  # never trust submitted values for these fields
-        schedule = replace(schedule, last_run=None, last_run_state=None, last_run_by_hand=False)
+        schedule = replace(schedule, last_run=None, last_run_state=None, last_run_manual=False)
     template = add_task(ctx, spec, request_id, ctx.state.next_task_id, schedule=schedule)
     ctx.state.next_task_id += 1
     if existing:
@@ -106,7 +106,7 @@ def run_now(ctx: ApplyContext, task: Task, schedule: Schedule, request_id: str) 
     """Trigger a schedule manually, even if paused, and return the run's id. Its fire times are unchanged."""
     now_ms = max(0, ctx.state.wall_clock.wall_ms(ctx.now_ms))
     return _add_run(
-        ctx, task, replace(schedule, last_run_by_hand=True), request_id, now_ms, "because of a retry"
+        ctx, task, replace(schedule, last_run_manual=True), request_id, now_ms, "because of a retry"
     )
 
 
@@ -162,7 +162,7 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
             msg += (
                 f"; missed runs coalesced: {command.merged}{' or more' * (command.merged >= MAX_COALESCED)}"
             )
-        sched = replace(sched, run_wall_ms=command.wall_ms, last_run_by_hand=False)
+        sched = replace(sched, run_wall_ms=command.wall_ms, last_run_manual=False)
         # Use a separate request id, or evicting the run would also evict the schedule's request record.
         request_id = f"{task.request_id}@{when}"
         _add_run(ctx, task, sched, request_id, command.wall_ms, msg)

@@ -388,8 +388,8 @@ def _encode_settings(settings: Settings) -> list[pb.Setting]:
             name=field.name,
             value=getattr(settings, field.name),
             default_value=getattr(defaults, field.name),
-            least=SETTING_RANGES[field.name].minimum,
-            most=SETTING_RANGES[field.name].maximum,
+            min_value=SETTING_RANGES[field.name].minimum,
+            max_value=SETTING_RANGES[field.name].maximum,
         )
         for field in fields(Settings)
     ]

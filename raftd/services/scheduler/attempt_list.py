@@ -53,9 +53,9 @@ class _BatchBuilder:
     def flush(self, next_index: int) -> pb.ListAttemptsResponse:
         """Return the accumulated rows as a response and start a new batch."""
         columns = dict(zip(_COLUMNS, zip(*self._rows, strict=True), strict=False))
-        new_texts = list(self._strings)[self._sent_count :]
+        new_strings = list(self._strings)[self._sent_count :]
         self._rows, self._sent_count = [], len(self._strings)
-        return pb.ListAttemptsResponse(**columns, new_texts=new_texts, next_index=next_index)
+        return pb.ListAttemptsResponse(**columns, new_strings=new_strings, next_index=next_index)
 
     def add(self, task: Task, attempt: Attempt) -> None:
         """Add an attempt, unless it never started because it is still prefetched or was retracted."""

@@ -228,7 +228,7 @@ class SubmissionHandler(MemberService):
                 elif is_within_limits(self._member.state, command.spec, command.array):
                     searched += check_patterns(self._member.state, command.spec, command.array, searched)
                     await self._check_array(command.spec, command.array)
-                if submission.refuse_other_python:
+                if submission.require_same_python:
                     check_python(self._member.state, classify(command.spec).python)
                 if command.spec.cron:
                     command = replace(command, schedule=await self._new_schedule(command.spec))

@@ -105,7 +105,7 @@ def test_a_kind_with_a_short_docstring_is_explained_by_its_check() -> None:
 def test_kinds_are_listed_and_explained(shell: Shell) -> None:
     listed = {one["kind"]: one for one in shell("kinds", "-o", "json").value}
     assert {"noop", "python", "render-tile", "shell", "sleep"} <= listed.keys()
-    assert listed["shell"]["must_be_allowed"]
+    assert listed["shell"]["opt_in"]
     one = shell("kinds", "sleep")
     assert one.out.startswith("sleep: Sleep for a number of seconds.\n\nArguments: SECONDS")
     assert shell("submit", "sleep", "--help").out == one.out

@@ -68,11 +68,11 @@ class FakePage:
                 self.starts += 1
                 columns = message["attempts"]
                 self.finished, self.names, self.raft, self.failed = {}, {}, [], {}
-                self._texts = message["texts"]
+                self._texts = message["strings"]
                 self._apply_rows(zip(columns["task"], columns["finished"], columns["name"], strict=True))
                 self.state, self.problem = message["state"], message["problem"]
             case "attempts":
-                self._texts += message["texts"]
+                self._texts += message["strings"]
                 self._apply_rows((row[0], row[5], row[9]) for row in message["rows"])
             case "state":
                 self.state = message["state"]

@@ -105,7 +105,7 @@ async def test_a_recording_that_ends_anywhere_can_be_read(tmp_path: Path) -> Non
 
 def test_the_page_of_a_recording_is_one_file_without_requests() -> None:
     text = "</script><script>alert(1)</script>"
-    message = json.dumps({"type": "everything", "texts": [text]}).encode() + b"\n"
+    message = json.dumps({"type": "everything", "strings": [text]}).encode() + b"\n"
     page = build_replay_html([message])
     assert text not in page
     embedded = re.findall(r'id="recording">([^<]*)</script>', page)

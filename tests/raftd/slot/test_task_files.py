@@ -137,4 +137,4 @@ async def test_new_files_that_are_deleted_are_reported(tmp_path: Path) -> None:
             (sh(4, "mkdir __pycache__ .venv; touch __pycache__/a .venv/b .c", files), False),
             (sh(5, "touch new other", files, "new"), False),
         ):
-            assert (await rig.run(task)).stats.files_deleted == is_reported, task.args
+            assert (await rig.run(task)).stats.undeclared_files_deleted == is_reported, task.args

@@ -112,7 +112,7 @@ MAX_ITEMS = {
     "ListJobsResponse.jobs": task_calls.MAX_PAGE,
     "StatusResponse.jobs": task_calls.MAX_RECENT,
     "GetDemandResponse.classes": demand.MAX_CLASSES,
-    "ListAttemptsResponse.new_texts": attempt_list.ATTEMPTS_PER_MESSAGE,
+    "ListAttemptsResponse.new_strings": attempt_list.ATTEMPTS_PER_MESSAGE,
 }
 """Lists bounded only by item count. A history is too short to fill them, so the item size is checked instead."""
 

@@ -270,7 +270,7 @@ async def test_settings_are_listed_with_their_limits_and_changed_together(tmp_pa
         }
         assert list(told) == [field.name for field in structs.fields(Settings)]
         queue = told["max_queue"]
-        assert (queue.value, queue.default_value, queue.least) == (1_000_000, 1_000_000, 1)
+        assert (queue.value, queue.default_value, queue.min_value) == (1_000_000, 1_000_000, 1)
         changed = await stub.SetSettings(pb.SetSettingsRequest(changes={"max_queue": 7, "placement": 2}))
         now = {setting.name: setting.value for setting in changed.settings}
         assert (now["max_queue"], now["placement"]) == (7, 2)

@@ -29,10 +29,10 @@ async def test_the_list_contains_each_attempt_that_has_begun() -> None:
     world.later(6_000)
     world.do(NodeLost("n2", 1, last_contact_ms=last_contact_ms))
     (message,) = await list_responses(world)
-    texts = list(message.new_texts)
+    strings = list(message.new_strings)
     assert list(message.task_ids) == [first, second], f"t{alone} has no attempt yet"
-    assert [texts[position] for position in message.nodes] == ["n1", "n2"]
-    assert [texts[position] for position in message.names] == [world.task(first).spec.kind] * 2
+    assert [strings[position] for position in message.nodes] == ["n1", "n2"]
+    assert [strings[position] for position in message.names] == [world.task(first).spec.kind] * 2
     assert list(message.started_at_ms) == [world.state.wall_clock.wall_ms(began_ms)] * 2
     assert list(message.finished_at_ms) == [0, world.state.wall_clock.wall_ms(last_contact_ms)]
     assert list(message.outcomes) == [0, AttemptOutcome.LOST]
@@ -50,7 +50,7 @@ async def test_long_lists_are_sent_in_parts_and_each_text_once(monkeypatch: pyte
         world.run(task_id)
     parts = await list_responses(world)
     assert [list(part.task_ids) for part in parts] == [[first], [last], []]
-    assert [list(part.new_texts) for part in parts] == [
+    assert [list(part.new_strings) for part in parts] == [
         ["n1", world.task(1).spec.kind],
         *[[]] * (len(parts) - 1),
     ]
