@@ -11,8 +11,8 @@ __version__ = "1.0.0.dev0"
 __all__ = [
     "Accepted", "Affected", "AmbiguousName", "ArrayRange", "AsyncClient", "Attempt", "AttemptHistory", "AttemptOutcome",
     "Backoff", "BlobCorrupt", "BlobNotFound", "BlobRef", "BlobStat", "BlobUnreadable", "BlockedLink", "Caller",
-    "Change", "ChangePending", "CliError", "Client", "ClientClosed", "ClusterLost", "ClusterView", "Condition",
-    "ConfigError", "DeadlineExceeded", "Demand", "DemandClass", "Dependency", "DiskFull", "Endpoints", "ExecutingRow",
+    "ChangePending", "CliError", "Client", "ClientClosed", "ClusterLost", "ClusterView", "Condition", "ConfigError",
+    "DeadlineExceeded", "Demand", "DemandClass", "Dependency", "DiskFull", "Endpoints", "Event", "ExecutingRow",
     "ExecutorOptions", "Explanation", "ExplanationCode", "FencingToken", "FreeNodeRow", "Future", "Graph", "GraphEdge",
     "GraphTask", "InvalidArguments", "InvalidChange", "InvalidRequest", "Invitation", "Job", "JobNotFound", "JobRow",
     "KeyRenewal", "Leadership", "LocalCluster", "LogChunk", "LogRow", "LogsGone", "MajorityLost", "Member",
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from raftctl.client.calls.futures import Future
     from raftctl.client.executor import ExecutorOptions, RaftExecutor
     from raftctl.client.models import (
-        Accepted, Affected, ArrayRange, Attempt, AttemptOutcome, Backoff, BlobRef, BlobStat, Change, Condition,
+        Accepted, Affected, ArrayRange, Attempt, AttemptOutcome, Backoff, BlobRef, BlobStat, Event, Condition,
         Dependency, ExecutingRow, Explanation, ExplanationCode, FencingToken, FreeNodeRow, Graph, GraphEdge, GraphTask,
         Job, JobRow, LogChunk, Resources, NodeRow, NodeVerdict, OutputStream, Purged, Quorum, ReadInfo, Requeued, Schedule,
         Selector, Status, Submission, Task, TaskResult, TaskState, Usage, Value, WatchBatch, WhoAmI,

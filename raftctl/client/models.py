@@ -26,8 +26,8 @@ from raftd.spec.arrays import ArraySpec, Value
 from raftd.spec.records import Backoff, BlobRef, FencingToken
 
 __all__ = [
-    "Accepted", "Affected", "ArrayRange", "Attempt", "AttemptOutcome", "Backoff", "BlobRef", "BlobStat", "Change",
-    "Condition", "Dependency", "ExecutingRow", "Explanation", "ExplanationCode", "FencingToken", "FreeNodeRow", "Graph",
+    "Accepted", "Affected", "ArrayRange", "Attempt", "AttemptOutcome", "Backoff", "BlobRef", "BlobStat", "Condition",
+    "Dependency", "Event", "ExecutingRow", "Explanation", "ExplanationCode", "FencingToken", "FreeNodeRow", "Graph",
     "GraphEdge", "GraphTask", "Job", "JobRow", "LogChunk", "NodeRow", "NodeVerdict", "OutputStream", "Purged", "Quorum",
     "ReadInfo", "Requeued", "Schedule", "Status", "Submission", "Task", "TaskResult", "TaskState", "Value",
     "WatchBatch", "WhoAmI",
@@ -483,7 +483,7 @@ class Task(ReadResult):
         scheduled_at_ms: for a scheduled run, its due time.
         paused: whether new attempts are held until `resume`. A paused schedule skips its runs.
         shell: the shell and options that replace ``sh`` in `args`, on nodes that have it.
-        read: the response's freshness; None inside a `Change`.
+        read: the response's freshness; None inside a `Event`.
     """
 
     task_id: str
@@ -785,12 +785,12 @@ class Status(Record):
     unreadable_blobs: int = 0
 
 
-class Change(Record):
+class Event(Record):
     """A cluster state change.
 
     Attributes:
         index: the log index of the change.
-        change: submitted, running, succeeded, failed, cancelled, retrying, requeued, stopping, paused, resumed,
+        type: submitted, running, succeeded, failed, cancelled, retrying, requeued, stopping, paused, resumed,
             node_up, node_updated, node_unreachable, node_lost, node_stopped, node_removed, leader, job_submitted,
             job_stopping, job_paused, job_resumed, job_finished or job_requeued. For schedules: fired, reset or skipped.
         task: the updated task; None for node and job changes.
@@ -799,7 +799,7 @@ class Change(Record):
 
     index: int
     time_ms: int | None
-    change: str
+    type: str
     task: Task | None
     node: str
     message: str
@@ -815,7 +815,7 @@ class WatchBatch(Record):
         interruption: why the stream disconnected, if it did. The watch reconnects automatically.
     """
 
-    changes: tuple[Change, ...]
+    events: tuple[Event, ...]
     next_index: int
     gap: bool = False
     interruption: str | None = None

@@ -165,10 +165,10 @@ class Feed:
             async for batch in batches:
                 if batch.gap:
                     return
-                for change in batch.changes:
-                    if change.task is not None:
-                        self._record_task(change.task)
-                    elif not change.change.startswith("job"):
+                for event in batch.events:
+                    if event.task is not None:
+                        self._record_task(event.task)
+                    elif not event.type.startswith("job"):
                         self._poll_soon.set()  # a node or leader change
                 if len(self._attempts) > max(MAX_ATTEMPTS, 2 * len(history)):
                     return

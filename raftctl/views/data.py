@@ -181,27 +181,27 @@ def dump_affected(reply: m.Affected, count_key: str) -> Data:
     }
 
 
-def dump_change(change: m.Change) -> Data:
+def dump_event(event: m.Event) -> Data:
     """Serialize a state change with a summary of its task."""
-    attempt = change.task.last_attempt if change.task is not None else None
+    attempt = event.task.last_attempt if event.task is not None else None
     return {
-        "index": change.index,
-        "at": format_iso(change.time_ms),
-        "change": change.change,
-        "task_id": change.task.task_id if change.task is not None else None,
-        "task": change.task.title if change.task is not None else None,
-        "state": str(change.task.state) if change.task is not None else None,
+        "index": event.index,
+        "at": format_iso(event.time_ms),
+        "type": event.type,
+        "task_id": event.task.task_id if event.task is not None else None,
+        "task": event.task.title if event.task is not None else None,
+        "state": str(event.task.state) if event.task is not None else None,
         "attempt": attempt.number if attempt is not None else None,
         "fencing_token": str(attempt.fencing_token) if attempt is not None else None,
-        "node": change.node or (attempt.node if attempt is not None else None),
-        "message": change.message or None,
-        "by": change.by or None,
+        "node": event.node or (attempt.node if attempt is not None else None),
+        "message": event.message or None,
+        "by": event.by or None,
     }
 
 
 def dump_raft_event(event: RaftEvent) -> Data:
     """Serialize a Raft event like a change. Its index is null because it is not a log entry."""
-    fields = dump_fields(event, event="change", index="entry", at_ms="")
+    fields = dump_fields(event, event="type", index="entry", at_ms="")
     return {"index": None, **fields, "at": format_iso(event.at_ms)}
 
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from rich.text import Text
 
-from raftctl.client.models import Change, Job, Task
+from raftctl.client.models import Event, Job, Task
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views.failure_groups import shorten_reason
 from raftctl.views.headline import join_names
@@ -95,11 +95,11 @@ class History:
             rank, self._term = ELECTION if self._term else ROUTINE, status.term
             self._log(now, rank, "", f"term {status.term}", "yellow", f"{status.leader} elected{votes}")
 
-    def record_change(self, change: Change, now: int) -> None:
+    def record_event(self, event: Event, now: int) -> None:
         """Record a change if it affects *Executing*, *Free Nodes* or *Jobs*."""
-        task, kind, node, index = change.task, change.change, change.node, str(change.index)
+        task, kind, node, index = event.task, event.type, event.node, str(event.index)
         if kind.startswith("node_"):
-            text = f"{node} is {kind.removeprefix('node_')}: {change.message}".removesuffix(": ")
+            text = f"{node} is {kind.removeprefix('node_')}: {event.message}".removesuffix(": ")
             self._log(now, CLUSTER, index, "Node", "yellow", text)
         if task is not None:
             self.record_work(task)

@@ -22,7 +22,7 @@ from raftctl.base.record import Record
 from raftctl.base.text import pluralize, sanitize
 from raftctl.client.calls.progress import format_rough_duration, render_bar
 from raftctl.client.models import (
-    Change,
+    Event,
     ExecutingRow,
     Explanation,
     ExplanationCode,
@@ -477,35 +477,35 @@ _STYLES = {
 }
 
 
-def render_change(change: Change) -> Text:
+def render_event(event: Event) -> Text:
     """Render a change as one line: time, subject, change type and details."""
-    line = Text(format_time(change.time_ms), style="dim")
-    subject = change.task.task_id if change.task is not None else change.node or "-"
-    message = change.message
-    if change.change.startswith("job_"):
+    line = Text(format_time(event.time_ms), style="dim")
+    subject = event.task.task_id if event.task is not None else event.node or "-"
+    message = event.message
+    if event.type.startswith("job_"):
         subject, message = message, ""  # job changes carry the job id as their message
     line.append(f"  {subject:<6} ", style="bold")
-    label = change.change.removeprefix("job_").replace("_", " ")
-    line.append(f"{label:<10}", style=_STYLES.get(change.change, ""))
+    label = event.type.removeprefix("job_").replace("_", " ")
+    line.append(f"{label:<10}", style=_STYLES.get(event.type, ""))
     details = []
-    if change.task is not None:
-        attempt = change.task.last_attempt
-        details.append(change.task.title)
-        if attempt is not None and change.change not in ("submitted", "requeued"):
+    if event.task is not None:
+        attempt = event.task.last_attempt
+        details.append(event.task.title)
+        if attempt is not None and event.type not in ("submitted", "requeued"):
             details.append(f"on {attempt.node}, attempt {attempt.number}, token {attempt.fencing_token}")
     if message:
         details.append(message)
-    if change.by and not _reason_names_user(change):
-        details.append(f"by {change.by}")
+    if event.by and not _reason_names_user(event):
+        details.append(f"by {event.by}")
     return line.append("  " + sanitize("; ".join(details)) if details else "")
 
 
-def _reason_names_user(change: Change) -> bool:
+def _reason_names_user(event: Event) -> bool:
     """Return whether the event's message is a cancellation reason that already names the user."""
-    if change.task is None or change.change not in ("cancelled", "stopping"):
+    if event.task is None or event.type not in ("cancelled", "stopping"):
         return False
-    record = change.task if change.task.state.terminal else change.task.last_attempt
-    return record is not None and record.reason_fields.get("by") == change.by
+    record = event.task if event.task.state.terminal else event.task.last_attempt
+    return record is not None and record.reason_fields.get("by") == event.by
 
 
 def render_notice(text: str, now: int) -> Text:

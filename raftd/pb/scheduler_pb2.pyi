@@ -3450,19 +3450,19 @@ class WatchRequest(_message.Message):
 Global___WatchRequest: _TypeAlias = WatchRequest  # noqa: Y015
 
 @_typing.final
-class Change(_message.Message):
+class Event(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
-    CHANGE_FIELD_NUMBER: _builtins.int
+    TYPE_FIELD_NUMBER: _builtins.int
     TASK_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     BY_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     time_ms: _builtins.int
-    change: _builtins.str
+    type: _builtins.str
     """The event type.
     Tasks: submitted, running, succeeded, failed, cancelled, retrying, requeued, stopping, paused, resumed.
     Schedules: fired, reset, skipped.
@@ -3481,7 +3481,7 @@ class Change(_message.Message):
         *,
         index: _builtins.int = ...,
         time_ms: _builtins.int = ...,
-        change: _builtins.str = ...,
+        type: _builtins.str = ...,
         task: Global___Task | None = ...,
         node: _builtins.str = ...,
         message: _builtins.str = ...,
@@ -3489,17 +3489,17 @@ class Change(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "change", b"change", "index", b"index", "message", b"message", "node", b"node", "task", b"task", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "index", b"index", "message", b"message", "node", b"node", "task", b"task", "time_ms", b"time_ms", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Change: _TypeAlias = Change  # noqa: Y015
+Global___Event: _TypeAlias = Event  # noqa: Y015
 
 @_typing.final
 class WatchResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    CHANGES_FIELD_NUMBER: _builtins.int
+    EVENTS_FIELD_NUMBER: _builtins.int
     NEXT_INDEX_FIELD_NUMBER: _builtins.int
     GAP_FIELD_NUMBER: _builtins.int
     next_index: _builtins.int
@@ -3507,17 +3507,17 @@ class WatchResponse(_message.Message):
     gap: _builtins.bool
     """earlier changes were requested, but the node no longer has them"""
     @_builtins.property
-    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Change]: ...
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___Event]: ...
     def __init__(
         self,
         *,
-        changes: _abc.Iterable[Global___Change] | None = ...,
+        events: _abc.Iterable[Global___Event] | None = ...,
         next_index: _builtins.int = ...,
         gap: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "gap", b"gap", "next_index", b"next_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "gap", b"gap", "next_index", b"next_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

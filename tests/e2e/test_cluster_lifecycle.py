@@ -114,10 +114,10 @@ def check_election_events(cluster: ProcessCluster, victim: str, leader: str, kil
         for line in cluster.run("events", "-o", "json", "--timeout", "20s").stdout.splitlines()
     ]
     after = [event for event in shown if datetime.fromisoformat(event["at"]) >= killed_after]
-    noticed = [event for event in after if event["change"] in ("peer_exited", "leader_timeout")]
+    noticed = [event for event in after if event["type"] in ("peer_exited", "leader_timeout")]
     assert noticed[0]["peers"] == [victim]
-    won = next(event for event in after if event["change"] == "became_leader" and event["node"] == leader)
-    votes = [event for event in after if event["change"] == "voted" and event["term"] == won["term"]]
+    won = next(event for event in after if event["type"] == "became_leader" and event["node"] == leader)
+    votes = [event for event in after if event["type"] == "voted" and event["term"] == won["term"]]
     assert votes[0]["peers"] == [leader]
     assert after.index(noticed[0]) < after.index(votes[0]) < after.index(won)
     times = [datetime.fromisoformat(event["at"]) for event in (noticed[0], votes[0], won)]
@@ -150,10 +150,8 @@ def test_slow_elections_can_be_watched_and_interrupt_no_task(cluster: ClusterFac
     new = made.leader()
     assert new != old
     events = made.json("raft", "timeline", "-n", "200", "--timeout", "20s")
-    [won] = [event for event in events if (event["change"], event["node"]) == ("became_leader", new)][-1:]
-    asked = [event for event in events if event["change"] == "requested_pre_votes" and event["node"] == new][
-        -1
-    ]
+    [won] = [event for event in events if (event["type"], event["node"]) == ("became_leader", new)][-1:]
+    asked = [event for event in events if event["type"] == "requested_pre_votes" and event["node"] == new][-1]
     took = datetime.fromisoformat(won["at"]) - datetime.fromisoformat(asked["at"])
     assert took >= timedelta(seconds=1.6), "four messages are held back for 0.4 s each"
     made.run("heal")

@@ -55,7 +55,7 @@ def test_no_lock_is_taken_twice_and_each_date_has_one_run_or_is_merged(
     merged = {
         event["message"].split()[0]: sum(map(int, re.findall(r"coalesced: (\d+)", event["message"])))
         for event in events
-        if event["change"] == "fired"
+        if event["type"] == "fired"
     }
     assert list(merged) == [task_id for _, task_id in runs]
     assert any(merged.values())

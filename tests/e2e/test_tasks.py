@@ -113,7 +113,7 @@ def test_a_label_selects_a_node_and_cannot_forge_a_line(three: ProcessCluster) -
     assert [one["node"] for one in task["attempts"]] == ["n3"]
     assert three.run("node", "label", "n3", "gpu-", "note-").stdout == "n3: no labels\n"
     events = map(json.loads, three.run("events", "--tail", "20", "-o", "json").stdout.splitlines())
-    assert {event["by"] for event in events if event["change"] == "node_updated"} == {current_user()}
+    assert {event["by"] for event in events if event["type"] == "node_updated"} == {current_user()}
 
 
 def test_priority_comes_before_the_order_of_submission(three: ProcessCluster) -> None:

@@ -278,7 +278,7 @@ class NamedMap:
             async with contextlib.aclosing(self._maps.watcher.watch(index + 1, scope)) as batches:
                 async for batch in batches:
                     self._warn(batch.interruption)
-                    for task in [change.task for change in batch.changes if change.task is not None]:
+                    for task in [event.task for event in batch.events if event.task is not None]:
                         self._apply_update(task)
                         (unfinished.discard if task.state.terminal else unfinished.add)(task.task_id)
                     if batch.gap or not unfinished or not self._pending:

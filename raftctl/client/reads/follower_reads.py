@@ -87,8 +87,8 @@ class FollowerReads:
         async with contextlib.aclosing(stream) as responses:
             async for response in responses:
                 if response is not None:
-                    for change in response.changes:
-                        leader = change.node if change.change == "leader" else leader
+                    for event in response.events:
+                        leader = event.node if event.type == "leader" else leader
                     yield wire.WATCH_BATCH.from_message(response)
                 elif leader == "":
                     self._leaderless[address] += 1

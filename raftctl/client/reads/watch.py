@@ -89,7 +89,7 @@ class Watcher:
             except errors.Unavailable as error:
                 if not reported:
                     reported = True
-                    yield WatchBatch(changes=(), next_index=next_index, interruption=error.message)
+                    yield WatchBatch(events=(), next_index=next_index, interruption=error.message)
                 await failover.on_failure(error)
 
     async def _fetch_next_index(self) -> int:
@@ -180,13 +180,9 @@ class Watcher:
             async for batch in batches:
                 if batch.interruption is not None and on_interruption is not None:
                     on_interruption(batch.interruption)
-                updates.extend(change.task for change in batch.changes if change.task is not None)
+                updates.extend(event.task for event in batch.events if event.task is not None)
                 observe_updates()
-                if (
-                    job_id
-                    and unfinished_ids
-                    and any(change.change == "job_finished" for change in batch.changes)
-                ):
+                if job_id and unfinished_ids and any(event.type == "job_finished" for event in batch.events):
                     # The remaining tasks either have no record, or were requeued after this event.
                     await _retry_read(read)
                     observe_updates()
@@ -210,7 +206,7 @@ class Watcher:
         scope = WatchFilter(job_id=job_id, without_tasks=True)
         async with contextlib.aclosing(self._read_and_watch(read, scope)) as batches:
             async for batch in batches:
-                if any(change.change == "job_finished" for change in batch.changes):
+                if any(event.type == "job_finished" for event in batch.events):
                     await _retry_read(read)
                 if job.finished == job.total:
                     break
@@ -225,7 +221,7 @@ class Watcher:
             read: reads the state and returns its applied index. It is called again after a gap in the stream.
         """
         index = await _retry_read(read)
-        yield WatchBatch(changes=(), next_index=index + 1)
+        yield WatchBatch(events=(), next_index=index + 1)
         async with contextlib.aclosing(self.watch(index + 1, scope)) as batches:
             async for batch in batches:
                 if batch.gap:

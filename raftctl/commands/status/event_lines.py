@@ -11,7 +11,7 @@ from raftctl.base.identifiers import is_job
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import Change
+from raftctl.client.models import Event
 from raftctl.client.nodes import RaftEvent, RaftUpdate
 from raftctl.views import data, raft_events, status
 
@@ -58,9 +58,9 @@ class EventPrinter:
         self._show_leader = show_leader
         self.raft_backlog: deque[RaftEvent] = deque()
         """Raft events still to be interleaved, in chronological order."""
-        self._tail: deque[Change | RaftEvent] | None = None if tail is None else deque(maxlen=tail)
+        self._tail: deque[Event | RaftEvent] | None = None if tail is None else deque(maxlen=tail)
 
-    async def print_changes(self, from_index: int, to_index: int, *, warn_on_gap: bool = False) -> None:
+    async def print_events(self, from_index: int, to_index: int, *, warn_on_gap: bool = False) -> None:
         """Print the changes in a log index range. If `to_index` is 0, follow until cancelled."""
         stream = self._client.watch(from_index=from_index, to_index=to_index, **self._filter)
         async with aclosing(stream) as batches:
@@ -69,19 +69,19 @@ class EventPrinter:
                     output.notify(self._options, "note: earlier events are no longer retained")
                 if batch.interruption is not None:
                     output.notify(self._options, f"{batch.interruption}: connecting to another node")
-                for change in batch.changes:
-                    if self._matches(change):
-                        self.flush_raft_events(change.time_ms or 0)
-                        self._print(change)
+                for event in batch.events:
+                    if self._matches(event):
+                        self.flush_raft_events(event.time_ms or 0)
+                        self._print(event)
 
-    def _matches(self, change: Change) -> bool:
-        if change.change == "leader":
+    def _matches(self, event: Event) -> bool:
+        if event.type == "leader":
             return self._show_leader and not self._ids
         if len(self._ids) <= 1:
             return True
-        if change.task is None:
-            return change.message in self._ids  # job changes carry the job id as their message
-        return change.task.task_id in self._ids or change.task.job_id in self._ids
+        if event.task is None:
+            return event.message in self._ids  # job changes carry the job id as their message
+        return event.task.task_id in self._ids or event.task.job_id in self._ids
 
     def flush_raft_events(self, until_ms: float = math.inf) -> None:
         """Print the queued Raft events up to `until_ms`."""
@@ -94,12 +94,12 @@ class EventPrinter:
         for event in tail or ():
             self._print(event)
 
-    def _print(self, event: Change | RaftEvent) -> None:
+    def _print(self, event: Event | RaftEvent) -> None:
         if self._tail is not None:
             self._tail.append(event)
         elif isinstance(event, RaftEvent):
             print_events(self._options, (event,))
         elif self._options.for_scripts:
-            output.write_json_line(data.dump_change(event))
+            output.write_json_line(data.dump_event(event))
         else:
-            output.make_console().print(status.render_change(event), soft_wrap=True)
+            output.make_console().print(status.render_event(event), soft_wrap=True)

@@ -53,22 +53,22 @@ async def events(
     last_index = (await client.status(recent_count=0)).commit_index if is_bounded else 0
     printer = EventPrinter(options, client, ids, tail, show_leader=follow and is_filtered)
     if is_filtered:
-        await printer.print_changes(from_index or 1, last_index, warn_on_gap=from_index is not None)
+        await printer.print_events(from_index or 1, last_index, warn_on_gap=from_index is not None)
         printer.flush_tail()
         if follow and is_bounded:
-            await printer.print_changes(last_index + 1, 0)
+            await printer.print_events(last_index + 1, 0)
         return
     timeout_s = options.timeout_s(timeouts.CLUSTER_PROBE_S)
     async with aclosing(client.admin.watch_raft(follow=follow, response_timeout=timeout_s)) as updates:
         initial = await anext(updates)
         warn_about_gaps(options, initial, initial.events)
         printer.raft_backlog = deque(initial.events)
-        await printer.print_changes(1, last_index)
+        await printer.print_events(1, last_index)
         printer.flush_raft_events()
         printer.flush_tail()
         if follow:
             async with stop_when_stdout_closes(), task_group() as group:
-                group.create_task(printer.print_changes(last_index + 1, 0))
+                group.create_task(printer.print_events(last_index + 1, 0))
                 async for update in updates:
                     warn_about_gaps(options, update, ())
                     print_events(options, update.events)

@@ -21,7 +21,7 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task, stop_when_stdout_closes
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import Change, Status, WatchBatch, now_ms
+from raftctl.client.models import Event, Status, WatchBatch, now_ms
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.commands.status.details import read_details
 from raftctl.commands.status.terminal import AlternateScreen
@@ -157,7 +157,7 @@ class _LineDisplay(_Display):
         self._last_problem: str | None = None
 
     def on_changes(self, batch: WatchBatch) -> None:
-        self._print([views.render_change(change) for change in batch.changes])
+        self._print([views.render_event(event) for event in batch.events])
         if batch.interruption is not None:
             self._notify(f"{batch.interruption}: connecting to another node")
         if batch.gap:
@@ -184,15 +184,15 @@ class _LineDisplay(_Display):
 
 
 class _JsonDisplay(_Display):
-    """Prints the full status as a JSON line whenever it changes, including the ``changes`` since the last line."""
+    """Prints the full status as a JSON line whenever it changes, including the ``events`` since the last line."""
 
     def __init__(self, state: _WatchState) -> None:
         self._state = state
         self._previous: dict[str, Any] | None = None
-        self._changes: list[Change] = []
+        self._changes: list[Event] = []
 
     def on_changes(self, batch: WatchBatch) -> None:
-        self._changes += batch.changes
+        self._changes += batch.events
 
     async def on_status(self, lines: list[Text]) -> None:
         if self._state.view is None or self._state.problem is not None:
@@ -202,7 +202,7 @@ class _JsonDisplay(_Display):
         if stable == self._previous and not self._changes:
             return
         self._previous = stable
-        document["changes"] = [data.dump_change(change) for change in self._changes]
+        document["events"] = [data.dump_event(event) for event in self._changes]
         self._changes.clear()
         output.write_json_line(document)
 
@@ -237,8 +237,8 @@ class _TerminalDisplay(_Display):
         first_index = max(oldest_index - REPLAY_MARGIN, 1)
         last_index = max(status.read.applied_index, 1)
         async for batch in self._client.watch(from_index=first_index, to_index=last_index):
-            for change in batch.changes:
-                self._history.record_change(change, now=0)  # too old for the sparklines and the event rate
+            for event in batch.events:
+                self._history.record_event(event, now=0)  # too old for the sparklines and the event rate
         self._draw()
         return last_index + 1
 
@@ -246,10 +246,10 @@ class _TerminalDisplay(_Display):
         now = now_ms()
         if batch.gap:
             self._history.record_gap(now)
-        for change in batch.changes:
-            self._history.record_change(change, now)
-            if change.change in ("job_finished", "job_requeued"):
-                self._changed_job_ids.append(change.message)
+        for event in batch.events:
+            self._history.record_event(event, now)
+            if event.type in ("job_finished", "job_requeued"):
+                self._changed_job_ids.append(event.message)
 
     async def on_status(self, lines: list[Text]) -> None:
         if (view := self._state.view) is not None and self._state.problem is None:

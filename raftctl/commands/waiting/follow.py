@@ -133,8 +133,8 @@ async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) 
     async def receive() -> None:
         if watch.task.state.terminal:
             return
-        changes = client.watch(from_index=watch.task.changed_index + 1, task_id=task_id)
-        async with aclosing(changes) as batches:
+        events = client.watch(from_index=watch.task.changed_index + 1, task_id=task_id)
+        async with aclosing(events) as batches:
             async for batch in batches:
                 notice_timer.close()  # cancel any pending reconnect notice
                 if batch.interruption is not None:
@@ -142,9 +142,9 @@ async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) 
                     notice_timer.callback(
                         loop.call_later(_OUTAGE_NOTICE_DELAY_S, notify, options, text).cancel
                     )
-                for change in batch.changes:
-                    if change.task is not None:
-                        watch.update(change.task)
+                for event in batch.events:
+                    if event.task is not None:
+                        watch.update(event.task)
                 while batch.gap:
                     with contextlib.suppress(errors.Unavailable):  # fails slowly, so this does not spin
                         watch.update(await client.task(task_id))

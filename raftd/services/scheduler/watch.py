@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 
-from raftd.codec.api import encode_change
+from raftd.codec.api import encode_event
 from raftd.node.change_feed import ALL_CHANGES, Change, Page, Topic, change_topics
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.replies import TaskChanged
@@ -77,7 +77,7 @@ class WatchFanout:
             visible = TaskChanged(
                 change.index, change.time_ms, change.change, ownership.redact(change.task), change.node
             )
-        data = pb.WatchResponse(changes=[encode_change(visible, wall_clock)]).SerializeToString()
+        data = pb.WatchResponse(events=[encode_event(visible, wall_clock)]).SerializeToString()
         self._cache_bytes += len(data) + _CHANGE_BYTES
         entry = self._cache[id(change), is_redacted] = change, data
         return entry

@@ -56,7 +56,7 @@ def test_the_timeline_shows_the_events_of_all_nodes_and_what_is_missing(
         "started_at": last["started_at"],
         "number": 2,
         "term": 2,
-        "change": "became_leader",
+        "type": "became_leader",
         "peers": [],
         "entry": None,
         "message": "n1 is the leader in term 2",
@@ -70,9 +70,7 @@ def test_events_contain_the_elections_in_the_order_of_time(shell: Shell, cluster
     cluster.no_leader()
     cluster.lead("n2")
     shown = [json.loads(line) for line in shell("events", "-o", "json").out.splitlines()]
-    found = [
-        (one["change"], one["index"]) for one in shown if one["change"] in ("became_leader", "submitted")
-    ]
+    found = [(one["type"], one["index"]) for one in shown if one["type"] in ("became_leader", "submitted")]
     assert found == [("became_leader", None), ("submitted", index), ("became_leader", None)]
     submitted = shell("events", "--from-index", "1").out
     assert "t1     submitted" in submitted

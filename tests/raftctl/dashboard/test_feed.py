@@ -107,7 +107,7 @@ async def test_pages_continue_when_the_follower_seems_cut_off(
 ) -> None:
     """Such a node answers, but gets no changes from the leader."""
     monkeypatch.setattr(timeouts, "STREAM_IDLE_S", 0.3)
-    cluster.nodes["n2"].override_response("Watch", changes=[pb.Change(change="leader")], next_index=0)
+    cluster.nodes["n2"].override_response("Watch", changes=[pb.Event(type="leader")], next_index=0)
     async with open_feed(cluster) as (_, open_page):
         [task_id] = submit(cluster, 1)
         page = open_page()

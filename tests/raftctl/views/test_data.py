@@ -37,7 +37,7 @@ TASK = replace(
 JOB = m.Job("j3", "", "noop", NOW, None, 3, 1, 1, 1, 0, 0, 0, 8, 99)
 JOINING = n.Member("n4", "00000000000000dd", "127.0.0.1:4004", voter=False, promote=True, replaces="n2")
 VOTER = n.Member("n1", "00000000000000aa", "127.0.0.1:4001", voter=True, leaving=True)
-CHANGE = m.Change(12, NOW, "running", TASK, "", "")
+CHANGE = m.Event(12, NOW, "running", TASK, "", "")
 INFOS = {"n3": node_info("n3", "leader", loop_lag_ms=1.25), "n1": node_info("n1", started_at_ms=None)}
 
 
@@ -60,8 +60,8 @@ def sample_output() -> dict[str, Any]:
         "not cancelled": data.dump_affected(
             m.Affected("t1", m.TaskState.UNKNOWN, 0, TaskNotFound("no t1")), "cancelled_count"
         ),
-        "change": data.dump_change(CHANGE),
-        "node change": data.dump_change(m.Change(13, None, "node_lost", None, "n5", "unresponsive")),
+        "type": data.dump_event(CHANGE),
+        "node change": data.dump_event(m.Event(13, None, "node_lost", None, "n5", "unresponsive")),
         "explanation": data.dump_explanation(
             m.Explanation(
                 TASK,

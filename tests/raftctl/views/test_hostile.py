@@ -45,7 +45,7 @@ TASK = replace(
     require={"gpu": "yes"},
     result=m.TaskResult(b"said " + HOSTILE.encode("utf-8", "surrogateescape"), None),
 )
-CHANGE = m.Change(7, NOW, "failed", TASK, "n1", "boom")
+CHANGE = m.Event(7, NOW, "failed", TASK, "n1", "boom")
 JOB = m.Job("j1", "nap", "sleep", NOW, None, 3, 1, 1, 1, 0, 0, 0, 1, 7)
 READ = m.ReadInfo(True, 7, "n1", "n1", 2)
 MEMBERS = n.Membership((n.Member("n1", "aa", "127.0.0.1:4001", voter=True),), removed_stores=("bb",))
@@ -64,7 +64,7 @@ VIEWS: dict[str, Callable[[], RenderableType]] = {
         {"n1": hostile(node_info("n1", "leader"))}, [hostile("n2")], "default", wide=True
     ),
     "members": lambda: raft.render_members(hostile(MEMBERS), hostile("default")),
-    "change": lambda: status.render_change(hostile(CHANGE)),
+    "type": lambda: status.render_event(hostile(CHANGE)),
     "note": lambda: status.render_notice(hostile("gone"), NOW),
 }
 

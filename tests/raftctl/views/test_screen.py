@@ -35,9 +35,9 @@ def make_view(**changes: object) -> ClusterView:
     return replace(view(), status=replace(view().status, **changes))
 
 
-def change(index: int, what: str, reason: str = "") -> m.Change:
+def change(index: int, what: str, reason: str = "") -> m.Event:
     one = task(index, m.TaskState(what), attempt(outcome=m.AttemptOutcome(what), reason=reason))
-    return m.Change(index, NOW, what, one, "n2", reason)
+    return m.Event(index, NOW, what, one, "n2", reason)
 
 
 def test_the_parts_fill_the_terminal_and_further_rows_move_only_the_log() -> None:
@@ -55,7 +55,7 @@ def test_the_parts_fill_the_terminal_and_further_rows_move_only_the_log() -> Non
 @pytest.mark.parametrize("size", [(1, 1), (20, 2), (50, 8), (50, 14), (80, 24), (120, 40), (200, 50)])
 def test_every_line_is_as_wide_as_the_terminal(size: tuple[int, int]) -> None:
     odd, found, history = "漢字\x1b[2J\n\t" * 20, view().status, History()
-    history.record_change(change(1, "failed", odd), NOW)
+    history.record_event(change(1, "failed", odd), NOW)
     seen = make_view(
         executing=(replace(found.executing[0], task=odd, owner=odd, message=odd, progress=None),),
         jobs=(replace(found.jobs[0], task=odd, owner=odd),),
@@ -150,8 +150,8 @@ def test_times_advance_only_while_the_cluster_answers() -> None:
 def test_a_lane_shows_work_failures_and_trouble() -> None:
     history = History()
     history.record_view(view(), NOW)
-    history.record_change(change(1, "succeeded"), NOW + 1_000)  # it ran between two statuses
-    history.record_change(change(2, "failed"), NOW + 2_000)
+    history.record_event(change(1, "succeeded"), NOW + 1_000)  # it ran between two statuses
+    history.record_event(change(2, "failed"), NOW + 2_000)
     history.record_view(make_view(nodes=(node_row("n2", slots=2, slots_free=0),)), NOW + 3_000)
     history.record_view(replace(view(), infos={}), NOW + 4_000)
     assert history.render_sparkline("n2", 2, 10, NOW + 8_000).plain == " ▁▄█▆···· "
@@ -161,9 +161,9 @@ def test_failures_and_elections_stay_in_the_log_for_a_while() -> None:
     history = History()
     history.record_view(make_view(term=3), NOW)
     history.record_view(view(), NOW)
-    history.record_change(change(1, "failed", "boom"), NOW)
+    history.record_event(change(1, "failed", "boom"), NOW)
     for index in range(2, 500):
-        history.record_change(change(index, "succeeded" if index < 490 else "running"), NOW)
+        history.record_event(change(index, "succeeded" if index < 490 else "running"), NOW)
     assert [(line.log_index, line.label, line.text) for line in history.select_lines(4, NOW + 1_000)[0]] == [
         ("499", "Occupy", "t499 on n2"),
         ("489", "Vacate", "t489 on n2: succeeded"),

@@ -159,16 +159,16 @@ def test_requeued_task_has_waited_since_its_retry() -> None:
 
 def test_requeue_event_omits_the_previous_attempt() -> None:
     requeued = task(17, m.TaskState.PENDING, attempt(1, "n2", m.AttemptOutcome.FAILED))
-    assert "n2" not in status.render_change(m.Change(12, NOW, "requeued", requeued, "", "")).plain
+    assert "n2" not in status.render_event(m.Event(12, NOW, "requeued", requeued, "", "")).plain
 
 
 def test_a_change_is_one_line() -> None:
     running = task(17, m.TaskState.RUNNING, attempt(2, "n2", m.AttemptOutcome.RUNNING))
-    line = status.render_change(m.Change(12, NOW, "running", running, "", "")).plain
+    line = status.render_event(m.Event(12, NOW, "running", running, "", "")).plain
     assert line[8:] == "  t17    running     render-tile 42; on n2, attempt 2, token 1.58"
-    job = status.render_change(m.Change(14, NOW, "job_finished", None, "", "j3")).plain
+    job = status.render_event(m.Event(14, NOW, "job_finished", None, "", "j3")).plain
     assert job.split()[1:] == ["j3", "finished"]
-    leader = status.render_change(m.Change(13, NOW, "leader", None, "n2", "term 5")).plain
+    leader = status.render_event(m.Event(13, NOW, "leader", None, "n2", "term 5")).plain
     assert leader[8:] == "  n2     leader      term 5"
 
 

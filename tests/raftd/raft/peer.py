@@ -27,7 +27,7 @@ from raftd.raft.types import (
     Snapshot,
 )
 from tests.raftd.raft import invariants
-from tests.raftd.raft.changes import decode_change, encode_change, parse_change
+from tests.raftd.raft.changes import decode_change, encode_event, parse_change
 from tests.raftd.raft.memory_log import MemoryLog
 
 
@@ -271,7 +271,7 @@ class Peer:
     def change(self, *changes: str) -> Proposed:
         """Propose a membership change in `parse_change` shorthand."""
         change = parse_change(*changes)
-        return self.raw.propose_conf_change(change, encode_change(change))
+        return self.raw.propose_conf_change(change, encode_event(change))
 
     def persist(self) -> None:
         """Complete the oldest write."""

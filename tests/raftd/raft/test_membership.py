@@ -13,7 +13,7 @@ from raftd.raft.membership import (
     next_configuration,
 )
 from raftd.raft.types import Configuration
-from tests.raftd.raft.changes import decode_change, encode_change, parse_change
+from tests.raftd.raft.changes import decode_change, encode_event, parse_change
 from tests.raftd.raft.quorums import quorums
 
 NODE = st.integers(1, 6)
@@ -95,4 +95,4 @@ def test_a_change_has_the_expected_result_and_its_steps_share_quorums(
         assert all(a & b for a in quorums(one) for b in quorums(other)), (
             f"{one} and {other} have no common voter"
         )
-    assert decode_change(encode_change(change)) == change
+    assert decode_change(encode_event(change)) == change

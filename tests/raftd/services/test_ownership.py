@@ -301,7 +301,7 @@ CHECKED_FIELDS: dict[Any, int] = {
     pb.ExecutingRow: 11,
     pb.StatusResponse: 27,
     pb.ExplainResponse: 11,
-    pb.Change: 7,
+    pb.Event: 7,
     pb.ListAttemptsResponse: 12,
 }
 

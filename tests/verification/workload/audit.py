@@ -341,7 +341,7 @@ class _Auditor:
         """Yield the watch events in order, each with its log index and change type."""
         for event in self._events:
             if event.kind == WATCH and event.response is not None and "index" in event.response:
-                yield event, event.response["index"], event.response["change"]
+                yield event, event.response["index"], event.response["type"]
 
     # --- watch --------------------------------------------------------------------------------------------------------
 

@@ -397,10 +397,10 @@ async def watch(shared: SharedState, since: int) -> None:
             if batch.gap or batch.interruption is not None:
                 response = {"gap": batch.gap, "interruption": batch.interruption or ""}
                 shared.history.record("watch", WATCH, "", now_ns, response=response)
-            for change in batch.changes:
+            for change in batch.events:
                 if change.task is not None and change.task.kind != "python":
                     shared.track(change.task)
-                    response = {"index": change.index, "change": change.change}
+                    response = {"index": change.index, "type": change.type}
                     views = (TaskView.from_task(change.task),)
                     shared.history.record(
                         "watch", WATCH, change.task.task_id, now_ns, response=response, tasks=views

@@ -272,9 +272,9 @@ class MixedRun:
                         self._checker.count("gaps of the watch")
                         async for task in client.tasks():
                             self._observe_task(task)
-                    for change in batch.changes:
+                    for change in batch.events:
                         if change.task is not None:
-                            self._observe_task(change.task, by_watch=change.change == change.task.state)
+                            self._observe_task(change.task, by_watch=change.type == change.task.state)
 
     def _observe_task(self, task: m.Task, *, by_watch: bool = False) -> None:
         if task.schedule_id and task.scheduled_at_ms:

@@ -136,7 +136,7 @@ class Run:
             invoked_ns=self.fault_at_s * SECOND,
         )
         for index, task_id, change in self.watch_events:
-            add("watch", h.WATCH, task_id, response={"index": index, "change": change})
+            add("watch", h.WATCH, task_id, response={"index": index, "type": change})
         add("auditor", h.RECORD, "", tasks=tuple(self.record))
         for task_id, result in self.results.items():
             add("auditor", h.RESULT, task_id, response={"result": result})

@@ -25,10 +25,7 @@ NOOP = Submission("noop")
 
 def titles(batches: list[WatchBatch]) -> list[str]:
     return [
-        f"{change.change} {change.task.task_id}"
-        for batch in batches
-        for change in batch.changes
-        if change.task
+        f"{change.type} {change.task.task_id}" for batch in batches for change in batch.events if change.task
     ]
 
 

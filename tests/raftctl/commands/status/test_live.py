@@ -83,12 +83,12 @@ def test_as_json_every_line_is_a_status_with_its_changes(cluster: ThreadedCluste
     with spawn_command(cluster, "status", "--watch", "-o", "json") as watching:
         first: dict[str, Any] = json.loads(watching.line("{"))
         assert first["leader"] == "n1"
-        assert not any(change["task_id"] for change in first["changes"])
+        assert not any(change["task_id"] for change in first["events"])
         wait_until(cluster.watch_stream_count, 60, "the watch is open")
         cluster.submit()
         second = json.loads(watching.line("submitted"))
         assert second["pending"] == 1
-        assert [change["task_id"] for change in second["changes"] if change["task_id"]] == ["t1"]
+        assert [change["task_id"] for change in second["events"] if change["task_id"]] == ["t1"]
         watching.interrupt()
         assert all(json.loads(line)["cluster"] for line in watching.out)
 

@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 import pytest
 
-from raftd.codec.api import encode_change
+from raftd.codec.api import encode_event
 from raftd.errors import NotLeader
 from raftd.node.change_feed import Change, Page
 from raftd.pb import scheduler_pb2 as pb
@@ -449,7 +449,7 @@ async def read_changes(
 ) -> list[pb.WatchResponse]:
     """Read responses until they contain this many task changes."""
     responses: list[pb.WatchResponse] = []
-    while sum(1 for response in responses for change in response.changes if change.HasField("task")) < count:
+    while sum(1 for response in responses for change in response.events if change.HasField("task")) < count:
         response = await asyncio.wait_for(call.read(), 30)
         assert isinstance(response, pb.WatchResponse)
         responses.append(response)
@@ -468,7 +468,7 @@ async def test_a_watch_can_continue_on_any_node(tmp_path: Path) -> None:
         await submit(leader, make_task("b"), make_task("c"))
         again = (await served.follower()).stub.Watch(pb.WatchRequest(from_index=last.next_index))
         responses = await read_changes(again, 2)
-        seen = [c.task.task_id for r in responses for c in r.changes if c.HasField("task")]
+        seen = [c.task.task_id for r in responses for c in r.events if c.HasField("task")]
         assert seen == ["t2", "t3"]
         assert not any(response.gap for response in responses)
         again.cancel()
@@ -497,7 +497,7 @@ async def test_a_change_wakes_only_the_clients_that_wait_for_it(tmp_path: Path) 
             await submit(leader, make_task(f"other-{number}"))
         await leader.stub.Cancel(pb.CancelRequest(ids=["t7"]), timeout=30)
         (response,) = await read_changes(watches[6], 1)
-        assert response.changes[0].task.task_id == "t7"
+        assert response.events[0].task.task_id == "t7"
         assert 1 <= wake_ups <= 2, "the stream looks once more after it has sent the change"
         for watch in watches:
             watch.cancel()
@@ -516,7 +516,7 @@ async def test_a_watch_pauses_only_after_a_message(tmp_path: Path, monkeypatch: 
         await watch.read()
         await submit(leader, make_task("awaited"))
         (response,) = await read_changes(watch, 1)
-        assert response.changes[0].task.task_id == "t2"
+        assert response.events[0].task.task_id == "t2"
         watch.cancel()
 
 
@@ -525,11 +525,11 @@ async def test_a_change_is_encoded_once_for_all_who_watch(
 ) -> None:
     encoded: list[Change] = []
 
-    def counted(change: Change, wall_clock: WallClock) -> pb.Change:
+    def counted(change: Change, wall_clock: WallClock) -> pb.Event:
         encoded.append(change)
-        return encode_change(change, wall_clock)
+        return encode_event(change, wall_clock)
 
-    monkeypatch.setattr(watchers, "encode_change", counted)
+    monkeypatch.setattr(watchers, "encode_event", counted)
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         await executor.detach()
@@ -538,7 +538,7 @@ async def test_a_change_is_encoded_once_for_all_who_watch(
         request = pb.WatchRequest(from_index=1, to_index=leader.member.state.applied_index)
         watches = [leader.stub.Watch(request) for _ in range(10)]
         for watch in watches:
-            changes = [one for response in await read_changes(watch, 5) for one in response.changes]
+            changes = [one for response in await read_changes(watch, 5) for one in response.events]
             assert [one.task.task_id for one in changes if one.HasField("task")] == [
                 "t1",
                 "t2",
@@ -559,7 +559,7 @@ async def test_an_entry_with_many_large_changes_is_sent_in_several_messages(tmp_
         await call.read()
         await submit(leader, make_array("a", 400, "x" * 60_000))
         responses = await read_changes(call, 400)
-        index = responses[0].changes[0].index
+        index = responses[0].events[0].index
         assert [response.next_index for response in responses[:-1]] == [index] * (len(responses) - 1)
         assert max(response.ByteSize() for response in responses) < 2 * WATCH_BYTES
         end = responses[-1]
@@ -583,7 +583,7 @@ async def test_a_watch_from_a_dropped_index_reports_a_gap(tmp_path: Path) -> Non
         gaps = [
             response.gap
             for response in responses
-            if not response.changes or response.changes[0].change != "leader"
+            if not response.events or response.events[0].type != "leader"
         ]
         assert gaps[0]
         assert not any(gaps[1:])
@@ -601,8 +601,8 @@ async def test_a_watch_of_a_job_can_leave_out_its_tasks(tmp_path: Path) -> None:
 
         async def watched(*, without_tasks: bool) -> list[str]:
             request = pb.WatchRequest(from_index=1, to_index=last, job_id="j1", without_tasks=without_tasks)
-            changes = [change async for response in leader.stub.Watch(request) for change in response.changes]
-            return [f"{one.change} {one.task.task_id or one.message}" for one in changes[1:]]
+            changes = [change async for response in leader.stub.Watch(request) for change in response.events]
+            return [f"{one.type} {one.task.task_id or one.message}" for one in changes[1:]]
 
         assert await watched(without_tasks=True) == ["job_submitted j1", "job_finished j1"]
         assert "cancelled t1" in await watched(without_tasks=False)
