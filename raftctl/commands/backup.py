@@ -69,18 +69,18 @@ async def backup(
         "file": str(file),
         **dump_fields(
             report,
-            about="",
+            manifest="",
             one_machine="",
             blob_count="blobs",
             missing_count="missing_blobs",
         ),
-        **dump_fields(report.about, epoch=""),
+        **dump_fields(report.manifest, epoch=""),
     }
     output.emit(options, payload, [str(file)], lambda: _format_report(file, report))
 
 
 def _format_report(file: Path, report: BackupReport) -> str:
-    header = report.about
+    header = report.manifest
     created_at = datetime.fromtimestamp(header.created_at_ms / 1000, UTC).astimezone()
     finished = header.succeeded + header.failed + header.cancelled
     text = (

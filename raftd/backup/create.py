@@ -29,7 +29,7 @@ from raftd.scheduler.state.model import BlobRecord
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import as_task
 from raftd.wire import backup_archive
-from raftd.wire.backup_archive import About
+from raftd.wire.backup_archive import Manifest
 
 STATE_PART_BYTES = 1024 * 1024
 """The state is streamed in parts of about this size, because tar needs a member's size before its data."""
@@ -98,7 +98,7 @@ class BackupCreator:
         yield bytes(buffer) + backup_archive.encode_trailer(hasher.hexdigest())
 
     async def _encode_members(
-        self, manifest: About, frozen: FrozenState, allow_missing: bool
+        self, manifest: Manifest, frozen: FrozenState, allow_missing: bool
     ) -> AsyncGenerator[bytes, None]:
         yield backup_archive.encode_manifest(manifest)
         async with aclosing(_rechunk(encode_snapshot(frozen))) as parts:
@@ -143,9 +143,9 @@ class BackupCreator:
                 yield backup_archive.padding(size_bytes)
 
 
-def _build_manifest(state: State, *, without_results: bool) -> About:
+def _build_manifest(state: State, *, without_results: bool) -> Manifest:
     counts = queries.count_tasks(state)
-    return About(
+    return Manifest(
         cluster_id=f"{state.cluster_id:016x}",
         epoch=state.epoch,
         index=state.applied_index,

@@ -2,7 +2,7 @@
 
 ::
 
-    about.json          the manifest (``About``)
+    manifest.json          the manifest (``Manifest``)
     state/N             tasks, jobs and settings: a snapshot (``raftd.codec.snapshot``), split into parts
     one-machine         an empty marker, present in backups of a local cluster
     blobs/DIGEST        task inputs and results
@@ -33,7 +33,7 @@ from raftd.base.paths import exists, is_dir, is_file
 from raftd.base.replacing import replacing
 from raftd.errors import ConfigError, Rejected, StorageError, UnknownFormat
 
-ABOUT = "about.json"
+MANIFEST = "manifest.json"
 STATE = "state"
 ONE_MACHINE = "one-machine"
 BLOBS = "blobs"
@@ -54,7 +54,7 @@ _END_OF_ARCHIVE = bytes(2 * _BLOCK_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
-class About:
+class Manifest:
     """A backup's manifest.
 
     Attributes:
@@ -98,7 +98,7 @@ class BackupReport:
         checksum: the SHA-256 that identifies its contents.
     """
 
-    about: About
+    manifest: Manifest
     size_bytes: int
     blob_count: int
     missing_count: int
@@ -124,9 +124,9 @@ def encode_member(name: str, data: bytes) -> bytes:
     return encode_header(name, len(data)) + data + padding(len(data))
 
 
-def encode_manifest(manifest: About) -> bytes:
+def encode_manifest(manifest: Manifest) -> bytes:
     """Encode the manifest, which is the first member."""
-    return encode_member(ABOUT, json.dumps({"format": BASE_FORMAT, **asdict(manifest)}).encode())
+    return encode_member(MANIFEST, json.dumps({"format": BASE_FORMAT, **asdict(manifest)}).encode())
 
 
 def encode_trailer(checksum: str) -> bytes:
@@ -216,13 +216,17 @@ def read_backup(path: Path) -> Generator[ArchiveMember, None, None]:
     with open_input(path) as file:
         members = _Reader(path, file).members()
         manifest = next(members, None)
-        if manifest is None or manifest.section != ABOUT:
-            raise corrupt_error(path, f"it does not begin with {ABOUT}")
+        if manifest is not None and manifest.section == "about.json":
+            decode_manifest(
+                path, manifest
+            )  # written before 1.0: raise the error that names the version to use
+        if manifest is None or manifest.section != MANIFEST:
+            raise corrupt_error(path, f"it does not begin with {MANIFEST}")
         yield manifest
         yield from members
 
 
-def decode_manifest(path: Path, member: ArchiveMember) -> About:
+def decode_manifest(path: Path, member: ArchiveMember) -> Manifest:
     """Decode the manifest from a backup's first member.
 
     Raises:
@@ -232,9 +236,9 @@ def decode_manifest(path: Path, member: ArchiveMember) -> About:
     try:
         info = decode(data := member.data(), _VersionInfo)
         check_format(str(path), info.format, info.version)
-        return decode(data, About)
+        return decode(data, Manifest)
     except ValueError as error:
-        raise corrupt_error(path, f"cannot read {ABOUT}: {error}") from None
+        raise corrupt_error(path, f"cannot read {MANIFEST}: {error}") from None
 
 
 def check_backup(path: Path) -> BackupReport:

@@ -106,5 +106,5 @@ async def test_task_output_and_its_replica(cluster: ClusterDirectory) -> None:
 @pytest.mark.usefixtures("cluster")
 def test_backup(tmp_path: Path) -> None:
     backup = check_restorable(tmp_path / "cluster.backup")
-    assert (backup.about.succeeded, backup.about.pending) == (1, 1)
+    assert (backup.manifest.succeeded, backup.manifest.pending) == (1, 1)
     assert (backup.blob_count, backup.missing_count, backup.one_machine) == (3, 0, True)

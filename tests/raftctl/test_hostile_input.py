@@ -179,11 +179,11 @@ def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
             "partitions.json", blocked_links, lambda path: FaultTable("n1", path).refresh()
         ),
         "backup": Reader("b", VALID_ARCHIVE, check_restorable, in_node=True),
-        "about.json in a backup": Reader(
+        "manifest.json in a backup": Reader(
             "b",
             about,
             command("backup", "--check"),
-            lambda data: build_archive(encode_member("about.json", data), STATE),
+            lambda data: build_archive(encode_member("manifest.json", data), STATE),
         ),
         "state in a backup": Reader(
             "b",
@@ -286,7 +286,7 @@ def test_files_without_an_end_are_refused(
         "scene",
     }:  # the last two wait for a writer
         message = get_rejection(table[name], tmp_path, create)
-        assert message or name in ("pid.json", "cuts of a node", "about.json in a backup"), name
+        assert message or name in ("pid.json", "cuts of a node", "manifest.json in a backup"), name
 
 
 @pytest.mark.parametrize("name", ["join file of a node", "join file of a client"])
@@ -318,7 +318,7 @@ def negative_size() -> bytes:
         ((encode_manifest(MANIFEST), STATE, encode_member(BLOB, b"other")), "digest mismatch"),
         ((encode_manifest(MANIFEST), STATE, negative_size()), ": -1 bytes"),
         ((encode_manifest(replace(MANIFEST, created_at_ms=10**30)), STATE), "created_at_ms"),
-        ((encode_header("about.json", 1 << 40),), ": 1099511627776 bytes"),
+        ((encode_header("manifest.json", 1 << 40),), ": 1099511627776 bytes"),
     ],
     ids=["junk", "no state", "wrong blob", "size", "date", "huge"],
 )

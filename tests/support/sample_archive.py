@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from raftd.blobs.ref import compute_ref
 from raftd.codec.snapshot import encode_snapshot
-from raftd.wire.backup_archive import About, encode_manifest, encode_member, encode_trailer
+from raftd.wire.backup_archive import Manifest, encode_manifest, encode_member, encode_trailer
 from tests.raftd.scheduler.world import SchedulerWorld
 
-MANIFEST = About("00000000000000c1", 1, 19, 1_800_000_000_000, "0.1.0", 4, 3, 2, 1, 0)
+MANIFEST = Manifest("00000000000000c1", 1, 19, 1_800_000_000_000, "0.1.0", 4, 3, 2, 1, 0)
 
 
 def build_archive(*members: bytes) -> bytes:

@@ -122,7 +122,7 @@ async def test_without_results_it_still_has_what_other_tasks_and_names_need(tmp_
     assert read_blobs(path).keys() == {named, used, of_job}
     assert read_state(path).blob(left_out) is None
     found = check_backup(path)
-    assert (found.about.without_results, found.missing_count) == (True, 0)
+    assert (found.manifest.without_results, found.missing_count) == (True, 0)
     await source.write(path)
     assert read_blobs(path).keys() == {left_out, named, used, of_job}
 

@@ -92,8 +92,8 @@ def test_everything_before_the_entry_is_recovered_with_accept_loss(
     assert not (tmp_path / "a.backup").exists()
 
     found = cluster.recover(1, 2, 3, accept_loss=True)
-    about = check_restorable(tmp_path / "a.backup").about
-    assert (about.index, about.pending) == (FAILING - 1, SUBMITTED), "the failed entry has left nothing"
+    manifest = check_restorable(tmp_path / "a.backup").manifest
+    assert (manifest.index, manifest.pending) == (FAILING - 1, SUBMITTED), "the failed entry has left nothing"
     assert (found.index, list(found.skipped), found.other_logs) == (FAILING - 1, [FAILING, FAILING + 1], {})
     assert "are lost" not in found.text()
 

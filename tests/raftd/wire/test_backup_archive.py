@@ -25,11 +25,11 @@ def test_it_is_an_archive_that_other_programs_can_list(tmp_path: Path) -> None:
     path = tmp_path / "a.backup"
     path.write_bytes(VALID_ARCHIVE)
     found = check_backup(path)
-    assert found.about == MANIFEST
+    assert found.manifest == MANIFEST
     assert (found.size_bytes, found.blob_count, found.missing_count) == (len(VALID_ARCHIVE), 1, 2)
     with tarfile.open(path) as archive:
         assert archive.getnames() == [
-            "about.json", "state/00000000", BLOB, "missing", "sha256"
+            "manifest.json", "state/00000000", BLOB, "missing", "sha256"
         ]  # fmt: skip
 
 
@@ -55,10 +55,11 @@ def test_a_changed_byte_is_found_anywhere(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [BASE_FORMAT - 1, FORMAT + 1])
-def test_a_backup_of_another_format_names_both_versions(number: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["about.json", "manifest.json"])
+def test_a_backup_of_another_format_names_both_versions(number: int, name: str, tmp_path: Path) -> None:
     path = tmp_path / "a.backup"
-    about = {"format": number, "version": "0.5.0", "something": "new"}
-    path.write_bytes(build_archive(encode_member("about.json", json.dumps(about).encode())))
+    manifest = {"format": number, "version": "0.5.0", "something": "new"}
+    path.write_bytes(build_archive(encode_member(name, json.dumps(manifest).encode())))
     with pytest.raises(UnknownFormat, match=rf"(?=.*raftd 0\.5\.0).*raftd {__version__}"):
         check_backup(path)
 

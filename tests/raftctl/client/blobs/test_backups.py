@@ -24,7 +24,7 @@ from tests.support.sample_archive import MANIFEST, VALID_ARCHIVE, build_archive
 
 def is_valid_backup(path: Path) -> bool:
     """Return whether a file is a complete backup of the cluster."""
-    return check_backup(path).about.cluster_id == f"{CLUSTER_ID:016x}"
+    return check_backup(path).manifest.cluster_id == f"{CLUSTER_ID:016x}"
 
 
 async def take_backup(cluster: ThreadedCluster, path: Path, *, force: bool = False) -> None:
