@@ -828,8 +828,8 @@ class AsyncClient(Caller, FileTransfers):
             attempt: the attempt number, starting at 1.
         """
         task_id = await selectors.resolve_task(self, task_id, own=True, runs=True)
-        request = pb.ConfirmOutputRequest(task_id=task_id, attempt=attempt, release=True)
-        await self._sender.call(lambda s: s.scheduler.ConfirmOutput, request)
+        request = pb.AckOutputRequest(task_id=task_id, attempt=attempt, release=True)
+        await self._sender.call(lambda s: s.scheduler.AckOutput, request)
 
     # --- function calls -----------------------------------------------------------------------------------------------
 

@@ -3572,7 +3572,7 @@ class LogsRequest(_message.Message):
     """
     consume: _builtins.bool
     """Marks this client as the consumer of Submission.complete_output. While the RPC is open, it applies backpressure to
-    the task, and must call ConfirmOutput regularly.
+    the task, and must call AckOutput regularly.
     """
     @_builtins.property
     def cursors(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogCursor]:
@@ -3722,7 +3722,7 @@ class LogsResponse(_message.Message):
 Global___LogsResponse: _TypeAlias = LogsResponse  # noqa: Y015
 
 @_typing.final
-class ConfirmOutputRequest(_message.Message):
+class AckOutputRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TASK_ID_FIELD_NUMBER: _builtins.int
@@ -3752,10 +3752,10 @@ class ConfirmOutputRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ConfirmOutputRequest: _TypeAlias = ConfirmOutputRequest  # noqa: Y015
+Global___AckOutputRequest: _TypeAlias = AckOutputRequest  # noqa: Y015
 
 @_typing.final
-class ConfirmOutputResponse(_message.Message):
+class AckOutputResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -3767,7 +3767,7 @@ class ConfirmOutputResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ConfirmOutputResponse: _TypeAlias = ConfirmOutputResponse  # noqa: Y015
+Global___AckOutputResponse: _TypeAlias = AckOutputResponse  # noqa: Y015
 
 @_typing.final
 class SignalRequest(_message.Message):

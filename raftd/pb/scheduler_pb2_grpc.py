@@ -139,10 +139,10 @@ class SchedulerStub(object):
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.LogsRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.LogsResponse.FromString,
                 _registered_method=True)
-        self.ConfirmOutput = channel.unary_unary(
-                '/raftd.v2.Scheduler/ConfirmOutput',
-                request_serializer=raftd_dot_pb_dot_scheduler__pb2.ConfirmOutputRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.ConfirmOutputResponse.FromString,
+        self.AckOutput = channel.unary_unary(
+                '/raftd.v2.Scheduler/AckOutput',
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.AckOutputRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.AckOutputResponse.FromString,
                 _registered_method=True)
         self.Signal = channel.unary_unary(
                 '/raftd.v2.Scheduler/Signal',
@@ -327,7 +327,7 @@ class SchedulerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ConfirmOutput(self, request, context):
+    def AckOutput(self, request, context):
         """Acknowledges received output; see LogsRequest.consume.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -494,10 +494,10 @@ def add_SchedulerServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_scheduler__pb2.LogsRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_scheduler__pb2.LogsResponse.SerializeToString,
             ),
-            'ConfirmOutput': grpc.unary_unary_rpc_method_handler(
-                    servicer.ConfirmOutput,
-                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.ConfirmOutputRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.ConfirmOutputResponse.SerializeToString,
+            'AckOutput': grpc.unary_unary_rpc_method_handler(
+                    servicer.AckOutput,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.AckOutputRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.AckOutputResponse.SerializeToString,
             ),
             'Signal': grpc.unary_unary_rpc_method_handler(
                     servicer.Signal,
@@ -1113,7 +1113,7 @@ class Scheduler(object):
             _registered_method=True)
 
     @staticmethod
-    def ConfirmOutput(request,
+    def AckOutput(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1126,9 +1126,9 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v2.Scheduler/ConfirmOutput',
-            raftd_dot_pb_dot_scheduler__pb2.ConfirmOutputRequest.SerializeToString,
-            raftd_dot_pb_dot_scheduler__pb2.ConfirmOutputResponse.FromString,
+            '/raftd.v2.Scheduler/AckOutput',
+            raftd_dot_pb_dot_scheduler__pb2.AckOutputRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.AckOutputResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -59,7 +59,7 @@ class SchedulerStub:
     """Streams task and node changes in log order."""
     Logs: _aio.UnaryStreamMultiCallable[_scheduler_pb2.LogsRequest, _scheduler_pb2.LogsResponse]
     """Streams the captured output of one or more attempts. Any member serves it, even without a leader."""
-    ConfirmOutput: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.ConfirmOutputRequest, _scheduler_pb2.ConfirmOutputResponse]
+    AckOutput: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.AckOutputRequest, _scheduler_pb2.AckOutputResponse]
     """Acknowledges received output; see LogsRequest.consume."""
     Signal: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.SignalRequest, _scheduler_pb2.SignalResponse]
     """Sends a signal to a task's process. Fails with `not_running` unless the task is running."""
@@ -248,11 +248,11 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         """Streams the captured output of one or more attempts. Any member serves it, even without a leader."""
 
     @_abc_1.abstractmethod
-    def ConfirmOutput(
+    def AckOutput(
         self,
-        request: _scheduler_pb2.ConfirmOutputRequest,
-        context: _aio.ServicerContext[_scheduler_pb2.ConfirmOutputRequest, _abc.Awaitable[_scheduler_pb2.ConfirmOutputResponse]],
-    ) -> _abc.Awaitable[_scheduler_pb2.ConfirmOutputResponse]:
+        request: _scheduler_pb2.AckOutputRequest,
+        context: _aio.ServicerContext[_scheduler_pb2.AckOutputRequest, _abc.Awaitable[_scheduler_pb2.AckOutputResponse]],
+    ) -> _abc.Awaitable[_scheduler_pb2.AckOutputResponse]:
         """Acknowledges received output; see LogsRequest.consume."""
 
     @_abc_1.abstractmethod

@@ -56,7 +56,7 @@ PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     "Scheduler/StopInterpreters": _SUBMITTERS,
     "Scheduler/Signal": _SUBMITTERS,
     "Scheduler/Stack": _SUBMITTERS,
-    "Scheduler/ConfirmOutput": _SUBMITTERS,
+    "Scheduler/AckOutput": _SUBMITTERS,
     "Scheduler/KeepAlive": _SUBMITTERS,
     "Scheduler/DeclareWaiting": (AccessRole.ATTEMPT,),
     # Blobs have no owner. A digest is enough to read one, so only operators may list them.

@@ -39,7 +39,7 @@ VIEWER = calls(
 )
 SUBMITTER = VIEWER | calls(
     Scheduler="Submit SubmitGraph Run Retry Cancel Purge SetPriority SetPaused Signal Stack "
-    "ConfirmOutput KeepAlive "
+    "AckOutput KeepAlive "
     "StopInterpreters",
     Blobs="Put Record Name",
 )

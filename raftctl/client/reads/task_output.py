@@ -21,13 +21,13 @@ from raftd.base.backoff import ExponentialBackoff
 from raftd.pb import scheduler_pb2 as pb
 from raftd.wire.proto_mapper import ProtoMapper
 
-CONFIRM_BYTES = 4 * 1024 * 1024
+ACK_BYTES = 4 * 1024 * 1024
 """A consuming reader confirms output after this many bytes, which lets the node delete it."""
 
-CONFIRM_IDLE_S = 0.1
+ACK_IDLE_S = 0.1
 """Confirm everything after this long without output: the task may be blocked until its node frees space."""
 
-CONFIRM_TIMEOUT_S = 10.0
+ACK_TIMEOUT_S = 10.0
 
 BACKOFF_RANGE_S = (0.5, 1.0)
 """The initial and maximum delay between failover rounds, long enough for a node to restart."""
@@ -146,14 +146,14 @@ async def read_updates(
         cursors: at most `MAX_LOG_CURSORS`, or one with `follow`.
         probe_s: the probe timeout. Increase it after failures: on a slow link, the probe waits behind the output.
         follow: continue until the attempt finishes.
-        consume: register as the consumer of `complete_output`. The caller must call `confirm_output`.
+        consume: register as the consumer of `complete_output`. The caller must call `ack_output`.
 
     Raises:
         Unavailable: the member is down or frozen.
     """
     positions = list(cursors)
     request = pb.LogsRequest(cursors=map(_CURSOR.to_message, cursors), follow=follow, consume=consume)
-    idle_s = CONFIRM_IDLE_S if follow and consume else timeouts.OUTPUT_IDLE_S
+    idle_s = ACK_IDLE_S if follow and consume else timeouts.OUTPUT_IDLE_S
     responses = router.stream(
         address, lambda s: s.output.Logs if consume else s.scheduler.Logs, request, idle_s
     )
@@ -260,31 +260,31 @@ async def _read_from(
     router: Router, address: str, cursor: LogCursor, probe_s: float, *, follow: bool, consume: bool
 ) -> AsyncGenerator[LogUpdate, None]:
     """Yield one cursor's updates from one member. With `consume`, confirm them once the caller has processed them."""
-    confirmed_bytes = 0
+    acked_bytes = 0
     responses = read_updates(router, address, [cursor], probe_s, follow=follow, consume=consume)
     async with contextlib.aclosing(responses):
         async for updates in responses:
             for update in updates:
                 yield update
                 cursor = update.cursor
-            if consume and cursor.total_bytes - confirmed_bytes >= (CONFIRM_BYTES if updates else 1):
+            if consume and cursor.total_bytes - acked_bytes >= (ACK_BYTES if updates else 1):
                 # An idle stream may mean a frozen member, so that confirmation doubles as a probe.
-                await confirm_output(router, address, cursor, CONFIRM_TIMEOUT_S if updates else probe_s)
-                confirmed_bytes = cursor.total_bytes
-    if consume and cursor.total_bytes > confirmed_bytes:
+                await ack_output(router, address, cursor, ACK_TIMEOUT_S if updates else probe_s)
+                acked_bytes = cursor.total_bytes
+    if consume and cursor.total_bytes > acked_bytes:
         # Best effort: the caller already has all output, and the node eventually times out.
         with contextlib.suppress(errors.RaftdError):
-            await confirm_output(router, address, cursor)
+            await ack_output(router, address, cursor)
 
 
-async def confirm_output(
-    router: Router, address: str, cursor: LogCursor, timeout_s: float = CONFIRM_TIMEOUT_S
+async def ack_output(
+    router: Router, address: str, cursor: LogCursor, timeout_s: float = ACK_TIMEOUT_S
 ) -> None:
     """Confirm everything before a cursor to the node that runs the attempt, which may then delete it."""
-    confirmation = pb.ConfirmOutputRequest(
+    confirmation = pb.AckOutputRequest(
         task_id=cursor.task_id,
         attempt=cursor.attempt,
         stdout_bytes=cursor.stdout_offset,
         stderr_bytes=cursor.stderr_offset,
     )
-    await router.call_node(address, lambda s: s.scheduler.ConfirmOutput, confirmation, timeout_s)
+    await router.call_node(address, lambda s: s.scheduler.AckOutput, confirmation, timeout_s)

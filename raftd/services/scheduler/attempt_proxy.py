@@ -68,16 +68,14 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
         return task.attempts[-1].node
 
     @rpc_handler
-    async def ConfirmOutput(
-        self, request: pb.ConfirmOutputRequest, context: Context
-    ) -> pb.ConfirmOutputResponse:
+    async def AckOutput(self, request: pb.AckOutputRequest, context: Context) -> pb.AckOutputResponse:
         """Acknowledge consumed output, or release the output if the client has stopped reading."""
         await ownership.authorize(self._member, request.task_id, context)
         if not was_forwarded(context) and (node := self._output_node(request)) != self._member.local.name:
-            return await self._proxy(node, "ConfirmOutput", request, pb.ConfirmOutputResponse, context)
-        return await super().ConfirmOutput(request, context)
+            return await self._proxy(node, "AckOutput", request, pb.AckOutputResponse, context)
+        return await super().AckOutput(request, context)
 
-    def _output_node(self, request: pb.ConfirmOutputRequest) -> str:
+    def _output_node(self, request: pb.AckOutputRequest) -> str:
         task = self._member.state.tasks.get(parse_id(request.task_id, "t"))
         for attempt in () if task is None else task.attempts:
             if attempt.number == request.attempt:

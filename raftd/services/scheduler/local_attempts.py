@@ -1,7 +1,7 @@
 """RPCs for locally running attempts, shared by members and workers.
 
 A task calls ``DeclareWaiting`` while blocked on other tasks, so that another attempt can use its slot. ``Signal``
-signals a task's process. ``ConfirmOutput`` acknowledges the output that a client has consumed.
+signals a task's process. ``AckOutput`` acknowledges the output that a client has consumed.
 """
 
 from __future__ import annotations
@@ -52,9 +52,7 @@ class LocalAttemptMixin:
         return pb.StackResponse(text=await self._executor.stack(parse_id(request.task_id, "t")))
 
     @rpc_handler
-    async def ConfirmOutput(
-        self, request: pb.ConfirmOutputRequest, context: Context
-    ) -> pb.ConfirmOutputResponse:
+    async def AckOutput(self, request: pb.AckOutputRequest, context: Context) -> pb.AckOutputResponse:
         """Acknowledge consumed output, or release the output if the client has stopped reading."""
         self._reject_if_restricted()
         task_id = parse_id(request.task_id, "t")
@@ -62,4 +60,4 @@ class LocalAttemptMixin:
             self._executor.logs.release(task_id, request.attempt)
         else:
             self._executor.logs.confirm(task_id, request.attempt, request.stdout_bytes, request.stderr_bytes)
-        return pb.ConfirmOutputResponse()
+        return pb.AckOutputResponse()

@@ -158,7 +158,7 @@ async def test_the_tasks_of_others_cannot_be_used(cluster: ThreadedCluster) -> N
                 stub.Purge(pb.PurgeRequest(older_than_ms=0)),
                 stub.Signal(pb.SignalRequest(task_id="t1", signal="TERM")),
                 stub.Stack(pb.StackRequest(task_id="t1")),
-                stub.ConfirmOutput(pb.ConfirmOutputRequest(task_id="t1", attempt=1, release=True)),
+                stub.AckOutput(pb.AckOutputRequest(task_id="t1", attempt=1, release=True)),
             ):
                 assert await error_code(call) == "permission_denied"
             for request in (logs_request("t1"), logs_request("t1", attempt=1, local_only=True)):
@@ -198,7 +198,7 @@ async def test_output_is_not_found_beside_the_check(
             at_worker.StopInterpreters(pb.StopInterpretersRequest(submitter_id="p")),
             at_worker.Signal(pb.SignalRequest(task_id="t1", signal="TERM")),
             at_worker.Stack(pb.StackRequest(task_id="t1")),
-            at_worker.ConfirmOutput(pb.ConfirmOutputRequest(task_id="t1", attempt=1, release=True)),
+            at_worker.AckOutput(pb.AckOutputRequest(task_id="t1", attempt=1, release=True)),
         ):
             assert await error_code(call) == "not_leader"
         assert await read_data(connect("anna").Logs(logs_request("t1"))) == b"output"

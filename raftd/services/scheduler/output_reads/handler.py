@@ -79,7 +79,7 @@ class LogsRead:
         """
         check_request(self._request)
         if self._request.consume:  # a consumer can block the task
-            permissions.check_role(current_principal().role, "Scheduler/ConfirmOutput")
+            permissions.check_role(current_principal().role, "Scheduler/AckOutput")
         # Restricted callers cannot skip the lookup: output can outlive the task record that identifies its owner.
         if self._request.local_only and not ownership.is_restricted():
             return read_local(self._open_output, self._request)

@@ -85,7 +85,7 @@ async def test_poll_detects_a_frozen_member(
 async def test_followed_stream_leaves_a_frozen_member(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, consume: bool
 ) -> None:
-    monkeypatch.setattr(task_output, "CONFIRM_TIMEOUT_S", 600.0)
+    monkeypatch.setattr(task_output, "ACK_TIMEOUT_S", 600.0)
     monkeypatch.setattr(timeouts, "OUTPUT_IDLE_S", 0.1)
     cluster.submit()
     cluster.start("t1", on="n2")

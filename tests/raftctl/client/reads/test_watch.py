@@ -203,21 +203,21 @@ async def test_logs_continue_after_a_reconnect_without_repetition(cluster: Threa
 async def test_a_program_confirms_complete_output_when_it_has_dealt_with_it(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(task_output, "CONFIRM_BYTES", 4)
-    cluster.nodes["n1"].failures["ConfirmOutput"] = [Failure("unavailable")]
+    monkeypatch.setattr(task_output, "ACK_BYTES", 4)
+    cluster.nodes["n1"].failures["AckOutput"] = [Failure("unavailable")]
     async with make_client(cluster) as client:
         await client.submit(Submission("shell", ("true",), complete_output=True))
         cluster.write("t1", b"one\n", b"oops\n")
         chunks = client.logs("t1", attempt=1, follow=True, consume=True)
         data = [(await anext(chunks)).data]
-        assert not cluster.rpc_count("ConfirmOutput"), "the program may still need the first piece"
+        assert not cluster.rpc_count("AckOutput"), "the program may still need the first piece"
         await client.signal("t1", "INT")
         assert cluster.nodes["n1"].slots.signals == [(1, signal.SIGINT)]
         cluster.write("t1", b"ab")
         cluster.end("t1")
         data += [chunk.data async for chunk in chunks]
         assert sorted(data) == [b"ab", b"one\n", b"oops\n"], "nothing is lost or repeated after a failure"
-        confirmed = [(one.stdout_bytes, one.stderr_bytes) for one in cluster.requests("ConfirmOutput")]
+        confirmed = [(one.stdout_bytes, one.stderr_bytes) for one in cluster.requests("AckOutput")]
         assert confirmed[0] != (0, 0)
         assert confirmed[-1] == (6, 5)
 
@@ -226,7 +226,7 @@ async def test_complete_output_is_read_although_the_last_confirmation_fails(clus
     cluster.submit()
     cluster.write("t1", b"one\n")
     cluster.end("t1")
-    cluster.fail_rpcs("ConfirmOutput", Failure("unavailable"))
+    cluster.fail_rpcs("AckOutput", Failure("unavailable"))
     async with make_client(cluster) as client:
         async with asyncio.timeout(20):
             assert [chunk.data async for chunk in client.logs("t1", follow=True, consume=True)] == [b"one\n"]

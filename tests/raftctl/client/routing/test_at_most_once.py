@@ -49,7 +49,7 @@ REPEATED = {
     **dict.fromkeys(
         (
             *("KeepAlive", "Put", "PutReplicas", "Record", "StoreLogs", "Verify", "DeclareWaiting", "Attach"),
-            *("ConfirmOutput", "DropReplicas", "SetUnreadable"),
+            *("AckOutput", "DropReplicas", "SetUnreadable"),
         ),
         "it reports a fact: that a program runs, where data is stored, or what a client has",
     ),

@@ -79,7 +79,7 @@ def test_array_with_redirected_stdout_prints_all_of_stderr(shell: Shell, cluster
     ran = running.result()
     assert (ran.code, ran.out) == (0, "")
     assert "e" * 5_000 in ran.err
-    assert not any(sent.stdout_bytes for sent in cluster.requests("ConfirmOutput")), "stdout was downloaded"
+    assert not any(sent.stdout_bytes for sent in cluster.requests("AckOutput")), "stdout was downloaded"
 
 
 def test_run_fails_if_no_node_serves_the_output(
@@ -200,7 +200,7 @@ def test_running_tasks_are_drained_and_only_the_final_attempt_is_printed(
     cluster.write("t1", b"discarded\n")
     cluster.write("t2", b"line\n" * 2000 + b"par")
     wait_until(
-        lambda: any(sent.task_id == "t2" for sent in cluster.requests("ConfirmOutput")), 30, "t2 is drained"
+        lambda: any(sent.task_id == "t2" for sent in cluster.requests("AckOutput")), 30, "t2 is drained"
     )
     cluster.write("t2", b"tial\n")
     cluster.end("t2")
@@ -245,7 +245,7 @@ def test_short_silent_tasks_cost_no_output_rpcs(
     cluster.end("t1")
     cluster.end("t2")
     assert running.result().code == 0
-    assert cluster.rpc_count("Logs") == cluster.rpc_count("ConfirmOutput") == 0
+    assert cluster.rpc_count("Logs") == cluster.rpc_count("AckOutput") == 0
     assert shell("run", "-d", "-q", *args).out == "j1\n"
     assert shell("run", "-d", *args, "different").code != 0
 

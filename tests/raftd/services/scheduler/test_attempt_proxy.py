@@ -34,11 +34,11 @@ async def test_signals_and_confirmations_reach_the_node_that_runs_the_task(tmp_p
         await eventually(lambda: executor.started, 10, "the task to run")
         for asked in (leader, other):
             await asked.stub.Signal(pb.SignalRequest(task_id=task_id, signal="INT"), timeout=30)
-            await asked.stub.ConfirmOutput(
-                pb.ConfirmOutputRequest(task_id=task_id, attempt=1, stdout_bytes=7), timeout=30
+            await asked.stub.AckOutput(
+                pb.AckOutputRequest(task_id=task_id, attempt=1, stdout_bytes=7), timeout=30
             )
-            await asked.stub.ConfirmOutput(
-                pb.ConfirmOutputRequest(task_id=task_id, attempt=1, release=True), timeout=30
+            await asked.stub.AckOutput(
+                pb.AckOutputRequest(task_id=task_id, attempt=1, release=True), timeout=30
             )
         assert leader.attempts.calls == []
         assert other.attempts.calls == 2 * [(1, "INT"), (1, 1, 7, 0), (1, 1)]
