@@ -252,13 +252,13 @@ class MemberServer:
         await self._membership_monitor.wait_for_removal()
         await self._network.probe_peers_while(lambda: True, REMOVAL_PROBE_S)
 
-    async def stop(self, *, hand_over: bool = True) -> None:
+    async def stop(self, *, hand_off: bool = True) -> None:
         """Stop all components, report finished attempts, flush, and close the data directory. Each step has a timeout.
 
         Args:
-            hand_over: whether a leader should transfer leadership first.
+            hand_off: whether a leader should transfer leadership first.
         """
-        self._should_step_down = hand_over
+        self._should_step_down = hand_off
         await self._common.stop()
 
     async def _step_down(self) -> None:

@@ -224,7 +224,7 @@ async def _run_until_stopped(server: MemberServer | WorkerServer, signals: _Sign
                 server.executor.attach.shut_down(0)
     elif finished.exception() is None:
         log.info("stopping: %s", finished.result())
-    await server.stop(hand_over=not signals.quit.done())
+    await server.stop(hand_off=not signals.quit.done())
     if finished.done():
         # Propagate any exception, such as StoreRemoved for a node removed while it was down, into the exit code.
         await finished

@@ -229,11 +229,11 @@ class WorkerServer:
     async def _renew_certificate(self) -> None:
         await renew_cert(self._directory.path, self._common.client, self.members.members(), self._token)
 
-    async def stop(self, *, hand_over: bool = True) -> None:
+    async def stop(self, *, hand_off: bool = True) -> None:
         """Stop all components in bounded time, reporting interrupted attempts if the leader is reachable.
 
         Args:
-            hand_over: False during a cluster-wide shutdown, when there is no leader to wait for.
+            hand_off: False during a cluster-wide shutdown, when there is no leader to wait for.
         """
-        self._should_release_lease = hand_over
+        self._should_release_lease = hand_off
         await self._common.stop()

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Sequence
 from raftd.errors import RaftdError
 from raftd.output.batches import make_batches
 from raftd.output.replicas import ReplicaStore
-from raftd.output.replicator import STORE_LOGS, STORE_TIMEOUT_S
+from raftd.output.replicator import REPLICATE_OUTPUT, STORE_TIMEOUT_S
 from raftd.output.segments import AttemptKey
 from raftd.output.store import OutputStore
 from raftd.pb import scheduler_pb2 as pb
@@ -30,7 +30,7 @@ class OutputHandoff:
 
     async def run(
         self, voters: Sequence[RemoteNode], replica_count: int
-    ) -> AsyncIterator[pb.HandOverLogsResponse]:
+    ) -> AsyncIterator[pb.HandOffOutputResponse]:
         """Send output to successive voters until it has enough replicas. Yield keepalives, then the result."""
         await self._logs.sync()
         unread_count = len(self._logs.unread)
@@ -50,7 +50,7 @@ class OutputHandoff:
             pending = [output for output in pending if needs_replica(output.key)]
             incomplete: set[AttemptKey] = set()
             for batch in make_batches(output for output in pending if output.key not in is_stored):
-                yield pb.HandOverLogsResponse()
+                yield pb.HandOffOutputResponse()
                 try:
                     incomplete |= await self._send(voter, await asyncio.to_thread(batch.read))
                 except (RaftdError, RpcFailed, OSError) as error:
@@ -61,12 +61,14 @@ class OutputHandoff:
                     if key not in unsynced or self._logs.get(key) is unsynced[key]:
                         is_stored[key] = key not in incomplete
         under_replicated_count = unread_count + sum(needs_replica(output.key) for output in pending)
-        yield pb.HandOverLogsResponse(under_replicated_count=under_replicated_count)
+        yield pb.HandOffOutputResponse(under_replicated_count=under_replicated_count)
 
     async def _send(self, voter: RemoteNode, batch: bytes) -> set[AttemptKey]:
         """Send a batch, and return the attempts whose pieces the voter could not store."""
         if not batch:
             return set()
-        request = pb.StoreLogsRequest(batch=batch, is_handed_over=True).SerializeToString()
-        response = await self._client.unary(voter, STORE_LOGS, request, STORE_TIMEOUT_S, Purpose.LOGS)
-        return {(ref.task_id, ref.number) for ref in pb.StoreLogsResponse.FromString(response).incomplete}
+        request = pb.ReplicateOutputRequest(batch=batch, is_handoff=True).SerializeToString()
+        response = await self._client.unary(voter, REPLICATE_OUTPUT, request, STORE_TIMEOUT_S, Purpose.LOGS)
+        return {
+            (ref.task_id, ref.number) for ref in pb.ReplicateOutputResponse.FromString(response).incomplete
+        }

@@ -53,16 +53,16 @@ class Watermarks:
 class ReplicaStore(BatchStore):
     """Stores output replicated from other nodes."""
 
-    async def store(self, batch: bytes, *, is_handed_over: bool = False) -> None:
+    async def store(self, batch: bytes, *, is_handoff: bool = False) -> None:
         """Durably store a batch. Raises the same errors as ``add``.
 
         Args:
-            is_handed_over: store only what fits without eviction, and evict it first, since it may be older than every
+            is_handoff: store only what fits without eviction, and evict it first, since it may be older than every
                 other replica.
         """
-        if is_handed_over:
+        if is_handoff:
             batch = filter_batch(batch, self._select_fitting(batch))
-        await self.add(batch, evict_first=is_handed_over)
+        await self.add(batch, evict_first=is_handoff)
 
     def _select_fitting(self, batch: bytes) -> set[AttemptKey]:
         """Return the attempts in a batch that fit without eviction."""

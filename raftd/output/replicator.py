@@ -25,7 +25,7 @@ from raftd.transport.peer_client import PeerClient, Purpose, RpcFailed
 
 log = logging.getLogger(__name__)
 
-STORE_LOGS = "/raftd.v2.Scheduler/StoreLogs"
+REPLICATE_OUTPUT = "/raftd.v2.Scheduler/ReplicateOutput"
 
 POLL_INTERVAL_S = 1.0
 """How often to sync newly finished output and send the resulting batches."""
@@ -161,7 +161,7 @@ class OutputReplicator:
         try:
             for batch_id in self._logs.batches.ids_after(watermark):
                 if data := await asyncio.to_thread(self._logs.batches.read, batch_id):
-                    request = pb.StoreLogsRequest(batch=data).SerializeToString()
+                    request = pb.ReplicateOutputRequest(batch=data).SerializeToString()
                     stored = await asyncio.gather(*(self._store(node, request) for node in nodes))
                     nodes = [node for node, is_stored in zip(nodes, stored, strict=True) if is_stored]
                 for node in nodes:
@@ -181,7 +181,9 @@ class OutputReplicator:
         keys = {output.key for output in self._stranded}
         for batch in make_batches(self._unsent_stranded(node.store_id)):
             data = await asyncio.to_thread(batch.read)
-            if data and not await self._store(node, pb.StoreLogsRequest(batch=data).SerializeToString()):
+            if data and not await self._store(
+                node, pb.ReplicateOutputRequest(batch=data).SerializeToString()
+            ):
                 return
         self._sent_stranded[node.store_id] = keys
 
@@ -191,7 +193,7 @@ class OutputReplicator:
     async def _store(self, node: RemoteNode, request: bytes) -> bool:
         """Send one batch to a peer, and return whether it was stored."""
         try:
-            await self._client.unary(node, STORE_LOGS, request, STORE_TIMEOUT_S, Purpose.LOGS)
+            await self._client.unary(node, REPLICATE_OUTPUT, request, STORE_TIMEOUT_S, Purpose.LOGS)
         except (RaftdError, RpcFailed) as failure:
             error = failure.error() if isinstance(failure, RpcFailed) else failure
             self._schedule_retry(node)

@@ -3890,31 +3890,31 @@ class StopInterpretersResponse(_message.Message):
 Global___StopInterpretersResponse: _TypeAlias = StopInterpretersResponse  # noqa: Y015
 
 @_typing.final
-class StoreLogsRequest(_message.Message):
+class ReplicateOutputRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     BATCH_FIELD_NUMBER: _builtins.int
-    IS_HANDED_OVER_FIELD_NUMBER: _builtins.int
+    IS_HANDOFF_FIELD_NUMBER: _builtins.int
     batch: _builtins.bytes
     """output of finished attempts; see raftd/output/replicas.py for the format"""
-    is_handed_over: _builtins.bool
+    is_handoff: _builtins.bool
     """the caller is being decommissioned, and also sends its replicas of other nodes' output"""
     def __init__(
         self,
         *,
         batch: _builtins.bytes = ...,
-        is_handed_over: _builtins.bool = ...,
+        is_handoff: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "is_handed_over", b"is_handed_over"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "is_handoff", b"is_handoff"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___StoreLogsRequest: _TypeAlias = StoreLogsRequest  # noqa: Y015
+Global___ReplicateOutputRequest: _TypeAlias = ReplicateOutputRequest  # noqa: Y015
 
 @_typing.final
-class StoreLogsResponse(_message.Message):
+class ReplicateOutputResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
@@ -3939,13 +3939,13 @@ class StoreLogsResponse(_message.Message):
 
     INCOMPLETE_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def incomplete(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoreLogsResponse.Attempt]:
-        """with is_handed_over: attempts in the batch whose output is still incomplete here"""
+    def incomplete(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicateOutputResponse.Attempt]:
+        """with is_handoff: attempts in the batch whose output is still incomplete here"""
 
     def __init__(
         self,
         *,
-        incomplete: _abc.Iterable[Global___StoreLogsResponse.Attempt] | None = ...,
+        incomplete: _abc.Iterable[Global___ReplicateOutputResponse.Attempt] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -3953,16 +3953,16 @@ class StoreLogsResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___StoreLogsResponse: _TypeAlias = StoreLogsResponse  # noqa: Y015
+Global___ReplicateOutputResponse: _TypeAlias = ReplicateOutputResponse  # noqa: Y015
 
 @_typing.final
-class HandOverLogsRequest(_message.Message):
+class HandOffOutputRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     VOTERS_FIELD_NUMBER: _builtins.int
-    WANTED_COUNT_FIELD_NUMBER: _builtins.int
+    REPLICA_COUNT_FIELD_NUMBER: _builtins.int
     IS_REPEATED_FIELD_NUMBER: _builtins.int
-    wanted_count: _builtins.int
+    replica_count: _builtins.int
     """the target replica count"""
     is_repeated: _builtins.bool
     """skip output that a voter received during an earlier RPC"""
@@ -3974,19 +3974,19 @@ class HandOverLogsRequest(_message.Message):
         self,
         *,
         voters: _abc.Iterable[_builtins.str] | None = ...,
-        wanted_count: _builtins.int = ...,
+        replica_count: _builtins.int = ...,
         is_repeated: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_repeated", b"is_repeated", "voters", b"voters", "wanted_count", b"wanted_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_repeated", b"is_repeated", "replica_count", b"replica_count", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HandOverLogsRequest: _TypeAlias = HandOverLogsRequest  # noqa: Y015
+Global___HandOffOutputRequest: _TypeAlias = HandOffOutputRequest  # noqa: Y015
 
 @_typing.final
-class HandOverLogsResponse(_message.Message):
+class HandOffOutputResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     UNDER_REPLICATED_COUNT_FIELD_NUMBER: _builtins.int
@@ -4003,7 +4003,7 @@ class HandOverLogsResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HandOverLogsResponse: _TypeAlias = HandOverLogsResponse  # noqa: Y015
+Global___HandOffOutputResponse: _TypeAlias = HandOffOutputResponse  # noqa: Y015
 
 @_typing.final
 class DeclareWaitingRequest(_message.Message):

@@ -159,15 +159,15 @@ class SchedulerStub(object):
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.StopInterpretersRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.StopInterpretersResponse.FromString,
                 _registered_method=True)
-        self.StoreLogs = channel.unary_unary(
-                '/raftd.v2.Scheduler/StoreLogs',
-                request_serializer=raftd_dot_pb_dot_scheduler__pb2.StoreLogsRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.StoreLogsResponse.FromString,
+        self.ReplicateOutput = channel.unary_unary(
+                '/raftd.v2.Scheduler/ReplicateOutput',
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.ReplicateOutputRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.ReplicateOutputResponse.FromString,
                 _registered_method=True)
-        self.HandOverLogs = channel.unary_stream(
-                '/raftd.v2.Scheduler/HandOverLogs',
-                request_serializer=raftd_dot_pb_dot_scheduler__pb2.HandOverLogsRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.HandOverLogsResponse.FromString,
+        self.HandOffOutput = channel.unary_stream(
+                '/raftd.v2.Scheduler/HandOffOutput',
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.HandOffOutputRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.HandOffOutputResponse.FromString,
                 _registered_method=True)
         self.DeclareWaiting = channel.unary_stream(
                 '/raftd.v2.Scheduler/DeclareWaiting',
@@ -355,14 +355,14 @@ class SchedulerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def StoreLogs(self, request, context):
+    def ReplicateOutput(self, request, context):
         """Stores replicas of task output on this node. Nodes only.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def HandOverLogs(self, request, context):
+    def HandOffOutput(self, request, context):
         """Makes a member that is being decommissioned hand off all its task output to other members. Members only. The last
         response carries the result; earlier ones report progress.
         """
@@ -514,15 +514,15 @@ def add_SchedulerServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_scheduler__pb2.StopInterpretersRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_scheduler__pb2.StopInterpretersResponse.SerializeToString,
             ),
-            'StoreLogs': grpc.unary_unary_rpc_method_handler(
-                    servicer.StoreLogs,
-                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.StoreLogsRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.StoreLogsResponse.SerializeToString,
+            'ReplicateOutput': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReplicateOutput,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.ReplicateOutputRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.ReplicateOutputResponse.SerializeToString,
             ),
-            'HandOverLogs': grpc.unary_stream_rpc_method_handler(
-                    servicer.HandOverLogs,
-                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.HandOverLogsRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.HandOverLogsResponse.SerializeToString,
+            'HandOffOutput': grpc.unary_stream_rpc_method_handler(
+                    servicer.HandOffOutput,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.HandOffOutputRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.HandOffOutputResponse.SerializeToString,
             ),
             'DeclareWaiting': grpc.unary_stream_rpc_method_handler(
                     servicer.DeclareWaiting,
@@ -1221,7 +1221,7 @@ class Scheduler(object):
             _registered_method=True)
 
     @staticmethod
-    def StoreLogs(request,
+    def ReplicateOutput(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1234,9 +1234,9 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v2.Scheduler/StoreLogs',
-            raftd_dot_pb_dot_scheduler__pb2.StoreLogsRequest.SerializeToString,
-            raftd_dot_pb_dot_scheduler__pb2.StoreLogsResponse.FromString,
+            '/raftd.v2.Scheduler/ReplicateOutput',
+            raftd_dot_pb_dot_scheduler__pb2.ReplicateOutputRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.ReplicateOutputResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1248,7 +1248,7 @@ class Scheduler(object):
             _registered_method=True)
 
     @staticmethod
-    def HandOverLogs(request,
+    def HandOffOutput(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1261,9 +1261,9 @@ class Scheduler(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/raftd.v2.Scheduler/HandOverLogs',
-            raftd_dot_pb_dot_scheduler__pb2.HandOverLogsRequest.SerializeToString,
-            raftd_dot_pb_dot_scheduler__pb2.HandOverLogsResponse.FromString,
+            '/raftd.v2.Scheduler/HandOffOutput',
+            raftd_dot_pb_dot_scheduler__pb2.HandOffOutputRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.HandOffOutputResponse.FromString,
             options,
             channel_credentials,
             insecure,

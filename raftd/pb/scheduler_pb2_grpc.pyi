@@ -67,9 +67,9 @@ class SchedulerStub:
     """Returns a running task's Python stacks without stopping it."""
     StopInterpreters: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.StopInterpretersRequest, _scheduler_pb2.StopInterpretersResponse]
     """Shuts down a program's idle interpreters on all live nodes. Poll this RPC to wait until they have exited."""
-    StoreLogs: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.StoreLogsRequest, _scheduler_pb2.StoreLogsResponse]
+    ReplicateOutput: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.ReplicateOutputRequest, _scheduler_pb2.ReplicateOutputResponse]
     """Stores replicas of task output on this node. Nodes only."""
-    HandOverLogs: _aio.UnaryStreamMultiCallable[_scheduler_pb2.HandOverLogsRequest, _scheduler_pb2.HandOverLogsResponse]
+    HandOffOutput: _aio.UnaryStreamMultiCallable[_scheduler_pb2.HandOffOutputRequest, _scheduler_pb2.HandOffOutputResponse]
     """Makes a member that is being decommissioned hand off all its task output to other members. Members only. The last
     response carries the result; earlier ones report progress.
     """
@@ -280,19 +280,19 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         """Shuts down a program's idle interpreters on all live nodes. Poll this RPC to wait until they have exited."""
 
     @_abc_1.abstractmethod
-    def StoreLogs(
+    def ReplicateOutput(
         self,
-        request: _scheduler_pb2.StoreLogsRequest,
-        context: _aio.ServicerContext[_scheduler_pb2.StoreLogsRequest, _abc.Awaitable[_scheduler_pb2.StoreLogsResponse]],
-    ) -> _abc.Awaitable[_scheduler_pb2.StoreLogsResponse]:
+        request: _scheduler_pb2.ReplicateOutputRequest,
+        context: _aio.ServicerContext[_scheduler_pb2.ReplicateOutputRequest, _abc.Awaitable[_scheduler_pb2.ReplicateOutputResponse]],
+    ) -> _abc.Awaitable[_scheduler_pb2.ReplicateOutputResponse]:
         """Stores replicas of task output on this node. Nodes only."""
 
     @_abc_1.abstractmethod
-    def HandOverLogs(
+    def HandOffOutput(
         self,
-        request: _scheduler_pb2.HandOverLogsRequest,
-        context: _aio.ServicerContext[_scheduler_pb2.HandOverLogsRequest, _abc.AsyncIterator[_scheduler_pb2.HandOverLogsResponse]],
-    ) -> _abc.AsyncIterator[_scheduler_pb2.HandOverLogsResponse]:
+        request: _scheduler_pb2.HandOffOutputRequest,
+        context: _aio.ServicerContext[_scheduler_pb2.HandOffOutputRequest, _abc.AsyncIterator[_scheduler_pb2.HandOffOutputResponse]],
+    ) -> _abc.AsyncIterator[_scheduler_pb2.HandOffOutputResponse]:
         """Makes a member that is being decommissioned hand off all its task output to other members. Members only. The last
         response carries the result; earlier ones report progress.
         """

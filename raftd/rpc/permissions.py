@@ -91,12 +91,12 @@ PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     # Run tasks.
     "Admin/Join": (AccessRole.NEW_WORKER, AccessRole.WORKER),
     "Scheduler/Attach": _NODES,
-    "Scheduler/StoreLogs": _NODES,
+    "Scheduler/ReplicateOutput": _NODES,
     "Blobs/PutReplicas": _NODES,
     "Blobs/GetReplicas": _NODES,
     "Blobs/RenewReplicas": _NODES,
     # Replicate blobs and task output.
-    "Scheduler/HandOverLogs": _MEMBERS,
+    "Scheduler/HandOffOutput": _MEMBERS,
     "Blobs/PinReplicas": _MEMBERS,
     "Blobs/DropReplicas": _MEMBERS,
     "Blobs/SetUnreadable": _MEMBERS,

@@ -27,7 +27,7 @@ from raftd.transport.peer_client import PeerClient, Purpose, RpcFailed, wrap_rpc
 NODE_INFO = "/raftd.v2.Admin/NodeInfo"
 READ_INDEX = "/raftd.v2.Consensus/GetReadIndex"
 CHECK_CONSISTENCY = "/raftd.v2.Consensus/CheckConsistency"
-HAND_OVER_LOGS = "/raftd.v2.Scheduler/HandOverLogs"
+HAND_OFF_OUTPUT = "/raftd.v2.Scheduler/HandOffOutput"
 
 IDENTITY_TIMEOUT_S = 5.0
 
@@ -97,30 +97,30 @@ class GrpcMemberClient:
             )
 
     async def hand_off_output(
-        self, remote: RemoteNode, voters: Sequence[str], wanted_count: int, *, is_repeated: bool
+        self, remote: RemoteNode, voters: Sequence[str], replica_count: int, *, is_repeated: bool
     ) -> int:
         """Have a member hand off its task output to ``voters``. Return how many outputs remain under-replicated.
 
         Args:
-            wanted_count: the number of replicas that each output needs.
+            replica_count: the number of replicas that each output needs.
             is_repeated: resume the previous handoff instead of starting over.
 
         Raises:
             PeerUnreachable: the member is unreachable, or the handoff stalled.
             RaftdError: the member rejected the RPC.
         """
-        request = scheduler_pb2.HandOverLogsRequest(
-            voters=voters, wanted_count=wanted_count, is_repeated=is_repeated
+        request = scheduler_pb2.HandOffOutputRequest(
+            voters=voters, replica_count=replica_count, is_repeated=is_repeated
         )
 
         async def consume() -> int:
             final_response = b""
             async for data in self._client.stream(
-                remote, HAND_OVER_LOGS, request.SerializeToString(), Purpose.LOGS, None
+                remote, HAND_OFF_OUTPUT, request.SerializeToString(), Purpose.LOGS, None
             ):
                 record_progress()
                 final_response = data
-            return scheduler_pb2.HandOverLogsResponse.FromString(final_response).under_replicated_count
+            return scheduler_pb2.HandOffOutputResponse.FromString(final_response).under_replicated_count
 
         try:
             return await with_stall_timeout(consume(), HANDOFF_STALL_S)

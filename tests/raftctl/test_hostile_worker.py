@@ -271,7 +271,7 @@ def test_copies_of_output_with_bad_values_are_refused(
 ) -> None:
     batch = json.dumps([[int(attacker.start()["task_id"][1:]), 1, *piece]]).encode() + b"\n"
     with pytest.raises(RaftdError, match="invalid output batch"):
-        attacker.call("Scheduler/StoreLogs", pb.StoreLogsRequest(batch=batch))
+        attacker.call("Scheduler/ReplicateOutput", pb.ReplicateOutputRequest(batch=batch))
 
 
 def test_the_errors_of_a_worker_do_not_become_those_of_the_cluster(attacker: HostileWorker) -> None:

@@ -44,9 +44,11 @@ SUBMITTER = VIEWER | calls(
     Blobs="Put Record Name",
 )
 OF_ATTEMPTS = calls(Scheduler="DeclareWaiting")
-OF_NODES = calls(Scheduler="Attach StoreLogs", Admin="Join", Blobs="PutReplicas GetReplicas RenewReplicas")
+OF_NODES = calls(
+    Scheduler="Attach ReplicateOutput", Admin="Join", Blobs="PutReplicas GetReplicas RenewReplicas"
+)
 OF_MEMBERS = {call for call in CALLS if call.startswith("Consensus/")} | calls(
-    Scheduler="HandOverLogs", Admin="UpdateKeys", Blobs="PinReplicas DropReplicas SetUnreadable"
+    Scheduler="HandOffOutput", Admin="UpdateKeys", Blobs="PinReplicas DropReplicas SetUnreadable"
 )
 OPERATOR = set(CALLS) - OF_ATTEMPTS - OF_NODES - OF_MEMBERS
 EXPECTED = {

@@ -1,7 +1,7 @@
 """The task output RPCs.
 
-``Logs`` streams an attempt's output from local files, from the node that ran it, or from a replica. ``StoreLogs``
-stores replicas, and ``HandOverLogs`` hands them off when this member is decommissioned.
+``Logs`` streams an attempt's output from local files, from the node that ran it, or from a replica. ``ReplicateOutput``
+stores replicas, and ``HandOffOutput`` hands them off when this member is decommissioned.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class LogsHandler(MemberService):
 
     _handoff: OutputHandoff | None = None
 
-    async def hand_off(self, request: pb.HandOverLogsRequest) -> AsyncIterator[pb.HandOverLogsResponse]:
+    async def hand_off(self, request: pb.HandOffOutputRequest) -> AsyncIterator[pb.HandOffOutputResponse]:
         """Send this member's output and replicas to the voters of the next configuration."""
         member = self._member
         if not all(map(member.members.by_name, request.voters)):
@@ -38,10 +38,10 @@ class LogsHandler(MemberService):
         if self._handoff is None or not request.is_repeated:
             self._handoff = OutputHandoff(member.executor.logs, member.output_replicas, member.peer_client)
         voters = [node.remote for node in map(member.members.by_name, request.voters) if node is not None]
-        async for response in self._handoff.run(voters, request.wanted_count):
+        async for response in self._handoff.run(voters, request.replica_count):
             yield response
 
-    async def store(self, request: pb.StoreLogsRequest, sender: NodeId) -> pb.StoreLogsResponse:
+    async def store(self, request: pb.ReplicateOutputRequest, sender: NodeId) -> pb.ReplicateOutputResponse:
         """Store replicas of the output that store ``sender`` has sent.
 
         Attempts whose node is unknown are skipped. Usually they have been evicted, but a node could also forge output
@@ -53,19 +53,19 @@ class LogsHandler(MemberService):
             InvalidRequest: the batch is malformed.
             RaftdError: an attempt is unknown, and the read barrier failed.
         """
-        select = self._filter_handoff if request.is_handed_over else self._filter_by_sender
+        select = self._filter_handoff if request.is_handoff else self._filter_by_sender
         pieces, _ = parse_batch(request.batch)
         permitted = await select({piece.key for piece in pieces}, sender)
         attempts = {key for key in permitted if not self._has_complete_copy(key)}
         try:
             await self._member.output_replicas.store(
-                filter_batch(request.batch, attempts), is_handed_over=request.is_handed_over
+                filter_batch(request.batch, attempts), is_handoff=request.is_handoff
             )
         except OSError as error:
             cls = DiskFull if is_disk_full(error) else StorageError
             raise cls(f"{self._member.local.name} cannot store output replicas: {error.strerror}") from None
-        response = pb.StoreLogsResponse()
-        if request.is_handed_over:
+        response = pb.ReplicateOutputResponse()
+        if request.is_handoff:
             for task_id, number in attempts & {piece.key for piece in pieces if not self._has_piece(piece)}:
                 response.incomplete.add(task_id=task_id, number=number)
         return response

@@ -181,7 +181,7 @@ class Node(Faults):
         if self.is_running:
             self.is_running = False
             await self._server._rpc.stop(0)
-            await self._server.stop(hand_over=False)
+            await self._server.stop(hand_off=False)
 
     def campaign(self) -> None:
         """Simulate an election timeout, unless this node is a candidate or knows a leader.

@@ -177,14 +177,14 @@ async def test_a_check_ends_with_the_leadership_and_the_next_leader_removes_its_
 async def test_the_blobs_are_checked_again_after_a_long_hand_over_even_if_it_fails(
     tmp_path: Path, data: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def hand_over(*_: object, **__: object) -> int:
+    async def hand_off(*_: object, **__: object) -> int:
         cluster.network.cut = {"n2"}
         raise PeerUnreachable("n3 does not answer")
 
     cluster = DecommissionCluster(tmp_path)
     await cluster.put(data, "n1", "n2", "n3")
     monkeypatch.setattr("raftd.leader.decommission.SLOW_HANDOFF_S", -1)
-    monkeypatch.setattr(cluster.member, "hand_off_output", hand_over)
+    monkeypatch.setattr(cluster.member, "hand_off_output", hand_off)
     assert await cluster.check() == DONE
     assert "n4" in await cluster.others_with(data)
     assert "n3" not in cluster.member.state.under_replicated_output

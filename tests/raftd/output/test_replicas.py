@@ -184,7 +184,7 @@ async def test_output_that_is_handed_over_never_pushes_out_other_output(
     tmp_path: Path, restarts: bool
 ) -> None:
     logs, copies = output_store(tmp_path), replica_store(tmp_path, max_attempts=2)
-    for task_id, is_handed_over, kept in (
+    for task_id, is_handoff, kept in (
         (8, False, {8}),
         (2, True, {2, 8}),
         (1, True, {2, 8}),
@@ -192,7 +192,7 @@ async def test_output_that_is_handed_over_never_pushes_out_other_output(
     ):
         write(logs, task_id, b"line\n" * (BATCH_BYTES // 4))
         for batch in await take_batches(logs):
-            await copies.store(batch, is_handed_over=is_handed_over)
+            await copies.store(batch, is_handoff=is_handoff)
         copies = replica_store(tmp_path, max_attempts=2) if restarts else copies
         assert {output.key[0] for output in copies.outputs()} == kept
 

@@ -48,7 +48,16 @@ REPEATED = {
     "Cancel": "an ended task never runs again, so there is nothing that a repetition could undo",
     **dict.fromkeys(
         (
-            *("KeepAlive", "Put", "PutReplicas", "Record", "StoreLogs", "Verify", "DeclareWaiting", "Attach"),
+            *(
+                "KeepAlive",
+                "Put",
+                "PutReplicas",
+                "Record",
+                "ReplicateOutput",
+                "Verify",
+                "DeclareWaiting",
+                "Attach",
+            ),
             *("AckOutput", "DropReplicas", "SetUnreadable"),
         ),
         "it reports a fact: that a program runs, where data is stored, or what a client has",
@@ -57,7 +66,7 @@ REPEATED = {
         ("PinReplicas", "RenewReplicas", "Decommission"), "it only verifies, keeps and adds copies"
     ),
     "StopInterpreters": "an executor that was shut down needs no interpreter again",
-    "HandOverLogs": "output that arrives twice is stored once",
+    "HandOffOutput": "output that arrives twice is stored once",
     "Join": "a worker that joins again gets the same answer",
     "RecordBackup": "a repetition only shows the event twice",
     "UpdateKeys": "a node never goes back to an earlier step",

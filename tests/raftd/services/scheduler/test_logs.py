@@ -18,7 +18,7 @@ from raftd.errors import LogsGone, PeerUnreachable, PermissionDenied, RaftdError
 from raftd.node.member_directory import MemberDirectory, MemberView
 from raftd.output import replicator
 from raftd.output.replicas import ReplicaStore
-from raftd.output.replicator import STORE_LOGS, OutputReplicator, choose_targets
+from raftd.output.replicator import REPLICATE_OUTPUT, OutputReplicator, choose_targets
 from raftd.output.store import OutputStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import status_code, trailing_metadata
@@ -115,10 +115,12 @@ class FakePeerClient:
         self.local = SimpleNamespace(name=name)
 
     async def unary(self, remote: RemoteNode, method: str, request: bytes, *_: object) -> bytes:
-        assert method == STORE_LOGS
+        assert method == REPLICATE_OUTPUT
         control = await self._net.reach(remote.name)
         sender = next(member.store_id for member in self._net.members if member.name == self.local.name)
-        return (await control.store(pb.StoreLogsRequest.FromString(request), sender)).SerializeToString()
+        return (
+            await control.store(pb.ReplicateOutputRequest.FromString(request), sender)
+        ).SerializeToString()
 
     async def stream(
         self, remote: RemoteNode, method: str, request: bytes, *_: object
@@ -160,7 +162,7 @@ class LogNode:
 
     async def hand_off(self, *voters: str) -> int:
         """Hand off all output to two of these voters. Return the number of under-replicated outputs."""
-        request = pb.HandOverLogsRequest(voters=voters, wanted_count=2, is_repeated=True)
+        request = pb.HandOffOutputRequest(voters=voters, replica_count=2, is_repeated=True)
         return [answer async for answer in self.control.hand_off(request)][-1].under_replicated_count
 
     def has_replica(self, task_id: int) -> bool:
@@ -243,7 +245,7 @@ async def test_a_node_cannot_invent_the_output_of_another(tmp_path: Path) -> Non
     task_id = net.run("n2", b"true\n")
     store = net.nodes["n2"].own
     await store.sync()
-    request = pb.StoreLogsRequest(batch=store.batches.read(store.batches.newest_id))
+    request = pb.ReplicateOutputRequest(batch=store.batches.read(store.batches.newest_id))
     with pytest.raises(PermissionDenied, match="n2 ran attempt 1"):
         await net.nodes["n1"].control.store(request, 3)
     assert not net.nodes["n1"].has_replica(task_id)
@@ -377,7 +379,7 @@ async def test_complete_replica_cannot_be_rewritten(tmp_path: Path) -> None:
         Vacate(task_id, 1, token, AttemptOutcome.FAILED, stats=AttemptStats(stdout_bytes=0, stderr_bytes=4))
     )
     for data in (b"true", b"forged"):
-        await net.nodes["n1"].control.store(pb.StoreLogsRequest(batch=stderr_batch(task_id, data)), 2)
+        await net.nodes["n1"].control.store(pb.ReplicateOutputRequest(batch=stderr_batch(task_id, data)), 2)
     assert net.nodes["n1"].copies.open(task_id, 1).read("stderr", 0) == (0, b"true")
 
 
