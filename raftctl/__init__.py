@@ -15,7 +15,7 @@ __all__ = [
     "DeadlineExceeded", "Demand", "DemandClass", "Dependency", "DiskFull", "Endpoints", "Event", "ExecutingRow",
     "ExecutorOptions", "Explanation", "ExplanationCode", "FencingToken", "FreeNodeRow", "Future", "Graph", "GraphEdge",
     "GraphTask", "InvalidArguments", "InvalidChange", "InvalidRequest", "Invitation", "Job", "JobNotFound", "JobRow",
-    "KeyRenewal", "Leadership", "LocalCluster", "LogChunk", "LogRow", "LogsGone", "MajorityLost", "Member",
+    "KeyRotation", "Leadership", "LocalCluster", "LogChunk", "LogRow", "LogsGone", "MajorityLost", "Member",
     "Membership", "NameTaken", "NoLeader", "NoQuorum", "NodeInfo", "NodeLog", "NodeNotFound", "NodeRow",
     "NodeUnreachable", "NodeVerdict", "NotFound", "NotInBackup", "NotLeader", "NotRunning", "OutcomeUnknown",
     "OutputStream", "Overloaded", "PayloadTooLarge", "PeerProgress", "PermissionDenied", "Purged", "QueueFull",
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
         Selector, Status, Submission, Task, TaskResult, TaskState, Usage, Value, WatchBatch, WhoAmI,
     )  # fmt: skip
     from raftctl.client.nodes import (
-        BlockedLink, Demand, Invitation, KeyRenewal, Leadership, LogRow, Member, Membership, NodeInfo, NodeLog, PeerProgress,
+        BlockedLink, Demand, Invitation, KeyRotation, Leadership, LogRow, Member, Membership, NodeInfo, NodeLog, PeerProgress,
         RaftEvent, RaftUpdate, Setting, SnapshotTaken, DemandClass,
     )  # fmt: skip
     from raftctl.client.reads.cluster_view import ClusterView

@@ -390,15 +390,15 @@ class Administration:
         )
         return dict(sorted(response.workers.items()))
 
-    async def renew_key(self, certificates: str = "", *, timeout: Duration | None = None) -> n.KeyRenewal:
-        """Advance the rotation of the signing key and cluster token by one step, as ``cluster renew-key`` does.
+    async def rotate_key(self, certificates: str = "", *, timeout: Duration | None = None) -> n.KeyRotation:
+        """Advance the rotation of the signing key and cluster token by one step, as ``cluster rotate-key`` does.
 
         Args:
             certificates: empty to start. Afterwards, those from the previous response, once saved to your join file.
         """
-        request = admin.RenewKeyRequest(certificates=certificates)
-        response = await self._sender.call_once(lambda s: s.admin.RenewKey, request, timeout)
-        return n.KeyRenewal(response.certificates, dict(response.missing), response.finished)
+        request = admin.RotateKeyRequest(certificates=certificates)
+        response = await self._sender.call_once(lambda s: s.admin.RotateKey, request, timeout)
+        return n.KeyRotation(response.certificates, dict(response.missing), response.finished)
 
     async def invitations(self, *, timeout: Duration | None = None) -> tuple[n.Invitation, ...]:
         """Return the invitations that are valid or still have workers, oldest first."""

@@ -245,7 +245,7 @@ class Invitation(Record):
     workers: tuple[str, ...]
 
 
-class KeyRenewal(Record):
+class KeyRotation(Record):
     """The progress of a signing key rotation.
 
     Attributes:

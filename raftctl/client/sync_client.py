@@ -106,7 +106,7 @@ class BlockingAdministration(_SyncWrapper[Administration]):
     set_settings = _blocking(Administration.set_settings)
     invite = _blocking(Administration.invite)
     revoke_invitation = _blocking(Administration.revoke_invitation)
-    renew_key = _blocking(Administration.renew_key)
+    rotate_key = _blocking(Administration.rotate_key)
     invitations = _blocking(Administration.invitations)
 
 

@@ -107,7 +107,7 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
             view = structs.replace(view, problem=await client.admin.why_no_leader())
         elif (await client.admin.members()).certificates.count("BEGIN") > 1:
             message = "key rotation is incomplete: the old signing key is still accepted"
-            findings.append(Finding(WARNING, message, f"{prog()} cluster renew-key"))
+            findings.append(Finding(WARNING, message, f"{prog()} cluster rotate-key"))
     except RaftdError as error:
         return [*findings, _diagnose_error(error)]
     return [*findings, *check_nodes(view, locate(options.target)), *await _check_blobs(client, view)]

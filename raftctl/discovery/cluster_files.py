@@ -237,7 +237,7 @@ class ClusterDirectory:
     def newest_join_file(self, record: ClusterRecord) -> Path:
         """Return a member join file with the current signing keys. Raises CorruptState if there is none.
 
-        Only running members update their files during ``cluster renew-key``, so older files may be stale.
+        Only running members update their files during ``cluster rotate-key``, so older files may be stale.
         """
         files = [path for path in map(self.join_file, record.possible_members) if exists(path)]
         if not files:

@@ -63,7 +63,7 @@ class Endpoints(Record):
         save_leader: called on close if the leader changed, with the new address or an empty string.
         min_timeout_s: a lower bound on the default timeout, in seconds, for clusters with slow elections.
         join_file: the join file that supplied the addresses and token, if any.
-        reload: reloads the token and certificates, which ``cluster renew-key`` rotates.
+        reload: reloads the token and certificates, which ``cluster rotate-key`` rotates.
     """
 
     addresses: tuple[tuple[str, str], ...]

@@ -1471,7 +1471,7 @@ class GetInvitationsResponse(_message.Message):
 Global___GetInvitationsResponse: _TypeAlias = GetInvitationsResponse  # noqa: Y015
 
 @_typing.final
-class RenewKeyRequest(_message.Message):
+class RotateKeyRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CERTIFICATES_FIELD_NUMBER: _builtins.int
@@ -1490,10 +1490,10 @@ class RenewKeyRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RenewKeyRequest: _TypeAlias = RenewKeyRequest  # noqa: Y015
+Global___RotateKeyRequest: _TypeAlias = RotateKeyRequest  # noqa: Y015
 
 @_typing.final
-class RenewKeyResponse(_message.Message):
+class RotateKeyResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
@@ -1539,7 +1539,7 @@ class RenewKeyResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RenewKeyResponse: _TypeAlias = RenewKeyResponse  # noqa: Y015
+Global___RotateKeyResponse: _TypeAlias = RotateKeyResponse  # noqa: Y015
 
 @_typing.final
 class UpdateKeysRequest(_message.Message):

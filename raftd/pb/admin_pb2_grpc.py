@@ -144,10 +144,10 @@ class AdminStub(object):
                 request_serializer=raftd_dot_pb_dot_admin__pb2.GetInvitationsRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.GetInvitationsResponse.FromString,
                 _registered_method=True)
-        self.RenewKey = channel.unary_unary(
-                '/raftd.v2.Admin/RenewKey',
-                request_serializer=raftd_dot_pb_dot_admin__pb2.RenewKeyRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_admin__pb2.RenewKeyResponse.FromString,
+        self.RotateKey = channel.unary_unary(
+                '/raftd.v2.Admin/RotateKey',
+                request_serializer=raftd_dot_pb_dot_admin__pb2.RotateKeyRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_admin__pb2.RotateKeyResponse.FromString,
                 _registered_method=True)
         self.UpdateKeys = channel.unary_unary(
                 '/raftd.v2.Admin/UpdateKeys',
@@ -316,7 +316,7 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def RenewKey(self, request, context):
+    def RotateKey(self, request, context):
         """Advances the rotation of the certificate signing key, and with it the cluster token, by one step. The client
         repeats this RPC until the rotation is complete.
         """
@@ -451,10 +451,10 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_admin__pb2.GetInvitationsRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_admin__pb2.GetInvitationsResponse.SerializeToString,
             ),
-            'RenewKey': grpc.unary_unary_rpc_method_handler(
-                    servicer.RenewKey,
-                    request_deserializer=raftd_dot_pb_dot_admin__pb2.RenewKeyRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_admin__pb2.RenewKeyResponse.SerializeToString,
+            'RotateKey': grpc.unary_unary_rpc_method_handler(
+                    servicer.RotateKey,
+                    request_deserializer=raftd_dot_pb_dot_admin__pb2.RotateKeyRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_admin__pb2.RotateKeyResponse.SerializeToString,
             ),
             'UpdateKeys': grpc.unary_unary_rpc_method_handler(
                     servicer.UpdateKeys,
@@ -1072,7 +1072,7 @@ class Admin(object):
             _registered_method=True)
 
     @staticmethod
-    def RenewKey(request,
+    def RotateKey(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1085,9 +1085,9 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v2.Admin/RenewKey',
-            raftd_dot_pb_dot_admin__pb2.RenewKeyRequest.SerializeToString,
-            raftd_dot_pb_dot_admin__pb2.RenewKeyResponse.FromString,
+            '/raftd.v2.Admin/RotateKey',
+            raftd_dot_pb_dot_admin__pb2.RotateKeyRequest.SerializeToString,
+            raftd_dot_pb_dot_admin__pb2.RotateKeyResponse.FromString,
             options,
             channel_credentials,
             insecure,

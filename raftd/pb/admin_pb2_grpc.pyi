@@ -62,7 +62,7 @@ class AdminStub:
     """
     RevokeInvitation: _aio.UnaryUnaryMultiCallable[_admin_pb2.RevokeInvitationRequest, _admin_pb2.RevokeInvitationResponse]
     GetInvitations: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetInvitationsRequest, _admin_pb2.GetInvitationsResponse]
-    RenewKey: _aio.UnaryUnaryMultiCallable[_admin_pb2.RenewKeyRequest, _admin_pb2.RenewKeyResponse]
+    RotateKey: _aio.UnaryUnaryMultiCallable[_admin_pb2.RotateKeyRequest, _admin_pb2.RotateKeyResponse]
     """Advances the rotation of the certificate signing key, and with it the cluster token, by one step. The client
     repeats this RPC until the rotation is complete.
     """
@@ -253,11 +253,11 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.Awaitable[_admin_pb2.GetInvitationsResponse]: ...
 
     @_abc_1.abstractmethod
-    def RenewKey(
+    def RotateKey(
         self,
-        request: _admin_pb2.RenewKeyRequest,
-        context: _aio.ServicerContext[_admin_pb2.RenewKeyRequest, _abc.Awaitable[_admin_pb2.RenewKeyResponse]],
-    ) -> _abc.Awaitable[_admin_pb2.RenewKeyResponse]:
+        request: _admin_pb2.RotateKeyRequest,
+        context: _aio.ServicerContext[_admin_pb2.RotateKeyRequest, _abc.Awaitable[_admin_pb2.RotateKeyResponse]],
+    ) -> _abc.Awaitable[_admin_pb2.RotateKeyResponse]:
         """Advances the rotation of the certificate signing key, and with it the cluster token, by one step. The client
         repeats this RPC until the rotation is complete.
         """

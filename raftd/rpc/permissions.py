@@ -86,7 +86,7 @@ PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     "Admin/Invite": _OPERATORS,
     "Admin/RevokeInvitation": _OPERATORS,
     "Admin/GetInvitations": _OPERATORS,
-    "Admin/RenewKey": _OPERATORS,
+    "Admin/RotateKey": _OPERATORS,
     "Admin/UpdateKeys": _MEMBERS,
     # Run tasks.
     "Admin/Join": (AccessRole.NEW_WORKER, AccessRole.WORKER),

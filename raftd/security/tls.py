@@ -139,7 +139,7 @@ def diagnose_tls_error(details: str, tls: TlsConfig) -> tuple[str, str] | None:
     if tls.identity and "failed to connect" in details and details.endswith(": Socket closed"):
         return (
             "rejected this node's certificate: it has expired, belongs to another cluster, or has an old key",
-            "check the clocks and restart this node; after cluster renew-key, see docs/reference/deployment.md",
+            "check the clocks and restart this node; after cluster rotate-key, see docs/reference/deployment.md",
         )
     return next(((diagnosis, hint) for fragment, diagnosis, hint in _TLS_ERRORS if fragment in details), None)
 

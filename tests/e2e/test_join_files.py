@@ -99,7 +99,7 @@ def test_a_cluster_starts_from_join_files_and_never_forgets_a_vote(
     # The same command starts a member again. A renewal of the signing key waits for it.
     first.terminate()
     first.wait(COMMAND_TIMEOUT_S)
-    renew = ("--join-file", "n2.join", "cluster", "renew-key")
+    renew = ("--join-file", "n2.join", "cluster", "rotate-key")
     timed_out = farm.run(*renew, "--timeout", "2s", code=ExitCode.WAIT_TIMED_OUT)
     assert "raftctl node remove n1" in timed_out.stderr
     assert "raftctl --join-file n2.join" in timed_out.stderr

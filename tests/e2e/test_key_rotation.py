@@ -35,7 +35,7 @@ def test_nothing_is_lost_if_the_leader_is_killed_at_each_step(cluster: ClusterFa
         def step() -> bool:
             """Take the next step if all nodes have taken the last one. Return whether the keys have changed."""
             before = read(farm.join_file).signing_certificates
-            answer = client.admin.renew_key(before if jobs[1:] else "")
+            answer = client.admin.rotate_key(before if jobs[1:] else "")
             return answer.certificates != before
 
         for _ in range(3):
@@ -43,19 +43,19 @@ def test_nothing_is_lost_if_the_leader_is_killed_at_each_step(cluster: ClusterFa
             wait_until(step, 60, "the next step")
             leader = farm.leader()
             farm.run("kill", leader)
-            waiting = farm.run("cluster", "renew-key", "--timeout", "5s", code=ExitCode.WAIT_TIMED_OUT)
+            waiting = farm.run("cluster", "rotate-key", "--timeout", "5s", code=ExitCode.WAIT_TIMED_OUT)
             assert f"raftctl node remove {leader}" in waiting.stderr
             farm.run("node", "start", leader)
-        farm.run("cluster", "renew-key")
+        farm.run("cluster", "rotate-key")
         client.status()
 
     # A command that is killed leaves a renewal that the next one continues.
     certificates = read(farm.join_file).signing_certificates
-    killed = farm.start("cluster", "renew-key")
+    killed = farm.start("cluster", "rotate-key")
     wait_until(lambda: read(farm.join_file).signing_certificates != certificates, 60, "a new key")
     killed.send_signal(signal.SIGKILL)
     killed.communicate()
-    farm.run("cluster", "renew-key")
+    farm.run("cluster", "rotate-key")
 
     (farm.home / "end").touch()
     assert program.wait(COMMAND_TIMEOUT_S) == 0, program.communicate()
@@ -67,7 +67,7 @@ def test_nothing_is_lost_if_the_leader_is_killed_at_each_step(cluster: ClusterFa
 
     # A worker that is off gets the new key from its file, which the command has written.
     farm.run("node", "stop", "w1")
-    farm.run("cluster", "renew-key")
+    farm.run("cluster", "rotate-key")
     farm.run("cluster", "restart")
     farm.run("node", "start", "w1")
     farm.run("run", "--require", "place=worker", "true")
@@ -76,4 +76,4 @@ def test_nothing_is_lost_if_the_leader_is_killed_at_each_step(cluster: ClusterFa
     farm.run("backup", "farm.backup")
     farm.run("cluster", "down")
     farm.run("cluster", "up", "-n", "1", "--from", "farm.backup")
-    farm.run("cluster", "renew-key")
+    farm.run("cluster", "rotate-key")

@@ -283,7 +283,7 @@ def test_a_member_with_an_empty_volume_is_refused_until_it_is_replaced(node: Hos
 
 def test_members_and_new_workers_start_after_the_key_was_renewed(node: Host) -> None:
     scale_workers(node, 0)
-    run(node, "kubectl exec raft-0 -- raftctl cluster renew-key")
+    run(node, "kubectl exec raft-0 -- raftctl cluster rotate-key")
     copy_join_file(node)
     run(node, "kubectl delete pod raft-1")
     wait_until_healthy(node)

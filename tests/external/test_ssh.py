@@ -90,7 +90,7 @@ def test_a_cluster_is_started_used_and_deleted_over_ssh(tmp_path: Path) -> None:
         shutil.rmtree(data)
         assert "is missing or empty" in desk(f"raftctl node start {killed}", 1)
         assert "voters: " in desk(f"raftctl node replace {killed} {killed}")
-        desk("raftctl cluster renew-key && raftctl run true")
+        desk("raftctl cluster rotate-key && raftctl run true")
 
         hosts["m1"].unplug()
         assert "m1 may still run" in desk("raftctl cluster down", 4)

@@ -65,7 +65,7 @@ EXPECTED = {
 
 REQUESTS = {
     "Admin/TransferLeadership": admin_pb2.TransferLeadershipRequest(target="nobody").SerializeToString(),
-    "Admin/RenewKey": admin_pb2.RenewKeyRequest(certificates="do not begin").SerializeToString(),
+    "Admin/RotateKey": admin_pb2.RotateKeyRequest(certificates="do not begin").SerializeToString(),
 }
 """All other requests are empty. Most handlers reject them as invalid, which proves that they were authorized."""
 

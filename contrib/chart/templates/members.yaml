@@ -50,7 +50,7 @@ spec:
             - sh
             - -ec
             - |
-              # Never overwrite an initialized member's join file: `cluster renew-key` updates it.
+              # Never overwrite an initialized member's join file: `cluster rotate-key` updates it.
               if [ ! -e /mnt/data/node/identity.json ]; then
                 install -m 600 "/mnt/join/$(hostname).join" /mnt/data/member.join
                 sync /mnt/data/member.join

@@ -175,7 +175,7 @@ app.command()(join_files.prepare)
 app.command()(join_files.invite)
 app.command()(join_files.invitations)
 app.command()(join_files.revoke)
-app.command("renew-key")(keys.renew_key)
+app.command("rotate-key")(keys.rotate_key)
 app.command("update-file")(keys.update_file)
 app.command()(recovery.recover)
 

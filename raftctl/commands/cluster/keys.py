@@ -1,4 +1,4 @@
-"""``raftctl cluster renew-key`` and ``update-file``: key rotation and join file updates."""
+"""``raftctl cluster rotate-key`` and ``update-file``: key rotation and join file updates."""
 
 from pathlib import Path
 from typing import Annotated
@@ -26,7 +26,7 @@ STEP_TIMEOUT_S = 8.0
 """The per-request timeout. It must exceed the 5 s that the leader waits before reporting an unresponsive node."""
 
 
-async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
+async def rotate_key(options: GlobalOptions, client: AsyncClient) -> None:
     """Replace the secrets that a removed member still has.
 
     These are the key that signs certificates, and the cluster's token. Tasks continue to run. The command waits for all
@@ -34,14 +34,14 @@ async def renew_key(options: GlobalOptions, client: AsyncClient) -> None:
     `cluster update-file`.
 
     Examples:
-      raftctl cluster renew-key
-      raftctl --join-file m1.join cluster renew-key --timeout 5m
+      raftctl cluster rotate-key
+      raftctl --join-file m1.join cluster rotate-key --timeout 5m
     """
     certificates = ""
 
     async def poll() -> str:
         nonlocal certificates
-        step = await client.admin.renew_key(certificates, timeout=STEP_TIMEOUT_S)
+        step = await client.admin.rotate_key(certificates, timeout=STEP_TIMEOUT_S)
         if client.cluster:  # fetch the members' join files from their hosts
             await Launcher(ClusterDirectory(client.cluster)).refresh()
         certificates = _save_certificates(options, client, step.certificates)

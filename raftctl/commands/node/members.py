@@ -517,7 +517,7 @@ def _format_voters(members: Membership) -> str:
 
 def _warn_stale_secrets(options: GlobalOptions, removed: str) -> None:
     if removed and not options.for_scripts:
-        renew = f"{prog()} cluster renew-key"
+        renew = f"{prog()} cluster rotate-key"
         output.notify(options, f"note: {removed} still knows the cluster secrets; to rotate them: {renew}")
 
 

@@ -35,7 +35,9 @@ def next_phase(keys: Keys, removed_count: int) -> Keys | None:
 def change_keys(ctx: ApplyContext, command: ChangeKeys) -> Reply:
     """Advance the rotation by compare-and-swap, so that only one of two concurrent commands succeeds."""
     if ctx.state.keys != command.before:
-        return Rejection("change_pending", "another key rotation is in progress", "raftctl cluster renew-key")
+        return Rejection(
+            "change_pending", "another key rotation is in progress", "raftctl cluster rotate-key"
+        )
     keys = ctx.state.keys = command.after
     fingerprints = ", ".join(fingerprint[:8] for fingerprint in keys.trusted)
     ctx.cluster_changed(

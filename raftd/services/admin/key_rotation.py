@@ -1,6 +1,6 @@
 """Online rotation of the signing key and the cluster token (``raftd.scheduler.rules.key_rotation``).
 
-Each ``RenewKey`` RPC updates the nodes and advances the rotation by at most one step. All progress is in the log, so a
+Each ``RotateKey`` RPC updates the nodes and advances the rotation by at most one step. All progress is in the log, so a
 new leader or a later command can resume at any point.
 
 The leader pushes the new key to the members' addresses. No RPC returns the key, because a removed member could call it.
@@ -39,7 +39,7 @@ class KeyRotationMixin(MemberService):
 
     @rpc_handler
     @on_leader(idempotent=True)
-    async def RenewKey(self, request: pb.RenewKeyRequest, context: Context) -> pb.RenewKeyResponse:
+    async def RotateKey(self, request: pb.RotateKeyRequest, context: Context) -> pb.RotateKeyResponse:
         """Advance the rotation if all nodes and the caller have completed the current step; see admin.proto."""
         member, keyring = self._member, self._member.signing_keys
         await member.forwarder.read_barrier(context)
@@ -54,7 +54,7 @@ class KeyRotationMixin(MemberService):
                 await self._advance(keys, context)
         if member.state.keys != keys and member.state.keys.new:
             errors = await self._distribute()
-        return pb.RenewKeyResponse(
+        return pb.RotateKeyResponse(
             missing=errors,
             certificates=keyring.active.certificate.decode(),
             finished=not member.state.keys.new,

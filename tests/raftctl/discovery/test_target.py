@@ -48,7 +48,7 @@ REMOTE = (
     "raft snapshot n1",
     "cluster invite anna --role viewer",
     "cluster revoke anna",
-    "cluster renew-key",
+    "cluster rotate-key",
     "cluster update-file anna.join",
     "bench commit --duration 1s",
 )

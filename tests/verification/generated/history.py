@@ -93,7 +93,7 @@ EXCLUDED_RPCS = {
         "Logs", "AckOutput", "Signal", "Stack", "StopInterpreters", "ReplicateOutput", "HandOffOutput", "DeclareWaiting",
     ),
     "Admin": (
-        "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "TakeSnapshot", "Backup", "RenewKey",
+        "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "TakeSnapshot", "Backup", "RotateKey",
         "UpdateKeys", "Join", "Decommission",
     ),
     "Blobs": ("Get", "GetReplicas", "Verify", "PinReplicas", "RenewReplicas", "DropReplicas", "SetUnreadable"),

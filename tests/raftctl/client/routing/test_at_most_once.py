@@ -29,7 +29,7 @@ SENT_ONCE: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
     "DeleteNode": lambda client: client.admin.delete_node("w1"),
     "Invite": lambda client: client.admin.invite("anna", "viewer"),
     "RevokeInvitation": lambda client: client.admin.revoke_invitation("anna"),
-    "RenewKey": lambda client: client.admin.renew_key(),
+    "RotateKey": lambda client: client.admin.rotate_key(),
     "SetSettings": lambda client: client.admin.set_settings({"max_queue": 7}),
     "SetPaused": lambda client: client.pause("t1"),
     "SetPriority": lambda client: client.set_priority("t1", priority=5),

@@ -1,4 +1,4 @@
-"""``cluster renew-key`` and ``update-file``, and what a removed member can do with its old secrets."""
+"""``cluster rotate-key`` and ``update-file``, and what a removed member can do with its old secrets."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from raftctl import Client
 from raftctl.cli.dispatch import run
-from raftctl.client.nodes import KeyRenewal
+from raftctl.client.nodes import KeyRotation
 from raftd import errors
 from raftd.app.credentials import accept_invitation
 from raftd.errors import ExitCode, PeerUnreachable, Unauthenticated
@@ -63,19 +63,19 @@ def read_join_file(name: str) -> join_file.JoinFile:
     return join_file.read(Path(f"{name}.join"))
 
 
-def step(name: str = "n1") -> KeyRenewal:
+def step(name: str = "n1") -> KeyRotation:
     """Advance the current key rotation by one step."""
     with Client(address=f"@{name}.join") as client:
-        return client.admin.renew_key(read_join_file(name).signing_certificates)
+        return client.admin.rotate_key(read_join_file(name).signing_certificates)
 
 
-def begin() -> KeyRenewal:
+def begin() -> KeyRotation:
     with Client(address="@n1.join") as client:
-        return client.admin.renew_key()
+        return client.admin.rotate_key()
 
 
 def renew(raftctl: Raftctl, name: str = "n1") -> CommandResult:
-    ran = raftctl(name, "cluster", "renew-key")
+    ran = raftctl(name, "cluster", "rotate-key")
     assert ran.code == ExitCode.OK, ran
     return ran
 
@@ -327,7 +327,7 @@ def test_a_renewal_waits_for_a_leader_that_has_stopped(
         step()
     cluster.stop("n1")
     cluster.lead("n2")
-    ran = raftctl("n2", "cluster", "renew-key", "--timeout", "0.3s")
+    ran = raftctl("n2", "cluster", "rotate-key", "--timeout", "0.3s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
     assert "node remove n1" in ran.err
     assert "--join-file n2.join" in ran.err
@@ -360,7 +360,7 @@ def test_a_copy_of_a_members_file_is_not_cut_off_by_its_own_command(
     cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
     cluster.write_join_file(Path("copy.join"))
-    ran = raftctl("copy", "cluster", "renew-key")
+    ran = raftctl("copy", "cluster", "rotate-key")
     assert ran.code == ExitCode.ERROR
     assert "is a copy of a member's file" in ran.err
     assert "key rotation is incomplete" in raftctl("copy", "doctor").out

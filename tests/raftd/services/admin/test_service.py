@@ -283,7 +283,7 @@ async def test_settings_are_listed_with_their_limits_and_changed_together(tmp_pa
 
 CHANGES = (
     "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "SetEligibility", "SetLabels", "DeclareDead",
-    "DeleteNode", "SetSettings", "Invite", "RevokeInvitation", "RenewKey",
+    "DeleteNode", "SetSettings", "Invite", "RevokeInvitation", "RotateKey",
 )  # fmt: skip
 
 
