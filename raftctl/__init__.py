@@ -15,16 +15,16 @@ __all__ = [
     "DeadlineExceeded", "Demand", "DemandClass", "Dependency", "DiskFull", "Endpoints", "Event", "ExecutingRow",
     "ExecutorOptions", "Explanation", "ExplanationCode", "FencingToken", "FreeNodeRow", "Future", "Graph", "GraphEdge",
     "GraphTask", "InvalidArguments", "InvalidChange", "InvalidRequest", "Invitation", "Job", "JobNotFound", "JobRow",
-    "KeyRotation", "Leadership", "LocalCluster", "LogChunk", "LogRow", "LogsGone", "MajorityLost", "Member",
-    "Membership", "NameTaken", "NoLeader", "NoQuorum", "NodeInfo", "NodeLog", "NodeNotFound", "NodeRow",
-    "NodeUnreachable", "NodeVerdict", "NotFound", "NotInBackup", "NotLeader", "NotRunning", "OutcomeUnknown",
-    "OutputStream", "Overloaded", "PayloadTooLarge", "PeerProgress", "PermissionDenied", "Purged", "QueueFull",
-    "Quorum", "RaftEvent", "RaftExecutor", "RaftUpdate", "RaftdError", "ReadInfo", "Rejected", "RequestExpired",
-    "RequestIdConflict", "Requeued", "Resources", "ResultUnreadable", "Schedule", "Selector", "Setting", "ShuttingDown",
-    "SnapshotTaken", "Status", "StorageError", "Submission", "Task", "TaskCancelled", "TaskFailed", "TaskNotFound",
-    "TaskResult", "TaskState", "TooManyUncommitted", "TooManyWaiting", "TransferFailed", "Unauthenticated",
-    "Unavailable", "UnknownFormat", "UnknownKind", "UnknownName", "UnsafePath", "Usage", "UsageError", "Value",
-    "VersionTooOld", "WaitTimedOut", "WaitsForMembers", "WatchBatch", "WhoAmI", "WrongIdentity", "__version__",
+    "KeyRotation", "Leadership", "LocalCluster", "LogChunk", "LogsGone", "MajorityLost", "Member", "Membership",
+    "NameTaken", "NoLeader", "NoQuorum", "NodeInfo", "NodeLog", "NodeNotFound", "NodeRow", "NodeUnreachable",
+    "NodeVerdict", "NotFound", "NotInBackup", "NotLeader", "NotRunning", "OutcomeUnknown", "OutputStream", "Overloaded",
+    "PayloadTooLarge", "PeerProgress", "PermissionDenied", "Purged", "QueueFull", "Quorum", "RaftEvent", "RaftExecutor",
+    "RaftLogEntry", "RaftUpdate", "RaftdError", "ReadInfo", "Rejected", "RequestExpired", "RequestIdConflict",
+    "Requeued", "Resources", "ResultUnreadable", "Schedule", "Selector", "Setting", "ShuttingDown", "SnapshotTaken",
+    "Status", "StorageError", "Submission", "Task", "TaskCancelled", "TaskFailed", "TaskNotFound", "TaskResult",
+    "TaskState", "TooManyUncommitted", "TooManyWaiting", "TransferFailed", "Unauthenticated", "Unavailable",
+    "UnknownFormat", "UnknownKind", "UnknownName", "UnsafePath", "Usage", "UsageError", "Value", "VersionTooOld",
+    "WaitTimedOut", "WaitsForMembers", "WatchBatch", "WhoAmI", "WrongIdentity", "__version__",
 ]  # fmt: skip
 
 # The lookup order for public names. Modules that do not load gRPC come first.
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
         Selector, Status, Submission, Task, TaskResult, TaskState, Usage, Value, WatchBatch, WhoAmI,
     )  # fmt: skip
     from raftctl.client.nodes import (
-        BlockedLink, Demand, Invitation, KeyRotation, Leadership, LogRow, Member, Membership, NodeInfo, NodeLog, PeerProgress,
+        BlockedLink, Demand, Invitation, KeyRotation, Leadership, RaftLogEntry, Member, Membership, NodeInfo, NodeLog, PeerProgress,
         RaftEvent, RaftUpdate, Setting, SnapshotTaken, DemandClass,
     )  # fmt: skip
     from raftctl.client.reads.cluster_view import ClusterView

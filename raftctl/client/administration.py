@@ -225,8 +225,8 @@ class Administration:
             entry_count: the number of entries, at most 500.
             only_terms: omit entry contents, which is much cheaper for the node.
         """
-        request = admin.ReadLogRequest(entry_count=entry_count, only_terms=only_terms)
-        response = await self._call(node, lambda s: s.admin.ReadLog, request, timeout)
+        request = admin.ReadRaftLogRequest(entry_count=entry_count, only_terms=only_terms)
+        response = await self._call(node, lambda s: s.admin.ReadRaftLog, request, timeout)
         return wire.NODE_LOG.from_message(response)
 
     async def take_snapshot(self, node: str, *, timeout: Duration | None = None) -> n.SnapshotTaken:
@@ -402,8 +402,8 @@ class Administration:
 
     async def invitations(self, *, timeout: Duration | None = None) -> tuple[n.Invitation, ...]:
         """Return the invitations that are valid or still have workers, oldest first."""
-        request = admin.GetInvitationsRequest()
-        response = await self._sender.call(lambda s: s.admin.GetInvitations, request, timeout)
+        request = admin.ListInvitationsRequest()
+        response = await self._sender.call(lambda s: s.admin.ListInvitations, request, timeout)
         return tuple(map(wire.INVITATION.from_message, response.invitations))
 
     async def _call(

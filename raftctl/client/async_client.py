@@ -442,16 +442,16 @@ class AsyncClient(Caller, FileTransfers):
         return await self.task(await selectors.resolve_task(self, task, runs=True, will_wait=True))
 
     async def _read_task(self, task_id: str, *, stale: bool = False) -> tuple[m.Task, int]:
-        request = pb.GetRequest(task_id=task_id, options=pb.ReadOptions(stale=stale))
-        response = await self._sender.call(lambda s: s.scheduler.Get, request)
+        request = pb.GetTaskRequest(task_id=task_id, options=pb.ReadOptions(stale=stale))
+        response = await self._sender.call(lambda s: s.scheduler.GetTask, request)
         read_info = wire.READ_INFO.from_message(response.read)
         return wire.decode_task(response.task, read_info), response.read.applied_index
 
     async def _read_tasks(self, job_id: str, task_ids: Sequence[str]) -> tuple[list[m.Task], int]:
         """Return a job's tasks or the given tasks, and the log index that all of them reflect."""
         if job_id:
-            request = pb.ListRequest(job_id=job_id)
-            pages = [page async for page in paginate(self._sender, lambda s: s.scheduler.List, request)]
+            request = pb.ListTasksRequest(job_id=job_id)
+            pages = [page async for page in paginate(self._sender, lambda s: s.scheduler.ListTasks, request)]
             tasks = [task for page in pages for task in wire.decode_tasks(page)]
             if not tasks:
                 await self._read_job(job_id)  # raises if the job is unknown
@@ -582,7 +582,7 @@ class AsyncClient(Caller, FileTransfers):
         ids = [] if task_ids is None else await selectors.resolve_tasks(self, task_ids, stale=stale)
         if task_ids is not None and not ids:
             return  # an empty filter would match all tasks
-        request = pb.ListRequest(
+        request = pb.ListTasksRequest(
             without_runs=without_runs,
             task_ids=ids,
             states=[wire.encode_state(state) for state in states],
@@ -595,7 +595,7 @@ class AsyncClient(Caller, FileTransfers):
             newest_first=newest_first,
             options=pb.ReadOptions(stale=stale),
         )
-        pages = paginate(source or self._sender, lambda s: s.scheduler.List, request, limit)
+        pages = paginate(source or self._sender, lambda s: s.scheduler.ListTasks, request, limit)
         task = None
         async with aclosing(pages):
             async for page in pages:

@@ -212,7 +212,7 @@ class RaftUpdate(Record):
     unresponsive: Mapping[str, str]
 
 
-class LogRow(Record):
+class RaftLogEntry(Record):
     """A Raft log entry. `content` summarizes its commands."""
 
     index: int
@@ -224,7 +224,7 @@ class NodeLog(Record):
     """The tail of a node's Raft log. `commit_index` is the highest index that this node knows to be committed."""
 
     node: str
-    entries: tuple[LogRow, ...]
+    entries: tuple[RaftLogEntry, ...]
     commit_index: int
     last_index: int
 

@@ -68,7 +68,7 @@ LOG_CHUNK = ProtoMapper(m.LogChunk, pb.LogChunk, only_record=["node", "attempt",
 NODE_INFO = ProtoMapper(n.NodeInfo, admin_pb2.NodeInfoResponse, only_message=["clock_ms"])
 SETTING = ProtoMapper(n.Setting, admin_pb2.Setting)
 INVITATION = ProtoMapper(n.Invitation, admin_pb2.Invitation)
-NODE_LOG = ProtoMapper(n.NodeLog, admin_pb2.ReadLogResponse)
+NODE_LOG = ProtoMapper(n.NodeLog, admin_pb2.ReadRaftLogResponse)
 _RAFT_EVENT = ProtoMapper(
     n.RaftEvent, admin_pb2.RaftEvent, only_record=["node", "started_at_ms", "at_ms"], only_message=["time_us"]
 )
@@ -300,7 +300,7 @@ def reject_schedule(task: m.Task) -> None:
         )
 
 
-def decode_tasks(page: pb.ListResponse) -> list[m.Task]:
+def decode_tasks(page: pb.ListTasksResponse) -> list[m.Task]:
     """Decode one page of a task listing."""
     read = READ_INFO.from_message(page.read)
     return [decode_task(message, read) for message in page.tasks]

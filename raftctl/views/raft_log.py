@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from raftctl.client.nodes import LogRow, NodeLog
+from raftctl.client.nodes import NodeLog, RaftLogEntry
 from raftctl.views import style
 
 LEGEND = "Numbers are terms; ? marks an entry that the node has not seen committed."
@@ -30,7 +30,7 @@ def render_logs(logs: Sequence[NodeLog], unreachable: Sequence[str], count: int)
     return Group(*parts)
 
 
-def _render_term(entry: LogRow | None, log: NodeLog, index: int, *, conflict: bool) -> Text:
+def _render_term(entry: RaftLogEntry | None, log: NodeLog, index: int, *, conflict: bool) -> Text:
     """Render an entry's term, ``-`` past the end of the log, or ``...`` before the fetched range."""
     if entry is None:
         return Text("-" if index > log.last_index else "...", style="dim")
@@ -39,7 +39,7 @@ def _render_term(entry: LogRow | None, log: NodeLog, index: int, *, conflict: bo
     return Text(text, style="bold red" if conflict else "" if committed else "yellow")
 
 
-def _format_content(entries: dict[str, LogRow | None], *, conflict: bool) -> str:
+def _format_content(entries: dict[str, RaftLogEntry | None], *, conflict: bool) -> str:
     """Describe the entry at one index. On a conflict, list each version with the nodes that store it."""
     nodes: dict[tuple[int, str], list[str]] = {}
     for node, entry in entries.items():

@@ -472,7 +472,7 @@ class WatchRaftResponse(_message.Message):
 Global___WatchRaftResponse: _TypeAlias = WatchRaftResponse  # noqa: Y015
 
 @_typing.final
-class ReadLogRequest(_message.Message):
+class ReadRaftLogRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ENTRY_COUNT_FIELD_NUMBER: _builtins.int
@@ -493,10 +493,10 @@ class ReadLogRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadLogRequest: _TypeAlias = ReadLogRequest  # noqa: Y015
+Global___ReadRaftLogRequest: _TypeAlias = ReadRaftLogRequest  # noqa: Y015
 
 @_typing.final
-class LogRow(_message.Message):
+class RaftLogEntry(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
@@ -519,10 +519,10 @@ class LogRow(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___LogRow: _TypeAlias = LogRow  # noqa: Y015
+Global___RaftLogEntry: _TypeAlias = RaftLogEntry  # noqa: Y015
 
 @_typing.final
-class ReadLogResponse(_message.Message):
+class ReadRaftLogResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NODE_FIELD_NUMBER: _builtins.int
@@ -534,12 +534,12 @@ class ReadLogResponse(_message.Message):
     """entries with a higher index are not committed, as far as this node knows"""
     last_index: _builtins.int
     @_builtins.property
-    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogRow]: ...
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftLogEntry]: ...
     def __init__(
         self,
         *,
         node: _builtins.str = ...,
-        entries: _abc.Iterable[Global___LogRow] | None = ...,
+        entries: _abc.Iterable[Global___RaftLogEntry] | None = ...,
         commit_index: _builtins.int = ...,
         last_index: _builtins.int = ...,
     ) -> None: ...
@@ -549,7 +549,7 @@ class ReadLogResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadLogResponse: _TypeAlias = ReadLogResponse  # noqa: Y015
+Global___ReadRaftLogResponse: _TypeAlias = ReadRaftLogResponse  # noqa: Y015
 
 @_typing.final
 class AddMemberRequest(_message.Message):
@@ -1436,7 +1436,7 @@ class Invitation(_message.Message):
 Global___Invitation: _TypeAlias = Invitation  # noqa: Y015
 
 @_typing.final
-class GetInvitationsRequest(_message.Message):
+class ListInvitationsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -1448,10 +1448,10 @@ class GetInvitationsRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetInvitationsRequest: _TypeAlias = GetInvitationsRequest  # noqa: Y015
+Global___ListInvitationsRequest: _TypeAlias = ListInvitationsRequest  # noqa: Y015
 
 @_typing.final
-class GetInvitationsResponse(_message.Message):
+class ListInvitationsResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INVITATIONS_FIELD_NUMBER: _builtins.int
@@ -1468,7 +1468,7 @@ class GetInvitationsResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetInvitationsResponse: _TypeAlias = GetInvitationsResponse  # noqa: Y015
+Global___ListInvitationsResponse: _TypeAlias = ListInvitationsResponse  # noqa: Y015
 
 @_typing.final
 class RotateKeyRequest(_message.Message):
@@ -1581,7 +1581,7 @@ class UpdateKeysResponse(_message.Message):
 Global___UpdateKeysResponse: _TypeAlias = UpdateKeysResponse  # noqa: Y015
 
 @_typing.final
-class JoinRequest(_message.Message):
+class IssueCertificateRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PUBLIC_KEY_FIELD_NUMBER: _builtins.int
@@ -1602,10 +1602,10 @@ class JoinRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___JoinRequest: _TypeAlias = JoinRequest  # noqa: Y015
+Global___IssueCertificateRequest: _TypeAlias = IssueCertificateRequest  # noqa: Y015
 
 @_typing.final
-class JoinResponse(_message.Message):
+class IssueCertificateResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CERTIFICATE_FIELD_NUMBER: _builtins.int
@@ -1626,4 +1626,4 @@ class JoinResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___JoinResponse: _TypeAlias = JoinResponse  # noqa: Y015
+Global___IssueCertificateResponse: _TypeAlias = IssueCertificateResponse  # noqa: Y015

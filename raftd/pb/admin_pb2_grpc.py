@@ -54,10 +54,10 @@ class AdminStub(object):
                 request_serializer=raftd_dot_pb_dot_admin__pb2.WatchRaftRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.WatchRaftResponse.FromString,
                 _registered_method=True)
-        self.ReadLog = channel.unary_unary(
-                '/raftd.v2.Admin/ReadLog',
-                request_serializer=raftd_dot_pb_dot_admin__pb2.ReadLogRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_admin__pb2.ReadLogResponse.FromString,
+        self.ReadRaftLog = channel.unary_unary(
+                '/raftd.v2.Admin/ReadRaftLog',
+                request_serializer=raftd_dot_pb_dot_admin__pb2.ReadRaftLogRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_admin__pb2.ReadRaftLogResponse.FromString,
                 _registered_method=True)
         self.AddMember = channel.unary_unary(
                 '/raftd.v2.Admin/AddMember',
@@ -139,10 +139,10 @@ class AdminStub(object):
                 request_serializer=raftd_dot_pb_dot_admin__pb2.RevokeInvitationRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.RevokeInvitationResponse.FromString,
                 _registered_method=True)
-        self.GetInvitations = channel.unary_unary(
-                '/raftd.v2.Admin/GetInvitations',
-                request_serializer=raftd_dot_pb_dot_admin__pb2.GetInvitationsRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_admin__pb2.GetInvitationsResponse.FromString,
+        self.ListInvitations = channel.unary_unary(
+                '/raftd.v2.Admin/ListInvitations',
+                request_serializer=raftd_dot_pb_dot_admin__pb2.ListInvitationsRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_admin__pb2.ListInvitationsResponse.FromString,
                 _registered_method=True)
         self.RotateKey = channel.unary_unary(
                 '/raftd.v2.Admin/RotateKey',
@@ -154,10 +154,10 @@ class AdminStub(object):
                 request_serializer=raftd_dot_pb_dot_admin__pb2.UpdateKeysRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_admin__pb2.UpdateKeysResponse.FromString,
                 _registered_method=True)
-        self.Join = channel.unary_unary(
-                '/raftd.v2.Admin/Join',
-                request_serializer=raftd_dot_pb_dot_admin__pb2.JoinRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_admin__pb2.JoinResponse.FromString,
+        self.IssueCertificate = channel.unary_unary(
+                '/raftd.v2.Admin/IssueCertificate',
+                request_serializer=raftd_dot_pb_dot_admin__pb2.IssueCertificateRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_admin__pb2.IssueCertificateResponse.FromString,
                 _registered_method=True)
 
 
@@ -193,7 +193,7 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ReadLog(self, request, context):
+    def ReadRaftLog(self, request, context):
         """Returns the tail of the receiving node's log, without task data. Works without a leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -310,7 +310,7 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def GetInvitations(self, request, context):
+    def ListInvitations(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -325,13 +325,13 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def UpdateKeys(self, request, context):
-        """Sent by the leader to apply the current rotation step on a node. A worker then calls Join.
+        """Sent by the leader to apply the current rotation step on a node. A worker then calls IssueCertificate.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Join(self, request, context):
+    def IssueCertificate(self, request, context):
         """Issues or renews a worker's certificate. Requires a worker invitation token or the worker's valid certificate.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -361,10 +361,10 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_admin__pb2.WatchRaftRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_admin__pb2.WatchRaftResponse.SerializeToString,
             ),
-            'ReadLog': grpc.unary_unary_rpc_method_handler(
-                    servicer.ReadLog,
-                    request_deserializer=raftd_dot_pb_dot_admin__pb2.ReadLogRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_admin__pb2.ReadLogResponse.SerializeToString,
+            'ReadRaftLog': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadRaftLog,
+                    request_deserializer=raftd_dot_pb_dot_admin__pb2.ReadRaftLogRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_admin__pb2.ReadRaftLogResponse.SerializeToString,
             ),
             'AddMember': grpc.unary_unary_rpc_method_handler(
                     servicer.AddMember,
@@ -446,10 +446,10 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_admin__pb2.RevokeInvitationRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_admin__pb2.RevokeInvitationResponse.SerializeToString,
             ),
-            'GetInvitations': grpc.unary_unary_rpc_method_handler(
-                    servicer.GetInvitations,
-                    request_deserializer=raftd_dot_pb_dot_admin__pb2.GetInvitationsRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_admin__pb2.GetInvitationsResponse.SerializeToString,
+            'ListInvitations': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListInvitations,
+                    request_deserializer=raftd_dot_pb_dot_admin__pb2.ListInvitationsRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_admin__pb2.ListInvitationsResponse.SerializeToString,
             ),
             'RotateKey': grpc.unary_unary_rpc_method_handler(
                     servicer.RotateKey,
@@ -461,10 +461,10 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_admin__pb2.UpdateKeysRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_admin__pb2.UpdateKeysResponse.SerializeToString,
             ),
-            'Join': grpc.unary_unary_rpc_method_handler(
-                    servicer.Join,
-                    request_deserializer=raftd_dot_pb_dot_admin__pb2.JoinRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_admin__pb2.JoinResponse.SerializeToString,
+            'IssueCertificate': grpc.unary_unary_rpc_method_handler(
+                    servicer.IssueCertificate,
+                    request_deserializer=raftd_dot_pb_dot_admin__pb2.IssueCertificateRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_admin__pb2.IssueCertificateResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -586,7 +586,7 @@ class Admin(object):
             _registered_method=True)
 
     @staticmethod
-    def ReadLog(request,
+    def ReadRaftLog(request,
             target,
             options=(),
             channel_credentials=None,
@@ -599,9 +599,9 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v2.Admin/ReadLog',
-            raftd_dot_pb_dot_admin__pb2.ReadLogRequest.SerializeToString,
-            raftd_dot_pb_dot_admin__pb2.ReadLogResponse.FromString,
+            '/raftd.v2.Admin/ReadRaftLog',
+            raftd_dot_pb_dot_admin__pb2.ReadRaftLogRequest.SerializeToString,
+            raftd_dot_pb_dot_admin__pb2.ReadRaftLogResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1045,7 +1045,7 @@ class Admin(object):
             _registered_method=True)
 
     @staticmethod
-    def GetInvitations(request,
+    def ListInvitations(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1058,9 +1058,9 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v2.Admin/GetInvitations',
-            raftd_dot_pb_dot_admin__pb2.GetInvitationsRequest.SerializeToString,
-            raftd_dot_pb_dot_admin__pb2.GetInvitationsResponse.FromString,
+            '/raftd.v2.Admin/ListInvitations',
+            raftd_dot_pb_dot_admin__pb2.ListInvitationsRequest.SerializeToString,
+            raftd_dot_pb_dot_admin__pb2.ListInvitationsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1126,7 +1126,7 @@ class Admin(object):
             _registered_method=True)
 
     @staticmethod
-    def Join(request,
+    def IssueCertificate(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1139,9 +1139,9 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v2.Admin/Join',
-            raftd_dot_pb_dot_admin__pb2.JoinRequest.SerializeToString,
-            raftd_dot_pb_dot_admin__pb2.JoinResponse.FromString,
+            '/raftd.v2.Admin/IssueCertificate',
+            raftd_dot_pb_dot_admin__pb2.IssueCertificateRequest.SerializeToString,
+            raftd_dot_pb_dot_admin__pb2.IssueCertificateResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -25,7 +25,7 @@ class AdminStub:
     """Streams the receiving node's recent Raft events (elections, votes, injected partitions), oldest first. Works
     without a leader.
     """
-    ReadLog: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReadLogRequest, _admin_pb2.ReadLogResponse]
+    ReadRaftLog: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReadRaftLogRequest, _admin_pb2.ReadRaftLogResponse]
     """Returns the tail of the receiving node's log, without task data. Works without a leader."""
     AddMember: _aio.UnaryUnaryMultiCallable[_admin_pb2.AddMemberRequest, _admin_pb2.AddMemberResponse]
     """Membership and leadership changes. Every node forwards these RPCs to the leader. Only one change can be in
@@ -61,14 +61,14 @@ class AdminStub:
     leader.
     """
     RevokeInvitation: _aio.UnaryUnaryMultiCallable[_admin_pb2.RevokeInvitationRequest, _admin_pb2.RevokeInvitationResponse]
-    GetInvitations: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetInvitationsRequest, _admin_pb2.GetInvitationsResponse]
+    ListInvitations: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListInvitationsRequest, _admin_pb2.ListInvitationsResponse]
     RotateKey: _aio.UnaryUnaryMultiCallable[_admin_pb2.RotateKeyRequest, _admin_pb2.RotateKeyResponse]
     """Advances the rotation of the certificate signing key, and with it the cluster token, by one step. The client
     repeats this RPC until the rotation is complete.
     """
     UpdateKeys: _aio.UnaryUnaryMultiCallable[_admin_pb2.UpdateKeysRequest, _admin_pb2.UpdateKeysResponse]
-    """Sent by the leader to apply the current rotation step on a node. A worker then calls Join."""
-    Join: _aio.UnaryUnaryMultiCallable[_admin_pb2.JoinRequest, _admin_pb2.JoinResponse]
+    """Sent by the leader to apply the current rotation step on a node. A worker then calls IssueCertificate."""
+    IssueCertificate: _aio.UnaryUnaryMultiCallable[_admin_pb2.IssueCertificateRequest, _admin_pb2.IssueCertificateResponse]
     """Issues or renews a worker's certificate. Requires a worker invitation token or the worker's valid certificate."""
 
 class AdminServicer(metaclass=_abc_1.ABCMeta):
@@ -108,11 +108,11 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
-    def ReadLog(
+    def ReadRaftLog(
         self,
-        request: _admin_pb2.ReadLogRequest,
-        context: _aio.ServicerContext[_admin_pb2.ReadLogRequest, _abc.Awaitable[_admin_pb2.ReadLogResponse]],
-    ) -> _abc.Awaitable[_admin_pb2.ReadLogResponse]:
+        request: _admin_pb2.ReadRaftLogRequest,
+        context: _aio.ServicerContext[_admin_pb2.ReadRaftLogRequest, _abc.Awaitable[_admin_pb2.ReadRaftLogResponse]],
+    ) -> _abc.Awaitable[_admin_pb2.ReadRaftLogResponse]:
         """Returns the tail of the receiving node's log, without task data. Works without a leader."""
 
     @_abc_1.abstractmethod
@@ -246,11 +246,11 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.Awaitable[_admin_pb2.RevokeInvitationResponse]: ...
 
     @_abc_1.abstractmethod
-    def GetInvitations(
+    def ListInvitations(
         self,
-        request: _admin_pb2.GetInvitationsRequest,
-        context: _aio.ServicerContext[_admin_pb2.GetInvitationsRequest, _abc.Awaitable[_admin_pb2.GetInvitationsResponse]],
-    ) -> _abc.Awaitable[_admin_pb2.GetInvitationsResponse]: ...
+        request: _admin_pb2.ListInvitationsRequest,
+        context: _aio.ServicerContext[_admin_pb2.ListInvitationsRequest, _abc.Awaitable[_admin_pb2.ListInvitationsResponse]],
+    ) -> _abc.Awaitable[_admin_pb2.ListInvitationsResponse]: ...
 
     @_abc_1.abstractmethod
     def RotateKey(
@@ -268,14 +268,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.UpdateKeysRequest,
         context: _aio.ServicerContext[_admin_pb2.UpdateKeysRequest, _abc.Awaitable[_admin_pb2.UpdateKeysResponse]],
     ) -> _abc.Awaitable[_admin_pb2.UpdateKeysResponse]:
-        """Sent by the leader to apply the current rotation step on a node. A worker then calls Join."""
+        """Sent by the leader to apply the current rotation step on a node. A worker then calls IssueCertificate."""
 
     @_abc_1.abstractmethod
-    def Join(
+    def IssueCertificate(
         self,
-        request: _admin_pb2.JoinRequest,
-        context: _aio.ServicerContext[_admin_pb2.JoinRequest, _abc.Awaitable[_admin_pb2.JoinResponse]],
-    ) -> _abc.Awaitable[_admin_pb2.JoinResponse]:
+        request: _admin_pb2.IssueCertificateRequest,
+        context: _aio.ServicerContext[_admin_pb2.IssueCertificateRequest, _abc.Awaitable[_admin_pb2.IssueCertificateResponse]],
+    ) -> _abc.Awaitable[_admin_pb2.IssueCertificateResponse]:
         """Issues or renews a worker's certificate. Requires a worker invitation token or the worker's valid certificate."""
 
 def add_AdminServicer_to_server(servicer: AdminServicer, server: _aio.Server) -> None: ...

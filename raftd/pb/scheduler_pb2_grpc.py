@@ -84,10 +84,10 @@ class SchedulerStub(object):
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.WhoAmIRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.WhoAmIResponse.FromString,
                 _registered_method=True)
-        self.Get = channel.unary_unary(
-                '/raftd.v2.Scheduler/Get',
-                request_serializer=raftd_dot_pb_dot_scheduler__pb2.GetRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.GetResponse.FromString,
+        self.GetTask = channel.unary_unary(
+                '/raftd.v2.Scheduler/GetTask',
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.GetTaskRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.GetTaskResponse.FromString,
                 _registered_method=True)
         self.GetJob = channel.unary_unary(
                 '/raftd.v2.Scheduler/GetJob',
@@ -99,10 +99,10 @@ class SchedulerStub(object):
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.ListJobsRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.ListJobsResponse.FromString,
                 _registered_method=True)
-        self.List = channel.unary_unary(
-                '/raftd.v2.Scheduler/List',
-                request_serializer=raftd_dot_pb_dot_scheduler__pb2.ListRequest.SerializeToString,
-                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.ListResponse.FromString,
+        self.ListTasks = channel.unary_unary(
+                '/raftd.v2.Scheduler/ListTasks',
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.ListTasksRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.ListTasksResponse.FromString,
                 _registered_method=True)
         self.ResolveName = channel.unary_unary(
                 '/raftd.v2.Scheduler/ResolveName',
@@ -255,7 +255,7 @@ class SchedulerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Get(self, request, context):
+    def GetTask(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -273,7 +273,7 @@ class SchedulerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def List(self, request, context):
+    def ListTasks(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -439,10 +439,10 @@ def add_SchedulerServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_scheduler__pb2.WhoAmIRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_scheduler__pb2.WhoAmIResponse.SerializeToString,
             ),
-            'Get': grpc.unary_unary_rpc_method_handler(
-                    servicer.Get,
-                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.GetRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.GetResponse.SerializeToString,
+            'GetTask': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetTask,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.GetTaskRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.GetTaskResponse.SerializeToString,
             ),
             'GetJob': grpc.unary_unary_rpc_method_handler(
                     servicer.GetJob,
@@ -454,10 +454,10 @@ def add_SchedulerServicer_to_server(servicer, server):
                     request_deserializer=raftd_dot_pb_dot_scheduler__pb2.ListJobsRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_scheduler__pb2.ListJobsResponse.SerializeToString,
             ),
-            'List': grpc.unary_unary_rpc_method_handler(
-                    servicer.List,
-                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.ListRequest.FromString,
-                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.ListResponse.SerializeToString,
+            'ListTasks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListTasks,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.ListTasksRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.ListTasksResponse.SerializeToString,
             ),
             'ResolveName': grpc.unary_unary_rpc_method_handler(
                     servicer.ResolveName,
@@ -816,7 +816,7 @@ class Scheduler(object):
             _registered_method=True)
 
     @staticmethod
-    def Get(request,
+    def GetTask(request,
             target,
             options=(),
             channel_credentials=None,
@@ -829,9 +829,9 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v2.Scheduler/Get',
-            raftd_dot_pb_dot_scheduler__pb2.GetRequest.SerializeToString,
-            raftd_dot_pb_dot_scheduler__pb2.GetResponse.FromString,
+            '/raftd.v2.Scheduler/GetTask',
+            raftd_dot_pb_dot_scheduler__pb2.GetTaskRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.GetTaskResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -897,7 +897,7 @@ class Scheduler(object):
             _registered_method=True)
 
     @staticmethod
-    def List(request,
+    def ListTasks(request,
             target,
             options=(),
             channel_credentials=None,
@@ -910,9 +910,9 @@ class Scheduler(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftd.v2.Scheduler/List',
-            raftd_dot_pb_dot_scheduler__pb2.ListRequest.SerializeToString,
-            raftd_dot_pb_dot_scheduler__pb2.ListResponse.FromString,
+            '/raftd.v2.Scheduler/ListTasks',
+            raftd_dot_pb_dot_scheduler__pb2.ListTasksRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.ListTasksResponse.FromString,
             options,
             channel_credentials,
             insecure,

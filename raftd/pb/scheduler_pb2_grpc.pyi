@@ -42,10 +42,10 @@ class SchedulerStub:
     """Renews a client's lease; see Submission.client."""
     WhoAmI: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.WhoAmIRequest, _scheduler_pb2.WhoAmIResponse]
     """Returns the caller's identity. Works without a leader."""
-    Get: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.GetRequest, _scheduler_pb2.GetResponse]
+    GetTask: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.GetTaskRequest, _scheduler_pb2.GetTaskResponse]
     GetJob: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.GetJobRequest, _scheduler_pb2.GetJobResponse]
     ListJobs: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.ListJobsRequest, _scheduler_pb2.ListJobsResponse]
-    List: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.ListRequest, _scheduler_pb2.ListResponse]
+    ListTasks: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.ListTasksRequest, _scheduler_pb2.ListTasksResponse]
     ResolveName: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.ResolveNameRequest, _scheduler_pb2.ResolveNameResponse]
     """Finds the newest and the unfinished submissions with a name."""
     ListAttempts: _aio.UnaryStreamMultiCallable[_scheduler_pb2.ListAttemptsRequest, _scheduler_pb2.ListAttemptsResponse]
@@ -165,11 +165,11 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         """Returns the caller's identity. Works without a leader."""
 
     @_abc_1.abstractmethod
-    def Get(
+    def GetTask(
         self,
-        request: _scheduler_pb2.GetRequest,
-        context: _aio.ServicerContext[_scheduler_pb2.GetRequest, _abc.Awaitable[_scheduler_pb2.GetResponse]],
-    ) -> _abc.Awaitable[_scheduler_pb2.GetResponse]: ...
+        request: _scheduler_pb2.GetTaskRequest,
+        context: _aio.ServicerContext[_scheduler_pb2.GetTaskRequest, _abc.Awaitable[_scheduler_pb2.GetTaskResponse]],
+    ) -> _abc.Awaitable[_scheduler_pb2.GetTaskResponse]: ...
 
     @_abc_1.abstractmethod
     def GetJob(
@@ -186,11 +186,11 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.Awaitable[_scheduler_pb2.ListJobsResponse]: ...
 
     @_abc_1.abstractmethod
-    def List(
+    def ListTasks(
         self,
-        request: _scheduler_pb2.ListRequest,
-        context: _aio.ServicerContext[_scheduler_pb2.ListRequest, _abc.Awaitable[_scheduler_pb2.ListResponse]],
-    ) -> _abc.Awaitable[_scheduler_pb2.ListResponse]: ...
+        request: _scheduler_pb2.ListTasksRequest,
+        context: _aio.ServicerContext[_scheduler_pb2.ListTasksRequest, _abc.Awaitable[_scheduler_pb2.ListTasksResponse]],
+    ) -> _abc.Awaitable[_scheduler_pb2.ListTasksResponse]: ...
 
     @_abc_1.abstractmethod
     def ResolveName(

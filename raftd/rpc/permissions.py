@@ -27,9 +27,9 @@ _VIEWERS = (AccessRole.VIEWER, *_SUBMITTERS)
 
 PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     # Inspect tasks and the cluster.
-    "Scheduler/Get": _VIEWERS,
+    "Scheduler/GetTask": _VIEWERS,
     "Scheduler/GetJob": _VIEWERS,
-    "Scheduler/List": _VIEWERS,
+    "Scheduler/ListTasks": _VIEWERS,
     "Scheduler/ListJobs": _VIEWERS,
     "Scheduler/ResolveName": _VIEWERS,
     "Scheduler/ListAttempts": _VIEWERS,
@@ -41,7 +41,7 @@ PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     "Scheduler/WhoAmI": _VIEWERS,
     "Admin/Members": _VIEWERS,
     "Admin/WatchRaft": _VIEWERS,
-    "Admin/ReadLog": _VIEWERS,
+    "Admin/ReadRaftLog": _VIEWERS,
     "Admin/NodeInfo": (*_VIEWERS, AccessRole.WORKER),
     "Admin/WatchMembers": (*_VIEWERS, AccessRole.WORKER),
     # Submit and modify tasks. ``raftd.services.ownership`` restricts submitters and attempts to their own.
@@ -85,11 +85,11 @@ PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     "Admin/SetSettings": _OPERATORS,
     "Admin/Invite": _OPERATORS,
     "Admin/RevokeInvitation": _OPERATORS,
-    "Admin/GetInvitations": _OPERATORS,
+    "Admin/ListInvitations": _OPERATORS,
     "Admin/RotateKey": _OPERATORS,
     "Admin/UpdateKeys": _MEMBERS,
     # Run tasks.
-    "Admin/Join": (AccessRole.NEW_WORKER, AccessRole.WORKER),
+    "Admin/IssueCertificate": (AccessRole.NEW_WORKER, AccessRole.WORKER),
     "Scheduler/Attach": _NODES,
     "Scheduler/ReplicateOutput": _NODES,
     "Blobs/PutReplicas": _NODES,
@@ -116,7 +116,7 @@ def allows_anonymous(method: str) -> bool:
 
 
 def check_role(role: AccessRole, method: str) -> None:
-    """Raise ``PermissionDenied`` unless the role may call a method such as ``/raftd.v2.Scheduler/Get``."""
+    """Raise ``PermissionDenied`` unless the role may call a method such as ``/raftd.v2.Scheduler/GetTask``."""
     name = method.removeprefix("/raftd.v2.")
     roles = PERMISSIONS.get(name, ())
     if role in roles or allows_anonymous(method):

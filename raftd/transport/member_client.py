@@ -206,12 +206,12 @@ async def watch_members(client: PeerClient, remote: RemoteNode) -> AsyncGenerato
             call.cancel()
 
 
-JOIN = "/raftd.v2.Admin/Join"
+JOIN = "/raftd.v2.Admin/IssueCertificate"
 
 
 @dataclass(frozen=True, slots=True, repr=False)
 class WorkerCredentials:
-    """The certificates issued to a joining worker. See ``JoinResponse`` in admin.proto."""
+    """The certificates issued to a joining worker. See ``IssueCertificateResponse`` in admin.proto."""
 
     certificate: bytes
     trusted: bytes
@@ -224,11 +224,13 @@ async def join_cluster(address: str, tls: TlsConfig, token: str, public_key: byt
         PeerUnreachable: no member of this cluster responds at the address.
         RaftdError: the member rejected the request.
     """
-    request = admin_pb2.JoinRequest(public_key=public_key)
+    request = admin_pb2.IssueCertificateRequest(public_key=public_key)
     metadata = (("authorization", f"Bearer {token}"), (VERSION_KEY, __version__))
     async with open_channel(address, tls) as channel:
         try:
-            response = await AdminStub(channel).Join(request, metadata=metadata, timeout=RPC_TIMEOUT_S)
+            response = await AdminStub(channel).IssueCertificate(
+                request, metadata=metadata, timeout=RPC_TIMEOUT_S
+            )
         except grpc.aio.AioRpcError as error:
             raise wrap_rpc_error(error).error() from None
     return WorkerCredentials(response.certificate, response.trusted)
@@ -242,12 +244,12 @@ async def renew_certificate(
     Raises:
         RaftdError: the member is unreachable or rejected the request.
     """
-    request = admin_pb2.JoinRequest(public_key=public_key, token=token)
+    request = admin_pb2.IssueCertificateRequest(public_key=public_key, token=token)
     try:
         data = await client.unary(remote, JOIN, request.SerializeToString(), RPC_TIMEOUT_S)
     except RpcFailed as failure:
         raise failure.error() from None
-    response = admin_pb2.JoinResponse.FromString(data)
+    response = admin_pb2.IssueCertificateResponse.FromString(data)
     return WorkerCredentials(response.certificate, response.trusted)
 
 

@@ -33,8 +33,9 @@ def calls(**by_service: str) -> set[str]:
 
 # These sets say what each role needs. They are written by role, and must not be derived from the product's table.
 VIEWER = calls(
-    Scheduler="Get GetJob List ListJobs ResolveName ListAttempts Status Explain GetDemand Watch Logs WhoAmI",
-    Admin="NodeInfo Members WatchMembers WatchRaft ReadLog",
+    Scheduler="GetTask GetJob ListTasks ListJobs ResolveName "
+    "ListAttempts Status Explain GetDemand Watch Logs WhoAmI",
+    Admin="NodeInfo Members WatchMembers WatchRaft ReadRaftLog",
     Blobs="Get Stat",
 )
 SUBMITTER = VIEWER | calls(
@@ -45,7 +46,9 @@ SUBMITTER = VIEWER | calls(
 )
 OF_ATTEMPTS = calls(Scheduler="DeclareWaiting")
 OF_NODES = calls(
-    Scheduler="Attach ReplicateOutput", Admin="Join", Blobs="PutReplicas GetReplicas RenewReplicas"
+    Scheduler="Attach ReplicateOutput",
+    Admin="IssueCertificate",
+    Blobs="PutReplicas GetReplicas RenewReplicas",
 )
 OF_MEMBERS = {call for call in CALLS if call.startswith("Consensus/")} | calls(
     Scheduler="HandOffOutput", Admin="UpdateKeys", Blobs="PinReplicas DropReplicas SetUnreadable"
@@ -58,9 +61,9 @@ EXPECTED = {
     "operator": OPERATOR,
     "the cluster's token": OPERATOR,
     "attempt": SUBMITTER | OF_ATTEMPTS,
-    "new worker": calls(Admin="Join"),
+    "new worker": calls(Admin="IssueCertificate"),
     "worker": OF_NODES | calls(Admin="NodeInfo WatchMembers", Blobs="Get Stat Record"),
-    "member": set(CALLS) - OF_ATTEMPTS - calls(Admin="Join"),
+    "member": set(CALLS) - OF_ATTEMPTS - calls(Admin="IssueCertificate"),
 }
 
 REQUESTS = {

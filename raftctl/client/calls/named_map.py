@@ -66,9 +66,9 @@ class MapRegistry:
         self.resolve_after: Callable[[Submission], Submission] | None = None
         self.is_closed = False
 
-    async def list_tasks(self, request: pb.ListRequest) -> AsyncGenerator[Task, None]:
+    async def list_tasks(self, request: pb.ListTasksRequest) -> AsyncGenerator[Task, None]:
         """Yield the matching tasks."""
-        async for page in paginate(self.sender, lambda s: s.scheduler.List, request):
+        async for page in paginate(self.sender, lambda s: s.scheduler.ListTasks, request):
             for task in wire.decode_tasks(page):
                 yield task
 
@@ -76,7 +76,7 @@ class MapRegistry:
         """See `AsyncClient.futures`."""
         tasks: list[Task] = []
         newest_job = newest_marker = ""
-        async for task in self.list_tasks(pb.ListRequest(name=name, owner=owner)):
+        async for task in self.list_tasks(pb.ListTasksRequest(name=name, owner=owner)):
             marker = next((file for file in task.files if file.startswith(MAP_INPUT)), "")
             if (
                 marker and task.job_id and (task.name, task.owner) == (name, owner)
@@ -288,7 +288,7 @@ class NamedMap:
         """Read and apply the tasks' current state. Return the unfinished ids and the first page's log index."""
         unfinished, index = set(), 0
         with contextlib.suppress(errors.JobNotFound):  # all tasks were evicted, which `_finish` reports
-            async for task in self._maps.list_tasks(pb.ListRequest(job_id=self._job_id)):
+            async for task in self._maps.list_tasks(pb.ListTasksRequest(job_id=self._job_id)):
                 assert task.read is not None
                 index = index or task.read.applied_index
                 self._apply_update(task)

@@ -10,8 +10,8 @@ from raftctl.client.routing.channels import UnaryRpc
 from raftctl.client.routing.sender import Sender
 from raftd.pb import scheduler_pb2 as pb
 
-Request = TypeVar("Request", bound=pb.ListRequest | pb.ListJobsRequest)
-Page = TypeVar("Page", bound=pb.ListResponse | pb.ListJobsResponse)
+Request = TypeVar("Request", bound=pb.ListTasksRequest | pb.ListJobsRequest)
+Page = TypeVar("Page", bound=pb.ListTasksResponse | pb.ListJobsResponse)
 
 PAGE_SIZE = 500
 
@@ -28,4 +28,4 @@ async def paginate(
             return
         request.page_token = page.next_page_token
         if limit is not None:
-            limit -= len(page.tasks if isinstance(page, pb.ListResponse) else page.jobs)
+            limit -= len(page.tasks if isinstance(page, pb.ListTasksResponse) else page.jobs)

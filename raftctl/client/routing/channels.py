@@ -27,7 +27,7 @@ from raftd.security.tls import TlsConfig, diagnose_tls_error, open_channel
 Req = TypeVar("Req")
 Res = TypeVar("Res")
 UnaryRpc: TypeAlias = "Callable[[Stubs], aio.UnaryUnaryMultiCallable[Req, Res]]"
-"""Selects an RPC from a node's stubs, such as ``lambda s: s.scheduler.Get``."""
+"""Selects an RPC from a node's stubs, such as ``lambda s: s.scheduler.GetTask``."""
 StreamRpc: TypeAlias = "Callable[[Stubs], aio.UnaryStreamMultiCallable[Req, Res]]"
 
 # With fork support, gRPC restarts its threads in every forked child, such as a multiprocessing manager or pool, which

@@ -46,9 +46,9 @@ class InvitationMixin(MemberService):
         return pb.RevokeInvitationResponse(workers={worker.name: worker.running for worker in reply.workers})
 
     @rpc_handler
-    async def GetInvitations(
-        self, request: pb.GetInvitationsRequest, context: Context
-    ) -> pb.GetInvitationsResponse:
+    async def ListInvitations(
+        self, request: pb.ListInvitationsRequest, context: Context
+    ) -> pb.ListInvitationsResponse:
         """List the invitations that are valid or still have workers."""
         await self._member.forwarder.read_barrier(context)
         state, now_ms = self._member.state, self._member.cluster_clock.now_ms()
@@ -64,10 +64,12 @@ class InvitationMixin(MemberService):
         for node in state.nodes.values():
             if node.invitation and not node.is_locked_out:
                 rows[node.invitation].workers.append(node.name)
-        return pb.GetInvitationsResponse(invitations=rows.values())
+        return pb.ListInvitationsResponse(invitations=rows.values())
 
     @rpc_handler
-    async def Join(self, request: pb.JoinRequest, context: Context) -> pb.JoinResponse:
+    async def IssueCertificate(
+        self, request: pb.IssueCertificateRequest, context: Context
+    ) -> pb.IssueCertificateResponse:
         """Issue or renew a worker's certificate.
 
         This is the only credential that members issue to a worker. It never receives a token or key that would let it
@@ -100,7 +102,7 @@ class InvitationMixin(MemberService):
                     "the invitation has expired and admits no new workers",
                     hint="ask an operator for a new one: raftctl cluster invite NAME --role worker",
                 )
-        return pb.JoinResponse(
+        return pb.IssueCertificateResponse(
             certificate=self._member.signing_keys.sign_worker(request.public_key, principal.invitation),
             trusted=self._member.local.tls.trusted,
         )

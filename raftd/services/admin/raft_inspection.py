@@ -52,15 +52,16 @@ class RaftInspectionMixin(MemberService):
         )
 
     @rpc_handler
-    async def ReadLog(self, request: pb.ReadLogRequest, context: Context) -> pb.ReadLogResponse:
+    async def ReadRaftLog(self, request: pb.ReadRaftLogRequest, context: Context) -> pb.ReadRaftLogResponse:
         """Return the tail of the log."""
         entries = self._member.node.last_entries(min(request.entry_count, MAX_ENTRIES))
         status = self._member.node.status()
         describe = (lambda _: "") if request.only_terms else summarize_entry
-        return pb.ReadLogResponse(
+        return pb.ReadRaftLogResponse(
             node=self._member.local.name,
             entries=[
-                pb.LogRow(index=entry.index, term=entry.term, content=describe(entry)) for entry in entries
+                pb.RaftLogEntry(index=entry.index, term=entry.term, content=describe(entry))
+                for entry in entries
             ],
             commit_index=status.commit,
             last_index=status.last_index,

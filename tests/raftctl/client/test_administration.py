@@ -134,7 +134,7 @@ async def test_an_unknown_outcome_suggests_the_command_that_shows_the_change(
     assert caught.value.hint == hint
 
 
-@pytest.mark.parametrize(("rpc", "method"), [("GetSettings", "settings"), ("GetInvitations", "invitations")])
+@pytest.mark.parametrize(("rpc", "method"), [("GetSettings", "settings"), ("ListInvitations", "invitations")])
 @pytest.mark.cluster(1)
 async def test_a_read_is_retried_when_its_response_is_lost(
     cluster: ThreadedCluster, rpc: str, method: str

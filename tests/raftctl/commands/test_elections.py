@@ -100,9 +100,9 @@ def test_the_logs_of_all_nodes_are_side_by_side(shell: Shell, cluster: ThreadedC
     """n1 was cut off and has an entry that the others do not have. n3 lacks the last entry."""
     for name, terms, commit_index in (("n1", (1, 2, 2), 2), ("n2", (1, 2, 3, 3), 4), ("n3", (1, 2, 3), 2)):
         cluster.nodes[name].override_response(
-            "ReadLog",
+            "ReadRaftLog",
             entries=[
-                pb.LogRow(index=index, term=term, content="no-op" if term == 3 else "submit")
+                pb.RaftLogEntry(index=index, term=term, content="no-op" if term == 3 else "submit")
                 for index, term in enumerate(terms, 1)
             ][-3:],
             commit_index=commit_index,

@@ -183,7 +183,7 @@ def test_how_long_ago_something_was_does_not_depend_on_the_clock_of_this_machine
 ) -> None:
     shell("submit", "noop", "--array", "0-1")
     later_ms = cluster.tasks["t1"].submitted_at_ms + 120_000
-    for method in ("Get", "List"):
+    for method in ("GetTask", "ListTasks"):
         cluster.nodes["n1"].response_hooks[method] = lambda response: setattr(
             response.read, "wall_ms", later_ms
         )

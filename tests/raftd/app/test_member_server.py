@@ -63,7 +63,7 @@ async def test_a_single_node_runs_a_task_and_restarts_with_its_state(tmp_path: P
         task_id = answer.replies[0].accepted.task_id
 
         async def succeeded() -> bool:
-            got = await stub.Get(pb.GetRequest(task_id=task_id), timeout=20)
+            got = await stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=20)
             return got.task.state == pb.TASK_STATE_SUCCEEDED
 
         def has_succeeded() -> bool | Awaitable[bool]:
@@ -72,7 +72,7 @@ async def test_a_single_node_runs_a_task_and_restarts_with_its_state(tmp_path: P
         await eventually(has_succeeded, 30, "the task's end")
     async with running(config) as (server, stub):
         await eventually(lambda: server.member.node.is_leader, 30, "it leads again")
-        got = await stub.Get(pb.GetRequest(task_id=task_id), timeout=20)
+        got = await stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=20)
         assert got.task.task_id == task_id
 
 

@@ -100,7 +100,7 @@ async def run_task(stub: SchedulerStub, kind: str, *args: str) -> pb.Task:
 
     async def finished() -> bool:
         nonlocal found
-        found = (await stub.Get(pb.GetRequest(task_id=task_id), timeout=20)).task
+        found = (await stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=20)).task
         return found.finished_at_ms > 0
 
     await until(finished, f"the end of {kind}")
@@ -125,16 +125,16 @@ async def test_a_worker_runs_tasks_and_its_output_is_read_from_any_member(tmp_pa
         holder = answer.replies[0].accepted.task_id
 
         async def holds() -> bool:
-            task = (await stub.Get(pb.GetRequest(task_id=holder), timeout=20)).task
+            task = (await stub.GetTask(pb.GetTaskRequest(task_id=holder), timeout=20)).task
             return task.state == pb.TASK_STATE_RUNNING
 
         await until(holds, "one slot is busy")
-        first = (await stub.Get(pb.GetRequest(task_id=holder), timeout=20)).task.attempts[0].node
+        first = (await stub.GetTask(pb.GetTaskRequest(task_id=holder), timeout=20)).task.attempts[0].node
         task = await run_task(stub, "shell", "echo", "hello")
         assert {first, task.attempts[0].node} == {"n1", "w1"}
         assert await read_output(stub, task.task_id, 0) == b"hello\n"
         with pytest.raises(RpcFailed) as refused:
-            await call_worker(server, config, "Scheduler/Get", pb.GetRequest(task_id="t1"))
+            await call_worker(server, config, "Scheduler/GetTask", pb.GetTaskRequest(task_id="t1"))
         assert dict(refused.value.trailing)["raftd-leader"] == f"n1={member.listen}"
         async with channel_to(member.listen) as channel:
             node_info = AdminStub(channel).NodeInfo

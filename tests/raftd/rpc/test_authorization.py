@@ -43,7 +43,7 @@ async def test_a_request_that_is_held_back_until_after_uninvite_is_refused(tmp_p
         leader = await served.leader()
         async with channel_to(leader.address, await invite(leader, role="operator")) as channel:
             call: Any = channel.stream_unary("/raftd.v2.Admin/TakeSnapshot")()
-            await SchedulerStub(channel).List(pb.ListRequest())  # so the call above has begun
+            await SchedulerStub(channel).ListTasks(pb.ListTasksRequest())  # so the call above has begun
             await revoke_invitation(leader)
             await call.write(b"")
             await call.done_writing()
@@ -82,7 +82,7 @@ async def test_a_follower_that_has_missed_the_withdrawal_changes_nothing(tmp_pat
             assert await error_code(stub.Cancel(pb.CancelRequest(ids=["t1"]))) == "unauthenticated"
             assert follower.member.state.invitations
             served.cluster.wire.heal()
-            assert await error_code(stub.Get(pb.GetRequest(task_id="t1"))) == "unauthenticated"
+            assert await error_code(stub.GetTask(pb.GetTaskRequest(task_id="t1"))) == "unauthenticated"
             assert await error_code(stream.read()) == "unauthenticated", "an idle stream ends, too"
             assert await error_code(read_all(watch)) == "unauthenticated"
         assert len(leader.member.state.tasks) == 1

@@ -187,9 +187,9 @@ class FakeScheduler(empty_servicer("Scheduler", SchedulerServicer)):  # type: ig
         yield pb.WatchResponse(next_index=2)
 
     @rpc_handler
-    async def Get(self, request: pb.GetRequest, context: Context) -> pb.GetResponse:
+    async def GetTask(self, request: pb.GetTaskRequest, context: Context) -> pb.GetTaskResponse:
         await self._forwarder.read_barrier(context)
-        return pb.GetResponse(read=pb.ReadInfo(served_by=self._name))
+        return pb.GetTaskResponse(read=pb.ReadInfo(served_by=self._name))
 
 
 FakeAdmin = empty_servicer("Admin", AdminServicer)

@@ -105,7 +105,7 @@ def test_requests_that_read_many_records_do_not_share_an_entry(
             reply.accepted.task_id or f"t{reply.accepted.first_task_id}"
             for reply in call(cluster, method, request).replies
         ]
-        return [call(cluster, "Get", pb.GetRequest(task_id=one)).task.changed_index for one in ids]
+        return [call(cluster, "GetTask", pb.GetTaskRequest(task_id=one)).task.changed_index for one in ids]
 
     monkeypatch.setattr(submissions, "MAX_TASKS", 5)
     array = pb.Submission(kind="noop", delay_ms=10**9, array=pb.Array(last_index=2))
@@ -149,7 +149,7 @@ def test_commands_on_a_retried_large_array_are_spread_over_entries() -> None:
             ("Cancel", pb.CancelRequest(ids=["j1"])),
         ):
             assert call(cluster, method, request).replies[0].count == 6
-            tasks = call(cluster, "List", pb.ListRequest()).tasks
+            tasks = call(cluster, "ListTasks", pb.ListTasksRequest()).tasks
             assert list(Counter(task.changed_index for task in tasks).values()) == [2, 2, 2]
-        tasks = call(cluster, "List", pb.ListRequest()).tasks
+        tasks = call(cluster, "ListTasks", pb.ListTasksRequest()).tasks
         assert {(task.priority, task.state) for task in tasks} == {(3, pb.TASK_STATE_CANCELLED)}

@@ -245,7 +245,7 @@ async def test_a_read_that_waits_for_a_frozen_leader_continues_with_the_next_one
     async with serving(n2), channel_to(n2.address) as channel:
         n2.node.follow(1)
         n2.scheduler.hold.clear()
-        call = asyncio.ensure_future(SchedulerStub(channel).Get(pb.GetRequest(), timeout=30))
+        call = asyncio.ensure_future(SchedulerStub(channel).GetTask(pb.GetTaskRequest(), timeout=30))
         await eventually(lambda: n2.scheduler.remaining_s, 10, "it asks the leader")
         n2.scheduler.remaining_s = 0.0
         n2.node.follow(3)
@@ -264,7 +264,7 @@ async def test_a_read_that_is_not_confirmed_is_tried_again(tmp_path: Path, error
     async with serving(n1, n2), channel_to(n2.address) as channel:
         lead(n1, n2)
         n2.scheduler.fail = fail_once(error)
-        assert (await SchedulerStub(channel).Get(pb.GetRequest(), timeout=30)).read.served_by == "n2"
+        assert (await SchedulerStub(channel).GetTask(pb.GetTaskRequest(), timeout=30)).read.served_by == "n2"
         assert n1.scheduler.answered == 0, "it is never forwarded"
 
 
@@ -275,5 +275,5 @@ async def test_a_read_without_a_leader_fails_instead_of_returning_old_data(
     n2 = make_host(tmp_path, 2)
     async with serving(n2), channel_to(n2.address) as channel:
         n2.scheduler.fail = lambda: errors.NoLeader("nobody leads")
-        code, trailing = await rpc_failure(SchedulerStub(channel).Get(pb.GetRequest(), timeout=30))
+        code, trailing = await rpc_failure(SchedulerStub(channel).GetTask(pb.GetTaskRequest(), timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")

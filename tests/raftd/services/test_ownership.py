@@ -237,7 +237,7 @@ async def test_each_owner_has_its_own_request_ids_and_programs(cluster: Threaded
             assert (end.request_id, end.inline) == (same["request_id"], name.encode())
         again = await submit(connect("bob"), owner="another login", **same)
         assert (again.accepted.task_id, again.accepted.duplicate) == ("t2", True)
-        task = (await connect("bob").Get(pb.GetRequest(task_id="t2"))).task
+        task = (await connect("bob").GetTask(pb.GetTaskRequest(task_id="t2"))).task
         assert (task.request_id, task.client) == (same["request_id"], "one")
         assert (await submit(connect("bob"), request_id="anna\x1f" + "y")).accepted.task_id == "t3"
         assert (await submit(connect("anna"), request_id="y")).accepted.task_id == "t4"
@@ -246,11 +246,11 @@ async def test_each_owner_has_its_own_request_ids_and_programs(cluster: Threaded
 async def all_read_responses(stub: Any, last_index: int) -> list[Message]:
     """Return the responses of all RPCs that read tasks and jobs."""
     return [
-        await stub.List(pb.ListRequest()),
+        await stub.ListTasks(pb.ListTasksRequest()),
         await stub.ListJobs(pb.ListJobsRequest()),
         await stub.GetJob(pb.GetJobRequest(job_id="j1")),
         await stub.Status(pb.StatusRequest(recent_count=10)),
-        *[await stub.Get(pb.GetRequest(task_id=f"t{number}")) for number in range(1, 5)],
+        *[await stub.GetTask(pb.GetTaskRequest(task_id=f"t{number}")) for number in range(1, 5)],
         *[await stub.Explain(pb.ExplainRequest(task_id=f"t{number}")) for number in range(1, 5)],
         *await read_all(stub.ListAttempts(pb.ListAttemptsRequest())),
         *await read_all(stub.Watch(pb.WatchRequest(from_index=1, to_index=last_index))),
@@ -283,16 +283,16 @@ async def test_others_are_listed_without_their_data(cluster: ThreadedCluster) ->
         for who in ("bob", attempt_token(cluster, "t5")):
             answers = await all_read_responses(connect(who), cluster.index)
             assert [one for one in secrets if one[:12] in str(answers)] == []
-        *others, own = (await connect("bob").List(pb.ListRequest())).tasks
+        *others, own = (await connect("bob").ListTasks(pb.ListTasksRequest())).tasks
         assert [(one.owner, one.title, one.redacted) for one in (others[1], own)] == [
             ("anna", "noop [1]", True),
             ("bob", "noop", False),
         ]
-        assert [one.task_id for one in (await connect("bob").List(pb.ListRequest(owner="bob"))).tasks] == [
-            "t5"
-        ]
+        assert [
+            one.task_id for one in (await connect("bob").ListTasks(pb.ListTasksRequest(owner="bob"))).tasks
+        ] == ["t5"]
         for who, finds in (("vera", True), ("bob", False)):
-            assert bool((await connect(who).List(pb.ListRequest(search=SECRET[:4]))).tasks) == finds
+            assert bool((await connect(who).ListTasks(pb.ListTasksRequest(search=SECRET[:4]))).tasks) == finds
 
 
 CHECKED_FIELDS: dict[Any, int] = {

@@ -94,7 +94,7 @@ EXCLUDED_RPCS = {
     ),
     "Admin": (
         "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "TakeSnapshot", "Backup", "RotateKey",
-        "UpdateKeys", "Join", "Decommission",
+        "UpdateKeys", "IssueCertificate", "Decommission",
     ),
     "Blobs": ("Get", "GetReplicas", "Verify", "PinReplicas", "RenewReplicas", "DropReplicas", "SetUnreadable"),
 }  # fmt: skip

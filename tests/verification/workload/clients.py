@@ -24,7 +24,7 @@ from raftctl.client import wire
 from raftctl.client.routing.rpc_errors import from_rpc_error
 from raftctl.discovery.endpoints import Endpoints
 from raftd.errors import NotFound, RaftdError, Rejected, RequestIdConflict, Unavailable
-from raftd.pb.scheduler_pb2 import GetRequest
+from raftd.pb.scheduler_pb2 import GetTaskRequest
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.security.tls import TlsConfig, open_channel
 from tests.verification.workload.history import (
@@ -327,8 +327,8 @@ class Client:
             channel = self._channels[address] = open_channel(address, CHANNEL_OPTIONS, tls)
         metadata = (("authorization", f"Bearer {self._shared.endpoints.token}"),)
         try:
-            response = await SchedulerStub(channel).Get(
-                GetRequest(task_id=task_id), timeout=RPC_TIMEOUT_S, metadata=metadata
+            response = await SchedulerStub(channel).GetTask(
+                GetTaskRequest(task_id=task_id), timeout=RPC_TIMEOUT_S, metadata=metadata
             )
         except aio.AioRpcError as error:
             raise from_rpc_error(error, address) from error

@@ -295,7 +295,7 @@ def test_many_calls_share_few_submissions_and_one_watch(cluster: ThreadedCluster
     assert client.gather(futures, timeout=DEADLINE_S) == [2 * n for n in range(100)]
     assert len(cluster.batches) < 50, "calls that wait for the connection share a request"
     assert cluster.run_stream_count() == 1
-    assert cluster.rpc_count("Get") == 0, "nothing is polled"
+    assert cluster.rpc_count("GetTask") == 0, "nothing is polled"
 
 
 def test_max_in_flight_limits_the_calls_in_the_cluster(

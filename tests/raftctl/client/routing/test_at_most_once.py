@@ -67,15 +67,16 @@ REPEATED = {
     ),
     "StopInterpreters": "an executor that was shut down needs no interpreter again",
     "HandOffOutput": "output that arrives twice is stored once",
-    "Join": "a worker that joins again gets the same answer",
+    "IssueCertificate": "a worker that joins again gets the same answer",
     "RecordBackup": "a repetition only shows the event twice",
     "UpdateKeys": "a node never goes back to an earlier step",
 }
 """Mutating requests that are safe to retry, with the reason."""
 
 READS = (
-    "Get GetJob ListJobs List Status Explain GetDemand Watch Logs NodeInfo Members WatchMembers GetSettings "
-    "Stat GetReplicas GetInvitations WatchRaft ReadLog ListAttempts Backup WhoAmI Stack ResolveName"
+    "Get GetTask GetJob ListJobs List ListTasks Status "
+    "Explain GetDemand Watch Logs NodeInfo Members WatchMembers GetSettings "
+    "Stat GetReplicas ListInvitations WatchRaft ReadRaftLog ListAttempts Backup WhoAmI Stack ResolveName"
 )
 
 

@@ -63,14 +63,14 @@ async def test_a_slow_leader_gets_each_request_only_once(
 ) -> None:
     monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 60.0)
     monkeypatch.setattr(timeouts, "ELECTION_S", 60.0)
-    cluster.nodes["n1"].hangs.add("Get")
+    cluster.nodes["n1"].hangs.add("GetTask")
     async with make_client(cluster, timeout_s=60.0) as client:
         reading = asyncio.ensure_future(read(client))
         await eventually(lambda: cluster.rpc_count("WatchMembers"), 30, "another node is asked")
         new = cluster.start_node("n3")
         await client.admin.add_member("n3", new.store_id, new.address, learner=True)
         await eventually(lambda: len(client._router.nodes.addresses) == 3, 30, "its answer has arrived")
-        assert (cluster.rpc_count("Get"), cluster.rpc_count("WatchMembers")) == (1, 1)
+        assert (cluster.rpc_count("GetTask"), cluster.rpc_count("WatchMembers")) == (1, 1)
         reading.cancel()
 
 

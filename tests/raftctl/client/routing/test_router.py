@@ -311,7 +311,7 @@ async def test_a_final_error_is_raised_at_once(cluster: ThreadedCluster) -> None
         with pytest.raises(errors.TaskNotFound):
             await client.task("t99")
     assert sum(rpc_counts(cluster, "Submit").values()) == 1
-    assert sum(rpc_counts(cluster, "Get").values()) == 1
+    assert sum(rpc_counts(cluster, "GetTask").values()) == 1
 
 
 @pytest.mark.cluster(2)
@@ -426,7 +426,7 @@ async def test_lists_come_page_by_page(cluster: ThreadedCluster, monkeypatch: py
     async with make_client(cluster) as client:
         await client.submit_many([NOOP] * 25)
         assert [task.task_id async for task in client.tasks()] == [f"t{n}" for n in range(1, 26)]
-        assert sum(rpc_counts(cluster, "List").values()) == 3
+        assert sum(rpc_counts(cluster, "ListTasks").values()) == 3
         assert [task.task_id async for task in client.tasks(limit=12)] == [f"t{n}" for n in range(1, 13)]
 
 
@@ -442,7 +442,7 @@ async def test_tasks_are_listed_by_their_ids_in_one_call(
         await client.submit_many([NOOP] * 9)
         assert await listed("t7", "t2", "t7", "t99") == ["t2", "t7"]
         assert await listed() == []
-        assert sum(rpc_counts(cluster, "List").values()) == 1
+        assert sum(rpc_counts(cluster, "ListTasks").values()) == 1
         assert await listed("t9", "t1", "t5") == ["t1", "t5", "t9"]
 
 

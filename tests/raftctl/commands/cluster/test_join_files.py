@@ -125,7 +125,7 @@ def test_an_address_needs_the_name_of_its_cluster_or_a_join_file(
         assert run([*words, "task", "list"]) == ExitCode.OK
     monkeypatch.setenv("RAFTCTL_CLUSTER", "lab")
     assert run([*only, "task", "list"]) == ExitCode.OK
-    assert [node.calls["List"] for node in cluster.nodes.values()] == [0, 4, 0]
+    assert [node.calls["ListTasks"] for node in cluster.nodes.values()] == [0, 4, 0]
 
 
 def test_in_a_task_the_address_of_its_node_is_used(

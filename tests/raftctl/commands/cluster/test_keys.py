@@ -233,7 +233,7 @@ def test_the_old_key_gets_no_certificate_of_the_new_one(
         else CertificateSubject(derive_store_id(public), None, invitation)
     )
     other = cluster.invite("other", "worker").token
-    request = admin_pb2.JoinRequest(public_key=public, token=other).SerializeToString()
+    request = admin_pb2.IssueCertificateRequest(public_key=public, token=other).SerializeToString()
     with pytest.raises(RpcFailed, match="requires its invitation token"):
         cluster.run(caller.unary(remote(cluster), JOIN, request, 20, caller=claimed.to_header()))
     cluster.run(caller.close())

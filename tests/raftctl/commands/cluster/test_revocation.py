@@ -38,9 +38,13 @@ def _fast_revalidation(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def call_as_worker(cluster: ThreadedCluster, worker: LocalNode, renewed: bytes = b"", at: str = "n1") -> str:
-    """Send an RPC as a worker (``Join`` if it has a key to renew). Return the error, or "" on success."""
+    """Send an RPC as a worker (``IssueCertificate`` if it has a key to renew). Return the error, or "" on success."""
     caller, node = PeerClient(worker, FaultTable(worker.name, None)), cluster.nodes[at]
-    request = admin_pb2.JoinRequest(public_key=public_key(renewed)).SerializeToString() if renewed else b""
+    request = (
+        admin_pb2.IssueCertificateRequest(public_key=public_key(renewed)).SerializeToString()
+        if renewed
+        else b""
+    )
     try:
         cluster.run(
             caller.unary(RemoteNode(at, 0, node.address), JOIN if renewed else NODE_INFO, request, 20)

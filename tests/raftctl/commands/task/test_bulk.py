@@ -53,7 +53,7 @@ def test_result(
     ran = shell("result", "j1")
     assert (ran.code, ran.out) == (5 if failed else 0, "".join(succeeded))
     assert ("t1 and 1 other task have no result" in ran.err) == bool(failed)
-    assert cluster.rpc_count("Get") == 0
+    assert cluster.rpc_count("GetTask") == 0
     assert [
         one["task_id"] for one in shell("result", "j1", "-o", "json").value if not one["result"]
     ] == failed

@@ -117,7 +117,7 @@ def test_last_is_what_this_terminal_has_submitted(shell: Shell, cluster: Threade
     cluster.submit(owner=current_user())
     assert shell("task", "info", "last", "-q").out == "t3\nt4\n"
     assert shell("job", "info", "last", "-q").out == "j1\n"
-    cluster.nodes["n1"].response_hooks["Get"] = lambda got: setattr(
+    cluster.nodes["n1"].response_hooks["GetTask"] = lambda got: setattr(
         got.task, "request_id", "of a new cluster"
     )
     assert shell("task", "info", "last", "-q").out == "t5\n", "the last task of this user"

@@ -37,7 +37,7 @@ async def test_a_token_is_valid_until_it_is_withdrawn(tmp_path: Path) -> None:
         another = InvitationToken.make_secret("viewer", "anna")
         for forged in (another, token.replace("viewer", "operator"), token.replace("anna", "ben")):
             assert await token_error(leader, forged) == "unauthenticated"
-        listed = await leader.admin.GetInvitations(pb.GetInvitationsRequest())
+        listed = await leader.admin.ListInvitations(pb.ListInvitationsRequest())
         assert [(one.name, one.role) for one in listed.invitations] == [("anna", "viewer")]
         await leader.admin.RevokeInvitation(pb.RevokeInvitationRequest(name="anna"))
         await invite(leader)
@@ -74,8 +74,8 @@ async def test_a_worker_gets_a_certificate_for_the_store_of_its_key_until_that_i
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
         async with channel_to(leader.address, await invite(leader, "w", "worker")) as channel:
-            join = AdminStub(channel).Join
-            answer = await join(pb.JoinRequest(public_key=public))
+            join = AdminStub(channel).IssueCertificate
+            answer = await join(pb.IssueCertificateRequest(public_key=public))
             assert store_name(derive_store_id(public)) in str(
                 load_pem_x509_certificate(answer.certificate).subject
             )
@@ -85,4 +85,4 @@ async def test_a_worker_gets_a_certificate_for_the_store_of_its_key_until_that_i
                 (b"x", "invalid public key"),
             ):
                 with pytest.raises(grpc.aio.AioRpcError, match=reason):
-                    await join(pb.JoinRequest(public_key=key))
+                    await join(pb.IssueCertificateRequest(public_key=key))

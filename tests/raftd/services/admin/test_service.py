@@ -123,12 +123,12 @@ async def test_raft_events_are_sent_at_once_and_when_they_happen(tmp_path: Path)
 async def test_the_end_of_the_log_is_described(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         admin = (await served.leader()).admin
-        log = await admin.ReadLog(pb.ReadLogRequest(entry_count=10))
+        log = await admin.ReadRaftLog(pb.ReadRaftLogRequest(entry_count=10))
         rows = [(entry.index, entry.term, entry.content) for entry in log.entries]
         assert rows[:2] == [(1, 1, "initial members"), (2, 2, "no-op")]
         assert (log.node, log.last_index) == ("n1", rows[-1][0])
         assert log.commit_index >= 2
-        terms = await admin.ReadLog(pb.ReadLogRequest(entry_count=1, only_terms=True))
+        terms = await admin.ReadRaftLog(pb.ReadRaftLogRequest(entry_count=1, only_terms=True))
         assert [(entry.term, entry.content) for entry in terms.entries] == [(2, "")]
 
 

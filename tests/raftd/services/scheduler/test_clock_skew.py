@@ -37,7 +37,7 @@ async def test_the_wall_clock_of_a_leader_affects_no_decision(tmp_path: Path, er
         other, executor = await ready(served)
         (reply,) = await submit(other, make_task("after", request_age_ms=0))
         assert reply.accepted.task_id, reply
-        answer = await other.stub.List(pb.ListRequest(), timeout=30)
+        answer = await other.stub.ListTasks(pb.ListTasksRequest(), timeout=30)
         states = {task.request_id: task.state for task in answer.tasks}
         assert states["before"] == states["wrong"] == pb.TASK_STATE_PENDING
         for task in answer.tasks:

@@ -32,11 +32,11 @@ async def test_a_follower_answers_linearizable_reads_itself(tmp_path: Path) -> N
         for number in range(40):
             (reply,) = await submit(leader, make_task(f"r{number}"))
             # Read at once, when the follower has most likely not applied the task yet.
-            got = await follower.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id), timeout=30)
+            got = await follower.stub.GetTask(pb.GetTaskRequest(task_id=reply.accepted.task_id), timeout=30)
             assert (got.read.served_by, got.read.stale) == (me, False)
         (reply,) = await submit(leader, make_array("a", 3))
         job = await follower.stub.GetJob(pb.GetJobRequest(job_id=reply.accepted.job_id), timeout=30)
-        page = await follower.stub.List(pb.ListRequest(job_id=reply.accepted.job_id), timeout=30)
+        page = await follower.stub.ListTasks(pb.ListTasksRequest(job_id=reply.accepted.job_id), timeout=30)
         assert (job.read.served_by, page.read.served_by, len(page.tasks)) == (me, me, 3)
         assert job.job.title.split()[0] == page.tasks[0].kind
         logs = follower.stub.Logs(logs_request("t999"), timeout=30)
@@ -53,11 +53,13 @@ async def test_a_follower_that_lacks_entries_delays_its_answer(tmp_path: Path) -
         wire.cut.add((leader.member.store_id, follower.member.store_id))
         (reply,) = await submit(leader, make_task("a"))
         read = asyncio.ensure_future(
-            follower.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id), timeout=30)
+            follower.stub.GetTask(pb.GetTaskRequest(task_id=reply.accepted.task_id), timeout=30)
         )
         logs = follower.stub.Logs(logs_request(reply.accepted.task_id), timeout=30)
         logs_read = asyncio.ensure_future(read_error_code(logs))
-        stale = follower.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id, options=STALE), timeout=30)
+        stale = follower.stub.GetTask(
+            pb.GetTaskRequest(task_id=reply.accepted.task_id, options=STALE), timeout=30
+        )
         assert (await rpc_failure(stale))[1]["raftd-error"] == "task_not_found"
         wire.heal()
         got = await read
@@ -77,18 +79,20 @@ async def test_a_follower_without_a_leader_answers_only_stale_reads(
         (reply,) = await submit(leader, make_task("a"))
         asked = reply.accepted.task_id
         follower = await served.follower()
-        await follower.stub.Get(pb.GetRequest(task_id=asked), timeout=30)
+        await follower.stub.GetTask(pb.GetTaskRequest(task_id=asked), timeout=30)
         me, other = follower.member.name, leader.member.name
         blocked_links = [(me, other), (other, me)] if both_ways else [(other, me)]
         monkeypatch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.2)
         follower.faults.change(blocked_links, [], heal=False)
-        code, trailing = await rpc_failure(follower.stub.Get(pb.GetRequest(task_id=asked), timeout=30))
+        code, trailing = await rpc_failure(
+            follower.stub.GetTask(pb.GetTaskRequest(task_id=asked), timeout=30)
+        )
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "peer_unreachable")
-        stale = await follower.stub.Get(pb.GetRequest(task_id=asked, options=STALE), timeout=30)
+        stale = await follower.stub.GetTask(pb.GetTaskRequest(task_id=asked, options=STALE), timeout=30)
         assert stale.read.stale
         follower.faults.change([], [], heal=True)
         monkeypatch.undo()
-        await follower.stub.Get(pb.GetRequest(task_id=asked), timeout=30)
+        await follower.stub.GetTask(pb.GetTaskRequest(task_id=asked), timeout=30)
 
 
 async def test_reads_continue_after_a_change_of_leader(tmp_path: Path) -> None:
@@ -100,9 +104,11 @@ async def test_reads_continue_after_a_change_of_leader(tmp_path: Path) -> None:
         served.cluster.wire.isolate(old.member.store_id)
         new = await served.cluster.leader(exclude=old.member.store_id)
         third = next(one for one in served.served.values() if one is not old and one.member is not new)
-        got = await third.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id), timeout=30)
+        got = await third.stub.GetTask(pb.GetTaskRequest(task_id=reply.accepted.task_id), timeout=30)
         assert got.read.served_by == third.member.name
         await eventually(lambda: not old.member.node.is_leader, 10, "it steps down")
-        code, _ = await rpc_failure(old.stub.Get(pb.GetRequest(task_id=reply.accepted.task_id), timeout=0.5))
+        code, _ = await rpc_failure(
+            old.stub.GetTask(pb.GetTaskRequest(task_id=reply.accepted.task_id), timeout=0.5)
+        )
         assert code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
         assert follower.member in served.cluster.members

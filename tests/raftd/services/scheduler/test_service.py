@@ -120,7 +120,9 @@ async def test_a_task_without_a_record_is_said_to_be_pending(tmp_path: Path) -> 
         leader, executor = await ready(served)
         [reply] = await submit(leader, make_array("large", 10_005))
         assert reply.accepted.task_count == 10_005
-        code, trailing = await rpc_failure(leader.stub.Get(pb.GetRequest(task_id="t10005"), timeout=30))
+        code, trailing = await rpc_failure(
+            leader.stub.GetTask(pb.GetTaskRequest(task_id="t10005"), timeout=30)
+        )
         assert (code, trailing["raftd-hint"]) == (Code.NOT_FOUND, "raftctl job info j1")
         await executor.detach()
 
@@ -310,7 +312,7 @@ async def test_a_follower_changes_priorities_and_answers_each_id(tmp_path: Path)
         assert [reply.id for reply in answer.replies] == list(request.ids)
         assert [reply.count for reply in answer.replies] == [3, 0, 1, 0]
         assert [reply.error.code for reply in answer.replies] == ["", "rejected", "", "task_not_found"]
-        page = await leader.stub.List(pb.ListRequest(), timeout=30)
+        page = await leader.stub.ListTasks(pb.ListTasksRequest(), timeout=30)
         assert [task.priority for task in page.tasks] == [-3, 0, -3, -3, -3]
 
 
@@ -326,7 +328,9 @@ async def test_pages_stay_in_order_while_the_record_changes(tmp_path: Path) -> N
         seen: list[str] = []
         token = ""
         while True:
-            page = await follower.stub.List(pb.ListRequest(page_size=3, page_token=token), timeout=30)
+            page = await follower.stub.ListTasks(
+                pb.ListTasksRequest(page_size=3, page_token=token), timeout=30
+            )
             seen += [task.task_id for task in page.tasks]
             token = page.next_page_token
             if not token:
@@ -340,19 +344,19 @@ async def test_pages_stay_in_order_while_the_record_changes(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     "request_",
     [
-        pb.ListRequest(page_token="?"),
-        pb.ListRequest(page_token="t" + "9" * 19),
-        pb.ListRequest(job_id="t1"),
-        pb.ListRequest(name_pattern="*" * 1001),
-        pb.ListRequest(states=[99]),  # type: ignore[list-item]  # of a newer version
-        pb.ListRequest(states=[0]),  # type: ignore[list-item]  # by its number
+        pb.ListTasksRequest(page_token="?"),
+        pb.ListTasksRequest(page_token="t" + "9" * 19),
+        pb.ListTasksRequest(job_id="t1"),
+        pb.ListTasksRequest(name_pattern="*" * 1001),
+        pb.ListTasksRequest(states=[99]),  # type: ignore[list-item]  # of a newer version
+        pb.ListTasksRequest(states=[0]),  # type: ignore[list-item]  # by its number
     ],
     ids=["token", "huge token", "job", "long pattern", "newer state", "no state"],
 )
-async def test_an_invalid_page_request_is_refused(tmp_path: Path, request_: pb.ListRequest) -> None:
+async def test_an_invalid_page_request_is_refused(tmp_path: Path, request_: pb.ListTasksRequest) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
-        code, trailing = await rpc_failure(leader.stub.List(request_, timeout=30))
+        code, trailing = await rpc_failure(leader.stub.ListTasks(request_, timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_request")
 
 
@@ -361,10 +365,10 @@ async def test_a_page_is_never_larger_than_the_maximum(tmp_path: Path) -> None:
         leader, executor = await ready(served)
         await executor.detach()
         await submit(leader, make_array("a", service.MAX_PAGE + 5))
-        page = await leader.stub.List(pb.ListRequest(page_size=(1 << 32) - 1), timeout=30)
+        page = await leader.stub.ListTasks(pb.ListTasksRequest(page_size=(1 << 32) - 1), timeout=30)
         assert len(page.tasks) == service.MAX_PAGE
         assert page.next_page_token == f"t{service.MAX_PAGE}"
-        page = await leader.stub.List(pb.ListRequest(page_token="t" + "9" * 18), timeout=30)
+        page = await leader.stub.ListTasks(pb.ListTasksRequest(page_token="t" + "9" * 18), timeout=30)
         assert (list(page.tasks), page.next_page_token) == ([], "")
 
 
