@@ -285,7 +285,7 @@ class Accepted(Record):
         job_id: empty for a single task.
         task_ids: the job's tasks, ordered by index or position.
         duplicate: whether the request id was already accepted. If so, the ids are those of the original submission.
-        note: a warning if the job exceeds ``tasks_kept``; otherwise empty.
+        note: a warning if the job exceeds ``max_finished_tasks``; otherwise empty.
     """
 
     request_id: str

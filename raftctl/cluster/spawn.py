@@ -78,7 +78,7 @@ def build_run_args(directory: ClusterDirectory, record: ClusterRecord, node: Nod
         f"--name={node.name}",
         f"--listen={node.address}",
         f"--advertise={node.address}",
-        "--one-machine",
+        "--single-host",
         f"--slots={record.slot_count(node)}",
         *build_common_args(options),
     ]

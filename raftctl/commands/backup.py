@@ -70,7 +70,7 @@ async def backup(
         **dump_fields(
             report,
             manifest="",
-            one_machine="",
+            single_host="",
             blob_count="blobs",
             missing_count="missing_blobs",
         ),

@@ -68,7 +68,7 @@ def open_member(config: NodeConfig, join_file: JoinFile, runner: asyncio.Runner)
         cluster_id=cluster_id,
         store_id=join_file.store_id if is_initial else None,
         segment_bytes=config.segment_bytes,
-        kept_entries=config.kept_entries,
+        snapshot_catchup_entries=config.snapshot_catchup_entries,
         kept_bytes=config.snapshot_log_bytes,
     )
     if (torn := directory.recovered.torn_tail) is not None:

@@ -166,7 +166,7 @@ class MemberServer:
             snapshots=SnapshotManager(
                 self._directory.snapshots, sender, member.applier, member.node.loop, config
             ),
-            backups=BackupCreator(lambda: member.state, refresh, member.blobs.open_group, config.one_machine),
+            backups=BackupCreator(lambda: member.state, refresh, member.blobs.open_group, config.single_host),
             raft_events=self._raft_events,
             change_feed=ChangeFeed(),
             awaited=TaskNotifier(member.applier),

@@ -80,7 +80,7 @@ def serve(config: NodeConfig, join_file: JoinFile) -> int:
     _configure_logging(config)
     config = _with_default_labels(config, is_worker=join_file.role == WORKER)
     raise_limit()
-    if config.one_machine:
+    if config.single_host:
         exclude_suspend()
     # Use a single event loop throughout. gRPC may still hold events for a closed loop, and would log them as errors in
     # the next one.

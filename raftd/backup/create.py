@@ -45,7 +45,7 @@ class BackupCreator:
     Args:
         state: returns the applied state.
         read_barrier: waits until all currently committed entries are applied. Raises ``RaftdError``.
-        one_machine: whether this is a local cluster.
+        single_host: whether this is a local cluster.
     """
 
     def __init__(
@@ -53,12 +53,12 @@ class BackupCreator:
         state: Callable[[], State],
         read_barrier: Callable[[], Awaitable[object]],
         open_group: OpenGroup,
-        one_machine: bool,
+        single_host: bool,
     ) -> None:
         self._state = state
         self._read_barrier = read_barrier
         self._open_group = open_group
-        self._one_machine = one_machine
+        self._one_machine = single_host
 
     async def create(
         self, *, allow_missing: bool = False, without_results: bool = False
@@ -107,7 +107,7 @@ class BackupCreator:
                 yield backup_archive.encode_member(f"{backup_archive.STATE}/{part_index:08}", part)
                 part_index += 1
         if self._one_machine:
-            yield backup_archive.encode_member(backup_archive.ONE_MACHINE, b"")
+            yield backup_archive.encode_member(backup_archive.SINGLE_HOST, b"")
         missing: list[str] = []
         async with aclosing(self._encode_blobs(frozen, missing)) as blobs:
             async for chunk in blobs:

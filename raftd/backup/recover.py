@@ -389,7 +389,7 @@ class _OfflineBlobs:
 
 async def _write_backup(state: State, blobs: _OfflineBlobs, into: Path | None) -> BackupReport | None:
     """Write the backup and return its summary. A dry run still reads everything, to detect missing blobs."""
-    creator = BackupCreator(lambda: state, _noop_barrier, blobs.open_group, one_machine=False)
+    creator = BackupCreator(lambda: state, _noop_barrier, blobs.open_group, single_host=False)
     async with aclosing(creator.create(allow_missing=True)) as chunks:
         if into is None:
             async for _ in chunks:

@@ -123,7 +123,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
         int,
         Meta(ge=0, le=1 << 40, description="Certificate lifetime; 0: a year for members, a day for workers."),
     ] = 0
-    one_machine: Annotated[
+    single_host: Annotated[
         bool, Meta(description="All nodes share this machine, so leases ignore system suspend.")
     ] = False
     partitions_file: Annotated[
@@ -152,7 +152,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
         int,
         Meta(ge=4 * _KIB, le=1 << 40, description="Take a snapshot after this many bytes of log entries."),
     ] = 64 * _MIB
-    kept_entries: Annotated[
+    snapshot_catchup_entries: Annotated[
         int, Meta(ge=0, le=1 << 40, description="Entries kept after compaction, for slow followers.")
     ] = 5_000
     comparison_s: Annotated[

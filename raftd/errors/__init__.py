@@ -185,7 +185,7 @@ class NotFound(RaftdError):
     exit_code = ExitCode.NOT_FOUND
 
 
-EVICTED = "purged, or evicted by the setting tasks_kept, tasks_kept_ms or max_queue_memory_bytes"
+EVICTED = "purged, or evicted by the setting max_finished_tasks, task_retention_ms or max_queue_memory_bytes"
 """Explains in error messages why a finished task may be missing. The cluster does not record the actual cause."""
 
 

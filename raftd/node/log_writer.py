@@ -94,12 +94,12 @@ class LogWriter:
                 return self._now_ms() - start_ms
         return math.inf
 
-    def compact(self, snapshot_index: int, kept_entries: int, kept_bytes: int) -> None:
+    def compact(self, snapshot_index: int, snapshot_catchup_entries: int, kept_bytes: int) -> None:
         """Compact the log up to index ``snapshot_index``, keeping a tail of recent entries.
 
         Entries are dropped from memory immediately, and from disk asynchronously.
         """
-        index = self._view.compaction_index(snapshot_index, kept_entries, kept_bytes)
+        index = self._view.compaction_index(snapshot_index, snapshot_catchup_entries, kept_bytes)
         if index >= self._view.first_index:
             self._view.compact(index)
             self._storage.compact(index)

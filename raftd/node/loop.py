@@ -203,10 +203,10 @@ class RaftLoop:
         """Terminate the process with a fatal error."""
         self._on_fatal(error)
 
-    def snapshot_taken(self, snapshot: raft.Snapshot, kept_entries: int, kept_bytes: int) -> None:
+    def snapshot_taken(self, snapshot: raft.Snapshot, snapshot_catchup_entries: int, kept_bytes: int) -> None:
         """See ``raftd.node.snapshots.SnapshotHost``."""
         self.raw.snapshot_taken(snapshot)
-        self._log_writer.compact(snapshot.index, kept_entries, kept_bytes)
+        self._log_writer.compact(snapshot.index, snapshot_catchup_entries, kept_bytes)
         self.wake()
 
     # --- the loop -----------------------------------------------------------------------------------------------

@@ -94,11 +94,11 @@ class SnapshotHost(Protocol):
     def halt(self, error: BaseException) -> None:
         """Terminate the process with a fatal error."""
 
-    def snapshot_taken(self, snapshot: Snapshot, kept_entries: int, kept_bytes: int) -> None:
+    def snapshot_taken(self, snapshot: Snapshot, snapshot_catchup_entries: int, kept_bytes: int) -> None:
         """Register a new snapshot and compact the log entries that it covers.
 
         Args:
-            kept_entries: the most trailing entries to keep for slightly lagging followers.
+            snapshot_catchup_entries: the most trailing entries to keep for slightly lagging followers.
             kept_bytes: the size limit for those entries.
         """
 
@@ -229,7 +229,9 @@ class SnapshotManager:
                     return newest
             raise
         log.info("saved snapshot at index %d (%d bytes)", snapshot.index, snapshot.size_bytes)
-        self._host.snapshot_taken(snapshot, self._config.kept_entries, self._config.snapshot_log_bytes)
+        self._host.snapshot_taken(
+            snapshot, self._config.snapshot_catchup_entries, self._config.snapshot_log_bytes
+        )
         return snapshot
 
     def _on_saved(self, task: asyncio.Task[Snapshot]) -> None:

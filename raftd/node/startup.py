@@ -55,7 +55,9 @@ def _load_log(directory: DataDirectory, config: NodeConfig) -> LogStore:
     recovered, snapshot = directory.recovered, directory.snapshots.newest
     view = LogStore(recovered.entries, base_index=recovered.base_index, base_term=recovered.base_term)
     if snapshot is not None:
-        end = view.compaction_index(snapshot.index, config.kept_entries, config.snapshot_log_bytes)
+        end = view.compaction_index(
+            snapshot.index, config.snapshot_catchup_entries, config.snapshot_log_bytes
+        )
         if end >= view.first_index:
             view.compact(end)
     return view

@@ -1228,7 +1228,7 @@ class Accepted(_message.Message):
     duplicate: _builtins.bool
     """the request id was already known: this is the original reply, and nothing was submitted"""
     note: _builtins.str
-    """a warning: the job exceeds tasks_kept"""
+    """a warning: the job exceeds max_finished_tasks"""
     def __init__(
         self,
         *,

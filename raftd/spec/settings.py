@@ -21,19 +21,19 @@ class Settings(SparseRecord):
         max_payload_bytes: maximum task payload size.
         max_args_bytes: maximum task spec size, excluding the payload: arguments, environment, name and so on.
         max_queue: maximum pending tasks. Submissions that would exceed it are rejected.
-        max_array: maximum materialized unfinished tasks per array. The rest are created as earlier ones finish.
+        array_window: maximum materialized unfinished tasks per array. The rest are created as earlier ones finish.
         max_inline_result_bytes: maximum size of a result inlined in the task record. Larger results are blobs.
         request_retention_ms: the deduplication window for request ids. Older ids are rejected if the client reports
             their age.
-        tasks_kept: finished tasks retained per owner.
-        tasks_kept_ms: how long a finished task is retained after its job and the job's retries have finished.
-        max_attempts_kept: attempts retained per task.
+        max_finished_tasks: finished tasks retained per owner.
+        task_retention_ms: how long a finished task is retained after its job and the job's retries have finished.
+        max_attempt_history: attempts retained per task.
         crash_limit: a task fails after this many process or node crashes.
         lease_ms: how long an executor may run attempts without a renewal from the leader.
         ageing_ms: the waiting time that raises a task's effective priority by one; 0 disables ageing.
         placement: the strategy for choosing among feasible nodes.
         max_dependencies: maximum dependencies per task.
-        max_graph: maximum tasks per graph.
+        max_graph_tasks: maximum tasks per graph.
         prefetch_depth: maximum prefetched attempts per slot; 0 disables prefetching.
         blob_retention_ms: how long an unreferenced blob is retained.
         client_timeout_ms: how long a client may be unreachable before the tasks tied to it are cancelled.
@@ -47,18 +47,18 @@ class Settings(SparseRecord):
     max_payload_bytes: int = 256 * 1024
     max_args_bytes: int = 64 * 1024
     max_queue: int = 1_000_000
-    max_array: int = 10_000
+    array_window: int = 10_000
     max_inline_result_bytes: int = 4_096
     request_retention_ms: int = 3_600_000
-    tasks_kept: int = 100_000
-    tasks_kept_ms: int = 7 * 24 * 3_600_000
-    max_attempts_kept: int = 20
+    max_finished_tasks: int = 100_000
+    task_retention_ms: int = 7 * 24 * 3_600_000
+    max_attempt_history: int = 20
     crash_limit: int = 5
     lease_ms: int = 6_000
     ageing_ms: int = 300_000
     placement: Placement = Placement.SPREAD
     max_dependencies: int = 1_000
-    max_graph: int = 10_000
+    max_graph_tasks: int = 10_000
     prefetch_depth: int = 256
     blob_retention_ms: int = 600_000
     client_timeout_ms: int = 60_000

@@ -266,7 +266,7 @@ class DataDirectory(OpenDirectory):
         store_id: int | None = None,
         fs: FileSystem | None = None,
         segment_bytes: int = DEFAULT_SEGMENT_BYTES,
-        kept_entries: int | None = None,
+        snapshot_catchup_entries: int | None = None,
         kept_bytes: int = sys.maxsize,
     ) -> DataDirectory:
         """Lock the directory, replay its log and increment its incarnation.
@@ -275,7 +275,7 @@ class DataDirectory(OpenDirectory):
             name, cluster_id, store_id: the expected identity; None matches any value.
             fs: defaults to the real file system.
             segment_bytes: the size of new segments.
-            kept_entries: how many entries covered by the snapshot to retain; None disables compaction at startup.
+            snapshot_catchup_entries: how many entries covered by the snapshot to retain; None disables compaction at startup.
             kept_bytes: the maximum total size of those entries.
 
         Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``StoreTombstoned``, ``CopiedDirectory``,
@@ -304,8 +304,8 @@ class DataDirectory(OpenDirectory):
                 cleanup.callback(log.close)
                 recovered = _reconcile(f"{path}/{LOG_DIRECTORY}", log, recovered, snapshots)
                 directory = cls(fs, path, lock, identity, saved.number, log, recovered, snapshots)
-                if kept_entries is not None:
-                    directory._compact(kept_entries, kept_bytes)
+                if snapshot_catchup_entries is not None:
+                    directory._compact(snapshot_catchup_entries, kept_bytes)
                 log.allocate_mark()
                 # The start must be durable before the node votes or acknowledges anything.
                 directory.starts.record_start(directory.start_id)
@@ -314,12 +314,12 @@ class DataDirectory(OpenDirectory):
                 cleanup.pop_all()
         return directory
 
-    def _compact(self, kept_entries: int, kept_bytes: int) -> None:
+    def _compact(self, snapshot_catchup_entries: int, kept_bytes: int) -> None:
         """Compact at startup, in case the previous process exited because its log filled the disk."""
         tail, snapshot = self.recovered, self.snapshots.newest
         if snapshot is not None:
             view = LogStore(tail.entries, base_index=tail.base_index, base_term=tail.base_term)
-            self.log.compact(view.compaction_index(snapshot.index, kept_entries, kept_bytes))
+            self.log.compact(view.compaction_index(snapshot.index, snapshot_catchup_entries, kept_bytes))
 
 
 def _reconcile(path: str, log: Wal, recovered: RecoveredLog, snapshots: SnapshotStore) -> RecoveredLog:

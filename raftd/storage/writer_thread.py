@@ -393,14 +393,14 @@ class LogStore:
         self._entries.extend(entries)
         self.last_index = entries[-1].index
 
-    def compaction_index(self, index: int, kept_entries: int, kept_bytes: int) -> int:
+    def compaction_index(self, index: int, snapshot_catchup_entries: int, kept_bytes: int) -> int:
         """Return the index to compact to, given a snapshot at ``index``.
 
-        Up to ``kept_entries`` entries, totalling at most ``kept_bytes``, are retained so that slow followers can catch
+        Up to ``snapshot_catchup_entries`` entries, totalling at most ``kept_bytes``, are retained so that slow followers can catch
         up. The result is below ``first_index`` if there is nothing to compact.
         """
         end, size = min(index, self.last_index), 0
-        lowest = max(index - kept_entries, self.first_index - 1)
+        lowest = max(index - snapshot_catchup_entries, self.first_index - 1)
         while end > lowest and (size := size + entry_bytes(self.entry(end))) <= kept_bytes:
             end -= 1
         return end

@@ -4,7 +4,7 @@
 
     manifest.json          the manifest (``Manifest``)
     state/N             tasks, jobs and settings: a snapshot (``raftd.codec.snapshot``), split into parts
-    one-machine         an empty marker, present in backups of a local cluster
+    single-host         an empty marker, present in backups of a local cluster
     blobs/DIGEST        task inputs and results
     missing             the digests of the blobs that were unavailable, one per line
     sha256              the hex SHA-256 of everything before this member
@@ -35,7 +35,7 @@ from raftd.errors import ConfigError, Rejected, StorageError, UnknownFormat
 
 MANIFEST = "manifest.json"
 STATE = "state"
-ONE_MACHINE = "one-machine"
+SINGLE_HOST = "single-host"
 BLOBS = "blobs"
 MISSING = "missing"
 CHECKSUM = "sha256"
@@ -94,7 +94,7 @@ class BackupReport:
     Attributes:
         blob_count: the number of inputs and results it contains.
         missing_count: the number that were unavailable when it was created.
-        one_machine: whether it comes from a local cluster, whose programs depend on that machine's directories.
+        single_host: whether it comes from a local cluster, whose programs depend on that machine's directories.
         checksum: the SHA-256 that identifies its contents.
     """
 
@@ -102,7 +102,7 @@ class BackupReport:
     size_bytes: int
     blob_count: int
     missing_count: int
-    one_machine: bool
+    single_host: bool
     checksum: str
 
 
@@ -246,16 +246,16 @@ def check_backup(path: Path) -> BackupReport:
     members = read_backup(path)
     manifest = decode_manifest(path, next(members))
     blob_count = missing_count = 0
-    one_machine = False
+    single_host = False
     for member in members:
         if member.section == BLOBS:
             blob_count += 1
         elif member.section == MISSING:
             missing_count = sum(chunk.count(b"\n") for chunk in member.chunks())
-        elif member.section == ONE_MACHINE:
-            one_machine = True
+        elif member.section == SINGLE_HOST:
+            single_host = True
     size_bytes = path.stat().st_size
-    return BackupReport(manifest, size_bytes, blob_count, missing_count, one_machine, read_checksum(path))
+    return BackupReport(manifest, size_bytes, blob_count, missing_count, single_host, read_checksum(path))
 
 
 def check_replaceable(path: Path, cluster_id: str, hint: str, parameter: str = "") -> None:

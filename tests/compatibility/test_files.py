@@ -107,4 +107,4 @@ async def test_task_output_and_its_replica(cluster: ClusterDirectory) -> None:
 def test_backup(tmp_path: Path) -> None:
     backup = check_restorable(tmp_path / "cluster.backup")
     assert (backup.manifest.succeeded, backup.manifest.pending) == (1, 1)
-    assert (backup.blob_count, backup.missing_count, backup.one_machine) == (3, 0, True)
+    assert (backup.blob_count, backup.missing_count, backup.single_host) == (3, 0, True)

@@ -16,7 +16,9 @@ def test_pipeline_retry_survives_a_killed_leader(cluster: ClusterFactory, tmp_pa
     three, fixed, size = cluster(3), tmp_path / "fixed", 40
     three.run("run", "-d", "--array", "1-2", f"test {{}} = 1 -o -e {fixed}")
     three.submit("noop", "--array", f"1-{size}", "--after", "j1")
-    three.run("settings", "max_array=2")  # the retry needs many log entries, and j3 has unmaterialized tasks
+    three.run(
+        "settings", "array_window=2"
+    )  # the retry needs many log entries, and j3 has unmaterialized tasks
     three.submit("noop", "--array", f"1-{size}", "--after", "j2")
     three.run("wait", "j1", "j2", "j3", code=ExitCode.TASK_FAILED)
     fixed.touch()
@@ -70,7 +72,7 @@ def test_interrupted_run_keeps_its_input_files(cluster: ClusterFactory, tmp_path
 
 def test_retry_of_partly_evicted_job_fails(cluster: ClusterFactory, tmp_path: Path) -> None:
     single, fixed = cluster(1), tmp_path / "fixed"
-    single.run("settings", "tasks_kept=3")
+    single.run("settings", "max_finished_tasks=3")
     single.run("run", "-d", "--array", "1-5", "test", "-e", str(fixed))
     single.run("wait", "j1", code=ExitCode.TASK_FAILED)
     fixed.touch()

@@ -11,7 +11,7 @@ from tests.support.waiting import wait_until
 
 SETTINGS = f"""
 {STABLE_LEADER_CONFIG}snapshot_entries = 40
-kept_entries = 0
+snapshot_catchup_entries = 0
 segment_bytes = 65536
 """
 NAMES = ("n1", "n2", "n3")
@@ -94,7 +94,7 @@ def test_killing_all_nodes_after_snapshots_loses_nothing(cluster: ClusterFactory
 
 def test_a_snapshot_is_taken_on_request(cluster: ClusterFactory, tmp_path: Path) -> None:
     settings = tmp_path / "settings.toml"
-    settings.write_text(f"{STABLE_LEADER_CONFIG}kept_entries = 0\n")
+    settings.write_text(f"{STABLE_LEADER_CONFIG}snapshot_catchup_entries = 0\n")
     made = cluster(3, "--config", str(settings))
     made.run("submit", "noop", "--array", "0-9", "--wait")
     leader = made.leader()

@@ -33,7 +33,7 @@ class BackupSource:
             lambda: self.world.state,
             self._refresh,
             blobs.open_group,
-            one_machine=True,
+            single_host=True,
         )
 
     async def _refresh(self) -> None:

@@ -123,7 +123,7 @@ def start_member() -> Iterator[MemberStarter]:
         template, file = join_file.read(cluster.join_file), log_path.with_suffix(".join")
         name = json.loads((data / "identity.json").read_text())["name"]
         join_file.write(file, template.for_new_member(name, address, template.members), replace=True)
-        args = ["run", f"--join-file={file}", f"--data-dir={data}", "--one-machine"]
+        args = ["run", f"--join-file={file}", f"--data-dir={data}", "--single-host"]
         with log_path.open("wb") as output:
             process = subprocess.Popen(
                 [sys.executable, "-m", "raftd", *args],

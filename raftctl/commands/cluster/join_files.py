@@ -89,7 +89,7 @@ def verify_backup(options: GlobalOptions, path: Path | None, *, remote: bool) ->
         raise UsageError(f"the name of {path} must be ASCII", "rename the file")
     with interrupts.interruptible():
         info = validate_backup(path)
-    if remote and info.one_machine and info.manifest.pending + info.manifest.running:
+    if remote and info.single_host and info.manifest.pending + info.manifest.running:
         notify(
             options,
             "warning: tasks from a local cluster depend on its paths and fail elsewhere; cancel and resubmit them",

@@ -537,7 +537,7 @@ def place_new_tasks(
         _, task_class = view.memo.exclusions.restrict(state, spec, classify(spec), ranking.excluded, now_ms)
         count = len(command.requests)
         if array is not None:
-            count = min(array.size, array.max_running or array.size, state.settings.max_array)
+            count = min(array.size, array.max_running or array.size, state.settings.array_window)
         for offset in range(min(count, MAX_COMMANDS - len(commands))):
             target = ranking.allocate(task_class) if ranking.probes <= MAX_PROBES else None
             if target is None:

@@ -147,7 +147,7 @@ def validate_queue(state: State, count: int) -> Rejection | None:
 
 def array_bytes(array: ArraySpec, spec: TaskSpec, settings: Settings) -> int:
     """Return a valid array's peak size in the state, excluding its shared spec."""
-    count = min(array.size, settings.max_array)
+    count = min(array.size, settings.array_window)
     size_bytes = values_bytes(array, count) + (encoded_bytes(array) if count < array.size else 0)
     if any(has_placeholder(text, array) for text in spec.inputs):
         size_bytes += count * input_sizes((spec,))[0]  # per-task inputs require per-task specs
@@ -198,10 +198,10 @@ def _size_error(settings: Settings, name: str, new_bytes: int, used_bytes: int) 
 
 def validate_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Rejection | None:
     """Check an array's size, indexes, parameters and limits."""
-    if array.size > settings.tasks_kept and any(name.startswith(MAP_INPUT) for name, _ in spec.files):
+    if array.size > settings.max_finished_tasks and any(name.startswith(MAP_INPUT) for name, _ in spec.files):
         return Rejection(
             "invalid_request",
-            f"the map has {array.size} tasks, but only {settings.tasks_kept} results are kept (tasks_kept)",
+            f"the map has {array.size} tasks, but only {settings.max_finished_tasks} results are kept (max_finished_tasks)",
             "batch the calls with a larger chunksize",
         )
     if array.size > settings.max_queue:
@@ -211,7 +211,7 @@ def validate_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Reje
             "submit it in batches, or raise max_queue: raftctl settings --help",
         )
     rejection = guard_array(array) or _validate_expansion(array, spec, settings)
-    return rejection or _validate_items(min(array.size, settings.max_array), spec)
+    return rejection or _validate_items(min(array.size, settings.array_window), spec)
 
 
 def _validate_items(count: int, spec: TaskSpec) -> Rejection | None:

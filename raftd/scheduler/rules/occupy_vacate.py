@@ -295,7 +295,7 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
         token_verifier=command.token_verifier,
         gpus=gpus,
     )
-    history = task.attempts[-(state.settings.max_attempts_kept - 1) :] if task.attempts else ()
+    history = task.attempts[-(state.settings.max_attempt_history - 1) :] if task.attempts else ()
     placed = replace(
         task,
         state=TaskState.PREFETCHED if is_prefetch else TaskState.RUNNING,

@@ -2,8 +2,8 @@
 
 Finished tasks are evicted, oldest first, under three limits:
 
-- Age: ``Settings.tasks_kept_ms`` after the task, or its whole job, has finished (``state.expiry``).
-- Count: ``Settings.tasks_kept`` per owner, so that one user's tasks do not displace another's.
+- Age: ``Settings.task_retention_ms`` after the task, or its whole job, has finished (``state.expiry``).
+- Count: ``Settings.max_finished_tasks`` per owner, so that one user's tasks do not displace another's.
 - Size: ``Settings.max_queue_memory_bytes`` in total, evicting from the owner who uses the most.
 
 Eviction is incremental: each log entry has a budget, which bounds its apply time. It is also deterministic, depending
@@ -49,7 +49,7 @@ def _evict_expired(state: State, budget: int) -> int:
     while budget:
         state.expiry.refresh()  # an eviction can unpin other groups
         key = state.expiry.queue.first
-        if key is None or state.cluster_time_ms - key_order(key) <= state.settings.tasks_kept_ms:
+        if key is None or state.cluster_time_ms - key_order(key) <= state.settings.task_retention_ms:
             break
         job = state.expiry.find_job(key_task_id(key))
         if job is None:
@@ -65,10 +65,10 @@ def _evict_expired(state: State, budget: int) -> int:
 
 def _evict_over_count(state: State, budget: int) -> None:
     indexes, settings = state.indexes, state.settings
-    if indexes.finished_count > settings.tasks_kept:
+    if indexes.finished_count > settings.max_finished_tasks:
         # Sorted, because dict order differs after loading a snapshot.
         for _, keys in sorted(indexes.finished_by_owner.items()):
-            for key in list(islice(keys, min(budget, max(0, len(keys) - settings.tasks_kept)))):
+            for key in list(islice(keys, min(budget, max(0, len(keys) - settings.max_finished_tasks)))):
                 evict_task(state, state.tasks[key_task_id(key)])
                 budget -= 1
 

@@ -38,7 +38,7 @@ SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
         "max_payload_bytes": SettingRange(0, 256 * 1024),
         "max_args_bytes": SettingRange(1_024, 1024 * 1024),
         "max_queue": SettingRange(1, 10_000_000),
-        "max_array": SettingRange(1, 20_000),
+        "array_window": SettingRange(1, 20_000),
         # The minimum is the default: some task kinds rely on their results being stored inline.
         "max_inline_result_bytes": SettingRange(4_096, 64 * 1024),
         "request_retention_ms": SettingRange(
@@ -46,10 +46,10 @@ SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
             30 * _DAY_MS,
             down_only="older request ids were already evicted, so a resent request would run twice",
         ),
-        "tasks_kept": SettingRange(0, 10_000_000),
-        "tasks_kept_ms": SettingRange(1_000, 10 * 365 * _DAY_MS),
+        "max_finished_tasks": SettingRange(0, 10_000_000),
+        "task_retention_ms": SettingRange(1_000, 10 * 365 * _DAY_MS),
         # At least the current attempt and the last finished one.
-        "max_attempts_kept": SettingRange(2, 1_000),
+        "max_attempt_history": SettingRange(2, 1_000),
         "crash_limit": SettingRange(1, 1_000),
         # A new value takes effect under the next leader, as executors attach to it.
         "lease_ms": SettingRange(
@@ -58,7 +58,7 @@ SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
         "ageing_ms": SettingRange(0, 365 * _DAY_MS),
         "placement": SettingRange(min(Placement), max(Placement)),
         "max_dependencies": SettingRange(0, 10_000),
-        "max_graph": SettingRange(1, 20_000),
+        "max_graph_tasks": SettingRange(1, 20_000),
         "prefetch_depth": SettingRange(0, 1_024),
         # An input must survive between its upload and the submission that references it.
         "blob_retention_ms": SettingRange(60_000, 10 * 365 * _DAY_MS),

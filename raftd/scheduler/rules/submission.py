@@ -177,7 +177,7 @@ def _validate_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -
         return rejection
     array = command.array
     count = len(specs) if array is None else array.size
-    created = count if array is None else min(count, settings.max_array)
+    created = count if array is None else min(count, settings.array_window)
     fan_in = len(command.after) + len(input_sources(spec.inputs))
     if fan_in:
         rejection = validate_fan_in(fan_in, settings)
@@ -211,10 +211,10 @@ def _resolve_graph(ctx: ApplyContext, command: SubmitGraph) -> list[Resolution] 
 
 def _validate_graph(state: State, command: SubmitGraph) -> Rejection | None:
     settings, tasks = state.settings, command.tasks
-    if not 0 < len(tasks) <= settings.max_graph:
+    if not 0 < len(tasks) <= settings.max_graph_tasks:
         return Rejection(
             "invalid_request",
-            f"a graph must have 1 to {settings.max_graph} tasks, not {len(tasks)}",
+            f"a graph must have 1 to {settings.max_graph_tasks} tasks, not {len(tasks)}",
             "submit it in batches: tasks can depend on those of an earlier graph",
         )
     rejection = guard_graph(command) or _validate_graph_tasks(state, tasks)

@@ -1,7 +1,7 @@
 """Creation of task and job records.
 
 Large arrays are materialized lazily. Creating 100,000 tasks in one entry would block every node for a second and delay
-heartbeats, so only the first ``Settings.max_array`` records are created at submission. Each entry that finishes one of
+heartbeats, so only the first ``Settings.array_window`` records are created at submission. Each entry that finishes one of
 these tasks materializes the next. Cancellation is bounded likewise: it updates the existing records and merely counts
 the rest.
 """
@@ -130,7 +130,7 @@ def add_job(
         finished_at_ms=0,
         changed_index=ctx.index,
         max_running=max_running,
-        unmaterialized=0 if large_array is None else total - state.settings.max_array,
+        unmaterialized=0 if large_array is None else total - state.settings.array_window,
         owner=owner,
         size_bytes=encoded_bytes(name, large_array),
     )
@@ -155,7 +155,7 @@ def add_array(
         cancel_reason: if set, why the tasks can never run.
     """
     state = ctx.state
-    count = min(array.size, state.settings.max_array)
+    count = min(array.size, state.settings.array_window)
     large_array = array if count < array.size else None
     first_task_id = state.next_task_id
     job_id = add_job(
@@ -217,11 +217,13 @@ def _add_initial(
 
 
 def materialize_next(ctx: ApplyContext, job_id: int, target_count: int | None = None) -> None:
-    """Top up a large array to ``target_count`` unfinished records; by default, to ``Settings.max_array``."""
+    """Top up a large array to ``target_count`` unfinished records; by default, to ``Settings.array_window``."""
     state = ctx.state
     update_template(ctx, state.jobs[job_id])
     job, template = state.jobs[job_id], state.arrays[job_id]
-    count = min(job.unmaterialized_pending, (target_count or state.settings.max_array) - job.unfinished_count)
+    count = min(
+        job.unmaterialized_pending, (target_count or state.settings.array_window) - job.unfinished_count
+    )
     if count <= 0:
         return
     after = ctx.intern(template.after)

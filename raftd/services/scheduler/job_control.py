@@ -1,6 +1,6 @@
 """Splits a cancellation, pause or priority change that is too large for one log entry.
 
-An array normally has at most ``Settings.max_array`` unfinished records, but a retry can requeue many more. Updating
+An array normally has at most ``Settings.array_window`` unfinished records, but a retry can requeue many more. Updating
 them in one entry would block every node for seconds.
 """
 
@@ -20,14 +20,14 @@ ControlCommand: TypeAlias = Cancel | SetPriority | SetPaused
 
 
 def excess_batches(state: State, command: ControlCommand) -> Iterator[list[ControlCommand]]:
-    """Yield per-task commands for a job's records beyond ``max_array``, to propose before the job's own command.
+    """Yield per-task commands for a job's records beyond ``array_window``, to propose before the job's own command.
 
     Tasks that need no change are omitted, so that a resent request continues where it was interrupted.
     """
-    job, max_array = state.jobs.get(command.job_id or 0), state.settings.max_array
-    if job is None or job.id not in state.arrays or job.unfinished_count <= max_array:
+    job, array_window = state.jobs.get(command.job_id or 0), state.settings.array_window
+    if job is None or job.id not in state.arrays or job.unfinished_count <= array_window:
         return
-    task_ids, size = state.tasks.unfinished(job.task_ids)[max_array:], min(max_array, MAX_VISITED)
+    task_ids, size = state.tasks.unfinished(job.task_ids)[array_window:], min(array_window, MAX_VISITED)
     for start in range(0, len(task_ids), size):
         tasks = filter(None, map(state.tasks.get, task_ids[start : start + size]))
         if batch := [

@@ -116,7 +116,7 @@ class SubmissionHandler(MemberService):
         """Accept or reject a task graph atomically."""
         graph = request.graph
         check_count(graph.tasks, "tasks")
-        limit = self._member.state.settings.max_graph
+        limit = self._member.state.settings.max_graph_tasks
         if len(graph.tasks) > limit:
             raise InvalidRequest(
                 f"the graph has {len(graph.tasks)} tasks (limit: {limit})", hint="submit it in batches"
@@ -385,7 +385,7 @@ class SubmissionHandler(MemberService):
             return
         check_file_names(spec.files, spec.outputs)
         env = dict(spec.env)
-        created = range(min(array.size, self._member.state.settings.max_array))
+        created = range(min(array.size, self._member.state.settings.array_window))
         for index in map(array.index_at, {*created, array.size - 1}):
             await self._maybe_yield(1 + len(spec.args) // CHECKS_PER_YIELD)
             values = array.values_at(index)

@@ -56,7 +56,7 @@ def count_tasks(state: State, submissions: Sequence[pb.Submission]) -> int:
 
     An array of invalid size counts as one task; it is rejected later with a more specific error.
     """
-    limit = state.settings.max_array
+    limit = state.settings.array_window
     arrays = [max(1, min(task_count(item), limit)) for item in submissions if item.HasField("array")]
     return len(submissions) - len(arrays) + sum(arrays)
 
@@ -73,7 +73,7 @@ def check_patterns(state: State, spec: TaskSpec, array: ArraySpec, searched_char
     Args:
         searched_chars: the running total for earlier submissions in the same RPC.
     """
-    count = min(array.size, state.settings.max_array)
+    count = min(array.size, state.settings.array_window)
     patterns = [pattern for pattern in spec.inputs if has_placeholder(pattern, array)]
     size = count * expanded_bytes(patterns, array, spec) if patterns else 0
     if searched_chars + size > MAX_SEARCHED_CHARS:
@@ -122,12 +122,12 @@ def add_eviction_warning(state: State, reply: Reply) -> Reply:
     """Add a warning to the reply if the accepted job exceeds the retention limit."""
     if not isinstance(reply, Accepted) or (job := state.jobs.get(reply.job_id or 0)) is None:
         return reply
-    total, limit = job.total, state.settings.tasks_kept
+    total, limit = job.total, state.settings.max_finished_tasks
     if total <= limit:
         return reply
     note = (
         f"j{job.id} has {total} tasks, but the cluster keeps only your last {limit} finished tasks, so its first "
-        f"results will be evicted; to keep them: raftctl settings tasks_kept={total + limit}"
+        f"results will be evicted; to keep them: raftctl settings max_finished_tasks={total + limit}"
     )
     return replace(reply, note=note)
 

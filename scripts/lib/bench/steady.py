@@ -31,7 +31,7 @@ def bench_steady(minutes: int = 45, nodes: int = 3) -> None:
 
     with temporary_cluster(nodes):
         # With default settings, finished tasks would take two hours to reach the retention limit.
-        raftctl("settings", "tasks_kept=2000", "request_retention_ms=1m")
+        raftctl("settings", "max_finished_tasks=2000", "request_retention_ms=1m")
         asyncio.run(
             generate_load([node["pid"] for node in json.loads(raftctl("node", "list", "-o", "json"))])
         )

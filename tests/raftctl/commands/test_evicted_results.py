@@ -19,7 +19,7 @@ DEADLINE_S = 20
 @pytest.fixture
 def job(shell: Shell, cluster: ThreadedCluster) -> None:
     """Submit j1 with three tasks and finish two. The end of t3 evicts t1."""
-    shell("settings", "tasks_kept=2")
+    shell("settings", "max_finished_tasks=2")
     shell("submit", "shell", "--array", "1-3", "--out", "*.txt", "--", "echo", "{}")
     for task_id in ("t1", "t2"):
         cluster.end(task_id, files={f"{task_id}.txt": b""})
@@ -31,10 +31,10 @@ def test_a_detached_job_above_the_count_limit_gets_a_warning(
     shell: Shell, monkeypatch: pytest.MonkeyPatch, command: str, count: int
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
-    shell("settings", "tasks_kept=2")
+    shell("settings", "max_finished_tasks=2")
     ran = shell(*command.split(), "--array", f"1-{count}", *(["echo", "{}"] if "run" in command else []))
     assert ran.code == 0
-    assert ("tasks_kept" in ran.err) == (count > 2)
+    assert ("max_finished_tasks" in ran.err) == (count > 2)
 
 
 @pytest.mark.usefixtures("job")
@@ -54,7 +54,7 @@ def test_commands_name_the_setting(shell: Shell, cluster: ThreadedCluster, comma
     cluster.end("t3")
     ran = shell(*command.split())
     assert ran.code == code
-    assert "tasks_kept" in ran.out + ran.err
+    assert "max_finished_tasks" in ran.out + ran.err
 
 
 @pytest.mark.usefixtures("job")
@@ -64,21 +64,21 @@ def test_a_failure_does_not_hide_evicted_results(
     cluster.end("t3", pb.TASK_STATE_FAILED)
     ran = shell("result", "j1", "--into", str(tmp_path / "out"))
     assert ran.code == ExitCode.TASK_FAILED
-    assert "tasks_kept" in ran.err
+    assert "max_finished_tasks" in ran.err
     assert [path.name for path in (tmp_path / "out").iterdir()] == ["t2.txt"]
 
 
 def test_the_sdk_names_the_setting(cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture) -> None:
     with Client(cluster.endpoints) as client:
         client.with_options(name="vec").map(abs, [1, 2])
-        client.admin.set_settings({"tasks_kept": 1})
+        client.admin.set_settings({"max_finished_tasks": 1})
         for task_id in ("t1", "t2"):
             cluster.end(task_id, inline=pickle.dumps(task_id))
         evicted, kept = client.futures("vec")
         assert kept.result(DEADLINE_S) == "t2"
-        with pytest.raises(TaskNotFound, match="tasks_kept"):
+        with pytest.raises(TaskNotFound, match="max_finished_tasks"):
             evicted.result(DEADLINE_S)
-        with pytest.raises(TaskNotFound, match="tasks_kept"):
+        with pytest.raises(TaskNotFound, match="max_finished_tasks"):
             client.wait("j1")
         client.submit(Submission("noop", array=ArrayRange(1, 2)))
-        assert "tasks_kept" in caplog.text
+        assert "max_finished_tasks" in caplog.text

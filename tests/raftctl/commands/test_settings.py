@@ -5,9 +5,9 @@ from tests.raftctl.harness.shell import Shell
 
 
 def test_a_value_is_a_number_a_duration_or_a_placement(shell: Shell) -> None:
-    ran = shell("settings", "max_queue=77", "tasks_kept_ms=2m", "placement=binpack", "-o", "json")
+    ran = shell("settings", "max_queue=77", "task_retention_ms=2m", "placement=binpack", "-o", "json")
     values = {one["name"]: one["value"] for one in ran.value}
-    assert values.items() >= {"max_queue": 77, "tasks_kept_ms": 120_000, "placement": 2}.items()
+    assert values.items() >= {"max_queue": 77, "task_retention_ms": 120_000, "placement": 2}.items()
 
 
 def test_a_wrong_argument_changes_no_setting(shell: Shell) -> None:
@@ -17,7 +17,7 @@ def test_a_wrong_argument_changes_no_setting(shell: Shell) -> None:
         ("max_queue=2m", "integer"),
         ("placement=random", "expected spread or binpack"),
     ):
-        ran = shell("settings", "tasks_kept=5", word)
+        ran = shell("settings", "max_finished_tasks=5", word)
         assert ran.code == ExitCode.USAGE
         assert reason in ran.err
     assert shell("settings").out == before

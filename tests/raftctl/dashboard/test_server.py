@@ -136,7 +136,7 @@ async def test_a_retry_says_what_has_come_back_and_what_has_not(cluster: Threade
 
 async def test_waiting_tasks_without_records_are_counted_with_their_job(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
-        await client.admin.set_settings({"max_array": 3})
+        await client.admin.set_settings({"array_window": 3})
     cluster.submit(array=ArraySpec(1, 10))
     cluster.submit()
     async with open_browser(cluster) as (browser, _):

@@ -220,7 +220,7 @@ def test_a_start_compacts_the_log_up_to_its_snapshot(raftd: Raftd, tmp_path: Pat
     directory.snapshots.publish(file)
     directory.log.close()
     directory.close()
-    code, _, err = raftd(*node_args(tmp_path), "--kept-entries", "0")
+    code, _, err = raftd(*node_args(tmp_path), "--snapshot-catchup-entries", "0")
     assert (code, "error: " in err) == (3, True), "the snapshot cannot be read"
     assert len(list((tmp_path / "data" / "log").glob("*.wal"))) == 1
 
@@ -274,11 +274,11 @@ def test_options_become_settings(raftd: Raftd, tmp_path: Path, monkeypatch: pyte
     served: list[NodeConfig] = []
     monkeypatch.setattr(process, "serve", lambda config, *_, **__: served.append(config))
     monkeypatch.setenv("RAFTD_ALLOW", "shell")
-    monkeypatch.setenv("RAFTD_ONE_MACHINE", "yes")
+    monkeypatch.setenv("RAFTD_SINGLE_HOST", "yes")
     raftd(*node_args(tmp_path), "--label", "a=1,2", "--label=b=x y", "--tick-ms", "7")
     raftd(*node_args(tmp_path), "--allow=")
     first, second = served
-    assert (first.labels, first.tick_ms, first.allow, first.one_machine) == (
+    assert (first.labels, first.tick_ms, first.allow, first.single_host) == (
         {"a": "1,2", "b": "x y"},
         7,
         ("shell",),

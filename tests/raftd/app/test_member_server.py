@@ -167,7 +167,7 @@ def joiner_config(path: Path, number: int, cluster_id: int = CLUSTER, **changes:
 
 @pytest.mark.parametrize("by_snapshot", [False, True])
 async def test_a_node_joins_votes_runs_tasks_leads_and_is_removed(tmp_path: Path, by_snapshot: bool) -> None:
-    settings = {"snapshot_entries": 20, "kept_entries": 0} if by_snapshot else {}
+    settings = {"snapshot_entries": 20, "snapshot_catchup_entries": 0} if by_snapshot else {}
     first, second = bootstrap_config(tmp_path, 1, **settings), joiner_config(tmp_path, 2, **settings)
     async with running(first) as (founder, stub):
         await eventually(lambda: founder.member.slots_ready, 30, "its slot")
@@ -221,7 +221,7 @@ async def test_a_learner_that_was_removed_while_it_was_down_ends_itself(tmp_path
 
 async def test_compacted_entries_are_not_loaded_into_memory(tmp_path: Path) -> None:
     """They are still on disk, because the log is deleted in whole segments, and this log has only one."""
-    config = bootstrap_config(tmp_path, 1, snapshot_entries=20, kept_entries=0)
+    config = bootstrap_config(tmp_path, 1, snapshot_entries=20, snapshot_catchup_entries=0)
     async with running(config) as (server, stub):
         await eventually(lambda: server.member.slots_ready, 30, "its slot")
         for _ in range(30):

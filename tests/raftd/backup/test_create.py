@@ -147,7 +147,7 @@ async def test_it_contains_only_the_environments_of_tasks_that_have_not_ended(
     world.cancel(finished)
     world.cancel(sharing)
     retries = [resubmission("again", finished)]
-    for size in (2, world.state.settings.max_array + 1):
+    for size in (2, world.state.settings.array_window + 1):
         job = world.accept(submission(f"of {size}", await spec_with("old-array"), ArraySpec(0, size)))
         assert job.job_id is not None
         world.cancel_job(job.job_id)
@@ -157,7 +157,7 @@ async def test_it_contains_only_the_environments_of_tasks_that_have_not_ended(
     assert b"old-" not in path.read_bytes()
     assert b"needed" in path.read_bytes()
     found = check_backup(path)
-    assert (found.one_machine, found.blob_count) == (True, form == "blob")
+    assert (found.single_host, found.blob_count) == (True, form == "blob")
     restored = SchedulerWorld()
     restored.machine = StateMachine(read_state(path))
     assert restored.retry(sharing).requeued_count == 1

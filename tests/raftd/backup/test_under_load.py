@@ -86,7 +86,7 @@ async def assert_replicas_are_equal(cluster: ThreadedCluster) -> None:
 @pytest.mark.ci
 @pytest.mark.timeout(400)
 async def test_backups_snapshots_and_blobs_under_load(tmp_path: Path) -> None:
-    with ThreadedCluster(3, snapshot_entries=4, kept_entries=0) as cluster:
+    with ThreadedCluster(3, snapshot_entries=4, snapshot_catchup_entries=0) as cluster:
         async with make_client(cluster, TIMEOUT_S) as client:
             load = Load(cluster, client, tmp_path)
             load.add_finished_tasks()

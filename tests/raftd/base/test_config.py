@@ -63,11 +63,11 @@ def test_a_setting_can_be_a_flag_a_variable_or_in_the_file(tmp_path: Path) -> No
         "heartbeat_ticks": "3", "election_ticks": "9", "segment_bytes": "65536", "slot_nice": "0",
         "stop_grace_ms": "0", "output_limit_bytes": "1024", "log_file": "/l", "log_file_bytes": "4096",
         "log_level": "error", "name": "n1", "snapshot_entries": "7", "snapshot_log_bytes": "4096",
-        "kept_entries": "0", "comparison_s": "9", "trace": "/t.jsonl",
+        "snapshot_catchup_entries": "0", "comparison_s": "9", "trace": "/t.jsonl",
         "task_memory_bytes": "2", "output_retention_attempts": "5", "output_retention_bytes": "5000000",
         "certificate_s": "60", "unread_output_bytes": "2048", "vote_delay_ms": "100",
         "peers": "n2=c@127.0.0.1:5,n3=d@127.0.0.1:6", "log_format": "json", "metrics": "127.0.0.1:7",
-        "one_machine": "true",
+        "single_host": "true",
     }  # fmt: skip
     by_variable = load({}, {f"RAFTD_{key.upper()}": value for key, value in text.items()}, None)
     lines = "\n".join(f'{key} = "{value}"' for key, value in text.items())
@@ -110,8 +110,8 @@ def test_every_setting_has_a_help_text_and_every_number_has_limits(setting: conf
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
-        ({"one_machine": "perhaps"}, "must be true or false"),
-        ({"one_machine": 2}, "must be true or false"),
+        ({"single_host": "perhaps"}, "must be true or false"),
+        ({"single_host": 2}, "must be true or false"),
         ({"data_dir": ""}, "must be a path"),
         ({"data_dir": 7}, "must be a path"),
         ({"allow": [1]}, "must be a list of strings"),
@@ -187,7 +187,7 @@ def test_the_error_names_an_invalid_file(tmp_path: Path, text: str, said: str) -
 @pytest.mark.parametrize(
     ("key", "said"),
     [
-        ("kept-entries", "did you mean kept_entries?"),
+        ("snapshot-catchup-entries", "did you mean snapshot_catchup_entries?"),
         ("Slot", "did you mean slots?"),
         ("colour", "raftd run --help-all"),
     ],

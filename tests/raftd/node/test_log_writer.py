@@ -38,8 +38,8 @@ class CallRecorder:
 
     first_index = 1
 
-    def compaction_index(self, index: int, kept_entries: int, kept_bytes: int) -> int:
-        return index - kept_entries
+    def compaction_index(self, index: int, snapshot_catchup_entries: int, kept_bytes: int) -> int:
+        return index - snapshot_catchup_entries
 
     def compact(self, index: int) -> None:
         self.told.append(("compact", index))

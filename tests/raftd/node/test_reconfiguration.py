@@ -44,7 +44,7 @@ from tests.raftd.node.snapshot_files import BytesReader
 from tests.raftd.scheduler import invariants
 from tests.support.waiting import eventually
 
-EAGER = NodeConfig(Path(), snapshot_entries=10, snapshot_log_bytes=1 << 40, kept_entries=3)
+EAGER = NodeConfig(Path(), snapshot_entries=10, snapshot_log_bytes=1 << 40, snapshot_catchup_entries=3)
 
 
 async def submit_many(cluster: MemberCluster, prefix: str, count: int) -> list[int]:
@@ -77,7 +77,7 @@ async def test_a_snapshot_compacts_the_log_except_for_its_last_entries() -> None
         def compacted() -> bool:
             return all(
                 (newest := member.files.newest) is not None
-                and member.view.first_index == newest.index - EAGER.kept_entries + 1
+                and member.view.first_index == newest.index - EAGER.snapshot_catchup_entries + 1
                 for member in cluster.members
             )
 

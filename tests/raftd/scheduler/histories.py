@@ -98,14 +98,14 @@ from tests.support.reasons import task_error
 
 SMALL = Settings(
     max_queue=10,
-    max_array=3,
+    array_window=3,
     request_retention_ms=20_000,
-    tasks_kept=12,
-    tasks_kept_ms=60_000,
-    max_attempts_kept=3,
+    max_finished_tasks=12,
+    task_retention_ms=60_000,
+    max_attempt_history=3,
     crash_limit=3,
     max_dependencies=3,
-    max_graph=5,
+    max_graph_tasks=5,
     max_queue_bytes=30_000,
 )
 """Limits low enough that every history reaches them."""
@@ -157,12 +157,12 @@ _SETTINGS = (
     (("ageing_ms", 2_000), ("placement", 2)),
     (("prefetch_depth", 0),),
     (("prefetch_depth", 3), ("placement", 1)),
-    (("max_queue", 6), ("max_attempts_kept", 2)),
+    (("max_queue", 6), ("max_attempt_history", 2)),
     (("max_queue", 10), ("crash_limit", 2)),
     (("lease_ms", 5),),
     (("no-such-setting", _U64),),
-    (("tasks_kept", 5), ("tasks_kept", 5)),
-    (("tasks_kept", 6),),
+    (("max_finished_tasks", 5), ("max_finished_tasks", 5)),
+    (("max_finished_tasks", 6),),
 )
 
 seeds = st.integers(0, _U64)

@@ -453,11 +453,11 @@ def retries_recorded(state: State) -> None:
 
 
 def requeues_bounded(state: State, effects: Sequence[object]) -> None:
-    """RequeuesBounded: one entry requeues at most ``max_array`` tasks."""
+    """RequeuesBounded: one entry requeues at most ``array_window`` tasks."""
     count = sum(
         isinstance(effect, TaskChanged) and effect.change is TaskChange.REQUEUED for effect in effects
     )
-    _require(count <= state.settings.max_array, "RequeuesBounded", "one entry requeued {} tasks", count)
+    _require(count <= state.settings.array_window, "RequeuesBounded", "one entry requeued {} tasks", count)
 
 
 def expiry_derived(state: State, tasks: Tasks) -> None:

@@ -61,7 +61,9 @@ def test_no_task_expires_before_a_job_that_counts_it(seed: int, length: int) -> 
     state.format = FORMAT
     for index in range(2, length + 2):
         entry = historian.entry(state)
-        state.change_settings(replace(state.settings, tasks_kept=10**6, max_queue_memory_bytes=1 << 30))
+        state.change_settings(
+            replace(state.settings, max_finished_tasks=10**6, max_queue_memory_bytes=1 << 30)
+        )
         before = {task.id for task in state.tasks.values()}
         play(machine, index, entry)
         if isinstance(entry, Batch) and any(isinstance(c, Purge | SetSettings) for c in entry.commands):
@@ -70,7 +72,7 @@ def test_no_task_expires_before_a_job_that_counts_it(seed: int, length: int) -> 
         for job in state.jobs.values():
             if (
                 job.is_unfinished
-                or state.cluster_time_ms - job.finished_at_ms <= state.settings.tasks_kept_ms
+                or state.cluster_time_ms - job.finished_at_ms <= state.settings.task_retention_ms
             ):
                 assert deleted.isdisjoint(job.task_ids)
 

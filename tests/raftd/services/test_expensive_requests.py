@@ -137,7 +137,7 @@ def test_a_very_long_list_is_refused(cluster: ThreadedCluster, method: str) -> N
 
 def test_commands_on_a_retried_large_array_are_spread_over_entries() -> None:
     with ThreadedCluster(1) as cluster:
-        cluster.propose(commands.SetSettings((("max_array", 2),)))
+        cluster.propose(commands.SetSettings((("array_window", 2),)))
         array = pb.Submission(kind="noop", delay_ms=10**9, array=pb.Array(last_index=5))
         call(cluster, "Submit", pb.SubmitRequest(submissions=[array]))
         for task_id in range(1, 7):

@@ -54,14 +54,14 @@ class Model:
 class Store:
     """A data directory with a workload. Every step is acknowledged when it returns."""
 
-    def __init__(self, disk: SimulatedDisk, kept_entries: int | None = None) -> None:
+    def __init__(self, disk: SimulatedDisk, snapshot_catchup_entries: int | None = None) -> None:
         self.disk = disk
         self.acknowledged = Model()
         self.next: Model | None = None
         """The expected content after the current step."""
         self.halfway: Model | None = None
         """The expected content if ``receive`` crashes after storing the snapshot but before replacing the log."""
-        self.directory = open_store(disk, kept_entries)
+        self.directory = open_store(disk, snapshot_catchup_entries)
 
     def append(self, hard_state: HardState | None, *entries: Entry) -> None:
         self.next = self.acknowledged.after(hard_state, entries)
@@ -116,8 +116,10 @@ def write_snapshot(
     return writer
 
 
-def open_store(disk: SimulatedDisk, kept_entries: int | None = None) -> DataDirectory:
-    return DataDirectory.open("/data", fs=disk, segment_bytes=SEGMENT_BYTES, kept_entries=kept_entries)
+def open_store(disk: SimulatedDisk, snapshot_catchup_entries: int | None = None) -> DataDirectory:
+    return DataDirectory.open(
+        "/data", fs=disk, segment_bytes=SEGMENT_BYTES, snapshot_catchup_entries=snapshot_catchup_entries
+    )
 
 
 def new_disk() -> SimulatedDisk:

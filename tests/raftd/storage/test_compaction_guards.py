@@ -290,7 +290,7 @@ def test_a_start_compacts_the_log_that_fills_its_disk_and_keeps_the_tail() -> No
     with pytest.raises(StorageFailed, match="No space left"):
         open_store(disk)
     disk.kill_process()
-    directory = open_store(disk, kept_entries=4)
+    directory = open_store(disk, snapshot_catchup_entries=4)
     assert len(log_files(disk)) < before - 3
     directory.log.append(None, [entry(20, 2, b"d" * 3000)], sync=True)
     found = reopen_store(disk).recovered

@@ -79,7 +79,7 @@ class History:
             if source.random() < 0.3:
                 self.disk.crash_at = self.disk.step_count + source.randint(0, 12)
             try:
-                self.store = Store(self.disk, kept_entries=source.choice((None, 0, 3)))
+                self.store = Store(self.disk, snapshot_catchup_entries=source.choice((None, 0, 3)))
                 break
             except SimulatedCrash:
                 event("crash in a start")

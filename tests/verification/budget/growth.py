@@ -23,7 +23,7 @@ ROUND_S = 70
 
 class SteadyLoad(workloads.Workloads):
     def run(self, rounds: int) -> None:
-        self._client.admin.set_settings({"tasks_kept": 20, "request_retention_ms": 60_000})
+        self._client.admin.set_settings({"max_finished_tasks": 20, "request_retention_ms": 60_000})
         for _ in range(rounds):
             for _ in range(TASKS_PER_ROUND // 2):
                 self.program(1)
@@ -38,7 +38,9 @@ if __name__ == "__main__":
     single_thread.replace(tables, _MAX_DECODED_PENDING=20)
     single_thread.replace(
         workloads,
-        NodeConfig=partial(NodeConfig, snapshot_entries=20, kept_entries=5, output_retention_attempts=20),
+        NodeConfig=partial(
+            NodeConfig, snapshot_entries=20, snapshot_catchup_entries=5, output_retention_attempts=20
+        ),
     )
     single_thread.replace(member_server, ChangeFeed=partial(ChangeFeed, 20))
     load = SteadyLoad()

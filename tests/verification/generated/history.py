@@ -122,7 +122,9 @@ PRINCIPALS = (
 )
 
 _FILES = tuple((name, BlobRef(digit * 64, 7)) for name, digit in (("a", "a"), ("b", "b"), ("c/", "c")))
-_LARGE = replace(SMALL, max_queue=40, max_array=6, tasks_kept=30, max_graph=12, max_queue_bytes=1 << 30)
+_LARGE = replace(
+    SMALL, max_queue=40, array_window=6, max_finished_tasks=30, max_graph_tasks=12, max_queue_bytes=1 << 30
+)
 _SETTINGS = (SMALL, _LARGE, _LARGE, replace(_LARGE, max_queue_memory_bytes=70_000))
 
 

@@ -339,8 +339,8 @@ MUTANTS = (
         (
             Edit(
                 "raftd/node/loop.py",
-                "self._log_writer.compact(snapshot.index, kept_entries, kept_bytes)",
-                "self._log_writer.compact(snapshot.index + kept_entries, 0, kept_bytes)",
+                "self._log_writer.compact(snapshot.index, snapshot_catchup_entries, kept_bytes)",
+                "self._log_writer.compact(snapshot.index + snapshot_catchup_entries, 0, kept_bytes)",
             ),
         ),
         checks=DEFAULT_CHECKS,
@@ -352,7 +352,7 @@ MUTANTS = (
         (
             Edit(
                 "raftd/node/loop.py",
-                "self._log_writer.compact(snapshot.index, kept_entries, kept_bytes)",
+                "self._log_writer.compact(snapshot.index, snapshot_catchup_entries, kept_bytes)",
                 "self._log_writer.compact(snapshot.index, 0, kept_bytes)",
             ),
         ),

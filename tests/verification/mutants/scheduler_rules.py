@@ -438,7 +438,7 @@ RETRIES = (
     ),
     Mutant(
         "requeue without a budget",
-        "one entry requeues at most max_array tasks",
+        "one entry requeues at most array_window tasks",
         (Edit(RETRY, "self._batch.task_budget -= 1", "pass"),),
         checks=(TESTS,),
         tests=RETRY_TESTS,

@@ -212,9 +212,9 @@ class Client:
         return Submit(request_id, digest, 0, spec, array, after)
 
     def _new_array(self, size: int, max_failures: int = 0, max_running: int = 0) -> ArraySpec:
-        """Return an array of at most ``max_array`` tasks, because the reference model omits unmaterialized tasks."""
+        """Return an array of at most ``array_window`` tasks, because the reference model omits unmaterialized tasks."""
         return ArraySpec(
-            0, min(size, self._world.plan.settings.max_array) - 1, max_failures, max_running=max_running
+            0, min(size, self._world.plan.settings.array_window) - 1, max_failures, max_running=max_running
         )
 
     def _new_spec(self) -> TaskSpec:

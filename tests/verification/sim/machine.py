@@ -292,7 +292,7 @@ class SimulatedNode:
                 Path(DATA_DIR),
                 snapshot_entries=plan.snapshot_entries,
                 snapshot_log_bytes=1 << 40,
-                kept_entries=plan.kept_entries,
+                snapshot_catchup_entries=plan.snapshot_catchup_entries,
                 comparison_s=plan.comparison_s,
             ),
             local=simulated_node(CLUSTER_ID, machine.store_id, machine.name, f"{machine.name}:1"),
@@ -589,7 +589,7 @@ class Machine:
                 DATA_DIR,
                 fs=self.disk,
                 segment_bytes=world.plan.segment_bytes,
-                kept_entries=world.plan.kept_entries,
+                snapshot_catchup_entries=world.plan.snapshot_catchup_entries,
             )
         except (CorruptStore, LostEntries) as error:
             self._on_corrupt_store(error)

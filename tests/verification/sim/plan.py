@@ -120,7 +120,7 @@ class Plan:
     segment_bytes: int = 16 * 1024
     max_changes: int = 1000
     snapshot_entries: int = 1 << 40
-    kept_entries: int = 3
+    snapshot_catchup_entries: int = 3
     chunk_bytes: int = 256 * 1024
     comparison_s: int = 2
     settings: Settings = field(default_factory=Settings)
@@ -218,7 +218,7 @@ def _apply_focus(plan: Plan, focus: str) -> Plan:
                 fault_s=12.0,
                 fault_interval_s=0.5,
                 snapshot_entries=random.choice((12, 40, 100)),
-                kept_entries=random.choice((0, 3)),
+                snapshot_catchup_entries=random.choice((0, 3)),
             )
         case "long attempts":
             # A long-running attempt has a longer lease than its node, so it can continue during a partition.
@@ -242,7 +242,7 @@ def _apply_focus(plan: Plan, focus: str) -> Plan:
 
 def _with_long_retries(plan: Plan) -> Plan:
     """Spread retries over several log entries, and kill the leader in between."""
-    settings = structs.replace(plan.settings, max_array=Random(f"{plan.seed}/max_array").choice((1, 2)))
+    settings = structs.replace(plan.settings, array_window=Random(f"{plan.seed}/array_window").choice((1, 2)))
     return replace(plan, faults=tuple(sorted({"interrupted retry", *plan.faults})), settings=settings)
 
 
@@ -310,7 +310,7 @@ def _generate_base_plan(seed: int) -> Plan:
         max_committed_bytes_per_ready=random.choice((1, 500, 256 * 1024, 256 * 1024)),
         segment_bytes=random.choice((4 * 1024, 16 * 1024, 64 * 1024)),
         snapshot_entries=random.choice((8, 40, 100, 1 << 40)),
-        kept_entries=random.choice((0, 0, 3, 20)),
+        snapshot_catchup_entries=random.choice((0, 0, 3, 20)),
         chunk_bytes=random.choice((4_000, 20_000, 256 * 1024)),
         settings=Settings(
             lease_ms=random.choice((1_500, 3_000, 6_000)),

@@ -385,7 +385,7 @@ class ReferenceScheduler:
             for effect in effects
             if isinstance(effect, TaskChanged) and effect.change is TaskChange.REQUEUED
         ]
-        if len(tasks) > self.settings.max_array:
+        if len(tasks) > self.settings.array_window:
             raise ModelViolation("WithinLimits", f"one entry requeued {len(tasks)} tasks")
         for task in tasks:
             self._requeue(task)

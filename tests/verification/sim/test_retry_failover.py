@@ -37,4 +37,4 @@ class RetryFailover(Scenario):
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", range(2 * EFFORT))
 def test_new_leader_completes_a_pending_retry(seed: int) -> None:
-    RetryFailover(seed, settings=Settings(max_array=1)).run().check()
+    RetryFailover(seed, settings=Settings(array_window=1)).run().check()

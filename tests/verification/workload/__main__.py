@@ -94,7 +94,7 @@ def _run_on_new_cluster(workload: Callable[[ProcessCluster], R], *options: str, 
         try:
             cluster.run("cluster", "up", "-n", "5", "--slots", "2", "--timeout", "80s", *options)
             cluster.run(
-                "settings", "tasks_kept=1000000"
+                "settings", "max_finished_tasks=1000000"
             )  # otherwise `map` calls would evict the audited tasks
             report = workload(cluster)
             passed = not report.failures

@@ -34,7 +34,7 @@ from tests.verification.workload.history import FAULT, MAP, READ, RESULT, SUBMIT
 from tests.verification.workload.nemesis import SPARED, WORKER, MixedNemesis
 from tests.verification.workload.observer import Observer
 
-CONFIG = "snapshot_entries = 2000\nkept_entries = 500\nsegment_bytes = 1048576\n"
+CONFIG = "snapshot_entries = 2000\nsnapshot_catchup_entries = 500\nsegment_bytes = 1048576\n"
 """Node configuration. With the defaults, the log would keep growing for much of an hour under this light load."""
 OWNERS = ("ada", "bob")
 SIZES_BYTES = (100, 20_000, 3_000, 200_000, 3_000_000, 0, 60_000)
@@ -88,7 +88,7 @@ class MixedRun:
     def run(self) -> MixedReport:
         """Run the workload under fault injection and return the report."""
         os.environ["XDG_STATE_HOME"] = str(self._cluster.home)  # new clients find the current members there
-        settings = ("tasks_kept_ms", "blob_retention_ms", "request_retention_ms")
+        settings = ("task_retention_ms", "blob_retention_ms", "request_retention_ms")
         self._cluster.run("settings", *(f"{name}={self._retention_s * 1000}" for name in settings))
         self._cluster.run("node", "label", WORKER, "lanes=yes")
         with contextlib.closing(self._observer), self._guard("the run"), self._client() as operator:

@@ -66,9 +66,11 @@ def test_only_own_maps_are_found(cluster: ThreadedCluster, client: Client) -> No
             client.futures(name)
 
 
-@pytest.mark.parametrize("max_array", [2, 100])
-def test_reattached_futures_reflect_retries(cluster: ThreadedCluster, client: Client, max_array: int) -> None:
-    client.admin.set_settings({"max_array": max_array})
+@pytest.mark.parametrize("array_window", [2, 100])
+def test_reattached_futures_reflect_retries(
+    cluster: ThreadedCluster, client: Client, array_window: int
+) -> None:
+    client.admin.set_settings({"array_window": array_window})
     client.with_options(name="vec").map(abs, range(6))
     cluster.end("t1", inline=pickle.dumps("first"))
     for number in range(2, 7):
@@ -82,7 +84,7 @@ def test_reattached_futures_reflect_retries(cluster: ThreadedCluster, client: Cl
 
 @pytest.mark.usefixtures("slots")
 def test_too_many_tasks_are_refused_and_chunks_help(cluster: ThreadedCluster, client: Client) -> None:
-    client.admin.set_settings({"tasks_kept": 2})
+    client.admin.set_settings({"max_finished_tasks": 2})
     with RaftExecutor(1, cluster=cluster.endpoints, name="vec") as executor:
         with pytest.raises(errors.InvalidRequest, match="chunksize"):
             executor.map(abs, range(3))
@@ -170,7 +172,7 @@ def test_a_timeout_ends_the_wait_for_a_cluster_that_is_down(cluster: ThreadedClu
 
 @pytest.mark.parametrize("how", ["exception", "shutdown"])
 def test_an_executor_cancels_the_whole_job(cluster: ThreadedCluster, client: Client, how: str) -> None:
-    client.admin.set_settings({"max_array": 2})
+    client.admin.set_settings({"array_window": 2})
     with RaftExecutor(cluster=cluster.endpoints, name="vec") as executor:
         found = executor.map(abs, range(9))
         cluster.end("t1", pb.TASK_STATE_FAILED)
@@ -186,7 +188,7 @@ def test_an_executor_cancels_the_whole_job(cluster: ThreadedCluster, client: Cli
 def test_single_calls_can_be_cancelled_before_their_tasks_exist(
     cluster: ThreadedCluster, client: Client
 ) -> None:
-    client.admin.set_settings({"max_array": 2})
+    client.admin.set_settings({"array_window": 2})
     futures = client.with_options(name="vec").map(abs, range(6))
     assert all(future.cancel() for future in futures[1:])
     cluster.end("t1", inline=pickle.dumps(0))

@@ -253,7 +253,7 @@ async def test_a_wait_for_a_job_ends_although_some_tasks_never_had_a_record(
 ) -> None:
     """This happens when a large array is cancelled."""
     async with make_client(cluster) as client:
-        await client.admin.set_settings({"max_array": 2})
+        await client.admin.set_settings({"array_window": 2})
         accepted = await client.submit(Submission("noop", array=ArrayRange(0, 2)))
         if ends_first:
             await client.cancel("j1")

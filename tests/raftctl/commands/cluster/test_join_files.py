@@ -70,7 +70,7 @@ def test_prepare_warns_about_tasks_that_need_the_machine_of_a_local_cluster(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     Path("local.backup").write_bytes(
-        build_archive(encode_manifest(MANIFEST), STATE, encode_member("one-machine", b""))
+        build_archive(encode_manifest(MANIFEST), STATE, encode_member("single-host", b""))
     )
     assert run(["cluster", "prepare", "farm", *HOSTS, "--from", "local.backup"]) == ExitCode.OK
     assert "warning: tasks from a local cluster depend" in capsys.readouterr().err

@@ -95,11 +95,11 @@ def test_a_second_cancel_during_the_grace_says_the_same(
     assert shell("cancel", "t1").out == shell("cancel", "t1").out == "t1 is being stopped\n"
 
 
-@pytest.mark.parametrize("max_array", [2, 10], ids=["large", "small"])
+@pytest.mark.parametrize("array_window", [2, 10], ids=["large", "small"])
 def test_the_advice_after_too_much_memory_raises_the_limit(
-    shell: Shell, cluster: ThreadedCluster, max_array: int
+    shell: Shell, cluster: ThreadedCluster, array_window: int
 ) -> None:
-    assert shell("settings", f"max_array={max_array}").code == 0
+    assert shell("settings", f"array_window={array_window}").code == 0
     shell("submit", "noop", "--array", "1-3", "--limit", "db=3")
     for task_id, used_mib in (("t1", 121), ("t2", 800), ("t3", 500)):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason=memory_request_reason(used_mib << 20, 104 << 20))

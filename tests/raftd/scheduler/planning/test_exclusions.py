@@ -145,7 +145,7 @@ def test_a_task_waits_for_another_node_after_a_disk_error(outcome: AttemptOutcom
 
 def test_long_wait_for_an_input_does_not_use_up_the_missing_module_limit() -> None:
     job = Job()
-    for _ in range(exclusions.MAX_UNCHARGED_ATTEMPTS + job.state.settings.max_attempts_kept):
+    for _ in range(exclusions.MAX_UNCHARGED_ATTEMPTS + job.state.settings.max_attempt_history):
         placed, reason = job.occupy(1, "n1"), Reason.of(ReasonCode.INPUT_UNREADABLE)
         job.do(Vacate(1, placed.attempt, placed.token, AttemptOutcome.NOT_STARTED, reason=reason))
         assert explain(job.state, job.task(1), job.now_ms).unreadable_on == ("n1",)

@@ -234,7 +234,7 @@ def test_the_queue_timeout_does_not_apply_after_the_first_start() -> None:
 
 
 def test_attempts_that_are_not_in_the_record_any_more_count_as_starts() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_attempts_kept=2))
+    world = SchedulerWorld(["n1"], settings=Settings(max_attempt_history=2))
     head, task_id = world.submit(), submit_with_timeout(world, retries=9)
     world.run(task_id, AttemptOutcome.FAILED)
     world.occupy(head)

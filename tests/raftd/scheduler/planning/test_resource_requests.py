@@ -193,7 +193,7 @@ def test_a_task_on_an_unreachable_node_counts_for_its_limit_until_its_lease_ends
 
 
 def test_a_limit_has_one_number_as_long_as_tasks_use_it() -> None:
-    world = cluster(settings=Settings(max_array=2))
+    world = cluster(settings=Settings(array_window=2))
     one, two = TaskSpec("noop", resources=resources(db=1)), TaskSpec("noop", resources=resources(db=2))
     assert world.expect_rejection(graph("g", GraphTask(one), GraphTask(two))) == "invalid_request"
     for name, array in (("small", ArraySpec(0, 1)), ("large", ArraySpec(0, 4))):

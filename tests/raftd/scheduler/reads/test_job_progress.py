@@ -30,9 +30,9 @@ def test_the_estimate_follows_the_rate_of_the_job() -> None:
     assert remaining_times(world) == [round(10_000 * 4.5 / 5.5)], "a running task counts as half done"
 
 
-@pytest.mark.parametrize("max_array", [3, 10], ids=["large", "small"])
-def test_the_title_stays_when_the_first_records_are_deleted(max_array: int) -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_array=max_array, tasks_kept=1))
+@pytest.mark.parametrize("array_window", [3, 10], ids=["large", "small"])
+def test_the_title_stays_when_the_first_records_are_deleted(array_window: int) -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(array_window=array_window, max_finished_tasks=1))
     job = world.submit_array(6)
     for task_id in job.task_ids[:4]:
         world.run(task_id)
@@ -42,7 +42,7 @@ def test_the_title_stays_when_the_first_records_are_deleted(max_array: int) -> N
 
 
 def test_an_ended_job_keeps_its_title_and_never_gets_that_of_another() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=1))
+    world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=1))
     first, second = world.submit_array(1), world.submit_array(1)
     world.run(first.first_task_id)
     finished = world.state.jobs[first.job_id or 0]

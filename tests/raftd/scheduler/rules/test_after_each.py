@@ -59,7 +59,7 @@ def test_a_task_that_waits_for_its_partner_does_not_use_up_a_turn(world: Pipelin
     ],
 )
 def test_arrays_that_do_not_match_are_refused(array: ArraySpec | None, after: Dependency, words: str) -> None:
-    world = Pipeline(Settings(max_array=4))
+    world = Pipeline(Settings(array_window=4))
     world.stages(1)
     assert words in world.rejection_message(world.command(after, array=array))
     world.add(each(1), array=ArraySpec.each({"other": list("xyz")}))

@@ -223,7 +223,7 @@ def test_missing_and_too_many_dependencies_are_refused(after: tuple[Dependency, 
 
 
 def test_a_dependency_without_a_record_is_refused() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=0))
+    world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=0))
     first = world.submit()
     world.cancel(first)
     assert world.expect_rejection(submission("a", TaskSpec("noop"), None, (ok(first),))) == "task_not_found"

@@ -153,7 +153,9 @@ def test_only_the_beginning_of_a_long_cycle_is_listed() -> None:
 def test_a_graph_over_a_limit_is_refused_with_the_position_of_the_task(
     tasks: tuple[GraphTask, ...], code: str, named: str
 ) -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_graph=5, max_dependencies=3, max_payload_bytes=10))
+    world = SchedulerWorld(
+        ["n1"], settings=Settings(max_graph_tasks=5, max_dependencies=3, max_payload_bytes=10)
+    )
     assert world.expect_rejection(graph("d", *tasks)) == code
     assert re.search(named, rejection_message(world, graph("d", *tasks)))
 

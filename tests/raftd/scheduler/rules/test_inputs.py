@@ -69,9 +69,9 @@ def test_the_payload_of_a_failed_task_is_kept_for_a_retry() -> None:
     assert world.state.blob(REF.digest) is None
 
 
-@pytest.mark.parametrize("max_array", [1, 3])
-def test_an_array_shares_its_payload(max_array: int) -> None:
-    world = SchedulerWorld(["n1", "n2"], settings=Settings(max_array=max_array))
+@pytest.mark.parametrize("array_window", [1, 3])
+def test_an_array_shares_its_payload(array_window: int) -> None:
+    world = SchedulerWorld(["n1", "n2"], settings=Settings(array_window=array_window))
     first = accepted(submit(world, TaskSpec("noop", payload_ref=REF), ArraySpec(0, 2)))
     for task_id in range(first, first + 3):
         assert world.state.blob(REF.digest) is not None
@@ -80,7 +80,7 @@ def test_an_array_shares_its_payload(max_array: int) -> None:
 
 
 def test_a_cancelled_array_keeps_the_payload_of_its_tasks_without_records() -> None:
-    world = SchedulerWorld(["n1", "n2"], settings=Settings(max_array=1))
+    world = SchedulerWorld(["n1", "n2"], settings=Settings(array_window=1))
     first = accepted(submit(world, TaskSpec("noop", payload_ref=REF), ArraySpec(0, 2)))
     world.machine.state = State.thaw(world.state.freeze())
     world.run(first)

@@ -10,7 +10,7 @@ from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, graph, job_resubmission, resubmission, submission
 
-KEPT_MS = Settings().tasks_kept_ms
+KEPT_MS = Settings().task_retention_ms
 NOOP = TaskSpec("noop")
 
 
@@ -34,7 +34,7 @@ def assert_expire_together(world: SchedulerWorld, task_ids: list[int]) -> None:
 
 @pytest.mark.parametrize("shape", ["array", "large array", "graph"])
 def test_a_long_job_keeps_its_first_results(shape: str) -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_array=1 if shape == "large array" else 2))
+    world = SchedulerWorld(["n1"], settings=Settings(array_window=1 if shape == "large array" else 2))
     if shape == "graph":
         world.accept(graph("graph", GraphTask(NOOP), GraphTask(NOOP)))
     else:
@@ -71,7 +71,7 @@ def test_a_late_retry_keeps_the_job_and_releases_the_next_stage(world: Scheduler
 
 
 def test_the_count_limit_evicts_from_a_running_job_before_a_newer_finished_one() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=3))
+    world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=3))
     world.submit_array(4)
     world.submit_array(2)
     for task_id in (1, 2, 3, 5, 6):

@@ -30,7 +30,7 @@ NOOP = TaskSpec("noop")
 IMPATIENT = TaskSpec("noop", queue_timeout_ms=TIMEOUT_MS)
 
 any_array_size = pytest.mark.parametrize(
-    "settings", [Settings(max_array=2), Settings()], ids=["large", "small"]
+    "settings", [Settings(array_window=2), Settings()], ids=["large", "small"]
 )
 
 

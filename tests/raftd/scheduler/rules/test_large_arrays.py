@@ -12,7 +12,7 @@ from raftd.spec.arrays import ArraySpec
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
-SMALL = Settings(max_array=3, max_queue=50)
+SMALL = Settings(array_window=3, max_queue=50)
 
 
 def world_with(
@@ -123,7 +123,7 @@ def test_all_tasks_of_an_array_count_in_the_queue() -> None:
 
 
 def test_the_record_of_a_large_array_is_deleted_with_its_last_task() -> None:
-    world = world_with(ArraySpec(0, 9), settings=replace(SMALL, tasks_kept=0))
+    world = world_with(ArraySpec(0, 9), settings=replace(SMALL, max_finished_tasks=0))
     world.cancel_job(1)
     world.submit()
     assert not world.state.arrays

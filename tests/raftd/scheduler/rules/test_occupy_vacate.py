@@ -215,7 +215,7 @@ def test_an_attempt_that_could_not_start_costs_only_a_short_wait() -> None:
         assert task.not_before_ms - world.now_ms >= REQUEUE_BACKOFF_FIRST_MS // 2
         world.later(10_000)
     # The number of stored attempts is limited, but their numbers continue.
-    assert len(world.task(task_id).attempts) == world.state.settings.max_attempts_kept
+    assert len(world.task(task_id).attempts) == world.state.settings.max_attempt_history
     assert world.attempt(task_id).number == 29
 
 

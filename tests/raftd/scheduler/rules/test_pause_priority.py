@@ -15,7 +15,7 @@ FAILED = AttemptOutcome.FAILED
 
 
 def test_no_task_of_a_paused_job_gets_an_attempt() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_array=3))
+    world = SchedulerWorld(["n1"], settings=Settings(array_window=3))
     world.submit_array(5, retries=1)
     world.occupy(1)
     world.prefetch(2)
@@ -48,7 +48,7 @@ def test_no_slots_are_kept_free_for_a_paused_task() -> None:
 
 
 def test_the_queue_timeout_begins_again_after_a_pause() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_array=1))
+    world = SchedulerWorld(["n1"], settings=Settings(array_window=1))
     world.accept(submission("a", TaskSpec("noop", queue_timeout_ms=10), ArraySpec(1, 2)))
     world.do(SetPaused(True, job_id=1))
     world.later(50)

@@ -15,7 +15,7 @@ def retained_ids(world: SchedulerWorld) -> list[int]:
 
 
 def test_the_oldest_ended_tasks_are_deleted_when_there_are_too_many() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=2))
+    world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=2))
     tasks = [world.submit() for _ in range(4)]
     for task_id in (tasks[1], tasks[0], tasks[2]):
         world.later(1)
@@ -24,7 +24,7 @@ def test_the_oldest_ended_tasks_are_deleted_when_there_are_too_many() -> None:
 
 
 def test_old_ended_tasks_are_deleted() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept_ms=1_000))
+    world = SchedulerWorld(["n1"], settings=Settings(task_retention_ms=1_000))
     old, running, pending = world.submit(), world.submit(), world.submit()
     world.run(old)
     world.occupy(running)
@@ -37,7 +37,7 @@ def test_old_ended_tasks_are_deleted() -> None:
 
 
 def test_an_entry_deletes_only_a_few_records() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept_ms=1_000))
+    world = SchedulerWorld(["n1"], settings=Settings(task_retention_ms=1_000))
     job = world.accept(submission("job", TaskSpec("noop"), ArraySpec(0, 499)))
     world.do(Cancel(job_id=job.job_id))
     world.later(10_000)
@@ -52,7 +52,7 @@ def test_an_entry_deletes_only_a_few_records() -> None:
 
 
 def test_the_number_of_ended_tasks_stays_at_the_limit() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=0))
+    world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=0))
     for _ in range(10):
         job = world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArraySpec(0, 99)))
         world.do(Cancel(job_id=job.job_id))
@@ -62,7 +62,7 @@ def test_the_number_of_ended_tasks_stays_at_the_limit() -> None:
 
 
 def test_a_job_is_deleted_with_its_last_task() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=1))
+    world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=1))
     job = world.submit_array(3)
     assert job.job_id is not None
     for task_id in job.task_ids:
@@ -75,7 +75,7 @@ def test_a_job_is_deleted_with_its_last_task() -> None:
 
 
 def test_request_ids_are_remembered_longer_than_their_tasks() -> None:
-    settings = Settings(tasks_kept_ms=1_000, request_retention_ms=5_000)
+    settings = Settings(task_retention_ms=1_000, request_retention_ms=5_000)
     world = SchedulerWorld(["n1"], settings=settings)
     world.run(world.submit(request_id="a"))
     world.later(1_001)
@@ -97,7 +97,7 @@ def submit_and_cancel(world: SchedulerWorld, owner: str, count: int = 1, **field
 
 
 def test_only_your_own_tasks_push_out_yours() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=5))
+    world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=5))
     of_anna = submit_and_cancel(world, "anna", 3)
     of_sam = [submit_and_cancel(world, "sam", 5) for _ in range(3)]
     assert retained_ids(world) == of_anna + of_sam[-1]
@@ -135,7 +135,7 @@ def test_one_large_task_makes_room_for_itself_at_once() -> None:
 
 
 def test_what_a_job_keeps_besides_its_tasks_counts_too() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_array=1, max_queue_memory_bytes=100_000))
+    world = SchedulerWorld(["n1"], settings=Settings(array_window=1, max_queue_memory_bytes=100_000))
     array = ArraySpec.each([f"{number:0100}" for number in range(600)])
     for job_id in (1, 2):
         world.accept(submission(world.new_request_id(), TaskSpec("noop"), array))
@@ -144,7 +144,7 @@ def test_what_a_job_keeps_besides_its_tasks_counts_too() -> None:
 
 
 def test_the_files_that_a_job_keeps_of_deleted_tasks_count_too() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=0))
+    world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=0))
     job = world.submit_array(2)
     world.submit_after(Dependency(job.job_id or 0, True))
     first, last = job.task_ids

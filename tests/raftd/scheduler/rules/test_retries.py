@@ -50,9 +50,9 @@ def world() -> Pipeline:
     return Pipeline()
 
 
-@pytest.fixture(params=[1, 2, 100], ids="max_array={}".format)
+@pytest.fixture(params=[1, 2, 100], ids="array_window={}".format)
 def any_size(request: pytest.FixtureRequest) -> Pipeline:
-    return Pipeline(Settings(max_array=request.param))
+    return Pipeline(Settings(array_window=request.param))
 
 
 def run_all(world: Pipeline) -> list[int]:
@@ -311,7 +311,7 @@ def test_dependents_beyond_the_index_limit_need_their_own_retry(monkeypatch: pyt
 @pytest.fixture
 def midway() -> Pipeline:
     """A retry has requeued two of a job's six failed tasks."""
-    world = Pipeline(Settings(max_array=2))
+    world = Pipeline(Settings(array_window=2))
     world.add(array=SIX)
     world.fail(*range(1, 7))
     world.accept(job_resubmission("retry", 1))
@@ -326,7 +326,7 @@ def test_retry_continues_after_a_restart_without_its_client(midway: Pipeline) ->
 
 
 def test_leader_completes_a_retry_even_if_no_task_can_start() -> None:
-    world = Pipeline(Settings(max_array=2))
+    world = Pipeline(Settings(array_window=2))
     world.add(array=SIX, slots=99)
     world.add(whole_job(1), array=SIX)
     world.cancel_job(1)
@@ -363,9 +363,9 @@ def test_task_evicted_during_the_retry_is_counted_once(midway: Pipeline) -> None
     )
 
 
-def observe_random_pipeline(seed: int, max_array: int) -> list[object]:
+def observe_random_pipeline(seed: int, array_window: int) -> list[object]:
     """Fail, cancel and retry parts of a pipeline, then complete it. Return everything that a user sees."""
-    random, world, job_ids = Random(seed), Pipeline(Settings(max_array=max_array)), (1, 2, 3, 4)
+    random, world, job_ids = Random(seed), Pipeline(Settings(array_window=array_window)), (1, 2, 3, 4)
     for job_id in job_ids:
         upstream_ids = random.sample(range(1, job_id), min(job_id - 1, random.randint(1, 2)))
         after = [whole_job(upstream_id) for upstream_id in upstream_ids]

@@ -49,7 +49,7 @@ def test_a_request_that_is_repeated_in_one_entry_creates_one_task() -> None:
 
 
 def test_a_repeated_request_is_answered_after_its_task_was_deleted() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=0))
+    world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=0))
     submit = submission("same", TaskSpec("noop"))
     task_id = world.accept(submit).first_task_id
     world.occupy(task_id)
@@ -102,7 +102,7 @@ def test_a_request_with_a_long_transit_is_accepted_once(transit_ms: int) -> None
 
 
 def test_an_id_without_an_age_is_new_again_after_its_task_was_deleted() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000, tasks_kept_ms=5_000))
+    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000, task_retention_ms=5_000))
     submit = submission("nightly", TaskSpec("noop"))
     world.accept(submit)
     world.later(20_000)
@@ -120,7 +120,7 @@ def test_an_id_without_an_age_is_new_again_after_its_task_was_deleted() -> None:
 
 
 def test_the_id_of_an_array_is_held_until_its_last_task_was_deleted() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000, tasks_kept_ms=5_000))
+    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000, task_retention_ms=5_000))
     submit = submission("nightly", TaskSpec("noop"), ArraySpec(0, 1))
     world.accept(submit)
     world.run(1)

@@ -232,7 +232,7 @@ def test_a_waiting_task_keeps_its_files_when_the_earlier_task_is_deleted() -> No
 
 @pytest.mark.parametrize("how", ["purge", "retention"])
 def test_the_files_of_a_job_are_kept_until_it_has_ended(how: str) -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=100 if how == "purge" else 0))
+    world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=100 if how == "purge" else 0))
     job = world.submit_array(3)
     later = submit(world, f"j{job.job_id}:*").first_task_id
     for task_id in job.task_ids[:2]:
@@ -267,7 +267,7 @@ def retained_file_count(world: SchedulerWorld, job_id: int | None) -> int:
 
 
 def test_the_files_of_a_job_are_not_kept_for_its_own_tasks() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=0))
+    world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=0))
     array = ArraySpec(0, 4, max_running=1)
     job = world.accept(submission("r", TaskSpec("noop"), array))
     for task_id in job.task_ids[:3]:
@@ -280,7 +280,7 @@ def test_the_files_of_a_job_are_not_kept_if_no_task_may_get_them(
     limit: str, kept: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(retention, limit, 1)
-    world = SchedulerWorld(["n1"], settings=Settings(tasks_kept=0))
+    world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=0))
     job = world.submit_array(6)
     world.submit_after(Dependency(job.job_id or 0, job=True))
     for task_id in job.task_ids[:4]:
@@ -440,7 +440,9 @@ class PipelineFuzzer:
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
-        self.world = SchedulerWorld(["n1"], slots=4, settings=Settings(tasks_kept=6, blob_retention_ms=5))
+        self.world = SchedulerWorld(
+            ["n1"], slots=4, settings=Settings(max_finished_tasks=6, blob_retention_ms=5)
+        )
         self.wanted: dict[int, set[int]] = {}
         """For each task that takes files, the ids of the tasks that return them."""
         self.checked_count = 0
