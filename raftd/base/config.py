@@ -19,7 +19,7 @@ from msgspec import Meta
 from raftd.base import capacity
 from raftd.base.addresses import DEFAULT_PORT, MAX_PORT, MAX_TEXT_CHARS, node_port, split_address
 from raftd.base.bounded_read import decode, read_small
-from raftd.base.durations import parse_duration_ms
+from raftd.base.durations import format_duration, parse_duration_ms
 from raftd.errors import ConfigError
 
 ENVIRONMENT_PREFIX = "RAFTD_"
@@ -58,6 +58,9 @@ def default_slots() -> int:
 
 class Duration(int):
     """A duration in milliseconds, parsed from text such as ``5m``."""
+
+    def __str__(self) -> str:
+        return format_duration(self)
 
 
 class NodeConfig(msgspec.Struct, frozen=True):
@@ -119,10 +122,10 @@ class NodeConfig(msgspec.Struct, frozen=True):
             title="peer",
         ),
     ] = ()
-    certificate_s: Annotated[
-        int,
-        Meta(ge=0, le=1 << 40, description="Certificate lifetime; 0: a year for members, a day for workers."),
-    ] = 0
+    certificate_ttl: Annotated[
+        Duration,
+        Meta(description="Certificate lifetime; by default, a year for members and a day for workers."),
+    ] = Duration()
     single_host: Annotated[
         bool, Meta(description="All nodes share this machine, so leases ignore system suspend.")
     ] = False
@@ -155,9 +158,9 @@ class NodeConfig(msgspec.Struct, frozen=True):
     snapshot_catchup_entries: Annotated[
         int, Meta(ge=0, le=1 << 40, description="Entries kept after compaction, for slow followers.")
     ] = 5_000
-    comparison_s: Annotated[
-        int, Meta(ge=0, le=1 << 40, description="Consistency check interval; 0 to disable.")
-    ] = 600
+    consistency_check_interval: Annotated[
+        Duration, Meta(description="Time between state consistency checks; 0 to disable.")
+    ] = Duration(600_000)
 
     # Tasks. Limits apply per attempt, and 0 means unlimited (docs/guide/task-kinds.md).
     slot_nice: Annotated[int, Meta(ge=0, le=19, description="Task niceness; 19 is the lowest priority.")] = 5

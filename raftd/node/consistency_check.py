@@ -74,8 +74,8 @@ class ConsistencyChecker:
 
     async def propose_checks(self) -> None:
         """Propose periodic checks whenever this node is the leader, until cancelled."""
-        while self._member.config.comparison_s:
-            await asyncio.sleep(self._member.config.comparison_s)
+        while self._member.config.consistency_check_interval:
+            await asyncio.sleep(self._member.config.consistency_check_interval / 1000)
             if not self._member.node.is_leader or len(self._member.node.loop.configuration.members()) == 1:
                 continue
             if self._is_computing:

@@ -134,7 +134,7 @@ def change_state(cluster: ProcessCluster, node: str) -> None:
 
 def test_a_node_with_a_changed_state_ends_and_is_replaced(cluster: ClusterFactory, tmp_path: Path) -> None:
     settings = tmp_path / "settings.toml"
-    settings.write_text(f"{STABLE_LEADER_CONFIG}comparison_s = 1\n")
+    settings.write_text(f"{STABLE_LEADER_CONFIG}consistency_check_interval = 1\n")
     made = cluster(3, "--config", str(settings))
     victim = next(name for name in ("n1", "n2", "n3") if name != made.leader())
     made.run("raft", "snapshot", victim)

@@ -16,7 +16,7 @@ from tests.support.waiting import wait_until
 
 
 def test_a_worker_rejoins_after_its_certificate_has_expired(cluster: ClusterFactory, tmp_path: Path) -> None:
-    (tmp_path / "short.toml").write_text("certificate_s = 10\n")
+    (tmp_path / "short.toml").write_text("certificate_ttl = 10\n")
     farm = cluster(1, "--workers", "1", "--config", str(tmp_path / "short.toml"))
     farm.run("node", "cordon", "n1")
     farm.run("kill", "n1")

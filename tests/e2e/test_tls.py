@@ -33,7 +33,7 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Host]]
         first.run("raftctl cluster prepare farm m1:7411 m2:7411 m3:7411")
         for name in MEMBERS:
             move(f"{name}.join", first, found[name])
-            found[name].start(f"exec raftd run --join-file {name}.join --certificate-s {CERTIFICATE_S}")
+            found[name].start(f"exec raftd run --join-file {name}.join --certificate-ttl {CERTIFICATE_S}s")
         first.run("raftctl --join-file m1.join cluster wait --for healthy")
         for name, role in (("gpu", "worker"), ("anna", "operator")):
             first.run(f"raftctl --join-file m1.join cluster invite {name} --role {role}")

@@ -39,8 +39,10 @@ def create_identity(config: NodeConfig, signer: Signer, subject: CertificateSubj
 
 
 def _issue(config: NodeConfig, signer: Signer, public_pem: bytes, subject: CertificateSubject) -> bytes:
-    if config.certificate_s:
-        return issue(signer, public_pem, subject, datetime.now(UTC), timedelta(seconds=config.certificate_s))
+    if config.certificate_ttl:
+        return issue(
+            signer, public_pem, subject, datetime.now(UTC), timedelta(milliseconds=config.certificate_ttl)
+        )
     if config.single_host:
         return issue_non_expiring(signer, public_pem, subject)
     return issue(signer, public_pem, subject, datetime.now(UTC))

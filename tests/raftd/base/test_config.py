@@ -63,9 +63,9 @@ def test_a_setting_can_be_a_flag_a_variable_or_in_the_file(tmp_path: Path) -> No
         "heartbeat_ticks": "3", "election_ticks": "9", "segment_bytes": "65536", "slot_nice": "0",
         "stop_grace_ms": "0", "output_limit_bytes": "1024", "log_file": "/l", "log_file_bytes": "4096",
         "log_level": "error", "name": "n1", "snapshot_entries": "7", "snapshot_log_bytes": "4096",
-        "snapshot_catchup_entries": "0", "comparison_s": "9", "trace": "/t.jsonl",
+        "snapshot_catchup_entries": "0", "consistency_check_interval": "9", "trace": "/t.jsonl",
         "task_memory_bytes": "2", "output_retention_attempts": "5", "output_retention_bytes": "5000000",
-        "certificate_s": "60", "unread_output_bytes": "2048", "vote_delay_ms": "100",
+        "certificate_ttl": "60", "unread_output_bytes": "2048", "vote_delay_ms": "100",
         "peers": "n2=c@127.0.0.1:5,n3=d@127.0.0.1:6", "log_format": "json", "metrics": "127.0.0.1:7",
         "single_host": "true",
     }  # fmt: skip

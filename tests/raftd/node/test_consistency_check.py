@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd import scheduler
+from raftd.base.config import Duration
 from raftd.codec.state_digest import StateDigest
 from raftd.errors import Unavailable
 from raftd.node.consistency_check import ConsistencyChecker, code_version
@@ -33,7 +34,7 @@ class CheckerGroup(dict[int, ConsistencyChecker]):
 
     def start(self, member: Member, every_s: float = 0) -> None:
         """Start a member's checker."""
-        config = replace(member.parts.config, comparison_s=every_s)
+        config = replace(member.parts.config, consistency_check_interval=Duration(1000 * every_s))
         made = self[member.store_id] = ConsistencyChecker(dataclasses.replace(member.parts, config=config))
         member.wire.checkers = self
         self._running += [self._tasks.create_task(made.run()), self._tasks.create_task(made.propose_checks())]

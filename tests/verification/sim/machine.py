@@ -14,7 +14,7 @@ from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
-from raftd.base.config import NodeConfig
+from raftd.base.config import Duration, NodeConfig
 from raftd.codec.state_digest import StateDigest
 from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable
 from raftd.executor.attach_loop import AttachLoop
@@ -293,7 +293,7 @@ class SimulatedNode:
                 snapshot_entries=plan.snapshot_entries,
                 snapshot_log_bytes=1 << 40,
                 snapshot_catchup_entries=plan.snapshot_catchup_entries,
-                comparison_s=plan.comparison_s,
+                consistency_check_interval=Duration(1000 * plan.consistency_check_s),
             ),
             local=simulated_node(CLUSTER_ID, machine.store_id, machine.name, f"{machine.name}:1"),
             node=self.node,

@@ -122,7 +122,7 @@ class Plan:
     snapshot_entries: int = 1 << 40
     snapshot_catchup_entries: int = 3
     chunk_bytes: int = 256 * 1024
-    comparison_s: int = 2
+    consistency_check_s: int = 2
     settings: Settings = field(default_factory=Settings)
 
     @property

@@ -85,7 +85,7 @@ def test_an_idle_node_wakes_up_for_little_more_than_heartbeats() -> None:
         clients=0,
         heartbeat_ticks=config.heartbeat_ticks,
         election_ticks=config.election_ticks,
-        comparison_s=config.comparison_s,
+        consistency_check_s=config.consistency_check_interval // 1000,
     )
     world = IdleWorld(plan)
     world.run().check()
