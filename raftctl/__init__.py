@@ -42,14 +42,14 @@ if TYPE_CHECKING:
     from raftctl.client.calls.futures import Future
     from raftctl.client.executor import ExecutorOptions, RaftExecutor
     from raftctl.client.models import (
-        Accepted, Affected, ArrayRange, Attempt, AttemptOutcome, Backoff, BlobRef, BlobStat, Event, Condition,
-        Dependency, ExecutingRow, Explanation, ExplanationCode, FencingToken, FreeNodeRow, Graph, GraphEdge, GraphTask,
-        Job, JobRow, LogChunk, Resources, NodeRow, NodeVerdict, OutputStream, Purged, Quorum, ReadInfo, Requeued, Schedule,
+        Accepted, Affected, ArrayRange, Attempt, AttemptOutcome, Backoff, BlobRef, BlobStat, Condition, Dependency,
+        Event, ExecutingRow, Explanation, ExplanationCode, FencingToken, FreeNodeRow, Graph, GraphEdge, GraphTask, Job,
+        JobRow, LogChunk, NodeRow, NodeVerdict, OutputStream, Purged, Quorum, ReadInfo, Requeued, Resources, Schedule,
         Selector, Status, Submission, Task, TaskResult, TaskState, Usage, Value, WatchBatch, WhoAmI,
     )  # fmt: skip
     from raftctl.client.nodes import (
-        BlockedLink, Demand, Invitation, KeyRotation, Leadership, RaftLogEntry, Member, Membership, NodeInfo, NodeLog, PeerProgress,
-        RaftEvent, RaftUpdate, Setting, SnapshotTaken, DemandClass,
+        BlockedLink, Demand, DemandClass, Invitation, KeyRotation, Leadership, Member, Membership, NodeInfo, NodeLog,
+        PeerProgress, RaftEvent, RaftLogEntry, RaftUpdate, Setting, SnapshotTaken,
     )  # fmt: skip
     from raftctl.client.reads.cluster_view import ClusterView
     from raftctl.client.reads.history import AttemptHistory
@@ -59,12 +59,12 @@ if TYPE_CHECKING:
     from raftctl.errors import CliError, UsageError
     from raftd.errors import (
         AmbiguousName, BlobCorrupt, BlobNotFound, BlobUnreadable, ChangePending, ClientClosed, ConfigError,
-        DeadlineExceeded, DiskFull, InvalidArguments, InvalidChange, InvalidRequest, JobNotFound, LogsGone, MajorityLost,
-        NameTaken, NoLeader, NoQuorum, NodeNotFound, NodeUnreachable, NotFound, NotInBackup, NotLeader, NotRunning,
-        OutcomeUnknown, Overloaded, UnsafePath, PayloadTooLarge, QueueFull, RaftdError, PermissionDenied, Rejected,
+        DeadlineExceeded, DiskFull, InvalidArguments, InvalidChange, InvalidRequest, JobNotFound, LogsGone,
+        MajorityLost, NameTaken, NoLeader, NoQuorum, NodeNotFound, NodeUnreachable, NotFound, NotInBackup, NotLeader,
+        NotRunning, OutcomeUnknown, Overloaded, PayloadTooLarge, PermissionDenied, QueueFull, RaftdError, Rejected,
         RequestExpired, RequestIdConflict, ResultUnreadable, ShuttingDown, StorageError, TaskFailed, TaskNotFound,
         TooManyUncommitted, TooManyWaiting, TransferFailed, Unauthenticated, Unavailable, UnknownFormat, UnknownKind,
-        UnknownName, VersionTooOld, WaitTimedOut, WaitsForMembers, WrongIdentity,
+        UnknownName, UnsafePath, VersionTooOld, WaitTimedOut, WaitsForMembers, WrongIdentity,
     )  # fmt: skip
     from raftd.errors.futures import ClusterLost, TaskCancelled
 else:

@@ -690,7 +690,8 @@ class AsyncClient(Caller, FileTransfers):
             timeout: seconds to wait. None waits forever.
             on_finished: called with each task as it finishes or, for a job in `task_ids`, when the whole job does.
             on_interruption: called with the reason if the connection is lost. The client reconnects and keeps waiting.
-            on_update: called with each observed state of a task, before `on_finished`. Not called for a job in `task_ids`.
+            on_update: called with each observed state of a task, before `on_finished`. Not called for a job in
+                `task_ids`.
 
         Returns:
             The tasks, in the order of `task_ids`. With `job_id`, tasks that were cancelled before their record was

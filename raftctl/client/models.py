@@ -679,7 +679,8 @@ class NodeRow(Record):
         since_contact_ms: the time since its last contact with the leader; None if there was none.
         drain_deadline_ms: when a draining node's remaining tasks are requeued.
         prefetched: the number of prefetched attempts.
-        lease_remaining_ms: the time until its first task is rescheduled if it stays unreachable. None in follower reads.
+        lease_remaining_ms: the time until its first task is rescheduled if it stays unreachable. None in follower
+            reads.
         memory_mib: its memory capacity, of which `memory_free_mib` is unallocated.
         gpus: its GPU count, of which `gpus_free` are unallocated.
         health_error: why it is unhealthy and gets no new tasks; empty if it is healthy.
@@ -847,7 +848,8 @@ class BlobStat(Record):
         local: whether the responding node stores a replica.
         names: the names that refer to it.
         ref_count: the number of tasks and names referencing it. Unreferenced blobs are eventually garbage-collected.
-        task_ids: up to 10 referencing tasks. Only set for lost and unreadable blobs in ``blobs(under_replicated=True)``.
+        task_ids: up to 10 referencing tasks. Only set for lost and unreadable blobs in
+            ``blobs(under_replicated=True)``.
         unreadable: the locations that cannot read their replica.
     """
 

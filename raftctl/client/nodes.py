@@ -51,8 +51,8 @@ class NodeInfo(Record):
         restart_required: whether another version was installed over the node, which therefore accepts no new tasks.
         disk_full: whether it rejects submissions because its disk is full.
         transfer_target: the target of an ongoing leadership transfer.
-        overdue_certificate_expires_at_ms: its certificate's expiry in Unix milliseconds, if it is past half its lifetime and has
-            not been renewed; otherwise None.
+        overdue_certificate_expires_at_ms: its certificate's expiry in Unix milliseconds, if it is past half its
+            lifetime and has not been renewed; otherwise None.
         diverged_members: the members whose state diverged from this node's in the last consistency check.
         format: the cluster's data format version; 0 if unknown.
         blocked_links: the injected partitions that involve this node.

@@ -1,6 +1,6 @@
 """Injected network partitions for local clusters.
 
-A partition is a set of one-way blocked links between nodes. A cluster's blocked links are stored in a single file that every node reads
+A partition is a set of blocked one-way links between nodes. They are stored in a single file that every node reads
 (see `raftd.transport.partitions`).
 """
 

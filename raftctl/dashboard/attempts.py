@@ -12,8 +12,8 @@ COLUMNS = ("task", "attempt", "node", "slot", "started", "finished", "outcome", 
 """The row layout.
 
 ``task`` and ``job`` are numeric ids (17 for t17; 0 for no job). ``node`` and ``name`` index the string table, and
-``outcome`` indexes `OUTCOME_NAMES`. ``started`` and ``finished`` are Unix milliseconds; ``finished`` is 0 while running.
-``index`` is -1 outside job arrays.
+``outcome`` indexes `OUTCOME_NAMES`. ``started`` and ``finished`` are Unix milliseconds; ``finished`` is 0 while
+running. ``index`` is -1 outside job arrays.
 """
 
 OUTCOME_NAMES = tuple(str(OUTCOMES[code]) for code in range(len(OUTCOMES)))

@@ -27,7 +27,8 @@ class AttemptStats(Struct, frozen=True, gc=False, array_like=True):
         stdout_bytes, stderr_bytes: the length of each stream, counted before any disk write. Readers verify what they
             receive against it. None if the attempt was lost.
         killed_after_grace: whether it was killed because it did not stop within its grace period.
-        undeclared_files_deleted: whether the program succeeded and created files in its temporary directory, but returned none.
+        undeclared_files_deleted: whether the program succeeded and created files in its temporary directory, but
+            returned none.
     """
 
     exit_status: int | None = None

@@ -395,7 +395,10 @@ class SlotCore:
     # --- events in the node -----------------------------------------------------------------------------------------
 
     def set_health_error(self, health_error: str) -> None:
-        """Set ``health_error``. An unhealthy node returns queued and new attempts as not started; running ones continue."""
+        """Set ``health_error``. An unhealthy node returns queued and new attempts as not started.
+
+        Running attempts continue.
+        """
         self.health_error = health_error
         if health_error:
             self._return_unstarted()

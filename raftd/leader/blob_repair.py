@@ -1,6 +1,7 @@
 """Blob repair: the leader finds under-replicated blobs and restores them to a majority of the voters.
 
-No data passes through the leader. Each chosen voter verifies its own replica or fetches one (``ClusterBlobs.pin_replicas``).
+No data passes through the leader. Each chosen voter verifies its own replica or fetches one
+(``ClusterBlobs.pin_replicas``).
 """
 
 from __future__ import annotations

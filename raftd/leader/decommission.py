@@ -1,14 +1,14 @@
 """Decommissioning: verifies that a member's data is safe elsewhere, since removal is irreversible.
 
-A recorded location may have a corrupt replica or a failed disk, so a replica counts only if its node is reachable and has
-verified or received it during this check. Each of the member's blobs needs such replicas on:
+A recorded location may have a corrupt replica or a failed disk, so a replica counts only if its node is reachable and
+has verified or received it during this check. Each of the member's blobs needs such replicas on:
 
 - a majority of the future voters, before a reachable member is removed;
 - one future voter, before an unreachable member is removed, which restores the cluster sooner;
 - a majority of the voters, before a removed member's data directory is deleted.
 
-During the check the member is marked *decommissioning* in the log, so that new blobs also reach a majority of the future
-voters (``raftd.blobs.quorum_write``). Otherwise the check would never converge on a busy cluster.
+During the check the member is marked *decommissioning* in the log, so that new blobs also reach a majority of the
+future voters (``raftd.blobs.quorum_write``). Otherwise the check would never converge on a busy cluster.
 
 A reachable member then hands off its task output (``raftd.output.handoff``). A failed handoff does not block removal.
 Its result is committed, because the leader may change before the client queries it.
@@ -84,7 +84,7 @@ class Decommissioner:
         return await check.wait(wait_s)
 
     async def run(self) -> None:
-        """Cancel abandoned checks and clear stale decommissioning marks, including earlier leaders', until cancelled."""
+        """Cancel abandoned checks and clear stale decommissioning marks, also earlier leaders', until cancelled."""
         node = self._member.node
         try:
             while True:

@@ -1,8 +1,8 @@
 """Per-attempt access tokens: derived by the leader, verifiable by every member, and never persisted.
 
 Each executor generates an in-memory secret at startup and sends it to every leader it attaches to. The leader derives a
-token's key from that secret and a random per-attempt salt. The log stores only the *token verifier*: the salt and a digest of the
-key. A new leader can therefore derive the same token, and one token reveals nothing about another.
+token's key from that secret and a random per-attempt salt. The log stores only the *token verifier*: the salt and a
+digest of the key. A new leader can therefore derive the same token, and one token reveals nothing about another.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The Blobs service: content-addressed storage, readable through any node.
 
-The replicated *directory* maps each blob to its locations, the nodes that store a replica. A put writes the blob locally,
-replicates it, and records the locations in the directory before it responds. An interrupted put can leave orphaned
-replicas, which are garbage-collected later.
+The replicated *directory* maps each blob to its locations, the nodes that store a replica. A put writes the blob
+locally, replicates it, and records the locations in the directory before it responds. An interrupted put can leave
+orphaned replicas, which are garbage-collected later.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ class BlobsService(MemberService, BlobsServicer):
                 _read_frames(first, requests), ref.digest or None, ref.size_bytes or None
             )
             ref, locations = blob.ref, await blobs.replicate([blob])
-        # Locations keep an unrecorded blob only for a grace period (``raftd.node.blob_gc``), so do not wait for a leader
+        # Nodes keep an unrecorded blob only for a grace period (``raftd.node.blob_gc``), so do not wait for a leader
         # until the client's deadline.
         request = pb.RecordBlobRequest(blob=encode_ref(ref), locations=locations)
         record = await self._record(request, local_context())
@@ -473,7 +473,8 @@ class BlobsService(MemberService, BlobsServicer):
 
     async def report_replicas(self, report: ReplicaReport) -> None:
         """See ``raftd.blobs.cluster.ReportReplicas``."""
-        # Avoid ``on_leader``: during a ``PinReplicas``, it would forward the requesting node's principal instead of ours.
+        # Avoid ``on_leader``: during a ``PinReplicas``, it would forward the requesting node's principal instead of
+        # ours.
         if (leader := self._member.forwarder.leader()) is None:
             await self._execute(report, local_context())
             return

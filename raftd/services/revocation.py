@@ -97,7 +97,8 @@ class MemberVerifier(CredentialVerifier):
             self._require_leader(f"the invitation {name}")
         if invitation is None or invitation.revoked:
             raise _revoked_error(name)
-        # A worker token permits only ``IssueCertificate``, which accepts an expired token from previously admitted workers.
+        # A worker token permits only ``IssueCertificate``, which accepts an expired token from previously admitted
+        # workers.
         if invitation.role != WORKER and not invitation.is_valid(self._member.cluster_clock.now_ms()):
             raise _revoked_error(name)
         return invitation

@@ -12,8 +12,8 @@ reports an attempt that was stopped or whose task may run again.
 
 stdout and stderr are pipes to raftd, which therefore captures output from native code and child processes too, and can
 truncate it without causing write errors in the task. All of an attempt's output is in the pipes before raftd receives
-its ``AttemptReport``. Each interpreter has its own pipes, because its threads and children may keep printing while the slot
-runs another program's task.
+its ``AttemptReport``. Each interpreter has its own pipes, because its threads and children may keep printing while the
+slot runs another program's task.
 """
 
 from __future__ import annotations

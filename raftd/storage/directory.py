@@ -275,7 +275,8 @@ class DataDirectory(OpenDirectory):
             name, cluster_id, store_id: the expected identity; None matches any value.
             fs: defaults to the real file system.
             segment_bytes: the size of new segments.
-            snapshot_catchup_entries: how many entries covered by the snapshot to retain; None disables compaction at startup.
+            snapshot_catchup_entries: how many entries covered by the snapshot to retain; None disables compaction at
+                startup.
             kept_bytes: the maximum total size of those entries.
 
         Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``StoreTombstoned``, ``CopiedDirectory``,

@@ -396,8 +396,8 @@ class LogStore:
     def compaction_index(self, index: int, snapshot_catchup_entries: int, kept_bytes: int) -> int:
         """Return the index to compact to, given a snapshot at ``index``.
 
-        Up to ``snapshot_catchup_entries`` entries, totalling at most ``kept_bytes``, are retained so that slow followers can catch
-        up. The result is below ``first_index`` if there is nothing to compact.
+        Up to ``snapshot_catchup_entries`` entries, totalling at most ``kept_bytes``, are retained so that slow
+        followers can catch up. The result is below ``first_index`` if there is nothing to compact.
         """
         end, size = min(index, self.last_index), 0
         lowest = max(index - snapshot_catchup_entries, self.first_index - 1)

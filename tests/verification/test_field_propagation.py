@@ -91,7 +91,8 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "token_verifier": f"{STORAGE_STEPS} packed",
     },
     AttemptStats: {
-        "exit_status usage stdout_bytes stderr_bytes undeclared_files_deleted": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "exit_status usage stdout_bytes stderr_bytes "
+        "undeclared_files_deleted": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "killed_after_grace": f"{STORAGE_STEPS} packed",
     },
     Dependency: {"target job condition": f"log digest {STORAGE_STEPS} {CLIENT_STEPS}"},
@@ -112,8 +113,10 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "invitation revocation temporary expires_at_ms stopped evict_at_ms down_at_ms": STORAGE_STEPS,
     },
     Settings: {
-        "max_payload_bytes max_args_bytes max_queue array_window max_inline_result_bytes request_retention_ms max_finished_tasks "
-        "task_retention_ms max_attempt_history crash_limit lease_ms ageing_ms placement max_dependencies max_graph_tasks "
+        "max_payload_bytes max_args_bytes max_queue "
+        "array_window max_inline_result_bytes request_retention_ms max_finished_tasks "
+        "task_retention_ms max_attempt_history crash_limit "
+        "lease_ms ageing_ms placement max_dependencies max_graph_tasks "
         "prefetch_depth blob_retention_ms client_timeout_ms max_queue_bytes max_queue_memory_bytes "
         "cordon_new_nodes": STORAGE_STEPS,
     },
@@ -133,7 +136,8 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
 # Fields that ``test_a_field_is_kept_while_its_record_changes`` does not check: those that may change after a record was
 # created, and those that refer to other records.
 MOVED: dict[type[Struct], str] = {
-    Task: "id job_id state not_before_ms attempts failures crashes uncharged_attempts result reason finished_at_ms changed_index "
+    Task: "id job_id state not_before_ms attempts failures "
+    "crashes uncharged_attempts result reason finished_at_ms changed_index "
     "after output_files stored schedule upstream_failed attempts_before_retry input_waits",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms finished_at_ms outcome reason stopping "
     "extra_slots token_verifier gpus stats",

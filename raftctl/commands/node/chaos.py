@@ -154,7 +154,8 @@ async def _report_blocked_links(
 ) -> None:
     """Print the active blocked links, prefixed with "healed" if any of the `previous` ones was removed."""
     record, blocked_links = directory.require(), _read_active_blocked_links(directory)
-    # A probe makes the node reload the partitions file, so its timeline shows the change now rather than on its next message.
+    # A probe makes the node reload the partitions file, so its timeline shows the change now rather than on its next
+    # message.
     running = [node for node in record.nodes if directory.status(node.name).label in ("running", "unknown")]
     timeout_s = options.timeout_s(PROBE_TIMEOUT_S)
     responses = await asyncio.gather(

@@ -85,7 +85,7 @@ class SessionManager:
         return name in self._sessions and self._sessions[name].restart_required
 
     def new_token_verifier(self, name: str) -> bytes:
-        """Return the token verifier for a new attempt. Without a session the token verifier is empty and matches no token."""
+        """Return the token verifier for a new attempt. Without a session, it is empty and matches no token."""
         session = self._sessions.get(name)
         return b"" if session is None else new_token_verifier(session.hello.secret)
 

@@ -201,7 +201,8 @@ def validate_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Reje
     if array.size > settings.max_finished_tasks and any(name.startswith(MAP_INPUT) for name, _ in spec.files):
         return Rejection(
             "invalid_request",
-            f"the map has {array.size} tasks, but only {settings.max_finished_tasks} results are kept (max_finished_tasks)",
+            f"the map has {array.size} tasks, "
+            f"but only {settings.max_finished_tasks} results are kept (max_finished_tasks)",
             "batch the calls with a larger chunksize",
         )
     if array.size > settings.max_queue:

@@ -2,8 +2,8 @@
 
 Commands are validated against the replicated state alone, never against what the leader knew when it proposed them.
 
-A slot executes at most one task. More attempts can be *prefetched* to it (``TaskState.PREFETCHED``): they already have a
-number and a fencing token, and wait in FIFO order. When an entry vacates the slot, the next attempt is promoted after
+A slot executes at most one task. More attempts can be *prefetched* to it (``TaskState.PREFETCHED``): they already have
+a number and a fencing token, and wait in FIFO order. When an entry vacates the slot, the next attempt is promoted after
 the entry's commands have been applied, without a command of its own. The executor runs ahead of the log: it may start
 or even finish the next attempt before the previous Vacate is applied. A prefetched attempt's outcome therefore counts
 like a running one's.

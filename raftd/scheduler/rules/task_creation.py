@@ -1,9 +1,9 @@
 """Creation of task and job records.
 
 Large arrays are materialized lazily. Creating 100,000 tasks in one entry would block every node for a second and delay
-heartbeats, so only the first ``Settings.array_window`` records are created at submission. Each entry that finishes one of
-these tasks materializes the next. Cancellation is bounded likewise: it updates the existing records and merely counts
-the rest.
+heartbeats, so only the first ``Settings.array_window`` records are created at submission. Each entry that finishes one
+of these tasks materializes the next. Cancellation is bounded likewise: it updates the existing records and merely
+counts the rest.
 """
 
 from __future__ import annotations

@@ -59,8 +59,8 @@ class RegisterNode(Record, tag=1):
 
     Attributes:
         out_of_memory: whether the machine has just run out of memory.
-        last_contact_ms: the leader's last contact with the previous incarnation, used as the end time of its attempts; 0 if
-            unknown.
+        last_contact_ms: the leader's last contact with the previous incarnation, used as the end time of its attempts;
+            0 if unknown.
         invitation, temporary, expires_at_ms: see ``Node``.
     """
 

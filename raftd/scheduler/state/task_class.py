@@ -15,8 +15,8 @@ class TaskClass(Record):
     Attributes:
         time_ms: run timeout plus grace period, rounded up; 0 without a run timeout.
         python: for Python calls, the version that pickled them.
-        submitter_id: for Python calls, ``TaskSpec.submitter_id``, so that excluding a node for one program does not affect
-            others.
+        submitter_id: for Python calls, ``TaskSpec.submitter_id``, so that excluding a node for one program does not
+            affect others.
         avoided: names of excluded nodes. Set only by the planner (``planning.exclusions``).
     """
 

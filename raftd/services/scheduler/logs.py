@@ -48,7 +48,8 @@ class LogsHandler(MemberService):
         for a future attempt, which clients would then receive instead of the real output.
 
         Raises:
-            PermissionDenied: an attempt ran on a different node, or the sender of a handoff is not being decommissioned.
+            PermissionDenied: an attempt ran on a different node, or the sender of a handoff is not being
+                decommissioned.
             DiskFull, StorageError: the replicas cannot be written.
             InvalidRequest: the batch is malformed.
             RaftdError: an attempt is unknown, and the read barrier failed.

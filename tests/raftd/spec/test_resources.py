@@ -33,8 +33,9 @@ def test_rounding_leaves_few_sizes() -> None:
 @pytest.mark.parametrize(
     "resources",
     [
-        Resources(-1), Resources(1 << 40), Resources(0, 1500), Resources(0, -1000), Resources(0, -1), Resources(limits=(("db", 0),)),
-        Resources(limits=(("", 1),)), Resources(limits=(("\x1b", 1),)), Resources(limits=(("db", 1), ("db", 2))),
+        Resources(-1), Resources(1 << 40), Resources(0, 1500), Resources(0, -1000), Resources(0, -1),
+        Resources(limits=(("db", 0),)), Resources(limits=(("", 1),)), Resources(limits=(("\x1b", 1),)),
+        Resources(limits=(("db", 1), ("db", 2))),
     ],
 )  # fmt: skip
 def test_the_state_machine_refuses_wrong_needs(resources: Resources) -> None:

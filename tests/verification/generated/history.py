@@ -90,7 +90,8 @@ SERVICES = {"Scheduler": task_calls.SchedulerService, "Admin": AdminService, "Bl
 
 EXCLUDED_RPCS = {
     "Scheduler": (
-        "Logs", "AckOutput", "Signal", "Stack", "StopInterpreters", "ReplicateOutput", "HandOffOutput", "DeclareWaiting",
+        "Logs", "AckOutput", "Signal", "Stack", "StopInterpreters", "ReplicateOutput", "HandOffOutput",
+        "DeclareWaiting",
     ),
     "Admin": (
         "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "TakeSnapshot", "Backup", "RotateKey",

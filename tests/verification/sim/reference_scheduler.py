@@ -245,7 +245,8 @@ class ReferenceScheduler:
         if (actual.failures, actual.crashes, actual.uncharged_attempts) != task.costs:
             raise ModelViolation(
                 "CostsCorrect",
-                f"t{task.id} has {(actual.failures, actual.crashes, actual.uncharged_attempts)} failures, crashes and returns, "
+                f"t{task.id} has {(actual.failures, actual.crashes, actual.uncharged_attempts)} "
+                "failures, crashes and returns, "
                 f"but should have {task.costs}",
             )
         if effect.change is TaskChange.RUNNING:
