@@ -483,7 +483,7 @@ class Task(ReadResult):
         scheduled_at_ms: for a scheduled run, its due time.
         paused: whether new attempts are held until `resume`. A paused schedule skips its runs.
         shell: the shell and options that replace ``sh`` in `args`, on nodes that have it.
-        read: the response's freshness; None inside a `Event`.
+        read: the response's freshness; None inside an `Event`.
     """
 
     task_id: str

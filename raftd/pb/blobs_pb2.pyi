@@ -190,7 +190,7 @@ class StatBlobResponse(_message.Message):
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """up to 10 referencing tasks; only with `under_replicated`, for lost or unreadable blobs"""
+        """with `under_replicated`: up to 10 tasks that use a lost or unreadable blob"""
 
     @_builtins.property
     def unreadable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

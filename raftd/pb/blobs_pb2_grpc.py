@@ -114,7 +114,7 @@ class BlobsServicer(object):
     """
 
     def Put(self, request_iterator, context):
-        """Uploads a blob in chunks of at most 2 MiB. Completes once a majority of the voters has persisted it and the locations
+        """Uploads a blob in chunks of at most 2 MiB. Completes once a majority of the voters has stored it and the locations
         are recorded. After a header without data, wait for `accepted`: if a majority can verify or fetch an existing
         replica, the RPC completes without an upload.
         """
@@ -123,7 +123,7 @@ class BlobsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Get(self, request, context):
-        """Downloads a blob. If this node has no copy, it first fetches one from a location.
+        """Downloads a blob. If this node has no replica, it first fetches one from a location.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -165,7 +165,7 @@ class BlobsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Record(self, request, context):
-        """Records a blob's locations. Forwarded to the leader. Clients may set neither locations nor a task: their request only
+        """Records a blob's locations. Forwarded to the leader. Clients may set neither locations nor a task: their RPC only
         restarts the retention period of an unreferenced blob.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -21,12 +21,12 @@ class BlobsStub:
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Put: _aio.StreamStreamMultiCallable[_blobs_pb2.PutRequest, _blobs_pb2.PutResponse]
-    """Uploads a blob in chunks of at most 2 MiB. Completes once a majority of the voters has persisted it and the locations
+    """Uploads a blob in chunks of at most 2 MiB. Completes once a majority of the voters has stored it and the locations
     are recorded. After a header without data, wait for `accepted`: if a majority can verify or fetch an existing
     replica, the RPC completes without an upload.
     """
     Get: _aio.UnaryStreamMultiCallable[_blobs_pb2.GetBlobRequest, _blobs_pb2.GetBlobResponse]
-    """Downloads a blob. If this node has no copy, it first fetches one from a location."""
+    """Downloads a blob. If this node has no replica, it first fetches one from a location."""
     Stat: _aio.UnaryUnaryMultiCallable[_blobs_pb2.StatBlobRequest, _blobs_pb2.StatBlobResponse]
     List: _aio.UnaryUnaryMultiCallable[_blobs_pb2.ListBlobsRequest, _blobs_pb2.ListBlobsResponse]
     """Lists blobs in digest order."""
@@ -39,7 +39,7 @@ class BlobsStub:
     Verify: _aio.UnaryStreamMultiCallable[_blobs_pb2.VerifyBlobRequest, _blobs_pb2.VerifyBlobResponse]
     """Verifies this node's replica against its digest, and repairs it if it is corrupt or missing."""
     Record: _aio.UnaryUnaryMultiCallable[_blobs_pb2.RecordBlobRequest, _blobs_pb2.RecordBlobResponse]
-    """Records a blob's locations. Forwarded to the leader. Clients may set neither locations nor a task: their request only
+    """Records a blob's locations. Forwarded to the leader. Clients may set neither locations nor a task: their RPC only
     restarts the retention period of an unreferenced blob.
     """
     PutReplicas: _aio.StreamStreamMultiCallable[_blobs_pb2.Replicas, _blobs_pb2.PutReplicasResponse]
@@ -66,7 +66,7 @@ class BlobsServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _abc.AsyncIterator[_blobs_pb2.PutRequest],
         context: _aio.ServicerContext[_abc.AsyncIterator[_blobs_pb2.PutRequest], _abc.AsyncIterator[_blobs_pb2.PutResponse]],
     ) -> _abc.AsyncIterator[_blobs_pb2.PutResponse]:
-        """Uploads a blob in chunks of at most 2 MiB. Completes once a majority of the voters has persisted it and the locations
+        """Uploads a blob in chunks of at most 2 MiB. Completes once a majority of the voters has stored it and the locations
         are recorded. After a header without data, wait for `accepted`: if a majority can verify or fetch an existing
         replica, the RPC completes without an upload.
         """
@@ -77,7 +77,7 @@ class BlobsServicer(metaclass=_abc_1.ABCMeta):
         request: _blobs_pb2.GetBlobRequest,
         context: _aio.ServicerContext[_blobs_pb2.GetBlobRequest, _abc.AsyncIterator[_blobs_pb2.GetBlobResponse]],
     ) -> _abc.AsyncIterator[_blobs_pb2.GetBlobResponse]:
-        """Downloads a blob. If this node has no copy, it first fetches one from a location."""
+        """Downloads a blob. If this node has no replica, it first fetches one from a location."""
 
     @_abc_1.abstractmethod
     def Stat(
@@ -126,7 +126,7 @@ class BlobsServicer(metaclass=_abc_1.ABCMeta):
         request: _blobs_pb2.RecordBlobRequest,
         context: _aio.ServicerContext[_blobs_pb2.RecordBlobRequest, _abc.Awaitable[_blobs_pb2.RecordBlobResponse]],
     ) -> _abc.Awaitable[_blobs_pb2.RecordBlobResponse]:
-        """Records a blob's locations. Forwarded to the leader. Clients may set neither locations nor a task: their request only
+        """Records a blob's locations. Forwarded to the leader. Clients may set neither locations nor a task: their RPC only
         restarts the retention period of an unreferenced blob.
         """
 

@@ -5,7 +5,7 @@ The Raft wire protocol. Message names follow the Raft paper (Ongaro and Ousterho
 2014). raftd/raft/messages.py defines the corresponding Python records.
 
 Each RPC's metadata identifies the cluster and the calling node, and is authenticated by the caller's certificate.
-`sender` and `receiver` are store ids.
+`sender` and `receiver` are store ids. scheduler.proto defines store and incarnation.
 """
 
 from collections import abc as _abc
@@ -567,7 +567,7 @@ class PeerHeader(_message.Message):
     start_id: _builtins.int
     """the sender's start id"""
     echoed_start_id: _builtins.int
-    """echoes this stream's known_start_id if the sender's data directory contains it; else 0"""
+    """this stream's known_start_id if the sender's data directory contains it; else 0"""
     def __init__(
         self,
         *,

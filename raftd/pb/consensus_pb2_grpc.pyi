@@ -5,7 +5,7 @@ The Raft wire protocol. Message names follow the Raft paper (Ongaro and Ousterho
 2014). raftd/raft/messages.py defines the corresponding Python records.
 
 Each RPC's metadata identifies the cluster and the calling node, and is authenticated by the caller's certificate.
-`sender` and `receiver` are store ids.
+`sender` and `receiver` are store ids. scheduler.proto defines store and incarnation.
 """
 
 from collections import abc as _abc

@@ -4,9 +4,15 @@ isort:skip_file
 The Scheduler service: the client API, and the stream between executors and the leader.
 
 Every node accepts every RPC; followers forward those that need the leader. A failed RPC returns a gRPC status with
-trailing metadata: `raftd-error` is the error code (raftd/errors/__init__.py), `raftd-hint` a hint, and `raftd-leader`
-the leader (name=address), if known. Fields named `*_at_ms` are Unix timestamps in milliseconds; 0 means that the
-event has not happened.
+trailing metadata: `raftd-error` is the error code (raftd/errors/__init__.py), `raftd-hint` the next step, and
+`raftd-leader` the leader (name=address), if known. Unless noted otherwise, fields named `*_at_ms` are Unix
+timestamps in milliseconds; 0 means that the event has not happened.
+
+A node is a Raft member or a worker, which has no log. Both have an executor, which runs tasks in slots: one process
+each, usually one per core. A job is an array or a graph of tasks, and an attempt is one execution of a task.
+
+A store is a node's data directory, and its random id is the node's Raft id. A node's incarnation increases when it
+restarts or has lost its lease, which tells the leader that the attempts of earlier incarnations are gone.
 """
 
 from collections import abc as _abc
@@ -182,6 +188,7 @@ class FencingToken(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     COUNTER_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
+    """increases when the cluster is restored from a backup; unrelated to the Raft term"""
     counter: _builtins.int
     def __init__(
         self,
@@ -484,6 +491,7 @@ class Submission(_message.Message):
     rejected; otherwise it is treated as new and creates another task.
     """
     kind: _builtins.str
+    """the task type: shell, python, or one that a plug-in provides"""
     payload: _builtins.bytes
     """the task's standard input"""
     name: _builtins.str
@@ -504,7 +512,7 @@ class Submission(_message.Message):
     client: _builtins.str
     """A random client id. If set, the task is cancelled when that client stops calling KeepAlive."""
     submitter_id: _builtins.str
-    """A random id of the submitting process. Only tasks of the same program share interpreter state, such as loaded
+    """A random id of the submitting process. Only tasks with the same id share interpreter state, such as loaded
     modules. If empty, the task runs in its own interpreter.
     """
     shell: _builtins.str
@@ -1875,6 +1883,7 @@ class Task(_message.Message):
     finished_at_ms: _builtins.int
     not_before_ms: _builtins.int
     retries: _builtins.int
+    """the limit, as in Submission"""
     run_timeout_ms: _builtins.int
     reason: _builtins.str
     """why it failed or was cancelled, for display; the wording may change"""
@@ -2123,7 +2132,7 @@ class Job(_message.Message):
     paused: _builtins.bool
     """some or all of its unfinished tasks are paused"""
     evicted_count: _builtins.int
-    """its tasks that were evicted or purged"""
+    """finished tasks whose records were deleted by retention or Purge"""
     @_builtins.property
     def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """an array's arguments, with placeholders; omitted by ListJobs"""
@@ -3131,7 +3140,9 @@ class NodeRow(_message.Message):
     raft_role: _builtins.str
     """leader, follower, candidate, pre_candidate or unknown"""
     health: _builtins.str
-    """up, unreachable, lost, stopped or unregistered"""
+    """The executor's state: up; unreachable (no contact, but its tasks may still run); lost (its tasks were requeued);
+    stopped (it shut down cleanly); or unregistered (it has never connected).
+    """
     eligibility: _builtins.str
     """ready, cordoned, draining"""
     address: _builtins.str
@@ -3145,7 +3156,7 @@ class NodeRow(_message.Message):
     reachable: _builtins.bool
     """a voter from which the leader heard within the last election timeout"""
     drain_deadline_ms: _builtins.int
-    """when running attempts are requeued; 0 = never"""
+    """Unix time at which running attempts are requeued; 0 = never"""
     prefetched: _builtins.int
     """prefetched attempts"""
     lease_remaining_ms: _builtins.int
@@ -3567,7 +3578,7 @@ class LogsRequest(_message.Message):
     exists now.
     """
     local_only: _builtins.bool
-    """Between nodes only: read this node's copies as they are. Updates have no status and no gap markers, and a cursor gets
+    """Between nodes only: read this node's copies as they are. Updates have no status or gap markers, and a cursor gets
     none if the node has no copy.
     """
     consume: _builtins.bool

@@ -235,7 +235,7 @@ class SchedulerServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SetPaused(self, request, context):
-        """Pauses or resumes tasks, jobs and schedules. A paused task starts no new attempt; a running attempt continues.
+        """Pauses or resumes tasks, jobs and schedules, like Slurm's hold: no new attempt starts, and running ones continue.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -349,7 +349,7 @@ class SchedulerServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def StopInterpreters(self, request, context):
-        """Shuts down a program's idle interpreters on all live nodes. Poll this RPC to wait until they have exited.
+        """Shuts down a submitting process's idle interpreters on all live nodes. Poll it until they have exited.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -4,9 +4,15 @@ isort:skip_file
 The Scheduler service: the client API, and the stream between executors and the leader.
 
 Every node accepts every RPC; followers forward those that need the leader. A failed RPC returns a gRPC status with
-trailing metadata: `raftd-error` is the error code (raftd/errors/__init__.py), `raftd-hint` a hint, and `raftd-leader`
-the leader (name=address), if known. Fields named `*_at_ms` are Unix timestamps in milliseconds; 0 means that the
-event has not happened.
+trailing metadata: `raftd-error` is the error code (raftd/errors/__init__.py), `raftd-hint` the next step, and
+`raftd-leader` the leader (name=address), if known. Unless noted otherwise, fields named `*_at_ms` are Unix
+timestamps in milliseconds; 0 means that the event has not happened.
+
+A node is a Raft member or a worker, which has no log. Both have an executor, which runs tasks in slots: one process
+each, usually one per core. A job is an array or a graph of tasks, and an attempt is one execution of a task.
+
+A store is a node's data directory, and its random id is the node's Raft id. A node's incarnation increases when it
+restarts or has lost its lease, which tells the leader that the attempts of earlier incarnations are gone.
 """
 
 from collections import abc as _abc
@@ -37,7 +43,7 @@ class SchedulerStub:
     SetPriority: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.SetPriorityRequest, _scheduler_pb2.SetPriorityResponse]
     """Changes the priority of unfinished tasks and jobs."""
     SetPaused: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.SetPausedRequest, _scheduler_pb2.SetPausedResponse]
-    """Pauses or resumes tasks, jobs and schedules. A paused task starts no new attempt; a running attempt continues."""
+    """Pauses or resumes tasks, jobs and schedules, like Slurm's hold: no new attempt starts, and running ones continue."""
     KeepAlive: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.KeepAliveRequest, _scheduler_pb2.KeepAliveResponse]
     """Renews a client's lease; see Submission.client."""
     WhoAmI: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.WhoAmIRequest, _scheduler_pb2.WhoAmIResponse]
@@ -66,7 +72,7 @@ class SchedulerStub:
     Stack: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.StackRequest, _scheduler_pb2.StackResponse]
     """Returns a running task's Python stacks without stopping it."""
     StopInterpreters: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.StopInterpretersRequest, _scheduler_pb2.StopInterpretersResponse]
-    """Shuts down a program's idle interpreters on all live nodes. Poll this RPC to wait until they have exited."""
+    """Shuts down a submitting process's idle interpreters on all live nodes. Poll it until they have exited."""
     ReplicateOutput: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.ReplicateOutputRequest, _scheduler_pb2.ReplicateOutputResponse]
     """Stores replicas of task output on this node. Nodes only."""
     HandOffOutput: _aio.UnaryStreamMultiCallable[_scheduler_pb2.HandOffOutputRequest, _scheduler_pb2.HandOffOutputResponse]
@@ -146,7 +152,7 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         request: _scheduler_pb2.SetPausedRequest,
         context: _aio.ServicerContext[_scheduler_pb2.SetPausedRequest, _abc.Awaitable[_scheduler_pb2.SetPausedResponse]],
     ) -> _abc.Awaitable[_scheduler_pb2.SetPausedResponse]:
-        """Pauses or resumes tasks, jobs and schedules. A paused task starts no new attempt; a running attempt continues."""
+        """Pauses or resumes tasks, jobs and schedules, like Slurm's hold: no new attempt starts, and running ones continue."""
 
     @_abc_1.abstractmethod
     def KeepAlive(
@@ -277,7 +283,7 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         request: _scheduler_pb2.StopInterpretersRequest,
         context: _aio.ServicerContext[_scheduler_pb2.StopInterpretersRequest, _abc.Awaitable[_scheduler_pb2.StopInterpretersResponse]],
     ) -> _abc.Awaitable[_scheduler_pb2.StopInterpretersResponse]:
-        """Shuts down a program's idle interpreters on all live nodes. Poll this RPC to wait until they have exited."""
+        """Shuts down a submitting process's idle interpreters on all live nodes. Poll it until they have exited."""
 
     @_abc_1.abstractmethod
     def ReplicateOutput(

@@ -2,7 +2,7 @@
 
 A *blocked link* is an ordered pair of node names; all traffic from the first to the second is dropped. ``raftctl``
 writes the blocked links as a JSON list to a file shared by all nodes of a local cluster, so partitions also apply to
-nodes that are down or paused, and survive restarts.
+nodes that are down or frozen, and survive restarts.
 
 Raft messages are dropped individually (``raft_sender``, ``raftd.services.consensus``). All other RPCs fail: the client
 does not start new ones (``peer_client``), and the server aborts those in progress
