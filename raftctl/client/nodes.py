@@ -39,7 +39,7 @@ class NodeInfo(Record):
 
     Attributes:
         incarnation: increases whenever the node starts or loses its lease.
-        role: leader, follower, candidate, pre_candidate or worker.
+        raft_role: leader, follower, candidate, pre_candidate or worker.
         membership: voter, learner, leaving (votes until the current change completes), removed or joining.
         snapshot_index: the last index covered by its latest snapshot, if any.
         storage_queue: the number of queued disk writes.
@@ -66,7 +66,7 @@ class NodeInfo(Record):
     address: str
     pid: int
     version: str
-    role: str
+    raft_role: str
     leader: str | None
     leader_address: str | None
     term: int

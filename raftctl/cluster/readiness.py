@@ -79,7 +79,7 @@ def explain_unready(info: NodeInfo | None, leader: NodeInfo | None, index: int) 
         return f"follows {info.leader}, which is not the leader" if info.leader else "knows no leader"
     if info.leader != leader.name or info.term != leader.term:
         return f"does not follow {leader.name}"
-    if info.role != WORKER and info.last_applied < index:
+    if info.raft_role != WORKER and info.last_applied < index:
         return f"has applied {info.last_applied} of {index} log entries"
     # A node that requires a restart cannot replace a dead slot, so waiting would block that very restart.
     return "" if info.slots_ready or info.restart_required else "is still starting slots"

@@ -255,7 +255,7 @@ def dump_node(row: m.NodeRow, *, responsive: bool) -> Data:
 @dump.register
 def dump_node_info(info: NodeInfo) -> Data:
     """Serialize a node's self-reported state."""
-    return {**dump_fields(info, name="id", role="raft_role"), "loop_lag_ms": round(info.loop_lag_ms, 1)}
+    return {**dump_fields(info, name="id"), "loop_lag_ms": round(info.loop_lag_ms, 1)}
 
 
 @dump.register

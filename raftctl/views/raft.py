@@ -117,8 +117,8 @@ def _render_node(info: NodeInfo, *, wide: bool) -> list[RenderableType]:
 def _render_role(info: NodeInfo) -> Text:
     """Render a voter's Raft role, or another node's membership status, such as ``learner``."""
     if info.membership in ("voter", "unknown"):
-        return style.colorize(info.role)
-    if info.role == "leader":
+        return style.colorize(info.raft_role)
+    if info.raft_role == "leader":
         return style.colorize("leader").append(f", {info.membership}", style="yellow")
     return style.colorize(info.membership)
 

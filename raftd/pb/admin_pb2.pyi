@@ -86,7 +86,7 @@ class NodeInfoResponse(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     PID_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
-    ROLE_FIELD_NUMBER: _builtins.int
+    RAFT_ROLE_FIELD_NUMBER: _builtins.int
     LEADER_FIELD_NUMBER: _builtins.int
     LEADER_ADDRESS_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
@@ -123,7 +123,7 @@ class NodeInfoResponse(_message.Message):
     address: _builtins.str
     pid: _builtins.int
     version: _builtins.str
-    role: _builtins.str
+    raft_role: _builtins.str
     """follower, pre_candidate, candidate or leader; worker for a node without a log"""
     leader: _builtins.str
     leader_address: _builtins.str
@@ -189,7 +189,7 @@ class NodeInfoResponse(_message.Message):
         address: _builtins.str = ...,
         pid: _builtins.int = ...,
         version: _builtins.str = ...,
-        role: _builtins.str = ...,
+        raft_role: _builtins.str = ...,
         leader: _builtins.str = ...,
         leader_address: _builtins.str = ...,
         term: _builtins.int = ...,
@@ -222,7 +222,7 @@ class NodeInfoResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "blocked_links", b"blocked_links", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "disk_full", b"disk_full", "diverged_members", b"diverged_members", "election_timeout_ms", b"election_timeout_ms", "fault_injection", b"fault_injection", "first_index", b"first_index", "format", b"format", "fsync_max_ms", b"fsync_max_ms", "fsync_ms", b"fsync_ms", "health_error", b"health_error", "incarnation", b"incarnation", "last_applied", b"last_applied", "last_index", b"last_index", "leader", b"leader", "leader_address", b"leader_address", "loop_lag_ms", b"loop_lag_ms", "membership", b"membership", "name", b"name", "overdue_certificate_expires_at_ms", b"overdue_certificate_expires_at_ms", "peers", b"peers", "pid", b"pid", "restart_required", b"restart_required", "role", b"role", "slots_ready", b"slots_ready", "snapshot_bytes", b"snapshot_bytes", "snapshot_index", b"snapshot_index", "started_at_ms", b"started_at_ms", "storage_queue", b"storage_queue", "store_id", b"store_id", "term", b"term", "transfer_target", b"transfer_target", "version", b"version", "voted_for", b"voted_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "blocked_links", b"blocked_links", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "disk_full", b"disk_full", "diverged_members", b"diverged_members", "election_timeout_ms", b"election_timeout_ms", "fault_injection", b"fault_injection", "first_index", b"first_index", "format", b"format", "fsync_max_ms", b"fsync_max_ms", "fsync_ms", b"fsync_ms", "health_error", b"health_error", "incarnation", b"incarnation", "last_applied", b"last_applied", "last_index", b"last_index", "leader", b"leader", "leader_address", b"leader_address", "loop_lag_ms", b"loop_lag_ms", "membership", b"membership", "name", b"name", "overdue_certificate_expires_at_ms", b"overdue_certificate_expires_at_ms", "peers", b"peers", "pid", b"pid", "raft_role", b"raft_role", "restart_required", b"restart_required", "slots_ready", b"slots_ready", "snapshot_bytes", b"snapshot_bytes", "snapshot_index", b"snapshot_index", "started_at_ms", b"started_at_ms", "storage_queue", b"storage_queue", "store_id", b"store_id", "term", b"term", "transfer_target", b"transfer_target", "version", b"version", "voted_for", b"voted_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -106,7 +106,7 @@ class WorkerService(LocalAttemptMixin, CredentialVerifier, _RejectingServices): 
     ) -> admin_pb2.NodeInfoResponse:
         """Return this worker's status."""
         info, members = self._node.node_info(), self._members
-        info.role = info.membership = "worker"
+        info.raft_role = info.membership = "worker"
         info.leader, info.term = members.leader_name, members.term
         if (remote := members.remote(members.leader_name)) is not None:
             info.leader_address = remote.address

@@ -133,7 +133,7 @@ class HostileWorker:
             async with AsyncClient(self.cluster.endpoints) as client:
                 view = await client.cluster_view()
                 assert {row.name: row.role for row in view.status.nodes}["w1"] == "worker"
-                assert (view.infos["n1"].role, view.infos["n2"].role) == ("leader", "follower")
+                assert (view.infos["n1"].raft_role, view.infos["n2"].raft_role) == ("leader", "follower")
                 await client.admin.take_snapshot("n1")
                 assert [task async for task in client.tasks()]
             async for _ in self.leader.backups.create():

@@ -46,7 +46,7 @@ async def write_backup(
     from raftd.wire.backup_archive import check_replaceable, create_backup
 
     infos = (await probe.probe_all(router, timeouts.CLUSTER_PROBE_S)).infos
-    members = [info for info in infos.values() if info.role != "worker"]
+    members = [info for info in infos.values() if info.raft_role != "worker"]
     if not members:
         raise diagnosis.unreachable_error(router)
     if not force:

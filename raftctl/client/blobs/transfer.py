@@ -169,6 +169,6 @@ class Transfers:
         """
         address = await failover.next()
         info = await self._router.probe(address, min(failover.remaining_s, failover.probe_s))
-        if info.role == "worker":
+        if info.raft_role == "worker":
             raise errors.NotLeader(f"{info.name} is a worker; only members serve blobs")
         return address

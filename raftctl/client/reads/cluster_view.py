@@ -131,7 +131,7 @@ async def view_cluster(
 
     async def poll_leader() -> str:
         await prober.query(router.nodes.addresses, request, timeout_s)
-        if all(info.role == "worker" for info in prober.infos.values()):
+        if all(info.raft_role == "worker" for info in prober.infos.values()):
             await prober.query_reported_leader(request, timeout_s)  # a task on a worker knows no other node
         return "" if prober.status is not None or stale or not prober.infos else "no leader"
 
@@ -198,7 +198,7 @@ def _merge_infos(status: Status, infos: Mapping[str, NodeInfo]) -> Status:
         info = infos.get(node.name)
         if info is None:
             return replace(node, pid=None, raft_role="unknown")
-        role = info.role
+        role = info.raft_role
         if role == "leader" and node.name != status.leader:
             role = "unknown"  # a deposed leader that has not yet learned of its successor
         if node.name == status.leader:

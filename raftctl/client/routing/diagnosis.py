@@ -86,7 +86,9 @@ async def _diagnose(router: Router, failure: errors.Unavailable) -> errors.Raftd
         return errors.NoQuorum(
             problem, router.endpoints.wake(next(name for name in down if name not in lost))
         )
-    if any(info.role == "leader" for info in infos.values()) and not isinstance(failure, errors.NoQuorum):
+    if any(info.raft_role == "leader" for info in infos.values()) and not isinstance(
+        failure, errors.NoQuorum
+    ):
         return failure
     full = [name for name in voters if name in infos and infos[name].disk_full]
     if up - len(full) <= len(voters) // 2:

@@ -61,7 +61,9 @@ class ClusterProbe:
             self.unreachable.discard(address)
             self.infos[info.name] = info
             # Only the leader serves the status. If --address omits the leader, a follower forwards the request.
-            serves_status = info.role == "leader" or (info.leader_address or address) not in known_addresses
+            serves_status = (
+                info.raft_role == "leader" or (info.leader_address or address) not in known_addresses
+            )
             if request is not None and serves_status:
                 try:
                     self.status = await self._fetch_status(address, request, timeout_s)
@@ -156,7 +158,9 @@ async def discover_members(router: Router, timeout_s: float) -> tuple[Member, ..
 
 def find_leader(infos: Iterable[NodeInfo]) -> NodeInfo | None:
     """Return the leader, or None. If several nodes claim leadership, those with older terms are stale."""
-    return max((info for info in infos if info.role == "leader"), key=lambda info: info.term, default=None)
+    return max(
+        (info for info in infos if info.raft_role == "leader"), key=lambda info: info.term, default=None
+    )
 
 
 def clock_correction_ms(sent_ms: float, remote_ms: float, received_ms: float) -> float:

@@ -256,7 +256,7 @@ async def probe_baseline(bench: Workbench, *, local: bool) -> Baseline:
         await bench.submit_delayed()
         infos = await bench.client.admin.node_infos()
         for name, info in infos.items():
-            if info.role != "worker":
+            if info.raft_role != "worker":
                 writes[name].append(info.fsync_ms)
     await bench.clean_up()
     return Baseline(

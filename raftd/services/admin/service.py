@@ -64,7 +64,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
         status, storage, snapshot = member.node.status(), member.storage, member.snapshots.newest
         leader = member.members.by_store_id(status.leader)
         info = pb.NodeInfoResponse(
-            role=str(status.role),
+            raft_role=str(status.role),
             membership=self._membership_state(),
             leader="" if leader is None else leader.name,
             leader_address="" if leader is None else leader.address,

@@ -58,7 +58,7 @@ def sanitize_info(node: MemberView, cluster_id: int, info: pb.NodeInfoResponse) 
         cluster_id=hex_id(cluster_id),
         store_id=hex_id(node.store_id),
         address=node.address,
-        role="worker",
+        raft_role="worker",
         membership="worker",
         incarnation=info.incarnation,
         pid=info.pid,

@@ -18,7 +18,7 @@ from tests.raftctl.harness.shell import Raftctl
 from tests.raftctl.views import samples
 
 LEADER = replace(samples.node_info("n1", "leader"), leader="n1", term=4, last_applied=9, slots_ready=True)
-FOLLOWER = replace(LEADER, name="n2", role="follower")
+FOLLOWER = replace(LEADER, name="n2", raft_role="follower")
 LOST = NotInitialised("data", "it is empty")
 
 
@@ -26,7 +26,7 @@ LOST = NotInitialised("data", "it is empty")
     ("info", "leader", "lack"),
     [
         (FOLLOWER, LEADER, ""),
-        (replace(FOLLOWER, role="worker", last_applied=0), LEADER, ""),
+        (replace(FOLLOWER, raft_role="worker", last_applied=0), LEADER, ""),
         (None, LEADER, "is not responding"),
         (replace(FOLLOWER, leader=None), None, "knows no leader"),
         (FOLLOWER, None, "follows n1, which is not the leader"),

@@ -139,7 +139,7 @@ async def test_a_worker_runs_tasks_and_its_output_is_read_from_any_member(tmp_pa
         async with channel_to(member.listen) as channel:
             node_info = AdminStub(channel).NodeInfo
             info = await node_info(admin_pb2.NodeInfoRequest(), metadata=((NODE_KEY, "w1"),))
-            assert (info.name, info.role, info.leader, info.slots_ready) == ("w1", "worker", "n1", True)
+            assert (info.name, info.raft_role, info.leader, info.slots_ready) == ("w1", "worker", "n1", True)
             _, trailing = await rpc_failure(
                 node_info(admin_pb2.NodeInfoRequest(), metadata=((NODE_KEY, "w2"),))
             )

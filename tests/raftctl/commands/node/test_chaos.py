@@ -74,7 +74,7 @@ def test_a_leader_that_was_replaced_and_does_not_know_it_is_not_meant(
     raftctl: Raftctl, cluster: ThreadedCluster
 ) -> None:
     cluster.lead("n2")
-    cluster.nodes["n1"].override_response("NodeInfo", role="leader", term=1)
+    cluster.nodes["n1"].override_response("NodeInfo", raft_role="leader", term=1)
     assert raftctl("kill", "leader").out == "killed n2\n"
 
 

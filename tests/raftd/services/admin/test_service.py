@@ -57,7 +57,7 @@ async def test_node_info_contains_identity_and_raft_status(tmp_path: Path) -> No
         info = await follower.admin.NodeInfo(pb.NodeInfoRequest())
         assert (info.name, info.cluster_id, info.store_id) == (name, f"{0xC1:016x}", f"{store_id:016x}")
         assert (info.incarnation, info.started_at_ms, info.slots_ready) == (4, STARTED_AT_MS, True)
-        assert (info.role, info.membership, info.leader) == ("follower", "voter", leader.member.name)
+        assert (info.raft_role, info.membership, info.leader) == ("follower", "voter", leader.member.name)
         assert info.leader_address == f"127.0.0.1:{7000 + leader.member.store_id}"
         assert info.last_index >= info.commit_index >= info.last_applied >= taken.index > 0
         assert (info.snapshot_index, info.snapshot_bytes) == (taken.index, taken.size_bytes)
@@ -69,7 +69,7 @@ async def test_node_info_contains_identity_and_raft_status(tmp_path: Path) -> No
         assert not info.peers
 
         info = await leader.admin.NodeInfo(pb.NodeInfoRequest())
-        assert (info.role, info.leader, info.voted_for) == ("leader", info.name, info.name)
+        assert (info.raft_role, info.leader, info.voted_for) == ("leader", info.name, info.name)
         assert {peer.name for peer in info.peers} == {"n1", "n2", "n3"} - {info.name}
         assert all(peer.next_index > peer.match_index for peer in info.peers)
         assert not info.snapshot_index, "a snapshot is taken on the node that gets the call"
