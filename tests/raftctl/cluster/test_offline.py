@@ -27,4 +27,4 @@ def test_user_files_are_not_taken_for_options_or_modules(
     Path("typer.py").write_text("raise SystemExit(1)")
     backup = Path("--monday")
     backup.write_bytes(VALID_ARCHIVE)
-    assert validate_backup(backup).about == MANIFEST
+    assert validate_backup(backup).manifest == MANIFEST
