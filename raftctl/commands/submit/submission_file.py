@@ -53,7 +53,7 @@ class _RawTask(Struct):
     each: (
         Annotated[list[Any], Meta(min_length=1)] | dict[str, Annotated[list[Any], Meta(min_length=1)]] | None
     ) = None
-    at_once: int = 0
+    max_running: int = 0
     max_failures: int = 0
     request_id: _RequestId = ""
 
@@ -215,6 +215,8 @@ def _build_array(raw: _RawTask) -> ArrayRange | None:
     if raw.each is not None and raw.array is not None:
         raise UsageError('"array" cannot be used with "each"', '"each": {"n": [1, 2], "lr": [0.1, 0.01]}')
     if raw.each is not None:
-        return ArrayRange.each(raw.each, max_failures=raw.max_failures, max_running=raw.at_once)
+        return ArrayRange.each(raw.each, max_failures=raw.max_failures, max_running=raw.max_running)
     indexes = ",".join(map(str, raw.array)) if isinstance(raw.array, list) else raw.array
-    return option_values.parse_array(None if indexes is None else str(indexes), raw.max_failures, raw.at_once)
+    return option_values.parse_array(
+        None if indexes is None else str(indexes), raw.max_failures, raw.max_running
+    )

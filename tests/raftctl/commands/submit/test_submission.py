@@ -176,7 +176,7 @@ async def test_a_file_can_list_the_indexes_of_an_array(tmp_path: Path) -> None:
 
 
 async def test_a_file_can_list_the_values_of_an_array(tmp_path: Path) -> None:
-    text = """{"kind": "noop", "each": {"lr": [0.1, 0.01]}, "at_once": 2, "max_failures": 1}
+    text = """{"kind": "noop", "each": {"lr": [0.1, 0.01]}, "max_running": 2, "max_failures": 1}
               {"kind": "noop", "each": ["a b.png", "c.png"]}"""
     assert await from_file(write_file(tmp_path, text)) == [
         Submission(kind="noop", array=ArrayRange.each({"lr": [0.1, 0.01]}, max_failures=1, max_running=2)),

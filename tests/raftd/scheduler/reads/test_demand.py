@@ -14,8 +14,10 @@ from tests.raftd.scheduler.world import SchedulerWorld, submission
 OFFER = WorkerOffer(4, (("gpus", "0,1"), ("mem", "8G")), time_limit_ms=3_600_000)
 
 
-def submit(world: SchedulerWorld, count: int, at_once: int = 0, kind: str = "noop", **fields: Any) -> None:
-    array = ArraySpec(1, count, max_running=at_once)
+def submit(
+    world: SchedulerWorld, count: int, max_running: int = 0, kind: str = "noop", **fields: Any
+) -> None:
+    array = ArraySpec(1, count, max_running=max_running)
     world.accept(submission(world.new_request_id(), TaskSpec(kind, **fields), array))
 
 
@@ -38,7 +40,7 @@ def world() -> SchedulerWorld:
         ({"resources": Resources(memory_mib=3072)}, 5),
         ({"resources": Resources(milli_gpus=600)}, 5),
         ({"resources": Resources(limits=(("db", 5),))}, 2),
-        ({"at_once": 4}, 1),
+        ({"max_running": 4}, 1),
         ({"run_timeout_ms": 60_000}, 3),
     ],
 )
