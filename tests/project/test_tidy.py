@@ -419,7 +419,7 @@ def link_exists(directory: Path, link: str) -> bool:
     text = path.read_text(encoding="utf-8")
     headings = re.findall(r"^#+ (.*)$", text, re.MULTILINE)
     anchors = [re.sub(r"[^\w -]", "", one.lower()).replace(" ", "-") for one in headings]  # as on GitHub
-    return anchor in anchors or f'<a random id="{anchor}">' in text
+    return anchor in anchors or f'<a id="{anchor}">' in text
 
 
 def test_links_in_documents_exist() -> None:

@@ -27,7 +27,7 @@ def mask_numbers(message: str) -> str:
 
 def rows() -> dict[str, Row]:
     """Return the runbook entries by anchor."""
-    line = re.compile(r'^\| <a random id="([\w-]+)"></a>[^|]*\|([^|]*)\|([^|]*)\|', re.MULTILINE)
+    line = re.compile(r'^\| <a id="([\w-]+)"></a>[^|]*\|([^|]*)\|([^|]*)\|', re.MULTILINE)
     return {
         anchor: Row(
             tuple(map(mask_numbers, messages.strip().split("; "))), tuple(re.findall(r"`([^`]+)`", commands))
