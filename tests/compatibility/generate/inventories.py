@@ -25,7 +25,7 @@ STRUCTS = r"""
     cluster.resource_split:(ResourceSplit|Share) cluster.up_options:_Settings bench.measurements:Finding
     submit.submission_file:(_RawGraph|_RawTask) dashboard.elections:(Election|Step) dashboard.logs:LogTail
     dashboard.recording:_Message discovery.cluster_files:(HostFile|NodeProcess|_StoreIdentity)
-    discovery.defaults:TaskDefaults backup_archive:(About|BackupReport|_VersionInfo) backup.recover:Recovery
+    discovery.defaults:TaskDefaults backup_archive:(BackupReport|Manifest|_VersionInfo) backup.recover:Recovery
     base.config:NodeConfig base.filesystem:Inode base.last_error:LastError
     codec.entries:(_BatchHeader|_Changes|_Bootstrap) leader.decommission:DecommissionProgress output.batches:Piece
     rpc.principal:Principal reads.queries:TaskCounts security.join_file:JoinFile
