@@ -100,7 +100,7 @@ def run_on(cluster: ProcessCluster, node: str) -> str:
     cluster.run("node", "label", node, "place=here")
     task = cluster.submit("--require", "place=here", *shell("echo one >&2; echo two >&2"))
     cluster.run("task", "wait", task)
-    wait_until(lambda: list(cluster.directory.glob("*/data/copies/[0-9]*")), 30, "the output is copied")
+    wait_until(lambda: list(cluster.directory.glob("*/data/replicas/[0-9]*")), 30, "the output is copied")
     return task
 
 
