@@ -180,7 +180,7 @@ class RaftEvent(Record):
         number: a per-process sequence number from 1. With `node` and `started_at_ms`, it identifies the event.
         at_ms: the timestamp. Fractional, because election events are less than a millisecond apart.
         term: for pre-votes, the prospective term.
-        event: the event type, such as ``requested_votes``, ``voted``, ``is_leader`` or ``peer_exited``.
+        event: the event type, such as ``requested_votes``, ``voted``, ``became_leader`` or ``peer_exited``.
         peers: the other nodes involved, such as the candidate voted for.
         index: the log entry involved, if any, such as the first entry of a term.
         message: a description such as ``n1 votes for n3 in term 5``.

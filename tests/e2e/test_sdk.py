@@ -136,17 +136,17 @@ def test_nothing_is_left_of_the_cluster_of_a_program(home: Path, then: str, code
 
 @pytest.mark.main_path
 def test_an_exception_of_a_call_is_raised_in_the_client(client: Client) -> None:
-    class PermissionDenied(Exception):
+    class Refused(Exception):
         """An exception class that only this program defines."""
 
     def refuse(what: str) -> None:
-        raise PermissionDenied(what, 3)
+        raise Refused(what, 3)
 
-    with pytest.raises(PermissionDenied) as caught:
+    with pytest.raises(Refused) as caught:
         client.call(refuse, "tea").result(DEADLINE_S)
     assert caught.value.args == ("tea", 3)
     assert isinstance(caught.value.__cause__, pickling.RemoteTraceback)
-    assert "raise PermissionDenied(what, 3)" in str(caught.value.__cause__) or "in refuse" in str(
+    assert "raise Refused(what, 3)" in str(caught.value.__cause__) or "in refuse" in str(
         caught.value.__cause__
     )
 
