@@ -58,7 +58,7 @@ async def wait_for_repairs(fetch_view: Callable[[], Awaitable[ClusterView]]) -> 
     async def poll() -> str:
         nonlocal view
         view = await fetch_view()
-        return view.under_replicated_blobs if view.status.under_replicated_blobs else ""
+        return view.degraded_blobs if view.status.under_replicated_blobs else ""
 
     if view.status.under_replicated_blobs and not view.stale:
         with suppress(WaitTimedOut):  # the caller reports these blobs

@@ -425,7 +425,7 @@ def _format_overflow(count: int) -> str:
 def render_warnings(view: ClusterView) -> list[Text]:
     """Render one line per cluster-wide problem, most severe first."""
     errors = [f"{error.message}; try: {error.hint}" for error in view.diverged_members.values()]
-    errors += [f"{view.under_replicated_blobs}; try: {prog()} doctor"] * bool(view.under_replicated_blobs)
+    errors += [f"{view.degraded_blobs}; try: {prog()} doctor"] * bool(view.degraded_blobs)
     if faulty := [node for node in list_nodes(view) if node.health_error]:
         first, names = faulty[0], join_names([node.name for node in faulty])
         group = f"{names} are unhealthy ({first.name}: {sanitize(first.health_error)})", f"{prog()} doctor"

@@ -70,11 +70,11 @@ class ClusterView(Record):
             or bool(self.unresponsive)
             or bool(find_truncated_nodes(self.infos.values()))
             or bool(self.diverged_members)
-            or bool(self.under_replicated_blobs)
+            or bool(self.degraded_blobs)
         )
 
     @property
-    def under_replicated_blobs(self) -> str:
+    def degraded_blobs(self) -> str:
         """A summary such as ``1 blob lost, 3 blobs under-replicated``; empty if all blobs are fully replicated."""
         status = self.status
         counts = {

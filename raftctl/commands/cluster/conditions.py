@@ -75,8 +75,8 @@ def _check_healthy(view: ClusterView) -> str:
         return reason
     if view.unresponsive:
         return f"{', '.join(sorted(view.unresponsive))} not responding"
-    if view.under_replicated_blobs:
-        return view.under_replicated_blobs
+    if view.degraded_blobs:
+        return view.degraded_blobs
     if view.degraded:
         lost = [node.name for node in view.status.nodes if node.is_missing]
         return f"{', '.join(lost) or 'a voter'} not up"

@@ -118,7 +118,7 @@ async def test_a_check_waits_for_a_short_repair(
     monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", DEADLINE_S)
     cluster.propose(DropReplicas("n1", (cluster.put_blob(DATA),)))
     async with AsyncClient(cluster.endpoints) as client:
-        assert not (await wait_for_repairs(client.cluster_view)).under_replicated_blobs
+        assert not (await wait_for_repairs(client.cluster_view)).degraded_blobs
 
 
 @pytest.mark.parametrize("is_file", [False, True])
