@@ -145,7 +145,7 @@ class Runbook(StrEnum):
     DISK_FULL = "disk-full"
     UNHEALTHY = "unhealthy"
     DISK_LOST = "disk-lost"
-    UNDER_REPLICATED = "few-copies"
+    UNDER_REPLICATED = "under-replicated"
     BLOB_UNREADABLE = "blob-unreadable"
     BLOB_LOST = "blob-lost"
     MAJORITY_LOST = "two-disks-lost"

@@ -51,7 +51,7 @@ def encode_chunk(chunk: Chunk, *, has_more: bool = False) -> pb.Replicas:
 
 def decode_chunk(message: pb.Replicas) -> Chunk:
     """Convert a chunk from protobuf."""
-    return {decode_ref(copy.blob): copy.data for copy in message.replicas}
+    return {decode_ref(replica.blob): replica.data for replica in message.replicas}
 
 
 class GrpcPeerBlobs:
