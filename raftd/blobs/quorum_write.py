@@ -18,7 +18,7 @@ class TransferTimeouts:
     """Timeouts for node-to-node transfers.
 
     Attributes:
-        hedge_delay_s: hedge a write of small blobs after it stalls for this long, as it does on a paused node.
+        hedge_delay_s: hedge a write of small blobs after it stalls for this long, as it does on a frozen node.
         stall_s: the same for a large blob, where an extra transfer would slow down the others. Readers also fail over
             to the next location after this long.
         timeout_s: give up if no node has made progress for this long.

@@ -129,7 +129,7 @@ class RunStream:
             for task in (
                 self._write(stream),
                 self._read(stream, failover),
-                wait_for_new_leader(self._router, address, self._on_probe),  # a paused leader never hangs up
+                wait_for_new_leader(self._router, address, self._on_probe),  # a frozen leader never hangs up
                 self._wait_until_idle(),
                 self._aborted,
             )

@@ -1,6 +1,6 @@
 """Watches cluster changes, and waits for tasks and jobs.
 
-The client streams changes from the leader, and fails over if the stream breaks. A partitioned or paused leader keeps
+The client streams changes from the leader, and fails over if the stream breaks. A partitioned or frozen leader keeps
 the stream open without sending anything, so `leader_watch` detects leader changes through another node.
 """
 

@@ -83,7 +83,14 @@ async def freeze(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> N
     """
     with open_launcher(options) as launcher:
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
-        _report(options, names, await launcher.signal(names, signal.SIGSTOP), "frozen", "already frozen")
+        _report(
+            options,
+            names,
+            await launcher.signal(names, signal.SIGSTOP),
+            "froze",
+            "already frozen",
+            key="frozen",
+        )
 
 
 @app.command()
@@ -117,11 +124,21 @@ async def _start(options: GlobalOptions, launcher: Launcher, names: Sequence[str
 
 
 def _report(
-    options: GlobalOptions, names: Sequence[str], changed: Sequence[str], verb: str, noop_reason: str
+    options: GlobalOptions,
+    names: Sequence[str],
+    changed: Sequence[str],
+    verb: str,
+    noop_reason: str,
+    key: str = "",
 ) -> None:
-    """Print which nodes changed and which were already in the target state (not an error)."""
+    """Print which nodes changed and which were already in the target state (not an error).
+
+    JSON output lists the changed nodes under `key`, which defaults to `verb`.
+    """
     unchanged = ", ".join(name for name in names if name not in changed)
     if unchanged and changed:
         output.notify(options, f"{unchanged}: {noop_reason}")
     text = f"{verb} {', '.join(changed)}" if changed else f"{unchanged}: {noop_reason}"
-    output.emit(options, {"cluster": options.cluster_name(), verb: list(changed)}, changed, lambda: text)
+    output.emit(
+        options, {"cluster": options.cluster_name(), key or verb: list(changed)}, changed, lambda: text
+    )

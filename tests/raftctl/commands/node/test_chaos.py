@@ -52,7 +52,7 @@ def raftctl(directory: ClusterDirectory, capsys: pytest.CaptureFixture[str]) -> 
 
 
 def test_nodes_are_paused_resumed_and_killed(raftctl: Raftctl) -> None:
-    assert raftctl("node", "freeze", "n2,n3").out == "frozen n2, n3\n"
+    assert raftctl("node", "freeze", "n2,n3").out == "froze n2, n3\n"
     assert raftctl("node", "thaw", "n2", "n3").out == "thawed n2, n3\n"
     assert raftctl("node", "thaw", "n2").out == "n2: not frozen\n"
     assert raftctl("kill", "leader").out == "killed n1\n"
