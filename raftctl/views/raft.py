@@ -17,7 +17,7 @@ from raftctl.views.headline import join_names
 
 _COLUMNS = ("NODE", "ROLE", ">TERM", "LEADER", ">COMMIT", ">APPLIED", "LOG", ">SNAPSHOT")
 _MAX_STORES = 4
-_WIDE_COLUMNS = (">SIZE", "VOTE", ">FSYNC", ">SLOWEST", ">QUEUE", ">LATE", ">INC", "STORE")
+_WIDE_COLUMNS = (">SIZE", "VOTE", ">FSYNC", ">SLOWEST", ">QUEUE", ">LOOP LAG", ">INC", "STORE")
 
 
 def render_status(

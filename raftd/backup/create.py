@@ -58,7 +58,7 @@ class BackupCreator:
         self._state = state
         self._read_barrier = read_barrier
         self._open_group = open_group
-        self._one_machine = single_host
+        self._single_host = single_host
 
     async def create(
         self, *, allow_missing: bool = False, without_results: bool = False
@@ -106,7 +106,7 @@ class BackupCreator:
             async for part in parts:
                 yield backup_archive.encode_member(f"{backup_archive.STATE}/{part_index:08}", part)
                 part_index += 1
-        if self._one_machine:
+        if self._single_host:
             yield backup_archive.encode_member(backup_archive.SINGLE_HOST, b"")
         missing: list[str] = []
         async with aclosing(self._encode_blobs(frozen, missing)) as blobs:

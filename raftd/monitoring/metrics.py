@@ -61,8 +61,8 @@ def executor_metrics(executor: Executor) -> Iterator[Metric]:
     yield gauge("raftd_slots_ready", "Slots with a running process.", executor.slots.slots_ready)
     attached = bool(executor.attach.attached_to)
     yield gauge("raftd_executor_attached", "1 if the executor is attached to the leader.", attached)
-    faults = {executor.slots.health_error: 1} if executor.slots.health_error else {"": 0}
-    yield gauges("raftd_node_unhealthy", "1 if this node's disk probe fails, by cause.", "cause", faults)
+    causes = {executor.slots.health_error: 1} if executor.slots.health_error else {"": 0}
+    yield gauges("raftd_node_unhealthy", "1 if this node's disk probe fails, by cause.", "cause", causes)
     yield gauge(
         "raftd_node_restart_required",
         "1 if another version was installed over this node.",

@@ -206,7 +206,7 @@ async def watch_members(client: PeerClient, remote: RemoteNode) -> AsyncGenerato
             call.cancel()
 
 
-JOIN = "/raftd.v2.Admin/IssueCertificate"
+ISSUE_CERTIFICATE = "/raftd.v2.Admin/IssueCertificate"
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -246,7 +246,7 @@ async def renew_certificate(
     """
     request = admin_pb2.IssueCertificateRequest(public_key=public_key, token=token)
     try:
-        data = await client.unary(remote, JOIN, request.SerializeToString(), RPC_TIMEOUT_S)
+        data = await client.unary(remote, ISSUE_CERTIFICATE, request.SerializeToString(), RPC_TIMEOUT_S)
     except RpcFailed as failure:
         raise failure.error() from None
     response = admin_pb2.IssueCertificateResponse.FromString(data)

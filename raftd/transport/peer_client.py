@@ -39,7 +39,7 @@ HINT_KEY = "raftd-hint"
 PARAMETER_KEY = "raftd-parameter"
 LEADER_KEY = "raftd-leader"
 FORWARDED_KEY = "raftd-forwarded"
-CALLER_KEY = "raftd-principal"
+PRINCIPAL_KEY = "raftd-principal"
 """On a forwarded RPC, the principal that the forwarding member authenticated."""
 PEER_REJECTED_KEY = "raftd-peer-rejected"
 """Trailing metadata: the peer rejects this node altogether, not just this request."""
@@ -263,14 +263,14 @@ class PeerClient:
             method: the full method name, such as ``/raftd.v2.Scheduler/Submit``.
             timeout: in seconds.
             purpose: selects the connection.
-            caller: the encoded principal (``CALLER_KEY``); empty if this node acts on its own behalf.
+            caller: the encoded principal (``PRINCIPAL_KEY``); empty if this node acts on its own behalf.
 
         Raises:
             PeerUnreachable: the peer is unreachable. Nothing was sent.
             RpcFailed: the peer rejected the request, disconnected, timed out, or was partitioned after it was sent.
         """
         channel = await self.connect(remote, purpose, timeout)
-        return await self._invoke(channel, remote, method, request, timeout, (CALLER_KEY, caller))
+        return await self._invoke(channel, remote, method, request, timeout, (PRINCIPAL_KEY, caller))
 
     async def unary_on_new_connection(
         self, remote: RemoteNode, method: str, request: bytes, timeout: float

@@ -157,7 +157,7 @@ async def view_cluster(
         # An outdated join file can list replaced members that the leader no longer reports.
         current_nodes = {*router.nodes.addresses, *(row.name for row in status.nodes if not row.is_removed)}
         unreachable = tuple(name for name in unreachable if name in current_nodes)
-    status = _discount_absent(_merge_infos(status, prober.infos), process_states)
+    status = _discount_unavailable(_merge_infos(status, prober.infos), process_states)
     blocked_links = tuple(sorted(prober.blocked_links))
     return ClusterView(
         status, prober.infos, unreachable, problem, blocked_links, process_states, prober.clocks_ahead_ms
@@ -215,14 +215,14 @@ def _merge_infos(status: Status, infos: Mapping[str, NodeInfo]) -> Status:
     return replace(status, nodes=tuple(merge(node) for node in status.nodes))
 
 
-def _discount_absent(status: Status, process_states: Mapping[str, str]) -> Status:
+def _discount_unavailable(status: Status, process_states: Mapping[str, str]) -> Status:
     """Subtract voters whose processes are down or frozen from the quorum, before the leader detects it."""
-    absent_count = sum(
+    unavailable_count = sum(
         row.role == "voter" and row.reachable and row.name in process_states for row in status.nodes
     )
-    if status.read.stale or not absent_count:
+    if status.read.stale or not unavailable_count:
         return status
-    voters, up = status.quorum.voters, status.quorum.up - absent_count
+    voters, up = status.quorum.voters, status.quorum.up - unavailable_count
     return replace(status, quorum=Quorum(voters, up, status.quorum.ok and up > voters // 2))
 
 

@@ -96,8 +96,10 @@ class SessionManager:
         return None if last_contact_ms is None else self._member.clock.monotonic_ms() - last_contact_ms
 
     def _is_responsive(self, name: str) -> bool:
-        silent_ms = self.since_contact_ms(name)
-        return name in self._sessions and silent_ms is not None and silent_ms < 2 * self._leases.heartbeat_ms
+        elapsed_ms = self.since_contact_ms(name)
+        return (
+            name in self._sessions and elapsed_ms is not None and elapsed_ms < 2 * self._leases.heartbeat_ms
+        )
 
     def last_contact_ms(self, node: Node) -> int:
         """Return the cluster time of the last Attach or Raft message from a node, or 0 if there was none."""

@@ -28,7 +28,7 @@ from raftd.security.tls import parse_subject
 from raftd.transport.admission import Admission, StoreDirectory
 from raftd.transport.channels import CallerIdentity, LocalNode, caller_identity, hex_id
 from raftd.transport.partitions import FaultTable
-from raftd.transport.peer_client import BROKEN_KEY, CALLER_KEY, PEER_REJECTED_KEY
+from raftd.transport.peer_client import BROKEN_KEY, PEER_REJECTED_KEY, PRINCIPAL_KEY
 
 CONSENSUS_SERVICE = "/raftd.v2.Consensus/"
 RAFT_STREAM = "/raftd.v2.Consensus/Stream"
@@ -68,7 +68,7 @@ class NodeInterceptor(grpc.aio.ServerInterceptor):
             return rejecting_handler(self._partition_error(sender.name), _BROKEN)
         if handler is None:
             return unknown_method_handler(handler_call_details)
-        return self._require_certificate(handler, method, sender, str(metadata.get(CALLER_KEY, "")))
+        return self._require_certificate(handler, method, sender, str(metadata.get(PRINCIPAL_KEY, "")))
 
     def _require_certificate(
         self, handler: MethodHandler, method: str, sender: CallerIdentity, on_behalf_of: str

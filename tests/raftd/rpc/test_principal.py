@@ -14,7 +14,7 @@ from raftd.rpc.grpc_status import Context
 from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import Principal, current_principal
 from raftd.transport.channels import USER_KEY, rpc_metadata
-from raftd.transport.peer_client import CALLER_KEY
+from raftd.transport.peer_client import PRINCIPAL_KEY
 from tests.raftd.rpc.callers import ATTEMPT, N2
 from tests.raftd.services.servers import CLUSTER, channel_to, empty_servicer, make_host, node_channel, serving
 from tests.support.certificates import worker_node
@@ -33,7 +33,7 @@ class Recorder(empty_servicer("Admin", AdminServicer)):  # type: ignore[misc]  #
 async def test_with_the_token_of_the_cluster_the_client_says_its_name(tmp_path: Path) -> None:
     admin = Recorder()
     host = make_host(tmp_path, admin=admin)
-    metadata = ((USER_KEY, quote("ä" * 1000)), (CALLER_KEY, Principal(AccessRole.MEMBER).to_header()))
+    metadata = ((USER_KEY, quote("ä" * 1000)), (PRINCIPAL_KEY, Principal(AccessRole.MEMBER).to_header()))
     async with serving(host), channel_to(host.address) as channel:
         await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
     assert admin.caller is not None
@@ -53,7 +53,7 @@ async def test_only_a_member_can_pass_a_caller_on(tmp_path: Path) -> None:
     host = make_host(tmp_path, admin=admin)
     async with serving(host):
         for node, expected in nodes:
-            said = ((CALLER_KEY, passed_on.to_header()), (USER_KEY, "ben"))
+            said = ((PRINCIPAL_KEY, passed_on.to_header()), (USER_KEY, "ben"))
             async with node_channel(node, host.address) as channel:
                 metadata = (*rpc_metadata(node, host.remote), *said)
                 await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)

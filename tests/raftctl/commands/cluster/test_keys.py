@@ -31,7 +31,7 @@ from raftd.security.tls import CertificateSubject, TlsConfig, open_channel
 from raftd.services.admin.key_rotation import UPDATE_KEYS
 from raftd.transport.attach_client import GrpcAttachTransport
 from raftd.transport.channels import LocalNode, RemoteNode
-from raftd.transport.member_client import JOIN, NODE_INFO, join_cluster
+from raftd.transport.member_client import ISSUE_CERTIFICATE, NODE_INFO, join_cluster
 from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import PeerClient, RpcFailed
 from raftd.transport.raft_sender import RaftSender
@@ -235,7 +235,7 @@ def test_the_old_key_gets_no_certificate_of_the_new_one(
     other = cluster.invite("other", "worker").token
     request = admin_pb2.IssueCertificateRequest(public_key=public, token=other).SerializeToString()
     with pytest.raises(RpcFailed, match="requires its invitation token"):
-        cluster.run(caller.unary(remote(cluster), JOIN, request, 20, caller=claimed.to_header()))
+        cluster.run(caller.unary(remote(cluster), ISSUE_CERTIFICATE, request, 20, caller=claimed.to_header()))
     cluster.run(caller.close())
 
 

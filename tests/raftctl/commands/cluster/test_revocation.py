@@ -21,7 +21,7 @@ from raftd.security.certificates import create_key, derive_store_id, issue, priv
 from raftd.security.tls import CertificateSubject, TlsConfig
 from raftd.storage.key_files import read_certificate
 from raftd.transport.channels import LocalNode, RemoteNode
-from raftd.transport.member_client import JOIN, NODE_INFO, join_cluster
+from raftd.transport.member_client import ISSUE_CERTIFICATE, NODE_INFO, join_cluster
 from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import PeerClient, RpcFailed
 from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, ThreadedCluster
@@ -47,7 +47,9 @@ def call_as_worker(cluster: ThreadedCluster, worker: LocalNode, renewed: bytes =
     )
     try:
         cluster.run(
-            caller.unary(RemoteNode(at, 0, node.address), JOIN if renewed else NODE_INFO, request, 20)
+            caller.unary(
+                RemoteNode(at, 0, node.address), ISSUE_CERTIFICATE if renewed else NODE_INFO, request, 20
+            )
         )
     except RpcFailed as failed:
         return failed.error().message
