@@ -278,7 +278,7 @@ class CompleteOutput(AttemptOutput):
             if not self._reader_count and not self._finalized:
                 self._start_client_timer()
 
-    def confirm(self, positions: Mapping[str, int]) -> None:
+    def ack(self, positions: Mapping[str, int]) -> None:
         """Record the client's acknowledged offset for each stream, and delete segments that are no longer needed."""
         for stream, writer in self._buffered.items():
             offset = min(max(positions[stream], self._acked[stream]), writer.position)
@@ -372,10 +372,10 @@ class ArrayOutput(CompleteOutput):
         self._waiters.append(callback)
         return True
 
-    def confirm(self, positions: Mapping[str, int]) -> None:
+    def ack(self, positions: Mapping[str, int]) -> None:
         """Record the client's progress, which also resets the job's stall timeout."""
         self._store.stall_deadlines.pop(self.job_id, None)
-        super().confirm(positions)
+        super().ack(positions)
 
     def release(self) -> None:
         """Disable backpressure for the whole job, until a client acknowledges output again."""
@@ -489,11 +489,11 @@ class OutputStore:
             return self._in_segment_files(key, self._running[key].segments)
         return self._unsynced.get(key) or self.batches.get(key)
 
-    def confirm(self, task_id: int, attempt: int, stdout_bytes: int, stderr_bytes: int) -> None:
+    def ack(self, task_id: int, attempt: int, stdout_bytes: int, stderr_bytes: int) -> None:
         """Record a client's acknowledged offsets. No-op unless the output is still buffered as a ``CompleteOutput``."""
         output = self._running.get((task_id, attempt))
         if isinstance(output, CompleteOutput):
-            output.confirm({STDOUT: stdout_bytes, STDERR: stderr_bytes})
+            output.ack({STDOUT: stdout_bytes, STDERR: stderr_bytes})
 
     def release(self, task_id: int, attempt: int) -> None:
         """Record that a client has stopped reading. See ``CompleteOutput.release``."""

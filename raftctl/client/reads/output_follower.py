@@ -80,7 +80,7 @@ class OutputFollower:
     Args:
         sink: receives each response's events, never concurrently. Reads wait for it, which bounds memory use.
         timeout_s: how long to retry a finished task whose output is unavailable.
-        consume: register as the consumer of `complete_output` tasks. The sink must confirm what it receives.
+        consume: register as the consumer of `complete_output` tasks. The sink must acknowledge what it receives.
     """
 
     def __init__(

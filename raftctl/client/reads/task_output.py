@@ -25,7 +25,7 @@ ACK_BYTES = 4 * 1024 * 1024
 """A consuming reader confirms output after this many bytes, which lets the node delete it."""
 
 ACK_IDLE_S = 0.1
-"""Confirm everything after this long without output: the task may be blocked until its node frees space."""
+"""Acknowledge everything after this long without output: the task may be blocked until its node frees space."""
 
 ACK_TIMEOUT_S = 10.0
 
@@ -259,7 +259,7 @@ class AttemptReader:
 async def _read_from(
     router: Router, address: str, cursor: LogCursor, probe_s: float, *, follow: bool, consume: bool
 ) -> AsyncGenerator[LogUpdate, None]:
-    """Yield one cursor's updates from one member. With `consume`, confirm them once the caller has processed them."""
+    """Yield one cursor's updates from one member. With `consume`, acknowledge them once they are processed."""
     acked_bytes = 0
     responses = read_updates(router, address, [cursor], probe_s, follow=follow, consume=consume)
     async with contextlib.aclosing(responses):
@@ -268,7 +268,7 @@ async def _read_from(
                 yield update
                 cursor = update.cursor
             if consume and cursor.total_bytes - acked_bytes >= (ACK_BYTES if updates else 1):
-                # An idle stream may mean a frozen member, so that confirmation doubles as a probe.
+                # An idle stream may mean a frozen member, so that ack doubles as a probe.
                 await ack_output(router, address, cursor, ACK_TIMEOUT_S if updates else probe_s)
                 acked_bytes = cursor.total_bytes
     if consume and cursor.total_bytes > acked_bytes:
@@ -280,11 +280,11 @@ async def _read_from(
 async def ack_output(
     router: Router, address: str, cursor: LogCursor, timeout_s: float = ACK_TIMEOUT_S
 ) -> None:
-    """Confirm everything before a cursor to the node that runs the attempt, which may then delete it."""
-    confirmation = pb.AckOutputRequest(
+    """Acknowledge everything before a cursor to the node that runs the attempt, which may then delete it."""
+    request = pb.AckOutputRequest(
         task_id=cursor.task_id,
         attempt=cursor.attempt,
         stdout_bytes=cursor.stdout_offset,
         stderr_bytes=cursor.stderr_offset,
     )
-    await router.call_node(address, lambda s: s.scheduler.AckOutput, confirmation, timeout_s)
+    await router.call_node(address, lambda s: s.scheduler.AckOutput, request, timeout_s)

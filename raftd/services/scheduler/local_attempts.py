@@ -59,5 +59,5 @@ class LocalAttemptMixin:
         if request.release:
             self._executor.logs.release(task_id, request.attempt)
         else:
-            self._executor.logs.confirm(task_id, request.attempt, request.stdout_bytes, request.stderr_bytes)
+            self._executor.logs.ack(task_id, request.attempt, request.stdout_bytes, request.stderr_bytes)
         return pb.AckOutputResponse()

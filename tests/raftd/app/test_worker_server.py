@@ -165,7 +165,7 @@ async def test_an_idle_worker_ends_only_after_its_output_was_read_and_copied(
             await run_task(stub, "noop")
             await asyncio.wait((finished,), timeout=0.1)
             assert not finished.done()
-            worker.executor.logs.confirm(1, 1, len(b"hello\n"), 0)
+            worker.executor.logs.ack(1, 1, len(b"hello\n"), 0)
             await asyncio.wait_for(finished, 30)
             assert server.member.output_replicas.open(1, 1).end("stdout") == len(b"hello\n")
         await eventually(lambda: "w1" not in server.member.state.nodes, 30, "its removal")

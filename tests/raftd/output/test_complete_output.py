@@ -68,7 +68,7 @@ def read(logs: OutputReader, offset: int = 0) -> tuple[bytes, int]:
 
 
 def confirm(store: OutputStore, stdout_bytes: int, task_id: int = 1) -> None:
-    store.confirm(task_id, 1, stdout_bytes, 0)
+    store.ack(task_id, 1, stdout_bytes, 0)
 
 
 async def test_everything_is_kept_until_the_client_has_it(disk: Disk) -> None:
@@ -254,7 +254,7 @@ async def consume(rig: Rig, task_id: int) -> bytearray:
             has_ended = logs.finished
             while piece := logs.read("stdout", len(data))[1]:
                 data += piece
-            rig.executor.logs.confirm(task_id, 1, len(data), 0)
+            rig.executor.logs.ack(task_id, 1, len(data), 0)
             if has_ended:
                 return data
             await logs.changed()
