@@ -645,19 +645,19 @@ class AsyncClient(Caller, FileTransfers):
         return await read_history(self._router, self._sender.resolve_timeout(timeout))
 
     def from_follower(self) -> FollowerReads:
-        """Return a reader that fetches state and changes from a follower, to offload the leader."""
+        """Return a reader that fetches state and events from a follower, to offload the leader."""
         return FollowerReads(self._router)
 
     async def watch(
         self, *, from_index: int = 0, to_index: int = 0, job_id: m.Selector = "", task_id: m.Selector = ""
     ) -> AsyncGenerator[m.WatchBatch, None]:
-        """Yield batches of changes in log order, failing over to another node if necessary.
+        """Yield batches of events in log order, failing over to another node if necessary.
 
         Args:
-            from_index: the first log index. 0 starts at the next change.
+            from_index: the first log index. 0 starts at the next event.
             to_index: the last log index, inclusive. 0 watches forever.
-            job_id: only changes to this job's tasks.
-            task_id: only changes to this task.
+            job_id: only events of this job's tasks.
+            task_id: only events of this task.
 
         Raises:
             TaskNotFound, JobNotFound: an id is unknown. Not checked with `from_index`, which can replay evicted work.

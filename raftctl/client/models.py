@@ -794,7 +794,7 @@ class Event(Record):
         type: submitted, running, succeeded, failed, cancelled, retrying, requeued, stopping, paused, resumed,
             node_up, node_updated, node_unreachable, node_lost, node_stopped, node_removed, leader, job_submitted,
             job_stopping, job_paused, job_resumed, job_finished or job_requeued. For schedules: fired, reset or skipped.
-        task: the updated task; None for node and job changes.
+        task: the updated task; None for node and job events.
         by: the user or task (``t17``) that caused it; empty if the cluster did.
     """
 
@@ -808,11 +808,11 @@ class Event(Record):
 
 
 class WatchBatch(Record):
-    """A batch of changes from a watch.
+    """A batch of events from a watch.
 
     Attributes:
         next_index: the log index to resume watching from.
-        gap: whether earlier changes were missed because they are no longer retained. If so, reread the current state.
+        gap: whether earlier events were missed because they are no longer retained. If so, reread the current state.
         interruption: why the stream disconnected, if it did. The watch reconnects automatically.
     """
 

@@ -1,6 +1,6 @@
-"""Watches cluster changes, and waits for tasks and jobs.
+"""Watches cluster events, and waits for tasks and jobs.
 
-The client streams changes from the leader, and fails over if the stream breaks. A partitioned or frozen leader keeps
+The client streams events from the leader, and fails over if the stream breaks. A partitioned or frozen leader keeps
 the stream open without sending anything, so `leader_watch` detects leader changes through another node.
 """
 
@@ -26,11 +26,11 @@ from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 
 MAX_FILTER_IDS = 100_000
-"""Nodes reject a watch with more task ids, so a larger wait watches all changes instead."""
+"""Nodes reject a watch with more task ids, so a larger wait watches all events instead."""
 
 
 class WatchFilter(Record):
-    """Selects the changes that a watch yields. Empty fields match everything.
+    """Selects the events that a watch yields. Empty fields match everything.
 
     Attributes:
         job_id: a job, including its tasks unless `without_tasks` is set.
@@ -48,7 +48,7 @@ class _LeaderChanged(Exception):
 
 
 class Watcher:
-    """Streams cluster changes, and waits for tasks and jobs.
+    """Streams cluster events, and waits for tasks and jobs.
 
     Args:
         timeout_s: how long to retry a unary request.
@@ -61,7 +61,7 @@ class Watcher:
         self._timeout_s = timeout_s
 
     async def watch(self, from_index: int, scope: WatchFilter) -> AsyncGenerator[WatchBatch, None]:
-        """Yield all changes starting at log index `from_index`, or only new ones if it is 0.
+        """Yield all events starting at log index `from_index`, or only new ones if it is 0.
 
         If the connection breaks, yield a batch with the reason and reconnect.
 
@@ -215,7 +215,7 @@ class Watcher:
     async def _read_and_watch(
         self, read: Callable[[], Awaitable[int]], scope: WatchFilter
     ) -> AsyncGenerator[WatchBatch, None]:
-        """Read the current state, then yield an empty batch followed by all later changes.
+        """Read the current state, then yield an empty batch followed by all later events.
 
         Args:
             read: reads the state and returns its applied index. It is called again after a gap in the stream.

@@ -61,7 +61,7 @@ class EventPrinter:
         self._tail: deque[Event | RaftEvent] | None = None if tail is None else deque(maxlen=tail)
 
     async def print_events(self, from_index: int, to_index: int, *, warn_on_gap: bool = False) -> None:
-        """Print the changes in a log index range. If `to_index` is 0, follow until cancelled."""
+        """Print the events in a log index range. If `to_index` is 0, follow until cancelled."""
         stream = self._client.watch(from_index=from_index, to_index=to_index, **self._filter)
         async with aclosing(stream) as batches:
             async for batch in batches:
@@ -80,7 +80,7 @@ class EventPrinter:
         if len(self._ids) <= 1:
             return True
         if event.task is None:
-            return event.message in self._ids  # job changes carry the job id as their message
+            return event.message in self._ids  # job events carry the job id as their message
         return event.task.task_id in self._ids or event.task.job_id in self._ids
 
     def flush_raft_events(self, until_ms: float = math.inf) -> None:

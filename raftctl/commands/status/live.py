@@ -1,6 +1,6 @@
 """``raftctl status --watch``: display the status until interrupted.
 
-One asyncio task streams changes. Another polls the full status after each change, and periodically when idle, to catch
+One asyncio task streams events. Another polls the full status after each event, and periodically when idle, to catch
 problems that produce no log entry, such as an unreachable node. A terminal is redrawn in place; other destinations
 receive text or JSON lines.
 """
@@ -39,12 +39,12 @@ REPLAY_MARGIN = 30  # log entries; usually enough to reach the Occupy of a finis
 
 @dataclass(slots=True)
 class _WatchState:
-    """State shared by the change stream, the poller and the display.
+    """State shared by the event stream, the poller and the display.
 
     Attributes:
         problem: the error message if the last poll failed.
         last_leader: retained while there is no leader.
-        has_changed: wakes the poller when changes arrive.
+        has_changed: wakes the poller when events arrive.
     """
 
     cluster: str
@@ -98,15 +98,15 @@ async def watch_status(options: GlobalOptions, client: AsyncClient, *, stale: bo
             display = _LineDisplay(state)
         async with (
             stop_when_stdout_closes(),
-            background_task(_stream_changes(client, state, display)),
+            background_task(_stream_events(client, state, display)),
             background_task(_poll_status(client, state, display, stale=stale)),
         ):
             await display.run()
 
 
-async def _stream_changes(client: AsyncClient, state: _WatchState, display: _Display) -> None:
+async def _stream_events(client: AsyncClient, state: _WatchState, display: _Display) -> None:
     async for batch in client.watch(from_index=await display.replay()):
-        display.on_changes(batch)
+        display.on_events(batch)
         state.has_changed.set()
 
 
@@ -140,15 +140,15 @@ class _Display:
         """Load recent history, if the display shows any. Return the log index to stream from, or 0 for the next."""
         return 0
 
-    def on_changes(self, batch: WatchBatch) -> None:
-        """Handle a batch from the change stream."""
+    def on_events(self, batch: WatchBatch) -> None:
+        """Handle a batch from the event stream."""
 
     async def on_status(self, lines: list[Text]) -> None:
         """Handle a completed poll, whether it succeeded or failed."""
 
 
 class _LineDisplay(_Display):
-    """Prints one line per change, for pipes, files and dumb terminals."""
+    """Prints one line per event, for pipes, files and dumb terminals."""
 
     def __init__(self, state: _WatchState) -> None:
         self._state = state
@@ -156,7 +156,7 @@ class _LineDisplay(_Display):
         self._has_header = False
         self._last_problem: str | None = None
 
-    def on_changes(self, batch: WatchBatch) -> None:
+    def on_events(self, batch: WatchBatch) -> None:
         self._print([views.render_event(event) for event in batch.events])
         if batch.interruption is not None:
             self._notify(f"{batch.interruption}: connecting to another node")
@@ -189,21 +189,21 @@ class _JsonDisplay(_Display):
     def __init__(self, state: _WatchState) -> None:
         self._state = state
         self._previous: dict[str, Any] | None = None
-        self._changes: list[Event] = []
+        self._events: list[Event] = []
 
-    def on_changes(self, batch: WatchBatch) -> None:
-        self._changes += batch.events
+    def on_events(self, batch: WatchBatch) -> None:
+        self._events += batch.events
 
     async def on_status(self, lines: list[Text]) -> None:
         if self._state.view is None or self._state.problem is not None:
             return
         document = data.dump_status(self._state.view, self._state.cluster)
         stable = _strip_volatile(document)
-        if stable == self._previous and not self._changes:
+        if stable == self._previous and not self._events:
             return
         self._previous = stable
-        document["events"] = [data.dump_event(event) for event in self._changes]
-        self._changes.clear()
+        document["events"] = [data.dump_event(event) for event in self._events]
+        self._events.clear()
         output.write_json_line(document)
 
 
@@ -242,7 +242,7 @@ class _TerminalDisplay(_Display):
         self._draw()
         return last_index + 1
 
-    def on_changes(self, batch: WatchBatch) -> None:
+    def on_events(self, batch: WatchBatch) -> None:
         now = now_ms()
         if batch.gap:
             self._history.record_gap(now)
