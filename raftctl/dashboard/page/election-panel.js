@@ -53,7 +53,7 @@ export class ElectionPanel {
     const renderKey = JSON.stringify([election, step, names, totalWidth, this.cluster.absences, this.cluster.termColour(election.term)])
     if (renderKey === this.renderKey) return
     this.renderKey = renderKey
-    byId('lanes').replaceChildren(...names.map(name => create('li', { textContent: name, className: name === election.leader ? 'leads' : '' })))
+    byId('lanes').replaceChildren(...names.map(name => create('li', { textContent: name, className: name === election.leader ? 'leader' : '' })))
     byId('steps').replaceChildren(new SequenceDiagram(this.cluster, election, names, width).draw(step, selected => this.#goToStep(selected)))
     byId('steps').scrollLeft = (step - Math.floor(visibleCount / 2)) * width
   }
@@ -127,14 +127,14 @@ class SequenceDiagram {
     return element
   }
 
-  /** Draw a node's lane segment: dotted while absent, thick while leader. */
+  /** Draw a node's lane segment: dotted while unavailable, thick while leader. */
   #drawLane(name, index, winningStep) {
     const { at_ms: time } = this.election.steps[index]
     const y = this.y(name)
     const middle = this.width / 2
     const absence = this.cluster.findAbsence(name, time)
     const isLeader = name === this.election.leader && winningStep >= 0 && index >= winningStep && !absence
-    const parts = [createSvg('path', { class: absence ? 'away' : 'lane', d: `M0 ${y}H${this.width}` })]
+    const parts = [createSvg('path', { class: absence ? 'unavailable' : 'lane', d: `M0 ${y}H${this.width}` })]
     if (isLeader) parts.push(createSvg('path', { class: 'leading', d: `M${index === winningStep ? middle : 0} ${y}H${this.width}` }))
     const previousTime = index ? this.election.steps[index - 1].at_ms : time - 1
     if (absence && absence.start > previousTime) {

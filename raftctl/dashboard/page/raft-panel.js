@@ -7,7 +7,7 @@ import { formatCount, formatTime, joinNames } from './format.js'
 
 const BLOCK_WIDTH = 14 // pixels per entry, including the gap
 const LABEL_INTERVAL = 10
-const CONTEXT_ENTRIES = 2 // shown on each side of an absent node's uncommitted entries
+const CONTEXT_ENTRIES = 2 // shown on each side of an unavailable node's uncommitted entries
 const PIN_MS = 30_000 // how long that range stays visible after the node returns
 const STARTUP_MS = 5_000
 const RECENT_MS = 600_000 // older faults and elections do not expand the panel
@@ -22,7 +22,7 @@ export class RaftPanel {
       onToggle()
     }
     this.indexes = [] // the visible log indexes; null marks a gap
-    this.pinnedRange = { from: 0, to: 0, until: 0 } // the absent nodes' log tails
+    this.pinnedRange = { from: 0, to: 0, until: 0 } // the unavailable nodes' log tails
     byId('logs').addEventListener('pointerover', event => this.#setTooltip(event.target))
     addEventListener('resize', () => this.render())
   }
@@ -63,18 +63,18 @@ export class RaftPanel {
   }
 
   /**
-   * Return the log indexes to display: the newest ones, preceded by an absent node's tail if that has scrolled out
+   * Return the log indexes to display: the newest ones, preceded by an unavailable node's tail if that has scrolled out
    * of view. It may contain entries that the other nodes have overwritten.
    */
   #selectIndexes() {
     const { logs } = this.cluster
     const size = Math.floor(byId('log-numbers').clientWidth / BLOCK_WIDTH)
     const last = Math.max(0, ...logs.map(log => log.last_index))
-    const absent = logs.filter(log => log.last_index && (log.last_contact_at_ms || this.cluster.faultState(log.node)))
+    const unavailable = logs.filter(log => log.last_index && (log.last_contact_at_ms || this.cluster.faultState(log.node)))
     const now = this.cluster.now()
-    if (absent.length) {
-      const from = Math.max(1, Math.min(...absent.map(log => log.commit_index)) + 1 - CONTEXT_ENTRIES)
-      const to = Math.max(...absent.map(log => log.last_index)) + CONTEXT_ENTRIES
+    if (unavailable.length) {
+      const from = Math.max(1, Math.min(...unavailable.map(log => log.commit_index)) + 1 - CONTEXT_ENTRIES)
+      const to = Math.max(...unavailable.map(log => log.last_index)) + CONTEXT_ENTRIES
       this.pinnedRange = { from, to: Math.min(to, from + size / 2), until: now + PIN_MS }
     }
     const isHidden = this.pinnedRange.until > now && this.pinnedRange.from <= last - size
