@@ -50,7 +50,7 @@ def update_blocked_links(
 ) -> None:
     """Update the partitions file. On return, the change applies to all nodes, including those started later.
 
-    Cuts involving removed nodes are dropped, because their names may be reused. The cluster lock is not taken, so a
+    Links to removed nodes are dropped, because their names may be reused. The cluster lock is not taken, so a
     partition can be healed while ``cluster start`` is waiting for a leader.
 
     Args:

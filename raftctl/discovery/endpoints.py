@@ -53,7 +53,7 @@ class Endpoints(Record):
         wake: returns the recovery hint for an unreachable node, such as ``raftctl node start n1``.
         process_states: returns the locally managed nodes that cannot respond, mapped to the reason: ``down``,
             ``frozen``, `NO_FILES`, ``running on HOST`` or the entry that they failed to apply.
-        failed_entries: returns the absent nodes that failed to apply an entry, mapped to their error messages.
+        failed_entries: returns the nodes that failed to apply an entry, mapped to their error messages.
         runs_elsewhere: returns whether any node of a local cluster runs on another host or in another container.
         state: the cluster's state directory, or None if the nodes do not run on this machine.
         name_in_file: the cluster name recorded in `join_file`.

@@ -39,7 +39,7 @@ _CALL_FAILURES = (ReasonCode.ALL_CALLS_FAILED, ReasonCode.SOME_CALLS_FAILED)
 _FAILURES = (AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT)
 
 Probe = Callable[[bool], Awaitable[str]]
-"""Tests the disk, with an fsync if the argument is true, and returns any other fault or an empty string.
+"""Tests the disk, with an fsync if the argument is true, and returns any other error or an empty string.
 
 Raises ``OSError``, or ``StorageError`` to stop the node.
 """

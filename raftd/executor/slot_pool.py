@@ -129,7 +129,7 @@ class SlotPool(SlotPort):
         return has_any
 
     def startup_health_error(self) -> str:
-        """Return the node's fault if a configured slot has exceeded ``START_TIMEOUT_MS``, or an empty string."""
+        """Return a health error if a configured slot has exceeded ``START_TIMEOUT_MS``, or an empty string."""
         if self.core.restart_required:  # no slot can start, so the timeout does not run
             self._down_since_ms = dict.fromkeys(self._down_since_ms, self._clock())
             return ""

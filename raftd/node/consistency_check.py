@@ -55,7 +55,7 @@ class ConsistencyChecker:
     """Compares this node's state digest with its peers'.
 
     Attributes:
-        diverged: the members whose digest differed from this node's at their last comparison.
+        diverged: the members whose digest differed from this node's at their last check.
     """
 
     def __init__(self, member: MemberContext) -> None:

@@ -10,7 +10,7 @@ use.
     ├── AlreadyInitialised      it contains a store, or other files that must not be overwritten
     ├── DataDirectoryLocked     it is in use by another process
     ├── NoFileLocks             its file system does not support locks
-    ├── Condemned               the store is permanently banned, for example because two copies of it have run
+    ├── StoreTombstoned         the store is permanently banned, for example because two copies of it have run
     ├── CopiedDirectory         the directory is a copy of the one in which the store last ran
     ├── LostStore               the directory is empty, although this node has run before
     ├── CorruptStore            a file is corrupt

@@ -304,7 +304,7 @@ def _finish_attempts(
         exclude: ids of tasks whose attempts continue.
 
     Returns:
-        The number of attempts ended.
+        The number of attempts finished.
     """
     task_ids = [task_id for task_id in node.task_ids if task_id not in exclude]
     oom_at_ms = node.out_of_memory_at_ms
@@ -357,7 +357,7 @@ def _validate_identity(state: State, command: RegisterNode) -> Rejection | None:
 
 
 def _validate_worker(ctx: ApplyContext, command: RegisterNode) -> Rejection | None:
-    """Reject a worker whose invitation does not admit it, or whose dismissal is still in progress."""
+    """Reject a worker whose invitation does not admit it, or whose revocation is still in progress."""
     old = ctx.state.node_by_store(command.store_id)
     if command.invitation and not ctx.state.admits(command.invitation, old, ctx.now_ms):
         return invitation_error(command.name)
