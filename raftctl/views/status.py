@@ -180,9 +180,8 @@ def render_nodes(
             if task_ids[node.name] and node.health_error and node.health == "up":  # it keeps its lease
                 notes.insert(0, f"still running {join_names(task_ids[node.name])}")
             elif task_ids[node.name]:
-                remaining_ms = (
-                    None if view.problem else node.lease_remaining_ms
-                )  # rescheduling requires a leader
+                # Rescheduling requires a leader.
+                remaining_ms = None if view.problem else node.lease_remaining_ms
                 notes.insert(0, _format_requeue(remaining_ms, task_ids[node.name], age_ms))
             return Text(state, colour), Text("-", "dim"), Text(", ".join(notes), "red")
         if (node.since_contact_ms or 0) >= LAST_SEEN_WARNING_MS:

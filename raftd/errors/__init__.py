@@ -47,18 +47,18 @@ else from the project.
     │   ├── StoreRemoved              the store was removed from the cluster
     │   ├── InvalidChange             invalid membership change
     │   └── ChangePending             retryable; another membership change is in progress
-    ├── PermissionDenied              permission denied                                      exit 1
+    ├── PermissionDenied                                                                     exit 1
     │   ├── Unauthenticated
     │   ├── WrongIdentity             wrong cluster, store or node
     │   ├── IncarnationLost           the node's lease expired, or the node restarted
-    │   │   └── StaleStore               the data directory is a stale copy
-    │   └── DuplicateStore                two processes use copies of one data directory
+    │   │   └── StaleStore            the data directory is a stale copy
+    │   └── DuplicateStore            two processes use copies of one data directory
     ├── TaskFailed                    there is no result                                     exit 5
     │   └── futures.TaskCancelled     also a CancelledError
     ├── WaitTimedOut                  also a TimeoutError; the task continues                exit 124
     ├── ResultUnreadable              a result cannot be unpickled in this process           exit 1
     ├── ClientClosed                  the client was closed first; accepted tasks continue   exit 1
-    ├── UnsafePath                   an output file would escape its destination            exit 1
+    ├── UnsafePath                    an output file would escape its destination            exit 1
     ├── BlobCorrupt                   the bytes do not match the blob's digest               exit 1
     ├── StorageError                  disk failure or corruption                             exit 1
     └── UnknownFormat                 data or a request from an incompatible version         exit 1

@@ -2,7 +2,7 @@
 
 ::
 
-    manifest.json          the manifest (``Manifest``)
+    manifest.json       see ``Manifest``
     state/N             tasks, jobs and settings: a snapshot (``raftd.codec.snapshot``), split into parts
     single-host         an empty marker, present in backups of a local cluster
     blobs/DIGEST        task inputs and results
@@ -217,9 +217,8 @@ def read_backup(path: Path) -> Generator[ArchiveMember, None, None]:
         members = _Reader(path, file).members()
         manifest = next(members, None)
         if manifest is not None and manifest.section == "about.json":
-            decode_manifest(
-                path, manifest
-            )  # written before 1.0: raise the error that names the version to use
+            # Written before 1.0: raise the error that names the version to use.
+            decode_manifest(path, manifest)
         if manifest is None or manifest.section != MANIFEST:
             raise corrupt_error(path, f"it does not begin with {MANIFEST}")
         yield manifest

@@ -48,9 +48,8 @@ class ClusterProbe:
     ) -> None:
         """Fetch each node's `NodeInfo` and, if `request` is given, the leader's status."""
         known_addresses = frozenset(self._nodes.addresses)
-        self.process_states = (
-            self._router.endpoints.process_states()
-        )  # reread: a frozen node may have been resumed
+        # Reread them, because a frozen node may have been thawed.
+        self.process_states = self._router.endpoints.process_states()
 
         async def query_node(address: str) -> None:
             self.queried.add(address)

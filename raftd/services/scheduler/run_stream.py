@@ -230,9 +230,8 @@ class RunStream:
         digests: list[str] = []
         while count < len(self._completed) and size < RESPONSE_BYTES:
             result, reason = self._completed[count].result, self._completed[count].reason
-            size += _TASK_FINISHED_BYTES + (
-                2 * encoded_bytes(reason) if reason else 0
-            )  # fields are sent twice
+            # The reason's fields are sent twice.
+            size += _TASK_FINISHED_BYTES + (2 * encoded_bytes(reason) if reason else 0)
             if isinstance(result, bytes):
                 size += len(result)
             elif result is not None and result.size_bytes <= PACKED_BLOB_BYTES:
