@@ -214,7 +214,7 @@ def render_attempts(task: Task, now: int) -> Table:
 
 
 def _format_active_state(attempt: Attempt) -> str:
-    """Return an unfinished attempt's state. ``prefetched`` means prefetched."""
+    """Return an unfinished attempt's state."""
     return "stopping" if attempt.stopping else "prefetched" if attempt.prefetched else "running"
 
 

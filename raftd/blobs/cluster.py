@@ -8,7 +8,7 @@ An attempt stores a blob in three steps:
 1. Log the intent (``Task.stored``), which protects all replicas from garbage collection until the attempt finishes.
    This makes no timing assumptions: the node may be partitioned or paused indefinitely after any step.
 2. Write the blob to disk on a quorum.
-3. Log the locations. From then on, the leader re-replicates the blob when a location leaves the cluster.
+3. Log the locations. From then on, the leader re-replicates the blob when one of them leaves the cluster.
 
 Other callers skip step 1. Their replicas are kept alive by renewals during step 2 (``raftd.blobs.quorum_write``), and
 they must record the locations immediately afterwards (``raftd.node.blob_gc``).
@@ -414,7 +414,7 @@ class ClusterBlobs:
             await self._report(SetUnreadable(self._node, tuple(unreadable), True))
 
     def _has_replica(self, record: BlobRecord) -> bool:
-        """Return whether this node has a blob, readable or not. A location's may be in a pack that failed to load."""
+        """Return whether this node has a blob, readable or not. A replica may be in a pack that failed to load."""
         digest, may_be_packed = record.ref.digest, self._node in record.locations and is_packable(record.ref)
         return (may_be_packed and self.local.is_unreadable(digest)) or self.local.contains(digest)
 
@@ -438,7 +438,7 @@ class ClusterBlobs:
 
     async def hold_on(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
         """Run ``pin_replicas`` on any member. Raises ``RaftdError`` if it is unreachable or stalls."""
-        timeout_s = 2 * self._timeouts.timeout_s  # the member may itself be waiting for a stalled location
+        timeout_s = 2 * self._timeouts.timeout_s  # the member may itself be waiting for a stalled peer
         try:
             return await with_stall_timeout(
                 self.pin_replicas(group) if node == self._node else self._peers.pin_replicas(node, group),
@@ -579,7 +579,7 @@ class ClusterBlobs:
     async def ensure_local(self, digest: str) -> None:
         """Fetch a blob unless it is already local. Concurrent calls for the same blob share one transfer.
 
-        Raises ``BlobNotFound`` if no node has the blob, and ``PeerUnreachable`` if a possible location is unreachable.
+        Raises ``BlobNotFound`` if no node has the blob, and ``PeerUnreachable`` if one that may have it is unreachable.
         Also raises ``BlobUnreadable``, ``BadDigest``, ``DiskFull``, ``StorageError``.
         """
         await self.local.retry_unreadable([digest])

@@ -29,7 +29,7 @@ class ExecutorConfig:
         store_id: the node's store id, used to tag every process that the executor spawns.
         role: voter, learner or worker.
         kinds: the supported task kinds. Other assignments are rejected.
-        start_id: a random per-process id. Two ids for the same store id and incarnation tell the leader that the
+        start_id: a random per-process id. Two of them for the same store and incarnation tell the leader that the
             data directory was duplicated.
         leftover_wait_ms: how long a program's descendants may outlive it.
         inline_result_bytes: the size limit for results that must be stored inline in the task record.

@@ -179,7 +179,7 @@ class StatBlobResponse(_message.Message):
     local: _builtins.bool
     """whether the responding node has it"""
     ref_count: _builtins.int
-    """reference count: tasks and names"""
+    """the tasks and names that use it"""
     @_builtins.property
     def blob(self) -> _scheduler_pb2.BlobRef: ...
     @_builtins.property

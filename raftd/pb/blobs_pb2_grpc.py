@@ -123,7 +123,7 @@ class BlobsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Get(self, request, context):
-        """Downloads a blob. If this node has no replica, it first fetches one from a location.
+        """Downloads a blob. If this node has no replica, it first fetches one from a node that does.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

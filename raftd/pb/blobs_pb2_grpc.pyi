@@ -26,7 +26,7 @@ class BlobsStub:
     replica, the RPC completes without an upload.
     """
     Get: _aio.UnaryStreamMultiCallable[_blobs_pb2.GetBlobRequest, _blobs_pb2.GetBlobResponse]
-    """Downloads a blob. If this node has no replica, it first fetches one from a location."""
+    """Downloads a blob. If this node has no replica, it first fetches one from a node that does."""
     Stat: _aio.UnaryUnaryMultiCallable[_blobs_pb2.StatBlobRequest, _blobs_pb2.StatBlobResponse]
     List: _aio.UnaryUnaryMultiCallable[_blobs_pb2.ListBlobsRequest, _blobs_pb2.ListBlobsResponse]
     """Lists blobs in digest order."""
@@ -77,7 +77,7 @@ class BlobsServicer(metaclass=_abc_1.ABCMeta):
         request: _blobs_pb2.GetBlobRequest,
         context: _aio.ServicerContext[_blobs_pb2.GetBlobRequest, _abc.AsyncIterator[_blobs_pb2.GetBlobResponse]],
     ) -> _abc.AsyncIterator[_blobs_pb2.GetBlobResponse]:
-        """Downloads a blob. If this node has no replica, it first fetches one from a location."""
+        """Downloads a blob. If this node has no replica, it first fetches one from a node that does."""
 
     @_abc_1.abstractmethod
     def Stat(

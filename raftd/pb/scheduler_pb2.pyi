@@ -166,7 +166,7 @@ class _StopReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StopReason
     STOP_REASON_DRAINED: _StopReason.ValueType  # 3
     """the node's drain deadline has passed"""
     STOP_REASON_RETRACTED: _StopReason.ValueType  # 4
-    """retracted: the executor drops the attempt only if it has not started"""
+    """the executor drops the attempt only if it has not started"""
 
 class StopReason(_StopReason, metaclass=_StopReasonEnumTypeWrapper): ...
 
@@ -176,7 +176,7 @@ STOP_REASON_TIMED_OUT: StopReason.ValueType  # 2
 STOP_REASON_DRAINED: StopReason.ValueType  # 3
 """the node's drain deadline has passed"""
 STOP_REASON_RETRACTED: StopReason.ValueType  # 4
-"""retracted: the executor drops the attempt only if it has not started"""
+"""the executor drops the attempt only if it has not started"""
 Global___StopReason: _TypeAlias = StopReason  # noqa: Y015
 
 @_typing.final
@@ -1642,7 +1642,7 @@ class Attempt(_message.Message):
     stopping: _builtins.bool
     """told to stop, but not finished yet"""
     prefetched: _builtins.bool
-    """prefetched: queued on the node until the slot is free"""
+    """queued on the node until the slot is free"""
     exit_status: _builtins.int
     """Follows shell conventions: 128 + N after signal N, and 126 or 127 if the program could not be started."""
     cancelling: _builtins.bool
@@ -3352,7 +3352,7 @@ class StatusResponse(_message.Message):
     paused: _builtins.int
     """how many of the pending tasks are paused"""
     under_replicated_blobs: _builtins.int
-    """under-replicated: on fewer than a majority of voters, but readable"""
+    """on fewer than a majority of voters, but readable"""
     lost_blobs: _builtins.int
     """no replica left"""
     unreadable_blobs: _builtins.int

@@ -473,8 +473,7 @@ class BlobsService(MemberService, BlobsServicer):
 
     async def report_replicas(self, report: ReplicaReport) -> None:
         """See ``raftd.blobs.cluster.ReportReplicas``."""
-        # Avoid ``on_leader``: during a ``PinReplicas``, it would forward the requesting node's principal instead of
-        # ours.
+        # Avoid ``on_leader``: during a ``PinReplicas``, it would forward the requester's principal instead of ours.
         if (leader := self._member.forwarder.leader()) is None:
             await self._execute(report, local_context())
             return

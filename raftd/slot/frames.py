@@ -227,14 +227,14 @@ class ProgressReport(Frame, tag=17):
 
 
 class FetchBlob(Frame, tag=18):
-    """Fetch a blob to this node. ``request_id`` is the request id."""
+    """Fetch a blob to this node."""
 
     request_id: str
     digest: str
 
 
 class StoreBlob(Frame, tag=19):
-    """Store a file as a blob. ``request_id`` is the request id."""
+    """Store a file as a blob."""
 
     request_id: str
     path: bytes

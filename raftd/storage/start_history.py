@@ -1,6 +1,6 @@
 """The start history, which detects a data directory that was rolled back to a stale copy.
 
-Every start of a store is identified by a random id. ``own-starts.json`` lists all of this store's ids, each persisted
+Every start of a store has a random *start id*. ``own-starts.json`` lists this store's start ids, each persisted
 before it appears in a message. ``starts.json`` holds each peer's latest start, persisted before any message from that
 start is handled. The original directory therefore contains every start that any member has seen. A directory that is
 missing one is stale, no matter how often it is restarted (see docs/internals/raft.md).

@@ -55,7 +55,7 @@ def invite(ctx: ApplyContext, command: Invite) -> Reply:
 
 
 def revoke_invitation(ctx: ApplyContext, command: RevokeInvitation) -> Reply:
-    """Revoke all invitations with a name (at most one is valid), revoke their workers and cancel their schedules."""
+    """Revoke all invitations with a name (at most one is valid) and their workers, and cancel their schedules."""
     state = ctx.state
     ids = {inv.id for inv in current_invitations(state, ctx.now_ms) if inv.name == command.name}
     if not ids:

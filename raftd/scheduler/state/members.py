@@ -46,7 +46,7 @@ class MemberRecord(Record):
         promote: whether to promote this learner once it has caught up.
         replaces: the id of the member to remove when this store becomes a voter; 0 for none.
         by: who added the member or, if it is leaving, who removed it (``commands.Cancel``).
-        decommissioning: whether it is being decommissioned (``raftd.leader.decommission``).
+        decommissioning: see ``raftd.leader.decommission``.
     """
 
     name: str

@@ -14,7 +14,7 @@ class Invitation(Record):
         role: one of ``raftd.security.join_file.INVITED_ROLES``.
         token_digest: the token's SHA-256 hash. The token itself is never stored.
         expires_at_ms: the expiry in cluster time; 0 for never.
-        revoked: it is revoked, but some of its workers are still finishing their tasks.
+        revoked: if set, the record remains only while its workers finish their tasks.
     """
 
     name: str
