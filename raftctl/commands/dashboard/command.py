@@ -118,7 +118,7 @@ def _build_actions(options: GlobalOptions, *, can_partition: bool) -> Mapping[st
     async def heal(name: str) -> None:
         partitions.update_blocked_links(directory, remove=find_links(name))
 
-    signals = {"kill": signal.SIGKILL, "pause": signal.SIGSTOP, "resume": signal.SIGCONT}
+    signals = {"kill": signal.SIGKILL, "freeze": signal.SIGSTOP, "thaw": signal.SIGCONT}
     actions: dict[str, NodeAction] = {name: partial(send_signal, signum) for name, signum in signals.items()}
     actions["start"] = start
     return actions | {"isolate": isolate, "heal": heal} if can_partition else actions

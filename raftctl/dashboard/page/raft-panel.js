@@ -133,10 +133,10 @@ function listFaultActions(cluster) {
   const [down, frozen, partitioned] = ['down', 'frozen', 'partitioned'].map(nodesInState)
   const repairs = [
     { action: 'start', names: down, text: `Start ${joinNames(down)}` },
-    { action: 'resume', names: frozen, text: `Thaw ${joinNames(frozen)}` },
+    { action: 'thaw', names: frozen, text: `Thaw ${joinNames(frozen)}` },
     { action: 'heal', names: partitioned, text: 'Heal partition' },
   ].filter(repair => repair.names.length)
-  const faultLabels = { kill: 'Kill', pause: 'Freeze', isolate: 'Isolate' }
+  const faultLabels = { kill: 'Kill', freeze: 'Freeze', isolate: 'Isolate' }
   const actions = repairs.length || !leader ? repairs
     : Object.entries(faultLabels).map(([action, verb]) => ({ action, names: [leader], text: `${verb} ${leader}` }))
   return actions.filter(fault => nodeActions.includes(fault.action))
