@@ -25,10 +25,11 @@ MAX_MESSAGES = 2_000_000
 
 
 class _Message(msgspec.Struct):
-    """The fields common to all messages."""
+    """The fields that identify a recording. Only messages of type ``everything`` have `columns`."""
 
     type: str
     now: int
+    columns: tuple[str, ...] = ()
 
 
 async def write_messages(messages: AsyncGenerator[bytes, None], file: BinaryIO) -> None:
@@ -44,7 +45,7 @@ def read_messages(path: Path, warn: Callable[[str], None] = lambda _: None) -> I
     """Yield a recording's messages as JSON lines, calling `warn` if it is truncated.
 
     Raises:
-        CliError: the file is not a recording, is corrupt, or is too large.
+        CliError: the file is not a recording, is corrupt, or is too large or too old.
     """
     count = total_bytes = 0
     with attach_filename(path), open_input(path) as compressed, gzip.open(compressed) as file:
@@ -53,8 +54,13 @@ def read_messages(path: Path, warn: Callable[[str], None] = lambda _: None) -> I
                 total_bytes += len(line)
                 if len(line) == MAX_MESSAGE_BYTES or total_bytes > MAX_TOTAL_BYTES or count == MAX_MESSAGES:
                     raise CliError(f"{path} is too large to replay", f"{prog()} record FILE --for 1h")
-                if decode(line, _Message).type != "everything" and not count:
+                message = decode(line, _Message)
+                if message.type != "everything" and not count:
                     break
+                if "ended" in message.columns:  # renamed in 1.0, along with other keys that the page reads
+                    raise CliError(
+                        f"{path} is too old: it requires raftctl 0.5.0", "replay it with that version"
+                    )
                 count += 1
                 yield line
         except EOFError:

@@ -16,6 +16,7 @@ import pytest
 from raftctl.dashboard.recording import read_messages, write_messages
 from raftctl.dashboard.server import create_replay_app
 from raftctl.dashboard.standalone import MODULE_OVERRIDES, STATIC_DIR, build_replay_html, bundle_modules
+from raftctl.errors import CliError
 from tests.raftctl.dashboard.fake_browser import HOST, PORT, TOKEN, Browser
 from tests.raftctl.dashboard.fake_page import FakePage, open_feed, submit
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -101,6 +102,13 @@ async def test_a_recording_that_ends_anywhere_can_be_read(tmp_path: Path) -> Non
         found = list(read_messages(path))
         assert found == messages[: len(found)]
         assert len(found) >= sum(end <= size for end in ends)
+
+
+def test_recording_from_before_1_0_is_rejected(tmp_path: Path) -> None:
+    path = tmp_path / "old.gz"
+    path.write_bytes(gzip.compress(b'{"type": "everything", "now": 1, "columns": ["started", "ended"]}\n'))
+    with pytest.raises(CliError, match=r"0\.5\.0"):
+        list(read_messages(path))
 
 
 def test_the_page_of_a_recording_is_one_file_without_requests() -> None:
