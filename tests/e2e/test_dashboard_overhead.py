@@ -89,20 +89,20 @@ HISTORY = """(async () => {
   const { Timeline } = await import('/page/timeline.js')
   const [count, slots, length] = [100_000, 4, 500]
   const rows = Array.from({ length: count }, (_, row) => row)
-  const texts = ['n1', 'n2', 'n3', 'n4', 'n5', 'sleep']
+  const strings = ['n1', 'n2', 'n3', 'n4', 'n5', 'sleep']
   const start = row => 1e12 + Math.floor(row / slots / 5) * length + row * 7919 % 50
   const cluster = new Cluster()
   cluster.apply({
-    type: 'everything', now: Date.now(), cluster: 'large', node_actions: [], problem: '', texts, raft: [],
+    type: 'everything', now: Date.now(), cluster: 'large', node_actions: [], problem: '', strings, raft: [],
     columns: ['task', 'attempt', 'node', 'slot', 'started', 'finished', 'outcome', 'job', 'index', 'name'],
     outcomes: ['running', 'succeeded', 'failed'],
     attempts: {
       task: rows.map(row => row + 1), attempt: rows.map(() => 1), node: rows.map(row => row % 5),
       slot: rows.map(row => Math.floor(row / 5) % slots), started: rows.map(start),
-      ended: rows.map(row => start(row) + length * 0.8), outcome: rows.map(row => row % 333 ? 1 : 2),
+      finished: rows.map(row => start(row) + length * 0.8), outcome: rows.map(row => row % 333 ? 1 : 2),
       job: rows.map(() => 1), index: rows, name: rows.map(() => 5),
     },
-    state: { nodes: texts.slice(0, 5).map(name => ({ name, slots, role: 'voter', eligibility: 'ready' })) },
+    state: { nodes: strings.slice(0, 5).map(name => ({ name, slots, role: 'voter', eligibility: 'ready' })) },
   })
   window.large = new Timeline(cluster, () => {})
   window.large.showAll()
