@@ -138,7 +138,7 @@ def _format_type(expected: Any) -> str:
         return f"a list of {_format_type(args[0])}"
     if origin is Mapping:
         return f"a dict from {_format_type(args[0])} to {_format_type(args[1])}"
-    return "None" if origin is NoneType else str(origin.__name__).replace("ArraySpec", "ArrayRange")
+    return "None" if origin is NoneType else str(origin.__name__)
 
 
 def coerce_argument(function: str, name: str, value: object, expected: Any) -> Any:

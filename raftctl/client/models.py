@@ -22,7 +22,7 @@ from raftctl.base.record import ReadResult, Record
 from raftctl.client.process.user import current_user
 from raftd.base.explanation_codes import ExplanationCode
 from raftd.errors import RaftdError, TaskNotFound
-from raftd.spec.arrays import ArraySpec, Value
+from raftd.spec.arrays import ArrayRange, Value
 from raftd.spec.records import Backoff, BlobRef, FencingToken
 
 __all__ = [
@@ -32,8 +32,6 @@ __all__ = [
     "ReadInfo", "Requeued", "Schedule", "Status", "Submission", "Task", "TaskResult", "TaskState", "Value",
     "WatchBatch", "WhoAmI",
 ]  # fmt: skip
-
-ArrayRange = ArraySpec
 
 ACCEPT_POLL_S = 0.005  # polling for a task id spares every future a notification
 

@@ -15,7 +15,7 @@ from itertools import pairwise, product
 from raftctl.base.hints import prog
 from raftctl.client.shell_variables import VariableScanner
 from raftd.errors import InvalidRequest
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import PRIVATE_CWD
 from raftd.spec.placeholders import MODIFIERS, placeholder_regex, placeholders
 
@@ -183,7 +183,7 @@ def validate_separators(args: Sequence[str]) -> None:
             )
 
 
-def reject_path_traversal(option: str, path: str, array: ArraySpec | None) -> None:
+def reject_path_traversal(option: str, path: str, array: ArrayRange | None) -> None:
     """Raise InvalidRequest if an array value would escape the leading directory of a template such as ``logs/{}``.
 
     A template that starts with a placeholder is exempt: its values are meant to select the directory.

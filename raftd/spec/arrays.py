@@ -34,7 +34,7 @@ class Value(Record):
     zipped: bool = False
 
 
-class ArraySpec(Record):
+class ArrayRange(Record):
     """A job array to submit, with one task per index.
 
     Attributes:

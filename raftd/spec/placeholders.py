@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 
-from raftd.spec.arrays import ArraySpec, Value
+from raftd.spec.arrays import ArrayRange, Value
 
 
 def _strip_extension(path: str) -> str:
@@ -63,7 +63,7 @@ def fill(text: str, index: int | None, values: Sequence[Value] = ()) -> str:
     return placeholder_regex(tuple(table)).sub(substitute, text)
 
 
-def has_placeholder(text: str, array: ArraySpec) -> bool:
+def has_placeholder(text: str, array: ArrayRange) -> bool:
     """Return whether ``text`` contains any of the array's placeholders."""
     return any(placeholder in text for placeholder in placeholders(array.names))
 

@@ -1,13 +1,16 @@
 """The pickles and messages that clients and nodes of different versions exchange."""
 
+import re
 from pathlib import Path
 
 import pytest
 
+import raftctl
 from raftctl.client import pickling
 from raftd import errors
 from raftd.security import attempt_tokens
 from raftd.tasks import call_output, call_warnings, runtime_env
+from raftd.tasks.pickles import dump_result
 from tests.compatibility.calls import run_call, run_submitter
 from tests.compatibility.generate.samples import write_samples
 from tests.compatibility.releases import Release, release_fixture
@@ -45,6 +48,12 @@ def test_new_pickles_use_the_old_names(release: Release) -> None:
 def test_pickles_name_only_tasks_and_errors() -> None:
     modules = {name.partition(":")[0] for name in run_submitter()["names"]}
     assert {".".join(module.split(".")[:2]) for module in modules} == {"raftd.tasks", "raftd.errors"}
+
+
+def test_exported_classes_pickle_by_their_public_names() -> None:
+    exports = [getattr(raftctl, name) for name in raftctl.__all__]
+    data = dump_result([export for export in exports if isinstance(export, type)])
+    assert set(re.findall(rb"raft(?:d|ctl)\.\w+", data)) == {b"raftd.errors", b"raftd.tasks"}
 
 
 def test_encrypted_runtime_environment(release: Release, tmp_path: Path) -> None:

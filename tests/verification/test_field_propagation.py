@@ -52,7 +52,7 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import pack, unpack
 from raftd.scheduler.state.wall_clock import WallClock
-from raftd.spec.arrays import ArraySpec, Parameter, Value
+from raftd.spec.arrays import ArrayRange, Parameter, Value
 from raftd.spec.encoding import Record, SparseRecord
 from raftd.spec.records import Backoff, BlobRef, FencingToken
 from raftd.spec.resources import Resources
@@ -153,7 +153,7 @@ PARTS = {
     BlobRef,
     model.ReceivedFile,
     model.RetryResult,
-    ArraySpec,
+    ArrayRange,
     Backoff,
     Resources,
     Usage,
@@ -460,7 +460,7 @@ PLAIN: dict[type, Any] = {
     model.RequestRecord: model.RequestRecord("r", b"digest", 1, 1, None, 5, has_age=False),
     model.BlobRecord: model.BlobRecord(BlobRef("ab" * 32, 1), ("n1",)),
     model.BlobName: model.BlobName("scene", "cd" * 32),
-    model.LargeArray: model.LargeArray(1, "r", TASK.spec, ArraySpec(0, 9), (), 0),
+    model.LargeArray: model.LargeArray(1, "r", TASK.spec, ArrayRange(0, 9), (), 0),
     model.Invitation: model.Invitation("anna", "operator", b"digest"),
     model.PendingRetry: model.PendingRetry("r", None, "anna", 0, (1,)),
     model.Keys: model.Keys(),

@@ -17,7 +17,7 @@ from raftd.errors import InvalidRequest
 from raftd.scheduler.state.commands import RegisterNode, Submit, SubmitGraph
 from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replies import Rejection
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.encoding import encoded_bytes
 from raftd.spec.limits import MAX_DURATION_MS, MAX_KIND_CHARS, MAX_LABELS, MAX_SLOTS
 from raftd.spec.resources import check_max_running, check_resources
@@ -88,7 +88,7 @@ def guard_schedule(command: Submit) -> Rejection | None:
     )
 
 
-def guard_array(array: ArraySpec) -> Rejection | None:
+def guard_array(array: ArrayRange) -> Rejection | None:
     """Check that an array can be expanded into tasks."""
     indexes = (array.last_index, *array.extra_indexes)
     ascending = all(lower < upper for lower, upper in pairwise(indexes))
@@ -105,7 +105,7 @@ def guard_array(array: ArraySpec) -> Rejection | None:
     )
 
 
-def _guard_parameters(array: ArraySpec) -> Rejection | None:
+def _guard_parameters(array: ArrayRange) -> Rejection | None:
     if not array.parameters:
         return None
     if len(array.parameters) > MAX_PARAMETERS or any(len(name) > MAX_KIND_CHARS for name in array.names):

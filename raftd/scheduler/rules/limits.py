@@ -11,7 +11,7 @@ from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.sizes import input_sizes, values_bytes
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.encoding import encoded_bytes
 from raftd.spec.file_names import MAP_INPUT
 from raftd.spec.placeholders import has_placeholder, placeholders
@@ -145,7 +145,7 @@ def validate_queue(state: State, count: int) -> Rejection | None:
     )
 
 
-def array_bytes(array: ArraySpec, spec: TaskSpec, settings: Settings) -> int:
+def array_bytes(array: ArrayRange, spec: TaskSpec, settings: Settings) -> int:
     """Return a valid array's peak size in the state, excluding its shared spec."""
     count = min(array.size, settings.array_window)
     size_bytes = values_bytes(array, count) + (encoded_bytes(array) if count < array.size else 0)
@@ -196,7 +196,7 @@ def _size_error(settings: Settings, name: str, new_bytes: int, used_bytes: int) 
     )
 
 
-def validate_array(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Rejection | None:
+def validate_array(array: ArrayRange, spec: TaskSpec, settings: Settings) -> Rejection | None:
     """Check an array's size, indexes, parameters and limits."""
     if array.size > settings.max_finished_tasks and any(name.startswith(MAP_INPUT) for name, _ in spec.files):
         return Rejection(
@@ -228,7 +228,7 @@ def _validate_items(count: int, spec: TaskSpec) -> Rejection | None:
     )
 
 
-def _validate_expansion(array: ArraySpec, spec: TaskSpec, settings: Settings) -> Rejection | None:
+def _validate_expansion(array: ArrayRange, spec: TaskSpec, settings: Settings) -> Rejection | None:
     """Check that an array's tasks stay within the size limit after placeholder expansion."""
     for texts in (
         (*spec.args, *spec.outputs, spec.stdout, spec.stderr),
@@ -244,7 +244,7 @@ def _validate_expansion(array: ArraySpec, spec: TaskSpec, settings: Settings) ->
     return None
 
 
-def expanded_bytes(texts: Sequence[str], array: ArraySpec, spec: TaskSpec) -> int:
+def expanded_bytes(texts: Sequence[str], array: ArrayRange, spec: TaskSpec) -> int:
     """Return the worst-case size of ``texts`` after expansion. A short template can repeat a long value many times."""
     longest = {"": len(str(array.index_at(array.size - 1)))}
     longest |= {param.name: max(map(len, map(str.encode, param.values))) for param in array.parameters}

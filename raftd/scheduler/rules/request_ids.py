@@ -23,7 +23,7 @@ from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.model import Dependency, RequestRecord, RetryResult, TaskSpec
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import Accepted, Rejection
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.encoding import encode
 from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
 from raftd.spec.settings import Settings
@@ -75,7 +75,9 @@ def normalize_spec(spec: TaskSpec) -> TaskSpec:
     return replace(spec, env=env, files=tuple([item for item in spec.files if item[0] != RUNTIME_ENV]))
 
 
-def request_digest(spec: TaskSpec, array: ArraySpec | None = None, after: Sequence[Dependency] = ()) -> bytes:
+def request_digest(
+    spec: TaskSpec, array: ArrayRange | None = None, after: Sequence[Dependency] = ()
+) -> bytes:
     """Return a submission's content digest, which is stable across nodes and versions."""
     return _digest("submit", normalize_spec(spec), array, tuple(after))
 

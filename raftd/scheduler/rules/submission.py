@@ -55,7 +55,7 @@ from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.model import Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Accepted, Merged, Rejection, Reply
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 
 _NOT_MERGEABLE = Rejection("invalid_request", "these submissions must be checked one by one")
 
@@ -114,7 +114,7 @@ def _create_tasks(
 
 
 def _create_array(
-    ctx: ApplyContext, command: Submit, array: ArraySpec, resolution: Resolution | list[ResolvedTask]
+    ctx: ApplyContext, command: Submit, array: ArrayRange, resolution: Resolution | list[ResolvedTask]
 ) -> Accepted:
     spec, first_task_id = ctx.intern(command.spec), ctx.state.next_task_id
     _record_payload(ctx.state, spec, command.payload_locations)

@@ -20,7 +20,7 @@ from raftd.scheduler.state.model import Dependency, Job, LargeArray, Schedule, T
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import JobChange, TaskChange, TaskChanged
 from raftd.scheduler.state.sizes import values_bytes
-from raftd.spec.arrays import ArraySpec, Value
+from raftd.spec.arrays import ArrayRange, Value
 from raftd.spec.encoding import encoded_bytes
 from raftd.spec.limits import MAX_TIME_MS
 
@@ -104,7 +104,7 @@ def add_job(
     first_task_id: int,
     total: int,
     max_running: int = 0,
-    large_array: ArraySpec | None = None,
+    large_array: ArrayRange | None = None,
 ) -> int:
     """Create a job with all its tasks counted as pending, and return its id. The caller creates the tasks.
 
@@ -144,7 +144,7 @@ def add_array(
     ctx: ApplyContext,
     request_id: str,
     spec: TaskSpec,
-    array: ArraySpec,
+    array: ArrayRange,
     after: tuple[Dependency, ...] = (),
     cancel_reason: Reason | None = None,
 ) -> int:
@@ -197,7 +197,7 @@ def _add_initial(
     request_id: str,
     spec: TaskSpec,
     job: Job,
-    array: ArraySpec,
+    array: ArrayRange,
     count: int,
     after: tuple[Dependency, ...],
 ) -> list[Task]:

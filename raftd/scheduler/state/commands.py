@@ -28,7 +28,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.encoding import Record
 from raftd.spec.records import BlobRef, FencingToken
 
@@ -107,7 +107,7 @@ class Submit(Record, tag=2):
     digest: bytes
     created_ms: int
     spec: TaskSpec
-    array: ArraySpec | None = None
+    array: ArrayRange | None = None
     after: tuple[Dependency, ...] = ()
     payload_locations: tuple[str, ...] = ()
     schedule: Schedule | None = None

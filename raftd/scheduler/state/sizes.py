@@ -15,7 +15,7 @@ from typing import Literal
 from msgspec.structs import replace
 
 from raftd.scheduler.state.model import Task, TaskSpec
-from raftd.spec.arrays import ArraySpec, Value
+from raftd.spec.arrays import ArrayRange, Value
 from raftd.spec.encoding import encoded_bytes
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
 
@@ -105,7 +105,7 @@ def input_sizes(specs: Sequence[TaskSpec]) -> tuple[int, int]:
     return memory_bytes, blob_bytes
 
 
-def values_bytes(array: ArraySpec, count: int) -> int:
+def values_bytes(array: ArrayRange, count: int) -> int:
     """Estimate the worst-case size of the parameter values of any ``count`` tasks in a valid array."""
     total_bytes = 0
     for parameter in array.parameters:

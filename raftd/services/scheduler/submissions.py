@@ -62,7 +62,7 @@ from raftd.services.scheduler.validation import (
     request_specs,
     validate_ownership,
 )
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES, MAX_TIME_MS
 from raftd.spec.placeholders import fill, has_placeholder
 from raftd.spec.records import BlobRef
@@ -375,7 +375,7 @@ class SubmissionHandler(MemberService):
         rewritten = [_with_stored_payloads(request, stored, locations) for request in requests]
         return rewritten, sum(map(len, payloads))
 
-    async def _check_array(self, spec: TaskSpec, array: ArraySpec) -> None:
+    async def _check_array(self, spec: TaskSpec, array: ArrayRange) -> None:
         """Validate the arguments of the array tasks that are created immediately, and of the last one.
 
         In a large array, any other task with invalid arguments fails individually.

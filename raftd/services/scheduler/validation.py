@@ -25,7 +25,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, Rejection, Reply
 from raftd.services import ownership
 from raftd.services.member_service import ServingMember
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.placeholders import has_placeholder
 from raftd.tasks.files import check_files
 
@@ -61,13 +61,13 @@ def count_tasks(state: State, submissions: Sequence[pb.Submission]) -> int:
     return len(submissions) - len(arrays) + sum(arrays)
 
 
-def is_within_limits(state: State, spec: TaskSpec, array: ArraySpec) -> bool:
+def is_within_limits(state: State, spec: TaskSpec, array: ArrayRange) -> bool:
     """Return whether an array is within the limits. If not, skip further checks: ``validate_request`` rejects it."""
     settings = state.settings
     return validate_sizes((spec,), settings) is None and validate_array(array, spec, settings) is None
 
 
-def check_patterns(state: State, spec: TaskSpec, array: ArraySpec, searched_chars: int) -> int:
+def check_patterns(state: State, spec: TaskSpec, array: ArrayRange, searched_chars: int) -> int:
     """Return the expanded size of an array's input patterns. Raise if matching them would be too expensive.
 
     Args:

@@ -14,7 +14,7 @@ from raftd.scheduler.rules.state_machine import ApplyResult
 from raftd.scheduler.state.commands import Batch, Command, Header, SetSettings, Submit, UseFormat, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Dependency, TaskSpec
 from raftd.scheduler.state.replies import Reply
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import BlobRef
 from tests.compatibility.log_corpus import History, LogEntry, StateHasher, state_tables
 from tests.raftd.codec.formats import describe
@@ -96,11 +96,11 @@ class Recorder(SchedulerWorld):
         assert replace(self.state.settings, **settings) == self.state.settings
 
     def request(
-        self, array: ArraySpec | None = None, after: Iterable[Dependency] = (), **spec: Any
+        self, array: ArrayRange | None = None, after: Iterable[Dependency] = (), **spec: Any
     ) -> Submit:
         return submission(self.new_request_id(), TaskSpec("noop", **spec), array, tuple(after))
 
-    def add(self, array: ArraySpec | None = None, after: Iterable[Dependency] = (), **spec: Any) -> int:
+    def add(self, array: ArrayRange | None = None, after: Iterable[Dependency] = (), **spec: Any) -> int:
         """Submit a task or an array, and return the first task id."""
         return self.accept(self.request(array, after, **spec)).first_task_id
 

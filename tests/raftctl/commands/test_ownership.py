@@ -9,7 +9,7 @@ import pytest
 from raftctl import Client
 from raftd.errors import PermissionDenied
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell, use_invitation
 
@@ -18,10 +18,10 @@ def test_lists_show_owners_and_words_mean_ones_own(
     shell: Shell, cluster: ThreadedCluster, joined: str
 ) -> None:
     use_invitation(cluster, joined, "bob", "submitter")
-    cluster.submit(array=ArraySpec(0, 1), owner="bob", name="map")
+    cluster.submit(array=ArrayRange(0, 1), owner="bob", name="map")
     lists = (("task", "list"), ("job", "list"), ("status",))
     assert not any("OWNER" in shell(*words).out for words in lists)
-    cluster.submit(array=ArraySpec(0, 0), owner="anna", name="map")
+    cluster.submit(array=ArrayRange(0, 0), owner="anna", name="map")
     cluster.submit(owner="anna", name="other")
     assert all("OWNER" in (out := shell(*words).out) and "anna" in out for words in lists)
     assert shell("task", "list", "--mine", "-q").out == "t1\nt2\n"
@@ -43,7 +43,7 @@ def test_what_others_produce_is_refused_and_never_empty(
     shell: Shell, cluster: ThreadedCluster, joined: str, tmp_path: Path
 ) -> None:
     use_invitation(cluster, joined, "bob", "submitter")
-    cluster.submit(array=ArraySpec(0, 2), owner="anna")
+    cluster.submit(array=ArrayRange(0, 2), owner="anna")
     cluster.end("t1", inline=b"secret", files={"file": b"secret"})
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="secret")
     for words in (

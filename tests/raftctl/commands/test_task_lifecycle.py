@@ -23,7 +23,7 @@ from raftctl.commands.render.command import format_summary
 from raftd.errors import ExitCode, NoLeader
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import SetLabels
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import EVERYTHING, Failure
 from tests.raftctl.harness.shell import BackgroundCommand, CommandResult, Shell
@@ -555,7 +555,7 @@ def test_last_is_never_a_task_of_another_user(
     missing = shell("task", "cancel", "last")
     assert (missing.code, missing.err.splitlines()[0]) == (3, "error: you have no tasks in this cluster")
     shell("submit", "noop", "--array", "0-1")
-    cluster.submit(array=ArraySpec(0, 1), owner="somebody else")
+    cluster.submit(array=ArrayRange(0, 1), owner="somebody else")
     monkeypatch.setenv(
         "XDG_STATE_HOME", str(tmp_path)
     )  # as in a new terminal, which has submitted nothing yet
@@ -571,7 +571,7 @@ def test_everything_can_be_cancelled_at_once(
 ) -> None:
     shell("submit", "noop")
     shell("submit", "noop", "--array", "0-1")
-    cluster.submit(array=ArraySpec(0, 1), owner="somebody else")
+    cluster.submit(array=ArrayRange(0, 1), owner="somebody else")
     cluster.submit(owner="somebody else")
     ran = shell("cancel", *words)
     assert ran.code == 0, ran.err

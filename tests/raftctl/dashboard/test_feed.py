@@ -12,7 +12,7 @@ from raftctl.client.routing import timeouts
 from raftctl.dashboard import feed as feeds
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Purge
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from tests.raftctl.dashboard.fake_page import TIMEOUT_S, open_feed, submit
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import eventually
@@ -22,7 +22,7 @@ async def test_later_jobs_do_not_hide_an_unfinished_one(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feeds, "MAX_JOBS", 1)
-    cluster.submit(2, ArraySpec(0, 0))
+    cluster.submit(2, ArrayRange(0, 0))
     cluster.end("t2")
     async with open_feed(cluster) as (_, open_page):
         page = open_page()

@@ -13,7 +13,7 @@ from raftctl.dashboard.standalone import STATIC_DIR
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Submit
 from raftd.scheduler.state.model import TaskSpec
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.tasks.builtin import PYTHON_VERSION
 from tests.raftctl.dashboard.fake_browser import HOST, PORT, SAME_ORIGIN_HEADERS, open_browser
 from tests.raftctl.harness.clients import make_client
@@ -82,7 +82,7 @@ async def test_with_a_url_only_its_host_and_origin_are_accepted_too(cluster: Thr
 
 
 async def test_the_list_has_all_tasks_and_groups_their_failures(cluster: ThreadedCluster) -> None:
-    cluster.submit(array=ArraySpec.each({"lr": [1, 2, 3, 4]}), owner="anna")
+    cluster.submit(array=ArrayRange.each({"lr": [1, 2, 3, 4]}), owner="anna")
     cluster.submit(name="merge", owner="bob")
     for task_id in ("t2", "t3"):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason=f"cannot read {task_id}.csv")
@@ -112,7 +112,7 @@ async def test_the_list_has_all_tasks_and_groups_their_failures(cluster: Threade
 async def test_a_task_that_was_retried_elsewhere_is_not_retried_with_all_others(
     cluster: ThreadedCluster,
 ) -> None:
-    cluster.submit(array=ArraySpec(1, 2))
+    cluster.submit(array=ArrayRange(1, 2))
     for task_id in ("t1", "t2"):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
     async with make_client(cluster) as client:
@@ -137,7 +137,7 @@ async def test_a_retry_says_what_has_come_back_and_what_has_not(cluster: Threade
 async def test_waiting_tasks_without_records_are_counted_with_their_job(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         await client.admin.set_settings({"array_window": 3})
-    cluster.submit(array=ArraySpec(1, 10))
+    cluster.submit(array=ArrayRange(1, 10))
     cluster.submit()
     async with open_browser(cluster) as (browser, _):
         found = (await browser.get("/selection?state=pending")).value

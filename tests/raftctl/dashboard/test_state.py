@@ -2,13 +2,13 @@
 
 from raftctl.dashboard.state import dump_state
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 
 
 async def test_job_has_no_eta_after_a_retry(cluster: ThreadedCluster) -> None:
-    cluster.submit(array=ArraySpec(1, 3))
+    cluster.submit(array=ArrayRange(1, 3))
     cluster.end("t1")
     cluster.end("t2", pb.TASK_STATE_FAILED)
     async with make_client(cluster) as client:

@@ -34,7 +34,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 from raftd.security import join_file
 from raftd.slot.frames import AttemptReport, RunRequest, add_failure_result, add_result
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import RUNTIME_ENV
 from raftd.storage.identity import Identity
 from raftd.tasks import runtime_env
@@ -407,7 +407,7 @@ class ThreadedCluster:
 
     # --- tasks ------------------------------------------------------------------------------------------------------
 
-    def submit(self, count: int = 1, array: ArraySpec | None = None, **fields: Any) -> None:
+    def submit(self, count: int = 1, array: ArrayRange | None = None, **fields: Any) -> None:
         """Submit tasks (``noop`` by default) with these ``TaskSpec`` fields, bypassing the client."""
         spec = TaskSpec(fields.pop("kind", "noop"), **fields)
         self.propose(*(commands.Submit(f"{self.index}-{n}", bytes(16), 0, spec, array) for n in range(count)))

@@ -14,7 +14,7 @@ from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import DeleteBlobs, NameBlob, RecordBlob
 from raftd.scheduler.state.model import Invitation, TaskSpec
 from raftd.scheduler.state.replicated import State
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
 from raftd.wire import backup_archive
 from raftd.wire.backup_archive import check_backup, read_backup
@@ -113,7 +113,7 @@ async def test_without_results_it_still_has_what_other_tasks_and_names_need(tmp_
     used = await returning(world.submit(), b"used")
     world.accept(submission("later", TaskSpec("noop", files=(("in", used),))))
     # The files of a job are given to other tasks when all of its tasks have ended.
-    job = world.accept(submission("job", TaskSpec("noop"), ArraySpec(0, 2)))
+    job = world.accept(submission("job", TaskSpec("noop"), ArrayRange(0, 2)))
     of_job = await returning(job.first_task_id, b"of the job")
     assert job.job_id is not None
     world.accept(submission("all", TaskSpec("noop", inputs=(f"j{job.job_id}:out",))))
@@ -148,7 +148,7 @@ async def test_it_contains_only_the_environments_of_tasks_that_have_not_ended(
     world.cancel(sharing)
     retries = [resubmission("again", finished)]
     for size in (2, world.state.settings.array_window + 1):
-        job = world.accept(submission(f"of {size}", await spec_with("old-array"), ArraySpec(0, size)))
+        job = world.accept(submission(f"of {size}", await spec_with("old-array"), ArrayRange(0, size)))
         assert job.job_id is not None
         world.cancel_job(job.job_id)
         retries.append(job_resubmission(f"again {size}", job.job_id))

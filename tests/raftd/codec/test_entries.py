@@ -78,7 +78,7 @@ from raftd.scheduler.state.model import (
     TaskSpec,
     TaskState,
 )
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.encoding import encode
 from raftd.spec.records import Backoff, BlobRef, FencingToken
 from tests.raftd.codec.golden_files import golden
@@ -108,9 +108,9 @@ COMMANDS: list[Command] = [
     RegisterNode(
         "n1", 2**64 - 1, 3, NodeRole.WORKER, 4, (("zone", "a"),), ("noop", "sleep"), "127.0.0.1:7001"
     ),
-    Submit("id", b"\x00\xff", 1_800_000_000_000, SPEC, ArraySpec(0, 63, 3)),
+    Submit("id", b"\x00\xff", 1_800_000_000_000, SPEC, ArrayRange(0, 63, 3)),
     Submit("id", b"", 0, TaskSpec("noop")),
-    Submit("id", b"", 0, TaskSpec("noop"), ArraySpec(0, 0)),
+    Submit("id", b"", 0, TaskSpec("noop"), ArrayRange(0, 0)),
     Occupy(17, "n1", 3, 0),
     Vacate(17, 1, TOKEN, AttemptOutcome.SUCCEEDED, result=b"", started_at_ms=1, finished_at_ms=2),
     Vacate(17, 1, TOKEN, AttemptOutcome.SUCCEEDED, result=REF, blob_locations=("n1", "n2")),
@@ -150,7 +150,7 @@ COMMANDS: list[Command] = [
     NameBlob("scene", "ab" * 32),
     RemoveBlobName("scene"),
     Submit("id", b"", 0, TaskSpec("noop", files=(("scene.xml", "ab" * 32),))),
-    Submit("id", b"", 0, TaskSpec("noop"), ArraySpec(1, 3, 0, (5, 2**53), 4)),
+    Submit("id", b"", 0, TaskSpec("noop"), ArrayRange(1, 3, 0, (5, 2**53), 4)),
     Retry(None, "id", b"", 0, job_id=3),
     Vacate(17, 1, TOKEN, AttemptOutcome.SUCCEEDED, output_files=(("frame 1.png", REF), ("plots/", REF))),
     SetWaiting("n1", 3, (TOKEN,)),
@@ -163,7 +163,7 @@ COMMANDS: list[Command] = [
         b"",
         0,
         TaskSpec("noop"),
-        ArraySpec.each({"lr": [0.1, 0.01], "": ["a b.png", "ü"]}, max_running=2),
+        ArrayRange.each({"lr": [0.1, 0.01], "": ["a b.png", "ü"]}, max_running=2),
     ),
     CheckConsistency(),
     ContinueRetries(),

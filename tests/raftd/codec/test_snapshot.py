@@ -16,7 +16,7 @@ from raftd.scheduler.state.commands import SetPriority
 from raftd.scheduler.state.members import MemberRecord, MemberStatus
 from raftd.scheduler.state.model import Attempt, AttemptOutcome, TaskSpec
 from raftd.scheduler.state.replicated import State
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.encoding import encode
 from raftd.spec.records import BlobRef, FencingToken
 from raftd.spec.settings import Settings
@@ -134,7 +134,7 @@ def test_equal_states_have_equal_bytes() -> None:
 def test_shared_specs_are_stored_once() -> None:
     world = SchedulerWorld(["n1"])
     spec = TaskSpec("noop", payload=b"p" * 100_000)
-    job = world.accept(submission("job", spec, ArraySpec(0, 999)))
+    job = world.accept(submission("job", spec, ArrayRange(0, 999)))
     slices = list(encode_snapshot(world.state.freeze()))
     assert sum(map(len, slices)) < 250_000
     state = decode_snapshot(slices)
@@ -144,7 +144,7 @@ def test_shared_specs_are_stored_once() -> None:
 def test_the_size_of_slices_is_limited() -> None:
     world = SchedulerWorld(["n1"])
     for part in range(3):
-        world.accept(submission(f"job-{part}", TaskSpec("noop"), ArraySpec(0, 999)))
+        world.accept(submission(f"job-{part}", TaskSpec("noop"), ArrayRange(0, 999)))
     for number in range(20):
         world.accept(submission(f"big-{number}", TaskSpec("noop", payload=bytes(200_000))))
     # Tasks with many attempts, long reasons and large inline results.

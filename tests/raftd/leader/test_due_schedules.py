@@ -26,7 +26,7 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.model import Dependency, Eligibility, Schedule, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection, TaskChanged
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import BlobRef
 from tests.raftd.base.dates import AUTUMN, BERLIN, SPRING, ms
 from tests.raftd.scheduler.world import BOOTSTRAP, SchedulerWorld, graph, resubmission, submission
@@ -234,7 +234,7 @@ def test_a_schedule_has_no_dependencies_no_dependents_and_no_client() -> None:
     new = replace(new_schedule("* * * * *"), request_id="new")
     changes: list[dict[str, Any]] = [{"delay_ms": 1}, {"client": "c"}, {"inputs": (f"t{other}:a",)}]
     commands: list[Command] = [
-        replace(new, array=ArraySpec(0, 1)),
+        replace(new, array=ArrayRange(0, 1)),
         replace(new, after=(Dependency(other),)),
         replace(new, schedule=None),
         *[replace(new, spec=replace(new.spec, **change)) for change in changes],

@@ -79,7 +79,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.validation.membership import validate_changes
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import Backoff, BlobRef, FencingToken
 from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings
@@ -142,14 +142,14 @@ _EXTREME_SPECS: tuple[dict[str, Any], ...] = (
     {"require": (("", ""),)},
 )
 _EXTREME_ARRAYS = (
-    ArraySpec(5, 4),
-    ArraySpec(0, 9),
-    ArraySpec(0, _U64),
-    ArraySpec(0, 1, _U64),
-    ArraySpec(0, 1, 0, (1,)),
-    ArraySpec(0, 1, 0, (5, 4)),
-    ArraySpec(0, 1, 0, (_U64,)),
-    ArraySpec(0, 1, 0, (), _U64),
+    ArrayRange(5, 4),
+    ArrayRange(0, 9),
+    ArrayRange(0, _U64),
+    ArrayRange(0, 1, _U64),
+    ArrayRange(0, 1, 0, (1,)),
+    ArrayRange(0, 1, 0, (5, 4)),
+    ArrayRange(0, 1, 0, (_U64,)),
+    ArrayRange(0, 1, 0, (), _U64),
 )
 
 _SETTINGS = (
@@ -349,7 +349,7 @@ class Historian:
         )
         array = None
         if random.random() < 0.3:
-            array = ArraySpec(
+            array = ArrayRange(
                 3,
                 3 + random.choice((0, 2, 5)),
                 max_failures=random.choice((0, 1, 2)),
@@ -357,7 +357,7 @@ class Historian:
                 max_running=random.choice((0, 0, 1, 2, 3)),
             )
             if random.random() < 0.4:
-                array = ArraySpec.each({"a": ("x", "y"), "b": ("1", "2")}, zipped=("a", "b"))
+                array = ArrayRange.each({"a": ("x", "y"), "b": ("1", "2")}, zipped=("a", "b"))
         if random.random() < 0.15:
             spec = replace(spec, **random.choice(_EXTREME_SPECS))
         elif random.random() < 0.1:

@@ -56,7 +56,7 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replicated import State, prefetched_on
 from raftd.scheduler.state.replies import Accepted, Effect, Occupied, Registered, Rejection, Reply
 from raftd.scheduler.validation.commands import validate_command
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import BlobRef, FencingToken
 from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings
@@ -108,7 +108,7 @@ def request_time_ms(request_id: str) -> int:
 
 
 def submission(
-    request_id: str, spec: TaskSpec, array: ArraySpec | None = None, after: tuple[Dependency, ...] = ()
+    request_id: str, spec: TaskSpec, array: ArrayRange | None = None, after: tuple[Dependency, ...] = ()
 ) -> Submit:
     digest = request_ids.request_digest(spec, array, after)
     return Submit(request_id, digest, request_time_ms(request_id), spec, array, after)
@@ -234,12 +234,12 @@ class SchedulerWorld:
 
     def submit_after(self, *after: Dependency, count: int = 0, max_failures: int = 0) -> Accepted:
         """Submit one task, or an array, with these dependencies."""
-        array = ArraySpec(0, count - 1, max_failures) if count else None
+        array = ArrayRange(0, count - 1, max_failures) if count else None
         return self.accept(submission(self.new_request_id(), TaskSpec("noop"), array, after))
 
     def submit_array(self, count: int, *, max_failures: int = 0, retries: int = 0) -> Accepted:
         spec = TaskSpec("render-tile", args=("{}",), retries=retries)
-        return self.accept(submission(self.new_request_id(), spec, ArraySpec(0, count - 1, max_failures)))
+        return self.accept(submission(self.new_request_id(), spec, ArrayRange(0, count - 1, max_failures)))
 
     def new_request_id(self) -> str:
         self._requests += 1

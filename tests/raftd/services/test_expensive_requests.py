@@ -14,7 +14,7 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.state import commands
 from raftd.security.tls import store_name
 from raftd.services.scheduler import submissions
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftd.services.servers import channel_to
 
@@ -22,7 +22,7 @@ from tests.raftd.services.servers import channel_to
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ThreadedCluster]:
     with ThreadedCluster(1) as made:
-        made.submit(array=ArraySpec(0, 2))
+        made.submit(array=ArrayRange(0, 2))
         made.propose(commands.Cancel(None, 1))
         yield made
 

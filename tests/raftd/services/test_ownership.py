@@ -19,7 +19,7 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.state import commands
 from raftd.security.tls import store_name
 from raftd.services.scheduler.submissions import SubmissionHandler
-from raftd.spec.arrays import ArraySpec, Parameter
+from raftd.spec.arrays import ArrayRange, Parameter
 from raftd.spec.records import Backoff
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftd.services.servers import channel_to
@@ -131,7 +131,7 @@ async def test_the_owner_comes_from_the_token(cluster: ThreadedCluster) -> None:
 async def test_the_tasks_of_others_cannot_be_used(cluster: ThreadedCluster) -> None:
     async with connections_to(cluster) as connect:
         cluster.submit(owner="anna")
-        cluster.submit(array=ArraySpec(0, 0), owner="anna")
+        cluster.submit(array=ArrayRange(0, 0), owner="anna")
         cluster.submit(owner="bob")
         cluster.submit()
         cluster.write("t1", b"output")
@@ -261,7 +261,7 @@ async def test_others_are_listed_without_their_data(cluster: ThreadedCluster) ->
     async with connections_to(cluster) as connect:
         digest = cluster.put_blob(b"input")
         cluster.submit(
-            array=ArraySpec(0, 3, parameters=(Parameter("", tuple(f"{SECRET}{n}" for n in range(4))),)),
+            array=ArrayRange(0, 3, parameters=(Parameter("", tuple(f"{SECRET}{n}" for n in range(4))),)),
             owner="anna",
             args=(SECRET, f"blob:{digest}"),
             env=((SECRET, SECRET),),

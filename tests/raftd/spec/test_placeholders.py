@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.spec.arrays import ArraySpec, Value
+from raftd.spec.arrays import ArrayRange, Value
 from raftd.spec.placeholders import MODIFIERS, fill
 
 NAMES = st.text("ab{}$.*\\", max_size=3)
@@ -60,6 +60,6 @@ def test_text_without_the_names_never_changes(text: str, values: dict[str, str])
 
 @given(st.lists(st.lists(st.text(max_size=3), min_size=1, max_size=4), min_size=1, max_size=3))
 def test_an_array_has_every_combination_once_and_in_order(columns: list[list[str]]) -> None:
-    array = ArraySpec.each({f"p{number}": column for number, column in enumerate(columns)})
+    array = ArrayRange.each({f"p{number}": column for number, column in enumerate(columns)})
     found = [tuple(value.text for value in array.values_at(at)) for at in range(array.size)]
     assert found == list(product(*columns))

@@ -69,7 +69,7 @@ from raftd.services.blobs import BlobsService
 from raftd.services.member_service import ServingMember
 from raftd.services.scheduler import attempt_list
 from raftd.services.scheduler import service as task_calls
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import BlobRef
 from raftd.wire.stream import MAX_MESSAGE_BYTES
 from tests.raftd.scheduler import invariants
@@ -238,7 +238,7 @@ class GeneratedHistory:
 
     def prepare_examples(self) -> list[Command]:
         """Create an array with a failed, a running and a pending task. Return commands of all types to apply next."""
-        spec, array = TaskSpec("noop"), ArraySpec(0, 2)
+        spec, array = TaskSpec("noop"), ArrayRange(0, 2)
         self._state.change_settings(_LARGE)
         self._replica = self._from_snapshot()
         self.propose([submission("array", spec, array), Occupy(1, "n1", 1, 0), Occupy(2, "n1", 1, 1)])
@@ -337,7 +337,7 @@ class GeneratedHistory:
         command: Any = random.choice(
             (
                 *[graph(request_id, *[GraphTask(spec)] * 4)] * 2,
-                submission(request_id, spec, ArraySpec(0, 1), random.choice(((), each))),
+                submission(request_id, spec, ArrayRange(0, 1), random.choice(((), each))),
                 job_resubmission(request_id, task.job_id or 0),
             )
         )
@@ -351,7 +351,7 @@ class GeneratedHistory:
         )
         if node is not None:
             spec = TaskSpec("noop", slots=slots, owner=self._random.choice(PRINCIPALS).owner)
-            submit = submission(f"r{self._random.getrandbits(64)}", spec, ArraySpec(0, 1))
+            submit = submission(f"r{self._random.getrandbits(64)}", spec, ArrayRange(0, 1))
             start = OccupyNew(1, 1, node.name, node.incarnation, 2 - slots, (1,) * (slots - 1))
             self.propose([CheckConsistency(), submit, self._random.choice((start, self._mutate(start)))])
 

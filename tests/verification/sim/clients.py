@@ -32,7 +32,7 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.model import Condition, Dependency, Schedule, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Rejection, Reply
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
 from raftd.spec.records import Backoff
 from raftd.spec.resources import Resources
@@ -161,7 +161,7 @@ class Client:
         await self._submit_new(self._new_array(3), Dependency(job_id, True, Condition.OK))
         await self._retry_job(job_id)
 
-    async def _submit_new(self, array: ArraySpec | None, *after: Dependency) -> None:
+    async def _submit_new(self, array: ArrayRange | None, *after: Dependency) -> None:
         spec = self._new_spec()
         await self._submit(Submit(self._new_id(), request_digest(spec, array, after), 0, spec, array, after))
 
@@ -211,9 +211,9 @@ class Client:
         digest = request_digest(spec, array, after)
         return Submit(request_id, digest, 0, spec, array, after)
 
-    def _new_array(self, size: int, max_failures: int = 0, max_running: int = 0) -> ArraySpec:
+    def _new_array(self, size: int, max_failures: int = 0, max_running: int = 0) -> ArrayRange:
         """Return an array of at most ``array_window`` tasks, because the reference model omits unmaterialized tasks."""
-        return ArraySpec(
+        return ArrayRange(
             0, min(size, self._world.plan.settings.array_window) - 1, max_failures, max_running=max_running
         )
 
@@ -334,7 +334,7 @@ class Client:
         """Return a request with the same id but a different task or different dependencies."""
         spec = TaskSpec(kind="noop", name="another")
         after: tuple[Dependency, ...] = ()
-        array: ArraySpec | None = None
+        array: ArrayRange | None = None
         if self._world.plan.constraints and isinstance(command, Submit) and self._random.random() < 0.5:
             spec, array = command.spec, command.array
             after = (*command.after, Dependency(self._accepted[0][1].first_task_id, False, Condition.ANY))

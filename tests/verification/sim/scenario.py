@@ -9,7 +9,7 @@ from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.state.commands import Command, Submit
 from raftd.scheduler.state.model import Task, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Reply
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.settings import Settings
 from tests.verification.sim.loop import sleep
 from tests.verification.sim.machine import SimulatedNode
@@ -48,7 +48,7 @@ class Scenario(SimulatedWorld, ABC):
     async def submit(self, spec: TaskSpec, count: int = 1) -> int:
         """Submit tasks, and return the id of the first."""
         self._request_count += 1
-        array = ArraySpec(1, count)
+        array = ArrayRange(1, count)
         reply = await self.propose(
             Submit(f"r{self._request_count}", request_digest(spec, array), 0, spec, array)
         )

@@ -10,7 +10,7 @@ from raftd.base.config import NodeConfig
 from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.state.commands import Submit
 from raftd.scheduler.state.model import TaskSpec, TaskState
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from tests.verification.sim.loop import Process, sleep
 from tests.verification.sim.plan import Plan
 from tests.verification.sim.world import SimulatedWorld
@@ -35,7 +35,7 @@ class BurstWorld(SimulatedWorld):
         assert leader is not None
         await sleep(5)  # by then, all executors are attached
         first_index = leader.raw.state.log.last_index
-        spec, array = TaskSpec("noop"), ArraySpec(0, self.task_count - 1, max_running=self.max_running)
+        spec, array = TaskSpec("noop"), ArrayRange(0, self.task_count - 1, max_running=self.max_running)
         submit = Submit("burst", request_digest(spec, array), 0, spec, array)
         await leader.process.spawn(leader.node.propose([submit], timeout=10))
         await self._wait_until_drained()

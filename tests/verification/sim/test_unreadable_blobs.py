@@ -7,7 +7,7 @@ import pytest
 from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.state.commands import Submit
 from raftd.scheduler.state.model import TaskSpec, TaskState
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from tests.support import EFFORT
 from tests.verification.sim.executor import SlotProcess
 from tests.verification.sim.scenario import Scenario
@@ -21,7 +21,7 @@ class ReadOutage(Scenario):
 
     async def play(self) -> None:
         [ref], locations = await self.hosts[0].blobs.cluster.store([bytes(6_000)])
-        spec, array = TaskSpec("sleep", ("500",), payload_ref=ref), ArraySpec(1, COUNT)
+        spec, array = TaskSpec("sleep", ("500",), payload_ref=ref), ArrayRange(1, COUNT)
         self._set_unreadable(True)
         await self.propose(
             Submit("r1", request_digest(spec, array), 0, spec, array, payload_locations=locations)

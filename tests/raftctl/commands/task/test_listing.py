@@ -2,7 +2,7 @@
 
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 
@@ -10,7 +10,7 @@ from tests.raftctl.harness.shell import Shell
 def test_tasks_are_found_by_name_text_and_age(cluster: ThreadedCluster, shell: Shell) -> None:
     for name in ("exp1", "exp[2]", "my-exp"):
         cluster.submit(name=name)
-    cluster.submit(array=ArraySpec.each({"lr": [0.1, 0.5]}), args=("--rate", "{lr}"))
+    cluster.submit(array=ArrayRange.each({"lr": [0.1, 0.5]}), args=("--rate", "{lr}"))
     cluster.end("t3", pb.TASK_STATE_FAILED, reason="OSError: disk /data is full")
     for options, expected in (
         (("--name", "exp*"), "t1 t2"),

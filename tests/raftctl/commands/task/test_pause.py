@@ -9,7 +9,7 @@ from raftctl.client.calls.progress import TaskProgress
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import BackgroundCommand, Shell
 from tests.support.waiting import wait_until
@@ -18,7 +18,7 @@ from tests.support.waiting import wait_until
 def test_commands_apply_to_a_retried_job(shell: Shell, cluster: ThreadedCluster) -> None:
     count = 3
     cluster.hold()
-    cluster.submit(array=ArraySpec(1, count))
+    cluster.submit(array=ArrayRange(1, count))
     cluster.end("t1", pb.TASK_STATE_FAILED, reason="old reason")
     shell("cancel", "j1")
     assert shell("pause", "j1").out == "j1 has already finished\n"
@@ -51,7 +51,7 @@ def test_wait_says_that_the_work_is_paused(
     said: list[str] = []
     monkeypatch.setattr(output, "notify", lambda _, text: said.append(text))
     cluster.hold()
-    cluster.submit(array=ArraySpec(1, 1))
+    cluster.submit(array=ArrayRange(1, 1))
     shell("pause", ident)
     waiting = BackgroundCommand(shell, "wait", ident)
     wait_until(lambda: said, 30, "a note")

@@ -13,7 +13,7 @@ from raftctl.client.models import TaskState
 from raftd.errors import ExitCode, Rejected
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel, Retry
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.command_process import spawn_command
@@ -79,7 +79,7 @@ def test_reports_blocked_and_paused_tasks(shell: Shell, cluster: ThreadedCluster
 
 
 async def test_partial_retry_raises_after_requeuing_the_rest(cluster: ThreadedCluster) -> None:
-    cluster.submit(array=ArraySpec(1, 2))
+    cluster.submit(array=ArrayRange(1, 2))
     cluster.propose(Cancel(job_id=1))
     async with make_client(cluster) as client:
         await client.purge("t1")
@@ -89,7 +89,7 @@ async def test_partial_retry_raises_after_requeuing_the_rest(cluster: ThreadedCl
 
 
 async def test_lost_response_returns_the_original_totals(cluster: ThreadedCluster) -> None:
-    cluster.submit(array=ArraySpec(1, 2))
+    cluster.submit(array=ArrayRange(1, 2))
     cluster.propose(Cancel(job_id=1))
     cluster.nodes["n1"].failures["Retry"].append(Failure("unavailable", after_applying=True))
     async with make_client(cluster) as client:
@@ -117,7 +117,7 @@ def test_hints_of_a_failed_run_download_its_files(
 def test_run_suggests_retrying_its_failed_dependency(
     shell: Shell, cluster: ThreadedCluster, after: str, targets: list[str]
 ) -> None:
-    cluster.submit(array=ArraySpec(1, 2))
+    cluster.submit(array=ArrayRange(1, 2))
     cluster.end("t1", pb.TASK_STATE_FAILED)
     cluster.end("t2")
     result = shell("run", "--after", after, "--out", "a", "true")
@@ -126,7 +126,7 @@ def test_run_suggests_retrying_its_failed_dependency(
 
 
 def test_wait_suggests_no_retry_of_purged_failures(shell: Shell, cluster: ThreadedCluster) -> None:
-    cluster.submit(array=ArraySpec(1, 2))
+    cluster.submit(array=ArrayRange(1, 2))
     cluster.end("t1", pb.TASK_STATE_FAILED)
     cluster.end("t2")
     assert "raftctl retry" in shell("wait", "j1").err
@@ -167,7 +167,7 @@ def test_task_watch_ends_at_a_failure_that_is_retried_immediately(
 
 
 async def test_job_wait_continues_if_the_job_is_reopened(cluster: ThreadedCluster) -> None:
-    cluster.submit(array=ArraySpec(1, 1))
+    cluster.submit(array=ArrayRange(1, 1))
     async with make_client(cluster) as client:
         cluster.fail_rpcs("Watch", Failure("unavailable"))
         waiting = asyncio.create_task(client.wait("j1"))
@@ -182,7 +182,7 @@ async def test_job_wait_continues_if_the_job_is_reopened(cluster: ThreadedCluste
 
 
 async def test_wait_does_not_omit_a_task_whose_failure_it_missed(cluster: ThreadedCluster) -> None:
-    cluster.submit(array=ArraySpec(1, 2))
+    cluster.submit(array=ArrayRange(1, 2))
     async with make_client(cluster) as client:
         finished = asyncio.Event()
         cluster.fail_rpcs("Watch", Failure("unavailable"))

@@ -8,7 +8,7 @@ import pytest
 
 from raftd.scheduler.planning.planner import InFlight
 from raftd.scheduler.state.model import TaskSpec
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.planning.leader import Leader, place_in_batch
@@ -26,7 +26,7 @@ def submit(
     resources: Resources | None = None,
 ) -> None:
     spec = TaskSpec(kind, owner=owner, slots=slots, resources=resources)
-    world.accept(submission(world.new_request_id(), spec, ArraySpec(1, count)))
+    world.accept(submission(world.new_request_id(), spec, ArrayRange(1, count)))
 
 
 def slots_by_owner(world: SchedulerWorld) -> dict[str, int]:

@@ -17,7 +17,7 @@ from raftd.scheduler.planning.planner import (
 from raftd.scheduler.planning.prefetch import OVERDUE_MS
 from raftd.scheduler.state.commands import Command, Expire, Occupy
 from raftd.scheduler.state.model import TaskSpec
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from tests.raftd.scheduler.planning.leader import Leader, make_leader
 from tests.raftd.scheduler.world import SchedulerWorld, registration, submission
 from tests.support.profiling import count_calls
@@ -32,7 +32,7 @@ def farm(nodes: int, slots: int = 8) -> tuple[SchedulerWorld, Leader]:
 
 
 def submit_short(world: SchedulerWorld, count: int) -> None:
-    world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArraySpec(1, count)))
+    world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArrayRange(1, count)))
 
 
 def tasks_by_node(commands: tuple[Command, ...]) -> Counter[str]:
@@ -52,7 +52,7 @@ def test_a_leader_that_is_late_stops_placing_until_its_plans_are_applied() -> No
 def test_a_leader_that_is_late_stops_expiring_until_its_plans_are_applied() -> None:
     world, leader = make_leader()
     world.accept(
-        submission("a", TaskSpec("noop", slots=2, queue_timeout_ms=1), ArraySpec(1, MAX_COMMANDS + 1))
+        submission("a", TaskSpec("noop", slots=2, queue_timeout_ms=1), ArrayRange(1, MAX_COMMANDS + 1))
     )
     world.later(10)
     first = leader.plan()
@@ -76,7 +76,7 @@ def test_short_tasks_go_to_few_nodes_in_each_plan_and_to_all_nodes_in_the_end() 
 
 def test_long_tasks_are_spread_over_all_nodes_at_once() -> None:
     world, leader = farm(100)
-    world.accept(submission("a", TaskSpec("sleep"), ArraySpec(1, 600)))
+    world.accept(submission("a", TaskSpec("sleep"), ArrayRange(1, 600)))
     assert len(tasks_by_node(leader.plan())) == 100
 
 

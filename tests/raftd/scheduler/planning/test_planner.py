@@ -26,7 +26,7 @@ from raftd.scheduler.state.commands import (
 from raftd.scheduler.state.model import AttemptOutcome, Health, StopReason, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.task_class import classify
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import FencingToken
 from raftd.spec.settings import Placement, Settings
 from tests.raftd.scheduler.planning.costs import apply_unchecked, count_calls
@@ -305,11 +305,12 @@ def world_with(pending: int, nodes: int) -> SchedulerWorld:
     world = SchedulerWorld()
     commands: list[Command] = [registration(f"n{number + 10}") for number in range(nodes)]
     commands += [
-        submission(f"bulk-{part}", TaskSpec("noop"), ArraySpec(0, 9_999)) for part in range(pending // 10_000)
+        submission(f"bulk-{part}", TaskSpec("noop"), ArrayRange(0, 9_999))
+        for part in range(pending // 10_000)
     ]
     small = pending % 10_000
     if small:
-        commands.append(submission("bulk", TaskSpec("noop"), ArraySpec(0, small - 1)))
+        commands.append(submission("bulk", TaskSpec("noop"), ArrayRange(0, small - 1)))
     apply_unchecked(world, *commands)
     assert queries.count_tasks(world.state).pending == pending
     return world

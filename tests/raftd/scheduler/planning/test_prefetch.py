@@ -13,7 +13,7 @@ from raftd.scheduler.planning.prefetch import (
 )
 from raftd.scheduler.state.commands import Command, MarkStopping, Occupy, OccupyNew
 from raftd.scheduler.state.model import AttemptOutcome, Eligibility, StopReason, TaskSpec, TaskState
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from tests.raftd.scheduler.planning.leader import make_leader, place_in_batch
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
@@ -274,7 +274,7 @@ def test_nothing_is_reserved_on_a_node_that_is_held_back() -> None:
 def test_new_tasks_start_on_free_slots_in_the_entry_of_their_submission() -> None:
     _, leader = make_leader("n1", "n2", slots=2)
     single = submission("a", TaskSpec("noop"))
-    array = submission("b", TaskSpec("render-tile"), ArraySpec(5, 9))
+    array = submission("b", TaskSpec("render-tile"), ArrayRange(5, 9))
     assert place_in_batch(leader, single, array) == [
         (0, 0, "n1", 0),
         (1, 0, "n2", 0),

@@ -15,7 +15,7 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.model import AttemptOutcome, Dependency, StopReason, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Affected, Expired, Rejection, TaskChange, TaskChanged
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.limits import MAX_TIME_MS
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
@@ -167,7 +167,7 @@ def test_extreme_priorities_and_times_are_sorted_correctly() -> None:
 def test_a_delay_counts_from_the_submission() -> None:
     world = SchedulerWorld(["n1"])
     spec = TaskSpec("noop", delay_ms=1_000)
-    job = world.accept(submission("job", spec, ArraySpec(0, 1)))
+    job = world.accept(submission("job", spec, ArrayRange(0, 1)))
     assert [world.task(task_id).not_before_ms for task_id in job.task_ids] == [world.now_ms + 1_000] * 2
     assert world.plan() == ()
     assert next_wakeup_ms(world.state, world.now_ms) == world.now_ms + 1_000
@@ -275,7 +275,7 @@ def test_a_reservation_on_a_lost_node_does_not_count_as_a_start() -> None:
 def test_an_expired_task_counts_as_a_failure_of_its_job() -> None:
     world = SchedulerWorld(["n1"])
     spec = TaskSpec("noop", queue_timeout_ms=1_000)
-    job = world.accept(submission("job", spec, ArraySpec(0, 2, max_failures=1)))
+    job = world.accept(submission("job", spec, ArrayRange(0, 2, max_failures=1)))
     world.later(1_000)
     world.do(Expire(job.first_task_id))
     states = [world.task(task_id).state for task_id in job.task_ids]

@@ -9,7 +9,7 @@ from raftd.scheduler.rules import limits
 from raftd.scheduler.state.commands import GraphTask, NodeLost, Occupy
 from raftd.scheduler.state.model import TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.resources import Resources, rounded_up
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.planning.costs import apply_unchecked, count_calls
@@ -196,9 +196,9 @@ def test_a_limit_has_one_number_as_long_as_tasks_use_it() -> None:
     world = cluster(settings=Settings(array_window=2))
     one, two = TaskSpec("noop", resources=resources(db=1)), TaskSpec("noop", resources=resources(db=2))
     assert world.expect_rejection(graph("g", GraphTask(one), GraphTask(two))) == "invalid_request"
-    for name, array in (("small", ArraySpec(0, 1)), ("large", ArraySpec(0, 4))):
+    for name, array in (("small", ArrayRange(0, 1)), ("large", ArrayRange(0, 4))):
         world.cancel_job(world.accept(submission(name, one, array)).job_id or 0)
-    world.accept(submission("other", two, ArraySpec(0, 2)))
+    world.accept(submission("other", two, ArrayRange(0, 2)))
     while world.queue():
         for command in (
             submission("r", one),
@@ -212,7 +212,7 @@ def test_a_limit_has_one_number_as_long_as_tasks_use_it() -> None:
 
 def test_a_limit_lasts_until_the_last_task_of_an_array_has_ended() -> None:
     world = cluster()
-    world.accept(submission("array", TaskSpec("noop", resources=resources(db=1)), ArraySpec(0, 4)))
+    world.accept(submission("array", TaskSpec("noop", resources=resources(db=1)), ArrayRange(0, 4)))
     other = submission("other", TaskSpec("noop", resources=resources(db=2)))
     while world.queue():
         assert world.expect_rejection(other) == "invalid_request"
@@ -229,7 +229,7 @@ def test_an_owner_has_a_quarter_of_the_names_of_limits(monkeypatch: pytest.Monke
     world = cluster()
     assert world.expect_rejection(graph("g", *[GraphTask(limited("sam", name)) for name in "abc"]))
     world.cancel(world.accept(submission("old", limited("sam", "c"))).first_task_id)
-    world.accept(submission("own", limited("sam", "a", "b"), ArraySpec(0, 2)))
+    world.accept(submission("own", limited("sam", "a", "b"), ArrayRange(0, 2)))
     world.accept(submission("anna", limited("anna", "c", "d")))
     for command in (
         submission("r", limited("sam", "e")),

@@ -7,7 +7,7 @@ import pytest
 from raftd.errors import InvalidRequest
 from raftd.scheduler.reads.demand import MAX_WORKERS, WorkerOffer, estimate_demand
 from raftd.scheduler.state.model import Dependency, TaskSpec
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.resources import Resources
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
@@ -17,7 +17,7 @@ OFFER = WorkerOffer(4, (("gpus", "0,1"), ("mem", "8G")), time_limit_ms=3_600_000
 def submit(
     world: SchedulerWorld, count: int, max_running: int = 0, kind: str = "noop", **fields: Any
 ) -> None:
-    array = ArraySpec(1, count, max_running=max_running)
+    array = ArrayRange(1, count, max_running=max_running)
     world.accept(submission(world.new_request_id(), TaskSpec(kind, **fields), array))
 
 

@@ -8,7 +8,7 @@ import pytest
 from raftd.scheduler.reads.names import MAX_CONFLICTS, NameMatch, resolve_name
 from raftd.scheduler.state.commands import GraphTask
 from raftd.scheduler.state.model import AttemptOutcome, Job, Task, TaskSpec
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from tests.raftd.scheduler.world import SchedulerWorld, graph, submission
 
 
@@ -18,7 +18,7 @@ def world() -> SchedulerWorld:
 
 
 def submit(
-    world: SchedulerWorld, name: str = "x", owner: str = "anna", array: ArraySpec | None = None
+    world: SchedulerWorld, name: str = "x", owner: str = "anna", array: ArrayRange | None = None
 ) -> None:
     world.accept(submission(world.new_request_id(), TaskSpec("noop", name=name, owner=owner), array))
 
@@ -35,7 +35,7 @@ def ids(items: Iterable[Task | Job]) -> str:
 
 def test_newest_submission_may_be_finished(world: SchedulerWorld) -> None:
     submit(world)
-    submit(world, array=ArraySpec(1, 2))
+    submit(world, array=ArrayRange(1, 2))
     submit(world)
     submit(world, "y")
     world.run(4)
@@ -74,7 +74,7 @@ def test_stopping_task_conflicts_unless_cancelled(world: SchedulerWorld) -> None
 
 @pytest.mark.parametrize("is_cancelled", [True, False])
 def test_stopping_job_conflicts_unless_cancelled(world: SchedulerWorld, is_cancelled: bool) -> None:
-    submit(world, array=ArraySpec(1, 2, max_failures=1))
+    submit(world, array=ArrayRange(1, 2, max_failures=1))
     submit(world)
     world.occupy(1, slot=1)
     if is_cancelled:
@@ -94,7 +94,7 @@ def test_omitted_conflicts_are_reported(world: SchedulerWorld) -> None:
 
 
 def test_pages_skip_nothing_while_tasks_come_and_go(world: SchedulerWorld) -> None:
-    for array in (None, None, ArraySpec(1, 2), None):
+    for array in (None, None, ArrayRange(1, 2), None):
         submit(world, array=array)
     first = resolve(world, limit=2)
     world.cancel_job(1)

@@ -8,7 +8,7 @@ from raftd.scheduler.reads import queries
 from raftd.scheduler.reads.search import TaskMatcher
 from raftd.scheduler.state.model import AttemptOutcome, StopReason, TaskSpec, TaskState
 from raftd.scheduler.state.task_text import task_args
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
@@ -99,7 +99,7 @@ def test_pages_of_jobs_put_together_are_the_whole_list(
 def test_a_page_examines_a_limited_number_of_records() -> None:
     world = SchedulerWorld(["n1"])
     for _ in range(2):
-        world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArraySpec(0, 9_999)))
+        world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArrayRange(0, 9_999)))
     rare = world.accept(submission("rare", TaskSpec("noop", name="rare"))).first_task_id
     pages, after = 1, 0
     while not (page := queries.list_tasks(world.state, after=after, name="rare")).tasks:
@@ -120,7 +120,7 @@ def test_a_page_examines_a_limited_number_of_records() -> None:
 )
 def test_an_expensive_search_examines_fewer_records(spec: TaskSpec, name_pattern: str, text: str) -> None:
     world = SchedulerWorld(["n1"])
-    world.accept(submission(world.new_request_id(), spec, ArraySpec(0, 199)))
+    world.accept(submission(world.new_request_id(), spec, ArrayRange(0, 199)))
     page = queries.list_tasks(world.state, search=TaskMatcher(name_pattern, text, lambda task: task))
     assert page.tasks == ()
     assert page.next_after in range(1, 199)
@@ -166,7 +166,7 @@ def test_an_assignment_contains_the_array_index_in_its_arguments() -> None:
     spec = TaskSpec(
         "render-tile", ("{}", "--seed={}{}", "plain"), b"scene", (("A", "1"),), run_timeout_ms=5_000
     )
-    job = world.accept(submission("job", spec, ArraySpec(7, 9)))
+    job = world.accept(submission("job", spec, ArrayRange(7, 9)))
     task_id = job.task_ids[1]
     token = world.occupy(task_id, slot=1).token
     (found,) = queries.node_assignments(world.state, "n1")

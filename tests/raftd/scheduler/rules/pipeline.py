@@ -11,12 +11,12 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
-SAMPLES = ArraySpec.each({"sample": list("abc")})
+SAMPLES = ArrayRange.each({"sample": list("abc")})
 
 
 def each(job_id: int) -> Dependency:
@@ -31,10 +31,10 @@ class Pipeline(SchedulerWorld):
     def __init__(self, settings: Settings | None = None) -> None:
         super().__init__(["n1"], slots=3, settings=settings)
 
-    def command(self, *after: Dependency, array: ArraySpec | None = None, **fields: Any) -> Submit:
+    def command(self, *after: Dependency, array: ArrayRange | None = None, **fields: Any) -> Submit:
         return submission(self.new_request_id(), TaskSpec("noop", **fields), array, after)
 
-    def add(self, *after: Dependency, array: ArraySpec | None = None, **fields: Any) -> int:
+    def add(self, *after: Dependency, array: ArrayRange | None = None, **fields: Any) -> int:
         return self.accept(self.command(*after, array=array, **fields)).first_task_id
 
     def stages(self, count: int) -> None:

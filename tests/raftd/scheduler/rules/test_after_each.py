@@ -13,7 +13,7 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.model import Condition, Dependency, TaskSpec
 from raftd.scheduler.state.replicated import State
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.rules.pipeline import SAMPLES, Pipeline, each, whole_job
@@ -49,35 +49,39 @@ def test_a_task_that_waits_for_its_partner_does_not_use_up_a_turn(world: Pipelin
 @pytest.mark.parametrize(
     ("array", "after", "words"),
     [
-        (ArraySpec.each({"sample": list("ab")}), each(1), "j1 has 3 tasks, this one 2"),
-        (ArraySpec.each({"sample": list("acb")}), each(1), "{sample} is 'c' here and 'b' in t2"),
-        (ArraySpec(1, 3), each(1), "no task with index 3"),
-        (ArraySpec(0, 4), each(1), "limit with element-wise dependencies: 4"),
+        (ArrayRange.each({"sample": list("ab")}), each(1), "j1 has 3 tasks, this one 2"),
+        (ArrayRange.each({"sample": list("acb")}), each(1), "{sample} is 'c' here and 'b' in t2"),
+        (ArrayRange(1, 3), each(1), "no task with index 3"),
+        (ArrayRange(0, 4), each(1), "limit with element-wise dependencies: 4"),
         (None, each(1), "two job arrays"),
         (SAMPLES, Dependency(1, False, Condition.EACH), "two job arrays"),
         (SAMPLES, each(7), "job j7 not found"),
     ],
 )
-def test_arrays_that_do_not_match_are_refused(array: ArraySpec | None, after: Dependency, words: str) -> None:
+def test_arrays_that_do_not_match_are_refused(
+    array: ArrayRange | None, after: Dependency, words: str
+) -> None:
     world = Pipeline(Settings(array_window=4))
     world.stages(1)
     assert words in world.rejection_message(world.command(after, array=array))
-    world.add(each(1), array=ArraySpec.each({"other": list("xyz")}))
+    world.add(each(1), array=ArrayRange.each({"other": list("xyz")}))
 
 
 def test_rows_find_their_partners(world: Pipeline) -> None:
-    world.add(array=ArraySpec.each({"sample": list("abc"), "reads": list("xyz")}, zipped=("sample", "reads")))
+    world.add(
+        array=ArrayRange.each({"sample": list("abc"), "reads": list("xyz")}, zipped=("sample", "reads"))
+    )
     assert world.task(world.add(each(1), array=SAMPLES) + 2).after == (Dependency(3),)
 
 
 def test_no_answer_tells_whether_a_guess_at_the_values_of_another_owner_is_right(world: Pipeline) -> None:
-    world.add(array=ArraySpec.each({"key": ["secret"]}), owner="ada")
-    guesses = [ArraySpec.each({name: [text]}) for name in ("key", "other") for text in ("secret", "wrong")]
+    world.add(array=ArrayRange.each({"key": ["secret"]}), owner="ada")
+    guesses = [ArrayRange.each({name: [text]}) for name in ("key", "other") for text in ("secret", "wrong")]
     (answer,) = {
         world.rejection_message(world.command(each(1), array=guess, owner="bob")) for guess in guesses
     }
     assert "t1 of ada" in answer
-    assert world.task(world.add(each(1), array=ArraySpec(0, 0), owner="bob")).after == (Dependency(1),)
+    assert world.task(world.add(each(1), array=ArrayRange(0, 0), owner="bob")).after == (Dependency(1),)
 
 
 def test_an_alarm_starts_only_without_success_and_never_comes_back(world: Pipeline) -> None:

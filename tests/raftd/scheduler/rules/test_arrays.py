@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftctl.client.models import ArrayRange, Submission
+from raftctl.client.models import Submission
 from raftctl.client.wire import encode_submission
 from raftd.codec.api import decode_submission
 from raftd.errors import InvalidRequest
@@ -17,13 +17,13 @@ from raftd.scheduler.planning.planner import InFlight, Observations, PlanningVie
 from raftd.scheduler.state.model import Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted
 from raftd.scheduler.state.task_text import task_args
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
 @given(st.sets(st.integers(0, 40), min_size=1))
 def test_an_array_has_exactly_the_given_indexes(indexes: set[int]) -> None:
-    array = ArraySpec.of(indexes)
+    array = ArrayRange.of(indexes)
     assert array.indexes == tuple(sorted(indexes))
     assert array.size == len(indexes)
     assert all(before < after for before, after in pairwise((array.last_index, *array.extra_indexes)))
@@ -38,19 +38,19 @@ def test_the_sdk_and_the_node_reject_an_oversized_concurrency_limit() -> None:
 
 def test_an_array_without_indexes_is_refused() -> None:
     with pytest.raises(ValueError, match="at least one index"):
-        ArraySpec.of([])
+        ArrayRange.of([])
 
 
 def submit_limited(world: SchedulerWorld, count: int, max_running: int) -> Accepted:
     spec = TaskSpec("render-tile", args=("{}",))
     return world.accept(
-        submission(world.new_request_id(), spec, ArraySpec(0, count - 1, max_running=max_running))
+        submission(world.new_request_id(), spec, ArrayRange(0, count - 1, max_running=max_running))
     )
 
 
 def test_the_tasks_of_a_list_have_its_indexes() -> None:
     world = SchedulerWorld(["n1"])
-    array = ArraySpec.of([4, 8, 15])
+    array = ArrayRange.of([4, 8, 15])
     job = world.accept(submission("job", TaskSpec("render-tile", args=("{}",)), array))
     assert [task_args(world.task(task_id)) for task_id in job.task_ids] == [("4",), ("8",), ("15",)]
 
@@ -90,7 +90,7 @@ def test_cancelling_a_waiting_task_lets_no_other_start() -> None:
 def test_an_array_can_wait_for_a_task_and_for_its_turn() -> None:
     world = SchedulerWorld(["n1"], slots=4)
     before = world.submit()
-    array = ArraySpec(0, 2, max_running=1)
+    array = ArrayRange(0, 2, max_running=1)
     job = world.accept(submission("job", TaskSpec("noop"), array, (Dependency(before),)))
     first, second, _ = job.task_ids
     assert world.queue() == [before]
@@ -102,7 +102,7 @@ def test_an_array_can_wait_for_a_task_and_for_its_turn() -> None:
 
 def test_new_tasks_are_placed_up_to_the_limit() -> None:
     world = SchedulerWorld(["n1"], slots=4)
-    command = submission("job", TaskSpec("noop"), ArraySpec(0, 3, max_running=2))
+    command = submission("job", TaskSpec("noop"), ArrayRange(0, 3, max_running=2))
     placed = place_new_tasks(PlanningView(world.state, InFlight()), Observations(), [command], world.now_ms)
     assert [one.offset for one in placed] == [0, 1]
     world.apply(command, *placed)

@@ -10,7 +10,7 @@ from raftd.scheduler.rules.blob_records import is_unused
 from raftd.scheduler.state.commands import DeleteBlobs, NameBlob, Purge, RecordBlob, RemoveBlobName
 from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Affected, Named
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import name_for_index
 from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
@@ -79,7 +79,7 @@ def test_output_files_are_kept_as_long_as_the_record_of_their_task() -> None:
 def test_in_an_array_a_file_can_be_for_one_index() -> None:
     world = world_with(DIGEST, OTHER)
     files = (("all", DIGEST), (name_for_index(0, "part"), DIGEST), (name_for_index(1, "part"), OTHER))
-    reply = world.do(submission("r", TaskSpec("noop", files=files), ArraySpec(0, 2)))
+    reply = world.do(submission("r", TaskSpec("noop", files=files), ArrayRange(0, 2)))
     assert isinstance(reply, Accepted)
     for offset, own in enumerate(({"part": DIGEST}, {"part": OTHER}, {})):
         world.occupy(reply.first_task_id + offset)

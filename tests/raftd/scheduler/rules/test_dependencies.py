@@ -8,7 +8,7 @@ from raftd.scheduler.rules import dependencies
 from raftd.scheduler.state.commands import Cancel, Expire, Occupy
 from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replies import JobChanged, Rejection, TaskChange, TaskChanged
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
@@ -219,7 +219,7 @@ def test_missing_and_too_many_dependencies_are_refused(after: tuple[Dependency, 
     world = SchedulerWorld(["n1"], settings=Settings(max_dependencies=3))
     world.submit()
     assert world.expect_rejection(submission("a", TaskSpec("noop"), None, after)) == code
-    assert world.expect_rejection(submission("a", TaskSpec("noop"), ArraySpec(0, 3), after)) == code
+    assert world.expect_rejection(submission("a", TaskSpec("noop"), ArrayRange(0, 3), after)) == code
 
 
 def test_a_dependency_without_a_record_is_refused() -> None:
@@ -241,7 +241,8 @@ def test_an_array_with_too_many_dependencies_in_total_is_refused(monkeypatch: py
     world = SchedulerWorld(["n1"])
     after = (ok(world.submit()), ok(world.submit()))
     assert (
-        world.expect_rejection(submission("a", TaskSpec("noop"), ArraySpec(0, 2), after)) == "invalid_request"
+        world.expect_rejection(submission("a", TaskSpec("noop"), ArrayRange(0, 2), after))
+        == "invalid_request"
     )
     assert world.submit_after(*after, count=2).count == 2
 

@@ -13,7 +13,7 @@ from raftd.scheduler.state.commands import Purge, RecordBlob, SetPriority
 from raftd.scheduler.state.model import AttemptOutcome, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, Rejection
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
 from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
@@ -23,7 +23,7 @@ LONG = "x" * 60_000
 REF = BlobRef("ab" * 32, 50_000)
 
 
-def submit(world: SchedulerWorld, spec: TaskSpec, array: ArraySpec | None = None) -> Accepted | Rejection:
+def submit(world: SchedulerWorld, spec: TaskSpec, array: ArrayRange | None = None) -> Accepted | Rejection:
     """Submit a task or an array whose payload may be a blob on n1 and n2."""
     command = submission(world.new_request_id(), spec, array)
     reply = world.do(replace(command, payload_locations=("n1", "n2")))
@@ -72,7 +72,7 @@ def test_the_payload_of_a_failed_task_is_kept_for_a_retry() -> None:
 @pytest.mark.parametrize("array_window", [1, 3])
 def test_an_array_shares_its_payload(array_window: int) -> None:
     world = SchedulerWorld(["n1", "n2"], settings=Settings(array_window=array_window))
-    first = accepted(submit(world, TaskSpec("noop", payload_ref=REF), ArraySpec(0, 2)))
+    first = accepted(submit(world, TaskSpec("noop", payload_ref=REF), ArrayRange(0, 2)))
     for task_id in range(first, first + 3):
         assert world.state.blob(REF.digest) is not None
         world.run(task_id)
@@ -81,7 +81,7 @@ def test_an_array_shares_its_payload(array_window: int) -> None:
 
 def test_a_cancelled_array_keeps_the_payload_of_its_tasks_without_records() -> None:
     world = SchedulerWorld(["n1", "n2"], settings=Settings(array_window=1))
-    first = accepted(submit(world, TaskSpec("noop", payload_ref=REF), ArraySpec(0, 2)))
+    first = accepted(submit(world, TaskSpec("noop", payload_ref=REF), ArrayRange(0, 2)))
     world.machine.state = State.thaw(world.state.freeze())
     world.run(first)
     world.cancel_job(1)
@@ -140,22 +140,22 @@ def test_inputs_in_memory_have_a_lower_limit(large: dict[str, Any]) -> None:
 
 def test_an_array_that_exceeds_the_limit_by_itself_is_refused_for_good() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=1_000_000))
-    refused = submit(world, TaskSpec("noop"), ArraySpec.each({"a": [LONG], "b": range(100)}))
+    refused = submit(world, TaskSpec("noop"), ArrayRange.each({"a": [LONG], "b": range(100)}))
     assert isinstance(refused, Rejection)
     assert (refused.code, refused.retryable) == ("payload_too_large", False)
 
 
 def test_a_retry_needs_room_for_the_values_of_its_tasks() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=1_000_000))
-    accepted(submit(world, TaskSpec("noop"), ArraySpec.each({"a": [LONG], "b": range(10)})))
+    accepted(submit(world, TaskSpec("noop"), ArrayRange.each({"a": [LONG], "b": range(10)})))
     world.cancel_job(1)
-    accepted(submit(world, TaskSpec("noop"), ArraySpec.each({"a": [LONG], "b": range(10)})))
+    accepted(submit(world, TaskSpec("noop"), ArrayRange.each({"a": [LONG], "b": range(10)})))
     assert world.retry_job(1).skipped_count
 
 
 def test_the_size_of_an_array_with_several_specs_returns_to_zero() -> None:
     world = SchedulerWorld(["n1"])
-    first = accepted(submit(world, TaskSpec("noop"), ArraySpec(0, 2)))
+    first = accepted(submit(world, TaskSpec("noop"), ArrayRange(0, 2)))
     world.do(SetPriority(1_000_000, first + 2))
     for task_id in range(first, first + 3):
         world.run(task_id)
@@ -165,7 +165,7 @@ def test_the_size_of_an_array_with_several_specs_returns_to_zero() -> None:
 def test_the_shared_inputs_of_an_array_count_once() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
     spec = TaskSpec("noop", args=("x" * 60_000,))
-    first = accepted(submit(world, spec, ArraySpec(0, 9)))
+    first = accepted(submit(world, spec, ArrayRange(0, 9)))
     world.do(SetPriority(3, job_id=1))
     assert isinstance(submit(world, spec), Rejection)
     for task_id in range(first, first + 10):

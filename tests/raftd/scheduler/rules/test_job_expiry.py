@@ -5,7 +5,7 @@ import pytest
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.state.commands import GraphTask
 from raftd.scheduler.state.model import AttemptOutcome, Dependency, TaskSpec
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, graph, job_resubmission, resubmission, submission
@@ -91,7 +91,7 @@ def test_a_job_that_lost_tasks_in_a_corrupt_backup_still_expires(world: Schedule
 @pytest.mark.parametrize("restart", [False, True])
 def test_stages_cancelled_early_in_a_long_job_are_requeued(world: SchedulerWorld, restart: bool) -> None:
     world.submit_array(2)
-    world.accept(submission("stage 2", NOOP, ArraySpec(0, 0), after=(Dependency(1, False),)))
+    world.accept(submission("stage 2", NOOP, ArrayRange(0, 0), after=(Dependency(1, False),)))
     world.submit_after(Dependency(2, True))
     world.run(1, AttemptOutcome.FAILED)
     if restart:

@@ -21,7 +21,7 @@ from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.state.commands import Expire, Occupy, SetPaused, SetPriority, SetSettings
 from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, submission
 
@@ -35,7 +35,7 @@ any_array_size = pytest.mark.parametrize(
 
 
 def submit(world: SchedulerWorld, count: int, limit: int, spec: TaskSpec = NOOP) -> range:
-    array = ArraySpec(1, count, max_running=limit)
+    array = ArrayRange(1, count, max_running=limit)
     return world.accept(submission(world.new_request_id(), spec, array)).task_ids
 
 
@@ -200,7 +200,7 @@ def test_job_that_fits_nowhere_times_out(settings: Settings, delay_ms: int) -> N
 def count_planning_calls(job_count: int, size: int, waited_ms: int) -> int:
     """Count the function calls of a planning round on two slots, after the first tasks have started."""
     world = SchedulerWorld(["n1"], slots=2)
-    array = ArraySpec(1, size, max_running=1)
+    array = ArrayRange(1, size, max_running=1)
     result = world.apply(*[submission(f"job-{number}", IMPATIENT, array) for number in range(job_count)])
     assert all(isinstance(reply, Accepted) for reply in result.replies)
     world.place()

@@ -8,7 +8,7 @@ from raftd.scheduler.state.commands import Expire, SetPriority
 from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Affected
 from raftd.scheduler.state.task_text import task_args
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
@@ -16,7 +16,7 @@ SMALL = Settings(array_window=3, max_queue=50)
 
 
 def world_with(
-    array: ArraySpec, after: tuple[Dependency, ...] = (), *, settings: Settings = SMALL, before: int = 0
+    array: ArrayRange, after: tuple[Dependency, ...] = (), *, settings: Settings = SMALL, before: int = 0
 ) -> SchedulerWorld:
     world = SchedulerWorld(["n1"], settings=settings)
     for _ in range(before):
@@ -31,7 +31,7 @@ def job_counts(world: SchedulerWorld, job_id: int = 1) -> tuple[int, int, int, i
 
 
 def test_the_next_task_gets_its_record_when_one_has_ended() -> None:
-    world = world_with(ArraySpec.each(list("abcdefg")))
+    world = world_with(ArrayRange.each(list("abcdefg")))
     other = world.submit()
     assert other == 8  # the ids of all tasks of the array are reserved
     assert list(world.state.tasks.values()) == [world.task(at) for at in (1, 2, 3, 8)]
@@ -45,14 +45,14 @@ def test_the_next_task_gets_its_record_when_one_has_ended() -> None:
 
 
 def test_a_snapshot_contains_the_tasks_without_records() -> None:
-    world = world_with(ArraySpec.each(list("abcde")))
+    world = world_with(ArrayRange.each(list("abcde")))
     world.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
     world.run(1)
     assert task_args(world.task(4)) == ("d",)
 
 
 def test_cancelling_a_large_array_cancels_also_tasks_without_records() -> None:
-    world = world_with(ArraySpec(0, 9))
+    world = world_with(ArrayRange(0, 9))
     reply = world.cancel_job(1)
     assert reply == Affected(10, None)
     assert job_counts(world) == (0, 0, 0, 0, 10)
@@ -61,21 +61,21 @@ def test_cancelling_a_large_array_cancels_also_tasks_without_records() -> None:
 
 
 def test_a_large_array_stops_at_its_limit_of_failures() -> None:
-    world = world_with(ArraySpec(0, 9, max_failures=2))
+    world = world_with(ArrayRange(0, 9, max_failures=2))
     for task_id in (1, 2):
         world.run(task_id, AttemptOutcome.FAILED)
     assert job_counts(world) == (0, 0, 0, 2, 8)
 
 
 def test_a_large_array_keeps_its_limit_of_running_tasks() -> None:
-    world = world_with(ArraySpec(0, 9, max_running=2))
+    world = world_with(ArrayRange(0, 9, max_running=2))
     for task_id in range(1, 11):
         assert len(world.queue()) == min(2, 11 - task_id)
         world.run(task_id)
 
 
 def test_a_large_array_waits_for_its_dependencies() -> None:
-    world = world_with(ArraySpec(0, 9), (Dependency(1), Dependency(2, condition=Condition.ANY)), before=2)
+    world = world_with(ArrayRange(0, 9), (Dependency(1), Dependency(2, condition=Condition.ANY)), before=2)
     world.cancel(3)  # the task that takes its place has the same dependencies
     assert {world.task(task_id).after for task_id in (4, 5, 6)} == {world.task(4).after}
     assert world.queue() == [1, 2]
@@ -88,7 +88,7 @@ def test_the_queue_timeout_begins_when_the_dependencies_have_ended() -> None:
     world = SchedulerWorld(["n1"], settings=SMALL)
     first = world.submit()
     spec = TaskSpec("noop", queue_timeout_ms=1_000)
-    array = world.accept(submission("r", spec, ArraySpec(0, 9), (Dependency(first),)))
+    array = world.accept(submission("r", spec, ArrayRange(0, 9), (Dependency(first),)))
     world.later(5_000)
     world.run(first)
     world.later(600)
@@ -102,28 +102,28 @@ def test_the_queue_timeout_begins_when_the_dependencies_have_ended() -> None:
 
 
 def test_a_failed_dependency_cancels_the_whole_array() -> None:
-    world = world_with(ArraySpec(0, 9), (Dependency(1),), before=1)
+    world = world_with(ArrayRange(0, 9), (Dependency(1),), before=1)
     world.cancel(1)
     assert job_counts(world) == (0, 0, 0, 0, 10)
-    world.accept(submission("late", TaskSpec("noop"), ArraySpec(0, 9), (Dependency(1),)))
+    world.accept(submission("late", TaskSpec("noop"), ArrayRange(0, 9), (Dependency(1),)))
     assert job_counts(world, 2) == (0, 0, 0, 0, 10)
 
 
 def test_a_new_priority_counts_for_tasks_without_records() -> None:
-    world = world_with(ArraySpec(0, 9))
+    world = world_with(ArrayRange(0, 9))
     assert world.do(SetPriority(7, job_id=1)) == Affected(10, None)
     world.run(1)
     assert world.task(4).spec.priority == 7
 
 
 def test_all_tasks_of_an_array_count_in_the_queue() -> None:
-    world = world_with(ArraySpec(0, 44))
-    assert world.expect_rejection(submission("more", TaskSpec("noop"), ArraySpec(0, 5))) == "queue_full"
-    world.accept(submission("fits", TaskSpec("noop"), ArraySpec(0, 4)))
+    world = world_with(ArrayRange(0, 44))
+    assert world.expect_rejection(submission("more", TaskSpec("noop"), ArrayRange(0, 5))) == "queue_full"
+    world.accept(submission("fits", TaskSpec("noop"), ArrayRange(0, 4)))
 
 
 def test_the_record_of_a_large_array_is_deleted_with_its_last_task() -> None:
-    world = world_with(ArraySpec(0, 9), settings=replace(SMALL, max_finished_tasks=0))
+    world = world_with(ArrayRange(0, 9), settings=replace(SMALL, max_finished_tasks=0))
     world.cancel_job(1)
     world.submit()
     assert not world.state.arrays

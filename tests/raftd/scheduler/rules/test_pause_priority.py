@@ -7,7 +7,7 @@ from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.state.commands import Expire, Occupy, SetPaused
 from raftd.scheduler.state.model import AttemptOutcome, StopReason, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Affected
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
@@ -49,7 +49,7 @@ def test_no_slots_are_kept_free_for_a_paused_task() -> None:
 
 def test_the_queue_timeout_begins_again_after_a_pause() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(array_window=1))
-    world.accept(submission("a", TaskSpec("noop", queue_timeout_ms=10), ArraySpec(1, 2)))
+    world.accept(submission("a", TaskSpec("noop", queue_timeout_ms=10), ArrayRange(1, 2)))
     world.do(SetPaused(True, job_id=1))
     world.later(50)
     world.expect_rejection(Expire(1))

@@ -16,7 +16,7 @@ from raftd.scheduler.state.replies import (
     TaskChanged,
     Vacated,
 )
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import FencingToken
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
@@ -259,7 +259,7 @@ def test_a_new_task_can_be_placed_in_the_entry_of_its_submission() -> None:
     world = SchedulerWorld(["n1", "n2"])
     replies = world.apply(
         submission("a", TaskSpec("noop")),
-        submission("b", TaskSpec("render-tile"), ArraySpec(0, 2)),
+        submission("b", TaskSpec("render-tile"), ArrayRange(0, 2)),
         OccupyNew(0, 0, "n1", 1, 0),
         OccupyNew(1, 2, "n2", 1, 0),
     ).replies

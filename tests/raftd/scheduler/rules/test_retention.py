@@ -4,7 +4,7 @@ from typing import Any
 
 from raftd.scheduler.state.commands import Cancel
 from raftd.scheduler.state.model import Dependency, TaskSpec
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
@@ -38,7 +38,7 @@ def test_old_ended_tasks_are_deleted() -> None:
 
 def test_an_entry_deletes_only_a_few_records() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(task_retention_ms=1_000))
-    job = world.accept(submission("job", TaskSpec("noop"), ArraySpec(0, 499)))
+    job = world.accept(submission("job", TaskSpec("noop"), ArrayRange(0, 499)))
     world.do(Cancel(job_id=job.job_id))
     world.later(10_000)
     before = len(world.state.tasks)
@@ -54,7 +54,7 @@ def test_an_entry_deletes_only_a_few_records() -> None:
 def test_the_number_of_ended_tasks_stays_at_the_limit() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=0))
     for _ in range(10):
-        job = world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArraySpec(0, 99)))
+        job = world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArrayRange(0, 99)))
         world.do(Cancel(job_id=job.job_id))
     for _ in range(70):
         world.apply()
@@ -91,7 +91,7 @@ def submit_and_cancel(world: SchedulerWorld, owner: str, count: int = 1, **field
     """Submit an array, cancel it, and return the ids of its tasks."""
     world.later(1)
     spec = TaskSpec("noop", owner=owner, **fields)
-    job = world.accept(submission(world.new_request_id(), spec, ArraySpec(0, count - 1)))
+    job = world.accept(submission(world.new_request_id(), spec, ArrayRange(0, count - 1)))
     world.do(Cancel(job_id=job.job_id))
     return list(job.task_ids)
 
@@ -136,7 +136,7 @@ def test_one_large_task_makes_room_for_itself_at_once() -> None:
 
 def test_what_a_job_keeps_besides_its_tasks_counts_too() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(array_window=1, max_queue_memory_bytes=100_000))
-    array = ArraySpec.each([f"{number:0100}" for number in range(600)])
+    array = ArrayRange.each([f"{number:0100}" for number in range(600)])
     for job_id in (1, 2):
         world.accept(submission(world.new_request_id(), TaskSpec("noop"), array))
         world.cancel_job(job_id)

@@ -32,7 +32,7 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.scheduler.state.replies import Rejection
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import BlobRef
 from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings
@@ -41,7 +41,7 @@ from tests.raftd.scheduler.world import graph, job_resubmission, resubmission
 from tests.support import EFFORT
 
 NOOP = TaskSpec("noop")
-SIX = ArraySpec(0, 5)
+SIX = ArrayRange(0, 5)
 DAY_MS = 24 * 3_600_000
 
 
@@ -369,7 +369,7 @@ def observe_random_pipeline(seed: int, array_window: int) -> list[object]:
     for job_id in job_ids:
         upstream_ids = random.sample(range(1, job_id), min(job_id - 1, random.randint(1, 2)))
         after = [whole_job(upstream_id) for upstream_id in upstream_ids]
-        array = ArraySpec(
+        array = ArrayRange(
             0, random.randint(1, 5), random.choice((0, 0, 2)), max_running=random.choice((0, 1))
         )
         world.add(*after, array=array)

@@ -10,7 +10,7 @@ from raftd.scheduler.state.commands import GraphTask, Purge, Submit
 from raftd.scheduler.state.model import TaskSpec, TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, JobChanged, Rejection, TaskChange, TaskChanged
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.encoding import encode
 from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
 from raftd.spec.records import Backoff
@@ -63,7 +63,8 @@ def test_another_request_with_the_same_id_is_refused() -> None:
     world.accept(submission("same", TaskSpec("noop")))
     assert world.expect_rejection(submission("same", TaskSpec("sleep"))) == "request_id_conflict"
     assert (
-        world.expect_rejection(submission("same", TaskSpec("noop"), ArraySpec(0, 0))) == "request_id_conflict"
+        world.expect_rejection(submission("same", TaskSpec("noop"), ArrayRange(0, 0)))
+        == "request_id_conflict"
     )
 
 
@@ -121,7 +122,7 @@ def test_an_id_without_an_age_is_new_again_after_its_task_was_deleted() -> None:
 
 def test_the_id_of_an_array_is_held_until_its_last_task_was_deleted() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000, task_retention_ms=5_000))
-    submit = submission("nightly", TaskSpec("noop"), ArraySpec(0, 1))
+    submit = submission("nightly", TaskSpec("noop"), ArrayRange(0, 1))
     world.accept(submit)
     world.run(1)
     world.later(5_001)
@@ -165,7 +166,7 @@ def test_a_purge_deletes_the_held_id_of_its_task() -> None:
 def test_an_array_is_one_job_with_contiguous_task_ids() -> None:
     world = SchedulerWorld(["n1"])
     world.submit()
-    reply = world.accept(submission("job", TaskSpec("render-tile", args=("{}",)), ArraySpec(10, 13)))
+    reply = world.accept(submission("job", TaskSpec("render-tile", args=("{}",)), ArrayRange(10, 13)))
     assert reply == Accepted(first_task_id=2, count=4, job_id=1)
     assert [world.task(task_id).array_index for task_id in reply.task_ids] == [10, 11, 12, 13]
     job = world.state.jobs[1]
@@ -180,7 +181,7 @@ def test_an_array_that_does_not_fit_into_the_queue_can_be_retried() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=5))
     for _ in range(3):
         world.submit()
-    submit = submission("job", TaskSpec("noop"), ArraySpec(0, 2))
+    submit = submission("job", TaskSpec("noop"), ArrayRange(0, 2))
     reply = world.do(submit)
     assert isinstance(reply, Rejection)
     assert (reply.code, reply.retryable) == ("queue_full", True)
@@ -219,15 +220,15 @@ def test_a_full_queue_does_not_affect_accepted_tasks() -> None:
         (TaskSpec("noop", retries=10**7), None, "invalid_request"),
         (TaskSpec("noop", run_timeout_ms=-1), None, "invalid_request"),
         (TaskSpec("noop", backoff=Backoff(2**63)), None, "invalid_request"),
-        (TaskSpec("noop"), ArraySpec(5, 4), "invalid_request"),
-        (TaskSpec("noop"), ArraySpec(-1, 4), "invalid_request"),
-        (TaskSpec("noop"), ArraySpec(0, 100), "invalid_request"),
-        (TaskSpec("noop"), ArraySpec(0, 2**63), "invalid_request"),
-        (TaskSpec("noop"), ArraySpec(0, 3, max_failures=-1), "invalid_request"),
+        (TaskSpec("noop"), ArrayRange(5, 4), "invalid_request"),
+        (TaskSpec("noop"), ArrayRange(-1, 4), "invalid_request"),
+        (TaskSpec("noop"), ArrayRange(0, 100), "invalid_request"),
+        (TaskSpec("noop"), ArrayRange(0, 2**63), "invalid_request"),
+        (TaskSpec("noop"), ArrayRange(0, 3, max_failures=-1), "invalid_request"),
     ],
 )
 def test_a_submission_over_a_limit_is_refused_and_changes_nothing(
-    spec: TaskSpec, array: ArraySpec | None, code: str
+    spec: TaskSpec, array: ArrayRange | None, code: str
 ) -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_payload_bytes=10, max_args_bytes=100, max_queue=100))
     assert world.expect_rejection(submission("a", spec, array)) == code
@@ -293,7 +294,7 @@ def test_similar_requests_have_different_digests() -> None:
         TaskSpec("noop", delay_ms=1),
         TaskSpec("noop", slots=2),
     ]
-    arrays = [None, ArraySpec(0, 1), ArraySpec(0, 1, 1)]
+    arrays = [None, ArrayRange(0, 1), ArrayRange(0, 1, 1)]
     digests = {request_digest(spec, array) for spec in specs for array in arrays}
     assert len(digests) == len(specs) * len(arrays)
 

@@ -13,7 +13,7 @@ from raftd.scheduler.rules.submit_batching import merge_submits, split_replies, 
 from raftd.scheduler.state.commands import Batch, Cancel, Header, OccupyNew, RecordBlob, Submit
 from raftd.scheduler.state.model import Dependency, TaskState
 from raftd.scheduler.state.replies import Accepted, Rejection
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import BlobRef
 from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings
@@ -31,7 +31,7 @@ def test_the_common_part_is_in_the_log_once() -> None:
 def test_only_similar_neighbours_are_merged() -> None:
     a, b, c, d = numbered_submissions(4)
     other = submission("other", replace(NOOP, owner="ben"))
-    arrays = [submission(name, NOOP, ArraySpec(0, 1)) for name in "xy"]
+    arrays = [submission(name, NOOP, ArrayRange(0, 1)) for name in "xy"]
     merged = merge_submits([a, b, other, c, Cancel(1), d, *arrays])
     assert merged[1:] == [other, c, Cancel(1), d, *arrays]
     assert isinstance(merged[0], Submit)

@@ -17,7 +17,7 @@ from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import DeleteBlobs, GraphEdge, GraphTask, Purge, RecordBlob
 from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Rejection, Vacated
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, graph, job_resubmission, resubmission, submission
@@ -48,7 +48,7 @@ def submit(
     **spec: object,
 ) -> Accepted:
     """Submit a task with these input files, or an array if indexes are given."""
-    array = ArraySpec.of(found) if (found := tuple(indexes)) else None
+    array = ArrayRange.of(found) if (found := tuple(indexes)) else None
     wanted = replace(TaskSpec("noop", inputs=inputs), **spec)
     return world.accept(submission(world.new_request_id(), wanted, array, after))
 
@@ -129,11 +129,11 @@ def test_a_task_is_refused_if_its_file_will_never_exist() -> None:
     run_with_outputs(world, first, "a-1", "a-2")
     for wanted in (f"t{first}:b", f"t{first}:a-{{}}"):
         assert world.expect_rejection(submission("r", TaskSpec("noop", inputs=(wanted,)))) == "blob_not_found"
-    array = submission("r", TaskSpec("noop", inputs=(f"t{first}:a-{{}}",)), ArraySpec(2, 3))
+    array = submission("r", TaskSpec("noop", inputs=(f"t{first}:a-{{}}",)), ArrayRange(2, 3))
     states = [world.task(task_id).state for task_id in world.accept(array).task_ids]
     assert states == [P, F], "only the first task of an array is checked before"
     program = world.submit("shell")
-    programs = world.accept(submission("j", TaskSpec("shell"), ArraySpec(0, 1))).job_id
+    programs = world.accept(submission("j", TaskSpec("shell"), ArrayRange(0, 1))).job_id
     for source in (f"t{program}", f"j{programs}"):
         assert (
             world.expect_rejection(submission("s", TaskSpec("noop", inputs=(source,)))) == "invalid_request"
@@ -268,7 +268,7 @@ def retained_file_count(world: SchedulerWorld, job_id: int | None) -> int:
 
 def test_the_files_of_a_job_are_not_kept_for_its_own_tasks() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=0))
-    array = ArraySpec(0, 4, max_running=1)
+    array = ArrayRange(0, 4, max_running=1)
     job = world.accept(submission("r", TaskSpec("noop"), array))
     for task_id in job.task_ids[:3]:
         run_with_outputs(world, task_id, "a")
@@ -464,7 +464,7 @@ class PipelineFuzzer:
             job = random.choice(jobs)
             inputs.append(f"j{job.id}:out")
             wanted.update(job.task_ids)
-        array = random.choice((None, ArraySpec(0, 2), ArraySpec(0, 1, max_running=1)))
+        array = random.choice((None, ArrayRange(0, 2), ArrayRange(0, 1, max_running=1)))
         reply = self.world.do(
             submission(self.world.new_request_id(), TaskSpec("noop", inputs=tuple(inputs)), array)
         )

@@ -12,7 +12,7 @@ from raftd.scheduler.state import tables
 from raftd.scheduler.state.commands import Batch, Command, Header, Occupy, Submit, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, TaskSpec
 from raftd.scheduler.state.replies import Occupied, Reply
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from tests.raftd.scheduler.world import BOOTSTRAP, START_MS, registration, submission
 
 TASKS = 4_000
@@ -20,7 +20,7 @@ SLOTS = 100
 
 
 def array(first: int) -> list[Command]:
-    return [submission(request_id(first), TaskSpec("noop", args=("{}",)), ArraySpec(0, 999))]
+    return [submission(request_id(first), TaskSpec("noop", args=("{}",)), ArrayRange(0, 999))]
 
 
 def singles(first: int) -> list[Command]:

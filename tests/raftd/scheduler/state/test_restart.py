@@ -13,7 +13,7 @@ from raftd.scheduler.state import tables
 from raftd.scheduler.state.commands import Batch, Header
 from raftd.scheduler.state.model import Task, TaskSpec
 from raftd.scheduler.state.replicated import State
-from raftd.spec.arrays import ArraySpec, Parameter
+from raftd.spec.arrays import ArrayRange, Parameter
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 from tests.support.profiling import count_calls
@@ -31,8 +31,8 @@ def snapshot_chunks(state: State) -> list[bytes]:
 def test_tasks_that_differ_in_any_way_get_the_same_indexes_as_before() -> None:
     world = SchedulerWorld(["n1"])
     parameters = (Parameter("", tuple("x" * size for size in range(300))),)
-    world.accept(submission("a", TaskSpec("noop", client="c"), ArraySpec(0, 299, parameters=parameters)))
-    world.accept(submission("b", TaskSpec("noop", queue_timeout_ms=9), ArraySpec(0, 9, max_running=4)))
+    world.accept(submission("a", TaskSpec("noop", client="c"), ArrayRange(0, 299, parameters=parameters)))
+    world.accept(submission("b", TaskSpec("noop", queue_timeout_ms=9), ArrayRange(0, 9, max_running=4)))
     specs = [TaskSpec("noop", args=("x" * n,), priority=n // 3 % 2, delay_ms=n // 9) for n in range(18)]
     world.apply(*[submission(f"r{number}", spec) for number, spec in enumerate(specs)])
     world.occupy(7)
@@ -64,7 +64,7 @@ def test_a_task_of_an_array_needs_few_calls_both_from_the_log_and_from_a_snapsho
 
     def apply_arrays() -> None:
         for number in range(4):
-            array = submission(f"r{number}", TaskSpec("noop"), ArraySpec(1, count // 4))
+            array = submission(f"r{number}", TaskSpec("noop"), ArrayRange(1, count // 4))
             world.machine.apply(world.state.applied_index + 1, Batch(Header(world.now_ms, 0), (array,)))
 
     assert count_calls(apply_arrays) < 15 * count

@@ -6,11 +6,11 @@ from msgspec.structs import replace
 from raftd.scheduler.reads.queries import build_assignment
 from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.task_text import MAX_TITLE_CHARS, task_args, task_title
-from raftd.spec.arrays import ArraySpec
+from raftd.spec.arrays import ArrayRange
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
-def world_with_array(array: ArraySpec, spec: TaskSpec) -> SchedulerWorld:
+def world_with_array(array: ArrayRange, spec: TaskSpec) -> SchedulerWorld:
     world = SchedulerWorld(["n1"])
     world.accept(submission("r", spec, array))
     return world
@@ -18,7 +18,7 @@ def world_with_array(array: ArraySpec, spec: TaskSpec) -> SchedulerWorld:
 
 def test_each_task_gets_its_values() -> None:
     spec = TaskSpec("noop", ("--lr", "{lr}", "{depth}"), outputs=("{lr}.csv",))
-    world = world_with_array(ArraySpec.each({"lr": [0.1, 0.01], "depth": [3, 5]}), spec)
+    world = world_with_array(ArrayRange.each({"lr": [0.1, 0.01], "depth": [3, 5]}), spec)
     assert [task_args(world.task(task_id))[1:] for task_id in (1, 2, 3, 4)] == [
         ("0.1", "3"),
         ("0.1", "5"),
@@ -33,19 +33,23 @@ def test_each_task_gets_its_values() -> None:
 @pytest.mark.parametrize(
     ("array", "spec", "title"),
     [
-        (ArraySpec(7, 7), TaskSpec("noop", name="encode"), "encode[7]"),
-        (ArraySpec(7, 7), TaskSpec("noop", name="encode {}"), "encode 7"),
-        (ArraySpec(7, 7), TaskSpec("sleep", ("{}",)), "sleep 7"),
-        (ArraySpec(7, 7), TaskSpec("sleep", ("1",)), "sleep 1 [7]"),
-        (ArraySpec.each(["a.png"]), TaskSpec("noop", ("{}",), name="convert"), "convert a.png"),
-        (ArraySpec.each({"lr": [0.1], "depth": [3]}), TaskSpec("noop", name="train"), "train lr=0.1 depth=3"),
+        (ArrayRange(7, 7), TaskSpec("noop", name="encode"), "encode[7]"),
+        (ArrayRange(7, 7), TaskSpec("noop", name="encode {}"), "encode 7"),
+        (ArrayRange(7, 7), TaskSpec("sleep", ("{}",)), "sleep 7"),
+        (ArrayRange(7, 7), TaskSpec("sleep", ("1",)), "sleep 1 [7]"),
+        (ArrayRange.each(["a.png"]), TaskSpec("noop", ("{}",), name="convert"), "convert a.png"),
+        (
+            ArrayRange.each({"lr": [0.1], "depth": [3]}),
+            TaskSpec("noop", name="train"),
+            "train lr=0.1 depth=3",
+        ),
         (None, TaskSpec("noop", ("{}",)), "noop {}"),
         (None, TaskSpec("noop", ("{}",), name="encode"), "encode"),
         (None, TaskSpec("noop", ("x" * 1_000,)), "noop " + "x" * (MAX_TITLE_CHARS - 8) + "..."),
     ],
 )
 def test_a_task_is_shown_with_its_index_or_values(
-    array: ArraySpec | None, spec: TaskSpec, title: str
+    array: ArrayRange | None, spec: TaskSpec, title: str
 ) -> None:
     world = SchedulerWorld(["n1"])
     world.accept(submission("r", spec, array))
@@ -55,12 +59,12 @@ def test_a_task_is_shown_with_its_index_or_values(
 def test_a_program_is_shown_without_its_kind() -> None:
     world = SchedulerWorld()
     world.register("n1", kinds=("shell",))
-    world.accept(submission("r", TaskSpec("shell", ("convert", "{}")), ArraySpec.each(["a.png"])))
+    world.accept(submission("r", TaskSpec("shell", ("convert", "{}")), ArrayRange.each(["a.png"])))
     assert task_title(world.task(1)) == "convert a.png"
 
 
 def test_zipped_values_are_rows() -> None:
-    array = ArraySpec.each({"a": list("12"), "k": list("xy"), "b": list("34")}, zipped=("a", "b"))
+    array = ArrayRange.each({"a": list("12"), "k": list("xy"), "b": list("34")}, zipped=("a", "b"))
     spec = TaskSpec("noop", ("{a}{b}{k}",))
     whole = world_with_array(array, spec)
     assert [task_args(whole.task(number)) for number in (1, 2, 3, 4)] == [
@@ -70,7 +74,7 @@ def test_zipped_values_are_rows() -> None:
         ("24y",),
     ]
     with pytest.raises(ValueError, match="same number"):
-        ArraySpec.each({"a": list("12"), "b": list("3")}, zipped=("a", "b"))
+        ArrayRange.each({"a": list("12"), "b": list("3")}, zipped=("a", "b"))
     first, second, third = array.parameters
     for wrong in (
         replace(array, last_index=4),
