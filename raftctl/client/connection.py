@@ -29,6 +29,7 @@ import threading
 import warnings
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from importlib import import_module
 from typing import Any, Protocol
 
 from raftctl.client.blobs.keepalive import BlobKeepalive
@@ -41,6 +42,7 @@ from raftctl.client.models import Accepted, Submission, Task
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.process.loop_thread import LoopThread
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
+from raftctl.client.routing.channels import attempt_token, in_function_task
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.sender import Sender
 from raftctl.discovery import last
@@ -60,6 +62,8 @@ class Connection:
     def __init__(
         self, endpoints: Endpoints, timeout_s: float | None, unreachable_timeout_s: float, max_in_flight: int
     ) -> None:
+        if attempt_token() and in_function_task():
+            import_module("raftd.tasks.package_versions")  # a nested call may first need it after an upgrade
         self.fork_guard = ForkGuard()
         self.router = Router(endpoints)
         self.sender = sender = Sender(self.router, endpoints.timeout_s(timeout_s))

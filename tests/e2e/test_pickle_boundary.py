@@ -54,6 +54,22 @@ with Client() as client:
     assert repr(client.call(list, values).result()) == repr(values)
 """
 
+LATE_IMPORTS = """
+import os, sys
+from raftctl import Client
+
+def list_late_imports():
+    del os.environ["RAFTCTL_CLUSTER"]  # a remote client also compares package versions
+    with Client() as client:
+        loaded = set(sys.modules)
+        assert client.gather(client.map(len, [bytes(400_000)])) == [400_000]
+        assert isinstance(client.call(divmod, 1, 0).exception(), ZeroDivisionError)
+    return [name for name in set(sys.modules) - loaded if name.startswith("raft")]
+
+with Client() as client:
+    print(client.call(list_late_imports).result())
+"""
+
 JOBLIB_BATCHES = """
 import joblib, numpy, raftctl.joblib
 
@@ -92,6 +108,11 @@ def test_plain_calls_and_maps_do_not_load_the_sdk(audited: ProcessCluster) -> No
 
 def test_nested_calls_name_no_internal_modules(audited: ProcessCluster) -> None:
     run_audited(audited, NESTED_CALLS, "raftd.errors", "raftd.errors.futures")
+
+
+def test_nested_calls_import_nothing_once_the_client_exists(audited: ProcessCluster) -> None:
+    """After an installation over the node, such an import would requeue the parent."""
+    assert run_audited(audited, LATE_IMPORTS) == "[]\n"
 
 
 @pytest.mark.requires(modules=("joblib", "numpy"))

@@ -96,7 +96,7 @@ def attempt_token() -> str:
     return token if token.startswith("attempt-") else ""
 
 
-def _in_function_task() -> bool:
+def in_function_task() -> bool:
     """Return whether this process is running a function for a node, which may reuse it for later attempts."""
     from raftd.tasks.context import current_context  # slow to import
 
@@ -124,7 +124,7 @@ class ChannelPool:
         self.startup_errors: dict[str, errors.WaitsForMembers] = {}
         # A function may reuse its client across calls, but each token expires with its attempt.
         self._uses_attempt_token = bool(endpoints.token) and endpoints.token == attempt_token()
-        self._outlives_attempts = self._uses_attempt_token and _in_function_task()
+        self._outlives_attempts = self._uses_attempt_token and in_function_task()
         self._client_metadata = (("raftd-version", __version__), ("raftd-user", quote(current_user())))
         self._tls = TlsConfig(endpoints.certificates.encode())
         self._stubs: dict[str, Stubs] = {}
