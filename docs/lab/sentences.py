@@ -222,7 +222,7 @@ def _describe_response(observation: Observation, message: Packet, old: Node, new
             if new.votes
             else "ignores the reply because its election is over"
         )
-    elif "follower.refuse" in observation.called:
+    elif "follower.reject" in observation.called:
         yield "fails the consistency check: it has no entry {prevLogIndex} from term {prevLogTerm}".format(
             **message.fields
         )
