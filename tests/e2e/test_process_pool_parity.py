@@ -187,7 +187,7 @@ def test_with_spawn_each_interpreter_imports_the_main_file(run: Run, kind: str, 
     assert (tmp_path / "log.txt").read_text() == "call 1\ncall 2\n"
 
 
-@pytest.mark.parametrize("words", [(), ("-m", "work.submitter_id")])
+@pytest.mark.parametrize("words", [(), ("-m", "work.program")])
 def test_spawn_and_initializers_work_on_other_machines(run: Run, words: tuple[str, ...]) -> None:
     further = """
         table = pool.submit(Point, 3)

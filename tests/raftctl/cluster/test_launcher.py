@@ -54,7 +54,7 @@ def test_up_and_start_continue_after_they_were_killed(raftctl: Raftctl, director
     directory.remove_pid_file("n1")  # as if the command was killed before it had written this file
     assert raftctl("cluster up").out == "c: already running, 1 node, n1 is the leader\n"
     assert directory.live_process("n1") == second
-    assert raftctl("node freeze n1").out == "paused n1\n"
+    assert raftctl("node freeze n1").out == "froze n1\n"
     assert raftctl("cluster start").err == "note: resumed n1\n"
 
     assert second is not None

@@ -204,7 +204,7 @@ def test_histories_reach_every_case_of_a_reservation() -> None:
         "placed with its submission",
         "running, -",
         "pending, lost",
-        "pending, withdrawn",
+        "pending, retracted",
         "pending, crashed",
         "succeeded, succeeded",
         "failed, failed",
@@ -251,14 +251,14 @@ def test_histories_reach_every_case_of_a_membership_change() -> None:
                 if isinstance(effect, MembersChanged) and effect.removed:
                     stores = frozenset(member.store_id for member in effect.removed)
                     seen.add("removed at work" if active_tokens(state, stores) else "removed idle")
-            seen |= {"evicted_count" for name in nodes if name not in state.nodes}
+            seen |= {"deleted" for name in nodes if name not in state.nodes}
             if any(
                 owners.setdefault(member.name, member.store_id) != member.store_id for member in state.members
             ):
                 seen.add("name reused")
         refused |= historian.rejection_codes
     assert seen == {
-        "evicted_count",
+        "deleted",
         "is leaving",
         "is learner",
         "is voter",
