@@ -16,5 +16,5 @@ def test_a_new_program_gets_all_results(cluster: ClusterFactory) -> None:
         finally:
             program.kill()
     made.run("kill", made.leader())
-    run_python(made, "-c", SECOND)
+    run_python(made, "-c", SECOND, after_node_loss=True)
     assert len(made.tasks()) == 20

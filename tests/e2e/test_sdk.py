@@ -25,7 +25,7 @@ from raftctl.client.models import OutputStream, Submission
 from raftd import errors
 from tests.support import ROOT
 from tests.support.process_cluster import ClusterFactory, ProcessCluster, plain_cluster
-from tests.support.sdk_programs import DEADLINE_S, run_python
+from tests.support.sdk_programs import DEADLINE_S, run_python, without_notes
 from tests.support.waiting import wait_until
 
 DOCUMENTS = (ROOT / "docs/guide/python.md", ROOT / "docs/reference/python.md")
@@ -308,7 +308,7 @@ def test_a_sweep_continues_after_the_leader_was_killed(cluster: ClusterFactory) 
         made.run("kill", "leader")
         lines += program.stdout
         watchdog.cancel()
-        assert program.stderr.read() == ""
+        assert without_notes(program.stderr.read()) == ""
     assert program.wait() == 0
     assert [line.strip() for line in lines[:36]] == [f"{n} of 36" for n in range(1, 37)]
     sweep = load(EXAMPLES / "sweep.py")

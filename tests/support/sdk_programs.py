@@ -11,7 +11,7 @@ from tests.support.process_cluster import ProcessCluster
 DEADLINE_S = 120
 
 
-def run_python(cluster: ProcessCluster, *arguments: str) -> str:
+def run_python(cluster: ProcessCluster, *arguments: str, after_node_loss: bool = False) -> str:
     """Run Python with access to the cluster and return its stdout. Warnings are errors."""
     result = subprocess.run(
         [sys.executable, "-W", "error", *arguments],
@@ -23,8 +23,13 @@ def run_python(cluster: ProcessCluster, *arguments: str) -> str:
         env=cluster.environment,
     )
     assert result.returncode == 0, result.stderr
-    assert result.stderr == ""
+    assert (without_notes(result.stderr) if after_node_loss else result.stderr) == ""
     return result.stdout
+
+
+def without_notes(stderr: str) -> str:
+    """Remove the notes about reruns and missing output, which depend on what a lost node was running."""
+    return "".join(line for line in stderr.splitlines(keepends=True) if not line.startswith("note: "))
 
 
 def remote_environment(cluster: ProcessCluster, home: Path) -> dict[str, str]:
