@@ -59,7 +59,7 @@ def read_messages(path: Path, warn: Callable[[str], None] = lambda _: None) -> I
                     break
                 if "ended" in message.columns:  # renamed in 1.0, along with other keys that the page reads
                     raise CliError(
-                        f"{path} is too old: it requires raftctl 0.5.0", "replay it with that version"
+                        f"{path} is too old: it requires version 0.5.0", "replay it with that version"
                     )
                 count += 1
                 yield line
