@@ -56,7 +56,7 @@ class RecordingOutputStore(OutputStore):
         super().__init__(path, 2048)
         self._calls = calls
 
-    def confirm(self, task_id: int, attempt: int, stdout_bytes: int, stderr_bytes: int) -> None:
+    def ack(self, task_id: int, attempt: int, stdout_bytes: int, stderr_bytes: int) -> None:
         self._calls.append((task_id, attempt, stdout_bytes, stderr_bytes))
 
     def release(self, task_id: int, attempt: int) -> None:
