@@ -159,8 +159,9 @@ def kill_leader_with_a_job(cluster: ProcessCluster, work: Path) -> dict[str, Any
 
 
 def read_suggested_logs(cluster: ProcessCluster, text: str) -> str:
-    """Run the ``raftctl logs`` command suggested in `text` and return its output."""
-    with cluster.start("logs", text.partition("try: raftctl logs ")[2].split()[0]) as command:
+    """Run the ``raftctl logs`` command that an error in `text` suggests, and return its output."""
+    errors = "\n".join(line for line in text.splitlines() if "note: " not in line)
+    with cluster.start("logs", errors.partition("try: raftctl logs ")[2].split()[0]) as command:
         return "".join(command.communicate())
 
 
