@@ -168,7 +168,7 @@ def test_every_reason_code_of_the_rules_reaches_a_checkpoint(release: Release) -
     source = "".join(path.read_text() for path in Path(rules.__file__).parent.glob("*.py"))
     codes = {
         ReasonCode[name].value
-        for name in re.findall(r"ReasonCode\.(\w+)", source)
+        for name in re.findall(r"(?<!== )ReasonCode\.(\w+)", source)  # a comparison generates no reason
         if f" {name} =" in released
     }
     assert codes
