@@ -9,14 +9,12 @@ from raftctl.client.reads.cluster_view import ClusterView
 DISK_FULL = "disk full"
 RESTART_REQUIRED = "restart required"
 
-_DESCRIPTIONS = {"unresponsive": "does not answer", "partitioned": "cut off from the leader"}
-
 
 class UnavailableNode(Record):
     """A node that is down, unreachable, or idle and unschedulable.
 
     Attributes:
-        reasons: such as ``lost``, ``down``, ``cut off from the leader`` or ``cordoned``. Frozen JSON values.
+        reasons: such as ``lost``, ``down``, ``partitioned`` or ``cordoned``. They appear in JSON output.
         task_ids: its assigned tasks, which can be rescheduled once its lease expires.
     """
 
@@ -42,7 +40,7 @@ def classify_nodes(view: ClusterView) -> Occupancy:
     for node in status.nodes:
         if node.is_removed:
             continue
-        faults = [_DESCRIPTIONS.get(state, state) for state in _diagnose(view, node)]
+        faults = _diagnose(view, node)
         if faults or node.name not in busy | free:
             tasks = tuple(dict.fromkeys(row.task_id for row in status.executing if row.node == node.name))
             fallback = "no slots" if node.slots == 0 else "no free slot"

@@ -13,7 +13,7 @@ from raftctl.views import data, status
 from raftctl.views.occupancy import classify_nodes
 from tests.raftctl.views.samples import NOW, node_info, node_row, render_text, view
 
-TROUBLE = ("none", "lost", "unresponsive", "down", "cut off", "cordoned", "disk full", "no slots")
+TROUBLE = ("none", "lost", "unresponsive", "down", "partitioned", "cordoned", "disk full", "no slots")
 WORK = ("executing", "free", "neither")
 
 
@@ -28,7 +28,7 @@ def unhealthy_view(trouble: str, work: str) -> ClusterView:
         case "unresponsive" | "down":
             del infos["n2"]
             process_states = {"n2": "down"} if trouble == "down" else {}
-        case "cut off":
+        case "partitioned":
             rows["n2"] = replace(rows["n2"], reachable=False)
         case "cordoned":
             rows["n2"] = replace(rows["n2"], eligibility="cordoned")
@@ -52,7 +52,7 @@ def test_a_node_that_is_away_is_only_in_the_table_of_nodes(trouble: str, work: s
     page = render_text(status.render_status(seen, "default", NOW), 120)
     found = classify_nodes(seen)
     unavailable = [row.node.name for row in found.unavailable]
-    gone = trouble in ("lost", "unresponsive", "down", "cut off")
+    gone = trouble in ("lost", "unresponsive", "down", "partitioned")
     assert ("n2" in unavailable) == (gone or work == "neither")
     assert sum(line.startswith("n2  ") for line in page.splitlines()) == (1 if "n2" in unavailable else 2), (
         page
@@ -64,7 +64,7 @@ def test_a_node_that_is_away_is_only_in_the_table_of_nodes(trouble: str, work: s
 
 
 def test_a_silent_node_is_shown_with_its_tasks_and_when_they_are_placed_again() -> None:
-    seen = unhealthy_view("cut off", "executing")
+    seen = unhealthy_view("partitioned", "executing")
     text = render_text(status.render_nodes(seen, seen.status.nodes, age_ms=1_000), 80)
     assert "n2    partitioned     -  t9 restarts in 3 s" in text
     assert "down" in render_text(status.render_status(unhealthy_view("down", "free"), "default", NOW))
