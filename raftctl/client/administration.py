@@ -307,7 +307,7 @@ class Administration:
         )
         return dict(response.labels)
 
-    async def declare_node_dead(self, node: str, *, timeout: Duration | None = None) -> None:
+    async def declare_dead(self, node: str, *, timeout: Duration | None = None) -> None:
         """Reschedule an unreachable node's tasks immediately. You must ensure that nothing still runs there.
 
         Raises:
@@ -370,7 +370,7 @@ class Administration:
             )
         ).token
 
-    async def revoke_invitation(
+    async def revoke(
         self, name: str, *, now: bool = False, timeout: Duration | None = None
     ) -> dict[str, int]:
         """Revoke an invitation. Its workers finish their running tasks and then leave.

@@ -415,10 +415,10 @@ class AsyncClient(Caller, FileTransfers):
 
     # --- read ---------------------------------------------------------------------------------------------------------
 
-    async def whoami(self) -> m.WhoAmI:
+    async def whoami(self) -> m.Principal:
         """Return this client's role and the owner that its tasks are submitted under."""
         response = await self._sender.call(lambda s: s.scheduler.WhoAmI, pb.WhoAmIRequest())
-        return m.WhoAmI(response.role, response.owner)
+        return m.Principal(response.role, response.owner)
 
     async def _read_name(self, request: pb.ResolveNameRequest) -> pb.ResolveNameResponse:
         return await self._sender.call(lambda s: s.scheduler.ResolveName, request)
@@ -650,7 +650,7 @@ class AsyncClient(Caller, FileTransfers):
 
     async def watch(
         self, *, from_index: int = 0, to_index: int = 0, job_id: m.Selector = "", task_id: m.Selector = ""
-    ) -> AsyncGenerator[m.WatchBatch, None]:
+    ) -> AsyncGenerator[m.EventBatch, None]:
         """Yield batches of events in log order, failing over to another node if necessary.
 
         Args:
@@ -770,7 +770,7 @@ class AsyncClient(Caller, FileTransfers):
             WaitTimedOut: the timeout expired. The task continues.
             BlobNotFound, BlobCorrupt: the result blob has no intact replica.
             NotInBackup: the cluster was restored from a backup without this result.
-            LogsGone: the result is a program's stdout, and only part of it was kept. `Task.result` has its last 4 KiB.
+            OutputLost: the result is a program's stdout, and only part of it was kept. `Task.result` has its last 4 KiB.
         """
         async with wait_timeout(to_s(timeout) if m.is_unacknowledged(task) else None, ()):
             record = await self._task_record(task)

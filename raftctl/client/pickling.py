@@ -18,7 +18,7 @@ from operator import is_
 from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
-from raftd.errors import ResultUnreadable
+from raftd.errors import DeserializationError
 from raftd.spec.file_names import INLINE_BYTES
 from raftd.tasks.pickle_parts import known_part
 
@@ -37,11 +37,11 @@ class RemoteTraceback(Exception):
 
 
 def load_value(task_id: str, data: bytes) -> Any:
-    """Unpickle a call's result. Raises ResultUnreadable if this process cannot load it."""
+    """Unpickle a call's result. Raises DeserializationError if this process cannot load it."""
     try:
         return pickle.loads(data)
     except (Exception, SystemExit) as error:  # unpickling imports modules and runs user code
-        raise ResultUnreadable(
+        raise DeserializationError(
             f"cannot unpickle the result of {task_id}: {type(error).__name__}: {error}"
         ) from error
 
@@ -68,7 +68,7 @@ def load_error(task_id: str, data: bytes) -> BaseException:
     The remote traceback becomes its ``__cause__``.
 
     Raises:
-        ResultUnreadable: this process cannot unpickle the exception.
+        DeserializationError: this process cannot unpickle the exception.
     """
     match load_value(task_id, data):
         case (BaseException() as error, str(text)):
@@ -76,7 +76,7 @@ def load_error(task_id: str, data: bytes) -> BaseException:
             object.__setattr__(error, "__cause__", RemoteTraceback(text))
             return error
         case value:
-            raise ResultUnreadable(f"{task_id} failed with a non-exception: {type(value).__name__}")
+            raise DeserializationError(f"{task_id} failed with a non-exception: {type(value).__name__}")
 
 
 def function_name(fn: Callable[..., Any]) -> str:

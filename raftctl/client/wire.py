@@ -57,7 +57,7 @@ _TASK = ProtoMapper(m.Task, pb.Task, only_record=["read"])
 _AFFECTED = ProtoMapper(m.Affected, pb.Affected, only_record=["error"], only_message=["error"])
 _EXECUTING = ProtoMapper(m.ExecutingRow, pb.ExecutingRow)
 _STATUS = ProtoMapper(m.Status, pb.StatusResponse)
-WATCH_BATCH = ProtoMapper(m.WatchBatch, pb.WatchResponse, only_record=["interruption"])
+EVENT_BATCH = ProtoMapper(m.EventBatch, pb.WatchResponse, only_record=["interruption"])
 _MEMBERSHIP = ProtoMapper(n.Membership, admin_pb2.MembersResponse, only_record=["served_by", "is_leader"])
 
 READ_INFO = ProtoMapper(m.ReadInfo, pb.ReadInfo)

@@ -408,7 +408,7 @@ async def remove_worker(client: AsyncClient, poller: Poller, name: str, *, is_de
         try:
             with suppress(errors.NodeNotFound):  # already deregistered
                 if is_dead:
-                    await client.admin.declare_node_dead(name, timeout=PROBE_TIMEOUT_S)
+                    await client.admin.declare_dead(name, timeout=PROBE_TIMEOUT_S)
                 await client.admin.delete_node(name, timeout=PROBE_TIMEOUT_S)
         except (errors.Unavailable, errors.Rejected) as error:
             return f"{name} is down but still registered: {error.message}"

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from raftctl.base.identifiers import parse_id
-from raftctl.client.models import Job, NodeRow, Status, WhoAmI
+from raftctl.client.models import Job, NodeRow, Principal, Status
 from raftctl.views import resources
 from raftctl.views.occupancy import describe_health_error
 from raftctl.views.status import format_eta
@@ -15,7 +15,7 @@ Data = dict[str, Any]
 
 
 def dump_state(
-    status: Status, jobs: Iterable[Job], process_states: Mapping[str, str], identity: WhoAmI
+    status: Status, jobs: Iterable[Job], process_states: Mapping[str, str], identity: Principal
 ) -> Data:
     """Return the payload of a ``state`` message.
 

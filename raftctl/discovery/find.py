@@ -33,7 +33,7 @@ def find_endpoints(
     Raises:
         CliError: the local cluster does not exist.
         UsageError: an address or the token is malformed, or an address belongs to no known cluster.
-        ConfigError, UnknownFormat: the join file is unusable.
+        ConfigError, IncompatibleVersion: the join file is unusable.
     """
     if isinstance(cluster, Endpoints):
         if address is not None or token is not None:

@@ -30,7 +30,7 @@ from datetime import UTC, datetime
 
 from raftd.app.credentials import reload_join_file
 from raftd.base.config import NodeConfig, parse_member
-from raftd.errors import RaftdError, StoreRemoved, WaitsForMembers, WrongIdentity
+from raftd.errors import NodeNotReady, RaftdError, StoreRemoved, WrongIdentity
 from raftd.security.certificates import read_subject, read_validity
 from raftd.services.admin.signing_keys import create_identity
 from raftd.services.startup import StartupServer
@@ -69,9 +69,9 @@ async def confirm_first_start(config: NodeConfig, local: LocalNode, member_specs
     confirmed: set[int] = set()
     logged: set[str] = set()
 
-    def not_ready() -> WaitsForMembers:
+    def not_ready() -> NodeNotReady:
         missing = ", ".join(peer.name for store, peer in peers.items() if store not in confirmed | removed)
-        return WaitsForMembers(
+        return NodeNotReady(
             f"{local.name} is waiting for all initial members to start; missing: {missing or 'none'}",
             hint=f"start {missing or 'them'}, and check that the members can reach each other's ports",
         )

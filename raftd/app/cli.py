@@ -31,12 +31,12 @@ from raftd.base.cli_options import build_options
 from raftd.base.config import JOIN_HINT, SETTINGS, load
 from raftd.errors import (
     ConfigError,
+    IncompatibleVersion,
     NameTaken,
     RaftdError,
     StorageError,
     StoreRemoved,
     Unauthenticated,
-    UnknownFormat,
     WrongIdentity,
 )
 from raftd.security.join_file import read
@@ -70,7 +70,7 @@ def exit_code(error: RaftdError) -> int:
     if isinstance(error, ConfigError):
         return 2
     if isinstance(
-        error, StorageError | WrongIdentity | StoreRemoved | Unauthenticated | NameTaken | UnknownFormat
+        error, StorageError | WrongIdentity | StoreRemoved | Unauthenticated | NameTaken | IncompatibleVersion
     ):
         return 3
     return 1

@@ -75,7 +75,7 @@ class MemberServer:
     Raises:
         ConfigError: the join file or trace file cannot be opened, or the port is in use.
         StorageError: the snapshot is unreadable.
-        UnknownFormat: a newer version wrote the data directory.
+        IncompatibleVersion: a newer version wrote the data directory.
     """
 
     def __init__(self, config: NodeConfig, directory: DataDirectory, fatal: FatalHandler) -> None:

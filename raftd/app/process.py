@@ -33,6 +33,7 @@ from raftd.base.fd_limits import raise_limit
 from raftd.errors import (
     ConfigError,
     DuplicateStore,
+    IncompatibleVersion,
     InvalidRequest,
     NameTaken,
     PortInUse,
@@ -40,7 +41,6 @@ from raftd.errors import (
     StaleStore,
     StorageError,
     StoreRemoved,
-    UnknownFormat,
 )
 from raftd.monitoring.json_log import JsonFormatter
 from raftd.security.join_file import WORKER, JoinFile
@@ -252,7 +252,7 @@ def abort_process(error_file: Path | None, error: BaseException) -> None:
     logging.shutdown()
     sys.stderr.flush()
     unusable = isinstance(
-        error, StorageError | UnknownFormat | StaleStore | DuplicateStore | NameTaken | StoreRemoved
+        error, StorageError | IncompatibleVersion | StaleStore | DuplicateStore | NameTaken | StoreRemoved
     )
     os._exit(STORAGE_EXIT_CODE if unusable else FATAL_EXIT_CODE)
 

@@ -27,7 +27,7 @@ from raftd.blobs.packs import PackStore
 from raftd.codec.entries import decode_batch
 from raftd.codec.entry_summary import NO_OP, summarize_entry
 from raftd.codec.snapshot import decode_snapshot
-from raftd.errors import ConfigError, StorageError, UnknownFormat, WrongIdentity
+from raftd.errors import ConfigError, IncompatibleVersion, StorageError, WrongIdentity
 from raftd.node.snapshots import InitialState, replay_committed
 from raftd.raft.quorum import has_quorum
 from raftd.raft.types import Configuration, Entry, EntryType
@@ -157,7 +157,7 @@ def recover(
     Raises:
         ConfigError, WrongIdentity: the directories are not a valid set.
         StorageError: recovery is unnecessary, would lose data, or cannot read a directory.
-        UnknownFormat: the directories are too old or too new for this version.
+        IncompatibleVersion: the directories are too old or too new for this version.
     """
     try:
         return _recover(SalvageFileSystem(), directories, into, accept_loss, force)
@@ -346,7 +346,7 @@ def _summarize(entry: Entry) -> str:
     try:
         parts = [summarize_entry(entry)]
         commands = decode_batch(entry.data).commands if entry.type is EntryType.NORMAL and entry.data else ()
-    except UnknownFormat as error:
+    except IncompatibleVersion as error:
         return error.message
     for command in commands:
         if isinstance(command, Submit):

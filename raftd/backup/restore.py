@@ -21,7 +21,7 @@ from raftd.blobs.local import GROUP_BYTES
 from raftd.blobs.packs import PackStore
 from raftd.blobs.ref import DEFAULT_MAX_BLOB_BYTES, PACKED_BLOB_BYTES, check_content, check_size, compute_ref
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.errors import StorageError, UnknownFormat
+from raftd.errors import IncompatibleVersion, StorageError
 from raftd.raft.types import Configuration
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.frozen import FrozenState
@@ -49,7 +49,7 @@ def restore_backup(
 
     Raises:
         StorageError: the backup is missing, corrupt or not the expected one, or the disk has failed.
-        UnknownFormat: the backup is too old or too new for this version.
+        IncompatibleVersion: the backup is too old or too new for this version.
         OSError: a file cannot be written.
     """
     # Clean up after an interrupted restore, so that retries do not leak disk space.
@@ -80,7 +80,7 @@ def restore_in_memory(path: Path, checksum: str) -> None:
         state = _initial_state(source, bootstrap, _check_blobs)
         if not 0 < decode_snapshot(encode_snapshot(state)).applied_index < 1 << 63:
             raise ValueError("invalid log index")
-    except (UnknownFormat, MemoryError):
+    except (IncompatibleVersion, MemoryError):
         raise
     except Exception as error:  # inconsistent records can fail anywhere in the state machine
         raise backup_archive.corrupt_error(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 from raftd import __version__
-from raftd.errors import UnknownFormat
+from raftd.errors import IncompatibleVersion
 
 BASE_FORMAT = 8
 """The oldest readable format. Every compatible node supports it, so it is used for new clusters, data directories,
@@ -46,17 +46,17 @@ def check_format(subject: str, format_version: int, version: str) -> None:
         version: the raftd version that wrote it; empty if unknown.
 
     Raises:
-        UnknownFormat: the format is too old or too new.
+        IncompatibleVersion: the format is too old or too new.
     """
     if format_version < BASE_FORMAT:
         reader = _LAST_READERS.get(format_version) or version or "0.3.0 or older"
-        raise UnknownFormat(
+        raise IncompatibleVersion(
             f"{subject} is too old for raftd {__version__}: it requires raftd {reader}",
             hint=f"finish that work with version {reader}, and start a new cluster with this one "
             "(docs/deployment/upgrades.md)",
         )
     if format_version > FORMAT:
-        raise UnknownFormat(
+        raise IncompatibleVersion(
             f"{subject} has format {format_version} of raftd {version or '(unknown version)'}; raftd "
             f"{__version__} supports formats up to {FORMAT}",
             hint=f"install raftd {version or 'in the version of the other nodes'} on this node",

@@ -1,6 +1,6 @@
 """Converts Attach stream records (``raftd.scheduler.state.attach``) to and from protobuf.
 
-Unknown fields are ignored, but an unknown enum value raises ``UnknownFormat``.
+Unknown fields are ignored, but an unknown enum value raises ``IncompatibleVersion``.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ import msgspec
 from raftd import __version__
 from raftd.base.formats import BASE_FORMAT, FORMAT, check_format, release_name
 from raftd.codec.released_formats import check_compatible
-from raftd.errors import UnknownFormat
+from raftd.errors import IncompatibleVersion
 from raftd.raft.membership import ChangeKind, ConfChange, MemberChange
 from raftd.scheduler.state.commands import (
     Batch,
@@ -27,7 +27,7 @@ from raftd.scheduler.state.members import Bootstrap
 from raftd.spec.encoding import Record, encode
 
 
-class UndecodableEntry(UnknownFormat):
+class UndecodableEntry(IncompatibleVersion):
     """An entry in a supported format that fails to decode. This indicates a bug in the node that wrote it."""
 
     def __init__(self, subject: str) -> None:
@@ -76,7 +76,7 @@ def decode_batch(data: bytes) -> Batch:
     """Decode a command batch.
 
     Raises:
-        UnknownFormat: the entry is corrupt or from an incompatible version.
+        IncompatibleVersion: the entry is corrupt or from an incompatible version.
     """
     try:
         batch = _BATCH.decode(data)

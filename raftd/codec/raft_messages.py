@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.errors import UnknownFormat
+from raftd.errors import IncompatibleVersion
 from raftd.pb import consensus_pb2 as pb
 from raftd.raft.messages import (
     AppendEntries,
@@ -44,9 +44,9 @@ def encode_message(message: Message) -> pb.RaftMessage:
 
 
 def decode_message(encoded: pb.RaftMessage) -> Message:
-    """Decode a message. Raises ``UnknownFormat`` for an unknown message or entry type."""
+    """Decode a message. Raises ``IncompatibleVersion`` for an unknown message or entry type."""
     field = encoded.WhichOneof("message")
     if field is None:
-        raise UnknownFormat("unknown Raft message type")
+        raise IncompatibleVersion("unknown Raft message type")
     message: Message = _MAPPERS[field].from_message(getattr(encoded, field))
     return message

@@ -162,7 +162,7 @@ def decode_snapshot(chunks: Iterable[bytes]) -> State:
     """Decode a snapshot from arbitrarily split chunks.
 
     Raises:
-        UnknownFormat: the snapshot is too old or too new for this version.
+        IncompatibleVersion: the snapshot is too old or too new for this version.
         StorageError: the snapshot is corrupt or truncated.
     """
     frames = _split_frames(chunks)

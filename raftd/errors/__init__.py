@@ -17,9 +17,9 @@ else from the project.
     │   ├── UnknownName               no task, job or schedule has this name
     │   ├── BlobNotFound
     │   │   └── NotInBackup           the cluster was restored from a backup without this blob
-    │   └── LogsGone                  the output was not retained, or its node is gone
+    │   └── OutputLost                  the output was not retained, or its node is gone
     ├── Unavailable                   may succeed later, or on another node                  exit 4
-    │   ├── WaitsForMembers           startup is blocked until all members respond
+    │   ├── NodeNotReady           startup is blocked until all members respond
     │   ├── NoLeader
     │   ├── NotLeader                 carries the leader's name and address, if known
     │   ├── NoQuorum                  the leader cannot reach a majority
@@ -56,12 +56,12 @@ else from the project.
     ├── TaskFailed                    there is no result                                     exit 5
     │   └── futures.TaskCancelled     also a CancelledError
     ├── WaitTimedOut                  also a TimeoutError; the task continues                exit 124
-    ├── ResultUnreadable              a result cannot be unpickled in this process           exit 1
+    ├── DeserializationError              a result cannot be unpickled in this process           exit 1
     ├── ClientClosed                  the client was closed first; accepted tasks continue   exit 1
     ├── UnsafePath                    an output file would escape its destination            exit 1
     ├── BlobCorrupt                   the bytes do not match the blob's digest               exit 1
     ├── StorageError                  disk failure or corruption                             exit 1
-    └── UnknownFormat                 data or a request from an incompatible version         exit 1
+    └── IncompatibleVersion                 data or a request from an incompatible version         exit 1
         └── VersionTooOld             the cluster requires a newer version
 """
 
@@ -221,10 +221,10 @@ class NotInBackup(BlobNotFound):
     code = "not_in_backup"
 
 
-class LogsGone(NotFound):
+class OutputLost(NotFound):
     """No node has this attempt's output."""
 
-    code = "logs_gone"
+    code = "output_lost"
 
 
 class Unavailable(RaftdError):
@@ -235,10 +235,10 @@ class Unavailable(RaftdError):
     retryable = True
 
 
-class WaitsForMembers(Unavailable):
+class NodeNotReady(Unavailable):
     """The node cannot serve until all other members have responded, for example during bootstrap."""
 
-    code = "waits_for_members"
+    code = "node_not_ready"
 
 
 class NoLeader(Unavailable):
@@ -459,13 +459,13 @@ class StorageError(RaftdError):
     code = "storage"
 
 
-class UnknownFormat(RaftdError):
+class IncompatibleVersion(RaftdError):
     """The data or the request is too old or too new for this version."""
 
-    code = "unknown_format"
+    code = "incompatible_version"
 
 
-class VersionTooOld(UnknownFormat):
+class VersionTooOld(IncompatibleVersion):
     """The cluster uses a format that this raftd version does not support. Upgrade the node."""
 
     code = "version_too_old"
@@ -506,7 +506,7 @@ class TaskFailed(RaftdError):
     exit_code = ExitCode.TASK_FAILED
 
 
-class ResultUnreadable(RaftdError):
+class DeserializationError(RaftdError):
     """A call's result or exception cannot be unpickled in this process."""
 
     code = ""

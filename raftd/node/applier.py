@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from raftd.codec.entries import UndecodableEntry, decode_batch, decode_bootstrap, decode_conf_change, to_core
-from raftd.errors import UnknownFormat
+from raftd.errors import IncompatibleVersion
 from raftd.node.clock import Clock, ClusterClock
 from raftd.node.proposals import Proposer
 from raftd.node.protocols import ReceivedSnapshot
@@ -104,14 +104,16 @@ class Applier:
         Any error is fatal, because a replica that skipped the entry would diverge.
 
         Raises:
-            UnknownFormat: this version does not support the entry's format.
+            IncompatibleVersion: this version does not support the entry's format.
             EntryFailed: the entry cannot be decoded, or a rule or listener raised an exception.
         """
         try:
             return self._apply(entry)
         except Exception as error:
             # Do not blame the entry: another version or more memory could apply it, so it must not be skipped.
-            if isinstance(error, UnknownFormat | MemoryError) and not isinstance(error, UndecodableEntry):
+            if isinstance(error, IncompatibleVersion | MemoryError) and not isinstance(
+                error, UndecodableEntry
+            ):
                 raise
             raise EntryFailed(entry.index, error) from error
 

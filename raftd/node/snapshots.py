@@ -19,7 +19,7 @@ from raftd.base.backoff import ExponentialBackoff
 from raftd.base.config import NodeConfig
 from raftd.codec.entries import UndecodableEntry, decode_bootstrap, iter_registrations
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable, UnknownFormat
+from raftd.errors import IncompatibleVersion, RaftdError, ShuttingDown, StorageError, Unavailable
 from raftd.node.applier import Applier, OfflineCore
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.member_directory import MemberView, list_members
@@ -350,7 +350,7 @@ class IncomingSnapshot:
 
         Raises:
             StorageError: the snapshot is incomplete, or the disk failed.
-            UnknownFormat: it was written by a newer raftd.
+            IncompatibleVersion: it was written by a newer raftd.
         """
         file = self._file
         if file is None:
@@ -404,7 +404,7 @@ def load_initial_state(directory: DataDirectory) -> InitialState:
 
     Raises:
         StorageError: the snapshot is unreadable, or its state does not match its index.
-        UnknownFormat: the snapshot was written by a newer raftd, or the log does not start with a bootstrap entry.
+        IncompatibleVersion: the snapshot was written by a newer raftd, or the log does not start with a bootstrap entry.
     """
     snapshot = directory.snapshots.newest
     if snapshot is None:
@@ -454,7 +454,7 @@ def _initial_from_log(directory: DataDirectory) -> InitialState:
         # A joining node receives the configuration from the cluster.
         return InitialState(State(), (0, 0), Configuration(()), None, ())
     if entries[0].index != 1 or entries[0].type is not EntryType.CONFIGURATION:
-        raise UnknownFormat(f"the log in {directory.path} has no bootstrap entry")
+        raise IncompatibleVersion(f"the log in {directory.path} has no bootstrap entry")
     bootstrap = decode_bootstrap(entries[0].data)
     return InitialState(
         State(),

@@ -7,7 +7,7 @@ from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
-from raftd.errors import LogsGone
+from raftd.errors import OutputLost
 from raftd.output.batches import BatchStore, filter_batch, parse_batch
 from raftd.output.reader import OutputReader
 from raftd.output.segments import AttemptKey, read_range
@@ -84,9 +84,9 @@ class ReplicaStore(BatchStore):
         """Return a reader for an attempt's output.
 
         Raises:
-            LogsGone: this node has no replica.
+            OutputLost: this node has no replica.
         """
         replica = self.get((task_id, attempt))
         if replica is None:
-            raise LogsGone(f"no local output replica for t{task_id}, attempt {attempt}")
+            raise OutputLost(f"no local output replica for t{task_id}, attempt {attempt}")
         return OutputReader(lambda: replica)

@@ -24,7 +24,7 @@ from pathlib import Path
 from types import MappingProxyType
 
 from raftd.base.config import OUTPUT_RETENTION_ATTEMPTS, OUTPUT_RETENTION_BYTES
-from raftd.errors import LogsGone
+from raftd.errors import OutputLost
 from raftd.output.batches import BatchStore, make_batches
 from raftd.output.reader import OutputReader
 from raftd.output.recovery import sync_segments
@@ -475,12 +475,12 @@ class OutputStore:
         """Return a reader for a local attempt's output.
 
         Raises:
-            LogsGone: this node has no output for the attempt.
+            OutputLost: this node has no output for the attempt.
         """
         key = (task_id, attempt)
         stored = self.get(key)
         if stored is None:
-            raise LogsGone(f"this node has no output of t{task_id}, attempt {attempt}")
+            raise OutputLost(f"this node has no output of t{task_id}, attempt {attempt}")
         return OutputReader(lambda: self.get(key) or stored, self._running.get(key))
 
     def get(self, key: AttemptKey) -> StoredOutput | None:

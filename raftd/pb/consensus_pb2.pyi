@@ -455,7 +455,7 @@ Global___TimeoutNow: _TypeAlias = TimeoutNow  # noqa: Y015
 class RaftMessage(_message.Message):
     """--- streaming ------------------------------------------------------------------------------------------------------
 
-    On an unknown message type, the receiver closes the stream with `unknown_format`.
+    On an unknown message type, the receiver closes the stream with `incompatible_version`.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -67,7 +67,7 @@ STATUS_CODES: dict[type[errors.RaftdError], grpc.StatusCode] = {
     errors.PermissionDenied: grpc.StatusCode.PERMISSION_DENIED,
     errors.Unauthenticated: grpc.StatusCode.UNAUTHENTICATED,
     errors.StorageError: grpc.StatusCode.INTERNAL,
-    errors.UnknownFormat: grpc.StatusCode.UNIMPLEMENTED,
+    errors.IncompatibleVersion: grpc.StatusCode.UNIMPLEMENTED,
 }
 """An unlisted error class inherits the status of its nearest listed base class."""
 
@@ -157,7 +157,7 @@ def check_unknown_fields(request: object, version: str) -> None:
         version: the client's version.
 
     Raises:
-        UnknownFormat: the request has unknown fields.
+        IncompatibleVersion: the request has unknown fields.
     """
     if not version or version == __version__ or not isinstance(request, Message):
         return
@@ -166,7 +166,7 @@ def check_unknown_fields(request: object, version: str) -> None:
     size_bytes = request.ByteSize()
     request.DiscardUnknownFields()
     if request.ByteSize() != size_bytes:
-        raise errors.UnknownFormat(
+        raise errors.IncompatibleVersion(
             f"this node runs raftd {__version__}, which does not support an option sent by version {version}",
             hint=f"install version {version} on all nodes, or use a client of version {__version__}",
         )

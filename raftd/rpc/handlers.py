@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 import grpc
 
 from raftd import __version__
-from raftd.errors import RaftdError, UnknownFormat
+from raftd.errors import IncompatibleVersion, RaftdError
 from raftd.rpc.grpc_status import Context, abort_with
 from raftd.transport.channels import VERSION_KEY
 
@@ -53,7 +53,7 @@ def unknown_method_handler(call: grpc.HandlerCallDetails) -> MethodHandler:
     """Reject an unknown method with an error that, unlike gRPC's own, names both versions."""
     version = str(dict(call.invocation_metadata).get(VERSION_KEY, "(unknown)"))
     return rejecting_handler(
-        UnknownFormat(
+        IncompatibleVersion(
             f"this node runs raftd {__version__}, which does not support RPC "
             f"{call.method.rpartition('/')[2]} of version {version}",
             hint=f"use version {__version__} with this cluster (docs/deployment/upgrades.md)",

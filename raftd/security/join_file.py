@@ -296,7 +296,7 @@ def read(path: Path, *, verify: bool = False) -> JoinFile:
 
     Raises:
         ConfigError: the file is unreadable, corrupt, not a join file, or accessible to other users.
-        UnknownFormat: this version does not support the file's format.
+        IncompatibleVersion: this version does not support the file's format.
     """
     try:
         mode, data = path.stat().st_mode, read_small(path)

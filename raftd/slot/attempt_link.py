@@ -30,7 +30,7 @@ from raftd.slot.frames import (
     shorten,
 )
 from raftd.slot.work_dirs import WorkDir
-from raftd.tasks.context import BlobUnavailable, TaskCancelled, TaskContext
+from raftd.tasks.context import AttemptCancelled, BlobUnavailable, TaskContext
 
 _THROTTLE_S = 0.1
 _DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS, errno.ESTALE)
@@ -102,7 +102,7 @@ class AttemptLink:
     # --- stopping ---------------------------------------------------------------------------------------------------
 
     def install_sigterm_handler(self) -> None:
-        """Install the handler that turns a stop request into ``TaskCancelled``."""
+        """Install the handler that turns a stop request into ``AttemptCancelled``."""
         # Hot path: this runs after every attempt, and `signal.signal` spends 5 us on an enum conversion.
         self.handler_was_replaced = _signal.signal(signal.SIGTERM, self._on_sigterm) != self._on_sigterm
 
@@ -144,7 +144,7 @@ class AttemptLink:
         """Allow stop requests to interrupt the task, and deliver any that is pending.
 
         Raises:
-            TaskCancelled: a stop request was pending.
+            AttemptCancelled: a stop request was pending.
         """
         self._interruptible = True
         if self._sigterm_pending or self.channel.has_frames:
@@ -159,7 +159,7 @@ class AttemptLink:
         self._sigterm_pending = True
 
     def _on_sigterm(self, *_: object) -> None:
-        """Drain the socket and raise ``TaskCancelled`` if it held a stop request for the current attempt.
+        """Drain the socket and raise ``AttemptCancelled`` if it held a stop request for the current attempt.
 
         raftd sends the request first and SIGTERM second. Python runs this handler in the main thread between bytecodes;
         a task that is stuck in native code is killed after the grace period.
@@ -174,7 +174,7 @@ class AttemptLink:
             self._drain_socket()
         self._interruptible = True
         if self.consume_stop():
-            raise TaskCancelled("the attempt was stopped")
+            raise AttemptCancelled("the attempt was stopped")
 
     def _drain_socket(self) -> None:
         try:
@@ -265,7 +265,7 @@ class AttemptLink:
                     self._interruptible = was_interruptible
                     raise OSError(f"{label}: {_FDS_CLOSED}")
                 if self.consume_stop():
-                    raise TaskCancelled("the attempt was stopped")
+                    raise AttemptCancelled("the attempt was stopped")
                 connected = self.channel.receive()
         if was_interruptible:
             self.enable_interrupts()

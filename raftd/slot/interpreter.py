@@ -71,10 +71,10 @@ from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.work_dirs import WorkDir
 from raftd.tasks import call_output, call_warnings, registry, runtime_env
 from raftd.tasks.context import (
+    AttemptCancelled,
+    AttemptFailed,
     NotStarted,
-    TaskCancelled,
     TaskContext,
-    TaskFailed,
     set_current_context,
 )
 from raftd.tasks.kind import TaskKind
@@ -270,7 +270,7 @@ class Interpreter:
                 _stop_timers()
                 set_current_context(None)
                 restore_stdio()  # the task may have replaced stderr, which we need below
-        except TaskCancelled as error:
+        except AttemptCancelled as error:
             report.reason = Reason.of(ReasonCode.STOPPED, describe_error(error))
         except NotStarted as error:
             report.outcome, report.reason = (
@@ -279,7 +279,7 @@ class Interpreter:
             )
         except BaseException as error:  # including SystemExit, which must not exit the interpreter
             text, result = self._describe_failure(error)
-            if isinstance(error, TaskFailed):
+            if isinstance(error, AttemptFailed):
                 missing_module = shorten(error.missing_module)
             report.reason = Reason.of(self._failure_code(), text, module=missing_module)
             self._link.diagnose(report, error if self._link.in_setup else None)
@@ -378,8 +378,8 @@ class Interpreter:
         return ReasonCode.TASK_ERROR if runtime_env.SETUP.error is None else ReasonCode.SETUP_FAILED
 
     def _describe_failure(self, error: BaseException) -> tuple[str, bytes]:
-        """Return the message and result for an exception. Print the traceback unless it is ``TaskFailed``."""
-        if isinstance(error, TaskFailed):
+        """Return the message and result for an exception. Print the traceback unless it is ``AttemptFailed``."""
+        if isinstance(error, AttemptFailed):
             return shorten(str(error)), error.result
         trace = error.__traceback__  # the first frame is `_invoke`, so skip it
         traceback.print_exception(type(error), error, trace.tb_next if trace else None)

@@ -21,7 +21,7 @@ from raftd.slot import syscalls
 from raftd.slot.frames import RunRequest
 from raftd.spec.file_names import PROJECT, from_utf8
 from raftd.tasks import builtin, runtime_env
-from raftd.tasks.context import TaskContext, TaskFailed
+from raftd.tasks.context import AttemptFailed, TaskContext
 from raftd.tasks.runtime_env import RuntimeEnv
 
 THREAD_VARIABLES = ("OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS", "POLARS_MAX_THREADS")
@@ -143,7 +143,7 @@ class Launch:
         """Return the submitter's working directory, or None to use a private one.
 
         Raises:
-            TaskFailed: a required directory is unavailable on this node.
+            AttemptFailed: a required directory is unavailable on this node.
         """
         return None if self.runtime is None else self.runtime.directory()
 
@@ -189,7 +189,7 @@ def _strip_code(request: RunRequest, runtime: RuntimeEnv | None) -> tuple[RunReq
     Only third-party kinds keep their variables, since they can reject them (``TaskKind.env``).
     """
     if PROJECT in request.files:
-        raise TaskFailed("installing a project requires a node that allows shell or python")
+        raise AttemptFailed("installing a project requires a node that allows shell or python")
     if request.kind in builtin.KINDS:
         return replace(request, env={}), None
     return request, None if runtime is None else RuntimeEnv(env=runtime.env, with_node_env=True)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from raftd.base.durability import make_directories, sync_in_place
 from raftd.slot.launch import Launch
-from raftd.tasks.context import TaskFailed
+from raftd.tasks.context import AttemptFailed
 
 REPLICATION_INTERVAL_MS = 100
 _COPY_BYTES = 1024 * 1024
@@ -57,7 +57,7 @@ def open_log_files(launch: Launch, directory: str | None) -> Iterator[LogFiles]:
         directory: the program's working directory, or None if it is temporary.
 
     Raises:
-        TaskFailed: a file is not writable, or would be deleted with the temporary directory.
+        AttemptFailed: a file is not writable, or would be deleted with the temporary directory.
     """
     descriptors, paths = {}, {}
     with ExitStack() as files:
@@ -65,7 +65,7 @@ def open_log_files(launch: Launch, directory: str | None) -> Iterator[LogFiles]:
             if not name:
                 continue
             if directory is None and not os.path.isabs(name):
-                raise TaskFailed(
+                raise AttemptFailed(
                     f"{name!r} would be deleted with the task directory; set a persistent one with --cwd"
                 )
             paths[fd] = os.path.join(directory or "", launch.recode(name))
@@ -79,7 +79,7 @@ def open_log_files(launch: Launch, directory: str | None) -> Iterator[LogFiles]:
             try:
                 sync_in_place(descriptors[fd], Path(path))
             except OSError as error:
-                raise TaskFailed(f"cannot sync output to {path!r}: {error.strerror}") from None
+                raise AttemptFailed(f"cannot sync output to {path!r}: {error.strerror}") from None
 
 
 def _open_log(path: str, umask: int | None) -> int:
@@ -89,7 +89,7 @@ def _open_log(path: str, umask: int | None) -> int:
         # O_APPEND allows stdout and stderr to share a file.
         return os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o666)
     except OSError as error:
-        raise TaskFailed(f"cannot write output to {path!r}: {error.strerror}") from None
+        raise AttemptFailed(f"cannot write output to {path!r}: {error.strerror}") from None
     finally:
         if previous_umask is not None:
             os.umask(previous_umask)

@@ -59,7 +59,7 @@ from raftd.slot.stdio import ReservedFd, has_unread_output, open_placeholders, s
 from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.work_dirs import make_run_dir
 from raftd.tasks import builtin
-from raftd.tasks.context import NotStarted, TaskCancelled, TaskFailed
+from raftd.tasks.context import AttemptCancelled, AttemptFailed, NotStarted
 
 T = TypeVar("T")
 
@@ -170,9 +170,9 @@ class Slot:
             return error.report
         except NotStarted as error:
             outcome, reason = "not_started", Reason.of(ReasonCode.NOT_STARTED, shorten(str(error)))
-        except TaskCancelled as error:
+        except AttemptCancelled as error:
             outcome, reason = "stopped", Reason.of(ReasonCode.STOPPED, describe_error(error))
-        except TaskFailed as error:
+        except AttemptFailed as error:
             reason = Reason.of(ReasonCode.LAUNCH_FAILED, shorten(str(error)))
         except Exception as error:
             # A missing program or a full disk, for example, must fail the attempt rather than crash the slot.

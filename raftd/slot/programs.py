@@ -35,7 +35,7 @@ from raftd.slot.resource_limits import (
 from raftd.slot.scripts import describe_exec_error, diagnose_script, exec_error_status, with_shell
 from raftd.slot.work_dirs import visible_files
 from raftd.spec.file_names import PROJECT, SHELL_VARIABLE, from_utf8
-from raftd.tasks.context import TaskFailed
+from raftd.tasks.context import AttemptFailed
 
 _INTERRUPT_GRACE_MS = 500
 """How long to wait for the descendants of a stopped or interrupted program, which received the same signal."""
@@ -93,7 +93,7 @@ class ProgramRunner:
         if report.outcome == "succeeded" and request.outputs:
             try:
                 context.files.add_matching(request.outputs, workdir)
-            except TaskFailed as error:  # possibly because a leftover process was killed
+            except AttemptFailed as error:  # possibly because a leftover process was killed
                 return AttemptReport(
                     request.token,
                     "failed",
@@ -118,7 +118,7 @@ class ProgramRunner:
 
         uv = projects.find_uv(search_path(launch.env))
         if uv is None:
-            raise TaskFailed("installing a project requires uv on this node: pip install uv")
+            raise AttemptFailed("installing a project requires uv on this node: pip install uv")
         launch.env.pop(b"VIRTUAL_ENV", None)
 
         def build(command: Sequence[str], variables: dict[str, str]) -> None:

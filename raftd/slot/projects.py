@@ -34,7 +34,7 @@ from raftd.base.durability import remove_file, sync_file_systems
 from raftd.base.paths import exists, is_dir, is_file
 from raftd.slot import uv_cache
 from raftd.slot.work_dirs import remove_tree
-from raftd.tasks.context import TaskFailed
+from raftd.tasks.context import AttemptFailed
 
 MAX_ENVIRONMENTS = 10
 """The cache size. The least recently used environments are evicted first."""
@@ -243,7 +243,7 @@ def _read_toml(project: Path, name: str) -> dict[str, Any]:
     try:
         return tomllib.loads((project / name).read_text("utf-8-sig")) if exists(project / name) else {}
     except ValueError as error:
-        raise TaskFailed(f"the project's {name} is not valid TOML: {error}") from None
+        raise AttemptFailed(f"the project's {name} is not valid TOML: {error}") from None
 
 
 @contextmanager

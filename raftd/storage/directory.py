@@ -280,7 +280,7 @@ class DataDirectory(OpenDirectory):
             kept_bytes: the maximum total size of those entries.
 
         Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``StoreTombstoned``, ``CopiedDirectory``,
-        ``UnknownFormat``, ``CorruptStore``, ``LostEntries``, ``StorageFailed``.
+        ``IncompatibleVersion``, ``CorruptStore``, ``LostEntries``, ``StorageFailed``.
         """
         fs = fs or RealFileSystem()
         path = path.rstrip("/") or "/"
@@ -476,7 +476,7 @@ class WorkerDirectory(OpenDirectory):
         """Lock the directory and increment its incarnation. See ``DataDirectory.open`` for the arguments.
 
         Raises ``NotInitialised``, ``DataDirectoryLocked``, ``WrongIdentity``, ``StoreTombstoned``, ``CopiedDirectory``,
-        ``UnknownFormat``, ``CorruptStore``, ``StorageFailed``.
+        ``IncompatibleVersion``, ``CorruptStore``, ``StorageFailed``.
         """
         fs = RealFileSystem()
         with _open_store(fs, path) as (lock, identity):

@@ -66,7 +66,7 @@ def write_identity(fs: FileSystem, directory: str, identity: Identity) -> None:
 
 
 def read_identity(fs: FileSystem, directory: str) -> Identity:
-    """Read the identity file. Raises ``CorruptStore``, ``UnknownFormat``, ``OSError``."""
+    """Read the identity file. Raises ``CorruptStore``, ``IncompatibleVersion``, ``OSError``."""
     path = f"{directory}/{IDENTITY_FILE}"
     fields = decode_json(path, read_file(fs, path))
     try:
@@ -245,7 +245,7 @@ def encode_json(fields: dict[str, Any]) -> bytes:
 
 
 def decode_json(path: str, data: bytes) -> dict[str, Any]:
-    """Verify and decode the output of ``encode_json``. Raises ``CorruptStore``, ``UnknownFormat``."""
+    """Verify and decode the output of ``encode_json``. Raises ``CorruptStore``, ``IncompatibleVersion``."""
     try:
         fields = decode(data, dict[str, Any])
         checksum = fields.pop("checksum")

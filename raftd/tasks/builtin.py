@@ -28,7 +28,7 @@ from raftd import __version__
 from raftd.errors import InvalidArguments
 from raftd.spec.file_names import from_utf8
 from raftd.tasks import call_output, call_warnings, render
-from raftd.tasks.context import NotStarted, TaskCancelled, TaskContext, TaskFailed
+from raftd.tasks.context import AttemptCancelled, AttemptFailed, NotStarted, TaskContext
 from raftd.tasks.kind import Args, TaskKind, task
 from raftd.tasks.render import frame
 
@@ -203,7 +203,7 @@ def python(ctx: TaskContext, args: Args) -> bytes:
       Client().call(function, argument).result()
 
     Raises:
-        TaskFailed: the function raised an exception, or its result cannot be pickled. Contains the pickled exception.
+        AttemptFailed: the function raised an exception, or its result cannot be pickled. Contains the pickled exception.
     """
     pid = os.getpid()
     _check_python(args)
@@ -222,7 +222,7 @@ def python(ctx: TaskContext, args: Args) -> bytes:
         begin_call(set_up)
         function, positional, keywords = load(ctx.payload)
         return call_warnings.add_to(dump_result(function(*positional, **keywords)))
-    except (NotStarted, TaskCancelled):
+    except (NotStarted, AttemptCancelled):
         raise
     except BaseException as error:  # including SystemExit: the submitter is waiting for a result
         if os.getpid() != pid:
@@ -236,7 +236,7 @@ def python(ctx: TaskContext, args: Args) -> bytes:
             raise NotStarted(f"raftd {__version__} on this node cannot read the function: {error}") from None
         pickled = describe_exception(error)
         reason = f"{type(error).__name__}: {error}"
-        raise TaskFailed(reason, pickled, missing_module=missing_module(error)) from error
+        raise AttemptFailed(reason, pickled, missing_module=missing_module(error)) from error
 
 
 def describe_exception(error: BaseException, hint: str = "") -> bytes:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftd.tasks import call_warnings, locations
-from raftd.tasks.context import NotStarted, TaskCancelled, current_context
+from raftd.tasks.context import AttemptCancelled, NotStarted, current_context
 
 SLOW_CALL_S = 0.05
 """A slower call cuts its chunk short: the remaining calls may be slow too, and other slots may be idle."""
@@ -87,7 +87,7 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
         except BaseException as error:  # including SystemExit: the submitter is waiting for a result
             if isinstance(error, NotStarted) and outcomes:
                 break  # requeuing the chunk would run its finished calls again
-            if isinstance(error, NotStarted | TaskCancelled) or os.getpid() != pid:
+            if isinstance(error, NotStarted | AttemptCancelled) or os.getpid() != pid:
                 raise
             if missing_module(error):
                 if outcomes:

@@ -12,18 +12,25 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from raftd.spec.file_names import STDIN
-from raftd.tasks.failure import NotStarted, TaskFailed, reading_input
+from raftd.tasks.failure import AttemptFailed, NotStarted, reading_input
 
 if TYPE_CHECKING:
     from raftd.tasks.files import TaskFiles
 
 __all__ = [
-    "BlobUnavailable", "Blobs", "Link", "NotStarted", "TaskCancelled", "TaskContext", "TaskFailed",
-    "current_context", "set_current_context",
+    "AttemptCancelled",
+    "AttemptFailed",
+    "BlobUnavailable",
+    "Blobs",
+    "Link",
+    "NotStarted",
+    "TaskContext",
+    "current_context",
+    "set_current_context",
 ]  # fmt: skip
 
 
-class TaskCancelled(BaseException):
+class AttemptCancelled(BaseException):
     """Raised in the task's main thread when its attempt is stopped.
 
     It derives from ``BaseException`` so that ``except Exception`` does not swallow it. A task may catch it to clean up,
@@ -93,7 +100,7 @@ class TaskContext:
         fencing_token: for example ``1.57``. It increases with every attempt, so a database that tracks the highest
             token can reject writes from stale attempts.
         array_index: the task's index in its job array, or None.
-        cancelled: whether the attempt has been stopped. ``TaskCancelled`` is raised as well.
+        cancelled: whether the attempt has been stopped. ``AttemptCancelled`` is raised as well.
         blobs: the cluster's blob store.
     """
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 
-class TaskFailed(Exception):
+class AttemptFailed(Exception):
     """Raised by a task to fail while still recording a result, such as error details.
 
     Args:
@@ -23,7 +23,7 @@ class TaskFailed(Exception):
 class NotStarted(BaseException):
     """Raised when a task's input is temporarily unavailable, or this node cannot decode the task.
 
-    The task is requeued without consuming a retry, and may run on another node. Like ``TaskCancelled``, this derives
+    The task is requeued without consuming a retry, and may run on another node. Like ``AttemptCancelled``, this derives
     from ``BaseException``.
     """
 

@@ -34,7 +34,7 @@ from raftd.base.replacing import replacing
 from raftd.errors import InvalidArguments
 from raftd.spec.file_names import PROJECT, STDIN, without_index
 from raftd.spec.limits import MAX_FILE_NAME_CHARS, MAX_FILES
-from raftd.tasks.failure import TaskFailed, reading_input
+from raftd.tasks.failure import AttemptFailed, reading_input
 
 if TYPE_CHECKING:
     import tarfile
@@ -456,20 +456,20 @@ def find_outputs(
             contributes only its new or modified files.
 
     Raises:
-        TaskFailed: a pattern matches no new or modified file.
+        AttemptFailed: a pattern matches no new or modified file.
         InvalidArguments: a pattern is not relative.
     """
     outputs: dict[str, Path] = {}
     for pattern in map(check_pattern, patterns):
         matches = _find_matches(pattern, directory)
         if not matches:
-            raise TaskFailed(f"no output file matches {pattern!r}; {_describe_contents(directory)}")
+            raise AttemptFailed(f"no output file matches {pattern!r}; {_describe_contents(directory)}")
         files: dict[str, Path] = {}
         for name, path in matches.items():
             files |= list_files(path, name) if path in baseline and is_dir(path) else {name: path}
         changed = {name: path for name, path in files.items() if baseline.get(path) != _file_state(path)}
         if not changed:
-            raise TaskFailed(f"the task did not create or modify any file matching {pattern!r}")
+            raise AttemptFailed(f"the task did not create or modify any file matching {pattern!r}")
         outputs |= changed
     return outputs
 

@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from raftd import __version__
 from raftd.base.paths import exists
 from raftd.spec.file_names import RUNTIME_ENV_VARIABLE, split_runtime_env
-from raftd.tasks.context import NotStarted, TaskFailed
+from raftd.tasks.context import AttemptFailed, NotStarted
 
 
 class Setup(Struct, frozen=True):
@@ -138,7 +138,7 @@ class RuntimeEnv(Struct):
         """Return the working directory, or None to use a private one.
 
         Raises:
-            TaskFailed: a required directory is unavailable on this node.
+            AttemptFailed: a required directory is unavailable on this node.
         """
         if not self.cwd:
             return None
@@ -150,8 +150,10 @@ class RuntimeEnv(Struct):
             pass  # missing or inaccessible on this node
         if self.cwd_required:
             if self.cwd_inode:
-                raise TaskFailed(f"the directory {self.cwd} was deleted or replaced before the task started")
-            raise TaskFailed(f"this node cannot use the working directory {self.cwd}")
+                raise AttemptFailed(
+                    f"the directory {self.cwd} was deleted or replaced before the task started"
+                )
+            raise AttemptFailed(f"this node cannot use the working directory {self.cwd}")
         return None
 
     def environment(self, node_env: dict[bytes, bytes]) -> dict[bytes, bytes]:

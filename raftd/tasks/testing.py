@@ -8,7 +8,7 @@ from pathlib import Path
 
 from raftd.base.digests import digest_of
 from raftd.base.paths import is_file
-from raftd.tasks.context import TaskCancelled, TaskContext, set_current_context
+from raftd.tasks.context import AttemptCancelled, TaskContext, set_current_context
 from raftd.tasks.kind import Result, TaskKind
 
 
@@ -96,7 +96,7 @@ class LocalSlot:
         self.progressed.append((fraction, message))
         if self._stop_at is not None and fraction >= self._stop_at and self._context is not None:
             self._context.cancelled = True
-            raise TaskCancelled("the attempt was stopped")
+            raise AttemptCancelled("the attempt was stopped")
 
     def fetch_blob(self, digest: str) -> Path:
         """Return a stored blob's path."""

@@ -43,7 +43,7 @@ class GrpcAttachStream:
             raise wrap_rpc_error(error).error() from None
 
     async def receive(self) -> AttachDown:
-        """Return the next message. Raises ``UnknownFormat`` if this version cannot decode it."""
+        """Return the next message. Raises ``IncompatibleVersion`` if this version cannot decode it."""
         try:
             message = await self._stream.read()
         except grpc.aio.AioRpcError as error:

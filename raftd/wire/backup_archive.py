@@ -31,7 +31,7 @@ from raftd.base.filesystem import RealFileSystem
 from raftd.base.formats import BASE_FORMAT, check_format
 from raftd.base.paths import exists, is_dir, is_file
 from raftd.base.replacing import replacing
-from raftd.errors import ConfigError, Rejected, StorageError, UnknownFormat
+from raftd.errors import ConfigError, IncompatibleVersion, Rejected, StorageError
 
 MANIFEST = "manifest.json"
 STATE = "state"
@@ -210,7 +210,7 @@ def read_backup(path: Path) -> Generator[ArchiveMember, None, None]:
 
     Raises:
         StorageError: the file is corrupt or not a backup.
-        UnknownFormat: it is too old or too new for this version.
+        IncompatibleVersion: it is too old or too new for this version.
         OSError: the file cannot be read.
     """
     with open_input(path) as file:
@@ -230,7 +230,7 @@ def decode_manifest(path: Path, member: ArchiveMember) -> Manifest:
 
     Raises:
         StorageError: the file is corrupt.
-        UnknownFormat: it is too old or too new for this version.
+        IncompatibleVersion: it is too old or too new for this version.
     """
     try:
         info = decode(data := member.data(), _VersionInfo)
@@ -272,7 +272,7 @@ def check_replaceable(path: Path, cluster_id: str, hint: str, parameter: str = "
                 if decode_manifest(path, next(members)).cluster_id == cluster_id:
                     return
                 problem = "is a backup of another cluster"
-        except UnknownFormat:
+        except IncompatibleVersion:
             problem = "is a backup from an incompatible version"
     raise Rejected(f"{path} already exists and {problem}", hint, parameter)
 
@@ -345,7 +345,7 @@ class RestoreSource:
 
         Raises:
             StorageError: the file is missing, corrupt or a different backup.
-            UnknownFormat: it is too old or too new for this version.
+            IncompatibleVersion: it is too old or too new for this version.
         """
         hint = (
             f"copy the cluster's initial backup to {self.path}. If this node has run before, its data is "

@@ -30,7 +30,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from msgspec import NODEFAULT, Struct, structs
 
-from raftd.errors import InvalidRequest, UnknownFormat
+from raftd.errors import IncompatibleVersion, InvalidRequest
 
 R = TypeVar("R", bound=Struct)
 M = TypeVar("M", bound=Message)
@@ -153,7 +153,7 @@ class ProtoMapper(Generic[R, M]):
 
         Raises:
             InvalidRequest: an id is malformed.
-            UnknownFormat: an enum value is unknown to this version.
+            IncompatibleVersion: an enum value is unknown to this version.
         """
         record: R = self.get_converter("record", *overrides)(message, *overrides.values())
         return record
@@ -285,7 +285,7 @@ class _EnumLookup(dict[Any, Any]):
     def __missing__(self, key: object) -> Enum:
         if "UNKNOWN" in self._enum.__members__:
             return self._enum["UNKNOWN"]
-        raise UnknownFormat(f"unsupported {self._enum.__name__} {key!r}")
+        raise IncompatibleVersion(f"unsupported {self._enum.__name__} {key!r}")
 
 
 def _enum_converter(enum: type[Enum], field: Any, *, encoding: bool) -> Converter:

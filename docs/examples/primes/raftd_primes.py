@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from raftd.errors import InvalidArguments
-from raftd.tasks.context import TaskCancelled, TaskContext, TaskFailed
+from raftd.tasks.context import AttemptCancelled, AttemptFailed, TaskContext
 from raftd.tasks.registry import Args, task
 
 MAX_NUMBER = 10**9
@@ -64,11 +64,11 @@ def list_primes(ctx: TaskContext, args: Args) -> str:
             for prime in _primes(ctx, low, high):
                 print(prime, file=file)
                 found += 1
-        except TaskCancelled:
+        except AttemptCancelled:
             ctx.log(f"stopped after {found} primes")  # clean up here, within the grace period
             raise
     if not found:
-        raise TaskFailed("no primes in this range", json.dumps({"from": low, "to": high}).encode())
+        raise AttemptFailed("no primes in this range", json.dumps({"from": low, "to": high}).encode())
     return json.dumps({"primes": found, "blob": ctx.blobs.put(path)})
 
 
@@ -94,7 +94,7 @@ def publish(ctx: TaskContext, args: Args) -> str:
         token_file.seek(0)
         highest = json.loads(token_file.read() or "[0, 0]")
         if token < highest:
-            raise TaskFailed(f"token {ctx.fencing_token} is older than what was published")
+            raise AttemptFailed(f"token {ctx.fencing_token} is older than what was published")
         # Persist the token first, so that stale attempts stay fenced off even if this one crashes.
         token_file.truncate(0)
         token_file.write(json.dumps(token))

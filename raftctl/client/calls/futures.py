@@ -139,7 +139,7 @@ class Future(concurrent.futures.Future[T]):
             TimeoutError: the wait timed out. The call continues.
             concurrent.futures.CancelledError: the call was cancelled.
             TaskFailed: the call timed out, or its process crashed repeatedly.
-            ResultUnreadable, ClusterLost, ClientClosed: the result cannot be retrieved.
+            DeserializationError, ClusterLost, ClientClosed: the result cannot be retrieved.
             Exception: whatever the function raised.
         """
         self._check_deadlock()
@@ -396,7 +396,7 @@ def set_outcome(future: Future[Any], task: pb.TaskFinished, data: bytes) -> None
                 future.set_result(pickling.load_value(task.task_id, data))
                 return
             error = _decode_error(task, data)
-        except errors.ResultUnreadable as unreadable:
+        except errors.DeserializationError as unreadable:
             error = unreadable
         fail_call(future, error, task)
 

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Mapping
 
 from raftctl.client import wire
-from raftctl.client.models import Job, Status, WatchBatch
+from raftctl.client.models import EventBatch, Job, Status
 from raftctl.client.routing import diagnosis, timeouts
 from raftctl.client.routing.channels import Req, Res, UnaryRpc
 from raftctl.client.routing.failover import Failover
@@ -57,7 +57,7 @@ class FollowerReads:
         response = await self.call(lambda stubs: stubs.scheduler.ListJobs, request)
         return tuple(wire.decode_job(message, response.read) for message in response.jobs)
 
-    async def watch(self, from_index: int) -> AsyncGenerator[WatchBatch, None]:
+    async def watch(self, from_index: int) -> AsyncGenerator[EventBatch, None]:
         """Yield all changes starting at a log index, failing over if the node is lost.
 
         Raises:
@@ -75,7 +75,7 @@ class FollowerReads:
             except errors.Unavailable as error:
                 await failover.on_failure(error)
 
-    async def _stream(self, address: str, next_index: int) -> AsyncGenerator[WatchBatch, None]:
+    async def _stream(self, address: str, next_index: int) -> AsyncGenerator[EventBatch, None]:
         """Yield batches from one node.
 
         Raises:
@@ -89,7 +89,7 @@ class FollowerReads:
                 if response is not None:
                     for event in response.events:
                         leader = event.node if event.type == "leader" else leader
-                    yield wire.WATCH_BATCH.from_message(response)
+                    yield wire.EVENT_BATCH.from_message(response)
                 elif leader == "":
                     self._leaderless[address] += 1
                     raise errors.NoLeader(f"{name} has no leader")

@@ -128,7 +128,7 @@ class TaskReader:
             is_overdue = update.next_attempt and self._has_timed_out(now_s, SUPERSEDED_TIMEOUT_S)
             if is_overdue or update.is_length_unknown:
                 yield self._give_up(update.error.message)
-        elif isinstance(update.error, errors.LogsGone) and not (update.node or update.next_attempt):
+        elif isinstance(update.error, errors.OutputLost) and not (update.node or update.next_attempt):
             self._is_drained = self._was_finished and _is_final(update)  # it never ran
         else:
             yield self._give_up(update.error.message)
@@ -141,7 +141,7 @@ class TaskReader:
             yield self._finish()
             return
         self.has_failed = True
-        is_retryable = error is None or isinstance(error, errors.Unavailable | errors.LogsGone)
+        is_retryable = error is None or isinstance(error, errors.Unavailable | errors.OutputLost)
         if not is_retryable or self._has_timed_out(now_s, self.timeout_s):
             yield self._give_up(error.message if error else "no reachable node reports the task as finished")
             yield self._finish()
@@ -170,5 +170,5 @@ class TaskReader:
 
 def _is_final(update: LogUpdate) -> bool:
     """Return whether the task has no further attempts to read."""
-    is_rejected = not isinstance(update.error, errors.Unavailable | errors.LogsGone | None)
+    is_rejected = not isinstance(update.error, errors.Unavailable | errors.OutputLost | None)
     return is_rejected or update.task_finished

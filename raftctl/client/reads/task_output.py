@@ -112,11 +112,11 @@ def describe_unknown_length(attempt: int) -> str:
 
 
 async def read_stdout(router: Router, task: Task) -> bytes:
-    """Return a program's complete stdout from its logs. Raises LogsGone if any of it is missing."""
+    """Return a program's complete stdout from its logs. Raises OutputLost if any of it is missing."""
     attempt, stdout = task.attempts[-1], bytearray()
     # Follow, because a lagging member may not know yet that the attempt has finished.
     logs = AttemptReader(router, task.task_id, attempt.number).read(follow=True)
-    with contextlib.suppress(errors.LogsGone):
+    with contextlib.suppress(errors.OutputLost):
         async with contextlib.aclosing(logs):
             async for chunk in logs:
                 if chunk.stream is OutputStream.STDOUT:
@@ -124,7 +124,7 @@ async def read_stdout(router: Router, task: Task) -> bytes:
                 if len(stdout) == attempt.stdout_bytes:
                     return bytes(stdout)
     hint = f"{prog()} logs {task.task_id} for what remains; rerun it with a stdout file to keep everything"
-    raise errors.LogsGone(
+    raise errors.OutputLost(
         f"the cluster has only part of the stdout of {task.task_id}",
         f"its stdout file, {task.stdout}" if task.stdout else hint,
         parameter="stdout",
@@ -213,7 +213,7 @@ class AttemptReader:
         """Yield the remaining output. See `AsyncClient.logs`.
 
         Raises:
-            TaskNotFound, LogsGone: the attempt does not exist, or was lost and no node has its output.
+            TaskNotFound, OutputLost: the attempt does not exist, or was lost and no node has its output.
             Unavailable: no node can serve the rest.
         """
         failures = 0

@@ -15,7 +15,7 @@ from msgspec.structs import asdict, replace
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.client import wire
-from raftctl.client.models import Job, Task, WatchBatch
+from raftctl.client.models import EventBatch, Job, Task
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.leader_watch import wait_for_new_leader
@@ -60,7 +60,7 @@ class Watcher:
         self._notifier = notifier
         self._timeout_s = timeout_s
 
-    async def watch(self, from_index: int, scope: WatchFilter) -> AsyncGenerator[WatchBatch, None]:
+    async def watch(self, from_index: int, scope: WatchFilter) -> AsyncGenerator[EventBatch, None]:
         """Yield all events starting at log index `from_index`, or only new ones if it is 0.
 
         If the connection breaks, yield a batch with the reason and reconnect.
@@ -89,7 +89,7 @@ class Watcher:
             except errors.Unavailable as error:
                 if not reported:
                     reported = True
-                    yield WatchBatch(events=(), next_index=next_index, interruption=error.message)
+                    yield EventBatch(events=(), next_index=next_index, interruption=error.message)
                 await failover.on_failure(error)
 
     async def _fetch_next_index(self) -> int:
@@ -98,7 +98,7 @@ class Watcher:
         self._router.nodes.learn_from(wire.decode_status(response))
         return response.read.applied_index + 1
 
-    async def _stream(self, address: str, request: pb.WatchRequest) -> AsyncGenerator[WatchBatch, None]:
+    async def _stream(self, address: str, request: pb.WatchRequest) -> AsyncGenerator[EventBatch, None]:
         """Yield batches from one node, up to ``request.to_index``.
 
         Raises:
@@ -115,7 +115,7 @@ class Watcher:
                 async for response in responses:
                     self._notifier.check()
                     if response is not None:
-                        yield wire.WATCH_BATCH.from_message(response)
+                        yield wire.EVENT_BATCH.from_message(response)
             if leader_change.done():
                 raise _LeaderChanged
             if not request.to_index:
@@ -214,14 +214,14 @@ class Watcher:
 
     async def _read_and_watch(
         self, read: Callable[[], Awaitable[int]], scope: WatchFilter
-    ) -> AsyncGenerator[WatchBatch, None]:
+    ) -> AsyncGenerator[EventBatch, None]:
         """Read the current state, then yield an empty batch followed by all later events.
 
         Args:
             read: reads the state and returns its applied index. It is called again after a gap in the stream.
         """
         index = await _retry_read(read)
-        yield WatchBatch(events=(), next_index=index + 1)
+        yield EventBatch(events=(), next_index=index + 1)
         async with contextlib.aclosing(self.watch(index + 1, scope)) as batches:
             async for batch in batches:
                 if batch.gap:

@@ -121,7 +121,7 @@ class ChannelPool:
         self.endpoints = endpoints
         self.nodes = AddressBook(endpoints)
         self.tls_error: errors.NodeUnreachable | None = None
-        self.startup_errors: dict[str, errors.WaitsForMembers] = {}
+        self.startup_errors: dict[str, errors.NodeNotReady] = {}
         # A function may reuse its client across calls, but each token expires with its attempt.
         self._uses_attempt_token = bool(endpoints.token) and endpoints.token == attempt_token()
         self._outlives_attempts = self._uses_attempt_token and in_function_task()
@@ -210,7 +210,7 @@ class ChannelPool:
         name = self.nodes.name_of(address)
         failure = from_rpc_error(error, name)
         self.startup_errors.pop(address, None)
-        if isinstance(failure, errors.WaitsForMembers):
+        if isinstance(failure, errors.NodeNotReady):
             self.startup_errors[address] = failure
         if isinstance(failure, errors.Unavailable):
             self.nodes.record_unavailable(address)

@@ -179,7 +179,7 @@ async def revoke(
       raftctl cluster revoke farm --now
     """
     schedules = [task.task_id async for task in client.tasks(states=[TaskState.SCHEDULED], owner=name)]
-    workers = await client.admin.revoke_invitation(name, now=now)
+    workers = await client.admin.revoke(name, now=now)
     if client.cluster:
         join_files.delete_invitation(ClusterDirectory(client.cluster), name)
     text = f"revoked invitation {name}"

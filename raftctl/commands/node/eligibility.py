@@ -131,7 +131,7 @@ async def declare_dead(
       raftctl node declare-dead n3 n4
     """
     for node in nodes:
-        await client.admin.declare_node_dead(node)
+        await client.admin.declare_dead(node)
     text = f"the tasks of {', '.join(nodes)} can start on other nodes now"
     output.emit(options, {"dead": nodes}, nodes, lambda: text)
 

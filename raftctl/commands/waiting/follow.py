@@ -283,7 +283,7 @@ async def _print_attempt(
     task_id, transcript = watch.task.task_id, printer.transcript
     reader = open_reader(client, task_id, attempt_no)
     if tail is not None:
-        with contextlib.suppress(errors.LogsGone):  # no output yet
+        with contextlib.suppress(errors.OutputLost):  # no output yet
             for chunk in last_lines([chunk async for chunk in reader.read()], tail):
                 await printer.write(chunk)
     # A consuming read waits a long time for a restarting node, which is not worthwhile for a lost attempt.
@@ -298,7 +298,7 @@ async def _print_attempt(
             notify(options, f"{task_id}: waiting for {node}, which has the output but is not responding")
         is_finished = watch.outcome(attempt_no) is not AttemptOutcome.RUNNING
         if is_finished and time.monotonic() - lost_at_s >= LOST_NODE_TIMEOUT_S:
-            raise errors.LogsGone(f"{node} has the rest but is not responding")
+            raise errors.OutputLost(f"{node} has the rest but is not responding")
 
     while True:
         was_finished = watch.outcome(attempt_no) is not AttemptOutcome.RUNNING
@@ -308,7 +308,7 @@ async def _print_attempt(
                 async for chunk in chunks:
                     lost_at_s = None
                     await printer.write(chunk)
-        except (errors.LogsGone, errors.Unavailable) as error:
+        except (errors.OutputLost, errors.Unavailable) as error:
             # Otherwise retry: the attempt may not exist yet, and its output is replicated once it finishes.
             if was_finished:
                 _report_unread(

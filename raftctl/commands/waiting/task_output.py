@@ -26,7 +26,7 @@ from raftctl.client.reads.task_output import (
     describe_gap,
     describe_unknown_length,
 )
-from raftd.errors import LogsGone, RaftdError
+from raftd.errors import OutputLost, RaftdError
 
 OUTPUT_THREAD = ThreadPoolExecutor(1, "output")
 """A single thread keeps attempts in order, even while a lost attempt's output is blocked on a slow reader."""
@@ -121,7 +121,7 @@ async def print_output(
     if failure is not None:
         raise failure
     if chunks and not any(chunk.data for chunk in chunks):
-        raise LogsGone(
+        raise OutputLost(
             f"no node has the output of {task_id}: it has expired or was lost",
             f"{prog()} task info {task_id}",
         )

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from google.protobuf.message import Message
 
-from raftd.errors import LogsGone, NotRunning, PeerUnreachable, RaftdError, TaskNotFound
+from raftd.errors import NotRunning, OutputLost, PeerUnreachable, RaftdError, TaskNotFound
 from raftd.node.member_directory import MemberView
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import DEFAULT_DEADLINE_S, Context, remaining_s, rpc_handler
@@ -80,7 +80,7 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
         for attempt in () if task is None else task.attempts:
             if attempt.number == request.attempt:
                 return attempt.node
-        raise LogsGone(f"attempt {request.attempt} of {request.task_id} not found on this node")
+        raise OutputLost(f"attempt {request.attempt} of {request.task_id} not found on this node")
 
     @rpc_handler
     async def StopInterpreters(

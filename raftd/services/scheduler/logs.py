@@ -124,7 +124,7 @@ class LogsHandler(MemberService):
         return LogsRead(self._member, self._open, request).responses()
 
     def _open(self, task_id: int, attempt: int) -> OutputReader:
-        """Open a local attempt's output or the local replica, whichever is longer. Raises ``LogsGone``."""
+        """Open a local attempt's output or the local replica, whichever is longer. Raises ``OutputLost``."""
         logs, replicas = self._member.executor.logs, self._member.output_replicas
         original, replica = logs.get((task_id, attempt)), replicas.get((task_id, attempt))
         if replica is not None and (original is None or replica.size_bytes > original.size_bytes):

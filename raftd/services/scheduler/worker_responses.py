@@ -9,11 +9,11 @@ from google.protobuf.message import DecodeError
 
 from raftd.errors import (
     DeadlineExceeded,
+    IncompatibleVersion,
     InvalidRequest,
-    LogsGone,
     NotRunning,
+    OutputLost,
     PeerUnreachable,
-    UnknownFormat,
 )
 from raftd.node.member_directory import MemberView
 from raftd.pb import admin_pb2 as pb
@@ -26,7 +26,7 @@ MAX_TIME_MS = 10**14
 
 MAX_BLOCKED_LINKS = 256
 
-_ATTEMPT_ERRORS = LogsGone, NotRunning, InvalidRequest, DeadlineExceeded, UnknownFormat
+_ATTEMPT_ERRORS = OutputLost, NotRunning, InvalidRequest, DeadlineExceeded, IncompatibleVersion
 
 
 @contextmanager

@@ -17,12 +17,12 @@ from raftd.base import capacity
 from raftd.base.config import SETTINGS, NodeConfig
 from raftd.errors import (
     ConfigError,
+    IncompatibleVersion,
     InvalidRequest,
     NoLeader,
     RaftdError,
     StorageError,
     StoreRemoved,
-    UnknownFormat,
     WrongIdentity,
 )
 from raftd.raft.types import Configuration, Entry, EntryType, HardState
@@ -294,7 +294,7 @@ def test_options_become_settings(raftd: Raftd, tmp_path: Path, monkeypatch: pyte
         (StorageError("x"), 3),
         (WrongIdentity("x"), 3),
         (StoreRemoved("x"), 3),
-        (UnknownFormat("x"), 3),
+        (IncompatibleVersion("x"), 3),
         (NoLeader("x"), 1),
         (InvalidRequest("x"), 1),
     ],

@@ -10,7 +10,7 @@ from raftd.backup.recover import recover
 from raftd.backup.restore import check_restorable
 from raftd.base.formats import FORMAT
 from raftd.codec.entries import encode_batch, encode_conf_change
-from raftd.errors import StorageError, UnknownFormat
+from raftd.errors import IncompatibleVersion, StorageError
 from raftd.node.snapshots import load_initial_state, replay_committed
 from raftd.raft.types import Entry, EntryType, HardState
 from raftd.scheduler.rules import state_machine
@@ -110,7 +110,7 @@ def test_recover_says_whose_work_it_has_left_out_also_after_a_snapshot(tmp_path:
 
 @pytest.mark.parametrize(
     ("entry", "error"),
-    [(submit_entry("anna", number=FORMAT + 1), UnknownFormat), (submit_entry("max"), MemoryError)],
+    [(submit_entry("anna", number=FORMAT + 1), IncompatibleVersion), (submit_entry("max"), MemoryError)],
     ids=["a newer format", "too little memory"],
 )
 def test_an_entry_that_can_be_applied_elsewhere_is_not_left_out(

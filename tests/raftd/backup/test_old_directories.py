@@ -10,7 +10,7 @@ import pytest
 from raftd.backup import recover
 from raftd.base.filesystem import RealFileSystem
 from raftd.base.formats import BASE_FORMAT
-from raftd.errors import UnknownFormat
+from raftd.errors import IncompatibleVersion
 from raftd.storage.directory import LOCK_FILE, DataDirectory, WorkerDirectory
 from raftd.storage.identity import Identity, write_identity
 from tests.support.old_versions import fingerprint_tree
@@ -33,6 +33,6 @@ def test_an_old_directory_is_refused(use: Callable[[Path], object], tmp_path: Pa
         write_identity(RealFileSystem(), str(tmp_path), Identity(1, 1, "n1"))
     (tmp_path / LOCK_FILE).write_text("1")
     before = fingerprint_tree(tmp_path)
-    with pytest.raises(UnknownFormat, match=r"raftd 0\.5\.0"):
+    with pytest.raises(IncompatibleVersion, match=r"raftd 0\.5\.0"):
         use(tmp_path)
     assert fingerprint_tree(tmp_path) == before

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from raftd.base.attempt_stats import AttemptStats
 from raftd.codec.attach_messages import DOWN, UP, decode_up
-from raftd.errors import UnknownFormat
+from raftd.errors import IncompatibleVersion
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.attach import (
     Assignment,
@@ -73,5 +73,5 @@ def test_an_executor_cannot_attach_in_the_name_of_another_node() -> None:
 
 
 def test_an_unknown_value_of_an_enum_raises_an_error() -> None:
-    with pytest.raises(UnknownFormat):
+    with pytest.raises(IncompatibleVersion):
         DOWN.from_message(pb.AttachDown(stop=[pb.Stop(reason=pb.StopReason.ValueType(99))]))

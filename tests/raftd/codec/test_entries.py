@@ -18,7 +18,7 @@ from raftd.codec.entries import (
     encode_conf_change,
     to_core,
 )
-from raftd.errors import UnknownFormat
+from raftd.errors import IncompatibleVersion
 from raftd.raft.membership import ChangeKind, MemberChange
 from raftd.scheduler.state.commands import (
     Batch,
@@ -235,7 +235,7 @@ def future_entry(*commands: object) -> bytes:
     ],
 )
 def test_an_entry_of_a_later_version_raises_an_error_with_both_versions(data: bytes) -> None:
-    with pytest.raises(UnknownFormat) as caught:
+    with pytest.raises(IncompatibleVersion) as caught:
         decode_batch(data)
     assert caught.value.message == (
         f"a log entry has format {FORMAT + 1} of raftd 12.3.4; "
@@ -264,7 +264,7 @@ PLAIN_HEADER = (5, 6, FORMAT, 100)
     ],
 )
 def test_an_invalid_entry_raises_an_error(data: bytes, why: str) -> None:
-    with pytest.raises(UnknownFormat, match=why) as caught:
+    with pytest.raises(IncompatibleVersion, match=why) as caught:
         decode_batch(data)
     assert caught.value.hint
 
@@ -276,7 +276,7 @@ def test_the_genesis_has_the_same_encoding_on_every_node() -> None:
 
 @pytest.mark.parametrize("data", [b"", b"\xff", encode((FORMAT + 1, BOOTSTRAP)), encode((BASE_FORMAT, 5))])
 def test_a_genesis_of_a_later_version_raises_an_error(data: bytes) -> None:
-    with pytest.raises(UnknownFormat):
+    with pytest.raises(IncompatibleVersion):
         decode_bootstrap(data)
 
 
@@ -303,7 +303,7 @@ def test_membership_changes_are_decoded_unchanged(changes: tuple[MembershipChang
 def test_invalid_data_of_a_membership_change_raises_an_error(data: bytes) -> None:
     try:
         changes = decode_conf_change(data)
-    except UnknownFormat:
+    except IncompatibleVersion:
         return
     assert decode_conf_change(encode_conf_change(changes)) == changes
     assert to_core(changes).changes
@@ -351,5 +351,5 @@ def test_the_core_gets_store_ids_only() -> None:
     ],
 )
 def test_a_membership_change_of_a_later_version_raises_an_error(data: bytes) -> None:
-    with pytest.raises(UnknownFormat):
+    with pytest.raises(IncompatibleVersion):
         decode_conf_change(data)

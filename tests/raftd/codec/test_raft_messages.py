@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.codec.raft_messages import INSTALL_SNAPSHOT, decode_message, encode_message
-from raftd.errors import UnknownFormat
+from raftd.errors import IncompatibleVersion
 from raftd.pb import consensus_pb2 as pb
 from raftd.raft.messages import (
     AppendEntries,
@@ -80,8 +80,8 @@ def test_fields_of_a_newer_version_are_ignored() -> None:
 
 
 def test_unknown_types_of_messages_and_entries_raise_an_error() -> None:
-    with pytest.raises(UnknownFormat, match="message type"):
+    with pytest.raises(IncompatibleVersion, match="message type"):
         decode_message(pb.RaftMessage.FromString(NEWER_FIELD))
     append = pb.AppendEntries(entries=[pb.Entry(type=pb.EntryType.ValueType(9))])
-    with pytest.raises(UnknownFormat, match="EntryType 9"):
+    with pytest.raises(IncompatibleVersion, match="EntryType 9"):
         decode_message(pb.RaftMessage(append_entries=append))

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.base.reasons import MAX_REASON_CHARS
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
-from raftd.errors import StorageError, UnknownFormat
+from raftd.errors import IncompatibleVersion, StorageError
 from raftd.scheduler.state.commands import SetPriority
 from raftd.scheduler.state.members import MemberRecord, MemberStatus
 from raftd.scheduler.state.model import Attempt, AttemptOutcome, TaskSpec
@@ -190,7 +190,7 @@ def test_duplicate_task_ids_are_rejected() -> None:
 
 
 def test_a_later_snapshot_format_raises_an_error() -> None:
-    with pytest.raises(UnknownFormat, match=r"a snapshot has format \d+ of raftd 12\.3\.4; raftd \d"):
+    with pytest.raises(IncompatibleVersion, match=r"a snapshot has format \d+ of raftd 12\.3\.4; raftd \d"):
         decode_snapshot([frame((FORMAT + 1, "12.3.4")), frame("something else")])
 
 

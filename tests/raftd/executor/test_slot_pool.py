@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from raftd.base.digests import digest_of
 from raftd.base.reason_messages import describe_reason
-from raftd.errors import BlobNotFound, LogsGone, QueueFull, StorageError, Unavailable
+from raftd.errors import BlobNotFound, OutputLost, QueueFull, StorageError, Unavailable
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.frames import StopRequest
 from raftd.spec.records import BlobRef
@@ -309,7 +309,7 @@ async def test_output_can_be_followed(tmp_path: Path) -> None:
 
 async def test_logs_of_unknown_attempts_raise(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
-        with pytest.raises(LogsGone, match="t5, attempt 1"):
+        with pytest.raises(OutputLost, match="t5, attempt 1"):
             rig.executor.logs.open(5, 1)
 
 

@@ -7,7 +7,7 @@ import pytest
 from raftd.base.formats import FORMAT
 from raftd.codec.entries import encode_batch, encode_bootstrap
 from raftd.codec.snapshot import encode_snapshot
-from raftd.errors import StorageError, UnknownFormat
+from raftd.errors import IncompatibleVersion, StorageError
 from raftd.node.snapshots import InitialState, load_initial_state, registered_incarnations
 from raftd.raft.types import Configuration, Entry, EntryType, HardState, Snapshot
 from raftd.scheduler.rules.state_machine import StateMachine
@@ -73,7 +73,7 @@ def test_the_latest_incarnations_are_known_before_the_log_is_applied() -> None:
 
 def test_a_newer_format_stops_the_start_and_an_undecodable_entry_is_left_to_the_applier() -> None:
     newer = encode_batch(Batch(Header(0, 0, FORMAT + 1), ()))
-    with pytest.raises(UnknownFormat):
+    with pytest.raises(IncompatibleVersion):
         registered_incarnations([FOUNDING, Entry(1, 2, EntryType.NORMAL, newer)])
     assert registered_incarnations([FOUNDING, Entry(1, 2, EntryType.NORMAL, b"\xff")]) == {}
 
@@ -102,5 +102,5 @@ def test_a_removed_store_can_start_because_others_may_not_know_it() -> None:
 
 
 def test_a_log_without_a_genesis_entry_is_refused() -> None:
-    with pytest.raises(UnknownFormat):
+    with pytest.raises(IncompatibleVersion):
         load_initial_state(open_directory(Entry(1, 1, EntryType.NORMAL, b"")))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.errors import InvalidRequest, LogsGone
+from raftd.errors import InvalidRequest, OutputLost
 from raftd.output.batches import BATCH_BYTES
 from raftd.output.reader import OutputReader
 from raftd.output.replicas import ReplicaStore, Watermarks
@@ -89,7 +89,7 @@ async def test_output_that_a_crash_has_interrupted_is_copied_after_the_restart(t
     logs.begin(1, 1).write("stderr", b"the last words\n")
     write(logs, 2, b"later\n")
     await replicate(logs, copies)
-    with pytest.raises(LogsGone):
+    with pytest.raises(OutputLost):
         copies.open(1, 1)  # the attempt is still running
     await replicate(output_store(tmp_path), copies)
     assert content(copies.open(1, 1)) == {0: b"the last words\n"}
@@ -115,7 +115,7 @@ async def test_the_oldest_copies_are_removed_first(tmp_path: Path) -> None:
         await replicate(logs, copies)
     for store in (copies, replica_store(tmp_path, max_attempts=2)):
         assert content(store.open(2, 1)) == content(store.open(3, 1)) == {0: b"why\n"}
-        with pytest.raises(LogsGone):
+        with pytest.raises(OutputLost):
             store.open(1, 1)
     assert len(list((tmp_path / "replicas").iterdir())) == 2
 

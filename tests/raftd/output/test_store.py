@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.errors import LogsGone
+from raftd.errors import OutputLost
 from raftd.output.reader import OutputReader
 from raftd.output.store import OutputStore, last_line
 from raftd.services.scheduler.output_reads.local import read_local
@@ -128,7 +128,7 @@ def test_oldest_output_is_removed_first_but_never_that_of_a_running_attempt(tmp_
         output.write("stdout", b"x" * 5000)
         output.end()
     reader = store.open(2, 1)
-    with pytest.raises(LogsGone):
+    with pytest.raises(OutputLost):
         store.open(1, 1)
     assert {name.split(".")[0] for name in file_sizes(tmp_path)} == {"t9", "t2", "t3"}
     for silent in (4, 5, 6):  # attempts without output need no space, so no older output is removed
@@ -152,7 +152,7 @@ def test_total_output_is_limited_in_bytes(tmp_path: Path) -> None:
 
 def test_other_files_are_not_removed(tmp_path: Path) -> None:
     (tmp_path / "foreign").touch()
-    with pytest.raises(LogsGone):
+    with pytest.raises(OutputLost):
         log_store(tmp_path, count=0).open(7, 1)
     assert file_sizes(tmp_path) == {"foreign": 0}
 

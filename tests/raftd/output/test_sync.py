@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftd.errors import LogsGone
+from raftd.errors import OutputLost
 from raftd.output.batches import BATCH_BYTES, make_batches
 from raftd.output.recovery import trim_after_reboot
 from raftd.output.store import OutputStore
@@ -66,7 +66,7 @@ async def test_silent_attempts_cause_no_disk_writes(tmp_path: Path, syncs: SyncR
 def test_file_emptied_by_power_failure_is_not_a_copy(tmp_path: Path, syncs: SyncRecorder) -> None:
     finish(open_store(tmp_path), 1)
     cut_power(syncs)
-    with pytest.raises(LogsGone):
+    with pytest.raises(OutputLost):
         read(open_store(tmp_path), 1)
 
 

@@ -49,7 +49,7 @@ def every_error(kind: type[errors.RaftdError] = errors.RaftdError) -> Iterator[t
         (errors.Unauthenticated, Code.UNAUTHENTICATED),
         (errors.WrongIdentity, Code.PERMISSION_DENIED),
         (errors.StorageError, Code.INTERNAL),
-        (errors.UnknownFormat, Code.UNIMPLEMENTED),
+        (errors.IncompatibleVersion, Code.UNIMPLEMENTED),
         (errors.RaftdError, Code.UNKNOWN),
     ],
 )
@@ -159,13 +159,13 @@ async def test_the_error_of_another_node_is_passed_on_unchanged(tmp_path: Path) 
 
 async def test_a_stream_that_fails_ends_with_the_status_of_the_error(tmp_path: Path) -> None:
     host = make_host(tmp_path)
-    host.scheduler.fail = lambda: errors.LogsGone("the output was lost with its node")
+    host.scheduler.fail = lambda: errors.OutputLost("the output was lost with its node")
     async with serving(host), channel_to(host.address) as channel:
         watch = SchedulerStub(channel).Watch(pb.WatchRequest())
         first = await watch.read()
         assert isinstance(first, pb.WatchResponse)
         code, trailing = await rpc_failure(watch.read())
-        assert (code, trailing["raftd-error"]) == (Code.NOT_FOUND, "logs_gone")
+        assert (code, trailing["raftd-error"]) == (Code.NOT_FOUND, "output_lost")
 
 
 async def test_the_work_ends_before_the_callers_deadline(tmp_path: Path) -> None:

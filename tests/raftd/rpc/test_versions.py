@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from raftd import __version__
-from raftd.errors import UnknownFormat
+from raftd.errors import IncompatibleVersion
 from raftd.pb.scheduler_pb2 import Submission, SubmitRequest
 from raftd.rpc.grpc_status import check_unknown_fields
 from raftd.transport.channels import VERSION_KEY, Metadata
@@ -28,7 +28,7 @@ async def details(channel: grpc.aio.Channel, method: str, request: bytes, metada
     """Assert that an RPC is rejected for a version mismatch, and return the error message."""
     call = start(channel, method, request, metadata)
     code, pairs = await rpc_failure(call)
-    assert (code, pairs["raftd-error"]) == (grpc.StatusCode.UNIMPLEMENTED, "unknown_format")
+    assert (code, pairs["raftd-error"]) == (grpc.StatusCode.UNIMPLEMENTED, "incompatible_version")
     assert pairs["raftd-hint"]
     return str(await call.details())
 
@@ -55,7 +55,7 @@ async def test_rpc_from_0_5_0_is_rejected_without_being_decoded(tmp_path: Path) 
         call = submit(b"not protobuf", metadata=((VERSION_KEY, "0.5.0"),), timeout=20)
         _, trailers = await rpc_failure(call)
         message = await call.details()
-    assert trailers["raftd-error"] == UnknownFormat.code
+    assert trailers["raftd-error"] == IncompatibleVersion.code
     assert "0.5.0" in message
     assert __version__ in message
 
@@ -65,6 +65,6 @@ def test_a_new_option_in_a_part_of_a_request_is_found() -> None:
     request = SubmitRequest(submissions=[part])
     check_unknown_fields(request, __version__)
     check_unknown_fields(request, "")
-    with pytest.raises(UnknownFormat):
+    with pytest.raises(IncompatibleVersion):
         check_unknown_fields(request, "12.3.4")
     check_unknown_fields(SubmitRequest(submissions=[Submission(request_id="a")]), "12.3.4")

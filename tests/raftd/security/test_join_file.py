@@ -10,7 +10,7 @@ import pytest
 
 from raftd.base.config import NodeConfig, load
 from raftd.base.formats import BASE_FORMAT, FORMAT
-from raftd.errors import ConfigError, UnknownFormat
+from raftd.errors import ConfigError, IncompatibleVersion
 from raftd.security.certificates import Signer, create_key, issue, public_key
 from raftd.security.join_file import CHECKSUM_KEY, JoinFile, prepare, read, write
 from raftd.security.tls import CertificateSubject
@@ -151,7 +151,7 @@ def test_other_files_are_refused(file: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize("number", [1, FORMAT + 1])
 def test_files_of_other_formats_are_refused(file: Path, number: int) -> None:
     file.write_text(file.read_text().replace(f"join_file = {BASE_FORMAT}", f"join_file = {number}\nnew = 1"))
-    with pytest.raises(UnknownFormat):
+    with pytest.raises(IncompatibleVersion):
         read(file)
 
 

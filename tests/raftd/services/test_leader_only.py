@@ -39,7 +39,7 @@ HELLO = pb.AttachUp(hello=pb.Hello(incarnation=1, role="worker", address="w9:1",
         (
             [HELLO, pb.AttachUp(finished=[pb.AttemptFinished(task_id="t1")])],
             Code.UNIMPLEMENTED,
-            "unknown_format",
+            "incompatible_version",
         ),
         (
             [HELLO, pb.AttachUp(finished=[pb.AttemptFinished(task_id="x")])],

@@ -12,7 +12,7 @@ import pytest
 from raftd.slot import projects
 from raftd.slot.launch import Launch
 from raftd.slot.log_files import open_log_files
-from raftd.tasks.context import TaskFailed
+from raftd.tasks.context import AttemptFailed
 from tests.raftd.slot.projects import write_files
 from tests.support.syncs import SyncRecorder
 
@@ -90,7 +90,7 @@ def test_log_files_and_new_directories_are_synced(tmp_path: Path, syncs: SyncRec
 
 def test_failed_log_sync_fails_the_attempt(tmp_path: Path, syncs: SyncRecorder) -> None:
     syncs.errno = errno.EIO
-    with pytest.raises(TaskFailed, match=r"out\.log"):
+    with pytest.raises(AttemptFailed, match=r"out\.log"):
         write_logs(tmp_path, "out.log")
 
 

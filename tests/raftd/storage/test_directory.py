@@ -19,7 +19,7 @@ from zlib import crc32
 import pytest
 
 from raftd.base.filesystem import Inode
-from raftd.errors import UnknownFormat, WrongIdentity
+from raftd.errors import IncompatibleVersion, WrongIdentity
 from raftd.raft.types import HardState
 from raftd.storage.directory import DataDirectory, init_directory
 from raftd.storage.errors import (
@@ -292,7 +292,7 @@ def test_an_unknown_format_is_refused(tmp_path: Path) -> None:
     fields.update(format=99, version="12.3.4")
     fields["checksum"] = f"{crc32(json.dumps(fields, sort_keys=True).encode()):08x}"
     path.write_text(json.dumps(fields))
-    with pytest.raises(UnknownFormat, match=r"identity.json has format 99 of raftd 12\.3\.4; raftd \d"):
+    with pytest.raises(IncompatibleVersion, match=r"identity.json has format 99 of raftd 12\.3\.4; raftd \d"):
         open_directory(tmp_path / "n1")
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftd.errors import InvalidArguments
-from raftd.tasks.context import TaskContext, TaskFailed
+from raftd.tasks.context import AttemptFailed, TaskContext
 from raftd.tasks.files import (
     TaskFiles,
     archive_entries,
@@ -269,7 +269,7 @@ def test_only_files_that_the_task_has_written_or_changed_are_returned(tmp_path: 
     assert outputs("results/*.csv") == outputs("results") == outputs("results/**") == written
     assert outputs("*") == ["model", "new/", *written]
     for unchanged in ("old", "old/*", "unchanged", "empty"):
-        with pytest.raises(TaskFailed, match="did not create or modify") as raised:
+        with pytest.raises(AttemptFailed, match="did not create or modify") as raised:
             outputs(unchanged)
         assert repr(unchanged) in str(raised.value)
 
@@ -289,8 +289,8 @@ def test_outputs_are_found_by_name_and_pattern(tmp_path: Path) -> None:
 
 
 def test_a_pattern_without_a_match_names_what_is_there(tmp_path: Path) -> None:
-    with pytest.raises(TaskFailed, match=r"no output file matches '\*.png'; the task directory is empty"):
+    with pytest.raises(AttemptFailed, match=r"no output file matches '\*.png'; the task directory is empty"):
         find_outputs(["*.png"], tmp_path)
     fill(tmp_path, *"abcdefg")
-    with pytest.raises(TaskFailed, match="contains a, b, c, d, e and 2 more"):
+    with pytest.raises(AttemptFailed, match="contains a, b, c, d, e and 2 more"):
         find_outputs(["*.png"], tmp_path)

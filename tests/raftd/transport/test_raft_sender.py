@@ -511,7 +511,7 @@ async def test_a_peer_that_reads_nothing_holds_its_sender_back(tmp_path: Path) -
 
 @pytest.mark.parametrize(
     ("message", "code"),
-    [(pb.RaftMessage(), "unknown_format"), (encode_message(vote(1, sender=3)), "invalid_request")],
+    [(pb.RaftMessage(), "incompatible_version"), (encode_message(vote(1, sender=3)), "invalid_request")],
     ids=["of a newer version", "in the name of another store"],
 )
 async def test_a_wrong_message_ends_the_stream(tmp_path: Path, message: pb.RaftMessage, code: str) -> None:

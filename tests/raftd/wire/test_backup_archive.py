@@ -10,7 +10,7 @@ import pytest
 
 from raftd import __version__
 from raftd.base.formats import BASE_FORMAT, FORMAT
-from raftd.errors import StorageError, UnknownFormat
+from raftd.errors import IncompatibleVersion, StorageError
 from raftd.wire.backup_archive import (
     check_backup,
     check_replaceable,
@@ -47,7 +47,7 @@ def test_a_changed_byte_is_found_anywhere(tmp_path: Path) -> None:
         damaged = bytearray(VALID_ARCHIVE)
         damaged[place] ^= 1
         path.write_bytes(damaged)
-        with pytest.raises((StorageError, UnknownFormat)):
+        with pytest.raises((StorageError, IncompatibleVersion)):
             check_backup(path)
     path.write_bytes(VALID_ARCHIVE + b"more")
     with pytest.raises(StorageError, match="checksum mismatch"):
@@ -60,7 +60,7 @@ def test_a_backup_of_another_format_names_both_versions(number: int, name: str, 
     path = tmp_path / "a.backup"
     manifest = {"format": number, "version": "0.5.0", "something": "new"}
     path.write_bytes(build_archive(encode_member(name, json.dumps(manifest).encode())))
-    with pytest.raises(UnknownFormat, match=rf"(?=.*raftd 0\.5\.0).*raftd {__version__}"):
+    with pytest.raises(IncompatibleVersion, match=rf"(?=.*raftd 0\.5\.0).*raftd {__version__}"):
         check_backup(path)
 
 

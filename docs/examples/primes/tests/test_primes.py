@@ -7,7 +7,7 @@ import pytest
 import raftd_primes
 
 from raftd.errors import InvalidArguments
-from raftd.tasks.context import TaskCancelled, TaskFailed
+from raftd.tasks.context import AttemptCancelled, AttemptFailed
 from raftd.tasks.testing import LocalSlot
 
 
@@ -28,14 +28,14 @@ def test_list_primes_stores_a_blob(tmp_path: Path) -> None:
     slot = LocalSlot(tmp_path)
     result = json.loads(slot.run(raftd_primes.list_primes, "10", "20"))
     assert slot.blob(result["blob"]) == b"11\n13\n17\n19\n"
-    with pytest.raises(TaskFailed, match="no prime") as failed:
+    with pytest.raises(AttemptFailed, match="no prime") as failed:
         slot.run(raftd_primes.list_primes, "24", "28")
     assert json.loads(failed.value.result) == {"from": 24, "to": 28}
 
 
 def test_cancellation_logs_progress(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     slot = LocalSlot(tmp_path, stop_at=0.5)
-    with pytest.raises(TaskCancelled):
+    with pytest.raises(AttemptCancelled):
         slot.run(raftd_primes.list_primes, "0", "4000")
     assert capsys.readouterr().err == "stopped after 303 primes\n"
 
@@ -44,6 +44,6 @@ def test_a_stale_attempt_cannot_publish(tmp_path: Path) -> None:
     slot, path = LocalSlot(tmp_path / "slot"), tmp_path / "result"
     slot.run(raftd_primes.publish, str(path), payload=b"first", fencing_token="1.9")
     slot.run(raftd_primes.publish, str(path), payload=b"second", fencing_token="1.10")
-    with pytest.raises(TaskFailed, match="older"):
+    with pytest.raises(AttemptFailed, match="older"):
         slot.run(raftd_primes.publish, str(path), payload=b"late", fencing_token="1.9")
     assert path.read_bytes() == b"second"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftd.codec.api import encode_rejection, task_name
-from raftd.errors import LogsGone, PeerUnreachable, RaftdError
+from raftd.errors import OutputLost, PeerUnreachable, RaftdError
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.model import Attempt, AttemptOutcome, Task, TaskState
 from raftd.scheduler.state.replies import Rejection
@@ -153,11 +153,11 @@ class AttemptRead:
             )
         hint = f"raftctl task info {task}"
         if attempt.outcome is not None:
-            return LogsGone(
+            return OutputLost(
                 f"no node has {output}: it printed nothing, or that was lost with {attempt.node}", hint
             )
         if self._removed.issuperset(self._nodes):
-            return LogsGone(
+            return OutputLost(
                 f"{attempt.node} was removed while it ran attempt {attempt.number} of {task}", hint
             )
         return None  # assigned, but not started yet

@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.cancellation import cancel_and_wait
 from raftd.codec.api import task_name
-from raftd.errors import LogsGone, PeerUnreachable, RaftdError, TaskNotFound
+from raftd.errors import OutputLost, PeerUnreachable, RaftdError, TaskNotFound
 from raftd.node.member_directory import MemberView
 from raftd.output.reader import OutputReader
 from raftd.pb import scheduler_pb2 as pb
@@ -57,7 +57,7 @@ class LogsRead:
     """One ``Logs`` RPC.
 
     Args:
-        open_output: opens this member's copy by task id and attempt number, or raises ``LogsGone``.
+        open_output: opens this member's copy by task id and attempt number, or raises ``OutputLost``.
     """
 
     def __init__(
@@ -171,7 +171,7 @@ class LogsRead:
                     self._candidates[key] = self._find_candidates(attempt)
                 return AttemptRead(index, cursor, task, attempt, self._candidates[key])
         update = task_status(index, task, cursor.attempt)
-        update.error.CopyFrom(encode_error(LogsGone(f"{name} has no attempt {cursor.attempt or 'yet'}")))
+        update.error.CopyFrom(encode_error(OutputLost(f"{name} has no attempt {cursor.attempt or 'yet'}")))
         return update
 
     def _find_candidates(self, attempt: Attempt) -> list[str]:

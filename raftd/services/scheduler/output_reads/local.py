@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 
-from raftd.errors import InvalidRequest, LogsGone, StorageError
+from raftd.errors import InvalidRequest, OutputLost, StorageError
 from raftd.output.reader import OutputReader
 from raftd.output.store import STDERR, STDOUT
 from raftd.pb import scheduler_pb2 as pb
@@ -89,12 +89,12 @@ async def read_local(
     """Stream the local copies of the requested output. See ``LogsRequest.local_only``.
 
     Args:
-        open_output: opens a copy by task id and attempt number, or raises ``LogsGone``.
+        open_output: opens a copy by task id and attempt number, or raises ``OutputLost``.
     """
     check_request(request)
     cursors = []
     for index, cursor in enumerate(request.cursors):
-        with suppress(LogsGone):
+        with suppress(OutputLost):
             output = open_output(parse_id(cursor.task_id, "t"), cursor.attempt)
             cursors.append(_LocalCursor(index, cursor, output))
     with ExitStack() as consumers:

@@ -104,7 +104,7 @@ def test_each_call_of_a_chunk_has_its_own_result_or_exception(executor: RaftExec
         ("missing", KeyError, "in misbehave"),
         ("exit", SystemExit, "in misbehave"),
         ("lock", TypeError, "cannot pickle"),
-        ("unreadable", errors.ResultUnreadable, "not a number"),
+        ("unreadable", errors.DeserializationError, "not a number"),
         (threading.Lock(), TypeError, ""),
     ]
     for how, kind, cause in cases:

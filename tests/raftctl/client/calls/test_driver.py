@@ -271,7 +271,7 @@ def test_an_error_of_pickling_is_raised_by_the_future(client: Client) -> None:
 
 def test_a_result_that_cannot_be_unpickled_is_a_typed_error(client: Client) -> None:
     future = client.call(Unwelcome)
-    with pytest.raises(errors.ResultUnreadable, match="not here"):
+    with pytest.raises(errors.DeserializationError, match="not here"):
         future.result(DEADLINE_S)
 
 

@@ -5,7 +5,7 @@ from typing import Any
 from raftctl.client.models import AttemptOutcome
 from raftctl.client.reads.output_events import SUPERSEDED_TIMEOUT_S, Done, Missing, Rerun, TaskReader
 from raftctl.client.reads.task_output import LogCursor, LogUpdate
-from raftd.errors import LogsGone, PeerUnreachable
+from raftd.errors import OutputLost, PeerUnreachable
 
 TIMEOUT_S = 60.0
 UNREACHABLE = PeerUnreachable("n1 is down")
@@ -58,7 +58,7 @@ def test_withdrawn_attempt_is_not_a_rerun() -> None:
 
 
 def test_task_that_never_ran_misses_nothing() -> None:
-    assert poll(finished_reader(), node="", error=LogsGone("no attempt"), task_finished=True) == [Done]
+    assert poll(finished_reader(), node="", error=OutputLost("no attempt"), task_finished=True) == [Done]
 
 
 def test_later_retry_is_not_followed() -> None:

@@ -57,7 +57,7 @@ async def test_each_cursor_is_authorized_and_fails_on_its_own(cluster: ThreadedC
         )
     assert data_of(updates) == b"t1"
     codes = {update.cursor.task_id: update.error.code for update in updates if update.error}
-    assert codes == {"t2": "permission_denied", "t3": "logs_gone", "t4": "task_not_found"}
+    assert codes == {"t2": "permission_denied", "t3": "output_lost", "t4": "task_not_found"}
     assert [update.stdout_bytes for update in updates if update.error] == [None] * 3
 
 

@@ -8,7 +8,7 @@ from contextlib import aclosing
 
 import pytest
 
-from raftctl.client.models import ArrayRange, LogChunk, OutputStream, Submission, WatchBatch
+from raftctl.client.models import ArrayRange, EventBatch, LogChunk, OutputStream, Submission
 from raftctl.client.reads import task_output
 from raftctl.client.routing import timeouts
 from raftctl.client.sync_client import Client
@@ -23,7 +23,7 @@ from tests.support.waiting import eventually, wait_until
 NOOP = Submission("noop")
 
 
-def titles(batches: list[WatchBatch]) -> list[str]:
+def titles(batches: list[EventBatch]) -> list[str]:
     return [
         f"{change.type} {change.task.task_id}" for batch in batches for change in batch.events if change.task
     ]
@@ -37,7 +37,7 @@ async def test_a_watch_continues_on_another_node(
     # The client must notice that the connection is broken, before the timeout for silent connections has passed.
     monkeypatch.setattr(timeouts, "STREAM_IDLE_S", 60.0)
     async with make_client(cluster) as client:
-        seen: list[WatchBatch] = []
+        seen: list[EventBatch] = []
         take = seen.append
 
         async def follow() -> None:

@@ -461,7 +461,7 @@ def test_each_error_code_keeps_its_exit_code() -> None:
     at_start = {
         "config",
         "storage",
-        "unknown_format",
+        "incompatible_version",
     }  # errors of `raftd` at startup, which clients never get
     for kind in theirs:
         made = errors.from_code(kind.code, "message", "hint")

@@ -92,7 +92,7 @@ def test_the_events_say_who_has_changed_the_cluster(cluster: ThreadedCluster, sh
     endpoints = cluster.invite("anna", "operator")
     with Client(endpoints) as client:
         client.admin.invite("ben", "viewer")
-        client.admin.revoke_invitation("ben")
+        client.admin.revoke("ben")
         client.admin.set_settings({"max_queue": 7})
 
     async def back_up() -> None:

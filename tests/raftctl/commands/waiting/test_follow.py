@@ -98,7 +98,7 @@ async def follow(client: Any) -> Task:
 async def test_output_is_requested_again_if_the_program_ended_after_a_request_that_was_too_early(
     capfdbinary: pytest.CaptureFixture[bytes],
 ) -> None:
-    too_early = errors.LogsGone("attempt 1 of t1 has not started")
+    too_early = errors.OutputLost("attempt 1 of t1 has not started")
     assert (
         await follow(ScriptedClient((too_early, finished_task()), (b"done", finished_task())))
         == finished_task()
@@ -196,7 +196,7 @@ async def test_a_late_chunk_of_a_lost_attempt_does_not_count_for_the_next_attemp
 
 
 async def test_output_that_no_node_has_is_an_error_if_the_program_has_run() -> None:
-    gone = errors.LogsGone("no node has the output")
+    gone = errors.OutputLost("no node has the output")
     with pytest.raises(OutputMismatch, match=r"t1 succeeded.*no node has the output"):
         await follow(ScriptedClient((gone, finished_task()), (gone, finished_task())))
     never_started = replace(attempt(), started_at_ms=None, outcome=AttemptOutcome.NOT_STARTED)
@@ -205,12 +205,12 @@ async def test_output_that_no_node_has_is_an_error_if_the_program_has_run() -> N
 
 
 async def test_read_error_after_the_last_byte_is_harmless() -> None:
-    gone = errors.LogsGone("no node has the output"), finished_task()
+    gone = errors.OutputLost("no node has the output"), finished_task()
     assert await follow(ScriptedClient((b"done", running_task()), gone, gone)) == finished_task()
 
 
 async def test_unread_stderr_of_a_failed_program_is_an_error() -> None:
     failed = replace(attempt(), outcome=AttemptOutcome.FAILED, stdout_bytes=0, stderr_bytes=4)
-    gone = errors.LogsGone("no node has the output"), task(1, TaskState.FAILED, failed)
+    gone = errors.OutputLost("no node has the output"), task(1, TaskState.FAILED, failed)
     with pytest.raises(OutputMismatch, match="stderr"):
         await follow(ScriptedClient(gone, gone))

@@ -8,7 +8,7 @@ import threading
 import time
 from pathlib import Path
 
-from raftd.tasks.context import TaskCancelled, TaskContext, TaskFailed, current_context
+from raftd.tasks.context import AttemptCancelled, AttemptFailed, TaskContext, current_context
 from raftd.tasks.registry import Args, task
 
 
@@ -51,7 +51,7 @@ def isolated(ctx: TaskContext, args: Args) -> str:
         try:
             print("up")
             select.select([], [], [])
-        except TaskCancelled:
+        except AttemptCancelled:
             print("tidied")
             raise
     return f"{os.getpid()} {ctx.payload.decode()}"
@@ -60,7 +60,7 @@ def isolated(ctx: TaskContext, args: Args) -> str:
 @task("test-fails")
 def fails(ctx: TaskContext, args: Args) -> None:
     """Fail with a result of the requested size."""
-    raise TaskFailed("as  asked", b"e" * int(args[0]))
+    raise AttemptFailed("as  asked", b"e" * int(args[0]))
 
 
 @task("test-puts")

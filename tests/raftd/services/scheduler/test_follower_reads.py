@@ -64,7 +64,7 @@ async def test_a_follower_that_lacks_entries_delays_its_answer(tmp_path: Path) -
         wire.heal()
         got = await read
         assert got.read.served_by == follower.member.name
-        assert await logs_read in ("logs_gone", "no_leader", "not_leader"), (
+        assert await logs_read in ("output_lost", "no_leader", "not_leader"), (
             "the task is there; it has no attempt yet"
         )
 

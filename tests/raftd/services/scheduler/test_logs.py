@@ -14,7 +14,7 @@ from typing import Any, cast
 import pytest
 
 from raftd.base.attempt_stats import AttemptStats
-from raftd.errors import LogsGone, PeerUnreachable, PermissionDenied, RaftdError
+from raftd.errors import OutputLost, PeerUnreachable, PermissionDenied, RaftdError
 from raftd.node.member_directory import MemberDirectory, MemberView
 from raftd.output import replicator
 from raftd.output.replicas import ReplicaStore
@@ -169,7 +169,7 @@ class LogNode:
         """Return whether this node has a replica of a task's output."""
         try:
             self.copies.open(task_id, 1)
-        except LogsGone:
+        except OutputLost:
             return False
         return True
 
@@ -323,7 +323,7 @@ async def test_the_error_never_suggests_starting_a_removed_node(tmp_path: Path) 
     net.down.add("n2")
     net.world.state.removed_stores |= {2}
     assert await net.nodes["n1"].gaps(finished) == [(0, 11)]
-    with pytest.raises(LogsGone, match="n2 was removed"):
+    with pytest.raises(OutputLost, match="n2 was removed"):
         await net.nodes["n1"].read(running)
 
 

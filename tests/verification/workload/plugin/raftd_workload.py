@@ -9,7 +9,7 @@ import os
 import threading
 import time
 
-from raftd.tasks.context import TaskCancelled, TaskContext
+from raftd.tasks.context import AttemptCancelled, TaskContext
 from raftd.tasks.registry import Args, task
 
 HEARTBEAT_S = 0.05
@@ -45,7 +45,7 @@ def run(ctx: TaskContext, args: Args) -> str:
             return "the task got a wrong input"
         log("end")
         return f"{ctx.task_id} {ctx.attempt} {ctx.fencing_token}".ljust(result_bytes, ".")
-    except TaskCancelled:
+    except AttemptCancelled:
         log("stop")
         raise
     finally:

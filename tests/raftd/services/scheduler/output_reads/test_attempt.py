@@ -87,4 +87,4 @@ def test_bytes_beyond_the_recorded_length_are_dropped() -> None:
 def test_unknown_length_yields_the_longest_reachable_copy() -> None:
     assert merge({"n1": b"ab", "n2": None, "n3": b"abcd"}, stats=NO_STATS) == (b"abcd", "")
     assert merge({"n1": b"", "n2": None}, stats=NO_STATS) == (b"", "peer_unreachable")
-    assert merge({"n1": b""}, stats=NO_STATS) == (b"", "logs_gone")
+    assert merge({"n1": b""}, stats=NO_STATS) == (b"", "output_lost")
