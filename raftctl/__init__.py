@@ -12,7 +12,6 @@ __all__ = [
     "Accepted",
     "Affected",
     "AmbiguousName",
-    "ArrayRange",
     "AsyncClient",
     "Attempt",
     "AttemptHistory",
@@ -50,8 +49,6 @@ __all__ = [
     "FreeNodeRow",
     "Future",
     "Graph",
-    "GraphEdge",
-    "GraphTask",
     "IncompatibleVersion",
     "InvalidArguments",
     "InvalidChange",
@@ -137,6 +134,7 @@ __all__ = [
 # The lookup order for public names. Modules that do not load gRPC come first.
 _MODULES = (
     "raftd.errors", "raftd.errors.futures", "raftctl.errors", "raftctl.client.models", "raftctl.client.nodes",
+    "raftctl.client.submission",
     "raftctl.discovery.endpoints", "raftctl.client.calls.futures", "raftctl.client.calls.caller",
     "raftctl.client.reads.cluster_view", "raftctl.client.reads.history", "raftctl.client.async_client",
     "raftctl.client.sync_client", "raftctl.client.executor", "raftctl.cluster.local_cluster",
@@ -149,10 +147,10 @@ if TYPE_CHECKING:
     from raftctl.client.calls.futures import Future
     from raftctl.client.executor import ExecutorOptions, RaftExecutor
     from raftctl.client.models import (
-        Accepted, Affected, ArrayRange, Attempt, AttemptOutcome, Backoff, BlobRef, BlobStat, Condition, Dependency,
-        Event, ExecutingRow, Explanation, ExplanationCode, FencingToken, FreeNodeRow, Graph, GraphEdge, GraphTask, Job,
+        Accepted, Affected, Attempt, AttemptOutcome, Backoff, BlobRef, BlobStat, Condition, Dependency,
+        Event, ExecutingRow, Explanation, ExplanationCode, FencingToken, FreeNodeRow, Job,
         JobRow, LogChunk, NodeRow, NodeVerdict, OutputStream, Purged, Quorum, ReadInfo, Requeued, Resources, Schedule,
-        Selector, Status, Submission, Task, TaskResult, TaskState, Usage, Value, EventBatch, Principal,
+        Selector, Status, Task, TaskResult, TaskState, Usage, Value, EventBatch, Principal,
     )  # fmt: skip
     from raftctl.client.nodes import (
         BlockedLink, Demand, DemandClass, Invitation, KeyRotation, Leadership, Member, Membership, NodeInfo, NodeLog,
@@ -160,6 +158,7 @@ if TYPE_CHECKING:
     )  # fmt: skip
     from raftctl.client.reads.cluster_view import ClusterView
     from raftctl.client.reads.history import AttemptHistory
+    from raftctl.client.submission import Graph, Submission
     from raftctl.client.sync_client import Client
     from raftctl.cluster.local_cluster import LocalCluster
     from raftctl.discovery.endpoints import Endpoints

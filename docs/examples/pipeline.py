@@ -3,7 +3,8 @@
 The cluster transfers the files between tasks, so no shared file system is needed.
 """
 
-from raftctl import Client, Graph, GraphTask, Submission
+from raftctl import Client, Graph, Submission
+from raftctl.client.submission import GraphTask
 
 
 def main() -> None:

@@ -40,6 +40,7 @@ from raftctl.client.reads.watch import Watcher, WatchFilter, wait_timeout
 from raftctl.client.reasons import failure_error
 from raftctl.client.requeue import requeue
 from raftctl.client.routing.channels import UnaryRpc
+from raftctl.client.submission import Graph, Submission
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 from raftd import errors
@@ -106,7 +107,7 @@ class AsyncClient(Caller, FileTransfers):
     # --- submit and cancel --------------------------------------------------------------------------------------------
 
     async def submit(
-        self, /, submission: m.Submission, *extra_args: Never, **extra_kwargs: Never
+        self, /, submission: Submission, *extra_args: Never, **extra_kwargs: Never
     ) -> m.Accepted:
         """Submit a task or job array and return the assigned ids.
 
@@ -130,7 +131,7 @@ class AsyncClient(Caller, FileTransfers):
         return accepted
 
     async def submit_many(
-        self, submissions: Sequence[m.Submission], timeout: Duration | None = None
+        self, submissions: Sequence[Submission], timeout: Duration | None = None
     ) -> list[m.Accepted | Exception]:
         """Submit several tasks in one batch.
 
@@ -150,7 +151,7 @@ class AsyncClient(Caller, FileTransfers):
         return await self._submit_many(resolved, timeout)
 
     async def _submit_many(
-        self, submissions: Sequence[m.Submission], timeout: Duration | None
+        self, submissions: Sequence[Submission], timeout: Duration | None
     ) -> list[m.Accepted | Exception]:
         connection, timeout_s = self._connection, self._sender.resolve_timeout(timeout)
         messages, invalid, blobs = requests.encode_submissions(submissions, connection.runtime_env)
@@ -183,7 +184,7 @@ class AsyncClient(Caller, FileTransfers):
                 break
         return outcomes
 
-    async def submit_graph(self, graph: m.Graph, *, timeout: Duration | None = None) -> m.Accepted:
+    async def submit_graph(self, graph: Graph, *, timeout: Duration | None = None) -> m.Accepted:
         """Atomically submit a task graph (DAG) as one job, and return the assigned ids. Raises like `submit`."""
         resolve = partial(selectors.resolve_after, self)
         tasks = [replace(task, submission=await resolve(task.submission)) for task in graph.tasks]

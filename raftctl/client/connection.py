@@ -38,13 +38,14 @@ from raftctl.client.calls.core import Call
 from raftctl.client.calls.driver import CallDriver
 from raftctl.client.calls.named_map import MapRegistry
 from raftctl.client.calls.submitter import CallSubmitter
-from raftctl.client.models import Accepted, Submission, Task
+from raftctl.client.models import Accepted, Task
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.process.loop_thread import LoopThread
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftctl.client.routing.channels import attempt_token, in_function_task
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.sender import Sender
+from raftctl.client.submission import Submission
 from raftctl.discovery import last
 from raftctl.discovery.endpoints import Endpoints
 from raftd.pb import scheduler_pb2 as pb

@@ -70,7 +70,6 @@ class ExecutorOptions(TypedDict, total=False):
     grace: Duration
     after: Dependency | Selector | Iterable[Dependency | Selector]
     require: Mapping[str, str]
-    slots: int
     cpus: int
     mem: str
     gpus: float

@@ -18,28 +18,30 @@ from raftctl.base.identifiers import MAX_RANGE, is_selector
 from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.client.placeholders import reject_path_traversal, validate_separators, validate_templates
+from raftctl.client.submission import SUBMISSION_DURATIONS, Graph, Submission
 from raftd.base import cron
 from raftd.errors import InvalidRequest, PermissionDenied, RaftdError, from_code
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.placeholders import fill
 from raftd.spec.resources import Resources, check_max_running, new_resources
 from raftd.wire.proto_mapper import ProtoMapper
 
 # `runtime_env` attaches the environment separately, to keep its values out of the Raft log.
 _SUBMISSION = ProtoMapper(
-    m.Submission,
+    Submission,
     pb.Submission,
+    names={"stdin": "payload", "cpus": "slots"},
     only_record=[
         "env",
         "cwd",
         "inherit_env",
-        "cpus",
         "mem",
         "gpus",
         "limits",
         "literal_braces",
-        *m.SUBMISSION_DURATIONS,
+        *SUBMISSION_DURATIONS,
     ],
     only_message=[
         "env",
@@ -48,11 +50,11 @@ _SUBMISSION = ProtoMapper(
         "shell",
         "resources",
         "require_same_python",
-        *(f"{name}_ms" for name in m.SUBMISSION_DURATIONS),
+        *(f"{name}_ms" for name in SUBMISSION_DURATIONS),
     ],
 )
 _RESOURCES = ProtoMapper(Resources, pb.Resources)
-_GRAPH = ProtoMapper(m.Graph, pb.Graph, only_message=["request_age_ms"])
+_GRAPH = ProtoMapper(Graph, pb.Graph, only_message=["request_age_ms"])
 _TASK = ProtoMapper(m.Task, pb.Task, only_record=["read"])
 _AFFECTED = ProtoMapper(m.Affected, pb.Affected, only_record=["error"], only_message=["error"])
 _EXECUTING = ProtoMapper(m.ExecutingRow, pb.ExecutingRow)
@@ -80,7 +82,7 @@ _ENCODING_ERRORS = (AttributeError, KeyError, TypeError, ValueError)
 _BLOB_ARGUMENT = r"blob:([0-9a-f]{64})"
 
 
-def encode_submission(submission: m.Submission) -> pb.Submission:
+def encode_submission(submission: Submission) -> pb.Submission:
     """Validate and encode a submission, without its runtime environment (see `runtime_env`).
 
     ``blob:DIGEST`` arguments are added to its files, so that the cluster retains those blobs.
@@ -89,7 +91,7 @@ def encode_submission(submission: m.Submission) -> pb.Submission:
         InvalidRequest: a field is invalid.
         TypeError: the argument is not a `Submission`.
     """
-    if not isinstance(submission, m.Submission):
+    if not isinstance(submission, Submission):
         raise submission_type_error(submission)
     try:
         message = _to_message(submission)
@@ -104,7 +106,7 @@ def encode_submission(submission: m.Submission) -> pb.Submission:
     return message
 
 
-def validate_submission(submission: m.Submission) -> None:
+def validate_submission(submission: Submission) -> None:
     """Raise InvalidRequest for a name or placeholder that the cluster would accept, but that is probably a mistake."""
     array, name = submission.array, submission.name
     if name:
@@ -126,7 +128,7 @@ def validate_submission(submission: m.Submission) -> None:
         reject_path_traversal("stderr", submission.stderr, array)
 
 
-def validate_name(name: str, array: m.ArrayRange | None = None) -> None:
+def validate_name(name: str, array: ArrayRange | None = None) -> None:
     """Raise InvalidRequest if commands would parse the name of new work as a selector, and so act on other work.
 
     Listings show a name with its placeholders replaced, so that form is validated too, for the first `MAX_RANGE` tasks.
@@ -142,10 +144,10 @@ def validate_name(name: str, array: m.ArrayRange | None = None) -> None:
         )
 
 
-def _to_message(submission: m.Submission) -> pb.Submission:
+def _to_message(submission: Submission) -> pb.Submission:
     message = _SUBMISSION.to_message(submission)
     if submission.run_timeout or submission.queue_timeout or submission.delay or submission.grace:
-        for name in m.SUBMISSION_DURATIONS:
+        for name in SUBMISSION_DURATIONS:
             if duration := getattr(submission, name):
                 setattr(message, f"{name}_ms", to_ms(duration))
     _add_resources(submission, message)
@@ -155,11 +157,7 @@ def _to_message(submission: m.Submission) -> pb.Submission:
     return message
 
 
-def _add_resources(submission: m.Submission, message: pb.Submission) -> None:
-    if submission.cpus:
-        if submission.slots not in (1, submission.cpus):
-            raise InvalidRequest("cpus is an alias for slots, but their values differ", "omit one of them")
-        message.slots = submission.cpus
+def _add_resources(submission: Submission, message: pb.Submission) -> None:
     if submission.mem or submission.gpus or submission.limits:
         resources = new_resources(submission.mem, submission.gpus, submission.limits)
         message.resources.CopyFrom(_RESOURCES.to_message(resources))
@@ -191,12 +189,12 @@ def task_count(message: pb.Submission) -> int:
     return array.last_index - array.first_index + 1 + len(array.extra_indexes)
 
 
-def _field_error(submission: m.Submission, error: Exception) -> InvalidRequest:
+def _field_error(submission: Submission, error: Exception) -> InvalidRequest:
     """Return an error that names the invalid field. Protobuf's error may not, so encode each field separately."""
     for field in fields(submission):
         value = getattr(submission, field.name)
         try:
-            _to_message(replace(m.Submission(""), **{field.name: value}))
+            _to_message(replace(Submission(""), **{field.name: value}))
         except _ENCODING_ERRORS as cause:
             text = reprlib.repr(value)
             if isinstance(cause, UnicodeError):
@@ -208,7 +206,7 @@ def _field_error(submission: m.Submission, error: Exception) -> InvalidRequest:
     return InvalidRequest(f"invalid submission: {error}")
 
 
-def encode_graph(graph: m.Graph) -> pb.Graph:
+def encode_graph(graph: Graph) -> pb.Graph:
     """Validate and encode a task graph, which must have a request id. Raises InvalidRequest for an invalid field."""
     validate_name(graph.name)
     submissions = [encode_submission(task.submission) for task in graph.tasks]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
-from raftctl.client.models import Submission
+from raftctl.client.submission import Submission
 from raftd.errors import Unavailable
 from tests.support.host_faults import roll_back_directory
 from tests.support.ports import free_port

@@ -30,7 +30,7 @@ def test_many_connections_leave_descriptors_for_the_log(
         client.wait([client.submit(Submission("noop")).task_id], timeout=60)  # now the client is connected
         for _ in range(LIMIT + 50):
             strangers.enter_context(socket.create_connection((host, int(port)), 10))
-        large = Submission("noop", payload=b"x" * 16_000)
+        large = Submission("noop", stdin=b"x" * 16_000)
         ids = [client.submit(large).task_id for _ in range(20)]  # enough for several log segments
         assert {task.state for task in client.wait(ids, timeout=60)} == {"succeeded"}
     made.run("submit", "noop", "--wait")

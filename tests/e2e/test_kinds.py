@@ -71,8 +71,8 @@ def test_a_function_runs_only_on_nodes_that_allow_it(
         monkeypatch.setenv(key, value)
     with Client() as client:
         call = cloudpickle.dumps((product, (6,), {"two": 7}))
-        task = client.submit(Submission("python", (VERSION,), payload=call)).task_id
-        wrong = client.submit(Submission("python", (VERSION,), payload=b"nonsense")).task_id
+        task = client.submit(Submission("python", (VERSION,), stdin=call)).task_id
+        wrong = client.submit(Submission("python", (VERSION,), stdin=b"nonsense")).task_id
     wait_until(lambda: three.task(task)["state"] == "succeeded", 60, "the function has returned")
     assert cloudpickle.loads(fetch_result(three, task, tmp_path / "value"))[0] == 42
     assert "multiplies" in three.run("task", "logs", task).stderr

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
-from raftctl.client.models import Submission
+from raftctl.client.submission import Submission
 from raftd.base.addresses import node_port, split_address
 from raftd.security import join_file
 from raftd.security.certificates import create_signer, read_validity

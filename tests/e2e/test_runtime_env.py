@@ -15,7 +15,9 @@ from msgspec.structs import replace
 
 from raftctl import Client, RaftExecutor
 from raftctl.cli.dispatch import run
-from raftctl.client.models import Accepted, ArrayRange, Graph, GraphEdge, GraphTask, Submission
+from raftctl.client.models import Accepted
+from raftctl.client.submission import Graph, GraphEdge, GraphTask, Submission
+from raftd.spec.arrays import ArrayRange
 from tests.e2e import pools
 from tests.e2e.secret_leaks import find_files_containing
 from tests.support import ROOT

@@ -21,7 +21,8 @@ import pytest
 
 from raftctl import Client, RaftExecutor
 from raftctl.client import pickling
-from raftctl.client.models import OutputStream, Submission
+from raftctl.client.models import OutputStream
+from raftctl.client.submission import Submission
 from raftd import errors
 from tests.support import ROOT
 from tests.support.process_cluster import ClusterFactory, ProcessCluster, plain_cluster

@@ -160,9 +160,9 @@ def test_a_payload_over_the_limit_is_refused_without_other_effects(
     monkeypatch.setenv("XDG_STATE_HOME", str(three.home))
     with Client(three.name) as client:
         with pytest.raises(PayloadTooLarge, match="submission too large"):
-            client.submit(Submission("noop", payload=bytes(9 * 1024 * 1024)))
+            client.submit(Submission("noop", stdin=bytes(9 * 1024 * 1024)))
         with pytest.raises(InvalidRequest, match="payload"):
-            client.submit(Submission("noop", payload=bytes(2 * 1024 * 1024)))
+            client.submit(Submission("noop", stdin=bytes(2 * 1024 * 1024)))
     # This limit is only for payloads. Standard input may be larger.
     three.run("submit", "noop", "--stdin", "-", "--wait", stdin="x" * (2 * 1024 * 1024))
 

@@ -166,7 +166,7 @@ async def _write_until_rejected(
         scheduler, admin = SchedulerStub(channel), AdminStub(channel)
 
         async def submit(name: str) -> str:
-            submission = Submission(kind="noop", request_id=name, payload=payload)
+            submission = Submission(kind="noop", request_id=name, stdin=payload)
             request = SubmitRequest(submissions=[submission])
             try:
                 response = await scheduler.Submit(request, metadata=metadata, timeout=20)

@@ -18,10 +18,11 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftctl import Client
-from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.placeholders import reject_path_traversal
+from raftctl.client.submission import Submission
 from raftd.base.replacing import replacing
 from raftd.errors import BlobCorrupt, ExitCode, InvalidRequest, UnsafePath
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.placeholders import fill
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import BackgroundCommand, Shell

@@ -23,6 +23,7 @@ from msgspec.structs import fields, replace
 
 import raftd.spec
 from raftctl.client import models, wire
+from raftctl.client.submission import SUBMISSION_DURATIONS, Graph, GraphTask, Submission
 from raftctl.views import data
 from raftd.base.attempt_stats import AttemptStats, Usage
 from raftd.base.formats import FORMAT
@@ -283,23 +284,23 @@ def test_a_membership_change_is_decoded_unchanged() -> None:
 def test_every_field_of_a_submission_except_its_runtime_env_is_in_the_command() -> None:
     """The client sends the directory and the environment, so that they are not in the log. It also checks braces."""
     apart = {"cwd", "env", "inherit_env", "literal_braces"}
-    plain = models.Submission("noop", request_id="r")
-    hints = typing.get_type_hints(models.Submission)
-    given: dict[str, Any] = {"array": models.ArrayRange(3, 9, 2), "after": (models.Dependency("j4"),)}
-    given |= dict.fromkeys(models.SUBMISSION_DURATIONS, 1.5)
+    plain = Submission("noop", request_id="r")
+    hints = typing.get_type_hints(Submission)
+    given: dict[str, Any] = {"array": ArrayRange(3, 9, 2), "after": (models.Dependency("j4"),)}
+    given |= dict.fromkeys(SUBMISSION_DURATIONS, 1.5)
     given |= {"mem": "8G", "gpus": 0.5, "limits": {"db": 2}, "cron": "30 2 * * *"}
-    for name in {field.name for field in fields(models.Submission)} - apart:
+    for name in {field.name for field in fields(Submission)} - apart:
         other = given.get(name)
         changed = replace(plain, **{name: other or different_value(hints[name], getattr(plain, name))})
         assert to_command(plain) != to_command(changed), f"a submission omits {name}"
-        [in_graph] = wire.encode_graph(models.Graph((models.GraphTask(changed),))).tasks
+        [in_graph] = wire.encode_graph(Graph((GraphTask(changed),))).tasks
         assert in_graph.submission == wire.encode_submission(changed), f"a graph omits {name}"
 
 
 # --- the steps -------------------------------------------------------------------------------------------------------
 
 
-def to_command(submission: models.Submission) -> commands.Submit:
+def to_command(submission: Submission) -> commands.Submit:
     return decode_submission(wire.encode_submission(submission), created_ms=0)
 
 

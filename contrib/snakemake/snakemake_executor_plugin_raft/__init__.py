@@ -88,7 +88,7 @@ class Executor(RemoteExecutor):
             "shell",
             ("sh", "-s"),
             # Pass the command on stdin to keep it out of `task list`: it is long and contains --config values.
-            payload=self.format_job_exec(job).encode(),
+            stdin=self.format_job_exec(job).encode(),
             env=self.envvars(),
             cwd=str(self.workflow.workdir_init),
             name=self._task_name(job),

@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from raftctl.base.identifiers import parse_id
-from raftctl.client.models import Submission, Task, Value
+from raftctl.client.models import Task, Value
+from raftctl.client.submission import Submission
 from raftd.base.paths import is_symlink
 from raftd.errors import UnsafePath
 from raftd.spec.file_names import from_utf8

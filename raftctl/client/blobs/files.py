@@ -16,12 +16,13 @@ from raftctl.base.arguments import validate_methods
 from raftctl.client import wire
 from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.store import BlobStore
-from raftctl.client.models import ArrayRange, BlobRef, Selector, Task
+from raftctl.client.models import BlobRef, Selector, Task
 from raftctl.errors import attach_filename
 from raftd import errors
 from raftd.base.durability import sync_file_systems
 from raftd.base.paths import exists, is_dir, is_file
 from raftd.base.replacing import replacing
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import PROJECT, name_for_index, without_index
 from raftd.spec.limits import MAX_FILES
 from raftd.spec.placeholders import fill, has_placeholder

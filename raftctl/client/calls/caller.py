@@ -9,8 +9,8 @@ from raftctl.base.arguments import attribute_error
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.named_map import MapRegistry
 from raftctl.client.calls.submitter import DEFAULT_TEMPLATE, CallSubmitter
-from raftctl.client.models import Submission
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
+from raftctl.client.submission import Submission
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -21,13 +21,14 @@ from raftctl.client.calls.driver import MAX_IN_FLIGHT, CallDriver
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.map_input import MapInput
-from raftctl.client.models import Accepted, BlobRef, Submission, Task, TaskState
+from raftctl.client.models import Accepted, BlobRef, Task, TaskState
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.program.runtime_env import PackedEnv
 from raftctl.client.reads.pagination import paginate
 from raftctl.client.reads.watch import Watcher, WatchFilter
 from raftctl.client.routing.retry import retry
 from raftctl.client.routing.sender import Sender
+from raftctl.client.submission import Submission
 from raftd import errors
 from raftd.errors.futures import TaskCancelled
 from raftd.pb import scheduler_pb2 as pb

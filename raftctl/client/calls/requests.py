@@ -13,8 +13,8 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from raftctl.client import wire
-from raftctl.client.models import Submission
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
+from raftctl.client.submission import Submission
 from raftd.errors import InvalidRequest, PayloadTooLarge
 from raftd.pb import scheduler_pb2 as pb
 from raftd.wire.stream import MAX_MESSAGE_BYTES

@@ -21,9 +21,9 @@ from raftctl.client.calls.core import Call
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.named_map import MapRegistry, NamedMap
 from raftctl.client.map_input import MapInput
-from raftctl.client.models import Submission
 from raftctl.client.parts import NO_CALL, pickle_call
 from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnvPacker
+from raftctl.client.submission import Submission
 from raftd.errors import InvalidArguments, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import PROJECT
@@ -42,7 +42,7 @@ _LARGE_CALL_WARNING = (
 )
 
 _RESERVED_FIELDS = frozenset(
-    {"kind", "args", "payload", "array", "request_id", "cron", "timezone", "replace", "literal_braces"}
+    {"kind", "args", "stdin", "array", "request_id", "cron", "timezone", "replace", "literal_braces"}
 )
 """`Submission` fields that are set per call, or that apply only to schedules, which have no result."""
 

@@ -23,11 +23,11 @@ from msgspec.structs import replace
 
 from raftctl.base.mounts import is_network_device
 from raftctl.base.record import Record
-from raftctl.client.models import Submission
 from raftctl.client.process.identity import current_submitter_id
 from raftctl.client.program.main_program import MAIN_TRACKER, ExecutorSetup
 from raftctl.client.program.modules import MODULE_TRACKER
 from raftctl.client.program.process_limits import process_limits
+from raftctl.client.submission import Submission
 from raftd.base.digests import digest_of
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb

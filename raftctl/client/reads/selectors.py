@@ -30,12 +30,12 @@ from raftctl.client.models import (
     Job,
     Principal,
     Selector,
-    Submission,
     Task,
     is_unacknowledged,
     now_ms,
     selector_text,
 )
+from raftctl.client.submission import Submission
 from raftctl.discovery import last
 from raftd.errors import (
     AmbiguousName,

@@ -23,13 +23,14 @@ from raftctl.base.record import Record
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.futures import Future
 from raftctl.client.connection import get_connection
-from raftctl.client.models import ArrayRange, Submission
+from raftctl.client.submission import Submission
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NodesFailed
 from raftctl.commands.bench import timing
 from raftctl.discovery.process import send_signal
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
+from raftd.spec.arrays import ArrayRange
 
 PYTHON = "python"
 ROUND_S = 1.0

@@ -24,7 +24,8 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import task_group
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
-from raftctl.client.models import Accepted, ArrayRange, AttemptOutcome, Submission, Task, TaskState
+from raftctl.client.models import Accepted, AttemptOutcome, Task, TaskState
+from raftctl.client.submission import Submission
 from raftctl.commands.render import image
 from raftctl.commands.render.differences import find_differences, suggest_mitsuba
 from raftctl.commands.render.image import Tile, TileError
@@ -36,6 +37,7 @@ from raftctl.commands.waiting import messages
 from raftctl.commands.waiting.progress import show_progress
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode, InvalidRequest, TaskFailed, Unavailable
+from raftd.spec.arrays import ArrayRange
 from raftd.tasks.render.frame import FrameSpec, TileRect, parse_frame_args
 
 app = CommandGroup()

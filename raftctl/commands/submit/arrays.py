@@ -11,12 +11,12 @@ from raftctl.base.text import pluralize
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.client.blobs.files import glob_paths
-from raftctl.client.models import ArrayRange
 from raftctl.client.placeholders import find_placeholders, validate_templates
 from raftctl.commands.submit.csv_rows import read_table
 from raftctl.commands.submit.option_values import parse_array, read_input
 from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.errors import UsageError
+from raftd.spec.arrays import ArrayRange
 
 _NAME_PATTERN = r"\w[\w.-]*"
 _RANGE_PATTERN = r"(?a)(\d{1,18})\.\.(\d{1,18})"

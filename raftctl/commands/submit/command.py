@@ -16,7 +16,7 @@ from raftctl.cli.output import is_interactive, notify
 from raftctl.cli.suggestions import insert_separator, list_options, suggest_run
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
-from raftctl.client.models import Graph
+from raftctl.client.submission import Graph
 from raftctl.commands.submit.common_mistakes import warn_detached
 from raftctl.commands.submit.dependencies import DependencyResolver
 from raftctl.commands.submit.send import Workload, submit_and_wait, submit_detached

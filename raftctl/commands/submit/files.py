@@ -26,8 +26,8 @@ from raftctl.cli.output import notify
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import resolve_inputs
 from raftctl.client.connection import get_connection
-from raftctl.client.models import Submission
 from raftctl.client.placeholders import find_placeholders, reject_path_traversal
+from raftctl.client.submission import Submission
 from raftctl.commands.submit.dependencies import DependencyResolver
 from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.commands.submit.user_defaults import UserDefaults
@@ -86,7 +86,7 @@ async def attach_files(
                 files[STDIN] = (await client.blob_put_file(stdin)).digest
                 await client.blob_keep(files[STDIN])
             else:
-                submission = replace(submission, payload=stdin)
+                submission = replace(submission, stdin=stdin)
     if task_options.project is not None:
         files |= await client.upload_project(task_options.project)
     if local_paths:

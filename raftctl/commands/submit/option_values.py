@@ -7,9 +7,11 @@ from pathlib import Path
 
 from raftctl.base.durations import parse_duration_ms
 from raftctl.cli.input_files import read_file, read_stdin
-from raftctl.client.models import ArrayRange, Backoff, Submission
+from raftctl.client.models import Backoff
+from raftctl.client.submission import Submission
 from raftctl.errors import UsageError
 from raftd.errors import InvalidRequest
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.resources import new_resources
 
 _INDEXES_PATTERN = r"(?a)(\d{1,18})(?:-(\d{1,18})(?::0*([1-9]\d{0,17}))?)?"

@@ -16,7 +16,7 @@ from raftctl.cli.output import emit, notify
 from raftctl.cli.programs import guess_argv, looks_unsplit
 from raftctl.cli.suggestions import suggest_run
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import Submission
+from raftctl.client.submission import Submission
 from raftctl.client.wire import validate_submission
 from raftctl.commands.submit.common_mistakes import warn_detached, warn_interactive, warn_literal_placeholder
 from raftctl.commands.submit.run_program import AttachedProgram
@@ -147,7 +147,7 @@ async def _run(
     if printer.downloader is None:
         [ident] = await submit_detached(options, client, submission)
         warn_detached(options, submission, ident)
-        if takes_stdin and (submission.payload or STDIN in submission.files):
+        if takes_stdin and (submission.stdin or STDIN in submission.files):
             # Without this warning, a `while read` loop would silently stop after its first task.
             notify(options, f"note: {ident} consumed all of standard input; if it needs none: </dev/null")
         if submission.outputs:

@@ -15,7 +15,8 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task, capture_signals, stop_when_stdout_closes, task_group
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import AttemptOutcome, Submission, Task, TaskState
+from raftctl.client.models import AttemptOutcome, Task, TaskState
+from raftctl.client.submission import Submission
 from raftctl.commands.submit.send import prepare_for_wait, send
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.commands.waiting.follow import TaskWatch, follow_task, open_transcript, watch_task

@@ -14,7 +14,8 @@ from raftctl.cli.suggestions import suggest_run
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import is_generated_id, split_batches
 from raftctl.client.connection import get_connection
-from raftctl.client.models import Accepted, Graph, Job, Submission
+from raftctl.client.models import Accepted, Job
+from raftctl.client.submission import Graph, Submission
 from raftctl.commands.waiting import messages
 from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for

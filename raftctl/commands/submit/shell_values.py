@@ -8,9 +8,10 @@ import re
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 
-from raftctl.client.models import ArrayRange, Value
+from raftctl.client.models import Value
 from raftctl.client.placeholders import find_placeholders
 from raftctl.errors import UsageError
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import NOUNSET_PREFIX
 from raftd.spec.placeholders import MODIFIERS, fill, placeholder_regex
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
-from raftctl.client.models import Submission
+from raftctl.client.submission import Submission
 from raftctl.commands.submit import common_mistakes, option_values
 from raftctl.commands.submit.arrays import build_array
 from raftctl.commands.submit.dependencies import DependencyResolver
@@ -43,7 +43,7 @@ async def build_submission(
         queue_timeout=option_values.parse_optional_s(task_options.queue_timeout),
         delay=option_values.parse_optional_s(task_options.delay),
         require=dict(option_values.parse_pair("--require", text) for text in task_options.require or ()),
-        slots=task_options.slots,
+        cpus=task_options.slots,
         cron=task_options.cron or "",
         timezone=task_options.timezone,
         replace=task_options.replace,

@@ -16,12 +16,13 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from raftctl.client.models import ArrayRange, Graph, GraphEdge, GraphTask, Submission
+from raftctl.client.submission import Graph, GraphEdge, GraphTask, Submission
 from raftctl.client.wire import validate_submission
 from raftctl.commands.submit import option_values
 from raftctl.commands.submit.dependencies import DependencyResolver, split_condition
 from raftctl.errors import CliError, UsageError
 from raftd.errors import InvalidRequest, NotFound
+from raftd.spec.arrays import ArrayRange
 
 _EXAMPLE = '{"kind": "sleep", "args": ["1"], "retries": 2}'
 _MAX_FILE_BYTES = 256 * 1024 * 1024
@@ -66,7 +67,6 @@ class _RawGraph(Struct):
 
 
 _PASSTHROUGH_KEYS = set(Submission.__struct_fields__) - {
-    "payload",
     "complete_output",
     *_RawTask.__struct_fields__,
 }
@@ -187,7 +187,7 @@ async def _parse_task(document: Any, positions: Mapping[str, int], resolver: Dep
         args=tuple(map(_to_os_string, raw.args)),
         env={_to_os_string(key): _to_os_string(value) for key, value in raw.env.items()},
         require={key: str(value) for key, value in raw.require.items()},
-        payload=raw.stdin.encode(),
+        stdin=raw.stdin.encode(),
         backoff=option_values.parse_backoff(raw.backoff or None),
         run_timeout=option_values.parse_optional_s(raw.run_timeout),
         queue_timeout=option_values.parse_optional_s(raw.queue_timeout),

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.connection import get_connection
-from raftctl.client.models import Submission
+from raftctl.client.submission import Submission
 from raftctl.discovery.defaults import task_defaults
 from raftctl.discovery.find import locate
 from raftd.errors import InvalidRequest

@@ -14,7 +14,8 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.destination import Destination
-from raftctl.client.models import Submission, Task, TaskState
+from raftctl.client.models import Task, TaskState
+from raftctl.client.submission import Submission
 from raftctl.errors import CliError, format_error, format_os_error
 from raftd.base.durability import sync_file_systems
 from raftd.errors import RaftdError

@@ -13,7 +13,8 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.driver import HEALTH_POLL_S
-from raftctl.client.models import Accepted, Explanation, Job, NodeRow, Submission, TaskState, now_ms
+from raftctl.client.models import Accepted, Explanation, Job, NodeRow, TaskState, now_ms
+from raftctl.client.submission import Submission
 from raftctl.discovery.cluster_record import HOST
 from raftctl.errors import CliError, format_os_error
 from raftctl.views import resources
@@ -113,7 +114,7 @@ async def warn_unschedulable(
     samples: dict[tuple[object, ...], str] = {}
     for submission, task_id in submitted:
         labels = frozenset(submission.require.items())
-        requests = (submission.slots, submission.cpus, submission.mem, submission.gpus)
+        requests = (submission.cpus, submission.mem, submission.gpus)
         samples.setdefault((submission.kind, labels, requests, tuple(submission.after)), task_id)
     try:
         async with asyncio.timeout(EXPLAIN_TIMEOUT_S):

@@ -17,8 +17,9 @@ from raftctl.cli.output import notify
 from raftctl.cli.runner import background_task, task_group
 from raftctl.cli.selectors import IdKind, resolve_ids, warn_ambiguous
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import Job, Submission, Task, TaskState
+from raftctl.client.models import Job, Task, TaskState
 from raftctl.client.reads import selectors
+from raftctl.client.submission import Submission
 from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.bulk_read import describe_missing, format_subject, raise_if_missing
 from raftctl.commands.waiting.follow import follow_task, open_transcript, watch_task

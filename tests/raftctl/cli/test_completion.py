@@ -11,8 +11,9 @@ import pytest
 from raftctl import Client
 from raftctl.cli import completion, root
 from raftctl.cli.completion import CompleteFiles, split_line
-from raftctl.client.models import ArrayRange, Submission
+from raftctl.client.submission import Submission
 from raftctl.discovery.cluster_files import ClusterDirectory
+from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import wait_until
 

@@ -11,18 +11,10 @@ from typing import Any, assert_type
 import pytest
 
 import raftctl
-from raftctl import (
-    ArrayRange,
-    Client,
-    Condition,
-    Dependency,
-    Graph,
-    GraphEdge,
-    GraphTask,
-    RaftExecutor,
-    Submission,
-)
+from raftctl import Client, Condition, Dependency, Graph, RaftExecutor, Submission
+from raftctl.client.submission import GraphEdge, GraphTask
 from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import repository_files
 

@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 
-from raftctl import Client, Condition, Dependency, Graph, GraphTask, Submission, TaskState
+from raftctl import Client, Condition, Dependency, Graph, Submission, TaskState
 from raftctl.client import pickling
+from raftctl.client.submission import GraphTask
 from raftd import errors
 from raftd.spec.resources import new_resources
 from tests.raftctl.harness.clients import make_client

@@ -10,7 +10,7 @@ import pytest
 import raftctl
 from raftctl import Backoff, Client, RaftExecutor, Submission
 from raftctl.client.administration import Administration
-from raftctl.client.models import SUBMISSION_DURATIONS
+from raftctl.client.submission import SUBMISSION_DURATIONS
 from raftctl.client.wire import encode_submission
 from tests.raftctl.harness.cluster import ThreadedCluster
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict, replace
 from pprint import pformat
 
-from raftctl.client.models import Graph, GraphTask, Job, ReadInfo, Submission
+from raftctl.client.models import Job, ReadInfo
+from raftctl.client.submission import Graph, GraphTask, Submission
 
 JOB = Job("j1", "nap", "sleep", 1, None, 3, 1, 1, 1, 0, 0, 0, 1, 7)
 

@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 
-from raftctl.client.models import ArrayRange, Submission
+from raftctl.client.submission import Submission
 from raftctl.client.wire import encode_submission
 from raftd.errors import InvalidRequest
+from raftd.spec.arrays import ArrayRange
 
 ARRAY = ArrayRange.each({"": ["a.txt"], "f": ["a_R1.fq"], "depth": [3], "lr": [1], "n": [2]})
 

@@ -12,9 +12,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftctl.client.models import ArrayRange, Submission
+from raftctl.client.submission import Submission
 from raftctl.client.wire import encode_submission
 from raftd.errors import InvalidRequest
+from raftd.spec.arrays import ArrayRange
 from tests.support import EFFORT
 
 ARRAY = ArrayRange.each({"f": ["a.fq"], "i": [1], "a": [1]})

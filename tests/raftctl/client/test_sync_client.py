@@ -16,8 +16,9 @@ import pytest
 
 from raftctl.client.administration import Administration
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import Accepted, Submission, Task
+from raftctl.client.models import Accepted, Task
 from raftctl.client.nodes import Membership
+from raftctl.client.submission import Submission
 from raftctl.client.sync_client import BlockingAdministration, Client
 from raftctl.discovery.endpoints import Endpoints
 from raftd import errors

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from raftctl import ArrayRange, Client, Submission, TaskNotFound
+from raftctl import Client, Submission, TaskNotFound
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 

@@ -17,7 +17,7 @@ import pytest
 from raftctl.cli.root import ALIASES
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import requests
-from raftctl.client.models import Submission
+from raftctl.client.submission import Submission
 from raftctl.commands.render import image
 from raftctl.commands.render.command import format_summary
 from raftd.errors import ExitCode, NoLeader

@@ -8,7 +8,8 @@ import pickle
 import grpc
 import pytest
 
-from raftctl.client.models import Dependency, Submission
+from raftctl.client.models import Dependency
+from raftctl.client.submission import Submission
 from raftctl.dashboard.standalone import STATIC_DIR
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Submit

@@ -16,13 +16,13 @@ from typing import Any
 from blake3 import blake3
 
 from raftctl import Client, RaftExecutor, Submission
-from raftctl.client.models import ArrayRange
 from raftctl.client.program import modules
 from raftctl.discovery.endpoints import Endpoints
 from raftd.app.bootstrap import create_bootstrap_dir
 from raftd.app.member_server import MemberServer
 from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.executor import executor
+from raftd.spec.arrays import ArrayRange
 from raftd.storage.directory import DataDirectory
 from tests.support.certificates import TOKEN, get_signer, write_join_file
 from tests.verification.budget import memory_grpc, single_thread

@@ -22,11 +22,13 @@ from raftctl.base.arguments import to_ms
 from raftctl.client import models as m
 from raftctl.client import wire
 from raftctl.client.routing.rpc_errors import from_rpc_error
+from raftctl.client.submission import Submission
 from raftctl.discovery.endpoints import Endpoints
 from raftd.errors import NotFound, RaftdError, Rejected, RequestIdConflict, Unavailable
 from raftd.pb.scheduler_pb2 import GetTaskRequest
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.security.tls import TlsConfig, open_channel
+from raftd.spec.arrays import ArrayRange
 from tests.verification.workload.history import (
     CANCEL,
     MAP,
@@ -68,7 +70,7 @@ class Request:
         task_ids, job_id: empty until the request is acknowledged.
     """
 
-    submission: m.Submission
+    submission: Submission
     task_ids: tuple[str, ...] = ()
     job_id: str = ""
 
@@ -187,21 +189,21 @@ class Client:
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
-    def _new_submission(self, candidates: Sequence[Request]) -> m.Submission:
+    def _new_submission(self, candidates: Sequence[Request]) -> Submission:
         random = self._random
         self._request_count += 1
         first_ms, last_ms = _weighted_choice(random, DURATIONS_MS)
         failing, dying = random.choice((0, 0, 0, 0, 0, 1, 2)), random.choice((0,) * 12 + (1,))
         array = None
         if random.random() < 0.15:
-            array = m.ArrayRange(0, random.randrange(1, 7), random.choice((0, 0, 1)))
+            array = ArrayRange(0, random.randrange(1, 7), random.choice((0, 0, 1)))
         duration_ms = random.randint(first_ms, last_ms)
         size = _weighted_choice(random, SIZES)
         numbers = (duration_ms, failing, dying, size)
-        return m.Submission(
+        return Submission(
             random.choice(("workload",) * 7 + ("workload-isolated",)),
             (self._shared.ledger, *map(str, numbers)),
-            payload=(b"%d." % size * size)[:size],
+            stdin=(b"%d." % size * size)[:size],
             priority=random.choice((0, 0, 0, 5)),
             retries=random.choice((0, 1, 3)),
             backoff=m.Backoff(20, 500),
@@ -211,7 +213,7 @@ class Client:
             request_id=f"{self._name}-{self._request_count}",
         )
 
-    def _new_mergeable_submission(self, first: m.Submission) -> m.Submission:
+    def _new_mergeable_submission(self, first: Submission) -> Submission:
         """Return a submission with different arguments and payload that the leader can merge with `first`."""
         variant = self._new_submission(())
         return replace(first, args=variant.args, payload=variant.payload, request_id=variant.request_id)
@@ -250,9 +252,7 @@ class Client:
     async def _submit_conflicting(self, client: AsyncClient, original: Request) -> None:
         """Reuse an acknowledged request's id for a different request, which the cluster must reject."""
         request = Request(
-            m.Submission(
-                "workload", (self._shared.ledger, "1", "0", "0", "1"), request_id=original.request_id
-            )
+            Submission("workload", (self._shared.ledger, "1", "0", "0", "1"), request_id=original.request_id)
         )
         invoked_ns = time.monotonic_ns()
         try:

@@ -18,7 +18,9 @@ from typing import TypeVar
 
 from raftctl import AsyncClient
 from raftctl.client import models as m
+from raftctl.client.submission import Graph, GraphEdge, GraphTask, Submission
 from raftd.errors import Unavailable
+from raftd.spec.arrays import ArrayRange
 from tests.support.process_cluster import ProcessCluster
 from tests.verification.workload import ledger
 from tests.verification.workload.progress_audit import (
@@ -148,20 +150,20 @@ class _Run:
 
     async def _submit(self, client: AsyncClient) -> tuple[m.Accepted, m.Accepted]:
         args = (str(self._ledger), "0", "0", "0", "0")
-        array = m.ArrayRange(0, self._plan.job_count - 1)
-        job = await client.submit(m.Submission("workload", args, array=array))
-        submission = m.Submission("workload", args, priority=PRIORITY)
+        array = ArrayRange(0, self._plan.job_count - 1)
+        job = await client.submit(Submission("workload", args, array=array))
+        submission = Submission("workload", args, priority=PRIORITY)
         # The root task runs for 3 s, which leaves time to request explanations for its dependents.
-        first = m.Submission("workload", (args[0], "3000", *args[2:]), priority=PRIORITY)
+        first = Submission("workload", (args[0], "3000", *args[2:]), priority=PRIORITY)
         conditions = (m.Condition.OK, m.Condition.ANY)
         tasks = tuple(
-            m.GraphTask(
+            GraphTask(
                 submission if positions else first,
-                tuple(m.GraphEdge(position, self._random.choice(conditions)) for position in positions),
+                tuple(GraphEdge(position, self._random.choice(conditions)) for position in positions),
             )
             for positions in build_diamonds(self._plan.graph_count)
         )
-        return job, await client.submit_graph(m.Graph(tasks))
+        return job, await client.submit_graph(Graph(tasks))
 
     # --- polling ------------------------------------------------------------------------------------------------------
 

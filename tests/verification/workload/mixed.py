@@ -23,6 +23,7 @@ from typing import Any
 
 from raftctl import AsyncClient, Client
 from raftctl.client import models as m
+from raftctl.client.submission import Submission
 from raftd.base.digests import digest_of
 from raftd.errors import BlobNotFound, RaftdError, Unavailable
 from tests.raftd.backup.contents import read_contents
@@ -230,10 +231,10 @@ class MixedRun:
         self._record("backup", path.name, task_count=len(task_ids))
         self._checker.check_backup(read_contents(path), task_ids, outputs)
 
-    def _build_submission(self, body: str, **options: Any) -> m.Submission:
+    def _build_submission(self, body: str, **options: Any) -> Submission:
         """Return a shell task that logs its start and end to the ledger."""
         line = f"$RAFTD_TASK_ID $RAFTD_ATTEMPT $RAFTD_FENCING_TOKEN $(date +%s%N) $$ >>'{self._ledger}'"
-        return m.Submission(
+        return Submission(
             "shell", ("sh", "-ec", f"echo start {line}; {body}; echo done; echo end {line}"), **options
         )
 

@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 _EXCLUDED_FIELDS = [
     "kind",
     "args",
-    "payload",
+    "stdin",
     "array",
     "request_id",
     "client",

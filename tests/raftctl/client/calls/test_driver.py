@@ -24,8 +24,8 @@ from raftctl.client.calls import core as call_core
 from raftctl.client.calls import run_stream as connection
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.requests import encode_submission, new_request_id
-from raftctl.client.models import Submission
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
+from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
 from raftd import errors
 from raftd.blobs.ref import FRAME_BYTES

@@ -16,10 +16,11 @@ from raftctl.client.calls.requests import (
     new_request_id,
     split_batches,
 )
-from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
+from raftctl.client.submission import Submission
 from raftd.errors import PayloadTooLarge
 from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.arrays import ArrayRange
 
 ARRAY = Submission("noop", array=ArrayRange(0, 9_999))
 LARGE = "x" * 17_000
@@ -60,7 +61,7 @@ def test_invalid_submissions_keep_their_position_in_a_batch() -> None:
 
 def test_a_submission_that_fits_into_no_message_is_refused_alone() -> None:
     """A node would close the connection, on which other submissions wait for answers."""
-    large = Submission("noop", payload=bytes(MAX_SUBMISSION_BYTES))
+    large = Submission("noop", stdin=bytes(MAX_SUBMISSION_BYTES))
     messages, invalid, _ = encode_submissions([Submission("noop"), large], RuntimeEnvPacker(None, ""))
     assert [len(one.payload) for one in messages] == [0]
     assert isinstance(invalid[1], PayloadTooLarge)

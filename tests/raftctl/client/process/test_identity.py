@@ -7,9 +7,10 @@ import sys
 
 import pytest
 
-from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.process.identity import current_submitter_id
+from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
+from raftd.spec.arrays import ArrayRange
 from raftd.tasks import runtime_env
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner

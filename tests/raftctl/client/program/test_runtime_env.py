@@ -14,11 +14,12 @@ import pytest
 from msgspec import msgpack
 
 from raftctl.base.mounts import file_system_type
-from raftctl.client.models import Accepted, Submission
+from raftctl.client.models import Accepted
 from raftctl.client.program import modules as program_module
 from raftctl.client.program import runtime_env as runtime_env_module
 from raftctl.client.program.modules import ModuleTracker
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
+from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
 from raftd import __version__
 from raftd.errors import InvalidRequest

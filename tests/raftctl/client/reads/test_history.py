@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from raftctl.client.models import ArrayRange, AttemptOutcome, Submission
+from raftctl.client.models import AttemptOutcome
 from raftctl.client.reads.history import AttemptRow
+from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
 from raftd import errors
 from raftd.services.scheduler import attempt_list
+from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 

@@ -8,13 +8,15 @@ from contextlib import aclosing
 
 import pytest
 
-from raftctl.client.models import ArrayRange, EventBatch, LogChunk, OutputStream, Submission
+from raftctl.client.models import EventBatch, LogChunk, OutputStream
 from raftctl.client.reads import task_output
 from raftctl.client.routing import timeouts
+from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
 from raftd import errors
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure

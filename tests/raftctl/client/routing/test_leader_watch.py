@@ -9,10 +9,11 @@ from contextlib import aclosing
 import pytest
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import ArrayRange, Submission
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.wait_notifier import WaitNotifier
+from raftctl.client.submission import Submission
 from raftd.pb.admin_pb2 import WatchMembersRequest
+from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import eventually

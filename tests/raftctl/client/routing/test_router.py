@@ -15,9 +15,9 @@ import pytest
 import raftd.errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import requests
-from raftctl.client.models import Submission
 from raftctl.client.routing import diagnosis, timeouts
 from raftctl.client.routing.rpc_errors import select_error
+from raftctl.client.submission import Submission
 from raftctl.discovery.endpoints import NO_FILES, Endpoints
 from raftd import errors
 from raftd.blobs.ref import FRAME_BYTES

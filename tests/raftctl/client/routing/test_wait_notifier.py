@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import Submission
+from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
 from raftd import errors
 from tests.raftctl.harness.cluster import ThreadedCluster

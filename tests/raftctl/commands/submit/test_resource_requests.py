@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from raftctl import Client, Submission
-from raftctl.client.models import Graph, GraphTask, Resources
+from raftctl.client.models import Resources
+from raftctl.client.submission import Graph, GraphTask
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.slot.resource_limits import memory_request_reason

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import Condition, Dependency, Submission
+from raftctl.client.models import Condition, Dependency
+from raftctl.client.submission import Submission
 from raftd.errors import ExitCode
 from tests.raftctl.harness.shell import CommandResult, Shell
 

@@ -11,11 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.client.models import ArrayRange
 from raftctl.commands.submit.shell_values import build_shell_argv
 from raftctl.errors import UsageError
 from raftd.slot.scripts import with_shell
-from raftd.spec.arrays import Value
+from raftd.spec.arrays import ArrayRange, Value
 from raftd.spec.placeholders import fill
 
 SHELLS = ["sh", "bash", pytest.param("zsh", marks=pytest.mark.requires("zsh"))]

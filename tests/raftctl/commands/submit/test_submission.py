@@ -9,11 +9,13 @@ from typing import Any
 import pytest
 
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.models import ArrayRange, Backoff, Condition, Dependency, Graph, GraphEdge, Submission
+from raftctl.client.models import Backoff, Condition, Dependency
+from raftctl.client.submission import Graph, GraphEdge, Submission
 from raftctl.commands.submit import option_values as typed
 from raftctl.commands.submit import submission_file
 from raftctl.commands.submit.dependencies import DependencyResolver
 from raftctl.errors import CliError, UsageError
+from raftd.spec.arrays import ArrayRange
 
 
 async def from_file(path: str) -> list[Submission] | Graph:
@@ -53,7 +55,7 @@ async def test_one_submission_with_everything_it_can_have(tmp_path: Path) -> Non
         Submission(
             kind="sleep",
             args=("2",),
-            payload=b"in",
+            stdin=b"in",
             env={"A": "1"},
             name="nap",
             priority=3,
@@ -64,7 +66,7 @@ async def test_one_submission_with_everything_it_can_have(tmp_path: Path) -> Non
             delay=10,
             after=(Dependency("t1"), Dependency("j2", Condition.ANY)),
             require={"gpu": "yes"},
-            slots=2,
+            cpus=2,
             array=ArrayRange(0, 3, 1),
             request_id="mine",
         )

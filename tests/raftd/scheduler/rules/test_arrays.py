@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftctl.client.models import Submission
+from raftctl.client.submission import Submission
 from raftctl.client.wire import encode_submission
 from raftd.codec.api import decode_submission
 from raftd.errors import InvalidRequest
