@@ -63,7 +63,6 @@ _HELP_SECTIONS = {
 
 _OTHER_COMMANDS = {
     "backup": CommandEntry("backup", "Back up tasks, inputs and results"),
-    "bench": CommandEntry("bench.command", "Benchmark the cluster"),
     "blob": CommandEntry("blob", "Upload, download and manage files"),
     "chaos": CommandEntry("node.chaos", "Inject network faults"),
     "completion": CommandEntry("completion", "Print a shell completion script"),
@@ -73,8 +72,6 @@ _OTHER_COMMANDS = {
     "kinds": CommandEntry("kinds", "Describe task kinds and their arguments"),
     "pool": CommandEntry("pool.command", "Autoscale workers on Slurm or Kubernetes"),
     "raft": CommandEntry("raft", "Show terms, logs and members; transfer leadership"),
-    "record": CommandEntry("dashboard.recording", "Record the dashboard to a file", "record"),
-    "replay": CommandEntry("dashboard.recording", "Replay a dashboard recording", "replay"),
     "settings": CommandEntry("settings", "Show or change cluster settings"),
     "version": CommandEntry("version", "Show client and node versions"),
 }

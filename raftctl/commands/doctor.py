@@ -42,7 +42,6 @@ from raftctl.client.nodes import NodeInfo
 from raftctl.client.reads.cluster_view import ClusterView, find_truncated_nodes
 from raftctl.cluster import ports
 from raftctl.cluster.readiness import wait_for_repairs
-from raftctl.commands.bench.measurements import LATE_MS, SLOW_FSYNC_MS
 from raftctl.discovery import cluster_files
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.endpoints import NO_FILES, Endpoints, remote_start_hint
@@ -59,6 +58,9 @@ from raftd.errors import ExitCode, RaftdError, Remedy
 from raftd.tasks.render import INSTALL, PACKAGE
 
 app = CommandGroup()
+
+SLOW_FSYNC_MS = 10.0
+LATE_MS = 100.0
 
 
 @app.command()
@@ -431,7 +433,10 @@ def _check_node_health(info: NodeInfo) -> Iterator[Finding]:
         )
     elif info.fsync_ms > SLOW_FSYNC_MS:
         yield Finding(
-            WARNING, f"{name}'s last fsync took {info.fsync_ms:.0f} ms", f"{prog()} bench", Runbook.SLOW_NODE
+            WARNING,
+            f"{name}'s last fsync took {info.fsync_ms:.0f} ms",
+            "use a faster disk",
+            Runbook.SLOW_NODE,
         )
     if info.overdue_certificate_expires_at_ms is not None:
         expires_at = datetime.fromtimestamp(info.overdue_certificate_expires_at_ms / 1000).astimezone()

@@ -28,7 +28,7 @@ SECURITY_HEADERS = {
     "x-accel-buffering": "no",  # stop nginx from buffering the feed
     "x-content-type-options": "nosniff",
 }
-"""Default headers that restrict scripts and connections to this server. A response may override them.
+"""Headers that restrict scripts and connections to this server.
 
 ``no-cache`` keeps browsers from mixing old and new scripts after an upgrade.
 """
@@ -66,9 +66,7 @@ class AccessMiddleware:
 
         async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
-                headers = MutableHeaders(scope=message)
-                for name, value in SECURITY_HEADERS.items():
-                    headers.setdefault(name, value)
+                MutableHeaders(scope=message).update(SECURITY_HEADERS)
             await send(message)
 
         if f"{scope['path']}/".startswith(f"{self._prefix}/"):

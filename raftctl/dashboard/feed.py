@@ -2,7 +2,7 @@
 
 Subscribers receive newline-delimited JSON. The first message is a snapshot of all attempts, recent Raft events and
 elections, log tails and the cluster state; later messages are deltas. Taking the snapshot and subscribing is atomic, so
-nothing is missed or duplicated. Messages are timestamped, which lets `raftctl record` store them verbatim.
+nothing is missed or duplicated.
 
 The cluster is only queried while there are subscribers.
 """

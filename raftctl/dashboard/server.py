@@ -9,6 +9,7 @@ import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import aclosing
 from functools import partial
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -28,7 +29,6 @@ from raftctl.client.reads.task_output import describe_gap
 from raftctl.dashboard.access import AccessMiddleware
 from raftctl.dashboard.feed import Feed
 from raftctl.dashboard.pickle_text import describe
-from raftctl.dashboard.standalone import STATIC_DIR
 from raftctl.dashboard.state import dump_job_row
 from raftctl.dashboard.task_lists import Data, TaskFilter, TaskQueries, parse_filter
 from raftctl.views import data, resources
@@ -37,6 +37,7 @@ from raftd.base.bounded_read import decode
 from raftd.base.cancellation import run_until
 from raftd.errors import InvalidRequest, RaftdError, Unavailable
 
+STATIC_DIR = Path(__file__).parent / "page"
 ELIGIBILITIES = ("ready", "cordoned", "draining")
 MAX_BODY_BYTES = 1024 * 1024
 MAX_RESULT_BYTES = 32 * 1024 * 1024
@@ -208,16 +209,6 @@ async def _handle_error(_: Request, error: Exception) -> Response:
     assert isinstance(error, RaftdError)
     status_code = 503 if isinstance(error, Unavailable) else 400
     return JSONResponse({"message": error.message, "hint": error.hint}, status_code)
-
-
-def create_replay_app(html: str, port: int, token: str) -> AccessMiddleware:
-    """Create an application that serves a standalone recording.
-
-    The token is part of the path, because browser navigation cannot send custom headers.
-    """
-    # The document embeds its own, stricter CSP, but frame-ancestors only works as a header.
-    response = HTMLResponse(html, headers={"content-security-policy": "frame-ancestors 'none'"})
-    return AccessMiddleware(Starlette(routes=[Route(f"/page/{token}", lambda _: response)]), port, token)
 
 
 class _Server(uvicorn.Server):

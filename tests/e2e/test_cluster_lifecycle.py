@@ -351,15 +351,3 @@ def test_logs_of_a_node_are_shown_and_followed(three: ProcessCluster) -> None:
 def test_a_node_runs_in_its_own_session(three: ProcessCluster) -> None:
     """A node must not get signals from the terminal in which it was started, such as that of Ctrl-C."""
     assert os.getsid(three.pid("n1")) == three.pid("n1")
-
-
-def test_a_benchmark_kills_the_leader_and_starts_it_again(three: ProcessCluster) -> None:
-    before = three.tasks()
-    found = three.json("bench", "commit", "array", "--kill-leader", "--duration", "1s", "--timeout", "60s")
-    assert [one["name"] for one in found["measurements"]] == ["commit", "array", "failover"]
-    assert all((one["p50_ms"] or one["per_second"]) > 0 for one in found["measurements"])
-    assert all(ms > 0 for ms in found["fsync_ms"].values())
-    assert len(found["fsync_ms"]) == 3
-    three.run("cluster", "wait", "--for", "healthy", "--timeout", "60s")
-    assert three.tasks() == before
-    assert three.leader() != found["leader"]

@@ -11,8 +11,6 @@ from typing import Any
 
 import pytest
 
-from raftctl.dashboard.recording import read_messages
-from raftctl.errors import CliError
 from raftd.errors import ExitCode
 from tests.e2e.dashboard import TIMEOUT_S, get_asset_sizes, kill_on_exit
 from tests.support.browser import Page, browser, find_chromium
@@ -174,58 +172,6 @@ def test_entries_of_a_leader_that_is_cut_off_are_replaced() -> None:
             page.wait(f"document.querySelector('#faults').textContent === 'Thaw {paused}'", TIMEOUT_S)
             page.press("#faults button")
             page.wait("document.querySelector('#faults').textContent.startsWith('Kill n')", TIMEOUT_S)
-
-
-SHOWN_WORK = (
-    f"[{NUMBERS},"
-    "...[...document.querySelectorAll('#job-rows tr')].map(row => row.cells[1].innerText + row.cells[2].innerText),"
-    "...[...document.querySelectorAll('#task-rows tr')].map(row => row.innerText).filter(text => /script/.test(text))"
-    "].join()"
-)
-"""Extracts the job labels, the task counts and the task with an unusual name."""
-
-
-def read_recording(path: Path) -> tuple[list[int], set[int]]:
-    """Return the succeeded-task counts and the finished tasks recorded so far."""
-    try:
-        messages = [json.loads(line) for line in read_messages(path)]
-    except (FileNotFoundError, CliError):
-        return [], set()  # the file does not exist yet, or is still empty
-    counts = [message["state"]["succeeded"] for message in messages if message.get("state")]
-    return counts, {row[0] for message in messages for row in message.get("rows", ()) if row[5]}
-
-
-def test_a_recording_shows_the_same_without_a_server(three: ProcessCluster, page: Page) -> None:
-    path = three.home / "run.gz"
-    with three.start("record", str(path)) as recorder, kill_on_exit(recorder):
-        [before, *_] = wait_until(lambda: read_recording(path)[0], TIMEOUT_S, "a state in the recording")
-        task = int(three.submit("--name", "</script><b>", "noop").removeprefix("t"))
-
-        def has_task() -> bool:
-            counts, finished = read_recording(path)
-            return counts[-1] == before + 1 and task in finished
-
-        wait_until(has_task, TIMEOUT_S, "the end of the task in the recording")
-        recorder.send_signal(signal.SIGTERM)
-        assert recorder.wait(TIMEOUT_S) == 0
-    three.run("replay", str(path), "--html", "run.html")
-    page.wait(f"/ {before + 1} succeeded.*<.script><b>.*✓ succeeded/s.test({SHOWN_WORK})", TIMEOUT_S)
-    expected = page.run(SHOWN_WORK)
-    program = find_chromium()
-    assert program is not None
-    with browser(program) as replayed:
-        replayed.open((three.home / "run.html").as_uri())
-        replayed.wait("document.querySelector('#player') !== null", TIMEOUT_S)
-        jump = (
-            "(end => { const place = document.querySelector('#player input');"
-            "place.value = place[end]; place.dispatchEvent(new Event('input')) })"
-        )
-        replayed.run(f"{jump}('max')")
-        replayed.wait(f"{SHOWN_WORK} === {json.dumps(expected)}", TIMEOUT_S)
-        # Go back and pause, without time in between. Otherwise the task could have ended again.
-        replayed.run(f"{jump}('min'); document.querySelector('#player button').click(); {jump}('min')")
-        replayed.wait(f"{NUMBERS}.includes(' {before} succeeded')", TIMEOUT_S)
-        assert replayed.errors == []
 
 
 def test_only_tasks_that_have_ended_are_listed_for_a_retry(three: ProcessCluster, page: Page) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gzip
 import json
 import os
 import tarfile
@@ -21,7 +20,6 @@ from raftctl.cli.dispatch import run
 from raftctl.cluster.up_options import UpOptions
 from raftctl.commands.render.differences import find_differences
 from raftctl.commands.render.scenes import BundleError, make_bundle, read_bundle, read_frame_settings
-from raftctl.dashboard import recording
 from raftctl.discovery import defaults
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.find import find_endpoints
@@ -47,8 +45,6 @@ from tests.support.sample_archive import BLOB, MANIFEST, STATE, VALID_ARCHIVE, b
 
 MEMBER = join_file.prepare("farm", ["m1:7411"])[0]
 JOIN_TEXT = join_file._encode("m1.join", MEMBER).encode()
-FIRST = b'{"now": 1, "type": "everything"}\n'
-LATER = b'{"now": 2, "type": "state"}\n'
 BRACKETS = b"[" * 100_000
 JUNK = (
     b"", b"-1", b"1" + b"0" * 30, b"9" * 5000, b"0x" + b"f" * 5000, b"1e999", b"null", b"[]", b"{}", b'"', b"\xff",
@@ -192,12 +188,6 @@ def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
             lambda data: build_archive(encode_manifest(MANIFEST), encode_member("state/0", data)),
             True,
         ),
-        "recording": Reader(
-            "r", gzip.compress(FIRST + LATER, mtime=0), lambda path: list(recording.read_messages(path))
-        ),
-        "messages": Reader(
-            "r", FIRST + LATER, lambda path: list(recording.read_messages(path)), gzip.compress
-        ),
         "request of a page": Reader("body", b'["t1", "j2"]', request),
         "submissions": Reader("s.json", graph, command("submit", "--file")),
         "scene": Reader(
@@ -328,21 +318,3 @@ def test_the_right_checksum_is_not_enough_for_a_backup(
     (tmp_path / "b").write_bytes(build_archive(*members))
     with pytest.raises(StorageError, match=problem):
         check_restorable(tmp_path / "b")
-
-
-@pytest.mark.parametrize("limit", ["MAX_MESSAGE_BYTES", "MAX_TOTAL_BYTES", "MAX_MESSAGES"])
-def test_a_recording_has_limits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
-    monkeypatch.setattr(recording, limit, 100)
-    (tmp_path / "r").write_bytes(gzip.compress(FIRST + LATER * 100 + b" " * 100 + LATER))
-    with pytest.raises(CliError, match="too large to replay"):
-        list(recording.read_messages(tmp_path / "r"))
-
-
-def test_damage_in_a_recording_is_never_silent(tmp_path: Path) -> None:
-    valid = gzip.compress(FIRST + LATER * 9)
-    for place in range(10, len(valid)):  # after the header, whose date means nothing
-        (tmp_path / "r").write_bytes(valid[:place] + bytes([valid[place] ^ 1]) + valid[place + 1 :])
-        warnings: list[str] = []
-        with suppress(CliError):
-            found = list(recording.read_messages(tmp_path / "r", warnings.append))
-            assert warnings or found == [FIRST, *[LATER] * 9]

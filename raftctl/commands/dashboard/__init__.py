@@ -1,1 +1,1 @@
-"""``raftctl dashboard``, ``record`` and ``replay``. The web application is in `raftctl.dashboard`."""
+"""``raftctl dashboard``. The web application is in `raftctl.dashboard`."""

@@ -16,7 +16,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.cluster import partitions
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NodesFailed
-from raftctl.commands.dashboard.http_server import OpenOption, PortOption, require_web_extra, serve_app
+from raftctl.commands.dashboard.http_server import DEFAULT_PORT, require_web_extra, serve_app
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.errors import UsageError
 
@@ -52,8 +52,11 @@ _URL = re.compile(
 async def dashboard(
     options: GlobalOptions,
     client: AsyncClient,
-    port: PortOption = None,
-    open_: OpenOption = False,
+    port: Annotated[
+        int | None,
+        typer.Option(min=0, max=65535, help=f"Local port. [default: {DEFAULT_PORT}, or any free port]"),
+    ] = None,
+    open_: Annotated[bool, typer.Option("--open", help="Open in a browser.")] = False,
     url: Annotated[
         str, typer.Option("--url", metavar="URL", help="External URL, if behind a tunnel or proxy.")
     ] = "",
@@ -78,7 +81,7 @@ async def dashboard(
     name = client.heading or client.title
     server = Dashboard(client, name, actions, is_slow=is_slow)
     make_app = partial(server.create_app, url=url)
-    await serve_app(options, port, make_app, token_prefix="/#", open_browser=open_, url=url)
+    await serve_app(options, port, make_app, open_browser=open_, url=url)
 
 
 def _normalize_url(url: str) -> str:

@@ -1,4 +1,4 @@
-"""The loopback HTTP server shared by `raftctl dashboard` and `raftctl replay`."""
+"""The dashboard's loopback listener and browser launch."""
 
 from __future__ import annotations
 
@@ -12,9 +12,7 @@ from contextlib import nullcontext
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import NamedTemporaryFile, gettempdir
-from typing import TYPE_CHECKING, Annotated
-
-import typer
+from typing import TYPE_CHECKING
 
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
@@ -26,12 +24,6 @@ if TYPE_CHECKING:
 
 DEFAULT_PORT = 8420
 PACKAGES = ("starlette", "uvicorn")
-
-PortOption = Annotated[
-    int | None,
-    typer.Option(min=0, max=65535, help=f"Local port. [default: {DEFAULT_PORT}, or any free port]"),
-]
-OpenOption = Annotated[bool, typer.Option("--open", help="Open in a browser.")]
 
 
 def require_web_extra() -> None:
@@ -47,7 +39,6 @@ async def serve_app(
     port: int | None,
     make_app: Callable[[int, str], AccessMiddleware],
     *,
-    token_prefix: str,
     open_browser: bool,
     url: str = "",
 ) -> None:
@@ -55,7 +46,6 @@ async def serve_app(
 
     Args:
         make_app: creates the application from a port and a token.
-        token_prefix: the part of the URL between the port and the token.
         url: the external URL behind a proxy or tunnel, if any, without a trailing slash.
     """
     from raftctl.dashboard.server import serve
@@ -64,7 +54,7 @@ async def serve_app(
     with _listen(DEFAULT_PORT if url and port is None else port) as listener:
         actual_port, token = listener.getsockname()[1], secrets.token_urlsafe(16)
         local_url = f"http://127.0.0.1:{actual_port}"
-        address = f"{url or local_url}{token_prefix}{token}"
+        address = f"{url or local_url}/#{token}"
         output.emit(options, {"address": address}, [address], lambda: address)
         suffix = f". It must forward to {local_url}" if url else " on this machine"
         output.notify(options, f"Open this URL in a browser{suffix}. Press Ctrl-C to stop.")

@@ -98,13 +98,6 @@ export class AttemptTable {
     return [...this.lanes.values()].map(lane => lane.at(-1)).filter(row => this.isRunning(row))
   }
 
-  /** Return a task's rows in attempt order. */
-  rowsForTask(taskId) {
-    const rows = []
-    for (let row = 0; row < this.count; row++) if (this.task[row] === taskId) rows.push(row)
-    return rows.sort((a, b) => this.attempt[a] - this.attempt[b])
-  }
-
   /** Return the ids of a job's succeeded tasks. */
   succeededTasks(job) {
     const taskIds = []

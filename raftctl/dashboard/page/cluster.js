@@ -1,7 +1,7 @@
 /** The client-side cluster model, updated by feed messages. */
 
 import { AttemptTable } from './attempts.js'
-import { isLive, now } from './connection.js'
+import { now } from './connection.js'
 import { buildMarkers, findDowntimes, findLeaderGaps, findLeaderships, findPartitions } from './raft-history.js'
 
 export class Cluster {
@@ -62,17 +62,17 @@ export class Cluster {
     this.markers = buildMarkers(this.leaderships, this.absences)
   }
 
-  /** Whether the user may modify nodes and all tasks. Recordings are read-only. */
-  get isOperator() { return isLive && this.state?.me.role === 'operator' }
+  /** Whether the user may modify nodes and all tasks. */
+  get isOperator() { return this.state?.me.role === 'operator' }
 
   /** Whether the user's role allows cancelling and retrying. */
-  get canSubmit() { return isLive && this.state?.me.role !== 'viewer' }
+  get canSubmit() { return this.state?.me.role !== 'viewer' }
 
   /** Return whether the user may cancel and retry an owner's tasks. */
   canModify(owner) { return this.isOperator || (this.canRead(owner) && this.state.me.role !== 'viewer') }
 
   /** Return whether the user may read an owner's output and results. */
-  canRead(owner) { return isLive && (['operator', 'viewer'].includes(this.state?.me.role) || this.state?.me.owner === owner) }
+  canRead(owner) { return ['operator', 'viewer'].includes(this.state?.me.role) || this.state?.me.owner === owner }
 
   get nodes() { return this.state?.nodes ?? [] }
 
@@ -106,26 +106,6 @@ export class Cluster {
   }
 
   get isWorking() { return Boolean(this.state && this.state.pending + this.state.running) }
-
-  /** Build a task from feed data alone, in the shape of a `/tasks/{id}` response. */
-  getTask(taskId) {
-    const { attempts } = this
-    const rows = attempts.rowsForTask(taskId)
-    const waiting = this.state.waiting.find(entry => entry.task === taskId)
-    return {
-      title: rows.length ? attempts.title(rows.at(-1)) : waiting?.title ?? '',
-      state: rows.length ? attempts.outcomeLabel(rows.at(-1)) : 'pending',
-      reason: this.reasons.get(taskId),
-      attempts: rows.map(row => ({
-        number: attempts.attempt[row],
-        outcome: attempts.outcomes[attempts.outcome[row]],
-        node: attempts.nodeName(row),
-        slot: attempts.slot[row],
-        started_at: attempts.started[row],
-        finished_at: attempts.finished[row],
-      })),
-    }
-  }
 
   /**
    * Update a task list row with feed data received since `fetchedAt`.

@@ -1,6 +1,4 @@
-/**
- * The live data source: the `raftctl dashboard` server. Replays substitute `recording.js`, which has the same exports.
- */
+/** The connection to the `raftctl dashboard` server. */
 
 import { readLines, readText } from './streams.js'
 
@@ -18,14 +16,8 @@ function extractToken() {
 extractToken()
 addEventListener('hashchange', extractToken)
 
-/** Whether a cluster is available for queries and actions. */
-export const isLive = true
-
-/** Return the displayed time on the cluster's clock. This is the dashboard's only source of wall-clock time. */
+/** Return the current time on the cluster's clock. This is the dashboard's only source of wall-clock time. */
 export const now = () => Date.now() + clockOffset
-
-/** Return the playback rate; 0 means paused. */
-export const speed = () => 1
 
 /** Send an authenticated request. Throws the server's error message on failure. */
 export async function request(path, options = {}) {
@@ -49,9 +41,6 @@ export const get = async (path, query = {}, signal) => (await request(`${path}?$
 
 /** Send a POST request and return the parsed JSON response. */
 export const post = async (path, value = null) => (await request(path, { method: 'POST', body: JSON.stringify(value) })).json()
-
-/** Fetch a page of matching tasks. See `task_lists.py` for the filter and response. */
-export const findTasks = (cluster, filter, signal) => get('/tasks', filter, signal)
 
 /** Return a streaming response body. Without this Accept header, Jupyter's proxy buffers the whole response. */
 const openStream = async (path, signal) => (await request(path, { signal, headers: { accept: 'text/event-stream' } })).body

@@ -1,7 +1,7 @@
 /** The detail panel for a task, node or rendered image. It replaces the task list while open. */
 
 import { cancel, retry, runAction } from './actions.js'
-import { get, isLive, post, request, streamText } from './connection.js'
+import { get, post, request, streamText } from './connection.js'
 import { byId, create, createLink, setText } from './dom.js'
 import { formatCount, formatDate, formatDuration } from './format.js'
 import { Refresher } from './refresher.js'
@@ -47,14 +47,14 @@ export class DetailPanel {
     const showErrorIn = container => error => { if (!signal.aborted) container.replaceChildren(create('p', { textContent: error.message })) }
     let previous = null
     this.refresher = new Refresher(async refreshSignal => {
-      const task = isLive ? await get(`/tasks/${id}`, {}, signal) : this.cluster.getTask(taskId)
+      const task = await get(`/tasks/${id}`, {}, signal)
       if (signal.aborted || refreshSignal.aborted || JSON.stringify(task) === JSON.stringify(previous)) return
       setText(this.panel.querySelector('h2'), `${id}: ${task.title}`)
       fields.replaceChildren(...renderTask(task))
       setText(button, task.finished_at ? 'Retry' : 'Cancel')
       button.hidden = !this.cluster.canModify(task.owner) || task.state === 'succeeded' || Boolean(task.cron && task.finished_at)
       button.onclick = () => runAction(button, () => (task.finished_at ? retry : cancel)([id]))
-      if (isLive && !task.redacted) {
+      if (!task.redacted) {
         if (task.state === 'succeeded' && previous?.state !== task.state) this.#showResult(result, task, signal).catch(showErrorIn(result))
         // A retry adds an attempt, whose output replaces the previous one's.
         if (task.attempts.at(-1)?.number !== previous?.attempts.at(-1)?.number) this.#showOutput(output, id, signal).catch(showErrorIn(output))
@@ -71,7 +71,7 @@ export class DetailPanel {
   async openNode(name) {
     const node = this.cluster.nodes.find(node => node.name === name)
     if (!node) throw new Error(`${name} is no longer in the cluster`)
-    const info = isLive && node.health === 'up' ? await get(`/nodes/${name}`) : null
+    const info = node.health === 'up' ? await get(`/nodes/${name}`) : null
     const actions = node.eligibility === 'ready' ? { cordoned: 'Cordon', draining: 'Drain' } : { ready: 'Uncordon' }
     const buttons = Object.entries(actions).map(([action, text]) => {
       const button = create('button', { textContent: text, hidden: !this.cluster.isOperator })
@@ -214,8 +214,7 @@ function renderTask(task) {
     ['Used', usage && `${formatDuration(usage.cpu_ms)} of CPU time${usage.peak_memory_bytes ? `, ${formatCount(Math.ceil(usage.peak_memory_bytes / 2 ** 20))} MiB of memory` : ''}`],
   ].filter(([, value]) => value).map(([name, value]) =>
     create('div', { className: ['Command', 'Values'].includes(name) ? 'long' : '' }, create('dt', { textContent: name }), create('dd', {}, value)))
-  const notice = !isLive ? 'Recordings do not include output or results.'
-    : task.redacted && `This task belongs to ${task.owner || 'another owner'}; its arguments, reasons, output and result are hidden.`
+  const notice = task.redacted && `This task belongs to ${task.owner || 'another owner'}; its arguments, reasons, output and result are hidden.`
   return [
     reason && create('p', { textContent: reason, className: task.state === 'failed' ? 'danger' : '' }),
     create('dl', {}, ...fields),

@@ -2,7 +2,7 @@
 
 import { askConfirmation, cancel, retry, runAction, setPaused } from './actions.js'
 import { jobColour } from './attempts.js'
-import { get, isLive } from './connection.js'
+import { get } from './connection.js'
 import { byId, create, createRow, navigate, renderList, renderMoreButton, setText } from './dom.js'
 import { formatCount, formatDuration, formatTasks } from './format.js'
 
@@ -27,7 +27,7 @@ export class JobList {
   async select(jobId) {
     this.selectedId = jobId
     const cached = this.cluster.state.jobs.find(job => job.id === jobId)
-    const job = cached ?? (jobId && isLive ? await get(`/jobs/j${jobId}`) : null)
+    const job = cached ?? (jobId ? await get(`/jobs/j${jobId}`) : null)
     if (this.selectedId !== jobId) return null
     this.selectedJob = job
     this.render()

@@ -2,7 +2,7 @@
 
 import { onActionComplete, showError } from './actions.js'
 import { Cluster } from './cluster.js'
-import { get, isLive, speed, streamMessages } from './connection.js'
+import { get, streamMessages } from './connection.js'
 import { DetailPanel } from './details.js'
 import { byId, navigate, setText } from './dom.js'
 import { ElectionPanel } from './election-panel.js'
@@ -67,7 +67,7 @@ function renderPanels() {
   details.update().catch(showError)
   // Run times and the completion rate change even without new messages.
   const isChanging = cluster.attempts.running().length || cluster.now() - cluster.attempts.lastEnd() < RATE_WINDOW_MS + 1_000
-  if (!document.hidden && speed() && isChanging) timer = setTimeout(renderPanels, RENDER_INTERVAL_MS)
+  if (!document.hidden && isChanging) timer = setTimeout(renderPanels, RENDER_INTERVAL_MS)
 }
 
 /** Wait until the tab is visible. A hidden tab would accumulate messages indefinitely. */
@@ -93,7 +93,7 @@ async function followFeed() {
         const hadState = cluster.state
         cluster.apply(message)
         if (!hadState) route().catch(showError)
-        if (isLive && message.type === 'everything') {
+        if (message.type === 'everything') {
           get('/command-prefix').then(prefix => setText(byId('command-prefix'), prefix), showError)
         }
         if (message.type !== 'logs' && message.type !== 'raft') {

@@ -1,7 +1,7 @@
 /** The task list and its failure groups. Filtering happens in the cluster. */
 
 import { askConfirmation, cancel, retry, runAction } from './actions.js'
-import { findTasks, get, isLive } from './connection.js'
+import { get } from './connection.js'
 import { byId, create, createRow, navigate, renderList, renderMoreButton, setText } from './dom.js'
 import { formatCount, formatDuration, formatTasks, joinNames } from './format.js'
 import { Refresher } from './refresher.js'
@@ -35,7 +35,6 @@ export class TaskList {
         debounceTimer = setTimeout(() => this.#search(), id === 'state' ? 0 : DEBOUNCE_MS)
       })
     }
-    byId('owner').hidden = !isLive
     byId('more').onclick = () => this.#search(this.limit * 4)
     byId('job-filter').onclick = () => navigate()
     byId('bulk-action').onclick = () => runAction(byId('bulk-action'), () => this.#runBulkAction())
@@ -75,7 +74,7 @@ export class TaskList {
   async #load(signal) {
     const filter = this.#readFilter()
     const fetchedAt = this.cluster.now()
-    const result = await findTasks(this.cluster, { ...filter, limit: this.limit }, signal)
+    const result = await get('/tasks', { ...filter, limit: this.limit }, signal)
     this.#setResult({ ...result, filter, fetchedAt }, '')
   }
 
@@ -83,7 +82,7 @@ export class TaskList {
     const filter = this.#readFilter()
     const { failed } = this.cluster.state
     const key = JSON.stringify([filter, failed]) // the groups depend only on these
-    if (!isLive || !failed || !['', 'failed'].includes(filter.state)) this.failures = null
+    if (!failed || !['', 'failed'].includes(filter.state)) this.failures = null
     else if (this.failures?.key !== key) this.failures = { key, filter: JSON.stringify(filter), ...await get('/failures', filter, signal) }
     this.render()
   }

@@ -1,7 +1,7 @@
 /** The timeline's viewport and input handling. `renderer.js` draws it. */
 
 import { Category } from './attempts.js'
-import { get, isLive, speed } from './connection.js'
+import { get } from './connection.js'
 import { byId, navigate, setText } from './dom.js'
 import { formatDuration, formatTime } from './format.js'
 import { Minimap } from './minimap.js'
@@ -47,14 +47,14 @@ export class Timeline {
     this.minimap.draw(this.colours)
     this.#fetchTitles([...this.renderer.untitled].slice(0, TITLE_BATCH_SIZE))
     // While there is activity, redraw each time the view advances by half a pixel.
-    if (this.isLive && speed() && this.#isMoving()) {
-      this.timer = setTimeout(() => this.requestDraw(), Math.max(40, 0.5 / this.renderer.scale / speed()))
+    if (this.isLive && this.#isMoving()) {
+      this.timer = setTimeout(() => this.requestDraw(), Math.max(40, 0.5 / this.renderer.scale))
     }
   }
 
   /** Fetch titles and sweep values for older tasks. The feed only carries recent ones. */
   async #fetchTitles(taskIds) {
-    if (!isLive || this.isFetching || !taskIds.length) return
+    if (this.isFetching || !taskIds.length) return
     this.isFetching = true
     const { titles, labels } = this.cluster.attempts
     try {

@@ -14,6 +14,7 @@ from scripts.lib.bench import (
     peers,
     pool,
     release,
+    running_cluster,
     state,
     steady,
     workload_comparison,
@@ -50,11 +51,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         prog="scripts/bench",
         formatter_class=argparse.RawDescriptionHelpFormatter,
-        description="Measure how fast the project is on this machine. No running cluster is used or changed.\n"
+        description="Measure how fast the project is on this machine, using temporary clusters.\n"
         f"Without a NAME, all of these run, except the last:\n{names}\n\n"
         "`scripts/bench peers` compares the project with other systems, and writes docs/performance.md.\n"
         "`scripts/bench peers workloads` does the same with real workloads instead of microbenchmarks.\n"
-        "`raftctl bench` measures a cluster that is already running.",
+        "`scripts/bench cluster` measures a cluster that is already running.",
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help="benchmarks to run")
     if sys.argv[1:3] == ["peers", "workloads"]:
@@ -62,6 +63,9 @@ def main() -> None:
         return
     if sys.argv[1:2] == ["peers"]:
         peers.main(sys.argv[2:])
+        return
+    if sys.argv[1:2] == ["cluster"]:
+        running_cluster.main(sys.argv[2:])
         return
     options = parser.parse_args()
     unknown = [name for name in options.names if name not in BENCHMARKS]

@@ -1,4 +1,4 @@
-"""Benchmarks that need a disposable local cluster, and so cannot be part of ``raftctl bench``.
+"""Benchmarks that need a disposable local cluster.
 
 Results are medians and ranges with their sample size, never a best run. Each benchmark's docstring is its help text.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import signal
 import statistics
 import subprocess
 import sys
@@ -17,13 +18,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from raftctl import AsyncClient
+from raftctl import AsyncClient, Submission
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.ports import find_free_ports
-from raftctl.commands.bench.measurements import Workbench, kill_leader
-from raftctl.commands.bench.timing import percentile
+from raftctl.cluster.start_errors import NodesFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.process import send_signal
 from scripts.lib.bench.processes import cpu_ms, memory_mib
+from scripts.lib.bench.timing import percentile
 
 RAFTCTL = str(Path(sys.executable).parent / "raftctl")
 KILLS = 50
@@ -79,13 +81,28 @@ def bench_start() -> None:
     print_result("raftctl submit noop", format_spread(submit_times_ms, "ms"), "10 runs, the same")
 
 
+async def kill_leader(client: AsyncClient, launcher: Launcher) -> float:
+    """Kill and restart the leader. Return the milliseconds until the cluster accepted a task again."""
+    leader = (await client.status(recent_count=0)).leader
+    process = launcher.directory.process(leader) if leader else None
+    if process is None:
+        sys.exit("the cluster has no running leader")
+    start_s = time.monotonic()
+    send_signal(process.identity, signal.SIGKILL)
+    await client.submit(Submission("noop", delay=3_600))
+    elapsed_ms = 1000 * (time.monotonic() - start_s)
+    if failures := (await launcher.start()).failures:
+        raise NodesFailed(failures)
+    return elapsed_ms
+
+
 def bench_failover() -> None:
     """Time from killing the leader to the next acknowledged command."""
 
     async def measure() -> list[float]:
         launcher = Launcher(ClusterDirectory("default"))
         async with AsyncClient() as client:
-            return [await kill_leader(Workbench(client), launcher) for _ in range(KILLS)]
+            return [await kill_leader(client, launcher) for _ in range(KILLS)]
 
     with temporary_cluster(5):
         times_ms = asyncio.run(measure())

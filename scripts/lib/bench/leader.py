@@ -17,12 +17,12 @@ from statistics import median
 
 from raftctl import AsyncClient, Submission
 from raftctl.client.routing.router import Router
-from raftctl.commands.bench.timing import percentile
 from raftctl.discovery.find import find_endpoints
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.arrays import ArrayRange
 from scripts.lib.bench.clusters import RAFTCTL, print_result, raftctl, time_action
 from scripts.lib.bench.processes import cpu_ms
+from scripts.lib.bench.timing import percentile
 
 SLOTS = 8
 WORKERS_PER_PROCESS = 250

@@ -14,11 +14,11 @@ from typing import Any
 
 from raftctl.client.calls.requests import new_request_id
 from raftctl.client.routing.router import Router
-from raftctl.commands.bench.timing import percentile
 from raftctl.discovery.find import find_endpoints
 from raftd.pb import scheduler_pb2 as pb
 from raftd.wire.stream import Stream
 from scripts.lib.bench.clusters import print_result, raftctl, temporary_cluster
+from scripts.lib.bench.timing import percentile
 
 CALLERS = 128
 IN_FLIGHT = 4

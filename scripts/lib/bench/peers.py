@@ -25,12 +25,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from raftctl.commands.bench.timing import percentile
 from raftctl.discovery.process import find_by_marker, send_signal, wait_for_exit
 from scripts.lib.bench import report
 from scripts.lib.bench.report import BEFORE, OURS
 from scripts.lib.bench.rounds import filter_supported
 from scripts.lib.bench.systems import SYSTEMS
+from scripts.lib.bench.timing import percentile
 from tests.support.old_versions import export_packages
 
 ROOT = Path(__file__).parents[3]

@@ -8,7 +8,6 @@ Starts the system locally, measures it, stops it, and prints the results as one 
 from __future__ import annotations
 
 import asyncio
-import importlib.util
 import json
 import math
 import signal
@@ -16,11 +15,10 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from scripts.lib.bench import processes, work
+from scripts.lib.bench import processes, timing, work
 from scripts.lib.bench.functions import square
 from scripts.lib.bench.systems import (
     SYSTEMS,
@@ -33,15 +31,6 @@ from scripts.lib.bench.systems import (
     System,
     TransferSystem,
 )
-
-if TYPE_CHECKING:
-    from raftctl.commands.bench import timing
-else:  # `raftctl` may be an old version here, but all systems must be timed by the same code
-    _spec = importlib.util.spec_from_file_location(
-        "timing", Path(__file__).parents[3] / "raftctl/commands/bench/timing.py"
-    )
-    timing = importlib.util.module_from_spec(_spec)
-    _spec.loader.exec_module(timing)
 
 BATCH_SIZES = (1_000, 10_000)
 KILLS = 3

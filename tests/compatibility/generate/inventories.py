@@ -22,9 +22,9 @@ Node = TypeVar("Node", bound=ast.AST)
 # Whitespace-separated regular expressions for the end of an inventory name.
 STRUCTS = r"""
     cluster_record:\w+ call_output:(Diagnostic|Record) :Forwarding
-    cluster.resource_split:(ResourceSplit|Share) cluster.up_options:_Settings bench.measurements:Finding
+    cluster.resource_split:(ResourceSplit|Share) cluster.up_options:_Settings
     submit.submission_file:(_RawGraph|_RawTask) dashboard.elections:(Election|Step) dashboard.logs:LogTail
-    dashboard.recording:_Message discovery.cluster_files:(HostFile|NodeProcess|_StoreIdentity)
+    discovery.cluster_files:(HostFile|NodeProcess|_StoreIdentity)
     discovery.defaults:TaskDefaults backup_archive:(BackupReport|Manifest|_VersionInfo) backup.recover:Recovery
     base.config:NodeConfig base.filesystem:Inode base.last_error:LastError
     codec.entries:(_BatchHeader|_Changes|_Bootstrap) leader.decommission:DecommissionProgress output.batches:Piece
@@ -58,7 +58,7 @@ CONSTANTS = r"""
 KEYS = r"""
     raftd.(storage|backup|monitoring|wire.backup_archive).*
     views.(data|nodes|raft_events):[a-z].* dashboard.(feed|state|task_lists):.*
-    raftctl.commands.(?!submit|pool.engines|dashboard.command|render.scenes|bench.command:busy).*
+    raftctl.commands.(?!submit|pool.engines|dashboard.command|render.scenes).*
 """
 STRINGS = r"""
     ^label.* ^text.(RAFT(D|CTL)_[A-Z_]+|raftd[-_](?!stacks)[a-z_-]+) ^text.[^*\s]+\.(lock|wal|pack|index|tmp)

@@ -54,7 +54,6 @@ def get_candidates(line: str) -> list[str]:
         ("raftctl task wa", ["wait"]),
         ("raftctl pool s", ["slurm"]),
         ("raftctl cluster up --no-w", ["--no-wait"]),
-        ("raftctl record --for ", []),
         ("raftctl completion f", ["fish"]),
     ],
 )
@@ -86,7 +85,6 @@ def test_candidates_are_live(local: ThreadedCluster) -> None:
         "result --into ",
         "cluster up --from ",
         "cluster use ./a",
-        "replay --html ",
     ],
 )
 def test_the_shell_completes_names_of_files(line: str) -> None:

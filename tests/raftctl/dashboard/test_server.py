@@ -10,7 +10,7 @@ import pytest
 
 from raftctl.client.models import Dependency
 from raftctl.client.submission import Submission
-from raftctl.dashboard.standalone import STATIC_DIR
+from raftctl.dashboard.server import STATIC_DIR
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Submit
 from raftd.scheduler.state.model import TaskSpec

@@ -50,7 +50,6 @@ REMOTE = (
     "cluster revoke anna",
     "cluster rotate-key",
     "cluster update-file anna.join",
-    "bench commit --duration 1s",
 )
 """Mutating commands that work on any cluster, with example arguments."""
 

@@ -1,16 +1,16 @@
-"""Benchmark workloads, and diagnostics for slow disks and busy machines that skew the results.
+"""``scripts/bench cluster``: latency and throughput of a cluster that is already running.
 
 Each measurement runs in rounds of about one second. `Workbench` submits a round's tasks and deletes them afterwards.
 """
 
 from __future__ import annotations
 
-import os
+import argparse
+import asyncio
 import secrets
-import signal
+import sys
 import time
-from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from statistics import median
@@ -18,19 +18,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftctl.base.hints import prog
-from raftctl.base.record import Record
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.futures import Future
 from raftctl.client.connection import get_connection
 from raftctl.client.submission import Submission
-from raftctl.cluster.launcher import Launcher
-from raftctl.cluster.start_errors import NodesFailed
-from raftctl.commands.bench import timing
-from raftctl.discovery.process import send_signal
-from raftctl.errors import CliError
-from raftd.errors import ExitCode
+from raftd.errors import RaftdError
 from raftd.spec.arrays import ArrayRange
+from scripts.lib.bench import timing
+from scripts.lib.bench.clusters import print_result
 
 PYTHON = "python"
 ROUND_S = 1.0
@@ -46,7 +41,7 @@ class Workbench:
 
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
-        self._name = f"raftctl bench {secrets.token_hex(4)}"
+        self._name = f"benchmark {secrets.token_hex(4)}"
         self._noop = Submission("noop", name=self._name)
         # Never runs: it is deleted before its one-hour delay expires.
         self._delayed = replace(self._noop, delay=DELAY_MS / 1000)
@@ -125,20 +120,11 @@ class BenchResult:
     times_ms: list[float] = field(default_factory=list)
     rates: list[float] = field(default_factory=list)
 
-    @property
-    def p50_ms(self) -> float | None:
-        """The median latency, or None for a throughput measurement."""
-        return timing.percentile(self.times_ms, 50) if self.times_ms else None
-
-    @property
-    def p99_ms(self) -> float | None:
-        """The 99th percentile latency, or None for a throughput measurement."""
-        return timing.percentile(self.times_ms, 99) if self.times_ms else None
-
-    @property
-    def per_second(self) -> float | None:
-        """The median throughput, or None for a latency measurement."""
-        return median(self.rates) if self.rates else None
+    def summarize(self) -> str:
+        """Format the median throughput, or the latency percentiles."""
+        if self.rates:
+            return f"{median(self.rates):,.0f} per second"
+        return ", ".join(f"p{rank} {timing.percentile(self.times_ms, rank):.1f} ms" for rank in (50, 99))
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,116 +194,38 @@ MEASUREMENTS = {
 }
 
 
-PROBE_COUNT = 20
-SLOW_FSYNC_MS = 10.0
-LATE_MS = 100.0
-"""Event loop lag above this threshold indicates CPU contention."""
-BUSY_LOAD = 1.5
-"""The load average per core above which a machine counts as busy."""
+async def measure(client: AsyncClient, names: Sequence[str], duration_s: float) -> None:
+    """Run the named measurements for about `duration_s` in total, and print their results."""
+    status = await client.status(recent_count=0)
+    if status.pending or status.running:
+        print(f"note: competing with {status.running} running and {status.pending} pending tasks")
+    kinds = {kind for node in status.nodes if node.slots for kind in node.kinds}
+    bench = Workbench(client)
+    for name in names:
+        measurement = MEASUREMENTS[name]
+        if measurement.kind not in kinds:
+            sys.exit(f"cannot measure {name}: no node runs {measurement.kind} tasks")
+        result = await measurement.run(bench, duration_s / len(names))
+        print_result(name, result.summarize(), measurement.description)
 
 
-@dataclass(frozen=True, slots=True)
-class Baseline:
-    """Node metrics sampled before the benchmark, under light load.
-
-    Attributes:
-        fsync_ms: each node's median log write latency, including fsync.
-        fsync_max_ms: the slowest log write on any node since it started.
-        loop_lag_ms: the worst tick delay on any node in the last 10 to 20 seconds.
-        load: this machine's load average per core; None for a remote cluster.
-    """
-
-    fsync_ms: Mapping[str, float]
-    fsync_max_ms: float
-    loop_lag_ms: float
-    load: float | None
-
-    @property
-    def commit_fsync_ms(self) -> float:
-        """The time for a quorum to persist an entry, which is the disk's share of commit latency."""
-        ordered = sorted(self.fsync_ms.values())
-        return ordered[len(ordered) // 2] if ordered else 0.0
-
-
-class Finding(Record):
-    """A one-sentence diagnosis. `code` is good, slow_disk, busy_machine or limit."""
-
-    code: str
-    message: str
-    hint: str = ""
-
-
-async def probe_baseline(bench: Workbench, *, local: bool) -> Baseline:
-    """Submit a few tasks, sampling every node's log write latency after each."""
-    initial_infos = await bench.client.admin.node_infos()
-    load = os.getloadavg()[0] / (os.cpu_count() or 1) if local else None
-    writes: defaultdict[str, list[float]] = defaultdict(list)
-    infos = initial_infos
-    for _ in range(PROBE_COUNT):
-        await bench.submit_delayed()
-        infos = await bench.client.admin.node_infos()
-        for name, info in infos.items():
-            if info.raft_role != "worker":
-                writes[name].append(info.fsync_ms)
-    await bench.clean_up()
-    return Baseline(
-        fsync_ms={name: median(samples) for name, samples in sorted(writes.items())},
-        fsync_max_ms=max((info.fsync_max_ms for info in infos.values()), default=0.0),
-        loop_lag_ms=max((info.loop_lag_ms for info in initial_infos.values()), default=0.0),
-        load=load,
+def main(argv: Sequence[str]) -> None:
+    """Parse the arguments after ``cluster``, and measure the cluster that raftctl selects."""
+    parser = argparse.ArgumentParser(
+        prog="scripts/bench cluster",
+        description="Measure a running cluster. Select it with RAFTCTL_CLUSTER or RAFTCTL_JOIN_FILE.",
     )
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"default: {' '.join(MEASUREMENTS)}")
+    parser.add_argument("--seconds", type=float, default=20, help="approximate total duration; default: 20")
+    options = parser.parse_args(argv)
+    if unknown := [name for name in options.names if name not in MEASUREMENTS]:
+        parser.error(f"unknown measurement: {unknown[0]}")
 
+    async def run() -> None:
+        async with AsyncClient() as client:
+            await measure(client, options.names or list(MEASUREMENTS), options.seconds)
 
-def diagnose(baseline: Baseline, commit: BenchResult | None) -> list[Finding]:
-    """Report slow disks, CPU contention and the commit bottleneck."""
-    findings = []
-    disks = [f"{name} {ms:.0f} ms" for name, ms in baseline.fsync_ms.items() if ms > SLOW_FSYNC_MS]
-    if disks:
-        message = f"slow disk: fsync takes {SLOW_FSYNC_MS:.0f} ms or more ({', '.join(disks)})"
-        findings.append(Finding("slow_disk", message, "put the data directories on a faster disk"))
-    symptoms = []
-    if baseline.load is not None and baseline.load > BUSY_LOAD:
-        symptoms.append(f"the load was {baseline.load:.1f} per core")
-    if baseline.loop_lag_ms > LATE_MS:
-        symptoms.append(f"a node reacted {baseline.loop_lag_ms:.0f} ms late")
-    if symptoms:
-        message = f"busy machine: before the measurements, {' and '.join(symptoms)}"
-        findings.append(Finding("busy_machine", message, "rerun when the machine is idle"))
-    if not findings:
-        findings.append(Finding("good", "good: no slow disks or competing load"))
-    if commit is not None and commit.p50_ms is not None:
-        findings.append(_find_bottleneck(baseline.commit_fsync_ms, commit.p50_ms))
-    return findings
-
-
-def _find_bottleneck(fsync_ms: float, commit_ms: float) -> Finding:
-    """Report whether commit latency is dominated by the disk."""
-    disk_ms = min(fsync_ms, commit_ms)
-    share = f"the disk takes {disk_ms:.1f} of {commit_ms:.1f} ms"
-    if disk_ms >= commit_ms / 2:
-        return Finding("limit", f"commits are disk-bound: {share}", "a faster disk helps")
-    text = f"commits are CPU- or network-bound: {share}"
-    return Finding("limit", text, "a faster disk would help little")
-
-
-async def kill_leader(bench: Workbench, launcher: Launcher) -> float:
-    """Kill the leader, and return the milliseconds until the cluster accepts a task again.
-
-    Restarts the node and waits for all nodes to be ready before returning.
-
-    Raises:
-        CliError: the leader is not running on this machine.
-        NotStarted: the node failed to restart.
-    """
-    leader = (await bench.client.status(recent_count=0)).leader
-    process = launcher.directory.process(leader) if leader else None
-    if leader is None or process is None:
-        raise CliError("the leader has no process on this machine", f"{prog()} status", ExitCode.UNAVAILABLE)
-    start_s = time.monotonic()
-    send_signal(process.identity, signal.SIGKILL)
-    await bench.submit_delayed()
-    elapsed_ms = 1000 * (time.monotonic() - start_s)
-    outcome = await launcher.start()
-    if outcome.failures:
-        raise NodesFailed(outcome.failures)
-    return elapsed_ms
+    try:
+        asyncio.run(run())
+    except RaftdError as error:
+        sys.exit(f"error: {error}")

@@ -1,1 +1,0 @@
-"""``raftctl bench``, whose measurements are shared with ``scripts/bench``."""

@@ -1,0 +1,58 @@
+"""``scripts/bench cluster`` leaves a running cluster as it found it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+import pytest
+
+from scripts.lib.bench import running_cluster, timing
+from scripts.lib.bench.running_cluster import MEASUREMENTS, BenchResult, Measurement, Workbench
+from tests.raftctl.harness.clients import make_client
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.functions import FunctionRunner
+
+
+@pytest.fixture
+def cluster() -> Iterator[ThreadedCluster]:
+    with ThreadedCluster() as cluster, FunctionRunner(cluster):
+        yield cluster
+
+
+async def test_measurements_delete_their_tasks(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(running_cluster, "ROUND_S", 0.0)
+    monkeypatch.setattr(running_cluster, "BURST_SIZE", 5)
+    monkeypatch.setattr(running_cluster, "CONCURRENCY", 3)
+    async with make_client(cluster) as client:
+        await running_cluster.measure(client, list(MEASUREMENTS), 0)
+        assert [job async for job in client.jobs()] == []
+    assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == list(MEASUREMENTS)
+    assert cluster.tasks == {}
+
+
+async def test_an_interrupted_run_leaves_nothing(cluster: ThreadedCluster) -> None:
+    """The interrupted benchmark also deletes the tasks that it was submitting, although it does not know their ids."""
+    async with make_client(cluster) as client:
+        unfinished = asyncio.Event()
+
+        async def round_(bench: Workbench, result: BenchResult) -> None:
+            submitting = asyncio.gather(*(bench.submit_delayed() for _ in range(5)))
+            await asyncio.sleep(0)
+            submitting.cancel()
+            unfinished.set()
+            await submitting
+
+        measuring = asyncio.create_task(Measurement("", round_).run(Workbench(client), 0))
+        await unfinished.wait()
+        with pytest.raises(asyncio.CancelledError):
+            await measuring
+    assert cluster.rpc_count("Submit")
+    assert cluster.tasks == {}
+
+
+def test_percentiles_are_measured_values() -> None:
+    values = [float(value) for value in range(1, 201)]
+    assert [timing.percentile(values, percent) for percent in (0, 50, 99, 100)] == [1, 100, 198, 200]
