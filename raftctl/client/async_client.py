@@ -1,7 +1,7 @@
 """The asyncio client, with the SDK's task and job methods.
 
-Function calls are inherited from `calls.caller`, and blob and file transfers from `blobs.store` and `blobs.files`.
-Operator methods are in `administration`.
+Function calls are inherited from `calls.caller`, and file transfers from `blobs.files`. The ``admin`` and ``blobs``
+namespaces are in `administration` and `blobs.api`.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from raftctl.base.identifiers import is_job, is_task_id
 from raftctl.client import models as m
 from raftctl.client import wire
 from raftctl.client.administration import Administration
+from raftctl.client.blobs.api import Blobs
 from raftctl.client.blobs.files import FileTransfers, task_error_context
 from raftctl.client.calls import requests
 from raftctl.client.calls.caller import Caller
@@ -29,18 +30,17 @@ from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, collect_results, iter_completed, wait_all
 from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.connection import Connection
-from raftctl.client.nodes import Demand
 from raftctl.client.reads import selectors
-from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, RECENT_COUNT, ClusterView, view_cluster
+from raftctl.client.reads.cluster_view import RECENT_COUNT
 from raftctl.client.reads.follower_reads import FollowerReads
-from raftctl.client.reads.history import AttemptHistory, read_history
 from raftctl.client.reads.pagination import paginate
-from raftctl.client.reads.task_output import AttemptReader, read_stdout
+from raftctl.client.reads.task_output import AttemptReader, read_stdout, release_output
 from raftctl.client.reads.watch import Watcher, WatchFilter, wait_timeout
 from raftctl.client.reasons import failure_error
 from raftctl.client.requeue import requeue
 from raftctl.client.routing.channels import UnaryRpc
 from raftctl.client.submission import Graph, Submission
+from raftctl.discovery import last
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 from raftd import errors
@@ -83,12 +83,10 @@ class AsyncClient(Caller, FileTransfers):
         self._connection = connection
         self._router, self._sender = connection.router, connection.sender
         Caller.__init__(self, connection.maps, connection.runtime_env)
-        FileTransfers.__init__(self, self._sender, connection.driver.on_contact, connection.keepalive)
+        FileTransfers.__init__(self, connection.blobs, connection.keepalive)
+        self.blobs = Blobs(self._sender, connection.blobs)
         self.admin = Administration(self._sender)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
-        self.heading = endpoints.cluster or endpoints.name_in_file  # falls back to the name in the join file
-        self.title = endpoints.title
-        self.place = endpoints.place
         self._watcher = Watcher(self._router, self._sender.timeout_s, connection.driver.notifier)
 
     async def __aenter__(self) -> Self:
@@ -100,6 +98,9 @@ class AsyncClient(Caller, FileTransfers):
     async def close(self) -> None:
         """Close the client. Pending futures fail with `ClientClosed`; tasks that were already accepted continue."""
         await self._connection.close()
+
+    def _load_last(self) -> tuple[str, str]:
+        return last.load_submission(self._connection.endpoints.place)
 
     def _save_last(self) -> None:
         self._connection.save_last()
@@ -208,36 +209,32 @@ class AsyncClient(Caller, FileTransfers):
             self._connection.keepalive.mark_submitted(submission.files.values())
         return self._connection.record_last(accepted)
 
-    async def retry(self, ident: m.Selector, *, mem: str = "", request_id: str = "") -> m.Requeued:
-        """Requeue a failed or cancelled task, or all such tasks of a job, and the dependents that they cancelled.
+    async def retry(
+        self, *ids: m.Selector, mem: str = "", request_id: str = "", missing_ok: bool = False
+    ) -> list[m.Requeued]:
+        """Requeue failed and cancelled tasks, and the dependents that they cancelled. Return the result for each id.
 
-        Tasks keep their ids and attempt history. A future that has already failed does not change.
+        Tasks keep their ids and attempt history. A future that has already failed does not change. The first error is
+        raised after all ids have been processed.
 
         Args:
-            ident: a task (``t17``), a job (``j3``), or a name, which selects its newest submission. For a schedule,
-                this triggers a run immediately.
+            *ids: tasks (``t17``), jobs (``j3``), or names, which select their newest submission. For a schedule, this
+                triggers a run immediately.
             mem: overrides `Submission.mem`, except for dependents.
-            request_id: the idempotency key. Generated by default.
+            request_id: the idempotency key, for a single task or job. Generated by default.
+            missing_ok: do not raise if some work cannot be requeued. Check each `Requeued.error` instead.
 
         Raises:
-            TaskNotFound, JobNotFound: the task or job does not exist or was evicted.
+            NotFound: a task or job does not exist or was evicted.
             Rejected: there is nothing to requeue; or some tasks were evicted or cannot run, and the rest were requeued.
             RaftdError: see `submit`.
         """
-        ident = await selectors.resolve_one(self, ident, own=True)
-        [reply] = await self._retry({ident: request_id or new_request_id()}, mem)
-        if reply.error is not None:
-            raise reply.error
-        return reply
-
-    async def retry_many(self, *ids: m.Selector, mem: str = "", missing_ok: bool = False) -> list[m.Requeued]:
-        """Like `retry`, for several tasks and jobs. The first error is raised after all of them have been processed.
-
-        Args:
-            missing_ok: do not raise if some work cannot be requeued. Check each `Requeued.error` instead.
-        """
         resolutions = await selectors.resolve(self, ids, own=True, newest_only=True)
-        replies = await self._retry({item.newest: new_request_id() for item in resolutions}, mem)
+        request_ids = {item.newest: request_id or new_request_id() for item in resolutions}
+        if request_id and len(request_ids) > 1:
+            message = f"one request id cannot identify {len(request_ids)} retries"
+            raise errors.InvalidRequest(message, "retry each task or job separately", "request_id")
+        replies = await self._retry(request_ids, mem)
         for reply in replies:
             if reply.error is not None and not missing_ok:
                 raise reply.error
@@ -249,7 +246,7 @@ class AsyncClient(Caller, FileTransfers):
         if ids := dict.fromkeys(ident for reply in replies for ident in reply.ids):
             first, *others = ids
             find = partial(self.tasks, newest_first=True, limit=1, missing_ok=True)
-            async for task in find(job_id=first) if is_job(first) else find(task_ids=first):
+            async for task in find(job=first) if is_job(first) else find(ids=first):
                 self._connection.record_retry(task, others)
         return replies
 
@@ -297,13 +294,13 @@ class AsyncClient(Caller, FileTransfers):
             if not request.ids:  # keep the cutoff fixed, or the loop might never terminate
                 request.older_than_ms = age_ms + round((time.monotonic() - started_s) * 1000)
 
-    async def cancel(self, *work: m.Selector, missing_ok: bool = False) -> list[m.Affected]:
+    async def cancel(self, *ids: m.Selector, missing_ok: bool = False) -> list[m.Affected]:
         """Cancel tasks, jobs and calls. Return the number of cancelled tasks for each.
 
         Pending tasks are cancelled immediately. Running tasks receive SIGTERM, then SIGKILL if they do not exit.
 
         Args:
-            *work: tasks (``t17``), jobs (``j3``), futures from `call`, or names, which select all your unfinished
+            *ids: tasks (``t17``), jobs (``j3``), futures from `call`, or names, which select all your unfinished
                 work with that name.
             missing_ok: report unknown ids in the result instead of raising.
 
@@ -312,17 +309,17 @@ class AsyncClient(Caller, FileTransfers):
             UnknownName: none of your submissions has that name.
         """
 
-        async def send(ids: Sequence[str]) -> Iterable[m.Affected]:
-            response = await self._sender.call(lambda s: s.scheduler.Cancel, pb.CancelRequest(ids=ids))
+        async def send(batch: Sequence[str]) -> Iterable[m.Affected]:
+            response = await self._sender.call(lambda s: s.scheduler.Cancel, pb.CancelRequest(ids=batch))
             return map(wire.decode_affected, response.replies)
 
         unsent = {
             id(item): [m.Affected("", m.TaskState.CANCELLED, int(item.cancel()), None)]
-            for item in work
+            for item in ids
             if isinstance(item, Future) and item.task_id is None
         }
-        replies = iter(await selectors.cancel(self, [item for item in work if id(item) not in unsent], send))
-        affected = [reply for item in work for reply in unsent.get(id(item)) or next(replies)]
+        replies = iter(await selectors.cancel(self, [item for item in ids if id(item) not in unsent], send))
+        affected = [reply for item in ids for reply in unsent.get(id(item)) or next(replies)]
         selectors.raise_if_missing((reply.error for reply in affected), missing_ok)
         return affected
 
@@ -376,11 +373,11 @@ class AsyncClient(Caller, FileTransfers):
         selectors.raise_if_missing((reply.error for reply in affected), missing_ok)
         return affected
 
-    async def signal(self, task_id: m.Selector, name: str) -> None:
+    async def signal(self, task: m.Selector, name: str) -> None:
         """Send a signal to a running `shell` task and its child processes.
 
         Args:
-            task_id: the task, as a `Selector`.
+            task: the task, as a `Selector`.
             name: ``INT``, ``TERM``, ``HUP``, ``QUIT``, ``USR1`` or ``USR2``.
 
         Raises:
@@ -388,13 +385,13 @@ class AsyncClient(Caller, FileTransfers):
             InvalidRequest: the task does not run a program, or the signal is unknown.
             TaskNotFound: the task does not exist.
         """
-        task_id = await selectors.resolve_task(self, task_id, own=True, runs=True)
+        task_id = await selectors.resolve_task(self, task, own=True, runs=True)
         request = pb.SignalRequest(task_id=task_id, signal=name)
         await self._sender.call_once(
             lambda s: s.scheduler.Signal, request, hint=f"{prog()} task info {task_id}"
         )
 
-    async def stack(self, task_id: m.Selector) -> str:
+    async def stack(self, task: m.Selector) -> str:
         """Return the Python stacks of a running call, which keeps running. A native system call may see EINTR.
 
         Raises:
@@ -402,17 +399,8 @@ class AsyncClient(Caller, FileTransfers):
             InvalidRequest: the task runs a program, or its interpreter does not respond.
             TaskNotFound: the task does not exist.
         """
-        task_id = await selectors.resolve_task(self, task_id, own=True, runs=True)
+        task_id = await selectors.resolve_task(self, task, own=True, runs=True)
         return (await self._sender.call(lambda s: s.scheduler.Stack, pb.StackRequest(task_id=task_id))).text
-
-    async def keep_alive(self, client: str) -> float:
-        """Send a keepalive for a `Submission.client` id, and return the seconds until the next one is due.
-
-        If the keepalives stop, the cluster cancels that client's tasks.
-        """
-        request = pb.KeepAliveRequest(client=client)
-        response = await self._sender.call(lambda s: s.scheduler.KeepAlive, request)
-        return response.timeout_ms / 4000  # four per timeout, since some may be lost
 
     # --- read ---------------------------------------------------------------------------------------------------------
 
@@ -424,17 +412,17 @@ class AsyncClient(Caller, FileTransfers):
     async def _read_name(self, request: pb.ResolveNameRequest) -> pb.ResolveNameResponse:
         return await self._sender.call(lambda s: s.scheduler.ResolveName, request)
 
-    async def task(self, task_id: m.Selector, *, stale: bool = False) -> m.Task:
+    async def task(self, task: m.Selector, *, stale: bool = False) -> m.Task:
         """Return a task with its attempts.
 
         Args:
-            task_id: the task, as a `Selector`.
+            task: the task, as a `Selector`.
             stale: allow a stale read, which any node can serve without the leader.
 
         Raises:
             TaskNotFound: the task does not exist or was evicted.
         """
-        task_id = await selectors.resolve_task(self, task_id, stale=stale)
+        task_id = await selectors.resolve_task(self, task, stale=stale)
         return (await self._read_task(task_id, stale=stale))[0]
 
     async def _task_record(self, task: m.Selector) -> m.Task:
@@ -466,17 +454,17 @@ class AsyncClient(Caller, FileTransfers):
         results = await asyncio.gather(*(read_task(task_id) for task_id in task_ids))
         return [task for task, _ in results], min((index for _, index in results), default=0)
 
-    async def job(self, job_id: m.Selector, *, stale: bool = False) -> m.Job:
+    async def job(self, job: m.Selector, *, stale: bool = False) -> m.Job:
         """Return a job.
 
         Args:
-            job_id: the job, as a `Selector`.
+            job: the job, as a `Selector`.
             stale: see `task`.
 
         Raises:
             JobNotFound: the job does not exist or was evicted.
         """
-        job_id = await selectors.resolve_job(self, job_id, stale=stale)
+        job_id = await selectors.resolve_job(self, job, stale=stale)
         return (await self._read_job(job_id, stale=stale))[0]
 
     async def _read_job(self, job_id: str, *, stale: bool = False) -> tuple[m.Job, int]:
@@ -510,50 +498,27 @@ class AsyncClient(Caller, FileTransfers):
                 for message in page.jobs:
                     yield wire.decode_job(message, page.read)
 
-    async def explain(self, task_id: m.Selector, *, stale: bool = False) -> m.Explanation:
+    async def explain(self, task: m.Selector, *, stale: bool = False) -> m.Explanation:
         """Explain a task's scheduling: where it runs, or what it is waiting for and which nodes are eligible.
 
         Raises:
             TaskNotFound: the task does not exist or was evicted.
         """
-        task_id = await selectors.resolve_task(self, task_id, stale=stale)
+        task_id = await selectors.resolve_task(self, task, stale=stale)
         request = pb.ExplainRequest(task_id=task_id, options=pb.ReadOptions(stale=stale))
         return wire.EXPLANATION.from_message(await self._sender.call(lambda s: s.scheduler.Explain, request))
-
-    async def demand(
-        self,
-        slots: int = 1,
-        *,
-        labels: Mapping[str, str] | None = None,
-        kinds: Iterable[str] = (),
-        time_limit: Duration = 0,
-    ) -> Demand:
-        """Return the backlog and the number of additional workers that it would fill, for autoscaling.
-
-        Args:
-            slots: slots per worker.
-            labels: the workers' labels, including ``mem`` and ``gpus`` if applicable.
-            kinds: the task kinds that the workers allow. Empty means all.
-            time_limit: a worker's lifetime in seconds, or 0 for no limit.
-
-        Raises:
-            InvalidRequest: the slot count or labels are invalid.
-        """
-        limit_ms = to_ms(time_limit)
-        request = pb.GetDemandRequest(slots=slots, labels=labels, kinds=kinds, time_limit_ms=limit_ms)
-        return wire.DEMAND.from_message(await self._sender.call(lambda s: s.scheduler.GetDemand, request))
 
     async def tasks(
         self,
         *,
         states: Iterable[m.TaskState | str] = (),
-        job_id: m.Selector = "",
+        job: m.Selector = "",
         name: str = "",
         name_pattern: str = "",
         search: str = "",
         max_age: Duration | None = None,
         owner: str = "",
-        task_ids: m.Selector | Iterable[m.Selector] | None = None,
+        ids: m.Selector | Iterable[m.Selector] | None = None,
         without_runs: bool = False,
         limit: int | None = None,
         newest_first: bool = False,
@@ -565,29 +530,29 @@ class AsyncClient(Caller, FileTransfers):
 
         Args:
             states: task states, such as ``"failed"`` or ``["pending", "running"]``.
-            job_id: only this job's tasks.
+            job: only this job's tasks.
             name: an exact task name.
             name_pattern: a name pattern with ``*`` and ``?`` wildcards.
             search: case-insensitive text to find in the title, values or reason. ``*`` is a wildcard.
             max_age: the maximum time since submission, in seconds.
             owner: only this owner's tasks.
-            task_ids: only these tasks. Unknown ids are ignored.
+            ids: only these tasks. Unknown ids are ignored.
             without_runs: exclude tasks created by schedules.
             limit: the maximum number of tasks.
             newest_first: reverse the default oldest-first order.
             stale: see `task`.
             source: read from this follower (see `from_follower`). Implies `stale`.
-            missing_ok: yield nothing for an unknown `job_id`, instead of raising `JobNotFound`.
+            missing_ok: yield nothing for an unknown `job`, instead of raising `JobNotFound`.
         """
         stale = stale or source is not None
-        ids = [] if task_ids is None else await selectors.resolve_tasks(self, task_ids, stale=stale)
-        if task_ids is not None and not ids:
+        task_ids = [] if ids is None else await selectors.resolve_tasks(self, ids, stale=stale)
+        if ids is not None and not task_ids:
             return  # an empty filter would match all tasks
         request = pb.ListTasksRequest(
             without_runs=without_runs,
-            task_ids=ids,
+            task_ids=task_ids,
             states=[wire.encode_state(state) for state in states],
-            job_id=await selectors.resolve_job(self, job_id, stale=stale) if job_id else "",
+            job_id=await selectors.resolve_job(self, job, stale=stale) if job else "",
             name=name,
             name_pattern=name_pattern,
             search=search,
@@ -602,7 +567,7 @@ class AsyncClient(Caller, FileTransfers):
             async for page in pages:
                 for task in wire.decode_tasks(page):
                     yield task
-        if task is None and job_id and not missing_ok:
+        if task is None and job and not missing_ok:
             await self._read_job(request.job_id, stale=stale)  # raises if the job is unknown
 
     async def status(self, *, stale: bool = False, recent_count: int = RECENT_COUNT) -> m.Status:
@@ -615,56 +580,28 @@ class AsyncClient(Caller, FileTransfers):
         request = pb.StatusRequest(options=pb.ReadOptions(stale=stale), recent_count=recent_count)
         return wire.decode_status(await self._sender.call(lambda s: s.scheduler.Status, request))
 
-    async def cluster_view(
-        self,
-        *,
-        timeout: Duration | None = None,
-        recent_count: int = RECENT_COUNT,
-        stale: bool = False,
-        leader_timeout: Duration = LEADER_TIMEOUT_S,
-    ) -> ClusterView:
-        """Query every node and combine the responses. Without a leader, the view is marked stale.
-
-        Args:
-            timeout: seconds to wait for the leader's response.
-            recent_count: the maximum number of recently finished tasks to include.
-            stale: do not query the leader.
-            leader_timeout: seconds to wait for an election if there is no leader.
-        """
-        timeout_s = self._sender.resolve_timeout(timeout)
-        return await view_cluster(
-            self._router, timeout_s, recent_count, stale=stale, leader_timeout_s=to_s(leader_timeout)
-        )
-
     # --- watch and wait -----------------------------------------------------------------------------------------------
-
-    async def attempts(self, *, timeout: Duration | None = None) -> AttemptHistory:
-        """Return a compact history of all retained attempts. Works without a leader.
-
-        It is read from a follower to offload the leader, so it may lag. To catch up, `watch` from its ``next_index``.
-        """
-        return await read_history(self._router, self._sender.resolve_timeout(timeout))
 
     def from_follower(self) -> FollowerReads:
         """Return a reader that fetches state and events from a follower, to offload the leader."""
         return FollowerReads(self._router)
 
     async def watch(
-        self, *, from_index: int = 0, to_index: int = 0, job_id: m.Selector = "", task_id: m.Selector = ""
+        self, *, from_index: int = 0, to_index: int = 0, job: m.Selector = "", task: m.Selector = ""
     ) -> AsyncGenerator[m.EventBatch, None]:
         """Yield batches of events in log order, failing over to another node if necessary.
 
         Args:
             from_index: the first log index. 0 starts at the next event.
             to_index: the last log index, inclusive. 0 watches forever.
-            job_id: only events of this job's tasks.
-            task_id: only events of this task.
+            job: only events of this job's tasks.
+            task: only events of this task.
 
         Raises:
             TaskNotFound, JobNotFound: an id is unknown. Not checked with `from_index`, which can replay evicted work.
         """
-        job_id = await selectors.resolve_job(self, job_id) if job_id else ""
-        task_ids = [await selectors.resolve_task(self, task_id)] if task_id else []
+        job_id = await selectors.resolve_job(self, job) if job else ""
+        task_ids = [await selectors.resolve_task(self, task)] if task else []
         if not from_index and (job_id or task_ids):  # an unknown id would block forever
             _, index = await (self._read_task(task_ids[0]) if task_ids else self._read_job(job_id))
             from_index = index + 1
@@ -675,7 +612,7 @@ class AsyncClient(Caller, FileTransfers):
 
     async def wait(
         self,
-        task_ids: m.Selector | Iterable[m.Selector],
+        ids: m.Selector | Iterable[m.Selector],
         *,
         job_id: m.Selector = "",
         timeout: Duration | None = None,
@@ -686,16 +623,16 @@ class AsyncClient(Caller, FileTransfers):
         """Wait for tasks to finish. A failure may be returned even if the task has since been retried.
 
         Args:
-            task_ids: one or more tasks, jobs and names. A name selects your newest submission with that name.
+            ids: one or more tasks, jobs and names. A name selects your newest submission with that name.
             job_id: a job whose `Job.task_ids` contains all the tasks. This reduces network traffic.
             timeout: seconds to wait. None waits forever.
-            on_finished: called with each task as it finishes or, for a job in `task_ids`, when the whole job does.
+            on_finished: called with each task as it finishes or, for a job in `ids`, when the whole job does.
             on_interruption: called with the reason if the connection is lost. The client reconnects and keeps waiting.
             on_update: called with each observed state of a task, before `on_finished`. Not called for a job in
-                `task_ids`.
+                `ids`.
 
         Returns:
-            The tasks, in the order of `task_ids`. With `job_id`, tasks that were cancelled before their record was
+            The tasks, in the order of `ids`. With `job_id`, tasks that were cancelled before their record was
                 created (see `Job`) are omitted.
 
         Raises:
@@ -705,13 +642,15 @@ class AsyncClient(Caller, FileTransfers):
         """
         targets: list[str] = []
 
-        async def wait_tasks(ids: Sequence[str], job: str = "") -> list[m.Task]:
+        async def wait_tasks(task_ids: Sequence[str], job: str = "") -> list[m.Task]:
             read = partial(self._read_tasks, job)
-            finished = await self._watcher.wait_tasks(ids, job, read, on_finished, on_interruption, on_update)
-            return [finished[task_id] for task_id in ids if task_id in finished]
+            finished = await self._watcher.wait_tasks(
+                task_ids, job, read, on_finished, on_interruption, on_update
+            )
+            return [finished[task_id] for task_id in task_ids if task_id in finished]
 
         async with wait_timeout(to_s(timeout), targets):
-            items = selectors.as_list(task_ids)
+            items = selectors.as_list(ids)
             resolutions = await selectors.resolve_unambiguous(self, items, runs=True, will_wait=True)
             targets += [item.newest for item in resolutions]
             if not any(map(is_job, targets)):
@@ -729,7 +668,7 @@ class AsyncClient(Caller, FileTransfers):
         """Wait for a job and return its tasks in index order."""
         while True:  # a retry may start between these reads
             job = await self.wait_job(job_id)
-            results = {task.task_id: task async for task in self.tasks(job_id=job_id)}
+            results = {task.task_id: task async for task in self.tasks(job=job_id)}
             if all(task.state.terminal for task in results.values()):
                 break
         if len(results) < job.total:  # a partial list could be mistaken for success
@@ -741,11 +680,11 @@ class AsyncClient(Caller, FileTransfers):
                 on_finished(task)
         return [results[task_id] for task_id in job.task_ids]
 
-    async def wait_job(self, job_id: m.Selector, *, timeout: Duration | None = None) -> m.Job:
+    async def wait_job(self, job: m.Selector, *, timeout: Duration | None = None) -> m.Job:
         """Wait for all of a job's tasks to finish, and return the job.
 
         Args:
-            job_id: the job, as a `Selector`.
+            job: the job, as a `Selector`.
             timeout: seconds to wait. None waits forever.
 
         Raises:
@@ -753,8 +692,8 @@ class AsyncClient(Caller, FileTransfers):
             JobNotFound: the job does not exist.
             AmbiguousName: see `wait`.
         """
-        resolutions = await selectors.resolve_unambiguous(self, [job_id], prefer_jobs=True, will_wait=True)
-        job_id = await selectors.job_of(self, selectors.only(job_id, resolutions).newest)
+        resolutions = await selectors.resolve_unambiguous(self, [job], prefer_jobs=True, will_wait=True)
+        job_id = await selectors.job_of(self, selectors.only(job, resolutions).newest)
         async with wait_timeout(to_s(timeout), [job_id]):
             return await self._watcher.wait_job(job_id, partial(self._read_job, job_id))
 
@@ -786,14 +725,13 @@ class AsyncClient(Caller, FileTransfers):
         if record.result is None:
             return b""
         if record.result.blob is not None:
-            blob = record.result.blob
             with task_error_context(record.task_id):
-                return await self.blob_get(blob.digest, size_bytes=blob.size_bytes)
+                return await self.blobs.get(record.result.blob)
         return record.result.inline or b""
 
     async def logs(
         self,
-        task_id: m.Selector,
+        task: m.Selector,
         *,
         attempt: int = 0,
         follow: bool = False,
@@ -806,32 +744,26 @@ class AsyncClient(Caller, FileTransfers):
         lost appears as a chunk with `gap_bytes`. Only a lost attempt, whose lengths are unknown, can end early.
 
         Args:
-            task_id: the task, as a `Selector`.
+            task: the task, as a `Selector`.
             attempt: the attempt number, or 0 for the latest.
             follow: keep streaming until the attempt finishes.
             consume: read the full output of a task submitted with `complete_output`. There can be only one consumer.
-                The node deletes consumed output, so process each chunk before requesting the next.
+                The node deletes consumed output, so process each chunk before requesting the next. To stop early, close
+                the iterator, which lets the task continue without a consumer.
             on_interruption: after repeated failures, called with the reason before each retry. Raise from it to abort.
         """
-        task_id = await selectors.resolve_task(self, task_id, runs=True)
+        task_id = await selectors.resolve_task(self, task, runs=True)
         reader = AttemptReader(self._router, task_id, attempt)
         chunks = reader.read(follow=follow, consume=consume, on_interruption=on_interruption)
-        async with aclosing(chunks):
-            async for chunk in chunks:
-                yield chunk
-
-    async def release_output(self, task_id: m.Selector, attempt: int) -> None:
-        """Notify an attempt's node that this client has stopped consuming its output.
-
-        Call this if you abandon ``logs(consume=True)``, or backpressure can stall the task for up to 10 minutes.
-
-        Args:
-            task_id: the task, as a `Selector`.
-            attempt: the attempt number, starting at 1.
-        """
-        task_id = await selectors.resolve_task(self, task_id, own=True, runs=True)
-        request = pb.AckOutputRequest(task_id=task_id, attempt=attempt, release=True)
-        await self._sender.call(lambda s: s.scheduler.AckOutput, request)
+        try:
+            async with aclosing(chunks):
+                async for chunk in chunks:
+                    yield chunk
+        except BaseException as error:
+            # After an error from the cluster, the output may belong to another consumer.
+            if consume and not isinstance(error, errors.RaftdError):
+                await release_output(self._router, task_id, reader.status.cursor.attempt)
+            raise
 
     # --- function calls -----------------------------------------------------------------------------------------------
 

@@ -66,6 +66,7 @@ class Connection:
         if attempt_token() and in_function_task():
             import_module("raftd.tasks.package_versions")  # a nested call may first need it after an upgrade
         self.fork_guard = ForkGuard()
+        self.endpoints = endpoints
         self.router = Router(endpoints)
         self.sender = sender = Sender(self.router, endpoints.timeout_s(timeout_s))
         self.runtime_env = RuntimeEnvPacker(endpoints.state, endpoints.cluster)
@@ -75,7 +76,6 @@ class Connection:
             sender, self.blobs, self._record_call, endpoints.title, max_in_flight, unreachable_timeout_s
         )
         self.maps = MapRegistry(self.driver, sender, self.fork_guard, self._record_map, max_in_flight)
-        self._target = endpoints.place
         self._last = self._saved_last = ("", "")  # the task id and request id for the ``last`` selector
 
     def attach(
@@ -88,6 +88,15 @@ class Connection:
     def create_submitter(self, **options: Any) -> CallSubmitter:
         """Return a submitter for function calls. See `Caller.with_options` for the options."""
         return CallSubmitter(self.maps, self.runtime_env).with_options(**options)
+
+    async def keep_alive(self, client_id: str) -> float:
+        """Send a keepalive for an executor's client id, and return the seconds until the next one is due.
+
+        If the keepalives stop, the cluster cancels that client's tasks.
+        """
+        request = pb.KeepAliveRequest(client=client_id)
+        response = await self.sender.call(lambda s: s.scheduler.KeepAlive, request)
+        return response.timeout_ms / 4000  # four per timeout, since some may be lost
 
     def record_last(self, accepted: Accepted) -> Accepted:
         """Record and return the latest submission."""
@@ -108,7 +117,7 @@ class Connection:
         """Save the latest submission for the ``last`` selector, if it has changed."""
         if self._last != self._saved_last:
             self._saved_last = self._last
-            last.save_submission(self._target, *self._last)
+            last.save_submission(self.endpoints.place, *self._last)
 
     async def close(self) -> None:
         """Close all components. The router is last, because the driver still sends cancellations."""
@@ -152,10 +161,12 @@ class Connection:
         self.keepalive.mark_submitted(message.files.values())
 
 
-class _Client(Protocol):
+class Connected(Protocol):
+    """A `Client` or an `AsyncClient`."""
+
     _connection: Connection
 
 
-def get_connection(client: _Client) -> Connection:
+def get_connection(client: Connected) -> Connection:
     """Return a client's connection, for use within raftctl."""
     return client._connection  # noqa: SLF001  # a public attribute would become part of the SDK

@@ -140,7 +140,7 @@ class RaftExecutor(concurrent.futures.Executor):
                 cluster detects a dead client after ``client_timeout_ms``, one minute by default.
             **options: `Submission` fields for every call, such as ``priority`` and ``retries``. In addition,
                 ``project`` names a Python project directory: calls run in a copy of it, with its dependencies (see
-                `Client.upload_project`). ``forward_output=False`` leaves the calls' output only in ``raftctl logs``.
+                `Client.upload_files`). ``forward_output=False`` leaves the calls' output only in ``raftctl logs``.
 
         Raises:
             ValueError: `max_workers` is not positive, or `max_tasks_per_child` is set.
@@ -375,8 +375,8 @@ class _Pool:
         self._connection = get_connection(self._client)
         try:
             if (project := options.pop("project", None)) is not None:
-                files = self._client.upload_project(project)
-                self._client.blob_keep(*files.values())
+                files = self._client.upload_files(project=project)
+                self._connection.thread.run(self._connection.blobs.keep(*files.values()))
                 options["files"] = {**options.get("files", {}), **files}
             self.submitter = self._connection.create_submitter(**options)
         except BaseException:
@@ -463,7 +463,7 @@ class _Pool:
         delay_s = 0.0
         while not self._stop_keepalive.wait(delay_s):
             try:
-                delay_s = self._client.keep_alive(self._client_id)
+                delay_s = self._connection.thread.run(self._connection.keep_alive(self._client_id))
             except ClientClosed:
                 return
             except RaftdError:

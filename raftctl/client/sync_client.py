@@ -16,6 +16,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 from raftctl.base.arguments import Duration, to_s, validate_call
 from raftctl.client.administration import Administration
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs.api import Blobs
 from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, collect_results, wait_all
@@ -73,40 +74,47 @@ def _blocking_iter(
     return iterate
 
 
-class BlockingAdministration(_SyncWrapper[Administration]):
+class _Lifetime:
+    """Shared by a client and its namespaces, which remain usable without it. Its finalizer closes the connection."""
+
+
+class _Namespace(_SyncWrapper[A]):
+    """Base class for a group of blocking methods, such as ``client.admin``."""
+
+    def __init__(self, methods: A, thread: LoopThread, lifetime: _Lifetime) -> None:
+        self._async = methods
+        self._thread = thread
+        self._lifetime = lifetime
+
+
+class BlockingBlobs(_Namespace[Blobs]):
+    """Content-addressed storage for large inputs and results, available as ``client.blobs``."""
+
+    put = _blocking(Blobs.put)
+    get = _blocking(Blobs.get)
+    download = _blocking(Blobs.download)
+    list = _blocking(Blobs.list)
+    name = _blocking(Blobs.name)
+    remove = _blocking(Blobs.remove)
+
+
+class BlockingAdministration(_Namespace[Administration]):
     """Cluster administration, available as ``client.admin``.
 
     In all methods, `timeout` is the retry deadline in seconds (None uses the client's timeout), and `node` is a node
-    name or address. They raise `RaftdError` if no node responds in time.
+    name. They raise `RaftdError` if no node responds in time.
     """
 
-    def __init__(self, admin: Administration, thread: LoopThread) -> None:
-        self._async = admin
-        self._thread = thread
-
     members = _blocking(Administration.members)
-    add_member = _blocking(Administration.add_member)
-    promote_member = _blocking(Administration.promote_member)
-    remove_member = _blocking(Administration.remove_member)
-    decommission = _blocking(Administration.decommission)
     transfer_leadership = _blocking(Administration.transfer_leadership)
-    why_no_leader = _blocking(Administration.why_no_leader)
-    node_info = _blocking(Administration.node_info)
-    node_infos = _blocking(Administration.node_infos)
-    ask_all_nodes = _blocking(Administration.ask_all_nodes)
-    watch_raft = _blocking_iter(Administration.watch_raft)
-    read_log = _blocking(Administration.read_log)
-    take_snapshot = _blocking(Administration.take_snapshot)
     backup = _blocking(Administration.backup)
     set_eligibility = _blocking(Administration.set_eligibility)
     set_labels = _blocking(Administration.set_labels)
     declare_dead = _blocking(Administration.declare_dead)
-    delete_node = _blocking(Administration.delete_node)
     settings = _blocking(Administration.settings)
     set_settings = _blocking(Administration.set_settings)
     invite = _blocking(Administration.invite)
     revoke = _blocking(Administration.revoke)
-    rotate_key = _blocking(Administration.rotate_key)
     invitations = _blocking(Administration.invitations)
 
 
@@ -122,7 +130,7 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
 
     ``Client("test")`` selects a cluster by name. Use ``call`` and ``map`` to run Python functions, ``submit`` to run
     tasks of any kind, and ``status``, ``task``, ``tasks``, ``job`` and ``watch`` to monitor them. Operator methods are
-    under ``admin``.
+    under ``admin``, and blob storage is under ``blobs``.
 
     The client discovers the leader automatically. It retries transient failures for up to `timeout` seconds, and then
     raises `RaftdError`.
@@ -172,9 +180,10 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
         self._connection = get_connection(self._async)
         self._connection.attach(self._thread, functools.partial(resolve_after, weakref.proxy(self._async)))
         super().__init__(self._connection.maps, self._connection.runtime_env)
-        self.admin = BlockingAdministration(self._async.admin, self._thread)
-        # Track `admin`, which lives at least as long as the client, and remains usable without it.
-        self._finalizer = weakref.finalize(self.admin, self._connection.abandon)
+        lifetime = _Lifetime()
+        self.admin = BlockingAdministration(self._async.admin, self._thread, lifetime)
+        self.blobs = BlockingBlobs(self._async.blobs, self._thread, lifetime)
+        self._finalizer = weakref.finalize(lifetime, self._connection.abandon)
         self._finalizer.atexit = False
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
 
@@ -196,7 +205,6 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
     submit_many = _blocking(AsyncClient.submit_many)
     submit_graph = _blocking(AsyncClient.submit_graph)
     retry = _blocking(AsyncClient.retry)
-    retry_many = _blocking(AsyncClient.retry_many)
     purge = _blocking(AsyncClient.purge)
     cancel = _blocking(AsyncClient.cancel)
     set_priority = _blocking(AsyncClient.set_priority)
@@ -204,7 +212,6 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
     resume = _blocking(AsyncClient.resume)
     signal = _blocking(AsyncClient.signal)
     stack = _blocking(AsyncClient.stack)
-    keep_alive = _blocking(AsyncClient.keep_alive)
 
     whoami = _blocking(AsyncClient.whoami)
     task = _blocking(AsyncClient.task)
@@ -212,32 +219,17 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
     job = _blocking(AsyncClient.job)
     jobs = _blocking_iter(AsyncClient.jobs)
     explain = _blocking(AsyncClient.explain)
-    demand = _blocking(AsyncClient.demand)
     status = _blocking(AsyncClient.status)
-    cluster_view = _blocking(AsyncClient.cluster_view)
-    attempts = _blocking(AsyncClient.attempts)
 
     watch = _blocking_iter(AsyncClient.watch)
     wait = _blocking(AsyncClient.wait)
     wait_job = _blocking(AsyncClient.wait_job)
     result = _blocking(AsyncClient.result)
     logs = _blocking_iter(AsyncClient.logs)
-    release_output = _blocking(AsyncClient.release_output)
     futures = _blocking(AsyncClient.futures)
     as_completed = _blocking_iter(AsyncClient.as_completed)
 
-    blob_put = _blocking(AsyncClient.blob_put)
-    blob_put_file = _blocking(AsyncClient.blob_put_file)
-    blob_get = _blocking(AsyncClient.blob_get)
-    blob_get_file = _blocking(AsyncClient.blob_get_file)
-    blob_stat = _blocking(AsyncClient.blob_stat)
-    blobs = _blocking(AsyncClient.blobs)
-    blob_name = _blocking(AsyncClient.blob_name)
-    blob_keep = _blocking(AsyncClient.blob_keep)
-    blob_verify = _blocking(AsyncClient.blob_verify)
-    blob_remove = _blocking(AsyncClient.blob_remove)
     upload_files = _blocking(AsyncClient.upload_files)
-    upload_project = _blocking(AsyncClient.upload_project)
     download_files = _blocking(AsyncClient.download_files)
 
     @validate_call

@@ -9,6 +9,7 @@ from contextlib import suppress
 
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
+from raftctl.client import admin_steps, diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import Membership, NodeInfo
 from raftctl.client.routing.polling import Poller
@@ -37,12 +38,12 @@ async def resolve_node(client: AsyncClient, selector: str, timeout_s: float = PR
     """
     if selector != LEADER:
         return selector
-    leader = find_leader((await client.admin.node_infos(timeout=timeout_s)).values())
+    leader = await diagnostics.probe_leader(client, timeout=timeout_s)
     if leader is not None:
         return leader.name
     members = await client.admin.members()  # with --address, this also finds a leader at another address
     if not members.is_leader:
-        raise await client.admin.why_no_leader()
+        raise await diagnostics.diagnose(client)
     return members.served_by
 
 
@@ -63,7 +64,7 @@ async def resolve_nodes(
 async def probe_node(client: AsyncClient, node: str, timeout_s: float = PROBE_TIMEOUT_S) -> NodeInfo | None:
     """Query a node by name or address. Return None if it is unknown or unreachable."""
     try:
-        return await client.admin.node_info(node, timeout=timeout_s)
+        return await diagnostics.node_info(client, node, timeout=timeout_s)
     except (errors.Unavailable, errors.NodeNotFound):
         return None
 
@@ -144,8 +145,8 @@ async def add_member(
         store_id = (await _await_node(client, poller, name, address)).store_id
         poller.progress(f"adding {name}")
         try:
-            index = await client.admin.add_member(
-                name, store_id, address, learner=learner, replaces=old, timeout=poller.remaining_s
+            index = await admin_steps.add_member(
+                client, name, store_id, address, learner=learner, replaces=old, timeout=poller.remaining_s
             )
         except errors.OutcomeUnknown:
             raise
@@ -157,7 +158,7 @@ async def add_member(
     async def poll(members: Membership) -> str:
         nonlocal target_index
         # The client also discovers the new address here, which it needs if the only member is being replaced.
-        infos, _ = await client.admin.ask_all_nodes()
+        infos, _ = await diagnostics.probe_nodes(client)
         if members.member(name) is None:
             return f"{name} is not a member yet"
         if (info := infos.get(name)) is None:
@@ -186,7 +187,7 @@ async def _poll_replacement(client: AsyncClient, poller: Poller, old: str, new: 
     try:
         if not force:
             return (await _poll_decommission(client, poller, old, new))[0]
-        await client.admin.promote_member(new, force=True, timeout=poller.remaining_s)
+        await admin_steps.promote_member(client, new, force=True, timeout=poller.remaining_s)
     except errors.InvalidChange as error:
         if (member := (await client.admin.members()).member(new)) is None or not member.voter:
             problem = f"{error.message}. {new} stays a learner, and replaces {old} as soon as that is safe"
@@ -199,7 +200,7 @@ async def _await_node(client: AsyncClient, poller: Poller, name: str, address: s
 
     async def poll() -> str:
         try:
-            infos.append(await client.admin.node_info(address, timeout=PROBE_TIMEOUT_S))
+            infos.append(await diagnostics.node_info(client, address, timeout=PROBE_TIMEOUT_S))
         except errors.Unavailable as error:
             return f"{name} has not started: {error.message}"
         return ""
@@ -218,7 +219,7 @@ async def wait_for_worker(client: AsyncClient, poller: Poller, name: str) -> Nod
 
     async def poll() -> str:
         try:
-            infos.append(await client.admin.node_info(name, timeout=PROBE_TIMEOUT_S))
+            infos.append(await diagnostics.node_info(client, name, timeout=PROBE_TIMEOUT_S))
         except errors.NodeNotFound:
             return f"{name} has not registered"
         return "" if infos[-1].slots_ready else f"{name} is still starting slots"
@@ -236,7 +237,7 @@ async def promote_member(client: AsyncClient, poller: Poller, name: str) -> Memb
     member = (await client.admin.members()).member(name)
     if member is None or not member.voter:
         poller.progress(f"waiting for {name} to catch up")
-        await client.admin.promote_member(name, timeout=poller.remaining_s)
+        await admin_steps.promote_member(client, name, timeout=poller.remaining_s)
     return await _poll_members(client, poller, poll)
 
 
@@ -279,12 +280,12 @@ async def remove_member(
     members = await client.admin.members()
     if members.member(name) is not None:
         if members.is_leader and not force:  # without a leader, let the request fail with the reason
-            infos, _ = await client.admin.ask_all_nodes(timeout=SLOW_PROBE_TIMEOUT_S)
+            infos, _ = await diagnostics.probe_nodes(client, timeout=SLOW_PROBE_TIMEOUT_S)
             check_quorum_without(name, members, infos, start_hint)
             await decommission(client, poller, name)
         poller.progress(f"removing {name}")
         with suppress(errors.NodeNotFound):  # an interrupted command's request just removed it
-            await client.admin.remove_member(name, force=force, timeout=poller.remaining_s)
+            await admin_steps.remove_member(client, name, force=force, timeout=poller.remaining_s)
     elif not members.is_leader and not force:
         raise CliError("there is no leader", f"{prog()} node remove {name} --force", ExitCode.UNAVAILABLE)
     return await _await_removal(client, poller, name, force=force)
@@ -318,7 +319,7 @@ async def _poll_decommission(
     client: AsyncClient, poller: Poller, name: str, successor: str
 ) -> tuple[str, ReplicaDeficit]:
     """Return a progress message ("" when done) and the current replica deficit."""
-    is_done, count, output_count = await client.admin.decommission(name, successor)
+    is_done, count, output_count = await admin_steps.decommission(client, name, successor)
     deficit = ReplicaDeficit(count, output_count)
     if is_done:
         return "", deficit
@@ -355,7 +356,7 @@ async def _await_removal(
             return "the membership change is in progress"
         if force and members.is_leader:
             return ""
-        infos, _ = await client.admin.ask_all_nodes()
+        infos, _ = await diagnostics.probe_nodes(client)
         if not index and members.served_by in infos:
             index = infos[members.served_by].last_applied
         has_applied = {node: info.last_applied >= index > 0 for node, info in infos.items()}
@@ -409,7 +410,7 @@ async def remove_worker(client: AsyncClient, poller: Poller, name: str, *, is_de
             with suppress(errors.NodeNotFound):  # already deregistered
                 if is_dead:
                     await client.admin.declare_dead(name, timeout=PROBE_TIMEOUT_S)
-                await client.admin.delete_node(name, timeout=PROBE_TIMEOUT_S)
+                await admin_steps.delete_node(client, name, timeout=PROBE_TIMEOUT_S)
         except (errors.Unavailable, errors.Rejected) as error:
             return f"{name} is down but still registered: {error.message}"
         return ""

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.reads.cluster_view import ClusterView
@@ -29,7 +30,7 @@ async def probe_nodes(client: AsyncClient, nodes: Iterable[NodeRecord]) -> dict[
             return
         with suppress(RaftdError):  # omit the node from the result
             target = node.name if node.worker else node.address
-            info = await client.admin.node_info(target, timeout=PROBE_TIMEOUT_S)
+            info = await diagnostics.node_info(client, target, timeout=PROBE_TIMEOUT_S)
             infos[info.name] = info
 
     await asyncio.gather(*map(probe, nodes))

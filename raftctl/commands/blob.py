@@ -19,7 +19,7 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.input_files import iter_chunks
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.store import open_blob
+from raftctl.client.connection import get_connection
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.errors import CliError, UsageError, attach_filename
 from raftd import errors
@@ -53,9 +53,9 @@ async def put(
         with attach_filename(Path(gettempdir())), NamedTemporaryFile(prefix="raftctl-") as spool:
             spool.writelines(iter_chunks(sys.stdin.buffer))
             spool.flush()
-            ref = await client.blob_put_file(spool.name, name=name)
+            ref = await client.blobs.put(Path(spool.name), name=name)
     else:
-        ref = await client.blob_put_file(file, name=name)
+        ref = await client.blobs.put(file, name=name)
     _print_ref(options, ref)
 
 
@@ -77,7 +77,7 @@ async def get(
       raftctl blob get data --to -
     """
     if to == Path("-"):
-        async with open_blob(client, blob) as spool:
+        async with get_connection(client).blobs.open(blob) as spool:
             _print_file(spool)
         return
     target = to or Path(blob.rpartition("/")[2])
@@ -87,13 +87,13 @@ async def get(
         raise CliError(f"{target} already exists", f"--to {target} to overwrite it", ExitCode.REJECTED)
     # A rename would replace /dev/null, or the symlink /dev/stdout, itself.
     if target == to and (is_symlink(target) or target.is_char_device() or target.is_fifo()):
-        async with open_blob(client, blob) as spool:
+        async with get_connection(client).blobs.open(blob) as spool:
             with interrupts.interruptible(), attach_filename(target), target.open("wb") as stream:
                 shutil.copyfileobj(spool, stream)
                 stream.flush()
                 sync_in_place(stream.fileno(), target)
         return
-    ref = await client.blob_get_file(blob, target)
+    ref = await client.blobs.download(blob, target)
     output.notify(options, f"{sanitize(str(target))}: {ref.size_bytes} bytes")
 
 
@@ -105,7 +105,7 @@ async def stat(options: GlobalOptions, client: AsyncClient, blob: BlobId) -> Non
       raftctl blob stat data
       raftctl blob stat data -o json
     """
-    info = await client.blob_stat(blob)
+    info = await get_connection(client).blobs.stat(blob)
     _print_stats(options, [info], single=True)
 
 
@@ -125,7 +125,7 @@ async def list_(
       raftctl blob list
       raftctl blob list data
     """
-    stats = await client.blobs(unused=unused, name_prefix=prefix, under_replicated=under_replicated)
+    stats = await client.blobs.list(unused=unused, name_prefix=prefix, under_replicated=under_replicated)
     _print_stats(options, sorted(stats, key=lambda info: (not info.names, info.names, info.blob.digest)))
 
 
@@ -144,8 +144,8 @@ async def name(
       raftctl blob name data data-v1
       raftctl blob name data backup
     """
-    digest = (await client.blob_stat(blob)).blob.digest
-    _print_ref(options, await client.blob_name(digest, new))
+    digest = (await get_connection(client).blobs.stat(blob)).blob.digest
+    _print_ref(options, await client.blobs.name(digest, new))
 
 
 @app.command()
@@ -159,7 +159,7 @@ async def remove(options: GlobalOptions, client: AsyncClient, blobs: BlobIds) ->
       raftctl blob remove data
       raftctl blob remove data backup
     """
-    count = await client.blob_remove(*blobs)
+    count = await client.blobs.remove(*blobs)
     output.emit(options, {"removed": count}, blobs, lambda: f"removed {count}")
 
 
@@ -180,18 +180,20 @@ async def verify(
     """
     if bool(blobs) == all_:
         raise UsageError("expected either BLOB or --all", f"{prog()} blob verify --all")
-    targets = blobs or [info.blob.digest for info in await client.blobs()]
+    targets = blobs or [info.blob.digest for info in await client.blobs.list()]
     if not all_:
         for blob in targets:
-            await client.blob_stat(blob)  # fail early, so that a typo is not reported as a lost blob
+            await get_connection(client).blobs.stat(
+                blob
+            )  # fail early, so that a typo is not reported as a lost blob
     results: dict[str, dict[str, bool]] = {}
     failed: list[str] = []
     for blob in targets:
         try:
-            results[blob] = await client.blob_verify(blob)
+            results[blob] = await get_connection(client).blobs.verify(blob)
         except (errors.BlobNotFound, errors.Unavailable) as error:
             with suppress(errors.BlobNotFound):  # deleted concurrently
-                await client.blob_stat(blob)  # aborts the command if there is no leader
+                await get_connection(client).blobs.stat(blob)  # aborts the command if there is no leader
                 output.notify(options, f"{sanitize(blob)}: {error.message}")
                 failed.append(blob)
     corrupt = {

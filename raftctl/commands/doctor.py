@@ -35,6 +35,7 @@ from raftctl.base.text import format_size, pluralize, sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.progress import format_rough_duration
 from raftctl.client.models import BlobStat, NodeRow
@@ -104,9 +105,9 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
                 return [*findings, Finding(OK, error.message, error.hint)]
             return [*findings, Finding(ERROR, error.message, error.hint, Runbook.RESTORE)]
     try:
-        view = await wait_for_repairs(lambda: client.cluster_view(recent_count=0))
+        view = await wait_for_repairs(lambda: diagnostics.cluster_view(client, recent_count=0))
         if view.stale:
-            view = structs.replace(view, problem=await client.admin.why_no_leader())
+            view = structs.replace(view, problem=await diagnostics.diagnose(client))
         elif (await client.admin.members()).certificates.count("BEGIN") > 1:
             message = "key rotation is incomplete: the old signing key is still accepted"
             findings.append(Finding(WARNING, message, f"{prog()} cluster rotate-key"))
@@ -489,7 +490,9 @@ async def _check_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:
         return findings
     try:
         unavailable = [
-            stat for stat in await client.blobs(under_replicated=True) if stat.locations == stat.unreadable
+            stat
+            for stat in await client.blobs.list(under_replicated=True)
+            if stat.locations == stat.unreadable
         ]
     except RaftdError as error:
         return [*findings, Finding(WARNING, f"cannot list these blobs: {error.message}", error.hint)]

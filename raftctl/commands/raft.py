@@ -11,6 +11,7 @@ from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.cli.runner import stop_when_stdout_closes
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import timeouts
 from raftctl.cluster.membership import LEADER, check_member, resolve_node
@@ -34,7 +35,9 @@ async def status(options: GlobalOptions, client: AsyncClient) -> None:
       raftctl raft status
       raftctl raft status -o wide
     """
-    infos, unreachable = await client.admin.ask_all_nodes(timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S))
+    infos, unreachable = await diagnostics.probe_nodes(
+        client, timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S)
+    )
     payload = views.data.dump_raft(infos, unreachable, client.cluster)
     wide = options.format is OutputFormat.WIDE
     output.emit(
@@ -64,8 +67,8 @@ async def timeline(
     """
     if follow:
         output.require_streamable(options)
-    updates = client.admin.watch_raft(
-        follow=follow, response_timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S)
+    updates = diagnostics.watch_raft(
+        client, follow=follow, response_timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S)
     )
     async with aclosing(updates):
         initial = await anext(updates)
@@ -105,12 +108,12 @@ async def log(
     """
     timeout_s = options.timeout_s(timeouts.CLUSTER_PROBE_S)
     if node is None:
-        infos, unreachable = await client.admin.ask_all_nodes(timeout=timeout_s)
+        infos, unreachable = await diagnostics.probe_nodes(client, timeout=timeout_s)
         names = sorted(infos)
     else:
         names, unreachable = [await _resolve_member(client, node)], ()
     logs = await asyncio.gather(
-        *(client.admin.read_log(name, entry_count=lines, timeout=timeout_s) for name in names)
+        *(diagnostics.read_log(client, name, entry_count=lines, timeout=timeout_s) for name in names)
     )
     payload = {"logs": [views.data.dump(node_log) for node_log in logs], "unresponsive": sorted(unreachable)}
     output.emit(options, payload, names, lambda: views.raft_log.render_logs(logs, unreachable, lines))
@@ -150,7 +153,7 @@ async def transfer_leader(
     previous = membership.served_by if membership.is_leader else None
     target = "" if node is None else await _resolve_member(client, node)
     if target == previous:
-        leader, term = target, (await client.admin.node_info(target)).term
+        leader, term = target, (await diagnostics.node_info(client, target)).term
     else:
         if target:
             await _require_reachable(options, client, target)
@@ -176,7 +179,7 @@ async def snapshot(
       raftctl raft snapshot n2
     """
     name = await _resolve_member(client, LEADER if node is None else node)
-    result = await client.admin.take_snapshot(name, timeout=options.timeout_s(SNAPSHOT_TIMEOUT_S))
+    result = await diagnostics.take_snapshot(client, name, timeout=options.timeout_s(SNAPSHOT_TIMEOUT_S))
     payload = views.data.dump_snapshot(result, client.cluster)
     output.emit(options, payload, [result.node], lambda: views.raft.format_snapshot(result))
 
@@ -185,14 +188,14 @@ async def _resolve_member(client: AsyncClient, selector: str) -> str:
     """Resolve a selector to a node that has a Raft log. Raises CliError for a worker or an unknown node."""
     name, membership = await resolve_node(client, selector), await client.admin.members()
     # A node that is still joining, or was removed, can be queried too.
-    if membership.member(name) is None and name not in (await client.admin.ask_all_nodes())[0]:
+    if membership.member(name) is None and name not in (await diagnostics.probe_nodes(client))[0]:
         await check_member(client, membership, name)
     return name
 
 
 async def _require_reachable(options: GlobalOptions, client: AsyncClient, target: str) -> None:
     """Raise CliError if `target` is unreachable, rather than let the transfer stall for an election timeout."""
-    infos, _ = await client.admin.ask_all_nodes(timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S))
+    infos, _ = await diagnostics.probe_nodes(client, timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S))
     if target not in infos:
         endpoints = locate(options.target)
         state = endpoints.process_states().get(target)

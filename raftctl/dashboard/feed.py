@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 from raftctl.base.identifiers import parse_id
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Task, TaskState, now_ms
 from raftctl.client.nodes import RaftEvent
@@ -151,7 +152,7 @@ class Feed:
 
     async def _follow_tasks(self) -> None:
         """Load the attempt history and follow changes. Returns to force a reload after a gap or excessive growth."""
-        history = await self._client.attempts()
+        history = await diagnostics.attempt_history(self._client)
         for states, limit in (((), MAX_TITLES), ((TaskState.FAILED,), MAX_REASONS)):
             tasks = self._client.tasks(states=states, limit=limit, newest_first=True, stale=True)
             for task in reversed([task async for task in tasks]):
@@ -174,7 +175,7 @@ class Feed:
                     return
 
     async def _follow_raft(self) -> None:
-        async with aclosing(self._client.admin.watch_raft()) as updates:
+        async with aclosing(diagnostics.watch_raft(self._client)) as updates:
             async for update in updates:
                 self._set_error("elections")
                 events = {(event.node, event.started_at_ms, event.number): event for event in update.events}

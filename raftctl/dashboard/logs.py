@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import now_ms
 from raftctl.client.routing import timeouts
@@ -48,8 +49,8 @@ async def read_logs(
     async def read(node: str) -> LogTail:
         with suppress(Unavailable, NodeNotFound):  # reported through `last_contact_at_ms`
             if node not in process_states:
-                log = await client.admin.read_log(
-                    node, entry_count=TAIL_LENGTH, only_terms=True, timeout=timeouts.CLUSTER_PROBE_S
+                log = await diagnostics.read_log(
+                    client, node, entry_count=TAIL_LENGTH, only_terms=True, timeout=timeouts.CLUSTER_PROBE_S
                 )
                 terms = tuple(entry.term for entry in log.entries)
                 return LogTail(node, terms, log.last_index, log.commit_index)

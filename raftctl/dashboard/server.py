@@ -23,6 +23,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raftctl.base.hints import command_prefix, prog
 from raftctl.base.text import pluralize
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Affected, TaskState
 from raftctl.client.reads.task_output import describe_gap
@@ -148,7 +149,7 @@ class Dashboard:
         return Response(result, media_type="application/octet-stream")
 
     async def _get_node(self, request: Request) -> Response:
-        return JSONResponse(data.dump(await self._client.admin.node_info(request.path_params["name"])))
+        return JSONResponse(data.dump(await diagnostics.node_info(self._client, request.path_params["name"])))
 
     async def _apply(self, operation: Callable[..., Awaitable[list[Affected]]], request: Request) -> Response:
         """Cancel, pause or resume the tasks and jobs listed in the request body."""
@@ -163,7 +164,7 @@ class Dashboard:
 
         A rejected id does not abort the batch; the first error is reported at the end.
         """
-        replies = await self._client.retry_many(*await _read_ids(request), missing_ok=True)
+        replies = await self._client.retry(*await _read_ids(request), missing_ok=True)
         if errors := [reply.error for reply in replies if reply.error is not None]:
             if count := sum(reply.requeued_count for reply in replies):
                 raise InvalidRequest(f"requeued only {pluralize(count, 'task')}: {errors[0].message}")

@@ -60,9 +60,9 @@ class TaskQueries:
         """Yield matching tasks, newest first. Unlimited queries drive bulk actions, so they must not be stale."""
         return self._client.tasks(
             states=states,
-            job_id=query.job,
+            job=query.job,
             owner=query.owner,
-            task_ids=query.ids.split(",") if query.ids else None,
+            ids=query.ids.split(",") if query.ids else None,
             search=query.search,
             limit=limit,
             newest_first=True,

@@ -90,6 +90,11 @@ class Endpoints(Record):
         return f"{label}, {pluralize(len(self.addresses), 'node')}"
 
     @property
+    def heading(self) -> str:
+        """The cluster's name, falling back to the name in the join file. Empty if neither is known."""
+        return self.cluster or self.name_in_file
+
+    @property
     def place(self) -> str:
         """The cluster's name, falling back to its first address."""
         return self.cluster or self.addresses[0][1]

@@ -203,7 +203,7 @@ def python(ctx: TaskContext, args: Args) -> bytes:
       Client().call(function, argument).result()
 
     Raises:
-        AttemptFailed: the function raised an exception, or its result cannot be pickled. Contains the pickled exception.
+        AttemptFailed: the function raised, or its result cannot be pickled. Contains the pickled exception.
     """
     pid = os.getpid()
     _check_python(args)

@@ -37,7 +37,7 @@ def background_uploads(made: ProcessCluster) -> Iterator[list[str]]:
         with Client(made.endpoints()) as client:
             while not stop.wait(0.02):
                 with suppress(Unavailable):
-                    digests.append(client.blob_put(os.urandom(SIZE_BYTES)).digest)
+                    digests.append(client.blobs.put(os.urandom(SIZE_BYTES)).digest)
 
     with ThreadPoolExecutor(1) as pool:
         stored = pool.submit(store)
@@ -69,7 +69,7 @@ def test_no_member_leaves_with_the_only_good_copy(cluster: ClusterFactory, patie
     def only_good_copy() -> tuple[str, str]:
         """Store a blob, and damage all its copies but one. Return its digest, and the follower that still has it."""
         with Client(made.endpoints()) as client:
-            digest = client.blob_put(os.urandom(SIZE_BYTES)).digest
+            digest = client.blobs.put(os.urandom(SIZE_BYTES)).digest
         copies = find_replicas(made, digest)
         good = min(copies.keys() - {made.leader()})
         made.run("node", "stop", good)  # otherwise the others might repair their copies

@@ -10,8 +10,10 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
+from raftctl.client import admin_steps
 from raftctl.client.submission import Submission
 from raftd.errors import Unavailable
+from tests.support.blocking import run_on
 from tests.support.host_faults import roll_back_directory
 from tests.support.ports import free_port
 from tests.support.process_cluster import (
@@ -151,7 +153,10 @@ def test_tasks_run_after_the_address_of_the_leader_has_changed(
 def test_a_node_of_another_cluster_is_refused(cluster: ClusterFactory) -> None:
     made, (stranger,) = cluster(1), cluster(1, name="other").nodes().values()
     with Client(made.endpoints()) as client, pytest.raises(Unavailable, match="belongs to another cluster"):
-        client.admin.add_member("stranger", stranger["store_id"], stranger["address"], timeout=2)
+        run_on(
+            client,
+            admin_steps.add_member(client, "stranger", stranger["store_id"], stranger["address"], timeout=2),
+        )
     made.run("submit", "noop", "--wait")
     found = made.json("raft", "members")
     assert ([member["id"] for member in found["members"]], found["removed_stores"]) == (["n1"], [])

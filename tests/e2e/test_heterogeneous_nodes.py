@@ -59,7 +59,7 @@ def test_without_a_node_for_its_python_a_call_is_refused_or_waits(
     with Client() as local, RaftExecutor(cluster=pair.endpoints(address)) as remote:
         try:
             for node in nodes:
-                local.admin.set_labels(node, set_={"python": "2.7"})
+                local.admin.set_labels(node, labels={"python": "2.7"})
             with pytest.raises(InvalidArguments, match=r"the nodes have Python 2\.7"):
                 local.call(int).result(60)
             waiting = remote.submit(abs, -1)

@@ -7,8 +7,10 @@ import signal
 import sys
 
 from raftctl import Client
+from raftctl.client import admin_steps
 from raftd.errors import ExitCode
 from raftd.security.join_file import read
+from tests.support.blocking import run_on
 from tests.support.process_cluster import COMMAND_TIMEOUT_S, ClusterFactory
 from tests.support.waiting import wait_until
 
@@ -35,7 +37,7 @@ def test_nothing_is_lost_if_the_leader_is_killed_at_each_step(cluster: ClusterFa
         def step() -> bool:
             """Take the next step if all nodes have taken the last one. Return whether the keys have changed."""
             before = read(farm.join_file).signing_certificates
-            answer = client.admin.rotate_key(before if jobs[1:] else "")
+            answer = run_on(client, admin_steps.rotate_key(client, before if jobs[1:] else ""))
             return answer.certificates != before
 
         for _ in range(3):

@@ -87,12 +87,12 @@ def test_blobs_of_removed_nodes_are_copied_to_the_remaining_ones(
     made = cluster(3)
     monkeypatch.setenv("XDG_STATE_HOME", str(made.home))
     with NamedClient(made.name) as client:
-        ref = client.blob_put(b"a result " * 10_000)
-        locations = client.blob_stat(ref.digest).locations
+        ref = client.blobs.put(b"a result " * 10_000)
+        locations = client.blobs.list(ref.digest)[0].locations
         assert len(locations) == 2
         for name in locations:
             made.run("node", "remove", name)
-        assert client.blob_get(ref.digest) == b"a result " * 10_000
+        assert client.blobs.get(ref.digest) == b"a result " * 10_000
 
 
 def run_on(cluster: ProcessCluster, node: str) -> str:

@@ -25,7 +25,7 @@ def test_pipeline_retry_survives_a_killed_leader(cluster: ClusterFactory, tmp_pa
 
     leader_pid = three.pid(three.leader())
     with Client(three.endpoints()) as client:
-        batches = client.watch(task_id="t2", from_index=client.task("t2").changed_index + 1)
+        batches = client.watch(task="t2", from_index=client.task("t2").changed_index + 1)
         with three.start("retry", "j1", "-q", "--timeout", "60s") as retry:
             next(batch for batch in batches if batch.events)  # the retry's first entry
             os.kill(leader_pid, signal.SIGKILL)
@@ -61,7 +61,7 @@ def test_interrupted_run_keeps_its_input_files(cluster: ClusterFactory, tmp_path
         unused = client.task("t4").files["input"]
         single.run("settings", "blob_retention_ms=60000")  # the minimum
         wait_until(
-            lambda: unused not in {stat.blob.digest for stat in client.blobs()}, 300, "blob collection"
+            lambda: unused not in {stat.blob.digest for stat in client.blobs.list()}, 300, "blob collection"
         )
     go.touch()
     single.run("retry", "j1")

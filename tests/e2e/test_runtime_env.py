@@ -15,12 +15,14 @@ from msgspec.structs import replace
 
 from raftctl import Client, RaftExecutor
 from raftctl.cli.dispatch import run
+from raftctl.client import diagnostics
 from raftctl.client.models import Accepted
 from raftctl.client.submission import Graph, GraphEdge, GraphTask, Submission
 from raftd.spec.arrays import ArrayRange
 from tests.e2e import pools
 from tests.e2e.secret_leaks import find_files_containing
 from tests.support import ROOT
+from tests.support.blocking import run_on
 from tests.support.fake_uv import UV
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
 from tests.support.sdk_programs import remote_environment
@@ -256,13 +258,13 @@ def test_the_environment_is_in_no_log_snapshot_blob_or_answer(
         [failed] = client.wait(client.submit(failing), timeout=60)
         (tmp_path / "fixed").touch()
         monkeypatch.setenv("INHERITED", "changed")
-        ids += client.retry(failed).ids
+        ids += client.retry(failed)[0].ids
         assert {task.state for task in client.wait(ids, timeout=60)} == {"succeeded"}
         for node in pair.nodes():
-            client.admin.take_snapshot(node)
+            run_on(client, diagnostics.take_snapshot(client, node))
         answers: list[Any] = [client.status(), client.task(ids[0]), client.explain(ids[0]), *client.tasks()]
-        answers += client.watch(task_id=ids[0], from_index=1, to_index=client.task(ids[0]).changed_index)
-        answers += [client.blob_get(one.blob.digest) for one in client.blobs()]
+        answers += client.watch(task=ids[0], from_index=1, to_index=client.task(ids[0]).changed_index)
+        answers += [client.blobs.get(one.blob.digest) for one in client.blobs.list()]
     shown = "".join(map(repr, answers))
     assert "OWN" in shown
     assert secret not in shown

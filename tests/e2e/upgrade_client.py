@@ -111,7 +111,7 @@ def parents() -> None:
         members = [node.name for node in client.status().nodes if node.role == "voter"]
         futures = []
         for number, name in enumerate(members):
-            client.admin.set_labels(name, set_={"member": name})
+            client.admin.set_labels(name, labels={"member": name})
             on_member = client.with_options(name="parent", require={"member": name})
             futures.append(on_member.call(_submit_after_install, Path.cwd(), number))
         assert [future.result() for future in futures] == SQUARES[: len(members)]

@@ -16,6 +16,7 @@ from google.protobuf.message_factory import GetMessageClass
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftd.base.digests import digest_of
 from raftd.base.formats import FORMAT
@@ -131,10 +132,10 @@ class HostileWorker:
 
         async def check() -> None:
             async with AsyncClient(self.cluster.endpoints) as client:
-                view = await client.cluster_view()
+                view = await diagnostics.cluster_view(client)
                 assert {row.name: row.role for row in view.status.nodes}["w1"] == "worker"
                 assert (view.infos["n1"].raft_role, view.infos["n2"].raft_role) == ("leader", "follower")
-                await client.admin.take_snapshot("n1")
+                await diagnostics.take_snapshot(client, "n1")
                 assert [task async for task in client.tasks()]
             async for _ in self.leader.backups.create():
                 pass
@@ -192,7 +193,7 @@ def test_only_its_own_waiting_attempts_get_into_the_log(attacker: HostileWorker)
 def test_the_address_of_another_node_hides_nothing(attacker: HostileWorker) -> None:
     async def answering() -> set[str]:
         async with AsyncClient(attacker.cluster.endpoints) as client:
-            return set((await client.cluster_view()).infos)
+            return set((await diagnostics.cluster_view(client)).infos)
 
     for name in ("n2", "a2"):
         assert attacker.attach(address=attacker.cluster.nodes[name].address) == ""

@@ -115,7 +115,7 @@ class Executor(RemoteExecutor):
     def _fetch_tasks(self, task_ids: list[str]) -> dict[str, Task] | None:
         """Return the tasks by id, or None if the cluster is unreachable (the tasks keep running)."""
         try:
-            tasks = {task.task_id: task for task in self._client.tasks(task_ids=task_ids)}
+            tasks = {task.task_id: task for task in self._client.tasks(ids=task_ids)}
             for task in tasks.values():
                 self._warn_if_unschedulable(task)
         except Unavailable as error:

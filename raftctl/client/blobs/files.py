@@ -15,6 +15,7 @@ from tempfile import TemporaryDirectory, TemporaryFile, gettempdir
 from raftctl.base.arguments import validate_methods
 from raftctl.client import wire
 from raftctl.client.blobs.destination import Destination
+from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import BlobRef, Selector, Task
 from raftctl.errors import attach_filename
@@ -43,15 +44,22 @@ _EXCLUDED_DIRS = {".git", ".venv", "__pycache__"}
 
 
 @validate_methods()
-class FileTransfers(BlobStore, ABC):
+class FileTransfers(ABC):
     """The file staging methods of `AsyncClient`."""
+
+    def __init__(self, store: BlobStore, uploads: BlobKeepalive) -> None:
+        self._store = store
+        self._uploads = uploads
 
     @abstractmethod
     async def _task_record(self, task: Selector) -> Task:
         """Return the selected task, fetching it unless it is already a `Task`."""
 
     async def upload_files(
-        self, *paths: str | os.PathLike[str], array: ArrayRange | range | None = None
+        self,
+        *paths: str | os.PathLike[str],
+        project: str | os.PathLike[str] | None = None,
+        array: ArrayRange | range | None = None,
     ) -> dict[str, str]:
         """Upload input files and directories for a task.
 
@@ -62,6 +70,9 @@ class FileTransfers(BlobStore, ABC):
 
         Args:
             paths: files, directories (uploaded recursively) and glob patterns such as ``*.csv``.
+            project: the root of a Python project. The task runs in a copy, with the dependencies from ``uv.lock`` or
+                ``requirements.txt``, which each node installs once with uv. In a git repository, ignored files are
+                excluded; otherwise only ``.git``, ``.venv`` and ``__pycache__`` are.
             array: the task's `Submission.array`. ``{}`` in a path then expands to the array index, and each task
                 receives only its own file.
 
@@ -69,29 +80,17 @@ class FileTransfers(BlobStore, ABC):
             Digests by file name, for `Submission.files`.
 
         Raises:
-            InvalidRequest: two files have the same name, or there are too many files.
+            InvalidRequest: two files have the same name, there are too many files, or the project has no lock file.
             OSError: a file does not exist or cannot be read.
         """
         array = ArrayRange.of(array) if isinstance(array, range) else array
         files = await asyncio.to_thread(resolve_inputs, paths, array)
-        return {name: (await self._upload(without_index(name), path)).digest for name, path in files.items()}
+        digests = {} if project is None else await self._upload_project(project)
+        for name, path in files.items():
+            digests[name] = (await self._upload(without_index(name), path)).digest
+        return digests
 
-    async def upload_project(self, directory: str | os.PathLike[str]) -> dict[str, str]:
-        """Upload a Python project for tasks to run in.
-
-        A task runs in a copy of the project, with the dependencies from ``uv.lock`` or ``requirements.txt``. Each node
-        installs them once, with uv, and caches them for later tasks.
-
-        Args:
-            directory: the project root. In a git repository, ignored files are excluded; otherwise only ``.git``,
-                ``.venv`` and ``__pycache__`` are.
-
-        Returns:
-            The value for `Submission.files`.
-
-        Raises:
-            InvalidRequest: the project has no lock file.
-        """
+    async def _upload_project(self, directory: str | os.PathLike[str]) -> dict[str, str]:
         files = await asyncio.to_thread(list_project_files, Path(directory))
         if not files.keys() & {"uv.lock", "requirements.txt"}:
             raise errors.InvalidRequest(
@@ -114,17 +113,11 @@ class FileTransfers(BlobStore, ABC):
             return await self._upload_file(archive)
 
     async def _upload_file(self, path: Path) -> BlobRef:
-        ref = await self.blob_put_file(path)
+        ref = await self._store.put_file(path)
         self._uploads.keep_until_submitted(ref)
         return ref
 
-    async def download_files(
-        self,
-        task: Selector,
-        directory: str | os.PathLike[str] | Destination,
-        *,
-        check: Callable[[str], None] | None = None,
-    ) -> list[Path]:
+    async def download_files(self, task: Selector, directory: str | os.PathLike[str]) -> list[Path]:
         """Download a task's output files and return their paths. Existing files are overwritten.
 
         The files are synced to disk before this method returns.
@@ -133,7 +126,6 @@ class FileTransfers(BlobStore, ABC):
             task: a successful task, as a `Selector`.
             directory: the target directory, created if necessary. Each file appears atomically. Do not build this path
                 from `Task.values`, which the task's submitter controls.
-            check: called with each file name before the file is written. It may raise to abort the download.
 
         Raises:
             UnsafePath: a file name is absolute, contains ``..``, or traverses a symlink in `directory`.
@@ -143,49 +135,54 @@ class FileTransfers(BlobStore, ABC):
             OSError: a file cannot be written.
         """
         task = await self._task_record(task)
-        wire.reject_redacted(task)
-        if not task.state.terminal:
-            raise errors.Rejected(f"{task.task_id} has not finished", "wait for it first")
-        destination = (
-            directory if isinstance(directory, Destination) else Destination(task.task_id, Path(directory))
-        )
+        return await download_outputs(self._store, task, Destination(task.task_id, Path(directory)))
 
-        def prepare(name: str) -> Path | None:
-            if (path := destination.resolve_path(name)) is None:
-                return None
-            destination.written_dirs.add(path if name.endswith("/") else path.parent)
-            if not name.endswith("/"):
-                if check is not None:
-                    check(name)
-                self._clean_directory(path.parent)
-            return path
 
-        targets = {name: path for name in sorted(task.output_files) if (path := prepare(name))}
-        # Extract archives first, so that they cannot overwrite a file whose digest is in the task record.
-        for name in sorted(targets, key=lambda name: not name.endswith("/")):
-            with task_error_context(task.task_id):
-                await self._download(task, name, targets[name], prepare)
-        if not destination.defer_sync:
-            await asyncio.to_thread(sync_file_systems, destination.written_dirs)
-        return list(targets.values())
+async def download_outputs(
+    store: BlobStore, task: Task, destination: Destination, check: Callable[[str], None] | None = None
+) -> list[Path]:
+    """Download a task's output files. `check` receives each name before the file is written, and may raise."""
+    wire.reject_redacted(task)
+    if not task.state.terminal:
+        raise errors.Rejected(f"{task.task_id} has not finished", "wait for it first")
 
-    async def _download(
-        self, task: Task, name: str, target: Path, prepare: Callable[[str], Path | None]
-    ) -> None:
-        ref = task.output_files[name]
-        await self.blob_stat(ref.digest)  # for its error, which explains why a blob is missing
-        await asyncio.to_thread(os.makedirs, target if name == TASK_DIR else target.parent, exist_ok=True)
+    def prepare(name: str) -> Path | None:
+        if (path := destination.resolve_path(name)) is None:
+            return None
+        destination.written_dirs.add(path if name.endswith("/") else path.parent)
         if not name.endswith("/"):
-            # All files are synced together, after the last one.
-            with replacing(target, mode=ref.mode, modified_ns=ref.modified_ns, durable=False) as file:
-                await self._receive(ref, file)
-            return
-        with TemporaryFile() as archive:  # anonymous, so it cannot leak if this process is killed
-            with attach_filename(Path(gettempdir())):
-                await self._receive(ref, archive)
-                archive.flush()
-            prefix, label = name.removeprefix(TASK_DIR), f"directory {name!r} of {task.task_id}"
-            await asyncio.to_thread(unpack_to, archive, lambda entry: prepare(prefix + entry), label)
+            if check is not None:
+                check(name)
+            store.clean_directory(path.parent)
+        return path
+
+    targets = {name: path for name in sorted(task.output_files) if (path := prepare(name))}
+    # Extract archives first, so that they cannot overwrite a file whose digest is in the task record.
+    for name in sorted(targets, key=lambda name: not name.endswith("/")):
+        with task_error_context(task.task_id):
+            await _download(store, task, name, targets[name], prepare)
+    if not destination.defer_sync:
+        await asyncio.to_thread(sync_file_systems, destination.written_dirs)
+    return list(targets.values())
+
+
+async def _download(
+    store: BlobStore, task: Task, name: str, target: Path, prepare: Callable[[str], Path | None]
+) -> None:
+    ref = task.output_files[name]
+    await store.stat(ref.digest)  # for its error, which explains why a blob is missing
+    await asyncio.to_thread(os.makedirs, target if name == TASK_DIR else target.parent, exist_ok=True)
+    if not name.endswith("/"):
+        # All files are synced together, after the last one.
+        with replacing(target, mode=ref.mode, modified_ns=ref.modified_ns, durable=False) as file:
+            await store.receive(ref, file)
+        return
+    with TemporaryFile() as archive:  # anonymous, so it cannot leak if this process is killed
+        with attach_filename(Path(gettempdir())):
+            await store.receive(ref, archive)
+            archive.flush()
+        prefix, label = name.removeprefix(TASK_DIR), f"directory {name!r} of {task.task_id}"
+        await asyncio.to_thread(unpack_to, archive, lambda entry: prepare(prefix + entry), label)
 
 
 @contextmanager

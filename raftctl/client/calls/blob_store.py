@@ -41,15 +41,15 @@ class CallBlobStore(BlobStore):
             self._stored_at_s.pop(digest, None)
 
     async def store(self, blobs: Mapping[str, bytes]) -> None:
-        """Upload blobs, keyed by digest, skipping those that are cached. Raises like `Client.blob_put`."""
+        """Upload blobs, keyed by digest, skipping those that are cached. Raises like `Blobs.put`."""
         if not self.are_stored(blobs):
             with self._uploads.keep([BlobRef(digest, len(data)) for digest, data in blobs.items()]):
                 await self._store_each(blobs)
 
     async def fetch(self, digest: str, size_bytes: int) -> bytes:
-        """Download a result. Raises like `Client.blob_get`."""
+        """Download a result. Raises like `Blobs.get`."""
         async with self._semaphore:
-            return await self.blob_get(digest, size_bytes=size_bytes)
+            return await self.read(digest, size_bytes)
 
     async def _put_hashed(self, digest: str, data: bytes) -> None:
         async with self._semaphore:

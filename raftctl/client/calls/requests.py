@@ -85,7 +85,7 @@ def encode_submission(submission: Submission) -> pb.Submission:
     if message.ByteSize() > MAX_SUBMISSION_BYTES:
         raise PayloadTooLarge(
             f"submission too large: {message.ByteSize():,} bytes (limit {MAX_SUBMISSION_BYTES:,})",
-            "store large data with `blob_put`, or send it as a file",
+            "store large data with `client.blobs.put`, or send it as a file",
         )
     return message
 

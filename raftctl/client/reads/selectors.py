@@ -36,7 +36,6 @@ from raftctl.client.models import (
     selector_text,
 )
 from raftctl.client.submission import Submission
-from raftctl.discovery import last
 from raftd.errors import (
     AmbiguousName,
     InvalidRequest,
@@ -55,12 +54,11 @@ AGE_WARNING_MS = 3_600_000
 class TaskReader(Protocol):
     """The subset of `AsyncClient` that this module needs."""
 
-    place: str
-
     @property
     def tasks(self) -> Callable[..., AsyncGenerator[Task, None]]: ...
     @property
     def jobs(self) -> Callable[..., AsyncGenerator[Job, None]]: ...
+    def _load_last(self) -> tuple[str, str]: ...
     def _save_last(self) -> None: ...
     async def _read_name(self, request: pb.ResolveNameRequest) -> pb.ResolveNameResponse: ...
     async def whoami(self) -> Principal: ...
@@ -405,7 +403,7 @@ async def _resolve_last_job(client: TaskReader, *, stale: bool) -> list[str]:
 
 async def _load_last_task(client: TaskReader, *, stale: bool) -> tuple[Task | None, list[str]]:
     """Return the latest task submitted from this terminal, or None, and the ids requeued with it."""
-    ids, request_id = last.load_submission(client.place)
+    ids, request_id = client._load_last()  # noqa: SLF001  # in the protocol above, but not in the public API
     if not ids:
         return None, []
     task_id, *other_ids = ids.split(",")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Sequence
 
@@ -28,6 +29,8 @@ ACK_IDLE_S = 0.1
 """Acknowledge everything after this long without output: the task may be blocked until its node frees space."""
 
 ACK_TIMEOUT_S = 10.0
+RELEASE_TIMEOUT_S = 1.0
+"""The timeout for releasing the output stream when the command exits early."""
 
 BACKOFF_RANGE_S = (0.5, 1.0)
 """The initial and maximum delay between failover rounds, long enough for a node to restart."""
@@ -288,3 +291,11 @@ async def ack_output(
         stderr_bytes=cursor.stderr_offset,
     )
     await router.call_node(address, lambda s: s.scheduler.AckOutput, request, timeout_s)
+
+
+async def release_output(router: Router, task_id: str, attempt: int) -> None:
+    """Let an attempt continue without a consumer. This is best effort: its node eventually notices anyway."""
+    request = pb.AckOutputRequest(task_id=task_id, attempt=attempt, release=True)
+    with contextlib.suppress(errors.RaftdError, TimeoutError):
+        async with asyncio.timeout(RELEASE_TIMEOUT_S):
+            await router.call(lambda s: s.scheduler.AckOutput, request, RELEASE_TIMEOUT_S)

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Iterable, Mapping, Sequence
 
+from raftctl.base.hints import prog
 from raftctl.client import wire
 from raftctl.client.models import Status
 from raftctl.client.nodes import Member, NodeInfo
@@ -170,3 +171,15 @@ def clock_correction_ms(sent_ms: float, remote_ms: float, received_ms: float) ->
 def now_ms() -> float:
     """Return the local wall-clock time in fractional Unix milliseconds."""
     return time.time_ns() / 1_000_000
+
+
+async def resolve_address(router: Router, node: str, timeout_s: float) -> str:
+    """Return the address of a member, given its name or address. Raises NodeNotFound if the name is unknown."""
+    if ":" in node:
+        return node
+    if router.nodes.address_of(node) is None:
+        await discover_members(router, timeout_s)
+    address = router.nodes.address_of(node)
+    if address is None:
+        raise errors.NodeNotFound(f"node {node!r} not found", f"{prog()} node list")
+    return address

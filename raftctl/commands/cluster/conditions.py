@@ -8,6 +8,7 @@ import typer
 from raftctl.base.hints import prog
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, progress
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.routing.polling import Poller
@@ -40,7 +41,7 @@ async def wait(
     latest: list[ClusterView] = []
 
     async def poll() -> str:
-        latest[:] = [await client.cluster_view(timeout=PROBE_TIMEOUT_S)]
+        latest[:] = [await diagnostics.cluster_view(client, timeout=PROBE_TIMEOUT_S)]
         return CONDITIONS[for_](latest[0])
 
     timeout_s = options.timeout_s(TIMEOUT_S)

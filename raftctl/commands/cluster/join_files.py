@@ -194,7 +194,7 @@ async def revoke(
     if now and workers:
         await report_node_schedules(options, client, workers)
     with suppress(Unauthenticated):  # the caller may have revoked its own invitation
-        cancelled = [t.task_id async for t in client.tasks(task_ids=schedules, states=[TaskState.CANCELLED])]
+        cancelled = [t.task_id async for t in client.tasks(ids=schedules, states=[TaskState.CANCELLED])]
         if cancelled:
             notify(options, f"note: the schedules of {name} are cancelled: {' '.join(cancelled)}")
         unfinished = client.tasks(states=(TaskState.PENDING, TaskState.RUNNING), owner=name, limit=1)

@@ -6,8 +6,8 @@ from typing import Any
 from raftctl import views
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.routing.probe import find_leader
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.ports import metrics_address
 from raftctl.commands.cluster.local import Name
@@ -100,7 +100,7 @@ async def _build_list_row(name: str) -> dict[str, Any]:
 async def _collect_info(directory: ClusterDirectory, client: AsyncClient) -> dict[str, Any]:
     record = directory.require()
     await Launcher(directory).refresh()
-    options, leader = record.options, find_leader((await client.admin.node_infos()).values())
+    options, leader = record.options, await diagnostics.probe_leader(client)
     return {
         "cluster": directory.name,
         "cluster_id": record.cluster_id,

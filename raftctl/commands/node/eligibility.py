@@ -13,6 +13,7 @@ from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import ExplanationCode, Status
 from raftctl.client.routing.polling import Poller
@@ -169,7 +170,7 @@ async def label(
                 f"{prog()} node label {node} gpu=yes zone-",
             )
     name = await resolve_node(client, node)
-    updated = await client.admin.set_labels(name, set_=set_, remove=remove)
+    updated = await client.admin.set_labels(name, labels=set_, remove=remove)
     hidden = {MEMORY_LABEL, GPUS_LABEL, PYTHON_LABEL} - {*set_, *remove}  # present on every node
     text = " ".join(f"{key}={updated[key]}" for key in sorted(updated.keys() - hidden)) or "no labels"
     if GPUS_LABEL in set_:  # gpus=2 looks like a count but is a GPU id
@@ -258,7 +259,7 @@ async def _is_deadlocked(client: AsyncClient, status: Status, names: Sequence[st
     """Return whether all tasks on these nodes wait for other tasks, while some task waits for a restart or drain."""
     if any(row.slots_free < row.slots for row in status.nodes if row.name in names):
         return False  # a waiting task would have released its slot
-    for backlog in (await client.demand()).classes:
+    for backlog in (await diagnostics.demand(client)).classes:
         with suppress(errors.TaskNotFound):  # finished and deleted in the meantime
             explanation = await client.explain(backlog.task_id)
             if explanation.code in (ExplanationCode.RESTART_REQUIRED, ExplanationCode.NODE_DRAINING):

@@ -23,6 +23,7 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.hint_validation import format_command
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
+from raftctl.client import admin_steps, diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import Membership
 from raftctl.client.routing.polling import Poller
@@ -181,7 +182,7 @@ async def remove(
             members = await membership.remove_member(client, poller, name, force=force, start_hint=start_hint)
         else:
             if not members.is_leader and not force:
-                raise await client.admin.why_no_leader()
+                raise await diagnostics.diagnose(client)
             is_dead = False
             if launcher and local:
                 with suppress(HostsFailed) if force else nullcontext():  # its host may be gone
@@ -222,7 +223,7 @@ async def _lock_out(options: GlobalOptions, client: AsyncClient, poller: Poller,
     invitations = await client.admin.invitations(timeout=poller.remaining_s)
     invitation = next((entry.name for entry in invitations if name in entry.workers), "NAME")
     with suppress(errors.NodeNotFound):  # a local worker that never registered
-        await client.admin.delete_node(name, force=True, timeout=poller.remaining_s)
+        await admin_steps.delete_node(client, name, force=True, timeout=poller.remaining_s)
     output.notify(
         options,
         f"note: {name} is locked out; its tasks restart elsewhere when their leases expire. Its join file "
@@ -362,7 +363,7 @@ async def _release_name(
     with _begin_change(options, command, MANUAL_TIMEOUT_S) as (launcher, poller):
         start_hint = locate(options.target).wake
         if force:  # the new node could not be added without a quorum
-            reachable, _ = await client.admin.ask_all_nodes(timeout=membership.SLOW_PROBE_TIMEOUT_S)
+            reachable, _ = await diagnostics.probe_nodes(client, timeout=membership.SLOW_PROBE_TIMEOUT_S)
             membership.check_quorum_without(name, members, reachable, start_hint)
         members = await membership.remove_member(client, poller, name, force=force, start_hint=start_hint)
         deficit = await membership.decommission(client, poller, name) if launcher and not force else None

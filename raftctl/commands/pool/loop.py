@@ -15,6 +15,7 @@ from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import TICKET_LABEL
 from raftctl.commands.pool.core import Plan, Pool
@@ -121,7 +122,8 @@ class PoolLoop:
                 "the pool is running on one of its own workers, which would never become idle",
                 "submit it with --require and a label that only other nodes have",
             )
-        demand = await self._client.demand(
+        demand = await diagnostics.demand(
+            self._client,
             slots=spec.slots,
             labels={GPUS_LABEL: ",".join(map(str, range(spec.gpus))), **self._pool.labels, **spec.labels},
             kinds=self._pool.kinds,

@@ -24,6 +24,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import task_group
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
+from raftctl.client.connection import get_connection
 from raftctl.client.models import Accepted, AttemptOutcome, Task, TaskState
 from raftctl.client.submission import Submission
 from raftctl.commands.render import image
@@ -131,8 +132,8 @@ async def render(
     try:
         frame = parse_frame_args(["--tiles", tiles, *args])
         if bundle is not None:
-            files[SCENE_PIN] = digest = (await client.blob_put(bundle)).digest
-            await client.blob_keep(digest)
+            files[SCENE_PIN] = digest = (await client.blobs.put(bundle)).digest
+            await get_connection(client).blobs.keep(digest)
             args += ["--scene", f"blob:{digest}"]
         submission = Submission(
             kind=image.KIND,

@@ -75,7 +75,7 @@ class Image:
 async def fetch_tile(client: AsyncClient, task: Task) -> Tile:
     """Download and decode a successful task's tile. Raises like `read_tile`."""
     if task.result is not None and task.result.blob is not None:
-        data = await client.blob_get(task.result.blob.digest, timeout=FETCH_TIMEOUT_S)
+        data = await client.blobs.get(task.result.blob.digest, timeout=FETCH_TIMEOUT_S)
     else:
         data = await client.result(task)
     try:

@@ -9,7 +9,9 @@ from raftctl import views
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.connection import get_connection
 from raftctl.client.models import now_ms
 from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S
 from raftctl.cluster.readiness import wait_for_repairs
@@ -47,9 +49,11 @@ async def status(
         await watch_status(options, client, stale=stale)
         return
     # By default, wait only briefly for a leader: a stale status is better than none.
-    fetch = partial(client.cluster_view, stale=stale, leader_timeout=options.timeout_s(LEADER_TIMEOUT_S))
+    fetch = partial(
+        diagnostics.cluster_view, client, stale=stale, leader_timeout=options.timeout_s(LEADER_TIMEOUT_S)
+    )
     view = await (wait_for_repairs(fetch) if check else fetch())
-    name, details = client.heading, views.status.Details()
+    name, details = get_connection(client).endpoints.heading, views.status.Details()
     if not options.for_scripts and not options.quiet:
         details = await read_details(client, view.status, details)
     output.emit(

@@ -51,7 +51,7 @@ async def _sample_pending(client: AsyncClient, status: Status, job_id: str) -> l
         if not task_ids:
             limit = 1 if job_id else MAX_SCANNED
             tasks = client.tasks(
-                states="pending", job_id=job_id, limit=limit, newest_first=newest_first, missing_ok=True
+                states="pending", job=job_id, limit=limit, newest_first=newest_first, missing_ok=True
             )
             task_ids = [task.task_id async for task in tasks if job_id or not task.job_id]
     return task_ids[: 1 if job_id else MAX_EXPLAINED]

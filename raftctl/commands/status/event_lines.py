@@ -54,7 +54,7 @@ class EventPrinter:
         self._client = client
         self._ids = set(ids)
         # The server can only filter by one id. Multiple ids are filtered client-side.
-        self._filter = {"job_id" if is_job(ids[0]) else "task_id": ids[0]} if len(ids) == 1 else {}
+        self._filter = {"job" if is_job(ids[0]) else "task": ids[0]} if len(ids) == 1 else {}
         self._show_leader = show_leader
         self.raft_backlog: deque[RaftEvent] = deque()
         """Raft events still to be interleaved, in chronological order."""

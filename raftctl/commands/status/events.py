@@ -13,6 +13,7 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import stop_when_stdout_closes, task_group
 from raftctl.cli.selectors import IdKind, resolve_ids
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import timeouts
 from raftctl.commands.status.event_lines import EventPrinter, print_events, warn_about_gaps
@@ -59,7 +60,7 @@ async def events(
             await printer.print_events(last_index + 1, 0)
         return
     timeout_s = options.timeout_s(timeouts.CLUSTER_PROBE_S)
-    async with aclosing(client.admin.watch_raft(follow=follow, response_timeout=timeout_s)) as updates:
+    async with aclosing(diagnostics.watch_raft(client, follow=follow, response_timeout=timeout_s)) as updates:
         initial = await anext(updates)
         warn_about_gaps(options, initial, initial.events)
         printer.raft_backlog = deque(initial.events)

@@ -83,12 +83,12 @@ async def attach_files(
     if task_options.stdin is not None:
         with _spool_stdin(options, task_options.stdin) as stdin:
             if isinstance(stdin, Path):
-                files[STDIN] = (await client.blob_put_file(stdin)).digest
-                await client.blob_keep(files[STDIN])
+                files[STDIN] = (await client.blobs.put(stdin)).digest
+                await get_connection(client).blobs.keep(files[STDIN])
             else:
                 submission = replace(submission, stdin=stdin)
     if task_options.project is not None:
-        files |= await client.upload_project(task_options.project)
+        files |= await client.upload_files(project=task_options.project)
     if local_paths:
         files |= await client.upload_files(*local_paths, array=submission.array)
     return replace(submission, files=files)

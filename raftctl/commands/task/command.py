@@ -226,7 +226,7 @@ async def retry(
       raftctl retry j1 && raftctl wait last
     """
     targets = await resolve_newest(options, client, ids, own=True)
-    show_requeued(options, await client.retry_many(*targets, mem=mem, missing_ok=True))
+    show_requeued(options, await client.retry(*targets, mem=mem, missing_ok=True))
 
 
 @app.command()

@@ -71,8 +71,8 @@ class TaskQuery:
             await client.task(ident, stale=self.stale)  # raises if the task does not exist
         async for task in client.tasks(
             states=self.states,
-            job_id="" if is_task else ident,
-            task_ids=[ident] if is_task else None,
+            job="" if is_task else ident,
+            ids=[ident] if is_task else None,
             name_pattern=self.name,
             search=self.search,
             max_age=self.max_age_ms and self.max_age_ms / 1000,

@@ -19,7 +19,7 @@ async def read_tasks(client: AsyncClient, task_ids: Sequence[str], *, stale: boo
     tasks_by_id = {
         task.task_id: task
         for start in range(0, len(task_ids), PAGE_SIZE)
-        async for task in client.tasks(task_ids=task_ids[start : start + PAGE_SIZE], stale=stale)
+        async for task in client.tasks(ids=task_ids[start : start + PAGE_SIZE], stale=stale)
     }
     if not tasks_by_id:
         return [await client.task(task_id, stale=stale) for task_id in task_ids]  # raises the node's error

@@ -14,6 +14,8 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.destination import Destination
+from raftctl.client.blobs.files import download_outputs
+from raftctl.client.connection import get_connection
 from raftctl.client.models import Task, TaskState
 from raftctl.client.submission import Submission
 from raftctl.errors import CliError, format_error, format_os_error
@@ -73,7 +75,7 @@ class Downloader:
         destination = self._resolve_destination(task)
         claim = partial(self._claim_path, task, destination.directory)
         destination.defer_sync = True
-        paths = await self._client.download_files(task, destination, check=claim)
+        paths = await download_outputs(get_connection(self._client).blobs, task, destination, check=claim)
         self._written_dirs |= destination.written_dirs
         if skipped := destination.skipped:
             raise CliError(f"{task.task_id} returned {sanitize(min(skipped))}, which matches no --out")

@@ -15,9 +15,10 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.cli.runner import background_task
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.connection import get_connection
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
 from raftctl.client.reads.output_events import describe_rerun
-from raftctl.client.reads.task_output import LogCursor, describe_unknown_length
+from raftctl.client.reads.task_output import LogCursor, describe_unknown_length, release_output
 from raftctl.client.wire import reject_redacted
 from raftctl.commands.waiting.messages import report_pending
 from raftctl.commands.waiting.task_output import OUTPUT_THREAD, LogWriter, last_lines, open_reader
@@ -33,8 +34,6 @@ _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.02, 0.5
 _PENDING_NOTICE_DELAY_S = 2.0
 """How long a task may stay pending before we explain why."""
 
-_RELEASE_TIMEOUT_S = 1.0
-"""The timeout for releasing the output stream when the command exits early."""
 
 _OUTAGE_NOTICE_DELAY_S = 2.0
 """How long a connection may be down before we report it. Failover from a single lost node is faster."""
@@ -133,7 +132,7 @@ async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) 
     async def receive() -> None:
         if watch.task.state.terminal:
             return
-        events = client.watch(from_index=watch.task.changed_index + 1, task_id=task_id)
+        events = client.watch(from_index=watch.task.changed_index + 1, task=task_id)
         async with aclosing(events) as batches:
             async for batch in batches:
                 notice_timer.close()  # cancel any pending reconnect notice
@@ -222,16 +221,9 @@ async def follow_task(
             await _follow_attempt(options, client, watch, last_printed, tail, transcript)
         except BaseException:  # includes cancellation by a signal or a closed pipe
             if transcript is not None:
-                await release_output(client, task.task_id, last_printed)
+                await release_output(get_connection(client).router, task.task_id, last_printed)
             raise
         tail = None
-
-
-async def release_output(client: AsyncClient, task_id: str, attempt: int) -> None:
-    """Let the program continue without a consumer. This is best effort: the node eventually notices anyway."""
-    with contextlib.suppress(errors.RaftdError, TimeoutError):
-        async with asyncio.timeout(_RELEASE_TIMEOUT_S):
-            await client.release_output(task_id, attempt)
 
 
 def next_attempt(task: Task, last_printed: int) -> Attempt | None:

@@ -86,7 +86,7 @@ async def _list_tasks(
     tasks: list[Task] = []
     for ident in ids:
         if is_job(ident):
-            tasks += [task async for task in client.tasks(states=states, job_id=ident, missing_ok=True)]
+            tasks += [task async for task in client.tasks(states=states, job=ident, missing_ok=True)]
             warn_evicted(await client.job(ident))
         else:
             tasks.append(await client.task(ident))

@@ -138,7 +138,7 @@ async def warn_unhealthy(
             for ident in unfinished()[:MAX_EXPLANATIONS]:
                 task_ids = [ident]
                 if is_job(ident):
-                    pending = client.tasks(job_id=ident, states=[TaskState.PENDING], limit=1)
+                    pending = client.tasks(job=ident, states=[TaskState.PENDING], limit=1)
                     task_ids = [task.task_id async for task in pending]
                 report = await client.explain(task_ids[0]) if task_ids else None
                 if report and report.needs_repair:

@@ -74,7 +74,7 @@ async def _find_paused(client: AsyncClient, ids: Sequence[str]) -> str:
         if (await client.job(job_id)).paused:
             return job_id
     tasks = client.tasks(
-        task_ids=[ident for ident in ids[:MAX_PAUSE_CHECKS] if not is_job(ident)], states=[TaskState.PENDING]
+        ids=[ident for ident in ids[:MAX_PAUSE_CHECKS] if not is_job(ident)], states=[TaskState.PENDING]
     )
     return min([task.task_id async for task in tasks if task.paused], default="")
 
@@ -104,7 +104,7 @@ def _make_poller(
         )
         if line.is_overdue:
             if job_id := next((job.job_id for job in jobs if job.running), ""):
-                oldest = client.tasks(job_id=job_id, states=[TaskState.RUNNING], limit=1)
+                oldest = client.tasks(job=job_id, states=[TaskState.RUNNING], limit=1)
                 running |= {task.task_id async for task in oldest}
             line.straggler = f"waiting for {min(running, key=parse_id)}" if running else ""
         return line

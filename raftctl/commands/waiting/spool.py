@@ -18,7 +18,7 @@ from raftctl.client.connection import get_connection
 from raftctl.client.models import LogChunk, Task, TaskState
 from raftctl.client.reads.output_events import Done, Missing, Output, OutputEvent
 from raftctl.client.reads.output_follower import OutputFollower
-from raftctl.client.reads.task_output import LogCursor, ack_output
+from raftctl.client.reads.task_output import LogCursor, ack_output, release_output
 from raftctl.commands.waiting import follow
 from raftctl.commands.waiting.transcript import redirected_streams
 from raftd.errors import RaftdError
@@ -150,7 +150,7 @@ class Spool:
         finally:
             tasks = (drain.task for drain in self._drains.values() if drain.task.state is TaskState.RUNNING)
             by_node = {task.attempts[-1].node: (task.task_id, task.attempts[-1].number) for task in tasks}
-            await asyncio.gather(*(follow.release_output(self._client, *key) for key in by_node.values()))
+            await asyncio.gather(*(release_output(self._router, *key) for key in by_node.values()))
 
     async def _store(self, events: list[OutputEvent]) -> None:
         for event in events:

@@ -88,7 +88,7 @@ async def resolve_last_runs(client: AsyncClient, ids: Sequence[str]) -> list[str
     """Replace each schedule id with that of its last run. Raises NotFound if a schedule has never run."""
     runs = {}
     # Use a stale read so that output stays available without a leader.
-    async for task in client.tasks(task_ids=[ident for ident in ids if not is_job(ident)], stale=True):
+    async for task in client.tasks(ids=[ident for ident in ids if not is_job(ident)], stale=True):
         if task.schedule is not None:
             runs[task.task_id] = last_run_id(task)
     return list(dict.fromkeys(runs.get(ident, ident) for ident in ids))

@@ -66,7 +66,7 @@ async def _suggest_download(options: GlobalOptions, client: AsyncClient, items: 
     ids = [item.task_id for item in items if isinstance(item, Task) and item.output_files]
     for job in (item for item in items if isinstance(item, Job)):
         limit = None if job.graph else 1  # an array's tasks all have the same --out
-        tasks = client.tasks(job_id=job.job_id, states=[TaskState.SUCCEEDED], limit=limit)
+        tasks = client.tasks(job=job.job_id, states=[TaskState.SUCCEEDED], limit=limit)
         if [task async for task in tasks if task.output_files]:
             ids.append(job.job_id)
     if ids:
@@ -257,7 +257,7 @@ async def fetch_failures(client: AsyncClient, job: Job) -> list[FailureGroup]:
     """Fetch a job's failed tasks, grouped by failure reason."""
     if not job.failed:
         return []
-    failed = client.tasks(states=[TaskState.FAILED], job_id=job.job_id, limit=MAX_FAILURES, missing_ok=True)
+    failed = client.tasks(states=[TaskState.FAILED], job=job.job_id, limit=MAX_FAILURES, missing_ok=True)
     return group_failures([task async for task in failed])
 
 
@@ -275,7 +275,7 @@ async def emit_tasks(options: GlobalOptions, client: AsyncClient, finished: Sequ
         records = (
             [item]
             if isinstance(item, Task)
-            else [task async for task in client.tasks(job_id=item.job_id, missing_ok=True)]
+            else [task async for task in client.tasks(job=item.job_id, missing_ok=True)]
         )
         if isinstance(item, Job) and len(records) < item.total:
             incomplete.append(item.job_id)

@@ -16,6 +16,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from statistics import median
 
 from raftctl import AsyncClient, Submission
+from raftctl.client import diagnostics
 from raftctl.client.routing.router import Router
 from raftctl.discovery.find import find_endpoints
 from raftd.pb import scheduler_pb2 as pb
@@ -74,7 +75,7 @@ async def simulate_workers(client: AsyncClient, count: int, task_s: float) -> As
 async def find_leader(client: AsyncClient) -> tuple[int, int]:
     """Return the leader's pid and term."""
     status = await client.status()
-    return (await client.admin.node_info(status.leader or "")).pid, status.term
+    return (await diagnostics.node_info(client, status.leader or "")).pid, status.term
 
 
 async def time_submits_ms(client: AsyncClient, duration_s: float, pause_s: float = 0.0) -> list[float]:
@@ -149,7 +150,7 @@ def bench_watchers(count: int = 100) -> None:
         async with AsyncClient() as client:
             baseline_ms = await time_submits_ms(client, MEASURE_S / 2)
             status = await client.status()
-            address = (await client.admin.node_info(status.leader or "")).address
+            address = (await diagnostics.node_info(client, status.leader or "")).address
             code = f"from {__name__} import watch; watch({address!r}, {count})"
             pipe = subprocess.PIPE
             child = await asyncio.create_subprocess_exec(sys.executable, "-c", code, stdout=pipe)

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raftctl.client import admin_steps, diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import router as channel
 from raftctl.discovery.endpoints import Endpoints
@@ -50,8 +51,8 @@ async def test_a_node_that_is_known_by_several_addresses_is_one_node(cluster: Th
     async def silent() -> tuple[tuple[str, ...], ...]:
         endpoints = replace(cluster.endpoints, addresses=(*before, *cluster.endpoints.addresses))
         async with AsyncClient(endpoints) as client:
-            _, asked = await client.admin.ask_all_nodes()
-            return asked, (await client.cluster_view()).unresponsive
+            _, asked = await diagnostics.probe_nodes(client)
+            return asked, (await diagnostics.cluster_view(client)).unresponsive
 
     assert await silent() == ((), ())
     cluster.stop("n2")
@@ -62,7 +63,7 @@ async def test_a_node_that_is_known_by_several_addresses_is_one_node(cluster: Th
 async def test_a_replaced_member_in_an_old_join_file_is_not_missing(cluster: ThreadedCluster) -> None:
     endpoints = replace(cluster.endpoints, addresses=(("old", "127.0.0.1:1"), *cluster.endpoints.addresses))
     async with AsyncClient(endpoints) as client:
-        view = await client.cluster_view()
+        view = await diagnostics.cluster_view(client)
         assert (view.unresponsive, view.degraded) == ((), False)
 
 
@@ -71,7 +72,7 @@ async def test_a_change_is_repeated_only_if_it_had_no_effect(cluster: ThreadedCl
         node.failures["RemoveMember"] = [Failure("no_leader"), Failure("not_leader")]
     cluster.nodes["n1"].failures["RemoveMember"] += [Failure("change_pending")]
     async with make_client(cluster) as client:
-        await client.admin.remove_member("n3")
+        await admin_steps.remove_member(client, "n3")
 
         assert (await client.admin.members()).member("n3") is None
 
@@ -82,11 +83,11 @@ async def test_a_change_waits_for_the_one_before_until_its_timeout(cluster: Thre
         node.always["AddMember"] = Failure("change_pending", "n9 is being added")
     async with make_client(cluster) as client:
         with pytest.raises(errors.ChangePending, match="n9 is being added"):
-            await client.admin.add_member(*NEW, timeout=0.5)
+            await admin_steps.add_member(client, *NEW, timeout=0.5)
         cluster.fail_rpcs("AddMember", None)
         cluster.nodes["n1"].failures["AddMember"] = [Failure("change_pending"), Failure("invalid_change")]
         with pytest.raises(errors.InvalidChange):
-            await client.admin.add_member(*NEW)
+            await admin_steps.add_member(client, *NEW)
 
 
 @pytest.mark.parametrize("code", ["invalid_change", "name_taken", "store_removed", "transfer_failed"])
@@ -110,7 +111,7 @@ async def test_a_change_whose_answer_is_lost_is_not_repeated(
     cluster.nodes["n1"].failures["RemoveMember"] = [failure]
     async with make_client(cluster) as client:
         with pytest.raises(errors.OutcomeUnknown, match="outcome unknown") as caught:
-            await client.admin.remove_member("n2")
+            await admin_steps.remove_member(client, "n2")
         assert caught.value.hint == "raftctl raft members"
     assert sum(node.calls["RemoveMember"] for node in cluster.nodes.values()) == 1
 
@@ -149,7 +150,7 @@ async def test_a_read_is_retried_when_its_response_is_lost(
 async def test_a_change_is_not_sent_to_a_node_that_hangs(cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].hangs.add("NodeInfo")
     async with make_client(cluster) as client:
-        await client.admin.remove_member("n3")
+        await admin_steps.remove_member(client, "n3")
     assert cluster.nodes["n1"].calls["RemoveMember"] == 0
 
 
@@ -159,7 +160,7 @@ async def test_a_change_without_a_quorum_raises_no_quorum(cluster: ThreadedClust
     cluster.no_leader()
     async with make_client(cluster, timeout_s=0.5) as client:
         with pytest.raises(errors.NoQuorum, match="1 of 3 voters are up"):
-            await client.admin.add_member(*NEW)
+            await admin_steps.add_member(client, *NEW)
 
 
 async def test_leadership_is_transferred_to_a_given_or_any_voter(cluster: ThreadedCluster) -> None:

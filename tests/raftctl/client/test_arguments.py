@@ -79,7 +79,7 @@ def test_methods_take_one_item_for_a_list_and_a_word_for_a_state(cluster: Thread
         client.submit_graph(Graph([GraphTask(Submission("noop", after="t1"))]))
         assert client.task("t4").waiting_for == (Dependency("t1"),)
         cluster.end("t2", pb.TASK_STATE_FAILED)
-        for found in (client.wait("t2"), client.tasks(states="failed"), client.tasks(task_ids="t2")):
+        for found in (client.wait("t2"), client.tasks(states="failed"), client.tasks(ids="t2")):
             assert [task.task_id for task in found] == ["t2"]
         with pytest.raises(ValueError, match=r"'faild' is not a TaskState; try: .*failed"):
             list(client.tasks(states="faild"))

@@ -99,7 +99,7 @@ def test_dependencies_and_futures_are_selectors(client: Client) -> None:
     submitted: list[Any] = [client.submit(submission), *client.submit_many([submission])]
     submitted.append(client.submit_graph(Graph([GraphTask(submission)])))
     expected = (Dependency("t2", Condition.ANY), Dependency("t3"))
-    assert [task.waiting_for for task in client.tasks(task_ids=submitted)] == [expected] * 3
+    assert [task.waiting_for for task in client.tasks(ids=submitted)] == [expected] * 3
 
 
 async def test_async_calls_cannot_look_up_names(cluster: ThreadedCluster) -> None:

@@ -85,7 +85,7 @@ async def test_harmless_errors_of_grpc_in_an_event_loop_are_not_printed(
 ASKS: dict[str, Callable[[Client], Any]] = {
     "Status": lambda client: client.status(),
     "Watch": lambda client: list(client.watch()),
-    "BlobPut": lambda client: client.blob_put(b"data"),
+    "BlobPut": lambda client: client.blobs.put(b"data"),
 }
 
 
@@ -107,7 +107,7 @@ async def test_closing_ends_the_requests_of_other_tasks(cluster: ThreadedCluster
         node.hangs |= {"Status", "Watch", "BlobPut"}
     async with make_client(cluster) as client:
         watch = client.watch(from_index=1_000)
-        asking = [asyncio.create_task(client.status()), asyncio.create_task(client.blob_put(b"data"))]
+        asking = [asyncio.create_task(client.status()), asyncio.create_task(client.blobs.put(b"data"))]
         asking.append(asyncio.ensure_future(anext(watch)))
         for method in ("Status", "Watch", "BlobPut"):
             await eventually(partial(cluster.rpc_count, method), DEADLINE_S, "it is asked")

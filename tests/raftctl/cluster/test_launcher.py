@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client, LocalCluster
+from raftctl.client import admin_steps
 from raftctl.cluster import ports
 from raftctl.cluster.launcher import Launcher
 from raftctl.discovery import cluster_files
@@ -23,6 +24,7 @@ from raftctl.discovery.process import find_by_marker, identify, is_alive, send_s
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 from tests.raftctl.harness.shell import Raftctl
+from tests.support.blocking import run_on
 from tests.support.terminal import on_terminal
 from tests.support.waiting import wait_until
 
@@ -171,7 +173,7 @@ def test_a_start_goes_on_without_nodes_that_are_cut_off_silent_or_removed(
         assert said.endswith("n3 is not ready in time: it is not responding\ntry: raftctl node restart n3\n")
         raftctl("node restart n3")
     with Client("c") as client:
-        client.admin.remove_member("n3")  # as an interrupted `node remove n3` does
+        run_on(client, admin_steps.remove_member(client, "n3"))  # as an interrupted `node remove n3` does
     wait_until(lambda: directory.live_process("n3") is None, 60, "the removed node to end")
     assert "raftctl node remove n3" in raftctl("cluster start").err
     raftctl("node remove n3")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.submission import Submission
 from raftctl.cluster.readiness import wait_for_repairs
@@ -94,7 +95,7 @@ async def test_only_operators_learn_which_blobs_are_lost(cluster: ThreadedCluste
     cluster.put_blob(DATA)
     lose_blob(cluster)
     async with AsyncClient(cluster.invite("ann", "submitter")) as client:
-        found = await doctor._check_blobs(client, await client.cluster_view())
+        found = await doctor._check_blobs(client, await diagnostics.cluster_view(client))
     assert found[0].message == "1 blob lost"
     assert DIGEST[:12] not in repr(found)
 
@@ -118,7 +119,7 @@ async def test_a_check_waits_for_a_short_repair(
     monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", DEADLINE_S)
     cluster.propose(DropReplicas("n1", (cluster.put_blob(DATA),)))
     async with AsyncClient(cluster.endpoints) as client:
-        assert not (await wait_for_repairs(client.cluster_view)).degraded_blobs
+        assert not (await wait_for_repairs(lambda: diagnostics.cluster_view(client))).degraded_blobs
 
 
 @pytest.mark.parametrize("is_file", [False, True])

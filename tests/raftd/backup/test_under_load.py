@@ -54,9 +54,9 @@ class Load:
 
     async def _transfer_blobs(self) -> None:
         for data in map(self._random.randbytes, BLOB_SIZES_BYTES):
-            digest = (await self._client.blob_put(data)).digest
+            digest = (await self._client.blobs.put(data)).digest
             self._digests.add(digest)
-            assert await self._client.blob_get(digest) == data
+            assert await self._client.blobs.get(digest) == data
 
     async def verify_backup(self, path: Path) -> None:
         """Take a backup, which must contain everything that was acknowledged before."""

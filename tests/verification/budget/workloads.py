@@ -16,6 +16,7 @@ from typing import Any
 from blake3 import blake3
 
 from raftctl import Client, RaftExecutor, Submission
+from raftctl.client.models import BlobRef
 from raftctl.client.program import modules
 from raftctl.discovery.endpoints import Endpoints
 from raftd.app.bootstrap import create_bootstrap_dir
@@ -149,10 +150,10 @@ class Workloads:
 
         single_thread.replace(digests, blake3=CountingHash)
         blobs, run = self._servers[0].member.blobs, self._loop.run_until_complete
-        run(blobs.fetch(self._client.blob_put(b"i" * size_bytes).digest))
+        run(blobs.fetch(self._client.blobs.put(b"i" * size_bytes).digest))
         input_bytes = sum(sizes)
         result = run(self._servers[1].member.blobs.put(b"r" * size_bytes, 1))
-        self._client.blob_get(result.digest, size_bytes=size_bytes)
+        self._client.blobs.get(BlobRef(result.digest, size_bytes))
         return {"input": input_bytes / size_bytes, "result": (sum(sizes) - input_bytes) / size_bytes}
 
     async def _wait_until_applied(self) -> None:

@@ -295,7 +295,7 @@ class Client:
         while True:
             invoked_ns = time.monotonic_ns()
             try:
-                requeued = await client.retry(target, request_id=params["request_id"])
+                [requeued] = await client.retry(target, request_id=params["request_id"])
                 response: dict[str, Any] = {"requeued_count": requeued.requeued_count}
             except Rejected as error:
                 response = {"rejected": str(error)}
@@ -340,7 +340,7 @@ class Client:
         job_id = self._random.choice(requests).job_id
         invoked_ns = time.monotonic_ns()
         try:
-            tasks = [TaskView.from_task(task) async for task in client.tasks(job_id=job_id)]
+            tasks = [TaskView.from_task(task) async for task in client.tasks(job=job_id)]
         except Unavailable as error:
             self._record(READ, job_id, invoked_ns, error=error)
         else:

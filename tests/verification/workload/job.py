@@ -135,7 +135,7 @@ class _Run:
                     work.cancel()
             await asyncio.gather(*readers)
             duration_s = time.monotonic() - started_s
-            tasks = [task for accepted in (job, graph) async for task in client.tasks(job_id=accepted.job_id)]
+            tasks = [task for accepted in (job, graph) async for task in client.tasks(job=accepted.job_id)]
         after = build_diamonds(self._plan.graph_count)
         edges = {
             task_id: tuple(graph.task_ids[position] for position in positions)

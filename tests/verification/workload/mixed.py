@@ -167,7 +167,7 @@ class MixedRun:
         try:
             task = client.task(task_id)
             self._observe_task(task)
-            actual = client.blob_get(task.output_files[name].digest)
+            actual = client.blobs.get(task.output_files[name].digest)
         except RaftdError as error:
             actual = error
         self._record(RESULT, f"{task_id}:{name}", right=actual == expected, size_bytes=len(expected))
@@ -196,7 +196,7 @@ class MixedRun:
 
         def attempts() -> set[m.FencingToken]:
             return {
-                attempt.fencing_token for task in client.tasks(job_id=job.job_id) for attempt in task.attempts
+                attempt.fencing_token for task in client.tasks(job=job.job_id) for attempt in task.attempts
             }
 
         [paused] = client.pause(job.job_id)

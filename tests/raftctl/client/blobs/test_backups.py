@@ -133,10 +133,10 @@ async def test_a_pipe_is_never_replaced(cluster: ThreadedCluster, tmp_path: Path
 
 def write_to_full_disk(endpoints: Endpoints, path: Path) -> None:
     with Client(endpoints) as client:
-        digest = client.blob_put(VALID_ARCHIVE).digest
+        digest = client.blobs.put(VALID_ARCHIVE).digest
         soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
         resource.setrlimit(resource.RLIMIT_FSIZE, (100, hard))  # writes fail as on a full disk
-        for write in (client.admin.backup, partial(client.blob_get_file, digest)):
+        for write in (client.admin.backup, partial(client.blobs.download, digest)):
             with pytest.raises(OSError, match="File too large") as failure:
                 write(path)
             assert failure.value.filename == str(path)

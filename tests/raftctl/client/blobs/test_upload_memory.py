@@ -24,6 +24,8 @@ async def test_uploaded_data_is_freed_without_the_garbage_collector(
     async with make_client(cluster) as client:
         for case in ("a new blob", "a blob that the cluster has"):
             files.add(file := io.BytesIO(bytes(size_bytes)))
-            await client._transfers.put(BlobRef(hashed.digest(), size_bytes), file, TIMEOUT_S)
+            await client._connection.blobs._transfers.put(
+                BlobRef(hashed.digest(), size_bytes), file, TIMEOUT_S
+            )
             del file
             await eventually(lambda: not files, TIMEOUT_S, f"the data of {case} is freed")

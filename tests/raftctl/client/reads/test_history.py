@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftctl.client import diagnostics
 from raftctl.client.models import AttemptOutcome
 from raftctl.client.reads.history import AttemptRow
 from raftctl.client.submission import Submission
@@ -34,7 +35,7 @@ def used_cluster(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> T
 
 async def test_the_history_is_read_from_a_follower(used_cluster: ThreadedCluster) -> None:
     async with make_client(used_cluster) as client:
-        found = await client.attempts()
+        found = await diagnostics.attempt_history(client)
         lost, again, single = (found.row(number) for number in range(len(found)))
         first, running = (await client.task("t1")).attempts[0], AttemptOutcome.RUNNING
         times = lost.started_at_ms, first.finished_at_ms
@@ -50,7 +51,7 @@ async def test_the_history_is_read_from_a_follower(used_cluster: ThreadedCluster
 async def test_another_node_sends_the_history_if_one_does_not_answer(used_cluster: ThreadedCluster) -> None:
     used_cluster.stop("n2")
     async with make_client(used_cluster) as client:
-        assert len(await client.attempts()) == 3
+        assert len(await diagnostics.attempt_history(client)) == 3
         used_cluster.stop("n1")
         with pytest.raises(errors.NodeUnreachable):
-            await client.attempts(timeout=0.1)
+            await diagnostics.attempt_history(client, timeout=0.1)

@@ -8,6 +8,7 @@ from contextlib import aclosing
 
 import pytest
 
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import RaftEvent
 from raftctl.client.reads import raft_watch
@@ -41,7 +42,7 @@ async def test_the_events_of_all_nodes_are_sorted_by_time(cluster: ThreadedClust
     cluster.nodes["n2"].override_response("WatchRaft", events=[second], now_us=ahead_us, since_us=ahead_us)
     cluster.stop("n3")
     async with make_client(cluster) as client:
-        async with aclosing(client.admin.watch_raft(follow=False)) as updates:
+        async with aclosing(diagnostics.watch_raft(client, follow=False)) as updates:
             (update,) = [update async for update in updates]
         assert [(event.node, event.message) for event in update.events] == [
             ("n1", "first"),
@@ -65,7 +66,7 @@ async def test_each_event_arrives_once_although_a_connection_begins_with_old_one
         return [event.node for event in seen if event.event == "became_leader"]
 
     async def follow(client: AsyncClient) -> None:
-        async with aclosing(client.admin.watch_raft()) as updates:
+        async with aclosing(diagnostics.watch_raft(client)) as updates:
             async for update in updates:
                 seen.extend(update.events)
                 silent.extend(update.unresponsive)
@@ -89,13 +90,16 @@ async def test_without_any_answer_the_reason_is_raised(cluster: ThreadedCluster)
     cluster.stop(*cluster.nodes)
     async with make_client(cluster) as client:
         with pytest.raises(errors.NodeUnreachable, match="no node is reachable"):
-            await anext(client.admin.watch_raft())
+            await anext(diagnostics.watch_raft(client))
 
 
 async def test_bug_in_a_reader_fails_the_watch(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with make_client(cluster) as client, aclosing(client.admin.watch_raft(follow=True)) as updates:
+    async with (
+        make_client(cluster) as client,
+        aclosing(diagnostics.watch_raft(client, follow=True)) as updates,
+    ):
         await anext(updates)
         monkeypatch.setattr("raftctl.client.routing.probe.clock_correction_ms", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError):

@@ -177,10 +177,10 @@ async def test_results_are_inline_or_checked_blobs(cluster: ThreadedCluster) -> 
         with pytest.raises(errors.TaskFailed, match="boom"):
             await client.result("t3")
         with pytest.raises(errors.BlobNotFound):
-            await client.blob_get("0" * 64)
-        reference = await client.blob_put(b"x" * 600_000)
+            await client.blobs.get("0" * 64)
+        reference = await client.blobs.put(b"x" * 600_000)
         assert reference.size_bytes == 600_000
-        assert await client.blob_get(reference.digest) == b"x" * 600_000
+        assert await client.blobs.get(reference.digest) == b"x" * 600_000
 
 
 @pytest.mark.cluster(output_limit_bytes=1024)

@@ -8,6 +8,7 @@ from contextlib import aclosing
 
 import pytest
 
+from raftctl.client import admin_steps
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.wait_notifier import WaitNotifier
@@ -69,7 +70,7 @@ async def test_a_slow_leader_gets_each_request_only_once(
         reading = asyncio.ensure_future(read(client))
         await eventually(lambda: cluster.rpc_count("WatchMembers"), 30, "another node is asked")
         new = cluster.start_node("n3")
-        await client.admin.add_member("n3", new.store_id, new.address, learner=True)
+        await admin_steps.add_member(client, "n3", new.store_id, new.address, learner=True)
         await eventually(lambda: len(client._router.nodes.addresses) == 3, 30, "its answer has arrived")
         assert (cluster.rpc_count("GetTask"), cluster.rpc_count("WatchMembers")) == (1, 1)
         reading.cancel()

@@ -13,6 +13,7 @@ import grpc
 import pytest
 
 import raftd.errors
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import requests
 from raftctl.client.routing import diagnosis, timeouts
@@ -79,7 +80,7 @@ async def test_a_slow_connection_succeeds_at_the_first_try(cluster: ThreadedClus
     async with await asyncio.start_server(meet, "127.0.0.1", 0) as slow:
         address = f"127.0.0.1:{slow.sockets[0].getsockname()[1]}"
         async with AsyncClient(Endpoints((("n1", address),), cluster.token, CERTIFICATES)) as client:
-            assert (await client.admin.node_info("n1", timeout=20.0)).name == "n1"
+            assert (await diagnostics.node_info(client, "n1", timeout=20.0)).name == "n1"
 
 
 @pytest.mark.cluster(3)
@@ -126,8 +127,8 @@ async def test_a_node_is_found_at_its_new_address(cluster: ThreadedCluster) -> N
     async with AsyncClient(known) as client:
         client._router.nodes.learn("n1", cluster.nodes["n1"].address)
         with pytest.raises(errors.NodeUnreachable):
-            await client.admin.node_info("n1", timeout=1.0)
-        assert (await client.admin.node_info("n1", timeout=20.0)).name == "n1"
+            await diagnostics.node_info(client, "n1", timeout=1.0)
+        assert (await diagnostics.node_info(client, "n1", timeout=20.0)).name == "n1"
 
 
 @pytest.mark.ci
@@ -153,13 +154,13 @@ async def test_a_client_that_only_makes_calls_learns_new_members(
 async def test_a_removed_node_does_not_hide_that_a_blob_is_missing(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         with pytest.raises(errors.BlobNotFound):
-            await client.blob_get("0" * 64, timeout=5.0)
+            await client.blobs.get("0" * 64, timeout=5.0)
         cluster.stop("n3")
         with pytest.raises(errors.NodeUnreachable):
-            await client.blob_get("0" * 64, timeout=0.5)  # n3 may have it, but is down
+            await client.blobs.get("0" * 64, timeout=0.5)  # n3 may have it, but is down
         cluster.remove("n3")
         with pytest.raises(errors.BlobNotFound):
-            await client.blob_get("0" * 64, timeout=5.0)
+            await client.blobs.get("0" * 64, timeout=5.0)
 
 
 @pytest.mark.cluster(3)
@@ -167,11 +168,11 @@ async def test_a_removed_node_is_forgotten(cluster: ThreadedCluster, monkeypatch
     monkeypatch.setattr(timeouts, "REFRESH_INTERVAL_S", 0.0)
     async with make_client(cluster) as client:
         cluster.stop("n3")
-        assert (await client.cluster_view()).unresponsive == ("n3",)
-        assert (await client.cluster_view()).unresponsive == ("n3",), "it is a member, but down"
+        assert (await diagnostics.cluster_view(client)).unresponsive == ("n3",)
+        assert (await diagnostics.cluster_view(client)).unresponsive == ("n3",), "it is a member, but down"
         cluster.remove("n3")
         await client.status()
-        assert not (await client.cluster_view()).degraded
+        assert not (await diagnostics.cluster_view(client)).degraded
 
 
 async def test_an_unknown_outcome_is_asked_again_under_the_same_id(cluster: ThreadedCluster) -> None:
@@ -213,9 +214,9 @@ async def test_a_paused_node_is_not_waited_for(cluster: ThreadedCluster, was_hea
     # If the node has answered before, the client tries it once more, because it may only be slow.
     async with make_client(cluster, timeout_s=timeouts.INITIAL_RPC_S * (2 if was_heard else 1)) as client:
         if was_heard:
-            assert (await client.admin.node_info("n1")).name == "n1"
+            assert (await diagnostics.node_info(client, "n1")).name == "n1"
         cluster.pause("n1")
-        assert not (await client.cluster_view()).stale
+        assert not (await diagnostics.cluster_view(client)).stale
         assert (await client.submit(NOOP)).task_id == "t1"
         assert (await client.admin.transfer_leadership("n3")).leader == "n3"
         assert rpc_counts(cluster, "Submit")["n1"] == 0
@@ -229,11 +230,11 @@ async def test_blobs_are_transferred_while_a_node_is_paused(cluster: ThreadedClu
     cluster.pause("n1")
 
     async def put(client: AsyncClient) -> None:
-        await client.blob_put(b"x" * 600_000)
+        await client.blobs.put(b"x" * 600_000)
 
     async def get(client: AsyncClient) -> None:
         (digest,) = cluster.blobs
-        assert await client.blob_get(digest) == b"x" * 600_000
+        assert await client.blobs.get(digest) == b"x" * 600_000
 
     async def logs(client: AsyncClient) -> None:
         await client.submit(NOOP)
@@ -250,8 +251,8 @@ async def test_a_blob_that_makes_progress_does_not_time_out(cluster: ThreadedClu
     cluster.nodes["n1"].delays_s.update(BlobPut=0.1, BlobGet=0.1)
     data = b"x" * 18 * FRAME_BYTES
     async with make_client(cluster, timeout_s=1.5) as client:
-        stored = await client.blob_put(data)
-        assert await client.blob_get(stored.digest) == data
+        stored = await client.blobs.put(data)
+        assert await client.blobs.get(stored.digest) == data
 
 
 @pytest.mark.parametrize("status", [grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN])
@@ -262,12 +263,12 @@ async def test_transfers_are_repeated_after_a_failure_of_grpc_itself(
     for node in cluster.nodes.values():
         node.failures.update(BlobPut=[broken], BlobGet=[broken, replace(broken, after_applying=True)])
     async with make_client(cluster) as client:
-        stored = await client.blob_put(b"x" * 600_000)
-        assert await client.blob_get(stored.digest) == b"x" * 600_000
+        stored = await client.blobs.put(b"x" * 600_000)
+        assert await client.blobs.get(stored.digest) == b"x" * 600_000
 
 
 async def upload(client: AsyncClient) -> None:
-    await client.blob_put(b"x" * 600_000)
+    await client.blobs.put(b"x" * 600_000)
 
 
 async def test_a_bug_in_a_node_does_not_count_as_a_broken_connection(cluster: ThreadedCluster) -> None:
@@ -330,7 +331,7 @@ async def test_if_all_disks_are_full_a_blob_is_refused_at_once(cluster: Threaded
         node.always["BlobPut"] = Failure("disk_full", "no space", grpc.StatusCode.UNAVAILABLE)
     async with make_client(cluster, timeout_s=600) as client:
         with pytest.raises(errors.DiskFull):
-            await client.blob_put(b"data")
+            await client.blobs.put(b"data")
         assert [node.calls["BlobPut"] for node in cluster.nodes.values()] == [1, 1]
 
 
@@ -437,7 +438,7 @@ async def test_tasks_are_listed_by_their_ids_in_one_call(
     async with make_client(cluster) as client:
 
         async def listed(*ids: str) -> list[str]:
-            return [task.task_id async for task in client.tasks(task_ids=ids)]
+            return [task.task_id async for task in client.tasks(ids=ids)]
 
         await client.submit_many([NOOP] * 9)
         assert await listed("t7", "t2", "t7", "t99") == ["t2", "t7"]
@@ -503,7 +504,7 @@ async def test_without_a_quorum_no_lost_node_is_suggested(cluster: ThreadedClust
 
     async def problem(**process_states: str) -> errors.RaftdError:
         async with AsyncClient(replace(cluster.endpoints, process_states=lambda: process_states)) as client:
-            return await client.admin.why_no_leader()
+            return await diagnostics.diagnose(client)
 
     assert (await problem(n2=NO_FILES, n3="down")).hint == "raftctl node start n3"
     lost = await problem(n2=NO_FILES, n3=NO_FILES)
@@ -532,9 +533,9 @@ async def test_a_task_on_a_worker_stores_and_reads_blobs(
         monkeypatch.setenv(name, value)
     for data in (b"small", b"x" * FRAME_BYTES):
         async with AsyncClient() as client:
-            digest = (await client.blob_put(data)).digest
+            digest = (await client.blobs.put(data)).digest
         async with AsyncClient() as client:
-            assert await client.blob_get(digest) == data
+            assert await client.blobs.get(digest) == data
     assert worker.calls["NodeInfo"]
     assert worker.calls["BlobPut"] == worker.calls["BlobGet"] == 0
 

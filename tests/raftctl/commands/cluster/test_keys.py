@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from raftctl import Client
 from raftctl.cli.dispatch import run
+from raftctl.client import admin_steps
 from raftctl.client.nodes import KeyRotation
 from raftd import errors
 from raftd.app.credentials import accept_invitation
@@ -38,6 +39,7 @@ from raftd.transport.raft_sender import RaftSender
 from raftd.wire.stream import Stream
 from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, ThreadedCluster
 from tests.raftctl.harness.shell import CommandResult
+from tests.support.blocking import run_on
 from tests.support.certificates import TOKEN, get_signer, issue_tls_config
 from tests.support.waiting import eventually, wait_until
 
@@ -66,12 +68,12 @@ def read_join_file(name: str) -> join_file.JoinFile:
 def step(name: str = "n1") -> KeyRotation:
     """Advance the current key rotation by one step."""
     with Client(address=f"@{name}.join") as client:
-        return client.admin.rotate_key(read_join_file(name).signing_certificates)
+        return run_on(client, admin_steps.rotate_key(client, read_join_file(name).signing_certificates))
 
 
 def begin() -> KeyRotation:
     with Client(address="@n1.join") as client:
-        return client.admin.rotate_key()
+        return run_on(client, admin_steps.rotate_key(client))
 
 
 def renew(raftctl: Raftctl, name: str = "n1") -> CommandResult:

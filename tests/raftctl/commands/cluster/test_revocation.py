@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl import Client, Submission
+from raftctl.client import admin_steps
 from raftctl.discovery.endpoints import Endpoints
 from raftd.base.formats import FORMAT
 from raftd.errors import RaftdError, StoreRemoved, Unauthenticated
@@ -26,6 +27,7 @@ from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import PeerClient, RpcFailed
 from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, ThreadedCluster
 from tests.raftctl.harness.shell import Shell
+from tests.support.blocking import run_on
 from tests.support.certificates import client_tls_config, get_signer
 from tests.support.waiting import wait_until
 
@@ -192,7 +194,12 @@ def test_a_worker_cannot_be_added_as_a_member(cluster: ThreadedCluster) -> None:
     worker = cluster.start_worker("w1")
     with Client(cluster.endpoints) as client:
         with pytest.raises(RaftdError, match="is a worker"):
-            client.admin.add_member("w1", worker.store_id, worker.address, learner=True, timeout=1)
+            run_on(
+                client,
+                admin_steps.add_member(
+                    client, "w1", worker.store_id, worker.address, learner=True, timeout=1
+                ),
+            )
         assert client.admin.members().member("w1") is None
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftctl.cli.dispatch import run
-from raftctl.client.administration import Administration
+from raftctl.client import admin_steps
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftd import errors
 from raftd.errors import ExitCode
@@ -37,8 +37,8 @@ def raftctl(
 
 @contextmanager
 def inject_admin_error(method: str, error: BaseException, *, has_effect: bool) -> Iterator[None]:
-    """Make a ``client.admin`` method raise, before or after the request takes effect."""
-    real = getattr(Administration, method)
+    """Make a function in `admin_steps` raise, before or after the request takes effect."""
+    real = getattr(admin_steps, method)
 
     async def fail(*args: Any, **options: Any) -> None:
         if has_effect:
@@ -46,7 +46,7 @@ def inject_admin_error(method: str, error: BaseException, *, has_effect: bool) -
         raise error
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Administration, method, fail)
+        patch.setattr(admin_steps, method, fail)
         yield
 
 

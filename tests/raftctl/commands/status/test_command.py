@@ -10,6 +10,7 @@ from itertools import permutations
 import pytest
 
 from raftctl.cli.dispatch import run
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Quorum
 from raftctl.client.routing import timeouts
@@ -170,7 +171,7 @@ async def test_status_asks_no_node_whose_process_is_paused(cluster: ThreadedClus
     cluster.nodes["n2"].hangs.add("Status")  # the client must ask the leader, n1
     local = replace(cluster.endpoints, process_states=lambda: {"n3": "frozen"})
     async with AsyncClient(local) as client:
-        view = await client.cluster_view()
+        view = await diagnostics.cluster_view(client)
     assert (view.unresponsive, view.process_states, view.stale) == (("n3",), {"n3": "frozen"}, False)
     assert view.status.quorum == Quorum(voters=3, up=2, ok=True)
     assert cluster.nodes["n3"].calls["NodeInfo"] == 0
@@ -181,7 +182,7 @@ async def test_a_leader_that_resumes_is_asked(cluster: ThreadedCluster) -> None:
     states = iter([{"n1": "frozen"}])
     local = replace(cluster.endpoints, process_states=lambda: next(states, {}))
     async with AsyncClient(local) as client:
-        assert not (await client.cluster_view(leader_timeout=60)).stale
+        assert not (await diagnostics.cluster_view(client, leader_timeout=60)).stale
 
 
 @pytest.mark.cluster(3)

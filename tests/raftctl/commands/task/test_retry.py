@@ -93,7 +93,7 @@ async def test_lost_response_returns_the_original_totals(cluster: ThreadedCluste
     cluster.propose(Cancel(job_id=1))
     cluster.nodes["n1"].failures["Retry"].append(Failure("unavailable", after_applying=True))
     async with make_client(cluster) as client:
-        assert (await client.retry("j1")).requeued_count == 2
+        assert (await client.retry("j1"))[0].requeued_count == 2
     assert cluster.rpc_count("Retry") >= 2
 
 

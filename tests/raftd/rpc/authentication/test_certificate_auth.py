@@ -12,6 +12,7 @@ from google.protobuf import descriptor_pool
 from msgspec.structs import replace
 
 from raftctl import AsyncClient
+from raftctl.client import diagnostics
 from raftctl.discovery.endpoints import Endpoints
 from raftd.base.addresses import node_port
 from raftd.errors import NodeUnreachable, PeerUnreachable
@@ -162,7 +163,7 @@ async def test_an_error_says_why_a_connection_was_refused(
     endpoints = Endpoints((("n1", host.address),), "", certificates)
     async with serving(host), AsyncClient(endpoints) as asking:
         with pytest.raises(NodeUnreachable, match=f"^n1 .*{reason}") as caught:
-            await asking.cluster_view(timeout=30)
+            await diagnostics.cluster_view(asking, timeout=30)
         assert caught.value.hint
 
 
