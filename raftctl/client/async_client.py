@@ -32,10 +32,9 @@ from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.connection import Connection
 from raftctl.client.reads import selectors
 from raftctl.client.reads.cluster_view import RECENT_COUNT
-from raftctl.client.reads.follower_reads import FollowerReads
-from raftctl.client.reads.pagination import paginate
+from raftctl.client.reads.pagination import list_tasks, paginate
 from raftctl.client.reads.task_output import AttemptReader, read_stdout, release_output
-from raftctl.client.reads.watch import Watcher, WatchFilter, wait_timeout
+from raftctl.client.reads.watch import WatchFilter, wait_timeout
 from raftctl.client.reasons import failure_error
 from raftctl.client.requeue import requeue
 from raftctl.client.routing.channels import UnaryRpc
@@ -87,7 +86,7 @@ class AsyncClient(Caller, FileTransfers):
         self.blobs = Blobs(self._sender, connection.blobs)
         self.admin = Administration(self._sender)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
-        self._watcher = Watcher(self._router, self._sender.timeout_s, connection.driver.notifier)
+        self._watcher = connection.watcher
 
     async def __aenter__(self) -> Self:
         return self
@@ -523,7 +522,6 @@ class AsyncClient(Caller, FileTransfers):
         limit: int | None = None,
         newest_first: bool = False,
         stale: bool = False,
-        source: FollowerReads | None = None,
         missing_ok: bool = False,
     ) -> AsyncGenerator[m.Task, None]:
         """Yield the tasks that match all filters, fetching pages lazily.
@@ -541,10 +539,8 @@ class AsyncClient(Caller, FileTransfers):
             limit: the maximum number of tasks.
             newest_first: reverse the default oldest-first order.
             stale: see `task`.
-            source: read from this follower (see `from_follower`). Implies `stale`.
             missing_ok: yield nothing for an unknown `job`, instead of raising `JobNotFound`.
         """
-        stale = stale or source is not None
         task_ids = [] if ids is None else await selectors.resolve_tasks(self, ids, stale=stale)
         if ids is not None and not task_ids:
             return  # an empty filter would match all tasks
@@ -561,12 +557,10 @@ class AsyncClient(Caller, FileTransfers):
             newest_first=newest_first,
             options=pb.ReadOptions(stale=stale),
         )
-        pages = paginate(source or self._sender, lambda s: s.scheduler.ListTasks, request, limit)
         task = None
-        async with aclosing(pages):
-            async for page in pages:
-                for task in wire.decode_tasks(page):
-                    yield task
+        async with aclosing(list_tasks(self._sender, request, limit)) as tasks:
+            async for task in tasks:
+                yield task
         if task is None and job and not missing_ok:
             await self._read_job(request.job_id, stale=stale)  # raises if the job is unknown
 
@@ -581,10 +575,6 @@ class AsyncClient(Caller, FileTransfers):
         return wire.decode_status(await self._sender.call(lambda s: s.scheduler.Status, request))
 
     # --- watch and wait -----------------------------------------------------------------------------------------------
-
-    def from_follower(self) -> FollowerReads:
-        """Return a reader that fetches state and events from a follower, to offload the leader."""
-        return FollowerReads(self._router)
 
     async def watch(
         self, *, from_index: int = 0, to_index: int = 0, job: m.Selector = "", task: m.Selector = ""

@@ -42,6 +42,8 @@ from raftctl.client.models import Accepted, Task
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.process.loop_thread import LoopThread
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
+from raftctl.client.reads.follower_reads import FollowerReads
+from raftctl.client.reads.watch import Watcher
 from raftctl.client.routing.channels import attempt_token, in_function_task
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.sender import Sender
@@ -75,7 +77,11 @@ class Connection:
         self.driver = CallDriver(
             sender, self.blobs, self._record_call, endpoints.title, max_in_flight, unreachable_timeout_s
         )
-        self.maps = MapRegistry(self.driver, sender, self.fork_guard, self._record_map, max_in_flight)
+        self.watcher = Watcher(sender, self.driver.notifier)
+        self.follower = FollowerReads(sender, self.driver.notifier)
+        self.maps = MapRegistry(
+            self.driver, sender, self.watcher, self.fork_guard, self._record_map, max_in_flight
+        )
         self._last = self._saved_last = ("", "")  # the task id and request id for the ``last`` selector
 
     def attach(

@@ -19,8 +19,10 @@ import msgspec
 from raftctl.base.identifiers import parse_id
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.connection import get_connection
 from raftctl.client.models import Task, TaskState, now_ms
 from raftctl.client.nodes import RaftEvent
+from raftctl.client.reads.history import AttemptHistory
 from raftctl.dashboard.attempts import COLUMNS, OUTCOME_NAMES, AttemptTable, Row
 from raftctl.dashboard.elections import Election, find_elections
 from raftctl.dashboard.logs import LogTail, read_logs
@@ -66,7 +68,7 @@ class Feed:
         self, client: AsyncClient, cluster: str, node_actions: Sequence[str] = (), *, is_slow: bool = False
     ) -> None:
         self._client = client
-        self.reads = client.from_follower()
+        self.reads = get_connection(client).follower
         self._metadata = {"cluster": cluster, "node_actions": node_actions, "slow": is_slow}
         self._subscribers: set[asyncio.Queue[bytes]] = set()
         self._collectors: list[asyncio.Task[None]] = []
@@ -151,28 +153,37 @@ class Feed:
         return next(filter(None, self._errors.values()), "")
 
     async def _follow_tasks(self) -> None:
-        """Load the attempt history and follow changes. Returns to force a reload after a gap or excessive growth."""
+        """Load the attempt history and follow changes. Returns to force a reload after excessive growth."""
+        limit = MAX_ATTEMPTS
+        # `_supervise` displays and retries failed reads.
+        updates = self.reads.watcher.list_and_watch(self._read_history, should_retry=lambda _: False)
+        async with aclosing(updates):
+            async for update in updates:
+                if update.snapshot is not None:
+                    self._replace_history(update.snapshot)
+                    limit = max(MAX_ATTEMPTS, 2 * len(update.snapshot))
+                for event in update.events:
+                    if event.task is not None:
+                        self._record_task(event.task)
+                    elif not event.type.startswith("job"):
+                        self._poll_soon.set()  # a node or leader change
+                if len(self._attempts) > limit:
+                    return
+
+    async def _read_history(self) -> tuple[AttemptHistory, int]:
         history = await diagnostics.attempt_history(self._client)
         for states, limit in (((), MAX_TITLES), ((TaskState.FAILED,), MAX_REASONS)):
             tasks = self._client.tasks(states=states, limit=limit, newest_first=True, stale=True)
             for task in reversed([task async for task in tasks]):
                 self._cache_strings(task)
+        return history, history.next_index - 1
+
+    def _replace_history(self, history: AttemptHistory) -> None:
         self._attempts = AttemptTable(history)
         self._changed_rows.clear()
         self._set_error("tasks")
         for queue in self._subscribers:
             self._resync(queue)
-        async with aclosing(self.reads.watch(history.next_index)) as batches:
-            async for batch in batches:
-                if batch.gap:
-                    return
-                for event in batch.events:
-                    if event.task is not None:
-                        self._record_task(event.task)
-                    elif not event.type.startswith("job"):
-                        self._poll_soon.set()  # a node or leader change
-                if len(self._attempts) > max(MAX_ATTEMPTS, 2 * len(history)):
-                    return
 
     async def _follow_raft(self) -> None:
         async with aclosing(diagnostics.watch_raft(self._client)) as updates:

@@ -10,11 +10,16 @@ from typing import Any, Literal
 import msgspec
 
 from raftctl.base.identifiers import parse_id
+from raftctl.client import wire
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.connection import get_connection
 from raftctl.client.models import Task, TaskState
+from raftctl.client.reads import selectors
 from raftctl.client.reads.follower_reads import FollowerReads
+from raftctl.client.reads.pagination import list_tasks
 from raftctl.views.failure_groups import group_failures, shorten_reason
 from raftd.errors import InvalidRequest
+from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.placeholders import format_values
 
 MAX_FAILURES = 1_000
@@ -54,21 +59,28 @@ class TaskQueries:
         self._client = client
         self._follower = follower
 
-    def _find(
+    async def _find(
         self, query: TaskFilter, states: Sequence[TaskState], limit: int | None
     ) -> AsyncGenerator[Task, None]:
         """Yield matching tasks, newest first. Unlimited queries drive bulk actions, so they must not be stale."""
-        return self._client.tasks(
-            states=states,
-            job=query.job,
-            owner=query.owner,
-            ids=query.ids.split(",") if query.ids else None,
-            search=query.search,
-            limit=limit,
-            newest_first=True,
-            source=None if limit is None else self._follower,
-            missing_ok=True,
+        client, stale = self._client, limit is not None
+        task_ids = (
+            await selectors.resolve_tasks(client, query.ids.split(","), stale=stale) if query.ids else []
         )
+        if query.ids and not task_ids:
+            return  # an empty filter would match all tasks
+        request = pb.ListTasksRequest(
+            states=[wire.encode_state(state) for state in states],
+            job_id=await selectors.resolve_job(client, query.job, stale=stale) if query.job else "",
+            owner=query.owner,
+            task_ids=task_ids,
+            search=query.search,
+            newest_first=True,
+            options=pb.ReadOptions(stale=stale),
+        )
+        source = self._follower if stale else get_connection(client).sender
+        async for task in list_tasks(source, request, limit):
+            yield task
 
     async def list_rows(self, query: TaskFilter) -> Data:
         """Return a page of tasks, running ones first and then the newest, and whether more exist."""

@@ -11,7 +11,7 @@ import concurrent.futures
 import contextlib
 import logging
 import os
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -24,7 +24,7 @@ from raftctl.client.map_input import MapInput
 from raftctl.client.models import Accepted, BlobRef, Task, TaskState
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.program.runtime_env import PackedEnv
-from raftctl.client.reads.pagination import paginate
+from raftctl.client.reads.pagination import list_tasks
 from raftctl.client.reads.watch import Watcher, WatchFilter
 from raftctl.client.routing.retry import retry
 from raftctl.client.routing.sender import Sender
@@ -53,6 +53,7 @@ class MapRegistry:
         self,
         driver: CallDriver,
         sender: Sender,
+        watcher: Watcher,
         fork_guard: ForkGuard,
         on_accepted: Callable[[Accepted, pb.Submission], None],
         max_in_flight: int,
@@ -61,23 +62,17 @@ class MapRegistry:
         self.sender = sender
         self.fork_guard = fork_guard
         self.on_accepted = on_accepted
-        self.watcher = Watcher(sender.router, sender.timeout_s, driver.notifier)
+        self.watcher = watcher
         self.max_running = 0 if max_in_flight >= MAX_IN_FLIGHT else max_in_flight
         self.runners: dict[NamedMap, asyncio.Task[None]] = {}
         self.resolve_after: Callable[[Submission], Submission] | None = None
         self.is_closed = False
 
-    async def list_tasks(self, request: pb.ListTasksRequest) -> AsyncGenerator[Task, None]:
-        """Yield the matching tasks."""
-        async for page in paginate(self.sender, lambda s: s.scheduler.ListTasks, request):
-            for task in wire.decode_tasks(page):
-                yield task
-
     async def find(self, name: str, owner: str) -> list[Future[Any]]:
         """See `AsyncClient.futures`."""
         tasks: list[Task] = []
         newest_job = newest_marker = ""
-        async for task in self.list_tasks(pb.ListTasksRequest(name=name, owner=owner)):
+        async for task in list_tasks(self.sender, pb.ListTasksRequest(name=name, owner=owner)):
             marker = next((file for file in task.files if file.startswith(MAP_INPUT)), "")
             if (
                 marker and task.job_id and (task.name, task.owner) == (name, owner)
@@ -271,31 +266,29 @@ class NamedMap:
 
     async def _watch(self) -> None:
         """Complete futures as their tasks finish, until no unfinished task or no future remains."""
+        if not self._pending:
+            return
         scope = WatchFilter(job_id=self._job_id)
-        while self._pending:
-            unfinished, index = await retry(self._sync, self._should_retry)
-            if not unfinished:
-                return
-            async with contextlib.aclosing(self._maps.watcher.watch(index + 1, scope)) as batches:
-                async for batch in batches:
-                    self._warn(batch.interruption)
-                    for task in [event.task for event in batch.events if event.task is not None]:
-                        self._apply_update(task)
-                        (unfinished.discard if task.state.terminal else unfinished.add)(task.task_id)
-                    if batch.gap or not unfinished or not self._pending:
-                        break
+        updates = self._maps.watcher.list_and_watch(self._sync, scope, should_retry=self._should_retry)
+        async with contextlib.aclosing(updates):
+            async for update in updates:
+                self._warn(update.interruption)
+                for task in update.changed_tasks:
+                    self._apply_update(task)
+                is_finished = update.snapshot
+                if is_finished or not self._pending:
+                    return
 
-    async def _sync(self) -> tuple[set[str], int]:
-        """Read and apply the tasks' current state. Return the unfinished ids and the first page's log index."""
-        unfinished, index = set(), 0
+    async def _sync(self) -> tuple[bool, int]:
+        """Read and apply the tasks' current state. Return whether all have finished, and the first page's log index."""
+        is_finished, index = True, 0
         with contextlib.suppress(errors.JobNotFound):  # all tasks were evicted, which `_finish` reports
-            async for task in self._maps.list_tasks(pb.ListTasksRequest(job_id=self._job_id)):
+            async for task in list_tasks(self._maps.sender, pb.ListTasksRequest(job_id=self._job_id)):
                 assert task.read is not None
                 index = index or task.read.applied_index
                 self._apply_update(task)
-                if not task.state.terminal:
-                    unfinished.add(task.task_id)
-        return unfinished, index
+                is_finished &= task.state.terminal
+        return is_finished, index
 
     def _apply_update(self, task: Task) -> None:
         index = task.array_index or 0

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from typing import TypeVar
 
+from raftctl.client import wire
+from raftctl.client.models import Task
 from raftctl.client.reads.follower_reads import FollowerReads
 from raftctl.client.routing.channels import UnaryRpc
 from raftctl.client.routing.sender import Sender
@@ -29,3 +32,13 @@ async def paginate(
         request.page_token = page.next_page_token
         if limit is not None:
             limit -= len(page.tasks if isinstance(page, pb.ListTasksResponse) else page.jobs)
+
+
+async def list_tasks(
+    source: Sender | FollowerReads, request: pb.ListTasksRequest, limit: int | None = None
+) -> AsyncGenerator[Task, None]:
+    """Yield at most `limit` matching tasks."""
+    async with aclosing(paginate(source, lambda s: s.scheduler.ListTasks, request, limit)) as pages:
+        async for page in pages:
+            for task in wire.decode_tasks(page):
+                yield task

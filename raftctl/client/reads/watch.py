@@ -1,29 +1,39 @@
 """Watches cluster events, and waits for tasks and jobs.
 
-The client streams events from the leader, and fails over if the stream breaks. A partitioned or frozen leader keeps
-the stream open without sending anything, so `leader_watch` detects leader changes through another node.
+`Watcher.watch` streams events and fails over between nodes. `Watcher.list_and_watch` builds on it to track state, like
+the reflector in Kubernetes' client-go: it reads a snapshot, follows it from its log index, and starts over after a gap.
+
+A partitioned or frozen node keeps the stream open without sending anything. A watch on the leader therefore detects
+leader changes through another node (`leader_watch`), and a watch on a follower probes it while the stream is idle.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Generic, Literal, TypeVar
 
 from msgspec.structs import asdict, replace
 
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.client import wire
-from raftctl.client.models import EventBatch, Job, Task
+from raftctl.client.models import Event, EventBatch, Job, Task
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.leader_watch import wait_for_new_leader
-from raftctl.client.routing.retry import retry
-from raftctl.client.routing.router import Router
+from raftctl.client.routing.sender import Sender
 from raftctl.client.routing.wait_notifier import WaitNotifier
 from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
+
+S = TypeVar("S")
+
+REREAD_DELAY_S = 0.2
+"""The delay after a failed read or a gap, both of which tend to repeat under load."""
 
 MAX_FILTER_IDS = 100_000
 """Nodes reject a watch with more task ids, so a larger wait watches all events instead."""
@@ -43,6 +53,33 @@ class WatchFilter(Record):
     without_tasks: bool = False
 
 
+ALL_EVENTS = WatchFilter()
+
+
+@dataclass(frozen=True, slots=True)
+class Update(Generic[S]):
+    """One step of `Watcher.list_and_watch`. At most one field is set.
+
+    Attributes:
+        snapshot: the current state, which supersedes all earlier updates.
+        events: the next changes.
+        interruption: why the cluster is unavailable. Reported once; the next update marks the recovery.
+    """
+
+    snapshot: S | None = None
+    events: Sequence[Event] = ()
+    interruption: str | None = None
+
+    @property
+    def changed_tasks(self) -> list[Task]:
+        """The task records in `events`, oldest first."""
+        return [event.task for event in self.events if event.task is not None]
+
+
+def _is_unavailable(error: errors.RaftdError) -> bool:
+    return isinstance(error, errors.Unavailable)
+
+
 class _LeaderChanged(Exception):
     """The watch must move to a new leader. This is not reported as an interruption."""
 
@@ -51,14 +88,65 @@ class Watcher:
     """Streams cluster events, and waits for tasks and jobs.
 
     Args:
-        timeout_s: how long to retry a unary request.
         notifier: inside a task, reports waits to the node, which can then run another task meanwhile.
+        source: the node to stream from. A follower keeps load off the leader, but may lag slightly.
+
+    Attributes:
+        leaderless: how often each follower reported no leader, by address. Such a node's state grows stale.
     """
 
-    def __init__(self, router: Router, timeout_s: float, notifier: WaitNotifier) -> None:
-        self._router = router
+    def __init__(
+        self, sender: Sender, notifier: WaitNotifier, source: Literal["leader", "follower"] = "leader"
+    ) -> None:
+        self._router = sender.router
+        self._timeout_s = sender.timeout_s
         self._notifier = notifier
-        self._timeout_s = timeout_s
+        self._uses_follower = source == "follower"
+        self.leaderless: Counter[str] = Counter()
+
+    async def list_and_watch(
+        self,
+        read: Callable[[], Awaitable[tuple[S, int]]],
+        scope: WatchFilter = ALL_EVENTS,
+        *,
+        from_index: int = 0,
+        should_retry: Callable[[errors.RaftdError], bool] = _is_unavailable,
+    ) -> AsyncGenerator[Update[S], None]:
+        """Yield a snapshot and all later events, with a new snapshot whenever the events are incomplete.
+
+        That is the case after a gap, and when the job in `scope` finishes: it may have been retried since, and tasks
+        that were cancelled before their creation have no events.
+
+        Args:
+            read: returns a snapshot and its applied index or, if it takes several requests, the lowest one.
+            from_index: skip the first read, because the caller already knows the state before this index.
+            should_retry: selects the errors from `read` that are interruptions. The others are raised.
+        """
+        is_interrupted = False
+        while True:
+            if not from_index:
+                try:
+                    snapshot, index = await read()
+                except errors.RaftdError as error:
+                    if not should_retry(error):
+                        raise
+                    if not is_interrupted:
+                        is_interrupted = True
+                        yield Update(interruption=error.message)
+                    await asyncio.sleep(REREAD_DELAY_S)
+                    continue
+                from_index, is_interrupted = index + 1, False
+                yield Update(snapshot)
+                del snapshot  # it can be large, and the watch can last for days
+            async with contextlib.aclosing(self.watch(from_index, scope)) as batches:
+                async for batch in batches:
+                    yield Update(events=batch.events, interruption=batch.interruption)
+                    if batch.gap:
+                        await asyncio.sleep(REREAD_DELAY_S)
+                        break
+                    if scope.job_id and any(event.type == "job_finished" for event in batch.events):
+                        break
+            from_index = 0
 
     async def watch(self, from_index: int, scope: WatchFilter) -> AsyncGenerator[EventBatch, None]:
         """Yield all events starting at log index `from_index`, or only new ones if it is 0.
@@ -70,7 +158,9 @@ class Watcher:
         """
         next_index = from_index
         reported = False  # report each interruption once, however many retries it takes
-        failover = Failover(self._router)
+        failover = Failover(
+            self._router, prefer="follower" if self._uses_follower else "any", avoid=self.leaderless
+        )
         while True:
             try:
                 address = await failover.next()
@@ -103,9 +193,12 @@ class Watcher:
 
         Raises:
             _LeaderChanged: another node became the leader.
-            RaftdError: the stream failed.
+            RaftdError: the stream failed, or a follower is unresponsive or has no leader.
         """
-        leader_change = asyncio.create_task(wait_for_new_leader(self._router, address))
+        name, has_leader = self._router.nodes.name_of(address), True
+        leader_change = asyncio.Future[None]()
+        if not self._uses_follower:
+            leader_change = asyncio.create_task(wait_for_new_leader(self._router, address))
         stream = self._router.stream(
             address, lambda s: s.scheduler.Watch, request, timeouts.STREAM_IDLE_S, leader_change
         )
@@ -115,11 +208,20 @@ class Watcher:
                 async for response in responses:
                     self._notifier.check()
                     if response is not None:
-                        yield wire.EVENT_BATCH.from_message(response)
+                        batch = wire.EVENT_BATCH.from_message(response)
+                        for event in batch.events:
+                            if event.type == "leader":
+                                has_leader = bool(event.node)
+                        yield batch
+                    elif self._uses_follower:
+                        if not has_leader:
+                            self.leaderless[address] += 1
+                            raise errors.NoLeader(f"{name} has no leader")
+                        await self._router.ensure_up(address, timeouts.STREAM_IDLE_S, timeouts.STREAM_IDLE_S)
             if leader_change.done():
                 raise _LeaderChanged
             if not request.to_index:
-                raise errors.NodeUnreachable("the node closed the stream")
+                raise errors.NodeUnreachable(f"{name} closed the stream")
         finally:
             self._notifier.end()
             leader_change.cancel()
@@ -148,45 +250,30 @@ class Watcher:
         """
         unfinished_ids = set(task_ids)
         finished: dict[str, Task] = {}
-        job_finished = False
-        updates: list[Task] = []  # observed outside `read`, whose retries would swallow callback errors
 
         def observe(task: Task) -> None:
-            if task.task_id in unfinished_ids:
-                wire.reject_schedule(task)
-                if on_update is not None:
-                    on_update(task)
-            if task.state.terminal and task.task_id in unfinished_ids:
-                unfinished_ids.discard(task.task_id)
+            wire.reject_schedule(task)
+            if on_update is not None:
+                on_update(task)
+            if task.state.terminal:
+                unfinished_ids.remove(task.task_id)
                 finished[task.task_id] = task
                 if on_finished is not None:
                     on_finished(task)
 
-        def observe_updates() -> None:
-            for task in updates:
-                observe(task)
-            updates.clear()
-
-        async def read() -> int:
-            nonlocal job_finished
-            tasks, index = await read_tasks(sorted(unfinished_ids))
-            updates.extend(tasks)
-            job_finished = bool(job_id) and all(task.state.terminal for task in tasks)
-            return index
-
         filter_ids = tuple(unfinished_ids) if len(unfinished_ids) <= MAX_FILTER_IDS else ()
         scope = WatchFilter(job_id=job_id) if job_id else WatchFilter(task_ids=filter_ids)
-        async with contextlib.aclosing(self._read_and_watch(read, scope)) as batches:
-            async for batch in batches:
-                if batch.interruption is not None and on_interruption is not None:
-                    on_interruption(batch.interruption)
-                updates.extend(event.task for event in batch.events if event.task is not None)
-                observe_updates()
-                if job_id and unfinished_ids and any(event.type == "job_finished" for event in batch.events):
-                    # The remaining tasks either have no record, or were requeued after this event.
-                    await _retry_read(read)
-                    observe_updates()
-                if not unfinished_ids or job_finished:
+        updates = self.list_and_watch(lambda: read_tasks(sorted(unfinished_ids)), scope)
+        async with contextlib.aclosing(updates):
+            async for update in updates:
+                if update.interruption is not None and on_interruption is not None:
+                    on_interruption(update.interruption)
+                for task in update.snapshot or update.changed_tasks:
+                    if task.task_id in unfinished_ids:
+                        observe(task)
+                if update.snapshot is not None and all(task.state.terminal for task in update.snapshot):
+                    break  # any remaining tasks have no record
+                if not unfinished_ids:
                     break
         return finished
 
@@ -196,37 +283,12 @@ class Watcher:
         Args:
             read_job: returns the job and the applied index of that read.
         """
-        job: Job
-
-        async def read() -> int:
-            nonlocal job
-            job, index = await read_job()
-            return index
-
         scope = WatchFilter(job_id=job_id, without_tasks=True)
-        async with contextlib.aclosing(self._read_and_watch(read, scope)) as batches:
-            async for batch in batches:
-                if any(event.type == "job_finished" for event in batch.events):
-                    await _retry_read(read)
-                if job.finished == job.total:
-                    break
-        return job
-
-    async def _read_and_watch(
-        self, read: Callable[[], Awaitable[int]], scope: WatchFilter
-    ) -> AsyncGenerator[EventBatch, None]:
-        """Read the current state, then yield an empty batch followed by all later events.
-
-        Args:
-            read: reads the state and returns its applied index. It is called again after a gap in the stream.
-        """
-        index = await _retry_read(read)
-        yield EventBatch(events=(), next_index=index + 1)
-        async with contextlib.aclosing(self.watch(index + 1, scope)) as batches:
-            async for batch in batches:
-                if batch.gap:
-                    await _retry_read(read)
-                yield batch
+        async with contextlib.aclosing(self.list_and_watch(read_job, scope)) as updates:
+            while True:
+                job = (await anext(updates)).snapshot
+                if job is not None and job.finished == job.total:
+                    return job
 
 
 @contextlib.asynccontextmanager
@@ -242,8 +304,3 @@ async def wait_timeout(timeout_s: float | None, ids: Sequence[str]) -> AsyncIter
         subject = ids[0] if len(ids) == 1 else f"{len(ids) or 'the'} tasks"
         hint = f"{prog()} wait {ids[0]}" if ids else f"{prog()} status"
         raise errors.WaitTimedOut(f"{subject} did not finish within {timeout_s:g} s", hint) from None
-
-
-async def _retry_read(read: Callable[[], Awaitable[int]]) -> int:
-    """Retry a read until the cluster is available. Reads fail slowly, so no backoff is needed."""
-    return await retry(read, lambda error: isinstance(error, errors.Unavailable), backoff=False)

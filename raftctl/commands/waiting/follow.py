@@ -19,6 +19,7 @@ from raftctl.client.connection import get_connection
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
 from raftctl.client.reads.output_events import describe_rerun
 from raftctl.client.reads.task_output import LogCursor, describe_unknown_length, release_output
+from raftctl.client.reads.watch import WatchFilter
 from raftctl.client.wire import reject_redacted
 from raftctl.commands.waiting.messages import report_pending
 from raftctl.commands.waiting.task_output import OUTPUT_THREAD, LogWriter, last_lines, open_reader
@@ -126,28 +127,32 @@ class TaskWatch:
 @asynccontextmanager
 async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) -> AsyncIterator[TaskWatch]:
     """Watch a task for the duration of the block, reconnecting as needed."""
-    watch = TaskWatch(await client.task(task_id))
+
+    async def read() -> tuple[Task, int]:
+        task = await client.task(task_id)
+        assert task.read is not None
+        return task, task.read.applied_index
+
+    initial, index = await read()  # not retried: a command fails if the cluster is unavailable at its start
+    watch = TaskWatch(initial)
     loop, notice_timer = asyncio.get_running_loop(), contextlib.ExitStack()
 
     async def receive() -> None:
-        if watch.task.state.terminal:
-            return
-        events = client.watch(from_index=watch.task.changed_index + 1, task=task_id)
-        async with aclosing(events) as batches:
-            async for batch in batches:
+        scope = WatchFilter(task_ids=[initial.task_id])
+        updates = get_connection(client).watcher.list_and_watch(read, scope, from_index=index + 1)
+        async with aclosing(updates):
+            while not watch.task.state.terminal:
+                update = await anext(updates)
                 notice_timer.close()  # cancel any pending reconnect notice
-                if batch.interruption is not None:
-                    text = f"{batch.interruption}: retrying; {task_id} is still in the cluster"
+                if update.interruption is not None:
+                    text = f"{update.interruption}: retrying; {task_id} is still in the cluster"
                     notice_timer.callback(
                         loop.call_later(_OUTAGE_NOTICE_DELAY_S, notify, options, text).cancel
                     )
-                for event in batch.events:
-                    if event.task is not None:
-                        watch.update(event.task)
-                while batch.gap:
-                    with contextlib.suppress(errors.Unavailable):  # fails slowly, so this does not spin
-                        watch.update(await client.task(task_id))
-                        break
+                if update.snapshot is not None:
+                    watch.update(update.snapshot)
+                for task in update.changed_tasks:
+                    watch.update(task)
 
     with notice_timer:
         async with background_task(receive()):

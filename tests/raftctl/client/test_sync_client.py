@@ -183,8 +183,7 @@ def public_methods(cls: type) -> dict[str, Callable[..., Any]]:
 )
 def test_it_has_every_method_with_its_arguments_and_docstring(blocking: type, original: type) -> None:
     found, expected = public_methods(blocking), public_methods(original)
-    # `from_follower` returns an object with coroutines, which only a program with an event loop can use.
-    assert found.keys() == expected.keys() - {"from_follower"}
+    assert found.keys() == expected.keys()
     for name in found.keys() - {"close", "gather"}:  # `Client` has its own versions of these
         assert not inspect.iscoroutinefunction(found[name]), name
         signature = inspect.signature(found[name])

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from raftctl.client.connection import get_connection
 from raftd import errors
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -13,7 +14,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 
 async def test_a_single_node_that_is_down_is_an_error(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
-        reads = client.from_follower()
+        reads = get_connection(client).follower
         assert (await reads.status()).leader == "n1"
         cluster.stop("n1")
         with pytest.raises(errors.NodeUnreachable, match="unreachable"):

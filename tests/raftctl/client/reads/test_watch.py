@@ -8,8 +8,9 @@ from contextlib import aclosing
 
 import pytest
 
+from raftctl.client.connection import get_connection
 from raftctl.client.models import EventBatch, LogChunk, OutputStream
-from raftctl.client.reads import task_output
+from raftctl.client.reads import task_output, watch
 from raftctl.client.routing import timeouts
 from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
@@ -123,6 +124,34 @@ async def test_a_wait_reads_again_after_a_gap(cluster: ThreadedCluster) -> None:
         cluster.fail_rpcs("Watch", None)
         [task] = await waiting
         assert task.state == "succeeded"
+
+
+@pytest.mark.parametrize("source", ["leader", "follower"])
+async def test_list_and_watch_resumes_from_each_snapshot(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, source: str
+) -> None:
+    monkeypatch.setattr(watch, "REREAD_DELAY_S", 0)
+    failures = [errors.NoLeader("no leader")] * 3
+
+    async def read() -> tuple[list[str], int]:
+        if failures:
+            raise failures.pop()
+        return list(cluster.tasks), cluster.index
+
+    async with make_client(cluster) as client, asyncio.timeout(30):
+        connection = get_connection(client)
+        watcher = connection.watcher if source == "leader" else connection.follower.watcher
+        async with aclosing(watcher.list_and_watch(read)) as updates:
+            assert (await anext(updates)).interruption is not None
+            assert (await anext(updates)).snapshot == []
+            cluster.submit()
+            cluster.reset_change_feeds()
+            cluster.submit()
+            assert await anext(update.snapshot async for update in updates if update.snapshot) == ["t1", "t2"]
+            cluster.submit()
+            assert (
+                await anext(task.task_id async for update in updates for task in update.changed_tasks) == "t3"
+            )
 
 
 async def test_a_wait_that_takes_too_long_leaves_the_task_alone(cluster: ThreadedCluster) -> None:
