@@ -1,7 +1,6 @@
-"""``raftctl raft``: terms, logs, elections, members, leadership and snapshots."""
+"""``raftctl raft``: terms, logs, members, leadership and snapshots."""
 
 import asyncio
-from contextlib import aclosing
 from typing import Annotated
 
 import typer
@@ -10,12 +9,10 @@ from raftctl import views
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, OutputFormat
-from raftctl.cli.runner import stop_when_stdout_closes
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import timeouts
 from raftctl.cluster.membership import LEADER, check_member, resolve_node
-from raftctl.commands.status.event_lines import print_events, warn_about_gaps
 from raftctl.discovery.find import locate
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
@@ -46,44 +43,6 @@ async def status(options: GlobalOptions, client: AsyncClient) -> None:
         sorted(infos),
         lambda: views.raft.render_status(infos, unreachable, client.cluster, wide=wide),
     )
-
-
-@app.command()
-async def timeline(
-    options: GlobalOptions,
-    client: AsyncClient,
-    lines: Annotated[
-        int, typer.Option("-n", "--lines", metavar="N", min=1, help="Print the last N events.")
-    ] = 40,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new events.")] = False,
-) -> None:
-    """Show elections, votes and faults on all nodes.
-
-    Nodes keep recent events in memory only. Unreachable nodes and gaps in the history are reported.
-
-    Examples:
-      raftctl raft timeline
-      raftctl raft timeline --follow
-    """
-    if follow:
-        output.require_streamable(options)
-    updates = diagnostics.watch_raft(
-        client, follow=follow, response_timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S)
-    )
-    async with aclosing(updates):
-        initial = await anext(updates)
-        events = initial.events[-lines:]
-        warn_about_gaps(options, initial, events)
-        if not follow:
-            payload = [views.data.dump_raft_event(event) for event in events]
-            messages = [event.message for event in events]
-            output.emit(options, payload, messages, lambda: views.raft_events.render_events(events))
-            return
-        print_events(options, events)
-        async with stop_when_stdout_closes():
-            async for update in updates:
-                warn_about_gaps(options, update, ())
-                print_events(options, update.events)
 
 
 @app.command()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from rich.console import Group
 from rich.text import Text
 
 from raftctl.base.durations import format_time
@@ -31,11 +30,6 @@ def render_event(event: RaftEvent) -> Text:
     """Render an event as ``12:00:00.123  n1 votes for n3 in term 5``."""
     line = Text(f"{format_time(event.at_ms)}.{int(event.at_ms) % 1000:03d}  ", style="dim")
     return line.append(event.message, style=f"not dim {_STYLES.get(event.event, '')}".rstrip())
-
-
-def render_events(events: Sequence[RaftEvent]) -> Group | str:
-    """Render one line per event."""
-    return Group(*map(render_event, events)) if events else "no events"
 
 
 def describe_gaps(update: RaftUpdate, events: Sequence[RaftEvent]) -> Iterator[str]:

@@ -149,7 +149,8 @@ def test_slow_elections_can_be_watched_and_interrupt_no_task(cluster: ClusterFac
     made.run("isolate", old)
     new = made.leader()
     assert new != old
-    events = made.json("raft", "timeline", "-n", "200", "--timeout", "20s")
+    lines = made.run("events", "--raft", "-o", "json", "--timeout", "20s").stdout.splitlines()
+    events = [json.loads(line) for line in lines]
     [won] = [event for event in events if (event["type"], event["node"]) == ("became_leader", new)][-1:]
     asked = [event for event in events if event["type"] == "requested_pre_votes" and event["node"] == new][-1]
     took = datetime.fromisoformat(won["at"]) - datetime.fromisoformat(asked["at"])

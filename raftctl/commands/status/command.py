@@ -1,5 +1,6 @@
 """``raftctl status``: show the leader, running tasks, free nodes and recent results."""
 
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Annotated
 
@@ -13,11 +14,13 @@ from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.connection import get_connection
 from raftctl.client.models import now_ms
-from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S
+from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, ClusterView
+from raftctl.client.routing.retry import retry
 from raftctl.cluster.readiness import wait_for_repairs
 from raftctl.commands.status.details import read_details
-from raftctl.commands.status.live import watch_status
-from raftd.errors import ExitCode
+from raftctl.commands.status.event_lines import EventPrinter, print_raft_events, watch_raft
+from raftctl.commands.status.live import show_live_status
+from raftd.errors import ExitCode, RaftdError, Unavailable
 
 app = CommandGroup()
 
@@ -28,7 +31,7 @@ async def status(
     client: AsyncClient,
     watch: Annotated[
         bool,
-        typer.Option("--watch", "-w", help="Update live (q quits). If piped, print one line per change."),
+        typer.Option("--watch", "-w", help="Update live (q quits). If piped, continue like events -f."),
     ] = False,
     stale: Annotated[
         bool, typer.Option("--stale", help="Allow stale data; do not wait for a leader.")
@@ -45,14 +48,24 @@ async def status(
       raftctl status
       raftctl status --watch
     """
-    if watch:
-        await watch_status(options, client, stale=stale)
-        return
     # By default, wait only briefly for a leader: a stale status is better than none.
     fetch = partial(
         diagnostics.cluster_view, client, stale=stale, leader_timeout=options.timeout_s(LEADER_TIMEOUT_S)
     )
+    if watch:
+        output.require_streamable(options)
+        if output.is_interactive() and not options.for_scripts:
+            await show_live_status(client, stale=stale)
+        else:
+            await _print_and_follow(options, client, fetch)
+        return
     view = await (wait_for_repairs(fetch) if check else fetch())
+    await _print_status(options, client, view)
+    if check and view.degraded:
+        raise typer.Exit(ExitCode.DEGRADED)
+
+
+async def _print_status(options: GlobalOptions, client: AsyncClient, view: ClusterView) -> None:
     name, details = get_connection(client).endpoints.heading, views.status.Details()
     if not options.for_scripts and not options.quiet:
         details = await read_details(client, view.status, details)
@@ -65,5 +78,30 @@ async def status(
         ),
         brief=lambda: views.status.render_summary(view, name),
     )
-    if check and view.degraded:
-        raise typer.Exit(ExitCode.DEGRADED)
+
+
+async def _print_and_follow(
+    options: GlobalOptions, client: AsyncClient, fetch: Callable[[], Awaitable[ClusterView]]
+) -> None:
+    """Print the status as soon as any node responds, and then every later event."""
+    started_at_ms, has_warned = now_ms(), False
+
+    def should_retry(error: RaftdError) -> bool:
+        nonlocal has_warned
+        if not isinstance(error, Unavailable):
+            return False
+        if not has_warned:
+            has_warned = True
+            output.notify(options, f"{error.message}: retrying")
+        return True
+
+    view = await retry(fetch, should_retry)
+    if options.for_scripts:
+        output.write_json_line(views.data.dump_status(view, get_connection(client).endpoints.heading))
+    else:
+        await _print_status(options, client, view)
+    async with watch_raft(options, client, follow=True) as updates:
+        # Raft events have no log index, so select the new ones by time.
+        past = await anext(updates)
+        print_raft_events(options, [event for event in past.events if event.at_ms >= started_at_ms])
+        await EventPrinter(options, client).follow(view.status.read.applied_index + 1, updates)

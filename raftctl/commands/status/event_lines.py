@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing
 
 from raftctl.base.identifiers import is_job
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
+from raftctl.cli.runner import background_task, stop_when_stdout_closes
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Event
 from raftctl.client.nodes import RaftEvent, RaftUpdate
+from raftctl.client.routing import timeouts
 from raftctl.views import data, raft_events, status
 
 
-def print_events(options: GlobalOptions, events: Sequence[RaftEvent]) -> None:
+def print_raft_events(options: GlobalOptions, events: Sequence[RaftEvent]) -> None:
     """Print a line for each Raft event: JSON with ``-o json``, otherwise text."""
     console = None if options.for_scripts else output.make_console()
     for event in events:
@@ -32,6 +35,22 @@ def warn_about_gaps(options: GlobalOptions, update: RaftUpdate, events: Sequence
         output.notify(options, note)
 
 
+def watch_raft(
+    options: GlobalOptions, client: AsyncClient, *, follow: bool
+) -> aclosing[AsyncGenerator[RaftUpdate, None]]:
+    """Open a stream of all nodes' Raft events. Its first update contains the past ones."""
+    timeout_s = options.timeout_s(timeouts.CLUSTER_PROBE_S)
+    return aclosing(diagnostics.watch_raft(client, follow=follow, response_timeout=timeout_s))
+
+
+async def follow_raft(options: GlobalOptions, updates: AsyncIterator[RaftUpdate]) -> None:
+    """Print new Raft events until cancelled or stdout closes."""
+    async with stop_when_stdout_closes():
+        async for update in updates:
+            warn_about_gaps(options, update, ())
+            print_raft_events(options, update.events)
+
+
 class EventPrinter:
     """Prints state changes interleaved with Raft events.
 
@@ -45,10 +64,10 @@ class EventPrinter:
         self,
         options: GlobalOptions,
         client: AsyncClient,
-        ids: Sequence[str],
-        tail: int | None,
+        ids: Sequence[str] = (),
+        tail: int | None = None,
         *,
-        show_leader: bool,
+        show_leader: bool = False,
     ) -> None:
         self._options = options
         self._client = client
@@ -74,6 +93,11 @@ class EventPrinter:
                         self.flush_raft_events(event.time_ms or 0)
                         self._print(event)
 
+    async def follow(self, from_index: int, raft_updates: AsyncIterator[RaftUpdate]) -> None:
+        """Print state changes and Raft events as they occur. This needs no leader."""
+        async with background_task(self.print_events(from_index, 0, warn_on_gap=True)):
+            await follow_raft(self._options, raft_updates)
+
     def _matches(self, event: Event) -> bool:
         if event.type == "leader":
             return self._show_leader and not self._ids
@@ -98,7 +122,7 @@ class EventPrinter:
         if self._tail is not None:
             self._tail.append(event)
         elif isinstance(event, RaftEvent):
-            print_events(self._options, (event,))
+            print_raft_events(self._options, (event,))
         elif self._options.for_scripts:
             output.write_json_line(data.dump_event(event))
         else:

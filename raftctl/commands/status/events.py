@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import deque
-from contextlib import aclosing
 from typing import Annotated
 
 import typer
@@ -11,12 +10,16 @@ import typer
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.runner import stop_when_stdout_closes, task_group
 from raftctl.cli.selectors import IdKind, resolve_ids
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.routing import timeouts
-from raftctl.commands.status.event_lines import EventPrinter, print_events, warn_about_gaps
+from raftctl.commands.status.event_lines import (
+    EventPrinter,
+    follow_raft,
+    print_raft_events,
+    warn_about_gaps,
+    watch_raft,
+)
+from raftctl.errors import UsageError
 
 app = CommandGroup()
 
@@ -35,6 +38,9 @@ async def events(
     tail: Annotated[
         int | None, typer.Option("--tail", "-n", metavar="N", min=0, help="Start with the last N events.")
     ] = None,
+    raft: Annotated[
+        bool, typer.Option("--raft", help="Only elections, votes and partitions; needs no leader.")
+    ] = False,
 ) -> None:
     """Print task, job, node and election events.
 
@@ -44,8 +50,14 @@ async def events(
     Examples:
       raftctl events --follow
       raftctl events --job last --tail 3
+      raftctl events --raft
     """
     output.require_streamable(options)
+    if raft:
+        if job or task or from_index is not None:
+            raise UsageError("--raft cannot be combined with --job, --task or --from-index", "omit --raft")
+        await _show_raft_events(options, client, tail, follow=follow)
+        return
     ids = await resolve_ids(client, [job], IdKind.JOBS) if job else []
     ids += await resolve_ids(client, [task], IdKind.ALL) if task else []
     is_filtered = from_index is not None or bool(ids)
@@ -57,10 +69,9 @@ async def events(
         await printer.print_events(from_index or 1, last_index, warn_on_gap=from_index is not None)
         printer.flush_tail()
         if follow and is_bounded:
-            await printer.print_events(last_index + 1, 0)
+            await printer.print_events(last_index + 1, 0, warn_on_gap=True)
         return
-    timeout_s = options.timeout_s(timeouts.CLUSTER_PROBE_S)
-    async with aclosing(diagnostics.watch_raft(client, follow=follow, response_timeout=timeout_s)) as updates:
+    async with watch_raft(options, client, follow=follow) as updates:
         initial = await anext(updates)
         warn_about_gaps(options, initial, initial.events)
         printer.raft_backlog = deque(initial.events)
@@ -68,8 +79,16 @@ async def events(
         printer.flush_raft_events()
         printer.flush_tail()
         if follow:
-            async with stop_when_stdout_closes(), task_group() as group:
-                group.create_task(printer.print_events(last_index + 1, 0))
-                async for update in updates:
-                    warn_about_gaps(options, update, ())
-                    print_events(options, update.events)
+            await printer.follow(last_index + 1, updates)
+
+
+async def _show_raft_events(
+    options: GlobalOptions, client: AsyncClient, tail: int | None, *, follow: bool
+) -> None:
+    async with watch_raft(options, client, follow=follow) as updates:
+        initial = await anext(updates)
+        recent = deque(initial.events, maxlen=tail)
+        warn_about_gaps(options, initial, recent)
+        print_raft_events(options, recent)
+        if follow:
+            await follow_raft(options, updates)

@@ -1,4 +1,4 @@
-"""Cluster-wide Raft history in ``raft timeline``, ``raft log`` and ``events``."""
+"""Cluster-wide Raft history in ``events --raft``, ``raft log`` and ``events``."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def election(cluster: ThreadedCluster) -> ThreadedCluster:
 def test_the_timeline_shows_the_events_of_all_nodes_and_what_is_missing(
     shell: Shell, election: ThreadedCluster
 ) -> None:
-    ran = shell("raft", "timeline")
+    ran = shell("events", "--raft")
     assert [line[14:] for line in ran.out.splitlines()] == [
         "n1 requests votes in term 2",
         "n2 votes for n1 in term 2",
@@ -47,7 +47,7 @@ def test_the_timeline_shows_the_events_of_all_nodes_and_what_is_missing(
     assert silent == "note: n3 is unreachable"
     assert known.startswith("note: n2 has no event history before ")
 
-    (last,) = shell("raft", "timeline", "-n", "1", "-o", "json").value
+    last = json.loads(shell("events", "--raft", "-n", "1", "-o", "json").out)
     assert last["at"] == "2023-11-14T22:13:20.002000Z"
     assert last | {"at": ""} == {
         "index": None,
@@ -77,13 +77,23 @@ def test_events_contain_the_elections_in_the_order_of_time(shell: Shell, cluster
     assert "votes" not in submitted, "an index selects changes in the log"
 
 
-@pytest.mark.parametrize("words", [("events", "--follow"), ("raft", "timeline", "--follow")])
+@pytest.mark.cluster(2)
+def test_raft_events_need_no_leader(shell: Shell, cluster: ThreadedCluster) -> None:
+    cluster.submit()
+    cluster.no_leader()
+    result = shell("events", "--raft", "-o", "json")
+    assert result.code == 0
+    assert {json.loads(line)["index"] for line in result.out.splitlines()} == {None}
+    assert shell("events", "--raft", "--task", "t1").code == ExitCode.USAGE
+
+
+@pytest.mark.parametrize("words", [("events", "--follow"), ("events", "--raft", "--follow")])
 @pytest.mark.usefixtures("joined")
 @pytest.mark.cluster(2)
 def test_new_events_are_printed_until_ctrl_c(cluster: ThreadedCluster, words: tuple[str, ...]) -> None:
     with spawn_command(cluster, *words) as following:
         following.line("n1 is the leader in term 2")
-        if words[0] == "events":
+        if "--raft" not in words:
             wait_until(cluster.watch_stream_count, 20, "the watch is open")
             cluster.submit()
             following.line("t1     submitted")

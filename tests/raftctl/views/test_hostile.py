@@ -65,7 +65,6 @@ VIEWS: dict[str, Callable[[], RenderableType]] = {
     ),
     "members": lambda: raft.render_members(hostile(MEMBERS), hostile("default")),
     "type": lambda: status.render_event(hostile(CHANGE)),
-    "note": lambda: status.render_notice(hostile("gone"), NOW),
 }
 
 

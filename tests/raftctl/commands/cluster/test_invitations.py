@@ -54,7 +54,7 @@ def test_a_viewer_reads_output_but_cannot_make_a_task_wait_for_it(cluster: Threa
 
 
 @pytest.mark.parametrize(
-    "command", ["status --watch", "events -f", "raft timeline -f", "logs -f t1", "wait t1"]
+    "command", ["status --watch", "events -f", "events --raft -f", "logs -f t1", "wait t1"]
 )
 def test_a_command_that_follows_ends_with_its_invitation(
     cluster: ThreadedCluster, shell: Shell, joined: str, command: str

@@ -6,7 +6,6 @@ import json
 import os
 import signal
 import termios
-from typing import Any
 
 import pytest
 
@@ -14,6 +13,7 @@ from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.command_process import spawn_command
+from tests.raftctl.harness.faults import Failure
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("joined")
@@ -28,8 +28,7 @@ def test_into_a_pipe_every_change_is_a_line_through_a_change_of_leader(cluster: 
         assert "t1     submitted" in watching.line("t1 ")
         cluster.lead("n2")
         cluster.stop("n1")
-        assert "n2 is the leader after n1, term 3" in watching.line(" is the leader after ")
-        assert "2 of 3 voters are up" in watching.line(" voters ")
+        watching.line("n2 is the leader in term 3")
         cluster.end("t1")
         assert "t1     succeeded" in watching.line("succeeded")
         assert watching.interrupt() == ExitCode.INTERRUPTED
@@ -68,29 +67,28 @@ def test_the_keyboard_is_left_as_it_was(cluster: ThreadedCluster, end: str, code
 
 
 @pytest.mark.cluster(2)
-def test_a_new_leader_is_shown_with_the_previous_one(cluster: ThreadedCluster) -> None:
-    with spawn_command(cluster, "status", "--watch") as watching:
-        watching.line("leader n1")
-        cluster.no_leader()
-        assert "n1 is no longer the leader; none elected yet" in watching.line(" no longer ")
-        cluster.lead("n2")
-        assert "n2 is the leader after n1, term 4" in watching.line(" is the leader after ")
-        watching.interrupt()
-        assert not any(" voters " in line for line in watching.out)  # shown only if their number changes
-
-
-def test_as_json_every_line_is_a_status_with_its_changes(cluster: ThreadedCluster) -> None:
+def test_piped_watch_starts_without_a_leader(cluster: ThreadedCluster) -> None:
+    cluster.no_leader()
     with spawn_command(cluster, "status", "--watch", "-o", "json") as watching:
-        first: dict[str, Any] = json.loads(watching.line("{"))
-        assert first["leader"] == "n1"
-        assert not any(change["task_id"] for change in first["events"])
-        wait_until(cluster.watch_stream_count, 60, "the watch is open")
+        assert json.loads(watching.line("{"))["leader"] is None
+        cluster.lead("n2")
+        assert json.loads(watching.line("became_leader"))["node"] == "n2"
         cluster.submit()
-        second = json.loads(watching.line("submitted"))
-        assert second["pending"] == 1
-        assert [change["task_id"] for change in second["events"] if change["task_id"]] == ["t1"]
+        assert json.loads(watching.line('"submitted"'))["task_id"] == "t1"
+        assert watching.interrupt() == ExitCode.INTERRUPTED
+
+
+def test_events_continue_exactly_where_the_status_ends(cluster: ThreadedCluster) -> None:
+    cluster.submit()
+    cluster.fail_rpcs("Watch", Failure("unavailable"))
+    with spawn_command(cluster, "status", "--watch", "-o", "json") as watching:
+        assert json.loads(watching.line("{"))["pending"] == 1
+        cluster.submit()
+        cluster.fail_rpcs("Watch", None)
+        watching.line('"t2"')
         watching.interrupt()
-        assert all(json.loads(line)["cluster"] for line in watching.out)
+        events = [json.loads(line) for line in watching.out[1:]]
+        assert [(event["type"], event["task_id"]) for event in events] == [("submitted", "t2")]
 
 
 @pytest.mark.parametrize("words", [("submit", "noop", "--wait"), ("task", "wait", "t1")])
@@ -126,7 +124,7 @@ def test_ctrl_c_cancels_the_tasks_of_run(cluster: ThreadedCluster) -> None:
     ],
 )
 def test_a_command_ends_when_its_reader_does(cluster: ThreadedCluster, words: tuple[str, ...]) -> None:
-    """As in ``raftctl status --watch | head -1``. Nothing changes, so the command prints no second line."""
+    """As in ``raftctl status --watch | head -1``. Nothing changes, so no later write would fail."""
     cluster.submit()
     cluster.write("t1", b"first line\n")
     with spawn_command(cluster, *words, reads=1) as running:
