@@ -26,6 +26,7 @@ from typing import Any, NoReturn, TypeVar, cast
 import typer
 from msgspec.structs import replace
 
+from raftctl.cli.aliases import AliasGroup
 from raftctl.cli.options import GlobalOptions, resolve_options
 from raftctl.cli.runner import run
 from raftctl.client.async_client import AsyncClient
@@ -40,7 +41,9 @@ class CommandGroup:
     """A module's commands. If `help` is given, they become subcommands of a group such as ``raftctl job``."""
 
     def __init__(self, help: str | None = None) -> None:
-        self.typer = typer.Typer(add_completion=False, help=help, no_args_is_help=help is not None)
+        self.typer = typer.Typer(
+            cls=AliasGroup, add_completion=False, help=help, no_args_is_help=help is not None
+        )
 
     def command(self, name: str | None = None, **kwargs: Any) -> Callable[[Command], Command]:
         """Return a decorator that registers a command. Accepts the same arguments as ``typer.Typer.command``."""

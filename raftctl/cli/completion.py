@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from raftctl.base.text import sanitize
 from raftctl.cli import root
+from raftctl.cli.aliases import get_aliases
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.up_options import ALLOW_NONE
@@ -186,8 +187,10 @@ class _LineParser:
         elif word.startswith("-") and not self.after_separator:
             option = self._options_by_flag().get(word)
             self.option = None if option is None or option.is_flag else option
-        elif not self.path and word in root.ALIASES:
-            for part in root.ALIASES[word]:
+        elif alias := get_aliases(self.path).get(word):
+            self.command, self.path = root.get_root(), ""
+            self.options.prefer_jobs = alias.prefer_jobs
+            for part in alias.expansion.split():
                 self.feed(part)
         elif hasattr(self.command, "list_commands"):
             self.command = self.command.get_command(None, word)
@@ -204,11 +207,14 @@ class _LineParser:
             return self.complete_value()
         if prefix.startswith("-") and not self.after_separator:
             return _describe_matches(self._options_by_flag(), prefix)
-        if not self.path:
-            return {name: entry.help for name, entry in root.COMMANDS.items()}
-        if hasattr(self.command, "commands"):
-            return _describe_matches(self.command.commands, prefix)
-        return self.complete_value()
+        if not hasattr(self.command, "commands"):
+            return self.complete_value()
+        if self.path:
+            commands = _describe_matches(self.command.commands, prefix)
+        else:
+            commands = _filter_prefix({name: entry.help for name, entry in root.COMMANDS.items()}, prefix)
+        aliases = {name: f"Same as {alias.expansion}" for name, alias in get_aliases(self.path).items()}
+        return commands or aliases
 
     def complete_value(self) -> Candidates:
         """Return the candidate values for the option or argument at the cursor."""
@@ -263,6 +269,8 @@ def _complete_jobs(options: GlobalOptions) -> Candidates:
 
 
 def _complete_ids(options: GlobalOptions) -> Candidates:
+    if options.prefer_jobs:
+        return _complete_jobs(options)
     return {**_complete_jobs(options), **_complete_tasks(options)}
 
 
@@ -292,12 +300,11 @@ def _complete_kinds(_: GlobalOptions) -> Candidates:
 
 
 _COMPLETERS: dict[str, Completer] = {
-    **dict.fromkeys(("NODE", "NODE,...", "OLD", "FROM", "TO", "GROUP"), _complete_nodes),
+    **dict.fromkeys(("NODE", "NODE,...", "OLD", "GROUP"), _complete_nodes),
     **dict.fromkeys(("cluster", "cluster_name"), _complete_clusters),
     **dict.fromkeys(("ids", "after", "after_each"), _complete_ids),
     "task": _complete_tasks,
     "job": _complete_jobs,
-    "job cancel ids": _complete_jobs,
     "kind": _complete_kinds,
     "allow": _make_completer(*DEFAULT_ALLOW, ALLOW_NONE),
     "changes": _make_completer(*(f"{name}=" for name in Settings.__struct_fields__)),

@@ -41,6 +41,7 @@ class GlobalOptions(Struct):
         output_file: the file passed to ``-o``, for commands that write one.
         explicit_timeout_s: ``--timeout``. Without it, commands wait for tasks indefinitely.
         failure_code: if set, overrides the exit code of every error.
+        prefer_jobs: whether the command was invoked through a ``job`` alias (`raftctl.cli.aliases`).
     """
 
     argv: tuple[str, ...] = ()
@@ -52,6 +53,7 @@ class GlobalOptions(Struct):
     verbose: bool = False
     explicit_timeout_s: float | None = None
     failure_code: ExitCode | None = None
+    prefer_jobs: bool = False
 
     def set_option(self, name: str, value: Any) -> None:
         """Set an option by parameter name, such as ``join_file``. Raises UsageError for an invalid value."""

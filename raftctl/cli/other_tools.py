@@ -10,7 +10,7 @@ _TOOLS = ("docker", "podman", "kubectl", "hq", "slurm")
 """Tool names to skip at the start of a command, as in ``raftctl docker ps``."""
 
 _EQUIVALENTS = {
-    "exec, salloc, time, run -i, run -it, run --rm, run --pty": "run PROGRAM",
+    "srun, exec, salloc, time, run -i, run -it, run --rm, run --pty": "run PROGRAM",
     "sbatch, bsub, qsub, nohup, job submit, submit -d, submit --detach, run --wrap": "run -d PROGRAM",
     "parallel, xargs, map, run -P": "run --each-line FILE --max-running 4 PROGRAM {}",
     "run -n, run --ntasks": "run --array 1-4 PROGRAM",
@@ -34,7 +34,11 @@ _EQUIVALENTS = {
     "attach, job cat": "logs -f ID",
     "job progress, wait --for": "wait ID",
     "cluster-info, server info": "status",
-    "stats": "status --watch",
+    "top, stats": "status --watch",
+    "isolate": "partition --add NODE",
+    "members, member list, raft members": "raft status",
+    "blob stat, blob info": "blob list BLOB",
+    "task list --job": "task list jID",
     "get events": "events",
     "sinfo, scontrol show node, scontrol show nodes, worker list, top nodes": "node list",
     "worker start": "node add --worker",

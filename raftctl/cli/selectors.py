@@ -2,12 +2,19 @@
 
 from collections.abc import Iterable
 from enum import Enum, auto
+from typing import Annotated
+
+import typer
 
 from raftctl.base.identifiers import is_job
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads import selectors
+
+_IDS = typer.Argument(metavar="ID", help="Tasks and jobs: t17, j3, t3-t9, t1,t4, a name, or last.")
+Ids = Annotated[list[str], _IDS]
+OptionalIds = Annotated[list[str] | None, _IDS]
 
 
 class IdKind(Enum):

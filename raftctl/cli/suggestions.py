@@ -13,6 +13,7 @@ from typing import Any
 
 from raftctl.base.hints import prog, with_target_note
 from raftctl.cli import root
+from raftctl.cli.aliases import get_aliases
 from raftctl.cli.hint_validation import format_command
 from raftctl.cli.other_tools import find_equivalent
 from raftctl.cli.programs import guess_argv, is_assignment, looks_unsplit
@@ -42,6 +43,7 @@ _UNKNOWN_COMMAND = r"(?i)no such command '(.*?)'"
 _UNKNOWN_OPTION = r"(?i)no such option: (\S+)"
 _EXTRA_ARGUMENT = r"(?i)unexpected extra arguments?(?:\(s\))? \((\S+).*\)"
 _EXAMPLE = r"(?m)^ +(raftctl .*?)(?: {2,}.*)?$"
+_UNQUALIFIED_ID = r"(^|,)(\d+(-\d+)?|last)(,|$)"
 _ID_PATTERNS = {"task": r"t\d.*|last", "job": r"j\d+", "node": r"[nw]\d+|leader"}
 
 
@@ -163,9 +165,15 @@ def _correct_subcommand(group: str, unknown: str, rest: list[str]) -> list[list[
     """Return candidate corrections for an unknown subcommand of `group`."""
     names = _list_subcommands(group)
     matches = [name for name in names if unknown in (name, *_SYNONYMS.get(name, ()))]
+    # Outside the job group, bare numbers and `last` would select tasks.
+    needs_group = group == "job" and any(re.search(_UNQUALIFIED_ID, arg) for arg in rest)
     if not matches and group == "job" and unknown in _list_subcommands("task"):
-        return [["task", unknown, *rest]]  # task commands also accept jobs: `raftctl task retry j1`
-    return [[group, name, *rest] for name in matches or _correct_typo(unknown, names)]
+        return _correct_subcommand("task", unknown, ["jID"] if needs_group else rest)  # they also accept jobs
+    aliases = {} if needs_group else get_aliases(group)
+    return [
+        [*aliases[name].expansion.split(), *rest] if name in aliases else [group, name, *rest]
+        for name in matches or _correct_typo(unknown, names)
+    ]
 
 
 def _correct_command(unknown: str, rest: list[str]) -> list[list[str]]:
@@ -187,7 +195,7 @@ def _correct_command(unknown: str, rest: list[str]) -> list[list[str]]:
 
 
 def _list_subcommands(group: str) -> list[str]:
-    return list(getattr(root.load_command(group), "commands", ()))
+    return [*getattr(root.load_command(group), "commands", ()), *get_aliases(group)]
 
 
 def _correct_typo(unknown: str, names: Collection[str]) -> list[str]:

@@ -270,11 +270,16 @@ class SshBackend:
             '[ ! -d "${dir%/*}" ] || sync_dir "${dir%/*}"; rmdir "${dir%/*}" 2>/dev/null; true',
         )
 
-    async def print_log(self, name: str, lines: int, write: Callable[[str], None], *, follow: bool) -> None:
-        """Pass a node's last `lines` log lines (0 for all) to `write`. With `follow`, stream until cancelled."""
+    async def print_log(
+        self, name: str, lines: int | None, write: Callable[[str], None], *, follow: bool
+    ) -> None:
+        """Pass a node's last `lines` log lines (None for all) to `write`. With `follow`, stream until cancelled."""
 
         async def read(name: str) -> None:
-            path, tail = await self._run(name, 'printf %s "$dir"'), f"tail -n {lines or '+1'}"
+            path, tail = (
+                await self._run(name, 'printf %s "$dir"'),
+                f"tail -n {'+1' if lines is None else lines}",
+            )
             log, stderr = (quote(f"{path.rstrip()}/{file}") for file in (LOG, STDERR))
             command = (
                 f"{tail} -F {log} & cat >/dev/null; kill $!" if follow else f"{tail} {log}; {tail} {stderr}"

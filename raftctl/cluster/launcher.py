@@ -324,9 +324,7 @@ class Launcher:
             )
         else:
             await asyncio.sleep(STOP_GRACE_S)
-            self.notify(
-                f"still waiting for tasks and nodes to exit; if they hang: {raftctl} node kill {nodes}"
-            )
+            self.notify(f"still waiting for tasks and nodes to exit; if they hang: {raftctl} kill {nodes}")
 
     async def _stop_all(self, backend: Backend, names: Collection[str]) -> list[str]:
         """Stop the reachable nodes, then raise HostsFailed if any were unreachable."""

@@ -209,7 +209,7 @@ async def _await_node(client: AsyncClient, poller: Poller, name: str, address: s
     # The client verified the certificate, so the node belongs to this cluster and is not a worker.
     if infos[0].name != name:
         problem = f"{address} belongs to node {infos[0].name}, not to the new member {name}"
-        raise CliError(problem, "choose another address: --at HOST:PORT", ExitCode.REJECTED)
+        raise CliError(problem, "choose another address: --advertise HOST:PORT", ExitCode.REJECTED)
     return infos[0]
 
 

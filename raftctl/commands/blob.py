@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import sys
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from tempfile import NamedTemporaryFile, gettempdir
 from typing import Annotated, BinaryIO
@@ -19,11 +20,12 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.input_files import iter_chunks
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs.store import DIGEST
 from raftctl.client.connection import get_connection
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.errors import CliError, UsageError, attach_filename
 from raftd import errors
-from raftd.base.durability import sync_in_place
+from raftd.base.durability import make_directories, sync_in_place
 from raftd.base.paths import exists, is_dir, is_symlink
 from raftd.errors import ExitCode
 
@@ -64,29 +66,37 @@ async def get(
     options: GlobalOptions,
     client: AsyncClient,
     blob: BlobId,
-    to: Annotated[
-        Path | None, typer.Option("--to", metavar="FILE", help="Destination. [default: the base name]")
-    ] = None,
+    into: Annotated[
+        str,
+        typer.Option(
+            "--into",
+            metavar="PATH",
+            help="A file, or a directory such as out/. [default: .]",
+            show_default=False,
+        ),
+    ] = ".",
 ) -> None:
     """Download a blob.
 
-    The file is verified against its digest and written atomically. `--to -` writes to stdout.
+    The file is verified against its digest and written atomically. `--into -` writes to stdout.
 
     Examples:
-      raftctl blob get data --to data.csv
-      raftctl blob get data --to -
+      raftctl blob get data --into data.csv
+      raftctl blob get data --into -
     """
-    if to == Path("-"):
+    if into == "-":
         async with get_connection(client).blobs.open(blob) as spool:
             _print_file(spool)
         return
-    target = to or Path(blob.rpartition("/")[2])
-    if is_dir(target):
+    target = Path(into)
+    if into.endswith("/"):
+        make_directories(target)
+    if into_directory := is_dir(target):
         target /= blob.rpartition("/")[2]
-    if target != to and exists(target):  # overwrite only an explicitly named file
-        raise CliError(f"{target} already exists", f"--to {target} to overwrite it", ExitCode.REJECTED)
+    if into_directory and exists(target):  # overwrite only an explicitly named file
+        raise CliError(f"{target} already exists", f"--into {target} to overwrite it", ExitCode.REJECTED)
     # A rename would replace /dev/null, or the symlink /dev/stdout, itself.
-    if target == to and (is_symlink(target) or target.is_char_device() or target.is_fifo()):
+    if not into_directory and (is_symlink(target) or target.is_char_device() or target.is_fifo()):
         async with get_connection(client).blobs.open(blob) as spool:
             with interrupts.interruptible(), attach_filename(target), target.open("wb") as stream:
                 shutil.copyfileobj(spool, stream)
@@ -97,36 +107,32 @@ async def get(
     output.notify(options, f"{sanitize(str(target))}: {ref.size_bytes} bytes")
 
 
-@app.command()
-async def stat(options: GlobalOptions, client: AsyncClient, blob: BlobId) -> None:
-    """Show a blob's size, names and replicas.
-
-    Examples:
-      raftctl blob stat data
-      raftctl blob stat data -o json
-    """
-    info = await get_connection(client).blobs.stat(blob)
-    _print_stats(options, [info], single=True)
-
-
 @app.command("list")
 async def list_(
     options: GlobalOptions,
     client: AsyncClient,
-    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Filter by name prefix.")] = "",
+    blobs: Annotated[
+        list[str] | None, typer.Argument(metavar="BLOB", help="Digests or name prefixes.")
+    ] = None,
     unused: Annotated[bool, typer.Option("--unused", help="Only unreferenced blobs.")] = False,
     under_replicated: Annotated[
         bool, typer.Option("--under-replicated", help="Only under-replicated or lost blobs.")
     ] = False,
 ) -> None:
-    """List blobs.
+    """List blobs with their sizes, names and replicas.
 
     Examples:
       raftctl blob list
       raftctl blob list data
     """
-    stats = await client.blobs.list(unused=unused, name_prefix=prefix, under_replicated=under_replicated)
-    _print_stats(options, sorted(stats, key=lambda info: (not info.names, info.names, info.blob.digest)))
+    list_blobs = partial(client.blobs.list, unused=unused, under_replicated=under_replicated)
+    matches: list[BlobStat] = []
+    for blob in blobs or [""]:
+        matches += await (list_blobs(blob) if DIGEST.fullmatch(blob) else list_blobs(name_prefix=blob))
+    matches.sort(key=lambda info: (not info.names, info.names, info.blob.digest))
+    stats = {info.blob.digest: info for info in matches}
+    rows = [views.data.dump_blob(info) for info in stats.values()]
+    output.emit(options, rows, stats, lambda: views.tasks.render_blobs(list(stats.values())))
 
 
 @app.command()
@@ -222,9 +228,3 @@ def _print_ref(options: GlobalOptions, ref: BlobRef) -> None:
     output.emit(
         options, views.data.dump_fields(ref, mode="", modified_ns=""), [ref.digest], lambda: ref.digest
     )
-
-
-def _print_stats(options: GlobalOptions, stats: list[BlobStat], *, single: bool = False) -> None:
-    rows = [views.data.dump_blob(blob) for blob in stats]
-    digests = [blob.blob.digest for blob in stats]
-    output.emit(options, rows[0] if single else rows, digests, lambda: views.tasks.render_blobs(stats))

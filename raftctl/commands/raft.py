@@ -4,6 +4,7 @@ import asyncio
 from typing import Annotated
 
 import typer
+from rich.console import Group
 
 from raftctl import views
 from raftctl.cli import output
@@ -26,22 +27,25 @@ app = CommandGroup(help="Show terms, logs and members; transfer leadership.")
 async def status(options: GlobalOptions, client: AsyncClient) -> None:
     """Show each node's role, term and log position.
 
-    Includes each follower's replication progress. --timeout defaults to 1s.
+    Includes the membership and each follower's replication progress. --timeout defaults to 1s.
 
     Examples:
       raftctl raft status
       raftctl raft status -o wide
     """
-    infos, unreachable = await diagnostics.probe_nodes(
-        client, timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S)
-    )
+    probe = diagnostics.probe_nodes(client, timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S))
+    (infos, unreachable), membership = await asyncio.gather(probe, client.admin.members())
     payload = views.data.dump_raft(infos, unreachable, client.cluster)
+    payload |= views.data.dump_membership(membership)
     wide = options.format is OutputFormat.WIDE
     output.emit(
         options,
         payload,
         sorted(infos),
-        lambda: views.raft.render_status(infos, unreachable, client.cluster, wide=wide),
+        lambda: Group(
+            views.raft.render_status(infos, unreachable, client.cluster, wide=wide),
+            views.raft.render_members(membership),
+        ),
     )
 
 
@@ -53,7 +57,7 @@ async def log(
         str | None, typer.Argument(metavar="NODE", help="Node name or `leader`. [default: all nodes]")
     ] = None,
     lines: Annotated[
-        int, typer.Option("-n", "--lines", metavar="N", min=1, max=500, help="Show the last N entries.")
+        int, typer.Option("-n", "--tail", metavar="N", min=1, max=500, help="Show the last N entries.")
     ] = 20,
 ) -> None:
     """Show the latest Raft log entries.
@@ -76,22 +80,6 @@ async def log(
     )
     payload = {"logs": [views.data.dump(node_log) for node_log in logs], "unresponsive": sorted(unreachable)}
     output.emit(options, payload, names, lambda: views.raft_log.render_logs(logs, unreachable, lines))
-
-
-@app.command()
-async def members(options: GlobalOptions, client: AsyncClient) -> None:
-    """List voters and learners.
-
-    Without a leader, the list may be stale.
-
-    Examples:
-      raftctl raft members
-      raftctl raft members -o json
-    """
-    membership = await client.admin.members()
-    payload = views.data.dump_membership(membership, client.cluster)
-    names = [member.name for member in membership.members]
-    output.emit(options, payload, names, lambda: views.raft.render_members(membership, client.cluster))
 
 
 @app.command("transfer-leader")

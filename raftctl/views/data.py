@@ -275,11 +275,9 @@ def dump_raft(infos: Mapping[str, NodeInfo], unreachable: Iterable[str], cluster
     }
 
 
-def dump_membership(membership: Membership, cluster: str) -> Data:
+def dump_membership(membership: Membership) -> Data:
     """Serialize the membership, marked as stale unless it came from the leader."""
     return {
-        "cluster": cluster,
-        "leader": membership.served_by if membership.is_leader else None,
         "stale": not membership.is_leader,
         **dump_fields(membership, is_leader=""),
         "members": [{**dump_fields(member, name="id"), "role": member.role} for member in membership.members],

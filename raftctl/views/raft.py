@@ -1,4 +1,4 @@
-"""Output for ``raftctl raft status``, ``members`` and ``snapshot``."""
+"""Output for ``raftctl raft status`` and ``snapshot``."""
 
 from __future__ import annotations
 
@@ -47,12 +47,11 @@ def render_status(
     return Group(*parts)
 
 
-def render_members(membership: Membership, cluster: str) -> Group:
+def render_members(membership: Membership) -> Group:
     """Render the member table, including pending membership changes."""
-    header = _render_header(cluster, membership.served_by if membership.is_leader else None)
+    parts: list[RenderableType] = [Text()]
     if membership.joint:
-        header.append("  joint configuration: membership change in progress", style="yellow")
-    parts: list[RenderableType] = [header]
+        parts.append(Text("joint configuration: membership change in progress", style="yellow"))
     if not membership.is_leader:
         parts.append(Text(f"STALE: according to {membership.served_by}", style="bold yellow"))
     counts = _format_counts(membership)
@@ -60,7 +59,7 @@ def render_members(membership: Membership, cluster: str) -> Group:
     for member in membership.members:
         name, role = Text(member.name, style="bold"), style.colorize(member.role)
         table.add_row(name, role, member.address, member.store_id, _format_pending_change(member))
-    parts += [Text(), table]
+    parts.append(table)
     if membership.removed_stores:
         stores = join_names(membership.removed_stores, _MAX_STORES)
         parts += [Text(), Text(f"removed stores: {stores}", style="dim")]

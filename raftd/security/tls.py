@@ -119,7 +119,7 @@ _TLS_ERRORS = (
     (
         "CERTIFICATE_VERIFY_FAILED",
         "belongs to another cluster, or the signing key was rotated",
-        "ask an operator to run raftctl cluster update-file FILE. For members, see docs/reference/deployment.md",
+        "ask an operator to run raftctl cluster update-join-file FILE. For members, see docs/reference/deployment.md",
     ),
     ("Hostname Verification", *_WRONG_PEER),
     ("is not in peer certificate", *_WRONG_PEER),  # gRPC 1.76's wording

@@ -39,6 +39,6 @@ def test_a_new_cluster_finishes_the_work_of_a_deleted_one(cluster: ClusterFactor
     new.run("cluster", "wait", "--for", "idle", "--timeout", "60s")
     assert {task["state"] for task in new.tasks()} == {"succeeded"}
     assert (old.home / "ended").read_text() == f"{os.environ['HOME']}\n" * 4
-    new.run("blob", "get", "large", "--to", "copy")
+    new.run("blob", "get", "large", "--into", "copy")
     assert (old.home / "copy").read_bytes() == (old.home / "large").read_bytes()
     assert "already exists" in new.run("cluster", "up", "--from", "a.backup", code=6).stderr

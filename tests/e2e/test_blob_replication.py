@@ -92,7 +92,7 @@ def test_no_member_leaves_with_the_only_good_copy(cluster: ClusterFactory, patie
         made.run("node", "replace", "leader", "n5")
         assert all(len(find_replicas(made, one)) == 2 for one in digests)
     made.run("node", "replace", dead, "n6", "--force")
-    assert made.json("blob", "stat", digest)["locations"] == []
+    assert made.json("blob", "list", digest)[0]["locations"] == []
 
 
 @pytest.mark.hosts

@@ -146,7 +146,7 @@ def test_slow_elections_can_be_watched_and_interrupt_no_task(cluster: ClusterFac
     task_id = made.submit("sleep", "30")
     made.wait_running(task_id)
     old = made.leader()
-    made.run("isolate", old)
+    made.run("partition", "--add", old)
     new = made.leader()
     assert new != old
     lines = made.run("events", "--raft", "-o", "json", "--timeout", "20s").stdout.splitlines()
@@ -282,7 +282,7 @@ def test_a_recycled_pid_is_never_signalled(cluster: ClusterFactory) -> None:
 def test_a_partition_is_created_shown_and_healed(three: ProcessCluster) -> None:
     leader = three.leader()
     others = sorted({"n1", "n2", "n3"} - {leader})
-    found = three.json("isolate", leader)
+    found = three.json("partition", "--add", leader)
     assert sorted(map(sorted, found["groups"])) == sorted([[leader], others])
     assert wait_until(lambda: three.leader() in others, 30, "a leader on the majority's side")
     three.run("heal")
@@ -291,7 +291,7 @@ def test_a_partition_is_created_shown_and_healed(three: ProcessCluster) -> None:
 
 
 def test_a_cut_has_one_direction_and_survives_a_restart(three: ProcessCluster) -> None:
-    three.run("chaos", "cut", "n2", "n3")
+    three.run("partition", "--one-way", "n2", "n3")
     assert three.json("status")["blocked_links"] == [{"from": "n2", "to": "n3"}]
     three.run("kill", "n2")
     three.run("kill", "n3")

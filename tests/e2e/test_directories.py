@@ -126,7 +126,7 @@ def test_a_node_is_found_after_its_address_has_changed(
     start_member(made, data_dir(made, moved), tmp_path / "said", address)
 
     def found() -> bool:
-        members = made.json("raft", "members")["members"]
+        members = made.json("raft", "status")["members"]
         return bool(next(member for member in members if member["id"] == moved)["address"] == address)
 
     wait_until(found, 30, "the record has the new address")
@@ -158,5 +158,5 @@ def test_a_node_of_another_cluster_is_refused(cluster: ClusterFactory) -> None:
             admin_steps.add_member(client, "stranger", stranger["store_id"], stranger["address"], timeout=2),
         )
     made.run("submit", "noop", "--wait")
-    found = made.json("raft", "members")
+    found = made.json("raft", "status")
     assert ([member["id"] for member in found["members"]], found["removed_stores"]) == (["n1"], [])

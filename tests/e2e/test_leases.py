@@ -88,12 +88,12 @@ def test_running_attempts_survive_a_change_of_leader(five: ProcessCluster, tmp_p
     body = f"echo $$ >> {tmp_path}/$RAFTD_ARRAY_INDEX; {until}"
     job = five.submit("--array", "0-4", *shell(body))
     wait_until(lambda: len(list(tmp_path.iterdir())) == 5, 20, "one task runs on each node")
-    before = {task["task_id"]: task["attempts"][-1] for task in five.tasks("--job", job)}
+    before = {task["task_id"]: task["attempts"][-1] for task in five.tasks(job)}
     five.run("kill", leader)
     assert five.leader() != leader
     (tmp_path / "go").touch()
     five.run("cluster", "wait", "--for", "idle", "--timeout", "60s")
-    for task in five.tasks("--job", job):
+    for task in five.tasks(job):
         first = before[task["task_id"]]
         assert task["state"] == "succeeded"
         if first["node"] != leader:
@@ -146,7 +146,7 @@ def test_a_long_attempt_survives_a_cut_that_is_longer_than_the_lease_of_its_node
         return next((row["elapsed_ms"] for row in rows if row["task_id"] == task), 0)
 
     wait_until(lambda: run_ms() > 240_000, 400, "the task has a lease of 24 s")
-    five.run("isolate", node)
+    five.run("partition", "--add", node)
     wait_until(lambda: five.nodes()[node]["health"] == "unreachable", 60, "the lease of its node has expired")
     assert "to reconnect" in str(five.run("task", "explain", task))
     five.run("heal")

@@ -74,7 +74,7 @@ def test_a_cluster_grows_and_shrinks_to_one_while_a_client_writes(
             else:
                 assert (leader, term) == before
     writer.assert_no_lost_writes()
-    found = made.json("raft", "members")
+    found = made.json("raft", "status")
     assert [member["id"] for member in found["members"]] == [leader]
     assert (len(set(found["removed_stores"])), found["joint"]) == (size - 1, False)
     made.run("node", "remove", leader, code=6)
@@ -120,7 +120,7 @@ def test_a_killed_node_is_replaced_and_its_store_is_refused(
         assert made.run("logs", task).stderr == "one\ntwo\n"
         assert (done["node"], done["replaced"], done["role"]) == ("n4", old, "voter")
         assert set(done["voters"]) == {"n1", "n2", "n3", "n4"} - {old}
-        found = made.json("raft", "members")
+        found = made.json("raft", "status")
         assert (found["joint"], found["removed_stores"]) == (False, [known["store_id"]])
         made.run("kill", other)
         writer.wait_for_acks(5)  # one of the three voters is down, so the new node is needed for a majority

@@ -49,7 +49,7 @@ def test_without_a_quorum_nothing_is_accepted_and_nothing_acknowledged_is_lost(f
     five.run("node", "start", "n3")
     five.leader()
     five.run("cluster", "wait", "--for", "idle", "--timeout", "60s")
-    tasks = five.tasks("--job", job)
+    tasks = five.tasks(job)
     assert [task["state"] for task in tasks] == ["succeeded"] * 10
 
 
@@ -63,7 +63,7 @@ def test_each_queued_task_ends_once_after_all_nodes_were_killed(five: ProcessClu
     assert five.run("status", "--timeout", "1s", code=None).code in (0, 4)
     assert five.json("cluster", "start")["started"] == names
     five.run("cluster", "wait", "--for", "idle", "--timeout", "80s")
-    tasks = five.tasks("--job", job)
+    tasks = five.tasks(job)
     assert len(tasks) == 300
     for task in tasks:
         outcomes = [attempt["outcome"] for attempt in task["attempts"]]
@@ -116,9 +116,9 @@ def test_cuts_in_one_direction_lose_nothing(five: ProcessCluster) -> None:
     dumb, deaf = [name for name in five.nodes() if name != leader][:2]
     term = five.status()["term"]
     job = five.submit("sleep", "0.1", "--array", "0-39")
-    five.run("chaos", "cut", dumb, leader)
+    five.run("partition", "--one-way", dumb, leader)
     five.run("submit", "noop", "--wait")
-    five.run("chaos", "cut", leader, deaf)
+    five.run("partition", "--one-way", leader, deaf)
     # This task runs longer than an election timeout. So the node that cannot hear the leader asks for pre-votes. The
     # other nodes must refuse them.
     five.run("submit", "sleep", "5", "--wait")
@@ -128,7 +128,7 @@ def test_cuts_in_one_direction_lose_nothing(five: ProcessCluster) -> None:
     five.run("cluster", "wait", "--for", "idle", "--timeout", "60s")
     five.run("heal")
     five.run("cluster", "wait", "--for", "healthy", "--timeout", "30s")
-    assert [task["state"] for task in five.tasks("--job", job)] == ["succeeded"] * 40
+    assert [task["state"] for task in five.tasks(job)] == ["succeeded"] * 40
     assert five.status()["leader"] == leader
 
 

@@ -14,7 +14,7 @@ def test_the_work_survives_the_loss_of_two_disks(cluster: ClusterFactory) -> Non
     finished = old.submit("--out", "frame", "--wait", *shell(f"head -c {len(FRAME)} /dev/zero > frame"))
     old.submit("--array", "0-3", "sleep", "1000")
     # The test is about what one node has. So choose one with the result, and wait until it has the whole log.
-    left = old.json("blob", "stat", digest_of(FRAME))["locations"][0]
+    left = old.json("blob", "list", digest_of(FRAME))[0]["locations"][0]
     lost = [name for name in ("n1", "n2", "n3") if name != left]
     wait_until(
         lambda: len({node["last_applied"] for node in old.raft_status().values()}) == 1, 30, "equal nodes"

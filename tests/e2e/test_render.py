@@ -33,7 +33,7 @@ def test_a_picture_is_the_same_after_nodes_were_killed_and_isolated(
         leader = five.leader()
         five.run("kill", leader)
         cut_off = next(name for name in five.nodes() if name not in (leader, five.leader()))
-        five.run("isolate", cut_off)
+        five.run("partition", "--add", cut_off)
         wait_until(lambda: tiles() >= 18 or rendering.poll() is not None, 180, "half of the tiles are done")
         five.run("heal")
         five.run("node", "start", leader)

@@ -78,5 +78,6 @@ def test_retry_of_partly_evicted_job_fails(cluster: ClusterFactory, tmp_path: Pa
     fixed.touch()
     reply = single.json("retry", "j1", code=ExitCode.REJECTED)
     assert (reply["requeued_count"], reply["evicted_count"]) == (3, 2)
-    job = single.json("job", "wait", "j1", code=ExitCode.TASK_FAILED)
+    single.run("wait", "j1", code=ExitCode.TASK_FAILED)
+    job = single.json("job", "info", "j1")
     assert (job["succeeded"], job["failed"]) == (3, 2)

@@ -101,9 +101,9 @@ def test_failures_are_reported_and_retried(three: ProcessCluster, tmp_path: Path
 def test_pending_and_running_tasks_can_be_cancelled(three: ProcessCluster) -> None:
     job = three.submit("sleep", "60", "--array", "0-9")
     wait_until(lambda: three.status()["running"] == 3, 20, "every slot is taken")
-    three.run("task", "cancel", *[task["task_id"] for task in three.tasks("--job", job)])
+    three.run("task", "cancel", *[task["task_id"] for task in three.tasks(job)])
     three.run("cluster", "wait", "--for", "idle", "--timeout", "30s")
-    assert {task["state"] for task in three.tasks("--job", job)} == {"cancelled"}
+    assert {task["state"] for task in three.tasks(job)} == {"cancelled"}
 
 
 def test_a_label_selects_a_node_and_cannot_forge_a_line(three: ProcessCluster) -> None:
@@ -122,7 +122,7 @@ def test_priority_comes_before_the_order_of_submission(three: ProcessCluster) ->
     ids = [three.submit("noop", "--priority", str(priority)) for priority in (0, 5, 9, 5)]
     three.run("task", "priority", ids[2], "-5")
     # This frees one slot, and all other tasks run in it one after the other.
-    three.run("task", "cancel", three.tasks("--job", hold)[0]["task_id"])
+    three.run("task", "cancel", three.tasks(hold)[0]["task_id"])
     for task in ids:
         three.run("task", "wait", task, "--timeout", "30s")
     # Compare the last attempts: tasks that waited for a slot may have been withdrawn and assigned again.
@@ -225,7 +225,7 @@ def test_a_named_file_is_stored_fetched_repaired_and_removed(three: ProcessClust
     source, target = tmp_path / "a scene.bin", tmp_path / "copy.bin"
     source.write_bytes(DATA)
     digest = three.json("blob", "put", str(source), "--name", "scenes/city-1")["digest"]
-    three.run("blob", "get", "scenes/city-1", "--to", str(target))
+    three.run("blob", "get", "scenes/city-1", "--into", str(target))
     assert target.read_bytes() == DATA
     assert sorted(path.name for path in tmp_path.iterdir()) == ["a scene.bin", "copy.bin"]
 
@@ -250,7 +250,7 @@ def test_a_named_file_is_stored_fetched_repaired_and_removed(three: ProcessClust
     three.run("blob", "remove", "scenes/city-1")
     three.run("blob", "get", "scenes/city-1", code=3)
     three.run("blob", "remove", digest)
-    three.run("blob", "stat", digest, code=3)
+    three.run("blob", "list", digest, code=3)
 
 
 def test_a_job_shows_its_failures_while_it_runs_and_afterwards(three: ProcessCluster, tmp_path: Path) -> None:

@@ -127,7 +127,7 @@ def test_a_frame_can_be_rendered_by_workers_only(mixed: ProcessCluster) -> None:
     made = mixed.json("render", *size, "--timeout", "180s")
     assert set(made["nodes"]) <= {"w1", "w2"}, made
     assert made["tiles"] == 4
-    cut_off = mixed.run("isolate", "w1")
+    cut_off = mixed.run("partition", "--add", "w1")
     assert "w1" in cut_off.stdout
     wait_until(
         lambda: mixed.nodes()["w1"]["health"] == "lost" or None,

@@ -138,7 +138,7 @@ class PartitionWrites:
 def isolate_during_writes(cluster: ProcessCluster, leader: str, payload: bytes = b"") -> PartitionWrites:
     """Isolate a leader while submitting tasks to it, until it rejects one."""
     address = cluster.nodes()[leader]["address"]
-    isolating = cluster.start("isolate", leader)
+    isolating = cluster.start("partition", "--add", leader)
     after_isolation, outcomes = asyncio.run(_write_until_rejected(cluster, address, payload))
     output = isolating.communicate(timeout=COMMAND_TIMEOUT_S)
     assert isolating.returncode == 0, output

@@ -21,7 +21,7 @@ DIGEST = digest_of(b"data")
 EXPECTED_SYNCS = {
     "result t1,t2 --into new/{}": ["syncfs"],
     "result t1 -o result.txt": ["fsync", "fsync"],
-    f"blob get {DIGEST} --to blob": ["fsync", "fsync"],
+    f"blob get {DIGEST} --into blob": ["fsync", "fsync"],
 }
 
 
@@ -73,7 +73,7 @@ def test_sdk_download_syncs_once(cluster: ThreadedCluster, syncs: SyncRecorder) 
     assert (syncs.unsynced(), syncs.names) == ([], ["syncfs"])
 
 
-@pytest.mark.parametrize("command", ["result t1 -o", f"blob get {DIGEST} --to"])
+@pytest.mark.parametrize("command", ["result t1 -o", f"blob get {DIGEST} --into"])
 def test_download_writes_into_a_fifo(shell: Shell, syncs: SyncRecorder, command: str) -> None:
     os.mkfifo("out.fifo")
     syncs.errno = errno.EIO
@@ -82,7 +82,7 @@ def test_download_writes_into_a_fifo(shell: Shell, syncs: SyncRecorder, command:
         assert reader.read() == b"data"
 
 
-@pytest.mark.parametrize("command", ["result t1 -o", f"blob get {DIGEST} --to"])
+@pytest.mark.parametrize("command", ["result t1 -o", f"blob get {DIGEST} --into"])
 def test_download_writes_through_a_named_symlink(shell: Shell, syncs: SyncRecorder, command: str) -> None:
     """``/dev/stdout`` is such a symlink if the output is redirected to a file."""
     Path("file").touch()

@@ -52,7 +52,7 @@ class Sender:
         hint: str = "",
     ) -> Res:
         """Send a non-idempotent request. See `Router.call_once`."""
-        hint = hint or f"{prog()} raft members"
+        hint = hint or f"{prog()} raft status"
         try:
             return await self.router.call_once(rpc, request, self.resolve_timeout(timeout), hint)
         except (errors.OutcomeUnknown, errors.TransferFailed):

@@ -62,9 +62,7 @@ Allow = Annotated[
 ]
 FaultInjection = Annotated[
     bool | None,
-    typer.Option(
-        "--fault-injection/--no-fault-injection", help="Allow `partition`, `isolate` and `cut`. Initially on."
-    ),
+    typer.Option("--fault-injection/--no-fault-injection", help="Allow `raftctl partition`. Initially on."),
 ]
 Metrics = Annotated[bool | None, typer.Option("--metrics/--no-metrics", help="Serve Prometheus metrics.")]
 LogFormat = Annotated[
@@ -176,7 +174,7 @@ app.command()(join_files.invite)
 app.command()(join_files.invitations)
 app.command()(join_files.revoke)
 app.command("rotate-key")(keys.rotate_key)
-app.command("update-file")(keys.update_file)
+app.command("update-join-file")(keys.update_join_file)
 app.command()(recovery.recover)
 
 

@@ -1,4 +1,4 @@
-"""``raftctl cluster rotate-key`` and ``update-file``: key rotation and join file updates."""
+"""``raftctl cluster rotate-key`` and ``update-join-file``: key rotation and join file updates."""
 
 from pathlib import Path
 from typing import Annotated
@@ -32,7 +32,7 @@ async def rotate_key(options: GlobalOptions, client: AsyncClient) -> None:
 
     These are the key that signs certificates, and the cluster's token. Tasks continue to run. The command waits for all
     members and all connected workers; if it is interrupted, run it again. Join files of persons and workers then need
-    `cluster update-file`.
+    `cluster update-join-file`.
 
     Examples:
       raftctl cluster rotate-key
@@ -71,7 +71,7 @@ async def rotate_key(options: GlobalOptions, client: AsyncClient) -> None:
     if not options.for_scripts:
         notify(options, "copies of members' join files are now invalid: copy them again")
         notify(options, "user and worker join files have only the old key; connected workers stay connected")
-        notify(options, f"try: {prog()} cluster update-file FILE...")
+        notify(options, f"try: {prog()} cluster update-join-file FILE...")
 
 
 def _save_certificates(options: GlobalOptions, client: AsyncClient, certificates: str) -> str:
@@ -88,7 +88,7 @@ def _save_certificates(options: GlobalOptions, client: AsyncClient, certificates
     return certificates
 
 
-async def update_file(
+async def update_join_file(
     options: GlobalOptions,
     client: AsyncClient,
     files: Annotated[list[Path], typer.Argument(metavar="FILE", help="User or worker join files.")],
@@ -98,7 +98,7 @@ async def update_file(
     Each file keeps its invitation, so its workers stay. Running programs and workers read it again by themselves.
 
     Examples:
-      raftctl cluster update-file anna.join farm.join
+      raftctl cluster update-join-file anna.join farm.join
     """
     credentials, members = join_file.read(find_join_file(options)), await client.admin.members()
     contents = {path: join_file.read(path) for path in files}

@@ -1,1 +1,1 @@
-"""``raftctl node`` and ``raftctl chaos``."""
+"""``raftctl node`` and the fault injection commands."""

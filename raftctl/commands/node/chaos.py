@@ -1,6 +1,7 @@
-"""``raftctl chaos``: inject and heal network partitions between nodes. Client connections are unaffected."""
+"""Fault injection: ``raftctl kill``, ``partition`` and ``heal``."""
 
 import asyncio
+import signal
 from collections.abc import Collection, Iterable
 from typing import Annotated
 
@@ -14,12 +15,26 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.cluster import partitions
 from raftctl.cluster.membership import PROBE_TIMEOUT_S, probe_node
 from raftctl.cluster.partitions import BlockedLink
-from raftctl.commands.cluster.local import local_directory
+from raftctl.commands.cluster.local import local_directory, open_launcher
 from raftctl.commands.node.names import Nodes, check_leader_alias, resolve_local_node, resolve_local_nodes
+from raftctl.commands.node.processes import report_changes
 from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState
 from raftctl.errors import CliError, UsageError
 
-app = CommandGroup(help="Inject and heal network partitions.")
+app = CommandGroup()
+
+
+@app.command()
+async def kill(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
+    """Kill nodes with SIGKILL; `node start` starts them again.
+
+    Examples:
+      raftctl kill leader
+      raftctl kill n1 n2
+    """
+    with open_launcher(options) as launcher:
+        names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
+        report_changes(options, names, await launcher.signal(names, signal.SIGKILL), "killed", "already down")
 
 
 @app.command()
@@ -27,60 +42,35 @@ async def partition(
     options: GlobalOptions,
     client: AsyncClient,
     groups: Annotated[list[str], typer.Argument(metavar="GROUP", help="Comma-separated nodes, like n1,n2.")],
+    add: Annotated[bool, typer.Option("--add", help="Keep the existing partitions.")] = False,
+    one_way: Annotated[
+        bool,
+        typer.Option(
+            "--one-way", help="Drop only messages from the first node to the second. Implies --add."
+        ),
+    ] = False,
 ) -> None:
-    """Cut groups of nodes off from each other.
+    """Partition groups of nodes from each other.
 
-    This replaces all earlier blocked links. Nodes that are not named form one more group.
+    The remaining nodes form one more group. Without --add, this replaces the existing partitions. Clients still reach
+    every node. Undo it with `raftctl heal`.
 
     Examples:
-      raftctl partition n1,n2
       raftctl partition n1,n2 n3,n4,n5
+      raftctl partition --add leader
+      raftctl partition --one-way n1 n2
     """
     directory = local_directory(options)
     record = directory.require()
-    names = [await resolve_local_nodes(options, client, record, [group]) for group in groups]
-    await _add_blocked_links(
-        options, client, directory, partitions.partition(names, record.names), clear=True
-    )
-
-
-@app.command()
-async def isolate(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
-    """Cut each of these nodes off from all other nodes.
-
-    Earlier blocked links stay.
-
-    Examples:
-      raftctl isolate n3
-      raftctl isolate leader
-    """
-    directory = local_directory(options)
-    record = directory.require()
-    names = await resolve_local_nodes(options, client, record, nodes)
-    await _add_blocked_links(options, client, directory, partitions.isolate(names, record.names))
-
-
-@app.command()
-async def cut(
-    options: GlobalOptions,
-    client: AsyncClient,
-    sender: Annotated[str, typer.Argument(metavar="FROM", help="Sender of the dropped messages.")],
-    receiver: Annotated[str, typer.Argument(metavar="TO", help="Their recipient.")],
-) -> None:
-    """Cut the connection between two nodes in one direction.
-
-    Messages from FROM to TO are dropped; messages from TO to FROM arrive.
-
-    Examples:
-      raftctl chaos cut n1 n2
-      raftctl chaos cut leader n3
-    """
-    directory = local_directory(options)
-    source = await resolve_local_node(options, client, directory.require(), sender)
-    target = await resolve_local_node(options, client, directory.require(), receiver)
-    if source == target:
-        raise UsageError(f"{source} cannot be partitioned from itself", f"{prog()} chaos cut n1 n2")
-    await _add_blocked_links(options, client, directory, [(source, target)])
+    if one_way:
+        nodes = [await resolve_local_node(options, client, record, group) for group in groups]
+        if len(nodes) != 2 or nodes[0] == nodes[1]:
+            raise UsageError("--one-way requires two different nodes", f"{prog()} partition --one-way n1 n2")
+        links = {(nodes[0], nodes[1])}
+    else:
+        names = [await resolve_local_nodes(options, client, record, [group]) for group in groups]
+        links = partitions.partition(names, record.names)
+    await _add_blocked_links(options, client, directory, links, clear=not (add or one_way))
 
 
 @app.command()
@@ -91,7 +81,7 @@ async def heal(
         list[str] | None, typer.Argument(metavar="NODE", help="Reconnect only these nodes.")
     ] = None,
 ) -> None:
-    """Restore all connections that were cut, or those of some nodes.
+    """Remove all simulated partitions, or reconnect some nodes.
 
     Examples:
       raftctl heal
@@ -118,7 +108,7 @@ async def _add_blocked_links(
     directory: ClusterDirectory,
     added: Iterable[BlockedLink],
     *,
-    clear: bool = False,
+    clear: bool,
 ) -> None:
     """Add blocked links and print the result. With `clear`, they replace the existing ones."""
     record = directory.require()

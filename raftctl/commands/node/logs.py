@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from collections import deque
 from contextlib import closing
 from pathlib import Path
 from typing import Annotated, BinaryIO
@@ -27,8 +28,8 @@ async def logs(
     node: Node,
     follow: Annotated[bool, typer.Option("-f", "--follow", help="Stream new lines until Ctrl-C.")] = False,
     lines: Annotated[
-        int, typer.Option("-n", "--lines", metavar="N", min=0, help="Print only the last N lines; 0: all.")
-    ] = 0,
+        int | None, typer.Option("-n", "--tail", metavar="N", min=0, help="Print only the last N lines.")
+    ] = None,
 ) -> None:
     """Print the log file of a node.
 
@@ -54,13 +55,13 @@ async def logs(
         print_log(directory.stderr(name), lines)
 
 
-def print_log(path: Path, lines: int) -> int:
-    """Print the last `lines` lines of a log (0 for all), and return its size in bytes."""
+def print_log(path: Path, lines: int | None) -> int:
+    """Print the last `lines` lines of a log (None for all), and return its size in bytes."""
     try:
         text = path.read_bytes()
     except FileNotFoundError:
         return 0
-    tail = text.splitlines(keepends=True)[-lines:] if lines else [text]
+    tail = deque(text.splitlines(keepends=True), maxlen=lines)
     show_log(b"".join(tail).decode("utf-8", errors="replace"))
     return len(text)
 

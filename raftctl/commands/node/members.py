@@ -53,7 +53,7 @@ Force = Annotated[
 ]
 Address = Annotated[
     str | None,
-    typer.Option("--at", metavar="HOST:PORT", help="Address of a remote node. [default: NAME:7411]"),
+    typer.Option("--advertise", metavar="HOST:PORT", help="Address of a remote node. [default: NAME:7411]"),
 ]
 
 app = CommandGroup()
@@ -68,13 +68,7 @@ async def add(
     ] = None,
     worker: Annotated[bool, typer.Option("--worker", help="Add a worker, which only runs tasks.")] = False,
     learner: Annotated[bool, typer.Option("--learner", help="Add a learner (non-voting member).")] = False,
-    replaced: Annotated[
-        str | None,
-        typer.Option("--replace", metavar="OLD", help="Remove OLD when the new node becomes a voter."),
-    ] = None,
-    at: Address = None,
-    force: Force = False,
-    keep_data: KeepData = False,
+    advertise: Address = None,
 ) -> None:
     """Start a new node and add it to the cluster.
 
@@ -86,20 +80,13 @@ async def add(
       raftctl node add
       raftctl node add --worker
     """
-    if worker and (learner or replaced is not None):
-        raise UsageError("--worker cannot be used with --learner or --replace", f"{prog()} node add --worker")
-    if learner and replaced is not None:
-        raise UsageError("--learner cannot be used with --replace", "only one of them")
-    if force and replaced is None:
-        raise UsageError("--force requires --replace", "omit --force")
-    command = f"node add{' --worker' * worker}" if replaced is None else f"node replace {replaced}"
-    _check_new_node(options, name, at, command)
+    if worker and learner:
+        raise UsageError("--worker cannot be used with --learner", f"{prog()} node add --worker")
+    _check_new_node(options, name, advertise, "node add --worker" if worker else "node add")
     if worker:
         await _add_worker(options, client, name or "")
     else:
-        await _add_member(
-            options, client, name or "", at, replaced, learner=learner, force=force, keep_data=keep_data
-        )
+        await _add_member(options, client, name or "", advertise, learner=learner)
 
 
 @app.command()
@@ -108,7 +95,7 @@ async def replace(
     client: AsyncClient,
     old: Annotated[str, typer.Argument(metavar="OLD", help="Node to remove, or 'leader'.")],
     new: Annotated[str | None, typer.Argument(metavar="NEW", help="New node name.")] = None,
-    at: Address = None,
+    advertise: Address = None,
     force: Force = False,
     keep_data: KeepData = False,
 ) -> None:
@@ -126,7 +113,8 @@ async def replace(
       raftctl node replace n2 n7
       raftctl node replace m2 m2
     """
-    await add(options, client, new, replaced=old, at=at, force=force, keep_data=keep_data)
+    _check_new_node(options, new, advertise, f"node replace {old}")
+    await _add_member(options, client, new or "", advertise, replaced=old, force=force, keep_data=keep_data)
 
 
 @app.command()
@@ -234,31 +222,31 @@ async def _lock_out(options: GlobalOptions, client: AsyncClient, poller: Poller,
 # --- new nodes -------------------------------------------------------------------------------------------------------
 
 
-def _check_new_node(options: GlobalOptions, name: str | None, at: str | None, command: str) -> None:
+def _check_new_node(options: GlobalOptions, name: str | None, advertise: str | None, command: str) -> None:
     """Raise UsageError if a new node's name or address is missing or invalid. `command` appears in hints."""
     if name == "":  # typically an unset shell variable
         raise UsageError("empty node name", format_command([*command.split(), "NAME"]))
-    if options.target.is_local and at is not None:
-        raise UsageError("--at is only for manually started clusters", "omit --at")
+    if options.target.is_local and advertise is not None:
+        raise UsageError("--advertise is only for manually started clusters", "omit --advertise")
     if name is None and (
         not options.target.is_local or any(node.ssh for node in _read_local_nodes(options).values())
     ):
         suffix = "; NAME may be the old name" * command.startswith("node replace")
         raise UsageError("a remote node requires a name", format_command([*command.split(), "NAME"]) + suffix)
-    if at is not None and not re.fullmatch(r"\S+:[0-9]+", at):
-        raise UsageError(f"invalid --at '{at}'", "--at HOST:PORT")
+    if advertise is not None and not re.fullmatch(r"\S+:[0-9]+", advertise):
+        raise UsageError(f"invalid --advertise '{advertise}'", "--advertise HOST:PORT")
 
 
 async def _add_member(
     options: GlobalOptions,
     client: AsyncClient,
     name: str,
-    at: str | None,
-    replaced: str | None,
+    advertise: str | None,
     *,
-    learner: bool,
-    force: bool,
-    keep_data: bool,
+    replaced: str | None = None,
+    learner: bool = False,
+    force: bool = False,
+    keep_data: bool = False,
 ) -> None:
     """Add a voter or learner. If `name` is empty, the launcher generates one."""
     started_s, local_nodes = time.monotonic(), _read_local_nodes(options)
@@ -270,13 +258,13 @@ async def _add_member(
     if replaced is not None and not keeps_name:
         old = await _resolve_replaced(client, members, local_nodes, replaced, name)
     if keeps_name and not local_nodes:
-        at = at or _find_old_address(members, name)
-        if not at:
+        advertise = advertise or _find_old_address(members, name)
+        if not advertise:
             await membership.check_member(client, members, name)
     command = (f"node replace {old or name} {name}" if old or keeps_name else f"node add {name}").strip()
     command += " --learner" * learner + " --force" * force + " --keep-data" * keep_data
-    command += f" --at {at}" if at else ""
-    address = at or f"{name}:{DEFAULT_PORT}"
+    command += f" --advertise {advertise}" if advertise else ""
+    address = advertise or f"{name}:{DEFAULT_PORT}"
     if keeps_name:
         members = await _release_name(
             options, client, command, name, address, force=force, keep_data=keep_data

@@ -1,4 +1,4 @@
-"""Process control: ``raftctl node start``, ``stop``, ``restart``, ``kill``, ``freeze`` and ``thaw``."""
+"""Process control: ``raftctl node start``, ``stop``, ``restart``, ``freeze`` and ``thaw``."""
 
 import signal
 from collections.abc import Sequence
@@ -43,7 +43,7 @@ async def stop(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> Non
     """
     with open_launcher(options) as launcher:
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
-        _report(options, names, await launcher.stop(names), "stopped", "already down")
+        report_changes(options, names, await launcher.stop(names), "stopped", "already down")
 
 
 @app.command()
@@ -61,19 +61,6 @@ async def restart(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> 
 
 
 @app.command()
-async def kill(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
-    """Kill nodes with SIGKILL; `node start` starts them again.
-
-    Examples:
-      raftctl kill leader
-      raftctl kill n1 n2
-    """
-    with open_launcher(options) as launcher:
-        names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
-        _report(options, names, await launcher.signal(names, signal.SIGKILL), "killed", "already down")
-
-
-@app.command()
 async def freeze(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
     """Freeze nodes with SIGSTOP; `node thaw` continues them.
 
@@ -83,7 +70,7 @@ async def freeze(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> N
     """
     with open_launcher(options) as launcher:
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
-        _report(
+        report_changes(
             options,
             names,
             await launcher.signal(names, signal.SIGSTOP),
@@ -104,7 +91,7 @@ async def thaw(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> Non
     with open_launcher(options) as launcher:
         check_leader_alias(nodes, _select_nodes(launcher, "frozen"), "frozen", "node thaw")
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
-        _report(options, names, await launcher.signal(names, signal.SIGCONT), "thawed", "not frozen")
+        report_changes(options, names, await launcher.signal(names, signal.SIGCONT), "thawed", "not frozen")
 
 
 def _select_nodes(launcher: Launcher, *states: str) -> list[str]:
@@ -118,12 +105,12 @@ async def _start(options: GlobalOptions, launcher: Launcher, names: Sequence[str
     result = await launcher.start_nodes(names)
     failed = [failure.node for failure in result.failures]
     if running := [name for name in names if name not in failed]:
-        _report(options, running, result.started, verb, "already running")
+        report_changes(options, running, result.started, verb, "already running")
     if failed:
         raise NodesFailed(result.failures)
 
 
-def _report(
+def report_changes(
     options: GlobalOptions,
     names: Sequence[str],
     changed: Sequence[str],

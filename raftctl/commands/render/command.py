@@ -65,7 +65,7 @@ Height = Annotated[
 ]
 Seed = Annotated[
     int | None,
-    typer.Option("--seed", "--scene-seed", metavar="N", min=0, help="Seed for the scene and the noise."),
+    typer.Option("--seed", metavar="N", min=0, help="Seed for the scene and the noise."),
 ]
 RequestId = Annotated[
     str, typer.Option("--request-id", metavar="ID", help="Resume the render with this request id.")

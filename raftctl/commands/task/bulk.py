@@ -1,4 +1,4 @@
-"""Helpers for commands that modify many tasks and jobs, such as ``task cancel``."""
+"""Helpers for commands that modify many tasks and jobs, such as ``cancel``."""
 
 from collections.abc import Callable, Sequence
 

@@ -1,6 +1,5 @@
-"""``raftctl task``: list, explain, wait for, retry and cancel tasks, and print their results and output."""
+"""``raftctl task``: list, inspect, reprioritize and purge tasks."""
 
-import os
 from functools import partial
 from typing import Annotated
 
@@ -9,32 +8,22 @@ import typer
 from raftctl import views
 from raftctl.base.durations import parse_duration_ms
 from raftctl.base.hints import prog
-from raftctl.base.identifiers import ALL, LAST, is_job
+from raftctl.base.identifiers import is_job
 from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.runner import stop_when_stdout_closes
-from raftctl.cli.selectors import IdKind, resolve_ids, resolve_newest
+from raftctl.cli.selectors import IdKind, Ids, OptionalIds, resolve_ids
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Affected, TaskState, now_ms
-from raftctl.client.wire import reject_redacted, reject_schedule
 from raftctl.commands.task import listing
-from raftctl.commands.task.bulk import cancel_all, show_affected, show_cancelled, show_paused, show_requeued
-from raftctl.commands.task.results import print_results, save_image, save_outputs, wants_image
-from raftctl.commands.waiting.bulk_read import describe_missing, raise_if_missing, read_each, read_tasks
-from raftctl.commands.waiting.follow import follow_logs
-from raftctl.commands.waiting.job_logs import LiveLogs, print_outputs
-from raftctl.commands.waiting.task_output import print_output, resolve_last_runs
-from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for_selectors
+from raftctl.commands.task.bulk import show_affected
+from raftctl.commands.waiting.bulk_read import raise_if_missing, read_each, read_tasks
 from raftctl.errors import CliError, UsageError
-from raftd.errors import RaftdError, TaskFailed
+from raftd.errors import RaftdError
 
-app = CommandGroup("List, explain, wait for, retry and cancel tasks.")
+app = CommandGroup("List, inspect, reprioritize and purge tasks.")
 
-_IDS = typer.Argument(metavar="ID", help="Tasks and jobs: t17, j3, t3-t9, t1,t4, a name, or last.")
-Ids = Annotated[list[str], _IDS]
-OptionalIds = Annotated[list[str] | None, _IDS]
 Stale = Annotated[bool, typer.Option("--stale", help="Read from any node; may be out of date.")]
 
 
@@ -49,7 +38,6 @@ async def list_(
             "--state", metavar="STATE", help="pending, running, succeeded, failed, cancelled or scheduled."
         ),
     ] = None,
-    job: Annotated[str, typer.Option("--job", metavar="ID", help="Filter by job.")] = "",
     name: Annotated[
         str, typer.Option("--name", metavar="NAME", help="Filter by name; supports * and ?.")
     ] = "",
@@ -75,8 +63,6 @@ async def list_(
     """
     states, max_age_ms = _parse_states(state), None if since is None else parse_duration_ms(since)
     targets = await resolve_ids(client, ids or (), IdKind.ALL, stale=stale)
-    if job:
-        targets += await resolve_ids(client, [job], IdKind.JOBS, stale=stale)
     owner = await listing.resolve_owner(client, owner, mine=mine)
     query = listing.TaskQuery(targets, states, name, owner, stale, search, max_age_ms)
     if options.for_scripts or options.quiet:
@@ -111,72 +97,6 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: Sta
 
 
 @app.command()
-async def wait(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
-    """Wait for tasks and jobs to finish.
-
-    Exits with code 5 if a task fails or is cancelled, and with 124 after --timeout.
-
-    Examples:
-      raftctl wait last --timeout 10m
-    """
-    finished = await wait_for_selectors(options, client, ids)
-    await emit_tasks(options, client, finished)
-    exit_if_failed(finished)
-
-
-@app.command()
-async def result(
-    options: GlobalOptions,
-    client: AsyncClient,
-    ids: Ids,
-    into: Annotated[
-        str,
-        typer.Option(
-            "--into",
-            metavar="DIR",
-            help="Download --out files to DIR; 'out/{}' for one per task.",
-            parser=os.path.expanduser,
-        ),
-    ] = "",
-) -> None:
-    """Print task results, or download output files.
-
-    If some tasks have not succeeded, print the results of the others, and exit with code 5.
-    With -o FILE, write the result of one task to a file. With --into on a running job, download the files of its
-    finished tasks, and exit with code 1.
-    A colour terminal shows render tiles as an image, and -o FILE.png or FILE.exr assembles a job's tiles.
-
-    Examples:
-      raftctl result last
-      raftctl result j3 --into frames
-    """
-    ids = await resolve_newest(options, client, ids, runs=True)
-    task_ids = await resolve_ids(client, ids, IdKind.TASKS)
-    tasks = await read_tasks(client, task_ids)
-    reject_redacted(*tasks)
-    is_frame = len(task_ids) > 1 or is_job(ids[0])
-    if (file := options.output_file) and not into and is_frame and wants_image(tasks, file):
-        await save_image(options, client, tasks, len(task_ids), file)
-        return
-    for task in tasks:
-        reject_schedule(task)
-        if not task.state.terminal and not into:
-            raise CliError(
-                f"{task.task_id} has no result yet: it is {task.state}", f"{prog()} wait {task.task_id}"
-            )
-    try:
-        if into:
-            await save_outputs(options, client, tasks, into)
-        else:
-            await print_results(options, client, tasks)
-    except (TaskFailed, CliError):
-        if missing := describe_missing(task_ids, tasks):
-            output.print_error(f"warning: {missing}")
-        raise
-    raise_if_missing(task_ids, tasks)
-
-
-@app.command()
 async def explain(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: Stale = False) -> None:
     """Explain why tasks are pending, and which nodes could run them.
 
@@ -203,30 +123,6 @@ async def explain(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: 
             brief=lambda: "\n".join(report.summary for report in reports),
         )
         raise_if_missing(task_ids, tasks)
-
-
-@app.command()
-async def retry(
-    options: GlobalOptions,
-    client: AsyncClient,
-    ids: Ids,
-    mem: Annotated[str, typer.Option("--mem", metavar="8G", help="Override the memory request.")] = "",
-) -> None:
-    """Requeue failed and cancelled tasks.
-
-    For a job, requeue all its tasks that failed or were cancelled. Dependents that their failure cancelled are requeued
-    too. Fails if some tasks were evicted or cannot run, after requeuing the rest.
-
-    Tasks keep their ids, input files and environment. To use a changed --in file, or to rerun a successful task, submit
-    it again instead.
-
-    Retrying a schedule triggers a run immediately.
-
-    Examples:
-      raftctl retry j1 && raftctl wait last
-    """
-    targets = await resolve_newest(options, client, ids, own=True)
-    show_requeued(options, await client.retry(*targets, mem=mem, missing_ok=True))
 
 
 @app.command()
@@ -264,45 +160,6 @@ async def purge(
 
 
 @app.command()
-async def logs(
-    options: GlobalOptions,
-    client: AsyncClient,
-    ids: OptionalIds = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream until the tasks finish.")] = False,
-    attempt: Annotated[
-        int, typer.Option("--attempt", metavar="N", min=0, help="Attempt number; 0 for the latest.")
-    ] = 0,
-    tail: Annotated[
-        int | None, typer.Option("--tail", "-n", metavar="N", min=0, help="Last N lines per task.")
-    ] = None,
-    failed: Annotated[bool, typer.Option("--failed", help="Only failed tasks, with their reasons.")] = False,
-) -> None:
-    """Print the stdout and stderr of tasks and jobs.
-
-    ID defaults to your last submission. A schedule selects its latest run. With -f, a job or several tasks are
-    followed concurrently, and each line starts with its task id.
-
-    Examples:
-      raftctl logs -f last
-      raftctl logs j3 --failed --tail 10
-    """
-    if failed and (follow or attempt):
-        raise UsageError("--failed cannot be used with --follow or --attempt", f"{prog()} logs last --failed")
-    async with stop_when_stdout_closes():
-        targets = await resolve_ids(client, ids or [LAST], runs=True)
-        targets = await resolve_last_runs(client, targets)
-        is_single = len(targets) == 1 and not is_job(targets[0])
-        if follow and is_single:
-            await follow_logs(options, client, targets[0], attempt, tail)
-        elif follow:
-            await LiveLogs(options, client, attempt).run(targets, tail)
-        elif failed or not is_single:
-            await print_outputs(options, client, targets, attempt, tail, failed_only=failed)
-        else:
-            await print_output(options, client, targets[0], attempt, tail=tail)
-
-
-@app.command()
 async def stack(options: GlobalOptions, client: AsyncClient, ids: OptionalIds = None) -> None:
     """Print the Python stacks of running calls.
 
@@ -330,52 +187,6 @@ async def stack(options: GlobalOptions, client: AsyncClient, ids: OptionalIds = 
     if not stacks:
         raise CliError("no running call has a Python stack to show", f"{prog()} task list")
     output.emit(options, stacks, list(stacks), lambda: "\n".join(sections).rstrip())
-
-
-@app.command()
-async def cancel(
-    options: GlobalOptions,
-    client: AsyncClient,
-    ids: OptionalIds = None,
-    mine: Annotated[bool, typer.Option("--mine", "--all", help="Cancel everything that you own.")] = False,
-    all_owners: Annotated[bool, typer.Option("--all-owners", help="Cancel every owner's tasks.")] = False,
-) -> None:
-    """Cancel tasks and jobs.
-
-    Running tasks get SIGTERM, then SIGKILL after the grace period. `all` means all that you own, except schedules.
-
-    Examples:
-      raftctl cancel last
-    """
-    is_all = ids == [ALL]
-    if mine + all_owners + bool(ids and not (is_all and all_owners)) != 1:
-        raise UsageError("specify exactly one of ID, --mine and --all-owners", f"{prog()} cancel last")
-    if mine or all_owners or is_all:
-        await cancel_all(options, client, all_owners=all_owners)
-    else:
-        show_cancelled(options, await client.cancel(*ids or (), missing_ok=True))
-
-
-@app.command()
-async def pause(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
-    """Hold pending tasks until `raftctl resume`.
-
-    This takes effect within a moment. Running tasks continue. A paused schedule skips its runs.
-
-    Examples:
-      raftctl pause last
-    """
-    show_paused(options, await client.pause(*ids, missing_ok=True), "paused")
-
-
-@app.command()
-async def resume(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
-    """Resume paused tasks, jobs and schedules.
-
-    Examples:
-      raftctl resume last
-    """
-    show_paused(options, await client.resume(*ids, missing_ok=True), "resumed")
 
 
 @app.command(context_settings={"ignore_unknown_options": True})  # a negative N looks like an option

@@ -1,6 +1,5 @@
-"""``raftctl job``: list, inspect, wait for and cancel job arrays and task graphs."""
+"""``raftctl job``: list and inspect job arrays and task graphs."""
 
-from collections.abc import Sequence
 from typing import Annotated, Any
 
 import typer
@@ -12,13 +11,11 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.selectors import IdKind, resolve_ids
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import Job, Task, now_ms
-from raftctl.client.reads import selectors
-from raftctl.commands.task.bulk import show_cancelled
+from raftctl.client.models import Task, now_ms
 from raftctl.commands.task.listing import Mine, Owner, resolve_owner
-from raftctl.commands.waiting.wait import exit_if_failed, fetch_failures, wait_for_selectors
+from raftctl.commands.waiting.wait import fetch_failures
 
-app = CommandGroup("List, wait for and cancel job arrays and task graphs.")
+app = CommandGroup("List and inspect job arrays and task graphs.")
 
 Ids = Annotated[list[str], typer.Argument(metavar="ID", help="Jobs: j3, j3-j5, j1,j4, a name, or last.")]
 
@@ -59,13 +56,6 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     """
     targets = await resolve_ids(client, ids, IdKind.JOBS)
     items = [await (client.job(ident) if is_job(ident) else client.task(ident)) for ident in targets]
-    await _emit_details(options, client, targets, items)
-
-
-async def _emit_details(
-    options: GlobalOptions, client: AsyncClient, ids: list[str], items: Sequence[Task | Job]
-) -> None:
-    """Print details for jobs and standalone tasks."""
     documents = []
     details: list[Any] = []
     for item in items:
@@ -78,34 +68,4 @@ async def _emit_details(
             extra = {"args": list(item.args), "evicted_count": item.evicted_count, "failures": groups}
             documents.append(views.data.dump_job(item) | extra)
             details.append(views.tasks.render_job(item, now_ms(item.read), failures))
-    output.emit(options, output.unwrap_single(documents), ids, lambda: views.tasks.stack(details))
-
-
-@app.command()
-async def wait(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
-    """Wait for jobs to finish.
-
-    A task id selects its job. Exits with code 5 if a task fails or is cancelled, and with 124 after --timeout.
-
-    Examples:
-      raftctl job wait last --timeout 1h
-    """
-    finished = await wait_for_selectors(options, client, ids, IdKind.JOBS)
-    if options.for_scripts or options.quiet:
-        await _emit_details(options, client, list(map(selectors.get_id, finished)), finished)
-    exit_if_failed(finished)
-
-
-@app.command()
-async def cancel(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
-    """Cancel jobs.
-
-    If ID is a task, cancel only this task. Running tasks get SIGTERM, then SIGKILL after the grace period.
-
-    Examples:
-      raftctl job cancel last
-    """
-    replies = await selectors.cancel(
-        client, ids, lambda targets: client.cancel(*targets, missing_ok=True), prefer_jobs=True
-    )
-    show_cancelled(options, [reply for batch in replies for reply in batch])
+    output.emit(options, output.unwrap_single(documents), targets, lambda: views.tasks.stack(details))

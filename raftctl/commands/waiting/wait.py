@@ -43,16 +43,17 @@ MAX_FAILURES = 10_000
 
 
 async def wait_for_selectors(
-    options: GlobalOptions, client: AsyncClient, args: Sequence[str], kind: IdKind = IdKind.ALL
+    options: GlobalOptions, client: AsyncClient, args: Sequence[str]
 ) -> list[Task | Job]:
     """Wait for the selected tasks and jobs, and return them. A name selects its newest submission."""
     resolutions = await selectors.resolve_unambiguous(
-        client, args, runs=True, will_wait=True, prefer_jobs=kind is IdKind.JOBS
+        client, args, runs=True, will_wait=True, prefer_jobs=options.prefer_jobs
     )
     warn_ambiguous(options, resolutions)
     for resolution in resolutions:
         if resolution.name:
             await _warn_older_failure(options, client, resolution)
+    kind = IdKind.JOBS if options.prefer_jobs else IdKind.ALL
     ids = await resolve_ids(client, [resolution.newest for resolution in resolutions], kind)
     finished = await wait_for(options, client, ids)
     if not (options.for_scripts or options.quiet):
@@ -289,7 +290,7 @@ async def emit_tasks(options: GlobalOptions, client: AsyncClient, finished: Sequ
         exit_if_failed(finished)
         jobs = " ".join(incomplete)
         raise TaskNotFound(
-            f"the task list of {jobs} is incomplete", f"for counts only: {prog()} job wait {jobs}"
+            f"the task list of {jobs} is incomplete", f"for counts only: {prog()} job info {jobs}"
         )
 
 

@@ -67,7 +67,7 @@ from raftd.spec.settings import Settings
 #   task is not retried forever. Node loss counts because a node that the task killed is indistinguishable from a
 #   partitioned one.
 # - If the lost node's host ran out of memory, the task is a suspect. After two such nodes it fails rather than take
-#   down a third, and runs again only after ``raftctl task retry``.
+#   down a third, and runs again only after ``raftctl retry``.
 # - An attempt that never started, or that the node stopped on its own, is a *return*. It costs only a short backoff.
 # - A prefetched attempt that is retracted, or whose node is lost before its promotion, costs nothing.
 # - A stop request overrides the executor's report, unless it reports success. An attempt stopped by a drain

@@ -81,7 +81,7 @@ def test_candidates_are_live(local: ThreadedCluster) -> None:
         "run ./tr",
         "run python --name ",
         "run --in=da",
-        "srun --each-row ",
+        "run --each-row ",
         "result --into ",
         "cluster up --from ",
         "cluster use ./a",

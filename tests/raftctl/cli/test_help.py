@@ -11,7 +11,9 @@ from typing import Any
 
 import pytest
 
-from raftctl.cli import hint_validation, root
+from raftctl.cli import hint_validation
+from raftctl.cli.aliases import ALIASES
+from raftctl.cli.completion import complete
 from raftctl.commands import kinds
 from raftd.errors import ExitCode, InvalidArguments
 from raftd.tasks import registry
@@ -36,7 +38,7 @@ def test_every_command_has_a_valid_example(path: str, command: Any) -> None:
     examples = EXAMPLE.findall(command.help or "")
     assert examples, f"add an example to the docstring of raftctl {path}"
     shown = {check_example(line) for line in examples}
-    assert {one.split()[-1] for one in shown} == {path.rsplit(maxsplit=1)[-1]}
+    assert shown == {path}
     assert max(map(len, (command.help or "").split("Examples:")[1].splitlines())) <= 78, (
         "it fits into 80 columns"
     )
@@ -69,6 +71,7 @@ def test_the_commands_in_the_documentation_exist(tmp_path: Path, monkeypatch: py
         for line in typed.findall(re.sub(r"\\\n *", "", text))
     ]
     assert len(checked) > 40
+    assert ALIASES.keys().isdisjoint(checked), "use the canonical command"
 
 
 def test_every_builtin_kind_explains_its_arguments() -> None:
@@ -113,6 +116,15 @@ def test_kinds_are_listed_and_explained(shell: Shell) -> None:
 
 
 def test_each_command_is_listed_once() -> None:
-    listed = [inspect.unwrap(command.callback) for _, command in every_command() if not command.hidden]
+    listed = [inspect.unwrap(command.callback) for _, command in every_command()]
     assert len(listed) == len(set(listed))
-    assert not any(command.hidden for path, command in every_command() if path in root.COMMANDS)
+    assert not any(command.hidden for _, command in every_command())
+
+
+@pytest.mark.parametrize("name", ALIASES)
+def test_alias_shares_help_and_completion_with_its_command(shell: Shell, name: str) -> None:
+    alias, expansion = name.split(), ALIASES[name].expansion.split()
+    _usage, description = shell(*expansion, "--help").out.split("\n", 1)
+    assert shell(alias[0], "-v", *alias[1:], "--help").out.endswith(description)
+    assert alias[-1] in complete(alias)
+    assert complete([*alias, "--"]) == complete([*expansion, "--"])

@@ -17,9 +17,9 @@ EXAMPLES = {
     "submit --dependency=afterok:1 job.sh": "run -d --after ID PROGRAM",
     "crontab -l": "task list --state scheduled",
     "nohup ./prog": "run -d PROGRAM",
-    "srun --time=01:30:00 ./prog": "run --run-timeout 1h30m PROGRAM",
-    "srun -c 4 ./prog": "run --cpus 4 PROGRAM",
-    "srun --gres gpu:1 ./prog": "run --gpus 1 PROGRAM",
+    "run --time=01:30:00 ./prog": "run --run-timeout 1h30m PROGRAM",
+    "run -c 4 ./prog": "run --cpus 4 PROGRAM",
+    "run --gres gpu:1 ./prog": "run --gpus 1 PROGRAM",
     "run --rm -it python:3.12 python train.py": "run PROGRAM",
     "parallel -j 4 convert {} small/{} :::: files.txt": "run --each-line FILE --max-running 4 PROGRAM {}",
     "xargs -n 2 mv": "run --each-line FILE --max-running 4 PROGRAM {}",
@@ -37,7 +37,7 @@ CORRECTIONS = {
     "nodes": "node list",
     "get nodes -o wide": "node list -o wide",
     "describe node n1": "node info n1",
-    "stop t3": "task cancel t3",
+    "stop t3": "cancel t3",
     "stop n3": "node stop n3",
     "inspect t3": "task info t3",
     "cordon n1": "node cordon n1",
@@ -57,7 +57,7 @@ CORRECTIONS = {
 """The suggestion is an exact equivalent."""
 
 NOTHING = {
-    "srun -N 2 ./prog": "run --help",
+    "run -N 2 ./prog": "run --help",
     "fill n1": "--help",
 }
 """There is no equivalent command."""

@@ -35,15 +35,16 @@ def invoke(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, s
     return code, captured.out, captured.err
 
 
-def test_the_help_fits_on_one_screen_and_begins_with_what_people_type_every_day(
+def test_help_describes_every_command_with_common_ones_first(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     _, out, _ = invoke(capsys, "--help")
-    assert len(out.splitlines()) <= 40
+    assert len(out.splitlines()) <= 50
     described = re.findall(r"^  (\w+)  ", out, re.MULTILINE)
     assert described[:6] == ["run", "status", "logs", "wait", "cancel", "retry"]
-    assert {*root.COMMANDS, *GLOBALS} <= {*re.findall(r"[\w-]+", out)}
+    assert described == list(root.COMMANDS)
+    assert set(GLOBALS) <= {*re.findall(r"[\w-]+", out)}
 
 
 def test_every_command_has_a_help_text(
@@ -185,12 +186,14 @@ def test_an_interrupted_command_exits_with_130(
         ("cluster create test -n 3", "cluster up test -n 3"),
         ("cluster delete", "cluster down"),
         ("node ls", "node list"),
-        ("task kill t3", "task cancel t3"),
+        ("task kill t3", "cancel t3"),
         ("get nodes", "node list"),
         ("get pods", "task list"),
         ("describe node n1", "node info n1"),
         ("describe t3", "task info t3"),
-        ("delete j3", "job cancel j3"),
+        ("delete j3", "cancel j3"),
+        ("job stop 3", "job cancel 3"),
+        ("job retry 3", "retry jID"),
         ("-n 5 cluster up", "cluster up -n 5"),
         ("node list n1", "node info n1"),
         ("task info", "task info last"),
@@ -326,7 +329,7 @@ def test_without_a_home_directory_the_error_names_the_variable(
         ("submit", "noop", "--name="),
         ("submit", "noop", "--after", "t1", "--after", ""),
         ("render", "--request-id", ""),
-        ("task", "list", "--job", ""),
+        ("task", "list", "--name", ""),
         ("events", "--task", ""),
         ("node", "drain", "n1", "--deadline", ""),
         ("status", "-o", ""),

@@ -68,10 +68,9 @@ def test_every_word_works_in_every_command(shell: Shell) -> None:
         assert " ".join(one["task_id"] for one in explained) == meant.tasks, word
         assert changed_tasks(shell, f"events --task {word}") == meant.tasks, word
         assert printed_ids(shell, f"cancel {word}") == meant.both, word
-        for command in ("job info", "job wait"):
-            assert printed_ids(shell, f"{command} {word}") == meant.jobs, (command, word)
+        assert printed_ids(shell, f"job info {word}") == meant.jobs, word
         of_jobs = " ".join(TASKS_OF.get(ident, ident) for ident in meant.jobs.split())
-        assert printed_ids(shell, f"task list --job {word}") == of_jobs, word
+        assert printed_ids(shell, f"job wait {word}") == of_jobs, word
         assert changed_tasks(shell, f"events --job {word}") == of_jobs, word
 
 
@@ -88,6 +87,27 @@ def test_job_cancel_cancels_only_what_is_named(shell: Shell) -> None:
     assert shell("job", "cancel", "t2").out == "t2 cancelled\n"
     assert printed_ids(shell, "job cancel 2,solo") == "j2 t1"
     assert printed_ids(shell, "task list --state pending") == "t3 t4"
+
+
+@pytest.mark.parametrize(
+    ("line", "jobs"),
+    [
+        ("job cancel 1", "j1"),
+        ("job cancel --timeout 30 1,2", "j1 j2"),
+        ("job --timeout 30 cancel -- 1-2", "j1 j2"),
+        ("job cancel last", "j2"),
+    ],
+)
+def test_job_aliases_read_bare_numbers_as_jobs(shell: Shell, line: str, jobs: str) -> None:
+    assert shell("-q", *line.split()).out.split() == jobs.split()
+    assert shell(*line.replace("cancel", "wait").split()).code == ExitCode.TASK_FAILED
+    assert printed_ids(shell, "task list t1 t4 --state pending") == "t1 t4"
+
+
+@pytest.mark.parametrize("selector", ["all", "--mine", "--all-owners"])
+def test_job_cancel_rejects_selecting_everything(shell: Shell, selector: str) -> None:
+    assert shell("job", "cancel", selector).code == ExitCode.USAGE
+    assert printed_ids(shell, "task list --state cancelled") == ""
 
 
 def test_a_wrong_word_changes_nothing(shell: Shell) -> None:

@@ -112,7 +112,7 @@ async def test_a_change_whose_answer_is_lost_is_not_repeated(
     async with make_client(cluster) as client:
         with pytest.raises(errors.OutcomeUnknown, match="outcome unknown") as caught:
             await admin_steps.remove_member(client, "n2")
-        assert caught.value.hint == "raftctl raft members"
+        assert caught.value.hint == "raftctl raft status"
     assert sum(node.calls["RemoveMember"] for node in cluster.nodes.values()) == 1
 
 

@@ -161,7 +161,7 @@ def test_a_start_goes_on_without_nodes_that_are_cut_off_silent_or_removed(
     raftctl: Raftctl, directory: ClusterDirectory
 ) -> None:
     raftctl("cluster up -n 3")
-    raftctl("isolate n3")
+    raftctl("partition --add n3")
     assert "warning: n3 does not follow" in raftctl("cluster restart").err
     raftctl("heal")
     raftctl("node stop n3")

@@ -176,7 +176,7 @@ def test_a_cluster_that_runs_elsewhere_is_named_and_not_changed(
     for line in (
         *(f"cluster {verb}" for verb in verbs),
         *(f"node {verb} n1" for verb in node_verbs),
-        "isolate n1",
+        "partition --add n1",
     ):
         assert "running on login1" in raftctl(line, ExitCode.REJECTED).err, line
     assert files() == before

@@ -62,7 +62,7 @@ def test_a_lost_input_is_reported_until_it_is_stored_again(shell: Shell, cluster
     assert "1 blob lost; try: raftctl doctor" in status.out
     assert f"blob {DIGEST[:12]} (1.0 MiB) is lost; used by 'data', t1" in found.out
     assert shell("status", "-o", "json").value["lost_blobs"] == 1
-    assert "lost" in shell("blob", "stat", "data").out
+    assert "lost" in shell("blob", "list", "data").out
     assert "raftctl blob put" in shell("retry", "t1").err
     assert "(1 lost) (see --allow-missing)" in shell("backup", "a.backup").err
     assert shell("backup", "a.backup", "--allow-missing").code == 0

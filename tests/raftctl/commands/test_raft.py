@@ -1,4 +1,4 @@
-"""``raft members``, ``transfer-leader``, ``snapshot`` and the ``leader`` selector."""
+"""``raft status``, ``transfer-leader``, ``snapshot`` and the ``leader`` selector."""
 
 from __future__ import annotations
 
@@ -18,18 +18,17 @@ pytestmark = pytest.mark.cluster(3)
 
 def test_members_in_json(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("node", "remove", "n3")
-    value = shell("raft", "members", "-o", "json").value
+    value = shell("raft", "status", "-o", "json").value
     assert (value["leader"], value["stale"], value["joint"]) == ("n1", False, False)
     assert [(one["id"], one["role"]) for one in value["members"]] == [("n1", "voter"), ("n2", "voter")]
     assert value["members"][0].keys() >= {"id", "store_id", "address", "role", "voter", "promote", "replaces"}
     assert value["removed_stores"] == [cluster.nodes["n3"].store_id]
-    assert shell("raft", "members", "-o", "name").out == "n1\nn2\n"
 
 
 def test_quiet_prints_only_names(shell: Shell) -> None:
     shell("submit", "noop")
     for words, said in (
-        ("raft members", "n1\nn2\nn3\n"),
+        ("raft status", "n1\nn2\nn3\n"),
         ("raft snapshot", "n1\n"),
         ("raft transfer-leader n2", "n2\n"),
         ("node list", "n1\nn2\nn3\n"),
@@ -56,8 +55,8 @@ def test_one_address_is_enough_to_name_the_leader(cluster: ThreadedCluster, shel
 @pytest.mark.cluster(1)
 def test_members_without_a_leader_are_labelled(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.no_leader()
-    assert shell("raft", "members", "-o", "json").value["stale"]
-    assert "STALE" in shell("raft", "members").out
+    assert shell("raft", "status", "-o", "json").value["stale"]
+    assert "STALE" in shell("raft", "status").out
 
 
 def test_the_leadership_is_transferred(shell: Shell, cluster: ThreadedCluster) -> None:

@@ -14,7 +14,6 @@ from typing import Any
 import grpc
 import pytest
 
-from raftctl.cli.root import ALIASES
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import requests
 from raftctl.client.submission import Submission
@@ -205,7 +204,7 @@ def test_task_list_streams(shell: Shell, cluster: ThreadedCluster) -> None:
     ]
     assert shell("task", "list", "--state", "succeeded", "-o", "name").out == "t2\n"
     assert len(shell("task", "list", "--limit", "2", "-o", "json").value) == 2
-    lines = shell("task", "list", "--job", "j1").out.splitlines()
+    lines = shell("task", "list", "j1").out.splitlines()
     assert lines[0].split()[:2] == ["ID", "STATE"]
     assert [line.split()[0] for line in lines[1:]] == ["t1", "t2", "t3", "t4", "t5"]
     assert shell("task", "list", "--state", "asleep").code == ExitCode.USAGE
@@ -533,7 +532,6 @@ def test_last_and_ranges_name_tasks_in_every_command(shell: Shell, cluster: Thre
     assert ids("task", "info", "t2-t4", "3") == ["t2", "t3", "t4"]
     assert ids("task", "info", "1-2", "j1") == ["t1", "t2", "t3", "t4"]
     assert ids("job", "info", "last") == ["j1"]
-    assert ids("task", "list", "--job", "last") == ["t1", "t2", "t3", "t4"]
     cluster.write("t5", b"out\n")
     cluster.end("t5", inline=b"five")
     cluster.end("t4", inline=b"four")
@@ -591,8 +589,6 @@ def test_words_with_one_meaning_need_no_other_word(shell: Shell, cluster: Thread
     cluster.end("t1", inline=b"one")
     assert shell("result", "last").out == "one"
     assert "t1 succeeded" in shell("wait", "last").out
-    for word, whole in ALIASES.items():
-        assert shell(word, "--help").out == shell(*whole, "--help").out
 
 
 def test_submit_can_wait_for_the_last_task(shell: Shell, cluster: ThreadedCluster) -> None:
@@ -631,7 +627,7 @@ def test_waiting_for_an_array_says_why_a_task_failed(shell: Shell, cluster: Thre
         == shell("wait", "j1")
         == CommandResult(ExitCode.TASK_FAILED, summary, again)
     )
-    assert shell("job", "retry", "j1").err.endswith("try: raftctl task retry j1\n")
+    assert shell("job", "retry", "j1").err.endswith("try: raftctl retry j1\n")
 
 
 def test_a_terminal_shows_the_value_that_a_function_returned(

@@ -49,7 +49,7 @@ REMOTE = (
     "cluster invite anna --role viewer",
     "cluster revoke anna",
     "cluster rotate-key",
-    "cluster update-file anna.join",
+    "cluster update-join-file anna.join",
 )
 """Mutating commands that work on any cluster, with example arguments."""
 
@@ -69,16 +69,13 @@ LOCAL = (
     "node thaw n1",
     "kill n1",
     "partition n1",
-    "isolate n1",
+    "partition --add n1",
     "heal",
-    "chaos partition n1",
-    "chaos isolate n1",
-    "chaos cut n1 n2",
-    "chaos heal",
+    "partition --one-way n1 n2",
 )
 """Commands that change the processes or the files of a local cluster."""
 
-READS = ("node list", "status", "raft members", "cluster wait --for leader")
+READS = ("node list", "status", "raft status", "cluster wait --for leader")
 """Sample read-only commands."""
 
 

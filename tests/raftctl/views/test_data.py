@@ -74,9 +74,7 @@ def sample_output() -> dict[str, Any]:
         ),
         "setting": data.dump_setting(n.Setting("lease_ms", 10, 20, 1, 99)),
         "raft": data.dump_raft(INFOS, ["n5", "n2"], "default"),
-        "members": data.dump_membership(
-            n.Membership((VOTER, JOINING), True, ("0a",), "n1", False), "default"
-        ),
+        "members": data.dump_membership(n.Membership((VOTER, JOINING), True, ("0a",), "n1", False)),
         "snapshot": data.dump_snapshot(n.SnapshotTaken("n1", 90, 4, 1024, 80), "default"),
     }
     found: dict[str, Any] = json.loads(json.dumps(values))

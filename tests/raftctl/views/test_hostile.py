@@ -63,7 +63,7 @@ VIEWS: dict[str, Callable[[], RenderableType]] = {
     "raft": lambda: raft.render_status(
         {"n1": hostile(node_info("n1", "leader"))}, [hostile("n2")], "default", wide=True
     ),
-    "members": lambda: raft.render_members(hostile(MEMBERS), hostile("default")),
+    "members": lambda: raft.render_members(hostile(MEMBERS)),
     "type": lambda: status.render_event(hostile(CHANGE)),
 }
 

@@ -229,17 +229,14 @@ def test_the_table_of_members() -> None:
         served_by="n1",
         is_leader=True,
     )
-    text = render_text(raft.render_members(found, "default"))
-    assert "default  leader n1  joint configuration: membership change in progress" in text
+    text = render_text(raft.render_members(found))
+    assert "joint configuration: membership change in progress" in text
     assert "Members  1 voter, 3 learners" in text
     assert "n2    leaving  127.0.0.1:40001  00000000000000a1  being removed" in text
     assert "n4    learner  127.0.0.1:40001  00000000000000a1  promoted when caught up" in text
     assert "n5    learner  127.0.0.1:40001  00000000000000a1  replaces n1 when caught up" in text
     assert "removed stores: 00000000000000b1" in text
-    stale = render_text(
-        raft.render_members(replace(found, is_leader=False, joint=False, removed_stores=()), "default")
-    )
-    assert "leader none" in stale
+    stale = render_text(raft.render_members(replace(found, is_leader=False, joint=False, removed_stores=())))
     assert "STALE: according to n1" in stale
 
 

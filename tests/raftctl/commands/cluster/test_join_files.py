@@ -168,7 +168,7 @@ def test_a_new_member_gets_a_join_file_if_the_command_has_the_signing_key(
     cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     used = write_member_file(cluster)
-    add = ["--join-file", "n1.join", "node", "add", "n4", "--at", "n4:7421", "--timeout", "1s"]
+    add = ["--join-file", "n1.join", "node", "add", "n4", "--advertise", "n4:7421", "--timeout", "1s"]
     assert run(add) == ExitCode.WAIT_TIMED_OUT
     assert (
         "copy n4.join to the machine of n4, and run there:\n  raftd run --join-file n4.join"

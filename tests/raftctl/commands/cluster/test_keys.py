@@ -1,4 +1,4 @@
-"""``cluster rotate-key`` and ``update-file``, and what a removed member can do with its old secrets."""
+"""``cluster rotate-key`` and ``update-join-file``, and what a removed member can do with its old secrets."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def test_all_secrets_are_replaced_while_tasks_run(cluster: ThreadedCluster, raft
     ran = renew(raftctl, "anna")
     assert "member n3 at" in ran.out
     assert "invitation for-w1 (worker)" in ran.out
-    assert "cluster update-file" in ran.err
+    assert "cluster update-join-file" in ran.err
     (secrets,) = {(one.token, one.signer) for one in map(read_join_file, ("n1", "n2", "n3"))}
     assert secrets[0] != TOKEN
     assert secrets[1].keys.keys().isdisjoint(OLD.keys)
@@ -312,7 +312,7 @@ def test_a_worker_that_has_the_keys_from_its_file_still_gets_a_new_certificate(
     begin()
     cluster.stop("w1")
     assert step().missing.keys() == {"w1"}
-    raftctl("n1", "cluster", "update-file", "w1.join")
+    raftctl("n1", "cluster", "update-join-file", "w1.join")
     cluster.run(accept_invitation(str(worker.config.data_dir), read_join_file("w1")))
     cluster.start_node("w1")
     assert not step().missing
@@ -398,10 +398,10 @@ def test_running_programs_and_workers_read_their_files_again(
         with pytest.raises(errors.Unavailable, match="signing key was rotated"):
             of_anna.admin.settings(timeout=0.3)
         cluster.run(worker.start(lambda error: pytest.fail(str(error)), lambda _: True))
-        assert raftctl("n1", "cluster", "update-file", "anna.join", "w1.join").code == ExitCode.OK
+        assert raftctl("n1", "cluster", "update-join-file", "anna.join", "w1.join").code == ExitCode.OK
         of_anna.status()
     wait_until(lambda: worker.serving.executor.attach.attached_to, 60, "the worker is back")
-    assert raftctl("n1", "cluster", "update-file", "n1.join").code == ExitCode.USAGE
+    assert raftctl("n1", "cluster", "update-join-file", "n1.join").code == ExitCode.USAGE
 
 
 @pytest.mark.ci  # tests/raftd/security/test_certificates.py has the rule
@@ -421,7 +421,7 @@ def test_a_member_that_is_added_later_keeps_its_key_while_it_applies_old_entries
         replace=True,
     )
     cluster.start_node("n2")
-    ran = raftctl("n1", "node", "add", "n2", "--at", new.address)
+    ran = raftctl("n1", "node", "add", "n2", "--advertise", new.address)
     assert ran.code == ExitCode.OK, ran
     assert read_join_file("n2").signer == read_join_file("n1").signer
     renew(raftctl, "n2")

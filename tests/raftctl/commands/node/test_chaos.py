@@ -1,4 +1,4 @@
-"""``kill``, ``partition``, ``isolate``, ``heal`` and the other commands for local nodes.
+"""``kill``, ``partition``, ``heal`` and the other commands for local nodes.
 
 In-process nodes serve the requests. Their ``pid.json`` files point at ``sleep`` processes, which receive the signals.
 """
@@ -79,7 +79,7 @@ def test_a_leader_that_was_replaced_and_does_not_know_it_is_not_meant(
 
 
 @pytest.mark.parametrize(
-    ("do", "undo"), [("node freeze", "node thaw"), ("kill", "node start"), ("isolate", "heal")]
+    ("do", "undo"), [("node freeze", "node thaw"), ("kill", "node start"), ("partition --add", "heal")]
 )
 def test_undoing_a_fault_of_the_former_leader_needs_its_name(
     raftctl: Raftctl, cluster: ThreadedCluster, do: str, undo: str
@@ -95,7 +95,7 @@ def test_undoing_a_fault_of_the_former_leader_needs_its_name(
 
 def test_cuts_are_made_shown_and_healed(raftctl: Raftctl) -> None:
     assert raftctl("partition", "n1", "n2,n3") == CommandResult(0, "partitioned: n1 | n2 n3\n", "")
-    ran = raftctl("isolate", "n2", "-o", "json")
+    ran = raftctl("partition", "--add", "n2", "-o", "json")
     assert (ran.value["groups"], len(ran.value["blocked_links"])) == ([["n1"], ["n2"], ["n3"]], 6)
     assert ran.err.startswith("note: no group has a majority of the 3 members")
     assert raftctl("heal", "n2").out == "healed; cut: n1 <-> n3\n"
@@ -103,21 +103,22 @@ def test_cuts_are_made_shown_and_healed(raftctl: Raftctl) -> None:
     assert raftctl("heal").out == "healed; no partitions\n"
     assert raftctl("heal").out == "no partitions\n"
     raftctl("kill", "n2")
-    assert raftctl("chaos", "cut", "leader", "n3").out == "cut: n1 -> n3  (unreachable: n2)\n"
+    assert raftctl("partition", "--one-way", "leader", "n3").out == "cut: n1 -> n3  (unreachable: n2)\n"
 
 
 def test_wrong_names_change_nothing(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     """An empty name usually comes from a shell variable that is not set. It must not select all nodes."""
-    raftctl("isolate", "n3")
+    raftctl("partition", "--add", "n3")
     before = directory.read_partitions()
     for words in (
         ("heal", ""),
         ("kill", "n1", ""),
         ("kill", "n1", "--address", "127.0.0.1:1"),
         ("node", "logs", "n1,n2"),
-        ("chaos", "cut", "n1,n2", "n3"),
-        ("chaos", "cut", "n1", "leader"),
+        ("partition", "--one-way", "n1,n2", "n3"),
+        ("partition", "--one-way", "n1", "leader"),
         ("partition", "n1,n2", "n2,n3"),
+        ("partition", "--one-way", "n1"),
         ("partition", "n1,n2,n3"),
     ):
         assert raftctl(*words).code == ExitCode.USAGE, words
@@ -129,14 +130,14 @@ def test_wrong_names_change_nothing(raftctl: Raftctl, directory: ClusterDirector
 
 def test_heal_replaces_a_damaged_file_of_cuts(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     directory.partitions_file.write_text("[[")
-    assert "raftctl -c c heal" in raftctl("isolate", "n1").err
+    assert "raftctl -c c heal" in raftctl("partition", "--add", "n1").err
     assert raftctl("heal").out == "no partitions\n"
     assert not directory.partitions_file.exists()
 
 
 def test_cuts_need_fault_injection(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     directory.write(replace(directory.require(), options=ClusterOptions(fault_injection=False)))
-    assert "was started without fault injection" in raftctl("isolate", "n1").err
+    assert "was started without fault injection" in raftctl("partition", "--add", "n1").err
     assert raftctl("heal").out == "no partitions\n"
 
 

@@ -95,7 +95,7 @@ def test_a_replacement_and_a_removal_continue_after_their_answers_were_lost(raft
         ("add n3", ExitCode.REJECTED),
         ("add leader", ExitCode.USAGE),
         ("add ../n4", ExitCode.USAGE),
-        ("add --at m4:7411", ExitCode.USAGE),
+        ("add --advertise m4:7411", ExitCode.USAGE),
         ("replace n9", ExitCode.NOT_FOUND),
     ):
         assert raftctl(f"node {line}").code == code, line

@@ -23,11 +23,11 @@ def test_the_command_says_how_to_start_the_node_and_changes_nothing_before(
     shell: Shell, cluster: ThreadedCluster
 ) -> None:
     at = f"127.0.0.1:{free_port()}"
-    ran = shell("node", "add", "n4", "--at", at, "--timeout", "1s")
+    ran = shell("node", "add", "n4", "--advertise", at, "--timeout", "1s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
     assert "  raftd run --join-file n4.join\nerror: timed out" in ran.err
     assert "n4 has not started: " in ran.err
-    assert f"try: raftctl node add n4 --at {at}" in ran.err
+    assert f"try: raftctl node add n4 --advertise {at}" in ran.err
     assert cluster.rpc_count("AddMember") == 0
     ran = shell("node", "add", "w1", "--worker", "--timeout", "1s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
@@ -37,16 +37,16 @@ def test_the_command_says_how_to_start_the_node_and_changes_nothing_before(
 def test_a_node_is_added_once_although_the_answer_is_lost(shell: Shell, cluster: ThreadedCluster) -> None:
     node = cluster.start_node("n2")
     cluster.nodes["n1"].failures["AddMember"] = [LOST_ANSWER]
-    ran = shell("node", "add", "n2", "--at", node.address)
+    ran = shell("node", "add", "n2", "--advertise", node.address)
     assert (ran.code, "raftd run" in ran.err) == (ExitCode.UNAVAILABLE, False), "it need not be started"
-    assert f"try: raftctl node add n2 --at {node.address}\n" in ran.err
-    again = shell("node", "add", "n2", "--at", node.address, "-o", "json").value
+    assert f"try: raftctl node add n2 --advertise {node.address}\n" in ran.err
+    again = shell("node", "add", "n2", "--advertise", node.address, "-o", "json").value
     assert (again["store_id"], again["index"], again["voters"]) == (node.store_id, None, ["n1", "n2"])
     assert cluster.rpc_count("AddMember") == 1
 
 
 def test_a_learner_stays_one_until_it_is_promoted(shell: Shell, cluster: ThreadedCluster) -> None:
-    added = shell("node", "add", "n2", "--learner", "--at", cluster.start_node("n2").address).out
+    added = shell("node", "add", "n2", "--learner", "--advertise", cluster.start_node("n2").address).out
     assert added.startswith("added n2 as a learner in ")
     assert added.endswith("; voter: n1\n")
     promoted = shell("node", "promote", "n2")
@@ -57,7 +57,7 @@ def test_a_learner_stays_one_until_it_is_promoted(shell: Shell, cluster: Threade
 
 
 def test_the_only_member_is_replaced_and_this_can_be_repeated(shell: Shell, cluster: ThreadedCluster) -> None:
-    words = ("node", "replace", "leader", "n2", "--at", cluster.start_node("n2").address, "-o", "json")
+    words = ("node", "replace", "leader", "n2", "--advertise", cluster.start_node("n2").address, "-o", "json")
     value = shell(*words).value
     assert (value["replaced"], value["voters"]) == ("n1", ["n2"])
     assert shell(*words).value["voters"] == ["n2"]
@@ -120,18 +120,13 @@ def test_a_wrong_name_or_address_is_an_error(shell: Shell, cluster: ThreadedClus
         ("add", ExitCode.USAGE, "try: raftctl node add NAME\n"),
         ("add --worker", ExitCode.USAGE, "try: raftctl node add --worker NAME\n"),
         ("add --worker --learner", ExitCode.USAGE, "error: --worker cannot be used"),
-        (
-            "add n2 --learner --replace n1",
-            ExitCode.USAGE,
-            "error: --learner cannot be used with --replace",
-        ),
         ("replace n1", ExitCode.USAGE, "try: raftctl node replace n1 NAME; "),
-        ("add n2 --at n2", ExitCode.USAGE, "error: invalid --at 'n2'\n"),
+        ("add n2 --advertise n2", ExitCode.USAGE, "error: invalid --advertise 'n2'\n"),
         ("add n1 --worker", ExitCode.REJECTED, "error: member n1 already exists\n"),
         ("replace n1 n1", ExitCode.REJECTED, "error: n1 is up, and has its data\n"),
         ("replace n9 n9", ExitCode.NOT_FOUND, "error: member 'n9' not found"),
         (
-            f"add n2 --at {n1}",
+            f"add n2 --advertise {n1}",
             ExitCode.REJECTED,
             f"error: {n1} belongs to node n1, not to the new member n2\n",
         ),
@@ -148,7 +143,7 @@ def test_output_survives_the_replacement_of_all_members(shell: Shell, cluster: T
     cluster.write("t1", b"printed\n")
     cluster.end("t1")
     address = cluster.start_node("n4").address
-    for words in (("remove", "n3"), ("replace", "n1", "n4", "--at", address), ("remove", "n2")):
+    for words in (("remove", "n3"), ("replace", "n1", "n4", "--advertise", address), ("remove", "n2")):
         assert shell("node", *words, "-o", "json").value["under_replicated_outputs"] == 0
         cluster.stop(words[1])
     assert shell("logs", "t1", "--address", address).out == "printed\n"

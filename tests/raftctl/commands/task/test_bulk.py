@@ -89,10 +89,9 @@ def test_explain_gives_a_pause_once(shell: Shell, cluster: ThreadedCluster) -> N
 
 
 def test_commands_that_read(shell: Shell, failed: list[str], succeeded: list[str]) -> None:
-    for command in ("task info", "task list", "task list --job", "task explain", "wait"):
+    for command in ("task info", "task list", "job wait", "task explain", "wait"):
         assert [one["task_id"] for one in shell(*command.split(), "j1", "-o", "json").value] == ALL, command
-    for command in ("job info", "job wait"):
-        assert shell(*command.split(), "j1", "-o", "json").value["succeeded"] == len(succeeded)
+    assert shell("job", "info", "j1", "-o", "json").value["succeeded"] == len(succeeded)
     assert shell("wait", "j1").code == shell("job", "wait", "j1").code == (5 if failed else 0)
     assert shell("logs", "j1").out == "".join(ALL)
     assert sorted(shell("logs", "-f", "j1").out.splitlines()) == [f"{task_id}\t{task_id}" for task_id in ALL]
