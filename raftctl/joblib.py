@@ -35,6 +35,8 @@ except ModuleNotFoundError as missing:
         "raftctl.joblib requires joblib>=1.5; try: pip install joblib", name="joblib"
     ) from None
 
+__all__ = ["RaftBackend"]
+
 Batch = Callable[[], Any]
 _TARGET_OPTIONS = ("cluster", "address", "token")
 

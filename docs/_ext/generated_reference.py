@@ -16,7 +16,7 @@ from sphinx.util import logging
 
 import raftctl
 from raftctl.cli.root import get_root
-from raftctl.client.sync_client import BlockingAdministration
+from raftctl.client.sync_client import BlockingAdministration, BlockingBlobs
 from raftd.app import cli as raftd_cli
 from raftd.base.config import ENVIRONMENT_PREFIX, SETTINGS
 from raftd.scheduler.rules.settings import SETTING_RANGES
@@ -27,6 +27,7 @@ logger = logging.getLogger(__name__)
 PUBLIC_OBJECTS = {
     **{f"raftctl.{name}": getattr(raftctl, name) for name in raftctl.__all__},
     "raftctl.client.sync_client.BlockingAdministration": BlockingAdministration,
+    "raftctl.client.sync_client.BlockingBlobs": BlockingBlobs,
 }
 
 CLASS_PAGES = {
@@ -34,6 +35,7 @@ CLASS_PAGES = {
     raftctl.Future: "Future",
     raftctl.Client: "Client",
     BlockingAdministration: "Client.admin",
+    BlockingBlobs: "Client.blobs",
     raftctl.AsyncClient: "AsyncClient",
     raftctl.LocalCluster: "LocalCluster",
 }

@@ -5,19 +5,10 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import overload
 
-from raftctl.errors import UsageError
 from raftd.base import durations
-from raftd.errors import ConfigError
 
 format_duration = durations.format_duration
-
-
-def parse_duration_ms(text: str) -> int:
-    """Parse a duration into milliseconds. Raises UsageError if it is malformed or exceeds a year."""
-    try:
-        return durations.parse_duration_ms(text)
-    except ConfigError as error:
-        raise UsageError(error.message, error.hint) from None
+parse_duration_ms = durations.parse_duration_ms
 
 
 def format_elapsed(ms: int) -> str:

@@ -8,10 +8,11 @@ from typing import Any
 
 import typer
 
+from raftctl.base.failures import DetailedError, format_os_error, hint_for_os_error
 from raftctl.base.hints import command_prefix
 from raftctl.cli import output, root, suggestions
 from raftctl.cli.options import GlobalOptions
-from raftctl.errors import CliError, format_error, format_os_error, hint_for_os_error
+from raftctl.errors import format_error
 from raftd.errors import ExitCode, RaftdError
 
 
@@ -77,7 +78,7 @@ def _report_error(error: Exception, options: GlobalOptions) -> int:
     if options.verbose:
         output.print_error("".join(traceback.format_exception(error)).rstrip())
     output.print_error(" ".join(message.split()), title="error:")
-    for line in error.details if isinstance(error, CliError) else ():
+    for line in error.details if isinstance(error, DetailedError) else ():
         output.print_error(f"  {line}")
     if hint:
         output.print_error(f"try: {hint}")

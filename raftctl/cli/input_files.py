@@ -9,8 +9,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
+from raftctl.base.failures import attach_filename
 from raftctl.cli import interrupts
-from raftctl.errors import CliError, UsageError, attach_filename
+from raftctl.errors import CliError, UsageError
 from raftd.base.paths import is_file
 from raftd.errors import ExitCode
 

@@ -37,7 +37,7 @@ class Administration:
         Without a leader, the node with the highest applied index responds, and ``is_leader`` is False.
 
         Raises:
-            NodeUnreachable: no node responds.
+            Unavailable: no node responds.
         """
         limit_s = self._sender.resolve_timeout(timeout)
         results = await probe.probe_all(self._router, min(limit_s, timeouts.CLUSTER_PROBE_S))
@@ -60,8 +60,8 @@ class Administration:
             target: the voter's name. Defaults to the most up-to-date voter.
 
         Raises:
-            NodeNotFound, InvalidChange: the target is not a voter.
-            TransferFailed: the target was not elected; the leader is unchanged.
+            NotFound, Rejected: the target is not a voter.
+            Unavailable: the target was not elected; the leader is unchanged.
         """
         request = admin.TransferLeadershipRequest(target=target)
         response = await self._sender.call_once(lambda s: s.admin.TransferLeadership, request, timeout)
@@ -90,7 +90,7 @@ class Administration:
 
         Raises:
             Rejected: the file exists and is not a backup of this cluster.
-            BlobNotFound: some inputs or results are unavailable.
+            DataLost: some inputs or results are unavailable.
             OSError: the file cannot be written.
         """
         request = admin.BackupRequest(allow_missing=allow_missing, without_results=without_results)
@@ -109,7 +109,7 @@ class Administration:
             deadline: when draining, requeue the remaining tasks after this many seconds; 0 means never.
 
         Raises:
-            NodeNotFound: no node has this name.
+            NotFound: no node has this name.
         """
         request = admin.SetEligibilityRequest(node=node, eligibility=eligibility, deadline_ms=to_ms(deadline))
         response = await self._sender.call_once(
@@ -142,7 +142,7 @@ class Administration:
         """Reschedule an unreachable node's tasks immediately. You must ensure that nothing still runs there.
 
         Raises:
-            NodeNotFound: no node has this name.
+            NotFound: no node has this name.
             Rejected: the node's lease has not expired.
         """
         request = admin.DeclareDeadRequest(node=node)
@@ -178,7 +178,7 @@ class Administration:
             duration: the token's lifetime in seconds; 0 means until it is revoked.
 
         Raises:
-            NameTaken: an invitation with this name already exists.
+            Rejected: an invitation with this name already exists.
         """
         request = admin.InviteRequest(name=name, role=role, duration_ms=to_ms(duration))
         return (

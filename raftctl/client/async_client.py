@@ -144,8 +144,8 @@ class AsyncClient(Caller, FileTransfers):
 
         Raises:
             Unavailable: see `submit`.
-            UnknownName: a name in `Submission.after` matches nothing. No task is submitted.
-            AmbiguousName: such a name has older unfinished submissions. No task is submitted.
+            NotFound: a name in `Submission.after` matches nothing. No task is submitted.
+            Rejected: such a name has older unfinished submissions. No task is submitted.
         """
         resolved = [await selectors.resolve_after(self, item) for item in submissions]
         return await self._submit_many(resolved, timeout)
@@ -304,8 +304,8 @@ class AsyncClient(Caller, FileTransfers):
             missing_ok: report unknown ids in the result instead of raising.
 
         Raises:
-            TaskNotFound, JobNotFound: an id is unknown. Raised after acting on all the other ids.
-            UnknownName: none of your submissions has that name.
+            NotFound: an id is unknown. Raised after acting on all the other ids.
+            NotFound: none of your submissions has that name.
         """
 
         async def send(batch: Sequence[str]) -> Iterable[m.Affected]:
@@ -380,9 +380,9 @@ class AsyncClient(Caller, FileTransfers):
             name: ``INT``, ``TERM``, ``HUP``, ``QUIT``, ``USR1`` or ``USR2``.
 
         Raises:
-            NotRunning: the task is not running.
+            Rejected: the task is not running.
             InvalidRequest: the task does not run a program, or the signal is unknown.
-            TaskNotFound: the task does not exist.
+            NotFound: the task does not exist.
         """
         task_id = await selectors.resolve_task(self, task, own=True, runs=True)
         request = pb.SignalRequest(task_id=task_id, signal=name)
@@ -394,9 +394,9 @@ class AsyncClient(Caller, FileTransfers):
         """Return the Python stacks of a running call, which keeps running. A native system call may see EINTR.
 
         Raises:
-            NotRunning: the task is not running.
+            Rejected: the task is not running.
             InvalidRequest: the task runs a program, or its interpreter does not respond.
-            TaskNotFound: the task does not exist.
+            NotFound: the task does not exist.
         """
         task_id = await selectors.resolve_task(self, task, own=True, runs=True)
         return (await self._sender.call(lambda s: s.scheduler.Stack, pb.StackRequest(task_id=task_id))).text
@@ -419,7 +419,7 @@ class AsyncClient(Caller, FileTransfers):
             stale: allow a stale read, which any node can serve without the leader.
 
         Raises:
-            TaskNotFound: the task does not exist or was evicted.
+            NotFound: the task does not exist or was evicted.
         """
         task_id = await selectors.resolve_task(self, task, stale=stale)
         return (await self._read_task(task_id, stale=stale))[0]
@@ -461,7 +461,7 @@ class AsyncClient(Caller, FileTransfers):
             stale: see `task`.
 
         Raises:
-            JobNotFound: the job does not exist or was evicted.
+            NotFound: the job does not exist or was evicted.
         """
         job_id = await selectors.resolve_job(self, job, stale=stale)
         return (await self._read_job(job_id, stale=stale))[0]
@@ -501,7 +501,7 @@ class AsyncClient(Caller, FileTransfers):
         """Explain a task's scheduling: where it runs, or what it is waiting for and which nodes are eligible.
 
         Raises:
-            TaskNotFound: the task does not exist or was evicted.
+            NotFound: the task does not exist or was evicted.
         """
         task_id = await selectors.resolve_task(self, task, stale=stale)
         request = pb.ExplainRequest(task_id=task_id, options=pb.ReadOptions(stale=stale))
@@ -539,7 +539,7 @@ class AsyncClient(Caller, FileTransfers):
             limit: the maximum number of tasks.
             newest_first: reverse the default oldest-first order.
             stale: see `task`.
-            missing_ok: yield nothing for an unknown `job`, instead of raising `JobNotFound`.
+            missing_ok: yield nothing for an unknown `job`, instead of raising `NotFound`.
         """
         task_ids = [] if ids is None else await selectors.resolve_tasks(self, ids, stale=stale)
         if ids is not None and not task_ids:
@@ -588,7 +588,7 @@ class AsyncClient(Caller, FileTransfers):
             task: only events of this task.
 
         Raises:
-            TaskNotFound, JobNotFound: an id is unknown. Not checked with `from_index`, which can replay evicted work.
+            NotFound: an id is unknown. Not checked with `from_index`, which can replay evicted work.
         """
         job_id = await selectors.resolve_job(self, job) if job else ""
         task_ids = [await selectors.resolve_task(self, task)] if task else []
@@ -627,8 +627,8 @@ class AsyncClient(Caller, FileTransfers):
 
         Raises:
             WaitTimedOut: the timeout expired. The tasks continue.
-            TaskNotFound, JobNotFound, UnknownName: a task, job or name does not exist.
-            AmbiguousName: older submissions with that name are unfinished.
+            NotFound: a task, job or name does not exist.
+            Rejected: older submissions with that name are unfinished.
         """
         targets: list[str] = []
 
@@ -679,8 +679,8 @@ class AsyncClient(Caller, FileTransfers):
 
         Raises:
             WaitTimedOut: the timeout expired. The job continues.
-            JobNotFound: the job does not exist.
-            AmbiguousName: see `wait`.
+            NotFound: the job does not exist.
+            Rejected: see `wait`.
         """
         resolutions = await selectors.resolve_unambiguous(self, [job], prefer_jobs=True, will_wait=True)
         job_id = await selectors.job_of(self, selectors.only(job, resolutions).newest)
@@ -698,9 +698,9 @@ class AsyncClient(Caller, FileTransfers):
             PermissionDenied: this client may not access another owner's task.
             TaskFailed: the task failed or was cancelled. The message gives the reason.
             WaitTimedOut: the timeout expired. The task continues.
-            BlobNotFound, BlobCorrupt: the result blob has no intact replica.
-            NotInBackup: the cluster was restored from a backup without this result.
-            OutputLost: the result is a program's stdout, and only part of it was kept. `Task.result` has its last 4 KiB.
+            DataLost: the result blob has no intact replica.
+            DataLost: the cluster was restored from a backup without this result.
+            DataLost: the result is a program's stdout, and only part of it was kept. `Task.result` has its last 4 KiB.
         """
         async with wait_timeout(to_s(timeout) if m.is_unacknowledged(task) else None, ()):
             record = await self._task_record(task)
@@ -760,11 +760,11 @@ class AsyncClient(Caller, FileTransfers):
     async def futures(self, name: str) -> list[Future[Any]]:
         """Reattach to your newest `map` with this name, from any process, and return its futures in order.
 
-        The futures reflect earlier retries. An evicted call's future raises `TaskNotFound`. If the map used
+        The futures reflect earlier retries. An evicted call's future raises `NotFound`. If the map used
         ``chunksize``, each future holds one chunk's list of results.
 
         Raises:
-            JobNotFound: you have no such map, or it was evicted.
+            NotFound: you have no such map, or it was evicted.
         """
         return await self._connection.maps.find(name, (await self.whoami()).owner)
 

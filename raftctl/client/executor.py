@@ -33,7 +33,11 @@ from raftctl.client.sync_client import Client
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 from raftd.base.reasons import ReasonCode
-from raftd.errors import ClientClosed, InvalidArguments, RaftdError
+from raftd.errors import (
+    ClientClosed,
+    InvalidArguments,
+    RaftdError,
+)
 from raftd.errors.futures import ClusterLost
 from raftd.tasks.chunks import EachRow
 
@@ -145,7 +149,7 @@ class RaftExecutor(concurrent.futures.Executor):
         Raises:
             ValueError: `max_workers` is not positive, or `max_tasks_per_child` is set.
             TypeError: an option is unknown, or `initializer` is not callable.
-            CliError: the cluster does not exist.
+            NotFound: the cluster does not exist.
         """
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")

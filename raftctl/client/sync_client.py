@@ -150,7 +150,7 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
         """Create a client. It connects on the first request.
 
         Args:
-            cluster: a local cluster's name, or `Endpoints`. Without `cluster` and `address`, the client falls back to
+            cluster: a local cluster's name. Without `cluster` and `address`, the client falls back to
                 RAFTCTL_ADDRESS, RAFTCTL_JOIN_FILE, RAFTCTL_CLUSTER, the ``raftctl cluster use`` selection, and finally
                 ``default``.
             address: ``@FILE`` for a join file. ``host:port,...``, alone or before the ``@``, selects the nodes to
@@ -162,8 +162,8 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
             max_in_flight: the maximum number of function calls in the cluster. Additional calls queue locally.
 
         Raises:
-            CliError: the cluster does not exist.
-            UsageError: an address or the token is invalid, or an address belongs to no known cluster.
+            NotFound: the cluster does not exist.
+            InvalidRequest: an address or the token is invalid, or an address belongs to no known cluster.
         """
         endpoints = find_endpoints(cluster, address, token)
 

@@ -55,7 +55,7 @@ _SUBMISSION = ProtoMapper(
 )
 _RESOURCES = ProtoMapper(Resources, pb.Resources)
 _GRAPH = ProtoMapper(Graph, pb.Graph, only_message=["request_age_ms"])
-_TASK = ProtoMapper(m.Task, pb.Task, only_record=["read"])
+_TASK = ProtoMapper(m.Task, pb.Task, only_record=["read"], only_message=["client"])
 _AFFECTED = ProtoMapper(m.Affected, pb.Affected, only_record=["error"], only_message=["error"])
 _EXECUTING = ProtoMapper(m.ExecutingRow, pb.ExecutingRow)
 _STATUS = ProtoMapper(m.Status, pb.StatusResponse)

@@ -97,7 +97,7 @@ class LocalBackend:
         self._starting: list[NodeRecord] = []  # workers that were spawned but are not listening yet
 
     async def refresh(self, names: Collection[str], *, preflight: bool = False) -> Sequence[StartFailed]:
-        """Raise CliError if a node is running on another machine that shares this file system."""
+        """Raise RaftdError if a node is running on another machine that shares this file system."""
         self._directory.require_local(names)
         return ()
 

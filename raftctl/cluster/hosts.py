@@ -32,14 +32,13 @@ from raftctl.discovery.cluster_files import (
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 from raftctl.discovery.endpoints import NO_FILES
 from raftctl.discovery.process import ProcessState
-from raftctl.errors import UsageError
 from raftd import __version__
 from raftd.base.addresses import DEFAULT_PORT
 from raftd.base.bounded_read import decode, read_small
 from raftd.base.config import NODE_STOP_S, check_name, is_loopback
 from raftd.base.durability import make_directories, sync_directory
 from raftd.base.paths import exists
-from raftd.errors import ConfigError, Remedy
+from raftd.errors import ConfigError, InvalidRequest, Remedy
 from raftd.security import join_file
 
 REFRESH_INTERVAL_S = 1.0
@@ -83,7 +82,7 @@ def parse_hosts(
     """Parse ``[USER@]HOST[:PORT]`` specs into node records.
 
     Raises:
-        UsageError: a host is invalid, is duplicated, or already runs an `existing` node.
+        InvalidRequest: a host is invalid, is duplicated, or already runs an `existing` node.
     """
     nodes: list[NodeRecord] = []
     specs = (*members, *workers)
@@ -91,20 +90,20 @@ def parse_hosts(
     for position, spec in enumerate(specs):
         is_worker, match = position >= len(members), _HOST_RE.fullmatch(spec)
         if match is None or (match["port"] and (is_worker or not 0 < int(match["port"]) < 65535)):
-            raise UsageError(
+            raise InvalidRequest(
                 f"invalid host {spec!r}", "m1 or anna@m1; members also accept a raftd port: m1:7411"
             )
         host, label = ssh.resolve_host(match["target"]), match["host"].split(".")[0]
         name = label if label_uses[label] == 1 and not label.isdecimal() else match["host"].replace(".", "-")
         if clash := next((n for n in (*existing, *nodes) if name == n.name or host == n.host), None):
-            raise UsageError(f"duplicate host {spec} (same as {clash.ssh})", "name each host once")
+            raise InvalidRequest(f"duplicate host {spec} (same as {clash.ssh})", "name each host once")
         if check_name("the host", name) == LEADER:
-            raise UsageError(f"node name {name!r} is reserved", "give the host an alias in ~/.ssh/config")
+            raise InvalidRequest(f"node name {name!r} is reserved", "give the host an alias in ~/.ssh/config")
         port = int(match["port"] or DEFAULT_PORT)
         nodes.append(NodeRecord(name, "", port, worker=is_worker, host=host, ssh=match["target"]))
     loopback = [node for node in nodes if is_loopback(node.host)]
     if len(loopback) < len(nodes) and (member := next((node for node in loopback if not node.worker), None)):
-        raise UsageError(
+        raise InvalidRequest(
             f"other hosts cannot reach {member.name} at {member.host}", "a host name that they can resolve"
         )
     return nodes

@@ -16,13 +16,14 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from raftctl.base.failures import attach_filename
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import now_ms
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
-from raftctl.errors import CliError, attach_filename
 from raftd.base.durability import remove_file
 from raftd.base.paths import exists
+from raftd.errors import RaftdError
 from raftd.security import join_file
 from raftd.security.join_file import JoinFile
 
@@ -54,7 +55,7 @@ def prepare(
         allow: the permitted task kinds, or None for all that a machine supports.
         backup: the backup to restore. Each member expects a file of the same name next to its join file.
         names: the member names, derived from the addresses by default.
-        force: overwrite existing files instead of raising CliError.
+        force: overwrite existing files instead of raising RaftdError.
     """
     source = ""
     if backup is not None:
@@ -70,10 +71,10 @@ def prepare(
 
 
 def check_overwrite(files: Iterable[Path], *, force: bool) -> None:
-    """Raise CliError if any of the join files exists, unless `force` is set."""
+    """Raise RaftdError if any of the join files exists, unless `force` is set."""
     existing = [str(file) for file in files if exists(file)]
     if existing and not force:
-        raise CliError(
+        raise RaftdError(
             f"files with cluster keys already exist: {', '.join(existing)}",
             "another directory, or --force to overwrite them",
         )

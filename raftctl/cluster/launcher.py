@@ -17,6 +17,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from raftctl.base.durations import format_duration, format_iso
+from raftctl.base.failures import hint_for_message
 from raftctl.base.hints import prog
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing.polling import Poller
@@ -28,16 +29,23 @@ from raftctl.cluster.start_errors import RETRY_HINT, HostsFailed, NodesFailed, N
 from raftctl.cluster.startup import Stage, StartResult, Startup
 from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpOptions
 from raftctl.discovery import slow_elections
-from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState, LegacyCluster, replace_file
+from raftctl.discovery.cluster_files import ClusterDirectory, legacy_error, replace_file
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
-from raftctl.discovery.locks import LockTimeout, lock_cluster
+from raftctl.discovery.locks import lock_cluster
 from raftctl.discovery.process import ProcessState
 from raftctl.discovery.target import NAME_PATTERN, Target
-from raftctl.errors import CliError, UsageError, hint_for_message
 from raftd.base.bounded_read import read_small
 from raftd.base.durability import make_directories, remove_file
 from raftd.base.paths import exists
-from raftd.errors import ExitCode, RaftdError, WaitTimedOut
+from raftd.errors import (
+    CorruptState,
+    InvalidRequest,
+    LockTimeout,
+    RaftdError,
+    Rejected,
+    Unavailable,
+    WaitTimedOut,
+)
 
 TIMEOUT_S = 60.0
 CREATE_ATTEMPTS = 3
@@ -53,7 +61,7 @@ def _ignore(_: str) -> None:
 class Launcher:
     """Manages the nodes of the cluster in `directory`.
 
-    Methods raise CliError if the cluster or node does not exist (exit code 3), or if the cluster is running on another
+    Methods raise NotFound if the cluster or node does not exist, or Rejected if the cluster is running on another
     machine or is locked by another command (exit code 6).
 
     Attributes:
@@ -75,12 +83,12 @@ class Launcher:
         Raises:
             StartFailed: a new cluster failed to start. It holds no data, so it is deleted, unless a node was already
                 spawned over ssh: its host may be unreachable.
-            CliError: the existing cluster conflicts with `overrides` (exit code 6).
+            Rejected: the existing cluster conflicts with `overrides`.
         """
         async with self._lock():
             record = self.directory.read()
             if record is not None and record.is_legacy:
-                raise LegacyCluster(record)
+                raise legacy_error(record)
             if record is not None and record.complete and (not record.uses_ssh or self.directory.ssh_nodes()):
                 overrides.check_matches(record)
                 return await self._start(record, record.names, Stage.READY if wait else Stage.LAUNCHED)
@@ -268,7 +276,7 @@ class Launcher:
         ``cluster start`` is waiting for it.
 
         Raises:
-            CliError: a node to pause or resume is down (exit code 4).
+            Unavailable: a node to pause or resume is down.
         """
         record = self.directory.require()
         record.require_nodes(names)
@@ -278,7 +286,7 @@ class Launcher:
             states = {name: self.directory.state(name) for name in names}
             down = [name for name in names if states[name] is ProcessState.GONE]
             if down and signum != signal.SIGKILL:
-                raise CliError(f"{down[0]} is down", f"{prog()} node start {down[0]}", ExitCode.UNAVAILABLE)
+                raise Unavailable(f"{down[0]} is down", f"{prog()} node start {down[0]}")
             targets = [name for name in names if states[name] is not STATE_BY_SIGNAL[signum]]
             return await backend.signal(targets, signum)
 
@@ -398,7 +406,7 @@ class Launcher:
             old: the member being replaced, which the body must remove.
 
         Raises:
-            CliError: the name is taken (exit code 6) or invalid (exit code 2).
+            Rejected, InvalidRequest: the name is taken or invalid.
         """
         # Without this lock, a concurrent `node add` would mistake this one for an interrupted command and resume it.
         async with self._lock(".add"):
@@ -555,7 +563,7 @@ def _parse_new_host(record: ClusterRecord, host: str, worker: bool) -> NodeRecor
 
 
 def _pick_name(directory: ClusterDirectory, record: ClusterRecord, name: str, worker: bool, old: str) -> str:
-    """Return the node name of an interrupted add, or else validate or generate one. Raises CliError."""
+    """Return the node name of an interrupted add, or else validate or generate one. Raises RaftdError."""
     for node in record.nodes:
         matches = node.name == name if name else node.replaces == old
         if matches and node.worker == worker and not node.joined:
@@ -563,22 +571,21 @@ def _pick_name(directory: ClusterDirectory, record: ClusterRecord, name: str, wo
     limit, existing = (MAX_WORKERS, record.workers) if worker else (MAX_SIZE, record.members)
     if len(existing) >= limit:
         noun = "workers" if worker else "nodes"
-        raise CliError(f"a local cluster has at most {limit} {noun}", exit_code=ExitCode.REJECTED)
+        raise Rejected(f"a local cluster has at most {limit} {noun}")
     if not name:
         prefix, last_number = ("w", record.worker_numbers_given) if worker else ("n", record.numbers_given)
         # Skip removed nodes whose files were kept.
         names = (f"{prefix}{candidate}" for candidate in itertools.count(last_number + 1))
         return next(candidate for candidate in names if not exists(directory.node(candidate)))
     if name == LEADER:
-        raise UsageError(f"node name {name!r} is reserved", "choose another name")
+        raise InvalidRequest(f"node name {name!r} is reserved", "choose another name")
     if not record.uses_ssh and not re.fullmatch(NAME_PATTERN, name):
-        raise UsageError(f"invalid node name {name!r}", "up to 40 lower-case letters, digits and dashes")
+        raise InvalidRequest(f"invalid node name {name!r}", "up to 40 lower-case letters, digits and dashes")
     if name in record.names:
-        raise CliError(f"node {name} already exists", "choose another name", ExitCode.REJECTED)
+        raise Rejected(f"node {name} already exists", "choose another name")
     if exists(path := directory.node(name)):
-        raise CliError(
+        raise Rejected(
             f"the files of a removed node {name} still exist in {path}",
             "choose another name, or delete the files",
-            ExitCode.REJECTED,
         )
     return name

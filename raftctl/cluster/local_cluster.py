@@ -15,10 +15,10 @@ from raftctl.client.process.identity import ForkGuard
 from raftctl.client.process.loop_thread import LoopThread
 from raftctl.client.sync_client import Client
 from raftctl.cluster.launcher import TIMEOUT_S, Launcher
-from raftctl.cluster.start_errors import StartFailed
+from raftctl.cluster.start_errors import NotReady, StartFailed
 from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, UpOptions, check_kinds
 from raftctl.discovery.cluster_files import ClusterDirectory
-from raftctl.errors import CliError, UsageError
+from raftd.errors import InvalidRequest, RaftdError, WaitTimedOut
 
 T = TypeVar("T")
 
@@ -57,13 +57,14 @@ class LocalCluster:
             timeout: the startup timeout, in seconds.
 
         Raises:
-            UsageError: an argument is invalid.
-            CliError: the cluster failed to start. Its files are deleted.
+            InvalidRequest: an argument is invalid.
+            WaitTimedOut: the cluster was not ready in time. Its files are deleted.
+            RaftdError: the cluster failed to start. Its files are deleted.
         """
         if not 1 <= nodes <= MAX_SIZE:
-            raise UsageError(f"invalid node count {nodes}", f"1 to {MAX_SIZE}")
+            raise InvalidRequest(f"invalid node count {nodes}", f"1 to {MAX_SIZE}")
         if slots is not None and slots < 0:
-            raise UsageError(f"invalid slot count {slots}", "0 or more")
+            raise InvalidRequest(f"invalid slot count {slots}", "0 or more")
         kinds = None if allow is None else tuple(allow)
         check_kinds(kinds or ())
         self.name = f"local-{secrets.token_hex(4)}"
@@ -78,7 +79,8 @@ class LocalCluster:
             if not isinstance(failure, StartFailed):
                 raise
             # Drop the hint: it suggests CLI commands for a cluster that no longer exists.
-            error = CliError(failure.message, exit_code=failure.exit_code)
+            error_type = WaitTimedOut if isinstance(failure, NotReady) else RaftdError
+            error = error_type(failure.message)
             for cause in failure.failures:
                 if cause.log_lines:
                     error.add_note("\n  ".join((f"last log lines of {cause.node}:", *cause.log_lines)))

@@ -15,9 +15,7 @@ from raftctl.client.nodes import Membership, NodeInfo
 from raftctl.client.routing.polling import Poller
 from raftctl.client.routing.probe import find_leader
 from raftctl.discovery.endpoints import local_start_hint
-from raftctl.errors import CliError, UsageError
 from raftd import errors
-from raftd.errors import ExitCode
 
 LEADER = "leader"
 """An alias for the current leader, accepted wherever a command takes a node name."""
@@ -53,10 +51,10 @@ async def resolve_nodes(
     """Resolve selectors, which may be comma-separated as in ``leader,n2``, to unique node names.
 
     Raises:
-        UsageError: a selector is empty, typically from an unset shell variable. ``heal ""`` must not heal all nodes.
+        InvalidRequest: a selector is empty, often from an unset shell variable. ``heal ""`` must not heal all nodes.
     """
     if any(not selector.strip(",") for selector in selectors):
-        raise UsageError("empty node name", "n1, n2 or leader")
+        raise errors.InvalidRequest("empty node name", "n1, n2 or leader")
     parts = dict.fromkeys(part for selector in selectors for part in selector.split(",") if part)
     return list(dict.fromkeys([await resolve_node(client, part, timeout_s) for part in parts]))
 
@@ -76,26 +74,30 @@ async def is_worker(client: AsyncClient, name: str) -> bool:
 
 
 async def check_member(client: AsyncClient, members: Membership, name: str) -> None:
-    """Raise CliError if `name` is a worker (exit code 6) or is unknown (exit code 3)."""
+    """Raise Rejected if `name` is a worker, or NotFound if it is unknown."""
     if members.member(name) is not None:
         return
     hint = f"one of: {', '.join(member.name for member in members.members)}, leader"
     if await is_worker(client, name):
-        raise CliError(f"{name} is a worker, not a member: it has no log", hint, ExitCode.REJECTED)
-    raise CliError(f"member {name!r} not found", hint, ExitCode.NOT_FOUND)
+        raise errors.Rejected(f"{name} is a worker, not a member: it has no log", hint)
+    raise errors.NotFound(f"member {name!r} not found", hint)
 
 
 def check_name_is_free(members: Membership, name: str) -> None:
-    """Raise CliError (exit code 6) if a member has this name."""
+    """Raise Rejected if a member has this name."""
     if members.member(name) is not None:
-        raise CliError(f"member {name} already exists", "choose another name", ExitCode.REJECTED)
+        raise errors.Rejected(f"member {name} already exists", "choose another name")
 
 
 # --- adding ----------------------------------------------------------------------------------------------------------
 
 
-class AddRejected(CliError):
+class AddRejected(errors.RaftdError):
     """A request to add a member failed and definitely had no effect."""
+
+    def __init__(self, cause: errors.RaftdError) -> None:
+        super().__init__(cause.message, cause.hint, cause.parameter)
+        self.exit_code = cause.exit_code
 
 
 class AddResult(Record):
@@ -139,7 +141,7 @@ async def add_member(
         old_stays = (old_member := before.member(old)) is not None and not old_member.leaving
         if old_stays and member.replaces != old and not managed:
             hint = f"choose another name; if {name} is the new node: {prog()} node remove {old}"
-            raise CliError(f"member {name} already exists", hint, ExitCode.REJECTED)
+            raise errors.Rejected(f"member {name} already exists", hint)
         store_id = member.store_id
     else:
         store_id = (await _await_node(client, poller, name, address)).store_id
@@ -151,7 +153,7 @@ async def add_member(
         except errors.OutcomeUnknown:
             raise
         except errors.RaftdError as error:
-            raise AddRejected(error.message, error.hint, error.exit_code, error.parameter) from error
+            raise AddRejected(error) from error
 
     target_index = 0  # once the new node applies this index, it knows the members and can fetch their blobs
 
@@ -191,7 +193,7 @@ async def _poll_replacement(client: AsyncClient, poller: Poller, old: str, new: 
     except errors.InvalidChange as error:
         if (member := (await client.admin.members()).member(new)) is None or not member.voter:
             problem = f"{error.message}. {new} stays a learner, and replaces {old} as soon as that is safe"
-            raise CliError(problem, error.hint, error.exit_code, error.parameter) from error
+            raise errors.Rejected(problem, error.hint, error.parameter) from error
     return ""
 
 
@@ -209,7 +211,7 @@ async def _await_node(client: AsyncClient, poller: Poller, name: str, address: s
     # The client verified the certificate, so the node belongs to this cluster and is not a worker.
     if infos[0].name != name:
         problem = f"{address} belongs to node {infos[0].name}, not to the new member {name}"
-        raise CliError(problem, "choose another address: --advertise HOST:PORT", ExitCode.REJECTED)
+        raise errors.Rejected(problem, "choose another address: --advertise HOST:PORT")
     return infos[0]
 
 
@@ -287,7 +289,7 @@ async def remove_member(
         with suppress(errors.NodeNotFound):  # an interrupted command's request just removed it
             await admin_steps.remove_member(client, name, force=force, timeout=poller.remaining_s)
     elif not members.is_leader and not force:
-        raise CliError("there is no leader", f"{prog()} node remove {name} --force", ExitCode.UNAVAILABLE)
+        raise errors.Unavailable("there is no leader", f"{prog()} node remove {name} --force")
     return await _await_removal(client, poller, name, force=force)
 
 
@@ -330,15 +332,14 @@ async def _poll_decommission(
 def check_quorum_without(
     name: str, members: Membership, reachable: Collection[str], start_hint: Callable[[str], str]
 ) -> None:
-    """Raise CliError if removing this voter would lose quorum, after which no member could be added."""
+    """Raise RaftdError if removing this voter would lose quorum, after which no member could be added."""
     voters = [voter.name for voter in members.voters if voter.name != name]
     down = [voter for voter in voters if voter not in reachable]
     up_count = len(voters) - len(down)
     if down and up_count <= len(voters) // 2 and members.member(name) in members.voters:
-        raise CliError(
+        raise errors.Rejected(
             f"removing {name} would lose the quorum: {up_count} of {len(voters)} other voters are up",
             f"{start_hint(down[0])}, or remove {down[0]} first; or --force",
-            ExitCode.REJECTED,
         )
 
 

@@ -7,14 +7,14 @@ from pathlib import Path
 
 from raftctl.base.hints import with_target_note
 from raftctl.cluster.spawn import build_python_path
-from raftctl.errors import CliError
 from raftd.base.bounded_read import decode
 from raftd.base.last_error import LastError
+from raftd.errors import RaftdError
 from raftd.wire.backup_archive import BackupReport, check_backup
 
 
 def run_raftd(*arguments: str) -> bytes:
-    """Run a ``raftd`` command that reports errors as JSON, and return its stdout. Raises CliError if it fails."""
+    """Run a ``raftd`` command that reports errors as JSON, and return its stdout. Raises RaftdError if it fails."""
     # -P keeps files in the user's working directory from shadowing modules.
     command = [sys.executable, "-P", "-m", "raftd", *arguments]
     env = os.environ | {"PYTHONPATH": build_python_path(os.environ.get("PYTHONPATH", ""))}
@@ -25,8 +25,8 @@ def run_raftd(*arguments: str) -> bytes:
         error = decode(process.stdout, LastError)
     except ValueError:  # raftd was killed or crashed
         stderr = process.stderr.decode(errors="replace")
-        raise CliError(f"raftd failed with exit code {process.returncode}: {stderr}") from None
-    raise CliError(error.message, with_target_note(error.hint))
+        raise RaftdError(f"raftd failed with exit code {process.returncode}: {stderr}") from None
+    raise RaftdError(error.message, with_target_note(error.hint))
 
 
 def validate_backup(path: Path) -> BackupReport:

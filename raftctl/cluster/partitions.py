@@ -11,8 +11,8 @@ from itertools import permutations, product
 from raftctl.base.hints import prog
 from raftctl.discovery.cluster_files import ClusterDirectory, replace_file
 from raftctl.discovery.locks import lock_cluster
-from raftctl.errors import UsageError
 from raftd.base.durability import remove_file
+from raftd.errors import InvalidRequest
 
 LOCK_TIMEOUT_S = 10.0
 
@@ -24,15 +24,15 @@ def partition(groups: Sequence[Sequence[str]], names: Sequence[str]) -> set[Bloc
     """Return the blocked links that separate `groups`. Any remaining `names` form an additional group.
 
     Raises:
-        UsageError: groups overlap, or one group contains every node.
+        InvalidRequest: groups overlap, or one group contains every node.
     """
     example = f"{prog()} partition n1,n2 n3,n4,n5"
     grouped = [name for group in groups for name in group]
     if duplicates := sorted({name for name in grouped if grouped.count(name) > 1}):
-        raise UsageError(f"{', '.join(duplicates)} cannot be in two groups", example)
+        raise InvalidRequest(f"{', '.join(duplicates)} cannot be in two groups", example)
     blocked_links = _blocked_links_between([*groups, [name for name in names if name not in grouped]])
     if not blocked_links:
-        raise UsageError("all nodes are in one group, so there is nothing to partition", example)
+        raise InvalidRequest("all nodes are in one group, so there is nothing to partition", example)
     return blocked_links
 
 

@@ -13,11 +13,11 @@ from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from raftctl.discovery.cluster_files import CorruptState, cluster_names, local_nodes
+from raftctl.discovery.cluster_files import cluster_names, local_nodes
 from raftctl.discovery.cluster_record import HOST, NodeRecord
 from raftctl.discovery.locks import lock_cluster
-from raftctl.errors import CliError
 from raftd.base.addresses import MAX_PORT, node_port
+from raftd.errors import CorruptState, RaftdError
 
 PORTS = range(10_000, MAX_PORT - 1)
 EPHEMERAL_RANGE_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
@@ -58,7 +58,7 @@ def find_free_ports(count: int, reserved: Collection[int] = ()) -> tuple[int, ..
         candidates = _candidates()
         while len(ports) < count:
             if (candidate := next(candidates, None)) is None:
-                raise CliError(f"not enough free ports on {HOST}", "stop some programs or local clusters")
+                raise RaftdError(f"not enough free ports on {HOST}", "stop some programs or local clusters")
             sock = stack.enter_context(socket.socket())
             if not _try_bind(sock, candidate):
                 sock.close()
@@ -75,7 +75,7 @@ def _try_bind(sock: socket.socket, port: int) -> bool:
     """Bind a socket to a loopback port, returning False if that port is unavailable.
 
     Raises:
-        CliError: no port can be bound, for example on an IPv6-only machine.
+        RaftdError: no port can be bound, for example on an IPv6-only machine.
     """
     if port > MAX_PORT:
         return False
@@ -84,7 +84,7 @@ def _try_bind(sock: socket.socket, port: int) -> bool:
     except OSError as error:
         if error.errno in (errno.EADDRINUSE, errno.EACCES):
             return False
-        raise CliError(
+        raise RaftdError(
             f"cannot bind {HOST}, which local clusters require: {error.strerror}",
             f"ip addr add {HOST}/8 dev lo",
         ) from error

@@ -7,12 +7,12 @@ only unassigned resources. The split is recomputed from scratch when no node is 
 from collections.abc import Collection, Mapping
 
 from raftctl.base.record import Record
-from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState, write_json
+from raftctl.discovery.cluster_files import ClusterDirectory, write_json
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftd.base import capacity
 from raftd.base.bounded_read import decode, read_small
 from raftd.base.config import read_labels
-from raftd.errors import InvalidRequest
+from raftd.errors import CorruptState, InvalidRequest
 from raftd.spec import resources
 from raftd.spec.resources import GPUS_LABEL, MEMORY_LABEL
 

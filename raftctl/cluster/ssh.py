@@ -15,7 +15,7 @@ from plumbum import SshMachine, local
 from plumbum.commands.base import BaseCommand
 
 from raftctl.base.text import sanitize
-from raftctl.errors import CliError
+from raftd.errors import RaftdError
 
 CONNECT_TIMEOUT_S = 10
 SCRIPT_TIMEOUT_S = 60.0
@@ -35,13 +35,13 @@ _OUTPUT_MARKER = "-- the output begins --"  # a login shell may print a banner f
 T = TypeVar("T")
 
 
-class HostError(CliError):
+class HostError(RaftdError):
     """An ssh or remote script failure. The message omits the host name."""
 
 
 def _find_ssh() -> BaseCommand:
     if (program := shutil.which("ssh")) is None:
-        raise CliError("ssh not found on PATH", "install the OpenSSH client")
+        raise RaftdError("ssh not found on PATH", "install the OpenSSH client")
     # plumbum's import-time snapshot of the environment may be stale. BatchMode does not apply to jump hosts, so disable
     # graphical password prompts separately.
     return local[program].with_env(**{**os.environ, "SSH_ASKPASS_REQUIRE": "never"})

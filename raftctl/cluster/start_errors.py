@@ -8,12 +8,12 @@ import shutil
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
+from raftctl.base.failures import DetailedError, format_os_error, is_disk_full
 from raftctl.base.hints import prog
 from raftctl.cluster.readiness import NOT_STARTED, UNREACHABLE, format_reasons
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, has_quorum
 from raftctl.discovery.endpoints import NO_FILES, failed_entry_hint, lost_majority_hint
-from raftctl.errors import CliError, format_os_error, is_disk_full
 from raftd.base import last_error
 from raftd.errors import ExitCode, Remedy
 
@@ -24,7 +24,7 @@ _MIN_FREE_BYTES = 4096
 _STORAGE_EXIT_CODE = 3  # raftd's exit code for an unusable data directory
 
 
-class StartFailed(CliError):
+class StartFailed(DetailedError):
     """A node failed to start. `log_lines` holds its log tail."""
 
     def __init__(
@@ -108,11 +108,13 @@ class Degraded(NodesFailed):
             self.hint = lost_majority_hint(record.name)
 
 
-class HostsFailed(CliError):
-    """An operation failed on some hosts, leaving their nodes in an unknown state. Exit code 4."""
+class HostsFailed(DetailedError):
+    """An operation failed on some hosts, leaving their nodes in an unknown state."""
+
+    exit_code = ExitCode.UNAVAILABLE
 
     def __init__(self, summary: str, failures: Sequence[StartFailed]) -> None:
-        super().__init__(f"{summary}; {_summarize(failures)}", RETRY_HINT, ExitCode.UNAVAILABLE)
+        super().__init__(f"{summary}; {_summarize(failures)}", RETRY_HINT)
         self.details = _format_host_errors(failures)
 
 

@@ -12,10 +12,9 @@ from raftctl.base.hints import prog
 from raftctl.base.text import pluralize
 from raftctl.cluster.join_files import Backup
 from raftctl.discovery.cluster_record import DEFAULT_ALLOW, ClusterOptions, ClusterRecord, NodeRecord
-from raftctl.errors import CliError, UsageError
 from raftd.base.bounded_read import decode, read_small
 from raftd.base.config import default_slots
-from raftd.errors import ExitCode
+from raftd.errors import InvalidRequest, Rejected
 
 DEFAULT_SIZE = 3
 MAX_SIZE = 99
@@ -59,15 +58,17 @@ class UpOptions:
 
     def __post_init__(self) -> None:
         if self.log_format not in (None, *LOG_FORMATS):
-            raise UsageError(f"invalid --log-format '{self.log_format}'", f"one of: {', '.join(LOG_FORMATS)}")
+            raise InvalidRequest(
+                f"invalid --log-format '{self.log_format}'", f"one of: {', '.join(LOG_FORMATS)}"
+            )
 
     def resolve(self) -> ClusterOptions:
-        """Fill in the defaults for a new cluster. Raises OSError or UsageError if the config file is unreadable."""
+        """Fill in the defaults for a new cluster. Raises OSError or InvalidRequest if the config file is unreadable."""
         text = b"" if self.config is None else read_small(self.config)
         try:
             settings = decode(text, _Settings, toml=True, strict=False)
         except ValueError as error:
-            raise UsageError(f"invalid config file {self.config}: {error}") from None
+            raise InvalidRequest(f"invalid config file {self.config}: {error}") from None
         digest = None if self.config is None else hashlib.sha256(text).hexdigest()
         allow = _normalize_kinds(settings.allow) if self.allow is None else ()
         if self.hosts:
@@ -83,12 +84,12 @@ class UpOptions:
         `allow` extends the allowed kinds, or replaces them if it contains `ALLOW_NONE`.
 
         Raises:
-            UsageError: a local-only option was given for an ssh cluster, or vice versa.
+            InvalidRequest: a local-only option was given for an ssh cluster, or vice versa.
         """
         if options.raftd:
             self._reject_local_options()
         if self.raftd is not None and not (self.raftd and options.raftd):
-            raise UsageError("--raftd requires --hosts", "--hosts m1,m2,m3 --raftd PATH")
+            raise InvalidRequest("--raftd requires --hosts", "--hosts m1,m2,m3 --raftd PATH")
         kinds = self.allow or ()
         fields = ("slots", "fault_injection", "metrics", "log_format", "raftd")
         return replace(
@@ -107,10 +108,10 @@ class UpOptions:
             ("--from", self.backup, "raftctl cluster prepare NAME HOST:PORT... --from FILE"),
         ):
             if value:
-                raise UsageError(f"{option} is only for local clusters", hint)
+                raise InvalidRequest(f"{option} is only for local clusters", hint)
 
     def check_matches(self, record: ClusterRecord) -> None:
-        """Raise CliError (exit code 6) if an existing cluster conflicts with these options."""
+        """Raise Rejected if an existing cluster conflicts with these options."""
         current, members, workers = record.options, len(record.members), len(record.workers)
         problem, hint = "", f"{prog()} node add, or {prog()} node remove NODE"
         new_cluster = f"choose another NAME, or raftctl cluster down {record.name}"
@@ -130,7 +131,7 @@ class UpOptions:
         elif self.apply_to(current) != current:
             problem, hint = "with other options", f"pass them to {prog()} cluster restart"
         if problem:
-            raise CliError(f"cluster {record.name!r} already exists, {problem}", hint, ExitCode.REJECTED)
+            raise Rejected(f"cluster {record.name!r} already exists, {problem}", hint)
 
 
 class _Settings(msgspec.Struct):
@@ -151,7 +152,7 @@ def _normalize_kinds(value: str | Iterable[str]) -> tuple[str, ...]:
 
 
 def check_kinds(kinds: Iterable[str]) -> None:
-    """Raise UsageError if a task kind is not installed."""
+    """Raise InvalidRequest if a task kind is not installed."""
     builtin = (*DEFAULT_ALLOW, ALLOW_NONE)
     unknown = [kind for kind in kinds if kind not in builtin]
     if not unknown:
@@ -161,6 +162,6 @@ def check_kinds(kinds: Iterable[str]) -> None:
     installed = {ep.name for ep in entry_points(group="raftd.tasks") if not ep.value.startswith("raftd.")}
     for kind in unknown:
         if kind not in installed:
-            raise UsageError(
+            raise InvalidRequest(
                 f"invalid task kind {kind!r}", "one of: " + ", ".join((*builtin, *sorted(installed)))
             )

@@ -13,6 +13,7 @@ from typing import Annotated, BinaryIO
 import typer
 
 from raftctl import views
+from raftctl.base.failures import attach_filename
 from raftctl.base.hints import prog
 from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import interrupts, output
@@ -23,7 +24,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.store import DIGEST
 from raftctl.client.connection import get_connection
 from raftctl.client.models import BlobRef, BlobStat
-from raftctl.errors import CliError, UsageError, attach_filename
+from raftctl.errors import CliError, UsageError
 from raftd import errors
 from raftd.base.durability import make_directories, sync_in_place
 from raftd.base.paths import exists, is_dir, is_symlink

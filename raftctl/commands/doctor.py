@@ -55,7 +55,7 @@ from raftctl.views.occupancy import describe_health_error
 from raftctl.views.status import all_cordoned
 from raftd import errors
 from raftd.base.paths import exists
-from raftd.errors import ExitCode, RaftdError, Remedy
+from raftd.errors import CorruptState, ExitCode, LegacyCluster, RaftdError, Remedy
 from raftd.tasks.render import INSTALL, PACKAGE
 
 app = CommandGroup()
@@ -98,7 +98,7 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
         directory = cluster_files.ClusterDirectory(options.cluster_name())
         try:
             findings += check_files(directory, directory.require())
-        except cluster_files.LegacyCluster as error:
+        except LegacyCluster as error:
             return [*findings, Finding(ERROR, format_error(error), error.hint)]
         except RaftdError as error:
             if options.target.cluster is None:
@@ -276,7 +276,7 @@ def check_orphans() -> Iterator[Finding]:
         directory = cluster_files.ClusterDirectory(name)
         try:
             record = directory.read()
-        except cluster_files.CorruptState as error:
+        except CorruptState as error:
             yield Finding(ERROR, error.message, error.hint)
             return  # without the record, live nodes' processes would look like orphans
         if record is not None:

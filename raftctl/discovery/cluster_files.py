@@ -51,7 +51,6 @@ from raftctl.discovery.process import (
     read_environment,
 )
 from raftctl.discovery.target import Target, state_home
-from raftctl.errors import CliError
 from raftd import __version__
 from raftd.base import last_error
 from raftd.base.bounded_read import decode, read_small
@@ -59,7 +58,14 @@ from raftd.base.durability import make_directories, remove_file, sync_directory
 from raftd.base.formats import BASE_FORMAT
 from raftd.base.paths import exists, is_dir, is_symlink, list_names
 from raftd.base.replacing import replacing
-from raftd.errors import ExitCode, Remedy
+from raftd.errors import (
+    CorruptState,
+    LegacyCluster,
+    NotFound,
+    RaftdError,
+    Rejected,
+    Remedy,
+)
 from raftd.security import join_file
 
 DATA: Final = "data"
@@ -77,19 +83,13 @@ _LOST_AND_FOUND = "lost+found"
 _CLUSTER_DIRECTORY = r"[a-z0-9][a-z0-9-]*"
 
 
-class CorruptState(CliError):
-    """A local cluster's files are corrupt or have an unsupported format."""
-
-
-class LegacyCluster(CliError):
-    """The cluster uses `LEGACY_FORMAT`, so this version can neither start nor contact its nodes."""
-
-    def __init__(self, record: ClusterRecord) -> None:
-        super().__init__(
-            f"cluster {record.name!r} is too old for version {__version__}: it requires 0.5.0",
-            "finish its work with 0.5.0, and start a second cluster: raftctl cluster up NAME. "
-            f"To delete it and its tasks: raftctl cluster down {record.name}",
-        )
+def legacy_error(record: ClusterRecord) -> LegacyCluster:
+    """Return the error for a cluster that uses `LEGACY_FORMAT`."""
+    return LegacyCluster(
+        f"cluster {record.name!r} is too old for version {__version__}: it requires 0.5.0",
+        "finish its work with 0.5.0, and start a second cluster: raftctl cluster up NAME. "
+        f"To delete it and its tasks: raftctl cluster down {record.name}",
+    )
 
 
 class NodeProcess(Record):
@@ -300,20 +300,19 @@ class ClusterDirectory:
         """Load the record of a cluster that must exist.
 
         Raises:
-            CliError: there is no such cluster (exit code 3).
+            NotFound: there is no such cluster.
             LegacyCluster: it has the legacy format. Pass `allow_legacy` if you need only its files and pids.
             CorruptState: the record is invalid.
         """
         record = self.read()
         if record is None or not record.complete:
-            raise CliError(
+            raise NotFound(
                 f"local cluster {self.name!r} not found",
                 f"raftctl cluster up {self.name} -n 5, or raftctl cluster list; "
                 "with a join file: raftctl cluster use FILE",
-                ExitCode.NOT_FOUND,
             )
         if record.is_legacy and not allow_legacy:
-            raise LegacyCluster(record)
+            raise legacy_error(record)
         return record
 
     def write(self, record: ClusterRecord) -> None:
@@ -333,7 +332,7 @@ class ClusterDirectory:
         The record is deleted first, so that the next ``up`` cleans up after an interrupted removal.
 
         Raises:
-            CliError: a data directory is in use. Nothing was deleted.
+            RaftdError: a data directory is in use. Nothing was deleted.
         """
         self.remote_status.pop(node, None)
         names = [node] if node else self._node_names()
@@ -475,7 +474,7 @@ class ClusterDirectory:
         return f"running on {(process and process.host) or 'an unknown machine'}"
 
     def require_local(self, names: Iterable[str]) -> None:
-        """Raise CliError (exit code 6) if any of these nodes is running on another host or in another container."""
+        """Raise Rejected if any of these nodes is running on another host or in another container."""
         remote = [name for name in names if self.state(name) is ProcessState.ELSEWHERE]
         if remote:
             hint = WRONG_HOST_HINT
@@ -484,11 +483,9 @@ class ClusterDirectory:
                 hint += f". If the nodes have exited, or this is that machine: rm {path}/*/pid.json"
             raise self._wrong_host_error(remote, hint)
 
-    def _wrong_host_error(self, names: list[str], hint: str) -> CliError:
+    def _wrong_host_error(self, names: list[str], hint: str) -> RaftdError:
         location = f"cluster {self.name!r} is {self.describe_location(names[0])}"
-        return CliError(
-            f"{location}: {', '.join(names)} cannot be managed from here", hint, ExitCode.REJECTED
-        )
+        return Rejected(f"{location}: {', '.join(names)} cannot be managed from here", hint)
 
     def unavailable_nodes(self) -> dict[str, str]:
         """Map each node whose process cannot respond to the reason. Implements `Endpoints.process_states`."""
@@ -588,7 +585,7 @@ def load_endpoints(cluster_name: str) -> Endpoints:
     """Load a local cluster's endpoints.
 
     Raises:
-        CliError: the cluster does not exist (exit code 3).
+        NotFound: the cluster does not exist.
         CorruptState, ConfigError: its record or join files are unusable.
     """
     directory = ClusterDirectory(cluster_name)

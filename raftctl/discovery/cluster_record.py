@@ -9,9 +9,8 @@ from msgspec.structs import replace
 
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
-from raftctl.errors import CliError
 from raftd.base.formats import BASE_FORMAT
-from raftd.errors import ExitCode
+from raftd.errors import NotFound
 
 LEGACY_FORMAT: Final = 4
 """The ``cluster.json`` format of 0.5.0. Such clusters can only be listed, stopped and deleted."""
@@ -105,14 +104,14 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
     format: int = BASE_FORMAT
 
     def node(self, name: str) -> NodeRecord:
-        """Look up a node by name. Raises CliError (exit code 3) if it is unknown."""
+        """Look up a node by name. Raises NotFound if it is unknown."""
         for node in self.nodes:
             if node.name == name:
                 return node
         hint = f"one of: {', '.join(node.name for node in self.nodes)}, leader"
         if re.fullmatch(_TASK_OR_JOB_ID, name):
             hint = f"{prog()} cancel {name}, to stop a task or job"
-        raise CliError(f"node {name!r} not found in cluster {self.name!r}", hint, ExitCode.NOT_FOUND)
+        raise NotFound(f"node {name!r} not found in cluster {self.name!r}", hint)
 
     def require_nodes(self, names: Iterable[str]) -> None:
         """Check that all the named nodes exist. Raises like `node`."""

@@ -21,11 +21,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from raftctl.errors import UsageError
 from raftd.base.bounded_read import decode, read_small
 from raftd.base.durability import make_directories
 from raftd.base.paths import exists
 from raftd.base.replacing import replacing
+from raftd.errors import InvalidRequest
 
 SETTING_NAMES = ("cluster", "output", "timeout")
 """Each setting has a matching environment variable, such as ``RAFTCTL_OUTPUT``."""
@@ -55,7 +55,7 @@ def config_file() -> Path:
 
 
 def get_setting(name: str) -> Setting | None:
-    """Look up a setting, or return None if it is unset. Raises UsageError if the configuration file is invalid."""
+    """Look up a setting, or return None if it is unset. Raises InvalidRequest if the configuration file is invalid."""
     variable = f"RAFTCTL_{name.upper()}"
     if value := os.environ.get(variable):
         return Setting(value, variable)
@@ -75,26 +75,26 @@ def task_defaults(cluster: str, join_file: str) -> TaskDefaults:
 
 
 def read_file() -> Mapping[str, Any]:
-    """Parse the configuration file, treating a missing one as empty. Raises UsageError if it is invalid."""
+    """Parse the configuration file, treating a missing one as empty. Raises InvalidRequest if it is invalid."""
     path = config_file()
     try:
         config = decode(read_small(path), dict[str, Any], toml=True)
     except (FileNotFoundError, NotADirectoryError):
         return {}
     except ValueError as error:
-        raise UsageError(f"{path} is not valid TOML: {error}", 'cluster = "test"') from None
+        raise InvalidRequest(f"{path} is not valid TOML: {error}", 'cluster = "test"') from None
     for name, value in config.items():
         if name not in SETTING_NAMES and isinstance(value, dict) and name.isprintable():
             try:
                 config[name] = msgspec.convert(value, TaskDefaults)
             except msgspec.ValidationError as error:
-                raise UsageError(f"invalid table {name!r} in {path}: {error}", _TABLE_HINT) from None
+                raise InvalidRequest(f"invalid table {name!r} in {path}: {error}", _TABLE_HINT) from None
         elif name not in SETTING_NAMES:
-            raise UsageError(
+            raise InvalidRequest(
                 f"unknown setting {name!r} in {path}", f"one of: {', '.join(SETTING_NAMES)}; or {_TABLE_HINT}"
             )
         elif not isinstance(value, str):
-            raise UsageError(f"{name} in {path} must be a quoted string", f'{name} = "{value}"')
+            raise InvalidRequest(f"{name} in {path} must be a quoted string", f'{name} = "{value}"')
     return config
 
 

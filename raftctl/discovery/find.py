@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from raftctl.discovery.cluster_files import load_endpoints, local_nodes
 from raftctl.discovery.endpoints import Endpoints, remote_start_hint
 from raftctl.discovery.target import Target, default_join_file, resolve_cluster
-from raftctl.errors import CliError, UsageError
 from raftd.base.bounded_read import read_small
+from raftd.errors import InvalidRequest, RaftdError
 from raftd.security import join_file
 
 
@@ -31,8 +31,8 @@ def find_endpoints(
         token: overrides the bearer token from the local cluster, join file or task.
 
     Raises:
-        CliError: the local cluster does not exist.
-        UsageError: an address or the token is malformed, or an address belongs to no known cluster.
+        NotFound: the local cluster does not exist.
+        InvalidRequest: an address or the token is malformed, or an address belongs to no known cluster.
         ConfigError, IncompatibleVersion: the join file is unusable.
     """
     if isinstance(cluster, Endpoints):
@@ -40,7 +40,7 @@ def find_endpoints(
             raise TypeError("Endpoints cannot be used with address or token; try: omit both")
         return cluster
     if token is not None and not (token.isascii() and token.isprintable()):
-        raise UsageError("invalid token: expected printable ASCII", "omit the token")
+        raise InvalidRequest("invalid token: expected printable ASCII", "omit the token")
     endpoints = locate(Target(cluster).with_address(address))
     return endpoints if token is None else _with_token(endpoints, token)
 
@@ -58,7 +58,7 @@ def locate(target: Target) -> Endpoints:
     nodes = (target.addresses or "").split(",")
     addresses = tuple(_validate_address(node.strip()) for node in nodes if node.strip())
     if not addresses and target.join_file is None:
-        raise UsageError("the address is empty", "127.0.0.1:4001,127.0.0.1:4002", parameter="address")
+        raise InvalidRequest("the address is empty", "127.0.0.1:4001,127.0.0.1:4002", parameter="address")
     if target.join_file is not None:
         endpoints = _from_join_file(target.join_file)
     elif target.cluster is not None:
@@ -70,7 +70,7 @@ def locate(target: Target) -> Endpoints:
     elif (local := _match_default_cluster(addresses)) is not None:
         endpoints = local
     else:
-        raise UsageError(
+        raise InvalidRequest(
             f"cannot authenticate {addresses[0]} without the cluster's CA certificate, even with a token",
             "also select a local cluster by name, or a join file: HOST:PORT@FILE",
             parameter="address",
@@ -86,7 +86,7 @@ def _match_default_cluster(addresses: Sequence[str]) -> Endpoints | None:
     try:
         name = resolve_cluster()
         is_match = {node.address for node in local_nodes(name)}.issuperset(addresses)
-    except CliError:
+    except RaftdError:
         # A broken default cluster must not block access to another one.
         return None
     return load_endpoints(name) if is_match else None
@@ -123,5 +123,5 @@ def _from_join_file(name: str) -> Endpoints:
 def _validate_address(address: str) -> str:
     host, colon, port = address.rpartition(":")
     if not colon or not host or not port.isdigit() or not 0 < int(port) < 65536:
-        raise UsageError(f"invalid address {address!r}", "HOST:PORT", parameter="address")
+        raise InvalidRequest(f"invalid address {address!r}", "HOST:PORT", parameter="address")
     return address

@@ -16,11 +16,11 @@ from pathlib import Path
 
 from raftctl.discovery.process import identify
 from raftctl.discovery.target import state_home
-from raftctl.errors import CliError
 from raftd.base.bounded_read import read_small
 from raftd.base.durability import make_directories
 from raftd.base.paths import exists
 from raftd.base.replacing import replacing
+from raftd.errors import RaftdError
 
 _LEADER_FILE = "_leader"
 
@@ -32,7 +32,7 @@ def save_submission(cluster: str, task_id: str, request_id: str) -> None:
         cluster: the cluster's name or address.
         task_id: the first task's id. A retry appends the other jobs and tasks that it requeued: ``t2,j2,t9``.
     """
-    with contextlib.suppress(OSError, CliError):  # the task was accepted, so the command must not fail
+    with contextlib.suppress(OSError, RaftdError):  # the task was accepted, so the command must not fail
         file = _session_path(cluster)
         if file is None:
             return
@@ -45,7 +45,7 @@ def save_submission(cluster: str, task_id: str, request_id: str) -> None:
 
 def load_submission(cluster: str) -> tuple[str, str]:
     """Return the task id and request id saved for this session, or empty strings."""
-    with contextlib.suppress(OSError, CliError, UnicodeDecodeError):
+    with contextlib.suppress(OSError, RaftdError, UnicodeDecodeError):
         file = _session_path(cluster)
         if file is not None:
             task_id, _, request_id = read_small(file).decode().partition(" ")
@@ -55,7 +55,7 @@ def load_submission(cluster: str) -> tuple[str, str]:
 
 def save_leader(address: str) -> None:
     """Cache the leader's address, or clear it with an empty string. It is only a hint, so clusters share one file."""
-    with contextlib.suppress(OSError, CliError):  # best effort
+    with contextlib.suppress(OSError, RaftdError):  # best effort
         make_directories(state_home(), 0o700)
         with replacing(state_home() / _LEADER_FILE, durable=False) as stream:  # only a hint
             stream.write(address.encode())
@@ -63,7 +63,7 @@ def save_leader(address: str) -> None:
 
 def load_leader() -> str:
     """Return the cached leader address, or an empty string. It may belong to another cluster."""
-    with contextlib.suppress(OSError, CliError, UnicodeDecodeError):
+    with contextlib.suppress(OSError, RaftdError, UnicodeDecodeError):
         return read_small(state_home() / _LEADER_FILE).decode()
     return ""
 

@@ -8,17 +8,13 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from raftctl.base.failures import is_disk_full
 from raftctl.discovery.target import state_home
-from raftctl.errors import CliError, is_disk_full
 from raftd.base.durability import make_directories
 from raftd.base.filesystem import LockHeld, LocksUnsupported, lock_file
-from raftd.errors import ExitCode
+from raftd.errors import LockTimeout, RaftdError
 
 POLL_S = 0.05
-
-
-class LockTimeout(CliError):
-    """Timed out waiting for another process to release the lock (exit code 6)."""
 
 
 @contextlib.contextmanager
@@ -41,7 +37,7 @@ def lock_cluster(cluster_name: str, timeout_s: float, subject: str = "") -> Iter
     except OSError as error:
         if is_disk_full(error):
             raise
-        raise CliError(
+        raise RaftdError(
             f"cannot store local clusters in {state_home()}: {error.strerror}",
             "set XDG_STATE_HOME to a writable directory",
         ) from error
@@ -64,12 +60,10 @@ def _acquire(descriptor: int, subject: str, deadline: float) -> None:
         except BlockingIOError:
             if time.monotonic() >= deadline:
                 holder = os.pread(descriptor, 200, 0).decode(errors="replace") or "another process"
-                raise LockTimeout(
-                    f"{subject} is locked by {holder}", "retry when it has finished", ExitCode.REJECTED
-                ) from None
+                raise LockTimeout(f"{subject} is locked by {holder}", "retry when it has finished") from None
             time.sleep(POLL_S)
         except OSError as error:
-            raise CliError(
+            raise RaftdError(
                 f"cannot store local clusters in {state_home()}: file locks are unsupported ({error.strerror})",
                 "set XDG_STATE_HOME to a directory on a local disk",
             ) from error

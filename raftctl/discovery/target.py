@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raftctl.base.record import Record
 from raftctl.discovery import defaults
-from raftctl.errors import CliError, UsageError
+from raftd.errors import InvalidRequest, RaftdError
 
 DEFAULT_CLUSTER = "default"
 
@@ -69,7 +69,7 @@ def state_home() -> Path:
     try:
         return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "raftctl"
     except RuntimeError:
-        raise CliError("no home directory to store local clusters in", "set XDG_STATE_HOME") from None
+        raise RaftdError("no home directory to store local clusters in", "set XDG_STATE_HOME") from None
 
 
 def default_join_file() -> str:
@@ -90,7 +90,7 @@ def find_override_variable() -> str:
 
 
 def resolve_cluster(name: str | None = None) -> str:
-    """Return `name`, or the default cluster's name if it is None. Raises UsageError for an invalid name."""
+    """Return `name`, or the default cluster's name if it is None. Raises InvalidRequest for an invalid name."""
     # An empty name usually comes from an unset shell variable, so it must not select the default.
     if name is None:
         name = default_cluster()
@@ -105,12 +105,14 @@ def default_cluster() -> str:
 
 
 def validate_cluster_name(name: str) -> None:
-    """Raise UsageError unless `name` is a valid cluster name, and thus a portable directory name."""
+    """Raise InvalidRequest unless `name` is a valid cluster name, and thus a portable directory name."""
     if not re.fullmatch(NAME_PATTERN, name):
         if address := re.fullmatch(_ADDRESS_PATTERN, name):
-            raise UsageError(
+            raise InvalidRequest(
                 f"{name!r} is an address, not a cluster name",
                 f"pass {address[1]} as the address",
                 parameter="address",
             )
-        raise UsageError(f"invalid cluster name {name!r}", "up to 40 lower-case letters, digits and dashes")
+        raise InvalidRequest(
+            f"invalid cluster name {name!r}", "up to 40 lower-case letters, digits and dashes"
+        )

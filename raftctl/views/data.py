@@ -66,9 +66,11 @@ def dump_fields(value: Any, **keys: str) -> Data:
 
 @cache
 def _inspect_fields(cls: type[Any]) -> list[tuple[str, str, bool]]:
-    """Return (name, key, is_timestamp) for each field of a dataclass or struct."""
+    """Return (name, key, is_timestamp) for each public field of a dataclass or struct."""
     fields = []
     for name in cls.__struct_fields__ if issubclass(cls, msgspec.Struct) else cls.__dataclass_fields__:
+        if name.startswith("_"):
+            continue
         is_timestamp = name.endswith("_at_ms") or name in _TIMESTAMP_FIELDS
         fields.append((name, name.removesuffix("_ms") if is_timestamp else name, is_timestamp))
     return fields
@@ -82,7 +84,7 @@ def dump_task(task: m.Task) -> Data:
     """Serialize a task and its attempts."""
     result = dump_result(task.result)
     return {
-        **dump_fields(task, waiting_for="after", read="", shell=""),
+        **dump_fields(task, waiting_for="after", read=""),
         "result": {**result, "tail": True} if result and task.stdout_tail else result,
         "name": task.name or None,
         "values": {value.name or "{}": value.text for value in task.values} or None,
@@ -141,7 +143,7 @@ def dump_blob(stat: m.BlobStat) -> Data:
 def dump_job(job: m.Job) -> Data:
     """Serialize a job and its task counts."""
     return {
-        **dump_fields(job, first_task_id="", args="", shell="", evicted_count="", read=""),
+        **dump_fields(job, args="", evicted_count="", read=""),
         "name": job.name or None,
         "kind": job.kind or None,
         "max_failures": job.max_failures or None,

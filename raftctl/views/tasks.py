@@ -297,7 +297,7 @@ def _format_usage(usage: Usage | None, peak_suffix: str = "", cpu_suffix: str = 
 
 def _render_command(work: Task | Job) -> tuple[str, Segments | None]:
     """Return the command field as a single line that can be pasted into a shell."""
-    argv = (*work.args[:-3], *work.shell, *work.args[-2:]) if work.shell else work.args
+    argv = (*work.args[:-3], *work._shell, *work.args[-2:]) if work._shell else work.args
     line = " ".join(_quote(from_utf8(arg)) for arg in argv)
     label = "command" if work.kind == "shell" else "args"
     return label, Segments([Segment(line), Segment.line()]) if line else None

@@ -3,6 +3,9 @@
 Bugs have no class here; they abort the process (``raftd.raft.types.InvariantViolation``). This module imports nothing
 else from the project.
 
+A class is public only if ``raftctl`` exports it, which it does if a caller would react to it differently. Users tell
+the others apart by their ``code``.
+
 ::
 
     RaftdError
@@ -10,16 +13,19 @@ else from the project.
     │   ├── UnknownKind
     │   ├── InvalidArguments
     │   ├── PayloadTooLarge
+    │   ├── UnsafePath                an output file would escape its destination            exit 1
     │   └── ConfigError               invalid flag, environment variable or config file
     │       └── PortInUse
     ├── NotFound                                                                             exit 3
     │   ├── TaskNotFound  JobNotFound  NodeNotFound
     │   ├── UnknownName               no task, job or schedule has this name
-    │   ├── BlobNotFound
-    │   │   └── NotInBackup           the cluster was restored from a backup without this blob
-    │   └── OutputLost                  the output was not retained, or its node is gone
+    │   └── DataLost
+    │       ├── BlobNotFound
+    │       │   └── NotInBackup       the cluster was restored from a backup without this blob
+    │       ├── BlobCorrupt           the bytes do not match the blob's digest               exit 1
+    │       └── OutputLost            the output was not retained, or its node is gone
     ├── Unavailable                   may succeed later, or on another node                  exit 4
-    │   ├── NodeNotReady           startup is blocked until all members respond
+    │   ├── NodeNotReady              startup is blocked until all members respond
     │   ├── NoLeader
     │   ├── NotLeader                 carries the leader's name and address, if known
     │   ├── NoQuorum                  the leader cannot reach a majority
@@ -35,8 +41,8 @@ else from the project.
     │   └── PeerUnreachable
     ├── Rejected                      not possible in the current state                      exit 6
     │   ├── QueueFull                 retryable
-    │   ├── TooManyUncommitted        retryable
     │   ├── Overloaded                retryable; too many pending requests
+    │   │   └── TooManyUncommitted
     │   ├── RequestIdConflict         the request id was used for a different request
     │   ├── RequestExpired            the request id is too old
     │   ├── StaleToken                the attempt is no longer current
@@ -44,6 +50,7 @@ else from the project.
     │   ├── NotRunning                the task is not running
     │   ├── AmbiguousName             older submissions with this name are unfinished
     │   ├── NameTaken
+    │   ├── LockTimeout               another process has locked a local cluster
     │   ├── StoreRemoved              the store was removed from the cluster
     │   ├── InvalidChange             invalid membership change
     │   └── ChangePending             retryable; another membership change is in progress
@@ -56,12 +63,12 @@ else from the project.
     ├── TaskFailed                    there is no result                                     exit 5
     │   └── futures.TaskCancelled     also a CancelledError
     ├── WaitTimedOut                  also a TimeoutError; the task continues                exit 124
-    ├── DeserializationError              a result cannot be unpickled in this process           exit 1
+    ├── DeserializationError          a result cannot be unpickled in this process           exit 1
     ├── ClientClosed                  the client was closed first; accepted tasks continue   exit 1
-    ├── UnsafePath                    an output file would escape its destination            exit 1
-    ├── BlobCorrupt                   the bytes do not match the blob's digest               exit 1
+    ├── CorruptState                  a local cluster's files are corrupt                    exit 1
     ├── StorageError                  disk failure or corruption                             exit 1
-    └── IncompatibleVersion                 data or a request from an incompatible version         exit 1
+    └── IncompatibleVersion           data or a request from an incompatible version         exit 1
+        ├── LegacyCluster             a local cluster requires 0.5.0
         └── VersionTooOld             the cluster requires a newer version
 """
 
@@ -115,16 +122,15 @@ class RaftdError(Exception):
             ``mem=`` and ``raftctl`` as ``--mem``.
 
     Attributes:
-        code: identifies the error type on the wire; empty if it is never sent.
-        default_hint: the default for ``hint``.
+        code: a stable identifier that may be more specific than the exported class, such as ``task_not_found``.
         retryable: whether the same request may succeed later.
-        exit_code: the ``raftctl`` exit code for this error.
-        remedy: how to recover a node that exited with this error.
     """
 
     code: ClassVar[str] = "error"
-    default_hint: ClassVar[str] = ""
     retryable: ClassVar[bool] = False
+
+    # These are not part of the public API.
+    default_hint: ClassVar[str] = ""
     exit_code: ExitCode = ExitCode.ERROR
     remedy: Remedy = Remedy.NONE
 
@@ -209,7 +215,13 @@ class NodeNotFound(NotFound):
     code = "node_not_found"
 
 
-class BlobNotFound(NotFound):
+class DataLost(NotFound):
+    """No node has an intact copy of a blob or of a task's output. Upload it again, or rerun the task."""
+
+    code = "data_lost"
+
+
+class BlobNotFound(DataLost):
     """No reachable node has this blob."""
 
     code = "blob_not_found"
@@ -221,7 +233,7 @@ class NotInBackup(BlobNotFound):
     code = "not_in_backup"
 
 
-class OutputLost(NotFound):
+class OutputLost(DataLost):
     """No node has this attempt's output."""
 
     code = "output_lost"
@@ -335,18 +347,17 @@ class QueueFull(Rejected):
     retryable = True
 
 
-class TooManyUncommitted(Rejected):
-    """The log holds too much uncommitted data. The message states the limit."""
-
-    code = "too_many_uncommitted"
-    retryable = True
-
-
 class Overloaded(Rejected):
     """The leader is shedding load because too many requests are pending."""
 
     code = "overloaded"
     retryable = True
+
+
+class TooManyUncommitted(Overloaded):
+    """The log holds too much uncommitted data. The message states the limit."""
+
+    code = "too_many_uncommitted"
 
 
 class RequestIdConflict(Rejected):
@@ -471,6 +482,21 @@ class VersionTooOld(IncompatibleVersion):
     code = "version_too_old"
 
 
+def _walk_subclasses(root: type[RaftdError]) -> Iterator[type[RaftdError]]:
+    yield root
+    for subclass in root.__subclasses__():
+        yield from _walk_subclasses(subclass)
+
+
+# Only the classes above: a response must not pass for an error that the client detected itself.
+_REMOTE_ERRORS = {cls.code: cls for cls in _walk_subclasses(RaftdError)}
+
+
+def from_code(code: str, message: str, hint: str = "", parameter: str = "") -> RaftdError:
+    """Reconstruct a remote error. An unknown code yields a plain ``RaftdError``."""
+    return _REMOTE_ERRORS.get(code, RaftdError)(message, hint, parameter)
+
+
 # --- raised by the SDK ------------------------------------------------------------------------------------------------
 # They are defined here because a nested call's exception travels in a pickled result.
 
@@ -478,74 +504,80 @@ class VersionTooOld(IncompatibleVersion):
 class NodeUnreachable(Unavailable):
     """A node refused the connection or timed out."""
 
-    code = ""
+    code = "node_unreachable"
 
 
 class MajorityLost(NoQuorum):
     """A majority of the voters have lost their data, so the cluster can never elect a leader again."""
 
-    code = ""
+    code = "majority_lost"
 
 
 class UnknownName(NotFound):
     """No task, job or schedule has this name."""
 
-    code = ""
+    code = "unknown_name"
 
 
 class AmbiguousName(Rejected):
     """Waiting for a name's newest submission, or depending on it, would miss older ones that are unfinished."""
 
-    code = ""
+    code = "ambiguous_name"
 
 
 class TaskFailed(RaftdError):
     """A task has no result because it failed or was cancelled."""
 
-    code = ""
+    code = "task_failed"
     exit_code = ExitCode.TASK_FAILED
 
 
 class DeserializationError(RaftdError):
     """A call's result or exception cannot be unpickled in this process."""
 
-    code = ""
+    code = "deserialization_error"
 
 
 class ClientClosed(RaftdError):
     """The client was closed before the call finished. A call with a ``task_id`` continues; others may not run."""
 
-    code = ""
+    code = "client_closed"
 
 
 class WaitTimedOut(RaftdError, TimeoutError):
     """Waiting for a task, job or call timed out. The work itself is not cancelled."""
 
-    code = ""
+    code = "wait_timed_out"
     exit_code = ExitCode.WAIT_TIMED_OUT
 
 
-class UnsafePath(RaftdError):
+class UnsafePath(InvalidRequest):
     """A value or file name from the cluster could escape the destination directory."""
 
-    code = ""
+    code = "unsafe_path"
+    exit_code = ExitCode.ERROR
 
 
-class BlobCorrupt(RaftdError):
+class BlobCorrupt(DataLost):
     """A downloaded blob is corrupt: its content does not match its digest."""
 
-    code = ""
+    code = "blob_corrupt"
+    exit_code = ExitCode.ERROR
 
 
-def _walk_subclasses(root: type[RaftdError]) -> Iterator[type[RaftdError]]:
-    yield root
-    for subclass in root.__subclasses__():
-        yield from _walk_subclasses(subclass)
+class CorruptState(RaftdError):
+    """A local cluster's files are corrupt or have an unsupported format."""
+
+    code = "corrupt_state"
 
 
-def from_code(code: str, message: str, hint: str = "", parameter: str = "") -> RaftdError:
-    """Reconstruct a remote error. An unknown code yields a plain ``RaftdError``."""
-    for cls in _walk_subclasses(RaftdError):
-        if code and cls.__module__ == __name__ and cls.code == code:
-            return cls(message, hint, parameter)
-    return RaftdError(message, hint, parameter)
+class LegacyCluster(IncompatibleVersion):
+    """A local cluster requires 0.5.0, so this version can neither start nor contact its nodes."""
+
+    code = "legacy_cluster"
+
+
+class LockTimeout(Rejected):
+    """Timed out waiting for another process to release a local cluster's lock."""
+
+    code = "lock_timeout"

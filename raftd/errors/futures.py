@@ -11,8 +11,10 @@ from raftd.errors import TaskFailed, Unavailable
 class TaskCancelled(TaskFailed, CancelledError):
     """A call was cancelled after it had started."""
 
+    code = "task_cancelled"
+
 
 class ClusterLost(Unavailable, BrokenExecutor):
     """The cluster was unreachable for `unreachable_timeout`, so all futures failed. Tasks may still be running."""
 
-    code = ""
+    code = "cluster_lost"

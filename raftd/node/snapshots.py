@@ -404,7 +404,7 @@ def load_initial_state(directory: DataDirectory) -> InitialState:
 
     Raises:
         StorageError: the snapshot is unreadable, or its state does not match its index.
-        IncompatibleVersion: the snapshot was written by a newer raftd, or the log does not start with a bootstrap entry.
+        IncompatibleVersion: a newer raftd wrote the snapshot, or the log does not start with a bootstrap entry.
     """
     snapshot = directory.snapshots.newest
     if snapshot is None:

@@ -60,7 +60,6 @@ STATUS_CODES: dict[type[errors.RaftdError], grpc.StatusCode] = {
     errors.DiskFull: grpc.StatusCode.RESOURCE_EXHAUSTED,  # not UNAVAILABLE, which generic clients retry
     errors.Rejected: grpc.StatusCode.FAILED_PRECONDITION,
     errors.QueueFull: grpc.StatusCode.RESOURCE_EXHAUSTED,
-    errors.TooManyUncommitted: grpc.StatusCode.RESOURCE_EXHAUSTED,
     errors.Overloaded: grpc.StatusCode.RESOURCE_EXHAUSTED,
     errors.RequestIdConflict: grpc.StatusCode.ALREADY_EXISTS,
     errors.NameTaken: grpc.StatusCode.ALREADY_EXISTS,

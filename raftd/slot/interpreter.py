@@ -70,13 +70,8 @@ from raftd.slot.stdio import (
 from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.work_dirs import WorkDir
 from raftd.tasks import call_output, call_warnings, registry, runtime_env
-from raftd.tasks.context import (
-    AttemptCancelled,
-    AttemptFailed,
-    NotStarted,
-    TaskContext,
-    set_current_context,
-)
+from raftd.tasks.context import AttemptCancelled, AttemptFailed, TaskContext, set_current_context
+from raftd.tasks.failure import NotStarted
 from raftd.tasks.kind import TaskKind
 from raftd.tasks.locations import NO_ITEM
 

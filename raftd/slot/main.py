@@ -59,7 +59,8 @@ from raftd.slot.stdio import ReservedFd, has_unread_output, open_placeholders, s
 from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.work_dirs import make_run_dir
 from raftd.tasks import builtin
-from raftd.tasks.context import AttemptCancelled, AttemptFailed, NotStarted
+from raftd.tasks.context import AttemptCancelled, AttemptFailed
+from raftd.tasks.failure import NotStarted
 
 T = TypeVar("T")
 

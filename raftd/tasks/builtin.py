@@ -28,7 +28,8 @@ from raftd import __version__
 from raftd.errors import InvalidArguments
 from raftd.spec.file_names import from_utf8
 from raftd.tasks import call_output, call_warnings, render
-from raftd.tasks.context import AttemptCancelled, AttemptFailed, NotStarted, TaskContext
+from raftd.tasks.context import AttemptCancelled, AttemptFailed, TaskContext
+from raftd.tasks.failure import NotStarted
 from raftd.tasks.kind import Args, TaskKind, task
 from raftd.tasks.render import frame
 

@@ -13,7 +13,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftd.tasks import call_warnings, locations
-from raftd.tasks.context import AttemptCancelled, NotStarted, current_context
+from raftd.tasks.context import AttemptCancelled, current_context
+from raftd.tasks.failure import NotStarted
 
 SLOW_CALL_S = 0.05
 """A slower call cuts its chunk short: the remaining calls may be slow too, and other slots may be idle."""

@@ -11,7 +11,7 @@ from functools import lru_cache
 from cryptography.fernet import Fernet, InvalidToken
 
 from raftd import __version__
-from raftd.tasks.context import NotStarted
+from raftd.tasks.failure import NotStarted
 
 
 @lru_cache(maxsize=64)

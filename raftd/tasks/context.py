@@ -22,11 +22,8 @@ __all__ = [
     "AttemptFailed",
     "BlobUnavailable",
     "Blobs",
-    "Link",
-    "NotStarted",
     "TaskContext",
     "current_context",
-    "set_current_context",
 ]  # fmt: skip
 
 

@@ -17,7 +17,7 @@ from raftd.tasks.kind import Args, Result, TaskKind, task
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
 
-__all__ = ["GROUP", "Args", "Registry", "Result", "TaskKind", "find", "load", "task"]
+__all__ = ["Args", "Result", "TaskKind", "task"]
 
 GROUP = "raftd.tasks"
 

@@ -27,7 +27,8 @@ from msgspec.structs import replace
 from raftd import __version__
 from raftd.base.paths import exists
 from raftd.spec.file_names import RUNTIME_ENV_VARIABLE, split_runtime_env
-from raftd.tasks.context import AttemptFailed, NotStarted
+from raftd.tasks.context import AttemptFailed
+from raftd.tasks.failure import NotStarted
 
 
 class Setup(Struct, frozen=True):

@@ -11,6 +11,8 @@ from raftd.base.paths import is_file
 from raftd.tasks.context import AttemptCancelled, TaskContext, set_current_context
 from raftd.tasks.kind import Result, TaskKind
 
+__all__ = ["LocalSlot"]
+
 
 class LocalSlot:
     """Runs task kinds and records their progress.

@@ -120,7 +120,7 @@ class ProtoMapper(Generic[R, M]):
         for info in _record_fields(self.record):
             if info.name in self._only_record:
                 continue
-            path = self._renamed.get(info.name, info.name.rstrip("_"))
+            path = self._renamed.get(info.name, info.name.strip("_"))
             if path not in paths:
                 raise TypeError(
                     f"{self.record.__name__}.{info.name} has no counterpart in {self._message.__name__}"

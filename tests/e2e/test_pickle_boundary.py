@@ -40,7 +40,7 @@ print(set(results))
 """
 
 NESTED_CALLS = """
-from raftctl import BlobRef, Client, ClusterLost, Submission, TaskState, UsageError, WaitTimedOut
+from raftctl import BlobRef, Client, ClusterLost, Submission, TaskState, InvalidRequest, WaitTimedOut
 
 def run(submission, timeout):
     with Client() as client:
@@ -50,7 +50,7 @@ def run(submission, timeout):
 with Client() as client:
     assert client.call(run, Submission("noop"), None).result().state is TaskState.SUCCEEDED
     assert type(client.call(run, Submission("noop", delay=3600), 0).exception()) is WaitTimedOut
-    values = [BlobRef("ab", 1), ClusterLost("lost"), UsageError("wrong")]
+    values = [BlobRef("ab", 1), ClusterLost("lost"), InvalidRequest("wrong")]
     assert repr(client.call(list, values).result()) == repr(values)
 """
 

@@ -25,7 +25,7 @@ def test_pipeline_retry_survives_a_killed_leader(cluster: ClusterFactory, tmp_pa
 
     leader_pid = three.pid(three.leader())
     with Client(three.endpoints()) as client:
-        batches = client.watch(task="t2", from_index=client.task("t2").changed_index + 1)
+        batches = client.watch(task="t2", from_index=client.task("t2")._changed_index + 1)
         with three.start("retry", "j1", "-q", "--timeout", "60s") as retry:
             next(batch for batch in batches if batch.events)  # the retry's first entry
             os.kill(leader_pid, signal.SIGKILL)

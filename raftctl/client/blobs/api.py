@@ -73,9 +73,9 @@ class Blobs:
             executable: whether to make the file executable.
 
         Raises:
-            BlobNotFound: the blob is unknown, or no node has it.
-            BlobUnreadable: no replica became readable in time.
-            BlobCorrupt: every replica received was corrupt.
+            DataLost: the blob is unknown, or no node has it.
+            Unavailable: no replica became readable in time.
+            DataLost: every replica received was corrupt.
             OSError: the file cannot be written.
         """
         ref = (await self._store.stat(blob)).blob
@@ -127,8 +127,8 @@ class Blobs:
         """Name a blob and return its digest and size. The cluster retains the blob until the name is removed.
 
         Raises:
-            NameTaken: the name refers to different contents. Names cannot be reassigned, even after removal.
-            BlobNotFound: the blob does not exist.
+            Rejected: the name refers to different contents. Names cannot be reassigned, even after removal.
+            DataLost: the blob does not exist.
         """
         request = pb.NameBlobRequest(name=name, digest=digest)
         response = await self._router.call_once(
@@ -144,7 +144,7 @@ class Blobs:
 
         Raises:
             Rejected: a blob given by digest still has a name or is referenced by a task.
-            BlobNotFound: a name does not exist.
+            DataLost: a name does not exist.
         """
         digests = [blob for blob in blobs if DIGEST.fullmatch(blob)]
         names = [blob for blob in blobs if blob not in digests]

@@ -8,12 +8,12 @@ from contextlib import aclosing
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
+from raftctl.base.failures import attach_filename
 from raftctl.base.hints import prog
 from raftctl.base.text import sanitize
 from raftctl.client.routing import diagnosis, probe, timeouts
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
-from raftctl.errors import attach_filename
 from raftd import errors
 from raftd.pb import admin_pb2 as admin
 

@@ -13,12 +13,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile, gettempdir
 
 from raftctl.base.arguments import validate_methods
+from raftctl.base.failures import attach_filename
 from raftctl.client import wire
 from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import BlobRef, Selector, Task
-from raftctl.errors import attach_filename
 from raftd import errors
 from raftd.base.durability import sync_file_systems
 from raftd.base.paths import exists, is_dir, is_file
@@ -128,10 +128,10 @@ class FileTransfers(ABC):
                 from `Task.values`, which the task's submitter controls.
 
         Raises:
-            UnsafePath: a file name is absolute, contains ``..``, or traverses a symlink in `directory`.
-            BlobNotFound: a file is no longer stored on any node.
-            BlobCorrupt: a file does not match the size and digest recorded in `task`.
-            NotInBackup: the cluster was restored from a backup that omitted the files.
+            InvalidRequest: a file name is absolute, contains ``..``, or traverses a symlink in `directory`.
+            DataLost: a file is no longer stored on any node.
+            DataLost: a file does not match the size and digest recorded in `task`.
+            DataLost: the cluster was restored from a backup that omitted the files.
             OSError: a file cannot be written.
         """
         task = await self._task_record(task)

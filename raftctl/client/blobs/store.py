@@ -11,11 +11,11 @@ from pathlib import Path
 from tempfile import TemporaryFile, gettempdir
 from typing import BinaryIO
 
+from raftctl.base.failures import attach_filename
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.transfer import Transfers
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.client.routing.sender import Sender
-from raftctl.errors import attach_filename
 from raftd import errors
 from raftd.base.digests import digest_of, digest_of_file
 from raftd.base.replacing import remove_abandoned

@@ -463,7 +463,7 @@ class CallCore:
             self._emit(Reconnect(unavailable[0]))
             return
         requests, self._sent_requests = self._sent_requests, []
-        if isinstance(outcomes[0], errors.Overloaded):  # overload rejects the whole batch
+        if type(outcomes[0]) is errors.Overloaded:  # unlike its subclass, this rejects the whole batch
             self.last_error = outcomes[0]
             self._requeue(self._requests, requests)
             self._send_at_s = now_s + OVERLOAD_BACKOFF_S * self._jitter()

@@ -11,10 +11,11 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.ports import metrics_address
 from raftctl.commands.cluster.local import Name
-from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState, cluster_names
+from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.process import ProcessState
 from raftctl.discovery.target import Target, default_cluster
+from raftd.errors import CorruptState
 
 
 async def list_(options: GlobalOptions) -> None:

@@ -14,10 +14,11 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile, gettempdir
 from typing import TYPE_CHECKING
 
+from raftctl.base.failures import attach_filename
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task
-from raftctl.errors import CliError, attach_filename
+from raftctl.errors import CliError
 
 if TYPE_CHECKING:
     from raftctl.dashboard.access import AccessMiddleware

@@ -18,8 +18,9 @@ from raftctl.cluster.partitions import BlockedLink
 from raftctl.commands.cluster.local import local_directory, open_launcher
 from raftctl.commands.node.names import Nodes, check_leader_alias, resolve_local_node, resolve_local_nodes
 from raftctl.commands.node.processes import report_changes
-from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState
+from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.errors import CliError, UsageError
+from raftd.errors import CorruptState
 
 app = CommandGroup()
 

@@ -18,6 +18,7 @@ from typing import IO
 
 from msgspec.structs import replace
 
+from raftctl.base.failures import attach_filename
 from raftctl.base.text import sanitize
 from raftctl.cli import interrupts
 from raftctl.cli.input_files import MAX_STREAM_BYTES, MIN_FREE_BYTES, iter_chunks, read_prefix
@@ -31,7 +32,7 @@ from raftctl.client.submission import Submission
 from raftctl.commands.submit.dependencies import DependencyResolver
 from raftctl.commands.submit.task_options import TaskOptions
 from raftctl.commands.submit.user_defaults import UserDefaults
-from raftctl.errors import UsageError, attach_filename
+from raftctl.errors import UsageError
 from raftd.base.paths import exists, is_dir, is_file, lexists
 from raftd.errors import UnknownName
 from raftd.spec.file_names import INLINE_BYTES, PROJECT, STDIN

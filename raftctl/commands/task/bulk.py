@@ -24,7 +24,7 @@ async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners:
         )
     owner = "" if all_owners else caller.owner
     sort_keys = {
-        job.job_id: (job.running > 0, -job.first_task_id)
+        job.job_id: (job.running > 0, -job._first_task_id)
         async for job in client.jobs(unfinished=True, owner=owner)
     }
     async for task in client.tasks(states=[TaskState.PENDING, TaskState.RUNNING], owner=owner):

@@ -11,6 +11,7 @@ from itertools import groupby
 from pathlib import Path
 
 from raftctl import views
+from raftctl.base.failures import attach_filename
 from raftctl.base.hints import prog
 from raftctl.base.text import sanitize
 from raftctl.cli import interrupts, output
@@ -21,7 +22,7 @@ from raftctl.client.pickling import load_plain
 from raftctl.commands.render import image
 from raftctl.commands.waiting.bulk_read import format_subject, read_each
 from raftctl.commands.waiting.downloads import Downloader
-from raftctl.errors import CliError, UsageError, attach_filename
+from raftctl.errors import CliError, UsageError
 from raftd.base.durability import sync_in_place
 from raftd.errors import TaskFailed
 from raftd.tasks.render.frame import TileRect

@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from raftctl import views
+from raftctl.base.failures import format_os_error
 from raftctl.base.hints import prog
 from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import output
@@ -18,7 +19,7 @@ from raftctl.client.blobs.files import download_outputs
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Task, TaskState
 from raftctl.client.submission import Submission
-from raftctl.errors import CliError, format_error, format_os_error
+from raftctl.errors import CliError, format_error
 from raftd.base.durability import sync_file_systems
 from raftd.errors import RaftdError
 

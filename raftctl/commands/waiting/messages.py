@@ -6,6 +6,7 @@ from contextlib import suppress
 from itertools import islice
 
 from raftctl import views
+from raftctl.base.failures import format_os_error
 from raftctl.base.hints import prog, with_target_note
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import sanitize
@@ -16,7 +17,7 @@ from raftctl.client.calls.driver import HEALTH_POLL_S
 from raftctl.client.models import Accepted, Explanation, Job, NodeRow, TaskState, now_ms
 from raftctl.client.submission import Submission
 from raftctl.discovery.cluster_record import HOST
-from raftctl.errors import CliError, format_os_error
+from raftctl.errors import CliError
 from raftctl.views import resources
 from raftd.base import cron
 from raftd.errors import RaftdError, WaitTimedOut

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftctl.base.durations import format_duration, parse_duration_ms
-from raftctl.errors import UsageError
+from raftd.errors import InvalidRequest
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ def test_durations_are_read(text: str, ms: int) -> None:
 
 @pytest.mark.parametrize("text", ["", "soon", "-5s", "5 s", "10x", "s", "1d1", "9999d", "1e3s", "٣s"])
 def test_invalid_durations_are_refused(text: str) -> None:
-    with pytest.raises(UsageError):
+    with pytest.raises(InvalidRequest):
         parse_duration_ms(text)
 
 

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from raftctl import Affected, AmbiguousName, AsyncClient, Client, Submission
+from raftctl import Affected, AsyncClient, Client, Submission
 from raftctl.client.reads import selectors
-from raftd.errors import ExitCode, InvalidRequest
+from raftd.errors import AmbiguousName, ExitCode, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.reads import queries
 from tests.raftctl.harness.cluster import ThreadedCluster

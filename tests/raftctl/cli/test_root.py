@@ -15,7 +15,7 @@ import pytest
 from raftctl.cli import dispatch, options, root
 from raftctl.discovery import defaults
 from raftctl.errors import UsageError
-from raftd.errors import ExitCode
+from raftd.errors import ExitCode, InvalidRequest
 
 GLOBALS = (
     "--cluster",
@@ -232,7 +232,7 @@ def test_the_cluster_is_chosen_in_the_documented_order(
     with pytest.raises(UsageError, match="RAFTCTL_ADDRESS selects"):
         asked.cluster_name()
     asked.set_option("cluster", "../etc")
-    with pytest.raises(UsageError, match="invalid cluster name"):
+    with pytest.raises(InvalidRequest, match="invalid cluster name"):
         asked.cluster_name()
 
 

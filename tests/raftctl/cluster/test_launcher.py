@@ -21,8 +21,7 @@ from raftctl.discovery import cluster_files
 from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
 from raftctl.discovery.cluster_record import HOST
 from raftctl.discovery.process import find_by_marker, identify, is_alive, send_signal
-from raftctl.errors import CliError
-from raftd.errors import ExitCode
+from raftd.errors import ExitCode, RaftdError
 from tests.raftctl.harness.shell import Raftctl
 from tests.support.blocking import run_on
 from tests.support.terminal import on_terminal
@@ -133,7 +132,7 @@ def test_a_rolling_restart_ends_with_the_leader_and_stops_at_a_failure(
 
 
 async def test_a_local_cluster_works_where_an_event_loop_runs(directory: ClusterDirectory) -> None:
-    with pytest.raises(CliError, match=r"^not ready in time: n1 is not responding$"):
+    with pytest.raises(RaftdError, match=r"^not ready in time: n1 is not responding$"):
         LocalCluster(1, timeout=0.001)
     with LocalCluster(1) as cluster, cluster.client() as client:
         assert client.status().leader == "n1"

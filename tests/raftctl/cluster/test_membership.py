@@ -5,8 +5,7 @@ import pytest
 from raftctl.client.nodes import Member, Membership
 from raftctl.cluster.membership import check_quorum_without, explain_pending_removal, explain_promotion
 from raftctl.discovery.endpoints import local_start_hint
-from raftctl.errors import CliError
-from raftd.errors import ExitCode
+from raftd.errors import ExitCode, RaftdError
 
 
 def members(voters: str, learners: str = "", *, joint: bool = False) -> Membership:
@@ -28,7 +27,7 @@ def test_a_member_may_be_removed_if_most_other_voters_are_up(before: Membership,
 
 
 def test_a_removal_that_would_lose_the_quorum_names_a_voter_to_start() -> None:
-    with pytest.raises(CliError, match="would lose the quorum: 2 of 4 other voters are up") as caught:
+    with pytest.raises(RaftdError, match="would lose the quorum: 2 of 4 other voters are up") as caught:
         check_quorum_without(
             "n1", members("n1 n2 n3 n4 n5", "n6"), ["n1", "n2", "n3", "n6"], local_start_hint
         )

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftctl.cluster.partitions import find_exact_groups, isolate, partition
-from raftctl.errors import UsageError
+from raftd.errors import InvalidRequest
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 
@@ -23,7 +23,7 @@ def test_nodes_that_are_not_named_form_a_group_of_their_own() -> None:
 
 @pytest.mark.parametrize("groups", [[["n1"], ["n1", "n2"]], [list(NAMES)], []])
 def test_an_invalid_partition_is_refused(groups: list[list[str]]) -> None:
-    with pytest.raises(UsageError):
+    with pytest.raises(InvalidRequest):
         partition(groups, NAMES)
 
 

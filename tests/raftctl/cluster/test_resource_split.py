@@ -8,11 +8,11 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftctl.cluster.resource_split import ResourceSplit, Share, assign_labels, split_resources
-from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState
+from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.discovery.process import identify
 from raftd.base import capacity
-from raftd.errors import InvalidRequest
+from raftd.errors import CorruptState, InvalidRequest
 
 WHOLE = Share(9000, ("0", "1", "2", "3"))
 NAMES = ("n1", "n2", "n3")

@@ -10,9 +10,8 @@ from raftctl.cluster.spawn import build_run_args
 from raftctl.cluster.up_options import UpOptions
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
-from raftctl.errors import CliError, UsageError
 from raftd.base import capacity
-from raftd.errors import ExitCode
+from raftd.errors import ExitCode, InvalidRequest, RaftdError
 
 RECORD = ClusterRecord("c", "c" * 16, "now", ClusterOptions(), (NodeRecord("n1", "1" * 16, 4001),), True)
 
@@ -49,14 +48,14 @@ def test_a_settings_file_has_the_defaults_of_options_and_must_stay_the_same(tmp_
     assert UpOptions(slots=3, allow=("none",), config=file).resolve() == replace(options, slots=3, allow=())
     UpOptions(config=file).check_matches(replace(RECORD, options=options))
     file.write_text("tick_ms = 60\n")
-    with pytest.raises(CliError, match="different config file"):
+    with pytest.raises(RaftdError, match="different config file"):
         UpOptions(config=file).check_matches(replace(RECORD, options=options))
 
 
 @pytest.mark.parametrize(("text", "problem"), [("allow = [", "Invalid value"), ("slots = []", "slots")])
 def test_a_wrong_settings_file_is_refused(tmp_path: Path, text: str, problem: str) -> None:
     (tmp_path / "raftd.toml").write_text(text)
-    with pytest.raises(UsageError, match=rf"raftd\.toml: .*{problem}"):
+    with pytest.raises(InvalidRequest, match=rf"raftd\.toml: .*{problem}"):
         UpOptions(config=tmp_path / "raftd.toml").resolve()
 
 
@@ -88,7 +87,7 @@ def test_up_accepts_a_cluster_that_has_what_it_asks_for() -> None:
     ],
 )
 def test_up_refuses_a_cluster_that_differs(request_: UpOptions, difference: str, hint: str) -> None:
-    with pytest.raises(CliError, match=f"already exists, .*{difference}") as caught:
+    with pytest.raises(RaftdError, match=f"already exists, .*{difference}") as caught:
         request_.check_matches(RECORD)
     assert caught.value.exit_code is ExitCode.REJECTED
     assert hint in caught.value.hint

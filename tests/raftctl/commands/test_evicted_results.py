@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from raftctl import Client, Submission, TaskNotFound
-from raftd.errors import ExitCode
+from raftctl import Client, Submission
+from raftd.errors import ExitCode, TaskNotFound
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cluster import ThreadedCluster

@@ -14,12 +14,11 @@ from msgspec.structs import replace
 
 from raftctl.cluster import join_files, ports
 from raftctl.discovery import cluster_files, locks
-from raftctl.discovery.cluster_files import ClusterDirectory, CorruptState
+from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import NodeRecord
 from raftctl.discovery.process import ProcessIdentity
-from raftctl.errors import CliError
 from raftd.base.formats import BASE_FORMAT
-from raftd.errors import ExitCode
+from raftd.errors import CorruptState, ExitCode, RaftdError
 from raftd.security import join_file
 from raftd.security.certificates import create_signer
 from tests.raftctl.discovery.samples import RECORD
@@ -104,7 +103,7 @@ def test_a_disk_without_file_locks_is_refused(
 
     monkeypatch.setattr(fcntl, "flock", refuse)
     with (
-        pytest.raises(CliError, match=f"{tmp_path}.* file locks are unsupported") as caught,
+        pytest.raises(RaftdError, match=f"{tmp_path}.* file locks are unsupported") as caught,
         locks.lock_cluster("c", 1),
     ):
         pass
@@ -112,20 +111,20 @@ def test_a_disk_without_file_locks_is_refused(
 
 
 def test_a_cluster_that_is_not_there_is_not_found(directory: ClusterDirectory) -> None:
-    with pytest.raises(CliError) as caught:
+    with pytest.raises(RaftdError) as caught:
         cluster_files.load_endpoints("c")
     assert caught.value.exit_code is ExitCode.NOT_FOUND
 
 
 def test_an_incomplete_cluster_is_not_found(directory: ClusterDirectory) -> None:
     directory.create(RECORD)
-    with pytest.raises(CliError) as caught:
+    with pytest.raises(RaftdError) as caught:
         directory.require()
     assert caught.value.exit_code is ExitCode.NOT_FOUND
 
 
 def test_an_unknown_node_is_refused_with_the_known_names() -> None:
-    with pytest.raises(CliError) as caught:
+    with pytest.raises(RaftdError) as caught:
         RECORD.node("n9")
     assert caught.value.exit_code is ExitCode.NOT_FOUND
     assert "n1, n2" in caught.value.hint
@@ -239,9 +238,9 @@ def test_a_node_that_has_not_joined_is_not_counted_but_clients_ask_it(
 def test_without_the_loopback_address_no_command_waits_for_a_port(monkeypatch: pytest.MonkeyPatch) -> None:
     """A machine may have only IPv6. Then every port fails, and always will."""
     monkeypatch.setattr(ports, "HOST", "192.0.2.1")  # reserved for documentation, so no machine has it
-    with pytest.raises(CliError, match=r"cannot bind 192\.0\.2\.1"):
+    with pytest.raises(RaftdError, match=r"cannot bind 192\.0\.2\.1"):
         ports.find_free_ports(1)
-    with pytest.raises(CliError, match="cannot bind"):
+    with pytest.raises(RaftdError, match="cannot bind"):
         ports.find_port_conflict(21_000)
 
 
@@ -262,5 +261,5 @@ def test_the_search_for_a_free_port_ends(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(ports, "EPHEMERAL_RANGE_FILE", Path(os.devnull, "none"))
     monkeypatch.setattr(ports, "PORTS", range(21_000, 21_040))
     monkeypatch.setattr(ports, "FALLBACK_ATTEMPTS", 0)
-    with pytest.raises(CliError, match="not enough free ports"):
+    with pytest.raises(RaftdError, match="not enough free ports"):
         ports.find_free_ports(41)

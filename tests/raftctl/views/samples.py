@@ -65,7 +65,7 @@ def task(
         attempts=attempts,
         result=None,
         reason=reason,
-        changed_index=100 + number,
+        _changed_index=100 + number,
         title=" ".join(("render-tile", *args)),
     )
 

@@ -24,7 +24,7 @@ Code = grpc.StatusCode
 
 
 def every_error(kind: type[errors.RaftdError] = errors.RaftdError) -> Iterator[type[errors.RaftdError]]:
-    if kind.__module__ == errors.__name__ and kind.code:
+    if kind in errors._REMOTE_ERRORS.values():
         yield kind
         for branch in kind.__subclasses__():
             yield from every_error(branch)

@@ -14,7 +14,8 @@ from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.file_names import STDIN
 from raftd.tasks.call_parts import call_in_parts
 from raftd.tasks.chunks import run_chunk
-from raftd.tasks.context import NotStarted, TaskContext, set_current_context
+from raftd.tasks.context import TaskContext, set_current_context
+from raftd.tasks.failure import NotStarted
 from raftd.tasks.map_input import run_row
 from tests.raftd.executor.fakes import Rig, assignment
 

@@ -79,7 +79,7 @@ class TaskView:
             task.state,
             attempts,
             task.reason,
-            task.changed_index,
+            task._changed_index,
             task.reason_code,
             task.reason_fields.get("dependency", ""),
         )

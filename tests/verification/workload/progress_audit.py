@@ -48,7 +48,7 @@ class ProgressSample:
         return ProgressSample(
             source,
             job.job_id,
-            job.changed_index,
+            job._changed_index,
             job.total,
             job.pending,
             job.running,
@@ -107,13 +107,13 @@ def audit_progress(
         counts: the job progress responses.
         explanations: the task explanation responses.
     """
-    finish_indexes = {task.task_id: task.changed_index for task in tasks if task.state.terminal}
+    finish_indexes = {task.task_id: task._changed_index for task in tasks if task.state.terminal}
     by_job: defaultdict[str, list[int]] = defaultdict(list)
     for task in tasks:
         if task.state is not m.TaskState.SUCCEEDED:
             by_job[task.job_id or ""].append(1 << 62)
             continue
-        by_job[task.job_id or ""].append(task.changed_index)
+        by_job[task.job_id or ""].append(task._changed_index)
     return [
         *_check_completion(expected, tasks),
         *_check_counts(expected, {job_id: sorted(indexes) for job_id, indexes in by_job.items()}, counts),
