@@ -20,7 +20,7 @@ from raftctl.client.sync_client import BlockingAdministration, BlockingBlobs
 from raftd.app import cli as raftd_cli
 from raftd.base.config import ENVIRONMENT_PREFIX, SETTINGS
 from raftd.scheduler.rules.settings import SETTING_RANGES
-from raftd.spec.settings import Settings
+from raftd.spec.settings import Settings, describe_settings
 
 logger = logging.getLogger(__name__)
 
@@ -125,16 +125,14 @@ def render_setting(name: str, *paragraphs: str) -> str:
 
 
 def render_cluster_settings() -> Iterator[str]:
-    attributes = re.sub(r"\n {8}", " ", inspect.getdoc(Settings))  # join continuation lines
-    descriptions = dict(re.findall(r"(?m)^ {4}(\w+): (.*)", attributes))
-    for name in Settings.__struct_fields__:
-        text, default, limits = descriptions[name], getattr(Settings(), name), SETTING_RANGES[name]
+    for name, description in describe_settings().items():
+        default, limits = getattr(Settings(), name), SETTING_RANGES[name]
         if isinstance(default, Enum):
             choices = ", ".join(choice.name.lower() for choice in type(default))
             values = f"Default: {default.name.lower()}. Choices: {choices}."
         else:
             values = f"Default: {default:,}. Range: {limits.minimum:,} to {limits.maximum:,}."
-        yield render_setting(name, text[0].upper() + text[1:], values)
+        yield render_setting(name, description, values)
 
 
 def render_node_settings() -> Iterator[str]:

@@ -29,7 +29,7 @@ from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
 from raftctl.discovery.cluster_record import DEFAULT_ALLOW
 from raftctl.discovery.find import locate
 from raftd.errors import RaftdError
-from raftd.spec.settings import Settings
+from raftd.spec.settings import describe_settings
 
 FILES_EXIT_CODE = 3
 TIMEOUT_S = 3.0
@@ -307,7 +307,7 @@ _COMPLETERS: dict[str, Completer] = {
     "job": _complete_jobs,
     "kind": _complete_kinds,
     "allow": _make_completer(*DEFAULT_ALLOW, ALLOW_NONE),
-    "changes": _make_completer(*(f"{name}=" for name in Settings.__struct_fields__)),
+    "changes": lambda _: {f"{name}=": text for name, text in describe_settings().items()},
     "state": _make_completer("pending", "running", "succeeded", "failed", "cancelled", "scheduled"),
     "cluster wait for_": _make_completer("leader", "healthy", "idle"),
     "output": _make_completer(*OutputFormat),

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from raftctl.client import pickling
-from raftd.spec.file_names import INLINE_BYTES
+from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from raftd.tasks.call_parts import PART_BYTES, Step, call_in_parts, call_with_values, load_steps
 from raftd.tasks.pickle_parts import Part, part_of
 
@@ -43,7 +43,7 @@ class PickledCall(NamedTuple):
     by_name: bool = False
 
     def payload(self) -> bytes:
-        """Return the task payload, which never exceeds `INLINE_BYTES`."""
+        """Return the task payload, which never exceeds `MAX_PAYLOAD_BYTES`."""
         match self.steps:
             case [bytes(data)]:
                 return data
@@ -80,7 +80,7 @@ def pickle_call(
     """Pickle a call, splitting it into parts if it is large. See `pickling.dump_pieces` for `by_name`."""
     pieces = pickling.dump_pieces(fn, args, kwargs, by_name=by_name)
     size_bytes = sum(map(len, pieces))
-    if size_bytes <= INLINE_BYTES:
+    if size_bytes <= MAX_PAYLOAD_BYTES:
         return PickledCall([b"".join(pieces)], {}, size_bytes, by_name)
     parts: dict[str, Part] = {}
     steps: list[Step] = []

@@ -19,7 +19,7 @@ from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleT
 from typing import Any, NamedTuple
 
 from raftd.errors import DeserializationError
-from raftd.spec.file_names import INLINE_BYTES
+from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from raftd.tasks.pickle_parts import known_part
 
 MAX_NAME_CHARS = 100
@@ -186,7 +186,7 @@ def dump_pieces(
         except _NotPlainError:
             pass
         else:
-            if len(function.data) + buffer.tell() <= INLINE_BYTES:
+            if len(function.data) + buffer.tell() <= MAX_PAYLOAD_BYTES:
                 return [function.data + _strip_header(buffer.getvalue())[: -len(_PAIR)] + _TRIPLE]
     return dump_value((fn, args, kwargs), by_name)
 

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Annotated, Any
+from collections import defaultdict
+from functools import partial
+from typing import Annotated
 
 import typer
+from rich.console import Group
+from rich.text import Text
 
 from raftctl import views
 from raftctl.base.durations import format_duration, parse_duration_ms
 from raftctl.base.hints import prog
+from raftctl.base.text import sanitize
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import Setting
 from raftctl.errors import UsageError
+from raftd.spec.settings import describe_settings
 
 app = CommandGroup()
 
@@ -38,8 +43,13 @@ async def settings(
     """
     updates = dict(_parse_assignment(text) for text in changes or ())
     current = await client.admin.set_settings(updates) if updates else await client.admin.settings()
-    rows = [views.data.dump_setting(setting) for setting in current]
-    output.emit(options, rows, [setting.name for setting in current], lambda: _render_table(current))
+    descriptions = defaultdict(str, describe_settings())  # a newer cluster may have more settings
+    rows = [
+        views.data.dump_setting(setting) | {"description": descriptions[setting.name]} for setting in current
+    ]
+    shown = [setting for setting in current if not updates or setting.name in updates]
+    blocks = (_render_setting(setting, descriptions[setting.name]) for setting in shown)
+    output.emit(options, rows, [setting.name for setting in current], lambda: Group(*blocks))
 
 
 def _parse_assignment(text: str) -> tuple[str, int]:
@@ -63,15 +73,14 @@ def _parse_assignment(text: str) -> tuple[str, int]:
     raise UsageError(f"invalid {name} {value!r}: expected a non-negative integer")
 
 
-def _render_table(current: Iterable[Setting]) -> Any:
-    table = views.style.make_table("Settings", "NAME", ">VALUE", ">DEFAULT", ">MIN", ">MAX")
-    for setting in current:
-        cells = [
-            _format_value(setting.name, value)
-            for value in (setting.value, setting.default_value, setting.min_value, setting.max_value)
-        ]
-        table.add_row(setting.name, *cells, style="bold" if setting.value != setting.default_value else "")
-    return table
+def _render_setting(setting: Setting, description: str) -> Text:
+    """Render the value, its range and any different default, with the description below."""
+    show = partial(_format_value, setting.name)
+    details = f"{show(setting.min_value)}..{show(setting.max_value)}"
+    if setting.value != setting.default_value:
+        details = f"default {show(setting.default_value)}; {details}"
+    assignment = f"{sanitize(setting.name)}={show(setting.value)}"
+    return Text.assemble((assignment, "bold"), (f"  ({details})", "dim"), f"\n  {description}")
 
 
 def _format_value(name: str, value: int) -> str:

@@ -16,6 +16,7 @@ from raftd.base.capacity import NVIDIA
 from raftd.base.config import NodeConfig
 from raftd.scheduler.state.attach import AttachDown, AttachUp
 from raftd.scheduler.state.members import Leader
+from raftd.spec.limits import MAX_INLINE_RESULT_BYTES
 from raftd.spec.records import BlobRef
 
 
@@ -51,7 +52,7 @@ class ExecutorConfig:
     kinds: tuple[str, ...] = ()
     start_id: int = 0
     leftover_wait_ms: int = 10_000
-    inline_result_bytes: int = 4_096
+    inline_result_bytes: int = MAX_INLINE_RESULT_BYTES
     reported_result_bytes: int = 256 * 1024
     result_limit_bytes: int = 256 * 1024 * 1024
     heartbeat_ms: int = 2_000

@@ -5,10 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-INLINE_BYTES = 256 * 1024
-"""Maximum size of a pickled call or stdin that is inlined in the task record. Larger ones become blobs."""
+from raftd.spec.limits import MAX_INLINE_RESULT_BYTES
 
-STDOUT_RESULT_BYTES = 4_096
+STDOUT_RESULT_BYTES = MAX_INLINE_RESULT_BYTES
 """A program's result is the tail of its stdout, up to this size."""
 
 MAX_LOG_CURSORS = 1_000

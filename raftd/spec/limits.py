@@ -11,6 +11,15 @@ MAX_KIND_CHARS = 64
 INLINE_PAYLOAD_BYTES = 4_096
 """Payloads up to this size stay in the log and in every node's memory. The leader offloads larger ones to blobs."""
 
+MAX_PAYLOAD_BYTES = 256 * 1024
+"""Maximum size of a submitted payload: a pickled call or stdin. Clients upload larger ones as blobs."""
+
+MAX_INLINE_RESULT_BYTES = 4_096
+"""Maximum size of a result in the task record. Larger results are blobs."""
+
+MAX_ATTEMPT_HISTORY = 20
+"""Attempts retained per task."""
+
 MAX_SLOTS = 1_024
 """Maximum slots per node, and per task."""
 

@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import Annotated, get_args
+
+from msgspec import Meta
+from msgspec.structs import fields
 
 from raftd.spec.encoding import SparseRecord
 
@@ -15,53 +19,56 @@ class Placement(IntEnum):
 
 
 class Settings(SparseRecord):
-    """Replicated settings, identical on all nodes at a given log index.
+    """Replicated settings, identical on all nodes at a given log index. Each description is shown to users."""
 
-    Attributes:
-        max_payload_bytes: maximum task payload size.
-        max_args_bytes: maximum task spec size, excluding the payload: arguments, environment, name and so on.
-        max_queue: maximum pending tasks. Submissions that would exceed it are rejected.
-        array_window: maximum materialized unfinished tasks per array. The rest are created as earlier ones finish.
-        max_inline_result_bytes: maximum size of a result inlined in the task record. Larger results are blobs.
-        request_retention_ms: the deduplication window for request ids. Older ids are rejected if the client reports
-            their age.
-        max_finished_tasks: finished tasks retained per owner.
-        task_retention_ms: how long a finished task is retained after its job and the job's retries have finished.
-        max_attempt_history: attempts retained per task.
-        crash_limit: a task fails after this many process or node crashes.
-        lease_ms: how long an executor may run attempts without a renewal from the leader.
-        ageing_ms: the waiting time that raises a task's effective priority by one; 0 disables ageing.
-        placement: the strategy for choosing among feasible nodes.
-        max_dependencies: maximum dependencies per task.
-        max_graph_tasks: maximum tasks per graph.
-        prefetch_depth: maximum prefetched attempts per slot; 0 disables prefetching.
-        blob_retention_ms: how long an unreferenced blob is retained.
-        client_timeout_ms: how long a client may be unreachable before the tasks tied to it are cancelled.
-        max_queue_bytes: maximum encoded size of all unfinished tasks' specs, values and payloads. Submissions that
-            would exceed it are rejected.
-        max_queue_memory_bytes: like ``max_queue_bytes``, for the part that nodes hold in memory (no payload blobs).
-            Finished tasks have a separate budget of this size, enforced by eviction.
-        cordon_new_nodes: 1 to cordon nodes when they first register, otherwise 0. Restoring a backup sets it to 1.
-    """
+    max_args_bytes: Annotated[
+        int, Meta(description="Maximum size of a task's arguments, environment and other options.")
+    ] = 64 * 1024
+    max_queue: Annotated[
+        int, Meta(description="Maximum pending tasks. Submissions that would exceed it are rejected.")
+    ] = 1_000_000
+    array_window: Annotated[
+        int, Meta(description="Maximum unfinished tasks per array; the rest are created as those finish.")
+    ] = 10_000
+    request_retention_ms: Annotated[
+        int, Meta(description="How long request ids deduplicate submissions.")
+    ] = 3_600_000
+    max_finished_tasks: Annotated[int, Meta(description="Finished tasks retained per owner.")] = 100_000
+    task_retention_ms: Annotated[
+        int, Meta(description="How long a finished task is retained after its job has finished.")
+    ] = 7 * 24 * 3_600_000
+    crash_limit: Annotated[int, Meta(description="A task fails after this many process or node crashes.")] = 5
+    lease_ms: Annotated[
+        int, Meta(description="How long a node may run tasks without a renewal from the leader.")
+    ] = 6_000
+    ageing_ms: Annotated[
+        int, Meta(description="Waiting time that raises a task's priority by one; 0 disables ageing.")
+    ] = 300_000
+    placement: Annotated[
+        Placement, Meta(description="Prefer the least loaded node (spread) or the most loaded one (binpack).")
+    ] = Placement.SPREAD
+    max_dependencies: Annotated[int, Meta(description="Maximum dependencies per task.")] = 1_000
+    max_graph_tasks: Annotated[int, Meta(description="Maximum tasks per graph.")] = 10_000
+    prefetch_depth: Annotated[
+        int, Meta(description="Maximum prefetched attempts per slot; 0 disables prefetching.")
+    ] = 256
+    blob_retention_ms: Annotated[int, Meta(description="How long an unreferenced blob is retained.")] = (
+        600_000
+    )
+    client_timeout_ms: Annotated[
+        int, Meta(description="How long a client may be unreachable before tasks tied to it are cancelled.")
+    ] = 60_000
+    max_queue_bytes: Annotated[
+        int, Meta(description="Maximum total size of unfinished tasks, including their payloads.")
+    ] = 8 * 1024**3
+    max_queue_memory_bytes: Annotated[
+        int, Meta(description="Memory limit for unfinished tasks' records, and separately for finished ones.")
+    ] = 256 * 1024**2
+    cordon_new_nodes: Annotated[
+        int, Meta(description="1 cordons nodes when they first register. Restoring a backup sets it.")
+    ] = 0
 
-    max_payload_bytes: int = 256 * 1024
-    max_args_bytes: int = 64 * 1024
-    max_queue: int = 1_000_000
-    array_window: int = 10_000
-    max_inline_result_bytes: int = 4_096
-    request_retention_ms: int = 3_600_000
-    max_finished_tasks: int = 100_000
-    task_retention_ms: int = 7 * 24 * 3_600_000
-    max_attempt_history: int = 20
-    crash_limit: int = 5
-    lease_ms: int = 6_000
-    ageing_ms: int = 300_000
-    placement: Placement = Placement.SPREAD
-    max_dependencies: int = 1_000
-    max_graph_tasks: int = 10_000
-    prefetch_depth: int = 256
-    blob_retention_ms: int = 600_000
-    client_timeout_ms: int = 60_000
-    max_queue_bytes: int = 8 * 1024**3
-    max_queue_memory_bytes: int = 256 * 1024**2
-    cordon_new_nodes: int = 0
+
+def describe_settings() -> dict[str, str]:
+    """Return each setting's description by name."""
+    return {field.name: get_args(field.type)[1].description for field in fields(Settings)}

@@ -114,9 +114,9 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "invitation revocation temporary expires_at_ms stopped evict_at_ms down_at_ms": STORAGE_STEPS,
     },
     Settings: {
-        "max_payload_bytes max_args_bytes max_queue "
-        "array_window max_inline_result_bytes request_retention_ms max_finished_tasks "
-        "task_retention_ms max_attempt_history crash_limit "
+        "max_args_bytes max_queue "
+        "array_window request_retention_ms max_finished_tasks "
+        "task_retention_ms crash_limit "
         "lease_ms ageing_ms placement max_dependencies max_graph_tasks "
         "prefetch_depth blob_retention_ms client_timeout_ms max_queue_bytes max_queue_memory_bytes "
         "cordon_new_nodes": STORAGE_STEPS,

@@ -35,7 +35,8 @@ from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.errors import UsageError
 from raftd.base.paths import exists, is_dir, is_file, lexists
 from raftd.errors import UnknownName
-from raftd.spec.file_names import INLINE_BYTES, PROJECT, STDIN
+from raftd.spec.file_names import PROJECT, STDIN
+from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from raftd.spec.placeholders import fill
 from raftd.tasks.files import check_pattern, list_special_files
 
@@ -210,12 +211,12 @@ async def _split_inputs(resolver: DependencyResolver, inputs: Iterable[str]) -> 
 
 @contextmanager
 def _spool_stdin(options: GlobalOptions, name: str) -> Iterator[bytes | Path]:
-    """Yield the task's stdin as bytes, or as a path if it exceeds `INLINE_BYTES`.
+    """Yield the task's stdin as bytes, or as a path if it exceeds `MAX_PAYLOAD_BYTES`.
 
     `name` is a file, a pipe, or ``-`` for raftctl's own stdin.
     """
     path = Path(name)
-    if name != "-" and is_file(path) and path.stat().st_size > INLINE_BYTES:
+    if name != "-" and is_file(path) and path.stat().st_size > MAX_PAYLOAD_BYTES:
         yield path
         return
     label = "standard input" if name == "-" else sanitize(name)
@@ -228,8 +229,8 @@ def _spool_stdin(options: GlobalOptions, name: str) -> Iterator[bytes | Path]:
             with interrupts.interruptible(), attach_filename(path):
                 stream = sys.stdin.buffer if name == "-" else cleanup.enter_context(path.open("rb"))
                 chunks = iter_chunks(stream, options.explicit_timeout_s)
-                payload, spool = read_prefix(chunks, INLINE_BYTES), None
-                if len(payload) > INLINE_BYTES:
+                payload, spool = read_prefix(chunks, MAX_PAYLOAD_BYTES), None
+                if len(payload) > MAX_PAYLOAD_BYTES:
                     spool = cleanup.enter_context(tempfile.NamedTemporaryFile(prefix="raftctl-"))
                     is_device = stat.S_ISCHR(os.fstat(stream.fileno()).st_mode)
                     _copy_stream(chain([payload], chunks), spool, label, is_device=is_device)

@@ -20,8 +20,8 @@ from raftd.scheduler.state.model import AttemptOutcome
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 from raftd.spec.encoding import encoded_bytes
+from raftd.spec.limits import MAX_INLINE_RESULT_BYTES
 from raftd.spec.records import BlobRef, FencingToken
-from raftd.spec.settings import Settings
 from raftd.tasks.files import check_name as check_file_name
 
 log = logging.getLogger(__name__)
@@ -59,10 +59,9 @@ class ResultRecorder:
         The state machine rejects a superseded attempt's result. It is acknowledged too, so that it is not resent.
         """
         state, now_ms = self._member.state, self._member.cluster_clock.now_ms()
-        settings = state.settings
         finished = [self.exclusions.observe(state, report, now_ms) for report in finished]
-        finished = await self._store_results(finished, settings.max_inline_result_bytes)
-        vacates = [vacate_command(report, settings) for report in finished]
+        finished = await self._store_results(finished)
+        vacates = [vacate_command(report) for report in finished]
         # Each batch fits in one log entry, and its acknowledgements fit in one message.
         for batch, size in split_batches(vacates, vacate_bytes):
             replies = await self._member.node.propose(
@@ -83,9 +82,7 @@ class ResultRecorder:
                     )
             session.push(AttachDown(recorded=tuple(report.token for report in batch)))
 
-    async def _store_results(
-        self, finished: Sequence[AttemptFinished], limit_bytes: int
-    ) -> Sequence[AttemptFinished]:
+    async def _store_results(self, finished: Sequence[AttemptFinished]) -> Sequence[AttemptFinished]:
         """Move results that are too large for the log into small blobs.
 
         On failure the affected reports are omitted, and the executor resends them a few seconds later.
@@ -93,7 +90,8 @@ class ResultRecorder:
         results = {
             report.token: report.result
             for report in finished
-            if isinstance(report.result, bytes) and limit_bytes < len(report.result) <= SMALL_BLOB_BYTES
+            if isinstance(report.result, bytes)
+            and MAX_INLINE_RESULT_BYTES < len(report.result) <= SMALL_BLOB_BYTES
         }
         if not results:
             return finished
@@ -193,13 +191,13 @@ def _without_result(report: AttemptFinished, reason: Reason) -> AttemptFinished:
     return replace(report, result=None, output_files=())
 
 
-def vacate_command(report: AttemptFinished, settings: Settings) -> Vacate:
+def vacate_command(report: AttemptFinished) -> Vacate:
     """Return the Vacate command for a report.
 
     An oversized result fails the attempt. The state machine enforces the same limit, but only once the result is
     already in the log.
     """
-    if reason := validate_result(report.result, settings):
+    if reason := validate_result(report.result):
         report = _without_result(report, reason)
     return Vacate(
         task_id=report.task_id,

@@ -14,6 +14,7 @@ from raftd.scheduler.state.sizes import input_sizes, values_bytes
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.encoding import encoded_bytes
 from raftd.spec.file_names import MAP_INPUT
+from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from raftd.spec.placeholders import has_placeholder, placeholders
 from raftd.spec.settings import Settings
 
@@ -34,10 +35,10 @@ def validate_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Rejection |
     for spec in specs:
         if spec.payload_ref is not None and (rejection := guard_ref(spec.payload_ref)):
             return rejection
-        if len(spec.payload) > settings.max_payload_bytes:
+        if len(spec.payload) > MAX_PAYLOAD_BYTES:
             return Rejection(
                 "payload_too_large",
-                f"the payload has {len(spec.payload)} bytes (limit: {settings.max_payload_bytes})",
+                f"the payload has {len(spec.payload)} bytes (limit: {MAX_PAYLOAD_BYTES})",
                 "store large inputs as blobs and pass the reference",
             )
         text_bytes = encoded_bytes(spec) - len(spec.payload)

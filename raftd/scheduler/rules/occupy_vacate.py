@@ -51,10 +51,15 @@ from raftd.scheduler.state.replies import (
     Vacated,
     task_not_found,
 )
-from raftd.spec.limits import MAX_FILE_NAME_CHARS, MAX_FILES, MAX_TIME_MS
+from raftd.spec.limits import (
+    MAX_ATTEMPT_HISTORY,
+    MAX_FILE_NAME_CHARS,
+    MAX_FILES,
+    MAX_INLINE_RESULT_BYTES,
+    MAX_TIME_MS,
+)
 from raftd.spec.records import Backoff, BlobRef, FencingToken
 from raftd.spec.resources import MAX_MEMORY_MIB, MIB, Resources
-from raftd.spec.settings import Settings
 
 # --- state transitions and retry policy -------------------------------------------------------------------------------
 
@@ -295,7 +300,7 @@ def occupy(ctx: ApplyContext, command: Occupy) -> Reply:
         token_verifier=command.token_verifier,
         gpus=gpus,
     )
-    history = task.attempts[-(state.settings.max_attempt_history - 1) :] if task.attempts else ()
+    history = task.attempts[-(MAX_ATTEMPT_HISTORY - 1) :] if task.attempts else ()
     placed = replace(
         task,
         state=TaskState.PREFETCHED if is_prefetch else TaskState.RUNNING,
@@ -343,7 +348,7 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
         )
     outcome, reason, result = command.outcome, command.reason, command.result
     outputs = command.output_files
-    error = validate_result(result, state.settings) or (validate_outputs(outputs) if outputs else None)
+    error = validate_result(result) or (validate_outputs(outputs) if outputs else None)
     if error:
         # Rejecting the command would leak the slot, so end the attempt and discard the invalid result and files.
         if outcome is AttemptOutcome.SUCCEEDED:
@@ -577,13 +582,13 @@ def _retryable(message: str) -> Rejection:
     return Rejection("rejected", message, retryable=True)
 
 
-def validate_result(result: bytes | BlobRef | None, settings: Settings) -> Reason | None:
+def validate_result(result: bytes | BlobRef | None) -> Reason | None:
     """Return the failure reason for an invalid result, or None if it is valid."""
     if isinstance(result, BlobRef):
         return None if is_valid_ref(result) else Reason.of(ReasonCode.INVALID_RESULT)
-    if result is not None and len(result) > settings.max_inline_result_bytes:
+    if result is not None and len(result) > MAX_INLINE_RESULT_BYTES:
         return Reason.of(
-            ReasonCode.RESULT_TOO_LARGE, size_bytes=len(result), limit_bytes=settings.max_inline_result_bytes
+            ReasonCode.RESULT_TOO_LARGE, size_bytes=len(result), limit_bytes=MAX_INLINE_RESULT_BYTES
         )
     return None
 

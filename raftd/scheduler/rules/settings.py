@@ -34,13 +34,9 @@ class SettingRange:
 
 SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
     {
-        # Larger payloads must be uploaded as blobs before submission.
-        "max_payload_bytes": SettingRange(0, 256 * 1024),
         "max_args_bytes": SettingRange(1_024, 1024 * 1024),
         "max_queue": SettingRange(1, 10_000_000),
         "array_window": SettingRange(1, 20_000),
-        # The minimum is the default: some task kinds rely on their results being stored inline.
-        "max_inline_result_bytes": SettingRange(4_096, 64 * 1024),
         "request_retention_ms": SettingRange(
             60_000,
             30 * _DAY_MS,
@@ -48,8 +44,6 @@ SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
         ),
         "max_finished_tasks": SettingRange(0, 10_000_000),
         "task_retention_ms": SettingRange(1_000, 10 * 365 * _DAY_MS),
-        # At least the current attempt and the last finished one.
-        "max_attempt_history": SettingRange(2, 1_000),
         "crash_limit": SettingRange(1, 1_000),
         # A new value takes effect under the next leader, as executors attach to it.
         "lease_ms": SettingRange(

@@ -19,8 +19,7 @@ from raftctl.client.parts import PickledCall, pickle_call
 from raftctl.client.sync_client import Client
 from raftd.errors import BlobNotFound
 from raftd.scheduler.state.commands import DeleteBlobs
-from raftd.spec.file_names import INLINE_BYTES
-from raftd.spec.limits import MAX_FILES
+from raftd.spec.limits import MAX_FILES, MAX_PAYLOAD_BYTES
 from raftd.tasks.pickles import stamp
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
@@ -202,7 +201,7 @@ def test_one_changed_byte_of_a_shared_array_is_noticed(order: Any, position: tup
 def test_the_task_of_a_large_call_is_small(argument: list[object]) -> None:
     call = pickle_call(len, (argument,), {})
     assert len(call.parts) < MAX_FILES // 2 - 20, "with the values of futures, a call has two lists of parts"
-    assert len(call.payload()) <= INLINE_BYTES
+    assert len(call.payload()) <= MAX_PAYLOAD_BYTES
     assert unpickle(call) == (len, (argument,), {})
 
 

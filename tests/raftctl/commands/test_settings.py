@@ -21,3 +21,10 @@ def test_a_wrong_argument_changes_no_setting(shell: Shell) -> None:
         assert ran.code == ExitCode.USAGE
         assert reason in ran.err
     assert shell("settings").out == before
+
+
+def test_every_setting_is_described(shell: Shell) -> None:
+    text = shell("settings").out
+    for setting in shell("settings", "-o", "json").value:
+        assert setting["description"]
+        assert setting["description"] in text

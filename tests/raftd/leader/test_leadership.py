@@ -16,6 +16,7 @@ from raftd.scheduler.state.attach import AttachUp, AttemptLease
 from raftd.scheduler.state.commands import Cancel
 from raftd.scheduler.state.model import AttemptOutcome, Health, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted
+from raftd.spec.limits import MAX_INLINE_RESULT_BYTES
 from tests.raftd.node.cluster import Member, MemberCluster
 from tests.raftd.node.executors import FakeExecutor
 from tests.raftd.node.proposals import submit
@@ -55,7 +56,7 @@ async def test_a_large_result_is_stored_before_its_task_ends() -> None:
         await eventually(lambda: len(executor.started) == 2, 10, "assignments")
         attempts = {one.task_id: one for one in executor.started.values()}
         store.error = NotEnoughReplicas("0" * 64, 2, (), {})
-        limit = leader.state.settings.max_inline_result_bytes
+        limit = MAX_INLINE_RESULT_BYTES
         executor.end(attempts[large], AttemptOutcome.SUCCEEDED, bytes(limit + 1))
         executor.end(attempts[small], AttemptOutcome.SUCCEEDED, bytes(limit))
         await eventually(lambda: attempts[small].token in executor.recorded, 10, "the small result")

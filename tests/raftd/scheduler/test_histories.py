@@ -6,11 +6,12 @@ import sys
 from pathlib import Path
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from msgspec.structs import replace
 
 from raftd.base.formats import FORMAT
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
+from raftd.scheduler.rules import occupy_vacate
 from raftd.scheduler.rules.state_machine import OutOfOrder, StateMachine
 from raftd.scheduler.state.commands import Batch, OccupyNew, Purge, SetSettings
 from raftd.scheduler.state.members import MemberStatus
@@ -35,8 +36,18 @@ from tests.support import EFFORT
 ROOT = Path(__file__).parents[3]
 
 
+@pytest.fixture
+def short_attempt_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lower the limit, so that random histories reach it."""
+    monkeypatch.setattr(occupy_vacate, "MAX_ATTEMPT_HISTORY", 2)
+
+
+@pytest.mark.usefixtures("short_attempt_history")
 @given(seeds, lengths)
-@settings(max_examples=75 * EFFORT)
+@settings(
+    max_examples=75 * EFFORT,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+)
 def test_every_invariant_holds_after_every_entry(seed: int, length: int) -> None:
     machine, historian = bootstrap_machine(), Historian(seed)
     token = FencingToken(0, 0)

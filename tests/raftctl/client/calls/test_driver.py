@@ -33,7 +33,8 @@ from raftd.errors.futures import ClusterLost, TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Purge
 from raftd.services.scheduler import run_stream
-from raftd.spec.file_names import INLINE_BYTES, RUNTIME_ENV_VARIABLE
+from raftd.spec.file_names import RUNTIME_ENV_VARIABLE
+from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from tests.raftctl.harness.clients import make_client, shorten_timeouts
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
@@ -202,7 +203,7 @@ def test_an_exception_comes_back_with_its_remote_traceback(client: Client) -> No
 
 
 def test_large_calls_and_large_results_travel_as_blobs(cluster: ThreadedCluster, client: Client) -> None:
-    large = b"x" * (INLINE_BYTES + 1)
+    large = b"x" * (MAX_PAYLOAD_BYTES + 1)
     future = client.call(lambda data: data + b"!", large)
     assert future.result(DEADLINE_S) == large + b"!"
     assert future.task_id is not None
@@ -719,7 +720,7 @@ def test_a_large_call_fails_when_the_disks_are_full(cluster: ThreadedCluster) ->
     """The call must fail soon, and say why."""
     cluster.fail_rpcs("BlobPut", Failure("disk_full", "the disk of n1 is full"))
     with Client(cluster.endpoints, timeout=10) as client:
-        error = client.call(len, bytes(INLINE_BYTES + 1)).exception(DEADLINE_S)
+        error = client.call(len, bytes(MAX_PAYLOAD_BYTES + 1)).exception(DEADLINE_S)
     assert isinstance(error, errors.DiskFull)
 
 
@@ -729,7 +730,7 @@ def test_few_blobs_are_sent_at_a_time(cluster: ThreadedCluster, slots: FunctionR
         client.call(len, b"").result(DEADLINE_S)
         count = cluster.rpc_count("BlobPut") + blob_store.MAX_CONCURRENT_TRANSFERS
         cluster.nodes["n1"].hangs.add("BlobPut")
-        client.map(len, [bytes([n]) * (INLINE_BYTES + 1) for n in range(20)])
+        client.map(len, [bytes([n]) * (MAX_PAYLOAD_BYTES + 1) for n in range(20)])
         wait_until(lambda: cluster.rpc_count("BlobPut") >= count, DEADLINE_S, "the first are being sent")
         assert client.status().leader == "n1", "enough time for other transfers to start"
         assert cluster.rpc_count("BlobPut") == count

@@ -12,7 +12,8 @@ import pytest
 
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.file_names import INLINE_BYTES, RUNTIME_ENV
+from raftd.spec.file_names import RUNTIME_ENV
+from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from raftd.tasks.files import list_files, pack, unpack
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
@@ -177,18 +178,18 @@ def test_without_a_shared_directory_the_files_must_be_sent(shell: Shell, cluster
 def test_standard_input_can_have_any_size(
     shell: Shell, cluster: ThreadedCluster, here: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (here / "small").write_bytes(b"s" * INLINE_BYTES)
-    (here / "large").write_bytes(b"l" * (INLINE_BYTES + 1))
+    (here / "small").write_bytes(b"s" * MAX_PAYLOAD_BYTES)
+    (here / "large").write_bytes(b"l" * (MAX_PAYLOAD_BYTES + 1))
     shell("submit", "noop", "--stdin", "small")
     shell("submit", "noop", "--stdin", "large")
     with (here / "large").open("rb") as stdin:
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(stdin))
         shell("submit", "noop", "--stdin", "-")
-    assert (len(payload(cluster, "t1")), read_inputs(cluster, "t1")) == (INLINE_BYTES, {})
+    assert (len(payload(cluster, "t1")), read_inputs(cluster, "t1")) == (MAX_PAYLOAD_BYTES, {})
     for task_id in ("t2", "t3"):
         assert (payload(cluster, task_id), read_inputs(cluster, task_id)) == (
             b"",
-            {"-": b"l" * (INLINE_BYTES + 1)},
+            {"-": b"l" * (MAX_PAYLOAD_BYTES + 1)},
         )
 
 
@@ -197,11 +198,11 @@ def test_a_small_standard_input_needs_no_disk(
 ) -> None:
     """In many containers, the directory for temporary files has less space than a large input must leave free."""
     monkeypatch.setattr("raftctl.commands.submit.files.MIN_FREE_BYTES", 2**63)
-    (here / "small").write_bytes(b"s" * INLINE_BYTES)
+    (here / "small").write_bytes(b"s" * MAX_PAYLOAD_BYTES)
     with (here / "small").open("rb") as stdin:
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(stdin))
         assert shell("submit", "noop", "--stdin", "-").err == ""
-    assert payload(cluster, "t1") == b"s" * INLINE_BYTES
+    assert payload(cluster, "t1") == b"s" * MAX_PAYLOAD_BYTES
 
 
 def test_a_program_gets_variables_and_a_directory_from_another_machine(

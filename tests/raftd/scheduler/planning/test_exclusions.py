@@ -11,6 +11,7 @@ from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.commands import Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Eligibility
+from raftd.spec.limits import MAX_ATTEMPT_HISTORY
 from tests.raftd.scheduler.planning.leader import Leader
 from tests.raftd.scheduler.world import SchedulerWorld
 
@@ -145,7 +146,7 @@ def test_a_task_waits_for_another_node_after_a_disk_error(outcome: AttemptOutcom
 
 def test_long_wait_for_an_input_does_not_use_up_the_missing_module_limit() -> None:
     job = Job()
-    for _ in range(exclusions.MAX_UNCHARGED_ATTEMPTS + job.state.settings.max_attempt_history):
+    for _ in range(exclusions.MAX_UNCHARGED_ATTEMPTS + MAX_ATTEMPT_HISTORY):
         placed, reason = job.occupy(1, "n1"), Reason.of(ReasonCode.INPUT_UNREADABLE)
         job.do(Vacate(1, placed.attempt, placed.token, AttemptOutcome.NOT_STARTED, reason=reason))
         assert explain(job.state, job.task(1), job.now_ms).unreadable_on == ("n1",)

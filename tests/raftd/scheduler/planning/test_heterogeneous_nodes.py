@@ -43,11 +43,7 @@ def fail_on_missing_module(world: SchedulerWorld, task_id: int, node: str, modul
         0,
         0,
     )
-    world.do(
-        vacate_command(
-            world.last_plan.exclusions.observe(world.state, end, world.now_ms), world.state.settings
-        )
-    )
+    world.do(vacate_command(world.last_plan.exclusions.observe(world.state, end, world.now_ms)))
     world.later(REQUEUE_BACKOFF_MAX_MS)
     return world.task(task_id)
 

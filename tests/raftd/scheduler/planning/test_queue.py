@@ -16,7 +16,7 @@ from raftd.scheduler.state.commands import (
 from raftd.scheduler.state.model import AttemptOutcome, Dependency, StopReason, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Affected, Expired, Rejection, TaskChange, TaskChanged
 from raftd.spec.arrays import ArrayRange
-from raftd.spec.limits import MAX_TIME_MS
+from raftd.spec.limits import MAX_ATTEMPT_HISTORY, MAX_TIME_MS
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
@@ -234,16 +234,16 @@ def test_the_queue_timeout_does_not_apply_after_the_first_start() -> None:
 
 
 def test_attempts_that_are_not_in_the_record_any_more_count_as_starts() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_attempt_history=2))
+    world = SchedulerWorld(["n1"])
     head, task_id = world.submit(), submit_with_timeout(world, retries=9)
     world.run(task_id, AttemptOutcome.FAILED)
     world.occupy(head)
     world.later(100_000)
-    for _ in range(2):
+    for _ in range(MAX_ATTEMPT_HISTORY):
         assert not isinstance(world.do(Occupy(task_id, "n1", 1, 0, prefetch=True)), Rejection)
         attempt = world.attempt(task_id)
         world.do(Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.RETRACTED))
-    assert [attempt.occupied_at_ms for attempt in world.task(task_id).attempts] == [0, 0]
+    assert [attempt.occupied_at_ms for attempt in world.task(task_id).attempts] == [0] * MAX_ATTEMPT_HISTORY
     assert world.expect_rejection(Expire(task_id)) == "rejected"
 
 

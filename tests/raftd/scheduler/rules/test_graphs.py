@@ -12,6 +12,7 @@ from raftd.scheduler.state.commands import GraphEdge, GraphTask, SubmitGraph
 from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, JobChanged, Rejection
 from raftd.scheduler.validation.submissions import find_cycle
+from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, graph
 
@@ -142,7 +143,11 @@ def test_only_the_beginning_of_a_long_cycle_is_listed() -> None:
         ((after(), after(2**32 - 1)), "invalid_request", "task 1"),
         ((after(), after(spec=TaskSpec("unheard-of"))), "unknown_kind", "task 1"),
         ((after(), after(spec=TaskSpec("noop", slots=0))), "invalid_request", "task 1"),
-        ((after(spec=TaskSpec("noop", payload=bytes(11))),), "payload_too_large", "task 0"),
+        (
+            (after(spec=TaskSpec("noop", payload=bytes(MAX_PAYLOAD_BYTES + 1))),),
+            "payload_too_large",
+            "task 0",
+        ),
         ((after(), after(0, 0, 0, 0)), "invalid_request", "task 1 .* has 4 dependencies .limit: 3"),
         ((after(), after(others=(Dependency(77),))), "task_not_found", "task 1"),
         # The new tasks and their job will get the id 1 and higher ids, but ``others`` may only name existing ones.
@@ -153,9 +158,7 @@ def test_only_the_beginning_of_a_long_cycle_is_listed() -> None:
 def test_a_graph_over_a_limit_is_refused_with_the_position_of_the_task(
     tasks: tuple[GraphTask, ...], code: str, named: str
 ) -> None:
-    world = SchedulerWorld(
-        ["n1"], settings=Settings(max_graph_tasks=5, max_dependencies=3, max_payload_bytes=10)
-    )
+    world = SchedulerWorld(["n1"], settings=Settings(max_graph_tasks=5, max_dependencies=3))
     assert world.expect_rejection(graph("d", *tasks)) == code
     assert re.search(named, rejection_message(world, graph("d", *tasks)))
 

@@ -19,6 +19,7 @@ from raftd.scheduler.state.replies import (
     TaskChanged,
     Vacated,
 )
+from raftd.spec.limits import MAX_ATTEMPT_HISTORY
 from raftd.spec.records import BlobRef, FencingToken
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
@@ -215,7 +216,7 @@ def test_an_attempt_that_could_not_start_costs_only_a_short_wait() -> None:
         assert task.not_before_ms - world.now_ms >= REQUEUE_BACKOFF_FIRST_MS // 2
         world.later(10_000)
     # The number of stored attempts is limited, but their numbers continue.
-    assert len(world.task(task_id).attempts) == world.state.settings.max_attempt_history
+    assert len(world.task(task_id).attempts) == MAX_ATTEMPT_HISTORY
     assert world.attempt(task_id).number == 29
 
 

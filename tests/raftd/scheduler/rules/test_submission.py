@@ -13,6 +13,7 @@ from raftd.scheduler.state.replies import Accepted, JobChanged, Rejection, TaskC
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.encoding import encode
 from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
+from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from raftd.spec.records import Backoff
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants
@@ -203,7 +204,7 @@ def test_a_full_queue_does_not_affect_accepted_tasks() -> None:
         (TaskSpec("never-heard-of"), None, "unknown_kind"),
         (TaskSpec(""), None, "invalid_request"),
         (TaskSpec("n" * 65), None, "invalid_request"),
-        (TaskSpec("noop", payload=b"x" * 11), None, "payload_too_large"),
+        (TaskSpec("noop", payload=bytes(MAX_PAYLOAD_BYTES + 1)), None, "payload_too_large"),
         (TaskSpec("noop", args=("x" * 100,)), None, "payload_too_large"),
         (TaskSpec("noop", env=(("K", "x" * 100),)), None, "payload_too_large"),
         (TaskSpec("noop", name="x" * 100), None, "payload_too_large"),
@@ -230,7 +231,7 @@ def test_a_full_queue_does_not_affect_accepted_tasks() -> None:
 def test_a_submission_over_a_limit_is_refused_and_changes_nothing(
     spec: TaskSpec, array: ArrayRange | None, code: str
 ) -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_payload_bytes=10, max_args_bytes=100, max_queue=100))
+    world = SchedulerWorld(["n1"], settings=Settings(max_args_bytes=100, max_queue=100))
     assert world.expect_rejection(submission("a", spec, array)) == code
 
 

@@ -14,6 +14,7 @@ from raftd.scheduler.state.commands import Batch, Cancel, Header, OccupyNew, Rec
 from raftd.scheduler.state.model import Dependency, TaskState
 from raftd.scheduler.state.replies import Accepted, Rejection
 from raftd.spec.arrays import ArrayRange
+from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from raftd.spec.records import BlobRef
 from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings
@@ -75,7 +76,7 @@ def test_merged_tasks_start_in_their_own_entry_and_are_cancelled_one_by_one() ->
 
 
 FILE = BlobRef("b2" * 32, 9_000)
-TIGHT = Settings(max_queue=8, max_args_bytes=1_024, max_payload_bytes=3_000, max_queue_memory_bytes=4_000)
+TIGHT = Settings(max_queue=8, max_args_bytes=1_024, max_queue_memory_bytes=4_000)
 COMMON = st.sampled_from(
     [
         (NOOP, ()),
@@ -92,7 +93,7 @@ COMMON = st.sampled_from(
 OWN = st.tuples(
     st.sampled_from(["", "000000000001-expired", *"abcdefghijklmnop"]),
     st.sampled_from([(), ("1",), ("2", "3"), ("x" * 500,), ("x" * 1_000,)]),
-    st.sampled_from([b"", b"", b"1", bytes(2_500), bytes(3_001)]),
+    st.sampled_from([b"", b"", b"1", bytes(2_500), bytes(MAX_PAYLOAD_BYTES + 1)]),
     st.sampled_from([None, None, BlobRef("a1" * 32, 5_000)]),
 )
 
