@@ -255,7 +255,7 @@ async def restart(
     log_format: LogFormat = None,
     raftd: Raftd = None,
 ) -> None:
-    """Restart all nodes, and change their options if you name some.
+    """Restart all nodes, optionally with new options.
 
     Tasks and results are kept. Options that you do not name stay as they are.
 

@@ -28,7 +28,7 @@ async def wait(
         str, typer.Option("--for", metavar="STATE", help="leader, healthy or idle (no tasks left).")
     ] = "healthy",
 ) -> None:
-    """Wait until a cluster is healthy, has a leader or is idle.
+    """Wait for a leader, or a healthy or idle cluster.
 
     Exits with code 124 after --timeout.
 

@@ -46,7 +46,7 @@ async def prepare(
     ] = None,
     force: Force = False,
 ) -> None:
-    """Write the files with which several machines start a cluster.
+    """Write the join files for a multi-host cluster.
 
     Each file belongs to one machine and contains secrets. Copy it there, and start the node:
     raftd run --join-file m1.join
@@ -108,7 +108,7 @@ async def invite(
     allow: AllowOnly = None,
     force: Force = False,
 ) -> None:
-    """Write a file with which workers or a person join the cluster.
+    """Write a join file for workers or a user.
 
     Many workers can use the same file. A viewer sees all tasks with their output and results. A
     submitter runs tasks, and changes and reads only its own. An operator may do everything.
@@ -229,7 +229,7 @@ async def report_node_schedules(options: GlobalOptions, client: AsyncClient, nod
 
 
 async def invitations(options: GlobalOptions, client: AsyncClient) -> None:
-    """List the invitations that are valid or still have workers.
+    """List invitations that are valid or have workers.
 
     Examples:
       raftctl cluster invitations

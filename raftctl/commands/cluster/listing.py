@@ -40,7 +40,7 @@ async def list_(options: GlobalOptions) -> None:
 
 
 async def info(options: GlobalOptions, client: AsyncClient, cluster_name: Name = None) -> None:
-    """Show the nodes of a local cluster, their addresses and files.
+    """Show a local cluster's nodes, addresses and files.
 
     Examples:
       raftctl cluster info
