@@ -13,7 +13,6 @@ from rich.text import Text
 from raftctl import views
 from raftctl.base.durations import format_duration, parse_duration_ms
 from raftctl.base.hints import prog
-from raftctl.base.text import sanitize
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
@@ -73,14 +72,14 @@ def _parse_assignment(text: str) -> tuple[str, int]:
     raise UsageError(f"invalid {name} {value!r}: expected a non-negative integer")
 
 
-def _render_setting(setting: Setting, description: str) -> Text:
+def _render_setting(setting: Setting, description: str) -> Group:
     """Render the value, its range and any different default, with the description below."""
     show = partial(_format_value, setting.name)
     details = f"{show(setting.min_value)}..{show(setting.max_value)}"
     if setting.value != setting.default_value:
         details = f"default {show(setting.default_value)}; {details}"
-    assignment = f"{sanitize(setting.name)}={show(setting.value)}"
-    return Text.assemble((assignment, "bold"), (f"  ({details})", "dim"), f"\n  {description}")
+    assignment = f"{setting.name}={show(setting.value)}"
+    return Group(Text.assemble((assignment, "bold"), (f"  ({details})", "dim")), Text(f"  {description}"))
 
 
 def _format_value(name: str, value: int) -> str:

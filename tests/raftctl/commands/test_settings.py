@@ -24,7 +24,7 @@ def test_a_wrong_argument_changes_no_setting(shell: Shell) -> None:
 
 
 def test_every_setting_is_described(shell: Shell) -> None:
-    text = shell("settings").out
+    lines = [line.strip() for line in shell("settings").out.splitlines()]
     for setting in shell("settings", "-o", "json").value:
         assert setting["description"]
-        assert setting["description"] in text
+        assert setting["description"] in lines
