@@ -760,8 +760,8 @@ class AsyncClient(Caller, FileTransfers):
     async def futures(self, name: str) -> list[Future[Any]]:
         """Reattach to your newest `map` with this name, from any process, and return its futures in order.
 
-        The futures reflect earlier retries. An evicted call's future raises `NotFound`. If the map used
-        ``chunksize``, each future holds one chunk's list of results.
+        There is one future per item, even with ``chunksize``. The futures reflect earlier retries. An evicted item's
+        future raises `NotFound`.
 
         Raises:
             NotFound: you have no such map, or it was evicted.

@@ -11,7 +11,6 @@ import logging
 import os
 import sys
 import threading
-import time
 import weakref
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from types import TracebackType
@@ -20,11 +19,10 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, Unpack
 from raftctl.base.arguments import Duration, attribute_error, to_s, validate_call
 from raftctl.client.calls.chunks import ChunkDriver
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
+from raftctl.client.calls.fixed_chunks import map_items, split_rows, validate_chunksize
 from raftctl.client.calls.futures import Future, add_inline_callback
 from raftctl.client.calls.interpreters import stop_interpreters
-from raftctl.client.calls.named_map import NamedMap
 from raftctl.client.calls.progress import CallProgress, iter_with_progress
-from raftctl.client.calls.submitter import map_items
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Backoff, Dependency, Selector
 from raftctl.client.pickling import function_name
@@ -33,11 +31,7 @@ from raftctl.client.sync_client import Client
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 from raftd.base.reasons import ReasonCode
-from raftd.errors import (
-    ClientClosed,
-    InvalidArguments,
-    RaftdError,
-)
+from raftd.errors import ClientClosed, RaftdError
 from raftd.errors.futures import ClusterLost
 from raftd.tasks.chunks import EachRow
 
@@ -210,8 +204,8 @@ class RaftExecutor(concurrent.futures.Executor):
     ) -> Iterator[T]:
         """Yield ``fn(*args)`` for each tuple in ``zip(*iterables)``, in order.
 
-        The environment and working directory are captured once for all calls. With the ``name`` option, the calls form
-        one job, as in `Client.map`; abandoning the iterator then cancels the job, including its running calls.
+        The environment and working directory are captured once for all calls. The ``name`` option only labels their
+        tasks; for a map that outlives this program, use `Client.map`.
 
         Args:
             fn: the function to call.
@@ -225,14 +219,13 @@ class RaftExecutor(concurrent.futures.Executor):
         Raises:
             TimeoutError: the timeout expired. Raised during iteration.
             ValueError: `chunksize` is not positive.
-            InvalidArguments: a named map is empty, or uses future arguments, ``buffersize`` or an overridden `submit`.
         """
         timeout = to_s(timeout)
-        if chunksize is not None and chunksize < 1:
-            raise ValueError("chunksize must be >= 1.")
+        if chunksize is not None:
+            validate_chunksize(chunksize)
         if chunksize is None or chunksize == 1:
             return self._map(fn, iterables, timeout, kwargs, progress=progress, auto_chunk=chunksize is None)
-        chunks = _split(zip(*iterables, strict=False), chunksize)
+        chunks = split_rows(zip(*iterables, strict=False), chunksize)
         starts = itertools.count(0, chunksize)
         chunk_fn = EachRow(fn, function_name(fn))
         return _flatten(
@@ -251,20 +244,6 @@ class RaftExecutor(concurrent.futures.Executor):
     ) -> Generator[T]:
         # As in other executors, a subclass that overrides `submit` must see every call.
         has_default_submit = type(self).submit is RaftExecutor.submit
-        if name := self._pool.submitter.template.name:
-            conflicts = [option for option, value in kwargs.items() if value is not None]
-            if not has_default_submit:
-                conflicts.append(f"{type(self).__name__}.submit")
-            if conflicts:
-                raise InvalidArguments(
-                    f"named map {name!r} is submitted as one job, so it cannot use {conflicts[0]}",
-                    "omit name=",
-                )
-            deadline_s = None if timeout is None else time.monotonic() + timeout
-            job = self._pool.submitter.prepare_map(fn, zip(*iterables, strict=False))
-            futures = self._pool.submit_job(job, timeout)
-            results = _iter_results(job, futures[::-1], deadline_s)
-            return iter_with_progress(results, CallProgress(futures)) if progress else results
         with self._pool.submitter.batch():
             chunker = self._pool.create_chunker(fn) if auto_chunk and has_default_submit else None
             adapter = _MapAdapter(self, self._pool, chunker, progress)
@@ -281,7 +260,7 @@ class RaftExecutor(concurrent.futures.Executor):
         Args:
             wait: block until all calls finish and, with an initializer or "spawn", until the executor's processes exit.
                 Otherwise the calls continue, and the interpreter waits for them at exit.
-            cancel_futures: cancel calls that have not started, and all calls in named maps.
+            cancel_futures: cancel calls that have not started.
         """
         self._pool.shut_down(cancel_futures=cancel_futures)
         if wait:
@@ -341,22 +320,6 @@ class _MapAdapter(concurrent.futures.Executor):
         yield from results
 
 
-def _iter_results(
-    job: NamedMap, reversed_futures: list[Future[Any]], deadline_s: float | None
-) -> Generator[Any]:
-    """Yield a named map's results. Like ``Executor.map``, cancel the rest if iteration stops early."""
-    try:
-        while reversed_futures:
-            yield reversed_futures.pop().result(None if deadline_s is None else deadline_s - time.monotonic())
-    finally:
-        job.cancel()
-
-
-def _split(rows: Iterator[tuple[Any, ...]], size: int) -> Iterator[Sequence[tuple[Any, ...]]]:
-    while chunk := list(itertools.islice(rows, size)):
-        yield chunk
-
-
 def _flatten(chunks: Generator[list[T]]) -> Iterator[T]:
     with contextlib.closing(chunks):  # cancels the unread chunks
         for chunk in chunks:
@@ -389,7 +352,6 @@ class _Pool:
         self._connection.driver.on_lost = self._mark_broken
         self._condition = threading.Condition()
         self._pending: set[Future[Any]] = set()
-        self._jobs: weakref.WeakSet[NamedMap] = weakref.WeakSet()
         self._is_shut_down = False
         self._setup: ExecutorSetup | None = options.get("setup")
         self._was_used = False
@@ -420,19 +382,6 @@ class _Pool:
         """Return the total slots on healthy nodes, or 0 after `shut_down`."""
         nodes = () if self._is_shut_down else self._client.status().nodes
         return sum(node.slots for node in nodes if node.health == "up")
-
-    def submit_job(self, job: NamedMap, timeout_s: float | None) -> list[Future[Any]]:
-        """Submit a named map and return its futures. Raises like `RaftExecutor.submit`, or if the job is rejected."""
-        self._connection.fork_guard.check()
-        try:
-            with self._condition:
-                futures = [self.track(future) for future in job.futures]
-                self._jobs.add(job)
-        except BaseException:  # including Ctrl-C: `wait` would hang on calls that are never sent
-            job.cancel()
-            raise
-        job.submit(timeout_s)
-        return futures
 
     def create_chunker(self, fn: Callable[..., Any]) -> ChunkDriver | None:
         """Return a chunk driver for one ``map``, or None if its calls cannot be chunked."""
@@ -479,9 +428,9 @@ class _Pool:
             return  # after a fork, the calls belong to the parent
         with self._condition:
             self._is_shut_down = True
-            to_cancel: list[NamedMap | Future[Any]] = [*self._jobs, *self._pending] if cancel_futures else []
-        for item in to_cancel:
-            item.cancel()
+            to_cancel = list(self._pending) if cancel_futures else []
+        for future in to_cancel:
+            future.cancel()
         self._close_if_done()
 
     def wait(self) -> None:

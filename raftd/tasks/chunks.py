@@ -1,4 +1,4 @@
-"""The node side of ``RaftExecutor.map``: running a single call or a chunk of calls.
+"""The node side of ``map``: running a single call or a chunk of calls.
 
 `run_single` and `run_chunk` return their elapsed time, which the client uses for adaptive chunk sizing
 (``raftctl.client.calls.chunk_core``).
@@ -27,7 +27,7 @@ Loader = Callable[[], tuple[Callable[..., Any], object, object]]
 
 
 class EachRow:
-    """Maps a function over a chunk of user-specified size. `name` becomes the task name."""
+    """Runs a ``RaftExecutor.map`` chunk of user-specified size, up to its first error. `name` becomes the task name."""
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         self._function = function
@@ -47,6 +47,56 @@ class EachRow:
             except BaseException as error:
                 vars(error)[locations.ITEM_ATTRIBUTE] = index
                 raise
+        return results
+
+
+class ItemsFailed(Exception):
+    """Some items in a chunk raised. This fails the task, so that it can be retried, but keeps every item's outcome.
+
+    Attributes:
+        results: the pickled list of results, with None for each failed item.
+        errors: the pickled exceptions, by map index.
+    """
+
+    def __init__(self, message: str, results: bytes, errors: dict[int, bytes]) -> None:
+        super().__init__(message)
+        self.results = results
+        self.errors = errors
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ItemsFailed, (str(self), self.results, self.errors)
+
+
+class EachItem(EachRow):
+    """Runs a ``Client.map`` chunk. Every item has its own future, so an error does not stop the others."""
+
+    def __call__(self, start: int, rows: Sequence[tuple[Any, ...]]) -> list[Any]:
+        """Like `EachRow`, but raise `ItemsFailed` at the end if any call raised."""
+        from raftd.tasks.builtin import describe_exception
+        from raftd.tasks.main_program import missing_module
+        from raftd.tasks.pickles import dump_result
+
+        results: list[Any] = []
+        errors: dict[int, bytes] = {}
+        pid, first_error = os.getpid(), ""
+        for index, row in enumerate(rows, start):
+            locations.running_item[:] = locations.encode_item(index)
+            try:
+                results.append(self._function(*row))
+            except BaseException as error:  # including SystemExit: the submitter is waiting for a result
+                if (
+                    isinstance(error, NotStarted | AttemptCancelled)
+                    or missing_module(error)
+                    or os.getpid() != pid
+                ):
+                    raise  # it concerns the whole attempt, or a forked child
+                results.append(None)
+                errors[index] = describe_exception(error)
+                first_error = first_error or f"item {index} raised {type(error).__name__}: {error}"
+            if os.getpid() != pid:
+                break  # a child forked by the function must not run the remaining calls
+        if errors:
+            raise ItemsFailed(f"{len(errors)} of {len(rows)}; {first_error}", dump_result(results), errors)
         return results
 
 

@@ -17,4 +17,4 @@ def test_a_new_program_gets_all_results(cluster: ClusterFactory) -> None:
             program.kill()
     made.run("kill", made.leader())
     run_python(made, "-c", SECOND, after_node_loss=True)
-    assert len(made.tasks()) == 20
+    assert len(made.tasks()) == 7

@@ -6,7 +6,7 @@ from tests.support.waiting import wait_until
 
 _COMMON = """
 import dataclasses, os
-from raftctl import Client, RaftExecutor
+from raftctl import Client
 
 @dataclasses.dataclass
 class Square:
@@ -14,11 +14,12 @@ class Square:
 """
 FIRST = f"""{_COMMON}
 def square(x):
-    if x >= 4:
+    if x >= 12:
         os.system("until [ -e gate ]; do sleep 0.1; done")
     return Square(x * x)
 
-list(RaftExecutor(2, name="vec").map(square, range(20), progress=True))
+with Client(max_in_flight=2) as client:
+    client.gather(client.with_options(name="vec").map(square, range(20), chunksize=3), progress=True)
 """
 SECOND = f"""{_COMMON}
 with Client() as client:

@@ -55,7 +55,7 @@ class Caller:
         """
         return self._submitter.send(self._submitter.prepare(fn, args, kwargs))
 
-    def map(self, fn: Callable[..., T], /, *iterables: Iterable[Any]) -> list[Future[T]]:
+    def map(self, fn: Callable[..., T], /, *iterables: Iterable[Any], chunksize: int = 1) -> list[Future[T]]:
         """Call `fn` for each tuple in ``zip(*iterables)``, and return the futures in order.
 
         The environment and working directory are captured once for all calls.
@@ -63,18 +63,17 @@ class Caller:
         With the ``name`` option, the calls form one job, and any process can reattach to it with `futures`. Pickling
         errors are then raised immediately, and a `Client` blocks until the job is accepted or raises if it is rejected.
 
+        Args:
+            fn: the function to call.
+            *iterables: one iterable per positional argument.
+            chunksize: run this many consecutive items in one task. Each still has its own future and exception, but
+                cancellation, retries and limits apply to the whole chunk, and arguments cannot be futures.
+
         Raises:
+            ValueError: `chunksize` is not positive.
             InvalidArguments: a named map is empty, or has a future as an argument. Nothing is submitted.
         """
-        rows = zip(*iterables, strict=False)
-        if self._submitter.template.name:
-            job = self._submitter.prepare_map(fn, rows)
-            futures = job.futures
-            job.submit()
-            return futures
-        with self._submitter.batch():
-            send, prepare = self._submitter.send, self._submitter.prepare
-            return [send(prepare(fn, row, {}, (index,))) for index, row in enumerate(rows)]
+        return self._submitter.map(fn, zip(*iterables, strict=False), chunksize)
 
     def with_options(self, **options: Any) -> Caller:
         """Return a caller that applies these options to every call.

@@ -507,7 +507,7 @@ class CallDriver:
     def _declare_lost(self, cause: errors.Unavailable) -> ClusterLost:
         error = ClusterLost(
             f"cluster unreachable for {self._unreachable_timeout_s:g} s: {cause.message}. Accepted calls "
-            "keep running; to wait through outages, use a map with name=",
+            "keep running; to wait through outages, use Client.map with name=",
             cause.hint,
         )
         if self.on_lost is not None:
@@ -553,5 +553,5 @@ def _closed_error(op: Call | Request) -> errors.ClientClosed:
         return errors.ClientClosed(f"the client was closed before {task_id} finished")
     return errors.ClientClosed(
         "the client was closed before the call was acknowledged, so it may not run",
-        "wait for the result before closing the client, or use a map with name=",
+        "wait for the result before closing the client, or use Client.map with name=",
     )

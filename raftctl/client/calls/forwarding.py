@@ -21,14 +21,13 @@ from raftctl.client.calls.output_printer import OutputPrinter, best_effort, hide
 from raftctl.client.reads.output_events import Done, Missing, Output, OutputEvent, Rerun
 from raftctl.client.reads.output_follower import OutputFollower
 from raftctl.client.routing.router import Router
-from raftd import errors
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 
 READ_TIMEOUT_S = 5.0
 """How long unreachable output delays a result."""
 CLOSE_TIMEOUT_S = 0.5
-"""How long closing waits for the output of finished and cancelled calls. Ctrl-C waits for it too."""
+"""How long closing waits for the output of finished calls. Ctrl-C waits for it too."""
 WARNING_QUIET_S = 60.0
 """A lost node affects many calls, so another warning needs this long a period without missing output."""
 
@@ -106,7 +105,7 @@ class OutputForwarder:
             self._deliver([partial(OutputPrinter(context).announce_rerun, text)])
 
     async def drain(self) -> None:
-        """Wait briefly for the output of finished and cancelled calls."""
+        """Wait briefly for the output of finished calls."""
         with contextlib.suppress(TimeoutError):  # `stop` reports what is missing
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 while any(task.is_finished for task in self._tasks.values()):
@@ -147,16 +146,11 @@ class OutputForwarder:
             self._call_soon(partial(self._abandon, future))
 
     def _abandon(self, future: Future[Any]) -> None:
-        """Handle a future that completed before its task did, as in a cancelled named map."""
+        """Stop forwarding if the future completed before its task did, for example because the client was closed."""
         assert future.task_id is not None
         task = self._tasks.get(future.task_id)
-        if task is None or task.is_finished:
-            return
-        if isinstance(future.error, errors.ClientClosed):
+        if task is not None and not task.is_finished:
             self.discard(future.task_id)
-        else:
-            task.is_finished = True
-            self._follower.finish(future.task_id)
 
     async def _on_events(self, events: list[OutputEvent]) -> None:
         """Pass a batch to the result thread and wait for it, so that a slow stdout pauses reading."""

@@ -66,6 +66,7 @@ class Future(concurrent.futures.Future[T]):
         reason_code: `Task.reason_code`, once the cluster reports that the task failed or was cancelled.
     """
 
+    task_id: str | None = None
     node = ""
     reason_code: str | None = None
 
@@ -74,7 +75,6 @@ class Future(concurrent.futures.Future[T]):
     ) -> None:
         super().__init__()
         self._items = items  # the indexes of the `map` items that it covers
-        self.task_id: str | None = None
         self._cancel_was_notified = False  # whether `concurrent.futures.wait` has been notified
         self._owner = owner
         self._loop_thread = 0

@@ -1,7 +1,7 @@
 """Named maps: ``map`` calls that are submitted as one job array, so that a client can reattach to them later.
 
-Every task in a map has a *marker* file, named after `MAP_INPUT`, a random id, `QUIET_TAG` if its output is not
-forwarded, and the call count.
+Every task in a map has a *marker* file, whose name records the `MapLayout`. Any retained task thus shows which results
+are missing.
 """
 
 from __future__ import annotations
@@ -11,13 +11,15 @@ import concurrent.futures
 import contextlib
 import logging
 import os
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
+from raftctl.base.record import Record
 from raftctl.client import wire
 from raftctl.client.calls import futures
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, CallDriver
+from raftctl.client.calls.fixed_chunks import split_futures
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.map_input import MapInput
@@ -38,6 +40,30 @@ from raftd.tasks.files import PINNED_PREFIX
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 
 QUIET_TAG = "-quiet"
+
+
+class MapLayout(Record):
+    """What a client needs to know to rebuild a map's futures."""
+
+    item_count: int
+    chunksize: int
+    forward_output: bool
+
+    @classmethod
+    def from_marker(cls, marker: str) -> MapLayout:
+        """Parse a marker's file name."""
+        prefix, item_count, chunksize = marker.rsplit("-", 2)
+        return cls(int(item_count), int(chunksize), forward_output=not prefix.endswith(QUIET_TAG))
+
+    def new_marker(self) -> str:
+        """Return a unique marker file name."""
+        tag = "" if self.forward_output else QUIET_TAG
+        return f"{MAP_INPUT}{os.urandom(8).hex()}{tag}-{self.item_count}-{self.chunksize:d}"
+
+    def task_items(self) -> list[range]:
+        """Return each task's item indexes."""
+        items = range(self.item_count)
+        return [items[start : start + self.chunksize] for start in items[:: self.chunksize]]
 
 
 class MapRegistry:
@@ -81,12 +107,11 @@ class MapRegistry:
                     tasks, newest_job, newest_marker = [], task.job_id, marker
                 tasks.append(task)
         if not tasks:
-            raise errors.JobNotFound(f"you have no map named {name!r}", "raftctl job list")
-        prefix, _, call_count = newest_marker.rpartition("-")
-        items = ((index,) for index in range(int(call_count)))
-        named_map = NamedMap(self, name, items, forward_output=not prefix.endswith(QUIET_TAG))
-        named_map.resume(newest_job, tasks)
-        return named_map.futures
+            raise errors.JobNotFound(
+                f"you have no map named {name!r}; only Client.map creates named maps, not RaftExecutor.map",
+                "raftctl job list",
+            )
+        return await NamedMap(self, name, MapLayout.from_marker(newest_marker)).resume(newest_job, tasks)
 
     async def close(self) -> None:
         """Fail all pending futures. Their tasks continue."""
@@ -101,15 +126,15 @@ class MapRegistry:
 class NamedMap:
     """Submits or resumes one named map and completes its futures. Private methods run on the client's event loop."""
 
-    def __init__(
-        self, maps: MapRegistry, name: str, items: Iterable[Sequence[int]], *, forward_output: bool
-    ) -> None:
+    def __init__(self, maps: MapRegistry, name: str, layout: MapLayout) -> None:
         self._maps = maps
         self._driver = maps.driver
         self._name = name
-        self._forward_output = forward_output
-        # Keyed by array index.
-        self._pending = dict(enumerate(Future[Any](self, covered, forward_output) for covered in items))
+        self._layout = layout
+        # One future per task, keyed by array index.
+        self._pending = dict(
+            enumerate(Future[Any](self, items, layout.forward_output) for items in layout.task_items())
+        )
         self._indexes = {id(future): index for index, future in self._pending.items()}
         self._fetching: set[Future[Any]] = set()
         self._group = asyncio.TaskGroup()
@@ -119,14 +144,9 @@ class NamedMap:
         self._job_id = ""
         self._seen: set[int] = set()
         self._deferred_cancels: set[int] = set()  # indexes whose tasks may not exist yet
-        self._is_cancelled = False
+        self._is_aborted = False
         self._has_warned = False
         self.refs: dict[int, object] = {}  # by array index; see `Call`
-
-    @property
-    def futures(self) -> list[Future[Any]]:
-        """The futures of unfinished tasks, in index order."""
-        return list(self._pending.values())
 
     def prepare(self, template: pb.Submission, env: PackedEnv, rows: MapInput) -> None:
         """Build the job array submission."""
@@ -135,15 +155,18 @@ class NamedMap:
         message.array.last_index, message.array.max_running = count - 1, self._maps.max_running
         message.payload, blobs = rows.finish()
         first, *rest = blobs
-        tag = "" if self._forward_output else QUIET_TAG
-        message.files[f"{MAP_INPUT}{os.urandom(8).hex()}{tag}-{count}"] = first
+        message.files[self._layout.new_marker()] = first
         message.files.update({f"{PINNED_PREFIX}{number}": digest for number, digest in enumerate(rest)})
         self._blobs = {**env.blobs, **blobs}
 
-    def submit(self, timeout_s: float | None = None) -> None:
-        """Submit the job. Unless called on the event loop, block until it is accepted, and raise if it is rejected."""
+    def submit(self) -> list[Future[Any]]:
+        """Submit the job and return a future for each item.
+
+        Unless called on the event loop, block until the job is accepted, and raise if it is rejected.
+        """
         self._maps.fork_guard.check()
-        if self._driver.adopt(self.futures):
+        item_futures = self.item_futures()
+        if self._driver.adopt(self._pending.values()):
             self._start(self._submit)
         else:
             self._driver.call_soon(partial(self._start, self._submit))
@@ -152,29 +175,27 @@ class NamedMap:
                     raise errors.ClientClosed(
                         f"the client was closed while submitting map {self._name}", "raftctl job list"
                     )
-                self._accepted.result(timeout_s)
+                self._accepted.result()
             except BaseException:  # including Ctrl-C: the caller never receives the futures
-                self.cancel()
+                self._driver.call_soon(self._abort)
                 raise
+        return item_futures
 
-    def resume(self, job_id: str, tasks: list[Task]) -> None:
-        """Reattach to an existing map, given its tasks. Call this on the event loop."""
+    async def resume(self, job_id: str, tasks: list[Task]) -> list[Future[Any]]:
+        """Reattach to an existing map, given its tasks, and return a future for each item."""
         self._maps.fork_guard.check()
-        self._driver.adopt(self.futures)
+        item_futures = await asyncio.to_thread(self.item_futures)  # a million items take seconds
+        self._driver.adopt(self._pending.values())
         for task in tasks:
             self._pending[task.array_index or 0].task_id = task.task_id
         self._job_id = job_id
         self._start(partial(self._resume, tasks))
+        return item_futures
 
-    def cancel(self) -> None:
-        """Cancel the job, including running calls, unless it has finished. Thread-safe."""
-        if unfinished := self.futures:
-            self._is_cancelled = True
-            self._driver.call_soon(self._cancel_job)
-        for future in unfinished:
-            if not future.cancel():
-                with contextlib.suppress(concurrent.futures.InvalidStateError):  # it just finished
-                    future.set_exception(TaskCancelled(f"map {self._name} was cancelled"))
+    def item_futures(self) -> list[Future[Any]]:
+        """Create the futures that the caller receives. Call this before any task can finish."""
+        task_futures = list(self._pending.values())
+        return split_futures(task_futures) if self._layout.chunksize > 1 else task_futures
 
     def close(self) -> None:
         """Fail the pending futures with `ClientClosed`."""
@@ -189,11 +210,17 @@ class NamedMap:
         """See `FutureOwner`."""
         self._driver.run_callback(fn, future)
 
+    def _abort(self) -> None:
+        """Stop submitting, and cancel the job if it is accepted anyway."""
+        self._is_aborted = True
+        self._pending.clear()
+        self._cancel_job()
+
     def _cancel_call(self, future: Future[Any]) -> None:
         futures.notify_cancelled(future)
         index = self._indexes[id(future)]
         self.refs.pop(index, None)
-        if self._pending.pop(index, None) is None or self._is_cancelled:
+        if self._pending.pop(index, None) is None:
             return
         if future.task_id is not None:
             self._driver.queue_cancel(future.task_id)
@@ -203,7 +230,7 @@ class NamedMap:
 
     def _cancel_job(self) -> None:
         """Cancel the job if all remaining calls are cancelled. This is the only way to reach tasks not yet created."""
-        if self._job_id and (self._is_cancelled or (self._deferred_cancels and not self._pending)):
+        if self._job_id and (self._is_aborted or (self._deferred_cancels and not self._pending)):
             self._driver.queue_cancel(self._job_id)
 
     def _start(self, work: Callable[[], Awaitable[None]]) -> None:
@@ -311,8 +338,9 @@ class NamedMap:
         self.refs.pop(index, None)
         if task is None:
             reason = f"its task was cancelled before it was created, {errors.EVICTED}"
-            text = f"call {index} of map {self._name} has no result: {reason}"
-            self._driver.fail(future, errors.TaskNotFound(text, "rerun the call under a new name"))
+            unit = "chunk" if self._layout.chunksize > 1 else "call"
+            text = f"{unit} {index} of map {self._name} has no result: {reason}"
+            self._driver.fail(future, errors.TaskNotFound(text, f"rerun the {unit} under a new name"))
             return
         end = pb.TaskFinished(
             task_id=task.task_id,

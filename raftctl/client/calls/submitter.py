@@ -9,7 +9,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import chain
+from itertools import chain, count
 from typing import Any, TypeVar
 
 from msgspec.structs import fields, replace
@@ -18,8 +18,9 @@ from raftctl.base.identifiers import is_id
 from raftctl.client import pickling, wire
 from raftctl.client.calls import futures
 from raftctl.client.calls.core import Call
+from raftctl.client.calls.fixed_chunks import Row, map_items, split_futures, split_rows, validate_chunksize
 from raftctl.client.calls.futures import Future
-from raftctl.client.calls.named_map import MapRegistry, NamedMap
+from raftctl.client.calls.named_map import MapLayout, MapRegistry, NamedMap
 from raftctl.client.map_input import MapInput
 from raftctl.client.parts import NO_CALL, pickle_call
 from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnvPacker
@@ -27,7 +28,7 @@ from raftctl.client.submission import Submission
 from raftd.errors import InvalidArguments, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import PROJECT
-from raftd.tasks.chunks import EachRow
+from raftd.tasks.chunks import EachItem
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 
@@ -51,14 +52,6 @@ _CHUNK_SAFE_OPTIONS = ("priority", "require", "owner", "files", "client", "backo
 
 DEFAULT_TEMPLATE = Submission("python", args=(f"{sys.version_info.major}.{sys.version_info.minor}",))
 """A call without options. The argument is the Python version, because pickled code is not portable across versions."""
-
-
-def map_items(fn: object, index: int, args: tuple[Any, ...]) -> Sequence[int]:
-    """Return the indexes of the items that a map's call covers: several if ``chunksize`` is set."""
-    if isinstance(fn, EachRow):
-        start, rows = args
-        return range(start, start + len(rows))
-    return (index,)
 
 
 def _validate_callable(fn: object) -> None:
@@ -87,21 +80,35 @@ class CallSubmitter:
         self._batch_state = threading.local()  # empty outside `batch`
         self.muted_functions: set[str] = set()  # names that get no further large-call warning
 
-    def prepare_map(self, fn: Callable[..., Any], rows: Iterable[tuple[Any, ...]]) -> NamedMap:
+    def map(self, fn: Callable[..., Any], rows: Iterator[Row], chunksize: int) -> list[Future[Any]]:
+        """See `Caller.map`."""
+        _validate_callable(fn)
+        validate_chunksize(chunksize)
+        if chunksize > 1:
+            fn = EachItem(fn, pickling.function_name(fn))
+            rows = zip(count(0, chunksize), split_rows(rows, chunksize))
+        if self.template.name:
+            return self._prepare_named_map(fn, rows, chunksize).submit()
+        with self.batch():
+            calls = (self.prepare(fn, row, {}, map_items(fn, index, row)) for index, row in enumerate(rows))
+            sent = [self.send(call) for call in calls]
+        return split_futures(sent) if chunksize > 1 else sent
+
+    def _prepare_named_map(self, fn: Callable[..., Any], rows: Iterable[Row], chunksize: int) -> NamedMap:
         """Return an unsubmitted named map.
 
         Raises:
             InvalidArguments: the calls cannot form a job, so ``futures`` would find an older map instead.
         """
-        _validate_callable(fn)
         name = self.template.name
         env, pickled = self.runtime_env.pack(), MapInput()
         pickled.add(pickling.dump_value(fn, env.by_name))
-        consumed = []
+        consumed, item_count = [], 0
         for row in rows:
             consumed.append(row)
-            args = chain.from_iterable(row[1]) if isinstance(fn, EachRow) else row
-            if any(isinstance(arg, concurrent.futures.Future) for arg in args):
+            items = row[1] if chunksize > 1 else [row]
+            item_count += len(items)
+            if any(isinstance(arg, concurrent.futures.Future) for arg in chain.from_iterable(items)):
                 raise InvalidArguments(
                     f"named map {name!r} cannot take a future as an argument",
                     "pass future.result(), or omit name=",
@@ -111,8 +118,7 @@ class CallSubmitter:
             raise InvalidArguments(
                 f"named map {name!r} has no items", "skip the map if its input is empty, or omit name="
             )
-        items = [map_items(fn, *call) for call in enumerate(consumed)]
-        named_map = NamedMap(self.maps, name, items, forward_output=self._forward_output)
+        named_map = NamedMap(self.maps, name, MapLayout(item_count, chunksize, self._forward_output))
         named_map.prepare(self._get_message(name, env), env, pickled)
         if "multiprocessing.managers" in sys.modules:
             named_map.refs = {index: (fn, row) for index, row in enumerate(consumed)}

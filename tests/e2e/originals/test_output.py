@@ -66,8 +66,9 @@ def test_options_nesting_and_limits(shared_pair: ProcessCluster) -> None:
         with Executor(forward_output=False) as executor:
             executor.submit(lambda: (say("hidden"), logging.getLogger("app").error("hidden")))
             executor.submit(lambda: say("hidden") + 1)
-        with Executor(name=f"forward-{os.getpid()}") as executor:
-            list(executor.map(say, ["named"]))
+        from raftctl import Client
+        with Client() as client:
+            client.gather(client.with_options(name=f"forward-{os.getpid()}").map(say, ["named"]))
         with Executor() as executor:
             executor.submit(say, executor.submit(nested)).result()
             executor.submit(lambda: [logging.getLogger("app").error("many") for _ in range(3000)]).result()

@@ -88,6 +88,20 @@ MUTANTS = (
         tests=("tests/raftctl/client/calls/test_chunks.py",),
     ),
     Mutant(
+        "keep watching after a gap",
+        "a watcher rereads the state when it has missed events",
+        (Edit("raftctl/client/reads/watch.py", "if batch.gap:", "if False:"),),
+        checks=(TESTS,),
+        tests=("tests/raftctl/client/calls/test_named_map.py",),
+    ),
+    Mutant(
+        "let a chunk with failed items succeed",
+        "an item's exception reaches its future and fails its task",
+        (Edit("raftd/tasks/chunks.py", "if errors:", "if False:"),),
+        checks=(TESTS,),
+        tests=("tests/raftctl/client/calls/test_fixed_chunks.py",),
+    ),
+    Mutant(
         "pickle an SDK class by its internal module",
         "pickles name only raftd.tasks and raftd.errors",
         (Edit("raftd/tasks/pickles.py", "and _is_sdk_class(value)", "and False"),),

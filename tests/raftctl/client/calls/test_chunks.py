@@ -126,10 +126,9 @@ def test_sys_exit_in_a_call_is_not_silent(executor: RaftExecutor, caplog: pytest
 
 
 @pytest.mark.parametrize("chunksize", [1, 3])
-@pytest.mark.parametrize("name", ["", "sweep"])
 @pytest.mark.usefixtures("slots")
-def test_an_error_names_its_item_task_and_node(cluster: ThreadedCluster, name: str, chunksize: int) -> None:
-    with RaftExecutor(cluster=cluster.endpoints, name=name) as executor, pytest.raises(KeyError) as raised:
+def test_an_error_names_its_item_task_and_node(cluster: ThreadedCluster, chunksize: int) -> None:
+    with RaftExecutor(cluster=cluster.endpoints) as executor, pytest.raises(KeyError) as raised:
         list(executor.map(misbehave, [*["fine"] * 4, "missing", "fine"], chunksize=chunksize))
     raised.match(rf"item 4 .* t{4 // chunksize + 1} on node \w")
 

@@ -149,20 +149,6 @@ def test_rerun_is_announced_and_prints_from_its_start(
     assert lines == ["start", "torn", "start"]
 
 
-def test_abandoned_named_map_shows_what_it_printed(
-    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(forwarding, "CLOSE_TIMEOUT_S", DEADLINE_S)
-    stdout = replace_stdout(monkeypatch)
-    with RaftExecutor(cluster=cluster.endpoints, name="named") as executor:
-        executor.map(abs, [7])
-        cluster.write("t1", b"first\n")
-        wait_until(stdout.getvalue, DEADLINE_S, "the first line")
-        cluster.write("t1", b"last\n")
-        executor.shutdown(cancel_futures=True)
-    assert stdout.getvalue() == "first\nlast\n"
-
-
 @pytest.mark.parametrize(
     ("forward_output", "output", "expected"), [(True, b"a\n", "a\n"), (False, b"a\n", ""), (True, b"", "")]
 )

@@ -74,6 +74,12 @@ def test_map_releases_finished_calls(
         assert_released(argument)
 
 
+@pytest.mark.usefixtures("slots")
+def test_item_does_not_retain_other_results_of_its_chunk(client: Client) -> None:
+    futures = client.map(lambda _: Value(), range(2), chunksize=2)
+    assert_released(weakref.ref(futures.pop().result(DEADLINE_S)))
+
+
 def test_reattached_map_releases_results(cluster: ThreadedCluster, client: Client) -> None:
     client.with_options(name="sweep").map(id, range(2))
     futures = client.futures("sweep")
@@ -82,12 +88,9 @@ def test_reattached_map_releases_results(cluster: ThreadedCluster, client: Clien
 
 
 @pytest.mark.usefixtures("slots")
-@pytest.mark.parametrize("name", ["", "sweep"])
 @pytest.mark.parametrize("options", [{}, {"chunksize": 1}, {"chunksize": 2}, {"progress": True}], ids=str)
-def test_executor_map_releases_consumed_results(
-    cluster: ThreadedCluster, name: str, options: dict[str, Any]
-) -> None:
-    with RaftExecutor(cluster=cluster.endpoints, name=name) as executor:
+def test_executor_map_releases_consumed_results(cluster: ThreadedCluster, options: dict[str, Any]) -> None:
+    with RaftExecutor(cluster=cluster.endpoints) as executor:
         results = executor.map(lambda _: Value(), range(4), **options)
         for _ in range(4):
             assert_released(weakref.ref(next(results)))

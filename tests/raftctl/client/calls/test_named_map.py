@@ -7,7 +7,7 @@ import itertools
 import pickle
 import threading
 from collections.abc import Iterator
-from typing import Any
+from pathlib import Path
 
 import grpc
 import pytest
@@ -85,15 +85,35 @@ def test_reattached_futures_reflect_retries(
 @pytest.mark.usefixtures("slots")
 def test_too_many_tasks_are_refused_and_chunks_help(cluster: ThreadedCluster, client: Client) -> None:
     client.admin.set_settings({"max_finished_tasks": 2})
-    with RaftExecutor(1, cluster=cluster.endpoints, name="vec") as executor:
+    with Client(cluster.endpoints, max_in_flight=1) as submitter:
+        caller = submitter.with_options(name="vec")
         with pytest.raises(errors.InvalidRequest, match="chunksize"):
-            executor.map(abs, range(3))
+            caller.map(abs, range(3))
         with pytest.raises(TypeError, match="pickle"):
-            executor.map(id, [1, threading.Lock()])
+            caller.map(id, [1, threading.Lock()])
         assert not cluster.tasks
-        assert list(executor.map(abs, range(3), chunksize=2)) == [0, 1, 2]
+        caller.map(abs, range(3), chunksize=2)
     assert client.job("j1").max_running == 1
-    assert results(client) == [[0, 1], [2]]
+    assert results(client) == [0, 1, 2]
+
+
+@pytest.mark.usefixtures("slots")
+def test_evicted_chunks_keep_their_positions(client: Client) -> None:
+    client.gather(client.with_options(name="vec").map(abs, range(5), chunksize=2), timeout=DEADLINE_S)
+    client.purge("t1", "t3")
+    assert results(client) == [errors.TaskNotFound, errors.TaskNotFound, 2, 3, errors.TaskNotFound]
+
+
+@pytest.mark.usefixtures("slots")
+def test_retry_reruns_only_chunks_with_failed_items(client: Client, tmp_path: Path) -> None:
+    present, missing = tmp_path / "present", tmp_path / "missing"
+    present.write_text("a")
+    client.with_options(name="vec").map(Path.read_text, [missing, present, present], chunksize=2)
+    assert results(client) == [FileNotFoundError, "a", "a"]
+    missing.write_text("b")
+    present.write_text("c")
+    client.retry("j1")
+    assert results(client) == ["b", "c", "a"]
 
 
 @pytest.mark.usefixtures("slots")
@@ -105,12 +125,9 @@ def test_future_argument_rejects_the_whole_map(
     future.set_result(1)
     items: list[object] = [1, 2]
     items.insert(position, future)
-    with pytest.raises(errors.InvalidArguments):
-        client.with_options(name="vec").map(pow, range(3), iter(items))
-    with RaftExecutor(cluster=cluster.endpoints, name="vec") as executor:
-        for chunksize in None, 2:
-            with pytest.raises(errors.InvalidArguments):
-                executor.map(abs, items, chunksize=chunksize)
+    for chunksize in 1, 2:
+        with pytest.raises(errors.InvalidArguments):
+            client.with_options(name="vec").map(pow, range(3), iter(items), chunksize=chunksize)
     assert not cluster.tasks
 
 
@@ -120,19 +137,13 @@ def test_empty_map_is_rejected_only_if_named(client: Client) -> None:
         client.with_options(name="vec").map(abs, [])
 
 
-class CustomExecutor(RaftExecutor):
-    def submit(self, /, *args: Any, **kwargs: Any) -> Any:
-        return super().submit(*args, **kwargs)
-
-
 @pytest.mark.usefixtures("slots")
-@pytest.mark.parametrize(("kind", "options"), [(RaftExecutor, {"buffersize": 1}), (CustomExecutor, {})])
-def test_map_that_needs_individual_submissions_is_rejected(
-    cluster: ThreadedCluster, kind: type[RaftExecutor], options: dict[str, Any]
-) -> None:
-    with kind(cluster=cluster.endpoints, name="vec") as executor, pytest.raises(errors.InvalidArguments):
-        executor.map(abs, [1], **options)
-    assert not cluster.tasks
+def test_executor_name_only_labels_tasks(cluster: ThreadedCluster, client: Client) -> None:
+    with RaftExecutor(cluster=cluster.endpoints, name="vec") as executor:
+        assert list(executor.map(abs, [-1, -2])) == [1, 2]
+    assert [(task.name, task.job_id) for task in client.tasks()] == [("vec", None)] * 2
+    with pytest.raises(errors.JobNotFound):
+        client.futures("vec")
 
 
 @pytest.mark.usefixtures("slots")
@@ -164,25 +175,17 @@ def test_futures_wait_through_a_lost_connection_but_not_through_a_refusal(
     assert isinstance(future.exception(DEADLINE_S), errors.Unauthenticated)
 
 
-def test_a_timeout_ends_the_wait_for_a_cluster_that_is_down(cluster: ThreadedCluster) -> None:
-    cluster.stop("n1")
-    with RaftExecutor(cluster=cluster.endpoints, name="vec") as executor, pytest.raises(TimeoutError):
-        executor.map(abs, [1], timeout=0.01)
+def test_interrupted_submission_cancels_the_job(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    class InterruptedWait(concurrent.futures.Future[None]):
+        def result(self, timeout: float | None = None) -> None:
+            super().result(timeout)
+            raise KeyboardInterrupt
 
-
-@pytest.mark.parametrize("how", ["exception", "shutdown"])
-def test_an_executor_cancels_the_whole_job(cluster: ThreadedCluster, client: Client, how: str) -> None:
-    client.admin.set_settings({"array_window": 2})
-    with RaftExecutor(cluster=cluster.endpoints, name="vec") as executor:
-        found = executor.map(abs, range(9))
-        cluster.end("t1", pb.TASK_STATE_FAILED)
-        if how == "shutdown":
-            executor.shutdown(cancel_futures=True)
-        else:
-            with pytest.raises(errors.TaskFailed):
-                next(found)
-    assert client.job("j1").cancelled == 8
-    assert len(results(client)) == 9
+    named_map = client.with_options(name="vec")._submitter._prepare_named_map(abs, [(1,), (2,)], 1)
+    monkeypatch.setattr(named_map, "_accepted", InterruptedWait())
+    with pytest.raises(KeyboardInterrupt):
+        named_map.submit()
+    assert client.wait_job("j1", timeout=DEADLINE_S).cancelled == 2
 
 
 def test_single_calls_can_be_cancelled_before_their_tasks_exist(
