@@ -42,3 +42,11 @@ def format_age(ms: int | None, now: int) -> str:
 def format_span(start_ms: int | None, end_ms: int | None) -> str:
     """Format the interval between two timestamps (``4.2s``), or a dash if either is unknown."""
     return "-" if start_ms is None or end_ms is None else format_duration(end_ms - start_ms)
+
+
+def format_rough_duration(seconds: float) -> str:
+    """Format a duration rounded to a single unit: ``40 s``, ``3 min``, ``2 h``."""
+    if seconds < 60:
+        return f"{max(round(seconds), 1)} s"
+    minutes = round(seconds / 60)
+    return f"{minutes} min" if minutes < 60 else f"{round(minutes / 60)} h"

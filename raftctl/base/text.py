@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections.abc import Sequence
 from typing import Any
 
 _UNSAFE = (
@@ -43,3 +44,9 @@ def format_size(size_bytes: int) -> str:
 def natural_key(name: str) -> tuple[int, str]:
     """Return a natural sort key for a node name, so that ``n2`` precedes ``n10``."""
     return len(name), name
+
+
+def join_names(names: Sequence[str], limit: int = 3) -> str:
+    """Format names as ``n1, n2 and n3`` or, beyond `limit`, as ``n1, n2 and 7 more``."""
+    *first, last = names if len(names) <= limit else [*names[: limit - 1], f"{len(names) - limit + 1} more"]
+    return f"{', '.join(first)} and {last}" if first else last

@@ -21,14 +21,14 @@ from raftctl.base.failures import hint_for_message
 from raftctl.base.hints import prog
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing.polling import Poller
-from raftctl.cluster import join_files, partitions, ports, resource_split, start_errors
+from raftctl.cluster import join_files, ports, resource_split, start_errors
 from raftctl.cluster.backend import STATE_BY_SIGNAL, STOP_GRACE_S, Backend, LocalBackend
 from raftctl.cluster.join_files import Backup
 from raftctl.cluster.membership import LEADER, AddRejected
 from raftctl.cluster.start_errors import RETRY_HINT, HostsFailed, NodesFailed, NotReady, StartFailed
 from raftctl.cluster.startup import Stage, StartResult, Startup
 from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpOptions
-from raftctl.discovery import slow_elections
+from raftctl.discovery import partitions, slow_elections
 from raftctl.discovery.cluster_files import ClusterDirectory, legacy_error, replace_file
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 from raftctl.discovery.locks import lock_cluster

@@ -59,7 +59,7 @@ async def wait_for_repairs(fetch_view: Callable[[], Awaitable[ClusterView]]) -> 
     async def poll() -> str:
         nonlocal view
         view = await fetch_view()
-        return view.degraded_blobs if view.status.under_replicated_blobs else ""
+        return "blobs are under-replicated" if view.status.under_replicated_blobs else ""
 
     if view.status.under_replicated_blobs and not view.stale:
         with suppress(WaitTimedOut):  # the caller reports these blobs

@@ -33,6 +33,9 @@ from raftd.errors import RaftdError
 from raftd.spec.placeholders import format_values
 
 POLL_INTERVAL_S = 0.7
+POLL_DELAY_PER_NODE_S = 0.02
+"""A cluster view queries every node, so larger clusters are polled less often."""
+LEADER_TIMEOUT_S = 2.0
 BATCH_DELAY_S = 0.2
 """How long attempt updates are batched before they are sent."""
 RETRY_DELAY_S = 0.5
@@ -44,7 +47,6 @@ MAX_TITLES = 1_000
 MAX_ATTEMPTS = 100_000
 """The history is reloaded, dropping evicted tasks, once it exceeds both this and twice its initial size."""
 MAX_REASONS = 1_000
-MAX_PENDING_TASKS = 20
 MAX_JOBS = 20
 MAX_BACKLOG = 500
 """A subscriber that falls this many messages behind is resynchronized with a snapshot."""
@@ -217,17 +219,20 @@ class Feed:
     async def _poll_state(self) -> None:
         identity = await self._client.whoami()
         while True:
-            status = await self.reads.status(recent_count=MAX_PENDING_TASKS)
+            view = await diagnostics.cluster_view(
+                self._client, timeout=LEADER_TIMEOUT_S, recent_count=MAX_JOBS, leader_timeout=0
+            )
             jobs = await self.reads.newest_jobs(MAX_JOBS)
             if len(jobs) == MAX_JOBS:  # keep newer short jobs from crowding out a long-running one
                 unfinished = await self.reads.newest_jobs(MAX_JOBS, unfinished=True)
                 jobs = tuple({job.job_id: job for job in jobs + unfinished}.values())
             self._set_error("state")
-            state = dump_state(status, jobs, self.reads.process_states(), identity)
+            state = dump_state(view, jobs, identity)
             if state != self._state:
                 self._state = state
                 self._broadcast({"type": "state", "state": state})
             self._poll_soon.clear()
+            await asyncio.sleep(POLL_DELAY_PER_NODE_S * len(view.infos))
             with suppress(TimeoutError):
                 async with asyncio.timeout(POLL_INTERVAL_S):
                     await self._poll_soon.wait()

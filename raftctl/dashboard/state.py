@@ -2,34 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from raftctl.base.identifiers import parse_id
 from raftctl.client.models import Job, NodeRow, Principal, Status
+from raftctl.client.reads.cluster_view import ClusterView
+from raftctl.client.reads.health import Code, diagnose, has_leader, summarize
 from raftctl.views import resources
-from raftctl.views.occupancy import describe_health_error
+from raftctl.views.data import dump_fields
+from raftctl.views.headline import build_headline
+from raftctl.views.occupancy import list_node_codes
 from raftctl.views.status import format_eta
 
 Data = dict[str, Any]
 
 
-def dump_state(
-    status: Status, jobs: Iterable[Job], process_states: Mapping[str, str], identity: Principal
-) -> Data:
+def dump_state(view: ClusterView, jobs: Iterable[Job], identity: Principal) -> Data:
     """Return the payload of a ``state`` message.
 
     Args:
         jobs: the most recent jobs.
-        process_states: local nodes known to be down or frozen, which the cluster may not have detected yet.
         identity: the dashboard's user, whose role determines the available buttons.
     """
-    leader = status.leader if status.leader not in process_states else None
+    status, codes = view.status, list_node_codes(view)
+    nodes = [row for row in status.nodes if not row.is_removed]
+    health, impact = build_headline(view)
     # Round the estimates here, or the state would change, and be sent and recorded, on every poll.
     etas = {row.job_id: format_eta(row.remaining_ms) for row in status.jobs if row.remaining_ms is not None}
     return {
         "me": {"role": identity.role, "owner": identity.owner},
-        "leader": leader,
+        "headline": f"{health.plain} {impact}".strip(),
+        "findings": [dump_fields(finding) for finding in summarize(diagnose(view))],
+        "leader": status.leader if has_leader(view) else None,
         "term": status.term,
         "log_entries": status.commit_index,
         "voters": status.quorum.voters,
@@ -38,20 +43,15 @@ def dump_state(
         "succeeded": status.succeeded,
         "failed": status.failed,
         "cancelled": status.cancelled,
-        "free": _dump_free(status, [row for row in status.nodes if _is_schedulable(row, process_states)]),
-        "nodes": [_dump_node(status, row, process_states) for row in status.nodes if not row.is_removed],
+        "free": _dump_free(status, [row for row in nodes if _is_schedulable(row, codes[row.name])]),
+        "nodes": [_dump_node(view, row, codes[row.name]) for row in nodes],
         "jobs": [dump_job_row(job) | {"eta": etas.get(job.job_id)} for job in jobs],
-        "waiting": [{"task": parse_id(task.task_id), "title": task.title} for task in status.next_pending],
     }
 
 
-def _is_schedulable(row: NodeRow, process_states: Mapping[str, str]) -> bool:
-    return (
-        (process_states.get(row.name, row.health), row.eligibility) == ("up", "ready")
-        and row.slots > 0
-        and not row.health_error
-        and not row.restart_required
-    )
+def _is_schedulable(row: NodeRow, codes: Sequence[Code]) -> bool:
+    blocking = (Code.CORDONED, Code.DRAINING, Code.RESTART_REQUIRED)
+    return row.slots > 0 and not any(code.is_node_state or code in blocking for code in codes)
 
 
 def _dump_free(status: Status, rows: Sequence[NodeRow]) -> list[tuple[str, str]]:
@@ -60,17 +60,17 @@ def _dump_free(status: Status, rows: Sequence[NodeRow]) -> list[tuple[str, str]]
     return [("memory", memory)] * status.memory_requested + [("GPUs", gpus)] * status.gpus_requested
 
 
-def _dump_node(status: Status, row: NodeRow, process_states: Mapping[str, str]) -> Data:
+def _dump_node(view: ClusterView, row: NodeRow, codes: Sequence[Code]) -> Data:
     return {
         "name": row.name,
         "role": row.role,
-        "health": process_states.get(row.name, row.health),
+        "state": next((code.label for code in codes if code.is_node_state), ""),
+        "notes": [code.label for code in codes if not code.is_node_state],
+        "responsive": row.name in view.infos,
         "eligibility": row.eligibility,
-        "health_error": "; ".join(describe_health_error(row)) if row.health_error else "",
-        "restart_required": row.restart_required,
         "slots": row.slots,
         "slots_free": row.slots_free,
-        "free": _dump_free(status, [row]),
+        "free": _dump_free(view.status, [row]),
     }
 
 

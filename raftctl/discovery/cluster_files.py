@@ -222,7 +222,7 @@ class ClusterDirectory:
         return self.node(name) / STDERR
 
     def read_partitions(self) -> frozenset[tuple[str, str]]:
-        """Return the blocked links (see `raftctl.cluster.partitions`). Raises CorruptState if unreadable."""
+        """Return the blocked links (see `raftctl.discovery.partitions`). Raises CorruptState if unreadable."""
         try:
             return decode(read_small(self.partitions_file), frozenset[tuple[str, str]])
         except FileNotFoundError:

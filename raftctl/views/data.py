@@ -19,6 +19,7 @@ from raftctl.base.durations import format_iso
 from raftctl.client import models as m
 from raftctl.client.nodes import Member, Membership, NodeInfo, PeerProgress, RaftEvent, Setting, SnapshotTaken
 from raftctl.client.reads.cluster_view import ClusterView
+from raftctl.client.reads.health import diagnose, is_degraded
 from raftctl.client.routing.probe import find_leader
 from raftctl.views.failure_groups import FailureGroup
 from raftctl.views.occupancy import classify_nodes
@@ -223,7 +224,7 @@ def dump_explanation(explanation: m.Explanation) -> Data:
 def dump_status(view: ClusterView, cluster: str) -> Data:
     """Serialize the full cluster status."""
 
-    status, occupancy = view.status, classify_nodes(view)
+    status, occupancy, findings = view.status, classify_nodes(view), diagnose(view)
     unavailable = {row.node.name for row in occupancy.unavailable}
     return {
         "cluster": cluster or status.cluster_id,
@@ -231,6 +232,8 @@ def dump_status(view: ClusterView, cluster: str) -> Data:
         "applied_index": status.read.applied_index,
         "served_by": status.read.served_by,
         "stale": view.stale,
+        "degraded": is_degraded(findings),
+        "findings": [dump_fields(finding) for finding in findings],
         "executing": [
             {**dump_fields(row), "unavailable": row.node in unavailable} for row in status.executing
         ],

@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 from rich.text import Text
 
+from raftctl.base.text import join_names
 from raftctl.client.models import Event, Job, Task
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views.failure_groups import shorten_reason
-from raftctl.views.headline import join_names
 from raftctl.views.occupancy import find_unhealthy
 from raftctl.views.style import BUSY_COLOUR, STATE_STYLES
 

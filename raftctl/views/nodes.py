@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from rich.console import Group, RenderableType
+from rich.text import Text
 
 from raftctl.base.text import natural_key
 from raftctl.client.reads.cluster_view import ClusterView
@@ -11,6 +12,7 @@ from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import NodeRecord
 from raftctl.views import data, status, style
 from raftctl.views.data import Data
+from raftctl.views.occupancy import list_node_codes
 
 _INFO_KEYS = ("leader", "term", "commit_index", "last_applied", "slots_ready", "fault_injection", "version")
 """Row keys that come from the node's own `NodeInfo`."""
@@ -81,12 +83,14 @@ def render_table(nodes: Iterable[Data], view: ClusterView | None, *, wide: bool)
     """Render the node table, preceded by a warning if it is stale."""
     extra = _WIDE_COLUMNS if wide else {}
     table = style.make_table("Nodes", "NODE", "ROLE", "PROCESS", "HEALTH", "SLOTS", "ADDRESS", ">PID", *extra)
+    codes = {} if view is None else list_node_codes(view)
     for row in nodes:
+        labels = [code.label for code in codes.get(row["id"], ())] or [row["health"]]
         table.add_row(
             row["id"],
             style.colorize(row["raft_role"] if row["role"] == "voter" or row["is_leader"] else row["role"]),
             style.colorize(row["process"]),
-            style.colorize("unhealthy" if row.get("health_error") else row["health"]),
+            Text(", ").join(map(style.colorize, labels)),
             "-" if row["slots"] is None else f"{row['slots_free']}/{row['slots']}",
             *(_format_value(row[key]) for key in ("address", "pid", *extra.values())),
         )

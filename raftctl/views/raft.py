@@ -8,12 +8,11 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from raftctl.base.text import format_size, natural_key, pluralize
+from raftctl.base.text import format_size, join_names, natural_key, pluralize
 from raftctl.client.nodes import Member, Membership, NodeInfo, SnapshotTaken
-from raftctl.client.reads.cluster_view import find_truncated_nodes
+from raftctl.client.reads.health import check_logs
 from raftctl.client.routing.probe import find_leader
 from raftctl.views import style
-from raftctl.views.headline import join_names
 
 _COLUMNS = ("NODE", "ROLE", ">TERM", "LEADER", ">COMMIT", ">APPLIED", "LOG", ">SNAPSHOT")
 _MAX_STORES = 4
@@ -40,7 +39,7 @@ def render_status(
     if full:
         impact = _explain_disk_full(infos, leader)
         parts += [Text(), Text(f"disk full: {', '.join(full)}; {impact}", style="red")]
-    if warnings := style.render_log_loss(find_truncated_nodes(infos.values())):
+    if warnings := [style.render_finding(finding) for finding in check_logs(infos.values())]:
         parts += [Text(), *warnings]
     if leader is not None and leader.peers:
         parts += [Text(), _render_replication(leader)]

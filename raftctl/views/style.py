@@ -14,10 +14,12 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
-from raftctl.base.hints import prog
 from raftctl.base.text import sanitize
 from raftctl.client.calls import progress
 from raftctl.client.models import ReadInfo
+from raftctl.client.reads.health import Finding
+
+SEVERITY_STYLES = {"error": "bold red", "warning": "bold yellow", "info": "cyan", "ok": "green"}
 
 STATE_STYLES = {
     "pending": "yellow",
@@ -70,10 +72,9 @@ def render_staleness(read: ReadInfo | None, reason: str = "") -> Text | None:
     return Text(f"STALE: {reason}; {source}" if reason else f"STALE: {source}", style="bold yellow")
 
 
-def render_log_loss(names: Iterable[str]) -> list[Text]:
-    """Render a warning and a replacement hint for each node that lost acknowledged log entries."""
-    message = "lost acknowledged log entries"
-    return [Text(f"{name} {message}; try: {prog()} node replace {name}", "bold red") for name in names]
+def render_finding(finding: Finding) -> Text:
+    """Render a finding and its hint as one line."""
+    return Text(str(finding), SEVERITY_STYLES[finding.severity])
 
 
 def colorize(state: str) -> Text:

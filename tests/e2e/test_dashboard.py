@@ -353,31 +353,6 @@ def test_the_page_is_small_and_asks_no_other_server(page: Page) -> None:
     assert page.run(f"performance.getEntriesByType('resource').every(one => one.name.startsWith('{own}/'))")
 
 
-@pytest.mark.parametrize(
-    ("health", "leader", "expected"),
-    [
-        ({}, "n1", "All 3 nodes are up. n1 is the leader."),
-        ({"n1": "down"}, None, "Electing a new leader. Running tasks continue."),
-        ({"n1": "down"}, "n2", "n1 is down. n2 is the leader; tasks keep running."),
-        ({"n1": "frozen"}, "n2", "n1 is frozen. n2 is the leader; tasks keep running."),
-        (
-            {"n1": "down", "n2": "down"},
-            None,
-            "n1 and n2 are down. No quorum: no leader can be elected, and no new tasks start.",
-        ),
-    ],
-)
-def test_the_sentence_about_the_nodes(
-    page: Page, health: dict[str, str], leader: str | None, expected: str
-) -> None:
-    nodes = [{"name": name, "role": "voter", "health": health.get(name, "up")} for name in ("n1", "n2", "n3")]
-    known = {"leader": leader, "nodes": nodes, "absences": [], "isWorking": True}
-    assert (
-        page.run(f"import('/page/raft-history.js').then(one => one.summarizeHealth({json.dumps(known)}))")
-        == expected
-    )
-
-
 def test_a_removed_node_has_no_details(page: Page) -> None:
     """The timeline still has its name, next to its attempts."""
     opened = "import('/page/details.js').then(one => new one.DetailPanel({ nodes: [] }).openNode('n9'))"

@@ -102,7 +102,7 @@ HISTORY = """(async () => {
       finished: rows.map(row => start(row) + length * 0.8), outcome: rows.map(row => row % 333 ? 1 : 2),
       job: rows.map(() => 1), index: rows, name: rows.map(() => 5),
     },
-    state: { nodes: strings.slice(0, 5).map(name => ({ name, slots, role: 'voter', eligibility: 'ready' })) },
+    state: { nodes: strings.slice(0, 5).map(name => ({ name, slots, role: 'voter', state: '', notes: [] })) },
   })
   window.large = new Timeline(cluster, () => {})
   window.large.showAll()

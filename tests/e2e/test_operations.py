@@ -23,10 +23,7 @@ def test_the_tasks_of_a_slow_leader_end_there(cluster: ClusterFactory, patient: 
         made.run("doctor", code=None)
         made.run("node", "thaw", slow)
         found = made.json("doctor", code=None)
-        return any(
-            finding["see"] == "docs/deployment/operations.md#slow-node" and slow in finding["message"]
-            for finding in found
-        )
+        return any((finding["code"], finding["node"]) == ("overloaded", slow) for finding in found)
 
     wait_until(is_named, 120, "doctor names the slow node")
     made.run("cluster", "wait", "--for", "healthy")

@@ -22,6 +22,7 @@ import weakref
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from raftctl.base.durations import format_rough_duration
 from raftctl.base.identifiers import parse_id
 from raftctl.base.text import pluralize
 from raftctl.client.calls.futures import Future, add_inline_callback, running_task_id
@@ -44,14 +45,6 @@ def render_bar(fraction: float, width: int, colour: str = "cyan") -> Text:
     halves = round(min(max(fraction, 0.0), 1.0) * width * 2)
     filled = "━" * (halves // 2) + "╸" * (halves % 2)
     return Text(filled, style=colour).append("─" * (width - len(filled)), style="bright_black")
-
-
-def format_rough_duration(seconds: float) -> str:
-    """Format a duration rounded to a single unit: ``40 s``, ``3 min``, ``2 h``."""
-    if seconds < 60:
-        return f"{max(round(seconds), 1)} s"
-    minutes = round(seconds / 60)
-    return f"{minutes} min" if minutes < 60 else f"{round(minutes / 60)} h"
 
 
 class TaskProgress:

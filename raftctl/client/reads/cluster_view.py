@@ -8,16 +8,13 @@ state.
 from __future__ import annotations
 
 import contextlib
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
 from msgspec import field
 from msgspec.structs import replace
 
-from raftctl.base.hints import prog
 from raftctl.base.record import Record
-from raftctl.base.text import pluralize
 from raftctl.client.models import NodeRow, Quorum, Status
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.routing import probe, timeouts
@@ -42,6 +39,8 @@ class ClusterView(Record):
         blocked_links: injected partitions, as ``(sender, receiver)`` pairs whose messages are dropped.
         process_states: the process state of unreachable local nodes, by name: ``down`` or ``frozen``.
         clocks_ahead_ms: each node's clock offset from this machine, by name; negative if the node is behind.
+        failed_entries: the errors of local members that exited because they could not apply a log entry, by name.
+        is_local: whether ``raftctl`` manages the nodes' processes.
     """
 
     status: Status
@@ -51,67 +50,13 @@ class ClusterView(Record):
     blocked_links: tuple[tuple[str, str], ...] = ()
     process_states: Mapping[str, str] = field(default_factory=dict)
     clocks_ahead_ms: Mapping[str, float] = field(default_factory=dict)
+    failed_entries: Mapping[str, str] = field(default_factory=dict)
+    is_local: bool = False
 
     @property
     def stale(self) -> bool:
         """Whether the status may be out of date."""
         return self.status.read.stale
-
-    @property
-    def degraded(self) -> bool:
-        """Whether there is a problem with the leader, a node, a disk, a log, state consistency or blob replication."""
-        return (
-            self.stale
-            or self.status.leader is None
-            or not self.status.quorum.ok
-            or self.status.quorum.up < self.status.quorum.voters
-            or any(node.is_missing or node.health_error for node in self.status.nodes)
-            or any(info.disk_full for info in self.infos.values())
-            or bool(self.unresponsive)
-            or bool(find_truncated_nodes(self.infos.values()))
-            or bool(self.diverged_members)
-            or bool(self.degraded_blobs)
-        )
-
-    @property
-    def degraded_blobs(self) -> str:
-        """A summary such as ``1 blob lost, 3 blobs under-replicated``; empty if all blobs are fully replicated."""
-        status = self.status
-        counts = {
-            "lost": status.lost_blobs,
-            "unreadable": status.unreadable_blobs,
-            "under-replicated": status.under_replicated_blobs,
-        }
-        return ", ".join(f"{pluralize(count, 'blob')} {label}" for label, count in counts.items() if count)
-
-    @property
-    def diverged_members(self) -> dict[str, errors.RaftdError]:
-        """An error with a hint for each member that diverged from the leader in the last consistency check, by name."""
-        leader = probe.find_leader(self.infos.values())
-        return (
-            {} if leader is None else {name: self._divergence_error(name) for name in leader.diverged_members}
-        )
-
-    def _divergence_error(self, name: str) -> errors.RaftdError:
-        if name in self.infos:  # it would have exited had it diverged from a majority
-            return errors.RaftdError(
-                f"{name} has diverged from the leader, and neither state has a majority",
-                f"compare them with {prog()} status --stale --address HOST:PORT, then replace the faulty node",
-            )
-        return errors.RaftdError(
-            f"{name} exited because its state diverged from the majority", f"{prog()} node replace {name}"
-        )
-
-    @property
-    def old_versions(self) -> Mapping[str, str]:
-        """The versions of the nodes that are behind the newest version in the cluster, by name."""
-        versions = {name: info.version for name, info in self.infos.items()}
-        newest = max(versions.values(), key=_parse_version, default="")
-        return {name: version for name, version in versions.items() if version != newest}
-
-
-def _parse_version(version: str) -> tuple[int, ...]:
-    return tuple(int(part) for part in re.findall(r"\d+", version))
 
 
 async def view_cluster(
@@ -160,7 +105,15 @@ async def view_cluster(
     status = _discount_unavailable(_merge_infos(status, prober.infos), process_states)
     blocked_links = tuple(sorted(prober.blocked_links))
     return ClusterView(
-        status, prober.infos, unreachable, problem, blocked_links, process_states, prober.clocks_ahead_ms
+        status,
+        prober.infos,
+        unreachable,
+        problem,
+        blocked_links,
+        process_states,
+        prober.clocks_ahead_ms,
+        failed_entries=router.endpoints.failed_entries() if process_states else {},
+        is_local=bool(router.endpoints.cluster),
     )
 
 
@@ -224,9 +177,3 @@ def _discount_unavailable(status: Status, process_states: Mapping[str, str]) -> 
         return status
     voters, up = status.quorum.voters, status.quorum.up - unavailable_count
     return replace(status, quorum=Quorum(voters, up, status.quorum.ok and up > voters // 2))
-
-
-def find_truncated_nodes(infos: Iterable[NodeInfo]) -> tuple[str, ...]:
-    """Return the nodes that the leader reports as having lost acknowledged log entries. They must be replaced."""
-    leader = probe.find_leader(infos)
-    return () if leader is None else tuple(peer.name for peer in leader.peers if peer.progress == "lost")

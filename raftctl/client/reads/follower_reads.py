@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from raftctl.client import wire
-from raftctl.client.models import Job, Status
+from raftctl.client.models import Job
 from raftctl.client.reads.watch import Watcher
 from raftctl.client.routing import diagnosis, timeouts
 from raftctl.client.routing.channels import Req, Res, UnaryRpc
@@ -29,20 +29,6 @@ class FollowerReads:
     def process_states(self) -> Mapping[str, str]:
         """Return the process state of unavailable local nodes, by name: ``down`` or ``frozen``."""
         return self._router.endpoints.process_states()
-
-    async def status(self, *, recent_count: int = 0) -> Status:
-        """Return the cluster status.
-
-        Args:
-            recent_count: the number of pending tasks, and of recently finished tasks, to include.
-
-        Raises:
-            NodeUnreachable: no node is reachable.
-        """
-        request = pb.StatusRequest(options=pb.ReadOptions(stale=True), recent_count=recent_count)
-        status = wire.decode_status(await self.call(lambda stubs: stubs.scheduler.Status, request))
-        self._router.nodes.learn_from(status)
-        return status
 
     async def newest_jobs(self, count: int, *, unfinished: bool = False) -> tuple[Job, ...]:
         """Return the most recent jobs, optionally only unfinished ones, newest first.

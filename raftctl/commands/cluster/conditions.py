@@ -11,6 +11,7 @@ from raftctl.cli.output import emit, progress
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads.cluster_view import ClusterView
+from raftctl.client.reads.health import ERROR, Code, Finding, diagnose, has_leader, summarize
 from raftctl.client.routing.polling import Poller
 from raftctl.commands.cluster.local import Name
 from raftctl.errors import UsageError
@@ -41,7 +42,8 @@ async def wait(
     latest: list[ClusterView] = []
 
     async def poll() -> str:
-        latest[:] = [await diagnostics.cluster_view(client, timeout=PROBE_TIMEOUT_S)]
+        latest.clear()  # if the cluster becomes unreachable, the previous view's hints no longer apply
+        latest.append(await diagnostics.cluster_view(client, timeout=PROBE_TIMEOUT_S))
         return CONDITIONS[for_](latest[0])
 
     timeout_s = options.timeout_s(TIMEOUT_S)
@@ -49,7 +51,9 @@ async def wait(
         with progress(options) as show:
             await Poller(timeout_s, lambda reason: show(f"waiting: {reason}")).until(poll)
     except WaitTimedOut as error:
-        raise WaitTimedOut(error.message, f"{prog()} status, or a longer --timeout") from None
+        findings = _list_errors(latest[0]) if latest and for_ != "idle" else []
+        hints = (finding.hint for finding in findings if finding.hint)
+        raise WaitTimedOut(error.message, next(hints, f"{prog()} status, or a longer --timeout")) from None
     status = latest[0].status
     cluster = options.cluster_name() if options.target.is_local else status.cluster_id
     payload = {
@@ -64,24 +68,20 @@ async def wait(
     )
 
 
+def _list_errors(view: ClusterView) -> list[Finding]:
+    return [finding for finding in summarize(diagnose(view)) if finding.severity is ERROR]
+
+
 def _check_leader(view: ClusterView) -> str:
-    return "" if view.status.leader and not view.stale else "no leader"
+    return "" if has_leader(view) else _check_healthy(view)  # the other errors explain the missing leader
 
 
 def _check_healthy(view: ClusterView) -> str:
-    starting = sorted(
-        name for name, info in view.infos.items() if not (info.slots_ready or info.restart_required)
-    )
-    if reason := _check_leader(view):
-        return reason
-    if view.unresponsive:
-        return f"{', '.join(sorted(view.unresponsive))} not responding"
-    if view.degraded_blobs:
-        return view.degraded_blobs
-    if view.degraded:
-        lost = [node.name for node in view.status.nodes if node.is_missing]
-        return f"{', '.join(lost) or 'a voter'} not up"
-    return f"{', '.join(starting)} not ready for tasks" if starting else ""
+    # Slots also restart in a healthy cluster, but a script that waits is about to use them.
+    blockers = _list_errors(view) or [
+        finding for finding in diagnose(view) if finding.code is Code.SLOTS_STARTING
+    ]
+    return "; ".join(finding.message for finding in blockers)
 
 
 def _check_idle(view: ClusterView) -> str:

@@ -14,10 +14,10 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.connection import get_connection
-from raftctl.cluster import partitions
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NodesFailed
 from raftctl.commands.dashboard.http_server import DEFAULT_PORT, require_web_extra, serve_app
+from raftctl.discovery import partitions
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.errors import UsageError
 

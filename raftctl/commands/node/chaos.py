@@ -12,13 +12,13 @@ from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.cluster import partitions
 from raftctl.cluster.membership import PROBE_TIMEOUT_S, probe_node
-from raftctl.cluster.partitions import BlockedLink
 from raftctl.commands.cluster.local import local_directory, open_launcher
 from raftctl.commands.node.names import Nodes, check_leader_alias, resolve_local_node, resolve_local_nodes
 from raftctl.commands.node.processes import report_changes
+from raftctl.discovery import partitions
 from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.partitions import BlockedLink
 from raftctl.errors import CliError, UsageError
 from raftd.errors import CorruptState
 

@@ -15,6 +15,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.connection import get_connection
 from raftctl.client.models import now_ms
 from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, ClusterView
+from raftctl.client.reads.health import diagnose, is_degraded
 from raftctl.client.routing.retry import retry
 from raftctl.cluster.readiness import wait_for_repairs
 from raftctl.commands.status.details import read_details
@@ -61,7 +62,7 @@ async def status(
         return
     view = await (wait_for_repairs(fetch) if check else fetch())
     await _print_status(options, client, view)
-    if check and view.degraded:
+    if check and is_degraded(diagnose(view)):
         raise typer.Exit(ExitCode.DEGRADED)
 
 

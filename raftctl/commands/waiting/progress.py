@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftctl import views
+from raftctl.base.durations import format_rough_duration
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, parse_id
 from raftctl.base.text import pluralize
@@ -17,7 +18,7 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls.progress import BAR_WIDTH, TaskProgress, format_rough_duration, render_bar
+from raftctl.client.calls.progress import BAR_WIDTH, TaskProgress, render_bar
 from raftctl.client.models import Job, Task, TaskState
 from raftd.errors import RaftdError, Unavailable
 

@@ -77,22 +77,15 @@ export class Cluster {
   get nodes() { return this.state?.nodes ?? [] }
 
   /** The current leader; null during an election or if the cluster is unreachable. */
-  get leader() {
-    const last = this.leaderships.at(-1)
-    const isPartitioned = this.absences.some(absence => !absence.end && absence.node === this.state?.leader)
-    return this.problem || isPartitioned || last?.end ? null : this.state?.leader
-  }
+  get leader() { return this.problem ? null : this.state?.leader }
 
   /** Return the downtime or partition affecting a node at `time`, if any. */
   findAbsence(node, time) {
     return this.absences.find(absence => absence.node === node && absence.start <= time && (!absence.end || absence.end > time))
   }
 
-  /** Return 'down', 'frozen' or 'partitioned', or '' for a healthy node. */
-  faultState(name) {
-    const health = this.nodes.find(node => node.name === name)?.health
-    return health === 'down' || health === 'frozen' ? health : this.findAbsence(name, this.now())?.cause ?? ''
-  }
+  /** Return why a node is out of service, such as 'down', 'frozen' or 'partitioned', or '' if it is not. */
+  faultState(name) { return this.nodes.find(node => node.name === name)?.state ?? '' }
 
   /** Return a term's palette index. A term without a leader shares the next leader's colour. */
   termColour(term) {
@@ -104,8 +97,6 @@ export class Cluster {
   committedTerm(index) {
     return Math.max(...[...this.termStarts.keys()].filter(term => this.termStarts.get(term) <= index), 0)
   }
-
-  get isWorking() { return Boolean(this.state && this.state.pending + this.state.running) }
 
   /**
    * Update a task list row with feed data received since `fetchedAt`.

@@ -71,7 +71,7 @@ export class DetailPanel {
   async openNode(name) {
     const node = this.cluster.nodes.find(node => node.name === name)
     if (!node) throw new Error(`${name} is no longer in the cluster`)
-    const info = node.health === 'up' ? await get(`/nodes/${name}`) : null
+    const info = node.responsive ? await get(`/nodes/${name}`) : null
     const actions = node.eligibility === 'ready' ? { cordoned: 'Cordon', draining: 'Drain' } : { ready: 'Uncordon' }
     const buttons = Object.entries(actions).map(([action, text]) => {
       const button = create('button', { textContent: text, hidden: !this.cluster.isOperator })
@@ -84,14 +84,12 @@ export class DetailPanel {
     })
     this.#open(name, ...buttons)
     this.panel.append(createTable([
-      ['State', node.health === 'up' ? node.eligibility : node.health],
-      ...(node.health_error ? [['Health', node.health_error]] : []),
-      ...(node.restart_required ? [['Installation', 'version changed: restart required']] : []),
+      ['State', [node.state, ...node.notes].filter(Boolean).join(', ') || 'ready'],
       ['Slots', `${node.slots - node.slots_free} of ${node.slots} busy`],
       ...(node.free ?? []).map(([resource, text]) => [`Free ${resource}`, text]),
       ...(info ? [
         ['Raft', info.raft_role],
-        ['Disk', info.disk_full ? 'full' : `last fsync took ${formatDuration(info.fsync_ms)}`],
+        ['Disk', `last fsync took ${formatDuration(info.fsync_ms)}`],
         ['Address', info.address],
         ['Version', info.version],
       ] : []),

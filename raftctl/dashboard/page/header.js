@@ -1,18 +1,22 @@
-/** The dashboard header: a health headline and task counts. */
+/** The dashboard header: the server's health headline and findings, and task counts. */
 
 import { byId, create, renderList, setText } from './dom.js'
 import { formatCount, formatDuration } from './format.js'
-import { summarizeHealth } from './raft-history.js'
 
 /** The sliding window for the task completion rate. */
 export const RATE_WINDOW_MS = 10_000
 
 export function renderHeader(cluster, connectionError) {
   const { state, leaderships } = cluster
-  setText(byId('error'), connectionError || cluster.problem || (cluster.nodes.find(node => node.health_error)?.health_error ?? ''))
+  setText(byId('error'), connectionError || cluster.problem)
   if (!state) return
-  const { leader, nodes, absences, isWorking, problem } = cluster
-  setText(byId('headline'), summarizeHealth({ leader, nodes, absences, isWorking, problem }))
+  const { leader, problem } = cluster
+  setText(byId('headline'), problem ? 'The cluster is unreachable.' : state.headline)
+  renderList(byId('findings'), problem ? [] : state.findings, finding => finding.code, () => create('p'),
+    (element, { severity, message, hint }) => {
+      setText(element, hint ? `${message}; try: ${hint}` : message)
+      element.className = severity === 'error' ? 'danger' : ''
+    })
   const [previous, last] = leaderships.slice(-2)
   const wasLost = leader && last && previous.end && cluster.findAbsence(previous.node, previous.end + 1)
   const election = wasLost && last.start > previous.end

@@ -1,6 +1,6 @@
 /** Derives leaderships, downtimes, partitions and timeline markers from Raft events. */
 
-import { joinNames, joinWithVerb } from './format.js'
+import { joinWithVerb } from './format.js'
 
 const STEP_DOWN_EVENTS = new Set(['higher_term', 'no_quorum', 'disk_stalled', 'not_a_voter', 'started'])
 const MERGE_WINDOW_MS = 1_000
@@ -93,31 +93,4 @@ export function buildMarkers(leaderships, absences) {
     markers.push({ time, text: `${joinWithVerb(names)} ${state}`, term: null })
   }
   return markers.sort((a, b) => a.time - b.time)
-}
-
-/** Return the cluster health headline. */
-export function summarizeHealth({ leader, nodes, absences, isWorking, problem }) {
-  if (problem) return 'The cluster is unreachable.'
-  const listAbsent = cause => absences.filter(absence => !absence.end && absence.cause === cause).map(absence => absence.node).sort()
-  const partitioned = listAbsent('partitioned')
-  const frozen = nodes.filter(node => node.health === 'frozen').map(node => node.name).sort()
-  const down = [...new Set([...listAbsent('down'), ...nodes.filter(node => node.health !== 'up').map(node => node.name)])]
-    .filter(name => ![...partitioned, ...frozen].includes(name) && nodes.some(node => node.name === name)).sort()
-  const voters = nodes.filter(node => node.role === 'voter')
-  const lost = voters.map(node => node.name).filter(name => [...down, ...frozen].includes(name))
-  if (lost.length * 2 >= voters.length && lost.length) {
-    return `${joinWithVerb(lost)} ${down.length ? 'down' : 'frozen'}. No quorum: no leader can be elected, and no new tasks start.`
-  }
-  if (!leader) {
-    return `Electing a new leader. ${isWorking ? 'Running tasks continue.' : ''}`.trim()
-  }
-  const progress = isWorking ? '; tasks keep running' : ''
-  const unhealthy = nodes.filter(node => node.health_error).map(node => node.name)
-  const outdated = nodes.filter(node => node.restart_required).map(node => node.name)
-  if (down.length) return `${joinWithVerb(down)} down. ${leader} is the leader${progress}.`
-  if (frozen.length) return `${joinWithVerb(frozen)} frozen. ${leader} is the leader${progress}.`
-  if (partitioned.length) return `${joinWithVerb(partitioned)} partitioned. ${leader} is the leader${progress}.`
-  if (unhealthy.length) return `${joinWithVerb(unhealthy)} unhealthy. ${leader} is the leader.`
-  if (outdated.length) return `Restart required: ${joinWithVerb(outdated)} not accepting tasks. ${leader} is the leader.`
-  return nodes.length > 1 ? `All ${nodes.length} nodes are up. ${leader} is the leader.` : `${joinNames([leader])} is up and is the leader.`
 }

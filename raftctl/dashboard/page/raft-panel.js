@@ -129,8 +129,8 @@ function renderBlocks(parent, indexes, fill) {
 /** Return recovery actions or, if the cluster is healthy, faults to inject into the leader. */
 function listFaultActions(cluster) {
   const { leader, nodes, nodeActions } = cluster
-  const nodesInState = state => nodes.map(node => node.name).filter(name => cluster.faultState(name) === state)
-  const [down, frozen, partitioned] = ['down', 'frozen', 'partitioned'].map(nodesInState)
+  const nodesInState = states => nodes.filter(node => states.includes(node.state)).map(node => node.name)
+  const [down, frozen, partitioned] = [['down', 'stopped'], ['frozen'], ['partitioned']].map(nodesInState)
   const repairs = [
     { action: 'start', names: down, text: `Start ${joinNames(down)}` },
     { action: 'thaw', names: frozen, text: `Thaw ${joinNames(frozen)}` },

@@ -287,15 +287,14 @@ export class TimelineRenderer {
       const y = group.top + LEADER_LINE + (group.height - LEADER_LINE) / 2
       const absence = cluster.findAbsence(name, to)
       const node = cluster.nodes.find(node => node.name === name)
-      const isReady = !node || node.eligibility === 'ready'
       context.fillStyle = colours.text
       context.font = `${name === leader ? '600 ' : ''}${FONT}`
       context.fillText(name, this.left < 100 ? 12 : 16, y)
       context.font = FONT
-      context.fillStyle = absence || node?.health_error ? colours.failed : colours.muted
-      const text = absence ? absence.cause : node?.health_error ? 'unhealthy'
-        : node?.restart_required ? 'restart' : name === leader ? 'leader' : isReady ? '' : node.eligibility
-      if (this.left > 100) context.fillText(text, 56, y)
+      const fault = absence?.cause ?? node?.state
+      context.fillStyle = fault ? colours.failed : colours.muted
+      const text = fault || (name === leader ? 'leader' : node?.notes[0] ?? '')
+      if (this.left > 100) context.fillText(text, 56, y, this.left - 58)
     }
   }
 }

@@ -9,6 +9,7 @@ import pytest
 
 from raftctl.client import admin_steps, diagnostics
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.reads.health import diagnose, is_degraded
 from raftctl.client.routing import router as channel
 from raftctl.discovery.endpoints import Endpoints
 from raftd import errors
@@ -64,7 +65,7 @@ async def test_a_replaced_member_in_an_old_join_file_is_not_missing(cluster: Thr
     endpoints = replace(cluster.endpoints, addresses=(("old", "127.0.0.1:1"), *cluster.endpoints.addresses))
     async with AsyncClient(endpoints) as client:
         view = await diagnostics.cluster_view(client)
-        assert (view.unresponsive, view.degraded) == ((), False)
+        assert (view.unresponsive, is_degraded(diagnose(view))) == ((), False)
 
 
 async def test_a_change_is_repeated_only_if_it_had_no_effect(cluster: ThreadedCluster) -> None:

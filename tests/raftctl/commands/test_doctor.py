@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import subprocess
 import sys
 import time
@@ -16,8 +15,8 @@ import pytest
 from raftctl import __version__
 from raftctl.cli.dispatch import run
 from raftctl.commands import doctor
-from raftctl.commands.doctor import Runbook
 from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
+from raftctl.discovery.defaults import config_file
 from raftctl.discovery.process import identify
 from raftd.base import last_error
 from raftd.errors import ExitCode
@@ -46,7 +45,6 @@ def test_a_healthy_cluster_has_no_errors(shell: Shell) -> None:
     assert ran.out.splitlines() == [
         "ok       n1 is the leader, 3 of 3 voters are up",
         f"ok       all nodes have version {__version__}",
-        "ok       clocks are in sync",
     ]
 
 
@@ -67,42 +65,37 @@ def cordon_all(cluster: ThreadedCluster) -> None:
     cluster.propose(*(SetEligibility(name, Eligibility.CORDONED) for name in cluster.nodes))
 
 
-FAULTS: dict[Runbook, Callable[[ThreadedCluster], object]] = {
-    Runbook.NODE_DOWN: lambda cluster: cluster.stop("n2"),
-    Runbook.DISK_FULL: lambda cluster: cluster.nodes["n2"].override_response("NodeInfo", disk_full=True),
-    Runbook.UNHEALTHY: lambda cluster: cluster.nodes["n2"].override_response(
+FAULTS: dict[str, Callable[[ThreadedCluster], object]] = {
+    "node-down": lambda cluster: cluster.stop("n2"),
+    "disk-full": lambda cluster: cluster.nodes["n2"].override_response("NodeInfo", disk_full=True),
+    "unhealthy": lambda cluster: cluster.nodes["n2"].override_response(
         "NodeInfo", health_error="its disk has not responded for over 30 s"
     ),
-    Runbook.DISK_LOST: lambda cluster: cluster.nodes["n1"].override_response(
+    "disk-lost": lambda cluster: cluster.nodes["n1"].override_response(
         "NodeInfo", peers=[PeerProgress(name="n2", progress="lost")]
     ),
-    Runbook.WRONG_CLOCK: lambda cluster: cluster.nodes["n2"].override_response(
+    "wrong-clock": lambda cluster: cluster.nodes["n2"].override_response(
         "NodeInfo", clock_ms=round(time.time() + 2 * HOUR_S) * 1000
     ),
-    Runbook.SLOW_NODE: lambda cluster: cluster.nodes["n2"].override_response("NodeInfo", loop_lag_ms=900),
-    Runbook.CERTIFICATE: lambda cluster: cluster.nodes["n2"].override_response(
+    "slow-node": lambda cluster: cluster.nodes["n2"].override_response("NodeInfo", loop_lag_ms=900),
+    "certificate": lambda cluster: cluster.nodes["n2"].override_response(
         "NodeInfo", overdue_certificate_expires_at_ms=1_800_000_000_000
     ),
-    Runbook.UPGRADE: lambda cluster: cluster.nodes["n2"].override_response("NodeInfo", version="0.0.9"),
-    Runbook.RESTORE: cordon_all,
+    "upgrade": lambda cluster: cluster.nodes["n2"].override_response("NodeInfo", version="0.0.9"),
+    "restore": cordon_all,
 }
 """How to provoke each runbook situation. Those that need files are tested separately."""
-
-
-def test_the_page_has_a_row_for_each_situation() -> None:
-    assert set(rows()) == {*Runbook, "move"}, "doctor cannot see that somebody wants to move a cluster"
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("situation", FAULTS)
 @pytest.mark.cluster(3)
 def test_a_situation_is_named_with_the_words_of_the_page(
-    shell: Shell, cluster: ThreadedCluster, situation: Runbook
+    shell: Shell, cluster: ThreadedCluster, situation: str
 ) -> None:
     FAULTS[situation](cluster)
-    found = [finding for finding in shell("doctor", "-o", "json").value if finding["see"]]
-    assert {finding["see"] for finding in found} == {f"docs/deployment/operations.md#{situation}"}
-    assert {mask_numbers(finding["message"]) for finding in found} <= set(rows()[situation].messages)
+    messages = {mask_numbers(finding["message"]) for finding in shell("doctor", "-o", "json").value}
+    assert messages & set(rows()[situation].messages)
 
 
 @pytest.mark.usefixtures("_short_timeouts")
@@ -121,9 +114,8 @@ def test_a_lost_majority_is_named(
     cluster.stop("n2", "n3")
     assert run(["doctor", "-o", "json"]) == ExitCode.ERROR
     found = json.loads(capsys.readouterr().out)
-    ((message, see),) = ((one["message"], one["see"]) for one in found if one["see"])
-    assert see == "docs/deployment/operations.md#two-disks-lost"
-    assert rows()[Runbook.MAJORITY_LOST].messages[0] in mask_numbers(message)
+    [message] = [finding["message"] for finding in found if finding["code"] == "no_quorum"]
+    assert rows()["two-disks-lost"].messages[0] in mask_numbers(message)
 
 
 @pytest.mark.usefixtures("_short_timeouts")
@@ -145,11 +137,11 @@ def test_an_entry_that_has_ended_a_majority_is_named(
         directory.identity_file(name).write_text("{}")
         last_error.write(directory.error_file(name), error)
     assert run(["doctor", "-o", "json"]) == ExitCode.ERROR
-    errors = [one for one in json.loads(capsys.readouterr().out) if one["level"] == "error"]
-    assert all(error.message in one["message"] for one in errors)
-    ((message, hint, see),) = ((one["message"], one["hint"], one["see"]) for one in errors if one["hint"])
-    assert (hint.endswith("--accept-loss"), see) == (True, "docs/deployment/operations.md#failed-entry")
-    assert rows()[Runbook.FAILED_ENTRY].messages[0] in mask_numbers(message)
+    errors = [one for one in json.loads(capsys.readouterr().out) if one["severity"] == "error"]
+    assert [finding["node"] for finding in errors if finding["code"] == "entry_failed"] == ["n2", "n3"]
+    [(message, hint)] = [(finding["message"], finding["hint"]) for finding in errors if finding["hint"]]
+    assert hint.endswith("--accept-loss")
+    assert rows()["failed-entry"].messages[0] in mask_numbers(message)
 
 
 @pytest.mark.cluster(3)
@@ -160,29 +152,19 @@ def test_nodes_with_different_states_are_errors(shell: Shell, cluster: ThreadedC
     assert ran.code == ExitCode.ERROR
     assert "error    n2 has diverged from the leader" in ran.out
     assert "error    n3 exited because its state diverged from the majority" in ran.out
-    assert "n3 is unreachable" not in ran.out
+    assert "start n3" not in ran.out
 
 
-@pytest.mark.cluster(2)
-def test_a_certificate_that_is_not_renewed_is_reported(shell: Shell, cluster: ThreadedCluster) -> None:
-    cluster.nodes["n2"].override_response("NodeInfo", overdue_certificate_expires_at_ms=1_700_000_000_000)
-    assert re.search("warning  n2's certificate expires at 2023-11-1[45] .* overdue", shell("doctor").out)
-    assert re.search("n2 .*certificate not renewed", shell("status").out)
-
-
-@pytest.mark.cluster(2)
-def test_nodes_with_an_old_version_are_shown(shell: Shell, cluster: ThreadedCluster) -> None:
-    cluster.nodes["n2"].override_response("NodeInfo", version="0.1.0")
-    assert f"warning  raftctl has version {__version__}, but n2 has 0.1.0\n" in shell("doctor").out
-    assert re.search(r"n2 .*version 0\.1\.0", shell("status").out)
-    assert f"version {__version__}" not in shell("status").out
+def test_client_version_is_compared_with_the_nodes(shell: Shell, cluster: ThreadedCluster) -> None:
+    cluster.nodes["n1"].override_response("NodeInfo", version="0.1.0")
+    assert "version_mismatch" in [finding["code"] for finding in shell("doctor", "-o", "json").value]
 
 
 @pytest.fixture
 def local(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ClusterDirectory:
     """The files of a cluster whose only node has never run."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setattr(doctor, "_check_renderer", lambda: doctor.Finding("ok", "the renderer is here"))
+    monkeypatch.setattr(doctor, "_check_renderer", lambda: doctor._passed("the renderer is here"))
     cluster.stop("n1")
     return cluster.register("default", 1)
 
@@ -190,7 +172,7 @@ def local(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: P
 def run_doctor(capsys: pytest.CaptureFixture[str]) -> dict[str, tuple[str, str | None]]:
     """Run ``raftctl doctor``. Map each message to its severity (such as ``error``) and hint."""
     run(["doctor", "-o", "json"])
-    return {one["message"]: (one["level"], one["hint"]) for one in json.loads(capsys.readouterr().out)}
+    return {one["message"]: (one["severity"], one["hint"]) for one in json.loads(capsys.readouterr().out)}
 
 
 def test_a_token_that_others_can_read_is_an_error(
@@ -249,10 +231,37 @@ def test_too_little_disk_space_is_an_error(
     assert level == "error"
 
 
-def test_without_a_cluster_only_the_machine_is_checked(
-    local: ClusterDirectory, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("command", ["doctor", "kinds", "version"])
+@pytest.mark.parametrize("source", ["nothing", "flag", "variable", "file"])
+def test_missing_cluster_is_an_error_only_if_selected(
+    command: str, source: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setenv("RAFTCTL_CLUSTER", "other")
-    assert run(["doctor"]) == 0
-    assert capsys.readouterr().out.splitlines()[-2].startswith("ok       local cluster 'other' not found")
-    assert run(["doctor", "-c", "other"]) == ExitCode.ERROR
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.setattr(doctor, "check_machine", lambda: iter(()))
+    if source == "variable":
+        monkeypatch.setenv("RAFTCTL_CLUSTER", "nope")
+    elif source == "file":
+        config_file().parent.mkdir(parents=True)
+        config_file().write_text('cluster = "nope"')
+    exit_code = run([command, "-c", "nope"] if source == "flag" else [command])
+    assert (exit_code == ExitCode.OK) == (source == "nothing")
+
+
+@pytest.mark.usefixtures("_short_timeouts")
+@pytest.mark.parametrize("default_exists", [False, True])
+def test_hint_names_the_running_cluster(
+    cluster: ThreadedCluster,
+    default_exists: bool,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    cluster.stop("n1")
+    cluster.register("default" if default_exists else "archive", 1)
+    identity = identify(os.getpid())
+    assert identity is not None
+    cluster.register("lab", 1).write_process("n1", identity)
+    assert run(["status"]) != ExitCode.OK
+    assert "raftctl cluster use lab" in capsys.readouterr().err

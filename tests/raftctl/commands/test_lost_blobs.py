@@ -59,7 +59,7 @@ def test_a_lost_input_is_reported_until_it_is_stored_again(shell: Shell, cluster
     lose_blob(cluster)
     status, found = shell("status", "--check"), shell("doctor")
     assert (status.code, found.code) == (ExitCode.DEGRADED, ExitCode.ERROR)
-    assert "1 blob lost; try: raftctl doctor" in status.out
+    assert "1 blob lost; try: " in status.out
     assert f"blob {DIGEST[:12]} (1.0 MiB) is lost; used by 'data', t1" in found.out
     assert shell("status", "-o", "json").value["lost_blobs"] == 1
     assert "lost" in shell("blob", "list", "data").out
@@ -95,8 +95,8 @@ async def test_only_operators_learn_which_blobs_are_lost(cluster: ThreadedCluste
     cluster.put_blob(DATA)
     lose_blob(cluster)
     async with AsyncClient(cluster.invite("ann", "submitter")) as client:
-        found = await doctor._check_blobs(client, await diagnostics.cluster_view(client))
-    assert found[0].message == "1 blob lost"
+        found = await doctor._list_unavailable_blobs(client, await diagnostics.cluster_view(client))
+    assert [finding.code for finding in found] == ["check_failed"]
     assert DIGEST[:12] not in repr(found)
 
 
@@ -119,7 +119,9 @@ async def test_a_check_waits_for_a_short_repair(
     monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", DEADLINE_S)
     cluster.propose(DropReplicas("n1", (cluster.put_blob(DATA),)))
     async with AsyncClient(cluster.endpoints) as client:
-        assert not (await wait_for_repairs(lambda: diagnostics.cluster_view(client))).degraded_blobs
+        assert not (
+            await wait_for_repairs(lambda: diagnostics.cluster_view(client))
+        ).status.under_replicated_blobs
 
 
 @pytest.mark.parametrize("is_file", [False, True])

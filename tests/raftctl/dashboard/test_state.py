@@ -1,5 +1,6 @@
 """The cluster state that the dashboard displays."""
 
+from raftctl.client import diagnostics
 from raftctl.dashboard.state import dump_state
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.arrays import ArrayRange
@@ -14,7 +15,9 @@ async def test_job_has_no_eta_after_a_retry(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
 
         async def has_eta() -> bool:
-            state = dump_state(await client.status(), [await client.job("j1")], {}, await client.whoami())
+            state = dump_state(
+                await diagnostics.cluster_view(client), [await client.job("j1")], await client.whoami()
+            )
             return state["jobs"][0]["eta"] is not None
 
         assert await has_eta()

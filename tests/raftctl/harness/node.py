@@ -71,7 +71,7 @@ def ignore_machine_load(nodes: Mapping[str, Node]) -> Iterator[None]:
         patch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.0)
         # Commands would warn that the nodes are slow.
         patch.setattr("raftd.node.clock.LoopLag.max_ms", 0.0)
-        patch.setattr("raftctl.commands.doctor.SLOW_FSYNC_MS", LONG_MS)
+        patch.setattr("raftctl.client.reads.health.SLOW_FSYNC_MS", LONG_MS)
         # After two seconds, commands would add a "LAST SEEN" column or print a waiting notice.
         patch.setattr("raftctl.views.status.LAST_SEEN_WARNING_MS", LONG_MS)
         patch.setattr("raftctl.commands.submit.files._STDIN_NOTICE_DELAY_S", LONG_MS / 1000)

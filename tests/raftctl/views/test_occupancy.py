@@ -93,4 +93,7 @@ def test_a_partition_is_at_the_top(blocked_links: list[tuple[str, str]], said: s
     lines = render_text(
         status.render_status(replace(view(), blocked_links=both), "default", NOW)
     ).splitlines()
-    assert lines[2] == (said or "")
+    partitions = [
+        line.partition(";")[0] for line in lines[: lines.index("")] if line.startswith("partition:")
+    ]
+    assert partitions == ([said] if said else [])

@@ -190,6 +190,7 @@ def test_unhealthy_nodes_share_one_warning() -> None:
     nodes = tuple(
         replace(node_row(f"w{number}"), health_error=f"disk {number} hangs") for number in range(60)
     )
-    [warning] = render_warnings(make_view(nodes=nodes))
-    assert "w0, w1 and 58 more" in warning
+    infos = {node.name: node_info(node.name) for node in nodes}
+    [warning] = render_warnings(replace(make_view(nodes=nodes), infos=infos, unresponsive=()))
+    assert "w1, w2 and 57 more" in warning
     assert "disk 0 hangs" in warning

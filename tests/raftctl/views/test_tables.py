@@ -17,6 +17,7 @@ ENDED = format_time(NOW - 58_000)
 PAGE = f"""\
 n5 is lost. n3 is the leader; tasks keep running.
 default  leader n3  term 4  quorum 4/5  queue 14 pending 2 running  commit 1204
+n5 is lost; try: start n5 on its machine, or raftctl node replace n5
 
 Nodes
 NODE  STATE     BUSY

@@ -122,4 +122,11 @@ MUTANTS = (
         checks=(TESTS,),
         tests=("tests/raftd/services/scheduler/test_run_stream.py",),
     ),
+    Mutant(
+        "tolerate a node that requires a restart",
+        "a node that awaits a restart degrades the cluster",
+        (Edit("raftctl/client/reads/health.py", "INFO if node.is_in_pool else ERROR", "INFO"),),
+        checks=(TESTS,),
+        tests=("tests/raftctl/commands/test_health.py",),
+    ),
 )

@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from random import Random
 
 from raftctl import Client
-from raftctl.cluster import partitions
-from raftctl.cluster.partitions import BlockedLink
+from raftctl.discovery import partitions
 from raftctl.discovery.cluster_files import replace_file
+from raftctl.discovery.partitions import BlockedLink
 from raftctl.discovery.process import is_alive, send_signal, wait_for_exit
 from tests.support.process_cluster import ProcessCluster
 from tests.support.waiting import wait_until

@@ -15,8 +15,8 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 async def test_a_single_node_that_is_down_is_an_error(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         reads = get_connection(client).follower
-        assert (await reads.status()).leader == "n1"
+        assert await reads.newest_jobs(1) == ()
         cluster.stop("n1")
         with pytest.raises(errors.NodeUnreachable, match="unreachable"):
             async with asyncio.timeout(30):
-                await reads.status()
+                await reads.newest_jobs(1)

@@ -15,6 +15,7 @@ import raftd.errors
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import requests
+from raftctl.client.reads.health import diagnose, is_degraded
 from raftctl.client.routing import diagnosis, timeouts
 from raftctl.client.routing.rpc_errors import select_error
 from raftctl.client.submission import Submission
@@ -171,7 +172,7 @@ async def test_a_removed_node_is_forgotten(cluster: ThreadedCluster, monkeypatch
         assert (await diagnostics.cluster_view(client)).unresponsive == ("n3",), "it is a member, but down"
         cluster.remove("n3")
         await client.status()
-        assert not (await diagnostics.cluster_view(client)).degraded
+        assert not is_degraded(diagnose(await diagnostics.cluster_view(client)))
 
 
 async def test_an_unknown_outcome_is_asked_again_under_the_same_id(cluster: ThreadedCluster) -> None:

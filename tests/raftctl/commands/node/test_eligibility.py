@@ -32,6 +32,7 @@ def test_a_drain_continues_after_a_timeout(shell: Shell, cluster: ThreadedCluste
     cluster.start("t1")
     ran = shell("node", "drain", "leader", "--timeout", "1s")
     assert ran.code == ExitCode.WAIT_TIMED_OUT
+    assert ran.err.count("t1") == 1, "the task is named although the count never changes"
     assert ran.err.endswith("still draining n1\ntry: raftctl node drain n1\n")
 
 

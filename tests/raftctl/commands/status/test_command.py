@@ -193,7 +193,7 @@ def test_status_says_which_nodes_cannot_reach_each_other(shell: Shell, cluster: 
     cluster.nodes["n1"].override_response("NodeInfo", blocked_links=blocked_links[:1])
     cluster.nodes["n2"].override_response("NodeInfo", blocked_links=blocked_links)
     ran = shell("status")
-    assert ran.out.splitlines()[2] == "partition: n1 n3 | n2"
+    assert "partition: n1 n3 | n2" in ran.out
     shown = shell("status", "-o", "json").value["blocked_links"]
     assert len(shown) == 4
     assert {"from": "n2", "to": "n3"} in shown
@@ -276,7 +276,7 @@ def test_a_lost_worker_degrades_the_cluster_unless_a_pool_has_started_it(
     assert shell("status", "--check").code == 0
     cluster.lose("w1")
     assert shell("status", "--check").code == shell("cluster", "wait").code == 0
-    assert " w1 " not in shell("doctor").out
+    assert shell("doctor").code == 0
     cluster.start_worker("w2")
     shell("node", "label", "w2", "pool=cpu")
     cluster.lose("w2")

@@ -1,11 +1,13 @@
 """How commands display the memory and GPU capacity of nodes."""
 
 import pytest
+from msgspec.structs import replace
 
 from raftctl import Client
 from raftctl.dashboard.state import dump_state
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
+from tests.raftctl.views.samples import view
 
 OFFERS = {"mem": "8G", "gpus": "2,3"}
 
@@ -26,7 +28,7 @@ def test_memory_and_gpus_are_shown_only_if_tasks_ask_for_them(shell: Shell, clus
     for line in (["resources", "--mem 2G --gpus 0.5 --limit db=2"], ["gpus", "2"], ["grace", "2m00s"]):
         assert line in [[word.strip() for word in one] for one in lines]
     with Client() as client:
-        page = dump_state(client.status(), (), {}, client.whoami())
+        page = dump_state(replace(view(), status=client.status()), (), client.whoami())
     assert page["free"] == page["nodes"][0]["free"] == [("memory", "6G/8G"), ("GPUs", "1.5/2")]
     shell("node", "label", "n1", "mem=1G", "gpus=")
     assert free() == ["n1", "1", "0M/1G", "0/0"]

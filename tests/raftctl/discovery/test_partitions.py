@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftctl.cluster.partitions import find_exact_groups, isolate, partition
+from raftctl.discovery.partitions import find_exact_groups, isolate, partition
 from raftd.errors import InvalidRequest
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")

@@ -1,0 +1,159 @@
+"""Every health finding is documented, and all presenters agree on it."""
+
+import re
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from raftctl import Client, __version__
+from raftctl.client import diagnostics
+from raftctl.client.models import Quorum
+from raftctl.client.nodes import PeerProgress
+from raftctl.client.reads.cluster_view import ClusterView
+from raftctl.client.reads.health import Code, diagnose, is_degraded
+from raftctl.dashboard.state import dump_state
+from raftctl.discovery.endpoints import NO_FILES
+from raftctl.views.history import History
+from raftctl.views.screen import render_screen
+from raftctl.views.status import Details
+from raftd.errors import ExitCode, NoLeader
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Shell
+from tests.raftctl.views import samples
+
+REFERENCE = (Path(__file__).parents[3] / "docs/reference/health.md").read_text(encoding="utf-8")
+ROW = re.compile(r"^\| `(\w+)` \| (\w+) \|", re.MULTILINE)
+CLUSTER_SEVERITIES = dict(ROW.findall(REFERENCE.partition("## Doctor codes")[0]))
+
+ROLES = {"n1": "follower", "n2": "follower", "n3": "leader"}
+HEALTHY = ClusterView(
+    replace(
+        samples.view().status,
+        nodes=tuple(map(samples.node_row, ROLES)),
+        quorum=Quorum(3, 3, True),
+        jobs=(),
+        free_nodes=(),
+    ),
+    {name: samples.node_info(name, role, version=__version__) for name, role in ROLES.items()},
+    (),
+    None,
+)
+
+
+def with_status(**changes: object) -> ClusterView:
+    return replace(HEALTHY, status=replace(HEALTHY.status, **changes))
+
+
+def with_row(**changes: object) -> ClusterView:
+    """Return a view in which the cluster's record of n2 differs."""
+    n1, n2, n3 = HEALTHY.status.nodes
+    return with_status(nodes=(n1, replace(n2, **changes), n3))
+
+
+def with_info(name: str = "n2", **changes: object) -> ClusterView:
+    return replace(HEALTHY, infos={**HEALTHY.infos, name: replace(HEALTHY.infos[name], **changes)})
+
+
+def without_response(view: ClusterView = HEALTHY, **changes: object) -> ClusterView:
+    """Return a view in which n2 does not respond."""
+    return replace(view, infos={name: view.infos[name] for name in ("n1", "n3")}, **changes)
+
+
+LEADERLESS = replace(with_status(leader=None, quorum=Quorum(3, 3, False)), problem=NoLeader("no leader"))
+VIEWS = {
+    Code.NO_QUORUM: replace(LEADERLESS, infos={"n1": HEALTHY.infos["n1"]}),
+    Code.NO_LEADER: LEADERLESS,
+    Code.STATE_DIVERGED: with_info("n3", diverged_members=("n2",)),
+    Code.DATA_LOST: with_info("n3", peers=(PeerProgress("n2", 0, 1, "lost", 0, True),)),
+    Code.ENTRY_FAILED: without_response(failed_entries={"n2": "unable to apply entry 17"}),
+    Code.DISK_FULL: replace(with_row(reachable=False), infos=with_info(disk_full=True).infos),
+    Code.NODE_DOWN: without_response(process_states={"n2": "down"}),
+    Code.NODE_FROZEN: without_response(process_states={"n2": "frozen"}),
+    Code.NODE_STOPPED: without_response(with_row(health="stopped")),
+    Code.NODE_LOST: without_response(with_row(health="lost")),
+    Code.NODE_UNREACHABLE: without_response(),
+    Code.NODE_PARTITIONED: with_row(reachable=False),
+    Code.NODE_UNHEALTHY: with_row(health_error="its disk hangs"),
+    Code.NODE_STARTING: with_row(health="unregistered"),
+    Code.BLOBS_LOST: with_status(lost_blobs=1),
+    Code.BLOBS_UNREADABLE: with_status(unreadable_blobs=1),
+    Code.BLOBS_UNDER_REPLICATED: with_status(under_replicated_blobs=1),
+    Code.RESTART_REQUIRED: with_info(restart_required=True),
+    Code.PARTITION_INJECTED: replace(HEALTHY, blocked_links=(("n1", "n2"),)),
+    Code.ALL_CORDONED: with_status(
+        nodes=tuple(samples.node_row(name, eligibility="cordoned") for name in ROLES)
+    ),
+    Code.CORDONED: with_row(eligibility="cordoned"),
+    Code.DRAINING: with_row(eligibility="draining"),
+    Code.CERTIFICATE_EXPIRING: with_info(overdue_certificate_expires_at_ms=samples.NOW),
+    Code.VERSION_MISMATCH: with_info(version="0.1.0"),
+    Code.CLOCK_SKEW: replace(HEALTHY, clocks_ahead_ms={"n2": -60_000}),
+    Code.SLOW_DISK: with_info(fsync_ms=1e12),  # the harness raises the threshold
+    Code.OVERLOADED: with_info(loop_lag_ms=900),
+    Code.SLOTS_STARTING: with_info(slots_ready=False),
+}
+
+
+def test_reference_lists_every_code() -> None:
+    assert [code for code, _ in ROW.findall(REFERENCE)] == list(Code)
+
+
+def test_healthy_cluster_has_no_findings() -> None:
+    assert diagnose(HEALTHY) == []
+
+
+@pytest.mark.parametrize("code", list(map(Code, CLUSTER_SEVERITIES)))
+def test_presenters_agree(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, code: Code
+) -> None:
+    view, severity = VIEWS[code], CLUSTER_SEVERITIES[code]
+    finding = diagnose(view)[0]
+    assert (finding.code, finding.severity) == (code, severity)
+    is_error, is_shown = severity == "error", severity != "info"
+
+    async def fetch_view(*_: object, **__: object) -> ClusterView:
+        return view
+
+    monkeypatch.setattr(diagnostics, "cluster_view", fetch_view)
+    monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", 0.0)
+
+    status, doctor = shell("status", "--check", "-o", "json"), shell("doctor", "-o", "json")
+    assert (status.code, doctor.code) == ((ExitCode.DEGRADED, ExitCode.ERROR) if is_error else (0, 0))
+    assert status.value["degraded"] == is_error
+    expected = [(item.code, item.severity, item.node) for item in diagnose(view)]
+    for rows in (status.value["findings"], doctor.value):
+        assert [
+            (row["code"], row["severity"], row["node"]) for row in rows if row["severity"] != "ok"
+        ] == expected
+
+    wait = shell("cluster", "wait", "--timeout", "1ms")
+    if is_error or code is Code.SLOTS_STARTING:
+        assert (wait.code, finding.message in wait.err) == (ExitCode.WAIT_TIMED_OUT, True)
+    else:
+        assert wait.code == 0
+
+    with Client(cluster.endpoints) as client:
+        dashboard = dump_state(view, (), client.whoami())
+    assert (status.value["findings"][0] in dashboard["findings"]) == is_shown
+    assert dashboard["headline"].startswith("All 3 nodes are up") != is_error
+    screen = render_screen(view, Details(), History(), "", (200, 24), now=0)
+    for text in (shell("status").out, "\n".join(line.plain for line in screen)):
+        assert text.startswith(dashboard["headline"])
+        assert code.is_leaderless or (finding.message in text) == is_shown
+    if finding.node:
+        assert (code.label in shell("node", "list").out) == is_shown
+
+
+@pytest.mark.parametrize(
+    ("health", "labels", "expected"),
+    [("lost", {}, True), ("stopped", {}, False), ("lost", {"pool": "cpu", "ticket": "1a"}, False)],
+)
+def test_only_unexpected_worker_absence_degrades(health: str, labels: dict[str, str], expected: bool) -> None:
+    view = without_response(with_row(role="worker", health=health, labels=labels))
+    assert is_degraded(diagnose(view)) == expected
+
+
+def test_node_without_files_is_replaced_rather_than_started() -> None:
+    findings = diagnose(without_response(process_states={"n2": NO_FILES}))
+    assert [finding.hint for finding in findings if finding.hint] == ["raftctl node replace n2"]
