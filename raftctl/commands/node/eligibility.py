@@ -9,13 +9,13 @@ import typer
 
 from raftctl.base.durations import parse_duration_ms
 from raftctl.base.hints import prog
-from raftctl.base.text import pluralize, sanitize
+from raftctl.base.text import join_names, pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import ExplanationCode, Status
+from raftctl.client.models import ExplanationCode, NodeRow, Status
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster.membership import resolve_node, resolve_nodes
 from raftctl.commands.node.names import Node, Nodes, check_leader_alias
@@ -227,7 +227,7 @@ async def _wait_until_drained(
     *,
     unless_deadlocked: bool = False,
 ) -> bool:
-    """Wait until the nodes have no running or prefetched tasks, printing the counts as they change.
+    """Wait until the nodes have no running or prefetched tasks, printing them initially and as they change.
 
     Returns:
         False if `unless_deadlocked` ended the wait early.
@@ -240,11 +240,10 @@ async def _wait_until_drained(
             status = await client.status(recent_count=0)
         except errors.Unavailable as error:  # `Poller` would retry, indefinitely without --timeout
             raise CliError(error.message, error.hint, error.exit_code, error.parameter) from error
-        remaining = {row.name: row.prefetched for row in status.nodes if row.name in names}
-        for name in remaining:  # count tasks, not slots: one task may occupy several
-            remaining[name] += len({row.task_id for row in status.executing if row.node == name})
-        text = ", ".join(f"{name}: {count} left" for name, count in remaining.items() if count)
-        if text and last_text not in ("", text):
+        text = "; ".join(
+            filter(None, (_describe_drain(status, node) for node in status.nodes if node.name in names))
+        )
+        if text and text != last_text:
             output.notify(options, text)
         last_text = text
         if text and unless_deadlocked and await _is_deadlocked(client, status, names):
@@ -253,6 +252,16 @@ async def _wait_until_drained(
 
     await Poller(timeout_s).until(poll, interval_s=DRAIN_POLL_S)
     return not last_text
+
+
+def _describe_drain(status: Status, node: NodeRow) -> str:
+    """Name the tasks that a draining node still has, or return "" if it is drained."""
+    # One task may occupy several slots.
+    tasks = list(dict.fromkeys(row.task_id for row in status.executing if row.node == node.name))
+    parts = [join_names(tasks)] if tasks else []
+    if node.prefetched:
+        parts.append(pluralize(node.prefetched, "prefetched task"))
+    return f"draining {node.name}: waiting for {', plus '.join(parts)}" if parts else ""
 
 
 async def _is_deadlocked(client: AsyncClient, status: Status, names: Sequence[str]) -> bool:
