@@ -50,7 +50,7 @@ from raftctl.discovery.process import (
     machine_id,
     read_environment,
 )
-from raftctl.discovery.target import Target, state_home
+from raftctl.discovery.target import DEFAULT_CLUSTER, Target, state_home
 from raftd import __version__
 from raftd.base import last_error
 from raftd.base.bounded_read import decode, read_small
@@ -308,7 +308,8 @@ class ClusterDirectory:
         if record is None or not record.complete:
             raise NotFound(
                 f"local cluster {self.name!r} not found",
-                f"raftctl cluster up {self.name} -n 5, or raftctl cluster list; "
+                suggest_running_cluster(self.name)
+                or f"raftctl cluster up {self.name} -n 5, or raftctl cluster list; "
                 "with a join file: raftctl cluster use FILE",
             )
         if record.is_legacy and not allow_legacy:
@@ -606,6 +607,20 @@ def cluster_names() -> tuple[str, ...]:
             if re.fullmatch(_CLUSTER_DIRECTORY, name) and ClusterDirectory(name).has_files():
                 names.append(name)
     return tuple(names)
+
+
+def suggest_running_cluster(unavailable: str) -> str:
+    """Return a hint if the `unavailable` cluster is ``default`` and exactly one other is running, otherwise ""."""
+    if unavailable != DEFAULT_CLUSTER:
+        return ""
+    running = [name for name in cluster_names() if _is_running(ClusterDirectory(name))]
+    if len(running) != 1 or unavailable in running:
+        return ""
+    return f"raftctl cluster use {running[0]}, or -c {running[0]}; it is the only running cluster"
+
+
+def _is_running(directory: ClusterDirectory) -> bool:
+    return any(get_state(identity) is ProcessState.RUNNING for identity in directory.processes().values())
 
 
 def write_json(path: Path, value: Record) -> None:

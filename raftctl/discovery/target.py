@@ -52,8 +52,8 @@ class Target(Record):
 
     @property
     def is_default(self) -> bool:
-        """Whether this resolves to the user's default local cluster, which need not exist."""
-        return self.resolve() == Target()
+        """Whether no flag, environment variable or ``cluster use`` selects a cluster, so that none need exist."""
+        return self.resolve() == Target() and defaults.get_setting("cluster") is None
 
     @property
     def command_prefix(self) -> str:

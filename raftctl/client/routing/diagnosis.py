@@ -11,6 +11,7 @@ from raftctl.client.nodes import NodeInfo
 from raftctl.client.routing import probe, timeouts
 from raftctl.client.routing.router import Router
 from raftctl.discovery import endpoints
+from raftctl.discovery.cluster_files import suggest_running_cluster
 from raftd import errors
 from raftd.errors import Remedy
 
@@ -39,6 +40,8 @@ def unreachable_error(router: Router) -> errors.NodeUnreachable:
         return errors.NodeUnreachable(message, endpoints.WRONG_HOST_HINT)
     if router.endpoints.failed_entries():
         return _failed_entry_error(errors.NodeUnreachable, message, router)
+    if alternative := suggest_running_cluster(router.endpoints.cluster):
+        hint = f"{hint}, or {alternative}"
     return errors.NodeUnreachable(message, hint)
 
 
