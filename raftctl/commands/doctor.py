@@ -60,7 +60,7 @@ from raftctl.errors import format_error
 from raftctl.views.data import dump_fields
 from raftctl.views.style import SEVERITY_STYLES
 from raftd.base.paths import exists
-from raftd.errors import CorruptState, ExitCode, RaftdError
+from raftd.errors import CorruptState, ExitCode, NotFound, RaftdError
 from raftd.tasks.render import INSTALL, PACKAGE
 
 MIN_FREE_BYTES = 200 * 1024**2
@@ -105,7 +105,7 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
         try:
             findings += check_files(directory, directory.require())
         except RaftdError as error:
-            is_optional = options.target.is_default and error.exit_code == ExitCode.NOT_FOUND
+            is_optional = options.target.is_default and isinstance(error, NotFound)
             return [*findings, _failed(error, INFO if is_optional else ERROR)]
     try:
         view = await wait_for_repairs(lambda: diagnostics.cluster_view(client, recent_count=0))
