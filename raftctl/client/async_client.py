@@ -6,7 +6,6 @@ namespaces are in `administration` and `blobs.api`.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
@@ -33,6 +32,7 @@ from raftctl.client.connection import Connection
 from raftctl.client.reads import selectors
 from raftctl.client.reads.cluster_view import RECENT_COUNT
 from raftctl.client.reads.pagination import list_tasks, paginate
+from raftctl.client.reads.snapshots import read_job, read_task
 from raftctl.client.reads.task_output import AttemptReader, read_stdout, release_output
 from raftctl.client.reads.watch import WatchFilter, wait_timeout
 from raftctl.client.reasons import failure_error
@@ -50,7 +50,6 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 UpdateRequest = TypeVar("UpdateRequest", bound=pb.SetPriorityRequest | pb.SetPausedRequest)
 
-MAX_CONCURRENT_READS = 16
 PURGE_BATCH_SIZE = 2_000  # the most records that one request deletes
 
 
@@ -422,36 +421,12 @@ class AsyncClient(Caller, FileTransfers):
             NotFound: the task does not exist or was evicted.
         """
         task_id = await selectors.resolve_task(self, task, stale=stale)
-        return (await self._read_task(task_id, stale=stale))[0]
+        return (await read_task(self._sender, task_id, stale=stale))[0]
 
     async def _task_record(self, task: m.Selector) -> m.Task:
         if isinstance(task, m.Task):
             return task
         return await self.task(await selectors.resolve_task(self, task, runs=True, will_wait=True))
-
-    async def _read_task(self, task_id: str, *, stale: bool = False) -> tuple[m.Task, int]:
-        request = pb.GetTaskRequest(task_id=task_id, options=pb.ReadOptions(stale=stale))
-        response = await self._sender.call(lambda s: s.scheduler.GetTask, request)
-        read_info = wire.READ_INFO.from_message(response.read)
-        return wire.decode_task(response.task, read_info), response.read.applied_index
-
-    async def _read_tasks(self, job_id: str, task_ids: Sequence[str]) -> tuple[list[m.Task], int]:
-        """Return a job's tasks or the given tasks, and the log index that all of them reflect."""
-        if job_id:
-            request = pb.ListTasksRequest(job_id=job_id)
-            pages = [page async for page in paginate(self._sender, lambda s: s.scheduler.ListTasks, request)]
-            tasks = [task for page in pages for task in wire.decode_tasks(page)]
-            if not tasks:
-                await self._read_job(job_id)  # raises if the job is unknown
-            return tasks, min(page.read.applied_index for page in pages)
-        semaphore = asyncio.Semaphore(MAX_CONCURRENT_READS)
-
-        async def read_task(task_id: str) -> tuple[m.Task, int]:
-            async with semaphore:
-                return await self._read_task(task_id)
-
-        results = await asyncio.gather(*(read_task(task_id) for task_id in task_ids))
-        return [task for task, _ in results], min((index for _, index in results), default=0)
 
     async def job(self, job: m.Selector, *, stale: bool = False) -> m.Job:
         """Return a job.
@@ -464,12 +439,7 @@ class AsyncClient(Caller, FileTransfers):
             NotFound: the job does not exist or was evicted.
         """
         job_id = await selectors.resolve_job(self, job, stale=stale)
-        return (await self._read_job(job_id, stale=stale))[0]
-
-    async def _read_job(self, job_id: str, *, stale: bool = False) -> tuple[m.Job, int]:
-        request = pb.GetJobRequest(job_id=job_id, options=pb.ReadOptions(stale=stale))
-        response = await self._sender.call(lambda s: s.scheduler.GetJob, request)
-        return wire.decode_job(response.job, response.read), response.read.applied_index
+        return (await read_job(self._sender, job_id, stale=stale))[0]
 
     async def jobs(
         self,
@@ -562,7 +532,7 @@ class AsyncClient(Caller, FileTransfers):
             async for task in tasks:
                 yield task
         if task is None and job and not missing_ok:
-            await self._read_job(request.job_id, stale=stale)  # raises if the job is unknown
+            await read_job(self._sender, request.job_id, stale=stale)  # raises if the job is unknown
 
     async def status(self, *, stale: bool = False, recent_count: int = RECENT_COUNT) -> m.Status:
         """Return the cluster status: nodes, running tasks and the queue.
@@ -593,7 +563,9 @@ class AsyncClient(Caller, FileTransfers):
         job_id = await selectors.resolve_job(self, job) if job else ""
         task_ids = [await selectors.resolve_task(self, task)] if task else []
         if not from_index and (job_id or task_ids):  # an unknown id would block forever
-            _, index = await (self._read_task(task_ids[0]) if task_ids else self._read_job(job_id))
+            _, index = await (
+                read_task(self._sender, task_ids[0]) if task_ids else read_job(self._sender, job_id)
+            )
             from_index = index + 1
         scope = WatchFilter(job_id, task_ids, to_index)
         async with aclosing(self._watcher.watch(from_index, scope)) as batches:
@@ -604,7 +576,6 @@ class AsyncClient(Caller, FileTransfers):
         self,
         ids: m.Selector | Iterable[m.Selector],
         *,
-        job_id: m.Selector = "",
         timeout: Duration | None = None,
         on_finished: Callable[[m.Task], None] | None = None,
         on_interruption: Callable[[str], None] | None = None,
@@ -614,7 +585,6 @@ class AsyncClient(Caller, FileTransfers):
 
         Args:
             ids: one or more tasks, jobs and names. A name selects your newest submission with that name.
-            job_id: a job whose `Job.task_ids` contains all the tasks. This reduces network traffic.
             timeout: seconds to wait. None waits forever.
             on_finished: called with each task as it finishes or, for a job in `ids`, when the whole job does.
             on_interruption: called with the reason if the connection is lost. The client reconnects and keeps waiting.
@@ -622,8 +592,7 @@ class AsyncClient(Caller, FileTransfers):
                 `ids`.
 
         Returns:
-            The tasks, in the order of `ids`. With `job_id`, tasks that were cancelled before their record was
-                created (see `Job`) are omitted.
+            The tasks, in the order of `ids`.
 
         Raises:
             WaitTimedOut: the timeout expired. The tasks continue.
@@ -631,22 +600,18 @@ class AsyncClient(Caller, FileTransfers):
             Rejected: older submissions with that name are unfinished.
         """
         targets: list[str] = []
-
-        async def wait_tasks(task_ids: Sequence[str], job: str = "") -> list[m.Task]:
-            read = partial(self._read_tasks, job)
-            finished = await self._watcher.wait_tasks(
-                task_ids, job, read, on_finished, on_interruption, on_update
-            )
-            return [finished[task_id] for task_id in task_ids if task_id in finished]
-
+        wait_tasks = partial(
+            self._watcher.wait_tasks,
+            on_finished=on_finished,
+            on_interruption=on_interruption,
+            on_update=on_update,
+        )
         async with wait_timeout(to_s(timeout), targets):
             items = selectors.as_list(ids)
             resolutions = await selectors.resolve_unambiguous(self, items, runs=True, will_wait=True)
             targets += [item.newest for item in resolutions]
             if not any(map(is_job, targets)):
-                return await wait_tasks(targets, await selectors.resolve_job(self, job_id) if job_id else "")
-            if job_id:
-                raise errors.InvalidRequest("job_id cannot be used with jobs", "omit job_id")
+                return await wait_tasks(targets)
             results = {task.task_id: [task] for task in await wait_tasks([*filter(is_task_id, targets)])}
             for job in filter(is_job, dict.fromkeys(targets)):
                 results[job] = await self._wait_job_tasks(job, on_finished)
@@ -685,7 +650,7 @@ class AsyncClient(Caller, FileTransfers):
         resolutions = await selectors.resolve_unambiguous(self, [job], prefer_jobs=True, will_wait=True)
         job_id = await selectors.job_of(self, selectors.only(job, resolutions).newest)
         async with wait_timeout(to_s(timeout), [job_id]):
-            return await self._watcher.wait_job(job_id, partial(self._read_job, job_id))
+            return await self._watcher.wait_job(job_id)
 
     async def result(self, task: m.Selector, *, timeout: Duration | None = None) -> bytes:
         """Wait for a task to finish and return its result as bytes.

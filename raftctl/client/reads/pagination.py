@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from raftctl.client import wire
 from raftctl.client.models import Task
-from raftctl.client.reads.follower_reads import FollowerReads
-from raftctl.client.routing.channels import UnaryRpc
-from raftctl.client.routing.sender import Sender
+from raftctl.client.routing.channels import Req, Res, UnaryRpc
 from raftd.pb import scheduler_pb2 as pb
 
 Request = TypeVar("Request", bound=pb.ListTasksRequest | pb.ListJobsRequest)
@@ -19,8 +17,15 @@ Page = TypeVar("Page", bound=pb.ListTasksResponse | pb.ListJobsResponse)
 PAGE_SIZE = 500
 
 
+class PageSource(Protocol):
+    """A `Sender`, or `FollowerReads`."""
+
+    async def call(self, rpc: UnaryRpc[Req, Res], request: Req, /) -> Res:
+        """Send a read request."""
+
+
 async def paginate(
-    source: Sender | FollowerReads, rpc: UnaryRpc[Request, Page], request: Request, limit: int | None = None
+    source: PageSource, rpc: UnaryRpc[Request, Page], request: Request, limit: int | None = None
 ) -> AsyncGenerator[Page, None]:
     """Yield pages with at most `limit` tasks or jobs in total."""
     while limit is None or limit > 0:
@@ -35,7 +40,7 @@ async def paginate(
 
 
 async def list_tasks(
-    source: Sender | FollowerReads, request: pb.ListTasksRequest, limit: int | None = None
+    source: PageSource, request: pb.ListTasksRequest, limit: int | None = None
 ) -> AsyncGenerator[Task, None]:
     """Yield at most `limit` matching tasks."""
     async with aclosing(paginate(source, lambda s: s.scheduler.ListTasks, request, limit)) as pages:

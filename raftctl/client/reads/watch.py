@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Generic, Literal, TypeVar
 
@@ -22,6 +22,7 @@ from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.client import wire
 from raftctl.client.models import Event, EventBatch, Job, Task
+from raftctl.client.reads.snapshots import read_job, read_tasks
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.leader_watch import wait_for_new_leader
@@ -99,7 +100,7 @@ class Watcher:
         self, sender: Sender, notifier: WaitNotifier, source: Literal["leader", "follower"] = "leader"
     ) -> None:
         self._router = sender.router
-        self._timeout_s = sender.timeout_s
+        self._sender = sender
         self._notifier = notifier
         self._uses_follower = source == "follower"
         self.leaderless: Counter[str] = Counter()
@@ -184,7 +185,9 @@ class Watcher:
 
     async def _fetch_next_index(self) -> int:
         """Fetch the next log index from the leader."""
-        response = await self._router.call(lambda s: s.scheduler.Status, pb.StatusRequest(), self._timeout_s)
+        response = await self._router.call(
+            lambda s: s.scheduler.Status, pb.StatusRequest(), self._sender.timeout_s
+        )
         self._router.nodes.learn_from(wire.decode_status(response))
         return response.read.applied_index + 1
 
@@ -230,20 +233,19 @@ class Watcher:
 
     async def wait_tasks(
         self,
-        task_ids: Iterable[str],
-        job_id: str,
-        read_tasks: Callable[[Sequence[str]], Awaitable[tuple[list[Task], int]]],
+        task_ids: Sequence[str],
+        *,
+        job_id: str = "",
         on_finished: Callable[[Task], None] | None = None,
         on_interruption: Callable[[str], None] | None = None,
         on_update: Callable[[Task], None] | None = None,
-    ) -> dict[str, Task]:
-        """Wait indefinitely for the tasks to finish, and return them by id.
+    ) -> list[Task]:
+        """Wait indefinitely for the tasks to finish, and return them in order.
 
         Some tasks of a large cancelled job have no record, and are omitted.
 
         Args:
             job_id: the job that contains all the tasks; empty if there is none or it is unknown.
-            read_tasks: returns the tasks and the applied index of that read.
             on_finished: called with each task as it finishes.
             on_interruption: called with the reason when the connection is lost. The wait continues.
             on_update: called with each observed state of a task, until it first finishes.
@@ -263,7 +265,7 @@ class Watcher:
 
         filter_ids = tuple(unfinished_ids) if len(unfinished_ids) <= MAX_FILTER_IDS else ()
         scope = WatchFilter(job_id=job_id) if job_id else WatchFilter(task_ids=filter_ids)
-        updates = self.list_and_watch(lambda: read_tasks(sorted(unfinished_ids)), scope)
+        updates = self.list_and_watch(lambda: read_tasks(self._sender, job_id, sorted(unfinished_ids)), scope)
         async with contextlib.aclosing(updates):
             async for update in updates:
                 if update.interruption is not None and on_interruption is not None:
@@ -275,16 +277,13 @@ class Watcher:
                     break  # any remaining tasks have no record
                 if not unfinished_ids:
                     break
-        return finished
+        return [finished[task_id] for task_id in task_ids if task_id in finished]
 
-    async def wait_job(self, job_id: str, read_job: Callable[[], Awaitable[tuple[Job, int]]]) -> Job:
-        """Wait indefinitely for all tasks in a job to finish, and return the job.
-
-        Args:
-            read_job: returns the job and the applied index of that read.
-        """
+    async def wait_job(self, job_id: str) -> Job:
+        """Wait indefinitely for all tasks in a job to finish, and return the job."""
         scope = WatchFilter(job_id=job_id, without_tasks=True)
-        async with contextlib.aclosing(self.list_and_watch(read_job, scope)) as updates:
+        updates = self.list_and_watch(lambda: read_job(self._sender, job_id), scope)
+        async with contextlib.aclosing(updates):
             while True:
                 job = (await anext(updates)).snapshot
                 if job is not None and job.finished == job.total:

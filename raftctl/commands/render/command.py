@@ -300,7 +300,7 @@ async def _collect_tiles(
 
     try:
         async with show_progress(options, client, [job.job_id], {}, canvas), task_group() as fetches:
-            tasks = await client.wait(
+            tasks = await get_connection(client).watcher.wait_tasks(
                 job.task_ids,
                 job_id=job.job_id,
                 on_finished=on_finished,

@@ -11,6 +11,7 @@ from raftctl.base.text import pluralize
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import task_group
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.connection import get_connection
 from raftctl.client.models import Task, TaskState
 from raftctl.client.reads.output_text import decode_chunks
 from raftctl.commands.waiting.downloads import Downloader
@@ -47,7 +48,7 @@ class ArrayPrinter:
             async with task_group() as group:
                 spool = Spool(self.client, file, group)
                 group.create_task(self._print_all(spool, finished, order))
-                tasks = await self.client.wait(
+                tasks = await get_connection(self.client).watcher.wait_tasks(
                     task_ids, job_id=job_id, on_update=spool.update, on_finished=finished.put_nowait
                 )
                 finished.put_nowait(None)

@@ -209,7 +209,11 @@ class LiveLogs:
         async with background_task(self._follower.run()):
             async with task_group() as group:
                 waits = [
-                    group.create_task(self._client.wait(task_ids, job_id=job_id, on_update=self._on_update))
+                    group.create_task(
+                        get_connection(self._client).watcher.wait_tasks(
+                            task_ids, job_id=job_id, on_update=self._on_update
+                        )
+                    )
                     for job_id, task_ids in groups.items()
                 ]
             for task_id in self._lines.keys() - self._finished_ids:  # evicted during an outage

@@ -21,7 +21,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 20
-REQUIRED = {"priority": 1, "name": "INT", "attempt": 1, "directory": "unused", "task_ids": "t1", "ids": "t1"}
+REQUIRED = {"priority": 1, "name": "INT", "directory": "unused", "ids": "t1"}
 
 
 def find_parameters(pattern: str) -> list[tuple[str, str]]:
@@ -55,15 +55,16 @@ def client(cluster: ThreadedCluster) -> Iterator[Client]:
 
 def test_all_task_and_job_parameters_are_selectors() -> None:
     assert find_parameters(r"^\*?((task|job)(_id)?s?|ids?|ident|work):") == SELECTORS
+    assert {name for _, name in SELECTORS} == {"task", "job", "ids"}
 
 
 @pytest.mark.parametrize(("method", "name"), SELECTORS)
 def test_all_selectors_have_the_same_outcome(
     cluster: ThreadedCluster, client: Client, method: str, name: str
 ) -> None:
-    is_job = name == "job_id"
+    is_job = name == "job"
     accepted = client.submit(Submission("noop", name="x", array=range(1) if is_job else None))
-    if method not in ("retry", "retry_many", "purge"):  # these would change what the selectors mean
+    if method not in ("retry", "purge"):  # these would change what the selectors mean
         cluster.end("t1")
 
     def outcome(selector: object) -> str:
@@ -78,10 +79,10 @@ def test_all_selectors_have_the_same_outcome(
         assert outcome(selector) == expected
 
 
-@pytest.mark.parametrize(("method", "name"), [case for case in SELECTORS if case != ("tasks", "task_ids")])
+@pytest.mark.parametrize(("method", "name"), [case for case in SELECTORS if case != ("tasks", "ids")])
 def test_unknown_ids_raise(client: Client, method: str, name: str) -> None:
     with pytest.raises(errors.NotFound):
-        invoke(client, method, name, "j99" if name == "job_id" else "t99")
+        invoke(client, method, name, "j99" if name == "job" else "t99")
 
 
 def test_known_ids_are_processed_before_raising(client: Client) -> None:
@@ -90,6 +91,33 @@ def test_known_ids_are_processed_before_raising(client: Client) -> None:
         client.cancel("t99", accepted)
     assert client.task(accepted).state is TaskState.CANCELLED
     assert dict(find_parameters("missing_ok")).keys() >= dict(find_parameters(r"^\*.*Selector")).keys()
+
+
+def test_one_request_id_cannot_retry_several_tasks(cluster: ThreadedCluster, client: Client) -> None:
+    with pytest.raises(errors.InvalidRequest) as caught:
+        client.retry("t1", "t2", request_id="once")
+    assert caught.value.parameter == "request_id"
+    assert cluster.rpc_count("Retry") == 0
+
+
+def test_blobs_are_selected_by_reference_digest_or_name(client: Client) -> None:
+    ref = client.blobs.put(b"data", name="table")
+    assert client.blobs.get(ref) == client.blobs.get(ref.digest) == client.blobs.get("table") == b"data"
+    assert [stat.blob for stat in client.blobs.list("table", ref.digest)] == [ref, ref]
+    with pytest.raises(errors.InvalidRequest):
+        client.blobs.list("table", unused=True)
+
+
+def test_blob_source_cannot_be_an_ambiguous_string(client: Client) -> None:
+    with pytest.raises(TypeError):
+        client.blobs.put("data.csv")  # type: ignore[arg-type]  # the mistake under test
+
+
+@pytest.mark.parametrize(("name", "error_type"), [("nope", errors.NotFound), ("a/b", errors.InvalidRequest)])
+def test_discovery_raises_public_errors(name: str, error_type: type[errors.RaftdError]) -> None:
+    with pytest.raises(error_type) as caught:
+        Client(name)
+    assert type(pickle.loads(pickle.dumps(caught.value))) is error_type
 
 
 def test_dependencies_and_futures_are_selectors(client: Client) -> None:
@@ -179,6 +207,7 @@ def test_a_done_callback_may_wait_for_another_call(cluster: ThreadedCluster, cli
     ("keep", "use"),
     [
         (lambda client: client.admin, lambda admin: admin.members()),
+        (lambda client: client.blobs, lambda blobs: blobs.list()),
         (lambda client: client.tasks(), list),
         (lambda client: client.with_options(retries=1), lambda caller: caller.call(abs, 1).result()),
         (lambda client: client.call(abs, 1), lambda future: future.result()),

@@ -16,10 +16,11 @@ import pytest
 
 from raftctl.client.administration import Administration
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs.api import Blobs
 from raftctl.client.models import Accepted, Task
 from raftctl.client.nodes import Membership
 from raftctl.client.submission import Submission
-from raftctl.client.sync_client import BlockingAdministration, Client
+from raftctl.client.sync_client import BlockingAdministration, BlockingBlobs, Client
 from raftctl.discovery.endpoints import Endpoints
 from raftd import errors
 from tests.raftctl.harness.clients import make_client
@@ -179,7 +180,8 @@ def public_methods(cls: type) -> dict[str, Callable[..., Any]]:
 
 
 @pytest.mark.parametrize(
-    ("blocking", "original"), [(Client, AsyncClient), (BlockingAdministration, Administration)]
+    ("blocking", "original"),
+    [(Client, AsyncClient), (BlockingAdministration, Administration), (BlockingBlobs, Blobs)],
 )
 def test_it_has_every_method_with_its_arguments_and_docstring(blocking: type, original: type) -> None:
     found, expected = public_methods(blocking), public_methods(original)

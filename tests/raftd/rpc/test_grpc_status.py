@@ -249,3 +249,7 @@ async def test_calls_between_nodes_contain_sender_and_receiver(tmp_path: Path) -
         "raftd-version": __version__,
         "more": "x",
     }
+
+
+def test_response_cannot_pass_for_a_local_error() -> None:
+    assert type(errors.from_code(errors.NodeUnreachable.code, "forged")) is errors.RaftdError

@@ -253,6 +253,18 @@ async def test_a_program_confirms_complete_output_when_it_has_dealt_with_it(
         assert confirmed[-1] == (6, 5)
 
 
+@pytest.mark.parametrize("consume", [True, False])
+async def test_closing_logs_early_releases_consumed_output(cluster: ThreadedCluster, consume: bool) -> None:
+    async with make_client(cluster) as client:
+        await client.submit(Submission("shell", ("true",), complete_output=True))
+        cluster.write("t1", b"one\n")
+        chunks = client.logs("t1", follow=True, consume=consume)
+        await anext(chunks)
+        await chunks.aclose()
+    released = {request.attempt for request in cluster.requests("AckOutput") if request.release}
+    assert released == ({1} if consume else set())
+
+
 async def test_complete_output_is_read_although_the_last_confirmation_fails(cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.write("t1", b"one\n")
@@ -288,7 +300,9 @@ async def test_a_wait_for_a_job_ends_although_some_tasks_never_had_a_record(
         accepted = await client.submit(Submission("noop", array=ArrayRange(0, 2)))
         if ends_first:
             await client.cancel("j1")
-        waiting = asyncio.create_task(client.wait(accepted.task_ids, job_id="j1", timeout=20))
+        waiting = asyncio.create_task(
+            get_connection(client).watcher.wait_tasks(accepted.task_ids, job_id="j1")
+        )
         if not ends_first:
             await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
             await client.cancel("j1")

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from raftctl.client.connection import get_connection
 from raftctl.client.models import TaskState
 from raftd.errors import ExitCode, Rejected
 from raftd.pb import scheduler_pb2 as pb
@@ -187,7 +188,9 @@ async def test_wait_does_not_omit_a_task_whose_failure_it_missed(cluster: Thread
         finished = asyncio.Event()
         cluster.fail_rpcs("Watch", Failure("unavailable"))
         waiting = asyncio.create_task(
-            client.wait(["t1", "t2"], job_id="j1", on_finished=lambda _: finished.set())
+            get_connection(client).watcher.wait_tasks(
+                ["t1", "t2"], job_id="j1", on_finished=lambda _: finished.set()
+            )
         )
         await eventually(lambda: cluster.rpc_count("Watch"), DEADLINE_S, "the first watch")
         cluster.end("t1", pb.TASK_STATE_FAILED)
