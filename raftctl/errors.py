@@ -30,17 +30,13 @@ class UsageError(CliError):
         super().__init__(message, hint, ExitCode.USAGE, parameter)
 
 
-_RENAMED_OPTIONS = {
-    "directory": "into",
-    "inputs": "in",
-    "limits": "limit",
-    "outputs": "out",
-}
-
-
 def option_name(parameter: str) -> str:
     """Return the CLI option for an SDK parameter: ``--inherit-env`` for ``inherit_env``."""
-    return "--" + _RENAMED_OPTIONS.get(parameter, parameter).replace("_", "-")
+    from raftctl.client.submission import OPTIONS  # `raftctl --help` must not load the SDK
+
+    if parameter in OPTIONS and OPTIONS[parameter].flag:
+        return OPTIONS[parameter].flag
+    return "--into" if parameter == "directory" else f"--{parameter.replace('_', '-')}"
 
 
 def format_error(error: RaftdError) -> str:

@@ -4,20 +4,18 @@ The cluster transfers the files between tasks, so no shared file system is neede
 """
 
 from raftctl import Client, Graph, Submission
-from raftctl.client.submission import GraphTask
 
 
 def main() -> None:
-    squares = tuple(
-        GraphTask(
-            Submission("shell", ("sh", "-c", f"echo {n} $(({n} * {n})) > {n}.txt"), outputs=(f"{n}.txt",))
+    squares = {
+        f"square{n}": Submission(
+            "shell", ["sh", "-c", f"echo {n} $(({n} * {n})) > {n}.txt"], outputs=f"{n}.txt"
         )
         for n in (1, 2, 3)
-    )
-    files = tuple(f"#{position}:{position + 1}.txt" for position in range(3))
-    join = GraphTask(Submission("shell", ("sh", "-c", "cat *.txt"), inputs=files))
+    }
+    join = Submission("shell", ["sh", "-c", "cat *.txt"], inputs=[f"{key}:*.txt" for key in squares])
     with Client() as client:
-        accepted = client.submit_graph(Graph((*squares, join), name="squares"))
+        accepted = client.submit(Graph({**squares, "join": join}, name="squares"))
         client.wait_job(accepted.job_id, timeout=60)
         print(client.result(accepted.task_ids[-1]).decode(), end="")
 

@@ -48,7 +48,7 @@ _COERCIONS: dict[type, tuple[Any, Callable[[Any], object]]] = {
     str: (os.PathLike, os.fsdecode),
     bytes: (bytearray | memoryview, bytes),
 }
-_EXAMPLES = {"backoff": "(1, 60)", "mem": "'8G'", "array": "range(3), or ArrayRange.each(values)"}
+_EXAMPLES = {"mem": "'8G'"}
 
 _get_type_hints = functools.cache(get_type_hints)
 

@@ -302,7 +302,7 @@ def _complete_kinds(_: GlobalOptions) -> Candidates:
 _COMPLETERS: dict[str, Completer] = {
     **dict.fromkeys(("NODE", "NODE,...", "OLD", "GROUP"), _complete_nodes),
     **dict.fromkeys(("cluster", "cluster_name"), _complete_clusters),
-    **dict.fromkeys(("ids", "after", "after_each"), _complete_ids),
+    **dict.fromkeys(("ids", "after"), _complete_ids),
     "task": _complete_tasks,
     "job": _complete_jobs,
     "kind": _complete_kinds,

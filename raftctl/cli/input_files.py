@@ -87,3 +87,8 @@ def _read_bounded(stream: BinaryIO, name: str, timeout_s: float | None) -> bytes
     if len(data) > MAX_STREAM_BYTES:
         raise UsageError(f"{name} exceeds {MAX_STREAM_BYTES >> 20} MiB", "write it to a file first")
     return data
+
+
+def read_input(path: str, timeout_s: float | None = None, *, max_bytes: int | None = None) -> bytes:
+    """Return the contents of a file, or of standard input for ``-``."""
+    return read_stdin(timeout_s) if path == "-" else read_file(Path(path), timeout_s, max_bytes=max_bytes)

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from enum import Enum, auto
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -11,6 +12,7 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads import selectors
+from raftctl.client.reads.dependencies import DependencyResolver
 
 _IDS = typer.Argument(metavar="ID", help="Tasks and jobs: t17, j3, t3-t9, t1,t4, a name, or last.")
 Ids = Annotated[list[str], _IDS]
@@ -43,6 +45,11 @@ async def resolve_newest(
     resolutions = await selectors.resolve(client, args, newest_only=True, **flags)
     warn_ambiguous(options, resolutions)
     return list(dict.fromkeys(resolution.newest for resolution in resolutions))
+
+
+def create_resolver(options: GlobalOptions, client: AsyncClient) -> DependencyResolver:
+    """Return a dependency resolver that prints the notes of `warn_ambiguous`."""
+    return DependencyResolver(client, partial(warn_ambiguous, options))
 
 
 def warn_ambiguous(options: GlobalOptions, resolutions: Iterable[selectors.Resolution]) -> None:

@@ -13,8 +13,6 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any, Never, Self, TypeVar
 
-from msgspec.structs import replace
-
 from raftctl.base.arguments import Duration, to_ms, to_s, validate_call, validate_methods
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, is_task_id
@@ -31,6 +29,7 @@ from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.connection import Connection
 from raftctl.client.reads import selectors
 from raftctl.client.reads.cluster_view import RECENT_COUNT
+from raftctl.client.reads.dependencies import DependencyResolver, resolve_dependencies
 from raftctl.client.reads.pagination import list_tasks, paginate
 from raftctl.client.reads.snapshots import read_job, read_task
 from raftctl.client.reads.task_output import AttemptReader, read_stdout, release_output
@@ -106,9 +105,9 @@ class AsyncClient(Caller, FileTransfers):
     # --- submit and cancel --------------------------------------------------------------------------------------------
 
     async def submit(
-        self, /, submission: Submission, *extra_args: Never, **extra_kwargs: Never
+        self, /, submission: Submission | Graph, *extra_args: Never, **extra_kwargs: Never
     ) -> m.Accepted:
-        """Submit a task or job array and return the assigned ids.
+        """Submit a task, a job array or a task graph, and return the assigned ids.
 
         Concurrent submissions are batched into one request and one log entry. Logs a warning (`Accepted.note`) if an
         array exceeds the cluster's retention limit.
@@ -120,8 +119,12 @@ class AsyncClient(Caller, FileTransfers):
         """
         if extra_args or extra_kwargs:  # mistaken for `RaftExecutor.submit(fn, *args, **kwargs)`
             raise wire.submission_type_error(submission, *extra_args)
-        if getattr(submission, "after", None):
-            submission = await selectors.resolve_after(self, submission)
+        if not isinstance(submission, Submission):
+            if isinstance(submission, Graph):
+                return await self._submit_graph(submission)
+            raise wire.submission_type_error(submission)
+        if submission.after or submission.inputs:
+            submission = await resolve_dependencies(self, submission)
         [accepted] = await self._submit_many([submission], None)
         if isinstance(accepted, Exception):
             raise accepted
@@ -143,10 +146,11 @@ class AsyncClient(Caller, FileTransfers):
 
         Raises:
             Unavailable: see `submit`.
-            NotFound: a name in `Submission.after` matches nothing. No task is submitted.
+            NotFound: a name in ``after`` or ``inputs`` matches nothing. No task is submitted.
             Rejected: such a name has older unfinished submissions. No task is submitted.
         """
-        resolved = [await selectors.resolve_after(self, item) for item in submissions]
+        resolver = DependencyResolver(self)
+        resolved = [await resolver.resolve(item) for item in submissions]
         return await self._submit_many(resolved, timeout)
 
     async def _submit_many(
@@ -183,13 +187,11 @@ class AsyncClient(Caller, FileTransfers):
                 break
         return outcomes
 
-    async def submit_graph(self, graph: Graph, *, timeout: Duration | None = None) -> m.Accepted:
-        """Atomically submit a task graph (DAG) as one job, and return the assigned ids. Raises like `submit`."""
-        resolve = partial(selectors.resolve_after, self)
-        tasks = [replace(task, submission=await resolve(task.submission)) for task in graph.tasks]
-        graph = replace(graph, tasks=tasks, request_id=graph.request_id or new_request_id())
-        request = pb.SubmitGraphRequest(graph=wire.encode_graph(graph))
-        submissions = [task.submission for task in graph.tasks]
+    async def _submit_graph(self, graph: Graph) -> m.Accepted:
+        tasks = await DependencyResolver(self).link_graph(graph)
+        request = pb.SubmitGraphRequest(graph=wire.encode_graph(graph, tasks))
+        request.graph.request_id = graph.request_id or new_request_id()
+        submissions = [task.submission for task in tasks]
         messages = dict(enumerate(task.submission for task in request.graph.tasks))
         blobs, failures = self._connection.runtime_env.add_to_all(messages, submissions)
         for error in failures.values():
@@ -200,7 +202,7 @@ class AsyncClient(Caller, FileTransfers):
         except errors.Unavailable as failure:
             raise await self._sender.explain(failure) from failure
         response = await self._sender.call(
-            lambda s: s.scheduler.SubmitGraph, request, timeout, lambda r: set_request_age(r.graph)
+            lambda s: s.scheduler.SubmitGraph, request, None, lambda r: set_request_age(r.graph)
         )
         accepted = wire.unwrap_reply(response.reply)
         for submission in submissions:

@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import threading
 import warnings
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from importlib import import_module
 from typing import Any, Protocol
@@ -41,6 +41,7 @@ from raftctl.client.calls.submitter import CallSubmitter
 from raftctl.client.models import Accepted, Task
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.process.loop_thread import LoopThread
+from raftctl.client.program.main_program import ExecutorSetup
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftctl.client.reads.follower_reads import FollowerReads
 from raftctl.client.reads.watch import Watcher
@@ -85,15 +86,20 @@ class Connection:
         self._last = self._saved_last = ("", "")  # the task id and request id for the ``last`` selector
 
     def attach(
-        self, thread: LoopThread, resolve_after: Callable[[Submission], Coroutine[Any, Any, Submission]]
+        self,
+        thread: LoopThread,
+        resolve_dependencies: Callable[[Submission], Coroutine[Any, Any, Submission]],
     ) -> None:
         """Use a blocking client's event loop."""
         self.thread, self.driver.loop, self.driver.thread_id = thread, thread.loop, thread.ident
-        self.maps.resolve_after = lambda submission: thread.run(resolve_after(submission))
+        self.maps.resolve_dependencies = lambda submission: thread.run(resolve_dependencies(submission))
 
-    def create_submitter(self, **options: Any) -> CallSubmitter:
-        """Return a submitter for function calls. See `Caller.with_options` for the options."""
-        return CallSubmitter(self.maps, self.runtime_env).with_options(**options)
+    def create_submitter(
+        self, options: Mapping[str, Any], setup: ExecutorSetup | None = None, client_id: str = ""
+    ) -> CallSubmitter:
+        """Return a submitter for an executor's calls. See `Caller.with_options` for the options."""
+        runtime_env = self.runtime_env if setup is None else self.runtime_env.with_options(setup=setup)
+        return CallSubmitter(self.maps, runtime_env, client_id=client_id).with_options(**options)
 
     async def keep_alive(self, client_id: str) -> float:
         """Send a keepalive for an executor's client id, and return the seconds until the next one is due.

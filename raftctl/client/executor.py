@@ -12,9 +12,9 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack
 
 from raftctl.base.arguments import Duration, attribute_error, to_s, validate_call
 from raftctl.client.calls.chunks import ChunkDriver
@@ -24,9 +24,9 @@ from raftctl.client.calls.futures import Future, add_inline_callback
 from raftctl.client.calls.interpreters import stop_interpreters
 from raftctl.client.calls.progress import CallProgress, iter_with_progress
 from raftctl.client.connection import get_connection
-from raftctl.client.models import Backoff, Dependency, Selector
 from raftctl.client.pickling import function_name
 from raftctl.client.program.main_program import ExecutorSetup
+from raftctl.client.submission import CallOptions
 from raftctl.client.sync_client import Client
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
@@ -52,37 +52,10 @@ _SETUP_FAILURES = (ReasonCode.SETUP_FAILED, ReasonCode.MISSING_MODULE)
 """With any other code, a ``BrokenExecutor`` comes from the call itself, for example from a nested executor."""
 
 
-class ExecutorOptions(TypedDict, total=False):
-    """Keyword options of `RaftExecutor`, for type checkers. All but the first three are `Submission` fields."""
+class ExecutorOptions(CallOptions, total=False):
+    """Keyword options of `RaftExecutor`, for type checkers: those of ``with_options``, and ``project``."""
 
     project: str | os.PathLike[str] | None
-    send_modules: bool
-    forward_output: bool
-    name: str
-    priority: int
-    retries: int
-    backoff: Backoff | tuple[Duration, Duration] | None
-    run_timeout: Duration
-    queue_timeout: Duration
-    delay: Duration
-    grace: Duration
-    after: Dependency | Selector | Iterable[Dependency | Selector]
-    require: Mapping[str, str]
-    cpus: int
-    mem: str
-    gpus: float
-    limits: Mapping[str, int]
-    owner: str
-    client: str
-    cwd: str | os.PathLike[str]
-    env: Mapping[str, str]
-    inherit_env: Sequence[str]
-    files: Mapping[str, str]
-    inputs: Sequence[str]
-    outputs: Sequence[str]
-    complete_output: bool
-    stdout: str
-    stderr: str
 
 
 class RaftExecutor(concurrent.futures.Executor):
@@ -152,13 +125,19 @@ class RaftExecutor(concurrent.futures.Executor):
         if mp_context is not None and not hasattr(mp_context, "get_start_method"):
             raise TypeError("mp_context must be a context; try: multiprocessing.get_context('spawn')")
         endpoints = find_endpoints(cluster, address, token)
-        call_options: dict[str, Any] = dict(options)
+        setup = None
         imports_main = _imports_main(mp_context)
         if imports_main or initializer is not None:
-            call_options["setup"] = ExecutorSetup(imports_main, initializer, initargs)
-        if cancel_on_disconnect:
-            call_options["client"] = os.urandom(8).hex()
-        self._pool = _Pool(endpoints, max_workers or MAX_IN_FLIGHT, to_s(unreachable_timeout), call_options)
+            setup = ExecutorSetup(imports_main, initializer, initargs)
+        client_id = os.urandom(8).hex() if cancel_on_disconnect else ""
+        self._pool = _Pool(
+            endpoints,
+            max_workers or MAX_IN_FLIGHT,
+            to_s(unreachable_timeout),
+            dict(options),
+            setup,
+            client_id,
+        )
         self._workers = max_workers
         # If the executor is garbage collected, close its client once the outstanding calls finish.
         weakref.finalize(self, self._pool.shut_down).atexit = False
@@ -332,7 +311,13 @@ class _Pool:
     """An executor's state, kept separate so that the executor can be garbage collected while calls run."""
 
     def __init__(
-        self, endpoints: Endpoints, max_in_flight: int, unreachable_timeout_s: float, options: dict[str, Any]
+        self,
+        endpoints: Endpoints,
+        max_in_flight: int,
+        unreachable_timeout_s: float,
+        options: dict[str, Any],
+        setup: ExecutorSetup | None,
+        client_id: str,
     ) -> None:
         self._endpoints = endpoints
         self._max_in_flight = max_in_flight
@@ -345,7 +330,7 @@ class _Pool:
                 files = self._client.upload_files(project=project)
                 self._connection.thread.run(self._connection.blobs.keep(*files.values()))
                 options["files"] = {**options.get("files", {}), **files}
-            self.submitter = self._connection.create_submitter(**options)
+            self.submitter = self._connection.create_submitter(options, setup, client_id)
         except BaseException:
             self._client.close()
             raise
@@ -353,12 +338,12 @@ class _Pool:
         self._condition = threading.Condition()
         self._pending: set[Future[Any]] = set()
         self._is_shut_down = False
-        self._setup: ExecutorSetup | None = options.get("setup")
+        self._setup = setup
         self._was_used = False
         self._error: BaseException | None = None
         self._closer: threading.Thread | None = None
         self._interrupted = False
-        self._client_id: str = options.get("client", "")
+        self._client_id = client_id
         self._keepalive_thread: threading.Thread | None = None
         self._stop_keepalive = threading.Event()
         _pools.add(self)

@@ -63,6 +63,9 @@ _ITEM = r"""[-+./~*"${]*\w[-+./*="${}\w]*"""
 _EXPANSION = rf"(-?\d+|\w)\.\.(-?\w+|\$.+)(\.\.-?\d+)?|(?=.*,),?{_ITEM}(, ?{_ITEM})*,?"
 """Brace expansion such as ``{1..9}`` and ``{,.bak}``. It also covers regex ranges such as ``{2,5}``."""
 
+_LOG_PLACEHOLDER_PATTERN = r"%\d*[AaJjNnstux](?![^\W_])|%?(\{[^{}]*\})"
+"""Matches Slurm's ``%j``, HyperQueue's ``%{JOB_ID}`` and our own ``{name}``."""
+
 _LITERAL_HINT = "to pass it literally, enable literal braces"
 
 
@@ -183,6 +186,41 @@ def validate_separators(args: Sequence[str]) -> None:
             )
 
 
+def reject_placeholders(option: str, texts: Sequence[str], names: tuple[str, ...]) -> None:
+    """Raise InvalidRequest for a placeholder in an option that does not expand them."""
+    for placeholder in find_placeholders(texts, names):
+        raise InvalidRequest(
+            f"{placeholder} is not expanded here, only in the command and in input, output and log file names",
+            f"env NAME={placeholder} PROGRAM ..." if option == "env" else f"sh -c '... {placeholder} ...'",
+            parameter=option,
+        )
+
+
+def reject_unused_parameters(templates: Sequence[str], sweep: ArrayRange) -> None:
+    """Raise InvalidRequest if no template uses a parameter. Of a table's columns, one is enough."""
+    used_names = {name for name, _ in find_placeholders(templates, sweep.names).values()}
+    axes: list[list[str]] = []
+    for parameter in sweep.parameters:
+        if not parameter.zipped:
+            axes.append([])
+        axes[-1].append(parameter.name)
+    for names in axes:
+        if used_names.isdisjoint(names):
+            placeholder = f"{{{names[0]}}}"
+            raise InvalidRequest(
+                f"{placeholder} is unused, so tasks would be identical", f"add {placeholder} to the command"
+            )
+
+
+def validate_log_path(option: str, path: str, array: ArrayRange | None) -> None:
+    """Raise InvalidRequest for a placeholder that would end up in a log file's name literally."""
+    known = find_placeholders([path], array.names) if array else {}
+    for match in re.finditer(_LOG_PLACEHOLDER_PATTERN, path):
+        if match[1] not in known:
+            hint = f"{{}} or {{NAME}} in a job array; {_LITERAL_HINT}"
+            raise InvalidRequest(f"{match[0]} is not expanded in {path}", hint, parameter=option)
+
+
 def reject_path_traversal(option: str, path: str, array: ArrayRange | None) -> None:
     """Raise InvalidRequest if an array value would escape the leading directory of a template such as ``logs/{}``.
 
@@ -208,6 +246,7 @@ def reject_path_traversal(option: str, path: str, array: ArrayRange | None) -> N
             unsafe_values.append("..")
     if unsafe_values:
         raise InvalidRequest(
-            f"{option} {path}: value {unsafe_values[0][:200]!r} would escape the directory",
+            f"{path}: value {unsafe_values[0][:200]!r} would escape the directory",
             "another value, or its basename: {/} or {name/}",
+            parameter=option,
         )

@@ -23,7 +23,7 @@ from raftctl.client.calls.futures import Future, collect_results, wait_all
 from raftctl.client.calls.progress import CallProgress, show_progress
 from raftctl.client.connection import get_connection
 from raftctl.client.process.loop_thread import LoopThread, guard_callback
-from raftctl.client.reads.selectors import resolve_after
+from raftctl.client.reads.dependencies import resolve_dependencies
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 
@@ -178,7 +178,9 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
         self._thread = LoopThread()
         self._async = self._thread.run(connect())
         self._connection = get_connection(self._async)
-        self._connection.attach(self._thread, functools.partial(resolve_after, weakref.proxy(self._async)))
+        self._connection.attach(
+            self._thread, functools.partial(resolve_dependencies, weakref.proxy(self._async))
+        )
         super().__init__(self._connection.maps, self._connection.runtime_env)
         lifetime = _Lifetime()
         self.admin = BlockingAdministration(self._async.admin, self._thread, lifetime)
@@ -203,7 +205,6 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
 
     submit = _blocking(AsyncClient.submit)
     submit_many = _blocking(AsyncClient.submit_many)
-    submit_graph = _blocking(AsyncClient.submit_graph)
     retry = _blocking(AsyncClient.retry)
     purge = _blocking(AsyncClient.purge)
     cancel = _blocking(AsyncClient.cancel)

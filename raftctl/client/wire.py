@@ -6,27 +6,52 @@ decodes as "unknown" instead of raising.
 
 from __future__ import annotations
 
-import os
 import re
 import reprlib
+from collections.abc import Iterable
 
 from msgspec.structs import fields, replace
 
 from raftctl.base.arguments import coerce_argument, to_ms
 from raftctl.base.hints import prog, with_target_note
 from raftctl.base.identifiers import MAX_RANGE, is_selector
+from raftctl.base.record import Record
 from raftctl.client import models as m
 from raftctl.client import nodes as n
-from raftctl.client.placeholders import reject_path_traversal, validate_separators, validate_templates
-from raftctl.client.submission import SUBMISSION_DURATIONS, Graph, Submission
+from raftctl.client.placeholders import (
+    reject_path_traversal,
+    reject_placeholders,
+    reject_unused_parameters,
+    validate_log_path,
+    validate_separators,
+    validate_templates,
+)
+from raftctl.client.submission import Graph, Submission, get_array
 from raftd.base import cron
 from raftd.errors import InvalidRequest, PermissionDenied, RaftdError, from_code
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.placeholders import fill
-from raftd.spec.resources import Resources, check_max_running, new_resources
+from raftd.spec.resources import Resources, new_resources
 from raftd.wire.proto_mapper import ProtoMapper
+
+
+class Edge(Record):
+    """A dependency within a task graph, on the task at a zero-based position."""
+
+    position: int
+    condition: m.Condition
+
+
+class LinkedTask(Record):
+    """A graph task as it is sent: `after` refers to tasks in the graph, and ``submission.after`` to earlier work."""
+
+    submission: Submission
+    after: tuple[Edge, ...] = ()
+
+
+_DURATIONS = ("run_timeout", "queue_timeout", "delay", "grace")
 
 # `runtime_env` attaches the environment separately, to keep its values out of the Raft log.
 _SUBMISSION = ProtoMapper(
@@ -41,20 +66,26 @@ _SUBMISSION = ProtoMapper(
         "gpus",
         "limits",
         "literal_braces",
-        *SUBMISSION_DURATIONS,
+        "each",
+        "max_running",
+        "max_failures",
+        *_DURATIONS,
     ],
     only_message=[
         "env",
+        "client",
         "request_age_ms",
         "submitter_id",
         "shell",
         "resources",
         "require_same_python",
-        *(f"{name}_ms" for name in SUBMISSION_DURATIONS),
+        *(f"{name}_ms" for name in _DURATIONS),
     ],
 )
+_ARRAY = ProtoMapper(ArrayRange, pb.Array)
 _RESOURCES = ProtoMapper(Resources, pb.Resources)
-_GRAPH = ProtoMapper(Graph, pb.Graph, only_message=["request_age_ms"])
+_GRAPH = ProtoMapper(Graph, pb.Graph, only_record=["tasks"], only_message=["tasks", "request_age_ms"])
+_EDGE = ProtoMapper(Edge, pb.GraphEdge)
 _TASK = ProtoMapper(m.Task, pb.Task, only_record=["read"], only_message=["client"])
 _AFFECTED = ProtoMapper(m.Affected, pb.Affected, only_record=["error"], only_message=["error"])
 _EXECUTING = ProtoMapper(m.ExecutingRow, pb.ExecutingRow)
@@ -101,31 +132,40 @@ def encode_submission(submission: Submission) -> pb.Submission:
         if argument.startswith("blob:") and (match := re.fullmatch(_BLOB_ARGUMENT, argument)):
             message.files[argument] = match[1]
     validate_submission(submission)
-    if submission.array is not None:
-        check_max_running(submission.array.max_running)
     return message
 
 
 def validate_submission(submission: Submission) -> None:
     """Raise InvalidRequest for a name or placeholder that the cluster would accept, but that is probably a mistake."""
-    array, name = submission.array, submission.name
+    array, name = get_array(submission), submission.name
     if name:
         validate_name(name, array)
     if not submission.literal_braces:
         validate_separators(submission.args)
         if array is not None:
-            paths = (*submission.outputs, *submission.inputs, submission.stdout, submission.stderr)
             validate_templates(
                 submission.args,
-                (*paths, name),
+                (*path_templates(submission), name),
                 array.names,
                 env=submission.env,
                 inherit_env=submission.inherit_env,
-                cwd=os.fspath(submission.cwd),
+                cwd=submission.cwd,
             )
+            reject_placeholders("env", list(submission.env.values()), array.names)
+            reject_placeholders("cwd", [submission.cwd], array.names)
+        if submission.stdout or submission.stderr:
+            validate_log_path("stdout", submission.stdout, array)
+            validate_log_path("stderr", submission.stderr, array)
+    if submission.each and not submission.files:  # a parameter may have selected each task's files
+        reject_unused_parameters((*submission.args, *path_templates(submission)), submission.each)
     if array is not None:
         reject_path_traversal("stdout", submission.stdout, array)
         reject_path_traversal("stderr", submission.stderr, array)
+
+
+def path_templates(submission: Submission) -> tuple[str, ...]:
+    """Return the file names in which a job array expands placeholders."""
+    return *submission.outputs, *submission.inputs, submission.stdout, submission.stderr
 
 
 def validate_name(name: str, array: ArrayRange | None = None) -> None:
@@ -147,20 +187,22 @@ def validate_name(name: str, array: ArrayRange | None = None) -> None:
 def _to_message(submission: Submission) -> pb.Submission:
     message = _SUBMISSION.to_message(submission)
     if submission.run_timeout or submission.queue_timeout or submission.delay or submission.grace:
-        for name in SUBMISSION_DURATIONS:
+        for name in _DURATIONS:
             if duration := getattr(submission, name):
                 setattr(message, f"{name}_ms", to_ms(duration))
-    _add_resources(submission, message)
+    if submission.each:
+        message.array.CopyFrom(_ARRAY.to_message(submission.each))
+    if submission.max_running:
+        message.array.max_running = submission.max_running
+    if submission.max_failures:
+        message.array.max_failures = submission.max_failures
+    if submission.mem or submission.gpus or submission.limits:
+        resources = new_resources(submission.mem, submission.gpus, submission.limits)
+        message.resources.CopyFrom(_RESOURCES.to_message(resources))
     if message.cron:
         message.timezone = message.timezone or cron.local_timezone()
         next(cron.fire_times(message.cron, message.timezone, m.now_ms()))  # raises InvalidRequest
     return message
-
-
-def _add_resources(submission: Submission, message: pb.Submission) -> None:
-    if submission.mem or submission.gpus or submission.limits:
-        resources = new_resources(submission.mem, submission.gpus, submission.limits)
-        message.resources.CopyFrom(_RESOURCES.to_message(resources))
 
 
 def submission_type_error(value: object, *args: object) -> TypeError:
@@ -178,7 +220,9 @@ def submission_type_error(value: object, *args: object) -> TypeError:
     if isinstance(value, str):
         example = f"Submission({value!r}{f', {reprlib.repr(args)}' if args else ''})"
         return TypeError(f"submit requires a Submission, not a kind name; try: submit({example})")
-    return TypeError("submit requires one Submission; try: submit(Submission('shell', ['ls'], cpus=2))")
+    return TypeError(
+        "submit requires one Submission or Graph; try: submit(Submission('shell', ['ls'], cpus=2))"
+    )
 
 
 def task_count(message: pb.Submission) -> int:
@@ -192,6 +236,8 @@ def task_count(message: pb.Submission) -> int:
 def _field_error(submission: Submission, error: Exception) -> InvalidRequest:
     """Return an error that names the invalid field. Protobuf's error may not, so encode each field separately."""
     for field in fields(submission):
+        if field.name in ("max_running", "max_failures"):  # already in range, and invalid without an array
+            continue
         value = getattr(submission, field.name)
         try:
             _to_message(replace(Submission(""), **{field.name: value}))
@@ -206,13 +252,14 @@ def _field_error(submission: Submission, error: Exception) -> InvalidRequest:
     return InvalidRequest(f"invalid submission: {error}")
 
 
-def encode_graph(graph: Graph) -> pb.Graph:
-    """Validate and encode a task graph, which must have a request id. Raises InvalidRequest for an invalid field."""
+def encode_graph(graph: Graph, tasks: Iterable[LinkedTask]) -> pb.Graph:
+    """Validate and encode a task graph with its resolved tasks. Raises InvalidRequest for an invalid field."""
     validate_name(graph.name)
-    submissions = [encode_submission(task.submission) for task in graph.tasks]
     message = _GRAPH.to_message(graph)
-    for task, submission in zip(message.tasks, submissions, strict=True):
-        task.submission.CopyFrom(submission)
+    for task in tasks:
+        message.tasks.add(
+            submission=encode_submission(task.submission), after=map(_EDGE.to_message, task.after)
+        )
     return message
 
 

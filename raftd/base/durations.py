@@ -1,4 +1,4 @@
-"""Parses and formats durations such as ``500ms`` and ``1h30m``. A bare number means seconds."""
+"""Parses and formats durations such as ``500ms``, ``1h30m`` and ``01:30:00``. A bare number means seconds."""
 
 import re
 
@@ -7,6 +7,8 @@ from raftd.errors import ConfigError
 _UNIT_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 _PART = r"(?a)(\d+(?:\.\d+)?)(ms|[smhd])"
 _BARE = r"(?a)\d+(?:\.\d+)?"
+_CLOCK = r"(?a)(?:(?P<d>\d+)-)?(?P<h>\d+):(?P<m>[0-5]?\d)(?::(?P<s>[0-5]?\d))?"
+"""Slurm's ``HH:MM:SS`` and ``D-HH:MM[:SS]``."""
 
 MAX_MS = 366 * _UNIT_MS["d"]
 
@@ -20,6 +22,11 @@ def parse_duration_ms(text: str) -> int:
     stripped = text.strip().lower()
     if re.fullmatch(_BARE, stripped):
         total = float(stripped) * 1000
+    elif clock := re.fullmatch(_CLOCK, stripped):
+        if not clock["d"] and not clock["s"]:  # minutes in Slurm, hours in LSF
+            first, second = clock["h"], clock["m"]
+            raise ConfigError(f"ambiguous duration {text!r}", f"{first}m{second}s, or {first}h{second}m")
+        total = sum(float(number) * _UNIT_MS[unit] for unit, number in clock.groupdict("0").items())
     else:
         parts = re.findall(_PART, stripped)
         if not parts or "".join(number + unit for number, unit in parts) != stripped:
@@ -27,7 +34,7 @@ def parse_duration_ms(text: str) -> int:
         total = sum(float(number) * _UNIT_MS[unit] for number, unit in parts)
     if total > MAX_MS:
         raise ConfigError(f"{text!r} is longer than a year", "a shorter duration")
-    return round(total)
+    return max(1, round(total)) if total else 0  # zero often means "unlimited"
 
 
 def format_duration(ms: int) -> str:

@@ -227,9 +227,9 @@ def _converter(type_: Any, field: Any, *, encoding: bool) -> Converter | None:
     """
     origin, args = get_origin(type_), get_args(type_)
     if origin is Annotated:
-        letter = (type_.__metadata__[0].extra or {}).get("letter")
+        letter = (getattr(type_.__metadata__[0], "extra", None) or {}).get("letter")
         if letter is None:
-            return None
+            return _converter(args[0], field, encoding=encoding)
         return (lambda number: f"{letter}{number}") if encoding else (lambda text: parse_id(text, letter))
     if origin in (Union, UnionType):
         args = tuple(arg for arg in args if arg is not NoneType)

@@ -176,7 +176,7 @@ def test_entries_of_a_leader_that_is_cut_off_are_replaced() -> None:
 
 def test_only_tasks_that_have_ended_are_listed_for_a_retry(three: ProcessCluster, page: Page) -> None:
     three.run(
-        "submit", "--name", "tries-again", "--retries", "1", "--backoff", "exp:1h..1h", "shell", "--", "false"
+        "submit", "--name", "tries-again", "--retries", "1", "--backoff", "1h..1h", "shell", "--", "false"
     )
     wait_for_text(page, "#task-rows", "pending: exit status 1")
     three.run("submit", "--name", "has-ended", "shell", "--", "false")

@@ -17,8 +17,7 @@ from raftctl import Client, RaftExecutor
 from raftctl.cli.dispatch import run
 from raftctl.client import diagnostics
 from raftctl.client.models import Accepted
-from raftctl.client.submission import Graph, GraphEdge, GraphTask, Submission
-from raftd.spec.arrays import ArrayRange
+from raftctl.client.submission import Graph, Submission
 from tests.e2e import pools
 from tests.e2e.secret_leaks import find_files_containing
 from tests.support import ROOT
@@ -216,11 +215,11 @@ def submit_in_every_way(client: Client, raftctl: Callable[..., None], directory:
     secret = os.environ["INHERITED"]
     program = Submission("shell", ("sh", "-c", CHECK), env={"OWN": secret}, inherit_env=("INHERITED",))
     single = client.submit(replace(program, args=(*program.args, VISIBLE)))
-    array = client.submit(replace(program, array=ArrayRange(0, 1)))
+    array = client.submit(replace(program, array=range(2)))
     several, _ = client.submit_many([program, replace(program, env={"OWN": "other"})])
     assert isinstance(several, Accepted), several
-    first, second = GraphTask(program), GraphTask(program, (GraphEdge(0),))
-    graph = client.submit_graph(Graph((first, second)))
+    first, second = program, replace(program, after="first")
+    graph = client.submit(Graph({"first": first, "second": second}))
     other = client.submit(Submission("noop", env={"OWN": secret}))
 
     def look() -> bool:

@@ -88,7 +88,7 @@ def test_files_are_passed_on_although_the_node_that_made_them_was_killed(
 def test_failures_are_reported_and_retried(three: ProcessCluster, tmp_path: Path) -> None:
     failed = three.run("submit", "--wait", *shell("exit 3"), code=5)
     assert "exit status 3" in failed.stdout + failed.stderr
-    words = ("--retries", "2", "--backoff", "exp:10ms..20ms", "--wait", "-o", "json")
+    words = ("--retries", "2", "--backoff", "10ms..20ms", "--wait", "-o", "json")
     body = f"echo $RAFTD_ATTEMPT >> {tmp_path}/runs; [ $RAFTD_ATTEMPT = 3 ]"
     task = three.run("submit", *words, *shell(body)).json()["task_id"]
     assert [one["outcome"] for one in three.task(task)["attempts"]] == ["failed", "failed", "succeeded"]
@@ -211,7 +211,7 @@ def test_a_client_without_generated_code_uses_reflection(three: ProcessCluster) 
 
 
 def test_the_output_of_a_superseded_attempt_is_kept_and_marked(three: ProcessCluster) -> None:
-    words = ("--retries", "1", "--backoff", "exp:10ms..10ms", "--wait", "-o", "json")
+    words = ("--retries", "1", "--backoff", "10ms..10ms", "--wait", "-o", "json")
     body = "echo attempt $RAFTD_ATTEMPT; test $RAFTD_ATTEMPT = 2"
     task_id = three.run("submit", *words, *shell(body)).json()["task_id"]
     last = three.run("logs", task_id)

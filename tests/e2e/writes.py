@@ -13,7 +13,7 @@ from contextlib import contextmanager
 import grpc
 
 from raftctl import AsyncClient
-from raftctl.client.models import Submission as OneTask
+from raftctl.client.submission import Submission as OneTask
 from raftd.errors import Unavailable
 from raftd.pb.admin_pb2 import NodeInfoRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
@@ -166,7 +166,7 @@ async def _write_until_rejected(
         scheduler, admin = SchedulerStub(channel), AdminStub(channel)
 
         async def submit(name: str) -> str:
-            submission = Submission(kind="noop", request_id=name, stdin=payload)
+            submission = Submission(kind="noop", request_id=name, payload=payload)
             request = SubmitRequest(submissions=[submission])
             try:
                 response = await scheduler.Submit(request, metadata=metadata, timeout=20)

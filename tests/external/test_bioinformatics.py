@@ -32,7 +32,7 @@ def test_one_retry_completes_the_sample_whose_reads_were_missing(
     *submit, wait, repair, retry, wait_again = recipe("Sample sheet pipeline")
     replay_steps(submit, one.home, tmp_path)
     # Two more stages show that --in takes a file from the retry.
-    keep = ("--after-each=count", "--out={s}.txt", "cp", f"{tmp_path}/{{s}}.txt", ".")
+    keep = ("--after=count:each", "--out={s}.txt", "cp", f"{tmp_path}/{{s}}.txt", ".")
     one.run("run", "-d", "--name=keep", "--each=s=a,b,c", *keep)
     one.run("run", "-d", "--name=merge", "--in=keep:*.txt", "cat a.txt b.txt c.txt")
     replay_steps([wait], one.home, tmp_path)

@@ -23,7 +23,7 @@ from msgspec.structs import fields, replace
 
 import raftd.spec
 from raftctl.client import models, wire
-from raftctl.client.submission import SUBMISSION_DURATIONS, Graph, GraphTask, Submission
+from raftctl.client.submission import Graph, Submission
 from raftctl.views import data
 from raftd.base.attempt_stats import AttemptStats, Usage
 from raftd.base.formats import FORMAT
@@ -284,16 +284,20 @@ def test_a_membership_change_is_decoded_unchanged() -> None:
 def test_every_field_of_a_submission_except_its_runtime_env_is_in_the_command() -> None:
     """The client sends the directory and the environment, so that they are not in the log. It also checks braces."""
     apart = {"cwd", "env", "inherit_env", "literal_braces"}
-    plain = Submission("noop", request_id="r")
     hints = typing.get_type_hints(Submission)
-    given: dict[str, Any] = {"array": ArrayRange(3, 9, 2), "after": (models.Dependency("j4"),)}
-    given |= dict.fromkeys(SUBMISSION_DURATIONS, 1.5)
+    given: dict[str, Any] = {
+        "array": ArrayRange(3, 9),
+        "after": (models.Dependency("j4"),),
+        "each": ArrayRange.each([1]),
+    }
+    given |= dict.fromkeys(("run_timeout", "queue_timeout", "delay", "grace"), 1.5)
     given |= {"mem": "8G", "gpus": 0.5, "limits": {"db": 2}, "cron": "30 2 * * *"}
     for name in {field.name for field in fields(Submission)} - apart:
+        plain = Submission("noop", ["{}"], request_id="r", array="0-1" if name.startswith("max_") else None)
         other = given.get(name)
         changed = replace(plain, **{name: other or different_value(hints[name], getattr(plain, name))})
         assert to_command(plain) != to_command(changed), f"a submission omits {name}"
-        [in_graph] = wire.encode_graph(Graph((GraphTask(changed),))).tasks
+        [in_graph] = wire.encode_graph(Graph({"a": changed}), [wire.LinkedTask(changed)]).tasks
         assert in_graph.submission == wire.encode_submission(changed), f"a graph omits {name}"
 
 

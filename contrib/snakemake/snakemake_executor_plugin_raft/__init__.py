@@ -54,8 +54,8 @@ class Executor(RemoteExecutor):
 
     def run_job(self, job: JobExecutorInterface) -> None:
         """Submit a job. A rejected submission fails the job."""
-        self._in_flight = self._build_submission(job)
         try:
+            self._in_flight = self._build_submission(job)
             [accepted] = self._client.submit_many([self._in_flight], SUBMIT_TIMEOUT_S)
         except Unavailable as error:
             raise WorkflowError(_format_error(error)) from None

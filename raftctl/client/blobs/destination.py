@@ -12,7 +12,7 @@ from pathlib import Path
 
 from raftctl.base.identifiers import parse_id
 from raftctl.client.models import Task, Value
-from raftctl.client.submission import Submission
+from raftctl.client.submission import Submission, get_array
 from raftd.base.paths import is_symlink
 from raftd.errors import UnsafePath
 from raftd.spec.file_names import from_utf8
@@ -71,7 +71,8 @@ class Destination:
         cls, into: str, submission: Submission, index: int | None, task_id: str
     ) -> Destination:
         """Expand `into` and the output patterns with the user's own, trusted values for an array index."""
-        values = submission.array.values_at(index or 0) if submission.array else ()
+        array = get_array(submission)
+        values = array.values_at(index or 0) if array else ()
         root, *outputs = (from_utf8(fill(text, index, values)) for text in (into, *submission.outputs))
         if index is None:
             root = root.replace("{}", f"t{parse_id(task_id)}")  # only the number comes from the cluster

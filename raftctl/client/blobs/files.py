@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile, gettempdir
+from typing import Any
 
 from raftctl.base.arguments import validate_methods
 from raftctl.base.failures import attach_filename
@@ -19,6 +20,7 @@ from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import BlobRef, Selector, Task
+from raftctl.client.submission import Submission, get_array
 from raftd import errors
 from raftd.base.durability import sync_file_systems
 from raftd.base.paths import exists, is_dir, is_file
@@ -59,7 +61,8 @@ class FileTransfers(ABC):
         self,
         *paths: str | os.PathLike[str],
         project: str | os.PathLike[str] | None = None,
-        array: ArrayRange | range | None = None,
+        array: ArrayRange | Iterable[Any] | None = None,
+        each: ArrayRange | Iterable[Any] | None = None,
     ) -> dict[str, str]:
         """Upload input files and directories for a task.
 
@@ -73,7 +76,7 @@ class FileTransfers(ABC):
             project: the root of a Python project. The task runs in a copy, with the dependencies from ``uv.lock`` or
                 ``requirements.txt``, which each node installs once with uv. In a git repository, ignored files are
                 excluded; otherwise only ``.git``, ``.venv`` and ``__pycache__`` are.
-            array: the task's `Submission.array`. ``{}`` in a path then expands to the array index, and each task
+            array, each: the same options as in the `Submission`. Placeholders in paths are then expanded, and each task
                 receives only its own file.
 
         Returns:
@@ -83,8 +86,8 @@ class FileTransfers(ABC):
             InvalidRequest: two files have the same name, there are too many files, or the project has no lock file.
             OSError: a file does not exist or cannot be read.
         """
-        array = ArrayRange.of(array) if isinstance(array, range) else array
-        files = await asyncio.to_thread(resolve_inputs, paths, array)
+        job_array = get_array(Submission("", array=array, each=each))
+        files = await asyncio.to_thread(resolve_inputs, paths, job_array)
         digests = {} if project is None else await self._upload_project(project)
         for name, path in files.items():
             digests[name] = (await self._upload(without_index(name), path)).digest

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack
 
 from raftctl.base.arguments import attribute_error
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.named_map import MapRegistry
 from raftctl.client.calls.submitter import DEFAULT_TEMPLATE, CallSubmitter
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
-from raftctl.client.submission import Submission
+from raftctl.client.submission import CallOptions, Submission
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -75,7 +75,7 @@ class Caller:
         """
         return self._submitter.map(fn, zip(*iterables, strict=False), chunksize)
 
-    def with_options(self, **options: Any) -> Caller:
+    def with_options(self, **options: Unpack[CallOptions]) -> Caller:
         """Return a caller that applies these options to every call.
 
         Example::

@@ -72,7 +72,7 @@ class MapRegistry:
     Attributes:
         on_accepted: called when the cluster accepts a map.
         runners: the background task for each unfinished map.
-        resolve_after: resolves the names in `Submission.after`. Only a blocking client can wait for that.
+        resolve_dependencies: looks up the names of upstream tasks. Only a blocking client can wait for that.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class MapRegistry:
         self.watcher = watcher
         self.max_running = 0 if max_in_flight >= MAX_IN_FLIGHT else max_in_flight
         self.runners: dict[NamedMap, asyncio.Task[None]] = {}
-        self.resolve_after: Callable[[Submission], Submission] | None = None
+        self.resolve_dependencies: Callable[[Submission], Submission] | None = None
         self.is_closed = False
 
     async def find(self, name: str, owner: str) -> list[Future[Any]]:

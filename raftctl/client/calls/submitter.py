@@ -12,9 +12,8 @@ from contextlib import contextmanager
 from itertools import chain, count
 from typing import Any, TypeVar
 
-from msgspec.structs import fields, replace
+from msgspec.structs import replace
 
-from raftctl.base.identifiers import is_id
 from raftctl.client import pickling, wire
 from raftctl.client.calls import futures
 from raftctl.client.calls.core import Call
@@ -24,7 +23,8 @@ from raftctl.client.calls.named_map import MapLayout, MapRegistry, NamedMap
 from raftctl.client.map_input import MapInput
 from raftctl.client.parts import NO_CALL, pickle_call
 from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnvPacker
-from raftctl.client.submission import Submission
+from raftctl.client.reads.dependencies import find_unresolved
+from raftctl.client.submission import OPTIONS, Submission, reject_unknown
 from raftd.errors import InvalidArguments, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import PROJECT
@@ -42,12 +42,9 @@ _LARGE_CALL_WARNING = (
     " loads it. If this is slow, load the data in the function or do more work per call"
 )
 
-_RESERVED_FIELDS = frozenset(
-    {"kind", "args", "stdin", "array", "request_id", "cron", "timezone", "replace", "literal_braces"}
-)
-"""`Submission` fields that are set per call, or that apply only to schedules, which have no result."""
+_TASK_OPTIONS = frozenset(name for name, option in OPTIONS.items() if option.for_calls)
 
-_CHUNK_SAFE_OPTIONS = ("priority", "require", "owner", "files", "client", "backoff", "grace")
+_CHUNK_SAFE_OPTIONS = ("priority", "require", "owner", "files", "backoff", "grace")
 """Options whose meaning does not depend on how many calls share a task."""
 
 DEFAULT_TEMPLATE = Submission("python", args=(f"{sys.version_info.major}.{sys.version_info.minor}",))
@@ -66,7 +63,11 @@ class CallSubmitter:
     """Prepares and sends calls with one set of options, on behalf of a `Caller` or `RaftExecutor`. Thread-safe."""
 
     def __init__(
-        self, maps: MapRegistry, runtime_env: RuntimeEnvPacker, template: Submission = DEFAULT_TEMPLATE
+        self,
+        maps: MapRegistry,
+        runtime_env: RuntimeEnvPacker,
+        template: Submission = DEFAULT_TEMPLATE,
+        client_id: str = "",
     ) -> None:
         self.maps = maps
         self._check_fork = maps.fork_guard.check
@@ -74,6 +75,7 @@ class CallSubmitter:
         self.runtime_env = runtime_env
         self._forward_output = runtime_env.forward_output
         self.template = template
+        self._client_id = client_id  # if set, calls are cancelled when its keepalives stop
         # Message templates, cached by function name. They embed the environment, so both are swapped in one atomic
         # assignment.
         self._messages: tuple[PackedEnv | None, dict[str, pb.Submission]] = (None, {})
@@ -147,23 +149,23 @@ class CallSubmitter:
 
     def with_options(self, **options: Any) -> CallSubmitter:
         """See `Caller.with_options`."""
-        valid_names = {field.name for field in fields(Submission)} - _RESERVED_FIELDS
-        for name in options.keys() - valid_names - {"send_modules", "forward_output", "setup"}:
-            raise TypeError(f"unknown call option {name!r}; try: {', '.join(sorted(valid_names))}")
-        parsed = Submission("python", **{name: options[name] for name in valid_names & options.keys()})
+        for name in options.keys() & OPTIONS.keys() - _TASK_OPTIONS:
+            raise TypeError(f"{name} does not apply to function calls; try: submit(Submission(...))")
+        reject_unknown(options, {*_TASK_OPTIONS, "send_modules", "forward_output"}, "call option")
+        parsed = Submission("python", **{name: options[name] for name in options.keys() & _TASK_OPTIONS})
         wire.encode_submission(parsed)  # validate once instead of failing every call
-        if names := [dep.id for dep in parsed.after if not is_id(dep.id)]:
-            if self.maps.resolve_after is None:
-                hint = f"after=await client.task({names[0]!r}), or await client.job({names[0]!r})"
+        if names := find_unresolved(parsed):
+            if self.maps.resolve_dependencies is None:
+                hint = f"its id, from await client.task({names[0]!r}), or await client.job({names[0]!r})"
                 raise InvalidRequest(f"cannot look up {names[0]!r} without blocking the event loop", hint)
-            parsed = self.maps.resolve_after(parsed)
+            parsed = self.maps.resolve_dependencies(parsed)
         options = {name: getattr(parsed, name, value) for name, value in options.items()}
-        env_names = {"cwd", "inherit_env", "env", "send_modules", "forward_output", "setup"}
+        env_names = {"cwd", "inherit_env", "env", "send_modules", "forward_output"}
         env_options: dict[str, Any] = {name: options.pop(name) for name in env_names & options.keys()}
         if PROJECT in options.get("files", {}):
             env_options["send_modules"] = False  # the project already contains them
         runtime_env = self.runtime_env.with_options(**env_options) if env_options else self.runtime_env
-        return CallSubmitter(self.maps, runtime_env, replace(self.template, **options))
+        return CallSubmitter(self.maps, runtime_env, replace(self.template, **options), self._client_id)
 
     @property
     def allows_chunking(self) -> bool:
@@ -203,6 +205,7 @@ class CallSubmitter:
             priority = self.template.priority + self._driver.notifier.priority
             message = wire.encode_submission(replace(self.template, priority=priority))
             message.name = name  # not validated: a function may be called `all` or `t1`
+            message.client = self._client_id
             env.add_to(message)
             message.require_same_python = self.runtime_env.is_local
             messages[name] = message

@@ -16,17 +16,14 @@ import warnings
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from typing import Protocol
 
-from msgspec.structs import replace
-
 from raftctl.base.durations import format_age
 from raftctl.base.hints import prog
-from raftctl.base.identifiers import ID_RANGE, LAST, MAX_RANGE, is_id, is_job
+from raftctl.base.identifiers import ID_RANGE, LAST, MAX_RANGE, is_job
 from raftctl.base.record import Record
 from raftctl.client import wire
 from raftctl.client.models import (
     ACCEPT_POLL_S,
     Affected,
-    Dependency,
     Job,
     Principal,
     Selector,
@@ -35,7 +32,6 @@ from raftctl.client.models import (
     now_ms,
     selector_text,
 )
-from raftctl.client.submission import Submission
 from raftd.errors import (
     AmbiguousName,
     InvalidRequest,
@@ -228,17 +224,6 @@ async def resolve_tasks(
         for ident in resolution.ids:
             ids += (await client.job(ident, stale=stale)).task_ids if is_job(ident) else [ident]
     return ids
-
-
-async def resolve_after(client: TaskReader, submission: Submission) -> Submission:
-    """Resolve the selectors in `Submission.after` to ids."""
-    if all(is_id(dependency.id) for dependency in submission.after):
-        return submission
-    after = []
-    for dependency in submission.after:
-        resolutions = await resolve_unambiguous(client, [dependency.id])
-        after += [Dependency(item.newest, dependency.condition) for item in resolutions]
-    return replace(submission, after=after)
 
 
 def as_list(items: Selector | Iterable[Selector]) -> list[Selector]:

@@ -13,11 +13,11 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import POOL_LABEL, TICKET_LABEL
+from raftctl.client.option_parsers import split_pair
 from raftctl.commands.pool import engines
 from raftctl.commands.pool.engines import Engine, EngineClient, WorkerSpec, parse_slurm_time_ms
 from raftctl.commands.pool.environment import find_withheld_variables
 from raftctl.commands.pool.loop import PoolLoop
-from raftctl.commands.submit.option_values import parse_pair
 from raftctl.discovery.target import NAME_PATTERN
 from raftctl.errors import UsageError
 from raftd.base.paths import exists
@@ -124,7 +124,7 @@ def _parse_ms(option: str, text: str) -> int:
 
 
 def _parse_labels(args: list[str]) -> dict[str, str]:
-    labels = dict(parse_pair("--label", arg) for arg in args)
+    labels = dict(split_pair(arg, "label") for arg in args)
     if reserved := labels.keys() & {POOL_LABEL, TICKET_LABEL}:
         raise UsageError(f"label {min(reserved)} is reserved for the pool", "choose another name")
     check_labels(labels.items())

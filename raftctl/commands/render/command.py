@@ -26,19 +26,18 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Accepted, AttemptOutcome, Task, TaskState
+from raftctl.client.option_parsers import split_pair
 from raftctl.client.submission import Submission
 from raftctl.commands.render import image
 from raftctl.commands.render.differences import find_differences, suggest_mitsuba
 from raftctl.commands.render.image import Tile, TileError
 from raftctl.commands.render.scenes import BundleError, make_bundle, read_bundle, read_frame_settings
-from raftctl.commands.submit.option_values import parse_pair
 from raftctl.commands.submit.send import send
 from raftctl.commands.submit.task_options import Detach, Name, Priority
 from raftctl.commands.waiting import messages
 from raftctl.commands.waiting.progress import show_progress
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode, InvalidRequest, TaskFailed, Unavailable
-from raftd.spec.arrays import ArrayRange
 from raftd.tasks.render.frame import FrameSpec, TileRect, parse_frame_args
 
 app = CommandGroup()
@@ -109,7 +108,7 @@ async def render(
     """
     start_s = time.monotonic()
     file = options.output_file or DEFAULT_FILE
-    parameters = dict(parse_pair("--define", text) for text in define or ())
+    parameters = dict(split_pair(text, "define") for text in define or ())
     if parameters and scene is None:
         raise UsageError("--define requires SCENE", f"{prog()} render SCENE.xml -D NAME=VALUE")
     bundle = None if scene is None else _pack_scene(scene, parameters)
@@ -141,7 +140,7 @@ async def render(
             name=name,
             files=files,
             priority=priority,
-            array=ArrayRange(0, frame.tile_count - 1),
+            array=range(frame.tile_count),
             literal_braces=True,  # scene names and parameters are not templates
             request_id=request_id or new_request_id(),
         )

@@ -13,16 +13,16 @@ from raftctl.cli.hint_validation import format_command
 from raftctl.cli.options import GlobalOptions, resolve_options
 from raftctl.cli.other_tools import find_equivalent
 from raftctl.cli.output import is_interactive, notify
+from raftctl.cli.selectors import create_resolver
 from raftctl.cli.suggestions import insert_separator, list_options, suggest_run
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
-from raftctl.client.submission import Graph
+from raftctl.client.submission import Graph, Panel
 from raftctl.commands.submit.common_mistakes import warn_detached
-from raftctl.commands.submit.dependencies import DependencyResolver
 from raftctl.commands.submit.send import Workload, submit_and_wait, submit_detached
 from raftctl.commands.submit.submission import build_submission
 from raftctl.commands.submit.submission_file import load_submissions
-from raftctl.commands.submit.task_options import TaskCommand, TaskOptions, with_task_options
+from raftctl.commands.submit.task_options import LocalFiles, TaskCommand, panel_option, with_task_options
 from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.discovery.cluster_files import cluster_names
 from raftctl.errors import UsageError
@@ -37,10 +37,17 @@ Args = Annotated[
     list[str] | None, typer.Argument(metavar="ARGS", help="Task arguments; {} is the array index.")
 ]
 File = Annotated[
-    str | None, typer.Option("--file", metavar="FILE", help="Submit the tasks in a JSON file; - for stdin.")
+    str | None,
+    panel_option(
+        Panel.COMMON, "--file", metavar="FILE", help="Submit the tasks in a JSON file; - for stdin."
+    ),
 ]
-Wait = Annotated[bool, typer.Option("--wait", help="Wait for the task; exit code 5 if it fails.")]
-Follow = Annotated[bool, typer.Option("--follow", help="Like --wait, and print the task's output.")]
+Wait = Annotated[
+    bool, panel_option(Panel.COMMON, "--wait", help="Wait for the task; exit code 5 if it fails.")
+]
+Follow = Annotated[
+    bool, panel_option(Panel.COMMON, "--follow", help="Like --wait, and print the task's output.")
+]
 
 
 class SubmitCommand(TaskCommand):
@@ -113,7 +120,8 @@ async def submit(
     wait: Wait = False,
     follow: Follow = False,
     file: File = None,
-    task_options: TaskOptions,
+    fields: dict[str, Any],
+    files: LocalFiles,
 ) -> None:
     """Submit a task, a job array or a task graph.
 
@@ -128,11 +136,11 @@ async def submit(
     if follow and options.for_scripts:
         raise UsageError(f"--follow cannot be used with -o {options.format}", "--wait")
     if file is not None:
-        await _submit_file(options, client, file, task_options.request_id or new_request_id(), wait=wait)
+        await _submit_file(options, client, file, fields.get("request_id") or new_request_id(), wait=wait)
         return
     if not kind:
         raise UsageError("missing argument KIND", f"{prog()} submit sleep 2")
-    submission = await build_submission(options, client, task_options, kind, args or ())
+    submission = await build_submission(options, client, fields, files, kind, args or ())
     if wait or follow:
         await submit_and_wait(options, client, submission, follow=follow)
         return
@@ -155,11 +163,11 @@ async def _submit_file(
     `request_id` is the default for submissions without their own, suffixed with ``-0``, ``-1``, ... if there are
     several. Rerunning the command with that ``--request-id`` is therefore idempotent.
     """
-    parsed = await load_submissions(path, DependencyResolver(options, client), options.explicit_timeout_s)
+    parsed = await load_submissions(path, create_resolver(options, client), options.explicit_timeout_s)
     add_defaults = UserDefaults(options, client).apply
     workload: Workload
     if isinstance(parsed, Graph):
-        tasks = tuple(replace(task, submission=add_defaults(task.submission)) for task in parsed.tasks)
+        tasks = {key: add_defaults(task) for key, task in parsed.tasks.items()}
         workload = replace(parsed, tasks=tasks, request_id=parsed.request_id or request_id)
     else:
         ids = [request_id] if len(parsed) == 1 else [f"{request_id}-{index}" for index in range(len(parsed))]

@@ -13,8 +13,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.cli.programs import is_assignment, is_command_line, is_script
 from raftctl.cli.suggestions import suggest_run
-from raftctl.client.placeholders import find_placeholders
-from raftctl.client.submission import Submission
+from raftctl.client.submission import Submission, get_array
 from raftctl.discovery.cluster_files import cluster_names
 from raftctl.errors import UsageError
 from raftd.base.capacity import GPU_ORDER, GPU_VARIABLES
@@ -28,9 +27,6 @@ _INTERACTIVE_PROGRAMS = ("bash", "sh", "zsh", "python", "python3", "ipython")
 
 _FD_PATH_PATTERN = r"(?:^|=)(/(?:dev|proc/self)/fd/[1-9][0-9]+)$"
 """Matches the path from a process substitution, ``<(...)``. bash and zsh use descriptors 10 and above."""
-
-_LOG_PLACEHOLDER_PATTERN = r"%\d*[AaJjNnstux](?![^\W_])|%?(\{[^{}]*\})"
-"""Matches Slurm's ``%j``, HyperQueue's ``%{JOB_ID}`` and our own ``{name}``."""
 
 _SCRIPT_HEADER_BYTES = 16 * 1024
 
@@ -58,18 +54,6 @@ def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]
             )
 
 
-def check_log_placeholders(submission: Submission) -> None:
-    """Reject placeholders in ``--stdout`` and ``--stderr`` that would end up in the file name literally."""
-    if submission.literal_braces:
-        return
-    for option, path in (("--stdout", submission.stdout), ("--stderr", submission.stderr)):
-        known = find_placeholders([path], submission.array.names) if submission.array else {}
-        for match in re.finditer(_LOG_PLACEHOLDER_PATTERN, path):
-            if match[1] not in known:
-                hint = "{} or {NAME} in a job array, or --literal-braces to keep this file name"
-                raise UsageError(f"{match[0]} is not expanded in {option}", hint)
-
-
 def warn_batch_directives(options: GlobalOptions, submission: Submission) -> None:
     """Warn that other schedulers' directives in a script, such as ``#SBATCH``, have no effect."""
     operands = (arg for arg in submission.args if not arg.startswith("-"))
@@ -85,7 +69,7 @@ def warn_detached(options: GlobalOptions, submission: Submission, ident: str) ->
     """Warn about likely surprises when a program runs in the background."""
     if not options.for_scripts and _is_file(sys.stdout):
         notify(options, f"note: only the id is printed; for the task's output: {prog()} logs -f {ident}")
-    if submission.array is None:
+    if get_array(submission) is None:
         warn_literal_placeholder(options, submission.args)
 
 

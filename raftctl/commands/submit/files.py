@@ -24,13 +24,14 @@ from raftctl.cli import interrupts
 from raftctl.cli.input_files import MAX_STREAM_BYTES, MIN_FREE_BYTES, iter_chunks, read_prefix
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
+from raftctl.cli.selectors import create_resolver
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import resolve_inputs
 from raftctl.client.connection import get_connection
 from raftctl.client.placeholders import find_placeholders, reject_path_traversal
-from raftctl.client.submission import Submission
-from raftctl.commands.submit.dependencies import DependencyResolver
-from raftctl.commands.submit.task_options import TaskOptions
+from raftctl.client.reads.dependencies import DependencyResolver
+from raftctl.client.submission import Submission, get_array
+from raftctl.commands.submit.task_options import LocalFiles
 from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.errors import UsageError
 from raftd.base.paths import exists, is_dir, is_file, lexists
@@ -53,65 +54,60 @@ _MAX_LISTED_FILES = 5
 
 
 async def attach_files(
-    options: GlobalOptions,
-    client: AsyncClient,
-    resolver: DependencyResolver,
-    submission: Submission,
-    task_options: TaskOptions,
+    options: GlobalOptions, client: AsyncClient, submission: Submission, local: LocalFiles
 ) -> Submission:
-    """Upload the ``--in``, ``--stdin`` and ``--project`` files, and return the submission with their digests.
+    """Return the submission with its dependencies resolved, and ``--in``, ``--stdin`` and ``--project`` uploaded.
 
     Raises:
         UsageError: a file is missing, or the task runs a local program that is not among its inputs.
         InvalidRequest: the task cannot run in the requested working directory.
     """
-    _check_file_options(submission, task_options)
-    local_paths, upstream = await _split_inputs(resolver, task_options.inputs or ())
-    submission = replace(submission, inputs=tuple(upstream))
-    names = resolve_inputs(local_paths, submission.array)
-    uploads = dict.fromkeys(names if task_options.project is None else [*names, PROJECT], "")
+    _check_file_options(submission, local)
+    resolver = create_resolver(options, client)
+    local_paths, upstream = await _split_inputs(resolver, submission.inputs)
+    submission = await resolver.resolve(replace(submission, inputs=tuple(upstream)))
+    names = resolve_inputs(local_paths, get_array(submission))
+    uploads = dict.fromkeys(names if local.project is None else [*names, PROJECT], "")
     submission = replace(UserDefaults(options, client).apply(replace(submission, files=uploads)), files={})
     if submission.kind == "shell":
         directory = get_connection(client).runtime_env.resolve_cwd(replace(submission, files=uploads))
         _check_log_files(submission, directory, is_local=get_connection(client).runtime_env.is_local)
         _warn_shared_redirect(options, submission, directory)
-        if not directory and task_options.project is None:
+        if not directory and local.project is None:
             patterns = [text.partition(":")[2] or "*" for text in upstream]
             _check_program(options, submission.args, [*names, *patterns])
     _warn_special_files(options, names)
-    if not task_options.upload_files:
+    if not local.upload:
         return submission
     files = {}
-    if task_options.stdin is not None:
-        with _spool_stdin(options, task_options.stdin) as stdin:
+    if local.stdin is not None:
+        with _spool_stdin(options, local.stdin) as stdin:
             if isinstance(stdin, Path):
                 files[STDIN] = (await client.blobs.put(stdin)).digest
                 await get_connection(client).blobs.keep(files[STDIN])
             else:
                 submission = replace(submission, stdin=stdin)
-    if task_options.project is not None:
-        files |= await client.upload_files(project=task_options.project)
+    if local.project is not None:
+        files |= await client.upload_files(project=local.project)
     if local_paths:
-        files |= await client.upload_files(*local_paths, array=submission.array)
+        files |= await client.upload_files(*local_paths, array=submission.array, each=submission.each)
     return replace(submission, files=files)
 
 
-def _check_file_options(submission: Submission, task_options: TaskOptions) -> None:
-    if task_options.inputs and exists(submission.kind) and "shell" in submission.args:
+def _check_file_options(submission: Submission, local: LocalFiles) -> None:
+    if submission.inputs and exists(submission.kind) and "shell" in submission.args:
         raise UsageError(
             f"{submission.kind} is a file, not a task kind; --in takes one file or a quoted glob",
             "--in '*.csv', with quotes",
         )
     for pattern in chain.from_iterable(_expand_template(text, submission) for text in submission.outputs):
         check_pattern(pattern)
-    if task_options.stdin and task_options.stdin != "-":
-        Path(task_options.stdin).stat()  # raises if it is missing
-    paths = {"--into": task_options.into, "--stdout": task_options.stdout, "--stderr": task_options.stderr}
-    for option, path in paths.items():
-        reject_path_traversal(option, path, submission.array)
-    if task_options.into:
-        _check_writable("--into", _expand_template(task_options.into, submission))
-    if task_options.project is not None and submission.kind != "shell":
+    if local.stdin and local.stdin != "-":
+        Path(local.stdin).stat()  # raises if it is missing
+    if local.into:
+        reject_path_traversal("into", local.into, get_array(submission))
+        _check_writable("--into", _expand_template(local.into, submission))
+    if local.project is not None and submission.kind != "shell":
         raise UsageError(f"--project cannot be used with {submission.kind} tasks", "omit --project")
 
 
@@ -147,13 +143,14 @@ def _check_log_files(submission: Submission, directory: str, *, is_local: bool) 
 def _warn_shared_redirect(options: GlobalOptions, submission: Submission, directory: str) -> None:
     """Warn if a ``>`` target expands to the same file for several tasks. Compare `_check_log_files`."""
     match = re.match(r"(?:[^\0]*/)?(?:ba|da|z)?sh\0-\w*c\0([^\0]*)", "\0".join(submission.args))
-    if match is None or submission.array is None:
+    array = get_array(submission)
+    if match is None or array is None:
         return
     line = re.split(r"\bcd [^;&\n]*\{", match[1])[0]  # after `cd {dir}`, equal names may be different files
     writers: dict[str, int] = {}
     for token in re.findall(_REDIRECTION, line):
         target = os.path.expandvars(re.sub(r"""['"\\]""", "", token))
-        if "$" in target or not find_placeholders([target], submission.array.names):
+        if "$" in target or not find_placeholders([target], array.names):
             continue
         for position, filename in enumerate(_expand_template(target, submission)):
             path = os.path.normpath(os.path.join(directory, filename))
@@ -165,7 +162,7 @@ def _warn_shared_redirect(options: GlobalOptions, submission: Submission, direct
 
 def _expand_template(template: str, submission: Submission) -> list[str]:
     """Expand a template for each task, up to 100,000 of them to keep validation fast."""
-    if (array := submission.array) is None:
+    if (array := get_array(submission)) is None:
         return [template]
     indexes = map(array.index_at, range(min(array.size, 100_000)))
     return [fill(template, index, array.values_at(index)) for index in indexes]
@@ -201,7 +198,7 @@ async def _split_inputs(resolver: DependencyResolver, inputs: Iterable[str]) -> 
             local_paths.append(text)
             continue
         try:
-            upstream += await resolver.resolve_inputs(text)
+            upstream += await resolver.resolve_input(text, {})
         except UnknownName:
             if ":" in text and "{" not in text:
                 raise

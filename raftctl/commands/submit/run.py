@@ -16,8 +16,7 @@ from raftctl.cli.output import emit, notify
 from raftctl.cli.programs import guess_argv, looks_unsplit
 from raftctl.cli.suggestions import suggest_run
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.submission import Submission
-from raftctl.client.wire import validate_submission
+from raftctl.client.submission import Panel, Submission, get_array
 from raftctl.commands.submit.common_mistakes import warn_detached, warn_interactive, warn_literal_placeholder
 from raftctl.commands.submit.run_program import AttachedProgram
 from raftctl.commands.submit.send import submit_and_wait, submit_detached
@@ -25,9 +24,9 @@ from raftctl.commands.submit.shell_values import build_shell_argv, format_shell_
 from raftctl.commands.submit.submission import build_submission
 from raftctl.commands.submit.task_options import (
     Detach,
+    LocalFiles,
     TaskCommand,
-    TaskOptions,
-    path_option,
+    panel_option,
     with_task_options,
 )
 from raftctl.commands.waiting.array_printer import ArrayPrinter
@@ -45,12 +44,25 @@ Program = Annotated[
 Args = Annotated[
     list[str] | None, typer.Argument(metavar="ARGS", help="Passed to the program, even -d, -o and --help.")
 ]
-Into = Annotated[str, path_option("--into", "DIR", "Download --out files to DIR (default: .).")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Print the commands without submitting them.")]
-KeepOrder = Annotated[bool, typer.Option("--keep-order", "-k", help="Print task output in input order.")]
-Tag = Annotated[bool, typer.Option("--tag", help="Prefix each output line with the task's values.")]
-Wait = Annotated[bool, typer.Option("--wait", "--follow", hidden=True)]
-"""Accepted for symmetry with `submit`. Without -d, `run` always waits and follows."""
+Into = Annotated[
+    str,
+    panel_option(
+        Panel.FILES,
+        "--into",
+        metavar="DIR",
+        parser=os.path.expanduser,
+        help="Download --out files to DIR (default: .). After -d: raftctl result last --into DIR.",
+    ),
+]
+DryRun = Annotated[
+    bool, panel_option(Panel.COMMON, "--dry-run", help="Print the commands without submitting them.")
+]
+KeepOrder = Annotated[
+    bool, panel_option(Panel.STREAMS, "--keep-order", "-k", help="Print task output in input order.")
+]
+Tag = Annotated[
+    bool, panel_option(Panel.STREAMS, "--tag", help="Prefix each output line with the task's values.")
+]
 
 
 class RunCommand(TaskCommand):
@@ -88,8 +100,8 @@ async def run(
     dry_run: DryRun = False,
     keep_order: KeepOrder = False,
     tag: Tag = False,
-    wait: Wait = False,
-    task_options: TaskOptions,
+    fields: dict[str, Any],
+    files: LocalFiles,
 ) -> None:
     """Run a program on the cluster, as if it ran in this shell.
 
@@ -103,35 +115,33 @@ async def run(
 
     Examples:
       raftctl run python train.py --epochs 3
-      raftctl run -d --name build --slots 4 'make -j 4 && make test'
+      raftctl run -d --name build --cpus 4 'make -j 4 && make test'
       raftctl run --each lr=0.1,0.01 python train.py --lr {lr}
     """
-    if detach and wait:
-        raise UsageError("-d cannot be used with --wait or --follow", "omit -d to wait for the program")
     if not program:
         raise UsageError("missing argument PROGRAM", f"{prog()} run python train.py")
-    if into and (detach or not task_options.outputs):
+    if into and (detach or "outputs" not in fields):
         raise UsageError(
             "--into requires --out and cannot be used with -d",
             f"later: {prog()} result last --into DIR" if detach else "--out FILE",
         )
-    if task_options.outputs and not detach:
+    if "outputs" in fields and not detach:
         into = into or os.curdir
     # A terminal is treated as empty input.
-    stdin_is_free = task_options.stdin is None and "-" not in task_options.value_files
+    stdin_is_free = files.stdin is None and "-" not in files.value_files
     takes_stdin = stdin_is_free and not dry_run and not sys.stdin.isatty()
-    stdin = "-" if takes_stdin else task_options.stdin
-    task_options = replace(task_options, stdin=stdin, into=into, upload_files=not dry_run)
-    submission = await _build_program_submission(options, client, task_options, program, args or [])
-    if (keep_order or tag) and (detach or submission.array is None):
+    stdin = "-" if takes_stdin else files.stdin
+    files = replace(files, stdin=stdin, into=into, upload=not dry_run)
+    submission = await _build_program_submission(options, client, fields, files, program, args or [])
+    if (keep_order or tag) and (detach or get_array(submission) is None):
+        problem = "cannot be used with -d" if detach else "requires a job array"
         raise UsageError(
-            f"{'--tag' if tag else '--keep-order'} requires a job array and cannot be used with -d",
+            f"{'--tag' if tag else '--keep-order'} {problem}",
             f"{prog()} run -k --tag --array 1-5 echo {{}}",
         )
     downloader = None if detach else Downloader(options, client, into, submission)
     printer = ArrayPrinter(options, client, downloader, keep_order=keep_order, tag=tag)
     if dry_run:
-        validate_submission(submission)
         _print_commands(options, submission, program if looks_unsplit(program) else "")
     else:
         await _run(submission, printer, stdin, takes_stdin=takes_stdin)
@@ -142,7 +152,7 @@ async def _run(
 ) -> None:
     """Submit a program. If `printer` has a downloader, also wait for it and download its files."""
     options, client = printer.options, printer.client
-    if stdin is None and submission.array is None:
+    if stdin is None and get_array(submission) is None:
         warn_interactive(options, submission.args)
     if printer.downloader is None:
         [ident] = await submit_detached(options, client, submission)
@@ -152,7 +162,7 @@ async def _run(
             notify(options, f"note: {ident} consumed all of standard input; if it needs none: </dev/null")
         if submission.outputs:
             notify(options, f"to download its files when it finishes: {prog()} result {ident} --into DIR")
-    elif submission.array is not None:
+    elif get_array(submission) is not None:
         await submit_and_wait(options, client, submission, follow=True, cancel=True, printer=printer)
     else:
         warn_literal_placeholder(options, submission.args)
@@ -162,8 +172,9 @@ async def _run(
 def _print_commands(options: GlobalOptions, submission: Submission, line: str) -> None:
     """Print the command line for each array index. `line` is the user's quoted shell command, if any."""
     lines = []
-    for index in submission.array.indexes if submission.array else [None]:
-        values = submission.array.values_at(index or 0) if submission.array else ()
+    array = get_array(submission)
+    for index in array.indexes if array else [None]:
+        values = array.values_at(index or 0) if array else ()
         argv = (fill(arg, index, values) for arg in submission.args)
         command = format_shell_line(line, index, values) if line else shlex.join(argv)
         lines.append(sanitize(from_utf8(command)))
@@ -171,14 +182,19 @@ def _print_commands(options: GlobalOptions, submission: Submission, line: str) -
 
 
 async def _build_program_submission(
-    options: GlobalOptions, client: AsyncClient, task_options: TaskOptions, program: str, args: list[str]
+    options: GlobalOptions,
+    client: AsyncClient,
+    fields: dict[str, Any],
+    files: LocalFiles,
+    program: str,
+    args: list[str],
 ) -> Submission:
     """Build the submission for a program. A quoted command line runs in a shell, as with ssh."""
     if not looks_unsplit(program):
-        return await build_submission(options, client, task_options, "shell", [program, *args])
+        return await build_submission(options, client, fields, files, "shell", [program, *args])
     if args:
         hint = suggest_run(options.argv) if guess_argv([program]) else "quote the whole command line"
         raise UsageError(f"program {program!r} not found", hint)
-    submission = await build_submission(options, client, task_options, "shell", ["sh", "-c", program])
+    submission = await build_submission(options, client, fields, files, "shell", ["sh", "-c", program])
     env = {SHELL_VARIABLE: os.environ.get("SHELL", "sh"), **submission.env}
-    return replace(submission, args=build_shell_argv(program, submission.array), env=env)
+    return replace(submission, args=build_shell_argv(program, get_array(submission)), env=env)

@@ -15,7 +15,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import is_generated_id, split_batches
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Accepted, Job
-from raftctl.client.submission import Graph, Submission
+from raftctl.client.submission import Graph, Submission, get_array
 from raftctl.commands.waiting import messages
 from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for
@@ -129,12 +129,12 @@ async def send(
 
     try:
         if isinstance(workload, Graph):
-            replies.append(await client.submit_graph(workload))
+            replies.append(await client.submit(workload))
         else:
             for batch in split_batches(workload if isinstance(workload, list) else [workload]):
                 replies += await client.submit_many(batch)
         is_conflict = any(isinstance(reply, errors.RequestIdConflict) for reply in replies)
-        if is_conflict and isinstance(workload, Submission) and workload.array is not None:
+        if is_conflict and isinstance(workload, Submission) and get_array(workload) is not None:
             # The same array may have been submitted with or without -d.
             variant = replace(workload, complete_output=not workload.complete_output)
             replies = [*await client.submit_many([variant])]
@@ -193,6 +193,11 @@ def _accepted_ids(accepted: list[Accepted]) -> list[str]:
 def _pair_with_task_ids(workload: Workload, accepted: list[Accepted]) -> list[tuple[Submission, str]]:
     """Pair each submission with its task id. An array is represented by its first task."""
     if isinstance(workload, Graph):
-        return list(zip([task.submission for task in workload.tasks], accepted[0].task_ids, strict=True))
+        # Omit the edges, so that `warn_unschedulable` samples one of the tasks that differ only in them.
+        tasks = [
+            replace(task, after=tuple(item for item in task.after if item.id not in workload.tasks))
+            for task in workload.tasks.values()
+        ]
+        return list(zip(tasks, accepted[0].task_ids, strict=True))
     first_ids = [reply.task_id or reply.task_ids[0] for reply in accepted]
     return list(zip(workload if isinstance(workload, list) else [workload], first_ids, strict=True))

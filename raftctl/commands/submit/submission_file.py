@@ -1,75 +1,35 @@
 """The JSON format of ``submit --file``.
 
 A file holds a single submission object, a list of them, one per line, or a task graph: an object with a ``tasks`` key.
-Graph tasks refer to each other by ``id`` in ``after`` and ``inputs``.
+The keys and values are those of `Submission` and `Graph`.
 """
 
 import json
-import os
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from difflib import get_close_matches
-from typing import Annotated, Any
+from typing import Any
 
-import msgspec
-from msgspec import Meta, Struct
-from msgspec.structs import replace
-
-from raftctl.client.submission import Graph, GraphEdge, GraphTask, Submission
+from raftctl.cli.input_files import read_input
+from raftctl.client.reads.dependencies import DependencyResolver
+from raftctl.client.submission import OPTIONS, Graph, Submission, reject_unknown
 from raftctl.client.wire import validate_submission
-from raftctl.commands.submit import option_values
-from raftctl.commands.submit.dependencies import DependencyResolver, split_condition
 from raftctl.errors import CliError, UsageError
 from raftd.errors import InvalidRequest, NotFound
-from raftd.spec.arrays import ArrayRange
 
 _EXAMPLE = '{"kind": "sleep", "args": ["1"], "retries": 2}'
 _MAX_FILE_BYTES = 256 * 1024 * 1024
 _NON_WHITESPACE = re.compile(r"\S")
 
-_Scalar = str | int | float | bool
-"""A JSON value that is converted to a string."""
-_RequestId = Annotated[str, Meta(min_length=1)]
-"""An empty id, usually from an unset variable, would disable deduplication."""
 
+class _JsonFloat(float):
+    """A number that reaches programs as it was written: ``1.10`` and ``1e-3``, not ``1.1`` and ``0.001``."""
 
-class _RawTask(Struct):
-    """The keys that use command-line syntax. All others map directly to `Submission` fields."""
+    def __init__(self, text: str) -> None:
+        self._text = text
 
-    id: _Scalar | None = None
-    args: tuple[_Scalar, ...] = ()
-    env: dict[str, _Scalar] = {}
-    require: dict[str, _Scalar] = {}
-    stdin: str = ""
-    backoff: str = ""
-    run_timeout: str = ""
-    queue_timeout: str = ""
-    delay: str = ""
-    grace: str = ""
-    mem: str | int = ""
-    after: tuple[_Scalar, ...] = ()
-    after_each: tuple[str, ...] = ()
-    array: str | int | list[str | int] | None = None
-    each: (
-        Annotated[list[Any], Meta(min_length=1)] | dict[str, Annotated[list[Any], Meta(min_length=1)]] | None
-    ) = None
-    max_running: int = 0
-    max_failures: int = 0
-    request_id: _RequestId = ""
-
-
-class _RawGraph(Struct):
-    tasks: Annotated[list[dict[str, Any]], Meta(min_length=1)]
-    name: str = ""
-    max_failures: int = 0
-    request_id: _RequestId = ""
-
-
-_PASSTHROUGH_KEYS = set(Submission.__struct_fields__) - {
-    "complete_output",
-    *_RawTask.__struct_fields__,
-}
+    def __str__(self) -> str:
+        return self._text
 
 
 async def load_submissions(
@@ -82,7 +42,7 @@ async def load_submissions(
         CliError: it refers to an unknown task or job.
     """
     name = "standard input" if path == "-" else path
-    documents = _parse_documents(option_values.read_input(path, timeout_s, max_bytes=_MAX_FILE_BYTES), name)
+    documents = _parse_documents(read_input(path, timeout_s, max_bytes=_MAX_FILE_BYTES), name)
     if len(documents) == 1 and isinstance(documents[0], dict) and "tasks" in documents[0]:
         return await _parse_graph(documents[0], name, resolver)
     if len(documents) == 1 and isinstance(documents[0], list):
@@ -92,13 +52,14 @@ async def load_submissions(
     submissions = []
     for position, document in enumerate(documents, start=1):
         with _error_context(f"{name}, submission {position}"):
-            submissions.append((await _parse_task(document, {}, resolver)).submission)
+            submissions.append(await resolver.resolve(_parse_task(document)))
     return submissions
 
 
 def _parse_documents(data: bytes, name: str) -> list[Any]:
     """Parse concatenated JSON documents."""
-    documents, decoder, end = [], json.JSONDecoder(), 0
+    decoder = json.JSONDecoder(parse_float=_JsonFloat, parse_constant=_JsonFloat)
+    documents, end = [], 0
     try:
         text = data.decode()
         while start := _NON_WHITESPACE.search(text, end):
@@ -123,100 +84,59 @@ def _error_context(location: str) -> Iterator[None]:
     """Prefix errors raised in the block with their location in the file."""
     try:
         yield
-    except msgspec.ValidationError as error:
-        problem, _, key = str(error).partition(" - at `$.")  # Expected `int`, got `str` - at `$.retries`
-        location += f", key {key.rstrip('`')}" if key else ""
-        problem = problem[0].lower() + problem[1:].replace("`", "")
-        raise UsageError(f"{location}: {problem}", f"a task such as {_EXAMPLE}") from None
-    except UnicodeEncodeError as error:  # JSON allows lone surrogates such as \ud800
-        raise UsageError(f"{location}: {error.object!a:.80} is not valid text") from None
     except (CliError, InvalidRequest, NotFound) as error:
         location += f", key {error.parameter}" if error.parameter else ""
         raise CliError(f"{location}: {error.message}", error.hint, error.exit_code) from None
 
 
-def _check_keys(document: Mapping[str, Any], valid_keys: Collection[str]) -> None:
-    """Reject unknown keys. Unlike msgspec's own check, this suggests the closest valid one."""
-    if unknown := sorted(document.keys() - valid_keys):
-        matches = get_close_matches(unknown[0], valid_keys, n=1)
-        hint = f'"{matches[0]}" instead' if matches else f"one of: {', '.join(sorted(valid_keys))}"
-        raise UsageError(f"unknown key {unknown[0]!r}", hint)
+def _validate_object(document: object, valid_keys: Collection[str]) -> dict[str, Any]:
+    if not isinstance(document, dict):
+        raise UsageError(f"expected object, got {type(document).__name__}", f"a task such as {_EXAMPLE}")
+    reject_unknown(document, valid_keys, "key")
+    if document.get("request_id") == "":  # usually an unset variable, and it would disable deduplication
+        raise UsageError("the value is empty", "omit it, or pass a value", parameter="request_id")
+    return document
 
 
-async def _parse_graph(document: Mapping[str, Any], name: str, resolver: DependencyResolver) -> Graph:
-    positions: dict[str, int] = {}
+async def _parse_graph(document: dict[str, Any], name: str, resolver: DependencyResolver) -> Graph:
     with _error_context(name):
-        _check_keys(document, _RawGraph.__struct_fields__)
-        graph = msgspec.convert(document, _RawGraph)
-        for position, task in enumerate(graph.tasks):
-            if task.get("id") is not None and positions.setdefault(str(task["id"]), position) != position:
-                raise UsageError(f"duplicate task id {task['id']!r} in the graph", "rename one of them")
-    tasks = []
-    for position, task in enumerate(graph.tasks):
-        with _error_context(f"{name}, task {task.get('id', position)!r}"):
-            tasks.append(await _parse_task(task, positions, resolver))
-    return Graph(tuple(tasks), name=graph.name, max_failures=graph.max_failures, request_id=graph.request_id)
+        _validate_object(document, Graph.__struct_fields__)
+        documents = _index_tasks(document.pop("tasks"))
+    positions = {key: position for position, key in enumerate(documents)}
+    tasks = {}
+    for key, task in documents.items():
+        with _error_context(f"{name}, task {key!r}"):
+            tasks[key] = _parse_task(task)
+            await resolver.link(tasks[key], positions)  # `submit` would not report the location of an error
+    with _error_context(name):
+        return Graph(tasks, **document)
 
 
-async def _parse_task(document: Any, positions: Mapping[str, int], resolver: DependencyResolver) -> GraphTask:
-    """Parse one submission.
+def _index_tasks(tasks: object) -> dict[str, Any]:
+    """Return a graph's tasks by key. In a list, each task may give its key as ``id``."""
+    if isinstance(tasks, dict):
+        return tasks
+    if not isinstance(tasks, list):
+        raise UsageError('"tasks" must be an object or a list', f'"tasks": {{"first": {_EXAMPLE}}}')
+    by_key = {}
+    for position, task in enumerate(tasks):
+        ident = task.pop("id", None) if isinstance(task, dict) else None
+        key = f"#{position}" if ident is None else str(ident)
+        if key in by_key:
+            raise UsageError(f"duplicate task id {key!r} in the graph", "rename one of them")
+        by_key[key] = task
+    return by_key
 
-    `positions` maps the enclosing graph's task ids to their positions. These ids shadow existing task and job names.
-    """
-    raw = msgspec.convert(document, _RawTask)
-    _check_keys(document, _PASSTHROUGH_KEYS.union(_RawTask.__struct_fields__))
-    base = msgspec.convert({key: document[key] for key in document.keys() & _PASSTHROUGH_KEYS}, Submission)
-    edges, external, inputs = [], [], []
-    for text in map(str, raw.after):
-        ref, condition = split_condition(text)
-        if ref in positions:
-            edges.append(GraphEdge(positions[ref], condition))
-        elif ref.isdecimal():  # more likely a mistyped graph id than a cluster task id
-            raise UsageError(f"task id {ref} not found in the graph", f'"t{ref}" for an earlier task')
-        else:
-            external.append(text)
-    after = await resolver.resolve(external, raw.after_each)
-    for text in base.inputs:
-        ref, colon, pattern = text.partition(":")
-        if ref in positions:
-            inputs.append(f"#{positions[ref]}{colon}{pattern}")
-        else:
-            inputs += [text] if text.startswith("#") else await resolver.resolve_inputs(text)
-    submission = replace(
-        base,
-        args=tuple(map(_to_os_string, raw.args)),
-        env={_to_os_string(key): _to_os_string(value) for key, value in raw.env.items()},
-        require={key: str(value) for key, value in raw.require.items()},
-        stdin=raw.stdin.encode(),
-        backoff=option_values.parse_backoff(raw.backoff or None),
-        run_timeout=option_values.parse_optional_s(raw.run_timeout),
-        queue_timeout=option_values.parse_optional_s(raw.queue_timeout),
-        delay=option_values.parse_optional_s(raw.delay),
-        grace=option_values.parse_grace_s(raw.grace),
-        mem=str(raw.mem),
-        after=after,
-        inputs=tuple(inputs),
-        array=_build_array(raw),
-        request_id=raw.request_id,
-    )
-    option_values.check_resources(submission)
+
+def _parse_task(document: object) -> Submission:
+    fields = _validate_object(document, OPTIONS)
+    if "kind" not in fields:
+        raise UsageError("missing required field kind", f"a task such as {_EXAMPLE}")
+    # `Submission` rejects None here, because in Python it is usually a missing value.
+    if isinstance(args := fields.get("args"), list):
+        fields["args"] = ["null" if arg is None else arg for arg in args]
+    if isinstance(env := fields.get("env"), dict):
+        fields["env"] = {name: "null" if value is None else value for name, value in env.items()}
+    submission = Submission(**fields)
     validate_submission(submission)
-    return GraphTask(submission, tuple(edges))
-
-
-def _to_os_string(value: _Scalar) -> str:
-    """Convert a value to a string. Raises UnicodeEncodeError if it cannot be passed to a program."""
-    os.fsencode(text := str(value))
-    return text
-
-
-def _build_array(raw: _RawTask) -> ArrayRange | None:
-    """Build an array from ``array`` (a string or index list) or ``each`` (a value list, or one per name)."""
-    if raw.each is not None and raw.array is not None:
-        raise UsageError('"array" cannot be used with "each"', '"each": {"n": [1, 2], "lr": [0.1, 0.01]}')
-    if raw.each is not None:
-        return ArrayRange.each(raw.each, max_failures=raw.max_failures, max_running=raw.max_running)
-    indexes = ",".join(map(str, raw.array)) if isinstance(raw.array, list) else raw.array
-    return option_values.parse_array(
-        None if indexes is None else str(indexes), raw.max_failures, raw.max_running
-    )
+    return submission

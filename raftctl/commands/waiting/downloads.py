@@ -18,7 +18,7 @@ from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.files import download_outputs
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Task, TaskState
-from raftctl.client.submission import Submission
+from raftctl.client.submission import Submission, get_array
 from raftctl.errors import CliError, format_error
 from raftd.base.durability import sync_file_systems
 from raftd.errors import RaftdError
@@ -39,7 +39,7 @@ class Downloader:
         self._client = client
         self._into = into
         self._submission = submission
-        array = submission.array if submission and into else None
+        array = get_array(submission) if submission and into else None
         self._indexes = frozenset(array.indexes if array else [None])
         self._writers: dict[Path, str] = {}
         self._written_dirs: set[Path] = set()

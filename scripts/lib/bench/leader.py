@@ -20,7 +20,6 @@ from raftctl.client import diagnostics
 from raftctl.client.routing.router import Router
 from raftctl.discovery.find import find_endpoints
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.arrays import ArrayRange
 from scripts.lib.bench.clusters import RAFTCTL, print_result, raftctl, time_action
 from scripts.lib.bench.processes import cpu_ms
 from scripts.lib.bench.timing import percentile
@@ -99,7 +98,7 @@ def run_array(count: int, task_s: float = 0.0) -> None:
     async def measure() -> None:
         async with AsyncClient(timeout=TIMEOUT_S) as client, simulate_workers(client, count, task_s):
             pid, term = await find_leader(client)
-            job_id = (await client.submit(Submission("noop", array=ArrayRange(1, 900_000)))).job_id or ""
+            job_id = (await client.submit(Submission("noop", array=range(1, 900_001)))).job_id or ""
             await asyncio.sleep(WARM_UP_S + task_s)
             initial_count, start_s, start_cpu_ms = (
                 (await client.job(job_id)).succeeded,
@@ -208,7 +207,7 @@ def bench_restart(arrays: int = 99) -> None:
     async def fill() -> None:
         async with AsyncClient(timeout=TIMEOUT_S) as client:
             for _ in range(arrays):
-                await client.submit(Submission("noop", array=ArrayRange(1, 10_000)))
+                await client.submit(Submission("noop", array=range(1, 10_001)))
 
     def start() -> None:
         raftctl("node", "start", "n1", "--timeout", "5m", "-q")

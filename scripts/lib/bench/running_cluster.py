@@ -23,7 +23,6 @@ from raftctl.client.calls.futures import Future
 from raftctl.client.connection import get_connection
 from raftctl.client.submission import Submission
 from raftd.errors import RaftdError
-from raftd.spec.arrays import ArrayRange
 from scripts.lib.bench import timing
 from scripts.lib.bench.clusters import print_result
 
@@ -45,7 +44,7 @@ class Workbench:
         self._noop = Submission("noop", name=self._name)
         # Never runs: it is deleted before its one-hour delay expires.
         self._delayed = replace(self._noop, delay=DELAY_MS / 1000)
-        self._submitter = get_connection(client).create_submitter(name=self._name)
+        self._submitter = get_connection(client).create_submitter({"name": self._name})
         self._tasks: list[str | Future[Any]] = []
         self._jobs: list[str] = []
 
@@ -68,7 +67,7 @@ class Workbench:
 
     async def run_array(self, count: int) -> None:
         """Run a job array to completion."""
-        array = replace(self._noop, array=ArrayRange(0, count - 1))
+        array = replace(self._noop, array=range(count))
         accepted = await self.client.submit(array)
         self._jobs.append(accepted.job_id)
         await self.client.wait_job(accepted.job_id)

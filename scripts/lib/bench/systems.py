@@ -156,7 +156,7 @@ class StoreSystem(System):
 _ARRAY_PROGRAM = """
 import sys, raftctl
 with raftctl.Client() as client:
-    array = raftctl.Submission("shell", ("true",), array=raftctl.ArrayRange(1, int(sys.argv[1])))
+    array = raftctl.Submission("shell", ("true",), array=range(1, int(sys.argv[1]) + 1))
     job = client.wait_job(client.submit(array).job_id)
 sys.exit(job.succeeded != job.total)
 """
@@ -195,7 +195,7 @@ class RaftScheduler(ExecutorSystem, TransferSystem, ProgramSystem, StoreSystem):
         }
 
     async def run_programs(self, count: int) -> None:
-        array = self._sdk.Submission("shell", ("true",), array=self._sdk.ArrayRange(1, count))
+        array = self._sdk.Submission("shell", ("true",), array=range(1, count + 1))
         job = await self._client.wait_job((await self._client.submit(array)).job_id)
         if job.succeeded != count:
             raise RuntimeError(f"only {job.succeeded} of {count} programs have succeeded")

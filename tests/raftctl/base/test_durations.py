@@ -18,13 +18,36 @@ from raftd.errors import InvalidRequest
         ("1.5s", 1500),
         ("3", 3000),
         ("0", 0),
+        ("0.0001", 1),
+        ("00:05:00", 300_000),
+        ("48:00:01", 172_801_000),
+        ("1-02:03:04", 93_784_000),
+        ("1-02:03", 93_780_000),
     ],
 )
 def test_durations_are_read(text: str, ms: int) -> None:
     assert parse_duration_ms(text) == ms
 
 
-@pytest.mark.parametrize("text", ["", "soon", "-5s", "5 s", "10x", "s", "1d1", "9999d", "1e3s", "٣s"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "soon",
+        "-5s",
+        "5 s",
+        "10x",
+        "s",
+        "1d1",
+        "9999d",
+        "1e3s",
+        "٣s",
+        "5:00",
+        "1-12",
+        "0:60:00",
+        "400-00:00:00",
+    ],
+)
 def test_invalid_durations_are_refused(text: str) -> None:
     with pytest.raises(InvalidRequest):
         parse_duration_ms(text)

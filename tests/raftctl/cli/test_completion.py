@@ -13,7 +13,6 @@ from raftctl.cli import completion, root
 from raftctl.cli.completion import CompleteFiles, split_line
 from raftctl.client.submission import Submission
 from raftctl.discovery.cluster_files import ClusterDirectory
-from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import wait_until
 
@@ -63,7 +62,7 @@ def test_candidates_without_a_cluster(line: str, expected: list[str]) -> None:
 
 def test_candidates_are_live(local: ThreadedCluster) -> None:
     with Client(local.endpoints) as client:
-        client.submit(Submission("noop", array=ArrayRange(1, 3)))
+        client.submit(Submission("noop", array=range(1, 4)))
     assert get_candidates("raftctl cluster down ") == get_candidates("raftctl -c ") == ["lab"]
     assert get_candidates("raftctl node drain ") == ["n1", "leader"]
     assert get_candidates("raftctl logs ") == ["last", "j1", "t3", "t2", "t1"]
@@ -170,7 +169,7 @@ printf '%s\\n' "${{COMPREPLY[@]}}"
 def test_descriptions_cannot_control_the_terminal(local: ThreadedCluster) -> None:
     with Client(local.endpoints) as client:
         client.submit(Submission("noop", name="\x1b[2J\nt9\t"))
-        client.submit(Submission("noop", name="\x1b[2J\u202e", array=ArrayRange(1, 2)))
+        client.submit(Submission("noop", name="\x1b[2J\u202e", array=range(1, 3)))
     candidates = completion.complete(["logs", ""])
     assert {"t1", "j1"} <= candidates.keys()
     assert all(map(str.isprintable, candidates.values()))

@@ -50,7 +50,7 @@ def test_the_options_of_a_task_are_listed_in_groups(shell: Shell, command: str, 
     groups = {title: re.findall(r"^  (?:-\w, )?([\w-]+)", rows, re.MULTILINE) for title, rows in sections}
     assert list(groups)[:3] == ["Arguments", "Common options", "Job arrays"]
     assert groups["Common options"][0] == first
-    assert groups["Other options"] == ["--request-id", "--help"], "add a new option to _HELP_GROUPS"
+    assert groups["Other options"] == ["--help"], "give the new option a panel"
     assert max(map(len, groups.values())) <= 10
 
 

@@ -34,7 +34,7 @@ def test_waits_and_dependencies_reject_a_name_with_older_unfinished_work(
         "job wait x",
         "submit noop --after x",
         "submit noop --after x:failed",
-        "submit noop --array 1-2 --after-each x",
+        "submit noop --array 1-2 --after x:each",
         "run -d --in x:file true",
     ):
         ran = shell(*command.split())

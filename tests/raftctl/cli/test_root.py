@@ -173,8 +173,8 @@ def test_an_interrupted_command_exits_with_130(
         ("submit render-tile 42 --samples 16", "submit render-tile -- 42 --samples 16"),
         ("submit sleep -5", "submit sleep -- -5"),
         (
-            "-c b submit --wait render-tile 42 --samples 16 --slots 2 -ojson",
-            "-c b submit --wait --slots 2 -ojson render-tile -- 42 --samples 16",
+            "-c b submit --wait render-tile 42 --samples 16 --cpus 2 -ojson",
+            "-c b submit --wait --cpus 2 -ojson render-tile -- 42 --samples 16",
         ),
         ("submit shell --name='a b' ls -la 'x y'", "run -d '--name=a b' ls -la 'x y'"),
         ("submit noop --x=1 -- 3", "submit noop -- --x=1 3"),

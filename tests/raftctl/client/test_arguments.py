@@ -12,7 +12,6 @@ import pytest
 
 import raftctl
 from raftctl import Client, Condition, Dependency, Graph, RaftExecutor, Submission
-from raftctl.client.submission import GraphEdge, GraphTask
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -66,7 +65,7 @@ def test_a_submission_takes_plain_values() -> None:
 
 
 def test_a_text_is_never_split_into_letters() -> None:
-    with pytest.raises(TypeError, match=re.escape("try: ['sh', '-c', 'echo hi']")):
+    with pytest.raises(TypeError, match=re.escape('["sh", "-c", "echo hi"]')):
         Submission("shell", "echo hi")
     for values in ("a.png", {"lr": "0.1"}):
         with pytest.raises(TypeError, match=r"letters|not a string"):
@@ -76,7 +75,7 @@ def test_a_text_is_never_split_into_letters() -> None:
 def test_methods_take_one_item_for_a_list_and_a_word_for_a_state(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client:
         client.submit(Submission("noop", array=range(3)))
-        client.submit_graph(Graph([GraphTask(Submission("noop", after="t1"))]))
+        client.submit(Graph({"a": Submission("noop", after="t1")}))
         assert client.task("t4").waiting_for == (Dependency("t1"),)
         cluster.end("t2", pb.TASK_STATE_FAILED)
         for found in (client.wait("t2"), client.tasks(states="failed"), client.tasks(ids="t2")):
@@ -91,8 +90,9 @@ def test_methods_take_one_item_for_a_list_and_a_word_for_a_state(cluster: Thread
 # --- wrong arguments, generated from the signatures -------------------------------------------------------------------
 
 RIGHT: dict[str, object] = {
+    r"Mapping.*Submission": {"a": Submission("noop")},
     "Callable": abs, "Mapping": {}, "Iterable|Sequence|tuple": (), "Submission": Submission("noop"), "str": "t1",
-    "Selector": "t1", "Graph": Graph(()), "int": 1, "bytes": b"", "bool": True,
+    "Selector": "t1", "int": 1, "bytes": b"", "bool": True,
 }  # fmt: skip
 """Values for required arguments, chosen by the first pattern that matches the annotation."""
 
@@ -120,7 +120,9 @@ def invalid_calls(
         if one.default is one.empty and one.kind is not one.VAR_POSITIONAL
     }
     for one in parameters:
-        for value, fits in WRONG:
+        # Task options also parse strings and numbers, which test_option_schema.py covers.
+        is_task_option = function in (Submission, Graph) and one.name != "tasks"
+        for value, fits in WRONG[:4] if is_task_option else WRONG:
             if not re.search(rf"\b({fits}|P.args)\b", str(one.annotation).replace("Future[Any]", "Future")):
                 bound = signature.bind_partial()
                 bound.arguments |= {
@@ -134,7 +136,7 @@ def test_each_wrong_type_is_refused_with_the_name_of_the_argument(
     cluster: ThreadedCluster, joined: str
 ) -> None:
     functions: list[Any] = [Client, raftctl.AsyncClient, RaftExecutor, raftctl.LocalCluster]
-    functions += [Submission, Dependency, Graph, GraphTask, GraphEdge]
+    functions += [Submission, Dependency, Graph]
     own_words = "submit requires|not callable"
     problems = []
     cluster.submit()

@@ -13,7 +13,6 @@ import pytest
 
 from raftctl import Client, Condition, Dependency, Graph, Submission, TaskState
 from raftctl.client import pickling
-from raftctl.client.submission import GraphTask
 from raftd import errors
 from raftd.spec.resources import new_resources
 from tests.raftctl.harness.clients import make_client
@@ -125,7 +124,7 @@ def test_dependencies_and_futures_are_selectors(client: Client) -> None:
     client.submit(Submission("noop", name="x"))
     submission = Submission("noop", after=["x:any", client.call(abs, 1)])
     submitted: list[Any] = [client.submit(submission), *client.submit_many([submission])]
-    submitted.append(client.submit_graph(Graph([GraphTask(submission)])))
+    submitted.append(client.submit(Graph({"a": submission})))
     expected = (Dependency("t2", Condition.ANY), Dependency("t3"))
     assert [task.waiting_for for task in client.tasks(ids=submitted)] == [expected] * 3
 

@@ -10,7 +10,6 @@ import pytest
 import raftctl
 from raftctl import Backoff, Client, RaftExecutor, Submission
 from raftctl.client.administration import Administration
-from raftctl.client.submission import SUBMISSION_DURATIONS
 from raftctl.client.wire import encode_submission
 from tests.raftctl.harness.cluster import ThreadedCluster
 
@@ -32,7 +31,7 @@ def test_duration_parameters_have_no_suffix_and_accept_a_timedelta(cls: type) ->
         assert re.search("Duration|timedelta", str(parameter)), name
 
 
-@pytest.mark.parametrize("name", SUBMISSION_DURATIONS)
+@pytest.mark.parametrize("name", ["run_timeout", "queue_timeout", "delay", "grace"])
 def test_submission_durations_are_sent_in_milliseconds(name: str) -> None:
     def encode(duration: Any) -> object:
         return getattr(encode_submission(Submission("noop", **{name: duration})), f"{name}_ms")

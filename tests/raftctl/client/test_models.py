@@ -6,7 +6,7 @@ from dataclasses import asdict, replace
 from pprint import pformat
 
 from raftctl.client.models import Job, ReadInfo
-from raftctl.client.submission import Graph, GraphTask, Submission
+from raftctl.client.submission import Graph, Submission
 
 JOB = Job("j1", "nap", "sleep", 1, None, 3, 1, 1, 1, 0, 0, 0, 1, 7)
 
@@ -23,5 +23,5 @@ def test_two_answers_about_an_unchanged_job_are_equal() -> None:
 def test_the_functions_of_dataclasses_work() -> None:
     submission = Submission("shell", ("true",), retries=1)
     assert replace(submission, retries=3) == Submission("shell", ("true",), retries=3)
-    assert asdict(Graph((GraphTask(submission),)))["tasks"][0]["submission"]["args"] == ("true",)
+    assert asdict(Graph({"a": submission}))["tasks"]["a"]["args"] == ("true",)
     assert "retries=1" in pformat(submission)

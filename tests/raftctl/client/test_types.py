@@ -6,33 +6,27 @@ from pathlib import Path
 
 import pytest
 
-from raftctl import Submission
-from raftctl.client.calls.submitter import _RESERVED_FIELDS
-from raftctl.client.executor import ExecutorOptions
-
 # mypy also reports an `ignore` that is not needed, so each of these lines must have its error.
 PROGRAM = """
 from typing import assert_type
 
-from raftctl import RaftExecutor
+from raftctl import Client, RaftExecutor, Submission
 
 executor = RaftExecutor(4, name="vec", retries=2, mem="8G", gpus=0.5, env={"A": "b"}, project=".")
 future = executor.submit(len, "abc")
 assert_type(future.task_id, str | None)
 assert_type(future.result(), int)
 assert_type(list(executor.map(len, ["abc"], chunksize=2)), list[int])
+assert_type(Submission("noop", each={"a": [1]}, delay="5m", env={"A": 1}, backoff=(1, "1m")).delay, float)
 
+Submission("noop", memory="8G")  # type: ignore[call-arg]  # wrong on purpose
+Client().with_options(memory="8G")  # type: ignore[call-arg]  # wrong on purpose
 RaftExecutor(retrys=2)  # type: ignore[call-arg]  # wrong on purpose
 RaftExecutor(retries="2")  # type: ignore[arg-type]  # wrong on purpose
 RaftExecutor(cron="* * * * *")  # type: ignore[call-arg]  # wrong on purpose
 executor.submit(len, 3)  # type: ignore[arg-type]  # wrong on purpose
 future.taskid  # type: ignore[attr-defined]  # wrong on purpose
 """
-
-
-def test_each_option_of_a_call_has_a_type() -> None:
-    options = set(Submission.__struct_fields__) - _RESERVED_FIELDS
-    assert set(ExecutorOptions.__annotations__) == options | {"project", "send_modules", "forward_output"}
 
 
 @pytest.mark.ci

@@ -10,7 +10,6 @@ import pytest
 from raftctl import Client, Submission
 from raftd.errors import ExitCode, TaskNotFound
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 
@@ -81,5 +80,5 @@ def test_the_sdk_names_the_setting(cluster: ThreadedCluster, caplog: pytest.LogC
             evicted.result(DEADLINE_S)
         with pytest.raises(TaskNotFound, match="max_finished_tasks"):
             client.wait("j1")
-        client.submit(Submission("noop", array=ArrayRange(1, 2)))
+        client.submit(Submission("noop", array=range(1, 3)))
         assert "max_finished_tasks" in caplog.text

@@ -57,7 +57,7 @@ def test_every_option_of_submit_reaches_the_cluster(
             "--stdin",
             str(tmp_path / "input"),
             "--backoff",
-            "exp:1s..60s",
+            "1s..60s",
         ),
         *("--", "--not-an-option"),
     )
@@ -438,7 +438,7 @@ def test_a_task_that_no_node_can_run_is_accepted_with_a_note(
     assert ran.err == f"note: no node can run t1 now {why} t1\n"
     assert "t2 now" in shell(*gpu, "--array", "0-3", "-o", "json").err
     (tmp_path / "many").write_text(
-        '[{"kind": "noop"}, {"kind": "noop", "slots": 9}, {"kind": "noop", "slots": 9}]'
+        '[{"kind": "noop"}, {"kind": "noop", "cpus": 9}, {"kind": "noop", "cpus": 9}]'
     )
     notes = shell("submit", "--file", str(tmp_path / "many")).err.splitlines()
     assert [note.partition(" now ")[0] for note in notes] == ["note: no node can run t7"]
@@ -451,7 +451,7 @@ def test_a_task_that_no_node_can_run_is_accepted_with_a_note(
 
 def test_a_missing_explanation_is_not_an_error(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].always["Explain"] = Failure("internal", "oops", grpc.StatusCode.INTERNAL)
-    assert shell("submit", "noop", "--slots", "2") == CommandResult(0, "submitted t1\n", "")
+    assert shell("submit", "noop", "--cpus", "2") == CommandResult(0, "submitted t1\n", "")
 
 
 def test_waiting_shows_one_live_line_on_a_terminal(

@@ -23,7 +23,6 @@ from raftd.app.bootstrap import create_bootstrap_dir
 from raftd.app.member_server import MemberServer
 from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.executor import executor
-from raftd.spec.arrays import ArrayRange
 from raftd.storage.directory import DataDirectory
 from tests.support.certificates import TOKEN, get_signer, write_join_file
 from tests.verification.budget import memory_grpc, single_thread
@@ -100,7 +99,7 @@ class Workloads:
             self._client.wait([self._client.submit(Submission("shell", ("true",))).task_id])
 
     def array(self, count: int) -> None:
-        accepted = self._client.submit(Submission("shell", ("true",), array=ArrayRange(1, count)))
+        accepted = self._client.submit(Submission("shell", ("true",), array=range(1, count + 1)))
         assert self._client.wait_job(accepted.job_id).succeeded == count
 
     def commit(self, count: int) -> None:

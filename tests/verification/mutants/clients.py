@@ -8,6 +8,19 @@ SESSIONS = "raftd/leader/attach/manager.py"
 
 MUTANTS = (
     Mutant(
+        "drop the condition of a graph edge",
+        "a graph key takes the same conditions as any other dependency",
+        (
+            Edit(
+                "raftctl/client/reads/dependencies.py",
+                "Edge(positions[reference], dependency.condition)",
+                "Edge(positions[reference], dependency.condition.OK)",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftctl/commands/submit/test_submission.py",),
+    ),
+    Mutant(
         "keep the stream of an unreachable node",
         "an unreachable node compares its attempts with the record before it gets a lease",
         (Edit(SESSIONS, "elif effect.change is NodeChange.UNREACHABLE:", "elif False:"),),

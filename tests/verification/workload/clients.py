@@ -28,7 +28,6 @@ from raftd.errors import NotFound, RaftdError, Rejected, RequestIdConflict, Unav
 from raftd.pb.scheduler_pb2 import GetTaskRequest
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.security.tls import TlsConfig, open_channel
-from raftd.spec.arrays import ArrayRange
 from tests.verification.workload.history import (
     CANCEL,
     MAP,
@@ -99,7 +98,7 @@ class Request:
             "result_bytes": int(result_bytes),
             "retries": submission.retries,
             "run_timeout_ms": to_ms(submission.run_timeout),
-            "max_failures": submission.array.max_failures if submission.array is not None else 0,
+            "max_failures": submission.max_failures or 0,
         }
 
 
@@ -194,9 +193,9 @@ class Client:
         self._request_count += 1
         first_ms, last_ms = _weighted_choice(random, DURATIONS_MS)
         failing, dying = random.choice((0, 0, 0, 0, 0, 1, 2)), random.choice((0,) * 12 + (1,))
-        array = None
+        array, max_failures = None, None
         if random.random() < 0.15:
-            array = ArrayRange(0, random.randrange(1, 7), random.choice((0, 0, 1)))
+            array, max_failures = range(random.randrange(2, 8)), random.choice((None, None, 1))
         duration_ms = random.randint(first_ms, last_ms)
         size = _weighted_choice(random, SIZES)
         numbers = (duration_ms, failing, dying, size)
@@ -209,6 +208,7 @@ class Client:
             backoff=m.Backoff(20, 500),
             run_timeout=random.choice((0,) * 9 + (1.5,)),
             array=array,
+            max_failures=max_failures,
             after=self._choose_dependencies(candidates),
             request_id=f"{self._name}-{self._request_count}",
         )
@@ -216,7 +216,7 @@ class Client:
     def _new_mergeable_submission(self, first: Submission) -> Submission:
         """Return a submission with different arguments and payload that the leader can merge with `first`."""
         variant = self._new_submission(())
-        return replace(first, args=variant.args, payload=variant.payload, request_id=variant.request_id)
+        return replace(first, args=variant.args, stdin=variant.stdin, request_id=variant.request_id)
 
     def _choose_dependencies(self, candidates: Sequence[Request]) -> tuple[m.Dependency, ...]:
         """Choose dependencies among recently acknowledged requests, which may be pending, running or finished."""

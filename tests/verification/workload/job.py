@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -18,9 +18,8 @@ from typing import TypeVar
 
 from raftctl import AsyncClient
 from raftctl.client import models as m
-from raftctl.client.submission import Graph, GraphEdge, GraphTask, Submission
+from raftctl.client.submission import Graph, Submission
 from raftd.errors import Unavailable
-from raftd.spec.arrays import ArrayRange
 from tests.support.process_cluster import ProcessCluster
 from tests.verification.workload import ledger
 from tests.verification.workload.progress_audit import (
@@ -150,20 +149,22 @@ class _Run:
 
     async def _submit(self, client: AsyncClient) -> tuple[m.Accepted, m.Accepted]:
         args = (str(self._ledger), "0", "0", "0", "0")
-        array = ArrayRange(0, self._plan.job_count - 1)
+        array = range(self._plan.job_count)
         job = await client.submit(Submission("workload", args, array=array))
         submission = Submission("workload", args, priority=PRIORITY)
         # The root task runs for 3 s, which leaves time to request explanations for its dependents.
         first = Submission("workload", (args[0], "3000", *args[2:]), priority=PRIORITY)
         conditions = (m.Condition.OK, m.Condition.ANY)
-        tasks = tuple(
-            GraphTask(
+        tasks = {
+            str(key): replace(
                 submission if positions else first,
-                tuple(GraphEdge(position, self._random.choice(conditions)) for position in positions),
+                after=tuple(
+                    m.Dependency(str(position), self._random.choice(conditions)) for position in positions
+                ),
             )
-            for positions in build_diamonds(self._plan.graph_count)
-        )
-        return job, await client.submit_graph(Graph(tasks))
+            for key, positions in enumerate(build_diamonds(self._plan.graph_count))
+        }
+        return job, await client.submit(Graph(tasks))
 
     # --- polling ------------------------------------------------------------------------------------------------------
 

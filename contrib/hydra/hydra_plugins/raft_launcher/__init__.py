@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from functools import wraps
 from typing import Any
 
-import msgspec
 from hydra.core.config_store import ConfigStore
 from hydra.core.singleton import Singleton
 from hydra.core.utils import JobReturn, JobStatus, configure_log, filter_overrides, run_job, setup_globals
@@ -21,23 +20,12 @@ from hydra.types import HydraContext, TaskFunction
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 import raftctl
-from raftctl import RaftdError, Submission
+from raftctl import RaftdError
 
 log = logging.getLogger(__name__)
 
-_EXCLUDED_FIELDS = [
-    "kind",
-    "args",
-    "stdin",
-    "array",
-    "request_id",
-    "client",
-    "complete_output",
-    "cron",
-    "timezone",
-]
-_EXCLUDED_FIELDS += ["stdout", "stderr", "literal_braces"]  # these apply only to programs
-OPTIONS = {name: None for name in Submission.__struct_fields__ if name not in _EXCLUDED_FIELDS}
+_EXCLUDED_OPTIONS = {"project", "complete_output", "stdout", "stderr"}  # for executors or programs
+OPTIONS = {name: None for name in raftctl.ExecutorOptions.__annotations__ if name not in _EXCLUDED_OPTIONS}
 
 ConfigStore.instance().store(
     group="hydra/launcher",
@@ -92,17 +80,12 @@ class RaftLauncher(Launcher):
 
 
 def _validate_options(options: dict[str, Any]) -> dict[str, Any]:
-    """Validate the options that are set and convert them to `Submission`'s field types."""
+    """Reject unknown options, and return those that are set. `_connect` validates their values."""
     if unknown := options.keys() - OPTIONS.keys():
         raise CompactHydraException(
             f"unknown hydra.launcher option {min(unknown)}\ntry: {', '.join(OPTIONS)}"
         )
-    values = {name: value for name, value in options.items() if value is not None}
-    try:
-        submission = msgspec.convert({"kind": "python", **values}, Submission)
-    except msgspec.ValidationError as error:
-        raise CompactHydraException(f"invalid hydra.launcher option: {error}") from None
-    return {name: getattr(submission, name) for name in values}
+    return {name: value for name, value in options.items() if value is not None}
 
 
 @contextmanager

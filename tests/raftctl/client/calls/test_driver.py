@@ -136,12 +136,6 @@ def test_a_call_is_a_task_with_the_options_of_a_submission(cluster: ThreadedClus
     assert list(task.args) == [f"{sys.version_info.major}.{sys.version_info.minor}"]
 
 
-def test_unknown_options_of_a_call_are_refused(client: Client) -> None:
-    for option in ("kind", "payload", "request_id", "prioritty"):
-        with pytest.raises(TypeError, match=option):
-            client.with_options(**{option: "x"})
-
-
 @pytest.mark.parametrize(
     "option",
     [

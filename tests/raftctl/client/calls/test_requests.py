@@ -20,9 +20,8 @@ from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftctl.client.submission import Submission
 from raftd.errors import PayloadTooLarge
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.arrays import ArrayRange
 
-ARRAY = Submission("noop", array=ArrayRange(0, 9_999))
+ARRAY = Submission("noop", array=range(10_000))
 LARGE = "x" * 17_000
 
 TOO_MUCH = pytest.mark.parametrize(

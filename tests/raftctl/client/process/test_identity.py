@@ -10,7 +10,6 @@ import pytest
 from raftctl.client.process.identity import current_submitter_id
 from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
-from raftd.spec.arrays import ArrayRange
 from raftd.tasks import runtime_env
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner
@@ -25,7 +24,7 @@ def test_every_submission_names_the_program(
         """Submit tasks in every way. Return the names of their programs."""
         earlier = cluster.tasks.keys()
         client.submit(Submission("noop"))
-        client.submit(Submission("sleep", ("1",), array=ArrayRange(1, 2)))
+        client.submit(Submission("sleep", ("1",), array=range(1, 3)))
         client.submit_many([Submission("noop"), Submission("shell", ("true",), env={"A": "1"})])
         client.call(abs, -1).result(DEADLINE_S)
         programs = [cluster.spec(task_id).submitter_id for task_id in cluster.tasks.keys() - earlier]

@@ -11,7 +11,6 @@ from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
 from raftd import errors
 from raftd.services.scheduler import attempt_list
-from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 
@@ -24,7 +23,7 @@ def used_cluster(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> T
     monkeypatch.setattr(attempt_list, "ATTEMPTS_PER_MESSAGE", 1)
     cluster.start_worker("w1")
     with Client(cluster.endpoints) as client:
-        client.submit(Submission("noop", name="train", array=ArrayRange(7, 1030)))
+        client.submit(Submission("noop", name="train", array=range(7, 1_031)))
         client.submit(Submission("noop"))
     cluster.start("t1", on="w1")
     cluster.lose("w1")

@@ -17,7 +17,6 @@ from raftctl.client.sync_client import Client
 from raftd import errors
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
@@ -167,7 +166,7 @@ async def test_a_wait_that_takes_too_long_leaves_the_task_alone(cluster: Threade
 
 async def test_a_job_is_waited_for(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
-        accepted = await client.submit(Submission("sleep", args=("{}",), array=ArrayRange(0, 3)))
+        accepted = await client.submit(Submission("sleep", args=("{}",), array=range(4)))
         assert accepted.task_ids == ("t1", "t2", "t3", "t4")
         waiting = asyncio.create_task(client.wait_job(accepted.job_id))
         await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
@@ -180,7 +179,7 @@ async def test_a_job_is_waited_for(cluster: ThreadedCluster) -> None:
 
 async def test_an_id_may_be_a_bare_number(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
-        await client.submit(Submission("noop", array=ArrayRange(0, 1)))
+        await client.submit(Submission("noop", array=range(2)))
         tasks = asyncio.create_task(client.wait(["1", "t02"], timeout=30))
         task = asyncio.create_task(client.wait(["2"], timeout=30))
         job = asyncio.create_task(client.wait_job("1", timeout=30))
@@ -297,7 +296,7 @@ async def test_a_wait_for_a_job_ends_although_some_tasks_never_had_a_record(
     """This happens when a large array is cancelled."""
     async with make_client(cluster) as client:
         await client.admin.set_settings({"array_window": 2})
-        accepted = await client.submit(Submission("noop", array=ArrayRange(0, 2)))
+        accepted = await client.submit(Submission("noop", array=range(3)))
         if ends_first:
             await client.cancel("j1")
         waiting = asyncio.create_task(

@@ -14,7 +14,6 @@ from raftctl.client.routing import timeouts
 from raftctl.client.routing.wait_notifier import WaitNotifier
 from raftctl.client.submission import Submission
 from raftd.pb.admin_pb2 import WatchMembersRequest
-from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import eventually
@@ -92,7 +91,7 @@ async def test_clients_that_wait_send_nothing(
     monkeypatch.setattr(WaitNotifier, "check", check)
     async with make_client(cluster) as client:
         await submit(client)
-        job = await client.submit(Submission("noop", array=ArrayRange(0, 1)))
+        job = await client.submit(Submission("noop", array=range(2)))
         await call(client)
         waits = [
             asyncio.ensure_future(wait)

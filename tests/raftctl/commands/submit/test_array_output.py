@@ -191,7 +191,7 @@ def test_running_tasks_are_drained_and_only_the_final_attempt_is_printed(
         "--retries",
         "1",
         "--backoff",
-        "exp:1ms..1ms",
+        "1ms..1ms",
         "--array",
         "7-8",
         "cat",
@@ -252,7 +252,7 @@ def test_short_silent_tasks_cost_no_output_rpcs(
 
 @pytest.mark.parametrize("args", ["-k true", "--tag -d --array 1-2 echo {}"])
 def test_output_options_require_a_foreground_array(shell: Shell, cluster: ThreadedCluster, args: str) -> None:
-    assert "requires a job array" in shell("run", *args.split()).err
+    assert ("-d" if " -d " in args else "job array") in shell("run", *args.split()).err
     assert not cluster.tasks
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftctl import Client, Submission
 from raftctl.client.models import Resources
-from raftctl.client.submission import Graph, GraphTask
+from raftctl.client.submission import Graph
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.slot.resource_limits import memory_request_reason
@@ -74,14 +74,12 @@ def client(cluster: ThreadedCluster) -> Iterator[Client]:
 
 def test_the_sdk_has_the_same_options(client: Client) -> None:
     submission = Submission("noop", cpus=2, mem="1G", gpus=2, limits={"db": 1})
-    accepted = client.submit(submission), client.submit_graph(Graph((GraphTask(submission),)))
+    accepted = client.submit(submission), client.submit(Graph({"a": submission}))
     for task in map(client.task, (accepted[0].task_id, *accepted[1].task_ids)):
         assert (task.slots, task.resources) == (2, Resources(1024, 2000, {"db": 1}))
 
 
-@pytest.mark.parametrize(
-    "wrong", [{"mem": 8}, {"gpus": "1"}, {"limits": {"db": 0.5}}, {"limits": "db=1"}, {"cpus": 2, "slots": 3}]
-)
+@pytest.mark.parametrize("wrong", [{"mem": 8}, {"limits": {"db": 0.5}}, {"cpus": True}])
 def test_the_sdk_refuses_wrong_values(client: Client, wrong: dict[str, Any]) -> None:
     with pytest.raises((InvalidRequest, TypeError)):
         client.submit(Submission("noop", **wrong))

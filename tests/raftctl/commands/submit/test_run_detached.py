@@ -38,7 +38,7 @@ def test_a_detached_program_gets_an_id_and_does_not_depend_on_its_command(
     job = shell("run", "--detach", "-o", "json", "--each", "n=1,2", "echo", "{n}").value
     assert (job["job_id"], job["task_ids"]) == ("j1", ["t3", "t4"])
     assert [one.args for one in sent] == [("ls", "-d"), ("sh", "-c", "sort a | uniq"), ("echo", "{n}")]
-    assert not any(one.complete_output or one.client for one in sent)
+    assert not any(one.complete_output for one in sent)
 
 
 def test_notes_say_what_a_detached_program_gets_and_returns(
@@ -49,13 +49,13 @@ def test_notes_say_what_a_detached_program_gets_and_returns(
         "note: t1 consumed all of standard input; if it needs none: </dev/null",
         "to download its files when it finishes: raftctl result t1 --into DIR",
     ]
-    assert sent[0].payload == b"b\na\n"
+    assert sent[0].stdin == b"b\na\n"
 
 
 def test_only_an_attached_program_needs_its_own_exit_code_for_failures_of_raftctl(
     shell: Shell, sent: list[Submission]
 ) -> None:
-    for words in ("--slots 0 true", "--nope true", "-o yaml true"):
+    for words in ("--cpus 0 true", "--nope true", "-o yaml true"):
         assert shell("run", "-d", *words.split()).code == ExitCode.USAGE
         assert shell("run", *words.split(), "-d").code == ExitCode.NOT_RUN
     assert shell("run", "-d", "--wait", "true").code == ExitCode.USAGE

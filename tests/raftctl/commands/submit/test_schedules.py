@@ -100,11 +100,6 @@ def test_a_replacement_says_that_it_is_still_paused(shell: Shell, monkeypatch: p
     assert "raftctl resume t2" in shell(*words).err
 
 
-def test_a_call_cannot_be_a_schedule_because_its_future_would_never_end(cluster: ThreadedCluster) -> None:
-    with Client(cluster.endpoints) as client, pytest.raises(TypeError, match="cron"):
-        client.with_options(cron=RARE)
-
-
 def test_bad_input_is_refused_with_what_to_type(
     shell: Shell, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:

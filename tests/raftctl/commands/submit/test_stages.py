@@ -51,7 +51,7 @@ def test_one_retry_completes_the_sample_that_failed_in_the_first_stage(
     assert [task["task_id"] for task in shell("wait", "count", "-o", "json").value] == ["t7", "t8", "t9"]
     assert shell("wait", "map", "sort", "count").code == 0
 
-    stage(shell, "later", "--after-each", "count", "--in", "count:{s}.out")
+    stage(shell, "later", "--after", "count:each", "--in", "count:{s}.out")
     assert [list(cluster.tasks[f"t{number}"].inputs) for number in (11, 12)] == [["t7:a.out"], ["t8:b.out"]]
 
 
@@ -60,12 +60,12 @@ def test_a_file_has_the_same_dependencies_and_retry_names_what_comes_back(
 ) -> None:
     stage(shell, "map")
     Path("next.json").write_text(
-        json.dumps({"kind": "noop", "each": {"s": ["a", "b"]}, "after_each": ["map"]})
+        json.dumps({"kind": "shell", "args": ["echo", "{s}"], "each": {"s": ["a", "b"]}, "after": "map:each"})
     )
     ran = shell("submit", "--file", "next.json")
     assert (ran.code, len(cluster.tasks)) == (ExitCode.USAGE, 3)
     assert "j1 has 3 tasks" in ran.err
-    Path("next.json").write_text(json.dumps({"kind": "noop", "array": "0-2", "after_each": ["map"]}))
+    Path("next.json").write_text(json.dumps({"kind": "noop", "array": "0-2", "after": "map:each"}))
     assert shell("submit", "--file", "next.json").code == 0
     for task_id in ("t1", "t2"):
         cluster.end(task_id, pb.TASK_STATE_FAILED)

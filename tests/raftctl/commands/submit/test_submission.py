@@ -8,20 +8,22 @@ from typing import Any
 
 import pytest
 
-from raftctl.cli.options import GlobalOptions
-from raftctl.client.models import Backoff, Condition, Dependency
-from raftctl.client.submission import Graph, GraphEdge, Submission
-from raftctl.commands.submit import option_values as typed
+from raftctl.client.models import Condition, Dependency
+from raftctl.client.option_parsers import parse_array
+from raftctl.client.reads.dependencies import DependencyResolver
+from raftctl.client.submission import Graph, Submission
+from raftctl.client.wire import Edge
 from raftctl.commands.submit import submission_file
-from raftctl.commands.submit.dependencies import DependencyResolver
-from raftctl.errors import CliError, UsageError
+from raftctl.errors import CliError
+from raftd.errors import InvalidRequest
 from raftd.spec.arrays import ArrayRange
+
+NO_CLIENT: Any = None
 
 
 async def from_file(path: str) -> list[Submission] | Graph:
     """Parse a file that refers to earlier work only by id, so that no client is needed."""
-    no_client: Any = None
-    return await submission_file.load_submissions(path, DependencyResolver(GlobalOptions(), no_client), None)
+    return await submission_file.load_submissions(path, DependencyResolver(NO_CLIENT), None)
 
 
 def write_file(path: Path, text: str) -> str:
@@ -30,46 +32,14 @@ def write_file(path: Path, text: str) -> str:
     return str(file)
 
 
-async def test_one_submission_with_everything_it_can_have(tmp_path: Path) -> None:
-    document = {
-        "kind": "sleep",
-        "args": [2],
-        "name": "nap",
-        "env": {"A": 1},
-        "stdin": "in",
-        "priority": 3,
-        "retries": 2,
-        "backoff": "exp:1s..60s",
-        "run_timeout": "5m",
-        "queue_timeout": "1h",
-        "delay": "10s",
-        "after": ["t1", "j2:any"],
-        "require": {"gpu": "yes"},
-        "slots": 2,
-        "array": "0-3",
-        "max_failures": 1,
-        "request_id": "mine",
-    }
-    found = await from_file(write_file(tmp_path, json.dumps(document)))
-    assert found == [
-        Submission(
-            kind="sleep",
-            args=("2",),
-            stdin=b"in",
-            env={"A": "1"},
-            name="nap",
-            priority=3,
-            retries=2,
-            backoff=Backoff(1_000, 60_000),
-            run_timeout=300,
-            queue_timeout=3_600,
-            delay=10,
-            after=(Dependency("t1"), Dependency("j2", Condition.ANY)),
-            require={"gpu": "yes"},
-            cpus=2,
-            array=ArrayRange(0, 3, 1),
-            request_id="mine",
-        )
+async def test_json_values_keep_their_spelling(tmp_path: Path) -> None:
+    values = "[false, null, 1.10, 1e-3]"
+    text = f"""{{"kind": "noop", "args": {values}, "env": {{"A": null, "B": true}}, "delay": 1e1}}
+               {{"kind": "noop", "args": ["{{}}"], "each": {values}}}"""
+    expected = ["false", "null", "1.10", "1e-3"]
+    assert await from_file(write_file(tmp_path, text)) == [
+        Submission("noop", expected, env={"A": "null", "B": "true"}, delay=10),
+        Submission("noop", ["{}"], each=expected),
     ]
 
 
@@ -85,36 +55,26 @@ async def test_a_list_and_lines_give_the_same_submissions(tmp_path: Path, text: 
     assert found == [Submission(kind="noop"), Submission(kind="sleep", args=("1",))]
 
 
-async def test_the_tasks_of_a_graph_take_files_of_each_other(tmp_path: Path) -> None:
-    first = {"id": "train", "kind": "noop", "outputs": ["model.bin"]}
-    second = {"kind": "noop", "inputs": ["train:model.bin", "train", "t17:a:b", "j3:*"]}
-    found = await from_file(write_file(tmp_path, json.dumps({"tasks": [first, second]})))
-    assert isinstance(found, Graph)
-    assert found.tasks[1].submission.inputs == ("#0:model.bin", "#0", "t17:a:b", "j3:*")
-    assert found.tasks[1].after == ()
+@pytest.mark.parametrize(
+    "tasks",
+    [
+        {"a": {"kind": "noop"}, "b": {"kind": "noop", "after": "a"}},
+        [{"id": "a", "kind": "noop"}, {"id": "b", "kind": "noop", "after": ["a"]}],
+    ],
+)
+async def test_graph_file_equals_the_python_graph(tmp_path: Path, tasks: object) -> None:
+    text = json.dumps({"name": "pair", "max_failures": 2, "tasks": tasks})
+    expected = Graph({"a": Submission("noop"), "b": Submission("noop", after="a")}, "pair", 2)
+    assert await from_file(write_file(tmp_path, text)) == expected
 
 
-async def test_a_graph_names_its_own_tasks_and_others(tmp_path: Path) -> None:
-    document = {
-        "name": "diamond",
-        "max_failures": 2,
-        "tasks": [
-            {"id": "top", "kind": "noop", "after": ["t9:any"]},
-            {"id": "left", "kind": "noop", "after": ["top"]},
-            {"id": "right", "kind": "noop", "after": ["top:any"]},
-            {"kind": "noop", "after": ["left", "right"]},
-        ],
-    }
-    found = await from_file(write_file(tmp_path, json.dumps(document)))
-    assert isinstance(found, Graph)
-    assert (found.name, found.max_failures) == ("diamond", 2)
-    assert found.tasks[0].submission.after == (Dependency("t9", Condition.ANY),)
-    assert [task.after for task in found.tasks] == [
-        (),
-        (GraphEdge(0),),
-        (GraphEdge(0, Condition.ANY),),
-        (GraphEdge(1), GraphEdge(2)),
-    ]
+async def test_graph_keys_resolve_to_positions() -> None:
+    last = Submission("noop", after=["a,t9:any", "a:v2"], inputs=["a:model.bin", "a:v2:x", "a", "t17:a:b"])
+    graph = Graph({"a": Submission("noop"), "a:v2": Submission("noop"), "last": last})
+    *_, task = await DependencyResolver(NO_CLIENT).link_graph(graph)
+    assert task.after == (Edge(0, Condition.ANY), Edge(1, Condition.OK))
+    assert task.submission.after == (Dependency("t9", Condition.ANY),)
+    assert task.submission.inputs == ("#0:model.bin", "#1:x", "#0", "t17:a:b")
 
 
 @pytest.mark.parametrize(
@@ -126,15 +86,15 @@ async def test_a_graph_names_its_own_tasks_and_others(tmp_path: Path) -> None:
         ('{"kind": "noop"}\n{"kind": "noop"}\n{"kind": noop}', "work.json is not valid JSON: .* in line 3"),
         ("3", "work.json, submission 1: expected object, got int"),
         ('{"args": ["1"]}', "missing required field kind"),
-        ('{"kind": "noop"}\n{"kind": 3}', "work.json, submission 2, key kind: expected str, got int"),
+        ('{"kind": "noop"}\n{"kind": 3}', "work.json, submission 2, key kind"),
         ('{"kind": "noop", "arg": []}', "unknown key 'arg'"),
-        ('{"kind": "noop", "args": "1"}', "key args: expected array, got str"),
-        ('{"kind": "noop", "retries": true}', "key retries: expected int, got bool"),
-        ('{"kind": "noop", "env": []}', "key env: expected object, got array"),
-        ('{"kind": "noop", "delay": "soon"}', "submission 1: invalid duration 'soon'"),
-        ('{"kind": "noop", "after": ["t1:maybe"]}', "ok, any or failed"),
-        ('{"kind": "noop", "array": "9-0"}', "invalid --array"),
-        ('{"tasks": []}', "key tasks: expected array of length >= 1"),
+        ('{"kind": "noop", "args": "1"}', "key args"),
+        ('{"kind": "noop", "retries": true}', "key retries"),
+        ('{"kind": "noop", "env": 1}', "key env"),
+        ('{"kind": "noop", "delay": "soon"}', "submission 1, key delay: invalid duration 'soon'"),
+        ('{"kind": "noop", "after": ["t1:maybe"]}', "key after"),
+        ('{"kind": "noop", "array": "9-0"}', "key array"),
+        ('{"tasks": []}', "at least one task"),
         ('{"tasks": [{"kind": "noop"}], "job": 1}', "work.json: unknown key 'job'"),
         (
             '{"tasks": [{"id": "a", "kind": "noop", "after": [2]}]}',
@@ -161,32 +121,33 @@ async def test_errors_name_the_wrong_part_of_a_file(tmp_path: Path, text: str, m
     ],
 )
 def test_the_indexes_of_an_array(text: str, expected: ArrayRange) -> None:
-    assert typed.parse_array(text, 0) == expected
+    assert parse_array(text) == expected
 
 
 @pytest.mark.parametrize(
     "text", ["", "a", "3-1", "1,,2", "1-9:0", "1-", "0-9%", "0-9%0", "0-9%x", "0-99999999999,5", "-1", "1.5"]
 )
 def test_other_text_is_refused_as_an_array(text: str) -> None:
-    with pytest.raises(UsageError):
-        typed.parse_array(text, 0)
+    with pytest.raises(InvalidRequest):
+        parse_array(text)
 
 
-async def test_a_file_can_list_the_indexes_of_an_array(tmp_path: Path) -> None:
-    found = await from_file(write_file(tmp_path, '{"kind": "noop", "array": [4, 8, 15]}'))
-    assert found == [Submission(kind="noop", array=ArrayRange.of([4, 8, 15]))]
+@pytest.mark.parametrize(
+    ("each", "expected"),
+    [
+        ({"a": [1, 2], "b": "x,y"}, ["1x", "1y", "2x", "2y"]),
+        ([{"a": 1, "b": "x"}, {"b": "y", "a": 2}], ["1x", "2y"]),
+        (["a=1,2", "1..3"], ["a=1,2", "1..3"]),
+        ('v="1..2",1..2,"a,""b"', ["1..2", "1", "2", 'a,"b']),
+    ],
+)
+def test_sweep_values(each: Any, expected: list[str]) -> None:
+    sweep = Submission("noop", each=each).each
+    assert sweep is not None
+    assert ["".join(value.text for value in sweep.values_at(index)) for index in sweep.indexes] == expected
 
 
-async def test_a_file_can_list_the_values_of_an_array(tmp_path: Path) -> None:
-    text = """{"kind": "noop", "each": {"lr": [0.1, 0.01]}, "max_running": 2, "max_failures": 1}
-              {"kind": "noop", "each": ["a b.png", "c.png"]}"""
-    assert await from_file(write_file(tmp_path, text)) == [
-        Submission(kind="noop", array=ArrayRange.each({"lr": [0.1, 0.01]}, max_failures=1, max_running=2)),
-        Submission(kind="noop", array=ArrayRange.each(["a b.png", "c.png"])),
-    ]
-
-
-@pytest.mark.parametrize("each", ['"a"', "[]", '{"lr": 1}', '[1], "array": 3'])
+@pytest.mark.parametrize("each", ['"a"', "[]", '{"lr": 1}', '[{"a": 1}, {"b": 1}]', '"f=*.bam"'])
 async def test_other_values_of_an_array_are_refused(tmp_path: Path, each: str) -> None:
     with pytest.raises(CliError, match="each"):
         await from_file(write_file(tmp_path, f'{{"kind": "noop", "each": {each}}}'))

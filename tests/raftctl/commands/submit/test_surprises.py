@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftctl.client.models import Backoff
-from raftctl.commands.submit.option_values import parse_backoff
+from raftctl.client.option_parsers import parse_backoff
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 from raftd.spec.file_names import STDOUT_RESULT_BYTES
@@ -65,7 +65,7 @@ def test_warnings(shell: Shell, tmp_path: Path, content: str, args: str, expecte
 
 
 def test_backoff_accepts_fractions() -> None:
-    assert parse_backoff("exp:0.5s..1.5s") == Backoff(500, 1500)
+    assert parse_backoff("0.5s..1.5s") == Backoff(500, 1500)
 
 
 @pytest.mark.cluster(output_limit_bytes=20_000)

@@ -112,13 +112,11 @@ def test_retry(shell: Shell, cluster: ThreadedCluster, failed: list[str]) -> Non
 
 
 @pytest.mark.usefixtures("succeeded")
-@pytest.mark.parametrize("option", ["--after", "--after-each", "--in"])
+@pytest.mark.parametrize("option", ["--after=j1", "--after=j1:each", "--in=j1:*.txt"])
 def test_dependencies(shell: Shell, cluster: ThreadedCluster, failed: list[str], option: str) -> None:
-    ran = shell(
-        "submit", "shell", "--array", "1-6", option, "j1:*.txt" if option == "--in" else "j1", "echo", "{}"
-    )
+    ran = shell("submit", "shell", "--array", "1-6", option, "echo", "{}")
     pending = [task for task in cluster.tasks.values() if task.state == pb.TASK_STATE_PENDING]
-    assert len(pending) == (6 - len(failed) if option == "--after-each" or not failed else 0), ran.err
+    assert len(pending) == (6 - len(failed) if option.endswith(":each") or not failed else 0), ran.err
 
 
 def test_a_command_can_be_pasted(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:

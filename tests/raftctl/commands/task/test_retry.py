@@ -45,7 +45,7 @@ def run_download_hint(shell: Shell, stderr: str) -> None:
 @pytest.mark.parametrize("targets", ["j1", "t1", "j2 j1", "t1 t3"])
 def test_last_selects_all_requeued_work(shell: Shell, cluster: ThreadedCluster, targets: str) -> None:
     shell("submit", "noop", "--array", "1-2")
-    shell("submit", "noop", "--array", "1-2", "--after-each", "j1")
+    shell("submit", "noop", "--array", "1-2", "--after", "j1:each")
     shell("submit", "noop", "--after", "j2")
     shell("submit", "noop")
     cluster.end("t1", pb.TASK_STATE_FAILED)

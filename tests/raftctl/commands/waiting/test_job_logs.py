@@ -51,7 +51,7 @@ def test_follow_continues_after_the_tail(shell: Shell, cluster: ThreadedCluster)
 def test_follow_announces_reruns_unless_one_attempt_is_selected(
     shell: Shell, cluster: ThreadedCluster
 ) -> None:
-    shell("submit", "noop", "--array", "1-1", "--retries", "1", "--backoff", "exp:1ms..1ms")
+    shell("submit", "noop", "--array", "1-1", "--retries", "1", "--backoff", "1ms..1ms")
     cluster.write("t1", b"first")
     cluster.end("t1", pb.TASK_STATE_FAILED)
     cluster.write("t1", b"second\n")

@@ -1,4 +1,4 @@
-"""Tests for ``--after-each``, ``--after :failed``, and retries that requeue cancelled dependents."""
+"""Tests for ``--after JOB:each``, ``--after :failed``, and retries that requeue cancelled dependents."""
 
 from __future__ import annotations
 

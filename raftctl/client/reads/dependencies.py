@@ -1,0 +1,106 @@
+"""Resolves the tasks and jobs that the ``after`` and ``inputs`` options refer to."""
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from raftctl.client.models import Dependency
+from raftctl.client.reads import selectors
+from raftctl.client.submission import Graph, Submission
+from raftctl.client.wire import Edge, LinkedTask
+from raftd.errors import InvalidRequest, UnknownName
+
+
+def find_unresolved(submission: Submission) -> list[str]:
+    """Return the selectors in ``after`` and ``inputs`` that are not plain ids."""
+    references = [dependency.id for dependency in submission.after]
+    references += [text.partition(":")[0] for text in submission.inputs]
+    return [text for text in references if not re.fullmatch(r"[tj][0-9]{1,18}", text)]
+
+
+class DependencyResolver:
+    """Resolves graph keys to positions, and selectors (names, ranges, lists and ``last``) to ids.
+
+    Lookups are cached, because thousands of submissions may use the same selector, so use one resolver per request.
+    All methods raise `UnknownName` if a name matches nothing, and `AmbiguousName` if it has older unfinished work.
+
+    Args:
+        on_lookup: called with the result of each lookup.
+    """
+
+    def __init__(
+        self,
+        client: selectors.TaskReader,
+        on_lookup: Callable[[Sequence[selectors.Resolution]], None] | None = None,
+    ) -> None:
+        self._client = client
+        self._on_lookup = on_lookup
+        self._cache: dict[str, list[str]] = {}
+
+    async def resolve(self, submission: Submission) -> Submission:
+        """Return a submission that refers to earlier work only by id."""
+        if (submission.after or submission.inputs) and find_unresolved(submission):
+            return (await self.link(submission, {})).submission
+        return submission
+
+    async def link_graph(self, graph: Graph) -> list[LinkedTask]:
+        """Apply `link` to each task of a graph."""
+        positions = {key: position for position, key in enumerate(graph.tasks)}
+        return [await self.link(submission, positions) for submission in graph.tasks.values()]
+
+    async def link(self, submission: Submission, positions: Mapping[str, int]) -> LinkedTask:
+        """Resolve a task's references. `positions` maps the keys of its graph, if any, to their positions."""
+        edges, after, inputs = [], [], []
+        for dependency in submission.after:
+            for reference in _split_keys(dependency.id, positions):
+                if reference in positions:
+                    edges.append(Edge(positions[reference], dependency.condition))
+                else:
+                    ids = await self._lookup(reference, positions)
+                    after += [Dependency(ident, dependency.condition) for ident in ids]
+        for text in submission.inputs:
+            inputs += await self.resolve_input(text, positions)
+        return LinkedTask(replace(submission, after=tuple(after), inputs=tuple(inputs)), tuple(edges))
+
+    async def resolve_input(self, text: str, positions: Mapping[str, int]) -> list[str]:
+        """Resolve ``map:*.csv``, or ``map`` for all output files. A graph key becomes ``#POSITION``."""
+        # Names may contain colons, so try the prefix before each colon, then the whole string. Keys come first.
+        ends = [match.start() for match in re.finditer(r":|\Z", text)]
+        for end in [end for end in reversed(ends) if text[:end] in positions] or ends:
+            with suppress(UnknownName):
+                sources = []
+                for reference in _split_keys(text[:end], positions):
+                    if reference in positions:
+                        sources.append(f"#{positions[reference]}")
+                    else:
+                        sources += await self._lookup(reference, positions)
+                return [source + text[end:] for source in sources]
+        error = selectors.unknown_name_error(text[: ends[0]])
+        if ":" in text:
+            raise error
+        raise UnknownName(error.message, "TASK:FILE; upload a local file and list it in 'files'", "inputs")
+
+    async def _lookup(self, selector: str, positions: Mapping[str, int]) -> list[str]:
+        if positions and selector.isdecimal():  # more likely a mistyped key than a task id
+            raise InvalidRequest(
+                f"task id {selector} not found in the graph", f'"t{selector}" for an earlier task'
+            )
+        if selector not in self._cache:
+            resolutions = await selectors.resolve_unambiguous(self._client, [selector])
+            if self._on_lookup is not None:
+                self._on_lookup(resolutions)
+            self._cache[selector] = [resolution.newest for resolution in resolutions]
+        return self._cache[selector]
+
+
+async def resolve_dependencies(client: selectors.TaskReader, submission: Submission) -> Submission:
+    """Resolve a single submission. See `DependencyResolver`."""
+    return await DependencyResolver(client).resolve(submission)
+
+
+def _split_keys(selector: str, positions: Mapping[str, int]) -> list[str]:
+    """Split a list such as ``left,right`` if it contains a graph key. Other lists may be one name."""
+    parts = selector.split(",")
+    return parts if selector not in positions and any(part in positions for part in parts) else [selector]

@@ -1,0 +1,241 @@
+"""The command line, ``submit --file`` and the SDK send the same request for the same options."""
+
+import json
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+from raftctl import Client, ExecutorOptions, InvalidRequest, RaftdError, RaftExecutor, Submission
+from raftctl.client.submission import OPTIONS
+from raftctl.errors import option_name
+from raftd.base.digests import digest_of
+from raftd.errors import ExitCode
+from raftd.pb import scheduler_pb2 as pb
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Shell
+
+
+class Example(NamedTuple):
+    """One value of an option.
+
+    Attributes:
+        text: as on the command line, where True is a flag without a value.
+        native: as one would write it in JSON or Python.
+        invalid: strings that all front ends reject.
+        argv: the flags, if they name a local file instead of taking `text`.
+    """
+
+    text: Any
+    native: Any
+    invalid: tuple[str, ...] = ()
+    argv: str = ""
+
+
+DIGEST = digest_of(b"data")
+
+EXAMPLES = {
+    "name": Example("nightly", "nightly"),
+    "request_id": Example("once", "once"),
+    "owner": Example("anna", "anna"),
+    "array": Example("1-5:2", [1, 3, 5], ("3-1", "0-9%0")),
+    "each": Example('v=1..2,false,null,0.5,"1..3"', {"v": [1, 2, False, None, 0.5, "1..3"]}, ("v", "v=3..1")),
+    "max_running": Example("2", 2, ("-1", "2")),
+    "max_failures": Example("2", 2, ("0", "2")),
+    "literal_braces": Example(True, True),
+    "cpus": Example("2", 2, ("0", "1.5")),
+    "mem": Example("8G", "8G", ("8", "0G")),
+    "gpus": Example("0.5", 0.5, ("1.5", "nan", "one")),
+    "require": Example("rack=7", {"rack": 7}, ("rack",)),
+    "limits": Example("db=2", {"db": 2}, ("db", "db=0", "db=x")),
+    "files": Example(f"data.txt={DIGEST}", {"data.txt": DIGEST}, argv="--in data.txt"),
+    "inputs": Example("train:v2:model.bin", ["t1:model.bin"]),
+    "outputs": Example("*.png", ["*.png"]),
+    "stdin": Example("data", "data", argv="--stdin data.txt"),
+    "stdout": Example("/dev/null", "/dev/null", ("%j.out",)),
+    "stderr": Example("/dev/null", "/dev/null", ("{}.err",)),
+    "complete_output": Example(True, True),
+    "cwd": Example("/usr", "/usr"),
+    "env": Example("DEBUG=false", {"DEBUG": False}, ("DEBUG",)),
+    "inherit_env": Example("SCHEMA_*", ["SCHEMA_*"]),
+    "retries": Example("3", 3, ("-1", "4294967296")),
+    "backoff": Example("1s..1m", [1, 60], ("2s..1s", "1s", "exp:1s..2s")),
+    "run_timeout": Example("00:05:00", 300, ("soon", "-1", "400d")),
+    "queue_timeout": Example("1h", 3600, ("5:00",)),
+    "grace": Example("0", 0, ("-1",)),
+    "after": Example("train:v2:any", ["t1:any"], ("t1:maybe",)),
+    "priority": Example("-5", -5, ("2147483648",)),
+    "delay": Example("1500ms", 1.5, ("nan",)),
+    "cron": Example("30 2 * * *", "30 2 * * *"),
+    "timezone": Example("UTC", "UTC"),
+    "replace": Example(True, True),
+}
+KEYWORDS = [name for name in OPTIONS if name not in ("kind", "args")]
+
+
+class FrontEnds:
+    """Submits the same program through each front end."""
+
+    def __init__(self, cluster: ThreadedCluster, shell: Shell, client: Client) -> None:
+        self._cluster, self._shell, self._client = cluster, shell, client
+
+    def assert_same_request(self, *names: str) -> pb.Submission | None:
+        """Return the request for these options' examples, or None if all front ends reject them locally."""
+        args = ["echo"] + [arg for name, arg in (("each", "{v}"), ("literal_braces", ":::")) if name in names]
+        requests = []
+        for spelling in ("text", "native"):
+            fields = {"kind": "shell", "args": args} | {
+                name: getattr(EXAMPLES[name], spelling) for name in names
+            }
+            Path("task.json").write_text(json.dumps(fields))
+            requests.append(self._capture(self._shell, "submit", "-q", "--file", "task.json"))
+            requests.append(self._capture(self._submit, fields))
+        if all(OPTIONS[name].panel or EXAMPLES[name].argv for name in names):
+            flags = [arg for name in names for arg in to_flags(name)]
+            requests.append(self._capture(self._shell, "submit", "-q", *flags, "shell", *args))
+        assert requests == [requests[0]] * len(requests), names
+        return requests[0]
+
+    def _submit(self, fields: dict[str, Any]) -> None:
+        with suppress(RaftdError):  # compare what is sent, even if the cluster rejects it
+            self._client.submit(Submission(**fields))
+
+    def _capture(self, submit: Callable[..., object], *args: object) -> pb.Submission | None:
+        count = len(self._cluster.requests("Submit"))
+        submit(*args)
+        for request in self._cluster.requests("Submit")[count:]:
+            message = pb.Submission()
+            message.CopyFrom(request.submissions[0])
+            if message.HasField("request_age_ms"):  # the id was generated
+                message.ClearField("request_id")
+                message.ClearField("request_age_ms")
+            return message
+        return None
+
+
+def to_flags(name: str) -> list[str]:
+    example = EXAMPLES[name]
+    if example.argv:
+        return shlex.split(example.argv)
+    return [option_name(name)] if example.text is True else [option_name(name), example.text]
+
+
+@pytest.fixture
+def client(cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SCHEMA_SECRET", "1")
+    with Client(cluster.endpoints) as client:
+        yield client
+
+
+@pytest.fixture
+def front_ends(cluster: ThreadedCluster, shell: Shell, client: Client) -> FrontEnds:
+    Path("data.txt").write_text("data")
+    client.upload_files("data.txt")
+    client.submit(Submission("shell", ["true"], name="train:v2", outputs="model.bin"))
+    return FrontEnds(cluster, shell, client)
+
+
+def test_every_option_has_an_example() -> None:
+    assert sorted(EXAMPLES) == sorted(KEYWORDS)
+
+
+@pytest.mark.ci
+def test_each_option_changes_the_request_identically(front_ends: FrontEnds) -> None:
+    plain, array = front_ends.assert_same_request(), front_ends.assert_same_request("array")
+    for name in KEYWORDS:
+        if name in ("max_running", "max_failures"):
+            assert front_ends.assert_same_request("array", name) not in (None, array), name
+        else:
+            assert front_ends.assert_same_request(name) not in (None, plain), name
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("first", KEYWORDS[:-1])
+def test_option_pairs_send_the_same_request(front_ends: FrontEnds, first: str) -> None:
+    for second in KEYWORDS[KEYWORDS.index(first) + 1 :]:
+        front_ends.assert_same_request(first, second)
+
+
+def test_invalid_values_name_the_option_as_typed(shell: Shell, client: Client) -> None:
+    for name, example in EXAMPLES.items():
+        for text in example.invalid:
+            fields: dict[str, Any] = {"kind": "shell", "args": ["true"], name: text}
+            with pytest.raises(InvalidRequest, match=f"{name}="):
+                client.submit(Submission(**fields))
+            Path("task.json").write_text(json.dumps(fields))
+            for label, result in (
+                (f"key {name}", shell("submit", "--file", "task.json")),
+                (option_name(name), shell("submit", option_name(name), text, "shell", "true")),
+            ):
+                assert (result.code, label in result.err) == (ExitCode.USAGE, True), result
+    assert not list(client.tasks())
+
+
+def test_parsed_values_are_accepted_again() -> None:
+    for omitted in ("array", "each"):
+        submission = Submission("noop", **{name: EXAMPLES[name].text for name in KEYWORDS if name != omitted})
+        assert replace(submission) == submission
+
+
+def test_python_values_equal_their_strings() -> None:
+    native = Submission("noop", array=range(64), delay=timedelta(minutes=5), cwd=Path("a"), stdin=b"x")
+    assert native == Submission("noop", array="0-63", delay="5m", cwd="a", stdin="x")
+
+
+def test_executor_options_match_the_schema(client: Client) -> None:
+    call_options = {name for name, option in OPTIONS.items() if option.for_calls}
+    assert ExecutorOptions.__optional_keys__ == call_options | {"project", "send_modules", "forward_output"}
+    client.submit(Submission("noop", name="train:v2"))
+    for name, example in EXAMPLES.items():
+        options: dict[str, Any] = {name: example.text}
+        if name in call_options:
+            client.with_options(**options)
+        else:
+            with pytest.raises(TypeError, match=name):
+                client.with_options(**options)
+
+
+@pytest.mark.parametrize(
+    ("guess", "name"),
+    [
+        ("memory", "mem"),
+        ("in", "inputs"),
+        ("out", "outputs"),
+        ("slots", "cpus"),
+        ("run-timeout", "run_timeout"),
+    ],
+)
+def test_unknown_name_suggests_the_option(
+    shell: Shell, client: Client, cluster: ThreadedCluster, guess: str, name: str
+) -> None:
+    options: dict[str, Any] = {guess: 1}
+    Path("task.json").write_text(json.dumps({"kind": "noop", **options}))
+    assert repr(name) in shell("submit", "--file", "task.json").err
+    with pytest.raises(TypeError, match=repr(name)):
+        client.with_options(**options)
+    with pytest.raises(TypeError, match=repr(name)):
+        RaftExecutor(cluster=cluster.endpoints, **options)
+
+
+def test_sweep_mistakes_are_rejected_in_the_sdk_too(client: Client) -> None:
+    with pytest.raises(InvalidRequest, match="seed"):
+        client.submit(Submission("noop", ["{lr}"], each={"lr": [1], "seed": [1, 2]}))
+    with pytest.raises(InvalidRequest, match="env="):
+        client.submit(Submission("noop", ["{lr}"], each={"lr": [1]}, env={"LR": "{lr}"}))
+
+
+def test_parallel_syntax_is_reported_before_keep_order(shell: Shell) -> None:
+    assert ":::" in shell("run", "-k", "echo", "{1}", ":::", "a", "b").err
+
+
+def test_schema_does_not_load_typer() -> None:
+    program = "import sys; from raftctl import Client, Submission; assert 'typer' not in sys.modules"
+    subprocess.check_call([sys.executable, "-c", program])
