@@ -85,7 +85,10 @@ async def _print_and_follow(
     options: GlobalOptions, client: AsyncClient, fetch: Callable[[], Awaitable[ClusterView]]
 ) -> None:
     """Print the status as soon as any node responds, and then every later event."""
-    started_at_ms, has_warned = now_ms(), False
+    has_warned = False
+
+    async def timed_fetch() -> tuple[int, ClusterView]:
+        return now_ms(), await fetch()
 
     def should_retry(error: RaftdError) -> bool:
         nonlocal has_warned
@@ -96,7 +99,7 @@ async def _print_and_follow(
             output.notify(options, f"{error.message}: retrying")
         return True
 
-    view = await retry(fetch, should_retry)
+    started_at_ms, view = await retry(timed_fetch, should_retry)
     if options.for_scripts:
         output.write_json_line(views.data.dump_status(view, get_connection(client).endpoints.heading))
     else:
