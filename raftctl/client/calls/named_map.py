@@ -165,7 +165,7 @@ class NamedMap:
         Unless called on the event loop, block until the job is accepted, and raise if it is rejected.
         """
         self._maps.fork_guard.check()
-        item_futures = self.item_futures()
+        item_futures = self._split(list(self._pending.values()))
         if self._driver.adopt(self._pending.values()):
             self._start(self._submit)
         else:
@@ -184,7 +184,10 @@ class NamedMap:
     async def resume(self, job_id: str, tasks: list[Task]) -> list[Future[Any]]:
         """Reattach to an existing map, given its tasks, and return a future for each item."""
         self._maps.fork_guard.check()
-        item_futures = await asyncio.to_thread(self.item_futures)  # a million items take seconds
+        item_futures: list[Future[Any]] = []
+        for future in self._pending.values():
+            item_futures += self._split([future])
+            await asyncio.sleep(0)  # a million items take seconds
         self._driver.adopt(self._pending.values())
         for task in tasks:
             self._pending[task.array_index or 0].task_id = task.task_id
@@ -192,9 +195,8 @@ class NamedMap:
         self._start(partial(self._resume, tasks))
         return item_futures
 
-    def item_futures(self) -> list[Future[Any]]:
-        """Create the futures that the caller receives. Call this before any task can finish."""
-        task_futures = list(self._pending.values())
+    def _split(self, task_futures: list[Future[Any]]) -> list[Future[Any]]:
+        """Return the futures for these tasks' items. Thread-safe."""
         return split_futures(task_futures) if self._layout.chunksize > 1 else task_futures
 
     def close(self) -> None:
