@@ -5,15 +5,17 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable, Mapping
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 
 from raftctl.base.arguments import Duration, to_ms, to_s
 from raftctl.base.hints import prog
 from raftctl.client import nodes as n
 from raftctl.client import wire
 from raftctl.client.connection import Connected, get_connection
+from raftctl.client.models import Task, TaskState
 from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, RECENT_COUNT, ClusterView, view_cluster
 from raftctl.client.reads.history import AttemptHistory, read_history
+from raftctl.client.reads.pagination import list_tasks
 from raftctl.client.reads.raft_watch import RaftWatcher
 from raftctl.client.routing import diagnosis, probe, timeouts
 from raftctl.client.routing.channels import Req, Res, UnaryRpc
@@ -184,3 +186,29 @@ async def _call(
     return await sender.router.call_node(
         await probe.resolve_address(sender.router, node, limit_s), method, request, limit_s
     )
+
+
+async def search_tasks(
+    client: Connected,
+    text: str,
+    *,
+    states: Sequence[TaskState],
+    job_id: str,
+    task_ids: Sequence[str],
+    owner: str,
+    limit: int | None,
+    stale: bool,
+) -> AsyncGenerator[Task, None]:
+    """Yield matching tasks, newest first. Unlike in `AsyncClient.tasks`, stale reads avoid the leader."""
+    request = pb.ListTasksRequest(
+        states=[wire.encode_state(state) for state in states],
+        job_id=job_id,
+        owner=owner,
+        task_ids=task_ids,
+        search=text,
+        newest_first=True,
+        options=pb.ReadOptions(stale=stale),
+    )
+    connection = get_connection(client)
+    async for task in list_tasks(connection.follower if stale else connection.sender, request, limit):
+        yield task

@@ -61,16 +61,13 @@ class Feed:
         cluster: the cluster's display name.
         node_actions: the available node actions, such as ``kill``.
         is_slow: whether the cluster was started with ``--slow`` to demonstrate Raft.
-
-    Attributes:
-        reads: routes reads to a follower.
     """
 
     def __init__(
         self, client: AsyncClient, cluster: str, node_actions: Sequence[str] = (), *, is_slow: bool = False
     ) -> None:
         self._client = client
-        self.reads = get_connection(client).follower
+        self._follower = get_connection(client).follower
         self._metadata = {"cluster": cluster, "node_actions": node_actions, "slow": is_slow}
         self._subscribers: set[asyncio.Queue[bytes]] = set()
         self._collectors: list[asyncio.Task[None]] = []
@@ -158,7 +155,7 @@ class Feed:
         """Load the attempt history and follow changes. Returns to force a reload after excessive growth."""
         limit = MAX_ATTEMPTS
         # `_supervise` displays and retries failed reads.
-        updates = self.reads.watcher.list_and_watch(self._read_history, should_retry=lambda _: False)
+        updates = self._follower.watcher.list_and_watch(self._read_history, should_retry=lambda _: False)
         async with aclosing(updates):
             async for update in updates:
                 if update.snapshot is not None:
@@ -209,7 +206,7 @@ class Feed:
         while True:
             nodes = self._state["nodes"] if self._state is not None else ()
             members = [node["name"] for node in nodes if node["role"] != "worker"]
-            logs = await read_logs(self._client, members, self.reads.process_states(), self._logs)
+            logs = await read_logs(self._client, members, self._follower.process_states(), self._logs)
             self._set_error("logs")
             if logs != self._logs:
                 self._logs = logs
@@ -222,9 +219,9 @@ class Feed:
             view = await diagnostics.cluster_view(
                 self._client, timeout=LEADER_TIMEOUT_S, recent_count=MAX_JOBS, leader_timeout=0
             )
-            jobs = await self.reads.newest_jobs(MAX_JOBS)
+            jobs = await self._follower.newest_jobs(MAX_JOBS)
             if len(jobs) == MAX_JOBS:  # keep newer short jobs from crowding out a long-running one
-                unfinished = await self.reads.newest_jobs(MAX_JOBS, unfinished=True)
+                unfinished = await self._follower.newest_jobs(MAX_JOBS, unfinished=True)
                 jobs = tuple({job.job_id: job for job in jobs + unfinished}.values())
             self._set_error("state")
             state = dump_state(view, jobs, identity)

@@ -67,7 +67,7 @@ class Dashboard:
         self._client = client
         self._node_actions = node_actions
         self.feed = Feed(client, cluster, tuple(node_actions), is_slow=is_slow)
-        self._queries = TaskQueries(client, self.feed.reads)
+        self._queries = TaskQueries(client)
 
     def create_app(self, port: int, token: str, url: str = "") -> AccessMiddleware:
         """Create the ASGI application. See `AccessMiddleware` for the arguments."""

@@ -10,16 +10,12 @@ from typing import Any, Literal
 import msgspec
 
 from raftctl.base.identifiers import parse_id
-from raftctl.client import wire
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.connection import get_connection
 from raftctl.client.models import Task, TaskState
-from raftctl.client.reads import selectors
-from raftctl.client.reads.follower_reads import FollowerReads
-from raftctl.client.reads.pagination import list_tasks
+from raftctl.client.reads.selectors import resolve_job, resolve_tasks
 from raftctl.views.failure_groups import group_failures, shorten_reason
 from raftd.errors import InvalidRequest
-from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.placeholders import format_values
 
 MAX_FAILURES = 1_000
@@ -55,31 +51,29 @@ def parse_filter(query: Mapping[str, str]) -> TaskFilter:
 class TaskQueries:
     """Runs the dashboard's task queries. Filtering happens in the cluster."""
 
-    def __init__(self, client: AsyncClient, follower: FollowerReads) -> None:
+    def __init__(self, client: AsyncClient) -> None:
         self._client = client
-        self._follower = follower
 
     async def _find(
         self, query: TaskFilter, states: Sequence[TaskState], limit: int | None
     ) -> AsyncGenerator[Task, None]:
         """Yield matching tasks, newest first. Unlimited queries drive bulk actions, so they must not be stale."""
-        client, stale = self._client, limit is not None
-        task_ids = (
-            await selectors.resolve_tasks(client, query.ids.split(","), stale=stale) if query.ids else []
-        )
+        stale = limit is not None
+        job_id = await resolve_job(self._client, query.job, stale=stale) if query.job else ""
+        task_ids = await resolve_tasks(self._client, query.ids.split(","), stale=stale) if query.ids else []
         if query.ids and not task_ids:
             return  # an empty filter would match all tasks
-        request = pb.ListTasksRequest(
-            states=[wire.encode_state(state) for state in states],
-            job_id=await selectors.resolve_job(client, query.job, stale=stale) if query.job else "",
-            owner=query.owner,
+        tasks = diagnostics.search_tasks(
+            self._client,
+            query.search,
+            states=states,
+            job_id=job_id,
             task_ids=task_ids,
-            search=query.search,
-            newest_first=True,
-            options=pb.ReadOptions(stale=stale),
+            owner=query.owner,
+            limit=limit,
+            stale=stale,
         )
-        source = self._follower if stale else get_connection(client).sender
-        async for task in list_tasks(source, request, limit):
+        async for task in tasks:
             yield task
 
     async def list_rows(self, query: TaskFilter) -> Data:
