@@ -5,7 +5,7 @@ from raftctl.client.models import ExecutingRow, FreeNodeRow, NodeRow
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.reads.health import Code, diagnose
 
-_FLUCTUATING = (Code.SLOW_DISK, Code.OVERLOADED, Code.SLOTS_STARTING)
+_FLUCTUATING = (Code.SLOW_DISK, Code.OVERLOADED, Code.NOT_READY)
 """Omitted from node rows, where they would flicker."""
 
 

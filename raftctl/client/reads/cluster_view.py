@@ -92,7 +92,7 @@ async def view_cluster(
     await prober.query_new()
     # Workers are queried separately. In the address book, they would receive requests that only members can serve.
     workers = [row.name for row in status.nodes if row.role == "worker" and row.health == "up"]
-    await prober.query_workers(workers)
+    await prober.query_workers(workers, proxy=status.read.served_by)
     process_states = {
         name: reason for name, reason in prober.process_states.items() if name not in prober.infos
     }

@@ -69,7 +69,7 @@ class Code(StrEnum):
     CLOCK_SKEW = auto()
     SLOW_DISK = auto()
     OVERLOADED = auto()
-    SLOTS_STARTING = auto()
+    NOT_READY = auto()
     # Only `raftctl doctor` reports the following codes, which need further requests or concern the local machine.
     CHECK_PASSED = auto()
     CHECK_FAILED = auto()
@@ -347,7 +347,7 @@ def _check_self_report(view: ClusterView, node: NodeRow, info: NodeInfo) -> Iter
             Code.RESTART_REQUIRED, INFO if node.is_in_pool else ERROR, name, message, _restart_hint(view)
         )
     elif not info.slots_ready:
-        yield Finding(Code.SLOTS_STARTING, INFO, name, f"{name} is still starting slots")
+        yield Finding(Code.NOT_READY, INFO, name, f"{name} is not ready for tasks yet")
     if info.overdue_certificate_expires_at_ms is not None:
         expires_at = datetime.fromtimestamp(info.overdue_certificate_expires_at_ms / 1000).astimezone()
         message = f"{name}'s certificate expires at {expires_at:%Y-%m-%d %H:%M}, and renewal is overdue"

@@ -34,6 +34,7 @@ class ClusterProbe:
         self._router = router
         self._nodes = router.nodes
         self._timeout_s = timeout_s
+        self._proxy_address: str | None = None
         self._worker_names: dict[str, str] = {}
         self.process_states: Mapping[str, str] = {}
         self.queried: set[str] = set()
@@ -72,8 +73,13 @@ class ClusterProbe:
 
         await asyncio.gather(*map(query_node, addresses))
 
-    async def query_workers(self, names: Sequence[str]) -> None:
-        """Query workers, keyed by name because a worker could claim another node's address."""
+    async def query_workers(self, names: Sequence[str], proxy: str) -> None:
+        """Query workers, keyed by name because a worker could claim another node's address.
+
+        Args:
+            proxy: the member that forwards the requests, if it has responded. Other members may be partitioned.
+        """
+        self._proxy_address = self._nodes.address_of(proxy) if proxy in self.infos else None
         self._worker_names |= {name: name for name in names}
         await self.query(names)
 
@@ -100,7 +106,7 @@ class ClusterProbe:
         if self.process_states.get(name) == "frozen":  # it would accept the connection but never respond
             return None
         # Clients send their token only to members, which forward the request to the worker.
-        target = self._nodes.best if worker else address
+        target = (self._proxy_address or self._nodes.best) if worker else address
         try:
             request, sent_ms = admin.NodeInfoRequest(), now_ms()
             response = await self._router.call_node(

@@ -78,9 +78,7 @@ def _check_leader(view: ClusterView) -> str:
 
 def _check_healthy(view: ClusterView) -> str:
     # Slots also restart in a healthy cluster, but a script that waits is about to use them.
-    blockers = _list_errors(view) or [
-        finding for finding in diagnose(view) if finding.code is Code.SLOTS_STARTING
-    ]
+    blockers = _list_errors(view) or [finding for finding in diagnose(view) if finding.code is Code.NOT_READY]
     return "; ".join(finding.message for finding in blockers)
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftctl import Client, __version__
+from raftctl import AsyncClient, Client, __version__
 from raftctl.client import diagnostics
 from raftctl.client.models import Quorum
 from raftctl.client.nodes import PeerProgress
@@ -91,7 +91,7 @@ VIEWS = {
     Code.CLOCK_SKEW: replace(HEALTHY, clocks_ahead_ms={"n2": -60_000}),
     Code.SLOW_DISK: with_info(fsync_ms=1e12),  # the harness raises the threshold
     Code.OVERLOADED: with_info(loop_lag_ms=900),
-    Code.SLOTS_STARTING: with_info(slots_ready=False),
+    Code.NOT_READY: with_info(slots_ready=False),
 }
 
 
@@ -128,7 +128,7 @@ def test_presenters_agree(
         ] == expected
 
     wait = shell("cluster", "wait", "--timeout", "1ms")
-    if is_error or code is Code.SLOTS_STARTING:
+    if is_error or code is Code.NOT_READY:
         assert (wait.code, finding.message in wait.err) == (ExitCode.WAIT_TIMED_OUT, True)
     else:
         assert wait.code == 0
@@ -157,3 +157,15 @@ def test_only_unexpected_worker_absence_degrades(health: str, labels: dict[str, 
 def test_node_without_files_is_replaced_rather_than_started() -> None:
     findings = diagnose(without_response(process_states={"n2": NO_FILES}))
     assert [finding.hint for finding in findings if finding.hint] == ["raftctl node replace n2"]
+
+
+@pytest.mark.cluster(2)
+async def test_workers_are_queried_through_the_leader(cluster: ThreadedCluster) -> None:
+    """A former leader may be partitioned, which would make every worker appear unreachable."""
+    cluster.start_worker("w1")
+    async with AsyncClient(cluster.endpoints) as client:
+        await diagnostics.probe_nodes(client)
+        cluster.lead("n2")
+        calls_before = cluster.nodes["n1"].calls["NodeInfo"]
+        assert "w1" in (await diagnostics.cluster_view(client, leader_timeout=0)).infos
+    assert cluster.nodes["n1"].calls["NodeInfo"] == calls_before + 1
