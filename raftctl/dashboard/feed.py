@@ -32,7 +32,7 @@ from raftd.base.cancellation import cancel_and_wait
 from raftd.errors import RaftdError
 from raftd.spec.placeholders import format_values
 
-POLL_INTERVAL_S = 0.7
+POLL_INTERVAL_S = 1.0
 POLL_DELAY_PER_NODE_S = 0.02
 """A cluster view queries every node, so larger clusters are polled less often."""
 LEADER_TIMEOUT_S = 2.0
