@@ -61,6 +61,9 @@ ensure_venv() {
         return
     fi
     log "creating ${directory#"$PWD"/} with $version ..."
+    if [[ $base_python == "$directory"/* ]]; then # the environment is activated, and about to be deleted
+        base_python=$("$base_python" -c 'import os, sys; print(os.path.realpath(sys.executable))')
+    fi
     reset_directory "$directory"
     "$base_python" -m venv --without-pip "$directory"
     "$@"

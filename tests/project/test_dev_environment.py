@@ -22,9 +22,9 @@ def venv(tmp_path: Path) -> Path:
     return checkout / ".venv"
 
 
-def ensure_venv(venv: Path, installer: str = "true") -> bool:
+def ensure_venv(venv: Path, installer: str = "true", python: str = sys.executable) -> bool:
     script = f'base_python=$0; . scripts/lib/venv.sh; ensure_venv "$1" {installer}'
-    argv = ["bash", "-euc", script, sys.executable, str(venv)]
+    argv = ["bash", "-euc", script, python, str(venv)]
     return subprocess.run(argv, cwd=venv.parent, check=False).returncode == 0
 
 
@@ -60,6 +60,12 @@ def test_the_environment_is_rebuilt_only_when_its_inputs_change(venv: Path, name
     (venv.parent / name).write_text("changed")
     assert ensure_venv(venv)
     assert not (venv / "package").exists()
+
+
+def test_stale_environment_is_rebuilt_while_activated(venv: Path) -> None:
+    assert ensure_venv(venv)
+    (venv.parent / "pyproject.toml").write_text("changed")
+    assert ensure_venv(venv, python=str(venv / "bin" / "python"))
 
 
 def test_constraints_pin_every_dependency_without_urls() -> None:
