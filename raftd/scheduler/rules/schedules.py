@@ -83,7 +83,9 @@ def add_schedule(ctx: ApplyContext, spec: TaskSpec, request_id: str, schedule: S
         )
         spec = replace(spec, paused=task.spec.paused)
     else:  # never trust submitted values for these fields
-        schedule = replace(schedule, last_run=None, last_run_state=None, last_run_manual=False)
+        schedule = replace(
+            schedule, last_run=None, last_run_state=None, last_run_manual=False, last_finished_run=None
+        )
     template = add_task(ctx, spec, request_id, ctx.state.next_task_id, schedule=schedule)
     ctx.state.next_task_id += 1
     if existing:

@@ -312,3 +312,31 @@ def test_a_retry_of_a_schedule_moves_no_date_and_needs_its_invitation() -> None:
         CronWorld(new_schedule("* * * * *", invitation="gone")).expect_rejection(resubmission("now", 1))
         == "rejected"
     )
+
+
+def outlive_retention(world: CronWorld) -> list[int]:
+    """Let the retention period pass, and return the ids of the remaining tasks."""
+    world.later(world.state.settings.task_retention_ms + 1)
+    world.do(SetSettings(()))
+    return [task.id for task in world.state.tasks.values()]
+
+
+def test_last_run_is_retained_until_the_next_one_finishes() -> None:
+    world = CronWorld(new_schedule("* * * * *"))
+    world.tick(NOON + MINUTE, ends=False)
+    world.run(2)
+    assert outlive_retention(world) == [1, 2]
+    world.tick(NOON + 2 * MINUTE, ends=False)
+    assert outlive_retention(world) == [1, 2, 3]
+    world.run(3)
+    assert outlive_retention(world) == [1, 3]
+
+
+def test_last_run_is_retained_by_a_replacement_until_that_is_cancelled() -> None:
+    world = CronWorld(new_schedule("* * * * *", name="backup"))
+    world.tick(NOON + MINUTE, ends=False)
+    world.run(2)
+    world.accept(replacement("0 * * * *"))
+    assert outlive_retention(world) == [2, 3]
+    world.cancel(3)
+    assert outlive_retention(world) == []

@@ -461,7 +461,7 @@ def requeues_bounded(state: State, effects: Sequence[object]) -> None:
 
 
 def expiry_derived(state: State, tasks: Tasks) -> None:
-    """ExpiryDerived: a job or standalone task ages from its end, unless a retry could still requeue it."""
+    """ExpiryDerived: a job or standalone task ages from its end, unless a retry or a schedule needs it."""
     jobs = list(state.jobs.values())
     finished = [task for task in tasks.values() if task.state.terminal]
     times = {task.id: task.finished_at_ms for task in finished if task.job_id is None}
@@ -472,6 +472,10 @@ def expiry_derived(state: State, tasks: Tasks) -> None:
         group = starts[task.job_id, True] if task.job_id else task.id
         if task.upstream_failed and any(starts.get((d.target, d.job), group) < group for d in task.after):
             times[group] = MAX_TIME_MS
+    for _, schedule in state.schedules():
+        run_id = schedule.last_run if schedule.last_run_state else schedule.last_finished_run
+        if run_id is not None and run_id in times:
+            times[run_id] = MAX_TIME_MS
     state.expiry.refresh()
     expected = sorted(task_key(time_ms, group) for group, time_ms in times.items())
     _require(list(state.expiry.queue) == expected, "ExpiryDerived", "expected the times {}", times)
