@@ -4,12 +4,12 @@ from collections.abc import Sequence
 
 from raftctl.base.text import pluralize
 from raftctl.client.models import NodeRow, Resources, Task
-from raftd.spec.resources import WHOLE_GPU, format_gpus, format_memory
+from raftd.spec.resources import WHOLE_GPU, format_gpus, format_memory, format_memory_request
 
 
 def format_requests(resources: Resources) -> str:
     """Format resource requests as CLI flags: ``--mem 8G --gpus 1 --limit db=2``."""
-    flags = [f"--mem {format_memory(resources.memory_mib)}"] if resources.memory_mib else []
+    flags = [f"--mem {format_memory_request(resources.memory_mib)}"] if resources.memory_mib else []
     flags += [f"--gpus {format_gpus(resources.milli_gpus)}"] if resources.milli_gpus else []
     return " ".join(
         [*flags, *(f"--limit {name}={limit}" for name, limit in sorted(resources.limits.items()))]

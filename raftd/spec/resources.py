@@ -41,6 +41,7 @@ class Resources(Record):
     """A task's resource requests other than slots. ``check_resources`` validates them.
 
     Attributes:
+        memory_mib: the request as submitted. A task that exceeds it fails.
         milli_gpus: thousandths of a GPU: either whole GPUs or a fraction of one.
         limits: cluster-wide concurrency limits as (name, n), sorted by name. The task starts only while fewer than n
             tasks with that limit are running.
@@ -49,6 +50,11 @@ class Resources(Record):
     memory_mib: int = 0
     milli_gpus: int = 0
     limits: tuple[tuple[str, int], ...] = ()
+
+    @property
+    def reserved_mib(self) -> int:
+        """The memory that placement sets aside for the task."""
+        return rounded_up(self.memory_mib)
 
 
 def parse_memory_mib(text: str) -> int:
@@ -69,6 +75,12 @@ def format_memory(mib: float) -> str:
     """Format a size in ``--mem`` syntax, such as ``500M`` or ``9.12G``, rounding down."""
     unit = next((unit for unit in "TG" if mib >= _UNITS_MIB[unit]), "")
     return f"{mib * 100 // _UNITS_MIB[unit] / 100:g}{unit}" if unit else f"{int(mib)}M"
+
+
+def format_memory_request(mib: int) -> str:
+    """Like `format_memory`, but lossless, so that users recognize their request: ``1500M``, not ``1.46G``."""
+    text = format_memory(mib)
+    return text if 0 <= mib <= MAX_MEMORY_MIB and parse_memory_mib(text) == mib else f"{mib}M"
 
 
 def rounded_up(amount: int) -> int:
@@ -97,7 +109,7 @@ def new_resources(mem: str, gpus: float, limits: Mapping[str, int]) -> Resources
     if gpus and not 1 / WHOLE_GPU <= gpus <= MAX_GPUS:
         raise _invalid_gpus(str(gpus))
     milli_gpus = int(round(gpus * WHOLE_GPU, 6))  # round down, so that six tasks with 1/6 share a GPU
-    resources = Resources(rounded_up(memory_mib), milli_gpus, tuple(sorted(limits.items())))
+    resources = Resources(memory_mib, milli_gpus, tuple(sorted(limits.items())))
     check_resources(resources)
     return resources
 

@@ -23,6 +23,7 @@ from raftd.spec.resources import (
     WHOLE_GPU,
     Resources,
     format_memory,
+    format_memory_request,
     parse_gpus,
     parse_memory_mib,
 )
@@ -50,7 +51,7 @@ class FreeCapacity:
 
     def try_fit(self, resources: Resources, position: int = 0) -> tuple[str, ...] | None:
         """Return ``best_gpus`` for a request, or None if there is not enough free memory or GPU capacity."""
-        if resources.memory_mib > max(self.memory_mib, 0):
+        if resources.reserved_mib > max(self.memory_mib, 0):
             return None
         if not resources.milli_gpus:
             return ()
@@ -80,7 +81,7 @@ class FreeCapacity:
 
     def allocate(self, resources: Resources, gpus: Iterable[str] | None = None) -> None:
         """Allocate a request on ``gpus``, which default to ``best_gpus``."""
-        self.memory_mib -= resources.memory_mib
+        self.memory_mib -= resources.reserved_mib
         for name in self.best_gpus(resources) if gpus is None else gpus:
             if name in self.gpus:  # it may have been removed from the label
                 self.gpus[name] -= _per_gpu_share(resources)
@@ -158,6 +159,14 @@ def can_run(node: Node, task_class: TaskClass, now_ms: int) -> bool:
     return not any(unfit_reasons(node, task_class, now_ms))
 
 
+def describe_memory_request(resources: Resources, available_mib: int) -> str:
+    """Describe a request that does not fit. Mention the rounding only if it is the cause."""
+    text = f"{format_memory_request(resources.memory_mib)} requested"
+    if resources.memory_mib <= available_mib:
+        text += f" (rounded up to {format_memory(resources.reserved_mib)})"
+    return text
+
+
 def unfit_reasons(node: Node, task_class: TaskClass, now_ms: int) -> Iterator[str]:
     """Yield each reason why a node could not run a task of this class even when idle."""
     if node.health is not Health.UP:
@@ -179,9 +188,9 @@ def unfit_reasons(node: Node, task_class: TaskClass, now_ms: int) -> Iterator[st
         yield _format_shortfall("slot", node.slots, task_class.slots)
     if task_class.resources is not None:
         (memory_mib, gpus), resources = total_capacity(node), task_class.resources
-        if memory_mib < resources.memory_mib:
+        if memory_mib < resources.reserved_mib:
             reason = (
-                f"has {format_memory(memory_mib)} of memory, {format_memory(resources.memory_mib)} requested"
+                f"has {format_memory(memory_mib)} of memory, {describe_memory_request(resources, memory_mib)}"
             )
             yield reason if memory_mib else "offers no memory"
         if len(gpus) < _gpu_count(resources):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from raftd.scheduler.state.model import TaskSpec
 from raftd.spec.encoding import Record
 from raftd.spec.resources import Resources
@@ -13,6 +15,7 @@ class TaskClass(Record):
     """A scheduling class: the constraints on where and when a task can start. Each class has its own queue.
 
     Attributes:
+        resources: the task's requests, with memory rounded up.
         time_ms: run timeout plus grace period, rounded up; 0 without a run timeout.
         python: for Python calls, the version that pickled them.
         submitter_id: for Python calls, ``TaskSpec.submitter_id``, so that excluding a node for one program does not
@@ -34,18 +37,21 @@ class TaskClass(Record):
 def classify(spec: TaskSpec) -> TaskClass:
     """Return a spec's scheduling class."""
     time_ms = spec.run_timeout_ms and _quantize(spec.run_timeout_ms + spec.grace_ms)
+    resources = spec.resources
+    if resources is not None and resources.memory_mib:
+        resources = replace(resources, memory_mib=resources.reserved_mib)
     if spec.kind == "python" and spec.args:
         return TaskClass(
             spec.kind,
             spec.require,
             spec.slots,
-            spec.resources,
+            resources,
             spec.owner,
             time_ms,
             spec.args[0],
             spec.submitter_id,
         )
-    return TaskClass(spec.kind, spec.require, spec.slots, spec.resources, spec.owner, time_ms)
+    return TaskClass(spec.kind, spec.require, spec.slots, resources, spec.owner, time_ms)
 
 
 def _quantize(time_ms: int) -> int:

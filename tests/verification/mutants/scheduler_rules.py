@@ -405,9 +405,20 @@ RESOURCE_REQUESTS = (
     Mutant(
         "give away the memory of running tasks",
         "a node is never overbooked",
-        (Edit("raftd/scheduler/state/capacity.py", "        self.memory_mib -= resources.memory_mib\n", ""),),
+        (
+            Edit(
+                "raftd/scheduler/state/capacity.py", "        self.memory_mib -= resources.reserved_mib\n", ""
+            ),
+        ),
         checks=DEFAULT_CHECKS,
         tests=("tests/raftd/scheduler/planning/test_resource_requests.py",),
+    ),
+    Mutant(
+        "retain the last run of a cancelled schedule",
+        "only an active schedule exempts a run from expiry",
+        (Edit("raftd/scheduler/state/expiry.py", "is None or task.state.terminal else", "is None else"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/leader/test_due_schedules.py",),
     ),
     Mutant(
         "count similar tasks once for their limit",

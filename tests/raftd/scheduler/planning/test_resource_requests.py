@@ -10,7 +10,7 @@ from raftd.scheduler.state.commands import GraphTask, NodeLost, Occupy
 from raftd.scheduler.state.model import TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
 from raftd.spec.arrays import ArrayRange
-from raftd.spec.resources import Resources, rounded_up
+from raftd.spec.resources import Resources, new_resources
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.planning.costs import apply_unchecked, count_calls
 from tests.raftd.scheduler.planning.leader import Leader, place_in_batch
@@ -260,10 +260,7 @@ def test_a_plan_does_not_look_at_all_nodes_for_each_size_and_owner() -> None:
     for nodes in (1, 50):
         world = SchedulerWorld()
         apply_unchecked(world, *[registration(f"n{n + 10}", labels=LABELS) for n in range(nodes)])
-        specs = [
-            TaskSpec("noop", resources=Resources(rounded_up(9_000 + 99 * n)), owner=str(n))
-            for n in range(300)
-        ]
+        specs = [TaskSpec("noop", resources=Resources(9_000 + 99 * n), owner=str(n)) for n in range(300)]
         apply_unchecked(world, *[submission(spec.owner, spec) for spec in specs])
         costs.append(count_calls(world.plan))
     assert costs[1] < 1.5 * costs[0]
@@ -279,3 +276,15 @@ def test_a_slot_gets_the_same_gpu_also_if_all_are_free(
     task_id = world.submit(resources=resources(gpus=gpus), slots=slots)
     world.occupy(task_id, "n1", *range(slot, slot + slots))
     assert world.attempt(task_id).gpus == (wanted,)
+
+
+def test_memory_request_is_stored_exactly_and_reserved_rounded() -> None:
+    world = cluster()
+    task_ids = [world.submit(resources=new_resources(mem, 0, {})) for mem in ("2600M", "2700M", "2750M")]
+    assert world.task(task_ids[0]).spec.resources == Resources(2600)
+    assert len(world.state.indexes.queue) == 1
+    world.place()
+    assert running(world) == task_ids[:2]
+    assert world.expect_rejection(Occupy(task_ids[2], "n1", 1, 2)) == "rejected"
+    [verdict] = explain_task(world, task_ids[2]).nodes
+    assert "2750M requested" in verdict.reasons[0]
