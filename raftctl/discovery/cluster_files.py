@@ -56,7 +56,7 @@ from raftd.base import last_error
 from raftd.base.bounded_read import decode, read_small
 from raftd.base.durability import make_directories, remove_file, sync_directory
 from raftd.base.formats import BASE_FORMAT
-from raftd.base.paths import exists, is_dir, is_symlink, list_names
+from raftd.base.paths import LOST_AND_FOUND, exists, is_dir, is_symlink, list_names
 from raftd.base.replacing import replacing
 from raftd.errors import (
     CorruptState,
@@ -77,8 +77,6 @@ ERROR: Final = "error.json"
 MARKER_VARIABLE: Final = "RAFTCTL_NODE"
 """The environment variable that tags a node and its descendant processes (see `ClusterDirectory.marker`)."""
 
-_LOST_AND_FOUND = "lost+found"
-"""Exists in the root of an otherwise empty file system, and only root may read it."""
 
 _CLUSTER_DIRECTORY = r"[a-z0-9][a-z0-9-]*"
 
@@ -270,7 +268,7 @@ class ClusterDirectory:
 
     def _node_names(self) -> list[str]:
         """Return the nodes that have a directory, whether or not the record lists them."""
-        inaccessible = (_LOST_AND_FOUND, self.backup_link.name)
+        inaccessible = (LOST_AND_FOUND, self.backup_link.name)
         return [
             name for name in list_names(self.path) if name not in inaccessible and is_dir(self.node(name))
         ]
@@ -550,7 +548,7 @@ class ClusterDirectory:
 
 def _has_files(path: Path) -> bool:
     """Return whether a tree contains anything but directories."""
-    children = [path / name for name in list_names(path) if name != _LOST_AND_FOUND]
+    children = [path / name for name in list_names(path) if name != LOST_AND_FOUND]
     return not all(map(is_dir, children)) or any(
         _has_files(child) for child in children if not is_symlink(child)
     )

@@ -13,6 +13,9 @@ _Path = str | os.PathLike[str]
 
 _MISSING_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG)
 
+LOST_AND_FOUND = "lost+found"
+"""A directory that only root can read, at the top of even a fresh ext4 volume."""
+
 
 def exists(path: _Path) -> bool:
     """Return whether a path exists. A broken symlink does not."""

@@ -35,6 +35,7 @@ from typing import Any
 
 from raftd.base.bounded_read import decode
 from raftd.base.filesystem import FileSystem, Lock, LockHeld, LocksUnsupported, RealFileSystem
+from raftd.base.paths import LOST_AND_FOUND
 from raftd.errors import StorageError
 from raftd.raft.types import Entry, HardState, Snapshot
 from raftd.scheduler.state.members import Member
@@ -397,7 +398,7 @@ def check_empty(fs: FileSystem, path: str) -> None:
     names = fs.listdir(path)
     if IDENTITY_FILE in names:
         raise AlreadyInitialised(path, f"it belongs to {read_identity(fs, path)}")
-    unexpected = [name for name in names if name != LOCK_FILE]
+    unexpected = [name for name in names if name not in (LOCK_FILE, LOST_AND_FOUND)]
     if unexpected and INITIALISING_FILE not in names:
         raise AlreadyInitialised(path, f"it is not empty (found {unexpected[0]!r})")
 
@@ -411,7 +412,7 @@ def check_initialised(fs: FileSystem, path: str) -> None:
         return
     if INITIALISING_FILE in names:
         raise NotInitialised(path, "its first start did not finish")
-    unexpected = [name for name in names if name != LOCK_FILE]
+    unexpected = [name for name in names if name not in (LOCK_FILE, LOST_AND_FOUND)]
     raise NotInitialised(
         path, f"it has no {IDENTITY_FILE} (found {unexpected[0]!r})" if unexpected else "it is empty"
     )

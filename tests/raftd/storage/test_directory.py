@@ -467,3 +467,12 @@ def test_the_latest_start_of_each_store_is_on_disk() -> None:
     disk.power_off()
     again = StartHistory(disk, "/n1", 0)
     assert [again.latest(store) for store in (2, 3, 4)] == [Start(5, 77), Start(1, 88), Start()]
+
+
+def test_root_of_a_fresh_volume_counts_as_empty(tmp_path: Path) -> None:
+    (tmp_path / "lost+found").mkdir(mode=0)
+    with pytest.raises(NotInitialised, match="is empty"):
+        open_directory(tmp_path)
+    init(tmp_path)
+    open_directory(tmp_path).close()
+    (tmp_path / "lost+found").rmdir()
