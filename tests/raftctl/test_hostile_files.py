@@ -239,3 +239,63 @@ def test_a_download_removes_only_the_parts_of_killed_downloads(
     with replacing(Path("running")):
         assert shell("result", task_id, "--into", ".").code == 0
     assert files_in(Path()) == own | {"a", "d/b", "running"}
+
+
+@pytest.mark.parametrize(
+    ("pattern", "files"),
+    [
+        ("e", {"e/": archive("latest/new")}),
+        ("e/*", {"e/latest/": archive("new")}),
+        ("e/*/new", {"e/latest/new": b""}),
+    ],
+    ids=["directory", "link", "file"],
+)
+def test_symlink_within_the_output_is_followed(
+    shell: Shell, cluster: ThreadedCluster, home: Path, pattern: str, files: dict[str, bytes]
+) -> None:
+    Path("e/v1").mkdir(parents=True)
+    Path("e/latest").symlink_to("v1")
+    running = BackgroundCommand(shell, "run", "--array", "1-1", "--out", pattern, "train", "{}")
+    cluster.end("t1", files=files)
+    assert running.result().code == 0
+    Path("e/v1/new").unlink()
+    assert shell("result", "t1", "--into", ".").code == 0
+    assert files_in(home) == {"project/e/v1/new"}
+    assert Path("e/latest").is_symlink()
+
+
+@pytest.mark.parametrize("target", ["..", "../src", "../../outside", "exit", "latest/../exit", "missing"])
+def test_symlink_that_leaves_the_output_is_rejected(
+    shell: Shell, cluster: ThreadedCluster, home: Path, target: str
+) -> None:
+    Path("e").mkdir()
+    Path("src").mkdir()
+    Path("e/exit").symlink_to(home / "outside")
+    Path("e/latest").symlink_to(target)
+    running = BackgroundCommand(shell, "run", "--array", "1-1", "--out", "e", "train", "{}")
+    cluster.end("t1", files={"e/": archive("latest/new")})
+    assert "through symlink" in running.result().err
+    assert "through symlink" in shell("result", "t1", "--into", ".").err
+    assert not files_in(home)
+
+
+def test_symlink_cannot_reach_unrequested_files(shell: Shell, cluster: ThreadedCluster, home: Path) -> None:
+    Path("e/v1").mkdir(parents=True)
+    Path("e/latest").symlink_to("v1")
+    running = BackgroundCommand(shell, "run", "--array", "1-1", "--out", "e/l*", "train", "{}")
+    cluster.end("t1", files={"e/latest/": archive("new")})
+    assert running.result().code == ExitCode.NOT_RUN
+    assert not files_in(home)
+
+
+@pytest.mark.usefixtures("home")
+@pytest.mark.parametrize("entries", [[("latest/a", "v1/a")], [("latest/a",), ("v1/a",)]])
+def test_symlink_cannot_make_outputs_overwrite_each_other(
+    shell: Shell, cluster: ThreadedCluster, entries: list[tuple[str, ...]]
+) -> None:
+    Path("e/v1").mkdir(parents=True)
+    Path("e/latest").symlink_to("v1")
+    task_ids = [finish_with_files(cluster, {"e/": archive(*names)}) for names in entries]
+    result = shell("result", *task_ids, "--into", ".")
+    assert result.code != 0
+    assert "e/v1/a" in result.err

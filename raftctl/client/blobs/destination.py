@@ -19,6 +19,8 @@ from raftd.spec.file_names import from_utf8
 from raftd.spec.placeholders import fill, placeholder_regex, placeholders
 from raftd.tasks.files import TASK_DIR, is_output
 
+_SYMLINK_HINT = "another directory, or remove the symlink"
+
 
 class Destination:
     """The download location for one task's output files.
@@ -52,6 +54,7 @@ class Destination:
         self.missing = list(outputs or ())
         self.defer_sync = False
         self.written_dirs: set[Path] = set()
+        self._names_by_path: dict[Path, str] = {}
 
     @classmethod
     def from_record(cls, into: str, task: Task) -> Destination:
@@ -86,7 +89,7 @@ class Destination:
                 ``/``. A symlink at a file's own path is allowed, because it is replaced rather than followed.
 
         Raises:
-            UnsafePath: the path could escape the root directory.
+            UnsafePath: the path could escape the root directory, or a symlink makes two files collide.
         """
         for text in (*self._values, self._subdir):  # safe values can combine: `.{}` with `.` is `..`
             if _is_unsafe_path(text):
@@ -100,16 +103,57 @@ class Destination:
         if self._outputs is not None and name != TASK_DIR and not is_output(name, self._outputs):
             self.skipped.add(name)
             return None
-        relative = Path(self._subdir, name)
-        for part in (relative, *relative.parents)[0 if name.endswith("/") else 1 : -1]:
-            is_explicit = any(Path(pattern).is_relative_to(part) for pattern in self._outputs or ())
-            if not is_explicit and is_symlink(self._root / part):
-                raise UnsafePath(
-                    f"{self._task_id} would write {name[:200]!r} through symlink {str(self._root / part)!r}",
-                    "another directory, or remove the symlink",
-                )
+        path = self.directory / self._follow_symlinks(name)
+        if not name.endswith("/") and (other := self._names_by_path.setdefault(path, name)) != name:
+            raise UnsafePath(
+                f"{self._task_id} returned both {other[:200]!r} and {name[:200]!r}, which are the same file here",
+                _SYMLINK_HINT,
+            )
         self.missing = [pattern for pattern in self.missing if not is_output(name, [pattern])]
-        return self._root / relative
+        return path
+
+    def _follow_symlinks(self, name: str) -> Path:
+        """Return `name` with its directory symlinks resolved, except those that the user typed.
+
+        A symlink must stay inside the output directory that contains it: the deepest one that the user typed, or else
+        the first in `name`. It must also lead to a requested name, so the task gains no access through it.
+        """
+        subdir = Path(self._subdir)
+        for part in (subdir, *subdir.parents)[:-1]:
+            if is_symlink(self._root / part):
+                raise self._symlink_error(name, self._root / part)
+        parts = Path(name).parts
+        resolved = boundary = Path()
+        link = None
+        for depth, component in enumerate(parts if name.endswith("/") else parts[:-1]):
+            resolved /= component
+            if any(Path(pattern).is_relative_to(resolved) for pattern in self._outputs or ()):
+                boundary = resolved
+            elif is_symlink(self.directory / resolved):
+                link = self.directory / resolved
+                target = _resolve_within(link, self.directory / boundary)
+                if target is None:
+                    raise self._symlink_error(name, link)
+                resolved = boundary / target
+            elif depth == 0:
+                boundary = resolved
+        if not name.endswith("/"):
+            resolved /= parts[-1]
+        if link is not None and self._outputs is not None and not is_output(str(resolved), self._outputs):
+            raise self._symlink_error(name, link)
+        return resolved
+
+    def _symlink_error(self, name: str, link: Path) -> UnsafePath:
+        message = f"{self._task_id} would write {name[:200]!r} through symlink {str(link)!r}"
+        return UnsafePath(message, _SYMLINK_HINT)
+
+
+def _resolve_within(link: Path, directory: Path) -> Path | None:
+    """Return a symlink's final target relative to `directory`, or None if it is outside or does not exist."""
+    if not os.path.exists(link):
+        return None
+    target, root = link.resolve(), directory.resolve()
+    return target.relative_to(root) if target.is_relative_to(root) else None
 
 
 def _is_unsafe_path(text: str) -> bool:
