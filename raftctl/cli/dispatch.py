@@ -89,11 +89,8 @@ _NOT_INTEGER = r"is not a valid int\w*( range)?"
 """Typer's message for an invalid integer, which `_describe_usage_error` rewords."""
 
 
-_TYPER_OPTION_HINT = r" \(Possible options: .*\)"
-"""Typer's option suggestions, which are removed when they would contradict ours."""
-
-_TYPER_COMMAND_HINT = r"\. Did you mean .*"
-"""Typer's command suggestions, which are too loose (``config`` for ``cron``). `suggestions` replaces them."""
+_TYPER_HINT = r" \(Possible options: .*\)|\. Did you mean .*"
+"""Typer's suggestions, which are too loose (``config`` for ``cron``). `suggestions` replaces them."""
 
 
 def _add_rejected_value(message: str, cause: Any) -> str:
@@ -119,7 +116,5 @@ def _describe_usage_error(error: Any, message: str, options: GlobalOptions) -> t
     message = re.sub(_NOT_INTEGER, "is not an integer", message[:1].lower() + message[1:].rstrip("."))
     message = _add_rejected_value(message, error.__cause__)
     hint = "" if context is None else suggestions.suggest_correction(message, context, options.argv)
-    if hint:
-        message = re.sub(_TYPER_OPTION_HINT, "", message)
-    message = re.sub(_TYPER_COMMAND_HINT, "", message)
+    message = re.sub(_TYPER_HINT, "", message)
     return message, hint or f"{path} --help", int(getattr(error, "exit_code", ExitCode.USAGE))

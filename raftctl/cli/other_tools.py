@@ -12,20 +12,27 @@ _TOOLS = ("docker", "podman", "kubectl", "hq", "slurm")
 _EQUIVALENTS = {
     "srun, exec, salloc, time, run -i, run -it, run --rm, run --pty": "run PROGRAM",
     "sbatch, bsub, qsub, nohup, job submit, submit -d, submit --detach, run --wrap": "run -d PROGRAM",
-    "parallel, xargs, map, run -P": "run --each-line FILE --max-running 4 PROGRAM {}",
+    "parallel, xargs, map, run -P, run --arg-file": "run --each-line FILE --max-running 4 PROGRAM {}",
     "run -n, run --ntasks": "run --array 1-4 PROGRAM",
     "run --halt": "run --each-line FILE --max-failures 1 PROGRAM {}",
+    "run --colsep, run --header": "run --each-row FILE PROGRAM {COLUMN}",
+    "run --joblog": "run --name NAME PROGRAM",
+    "run --resume, run --resume-failed": "retry NAME",
+    "run --results": "run --array 1-4 --stdout 'logs/{}' PROGRAM",
+    "run -p, run --partition, run --constraint": "run --require LABEL=VALUE PROGRAM",
+    "run --licenses": "run --limit NAME=2 PROGRAM",
+    "run --nice": "run --priority -1 PROGRAM",
     "run --slots, run --cpus-per-task": "run --cpus 4 PROGRAM",
     "run --memory, run --mem-per-cpu": "run --mem 8G PROGRAM",
     "run --gres, run --gpu, run --gpus-per-task": "run --gpus 1 PROGRAM",
     "run -J, run --job-name": "run --name NAME PROGRAM",
-    "run --time, run --time-limit": "run --run-timeout 1h30m PROGRAM",
+    "run -t, run --time, run --time-limit": "run --run-timeout 1h30m PROGRAM",
     "run --dependency": "run -d --after ID PROGRAM",
     "run --inputs, run --input, run --files": "run --in FILE PROGRAM",
     "run --outputs": "run --out FILE PROGRAM",
     "run --chdir, run --workdir": "run --cwd DIRECTORY PROGRAM",
     "run --error": "run --stderr FILE PROGRAM",
-    "run -e": "run --env NAME=VALUE PROGRAM",
+    "run -e, run --export": "run --env NAME=VALUE PROGRAM",
     "apply, create -f": "submit --file FILE",
     "ps, ls, queue, history, sacct, qstat, container ls, get pods": "task list",
     "squeue": "task list --state pending,running",
@@ -66,3 +73,14 @@ def find_equivalent(argv: Sequence[str]) -> str:
         example = find_equivalent(["run", *args[1:]])
         return example if " -d " in example else example.replace("run ", "run -d ", 1)
     return example
+
+
+def format_cheat_sheet() -> str:
+    """Return the section of ``raftctl run --help`` that translates other tools' options."""
+    lines = ["\b", "Coming from Slurm, GNU parallel or Docker:"]  # \b stops click from rewrapping
+    for row, example in _EQUIVALENTS.items():
+        flags = [prefix.removeprefix("run ") for prefix in row.split(", ") if prefix.startswith("run -")]
+        if flags:
+            lines.append(f"  {' '.join(flags):<27}  {example}")
+    lines += ["", "There is no --pipe (split the input into files, and use --each) and no --nodes (MPI)."]
+    return "\n".join(lines)

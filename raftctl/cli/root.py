@@ -90,7 +90,7 @@ def _prepare_command(path: str, command: Any, parameters: Sequence[Any]) -> Any:
     command.rich_markup_mode = None
     # A leading \b stops click from rewrapping a paragraph.
     command.help = re.sub(_EXAMPLES_HEADING, "\\1\b\n\\1\\2", command.help or "") or None
-    command.epilog = command.epilog or _EPILOG
+    command.epilog = f"{command.epilog}\n\n{_EPILOG}" if command.epilog else _EPILOG
     command.context_settings = {"help_option_names": ["-h", "--help"], **(command.context_settings or {})}
     for name, subcommand in getattr(command, "commands", {}).items():
         _prepare_command(f"{path} {name}", subcommand, parameters)

@@ -76,8 +76,9 @@ def _find_candidates(message: str, context: Any, argv: Sequence[str]) -> list[li
     if unknown := re.search(_UNKNOWN_COMMAND, message):
         rest = _args_after(argv, unknown[1])
         return _correct_subcommand(group, unknown[1], rest) if group else _correct_command(unknown[1], rest)
-    if not group and re.search(_UNKNOWN_OPTION, message):
-        return _move_options_last(argv)
+    if unknown := re.search(_UNKNOWN_OPTION, message):
+        corrections = _correct_option(unknown[1], list_options(context.command), argv)
+        return corrections if group else corrections + _move_options_last(argv)
     if extra := re.search(_EXTRA_ARGUMENT, message):
         return _relocate_argument(group, extra[1])
     return []
@@ -192,6 +193,19 @@ def _correct_command(unknown: str, rest: list[str]) -> list[list[str]]:
     if similar := _correct_typo(unknown, root.COMMANDS):
         return [[*similar, *rest]]
     return [["run", *program]] if (program := guess_argv([unknown, *rest])) else []
+
+
+def _correct_option(unknown: str, flags: Collection[str], argv: Sequence[str]) -> list[list[str]]:
+    """Return candidate corrections for a misspelled long option. Later occurrences may belong to the program."""
+    # Compare without the dashes, which would make all short names look similar.
+    names = [flag.removeprefix("--") for flag in flags if flag.startswith("--")]
+    for index, arg in enumerate(argv):
+        if arg.partition("=")[0] == unknown:
+            return [
+                [*argv[:index], f"--{name}{arg.removeprefix(unknown)}", *argv[index + 1 :]]
+                for name in _correct_typo(unknown.removeprefix("--"), names)
+            ]
+    return []
 
 
 def _list_subcommands(group: str) -> list[str]:

@@ -7,7 +7,7 @@ import sys
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from tempfile import NamedTemporaryFile, gettempdir
+from tempfile import NamedTemporaryFile
 from typing import Annotated, BinaryIO
 
 import typer
@@ -15,6 +15,7 @@ import typer
 from raftctl import views
 from raftctl.base.failures import attach_filename
 from raftctl.base.hints import prog
+from raftctl.base.temp_files import temp_dir_errors
 from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.command_group import CommandGroup
@@ -53,7 +54,7 @@ async def put(
     """
     if file == Path("-"):
         # Spool stdin to a file, because the upload must start with the digest.
-        with attach_filename(Path(gettempdir())), NamedTemporaryFile(prefix="raftctl-") as spool:
+        with temp_dir_errors(), NamedTemporaryFile(prefix="raftctl-") as spool:
             spool.writelines(iter_chunks(sys.stdin.buffer))
             spool.flush()
             ref = await client.blobs.put(Path(spool.name), name=name)

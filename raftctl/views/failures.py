@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from rich.cells import cell_len, set_cell_size
 from rich.text import Text
 
-from raftctl.base.text import sanitize
+from raftctl.base.text import pluralize, sanitize
 from raftctl.client.models import Task
 from raftctl.views.failure_groups import FailureGroup, shorten_reason
 from raftd.spec.placeholders import format_values
@@ -50,12 +50,28 @@ def truncate_title(task: Task, width: int) -> str:
     return set_cell_size(f"{set_cell_size(title, title_width)}…{label}", width)
 
 
-def format_groups(groups: Sequence[FailureGroup]) -> list[str]:
-    """Return one line per group, such as ``5 x ValueError: negative price (97, 194, 291, ...)``."""
-    lines = [
+def _format_failure_group(group: FailureGroup) -> str:
+    return (
         f"{len(group.tasks)} x {sanitize(group.example) or 'no reason is shown'} ({_format_examples(group)})"
-        for group in groups
-    ]
+    )
+
+
+def format_explanation_group(group: FailureGroup) -> str:
+    """Format a group whose reasons are verb phrases, such as "is running on n3", as a sentence."""
+    first = group.tasks[0]
+    phrase = shorten_reason(first)
+    if len(group.tasks) == 1:
+        subject = first.task_id
+    else:
+        subject = "each" if phrase == group.reason else f"for example, {first.task_id}"
+    return f"{pluralize(len(group.tasks), 'task')} ({_format_examples(group)}): {subject} {sanitize(phrase)}"
+
+
+def format_groups(
+    groups: Sequence[FailureGroup], format_group: Callable[[FailureGroup], str] = _format_failure_group
+) -> list[str]:
+    """Return one line per group, such as ``5 x ValueError: negative price (97, 194, 291, ...)``."""
+    lines = [format_group(group) for group in groups]
     if len(lines) > MAX_GROUPS:
         return [*lines[:MAX_GROUPS], f"and {len(lines) - MAX_GROUPS} more reasons"]
     return lines

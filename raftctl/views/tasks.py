@@ -33,6 +33,7 @@ from raftctl.views import data, failures, resources, style
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag
 from raftd.base.cron import format_timestamp
 from raftd.base.explanation_codes import ExplanationCode
+from raftd.base.reason_messages import COMMAND_NOT_FOUND_HINT
 from raftd.base.reasons import ReasonCode
 from raftd.errors import EVICTED
 from raftd.spec.file_names import from_utf8
@@ -131,6 +132,8 @@ def format_outcome(task: Task) -> str:
     option = suggest_mem_flag([task])
     if option or task.reason_code == ReasonCode.OUT_OF_MEMORY_LIMIT:
         reason += f"; try: {prog()} retry {task.task_id}{option}"
+    elif task.reason_fields.get("status") == "127" and "stderr" in task.reason_fields:  # reported by a shell
+        reason += f"; if a command is missing, {COMMAND_NOT_FOUND_HINT}"
     return f"{text}: {reason}" if reason else text
 
 
@@ -387,12 +390,12 @@ def render_explanation(explanation: Explanation) -> RenderableType:
 
 
 def render_reasons(explanations: Sequence[Explanation]) -> Group:
-    """Group explanations by reason: ``9 x is waiting for a slot to become free (2, 3, 4, ...)``."""
+    """Group explanations by reason: ``9 tasks (2, 3, 4, ...): each is waiting for a slot to become free``."""
     tasks = [replace(item.task, reason=_generalize_reason(item), reason_code=None) for item in explanations]
     lines: list[Text] = []
     for state in TaskState:
         groups = group_failures(task for task in tasks if task.state is state)
-        lines += map(Text, failures.format_groups(groups))
+        lines += map(Text, failures.format_groups(groups, failures.format_explanation_group))
     return _prepend_staleness(explanations[0].read, *lines)
 
 

@@ -52,8 +52,7 @@ def check_format(subject: str, format_version: int, version: str) -> None:
         reader = _LAST_READERS.get(format_version) or version or "0.3.0 or older"
         raise IncompatibleVersion(
             f"{subject} is too old for raftd {__version__}: it requires raftd {reader}",
-            hint=f"finish that work with version {reader}, and start a new cluster with this one "
-            "(docs/deployment/upgrades.md)",
+            hint=f"finish that work with version {reader}, and start a new cluster with this one",
         )
     if format_version > FORMAT:
         raise IncompatibleVersion(

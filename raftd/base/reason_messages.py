@@ -10,6 +10,8 @@ from contextlib import suppress
 
 from raftd.base.reasons import Reason, ReasonCode, format_location
 
+COMMAND_NOT_FOUND_HINT = "install it or use its full path; for an alias or shell function: bash -ic 'COMMAND'"
+
 _CLAUSES: Mapping[str, list[str]] = {
     ReasonCode.CANCELLED: ["cancelled", " by {by}"],
     ReasonCode.CLIENT_LOST: ["no heartbeat from its client for {timeout}"],

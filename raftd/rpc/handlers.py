@@ -56,7 +56,7 @@ def unknown_method_handler(call: grpc.HandlerCallDetails) -> MethodHandler:
         IncompatibleVersion(
             f"this node runs raftd {__version__}, which does not support RPC "
             f"{call.method.rpartition('/')[2]} of version {version}",
-            hint=f"use version {__version__} with this cluster (docs/deployment/upgrades.md)",
+            hint=f"use version {__version__} with this cluster",
         )
     )
 

@@ -106,6 +106,7 @@ def parse_subject(names: Iterable[bytes]) -> CertificateSubject:
     return CertificateSubject(stores[0], clusters[0] if clusters else None)
 
 
+_STALE_MEMBER_HINT = "copy token, signing_certificates and signing_key from another member's join file"
 _CLOCK_HINT = "check both machines' clocks, then restart the node: raftd run --join-file FILE"
 _WRONG_PEER = "is a worker, or not the expected node", "use the address of a member"
 _TLS_ERRORS = (
@@ -119,7 +120,7 @@ _TLS_ERRORS = (
     (
         "CERTIFICATE_VERIFY_FAILED",
         "belongs to another cluster, or the signing key was rotated",
-        "ask an operator to run raftctl cluster update-join-file FILE. For members, see docs/reference/deployment.md",
+        f"ask an operator to run raftctl cluster update-join-file FILE. For a member, {_STALE_MEMBER_HINT}",
     ),
     ("Hostname Verification", *_WRONG_PEER),
     ("is not in peer certificate", *_WRONG_PEER),  # gRPC 1.76's wording
@@ -139,7 +140,7 @@ def diagnose_tls_error(details: str, tls: TlsConfig) -> tuple[str, str] | None:
     if tls.identity and "failed to connect" in details and details.endswith(": Socket closed"):
         return (
             "rejected this node's certificate: it has expired, belongs to another cluster, or has an old key",
-            "check the clocks and restart this node; after cluster rotate-key, see docs/reference/deployment.md",
+            f"check the clocks and restart this node. If a member missed a key rotation, {_STALE_MEMBER_HINT}",
         )
     return next(((diagnosis, hint) for fragment, diagnosis, hint in _TLS_ERRORS if fragment in details), None)
 

@@ -10,6 +10,7 @@ import os
 import shlex
 from collections.abc import Sequence
 
+from raftd.base.reason_messages import COMMAND_NOT_FOUND_HINT
 from raftd.spec.file_names import SHELLS, USER_SHELLS
 
 UTF_8_BOM, UTF_16_BOMS = b"\xef\xbb\xbf", (b"\xff\xfe", b"\xfe\xff")
@@ -50,13 +51,16 @@ def describe_exec_error(error: OSError, argv: Sequence[str], directory: str, pat
         return problem
     if not isinstance(error, FileNotFoundError):
         return f"cannot execute {program!r} on this node: {error.strerror}"
-    if "/" not in program and os.path.isfile(os.path.join(directory, program)):
+    message = f"program {program!r} not found on this node"
+    if "/" in program:
+        return message
+    if os.path.isfile(os.path.join(directory, program)):
         hint = (
             diagnose_script([f"./{program}"], directory, path)
             or f"for the file in this directory: ./{program}"
         )
-        return f"program {program!r} not found on this node; {hint}"
-    return f"program {program!r} not found on this node"
+        return f"{message}; {hint}"
+    return f"{message}; {COMMAND_NOT_FOUND_HINT}"
 
 
 def exec_error_status(error: OSError) -> int:

@@ -10,11 +10,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory, TemporaryFile, gettempdir
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from raftctl.base.arguments import validate_methods
-from raftctl.base.failures import attach_filename
+from raftctl.base.temp_files import open_temp_file, temp_dir_errors
 from raftctl.client import wire
 from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.keepalive import BlobKeepalive
@@ -110,7 +110,7 @@ class FileTransfers(ABC):
 
     async def _upload_archive(self, files: Mapping[str, Path], root: str = TASK_DIR) -> BlobRef:
         await asyncio.to_thread(_reject_join_files, files.values())
-        with TemporaryDirectory(prefix="raftctl-") as directory:
+        with temp_dir_errors(), TemporaryDirectory(prefix="raftctl-") as directory:
             archive = Path(directory, "archive.tar")
             await asyncio.to_thread(pack, files, archive, root)
             return await self._upload_file(archive)
@@ -131,7 +131,7 @@ class FileTransfers(ABC):
                 from `Task.values`, which the task's submitter controls.
 
         Raises:
-            InvalidRequest: a file name is absolute, contains ``..``, or traverses a symlink in `directory`.
+            InvalidRequest: a file name is absolute, contains ``..``, or leaves its output directory through a symlink.
             DataLost: a file is no longer stored on any node.
             DataLost: a file does not match the size and digest recorded in `task`.
             DataLost: the cluster was restored from a backup that omitted the files.
@@ -155,7 +155,7 @@ async def download_outputs(
         destination.written_dirs.add(path if name.endswith("/") else path.parent)
         if not name.endswith("/"):
             if check is not None:
-                check(name)
+                check(str(path.relative_to(destination.directory)))
             store.clean_directory(path.parent)
         return path
 
@@ -180,8 +180,8 @@ async def _download(
         with replacing(target, mode=ref.mode, modified_ns=ref.modified_ns, durable=False) as file:
             await store.receive(ref, file)
         return
-    with TemporaryFile() as archive:  # anonymous, so it cannot leak if this process is killed
-        with attach_filename(Path(gettempdir())):
+    with open_temp_file() as archive:
+        with temp_dir_errors():
             await store.receive(ref, archive)
             archive.flush()
         prefix, label = name.removeprefix(TASK_DIR), f"directory {name!r} of {task.task_id}"

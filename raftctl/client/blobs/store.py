@@ -8,10 +8,9 @@ import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from tempfile import TemporaryFile, gettempdir
 from typing import BinaryIO
 
-from raftctl.base.failures import attach_filename
+from raftctl.base.temp_files import open_temp_file, temp_dir_errors
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.transfer import Transfers
 from raftctl.client.models import BlobRef, BlobStat
@@ -51,8 +50,8 @@ class BlobStore:
     async def open(self, blob: str) -> AsyncIterator[BinaryIO]:
         """Yield a verified blob as a temporary file, which is never synced."""
         ref = (await self.stat(blob)).blob
-        with TemporaryFile() as spool:
-            with attach_filename(Path(gettempdir())):
+        with open_temp_file() as spool:
+            with temp_dir_errors():
                 await self.receive(ref, spool)
                 spool.seek(0)
             yield spool

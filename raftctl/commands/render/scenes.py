@@ -18,6 +18,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from raftctl.base.temp_files import temp_dir_errors
 from raftctl.cli.input_files import read_file
 from raftd.base.paths import is_dir, is_file
 from raftd.errors import InvalidRequest
@@ -88,7 +89,7 @@ def read_bundle(data: bytes) -> list[ET.Element]:
         BundleError: a node would reject the bundle.
     """
     elements = []
-    with tempfile.TemporaryDirectory(prefix="raftctl-scene-") as scratch:
+    with temp_dir_errors(), tempfile.TemporaryDirectory(prefix="raftctl-scene-") as scratch:
         try:
             elements = bundle.read_scene(bundle.unpack(io.BytesIO(data), Path(scratch, "scene")))
             bundle.check_scene(elements)

@@ -28,6 +28,9 @@ _INTERACTIVE_PROGRAMS = ("bash", "sh", "zsh", "python", "python3", "ipython")
 _FD_PATH_PATTERN = r"(?:^|=)(/(?:dev|proc/self)/fd/[1-9][0-9]+)$"
 """Matches the path from a process substitution, ``<(...)``. bash and zsh use descriptors 10 and above."""
 
+_ACTIVATE_PATTERN = r"(?:^|[;&|(\n])\s*(conda|mamba|micromamba) +activate\b"
+_SHELL_SETUP_PATTERN = r"(?:^|[;&|(\s])(?:source|eval|\.) "
+
 _SCRIPT_HEADER_BYTES = 16 * 1024
 
 
@@ -63,6 +66,17 @@ def warn_batch_directives(options: GlobalOptions, submission: Submission) -> Non
     with suppress(OSError), open(script, encoding="latin-1") as file:  # the node reports unreadable scripts
         if match := re.search(r"(?m)^(#(?:SBATCH|HQ|PBS|BSUB|\$))[ \t]+-", file.read(_SCRIPT_HEADER_BYTES)):
             notify(options, f"note: {match[1]} directives in {script} are ignored; use raftctl's options")
+
+
+def warn_conda_activate(options: GlobalOptions, line: str) -> None:
+    """Warn that ``conda activate`` in a command line needs a shell function that only rc files define."""
+    match = re.search(_ACTIVATE_PATTERN, line)
+    if match and not re.search(_SHELL_SETUP_PATTERN, line[: match.start()]):
+        notify(
+            options,
+            f"note: {match[1]} activate needs your shell's rc file, which tasks do not read; activate the "
+            f"environment before you submit, or use: {match[1]} run -n NAME PROGRAM",
+        )
 
 
 def warn_detached(options: GlobalOptions, submission: Submission, ident: str) -> None:

@@ -19,6 +19,7 @@ from typing import IO
 from msgspec.structs import replace
 
 from raftctl.base.failures import attach_filename
+from raftctl.base.temp_files import temp_dir_errors
 from raftctl.base.text import sanitize
 from raftctl.cli import interrupts
 from raftctl.cli.input_files import MAX_STREAM_BYTES, MIN_FREE_BYTES, iter_chunks, read_prefix
@@ -220,7 +221,7 @@ def _spool_stdin(options: GlobalOptions, name: str) -> Iterator[bytes | Path]:
     # Explain a long wait for EOF: the program may not need any input.
     text = f"waiting for EOF on {label}; if the program needs no input: </dev/null"
     notice = Timer(_STDIN_NOTICE_DELAY_S, notify, (options, text))
-    with ExitStack() as cleanup:
+    with temp_dir_errors(), ExitStack() as cleanup:
         try:
             notice.start()
             with interrupts.interruptible(), attach_filename(path):

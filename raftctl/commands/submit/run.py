@@ -12,12 +12,18 @@ from raftctl.base.hints import prog
 from raftctl.base.text import sanitize
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
+from raftctl.cli.other_tools import format_cheat_sheet
 from raftctl.cli.output import emit, notify
 from raftctl.cli.programs import guess_argv, looks_unsplit
 from raftctl.cli.suggestions import suggest_run
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.submission import Panel, Submission, get_array
-from raftctl.commands.submit.common_mistakes import warn_detached, warn_interactive, warn_literal_placeholder
+from raftctl.commands.submit.common_mistakes import (
+    warn_conda_activate,
+    warn_detached,
+    warn_interactive,
+    warn_literal_placeholder,
+)
 from raftctl.commands.submit.run_program import AttachedProgram
 from raftctl.commands.submit.send import submit_and_wait, submit_detached
 from raftctl.commands.submit.shell_values import build_shell_argv, format_shell_line
@@ -87,7 +93,7 @@ class RunCommand(TaskCommand):
         return extra_args
 
 
-@app.command(cls=RunCommand)
+@app.command(cls=RunCommand, epilog=format_cheat_sheet())
 @with_task_options
 async def run(
     options: GlobalOptions,
@@ -196,5 +202,6 @@ async def _build_program_submission(
         hint = suggest_run(options.argv) if guess_argv([program]) else "quote the whole command line"
         raise UsageError(f"program {program!r} not found", hint)
     submission = await build_submission(options, client, fields, files, "shell", ["sh", "-c", program])
+    warn_conda_activate(options, program)
     env = {SHELL_VARIABLE: os.environ.get("SHELL", "sh"), **submission.env}
     return replace(submission, args=build_shell_argv(program, get_array(submission)), env=env)

@@ -2,11 +2,11 @@
 
 import asyncio
 import os
-import tempfile
 from collections import Counter, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from raftctl.base.temp_files import open_temp_file
 from raftctl.base.text import pluralize
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import task_group
@@ -44,7 +44,7 @@ class ArrayPrinter:
         """Print a job's tasks as they finish, and return them."""
         finished = asyncio.Queue[Task | None]()
         order = deque(task_ids if self.keep_order else ())
-        with tempfile.TemporaryFile() as file:
+        with open_temp_file() as file:
             async with task_group() as group:
                 spool = Spool(self.client, file, group)
                 group.create_task(self._print_all(spool, finished, order))

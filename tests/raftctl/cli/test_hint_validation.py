@@ -143,3 +143,14 @@ def test_a_command_line_is_parsed_without_running_it(
 ) -> None:
     assert hint_validation.format_command(line.split()) == (f"raftctl {line}" if valid else "")
     assert capsys.readouterr() == ("", "")
+
+
+def test_no_message_refers_to_repository_docs() -> None:
+    """An installed package has no ``docs`` directory, so a hint must state the next step itself."""
+    references = [
+        f"{path.relative_to(ROOT)}:{line}: {text}"
+        for path in repository_files("raftctl/**/*.py", "raftd/**/*.py")
+        for line, text in strings(ast.parse(path.read_text(encoding="utf-8")))
+        if re.search(r"\bdocs/|\w\.md\b", text)
+    ]
+    assert not references

@@ -78,3 +78,33 @@ def _programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_suggestion(typed: str, suggested: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert dispatch.run(shlex.split(typed)) != 0
     assert capsys.readouterr().err.endswith(f"\ntry: raftctl {suggested}\n")
+
+
+@pytest.mark.parametrize(
+    ("typed", "expected"),
+    [
+        ("run --colsep , wc", "--each-row"),
+        ("run --joblog log wc", "--name"),
+        ("run -t 00:05:00 wc", "--run-timeout"),
+        ("submit --partition=gpu noop", "--require"),
+        ("run --pipe wc", "run --help"),
+        ("run --nodes 2 wc", "run --help"),
+        ("run --retires 2 wc --retires", "run --retries 2 wc --retires"),
+        ("task list --stat=failed", "task list --state=failed"),
+        ("status --wach", "status --watch"),
+        ("status --color", "status --help"),
+    ],
+)
+def test_unknown_option_gets_only_a_relevant_hint(
+    typed: str, expected: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert dispatch.run(shlex.split(typed)) != 0
+    error, hint = capsys.readouterr().err.splitlines()
+    assert error.split()[-1] in typed
+    assert expected in hint
+
+
+def test_run_help_translates_options_of_other_tools(capsys: pytest.CaptureFixture[str]) -> None:
+    assert dispatch.run(["run", "--help"]) == 0
+    [row] = [line for line in capsys.readouterr().out.splitlines() if "--colsep" in line]
+    assert "--each-row" in row

@@ -103,7 +103,7 @@ async def test_reason_says_how_a_program_failed(tmp_path: Path) -> None:
                 "killed by signal 9 (SIGKILL): out of luck",
                 128 + signal.SIGKILL,
             ),
-            (3, ("no-such-program",), "program 'no-such-program' not found on this node", 127),
+            (3, ("./no-such-program",), "program './no-such-program' not found on this node", 127),
             (4, (str(tmp_path),), f"'{tmp_path}' is a directory", 126),
             (
                 5,

@@ -117,3 +117,8 @@ def test_a_shell_needs_only_the_right_line_ends(tmp_path: Path) -> None:
 @pytest.mark.parametrize("argv", [[sys.executable], ["sh"], ["sh", "-c", "exit 1"], ["sh", "."], ["gone"]])
 def test_programs_without_a_fault(tmp_path: Path, argv: list[str]) -> None:
     assert diagnose_script(argv, str(tmp_path), "/bin") == ""
+
+
+def test_missing_program_gets_a_hint_about_aliases(tmp_path: Path) -> None:
+    assert "alias" in describe_exec_error(FileNotFoundError(), ["ll"], str(tmp_path), "/bin")
+    assert "alias" not in describe_exec_error(FileNotFoundError(), ["./ll"], str(tmp_path), "/bin")

@@ -268,3 +268,16 @@ def test_files_can_be_fetched_while_the_job_runs(shell: Shell, cluster: Threaded
     assert "--into" not in shell("wait", "t1").err
     assert shell("result", "j1", "--into", "out").code == ExitCode.TASK_FAILED
     assert sorted(os.listdir("out")) == ["f2", "f3"]
+
+
+def test_task_failure_takes_precedence_over_its_lost_output(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(spool, "shutil", SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=2000)))
+    running = start_command(shell, cluster, "run", "--array", "1-2", "cat", "{}")
+    cluster.write("t1", b"x" * 5000)
+    cluster.end("t1", pb.TASK_STATE_FAILED)
+    cluster.end("t2")
+    result = running.result()
+    assert result.code == ExitCode.TASK_FAILED
+    assert "TMPDIR" in result.err

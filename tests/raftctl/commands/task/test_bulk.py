@@ -76,16 +76,17 @@ def test_purge(shell: Shell, cluster: ThreadedCluster, words: str) -> None:
 def test_explain(shell: Shell, failed: list[str]) -> None:
     shell("node", "cordon", "n1")
     waiting, *others = shell("task", "explain", "j1").out.splitlines()
-    assert waiting.startswith(f"{6 - len(failed)} x is waiting for a node that can run it")
+    assert waiting.startswith(f"{6 - len(failed)} tasks ")
+    assert "each is waiting for a node that can run it" in waiting
     assert "cordoned" in waiting
-    assert others == ["2 x e.g. has failed: no file t1.png (1, 4)"] * bool(failed)
+    assert others == ["2 tasks (1, 4): for example, t1 has failed: no file t1.png"] * bool(failed)
 
 
 def test_explain_gives_a_pause_once(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.hold()
     shell("submit", "noop", "--array", "1-3", "--max-running", "1")
     shell("pause", "j1")
-    assert shell("task", "explain", "j1").out.startswith("3 x is waiting for j1 to be resumed")
+    assert shell("task", "explain", "j1").out.startswith("3 tasks (1, 2, 3): each is waiting for j1")
 
 
 def test_commands_that_read(shell: Shell, failed: list[str], succeeded: list[str]) -> None:

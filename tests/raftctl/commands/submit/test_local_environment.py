@@ -1,0 +1,43 @@
+"""Problems with the submitter's temporary directory or shell setup come with a next step."""
+
+import errno
+import os
+from pathlib import Path
+
+import pytest
+
+from raftctl.client.blobs import files
+from tests.raftctl.harness.shell import Shell
+
+
+@pytest.mark.parametrize(
+    ("code", "is_full"), [(errno.ENOSPC, True), (errno.EDQUOT, True), (errno.EACCES, False)]
+)
+def test_full_temporary_directory_is_named(
+    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, is_full: bool
+) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(files, "pack", fail)
+    (tmp_path / "data").mkdir()
+    result = shell("submit", "noop", "--in", str(tmp_path / "data"))
+    assert os.strerror(code) in result.err
+    assert ("TMPDIR" in result.err) == is_full
+    assert "standard output" not in result.err
+
+
+@pytest.mark.parametrize(
+    ("line", "hint"),
+    [
+        ("conda activate x && train", "conda run"),
+        ("cd src; micromamba activate x; train", "micromamba run"),
+        ('eval "$(conda shell.bash hook)"; conda activate x', ""),
+        (". /opt/conda/etc/profile.d/conda.sh && conda activate x", ""),
+        ("echo conda activate x", ""),
+    ],
+)
+def test_activation_without_shell_setup_gets_a_note(shell: Shell, line: str, hint: str) -> None:
+    stderr = shell("run", "--dry-run", line).err
+    assert hint in stderr
+    assert bool(stderr) == bool(hint)
