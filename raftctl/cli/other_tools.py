@@ -76,11 +76,11 @@ def find_equivalent(argv: Sequence[str]) -> str:
 
 
 def format_cheat_sheet() -> str:
-    """Return the section of ``raftctl run --help`` that translates other tools' options."""
+    """Return the help section that translates other tools' options."""
     lines = ["\b", "Coming from Slurm, GNU parallel or Docker:"]  # \b stops click from rewrapping
     for row, example in _EQUIVALENTS.items():
         flags = [prefix.removeprefix("run ") for prefix in row.split(", ") if prefix.startswith("run -")]
         if flags:
-            lines.append(f"  {' '.join(flags):<27}  {example}")
+            lines.append(f"  {' '.join(flags):<28}  {example.replace(' PROGRAM', ' ...')}")
     lines += ["", "There is no --pipe (split the input into files, and use --each) and no --nodes (MPI)."]
     return "\n".join(lines)

@@ -200,7 +200,7 @@ class Submission(Record):
             "Reserve memory; the task fails if it uses more.",
             Panel.RESOURCES,
             "8G",
-            details='A size such as ``"8G"``, rounded up by at most an eighth.',
+            details='A size such as ``"8G"``.',
         ),
     ] = ""
     gpus: Annotated[
