@@ -18,7 +18,7 @@ from tests.raftctl.harness.shell import Shell
 
 OPTIONS = ("--cpus", "2", "--mem", "8.1G", "--gpus", "0.5", "--limit", "db=2", "--grace", "2m")
 KEYS = {"kind": "noop", "cpus": 2, "mem": "8.1G", "gpus": 0.5, "limits": {"db": 2}, "grace": "2m"}
-NEEDS = {"memory_mib": 9 * 1024, "milli_gpus": 500, "limits": {"db": 2}}
+NEEDS = {"memory_mib": 8295, "milli_gpus": 500, "limits": {"db": 2}}
 
 
 def test_options_and_files_say_the_same(shell: Shell, tmp_path: Path) -> None:
