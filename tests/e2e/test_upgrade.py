@@ -284,8 +284,8 @@ def test_install_over_busy_cluster(cluster: ClusterFactory, tmp_path: Path, next
     with under_load(farm, client), client.python(client.client, "parents") as parents:
         install_over(farm, nodes, next_version, parent_count=3)
         assert farm.json("task", "explain", farm.submit("noop"))["code"] == "restart_required"
-        for command in ("status", "doctor"):
-            assert "restart required" in nodes.raftctl(command)
+        assert "restart required" in nodes.raftctl("status", "--check", code=7)
+        assert "restart required" in nodes.raftctl("doctor", code=1)
         wait_until(lambda: farm.nodes()["w1"]["slots_free"], 60, "an idle worker")
         kill_slots(farm, "w1")
         nodes.raftctl("cluster", "restart", "--rolling", "--drain")

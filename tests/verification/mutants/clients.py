@@ -140,6 +140,6 @@ MUTANTS = (
         "a node that awaits a restart degrades the cluster",
         (Edit("raftctl/client/reads/health.py", "INFO if node.is_in_pool else ERROR", "INFO"),),
         checks=(TESTS,),
-        tests=("tests/raftctl/commands/test_health.py",),
+        tests=("tests/raftctl/commands/status/test_command.py",),
     ),
 )

@@ -293,3 +293,8 @@ def test_status_says_why_work_does_not_move(shell: Shell) -> None:
     reasons = [line.split("0/12")[1].strip() for line in lines if "0/12" in line]
     assert reasons == ["nodes are cordoned", "no node fits", "delayed for 5 h", "after j2", "paused"]
     assert "1 standalone task pending: after j3" in lines
+
+
+def test_required_restart_degrades_the_cluster(shell: Shell, cluster: ThreadedCluster) -> None:
+    cluster.nodes["n1"].override_response("NodeInfo", restart_required=True)
+    assert shell("status", "--check").code == ExitCode.DEGRADED
