@@ -17,6 +17,7 @@ from enum import Enum
 from functools import cache
 from importlib import import_module
 from inspect import Parameter
+from itertools import pairwise
 from typing import Any
 
 import msgspec
@@ -28,6 +29,17 @@ REQUIRED = "requires "
 """Prefix of the one kind of fact that may be removed but not added: a field or parameter without a default."""
 
 Inventory = Mapping[str, Collection[str]]
+
+INTERNAL_ATTRIBUTES = {
+    "BackupReport": {"manifest"},
+    "Future": {"error"},
+    "RaftdError": {"default_hint", "exit_code", "remedy"},
+    "TaskContext": {"output_files"},
+    "TaskFiles": {"add_matching", "note_old", "outputs", "write_to"},
+    "TaskKind": {"check_env", "how_to_offer", "is_installed"},
+    "LocalSlot": {"fetch_blob", "make_workdir", "progress", "store_blob"},
+}
+"""Undocumented attributes of public classes. They have no underscore because our other packages use them."""
 
 
 def find_violations(released: Inventory, current: Inventory, *, may_move: bool = False) -> list[str]:
@@ -181,9 +193,11 @@ def attributes(cls: type) -> list[str]:
         if inspect.isfunction(init := vars(base).get("__init__")):
             names |= {
                 step.argval
-                for step in dis.get_instructions(inspect.unwrap(init))
-                if step.opname == "STORE_ATTR"
+                for owner, step in pairwise(dis.get_instructions(inspect.unwrap(init)))
+                if step.opname == "STORE_ATTR" and owner.opname != "LOAD_ATTR"  # not self.part.name
             }
+    for base in cls.__mro__:
+        names -= INTERNAL_ATTRIBUTES.get(base.__name__, set())
     return sorted(name for name in names if re.match(r"[^_]|__(a?enter|a?iter|await|call|len)__", name))
 
 
@@ -191,7 +205,7 @@ def _class_facts(cls: type) -> Iterator[str]:
     if issubclass(cls, Enum):
         yield from (f"{member.name} = {member.value!r}" for member in cls)
     elif issubclass(cls, msgspec.Struct):
-        yield from _parameter_facts(_struct_parameters(cls))
+        yield from _parameter_facts(struct_parameters(cls))
     elif issubclass(cls, tuple) or is_ours(inspect.getattr_static(cls, "__init__")):
         yield from _signature_facts(cls)
     yield from (f".{name}" for name in attributes(cls))
@@ -213,10 +227,12 @@ def _signature_facts(function: Any) -> Iterator[str]:
     yield from _parameter_facts(parameters)
 
 
-def _struct_parameters(cls: Any) -> Iterator[Parameter]:
+def struct_parameters(cls: Any) -> Iterator[Parameter]:
     """Replace ``inspect.signature``, which fails if a struct's annotations cannot be evaluated."""
     defaults = dict(zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False))
     for name in cls.__struct_fields__:
+        if name.startswith("_"):
+            continue
         kind = Parameter.POSITIONAL_OR_KEYWORD if name in cls.__match_args__ else Parameter.KEYWORD_ONLY
         default = defaults.get(name, msgspec.NODEFAULT)
         yield Parameter(name, kind, default=Parameter.empty if default is msgspec.NODEFAULT else default)

@@ -64,25 +64,23 @@ class Blobs:
         ref = blob if isinstance(blob, BlobRef) else (await self._store.stat(blob)).blob
         return await self._store.read(ref.digest, ref.size_bytes, to_s(timeout))
 
-    async def download(self, blob: str, path: str | Path, *, executable: bool = False) -> BlobRef:
+    async def download(self, blob: str, path: str | Path) -> BlobRef:
         """Download a blob to a file, which appears atomically once verified. Return the blob's digest and size.
 
         Args:
             blob: a digest or name.
             path: the target file, overwritten if it exists. It is synced to disk before this method returns.
-            executable: whether to make the file executable.
 
         Raises:
-            DataLost: the blob is unknown, or no node has it.
+            DataLost: the blob is unknown, or no node has an intact replica.
             Unavailable: no replica became readable in time.
-            DataLost: every replica received was corrupt.
             OSError: the file cannot be written.
         """
         ref = (await self._store.stat(blob)).blob
         path = Path(path)
         self._store.clean_directory(path.parent)
         # Sync on a thread instead: with a large file, `replacing` would block the event loop.
-        with replacing(path, mode=0o777 if executable else 0o666, durable=False) as file:
+        with replacing(path, mode=0o666, durable=False) as file:
             await self._store.receive(ref, file)
             file.flush()
             await asyncio.to_thread(sync_file, file.fileno(), path)

@@ -4,16 +4,14 @@ import ast
 import inspect
 import re
 from collections.abc import Collection, Iterable, Iterator
-from importlib import import_module
 from pkgutil import resolve_name
 from typing import TypeVar
 
 from typer.main import get_command
 
-import raftctl
 from raftctl.cli.root import get_root
 from raftd.app.cli import app
-from tests.compatibility import inventory, sources
+from tests.compatibility import inventory, sources, surface
 from tests.compatibility.inventory import Inventory
 from tests.compatibility.releases import Release
 
@@ -23,7 +21,7 @@ Node = TypeVar("Node", bound=ast.AST)
 STRUCTS = r"""
     cluster_record:\w+ call_output:(Diagnostic|Record) :Forwarding
     cluster.resource_split:(ResourceSplit|Share) cluster.up_options:_Settings
-    submit.submission_file:(_RawGraph|_RawTask) dashboard.elections:(Election|Step) dashboard.logs:LogTail
+    dashboard.elections:(Election|Step) dashboard.logs:LogTail
     discovery.cluster_files:(HostFile|NodeProcess|_StoreIdentity)
     discovery.defaults:TaskDefaults backup_archive:(BackupReport|Manifest|_VersionInfo) backup.recover:Recovery
     base.config:NodeConfig base.filesystem:Inode base.last_error:LastError
@@ -65,12 +63,6 @@ STRINGS = r"""
     ^path.(?!cpu|memory|proc|sys|formats|page|index|style|\.\{|\{\}\{).*
     ^text.\{\}/(bin|packs)
 """
-PUBLIC_MODULES = r"raftd.errors raftd.raft.\w+ raftd.tasks.(context|kind|registry|testing) raftctl.joblib"
-UNEXPORTED_API = (
-    "raftctl.client.administration:Administration",
-    "raftctl.client.sync_client:BlockingAdministration",
-)
-"""Classes that users reach only through an attribute."""
 
 
 def select(names: Collection[str], patterns: str) -> set[str]:
@@ -101,14 +93,9 @@ def with_methods(names: Iterable[str]) -> Iterator[str]:
 
 
 def public_api() -> Inventory:
-    names = [f"raftctl:{name}" for name in raftctl.__all__] + list(UNEXPORTED_API)
-    modules = select(sources.MODULES, PUBLIC_MODULES)
-    for module in modules:
-        for name, value in vars(import_module(module)).items():
-            is_constant = f"{module}:{name}" in inventory.literals()["constants"]
-            if not name.startswith("_") and (is_constant or getattr(value, "__module__", "") == module):
-                names.append(f"{module}:{name}")
-    return inventory.interfaces(with_methods(names))
+    # Private errors are included because pickles name them, and their codes are public.
+    errors = [f"{error.__module__}:{error.__name__}" for error in surface.error_classes()]
+    return inventory.interfaces(with_methods([*surface.public_objects(), *errors]))
 
 
 def shared_strings() -> Inventory:

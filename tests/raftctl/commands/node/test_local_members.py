@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftctl.cli.dispatch import run
-from raftctl.client import admin_steps
+from raftctl.client import admin_steps, diagnostics
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftd import errors
 from raftd.errors import ExitCode
@@ -36,17 +36,18 @@ def raftctl(
 
 
 @contextmanager
-def inject_admin_error(method: str, error: BaseException, *, has_effect: bool) -> Iterator[None]:
-    """Make a function in `admin_steps` raise, before or after the request takes effect."""
-    real = getattr(admin_steps, method)
+def inject_admin_error(
+    operation: Callable[..., Any], error: BaseException, *, has_effect: bool
+) -> Iterator[None]:
+    """Make a private SDK operation raise, before or after the request takes effect."""
 
     async def fail(*args: Any, **options: Any) -> None:
         if has_effect:
-            await real(*args, **options)
+            await operation(*args, **options)
         raise error
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(admin_steps, method, fail)
+        patch.setattr(f"{operation.__module__}.{operation.__name__}", fail)
         yield
 
 
@@ -60,16 +61,16 @@ def nodes() -> list[str]:
 
 @pytest.mark.ci
 def test_a_new_node_is_deleted_only_if_the_cluster_has_certainly_not_added_it(raftctl: Raftctl) -> None:
-    with inject_admin_error("add_member", errors.InvalidChange("no"), has_effect=False):
+    with inject_admin_error(admin_steps.add_member, errors.InvalidChange("no"), has_effect=False):
         assert raftctl("node add").code == ExitCode.REJECTED
     assert nodes() == ["n1"]
-    with inject_admin_error("add_member", errors.OutcomeUnknown("n1 was lost"), has_effect=False):
+    with inject_admin_error(admin_steps.add_member, errors.OutcomeUnknown("n1 was lost"), has_effect=False):
         assert raftctl("node add --learner").err.endswith("try: raftctl node add --learner\n")
     assert nodes() == ["n1", "n2"]
-    with inject_admin_error("add_member", errors.NoLeader("no node leads"), has_effect=False):
+    with inject_admin_error(admin_steps.add_member, errors.NoLeader("no node leads"), has_effect=False):
         assert raftctl("node add n2").code == ExitCode.UNAVAILABLE
     assert nodes() == ["n1", "n2"], "the request of the earlier command may still arrive"
-    with inject_admin_error("ask_all_nodes", errors.PermissionDenied("no"), has_effect=False):
+    with inject_admin_error(diagnostics.probe_nodes, errors.PermissionDenied("no"), has_effect=False):
         assert raftctl("node add n3 --learner").code != ExitCode.OK
     assert nodes() == ["n1", "n2", "n3"], "it is a member"
     assert raftctl("node remove n2").out == "removed n2; voter: n1\n"
@@ -78,12 +79,12 @@ def test_a_new_node_is_deleted_only_if_the_cluster_has_certainly_not_added_it(ra
 
 @pytest.mark.ci
 def test_a_replacement_and_a_removal_continue_after_their_answers_were_lost(raftctl: Raftctl) -> None:
-    with inject_admin_error("add_member", errors.OutcomeUnknown("n1 was lost"), has_effect=True):
+    with inject_admin_error(admin_steps.add_member, errors.OutcomeUnknown("n1 was lost"), has_effect=True):
         assert raftctl("node replace leader").err.endswith("try: raftctl node replace n1\n")
     assert raftctl("node replace leader").out.startswith("added n2 in place of n1 as a voter in ")
     assert nodes() == ["n2"]
     assert raftctl("node add n3 --learner").code == ExitCode.OK
-    with inject_admin_error("remove_member", KeyboardInterrupt(), has_effect=True):
+    with inject_admin_error(admin_steps.remove_member, KeyboardInterrupt(), has_effect=True):
         ran = raftctl("node remove n3 --keep-data")
     assert ran.code == ExitCode.INTERRUPTED
     assert ran.err.endswith("to continue: raftctl node remove n3 --keep-data\n")
