@@ -78,6 +78,9 @@ class _EmptyMapping(dict[str, Any]):
 
     __setitem__ = __ior__ = setdefault = update = _reject
 
+    def __reduce__(self) -> tuple[type, tuple[()]]:
+        return dict, ()  # a pickle must not name this private class
+
 
 # Type checkers only accept Any as the default of a `Coerced` field.
 _NONE: Any = None
