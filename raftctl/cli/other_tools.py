@@ -10,7 +10,7 @@ _TOOLS = ("docker", "podman", "kubectl", "hq", "slurm")
 """Tool names to skip at the start of a command, as in ``raftctl docker ps``."""
 
 _EQUIVALENTS = {
-    "srun, exec, salloc, time, run -i, run -it, run --rm, run --pty": "run PROGRAM",
+    "srun, exec, salloc, time, run -i, run -it, run --rm, run --pty, run --wait, run --follow": "run PROGRAM",
     "sbatch, bsub, qsub, nohup, job submit, submit -d, submit --detach, run --wrap": "run -d PROGRAM",
     "parallel, xargs, map, run -P, run --arg-file": "run --each-line FILE --max-running 4 PROGRAM {}",
     "run -n, run --ntasks": "run --array 1-4 PROGRAM",
@@ -29,6 +29,7 @@ _EQUIVALENTS = {
     "run -t, run --time, run --time-limit": "run --run-timeout 1h30m PROGRAM",
     "run --dependency": "run -d --after ID PROGRAM",
     "run --inputs, run --input, run --files": "run --in FILE PROGRAM",
+    "run --after-each": "run -d --array 1-4 --after JOB:each PROGRAM",
     "run --outputs": "run --out FILE PROGRAM",
     "run --chdir, run --workdir": "run --cwd DIRECTORY PROGRAM",
     "run --error": "run --stderr FILE PROGRAM",

@@ -18,7 +18,7 @@ from typing import Any
 from raftctl.base.arguments import to_ms
 from raftctl.client.models import Condition, Dependency
 from raftd.base.durations import MAX_MS, parse_duration_ms
-from raftd.errors import InvalidRequest
+from raftd.errors import ConfigError, InvalidRequest
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import Backoff
 from raftd.spec.resources import new_resources
@@ -133,11 +133,14 @@ def parse_grace_s(value: object) -> float:
 def parse_backoff(value: Any) -> Backoff:
     """Parse the initial and maximum retry delay: ``1s..60s``, or a pair of durations."""
     if isinstance(value, Backoff):
-        return value
+        value = (value.first_ms / 1000, value.max_ms / 1000)
     if not isinstance(value, str) and not _is_list(value):
         raise _type_error("two durations", value, "1s..60s")
     delays = value.split("..") if isinstance(value, str) else value
-    delays_ms = [to_ms(parse_duration_s(delay)) for delay in delays]
+    try:
+        delays_ms = [to_ms(parse_duration_s(delay)) for delay in delays]
+    except ConfigError as error:
+        raise InvalidRequest(error.message, "1s..60s") from None
     if len(delays_ms) != 2 or not 0 < delays_ms[0] <= delays_ms[1]:
         raise InvalidRequest(f"invalid backoff {value!r}: expected MIN..MAX, with 0 < MIN <= MAX", "1s..60s")
     return Backoff(*delays_ms)

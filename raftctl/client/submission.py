@@ -513,6 +513,12 @@ class Graph(Record):
         force_setattr(self, "tasks", coerce_argument("Graph", "tasks", self.tasks, Mapping[str, Submission]))
         if not self.tasks:
             raise InvalidRequest("a graph requires at least one task")
+        for key, task in self.tasks.items():
+            if get_array(task):
+                raise InvalidRequest(
+                    f"graph task {key!r} cannot be a job array",
+                    "one task per value, or submit the array separately",
+                )
         for name, default in zip(self.__struct_fields__[1:], self.__struct_defaults__, strict=True):
             if (value := getattr(self, name)) is not default:
                 with option_errors(name):

@@ -297,7 +297,7 @@ def test_every_field_of_a_submission_except_its_runtime_env_is_in_the_command() 
         other = given.get(name)
         changed = replace(plain, **{name: other or different_value(hints[name], getattr(plain, name))})
         assert to_command(plain) != to_command(changed), f"a submission omits {name}"
-        [in_graph] = wire.encode_graph(Graph({"a": changed}), [wire.LinkedTask(changed)]).tasks
+        [in_graph] = wire.encode_graph(Graph({"a": Submission("noop")}), [wire.LinkedTask(changed)]).tasks
         assert in_graph.submission == wire.encode_submission(changed), f"a graph omits {name}"
 
 

@@ -7,7 +7,7 @@ import glob
 import os
 import subprocess
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -61,8 +61,8 @@ class FileTransfers(ABC):
         self,
         *paths: str | os.PathLike[str],
         project: str | os.PathLike[str] | None = None,
-        array: ArrayRange | Iterable[Any] | None = None,
-        each: ArrayRange | Iterable[Any] | None = None,
+        array: ArrayRange | Collection[Any] | None = None,
+        each: ArrayRange | Collection[Any] | None = None,
     ) -> dict[str, str]:
         """Upload input files and directories for a task.
 

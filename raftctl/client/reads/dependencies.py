@@ -48,7 +48,14 @@ class DependencyResolver:
     async def link_graph(self, graph: Graph) -> list[LinkedTask]:
         """Apply `link` to each task of a graph."""
         positions = {key: position for position, key in enumerate(graph.tasks)}
-        return [await self.link(submission, positions) for submission in graph.tasks.values()]
+        tasks = []
+        for key, submission in graph.tasks.items():
+            try:
+                tasks.append(await self.link(submission, positions))
+            except UnknownName as error:
+                hint = f"a key of the graph, or {error.hint}"
+                raise UnknownName(f"graph task {key!r}: {error.message}", hint, error.parameter) from None
+        return tasks
 
     async def link(self, submission: Submission, positions: Mapping[str, int]) -> LinkedTask:
         """Resolve a task's references. `positions` maps the keys of its graph, if any, to their positions."""

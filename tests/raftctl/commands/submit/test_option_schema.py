@@ -13,7 +13,16 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from raftctl import Client, ExecutorOptions, InvalidRequest, RaftdError, RaftExecutor, Submission
+from raftctl import (
+    Client,
+    ExecutorOptions,
+    Graph,
+    InvalidRequest,
+    NotFound,
+    RaftdError,
+    RaftExecutor,
+    Submission,
+)
 from raftctl.client.submission import OPTIONS
 from raftctl.errors import option_name
 from raftd.base.digests import digest_of
@@ -97,7 +106,7 @@ class FrontEnds:
             Path("task.json").write_text(json.dumps(fields))
             requests.append(self._capture(self._shell, "submit", "-q", "--file", "task.json"))
             requests.append(self._capture(self._submit, fields))
-        if all(OPTIONS[name].panel or EXAMPLES[name].argv for name in names):
+        if all(map(has_flag, names)):
             flags = [arg for name in names for arg in to_flags(name)]
             requests.append(self._capture(self._shell, "submit", "-q", *flags, "shell", *args))
         assert requests == [requests[0]] * len(requests), names
@@ -118,6 +127,10 @@ class FrontEnds:
                 message.ClearField("request_age_ms")
             return message
         return None
+
+
+def has_flag(name: str) -> bool:
+    return bool(OPTIONS[name].panel or EXAMPLES[name].argv)
 
 
 def to_flags(name: str) -> list[str]:
@@ -157,7 +170,18 @@ def test_each_option_changes_the_request_identically(front_ends: FrontEnds) -> N
             assert front_ends.assert_same_request(name) not in (None, plain), name
 
 
-@pytest.mark.ci
+@pytest.mark.parametrize("array_option", ["array", "each"])
+@pytest.mark.parametrize("directory_options", [("cwd",), ("files", "inputs", "outputs")])
+def test_combined_options_send_the_same_request(
+    front_ends: FrontEnds, array_option: str, directory_options: tuple[str, ...]
+) -> None:
+    """Omitting one side of each conflict covers all compatible pairs in four cases."""
+    names = [name for name in KEYWORDS if name not in (array_option, *directory_options)]
+    assert front_ends.assert_same_request(*names) is not None
+    assert front_ends.assert_same_request(*filter(has_flag, names)) is not None
+
+
+@pytest.mark.nightly
 @pytest.mark.parametrize("first", KEYWORDS[:-1])
 def test_option_pairs_send_the_same_request(front_ends: FrontEnds, first: str) -> None:
     for second in KEYWORDS[KEYWORDS.index(first) + 1 :]:
@@ -230,6 +254,14 @@ def test_sweep_mistakes_are_rejected_in_the_sdk_too(client: Client) -> None:
         client.submit(Submission("noop", ["{lr}"], each={"lr": [1], "seed": [1, 2]}))
     with pytest.raises(InvalidRequest, match="env="):
         client.submit(Submission("noop", ["{lr}"], each={"lr": [1]}, env={"LR": "{lr}"}))
+
+
+def test_graph_errors_name_the_key(client: Client) -> None:
+    with pytest.raises(InvalidRequest, match="'sweep'"):
+        Graph({"sweep": Submission("noop", array="1-2")})
+    for typo in (Submission("noop", after="trian"), Submission("noop", inputs="trian:model.bin")):
+        with pytest.raises(NotFound, match=r"'test'.*'trian'"):
+            client.submit(Graph({"train": Submission("noop"), "test": typo}))
 
 
 def test_parallel_syntax_is_reported_before_keep_order(shell: Shell) -> None:
