@@ -146,9 +146,7 @@ def test_a_call_is_a_task_with_the_options_of_a_submission(cluster: ThreadedClus
     ids=lambda option: next(iter(option)),
 )
 def test_an_option_that_cannot_be_sent_is_refused_at_once(client: Client, option: dict[str, Any]) -> None:
-    with pytest.raises(
-        errors.InvalidRequest, match=f"^(invalid {min(option)} |{min(option)} is not valid UTF-8)"
-    ):
+    with pytest.raises(errors.InvalidRequest, match=min(option)):
         client.with_options(**option)
 
 

@@ -50,9 +50,9 @@ def test_a_long_list_is_split_into_batches(submission: Submission, count: int) -
 
 def test_invalid_submissions_keep_their_position_in_a_batch() -> None:
     submissions = [
-        Submission("noop", priority=1 << 40),
+        Submission("noop", name="t1"),
         *[Submission("noop")] * 501,
-        Submission("noop", retries=-1),
+        Submission("noop", cron="never"),
     ]
     assert [one for batch in split_batches(submissions) for one in batch] == submissions
     assert not [*split_batches([])]

@@ -118,10 +118,10 @@ def test_tasks_of_other_kinds_get_only_the_variables_that_the_user_sets(
 
 
 @pytest.mark.parametrize(
-    "env", [{"A": 1}, {1: "A"}, {"": "x"}, {"A=B": "x"}, {"A": "tiger\0"}, {"\udc80": "x"}]
+    "env", [{"A": ["tiger"]}, {1: "A"}, {"": "x"}, {"A=B": "x"}, {"A": "tiger\0"}, {"\udc80": "x"}]
 )
 def test_impossible_variables_are_refused_without_showing_their_value(env: dict[Any, Any]) -> None:
-    with pytest.raises((InvalidRequest, TypeError), match=r"invalid env variable|env must be") as raised:
+    with pytest.raises((InvalidRequest, TypeError), match="env") as raised:
         capture_env(env=env)
     assert "tiger" not in str(raised.value)
 

@@ -402,7 +402,7 @@ async def test_callers_that_submit_again_after_each_answer_share_their_requests(
 
 async def test_a_refusal_in_a_batch_concerns_only_one_submission(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
-        batch = [NOOP, Submission("nonsense"), Submission("noop", priority=1 << 40), NOOP]
+        batch = [NOOP, Submission("nonsense"), Submission("noop", name="t1"), NOOP]
         good, bad, unfit, fine = await client.submit_many(batch)
         assert isinstance(bad, errors.UnknownKind)
         assert isinstance(unfit, errors.InvalidRequest)
@@ -419,7 +419,7 @@ async def test_a_priority_is_changed_for_each_id_or_refused(cluster: ThreadedClu
         assert isinstance(finished.error, errors.Rejected)
         assert cluster.tasks["t1"].priority == -4
         with pytest.raises(errors.InvalidRequest, match=str(1 << 40)):
-            await client.set_priority("t1", priority=1 << 40)
+            await client.set_priority("t1", name="t1")
 
 
 async def test_lists_come_page_by_page(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
