@@ -419,7 +419,7 @@ async def test_a_priority_is_changed_for_each_id_or_refused(cluster: ThreadedClu
         assert isinstance(finished.error, errors.Rejected)
         assert cluster.tasks["t1"].priority == -4
         with pytest.raises(errors.InvalidRequest, match=str(1 << 40)):
-            await client.set_priority("t1", name="t1")
+            await client.set_priority("t1", priority=1 << 40)
 
 
 async def test_lists_come_page_by_page(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
