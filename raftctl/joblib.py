@@ -100,6 +100,7 @@ class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # 
     def _start_executor(self) -> None:
         self._executor = raftctl.RaftExecutor(**self._options)
         self._pool = self._executor._pool  # noqa: SLF001  # nodes load this module, so it cannot import an accessor
+        self._pool.submitter.survives_interrupt = False  # only this `Parallel` can collect its batches
 
     def submit(
         self, func: Batch, callback: Callable[[concurrent.futures.Future[Any]], object] | None = None
@@ -120,7 +121,7 @@ class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # 
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
         """Cancel all batches, including running ones, after an exception, a timeout or Ctrl-C."""
-        self._pool.interrupt(stop_running=True)
+        self._pool.interrupt()
         if ensure_ready:
             self._start_executor()
 

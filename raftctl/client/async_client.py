@@ -7,6 +7,7 @@ namespaces are in `administration` and `blobs.api`.
 from __future__ import annotations
 
 import logging
+import sys
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
@@ -25,6 +26,7 @@ from raftctl.client.calls import requests
 from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, collect_results, iter_completed, wait_all
+from raftctl.client.calls.interrupts import is_interrupt
 from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.connection import Connection
 from raftctl.client.reads import selectors
@@ -93,8 +95,15 @@ class AsyncClient(Caller, FileTransfers):
         await self.close()
 
     async def close(self) -> None:
-        """Close the client. Pending futures fail with `ClientClosed`; tasks that were already accepted continue."""
-        await self._connection.close()
+        """Close the client. Pending futures fail with `ClientClosed`; tasks that were already accepted continue.
+
+        If the client is closed because of Ctrl-C or another asyncio cancellation, its unnamed calls are cancelled.
+        """
+        try:
+            if is_interrupt(sys.exception()):
+                await self._connection.canceller.cancel_uncollected_async()
+        finally:
+            await self._connection.close()
 
     def _load_last(self) -> tuple[str, str]:
         return last.load_submission(self._connection.endpoints.place)

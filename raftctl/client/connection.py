@@ -36,6 +36,7 @@ from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.calls.blob_store import CallBlobStore
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.driver import CallDriver
+from raftctl.client.calls.interrupts import Canceller
 from raftctl.client.calls.named_map import MapRegistry
 from raftctl.client.calls.submitter import CallSubmitter
 from raftctl.client.models import Accepted, Task
@@ -78,10 +79,17 @@ class Connection:
         self.driver = CallDriver(
             sender, self.blobs, self._record_call, endpoints.title, max_in_flight, unreachable_timeout_s
         )
+        self.canceller = Canceller(self.driver, endpoints, self.fork_guard)
         self.watcher = Watcher(sender, self.driver.notifier)
         self.follower = FollowerReads(sender, self.driver.notifier)
         self.maps = MapRegistry(
-            self.driver, sender, self.watcher, self.fork_guard, self._record_map, max_in_flight
+            self.driver,
+            self.canceller,
+            sender,
+            self.watcher,
+            self.fork_guard,
+            self._record_map,
+            max_in_flight,
         )
         self._last = self._saved_last = ("", "")  # the task id and request id for the ``last`` selector
 

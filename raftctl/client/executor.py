@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import concurrent.futures
 import contextlib
 import copy
@@ -17,7 +16,8 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack
 
 from raftctl.base.arguments import Duration, attribute_error, to_s, validate_call
-from raftctl.client.calls.chunks import ChunkDriver
+from raftctl.client.calls import interrupts
+from raftctl.client.calls.chunks import ChunkDriver, ChunkedFuture
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.fixed_chunks import map_items, split_rows, validate_chunksize
 from raftctl.client.calls.futures import Future, add_inline_callback
@@ -46,7 +46,7 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 
 KEEPALIVE_RETRY_S = 1.0
-INTERRUPT_TIMEOUT_S = 0.8  # how long Ctrl-C waits for the cluster to confirm cancellations
+CLOSE_TIMEOUT_S = 0.8  # how long Ctrl-C waits for the client's threads, which may be running callbacks
 
 _SETUP_FAILURES = (ReasonCode.SETUP_FAILED, ReasonCode.MISSING_MODULE)
 """With any other code, a ``BrokenExecutor`` comes from the call itself, for example from a nested executor."""
@@ -73,8 +73,8 @@ class RaftExecutor(concurrent.futures.Executor):
     calls at exit. In addition, lambdas work, and calls on a lost node are rerun elsewhere. The executor breaks only if
     the cluster is unreachable for `unreachable_timeout` seconds or the initializer fails.
 
-    Ctrl-C cancels pending calls. It does not wait for running calls, but logs the command that cancels them. If the
-    process is killed, its calls continue unless `cancel_on_disconnect` is set.
+    When Ctrl-C ends a ``map``, the ``with`` block or the program, its calls are cancelled even if they are running,
+    unless they have a ``name``. If the process is killed, its calls continue unless `cancel_on_disconnect` is set.
     """
 
     @validate_call
@@ -107,7 +107,7 @@ class RaftExecutor(concurrent.futures.Executor):
             token: see `Client`.
             max_tasks_per_child: not supported.
             unreachable_timeout: seconds without a response from any node after which the executor breaks.
-            cancel_on_disconnect: cancel all calls, including running ones, on Ctrl-C or if this process dies. The
+            cancel_on_disconnect: cancel all calls, including named ones, on Ctrl-C or if this process dies. The
                 cluster detects a dead client after ``client_timeout_ms``, one minute by default.
             **options: `Submission` fields for every call, such as ``priority`` and ``retries``. In addition,
                 ``project`` names a Python project directory: calls run in a copy of it, with its dependencies (see
@@ -183,8 +183,8 @@ class RaftExecutor(concurrent.futures.Executor):
     ) -> Iterator[T]:
         """Yield ``fn(*args)`` for each tuple in ``zip(*iterables)``, in order.
 
-        The environment and working directory are captured once for all calls. The ``name`` option only labels their
-        tasks; for a map that outlives this program, use `Client.map`.
+        The environment and working directory are captured once for all calls. The ``name`` option does not make
+        them a job; for a map that another program can resume, use `Client.map`.
 
         Args:
             fn: the function to call.
@@ -227,7 +227,13 @@ class RaftExecutor(concurrent.futures.Executor):
             chunker = self._pool.create_chunker(fn) if auto_chunk and has_default_submit else None
             adapter = _MapAdapter(self, self._pool, chunker, progress)
             try:
-                results = adapter.retain_during(adapter.map(fn, *iterables, timeout=timeout, **kwargs))
+                results = interrupts.iter_interruptible(
+                    adapter.map(fn, *iterables, timeout=timeout, **kwargs), adapter.interrupt
+                )
+            except BaseException as error:
+                if interrupts.is_interrupt(error):
+                    adapter.interrupt()
+                raise
             finally:
                 if chunker is not None:
                     chunker.flush()
@@ -241,25 +247,29 @@ class RaftExecutor(concurrent.futures.Executor):
                 Otherwise the calls continue, and the interpreter waits for them at exit.
             cancel_futures: cancel calls that have not started.
         """
-        self._pool.shut_down(cancel_futures=cancel_futures)
-        if wait:
-            try:
+        try:
+            self._pool.shut_down(cancel_futures=cancel_futures)
+            if wait:
                 self._pool.wait()
-            except KeyboardInterrupt:
+        except BaseException as error:
+            if interrupts.is_interrupt(error):
                 self._pool.interrupt()
-                raise
+            raise
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if isinstance(error, KeyboardInterrupt):
+        if interrupts.is_interrupt(error):
             self._pool.interrupt()
         else:
             self.shutdown()
 
 
 class _MapAdapter(concurrent.futures.Executor):
-    """Intercepts the submissions of one ``Executor.map`` to chunk them, and optionally to record their futures."""
+    """Intercepts the submissions of one ``Executor.map`` to chunk them, and optionally to record their futures.
+
+    The map's iterator must keep it alive: with ``buffersize``, ``map`` stops once its executor is garbage collected.
+    """
 
     def __init__(
         self, executor: RaftExecutor, pool: _Pool, chunker: ChunkDriver | None, is_recording: bool
@@ -267,6 +277,7 @@ class _MapAdapter(concurrent.futures.Executor):
         self._executor = executor
         self._pool = pool
         self._chunker = chunker
+        self._unchunked = weakref.WeakSet[concurrent.futures.Future[Any]]()
         self._indexes = itertools.count()
         self._futures: list[Any] | None = [] if is_recording else None
 
@@ -280,8 +291,10 @@ class _MapAdapter(concurrent.futures.Executor):
             self._chunker.add(chunked)
         elif type(self._executor).submit is RaftExecutor.submit:
             future = self._pool.submit(fn, args, kwargs, map_items(fn, index, args))
+            self._unchunked.add(future)
         else:
             future = self._executor.submit(fn, *args, **kwargs)
+            self._unchunked.add(future)
         if self._futures is not None:
             self._futures.append(future)
         return future
@@ -291,12 +304,13 @@ class _MapAdapter(concurrent.futures.Executor):
         futures, self._futures = self._futures or [], None
         return futures
 
-    def retain_during(self, results: Iterator[T]) -> Generator[T]:
-        """Yield `results`, keeping this adapter alive until they are exhausted.
-
-        With ``buffersize``, ``map`` submits lazily and stops once its executor is garbage collected.
-        """
-        yield from results
+    def interrupt(self) -> None:
+        """Cancel this map's calls, including running ones."""
+        futures = [future for future in self._unchunked if isinstance(future, Future)]
+        if self._chunker is not None:
+            self._chunker.is_cancelled = True  # first, because the event loop may be about to start a chunk
+            futures += self._chunker.tasks
+        self._pool.cancel_uncollected(futures)
 
 
 def _flatten(chunks: Generator[list[T]]) -> Iterator[T]:
@@ -334,6 +348,7 @@ class _Pool:
         except BaseException:
             self._client.close()
             raise
+        self.cancel_uncollected = self._connection.canceller.cancel_uncollected
         self._connection.driver.on_lost = self._mark_broken
         self._condition = threading.Condition()
         self._pending: set[Future[Any]] = set()
@@ -430,32 +445,22 @@ class _Pool:
             closer.join()
             self._connection.driver.join(None)  # callbacks may still be saving results
 
-    def interrupt(self, *, stop_running: bool = False) -> None:
-        """Handle Ctrl-C: cancel pending calls, and either cancel running calls or log how to."""
+    def interrupt(self) -> None:
+        """Cancel all unnamed calls, including running ones, and close the client."""
         if self._interrupted or not self._connection.fork_guard.is_owner:
             return
         # Set this first, so that `wait` returns immediately after a second Ctrl-C.
         self._interrupted = True
-        self.shut_down(cancel_futures=True)
+        self.shut_down()
         with self._condition:
-            running = [future.task_id for future in self._pending if future.task_id and not future.done()]
-        tasks = list(dict.fromkeys(running))  # calls in a chunk share a task
-        stop_running = stop_running or bool(self._client_id)
-        if running and not stop_running:
-            log.warning(
-                "%d call%s still running on the cluster\ntry: %s\n     %s",
-                len(running),
-                " is" if len(running) == 1 else "s are",
-                self._endpoints.command(f"cancel {' '.join(tasks)}"),
-                self._endpoints.command(f"task stack {' '.join(tasks)}"),
-            )
-        closer = self._close(tasks if stop_running else ())
-        closer.join(INTERRUPT_TIMEOUT_S)
-        if closer.is_alive():
-            log.warning(
-                "the cluster has not confirmed the cancellations yet\ntry: %s",
-                self._endpoints.command("task list"),
-            )
+            chunked = [future for future in self._pending if isinstance(future, ChunkedFuture)]
+        try:
+            for future in chunked:  # the driver does not know these until they are assigned to a chunk
+                future.cancel()
+            self.cancel_uncollected()
+        finally:
+            closer = self._close()
+        closer.join(CLOSE_TIMEOUT_S)
 
     def _mark_broken(self, error: ClusterLost) -> None:
         self._error = error
@@ -473,7 +478,7 @@ class _Pool:
 
     def _close_if_done(self) -> None:
         with self._condition:
-            if self._is_shut_down and not self._pending:
+            if self._is_shut_down and not self._pending and not self._interrupted:
                 self._close()
 
     def _stop_interpreters(self) -> None:
@@ -490,18 +495,14 @@ class _Pool:
                     error.hint or self._endpoints.command("status"),
                 )
 
-    def _close(self, cancel_ids: Sequence[str] = ()) -> threading.Thread:
-        """Cancel the given tasks and close the client.
+    def _close(self) -> threading.Thread:
+        """Close the client.
 
         This needs a new thread, because the current one may belong to the client or be running a finalizer.
         """
 
         def close() -> None:
             self._stop_keepalive.set()
-            if cancel_ids:
-                # If this fails, the cluster cancels the tasks when the client's keepalive expires.
-                with contextlib.suppress(RaftdError):
-                    self._client.cancel(*cancel_ids)
             self._stop_interpreters()
             self._client.close()
 
@@ -519,28 +520,23 @@ _exiting = threading.Event()
 def wait_at_exit() -> None:
     """Wait for all calls at interpreter exit, like the standard library's executors. Idempotent.
 
-    Ctrl-C skips the wait, whether it caused the exit or arrives during it.
+    Ctrl-C cancels them instead, whether it caused the exit or arrives during it.
     """
     _exiting.set()
-    # `sys.last_type` is the exception that terminated the program, except in an interactive session (which has
-    # `sys.ps1`), where every uncaught exception sets it.
-    interrupted = getattr(sys, "last_type", None) is KeyboardInterrupt and not hasattr(sys, "ps1")
-    for pool in list(_pools):
-        try:
-            pool.shut_down()
-            if not interrupted:
+    if not interrupts.is_program_interrupted():
+        with contextlib.suppress(KeyboardInterrupt):
+            for pool in list(_pools):
+                pool.shut_down()
                 pool.wait()
-        except KeyboardInterrupt:
-            interrupted = True
-        if interrupted:
+            return
+    for pool in list(_pools):
+        with contextlib.suppress(KeyboardInterrupt):  # a second Ctrl-C skips only this wait
             pool.interrupt()
+    interrupts.cancel_all_uncollected()
 
 
-try:
-    # Like a process pool, wait before the atexit handlers run: they may read results or delete the calls' inputs.
-    threading._register_atexit(wait_at_exit)  # type: ignore[attr-defined]  # noqa: SLF001  # no public equivalent
-except RuntimeError:  # the main thread has already exited
-    atexit.register(wait_at_exit)
+# Like a process pool, wait before the atexit handlers run: they may read results or delete the calls' inputs.
+interrupts.register_exit_hook(wait_at_exit)
 
 
 def _imports_main(context: BaseContext | None) -> bool:

@@ -9,6 +9,7 @@ import contextlib
 import functools
 import inspect
 import re
+import sys
 import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
@@ -20,6 +21,7 @@ from raftctl.client.blobs.api import Blobs
 from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, collect_results, wait_all
+from raftctl.client.calls.interrupts import is_interrupt
 from raftctl.client.calls.progress import CallProgress, show_progress
 from raftctl.client.connection import get_connection
 from raftctl.client.process.loop_thread import LoopThread, guard_callback
@@ -198,9 +200,14 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
     def close(self) -> None:
         """Close the client. Requests in progress on other threads fail with `ClientClosed`.
 
+        Accepted calls continue, except that unnamed ones are cancelled if the client is closed because of Ctrl-C.
         Does nothing if the client is already closed, or in a forked child.
         """
-        self._connection.close_thread()
+        try:
+            if is_interrupt(sys.exception()):
+                self._connection.canceller.cancel_uncollected()
+        finally:
+            self._connection.close_thread()
         self._finalizer.detach()
 
     submit = _blocking(AsyncClient.submit)

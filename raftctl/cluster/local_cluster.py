@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import atexit
 import secrets
+import sys
 from collections.abc import Coroutine, Iterable
 from typing import Any, Self, TypeVar
 
 from raftctl.base.arguments import Duration, to_s, validate_call
 from raftctl.base.text import pluralize
+from raftctl.client.calls import interrupts
 from raftctl.client.executor import RaftExecutor, wait_at_exit
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.process.loop_thread import LoopThread
@@ -107,11 +109,19 @@ class LocalCluster:
     def close(self) -> None:
         """Stop the nodes and delete their files, including all tasks and results.
 
+        Calls that Ctrl-C has cancelled get their grace period first, unless you press it again.
         Idempotent, and a no-op in a forked child process.
         """
         if self not in _open_clusters or not self._fork_guard.is_owner:
             return
-        _run_sync(Launcher(ClusterDirectory(self.name)).down(purge=True))
+        launcher = Launcher(ClusterDirectory(self.name))
+        try:
+            if interrupts.is_interrupt(sys.exception()):
+                interrupts.cancel_all_uncollected(self.name)
+            if self.name in interrupts.interrupted_clusters and (record := launcher.directory.read()):
+                _run_sync(launcher.stop(record.names, graceful=True))
+        finally:
+            _run_sync(launcher.down(purge=True))
         # Unregister last, so that `_close_all` retries if Ctrl-C interrupts `down`.
         _open_clusters.pop(self, None)
 

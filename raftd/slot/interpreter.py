@@ -70,7 +70,13 @@ from raftd.slot.stdio import (
 from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.work_dirs import WorkDir
 from raftd.tasks import call_output, call_warnings, registry, runtime_env
-from raftd.tasks.context import AttemptCancelled, AttemptFailed, TaskContext, set_current_context
+from raftd.tasks.context import (
+    STOP_CALLBACKS,
+    AttemptCancelled,
+    AttemptFailed,
+    TaskContext,
+    set_current_context,
+)
 from raftd.tasks.failure import NotStarted
 from raftd.tasks.kind import TaskKind
 from raftd.tasks.locations import NO_ITEM
@@ -387,6 +393,8 @@ class Interpreter:
             is_clean = self._clean_up()
             if self._link.stopped:
                 report.outcome = "stopped"
+                for callback in STOP_CALLBACKS:
+                    callback()
             elif report.outcome == "succeeded":
                 self._shared_memory.untrack_closed()
                 add_result(report, result, mode, request, self._run_dir)

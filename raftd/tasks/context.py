@@ -26,6 +26,9 @@ __all__ = [
     "current_context",
 ]  # fmt: skip
 
+STOP_CALLBACKS: list[Callable[[], None]] = []
+"""Run after an attempt was stopped, because its interpreter is then killed without running exit handlers."""
+
 
 class AttemptCancelled(BaseException):
     """Raised in the task's main thread when its attempt is stopped.

@@ -164,7 +164,6 @@ def ctrl_c(directory: Path, pool: str) -> str:
             )
             (directory / "end").touch()
         process.wait(DEADLINE_S)
-        (directory / "end").touch()
     if pool != "ProcessPoolExecutor":
         wait_until(
             lambda: not count_unfinished(),
@@ -173,7 +172,7 @@ def ctrl_c(directory: Path, pool: str) -> str:
         )
     if count_markers(directory, "began") == CALLS:
         return "all queued calls run first"
-    return "the program exits immediately; queued calls never start"
+    return "the program exits immediately; its calls are cancelled"
 
 
 def count_unfinished() -> int:

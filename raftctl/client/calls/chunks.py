@@ -60,7 +60,6 @@ class ChunkedFuture(Future[Any]):
             True  # set before reading `task`, which the event loop may be about to assign
         )
         if (task := self.task) is not None and not task.cancel():
-            self.task_id = task.task_id
             return False
         return super().cancel()
 
@@ -74,6 +73,7 @@ class ChunkDriver:
 
     def __init__(self, driver: CallDriver, function: Call, max_in_flight: int) -> None:
         self.is_cancelled = False
+        self.tasks: set[Future[Any]] = set()  # the unfinished chunks
         self._driver = driver
         self._function = function
         self._context = contextvars.copy_context()  # the caller's, for the futures to capture
@@ -137,6 +137,7 @@ class ChunkDriver:
         task = self._context.run(Future[Any], self._driver, items, forward_output)
         if self._first_tasks is not None and len(self._first_tasks) < STRIPE_WIDTH:
             self._first_tasks.append(task)
+        self.tasks.add(task)
         for future in futures:
             future.task = task
         add_inline_callback(
@@ -156,6 +157,7 @@ class ChunkDriver:
 
     def _on_task_done(self, task: concurrent.futures.Future[Any], futures: list[ChunkedFuture]) -> None:
         assert isinstance(task, Future)
+        self.tasks.discard(task)
         self._first_tasks = None
         error = task.error
         if isinstance(error, _CONNECTION_ERRORS) and not isinstance(

@@ -484,7 +484,7 @@ class CallCore:
             call.future.task_id = reply.accepted.task_id
             call.pickled = NO_CALL  # free the memory
             self._transition(call, Stage.ACCEPTED)
-            if call.future.cancelled():
+            if call.future.done():  # cancelled or aborted
                 self._cancel_task(call)
             else:
                 self._emit(ReportStatus(call, is_running=False))

@@ -48,7 +48,7 @@ UNREACHABLE_TIMEOUT_S = 120.0
 CANCEL_BATCH_SIZE = 10_000  # the server's limit
 MIN_EXPIRY_INTERVAL_S = 0.02  # between scans for timed-out requests
 HEALTH_POLL_S = 10.0
-FLUSH_TIMEOUT_S = 5.0  # how long `close` waits for outstanding cancellations
+FLUSH_TIMEOUT_S = 5.0  # how long `close` and Ctrl-C wait for outstanding cancellations
 
 
 class CallDriver:
@@ -92,7 +92,10 @@ class CallDriver:
         self._expiry_timer: asyncio.TimerHandle | None = None  # runs `_expire` at `_expiry_s`
         self._expiry_s = math.inf
         self._last_contact_s = 0.0
-        self._to_cancel: list[str] = []  # task and job ids
+        self._to_cancel: list[str] = []  # task and job ids, until the cluster confirms
+        self.waits_for_cancels = (
+            True  # False from an abandoned wait until the cluster confirms a cancellation
+        )
         self._cancel_task: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()  # set whenever a call may have finished
         self._closed = False
@@ -115,6 +118,16 @@ class CallDriver:
     def pending_count(self) -> int:
         """The number of unfinished calls."""
         return len(self._inbox) + len(self._core.calls) + self.output.pending_count
+
+    @property
+    def unfinished(self) -> list[Future[Any]]:
+        """The futures of the unfinished calls, oldest first."""
+        return [call.future for call in (*self._core.calls, *self._inbox)]
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close` was called."""
+        return self._closed
 
     def __str__(self) -> str:
         state = "closed" if self._closed else f"{pluralize(self.pending_count, 'call')} in flight"
@@ -230,9 +243,7 @@ class CallDriver:
         with self._close_lock:
             self._closed = True
         try:
-            with contextlib.suppress(TimeoutError):  # the cluster is unreachable
-                async with asyncio.timeout(FLUSH_TIMEOUT_S):
-                    await self._flush_cancels()
+            await self.flush_cancels()
             await self.output.drain()
         finally:  # every future must complete, even after Ctrl-C
             self._fail_all(_closed_error)
@@ -354,6 +365,29 @@ class CallDriver:
         self._execute(self._core.cancel(future))
         self.send()
 
+    def abort(self, call_futures: Iterable[Future[Any]]) -> None:
+        """Cancel calls even if they are running, and complete their futures now. Call this on the event loop."""
+        for future in call_futures:
+            self._completer.abort(future)
+            self.output.discard(future.task_id or "")
+            self._execute(self._core.cancel(future))
+        self._process_inbox()
+
+    @property
+    def unconfirmed_cancels(self) -> list[str | None]:
+        """The ids whose cancellation the cluster has not confirmed. None stands for an unacknowledged call."""
+        return [*self._to_cancel, *(call.future.task_id for call in self._core.calls if call.future.done())]
+
+    async def flush_cancels(self) -> None:
+        """Wait up to `FLUSH_TIMEOUT_S` for the cluster to confirm all local cancellations."""
+        with contextlib.suppress(TimeoutError):  # the cluster is unreachable
+            async with asyncio.timeout(FLUSH_TIMEOUT_S if self.waits_for_cancels else 0):
+                while any(call.future.done() for call in self._core.calls):
+                    self._changed.clear()
+                    await self._changed.wait()
+                if self._cancel_task is not None:
+                    await asyncio.wait([self._cancel_task])
+
     def queue_cancel(self, ident: str) -> None:
         """Cancel a task or job in the background; `close` flushes the queue. Call this on the event loop."""
         self._to_cancel.append(ident)
@@ -364,9 +398,13 @@ class CallDriver:
         try:
             while self._to_cancel:
                 request = pb.CancelRequest(ids=self._to_cancel[:CANCEL_BATCH_SIZE])
-                del self._to_cancel[:CANCEL_BATCH_SIZE]
-                with contextlib.suppress(ClusterLost):  # all futures have already failed
-                    await self._retry(partial(self._sender.call, lambda s: s.scheduler.Cancel, request))
+                await self._retry(partial(self._sender.call, lambda s: s.scheduler.Cancel, request))
+                del self._to_cancel[: len(request.ids)]
+                self.waits_for_cancels = True
+        except ClusterLost:
+            return  # all futures have already failed, and the ids remain unconfirmed
+        except errors.RaftdError as error:
+            log.warning("cannot cancel %s: %s", pluralize(len(self._to_cancel), "task"), error)
         finally:
             if self._cancel_task is asyncio.current_task():
                 self._cancel_task = None
@@ -529,14 +567,6 @@ class CallDriver:
         for task in stopped:
             task.cancel()
         return [*stopped, *self._stream.stop(), *self.output.stop()]
-
-    async def _flush_cancels(self) -> None:
-        """Wait until the cluster has acknowledged all local cancellations."""
-        while any(call.future.cancelled() for call in self._core.calls):
-            self._changed.clear()
-            await self._changed.wait()
-        if self._cancel_task is not None:
-            await asyncio.shield(self._cancel_task)
 
     def _fail_all(self, make_error: Callable[[Call | Request], Exception]) -> None:
         self._drain_inbox()

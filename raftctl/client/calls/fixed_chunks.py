@@ -83,6 +83,7 @@ class ItemFuture(Future[Any]):
         super().__init__(chunk._owner, (index,))
         self._condition = cast(threading.Condition, _LazyCondition())
         self._chunk = chunk
+        self._is_named = chunk._is_named
 
     @property
     def task_id(self) -> str | None:  # type: ignore[override]  # only the chunk's id is ever assigned

@@ -69,6 +69,7 @@ class Future(concurrent.futures.Future[T]):
     task_id: str | None = None
     node = ""
     reason_code: str | None = None
+    _is_named = False
 
     def __init__(
         self, owner: FutureOwner | None = None, items: Sequence[int] = (), forward_output: bool = False
@@ -123,7 +124,8 @@ class Future(concurrent.futures.Future[T]):
         try:
             await waiter
         except asyncio.CancelledError:
-            self.cancel()  # as with an asyncio task, cancelling the wait cancels the call
+            if not self._is_named:
+                self.cancel()  # as with an asyncio task, cancelling the wait cancels the call
             raise
         if self.cancelled():
             raise asyncio.CancelledError
@@ -293,7 +295,7 @@ class Completer:
     """Completes futures, and keeps user code off the event loop.
 
     User classes are unpickled on the result thread. Done callbacks run on another, so that they can wait for results.
-    Only the event loop may call `succeed` and `fail`.
+    Only the event loop may call `succeed`, `fail` and `abort`.
     """
 
     def __init__(self) -> None:
@@ -315,6 +317,16 @@ class Completer:
         with contextlib.suppress(concurrent.futures.InvalidStateError):
             future.set_exception(error)
         self._completing_thread = 0
+
+    def abort(self, future: Future[Any]) -> None:
+        """Cancel a future, or fail it with `TaskCancelled` if it is running. Its owner is not notified."""
+        self._completing_thread = threading.get_ident()
+        is_cancelled = concurrent.futures.Future.cancel(future)
+        self._completing_thread = 0
+        if is_cancelled:
+            notify_cancelled(future)
+        else:
+            self.fail(future, TaskCancelled(f"{future.task_id or 'the call'} was cancelled by an interrupt"))
 
     def run_callback(self, fn: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
         """Run a done callback inline, or on the callback thread if the client completed the future."""
@@ -344,6 +356,16 @@ class Completer:
 def bind_to_thread(future: Future[Any], thread_id: int) -> None:
     """Record which thread's event loop completes the future, so that `result` raises instead of deadlocking."""
     future._loop_thread = thread_id
+
+
+def mark_named(future: Future[Any]) -> None:
+    """Record that another program can find the call by its name, so that an interrupt does not cancel it."""
+    future._is_named = True
+
+
+def is_named(future: Future[Any]) -> bool:
+    """See `mark_named`."""
+    return future._is_named
 
 
 def mark_running(future: Future[Any]) -> None:

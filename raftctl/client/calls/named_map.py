@@ -21,6 +21,7 @@ from raftctl.client.calls import futures
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, CallDriver
 from raftctl.client.calls.fixed_chunks import split_futures
 from raftctl.client.calls.futures import Future
+from raftctl.client.calls.interrupts import Canceller
 from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.map_input import MapInput
 from raftctl.client.models import Accepted, BlobRef, Task, TaskState
@@ -78,6 +79,7 @@ class MapRegistry:
     def __init__(
         self,
         driver: CallDriver,
+        canceller: Canceller,
         sender: Sender,
         watcher: Watcher,
         fork_guard: ForkGuard,
@@ -85,6 +87,7 @@ class MapRegistry:
         max_in_flight: int,
     ) -> None:
         self.driver = driver
+        self.canceller = canceller
         self.sender = sender
         self.fork_guard = fork_guard
         self.on_accepted = on_accepted
@@ -135,6 +138,8 @@ class NamedMap:
         self._pending = dict(
             enumerate(Future[Any](self, items, layout.forward_output) for items in layout.task_items())
         )
+        for future in self._pending.values():
+            futures.mark_named(future)
         self._indexes = {id(future): index for index, future in self._pending.items()}
         self._fetching: set[Future[Any]] = set()
         self._group = asyncio.TaskGroup()

@@ -19,6 +19,7 @@ from raftctl.client.calls import futures
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.fixed_chunks import Row, map_items, split_futures, split_rows, validate_chunksize
 from raftctl.client.calls.futures import Future
+from raftctl.client.calls.interrupts import is_interrupt
 from raftctl.client.calls.named_map import MapLayout, MapRegistry, NamedMap
 from raftctl.client.map_input import MapInput
 from raftctl.client.parts import NO_CALL, pickle_call
@@ -77,6 +78,7 @@ class CallSubmitter:
         self._forward_output = runtime_env.forward_output
         self.template = template
         self._client_id = client_id  # if set, calls are cancelled when its keepalives stop
+        self.survives_interrupt = bool(template.name) and not client_id
         # Message templates, cached by function name. They embed the environment, so both are swapped in one atomic
         # assignment.
         self._messages: tuple[PackedEnv | None, dict[str, pb.Submission]] = (None, {})
@@ -92,9 +94,17 @@ class CallSubmitter:
             rows = zip(count(0, chunksize), split_rows(rows, chunksize))
         if self.template.name:
             return self._prepare_named_map(fn, rows, chunksize).submit()
-        with self.batch():
-            calls = (self.prepare(fn, row, {}, map_items(fn, index, row)) for index, row in enumerate(rows))
-            sent = [self.send(call) for call in calls]
+        sent: list[Future[Any]] = []
+        try:
+            with self.batch():
+                for index, row in enumerate(rows):
+                    call = self.prepare(fn, row, {}, map_items(fn, index, row))
+                    sent.append(call.future)
+                    self.send(call)
+        except BaseException as error:
+            if is_interrupt(error):  # the caller never receives the futures
+                self.maps.canceller.cancel_uncollected(sent)
+            raise
         return split_futures(sent) if chunksize > 1 else sent
 
     def _prepare_named_map(self, fn: Callable[..., Any], rows: Iterable[Row], chunksize: int) -> NamedMap:
@@ -180,6 +190,8 @@ class CallSubmitter:
         """Pickle a call without sending it. Pickling errors are set on its future. `items` are its ``map`` indexes."""
         _validate_callable(fn)
         future = Future[T](self._driver, items, self._forward_output)
+        if self.survives_interrupt:
+            futures.mark_named(future)
         try:
             env = self._pack_env()
             message = self._get_message(self.template.name or pickling.function_name(fn), env)

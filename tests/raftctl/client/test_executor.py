@@ -6,7 +6,6 @@ import concurrent.futures
 import gc
 import os
 import pickle
-import signal
 import subprocess
 import sys
 import threading
@@ -220,26 +219,6 @@ def test_an_executor_is_broken_when_its_cluster_is_lost(
 # --- Ctrl-C ----------------------------------------------------------------------------------------------------------
 
 
-def test_ctrl_c_cancels_what_has_not_started_and_names_what_runs(
-    cluster: ThreadedCluster, slots: FunctionRunner, caplog: pytest.LogCaptureFixture
-) -> None:
-    gate.clear()
-    executor = RaftExecutor(cluster=cluster.endpoints, max_workers=4)
-    futures = [executor.submit(wait_for_gate, n) for n in range(9)]
-    wait_until(lambda: sum(future.running() for future in futures) == 2, DEADLINE_S, "both slots work")
-    with pytest.raises(KeyboardInterrupt), executor:
-        raise KeyboardInterrupt
-    assert sum(future.cancelled() for future in futures) == 7
-    running = {task.task_id for task in cluster.tasks.values() if str(task.state) == "2"}
-    assert len(running) == 2
-    [message] = caplog.messages
-    first, cancel, stack = message.splitlines()
-    assert first == "2 calls are still running on the cluster"
-    assert set(cancel.partition("raftctl -c farm cancel ")[2].split()) == running
-    assert set(stack.partition("raftctl -c farm task stack ")[2].split()) == running
-    gate.set()
-
-
 def test_an_executor_that_cancels_on_disconnect_reports_that_it_runs(
     cluster: ThreadedCluster, slots: FunctionRunner
 ) -> None:
@@ -272,75 +251,6 @@ def test_the_files_of_a_project_are_kept_while_the_executor_exists(
             return cluster.rpc_count("BlobRecord") >= 3
 
         wait_until(kept, DEADLINE_S, "the executor says regularly that it needs the files")
-
-
-def test_ctrl_c_says_if_the_cluster_has_not_cancelled_the_calls_yet(
-    cluster: ThreadedCluster,
-    slots: FunctionRunner,
-    caplog: pytest.LogCaptureFixture,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("raftctl.client.executor.INTERRUPT_TIMEOUT_S", 0.0)
-    cluster.hold()
-    for node in cluster.nodes.values():
-        # The client repeats the call after a pause, so the calls are not cancelled yet when the executor closes.
-        node.failures["Cancel"] = [Failure("no_leader")]
-    executor = RaftExecutor(cluster=cluster.endpoints)
-    future = executor.submit(square, 2)
-    wait_until(lambda: cluster.tasks, DEADLINE_S, "it is sent")
-    with pytest.raises(KeyboardInterrupt), executor:
-        raise KeyboardInterrupt
-    assert future.cancelled()
-    assert caplog.messages == [
-        "the cluster has not confirmed the cancellations yet\ntry: raftctl -c farm task list"
-    ]
-    wait_until(lambda: str(cluster.tasks["t1"].state) == "5", DEADLINE_S, "it is cancelled")
-
-
-INTERRUPTED_PROGRAM = """
-import pickle, sys, threading
-from pathlib import Path
-from typing import Any
-from raftctl.client.executor import RaftExecutor
-
-def tell():
-    main = threading.main_thread().ident
-    while not (running.running() and sys._current_frames()[main].f_code.co_name == "wait"):
-        threading.Event().wait(0.01)
-    print("waiting", flush=True)
-
-executor = RaftExecutor(cluster=pickle.loads(bytes.fromhex(sys.argv[1])))
-running = executor.submit(Path(sys.argv[2]).read_text)
-threading.Thread(target=tell, daemon=True).start()
-{then}
-"""
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize(
-    "then", ["executor.shutdown()", "running.result()", ""], ids=["shutdown", "result", "at exit"]
-)
-def test_ctrl_c_ends_a_program_that_waits_for_a_call(
-    cluster: ThreadedCluster, slots: FunctionRunner, tmp_path: Path, then: str
-) -> None:
-    os.mkfifo(tmp_path / "pipe")  # a task that reads this pipe ends when the test writes to it
-    packed = pickle.dumps(cluster.endpoints).hex()
-    program = subprocess.Popen(
-        [sys.executable, "-c", INTERRUPTED_PROGRAM.format(then=then), packed, str(tmp_path / "pipe")],
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    try:
-        with program:
-            assert program.stdout is not None
-            assert program.stdout.readline() == "waiting\n"
-            program.send_signal(signal.SIGINT)
-            _, messages = program.communicate(timeout=60)
-        assert "try: raftctl -c farm cancel t1\n" in messages
-    finally:
-        os.close(os.open(tmp_path / "pipe", os.O_RDWR))  # the call reads the pipe, and now ends
 
 
 # --- at the end of the interpreter -----------------------------------------------------------------------------------

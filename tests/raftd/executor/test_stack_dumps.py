@@ -144,3 +144,60 @@ async def test_a_crash_names_its_item_with_an_explicit_chunksize(tmp_path: Path)
         rig.leader.start(assignment(1, "python", PYTHON_VERSION, payload=payload))
         end = await rig.leader.wait_for_end(token(1))
     assert "[item 301" in describe_reason(end.reason)
+
+
+def make_threaded_call(then: str) -> Assignment:
+    """Return a call whose threads keep growing and shrinking their stacks."""
+
+    def recurse(depth: int) -> int:
+        return sum(map(recurse, [depth - 1])) if depth else 0
+
+    def spin() -> None:
+        while True:
+            recurse(150)
+
+    def threaded() -> None:
+        for _ in range(2):
+            threading.Thread(target=spin, daemon=True).start()
+        print("up", flush=True)
+        if then == "hold the GIL":
+            sum(range(10**15))
+        ctypes.CDLL(None).read(os.pipe()[0], ctypes.create_string_buffer(1), 1)
+
+    return assignment(1, "python", PYTHON_VERSION, payload=cloudpickle.dumps((threaded, (), {})))
+
+
+@pytest.mark.parametrize(
+    ("then", "count"),
+    [
+        ("hold the GIL", 2),
+        ("release the GIL", 100),
+        pytest.param("release the GIL", 1000, marks=pytest.mark.nightly),
+    ],
+)
+async def test_dumps_do_not_disturb_a_call_with_busy_threads(tmp_path: Path, then: str, count: int) -> None:
+    async with Rig(tmp_path, kinds=("python",), stop_grace_ms=100) as rig:
+        await start(rig, make_threaded_call(then))
+        for _ in range(count):
+            stacks = await rig.executor.stack(1)
+            assert stacks.count("in threaded\n") == 1
+        assert stacks.count("Thread 0x") == 2
+
+
+async def test_a_fork_after_threads_have_finished_sees_no_extra_thread(tmp_path: Path) -> None:
+    def fork() -> None:
+        def is_alone() -> bool:
+            return len(os.listdir("/proc/self/task")) == 1
+
+        for _ in range(3):
+            thread = threading.Thread()
+            thread.start()
+            while os.path.exists(f"/proc/self/task/{thread.native_id}"):
+                os.sched_yield()
+            if os.fork() == 0:
+                os._exit(0)
+            print(is_alone())
+
+    async with Rig(tmp_path, kinds=("python",)) as rig:
+        await rig.run(assignment(1, "python", PYTHON_VERSION, payload=cloudpickle.dumps((fork, (), {}))))
+        assert rig.output(1).split() == [b"True"] * 3

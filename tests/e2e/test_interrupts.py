@@ -1,0 +1,105 @@
+"""Ctrl-C in Python programs stops their running calls, which get their grace period."""
+
+import subprocess
+import sys
+from pathlib import Path
+from textwrap import dedent
+
+import pytest
+
+from tests.support.process_cluster import ProcessCluster
+from tests.support.waiting import wait_until
+
+DEADLINE_S = 60
+
+PRELUDE = """
+import asyncio, os, signal, sys, threading, time
+from pathlib import Path
+from raftctl import AsyncClient, Client, LocalCluster, RaftExecutor
+
+def save(*_):
+    time.sleep(0.5)
+    Path("saved").touch()
+    sys.exit()
+
+def work(hangs=True):
+    if hangs:
+        signal.signal(signal.SIGTERM, save)
+        print("started", flush=True)
+        wait_for("released")
+
+def wait_for(name):
+    while not Path(name).exists():
+        time.sleep(0.02)
+
+class CtrlC:
+    '''Interrupts the program once a call's output arrives, so that the client knows that the call is running.'''
+    is_armed = threading.Event()
+    def write(self, text):
+        if "started" in text:
+            threading.Thread(target=self.press, daemon=True).start()
+    def press(self):
+        self.is_armed.wait()
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+    def flush(self): pass
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+sys.stdout = CtrlC()
+CtrlC.is_armed.set()
+"""
+
+PROGRAMS = {
+    "executor exit": "with RaftExecutor() as executor: executor.submit(work)",
+    "exit wait": "RaftExecutor().submit(work)",
+    "unclosed client": "Client().call(work).result()",
+    "map in a notebook": """
+        executor = RaftExecutor()
+        other = executor.submit(wait_for, "saved")
+        try: list(executor.map(work, [True]))
+        except KeyboardInterrupt: other.result()""",
+    "map loop body": """
+        CtrlC.is_armed.clear()
+        executor = RaftExecutor()
+        try:
+            for _ in executor.map(work, [False, False, True], chunksize=2, progress=True):
+                CtrlC.is_armed.set()
+                wait_for("released")
+        except KeyboardInterrupt: wait_for("saved")
+        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler""",
+    "async block": """
+        async def main():
+            async with AsyncClient() as client: await client.call(work)
+        asyncio.run(main())""",
+    "unclosed async client": """
+        async def main(): await AsyncClient().call(work)
+        asyncio.run(main())""",
+    "nested call": """
+        def outer():
+            with RaftExecutor() as executor: executor.submit(work).result()
+        RaftExecutor().submit(outer).result()""",
+    "nested call without a block": "Client().call(lambda: Client().call(work).result()).result()",
+    "joblib": """
+        import joblib, raftctl.joblib
+        joblib.Parallel(backend="raft")([joblib.delayed(work)()])""",
+    "local cluster": """
+        with LocalCluster(1) as cluster, cluster.executor() as executor: executor.submit(work).result()""",
+    "local cluster without an executor block": """
+        with LocalCluster(1) as cluster: cluster.executor().submit(work).result()""",
+}
+
+
+@pytest.mark.parametrize("case", PROGRAMS)
+def test_ctrl_c_stops_a_running_call_gracefully(pair: ProcessCluster, tmp_path: Path, case: str) -> None:
+    (tmp_path / "program.py").write_text(PRELUDE + dedent(PROGRAMS[case]))
+    program = subprocess.run(
+        [sys.executable, "program.py"],
+        cwd=tmp_path,
+        env={**pair.environment, "RAFTCTL_CLUSTER": pair.name},
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
+    assert program.returncode <= 0, program.stderr
+    assert "try:" not in program.stderr
+    wait_until((tmp_path / "saved").exists, DEADLINE_S, "the call's SIGTERM handler finishes")

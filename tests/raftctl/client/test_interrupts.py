@@ -1,0 +1,120 @@
+"""An interrupt cancels the calls that nobody is left to collect."""
+
+import asyncio
+import signal
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from raftctl import AsyncClient, Client, RaftExecutor, Submission
+from raftd.errors.futures import TaskCancelled
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.support.waiting import eventually, wait_until
+
+DEADLINE_S = 20
+
+
+@pytest.fixture(autouse=True)
+def default_sigint_handler() -> Iterator[None]:
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, previous)
+
+
+def cancelled_ids(cluster: ThreadedCluster) -> set[str]:
+    return {ident for request in cluster.requests("Cancel") for ident in request.ids}
+
+
+def start(cluster: ThreadedCluster, task_id: str) -> None:
+    wait_until(lambda: task_id in cluster.tasks, DEADLINE_S, "the task is accepted")
+    cluster.start(task_id)
+
+
+@pytest.mark.parametrize(("name", "expected"), [("", {"t1"}), ("training", set())])
+def test_executor_block_cancels_running_calls_unless_named(
+    cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture, name: str, expected: set[str]
+) -> None:
+    executor = RaftExecutor(cluster=cluster.endpoints, name=name)
+    future = executor.submit(abs, 1)
+    start(cluster, "t1")
+    wait_until(future.running, DEADLINE_S, "the call runs")
+    with pytest.raises(KeyboardInterrupt), executor:
+        raise KeyboardInterrupt
+    assert cancelled_ids(cluster) == expected
+    assert not caplog.messages
+
+
+def test_client_block_cancels_only_unnamed_calls(cluster: ThreadedCluster) -> None:
+    client = Client(cluster.endpoints)
+    items = client.map(abs, [1, 2], chunksize=2)
+    start(cluster, "t1")
+    named = client.with_options(name="training").call(abs, 1)
+    client.with_options(name="sweep").map(abs, [1])
+    client.submit(Submission("shell", ("true",)))
+    wait_until(lambda: items[0].running() and named.task_id, DEADLINE_S, "the chunk runs")
+    with pytest.raises(KeyboardInterrupt), client:
+        raise KeyboardInterrupt
+    assert cancelled_ids(cluster) == {"t1"}
+    assert all(isinstance(item.exception(DEADLINE_S), TaskCancelled) for item in items)
+
+
+def test_exit_from_an_interrupt_handler_counts_as_an_interrupt(cluster: ThreadedCluster) -> None:
+    def main() -> None:
+        with Client(cluster.endpoints) as client:
+            client.call(abs, 1)
+            start(cluster, "t1")
+            try:
+                raise KeyboardInterrupt
+            except KeyboardInterrupt:
+                sys.exit(1)
+
+    with pytest.raises(SystemExit):
+        main()
+    assert cancelled_ids(cluster) == {"t1"}
+
+
+def test_interrupted_client_map_cancels_the_calls_submitted_so_far(cluster: ThreadedCluster) -> None:
+    def read_items() -> Iterator[int]:
+        yield 1
+        start(cluster, "t1")
+        yield from range(50)  # some of these have no task id yet
+        raise KeyboardInterrupt
+
+    with Client(cluster.endpoints) as client, pytest.raises(KeyboardInterrupt):
+        client.map(abs, read_items())
+    assert cancelled_ids(cluster) == set(cluster.tasks)
+
+
+async def test_cancelled_async_block_cancels_only_unnamed_calls(cluster: ThreadedCluster) -> None:
+    cluster.hold()
+    client = AsyncClient(cluster.endpoints)
+    unnamed = client.call(abs, 1)
+    named = [
+        client.with_options(name="training").call(abs, 1),
+        *client.with_options(name="sweep").map(abs, [1, 2], chunksize=2),
+    ]
+
+    async def main() -> None:
+        async with client:
+            await asyncio.gather(*named)
+
+    task = asyncio.create_task(main())
+    await eventually(lambda: all(f.task_id for f in (unnamed, *named)), DEADLINE_S, "all are accepted")
+    task.cancel()  # this is how `asyncio.run` delivers Ctrl-C
+    await asyncio.wait([task])
+    assert cancelled_ids(cluster) == {unnamed.task_id}
+
+
+def test_unconfirmed_cancellation_is_reported_with_its_command(
+    cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftctl.client.calls.driver.FLUSH_TIMEOUT_S", 0.05)
+    cluster.nodes["n1"].hangs.add("Cancel")
+    client = Client(cluster.endpoints)
+    future = client.call(abs, 1)
+    wait_until(lambda: future.task_id, DEADLINE_S, "the call is accepted")
+    with pytest.raises(KeyboardInterrupt), client:
+        raise KeyboardInterrupt
+    [message] = caplog.messages
+    assert "raftctl -c farm cancel t1" in message
