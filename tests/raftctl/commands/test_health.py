@@ -15,6 +15,7 @@ from raftctl.client.reads.health import Code, diagnose, is_degraded
 from raftctl.dashboard.state import dump_state
 from raftctl.discovery.endpoints import NO_FILES
 from raftctl.views.history import History
+from raftctl.views.panels import Frame
 from raftctl.views.screen import render_screen
 from raftctl.views.status import Details
 from raftd.errors import ExitCode, NoLeader
@@ -137,7 +138,7 @@ def test_presenters_agree(
         dashboard = dump_state(view, (), client.whoami())
     assert (status.value["findings"][0] in dashboard["findings"]) == is_shown
     assert dashboard["headline"].startswith("All 3 nodes are up") != is_error
-    screen = render_screen(view, Details(), History(), "", (200, 24), now=0)
+    screen = render_screen(Frame(view, Details(), History(), "", now=0), (200, 24))
     for text in (shell("status").out, "\n".join(line.plain for line in screen)):
         assert text.startswith(dashboard["headline"])
         assert code.is_leaderless or (finding.message in text) == is_shown

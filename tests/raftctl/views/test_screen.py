@@ -13,6 +13,7 @@ from raftctl.client import models as m
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views.headline import build_headline
 from raftctl.views.history import PIN_MS, History
+from raftctl.views.panels import Frame
 from raftctl.views.screen import MIN_LINES, allocate_rows, render_screen
 from raftctl.views.status import Details, render_warnings
 from raftctl.views.style import to_ascii
@@ -28,7 +29,9 @@ def render_lines(
     details: Details = MINE,
     history: History | None = None,
 ) -> list[str]:
-    return [line.plain for line in render_screen(seen, details, history or History(), "default", size, NOW)]
+    return [
+        line.plain for line in render_screen(Frame(seen, details, history or History(), "default", NOW), size)
+    ]
 
 
 def make_view(**changes: object) -> ClusterView:
@@ -134,14 +137,16 @@ def test_the_sentence_names_the_trouble() -> None:
 def test_old_tables_name_no_leader_and_no_time_left() -> None:
     assert " left" in "".join(render_lines(view()))
     assert " left" not in "".join(render_lines(replace(view(stale=True), problem=NoLeader("none"))))
-    lines = render_screen(view(), MINE, History(), "", (80, 24), NOW, problem="no node answers")
+    lines = render_screen(Frame(view(), MINE, History(), "", NOW, problem="no node answers"), (80, 24))
     assert [line.plain.split()[2] for line in lines[2:7]] == ["unreachable"] * 4 + ["lost"]
     assert not any(" left" in line or re.search("restarts? in ", line.plain) for line in lines)
 
 
 def test_times_advance_only_while_the_cluster_answers() -> None:
     for problem, time in ((None, " 7 s "), ("no node answers", " 4 s ")):
-        lines = render_screen(view(), MINE, History(), "", (80, 24), NOW, age_ms=3_000, problem=problem)
+        lines = render_screen(
+            Frame(view(), MINE, History(), "", NOW, age_ms=3_000, problem=problem), (80, 24)
+        )
         assert time in lines[10]
         assert ("unreachable" if problem else "leader") in lines[4]
         assert ("unreachable for 3 s" in lines[0]) == bool(problem)

@@ -1,0 +1,71 @@
+"""Fixed-size tables, panels and borders for the live screen. All text is escaped on the way in."""
+
+from collections import Counter
+from collections.abc import Sequence
+
+from rich.text import Text
+
+from raftctl.base.text import sanitize
+from raftctl.views.status import Section
+
+BORDER_COLUMNS = 4
+_MIN_WIDTHS = {"STATE": len("partitioned 59 s"), ">TIME": len("1m00s")}
+_SHRINKABLE = ("TASK", "NOTE", "PROGRESS", "OWNER")
+
+
+def fit(text: str | Text, width: int | None = None, *, right: bool = False) -> Text:
+    """Escape control characters, and truncate or pad to `width` columns."""
+    cell = Text.assemble(sanitize(text) if isinstance(text, str) else text)
+    cell.plain = sanitize(cell.plain)
+    if width is not None:
+        if right:
+            cell.pad_left(max(width - cell.cell_len, 0))
+        cell.truncate(width, overflow="ellipsis", pad=True)
+    return cell
+
+
+def tabulate(section: Section, window: slice, width: int, max_widths: Counter[str]) -> list[Text]:
+    """Lay out the header and the rows in `window` for a panel of this width.
+
+    Args:
+        max_widths: each column's maximum width so far, updated in place. Once shown, a column stays visible.
+    """
+    rows = [dict(zip(section.columns, map(fit, row), strict=True)) for row in section.rows[window]]
+    max_widths.pop("LANE", 0)  # sparklines and progress bars scale with the terminal
+    max_widths.pop("DONE", 0)
+    header = {name: Text(name.lstrip(">") if section.placeholder else "", "dim") for name in section.columns}
+    for name in section.select_columns():
+        content_width = max(row[name].cell_len for row in (header, *rows))
+        max_widths[name] = max(max_widths[name], _MIN_WIDTHS.get(name, 1), content_width)
+    widths = {name: max_widths[name] for name in section.columns if max_widths[name]}
+    space, gaps = width - BORDER_COLUMNS, len(widths) - 1
+    min_widths = {name: min(size, 10) if name in _SHRINKABLE else size for name, size in widths.items()}
+    gap = 2 if sum(min_widths.values()) + 2 * gaps <= space else 1
+    for _ in range(sum(widths.values()) + gap * gaps - space):
+        widths[max(widths, key=lambda name: (widths[name] > min_widths[name], widths[name]))] -= 1
+    return [
+        Text(" " * gap).join(fit(row[name], size, right=name[0] == ">") for name, size in widths.items())
+        for row in (header, *rows)
+    ]
+
+
+def draw_panel(
+    title: str, note: str, body: Sequence[Text], width: int, rows: int, total: int = 0, hint: str = ""
+) -> list[Text]:
+    """Draw a fixed-height panel. The bottom border shows how many of `total` rows are hidden."""
+    hidden_count = total - len(body[:rows])
+    content = [fit(line, width - BORDER_COLUMNS) for line in [*body, *[Text()] * rows][:rows]]
+    return [
+        draw_border("╭╮", Text.assemble((title, "bold"), (f" {note}".rstrip(), "dim")), width),
+        *(Text.assemble(("│ ", "dim"), line, (" │", "dim")) for line in content),
+        draw_border("╰╯", Text(f"and {hidden_count} more" if hidden_count > 0 else ""), width, hint),
+    ]
+
+
+def draw_border(corners: str, label: Text, width: int, hint: str = "") -> Text:
+    """Draw a horizontal border, with `label` on the left and `hint` on the right."""
+    end = f" {hint} ─{corners[1]}" if hint else f"─{corners[1]}"
+    space = width - 2 - len(end)
+    if label:
+        label = Text.assemble(" ", fit(label, min(fit(label).cell_len, space - 2)), " ")
+    return Text.assemble((f"{corners[0]}─", "dim"), label, ("─" * (space - label.cell_len) + end, "dim"))

@@ -1,0 +1,186 @@
+"""The content of the ``raftctl status --watch`` panels. `raftctl.views.screen` lays it out."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+from msgspec.structs import replace
+from rich.text import Text
+
+from raftctl.base.durations import format_age, format_elapsed
+from raftctl.base.text import pluralize, sanitize
+from raftctl.client.models import Job, NodeRow, Task, now_ms
+from raftctl.client.reads.cluster_view import ClusterView
+from raftctl.client.reads.health import has_leader
+from raftctl.views import status, style
+from raftctl.views.failure_groups import shorten_reason
+from raftctl.views.failures import truncate_title
+from raftctl.views.headline import STALE_NOTICE, build_headline
+from raftctl.views.history import History, LogLine
+from raftctl.views.occupancy import find_unhealthy, list_node_codes
+from raftctl.views.status import Details, Section
+from raftctl.views.tasks import format_next_run
+from raftd.errors import Unavailable
+
+
+@dataclass(frozen=True)
+class Frame:
+    """Everything that one frame shows about the cluster.
+
+    Attributes:
+        last_view: the most recently fetched view.
+        now: the current time on `history`'s clock.
+        age_ms: the time since `last_view` was fetched.
+        problem: the error message if the last refresh failed.
+    """
+
+    last_view: ClusterView
+    details: Details
+    history: History
+    cluster: str
+    now: int
+    age_ms: int = 0
+    problem: str | None = None
+
+    @cached_property
+    def view(self) -> ClusterView:
+        """The last view, marked as unavailable if the last refresh failed."""
+        return replace(self.last_view, problem=Unavailable(self.problem)) if self.problem else self.last_view
+
+    @cached_property
+    def nodes(self) -> list[NodeRow]:
+        """The nodes in display order."""
+        return status.list_nodes(self.view)
+
+    @property
+    def _node_view(self) -> ClusterView:
+        return replace(self.view, infos={}) if self.problem else self.view
+
+    @property
+    def _cluster_now(self) -> int:
+        return now_ms(self.view.status.read) + self.age_ms
+
+    def _mark_stale(self, note: str) -> str:
+        return note if has_leader(self.view) else f"{note}, stale"
+
+    def render_headline(self) -> tuple[Text, str]:
+        """Render the cluster's health and its impact on tasks."""
+        if self.problem:
+            return Text(f"Cluster unreachable for {format_elapsed(self.age_ms)}.", "bold red"), STALE_NOTICE
+        return build_headline(self.view, self.now - self.history.leader_seen_ms)
+
+    def render_summary(self) -> Text:
+        """Render the cluster name, term and commit index."""
+        state = self.view.status
+        return Text(f"{self.cluster}  term {state.term}  commit {state.commit_index}", "dim")
+
+    def render_warnings(self) -> list[Text]:
+        """Render the cluster's problems, most severe first."""
+        return [Text(self.problem, "red")] if self.problem else status.render_warnings(self.view)
+
+    def render_nodes(self, nodes: Sequence[NodeRow], seconds: int) -> Section:
+        """Render *Nodes*, with a sparkline of the last `seconds`."""
+        downtime_ms = {name: self.now - ms for name, ms in self.history.healthy_at_ms.items()}
+        section = status.render_nodes(self._node_view, nodes, self.age_ms, downtime_ms)
+        rows = [
+            (name, state, self.history.render_sparkline(node.name, node.slots, seconds, self.now), *rest)
+            for node, (name, state, *rest) in zip(nodes, section.rows, strict=True)
+        ]
+        if has_leader(self.view):
+            quorum = self.view.status.quorum
+            note = f"{quorum.up} of {pluralize(quorum.voters, 'voter')}"
+        else:
+            note = "stale" if self.problem else "no leader"
+        columns = dict.fromkeys(("NODE", "STATE", "LANE", ">BUSY", "NOTE"), True)
+        return Section("Nodes", columns, rows, f"{note}; last {seconds} s")
+
+    def summarize_nodes(self, count: int) -> tuple[list[NodeRow], Text]:
+        """Return the `count` most important nodes, and a line that counts the others by state."""
+        unhealthy, codes = find_unhealthy(self._node_view), list_node_codes(self._node_view)
+        fits_members = sum(node.is_member for node in self.nodes) <= count
+
+        def get_state(node: NodeRow) -> str:
+            activity = "busy" if node.slots_free < node.slots else "idle"
+            return unhealthy.get(node.name) or next((code.label for code in codes[node.name]), activity)
+
+        def rank(node: NodeRow) -> tuple[bool, ...]:
+            state, is_pinned = get_state(node), node.is_member and fits_members
+            is_healthy = state in ("busy", "idle", "stopped")
+            return not is_pinned, is_healthy, state == "stopped", node.name not in unhealthy
+
+        hidden = {node.name: get_state(node) for node in sorted(self.nodes, key=rank)[count:]}
+        counts = Counter(hidden.values())
+        order = sorted(counts, key=lambda state: (state in ("busy", "idle"), state))
+        parts = [Text(f"{counts[key]} {key}", "red" if key in unhealthy.values() else "") for key in order]
+        summary = Text.assemble(f"and {len(hidden)} more: ", Text(", ").join(parts))
+        return [node for node in self.nodes if node.name not in hidden], summary
+
+    def render_executing(self, *, wide: bool) -> Section:
+        """Render *Executing*. Run times advance only while there is a leader."""
+        age_ms = self.age_ms if has_leader(self.view) else 0
+        section = status.render_executing(self.view, self.details, age_ms, wide=wide)
+        return replace(section, note=self._mark_stale(str(len(section.rows))))
+
+    def render_free_nodes(self, *, wide: bool) -> Section:
+        """Render *Free Nodes*."""
+        section = status.render_free_nodes(self.view, wide=wide)
+        return replace(section, note=self._mark_stale(str(len(section.rows))))
+
+    def render_jobs(self, bar_width: int, title_width: int) -> Section:
+        """Render the unfinished jobs."""
+        state = self.view.status
+        section = status.render_jobs(
+            self.view, self.details, self._cluster_now, bar_width=bar_width, title_width=title_width
+        )
+        note = f"{state.pending} pending, {state.succeeded} succeeded, {state.failed} failed"
+        return replace(section, note=self._mark_stale(note))
+
+    def render_job_notes(self, title_width: int) -> list[Text]:
+        """Render pending standalone tasks, the next schedule and the latest failure."""
+        state, notes = self.view.status, []
+        if standalone := status.render_standalone(self.view, self.details, self._cluster_now):
+            notes.append(standalone)
+        for task in state.schedules[:1]:
+            label = f"Scheduled (and {state.scheduled - 1} more): " if state.scheduled > 1 else "Scheduled: "
+            due = "paused" if task.paused else f"next {format_next_run(task)}"
+            notes.append(Text.assemble((label, "dim"), f"{task.task_id}, {due}: {task.title}"))
+        for task in status.list_recent_failures(self.view, self._cluster_now)[:1]:
+            title = f"{task.task_id} {truncate_title(task, title_width)}  "
+            notes.append(Text.assemble(("Latest failure: ", "dim"), title, (shorten_reason(task), "red")))
+        return notes
+
+    def render_finished(self) -> Section:
+        """Render finished jobs and standalone tasks, skipping those that already have a row."""
+        now = self._cluster_now
+        shown = {row.job_id for row in self.view.status.jobs}
+        shown |= {task.task_id for task in status.list_recent_failures(self.view, now)[:1]}
+        rows = [
+            (id_, work.title, _render_outcome(work), Text(format_age(work.finished_at_ms, now), "dim"))
+            for id_, work in self.history.select_finished().items()
+            if id_ not in shown
+        ]
+        return Section("Finished", dict.fromkeys(("ID", "TASK", "OUTCOME", ">AGE"), True), rows)
+
+    def render_log(self, count: int, title_width: int) -> Section:
+        """Render the `count` most important recent events."""
+
+        def describe(line: LogLine) -> Text:
+            title = truncate_title(line.task, title_width) if line.task else ""
+            return Text.assemble(f"{sanitize(line.text):<{len('t1000 on n1: succeeded')}}  ", (title, "dim"))
+
+        lines, rate = self.history.select_lines(count, self.now)
+        rows = [(Text(line.log_index, "dim"), Text(line.label, line.style), describe(line)) for line in lines]
+        note = f"sampled from {rate} events/s" if rate > count else ""
+        return Section("Log", dict.fromkeys((">INDEX", "WHAT", "NOTE"), True), rows, note)
+
+
+def _render_outcome(work: Task | Job) -> Text:
+    if isinstance(work, Task):
+        return style.colorize(str(work.state))
+    counts = {"succeeded": work.succeeded, "failed": work.failed, "cancelled": work.cancelled}
+    return Text(", ").join(
+        Text(f"{n} {state}", style.STATE_STYLES[state]) for state, n in counts.items() if n
+    )
