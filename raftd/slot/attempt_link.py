@@ -16,6 +16,7 @@ from _thread import allocate_lock, get_ident
 from collections.abc import Callable
 from pathlib import Path
 
+from raftd.slot import debugging
 from raftd.slot.frames import (
     AttemptReport,
     BlobResponse,
@@ -174,6 +175,7 @@ class AttemptLink:
             self._drain_socket()
         self._interruptible = True
         if self.consume_stop():
+            debugging.answer_request()  # before the stack unwinds
             raise AttemptCancelled("the attempt was stopped")
 
     def _drain_socket(self) -> None:

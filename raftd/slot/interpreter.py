@@ -453,6 +453,7 @@ def _must_recycle(request: RunRequest) -> bool:
         # A gRPC client's thread exits when the client is finalized, which after joblib.Parallel takes a GC pass. That
         # is much cheaper than starting a new interpreter.
         gc.collect()
+        debugging.stop_idle_reader()
     children = syscalls.child_pids()
     return bool(children or _thread._count()) if is_strict else len(children) > MAX_CHILDREN
 

@@ -248,7 +248,7 @@ class Slot:
             if process.usage is not None and (violation := process.usage.check_limits()):
                 report = AttemptReport(request.token, "failed", violation, started_at_ms=started_at_ms)
                 report.finished_at_ms = syscalls.boottime_ms()
-                syscalls.send_signal((process.pid,), debugging.DUMP_SIGNAL)
+                syscalls.send_signal((process.pid,), debugging.FAULTHANDLER_SIGNAL)
                 time.sleep(debugging.DUMP_WAIT_S)
                 self._finish_call(process, report)
                 return None

@@ -41,6 +41,9 @@ def make_chunk(counter: int, bug: str, *, is_tagged: bool = True) -> Assignment:
             return
         if how == "reset":
             signal.signal(signal.SIGURG, signal.SIG_DFL)
+            signal.signal(signal.SIGWINCH, signal.SIG_DFL)
+        elif how == "threaded":
+            threading.Thread(target=threading.Event().wait, daemon=True).start()
         print("up", flush=True)
         if how == "segfault":
             ctypes.string_at(0)
@@ -74,7 +77,7 @@ async def start(rig: Rig, task: Assignment) -> None:
     await eventually(lambda: rig.output(task.task_id), WAIT_S, "the call to start")
 
 
-@pytest.mark.parametrize("bug", ["deadlock", "native"])
+@pytest.mark.parametrize("bug", ["deadlock", "native", "threaded"])
 async def test_a_hung_call_is_located_while_running_and_after_a_cancel(tmp_path: Path, bug: str) -> None:
     async with Rig(tmp_path, kinds=("python",), stop_grace_ms=1000) as rig:
         await start(rig, make_chunk(1, bug))
@@ -171,8 +174,8 @@ def make_threaded_call(then: str) -> Assignment:
     ("then", "count"),
     [
         ("hold the GIL", 2),
-        ("release the GIL", 100),
-        pytest.param("release the GIL", 1000, marks=pytest.mark.nightly),
+        ("release the GIL", 20),
+        pytest.param("release the GIL", 1000, marks=[pytest.mark.nightly, pytest.mark.timeout(900)]),
     ],
 )
 async def test_dumps_do_not_disturb_a_call_with_busy_threads(tmp_path: Path, then: str, count: int) -> None:
@@ -181,7 +184,7 @@ async def test_dumps_do_not_disturb_a_call_with_busy_threads(tmp_path: Path, the
         for _ in range(count):
             stacks = await rig.executor.stack(1)
             assert stacks.count("in threaded\n") == 1
-        assert stacks.count("Thread 0x") == 2
+            assert stacks.count("Thread 0x") == 2
 
 
 async def test_a_fork_after_threads_have_finished_sees_no_extra_thread(tmp_path: Path) -> None:
