@@ -77,7 +77,7 @@ class Connection:
         self.keepalive = BlobKeepalive(sender)
         self.blobs = CallBlobStore(sender, self._on_transfer_progress, self.keepalive)
         self.driver = CallDriver(
-            sender, self.blobs, self._record_call, endpoints.title, max_in_flight, unreachable_timeout_s
+            sender, self.blobs, self._record_call, endpoints, max_in_flight, unreachable_timeout_s
         )
         self.canceller = Canceller(self.driver, endpoints, self.fork_guard)
         self.watcher = Watcher(sender, self.driver.notifier)

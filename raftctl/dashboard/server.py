@@ -26,6 +26,7 @@ from raftctl.base.text import pluralize
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Affected, TaskState
+from raftctl.client.reads.explanations import format_summary
 from raftctl.client.reads.task_output import describe_gap
 from raftctl.dashboard.access import AccessMiddleware
 from raftctl.dashboard.feed import Feed
@@ -33,7 +34,6 @@ from raftctl.dashboard.pickle_text import describe
 from raftctl.dashboard.state import dump_job_row
 from raftctl.dashboard.task_lists import Data, TaskFilter, TaskQueries, parse_filter
 from raftctl.views import data, resources
-from raftctl.views.tasks import format_summary
 from raftd.base.bounded_read import decode
 from raftd.base.cancellation import run_until
 from raftd.errors import InvalidRequest, RaftdError, Unavailable

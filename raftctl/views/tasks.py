@@ -29,10 +29,10 @@ from raftctl.client.models import (
     TaskState,
     Usage,
 )
+from raftctl.client.reads.explanations import format_next_step, format_summary
 from raftctl.views import data, failures, resources, style
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag
 from raftd.base.cron import format_timestamp
-from raftd.base.explanation_codes import ExplanationCode
 from raftd.base.reason_messages import COMMAND_NOT_FOUND_HINT
 from raftd.base.reasons import ReasonCode
 from raftd.errors import EVICTED
@@ -360,17 +360,6 @@ def _format_result(task: Task) -> str | None:
     return text if len(text) <= 200 else f"{text[:200]}…"
 
 
-def format_summary(explanation: Explanation) -> str:
-    """Format an explanation as one line, with the command to run next."""
-    return explanation.summary + _format_next_step(explanation)
-
-
-def _format_next_step(explanation: Explanation) -> str:
-    if explanation.needs_repair or explanation.code == ExplanationCode.NODE_UNHEALTHY:
-        return f"; try: {prog()} doctor"
-    return f"; try: {prog()} resume {explanation.paused_id}" if explanation.paused_id else ""
-
-
 def render_explanation(explanation: Explanation) -> RenderableType:
     """Render a scheduling explanation: the summary, wait conditions and per-node verdicts."""
     task = explanation.task
@@ -410,7 +399,7 @@ def _generalize_reason(explanation: Explanation) -> str:
     reason = explanation.cause
     if explanation.nodes and not any(node.fits for node in explanation.nodes):
         reason += ": " + "; ".join(dict.fromkeys(text for node in explanation.nodes for text in node.reasons))
-    return reason + _format_next_step(explanation)
+    return reason + format_next_step(explanation)
 
 
 def _render_bool(value: bool) -> Text:

@@ -257,11 +257,6 @@ class CallCore:
         return [op for op in tuple(self._operations.values()) if isinstance(op, Call)]
 
     @property
-    def newest_task_id(self) -> str | None:
-        """The task id of the newest unfinished call that the cluster has accepted."""
-        return next((call.future.task_id for call in reversed(self.calls) if call.future.task_id), None)
-
-    @property
     def requests(self) -> list[Request]:
         """All unfinished requests."""
         return [op for op in self._operations.values() if isinstance(op, Request)]

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftctl.base.text import pluralize
-from raftctl.client import pickling, wire
+from raftctl.client import pickling
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls import futures
 from raftctl.client.calls.blob_store import CallBlobStore
@@ -27,13 +27,14 @@ from raftctl.client.calls.core import Action, Call, CallCore, Request, Stage
 from raftctl.client.calls.forwarding import OutputForwarder
 from raftctl.client.calls.futures import Completer, Future
 from raftctl.client.calls.run_stream import RunStream
+from raftctl.client.calls.wait_monitor import WaitMonitor
 from raftctl.client.models import Accepted
 from raftctl.client.routing.retry import retry
 from raftctl.client.routing.rpc_errors import select_error
 from raftctl.client.routing.sender import Sender
 from raftctl.client.routing.wait_notifier import WaitNotifier
+from raftctl.discovery.endpoints import Endpoints
 from raftd import errors
-from raftd.base.explanation_codes import ExplanationCode
 from raftd.errors.futures import ClusterLost
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks import call_warnings
@@ -47,7 +48,6 @@ MAX_IN_FLIGHT = 10_000
 UNREACHABLE_TIMEOUT_S = 120.0
 CANCEL_BATCH_SIZE = 10_000  # the server's limit
 MIN_EXPIRY_INTERVAL_S = 0.02  # between scans for timed-out requests
-HEALTH_POLL_S = 10.0
 FLUSH_TIMEOUT_S = 5.0  # how long `close` and Ctrl-C wait for outstanding cancellations
 
 
@@ -56,7 +56,6 @@ class CallDriver:
 
     Args:
         on_finished: called when a call's task finishes.
-        title: the cluster's display name.
         max_in_flight: see `Client`.
         unreachable_timeout_s: see `Client`.
 
@@ -70,14 +69,14 @@ class CallDriver:
         sender: Sender,
         blobs: CallBlobStore,
         on_finished: Callable[[Call, pb.TaskFinished], None],
-        title: str,
+        endpoints: Endpoints,
         max_in_flight: int,
         unreachable_timeout_s: float,
     ) -> None:
         self._sender = sender
         self.blobs = blobs
         self._on_finished = on_finished
-        self._title = title
+        self._title = endpoints.title
         self._core = CallCore(max_in_flight, self.blobs.are_stored, lambda: random.uniform(0.5, 1.5))
         self._stream = RunStream(sender.router, self)
         self.notifier = WaitNotifier(sender.router, self.on_fatal_error)
@@ -99,7 +98,8 @@ class CallDriver:
         self._cancel_task: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()  # set whenever a call may have finished
         self._closed = False
-        self._checked_labels: set[frozenset[tuple[str, str]]] = set()  # see `check_python_version`
+        self.wait_monitor = WaitMonitor(sender, endpoints)
+        self.wait_monitor.sources.append(lambda: self.unfinished)
         self._close_lock = threading.RLock()  # keeps calls from starting during `close`
         self.on_lost: Callable[[ClusterLost], None] | None = None
         self._handlers: dict[type[Action], Callable[[Any], object]] = {
@@ -458,43 +458,13 @@ class CallDriver:
         if action.is_running:
             futures.mark_running(action.call.future)
         else:
-            self.check_python_version(action.call.future.task_id or "", action.call.template)
+            self.wait_monitor.start()
         if action.call.future.running():  # a follower may report the start before the task id
             self.output.follow(action.call.future)
         # Inside a task, notify the node that the task is blocked, so that it can run another one, possibly this call.
         # Notifying before the call is accepted could start an unrelated task instead. Short calls finish without being
         # reported, and need no notification.
         self.notifier.begin_calls()
-
-    def check_python_version(self, task_id: str, template: pb.Submission) -> None:
-        """Warn if no node has the Python version for an accepted call. Checks once per set of required labels."""
-        labels = frozenset(template.require.items() if template.require else ())
-        if not self._checked_labels:
-            self._spawn(self._warn_unhealthy(task_id))
-        if labels not in self._checked_labels:
-            self._checked_labels.add(labels)
-            self._spawn(self._warn_python_mismatch(pb.ExplainRequest(task_id=task_id)))
-
-    async def _warn_python_mismatch(self, request: pb.ExplainRequest) -> None:
-        with contextlib.suppress(errors.RaftdError):  # best effort
-            response = await self._sender.call(lambda s: s.scheduler.Explain, request)
-            if response.code == ExplanationCode.PYTHON_MISMATCH:
-                log.warning("note: %s; try: start such a worker, or use their version", response.summary)
-
-    async def _warn_unhealthy(self, task_id: str) -> None:
-        """Warn once per outage if the newest call cannot start because of unhealthy nodes or an unreadable input."""
-        was_blocked = False
-        while True:
-            await asyncio.sleep(HEALTH_POLL_S)
-            request = pb.ExplainRequest(task_id=self._core.newest_task_id or task_id)
-            task_id = ""  # a fallback for the first check: a named map's calls are not in the core
-            if request.task_id:
-                with contextlib.suppress(errors.RaftdError):  # best effort
-                    response = await self._sender.call(lambda s: s.scheduler.Explain, request)
-                    report = wire.EXPLANATION.from_message(response)
-                    if report.needs_repair and not was_blocked:
-                        log.warning("note: %s; try: raftctl doctor", report.summary)
-                    was_blocked = report.needs_repair
 
     def _resolve(self, op: Call | Request, outcome: Accepted | Exception) -> None:
         if isinstance(op, Request):
@@ -514,6 +484,7 @@ class CallDriver:
     def complete(self, future: Future[Any], end: pb.TaskFinished, data: bytes) -> None:
         """Complete a future with a pickled result or exception, after its output. Call this on the event loop."""
         future.node = end.node
+        self.wait_monitor.has_progress = True
         if end.may_have_output:
             self.output.finish(end.task_id, future, partial(futures.set_outcome, future, end, data))
             return
@@ -558,7 +529,6 @@ class CallDriver:
         """Cancel and return all background tasks except the current one."""
         tasks = (self._cancel_task, *self._tasks)
         self._cancel_task = None
-        self._checked_labels.clear()  # the next accepted call restarts the checks
         stopped = [
             task
             for task in tasks
@@ -566,7 +536,7 @@ class CallDriver:
         ]
         for task in stopped:
             task.cancel()
-        return [*stopped, *self._stream.stop(), *self.output.stop()]
+        return [*stopped, *self._stream.stop(), *self.output.stop(), *self.wait_monitor.stop()]
 
     def _fail_all(self, make_error: Callable[[Call | Request], Exception]) -> None:
         self._drain_inbox()

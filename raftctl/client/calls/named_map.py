@@ -11,7 +11,7 @@ import concurrent.futures
 import contextlib
 import logging
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any
 
@@ -96,6 +96,9 @@ class MapRegistry:
         self.runners: dict[NamedMap, asyncio.Task[None]] = {}
         self.resolve_dependencies: Callable[[Submission], Submission] | None = None
         self.is_closed = False
+        driver.wait_monitor.sources.append(
+            lambda: (future for named_map in self.runners for future in named_map.unfinished)
+        )
 
     async def find(self, name: str, owner: str) -> list[Future[Any]]:
         """See `AsyncClient.futures`."""
@@ -153,6 +156,11 @@ class NamedMap:
         self._has_warned = False
         self.refs: dict[int, object] = {}  # by array index; see `Call`
 
+    @property
+    def unfinished(self) -> Iterable[Future[Any]]:
+        """The futures of the unfinished tasks."""
+        return self._pending.values()
+
     def prepare(self, template: pb.Submission, env: PackedEnv, rows: MapInput) -> None:
         """Build the job array submission."""
         message, count = self._message, len(self._pending)
@@ -198,6 +206,7 @@ class NamedMap:
             self._pending[task.array_index or 0].task_id = task.task_id
         self._job_id = job_id
         self._start(partial(self._resume, tasks))
+        self._driver.wait_monitor.start()
         return item_futures
 
     def _split(self, task_futures: list[Future[Any]]) -> list[Future[Any]]:
@@ -269,7 +278,7 @@ class NamedMap:
     async def _submit(self) -> None:
         accepted = await retry(self._send, self._should_retry)
         self._maps.on_accepted(accepted, self._message)
-        self._driver.check_python_version(accepted.task_ids[0], self._message)
+        self._driver.wait_monitor.start()
         self._job_id, self._blobs = accepted.job_id, {}
         for index in self._pending:  # a loop variable would keep the last future alive during the watch
             self._pending[index].task_id = accepted.task_ids[index]

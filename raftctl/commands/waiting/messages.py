@@ -9,16 +9,15 @@ from raftctl import views
 from raftctl.base.failures import format_os_error
 from raftctl.base.hints import prog, with_target_note
 from raftctl.base.identifiers import is_job
-from raftctl.base.text import sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls.driver import HEALTH_POLL_S
-from raftctl.client.models import Accepted, Explanation, Job, NodeRow, TaskState, now_ms
+from raftctl.client.calls.wait_monitor import HEALTH_POLL_S
+from raftctl.client.connection import get_connection
+from raftctl.client.models import Accepted, Explanation, Job, TaskState, now_ms
+from raftctl.client.reads.explanations import EXPLAIN_TIMEOUT_S, describe_pending
 from raftctl.client.submission import Submission
-from raftctl.discovery.cluster_record import HOST
 from raftctl.errors import CliError
-from raftctl.views import resources
 from raftd.base import cron
 from raftd.errors import RaftdError, WaitTimedOut
 
@@ -90,9 +89,7 @@ def report_schedules(options: GlobalOptions, submitted: Iterable[tuple[Submissio
             output.notify(options, f"{task_id} is scheduled in time zone {timezone}: {dates}, ...")
 
 
-EXPLAIN_TIMEOUT_S = 1.0
 MAX_EXPLANATIONS = 5
-_SPLIT_HINT = "local nodes split the machine; for one large node: raftctl cluster up -n 1 NAME"
 
 
 async def warn_unschedulable(
@@ -149,21 +146,9 @@ async def warn_unhealthy(
 async def report_pending(
     options: GlobalOptions, client: AsyncClient, report: Explanation, prefix: str = ""
 ) -> None:
-    """Explain why a task is pending, e.g. ``no node can run t3 now (label gpu=yes is missing), so it waits``."""
-    task_id = report.task.task_id
-    hint = f"{prog()} task explain {task_id}"
-    if report.needs_repair or not report.nodes or any(row.fits for row in report.nodes):
-        output.notify(options, f"{prefix}{views.tasks.format_summary(report)}; for details: {hint}")
-        return
-    nodes: list[NodeRow] = []
-    with suppress(RaftdError, TimeoutError):  # node details are optional
-        async with asyncio.timeout(EXPLAIN_TIMEOUT_S):
-            nodes = [node for node in (await client.status()).nodes if node.health == "up"]
-    too_large = resources.explain_oversize(report.task, nodes)
-    common = [
-        reason for reason in report.nodes[0].reasons if all(reason in row.reasons for row in report.nodes)
-    ]
-    reason = f" ({sanitize(too_large or ', '.join(common))})" if too_large or common else ""
-    output.notify(options, f"{prefix}no node can run {task_id} now{reason}; for details: {hint}")
-    if too_large and len(nodes) > 1 and all(node.address.startswith(f"{HOST}:") for node in nodes):
-        output.notify(options, f"note: {_SPLIT_HINT}")
+    """Print why a task is pending."""
+    reason, *notes = await describe_pending(
+        get_connection(client).sender, report, lambda arguments: f"{prog()} {arguments}"
+    )
+    for line in (prefix + reason, *notes):
+        output.notify(options, line)

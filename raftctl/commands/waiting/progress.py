@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftctl import views
 from raftctl.base.durations import format_rough_duration
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, parse_id
@@ -20,6 +19,7 @@ from raftctl.cli.runner import background_task
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.progress import BAR_WIDTH, TaskProgress, render_bar
 from raftctl.client.models import Job, Task, TaskState
+from raftctl.client.reads.explanations import format_summary
 from raftd.errors import RaftdError, Unavailable
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ async def _poll_task(client: AsyncClient, task_id: str) -> RenderableType:
     rows = (await client.status(recent_count=0)).executing
     row = next((row for row in rows if row.task_id == task_id), None)
     if row is None:
-        summary = views.tasks.format_summary(await client.explain(task_id))
+        summary = format_summary(await client.explain(task_id))
         return Text(summary, no_wrap=True, overflow="ellipsis")
     line = Text(f"{task_id} ", no_wrap=True, overflow="ellipsis")
     if row.progress is not None:

@@ -815,7 +815,7 @@ async def test_bug_in_the_background_fails_pending_calls(
 async def test_health_warnings_resume_after_a_fatal_error(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("raftctl.client.calls.driver.HEALTH_POLL_S", 0.01)
+    monkeypatch.setattr("raftctl.client.calls.wait_monitor.STALL_S", 0.01)
     async with make_client(cluster) as client:
         first = client.call(add, 1, 2)
         await eventually(lambda: first.task_id, DEADLINE_S, "the call is accepted")

@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 
 from raftctl import Client, RaftExecutor
-from raftctl.client.calls import driver
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import eventually, wait_until
@@ -50,10 +49,10 @@ def assert_released(reference: weakref.ref[Any]) -> None:
 def test_health_check_does_not_retain_results(
     cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(driver, "HEALTH_POLL_S", 0.01)
+    monkeypatch.setattr("raftctl.client.calls.wait_monitor.STALL_S", 0.01)
     cluster.nodes["n1"].hangs.add("Explain")
     futures = client.map(id, range(2))
-    wait_until(lambda: cluster.rpc_count("Explain") >= 2, DEADLINE_S, "the version and health checks")
+    wait_until(lambda: cluster.rpc_count("Explain"), DEADLINE_S, "the health check")
     cluster.end("t1", inline=RESULT)
     assert_released(weakref.ref(futures.pop(0).result(DEADLINE_S)))
 

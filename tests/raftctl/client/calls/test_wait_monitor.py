@@ -1,0 +1,74 @@
+"""A client explains why its calls do not start."""
+
+from typing import Any
+
+import pytest
+
+from raftctl import Client
+from raftctl.client.calls import wait_monitor
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.support.waiting import wait_until
+
+DEADLINE_S = 20
+
+
+@pytest.fixture
+def fast_polling(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wait_monitor, "STALL_S", 0.01)
+    monkeypatch.setattr(wait_monitor, "HEALTH_POLL_S", 0.01)
+
+
+def wait_for_polls(cluster: ThreadedCluster) -> None:
+    target = cluster.rpc_count("Explain") + 6
+    wait_until(lambda: cluster.rpc_count("Explain") >= target, DEADLINE_S, "several polls")
+
+
+@pytest.mark.usefixtures("fast_polling")
+@pytest.mark.parametrize("name", ["", "sweep"])
+def test_stall_is_explained_once(
+    cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture, name: str
+) -> None:
+    with Client(cluster.endpoints) as client:
+        client.with_options(name=name, require={"gpu": "yes"}).map(abs, [1, 2])
+        wait_for_polls(cluster)
+    [message] = caplog.messages
+    assert "gpu=yes" in message
+    assert "raftctl -c farm task explain t1" in message
+
+
+@pytest.mark.usefixtures("fast_polling")
+@pytest.mark.parametrize("options", [{"delay": 3600}, {"after": ["t1"]}])
+def test_requested_wait_is_not_reported(
+    cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture, options: dict[str, Any]
+) -> None:
+    cluster.submit()
+    with Client(cluster.endpoints) as client:
+        client.with_options(**options).call(abs, 1)
+        wait_for_polls(cluster)
+    assert not caplog.messages
+
+
+@pytest.mark.usefixtures("fast_polling")
+def test_busy_slots_are_reported_only_to_other_clients(
+    cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Client(cluster.endpoints) as client, Client(cluster.endpoints) as other:
+        cluster.nodes["n1"].override_response("Explain", code="starting")
+        slow, _ = client.map(abs, [1, 2])
+        wait_until(lambda: slow.task_id, DEADLINE_S, "the call is accepted")
+        cluster.start("t1")
+        wait_until(slow.running, DEADLINE_S, "the call runs")
+        cluster.nodes["n1"].override_response("Explain", code="resources")
+        wait_for_polls(cluster)
+        assert not caplog.messages
+        other.with_options(delay=3600).call(abs, 3)
+        wait_until(lambda: "task explain t3" in caplog.text, DEADLINE_S, "the other client warns")
+
+
+def test_fast_call_costs_no_explanation(cluster: ThreadedCluster) -> None:
+    with Client(cluster.endpoints) as client:
+        future = client.call(abs, 1)
+        wait_until(lambda: future.task_id, DEADLINE_S, "the call is accepted")
+        cluster.end("t1")
+        future.exception(DEADLINE_S)
+    assert cluster.rpc_count("Explain") == 0
