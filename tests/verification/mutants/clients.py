@@ -8,6 +8,13 @@ SESSIONS = "raftd/leader/attach/manager.py"
 
 MUTANTS = (
     Mutant(
+        "cancel named calls on Ctrl-C",
+        "an interrupt cancels only the calls that nobody can collect",
+        (Edit("raftctl/client/calls/interrupts.py", " if not is_named(future)]", "]"),),
+        checks=(TESTS,),
+        tests=("tests/raftctl/client/test_interrupts.py",),
+    ),
+    Mutant(
         "drop the condition of a graph edge",
         "a graph key takes the same conditions as any other dependency",
         (
