@@ -174,6 +174,7 @@ def _format_stacks(current_thread: int) -> bytes:
         lines += [
             f'  File "{frame.f_code.co_filename}", line {line} in {frame.f_code.co_name}\n'
             for frame, line in islice(traceback.walk_stack(frames.pop(ident)), _MAX_FRAMES)
+            if frame.f_globals is not globals()
         ]
     return "".join(lines).encode("ascii", "backslashreplace")
 
