@@ -70,16 +70,18 @@ STORAGE_STEPS = "snapshot hash"
 
 ROUTES: dict[type[Struct], dict[str, str]] = {
     TaskSpec: {
-        "kind args env name priority retries run_timeout_ms queue_timeout_ms require slots owner files client "
+        "kind args env name priority retries run_timeout_ms queue_timeout_ms require slots owner files "
         "outputs inputs": (f"log digest {STORAGE_STEPS} packed {CLIENT_STEPS}"),
         "backoff resources grace_ms cron timezone stdout stderr": f"log digest {STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "client": f"log digest {STORAGE_STEPS} packed api",
         "payload delay_ms complete_output": f"log digest {STORAGE_STEPS} packed",
         "schedule_id scheduled_wall_ms paused": f"log {STORAGE_STEPS} packed {CLIENT_STEPS}",
         "submitter_id shell payload_ref received": f"log {STORAGE_STEPS} packed",
     },
     Task: {
         "id state job_id array_index request_id submitted_at_ms finished_at_ms attempts failures crashes result reason "
-        "changed_index output_files values": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "output_files values": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
+        "changed_index": f"{STORAGE_STEPS} packed api sdk",
         "spec schedule": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "not_before_ms after": f"{STORAGE_STEPS} {CLIENT_STEPS}",
         "uncharged_attempts upstream_failed attempts_before_retry input_waits": f"{STORAGE_STEPS} packed",
@@ -100,7 +102,8 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     Job: {
         "id name kind max_failures max_running first_task_id total pending running succeeded failed cancelled stopping "
         "submitted_at_ms finished_at_ms usage": f"{STORAGE_STEPS} {CLIENT_STEPS}",
-        "changed_index owner paused": f"{STORAGE_STEPS} {CLIENT_STEPS}",
+        "owner paused": f"{STORAGE_STEPS} {CLIENT_STEPS}",
+        "changed_index": f"{STORAGE_STEPS} api sdk",
         "min_queue_deadline_ms evicted_count unmaterialized retained_files size_bytes": STORAGE_STEPS,
         "unmaterialized_cancelled retried priority": STORAGE_STEPS,
     },

@@ -62,7 +62,7 @@ Allow = Annotated[
 ]
 FaultInjection = Annotated[
     bool | None,
-    typer.Option("--fault-injection/--no-fault-injection", help="Allow `raftctl partition`. Initially on."),
+    typer.Option("--fault-injection/--no-fault-injection", help="Allow simulated partitions. Initially on."),
 ]
 Metrics = Annotated[bool | None, typer.Option("--metrics/--no-metrics", help="Serve Prometheus metrics.")]
 LogFormat = Annotated[

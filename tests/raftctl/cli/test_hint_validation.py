@@ -22,6 +22,7 @@ NOT_SUGGESTED = {"and", "has", "looks", "reads", "uses", "VERSION", "__complete"
 
 BUILT = {
     "raftctl/commands/node/members.py",
+    "raftctl/commands/waiting/messages.py",
     "raftctl/discovery/locks.py",
 }
 """Modules that interpolate the command name at run time."""
@@ -134,7 +135,7 @@ def test_commands_are_found_in_a_message(text: str, commands: list[list[str]] | 
         ("task wait", False),
         ("cancel --everything", False),
         ("cluster up -n five", False),
-        ("submit sleep 2 --priority high", False),
+        ("task priority t1 high", False),
         ("status --timeout soon", False),
     ],
 )

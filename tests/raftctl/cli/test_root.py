@@ -56,8 +56,8 @@ def test_every_command_has_a_help_text(
         assert (code, err) == (0, ""), word
         assert out.startswith(f"Usage: raftctl {word}")
         assert "raftctl --help" in out, "it says where the global options are"
-        cut = [line for line in out.splitlines() if line.endswith("...") and "Usage:" not in line]
-        assert not cut, "the first sentence of a command fits into one line of its group's help"
+        truncated = [line for line in out.partition("Commands:")[2].splitlines() if line.endswith("...")]
+        assert not truncated, "the first sentence of a command fits into one line of its group's help"
 
 
 @pytest.mark.parametrize(
