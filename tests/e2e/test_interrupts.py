@@ -13,12 +13,12 @@ from tests.support.waiting import wait_until
 DEADLINE_S = 60
 
 PRELUDE = """
-import asyncio, os, signal, sys, threading, time
+import asyncio, os, signal, sys, threading
 from pathlib import Path
 from raftctl import AsyncClient, Client, LocalCluster, RaftExecutor
 
 def save(*_):
-    time.sleep(0.5)
+    threading.Event().wait(0.5)  # cleanup work, which a kill without grace would cut short
     Path("saved").touch()
     sys.exit()
 
@@ -30,7 +30,7 @@ def work(hangs=True):
 
 def wait_for(name):
     while not Path(name).exists():
-        time.sleep(0.02)
+        threading.Event().wait(0.02)
 
 class CtrlC:
     '''Interrupts the program once a call's output arrives, so that the client knows that the call is running.'''
