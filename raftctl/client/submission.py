@@ -500,7 +500,7 @@ class Graph(Record):
 
     Attributes:
         tasks: single tasks by key, in the order of `Accepted.task_ids`. In their ``after`` and ``inputs``, keys take
-            precedence over the names and ids of earlier work.
+            precedence over the names and ids of earlier work. They refer to each other only by key, not by ``name``.
         name, max_failures, request_id: as in `Submission`, for the whole job.
     """
 

@@ -256,9 +256,11 @@ def encode_graph(graph: Graph, tasks: Iterable[LinkedTask]) -> pb.Graph:
     """Validate and encode a task graph with its resolved tasks. Raises InvalidRequest for an invalid field."""
     validate_name(graph.name)
     message = _GRAPH.to_message(graph)
-    for task in tasks:
+    for key, task in zip(graph.tasks, tasks, strict=True):
         message.tasks.add(
-            submission=encode_submission(task.submission), after=map(_EDGE.to_message, task.after)
+            key=key.encode(errors="replace").decode(),
+            submission=encode_submission(task.submission),
+            after=map(_EDGE.to_message, task.after),
         )
     return message
 

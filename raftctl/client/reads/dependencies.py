@@ -38,26 +38,32 @@ class DependencyResolver:
         self._client = client
         self._on_lookup = on_lookup
         self._cache: dict[str, list[str]] = {}
+        self._keys_by_name: dict[str, str] = {}  # the named tasks of the graph, if any
 
     async def resolve(self, submission: Submission) -> Submission:
         """Return a submission that refers to earlier work only by id."""
         if (submission.after or submission.inputs) and find_unresolved(submission):
-            return (await self.link(submission, {})).submission
+            return (await self._link(submission, {})).submission
         return submission
 
     async def link_graph(self, graph: Graph) -> list[LinkedTask]:
-        """Apply `link` to each task of a graph."""
+        """Resolve the references of each task in a graph."""
         positions = {key: position for position, key in enumerate(graph.tasks)}
+        self._keys_by_name = {task.name: key for key, task in graph.tasks.items() if task.name}
         tasks = []
         for key, submission in graph.tasks.items():
             try:
-                tasks.append(await self.link(submission, positions))
+                tasks.append(await self._link(submission, positions))
             except UnknownName as error:
                 hint = f"a key of the graph, or {error.hint}"
                 raise UnknownName(f"graph task {key!r}: {error.message}", hint, error.parameter) from None
+            except InvalidRequest as error:
+                raise type(error)(
+                    f"graph task {key!r}: {error.message}", error.hint, error.parameter
+                ) from None
         return tasks
 
-    async def link(self, submission: Submission, positions: Mapping[str, int]) -> LinkedTask:
+    async def _link(self, submission: Submission, positions: Mapping[str, int]) -> LinkedTask:
         """Resolve a task's references. `positions` maps the keys of its graph, if any, to their positions."""
         edges, after, inputs = [], [], []
         for dependency in submission.after:
@@ -94,6 +100,12 @@ class DependencyResolver:
             raise InvalidRequest(
                 f"task id {selector} not found in the graph", f'"t{selector}" for an earlier task'
             )
+        for name in (selector, *selector.split(",")):
+            if name in self._keys_by_name:  # the lookup would find the task from an earlier run
+                raise InvalidRequest(
+                    f"{name!r} is the name of a task in this graph, not its key",
+                    f"the key {self._keys_by_name[name]!r}, or an id for earlier work",
+                )
         if selector not in self._cache:
             resolutions = await selectors.resolve_unambiguous(self._client, [selector])
             if self._on_lookup is not None:

@@ -102,14 +102,14 @@ async def _parse_graph(document: dict[str, Any], name: str, resolver: Dependency
     with _error_context(name):
         _validate_object(document, Graph.__struct_fields__)
         documents = _index_tasks(document.pop("tasks"))
-    positions = {key: position for position, key in enumerate(documents)}
     tasks = {}
     for key, task in documents.items():
         with _error_context(f"{name}, task {key!r}"):
             tasks[key] = _parse_task(task)
-            await resolver.link(tasks[key], positions)  # `submit` would not report the location of an error
     with _error_context(name):
-        return Graph(tasks, **document)
+        graph = Graph(tasks, **document)
+        await resolver.link_graph(graph)  # `submit` would not name the file in errors, or print notes
+    return graph
 
 
 def _index_tasks(tasks: object) -> dict[str, Any]:
@@ -132,11 +132,6 @@ def _parse_task(document: object) -> Submission:
     fields = _validate_object(document, OPTIONS)
     if "kind" not in fields:
         raise UsageError("missing required field kind", f"a task such as {_EXAMPLE}")
-    # `Submission` rejects None here, because in Python it is usually a missing value.
-    if isinstance(args := fields.get("args"), list):
-        fields["args"] = ["null" if arg is None else arg for arg in args]
-    if isinstance(env := fields.get("env"), dict):
-        fields["env"] = {name: "null" if value is None else value for name, value in env.items()}
     submission = Submission(**fields)
     validate_submission(submission)
     return submission

@@ -144,21 +144,22 @@ def guard_graph(command: SubmitGraph) -> Rejection | None:
         return Rejection("invalid_request", "all tasks of a graph must have the same owner")
     for position, task in enumerate(tasks):
         if task.spec.cron or task.spec.timezone:
-            return Rejection(
+            rejection = Rejection(
                 "invalid_request",
                 "a graph cannot contain a schedule",
                 "schedule a command that submits the graph",
                 parameter="cron",
             )
+            return with_label(task.label(position), rejection)
         if not all(0 <= edge.position < len(tasks) for edge in task.after):
             message = f"dependency is not in the graph: expected a position from 0 to {len(tasks) - 1}"
-            return with_position(position, Rejection("invalid_request", message))
+            return with_label(task.label(position), Rejection("invalid_request", message))
     return _guard_max_failures(command.max_failures)
 
 
-def with_position(position: int, rejection: Rejection) -> Rejection:
+def with_label(label: str, rejection: Rejection) -> Rejection:
     """Attribute a rejection to one task of a graph."""
-    return replace(rejection, message=f"task {position} of the graph: {rejection.message}")
+    return replace(rejection, message=f"task {label} of the graph: {rejection.message}")
 
 
 def guard_registration(command: RegisterNode) -> Rejection | None:

@@ -20,7 +20,7 @@ from raftd.scheduler.rules.guards import (
     guard_graph,
     guard_schedule,
     guard_spec,
-    with_position,
+    with_label,
 )
 from raftd.scheduler.rules.limits import (
     array_bytes,
@@ -236,7 +236,7 @@ def _validate_graph_tasks(state: State, tasks: Sequence[GraphTask]) -> Rejection
             _count_dependencies(task), state.settings
         )
         if rejection is not None:
-            return with_position(position, rejection)
+            return with_label(task.label(position), rejection)
     return None
 
 
@@ -247,7 +247,7 @@ def _resolve_external(state: State, tasks: Sequence[GraphTask]) -> list[Resoluti
     for position, task in enumerate(tasks):
         resolution = resolve_task(state, task.after_others, task.spec, file_cache=file_cache)
         if isinstance(resolution, Rejection):
-            return with_position(position, resolution)
+            return with_label(task.label(position), resolution)
         resolutions.append(resolution)
     return resolutions
 

@@ -133,11 +133,17 @@ class GraphTask(Record):
     Attributes:
         after: dependencies within the graph.
         after_others: dependencies on tasks and jobs outside it.
+        key: the submitter's label for the task. Only errors use it.
     """
 
     spec: TaskSpec
     after: tuple[GraphEdge, ...] = ()
     after_others: tuple[Dependency, ...] = ()
+    key: str = ""
+
+    def label(self, position: int) -> str:
+        """Return the task's quoted key or, without one, its position."""
+        return repr(self.key[:80]) if self.key else str(position)
 
 
 class SubmitGraph(Record, tag=9):

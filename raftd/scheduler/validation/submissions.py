@@ -13,7 +13,7 @@ from raftd.scheduler.rules.guards import (
     guard_schedule,
     guard_spec,
     validate_with,
-    with_position,
+    with_label,
 )
 from raftd.scheduler.rules.request_ids import IdempotentCommand, strip_owner
 from raftd.scheduler.rules.upstream_files import (
@@ -66,7 +66,7 @@ def validate_graph(command: SubmitGraph) -> Rejection | None:
             or _validate_graph_sources(task.spec, tasks)
         )
         if rejection is not None:
-            return with_position(position, rejection)
+            return with_label(task.label(position), rejection)
     if cycle := find_cycle([[edge.position for edge in task.after] for task in tasks]):
         return Rejection("invalid_request", _describe_cycle(tasks, cycle), "remove one of these dependencies")
     return None
@@ -187,9 +187,10 @@ def _validate_graph_sources(spec: TaskSpec, tasks: Sequence[GraphTask]) -> Rejec
     for text in spec.inputs:
         match = GRAPH_INPUT.fullmatch(text)
         if match and not has_outputs(tasks[int(match[1])].spec):
+            position = int(match[1])
             return Rejection(
                 "invalid_request",
-                f"invalid input {text[:80]!r}: task {match[1]} has no outputs",
+                f"invalid input: task {tasks[position].label(position)} has no outputs",
                 "declare the files as outputs of that task",
             )
     return None
@@ -221,12 +222,7 @@ def find_cycle(edges: Sequence[Sequence[int]]) -> tuple[int, ...]:
 def _describe_cycle(tasks: Sequence[GraphTask], cycle: Sequence[int]) -> str:
     start = cycle.index(min(cycle))
     rotated = [*cycle[start:], *cycle[:start]]
-    labels = [_task_label(tasks, position) for position in rotated[:_MAX_CYCLE_SHOWN]]
+    labels = [tasks[position].label(position) for position in rotated[:_MAX_CYCLE_SHOWN]]
     overflow = len(rotated) - len(labels)
-    end = f"{overflow} more, and so on" if overflow else _task_label(tasks, rotated[0])
+    end = f"{overflow} more, and so on" if overflow else labels[0]
     return f"dependency cycle (each task depends on the next): {', '.join(labels)}, {end}"
-
-
-def _task_label(tasks: Sequence[GraphTask], position: int) -> str:
-    name = tasks[position].spec.name
-    return f"{position} ({name[:32]!r})" if name else str(position)

@@ -128,7 +128,7 @@ COMMANDS: list[Command] = [
         1_800_000_000_000,
         "diamond",
         (
-            GraphTask(SPEC, (), AFTER),
+            GraphTask(SPEC, (), AFTER, "train"),
             GraphTask(TaskSpec("noop"), (GraphEdge(0), GraphEdge(2**32 - 1, Condition.ANY))),
         ),
         max_failures=2,

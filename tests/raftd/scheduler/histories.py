@@ -417,7 +417,7 @@ class Historian:
             spec = TaskSpec(random.choice(("noop", "sleep")), retries=random.choice((0, 1)), inputs=inputs)
             if random.random() < 0.03:
                 spec = replace(spec, **random.choice(_EXTREME_SPECS))
-            tasks.append(GraphTask(spec, edges, self._dependencies(state)))
+            tasks.append(GraphTask(spec, edges, self._dependencies(state), f"step-{len(tasks)}"))
         return graph(f"g{random.randrange(12)}", *tasks, max_failures=random.choice((0, 0, 1, _U64)))
 
     def _inputs(self, state: State) -> tuple[str, ...]:

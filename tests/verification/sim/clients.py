@@ -266,7 +266,7 @@ class Client:
                 GraphEdge(parent, random.choice((Condition.OK, Condition.ANY))) for parent in parents
             )
             external = self._new_dependencies() if random.random() < 0.2 else ()
-            tasks.append(GraphTask(self._new_spec(), edges, external))
+            tasks.append(GraphTask(self._new_spec(), edges, external, f"step-{len(tasks)}"))
         graph, limit = tuple(tasks), random.choice((0, 0, 0, 1))
         digest = graph_digest("graph", graph, limit)
         return SubmitGraph(request_id, digest, 0, "graph", graph, limit)

@@ -264,6 +264,46 @@ def test_graph_errors_name_the_key(client: Client) -> None:
             client.submit(Graph({"train": Submission("noop"), "test": typo}))
 
 
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"after": "second"},
+        {"after": "first:each"},
+        {"after": "t99"},
+        {"inputs": "first:model.bin"},
+        {"request_id": "once"},
+        {"cron": "* * * * *"},
+    ],
+    ids=str,
+)
+def test_cluster_names_the_key_of_a_rejected_graph_task(client: Client, options: dict[str, Any]) -> None:
+    graph = Graph({"first": Submission("shell", ["true"]), "second": Submission("noop", **options)})
+    with pytest.raises(RaftdError, match="'second'"):
+        client.submit(graph)
+
+
+@pytest.mark.parametrize(
+    "options", [{"after": "train"}, {"after": "t1,train"}, {"inputs": "train:model.bin"}]
+)
+def test_graph_task_name_does_not_select_earlier_work(client: Client, options: dict[str, Any]) -> None:
+    train = Submission("shell", ["true"], name="train", outputs="model.bin")
+    client.submit(train)
+    with pytest.raises(InvalidRequest, match="'first'"):
+        client.submit(Graph({"first": train, "second": Submission("noop", **options)}))
+    assert len(list(client.tasks())) == 1
+    client.submit(Graph({"train": train, "second": Submission("noop", **options)}))
+
+
+@pytest.mark.parametrize("options", [{"args": [None]}, {"env": {"TOKEN": None}}])
+def test_missing_value_is_rejected_in_json_and_python(
+    shell: Shell, client: Client, options: dict[str, Any]
+) -> None:
+    with pytest.raises(InvalidRequest):
+        Submission("noop", **options)
+    Path("task.json").write_text(json.dumps({"kind": "shell", "args": ["true"], **options}))
+    assert shell("submit", "--file", "task.json").code == ExitCode.USAGE
+
+
 def test_parallel_syntax_is_reported_before_keep_order(shell: Shell) -> None:
     assert ":::" in shell("run", "-k", "echo", "{1}", ":::", "a", "b").err
 

@@ -114,7 +114,10 @@ def test_a_repeated_graph_is_accepted_once_and_another_with_its_id_is_refused() 
         ((after(0),), "0, 0"),
         ((after(1), after(0)), "0, 1, 0"),
         ((after(), after(0, 3), after(1), after(2)), "1, 3, 2, 1"),
-        ((after(), after(2, spec=TaskSpec("noop", name="build")), after(1)), "1 ('build'), 2, 1 ('build')"),
+        (
+            (after(), GraphTask(TaskSpec("noop"), (GraphEdge(2),), key="build"), after(1)),
+            "'build', 2, 'build'",
+        ),
     ],
 )
 def test_a_graph_with_a_cycle_is_refused_with_its_positions(tasks: tuple[GraphTask, ...], named: str) -> None:

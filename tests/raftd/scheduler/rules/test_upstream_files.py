@@ -338,7 +338,7 @@ def test_a_graph_is_refused_if_one_of_its_files_will_never_exist() -> None:
     later = GraphTask(TaskSpec("shell", inputs=("#0:a",)))
     reply = world.do(graph("g", GraphTask(TaskSpec("shell")), later))
     assert isinstance(reply, Rejection)
-    assert reply.message == "task 1 of the graph: invalid input '#0:a': task 0 has no outputs"
+    assert reply.message == "task 1 of the graph: invalid input: task 0 has no outputs"
     world.accept(graph("g", GraphTask(TaskSpec("shell", outputs=("a",))), later))
 
 
