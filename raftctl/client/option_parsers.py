@@ -18,8 +18,9 @@ from typing import Any
 from raftctl.base.arguments import to_ms
 from raftctl.client.models import Condition, Dependency
 from raftd.base.durations import MAX_MS, parse_duration_ms
-from raftd.errors import ConfigError, InvalidRequest
+from raftd.errors import ConfigError, InvalidRequest, OptionTypeError
 from raftd.spec.arrays import ArrayRange
+from raftd.spec.file_names import from_utf8
 from raftd.spec.records import Backoff
 from raftd.spec.resources import new_resources
 
@@ -35,10 +36,6 @@ _ARRAY_HINT = "0-63, 4,8,15 or 1-9:2"
 
 GlobExpander = Callable[[str], Sequence[str]]
 """Returns the files that match a sweep value, or nothing if it is not a pattern."""
-
-
-class OptionTypeError(InvalidRequest, TypeError):
-    """An option is unknown, or its value has the wrong type."""
 
 
 def _type_error(expected: str, value: object, hint: str = "") -> OptionTypeError:
@@ -326,6 +323,17 @@ def parse_sweep(value: Any) -> ArrayRange:
     if not columns or not all(columns.values()):
         raise InvalidRequest("a sweep requires at least one value for each parameter")
     return ArrayRange.each(columns, zipped=zipped)
+
+
+def unparse_array(array: ArrayRange) -> object:
+    """Invert `parse_array` or `parse_sweep`."""
+    if any(parameter.zipped for parameter in array.parameters):
+        rows = map(array.values_at, array.indexes)
+        return [{value.name: from_utf8(value.text) for value in row} for row in rows]
+    if array.parameters:
+        return {parameter.name: list(map(from_utf8, parameter.values)) for parameter in array.parameters}
+    indexes = ",".join([f"{array.first_index}-{array.last_index}", *map(str, array.extra_indexes)])
+    return f"{indexes}%{array.max_running}" if array.max_running else indexes
 
 
 def _transpose(rows: Sequence[Any]) -> dict[str, Sequence[str]]:

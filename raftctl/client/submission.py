@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import contextmanager
 from dataclasses import KW_ONLY
 from enum import StrEnum
+from functools import partial
 from inspect import cleandoc
 from itertools import compress
 from operator import is_not
@@ -21,9 +22,8 @@ from raftctl.base.arguments import Coerced, Duration, coerce_argument
 from raftctl.base.record import Record
 from raftctl.client import option_parsers as parsers
 from raftctl.client.models import Dependency, Selector
-from raftctl.client.option_parsers import OptionTypeError
 from raftctl.client.process.user import current_user
-from raftd.errors import InvalidRequest
+from raftd.errors import InvalidRequest, OptionTypeError
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import Backoff
 
@@ -438,6 +438,22 @@ class Submission(Record):
                 force_setattr(self, name, parsed)
         if self.each or self.max_running or self.max_failures:
             _validate_array_options(self)
+
+    def __repr__(self) -> str:
+        keywords = ", ".join(f"{name}={value!r}" for name, value in self._keywords().items())
+        return f"{type(self).__name__}({keywords})"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The reader may be another version, with fewer options or other private types.
+        return partial(type(self), **self._keywords()), ()
+
+    def _keywords(self) -> dict[str, Any]:
+        """Return the constructor arguments that differ from the defaults, using only public types."""
+        return {
+            name: parsers.unparse_array(value) if isinstance(value, ArrayRange) else value
+            for name, value, default in zip(OPTIONS, astuple(self), _DEFAULTS, strict=True)
+            if value != default
+        }
 
 
 OPTIONS: Mapping[str, Option] = {

@@ -166,6 +166,12 @@ class InvalidArguments(InvalidRequest):
     code = "invalid_arguments"
 
 
+class OptionTypeError(InvalidRequest, TypeError):
+    """An option is unknown, or its value has the wrong type."""
+
+    code = "option_type"
+
+
 class PayloadTooLarge(InvalidRequest):
     """A payload, argument list, environment or message exceeds its size limit, which the error states."""
 

@@ -1,7 +1,9 @@
 """The pickles and messages that clients and nodes of different versions exchange."""
 
+import pickle
 import re
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -54,6 +56,29 @@ def test_exported_classes_pickle_by_their_public_names() -> None:
     exports = [getattr(raftctl, name) for name in raftctl.__all__]
     data = dump_result([export for export in exports if isinstance(export, type)])
     assert set(re.findall(rb"raft(?:d|ctl)\.\w+", data)) == {b"raftd.errors", b"raftd.tasks"}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"array": "0-99999999"},
+        {"array": "1-3,8%2"},
+        {"each": ["a,b", "1..3", "*", "\udcff"]},
+        {"each": {"lr": [0.1, 0.2], "seed": "1..3"}, "max_running": 2},
+        {"each": [{"lr": 0.1, "seed": 1}, {"lr": 0.2, "seed": 2}]},
+        {"after": "t1:any", "backoff": "1s..2s", "grace": 0},
+    ],
+)
+def test_submission_pickles_without_private_names(options: dict[str, Any]) -> None:
+    submission = raftctl.Submission("noop", **options)
+    assert pickle.loads(pickle.dumps(submission)) == submission
+    assert set(re.findall(rb"raft(?:d|ctl)\.\w+", dump_result(submission))) <= {b"raftd.tasks"}
+
+
+def test_option_error_pickles_without_private_names() -> None:
+    with pytest.raises(TypeError) as raised:
+        raftctl.Submission("shell", "echo hello")
+    assert b"raftctl." not in dump_result(raised.value)
 
 
 def test_encrypted_runtime_environment(release: Release, tmp_path: Path) -> None:

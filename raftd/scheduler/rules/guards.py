@@ -119,7 +119,7 @@ def _guard_parameters(array: ArrayRange) -> Rejection | None:
         return Rejection(
             "invalid_request",
             f"the job array has {array.size} indexes for {count} combinations, or a duplicate name",
-            "build it with ArrayRange.each",
+            "build it with the SDK",
         )
     return None
 
