@@ -22,6 +22,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.errors import CliError
 from raftd.errors import ExitCode, InvalidArguments, RaftdError
 from raftd.tasks import registry
+from raftd.tasks.kind import enable_hint
 from raftd.tasks.registry import Registry, TaskKind
 
 app = CommandGroup()
@@ -115,5 +116,5 @@ def _describe_availability(installed: Registry, name: str, offers: dict[str, lis
     if nodes := offers.get(name):
         return f"Available on: {' '.join(nodes)}"
     kind = installed.kinds.get(name)
-    hint = f"{prog()} cluster restart" if kind is None else with_target_note(kind.how_to_offer())
+    hint = f"{prog()} cluster restart" if kind is None else with_target_note(enable_hint(kind))
     return f"Not available on any node. To enable it: {hint}"

@@ -130,13 +130,13 @@ class RaftdError(Exception):
     retryable: ClassVar[bool] = False
 
     # These are not part of the public API.
-    default_hint: ClassVar[str] = ""
+    _default_hint: ClassVar[str] = ""
     exit_code: ExitCode = ExitCode.ERROR
     remedy: Remedy = Remedy.NONE
 
     def __init__(self, message: str, hint: str = "", parameter: str = "") -> None:
         super().__init__(message)
-        hint = hint or self.default_hint
+        hint = hint or self._default_hint
         self.message = message
         self.hint = hint
         self.parameter = parameter
@@ -205,14 +205,14 @@ class TaskNotFound(NotFound):
     """No task has this id. Finished tasks are eventually evicted."""
 
     code = "task_not_found"
-    default_hint = "raftctl task list"
+    _default_hint = "raftctl task list"
 
 
 class JobNotFound(NotFound):
     """No job has this id."""
 
     code = "job_not_found"
-    default_hint = "raftctl job list"
+    _default_hint = "raftctl job list"
 
 
 class NodeNotFound(NotFound):

@@ -78,7 +78,7 @@ from raftd.tasks.context import (
     set_current_context,
 )
 from raftd.tasks.failure import NotStarted
-from raftd.tasks.kind import TaskKind
+from raftd.tasks.kind import TaskKind, check_env
 from raftd.tasks.locations import NO_ITEM
 
 MAX_CHILDREN = 500
@@ -234,7 +234,7 @@ class Interpreter:
             return AttemptReport(request.token, "not_started", Reason.of(ReasonCode.LEASE_EXPIRED)), True
         if kind.program is not None:
             try:
-                kind.check_env(request.env)
+                check_env(kind, request.env)
                 return CommandLine(tuple(kind.program(request.args)))
             except Exception as error:  # third-party code can raise anything
                 reason = Reason.of(ReasonCode.LAUNCH_FAILED, describe_error(error))
@@ -250,7 +250,7 @@ class Interpreter:
         missing_module = ""
         try:
             try:
-                kind.check_env(request.env)
+                check_env(kind, request.env)
                 if kind.isolated:
                     self._isolate(request, context)
                 self._enter_runtime_env(
@@ -258,13 +258,13 @@ class Interpreter:
                 )
                 set_current_context(context)
                 if request.outputs:
-                    context.files.note_old(request.outputs, context.workdir)
+                    context.files._record_baseline(request.outputs, context.workdir)
                 self._link.enable_interrupts()
                 self._link.in_setup = False
                 result = kind.run(context, request.args)
                 if request.outputs:
-                    context.files.add_matching(request.outputs, context.workdir)
-                report.output_files = context.output_files
+                    context.files._add_matching(request.outputs, context.workdir)
+                report.output_files = context._output_files
             finally:
                 _exit_if_forked(self._pid)
                 self._link.disable_interrupts()

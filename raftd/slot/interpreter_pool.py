@@ -235,7 +235,7 @@ class InterpreterPool:
         """Return the command prefix for spawning an interpreter, or None if a fork will do."""
         if PROJECT in launch.request.files:
             directory = tmp_dir / "project"
-            launch.context.files.write_to(directory)
+            launch.context.files._write_to(directory)
             variables = self._programs.enter_project(launch, directory, stack)
             modules = variables["PYTHONPATH"].split(os.pathsep)
             return f"{variables['VIRTUAL_ENV']}/bin/python", "-c", _startup_code(modules)

@@ -78,21 +78,21 @@ class ProgramRunner:
         workdir = self._link.make_workdir()
         if context.files or request.outputs:
             directory = None
-            context.files.write_to(workdir)
+            context.files._write_to(workdir)
         else:
             directory = launch.directory()
         with ExitStack() as stack:
             logs = stack.enter_context(open_log_files(launch, directory))
             variables = self.enter_project(launch, workdir, stack) if PROJECT in request.files else {}
             if request.outputs:
-                context.files.note_old(request.outputs, workdir)
+                context.files._record_baseline(request.outputs, workdir)
             elif not directory:
                 inputs = set(visible_files(workdir))
                 return _flag_new_files(self.execute(argv, launch, workdir, variables, logs), workdir, inputs)
             report = self.execute(argv, launch, directory or workdir, variables, logs)
         if report.outcome == "succeeded" and request.outputs:
             try:
-                context.files.add_matching(request.outputs, workdir)
+                context.files._add_matching(request.outputs, workdir)
             except AttemptFailed as error:  # possibly because a leftover process was killed
                 return AttemptReport(
                     request.token,
@@ -101,7 +101,7 @@ class ProgramRunner:
                     killed=report.killed,
                     stats=AttemptStats(usage=report.stats.usage),
                 )
-            report.output_files = context.output_files
+            report.output_files = context._output_files
         return report
 
     def enter_project(self, launch: Launch, directory: Path, stack: ExitStack) -> dict[str, str]:

@@ -174,9 +174,9 @@ class TaskContext:
         return self._files
 
     @property
-    def output_files(self) -> dict[str, tuple[str, int, int, int]]:
+    def _output_files(self) -> dict[str, tuple[str, int, int, int]]:
         """The digest, size, mode and mtime of each output file added so far."""
-        return {} if self._files is None else self._files.outputs
+        return {} if self._files is None else self._files._outputs
 
     @property
     def workdir(self) -> Path:

@@ -535,7 +535,7 @@ class TaskFiles(Mapping[str, Path]):
         self._fetch, self._put, self._workdir = fetch, store, workdir
         self._inputs = {name.removesuffix("/"): (name, digest) for name, digest in input_files(files).items()}
         self._unpacked: dict[str, Path] = {}
-        self.outputs: dict[str, tuple[str, int, int, int]] = {}
+        self._outputs: dict[str, tuple[str, int, int, int]] = {}
         """The digest, size, mode and mtime of each output file added so far."""
         self._baseline: dict[Path, FileState] = {}
 
@@ -557,7 +557,7 @@ class TaskFiles(Mapping[str, Path]):
     def __len__(self) -> int:
         return len(self._inputs)
 
-    def write_to(self, directory: Path) -> None:
+    def _write_to(self, directory: Path) -> None:
         """Copy the inputs into a directory. Individual files are made executable, since they may be programs.
 
         Raises:
@@ -593,7 +593,7 @@ class TaskFiles(Mapping[str, Path]):
         source = Path(path)
         reject_special_file(source)
         name = check_name(name or source.name or TASK_DIR)
-        if len(self.outputs) >= MAX_FILES and name not in self.outputs:
+        if len(self._outputs) >= MAX_FILES and name not in self._outputs:
             raise InvalidArguments(
                 f"the task has more than {MAX_FILES} output files",
                 "return a directory that contains them",
@@ -604,11 +604,11 @@ class TaskFiles(Mapping[str, Path]):
         else:
             self._store(source, name.removesuffix("/"))
 
-    def note_old(self, patterns: Sequence[str], directory: Path) -> None:
-        """Record the baseline before the task starts, so that ``add_matching`` can skip unmodified files."""
+    def _record_baseline(self, patterns: Sequence[str], directory: Path) -> None:
+        """Record the baseline before the task starts, so that ``_add_matching`` can skip unmodified files."""
         self._baseline = scan_baseline(patterns, directory)
 
-    def add_matching(self, patterns: Sequence[str], directory: Path) -> None:
+    def _add_matching(self, patterns: Sequence[str], directory: Path) -> None:
         """Add the matching files that the task created or modified. See ``find_outputs`` and ``add`` for errors."""
         outputs = find_outputs(patterns, directory, self._baseline)
         if len(outputs) <= _ARCHIVE_THRESHOLD:
@@ -621,7 +621,7 @@ class TaskFiles(Mapping[str, Path]):
         self._store_archive(files, TASK_DIR)
 
     def _store_archive(self, files: Mapping[str, Path], name: str) -> None:
-        archive = self._workdir() / f".{len(self.outputs)}.tar"
+        archive = self._workdir() / f".{len(self._outputs)}.tar"
         try:
             pack(files, archive, name, directory_times=True)
             self._store(archive, name)
@@ -631,9 +631,9 @@ class TaskFiles(Mapping[str, Path]):
     def _store(self, source: Path, name: str) -> None:
         status = source.stat()
         mode = _effective_mode(source, name) & 0o777
-        # The execute bit may just come from `write_to`, if this is an input file or a copy of one.
+        # The execute bit may just come from `_write_to`, if this is an input file or a copy of one.
         if mode == _INPUT_MODE and not all(entry.endswith("/") for entry, _ in self._inputs.values()):
             with source.open("rb") as file:
                 mode = mode if file.read(4).startswith(_EXECUTABLE_MAGIC) else 0o600
         time_ns = max(-_MAX_TIME_NS, min(status.st_mtime_ns, _MAX_TIME_NS))
-        self.outputs[name] = (self._put(source), status.st_size, mode, time_ns)
+        self._outputs[name] = (self._put(source), status.st_size, mode, time_ns)

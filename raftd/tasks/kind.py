@@ -55,34 +55,36 @@ class TaskKind:
     package: str = ""
     install: str = ""
 
-    @property
-    def is_installed(self) -> bool:
-        """Whether the kind's optional dependency, if any, is installed."""
-        # Lazy: slots never need this import.
-        from importlib.util import find_spec
-
-        return not self.package or find_spec(self.package) is not None
-
-    def how_to_offer(self) -> str:
-        """Return a hint for enabling this kind on a local cluster."""
-        if not self.is_installed:
-            return f"{self.install or f'pip install {self.package}'}, then raftctl cluster restart"
-        return f"raftctl cluster restart --allow {self.name}" if self.opt_in else "raftctl cluster restart"
-
     def __call__(self, ctx: TaskContext, args: Args) -> Result:
         """Call the decorated function."""
         return self.run(ctx, args)
 
-    def check_env(self, names: Collection[str]) -> None:
-        """Raise ``InvalidArguments`` if environment variables are set but the kind forbids them."""
-        if names and not self.env:
-            # Prefer a user-defined variable to the internal one in the message.
-            example = min(names, key=lambda name: (name == RUNTIME_ENV_VARIABLE, name))
-            raise InvalidArguments(
-                f"{self.name} accepts no environment variables, got {example[:80]}",
-                hint="omit them",
-                parameter="env",
-            )
+
+def is_installed(kind: TaskKind) -> bool:
+    """Return whether the kind's optional dependency, if any, is installed."""
+    # Lazy: slots never need this import.
+    from importlib.util import find_spec
+
+    return not kind.package or find_spec(kind.package) is not None
+
+
+def enable_hint(kind: TaskKind) -> str:
+    """Return a hint for enabling the kind on a local cluster."""
+    if not is_installed(kind):
+        return f"{kind.install or f'pip install {kind.package}'}, then raftctl cluster restart"
+    return f"raftctl cluster restart --allow {kind.name}" if kind.opt_in else "raftctl cluster restart"
+
+
+def check_env(kind: TaskKind, names: Collection[str]) -> None:
+    """Raise ``InvalidArguments`` if environment variables are set but the kind forbids them."""
+    if names and not kind.env:
+        # Prefer a user-defined variable to the internal one in the message.
+        example = min(names, key=lambda name: (name == RUNTIME_ENV_VARIABLE, name))
+        raise InvalidArguments(
+            f"{kind.name} accepts no environment variables, got {example[:80]}",
+            hint="omit them",
+            parameter="env",
+        )
 
 
 def accept_any(args: Sequence[str]) -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftd.errors import ConfigError, InvalidArguments, UnknownKind
 from raftd.tasks import builtin
-from raftd.tasks.kind import Args, Result, TaskKind, task
+from raftd.tasks.kind import Args, Result, TaskKind, check_env, enable_hint, is_installed, task
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
@@ -46,7 +46,7 @@ class Registry:
             sorted(
                 name
                 for name, kind in self.kinds.items()
-                if (not kind.opt_in or name in allowed) and kind.is_installed
+                if (not kind.opt_in or name in allowed) and is_installed(kind)
             )
         )
 
@@ -74,15 +74,15 @@ class Registry:
             offered: the kinds available in the cluster.
         """
         kind = self.kinds.get(name)
-        if kind is not None and not kind.is_installed:
+        if kind is not None and not is_installed(kind):
             return UnknownKind(
                 f"task kind {name!r} requires the package {kind.package}, which is not installed",
-                hint=f"{kind.how_to_offer()}; without raftctl: restart raftd",
+                hint=f"{enable_hint(kind)}; without raftctl: restart raftd",
             )
         if kind is not None and kind.opt_in:
             return UnknownKind(
                 f"task kind {name!r} is disabled: no node allows it",
-                hint=f"{kind.how_to_offer()}; without raftctl: raftd run --allow {name}",
+                hint=f"{enable_hint(kind)}; without raftctl: raftd run --allow {name}",
             )
         kind_names = sorted({*offered, *self.kinds})
         import difflib  # lazy: slots never need it
@@ -117,7 +117,7 @@ class Registry:
             InvalidArguments: the kind rejects the arguments or variables.
         """
         kind = self.find(name)
-        kind.check_env(env)
+        check_env(kind, env)
         try:
             kind.check(tuple(args))
         except InvalidArguments:

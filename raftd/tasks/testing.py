@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 
 from raftd.base.digests import digest_of
@@ -32,9 +33,8 @@ class LocalSlot:
     def __init__(self, directory: Path, *, stop_at: float | None = None) -> None:
         self.progressed: list[tuple[float, str]] = []
         self.output_files: dict[str, str] = {}
-        self._directory = directory
+        self._link = _LocalLink(directory, self._record_progress)
         self._stop_at = stop_at
-        self._run_count = 0
         self._context: TaskContext | None = None
         directory.mkdir(parents=True, exist_ok=True)
 
@@ -61,15 +61,15 @@ class LocalSlot:
                 f"{kind.name} is a program, which LocalSlot cannot run; test what kind.program(args) returns"
             )
         kind.check(args)
-        self._run_count += 1
+        self._link.run_count += 1
         context = self._context = TaskContext(
-            self,
-            task_id=f"t{self._run_count}",
+            self._link,
+            task_id=f"t{self._link.run_count}",
             attempt=attempt,
             fencing_token=fencing_token,
             array_index=array_index,
             payload=payload,
-            files={name: self.store_blob(path) for name, path in (files or {}).items()},
+            files={name: self._link.store_blob(path) for name, path in (files or {}).items()},
         )
         previous_cwd = Path.cwd()
         set_current_context(context)
@@ -77,7 +77,7 @@ class LocalSlot:
             if kind.workdir:
                 os.chdir(context.workdir)
             result = kind.run(context, args)
-            self.output_files = {name: digest for name, (digest, *_) in context.output_files.items()}
+            self.output_files = {name: digest for name, (digest, *_) in context._output_files.items()}
             return result
         finally:
             set_current_context(None)
@@ -85,24 +85,35 @@ class LocalSlot:
 
     def blob(self, digest: str) -> bytes:
         """Return a stored blob's contents."""
-        return self.fetch_blob(digest).read_bytes()
+        return self._link.fetch_blob(digest).read_bytes()
 
     def put(self, data: bytes) -> str:
         """Store an input blob and return its digest."""
-        return self.store_blob(data)
+        return self._link.store_blob(data)
 
-    # --- raftd.tasks.context.Link -------------------------------------------------------------------------------------
-
-    def progress(self, fraction: float, message: str) -> None:
+    def _record_progress(self, fraction: float, message: str) -> None:
         """Record progress, and cancel the task if it has reached ``stop_at``."""
         self.progressed.append((fraction, message))
         if self._stop_at is not None and fraction >= self._stop_at and self._context is not None:
             self._context.cancelled = True
             raise AttemptCancelled("the attempt was stopped")
 
+
+@dataclass
+class _LocalLink:
+    """A `raftd.tasks.context.Link` that keeps blobs and working directories in one directory."""
+
+    directory: Path
+    on_progress: Callable[[float, str], None]
+    run_count: int = 0
+
+    def progress(self, fraction: float, message: str) -> None:
+        """Forward a progress report."""
+        self.on_progress(fraction, message)
+
     def fetch_blob(self, digest: str) -> Path:
         """Return a stored blob's path."""
-        path = self._directory / f"{digest}.blob"
+        path = self.directory / f"{digest}.blob"
         if not is_file(path):
             raise OSError(f"blob {digest} does not exist")
         return path
@@ -111,11 +122,11 @@ class LocalSlot:
         """Store a blob and return its digest."""
         data = source if isinstance(source, bytes) else source.read_bytes()
         digest = digest_of(data)
-        (self._directory / f"{digest}.blob").write_bytes(data)
+        (self.directory / f"{digest}.blob").write_bytes(data)
         return digest
 
     def make_workdir(self) -> Path:
         """Create a directory for this run. It is kept so that the test can inspect it."""
-        workdir = self._directory / f"run-{self._run_count}"
+        workdir = self.directory / f"run-{self.run_count}"
         workdir.mkdir()
         return workdir.absolute()

@@ -33,11 +33,7 @@ Inventory = Mapping[str, Collection[str]]
 INTERNAL_ATTRIBUTES = {
     "BackupReport": {"manifest"},
     "Future": {"error"},
-    "RaftdError": {"default_hint", "exit_code", "remedy"},
-    "TaskContext": {"output_files"},
-    "TaskFiles": {"add_matching", "note_old", "outputs", "write_to"},
-    "TaskKind": {"check_env", "how_to_offer", "is_installed"},
-    "LocalSlot": {"fetch_blob", "make_workdir", "progress", "store_blob"},
+    "RaftdError": {"exit_code", "remedy"},
 }
 """Undocumented attributes of public classes. They have no underscore because our other packages use them."""
 

@@ -13,6 +13,7 @@ from raftd.errors import ConfigError, InvalidArguments, UnknownKind
 from raftd.tasks import builtin, registry
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.context import TaskContext
+from raftd.tasks.kind import enable_hint
 from tests.raftd.tasks.fake_link import FakeLink
 
 REGISTRY = registry.load()
@@ -96,7 +97,7 @@ def test_a_kind_can_say_how_to_install_its_package() -> None:
     kind = registry.task("film", package="no_such_package", install="apt install films")(
         lambda ctx, args: None
     )
-    assert kind.how_to_offer() == "apt install films, then raftctl cluster restart"
+    assert enable_hint(kind) == "apt install films, then raftctl cluster restart"
 
 
 def test_the_renderer_is_an_extra_and_errors_name_it() -> None:

@@ -164,7 +164,7 @@ def test_an_input_file_is_not_written_through_a_link_of_an_input_directory(tmp_p
     (source / "link").symlink_to("a")
     pack(list_files(source), tmp_path / "archive")
     inputs = {"./": tmp_path / "archive", "link": source / "b"}
-    make_task_files(LocalSlot(tmp_path / "slot"), inputs).write_to(tmp_path / "task")
+    make_task_files(LocalSlot(tmp_path / "slot"), inputs)._write_to(tmp_path / "task")
     assert [(tmp_path / "task" / name).read_text() for name in ("a", "link")] == ["a", "b"]
 
 
@@ -179,8 +179,8 @@ def test_the_times_of_input_directories_do_not_change_the_archive(tmp_path: Path
 
 def make_task_files(slot: LocalSlot, files: dict[str, Path]) -> TaskFiles:
     """Return ``TaskFiles`` with these inputs."""
-    digests = {name: slot.store_blob(path) for name, path in files.items()}
-    return TaskContext(slot, task_id="t1", attempt=1, fencing_token="1.1", files=digests).files
+    digests = {name: slot.put(path.read_bytes()) for name, path in files.items()}
+    return TaskContext(slot._link, task_id="t1", attempt=1, fencing_token="1.1", files=digests).files
 
 
 def test_inputs_are_copies_that_can_be_executed(tmp_path: Path) -> None:
@@ -192,7 +192,7 @@ def test_inputs_are_copies_that_can_be_executed(tmp_path: Path) -> None:
         {"a dir/run.sh": one, "data/": archive, "./": archive, "-": one, "blob:12": one},
     )
     task = tmp_path / "task"
-    files.write_to(task)
+    files._write_to(task)
     assert sorted(list_files(task)) == ["a dir/run.sh", "data/one", "data/two", "one", "two"]
     assert os.access(task / "a dir/run.sh", os.X_OK)
     (task / "a dir/run.sh").write_text("changed")
@@ -219,7 +219,7 @@ def test_python_tasks_read_inputs_and_return_outputs(tmp_path: Path) -> None:
     assert slot.run(count_lines, files=files) == "a.csv data"
     assert sorted(slot.output_files) == ["counts/", "sums/a.txt"]
     assert slot.blob(slot.output_files["sums/a.txt"]) == b"2"
-    unpack(slot.fetch_blob(slot.output_files["counts/"]), tmp_path / "counts")
+    unpack(slot._link.fetch_blob(slot.output_files["counts/"]), tmp_path / "counts")
     assert (tmp_path / "counts/data").read_text() == "4"
 
 
@@ -234,10 +234,10 @@ def test_many_outputs_are_one_archive(tmp_path: Path) -> None:
     task = fill(tmp_path / "task", *names, "parts/a")
     files = make_task_files(slot := LocalSlot(tmp_path / "slot"), {})
     (task / "empty").mkdir()
-    files.add_matching(["frame_*", "parts", "empty"], task)
-    [(name, (digest, size_bytes, *_))] = files.outputs.items()
-    assert (name, size_bytes) == ("./", slot.fetch_blob(digest).stat().st_size)
-    unpack(slot.fetch_blob(digest), tmp_path / "copy")
+    files._add_matching(["frame_*", "parts", "empty"], task)
+    [(name, (digest, size_bytes, *_))] = files._outputs.items()
+    assert (name, size_bytes) == ("./", slot._link.fetch_blob(digest).stat().st_size)
+    unpack(slot._link.fetch_blob(digest), tmp_path / "copy")
     assert sorted(list_files(tmp_path / "copy")) == ["empty", *names, "parts/a"]
 
 
@@ -255,15 +255,15 @@ def test_only_files_that_the_task_has_written_or_changed_are_returned(tmp_path: 
             LocalSlot(tmp_path / "slot"), {"./": tmp_path / "archive", "model": source / "model"}
         )
         shutil.rmtree(task, ignore_errors=True)
-        files.write_to(task)
-        files.note_old(patterns, task)
+        files._write_to(task)
+        files._record_baseline(patterns, task)
         fill(
             task, "results/new.csv", "results/same.csv", "new/b"
         )  # `fill` writes the name of the file into it
         (task / "results/changed.csv").write_text("changed")
         (task / "model").write_text("MODEL")  # as long as before
-        files.add_matching(patterns, task)
-        return sorted(files.outputs)
+        files._add_matching(patterns, task)
+        return sorted(files._outputs)
 
     written = ["results/changed.csv", "results/new.csv", "results/same.csv"]
     assert outputs("results/*.csv") == outputs("results") == outputs("results/**") == written
