@@ -3,8 +3,12 @@
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TypeVar
 
 from raftd import errors
+
+T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.05
 MIN_TIMEOUT_S = 1.0
@@ -59,3 +63,13 @@ class Poller:
                 )
             self.progress(blocker)
             await asyncio.sleep(interval_s)
+
+
+async def poll_for(find: Callable[[], Awaitable[T | None]], delay_s: float, max_delay_s: float) -> T:
+    """Poll alongside a wait until `find` returns a value. The delay before each poll doubles up to `max_delay_s`."""
+    while True:
+        await asyncio.sleep(delay_s)
+        with suppress(errors.RaftdError):  # the wait itself reports the same error
+            if (found := await find()) is not None:
+                return found
+        delay_s = min(2 * delay_s, max_delay_s)

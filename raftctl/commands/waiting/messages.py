@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from itertools import islice
 
 from raftctl import views
@@ -16,6 +15,7 @@ from raftctl.client.calls.wait_monitor import HEALTH_POLL_S
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Accepted, Explanation, Job, TaskState, now_ms
 from raftctl.client.reads.explanations import EXPLAIN_TIMEOUT_S, describe_pending
+from raftctl.client.routing.polling import poll_for
 from raftctl.client.submission import Submission
 from raftctl.errors import CliError
 from raftd.base import cron
@@ -130,17 +130,20 @@ async def warn_unhealthy(
     options: GlobalOptions, client: AsyncClient, unfinished: Callable[[], list[str]]
 ) -> None:
     """Poll the oldest unfinished tasks and jobs, and warn once about unhealthy nodes or an unreadable input."""
-    while True:
-        await asyncio.sleep(HEALTH_POLL_S)
-        with suppress(RaftdError):  # the main wait handles the same error
-            for ident in unfinished()[:MAX_EXPLANATIONS]:
-                task_ids = [ident]
-                if is_job(ident):
-                    pending = client.tasks(job=ident, states=[TaskState.PENDING], limit=1)
-                    task_ids = [task.task_id async for task in pending]
-                report = await client.explain(task_ids[0]) if task_ids else None
-                if report and report.needs_repair:
-                    return await report_pending(options, client, report, "note: ")
+    report = await poll_for(lambda: _find_blocked(client, unfinished()), HEALTH_POLL_S, HEALTH_POLL_S)
+    await report_pending(options, client, report, "note: ")
+
+
+async def _find_blocked(client: AsyncClient, ids: list[str]) -> Explanation | None:
+    """Return the explanation for a task that cannot start until the cluster is repaired, if any."""
+    for ident in ids[:MAX_EXPLANATIONS]:
+        task_ids = [ident]
+        if is_job(ident):
+            pending = client.tasks(job=ident, states=[TaskState.PENDING], limit=1)
+            task_ids = [task.task_id async for task in pending]
+        if task_ids and (report := await client.explain(task_ids[0])).needs_repair:
+            return report
+    return None
 
 
 async def report_pending(

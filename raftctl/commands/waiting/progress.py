@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -20,6 +20,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.progress import BAR_WIDTH, TaskProgress, render_bar
 from raftctl.client.models import Job, Task, TaskState
 from raftctl.client.reads.explanations import format_summary
+from raftctl.client.routing.polling import poll_for
 from raftd.errors import RaftdError, Unavailable
 
 if TYPE_CHECKING:
@@ -60,24 +61,23 @@ async def _watch_for_pause(
     options: GlobalOptions, client: AsyncClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
 ) -> None:
     """Warn once if the work is paused, since the command would otherwise appear to hang."""
-    delay_s = POLL_INTERVAL_S
-    while ids:
-        await asyncio.sleep(delay_s := min(2 * delay_s, MAX_POLL_INTERVAL_S))
-        with suppress(RaftdError):  # the main wait handles the same error
-            if ident := await _find_paused(client, [item for item in ids if item not in finished]):
-                output.notify(options, f"note: {ident} is paused; to continue: {prog()} resume {ident}")
-                return
+    ident = await poll_for(
+        lambda: _find_paused(client, [item for item in ids if item not in finished]),
+        2 * POLL_INTERVAL_S,
+        MAX_POLL_INTERVAL_S,
+    )
+    output.notify(options, f"note: {ident} is paused; to continue: {prog()} resume {ident}")
 
 
-async def _find_paused(client: AsyncClient, ids: Sequence[str]) -> str:
-    """Return the id of a paused task or job, or an empty string."""
+async def _find_paused(client: AsyncClient, ids: Sequence[str]) -> str | None:
+    """Return the id of a paused task or job, if any."""
     for job_id in filter(is_job, ids[:MAX_PAUSE_CHECKS]):
         if (await client.job(job_id)).paused:
             return job_id
     tasks = client.tasks(
         ids=[ident for ident in ids[:MAX_PAUSE_CHECKS] if not is_job(ident)], states=[TaskState.PENDING]
     )
-    return min([task.task_id async for task in tasks if task.paused], default="")
+    return min([task.task_id async for task in tasks if task.paused], default=None)
 
 
 def _make_poller(
