@@ -67,7 +67,8 @@ class Caller:
             fn: the function to call.
             *iterables: one iterable per positional argument.
             chunksize: run this many consecutive items in one task. Each still has its own future and exception, but
-                cancellation, retries and limits apply to the whole chunk, and arguments cannot be futures.
+                cancellation, retries, limits, crashes and pickling errors affect the whole chunk. Arguments cannot be
+                futures.
 
         Raises:
             ValueError: `chunksize` is not positive.
