@@ -15,6 +15,13 @@ MUTANTS = (
         tests=("tests/raftctl/client/test_interrupts.py",),
     ),
     Mutant(
+        "resolve a graph task's name to earlier work",
+        "graph tasks refer to each other only by key",
+        (Edit("raftctl/client/reads/dependencies.py", "if name in self._keys_by_name:", "if False:"),),
+        checks=(TESTS,),
+        tests=("tests/raftctl/commands/submit/test_option_schema.py",),
+    ),
+    Mutant(
         "drop the condition of a graph edge",
         "a graph key takes the same conditions as any other dependency",
         (
