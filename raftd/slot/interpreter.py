@@ -327,6 +327,9 @@ class Interpreter:
             launch.env[b"VIRTUAL_ENV"] = os.fsencode(sys.prefix)
             launch.env[b"PYTHONPATH"] = os.fsencode(os.pathsep.join(self._project_path))
             launch.env[b"PATH"] = os.fsencode(f"{sys.prefix}/bin{os.pathsep}{search_path(launch.env)}")
+        if numba_threads := getattr(sys.modules.get("numba.core.config"), "NUMBA_NUM_THREADS", None):
+            # Numba rereads the variable whenever it compiles, and raises if it changed after its threads started.
+            launch.env[b"NUMBA_NUM_THREADS"] = b"%d" % numba_threads
         self._environment.set(launch.env_in(os.getcwd()))
         if launch.runtime is not None:
             runtime_env.enter(

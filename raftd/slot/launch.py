@@ -24,23 +24,12 @@ from raftd.tasks import builtin, runtime_env
 from raftd.tasks.context import AttemptFailed, TaskContext
 from raftd.tasks.runtime_env import RuntimeEnv
 
-THREAD_VARIABLES = ("OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS", "POLARS_MAX_THREADS")
-"""The variables that size the thread pools of numeric libraries.
+_THREAD_VARIABLES = (b"OMP_NUM_THREADS", b"NUMBA_NUM_THREADS", b"POLARS_MAX_THREADS")
+"""The variables that size the thread pools of numeric libraries. Each defaults to the attempt's share of the cores.
 
-``OMP_NUM_THREADS`` covers OpenMP, OpenBLAS, MKL, BLIS, NumExpr and PyTorch.
+OpenBLAS, MKL, BLIS, NumExpr and PyTorch fall back to ``OMP_NUM_THREADS``. Setting their own variables would override a
+user's value for it.
 """
-
-_THREAD_OVERRIDES = (
-    *THREAD_VARIABLES,
-    "MKL_NUM_THREADS",
-    "OPENBLAS_NUM_THREADS",
-    "GOTO_NUM_THREADS",
-    "BLIS_NUM_THREADS",
-    "NUMEXPR_NUM_THREADS",
-    "NUMBA_NUM_THREADS",
-    "RAYON_NUM_THREADS",
-)
-"""If the user or the node sets any of these, the slot leaves ``THREAD_VARIABLES`` alone."""
 
 _NOT_INHERITED = frozenset(
     b"""OLDPWD SHLVL _ GPG_TTY SSH_TTY SSH_CLIENT SSH_CONNECTION BASH_XTRACEFD NODE_CHANNEL_FD
@@ -120,8 +109,11 @@ class Launch:
         self.env.setdefault(b"PYTHONUNBUFFERED", b"1")
         for name, value in request.environment(submitter_env).items():
             self.env[os.fsencode(name)] = os.fsencode(value)
-        if self.env.keys().isdisjoint(_encoded_thread_overrides()):
-            self.env.update(dict.fromkeys(map(str.encode, THREAD_VARIABLES), b"%d" % threads))
+        for variable in _THREAD_VARIABLES:
+            self.env.setdefault(variable, b"%d" % threads)
+        self.env.setdefault(
+            b"VECLIB_MAXIMUM_THREADS", self.env[b"OMP_NUM_THREADS"]
+        )  # Apple's BLAS has no fallback
         if request.gpus:
             self.env = with_gpus(self.env, request, node_env)
 
@@ -241,11 +233,6 @@ def set_limits(limits: Mapping[int, tuple[int, int]]) -> None:
     """Set this process's rlimits, which its children inherit."""
     for rlimit, pair in limits.items():
         resource.setrlimit(rlimit, pair)
-
-
-@cache
-def _encoded_thread_overrides() -> tuple[bytes, ...]:
-    return tuple(name.encode() for name in _THREAD_OVERRIDES)
 
 
 def _min_rlimit(first: int, second: int) -> int:

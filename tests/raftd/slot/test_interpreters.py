@@ -271,14 +271,20 @@ def test_the_cores_are_divided_among_the_slots_of_all_nodes(
 
 
 @pytest.mark.parametrize(
-    ("variables", "threads"), [({}, "2"), ({"OMP_NUM_THREADS": "5"}, "5"), ({"MKL_NUM_THREADS": "5"}, None)]
+    ("variables", "implied"),
+    [
+        ({}, {}),
+        ({"OMP_NUM_THREADS": "5"}, {"VECLIB_MAXIMUM_THREADS": "5"}),
+        ({"MKL_NUM_THREADS": "5"}, {}),
+        ({"NUMBA_NUM_THREADS": "5"}, {}),
+    ],
 )
-def test_numeric_libraries_get_a_number_of_threads_unless_the_user_has_chosen_one(
-    variables: dict[str, str], threads: str | None
-) -> None:
+def test_thread_variables_default_individually(variables: dict[str, str], implied: dict[str, str]) -> None:
     request = RunRequest(1, 1, "1.1", "shell", ("true",), b"", variables, None, 0, 0, 0)
     env = Launch(request, cast("TaskContext", SimpleNamespace(input=None)), {}, threads=2).env
-    assert env.get(b"OMP_NUM_THREADS") == (threads and threads.encode())
+    names = ("OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS", "NUMBA_NUM_THREADS", "POLARS_MAX_THREADS")
+    actual = {name.decode(): value.decode() for name, value in env.items() if name.endswith(b"_THREADS")}
+    assert actual == dict.fromkeys(names, "2") | variables | implied
 
 
 def process_name(pid: int) -> str:
