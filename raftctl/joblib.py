@@ -24,6 +24,7 @@ from typing import Any
 
 import raftctl  # its classes load lazily: task processes import this module too, and do not need gRPC
 from raftd.tasks import memmaps
+from raftd.tasks.coroutines import invoke
 
 try:
     import joblib  # type: ignore[import-untyped]  # joblib has no types
@@ -37,7 +38,6 @@ except ModuleNotFoundError as missing:
 
 __all__ = ["RaftBackend"]
 
-Batch = Callable[[], Any]
 _TARGET_OPTIONS = ("cluster", "address", "token")
 
 _ASSUMED_SLOTS = 32
@@ -103,11 +103,12 @@ class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # 
         self._pool.submitter.survives_interrupt = False  # only this `Parallel` can collect its batches
 
     def submit(
-        self, func: Batch, callback: Callable[[concurrent.futures.Future[Any]], object] | None = None
+        self, func: Any, callback: Callable[[concurrent.futures.Future[Any]], object] | None = None
     ) -> concurrent.futures.Future[Any]:
         """Schedule a batch and return its future, which is passed to `callback` on completion."""
         if operator.length_hint(func) > 1:  # a large batch does not imply a large call
             self._pool.submitter.muted_functions.add(memmaps.joblib_batch.__name__)
+        func.items = [(invoke, (function, *args), kwargs) for function, args, kwargs in func.items]
         is_local = self._pool.submitter.runtime_env.is_local
         with memmaps.in_calls(is_local=is_local):
             future = self._executor.submit(memmaps.joblib_batch, func, is_local)

@@ -117,7 +117,8 @@ def _coerce(value: Any, expected: Any) -> Any:
         return tuple([_coerce(item, args[0]) for item in ((value,) if is_scalar else value)])
     if origin is Mapping and isinstance(value, Mapping):
         return {_coerce(key, args[0]): _coerce(item, args[1]) for key, item in value.items()}
-    if origin is Callable and inspect.iscoroutinefunction(value):
+    # `Callable[..., T]` is a function for the cluster, which does await it.
+    if origin is Callable and ... not in args and inspect.iscoroutinefunction(value):
         raise TypeError("an async callback would never be awaited; try: a function that creates a task")
     if isinstance(value, origin):
         return value

@@ -265,7 +265,12 @@ def _iter_contents(fn: FunctionType, names: tuple[str, ...]) -> Iterator[Any]:
         yield fn.__globals__.get(name, _ABSENT)
     for cell in fn.__closure__ or ():
         yield _cell_value(cell)
-    for name, annotation in fn.__annotations__.items():
+    try:
+        annotations = fn.__annotations__
+    except Exception as error:  # lazy annotations are arbitrary expressions
+        yield error  # not a constant, so the pickle is not cached
+        return
+    for name, annotation in annotations.items():
         yield name
         yield annotation
 

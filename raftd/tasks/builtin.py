@@ -29,6 +29,7 @@ from raftd.errors import InvalidArguments
 from raftd.spec.file_names import from_utf8
 from raftd.tasks import call_output, call_warnings, render
 from raftd.tasks.context import AttemptCancelled, AttemptFailed, TaskContext
+from raftd.tasks.coroutines import invoke
 from raftd.tasks.failure import NotStarted
 from raftd.tasks.kind import Args, TaskKind, task
 from raftd.tasks.render import frame
@@ -222,7 +223,7 @@ def python(ctx: TaskContext, args: Args) -> bytes:
     try:
         begin_call(set_up)
         function, positional, keywords = load(ctx.payload)
-        return call_warnings.add_to(dump_result(function(*positional, **keywords)))
+        return call_warnings.add_to(dump_result(invoke(function, *positional, **keywords)))
     except (NotStarted, AttemptCancelled):
         raise
     except BaseException as error:  # including SystemExit: the submitter is waiting for a result

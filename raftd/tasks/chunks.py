@@ -14,6 +14,7 @@ from typing import Any
 
 from raftd.tasks import call_warnings, locations
 from raftd.tasks.context import AttemptCancelled, current_context
+from raftd.tasks.coroutines import invoke
 from raftd.tasks.failure import NotStarted
 
 SLOW_CALL_S = 0.05
@@ -36,14 +37,14 @@ class EachRow:
     def __call__(self, start: int, rows: Sequence[tuple[Any, ...]]) -> list[Any]:
         """Call the function with each argument tuple and return the results. `start` is the first one's map index."""
         if sys.byteorder != "little":
-            return [self._function(*row) for row in rows]
+            return [invoke(self._function, *row) for row in rows]
         # Calls can be so short that `encode_item` would dominate, so store the little-endian tag as a native integer.
         tag = locations.running_item.cast("Q")
         results = []
         for index, row in enumerate(rows, start):
             tag[0] = index
             try:
-                results.append(self._function(*row))
+                results.append(invoke(self._function, *row))
             except BaseException as error:
                 vars(error)[locations.ITEM_ATTRIBUTE] = index
                 raise
@@ -82,7 +83,7 @@ class EachItem(EachRow):
         for index, row in enumerate(rows, start):
             locations.running_item[:] = locations.encode_item(index)
             try:
-                results.append(self._function(*row))
+                results.append(invoke(self._function, *row))
             except BaseException as error:  # including SystemExit: the submitter is waiting for a result
                 if (
                     isinstance(error, NotStarted | AttemptCancelled)
@@ -106,7 +107,7 @@ def run_single(load_function: Loader, arguments: bytes) -> tuple[Any, float]:
 
     locations.set_running_item(arguments)
     start_s = time.monotonic()
-    return load_function()[0](*load(arguments)), time.monotonic() - start_s
+    return invoke(load_function()[0], *load(arguments)), time.monotonic() - start_s
 
 
 def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[bool, bytes]], float]:
@@ -134,7 +135,7 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
         locations.set_running_item(arguments)
         try:
             function = load_function()[0]
-            outcomes.append((True, call_warnings.add_to(dump_result(function(*load(arguments))))))
+            outcomes.append((True, call_warnings.add_to(dump_result(invoke(function, *load(arguments))))))
         except BaseException as error:  # including SystemExit: the submitter is waiting for a result
             if isinstance(error, NotStarted) and outcomes:
                 break  # requeuing the chunk would run its finished calls again

@@ -28,9 +28,11 @@ from pathlib import Path
 from traceback import walk_tb
 from types import FunctionType, ModuleType, TracebackType
 from typing import Any, BinaryIO
+from weakref import WeakKeyDictionary
 
 from raftd.base.paths import is_file
-from raftd.tasks import cloudpickle
+from raftd.tasks import cloudpickle, library_settings, type_hints
+from raftd.tasks.coroutines import invoke
 from raftd.tasks.runtime_env import SETUP, MainProgram, Setup, entered, note_main
 
 MAIN = ModuleType("__main__")
@@ -49,6 +51,9 @@ MEMBERS = "_attributes_of_members"
 
 shared: dict[str, object] = {}
 """Functions and classes that exist under the same name in the submitter's ``__main__``."""
+
+is_original: WeakKeyDictionary[type, bool] = WeakKeyDictionary()
+"""For each class that was pickled or unpickled by value, whether this process defined it."""
 
 
 def enter(program: MainProgram, directory: Path | None) -> None:
@@ -83,6 +88,7 @@ def enter(program: MainProgram, directory: Path | None) -> None:
         import decimal  # lazy: rarely needed
 
         decimal.setcontext(pickle.loads(program.decimal_context))
+    library_settings.apply(program.library_settings, previous.library_settings)
     for name in program.extensions:
         with suppress(ImportError):  # not installed here; calls that need it will fail anyway
             import_module(name)
@@ -145,7 +151,7 @@ def _run_setup(setup: Setup) -> None:
             exec(compile(setup.source, _globals["__file__"], "exec", dont_inherit=True), _globals)
         if setup.initializer:
             function, args, kwargs = load(setup.initializer)
-            function(*args, **kwargs)
+            invoke(function, *args, **kwargs)
     except (Exception, SystemExit) as error:  # anything else aborts the attempt; the next one retries
         add_advice(error)
         SETUP.error = error
@@ -271,9 +277,11 @@ def _load_annotations(value: Any) -> None:
 
     With ``from __future__ import annotations``, all annotations are strings.
     """
-    for annotation in value.__annotations__.values():
-        if type(annotation) is str:
-            load_if_possible(_names_in(annotation))
+    if isinstance(hints := type_hints.evaluate(value), Exception):
+        return  # raised if the call reads them
+    for annotation in hints.values():
+        for text in type_hints.iter_strings(annotation):
+            load_if_possible(_names_in(text))
 
 
 @lru_cache(maxsize=1000)
@@ -289,6 +297,11 @@ def attribute(name: str, tracker_id: str) -> Any:
     """
     cls = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracker_id)
     return getattr(MAIN, name) if cls is None else cls
+
+
+def define(name: str, value: object) -> object:
+    """Bind a definition before its state is unpickled, so that the state can refer to it."""
+    return _globals.setdefault(name, value)
 
 
 def _update_stamp(name: str, stamp: str | None) -> bool:
@@ -334,11 +347,15 @@ def set_function(function: FunctionType, state: Any) -> None:
 
 
 def set_attributes(cls: type, state: Any) -> None:
-    """Restore the state of a class that was pickled by value."""
+    """Restore the state of a class that was pickled by value, unless it has returned to the process that defined it."""
+    if is_original.setdefault(cls, False):
+        return  # copied methods would be disconnected from their module's globals
     members = state[0].pop(MEMBERS, {})
     cloudpickle._class_setstate(cls, state)
     for name, attributes in members.items():
         vars(getattr(cls, name)).update(attributes)
+    if cls.__qualname__ != cls.__name__:  # `set_class` does this for a top-level class, after binding it
+        _load_annotations(cls)
 
 
 def set_class(cls: type, state: Any) -> None:

@@ -9,6 +9,7 @@ This module takes several milliseconds to import, so clients defer that until th
 from __future__ import annotations
 
 import copyreg
+import dataclasses
 import io
 import pickle
 import sys
@@ -20,13 +21,13 @@ from collections.abc import Set as AbstractSet
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import Enum
-from functools import _lru_cache_wrapper, cached_property
+from functools import _lru_cache_wrapper, cached_property, partial
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
-from typing import Any, ClassVar, NamedTuple, TypeAlias
+from typing import Any, ClassVar, ForwardRef, NamedTuple, TypeAlias, is_typeddict
 from weakref import WeakKeyDictionary
 
 from raftd.errors import InvalidArguments
-from raftd.tasks import cloudpickle, main_program
+from raftd.tasks import cloudpickle, library_settings, main_program, type_hints
 from raftd.tasks.pickle_parts import known_part
 from raftd.tasks.runtime_env import own_places
 
@@ -90,13 +91,19 @@ def _reduce_weak_keys(value: WeakKeyDictionary[Any, Any]) -> tuple[Any, ...]:
 
 
 def _reduce_class(cls: type) -> tuple[Any, ...]:
-    """Pickle a class by value, adding what cloudpickle drops: slots, qualified name and enum member attributes.
+    """Pickle a class by value, adding what cloudpickle drops: slots, qualified name, annotations and enum attributes.
 
     Without ``__slots__``, instances would keep their state in a ``__dict__`` that the original class does not have.
     """
     reduced: tuple[Any, ...] = cloudpickle._dynamic_class_reduce(cls)
+    main_program.is_original.setdefault(cls, True)
+    if type_hints.HAS_LAZY_ANNOTATIONS and "__annotations__" not in vars(cls):
+        reduced[2][0].pop("__annotations_cache__", None)
+        reduced[2][0]["__annotate__"] = partial(type_hints.annotate, type_hints.evaluate(cls))
     if reduced[0] is cloudpickle._make_skeleton_class:
-        namespace = reduced[1][3]
+        metaclass, name, bases, namespace, *rest = reduced[1]
+        if is_typeddict(cls) and dict in bases:  # Python 3.11 does not record the declared bases
+            reduced = reduced[0], (metaclass, name, (), namespace, *rest), *reduced[2:]
         namespace["__qualname__"] = cls.__qualname__
         if "__slots__" in vars(cls) and not issubclass(cls, tuple):  # NamedTuple adds them itself
             namespace["__slots__"] = vars(cls)["__slots__"]
@@ -123,6 +130,13 @@ def _is_resolvable(value: Any, names: Mapping[str, object]) -> bool:
     for part in inner:
         target = getattr(target, part, None)
     return target is value
+
+
+def _is_importable_hint(hint: Any) -> bool:
+    """Return whether the receiver can look up a ``typing`` object by name. Those in ``__main__`` are definitions."""
+    module = sys.modules.get(hint.__module__)
+    is_attribute = getattr(module, "__dict__", {}).get(hint.__name__) is hint
+    return module is not None and is_attribute and not cloudpickle._is_registered_pickle_by_value(module)
 
 
 Reducers: TypeAlias = Mapping[type, Callable[[Any], Any]]
@@ -170,9 +184,29 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle is unt
     def reducer_override(self, value: Any) -> Any:
         if issubclass(type(value), type) and _is_sdk_class(value):
             return getattr, (sys.modules["raftctl"], value.__name__)
+        if type_hints.is_named_hint(value):
+            return value.__name__ if _is_importable_hint(value) else type_hints.reduce_named_hint(value)
+        if type(value) is ForwardRef and type_hints.HAS_LAZY_ANNOTATIONS:
+            return type_hints.reduce_forward_ref(value)
+        if value is dataclasses.MISSING:  # a copy would become the default of every required field
+            return getattr, (dataclasses, "MISSING")
+        if type(value).__name__ == "ArrayImpl" and type(value).__module__.startswith("jax"):
+            return library_settings.load_jax_array, value.__reduce__()
         reduced = super().reducer_override(value)
         is_copied_class = reduced is not NotImplemented and reduced[-1] is cloudpickle._class_setstate
         return _reduce_class(value) if is_copied_class else reduced
+
+    def _dynamic_function_reduce(self, function: FunctionType) -> tuple[Any, ...]:
+        """Add what cloudpickle drops: lazy annotations and type parameters."""
+        if type_hints.HAS_LAZY_ANNOTATIONS:
+            reduced = super()._dynamic_function_reduce(type_hints.EvaluatedFunction(function))
+            if values := reduced[2][1].pop("__annotations__"):
+                reduced[2][1]["__annotate__"] = partial(type_hints.annotate, values)
+        else:
+            reduced = super()._dynamic_function_reduce(function)
+        if parameters := getattr(function, "__type_params__", ()):
+            reduced[2][1]["__type_params__"] = parameters
+        return tuple(reduced)
 
 
 # --- calls ------------------------------------------------------------------------------------------------------------
@@ -239,6 +273,8 @@ class _FingerprintPickler(_Pickler):
     """Pickles for hashing only. Classes and globals are omitted, because they have their own stamps."""
 
     def reducer_override(self, value: Any) -> Any:
+        if type_hints.is_named_hint(value) or type_hints.is_annotate_function(value):
+            return str, (id(value),)
         if _is_main_function(value):
             return str, (_function_id(value),), _function_state(value)
         if issubclass(type(value), type) and value.__module__ in MAIN_NAMES:
@@ -300,6 +336,8 @@ class CallPickler(_Pickler):
         if isinstance(value, FunctionType):
             if value in _RECONSTRUCTORS:
                 return NotImplemented  # pickle by reference
+            if type_hints.is_annotate_function(value):
+                return type_hints.reduce_annotate_function(value)
             is_main = value.__module__ in MAIN_NAMES
             return self._dynamic_function_reduce(value) if is_main else self._function_reduce(value)
         if issubclass(type(value), type) and value.__module__ in MAIN_NAMES:
@@ -464,10 +502,10 @@ class _LimitedBuffer(io.BytesIO):
 class _DefinitionPickler(CallPickler):
     """Pickles one ``__main__`` attribute, referring to other top-level functions and classes by name."""
 
-    def __init__(self, file: _LimitedBuffer, definition: object) -> None:
+    def __init__(self, file: _LimitedBuffer, definition: Any) -> None:
         super().__init__(file)
         self._definition = definition
-        self._is_code = isinstance(definition, FunctionType | type)
+        self._is_code = _is_code(definition)
 
     def reducer_override(self, value: Any) -> Any:
         """Reject objects that are too expensive to pickle."""
@@ -476,6 +514,10 @@ class _DefinitionPickler(CallPickler):
                 is_class = not isinstance(value, FunctionType)
                 tracker_id = cloudpickle._get_or_create_tracker_id(value) if is_class else ""
                 return main_program.attribute, (value.__name__, tracker_id)
+        elif value is self._definition and type_hints.is_named_hint(value):
+            if value.__module__ in MAIN_NAMES and self.is_attribute(value):
+                factory, arguments, *state = type_hints.reduce_named_hint(value)
+                return main_program.define, (value.__name__, _DeferredCall(factory, arguments)), *state
         else:
             _check_cost(value, is_needed=self._is_code)
         return super().reducer_override(value)
@@ -490,6 +532,10 @@ class _DefinitionPickler(CallPickler):
             state[1]["__globals__"] = {}
             return *call, (names, state), None, None, main_program.set_defined_function
         return *call, state, None, None, setter
+
+
+def _is_code(value: object) -> bool:
+    return isinstance(value, FunctionType | type) or type_hints.is_named_hint(value)
 
 
 def _check_cost(value: object, *, is_needed: bool) -> None:
@@ -514,7 +560,7 @@ def dump_definition(value: object) -> tuple[bytes, str] | None:
     if type(value) in _LOCKS:
         value = _DeferredCall(_LOCKS[type(value)])
     try:
-        _check_cost(value, is_needed=isinstance(value, FunctionType | type))
+        _check_cost(value, is_needed=_is_code(value))
         _DefinitionPickler(buffer, value).dump(value)
         return buffer.getvalue(), stamp(value)
     except (Exception, SystemExit):  # custom pickling code can raise anything

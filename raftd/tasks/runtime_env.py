@@ -17,9 +17,10 @@ import site
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 from msgspec import Struct, ValidationError, msgpack
 from msgspec.structs import replace
@@ -29,6 +30,7 @@ from raftd.base.paths import exists
 from raftd.spec.file_names import RUNTIME_ENV_VARIABLE, split_runtime_env
 from raftd.tasks.context import AttemptFailed
 from raftd.tasks.failure import NotStarted
+from raftd.tasks.path_modules import FINDER, PathModule, SubmittedSourceLoader
 
 
 class Setup(Struct, frozen=True):
@@ -71,6 +73,7 @@ class MainProgram(Struct):
         authkey: the key for connecting to the program's ``multiprocessing`` managers, if any.
         setup: the executor's per-interpreter initialization.
         forwarding: None unless the submitter asks for log records (``raftd.tasks.call_logging``).
+        library_settings: see ``raftd.tasks.library_settings``.
     """
 
     argv: tuple[bytes, ...] = (b"",)
@@ -87,6 +90,7 @@ class MainProgram(Struct):
     authkey: bytes = b""
     setup: Setup = Setup()
     forwarding: Forwarding | None = None
+    library_settings: dict[str, Any] = {}
 
 
 class RuntimeEnv(Struct):
@@ -108,6 +112,7 @@ class RuntimeEnv(Struct):
         version: the client version, set by ``encode``.
         encoding: the submitter's filesystem encoding; empty if the task does not share its files.
         packages: see ``raftd.tasks.package_versions.imported``; empty if the task uses the submitter's own packages.
+        path_modules: the modules that the submitter loaded by path, by name.
     """
 
     cwd: str = ""
@@ -125,6 +130,7 @@ class RuntimeEnv(Struct):
     version: str = ""
     encoding: str = ""
     packages: dict[str, tuple[str, str]] = {}
+    path_modules: dict[str, PathModule] = {}
 
     @property
     def is_local(self) -> bool:
@@ -355,21 +361,8 @@ class _SourceFinder:  # not a MetaPathFinder: importlib.abc costs 0.7 MB per slo
             spec = next(filter(None, (finder.find_spec(fullname, path, target) for finder in finders)), None)
         if spec is None or spec.origin is None or spec.origin not in _program.sources:
             return None  # defer to the next finder
-        spec.loader = _SourceLoader(fullname, spec.origin)
+        spec.loader = SubmittedSourceLoader(fullname, spec.origin, _program.sources[spec.origin])
         return spec
-
-
-class _SourceLoader(SourceFileLoader):
-    """Loads a module from its submitted source."""
-
-    def get_data(self, path: str) -> bytes:
-        """Return the submitted source, falling back to the local file."""
-        source = _program.sources.get(path)
-        return super().get_data(path) if source is None else source
-
-    def path_stats(self, path: str) -> Mapping[str, float]:
-        """Raise OSError to bypass the bytecode cache, which may not match the submitted source."""
-        raise OSError(f"the source code of {path} is in memory")
 
 
 def enter(
@@ -403,6 +396,7 @@ def enter(
     elif project is None and (runtime.path, runtime.sources) != (_program.path, _program.sources):
         # Only on a change, to preserve any ``sys.path`` entries that an initializer added.
         _program.set_modules(runtime.path, runtime.sources)
+    FINDER.install(runtime.path_modules, has_copies=bool(project or runtime.modules))
     _program.runtime = runtime
 
 

@@ -21,7 +21,7 @@ import numpy as np
 from raftctl import Client, TaskState
 from raftctl.client import map_input, parts, pickling
 from raftd import errors
-from raftd.tasks import builtin, call_warnings, chunks, locations, memmaps, pickles
+from raftd.tasks import builtin, call_warnings, chunks, coroutines, locations, memmaps, pickles
 from raftd.tasks.call_parts import FutureValue
 
 FACTOR = 3
@@ -73,6 +73,7 @@ def portable_calls() -> tuple[dict[str, bytes], dict[str, bytes]]:
         "named map": map_payload,
         "parts": parts.PickledCall([whole[:9], whole[9:]], {}, len(whole)).payload(),
         "joblib": pickling.dump_call(memmaps.joblib_batch, (functools.partial(abs, -8), False), {}),
+        "joblib item": pickling.dump_call(coroutines.invoke, (abs, -8), {}),
         "error": pickling.dump_call(describe_error, (errors.TaskFailed("failed", "retry"),), {}),
         "SDK class": pickling.dump_call(TaskState, ("failed",), {}),
         "remote error": pickling.dump_call(vars, (builtin.RemoteError("Name", "text"),), {}),

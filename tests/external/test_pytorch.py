@@ -67,7 +67,7 @@ def test_settings_and_changed_models_stay_in_interpreters(five: ProcessCluster, 
     (tmp_path / "program.py").write_text(SETTINGS)
     env = {**five.environment, "PYTHONPATH": os.pathsep.join(sys.path)}
     shown = subprocess.check_output([sys.executable, tmp_path / "program.py"], env=env, text=True)
-    assert shown == "('torch.float64', False)\n('torch.float32', False)\n"
+    assert shown == "('torch.float64', False)\n('torch.float64', False)\n"
 
 
 SHARED_MEMORY = """

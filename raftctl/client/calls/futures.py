@@ -441,18 +441,22 @@ def fail_call(future: Future[Any], error: BaseException, task: pb.TaskFinished |
 def _decode_error(task: pb.TaskFinished, data: bytes) -> BaseException:
     if data:
         error = pickling.load_error(task.task_id, data)
+        module = error.name if isinstance(error, ModuleNotFoundError) else None
+        is_local_module = module is not None and module in own_modules(sys.modules)
         if task.reason_code == ReasonCode.MISSING_MODULE:
             nodes = task.reason_fields.get("nodes", task.node)
             if other_nodes := task.reason_fields.get("other_nodes"):
                 nodes += f", and another one on {other_nodes}"
-            hint = "install it there, or send your packages with RaftExecutor(project='.')"
-            error.args = (f"{error}; the module is missing on {nodes}; try: {hint}",)
+            error.args = (f"{error}; the module is missing on {nodes}",)
+            if not is_local_module:
+                hint = "install it there, or send your packages with RaftExecutor(project='.')"
+                error.args = (f"{error.args[0]}; try: {hint}",)
             if isinstance(error, ImportError):
                 error.msg = error.args[0]
-        if isinstance(error, ModuleNotFoundError) and error.name in own_modules(sys.modules):
+        if is_local_module:
             error.add_note(
-                f"{error.name} is a local module, and those are not sent with project= or send_modules=False\n"
-                "try: move it into the project directory, and make sure that git does not ignore it"
+                f"{module} is a local module, and those are not sent with project= or send_modules=False\n"
+                "try: install it on the nodes, or move it into the project and make sure that git does not ignore it"
             )
         return error
     suffix = f": {task.reason}" if task.reason else ""

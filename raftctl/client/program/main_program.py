@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from raftctl.client.parts import pickle_call
 from raftctl.client.process.identity import new_submitter_id
 from raftd.base.paths import is_file
+from raftd.tasks import library_settings
 from raftd.tasks.runtime_env import Forwarding, MainProgram, Setup, entered
 
 log = logging.getLogger(__name__)  # warnings go to stderr unless logging is configured
@@ -52,20 +53,27 @@ class MainTracker:
     def refresh(self) -> MainProgram:
         """Return the current snapshot, which is the same object as long as nothing changes.
 
-        This runs for every call, and takes under a microsecond unless there are new names. A redefined function is only
+        This runs for every call, and takes about a microsecond unless there are new names. A redefined function is only
         detected with the next new name; IPython adds one for every cell.
         """
         variables = vars(sys.modules["__main__"])
+        settings = library_settings.read()
         key = len(variables), sys.getrecursionlimit(), _authkey(), bool(logging.root.handlers), sys.argv
         if key != self._cache_key or not getattr(_LEVEL_PROBE, "_cache", True):
             _LEVEL_PROBE.disabled = False  # ``dictConfig`` disables existing loggers
             _LEVEL_PROBE.isEnabledFor(logging.INFO)  # refills its cache
             key = (*key[:4], [*sys.argv])  # copied, because the program can mutate the list
-            submitter_id = entered()[1] or self._describe(variables)
-            submitter_id = replace(submitter_id, authkey=key[2], forwarding=Forwarding(_log_levels(), key[3]))
-            if submitter_id != self._program:
-                self._program = submitter_id
+            program = replace(
+                entered()[1] or self._describe(variables),
+                authkey=key[2],
+                forwarding=Forwarding(_log_levels(), key[3]),
+                library_settings=settings,
+            )
+            if program != self._program:
+                self._program = program
             self._cache_key = key
+        if settings != self._program.library_settings:
+            self._program = replace(self._program, library_settings=settings)
         return self._program
 
     def _describe(self, variables: Mapping[str, Any]) -> MainProgram:

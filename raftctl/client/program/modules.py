@@ -12,7 +12,7 @@ import struct
 import sys
 from collections.abc import Iterator
 from importlib import import_module
-from importlib.machinery import EXTENSION_SUFFIXES, SOURCE_SUFFIXES
+from importlib.machinery import EXTENSION_SUFFIXES, SOURCE_SUFFIXES, SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 
@@ -20,6 +20,7 @@ from raftd.base.digests import digest_of
 from raftd.base.paths import is_dir, is_file
 from raftd.errors import InvalidRequest
 from raftd.tasks.files import iter_files
+from raftd.tasks.path_modules import FINDER, PathModule, search_meta_path
 from raftd.tasks.runtime_env import (
     OF_PROJECT,
     encode_modules,
@@ -42,7 +43,7 @@ class ModuleTracker:
     edited meanwhile. After a reload, calls use the new version, as the program does.
 
     Attributes:
-        reloads: the number of reloads that changed a module's source.
+        reloads: the number of reloads that changed a module's source or file.
     """
 
     def __init__(self) -> None:
@@ -50,6 +51,7 @@ class ModuleTracker:
         self._files: dict[str, Path] = {}  # the files to send to other machines, by relative path
         self._loaded: dict[str, tuple[ModuleType, object]] = {}  # local modules and their specs
         self._specs: dict[str, object] = {}  # by path; outlives removal from `sys.modules`
+        self._origins: dict[str, str] = {}  # the path that each name was last loaded from
         self.reloads = 0
         self._module_count = 0
         self._version = 0
@@ -68,6 +70,10 @@ class ModuleTracker:
             self._module_count = len(sys.modules)
             modules = own_modules(sys.modules)
             self._loaded = {name: (module, _get_spec(module)) for name, module in modules.items()}
+            origins = {name: _source_file(module) for name, module in modules.items()}
+            if any(self._origins.get(name, file) != file for name, file in origins.items()):
+                self.reloads += 1
+            self._origins |= origins
             files = {_source_file(module): (module, spec) for module, spec in self._loaded.values()}
             for file, (module, spec) in files.items():
                 if file in self._specs:
@@ -112,6 +118,27 @@ class ModuleTracker:
         """Return the source of the imported local modules, by path."""
         files = [_source_file(module) for module, _ in self._loaded.values()]
         return {file: self._contents[file] for file in files if file in self._contents}
+
+    def path_modules(self) -> dict[str, PathModule]:
+        """Return the local modules that cannot be imported by name, and their packages. Nested calls inherit them."""
+        modules = dict(FINDER.modules)
+        for name, (module, _) in self._loaded.items():
+            # An alias in `sys.modules` is created by the code that needs it.
+            if _source_file(module) in self._contents and module.__name__ == name:
+                modules.update(self._iter_unimportable(name))
+        return modules
+
+    def _iter_unimportable(self, name: str) -> Iterator[tuple[str, PathModule]]:
+        """Yield a module and its parent packages, up to the first importable one."""
+        while name and not _is_importable(name):
+            module = sys.modules.get(name) or ModuleType(name)
+            file = _source_file(module)
+            is_package = "__path__" in vars(module) or not file
+            search_path = (
+                tuple(map(os.path.abspath, vars(module).get("__path__", ()))) if is_package else None
+            )
+            yield name, PathModule(file, self._read(file, module) if file else b"", search_path)
+            name = name.rpartition(".")[0]
 
     def modules(self) -> tuple[str, bytes]:
         """Return the digest and contents of an archive of all importable local modules; both empty if there are none.
@@ -178,7 +205,23 @@ def _was_edited(module: ModuleType) -> bool:
 def _source_file(module: ModuleType) -> str:
     """Return a module's source path, or an empty string if it has none."""
     file = getattr(module, "__file__", None)
-    return os.path.abspath(file) if isinstance(file, str) and file.endswith(".py") else ""
+    if not isinstance(file, str):
+        return ""
+    is_source = file.endswith(".py") or type(getattr(module, "__loader__", None)) is SourceFileLoader
+    return os.path.abspath(file) if is_source else ""
+
+
+def _is_importable(name: str) -> bool:
+    """Return whether a new process that imports this name would get the same file as this one."""
+    parent = name.rpartition(".")[0]
+    if parent and not _is_importable(parent):
+        return False
+    search_path = getattr(sys.modules.get(parent), "__path__", ()) if parent else None
+    spec = search_meta_path(name, search_path, skip=FINDER)
+    if spec is None or name not in sys.modules:
+        return spec is not None
+    file = getattr(sys.modules[name], "__file__", None)
+    return (spec.origin and os.path.abspath(spec.origin)) == (file and os.path.abspath(file))
 
 
 def _iter_module_files() -> Iterator[tuple[str, Path]]:
@@ -196,7 +239,7 @@ def _iter_module_files() -> Iterator[tuple[str, Path]]:
                 locations.setdefault(name, [module_path])
     for name, paths in locations.items():
         for location in map(Path, map(os.path.abspath, paths)):
-            if is_file(location):
+            if is_file(location) and location.name.partition(".")[0] == name:  # otherwise it is a path module
                 yield location.name, location
             elif is_dir(location):
                 files = iter_files(location, f"{name}/", _is_excluded)

@@ -356,6 +356,8 @@ class RuntimeEnvPacker:
             if limits is not None:
                 spec.umask, spec.limits = limits
             modules = b""
+            if is_function:
+                spec.path_modules = MODULE_TRACKER.path_modules()
             if is_function and self._state_dir is not None:
                 spec.path = tuple(os.path.abspath(entry) for entry in sys.path)
                 spec.sources = MODULE_TRACKER.sources()

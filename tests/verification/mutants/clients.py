@@ -8,6 +8,13 @@ SESSIONS = "raftd/leader/attach/manager.py"
 
 MUTANTS = (
     Mutant(
+        "reapply unchanged library settings",
+        "an initializer's library setting persists until the client changes it",
+        (Edit("raftd/tasks/library_settings.py", "if values.get(name) != previous.get(name):", "if True:"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/tasks/test_library_settings.py",),
+    ),
+    Mutant(
         "cancel named calls on Ctrl-C",
         "an interrupt cancels only the calls that nobody can collect",
         (Edit("raftctl/client/calls/interrupts.py", " if not is_named(future)]", "]"),),

@@ -1,0 +1,77 @@
+"""Runs the coroutines that calls return.
+
+An interpreter has one event loop, because the connections and locks that its calls share are bound to a loop. asyncio
+is imported lazily, since it is slow to import and most programs never need it.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable, Coroutine
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from raftd.tasks.context import AttemptCancelled, current_context
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
+
+def invoke(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call a user's function and return its result. If that is a coroutine, run it to completion first.
+
+    Raises:
+        AttemptCancelled: the attempt was stopped. A coroutine receives ``asyncio.CancelledError`` instead.
+    """
+    result = function(*args, **kwargs)
+    if not issubclass(type(result), Coroutine):
+        return result
+    try:
+        return _event_loop().run_until_complete(_cancel_on_stop(result))
+    finally:
+        if current_context().cancelled:
+            _event_loop().run_until_complete(_cancel_other_tasks())
+            raise AttemptCancelled("the attempt was stopped")
+
+
+@cache
+def _event_loop() -> AbstractEventLoop:
+    import asyncio
+
+    return asyncio.new_event_loop()
+
+
+async def _cancel_on_stop(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Await a coroutine, translating the `AttemptCancelled` from the SIGTERM handler into asyncio's cancellation."""
+    import asyncio
+
+    task, slot_handler = asyncio.current_task(), signal.getsignal(signal.SIGTERM)
+    if task is None or not callable(slot_handler):
+        return await coroutine
+
+    def on_sigterm(*args: Any) -> None:
+        try:
+            slot_handler(*args)
+        except AttemptCancelled:
+            if asyncio.current_task() is task:  # it may be blocking, and never reach an `await`
+                raise asyncio.CancelledError from None
+            task.get_loop().call_soon_threadsafe(task.cancel)
+
+    signal.signal(signal.SIGTERM, on_sigterm)
+    try:
+        return await coroutine
+    finally:
+        if signal.getsignal(signal.SIGTERM) is on_sigterm:  # the slot must notice a call's own handler
+            signal.signal(signal.SIGTERM, slot_handler)
+
+
+async def _cancel_other_tasks() -> None:
+    """Let background tasks clean up before the interpreter is killed."""
+    import asyncio
+
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
+        if not task.cancelling():
+            task.cancel()
+    if tasks:
+        await asyncio.wait(tasks)

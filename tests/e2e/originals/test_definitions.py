@@ -1,0 +1,39 @@
+"""Main-module definitions keep their annotations and behaviour, as in a process pool."""
+
+import os
+import sys
+from dataclasses import replace
+
+import pytest
+
+from tests.e2e.originals.definitions import STANDARD, THIRD_PARTY, build_program
+from tests.e2e.originals.process_pool import POOL
+from tests.support.process_cluster import ProcessCluster
+
+LIBRARIES = [pytest.mark.check("libraries"), pytest.mark.requires(modules=["attrs", "pydantic"])]
+
+
+@pytest.mark.parametrize("header", ["", "from __future__ import annotations"], ids=["default", "strings"])
+@pytest.mark.parametrize(
+    "cases",
+    [pytest.param(STANDARD, id="standard"), pytest.param(THIRD_PARTY, id="third-party", marks=LIBRARIES)],
+)
+def test_definitions_match_process_pool(
+    shared_pair: ProcessCluster, cases: dict[tuple[int, int], str], header: str
+) -> None:
+    pool = replace(
+        POOL,
+        command=(
+            "env",
+            f"PYTHONPATH={os.pathsep.join(sys.path)}",
+            *POOL.command,
+        ),  # for the nightly libraries
+        reference_prelude=header + POOL.reference_prelude,
+        cluster_prelude=header + POOL.cluster_prelude,
+    )
+    expected, actual = pool.run_both(shared_pair, build_program(cases))
+    assert (expected.exit_code, actual.exit_code) == (0, 0), expected.stderr + actual.stderr
+    assert "Error(" not in expected.stdout
+    pairs = zip(expected.stdout.splitlines(), actual.stdout.splitlines(), strict=True)
+    differences = {f"pool:    {left}\ncluster: {right}" for left, right in pairs if left != right}
+    assert not differences, "\n".join(sorted(differences))

@@ -1,0 +1,84 @@
+"""Calls that return a coroutine run it to completion."""
+
+import pytest
+
+from tests.e2e.originals.process_pool import POOL
+from tests.support.process_cluster import ProcessCluster
+
+ENTRY_POINTS = """
+import asyncio, functools, joblib, raftctl, raftctl.joblib
+
+async def double(x, padding=b""):
+    await asyncio.sleep(0)
+    return 2 * x
+class Doubler:
+    async def __call__(self, x): return await double(x)
+async def fail(error): raise error
+async def connect():
+    global LOOP
+    LOOP = asyncio.get_running_loop()
+async def shares_loop(): return LOOP is asyncio.get_running_loop()
+async def use_async_client():
+    async with raftctl.AsyncClient() as client:
+        return await client.call(double, 1)
+
+doubled = list(range(0, 400, 2))
+with Executor() as executor:
+    for function in (double, Doubler(), functools.partial(double), lambda x: double(x)):
+        assert executor.submit(function, 1).result() == 2
+    assert executor.submit(double, 1, bytes(500_000)).result() == 2
+    assert executor.submit(lambda: asyncio.run(double(1))).result() == 2
+    for error in (KeyError, SystemExit):
+        assert type(executor.submit(fail, error).exception()) is error
+    for chunksize in (None, 50):
+        assert list(executor.map(double, range(200), chunksize=chunksize)) == doubled
+with Executor(initializer=connect) as executor:
+    assert executor.submit(shares_loop).result()
+with raftctl.Client() as client:
+    assert client.call(double, client.call(double, 1)).result() == 4
+    for chunksize in (1, 2):
+        for caller in (client, client.with_options(name=f"doubles-{chunksize}")):
+            assert client.gather(caller.map(double, range(3), chunksize=chunksize)) == [0, 2, 4]
+assert asyncio.run(use_async_client()) == 2
+assert joblib.Parallel(backend="raft", batch_size=50)(map(joblib.delayed(double), range(200))) == doubled
+"""
+
+CANCELLATION = """
+import asyncio, raftctl, time
+
+async def background():
+    try:
+        await asyncio.Event().wait()
+    finally:
+        Path("background").touch()
+
+async def hang():
+    task = asyncio.create_task(background())
+    await asyncio.sleep(0)
+    try:
+        Path("started").touch()
+        while True: {wait}
+    except asyncio.CancelledError:
+        await asyncio.sleep(0)
+        Path("cancelled").touch()
+        raise
+
+with raftctl.Client() as client:
+    future = client.with_options(grace=100).call(hang)
+    until("started", lambda name: future.done() or os.path.exists(name) and future.task_id)
+    assert not future.done(), future.exception()
+    client.cancel(future.task_id)
+    until("cancelled")
+    until("background")
+"""
+
+
+def test_every_entry_point_runs_coroutines(shared_pair: ProcessCluster) -> None:
+    run = POOL.run_on_cluster(shared_pair, ENTRY_POINTS)
+    assert (run.exit_code, run.warnings) == (0, []), run.stderr
+
+
+@pytest.mark.parametrize("wait", ["await asyncio.sleep(1000)", "await asyncio.sleep(0)", "time.sleep(1)"])
+def test_cancellation_raises_cancelled_error(shared_pair: ProcessCluster, wait: str) -> None:
+    run = POOL.run_on_cluster(shared_pair, CANCELLATION.format(wait=wait))
+    assert run.exit_code == 0, run.stderr

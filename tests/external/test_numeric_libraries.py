@@ -1,0 +1,53 @@
+"""Calls that use JAX and Numba. Only ``scripts/nightly`` installs them."""
+
+import os
+import sys
+from dataclasses import replace
+
+import pytest
+
+from tests.e2e.originals.function_calls import CALLER
+from tests.support.process_cluster import ProcessCluster
+
+pytestmark = [pytest.mark.check("libraries"), pytest.mark.requires(modules=["jax", "mpmath", "numba"])]
+
+WITH_LIBRARIES = replace(CALLER, command=("env", f"PYTHONPATH={os.pathsep.join(sys.path)}", *CALLER.command))
+
+JAX = """
+import jax, jax.numpy as jnp
+for is_enabled in (True, False):
+    jax.config.update("jax_enable_x64", is_enabled)
+    print(repr(call(lambda: jnp.ones(1) / 3)))
+with jax.enable_x64(True):
+    print(repr(call(lambda x: x + 1, jnp.array([2**40 + 1]))))
+for name, value in [("jax_threefry_partitionable", False), ("jax_default_prng_impl", "rbg")]:
+    jax.config.update(name, value)
+    print(call(lambda: jax.random.bits(jax.random.key(0), (2,))))
+"""
+
+MPMATH = """
+import mpmath
+mpmath.mp.dps = 40
+print(call(lambda x: x / 3, mpmath.mpf(1)))
+"""
+
+NUMBA = """
+def count_threads():
+    import numba
+    numba.njit(lambda: 1)()  # compiling rereads the environment
+    return numba.get_num_threads()
+print(call(lambda: count_threads() == int(os.environ["OMP_NUM_THREADS"])))
+for threads in range(2, 7):
+    os.environ["NUMBA_NUM_THREADS"] = str(threads)
+    call(count_threads)
+"""
+
+
+@pytest.mark.parametrize("program", [JAX, MPMATH], ids=["jax", "mpmath"])
+def test_results_match_local_calls(shared_pair: ProcessCluster, program: str) -> None:
+    WITH_LIBRARIES.assert_same(shared_pair, program)
+
+
+def test_numba_uses_its_share_and_survives_changes(shared_pair: ProcessCluster) -> None:
+    run = WITH_LIBRARIES.run_on_cluster(shared_pair, NUMBA)
+    assert (run.exit_code, run.stdout) == (0, "True\n"), run.stderr
