@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from raftd.app.credentials import build_client_env, load_member, load_worker
 from raftd.base.background import BackgroundTasks
 from raftd.base.cancellation import cancel_and_wait
-from raftd.base.capacity import gpu_variable
+from raftd.base.capacity import gpu_variable, machine_id
 from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.base.filesystem import RealFileSystem
 from raftd.base.paths import exists
@@ -92,6 +92,7 @@ class NodeComponents:
                 node=config,
                 store_id=local.store_id,
                 start_id=local.start_id,
+                machine_id=machine_id(),
                 name=local.name,
                 role=role,
                 kinds=self.registry.offered(self._allow),

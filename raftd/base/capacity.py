@@ -46,7 +46,7 @@ def cores(root: Path = Path("/")) -> int:
 
 def memory_mib(root: Path = Path("/")) -> int:
     """Return the memory available to this process and its children."""
-    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    limits = [_physical_bytes()]
     for group in _cgroups(root):
         limits += _read_limits(group / "memory.max", group / "memory.high", group / "memory.limit_in_bytes")
     slurm_mib = (
@@ -55,6 +55,25 @@ def memory_mib(root: Path = Path("/")) -> int:
         or _env_int("SLURM_MEM_PER_GPU") * _env_int("SLURM_GPUS_ON_NODE")
     )
     return min(min(limits) >> 20, slurm_mib or 1 << 64)
+
+
+def machine_id(root: Path = Path("/")) -> str:
+    """Return an id that is equal for processes that compete for the same memory, or "" if it is unknown.
+
+    It combines the kernel's boot id with the cgroup that sets the lowest hard limit, if any. The cgroup is identified
+    by its inode, because its path differs between containers.
+    """
+    boot_id = _read(root / "proc/sys/kernel/random/boot_id").strip()
+    lowest_bytes, inode = _physical_bytes(), 0
+    for group in _cgroups(root):
+        for limit_bytes in _read_limits(group / "memory.max", group / "memory.limit_in_bytes"):
+            if limit_bytes <= lowest_bytes:  # on a tie, the ancestor runs out first
+                lowest_bytes, inode = limit_bytes, group.stat().st_ino
+    return f"{boot_id}/{inode}" if boot_id else ""
+
+
+def _physical_bytes() -> int:
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 
 def gpu_variable() -> str:

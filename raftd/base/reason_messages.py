@@ -25,6 +25,7 @@ _CLAUSES: Mapping[str, list[str]] = {
     ReasonCode.QUEUE_TIMEOUT: ["it did not start within its queue timeout of {timeout}"],
     ReasonCode.RUN_TIMEOUT: ["exceeded its run timeout", " of {timeout}"],
     ReasonCode.CRASH_LIMIT: ["its process or node died {count} times"],
+    ReasonCode.REPEATED_CRASH: ["it crashed repeatedly in the same way on {nodes}"],
     ReasonCode.OUT_OF_MEMORY_LIMIT: ["nodes {nodes} ran out of memory and were lost while running this task"],
     ReasonCode.NODE_LOST: ["node {node} was lost"],
     ReasonCode.NODE_RESTARTED: ["node {node} was restarted"],
@@ -76,7 +77,10 @@ _CLAUSES: Mapping[str, list[str]] = {
         )
     ],
     ReasonCode.INSTALL_FAILED: ["cannot install the project's packages"],
-    ReasonCode.OUT_OF_MEMORY: ["out of memory"],
+    ReasonCode.OUT_OF_MEMORY: [
+        "out of memory",
+        " after {attempts} attempts (request memory for it, or lower the concurrency)",
+    ],
     ReasonCode.NODE_UNHEALTHY: ["{node} is unhealthy ({health_error})"],
     ReasonCode.RESTART_REQUIRED: ["another version was installed over {node}: restart required"],
     ReasonCode.DISK_ERROR: ["{node} had a disk error"],

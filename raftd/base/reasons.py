@@ -40,6 +40,7 @@ class ReasonCode(StrEnum):
     QUEUE_TIMEOUT = auto()
     RUN_TIMEOUT = auto()
     CRASH_LIMIT = auto()
+    REPEATED_CRASH = auto()
     OUT_OF_MEMORY_LIMIT = auto()
     NODE_LOST = auto()
     NODE_RESTARTED = auto()
@@ -90,6 +91,10 @@ class ReasonCode(StrEnum):
     SOME_CALLS_FAILED = auto()
     ALL_CALLS_FAILED = auto()
     LEFTOVERS_KILLED = auto()
+
+
+PROCESS_CRASH_CODES = (ReasonCode.PROCESS_DIED, ReasonCode.OUT_OF_MEMORY)
+"""An attempt's process died on a healthy node. Clients warn of these before the task reruns."""
 
 
 class Reason(Struct, frozen=True, gc=False, array_like=True):

@@ -32,6 +32,7 @@ class ExecutorConfig:
         kinds: the supported task kinds. Other assignments are rejected.
         start_id: a random per-process id. Two of them for the same store and incarnation tell the leader that the
             data directory was duplicated.
+        machine_id: see ``raftd.base.capacity.machine_id``.
         leftover_wait_ms: how long a program's descendants may outlive it.
         inline_result_bytes: the size limit for results that must be stored inline in the task record.
         reported_result_bytes: results up to this size are sent in the report; the executor stores larger ones as blobs.
@@ -51,6 +52,7 @@ class ExecutorConfig:
     role: str = "voter"
     kinds: tuple[str, ...] = ()
     start_id: int = 0
+    machine_id: str = ""
     leftover_wait_ms: int = 10_000
     inline_result_bytes: int = MAX_INLINE_RESULT_BYTES
     reported_result_bytes: int = 256 * 1024

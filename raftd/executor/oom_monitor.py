@@ -1,4 +1,4 @@
-"""OOM kill detection, used to tell users why their task died."""
+"""OOM kill detection, which tells an OOM victim from a task that something else killed."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ class OomMonitor:
         self._clock = clock
         self._kill_count = capacity.count_oom_kills()
         self._last_kill_ms: int | None = None
+        self._unclaimed_kills = 0  # recent kills that no attempt has been matched with
 
     def killed_recently(self) -> bool:
         """Return whether the OOM killer ran within the last ``OOM_WINDOW_MS``."""
@@ -32,8 +33,14 @@ class OomMonitor:
             kill_count = capacity.count_oom_kills()
         except OSError:  # out of descriptors or memory; the next call sees any kill
             kill_count = self._kill_count
+        if not self._is_recent(now_ms):
+            self._unclaimed_kills = 0
         if kill_count > self._kill_count:
+            self._unclaimed_kills += kill_count - self._kill_count
             self._kill_count, self._last_kill_ms = kill_count, now_ms
+        return self._is_recent(now_ms)
+
+    def _is_recent(self, now_ms: int) -> bool:
         return self._last_kill_ms is not None and now_ms - self._last_kill_ms < OOM_WINDOW_MS
 
     def explain(self, reason: Reason, *, sigkill: bool) -> Reason:
@@ -44,7 +51,8 @@ class OomMonitor:
         """
         if not self.killed_recently():
             return reason
-        if sigkill:
+        if sigkill and self._unclaimed_kills:
+            self._unclaimed_kills -= 1
             return reason.wrapped(ReasonCode.OUT_OF_MEMORY)
         return reason.with_note("(the OOM killer just ran on this machine)", " ").with_fields(
             oom_killer="true"

@@ -187,7 +187,7 @@ def test_a_running_call_can_be_cancelled_by_the_client(client: Client) -> None:
 
 
 def test_a_call_that_always_kills_its_slot_fails(client: Client) -> None:
-    with pytest.raises(errors.TaskFailed, match="process or node died 5 times"):
+    with pytest.raises(errors.TaskFailed, match="on n1, n2"):
         client.call(lambda: os._exit(3)).result(DEADLINE_S)
     assert client.call(abs, -1).result(DEADLINE_S) == 1
 
@@ -196,8 +196,29 @@ def test_a_call_that_kills_its_slot_does_not_harm_the_others_of_its_chunk(client
     with RaftExecutor(1) as executor:
         results = executor.map(lambda x: x or os._exit(9), range(-20, 1), timeout=DEADLINE_S)
         assert list(itertools.islice(results, 20)) == list(range(-20, 0))
-        with pytest.raises(errors.TaskFailed, match="died 5 times"):
+        with pytest.raises(errors.TaskFailed, match="item 20"):
             next(results)
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+def test_first_crash_warns_once_with_its_item_and_line(
+    client: Client, is_named: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def crash_once(item: int) -> int:
+        marker = tmp_path / str(item)
+        if item >= 18 and not marker.exists():
+            marker.touch()
+            os._exit(3)
+        return item
+
+    if is_named:
+        futures = client.with_options(name="crashing").map(crash_once, range(20))
+        results = [future.result(DEADLINE_S) for future in futures]
+    else:
+        with RaftExecutor(1) as executor:
+            results = list(executor.map(crash_once, range(20), timeout=DEADLINE_S))
+    assert results == list(range(20))
+    assert len(re.findall(r"item 1[89]\b.*test_sdk.py:\d+", caplog.text)) == 1
 
 
 @pytest.mark.nightly

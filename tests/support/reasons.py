@@ -2,6 +2,9 @@
 
 from raftd.base.reasons import Reason, ReasonCode
 
+SEGFAULT = Reason.of(ReasonCode.KILLED_BY_SIGNAL, signal=11).wrapped(ReasonCode.PROCESS_DIED)
+OOM_KILL = Reason.of(ReasonCode.KILLED_BY_SIGNAL, signal=9).wrapped(ReasonCode.OUT_OF_MEMORY)
+
 
 def task_error(text: str) -> Reason:
     """Return the reason of a task that raised an error."""

@@ -84,7 +84,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
         "changed_index": f"{STORAGE_STEPS} packed api sdk",
         "spec schedule": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "not_before_ms after": f"{STORAGE_STEPS} {CLIENT_STEPS}",
-        "uncharged_attempts upstream_failed attempts_before_retry input_waits": f"{STORAGE_STEPS} packed",
+        "uncharged_attempts upstream_failed attempts_before_retry input_waits oom_limits": f"{STORAGE_STEPS} packed",
         "stored": STORAGE_STEPS,
     },
     Attempt: {
@@ -114,7 +114,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     model.Node: {
         "name store_id incarnation role labels kinds address health eligibility executing changed_index "
         "operator_labels drain_deadline_ms prefetched out_of_memory_at_ms waiting added_slots finished_at_ms "
-        "invitation revocation temporary expires_at_ms stopped evict_at_ms down_at_ms": STORAGE_STEPS,
+        "invitation revocation temporary expires_at_ms stopped evict_at_ms down_at_ms machine_id": STORAGE_STEPS,
     },
     Settings: {
         "max_args_bytes max_queue "
@@ -142,7 +142,7 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
 MOVED: dict[type[Struct], str] = {
     Task: "id job_id state not_before_ms attempts failures "
     "crashes uncharged_attempts result reason finished_at_ms changed_index "
-    "after output_files stored schedule upstream_failed attempts_before_retry input_waits",
+    "after output_files stored schedule upstream_failed attempts_before_retry input_waits oom_limits",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms finished_at_ms outcome reason stopping "
     "extra_slots token_verifier gpus stats",
     Job: "id first_task_id total pending running succeeded failed cancelled evicted_count stopping finished_at_ms "
@@ -155,6 +155,7 @@ MOVED: dict[type[Struct], str] = {
 PARTS = {
     FencingToken,
     BlobRef,
+    model.OomLimit,
     model.ReceivedFile,
     model.RetryResult,
     ArrayRange,

@@ -163,6 +163,13 @@ class ReportStatus(Struct, frozen=True):
     is_running: bool
 
 
+class ReportCrash(Struct, frozen=True):
+    """Report that a call has crashed and will rerun."""
+
+    call: Call
+    crash: pb.TaskCrashed
+
+
 class FinishCall(Struct, frozen=True):
     """Complete a call's future. If the result is a blob, fetch it first and then call `CallCore.remove`."""
 
@@ -200,6 +207,7 @@ Action: TypeAlias = (
     | UploadBlobs
     | InvalidateBlobs
     | ReportStatus
+    | ReportCrash
     | FinishCall
     | Resolve
     | CancelTask
@@ -327,6 +335,9 @@ class CallCore:
         """Handle a response from the cluster."""
         for batch in response.responses:
             self._on_request_replies(batch.replies, now_s)
+        for crash in response.crashed:
+            if crash.request_id in self._sent:
+                self._emit(ReportCrash(self._sent[crash.request_id], crash))
         for end in response.finished:
             self._on_task_finished(end)
         if rejected := [

@@ -24,6 +24,7 @@ from raftctl.client.calls import core as call_core
 from raftctl.client.calls import futures
 from raftctl.client.calls.blob_store import CallBlobStore
 from raftctl.client.calls.core import Action, Call, CallCore, Request, Stage
+from raftctl.client.calls.crash_warnings import CrashWarner
 from raftctl.client.calls.forwarding import OutputForwarder
 from raftctl.client.calls.futures import Completer, Future
 from raftctl.client.calls.run_stream import RunStream
@@ -85,6 +86,7 @@ class CallDriver:
         self.thread_id = 0  # of the thread that runs `loop`
         self._completer = Completer()
         self.output = OutputForwarder(sender.router, self._completer.run, self.call_soon)
+        self.crashes = CrashWarner()
         self._inbox: deque[Call] = deque()  # calls from any thread, not yet passed to the core
         self._wakeup_pending = False  # whether `_process_inbox` is scheduled
         self._tasks: set[asyncio.Task[None]] = set()
@@ -107,6 +109,7 @@ class CallDriver:
             call_core.UploadBlobs: lambda action: self._spawn(self._upload(action.calls)),
             call_core.InvalidateBlobs: lambda action: self.blobs.invalidate(action.digests),
             call_core.ReportStatus: self._report_status,
+            call_core.ReportCrash: self._report_crash,
             call_core.FinishCall: self._finish_call,
             call_core.Resolve: lambda action: self._resolve(action.operation, action.outcome),
             call_core.CancelTask: lambda action: self.queue_cancel(action.task_id),
@@ -453,6 +456,9 @@ class CallDriver:
         self._stop()  # failed calls must not be sent later
 
     # --- results ------------------------------------------------------------------------------------------------------
+
+    def _report_crash(self, action: call_core.ReportCrash) -> None:
+        self.crashes.warn(action.call.future, action.crash.task_id, action.crash)
 
     def _report_status(self, action: call_core.ReportStatus) -> None:
         if action.is_running:

@@ -423,6 +423,11 @@ def set_outcome(future: Future[Any], task: pb.TaskFinished, data: bytes) -> None
         fail_call(future, error, task)
 
 
+def map_items(future: Future[Any]) -> Sequence[int]:
+    """Return the indexes of the ``map`` items that a future covers."""
+    return future._items
+
+
 def fail_call(future: Future[Any], error: BaseException, task: pb.TaskFinished | None = None) -> None:
     """Set a call's exception, with a note that names its ``map`` item, task and node as far as they are known."""
     items = [vars(error).pop(ITEM_ATTRIBUTE)] if ITEM_ATTRIBUTE in vars(error) else future._items

@@ -343,6 +343,9 @@ class NamedMap:
         if future is None:
             return
         future.task_id = task.task_id
+        if not task.state.terminal:
+            for attempt in task.attempts[-2:]:  # the rerun may have started already
+                self._driver.crashes.warn(future, task.task_id, attempt)
         if task.state is TaskState.RUNNING:
             futures.mark_running(future)
             self._driver.output.follow(future)

@@ -228,4 +228,5 @@ def register_command(hello: Hello) -> RegisterNode:
         kinds=tuple(sorted(hello.kinds)),
         address=hello.address,
         temporary=hello.temporary,
+        machine_id=hello.machine_id,
     )

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from raftd.base.reasons import Reason, ReasonCode, code_of
+from raftd.scheduler.rules.crashes import MAX_OOM_MACHINES, crash_signature
 from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.capacity import can_run
 from raftd.scheduler.state.model import AttemptOutcome, Node, Task, TaskSpec
@@ -32,6 +33,9 @@ FIRST_BACKOFF_MS = 2_000
 MAX_BACKOFF_MS = 60_000
 BACKOFF_FACTOR = 4
 RECENT_SUCCESS_MS = 10_000
+
+MIN_CRASH_WAIT_MS = 5_000
+"""A crashed task waits for another node for as long as the attempt ran, but at least this long."""
 
 MAX_WORKLOADS = 1_000
 """Beyond this, the workload with the oldest failure is evicted."""
@@ -148,7 +152,7 @@ class Exclusions:
         task = state.tasks.get(report.task_id) if has_failed or self._workloads else None
         if task is None or (attempt := task.current) is None or attempt.token != report.token:
             return report
-        key, workloads = _key(task), self._workloads
+        key, workloads = workload_key(task), self._workloads
         if has_failed:
             workload = workloads[key] = workloads.pop(key, _Workload())
             if len(workloads) > MAX_WORKLOADS:
@@ -176,7 +180,7 @@ class Exclusions:
                 if attempt.node in nodes:
                     break
                 nodes.add(attempt.node)
-        workload = self._workloads and self._workloads.get(_key(task))
+        workload = self._workloads and self._workloads.get(workload_key(task))
         return nodes | workload.suspects() if workload else nodes
 
     def restrict(
@@ -196,7 +200,7 @@ class Exclusions:
         Returns:
             The class without the excluded nodes, and a stricter one that also skips the suspect nodes.
         """
-        if not self._workloads or (workload := self._workloads.get(key := _key(task))) is None:
+        if not self._workloads or (workload := self._workloads.get(key := workload_key(task))) is None:
             return task_class, task_class
         missing: frozenset[str] = frozenset()
         for expiry_ms in workload.missing.values():
@@ -209,7 +213,7 @@ class Exclusions:
         if suspects and not any(
             now_ms < workload.succeeded_ms.get(node.name, 0) + RECENT_SUCCESS_MS
             or not node.occupants
-            or any(_key(state.tasks[task_id]) == key for task_id in node.occupants)
+            or any(workload_key(state.tasks[task_id]) == key for task_id in node.occupants)
             for node in _other_nodes(state, task_class, missing | suspects | unusable, now_ms)
         ):
             suspects.clear()
@@ -219,12 +223,36 @@ class Exclusions:
         )
 
 
+def restrict_rerun(
+    state: State, task: Task, task_class: TaskClass, unusable: AbstractSet[str], now_ms: int
+) -> TaskClass:
+    """Add the nodes that a crashed task must skip to ``avoided``. At least one feasible node always remains.
+
+    A crash is confirmed on another node. An OOM victim eventually stays on the machines that it has throttled, so that
+    its limits converge.
+    """
+    names = set()
+    for attempt in task.attempts_since_retry:
+        run_ms = attempt.finished_at_ms - (attempt.started_at_ms or attempt.finished_at_ms)
+        if crash_signature(attempt.reason) and now_ms < attempt.finished_at_ms + max(
+            run_ms, MIN_CRASH_WAIT_MS
+        ):
+            names.add(attempt.node)
+    if len(task.oom_limits) == MAX_OOM_MACHINES:
+        machines = {limit.machine for limit in task.oom_limits}
+        names.update(node.name for node in state.nodes.values() if node.machine not in machines)
+    if names and any(_other_nodes(state, task_class, names | unusable, now_ms)):
+        return replace(task_class, avoided=task_class.avoided | names)
+    return task_class
+
+
 def _missing_module(reason: Reason | None) -> str:
     """Return the uninstalled module that kept an attempt's calls from starting, or ""."""
     return "" if reason is None else dict(reason.truncated().fields).get("module", "")
 
 
-def _key(task: Task | TaskSpec) -> tuple[str, int | str]:
+def workload_key(task: Task | TaskSpec) -> tuple[str, int | str]:
+    """Return the owner, and the job or program, that a task belongs to."""
     spec, job_id = (task.spec, task.job_id) if isinstance(task, Task) else (task, None)
     return spec.owner, job_id if job_id and spec.kind != "python" else spec.submitter_id
 

@@ -194,6 +194,10 @@ class FairShareQueue:
             self.gpus.charge(task_class.owner, milli_gpus)
         self._advance(task_class)
 
+    def skip_task(self, task_class: TaskClass) -> None:
+        """Advance past a task that was not placed, although the rest of its class may be."""
+        self._advance(task_class)
+
     def _next_class(self) -> TaskClass | None:
         if len(self._heads) == 1:  # fast path: bypass the heaps
             return next(iter(self._heads))

@@ -18,6 +18,7 @@ from heapq import heappop, heappush, merge
 
 from msgspec.structs import replace
 
+from raftd.scheduler.planning.throttle import find_throttles
 from raftd.scheduler.state.capacity import FreeCapacity, can_run, filter_waiting, free_capacity
 from raftd.scheduler.state.indexes import node_load
 from raftd.scheduler.state.model import Node, Task, TaskSpec
@@ -146,6 +147,7 @@ class Ranking:
             node, even if already listed, so that the candidate queues rerank it.
         holds: the resources held for blocked tasks, by bottleneck (see ``hold``).
         probes: the number of feasibility checks so far.
+        throttles: the concurrency limits of machines that ran out of memory, by node name.
     """
 
     def __init__(
@@ -170,6 +172,9 @@ class Ranking:
         self._capacities: dict[str, FreeCapacity] = {}
         self._planned_limits: Counter[str] = Counter()
         self._unplaceable, self._unholdable = _NegativeCache(), _NegativeCache()
+        self.throttles = find_throttles(state, now_ms)
+        for name, throttle in self.throttles.items():
+            throttle.running += len(in_flight.get(name, ()))
         for task, name in placing:
             if task.spec.resources is not None and name in state.nodes:
                 self._charge(name, task.spec.resources)
@@ -194,6 +199,8 @@ class Ranking:
         slots = self._free_slots(name)[: task_class.slots]
         self._planned.setdefault(name, set()).update(slots)
         self.touched.append(name)
+        if name in self.throttles:
+            self.throttles[name].running += 1
         if task_class.resources is not None:
             self._charge(name, task_class.resources)
         return name, self._state.nodes[name].incarnation, slots[0], tuple(slots[1:])
@@ -256,9 +263,11 @@ class Ranking:
 
     def has_spare_slot(self, task_class: TaskClass) -> bool:
         """Return whether an unconstrained single-slot task of the same kind would fit."""
-        return (
-            self._select_node(replace(task_class, require=(), slots=1, resources=None), math.inf) is not None
-        )
+        return self.fits_anywhere(replace(task_class, require=(), slots=1, resources=None))
+
+    def fits_anywhere(self, task_class: TaskClass) -> bool:
+        """Return whether a task of this class could be placed now."""
+        return self._select_node(task_class, math.inf) is not None
 
     def has_feasible_node(self, task_class: TaskClass) -> bool:
         """Return whether any node could run the class if it were idle."""
@@ -285,6 +294,7 @@ class Ranking:
         return (
             node is not None
             and self.spare_slots(name) >= task_class.slots
+            and not (name in self.throttles and self.throttles[name].is_full)
             and self.fits_except_slots(node, task_class)
         )
 

@@ -19,6 +19,7 @@ from heapq import merge
 from itertools import islice, takewhile
 
 from raftd.base.reasons import Reason, ReasonCode
+from raftd.scheduler.planning.exclusions import restrict_rerun
 from raftd.scheduler.planning.fair_share import (
     MAX_PROBES,
     BlockedTasks,
@@ -367,7 +368,8 @@ def _plan_placements(
 ) -> list[Occupy]:
     state, in_flight, prefetcher, memo = view.state, view.in_flight, view.prefetcher, view.memo
     if prefetcher is not None:
-        prefetcher.begin_plan(state, in_flight.prefetched, in_flight.stopping, ranking.excluded, now_ms)
+        no_prefetch = ranking.excluded | ranking.throttles.keys()
+        prefetcher.begin_plan(state, in_flight.prefetched, in_flight.stopping, no_prefetch, now_ms)
     commands: list[Occupy] = []
     due = due_tasks(state, now_ms, limit + len(in_flight.tasks))
     if limit <= 0:
@@ -383,7 +385,10 @@ def _plan_placements(
     for task, task_class in queue:
         if wasted[task_class.owner] > MAX_PROBES:
             continue
-        restricted, prefetchable = memo.exclusions.restrict(state, task, task_class, ranking.excluded, now_ms)
+        shared, prefetchable = memo.exclusions.restrict(state, task, task_class, ranking.excluded, now_ms)
+        restricted = (
+            restrict_rerun(state, task, shared, ranking.excluded, now_ms) if task.attempts else shared
+        )
         command = None if restricted in prefetching else _place(view, ranking, task, restricted)
         if command is None and prefetcher is not None and prefetcher.accepts(task):
             prefetching.add(restricted)
@@ -397,7 +402,9 @@ def _plan_placements(
             )
         baseline, probes = probes, ranking.probes + (0 if prefetcher is None else prefetcher.probes)
         wasted[task_class.owner] += probes - baseline - (0 if command is None else _PROBES_PER_PLACEMENT)
-        if command is None:
+        if command is None and restricted is not shared and ranking.fits_anywhere(shared):
+            queue.skip_task(task_class)
+        elif command is None:
             unplaced.append(task_class)
         else:
             commands.append(command)

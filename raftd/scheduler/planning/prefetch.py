@@ -315,7 +315,7 @@ def plan_retractions(
 
     A task is retracted if its slot's running task is overdue or stopping, or if it faces a long wait while a suitable
     slot is idle and no queued task needs that slot. It is also retracted from a node on which its workload keeps
-    failing. Cordoned and draining nodes are left to ``planner._plan_drains``.
+    failing, or whose machine is throttled. Cordoned and draining nodes are left to ``planner._plan_drains``.
 
     Args:
         stopping: tasks with in-flight stop requests.
@@ -331,6 +331,7 @@ def plan_retractions(
                 continue
             running = state.tasks[node.executing[slot] or 0]
             stalled = running.attempts[-1].stopping is not None or _is_overdue(state, node, slot, now_ms)
+            stalled = stalled or node.machine in state.indexes.oom_limits
             if not stalled and not state.indexes.free and name not in exclusions.last_resorts(running):
                 continue  # no other slot is idle
             # Assume that a late task will run as long again.
@@ -361,5 +362,7 @@ def _count_idle_slots(state: State, task_class: TaskClass, excluded: AbstractSet
         for kinds, ranked in state.indexes.free.items()
         if task_class.kind in kinds
         for _, name in ranked
-        if name not in excluded and can_run(state.nodes[name], task_class, now_ms)
+        if name not in excluded
+        and state.nodes[name].machine not in state.indexes.oom_limits
+        and can_run(state.nodes[name], task_class, now_ms)
     )

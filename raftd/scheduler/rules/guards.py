@@ -164,7 +164,7 @@ def with_label(label: str, rejection: Rejection) -> Rejection:
 
 def guard_registration(command: RegisterNode) -> Rejection | None:
     """Check that a registration's fields are well-formed and within their limits."""
-    texts = (command.address, *(text for label in command.labels for text in label))
+    texts = (command.address, command.machine_id, *(text for label in command.labels for text in label))
     well_formed = (
         0 < len(command.name) <= MAX_NAME_CHARS
         and 0 <= command.slots <= MAX_SLOTS

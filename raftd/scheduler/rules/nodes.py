@@ -96,6 +96,7 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
         invitation=command.invitation,
         temporary=command.temporary and member is None,
         expires_at_ms=command.expires_at_ms,
+        machine_id=command.machine_id,
     )
     ctx.change_node(NodeChange.UP, node)
     if old is not None:

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from raftd.base.attempt_stats import NO_STATS, AttemptStats, Usage
 from raftd.base.reasons import LOCATION_FIELDS, Reason, ReasonCode, code_of
 from raftd.scheduler.rules.blob_records import is_valid_ref, record_locations
+from raftd.scheduler.rules.crashes import count_running, is_oom_victim, lower_oom_limit, repeated_crash_nodes
 from raftd.scheduler.state.capacity import free_capacity
 from raftd.scheduler.state.commands import Occupy, OccupyNew, Vacate
 from raftd.scheduler.state.model import (
@@ -31,6 +32,7 @@ from raftd.scheduler.state.model import (
     Health,
     Job,
     Node,
+    OomLimit,
     StopReason,
     Task,
     TaskSpec,
@@ -64,13 +66,14 @@ from raftd.spec.resources import MAX_MEMORY_MIB, MIB, Resources
 # --- state transitions and retry policy -------------------------------------------------------------------------------
 
 
-# The tables and functions up to ``occupy`` are pure. ``settle`` derives a task's next state from the attempt's outcome,
-# any stop request, and the task's failure and crash counts:
+# The tables and functions up to ``occupy`` change no records. ``settle`` derives a task's next state from the
+# attempt's outcome, any stop request, and the task's failure and crash counts:
 #
 # - A task error or run timeout is a *failure* and consumes one retry.
 # - A dead slot process or lost node is a *crash*. Crashes consume no retries but have their own limit, so that a poison
 #   task is not retried forever. Node loss counts because a node that the task killed is indistinguishable from a
-#   partitioned one.
+#   partitioned one. A deterministic crash fails the task sooner (``crashes.repeated_crash_nodes``).
+# - An OOM kill lowers the machine's concurrency and costs only a backoff. If it cannot be lowered, the kill is a crash.
 # - If the lost node's host ran out of memory, the task is a suspect. After two such nodes it fails rather than take
 #   down a third, and runs again only after ``raftctl retry``.
 # - An attempt that never started, or that the node stopped on its own, is a *return*. It costs only a short backoff.
@@ -138,6 +141,10 @@ CHARGES: Mapping[AttemptOutcome, Charge] = MappingProxyType(
 MAX_NODES_OUT_OF_MEMORY = 2
 """A task fails once this many distinct nodes have run out of memory and died while running it."""
 
+OOM_ALONE_CRASH_LIMIT = 2
+"""The crash limit for an OOM victim that had its machine to itself."""
+
+OOM_BACKOFF_FIRST_MS = 1_000
 REQUEUE_BACKOFF_FIRST_MS = 200
 REQUEUE_BACKOFF_MAX_MS = 10_000
 
@@ -148,20 +155,22 @@ class Settlement(Struct, frozen=True, gc=False):
     Attributes:
         delay_ms: the backoff before the next attempt.
         reason: why the task failed or was cancelled.
+        oom_limits: the task's new limits; empty if they are unchanged.
     """
 
     state: TaskState
     charge: Charge
     delay_ms: int
     reason: Reason | None = None
+    oom_limits: tuple[OomLimit, ...] = ()
 
 
 def settle(
+    ctx: ApplyContext,
     task: Task,
     outcome: AttemptOutcome,
     reason: Reason | None,
     stats: AttemptStats,
-    crash_limit: int,
     random_u64: int,
 ) -> Settlement:
     """Decide the next state of a running or prefetched task whose current attempt has finished.
@@ -182,6 +191,12 @@ def settle(
     if outcome is AttemptOutcome.LOST and task.state is TaskState.PREFETCHED:
         # The node never reported starting this attempt, so do not charge the task a crash.
         return Settlement(TaskState.PENDING, Charge.NOTHING, 0)
+    if (
+        reason
+        and outcome in (AttemptOutcome.FAILED, AttemptOutcome.CRASHED)
+        and is_oom_victim(task, reason, stats)
+    ):
+        return _settle_oom_kill(ctx, task, reason, random_u64)
     charge = CHARGES[outcome]
     if charge is Charge.NOTHING:
         return Settlement(TaskState.PENDING, charge, 0)
@@ -194,15 +209,7 @@ def settle(
         delay_ms = backoff_ms(failures, backoff.first_ms, backoff.max_ms, splitmix64(random_u64, task.id))
         return Settlement(TaskState.PENDING, charge, delay_ms)
     if charge is Charge.CRASH:
-        crashes = task.crashes + 1
-        if outcome is AttemptOutcome.OUT_OF_MEMORY and (oom_reason := _oom_failure_reason(task)):
-            return Settlement(TaskState.FAILED, charge, 0, oom_reason)
-        if crashes >= crash_limit:
-            last = reason or Reason.of(ReasonCode.PROCESS_DIED)
-            return Settlement(
-                TaskState.FAILED, charge, 0, last.wrapped(ReasonCode.CRASH_LIMIT, count=crashes)
-            )
-        return Settlement(TaskState.PENDING, charge, 0)
+        return _settle_crash(ctx.state, task, outcome, reason or Reason.of(ReasonCode.PROCESS_DIED))
     delay_ms = backoff_ms(
         task.uncharged_attempts + 1,
         REQUEUE_BACKOFF_FIRST_MS,
@@ -210,6 +217,37 @@ def settle(
         splitmix64(random_u64, task.id),
     )
     return Settlement(TaskState.PENDING, charge, delay_ms)
+
+
+def _settle_crash(state: State, task: Task, outcome: AttemptOutcome, reason: Reason) -> Settlement:
+    crashes = task.crashes + 1
+    if outcome is AttemptOutcome.OUT_OF_MEMORY and (oom_reason := _oom_failure_reason(task)):
+        failure = oom_reason
+    elif nodes := repeated_crash_nodes(state, task, reason):
+        failure = reason.wrapped(ReasonCode.REPEATED_CRASH, nodes=", ".join(nodes))
+    elif crashes >= state.settings.crash_limit:
+        failure = reason.wrapped(ReasonCode.CRASH_LIMIT, count=crashes)
+    else:
+        return Settlement(TaskState.PENDING, Charge.CRASH, 0)
+    return Settlement(TaskState.FAILED, Charge.CRASH, 0, failure)
+
+
+def _settle_oom_kill(ctx: ApplyContext, task: Task, reason: Reason, random_u64: int) -> Settlement:
+    attempt = task.attempts[-1]
+    machine = ctx.state.nodes[attempt.node].machine
+    attempt_count = attempt.number - task.attempts_before_retry
+    limits, is_lower = lower_oom_limit(ctx, task, machine)
+    crash_limit = ctx.state.settings.crash_limit
+    if count_running(ctx, machine) == 1:
+        crash_limit = min(crash_limit, OOM_ALONE_CRASH_LIMIT)
+    if not is_lower and task.crashes + 1 >= crash_limit:
+        return Settlement(TaskState.FAILED, Charge.CRASH, 0, reason.with_fields(attempts=attempt_count))
+    delay_ms = backoff_ms(
+        attempt_count, OOM_BACKOFF_FIRST_MS, REQUEUE_BACKOFF_MAX_MS, splitmix64(random_u64, task.id)
+    )
+    return Settlement(
+        TaskState.PENDING, Charge.REQUEUE if is_lower else Charge.CRASH, delay_ms, oom_limits=limits
+    )
 
 
 def _cancel_reason(attempt: Attempt, reported: Reason | None, stats: AttemptStats) -> Reason | None:
@@ -453,7 +491,7 @@ def finish_attempt(
     was_prefetched = task.state is TaskState.PREFETCHED
     reason = reason and reason.truncated()
     started_at_ms, finished_at_ms = times_ms or (0, ctx.now_ms)
-    settlement = settle(task, outcome, reason, stats, state.settings.crash_limit, ctx.random_u64)
+    settlement = settle(ctx, task, outcome, reason, stats, ctx.random_u64)
     finished = replace(
         attempt,
         started_at_ms=started_at_ms,
@@ -504,6 +542,7 @@ def _apply_settlement(
         + (charge is Charge.REQUEUE and code_of(finished.reason) == ReasonCode.INPUT_UNREADABLE),
         result=result if task_error or settlement.state is TaskState.SUCCEEDED else None,
         reason=settlement.reason,
+        oom_limits=settlement.oom_limits or task.oom_limits,
         finished_at_ms=ctx.now_ms if terminal else 0,
         changed_index=ctx.index,
         stored=(),

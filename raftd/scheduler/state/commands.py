@@ -61,7 +61,7 @@ class RegisterNode(Record, tag=1):
         out_of_memory: whether the machine has just run out of memory.
         last_contact_ms: the leader's last contact with the previous incarnation, used as the end time of its attempts;
             0 if unknown.
-        invitation, temporary, expires_at_ms: see ``Node``.
+        invitation, temporary, expires_at_ms, machine_id: see ``Node``.
     """
 
     name: str
@@ -77,6 +77,7 @@ class RegisterNode(Record, tag=1):
     invitation: str = ""
     temporary: bool = False
     expires_at_ms: int = 0
+    machine_id: str = ""
 
 
 class Variant(Record):

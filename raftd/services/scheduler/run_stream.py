@@ -12,9 +12,10 @@ from itertools import islice
 from typing import Any, TypeAlias
 
 from raftd.base.background import BackgroundTasks
+from raftd.base.reasons import PROCESS_CRASH_CODES, code_of
 from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.ref import PACKED_BLOB_BYTES
-from raftd.codec.api import encode_rejection, encode_task_finished
+from raftd.codec.api import encode_rejection, encode_task_crashed, encode_task_finished
 from raftd.errors import InvalidRequest, RaftdError, TaskNotFound, Unavailable
 from raftd.node.change_feed import TaskNotifier
 from raftd.pb import scheduler_pb2 as pb
@@ -50,6 +51,9 @@ MAX_COALESCED = 32
 RESPONSE_BYTES = 1024 * 1024
 """Soft limit on the response size; remaining results go into the next response."""
 
+MAX_CRASHES = 16
+"""Crashes per response. Clients only warn of them, so the rest are dropped."""
+
 _TASK_FINISHED_BYTES = 100  # approximate size of a TaskFinished, excluding its result and reason
 
 
@@ -65,6 +69,7 @@ class RunStream:
         self._tasks = BackgroundTasks(self.fail)
         self._pending: set[str] = set()  # owner-scoped request ids of unfinished tasks
         self._completed: list[Task] = []
+        self._crashed: list[Task] = []
         self._replies: list[pb.SubmitReply] = []
         self._responses: list[pb.SubmitResponse] = []
         self._missing: list[str] = []
@@ -87,6 +92,12 @@ class RunStream:
         """See ``TaskWaiter``."""
         self._started.append(task.request_id)
         self._schedule_progress()
+
+    def retrying(self, task: Task) -> None:
+        """See ``TaskWaiter``."""
+        if code_of(task.attempts[-1].reason) in PROCESS_CRASH_CODES and len(self._crashed) < MAX_CRASHES:
+            self._crashed.append(task)
+            self._has_output.set()
 
     def finished(self, task: Task) -> None:
         """See ``TaskWaiter``."""
@@ -224,7 +235,14 @@ class RunStream:
 
     async def _next_response(self) -> pb.RunResponse | None:
         """Return the next response, or None if there is nothing to send."""
-        if not (self._completed or self._responses or self._replies or self._running or self._missing):
+        if not (
+            self._completed
+            or self._responses
+            or self._replies
+            or self._running
+            or self._missing
+            or self._crashed
+        ):
             return None
         count = size = 0
         digests: list[str] = []
@@ -248,9 +266,10 @@ class RunStream:
             running=self._running,
             missing=self._missing,
             responses=self._responses,
+            crashed=[encode_task_crashed(ownership.redact(task)) for task in self._crashed],
         )
         self._replies, self._running, self._missing = [], [], []
-        self._responses = []
+        self._responses, self._crashed = [], []
         return response
 
 

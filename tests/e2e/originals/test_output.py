@@ -123,4 +123,4 @@ def test_crashed_and_cancelled_attempts_show_their_output(shared_pair: ProcessCl
     """
     actual = FORKED.run_on_cluster(shared_pair, program)
     assert actual.stdout.split() == ["started", "started", "cancelled"], actual.stderr
-    assert len(actual.stderr.splitlines()) == 1, "only the rerun is announced"
+    assert len(actual.stderr.splitlines()) == 2, "only the crash and the rerun are announced"

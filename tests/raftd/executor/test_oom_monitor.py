@@ -6,6 +6,7 @@ import pytest
 
 from raftd.base import capacity
 from raftd.base.reason_messages import describe_reason
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.executor.oom_monitor import OOM_WINDOW_MS, OomMonitor
 from raftd.scheduler.state.model import AttemptOutcome
 from tests.raftd.executor.fakes import FakeClock, Rig, assignment
@@ -63,6 +64,26 @@ def test_only_recent_oom_kills_count(oom: OomKiller) -> None:
     assert memory.killed_recently()
     clock.now_ms += OOM_WINDOW_MS
     assert not memory.killed_recently()
+
+
+def test_one_oom_kill_explains_only_one_sigkill(oom: OomKiller) -> None:
+    monitor, killed = OomMonitor(FakeClock()), Reason.of(ReasonCode.KILLED_BY_SIGNAL, signal=9)
+    oom.kills += 1
+    assert monitor.explain(killed, sigkill=True).code == ReasonCode.OUT_OF_MEMORY
+    assert monitor.explain(killed, sigkill=True).code == ReasonCode.KILLED_BY_SIGNAL
+
+
+def test_machine_id_follows_the_limiting_cgroup(tmp_path: Path) -> None:
+    limits = {"a/memory.max": "2000", "a/free/memory.max": "max", "a/small/memory.max": "1000"}
+    write_files(tmp_path / "sys/fs/cgroup", limits)
+
+    def machine_id(cgroup: str, boot_id: str = "first") -> str:
+        write_files(tmp_path / "proc", {"self/cgroup": f"0::/{cgroup}", "sys/kernel/random/boot_id": boot_id})
+        return capacity.machine_id(tmp_path)
+
+    assert machine_id("a") == machine_id("a/free")
+    assert machine_id("b") == machine_id("c")
+    assert len({machine_id("a"), machine_id("a/small"), machine_id("b"), machine_id("b", "second")}) == 4
 
 
 def test_kernel_count_can_be_read() -> None:

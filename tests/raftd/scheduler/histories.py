@@ -94,7 +94,7 @@ from tests.raftd.scheduler.world import (
     store_of,
     submission,
 )
-from tests.support.reasons import task_error
+from tests.support.reasons import OOM_KILL, SEGFAULT, task_error
 
 SMALL = Settings(
     max_queue=10,
@@ -479,7 +479,13 @@ class Historian:
             token,
             random.choice(tuple(AttemptOutcome)),
             random.choice(
-                (None, task_error("boom"), Reason("c" * 99, (("item", "{"),) * 99, "\x00" * 2_000))
+                (
+                    None,
+                    task_error("boom"),
+                    OOM_KILL,
+                    SEGFAULT,
+                    Reason("c" * 99, (("item", "{"),) * 99, "\x00" * 2_000),
+                )
             ),
             result,
             random.choice(((), ("n1",), ("n2", "n9", ""))),
@@ -579,6 +585,7 @@ class Historian:
         invitations = [] if state.member(store_id) else [invitation.id for invitation in state.invitations]
         expires_at_ms = 0 if store_id % 3 else state.cluster_time_ms + 2_000
         known = replace(known, temporary=bool(store_id % 2), expires_at_ms=expires_at_ms)
+        known = replace(known, machine_id="boot/1" if store_id % 2 else "")
         return replace(known, store_id=store_id, invitation=random.choice(("", *invitations, *invitations)))
 
     def _lose(self, state: State) -> Command:

@@ -521,6 +521,7 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         _require(mine.keys() == theirs.keys(), "IndexesDerived", "{}: {}", name, list(mine))
         for wanted, keys in mine.items():
             _require_same_index(f"{name} of {wanted}", keys, theirs[wanted])
+    _require(kept.oom_limits == fresh.oom_limits, "IndexesDerived", "OOM limits: {}", kept.oom_limits)
     _require(kept.classes == fresh.classes, "IndexesDerived", "classes: {}", kept.classes)
     _require(sorted(kept.free) == sorted(fresh.free), "IndexesDerived", "free: {}", sorted(kept.free))
     for kinds, ranked in kept.free.items():
@@ -541,18 +542,8 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
     _require(kept.labelled == fresh.labelled, "IndexesDerived", "labelled: {}", kept.labelled)
     _require(kept.job_limits == fresh.job_limits, "IndexesDerived", "job limits: {}", kept.job_limits)
     _require(kept.limits == fresh.limits, "IndexesDerived", "limits: {}", kept.limits)
-    _require(
-        kept.limits_by_owner == fresh.limits_by_owner,
-        "IndexesDerived",
-        "limits of owners: {}",
-        kept.limits_by_owner,
-    )
-    _require(
-        kept.schedules_by_owner == fresh.schedules_by_owner,
-        "IndexesDerived",
-        "schedules: {}",
-        kept.schedules_by_owner,
-    )
+    _require_same_index("limits by owner", [kept.limits_by_owner], [fresh.limits_by_owner])
+    _require_same_index("schedules by owner", [kept.schedules_by_owner], [fresh.schedules_by_owner])
     _require(kept.occupied == fresh.occupied, "IndexesDerived", "occupied: {}", kept.occupied)
     for task_state in TaskState:
         _require(kept.count(task_state) == fresh.count(task_state), "IndexesDerived", task_state.name)

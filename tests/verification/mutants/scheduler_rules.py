@@ -519,4 +519,43 @@ RETRIES = (
     ),
 )
 
-MUTANTS = (*DEPENDENCIES_AND_QUEUE, *PREFETCHING, *OPERATIONS, *RESOURCE_REQUESTS, *JOB_CONTROL, *RETRIES)
+CRASH_RULES = "raftd/scheduler/rules/crashes.py"
+THROTTLE = "raftd/scheduler/planning/throttle.py"
+CRASH_TESTS = (
+    "tests/raftd/scheduler/rules/test_crashes.py",
+    "tests/raftd/scheduler/planning/test_throttle.py",
+)
+
+CRASHES = (
+    Mutant(
+        "treat SIGKILL as a deterministic crash",
+        "external signals keep the crash limit",
+        (Edit(CRASH_RULES, " and signal not in _EXTERNAL_SIGNALS", ""),),
+        checks=(TESTS,),
+        tests=CRASH_TESTS,
+    ),
+    Mutant(
+        "keep the OOM limit after another kill",
+        "each uncharged OOM kill lowers the victim's limit",
+        (Edit(CRASH_RULES, "previous.max_tasks // 2", "previous.max_tasks"),),
+        checks=(TESTS,),
+        tests=CRASH_TESTS,
+    ),
+    Mutant(
+        "count blocked tasks toward the OOM limit",
+        "nested calls cannot deadlock a throttled machine",
+        (Edit(THROTTLE, " if task_id not in node.waiting", ""),),
+        checks=(TESTS,),
+        tests=CRASH_TESTS,
+    ),
+)
+
+MUTANTS = (
+    *DEPENDENCIES_AND_QUEUE,
+    *PREFETCHING,
+    *OPERATIONS,
+    *RESOURCE_REQUESTS,
+    *JOB_CONTROL,
+    *RETRIES,
+    *CRASHES,
+)

@@ -172,8 +172,8 @@ MUTANTS = (
         (
             Edit(
                 ATTEMPTS,
-                "state.settings.crash_limit, ctx.random_u64)",
-                "state.settings.crash_limit, __import__('secrets').randbits(64))",
+                "stats, ctx.random_u64)",
+                "stats, __import__('secrets').randbits(64))",
             ),
         ),
         checks=DEFAULT_CHECKS,

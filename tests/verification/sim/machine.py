@@ -341,6 +341,7 @@ class SimulatedNode:
             store_id=machine.store_id,
             name=machine.name,
             kinds=KINDS,
+            machine_id=f"boot/{machine.store_id // 2}",
             lease_ms=plan.settings.lease_ms,
             heartbeat_ms=plan.settings.lease_ms // 3,
         )

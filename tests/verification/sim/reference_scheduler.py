@@ -18,6 +18,8 @@ from typing import Any
 
 from msgspec import structs
 
+from raftd.base.reasons import ReasonCode, code_of
+from raftd.scheduler.rules.crashes import MAX_OOM_MACHINES
 from raftd.scheduler.state.commands import (
     Cancel,
     Command,
@@ -88,6 +90,7 @@ class _Task:
         started: whether the task has already started on a slot.
         costs: the expected values of ``Task.failures``, ``Task.crashes`` and ``Task.uncharged_attempts``.
         released_ms: when its latest dependency was met, or it was requeued.
+        oom_limits: its concurrency limits by machine, when its latest attempt was assigned.
     """
 
     id: int
@@ -103,6 +106,7 @@ class _Task:
     purged: bool = False
     paused: bool = False
     released_ms: int = 0
+    oom_limits: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -118,6 +122,7 @@ class _Node:
     labels: dict[str, str] = field(default_factory=dict)
     set_labels: dict[str, str] = field(default_factory=dict)
     eligibility: Eligibility = Eligibility.READY
+    machine: str = ""
 
 
 class ReferenceScheduler:
@@ -194,6 +199,7 @@ class ReferenceScheduler:
                 case Assigned():
                     task = self._tasks[effect.task.id]
                     task.token = effect.attempt.token
+                    task.oom_limits = {limit.machine: limit.max_tasks for limit in effect.task.oom_limits}
                     if effect.task.state is TaskState.PREFETCHED:
                         task.state = TaskState.PREFETCHED
                 case StopRequested():
@@ -230,11 +236,23 @@ class ReferenceScheduler:
             failures += 1
         elif outcome is AttemptOutcome.LOST and was_prefetched:
             self._trace.count("lost before its turn")
+        elif command is not None and self._lowers_oom_limit(task, effect.node, command):
+            self._trace.count("OOM limit lowered")
+            uncharged_attempts += 1
         elif outcome in (AttemptOutcome.CRASHED, AttemptOutcome.LOST):
             crashes += 1
         else:
             uncharged_attempts += 1
         task.costs = failures, crashes, uncharged_attempts
+
+    def _lowers_oom_limit(self, task: _Task, node: str, command: Vacate) -> bool:
+        if (
+            command.outcome is not AttemptOutcome.CRASHED
+            or code_of(command.reason) != ReasonCode.OUT_OF_MEMORY
+        ):
+            return False
+        limit = task.oom_limits.get(self._nodes[node].machine)
+        return len(task.oom_limits) < MAX_OOM_MACHINES if limit is None else limit > 1
 
     def _on_task_changed(self, effect: TaskChanged, expired: set[int]) -> None:
         actual = effect.task
@@ -313,6 +331,7 @@ class ReferenceScheduler:
         match command:
             case RegisterNode() if isinstance(reply, Registered):
                 self._nodes.setdefault(command.name, _Node()).labels = dict(command.labels)
+                self._nodes[command.name].machine = command.machine_id or command.name
             case SetEligibility() if isinstance(reply, NodeUpdated):
                 self._nodes[command.name].eligibility = command.eligibility
                 self._trace.count(f"node {command.eligibility.name.lower()}")

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from itertools import cycle
 from pathlib import Path
 from random import Random
 from typing import ParamSpec, TypeVar, cast
 
-from raftd.base.reasons import Reason
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.errors import StaleToken, TooManyWaiting
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.oom_monitor import OomMonitor
@@ -131,14 +132,14 @@ class SimulatedResults(BlobTransfers):
         """Do nothing: there is no file."""
 
 
-class NullOomMonitor(OomMonitor):
-    """Never reports an OOM kill. The real monitor would inspect the machine that runs the test."""
+class FakeOomMonitor(OomMonitor):
+    """Blames every other SIGKILL on the OOM killer. The real monitor would inspect the machine that runs the test."""
 
     def __init__(self) -> None:
-        """Skip reading the host's state."""
+        self._is_oom = cycle((True, False))
 
     def explain(self, reason: Reason, *, sigkill: bool) -> Reason:
-        return reason
+        return reason.wrapped(ReasonCode.OUT_OF_MEMORY) if sigkill and next(self._is_oom) else reason
 
 
 class TrackingCore(SlotCore):
@@ -180,7 +181,7 @@ class SimulatedPool(SlotPool):
             supervisor.clock.boottime_ms,
             SimulatedResults(blobs, supervisor.random),
             OutputStore(config.node.data_dir, 0),
-            NullOomMonitor(),
+            FakeOomMonitor(),
         )
         self.process = process
         self.control = supervisor

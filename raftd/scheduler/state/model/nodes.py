@@ -61,6 +61,7 @@ class Node(Record):
         stopped: it shut down gracefully. Its health is then ``LOST``, since it holds no lease.
         evict_at_ms: when to evict a lost temporary worker; 0 for all other nodes.
         down_at_ms: when it became lost or unreachable, if it is not up.
+        machine_id: an opaque id that is equal for nodes that share memory; empty if unknown.
     """
 
     name: str
@@ -88,6 +89,12 @@ class Node(Record):
     stopped: bool = False
     evict_at_ms: int = 0
     down_at_ms: int = 0
+    machine_id: str = ""
+
+    @property
+    def machine(self) -> str:
+        """The machine whose memory the node uses. A node without a ``machine_id`` is a machine of its own."""
+        return self.machine_id or self.name
 
     @property
     def health_status(self) -> str:

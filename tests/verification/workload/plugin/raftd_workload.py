@@ -37,7 +37,7 @@ def run(ctx: TaskContext, args: Args) -> str:
             log("beat")
         if ctx.attempt <= dying:
             log("die")
-            os._exit(9)
+            os._exit(ctx.attempt)  # the same status twice would fail the task
         if ctx.attempt <= dying + failing:
             log("fail")
             raise RuntimeError("as asked")

@@ -1,0 +1,81 @@
+"""Memory pressure with the kernel's OOM killer. Needs permission to create a memory cgroup below this process's."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.cgroups import writable_memory_cgroup
+from tests.support.process_cluster import ProcessCluster, new_home
+from tests.support.sdk_programs import run_python
+
+pytestmark = [pytest.mark.nightly, pytest.mark.cgroup, pytest.mark.timeout(300)]
+
+LIMIT_BYTES = 1_100 * 2**20  # two tasks of 400 MB, and the interpreters
+
+PROGRAM = """
+import sys
+from raftctl import Client, Submission
+
+def allocate(megabytes):
+    return f"import threading; data = b'x' * {megabytes}_000_000; threading.Event().wait(3)"
+
+def run_calls(sizes):
+    futures = [client.call(exec, allocate(size), {}) for size in sizes]
+    for future in futures:
+        future.exception()
+    return [future.task_id for future in futures]
+
+def run_programs(sizes):
+    argv = ("sh", "-c", '"$0" -c "$1"; exit $?', sys.executable)
+    return [client.submit(Submission("shell", (*argv, allocate(size)))).task_id for size in sizes]
+
+with Client() as client:
+    run = run_calls if sys.argv[1] == "calls" else run_programs
+    print(*run(sys.argv[2:]))
+"""
+
+
+@pytest.fixture
+def cgroup() -> Iterator[Path]:
+    """A child of this process's memory cgroup (v1), limited to ``LIMIT_BYTES``."""
+    parent = writable_memory_cgroup()
+    assert parent is not None
+    group = parent / f"raftd-test-{os.getpid()}"
+    group.mkdir()
+    try:
+        (group / "memory.limit_in_bytes").write_text(str(LIMIT_BYTES))
+        (group / "memory.swappiness").write_text("0")
+        yield group
+    finally:
+        group.rmdir()
+
+
+def start_in_cgroup(cluster: ProcessCluster, cgroup: Path, node_count: int, slots: int) -> None:
+    """Start the nodes in a cgroup, and leave ``LIMIT_BYTES`` for their tasks."""
+    program = f"""
+import os, pathlib, subprocess, sys
+pathlib.Path({str(cgroup)!r}, "cgroup.procs").write_text(str(os.getpid()))
+subprocess.run([sys.executable, "-m", "raftctl", *sys.argv[1:]], check=True, capture_output=True)
+"""
+    run_python(cluster, "-c", program, "cluster", "up", "-n", str(node_count), "--slots", str(slots))
+    usage = dict(line.split() for line in (cgroup / "memory.stat").read_text().splitlines())
+    (cgroup / "memory.limit_in_bytes").write_text(str(int(usage["rss"]) + LIMIT_BYTES))
+
+
+@pytest.mark.parametrize("kind", ["calls", "programs"])
+@pytest.mark.parametrize(("node_count", "slots"), [(1, 4), (5, 1)])
+def test_only_tasks_that_do_not_fit_alone_fail(cgroup: Path, node_count: int, slots: int, kind: str) -> None:
+    with new_home() as home:
+        cluster = ProcessCluster("test", home)
+        start_in_cgroup(cluster, cgroup, node_count, slots)
+
+        task_ids = run_python(cluster, "-c", PROGRAM, kind, *["400"] * 8, after_node_loss=True).split()
+        cluster.run("wait", *task_ids)
+        attempts = [attempt for task_id in task_ids for attempt in cluster.task(task_id)["attempts"]]
+        assert any(attempt["reason_code"] == "out_of_memory" for attempt in attempts)
+
+        oversized = run_python(cluster, "-c", PROGRAM, kind, "2000", after_node_loss=True).strip()
+        cluster.run("wait", oversized, code=5)
+        assert cluster.task(oversized)["reason_fields"]["attempts"] == "3"

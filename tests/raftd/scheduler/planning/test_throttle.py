@@ -1,0 +1,143 @@
+"""OOM victims rerun with backoff and fewer concurrent tasks on their machine."""
+
+import pytest
+from msgspec.structs import replace
+
+from raftd.base.attempt_stats import AttemptStats, Usage
+from raftd.scheduler.planning.throttle import DRAIN_TIMEOUT_MS, SIBLING_DRAIN_TIMEOUT_MS
+from raftd.scheduler.reads.explain import explain
+from raftd.scheduler.rules.occupy_vacate import REQUEUE_BACKOFF_MAX_MS
+from raftd.scheduler.state.commands import Cancel, Command, SetPaused
+from raftd.scheduler.state.model import AttemptOutcome, TaskState
+from raftd.spec.resources import MIB, Resources
+from tests.raftd.scheduler.planning.leader import Leader, make_leader
+from tests.raftd.scheduler.world import SchedulerWorld, registration
+from tests.support.reasons import OOM_KILL
+
+
+def busy_machine(node_count: int, slots: int, task_count: int) -> SchedulerWorld:
+    """Start a job on nodes that share memory. Task ids start at 1."""
+    world = SchedulerWorld()
+    for number in range(1, node_count + 1):
+        world.do(replace(registration(f"n{number}", slots=slots), machine_id="boot/1"))
+    world.submit_array(task_count)
+    world.place()
+    return world
+
+
+def running(world: SchedulerWorld) -> list[int]:
+    return sorted(set(world.executing().values()))
+
+
+def kill(world: SchedulerWorld, *task_ids: int) -> None:
+    """OOM-kill tasks, and let their backoff expire."""
+    for task_id in task_ids:
+        world.end(task_id, AttemptOutcome.FAILED, reason=OOM_KILL)
+    world.later(REQUEUE_BACKOFF_MAX_MS)
+
+
+@pytest.mark.parametrize("outcome", [AttemptOutcome.FAILED, AttemptOutcome.CRASHED])
+def test_victim_is_requeued_with_backoff_and_no_charge(outcome: AttemptOutcome) -> None:
+    world = busy_machine(1, 2, 2)
+    world.end(1, outcome, reason=OOM_KILL)
+    task = world.task(1)
+    assert (task.state, task.failures, task.crashes) == (TaskState.PENDING, 0, 0)
+    assert task.not_before_ms > world.now_ms
+
+
+@pytest.mark.parametrize(("node_count", "slots"), [(1, 4), (4, 1)])
+def test_burst_of_kills_halves_concurrency_until_the_victims_finish(node_count: int, slots: int) -> None:
+    world = busy_machine(node_count, slots, 8)
+    kill(world, 1, 2, 3)
+    leader = Leader(world)
+    in_flight = leader.plan()
+    assert not leader.plan()
+    leader.apply(*in_flight)
+    assert running(world) == [1, 4]
+    assert explain(world.state, world.task(2), world.now_ms).shortages == ("memory",)
+    for task_id in (1, 2, 3):
+        assert running(world) == [task_id, 4]
+        world.end(task_id)
+        world.place()
+    assert running(world) == [4, 5, 6, 7]
+
+
+def test_other_machines_are_not_throttled() -> None:
+    world = busy_machine(1, 2, 8)
+    kill(world, 1)
+    world.register("n2", slots=4)
+    world.place()
+    assert world.free() == {"n1": 1}
+
+
+def test_large_node_reaches_a_limit_of_one_without_charging_a_crash() -> None:
+    world = busy_machine(1, 64, 64)
+    for limit in (32, 16, 8, 4, 2, 1):
+        kill(world, *running(world))
+        world.place()
+        assert len(running(world)) == limit
+    assert not any(task.crashes for task in world.state.tasks.values())
+
+
+@pytest.mark.parametrize(("machine_count", "attempt_count"), [(1, 3), (5, 4)])
+def test_task_that_never_fits_fails(machine_count: int, attempt_count: int) -> None:
+    world = SchedulerWorld([f"n{number + 1}" for number in range(machine_count)], slots=4)
+    task_id = world.submit()
+    for _ in range(attempt_count):
+        world.place()
+        kill(world, task_id)
+    assert world.task(task_id).reason == OOM_KILL.with_fields(attempts=attempt_count)
+    assert len({attempt.node for attempt in world.task(task_id).attempts}) <= 2
+    world.retry(task_id)
+    assert not world.state.indexes.oom_limits
+
+
+def test_kill_beyond_the_memory_request_is_an_ordinary_failure() -> None:
+    world = SchedulerWorld()
+    world.register("n1", labels=(("mem", "1G"),))
+    task_id = world.submit(resources=Resources(memory_mib=64))
+    world.place()
+    world.end(task_id, AttemptOutcome.FAILED, reason=OOM_KILL, stats=AttemptStats(usage=Usage(65 * MIB, 0)))
+    assert world.task(task_id).state is TaskState.FAILED
+
+
+def test_blocked_parent_does_not_count() -> None:
+    world = busy_machine(1, 2, 2)
+    world.wait(1)
+    kill(world, 2)
+    world.place()
+    assert running(world) == [1, 2]
+
+
+@pytest.mark.parametrize(("job_size", "timeout_ms"), [(1, DRAIN_TIMEOUT_MS), (2, SIBLING_DRAIN_TIMEOUT_MS)])
+def test_long_running_task_does_not_starve_the_victim(job_size: int, timeout_ms: int) -> None:
+    world = busy_machine(1, 2, job_size)
+    world.submit()
+    world.place()
+    world.end(1, AttemptOutcome.FAILED, reason=OOM_KILL)
+    world.later(timeout_ms - 1)
+    assert not world.plan()
+    world.later(1)
+    world.place()
+    assert running(world) == [1, 2]
+
+
+@pytest.mark.parametrize("command", [Cancel(1), SetPaused(True, 1)])
+def test_cancelling_or_pausing_the_victim_lifts_the_limit(command: Command) -> None:
+    world = busy_machine(1, 2, 3)
+    kill(world, 1)
+    world.do(command)
+    world.place()
+    assert running(world) == [2, 3]
+
+
+def test_throttled_machine_keeps_no_prefetched_tasks() -> None:
+    world, leader = make_leader(slots=2)
+    leader.train("noop", 1)
+    victim, survivor, prefetched, _ = [world.submit() for _ in range(4)]
+    world.occupy(victim, "n1", 0)
+    world.occupy(survivor, "n1", 1)
+    world.prefetch(prefetched, "n1", 1)
+    world.end(victim, AttemptOutcome.CRASHED, reason=OOM_KILL)
+    assert not leader.plan()
+    assert leader.retractions() == [prefetched]
