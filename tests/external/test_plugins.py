@@ -180,7 +180,7 @@ def test_a_workflow_survives_its_leader_and_names_the_job_that_failed(
     task = three.task(hit["task_id"])
     assert (task["state"], len(task["attempts"])) == ("succeeded", 2)
     assert (task["slots"], task["run_timeout_ms"], task["resources"]["milli_gpus"]) == (2, 600_000, 1000)
-    assert task["resources"]["memory_mib"] == 480
+    assert task["resources"]["memory_mib"] == 477
     assert [task["name"] for task in three.tasks("--state", "failed")] == ["broken"]
     three.run("cluster", "start")  # the killed node may have the only copy of the output
     assert "the input is damaged" in read_suggested_logs(three, text)

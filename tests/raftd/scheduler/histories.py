@@ -405,7 +405,7 @@ class Historian:
     def _graph(self, state: State) -> Command:
         """Return a task graph that is usually valid, but sometimes has self-loops or dangling edges."""
         random = self._random
-        tasks = []
+        tasks: list[GraphTask] = []
         for position in range(random.choice((0, 1, 2, 3, 4, 4, 6))):
             count = random.choice((0, 1, 1, 2)) if position else 0
             targets = [random.randrange(position) for _ in range(count)]
