@@ -144,7 +144,7 @@ class RaftExecutor(concurrent.futures.Executor):
 
     @property
     def _max_workers(self) -> int:
-        """The concurrency limit. Dask and others read this attribute from the standard library's executors."""
+        """The concurrency limit. Libraries read this attribute from the standard library's executors."""
         return self._workers or self._pool.slot_count() or os.cpu_count() or 1
 
     @_max_workers.setter
@@ -238,6 +238,20 @@ class RaftExecutor(concurrent.futures.Executor):
                 if chunker is not None:
                     chunker.flush()
         return iter_with_progress(results, CallProgress(adapter.take_futures())) if progress else results
+
+    def __call__(self, graph: Any, keys: Any, /, **options: Any) -> Any:
+        """Compute a Dask graph and return the values of `keys`. Dask calls this if given ``scheduler=executor``.
+
+        Short tasks are batched as in `map`, unless Dask's ``chunksize`` is set. An exception or Ctrl-C cancels the
+        graph's other calls.
+        """
+        from raftctl.client.calls import dask_scheduler  # lazy: most programs do not need it
+
+        pool, slot_count = self._pool, self._max_workers
+        may_batch = pool.submitter.allows_chunking and type(self).submit is RaftExecutor.submit
+        if may_batch and not dask_scheduler.has_chunksize(options):
+            return dask_scheduler.compute_in_batches(pool, slot_count, graph, keys, options)
+        return dask_scheduler.compute_with_submit(pool, self.submit, slot_count, graph, keys, options)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Stop accepting calls.

@@ -1,4 +1,4 @@
-"""The node side of ``map``: running a single call or a chunk of calls.
+"""The node side of ``map`` and of Dask graphs: running a single call or a chunk of calls.
 
 `run_single` and `run_chunk` return their elapsed time, which the client uses for adaptive chunk sizing
 (``raftctl.client.calls.chunk_core``).
@@ -157,6 +157,12 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
             break
     current_context()._call_outcomes = tuple([succeeded for succeeded, _ in outcomes])
     return outcomes, time.monotonic() - start_s
+
+
+def dask_task(execute: Callable[[Any], Any], task: object) -> tuple[Any, float]:
+    """Run a Dask task and return its result and the elapsed seconds. A chunk mixes functions, so each is timed."""
+    start_s = time.monotonic()
+    return execute(task), time.monotonic() - start_s
 
 
 def _process_state() -> object:

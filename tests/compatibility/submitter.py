@@ -70,6 +70,7 @@ def portable_calls() -> tuple[dict[str, bytes], dict[str, bytes]]:
         "chunksize": pickling.dump_call(chunks.EachRow(abs, "abs"), (0, [(-1,), (-2,)]), {}),
         "item chunk": pickling.dump_call(chunks.EachItem(abs, "abs"), (0, [(-1,), (-2,)]), {}),
         "failed items": pickling.dump_call(vars, (chunks.ItemsFailed("failed", b"", {0: b""}),), {}),
+        "dask": pickling.dump_call(chunks.dask_task, (abs, -9), {}),
         "named map": map_payload,
         "parts": parts.PickledCall([whole[:9], whole[9:]], {}, len(whole)).payload(),
         "joblib": pickling.dump_call(memmaps.joblib_batch, (functools.partial(abs, -8), False), {}),

@@ -29,6 +29,28 @@ the program. Sending everything up front would prevent chunking whenever an inte
 """
 
 
+class ChunkSizer:
+    """Estimates how many calls to one function should share a task.
+
+    Attributes:
+        size: the estimate. It is 1 until the function is known to be fast.
+    """
+
+    def __init__(self) -> None:
+        self.size = 1
+        self._max_size = sys.maxsize  # twice what a chunk managed to run; large results can limit this
+        # Recent per-call durations. The minimum is used, because a busy machine inflates some samples.
+        self._durations_s: deque[float] = deque(maxlen=6)
+
+    def record(self, mean_call_s: float, ran_count: int, *, was_cut_short: bool) -> None:
+        """Update the estimate from a task that ran `ran_count` calls."""
+        self._durations_s.append(max(mean_call_s, TARGET_CHUNK_S / MAX_CHUNK_SIZE))
+        call_s = min(self._durations_s)
+        best_size = int(TARGET_CHUNK_S / call_s) if call_s < SHORT_CALL_S else 1
+        self._max_size = 2 * ran_count if was_cut_short else max(self._max_size, 2 * ran_count)
+        self.size = min(best_size, self._max_size)
+
+
 class ChunkCore(Generic[C]):
     """Groups the calls of one ``map`` into chunks.
 
@@ -45,13 +67,10 @@ class ChunkCore(Generic[C]):
         self.pending: deque[C] = deque()
         self.is_flushed = False
         self.due_s = math.inf
-        self._size = 1
-        self._max_size = sys.maxsize  # twice what a chunk managed to run; large results can limit this
+        self._sizer = ChunkSizer()
         self._max_in_flight = max_in_flight
         self._width = min(STRIPE_WIDTH, max_in_flight)
         self._window = self._width
-        # Recent per-call durations. The minimum is used, because a busy machine inflates some samples.
-        self._durations_s: deque[float] = deque(maxlen=6)
         self._is_measuring = True  # until the first calls finish or `WINDOW_DOUBLING_S` elapses
         self._in_flight = 0  # unfinished tasks
         self._failed_calls: list[C] = []  # from crashed or failed chunks; retried individually
@@ -59,7 +78,7 @@ class ChunkCore(Generic[C]):
     @property
     def is_ready(self) -> bool:
         """Whether the window is open and enough calls are pending."""
-        min_pending = 1 if self.is_flushed or self._size == 1 else self._size * self._width
+        min_pending = 1 if self.is_flushed or self._sizer.size == 1 else self._sizer.size * self._width
         return self._in_flight < self._window and len(self.pending) >= min_pending
 
     def take_chunks(self, now_s: float, *, may_grow: bool) -> list[list[C]]:
@@ -78,7 +97,8 @@ class ChunkCore(Generic[C]):
         self._in_flight += len(chunks)
         # Do not wait for full chunks if the input is slow.
         while self.is_ready or (is_due and self.pending and self._in_flight < self._window):
-            calls = [self.pending.popleft() for _ in range(min(self._size * self._width, len(self.pending)))]
+            call_count = min(self._sizer.size * self._width, len(self.pending))
+            calls = [self.pending.popleft() for _ in range(call_count)]
             count = min(self._width, len(calls))
             # Later calls are often slower, so the chunks that contain the last ones take the free slots first.
             order = range(count) if count == len(calls) else reversed(range(len(calls) - count, len(calls)))
@@ -99,12 +119,8 @@ class ChunkCore(Generic[C]):
             self._failed_calls += remaining
             return
         self.pending.extendleft(reversed(remaining))
-        self._durations_s.append(max(elapsed_s / ran_count, TARGET_CHUNK_S / MAX_CHUNK_SIZE))
-        call_s = min(self._durations_s)
-        best_size = int(TARGET_CHUNK_S / call_s) if call_s < SHORT_CALL_S else 1
-        if best_size > 1:
+        self._sizer.record(elapsed_s / ran_count, ran_count, was_cut_short=bool(remaining))
+        if self._sizer.size > 1:
             # Wait for the first calls to finish, or some slots would receive two chunks while others go idle.
             self._window = 1 if self._is_measuring and self._in_flight else min(WINDOW, self._max_in_flight)
-        self._max_size = 2 * ran_count if remaining else max(self._max_size, 2 * ran_count)
-        self._size = min(best_size, self._max_size)
         self._is_measuring &= self._in_flight > 0

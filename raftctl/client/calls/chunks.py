@@ -9,7 +9,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import contextvars
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
@@ -176,25 +176,32 @@ class ChunkDriver:
         elif error is None:
             outcomes, elapsed_s = task.result()
             ran_count, remaining = len(outcomes), futures[len(outcomes) :]
-            self._complete(task, futures, outcomes)
+            for future, (end, data) in zip(futures, iter_outcomes(task), strict=False):
+                self._driver.complete(future, end, data)
         elif len(futures) == 1 or isinstance(error, TaskCancelled):
             for future in futures:
                 _set_unless_cancelled(future.set_exception, error)
         else:
             remaining = futures  # the chunk may have exceeded a limit that individual calls would not
-            if task.reason_code in _LIMIT_REASONS:
-                text = f"{task.task_id} exceeded a limit; rerunning its {len(futures)} calls"
-                self._driver.output.announce_rerun(task, text)
+            announce_exceeded_limit(self._driver, task, len(futures))
         self._core.on_finished(ran_count, elapsed_s, remaining)
         self._wake()
 
-    def _complete(
-        self, task: Future[Any], futures: list[ChunkedFuture], outcomes: list[tuple[bool, bytes]]
-    ) -> None:
-        succeeded = pb.TaskFinished(task_id=task.task_id or "", node=task.node, state=pb.TASK_STATE_SUCCEEDED)
-        failed = pb.TaskFinished(task_id=task.task_id or "", node=task.node, state=pb.TASK_STATE_FAILED)
-        for future, (has_succeeded, data) in zip(futures, outcomes, strict=False):
-            self._driver.complete(future, succeeded if has_succeeded else failed, data)
+
+def iter_outcomes(task: Future[Any]) -> Iterator[tuple[pb.TaskFinished, bytes]]:
+    """Yield the outcome and the pickled result or exception of each call that a finished chunk ran."""
+    outcomes, _ = task.result()
+    succeeded = pb.TaskFinished(task_id=task.task_id or "", node=task.node, state=pb.TASK_STATE_SUCCEEDED)
+    failed = pb.TaskFinished(task_id=task.task_id or "", node=task.node, state=pb.TASK_STATE_FAILED)
+    for has_succeeded, data in outcomes:
+        yield succeeded if has_succeeded else failed, data
+
+
+def announce_exceeded_limit(driver: CallDriver, task: Future[Any], call_count: int) -> None:
+    """Announce that a failed chunk's calls will run again, if it exceeded a limit. Call this on the event loop."""
+    if task.reason_code in _LIMIT_REASONS:
+        text = f"{task.task_id} exceeded a limit; rerunning its {call_count} calls"
+        driver.output.announce_rerun(task, text)
 
 
 def _set_unless_cancelled(setter: Callable[[Any], None], outcome: object) -> None:

@@ -1,5 +1,8 @@
 """Dask with an executor as its scheduler. ``scripts/nightly jupyter`` installs Dask and runs this file."""
 
+import textwrap
+from collections.abc import Iterator
+
 import pytest
 
 from tests.e2e.originals.process_pool import POOL, with_main_guard
@@ -7,20 +10,228 @@ from tests.support.process_cluster import ProcessCluster, new_home
 
 pytestmark = [pytest.mark.check("jupyter"), pytest.mark.requires(modules=["dask"])]
 
-SIX_AT_ONCE = """
-    import dask
-    def meet(number):
-        Path(str(number)).touch()
-        for other in range(6): until(str(other))
-        return number
-    def main():
-        with Executor(6 if Executor is ProcessPoolExecutor else None) as ex:
-            print(dask.compute(*map(dask.delayed(meet), range(6)), scheduler=ex))
+PRELUDE = """
+import dask, raftctl, signal, subprocess
+from raftd.tasks.context import current_context
+def run_raftctl(*argv): subprocess.run([sys.executable, "-m", "raftctl", *argv], stdout=sys.stderr, check=True)
+def task_id(number): return current_context().task_id
+def each(function, count): return [dask.delayed(function)(n, dask_key_name=("step", n)) for n in range(count)]
+def after_short_tasks(function, count):
+    short = [dask.delayed(abs)(n, dask_key_name=("step", 0, n)) for n in range(30)]
+    step = dask.delayed(lambda number, _: function(number))
+    return [step(n, short, dask_key_name=("step", 1, n)) for n in range(count)]
+def meet(number):
+    Path(str(number)).touch()
+    for other in range(3): until(str(other))
+    return number
 """
 
 
-def test_dask_uses_all_slots() -> None:
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[ProcessCluster]:
     with new_home() as home:
         cluster = ProcessCluster("test", home)
-        cluster.run("cluster", "up", "-n", "1", "--slots", "6")
-        POOL.assert_same(cluster, with_main_guard(SIX_AT_ONCE))
+        cluster.run("cluster", "up", "-n", "1", "--slots", "3")
+        yield cluster
+
+
+def run(cluster: ProcessCluster, program: str) -> str:
+    observation = POOL.run_on_cluster(cluster, PRELUDE + textwrap.dedent(program))
+    assert observation.exit_code == 0, observation.stderr
+    return observation.stdout.strip()
+
+
+@pytest.mark.requires(modules=["dask", "pandas", "pyarrow"])
+def test_collections_match_the_process_pool(cluster: ProcessCluster) -> None:
+    program = """
+        import dask, dask.array, dask.bag, dask.dataframe, operator
+        def main():
+            with Executor(2) as executor, dask.config.set(scheduler=executor):
+                array = dask.array.arange(3600).reshape(60, 60).rechunk(10).persist()
+                print((array + array.T).sum(axis=0).compute())
+                print(dask.bag.range(100, 20).map(operator.neg).compute())
+                frame = dask.dataframe.from_dict({"key": [1, 2, 3] * 40, "value": range(120)}, npartitions=12)
+                print(frame.groupby("key").value.sum().compute().sort_index())
+    """
+    POOL.assert_same(cluster, with_main_guard(program))
+
+
+def test_short_tasks_share_cluster_tasks(cluster: ProcessCluster) -> None:
+    assert int(run(cluster, "print(len(set(dask.compute(*each(task_id, 400), scheduler=Executor()))))")) < 200
+
+
+def test_chunksize_options_and_subclasses_disable_batching(cluster: ProcessCluster) -> None:
+    program = """
+        class Subclass(raftctl.RaftExecutor):
+            def submit(self, *args): return super().submit(*args)
+        def count(executor, **options): return len(set(dask.compute(*each(task_id, 24), scheduler=executor, **options)))
+        print(count(Executor(retries=1)), count(Subclass()), count(Executor(), chunksize=12))
+        with dask.config.set(chunksize=1): print(count(Executor()))
+    """
+    assert run(cluster, program).split() == ["24", "24", "2", "24"]
+
+
+def test_max_workers_limits_concurrent_batches(cluster: ProcessCluster) -> None:
+    program = """
+        def exclusive(number):
+            os.mkdir("lock")
+            sum(range(100_000))
+            os.rmdir("lock")
+        print(len(dask.compute(*each(exclusive, 100), scheduler=Executor(1))))
+    """
+    assert run(cluster, program) == "100"
+
+
+@pytest.mark.parametrize("graph", ["each", "after_short_tasks"])
+def test_long_tasks_use_all_slots(cluster: ProcessCluster, graph: str) -> None:
+    program = f"os.cpu_count = lambda: 1\nprint(dask.compute(*{graph}(meet, 3), scheduler=Executor()))"
+    assert run(cluster, program) == "(0, 1, 2)"
+
+
+def test_adjacent_long_tasks_among_short_ones_use_all_slots(cluster: ProcessCluster) -> None:
+    program = """
+        step = dask.delayed(lambda number: meet(number) if number >= 0 else 0)
+        with Executor() as executor:
+            for _ in range(3):  # Dask orders these tasks randomly
+                print(sum(dask.compute(*map(step, range(-60, 3)), scheduler=executor)))
+                for name in "012": os.remove(name)
+    """
+    assert run(cluster, program).split() == ["3", "3", "3"]
+
+
+def test_exception_in_a_batch_keeps_its_type_and_traceback(cluster: ProcessCluster) -> None:
+    program = """
+        class BadRow(Exception): pass
+        def parse_row(number):
+            if number == 20: raise BadRow(number)
+        try: dask.compute(*after_short_tasks(parse_row, 40), scheduler=Executor())
+        except BadRow as error: print(error.args, "in parse_row" in str(error.__cause__))
+    """
+    assert run(cluster, program) == "(20,) True"
+
+
+@pytest.mark.parametrize(
+    ("action", "outcome"),
+    [
+        ("return threading.Lock()", "TypeError"),
+        ("os._exit(3)", "TaskFailed"),
+        ("if not os.path.exists('crashed'): os.mkdir('crashed'); os._exit(3)", "780"),
+        ("raftctl.Client().cancel(task_id(0)); until('never')", "TaskCancelled"),
+    ],
+    ids=["unpicklable result", "crash", "transient crash", "cancellation"],
+)
+def test_executor_survives_a_failure_in_a_batch(cluster: ProcessCluster, action: str, outcome: str) -> None:
+    program = f"""
+        def step(number):
+            if number == 20:
+                {action}
+            return number
+        with Executor() as executor:
+            print(tried(dask.delayed(sum)(after_short_tasks(step, 40)).compute, scheduler=executor))
+            print(dask.delayed(abs)(-1).compute(scheduler=executor))
+    """
+    # A call whose start the client has not yet seen is cancelled like a pending one.
+    assert run(cluster, program).replace("CancelledError", "TaskCancelled").split() == [outcome, "1"]
+
+
+@pytest.mark.parametrize("chunksize", [None, 1])
+@pytest.mark.parametrize(
+    ("action", "error"),
+    [("1 / 0", "ZeroDivisionError"), ("os.kill(PID, signal.SIGINT)", "KeyboardInterrupt")],
+)
+def test_aborted_graph_cancels_only_its_own_running_calls(
+    cluster: ProcessCluster, action: str, error: str, chunksize: int | None
+) -> None:
+    program = f"""
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        PID = os.getpid()
+        def step(number):
+            Path(f"task-{{number}}").write_text(task_id(number))
+            if meet(number) == 0: {action}
+            until("released")
+        with Executor() as executor, raftctl.Client() as client:
+            unrelated = executor.submit(step, 2)
+            print(tried(dask.compute, *each(step, 2), scheduler=executor, chunksize={chunksize}))
+            until(Path("task-1").read_text(), lambda task: client.task(task).state == "cancelled")
+            Path("released").touch()
+            unrelated.result()
+    """
+    assert run(cluster, program) == error
+
+
+def test_shutdown_fails_current_and_later_graphs(cluster: ProcessCluster) -> None:
+    program = """
+        from dask.callbacks import Callback
+        executor = Executor()
+        with Callback(posttask=lambda *_: executor.shutdown(wait=False)):
+            print(tried(dask.compute, *each(abs, 100), scheduler=executor))
+        print(tried(dask.compute, *each(abs, 100), scheduler=executor))
+    """
+    assert run(cluster, program).split() == ["RuntimeError", "RuntimeError"]
+
+
+def test_lost_cluster_fails_the_graph() -> None:
+    program = """
+        from dask.callbacks import Callback
+        def stop_cluster(key, result, graph, state, worker):
+            if len(state["finished"]) == 1: run_raftctl("cluster", "down")
+        with Callback(posttask=stop_cluster):
+            print(tried(dask.compute, *each(abs, 100), scheduler=Executor(unreachable_timeout=3)))
+    """
+    with new_home() as home:
+        cluster = ProcessCluster("test", home)
+        cluster.run("cluster", "up", "-n", "1")
+        assert run(cluster, program) == "ClusterLost"
+
+
+def test_graph_without_slots_waits_until_cancelled() -> None:
+    program = """
+        with Executor() as executor, ThreadPoolExecutor() as threads, raftctl.Client() as client:
+            results = threads.submit(dask.compute, *each(abs, 1), scheduler=executor)
+            until("a queued task", lambda _: list(client.tasks()))
+            executor.shutdown(cancel_futures=True)
+            print(tried(results.result))
+    """
+    with new_home() as home:
+        cluster = ProcessCluster("test", home)
+        cluster.run("cluster", "up", "-n", "1", "--slots", "0")
+        assert run(cluster, program) == "CancelledError"
+
+
+def test_client_holds_few_large_results(cluster: ProcessCluster) -> None:
+    program = """
+        import weakref
+        from dask.callbacks import Callback
+        class Block:
+            def __init__(self, number): self.data = bytes(1_100_000)
+        blocks, counts = weakref.WeakSet(), []
+        def record(key, result, *_):
+            if isinstance(result, Block): blocks.add(result)
+            counts.append(len(blocks))
+        with Callback(posttask=record):
+            dask.compute(*map(dask.delayed(bool), each(Block, 60)), scheduler=Executor())
+        print(max(counts))
+    """
+    assert 0 < int(run(cluster, program)) <= 12
+
+
+def test_diagnostics_see_each_task_once_when_it_is_sent(cluster: ProcessCluster) -> None:
+    program = """
+        import io
+        from dask.diagnostics import Callback, Profiler, ProgressBar
+        events, bar = [], io.StringIO()
+        recorder = Callback(pretask=lambda *_: events.append("start"), posttask=lambda *_: events.append("end"))
+        with ProgressBar(out=bar), Profiler() as profiler, recorder:
+            dask.compute(*each(abs, 100), scheduler=Executor())
+        print("100%" in bar.getvalue(), len(profiler.results), events.count("start"), events.index("end"))
+    """
+    assert run(cluster, program) == "True 100 100 3"
+
+
+def test_threads_compute_graphs_with_the_same_keys(cluster: ProcessCluster) -> None:
+    program = """
+        def total(factor): return sum(dask.compute(*each(factor.__mul__, 100), scheduler=executor))
+        with Executor() as executor, ThreadPoolExecutor(3) as threads:
+            print(list(threads.map(total, [1, 2, 3])))
+    """
+    assert run(cluster, program) == "[4950, 9900, 14850]"

@@ -102,6 +102,13 @@ MUTANTS = (
         tests=("tests/raftctl/client/reads/test_output_events.py",),
     ),
     Mutant(
+        "requeue a Dask task that already ran",
+        "each task of a Dask graph runs once",
+        (Edit("raftctl/client/calls/dask_core.py", "batch[len(durations_s) :]", "batch[1:]"),),
+        checks=(TESTS,),
+        tests=("tests/raftctl/client/calls/test_dask_core.py",),
+    ),
+    Mutant(
         "send a cancelled chunk again",
         "calls whose task was cancelled do not run",
         (

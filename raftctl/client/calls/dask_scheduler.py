@@ -1,0 +1,191 @@
+"""Computes Dask graphs on an executor. Dask is optional, so it is imported lazily.
+
+Dask's local scheduler tracks the dependencies and holds the results. This module sends its ready tasks in the batches
+that `dask_core` plans. Everything runs on the thread that called ``compute``, so errors and Ctrl-C simply propagate.
+"""
+
+from __future__ import annotations
+
+import queue
+import sys
+import weakref
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Protocol, Self
+
+from raftctl.client import pickling
+from raftctl.client.calls.chunks import announce_exceeded_limit, iter_outcomes
+from raftctl.client.calls.dask_core import BatchCore, ReadyTask
+from raftctl.client.calls.futures import Future, add_inline_callback, set_outcome
+from raftctl.client.calls.submitter import CallSubmitter
+from raftd.errors.futures import TaskCancelled
+from raftd.tasks.chunks import dask_task, run_chunk
+
+
+class Pool(Protocol):
+    """The part of an executor's state that a computation uses."""
+
+    submitter: CallSubmitter
+
+    def track(self, future: Future[Any]) -> Future[Any]:
+        """Register a call before it is sent. Raises if the executor is shut down or broken."""
+
+    def cancel_uncollected(self, futures: Collection[Future[Any]]) -> None:
+        """Cancel unnamed calls, including running ones."""
+
+
+def has_chunksize(options: dict[str, Any]) -> bool:
+    """Return whether the user has chosen a batch size, in ``compute`` or in Dask's configuration."""
+    from dask import config
+
+    return bool(options.get("chunksize") or config.get("chunksize", None))
+
+
+def compute_with_submit(
+    pool: Pool, submit: Callable[..., Any], slot_count: int, graph: Any, keys: Any, options: dict[str, Any]
+) -> Any:
+    """Compute `keys` as Dask does on any executor: with one call per task, or per ``chunksize`` tasks."""
+    from dask.local import get_async
+
+    futures = weakref.WeakSet[Future[Any]]()  # a finished future must not keep its result alive
+
+    def submit_and_record(*args: Any) -> Any:
+        future = submit(*args)
+        if isinstance(future, Future):  # a subclass may return its own
+            futures.add(future)
+        return future
+
+    with _cancel_on_exit(pool, futures):
+        return get_async(submit_and_record, slot_count, graph, keys, **options)
+
+
+def compute_in_batches(pool: Pool, slot_count: int, graph: Any, keys: Any, options: dict[str, Any]) -> Any:
+    """Compute `keys`, batching short tasks."""
+    from dask.callbacks import local_callbacks
+    from dask.local import get_async
+
+    with local_callbacks(options.get("callbacks")) as callbacks:
+        driver = _BatchDriver(pool, slot_count, [pretask for _, _, pretask, _, _ in callbacks if pretask])
+        # Dask hands over every ready task immediately. Profilers must not see it start until it is sent.
+        hooks = [(start, state, None, posttask, finish) for start, state, _, posttask, finish in callbacks]
+        hooks.append((None, driver.on_start, None, None, None))
+        options = {**options, "callbacks": hooks, "chunksize": 1}
+        with _cancel_on_exit(pool, driver.batches):
+            return get_async(driver.submit, sys.maxsize, graph, keys, **options)
+
+
+@contextmanager
+def _cancel_on_exit(pool: Pool, futures: Collection[Future[Any]]) -> Iterator[None]:
+    try:
+        yield
+    finally:
+        if unfinished := [future for future in futures if not future.done()]:
+            pool.cancel_uncollected(unfinished)
+
+
+@dataclass(slots=True)
+class _GraphCall:
+    """The `dask_task` arguments for one graph key."""
+
+    key: object
+    args: tuple[Any, ...]
+    pickled: bytes = b""
+    was_sent: bool = False
+
+    def pickle(self, by_name: bool) -> bytes:
+        """Return the pickled arguments, which are cached because a batch may return the call unstarted."""
+        if not self.pickled:
+            self.pickled = b"".join(pickling.dump_arguments(self.args, by_name=by_name))
+        return self.pickled
+
+
+_Batch = list[ReadyTask[_GraphCall]]
+
+
+class _BatchDriver:
+    """Drives a `BatchCore` for one computation.
+
+    It also stands in for the future of every task. Dask calls `result` once per task and finds the key in the value, so
+    `result` can return whichever task finishes next. By then, Dask has submitted all tasks that could share a batch.
+
+    Attributes:
+        batches: the in-flight batches.
+    """
+
+    def __init__(self, pool: Pool, slot_count: int, pretask_hooks: Sequence[Callable[..., object]]) -> None:
+        self.batches: dict[Future[Any], _Batch] = {}
+        self._pool = pool
+        self._pretask_hooks = pretask_hooks
+        self._hook_args: tuple[object, ...] = ()
+        self._indexes: dict[object, int] = {}  # each key's position in the graph
+        by_name = pool.submitter.runtime_env.pack().by_name
+        self._core = BatchCore[_GraphCall](slot_count, lambda call: len(call.pickle(by_name)))
+        self._submitted: list[tuple[int, str, _GraphCall]] = []  # not yet passed to the core
+        self._done: queue.SimpleQueue[Any] = queue.SimpleQueue()  # the futures of finished batches
+        self._results: deque[object] = deque()  # not yet passed to Dask
+
+    def on_start(self, graph: Collection[object], state: object) -> None:
+        """Handle Dask's ``start_state`` hook, which precedes all tasks."""
+        self._indexes = {key: index for index, key in enumerate(graph)}
+        self._hook_args = graph, state
+
+    def submit(self, execute: Callable[..., Any], tasks: Sequence[tuple[Any, ...]]) -> Self:
+        """Queue a ready task."""
+        from dask.utils import key_split
+
+        [(key, *_)] = tasks
+        self._submitted.append((self._indexes[key], key_split(key), _GraphCall(key, (execute, tasks))))
+        return self
+
+    def add_done_callback(self, callback: Callable[[Self], object]) -> None:
+        """Call back immediately, so that Dask waits in `result`."""
+        callback(self)
+
+    def result(self) -> object:
+        """Keep the slots busy until a task finishes. Return its result, or raise its exception."""
+        self._core.add(self._submitted)
+        self._submitted.clear()
+        while not self._results:
+            while batch := self._core.take_batch():
+                self._send(batch)
+            self._collect(self._done.get())
+        return self._results.popleft()
+
+    def _send(self, batch: _Batch) -> None:
+        for task in batch:
+            if not task.call.was_sent:
+                task.call.was_sent = True
+                for hook in self._pretask_hooks:
+                    hook(task.call.key, *self._hook_args)
+        submitter = self._pool.submitter
+        if len(batch) == 1:
+            call = submitter.prepare(dask_task, batch[0].call.args, {})
+        else:
+            call = submitter.prepare(dask_task, (), {})
+            call.pickled = call.pickled.passed_to(run_chunk, [task.call.pickled for task in batch])
+        self.batches[call.future] = batch
+        add_inline_callback(self._pool.track(call.future), self._done.put)
+        submitter.send(call)
+
+    def _collect(self, future: Future[Any]) -> None:
+        batch = self.batches.pop(future)
+        if len(batch) == 1:
+            timed_results = [future.result()]
+        elif future.error is None or isinstance(future.error, TaskCancelled):
+            timed_results = list(_iter_results(future))
+        else:
+            timed_results = []  # the batch may have exceeded a limit that individual tasks would not
+            driver = self._pool.submitter.maps.driver
+            driver.call_soon(lambda: announce_exceeded_limit(driver, future, len(batch)))
+        self._results.extend(result for result, _ in timed_results)
+        self._core.on_finished(batch, [duration_s for _, duration_s in timed_results])
+
+
+def _iter_results(batch_future: Future[Any]) -> Iterator[Any]:
+    """Unpickle a batch's results. Raises if it was cancelled, or if one of its tasks raised."""
+    for end, data in iter_outcomes(batch_future):
+        future = Future[Any]()
+        set_outcome(future, end, data)
+        yield future.result()
