@@ -237,7 +237,6 @@ class ReferenceScheduler:
         elif outcome is AttemptOutcome.LOST and was_prefetched:
             self._trace.count("lost before its turn")
         elif command is not None and self._lowers_oom_limit(task, effect.node, command):
-            self._trace.count("OOM limit lowered")
             uncharged_attempts += 1
         elif outcome in (AttemptOutcome.CRASHED, AttemptOutcome.LOST):
             crashes += 1
