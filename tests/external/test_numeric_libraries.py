@@ -1,4 +1,4 @@
-"""Calls that use JAX and Numba. Only ``scripts/nightly`` installs them."""
+"""Calls that use numeric libraries. Only ``scripts/nightly`` installs them."""
 
 import os
 import sys
@@ -9,7 +9,10 @@ import pytest
 from tests.e2e.originals.function_calls import CALLER
 from tests.support.process_cluster import ProcessCluster
 
-pytestmark = [pytest.mark.check("libraries"), pytest.mark.requires(modules=["jax", "mpmath", "numba"])]
+pytestmark = [
+    pytest.mark.check("libraries"),
+    pytest.mark.requires(modules=["jax", "mpmath", "numba", "torch"]),
+]
 
 WITH_LIBRARIES = replace(CALLER, command=("env", f"PYTHONPATH={os.pathsep.join(sys.path)}", *CALLER.command))
 
@@ -23,6 +26,13 @@ with jax.enable_x64(True):
 for name, value in [("jax_threefry_partitionable", False), ("jax_default_prng_impl", "rbg")]:
     jax.config.update(name, value)
     print(call(lambda: jax.random.bits(jax.random.key(0), (2,))))
+"""
+
+TORCH = """
+import torch
+for dtype in (torch.float64, torch.float32):
+    torch.set_default_dtype(dtype)
+    print(call(lambda: torch.ones(1) / 3).item())
 """
 
 MPMATH = """
@@ -43,7 +53,7 @@ for threads in range(2, 7):
 """
 
 
-@pytest.mark.parametrize("program", [JAX, MPMATH], ids=["jax", "mpmath"])
+@pytest.mark.parametrize("program", [JAX, TORCH, MPMATH], ids=["jax", "torch", "mpmath"])
 def test_results_match_local_calls(shared_pair: ProcessCluster, program: str) -> None:
     WITH_LIBRARIES.assert_same(shared_pair, program)
 
