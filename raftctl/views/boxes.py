@@ -52,14 +52,29 @@ def tabulate(section: Section, window: slice, width: int, max_widths: Counter[st
 def draw_panel(
     title: str, note: str, body: Sequence[Text], width: int, rows: int, total: int = 0, hint: str = ""
 ) -> list[Text]:
-    """Draw a fixed-height panel. The bottom border shows how many of `total` rows are hidden."""
+    """Draw a fixed-height panel. Its top border shows `hint`, and the bottom one how many rows are hidden."""
     hidden_count = total - len(body[:rows])
     content = [fit(line, width - BORDER_COLUMNS) for line in [*body, *[Text()] * rows][:rows]]
     return [
-        draw_border("╭╮", Text.assemble((title, "bold"), (f" {note}".rstrip(), "dim")), width),
+        draw_border("╭╮", Text.assemble((title, "bold"), (f" {note}".rstrip(), "dim")), width, hint),
         *(Text.assemble(("│ ", "dim"), line, (" │", "dim")) for line in content),
-        draw_border("╰╯", Text(f"and {hidden_count} more" if hidden_count > 0 else ""), width, hint),
+        draw_border("╰╯", Text(f"and {hidden_count} more" if hidden_count > 0 else ""), width),
     ]
+
+
+def highlight(line: Text, end: int | None = None) -> Text:
+    """Mark a panel's line as selected, up to the character at `end`, in a way that needs no colour."""
+    end = end or len(line) - 1
+    return Text.assemble(line[:1], (f">{line.plain[2:end]}", "reverse"), line[end:])
+
+
+def _shorten(text: Text, width: int) -> Text:
+    """Truncate text to `width` columns, between words unless that would waste half of them."""
+    if text.cell_len <= width:
+        return text
+    text = fit(text, width)
+    end = text.plain.rfind(" ") + 1
+    return text[:end] + "…" if end > width // 2 else text
 
 
 def draw_border(corners: str, label: Text, width: int, hint: str = "") -> Text:
@@ -67,5 +82,5 @@ def draw_border(corners: str, label: Text, width: int, hint: str = "") -> Text:
     end = f" {hint} ─{corners[1]}" if hint else f"─{corners[1]}"
     space = width - 2 - len(end)
     if label:
-        label = Text.assemble(" ", fit(label, min(fit(label).cell_len, space - 2)), " ")
+        label = Text.assemble(" ", _shorten(fit(label), space - 2), " ")
     return Text.assemble((f"{corners[0]}─", "dim"), label, ("─" * (space - label.cell_len) + end, "dim"))

@@ -16,6 +16,7 @@ from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views.failure_groups import shorten_reason
 from raftctl.views.occupancy import find_unhealthy
 from raftctl.views.style import BUSY_COLOUR, STATE_STYLES
+from raftd.base.reasons import ReasonCode
 
 RETENTION_S = 120
 MAX_LINES = 200
@@ -62,12 +63,14 @@ class History:
         healthy_at_ms: when each node was last seen healthy.
         leader_seen_ms: when a leader last responded; initially the time of the first status.
         widths: the maximum width so far per table and column, which prevents jitter.
+        scroll_offsets: the first visible row per panel.
     """
 
     def __init__(self) -> None:
         self.healthy_at_ms: dict[str, int] = {}
         self.leader_seen_ms = 0
         self.widths: dict[str, Counter[str]] = defaultdict(Counter)
+        self.scroll_offsets = Counter[str]()
         self._buckets: dict[int, _Bucket] = defaultdict(_Bucket)
         self._lines: dict[int, deque[LogLine]] = defaultdict(lambda: deque(maxlen=MAX_LINES))
         self._work: dict[str, Task | Job] = {}
@@ -117,7 +120,8 @@ class History:
             if attempt.started_at_ms and attempt.finished_at_ms:
                 run_ms = min(max(attempt.finished_at_ms - attempt.started_at_ms, 1), 1000)
                 bucket.slot_time_s[node] += run_ms / 1000 * task.slots
-            text = f"{subject}: {attempt.outcome.replace('_', ' ')}: {shorten_reason(attempt)}"
+            reason = "" if attempt.reason_code == ReasonCode.NODE_LOST else shorten_reason(attempt)
+            text = f"{subject}: {attempt.outcome.replace('_', ' ')}: {reason}"
             rank = FAILURE if failed else ROUTINE
             style = "red" if failed else STATE_STYLES.get(attempt.outcome, "")
             self._log(now, rank, index, "Vacate", style, text.removesuffix(": "), task)

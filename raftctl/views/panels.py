@@ -16,11 +16,12 @@ from raftctl.client.models import Job, NodeRow, Task, now_ms
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.reads.health import has_leader
 from raftctl.views import status, style
+from raftctl.views.bindings import Kind, Row
 from raftctl.views.failure_groups import shorten_reason
 from raftctl.views.failures import truncate_title
 from raftctl.views.headline import STALE_NOTICE, build_headline
 from raftctl.views.history import History, LogLine
-from raftctl.views.occupancy import find_unhealthy, list_node_codes
+from raftctl.views.occupancy import classify_nodes, find_unhealthy, list_node_codes
 from raftctl.views.status import Details, Section
 from raftctl.views.tasks import format_next_run
 from raftd.errors import Unavailable
@@ -47,8 +48,28 @@ class Frame:
 
     @cached_property
     def view(self) -> ClusterView:
-        """The last view, marked as unavailable if the last refresh failed."""
-        return replace(self.last_view, problem=Unavailable(self.problem)) if self.problem else self.last_view
+        """The last view, marked as unavailable if the last refresh failed.
+
+        The longest-running tasks come first, so that a hung one rises to the top and stays there.
+        """
+        view = self.last_view
+        executing = tuple(sorted(view.status.executing, key=lambda row: -row.elapsed_ms))
+        problem = Unavailable(self.problem) if self.problem else view.problem
+        return replace(view, status=replace(view.status, executing=executing), problem=problem)
+
+    @cached_property
+    def rows(self) -> list[Row]:
+        """The selectable rows in screen order."""
+        state = self.view.status
+        tasks = {row.task_id: row for row in classify_nodes(self.view).executing}
+        return [
+            *(
+                Row(Kind.NODE, node.name, "leader" if node.name == state.leader else node.role)
+                for node in self.nodes
+            ),
+            *(Row(Kind.TASK, row.task_id, row.task, row.owner) for row in tasks.values()),
+            *(Row(Kind.JOB, row.job_id, row.task, row.owner) for row in state.jobs),
+        ]
 
     @cached_property
     def nodes(self) -> list[NodeRow]:
@@ -95,7 +116,7 @@ class Frame:
         else:
             note = "stale" if self.problem else "no leader"
         columns = dict.fromkeys(("NODE", "STATE", "LANE", ">BUSY", "NOTE"), True)
-        return Section("Nodes", columns, rows, f"{note}; last {seconds} s")
+        return Section("Nodes", columns, rows, f"{note}; last {seconds} s", placeholder="none")
 
     def summarize_nodes(self, count: int) -> tuple[list[NodeRow], Text]:
         """Return the `count` most important nodes, and a line that counts the others by state."""
@@ -127,7 +148,7 @@ class Frame:
     def render_free_nodes(self, *, wide: bool) -> Section:
         """Render *Free Nodes*."""
         section = status.render_free_nodes(self.view, wide=wide)
-        return replace(section, note=self._mark_stale(str(len(section.rows))))
+        return replace(section, note=str(len(section.rows)) if has_leader(self.view) else "stale")
 
     def render_jobs(self, bar_width: int, title_width: int) -> Section:
         """Render the unfinished jobs."""

@@ -11,6 +11,7 @@ from rich import box
 from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
 from rich.segment import Segment
+from rich.style import Style
 from rich.table import Table
 from rich.text import Text
 
@@ -53,6 +54,13 @@ STATE_STYLES = {
 
 BUSY_COLOUR = "#4c8ed9"
 """Readable on both dark and light backgrounds, unlike many terminals' default blue."""
+
+_MIDTONES = {
+    "yellow": Style(color="#a87200"),
+    "green": Style(color="#1f9126"),
+    "cyan": Style(color="#008b99"),
+}
+"""Replacements for the standard colours that are too pale on a light background."""
 
 _ASCII = str.maketrans("╭╮╰╯│─━╸…·▁▂▃▄▅▆█", "++++|-#-~x_.:-=#!")
 _BAR_WIDTH = 8
@@ -161,6 +169,13 @@ class SafeConsole(Console):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(markup=False, emoji=False, highlight=False, soft_wrap=False, **options)
+
+    def get_style(self, name: str | Style, *, default: Style | str | None = None) -> Style:
+        """Resolve a style to colours that suit any background, if the terminal has more than 16."""
+        style = super().get_style(name, default=default)
+        if style.color and self.color_system != "standard":
+            return style + _MIDTONES.get(style.color.name)
+        return style
 
     def render_str(self, text: str, **options: Any) -> Text:
         """Convert a string, such as a table cell, to escaped `Text`."""

@@ -13,9 +13,11 @@ from tests.support.process_cluster import COMMAND_TIMEOUT_S, ProcessCluster
 from tests.support.terminal import Terminal
 from tests.support.waiting import wait_until
 
+DOWN, TAB, ESC = "\x1b[B", "\t", "\x1b"
+
 _HOME = "\x1b[H"
 _ERASE_LINE = "\x1b[K"
-_RESTORE = "\x1b[?25h\x1b[?1049l"
+_RESTORE = "\x1b[?2004l\x1b[?25h\x1b[?1049l"
 
 
 @dataclass(frozen=True)
@@ -25,6 +27,21 @@ class LiveScreen:
     terminal: Terminal
     columns: int
     rows: int
+    process: "subprocess.Popen[bytes]"
+
+    def expect(self, pattern: str) -> re.Match[str]:
+        """Wait until the latest frame matches a regular expression."""
+        try:
+            match = wait_until(lambda: re.search(pattern, strip_colours(self.frames()[-1])), 120, pattern)
+        finally:
+            print(strip_colours(self.frames()[-1]))  # for the failure report
+        assert match is not None
+        return match
+
+    def press(self, keys: str, pattern: str) -> None:
+        """Send keys and wait for their effect. Without the wait, the next key could look like part of a paste."""
+        self.terminal.press(keys)
+        self.expect(pattern)
 
     def frames(self) -> list[list[str]]:
         """Return the lines of every frame so far, unclipped and with ANSI colours.
@@ -53,14 +70,16 @@ def strip_colours(frame: list[str]) -> str:
 
 
 @contextmanager
-def watch_status(cluster: ProcessCluster, columns: int, rows: int, **variables: str) -> Iterator[LiveScreen]:
+def watch_status(
+    cluster: ProcessCluster, columns: int, rows: int, exit_code: int = 0, /, **variables: str
+) -> Iterator[LiveScreen]:
     """Run the live screen during the block. Then press ``q`` and assert that the terminal was restored."""
     environment = cluster.environment
     for name in ("NO_COLOR", "COLORTERM", "COLUMNS", "LINES"):
         environment.pop(name, None)
     environment |= {"TERM": "xterm-256color", "LC_ALL": "C.UTF-8", **variables}
     with closing(Terminal(columns, rows)) as terminal:
-        screen, modes = LiveScreen(terminal, columns, rows), termios.tcgetattr(terminal.device)
+        modes = termios.tcgetattr(terminal.device)
         with subprocess.Popen(
             [sys.executable, "-m", "raftctl", "status", "--watch"],
             stdin=terminal.device,
@@ -69,12 +88,13 @@ def watch_status(cluster: ProcessCluster, columns: int, rows: int, **variables: 
             cwd=cluster.home,
             env=environment,
         ) as process:
+            screen = LiveScreen(terminal, columns, rows, process)
             try:
                 wait_until(lambda: screen.frames() or process.poll() is not None, 60, "the first frame")
                 assert process.poll() is None, terminal.text()
                 yield screen
                 terminal.press("q")
-                assert process.wait(COMMAND_TIMEOUT_S) == 0, terminal.text()[-2000:]
+                assert process.wait(COMMAND_TIMEOUT_S) == exit_code, terminal.text()[-2000:]
             finally:
                 process.kill()
         assert termios.tcgetattr(terminal.device) == modes

@@ -135,6 +135,13 @@ class OutputFollower:
         self.finish(task_id, attempt, attempt)
         self._tasks[task_id].is_snapshot = True
 
+    def poll_now(self) -> None:
+        """Poll the running tasks without waiting for the next tick."""
+        for task in self._idle.values():
+            self._ready.add(task)
+        self._idle.clear()
+        self._has_idle.clear()
+
     def flush(self) -> None:
         """Skip `BATCH_INTERVAL_S` once, because no other task is about to finish."""
         self._ready.resume()
@@ -174,10 +181,7 @@ class OutputFollower:
         while True:
             await self._has_idle.wait()
             await asyncio.sleep(POLL_INTERVAL_S)
-            for task in self._idle.values():
-                self._ready.add(task)
-            self._idle.clear()
-            self._has_idle.clear()
+            self.poll_now()
 
     async def _read(self, queue: _Queue) -> None:
         """Poll a queue's tasks, one batch at a time."""

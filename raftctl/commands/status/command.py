@@ -20,7 +20,6 @@ from raftctl.client.routing.retry import retry
 from raftctl.cluster.readiness import wait_for_repairs
 from raftctl.commands.status.details import read_details
 from raftctl.commands.status.event_lines import EventPrinter, print_raft_events, watch_raft
-from raftctl.commands.status.live import show_live_status
 from raftd.errors import ExitCode, RaftdError, Unavailable
 
 app = CommandGroup()
@@ -32,7 +31,7 @@ async def status(
     client: AsyncClient,
     watch: Annotated[
         bool,
-        typer.Option("--watch", "-w", help="Update live (q quits). If piped, continue like events -f."),
+        typer.Option("--watch", "-w", help="Interactive view (? lists keys). If piped, like events -f."),
     ] = False,
     stale: Annotated[
         bool, typer.Option("--stale", help="Allow stale data; do not wait for a leader.")
@@ -56,9 +55,10 @@ async def status(
     if watch:
         output.require_streamable(options)
         if output.is_interactive() and not options.for_scripts:
-            await show_live_status(client, stale=stale)
-        else:
-            await _print_and_follow(options, client, fetch)
+            from raftctl.commands.status.live import show_live_status
+
+            raise typer.Exit(await show_live_status(client, options.target, stale=stale))
+        await _print_and_follow(options, client, fetch)
         return
     view = await (wait_for_repairs(fetch) if check else fetch())
     await _print_status(options, client, view)

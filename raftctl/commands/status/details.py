@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import Explanation, Status, now_ms
+from raftctl.client.models import Explanation, Principal, Status, now_ms
 from raftctl.views.status import Details, count_standalone
 from raftd.errors import NotFound, Unavailable
 
@@ -38,8 +38,9 @@ async def read_details(client: AsyncClient, status: Status, previous: Details) -
             if status.memory_requested or status.gpus_requested:
                 running = client.tasks(states="running", limit=MAX_RUNNING)
                 resources = {task.task_id: task.resources async for task in running if task.resources}
-            user = previous.user or (await client.whoami()).owner
-            return Details(user, {job_id: await explain(job_id) for job_id in job_ids}, resources)
+            principal = Principal(previous.role, previous.user) if previous.role else await client.whoami()
+            explanations = {job_id: await explain(job_id) for job_id in job_ids}
+            return Details(principal.owner, explanations, resources, principal.role)
     except (TimeoutError, Unavailable):
         return previous
 

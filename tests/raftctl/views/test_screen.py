@@ -11,12 +11,16 @@ from rich.cells import cell_len
 
 from raftctl.client import models as m
 from raftctl.client.reads.cluster_view import ClusterView
+from raftctl.views.bindings import BINDINGS, Kind, Row
 from raftctl.views.headline import build_headline
 from raftctl.views.history import PIN_MS, History
+from raftctl.views.pager import Pager
 from raftctl.views.panels import Frame
 from raftctl.views.screen import MIN_LINES, allocate_rows, render_screen
 from raftctl.views.status import Details, render_warnings
-from raftctl.views.style import to_ascii
+from raftctl.views.style import SafeConsole, to_ascii
+from raftctl.views.ui_state import Command, Pane, UiState
+from raftd.base.reasons import ReasonCode
 from raftd.errors import NoLeader
 from tests.raftctl.views.samples import NOW, attempt, node_info, node_row, task, view
 
@@ -95,7 +99,7 @@ def test_rows_and_parts_that_do_not_fit_are_mentioned() -> None:
     text = "".join(render_lines(make_view(executing=running)))
     assert "and 12 more" in text
     assert "and 5 more" in text, "the status has only two of seven jobs"
-    assert "─ Log hidden" in render_lines(view(), (80, 18))[-1]
+    assert "more; Log hidden" in "".join(render_lines(view(), (80, 18)))
     assert "Jobs and Log hidden" in render_lines(view(), (80, 10))[1]
 
 
@@ -199,3 +203,65 @@ def test_unhealthy_nodes_share_one_warning() -> None:
     [warning] = render_warnings(replace(make_view(nodes=nodes), infos=infos, unresponsive=()))
     assert "w1, w2 and 57 more" in warning
     assert "disk 0 hangs" in warning
+
+
+def test_lost_attempt_is_described_once() -> None:
+    lost = replace(
+        attempt(outcome=m.AttemptOutcome.LOST, reason="node n2 was lost"), reason_code=ReasonCode.NODE_LOST
+    )
+    history = History()
+    history.record_event(m.Event(1, NOW, "retrying", task(1, m.TaskState.PENDING, lost), "n2", ""), NOW)
+    [line], _ = history.select_lines(1, NOW)
+    assert line.text.count("lost") == 1
+
+
+def test_slot_counts_have_a_heading() -> None:
+    _, border, node, *_ = render_lines(view())
+    assert "/" in node[border.index("BUSY") :][:4]
+
+
+@pytest.mark.parametrize("name", ["yellow", "bold yellow", "green", "cyan"])
+def test_colours_contrast_with_black_and_white(name: str) -> None:
+    colour = SafeConsole(color_system="256").get_style(name).color
+    assert colour is not None
+    assert not colour.is_system_defined
+    red, green, blue = (channel**2.2 for channel in colour.get_truecolor().normalized)
+    luminance = 0.2126 * red + 0.7152 * green + 0.0722 * blue
+    assert min(1.05 / (luminance + 0.05), (luminance + 0.05) / 0.05) > 4  # WCAG contrast ratios
+
+
+@pytest.mark.parametrize("size", [(80, 24), (120, 40)])
+def test_selected_row_scrolls_into_view(size: tuple[int, int]) -> None:
+    status = view().status
+    crowded = make_view(
+        executing=tuple(
+            replace(status.executing[0], task_id=f"t{n // 2}", elapsed_ms=n // 2) for n in range(600)
+        ),
+        jobs=tuple(replace(status.jobs[0], job_id=f"j{n}") for n in range(40)),
+        job_count=40,
+        nodes=(*status.nodes, *(node_row(f"w{n}", role="worker") for n in range(40))),
+    )
+    frame = Frame(crowded, MINE, History(), "", NOW)
+    tasks = [row for row in frame.rows if row.kind is Kind.TASK]
+    assert tasks[0].id == "t299", "the longest-running task comes first"
+    for row in (frame.rows[44], tasks[-1], tasks[150], frame.rows[-1]):
+        lines = [line.plain for line in render_screen(frame, size, UiState(row))]
+        [selected] = [line for line in lines if line.startswith("│>")]
+        assert row.id in selected[2:].split()
+
+
+@pytest.mark.parametrize("size", [(50, 8), (80, 24), (120, 40)])
+@pytest.mark.parametrize("pane", Pane)
+def test_panes_and_questions_fit_and_escape_their_text(size: tuple[int, int], pane: Pane) -> None:
+    hostile = "漢\x1b[2J\x1b]0;title\x07\x9b2J\u202e\x08\x00\t" * 9
+    row, pager = Row(Kind.TASK, "t17", f"\r\n{hostile}"), Pager()
+    pager.write(f"{hostile}\r\n" * 30)
+    cancel = next(binding for binding in BINDINGS if binding.is_destructive)
+    state = UiState(row, pane=pane, unconfirmed=Command(cancel, row))
+    lines = [
+        line.plain
+        for line in render_screen(Frame(view(), MINE, History(), "", NOW), size, state, pager=pager)
+    ]
+    assert [cell_len(line) for line in lines] == [size[0]] * size[1]
+    assert all(line.isprintable() for line in lines)
+    assert "t17? y/n" in lines[-1]

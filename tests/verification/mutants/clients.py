@@ -42,6 +42,13 @@ MUTANTS = (
         tests=("tests/raftctl/commands/submit/test_submission.py",),
     ),
     Mutant(
+        "confirm a destructive key with any key",
+        "the watch kills or cancels only after y",
+        (Edit("raftctl/commands/status/controller.py", 'key in ("y", "Y")', 'key != "n"'),),
+        checks=(TESTS,),
+        tests=("tests/raftctl/commands/status/test_controller.py",),
+    ),
+    Mutant(
         "keep the stream of an unreachable node",
         "an unreachable node compares its attempts with the record before it gets a lease",
         (Edit(SESSIONS, "elif effect.change is NodeChange.UNREACHABLE:", "elif False:"),),

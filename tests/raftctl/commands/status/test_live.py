@@ -47,8 +47,16 @@ def test_a_small_terminal_shows_the_leader_above_a_long_queue(cluster: ThreadedC
         assert watching.interrupt() == ExitCode.INTERRUPTED
 
 
-@pytest.mark.parametrize(("end", "code"), [("q", 0), ("SIGTERM", -signal.SIGTERM)])
-def test_the_keyboard_is_left_as_it_was(cluster: ThreadedCluster, end: str, code: int) -> None:
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("end", "code"),
+    [("q", 0), ("SIGINT", ExitCode.INTERRUPTED), ("SIGTERM", -signal.SIGTERM), ("SIGHUP", -signal.SIGHUP)],
+)
+def test_terminal_is_restored_on_suspend_and_exit(
+    cluster: ThreadedCluster, request: pytest.FixtureRequest, end: str, code: int
+) -> None:
+    handler = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # in case the tests run under nohup
+    request.addfinalizer(lambda: signal.signal(signal.SIGHUP, handler))
     outer, inner = os.openpty()
     before = termios.tcgetattr(inner)
     with (
@@ -58,10 +66,15 @@ def test_the_keyboard_is_left_as_it_was(cluster: ThreadedCluster, end: str, code
     ):
         watching.line("Free Nodes")
         assert termios.tcgetattr(inner) != before
+        watching.process.send_signal(signal.SIGTSTP)
+        os.waitpid(watching.process.pid, os.WUNTRACED)
+        assert termios.tcgetattr(inner) == before
+        watching.process.send_signal(signal.SIGCONT)
+        wait_until(lambda: termios.tcgetattr(inner) != before, 60, "the watch resumes")
         if end == "q":
             keys.write(b"q")
         else:
-            watching.process.terminate()
+            watching.process.send_signal(signal.Signals[end])
         assert watching.end() == code
         assert termios.tcgetattr(inner) == before
 

@@ -1,0 +1,104 @@
+"""Sans-I/O key handling for ``raftctl status --watch``: a key and the current rows yield a new state and an action."""
+
+from collections.abc import Sequence
+from typing import TypeAlias
+
+from msgspec.structs import replace
+
+from raftctl.base.record import Record
+from raftctl.views.bindings import Access, Intent, Kind, Row
+from raftctl.views.ui_state import Command, Pane, UiState
+
+PAGE_ROWS = 10
+_ALL_ROWS = 1_000_000
+_STEPS = {"Up": -1, "Down": 1, "PgUp": -PAGE_ROWS, "PgDn": PAGE_ROWS, "Home": -_ALL_ROWS, "End": _ALL_ROWS}
+_PANES = {Intent.OUTPUT: Pane.OUTPUT, Intent.STACK: Pane.STACK, Intent.HELP: Pane.HELP}
+
+
+class Quit(Record):
+    """Leave the screen."""
+
+
+class LoadPane(Record):
+    """Discard the previous pane's text, and load that of the new state's pane, if it has one."""
+
+
+class Scroll(Record):
+    """Scroll the pane down, or up if `rows` is negative."""
+
+    rows: int
+
+
+Action: TypeAlias = Quit | LoadPane | Scroll | Command
+
+
+def handle_key(
+    state: UiState, key: str, rows: Sequence[Row], access: Access
+) -> tuple[UiState, Action | None]:
+    """Apply a key. While a question is shown, ``y`` confirms it and any other key only dismisses it.
+
+    Args:
+        rows: all selectable rows in screen order, including those that are scrolled out of view.
+    """
+    unconfirmed = state.unconfirmed
+    state = replace(state, unconfirmed=None, notice="")
+    if unconfirmed:
+        return state, unconfirmed if key in ("y", "Y") else None
+    if (index := state.find_selected(rows)) is not None:
+        state = _select(state, rows, rows[index])  # its title and position may have changed
+    binding = next((binding for binding in access.list_bindings(state.selected) if key in binding.keys), None)
+    if binding is None:
+        return state, None
+    action: Action | None = None
+    match binding.intent:
+        case Intent.QUIT:
+            action = Quit()
+        case Intent.MOVE if state.pane:
+            action = Scroll(_STEPS[key])
+        case Intent.MOVE:
+            state = _move(state, rows, _STEPS[key])
+        case Intent.NEXT_PANEL:
+            state, action = _select_next_panel(replace(state, pane=None), rows), LoadPane()
+        case Intent.BACK if state.pane:
+            state, action = replace(state, pane=None), LoadPane()
+        case Intent.BACK:
+            state = replace(state, selected=None)
+        case Intent.RUN if state.selected and binding.is_destructive:
+            state = replace(state, unconfirmed=Command(binding, state.selected))
+        case Intent.RUN if state.selected:
+            action = Command(binding, state.selected)
+        case intent:
+            state, action = replace(state, pane=_PANES[intent]), LoadPane()
+    return state, action
+
+
+def _move(state: UiState, rows: Sequence[Row], step: int) -> UiState:
+    """Move the selection, starting at the running tasks. Only single steps cross into another panel."""
+    panel = _list_panel(rows, state.selected.kind if state.selected else Kind.TASK)
+    index = state.find_selected(rows)
+    if state.selected is None or not panel:
+        candidates, index = panel or rows, 0
+    elif abs(step) > 1:
+        candidates, index = panel, state.position + step
+    elif index is None:  # the next row has taken its position
+        candidates, index = panel, state.position + min(step, 0)
+    else:
+        candidates, index = rows, index + step
+    return _select(state, rows, candidates[min(max(index, 0), len(candidates) - 1)]) if candidates else state
+
+
+def _select_next_panel(state: UiState, rows: Sequence[Row]) -> UiState:
+    kinds = list(Kind)
+    start = kinds.index(state.selected.kind) + 1 if state.selected else 0
+    for kind in kinds[start:] + kinds[:start]:
+        if panel := _list_panel(rows, kind):
+            return _select(state, rows, panel[0])
+    return state
+
+
+def _select(state: UiState, rows: Sequence[Row], row: Row) -> UiState:
+    return replace(state, selected=row, position=_list_panel(rows, row.kind).index(row))
+
+
+def _list_panel(rows: Sequence[Row], kind: Kind) -> Sequence[Row]:
+    return [row for row in rows if row.kind is kind]

@@ -1,0 +1,116 @@
+"""Selection, confirmation and permissions in ``status --watch``."""
+
+from dataclasses import dataclass, field
+
+import pytest
+
+from raftctl.commands.status.controller import Action, LoadPane, Scroll, handle_key
+from raftctl.views.bindings import BINDINGS, Access, Kind, Row, format_help
+from raftctl.views.ui_state import Command, UiState
+from tests.support import ROOT
+
+NODE, JOB = Row(Kind.NODE, "n1"), Row(Kind.JOB, "j1", owner="ada")
+TASKS = [Row(Kind.TASK, f"t{number}", owner="ada") for number in range(1, 301)]
+LOCAL = Access("operator", "ada", frozenset({"n1"}), fault_injection=True)
+
+
+@dataclass
+class Driver:
+    """Applies keys to a state, over rows that a test may change."""
+
+    state: UiState = field(default_factory=UiState)
+    access: Access = LOCAL
+    rows: list[Row] = field(default_factory=lambda: [NODE, *TASKS, JOB])
+
+    def press(self, keys: str) -> list[Action | str]:
+        """Press space-separated keys, and return their actions. Commands become their command lines."""
+        actions: list[Action | str] = []
+        for key in keys.split():
+            self.state, action = handle_key(self.state, key, self.rows, self.access)
+            if action is not None:
+                actions.append(" ".join(action.args) if isinstance(action, Command) else action)
+        return actions
+
+
+@pytest.mark.parametrize(
+    ("keys", "row"),
+    [
+        ("Down", TASKS[0]),
+        ("Down PgDn Up", TASKS[9]),
+        ("Down End", TASKS[-1]),
+        ("Down End Home", TASKS[0]),
+        ("Down End Down Down", JOB),
+        ("Down Up Up", NODE),
+        ("Tab", NODE),
+        ("Down Tab", JOB),
+        ("Down Tab Tab", NODE),
+        ("Down Esc", None),
+        ("Down s Esc", TASKS[0]),
+    ],
+)
+def test_navigation(keys: str, row: Row | None) -> None:
+    driver = Driver()
+    driver.press(keys)
+    assert driver.state.selected == row
+
+
+def test_selection_follows_its_row() -> None:
+    driver = Driver()
+    driver.press("Down Down")
+    driver.rows = [Row(Kind.NODE, "t2"), *reversed(TASKS)]
+    assert driver.press("c y Down c y") == ["cancel t2", "cancel t1"]
+
+
+@pytest.mark.parametrize(("before", "after"), [("", "c y"), ("c", "y")])
+def test_key_never_hits_the_row_that_replaced_the_selection(before: str, after: str) -> None:
+    driver = Driver()
+    driver.press(f"Down Down {before}")
+    driver.rows.remove(TASKS[1])
+    assert driver.press(after) == ["cancel t2"]
+    assert driver.press("Down c y") == ["cancel t3"]
+
+
+@pytest.mark.parametrize("keys", ["Down c", "Down Tab c", "Tab k", "Tab r", "Tab p"])
+def test_only_y_confirms_a_destructive_key(keys: str) -> None:
+    *navigation, key = keys.split()
+    driver = Driver()
+    driver.press(" ".join(navigation))
+    for answer in ("n", "Enter", "Esc", "Down", key):
+        assert driver.press(f"{key} {answer} y") == []
+    assert len(driver.press(f"{key} y y")) == 1
+
+
+def test_arrows_scroll_an_open_pane_and_keep_its_task() -> None:
+    assert Driver().press("Down s Down c y") == [LoadPane(), Scroll(1), "cancel t1"]
+
+
+@pytest.mark.parametrize(
+    ("access", "expected"),
+    [
+        (LOCAL, ["krph", "lsc", "crp"]),
+        (Access("operator", "bob", frozenset({"n1"})), ["kr", "lsc", "crp"]),
+        (Access("operator", "bob", frozenset({"n2"}), fault_injection=True), ["", "lsc", "crp"]),
+        (Access("submitter", "ada"), ["", "lsc", "crp"]),
+        (Access("submitter", "bob"), ["", "", ""]),
+        (Access("viewer", "ada"), ["", "l", ""]),
+    ],
+)
+def test_keys_depend_on_role_owner_and_cluster(access: Access, expected: list[str]) -> None:
+    for row, keys in zip((NODE, TASKS[0], JOB), expected, strict=True):
+        assert [key for key in "lsckrph" if Driver(UiState(row), access).press(f"{key} y")] == list(keys)
+
+
+def test_help_lists_only_permitted_commands() -> None:
+    assert all(binding.usage in format_help(LOCAL) for binding in BINDINGS)
+    assert format_help(Access("viewer")).count("raftctl") == 1
+
+
+def test_docs_contain_the_key_table() -> None:
+    rows = []
+    for binding in BINDINGS:
+        keys = ", ".join(f"`{key}`" for key in binding.keys)
+        label = f"{binding.label} (asks first)" if binding.is_destructive else binding.label
+        command = f"`raftctl {binding.usage}`" if binding.command else ""
+        rows.append(f"| {binding.kind or ''} | {keys} | {label} | {command} | {binding.permission} |\n")
+    table = "".join(rows)
+    assert f"---|\n{table}\n" in (ROOT / "docs/deployment/monitoring.md").read_text("utf-8"), table

@@ -1,0 +1,34 @@
+"""The commands that keys start in ``status --watch``."""
+
+import asyncio
+
+import pytest
+
+from raftctl import AsyncClient
+from raftctl.commands.status.interaction import Interaction
+from raftctl.discovery.target import Target
+from raftctl.views.history import History
+from raftctl.views.panels import Frame
+from raftctl.views.status import Details
+from raftctl.views.ui_state import Pane
+from raftd.errors import ExitCode
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.views.samples import NOW, view
+
+
+@pytest.mark.ci
+async def test_command_reports_errors_from_the_watched_cluster(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.register("farm")
+    frame = Frame(view(), Details(), History(), "farm", NOW)  # shows t17, which does not exist
+    async with AsyncClient(cluster.endpoints) as client, asyncio.TaskGroup() as group:
+        monkeypatch.setenv("RAFTCTL_CLUSTER", "farm")
+        interaction = Interaction(client, Target(), group, lambda: None)
+        monkeypatch.setenv("RAFTCTL_CLUSTER", "other")
+        for key in ("Down", "c", "y"):
+            interaction.press(key, frame)
+        assert await interaction.finish() == ExitCode.ERROR
+    assert interaction.state.pane is Pane.COMMANDS
+    rows, _ = interaction.pager.render(80, 10)
+    assert any(row.startswith("error:") and "t17" in row for row in rows)

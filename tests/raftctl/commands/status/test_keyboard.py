@@ -1,0 +1,45 @@
+"""Decoding of terminal input."""
+
+import pytest
+
+from raftctl.commands.status.keyboard import KeyDecoder
+
+
+@pytest.mark.parametrize(
+    ("data", "keys"),
+    [
+        (b"\x1b[A\x1bOB\x1b[6~s", ["Up", "Down", "PgDn", "s"]),
+        (b"\x1b\x1b[B", ["Esc", "Down"]),
+        (b"\x1b[?2004;1$y", []),  # a mode report
+        (b"\x1b[?62;4c", []),  # device attributes
+        (b"\x1b[[A\x1bOy\x1by", []),  # F1, keypad 9, Alt-y
+        (b"\x1b]11;rgb:c/c/c\x07\x1bPy\x1b\\", []),
+        (b"\x1b[200~y\x1b[201~", []),
+        (b"\x1b[200~lucky\n\x1b[B\x1b]\x1b[201~q", ["q"]),
+    ],
+)
+def test_keys_do_not_depend_on_read_boundaries(data: bytes, keys: list[str]) -> None:
+    for size in range(1, len(data) + 1):
+        decoder = KeyDecoder()
+        reads = [data[start : start + size] for start in range(0, len(data), size)]
+        assert [key for read in reads for key in decoder.feed(read)] == keys
+
+
+@pytest.mark.parametrize("text", [b"ky", b"yes", b"y\n", "yé".encode()])
+def test_unbracketed_paste_is_ignored(text: bytes) -> None:
+    assert KeyDecoder().feed(text) == []
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "keys"),
+    [
+        (b"\x1b", b"q", ["Esc", "q"]),
+        (b"\x1b", b"[B", ["Esc", "Down"]),
+        (b"\x1b[1$", b"y", []),
+        (b"\x1b[200~", b"y", []),
+        (b"\x1b]", b"q", ["q"]),  # Alt-] must not swallow all later keys
+    ],
+)
+def test_pause_in_the_input(before: bytes, after: bytes, keys: list[str]) -> None:
+    decoder = KeyDecoder()
+    assert decoder.feed(before) + decoder.flush() + decoder.feed(after) == keys
