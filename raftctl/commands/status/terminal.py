@@ -7,10 +7,10 @@ import signal
 import sys
 import termios
 import tty
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Self
 
-from rich.console import RenderableType
+from rich.text import Text
 
 from raftctl.cli import output
 from raftctl.commands.status.keyboard import ESCAPE_TIMEOUT_S, KeyDecoder
@@ -32,7 +32,7 @@ def _has_keyboard() -> bool:
 class AlternateScreen:
     """A context manager for full-screen output that restores the terminal on exit.
 
-    Only changed lines are rewritten, to avoid flicker.
+    Only changed lines are rendered and rewritten, which saves CPU time and avoids flicker.
 
     Args:
         on_invalidate: requests a redraw, after a resize or ``fg``.
@@ -42,7 +42,7 @@ class AlternateScreen:
         self.console = output.make_console()
         self.has_keyboard = False
         self._on_invalidate = on_invalidate
-        self._lines: list[str] = []
+        self._lines: list[Text] = []
         self._size = (0, 0)
         self._cleanup = contextlib.ExitStack()
         self._input = asyncio.Queue[bytes]()
@@ -92,27 +92,27 @@ class AlternateScreen:
         except OSError:  # a closed terminal may report EIO instead of EOF
             self._input.put_nowait(b"")
 
-    def draw(self, renderable: RenderableType) -> None:
-        """Draw a frame, cropped to the terminal height."""
+    def draw(self, frame: Sequence[Text]) -> None:
+        """Draw a frame, cropped to the terminal."""
         if not self.has_keyboard and _has_keyboard():  # `fg` does not signal a job that is already running
             self.__exit__()
             self.__enter__()
         size = (self.console.width, self.console.height)
-        with self.console.capture() as capture:
-            self.console.print(renderable)
-        lines = capture.get().splitlines()[: size[1]]
-        # With LC_ALL=C, Python writes UTF-8 even if the terminal does not support it.
-        if not output.supports_unicode(self.console):
-            lines = list(map(to_ascii, lines))
-        lines += [""] * (size[1] - len(lines))
+        lines = [*frame, *[Text()] * size[1]][: size[1]]
         previous = self._lines if size == self._size else []
         updates = [
-            "" if row < len(previous) and line == previous[row] else f"\x1b[K{line}"
+            "" if row < len(previous) and line == previous[row] else f"\x1b[K{self._encode(line)}"
             for row, line in enumerate(lines)
         ]
         if any(updates):
             self._write("\x1b[H" + "\r\n".join(updates))
         self._lines, self._size = lines, size
+
+    def _encode(self, line: Text) -> str:
+        with self.console.capture() as capture:
+            self.console.print(line, end="", no_wrap=True)
+        # With LC_ALL=C, Python writes UTF-8 even if the terminal does not support it.
+        return capture.get() if output.supports_unicode(self.console) else to_ascii(capture.get())
 
     def _on_signal(self, signum: int) -> None:
         """Apply the signal's default action on a restored terminal: exit or, for Ctrl-Z, suspend until ``fg``."""
