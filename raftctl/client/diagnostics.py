@@ -12,7 +12,7 @@ from raftctl.base.hints import prog
 from raftctl.client import nodes as n
 from raftctl.client import wire
 from raftctl.client.connection import Connected, get_connection
-from raftctl.client.models import Task, TaskState
+from raftctl.client.models import ExecutingRow, Task, TaskState
 from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, RECENT_COUNT, ClusterView, view_cluster
 from raftctl.client.reads.history import AttemptHistory, read_history
 from raftctl.client.reads.pagination import list_tasks
@@ -45,6 +45,20 @@ async def cluster_view(
     return await view_cluster(
         sender.router, timeout_s, recent_count, stale=stale, leader_timeout_s=to_s(leader_timeout)
     )
+
+
+async def executing_rows(
+    client: Connected, tasks: Iterable[Task], *, stale: bool = False
+) -> dict[str, ExecutingRow]:
+    """Return the status rows of the running `tasks`, by task id. Unlike a task record, a row has the current usage."""
+    attempts = {(task.task_id, task.attempts[-1].number) for task in tasks if task.state is TaskState.RUNNING}
+    if not attempts:
+        return {}
+    request = pb.StatusRequest(options=pb.ReadOptions(stale=stale), recent_count=0)
+    status = wire.decode_status(
+        await get_connection(client).sender.call(lambda s: s.scheduler.Status, request)
+    )
+    return {row.task_id: row for row in status.executing if (row.task_id, row.attempt) in attempts}
 
 
 async def demand(

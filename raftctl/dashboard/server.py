@@ -110,10 +110,12 @@ class Dashboard:
         task = await self._client.task(request.path_params["id"])
         explanation = None if task.state.terminal else await self._client.explain(task.task_id)
         argv = task.args if task.kind == "shell" and task.args else (task.kind, *task.args)
+        rows = await diagnostics.executing_rows(self._client, [task])
         details = {
             "waits": explanation and format_summary(explanation),
             "command": shlex.join(argv),
             "resources": task.resources and resources.format_requests(task.resources),
+            "using": resources.format_current_usage(rows.get(task.task_id)),
         }
         return JSONResponse(data.dump_task(task) | details)
 

@@ -101,6 +101,11 @@ def dump_task(task: m.Task) -> Data:
     }
 
 
+def dump_current_usage(row: m.ExecutingRow | None) -> Data:
+    """Serialize a task's current usage, given its status row if it is running."""
+    return {"cpu_cores": row.cpu_cores if row else None, "memory_bytes": row.memory_bytes if row else None}
+
+
 CSV_COLUMNS = (
     "task_id", "job_id", "array_index", "name", "owner", "state", "exit_status", "reason", "node", "submitted_at",
     "started_at", "finished_at", "run_time_ms", "cpu_ms", "peak_memory_bytes", "kind", "args",

@@ -1,9 +1,9 @@
-"""Formats resource requests and node capacity."""
+"""Formats resource requests, usage and node capacity."""
 
 from collections.abc import Sequence
 
-from raftctl.client.models import NodeRow, Resources
-from raftd.spec.resources import format_gpus, format_memory, format_memory_request
+from raftctl.client.models import ExecutingRow, NodeRow, Resources
+from raftd.spec.resources import MIB, format_gpus, format_memory, format_memory_request
 
 
 def format_requests(resources: Resources) -> str:
@@ -13,6 +13,13 @@ def format_requests(resources: Resources) -> str:
     return " ".join(
         [*flags, *(f"--limit {name}={limit}" for name, limit in sorted(resources.limits.items()))]
     )
+
+
+def format_current_usage(row: ExecutingRow | None) -> str | None:
+    """Format a running task's usage, as in ``98% CPU, 120M memory``. None if it is unknown."""
+    if row is None or row.cpu_cores is None or row.memory_bytes is None:
+        return None
+    return f"{row.cpu_cores:.0%} CPU, {format_memory(row.memory_bytes / MIB)} memory"
 
 
 def format_free(nodes: Sequence[NodeRow]) -> tuple[str, str]:

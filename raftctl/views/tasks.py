@@ -21,6 +21,7 @@ from raftctl.client.models import (
     BlobStat,
     Condition,
     Dependency,
+    ExecutingRow,
     Explanation,
     Job,
     ReadInfo,
@@ -149,8 +150,8 @@ def stack(parts: Sequence[RenderableType]) -> Group:
     return Group(*[item for part in parts for item in (Text(), part)][1:])
 
 
-def render_task(task: Task, now: int) -> Group:
-    """Render a task's details."""
+def render_task(task: Task, now: int, row: ExecutingRow | None = None) -> Group:
+    """Render a task's details. `row` supplies the current usage of a running task."""
     # The attempts table truncates reasons. Show the last in full: it may list killed processes, even on success.
     note = task.attempts[-1].reason if task.attempts and task.state.terminal else ""
     is_paused = task.paused and not task.state.terminal
@@ -188,6 +189,7 @@ def render_task(task: Task, now: int) -> Group:
         ("submitted", _format_time(task.submitted_at_ms, now)),
         ("not before", _format_time(task.not_before_ms, now) if task.not_before_ms else None),
         ("finished", _format_time(task.finished_at_ms, now) if task.finished_at_ms else None),
+        ("using", resources.format_current_usage(row)),
         *_format_usage(next((item.usage for item in reversed(task.attempts) if item.usage), None)),
         ("stdout", task.stdout or None),
         ("stderr", task.stderr or None),

@@ -14,6 +14,7 @@ from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.selectors import IdKind, Ids, OptionalIds, resolve_ids
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Affected, TaskState, now_ms
 from raftctl.commands.task import listing
@@ -90,8 +91,11 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: Sta
     """
     task_ids = await resolve_ids(client, ids, IdKind.TASKS, stale=stale)
     tasks = await read_tasks(client, task_ids, stale=stale)
-    document = output.unwrap_single([views.data.dump_task(task) for task in tasks])
-    details = (views.tasks.render_task(task, now_ms(task.read)) for task in tasks)
+    rows = await diagnostics.executing_rows(client, tasks, stale=stale)
+    document = output.unwrap_single(
+        [views.data.dump_task(task) | views.data.dump_current_usage(rows.get(task.task_id)) for task in tasks]
+    )
+    details = (views.tasks.render_task(task, now_ms(task.read), rows.get(task.task_id)) for task in tasks)
     output.emit(options, document, [task.task_id for task in tasks], lambda: views.tasks.stack(list(details)))
     raise_if_missing(task_ids, tasks)
 

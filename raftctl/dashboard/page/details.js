@@ -48,7 +48,9 @@ export class DetailPanel {
     let previous = null
     this.refresher = new Refresher(async refreshSignal => {
       const task = await get(`/tasks/${id}`, {}, signal)
-      if (signal.aborted || refreshSignal.aborted || JSON.stringify(task) === JSON.stringify(previous)) return
+      if (signal.aborted || refreshSignal.aborted) return
+      if (task.state === 'running') this.invalidate() // its usage changes without events
+      if (JSON.stringify(task) === JSON.stringify(previous)) return
       setText(this.panel.querySelector('h2'), `${id}: ${task.title}`)
       fields.replaceChildren(...renderTask(task))
       setText(button, task.finished_at ? 'Retry' : 'Cancel')
@@ -209,6 +211,7 @@ function renderTask(task) {
     ['Owner', task.owner],
     ...times.map(([name, time]) => [name, time && formatDate(time)]),
     ['Requests', task.slots && [`${task.slots} slot${task.slots > 1 ? 's' : ''}`, task.resources, ...required].filter(Boolean).join(', ')],
+    ['Using', task.using],
     ['Used', usage && `${formatDuration(usage.cpu_ms)} of CPU time${usage.peak_memory_bytes ? `, ${formatCount(Math.ceil(usage.peak_memory_bytes / 2 ** 20))} MiB of memory` : ''}`],
   ].filter(([, value]) => value).map(([name, value]) =>
     create('div', { className: ['Command', 'Values'].includes(name) ? 'long' : '' }, create('dt', { textContent: name }), create('dd', {}, value)))

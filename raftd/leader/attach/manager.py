@@ -69,7 +69,7 @@ class SessionManager:
         self.attached: frozenset[str] = frozenset()
         self._sessions: dict[str, Session] = {}
         self._last_contact_ms: dict[str, int] = {}
-        self._admission = AdmissionControl(member, leases, self._is_responsive)
+        self._admission = AdmissionControl(member, leases, self.is_responsive)
         self.results = ResultRecorder(member)
 
     def session(self, name: str) -> Session | None:
@@ -95,7 +95,8 @@ class SessionManager:
         last_contact_ms = self._last_contact_ms.get(name) if session is None else session.last_contact_ms
         return None if last_contact_ms is None else self._member.clock.monotonic_ms() - last_contact_ms
 
-    def _is_responsive(self, name: str) -> bool:
+    def is_responsive(self, name: str) -> bool:
+        """Return whether an executor is connected and has sent a message within two heartbeat intervals."""
         elapsed_ms = self.since_contact_ms(name)
         return (
             name in self._sessions and elapsed_ms is not None and elapsed_ms < 2 * self._leases.heartbeat_ms

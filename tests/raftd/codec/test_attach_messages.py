@@ -18,6 +18,7 @@ from raftd.scheduler.state.attach import (
     Hello,
     Renewal,
     Stop,
+    UsageSample,
     Waiting,
     Welcome,
 )
@@ -37,6 +38,7 @@ PLAIN = Assignment(17, 1, TOKEN, 0, "noop", ())
         AttachUp(),
         AttachUp(hello=HELLO),
         AttachUp(heartbeat=Heartbeat(1, (AttemptProgress(TOKEN, -1.0, "soon"),), out_of_memory=True)),
+        AttachUp(heartbeat=Heartbeat(1, (AttemptProgress(TOKEN, -1.0, "", usage=UsageSample(0, 0)),))),
         AttachUp(waiting=Waiting(()), leaving=True),
         AttachUp(
             finished=tuple(replace(ENDED, result=one) for one in (b"seven", b"", BlobRef("ab", 7), None))

@@ -382,6 +382,21 @@ async def test_progress_reaches_the_leader(tmp_path: Path) -> None:
         await rig.leader.wait_for_end(token(1))
 
 
+@pytest.mark.ci
+@pytest.mark.requires(files=["/proc/self/smaps_rollup"])
+async def test_usage_reaches_the_leader(tmp_path: Path) -> None:
+    async with Rig(tmp_path) as rig:
+        rig.leader.start(assignment(1, "sleep", "1000"))
+
+        def has_sample() -> bool:
+            samples = (report.usage for beat in rig.leader.heartbeats for report in beat.progress)
+            return any(sample.memory_bytes for sample in samples if sample is not None)
+
+        await eventually(has_sample, WAIT_S, "a usage sample")
+        rig.leader.stop(token(1))
+        await rig.leader.wait_for_end(token(1))
+
+
 async def test_isolated_kind_runs_in_its_own_interpreter(tmp_path: Path) -> None:
     async with Rig(tmp_path, kinds=("test-isolated",), task_env=with_test_kinds()) as rig:
         end = await rig.run(assignment(1, "test-isolated", "pid", payload=b"given"))

@@ -298,7 +298,7 @@ async def test_others_are_listed_without_their_data(cluster: ThreadedCluster) ->
 CHECKED_FIELDS: dict[Any, int] = {
     pb.Job: 24,
     pb.JobRow: 11,
-    pb.ExecutingRow: 11,
+    pb.ExecutingRow: 13,
     pb.StatusResponse: 27,
     pb.ExplainResponse: 11,
     pb.Event: 7,

@@ -67,7 +67,7 @@ class FakeSupervisor:
         queue = _Queue()
         queue_socket = cast("socket.socket", queue)
         self._pool.on_spawned(
-            SlotPipes(slot, slot, 0, node_socket, os.pipe()[0], os.pipe()[0], queue_socket, queue_socket)
+            SlotPipes(slot, slot, -1, node_socket, os.pipe()[0], os.pipe()[0], queue_socket, queue_socket)
         )
         ROLE.set("slots")
         directory = self._config.data_dir / "work" / str(slot)

@@ -8,6 +8,17 @@ CERTIFICATE_AUTH = "raftd/rpc/authentication/certificate_auth.py"
 
 MUTANTS = (
     Mutant(
+        "show the usage of redacted tasks",
+        "a submitter cannot see the CPU and memory usage of another owner's task",
+        (
+            Edit(
+                "raftd/services/scheduler/status.py", "usage = None if is_redacted(task.spec) else", "usage ="
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftctl/commands/status/test_usage.py",),
+    ),
+    Mutant(
         "authorize only the first output cursor",
         "a batched read cannot include another owner's task",
         (

@@ -1,0 +1,60 @@
+"""Usage samples on their way from a node to the commands that display them."""
+
+import pytest
+
+from raftctl import Client
+from raftd.executor.slot_states import USAGE_TTL_MS
+from raftd.scheduler.state.attach import UsageSample
+from raftd.spec.resources import MIB
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.shell import Shell
+from tests.support.waiting import wait_until
+
+USAGE = (1.5, 120 * MIB)
+UNKNOWN = (None, None)
+WAIT_S = 30
+
+
+def report_usage(cluster: ThreadedCluster, age_ms: int = -3_600_000) -> None:
+    """Send a heartbeat with a sample for the only attempt. By default, the sample stays fresh for an hour."""
+    pool = cluster.nodes["n1"].slots
+    [attempt] = cluster.call(pool.core.running)
+    attempt.usage, attempt.sampled_at_ms = UsageSample(1500, 120 * MIB), pool.now_ms() - age_ms
+    cluster.call(pool.attach.on_progress)
+
+
+def read_usage(client: Client) -> tuple[float | None, int | None]:
+    [row] = client.status().executing
+    return row.cpu_cores, row.memory_bytes
+
+
+@pytest.fixture(autouse=True)
+def _sampled_task(cluster: ThreadedCluster) -> None:
+    cluster.submit(owner="anna")
+    cluster.start("t1")
+    with Client(cluster.endpoints) as client:
+        assert read_usage(client) == UNKNOWN
+        report_usage(cluster)
+        wait_until(lambda: read_usage(client) == USAGE, WAIT_S, "the sample")
+
+
+def test_commands_show_usage_while_task_runs(shell: Shell, cluster: ThreadedCluster) -> None:
+    for command in (("status",), ("task", "info", "t1")):
+        assert {"150%", "120M"} <= set(shell(*command).out.split())
+    [row] = shell("status", "-o", "json").value["executing"]
+    for document in (row, shell("task", "info", "t1", "-o", "json").value):
+        assert (document["cpu_cores"], document["memory_bytes"]) == USAGE
+    cluster.end("t1")
+    assert shell("task", "info", "t1", "-o", "json").value["cpu_cores"] is None
+
+
+def test_usage_is_hidden_from_other_submitters(cluster: ThreadedCluster) -> None:
+    for name, expected in (("anna", USAGE), ("bob", UNKNOWN)):
+        with Client(cluster.invite(name, "submitter")) as client:
+            assert read_usage(client) == expected
+
+
+def test_stale_sample_is_dropped(cluster: ThreadedCluster) -> None:
+    report_usage(cluster, age_ms=USAGE_TTL_MS + 1)
+    with Client(cluster.endpoints) as client:
+        wait_until(lambda: read_usage(client) == UNKNOWN, WAIT_S, "the sample to expire")
