@@ -22,6 +22,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Task, TaskState, now_ms
 from raftctl.client.nodes import RaftEvent
+from raftctl.client.reads.cluster_view import POLL_DELAY_PER_NODE_S
 from raftctl.client.reads.history import AttemptHistory
 from raftctl.dashboard.attempts import COLUMNS, OUTCOME_NAMES, AttemptTable, Row
 from raftctl.dashboard.elections import Election, find_elections
@@ -33,8 +34,6 @@ from raftd.errors import RaftdError
 from raftd.spec.placeholders import format_values
 
 POLL_INTERVAL_S = 1.0
-POLL_DELAY_PER_NODE_S = 0.02
-"""A cluster view queries every node, so larger clusters are polled less often."""
 LEADER_TIMEOUT_S = 2.0
 BATCH_DELAY_S = 0.2
 """How long attempt updates are batched before they are sent."""

@@ -10,7 +10,19 @@ from typing import TYPE_CHECKING
 
 # ruff: noqa:F401  # imported for type checkers and editors
 if TYPE_CHECKING:
-    from raftctl.views import canvas, data, failures, nodes, raft, raft_events, raft_log, status, style, tasks
+    from raftctl.views import (
+        canvas,
+        data,
+        failures,
+        nodes,
+        preview,
+        raft,
+        raft_events,
+        raft_log,
+        status,
+        style,
+        tasks,
+    )
 
 
 def __getattr__(name: str) -> ModuleType:

@@ -28,16 +28,18 @@ class Canvas:
 
     Args:
         bounds: the part of the frame to show.
+        caption_lines: how many lines to leave free below the image.
 
     Attributes:
         tiles: each finished tile's pixels, as row-major linear RGB float32. Tiles may be added, but not changed.
         labels: the text and background colour to draw over a tile.
     """
 
-    def __init__(self, bounds: TileRect) -> None:
+    def __init__(self, bounds: TileRect, caption_lines: int = 0) -> None:
         self.tiles: dict[TileRect, bytes] = {}
         self.labels: dict[TileRect, tuple[str, Rgb]] = {}
         self._bounds = bounds
+        self._caption_lines = caption_lines
         self._reset(0, 0)
 
     def _reset(self, width: int, height: int) -> None:
@@ -48,7 +50,7 @@ class Canvas:
         self._painted_count = 0
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        self._fit(options.max_width, options.size.height - _RESERVED_LINES)
+        self._fit(options.max_width, options.size.height - _RESERVED_LINES - self._caption_lines)
         system = COLOR_SYSTEMS[console.color_system or "standard"]
         overlay = self._place_labels(system)
         for line in range(self._height // 2):

@@ -1,4 +1,4 @@
-"""The one-line health summary at the top of ``raftctl status`` and of the dashboard."""
+"""The one-line health summary in ``raftctl status``, ``raftctl render`` and the dashboard."""
 
 from collections.abc import Sequence
 
@@ -58,3 +58,9 @@ def build_headline(view: ClusterView, leaderless_ms: int = 0) -> tuple[Text, str
         health.append(f"Degraded: {', '.join(code.label for code in errors)}.")
     progress = "; tasks keep running" if faults and status.running else ""
     return health, f"{status.leader} is the leader{progress}.{stale_notice}"
+
+
+def render_headline(view: ClusterView, leaderless_ms: int = 0) -> Text:
+    """Render both parts of `build_headline` as one line."""
+    health, impact = build_headline(view, leaderless_ms)
+    return Text(" ").join(part for part in (health, Text(impact, "bold")) if part)

@@ -21,7 +21,7 @@ from tests.support import ROOT
 from tests.support.process_cluster import ProcessCluster, new_home
 from tests.support.waiting import wait_until
 
-COLUMNS, ROWS = 96, 28
+COLUMNS, ROWS = 96, 32
 HOLD_FRAMES = 8
 SAMPLES = os.environ.get("SAMPLES", "256")  # as in scripts/demo
 _DOT_PIXELS = 9
@@ -85,7 +85,9 @@ def record() -> list[list[Text]]:
             cluster.run("kill", "leader")
             assert process.wait() == 0, terminal.screen()
     frames = parse_frames(terminal)
+    height = max(map(len, frames))
     for index, frame in enumerate(frames):
+        frame[-1:-1] = [Text()] * (height - len(frame))
         command = f"render --samples {SAMPLES}" if index < killed_at else "kill leader"
         frame.append(Text.assemble(("$ ", "green"), f"raftctl {command}"))
     return [list(group)[-1] for _, group in groupby(frames, lambda frame: frame[:-2])]

@@ -15,8 +15,8 @@ _IMAGE_LINE = r"\r\x1b\[\d+;[^\r\n]*\r\n"
 
 
 def parse_frames(terminal: Terminal) -> list[list[Text]]:
-    """Return every preview so far. Each ends with the progress or summary line below the image."""
-    frames = re.findall(rf"((?:{_IMAGE_LINE})+[^\r\n]+)", terminal.text())
+    """Return every preview so far. Each has the image and the text lines below it."""
+    frames = re.findall(rf"((?:{_IMAGE_LINE})+[^\r\n]+(?:\r\n[^\r\n]+)*)", terminal.text())
     return [[Text.from_ansi(line) for line in frame.replace("\r", "").split("\n")] for frame in frames]
 
 

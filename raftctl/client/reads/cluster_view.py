@@ -26,6 +26,8 @@ from raftd.pb import scheduler_pb2 as pb
 
 LEADER_TIMEOUT_S = 0.3  # how long `view_cluster` waits for a leader election
 RECENT_COUNT = 10  # the default number of finished tasks in a status
+POLL_DELAY_PER_NODE_S = 0.02
+"""A cluster view queries every node, so larger clusters are polled less often."""
 
 
 class ClusterView(Record):

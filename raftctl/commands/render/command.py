@@ -4,7 +4,7 @@ import asyncio
 import hashlib
 import shlex
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -16,7 +16,7 @@ from raftctl import views
 from raftctl.base.durations import format_duration
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_selector
-from raftctl.base.text import pluralize, sanitize
+from raftctl.base.text import join_names, pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.input_files import read_file
@@ -25,27 +25,25 @@ from raftctl.cli.runner import task_group
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
 from raftctl.client.connection import get_connection
-from raftctl.client.models import Accepted, AttemptOutcome, Task, TaskState
+from raftctl.client.models import Accepted, Task, TaskState
 from raftctl.client.option_parsers import split_pair
 from raftctl.client.submission import Submission
 from raftctl.commands.render import image
 from raftctl.commands.render.differences import find_differences, suggest_mitsuba
 from raftctl.commands.render.image import Tile, TileError
+from raftctl.commands.render.live import show_preview
 from raftctl.commands.render.scenes import BundleError, make_bundle, read_bundle, read_frame_settings
 from raftctl.commands.submit.send import send
 from raftctl.commands.submit.task_options import Detach, Name, Priority
 from raftctl.commands.waiting import messages
-from raftctl.commands.waiting.progress import show_progress
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode, InvalidRequest, TaskFailed, Unavailable
-from raftd.tasks.render.frame import FrameSpec, TileRect, parse_frame_args
+from raftd.tasks.render.frame import FrameSpec, parse_frame_args
 
 app = CommandGroup()
 
 DEFAULT_FILE = Path("render.png")
 MAX_CONCURRENT_FETCHES = 4
-RUNNING_COLOUR = (95, 215, 255)
-TAKEOVER_COLOUR = (255, 215, 95)
 SCENE_PIN = "blob:scene"
 """The file name under which tasks reference the bundle, so that it is not garbage collected after raftctl exits."""
 
@@ -251,7 +249,8 @@ async def _finish_render(
         "height": frame.height,
         "tiles": len(tiles),
         "elapsed_ms": round((time.monotonic() - start_s) * 1000),
-        "rendered_again": sum(bool(_lost_nodes(task)) for task in tasks),
+        "rendered_again": sum(bool(views.preview.list_interrupted(task)) for task in tasks),
+        "retry_reasons": _group_retry_reasons(tasks),
         "nodes": dict(sorted(Counter(task.attempts[-1].node for task in tasks if task.attempts).items())),
     }
 
@@ -268,9 +267,8 @@ async def _collect_tiles(
     """
     limit = asyncio.Semaphore(MAX_CONCURRENT_FETCHES)
     tiles: list[Tile] = []
-    canvas = None
-    if not options.quiet and output.supports_images(stderr=True):
-        canvas = views.canvas.Canvas(TileRect(0, 0, frame.width, frame.height))
+    show_image = output.supports_images(stderr=True)
+    preview = views.preview.Preview(job.job_id, frame, show_image=show_image)
 
     async def fetch(task: Task) -> None:
         async with limit:
@@ -278,15 +276,7 @@ async def _collect_tiles(
         if (tile.frame.width, tile.frame.height) != (frame.width, frame.height):
             raise TileError(f"invalid tile from {task.task_id}: it belongs to another frame")
         tiles.append(tile)
-        if canvas:
-            canvas.tiles[tile.rect] = tile.pixels
-
-    def on_update(task: Task) -> None:
-        if canvas:
-            rect = frame.tile_rect(task.array_index or 0)
-            canvas.labels.pop(rect, None)
-            if label := _label_tile(task):
-                canvas.labels[rect] = label
+        preview.canvas.tiles[tile.rect] = tile.pixels
 
     def on_finished(task: Task) -> None:
         if task.state is not TaskState.SUCCEEDED:
@@ -298,20 +288,18 @@ async def _collect_tiles(
         fetches.create_task(fetch(task))
 
     try:
-        async with show_progress(options, client, [job.job_id], {}, canvas), task_group() as fetches:
+        async with show_preview(options, client, job.job_id, preview), task_group() as fetches:
             tasks = await get_connection(client).watcher.wait_tasks(
                 job.task_ids,
                 job_id=job.job_id,
                 on_finished=on_finished,
-                on_update=on_update,
-                # A message would erase the preview during failover. The progress line reports longer outages.
-                on_interruption=None if canvas else partial(output.notify, options),
+                on_update=preview.record_task,
+                # A message would erase the image, and the headline already reports the outage.
+                on_interruption=None if show_image else partial(output.notify, options),
             )
     except TaskFailed:
         await _cancel_remaining(client, job.job_id)
         raise
-    if canvas:  # the live preview has been erased
-        output.make_console(stderr=True).print(canvas)
     return tasks, tiles
 
 
@@ -326,28 +314,25 @@ async def _cancel_remaining(client: AsyncClient, job_id: str) -> None:
         ) from error
 
 
-def _label_tile(task: Task) -> tuple[str, tuple[int, int, int]] | None:
-    """Return a tile's preview label and its colour. A takeover stays labelled, since it may be too brief to notice."""
-    attempt = task.last_attempt
-    is_running = attempt and attempt.outcome is AttemptOutcome.RUNNING and not attempt.prefetched
-    node = attempt.node if attempt and (is_running or task.state is TaskState.SUCCEEDED) else "?"
-    if lost := _lost_nodes(task):
-        return f"{lost[-1]}→{node}", TAKEOVER_COLOUR
-    return (node, RUNNING_COLOUR) if is_running else None
-
-
-def _lost_nodes(task: Task) -> list[str]:
-    """Return the node of each attempt that was lost or ran out of memory."""
-    lost = (AttemptOutcome.LOST, AttemptOutcome.OUT_OF_MEMORY)
-    return [attempt.node for attempt in task.attempts if attempt.outcome in lost]
+def _group_retry_reasons(tasks: Sequence[Task]) -> dict[str, list[str]]:
+    """Map the reason code of each interrupted attempt to the nodes on which it occurred."""
+    nodes = defaultdict[str, set[str]](set)
+    for task in tasks:
+        for attempt in views.preview.list_interrupted(task):
+            nodes[attempt.reason_code or attempt.outcome.value].add(attempt.node)
+    return {code: sorted(names) for code, names in nodes.items()}
 
 
 def format_summary(summary: Mapping[str, Any]) -> str:
-    """Format the summary line for a finished render."""
+    """Format the summary of a finished render."""
     text = (
         f"{summary['output']}: {summary['width']}x{summary['height']}, {pluralize(summary['tiles'], 'tile')} in "
         f"{format_duration(summary['elapsed_ms'])} on {pluralize(len(summary['nodes']), 'node')}"
     )
     if rerendered := summary["rendered_again"]:
-        text += f"; {pluralize(rerendered, 'tile')} rendered again (node lost or out of memory)"
+        reasons = "; ".join(
+            f"{code.replace('_', ' ')}: {join_names(nodes)}"
+            for code, nodes in summary["retry_reasons"].items()
+        )
+        text += f"\n{pluralize(rerendered, 'tile')} rendered again ({sanitize(reasons)})"
     return text

@@ -39,25 +39,21 @@ ProgressPoller = Callable[[], Awaitable["RenderableType"]]
 
 @asynccontextmanager
 async def show_progress(
-    options: GlobalOptions,
-    client: AsyncClient,
-    ids: Sequence[str],
-    finished: Mapping[str, Task | Job],
-    header: RenderableType | None = None,
+    options: GlobalOptions, client: AsyncClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
 ) -> AsyncIterator[None]:
-    """Display the progress line, below any `header`, during the block. The caller keeps `finished` up to date."""
+    """Display the progress line during the block. The caller keeps `finished` up to date."""
     with output.live_line(options) as show:
         if show is None:
-            async with background_task(_watch_for_pause(options, client, ids, finished)):
+            async with background_task(watch_for_pause(options, client, ids, finished)):
                 yield
             return
         is_single = len(ids) == 1 and not is_job(ids[0])
         poll = partial(_poll_task, client, ids[0]) if is_single else _make_poller(client, ids, finished)
-        async with background_task(_refresh_loop(poll, show, header)):
+        async with background_task(_refresh_loop(poll, show)):
             yield
 
 
-async def _watch_for_pause(
+async def watch_for_pause(
     options: GlobalOptions, client: AsyncClient, ids: Sequence[str], finished: Mapping[str, Task | Job]
 ) -> None:
     """Warn once if the work is paused, since the command would otherwise appear to hang."""
@@ -131,10 +127,7 @@ async def _poll_task(client: AsyncClient, task_id: str) -> RenderableType:
     return line.append(f", {row.message}" if row.message else "")
 
 
-async def _refresh_loop(
-    poll: ProgressPoller, show: Callable[[RenderableType], None], header: RenderableType | None = None
-) -> None:
-    from rich.console import Group
+async def _refresh_loop(poll: ProgressPoller, show: Callable[[RenderableType], None]) -> None:
     from rich.text import Text
 
     last_reply_s = time.monotonic()
@@ -148,5 +141,5 @@ async def _refresh_loop(
             line = Text(message, style="yellow", no_wrap=True, overflow="ellipsis")
         except RaftdError:
             return  # the command itself reports the same error
-        show(Group(header, line) if header else line)
+        show(line)
         await asyncio.sleep(POLL_INTERVAL_S)

@@ -331,6 +331,7 @@ def test_render_collects_its_tiles_through_a_change_of_leader(
     assert ran.code == 0, ran.err
     assert (ran.value["width"], ran.value["height"], ran.value["tiles"]) == (4, 2, 2)
     assert ran.value["rendered_again"] == 1, "only because a node was lost"
+    assert ran.value["retry_reasons"] == {"node_lost": ["w1"]}
     assert ran.value["job_id"] == "j1"
     first = file.read_bytes()
     assert len(first) > 0
@@ -348,9 +349,10 @@ def test_the_last_line_of_a_rendering_has_no_wrong_plurals() -> None:
         "tiles": 1,
         "elapsed_ms": 1000,
         "rendered_again": 1,
+        "retry_reasons": {"out_of_memory": ["n2"]},
         "nodes": {"n1": 1},
     }
-    line = "a.png: 4x2, 1 tile in 1.0s on 1 node; 1 tile rendered again (node lost or out of memory)"
+    line = "a.png: 4x2, 1 tile in 1.0s on 1 node\n1 tile rendered again (out of memory: n2)"
     assert format_summary(summary) == line
 
 

@@ -1,0 +1,71 @@
+"""The render preview during node failures."""
+
+import pytest
+from msgspec.structs import replace
+
+from raftctl.client.models import AttemptOutcome, TaskState
+from raftctl.client.reads.cluster_view import ClusterView
+from raftctl.views.headline import render_headline
+from raftctl.views.outages import OutageLog
+from raftctl.views.preview import Preview
+from raftd.tasks.render.frame import FrameSpec
+from tests.raftctl.views.samples import attempt, render_text, task, view
+
+
+def view_without(node: str, leader: str | None = "n3") -> ClusterView:
+    return replace(view(), status=replace(view().status, leader=leader), process_states={node: "down"})
+
+
+@pytest.fixture
+def preview() -> Preview:
+    """A render with one running tile each on n1 and n2."""
+    preview = Preview("j3", FrameSpec(16, 2, 2, 1), show_image=True)
+    for index, node in enumerate(("n1", "n2")):
+        running = task(index + 1, TaskState.RUNNING, attempt(1, node, AttemptOutcome.RUNNING))
+        preview.record_task(replace(running, array_index=index))
+    return preview
+
+
+@pytest.mark.parametrize(
+    "degraded",
+    [
+        view_without("n1"),
+        replace(view(), blocked_links=tuple(("n1", peer) for peer in ("n2", "n3", "n4", "n5"))),
+    ],
+    ids=["down", "partitioned"],
+)
+def test_failed_nodes_tile_is_marked_and_not_counted(preview: Preview, degraded: ClusterView) -> None:
+    for cluster, labels, count in ((degraded, ["n1✗", "n2"], 1), (view(), ["n1", "n2"], 2)):
+        preview.record_view(cluster, 0)
+        *_, headline, progress = render_text(preview.render_live()).splitlines()
+        assert [label for label, _ in preview.canvas.labels.values()] == labels
+        assert headline == render_headline(cluster).plain
+        assert f"{count} running" in progress
+
+
+def test_unreachable_cluster_has_no_running_tiles(preview: Preview) -> None:
+    preview.record_error("no node responds")
+    *_, headline, progress = render_text(preview.render_live()).splitlines()
+    assert headline == "no node responds"
+    assert "0 running" in progress
+
+
+def test_paused_job_is_reported(preview: Preview) -> None:
+    status = view().status
+    preview.record_view(
+        replace(view(), status=replace(status, jobs=(replace(status.jobs[0], paused=True),))), 0
+    )
+    assert "paused" in render_text(preview.render_live())
+
+
+def test_outage_log_keeps_a_failover_and_drops_a_brief_outage() -> None:
+    outages = OutageLog()
+    outages.record_view(view(), 0)  # n5 is already lost
+    outages.record_view(view_without("n3", leader=None), 9_000)
+    outages.record_view(view_without("n3", leader="n1"), 10_000)
+    outages.record_view(view_without("n2", leader="n1"), 29_000)
+    assert len(outages.render(3)) == 2
+    outages.record_view(view(), 30_000)
+    assert [line.plain for line in outages.render(3)] == [
+        "at 9 s: leader n3 down, n1 elected, n3 back after 20 s"
+    ]
