@@ -164,10 +164,13 @@ def _inspect_scene(
     except BundleError as error:
         raise UsageError(f"{scene}: {error}", suggest_mitsuba(scene, parameters, error.elements)) from None
     size = _resolve_size(read_frame_settings(elements), size)
-    notes, hint = find_differences(elements), suggest_mitsuba(scene, parameters, elements)
+    differences, hint = find_differences(elements), suggest_mitsuba(scene, parameters, elements)
+    notes = [difference.message for difference in differences]
     if unset := [name for name, value in zip(("width", "height", "samples"), size, strict=True) if not value]:
         notes.append(f"using raftctl's defaults instead of Mitsuba's for: {', '.join(unset)}")
-    for note in notes and [*notes, hint]:
+    if not all(difference.is_minor for difference in differences):
+        notes.append(hint)
+    for note in notes:
         output.notify(options, f"note: {note}")
     return size, hint
 

@@ -9,6 +9,7 @@ import shutil
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 from xml.etree.ElementTree import Element
 
 from raftctl.base.hints import prog
@@ -21,8 +22,15 @@ _HANDLED_SETTINGS = frozenset({"width", "height", "sample_count", "file_format",
 """Settings that become frame options, or are determined by the output file's suffix."""
 
 
-def find_differences(elements: Sequence[Element]) -> list[str]:
-    """Return one message per scene feature that is changed or ignored."""
+class Difference(NamedTuple):
+    """A changed or ignored scene feature. A minor one affects only noise or antialiasing."""
+
+    message: str
+    is_minor: bool = False
+
+
+def find_differences(elements: Sequence[Element]) -> list[Difference]:
+    """Return the scene features that are changed or ignored."""
     wrappers = (element.get("value") for element in elements if element.get("name") == UNWRAPPED)
     notes = [f"only the integrator inside {kind} is rendered, without extra channels" for kind in wrappers]
     if polarizing := _find_types(elements, _POLARIZING_TYPES):
@@ -32,13 +40,13 @@ def find_differences(elements: Sequence[Element]) -> list[str]:
     first, *rest = (element for element in elements if element.tag == "sensor")
     if rest:
         notes.append(f"only the first of the {1 + len(rest)} sensors is rendered")
-    notes += _describe_overrides(first, elements)
+    differences = [*map(Difference, notes), *_describe_overrides(first, elements)]
     if any(node.tag == "integrator" and node.find("*[@name='timeout']") is not None for node in elements):
-        notes.append("the integrator timeout is ignored")
-    return notes
+        differences.append(Difference("the integrator timeout is ignored", is_minor=True))
+    return differences
 
 
-def _describe_overrides(sensor: Element, elements: Sequence[Element]) -> Iterator[str]:
+def _describe_overrides(sensor: Element, elements: Sequence[Element]) -> Iterator[Difference]:
     """Describe overridden film and sampler settings. Absent elements imply Mitsuba's defaults."""
     filters = {element.get("id"): element for element in elements if element.tag == "rfilter"}
     reference = sensor.find("film/ref")
@@ -49,13 +57,15 @@ def _describe_overrides(sensor: Element, elements: Sequence[Element]) -> Iterato
         (sensor.find("sampler"), "sampler", "independent", "independent"),
     ):
         if (kind := default if element is None else element.get("type")) != override:
-            yield f"the {label} is {override} instead of {kind}"
+            yield Difference(f"the {label} is {override} instead of {kind}", is_minor=label != "film")
     for tag in ("film", "sampler"):
         for setting in sensor.findall(f"{tag}/*"):
             name, value = setting.get("name", setting.tag), setting.get("value", "")
             is_handled = setting.tag in ("rfilter", "ref") or name in _HANDLED_SETTINGS
             if not is_handled and (name, value) != ("pixel_format", "rgb"):
-                yield f"the {tag}'s {name}{value and '='}{value} is ignored"
+                yield Difference(
+                    f"the {tag}'s {name}{value and '='}{value} is ignored", is_minor=tag != "film"
+                )
 
 
 def suggest_mitsuba(scene: Path, parameters: Mapping[str, str], elements: Sequence[Element] = ()) -> str:

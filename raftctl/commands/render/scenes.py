@@ -53,7 +53,7 @@ def make_bundle(scene: Path, parameters: Mapping[str, str] | None = None) -> byt
 
     Args:
         scene: the XML file. See `_Packer` for how its references are resolved.
-        parameters: overrides for the scene's ``<default>`` values.
+        parameters: values for the scene's ``$name`` references. They override any ``<default>``.
 
     Returns:
         The zip archive. Submit its BLAKE3 digest as ``--scene blob:DIGEST``.
@@ -70,16 +70,16 @@ def make_bundle(scene: Path, parameters: Mapping[str, str] | None = None) -> byt
         raise BundleError(f"{scene}: its elements are nested too deeply") from None
 
 
-def _set_parameters(tree: ET.Element, parameters: Mapping[str, str], document: Path) -> None:
-    """Override the values of the matching ``<default>`` elements."""
-    for name, value in parameters.items():
-        defaults = [node for node in tree.iter("default") if node.get("name") == name]
-        if not defaults:
-            raise BundleError(
-                f'{document}: has no parameter {name}; it needs <default name="{name}" value="..."/>'
-            )
-        for element in defaults:
-            element.set("value", value)
+def _set_parameters(tree: ET.Element, parameters: Mapping[str, str]) -> None:
+    """Define parameters at the top of a document, where they take precedence over any later ``<default>``."""
+    tree[:0] = [ET.Element("default", name=name, value=value) for name, value in parameters.items()]
+
+
+def _uses_parameter(element: ET.Element, name: str) -> bool:
+    """Return whether an element declares or references a parameter."""
+    if element.tag == "default" and element.get("name") == name:
+        return True
+    return any(re.search(rf"\${re.escape(name)}(?![A-Za-z0-9])", value) for value in element.attrib.values())
 
 
 def read_bundle(data: bytes) -> list[ET.Element]:
@@ -129,8 +129,13 @@ class _Packer:
         # Each element that names a file, with its document and search path. An include follows its contents.
         self._references: list[tuple[ET.Element, str, Path, _SearchPath]] = []
         self._root = _parse(scene)
-        _set_parameters(self._root, overrides, scene)
+        elements = list(self._root.iter())  # without the overrides
+        _set_parameters(self._root, overrides)
         self._final_paths = self._scan(self._root, scene, (), depth=0)
+        elements += [element for tree in self._includes.values() for element in tree.iter()]
+        for name in overrides:
+            if not any(_uses_parameter(element, name) for element in elements):
+                raise BundleError(f"{scene}: has no parameter {name}")
 
     def pack(self) -> dict[str, bytes]:
         """Return the bundle's files by archive name."""

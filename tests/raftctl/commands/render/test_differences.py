@@ -54,8 +54,8 @@ def test_nothing_is_said_about_a_scene_that_is_rendered_as_it_is(tmp_path: Path)
     ],
 )
 def test_each_change_of_a_scene_is_named(tmp_path: Path, old: str, new: str, named: str) -> None:
-    [line] = find_differences(read_bundle(make_bundle(write_scene(tmp_path, old, new))))
-    assert named in line
+    [difference] = find_differences(read_bundle(make_bundle(write_scene(tmp_path, old, new))))
+    assert named in difference.message
 
 
 def test_an_included_file_names_files_relative_to_the_scene_as_in_mitsuba(tmp_path: Path) -> None:
@@ -126,3 +126,22 @@ def test_the_suggested_command_renders_the_scene(
     hint = suggest_mitsuba(scene, parameters, read_bundle(make_bundle(scene, parameters)))
     subprocess.run(shlex.split(hint.partition("raftctl run ")[2]), check=True, timeout=120)
     assert scene.with_suffix(".exr").stat().st_size
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "suggests_mitsuba"),
+    [
+        ('"box"', '"gaussian"', False),
+        ('"independent"', '"multijitter"', False),
+        ("</sampler>", '<integer name="seed" value="3"/></sampler>', False),
+        ('<integer name="height" value="8"/>', "", False),
+        ('"rgb"', '"rgba"', True),
+        ('"hdrfilm"', '"specfilm"', True),
+    ],
+)
+def test_mitsuba_is_suggested_only_if_the_image_may_look_wrong(
+    shell: Shell, tmp_path: Path, old: str, new: str, suggests_mitsuba: bool
+) -> None:
+    result = shell("render", "-d", str(write_scene(tmp_path, old, new)))
+    assert result.code == 0
+    assert (" -m scalar_" in result.err) == suggests_mitsuba

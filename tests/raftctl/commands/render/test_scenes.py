@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.commands.render.differences import find_differences
+from raftctl.commands.render.differences import Difference, find_differences
 from raftctl.commands.render.scenes import BundleError, make_bundle, read_bundle, read_frame_settings
 from raftd.tasks.render import bundle, tile
 from raftd.tasks.render.frame import TileRect
@@ -59,7 +59,7 @@ def test_search_path_precedence(
             Path(directory, name).write_text(f"<scene>[{directory}]</scene>")
     data = make_bundle(write_scene(tmp_path / "scene", body + SENSOR, part))
     assert f"[{expected}]".encode() in data
-    assert find_differences(read_bundle(data)) in ([], ["spectra are reduced to RGB"])
+    assert find_differences(read_bundle(data)) in ([], [Difference("spectra are reduced to RGB")])
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_wrapped_and_referenced_objects_keep_their_settings(
     data = make_bundle(write_scene(tmp_path, body + '<emitter type="constant"/>', part))
     elements = read_bundle(data)
     assert read_frame_settings(elements) == {"width": 6, "samples": 3}
-    assert all(word in note for word, note in zip(notes, find_differences(elements), strict=True))
+    assert all(word in note.message for word, note in zip(notes, find_differences(elements), strict=True))
     scene = tile.load_xml(bundle.prepare(bundle.unpack(io.BytesIO(data), tmp_path / "node"), 2, 2, 16))
     assert not any(scene.render(TileRect(0, 0, 2, 2), 1, 0)), "the integrator hides the emitter"
 

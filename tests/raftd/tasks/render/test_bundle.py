@@ -381,9 +381,18 @@ def test_parameters_replace_the_defaults_of_the_scene(tmp_path: Path) -> None:
         <sampler type="independent"><integer name="sample_count" value="$spp"/></sampler></sensor></scene>""")
     assert read_frame_settings(read_bundle(make_bundle(scene, {"spp": "4"}))) == {"samples": 4}
     packed = ET.parse(unpack_bundle(tmp_path, make_bundle(scene, {"spp": "4"})) / "scene.xml")
-    assert [one.get("value") for one in packed.iter("default")] == ["4"]
-    with pytest.raises(BundleError, match="has no parameter sp; it needs <default"):
+    assert next(packed.iter("default")).get("value") == "4"
+    with pytest.raises(BundleError, match="has no parameter sp"):
         make_bundle(scene, {"sp": "4"})
+
+
+@pytest.mark.parametrize("root", ["part.xml", "scene.xml"])
+@pytest.mark.parametrize("default", ["", '<default name="spp" value="16"/>'])
+def test_parameter_needs_no_default_in_the_root_document(tmp_path: Path, root: str, default: str) -> None:
+    (tmp_path / "scene.xml").write_text('<scene version="3.0.0"><include filename="part.xml"/></scene>')
+    (tmp_path / "part.xml").write_text(f"""<scene version="3.0.0">{default}<sensor type="perspective">
+        <sampler type="independent"><integer name="sample_count" value="$spp"/></sampler></sensor></scene>""")
+    assert read_frame_settings(read_bundle(make_bundle(tmp_path / root, {"spp": "8"}))) == {"samples": 8}
 
 
 def test_raftctl_refuses_files_that_are_not_scene_data(tmp_path: Path) -> None:
