@@ -105,10 +105,18 @@ class TaskQueries:
     async def list_failures(self, query: TaskFilter) -> Data:
         """Return recent failures grouped by reason, newest first, and whether older ones may exist."""
         tasks = [task async for task in self._find(query, [TaskState.FAILED], MAX_FAILURES)]
-        groups = sorted(group_failures(tasks), key=lambda group: -parse_id(group.tasks[0].task_id))
+        tasks.sort(key=lambda task: task.finished_at_ms or 0, reverse=True)
+        groups = sorted(group_failures(tasks), key=lambda group: -(group.tasks[0].finished_at_ms or 0))
         rows = [
-            {"reason": g.reason, "code": g.tasks[0].reason_code, "example": g.example, "count": len(g.tasks)}
-            for g in groups
+            {
+                "reason": group.reason,
+                "code": group.tasks[0].reason_code,
+                "example": group.example,
+                "count": len(group.tasks),
+                "sources": list(dict.fromkeys(task.job_id or task.task_id for task in group.tasks)),
+                "finished": group.tasks[0].finished_at_ms,
+            }
+            for group in groups
         ]
         return {"groups": rows, "more": len(tasks) == MAX_FAILURES}
 

@@ -8,6 +8,7 @@ import { Refresher } from './refresher.js'
 
 const INITIAL_LIMIT = 25
 const COLLAPSED_REASONS = 3
+const FAILURE_WINDOW_MS = 3_600_000 // older failure reasons appear only in a filtered list
 const MAX_TITLE_CHARS = 24
 const DEBOUNCE_MS = 200
 const STATE_ICONS = { failed: '✕', running: '▸', pending: '·', scheduled: '◷', succeeded: '✓', cancelled: '–' }
@@ -110,19 +111,26 @@ export class TaskList {
   }
 
   #renderReasons(filter, rowCount) {
-    const { groups = [], more } = rowCount > 1 && this.failures?.filter === JSON.stringify(filter) ? this.failures : {}
+    const { groups: allGroups = [], more } = rowCount > 1 && this.failures?.filter === JSON.stringify(filter) ? this.failures : {}
+    const now = this.cluster.now()
+    const isFiltered = Object.values(filter).some(Boolean)
+    const groups = allGroups.filter(group => isFiltered || now - group.finished < FAILURE_WINDOW_MS)
     const visible = this.isExpanded ? groups : groups.slice(0, COLLAPSED_REASONS)
     renderMoreButton(byId('more-reasons'), groups.length - COLLAPSED_REASONS, 'reason', this.isExpanded)
     byId('reason-rows').classList.toggle('clamped', !this.isExpanded)
-    renderList(byId('reason-rows'), visible, group => `${group.code} ${group.reason}`, ({ reason }) => createRow(2, () => {
+    renderList(byId('reason-rows'), visible, group => `${group.code} ${group.reason}`, ({ reason }) => createRow(3, () => {
       byId('state').value = 'failed'
       if (reason) byId('search').value = reason.replaceAll('…', '*')
       this.#search()
-    }), ({ cells: [countCell, text] }, group) => {
+    }), ({ cells: [countCell, text, origin] }, group) => {
       setText(countCell, `${formatCount(group.count)}${more ? '+' : ''} ×`)
       text.title = group.example || 'no reason available'
       setText(text.firstChild ?? text.appendChild(create('p')), text.title)
       countCell.className = text.className = 'danger'
+      const [latest, ...others] = group.sources
+      const source = others.length ? `${latest} and ${others.length} more` : latest
+      setText(origin, `${source}, ${formatDuration(now - group.finished)} ago`)
+      origin.className = 'muted'
     })
   }
 

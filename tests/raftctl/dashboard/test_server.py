@@ -88,7 +88,7 @@ async def test_the_list_has_all_tasks_and_groups_their_failures(cluster: Threade
     for task_id in ("t2", "t3"):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason=f"cannot read {task_id}.csv")
     cluster.start("t1")
-    async with open_browser(cluster) as (browser, _):
+    async with open_browser(cluster) as (browser, _), make_client(cluster) as client:
         for query, expected, more in (
             ("", [1, 5, 4, 3, 2], False),
             ("limit=2", [1, 5], True),
@@ -106,6 +106,8 @@ async def test_the_list_has_all_tasks_and_groups_their_failures(cluster: Threade
                 "code": "task_error",
                 "example": "e.g. cannot read t3.csv",
                 "count": 2,
+                "sources": ["j1"],
+                "finished": (await client.task("t3")).finished_at_ms,
             }
         ]
 
