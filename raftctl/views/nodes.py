@@ -82,7 +82,7 @@ def _build_placeholder(node: NodeRecord) -> Data:
 def render_table(nodes: Iterable[Data], view: ClusterView | None, *, wide: bool) -> RenderableType:
     """Render the node table, preceded by a warning if it is stale."""
     extra = _WIDE_COLUMNS if wide else {}
-    table = style.make_table("Nodes", "NODE", "ROLE", "PROCESS", "HEALTH", "SLOTS", "ADDRESS", ">PID", *extra)
+    table = style.make_table("Nodes", "NODE", "ROLE", "PROCESS", "HEALTH", ">BUSY", "ADDRESS", ">PID", *extra)
     codes = {} if view is None else list_node_codes(view)
     for row in nodes:
         labels = [code.label for code in codes.get(row["id"], ())] or [row["health"]]
@@ -91,7 +91,7 @@ def render_table(nodes: Iterable[Data], view: ClusterView | None, *, wide: bool)
             style.colorize(row["raft_role"] if row["role"] == "voter" or row["is_leader"] else row["role"]),
             style.colorize(row["process"]),
             Text(", ").join(map(style.colorize, labels)),
-            "-" if row["slots"] is None else f"{row['slots_free']}/{row['slots']}",
+            "-" if row["slots"] is None else f"{row['slots'] - row['slots_free']}/{row['slots']}",
             *(_format_value(row[key]) for key in ("address", "pid", *extra.values())),
         )
     warning = None if view is None else status.render_staleness(view)

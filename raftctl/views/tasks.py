@@ -150,8 +150,13 @@ def stack(parts: Sequence[RenderableType]) -> Group:
     return Group(*[item for part in parts for item in (Text(), part)][1:])
 
 
-def render_task(task: Task, now: int, row: ExecutingRow | None = None) -> Group:
-    """Render a task's details. `row` supplies the current usage of a running task."""
+def render_task(task: Task, now: int, row: ExecutingRow | None = None, *, wide: bool = False) -> Group:
+    """Render a task's details.
+
+    Args:
+        row: supplies the current usage of a running task.
+        wide: add the request id, fencing tokens and a function's Python version.
+    """
     # The attempts table truncates reasons. Show the last in full: it may list killed processes, even on success.
     note = task.attempts[-1].reason if task.attempts and task.state.terminal else ""
     is_paused = task.paused and not task.state.terminal
@@ -161,7 +166,7 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None) -> Group:
         ("task", Text(task.task_id, style="bold")),
         ("name", task.name or None),
         ("kind", task.kind),
-        _render_command(task),
+        _render_command(task, wide=wide),
         ("env", " ".join(task.env_names) or None),
         ("state", style.colorize(str(task.state))),
         ("paused", f"until `{prog()} resume {task.task_id}`" if is_paused else None),
@@ -183,7 +188,7 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None) -> Group:
         ("gpus", ",".join(task.attempts[-1].gpus) or None if task.attempts else None),
         ("grace", format_duration(task.grace_ms) if task.grace_ms else None),
         ("job", _format_job(task)),
-        ("request id", task.request_id or None),
+        ("request id", task.request_id if wide and task.request_id else None),
         ("owner", task.owner or None),
         ("redacted", "arguments, files, result and reasons (not your task)" if task.redacted else None),
         ("submitted", _format_time(task.submitted_at_ms, now)),
@@ -197,12 +202,14 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None) -> Group:
         ("input files", _render_lines(_list_inputs(task))),
         ("output files", _render_lines(outputs)),
     ]
-    return _prepend_staleness(task.read, _render_fields(fields), Text(), render_attempts(task, now))
+    return _prepend_staleness(
+        task.read, _render_fields(fields), Text(), render_attempts(task, now, wide=wide)
+    )
 
 
-def render_attempts(task: Task, now: int) -> Table:
+def render_attempts(task: Task, now: int, *, wide: bool) -> Table:
     """Render a task's attempts as a table."""
-    columns = (">#", "NODE", ">SLOT", "TOKEN", "OUTCOME", ">TOOK", "REASON")
+    columns = (">#", "NODE", ">SLOT", *(["TOKEN"] if wide else []), "OUTCOME", ">TOOK", "REASON")
     table = style.make_table("Attempts", *columns, note="" if task.attempts else "none yet")
     for attempt in task.attempts:
         running = attempt.outcome is AttemptOutcome.RUNNING
@@ -210,7 +217,7 @@ def render_attempts(task: Task, now: int) -> Table:
             str(attempt.number),
             attempt.node,
             str(attempt.slot),
-            str(attempt.fencing_token),
+            *([str(attempt.fencing_token)] if wide else []),
             style.colorize(_format_active_state(attempt) if running else str(attempt.outcome)),
             format_run_time(attempt, now),
             attempt.reason,
@@ -300,8 +307,10 @@ def _format_usage(usage: Usage | None, peak_suffix: str = "", cpu_suffix: str = 
     ]
 
 
-def _render_command(work: Task | Job) -> tuple[str, Segments | None]:
+def _render_command(work: Task | Job, *, wide: bool = False) -> tuple[str, Segments | None]:
     """Return the command field as a single line that can be pasted into a shell."""
+    if work.kind == "python" and not wide:  # the function's own arguments are pickled
+        return "args", None
     argv = (*work.args[:-3], *work._shell, *work.args[-2:]) if work._shell else work.args
     line = " ".join(_quote(from_utf8(arg)) for arg in argv)
     label = "command" if work.kind == "shell" else "args"
@@ -367,9 +376,9 @@ def render_explanation(explanation: Explanation) -> RenderableType:
     task = explanation.task
     header = Text(f"{task.task_id} ", style="bold")
     header.append_text(style.colorize(str(task.state))).append(f"  {format_summary(explanation)}")
-    parts: list[RenderableType] = [header, Text(sanitize(task.title), style="dim")]
+    parts: list[RenderableType] = [header, Text(), style.render_heading("Task", sanitize(task.title))]
     if explanation.waits:
-        parts.append(Text())
+        parts += [Text(), style.render_heading("Waiting for")]
         parts += [Text(f"  {number}. {wait}") for number, wait in enumerate(explanation.waits, start=1)]
     if explanation.nodes:
         table = style.make_table("Nodes", "NODE", "FITS", "NOW", "REASON")

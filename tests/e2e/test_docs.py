@@ -32,13 +32,13 @@ def test_every_command_of_the_readme_can_be_pasted_into_a_fresh_clone(home: Path
     del environment["PYTHONPATH"]
     environment["PATH"] = os.pathsep.join((str(Path(sys.executable).resolve().parent), environment["PATH"]))
     # Nobody is there to press `q`. test_live_screen.py runs the live screen on a terminal.
-    script = "".join(blocks).replace("raftctl status --watch\n", "raftctl wait last\nraftctl status\n")
+    script = "".join(blocks).replace("raftctl status --watch\n", "raftctl status\n")
     finished = subprocess.run(
         ["bash", "-exc", script],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
-        text=True,
+        errors="replace",  # without a terminal, `result` prints the tile's bytes
         check=False,
         cwd=clone,
         env=environment,

@@ -5,6 +5,7 @@ from functools import partial
 from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 
 from raftctl import views
 from raftctl.cli import output
@@ -18,7 +19,7 @@ from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, ClusterView
 from raftctl.client.reads.health import diagnose, is_degraded
 from raftctl.client.routing.retry import retry
 from raftctl.cluster.readiness import wait_for_repairs
-from raftctl.commands.status.details import read_details
+from raftctl.commands.status.details import read_details, read_recent_jobs
 from raftctl.commands.status.event_lines import EventPrinter, print_raft_events, watch_raft
 from raftd.errors import ExitCode, RaftdError, Unavailable
 
@@ -70,6 +71,7 @@ async def _print_status(options: GlobalOptions, client: AsyncClient, view: Clust
     name, details = get_connection(client).endpoints.heading, views.status.Details()
     if not options.for_scripts and not options.quiet:
         details = await read_details(client, view.status, details)
+        details = replace(details, recent_jobs=await read_recent_jobs(client, view.status))
     output.emit(
         options,
         views.data.dump_status(view, name),

@@ -1,11 +1,12 @@
-"""Supplementary queries for ``raftctl status``: pending reasons and resource requests."""
+"""Supplementary queries for ``raftctl status``: pending reasons, resource requests and finished jobs."""
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import Explanation, Principal, Status, now_ms
+from raftctl.client.models import Explanation, Job, Principal, Status, now_ms
 from raftctl.views.status import Details, count_standalone
 from raftd.errors import NotFound, Unavailable
 
@@ -43,6 +44,18 @@ async def read_details(client: AsyncClient, status: Status, previous: Details) -
             return Details(principal.owner, explanations, resources, principal.role)
     except (TimeoutError, Unavailable):
         return previous
+
+
+async def read_recent_jobs(client: AsyncClient, status: Status) -> dict[str, Job]:
+    """Fetch the finished jobs of a status's recent tasks. If one cannot be read, *Recent* shows its newest task."""
+    job_ids = {task.job_id for task in status.recent if task.job_id} - {row.job_id for row in status.jobs}
+    jobs = []
+    with suppress(TimeoutError, Unavailable):
+        async with asyncio.timeout(TIMEOUT_S):
+            for job_id in job_ids:
+                with suppress(NotFound):  # evicted since the status was read
+                    jobs.append(await client.job(job_id, stale=status.read.stale))
+    return {job.job_id: job for job in jobs if job.finished == job.total}
 
 
 async def _sample_pending(client: AsyncClient, status: Status, job_id: str) -> list[str]:

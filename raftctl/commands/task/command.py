@@ -12,7 +12,7 @@ from raftctl.base.identifiers import is_job
 from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
-from raftctl.cli.options import GlobalOptions
+from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.cli.selectors import IdKind, Ids, OptionalIds, resolve_ids
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
@@ -95,7 +95,10 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: Sta
     document = output.unwrap_single(
         [views.data.dump_task(task) | views.data.dump_current_usage(rows.get(task.task_id)) for task in tasks]
     )
-    details = (views.tasks.render_task(task, now_ms(task.read), rows.get(task.task_id)) for task in tasks)
+    wide = options.format is OutputFormat.WIDE
+    details = (
+        views.tasks.render_task(task, now_ms(task.read), rows.get(task.task_id), wide=wide) for task in tasks
+    )
     output.emit(options, document, [task.task_id for task in tasks], lambda: views.tasks.stack(list(details)))
     raise_if_missing(task_ids, tasks)
 

@@ -8,7 +8,7 @@ from raftctl import views
 from raftctl.base.identifiers import is_job
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
-from raftctl.cli.options import GlobalOptions
+from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.cli.selectors import IdKind, resolve_ids
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Task, now_ms
@@ -61,7 +61,9 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
     for item in items:
         if isinstance(item, Task):
             documents.append(views.data.dump_task(item))
-            details.append(views.tasks.render_task(item, now_ms(item.read)))
+            details.append(
+                views.tasks.render_task(item, now_ms(item.read), wide=options.format is OutputFormat.WIDE)
+            )
         else:
             failures = await fetch_failures(client, item)
             groups = [views.data.dump_failures(group) for group in failures]

@@ -67,11 +67,21 @@ async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequ
         canvas = views.canvas.Canvas(bounds)
         canvas.tiles = {tile.rect: tile.pixels for tile in group}
         output.make_console().print(canvas)
+    if tiles and len(tasks) == 1:
+        output.notify(options, _format_caption(tasks[0], tiles[0]))
     if options.for_scripts:
         values = [{"task_id": task.task_id, "result": results.get(task.task_id)} for task in tasks]
         with interrupts.interruptible():
             output.emit(options, output.unwrap_single(values), results, lambda: "")
     _raise_if_failed(tasks, "no result, because only successful tasks have one")
+
+
+def _format_caption(task: Task, tile: image.Tile) -> str:
+    caption = f"tile {tile.number} of {tile.frame.tile_count} ({tile.rect.width}x{tile.rect.height} pixels)"
+    if tile.frame.tile_count == 1:
+        return caption
+    command = f"result {task.job_id}" if task.job_id else "render"
+    return f"{caption}; for the whole image: {prog()} {command}"
 
 
 async def save_image(

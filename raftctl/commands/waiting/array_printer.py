@@ -5,6 +5,7 @@ import os
 from collections import Counter, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import chain, islice
 
 from raftctl.base.temp_files import open_temp_file
 from raftctl.base.text import pluralize
@@ -12,7 +13,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import task_group
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.connection import get_connection
-from raftctl.client.models import Task, TaskState
+from raftctl.client.models import LogChunk, Task, TaskState
 from raftctl.client.reads.output_text import decode_chunks
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.commands.waiting.spool import Spool
@@ -21,6 +22,16 @@ from raftctl.errors import CliError
 from raftd.spec.file_names import from_utf8
 
 MAX_NAMED_TASKS = 20
+
+_LOOKAHEAD_CHUNKS = 8
+"""How much output is inspected to recognize a single line. All of it may not fit in memory."""
+
+
+def _is_one_line(head: Sequence[LogChunk]) -> bool:
+    """Return whether the output that begins with `head` has at most one line."""
+    if len(head) == _LOOKAHEAD_CHUNKS or any(chunk.gap_bytes for chunk in head):
+        return False
+    return b"\n" not in b"".join(chunk.data for chunk in head)[:-1]
 
 
 @dataclass
@@ -37,6 +48,7 @@ class ArrayPrinter:
     downloader: Downloader | None = None
     keep_order: bool = False
     tag: bool = False
+    _needs_headings: bool = False
     _incomplete_ids: list[str] = field(default_factory=list)
     _reasons: Counter[tuple[TaskState, str]] = field(default_factory=Counter)
 
@@ -78,7 +90,13 @@ class ArrayPrinter:
             label = " ".join(value.text for value in task.values) if task.values else str(task.array_index)
             tag = os.fsencode(from_utf8(label)) + b"\t"
         chunks = decode_chunks(task.kind, spooled.consume())
-        is_complete = await print_task(self.options, task, chunks, spooled.error, tag)
+        head = list(islice(chunks, _LOOKAHEAD_CHUNKS))
+        # After one heading, all tasks need one, or their output would seem to belong to the previous task.
+        if head and (task.state is not TaskState.SUCCEEDED or not _is_one_line(head)):
+            self._needs_headings = True
+        is_complete = await print_task(
+            self.options, task, chain(head, chunks), spooled.error, tag, omit_heading=not self._needs_headings
+        )
         if not is_complete and task.state is TaskState.SUCCEEDED:
             self._incomplete_ids.append(task.task_id)
 

@@ -164,6 +164,8 @@ async def print_task(
     chunks: Iterable[LogChunk],
     error: str,
     tag: bytes = b"",
+    *,
+    omit_heading: bool = False,
 ) -> bool:
     """Print a task's heading, output and failure reason. Return whether the output was complete.
 
@@ -172,7 +174,7 @@ async def print_task(
         tag: a line prefix, which replaces the heading.
     """
     # With stdout redirected, the terminal would show nothing but headings.
-    omit_heading = task.state is TaskState.SUCCEEDED and sys.stderr.isatty() and not sys.stdout.isatty()
+    omit_heading |= task.state is TaskState.SUCCEEDED and sys.stderr.isatty() and not sys.stdout.isatty()
     heading = "" if tag or omit_heading else f"==> {task.task_id} {sanitize(task.title)} <=="
     is_complete = await _print_chunks(options, chunks, heading, tag)
     if error:

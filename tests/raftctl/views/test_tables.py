@@ -10,6 +10,7 @@ from raftctl.base.text import format_size
 from raftctl.client import models as m
 from raftctl.client import nodes
 from raftctl.views import failures, raft, status, tasks
+from raftctl.views import nodes as node_views
 from raftd.errors import NoQuorum
 from tests.raftctl.views.samples import NOW, attempt, node_info, node_row, render_text, task, view
 
@@ -134,10 +135,32 @@ def test_an_empty_cluster_still_has_the_main_tables() -> None:
     assert "Free Nodes  none" in text
 
 
+@pytest.mark.parametrize("wide", [False, True])
+def test_task_internals_need_wide_output(wide: bool) -> None:
+    call = replace(task(17, m.TaskState.SUCCEEDED, attempt(), args=("3.11",)), kind="python")
+    text = render_text(tasks.render_task(call, NOW, wide=wide))
+    assert {value in text for value in ("request-17", "1.57", "3.11")} == {wide}
+
+
+def test_recent_calls_of_one_function_share_a_row() -> None:
+    calls = [
+        replace(task(number, m.TaskState.SUCCEEDED, attempt()), kind="python", name=name, title=name)
+        for number, name in ((3, "square"), (2, "load"), (1, "square"))
+    ]
+    cluster = replace(view(), status=replace(view().status, recent=tuple(calls)))
+    rows = status.render_recent(cluster, status.Details(), NOW).rows
+    assert [(row[0], row[2]) for row in rows] == [("t3", "2+"), ("t2", "1")]
+
+
+def test_node_list_shows_busy_slots() -> None:
+    table = node_views.render_table(node_views.build_rows(view(), None).values(), view(), wide=False)
+    assert render_text(table).count(" 0/1 ") == 5
+
+
 def test_a_task_with_its_attempts() -> None:
     lost = attempt(1, "n1", m.AttemptOutcome.LOST, "n1 was lost")
     running = task(17, m.TaskState.RUNNING, lost, attempt(2, "n2", m.AttemptOutcome.RUNNING))
-    text = render_text(tasks.render_task(running, NOW))
+    text = render_text(tasks.render_task(running, NOW, wide=True))
     assert "1  n1       0  1.57   lost     1.5s  n1 was lost" in text
     assert "2  n2       0  1.58   running   59s" in text
     assert tasks.render_row(running, NOW, 60).plain.startswith("t17     running   n2      2       59s")

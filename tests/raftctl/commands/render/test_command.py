@@ -172,3 +172,22 @@ def test_images_need_colour_and_unicode(
     assert not draws(TERM="dumb")
     assert not draws(encoding="ISO-8859-1")
     assert draws("-q") == (args != RENDER)
+
+
+def test_single_tile_has_a_caption(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shell(*RENDER, "-d")
+    finish(cluster, 0, 1)
+    with on_terminal(monkeypatch) as terminal:
+        shell("result", "t2")
+    assert "tile 1 of 2" in terminal.text()
+    assert "result j1" in terminal.text()
+
+
+def test_status_shows_a_finished_job_as_one_row(shell: Shell, cluster: ThreadedCluster) -> None:
+    shell(*RENDER, "-d")
+    cluster.end("t1", pb.TASK_STATE_FAILED, reason="no light")
+    finish(cluster, 1)
+    [row] = shell("status").out.partition("Recent")[2].splitlines()[3:]
+    assert row.split()[:3] == ["j1", "failed", "2"]

@@ -281,3 +281,13 @@ def test_task_failure_takes_precedence_over_its_lost_output(
     result = running.result()
     assert result.code == ExitCode.TASK_FAILED
     assert "TMPDIR" in result.err
+
+
+def test_one_line_output_has_no_heading_unless_it_follows_one(shell: Shell, cluster: ThreadedCluster) -> None:
+    running = start_command(shell, cluster, "run", "--array", "1-4", "--keep-order", "cat", "{}")
+    for task_id, data in {"t1": b"a\n", "t2": b"b\n", "t3": b"c\nd\n", "t4": b"e\n"}.items():
+        cluster.write(task_id, data)
+        cluster.end(task_id)
+    result = running.result()
+    assert result.out == "a\nb\nc\nd\ne\n"
+    assert [line.split()[1] for line in result.err.splitlines() if "==>" in line] == ["t3", "t4"]
