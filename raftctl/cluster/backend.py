@@ -10,7 +10,7 @@ from typing import Protocol
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster import spawn, start_errors
 from raftctl.cluster.ports import is_listening
-from raftctl.cluster.resource_split import assign_labels
+from raftctl.cluster.resource_split import NodeResources, assign_resources
 from raftctl.cluster.start_errors import StartFailed
 from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
@@ -92,7 +92,7 @@ class LocalBackend:
         self._directory = directory
         self._record = record
         self._progress = progress
-        self._labels: dict[str, dict[str, str]] = {}
+        self._resources: dict[str, NodeResources] = {}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._starting: list[NodeRecord] = []  # workers that were spawned but are not listening yet
 
@@ -105,8 +105,8 @@ class LocalBackend:
         self, record: ClusterRecord, nodes: Sequence[NodeRecord]
     ) -> Mapping[str, LaunchStatus | StartFailed]:
         """Spawn the nodes that are down, throttling workers to `MAX_STARTING_WORKERS`."""
-        if not self._labels:
-            self._labels = assign_labels(self._directory, record, [node.name for node in nodes])
+        if not self._resources:
+            self._resources = assign_resources(self._directory, record, [node.name for node in nodes])
         self._starting = [node for node in self._starting if node in nodes and not is_listening(node.port)]
         results: dict[str, LaunchStatus | StartFailed] = {}
         for node in nodes:
@@ -132,8 +132,7 @@ class LocalBackend:
         # cluster, it would bootstrap again from its join file, either empty or from the old backup.
         if record.complete and node in record.members and not directory.has_store(name):
             raise start_errors.lost_store_error(directory, record, name)
-        labels = [f"--label={key}={value}" for key, value in self._labels[name].items()]
-        args = ["run", *spawn.build_run_args(directory, record, node), *labels]
+        args = ["run", *spawn.build_run_args(directory, record, node, self._resources[name])]
         environment = spawn.build_environment(directory.marker(record, name))
         try:
             process = spawn.spawn(

@@ -493,7 +493,7 @@ class Launcher:
             partitions.update_blocked_links(directory)
             if resource_split.has_share(directory, name):
                 self.notify(
-                    f"the next node that starts gets the memory and GPUs of {name}: {prog()} node restart NODE"
+                    f"the next node that starts gets the resources of {name}: {prog()} node restart NODE"
                 )
         if keep_data and node.ssh:
             directory.remove(name)  # the local files are only copies

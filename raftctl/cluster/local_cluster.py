@@ -17,6 +17,7 @@ from raftctl.client.process.identity import ForkGuard
 from raftctl.client.process.loop_thread import LoopThread
 from raftctl.client.sync_client import Client
 from raftctl.cluster.launcher import TIMEOUT_S, Launcher
+from raftctl.cluster.resource_split import count_slots
 from raftctl.cluster.start_errors import NotReady, StartFailed
 from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, UpOptions, check_kinds
 from raftctl.discovery.cluster_files import ClusterDirectory
@@ -53,8 +54,8 @@ class LocalCluster:
 
         Args:
             nodes: the number of nodes.
-            slots: concurrent tasks per node. Defaults to 1, or to the core count for a single node. With 0, tasks run
-                only on workers that you add.
+            slots: concurrent tasks per node. By default, the nodes divide this machine's cores, with at least one
+                slot each. With 0, tasks run only on workers that you add.
             allow: the permitted task kinds, out of ``python`` and ``shell``. Defaults to both.
             timeout: the startup timeout, in seconds.
 
@@ -71,11 +72,13 @@ class LocalCluster:
         check_kinds(kinds or ())
         self.name = f"local-{secrets.token_hex(4)}"
         self._fork_guard = ForkGuard()
-        self._size = nodes
+        self._node_count, self._slot_count = nodes, 0
         _open_clusters[self] = self._fork_guard
         try:
             options = UpOptions(size=nodes, slots=slots, allow=kinds)
-            _run_sync(Launcher(ClusterDirectory(self.name), to_s(timeout)).up(options))
+            directory = ClusterDirectory(self.name)
+            _run_sync(Launcher(directory, to_s(timeout)).up(options))
+            self._slot_count = count_slots(directory, directory.require()) or 0
         except BaseException as failure:
             self.close()
             if not isinstance(failure, StartFailed):
@@ -89,7 +92,8 @@ class LocalCluster:
             raise error from None
 
     def __repr__(self) -> str:
-        state = pluralize(self._size, "node") if self in _open_clusters else "deleted"
+        size = f"{pluralize(self._node_count, 'node')}, {pluralize(self._slot_count, 'slot')}"
+        state = size if self in _open_clusters else "deleted"
         return f"<LocalCluster {self.name!r}: {state}>"
 
     def __enter__(self) -> Self:

@@ -17,6 +17,7 @@ from raftd.security.join_file import WORKER
 PROBE_TIMEOUT_S = 2.0
 REPAIR_TIMEOUT_S = 5.0
 UNREACHABLE = "is not responding"
+NO_LEADER = "knows no leader"
 NOT_STARTED = "is not started yet"
 
 
@@ -77,7 +78,7 @@ def explain_unready(info: NodeInfo | None, leader: NodeInfo | None, index: int) 
     if info is None:
         return UNREACHABLE
     if leader is None:
-        return f"follows {info.leader}, which is not the leader" if info.leader else "knows no leader"
+        return f"follows {info.leader}, which is not the leader" if info.leader else NO_LEADER
     if info.leader != leader.name or info.term != leader.term:
         return f"does not follow {leader.name}"
     if info.raft_role != WORKER and info.last_applied < index:

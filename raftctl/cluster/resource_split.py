@@ -1,27 +1,31 @@
-"""Splits the machine's memory and GPUs among a local cluster's nodes without oversubscription.
+"""Splits the machine's slots, memory and GPUs among a local cluster's nodes.
 
 A share changes only while its node is down, because running tasks may be using all of it. A new node therefore receives
 only unassigned resources. The split is recomputed from scratch when no node is running.
+
+Memory and GPUs are never oversubscribed. Cores may be, because every node gets at least one slot.
 """
 
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 
 from raftctl.base.record import Record
 from raftctl.discovery.cluster_files import ClusterDirectory, write_json
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftd.base import capacity
 from raftd.base.bounded_read import decode, read_small
-from raftd.base.config import read_labels
+from raftd.base.config import default_slots, read_labels
 from raftd.errors import CorruptState, InvalidRequest
 from raftd.spec import resources
 from raftd.spec.resources import GPUS_LABEL, MEMORY_LABEL
 
 
 class Share(Record):
-    """An amount of memory and a set of GPU ids."""
+    """An amount of memory, a set of GPU ids, and a slot count that applies unless ``--slots`` was given."""
 
     memory_mib: int = 0
     gpus: tuple[str, ...] = ()
+    slots: int = 0
 
 
 class ResourceSplit(Record):
@@ -36,13 +40,21 @@ class ResourceSplit(Record):
     nodes: Mapping[str, Share]
 
 
-def assign_labels(
+@dataclass(frozen=True, slots=True)
+class NodeResources:
+    """The slot count and labels with which a node starts."""
+
+    slots: int
+    labels: Mapping[str, str]
+
+
+def assign_resources(
     directory: ClusterDirectory, record: ClusterRecord, starting: Collection[str]
-) -> dict[str, dict[str, str]]:
-    """Assign shares to the starting nodes and return every node's labels. Requires the cluster lock.
+) -> dict[str, NodeResources]:
+    """Assign shares to the starting nodes and return every node's resources. Requires the cluster lock.
 
     Raises:
-        BrokenState: the running nodes' shares are unreadable.
+        CorruptState: the running nodes' shares are unreadable.
         RaftdError: the config file has invalid labels.
     """
     # `--label` overrides all labels in the config file, so include them.
@@ -54,7 +66,10 @@ def assign_labels(
     if split != previous:
         write_json(directory.resource_split_file, split)
     return {
-        name: configured | {MEMORY_LABEL: f"{share.memory_mib}M", GPUS_LABEL: ",".join(share.gpus)}
+        name: NodeResources(
+            record.slot_count(record.node(name), share.slots),
+            configured | {MEMORY_LABEL: f"{share.memory_mib}M", GPUS_LABEL: ",".join(share.gpus)},
+        )
         for name, share in split.nodes.items()
     }
 
@@ -74,13 +89,34 @@ def split_resources(
             recipients.append(name)
     memory_mib = previous.whole.memory_mib - sum(share.memory_mib for share in shares.values())
     gpus = tuple(gpu for gpu in previous.whole.gpus if all(gpu not in s.gpus for s in shares.values()))
+    slots = {name: previous.nodes.get(name, Share()).slots for name in recipients}
+    slots = _top_up(slots, previous.whole.slots - sum(share.slots for share in shares.values()))
     for position, name in enumerate(recipients):
-        shares[name] = Share(memory_mib // len(recipients), gpus[position :: len(recipients)])
+        shares[name] = Share(memory_mib // len(recipients), gpus[position :: len(recipients)], slots[name])
     return ResourceSplit(previous.whole, shares)
 
 
+def _top_up(slots: Mapping[str, int], total: int) -> dict[str, int]:
+    """Add slots to the smallest nodes until they have `total` together. A restart thus never shrinks a node."""
+    counts = dict(slots)
+    while counts and sum(counts.values()) < total:
+        counts[min(counts, key=counts.__getitem__)] += 1
+    return counts
+
+
+def count_slots(
+    directory: ClusterDirectory, record: ClusterRecord, excluded: Collection[str] = ()
+) -> int | None:
+    """Return the total slot count, or None if there is no split, as on ssh hosts. Raises CorruptState."""
+    split = _read_split(directory)
+    if split is None:
+        return None
+    nodes = (node for node in record.nodes if node.name not in excluded)
+    return sum(record.slot_count(node, split.nodes.get(node.name, Share()).slots) for node in nodes)
+
+
 def has_share(directory: ClusterDirectory, name: str) -> bool:
-    """Return whether a node is assigned any memory or GPUs. Raises BrokenState."""
+    """Return whether a node is assigned any resources. Raises CorruptState."""
     split = _read_split(directory)
     return split is not None and split.nodes.get(name, Share()) != Share()
 
@@ -97,7 +133,12 @@ def _read_split(directory: ClusterDirectory) -> ResourceSplit | None:
 
 
 def _detect_total(configured: Mapping[str, str], directory: ClusterDirectory, record: ClusterRecord) -> Share:
-    overhead_mib = sum(capacity.overhead_mib(record.slot_count(n), is_worker=n.worker) for n in record.nodes)
+    slots = default_slots() if record.options.slots is None else 0
+    counts = _top_up(dict.fromkeys(record.names, 0), slots)
+    overhead_mib = sum(
+        capacity.overhead_mib(record.slot_count(node, counts[node.name]), is_worker=node.worker)
+        for node in record.nodes
+    )
     labels = capacity.with_resource_labels(configured, overhead_mib)
     try:
         resources.check_labels(labels.items())
@@ -106,4 +147,4 @@ def _detect_total(configured: Mapping[str, str], directory: ClusterDirectory, re
             f"{error.message} (in {directory.config_file}, the copy of --config)", error.hint
         ) from None
     memory_mib = resources.parse_memory_mib(labels[MEMORY_LABEL])
-    return Share(memory_mib, resources.parse_gpus(labels.get(GPUS_LABEL, "")))
+    return Share(memory_mib, resources.parse_gpus(labels.get(GPUS_LABEL, "")), slots)

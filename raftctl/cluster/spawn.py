@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftctl.cluster.ports import metrics_address
+from raftctl.cluster.resource_split import NodeResources
 from raftctl.discovery import slow_elections
 from raftctl.discovery.cluster_files import DATA, ERROR, LOG, MARKER_VARIABLE, STDERR, ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
@@ -71,7 +72,9 @@ def build_common_args(options: ClusterOptions) -> list[str]:
     return args if options.log_format == "text" else [*args, f"--log-format={options.log_format}"]
 
 
-def build_run_args(directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord) -> list[str]:
+def build_run_args(
+    directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord, resources: NodeResources
+) -> list[str]:
     """Return the ``raftd run`` arguments for a local node."""
     options = record.options
     args = [
@@ -79,7 +82,8 @@ def build_run_args(directory: ClusterDirectory, record: ClusterRecord, node: Nod
         f"--listen={node.address}",
         f"--advertise={node.address}",
         "--single-host",
-        f"--slots={record.slot_count(node)}",
+        f"--slots={resources.slots}",
+        *(f"--label={key}={value}" for key, value in resources.labels.items()),
         *build_common_args(options),
     ]
     if options.fault_injection:

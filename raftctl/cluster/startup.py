@@ -159,8 +159,9 @@ class Startup:
                 grace_expired = time.monotonic() >= grace_end_s
                 reasons = await self._find_unready(client, active, skip_partitioned=grace_expired)
             ready = f"{len(active) - len(reasons)} of {len(active)} nodes ready"
-            # An unreachable node is normal until the timeout.
-            starting = {name: "is starting" for name in reasons if reasons[name] == readiness.UNREACHABLE}
+            # These reasons are normal until the timeout.
+            normal = (readiness.UNREACHABLE, readiness.NO_LEADER)
+            starting = {name: "is starting" for name in reasons if reasons[name] in normal}
             return f"{ready}; {readiness.format_reasons(reasons | starting)}" if reasons else ""
 
         try:

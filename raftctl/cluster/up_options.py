@@ -13,7 +13,6 @@ from raftctl.base.text import pluralize
 from raftctl.cluster.join_files import Backup
 from raftctl.discovery.cluster_record import DEFAULT_ALLOW, ClusterOptions, ClusterRecord, NodeRecord
 from raftd.base.bounded_read import decode, read_small
-from raftd.base.config import default_slots
 from raftd.errors import InvalidRequest, Rejected
 
 DEFAULT_SIZE = 3
@@ -73,10 +72,7 @@ class UpOptions:
         allow = _normalize_kinds(settings.allow) if self.allow is None else ()
         if self.hosts:
             return self.apply_to(ClusterOptions(settings.slots, allow, False, digest, raftd="raftd"))
-        slots = settings.slots
-        if slots is None:
-            slots = default_slots() if self.size == 1 and not self.workers else 1
-        return self.apply_to(ClusterOptions(slots, allow, config=digest, slow=self.slow))
+        return self.apply_to(ClusterOptions(settings.slots, allow, config=digest, slow=self.slow))
 
     def apply_to(self, options: ClusterOptions) -> ClusterOptions:
         """Return `options` with the overrides that ``cluster restart`` supports.

@@ -196,7 +196,7 @@ class ClusterDirectory:
 
     @property
     def resource_split_file(self) -> Path:
-        """Each node's memory and GPU allocation (see `raftctl.cluster.resource_split`)."""
+        """Each node's slot, memory and GPU allocation (see `raftctl.cluster.resource_split`)."""
         return self.path / "shares.json"
 
     def node(self, name: str) -> Path:

@@ -33,7 +33,7 @@ class ClusterOptions(Record, forbid_unknown_fields=True):
 
     Attributes:
         slots: concurrent tasks per node. With 0, members run none, and each worker has one slot (one per core on an SSH
-            host). None, valid only with SSH, gives every node one slot per core.
+            host). None divides the cores among local nodes, and gives an SSH node all cores of its host.
         config: the configuration file's SHA-256, if there is one.
         slow: whether elections are slowed down for demonstration.
         metrics: whether nodes export Prometheus metrics.
@@ -148,9 +148,9 @@ class ClusterRecord(Record, forbid_unknown_fields=True):
         """The nodes that run tasks without replicating the log."""
         return tuple(node for node in self.nodes if node.worker)
 
-    def slot_count(self, node: NodeRecord) -> int:
-        """Return a node's slot count on this machine. Workers always have at least one."""
-        slots = self.options.slots or 0
+    def slot_count(self, node: NodeRecord, share: int = 0) -> int:
+        """Return a local node's slot count, given its share of the machine's slots. Only members can have none."""
+        slots = max(share, 1) if self.options.slots is None else self.options.slots
         return max(slots, 1) if node.worker else slots
 
     def has_quorum_without(self, lost: Collection[str]) -> bool:

@@ -29,7 +29,7 @@ def test_a_new_cluster_finishes_the_work_of_a_deleted_one(cluster: ClusterFactor
     (old.home / "go").touch()
 
     new = ProcessCluster("new", old.home)
-    new.run("cluster", "up", "--from", "a.backup", "-n", "2")
+    new.up(2, "--from", "a.backup")
     assert "raftctl node uncordon --all" in new.run("status").stdout
     assert {task["state"] for task in new.tasks() if task["task_id"] not in (done, returning)} == {"pending"}
     refusal = new.run("task", "result", returning, "--into", "results", code=3).stderr

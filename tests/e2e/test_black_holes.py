@@ -40,7 +40,7 @@ def install(cluster: ProcessCluster, name: str, version: str) -> dict[str, str]:
 def workers() -> Iterator[ProcessCluster]:
     with new_home() as home, ExitStack() as stack:
         cluster = ProcessCluster("test", home)
-        cluster.run("cluster", "up", "-n", "1")
+        cluster.up(1)
         cluster.run("node", "cordon", "n1")
         with chdir(home):
             cluster.run("cluster", "invite", "workers", "--role", "worker")

@@ -64,7 +64,7 @@ def test_up_creates_a_ready_cluster_and_down_deletes_it(
     cluster: ClusterFactory, patient: tuple[str, str]
 ) -> None:
     made = cluster(0)
-    up = made.json("cluster", "up", "-n", "3", *patient)
+    up = made.json("cluster", "up", "-n", "3", "--slots", "1", *patient)
     assert up["created"]
     assert up["leader"] in {"n1", "n2", "n3"}
     assert [node["state"] for node in up["nodes"]] == ["running"] * 3

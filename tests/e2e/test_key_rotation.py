@@ -77,5 +77,5 @@ def test_nothing_is_lost_if_the_leader_is_killed_at_each_step(cluster: ClusterFa
     # A cluster that begins with a backup has keys of its own, and can replace them.
     farm.run("backup", "farm.backup")
     farm.run("cluster", "down")
-    farm.run("cluster", "up", "-n", "1", "--from", "farm.backup")
+    farm.up(1, "--from", "farm.backup")
     farm.run("cluster", "rotate-key")

@@ -31,7 +31,7 @@ def three() -> Iterator[ProcessCluster]:
     with new_home() as home:
         (home / "settings.toml").write_text(SETTINGS)
         made = dataclasses.replace(ProcessCluster("test", home), extra_path=(install(home / "site"),))
-        made.run("cluster", "up", "-n", "3", "--config", str(home / "settings.toml"))
+        made.up(3, "--config", str(home / "settings.toml"))
         yield made
 
 

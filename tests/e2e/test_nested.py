@@ -21,7 +21,7 @@ def shared_pair() -> Iterator[ProcessCluster]:
     """The cluster for the fixture `pair`: a member and a worker with one slot each."""
     with new_home() as home:
         made = ProcessCluster("test", home)
-        made.run("cluster", "up", "-n", "1", "--workers", "1")
+        made.up(1, "--workers", "1")
         for node in ("n1", "w1"):
             made.run("node", "label", node, f"at={node}")
         yield made

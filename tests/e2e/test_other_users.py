@@ -132,7 +132,7 @@ def test_the_traffic_on_loopback_shows_no_token_argument_or_output(tmp_path: Pat
         laptop, capture = hosts["laptop"], hosts["laptop"].home / "capture"
         laptop.start(CAPTURE)
         wait_until(capture.exists, 30, "the capture")
-        laptop.run("raftctl cluster up -n 1 --workers 1 && raftctl node cordon n1", timeout_s=120)
+        laptop.run("raftctl cluster up -n 1 --workers 1 --slots 1 && raftctl node cordon n1", timeout_s=120)
         argument = "a-secret-argument"
         assert argument[::-1] in laptop.run(f"raftctl run sh -c 'echo {argument} | rev'")
         laptop.run("echo the-end >/dev/udp/127.0.0.1/9")

@@ -17,7 +17,7 @@ from tests.support.waiting import wait_until
 def shared_mixed() -> Iterator[ProcessCluster]:
     with new_home() as home:
         made = ProcessCluster("test", home)
-        made.run("cluster", "up", "-n", "3", "--workers", "2")
+        made.up(3, "--workers", "2")
         yield made
 
 

@@ -128,7 +128,7 @@ def test_alerts_fire_and_end_when_the_cluster_is_repaired(
     made = cluster(0)
     with small_disk(made.directory / FULL / "data"):
         try:
-            made.run("cluster", "up", "-n", "5", "--metrics", "--config", str(tmp_path / "small.toml"))
+            made.up(5, "--metrics", "--config", str(tmp_path / "small.toml"))
             with run_prometheus(made, tmp_path) as prometheus:
                 check_alerts(made, prometheus)
                 check_dashboard(prometheus)

@@ -43,7 +43,7 @@ def cluster(request: pytest.FixtureRequest, home: Path) -> Iterator[ClusterFacto
     ) -> ProcessCluster:
         cluster = ProcessCluster(name, home, extra_path)
         if size:
-            cluster.run("cluster", "up", "-n", str(size), *options)
+            cluster.up(size, *options)
         return cluster
 
     yield make

@@ -19,7 +19,7 @@ _BLOCK = re.compile(r"(?:`([\w.-]+)`:\n\n)?^```(\w*)\n(.*?)^```$", re.MULTILINE 
 _TIME = r"\d\d:\d\d:\d\d\.\d+|(?:\d+m)?\d+(?:\.\d+)? ?m?s"
 _VARYING = re.compile(
     rf"\b({_TIME}|[jnt]\d+|term \d+|request id \S+|\d+ bytes|on \d nodes?|partitioned: .*"
-    r"|up to \d+|at index \d+|starts at \d+|[\d.]+ KiB)\b"
+    r"|up to \d+|at index \d+|starts at \d+|with \d+ slots|[\d.]+ KiB)\b"
     r"|^note: .*\n|^.*; for details: raftctl task explain t\d+\n"
     r"|; the request may have been accepted",
     re.MULTILINE,

@@ -118,6 +118,11 @@ class ProcessCluster:
         assert "Traceback" not in outcome.stderr, outcome
         return outcome
 
+    def up(self, size: int, *options: str) -> None:
+        """Create the cluster. Unless `options` sets ``--slots``, each node has one slot, or a sole node two."""
+        slots = 2 if size == 1 and "--workers" not in options else 1
+        self.run("cluster", "up", "-n", str(size), f"--slots={slots}", *options)
+
     def start(self, *arguments: str) -> "subprocess.Popen[str]":
         """Start a command in a subprocess, which the caller must clean up."""
         return subprocess.Popen(
@@ -221,7 +226,7 @@ def stable_cluster(size: int) -> Iterator[ProcessCluster]:
     with new_home() as home:
         (home / "patient.toml").write_text(STABLE_LEADER_CONFIG)
         cluster = ProcessCluster("test", home)
-        cluster.run("cluster", "up", "-n", str(size), "--config", str(home / "patient.toml"))
+        cluster.up(size, "--config", str(home / "patient.toml"))
         yield cluster
 
 
@@ -233,7 +238,7 @@ def plain_cluster(size: int) -> Iterator[ProcessCluster]:
     """
     with new_home() as home:
         cluster = ProcessCluster("test", home)
-        cluster.run("cluster", "up", "-n", str(size))
+        cluster.up(size)
         yield cluster
 
 

@@ -18,6 +18,7 @@ from raftctl.cli.output import emit, notify
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.launcher import TIMEOUT_S, Launcher
 from raftctl.cluster.ports import metrics_address
+from raftctl.cluster.resource_split import count_slots
 from raftctl.cluster.start_errors import Degraded
 from raftctl.cluster.startup import StartResult
 from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpOptions, check_kinds
@@ -54,7 +55,7 @@ Slots = Annotated[
         metavar="N",
         min=0,
         max=1024,
-        help="Concurrent tasks per node; 0 only for members. Initially 1, or all cores with -n 1 or --hosts.",
+        help="Concurrent tasks per node; 0 only for members. Initially the node's share of the cores.",
     ),
 ]
 Allow = Annotated[
@@ -109,7 +110,7 @@ async def up(
 ) -> None:
     """Create a cluster, or start its nodes that are down.
 
-    The nodes divide the memory and the GPUs of this machine. With -n 1, one node has all of them, and all cores.
+    The nodes divide this machine's cores, memory and GPUs. With -n 1, one node has all of them.
 
     Examples:
       raftctl cluster up -n 5
@@ -145,14 +146,9 @@ async def up(
     with open_launcher(options, TIMEOUT_S + WORKER_TIMEOUT_S * (workers or 0) + restore_s) as launcher:
         await _report_start(options, launcher, launcher.up(overrides, wait=wait))
     if not options.for_scripts:
-        allows_shell = "shell" in launcher.directory.require().options.allow
-        first = f"{prog()} run echo hello" if allows_shell else f"{prog()} submit noop --wait"
-        examples = [
-            first,
-            f"{prog()} submit sleep 2 --array 0-99",
-            f"{prog()} status --watch",
-            f"{prog()} dashboard --open",
-        ]
+        examples = [f"{prog()} submit render-tile 42", f"{prog()} status --watch", f"{prog()} result last"]
+        if "shell" in launcher.directory.require().options.allow:
+            examples.append(f"{prog()} run echo hello")
         if from_ is not None:
             examples = [f"{prog()} task list --state pending,scheduled", f"{prog()} node uncordon --all"]
         notify(options, "try: " + "\n     ".join(examples))
@@ -331,10 +327,14 @@ async def _report_start(options: GlobalOptions, launcher: Launcher, start: Await
     elapsed_s, directory = time.monotonic() - started_s, launcher.directory
     record = directory.require()
     size = pluralize(len(record.members), "node")
-    workers = {node.name for node in record.workers} - {error.node for error in result.failures}
+    failed = {error.node for error in result.failures}
+    workers = {node.name for node in record.workers} - failed
+    slots = count_slots(directory, record, excluded=failed)
     size += f" and {pluralize(len(workers), 'worker')}" if workers else ""
     if result.created:
         text = f"{size} up in {elapsed_s:.1f} s"
+        if slots is not None:
+            text += f" with {pluralize(slots, 'slot')}"
     elif result.started:
         text = f"started {', '.join(result.started)} in {elapsed_s:.1f} s"
     else:
@@ -351,6 +351,7 @@ async def _report_start(options: GlobalOptions, launcher: Launcher, start: Await
             {"id": error.node, "reason": error.message, "hint": error.hint} for error in result.failures
         ],
         "leader": result.leader,
+        "slots": slots,
         "elapsed_ms": round(elapsed_s * 1000),
         "nodes": listing.node_rows(directory, record),
     }

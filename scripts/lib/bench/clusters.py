@@ -46,7 +46,7 @@ def raftctl(*argv: str) -> str:
 @contextmanager
 def temporary_cluster(nodes: int) -> Iterator[None]:
     """Run a local cluster for the duration of the block."""
-    raftctl("cluster", "up", "-n", str(nodes), "-q")
+    raftctl("cluster", "up", "-n", str(nodes), "--slots", "1", "-q")
     try:
         yield
     finally:

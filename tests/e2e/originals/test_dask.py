@@ -31,7 +31,7 @@ def meet(number):
 def cluster() -> Iterator[ProcessCluster]:
     with new_home() as home:
         cluster = ProcessCluster("test", home)
-        cluster.run("cluster", "up", "-n", "1", "--slots", "3")
+        cluster.up(1, "--slots", "3")
         yield cluster
 
 

@@ -21,6 +21,7 @@ from raftctl.discovery import cluster_files
 from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
 from raftctl.discovery.cluster_record import HOST
 from raftctl.discovery.process import find_by_marker, identify, is_alive, send_signal
+from raftd.base import capacity
 from raftd.errors import ExitCode, RaftdError
 from tests.raftctl.harness.shell import Raftctl
 from tests.support.blocking import run_on
@@ -47,8 +48,8 @@ def test_up_and_start_continue_after_they_were_killed(raftctl: Raftctl, director
     first = directory.processes()["n1"]
     raftctl("cluster start", ExitCode.NOT_FOUND)
     ran = raftctl("cluster up -n 1")
-    assert re.fullmatch(r"c: 1 node up in \S+ s, n1 is the leader\n", ran.out)
-    assert ran.err.startswith("try: raftctl run echo hello\n")
+    assert re.fullmatch(r"c: 1 node up in \S+ s with \d+ slots?, n1 is the leader\n", ran.out)
+    assert ran.err.startswith("try: raftctl submit render-tile 42\n")
     assert not is_alive(first)
 
     second = directory.live_process("n1")
@@ -115,11 +116,12 @@ def test_a_rolling_restart_ends_with_the_leader_and_stops_at_a_failure(
 ) -> None:
     monkeypatch.setenv("NO_COLOR", "1")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6")
+    monkeypatch.setattr(capacity, "cores", lambda: 3)
     with on_terminal(monkeypatch) as terminal:
         raftctl("cluster up -n 1 --workers 1")
-    assert re.fullmatch(r"c: 1 node and 1 worker up in \S+ s, n1 is the leader", terminal.screen()[0]), (
-        "no progress is left"
-    )
+    assert re.fullmatch(
+        r"c: 1 node and 1 worker up in \S+ s with 3 slots, n1 is the leader", terminal.screen()[0]
+    ), "no progress is left"
     raftctl("node freeze w1")  # if it were only resumed, it would keep its old version and options
     before = directory.processes()
     assert raftctl("cluster restart --rolling -o json").value["started"] == ["w1", "n1"]

@@ -1,4 +1,4 @@
-"""Splitting a machine's memory and GPUs among the nodes of a local cluster."""
+"""Splitting a machine's slots, memory and GPUs among the nodes of a local cluster."""
 
 import os
 
@@ -7,7 +7,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftctl.cluster.resource_split import ResourceSplit, Share, assign_labels, split_resources
+from raftctl.cluster.resource_split import (
+    ResourceSplit,
+    Share,
+    assign_resources,
+    count_slots,
+    split_resources,
+)
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.discovery.process import identify
@@ -29,6 +35,41 @@ def test_nodes_with_slots_get_equal_shares() -> None:
     record = replace(THREE, options=ClusterOptions(slots=0)).with_node(NodeRecord("w1", "", 1, worker=True))
     shares = split_resources(ResourceSplit(WHOLE, {}), record, record.names, record.names)
     assert shares.nodes == dict.fromkeys(NAMES, Share()) | {"w1": WHOLE}
+
+
+@pytest.mark.parametrize(
+    ("cores", "slots", "expected"),
+    [
+        (128, None, [32] * 4),
+        (10, None, [3, 3, 2, 2]),
+        (2, None, [1] * 4),
+        (128, 2, [2] * 4),
+        (128, 0, [0, 0, 0, 1]),
+    ],
+)
+def test_members_and_workers_divide_cores_unless_slots_are_given(
+    directory: ClusterDirectory,
+    stopped: ClusterRecord,
+    monkeypatch: pytest.MonkeyPatch,
+    cores: int,
+    slots: int | None,
+    expected: list[int],
+) -> None:
+    monkeypatch.setattr(capacity, "cores", lambda: cores)
+    monkeypatch.setattr(capacity, "memory_mib", lambda: 8000)
+    record = replace(stopped, options=ClusterOptions(slots))
+    assert [node.slots for node in assign_resources(directory, record, record.names).values()] == expected
+    assert count_slots(directory, record) == sum(expected)
+
+
+def test_restarts_keep_slots_and_claim_those_of_removed_nodes() -> None:
+    record = replace(THREE, options=ClusterOptions(slots=None))
+    split = split_resources(ResourceSplit(Share(slots=16), {}), record, NAMES, NAMES)
+    record = record.with_node(NodeRecord("n4", "", 1))
+    for starting in (["n4"], ["n1"], ["n2", "n4"]):
+        split = split_resources(split, record, starting, starting)
+        assert [share.slots for share in split.nodes.values()] == [6, 5, 5, 0]
+    assert split_resources(split, record.without_node("n1"), ["n4"], ["n4"]).nodes["n4"].slots == 6
 
 
 def test_a_node_that_starts_gets_what_no_other_node_has() -> None:
@@ -72,7 +113,7 @@ def test_the_machine_is_looked_at_again_only_if_no_node_runs(
     directory: ClusterDirectory, stopped: ClusterRecord, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def gpus() -> list[str]:
-        return [labels["gpus"] for labels in assign_labels(directory, stopped, stopped.names).values()]
+        return [node.labels["gpus"] for node in assign_resources(directory, stopped, stopped.names).values()]
 
     monkeypatch.setattr(capacity, "gpus", lambda: ("0", "1"))
     assert gpus() == ["0", "1", "", ""]
@@ -93,7 +134,11 @@ def test_the_labels_of_the_settings_file_are_kept_or_divided(
 ) -> None:
     directory.config_file.write_text('labels = { zone = "a", mem = "8G", gpus = "5,6" }')
     record = replace(stopped, options=ClusterOptions(config="digest"))
-    assert assign_labels(directory, record, record.names)["n2"] == {"zone": "a", "mem": "2048M", "gpus": "6"}
+    assert assign_resources(directory, record, record.names)["n2"].labels == {
+        "zone": "a",
+        "mem": "2048M",
+        "gpus": "6",
+    }
     directory.config_file.write_text('labels = { mem = "high" }')
     with pytest.raises(InvalidRequest, match=directory.config_file.name):
-        assign_labels(directory, record, record.names)
+        assign_resources(directory, record, record.names)

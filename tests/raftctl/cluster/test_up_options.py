@@ -6,36 +6,15 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.cluster.join_files import Backup
-from raftctl.cluster.spawn import build_run_args
 from raftctl.cluster.up_options import UpOptions
-from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
-from raftd.base import capacity
 from raftd.errors import ExitCode, InvalidRequest, RaftdError
 
 RECORD = ClusterRecord("c", "c" * 16, "now", ClusterOptions(), (NodeRecord("n1", "1" * 16, 4001),), True)
 
 
-def test_without_slots_on_members_each_worker_has_one(directory: ClusterDirectory) -> None:
-    record = replace(RECORD, options=UpOptions(slots=0).resolve())
-    assert "--slots=0" in build_run_args(directory, record, NodeRecord("n1", "01", 4001))
-    assert "--slots=1" in build_run_args(directory, record, NodeRecord("w1", "", 4003, worker=True))
-
-
-def test_only_a_single_node_gets_all_cores(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(capacity, "cores", lambda: 128)
-    monkeypatch.setattr(capacity, "memory_mib", lambda: 8000)
-    requests = (
-        UpOptions(size=1),
-        UpOptions(size=1, slots=0),
-        UpOptions(size=1, workers=1),
-        UpOptions(size=5),
-    )
-    assert [request.resolve().slots for request in requests] == [128, 0, 1, 1]
-
-
 def test_programs_and_functions_are_allowed_unless_the_user_says_otherwise() -> None:
-    assert UpOptions().resolve() == ClusterOptions(1, ("python", "shell"))
+    assert UpOptions().resolve() == ClusterOptions(None, ("python", "shell"))
     assert UpOptions(allow=("shell",)).resolve().allow == ("shell",)
     assert UpOptions(allow=("none",)).resolve().allow == ()
 
