@@ -7,6 +7,7 @@ from raftd.executor.slot_states import USAGE_TTL_MS
 from raftd.scheduler.state.attach import UsageSample
 from raftd.spec.resources import MIB
 from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.node import LONG_MS
 from tests.raftctl.harness.shell import Shell
 from tests.support.waiting import wait_until
 
@@ -58,3 +59,15 @@ def test_stale_sample_is_dropped(cluster: ThreadedCluster) -> None:
     report_usage(cluster, age_ms=USAGE_TTL_MS + 1)
     with Client(cluster.endpoints) as client:
         wait_until(lambda: read_usage(client) == UNKNOWN, WAIT_S, "the sample to expire")
+
+
+def test_usage_of_unresponsive_node_is_unknown(cluster: ThreadedCluster) -> None:
+    session = cluster.nodes["n1"].member.leadership.sessions.session("n1")
+    assert session is not None
+
+    def is_unknown_after_silence() -> bool:
+        session.last_contact_ms -= LONG_MS  # repeated, because a heartbeat may arrive at any time
+        return read_usage(client) == UNKNOWN
+
+    with Client(cluster.endpoints) as client:
+        wait_until(is_unknown_after_silence, WAIT_S, "the sample to be hidden")
