@@ -13,7 +13,7 @@ from pathlib import Path
 from raftctl.base.identifiers import parse_id
 from raftctl.client.models import Task, Value
 from raftctl.client.submission import Submission, get_array
-from raftd.base.paths import is_symlink
+from raftd.base.paths import exists, is_symlink
 from raftd.errors import UnsafePath
 from raftd.spec.file_names import from_utf8
 from raftd.spec.placeholders import fill, placeholder_regex, placeholders
@@ -150,7 +150,7 @@ class Destination:
 
 def _resolve_within(link: Path, directory: Path) -> Path | None:
     """Return a symlink's final target relative to `directory`, or None if it is outside or does not exist."""
-    if not os.path.exists(link):
+    if not exists(link):
         return None
     target, root = link.resolve(), directory.resolve()
     return target.relative_to(root) if target.is_relative_to(root) else None
