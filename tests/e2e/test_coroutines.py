@@ -44,7 +44,7 @@ assert joblib.Parallel(backend="raft", batch_size=50)(map(joblib.delayed(double)
 """
 
 CANCELLATION = """
-import asyncio, raftctl, time
+import asyncio, raftctl, threading
 
 async def background():
     try:
@@ -78,7 +78,7 @@ def test_every_entry_point_runs_coroutines(shared_pair: ProcessCluster) -> None:
     assert (run.exit_code, run.warnings) == (0, []), run.stderr
 
 
-@pytest.mark.parametrize("wait", ["await asyncio.sleep(1000)", "await asyncio.sleep(0)", "time.sleep(1)"])
+@pytest.mark.parametrize("wait", ["await asyncio.Event().wait()", "await asyncio.sleep(0)", "threading.Event().wait(1)"])
 def test_cancellation_raises_cancelled_error(shared_pair: ProcessCluster, wait: str) -> None:
     run = POOL.run_on_cluster(shared_pair, CANCELLATION.format(wait=wait))
     assert run.exit_code == 0, run.stderr
