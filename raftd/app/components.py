@@ -170,9 +170,7 @@ class NodeComponents:
         self.spawn(replicator.run())
         return replicator
 
-    async def start_executor(
-        self, executor: Executor, leave: Callable[[], Awaitable[None]] | None = None
-    ) -> None:
+    async def start_executor(self, executor: Executor, leave: Callable[[], Awaitable[None]]) -> None:
         """Start the executor. See ``Executor.stop`` for ``leave``."""
         grace_ms = max(self.config.stop_grace_ms, SHUTDOWN_MARGIN_MS)
         self.exit_stack.push_async_callback(executor.stop, grace_ms, leave)

@@ -81,7 +81,7 @@ class MemberServer:
     def __init__(self, config: NodeConfig, directory: DataDirectory, fatal: FatalHandler) -> None:
         self._config = config
         self._directory = directory
-        self._should_step_down = True
+        self._should_hand_off = True
         self._common = common = NodeComponents(config, directory, fatal)
         self.halt = common.halt
         self._initial = load_initial_state(directory)
@@ -232,7 +232,7 @@ class MemberServer:
             await common.serve(self._rpc, member.executor, member.members.all)
             # Stop the executor before transferring leadership, so that it can still report to this node.
             stack.push_async_callback(self._step_down)
-            await common.start_executor(member.executor)
+            await common.start_executor(member.executor, self._release_lease)
             if self._config.metrics:
                 from raftd.monitoring.metrics import MemberMetrics  # slow to import
 
@@ -256,13 +256,19 @@ class MemberServer:
         """Stop all components, report finished attempts, flush, and close the data directory. Each step has a timeout.
 
         Args:
-            hand_off: whether a leader should transfer leadership first.
+            hand_off: whether to release the lease and transfer leadership first. False during a cluster-wide shutdown.
         """
-        self._should_step_down = hand_off
+        self._should_hand_off = hand_off
         await self._common.stop()
 
+    async def _release_lease(self) -> None:
+        attach = self.executor.attach
+        has_contact = bool(attach.attached_to) or attach.lease_valid
+        if self._should_hand_off and has_contact and not self._membership_monitor.is_removed:
+            await attach.release_lease()
+
     async def _step_down(self) -> None:
-        if self._should_step_down:
+        if self._should_hand_off:
             await self.member.membership.step_down(TRANSFER_TIMEOUT_S)
 
     async def _close_storage(self) -> None:

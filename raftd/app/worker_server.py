@@ -175,7 +175,7 @@ class WorkerServer:
         else:
             await self._replicator.flush()
         if self._should_release_lease:
-            await self.executor.release_lease()
+            await self.executor.attach.release_lease()
 
     async def _drain_output(self) -> None:
         """Drain the output to ``raftctl run`` and the members before the directory is deleted."""

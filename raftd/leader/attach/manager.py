@@ -301,7 +301,7 @@ class SessionManager:
                 session.handlers.spawn(self._renew(session, message.heartbeat, received_ms))
                 if message.heartbeat.out_of_memory:
                     self._report_oom(session, received_ms)
-            if message.stopped and session.leaving and session.hello.role == "worker":
+            if message.stopped and session.leaving:
                 stopped = NodeLost(session.hello.name, session.hello.incarnation, stopped=True)
                 await self._member.node.propose((stopped,), timeout=COMMIT_TIMEOUT_S)
                 raise IncarnationLost(f"{session.hello.name} has stopped")

@@ -138,7 +138,7 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
 
 
 def _handle_shutdown(ctx: ApplyContext, node: Node) -> Reply:
-    """Handle a worker's graceful shutdown. Keep its record only if it may rejoin."""
+    """Handle a node's graceful shutdown. Keep its record only if it may rejoin."""
     slots = NodeSlots(replace(node, health=Health.LOST, stopped=True, down_at_ms=ctx.now_ms))
     slots.retain_only(set(), ctx.now_ms)
     updated = slots.to_record(ctx.index)

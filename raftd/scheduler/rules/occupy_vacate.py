@@ -210,6 +210,9 @@ def settle(
         return Settlement(TaskState.PENDING, charge, delay_ms)
     if charge is Charge.CRASH:
         return _settle_crash(ctx.state, task, outcome, reason or Reason.of(ReasonCode.PROCESS_DIED))
+    if code_of(reason) in (ReasonCode.NODE_SHUTTING_DOWN, ReasonCode.NODE_STOPPED):
+        # The node receives no more tasks, so there is no retry loop to slow down.
+        return Settlement(TaskState.PENDING, charge, 0)
     delay_ms = backoff_ms(
         task.uncharged_attempts + 1,
         REQUEUE_BACKOFF_FIRST_MS,

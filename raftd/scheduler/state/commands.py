@@ -366,7 +366,7 @@ class NodeLost(Record, tag=7):
         kept: attempts that keep running on their own leases. If there are any, the node becomes unreachable and may
             register again; otherwise this incarnation is lost.
         last_contact_ms: the leader's last contact with the node, used as the attempts' end time; 0 if unknown.
-        stopped: the worker released its lease in a graceful shutdown. Any remaining attempts were assigned while it was
+        stopped: the node released its lease in a graceful shutdown. Any remaining attempts were assigned while it was
             leaving and never started.
     """
 

@@ -76,6 +76,16 @@ async def test_a_single_node_runs_a_task_and_restarts_with_its_state(tmp_path: P
         assert got.task.task_id == task_id
 
 
+@pytest.mark.parametrize(("hand_off", "health"), [(True, "stopped"), (False, "up")])
+async def test_member_releases_its_lease_unless_the_cluster_stops(
+    tmp_path: Path, hand_off: bool, health: str
+) -> None:
+    async with running(bootstrap_config(tmp_path, 1)) as (server, _):
+        await eventually(lambda: server.executor.attach.lease_valid, 30, "a lease")
+        await server.stop(hand_off=hand_off)
+        assert server.member.state.nodes["n1"].health_status == health
+
+
 async def test_the_trace_contains_every_start_of_a_node(tmp_path: Path) -> None:
     config = bootstrap_config(tmp_path, 1, trace=tmp_path / "trace")
     for _ in range(2):

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from raftd.base.cancellation import cancel_and_wait
 from raftd.base.config import NodeConfig
 from raftd.errors import (
     DiskFull,
@@ -193,6 +194,19 @@ async def test_leaving_is_sent_without_running_attempts() -> None:
         await s.leased()
         await s.loop.leave(0)
         await eventually(lambda: s.one.received[-1].leaving, WAIT_S, "the report to the leader")
+
+
+async def test_late_rejection_does_not_prevent_lease_release() -> None:
+    async with harness() as node:
+        await node.attached()
+        await node.loop.leave(0)
+        node.one.recording = False
+        node.loop.on_finished(
+            AttemptFinished(1, 1, token(1), AttemptOutcome.NOT_STARTED, None, None, (), 0, 2)
+        )
+        release = asyncio.create_task(node.loop.release_lease())
+        await eventually(lambda: node.one.received[-1].stopped, WAIT_S, "the lease release")
+        await cancel_and_wait(release)
 
 
 async def test_all_of_many_ends_are_sent() -> None:

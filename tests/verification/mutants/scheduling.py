@@ -259,6 +259,20 @@ MUTANTS = (
         tests=("tests/raftd/scheduler/reads/test_names.py",),
     ),
     Mutant(
+        "release the lease with unreported attempts",
+        "only attempts that never started move without a report or lease expiry",
+        (Edit("raftd/executor/attach_loop.py", "if not self._has_left:", "if False:"),),
+        checks=(TESTS,),
+        tests=("tests/verification/sim/test_graceful_restart.py",),
+    ),
+    Mutant(
+        "stop a member without releasing its lease",
+        "a graceful restart loses no attempt",
+        (Edit("raftd/app/member_server.py", "await attach.release_lease()", "pass"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/app/test_member_server.py",),
+    ),
+    Mutant(
         "accept a column without values",
         "a rule refuses what it cannot apply",
         (Edit("raftd/spec/arrays.py", "int(0 < count == previous)", "int(count == previous)"),),

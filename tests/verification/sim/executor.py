@@ -49,9 +49,13 @@ class RunningAttempts:
 
     Args:
         on_overlap: called if an attempt starts while another attempt of the same task is running.
+
+    Attributes:
+        started: the tokens of all attempts that have ever started.
     """
 
     def __init__(self, on_overlap: Callable[[int, str, str], None]) -> None:
+        self.started: set[str] = set()
         self._running: dict[int, list[str]] = {}
         self._on_overlap = on_overlap
 
@@ -61,6 +65,7 @@ class RunningAttempts:
         if tokens:
             self._on_overlap(task_id, tokens[-1], token)
         tokens.append(token)
+        self.started.add(token)
 
     def end(self, task_id: int, token: str) -> None:
         """Record that an attempt has finished."""

@@ -424,6 +424,7 @@ class SimulatedNode:
                 await self.attach.leave(GRACE_MS)
         except TimeoutError:
             self.world.trace.count("stopped before all ends were recorded")
+        await self.attach.release_lease()
         self.machine.supervisor.disconnect(self.pool)
 
     # Methods of ``raftd.node.protocols.PeerTransport``.

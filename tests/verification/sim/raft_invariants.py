@@ -10,6 +10,7 @@ import hashlib
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+from raftd.base.reasons import ReasonCode, code_of
 from raftd.node.clock import START_MS
 from raftd.raft.messages import (
     AppendEntriesReply,
@@ -20,7 +21,7 @@ from raftd.raft.messages import (
 )
 from raftd.raft.ready import Transition
 from raftd.raft.types import Configuration, Entry, EntryType, InvariantViolation, Role
-from raftd.scheduler.state.replies import Reply
+from raftd.scheduler.state.replies import Reply, SlotFreed
 from raftd.storage.replay import RecoveredLog
 from tests.raftd.raft import invariants as core_invariants
 from tests.raftd.scheduler import invariants as state_invariants
@@ -413,6 +414,7 @@ class InvariantChecker:
                 f"the cluster time advanced by {host.state.cluster_time_ms - START_MS} ms in {elapsed_ms:.0f} ms",
             )
         host.world.blob_invariants.on_applied(host.state)
+        self._check_released_attempts(host, effects)
         try:
             self.scheduler.on_applied(entry, replies, effects, host.state)
             state_invariants.never_overbooked(host.state, effects)
@@ -424,6 +426,16 @@ class InvariantChecker:
             self.fail(error.invariant, str(error), error)
         except state_invariants.InvariantBroken as error:
             self.fail("StateInvariants", str(error), error)
+
+    def _check_released_attempts(self, host: SimulatedNode, effects: tuple[object, ...]) -> None:
+        """Check that the attempts that a node abandoned by releasing its lease never started."""
+        for effect in effects:
+            if not isinstance(effect, SlotFreed) or effect.task_id not in host.state.tasks:
+                continue
+            for attempt in host.state.tasks[effect.task_id].attempts:
+                has_started = str(attempt.token) in host.world.running.started
+                if has_started and code_of(attempt.reason) == ReasonCode.NODE_STOPPED:
+                    self.fail("ReleasedNeverStarted", f"{attempt.node} had started {attempt.token}")
 
     def fail(self, invariant: str, message: str, cause: BaseException | None = None) -> None:
         """Record a violation. Only the first is kept."""

@@ -23,6 +23,7 @@ from raftd.scheduler.rules.crashes import MAX_OOM_MACHINES
 from raftd.scheduler.state.commands import (
     Cancel,
     Command,
+    NodeLost,
     Occupy,
     OccupyNew,
     Purge,
@@ -139,6 +140,7 @@ class ReferenceScheduler:
         self._tasks: dict[int, _Task] = {}
         self._jobs: dict[int, _Job] = {}
         self._nodes: dict[str, _Node] = {}
+        self._stopped_incarnations: set[tuple[str, int]] = set()
         self._dependents: dict[tuple[bool, int], list[_Task]] = {}
         self._stops: dict[FencingToken, StopReason] = {}
         self._allowed_requeues: Counter[int] = Counter()
@@ -193,6 +195,11 @@ class ReferenceScheduler:
             for command, reply in results
             if isinstance(command, Vacate) and not isinstance(reply, Rejection)
         }
+        self._stopped_incarnations.update(
+            (command.name, command.incarnation)
+            for command, reply in results
+            if isinstance(command, NodeLost) and command.stopped and not isinstance(reply, Rejection)
+        )
         expired = {reply.task_id for _, reply in results if isinstance(reply, Expired)}
         for effect in effects:
             match effect:
@@ -221,7 +228,12 @@ class ReferenceScheduler:
         task = self._tasks[effect.task_id]
         self._freed.add(task.id)
         stop = self._stops.pop(effect.token, None)
-        outcome = AttemptOutcome.LOST if command is None else command.outcome
+        if command is not None:
+            outcome = command.outcome
+        elif (effect.node, effect.incarnation) in self._stopped_incarnations:
+            outcome = AttemptOutcome.NOT_STARTED
+        else:
+            outcome = AttemptOutcome.LOST
         was_prefetched = task.state is TaskState.PREFETCHED
         if was_prefetched:
             task.state = TaskState.PENDING

@@ -97,7 +97,9 @@ class SchedulerInvariants:
                     self._on_slot_freed(effect)
                 case TaskChanged():
                     self._on_task_changed(effect)
-                case NodeChanged(change=NodeChange.LOST | NodeChange.UNREACHABLE as change):
+                case NodeChanged(
+                    change=NodeChange.LOST | NodeChange.UNREACHABLE | NodeChange.STOPPED as change
+                ):
                     self._trace.count(change.replace("_", " "))
                 case _:
                     pass

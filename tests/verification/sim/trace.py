@@ -103,6 +103,7 @@ EXPECTED_EVENTS = (
     "states compared",
     "stopped by a drain",
     "stopped gracefully",
+    "node stopped",
     "task retried",
     "tasks paused",
     "torn tail",
