@@ -208,6 +208,7 @@ def test_old_jobs_and_reasons_are_behind_a_button(three: ProcessCluster, page: P
         three.run(
             "submit", "--array", "1-1", "--name", f"old-{status}", "shell", "--", "sh", "-c", f"exit {status}"
         )
+    wait_for_text(page, "#reason-rows", " ago")
     for rows, button, text in (
         ("#reason-rows", "#more-reasons", "status "),
         ("#job-rows", "#more-jobs", "old-"),

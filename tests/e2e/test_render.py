@@ -63,7 +63,7 @@ def test_preview_shows_a_killed_nodes_tile_being_taken_over(five: ProcessCluster
 
         victim = wait_for_label(r"n\d")[-1]
         five.run("kill", victim)
-        wait_for_label(f"{victim}✗")
+        wait_until(lambda: f"{victim} is down" in small[1].text(), 120, "the headline")
         wait_for_label(rf"{victim}→n\d")
         for process, _ in (small, large):
             process.send_signal(signal.SIGINT)
@@ -71,7 +71,6 @@ def test_preview_shows_a_killed_nodes_tile_being_taken_over(five: ProcessCluster
     for (_, terminal), size in ((small, (57, 16)), (large, (114, 32))):
         images = [[line for line in frame if "▀" in line] for frame in parse_frames(terminal)]
         assert {(image[0].cell_len, len(image)) for image in images} == {size}
-        assert f"{victim} is down." in terminal.text()
         screen = "".join(terminal.screen())
         assert "▀" not in screen
         assert re.search(r"raftctl wait (j\d+) && raftctl result \1 -o render.png", screen)
