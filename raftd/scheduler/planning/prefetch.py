@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 
 from raftd.scheduler.planning.exclusions import Exclusions
+from raftd.scheduler.planning.throttle import find_throttles
 from raftd.scheduler.state.capacity import can_run
 from raftd.scheduler.state.commands import MarkStopping
 from raftd.scheduler.state.model import AttemptOutcome, Eligibility, Node, StopReason, Task
@@ -322,6 +323,8 @@ def plan_retractions(
         excluded: names of nodes that must receive no tasks.
     """
     idle_slots: dict[TaskClass, int] = {}
+    throttles = find_throttles(state, now_ms)
+    unusable = excluded | throttles.keys()
     for name in state.indexes.prefetching:
         node = state.nodes[name]
         if node.eligibility is not Eligibility.READY:
@@ -331,7 +334,7 @@ def plan_retractions(
                 continue
             running = state.tasks[node.executing[slot] or 0]
             stalled = running.attempts[-1].stopping is not None or _is_overdue(state, node, slot, now_ms)
-            stalled = stalled or node.machine in state.indexes.oom_limits
+            stalled = stalled or name in throttles
             if not stalled and not state.indexes.free and name not in exclusions.last_resorts(running):
                 continue  # no other slot is idle
             # Assume that a late task will run as long again.
@@ -349,7 +352,7 @@ def plan_retractions(
                     if wait_us <= MIN_RETRACT_WAIT_US or task_class in state.indexes.queue:
                         continue
                     if restricted not in idle_slots:
-                        idle_slots[restricted] = _count_idle_slots(state, restricted, excluded, now_ms)
+                        idle_slots[restricted] = _count_idle_slots(state, restricted, unusable, now_ms)
                     if not idle_slots[restricted]:
                         continue
                     idle_slots[restricted] -= 1
@@ -362,7 +365,5 @@ def _count_idle_slots(state: State, task_class: TaskClass, excluded: AbstractSet
         for kinds, ranked in state.indexes.free.items()
         if task_class.kind in kinds
         for _, name in ranked
-        if name not in excluded
-        and state.nodes[name].machine not in state.indexes.oom_limits
-        and can_run(state.nodes[name], task_class, now_ms)
+        if name not in excluded and can_run(state.nodes[name], task_class, now_ms)
     )

@@ -7,12 +7,14 @@ may be services that never finish. Running victims have no such timeout.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from raftd.scheduler.planning.exclusions import workload_key
-from raftd.scheduler.state.model import Node
+from raftd.scheduler.state.capacity import can_run
+from raftd.scheduler.state.model import Node, OomLimit, Task
 from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.task_class import classify
 
 DRAIN_TIMEOUT_MS = 30_000
 """How long a task counts toward the limit, from its start or the latest kill."""
@@ -50,13 +52,30 @@ def find_throttles(state: State, now_ms: int) -> dict[str, Throttle]:
             machines.setdefault(node.machine, []).append(node)
     throttles: dict[str, Throttle] = {}
     for machine, nodes in machines.items():
-        throttle = _build_throttle(state, machine, nodes, now_ms)
-        throttles.update({node.name: throttle for node in nodes})
+        limits = {
+            task_id: limit
+            for task_id, limit in state.indexes.oom_limits[machine].items()
+            if _needs_machine(state.tasks[task_id], nodes, now_ms)
+        }
+        if limits:
+            throttle = _build_throttle(state, limits, nodes, now_ms)
+            throttles.update({node.name: throttle for node in nodes})
     return throttles
 
 
-def _build_throttle(state: State, machine: str, nodes: Iterable[Node], now_ms: int) -> Throttle:
-    limits = state.indexes.oom_limits[machine]
+def _needs_machine(victim: Task, nodes: Iterable[Node], now_ms: int) -> bool:
+    """Return whether a victim runs on one of a machine's nodes, or could start there soon."""
+    if victim.current is not None:
+        return any(node.name == victim.current.node for node in nodes)
+    if victim.not_before_ms > now_ms + DRAIN_TIMEOUT_MS:
+        return False
+    task_class = classify(victim.spec)
+    return any(can_run(node, task_class, now_ms) for node in nodes)
+
+
+def _build_throttle(
+    state: State, limits: Mapping[int, OomLimit], nodes: Iterable[Node], now_ms: int
+) -> Throttle:
     killed_at_ms = max(limit.killed_at_ms for limit in limits.values())
     workloads = {workload_key(state.tasks[task_id]) for task_id in limits}
     throttle = Throttle(min(limit.max_tasks for limit in limits.values()), sorted(limits))

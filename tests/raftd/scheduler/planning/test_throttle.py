@@ -8,10 +8,11 @@ from raftd.scheduler.planning.throttle import DRAIN_TIMEOUT_MS, SIBLING_DRAIN_TI
 from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.rules.occupy_vacate import REQUEUE_BACKOFF_MAX_MS
 from raftd.scheduler.state.commands import Cancel, Command, SetPaused
-from raftd.scheduler.state.model import AttemptOutcome, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
+from raftd.spec.records import Backoff
 from raftd.spec.resources import MIB, Resources
 from tests.raftd.scheduler.planning.leader import Leader, make_leader
-from tests.raftd.scheduler.world import SchedulerWorld, registration
+from tests.raftd.scheduler.world import SchedulerWorld, registration, submission
 from tests.support.reasons import OOM_KILL
 
 
@@ -68,6 +69,41 @@ def test_other_machines_are_not_throttled() -> None:
     world.register("n2", slots=4)
     world.place()
     assert world.free() == {"n1": 1}
+
+
+def test_victim_that_runs_elsewhere_lifts_the_limit() -> None:
+    world = busy_machine(1, 2, 4)
+    kill(world, 1)
+    world.register("n2", slots=1)
+    world.place()
+    world.place()
+    assert running(world) == [1, 2, 3]
+    world.prefetch(4, "n1", 0)
+    assert not Leader(world).retractions()
+
+
+def test_victim_in_a_long_retry_backoff_lifts_the_limit() -> None:
+    world = SchedulerWorld(["n1"], slots=2)
+    spec = TaskSpec("noop", retries=1, backoff=Backoff(600_000, 600_000))
+    victim = world.accept(submission("victim", spec)).first_task_id
+    world.place()
+    kill(world, victim)
+    world.place()
+    world.end(victim, AttemptOutcome.FAILED)
+    world.submit_array(2)
+    world.place()
+    assert running(world) == [2, 3]
+
+
+def test_victim_that_cannot_return_lifts_the_limit() -> None:
+    world = SchedulerWorld(["n1"], slots=4)
+    victim = world.submit(slots=4)
+    world.place()
+    kill(world, victim)
+    world.register("n1", slots=2, incarnation=2)
+    world.submit_array(2)
+    world.place()
+    assert running(world) == [2, 3]
 
 
 def test_large_node_reaches_a_limit_of_one_without_charging_a_crash() -> None:
