@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from raftd.tasks.context import AttemptCancelled, current_context
 
 if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
+    from asyncio import AbstractEventLoop, Task
 
 
 def invoke(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -26,11 +27,16 @@ def invoke(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     result = function(*args, **kwargs)
     if not issubclass(type(result), Coroutine):
         return result
+    if _event_loop().is_closed():  # by an earlier call
+        _event_loop.cache_clear()
+    loop = _event_loop()
+    task = loop.create_task(_cancel_on_stop(result))
     try:
-        return _event_loop().run_until_complete(_cancel_on_stop(result))
+        return loop.run_until_complete(task)
     finally:
+        _unwind(task)
         if current_context().cancelled:
-            _event_loop().run_until_complete(_cancel_other_tasks())
+            loop.run_until_complete(_cancel_other_tasks())
             raise AttemptCancelled("the attempt was stopped")
 
 
@@ -39,6 +45,21 @@ def _event_loop() -> AbstractEventLoop:
     import asyncio
 
     return asyncio.new_event_loop()
+
+
+def _unwind(task: Task[Any]) -> None:
+    """Cancel an unfinished call's task and wait for it, or it would resume during the next call.
+
+    The loop stops early if a subtask calls ``sys.exit`` or a signal handler raises.
+    """
+    import asyncio
+
+    task.cancel()
+    while not task.done():
+        with suppress(
+            asyncio.CancelledError, SystemExit, KeyboardInterrupt
+        ):  # the call raises the first error
+            task.get_loop().run_until_complete(task)
 
 
 async def _cancel_on_stop(coroutine: Coroutine[Any, Any, Any]) -> Any:

@@ -72,6 +72,27 @@ with raftctl.Client() as client:
     until("background")
 """
 
+ISOLATION = """
+import asyncio, raftctl, signal
+
+async def leave(): sys.exit(3)
+async def exit_in_a_subtask(): await asyncio.gather(leave())
+async def alarm():
+    signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
+    signal.setitimer(signal.ITIMER_REAL, 0.1)
+    await asyncio.Event().wait()
+async def keep_loop(): sys.loop = asyncio.get_running_loop()
+def close_loop(): sys.loop.close()
+async def count_tasks():
+    await asyncio.sleep(0.01)
+    return len(asyncio.all_tasks())
+
+with raftctl.Client() as client:
+    steps = [{steps}, count_tasks]
+    *_, last = client.map(lambda step: step(), steps, chunksize=len(steps))  # one process runs them all
+    assert last.result() == 1
+"""
+
 
 def test_every_entry_point_runs_coroutines(shared_pair: ProcessCluster) -> None:
     run = POOL.run_on_cluster(shared_pair, ENTRY_POINTS)
@@ -81,4 +102,12 @@ def test_every_entry_point_runs_coroutines(shared_pair: ProcessCluster) -> None:
 @pytest.mark.parametrize("wait", ["await asyncio.Event().wait()", "await asyncio.sleep(0)", "threading.Event().wait(1)"])
 def test_cancellation_raises_cancelled_error(shared_pair: ProcessCluster, wait: str) -> None:
     run = POOL.run_on_cluster(shared_pair, CANCELLATION.format(wait=wait))
+    assert run.exit_code == 0, run.stderr
+
+
+@pytest.mark.parametrize("steps", ["exit_in_a_subtask", "alarm", "keep_loop, close_loop"])
+def test_aborted_or_closed_loop_does_not_affect_the_next_call(
+    shared_pair: ProcessCluster, steps: str
+) -> None:
+    run = POOL.run_on_cluster(shared_pair, ISOLATION.format(steps=steps))
     assert run.exit_code == 0, run.stderr
