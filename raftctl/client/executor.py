@@ -247,11 +247,11 @@ class RaftExecutor(concurrent.futures.Executor):
         """
         from raftctl.client.calls import dask_scheduler  # lazy: most programs do not need it
 
-        pool, slot_count = self._pool, self._max_workers
+        pool = self._pool
         may_batch = pool.submitter.allows_chunking and type(self).submit is RaftExecutor.submit
         if may_batch and not dask_scheduler.has_chunksize(options):
-            return dask_scheduler.compute_in_batches(pool, slot_count, graph, keys, options)
-        return dask_scheduler.compute_with_submit(pool, self.submit, slot_count, graph, keys, options)
+            return dask_scheduler.compute_in_batches(pool, lambda: self._max_workers, graph, keys, options)
+        return dask_scheduler.compute_with_submit(pool, self.submit, self._max_workers, graph, keys, options)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Stop accepting calls.

@@ -41,12 +41,12 @@ class BatchCore(Generic[C]):
     """Groups the ready tasks of one graph into batches.
 
     Args:
-        slot_count: the limit on in-flight batches.
+        slot_count: the limit on in-flight batches. The attribute can be changed at any time.
         measure_bytes: returns a call's pickled size. Only called for short tasks that are about to be sent.
     """
 
     def __init__(self, slot_count: int, measure_bytes: Callable[[C], int]) -> None:
-        self._slot_count = slot_count
+        self.slot_count = slot_count
         self._measure_bytes = measure_bytes
         self._ready: list[ReadyTask[C]] = []  # a heap
         self._lowest_rank = 0
@@ -64,7 +64,7 @@ class BatchCore(Generic[C]):
 
     def take_batch(self) -> list[ReadyTask[C]] | None:
         """Return the next batch, if there is one and a slot is free. The caller must report it to `on_finished`."""
-        if self._in_flight == self._slot_count or not (self._planned or self._ready):
+        if self._in_flight >= self.slot_count or not (self._planned or self._ready):
             return None
         if not self._planned:
             self._planned.extend(self._stripe_short_tasks() or [[heapq.heappop(self._ready)]])
@@ -97,12 +97,12 @@ class BatchCore(Generic[C]):
         max_size = MAX_CHUNK_SIZE
         while self._ready:
             max_size = min(max_size, self._max_batch_size(self._ready[0]))
-            if max_size == 1 or len(tasks) >= max_size * self._slot_count:
+            if max_size == 1 or len(tasks) >= max_size * self.slot_count:
                 break
             tasks.append(heapq.heappop(self._ready))
         # Unexpectedly slow tasks tend to be adjacent in the program. Dask's order would shuffle them into one batch.
         tasks.sort(key=lambda task: task.index)
-        batch_count = min(self._slot_count, len(tasks))
+        batch_count = min(self.slot_count, len(tasks))
         return sorted(sorted(tasks[slot::batch_count]) for slot in range(batch_count))
 
     def _max_batch_size(self, task: ReadyTask[C]) -> int:

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import queue
 import sys
+import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Protocol, Self
 
@@ -20,8 +21,12 @@ from raftctl.client.calls.chunks import announce_exceeded_limit, iter_outcomes
 from raftctl.client.calls.dask_core import BatchCore, ReadyTask
 from raftctl.client.calls.futures import Future, add_inline_callback, set_outcome
 from raftctl.client.calls.submitter import CallSubmitter
+from raftd.errors import RaftdError
 from raftd.errors.futures import TaskCancelled
 from raftd.tasks.chunks import dask_task, run_chunk
+
+SLOT_POLL_S = 5.0
+"""How often a running graph checks for added or lost slots."""
 
 
 class Pool(Protocol):
@@ -61,13 +66,15 @@ def compute_with_submit(
         return get_async(submit_and_record, slot_count, graph, keys, **options)
 
 
-def compute_in_batches(pool: Pool, slot_count: int, graph: Any, keys: Any, options: dict[str, Any]) -> Any:
+def compute_in_batches(
+    pool: Pool, count_slots: Callable[[], int], graph: Any, keys: Any, options: dict[str, Any]
+) -> Any:
     """Compute `keys`, batching short tasks."""
     from dask.callbacks import local_callbacks
     from dask.local import get_async
 
     with local_callbacks(options.get("callbacks")) as callbacks:
-        driver = _BatchDriver(pool, slot_count, [pretask for _, _, pretask, _, _ in callbacks if pretask])
+        driver = _BatchDriver(pool, count_slots, [pretask for _, _, pretask, _, _ in callbacks if pretask])
         # Dask hands over every ready task immediately. Profilers must not see it start until it is sent.
         hooks = [(start, state, None, posttask, finish) for start, state, _, posttask, finish in callbacks]
         hooks.append((None, driver.on_start, None, None, None))
@@ -114,14 +121,18 @@ class _BatchDriver:
         batches: the in-flight batches.
     """
 
-    def __init__(self, pool: Pool, slot_count: int, pretask_hooks: Sequence[Callable[..., object]]) -> None:
+    def __init__(
+        self, pool: Pool, count_slots: Callable[[], int], pretask_hooks: Sequence[Callable[..., object]]
+    ) -> None:
         self.batches: dict[Future[Any], _Batch] = {}
         self._pool = pool
+        self._count_slots = count_slots
+        self._recount_at_s = time.monotonic() + SLOT_POLL_S
         self._pretask_hooks = pretask_hooks
         self._hook_args: tuple[object, ...] = ()
         self._indexes: dict[object, int] = {}  # each key's position in the graph
         by_name = pool.submitter.runtime_env.pack().by_name
-        self._core = BatchCore[_GraphCall](slot_count, lambda call: len(call.pickle(by_name)))
+        self._core = BatchCore[_GraphCall](count_slots(), lambda call: len(call.pickle(by_name)))
         self._submitted: list[tuple[int, str, _GraphCall]] = []  # not yet passed to the core
         self._done: queue.SimpleQueue[Any] = queue.SimpleQueue()  # the futures of finished batches
         self._results: deque[object] = deque()  # not yet passed to Dask
@@ -148,10 +159,21 @@ class _BatchDriver:
         self._core.add(self._submitted)
         self._submitted.clear()
         while not self._results:
+            self._update_slot_count()
             while batch := self._core.take_batch():
                 self._send(batch)
-            self._collect(self._done.get())
+            try:
+                future = self._done.get(timeout=SLOT_POLL_S)
+            except queue.Empty:
+                continue
+            self._collect(future)
         return self._results.popleft()
+
+    def _update_slot_count(self) -> None:
+        if time.monotonic() >= self._recount_at_s:
+            with suppress(RaftdError):  # the calls themselves report a lost cluster
+                self._core.slot_count = self._count_slots()
+            self._recount_at_s = time.monotonic() + SLOT_POLL_S
 
     def _send(self, batch: _Batch) -> None:
         for task in batch:

@@ -198,6 +198,20 @@ def test_graph_without_slots_waits_until_cancelled() -> None:
         assert run(cluster, program) == "CancelledError"
 
 
+def test_graph_uses_slots_that_arrive_later() -> None:
+    program = """
+        with Executor() as executor, ThreadPoolExecutor() as threads:
+            results = threads.submit(dask.compute, *each(meet, 3), scheduler=executor)
+            until("0", lambda _: any(map(os.path.exists, "012")))
+            run_raftctl("node", "add")
+            print(results.result())
+    """
+    with new_home() as home:
+        cluster = ProcessCluster("test", home)
+        cluster.run("cluster", "up", "-n", "1", "--slots", "2")
+        assert run(cluster, program) == "(0, 1, 2)"
+
+
 def test_client_holds_few_large_results(cluster: ProcessCluster) -> None:
     program = """
         import weakref

@@ -56,6 +56,16 @@ def test_only_free_slot_does_not_take_all_tasks() -> None:
     assert take_calls(core) == [[0]]
 
 
+def test_in_flight_batches_follow_the_slot_count() -> None:
+    core = create_core(1)
+    add(core, "slow", range(9))
+    assert take_calls(core) == [[0]]
+    core.slot_count = 3
+    assert take_calls(core) == [[1], [2]]
+    core.slot_count = 2
+    assert not take_calls(core)
+
+
 def test_slow_task_does_not_join_a_batch() -> None:
     core = create_core(1, load=0, parse=0, slow=1)
     core.add([(0, "load", 0), (1, "parse", 1), (2, "slow", 2)])
