@@ -26,7 +26,7 @@ from raftctl.client.calls import requests
 from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, collect_results, iter_completed, wait_all
-from raftctl.client.calls.interrupts import is_interrupt
+from raftctl.client.calls.interrupts import current_interrupt, is_interrupt
 from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.connection import Connection
 from raftctl.client.reads import selectors
@@ -79,6 +79,7 @@ class AsyncClient(Caller, FileTransfers):
         """Create a client. It connects on the first request. See `Client` for the arguments."""
         endpoints = find_endpoints(cluster, address, token)
         connection = Connection(endpoints, to_s(timeout), to_s(unreachable_timeout), max_in_flight)
+        self._earlier_interrupt = current_interrupt()
         self._connection = connection
         self._router, self._sender = connection.router, connection.sender
         Caller.__init__(self, connection.maps, connection.runtime_env)
@@ -100,7 +101,7 @@ class AsyncClient(Caller, FileTransfers):
         If the client is closed because of Ctrl-C or another asyncio cancellation, its unnamed calls are cancelled.
         """
         try:
-            if is_interrupt(sys.exception()):
+            if is_interrupt(sys.exception(), self._earlier_interrupt):
                 await self._connection.canceller.cancel_uncollected_async()
         finally:
             await self._connection.close()

@@ -11,9 +11,9 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, overload
 
 from raftctl.base.arguments import Duration, attribute_error, to_s, validate_call
 from raftctl.client.calls import interrupts
@@ -139,6 +139,7 @@ class RaftExecutor(concurrent.futures.Executor):
             client_id,
         )
         self._workers = max_workers
+        self._earlier_interrupt = interrupts.current_interrupt()
         # If the executor is garbage collected, close its client once the outstanding calls finish.
         weakref.finalize(self, self._pool.shut_down).atexit = False
 
@@ -161,7 +162,13 @@ class RaftExecutor(concurrent.futures.Executor):
                 self, name, "submit or map; set options with RaftExecutor(cpus=2, retries=3)"
             )
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    @overload
+    def submit(
+        self, fn: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Future[T]: ...
+    @overload
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]: ...
+    def submit(self, fn: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule ``fn(*args, **kwargs)`` on the cluster and return its future immediately.
 
         Raises:
@@ -172,9 +179,29 @@ class RaftExecutor(concurrent.futures.Executor):
         """
         return self._pool.submit(fn, args, kwargs)
 
+    @overload
+    def map(
+        self,
+        fn: Callable[..., Coroutine[Any, Any, T]],
+        *iterables: Iterable[Any],
+        timeout: Duration | None = None,
+        chunksize: int | None = None,
+        progress: bool = False,
+        **kwargs: Any,
+    ) -> Iterator[T]: ...
+    @overload
     def map(
         self,
         fn: Callable[..., T],
+        *iterables: Iterable[Any],
+        timeout: Duration | None = None,
+        chunksize: int | None = None,
+        progress: bool = False,
+        **kwargs: Any,
+    ) -> Iterator[T]: ...
+    def map(
+        self,
+        fn: Callable[..., Any],
         *iterables: Iterable[Any],
         timeout: Duration | None = None,
         chunksize: int | None = None,
@@ -273,7 +300,7 @@ class RaftExecutor(concurrent.futures.Executor):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if interrupts.is_interrupt(error):
+        if interrupts.is_interrupt(error, self._earlier_interrupt):
             self._pool.interrupt()
         else:
             self.shutdown()

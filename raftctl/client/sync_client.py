@@ -20,8 +20,8 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.api import Blobs
 from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
-from raftctl.client.calls.futures import Future, collect_results, wait_all
-from raftctl.client.calls.interrupts import is_interrupt
+from raftctl.client.calls.futures import Future, collect_results, interrupted_waits, wait_all
+from raftctl.client.calls.interrupts import current_interrupt, is_interrupt
 from raftctl.client.calls.progress import CallProgress, show_progress
 from raftctl.client.connection import get_connection
 from raftctl.client.process.loop_thread import LoopThread, guard_callback
@@ -177,6 +177,7 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
                 max_in_flight=max_in_flight,
             )
 
+        self._earlier_interrupt = current_interrupt()
         self._thread = LoopThread()
         self._async = self._thread.run(connect())
         self._connection = get_connection(self._async)
@@ -204,7 +205,7 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
         Does nothing if the client is already closed, or in a forked child.
         """
         try:
-            if is_interrupt(sys.exception()):
+            if is_interrupt(sys.exception(), self._earlier_interrupt):
                 self._connection.canceller.cancel_uncollected()
         finally:
             self._connection.close_thread()
@@ -262,8 +263,12 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
         """
         calls = list(futures)
         with show_progress(CallProgress(calls)) if progress else contextlib.nullcontext():
-            done = self._thread.run(
-                wait_all(calls, return_exceptions=return_exceptions, timeout_s=to_s(timeout))
-            )
+            try:
+                done = self._thread.run(
+                    wait_all(calls, return_exceptions=return_exceptions, timeout_s=to_s(timeout))
+                )
+            except KeyboardInterrupt:
+                interrupted_waits.update(calls)
+                raise
         # Raise a call's exception on this thread: a SystemExit would stop the event loop.
         return collect_results(done, return_exceptions=return_exceptions)

@@ -52,6 +52,16 @@ PROGRAMS = {
     "executor exit": "with RaftExecutor() as executor: executor.submit(work)",
     "exit wait": "RaftExecutor().submit(work)",
     "unclosed client": "Client().call(work).result()",
+    "exit from a handler": """
+        future = RaftExecutor().submit(work)
+        try: future.result()
+        except KeyboardInterrupt: sys.exit()""",
+    "return from a handler": """
+        def main():
+            client = Client()
+            try: client.gather([client.call(work)])
+            except KeyboardInterrupt: return
+        main()""",
     "map in a notebook": """
         executor = RaftExecutor()
         other = executor.submit(wait_for, "saved")
@@ -88,9 +98,8 @@ PROGRAMS = {
 }
 
 
-@pytest.mark.parametrize("case", PROGRAMS)
-def test_ctrl_c_stops_a_running_call_gracefully(pair: ProcessCluster, tmp_path: Path, case: str) -> None:
-    (tmp_path / "program.py").write_text(PRELUDE + dedent(PROGRAMS[case]))
+def run(pair: ProcessCluster, tmp_path: Path, source: str) -> None:
+    (tmp_path / "program.py").write_text(PRELUDE + dedent(source))
     program = subprocess.run(
         [sys.executable, "program.py"],
         cwd=tmp_path,
@@ -102,4 +111,27 @@ def test_ctrl_c_stops_a_running_call_gracefully(pair: ProcessCluster, tmp_path: 
     )
     assert program.returncode <= 0, program.stderr
     assert "try:" not in program.stderr
+
+
+@pytest.mark.parametrize("case", PROGRAMS)
+def test_ctrl_c_stops_a_running_call_gracefully(pair: ProcessCluster, tmp_path: Path, case: str) -> None:
+    run(pair, tmp_path, PROGRAMS[case])
     wait_until((tmp_path / "saved").exists, DEADLINE_S, "the call's SIGTERM handler finishes")
+
+
+def test_calls_made_after_ctrl_c_finish(pair: ProcessCluster, tmp_path: Path) -> None:
+    program = """
+        def clean_up(name):
+            threading.Event().wait(0.5)
+            Path(name).touch()
+        executor = RaftExecutor()
+        try: executor.submit(work).result()
+        except KeyboardInterrupt:
+            try:
+                with RaftExecutor() as second:
+                    second.submit(clean_up, "cleaned")
+                    raise ValueError
+            except ValueError: executor.submit(clean_up, "released")"""
+    run(pair, tmp_path, program)
+    assert (tmp_path / "cleaned").exists()
+    assert (tmp_path / "released").exists()

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack
+from collections.abc import Callable, Coroutine, Iterable
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, overload
 
 from raftctl.base.arguments import attribute_error
 from raftctl.client.calls.futures import Future
@@ -36,7 +36,13 @@ class Caller:
                 self, name, "call(fn), client.submit(submission), or client.status() for nodes"
             )
 
-    def call(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    @overload
+    def call(
+        self, fn: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Future[T]: ...
+    @overload
+    def call(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]: ...
+    def call(self, fn: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule ``fn(*args, **kwargs)`` on the cluster and return its future immediately.
 
         Example::
@@ -55,7 +61,17 @@ class Caller:
         """
         return self._submitter.send(self._submitter.prepare(fn, args, kwargs))
 
-    def map(self, fn: Callable[..., T], /, *iterables: Iterable[Any], chunksize: int = 1) -> list[Future[T]]:
+    @overload
+    def map(
+        self, fn: Callable[..., Coroutine[Any, Any, T]], /, *iterables: Iterable[Any], chunksize: int = 1
+    ) -> list[Future[T]]: ...
+    @overload
+    def map(
+        self, fn: Callable[..., T], /, *iterables: Iterable[Any], chunksize: int = 1
+    ) -> list[Future[T]]: ...
+    def map(
+        self, fn: Callable[..., Any], /, *iterables: Iterable[Any], chunksize: int = 1
+    ) -> list[Future[T]]:
         """Call `fn` for each tuple in ``zip(*iterables)``, and return the futures in order.
 
         The environment and working directory are captured once for all calls.

@@ -15,6 +15,7 @@ import logging
 import queue
 import sys
 import threading
+import weakref
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Sequence
 from functools import partial
@@ -36,6 +37,9 @@ T = TypeVar("T")
 
 add_inline_callback = concurrent.futures.Future.add_done_callback
 """Add an internal callback that bypasses the callback thread. It may run on the event loop, so it must not block."""
+
+interrupted_waits: weakref.WeakSet[Future[Any]] = weakref.WeakSet()
+"""The futures that the program was waiting for when Ctrl-C arrived, unless it has made another call since."""
 
 
 class FutureOwner(Protocol):
@@ -150,6 +154,9 @@ class Future(concurrent.futures.Future[T]):
         except TimeoutError as error:
             if task_id := running_task_id(self):
                 error.add_note(f"{task_id} is still running\ntry: raftctl task stack {task_id}")
+            raise
+        except KeyboardInterrupt:
+            interrupted_waits.add(self)
             raise
         except SystemExit as error:
             if error is self._exception:  # Python would exit without printing its cause or notes

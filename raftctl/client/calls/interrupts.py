@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 
 from raftctl.base.text import pluralize
 from raftctl.client.calls.driver import FLUSH_TIMEOUT_S, CallDriver
-from raftctl.client.calls.futures import Future, is_named
+from raftctl.client.calls.futures import Future, interrupted_waits, is_named
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.sender import Sender
@@ -43,16 +43,25 @@ interrupted_clusters: set[str] = set()
 """The names of the clusters on which an interrupt has cancelled calls, which may still be in their grace period."""
 
 
-def is_interrupt(error: BaseException | None) -> bool:
-    """Return whether an exception is an interrupt, or was raised while handling one.
+def is_interrupt(error: BaseException | None, ignored: BaseException | None = None) -> bool:
+    """Return whether an exception is an interrupt other than `ignored`, or was raised while handling one.
 
     Ctrl-C reaches a coroutine as ``CancelledError``, and a call that makes nested calls as `AttemptCancelled`.
     """
+    return _find_interrupt(error) not in (None, ignored)
+
+
+def current_interrupt() -> BaseException | None:
+    """Return the interrupt that is being handled. Work that starts now is cleanup, which must ignore it."""
+    return _find_interrupt(sys.exception())
+
+
+def _find_interrupt(error: BaseException | None) -> BaseException | None:
     if isinstance(error, asyncio.CancelledError):  # not as a context: every asyncio timeout has one
-        return True
+        return error
     while error is not None and not isinstance(error, KeyboardInterrupt | AttemptCancelled):
         error = error.__context__
-    return error is not None
+    return error
 
 
 class Canceller:
@@ -184,6 +193,7 @@ def iter_interruptible(results: Iterator[T], on_interrupt: Callable[[], None]) -
     An exception in the consumer's loop body closes this generator just as ``break`` does, which lets running calls
     finish. Only the signal tells the two apart.
     """
+    earlier_interrupt = current_interrupt()
     is_main_thread = threading.current_thread() is threading.main_thread()
     with _sigints.installed() if is_main_thread else contextlib.nullcontext():
         seen_count = _sigints.count
@@ -194,13 +204,15 @@ def iter_interruptible(results: Iterator[T], on_interrupt: Callable[[], None]) -
         except StopIteration:
             return
         except BaseException as error:
-            if is_interrupt(error) or _sigints.count != seen_count:
+            if is_interrupt(error, earlier_interrupt) or _sigints.count != seen_count:
                 on_interrupt()
             raise
 
 
 def is_program_interrupted() -> bool:
     """Return whether the interpreter is exiting because of an interrupt."""
+    if not all(future.done() for future in interrupted_waits):
+        return True  # the program caught Ctrl-C, and gave up on the call
     # In an interactive session, which has `sys.ps1`, every uncaught exception sets `sys.last_value`.
     return not hasattr(sys, "ps1") and is_interrupt(getattr(sys, "last_value", None))
 

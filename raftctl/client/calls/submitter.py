@@ -189,6 +189,7 @@ class CallSubmitter:
     ) -> Call:
         """Pickle a call without sending it. Pickling errors are set on its future. `items` are its ``map`` indexes."""
         _validate_callable(fn)
+        futures.interrupted_waits.clear()
         future = Future[T](self._driver, items, self._forward_output)
         if self.survives_interrupt:
             futures.mark_named(future)

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftctl import AsyncClient, Client, RaftExecutor, Submission
+from raftctl.client.calls.interrupts import iter_interruptible
 from raftd.errors.futures import TaskCancelled
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import eventually, wait_until
@@ -72,6 +73,24 @@ def test_exit_from_an_interrupt_handler_counts_as_an_interrupt(cluster: Threaded
     with pytest.raises(SystemExit):
         main()
     assert cancelled_ids(cluster) == {"t1"}
+
+
+def test_client_opened_in_an_interrupt_handler_keeps_its_calls(cluster: ThreadedCluster) -> None:
+    try:
+        raise KeyboardInterrupt
+    except KeyboardInterrupt:
+        with Client(cluster.endpoints) as client:
+            client.call(abs, 1)
+            start(cluster, "t1")
+    assert not cancelled_ids(cluster)
+
+
+def test_error_in_a_map_inside_an_interrupt_handler_is_not_an_interrupt() -> None:
+    try:
+        raise KeyboardInterrupt
+    except KeyboardInterrupt:
+        with pytest.raises(ValueError, match="invalid literal"):
+            list(iter_interruptible(map(int, "1x"), lambda: pytest.fail("the map was cancelled")))
 
 
 def test_interrupted_client_map_cancels_the_calls_submitted_so_far(cluster: ThreadedCluster) -> None:

@@ -19,12 +19,20 @@ assert_type(future.result(), int)
 assert_type(list(executor.map(len, ["abc"], chunksize=2)), list[int])
 assert_type(Submission("noop", each={"a": [1]}, delay="5m", env={"A": 1}, backoff=(1, "1m")).delay, float)
 
+async def fetch(url: str) -> bytes:
+    return url.encode()
+
+assert_type(executor.submit(fetch, "a").result(), bytes)
+assert_type(next(executor.map(fetch, "ab")), bytes)
+assert_type(Client().call(fetch, "a").result(), bytes)
+assert_type(Client().map(fetch, "ab")[0].result(), bytes)
+
 Submission("noop", memory="8G")  # type: ignore[call-arg]  # wrong on purpose
 Client().with_options(memory="8G")  # type: ignore[call-arg]  # wrong on purpose
 RaftExecutor(retrys=2)  # type: ignore[call-arg]  # wrong on purpose
 RaftExecutor(retries="2")  # type: ignore[arg-type]  # wrong on purpose
 RaftExecutor(cron="* * * * *")  # type: ignore[call-arg]  # wrong on purpose
-executor.submit(len, 3)  # type: ignore[arg-type]  # wrong on purpose
+executor.submit(len, 3)  # type: ignore[call-overload]  # wrong on purpose
 future.taskid  # type: ignore[attr-defined]  # wrong on purpose
 """
 

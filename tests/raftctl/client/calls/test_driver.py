@@ -164,7 +164,7 @@ def test_a_call_can_depend_on_a_name(client: Client) -> None:
 
 def test_only_callables_can_be_called(client: Client) -> None:
     with pytest.raises(TypeError, match="not callable"):
-        client.call(3)  # type: ignore[arg-type]  # invalid on purpose
+        client.call(3)  # type: ignore[call-overload]  # invalid on purpose
 
 
 def test_an_argument_of_a_wrong_type_is_refused_with_the_right_call(client: Client) -> None:
@@ -259,7 +259,7 @@ def test_a_future_inside_another_object_is_refused(client: Client) -> None:
 
 def test_an_error_of_pickling_is_raised_by_the_future(client: Client) -> None:
     with pytest.raises(TypeError, match="cannot be pickled"):
-        client.call(add, Unpicklable(), 1).result(DEADLINE_S)  # type: ignore[arg-type]  # invalid on purpose
+        client.call(add, Unpicklable(), 1).result(DEADLINE_S)  # type: ignore[call-overload]  # invalid on purpose
 
 
 def test_a_result_that_cannot_be_unpickled_is_a_typed_error(client: Client) -> None:
