@@ -3,7 +3,8 @@
 A share changes only while its node is down, because running tasks may be using all of it. A new node therefore receives
 only unassigned resources. The split is recomputed from scratch when no node is running.
 
-Memory and GPUs are never oversubscribed. Cores may be, because every node gets at least one slot.
+Memory and GPUs are never oversubscribed. Cores may be: every node gets at least one slot, and a replacement inherits
+the slots of a node that may still be running.
 """
 
 from collections.abc import Collection, Mapping
@@ -11,7 +12,7 @@ from dataclasses import dataclass
 
 from raftctl.base.record import Record
 from raftctl.discovery.cluster_files import ClusterDirectory, write_json
-from raftctl.discovery.cluster_record import ClusterRecord
+from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 from raftd.base import capacity
 from raftd.base.bounded_read import decode, read_small
 from raftd.base.config import default_slots, read_labels
@@ -89,11 +90,17 @@ def split_resources(
             recipients.append(name)
     memory_mib = previous.whole.memory_mib - sum(share.memory_mib for share in shares.values())
     gpus = tuple(gpu for gpu in previous.whole.gpus if all(gpu not in s.gpus for s in shares.values()))
-    slots = {name: previous.nodes.get(name, Share()).slots for name in recipients}
+    slots = {name: _previous_slots(previous, record.node(name)) for name in recipients}
     slots = _top_up(slots, previous.whole.slots - sum(share.slots for share in shares.values()))
     for position, name in enumerate(recipients):
         shares[name] = Share(memory_mib // len(recipients), gpus[position :: len(recipients)], slots[name])
     return ResourceSplit(previous.whole, shares)
+
+
+def _previous_slots(split: ResourceSplit, node: NodeRecord) -> int:
+    """Return a node's slots or, if it is new, those of the node that it replaces."""
+    name = node.name if node.name in split.nodes else node.replaces
+    return split.nodes.get(name, Share()).slots
 
 
 def _top_up(slots: Mapping[str, int], total: int) -> dict[str, int]:

@@ -72,6 +72,16 @@ def test_restarts_keep_slots_and_claim_those_of_removed_nodes() -> None:
     assert split_resources(split, record.without_node("n1"), ["n4"], ["n4"]).nodes["n4"].slots == 6
 
 
+@pytest.mark.parametrize("down", [{"n4"}, {"n1", "n4"}])
+def test_replacement_inherits_slots(down: set[str]) -> None:
+    record = replace(THREE, options=ClusterOptions(slots=None))
+    split = split_resources(ResourceSplit(Share(slots=16), {}), record, NAMES, NAMES)
+    record = record.with_node(NodeRecord("n4", "", 1, replaces="n1"))
+    split = split_resources(split, record, down, ["n4"])
+    split = split_resources(split, record.without_node("n1"), ["n2"], ["n2"])
+    assert {name: share.slots for name, share in split.nodes.items()} == {"n2": 5, "n3": 5, "n4": 6}
+
+
 def test_a_node_that_starts_gets_what_no_other_node_has() -> None:
     new = NodeRecord("n4", "", 1)
     assert split_resources(FIRST, THREE.with_node(new), {"n2", "n4"}, ["n4"]).nodes["n4"] == Share()
