@@ -37,7 +37,7 @@ def test_inspect_and_cancel_a_hung_call_and_control_a_job(
         screen.press("l", r"title\\x07waiting")
         single.submit("sleep", "1000", "--array", "1-3")
         screen.press("s", r"in[ |\n]+wait_forever")
-        run_key(screen, "c", "t1")
+        run_key(screen, "cy", "t1")  # type-ahead must not answer the question
         assert client.wait("t1")[0].state == "cancelled"
         screen.press("s", "error: ")
         screen.press("?", "raftctl task stack TASK")

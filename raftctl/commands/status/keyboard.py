@@ -5,6 +5,9 @@ import re
 ESCAPE_TIMEOUT_S = 0.05
 """How long to wait for the rest of an escape sequence before calling `KeyDecoder.flush`."""
 
+_MAX_TYPED_CHARACTERS = 2
+"""Distinct characters per read. A slow link or a busy machine can merge consecutive keystrokes."""
+
 _ESC = b"\x1b"
 _PASTE_START, _PASTE_END = b"\x1b[200~", b"\x1b[201~"
 _TOKEN = rb"""(?sx)
@@ -49,9 +52,9 @@ class KeyDecoder:
                 self._is_pasting = True
             elif token in _NAMES or len(token) == 1:
                 keys.append(_NAMES.get(token) or token.decode("latin-1"))
-        # Not every terminal brackets pasted text, but only a paste has different characters in one read.
+        # Not every terminal brackets pasted text, but only a paste has many different characters in one read.
         characters = {key for key in keys if len(key) == 1 or key == "Enter"}
-        return keys if len(characters) <= 1 else []
+        return keys if len(characters) <= _MAX_TYPED_CHARACTERS else []
 
     def flush(self) -> list[str]:
         """Handle a pause in the input, which distinguishes the Esc key from the start of a sequence."""

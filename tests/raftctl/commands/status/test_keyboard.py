@@ -25,7 +25,15 @@ def test_keys_do_not_depend_on_read_boundaries(data: bytes, keys: list[str]) -> 
         assert [key for read in reads for key in decoder.feed(read)] == keys
 
 
-@pytest.mark.parametrize("text", [b"ky", b"yes", b"y\n", "yé".encode()])
+@pytest.mark.parametrize(
+    ("data", "keys"),
+    [(b"\x1b[Bls", ["Down", "l", "s"]), (b"q\n", ["q", "Enter"]), (b"sssq", ["s", "s", "s", "q"])],
+)
+def test_fast_typing_is_not_a_paste(data: bytes, keys: list[str]) -> None:
+    assert KeyDecoder().feed(data) == keys
+
+
+@pytest.mark.parametrize("text", [b"lucky", b"yes", b"ky\n", "yé".encode()])
 def test_unbracketed_paste_is_ignored(text: bytes) -> None:
     assert KeyDecoder().feed(text) == []
 
