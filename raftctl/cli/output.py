@@ -291,6 +291,9 @@ def supports_images(*, stderr: bool = False) -> bool:
 
 def supports_unicode(console: Console) -> bool:
     """Return whether both the console and the locale use Unicode. Python writes UTF-8 even in the C locale."""
+    # Python replaces LANG=C with a UTF-8 locale (PEP 538), and enables UTF-8 mode when it does (PEP 540).
+    if sys.flags.utf8_mode and os.environ.get("LANG") in ("C", "POSIX"):
+        return False
     return all(name.lower().startswith("utf") for name in (console.encoding, locale.getencoding()))
 
 

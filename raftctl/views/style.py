@@ -171,11 +171,13 @@ class SafeConsole(Console):
         super().__init__(markup=False, emoji=False, highlight=False, soft_wrap=False, **options)
 
     def get_style(self, name: str | Style, *, default: Style | str | None = None) -> Style:
-        """Resolve a style to colours that suit any background, if the terminal has more than 16."""
+        """Resolve a style to colours that suit any background, as far as the terminal allows."""
         style = super().get_style(name, default=default)
-        if style.color and self.color_system != "standard":
-            return style + _MIDTONES.get(style.color.name)
-        return style
+        if style.color is None or style.color.name not in _MIDTONES:
+            return style
+        if self.color_system == "standard":  # 16 colours, where bold often selects an even paler shade
+            return style + Style(bold=False)
+        return style + _MIDTONES[style.color.name]
 
     def render_str(self, text: str, **options: Any) -> Text:
         """Convert a string, such as a table cell, to escaped `Text`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -166,3 +167,20 @@ def test_a_picture_writes_only_lines_that_have_changed(monkeypatch: pytest.Monke
         wait_until(lambda: "2 pending" in terminal.text(), 10, "the second picture")
         assert "leader" not in terminal.text()[before:]
     assert terminal.text().count("2 pending") == 1, "the picture is not printed again at the end"
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        ({"LANG": "C"}, False),
+        ({"LC_ALL": "C"}, False),
+        ({"LANG": "C", "LC_CTYPE": "C.UTF-8"}, True),
+        ({"LANG": "C.UTF-8"}, True),
+        ({}, True),  # as in most containers
+    ],
+)
+def test_explicit_c_locale_disables_unicode(variables: dict[str, str], expected: bool) -> None:
+    script = "from raftctl.cli import output; print(output.supports_unicode(output.make_console()))"
+    stdout = subprocess.check_output([sys.executable, "-c", script], env=variables, text=True)
+    assert stdout.strip() == str(expected)

@@ -230,6 +230,11 @@ def test_colours_contrast_with_black_and_white(name: str) -> None:
     assert min(1.05 / (luminance + 0.05), (luminance + 0.05) / 0.05) > 4  # WCAG contrast ratios
 
 
+@pytest.mark.parametrize(("name", "is_bold"), [("bold yellow", False), ("bold red", True), ("bold", True)])
+def test_pale_colours_are_not_bold_with_16_colours(name: str, is_bold: bool) -> None:
+    assert SafeConsole(color_system="standard").get_style(name).bold is is_bold
+
+
 @pytest.mark.parametrize("size", [(80, 24), (120, 40)])
 def test_selected_row_scrolls_into_view(size: tuple[int, int]) -> None:
     status = view().status
