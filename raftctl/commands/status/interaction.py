@@ -11,6 +11,7 @@ from raftctl.cli import output
 from raftctl.client.async_client import AsyncClient
 from raftctl.commands.status.controller import LoadPane, Quit, Scroll, handle_key
 from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.target import Target, resolve_cluster
 from raftctl.views.bindings import Access, format_help
 from raftctl.views.pager import Pager
@@ -40,6 +41,7 @@ class Interaction:
         self._client = client
         # Resolve it now, so that a later `cluster use` cannot redirect a key to another cluster.
         self._target = Target(resolve_cluster(target.cluster)) if target.is_local else target.resolve()
+        self._cluster_id = self._read_cluster_id()
         self._group = group
         self._on_change = on_change
         self._loader: asyncio.Task[None] | None = None
@@ -57,6 +59,8 @@ class Interaction:
                 self.pager.scroll(rows)
             case LoadPane():
                 self._load_pane()
+            case Command() if self._read_cluster_id() != self._cluster_id:  # its name may have been reused
+                self.state = replace(self.state, notice="error: this cluster was deleted; restart the watch")
             case Command(args=args):
                 self.state = replace(self.state, notice=f"running: {_format_command(args)}")
                 if args not in self._commands:
@@ -76,11 +80,18 @@ class Interaction:
             output.print_error(text)
         return ExitCode.OK if all(succeeded for succeeded, _ in results) else ExitCode.ERROR
 
+    def _read_record(self) -> ClusterRecord | None:
+        if not self._target.is_local:
+            return None
+        return ClusterDirectory(resolve_cluster(self._target.cluster)).read()
+
+    def _read_cluster_id(self) -> str | None:
+        record = self._read_record()
+        return record.cluster_id if record else None
+
     def _read_access(self, details: Details) -> Access:
         """Determine the user's permissions. For a local cluster this needs no leader, so its keys can restore one."""
-        record = (
-            ClusterDirectory(resolve_cluster(self._target.cluster)).read() if self._target.is_local else None
-        )
+        record = self._read_record()
         if record is None:
             return Access(details.role, details.user)
         fault_injection = record.options.fault_injection and not record.uses_ssh

@@ -3,9 +3,11 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from raftctl import AsyncClient
 from raftctl.commands.status.interaction import Interaction
+from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.target import Target
 from raftctl.views.history import History
 from raftctl.views.panels import Frame
@@ -32,3 +34,17 @@ async def test_command_reports_errors_from_the_watched_cluster(
     assert interaction.state.pane is Pane.COMMANDS
     rows, _ = interaction.pager.render(80, 10)
     assert any(row.startswith("error:") and "t17" in row for row in rows)
+
+
+async def test_command_does_not_reach_a_new_cluster_with_the_same_name(cluster: ThreadedCluster) -> None:
+    cluster.register("farm")
+    directory = ClusterDirectory("farm")
+    frame = Frame(view(), Details(), History(), "farm", NOW)
+    async with AsyncClient(cluster.endpoints) as client, asyncio.TaskGroup() as group:
+        interaction = Interaction(client, Target("farm"), group, lambda: None)
+        for key in ("Down", "c"):
+            interaction.press(key, frame)
+        directory.write(replace(directory.require(), cluster_id="0123456789abcde0"))
+        interaction.press("y", frame)
+        assert "deleted" in interaction.state.notice
+        assert await interaction.finish() == ExitCode.OK  # `cancel t17` would have failed
