@@ -99,7 +99,9 @@ def test_every_entry_point_runs_coroutines(shared_pair: ProcessCluster) -> None:
     assert (run.exit_code, run.warnings) == (0, []), run.stderr
 
 
-@pytest.mark.parametrize("wait", ["await asyncio.Event().wait()", "await asyncio.sleep(0)", "threading.Event().wait(1)"])
+@pytest.mark.parametrize(
+    "wait", ["await asyncio.Event().wait()", "await asyncio.sleep(0)", "threading.Event().wait(1)"]
+)
 def test_cancellation_raises_cancelled_error(shared_pair: ProcessCluster, wait: str) -> None:
     run = POOL.run_on_cluster(shared_pair, CANCELLATION.format(wait=wait))
     assert run.exit_code == 0, run.stderr

@@ -80,8 +80,8 @@ def _format_caption(task: Task, tile: image.Tile) -> str:
     caption = f"tile {tile.number} of {tile.frame.tile_count} ({tile.rect.width}x{tile.rect.height} pixels)"
     if tile.frame.tile_count == 1:
         return caption
-    command = f"result {task.job_id}" if task.job_id else "render"
-    return f"{caption}; for the whole image: {prog()} {command}"
+    command = f"{prog()} result {task.job_id}" if task.job_id else f"{prog()} render"
+    return f"{caption}; for the whole image: {command}"
 
 
 async def save_image(

@@ -22,8 +22,10 @@ NOT_SUGGESTED = {"and", "has", "looks", "reads", "uses", "VERSION", "__complete"
 
 BUILT = {
     "raftctl/commands/node/members.py",
+    "raftctl/commands/status/interaction.py",
     "raftctl/commands/waiting/messages.py",
     "raftctl/discovery/locks.py",
+    "raftctl/views/bindings.py",
 }
 """Modules that interpolate the command name at run time."""
 

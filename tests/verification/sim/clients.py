@@ -257,7 +257,7 @@ class Client:
     def _new_graph(self) -> SubmitGraph:
         random = self._random
         request_id, count = self._new_id(), random.randrange(1, 7)
-        tasks = []
+        tasks: list[GraphTask] = []
         for position in range(count):
             # Occasionally allow forward edges and self-edges, which may form a cycle.
             limit = count if random.random() < 0.08 else position

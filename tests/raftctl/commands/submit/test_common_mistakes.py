@@ -11,7 +11,7 @@ import pytest
 from raftctl.cli.options import GlobalOptions
 from raftctl.commands.submit.common_mistakes import warn_interactive
 from raftctl.discovery.target import validate_cluster_name
-from raftctl.errors import UsageError
+from raftd.errors import InvalidRequest
 from raftd.tasks.builtin import KINDS
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
@@ -88,6 +88,6 @@ def test_a_directory_is_an_option_and_not_a_program() -> None:
 
 @pytest.mark.parametrize("name", ["tcp://127.0.0.1:8786", "127.0.0.1:8786"])
 def test_an_address_is_not_taken_for_the_name_of_a_cluster(name: str) -> None:
-    with pytest.raises(UsageError, match="is an address") as refused:
+    with pytest.raises(InvalidRequest, match="is an address") as refused:
         validate_cluster_name(name)
     assert refused.value.parameter == "address"

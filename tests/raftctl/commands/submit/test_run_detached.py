@@ -89,5 +89,5 @@ def test_a_file_can_name_earlier_work(shell: Shell, sent: list[Submission]) -> N
         {"id": "second", "kind": "noop", "after": ["frist"]},
     ]
     Path("graph.json").write_text(json.dumps({"tasks": tasks}))
-    error = "error: graph.json, task 'second': task or job 'frist' not found\n"
+    error = "error: graph.json: graph task 'second': task or job 'frist' not found\n"
     assert shell("submit", "--file", "graph.json").err.startswith(error)

@@ -7,6 +7,7 @@ import tempfile
 import threading
 from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -72,6 +73,8 @@ class ScriptedReader:
 @pytest.fixture(autouse=True)
 def scripted_reader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_following, "open_reader", ScriptedReader)
+    monkeypatch.setattr(_following, "get_connection", lambda client: SimpleNamespace(router=client))
+    monkeypatch.setattr(_following, "release_output", ScriptedClient.release_output)
 
 
 def running_task(*earlier: Attempt) -> Task:

@@ -9,7 +9,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftctl.client.submission import Submission
-from raftctl.client.wire import encode_submission
 from raftd.codec.api import decode_submission
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
@@ -31,7 +30,7 @@ def test_an_array_has_exactly_the_given_indexes(indexes: set[int]) -> None:
 
 def test_the_sdk_and_the_node_reject_an_oversized_concurrency_limit() -> None:
     with pytest.raises(InvalidRequest, match="max_running"):
-        encode_submission(Submission("noop", array=ArrayRange(0, 1, max_running=2**32)))
+        Submission("noop", array=range(2), max_running=2**32)
     with pytest.raises(InvalidRequest, match="max_running"):
         decode_submission(pb.Submission(kind="noop", array=pb.Array(max_running=2**32)), 0)
 
