@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TextIO
 
 import pytest
-from rich.console import Group
+from rich.text import Text
 
 from raftctl.client.async_client import AsyncClient
 from raftctl.commands.status.terminal import AlternateScreen
@@ -157,16 +157,16 @@ def test_an_invalid_width_is_ignored(shell: Shell, monkeypatch: pytest.MonkeyPat
             assert shell(*words).code == 0, columns
 
 
-def test_a_picture_writes_only_lines_that_have_changed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_screen_rewrites_only_changed_lines(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftctl.commands.status.terminal._has_keyboard", lambda: False)
-    with on_terminal(monkeypatch) as terminal, AlternateScreen() as picture:
-        picture.draw(Group("leader n1", "3 pending"))
-        wait_until(lambda: "3 pending" in terminal.text(), 10, "the first picture")
+    with on_terminal(monkeypatch) as terminal, AlternateScreen(on_invalidate=lambda: None) as screen:
+        screen.draw([Text("leader n1"), Text("3 pending")])
+        wait_until(lambda: "3 pending" in terminal.text(), 10, "the first frame")
         before = len(terminal.text())
-        picture.draw(Group("leader n1", "2 pending"))
-        wait_until(lambda: "2 pending" in terminal.text(), 10, "the second picture")
+        screen.draw([Text("leader n1"), Text("2 pending")])
+        wait_until(lambda: "2 pending" in terminal.text(), 10, "the second frame")
         assert "leader" not in terminal.text()[before:]
-    assert terminal.text().count("2 pending") == 1, "the picture is not printed again at the end"
+    assert terminal.text().count("2 pending") == 1, "the frame is not printed again on exit"
 
 
 @pytest.mark.ci
