@@ -272,7 +272,7 @@ class Interpreter:
                 set_current_context(None)
                 restore_stdio()  # the task may have replaced stderr, which we need below
         except AttemptCancelled as error:
-            report.reason = Reason.of(ReasonCode.STOPPED, describe_error(error))
+            report.reason = Reason.of(ReasonCode.STOPPED, shorten(str(error)))
         except NotStarted as error:
             report.outcome, report.reason = (
                 "not_started",

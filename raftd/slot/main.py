@@ -42,7 +42,6 @@ from raftd.slot.frames import (
     SlotReady,
     StopAcknowledged,
     dequeue_request,
-    describe_error,
     read_report,
     shorten,
 )
@@ -172,7 +171,7 @@ class Slot:
         except NotStarted as error:
             outcome, reason = "not_started", Reason.of(ReasonCode.NOT_STARTED, shorten(str(error)))
         except AttemptCancelled as error:
-            outcome, reason = "stopped", Reason.of(ReasonCode.STOPPED, describe_error(error))
+            outcome, reason = "stopped", Reason.of(ReasonCode.STOPPED, shorten(str(error)))
         except AttemptFailed as error:
             reason = Reason.of(ReasonCode.LAUNCH_FAILED, shorten(str(error)))
         except Exception as error:

@@ -139,7 +139,7 @@ async def test_task_without_a_socket_gets_a_clear_error_and_can_be_stopped(
         )
         one.leader.stop(token(2), StopReason.CANCELLED)
         end = await one.leader.wait_for_end(token(2))
-        assert (end.outcome, "AttemptCancelled" in describe_reason(end.reason)) == (
+        assert (end.outcome, "was stopped" in describe_reason(end.reason)) == (
             AttemptOutcome.CANCELLED,
             True,
         )
