@@ -298,7 +298,7 @@ def test_one_failure_among_20_000_tasks_is_found_opened_and_retried(tmp_path: Pa
             assert not page.run("document.querySelector('#logs').checkVisibility()"), "Raft is folded"
             assert not page.run("document.querySelector('#faults').checkVisibility()")
             wait_for_text(page, "#reason-rows", "2 \N{MULTIPLICATION SIGN}")
-            wait_for_text(page, "#reason-rows", "e.g. bad header in sample 9")
+            wait_for_text(page, "#reason-rows", "e.g. bad header in sample")  # whichever failed last
             fill_in(page, "#search", "Checksum")
             assert page.run("document.querySelectorAll('#task-rows tr').length") == 1
             page.press("#task-rows tr")
