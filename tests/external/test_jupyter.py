@@ -8,6 +8,7 @@ from tests.support.jupyter import kernel
 from tests.support.named_map import FIRST, SECOND, wait_for_gate
 from tests.support.process_cluster import ClusterFactory
 from tests.support.sdk_programs import DEADLINE_S
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.check("jupyter"), pytest.mark.requires(modules=["ipykernel"])]
 
@@ -35,3 +36,33 @@ def test_output_appears_in_the_submitting_cell(cluster: ClusterFactory) -> None:
             shown: list[Any] = []
             notebook.execute_interactive(cell, timeout=DEADLINE_S, output_hook=shown.append)
             assert "".join(message["content"].get("text", "") for message in shown) == expected
+
+
+INTERRUPTED_CELL = """
+import pathlib, raftctl, threading
+
+def block(name):
+    pathlib.Path(f"{name}.started").touch()
+    try:
+        while not pathlib.Path("released").exists():
+            threading.Event().wait(0.02)
+    finally:
+        pathlib.Path(f"{name}.finished").touch()
+    return name
+
+executor = raftctl.RaftExecutor()
+future = executor.submit(block, "call")
+list(executor.map(block, ["map"]))
+"""
+
+
+def test_interrupt_cancels_map_but_not_futures(cluster: ClusterFactory) -> None:
+    pair = cluster(2)
+    with kernel(pair) as notebook:
+        notebook.execute(INTERRUPTED_CELL, stop_on_error=False)
+        wait_until(lambda: len(list(pair.home.glob("*.started"))) == 2, DEADLINE_S, "both calls to start")
+        notebook.parent.interrupt_kernel()
+        wait_until((pair.home / "map.finished").exists, DEADLINE_S, "the map to be cancelled")
+        (pair.home / "released").touch()
+        reply = notebook.execute_interactive("assert future.result() == 'call'", timeout=DEADLINE_S)
+    assert reply["content"]["status"] == "ok", reply["content"]
