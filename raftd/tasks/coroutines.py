@@ -56,9 +56,8 @@ def _unwind(task: Task[Any]) -> None:
 
     task.cancel()
     while not task.done():
-        with suppress(
-            asyncio.CancelledError, SystemExit, KeyboardInterrupt
-        ):  # the call raises the first error
+        # The call raises the first error.
+        with suppress(asyncio.CancelledError, SystemExit, KeyboardInterrupt):
             task.get_loop().run_until_complete(task)
 
 

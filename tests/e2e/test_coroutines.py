@@ -84,7 +84,7 @@ async def alarm():
 async def keep_loop(): sys.loop = asyncio.get_running_loop()
 def close_loop(): sys.loop.close()
 async def count_tasks():
-    await asyncio.sleep(0.01)
+    for _ in range(10): await asyncio.sleep(0)  # leftovers of earlier calls would resume here
     return len(asyncio.all_tasks())
 
 with raftctl.Client() as client:
