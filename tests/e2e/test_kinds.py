@@ -46,7 +46,7 @@ def test_an_installed_package_offers_its_kinds(three: ProcessCluster, tmp_path: 
     refused = three.run("submit", "count-primes", "--", "3", "2", code=2)
     assert "the smaller one first" in refused.stderr
     job = three.submit("count-primes", "--array", "1-3", "--wait", "--", "{}000", "{}999")
-    assert [one["state"] for one in three.tasks(job)] == ["succeeded"] * 3
+    assert [task["state"] for task in three.tasks(job)] == ["succeeded"] * 3
     task = three.run("submit", "-q", "--wait", "list-primes", "--", "0", "100").stdout.strip()
     listed = json.loads(fetch_result(three, task, tmp_path / "two"))
     digest = bytes.fromhex(listed["blob"])

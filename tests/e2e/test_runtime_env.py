@@ -263,7 +263,7 @@ def test_the_environment_is_in_no_log_snapshot_blob_or_answer(
             run_on(client, diagnostics.take_snapshot(client, node))
         answers: list[Any] = [client.status(), client.task(ids[0]), client.explain(ids[0]), *client.tasks()]
         answers += client.watch(task=ids[0], from_index=1, to_index=client.task(ids[0])._changed_index)
-        answers += [client.blobs.get(one.blob.digest) for one in client.blobs.list()]
+        answers += [client.blobs.get(stat.blob.digest) for stat in client.blobs.list()]
     shown = "".join(map(repr, answers))
     assert "OWN" in shown
     assert secret not in shown

@@ -174,7 +174,7 @@ def test_a_table_that_many_calls_use_is_stored_once(client: Client) -> None:
     table = os.urandom(2_000_123)  # no other test stores a blob of this size
     found = client.gather(client.map(lambda number: table[number], range(20)), timeout=DEADLINE_S)
     assert found == list(table[:20])
-    assert [one.blob.size_bytes for one in client.blobs.list()].count(len(table)) == 1
+    assert [stat.blob.size_bytes for stat in client.blobs.list()].count(len(table)) == 1
 
 
 def test_a_running_call_can_be_cancelled_by_the_client(client: Client) -> None:
