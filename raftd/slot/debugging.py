@@ -4,7 +4,7 @@ Each interpreter shares an anonymous *dump file* with raftd. Its memory-mapped h
 item, and the stacks are appended to it. Both outlive the interpreter.
 
 Stacks are normally read with ``sys._current_frames()``, under the GIL. faulthandler needs no GIL, but can crash on a
-thread that is running Python code, so it is only for interpreters that do not answer or are about to die.
+thread that is running Python code, so it reads only a main thread that does not respond or is being stopped.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ def install_hooks() -> tuple[int, mmap.mmap]:
         faulthandler.enable(2)
 
     faulthandler.enable(dumper.fd)
-    faulthandler.register(FAULTHANDLER_SIGNAL, dumper.fd)
+    faulthandler.register(FAULTHANDLER_SIGNAL, dumper.fd, all_threads=False)
     signal.signal(REQUEST_SIGNAL, answer_request)
     signal.siginterrupt(REQUEST_SIGNAL, False)  # native code may not expect EINTR
     os.register_at_fork(before=stop_idle_reader, after_in_child=uninstall)

@@ -6,6 +6,7 @@ import os
 import pickle
 import re
 import signal
+import sys
 import threading
 from functools import partial
 from pathlib import Path
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 from raftctl.client.calls.futures import Future, set_outcome
 from raftd.base.reason_messages import describe_reason
 from raftd.errors import InvalidRequest, NotRunning
+from raftd.executor import stack_dumps
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import StopReason
@@ -86,6 +88,8 @@ async def test_a_hung_call_is_located_while_running_and_after_a_cancel(tmp_path:
             assert "item 35 " in stacks
             assert stacks.count("in buggy") == 1
             assert "run_chunk" not in stacks
+            if bug == "threaded":
+                assert stacks.count("Thread 0x") == 1
         assert not rig.output(1, "stderr")
         rig.leader.stop(token(1), StopReason.CANCELLED)
         end = await rig.leader.wait_for_end(token(1))
@@ -165,6 +169,8 @@ def make_threaded_call(then: str) -> Assignment:
         print("up", flush=True)
         if then == "hold the GIL":
             sum(range(10**15))
+        elif then == "starve the reader":
+            sys.setswitchinterval(1000)  # one busy thread keeps the GIL
         ctypes.CDLL(None).read(os.pipe()[0], ctypes.create_string_buffer(1), 1)
 
     return assignment(1, "python", PYTHON_VERSION, payload=cloudpickle.dumps((threaded, (), {})))
@@ -175,16 +181,22 @@ def make_threaded_call(then: str) -> Assignment:
     [
         ("hold the GIL", 2),
         ("release the GIL", 20),
+        ("starve the reader", 20),
+        pytest.param("starve the reader", 300, marks=[pytest.mark.nightly, pytest.mark.timeout(900)]),
         pytest.param("release the GIL", 1000, marks=[pytest.mark.nightly, pytest.mark.timeout(900)]),
     ],
 )
-async def test_dumps_do_not_disturb_a_call_with_busy_threads(tmp_path: Path, then: str, count: int) -> None:
+async def test_dumps_do_not_disturb_a_call_with_busy_threads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, then: str, count: int
+) -> None:
+    if then == "starve the reader":
+        monkeypatch.setattr(stack_dumps, "_READER_TIMEOUT_S", 0)
     async with Rig(tmp_path, kinds=("python",), stop_grace_ms=100) as rig:
         await start(rig, make_threaded_call(then))
         for _ in range(count):
             stacks = await rig.executor.stack(1)
-            assert stacks.count("in threaded\n") == 1
-            assert stacks.count("Thread 0x") == 2
+            assert "in threaded\n" in stacks
+            assert stacks.count("Thread 0x") == 2 or "Main thread only" in stacks
 
 
 async def test_a_fork_after_threads_have_finished_sees_no_extra_thread(tmp_path: Path) -> None:
