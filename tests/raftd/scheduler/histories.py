@@ -112,7 +112,7 @@ SMALL = Settings(
 _NAMES = ("n1", "n2", "n3", "n9")
 _STORES = range(14)
 _U32, _U64 = (1 << 32) - 1, (1 << 64) - 1
-_NO_BLOB = BlobRef("no", 1)
+_INVALID_BLOB = BlobRef("no", 1)
 _PAYLOADS = (None, None, BlobRef("a1" * 32, 5_000), BlobRef("b2" * 32, 9_000))
 
 _RESOURCES = (
@@ -122,7 +122,10 @@ _RESOURCES = (
     Resources(limits=(("db", 1),)),
     Resources(limits=(("db", 2), ("x", 1))),
 )
-_OFFERS = ((("gpus", "0,1"), ("mem", "4G")),) * 3 + ((("gpus", "1"), ("mem", "2G")), (("mem", "lots"),))
+_CAPACITY_LABELS = ((("gpus", "0,1"), ("mem", "4G")),) * 3 + (
+    (("gpus", "1"), ("mem", "2G")),
+    (("mem", "lots"),),
+)
 
 _CONDITIONS = (*[Condition.OK, Condition.ANY] * 6, Condition.FAILED, Condition.FAILED, Condition.EACH)
 _EXTREME_SPECS: tuple[dict[str, Any], ...] = (
@@ -185,12 +188,12 @@ def play(machine: StateMachine, index: int, entry: Entry) -> ApplyResult:
         return machine.apply(index, entry)
     after = entry.after
     voters, learners = frozenset(after.voters), frozenset(after.learners)
-    outcome = machine.apply_conf_change(index, entry.changes, voters, learners, frozenset(after.outgoing))
-    standings = {member.store_id: member.status for member in machine.state.members}
-    assert standings.keys() == set(after.members())
-    assert {store for store, status in standings.items() if status is MemberStatus.VOTER} == voters
-    assert {store for store, status in standings.items() if status is MemberStatus.LEARNER} == learners
-    return outcome
+    result = machine.apply_conf_change(index, entry.changes, voters, learners, frozenset(after.outgoing))
+    statuses = {member.store_id: member.status for member in machine.state.members}
+    assert statuses.keys() == set(after.members())
+    assert {store for store, status in statuses.items() if status is MemberStatus.VOTER} == voters
+    assert {store for store, status in statuses.items() if status is MemberStatus.LEARNER} == learners
+    return result
 
 
 def reread(entry: Entry) -> Entry:
@@ -214,29 +217,29 @@ class Historian:
 
     def __init__(self, seed: int) -> None:
         self.rejection_codes: set[str] = set()
-        self._members_change = seed % 2 == 0
-        self._is_shared = seed % 3 == 0  # tasks have resource requests and owners
+        self._changes_membership = seed % 2 == 0
+        self._is_multi_tenant = seed % 3 == 0  # tasks have resource requests and owners
         self._configuration = Configuration(tuple(member.store_id for member in BOOTSTRAP.members))
-        self._random = Random(seed)
+        self._rng = Random(seed)
         self._now_ms = START_MS
         # In some histories, a few entries carry the minimum or maximum timestamp.
-        self._extreme_clock = self._random.random() < 0.1
+        self._extreme_clock = self._rng.random() < 0.1
 
     def entry(self, state: State) -> Entry:
         """Return the next entry for this state."""
-        random = self._random
-        if self._members_change and random.random() < 0.3 and (change := self._change(state)) is not None:
+        rng = self._rng
+        if self._changes_membership and rng.random() < 0.3 and (change := self._change(state)) is not None:
             return change
-        self._now_ms += random.choice((0, 1, 300, 2_000, 30_000, -1_000))
-        commands = tuple(self._command(state) for _ in range(random.choice((0, 1, 1, 2, 5))))
-        if random.random() < 0.3:
+        self._now_ms += rng.choice((0, 1, 300, 2_000, 30_000, -1_000))
+        commands = tuple(self._command(state) for _ in range(rng.choice((0, 1, 1, 2, 5))))
+        if rng.random() < 0.3:
             commands += (self._place_new(state, commands),)
-        if random.random() < 0.4:
+        if rng.random() < 0.4:
             view = PlanningView(state, InFlight())
             commands += plan(view, Observations(), max(self._now_ms, state.cluster_time_ms))
-        is_extreme = self._extreme_clock and random.random() < 0.05
-        now_ms = random.choice((0, _U64)) if is_extreme else self._now_ms
-        return Batch(Header(now_ms, random.getrandbits(64)), commands)
+        is_extreme = self._extreme_clock and rng.random() < 0.05
+        now_ms = rng.choice((0, _U64)) if is_extreme else self._now_ms
+        return Batch(Header(now_ms, rng.getrandbits(64)), commands)
 
     def _change(self, state: State) -> Change | None:
         """Return a membership change as a leader would propose it, or None if the leader or the core rejects it."""
@@ -254,19 +257,21 @@ class Historian:
         return Change(changes, self._configuration)
 
     def _random_changes(self, state: State) -> tuple[MembershipChange, ...]:
-        random, kinds = self._random, MembershipChangeKind
-        member = random.choice(state.members)
-        roll = random.random()
+        rng = self._rng
+        kinds = MembershipChangeKind
+        member = rng.choice(state.members)
+        roll = rng.random()
         if roll < 0.4:
-            name, port = random.choice(_STORES), random.choice(_STORES)
-            replaces = random.choice((0, 0, member.store_id, random.choice(_STORES)))
-            adding = random.choice((kinds.ADD_LEARNER, kinds.ADD_LEARNER, kinds.ADD_VOTER))
-            store_id, address = random.choice(_STORES), f"127.0.0.1:{7000 + port}"
-            return (MembershipChange(adding, store_id, f"n{name}", address, bool(roll < 0.3), replaces),)
+            name, port = rng.choice(_STORES), rng.choice(_STORES)
+            replaces = rng.choice((0, 0, member.store_id, rng.choice(_STORES)))
+            add_kind = rng.choice((kinds.ADD_LEARNER, kinds.ADD_LEARNER, kinds.ADD_VOTER))
+            store_id = rng.choice(_STORES)
+            address = f"127.0.0.1:{7000 + port}"
+            return (MembershipChange(add_kind, store_id, f"n{name}", address, bool(roll < 0.3), replaces),)
         if roll < 0.7:
             learners = [member for member in state.members if not member.voter]
             if learners:
-                member = random.choice(learners)
+                member = rng.choice(learners)
             promotion = MembershipChange(kinds.ADD_VOTER, member.store_id, member.name, member.address)
             if member.replaces:
                 return promotion, MembershipChange(kinds.REMOVE, member.replaces)
@@ -274,24 +279,24 @@ class Historian:
         if roll < 0.9:
             return (MembershipChange(kinds.REMOVE, member.store_id),)
         return tuple(
-            MembershipChange(random.choice(tuple(kinds)), random.choice(_STORES), f"n{number}", "")
-            for number in range(random.randrange(4))
+            MembershipChange(rng.choice(tuple(kinds)), rng.choice(_STORES), f"n{number}", "")
+            for number in range(rng.randrange(4))
         )
 
-    def _name(self, state: State) -> str:
-        if self._members_change and state.nodes and self._random.random() < 0.7:
-            return self._random.choice(tuple(state.nodes))
-        return self._random.choice(_NAMES)
+    def _node_name(self, state: State) -> str:
+        if self._changes_membership and state.nodes and self._rng.random() < 0.7:
+            return self._rng.choice(tuple(state.nodes))
+        return self._rng.choice(_NAMES)
 
     def _identity(self, state: State) -> tuple[str, int]:
         """Return the name and the store id of a member, a former member or an unknown node."""
-        random = self._random
-        if self._members_change and random.random() < 0.7:
-            member = random.choice(state.members)
+        rng = self._rng
+        if self._changes_membership and rng.random() < 0.7:
+            member = rng.choice(state.members)
             return member.name, member.store_id
-        name = random.choice(_NAMES)
-        if self._members_change and random.random() < 0.2:
-            return name, random.choice(_STORES)
+        name = rng.choice(_NAMES)
+        if self._changes_membership and rng.random() < 0.2:
+            return name, rng.choice(_STORES)
         return name, store_of(name)
 
     def _command(self, state: State) -> Command:
@@ -311,174 +316,170 @@ class Historian:
             self._cancel,
             self._prioritize,
             self._pause,
-            self._mark,
+            self._mark_stopping,
             self._register,
             self._register,
-            self._lose,
-            self._record,
-            self._operate,
-            self._wait,
+            self._lose_node,
+            self._record_blob,
+            self._admin_command,
+            self._set_waiting,
             self._schedule,
         )
-        return self._random.choice(steps)(state)
+        return self._rng.choice(steps)(state)
 
     def _submit(self, state: State) -> Command:
-        random = self._random
+        rng = self._rng
         # Short ids such as "r7" produce duplicate requests. Other ids start with a timestamp, like the SDK's.
-        created_ms = max(0, self._now_ms - random.choice((0, 5_000, 25_000)))
-        request_id = random.choice((f"r{random.randrange(12)}", f"{created_ms:012x}-{random.randrange(30)}"))
-        if random.random() < 0.3:
-            request_id = f"r{random.getrandbits(64)}"
+        created_ms = max(0, self._now_ms - rng.choice((0, 5_000, 25_000)))
+        request_id = rng.choice((f"r{rng.randrange(12)}", f"{created_ms:012x}-{rng.randrange(30)}"))
+        if rng.random() < 0.3:
+            request_id = f"r{rng.getrandbits(64)}"
         spec = TaskSpec(
-            kind=random.choice(("noop", "sleep", "render-tile")),
+            kind=rng.choice(("noop", "sleep", "render-tile")),
             name=("", "a", "b")[state.next_task_id % 3],
-            args=("{}",) * random.randrange(3),
-            priority=random.choice((0, 0, 5, -5, 2**31 - 1)),
-            retries=random.choice((0, 1, 3)),
-            backoff=Backoff(random.choice((0, 1_000))),
-            run_timeout_ms=random.choice((0, 1_000)),
-            require=random.choice(((), (), (), (("zone", "a"),), (("gpu", ""), ("zone", "a")))),
-            slots=random.choice((1, 1, 1, 2)),
-            queue_timeout_ms=random.choice((0, 0, 1_000)),
-            delay_ms=random.choice((0, 0, 500, 40_000)),
-            payload_ref=random.choice(_PAYLOADS),
+            args=("{}",) * rng.randrange(3),
+            priority=rng.choice((0, 0, 5, -5, 2**31 - 1)),
+            retries=rng.choice((0, 1, 3)),
+            backoff=Backoff(rng.choice((0, 1_000))),
+            run_timeout_ms=rng.choice((0, 1_000)),
+            require=rng.choice(((), (), (), (("zone", "a"),), (("gpu", ""), ("zone", "a")))),
+            slots=rng.choice((1, 1, 1, 2)),
+            queue_timeout_ms=rng.choice((0, 0, 1_000)),
+            delay_ms=rng.choice((0, 0, 500, 40_000)),
+            payload_ref=rng.choice(_PAYLOADS),
             inputs=self._inputs(state),
-            resources=random.choice(_RESOURCES) if self._is_shared and random.random() < 0.7 else None,
-            owner=random.choice(("anna", "ben")) if self._is_shared else "",
+            resources=rng.choice(_RESOURCES) if self._is_multi_tenant and rng.random() < 0.7 else None,
+            owner=rng.choice(("anna", "ben")) if self._is_multi_tenant else "",
         )
         array = None
-        if random.random() < 0.3:
+        if rng.random() < 0.3:
             array = ArrayRange(
                 3,
-                3 + random.choice((0, 2, 5)),
-                max_failures=random.choice((0, 1, 2)),
-                extra_indexes=random.choice(((), (), (10,), (9, 12))),
-                max_running=random.choice((0, 0, 1, 2, 3)),
+                3 + rng.choice((0, 2, 5)),
+                max_failures=rng.choice((0, 1, 2)),
+                extra_indexes=rng.choice(((), (), (10,), (9, 12))),
+                max_running=rng.choice((0, 0, 1, 2, 3)),
             )
-            if random.random() < 0.4:
+            if rng.random() < 0.4:
                 array = ArrayRange.each({"a": ("x", "y"), "b": ("1", "2")}, zipped=("a", "b"))
-        if random.random() < 0.15:
-            spec = replace(spec, **random.choice(_EXTREME_SPECS))
-        elif random.random() < 0.1:
-            array = random.choice(_EXTREME_ARRAYS)
+        if rng.random() < 0.15:
+            spec = replace(spec, **rng.choice(_EXTREME_SPECS))
+        elif rng.random() < 0.1:
+            array = rng.choice(_EXTREME_ARRAYS)
         command = submission(request_id, spec, array, self._dependencies(state))
-        variants = [self._variant(command) for _ in range(random.choice((0, 0, 0, 1, 3)))]
+        variants = [self._variant(command) for _ in range(rng.choice((0, 0, 0, 1, 3)))]
         return replace(command, payload_locations=("n1", "n2"), variants=tuple(variants))
 
     def _variant(self, first: Submit) -> Variant:
         """Return another submission to batch with a command, even if a leader would not merge the two."""
-        random = self._random
-        request_id = random.choice(
-            (first.request_id, f"r{random.randrange(12)}", f"r{random.getrandbits(64)}")
-        )
-        args, payload = ("{}",) * random.randrange(3), bytes(random.choice((0, 0, 0, 3_000, 300_000)))
-        spec = replace(first.spec, args=args, payload=payload, payload_ref=random.choice(_PAYLOADS))
+        rng = self._rng
+        request_id = rng.choice((first.request_id, f"r{rng.randrange(12)}", f"r{rng.getrandbits(64)}"))
+        args = ("{}",) * rng.randrange(3)
+        payload = bytes(rng.choice((0, 0, 0, 3_000, 300_000)))
+        spec = replace(first.spec, args=args, payload=payload, payload_ref=rng.choice(_PAYLOADS))
         digest = submission(request_id, spec, first.array, first.after).digest
         return Variant(request_id, digest, 0, args, payload, spec.payload_ref)
 
     def _schedule(self, state: State) -> Command:
         """Submit or fire a schedule, usually with valid times."""
-        random = self._random
-        known = list(state.schedules())
-        if not known or random.random() < 0.2:
-            spec = TaskSpec("noop", owner="anna", cron="* * * * *", payload_ref=random.choice(_PAYLOADS))
-            first = Schedule(START_MS, START_MS + 1, random.choice(("", "", "", "gone")))
-            command = submission(f"s{random.randrange(9)}", replace(spec, name=random.choice(("", "a", "a"))))
-            command = replace(command, replaces=random.random() < 0.4)
-            return replace(
-                command, payload_locations=("n1",), schedule=first if random.random() < 0.9 else None
-            )
-        task, schedule = random.choice(known)
-        if random.random() < 0.2:
-            return resubmission(f"now{random.randrange(9)}", task.id)
-        wall_ms = max(0, schedule.last_wall_ms + random.choice((1, 1, 1, 0, -1, -(10**8))))
+        rng = self._rng
+        schedules = list(state.schedules())
+        if not schedules or rng.random() < 0.2:
+            spec = TaskSpec("noop", owner="anna", cron="* * * * *", payload_ref=rng.choice(_PAYLOADS))
+            first = Schedule(START_MS, START_MS + 1, rng.choice(("", "", "", "gone")))
+            command = submission(f"s{rng.randrange(9)}", replace(spec, name=rng.choice(("", "a", "a"))))
+            command = replace(command, replaces=rng.random() < 0.4)
+            return replace(command, payload_locations=("n1",), schedule=first if rng.random() < 0.9 else None)
+        task, schedule = rng.choice(schedules)
+        if rng.random() < 0.2:
+            return resubmission(f"now{rng.randrange(9)}", task.id)
+        wall_ms = max(0, schedule.last_wall_ms + rng.choice((1, 1, 1, 0, -1, -(10**8))))
         return Fire(
-            task.id if random.random() < 0.9 else self._task_id(state),
-            schedule.last_wall_ms if random.random() < 0.9 else 0,
-            min(wall_ms, _U64) if random.random() < 0.95 else _U64,
-            random.choice((START_MS, _U64)),
-            random.choice((0, _U64)),
-            is_reset=random.random() < 0.2,
-            error="unknown zone" if random.random() < 0.05 else "",
+            task.id if rng.random() < 0.9 else self._task_id(state),
+            schedule.last_wall_ms if rng.random() < 0.9 else 0,
+            min(wall_ms, _U64) if rng.random() < 0.95 else _U64,
+            rng.choice((START_MS, _U64)),
+            rng.choice((0, _U64)),
+            is_reset=rng.random() < 0.2,
+            error="unknown zone" if rng.random() < 0.05 else "",
         )
 
     def _graph(self, state: State) -> Command:
         """Return a task graph that is usually valid, but sometimes has self-loops or dangling edges."""
-        random = self._random
+        rng = self._rng
         tasks: list[GraphTask] = []
-        for position in range(random.choice((0, 1, 2, 3, 4, 4, 6))):
-            count = random.choice((0, 1, 1, 2)) if position else 0
-            targets = [random.randrange(position) for _ in range(count)]
-            if random.random() < 0.05:
-                targets.append(random.choice((position, position + 1, _U32)))
-            edges = tuple(GraphEdge(target, random.choice(_CONDITIONS)) for target in targets)
-            is_within = position and random.random() < 0.2
-            inputs = (f"#{random.randrange(position)}:a",) if is_within else self._inputs(state)
-            spec = TaskSpec(random.choice(("noop", "sleep")), retries=random.choice((0, 1)), inputs=inputs)
-            if random.random() < 0.03:
-                spec = replace(spec, **random.choice(_EXTREME_SPECS))
+        for position in range(rng.choice((0, 1, 2, 3, 4, 4, 6))):
+            count = rng.choice((0, 1, 1, 2)) if position else 0
+            targets = [rng.randrange(position) for _ in range(count)]
+            if rng.random() < 0.05:
+                targets.append(rng.choice((position, position + 1, _U32)))
+            edges = tuple(GraphEdge(target, rng.choice(_CONDITIONS)) for target in targets)
+            is_within = position and rng.random() < 0.2
+            inputs = (f"#{rng.randrange(position)}:a",) if is_within else self._inputs(state)
+            spec = TaskSpec(rng.choice(("noop", "sleep")), retries=rng.choice((0, 1)), inputs=inputs)
+            if rng.random() < 0.03:
+                spec = replace(spec, **rng.choice(_EXTREME_SPECS))
             tasks.append(GraphTask(spec, edges, self._dependencies(state), f"step-{len(tasks)}"))
-        return graph(f"g{random.randrange(12)}", *tasks, max_failures=random.choice((0, 0, 1, _U64)))
+        return graph(f"g{rng.randrange(12)}", *tasks, max_failures=rng.choice((0, 0, 1, _U64)))
 
     def _inputs(self, state: State) -> tuple[str, ...]:
         """Return inputs from upstream tasks, most of which have output files or are still running."""
-        random = self._random
-        if random.random() < 0.6:
+        rng = self._rng
+        if rng.random() < 0.6:
             return ()
-        found = [task for task in state.tasks.values() if task.output_files or task.current is not None]
-        if not found or random.random() < 0.1:
+        upstream = [task for task in state.tasks.values() if task.output_files or task.current is not None]
+        if not upstream or rng.random() < 0.1:
             return (f"t{self._task_id(state)}:a",)
-        task = random.choice(found)
+        task = rng.choice(upstream)
         names = (f"t{task.id}:a", f"t{task.id}:[ab]", f"j{task.job_id or 1}:*", f"j{task.job_id or 1}:{{}}/a")
-        return tuple(random.choice(names) for _ in range(random.choice((1, 1, 2))))
+        return tuple(rng.choice(names) for _ in range(rng.choice((1, 1, 2))))
 
     def _dependencies(self, state: State) -> tuple[Dependency, ...]:
-        random = self._random
-        found = []
-        for _ in range(random.choice((0, 0, 0, 1, 2, 4))):
-            condition, job = random.choice(_CONDITIONS), random.random() < 0.3
+        rng = self._rng
+        dependencies = []
+        for _ in range(rng.choice((0, 0, 0, 1, 2, 4))):
+            condition = rng.choice(_CONDITIONS)
+            job = rng.random() < 0.3
             if job:
-                target = random.choice((max(state.next_job_id - 1, 0), 1, 2, state.next_job_id))
+                target = rng.choice((max(state.next_job_id - 1, 0), 1, 2, state.next_job_id))
             else:
                 target = self._task_id(state)
-            found.append(Dependency(target, job, condition))
-        return tuple(found)
+            dependencies.append(Dependency(target, job, condition))
+        return tuple(dependencies)
 
     def _retry(self, state: State) -> Command:
-        random = self._random
-        request_id = f"r{random.randrange(20)}"
-        if random.random() < 0.6:
+        rng = self._rng
+        request_id = f"r{rng.randrange(20)}"
+        if rng.random() < 0.6:
             return resubmission(request_id, self._task_id(state))
-        job_id = random.choice((1, 2, 3, max(state.next_job_id - 1, 0), _U64))
-        roll = random.random()
+        job_id = rng.choice((1, 2, 3, max(state.next_job_id - 1, 0), _U64))
+        roll = rng.random()
         memory_mib = 64 if 0.4 < roll < 0.6 else 0
         return job_resubmission(request_id, job_id, memory_mib=memory_mib)
 
     def _purge(self, state: State) -> Command:
-        random = self._random
-        if random.random() < 0.5:
-            ids = tuple(self._task_id(state) for _ in range(random.choice((0, 1, 3))))
-            return Purge(ids, random.choice(((), (1,), (max(state.next_job_id - 1, 0), _U64))))
-        before_ms = random.choice((0, self._now_ms - 30_000, self._now_ms, _U64))
-        return Purge(
-            (), (), max(before_ms, 0), random.choice(((), (TaskState.FAILED,), (TaskState.PENDING,)))
-        )
+        rng = self._rng
+        if rng.random() < 0.5:
+            ids = tuple(self._task_id(state) for _ in range(rng.choice((0, 1, 3))))
+            return Purge(ids, rng.choice(((), (1,), (max(state.next_job_id - 1, 0), _U64))))
+        before_ms = rng.choice((0, self._now_ms - 30_000, self._now_ms, _U64))
+        return Purge((), (), max(before_ms, 0), rng.choice(((), (TaskState.FAILED,), (TaskState.PENDING,))))
 
     def _expire(self, state: State) -> Command:
         return Expire(self._task_id(state))
 
     def _vacate(self, state: State) -> Command:
-        random = self._random
+        rng = self._rng
         task_id, attempt, token = self._attempt(state)
-        result = random.choice(
-            (None, b"", b"r", b"x" * 5_000, BlobRef("ab" * 32, 7), BlobRef("cd" * 32, _U64), _NO_BLOB)
+        result = rng.choice(
+            (None, b"", b"r", b"x" * 5_000, BlobRef("ab" * 32, 7), BlobRef("cd" * 32, _U64), _INVALID_BLOB)
         )
         return Vacate(
             task_id,
             attempt,
             token,
-            random.choice(tuple(AttemptOutcome)),
-            random.choice(
+            rng.choice(tuple(AttemptOutcome)),
+            rng.choice(
                 (
                     None,
                     task_error("boom"),
@@ -488,15 +489,15 @@ class Historian:
                 )
             ),
             result,
-            random.choice(((), ("n1",), ("n2", "n9", ""))),
-            random.choice((0, self._now_ms, _U64)),
-            random.choice((0, self._now_ms, _U64)),
-            random.choice(
+            rng.choice(((), ("n1",), ("n2", "n9", ""))),
+            rng.choice((0, self._now_ms, _U64)),
+            rng.choice((0, self._now_ms, _U64)),
+            rng.choice(
                 (
                     (),
                     (),
                     (("a", BlobRef("ab" * 32, 7, 0o600, -1)), ("b/", BlobRef("cd" * 32, 1))),
-                    (("", _NO_BLOB),),
+                    (("", _INVALID_BLOB),),
                 )
             ),
             AttemptStats(
@@ -505,103 +506,103 @@ class Historian:
         )
 
     def _occupy(self, state: State) -> Command:
-        random = self._random
-        name = self._name(state)
+        rng = self._rng
+        name = self._node_name(state)
         node = state.nodes.get(name)
-        incarnation = random.choice((0 if node is None else node.incarnation, random.randrange(4)))
-        slot, prefetch = random.choice((0, 1, _U32)), random.random() < 0.3
-        extra = random.choice(((), (), (1,), (0,), (1, 2), (_U32,)))
+        incarnation = rng.choice((0 if node is None else node.incarnation, rng.randrange(4)))
+        slot = rng.choice((0, 1, _U32))
+        prefetch = rng.random() < 0.3
+        extra = rng.choice(((), (), (1,), (0,), (1, 2), (_U32,)))
         return Occupy(self._task_id(state), name, incarnation, slot, extra, prefetch)
 
     def _prefetch(self, state: State) -> Command:
         """Prefetch a pending task to an occupied slot."""
-        waiting, busy = queries.next_pending(state, 5), queries.executing_rows(state)
+        waiting = queries.next_pending(state, 5)
+        busy = queries.executing_rows(state)
         if not waiting or not busy:
             return self._submit(state)
-        row = self._random.choice(busy)
+        row = self._rng.choice(busy)
         incarnation = state.nodes[row.node].incarnation
-        return Occupy(self._random.choice(waiting).id, row.node, incarnation, row.slot, prefetch=True)
+        return Occupy(self._rng.choice(waiting).id, row.node, incarnation, row.slot, prefetch=True)
 
     def _place_new(self, state: State, commands: tuple[Command, ...]) -> Command:
         """Return a command that starts a task created by one of ``commands``, which precede it in the same entry."""
-        random = self._random
+        rng = self._rng
         free = queries.free_nodes(state)
-        name = random.choice(free).name if free and random.random() < 0.8 else self._name(state)
+        name = rng.choice(free).name if free and rng.random() < 0.8 else self._node_name(state)
         node = state.nodes.get(name)
         incarnation = 1 if node is None else node.incarnation
         submit_positions = [
             offset for offset, command in enumerate(commands) if isinstance(command, Submit)
         ] or [len(commands)]
-        position = random.choice((*submit_positions * 9, _U32))
-        return OccupyNew(
-            position, random.choice((0, 0, 0, 1, _U32)), name, incarnation, random.choice((0, 1))
-        )
+        position = rng.choice((*submit_positions * 9, _U32))
+        return OccupyNew(position, rng.choice((0, 0, 0, 1, _U32)), name, incarnation, rng.choice((0, 1)))
 
     def _cancel(self, state: State) -> Command:
-        random = self._random
-        if random.random() < 0.3:
-            return Cancel(job_id=random.choice((1, 2, 3, _U64, max(state.next_job_id - 1, 0))))
-        if random.random() < 0.1:
+        rng = self._rng
+        if rng.random() < 0.3:
+            return Cancel(job_id=rng.choice((1, 2, 3, _U64, max(state.next_job_id - 1, 0))))
+        if rng.random() < 0.1:
             return Cancel(reason=Reason("test", text="r" * 5_000))
         return Cancel(task_id=self._task_id(state))
 
     def _prioritize(self, state: State) -> Command:
-        random = self._random
-        priority = random.choice((0, 5, -5, 2**31 - 1, -(2**31)))
-        if random.random() < 0.3:
-            return SetPriority(priority, job_id=random.choice((1, 2, _U64, max(state.next_job_id - 1, 0))))
-        return SetPriority(priority, self._task_id(state), random.choice((None, None, None, 1)))
+        rng = self._rng
+        priority = rng.choice((0, 5, -5, 2**31 - 1, -(2**31)))
+        if rng.random() < 0.3:
+            return SetPriority(priority, job_id=rng.choice((1, 2, _U64, max(state.next_job_id - 1, 0))))
+        return SetPriority(priority, self._task_id(state), rng.choice((None, None, None, 1)))
 
     def _pause(self, state: State) -> Command:
-        paused = self._random.random() < 0.5
-        if self._random.random() < 0.6:
-            return SetPaused(paused, job_id=self._random.randint(0, state.next_job_id))
+        paused = self._rng.random() < 0.5
+        if self._rng.random() < 0.6:
+            return SetPaused(paused, job_id=self._rng.randint(0, state.next_job_id))
         return SetPaused(paused, self._task_id(state))
 
-    def _mark(self, state: State) -> Command:
+    def _mark_stopping(self, state: State) -> Command:
         task_id, attempt, token = self._attempt(state)
-        return MarkStopping(task_id, attempt, token, self._random.choice(tuple(StopReason)))
+        return MarkStopping(task_id, attempt, token, self._rng.choice(tuple(StopReason)))
 
     def _register(self, state: State) -> Command:
-        random = self._random
+        rng = self._rng
         name, store_id = self._identity(state)
         node = state.nodes.get(name)
-        incarnation = (1 if node is None else node.incarnation) + random.choice((0, 0, 0, 1, 1, -1))
-        if random.random() < 0.1:
+        incarnation = (1 if node is None else node.incarnation) + rng.choice((0, 0, 0, 1, 1, -1))
+        if rng.random() < 0.1:
             return RegisterNode(
-                random.choice((name, name, "x" * 70)),
-                random.choice((0, 1, 77)),
-                random.choice((0, 5, _U64)),
-                random.choice(tuple(NodeRole)),
-                random.choice((0, 1, _U32)),
+                rng.choice((name, name, "x" * 70)),
+                rng.choice((0, 1, 77)),
+                rng.choice((0, 5, _U64)),
+                rng.choice(tuple(NodeRole)),
+                rng.choice((0, 1, _U32)),
                 (("zone", "a"), ("zone", "b")),
                 ("noop", "noop", "sleep"),
                 "",
             )
-        kinds = random.choice((("noop", "sleep", "render-tile"), ("noop",), ("sleep", "noop")))
-        known = registration(name, min(max(incarnation, 0), _U64), random.choice((1, 2, 2, 0)), kinds)
-        if self._is_shared:
-            known = replace(known, labels=random.choice(_OFFERS))
+        kinds = rng.choice((("noop", "sleep", "render-tile"), ("noop",), ("sleep", "noop")))
+        command = registration(name, min(max(incarnation, 0), _U64), rng.choice((1, 2, 2, 0)), kinds)
+        if self._is_multi_tenant:
+            command = replace(command, labels=rng.choice(_CAPACITY_LABELS))
         invitations = [] if state.member(store_id) else [invitation.id for invitation in state.invitations]
         expires_at_ms = 0 if store_id % 3 else state.cluster_time_ms + 2_000
-        known = replace(known, temporary=bool(store_id % 2), expires_at_ms=expires_at_ms)
-        known = replace(known, machine_id="boot/1" if store_id % 2 else "")
-        return replace(known, store_id=store_id, invitation=random.choice(("", *invitations, *invitations)))
+        command = replace(command, temporary=bool(store_id % 2), expires_at_ms=expires_at_ms)
+        command = replace(command, machine_id="boot/1" if store_id % 2 else "")
+        return replace(command, store_id=store_id, invitation=rng.choice(("", *invitations, *invitations)))
 
-    def _lose(self, state: State) -> Command:
-        name = self._name(state)
+    def _lose_node(self, state: State) -> Command:
+        name = self._node_name(state)
         node = state.nodes.get(name)
-        incarnation = self._random.choice((0 if node is None else node.incarnation, 1))
+        incarnation = self._rng.choice((0 if node is None else node.incarnation, 1))
         running = [] if node is None else [state.tasks[task].attempts[-1].token for task in node.occupants]
-        kept = tuple(token for token in running if self._random.random() < 0.3)
-        return NodeLost(name, incarnation, kept, stopped=state.applied_index % 4 == 0)
+        leased = tuple(token for token in running if self._rng.random() < 0.3)
+        return NodeLost(name, incarnation, leased, stopped=state.applied_index % 4 == 0)
 
-    def _record(self, state: State) -> Command:
-        digest = self._random.choice(("ab" * 32, "cd" * 32, "", "xy" * 32))
-        locations = self._random.choice(((), ("n1", "n3"), ("nobody",)))
-        if self._random.random() < 0.2:
-            name = self._name(state)
-            return self._random.choice(
+    def _record_blob(self, state: State) -> Command:
+        digest = self._rng.choice(("ab" * 32, "cd" * 32, "", "xy" * 32))
+        locations = self._rng.choice(((), ("n1", "n3"), ("nobody",)))
+        if self._rng.random() < 0.2:
+            name = self._node_name(state)
+            return self._rng.choice(
                 (
                     DropReplicas(name, (digest,)),
                     SetUnreadable(name, (digest,), bool(locations)),
@@ -609,40 +610,41 @@ class Historian:
                     CountUnderReplicatedOutput(name, len(digest), len(locations)),
                 )
             )
-        ref = BlobRef(digest, self._random.choice((7, 8, _U64)))
+        ref = BlobRef(digest, self._rng.choice((7, 8, _U64)))
         running = [task_id for node in state.nodes.values() for task_id in node.occupants]
-        return RecordBlob(ref, locations, self._random.choice((0, 1, *running)), self._random.random() < 0.2)
+        return RecordBlob(ref, locations, self._rng.choice((0, 1, *running)), self._rng.random() < 0.2)
 
-    def _wait(self, state: State) -> Command:
-        name = self._name(state)
+    def _set_waiting(self, state: State) -> Command:
+        name = self._node_name(state)
         incarnation = state.nodes[name].incarnation if name in state.nodes else 1
-        attempts = tuple(self._attempt(state)[2] for _ in range(self._random.randrange(3)))
-        return SetWaiting(name, min(incarnation + (self._random.random() < 0.1), _U64), attempts)
+        attempts = tuple(self._attempt(state)[2] for _ in range(self._rng.randrange(3)))
+        if self._rng.random() < 0.1:
+            incarnation += 1
+        return SetWaiting(name, min(incarnation, _U64), attempts)
 
-    def _operate(self, state: State) -> Command:
+    def _admin_command(self, state: State) -> Command:
         """Return a random admin command."""
-        random, name = self._random, self._name(state)
-        match random.randrange(6):
+        rng = self._rng
+        name = self._node_name(state)
+        match rng.randrange(6):
             case 0 | 1:
-                deadline_ms = random.choice((0, self._now_ms - 1, self._now_ms + 10_000, _U64))
-                return SetEligibility(name, random.choice((Eligibility.READY, *Eligibility)), deadline_ms)
+                deadline_ms = rng.choice((0, self._now_ms - 1, self._now_ms + 10_000, _U64))
+                return SetEligibility(name, rng.choice((Eligibility.READY, *Eligibility)), deadline_ms)
             case 2:
-                labels = random.choice(((), (("zone", "a"),), (("gpu", ""), ("zone", "b")), (("", "x"),)))
-                offers = random.choice(_OFFERS) if self._is_shared else ()
-                return SetLabels(
-                    name, (*labels, *offers), random.choice(((), ("zone",), ("gpu", "unheard-of")))
-                )
+                labels = rng.choice(((), (("zone", "a"),), (("gpu", ""), ("zone", "b")), (("", "x"),)))
+                offers = rng.choice(_CAPACITY_LABELS) if self._is_multi_tenant else ()
+                return SetLabels(name, (*labels, *offers), rng.choice(((), ("zone",), ("gpu", "unheard-of"))))
             case 3:
                 lost = [node.name for node in state.nodes.values() if node.health is Health.LOST]
-                return DeleteNode(random.choice((name, *lost)), force=random.random() < 0.1)
+                return DeleteNode(rng.choice((name, *lost)), force=rng.random() < 0.1)
             case 4:
-                invited = random.choice(("anna", "ben", "", "x" * 70))
-                invite = Invite(invited, "worker", random.randbytes(32), random.choice((0, 0, 5_000, _U64)))
+                invited = rng.choice(("anna", "ben", "", "x" * 70))
+                invite = Invite(invited, "worker", rng.randbytes(32), rng.choice((0, 0, 5_000, _U64)))
                 keys = ChangeKeys(Keys(), Keys(("old", "new"), "new"))
-                return random.choice(
+                return rng.choice(
                     (
                         invite,
-                        RevokeInvitation(invited, now=random.random() < 0.5),
+                        RevokeInvitation(invited, now=rng.random() < 0.5),
                         CheckConsistency(),
                         ContinueRetries(),
                         RecordBackup("n1"),
@@ -650,31 +652,30 @@ class Historian:
                     )
                 )
             case _:
-                return random.choice(
-                    (SetSettings(random.choice(_SETTINGS)), UseFormat(random.choice((0, FORMAT))))
-                )
+                return rng.choice((SetSettings(rng.choice(_SETTINGS)), UseFormat(rng.choice((0, FORMAT)))))
 
     def _task_id(self, state: State) -> int:
-        known = [task.id for task in state.tasks.values()]
-        if known and self._random.random() < 0.8:
-            return self._random.choice(known)
-        return self._random.choice((self._random.randrange(state.next_task_id + 1), 0, _U64))
+        task_ids = [task.id for task in state.tasks.values()]
+        if task_ids and self._rng.random() < 0.8:
+            return self._rng.choice(task_ids)
+        return self._rng.choice((self._rng.randrange(state.next_task_id + 1), 0, _U64))
 
     def _attempt(self, state: State) -> tuple[int, int, FencingToken]:
-        random = self._random
+        rng = self._rng
         current = [state.tasks[task_id] for node in state.nodes.values() for task_id in node.task_ids]
-        if current and random.random() < 0.8:
-            chosen = random.choice(current)
-            attempt, wrong = chosen.attempts[-1], random.random() < 0.1
-            return chosen.id, attempt.number + wrong, attempt.token
+        if current and rng.random() < 0.8:
+            chosen = rng.choice(current)
+            attempt = chosen.attempts[-1]
+            number = attempt.number + 1 if rng.random() < 0.1 else attempt.number
+            return chosen.id, number, attempt.token
         task = state.tasks.get(self._task_id(state))
         if task is not None and task.attempts:
-            old = random.choice(task.attempts)
+            old = rng.choice(task.attempts)
             return task.id, old.number, old.token
         return (
             self._task_id(state),
-            random.choice((0, 1, _U32)),
-            FencingToken(random.choice((0, 1, _U64)), _U64),
+            rng.choice((0, 1, _U32)),
+            FencingToken(rng.choice((0, 1, _U64)), _U64),
         )
 
 
@@ -686,7 +687,8 @@ def bootstrap_machine() -> StateMachine:
 
 def history_digest(seed: int, length: int) -> str:
     """Return the digest of the state after a history."""
-    machine, historian = bootstrap_machine(), Historian(seed)
+    machine = bootstrap_machine()
+    generator = Historian(seed)
     for index in range(2, length + 2):
-        play(machine, index, historian.entry(machine.state))
+        play(machine, index, generator.entry(machine.state))
     return invariants.state_hash(machine.state)

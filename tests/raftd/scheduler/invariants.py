@@ -37,52 +37,52 @@ def check(state: State) -> None:
         InvariantBroken: an invariant does not hold.
     """
     tasks = {task.id: task for task in state.tasks.values()}  # decode each task only once
-    tables_partition(state, tasks)
-    tasks_conserved(state, tasks)
-    slots_run_in_turn(tasks)
-    needs_exclusive(tasks)
-    token_grows(state, tasks)
-    jobs_count(state, tasks)
+    _check_slots(state, tasks)
+    _check_tasks(state, tasks)
+    _check_attempt_times(tasks)
+    _check_resources(tasks)
+    _check_tokens(state, tasks)
+    _check_job_counts(state, tasks)
     jobs_limited(state)
-    runs_in_turn(tasks)
-    requests_indexed(state)
-    dependencies_unmet(state, tasks)
-    retries_recorded(state)
-    indexes_derived(state, tasks)
-    expiry_derived(state, tasks)
-    members_unique(state)
-    members_stand(state)
-    workers_invited(state)
-    locations_known(state)
-    payloads_kept(state, tasks)
+    _check_schedules(tasks)
+    _check_requests(state)
+    _check_dependencies(state, tasks)
+    _check_retries(state)
+    _check_indexes(state, tasks)
+    _check_expiry(state, tasks)
+    _check_unique_members(state)
+    _check_roles(state)
+    _check_invitations(state)
+    _check_locations(state)
+    _check_payloads(state, tasks)
 
 
 def check_step(before: FencingToken, state: State) -> FencingToken:
     """Check all invariants and that the latest fencing token has not decreased. Return that token."""
     check(state)
     last = FencingToken(state.epoch, state.token_counter)
-    _require(before <= last, "TokenGrows", "the last token was {}, but is now {}", before, last)
+    _require(before <= last, "TokensIncrease", "the last token was {}, but is now {}", before, last)
     return last
 
 
-def tables_partition(state: State, tasks: Tasks) -> None:
-    """TablesPartition: each slot is free or runs one task, whose record names that slot.
+def _check_slots(state: State, tasks: Tasks) -> None:
+    """SlotsConsistent: each slot is free or runs one task, whose record names that slot.
 
     A prefetched task is queued on exactly one occupied slot, and fencing tokens increase along each queue.
     """
     slots_by_task: dict[int, list[int]] = {}
-    waiting: list[int] = []
+    queued: list[int] = []
     for node in state.nodes.values():
-        busy = any(task_id is not None for task_id in node.executing)
+        is_busy = any(task_id is not None for task_id in node.executing)
         _check_added_slots(node)
         is_lost = node.health is Health.LOST
         matches_health = bool(node.evict_at_ms) == (node.temporary and is_lost) and (
             is_lost or not node.stopped
         )
-        _require(matches_health, "TablesPartition", "the record of {} does not fit its health", node.name)
+        _require(matches_health, "SlotsConsistent", "the record of {} contradicts its health", node.name)
         _require(
-            node.health is not Health.LOST or not busy,
-            "TablesPartition",
+            node.health is not Health.LOST or not is_busy,
+            "SlotsConsistent",
             "the lost node {} runs tasks",
             node.name,
         )
@@ -91,30 +91,31 @@ def tables_partition(state: State, tasks: Tasks) -> None:
             if task_id is not None:
                 node_slots.setdefault(task_id, []).append(slot)
         for task_id, slots in node_slots.items():
-            _require(task_id not in slots_by_task, "TablesPartition", "t{} runs on two nodes", task_id)
+            _require(task_id not in slots_by_task, "SlotsConsistent", "t{} runs on two nodes", task_id)
             slots_by_task[task_id] = slots
             _check_placement(tasks, node, slots, task_id)
-        waiting += _check_prefetch_queues(tasks, node)
+        queued += _check_prefetch_queues(tasks, node)
+
     running = [task.id for task in tasks.values() if task.state is TaskState.RUNNING]
     _require(
         sorted(running) == sorted(slots_by_task),
-        "TablesPartition",
+        "SlotsConsistent",
         "running {}, on slots {}",
         running,
         slots_by_task,
     )
     prefetched = [task.id for task in tasks.values() if task.state is TaskState.PREFETCHED]
     _require(
-        sorted(prefetched) == sorted(waiting),
-        "TablesPartition",
-        "reserved {}, waiting {}",
+        sorted(prefetched) == sorted(queued),
+        "SlotsConsistent",
+        "prefetched {}, in prefetch queues {}",
         prefetched,
-        waiting,
+        queued,
     )
 
 
-def slots_run_in_turn(tasks: Tasks) -> None:
-    """SlotsRunInTurn: the recorded times of two attempts on one slot never overlap."""
+def _check_attempt_times(tasks: Tasks) -> None:
+    """AttemptsDisjoint: the recorded times of two attempts on one slot never overlap."""
     runs: dict[tuple[str, int], list[tuple[int, int]]] = {}
     for task in tasks.values():
         for attempt in task.attempts:
@@ -122,54 +123,80 @@ def slots_run_in_turn(tasks: Tasks) -> None:
                 for slot in attempt.slots:
                     run = attempt.started_at_ms, attempt.finished_at_ms
                     runs.setdefault((attempt.node, slot), []).append(run)
-    for place, times in runs.items():
-        for one, following in pairwise(sorted(times)):
+    for node_slot, times in runs.items():
+        for earlier, later in pairwise(sorted(times)):
             _require(
-                one[0] <= one[1] <= following[0], "SlotsRunInTurn", "{} ran {} and {}", place, one, following
+                earlier[0] <= earlier[1] <= later[0],
+                "AttemptsDisjoint",
+                "{} ran {} and {}",
+                node_slot,
+                earlier,
+                later,
             )
 
 
-def runs_in_turn(tasks: Tasks) -> None:
-    """RunsInTurn: a schedule never runs itself, and creates a run only after the earlier ones have finished."""
+def _check_schedules(tasks: Tasks) -> None:
+    """SchedulesConsistent: a schedule has no attempts, and creates a run only after the previous one finished."""
     live = [task for task in tasks.values() if task.state is TaskState.SCHEDULED]
     named = [(task.spec.owner, task.spec.name) for task in live if task.spec.name]
-    _require(len(named) == len(set(named)), "RunsInTurn", "two schedules have one name: {}", named)
+    _require(
+        len(named) == len(set(named)), "SchedulesConsistent", "two schedules have the same name: {}", named
+    )
     for task in live:
         if task.schedule and (run := tasks.get(task.schedule.last_run or 0)):
             is_recorded = task.schedule.last_run_state is (run.state if run.state.terminal else None)
-            _require(is_recorded, "RunsInTurn", "t{} has a wrong state of its last run", task.id)
+            _require(
+                is_recorded, "SchedulesConsistent", "t{} records the wrong state for its last run", task.id
+            )
     for task in tasks.values():
         is_schedule = task.state is TaskState.SCHEDULED or (task.state.terminal and bool(task.spec.cron))
         is_valid = is_schedule == (task.schedule is not None) and not (is_schedule and task.attempts)
-        _require(is_valid, "RunsInTurn", "the schedule {} is not consistent", task)
+        _require(is_valid, "SchedulesConsistent", "the schedule {} is not consistent", task)
         schedule = tasks.get(task.spec.schedule_id or 0)
         # A user may retry an old run. Only that and a failed attempt set ``not_before_ms``.
         if schedule and schedule.schedule and not task.not_before_ms:
             is_last = task.id == schedule.schedule.last_run
-            _require(is_last or task.state.terminal, "RunsInTurn", "t{} has not ended", task.id)
+            _require(is_last or task.state.terminal, "SchedulesConsistent", "t{} has not finished", task.id)
 
 
-def needs_exclusive(tasks: Tasks) -> None:
-    """NeedsExclusive: no GPU is overallocated, and no named limit is exceeded or has conflicting values."""
-    shares, limited, numbers = Counter[tuple[str, str]](), Counter[str](), dict[str, int]()
+def _check_resources(tasks: Tasks) -> None:
+    """ResourcesExclusive: no GPU is overallocated, and no named limit is exceeded or has conflicting values."""
+    gpu_usage: Counter[tuple[str, str]] = Counter()
+    limit_usage: Counter[str] = Counter()
+    limit_values: dict[str, int] = {}
     for task in tasks.values():
-        resources, attempt = task.spec.resources, task.current
+        resources = task.spec.resources
+        attempt = task.current
         if resources is None or task.state.terminal:
             continue
         for name, limit in resources.limits:
-            limited[name] += attempt is not None
-            holds = limited[name] <= limit == numbers.setdefault(name, limit)
-            _require(holds, "NeedsExclusive", "t{} breaks the limit {}={}", task.id, name, numbers[name])
+            if attempt is not None:
+                limit_usage[name] += 1
+            is_valid = limit_usage[name] <= limit == limit_values.setdefault(name, limit)
+            _require(
+                is_valid,
+                "ResourcesExclusive",
+                "t{} violates the limit {}={}",
+                task.id,
+                name,
+                limit_values[name],
+            )
         if attempt is not None:
-            part = min(resources.milli_gpus, WHOLE_GPU)
-            holds = task.state is TaskState.RUNNING and part * len(set(attempt.gpus)) == resources.milli_gpus
-            _require(holds, "NeedsExclusive", "t{} is reserved, or has the GPUs {}", task.id, attempt.gpus)
-            shares.update({(attempt.node, gpu): part for gpu in attempt.gpus})
-    _require(max(shares.values(), default=0) <= WHOLE_GPU, "NeedsExclusive", "the GPUs have {}", shares)
+            share = min(resources.milli_gpus, WHOLE_GPU)
+            is_valid = (
+                task.state is TaskState.RUNNING and share * len(set(attempt.gpus)) == resources.milli_gpus
+            )
+            _require(
+                is_valid, "ResourcesExclusive", "t{} is prefetched, or has the GPUs {}", task.id, attempt.gpus
+            )
+            gpu_usage.update({(attempt.node, gpu): share for gpu in attempt.gpus})
+    _require(
+        max(gpu_usage.values(), default=0) <= WHOLE_GPU, "ResourcesExclusive", "GPU usage is {}", gpu_usage
+    )
 
 
 def never_overbooked(state: State, effects: Sequence[object]) -> None:
-    """NeverOverbooked: when a task starts, its node has capacity for the allocated memory and GPUs.
+    """NoOvercommit: when a task starts, its node has capacity for the allocated memory and GPUs.
 
     This need not hold later, because an operator can lower a node's capacity labels.
     """
@@ -178,20 +205,22 @@ def never_overbooked(state: State, effects: Sequence[object]) -> None:
         if isinstance(effect, Assigned) and effect.task.spec.resources and effect.node not in changed:
             node = state.nodes[effect.node]
             labels = dict(node.all_labels)
-            all_needs = [state.tasks[task_id].spec.resources or Resources() for task_id in node.occupants]
-            booked_mib = (
-                sum(one.memory_mib for one in all_needs) if effect.task.spec.resources.memory_mib else 0
+            requests = [state.tasks[task_id].spec.resources or Resources() for task_id in node.occupants]
+            allocated_mib = (
+                sum(request.memory_mib for request in requests)
+                if effect.task.spec.resources.memory_mib
+                else 0
             )
-            holds = not booked_mib or booked_mib <= parse_memory_mib(labels["mem"])
-            holds = holds and {*effect.attempt.gpus} <= {*labels.get("gpus", "").split(",")}
-            _require(holds, "NeverOverbooked", "{} has {}, and runs {}", node.name, labels, all_needs)
+            is_valid = not allocated_mib or allocated_mib <= parse_memory_mib(labels["mem"])
+            is_valid = is_valid and {*effect.attempt.gpus} <= {*labels.get("gpus", "").split(",")}
+            _require(is_valid, "NoOvercommit", "{} has {}, and runs {}", node.name, labels, requests)
 
 
 def paused_stay(effects: Sequence[object]) -> None:
-    """PausedStay: no Occupy is applied to a paused task."""
+    """PausedNotAssigned: no Occupy is applied to a paused task."""
     for effect in effects:
         if isinstance(effect, Assigned):
-            _require(not effect.task.spec.paused, "PausedStay", "t{} has got an attempt", effect.task.id)
+            _require(not effect.task.spec.paused, "PausedNotAssigned", "t{} was assigned", effect.task.id)
 
 
 def _check_added_slots(node: Node) -> None:
@@ -200,7 +229,7 @@ def _check_added_slots(node: Node) -> None:
     last = max((slot + 1 for slot, task_id in enumerate(node.executing) if task_id is not None), default=0)
     _require(
         node.added_slots == max(waiting, last - node.slots) and 0 <= node.slots_free <= node.slots,
-        "TablesPartition",
+        "SlotsConsistent",
         "{} has {} added slots for the waiting tasks {}: {}",
         node.name,
         node.added_slots,
@@ -218,7 +247,7 @@ def _check_placement(tasks: Tasks, node: Node, slots: list[int], task_id: int) -
         and task is not None
         and list(attempt.slots) == slots
         and len(slots) == task.spec.slots,
-        "TablesPartition",
+        "SlotsConsistent",
         "slots {} of {} run t{}, but its record is {}",
         slots,
         node.name,
@@ -231,34 +260,34 @@ def _check_prefetch_queues(tasks: Tasks, node: Node) -> list[int]:
     """Check a node's prefetch queues and return the task ids in them."""
     if not node.prefetched:
         return []
-    fits = len(node.prefetched) == len(node.executing) and any(node.prefetched)
-    _require(fits, "TablesPartition", "{} has the reservations {}", node.name, node.prefetched)
-    for slot, line in enumerate(node.prefetched):
-        if not line:
+    is_valid = len(node.prefetched) == len(node.executing) and any(node.prefetched)
+    _require(is_valid, "SlotsConsistent", "{} has the prefetch queues {}", node.name, node.prefetched)
+    for slot, queue in enumerate(node.prefetched):
+        if not queue:
             continue
         head_id = node.executing[slot]
         _require(
-            head_id is not None, "TablesPartition", "{} are reserved on a free slot of {}", line, node.name
+            head_id is not None, "SlotsConsistent", "{} are prefetched on a free slot of {}", queue, node.name
         )
-        for task_id in line:
+        for task_id in queue:
             _check_placement(tasks, node, [slot], task_id)
-        attempts = [tasks[task_id].attempts[-1] for task_id in (head_id or 0, *line)]
+        attempts = [tasks[task_id].attempts[-1] for task_id in (head_id or 0, *queue)]
         tokens = [attempt.token for attempt in attempts]
         _require(
-            tokens == sorted(set(tokens)), "TablesPartition", "slot {} of {} has {}", slot, node.name, tokens
+            tokens == sorted(set(tokens)), "SlotsConsistent", "slot {} of {} has {}", slot, node.name, tokens
         )
         _require(
             not attempts[0].extra_slots,
-            "TablesPartition",
-            "{} are reserved on a slot of a task that has several slots",
-            line,
+            "SlotsConsistent",
+            "{} are prefetched behind a multi-slot task",
+            queue,
         )
         early = [attempt for attempt in attempts[1:] if attempt.occupied_at_ms]
-        _require(not early, "TablesPartition", "{} are reserved, but have already started", early)
-    return [task_id for line in node.prefetched for task_id in line]
+        _require(not early, "SlotsConsistent", "{} are prefetched, but have already started", early)
+    return [task_id for queue in node.prefetched for task_id in queue]
 
 
-def tasks_conserved(state: State, tasks: Tasks) -> None:
+def _check_tasks(state: State, tasks: Tasks) -> None:
     """TasksConserved: every task record is consistent, and only finished tasks have been evicted."""
     for key, task in tasks.items():
         _require(key == task.id < state.next_task_id, "TasksConserved", "t{} is at {}", task.id, key)
@@ -284,9 +313,9 @@ def _check_task(task: Task) -> None:
         open_attempts,
     )
     _require(
-        bool(task.finished_at_ms) <= task.state.terminal,
+        task.state.terminal or not task.finished_at_ms,
         "TasksConserved",
-        "t{} has not ended: {}",
+        "t{} has not finished: {}",
         task.id,
         task,
     )
@@ -307,74 +336,79 @@ def _check_task(task: Task) -> None:
     )
 
 
-def token_grows(state: State, tasks: Tasks) -> None:
-    """TokenGrows: fencing tokens are unique, and increase with each attempt of a task."""
-    seen: set[FencingToken] = set()
+def _check_tokens(state: State, tasks: Tasks) -> None:
+    """TokensIncrease: fencing tokens are unique, and increase with each attempt of a task."""
+    used_tokens: set[FencingToken] = set()
     for task in tasks.values():
         tokens = [attempt.token for attempt in task.attempts]
-        _require(tokens == sorted(tokens), "TokenGrows", "t{} has tokens {}", task.id, tokens)
+        _require(tokens == sorted(tokens), "TokensIncrease", "t{} has tokens {}", task.id, tokens)
         for token in tokens:
-            _require(token not in seen, "TokenGrows", "the token {} was used twice", token)
+            _require(token not in used_tokens, "TokensIncrease", "the token {} was used twice", token)
             _require(
-                token.counter <= state.token_counter, "TokenGrows", "the token {} was never assigned", token
+                token.counter <= state.token_counter,
+                "TokensIncrease",
+                "the token {} was never assigned",
+                token,
             )
-            seen.add(token)
+            used_tokens.add(token)
 
 
-def jobs_count(state: State, tasks: Tasks) -> None:
-    """JobsCount: a job's counts match its tasks and add up to its total."""
-    members: dict[int, Counter[TaskState]] = {}
+def _check_job_counts(state: State, tasks: Tasks) -> None:
+    """JobCountsMatch: a job's counts match its tasks and add up to its total."""
+    counts_by_job: dict[int, Counter[TaskState]] = {}
     for task in tasks.values():
         if task.job_id is not None:
             _require(
                 task.job_id in state.jobs,
-                "JobsCount",
+                "JobCountsMatch",
                 "t{} belongs to the missing job {}",
                 task.id,
                 task.job_id,
             )
-            members.setdefault(task.job_id, Counter())[task.state] += 1
+            counts_by_job.setdefault(task.job_id, Counter())[task.state] += 1
     for job in state.jobs.values():
-        counted = members.get(job.id, Counter())
+        counts = counts_by_job.get(job.id, Counter())
         total = job.pending + job.running + job.succeeded + job.failed + job.cancelled
-        kept = job.total - job.evicted_count - job.unmaterialized
-        _require(total == job.total and kept == counted.total(), "JobsCount", "{} has {}", job, counted)
-        pending = counted[TaskState.PENDING] + counted[TaskState.PREFETCHED]
+        stored_count = job.total - job.evicted_count - job.unmaterialized
+        _require(
+            total == job.total and stored_count == counts.total(), "JobCountsMatch", "{} has {}", job, counts
+        )
+        pending = counts[TaskState.PENDING] + counts[TaskState.PREFETCHED]
         pending += job.unmaterialized_pending
         _require(
-            (job.pending, job.running) == (pending, counted[TaskState.RUNNING]),
-            "JobsCount",
+            (job.pending, job.running) == (pending, counts[TaskState.RUNNING]),
+            "JobCountsMatch",
             "{} has {}",
             job,
-            counted,
+            counts,
         )
         is_stalled = job.unmaterialized_pending and not job.unfinished_count
-        _require(not is_stalled, "JobsCount", "nothing will materialize the rest of {}", job)
+        _require(not is_stalled, "JobCountsMatch", "nothing will materialize the rest of {}", job)
         unsuccessful = (
-            counted[TaskState.FAILED]
-            + counted[TaskState.CANCELLED]
+            counts[TaskState.FAILED]
+            + counts[TaskState.CANCELLED]
             + job.unmaterialized
             - job.unmaterialized_pending
         )
         _require(
             0 <= job.unsuccessful_count - unsuccessful <= job.evicted_count,
-            "JobsCount",
+            "JobCountsMatch",
             "{} has {}",
             job,
-            counted,
+            counts,
         )
-        over = not job.pending and not job.running
-        _require(bool(job.finished_at_ms) <= over, "JobsCount", "{} has not ended", job)
+        is_finished = not job.pending and not job.running
+        _require(is_finished or not job.finished_at_ms, "JobCountsMatch", "{} has not finished", job)
         _require(
-            not job.stopping or not counted[TaskState.PENDING],
-            "JobsCount",
+            not job.stopping or not counts[TaskState.PENDING],
+            "JobCountsMatch",
             "{} is being cancelled, but has pending tasks",
             job,
         )
 
 
 def jobs_limited(state: State) -> None:
-    """JobsLimited: at most ``max_running`` tasks of a job are running or prefetched."""
+    """MaxRunningHolds: at most ``max_running`` tasks of a job are running or prefetched."""
     task_ids = [
         task_id
         for node in state.nodes.values()
@@ -383,39 +417,50 @@ def jobs_limited(state: State) -> None:
     ]
     active = Counter(state.tasks[task_id].job_id for task_id in task_ids)
     for job in [state.jobs[job_id] for job_id in active if job_id is not None]:
-        holds = not job.max_running or active[job.id] <= job.max_running
-        _require(holds, "JobsLimited", "{} has {} attempts", job, active[job.id])
+        is_valid = not job.max_running or active[job.id] <= job.max_running
+        _require(is_valid, "MaxRunningHolds", "{} has {} attempts", job, active[job.id])
 
 
-def requests_indexed(state: State) -> None:
+def _check_requests(state: State) -> None:
     """RequestsIndexed: unexpired request records are numbered consecutively.
 
     An expired record is deleted together with its request's tasks.
     """
     requests = state.requests
-    line: dict[int, RequestRecord] = {}
+    unexpired: dict[int, RequestRecord] = {}
     for record in request_records(requests):
         _require(
             requests.get(record.request_id) == record,
             "RequestsIndexed",
-            "{} finds another",
+            "looking up {} returns a different record",
             record.request_id,
         )
         if record.number >= requests.oldest_number:
-            line[record.number] = record
+            unexpired[record.number] = record
         elif record.job_id is None:
             _require(
-                record.first_task_id in state.tasks, "RequestsIndexed", "{} is held, but has no tasks", record
+                record.first_task_id in state.tasks,
+                "RequestsIndexed",
+                "{} is retained, but has no tasks",
+                record,
             )
         else:
-            _require(record.job_id in state.jobs, "RequestsIndexed", "{} is held, but has no tasks", record)
-    wanted = list(range(requests.oldest_number, requests.next_number))
-    _require(list(line) == wanted, "RequestsIndexed", "{}... instead of {}...", list(line)[:3], wanted[:3])
-    first = next(iter(line.values()), None)
+            _require(
+                record.job_id in state.jobs, "RequestsIndexed", "{} is retained, but has no tasks", record
+            )
+    expected = list(range(requests.oldest_number, requests.next_number))
+    _require(
+        list(unexpired) == expected,
+        "RequestsIndexed",
+        "{}... instead of {}...",
+        list(unexpired)[:3],
+        expected[:3],
+    )
+    first = next(iter(unexpired.values()), None)
     _require(requests.oldest == first, "RequestsIndexed", "{} is first instead of {}", requests.oldest, first)
 
 
-def dependencies_unmet(state: State, tasks: Tasks) -> None:
+def _check_dependencies(state: State, tasks: Tasks) -> None:
     """DependenciesUnmet: a pending task's dependencies are distinct and unfinished.
 
     Only pending and unsuccessful tasks have dependencies.
@@ -424,25 +469,35 @@ def dependencies_unmet(state: State, tasks: Tasks) -> None:
         _require(
             not task.after or task.state is TaskState.PENDING or task.state.unsuccessful,
             "DependenciesUnmet",
-            "t{} waits: {}",
+            "t{} is not pending, but has dependencies: {}",
             task.id,
             task,
         )
-        for one in task.after if task.state is TaskState.PENDING else ():
-            if one.job:
-                job = state.jobs.get(one.target)
+        for dependency in task.after if task.state is TaskState.PENDING else ():
+            if dependency.job:
+                job = state.jobs.get(dependency.target)
                 is_unfinished = job is not None and bool(job.pending or job.running)
             else:
-                target = tasks.get(one.target)
+                target = tasks.get(dependency.target)
                 is_unfinished = target is not None and not target.state.terminal
-            _require(is_unfinished, "DependenciesUnmet", "t{} waits for {}, which has ended", task.id, one)
-        wanted = {(one.job, one.target) for one in task.after}
+            _require(
+                is_unfinished,
+                "DependenciesUnmet",
+                "t{} waits for {}, which has finished",
+                task.id,
+                dependency,
+            )
+        targets = {(dependency.job, dependency.target) for dependency in task.after}
         _require(
-            len(wanted) == len(task.after), "DependenciesUnmet", "t{} waits twice: {}", task.id, task.after
+            len(targets) == len(task.after),
+            "DependenciesUnmet",
+            "t{} has duplicate dependencies: {}",
+            task.id,
+            task.after,
         )
 
 
-def retries_recorded(state: State) -> None:
+def _check_retries(state: State) -> None:
     """RetriesRecorded: a pending retry has a request record, and lists each task once."""
     for retry in state.retries.values():
         record = state.requests.get(retry.request_id)
@@ -460,8 +515,8 @@ def requeues_bounded(state: State, effects: Sequence[object]) -> None:
     _require(count <= state.settings.array_window, "RequeuesBounded", "one entry requeued {} tasks", count)
 
 
-def expiry_derived(state: State, tasks: Tasks) -> None:
-    """ExpiryDerived: a job or standalone task ages from its end, unless a retry or a schedule needs it."""
+def _check_expiry(state: State, tasks: Tasks) -> None:
+    """ExpiryDerived: a job or standalone task ages from its finish time, unless a retry or a schedule needs it."""
     jobs = list(state.jobs.values())
     finished = [task for task in tasks.values() if task.state.terminal]
     times = {task.id: task.finished_at_ms for task in finished if task.job_id is None}
@@ -472,34 +527,37 @@ def expiry_derived(state: State, tasks: Tasks) -> None:
         group = starts[task.job_id, True] if task.job_id else task.id
         if task.upstream_failed and any(starts.get((d.target, d.job), group) < group for d in task.after):
             times[group] = MAX_TIME_MS
+
     for _, schedule in state.schedules():
         run_id = schedule.last_run if schedule.last_run_state else schedule.last_finished_run
         if run_id is not None and run_id in times:
             times[run_id] = MAX_TIME_MS
+
     state.expiry.refresh()
     expected = sorted(task_key(time_ms, group) for group, time_ms in times.items())
     _require(list(state.expiry.queue) == expected, "ExpiryDerived", "expected the times {}", times)
 
 
-def indexes_derived(state: State, tasks: Tasks) -> None:
+def _check_indexes(state: State, tasks: Tasks) -> None:
     """IndexesDerived: the indexes equal those rebuilt from the records."""
-    fresh = Indexes(state.settings.ageing_ms)
-    fresh.now_ms = state.cluster_time_ms
+    expected = Indexes(state.settings.ageing_ms)
+    expected.now_ms = state.cluster_time_ms
     for job in state.jobs.values():
         if job.max_running:
-            fresh.put_job_limit(job)
+            expected.put_job_limit(job)
     for task in tasks.values():
-        fresh.add_task(task)
+        expected.add_task(task)
         if not task.state.terminal:
-            fresh.inputs.count(task, +1)
+            expected.inputs.count(task, +1)
     for job in state.jobs.values():
-        fresh.account_job(job, +1)
+        expected.account_job(job, +1)
         if job.is_unfinished:
-            fresh.unfinished_jobs.add(job.id)
+            expected.unfinished_jobs.add(job.id)
     for node in state.nodes.values():
-        fresh.add_node(node)
-        fresh.relabel(None, node)
-    kept = state.indexes
+        expected.add_node(node)
+        expected.relabel(None, node)
+
+    actual = state.indexes
     for name in (
         "paused",
         "unfinished_jobs",
@@ -514,75 +572,97 @@ def indexes_derived(state: State, tasks: Tasks) -> None:
         "unready",
         "evictable",
     ):
-        _require_same_index(name, getattr(kept, name), getattr(fresh, name))
-    for ended_state, finished in fresh.finished.items():
-        _require_same_index(f"ended, {ended_state.name}", kept.finished[ended_state], finished)
-    for mine, theirs, name in ((kept.queue, fresh.queue, "queue"),):
-        _require(mine.keys() == theirs.keys(), "IndexesDerived", "{}: {}", name, list(mine))
-        for wanted, keys in mine.items():
-            _require_same_index(f"{name} of {wanted}", keys, theirs[wanted])
-    _require(kept.oom_limits == fresh.oom_limits, "IndexesDerived", "OOM limits: {}", kept.oom_limits)
-    _require(kept.classes == fresh.classes, "IndexesDerived", "classes: {}", kept.classes)
-    _require(sorted(kept.free) == sorted(fresh.free), "IndexesDerived", "free: {}", sorted(kept.free))
-    for kinds, ranked in kept.free.items():
-        _require_same_index(f"free {kinds}", ranked, fresh.free[kinds])
-    sizes = [(one.inputs.memory_bytes, one.inputs.blob_bytes, one.inputs.digests) for one in (kept, fresh)]
+        _require_same_index(name, getattr(actual, name), getattr(expected, name))
+    for final_state, finished in expected.finished.items():
+        _require_same_index(f"finished, {final_state.name}", actual.finished[final_state], finished)
+    _require(actual.queue.keys() == expected.queue.keys(), "IndexesDerived", "queue: {}", list(actual.queue))
+    for task_class, keys in actual.queue.items():
+        _require_same_index(f"queue of {task_class}", keys, expected.queue[task_class])
+    _require(actual.oom_limits == expected.oom_limits, "IndexesDerived", "OOM limits: {}", actual.oom_limits)
+    _require(actual.classes == expected.classes, "IndexesDerived", "classes: {}", actual.classes)
+    _require(sorted(actual.free) == sorted(expected.free), "IndexesDerived", "free: {}", sorted(actual.free))
+    for kinds, ranked in actual.free.items():
+        _require_same_index(f"free {kinds}", ranked, expected.free[kinds])
+    sizes = [
+        (indexes.inputs.memory_bytes, indexes.inputs.blob_bytes, indexes.inputs.digests)
+        for indexes in (actual, expected)
+    ]
     _require(sizes[0] == sizes[1], "IndexesDerived", "inputs: {}", sizes)
-    ended_bytes = kept.finished_sizes.by_owner
-    _require(ended_bytes == fresh.finished_sizes.by_owner, "IndexesDerived", "ended bytes: {}", ended_bytes)
-    users = Counter(key for task in tasks.values() for key in referenced_blobs(task))
-    users.update(blob_key(named.digest) for named in state.blob_names.values() if not named.removed)
-    users.update(blob_key(file.digest) for job in state.jobs.values() for file in job.retained_files)
-    users.update(_unmaterialized_payloads(state))
+    finished_bytes = actual.finished_sizes.by_owner
+    _require(
+        finished_bytes == expected.finished_sizes.by_owner,
+        "IndexesDerived",
+        "finished bytes: {}",
+        finished_bytes,
+    )
+
+    refcounts = Counter(key for task in tasks.values() for key in referenced_blobs(task))
+    refcounts.update(blob_key(named.digest) for named in state.blob_names.values() if not named.removed)
+    refcounts.update(blob_key(file.digest) for job in state.jobs.values() for file in job.retained_files)
+    refcounts.update(_unmaterialized_payloads(state))
     templates = [template for template in state.arrays.values() if state.jobs[template.job_id].unmaterialized]
-    users.update(blob_key(digest) for template in templates for _, digest in template.spec.files)
-    _require(kept.blob_refcounts == dict(users), "IndexesDerived", "users of blobs: {}", kept.blob_refcounts)
+    refcounts.update(blob_key(digest) for template in templates for _, digest in template.spec.files)
+    _require(
+        actual.blob_refcounts == dict(refcounts),
+        "IndexesDerived",
+        "blob refcounts: {}",
+        actual.blob_refcounts,
+    )
     _check_replica_index(state)
     _check_name_index(state, tasks.values())
-    _require(kept.labelled == fresh.labelled, "IndexesDerived", "labelled: {}", kept.labelled)
-    _require(kept.job_limits == fresh.job_limits, "IndexesDerived", "job limits: {}", kept.job_limits)
-    _require(kept.limits == fresh.limits, "IndexesDerived", "limits: {}", kept.limits)
-    _require_same_index("limits by owner", [kept.limits_by_owner], [fresh.limits_by_owner])
-    _require_same_index("schedules by owner", [kept.schedules_by_owner], [fresh.schedules_by_owner])
-    _require(kept.occupied == fresh.occupied, "IndexesDerived", "occupied: {}", kept.occupied)
+
+    _require(actual.labelled == expected.labelled, "IndexesDerived", "labelled: {}", actual.labelled)
+    _require(actual.job_limits == expected.job_limits, "IndexesDerived", "job limits: {}", actual.job_limits)
+    _require(actual.limits == expected.limits, "IndexesDerived", "limits: {}", actual.limits)
+    _require_same_index("limits by owner", [actual.limits_by_owner], [expected.limits_by_owner])
+    _require_same_index("schedules by owner", [actual.schedules_by_owner], [expected.schedules_by_owner])
+    _require(actual.occupied == expected.occupied, "IndexesDerived", "occupied: {}", actual.occupied)
     for task_state in TaskState:
-        _require(kept.count(task_state) == fresh.count(task_state), "IndexesDerived", task_state.name)
+        _require(actual.count(task_state) == expected.count(task_state), "IndexesDerived", task_state.name)
 
 
 def _check_name_index(state: State, tasks: Iterable[Task]) -> None:
-    kept, fresh = state.names, NameIndex(state.jobs, state.tasks)
+    actual = state.names
+    expected = NameIndex(state.jobs, state.tasks)
     for job in state.jobs.values():
-        fresh.add_job(job)
+        expected.add_job(job)
     for task in tasks:
-        fresh.add_task(task)
-    _require_same_index("finished names", kept.finished, fresh.finished)
-    _require_same_index("unfinished names", kept.unfinished, fresh.unfinished)
-    _require(kept.job_ids == fresh.job_ids, "IndexesDerived", "named jobs: {}", kept.job_ids)
+        expected.add_task(task)
+    _require_same_index("finished names", actual.finished, expected.finished)
+    _require_same_index("unfinished names", actual.unfinished, expected.unfinished)
+    _require(actual.job_ids == expected.job_ids, "IndexesDerived", "named jobs: {}", actual.job_ids)
 
 
 def _check_replica_index(state: State) -> None:
-    kept = state.indexes
-    locations = sorted((key, names) for names, keys in kept.blobs_by_locations.items() for key in keys)
+    actual = state.indexes
+    locations = sorted((key, names) for names, keys in actual.blobs_by_locations.items() for key in keys)
     recorded = sorted((key, record.replicas) for key, record in state.blobs.items())
     for blob in state.blobs.values():
         _require(
-            set(blob.unreadable) <= set(blob.locations), "IndexesDerived", "unreadable non-holder: {}", blob
+            set(blob.unreadable) <= set(blob.locations),
+            "IndexesDerived",
+            "unreadable replica without a location: {}",
+            blob,
         )
     _require(
-        locations == recorded and all(kept.blobs_by_locations.values()),
+        locations == recorded and all(actual.blobs_by_locations.values()),
         "IndexesDerived",
-        "holders: {}",
+        "locations: {}",
         locations,
     )
 
 
 def _unmaterialized_payloads(state: State) -> list[int]:
-    refs = [one.spec.payload_ref for one in state.arrays.values() if state.jobs[one.job_id].unmaterialized]
+    refs = [
+        template.spec.payload_ref
+        for template in state.arrays.values()
+        if state.jobs[template.job_id].unmaterialized
+    ]
     return [blob_key(ref.digest) for ref in refs if ref is not None]
 
 
-def payloads_kept(state: State, tasks: Tasks) -> None:
-    """PayloadsKept: a payload blob keeps its record exactly as long as a task may need it."""
+def _check_payloads(state: State, tasks: Tasks) -> None:
+    """PayloadsRetained: a payload blob keeps its record exactly as long as a task may need it."""
     needed = {
         blob_key(task.spec.payload_ref.digest)
         for task in tasks.values()
@@ -590,22 +670,28 @@ def payloads_kept(state: State, tasks: Tasks) -> None:
     }
     needed.update(_unmaterialized_payloads(state))
     _require(
-        all(key in state.blobs for key in needed), "PayloadsKept", "the records of some payloads are missing"
+        all(key in state.blobs for key in needed),
+        "PayloadsRetained",
+        "the records of some payloads are missing",
     )
     for key, record in state.blobs.items():
         is_used = key in state.indexes.blob_refcounts  # a name or an input file can have the same digest
-        _require(not record.is_payload or is_used, "PayloadsKept", "nothing needs {}", record)
+        _require(not record.is_payload or is_used, "PayloadsRetained", "nothing needs {}", record)
 
 
-def members_unique(state: State) -> None:
+def _check_unique_members(state: State) -> None:
     """MembersUnique: member names, stores and addresses are unique, and removed stores are not members."""
-    for what, values in (
+    for field, values in (
         ("name", [member.name for member in state.members]),
         ("store", [member.store_id for member in state.members]),
         ("address", [member.address for member in state.members]),
     ):
         _require(
-            len(set(values)) == len(values), "MembersUnique", "two members have the same {}: {}", what, values
+            len(set(values)) == len(values),
+            "MembersUnique",
+            "two members have the same {}: {}",
+            field,
+            values,
         )
     for member in state.members:
         is_removed = member.store_id in state.removed_stores
@@ -626,44 +712,61 @@ def members_unique(state: State) -> None:
         )
 
 
-def members_stand(state: State) -> None:
-    """MembersStand: there is a voter, and every member awaiting promotion is a learner.
+def _check_roles(state: State) -> None:
+    """RolesConsistent: there is a voter, and every member awaiting promotion is a learner.
 
     A member's role also matches its record in ``state.nodes``.
     """
-    standings = {member.store_id: member.status for member in state.members}
-    votes = not standings or MemberStatus.VOTER in standings.values()
-    _require(votes, "MembersStand", "there is no voter: {}", state.members)
+    statuses = {member.store_id: member.status for member in state.members}
+    has_voter = not statuses or MemberStatus.VOTER in statuses.values()
+    _require(has_voter, "RolesConsistent", "there is no voter: {}", state.members)
     for member in state.members:
-        waits = member.promote or member.replaces
-        _require(not waits or member.status is MemberStatus.LEARNER, "MembersStand", "{} waits", member)
-        known = not member.replaces or member.replaces in standings.keys() - {member.store_id}
-        _require(known, "MembersStand", "{} replaces nobody", member)
+        awaits_promotion = member.promote or member.replaces
+        _require(
+            not awaits_promotion or member.status is MemberStatus.LEARNER,
+            "RolesConsistent",
+            "{} awaits promotion, but is not a learner",
+            member,
+        )
+        is_target_member = not member.replaces or member.replaces in statuses.keys() - {member.store_id}
+        _require(is_target_member, "RolesConsistent", "{} replaces an unknown member", member)
     for node in state.nodes.values():
-        own = state.member(node.store_id)
-        fits = own is None or node.role is own.role
-        _require(fits, "MembersStand", "{} is {}, and {}", node.name, node.role.name, own)
+        membership = state.member(node.store_id)
+        is_valid = membership is None or node.role is membership.role
+        _require(
+            is_valid,
+            "RolesConsistent",
+            "{} is {}, but its member record is {}",
+            node.name,
+            node.role.name,
+            membership,
+        )
     stores = [node.store_id for node in state.nodes.values()]
-    _require(len(set(stores)) == len(stores), "MembersStand", "two nodes have the same store: {}", stores)
+    _require(len(set(stores)) == len(stores), "RolesConsistent", "two nodes have the same store: {}", stores)
 
 
-def workers_invited(state: State) -> None:
-    """WorkersInvited: every worker's invitation is revocable, and a dismissed worker accepts no tasks."""
-    revoked = {one.id: one.revoked for one in state.invitations}
+def _check_invitations(state: State) -> None:
+    """WorkersInvited: every worker's invitation is revocable, and a revoked worker accepts no tasks."""
+    revoked = {invitation.id: invitation.revoked for invitation in state.invitations}
     for node in state.nodes.values():
         if node.invitation and not node.is_locked_out:
-            fits = revoked.get(node.invitation) == bool(node.revocation)
-            _require(fits, "WorkersInvited", "{} does not fit its invitation", node.name)
-        stays = node.eligibility is not Eligibility.DRAINING or node.health is Health.LOST
-        _require(not (node.revocation and stays), "WorkersInvited", "{} is dismissed, but stays", node.name)
+            is_valid = revoked.get(node.invitation) == bool(node.revocation)
+            _require(is_valid, "WorkersInvited", "{} contradicts its invitation", node.name)
+        is_not_draining = node.eligibility is not Eligibility.DRAINING or node.health is Health.LOST
+        _require(
+            not (node.revocation and is_not_draining),
+            "WorkersInvited",
+            "{} is revoked, but not draining",
+            node.name,
+        )
 
 
-def locations_known(state: State) -> None:
-    """HoldersKnown: every recorded blob holder is a known node or member."""
+def _check_locations(state: State) -> None:
+    """LocationsKnown: every recorded blob location is a known node or member."""
     names = {*state.nodes, *(member.name for member in state.members)}
     for record in state.blobs.values():
         unknown = set(record.locations) - names
-        _require(not unknown, "HoldersKnown", "{} is on {}", record.ref.digest[:12], sorted(unknown))
+        _require(not unknown, "LocationsKnown", "{} is on {}", record.ref.digest[:12], sorted(unknown))
 
 
 def state_hash(state: State) -> str:
@@ -679,16 +782,23 @@ def digest_of(snapshot: Iterable[bytes]) -> str:
     return digest.hexdigest()
 
 
-def _require_same_index(name: str, kept: Iterable[object], fresh: Iterable[object]) -> None:
-    _require(list(kept) == list(fresh), "IndexesDerived", "{}: {} is not {}", name, list(kept), list(fresh))
+def _require_same_index(name: str, actual: Iterable[object], expected: Iterable[object]) -> None:
+    _require(
+        list(actual) == list(expected),
+        "IndexesDerived",
+        "{}: {} is not {}",
+        name,
+        list(actual),
+        list(expected),
+    )
 
 
-def _require(holds: bool, invariant: str, template: str, *args: object) -> None:
+def _require(is_valid: bool, invariant: str, template: str, *args: object) -> None:
     """Raise ``InvariantBroken`` unless the invariant holds.
 
     ``template`` is formatted with ``args`` only on failure, because formatting a record costs more than checking it.
     """
-    if not holds:
+    if not is_valid:
         raise InvariantBroken(f"{invariant}: {template.format(*args)}")
 
 

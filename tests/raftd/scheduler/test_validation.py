@@ -43,12 +43,14 @@ def test_every_command_type_declares_its_validation() -> None:
         Invite("", "viewer", bytes(32), (1 << 64) - 1),
     ],
 )
-def test_rules_tolerate_a_command_that_only_validation_rejects(command: Command) -> None:
-    """A leader of another version may have proposed it."""
+def test_rules_tolerate_command_that_fails_validation(command: Command) -> None:
+    """A leader that runs another version may propose commands that this version considers invalid."""
     assert validate_command(command) is not None
     world = SchedulerWorld(["n1"])
     world.submit()
     assert not isinstance(world.apply(command).replies[0], Rejection)
+
+    # Later entries must neither raise nor violate an invariant.
     world.place()
     world.end(1)
     world.place()

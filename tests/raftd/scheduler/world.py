@@ -157,14 +157,14 @@ class SchedulerWorld:
     def apply(self, *commands: Command, random_u64: int = 0) -> ApplyResult:
         """Apply an entry and store its effects in ``effects``."""
         header = Header(self.now_ms, random_u64)
-        outcome = self.machine.apply(self.state.applied_index + 1, Batch(header, commands))
+        result = self.machine.apply(self.state.applied_index + 1, Batch(header, commands))
         self._last_token = invariants.check_step(self._last_token, self.state)
-        invariants.never_overbooked(self.state, outcome.effects)
-        invariants.paused_stay(outcome.effects)
-        invariants.requeues_bounded(self.state, outcome.effects)
-        assert len(outcome.replies) == len(commands)
-        self.effects = list(outcome.effects)
-        return outcome
+        invariants.never_overbooked(self.state, result.effects)
+        invariants.paused_stay(result.effects)
+        invariants.requeues_bounded(self.state, result.effects)
+        assert len(result.replies) == len(commands)
+        self.effects = list(result.effects)
+        return result
 
     def do(self, command: Command, *, random_u64: int = 0) -> Reply:
         """Validate and apply one command as a leader does, and return the reply."""
@@ -179,8 +179,8 @@ class SchedulerWorld:
         reply = self.do(command)
         assert isinstance(reply, Rejection), reply
         after = self.state.freeze()
-        now = {"applied_index": after.head.applied_index, "cluster_time_ms": after.head.cluster_time_ms}
-        assert replace(before, head=structs.replace(before.head, **now)) == after
+        position = {"applied_index": after.head.applied_index, "cluster_time_ms": after.head.cluster_time_ms}
+        assert replace(before, head=structs.replace(before.head, **position)) == after
         assert not self.effects
         return reply.code
 
@@ -378,5 +378,5 @@ class SchedulerWorld:
     def place(self) -> None:
         """Plan and apply, as a leader does."""
         commands = self.plan()
-        outcome = self.apply(*commands)
-        assert not [reply for reply in outcome.replies if isinstance(reply, Rejection)]
+        result = self.apply(*commands)
+        assert not [reply for reply in result.replies if isinstance(reply, Rejection)]

@@ -144,17 +144,19 @@ def _find_limits() -> dict[tuple[str, int], list[Any]]:
             ):
                 limits.setdefault((name, value), []).append(module)
     return {
-        key: users for key, users in limits.items() if any("raftd.scheduler." in m.__name__ for m in users)
+        key: importers
+        for key, importers in limits.items()
+        if any("raftd.scheduler." in module.__name__ for module in importers)
     }
 
 
 @contextmanager
-def small_limits(random: Random) -> Iterator[None]:
+def small_limits(rng: Random) -> Iterator[None]:
     """Lower a random subset of the ``MAX_...`` constants so that a history reaches them."""
     with pytest.MonkeyPatch.context() as patch:
         for (name, value), modules in _find_limits().items():
-            if random.random() < 0.2:
-                small = min(value, random.choice((12, 20) if name.endswith("_CHARS") else (2, 4, 8)))
+            if rng.random() < 0.2:
+                small = min(value, rng.choice((12, 20) if name.endswith("_CHARS") else (2, 4, 8)))
                 for module in modules:
                     patch.setattr(module, name, small)
         yield
@@ -172,7 +174,8 @@ class _Node:
     """Wraps a real node and redirects its proposals to a history."""
 
     def __init__(self, real: object, history: GeneratedHistory) -> None:
-        self._real, self._history = real, history
+        self._real = real
+        self._history = history
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._real, name)
@@ -193,14 +196,15 @@ class GeneratedHistory:
 
     def __init__(self, seed: int, real: ServingMember) -> None:
         self.accepted: set[tuple[type, str]] = set()
-        self._random = Random(f"generated {seed}")
-        self._machine = StateMachine(State(self._random.choice(_SETTINGS)))
+        self._rng = Random(f"generated {seed}")
+        self._machine = StateMachine(State(self._rng.choice(_SETTINGS)))
         self._machine.apply_bootstrap(1, BOOTSTRAP)
         self._state = self._machine.state
         self._replica = self._from_snapshot()
-        self._historian = Historian(seed)
-        self._values = ValueGenerator(self._random, self._state)
-        self._changes, self._clock = ChangeFeed(), ClusterClock(_FrozenClock())
+        self._generator = Historian(seed)
+        self._values = ValueGenerator(self._rng, self._state)
+        self._changes = ChangeFeed()
+        self._clock = ClusterClock(_FrozenClock())
         member = dataclasses.replace(
             real,
             applier=Applier(self._machine, self._clock),
@@ -224,21 +228,23 @@ class GeneratedHistory:
                 self._submit_next_stage,
                 self._submit_and_occupy,
             )
-            self._random.choices(steps, (3, 6, 3, 4, 3, 1))[0]()
-            if self._random.random() < 0.5:
+            (step,) = self._rng.choices(steps, weights=(3, 6, 3, 4, 3, 1))
+            step()
+            if self._rng.random() < 0.5:
                 await self._send_random_rpc()
-            if self._random.random() < 0.5:
+            if self._rng.random() < 0.5:
                 self._check_replica()
         self._check_replica()
-        for _ in range(
-            length
-        ):  # validation is the first half of a rule, and much cheaper than applying an entry
+
+        # Fuzz validation further: it is much cheaper than applying an entry.
+        for _ in range(length):
             self._mutate(self._values.new(Submit))
         await self._read_everything()
 
     def prepare_examples(self) -> list[Command]:
         """Create an array with a failed, a running and a pending task. Return commands of all types to apply next."""
-        spec, array = TaskSpec("noop"), ArrayRange(0, 2)
+        spec = TaskSpec("noop")
+        array = ArrayRange(0, 2)
         self._state.change_settings(_LARGE)
         self._replica = self._from_snapshot()
         self.propose([submission("array", spec, array), Occupy(1, "n1", 1, 0), Occupy(2, "n1", 1, 1)])
@@ -275,20 +281,21 @@ class GeneratedHistory:
 
     def propose(self, commands: Sequence[Command]) -> Sequence[Reply]:
         """Append an entry with these commands, and return the replies."""
-        header = Header(max(self._state.cluster_time_ms, START_MS), self._random.getrandbits(64))
+        header = Header(max(self._state.cluster_time_ms, START_MS), self._rng.getrandbits(64))
+        batch = Batch(header, tuple(commands))
         try:
-            encode_batch(batch := Batch(header, tuple(commands)))
+            encode_batch(batch)
         except ValueError as error:
             raise InvalidRequest(str(error)) from None
         return self._append(batch)
 
     def _append(self, entry: Entry) -> Sequence[Reply]:
         index = self._state.applied_index + 1
-        outcome = play(self._machine, index, reread(entry))
-        assert play(self._replica, index, reread(entry)) == outcome, "a replica from a snapshot differs"
+        result = play(self._machine, index, reread(entry))
+        assert play(self._replica, index, reread(entry)) == result, "a replica from a snapshot differs"
         self._clock.observe(self._state.cluster_time_ms)
-        self._changes.on_effects(index, outcome.effects)
-        for command, reply in zip(getattr(entry, "commands", ()), outcome.replies, strict=True):
+        self._changes.on_effects(index, result.effects)
+        for command, reply in zip(getattr(entry, "commands", ()), result.replies, strict=True):
             replies = reply.replies if isinstance(reply, Merged) else (reply,)
             if not any(
                 isinstance(part, Rejection) or (isinstance(part, Accepted) and part.duplicate)
@@ -296,73 +303,65 @@ class GeneratedHistory:
             ):
                 self.accepted |= populated_fields(command)
                 self._values.add_to_corpus(command)
-        for effect in outcome.effects:
+        for effect in result.effects:
             if isinstance(effect, Assigned):
                 _check_assignment(effect)
-        return outcome.replies
+        return result.replies
 
     def _append_ordinary(self) -> None:
-        self._append(self._historian.entry(self._state))
+        self._append(self._generator.entry(self._state))
 
     def _append_mutated(self) -> None:
         """Append ordinary commands, each with one or two mutated values."""
-        entry = self._historian.entry(self._state)
+        entry = self._generator.entry(self._state)
         if isinstance(entry, Batch):
             entry = replace(entry, commands=tuple(map(self._mutate, entry.commands)))
         self._append(entry)
 
     def _append_generated(self) -> None:
         kinds: tuple[Any, ...] = (
-            *self._random.choices(get_args(Command), k=3),
-            self._random.choice((Submit, SubmitGraph)),
+            *self._rng.choices(get_args(Command), k=3),
+            self._rng.choice((Submit, SubmitGraph)),
         )
         self.propose([self._mutate(self._values.new(kind)) for kind in kinds])
 
     def _submit_next_stage(self) -> None:
         """Submit a downstream pipeline stage for an existing task or its job."""
-        random = self._random
+        rng = self._rng
         running = [row.task for row in queries.executing_rows(self._state)]
         latest = list(islice(self._state.tasks.values_down_from(self._state.next_task_id), 8))
         if not latest:
             return
-        task, request_id = (
-            random.choice(random.choice((running, latest)) or latest),
-            f"r{random.getrandbits(64)}",
-        )
-        source = f"j{task.job_id}" if task.job_id and random.random() < 0.4 else f"t{task.id}"
-        spec = TaskSpec(
-            "noop", owner=task.spec.owner, inputs=(source + random.choice((":*", ":a", ":[ab]")),)
-        )
+        task = rng.choice(rng.choice((running, latest)) or latest)
+        request_id = f"r{rng.getrandbits(64)}"
+        source = f"j{task.job_id}" if task.job_id and rng.random() < 0.4 else f"t{task.id}"
+        spec = TaskSpec("noop", owner=task.spec.owner, inputs=(source + rng.choice((":*", ":a", ":[ab]")),))
         each = (Dependency(task.job_id or 0, True, Condition.EACH),)
-        command: Any = random.choice(
-            (
-                *[graph(request_id, *[GraphTask(spec)] * 4)] * 2,
-                submission(request_id, spec, ArrayRange(0, 1), random.choice(((), each))),
-                job_resubmission(request_id, task.job_id or 0),
-            )
-        )
-        self.propose([self._mutate(command) if random.random() < 0.3 else command])
+        fan_out = graph(request_id, *[GraphTask(spec)] * 4)
+        array = submission(request_id, spec, ArrayRange(0, 1), rng.choice(((), each)))
+        retry = job_resubmission(request_id, task.job_id or 0)
+        command: Any = rng.choice((fan_out, fan_out, array, retry))
+        self.propose([self._mutate(command) if rng.random() < 0.3 else command])
 
     def _submit_and_occupy(self) -> None:
         """Submit an array, and start one of its tasks in the same entry."""
-        node, slots = (
-            self._random.choice((*queries.free_nodes(self._state), None)),
-            self._random.choice((1, 2)),
-        )
+        node = self._rng.choice((*queries.free_nodes(self._state), None))
+        slots = self._rng.choice((1, 2))
         if node is not None:
-            spec = TaskSpec("noop", slots=slots, owner=self._random.choice(PRINCIPALS).owner)
-            submit = submission(f"r{self._random.getrandbits(64)}", spec, ArrayRange(0, 1))
-            start = OccupyNew(1, 1, node.name, node.incarnation, 2 - slots, (1,) * (slots - 1))
-            self.propose([CheckConsistency(), submit, self._random.choice((start, self._mutate(start)))])
+            spec = TaskSpec("noop", slots=slots, owner=self._rng.choice(PRINCIPALS).owner)
+            submit = submission(f"r{self._rng.getrandbits(64)}", spec, ArrayRange(0, 1))
+            slot, extra_slots = (1, ()) if slots == 1 else (0, (1,))
+            start = OccupyNew(1, 1, node.name, node.incarnation, slot, extra_slots)
+            self.propose([CheckConsistency(), submit, self._rng.choice((start, self._mutate(start)))])
 
     def _mutate(self, command: Command) -> Command:
         """Return a mutated command. For submissions, prefer a mutation that the rules accept."""
-        if isinstance(command, Submit | SubmitGraph | Retry) and self._random.random() < 0.8:
-            command = replace(command, request_id=f"r{self._random.getrandbits(64)}", created_ms=0)
+        if isinstance(command, Submit | SubmitGraph | Retry) and self._rng.random() < 0.8:
+            command = replace(command, request_id=f"r{self._rng.getrandbits(64)}", created_ms=0)
         mutated = command
         for _ in range(8):
             mutated = command
-            for _ in range(self._random.choice((1, 1, 2))):
+            for _ in range(self._rng.choice((1, 1, 2))):
                 mutated = self._values.mutate(mutated)
             validate_command(mutated)  # must not raise; the rules get the command either way
             if not isinstance(mutated, Submit | SubmitGraph | Retry) or not validate_request(
@@ -379,9 +378,9 @@ class GeneratedHistory:
         """Finish the running tasks, most with output files, and start the next ones."""
         commands: list[Command] = []
         for row in queries.executing_rows(self._state):
-            outcome = AttemptOutcome.SUCCEEDED if self._random.random() < 0.8 else AttemptOutcome.FAILED
+            outcome = AttemptOutcome.SUCCEEDED if self._rng.random() < 0.8 else AttemptOutcome.FAILED
             vacate = Vacate(row.task.id, row.attempt.number, row.attempt.token, outcome, output_files=_FILES)
-            commands.append(self._mutate(vacate) if self._random.random() < 0.2 else vacate)
+            commands.append(self._mutate(vacate) if self._rng.random() < 0.2 else vacate)
         self.propose(commands)
         self.propose(plan(PlanningView(self._state, InFlight()), Observations(), self._state.cluster_time_ms))
 
@@ -405,14 +404,14 @@ class GeneratedHistory:
 
     async def _send_random_rpc(self) -> None:
         submitting = [method for method in METHODS if method.name.startswith("Submit")]
-        method = self._random.choice(self._random.choice((METHODS, submitting)))
+        method = self._rng.choice(self._rng.choice((METHODS, submitting)))
         allowed = [
             principal
             for principal in PRINCIPALS
             if principal.role in PERMISSIONS[f"{method.containing_service.name}/{method.name}"]
         ]
         request = self._values.request(GetMessageClass(method.input_type))
-        await self._call(method, request, self._random.choice(allowed))
+        await self._call(method, request, self._rng.choice(allowed))
 
     async def _read_everything(self) -> None:
         """Send every RPC that a viewer may use, for every task and job."""
@@ -428,21 +427,23 @@ class GeneratedHistory:
         for method in METHODS:
             if AccessRole.VIEWER not in PERMISSIONS[f"{method.containing_service.name}/{method.name}"]:
                 continue
-            kind, names = GetMessageClass(method.input_type), method.input_type.fields_by_name
+            kind = GetMessageClass(method.input_type)
+            names = method.input_type.fields_by_name
             common = {name: value for name, value in full_range.items() if name in names}
             ids = [{name: id_} for name in ids_by_field if name in names for id_ in ids_by_field[name]]
             for selector in ({}, *ids):
                 await self._call(method, kind(**common, **selector), PRINCIPALS[0])
             await self._call(method, kind(**common), PRINCIPALS[1])
 
-    async def _call(self, method: Any, request: Message, caller: Principal) -> None:
+    async def _call(self, method: Any, request: Message, principal: Principal) -> None:
         """Send an RPC. It may fail only with a typed error, and every response must fit in a message."""
         service = self._services[method.containing_service.name]
-        set_principal(caller, lambda: None)
+        set_principal(principal, lambda: None)
         with suppress(RaftdError):
             # Bypass the handler's decorator, which would turn a bug into a status code.
             result = getattr(service, method.name).__wrapped__(service, request, local_context())
-            for response in await _drain_stream(result) if inspect.isasyncgen(result) else [await result]:
+            responses = await _drain_stream(result) if inspect.isasyncgen(result) else [await result]
+            for response in responses:
                 _check_response(response)
 
 
@@ -455,19 +456,20 @@ async def _drain_stream(stream: AsyncGenerator[Any, Any]) -> list[Message]:
             async for message in stream:
                 messages.append(message)  # noqa:PERF401  # the stream may be cancelled
 
-    reading = asyncio.create_task(read())
+    reader = asyncio.create_task(read())
     for _ in range(10):
         await asyncio.sleep(0)
-    reading.cancel()
+    reader.cancel()
     with suppress(asyncio.CancelledError):
-        await reading
+        await reader
     return messages
 
 
 def _check_response(response: Message) -> None:
     assert len(response.SerializeToString()) <= MAX_MESSAGE_BYTES
     for field, items in response.ListFields():
-        if max_items := MAX_ITEMS.get(name := f"{response.DESCRIPTOR.name}.{field.name}"):
+        name = f"{response.DESCRIPTOR.name}.{field.name}"
+        if max_items := MAX_ITEMS.get(name):
             largest = max(len(item.encode()) if isinstance(item, str) else item.ByteSize() for item in items)
             assert max_items * largest <= MAX_MESSAGE_BYTES, f"{max_items} such items do not fit into {name}"
 

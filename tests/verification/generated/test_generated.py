@@ -13,8 +13,8 @@ from tests.support import EFFORT
 from tests.verification.generated.history import GeneratedHistory, small_limits
 from tests.verification.generated.values import declared_fields, with_number
 
-COUNT = 40
-LENGTH = 60
+HISTORY_COUNT = 40
+HISTORY_LENGTH = 60
 
 INTERNAL_FIELDS = {
     (TaskSpec, name) for name in ("received", "schedule_id", "scheduled_wall_ms", "paused")
@@ -32,40 +32,39 @@ def run_history(cluster: ThreadedCluster, seed: int) -> set[tuple[type, str]]:
     """Run and check one history. Return the fields that were set in its accepted commands."""
 
     async def run() -> set[tuple[type, str]]:
+        # Every fifth history runs with the real limits.
         with small_limits(Random(f"limits {seed}")) if seed % 5 else nullcontext():
             history = GeneratedHistory(seed, cluster.nodes["n1"].member)
-            await history.run(LENGTH)
+            await history.run(HISTORY_LENGTH)
         return history.accepted
 
     try:
         return cluster.run(run())
     except Exception as error:
-        error.add_note(f"in the history with the seed {seed}")
+        error.add_note(f"history seed: {seed}")
         raise
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_history_is_right(cluster: ThreadedCluster, seed: int) -> None:
+def test_generated_history_preserves_invariants(cluster: ThreadedCluster, seed: int) -> None:
     run_history(cluster, seed)
 
 
 @pytest.mark.ci
 @pytest.mark.timeout(3_600)  # a history that hangs fails much earlier, in `cluster.run`
-def test_the_first_histories_are_right_and_use_every_field(cluster: ThreadedCluster) -> None:
-    never = declared_fields(Command) - INTERNAL_FIELDS
-    for seed in range(10 * COUNT):
-        never -= run_history(cluster, seed)
-        if not never and seed >= COUNT:
+def test_generated_histories_cover_every_command_field(cluster: ThreadedCluster) -> None:
+    uncovered = declared_fields(Command) - INTERNAL_FIELDS
+    for seed in range(10 * HISTORY_COUNT):
+        uncovered -= run_history(cluster, seed)
+        if not uncovered and seed >= HISTORY_COUNT:
             return
-    names = sorted(f"{kind.__name__}.{name}" for kind, name in never)
+    names = sorted(f"{kind.__name__}.{name}" for kind, name in uncovered)
     pytest.fail(f"no accepted command has set {names}; add usual values to HINTS in values.py")
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("number", [-1, 2**31, 2**32, 2**63 - 1, 2**64 - 1])
-def test_every_stored_integer_fits_the_field_in_which_it_is_sent(
-    cluster: ThreadedCluster, number: int
-) -> None:
+def test_stored_integers_fit_their_protobuf_fields(cluster: ThreadedCluster, number: int) -> None:
     member = cluster.nodes["n1"].member
     for example in GeneratedHistory(0, member).prepare_examples():
         for command in with_number(type(example), example, number):
@@ -80,7 +79,7 @@ def test_every_stored_integer_fits_the_field_in_which_it_is_sent(
 
 @pytest.mark.nightly
 @pytest.mark.timeout(7_200)
-def test_further_histories_are_right(cluster: ThreadedCluster) -> None:
+def test_random_seeds_preserve_invariants(cluster: ThreadedCluster) -> None:
     first = Random().getrandbits(32)
-    for seed in range(first, first + COUNT * EFFORT):
+    for seed in range(first, first + HISTORY_COUNT * EFFORT):
         run_history(cluster, seed)

@@ -114,15 +114,17 @@ def _minimal_value(kind: Any) -> Any:
         return kind(
             **{field.name: _minimal_value(field.type) for field in cached_fields(kind) if field.required}
         )
+    if issubclass(kind, Enum):
+        return next(iter(kind))
     # The string is valid both as a name and as a digest.
-    return next(iter(kind)) if issubclass(kind, Enum) else "a" * 64 if kind is str else kind()
+    return "a" * 64 if kind is str else kind()
 
 
 class ValueGenerator:
     """Generates all values for one history."""
 
-    def __init__(self, random: Random, state: State) -> None:
-        self._random = random
+    def __init__(self, rng: Random, state: State) -> None:
+        self._rng = rng
         self._state = state
         self._style = "usual"
         self._corpus: dict[str, list[tuple[Any, Any]]] = {}
@@ -133,8 +135,9 @@ class ValueGenerator:
         for record in walk_records(value):
             for field in cached_fields(type(record)):
                 if (field_value := getattr(record, field.name)) and field_value != field.default:
-                    seen = self._corpus.setdefault(field.name, [])
-                    seen[:] = *seen[-_CORPUS_SIZE:], (field.type, field_value)
+                    samples = self._corpus.setdefault(field.name, [])
+                    del samples[:-_CORPUS_SIZE]
+                    samples.append((field.type, field_value))
 
     # --- records ----------------------------------------------------------------------------------------------------
 
@@ -145,43 +148,44 @@ class ValueGenerator:
 
     def mutate(self, record: R) -> R:
         """Return a copy of the record with one value mutated, at any depth."""
-        self._style = self._random.choice(_STYLES)
+        self._style = self._rng.choice(_STYLES)
         return self._mutate_record(record)
 
     def _mutate_record(self, record: R) -> R:
         all_fields = cached_fields(type(record))
         if not all_fields:
             return record
+        # Favour fields with many nested fields, but less than proportionally.
         weights = [1 + len(declared_fields(field.type)) ** 0.7 for field in all_fields]
-        (field,) = self._random.choices(all_fields, weights)
+        (field,) = self._rng.choices(all_fields, weights)
         return replace(record, **{field.name: self._mutate_value(getattr(record, field.name), field)})
 
     def _mutate_value(self, value: Any, field: FieldInfo) -> Any:
-        random = self._random
-        if isinstance(value, Struct) and random.random() < 0.9:
+        rng = self._rng
+        if isinstance(value, Struct) and rng.random() < 0.9:
             return self._mutate_record(value)
-        if not value or not isinstance(value, tuple) or random.random() < 0.2:
+        if not value or not isinstance(value, tuple) or rng.random() < 0.2:
             return self._generate_value(field.type, field.name)
-        index = random.randrange(len(value))
-        if isinstance(value[index], Struct) and random.random() < 0.6:
+        index = rng.randrange(len(value))
+        if isinstance(value[index], Struct) and rng.random() < 0.6:
             return *value[:index], self._mutate_record(value[index]), *value[index + 1 :]
-        return *value, *[value[index]] * random.choice((1, 2, 3))
+        return *value, *[value[index]] * rng.choice((1, 2, 3))
 
     def _generate_record(self, kind: type[R]) -> R:
         optional = [field for field in cached_fields(kind) if not field.required]
-        selected_fields = [field for field in optional if self._random.random() < min(0.4, 2 / len(optional))]
+        selected_fields = [field for field in optional if self._rng.random() < min(0.4, 2 / len(optional))]
         selected_fields += [field for field in cached_fields(kind) if field.required]
         return kind(**{field.name: self._generate_value(field.type, field.name) for field in selected_fields})
 
     def _generate_value(self, kind: Any, name: str) -> Any:
-        random = self._random
-        seen = [value for seen_kind, value in self._corpus.get(name, ()) if seen_kind == kind]
-        if seen and self._style == "usual" and name not in HINTS and random.random() < 0.6:
-            return random.choice(seen)
+        rng = self._rng
+        samples = [value for seen_kind, value in self._corpus.get(name, ()) if seen_kind == kind]
+        if samples and self._style == "usual" and name not in HINTS and rng.random() < 0.6:
+            return rng.choice(samples)
         kind = strip_annotation(kind)
         parts = get_args(kind)
         if get_origin(kind) in (Union, UnionType):
-            return self._generate_value(random.choice([part for part in parts if part is not NoneType]), name)
+            return self._generate_value(rng.choice([part for part in parts if part is not NoneType]), name)
         if get_origin(kind) is tuple and parts[-1] is not Ellipsis:
             return tuple(self._generate_value(part, name) for part in parts)
         if get_origin(kind) is tuple:
@@ -189,39 +193,42 @@ class ValueGenerator:
             return tuple(self._generate_list(lambda: self._generate_value(parts[0], name), is_plain=is_plain))
         if issubclass(kind, Struct):
             return self._generate_record(kind)
-        return random.choice(list(kind)) if issubclass(kind, Enum) else self._generate_primitive(kind, name)
+        return rng.choice(list(kind)) if issubclass(kind, Enum) else self._generate_primitive(kind, name)
 
     def _generate_list(self, make: Any, *, is_plain: bool) -> list[Any]:
         if self._style == "empty":
-            return [] if is_plain or self._random.random() < 0.4 else [make()]
-        if self._random.random() < 0.2:
-            return [make()] * self._random.choice((2, 3, 40 if is_plain else 4))
-        return [make() for _ in range(self._random.choice((1, 1, 2, 3)))]
+            return [] if is_plain or self._rng.random() < 0.4 else [make()]
+        if self._rng.random() < 0.2:
+            return [make()] * self._rng.choice((2, 3, 40 if is_plain else 4))
+        return [make() for _ in range(self._rng.choice((1, 1, 2, 3)))]
 
     def _generate_primitive(self, kind: type, name: str) -> Any:
-        random, state = self._random, self._state
+        rng = self._rng
+        state = self._state
         if kind in (bool, float):
-            return kind(random.random() < 0.6)
-        if self._style != "usual" and (self._style == "empty" or random.random() < 0.7):
-            return random.choice(_EDGE_CASES[self._style][kind])
+            return kind(rng.random() < 0.6)
+        if self._style != "usual" and (self._style == "empty" or rng.random() < 0.7):
+            return rng.choice(_EDGE_CASES[self._style][kind])
         if hints := [hint for hint in HINTS.get(name, ()) if isinstance(hint, kind)]:
-            return random.choice(hints)
-        task_id = max(1, state.next_task_id - random.choice((1, 1, 2, 3, 5, 8)))
-        job_id = max(1, state.next_job_id - random.choice((1, 1, 2, 3)))
+            return rng.choice(hints)
+        task_id = max(1, state.next_task_id - rng.choice((1, 1, 2, 3, 5, 8)))
+        job_id = max(1, state.next_job_id - rng.choice((1, 1, 2, 3)))
         if kind is bytes:
-            return random.randbytes(random.choice((1, 32)))
+            return rng.randbytes(rng.choice((1, 32)))
         if kind is int:
             if name.endswith(("task_id", "task_ids", "job_id", "job_ids")):
                 return job_id if "job" in name else task_id
-            return random.choice((1, 1, 2, 3, 1_000, task_id, job_id, state.cluster_time_ms))
-        source = random.choice((f"t{task_id}", f"j{job_id}"))
+            return rng.choice((1, 1, 2, 3, 1_000, task_id, job_id, state.cluster_time_ms))
+        source = rng.choice((f"t{task_id}", f"j{job_id}"))
         if name in ("id", "ids") or name.endswith(("task_id", "task_ids", "job_id")):
-            return f"j{job_id}" if "job" in name else f"t{task_id}" if "task" in name else source
+            if "job" in name:
+                return f"j{job_id}"
+            return f"t{task_id}" if "task" in name else source
         if name == "inputs":
-            return source + random.choice(("", ":a", ":*", ":{}/a"))
+            return source + rng.choice(("", ":a", ":*", ":{}/a"))
         digests = [record.ref.digest for record in state.blobs.values()] or ["ab" * 32]
-        strings = ("a", "b", "{}", "{a}", f"r{random.getrandbits(32)}", random.choice(digests))
-        return random.choice(digests if "digest" in name else (*strings, *list(state.nodes)[:2]))
+        strings = ("a", "b", "{}", "{a}", f"r{rng.getrandbits(32)}", rng.choice(digests))
+        return rng.choice(digests if "digest" in name else (*strings, *list(state.nodes)[:2]))
 
     # --- messages ---------------------------------------------------------------------------------------------------
 
@@ -229,9 +236,10 @@ class ValueGenerator:
         """Set a random subset of a message's fields, mostly to usual values."""
         all_fields = message.DESCRIPTOR.fields
         for field in all_fields:
-            if field.name == "kind" or self._random.random() < min(0.9, 3 / len(all_fields)):
-                outer, is_edge_case = self._style, self._random.random() < 0.15
-                self._style = self._random.choice(list(_EDGE_CASES)) if is_edge_case else outer
+            if field.name == "kind" or self._rng.random() < min(0.9, 3 / len(all_fields)):
+                outer = self._style
+                is_edge_case = self._rng.random() < 0.15
+                self._style = self._rng.choice(list(_EDGE_CASES)) if is_edge_case else outer
                 self._set_field(message, field)
                 self._style = outer
 
@@ -241,11 +249,12 @@ class ValueGenerator:
         return self._generate_message(kind)
 
     def _set_field(self, message: Message, field: Any) -> None:
-        inner, target = field.message_type, getattr(message, field.name)
+        inner = field.message_type
+        target = getattr(message, field.name)
         if inner is not None and inner.GetOptions().map_entry:
             key, value = inner.fields
-            seen = [entries for _, entries in self._corpus.get(field.name, ()) if self._style == "usual"]
-            for name, usual in self._random.choice(seen or [[(None, None)]]):
+            samples = [entries for _, entries in self._corpus.get(field.name, ()) if self._style == "usual"]
+            for name, usual in self._rng.choice(samples or [[(None, None)]]):
                 if value.message_type is None:
                     item = self._generate_scalar(value, field.name, usual)
                     target[self._generate_scalar(key, field.name, name)] = item
@@ -264,13 +273,14 @@ class ValueGenerator:
             setattr(message, field.name, self._generate_scalar(field, field.name))
 
     def _generate_message(self, kind: type[Message]) -> Message:
-        self._fill(message := kind())
+        message = kind()
+        self._fill(message)
         return message
 
     def _generate_scalar(self, field: Any, name: str, usual: object = None) -> Any:
         """Return a value that the field can encode, preferring ``usual``."""
         if field.enum_type is not None and self._style == "usual":
-            return self._random.choice(field.enum_type.values).number
+            return self._rng.choice(field.enum_type.values).number
         kind, numbers = _SCALARS[field.cpp_type]
         kind = bytes if field.type == FieldDescriptor.TYPE_BYTES else kind
         value: Any = usual if isinstance(usual, kind) else self._generate_primitive(kind, name)

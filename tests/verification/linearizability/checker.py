@@ -53,13 +53,13 @@ class Operation(Generic[C, A]):
 
     def __post_init__(self) -> None:
         if (self.response is None) != (self.returned is None):
-            raise ValueError("`returned` must be set exactly if there is an answer")
+            raise ValueError("`returned` must be set if and only if there is a response")
         if self.returned is not None and self.returned < self.invoked:
-            raise ValueError("an answer cannot come before its call")
+            raise ValueError("a response cannot precede its invocation")
 
     def __str__(self) -> str:
         until = "..." if self.returned is None else str(self.returned)
-        outcome = "no answer" if self.response is None else str(self.response)
+        outcome = "no response" if self.response is None else str(self.response)
         return f"[{self.invoked}, {until}] {self.client}: {self.call} -> {outcome}"
 
 
@@ -104,15 +104,14 @@ class Counterexample(Generic[S, C, A]):
     before: tuple[Operation[C, A], ...]
 
     def __str__(self) -> str:
-        lines = [f"no order of the operations gives this answer: {self.operation}", "before it:"]
+        lines = [f"no linearization explains this response: {self.operation}", "completed operations:"]
         omitted_count = len(self.before) - MAX_REPORTED
-        lines += [f"  ({omitted_count} more)"] * (omitted_count > 0)
-        lines += [f"  {operation}" for operation in self.before[-MAX_REPORTED:]] or ["  nothing"]
-        lines += [
-            "at the same time:",
-            *([f"  {operation}" for operation in self.concurrent] or ["  nothing"]),
-        ]
-        lines += ["possible states before it:", *(f"  {state}" for state in self.states[:MAX_REPORTED])]
+        if omitted_count > 0:
+            lines.append(f"  ({omitted_count} more)")
+        lines += [f"  {operation}" for operation in self.before[-MAX_REPORTED:]] or ["  none"]
+        lines.append("concurrent operations:")
+        lines += [f"  {operation}" for operation in self.concurrent] or ["  none"]
+        lines += ["possible prior states:", *(f"  {state}" for state in self.states[:MAX_REPORTED])]
         return "\n".join(lines)
 
 
@@ -226,14 +225,14 @@ class _Search(Generic[S, C, A]):
         """Return the configurations reached by linearizing one more pending operation."""
         steps = []
         reads = []
-        unanswered_calls: list[C] = []
+        indeterminate_calls: list[C] = []
         for index, operation in self._pending.items():
             if index in linearized:
                 continue
             if operation.response is None:
-                if operation.call in unanswered_calls:
+                if operation.call in indeterminate_calls:
                     continue  # equal calls without a response are interchangeable, so try only the first
-                unanswered_calls.append(operation.call)
+                indeterminate_calls.append(operation.call)
             for successor in self._specification.next_states(state, operation.call, operation.response):
                 if self._specification.is_read_only(operation.call):
                     reads.append(index)

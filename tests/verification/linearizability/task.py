@@ -28,7 +28,7 @@ class Attempt:
         return f"{self.token} {self.outcome}"
 
 
-# --- calls ------------------------------------------------------------------------------------------------------------
+# Calls.
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +86,7 @@ class Read:
 Call = Submit | Occupy | StartPrefetched | Vacate | Expire | Cancel | Retry | Read
 
 
-# --- responses --------------------------------------------------------------------------------------------------------
+# Responses.
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +140,7 @@ class NotFound:
 Response = Accepted | Conflict | Rejected | Done | CancelRecorded | Observed | NotFound
 
 
-# --- specification ----------------------------------------------------------------------------------------------------
+# Specification.
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +169,8 @@ class Task:
         return bool(self.attempts) and self.attempts[-1].outcome is AttemptOutcome.RUNNING
 
     def __str__(self) -> str:
-        return f"{Observed(self.task_id, self.state, self.attempts)}" + ", to be cancelled" * self.cancelling
+        text = str(Observed(self.task_id, self.state, self.attempts))
+        return f"{text}, cancelling" if self.cancelling else text
 
 
 State = Task | None

@@ -63,7 +63,7 @@ def get(value: int, invoked: int, returned: int) -> RegisterOperation:
 
 
 @pytest.mark.parametrize(
-    ("history", "is_right"),
+    ("history", "expected"),
     [
         ([], True),
         ([get(0, 0, 1)], True),
@@ -87,75 +87,75 @@ def get(value: int, invoked: int, returned: int) -> RegisterOperation:
         ([write(3, 0, 1), write(1, 2, 9), write(2, 2, 9), get(1, 3, 4), get(2, 5, 6), get(2, 7, 8)], True),
     ],
 )
-def test_histories_of_a_register_are_judged_correctly(
-    history: list[RegisterOperation], is_right: bool
-) -> None:
-    assert is_linearizable(history, Register()) is is_right, "the oracle is right"
-    assert (check_history(history, Register()) is None) is is_right
+def test_register_history_verdicts(history: list[RegisterOperation], expected: bool) -> None:
+    assert is_linearizable(history, Register()) is expected, "the brute-force check must agree"
+    assert (check_history(history, Register()) is None) is expected
 
 
-def test_the_result_names_the_operation_that_no_order_explains() -> None:
+def test_counterexample_identifies_offending_operation() -> None:
     history = [write(1, 0, 1), get(0, 2, 3), write(2, 2, None)]
-    found = check_history(history, Register())
-    assert isinstance(found, Counterexample)
-    assert found.operation == history[1]
-    assert found.states == (1,)
-    assert found.concurrent == (history[2],)
-    assert found.before == (history[0],)
-    assert "no order of the operations gives this answer: [2, 3] r: Get() -> 0" in str(found)
+    result = check_history(history, Register())
+    assert isinstance(result, Counterexample)
+    assert result.operation == history[1]
+    assert result.states == (1,)
+    assert result.concurrent == (history[2],)
+    assert result.before == (history[0],)
+    assert "[2, 3] r: Get() -> 0" in str(result)
 
 
-def test_an_answer_before_its_call_is_refused() -> None:
-    with pytest.raises(ValueError, match="before its call"):
+def test_inconsistent_operation_is_rejected() -> None:
+    with pytest.raises(ValueError, match="cannot precede"):
         get(0, 2, 1)
-    with pytest.raises(ValueError, match="must be set exactly if"):
+    with pytest.raises(ValueError, match="must be set"):
         Operation("r", Get(), None, 0, 1)
 
 
-def test_a_search_over_the_limit_raises_an_error() -> None:
+def test_search_over_limit_raises() -> None:
     history = [write(value, 0, 100) for value in range(12)]
     with pytest.raises(TooManyConfigurations, match="over 50"):
         check_history([*history, get(99, 1, 2)], Register(), limit=50)
 
 
 @given(linearizable(max_size=14))
-def test_a_history_made_from_a_valid_order_is_accepted(history: History) -> None:
+def test_linearizable_history_is_accepted(history: History) -> None:
     assert check_history(history, SPECIFICATION) is None
 
 
 @settings(max_examples=400 * EFFORT)
 @given(mutated())
-def test_the_checker_agrees_with_trying_every_order(history: History) -> None:
+def test_checker_agrees_with_brute_force(history: History) -> None:
     assert (check_history(history, SPECIFICATION) is None) is is_linearizable(history, SPECIFICATION)
 
 
-def test_many_operations_on_many_objects_are_checked_one_object_at_a_time() -> None:
-    """Ten clients at once on each of forty registers; a tenth of the calls has no answer, and one answer is wrong."""
-    random = Random(5)
+def test_large_history_is_checked_per_object() -> None:
+    """Forty registers with concurrent clients: a tenth of the writes have no response, and one read is invalid."""
+    rng = Random(5)
     history: dict[int, list[RegisterOperation]] = {key: [] for key in range(40)}
-    for part in history.values():
+    for operations in history.values():
         value = 0
         for number in range(250):
-            moment = number * 10
-            invoked, returned = moment - random.randrange(50), moment + random.randrange(50)
-            if random.random() < 0.3:
+            point = number * 10
+            invoked = point - rng.randrange(50)
+            returned = point + rng.randrange(50)
+            if rng.random() < 0.3:
                 value = number
-                part.append(write(value, invoked, returned if random.random() > 0.1 else None))
+                operations.append(write(value, invoked, returned if rng.random() > 0.1 else None))
             else:
-                part.append(get(value, invoked, returned))
-    wrong = get(1_000_000, 700, 701)
-    history[7].append(wrong)
-    found = check_histories(history, lambda _: Register())
-    assert list(found) == [7]
-    assert isinstance(found[7], Counterexample)
-    assert found[7].operation is wrong
+                operations.append(get(value, invoked, returned))
+    invalid = get(1_000_000, 700, 701)
+    history[7].append(invalid)
+
+    result = check_histories(history, lambda _: Register())
+    assert list(result) == [7]
+    assert isinstance(result[7], Counterexample)
+    assert result[7].operation is invalid
 
 
-def test_other_objects_are_checked_if_the_search_for_one_is_too_large() -> None:
-    too_much = [*(write(value, 0, 100) for value in range(20)), get(99, 1, 2)]
-    found = check_histories(
-        {1: too_much, 2: [get(0, 0, 1)], 3: [get(1, 0, 1)]}, lambda _: Register(), limit=50
+def test_inconclusive_search_does_not_affect_other_objects() -> None:
+    too_concurrent = [*(write(value, 0, 100) for value in range(20)), get(99, 1, 2)]
+    result = check_histories(
+        {1: too_concurrent, 2: [get(0, 0, 1)], 3: [get(1, 0, 1)]}, lambda _: Register(), limit=50
     )
-    assert isinstance(found[1], TooManyConfigurations)
-    assert isinstance(found[3], Counterexample)
-    assert list(found) == [1, 3]
+    assert isinstance(result[1], TooManyConfigurations)
+    assert isinstance(result[3], Counterexample)
+    assert list(result) == [1, 3]

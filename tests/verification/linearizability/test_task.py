@@ -32,7 +32,7 @@ from tests.verification.linearizability.task import (
 PENDING, RUNNING = TaskState.PENDING, TaskState.RUNNING
 SUCCEEDED, FAILED, CANCELLED = TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED
 LOST = AttemptOutcome.LOST
-ONE, TWO, THREE = FencingToken(1, 4), FencingToken(1, 9), FencingToken(2, 1)
+TOKEN_1, TOKEN_2, TOKEN_3 = FencingToken(1, 4), FencingToken(1, 9), FencingToken(2, 1)
 END = 1_000
 """Time of the final read, which observes every attempt's start and finish."""
 
@@ -48,7 +48,7 @@ def submitted(invoked: int = 0, returned: int = 1, *, fresh: bool = True, task_i
     return op(Submit(), Accepted(task_id, fresh), invoked, returned)
 
 
-def occupied(token: FencingToken = ONE, until: int = END) -> TaskOperation:
+def occupied(token: FencingToken = TOKEN_1, until: int = END) -> TaskOperation:
     """Return an operation that starts an attempt."""
     return op(Occupy(token), Done(), 0, until)
 
@@ -56,7 +56,7 @@ def occupied(token: FencingToken = ONE, until: int = END) -> TaskOperation:
 def vacated(
     next_state: TaskState | None = SUCCEEDED,
     outcome: AttemptOutcome = AttemptOutcome.SUCCEEDED,
-    token: FencingToken = ONE,
+    token: FencingToken = TOKEN_1,
     until: int = END,
 ) -> TaskOperation:
     """Return an operation that finishes an attempt."""
@@ -78,7 +78,7 @@ def observed(state: TaskState, *attempts: Attempt, at: int, until: int | None = 
     return op(Read(), Observed(ID, state, attempts), at, at + 1 if until is None else until)
 
 
-def attempt(outcome: AttemptOutcome = AttemptOutcome.RUNNING, token: FencingToken = ONE) -> Attempt:
+def attempt(outcome: AttemptOutcome = AttemptOutcome.RUNNING, token: FencingToken = TOKEN_1) -> Attempt:
     """Return an attempt as it appears in a read response."""
     return Attempt(token, outcome)
 
@@ -87,7 +87,7 @@ SUCCESSFUL_ATTEMPT = attempt(AttemptOutcome.SUCCEEDED)
 FAILED_ONCE = (submitted(), occupied(), vacated(FAILED, LOST), observed(FAILED, attempt(LOST), at=2))
 CANCELLED_AFTER_RETRY = (submitted(), cancelled(at=2), retried(at=4), cancelled(at=6))
 
-GOOD: dict[str, TaskHistory] = {
+VALID: dict[str, TaskHistory] = {
     "submitted, run, read": [
         submitted(),
         observed(PENDING, at=2),
@@ -96,28 +96,28 @@ GOOD: dict[str, TaskHistory] = {
         vacated(),
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=6),
     ],
-    "the same request from two clients at once, and again": [
+    "concurrent and later duplicates": [
         submitted(0, 5),
         submitted(1, 4, fresh=False),
         submitted(7, 8, fresh=False),
     ],
-    "an unanswered submission took effect": [op(Submit(), None, 0, None), observed(PENDING, at=50)],
-    "an unanswered submission was repeated": [op(Submit(), None, 0, None), submitted(3, 9, fresh=False)],
-    "an unanswered submission took effect after the repeated one": [
+    "unacknowledged submission took effect": [op(Submit(), None, 0, None), observed(PENDING, at=50)],
+    "unacknowledged submission was repeated": [op(Submit(), None, 0, None), submitted(3, 9, fresh=False)],
+    "unacknowledged submission took effect after the repeated one": [
         op(Submit(), None, 0, None),
         submitted(3, 9),
     ],
-    "a read during the submission does not see the task yet": [
+    "read during the submission does not see the task yet": [
         op(Read(), NotFound(), 0, 5),
         submitted(0, 9),
     ],
-    "another request under the same id": [submitted(), op(Submit("other"), Conflict(), 2, 3)],
-    "a full queue refuses a task": [
+    "different request with same id": [submitted(), op(Submit("other"), Conflict(), 2, 3)],
+    "rejected submission has no effect": [
         op(Submit(), Rejected(), 0, 1),
         op(Read(), NotFound(), 2, 3),
         submitted(4, 5),
     ],
-    "two reads at the same time see the old and the new state": [
+    "concurrent reads see old and new state": [
         submitted(),
         observed(RUNNING, attempt(), at=2, until=9),
         observed(PENDING, at=3, until=8),
@@ -128,30 +128,30 @@ GOOD: dict[str, TaskHistory] = {
         occupied(),
         vacated(PENDING, LOST),
         observed(PENDING, attempt(LOST), at=4),
-        occupied(THREE),
-        observed(RUNNING, attempt(LOST), attempt(token=THREE), at=6),
-        vacated(token=THREE),
+        occupied(TOKEN_3),
+        observed(RUNNING, attempt(LOST), attempt(token=TOKEN_3), at=6),
+        vacated(token=TOKEN_3),
     ],
     "cancelled in the queue": [
         submitted(),
         op(Cancel(), CancelRecorded(CANCELLED), 2, 3),
         observed(CANCELLED, at=4),
     ],
-    "cancelled while it ran, but it had already succeeded": [
+    "success wins race with cancel": [
         submitted(),
         occupied(),
         op(Cancel(), CancelRecorded(RUNNING), 2, 3),
         vacated(),
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=9),
     ],
-    "cancelled while it ran, and its node was lost": [
+    "node lost while cancelling": [
         submitted(),
         occupied(),
         op(Cancel(), CancelRecorded(RUNNING), 2, 3),
         vacated(CANCELLED, LOST),
         observed(CANCELLED, attempt(LOST), at=9),
     ],
-    "cancelled in the queue after a lost attempt, which no read showed": [
+    "cancelled in queue after unobserved attempt loss": [
         submitted(),
         occupied(),
         vacated(None, LOST),
@@ -159,14 +159,14 @@ GOOD: dict[str, TaskHistory] = {
         op(Cancel(), CancelRecorded(CANCELLED), 5, 6),
         observed(CANCELLED, attempt(LOST), at=9),
     ],
-    "cancelled while it ran, and no read showed the end of the attempt": [
+    "cancelled while running, vacate unobserved": [
         submitted(),
         occupied(),
         vacated(None, LOST),
         op(Cancel(), CancelRecorded(RUNNING), 2, 3),
         observed(CANCELLED, attempt(LOST), at=9),
     ],
-    "an unanswered cancel took effect late": [
+    "unacknowledged cancel took effect late": [
         submitted(),
         op(Cancel(), None, 2, None),
         occupied(),
@@ -174,31 +174,31 @@ GOOD: dict[str, TaskHistory] = {
         vacated(CANCELLED, AttemptOutcome.CANCELLED),
         observed(CANCELLED, attempt(AttemptOutcome.CANCELLED), at=12),
     ],
-    "an unanswered cancel never took effect": [
+    "unacknowledged cancel never took effect": [
         submitted(),
         op(Cancel(), None, 2, None),
         occupied(),
         vacated(),
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=10),
     ],
-    "it was reserved on a slot, and then ran": [
+    "prefetched, then running": [
         submitted(),
         occupied(),
         observed(PENDING, attempt(), at=3),
-        op(StartPrefetched(ONE), None, 0, None),
+        op(StartPrefetched(TOKEN_1), None, 0, None),
         observed(RUNNING, attempt(), at=5),
         vacated(),
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=7),
     ],
-    "it was reserved on a slot, and ended before its start was recorded": [
+    "prefetched attempt finishes before start is recorded": [
         submitted(),
         occupied(),
-        op(StartPrefetched(ONE), None, 0, None),
+        op(StartPrefetched(TOKEN_1), None, 0, None),
         observed(PENDING, attempt(), at=3),
         vacated(),
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=5),
     ],
-    "cancelled while it was reserved on a slot": [
+    "cancelled while prefetched": [
         submitted(),
         occupied(),
         observed(PENDING, attempt(), at=2),
@@ -206,49 +206,49 @@ GOOD: dict[str, TaskHistory] = {
         vacated(CANCELLED, LOST),
         observed(CANCELLED, attempt(LOST), at=9),
     ],
-    "the cancel of a whole job": [
+    "job cancellation": [
         submitted(),
         op(Cancel(), CancelRecorded(None), 2, 3),
         observed(CANCELLED, at=4),
     ],
-    "it had a queue timeout": [submitted(), op(Expire(), Done(), 0, END), observed(FAILED, at=9)],
-    "a retried task keeps its attempts and succeeds": [
+    "queue timeout": [submitted(), op(Expire(), Done(), 0, END), observed(FAILED, at=9)],
+    "retried task keeps its attempts and succeeds": [
         *FAILED_ONCE,
         retried(at=4),
         observed(PENDING, attempt(LOST), at=6),
-        occupied(TWO),
-        vacated(token=TWO),
+        occupied(TOKEN_2),
+        vacated(token=TOKEN_2),
     ],
-    "a retry clears the cancellation request": [
+    "retry clears the cancellation request": [
         submitted(),
         occupied(),
         op(Cancel(), CancelRecorded(RUNNING), 2, 3),
         vacated(CANCELLED, LOST),
         retried(at=4),
-        occupied(TWO),
-        vacated(PENDING, LOST, TWO),
+        occupied(TOKEN_2),
+        vacated(PENDING, LOST, TOKEN_2),
     ],
-    "a retry restarts the queue timeout": [*FAILED_ONCE, retried(at=4), op(Expire(), Done(), 0, END)],
-    "a resent retry has no effect": [*CANCELLED_AFTER_RETRY, retried(at=8), observed(CANCELLED, at=10)],
-    "a new request id requeues again": [
+    "retry restarts the queue timeout": [*FAILED_ONCE, retried(at=4), op(Expire(), Done(), 0, END)],
+    "resent retry has no effect": [*CANCELLED_AFTER_RETRY, retried(at=8), observed(CANCELLED, at=10)],
+    "new request id requeues again": [
         *CANCELLED_AFTER_RETRY,
         retried("r2", at=8),
         observed(PENDING, at=10),
     ],
-    "a rejected retry does not consume its id": [
+    "rejected retry does not consume its id": [
         submitted(),
         op(Retry("r1"), Rejected(), 2, 3),
         cancelled(at=4),
         retried(at=6),
         observed(PENDING, at=8),
     ],
-    "an unanswered retry took effect late": [
+    "unacknowledged retry took effect late": [
         submitted(),
         op(Retry("r1"), None, 2, None),
         cancelled(at=4),
         observed(PENDING, at=6),
     ],
-    "two unanswered cancels both took effect": [
+    "two unacknowledged cancels both took effect": [
         submitted(),
         op(Cancel(), None, 2, None),
         op(Cancel(), None, 2, None),
@@ -257,57 +257,57 @@ GOOD: dict[str, TaskHistory] = {
     ],
 }
 
-BAD: dict[str, TaskHistory] = {
-    "a stale read after a newer one": [
+INVALID: dict[str, TaskHistory] = {
+    "stale read after a newer one": [
         submitted(),
         occupied(),
         observed(RUNNING, attempt(), at=2),
         observed(PENDING, at=5),
     ],
-    "a stale read after another client saw the end": [
+    "stale read after completion was observed": [
         submitted(),
         occupied(),
         vacated(),
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=2, until=9),
         observed(RUNNING, attempt(), at=10),
     ],
-    "an acknowledged submission is lost": [submitted(), op(Read(), NotFound(), 2, 3)],
-    "an acknowledged submission disappears and returns": [
+    "acknowledged submission is lost": [submitted(), op(Read(), NotFound(), 2, 3)],
+    "acknowledged submission disappears and returns": [
         submitted(),
         op(Read(), NotFound(), 2, 3),
         observed(PENDING, at=4),
     ],
-    "it exists before it was submitted": [observed(PENDING, at=0), submitted(5, 6)],
-    "a submission returns two ids": [submitted(), submitted(3, 4, fresh=False, task_id="t2")],
-    "a submission is accepted as new twice": [submitted(), submitted(3, 4)],
-    "an accepted submission is refused as a conflict": [submitted(), op(Submit(), Conflict(), 2, 3)],
-    "another request under the same id is accepted": [
+    "visible before submission": [observed(PENDING, at=0), submitted(5, 6)],
+    "submission returns two ids": [submitted(), submitted(3, 4, fresh=False, task_id="t2")],
+    "submission is accepted as new twice": [submitted(), submitted(3, 4)],
+    "accepted submission is rejected as a conflict": [submitted(), op(Submit(), Conflict(), 2, 3)],
+    "different request with same id is accepted": [
         submitted(),
         op(Submit("other"), Accepted(ID, fresh=False), 2, 3),
     ],
-    "it ran, but was never submitted": [occupied(), observed(RUNNING, attempt(), at=2)],
-    "an end is undone": [
+    "runs without submission": [occupied(), observed(RUNNING, attempt(), at=2)],
+    "runs again after success": [
         submitted(),
         occupied(),
         vacated(),
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=2),
-        occupied(TWO),
-        observed(RUNNING, SUCCESSFUL_ATTEMPT, attempt(token=TWO), at=5),
+        occupied(TOKEN_2),
+        observed(RUNNING, SUCCESSFUL_ATTEMPT, attempt(token=TOKEN_2), at=5),
     ],
-    "a running attempt waits for its slot again": [
+    "running attempt reverts to prefetched": [
         submitted(),
         occupied(),
-        op(StartPrefetched(ONE), None, 0, None),
+        op(StartPrefetched(TOKEN_1), None, 0, None),
         observed(RUNNING, attempt(), at=2),
         observed(PENDING, attempt(), at=4),
     ],
-    "it is reserved on two slots": [
+    "prefetched on two slots": [
         submitted(),
-        occupied(ONE),
+        occupied(TOKEN_1),
         observed(PENDING, attempt(), at=2),
-        occupied(TWO),
+        occupied(TOKEN_2),
     ],
-    "cancelled while it was reserved on a slot, but it was queued again": [
+    "requeued after cancel while prefetched": [
         submitted(),
         occupied(),
         observed(PENDING, attempt(), at=2),
@@ -315,37 +315,37 @@ BAD: dict[str, TaskHistory] = {
         vacated(PENDING, LOST),
         observed(PENDING, attempt(LOST), at=9),
     ],
-    "it ended in two ways": [
+    "two different outcomes": [
         submitted(),
         occupied(),
         vacated(),
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=2),
         observed(FAILED, attempt(AttemptOutcome.FAILED), at=5),
     ],
-    "a lower token after a higher one": [
+    "lower token after a higher one": [
         submitted(),
-        occupied(TWO),
-        vacated(PENDING, LOST, TWO),
-        occupied(ONE),
+        occupied(TOKEN_2),
+        vacated(PENDING, LOST, TOKEN_2),
+        occupied(TOKEN_1),
     ],
-    "two attempts at the same time": [submitted(), occupied(ONE), occupied(TWO)],
-    "a second attempt while the first one continues": [
+    "two attempts at the same time": [submitted(), occupied(TOKEN_1), occupied(TOKEN_2)],
+    "second attempt while the first one continues": [
         submitted(),
-        occupied(ONE),
-        occupied(TWO),
-        vacated(PENDING, LOST, ONE),
-        observed(RUNNING, attempt(), attempt(token=TWO), at=3),
+        occupied(TOKEN_1),
+        occupied(TOKEN_2),
+        vacated(PENDING, LOST, TOKEN_1),
+        observed(RUNNING, attempt(), attempt(token=TOKEN_2), at=3),
     ],
-    "an attempt ends with the token of another one": [submitted(), occupied(TWO), vacated(token=ONE)],
-    "an attempt ends twice": [submitted(), occupied(), vacated(PENDING, LOST), vacated()],
-    "cancelled in the queue, but it succeeded": [
+    "vacate with wrong token": [submitted(), occupied(TOKEN_2), vacated(token=TOKEN_1)],
+    "attempt finishes twice": [submitted(), occupied(), vacated(PENDING, LOST), vacated()],
+    "succeeds after cancel in queue": [
         submitted(),
         op(Cancel(), CancelRecorded(CANCELLED), 2, 3),
         occupied(),
         vacated(),
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=9),
     ],
-    "cancelled while it ran, but it was queued again": [
+    "requeued after cancel while running": [
         submitted(),
         occupied(),
         op(Cancel(), CancelRecorded(RUNNING), 2, 3),
@@ -364,23 +364,23 @@ BAD: dict[str, TaskHistory] = {
         observed(CANCELLED, at=2),
         op(Cancel(), CancelRecorded(CANCELLED), 5, 6),
     ],
-    "a cancel reports a running task before it runs": [
+    "cancel reports a running task before it runs": [
         submitted(),
         op(Cancel(), CancelRecorded(RUNNING), 2, 3),
         observed(PENDING, at=4),
         occupied(),
     ],
-    "an attempt disappears from the record": [
+    "attempt disappears from the record": [
         submitted(),
         occupied(),
         vacated(PENDING, LOST),
         observed(PENDING, attempt(LOST), at=4),
-        occupied(TWO),
-        observed(RUNNING, attempt(token=TWO), at=8),
+        occupied(TOKEN_2),
+        observed(RUNNING, attempt(token=TOKEN_2), at=8),
     ],
-    "it succeeded although its only attempt was lost": [submitted(), occupied(), vacated(SUCCEEDED, LOST)],
-    "a read showed an attempt that never started": [submitted(), observed(RUNNING, attempt(), at=5)],
-    "it had a queue timeout although it had run": [
+    "succeeds although its only attempt was lost": [submitted(), occupied(), vacated(SUCCEEDED, LOST)],
+    "read showed an attempt that never started": [submitted(), observed(RUNNING, attempt(), at=5)],
+    "queue timeout after first start": [
         submitted(),
         occupied(),
         vacated(PENDING, LOST),
@@ -388,22 +388,22 @@ BAD: dict[str, TaskHistory] = {
         op(Expire(), Done(), 0, END),
     ],
     "requeued without a retry": [*FAILED_ONCE, observed(PENDING, attempt(LOST), at=4)],
-    "an acknowledged retry is lost": [*FAILED_ONCE, retried(at=4), observed(FAILED, attempt(LOST), at=6)],
-    "a retry drops the attempts": [*FAILED_ONCE, retried(at=4), observed(PENDING, at=6)],
-    "a retry reuses a fencing token": [*FAILED_ONCE, retried(at=4), occupied(ONE)],
-    "a successful task is retried": [submitted(), occupied(), vacated(until=2), retried(at=4)],
+    "acknowledged retry is lost": [*FAILED_ONCE, retried(at=4), observed(FAILED, attempt(LOST), at=6)],
+    "retry drops the attempts": [*FAILED_ONCE, retried(at=4), observed(PENDING, at=6)],
+    "retry reuses a fencing token": [*FAILED_ONCE, retried(at=4), occupied(TOKEN_1)],
+    "successful task is retried": [submitted(), occupied(), vacated(until=2), retried(at=4)],
     "two retries requeue after one failure": [*FAILED_ONCE, retried(at=4), retried("r2", at=4)],
-    "a resent retry requeues again": [*CANCELLED_AFTER_RETRY, retried(at=8), observed(PENDING, at=10)],
+    "resent retry requeues again": [*CANCELLED_AFTER_RETRY, retried(at=8), observed(PENDING, at=10)],
 }
 
 
-@pytest.mark.parametrize("name", GOOD)
-def test_unusual_but_correct_histories_are_accepted(name: str) -> None:
-    assert is_linearizable(GOOD[name], SPECIFICATION), "the brute-force check must agree"
-    assert check_history(GOOD[name], SPECIFICATION) is None
+@pytest.mark.parametrize("name", VALID)
+def test_valid_history_is_accepted(name: str) -> None:
+    assert is_linearizable(VALID[name], SPECIFICATION), "the brute-force check must agree"
+    assert check_history(VALID[name], SPECIFICATION) is None
 
 
-@pytest.mark.parametrize("name", BAD)
-def test_wrong_histories_are_detected(name: str) -> None:
-    assert not is_linearizable(BAD[name], SPECIFICATION), "the brute-force check must agree"
-    assert check_history(BAD[name], SPECIFICATION) is not None
+@pytest.mark.parametrize("name", INVALID)
+def test_invalid_history_is_rejected(name: str) -> None:
+    assert not is_linearizable(INVALID[name], SPECIFICATION), "the brute-force check must agree"
+    assert check_history(INVALID[name], SPECIFICATION) is not None

@@ -213,7 +213,8 @@ class ReferenceScheduler:
                     is_prefetched = self._tasks[effect.task_id].state is TaskState.PREFETCHED
                     if effect.reason is StopReason.RETRACTED and not is_prefetched:
                         raise ModelViolation(
-                            "CostsCorrect", f"t{effect.task_id} was withdrawn although it has already started"
+                            "ChargesCorrect",
+                            f"t{effect.task_id} was retracted although it has already started",
                         )
                     self._stops[effect.token] = effect.reason
                 case SlotFreed():
@@ -273,9 +274,9 @@ class ReferenceScheduler:
         task = self._tasks[actual.id]
         if (actual.failures, actual.crashes, actual.uncharged_attempts) != task.costs:
             raise ModelViolation(
-                "CostsCorrect",
+                "ChargesCorrect",
                 f"t{task.id} has {(actual.failures, actual.crashes, actual.uncharged_attempts)} "
-                "failures, crashes and returns, "
+                "failures, crashes and uncharged attempts, "
                 f"but should have {task.costs}",
             )
         if effect.change is TaskChange.RUNNING:
@@ -387,7 +388,8 @@ class ReferenceScheduler:
     ) -> tuple[bool, list[tuple[TaskSpec, tuple[Dependency, ...]]]]:
         """Return whether the job has a failure limit, and each task's spec and dependencies."""
         # tests/raftd/scheduler covers how array tasks are paired.
-        created = [(task.spec, task.after) for task in map(self._tasks.__getitem__, reply.task_ids)]
+        records = [self._tasks[task_id] for task_id in reply.task_ids]
+        created = [(record.spec, record.after) for record in records]
         if isinstance(command, Submit):
             has_failure_limit = command.array is not None and command.array.max_failures > 0
             if any(dependency.condition is Condition.EACH for dependency in command.after):
@@ -445,7 +447,7 @@ class ReferenceScheduler:
     ) -> None:
         task = self._tasks[task_id]
         if task.spec != spec:
-            raise ModelViolation("AckedKept", f"t{task_id} is {task.spec}, but {spec} was submitted")
+            raise ModelViolation("AckedDurable", f"t{task_id} is {task.spec}, but {spec} was submitted")
         task.after, task.job_id = after, job_id
         for dependency in after:
             if self._is_target_purged(dependency):
@@ -482,10 +484,10 @@ class ReferenceScheduler:
             ):
                 raise ModelViolation(
                     "PlacedAfterSubmit",
-                    f"t{task.id} was placed, but its submission was answered by {submit_reply}",
+                    f"t{task.id} was placed, but its submission got the reply {submit_reply}",
                 )
         if task.paused:
-            raise ModelViolation("PausedStay", f"t{task.id} was placed while it was paused")
+            raise ModelViolation("PausedNotAssigned", f"t{task.id} was placed while it was paused")
         slots = {command.slot, *command.extra_slots}
         if len(slots) != task.spec.slots:
             raise ModelViolation(
@@ -603,7 +605,7 @@ class ReferenceScheduler:
             job.has_failure_limit and task.id in job.task_ids for job in self._jobs.values()
         )
         if not requested and not has_failure_limit and not self._cannot_run(task):
-            raise ModelViolation("DependenciesHold", f"t{task.id} was cancelled without a reason")
+            raise ModelViolation("DependenciesHold", f"t{task.id} was cancelled without a cause")
 
     def _cannot_run(self, task: _Task) -> bool:
         return any(

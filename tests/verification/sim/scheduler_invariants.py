@@ -117,11 +117,12 @@ class SchedulerInvariants:
             if self._counts[task_state] != state.indexes.count(task_state):
                 raise ModelViolation(
                     "TasksConserved",
-                    f"{self._counts[task_state]} tasks are {task_state.name}, but the scheduler counts another number",
+                    f"the model has {self._counts[task_state]} {task_state.name} tasks, but the index disagrees",
                 )
         if self._counts[TaskState.RUNNING] != len(set(self._slots.values())):
             raise ModelViolation(
-                "TablesPartition", f"{len(self._slots)} slots are occupied, but another number of tasks runs"
+                "SlotsConsistent",
+                f"{len(self._slots)} slots are occupied, but the running task count differs",
             )
         if self._counts[TaskState.PENDING] > self._plan.settings.max_queue + self._requeue_count:
             raise ModelViolation("WithinLimits", f"{self._counts[TaskState.PENDING]} tasks are pending")
@@ -137,29 +138,29 @@ class SchedulerInvariants:
         slot = (effect.node, effect.incarnation, effect.attempt.slot)
         if token <= self._last_token:
             raise ModelViolation(
-                "TokenGrows", f"the token {token} is not higher than the last one, {self._last_token}"
+                "TokensIncrease", f"the token {token} is not higher than the last one, {self._last_token}"
             )
         if self._states.get(task.id) is not TaskState.PENDING or task.id in self._tokens:
             raise ModelViolation("TasksConserved", f"t{task.id} was started, but was not pending")
         self._last_token = self._tokens[task.id] = token
         if task.state is TaskState.PREFETCHED:
             if slot not in self._slots:
-                raise ModelViolation("TablesPartition", f"{token} waits for {slot}, which is free")
+                raise ModelViolation("SlotsConsistent", f"{token} is prefetched on {slot}, which is free")
             if effect.attempt.extra_slots or self._slots[slot] in self._extra_slots:
                 raise ModelViolation(
-                    "TablesPartition", f"{token} is reserved on {slot}, but also on other slots"
+                    "SlotsConsistent", f"{token} is prefetched on {slot} with a multi-slot task"
                 )
             queue = self._prefetch_queues.setdefault(slot, [])
             queue.append(token)
             if len(queue) > self._reference.settings.prefetch_depth:
-                raise ModelViolation("WithinLimits", f"{len(queue)} attempts are reserved on {slot}")
+                raise ModelViolation("WithinLimits", f"{len(queue)} attempts are prefetched on {slot}")
             self._set_state(task.id, TaskState.PREFETCHED)
             self._trace.count("prefetched")
             return
         extra = tuple((effect.node, effect.incarnation, index) for index in effect.attempt.extra_slots)
         for task_slot in (slot, *extra):
             if task_slot in self._slots:
-                raise ModelViolation("TablesPartition", f"{task_slot} is occupied twice")
+                raise ModelViolation("SlotsConsistent", f"{task_slot} is occupied twice")
             self._slots[task_slot] = token
         if extra:
             self._extra_slots[token] = extra
@@ -185,7 +186,7 @@ class SchedulerInvariants:
         for task_slot in self._extra_slots.pop(effect.token, ()):
             if self._slots.pop(task_slot, None) != effect.token:
                 raise ModelViolation(
-                    "TablesPartition", f"{effect.token} frees {task_slot}, but does not occupy it"
+                    "SlotsConsistent", f"{effect.token} frees {task_slot}, but does not occupy it"
                 )
         if self._states[effect.task_id] is TaskState.PREFETCHED:
             # If the same entry also finishes the task, a later effect reports that.
@@ -211,13 +212,13 @@ class SchedulerInvariants:
             self._trace.count("cancelled while running")
         if previous is TaskState.PREFETCHED and task.state is TaskState.RUNNING:
             if self._tokens[task.id] not in self._slots.values():
-                raise ModelViolation("TablesPartition", f"t{task.id} runs although another attempt is next")
+                raise ModelViolation("SlotsConsistent", f"t{task.id} runs although another attempt is next")
             self._trace.count("promoted")
-        self._requeue_count += previous is TaskState.RUNNING and task.state is TaskState.PENDING
+        if previous is TaskState.RUNNING and task.state is TaskState.PENDING:
+            self._requeue_count += 1
+        if effect.change is TaskChange.FIRED:
+            self._requeue_count += 1  # a run is created even if the queue is full
         if effect.change in (TaskChange.FIRED, TaskChange.SKIPPED):
-            self._requeue_count += (
-                effect.change is TaskChange.FIRED
-            )  # a run is created even if the queue is full
             self._trace.count(f"schedule {effect.change}")
         self._set_state(task.id, task.state)
 
@@ -254,7 +255,7 @@ class SchedulerInvariants:
         if command.token not in freed:
             raise ModelViolation(
                 "OnlyCurrentTokenAccepted",
-                f"{command.token} ended t{command.task_id}, but was not its current token",
+                f"{command.token} finished t{command.task_id}, but was not its current token",
             )
 
     def _check_submission(self, entry: Entry, command: Submission, reply: Reply) -> None:
@@ -268,12 +269,12 @@ class SchedulerInvariants:
                 if original is None or is_duplicate:
                     raise ModelViolation(
                         "ReplyStable",
-                        f"{command.request_id} was refused as a conflict, but it is the same request",
+                        f"{command.request_id} was rejected as a conflict, but it is the same request",
                     )
             if is_duplicate:
                 raise ModelViolation(
                     "ReplyStable",
-                    f"{command.request_id} was accepted before, but is now refused: {reply.code}",
+                    f"{command.request_id} was accepted before, but is now rejected: {reply.code}",
                 )
             return
         if not isinstance(reply, Accepted):
@@ -281,13 +282,13 @@ class SchedulerInvariants:
         if original is None:
             if reply.duplicate:
                 raise ModelViolation(
-                    "ReplyStable", f"{command.request_id} was treated as a repeated request, but is new"
+                    "ReplyStable", f"{command.request_id} was treated as a duplicate, but is new"
                 )
             self._requests[command.request_id] = _AcceptedRequest(reply, content, entry.index, entry.term)
             return
         if not reply.duplicate or _assigned_ids(reply) != _assigned_ids(original.reply) or not is_duplicate:
             raise ModelViolation(
-                "ReplyStable", f"{command.request_id} was answered with {original.reply}, now with {reply}"
+                "ReplyStable", f"{command.request_id} first got the reply {original.reply}, then {reply}"
             )
         self._trace.count("dedup hit")
         if entry.term != original.term:
@@ -304,13 +305,11 @@ class SchedulerInvariants:
         original = self._requests.get(request_id)
         if original is None or _assigned_ids(original.reply) != _assigned_ids(reply):
             raise ModelViolation(
-                "AckedKept", f"{request_id} was acknowledged as {reply}, but applied as {original}"
+                "AckedDurable", f"{request_id} was acknowledged as {reply}, but applied as {original}"
             )
         previous = self._acknowledged.setdefault(request_id, reply)
         if _assigned_ids(previous) != _assigned_ids(reply):
-            raise ModelViolation(
-                "ReplyStable", f"{request_id} was answered with {previous}, now with {reply}"
-            )
+            raise ModelViolation("ReplyStable", f"{request_id} first got the reply {previous}, then {reply}")
         self._seen_index = max(self._seen_index, original.index)
         self._trace.count("acknowledged submissions")
 
@@ -355,7 +354,7 @@ class SchedulerInvariants:
             record = state.requests.get(request_id)
             if record is None or (record.first_task_id, record.count) != (reply.first_task_id, reply.count):
                 raise ModelViolation(
-                    "AckedKept", f"{request_id} was acknowledged as {reply}, but the record is {record}"
+                    "AckedDurable", f"{request_id} was acknowledged as {reply}, but the record is {record}"
                 )
             for task_id in reply.task_ids:
                 task = state.tasks.get(task_id)
@@ -365,7 +364,7 @@ class SchedulerInvariants:
                             "TasksConserved", f"t{task_id} was purged, but the state has {task}"
                         )
                 elif task is None or task.state is not self._states[task_id]:
-                    raise ModelViolation("AckedKept", f"t{task_id} of {request_id} is {task}")
+                    raise ModelViolation("AckedDurable", f"t{task_id} of {request_id} is {task}")
 
 
 def _unmerge_all(commands: Sequence[Command]) -> list[Command]:

@@ -27,8 +27,8 @@ class Leader:
         return commands
 
     def apply(self, *commands: Command) -> None:
-        outcome = self.world.apply(*commands)
-        assert not [reply for reply in outcome.replies if isinstance(reply, Rejection)]
+        result = self.world.apply(*commands)
+        assert not [reply for reply in result.replies if isinstance(reply, Rejection)]
         self.in_flight.remove(commands)
         self.learn(self.world.effects)
 
@@ -42,12 +42,12 @@ class Leader:
 
     def train(self, kind: str, *run_ms: int) -> None:
         """Run tasks of this kind for these durations, to train the planner's run time estimate."""
-        for each_ms in run_ms:
+        for duration_ms in run_ms:
             task_id = self.world.submit(kind)
             self.world.occupy(task_id)
             self.learn(self.world.effects)
-            self.world.later(each_ms)
-            self.end(task_id, each_ms)
+            self.world.later(duration_ms)
+            self.end(task_id, duration_ms)
 
     def end(self, task_id: int, run_ms: int = 1) -> None:
         self.world.end(task_id, started_at_ms=self.world.now_ms - run_ms)
@@ -55,7 +55,7 @@ class Leader:
 
     def retractions(self) -> list[int]:
         """Return the ids of the prefetched tasks that the leader would retract now."""
-        found = plan_retractions(
+        planned = plan_retractions(
             self.world.state,
             self.prefetcher.run_times,
             self.in_flight.stopping,
@@ -63,7 +63,7 @@ class Leader:
             self.world.now_ms,
             self.world.last_plan.exclusions,
         )
-        commands = list(found)
+        commands = list(planned)
         assert all(command.reason is StopReason.RETRACTED for command in commands)
         return [command.task_id for command in commands]
 
@@ -79,4 +79,4 @@ def place_in_batch(leader: Leader, *batch: Command) -> list[tuple[int, int, str,
         view, Observations(disconnected=leader.disconnected), batch, leader.world.now_ms
     )
     leader.in_flight.add(commands)
-    return [(each.position, each.offset, each.node, each.slot) for each in commands]
+    return [(command.position, command.offset, command.node, command.slot) for command in commands]

@@ -14,7 +14,7 @@ def resources(mem: int = 0, gpus: float = 0, **limits: int) -> Resources:
     return Resources(mem * 1024, round(gpus * 1000), tuple(sorted(limits.items())))
 
 
-def cluster(nodes: int = 1, slots: int = 4, settings: Settings | None = None) -> SchedulerWorld:
+def make_cluster(nodes: int = 1, slots: int = 4, settings: Settings | None = None) -> SchedulerWorld:
     """Return a world whose nodes each have 8 GiB and two GPUs."""
     world = SchedulerWorld(settings=settings)
     for number in range(1, nodes + 1):

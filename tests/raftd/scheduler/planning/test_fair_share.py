@@ -12,7 +12,7 @@ from raftd.spec.arrays import ArrayRange
 from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.planning.leader import Leader, place_in_batch
-from tests.raftd.scheduler.planning.resources import cluster, resources, running
+from tests.raftd.scheduler.planning.resources import make_cluster, resources, running
 from tests.raftd.scheduler.reads.explanations import explain_task
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
@@ -40,20 +40,21 @@ def finish_oldest(leader: Leader) -> None:
     leader.place()
 
 
-@pytest.mark.parametrize("wanted", [None, resources(mem=1)])
-def test_two_owners_get_six_of_twelve_slots_each(wanted: Resources | None) -> None:
-    leader = Leader(world := cluster(3))
-    submit(world, "anna", 30, resources=wanted)
+@pytest.mark.parametrize("requested", [None, resources(mem=1)])
+def test_two_owners_converge_to_equal_shares(requested: Resources | None) -> None:
+    world = make_cluster(3)
+    leader = Leader(world)
+    submit(world, "anna", 30, resources=requested)
     leader.place()
-    submit(world, "ben", 20, resources=wanted)
+    submit(world, "ben", 20, resources=requested)
     for finished in range(1, 20):
         finish_oldest(leader)
         assert slots_by_owner(world) == {"anna": 12 - min(finished, 6), "ben": min(finished, 6)}
     assert "2 owners" in explain_task(world, 30).waits[1]
 
 
-def test_slots_count_and_not_tasks_and_priority_counts_only_for_one_owner() -> None:
-    world = cluster(slots=12)
+def test_share_counts_slots_and_priority_applies_per_owner() -> None:
+    world = make_cluster(slots=12)
     submit(world, "anna", 9, slots=3)
     *_, urgent = [world.submit(owner="ben", priority=priority) for priority in range(9)]
     world.place()
@@ -61,17 +62,19 @@ def test_slots_count_and_not_tasks_and_priority_counts_only_for_one_owner() -> N
     assert running(world)[2:] == list(range(urgent - 5, urgent + 1))
 
 
-def test_commands_in_flight_count() -> None:
-    world, in_flight = cluster(), InFlight()
+def test_share_includes_in_flight_commands() -> None:
+    world = make_cluster()
+    in_flight = InFlight()
     submit(world, "anna", 4)
-    in_flight.add(first := world.plan(max_commands=2))
+    first = world.plan(max_commands=2)
+    in_flight.add(first)
     submit(world, "ben", 4)
     world.apply(*first, *world.plan(in_flight))
     assert slots_by_owner(world) == {"anna": 2, "ben": 2}
 
 
-def test_a_gpu_goes_to_the_owner_with_the_fewest_gpus() -> None:
-    world = cluster(slots=12)
+def test_gpu_goes_to_owner_with_fewest_gpus() -> None:
+    world = make_cluster(slots=12)
     submit(world, "ben", 5)
     world.place()
     submit(world, "anna", 4, resources=resources(gpus=1))
@@ -80,12 +83,15 @@ def test_a_gpu_goes_to_the_owner_with_the_fewest_gpus() -> None:
     assert slots_by_owner(world) == {"anna": 1, "ben": 6}
 
 
-@pytest.mark.parametrize(("slots", "wanted"), [(1, None), (4, resources(gpus=2)), (4, resources(db=1))])
-def test_owners_alternate_if_only_one_task_can_run(slots: int, wanted: Resources | None) -> None:
-    leader, owners = Leader(world := cluster(slots=slots)), list[str]()
+@pytest.mark.parametrize(("slots", "requested"), [(1, None), (4, resources(gpus=2)), (4, resources(db=1))])
+def test_owners_alternate_if_only_one_task_can_run(slots: int, requested: Resources | None) -> None:
+    world = make_cluster(slots=slots)
+    leader = Leader(world)
     for owner in "abc":
-        submit(world, owner, 3, resources=wanted)
+        submit(world, owner, 3, resources=requested)
     leader.place()
+
+    owners: list[str] = []
     for _ in range(6):
         owners += slots_by_owner(world)
         finish_oldest(leader)
@@ -93,41 +99,53 @@ def test_owners_alternate_if_only_one_task_can_run(slots: int, wanted: Resources
 
 
 @pytest.mark.parametrize(
-    ("mine", "others"), [(resources(db=1), resources(db=1)), (resources(mem=8), resources(mem=4))]
+    ("anna_request", "ben_request"),
+    [(resources(db=1), resources(db=1)), (resources(mem=8), resources(mem=4))],
 )
-def test_an_owner_with_many_slots_still_gets_a_limit_or_memory(mine: Resources, others: Resources) -> None:
-    leader = Leader(world := cluster(slots=8))
-    submit(world, "ben", 9, resources=others)
+def test_owner_with_many_slots_still_gets_contended_resource(
+    anna_request: Resources, ben_request: Resources
+) -> None:
+    world = make_cluster(slots=8)
+    leader = Leader(world)
+    submit(world, "ben", 9, resources=ben_request)
     leader.place()
+
     submit(world, "anna", 3)
-    world.submit(owner="anna", resources=Resources(mine.memory_mib, 3_000, mine.limits))  # no node can run it
+    world.submit(
+        owner="anna", resources=Resources(anna_request.memory_mib, 3_000, anna_request.limits)
+    )  # no node can run it
     leader.place()
-    world.submit(owner="anna", resources=mine)
+    world.submit(owner="anna", resources=anna_request)
     leader.place()
-    urgent = world.submit(owner="anna", resources=mine, priority=1)
+    urgent = world.submit(owner="anna", resources=anna_request, priority=1)
     leader.place()
-    for task_id in [one for one in running(world) if world.task(one).spec.owner == "ben"]:
+
+    ben_tasks = [task_id for task_id in running(world) if world.task(task_id).spec.owner == "ben"]
+    for task_id in ben_tasks:
         leader.end(task_id, 0)
         leader.place()
     assert urgent in running(world)
+
     leader.end(urgent, 0)
     leader.place()
     assert "ben" in slots_by_owner(world)
 
 
-@pytest.mark.parametrize("wanted", [resources(gpus=1), resources(mem=4), resources(db=2)])
-def test_an_owner_who_has_half_does_not_get_the_rest_although_slots_are_free(wanted: Resources) -> None:
-    leader = Leader(world := cluster(slots=8))
-    submit(world, "anna", 4, resources=wanted)
-    submit(world, "ben", 4, resources=wanted)
+@pytest.mark.parametrize("requested", [resources(gpus=1), resources(mem=4), resources(db=2)])
+def test_contended_resource_is_split_evenly_despite_free_slots(requested: Resources) -> None:
+    world = make_cluster(slots=8)
+    leader = Leader(world)
+    submit(world, "anna", 4, resources=requested)
+    submit(world, "ben", 4, resources=requested)
     for _ in range(4):
         leader.place()
         assert slots_by_owner(world) == {"anna": 1, "ben": 1}
         leader.end(max(running(world)), 0)
 
 
-def test_needs_give_no_slot_beyond_the_share() -> None:
-    leader = Leader(world := cluster())
+def test_resource_request_does_not_increase_slot_share() -> None:
+    world = make_cluster()
+    leader = Leader(world)
     submit(world, "anna", 3)
     leader.place()
     world.submit(owner="anna", resources=resources(mem=1))
@@ -137,44 +155,51 @@ def test_needs_give_no_slot_beyond_the_share() -> None:
     assert slots_by_owner(world) == {"anna": 2, "ben": 2}
 
 
-def test_the_turns_for_gpus_do_not_let_later_tasks_overtake_for_ever() -> None:
-    leader = Leader(world := cluster(slots=2))
+def test_gpu_fair_share_does_not_starve_older_task() -> None:
+    world = make_cluster(slots=2)
+    leader = Leader(world)
     submit(world, "anna", 1)
     submit(world, "ben", 9, resources=resources(gpus=2))
     leader.place()
     older = world.submit(owner="anna", resources=resources(mem=1))
     submit(world, "anna", 9, resources=resources(gpus=2))
+
     for _ in range(2):
         leader.end(max(running(world)), 0)
         leader.place()
     assert older in running(world)
 
 
-def test_what_is_kept_for_a_large_task_stays_so_whoever_is_next() -> None:
-    leader = Leader(world := cluster(slots=6))
+def test_slots_held_for_large_task_are_unavailable_to_other_owners() -> None:
+    world = make_cluster(slots=6)
+    leader = Leader(world)
     submit(world, "anna", 3)
     large = world.submit(owner="anna", slots=4)
     leader.place()
+
     assert place_in_batch(leader, submission("new", TaskSpec("noop", owner="ben"))) == []
     submit(world, "ben", 9)
     leader.place()
     assert slots_by_owner(world) == {"anna": 3}
+
     finish_oldest(leader)
     assert large in running(world)
+
     world.later(1_000)
     leader.end(large, 1_000)
     leader.place()
     assert slots_by_owner(world) == {"anna": 2, "ben": 4}
 
 
-def test_new_tasks_do_not_take_the_slot_of_another_owner() -> None:
-    leader = Leader(world := cluster(slots=1))
+def test_new_task_does_not_overtake_another_owner() -> None:
+    world = make_cluster(slots=1)
+    leader = Leader(world)
     submit(world, "ben", 1)
     assert place_in_batch(leader, submission("new", TaskSpec("sleep", owner="anna"))) == []
 
 
-def test_tasks_that_wait_for_their_children_do_not_count() -> None:
-    world = cluster(slots=2)
+def test_waiting_parents_do_not_count_toward_share() -> None:
+    world = make_cluster(slots=2)
     submit(world, "anna", 2)
     world.place()
     world.wait(1, 2)
@@ -184,18 +209,24 @@ def test_tasks_that_wait_for_their_children_do_not_count() -> None:
     assert child in running(world)
 
 
-@pytest.mark.parametrize(("kind", "wanted"), [("noop", None), ("sleep", None), ("sleep", resources(mem=1))])
-def test_reservations_do_not_keep_a_late_owner_waiting(kind: str, wanted: Resources | None) -> None:
-    leader = Leader(world := cluster(2, slots=2, settings=Settings(prefetch_depth=2)))
+@pytest.mark.parametrize(
+    ("kind", "requested"), [("noop", None), ("sleep", None), ("sleep", resources(mem=1))]
+)
+def test_prefetching_does_not_starve_late_owner(kind: str, requested: Resources | None) -> None:
+    world = make_cluster(2, slots=2, settings=Settings(prefetch_depth=2))
+    leader = Leader(world)
     leader.train("noop", 1)
     submit(world, "anna", 50, "noop")
     leader.place()
-    submit(world, "ben", 20, kind, resources=wanted)
+    submit(world, "ben", 20, kind, resources=requested)
+
     shares = []
     for _ in range(28):
-        short = [one for one in running(world) if world.task(one).spec.kind == "noop"]
+        short = [task_id for task_id in running(world) if world.task(task_id).spec.kind == "noop"]
         leader.end(min(short, key=lambda task_id: world.attempt(task_id).token))
         leader.place()
         shares.append(slots_by_owner(world)["ben"])
+
+    # The first eight completions only drain anna's prefetch queues (4 slots, depth 2).
     assert sum(shares[8:]) / 20 == pytest.approx(2, abs=0.5)
-    assert world.state.indexes.prefetching, "short tasks keep their speed"
+    assert world.state.indexes.prefetching, "short tasks should still be prefetched"

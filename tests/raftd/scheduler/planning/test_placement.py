@@ -23,20 +23,21 @@ def placements(commands: tuple[Command, ...]) -> list[tuple[int, str, tuple[int,
     ]
 
 
-# --- labels -------------------------------------------------------------------------------------------------------
+# Labels.
 
 
-def test_a_task_runs_only_on_nodes_with_all_required_labels() -> None:
+def test_task_runs_only_on_nodes_with_required_labels() -> None:
     world = SchedulerWorld()
     world.register("n1", slots=4)
     world.register("n2", slots=4, labels=(("gpu", "a100"),))
     world.register("n3", slots=4, labels=(("gpu", "a100"), ("zone", "b")))
-    either = world.submit(require=(("gpu", "a100"),))
-    both = world.submit(require=(("gpu", "a100"), ("zone", "b")))
-    none = world.submit(require=(("gpu", "a100"), ("zone", "c")))
-    assert placements(world.plan()) == [(either, "n2", (0,)), (both, "n3", (0,))]
+    any_zone = world.submit(require=(("gpu", "a100"),))
+    zone_b = world.submit(require=(("gpu", "a100"), ("zone", "b")))
+    zone_c = world.submit(require=(("gpu", "a100"), ("zone", "c")))
+    assert placements(world.plan()) == [(any_zone, "n2", (0,)), (zone_b, "n3", (0,))]
+
     world.set_labels("n1", ("gpu", "a100"), ("zone", "c"))
-    assert (none, "n1") in [place[:2] for place in placements(world.plan())]
+    assert (zone_c, "n1") in [place[:2] for place in placements(world.plan())]
 
 
 def test_tasks_with_unknown_labels_do_not_block_others() -> None:
@@ -57,10 +58,10 @@ def test_tasks_with_required_labels_are_spread_too() -> None:
     assert [place[1:] for place in placements(world.plan())] == [("n1", (0,)), ("n2", (0,)), ("n1", (1,))]
 
 
-# --- policies -----------------------------------------------------------------------------------------------------
+# Policies.
 
 
-def test_binpack_fills_one_node_before_the_next() -> None:
+def test_binpack_fills_one_node_before_next() -> None:
     world = SchedulerWorld(["n1", "n2", "n3"], slots=2, settings=BINPACK)
     for _ in range(5):
         world.submit()
@@ -87,7 +88,7 @@ def test_binpack_counts_tasks_of_all_kinds() -> None:
     assert {node for _, node, _ in placements(world.plan())} == {"n2"}
 
 
-def test_a_new_placement_policy_applies_to_the_next_plan() -> None:
+def test_new_placement_policy_applies_to_next_plan() -> None:
     world = SchedulerWorld(["n1", "n2"], slots=2)
     world.occupy(world.submit(), "n1")
     world.submit()
@@ -96,10 +97,10 @@ def test_a_new_placement_policy_applies_to_the_next_plan() -> None:
     assert placements(world.plan())[0][1] == "n1"
 
 
-# --- several slots ------------------------------------------------------------------------------------------------
+# Multi-slot tasks.
 
 
-def test_a_task_gets_all_its_slots_on_one_node() -> None:
+def test_multi_slot_task_runs_on_one_node() -> None:
     world = SchedulerWorld(["n1", "n2"], slots=2)
     world.register("n3", slots=4)
     world.occupy(world.submit(), "n3", 1)
@@ -107,23 +108,26 @@ def test_a_task_gets_all_its_slots_on_one_node() -> None:
     assert placements(world.plan()) == [(big, "n3", (0, 2, 3))]
 
 
-def test_slots_are_held_back_for_a_task_that_needs_several() -> None:
+def test_slots_are_held_back_for_multi_slot_task() -> None:
     world = SchedulerWorld(["n1", "n2"], slots=2)
     first = [world.submit() for _ in range(4)]
     world.place()
     big = world.submit(slots=2)
     small = [world.submit() for _ in range(6)]
+
     world.end(first[0])
     assert placements(world.plan()) == []
+
     world.end(first[1])
-    # The free slots of n1 are kept for the big task now. A small task can still use the free slot of n2.
+    # n1's free slot is held back for the big task. A small task can still use n2's.
     assert [task_id for task_id, _, _ in placements(world.plan())] == [small[0]]
+
     world.place()
     world.end(first[2])
     assert [task_id for task_id, _, _ in placements(world.plan())] == [big]
 
 
-def test_earlier_tasks_are_placed_on_slots_that_are_held_back() -> None:
+def test_higher_priority_task_may_use_held_back_slots() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     running = world.submit()
     world.occupy(running)
@@ -132,7 +136,7 @@ def test_earlier_tasks_are_placed_on_slots_that_are_held_back() -> None:
     assert [task_id for task_id, _, _ in placements(world.plan())] == [urgent]
 
 
-def test_no_slots_are_held_back_on_an_unsuitable_node() -> None:
+def test_no_slots_are_held_back_on_unsuitable_node() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     world.register("n2", slots=4, kinds=("sleep",))
     world.register("n3", slots=4)
@@ -140,61 +144,65 @@ def test_no_slots_are_held_back_on_an_unsuitable_node() -> None:
     world.submit(slots=3)
     small = [world.submit(), world.submit()]
     assert [task_id for task_id, _, _ in placements(world.plan())] == small
-    silent = Observations(disconnected=frozenset({"n1"}))
+
+    observations = Observations(disconnected=frozenset({"n1"}))
     world.submit(slots=2)
-    assert not placements(plan(PlanningView(world.state, InFlight()), silent, world.now_ms))
+    assert not placements(plan(PlanningView(world.state, InFlight()), observations, world.now_ms))
 
 
 @pytest.mark.ci
 @settings(max_examples=30 * EFFORT)
 @given(st.integers(1, 4), st.integers(2, 4), st.integers(0, 12), st.sampled_from(Placement))
-def test_a_task_that_needs_a_whole_node_does_not_starve(
-    nodes: int, slots: int, before: int, placement: Placement
-) -> None:
+def test_whole_node_task_does_not_starve(nodes: int, slots: int, backlog: int, placement: Placement) -> None:
     names = [f"n{number}" for number in range(1, nodes + 1)]
     world = SchedulerWorld(names, slots=slots, settings=Settings(placement=placement))
     total = nodes * slots
-    for _ in range(total + before):
+    for _ in range(total + backlog):
         world.submit()
     world.place()
     big = world.submit(slots=slots)
-    for _ in range(before + total):
+
+    for _ in range(backlog + total):
         world.submit()
-        # Always end the oldest task. So every task that runs now has ended after ``total`` iterations at most.
+        # Finish the oldest task, so that every running task finishes within ``total`` iterations.
         world.end(min(world.executing().values()))
         world.place()
         if big in world.executing().values():
             return
-    raise AssertionError(f"t{big} still waits: {world.executing()}")
+    raise AssertionError(f"t{big} never started: {world.executing()}")
 
 
-# --- drain --------------------------------------------------------------------------------------------------------
+# Drain.
 
 
-def test_tasks_on_a_draining_node_move_at_the_deadline() -> None:
+def test_tasks_on_draining_node_move_at_deadline() -> None:
     world = SchedulerWorld(["n1", "n2"], slots=2)
     task_id = world.submit(slots=2)
     world.occupy(task_id, "n1", 0, 1)
     deadline_ms = world.now_ms + 5_000
     world.set_eligibility("n1", Eligibility.DRAINING, deadline_ms)
     assert next_wakeup_ms(world.state, world.now_ms) == deadline_ms
+
     world.later(4_999)
     assert world.plan() == ()
+
     world.later(1)
     in_flight = InFlight()
     commands = world.plan(in_flight)
     token = world.attempt(task_id).token
     assert commands == (MarkStopping(task_id, 1, token, StopReason.DRAINED),)
+
     in_flight.add(commands)
     assert world.plan(in_flight) == ()
     world.apply(*commands)
     assert world.plan() == ()
     assert next_wakeup_ms(world.state, world.now_ms) is None
+
     world.end(task_id, AttemptOutcome.CANCELLED)
     assert placements(world.plan()) == [(task_id, "n2", (0, 1))]
 
 
-def test_a_drain_without_a_deadline_and_a_cordon_wait_for_ever() -> None:
+def test_cordon_and_drain_without_deadline_never_stop_tasks() -> None:
     world = SchedulerWorld(["n1", "n2"])
     for node, eligibility in (("n1", Eligibility.DRAINING), ("n2", Eligibility.CORDONED)):
         world.occupy(world.submit(), node)
@@ -204,7 +212,7 @@ def test_a_drain_without_a_deadline_and_a_cordon_wait_for_ever() -> None:
     assert next_wakeup_ms(world.state, world.now_ms) is None
 
 
-def test_a_drain_does_not_stop_an_attempt_twice() -> None:
+def test_drain_does_not_stop_attempt_twice() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
@@ -215,7 +223,7 @@ def test_a_drain_does_not_stop_an_attempt_twice() -> None:
     assert world.task(task_id).state is TaskState.CANCELLED
 
 
-def test_a_drained_node_stays_drained() -> None:
+def test_drained_node_stays_drained() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)

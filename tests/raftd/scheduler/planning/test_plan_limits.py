@@ -23,7 +23,7 @@ from tests.raftd.scheduler.world import SchedulerWorld, registration, submission
 from tests.support.profiling import count_calls
 
 
-def farm(nodes: int, slots: int = 8) -> tuple[SchedulerWorld, Leader]:
+def make_trained_leader(nodes: int, slots: int = 8) -> tuple[SchedulerWorld, Leader]:
     """Return a cluster whose leader knows that `noop` is short."""
     world, leader = make_leader(slots=slots, prefetch_depth=256)
     leader.train("noop", 1)
@@ -39,8 +39,8 @@ def tasks_by_node(commands: tuple[Command, ...]) -> Counter[str]:
     return Counter(command.node for command in commands if isinstance(command, Occupy))
 
 
-def test_a_leader_that_is_late_stops_placing_until_its_plans_are_applied() -> None:
-    world, leader = farm(100)
+def test_lagging_leader_limits_in_flight_placements() -> None:
+    world, leader = make_trained_leader(100)
     submit_short(world, 1_000)
     first, second = leader.plan(), leader.plan()
     assert len(first) == len(second) == MAX_PLACEMENTS
@@ -49,7 +49,7 @@ def test_a_leader_that_is_late_stops_placing_until_its_plans_are_applied() -> No
     assert len(leader.plan()) == MAX_PLACEMENTS
 
 
-def test_a_leader_that_is_late_stops_expiring_until_its_plans_are_applied() -> None:
+def test_lagging_leader_limits_in_flight_expirations() -> None:
     world, leader = make_leader()
     world.accept(
         submission("a", TaskSpec("noop", slots=2, queue_timeout_ms=1), ArrayRange(1, MAX_COMMANDS + 1))
@@ -62,11 +62,12 @@ def test_a_leader_that_is_late_stops_expiring_until_its_plans_are_applied() -> N
     assert leader.plan() == (Expire(MAX_COMMANDS + 1),)
 
 
-def test_short_tasks_go_to_few_nodes_in_each_plan_and_to_all_nodes_in_the_end() -> None:
-    world, leader = farm(100)
+def test_short_tasks_are_batched_per_node_and_eventually_spread() -> None:
+    world, leader = make_trained_leader(100)
     submit_short(world, 600)
     first = leader.plan()
     assert min(tasks_by_node(first).values()) >= 5
+
     leader.apply(*first)
     leader.place()
     assert not world.queue()
@@ -74,15 +75,15 @@ def test_short_tasks_go_to_few_nodes_in_each_plan_and_to_all_nodes_in_the_end() 
     assert max(world.free().values()) <= 4
 
 
-def test_long_tasks_are_spread_over_all_nodes_at_once() -> None:
-    world, leader = farm(100)
+def test_long_tasks_are_spread_in_one_plan() -> None:
+    world, leader = make_trained_leader(100)
     world.accept(submission("a", TaskSpec("sleep"), ArrayRange(1, 600)))
     assert len(tasks_by_node(leader.plan())) == 100
 
 
-def test_overdue_slots_are_not_examined_again_for_each_task() -> None:
-    def calls_for_a_plan(overdue: int) -> int:
-        world, leader = farm(1, slots=overdue)
+def test_overdue_slots_are_not_rescanned_per_task() -> None:
+    def count_plan_calls(overdue: int) -> int:
+        world, leader = make_trained_leader(1, slots=overdue)
         submit_short(world, overdue)
         leader.place()
         world.later(OVERDUE_MS + 1)
@@ -90,32 +91,34 @@ def test_overdue_slots_are_not_examined_again_for_each_task() -> None:
         submit_short(world, 100)
         return count_calls(leader.plan)
 
-    assert calls_for_a_plan(100) < 2 * calls_for_a_plan(1)
+    assert count_plan_calls(100) < 2 * count_plan_calls(1)
 
 
-def test_a_submission_does_not_make_a_whole_plan_to_see_that_older_tasks_can_start() -> None:
-    world, leader = farm(100)
+def test_placing_new_tasks_is_cheaper_than_full_plan() -> None:
+    world, leader = make_trained_leader(100)
     submit_short(world, 1_000)
-    view, batch = PlanningView(world.state, leader.in_flight), [submission("b", TaskSpec("noop"))]
+    view = PlanningView(world.state, leader.in_flight)
+    batch = [submission("b", TaskSpec("noop"))]
     calls = count_calls(lambda: place_new_tasks(view, Observations(), batch, world.now_ms))
     assert calls < count_calls(leader.plan) / 10
 
 
-def test_one_owner_with_very_many_classes_delays_no_other_owner(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_owner_with_many_task_classes_does_not_delay_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fair_share, "MAX_CLASSES", 10)
     world, leader = make_leader(slots=100)
     specs = [TaskSpec("noop", require=(("rack", str(number)),), owner="eve") for number in range(50)]
     world.apply(*[submission(f"r{number}", spec) for number, spec in enumerate(specs)])
-    own = world.submit(owner="eve")
+    eve_task = world.submit(owner="eve")
+
     placed: list[int] = []
     for _ in range(6):
-        other = world.submit(owner="anna")
+        anna_task = world.submit(owner="anna")
         commands = leader.plan()
         leader.apply(*commands)
         placed += [command.task_id for command in commands if isinstance(command, Occupy)]
-        assert other in placed
+        assert anna_task in placed
         assert world.last_plan.wasted_probes < 30
-    assert own in placed, "each class gets its turn"
+    assert eve_task in placed, "every class should eventually be considered"
 
 
 @pytest.mark.parametrize(
@@ -124,23 +127,22 @@ def test_one_owner_with_very_many_classes_delays_no_other_owner(monkeypatch: pyt
         [TaskSpec("noop", slots=2 + number, owner="eve") for number in range(30)],
         [TaskSpec("noop", require=(("rack", str(number)),), owner="eve") for number in range(30)],
     ],
-    ids=["nodes", "reservable slots"],
+    ids=["nodes", "prefetch slots"],
 )
-def test_a_plan_does_not_look_everywhere_for_each_class(
-    specs: list[TaskSpec], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_probes_per_plan_are_bounded(specs: list[TaskSpec], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(planner, "MAX_PROBES", 100)
-    world, leader = farm(30, slots=1)
+    world, leader = make_trained_leader(30, slots=1)
     submit_short(world, 30)
     leader.place()
     world.apply(*[submission(f"many{number}", spec) for number, spec in enumerate(specs)])
-    own = world.submit(owner="eve")
+    eve_task = world.submit(owner="eve")
+
     placed: list[int] = []
     for _ in range(20):
-        other = world.submit(owner="anna")
+        anna_task = world.submit(owner="anna")
         commands = leader.plan()
         leader.apply(*commands)
         placed += [command.task_id for command in commands if isinstance(command, Occupy)]
-        assert other in placed
+        assert anna_task in placed
         assert world.last_plan.wasted_probes < 300
-    assert own in placed, "each class gets its turn"
+    assert eve_task in placed, "every class should eventually be considered"

@@ -26,7 +26,7 @@ def prefetches(commands: tuple[Command, ...]) -> list[tuple[int, str, int]]:
     ]
 
 
-def test_nothing_is_reserved_after_a_kind_with_unknown_run_time() -> None:
+def test_no_prefetch_behind_unknown_run_time() -> None:
     world, leader = make_leader()
     for _ in range(3):
         world.submit()
@@ -34,7 +34,7 @@ def test_nothing_is_reserved_after_a_kind_with_unknown_run_time() -> None:
     assert len(world.on_slot()) == 1
 
 
-def test_short_tasks_are_reserved_up_to_the_limit() -> None:
+def test_short_tasks_are_prefetched_up_to_prefetch_depth() -> None:
     world, leader = make_leader(prefetch_depth=3)
     leader.train("noop", 1)
     tasks = [world.submit() for _ in range(6)]
@@ -46,22 +46,25 @@ def test_short_tasks_are_reserved_up_to_the_limit() -> None:
     assert world.on_slot() == tasks[1:5]
 
 
-def test_the_expected_wait_limits_the_number_of_reservations() -> None:
+def test_expected_wait_limits_prefetching() -> None:
     world, leader = make_leader(prefetch_depth=100)
+    # Each task takes 40% of the maximum wait, so only two fit behind the running one.
     leader.train("noop", MAX_WAIT_US * 2 // 5 // 1_000)
     tasks = [world.submit() for _ in range(6)]
     leader.place()
     assert world.on_slot() == tasks[:3]
 
 
-def test_long_tasks_are_not_reserved_and_have_no_reservations() -> None:
+def test_no_prefetch_of_or_behind_long_tasks() -> None:
     world, leader = make_leader()
     leader.train("sleep", 500)
     leader.train("noop", 1)
+
     first = world.submit("sleep")
     world.submit("noop")
     leader.place()
     assert world.on_slot() == [first]
+
     leader.end(first, 500)
     leader.place()
     world.submit("sleep")
@@ -69,32 +72,34 @@ def test_long_tasks_are_not_reserved_and_have_no_reservations() -> None:
     assert len(world.on_slot()) == 1
 
 
-def test_the_run_time_estimate_rises_fast_and_falls_slowly() -> None:
-    times, world = RunTimeEstimator(), SchedulerWorld(["n1"])
-    history = []
+def test_run_time_estimate_rises_fast_and_falls_slowly() -> None:
+    estimator = RunTimeEstimator()
+    world = SchedulerWorld(["n1"])
+    is_short = []
     for run_ms in (1, 1, 1_600, 1, 1, *(1,) * 20):
         task_id = world.submit()
         world.occupy(task_id)
         world.later(run_ms)
         world.end(task_id, started_at_ms=world.now_ms - run_ms)
-        times.observe(world.task(task_id))
-        history.append(times.estimate_us("noop") is not None)
-    assert history[:5] == [True, True, False, False, False]
-    assert history[-1]
+        estimator.observe(world.task(task_id))
+        is_short.append(estimator.estimate_us("noop") is not None)
+    assert is_short[:5] == [True, True, False, False, False]
+    assert is_short[-1]
 
 
-def test_attempts_that_did_not_run_do_not_change_the_estimate() -> None:
-    times, world = RunTimeEstimator(), SchedulerWorld(["n1"])
+def test_incomplete_attempts_do_not_affect_estimate() -> None:
+    estimator = RunTimeEstimator()
+    world = SchedulerWorld(["n1"])
     task_id = world.submit()
     for outcome in (AttemptOutcome.NOT_STARTED, AttemptOutcome.CRASHED, AttemptOutcome.LOST):
         world.later(100_000)
         world.occupy(task_id)
         world.end(task_id, outcome, started_at_ms=world.now_ms - 1)
-        times.observe(world.task(task_id))
-    assert times.estimate_us("noop") is None
+        estimator.observe(world.task(task_id))
+    assert estimator.estimate_us("noop") is None
 
 
-def test_free_slots_are_used_first_and_then_the_shortest_wait() -> None:
+def test_placement_prefers_free_slots_then_shortest_wait() -> None:
     world, leader = make_leader("n1", "n2", prefetch_depth=2)
     leader.train("noop", 1)
     tasks = [world.submit() for _ in range(5)]
@@ -103,16 +108,17 @@ def test_free_slots_are_used_first_and_then_the_shortest_wait() -> None:
     assert world.on_slot("n2") == [tasks[1], tasks[3]]
 
 
-@pytest.mark.parametrize("why", ["cordoned", "silent", "lost", "stopping", "overdue"])
-def test_nothing_is_reserved_on_a_slot_with_a_long_wait(why: str) -> None:
+@pytest.mark.parametrize("condition", ["cordoned", "disconnected", "lost", "stopping", "overdue"])
+def test_no_prefetch_on_unavailable_slot(condition: str) -> None:
     world, leader = make_leader()
     leader.train("noop", 1)
     head = world.submit()
     leader.place()
-    match why:
+
+    match condition:
         case "cordoned":
             world.set_eligibility("n1", Eligibility.CORDONED)
-        case "silent":
+        case "disconnected":
             leader.disconnected = frozenset({"n1"})
         case "lost":
             world.lose("n1")
@@ -121,16 +127,18 @@ def test_nothing_is_reserved_on_a_slot_with_a_long_wait(why: str) -> None:
         case "overdue":
             world.later(OVERDUE_MS + 1)
     leader.learn(world.effects)
+
     world.submit()
     assert prefetches(leader.plan()) == []
 
 
-def test_reservations_in_flight_count() -> None:
+def test_in_flight_prefetches_count_toward_depth() -> None:
     world, leader = make_leader(prefetch_depth=2)
     leader.train("noop", 1)
     leader.apply(submission("head", TaskSpec("noop")))
     leader.place()
     tasks = [world.submit() for _ in range(4)]
+
     first = leader.plan()
     assert [task_id for task_id, _, _ in prefetches(first)] == tasks[:2]
     assert leader.plan() == ()
@@ -139,7 +147,7 @@ def test_reservations_in_flight_count() -> None:
     assert leader.plan() == ()
 
 
-def test_a_dropped_reservation_is_proposed_again() -> None:
+def test_dropped_prefetch_is_proposed_again() -> None:
     world, leader = make_leader(prefetch_depth=2)
     leader.train("noop", 1)
     tasks = [world.submit() for _ in range(3)]
@@ -150,39 +158,37 @@ def test_a_dropped_reservation_is_proposed_again() -> None:
     assert [task_id for task_id, _, _ in prefetches(first)] == tasks[1:]
 
 
-def test_a_task_that_cannot_be_reserved_does_not_starve() -> None:
-    """While a task waits that needs a free slot, the leader reserves slots for no other tasks.
-
-    A task needs a free slot if its run time is unknown. A reserved slot does not become free: when its task ends, the
-    next task starts at once.
-    """
+def test_prefetching_does_not_starve_task_that_needs_free_slot() -> None:
+    """A slot with prefetched tasks never becomes free, so prefetching pauses while a task needs a free slot."""
     world, leader = make_leader(prefetch_depth=2)
     leader.train("noop", 1)
     first = world.submit("noop")
     world.occupy(first)
     leader.learn(world.effects)
-    long = world.submit("sleep")  # not reserved, because its run time is unknown
+
+    long = world.submit("sleep")  # not prefetched, because its run time is unknown
     later = [world.submit("noop") for _ in range(3)]
     leader.place()
     assert world.on_slot() == [first]
+
     leader.end(first)
     leader.place()
     assert world.on_slot() == [long]
     assert world.queue() == later
 
 
-def test_a_task_that_has_started_before_is_not_reserved() -> None:
+def test_previously_started_task_is_not_prefetched() -> None:
     world, leader = make_leader()
     leader.train("noop", 1)
-    tried, head = world.submit(retries=3), world.submit()
-    world.run(tried, AttemptOutcome.CRASHED)
+    crashed, head = world.submit(retries=3), world.submit()
+    world.run(crashed, AttemptOutcome.CRASHED)
     world.occupy(head)
     leader.learn(world.effects)
     leader.place()
     assert world.on_slot() == [head]
 
 
-def test_reserved_tasks_are_withdrawn_when_another_slot_is_idle() -> None:
+def test_prefetched_task_is_retracted_when_another_slot_is_idle() -> None:
     world, leader = make_leader("n1", "n2", prefetch_depth=8)
     leader.train("noop", 9)
     head, second, third = (world.submit() for _ in range(3))
@@ -190,14 +196,16 @@ def test_reserved_tasks_are_withdrawn_when_another_slot_is_idle() -> None:
     world.prefetch(second, "n1")
     world.prefetch(third, "n1")
     assert leader.retractions() == [third]
+
     leader.disconnected = frozenset({"n2"})
     assert leader.retractions() == []
+
     leader.disconnected = frozenset()
     world.submit()
-    assert leader.retractions() == [], "another task is already reserved on it"
+    assert leader.retractions() == [], "a queued task will take the idle slot"
 
 
-def test_a_task_does_not_wait_for_a_slow_one_of_a_quick_kind_while_a_slot_is_idle() -> None:
+def test_task_behind_straggler_is_retracted_for_idle_slot() -> None:
     world, leader = make_leader("n1", "n2")
     leader.train("noop", 1)
     head, second = world.submit(), world.submit()
@@ -208,19 +216,21 @@ def test_a_task_does_not_wait_for_a_slow_one_of_a_quick_kind_while_a_slot_is_idl
     assert leader.retractions() == [second]
 
 
-@pytest.mark.parametrize("why", ["stopping", "overdue"])
-def test_reserved_tasks_are_withdrawn_if_the_wait_is_longer_than_expected(why: str) -> None:
+@pytest.mark.parametrize("condition", ["stopping", "overdue"])
+def test_task_behind_stalled_attempt_is_retracted_once(condition: str) -> None:
     world, leader = make_leader()
     leader.train("noop", 1)
     head, second = world.submit(), world.submit()
     leader.place()
     assert leader.retractions() == []
-    match why:
+
+    match condition:
         case "stopping":
             world.cancel(head)
         case "overdue":
             world.later(OVERDUE_MS + 1)
     assert leader.retractions() == [second]
+
     attempt = world.attempt(second)
     stop = MarkStopping(second, attempt.number, attempt.token, StopReason.RETRACTED)
     leader.in_flight.add([stop])
@@ -229,11 +239,13 @@ def test_reserved_tasks_are_withdrawn_if_the_wait_is_longer_than_expected(why: s
     assert leader.retractions() == []
 
 
-def test_reservations_on_a_cordoned_node_are_withdrawn() -> None:
+def test_cordon_retracts_prefetched_tasks() -> None:
     world, leader = make_leader()
     leader.train("noop", 1)
-    _, second = world.submit(), world.submit()
+    world.submit()
+    second = world.submit()
     leader.place()
+
     world.set_eligibility("n1", Eligibility.CORDONED)
     leader.learn(world.effects)
     attempt = world.attempt(second)
@@ -242,28 +254,31 @@ def test_reservations_on_a_cordoned_node_are_withdrawn() -> None:
     assert leader.retractions() == []
 
 
-def test_a_task_is_reserved_only_on_nodes_with_its_labels() -> None:
+def test_prefetch_respects_required_labels() -> None:
     world, leader = make_leader("n1", "n2")
     leader.train("noop", 1)
     world.set_labels("n2", ("gpu", "yes"))
     leader.learn(world.effects)
     heads = [world.submit() for _ in range(2)]
     leader.place()
+
     spec = TaskSpec("noop", require=(("gpu", "yes"),))
-    wanting = [world.accept(submission(f"gpu {n}", spec)).first_task_id for n in range(2)]
+    gpu_tasks = [world.accept(submission(f"gpu {n}", spec)).first_task_id for n in range(2)]
     leader.place()
-    assert [world.on_slot("n1"), world.on_slot("n2")] == [heads[:1], [heads[1], *wanting]]
+    assert [world.on_slot("n1"), world.on_slot("n2")] == [heads[:1], [heads[1], *gpu_tasks]]
 
 
-def test_nothing_is_reserved_on_a_node_that_is_held_back() -> None:
+def test_no_prefetch_on_held_back_node() -> None:
     world, leader = make_leader(slots=2)
     leader.train("noop", 1)
     first = [world.submit() for _ in range(2)]
     leader.place()
+
     wide = world.submit("noop", slots=2)
     later = [world.submit() for _ in range(2)]
     leader.place()
     assert world.on_slot() == first[:1]
+
     for task_id in first:
         leader.end(task_id)
         leader.place()
@@ -271,7 +286,7 @@ def test_nothing_is_reserved_on_a_node_that_is_held_back() -> None:
     assert world.queue() == later
 
 
-def test_new_tasks_start_on_free_slots_in_the_entry_of_their_submission() -> None:
+def test_new_tasks_are_placed_in_their_submission_entry() -> None:
     _, leader = make_leader("n1", "n2", slots=2)
     single = submission("a", TaskSpec("noop"))
     array = submission("b", TaskSpec("render-tile"), ArrayRange(5, 9))
@@ -281,14 +296,14 @@ def test_new_tasks_start_on_free_slots_in_the_entry_of_their_submission() -> Non
         (1, 1, "n1", 1),
         (1, 2, "n2", 1),
     ]
-    assert place_in_batch(leader, submission("c", TaskSpec("noop"))) == [], (
-        "planned commands that are not applied yet count"
-    )
+    # In-flight commands now claim all slots.
+    assert place_in_batch(leader, submission("c", TaskSpec("noop"))) == []
 
 
-def test_the_new_task_with_the_higher_priority_is_placed_first() -> None:
+def test_new_tasks_are_placed_in_priority_order() -> None:
     _, leader = make_leader()
-    low, high = submission("a", TaskSpec("noop")), submission("b", TaskSpec("noop", priority=1))
+    low = submission("a", TaskSpec("noop"))
+    high = submission("b", TaskSpec("noop", priority=1))
     assert place_in_batch(leader, low, high) == [(1, 0, "n1", 0)]
 
 
@@ -309,7 +324,7 @@ def test_new_tasks_that_must_wait_are_not_placed(spec: TaskSpec) -> None:
     assert place_in_batch(leader, submission("a", spec)) == []
 
 
-def test_the_slot_of_a_new_task_is_released_when_its_entry_is_settled() -> None:
+def test_removing_in_flight_occupy_new_releases_slot() -> None:
     _, leader = make_leader()
     command = OccupyNew(0, 0, "n1", 1, 0)
     leader.in_flight.add((command,))
@@ -318,7 +333,7 @@ def test_the_slot_of_a_new_task_is_released_when_its_entry_is_settled() -> None:
     assert leader.in_flight == InFlight()
 
 
-def test_the_reservations_of_several_nodes_can_be_full_at_the_same_time() -> None:
+def test_all_tasks_finish_with_full_prefetch_queues() -> None:
     world, leader = make_leader("n1", "n2", "n3", prefetch_depth=1)
     leader.train("noop", 1)
     tasks = [world.submit() for _ in range(12)]

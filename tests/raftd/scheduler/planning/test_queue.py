@@ -20,8 +20,6 @@ from raftd.spec.limits import MAX_ATTEMPT_HISTORY, MAX_TIME_MS
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
-P, F = TaskState.PENDING, TaskState.FAILED
-
 
 def submit_with_timeout(
     world: SchedulerWorld, queue_timeout_ms: int = 1_000, delay_ms: int = 0, retries: int = 0
@@ -31,22 +29,20 @@ def submit_with_timeout(
     return world.accept(submission(world.new_request_id(), spec)).first_task_id
 
 
-def test_priority_goes_first_and_then_the_order_of_submission() -> None:
+def test_queue_is_ordered_by_priority_then_submission() -> None:
     world = SchedulerWorld(["n1"])
     low, first, second, high = (world.submit(priority=priority) for priority in (-1, 0, 0, 1))
     assert world.queue() == [high, first, second, low]
 
 
-def test_a_new_priority_moves_a_task_in_the_queue() -> None:
+def test_set_priority_reorders_queue() -> None:
     world = SchedulerWorld(["n1"])
     first, second, third = (world.submit() for _ in range(3))
-    assert world.do(SetPriority(5, task_id=third)) == Affected(1, P)
-    assert world.do(SetPriority(-5, task_id=first)) == Affected(1, P)
+    assert world.do(SetPriority(5, task_id=third)) == Affected(1, TaskState.PENDING)
+    assert world.do(SetPriority(-5, task_id=first)) == Affected(1, TaskState.PENDING)
     assert world.queue() == [third, second, first]
     assert world.task(third).changed_index < world.task(first).changed_index == world.state.applied_index
-    assert world.do(SetPriority(5, task_id=third)) == Affected(1, P), (
-        "a repeated request gets the same answer"
-    )
+    assert world.do(SetPriority(5, task_id=third)) == Affected(1, TaskState.PENDING), "must be idempotent"
 
 
 def test_delayed_and_waiting_tasks_keep_their_new_priority() -> None:
@@ -57,14 +53,16 @@ def test_delayed_and_waiting_tasks_keep_their_new_priority() -> None:
     for task_id in (waiting, delayed):
         world.do(SetPriority(9, task_id=task_id))
     later = world.submit(priority=8)
+
     world.run(first)
     assert world.queue() == [waiting, later, delayed]
+
     world.later(1_000)
     world.apply()
     assert world.queue() == [waiting, delayed, later]
 
 
-def test_the_new_priority_of_a_running_task_counts_when_it_returns_to_the_queue() -> None:
+def test_new_priority_of_running_task_applies_after_requeue() -> None:
     world = SchedulerWorld(["n1"])
     running, other = world.submit(), world.submit(priority=1)
     world.occupy(running)
@@ -74,22 +72,24 @@ def test_the_new_priority_of_a_running_task_counts_when_it_returns_to_the_queue(
     assert world.queue() == [running, other]
 
 
-def test_a_new_priority_of_a_job_applies_to_its_tasks_that_have_not_ended() -> None:
+def test_job_priority_applies_to_unfinished_tasks() -> None:
     world = SchedulerWorld(["n1"])
     single = world.submit()
     job = world.submit_array(3)
     finished, running, pending = job.task_ids
     world.run(finished)
     world.occupy(running)
+
     assert world.do(SetPriority(1, job_id=job.job_id)) == Affected(2, None)
     assert [world.task(task_id).spec.priority for task_id in job.task_ids] == [0, 1, 1]
     assert world.task(running).spec is world.task(pending).spec, "they share one spec, which saves memory"
     assert world.queue() == [pending, single]
 
 
-def test_the_priority_of_ended_and_unknown_tasks_and_jobs_cannot_change() -> None:
+def test_set_priority_rejects_invalid_requests() -> None:
     world = SchedulerWorld(["n1"])
-    finished, job = world.submit(), world.submit_array(1)
+    finished = world.submit()
+    job = world.submit_array(1)
     world.run(finished)
     world.cancel_job(1)
     for command, code in (
@@ -104,7 +104,7 @@ def test_the_priority_of_ended_and_unknown_tasks_and_jobs_cannot_change() -> Non
         assert world.expect_rejection(command) == code
 
 
-def test_one_step_of_priority_is_worth_ageing_ms_of_waiting() -> None:
+def test_one_priority_step_equals_ageing_ms_of_waiting() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(ageing_ms=1_000))
     old = world.submit()
     world.later(999)
@@ -116,18 +116,20 @@ def test_one_step_of_priority_is_worth_ageing_ms_of_waiting() -> None:
     assert world.queue() == [younger, old, tie, youngest]
 
 
-def test_a_task_does_not_starve_behind_tasks_with_higher_priority() -> None:
+def test_ageing_prevents_starvation() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(ageing_ms=1_000))
-    poor = world.submit(priority=-5)
+    low_priority = world.submit(priority=-5)
     for _ in range(11):
         world.submit(priority=5)
         world.later(1_000)
         world.place()
-        ((_, running),) = world.executing().items()
-        if running == poor:
+        (running,) = world.executing().values()
+        if running == low_priority:
             return
         world.end(running)
-    assert world.task(poor).state is not P, "eleven seconds are more than ten steps of priority"
+    assert world.task(low_priority).state is not TaskState.PENDING, (
+        "11 s of ageing outweigh 10 priority steps"
+    )
 
 
 def test_without_ageing_priority_is_strict() -> None:
@@ -139,32 +141,34 @@ def test_without_ageing_priority_is_strict() -> None:
     assert world.queue() == [young, old]
 
 
-def test_a_change_of_ageing_sorts_the_queue_again() -> None:
+def test_changing_ageing_reorders_queue() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(ageing_ms=0))
     old = world.submit()
     world.later(5_000)
     young = world.submit(priority=1)
     other_kind = world.submit("sleep", priority=2)
     assert world.queue() == [other_kind, young, old]
+
     world.do(SetSettings((("ageing_ms", 1_000),)))
     assert world.queue() == [old, other_kind, young]
     later = world.submit(priority=9)
     assert world.queue() == [later, old, other_kind, young]
+
     world.do(SetSettings((("ageing_ms", 0),)))
     assert world.queue() == [later, other_kind, young, old]
 
 
 def test_extreme_priorities_and_times_are_sorted_correctly() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(ageing_ms=MAX_TIME_MS))
-    most = 2**31 - 1
-    low, middle, high = (world.submit(priority=priority) for priority in (-most, 0, most))
+    max_priority = 2**31 - 1
+    low, middle, high = (world.submit(priority=priority) for priority in (-max_priority, 0, max_priority))
     world.now_ms = MAX_TIME_MS
     world.apply()
-    late = world.submit(priority=most)
+    late = world.submit(priority=max_priority)
     assert world.queue() == [high, late, middle, low]
 
 
-def test_a_delay_counts_from_the_submission() -> None:
+def test_delay_starts_at_submission() -> None:
     world = SchedulerWorld(["n1"])
     spec = TaskSpec("noop", delay_ms=1_000)
     job = world.accept(submission("job", spec, ArrayRange(0, 1)))
@@ -173,32 +177,35 @@ def test_a_delay_counts_from_the_submission() -> None:
     assert next_wakeup_ms(world.state, world.now_ms) == world.now_ms + 1_000
     reply = world.do(Occupy(job.first_task_id, "n1", 1, 0))
     assert isinstance(reply, Rejection)
+
     world.later(1_000)
     world.place()
     assert world.executing() == {("n1", 0): job.first_task_id}
 
 
-def test_a_task_fails_if_it_does_not_start_within_its_queue_timeout() -> None:
+def test_task_fails_after_queue_timeout() -> None:
     world = SchedulerWorld(["n1"])
     running = world.submit()
     world.occupy(running)
     task_id = submit_with_timeout(world)
     assert next_wakeup_ms(world.state, world.now_ms) == world.now_ms + 1_000
+
     world.later(999)
     assert world.plan() == ()
     assert world.expect_rejection(Expire(task_id)) == "rejected"
+
     world.later(1)
     assert world.plan() == (Expire(task_id),)
     assert world.do(Expire(task_id)) == Expired(task_id)
     task = world.task(task_id)
-    assert (task.state, task.finished_at_ms) == (F, world.now_ms)
+    assert (task.state, task.finished_at_ms) == (TaskState.FAILED, world.now_ms)
     assert task.reason == Reason.of(ReasonCode.QUEUE_TIMEOUT, timeout_ms=1_000)
     assert [change.change for change in world.last_effects(TaskChanged)] == [TaskChange.FAILED]
     assert world.plan() == ()
     assert next_wakeup_ms(world.state, world.now_ms) is None
 
 
-def test_the_queue_timeout_counts_from_the_end_of_the_delay() -> None:
+def test_queue_timeout_starts_after_delay() -> None:
     world = SchedulerWorld(["n1"])
     task_id = submit_with_timeout(world, delay_ms=500)
     world.later(1_499)
@@ -207,14 +214,16 @@ def test_the_queue_timeout_counts_from_the_end_of_the_delay() -> None:
     assert world.do(Expire(task_id)) == Expired(task_id)
 
 
-def test_a_task_is_either_placed_or_expired() -> None:
+def test_task_is_either_placed_or_expired() -> None:
     world = SchedulerWorld(["n1", "n2"])
     late = submit_with_timeout(world)
     world.later(1_000)
     assert world.plan() == (Expire(late),)
+
     placing = InFlight()
     placing.add([Occupy(late, "n1", 1, 0)])
     assert world.plan(placing) == ()
+
     expiring = InFlight()
     expiring.add([Expire(late)])
     assert world.plan(expiring) == ()
@@ -222,7 +231,7 @@ def test_a_task_is_either_placed_or_expired() -> None:
     assert world.plan(expiring) == (Expire(late),)
 
 
-def test_the_queue_timeout_does_not_apply_after_the_first_start() -> None:
+def test_queue_timeout_does_not_apply_after_first_start() -> None:
     world = SchedulerWorld(["n1"])
     task_id = submit_with_timeout(world, retries=1)
     world.run(task_id, AttemptOutcome.FAILED)
@@ -233,58 +242,67 @@ def test_the_queue_timeout_does_not_apply_after_the_first_start() -> None:
     assert Expire(task_id) not in world.plan()
 
 
-def test_attempts_that_are_not_in_the_record_any_more_count_as_starts() -> None:
+def test_attempts_evicted_from_history_count_as_starts() -> None:
     world = SchedulerWorld(["n1"])
-    head, task_id = world.submit(), submit_with_timeout(world, retries=9)
+    head = world.submit()
+    task_id = submit_with_timeout(world, retries=9)
     world.run(task_id, AttemptOutcome.FAILED)
     world.occupy(head)
     world.later(100_000)
+
     for _ in range(MAX_ATTEMPT_HISTORY):
-        assert not isinstance(world.do(Occupy(task_id, "n1", 1, 0, prefetch=True)), Rejection)
+        world.prefetch(task_id)
         attempt = world.attempt(task_id)
         world.do(Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.RETRACTED))
     assert [attempt.occupied_at_ms for attempt in world.task(task_id).attempts] == [0] * MAX_ATTEMPT_HISTORY
     assert world.expect_rejection(Expire(task_id)) == "rejected"
 
 
-def test_a_withdrawn_reservation_does_not_count_as_a_start() -> None:
+def test_retracted_prefetch_does_not_count_as_start() -> None:
     world = SchedulerWorld(["n1"])
-    head, task_id = world.submit(), submit_with_timeout(world)
+    head = world.submit()
+    task_id = submit_with_timeout(world)
     world.occupy(head)
     world.later(900)
-    assert not isinstance(world.do(Occupy(task_id, "n1", 1, 0, prefetch=True)), Rejection)
+    world.prefetch(task_id)
     world.later(100)
     assert world.expect_rejection(Expire(task_id)) == "rejected"
+
     attempt = world.attempt(task_id)
     world.do(MarkStopping(task_id, attempt.number, attempt.token, StopReason.RETRACTED))
     world.do(Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.RETRACTED))
-    assert world.task(task_id).state is P
+    assert world.task(task_id).state is TaskState.PENDING
     assert world.do(Expire(task_id)) == Expired(task_id)
 
 
-def test_a_reservation_on_a_lost_node_does_not_count_as_a_start() -> None:
+def test_prefetch_on_lost_node_does_not_count_as_start() -> None:
     world = SchedulerWorld(["n1"])
-    head, task_id = world.submit(), submit_with_timeout(world)
+    head = world.submit()
+    task_id = submit_with_timeout(world)
     world.occupy(head)
-    assert not isinstance(world.do(Occupy(task_id, "n1", 1, 0, prefetch=True)), Rejection)
+    world.prefetch(task_id)
     world.later(1_000)
     world.do(NodeLost("n1", 1))
     assert world.do(Expire(task_id)) == Expired(task_id)
 
 
-def test_an_expired_task_counts_as_a_failure_of_its_job() -> None:
+def test_expired_task_counts_as_job_failure() -> None:
     world = SchedulerWorld(["n1"])
     spec = TaskSpec("noop", queue_timeout_ms=1_000)
     job = world.accept(submission("job", spec, ArrayRange(0, 2, max_failures=1)))
     world.later(1_000)
     world.do(Expire(job.first_task_id))
     states = [world.task(task_id).state for task_id in job.task_ids]
-    assert states == [F, TaskState.CANCELLED, TaskState.CANCELLED]
+    assert states == [TaskState.FAILED, TaskState.CANCELLED, TaskState.CANCELLED]
     assert (world.state.jobs[1].failed, world.state.jobs[1].cancelled) == (1, 2)
 
 
-@pytest.mark.parametrize("task_id", [1, 2, 3, 77])
-def test_only_pending_tasks_with_a_queue_timeout_expire(task_id: int) -> None:
+@pytest.mark.parametrize(
+    ("task_id", "code"),
+    [(1, "rejected"), (2, "rejected"), (3, "rejected"), (77, "task_not_found")],
+    ids=["no timeout", "running", "cancelled", "unknown"],
+)
+def test_only_pending_tasks_with_queue_timeout_expire(task_id: int, code: str) -> None:
     world = SchedulerWorld(["n1"])
     world.submit()
     submit_with_timeout(world)
@@ -292,14 +310,14 @@ def test_only_pending_tasks_with_a_queue_timeout_expire(task_id: int) -> None:
     world.occupy(2)
     world.cancel(3)
     world.later(10_000)
-    assert world.expect_rejection(Expire(task_id)) == ("task_not_found" if task_id == 77 else "rejected")
+    assert world.expect_rejection(Expire(task_id)) == code
 
 
-def test_reserved_tasks_are_counted_as_pending() -> None:
+def test_prefetched_tasks_count_as_pending() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=3))
     job = world.submit_array(3)
     world.occupy(job.task_ids[0])
-    assert not isinstance(world.do(Occupy(job.task_ids[1], "n1", 1, 0, prefetch=True)), Rejection)
+    world.prefetch(job.task_ids[1])
     record = world.state.jobs[1]
     assert (record.pending, record.running) == (2, 1)
     world.submit()

@@ -10,18 +10,20 @@ from raftd.scheduler.planning.planner import InFlight, Observations, PlanningVie
 from raftd.scheduler.state.commands import Occupy, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Task, TaskSpec
 from tests.raftd.scheduler.planning.costs import apply_unchecked
-from tests.raftd.scheduler.planning.resources import cluster, resources, running
+from tests.raftd.scheduler.planning.resources import make_cluster, resources, running
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 from tests.support import EFFORT
 
-MAX_ENDS = 400
+MAX_COMPLETIONS = 400
 
 
-def random_spec(random: Random, owner: str) -> TaskSpec:
-    limits = {name: most for name, most in (("a", 1), ("b", 2)) if random.random() < 0.2}
-    wanted = resources(random.choice((0, 0, 0, 1, 3, 6)), random.choice((0, 0, 0, 0.5, 1, 2)), **limits)
-    slots = random.choice((1, 1, 1, 2, 4))
-    return TaskSpec("sleep", owner=owner, slots=slots, resources=None if wanted == resources() else wanted)
+def random_spec(rng: Random, owner: str) -> TaskSpec:
+    limits = {name: limit for name, limit in (("a", 1), ("b", 2)) if rng.random() < 0.2}
+    requested = resources(rng.choice((0, 0, 0, 1, 3, 6)), rng.choice((0, 0, 0, 0.5, 1, 2)), **limits)
+    slots = rng.choice((1, 1, 1, 2, 4))
+    return TaskSpec(
+        "sleep", owner=owner, slots=slots, resources=None if requested == resources() else requested
+    )
 
 
 def submit(world: SchedulerWorld, spec: TaskSpec) -> int:
@@ -34,14 +36,14 @@ def start_tasks(world: SchedulerWorld) -> list[Task]:
     started = []
     while commands := world.plan():
         apply_unchecked(world, *commands)
-        started += [world.task(one.task_id) for one in commands if isinstance(one, Occupy)]
+        started += [world.task(command.task_id) for command in commands if isinstance(command, Occupy)]
     for task in started:
         submit(world, task.spec)
     return started
 
 
 def finish_oldest(world: SchedulerWorld, task_ids: set[int]) -> None:
-    task_id = min(task_ids, key=lambda one: world.attempt(one).token)
+    task_id = min(task_ids, key=lambda candidate: world.attempt(candidate).token)
     attempt = world.attempt(task_id)
     world.later(1_000)
     apply_unchecked(world, Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.SUCCEEDED))
@@ -49,34 +51,41 @@ def finish_oldest(world: SchedulerWorld, task_ids: set[int]) -> None:
 
 def has_spare_slots(world: SchedulerWorld) -> bool:
     view = PlanningView(world.state, InFlight(), memo=world.last_plan)
-    kept = sum(
-        held.task_class.slots for held in current_holds(view, Observations(), world.now_ms) if held.node
+    held_slots = sum(
+        hold.task_class.slots for hold in current_holds(view, Observations(), world.now_ms) if hold.node
     )
-    return sum(world.free().values()) > kept
+    return sum(world.free().values()) > held_slots
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", range(25 * EFFORT))
-def test_a_task_waits_for_ever_only_because_older_tasks_of_its_owner_never_end(seed: int) -> None:
-    random = Random(seed)
-    world, spec = cluster(random.randint(1, 3), slots=8), random_spec(random, "anna")
-    # Tasks that never end may rightly keep a task of their own sort waiting.
-    sizes = random.choice(([], [3] if spec.slots == 1 else [1, 1, 1]))
+def test_task_starves_only_behind_endless_tasks_of_its_owner(seed: int) -> None:
+    rng = Random(seed)
+    world = make_cluster(rng.randint(1, 3), slots=8)
+    spec = random_spec(rng, "anna")
+    # The owner's endless tasks may legitimately block a task of the same size, so use another size.
+    sizes = rng.choice(([], [3] if spec.slots == 1 else [1, 1, 1]))
     endless = {submit(world, TaskSpec("sleep", owner="anna", slots=slots)) for slots in sizes}
     world.place()
-    owners = random.choices(("anna", "ben", "carl"), k=random.randint(2, 5))
-    for one in [random_spec(random, owner) for owner in owners] * 4:
-        submit(world, one)
+
+    # Warm up with competing load.
+    owners = rng.choices(("anna", "ben", "carl"), k=rng.randint(2, 5))
+    for other_spec in [random_spec(rng, owner) for owner in owners] * 4:
+        submit(world, other_spec)
     for _ in range(8):
         start_tasks(world)
         finish_oldest(world, {*running(world)} - endless)
+
     task_id = submit(world, spec)
-    for ends in range(MAX_ENDS):
+    for completions in range(MAX_COMPLETIONS):
         started = start_tasks(world)
         if task_id in running(world):
             return
-        if ends > MAX_ENDS - 20:
+        # If the task is still waiting near the end, the endless tasks must be the only cause.
+        if completions > MAX_COMPLETIONS - 20:
             assert endless
-            assert "anna" not in [task.spec.owner for task in started], "later tasks overtake it"
+            assert "anna" not in [task.spec.owner for task in started], (
+                "later tasks overtook the waiting task"
+            )
             assert not has_spare_slots(world)
         finish_oldest(world, {*running(world)} - endless)

@@ -12,11 +12,12 @@ from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
 from raftd.spec.records import Backoff
 from raftd.spec.resources import MIB, Resources
 from tests.raftd.scheduler.planning.leader import Leader, make_leader
+from tests.raftd.scheduler.planning.resources import running
 from tests.raftd.scheduler.world import SchedulerWorld, registration, submission
 from tests.support.reasons import OOM_KILL
 
 
-def busy_machine(node_count: int, slots: int, task_count: int) -> SchedulerWorld:
+def make_busy_machine(node_count: int, slots: int, task_count: int) -> SchedulerWorld:
     """Start a job on nodes that share memory. Task ids start at 1."""
     world = SchedulerWorld()
     for number in range(1, node_count + 1):
@@ -26,11 +27,7 @@ def busy_machine(node_count: int, slots: int, task_count: int) -> SchedulerWorld
     return world
 
 
-def running(world: SchedulerWorld) -> list[int]:
-    return sorted(set(world.executing().values()))
-
-
-def kill(world: SchedulerWorld, *task_ids: int) -> None:
+def oom_kill(world: SchedulerWorld, *task_ids: int) -> None:
     """OOM-kill tasks, and let their backoff expire."""
     for task_id in task_ids:
         world.end(task_id, AttemptOutcome.FAILED, reason=OOM_KILL)
@@ -39,7 +36,7 @@ def kill(world: SchedulerWorld, *task_ids: int) -> None:
 
 @pytest.mark.parametrize("outcome", [AttemptOutcome.FAILED, AttemptOutcome.CRASHED])
 def test_victim_is_requeued_with_backoff_and_no_charge(outcome: AttemptOutcome) -> None:
-    world = busy_machine(1, 2, 2)
+    world = make_busy_machine(1, 2, 2)
     world.end(1, outcome, reason=OOM_KILL)
     task = world.task(1)
     assert (task.state, task.failures, task.crashes) == (TaskState.PENDING, 0, 0)
@@ -47,15 +44,17 @@ def test_victim_is_requeued_with_backoff_and_no_charge(outcome: AttemptOutcome) 
 
 
 @pytest.mark.parametrize(("node_count", "slots"), [(1, 4), (4, 1)])
-def test_burst_of_kills_halves_concurrency_until_the_victims_finish(node_count: int, slots: int) -> None:
-    world = busy_machine(node_count, slots, 8)
-    kill(world, 1, 2, 3)
+def test_burst_of_kills_halves_concurrency_until_victims_finish(node_count: int, slots: int) -> None:
+    world = make_busy_machine(node_count, slots, 8)
+    oom_kill(world, 1, 2, 3)
+
     leader = Leader(world)
     in_flight = leader.plan()
     assert not leader.plan()
     leader.apply(*in_flight)
     assert running(world) == [1, 4]
     assert explain(world.state, world.task(2), world.now_ms).shortages == ("memory",)
+
     for task_id in (1, 2, 3):
         assert running(world) == [task_id, 4]
         world.end(task_id)
@@ -64,16 +63,16 @@ def test_burst_of_kills_halves_concurrency_until_the_victims_finish(node_count: 
 
 
 def test_other_machines_are_not_throttled() -> None:
-    world = busy_machine(1, 2, 8)
-    kill(world, 1)
+    world = make_busy_machine(1, 2, 8)
+    oom_kill(world, 1)
     world.register("n2", slots=4)
     world.place()
     assert world.free() == {"n1": 1}
 
 
-def test_victim_that_runs_elsewhere_lifts_the_limit() -> None:
-    world = busy_machine(1, 2, 4)
-    kill(world, 1)
+def test_victim_that_runs_elsewhere_lifts_limit() -> None:
+    world = make_busy_machine(1, 2, 4)
+    oom_kill(world, 1)
     world.register("n2", slots=1)
     world.place()
     world.place()
@@ -82,34 +81,35 @@ def test_victim_that_runs_elsewhere_lifts_the_limit() -> None:
     assert not Leader(world).retractions()
 
 
-def test_victim_in_a_long_retry_backoff_lifts_the_limit() -> None:
+def test_victim_in_long_retry_backoff_lifts_limit() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     spec = TaskSpec("noop", retries=1, backoff=Backoff(600_000, 600_000))
     victim = world.accept(submission("victim", spec)).first_task_id
     world.place()
-    kill(world, victim)
+    oom_kill(world, victim)
     world.place()
     world.end(victim, AttemptOutcome.FAILED)
+
     world.submit_array(2)
     world.place()
     assert running(world) == [2, 3]
 
 
-def test_victim_that_cannot_return_lifts_the_limit() -> None:
+def test_victim_that_cannot_return_lifts_limit() -> None:
     world = SchedulerWorld(["n1"], slots=4)
     victim = world.submit(slots=4)
     world.place()
-    kill(world, victim)
+    oom_kill(world, victim)
     world.register("n1", slots=2, incarnation=2)
     world.submit_array(2)
     world.place()
     assert running(world) == [2, 3]
 
 
-def test_large_node_reaches_a_limit_of_one_without_charging_a_crash() -> None:
-    world = busy_machine(1, 64, 64)
+def test_large_node_reaches_limit_of_one_without_charging_crash() -> None:
+    world = make_busy_machine(1, 64, 64)
     for limit in (32, 16, 8, 4, 2, 1):
-        kill(world, *running(world))
+        oom_kill(world, *running(world))
         world.place()
         assert len(running(world)) == limit
     assert not any(task.crashes for task in world.state.tasks.values())
@@ -121,14 +121,15 @@ def test_task_that_never_fits_fails(machine_count: int, attempt_count: int) -> N
     task_id = world.submit()
     for _ in range(attempt_count):
         world.place()
-        kill(world, task_id)
+        oom_kill(world, task_id)
     assert world.task(task_id).reason == OOM_KILL.with_fields(attempts=attempt_count)
     assert len({attempt.node for attempt in world.task(task_id).attempts}) <= 2
+
     world.retry(task_id)
     assert not world.state.indexes.oom_limits
 
 
-def test_kill_beyond_the_memory_request_is_an_ordinary_failure() -> None:
+def test_kill_beyond_memory_request_is_ordinary_failure() -> None:
     world = SchedulerWorld()
     world.register("n1", labels=(("mem", "1G"),))
     task_id = world.submit(resources=Resources(memory_mib=64))
@@ -138,30 +139,31 @@ def test_kill_beyond_the_memory_request_is_an_ordinary_failure() -> None:
 
 
 def test_blocked_parent_does_not_count() -> None:
-    world = busy_machine(1, 2, 2)
+    world = make_busy_machine(1, 2, 2)
     world.wait(1)
-    kill(world, 2)
+    oom_kill(world, 2)
     world.place()
     assert running(world) == [1, 2]
 
 
 @pytest.mark.parametrize(("job_size", "timeout_ms"), [(1, DRAIN_TIMEOUT_MS), (2, SIBLING_DRAIN_TIMEOUT_MS)])
-def test_long_running_task_does_not_starve_the_victim(job_size: int, timeout_ms: int) -> None:
-    world = busy_machine(1, 2, job_size)
+def test_long_running_task_does_not_starve_victim(job_size: int, timeout_ms: int) -> None:
+    world = make_busy_machine(1, 2, job_size)
     world.submit()
     world.place()
     world.end(1, AttemptOutcome.FAILED, reason=OOM_KILL)
     world.later(timeout_ms - 1)
     assert not world.plan()
+
     world.later(1)
     world.place()
     assert running(world) == [1, 2]
 
 
 @pytest.mark.parametrize("command", [Cancel(1), SetPaused(True, 1)])
-def test_cancelling_or_pausing_the_victim_lifts_the_limit(command: Command) -> None:
-    world = busy_machine(1, 2, 3)
-    kill(world, 1)
+def test_cancelling_or_pausing_victim_lifts_limit(command: Command) -> None:
+    world = make_busy_machine(1, 2, 3)
+    oom_kill(world, 1)
     world.do(command)
     world.place()
     assert running(world) == [2, 3]

@@ -4,8 +4,8 @@ from raftd.scheduler.reads.explain import Explanation, explain
 from tests.raftd.scheduler.world import SchedulerWorld
 
 
-def explain_task(world: SchedulerWorld, task_id: int, *silent: str) -> Explanation:
-    return explain(world.state, world.task(task_id), world.now_ms, frozenset(silent))
+def explain_task(world: SchedulerWorld, task_id: int, *disconnected: str) -> Explanation:
+    return explain(world.state, world.task(task_id), world.now_ms, frozenset(disconnected))
 
 
 def reasons(explanation: Explanation) -> dict[str, tuple[str, ...]]:

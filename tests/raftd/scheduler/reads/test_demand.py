@@ -21,7 +21,7 @@ def submit(
     world.accept(submission(world.new_request_id(), TaskSpec(kind, **fields), array))
 
 
-def workers(world: SchedulerWorld, offer: WorkerOffer = OFFER) -> int:
+def estimate_workers(world: SchedulerWorld, offer: WorkerOffer = OFFER) -> int:
     return estimate_demand(world.state, offer, world.now_ms).workers
 
 
@@ -44,11 +44,9 @@ def world() -> SchedulerWorld:
         ({"run_timeout_ms": 60_000}, 3),
     ],
 )
-def test_nine_tasks_fill_workers_by_all_that_they_need(
-    world: SchedulerWorld, fields: Any, expected: int
-) -> None:
+def test_demand_accounts_for_each_requirement(world: SchedulerWorld, fields: Any, expected: int) -> None:
     submit(world, 9, **fields)
-    assert workers(world) == expected
+    assert estimate_workers(world) == expected
 
 
 @pytest.mark.parametrize(
@@ -62,38 +60,38 @@ def test_nine_tasks_fill_workers_by_all_that_they_need(
         {"kind": "sleep"},
     ],
 )
-def test_tasks_that_the_worker_could_not_run_are_only_reported(world: SchedulerWorld, fields: Any) -> None:
+def test_unsuitable_tasks_are_reported_but_add_no_demand(world: SchedulerWorld, fields: Any) -> None:
     submit(world, 9, **fields)
-    found = estimate_demand(
+    demand = estimate_demand(
         world.state, WorkerOffer(4, OFFER.labels, ("noop",), OFFER.time_limit_ms), world.now_ms
     )
-    assert found.workers == 0
-    assert [(one.task_id, one.count, bool(one.reasons)) for one in found.classes] == [(1, 9, True)]
+    assert demand.workers == 0
+    assert [(row.task_id, row.count, bool(row.reasons)) for row in demand.classes] == [(1, 9, True)]
 
 
 def test_small_tasks_share_workers_with_large_ones(world: SchedulerWorld) -> None:
     submit(world, 2)
     submit(world, 2, slots=3)
-    assert workers(world) == 2
+    assert estimate_workers(world) == 2
 
 
-def test_a_limit_counts_running_tasks_and_all_classes(world: SchedulerWorld) -> None:
+def test_named_limit_caps_demand_across_task_classes(world: SchedulerWorld) -> None:
     for owner in ("anna", "bob"):
         submit(world, 5, resources=Resources(limits=(("db", 3),)), owner=owner)
     world.occupy(1)
-    assert workers(world, WorkerOffer(1)) == 2
+    assert estimate_workers(world, WorkerOffer(1)) == 2
 
 
-def test_tasks_count_only_when_they_may_start(world: SchedulerWorld) -> None:
+def test_only_runnable_tasks_add_demand(world: SchedulerWorld) -> None:
     submit(world, 1, delay_ms=1_000)
     world.submit_after(Dependency(1))
-    assert workers(world) == 0
+    assert estimate_workers(world) == 0
     world.later(1_000)  # without a free slot, no entry follows that would move the task into the queue
-    assert workers(world, WorkerOffer(1)) == 1
+    assert estimate_workers(world, WorkerOffer(1)) == 1
 
 
-def test_the_work_for_an_answer_is_bounded(world: SchedulerWorld) -> None:
+def test_demand_estimate_is_bounded(world: SchedulerWorld) -> None:
     submit(world, 100)
-    assert workers(world, WorkerOffer(1)) == MAX_WORKERS
+    assert estimate_workers(world, WorkerOffer(1)) == MAX_WORKERS
     with pytest.raises(InvalidRequest):
-        workers(world, WorkerOffer(1 << 31))
+        estimate_workers(world, WorkerOffer(1 << 31))

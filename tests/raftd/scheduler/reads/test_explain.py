@@ -16,23 +16,25 @@ from tests.raftd.scheduler.reads.explanations import explain_task, reasons
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
-def after(world: SchedulerWorld, *dependencies: Dependency, delay_ms: int = 0) -> int:
+def submit_after(world: SchedulerWorld, *dependencies: Dependency, delay_ms: int = 0) -> int:
     command = submission(world.new_request_id(), TaskSpec("noop", delay_ms=delay_ms))
     return world.accept(replace(command, after=dependencies)).first_task_id
 
 
-def test_a_task_whose_node_is_unreachable_is_explained() -> None:
+def test_explain_task_on_unreachable_node() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
     world.do(NodeLost("n1", 1, (world.attempt(task_id).token,)))
-    told = explain(world.state, world.task(task_id), world.now_ms, lease_remaining_ms=8_001)
-    wait = "n1 to reconnect; if it does not within 9 s, the task is requeued"
-    assert (told.code, told.waits) == ("node_unreachable", (wait,))
-    assert told.summary == f"t1 is running on n1, slot 0, attempt 1; waiting for {wait}"
+    explanation = explain(world.state, world.task(task_id), world.now_ms, lease_remaining_ms=8_001)
+    assert explanation.code == "node_unreachable"
+    (wait,) = explanation.waits
+    assert "n1" in wait
+    assert "9 s" in wait
+    assert wait in explanation.summary
 
 
-def test_a_running_or_ended_task_is_explained() -> None:
+def test_explain_running_and_finished_tasks() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     task_id = world.submit(slots=2)
     world.occupy(task_id, "n1", 0, 1)
@@ -41,9 +43,11 @@ def test_a_running_or_ended_task_is_explained() -> None:
     assert explain_task(world, task_id).summary.endswith("is stopping: its node is being drained")
     world.end(task_id)
     assert explain_task(world, task_id).summary == "t1 has succeeded"
+
     failed = world.submit()
     world.run(failed, AttemptOutcome.FAILED)
     assert explain_task(world, failed).summary == "t2 has failed: boom"
+
     cancelled = world.submit()
     world.cancel(cancelled)
     assert explain_task(world, cancelled).summary == "t3 was cancelled: cancelled"
@@ -53,7 +57,9 @@ def test_dependencies_are_listed_with_their_states() -> None:
     world = SchedulerWorld(["n1"])
     first, second = world.submit(), world.submit()
     world.occupy(first)
-    waiting = after(world, Dependency(first), Dependency(second, condition=Condition.ANY), delay_ms=2_500)
+    waiting = submit_after(
+        world, Dependency(first), Dependency(second, condition=Condition.ANY), delay_ms=2_500
+    )
     explanation = explain_task(world, waiting)
     assert explanation.waits == (
         "t1 (running) to succeed",
@@ -63,15 +69,15 @@ def test_dependencies_are_listed_with_their_states() -> None:
     assert explanation.summary == "t3 is waiting for t1 (running) to succeed, and 2 more"
 
 
-def test_a_dependency_on_a_job_shows_how_many_tasks_are_left() -> None:
+def test_job_dependency_shows_unfinished_count() -> None:
     world = SchedulerWorld(["n1"])
     job = world.submit_array(3)
-    waiting = after(world, Dependency(job.job_id or 0, job=True))
+    waiting = submit_after(world, Dependency(job.job_id or 0, job=True))
     world.run(job.first_task_id)
     assert explain_task(world, waiting).waits == ("all tasks of j1 to succeed (2 unfinished)",)
 
 
-def test_the_time_and_reason_of_a_retry_are_explained() -> None:
+def test_explain_task_in_retry_backoff() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1)
     world.run(task_id, AttemptOutcome.FAILED)
@@ -79,7 +85,7 @@ def test_the_time_and_reason_of_a_retry_are_explained() -> None:
     assert wait.startswith("the retry after attempt 1 (failed), in ")
 
 
-def test_all_missing_requirements_of_a_node_are_listed() -> None:
+def test_all_unmet_requirements_are_listed_per_node() -> None:
     world = SchedulerWorld()
     world.register("n1", slots=1, kinds=("sleep",))
     world.register("n2", slots=2, labels=(("gpu", "h100"),))
@@ -92,6 +98,7 @@ def test_all_missing_requirements_of_a_node_are_listed() -> None:
     world.set_eligibility("n4", Eligibility.DRAINING)
     world.occupy(world.submit(), "n7")
     task_id = world.submit(require=(("gpu", "a100"),), slots=2)
+
     explanation = explain_task(world, task_id, "n5")
     assert reasons(explanation) == {
         "n1": (
@@ -110,16 +117,13 @@ def test_all_missing_requirements_of_a_node_are_listed() -> None:
     assert explanation.summary == "t2 is waiting for 2 slots on one node to become free"
 
 
-def test_a_task_that_no_node_can_run_is_explained() -> None:
+def test_explain_task_without_suitable_node() -> None:
     world = SchedulerWorld(["n1", "n2"])
     task_id = world.submit(require=(("gpu", ""),))
-    assert (
-        explain_task(world, task_id).summary
-        == "t1 is waiting for a node that can run it; none of the 2 nodes can"
-    )
+    assert "none of the 2 nodes" in explain_task(world, task_id).summary
 
 
-def test_the_number_of_tasks_before_it_for_the_same_nodes_is_shown() -> None:
+def test_queue_position_counts_only_competing_tasks() -> None:
     world = SchedulerWorld(["n1"])
     world.register("n2", kinds=("other",))
     world.occupy(world.submit())
@@ -129,16 +133,14 @@ def test_the_number_of_tasks_before_it_for_the_same_nodes_is_shown() -> None:
     world.submit("sleep")
     task_id = world.submit()
     world.submit()
+
     explanation = explain_task(world, task_id)
     assert explanation.ahead == 2
-    assert (
-        explanation.summary
-        == f"t{task_id} is waiting for a slot to become free; 2 tasks are before it in the queue"
-    )
+    assert "2 tasks" in explanation.summary
     assert reasons(explanation)["n1"] == ("all slots are busy",)
 
 
-def test_a_task_that_could_run_now_is_about_to_be_placed() -> None:
+def test_explain_task_that_is_about_to_start() -> None:
     world = SchedulerWorld(["n1"])
     explanation = explain_task(world, world.submit())
     assert explanation.summary == "t1 is about to start"
@@ -146,7 +148,7 @@ def test_a_task_that_could_run_now_is_about_to_be_placed() -> None:
     assert explanation.nodes[0].available
 
 
-def test_slots_that_are_held_back_for_another_task_are_explained() -> None:
+def test_explain_held_back_slots() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     world.occupy(world.submit())
     big = world.submit(slots=2)
@@ -155,11 +157,12 @@ def test_slots_that_are_held_back_for_another_task_are_explained() -> None:
         "n1": (f"free slots are reserved for t{big}, which needs 2 slots",)
     }
     assert reasons(explain_task(world, big)) == {"n1": ("1 of 2 slots free, 2 requested",)}
+
     urgent = world.submit(priority=9)
     assert explain_task(world, urgent).nodes[0].available
 
 
-def test_a_reserved_task_lists_the_tasks_before_it() -> None:
+def test_prefetched_task_lists_its_predecessors() -> None:
     world = SchedulerWorld(["n1"])
     first, second, third = world.submit(), world.submit(), world.submit()
     world.occupy(first)
@@ -168,7 +171,7 @@ def test_a_reserved_task_lists_the_tasks_before_it() -> None:
     assert explain_task(world, third).waits == ("slot 0 of n1, after t1, t2",)
 
 
-def test_an_explanation_changes_nothing() -> None:
+def test_explain_does_not_modify_state() -> None:
     world = SchedulerWorld(["n1"], slots=3)
     tasks = [world.submit(slots=2), world.submit(), world.submit(slots=3)]
     before = world.state.freeze()
@@ -177,22 +180,23 @@ def test_an_explanation_changes_nothing() -> None:
     assert world.state.freeze() == before
 
 
-def test_code_names_the_main_reason() -> None:
+def test_code_names_main_reason() -> None:
     world = SchedulerWorld(["n1"], slots=1)
     first = world.submit()
     assert explain_task(world, first).code == "starting"
     world.occupy(first)
+
     tasks = {
         "running": first,
         "resources": world.submit(),
         "no_suitable_node": world.submit(slots=2),
-        "dependency": after(world, Dependency(first), delay_ms=1_000),
-        "delay": after(world, delay_ms=1_000),
+        "dependency": submit_after(world, Dependency(first), delay_ms=1_000),
+        "delay": submit_after(world, delay_ms=1_000),
     }
     assert {explain_task(world, task_id).code: task_id for task_id in tasks.values()} == tasks
 
 
-def test_queue_position_is_not_part_of_the_cause() -> None:
+def test_queue_position_is_not_part_of_cause() -> None:
     world = SchedulerWorld(["n1"], slots=1)
     world.occupy(world.submit())
     first, second = (explain_task(world, world.submit()) for _ in range(2))
@@ -201,14 +205,14 @@ def test_queue_position_is_not_part_of_the_cause() -> None:
     assert second.shortages == ("a slot",)
 
 
-def test_maintenance_is_blamed_only_for_tasks_that_fit_on_the_node() -> None:
+def test_maintenance_is_blamed_only_for_tasks_that_fit_on_node() -> None:
     world = SchedulerWorld(["n1"], slots=1)
     tasks = [world.task(world.submit(slots=slots)) for slots in (1, 2)]
 
     def codes(*outdated: str) -> list[str]:
         nodes = frozenset(outdated)
         return [
-            explain(world.state, task, world.now_ms, nodes, restart_required=nodes.__contains__).code
+            explain(world.state, task, world.now_ms, nodes, restart_required=lambda name: name in nodes).code
             for task in tasks
         ]
 

@@ -17,21 +17,23 @@ def remaining_times(world: SchedulerWorld) -> list[int | None]:
     ]
 
 
-def test_the_estimate_follows_the_rate_of_the_job() -> None:
+def test_remaining_time_follows_completion_rate() -> None:
     world = SchedulerWorld(["n1"])
     job = world.submit_array(10)
     assert remaining_times(world) == [None], "no task has run"
+
     for task_id in job.task_ids[:5]:
         world.occupy(task_id)
         world.later(2_000)
         world.end(task_id)
     assert remaining_times(world) == [10_000]
+
     world.occupy(job.task_ids[5])
     assert remaining_times(world) == [round(10_000 * 4.5 / 5.5)], "a running task counts as half done"
 
 
 @pytest.mark.parametrize("array_window", [3, 10], ids=["large", "small"])
-def test_the_title_stays_when_the_first_records_are_deleted(array_window: int) -> None:
+def test_title_survives_eviction_of_first_tasks(array_window: int) -> None:
     world = SchedulerWorld(["n1"], settings=Settings(array_window=array_window, max_finished_tasks=1))
     job = world.submit_array(6)
     for task_id in job.task_ids[:4]:
@@ -41,7 +43,7 @@ def test_the_title_stays_when_the_first_records_are_deleted(array_window: int) -
     assert job_progress.job_title(row.job, row.spec) == "render-tile {}"
 
 
-def test_an_ended_job_keeps_its_title_and_never_gets_that_of_another() -> None:
+def test_title_falls_back_to_kind_after_all_tasks_are_evicted() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=1))
     first, second = world.submit_array(1), world.submit_array(1)
     world.run(first.first_task_id)
@@ -49,6 +51,7 @@ def test_an_ended_job_keeps_its_title_and_never_gets_that_of_another() -> None:
     assert (
         job_progress.job_title(finished, job_progress.sample_spec(world.state, finished)) == "render-tile {}"
     )
+
     world.run(second.first_task_id)
     assert first.first_task_id not in world.state.tasks
     assert job_progress.job_title(finished, job_progress.sample_spec(world.state, finished)) == "render-tile"

@@ -93,7 +93,7 @@ def test_omitted_conflicts_are_reported(world: SchedulerWorld) -> None:
     assert resolve(world).more_conflicts
 
 
-def test_pages_skip_nothing_while_tasks_come_and_go(world: SchedulerWorld) -> None:
+def test_pagination_is_stable_under_concurrent_changes(world: SchedulerWorld) -> None:
     for array in (None, None, ArrayRange(1, 2), None):
         submit(world, array=array)
     first = resolve(world, limit=2)

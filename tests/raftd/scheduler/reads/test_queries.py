@@ -1,5 +1,7 @@
 """Tests for the queries: executing tasks, free nodes, pages, counts and assignments."""
 
+import math
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -12,7 +14,7 @@ from raftd.spec.arrays import ArrayRange
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
-def test_the_two_tables() -> None:
+def test_executing_and_free_nodes_tables() -> None:
     world = SchedulerWorld(["n2", "n1"], slots=2)
     task_id = world.submit()
     world.occupy(task_id, "n2", 1)
@@ -24,22 +26,22 @@ def test_the_two_tables() -> None:
     ]
 
 
-def test_counts_follow_the_states() -> None:
+def test_tasks_are_counted_by_state() -> None:
     world = SchedulerWorld(["n1"])
-    a, b, c, d = (world.submit() for _ in range(4))
-    world.run(a)
-    world.run(b, AttemptOutcome.FAILED)
-    world.cancel(c)
+    succeeded, failed, cancelled, pending = (world.submit() for _ in range(4))
+    world.run(succeeded)
+    world.run(failed, AttemptOutcome.FAILED)
+    world.cancel(cancelled)
     assert queries.count_tasks(world.state) == queries.TaskCounts(
         pending=1, running=0, succeeded=1, failed=1, cancelled=1
     )
-    world.occupy(d)
+    world.occupy(pending)
     assert queries.count_tasks(world.state).running == 1
 
 
 @given(st.integers(1, 7), st.sets(st.sampled_from(TaskState)), st.booleans(), st.booleans())
-def test_pages_put_together_are_the_whole_list(
-    limit: int, states: set[TaskState], of_job: bool, newest_first: bool
+def test_task_pages_concatenate_to_full_list(
+    limit: int, states: set[TaskState], filter_by_job: bool, newest_first: bool
 ) -> None:
     world = SchedulerWorld(["n1", "n2"])
     world.submit()
@@ -52,62 +54,69 @@ def test_pages_put_together_are_the_whole_list(
     world.cancel(third)
     world.occupy(job.task_ids[4], "n1")
     world.occupy(1, "n2")
-    found, after, rounds = [], 0, 0
+
+    actual = []
+    after = 0
+    page_count = 0
     while True:
         page = queries.list_tasks(
             world.state,
             after=after,
             limit=limit,
             states=states,
-            job_id=job.job_id if of_job else None,
+            job_id=job.job_id if filter_by_job else None,
             newest_first=newest_first,
         )
-        found += [task.id for task in page.tasks]
-        rounds += 1
+        actual += [task.id for task in page.tasks]
+        page_count += 1
         assert len(page.tasks) <= limit
         if page.next_after is None:
             break
         after = page.next_after
+
     expected = [
         task.id
         for task in world.state.tasks.values()
-        if (not states or task.state in states) and (not of_job or task.job_id == job.job_id)
+        if (not states or task.state in states) and (not filter_by_job or task.job_id == job.job_id)
     ]
-    assert found == (expected[::-1] if newest_first else expected)
-    assert rounds <= len(found) // limit + 1
+    assert actual == (expected[::-1] if newest_first else expected)
+    assert page_count <= len(actual) // limit + 1
 
 
 @given(st.integers(1, 4), st.booleans(), st.booleans())
-def test_pages_of_jobs_put_together_are_the_whole_list(
-    limit: int, unfinished_only: bool, newest_first: bool
-) -> None:
+def test_job_pages_concatenate_to_full_list(limit: int, unfinished_only: bool, newest_first: bool) -> None:
     world = SchedulerWorld(["n1"])
     jobs = [world.submit_array(1) for _ in range(5)]
     world.run(jobs[1].task_ids[0])
-    found: list[int] = []
+
+    actual: list[int] = []
     after: int | None = 0
     while after is not None:
         page = queries.list_jobs(
             world.state, after=after, limit=limit, unfinished_only=unfinished_only, newest_first=newest_first
         )
-        found += [job.id for job in page.jobs]
+        actual += [job.id for job in page.jobs]
         after = page.next_after
+
     expected = [1, 3, 4, 5] if unfinished_only else [1, 2, 3, 4, 5]
-    assert found == (expected[::-1] if newest_first else expected)
+    assert actual == (expected[::-1] if newest_first else expected)
 
 
-def test_a_page_examines_a_limited_number_of_records() -> None:
+def test_page_scans_bounded_number_of_records() -> None:
     world = SchedulerWorld(["n1"])
     for _ in range(2):
         world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArrayRange(0, 9_999)))
     rare = world.accept(submission("rare", TaskSpec("noop", name="rare"))).first_task_id
-    pages, after = 1, 0
+
+    pages = 1
+    after = 0
     while not (page := queries.list_tasks(world.state, after=after, name="rare")).tasks:
         assert page.next_after is not None
         assert page.next_after - after <= queries.MAX_SCANNED
-        pages, after = pages + 1, page.next_after
+        pages += 1
+        after = page.next_after
     assert [task.id for task in page.tasks] == [rare]
-    assert pages == -(-20_001 // queries.MAX_SCANNED)
+    assert pages == math.ceil(len(world.state.tasks) / queries.MAX_SCANNED)
 
 
 @pytest.mark.parametrize(
@@ -118,7 +127,7 @@ def test_a_page_examines_a_limited_number_of_records() -> None:
     ],
     ids=["many stars", "long arguments"],
 )
-def test_an_expensive_search_examines_fewer_records(spec: TaskSpec, name_pattern: str, text: str) -> None:
+def test_expensive_search_examines_fewer_records(spec: TaskSpec, name_pattern: str, text: str) -> None:
     world = SchedulerWorld(["n1"])
     world.accept(submission(world.new_request_id(), spec, ArrayRange(0, 199)))
     page = queries.list_tasks(world.state, search=TaskMatcher(name_pattern, text, lambda task: task))
@@ -126,7 +135,7 @@ def test_an_expensive_search_examines_fewer_records(spec: TaskSpec, name_pattern
     assert page.next_after in range(1, 199)
 
 
-def test_one_page_finds_rare_ends_among_many_tasks() -> None:
+def test_terminal_state_filter_finds_rare_match_in_one_page() -> None:
     world = SchedulerWorld(["n1"])
     last = queries.MAX_SCANNED + 1_000
     world.submit_array(last)
@@ -144,7 +153,7 @@ def test_pages_without_matches_are_empty() -> None:
     assert queries.node_assignments(world.state, "n9") == ()
 
 
-def test_the_next_pending_are_in_the_order_in_which_they_are_placed() -> None:
+def test_next_pending_is_in_placement_order() -> None:
     world = SchedulerWorld(["n1"], slots=1)
     low = world.submit("sleep", priority=-1)
     first, second = world.submit("noop"), world.submit("sleep")
@@ -152,7 +161,7 @@ def test_the_next_pending_are_in_the_order_in_which_they_are_placed() -> None:
     assert world.queue() == [first, second, low]
 
 
-def test_the_latest_ended_come_first() -> None:
+def test_recently_finished_is_newest_first() -> None:
     world = SchedulerWorld(["n1"])
     tasks = [world.submit() for _ in range(4)]
     for task_id in (tasks[2], tasks[0], tasks[3]):
@@ -161,7 +170,7 @@ def test_the_latest_ended_come_first() -> None:
     assert [task.id for task in queries.recently_finished(world.state, 2)] == [tasks[3], tasks[0]]
 
 
-def test_an_assignment_contains_the_array_index_in_its_arguments() -> None:
+def test_assignment_substitutes_array_index() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     spec = TaskSpec(
         "render-tile", ("{}", "--seed={}{}", "plain"), b"scene", (("A", "1"),), run_timeout_ms=5_000
@@ -169,21 +178,24 @@ def test_an_assignment_contains_the_array_index_in_its_arguments() -> None:
     job = world.accept(submission("job", spec, ArrayRange(7, 9)))
     task_id = job.task_ids[1]
     token = world.occupy(task_id, slot=1).token
-    (found,) = queries.node_assignments(world.state, "n1")
-    assert found.args == ("8", "--seed=88", "plain")
-    assert (found.task_id, found.attempt, found.token, found.slot) == (task_id, 1, token, 1)
-    assert (found.payload, found.env, found.array_index, found.job_id) == (
-        b"scene",
-        {"A": "1"},
-        8,
-        job.job_id,
+
+    (assignment,) = queries.node_assignments(world.state, "n1")
+    assert assignment.args == ("8", "--seed=88", "plain")
+    assert (assignment.task_id, assignment.attempt, assignment.token, assignment.slot) == (
+        task_id,
+        1,
+        token,
+        1,
     )
-    assert found.stop is None
+    assert (assignment.payload, assignment.env) == (b"scene", {"A": "1"})
+    assert (assignment.array_index, assignment.job_id) == (8, job.job_id)
+    assert assignment.stop is None
+
     world.cancel(task_id)
     assert queries.node_assignments(world.state, "n1")[0].stop is StopReason.CANCELLED
 
 
-def test_an_assignment_says_whether_a_failure_would_be_retried() -> None:
+def test_assignment_flags_last_attempt() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1)
     for is_last in (False, True):
@@ -193,7 +205,7 @@ def test_an_assignment_says_whether_a_failure_would_be_retried() -> None:
         world.later(60_000)
 
 
-def test_braces_are_not_replaced_without_an_array() -> None:
+def test_braces_are_not_replaced_without_array() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(args=("{}",))
     assert task_args(world.task(task_id)) == ("{}",)

@@ -28,6 +28,8 @@ def whole_job(job_id: int, condition: Condition = Condition.OK) -> Dependency:
 
 
 class Pipeline(SchedulerWorld):
+    """A single-node cluster with shortcuts for submitting and running stages."""
+
     def __init__(self, settings: Settings | None = None) -> None:
         super().__init__(["n1"], slots=3, settings=settings)
 
@@ -37,7 +39,7 @@ class Pipeline(SchedulerWorld):
     def add(self, *after: Dependency, array: ArrayRange | None = None, **fields: Any) -> int:
         return self.accept(self.command(*after, array=array, **fields)).first_task_id
 
-    def stages(self, count: int) -> None:
+    def add_stages(self, count: int) -> None:
         """Submit j1 with t1 to t3, then j2 with t4 to t6, and so on."""
         self.add(array=SAMPLES)
         for job_id in range(1, count):
@@ -63,4 +65,5 @@ class Pipeline(SchedulerWorld):
         return [task.id for task in self.state.tasks.values() if task.state is TaskState.CANCELLED]
 
     def sources(self, task_id: int) -> dict[str, int]:
+        """Return the id of the upstream task that produced each input file."""
         return {name: int(digest[:3]) for name, digest in input_files(self.task(task_id)).items()}

@@ -21,21 +21,21 @@ from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
 @given(st.sets(st.integers(0, 40), min_size=1))
-def test_an_array_has_exactly_the_given_indexes(indexes: set[int]) -> None:
+def test_array_has_exactly_given_indexes(indexes: set[int]) -> None:
     array = ArrayRange.of(indexes)
     assert array.indexes == tuple(sorted(indexes))
     assert array.size == len(indexes)
     assert all(before < after for before, after in pairwise((array.last_index, *array.extra_indexes)))
 
 
-def test_the_sdk_and_the_node_reject_an_oversized_concurrency_limit() -> None:
+def test_sdk_and_node_reject_oversized_concurrency_limit() -> None:
     with pytest.raises(InvalidRequest, match="max_running"):
         Submission("noop", array=range(2), max_running=2**32)
     with pytest.raises(InvalidRequest, match="max_running"):
         decode_submission(pb.Submission(kind="noop", array=pb.Array(max_running=2**32)), 0)
 
 
-def test_an_array_without_indexes_is_refused() -> None:
+def test_array_without_indexes_is_rejected() -> None:
     with pytest.raises(ValueError, match="at least one index"):
         ArrayRange.of([])
 
@@ -47,24 +47,27 @@ def submit_limited(world: SchedulerWorld, count: int, max_running: int) -> Accep
     )
 
 
-def test_the_tasks_of_a_list_have_its_indexes() -> None:
+def test_sparse_array_tasks_get_listed_indexes() -> None:
     world = SchedulerWorld(["n1"])
     array = ArrayRange.of([4, 8, 15])
     job = world.accept(submission("job", TaskSpec("render-tile", args=("{}",)), array))
     assert [task_args(world.task(task_id)) for task_id in job.task_ids] == [("4",), ("8",), ("15",)]
 
 
-def test_at_most_the_given_number_of_tasks_runs_at_once() -> None:
+def test_max_running_limits_concurrency() -> None:
     world = SchedulerWorld(["n1", "n2"], slots=4)
     job = submit_limited(world, 6, 2)
     other = world.submit()
     first, second, third, *_ = job.task_ids
     assert world.queue() == [first, second, other]
+
     world.place()
     assert sorted(world.executing().values()) == [first, second, other]
     assert world.plan() == ()
+
     world.end(first)
     assert world.queue() == [third]
+
     finished = 1
     while world.state.jobs[1].succeeded < 6:
         world.place()
@@ -74,7 +77,7 @@ def test_at_most_the_given_number_of_tasks_runs_at_once() -> None:
         finished += 1
 
 
-def test_cancelling_a_waiting_task_lets_no_other_start() -> None:
+def test_cancelling_blocked_task_admits_no_other() -> None:
     world = SchedulerWorld(["n1"], slots=4)
     first, second, third, fourth = submit_limited(world, 4, 1).task_ids
     world.cancel(second)
@@ -86,23 +89,23 @@ def test_cancelling_a_waiting_task_lets_no_other_start() -> None:
     assert world.queue() == []
 
 
-def test_an_array_can_wait_for_a_task_and_for_its_turn() -> None:
+def test_max_running_applies_after_dependency_is_met() -> None:
     world = SchedulerWorld(["n1"], slots=4)
-    before = world.submit()
+    upstream = world.submit()
     array = ArrayRange(0, 2, max_running=1)
-    job = world.accept(submission("job", TaskSpec("noop"), array, (Dependency(before),)))
+    job = world.accept(submission("job", TaskSpec("noop"), array, (Dependency(upstream),)))
     first, second, _ = job.task_ids
-    assert world.queue() == [before]
-    world.run(before)
+    assert world.queue() == [upstream]
+    world.run(upstream)
     assert world.queue() == [first]
     world.run(first)
     assert world.queue() == [second]
 
 
-def test_new_tasks_are_placed_up_to_the_limit() -> None:
+def test_new_tasks_are_placed_up_to_limit() -> None:
     world = SchedulerWorld(["n1"], slots=4)
     command = submission("job", TaskSpec("noop"), ArrayRange(0, 3, max_running=2))
     placed = place_new_tasks(PlanningView(world.state, InFlight()), Observations(), [command], world.now_ms)
-    assert [one.offset for one in placed] == [0, 1]
+    assert [placement.offset for placement in placed] == [0, 1]
     world.apply(command, *placed)
     assert len(world.executing()) == 2

@@ -1,4 +1,4 @@
-"""Tests for blob records: holders, names, references and eligibility for garbage collection."""
+"""Tests for blob records: locations, names, references and eligibility for garbage collection."""
 
 import pytest
 from msgspec.structs import replace
@@ -20,16 +20,16 @@ DIGEST, OTHER = "ab" * 32, "cd" * 32
 RETENTION_MS = Settings().blob_retention_ms
 
 
-def world_with(*digests: str) -> SchedulerWorld:
+def make_world(*digests: str) -> SchedulerWorld:
     world = SchedulerWorld(["n1"])
     for digest in digests:
         world.do(RecordBlob(BlobRef(digest, 7), ("n1",)))
     return world
 
 
-def unused(world: SchedulerWorld) -> list[str]:
+def unused_digests(world: SchedulerWorld) -> list[str]:
     state = world.state
-    return [one.ref.digest for one in state.blobs.values() if is_unused(state, one, world.now_ms)]
+    return [record.ref.digest for record in state.blobs.values() if is_unused(state, record, world.now_ms)]
 
 
 def submit(world: SchedulerWorld, digest: str, name: str = "scene.xml") -> int:
@@ -38,20 +38,20 @@ def submit(world: SchedulerWorld, digest: str, name: str = "scene.xml") -> int:
     return reply.first_task_id
 
 
-def test_a_blob_that_nothing_refers_to_is_forgotten_after_a_while() -> None:
-    world = world_with(DIGEST, OTHER)
-    forget = DeleteBlobs((DIGEST, OTHER))
-    assert world.do(forget) == Affected(0, None)
+def test_unreferenced_blob_is_deleted_after_retention() -> None:
+    world = make_world(DIGEST, OTHER)
+    delete = DeleteBlobs((DIGEST, OTHER))
+    assert world.do(delete) == Affected(0, None)
     world.later(RETENTION_MS)
-    assert sorted(unused(world)) == [DIGEST, OTHER]
+    assert sorted(unused_digests(world)) == [DIGEST, OTHER]
     world.do(RecordBlob(BlobRef(OTHER, 7), ("n1",)))  # a new task has stored the blob again
-    assert world.do(forget) == Affected(1, None)
+    assert world.do(delete) == Affected(1, None)
     assert world.state.blob(DIGEST) is None
     assert world.state.blob(OTHER) is not None
 
 
-def test_the_files_of_a_task_are_kept_until_it_has_ended_and_the_time_counts_from_then() -> None:
-    world = world_with(DIGEST)
+def test_input_file_retention_starts_when_task_finishes() -> None:
+    world = make_world(DIGEST)
     task_id = submit(world, DIGEST)
     world.later(2 * RETENTION_MS)
     assert world.do(DeleteBlobs((DIGEST,), immediate=True)) == Affected(0, None)
@@ -61,31 +61,32 @@ def test_the_files_of_a_task_are_kept_until_it_has_ended_and_the_time_counts_fro
     assert world.do(DeleteBlobs((DIGEST,))) == Affected(1, None)
 
 
-def test_output_files_are_kept_as_long_as_the_record_of_their_task() -> None:
-    world = world_with(DIGEST)
+def test_output_files_are_retained_with_task_record() -> None:
+    world = make_world(DIGEST)
     task_id = world.submit()
     world.occupy(task_id)
     files = (("frame.png", BlobRef(DIGEST, 7)),)
     world.end(task_id, output_files=files)
     assert world.task(task_id).output_files == files
     world.later(2 * RETENTION_MS)
-    assert unused(world) == []
+    assert unused_digests(world) == []
+
     world.do(Purge((task_id,)))
-    assert unused(world) == []
+    assert unused_digests(world) == []
     world.later(RETENTION_MS)
-    assert unused(world) == [DIGEST]
+    assert unused_digests(world) == [DIGEST]
 
 
-def test_in_an_array_a_file_can_be_for_one_index() -> None:
-    world = world_with(DIGEST, OTHER)
+def test_array_file_can_target_one_index() -> None:
+    world = make_world(DIGEST, OTHER)
     files = (("all", DIGEST), (name_for_index(0, "part"), DIGEST), (name_for_index(1, "part"), OTHER))
     reply = world.do(submission("r", TaskSpec("noop", files=files), ArrayRange(0, 2)))
     assert isinstance(reply, Accepted)
-    for offset, own in enumerate(({"part": DIGEST}, {"part": OTHER}, {})):
+    for offset, index_files in enumerate(({"part": DIGEST}, {"part": OTHER}, {})):
         world.occupy(reply.first_task_id + offset)
         task = world.task(reply.first_task_id + offset)
-        assert build_assignment(task).files == {"all": DIGEST, **own}
-        assert encode_task(task, world.state.wall_clock).files == {"all": DIGEST, **own}
+        assert build_assignment(task).files == {"all": DIGEST, **index_files}
+        assert encode_task(task, world.state.wall_clock).files == {"all": DIGEST, **index_files}
         world.end(task.id)
 
 
@@ -97,8 +98,8 @@ def test_in_an_array_a_file_can_be_for_one_index() -> None:
         ((("x", BlobRef(DIGEST, 7)),) * 501, ReasonCode.TOO_MANY_OUTPUTS),
     ],
 )
-def test_invalid_output_files_fail_the_task(files: tuple[tuple[str, BlobRef], ...], reason: str) -> None:
-    world = world_with(DIGEST)
+def test_invalid_output_files_fail_task(files: tuple[tuple[str, BlobRef], ...], reason: str) -> None:
+    world = make_world(DIGEST)
     task_id = world.submit()
     world.occupy(task_id)
     world.end(task_id, output_files=files)
@@ -106,23 +107,20 @@ def test_invalid_output_files_fail_the_task(files: tuple[tuple[str, BlobRef], ..
     assert (task.state, code_of(task.reason), task.output_files) == (TaskState.FAILED, reason, ())
 
 
-def test_a_task_with_a_file_that_does_not_exist_is_refused() -> None:
-    world = world_with()
-    assert (
-        world.expect_rejection(submission("r", TaskSpec("noop", files=(("x", DIGEST),)))) == "blob_not_found"
-    )
-    assert (
-        world.expect_rejection(submission("r", TaskSpec("noop", files=(("x", "../etc"),))))
-        == "blob_not_found"
-    )
+def test_task_with_unknown_file_is_rejected() -> None:
+    world = make_world()
+    for digest in (DIGEST, "../etc"):
+        command = submission("r", TaskSpec("noop", files=(("x", digest),)))
+        assert world.expect_rejection(command) == "blob_not_found"
 
 
-def test_a_name_keeps_its_blob_and_never_means_another_one() -> None:
-    world = world_with(DIGEST, OTHER)
+def test_name_pins_blob_and_cannot_be_rebound() -> None:
+    world = make_world(DIGEST, OTHER)
     assert world.do(NameBlob("scene", DIGEST)) == Named("scene", BlobRef(DIGEST, 7))
     world.later(2 * RETENTION_MS)
-    assert unused(world) == [OTHER]
+    assert unused_digests(world) == [OTHER]
     assert world.expect_rejection(NameBlob("scene", OTHER)) == "name_taken"
+
     assert world.do(RemoveBlobName("scene")) == Affected(1, None)
     assert world.expect_rejection(RemoveBlobName("scene")) == "blob_not_found"
     assert world.expect_rejection(NameBlob("scene", OTHER)) == "name_taken"
@@ -130,23 +128,25 @@ def test_a_name_keeps_its_blob_and_never_means_another_one() -> None:
 
 
 @pytest.mark.parametrize("name", ["", "x" * 256])
-def test_a_name_has_a_limited_length(name: str) -> None:
-    assert world_with(DIGEST).expect_rejection(NameBlob(name, DIGEST)) == "invalid_request"
+def test_name_with_invalid_length_is_rejected(name: str) -> None:
+    assert make_world(DIGEST).expect_rejection(NameBlob(name, DIGEST)) == "invalid_request"
 
 
-def test_blobs_are_listed_in_pages_each_once() -> None:
+def test_list_blobs_paginates_and_filters() -> None:
     digests = sorted(f"{number:064x}" for number in range(1, 60))
-    world = world_with(*digests)
+    world = make_world(*digests)
     world.do(NameBlob("frames/1", digests[3]))
-    found: list[str] = []
+
+    actual: list[str] = []
     after = ""
     while True:
         page = list_blobs(world.state, after=after, limit=7)
-        found += [row.record.ref.digest for row in page.blobs]
+        actual += [row.record.ref.digest for row in page.blobs]
         after = page.next_after
         if not after:
             break
-    assert sorted(found) == digests
+    assert sorted(actual) == digests
+
     (named,) = list_blobs(world.state, after="", limit=7, name_prefix="frames/").blobs
     assert (named.record.ref.digest, named.names, named.ref_count) == (digests[3], ("frames/1",), 1)
     only_unused = list_blobs(world.state, after="", limit=100, unused=True).blobs
@@ -154,35 +154,41 @@ def test_blobs_are_listed_in_pages_each_once() -> None:
 
 
 @pytest.mark.parametrize("outcome", [AttemptOutcome.SUCCEEDED, AttemptOutcome.LOST])
-def test_what_an_attempt_stores_is_kept_until_the_attempt_has_ended(outcome: AttemptOutcome) -> None:
-    world, ref = SchedulerWorld(["n1"]), BlobRef(DIGEST, 7)
+def test_blob_stored_by_attempt_is_pinned_until_it_finishes(outcome: AttemptOutcome) -> None:
+    world = SchedulerWorld(["n1"])
+    ref = BlobRef(DIGEST, 7)
     task_id = world.submit()
     world.occupy(task_id)
     world.do(RecordBlob(ref, (), task_id))
     assert world.state.blob(DIGEST) is None, "no node has it yet, so no other task may rely on it"
+
     world.do(RecordBlob(ref, ("n1",)))
     world.later(10 * RETENTION_MS)
     assert world.do(DeleteBlobs((DIGEST,), immediate=True)) == Affected(0, None)
+
     world.end(task_id, outcome, output_files=(("plot.png", ref),))
     world.later(RETENTION_MS)
-    assert unused(world) == ([] if outcome is AttemptOutcome.SUCCEEDED else [DIGEST])
+    assert unused_digests(world) == ([] if outcome is AttemptOutcome.SUCCEEDED else [DIGEST])
 
 
-def test_a_further_copy_does_not_keep_a_payload_after_its_task() -> None:
-    world, ref = SchedulerWorld(["n1", "n2"]), BlobRef(DIGEST, 5_000)
+def test_replica_does_not_retain_payload_after_task_succeeds() -> None:
+    world = SchedulerWorld(["n1", "n2"])
+    ref = BlobRef(DIGEST, 5_000)
     submit = submission("r", TaskSpec("noop", payload_ref=ref))
     task_id = world.accept(replace(submit, payload_locations=("n1",))).first_task_id
     assert list(world.state.indexes.inputs.digests) == [DIGEST]
     world.do(RecordBlob(ref, ("n2",), is_replica=True))
-    assert [one.locations for one in world.state.blobs.values()] == [("n1", "n2")]
+    assert [record.locations for record in world.state.blobs.values()] == [("n1", "n2")]
+
     world.run(task_id)
     world.do(RecordBlob(ref, ("n2",), is_replica=True))
     assert world.state.blob(DIGEST) is None
     assert not world.state.indexes.inputs.digests
 
 
-def test_a_further_copy_does_not_prolong_the_life_of_an_unused_blob() -> None:
-    world, ref = SchedulerWorld(["n1", "n2"]), BlobRef(DIGEST, 7)
+def test_replica_does_not_extend_retention() -> None:
+    world = SchedulerWorld(["n1", "n2"])
+    ref = BlobRef(DIGEST, 7)
     world.do(RecordBlob(ref, ("n1",)))
     world.later(RETENTION_MS)
     world.do(RecordBlob(ref, ("n2",), is_replica=True))

@@ -20,7 +20,7 @@ from raftd.spec.records import FencingToken
 from tests.raftd.scheduler.world import SchedulerWorld
 
 
-def test_a_pending_task_is_cancelled_at_once() -> None:
+def test_pending_task_is_cancelled_immediately() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     assert world.cancel(task_id) == Affected(1, TaskState.CANCELLED)
@@ -28,7 +28,7 @@ def test_a_pending_task_is_cancelled_at_once() -> None:
     assert world.expect_rejection(Occupy(task_id, "n1", 1, 0)) == "rejected"
 
 
-def test_a_delayed_task_is_cancelled_at_once() -> None:
+def test_delayed_task_is_cancelled_immediately() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1)
     world.run(task_id, AttemptOutcome.FAILED)
@@ -38,22 +38,24 @@ def test_a_delayed_task_is_cancelled_at_once() -> None:
     assert world.queue() == []
 
 
-def test_a_cancelled_running_task_keeps_its_slot_until_the_attempt_ends() -> None:
+def test_cancelled_task_holds_slot_until_attempt_finishes() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=5)
     token = world.occupy(task_id).token
+
     assert world.cancel(task_id) == Affected(1, TaskState.RUNNING)
     (stop,) = world.last_effects(StopRequested)
     assert (stop.node, stop.token, stop.reason) == ("n1", token, StopReason.CANCELLED)
     assert world.last_effects(TaskChanged)[0].change is TaskChange.STOPPING
     assert world.executing() == {("n1", 0): task_id}
     assert world.free() == {}
+
     world.end(task_id, AttemptOutcome.CANCELLED)
     assert world.task(task_id).state is TaskState.CANCELLED
     assert world.free() == {"n1": 1}
 
 
-def test_cancelling_again_changes_nothing() -> None:
+def test_cancel_is_idempotent() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
@@ -62,7 +64,7 @@ def test_cancelling_again_changes_nothing() -> None:
     assert not world.effects
 
 
-def test_a_success_before_the_cancel_arrives_counts() -> None:
+def test_success_wins_race_with_cancel() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
@@ -71,7 +73,7 @@ def test_a_success_before_the_cancel_arrives_counts() -> None:
     assert (world.task(task_id).state, world.task(task_id).result) == (TaskState.SUCCEEDED, b"done")
 
 
-def test_a_cancelled_task_does_not_run_again_after_its_node_is_lost() -> None:
+def test_cancelled_task_is_not_requeued_after_node_loss() -> None:
     world = SchedulerWorld(["n1", "n2"])
     task_id = world.submit()
     world.occupy(task_id)
@@ -82,14 +84,14 @@ def test_a_cancelled_task_does_not_run_again_after_its_node_is_lost() -> None:
     assert world.queue() == []
 
 
-def test_cancelling_an_ended_task_succeeds_and_changes_nothing() -> None:
+def test_cancelling_finished_task_is_noop() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.run(task_id)
     assert world.cancel(task_id) == Affected(0, TaskState.SUCCEEDED)
 
 
-def test_a_cancel_needs_exactly_one_existing_task_or_job() -> None:
+def test_cancel_requires_exactly_one_existing_target() -> None:
     world = SchedulerWorld(["n1"])
     assert world.expect_rejection(Cancel(task_id=9)) == "task_not_found"
     assert world.expect_rejection(Cancel(job_id=9)) == "job_not_found"
@@ -97,7 +99,7 @@ def test_a_cancel_needs_exactly_one_existing_task_or_job() -> None:
     assert world.expect_rejection(Cancel(task_id=1, job_id=1)) == "invalid_request"
 
 
-def test_the_reason_of_a_cancel_is_kept() -> None:
+def test_cancel_reason_is_recorded() -> None:
     world = SchedulerWorld(["n1"])
     first, second = world.submit(), world.submit()
     world.occupy(second)
@@ -106,25 +108,24 @@ def test_the_reason_of_a_cancel_is_kept() -> None:
         Cancel(task_id=second, reason=Reason("test", text="wrong camera")),
     )
     world.end(second, AttemptOutcome.CANCELLED, reason="terminated")
-    assert [describe_reason(world.task(task_id).reason) for task_id in (first, second)] == [
-        "wrong scene",
-        "wrong camera",
-    ]
+    assert describe_reason(world.task(first).reason) == "wrong scene"
+    assert describe_reason(world.task(second).reason) == "wrong camera"
 
 
-def test_a_run_timeout_stops_the_attempt_and_uses_up_a_retry() -> None:
+def test_run_timeout_stops_attempt_and_consumes_retry() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1, run_timeout_ms=1_000)
     world.occupy(task_id)
     assert world.time_out(task_id) == Marked(task_id)
     assert world.last_effects(StopRequested)[0].reason is StopReason.TIMED_OUT
     assert world.free() == {}
+
     world.end(task_id, AttemptOutcome.TIMED_OUT)
     assert (world.task(task_id).state, world.task(task_id).failures) == (TaskState.PENDING, 1)
     assert world.free() == {"n1": 1}
 
 
-def test_a_cancel_replaces_a_timeout_and_nothing_replaces_a_cancel() -> None:
+def test_cancel_takes_precedence_over_timeout() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=9, run_timeout_ms=1_000)
     world.occupy(task_id)
@@ -136,29 +137,29 @@ def test_a_cancel_replaces_a_timeout_and_nothing_replaces_a_cancel() -> None:
     assert world.task(task_id).state is TaskState.CANCELLED
 
 
-def test_only_the_current_attempt_can_be_stopped() -> None:
+def test_only_current_attempt_can_be_stopped() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
-    wrong = MarkStopping(task_id, 1, FencingToken(1, 9), StopReason.TIMED_OUT)
-    assert world.expect_rejection(wrong) == "stale_token"
-    assert (
-        world.expect_rejection(MarkStopping(77, 1, FencingToken(1, 1), StopReason.TIMED_OUT))
-        == "task_not_found"
-    )
+    stale = MarkStopping(task_id, 1, FencingToken(1, 9), StopReason.TIMED_OUT)
+    assert world.expect_rejection(stale) == "stale_token"
+    unknown = MarkStopping(77, 1, FencingToken(1, 1), StopReason.TIMED_OUT)
+    assert world.expect_rejection(unknown) == "task_not_found"
 
 
-def test_cancelling_a_job_cancels_pending_tasks_and_stops_running_ones() -> None:
+def test_cancelling_job_cancels_pending_tasks_and_stops_running_ones() -> None:
     world = SchedulerWorld(["n1", "n2"])
     job = world.submit_array(5)
     assert job.job_id is not None
     first, second = job.task_ids[:2]
     world.run(first)
     world.occupy(second, "n2")
+
     assert world.cancel_job(job.job_id) == Affected(4, None)
     assert world.queue() == []
     record = world.state.jobs[job.job_id]
     assert (record.succeeded, record.running, record.cancelled, record.stopping) == (1, 1, 3, True)
+
     world.end(second, AttemptOutcome.FAILED)
     record = world.state.jobs[job.job_id]
     assert (record.running, record.cancelled, record.finished_at_ms) == (0, 4, world.now_ms)
@@ -166,24 +167,27 @@ def test_cancelling_a_job_cancels_pending_tasks_and_stops_running_ones() -> None
     assert world.cancel_job(job.job_id) == Affected(0, None)
 
 
-def test_a_job_is_stopped_when_it_reaches_max_failures() -> None:
+def test_job_is_stopped_when_it_reaches_max_failures() -> None:
     world = SchedulerWorld(["n1", "n2"])
     job = world.submit_array(6, max_failures=2)
     assert job.job_id is not None
     running = job.task_ids[5]
     world.occupy(running, "n2")
+
     world.run(job.task_ids[0], AttemptOutcome.FAILED)
     assert len(world.queue()) == 4
+
     world.run(job.task_ids[1], AttemptOutcome.FAILED)
     assert world.queue() == []
     assert "limit of 2" in describe_reason(world.task(job.task_ids[2]).reason)
     assert world.attempt(running).stopping is StopReason.CANCELLED
+
     world.end(running, AttemptOutcome.CANCELLED)
     record = world.state.jobs[job.job_id]
     assert (record.failed, record.cancelled, bool(record.finished_at_ms)) == (2, 4, True)
 
 
-def test_retries_do_not_count_as_failed_tasks_of_a_job() -> None:
+def test_retried_attempt_does_not_count_toward_max_failures() -> None:
     world = SchedulerWorld(["n1"])
     job = world.submit_array(2, max_failures=1, retries=1)
     world.run(job.task_ids[0], AttemptOutcome.FAILED)
@@ -191,23 +195,25 @@ def test_retries_do_not_count_as_failed_tasks_of_a_job() -> None:
     assert not world.state.jobs[job.job_id].stopping
 
 
-def test_the_loss_of_a_node_can_stop_a_job_with_several_tasks_on_it() -> None:
+def test_node_loss_can_trigger_max_failures() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     job = world.submit_array(3, max_failures=1)
-    doomed, neighbour, waiting = job.task_ids
+    crashing, neighbour, waiting = job.task_ids
+    # Four node restarts leave the task one crash short of the crash limit.
     for incarnation in range(2, 6):
-        world.occupy(doomed)
+        world.occupy(crashing)
         world.register("n1", incarnation, slots=2)
-    world.occupy(doomed, slot=0)
+
+    world.occupy(crashing, slot=0)
     world.occupy(neighbour, slot=1)
     world.lose("n1")
-    states = [world.task(task_id).state for task_id in (doomed, neighbour, waiting)]
+    states = [world.task(task_id).state for task_id in (crashing, neighbour, waiting)]
     assert states == [TaskState.FAILED, TaskState.CANCELLED, TaskState.CANCELLED]
     assert job.job_id is not None
     assert world.state.jobs[job.job_id].finished_at_ms
 
 
-def test_changes_name_the_person_but_not_for_their_consequences() -> None:
+def test_principal_is_recorded_only_for_direct_cancellation() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     second = world.submit_after(Dependency(first)).first_task_id
@@ -220,11 +226,12 @@ def test_changes_name_the_person_but_not_for_their_consequences() -> None:
 
 
 @pytest.mark.parametrize("was_killed", [False, True])
-def test_cancelled_task_keeps_its_reason_and_gains_the_location(was_killed: bool) -> None:
+def test_cancel_reason_includes_reported_item(was_killed: bool) -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     token = world.occupy(task_id).token
     world.do(Cancel(task_id, by="anna"))
+
     reported = Reason.of(ReasonCode.STOPPED, "killed", item=7, by="mallory")
     world.do(
         Vacate(
@@ -236,5 +243,6 @@ def test_cancelled_task_keeps_its_reason_and_gains_the_location(was_killed: bool
             stats=AttemptStats(killed_after_grace=was_killed),
         )
     )
+
     text = "killed" if was_killed else ""
     assert world.task(task_id).reason == Reason.of(ReasonCode.CANCELLED, text, by="anna", item=7)

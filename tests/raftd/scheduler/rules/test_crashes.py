@@ -18,7 +18,7 @@ def crash(world: SchedulerWorld, task_id: int, node: str, reason: Reason = SEGFA
 
 
 @pytest.mark.parametrize("reason", [SEGFAULT, EXIT])
-def test_same_crash_on_two_nodes_fails_the_task(reason: Reason) -> None:
+def test_same_crash_on_two_nodes_fails_task(reason: Reason) -> None:
     world = SchedulerWorld(["n1", "n2", "n3"])
     task_id = world.submit()
     assert crash(world, task_id, "n1", reason) is TaskState.PENDING
@@ -27,7 +27,7 @@ def test_same_crash_on_two_nodes_fails_the_task(reason: Reason) -> None:
     assert world.task(task_id).reason == reason.wrapped(ReasonCode.REPEATED_CRASH, nodes="n1, n2")
 
 
-def test_second_crash_on_the_only_suitable_node_fails_until_retried() -> None:
+def test_second_crash_on_only_suitable_node_fails_until_retried() -> None:
     world = SchedulerWorld(["n1", "n2"])
     world.set_labels("n1", ("zone", "a"))
     task_id = world.submit(require=(("zone", "a"),))
@@ -47,7 +47,7 @@ def test_second_crash_on_the_only_suitable_node_fails_until_retried() -> None:
         Reason.of(ReasonCode.PROCESS_DIED, "the executor stopped"),
     ],
 )
-def test_external_crashes_keep_the_crash_limit(reason: Reason) -> None:
+def test_external_crashes_keep_crash_limit(reason: Reason) -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     for _ in range(world.state.settings.crash_limit - 1):
@@ -55,7 +55,7 @@ def test_external_crashes_keep_the_crash_limit(reason: Reason) -> None:
     assert crash(world, task_id, "n1", reason) is TaskState.FAILED
 
 
-def test_rerun_waits_for_another_node_without_blocking_the_queue() -> None:
+def test_rerun_waits_for_another_node_without_blocking_queue() -> None:
     world = SchedulerWorld(["n1", "n2"])
     crashing, running, queued = world.submit(), world.submit(), world.submit()
     world.occupy(running, "n2")
@@ -67,7 +67,7 @@ def test_rerun_waits_for_another_node_without_blocking_the_queue() -> None:
     assert world.on_slot("n2") == [crashing]
 
 
-def test_rerun_uses_the_same_node_if_the_others_stay_busy() -> None:
+def test_rerun_uses_same_node_if_others_stay_busy() -> None:
     world = SchedulerWorld(["n1", "n2"])
     world.occupy(world.submit(), "n2")
     task_id = world.submit()

@@ -12,8 +12,6 @@ from raftd.spec.arrays import ArrayRange
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
-P, S, F, C = TaskState.PENDING, TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED
-
 
 def ok(target: int) -> Dependency:
     return Dependency(target)
@@ -28,7 +26,7 @@ def job_ok(target: int | None) -> Dependency:
     return Dependency(target, job=True)
 
 
-def job_ended(target: int | None) -> Dependency:
+def job_finished(target: int | None) -> Dependency:
     assert target is not None
     return Dependency(target, job=True, condition=Condition.ANY)
 
@@ -37,7 +35,7 @@ def changes(world: SchedulerWorld) -> list[tuple[int, str]]:
     return [(effect.task.id, effect.change) for effect in world.last_effects(TaskChanged)]
 
 
-def test_a_task_is_released_when_its_dependency_succeeds() -> None:
+def test_task_is_released_when_its_dependency_succeeds() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     second = world.submit_after(ok(first)).first_task_id
@@ -46,14 +44,15 @@ def test_a_task_is_released_when_its_dependency_succeeds() -> None:
     reply = world.do(Occupy(second, "n1", 1, 0))
     assert isinstance(reply, Rejection)
     assert reply.code == "rejected"
+
     world.run(first)
     assert changes(world) == [(first, TaskChange.SUCCEEDED), (second, TaskChange.RELEASED)]
     assert world.task(second).after == ()
     assert world.queue() == [second]
-    assert world.run(second) is S
+    assert world.run(second) is TaskState.SUCCEEDED
 
 
-def test_a_task_is_released_by_the_last_of_its_dependencies() -> None:
+def test_task_is_released_by_its_last_dependency() -> None:
     world = SchedulerWorld(["n1"])
     first, second = world.submit(), world.submit()
     third = world.submit_after(ok(first), finished(second)).first_task_id
@@ -65,31 +64,37 @@ def test_a_task_is_released_by_the_last_of_its_dependencies() -> None:
     assert world.queue() == [third]
 
 
-def test_a_retry_of_a_dependency_releases_no_task() -> None:
+def test_failed_attempt_with_retries_left_releases_nothing() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit(retries=1)
     second = world.submit_after(finished(first)).first_task_id
-    assert world.run(first, AttemptOutcome.FAILED) is P
+    assert world.run(first, AttemptOutcome.FAILED) is TaskState.PENDING
     assert world.task(second).after == (finished(first),)
 
 
-@pytest.mark.parametrize(("how", "word"), [("fail", "failed"), ("cancel", "was cancelled")])
-def test_a_task_is_cancelled_if_its_dependency_does_not_succeed(how: str, word: str) -> None:
+@pytest.mark.parametrize(("action", "verb"), [("fail", "failed"), ("cancel", "was cancelled")])
+def test_task_is_cancelled_if_its_dependency_does_not_succeed(action: str, verb: str) -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
-    resources, waits = world.submit_after(ok(first)), world.submit_after(finished(first))
-    if how == "fail":
+    after_ok = world.submit_after(ok(first))
+    after_any = world.submit_after(finished(first))
+
+    if action == "fail":
         world.run(first, AttemptOutcome.FAILED)
     else:
         world.cancel(first)
-    doomed = world.task(resources.first_task_id)
-    assert (doomed.state, describe_reason(doomed.reason)) == (C, f"it depends on t{first}, which {word}")
-    assert doomed.after == (ok(first),)
-    assert world.task(waits.first_task_id).state is P
-    assert world.queue() == [waits.first_task_id]
+
+    dependent = world.task(after_ok.first_task_id)
+    assert (dependent.state, describe_reason(dependent.reason)) == (
+        TaskState.CANCELLED,
+        f"it depends on t{first}, which {verb}",
+    )
+    assert dependent.after == (ok(first),)
+    assert world.task(after_any.first_task_id).state is TaskState.PENDING
+    assert world.queue() == [after_any.first_task_id]
 
 
-def test_a_failure_cancels_the_whole_chain_of_dependents() -> None:
+def test_failure_cancels_transitive_dependents() -> None:
     world = SchedulerWorld(["n1"])
     ids = [world.submit()]
     for _ in range(4):
@@ -102,106 +107,120 @@ def test_a_failure_cancels_the_whole_chain_of_dependents() -> None:
     assert describe_reason(world.task(ids[4]).reason) == f"it depends on t{ids[3]}, which was cancelled"
 
 
-def test_a_cancelled_waiting_task_is_not_released_later() -> None:
+def test_cancelled_waiting_task_is_not_released_later() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     second = world.submit_after(ok(first)).first_task_id
     third = world.submit_after(finished(second)).first_task_id
     world.cancel(second)
-    assert world.task(second).state is C
+    assert world.task(second).state is TaskState.CANCELLED
     assert world.queue() == [first, third]
     world.run(first)
     assert changes(world) == [(first, TaskChange.SUCCEEDED)]
 
 
-def test_dependencies_that_have_ended_are_resolved_at_submission() -> None:
+def test_finished_dependencies_are_resolved_at_submission() -> None:
     world = SchedulerWorld(["n1"])
-    good, bad = world.submit(), world.submit()
-    world.run(good)
-    world.run(bad, AttemptOutcome.FAILED)
-    free = world.submit_after(ok(good), finished(bad)).first_task_id
-    assert world.queue() == [free]
-    doomed = world.submit_after(ok(good), ok(bad)).first_task_id
-    assert changes(world) == [(doomed, TaskChange.SUBMITTED), (doomed, TaskChange.CANCELLED)]
-    assert describe_reason(world.task(doomed).reason) == f"it depends on t{bad}, which failed"
+    succeeded, unsuccessful = world.submit(), world.submit()
+    world.run(succeeded)
+    world.run(unsuccessful, AttemptOutcome.FAILED)
+    runnable = world.submit_after(ok(succeeded), finished(unsuccessful)).first_task_id
+    assert world.queue() == [runnable]
+
+    dependent = world.submit_after(ok(succeeded), ok(unsuccessful)).first_task_id
+    assert changes(world) == [(dependent, TaskChange.SUBMITTED), (dependent, TaskChange.CANCELLED)]
+    assert describe_reason(world.task(dependent).reason) == f"it depends on t{unsuccessful}, which failed"
 
 
-def test_an_array_with_a_failed_dependency_is_accepted_and_cancelled() -> None:
+def test_array_with_failed_dependency_is_accepted_and_cancelled() -> None:
     world = SchedulerWorld(["n1"])
-    bad = world.submit()
-    world.cancel(bad)
-    job = world.submit_after(ok(bad), count=3)
+    unsuccessful = world.submit()
+    world.cancel(unsuccessful)
+    job = world.submit_after(ok(unsuccessful), count=3)
     assert job.job_id is not None
     record = world.state.jobs[job.job_id]
     assert (record.cancelled, record.pending) == (3, 0)
     assert [effect.change for effect in world.last_effects(JobChanged)] == ["submitted", "finished"]
 
 
-def test_a_dependency_on_a_job_is_met_when_all_of_its_tasks_have_ended() -> None:
+def test_job_dependency_is_met_when_all_tasks_finish() -> None:
     world = SchedulerWorld(["n1"])
     job = world.submit_array(2)
-    resources, waits = world.submit_after(job_ok(job.job_id)), world.submit_after(job_ended(job.job_id))
+    after_ok = world.submit_after(job_ok(job.job_id))
+    after_any = world.submit_after(job_finished(job.job_id))
     world.run(job.task_ids[0])
     assert world.queue() == [job.task_ids[1]]
     world.run(job.task_ids[1])
-    assert world.queue() == [resources.first_task_id, waits.first_task_id]
+    assert world.queue() == [after_ok.first_task_id, after_any.first_task_id]
 
 
-def test_a_task_is_cancelled_if_a_task_of_the_required_job_has_failed() -> None:
+def test_failed_job_cancels_dependent() -> None:
     world = SchedulerWorld(["n1"])
     job = world.submit_array(2)
-    resources, waits = world.submit_after(job_ok(job.job_id)), world.submit_after(job_ended(job.job_id))
+    after_ok = world.submit_after(job_ok(job.job_id))
+    after_any = world.submit_after(job_finished(job.job_id))
     world.run(job.task_ids[0], AttemptOutcome.FAILED)
-    assert world.task(resources.first_task_id).state is P
+    assert world.task(after_ok.first_task_id).state is TaskState.PENDING
+
     world.run(job.task_ids[1])
-    doomed = world.task(resources.first_task_id)
-    assert doomed.state is C
-    assert doomed.reason == Reason.of(
+    dependent = world.task(after_ok.first_task_id)
+    assert dependent.state is TaskState.CANCELLED
+    assert dependent.reason == Reason.of(
         ReasonCode.DEPENDENCY_JOB_FAILED, dependency="j1", total=2, failed=1, cancelled=0
     )
-    assert world.queue() == [waits.first_task_id]
+    assert world.queue() == [after_any.first_task_id]
 
 
-def test_a_dependency_on_an_ended_job_is_resolved_at_submission() -> None:
+def test_finished_job_dependency_is_resolved_at_submission() -> None:
     world = SchedulerWorld(["n1"])
-    good, bad = world.submit_array(1), world.submit_array(1)
-    world.run(good.first_task_id)
-    world.cancel_job(bad.job_id or 0)
-    assert world.task(world.submit_after(job_ok(good.job_id)).first_task_id).state is P
-    assert world.task(world.submit_after(job_ok(bad.job_id)).first_task_id).state is C
-    assert world.task(world.submit_after(job_ended(bad.job_id)).first_task_id).state is P
+    succeeded, unsuccessful = world.submit_array(1), world.submit_array(1)
+    world.run(succeeded.first_task_id)
+    world.cancel_job(unsuccessful.job_id or 0)
+    assert world.task(world.submit_after(job_ok(succeeded.job_id)).first_task_id).state is TaskState.PENDING
+    assert (
+        world.task(world.submit_after(job_ok(unsuccessful.job_id)).first_task_id).state is TaskState.CANCELLED
+    )
+    assert (
+        world.task(world.submit_after(job_finished(unsuccessful.job_id)).first_task_id).state
+        is TaskState.PENDING
+    )
 
 
-def test_a_job_that_ends_through_its_dependencies_updates_its_own_dependents() -> None:
+def test_job_cancelled_by_dependency_releases_its_dependents() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     middle = world.submit_after(ok(first), count=3)
-    last = world.submit_after(job_ended(middle.job_id)).first_task_id
+    last = world.submit_after(job_finished(middle.job_id)).first_task_id
     world.cancel(first)
     assert world.state.jobs[middle.job_id or 0].cancelled == 3
     assert world.queue() == [last]
 
 
-def test_waiting_tasks_of_a_job_are_cancelled_with_it() -> None:
+def test_stopping_job_cancels_its_waiting_tasks() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     job = world.submit_after(finished(first), count=3)
     world.cancel_job(job.job_id or 0)
-    assert {world.task(task_id).state for task_id in job.task_ids} == {C}
+    assert {world.task(task_id).state for task_id in job.task_ids} == {TaskState.CANCELLED}
     assert not world.state.indexes.dependents
+
     limited = world.submit_after(finished(first), count=3, max_failures=1)
     world.run(first)
     world.run(limited.task_ids[0], AttemptOutcome.FAILED)
-    assert [world.task(task_id).state for task_id in limited.task_ids] == [F, C, C]
+    assert [world.task(task_id).state for task_id in limited.task_ids] == [
+        TaskState.FAILED,
+        TaskState.CANCELLED,
+        TaskState.CANCELLED,
+    ]
 
 
-def test_the_loss_of_a_node_updates_the_dependents_of_its_tasks() -> None:
+def test_node_loss_cascades_to_dependents() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(crash_limit=1))
     first = world.submit()
     second = world.submit_after(ok(first)).first_task_id
     world.occupy(first)
     world.lose("n1")
-    assert (world.task(first).state, world.task(second).state) == (F, C)
+    assert (world.task(first).state, world.task(second).state) == (TaskState.FAILED, TaskState.CANCELLED)
 
 
 @pytest.mark.parametrize(
@@ -215,28 +234,28 @@ def test_the_loss_of_a_node_updates_the_dependents_of_its_tasks() -> None:
         ((ok(1), finished(1), ok(1), ok(1)), "invalid_request"),
     ],
 )
-def test_missing_and_too_many_dependencies_are_refused(after: tuple[Dependency, ...], code: str) -> None:
+def test_missing_and_too_many_dependencies_are_rejected(after: tuple[Dependency, ...], code: str) -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_dependencies=3))
     world.submit()
     assert world.expect_rejection(submission("a", TaskSpec("noop"), None, after)) == code
     assert world.expect_rejection(submission("a", TaskSpec("noop"), ArrayRange(0, 3), after)) == code
 
 
-def test_a_dependency_without_a_record_is_refused() -> None:
+def test_dependency_on_evicted_task_is_rejected() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=0))
     first = world.submit()
     world.cancel(first)
     assert world.expect_rejection(submission("a", TaskSpec("noop"), None, (ok(first),))) == "task_not_found"
 
 
-def test_duplicate_dependencies_are_merged_to_the_stricter_one() -> None:
+def test_duplicate_dependencies_merge_to_strictest() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     second = world.submit_after(finished(first), ok(first), finished(first)).first_task_id
     assert world.task(second).after == (ok(first),)
 
 
-def test_an_array_with_too_many_dependencies_in_total_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_array_over_edge_limit_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dependencies, "MAX_EDGES", 5)
     world = SchedulerWorld(["n1"])
     after = (ok(world.submit()), ok(world.submit()))
@@ -247,25 +266,30 @@ def test_an_array_with_too_many_dependencies_in_total_is_refused(monkeypatch: py
     assert world.submit_after(*after, count=2).count == 2
 
 
-def test_the_number_of_unmet_dependencies_is_limited() -> None:
+def test_waiting_tasks_count_toward_max_queue() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=4))
     after = (ok(world.submit()),)
     for _ in range(3):
         world.submit_after(*after)
     assert world.expect_rejection(submission("a", TaskSpec("noop"), None, after)) == "queue_full"
-    wide = SchedulerWorld(["n1"], settings=Settings(max_queue=12))
-    targets = tuple(ok(wide.submit()) for _ in range(10))
+
+
+def test_unmet_dependencies_may_outnumber_max_queue() -> None:
+    world = SchedulerWorld(["n1"], settings=Settings(max_queue=12))
+    targets = tuple(ok(world.submit()) for _ in range(10))
     for expected in (10, 20):
-        reply = wide.do(submission(f"r{expected}", TaskSpec("noop"), None, targets))
-        assert not isinstance(reply, Rejection)
-        assert len(wide.state.indexes.dependents) == expected
+        world.accept(submission(f"r{expected}", TaskSpec("noop"), None, targets))
+        assert len(world.state.indexes.dependents) == expected
+
+
+def test_unmet_dependencies_are_limited() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=2))
     first = world.submit()
     many = tuple(Dependency(first) for _ in range(17))
     assert world.expect_rejection(submission("b", TaskSpec("noop"), None, many)) == "queue_full"
 
 
-def test_the_digest_of_a_request_includes_its_dependencies() -> None:
+def test_request_digest_includes_dependencies() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     world.accept(submission("a", TaskSpec("noop"), None, (ok(first),)))
@@ -274,7 +298,7 @@ def test_the_digest_of_a_request_includes_its_dependencies() -> None:
         assert world.expect_rejection(submission("a", TaskSpec("noop"), None, after)) == "request_id_conflict"
 
 
-def test_the_queue_timeout_counts_from_the_release_of_a_waiting_task() -> None:
+def test_queue_timeout_starts_at_release() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     spec = TaskSpec("noop", delay_ms=1_000, queue_timeout_ms=500)
@@ -282,18 +306,21 @@ def test_the_queue_timeout_counts_from_the_release_of_a_waiting_task() -> None:
     world.later(5_000)
     world.apply()
     assert world.expect_rejection(Expire(late)) == "rejected"
+
     world.run(first)
     assert world.queue() == [late]
     world.later(499)
     assert world.expect_rejection(Expire(late)) == "rejected"
     world.later(1)
     world.do(Expire(late))
-    assert world.task(late).state is F
+    assert world.task(late).state is TaskState.FAILED
+
+    # If the dependency is already met, the delay starts at submission.
     soon = world.accept(submission("soon", spec, None, (ok(first),))).first_task_id
     assert world.task(soon).not_before_ms == world.now_ms + 1_000
 
 
-def test_dependents_are_released_in_the_order_of_their_ids() -> None:
+def test_dependents_are_released_in_id_order() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     after = [world.submit_after(ok(first)).first_task_id for _ in range(20)]
@@ -301,7 +328,7 @@ def test_dependents_are_released_in_the_order_of_their_ids() -> None:
     assert [task_id for task_id, change in changes(world) if change is TaskChange.RELEASED] == after
 
 
-def test_the_tasks_of_an_array_share_one_tuple_of_dependencies() -> None:
+def test_array_tasks_share_one_dependency_tuple() -> None:
     world = SchedulerWorld(["n1"])
     first, second = world.submit(), world.submit()
     job = world.submit_after(ok(first), ok(second), count=50)
@@ -311,11 +338,11 @@ def test_the_tasks_of_an_array_share_one_tuple_of_dependencies() -> None:
     assert len({id(world.task(task_id).after) for task_id in job.task_ids}) == 1
 
 
-def test_no_task_waits_after_everything_was_cancelled() -> None:
+def test_cancelling_all_tasks_empties_dependents_index() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     second = world.submit_after(ok(first)).first_task_id
     third = world.submit_after(finished(first), ok(second)).first_task_id
     world.apply(*(Cancel(task_id=task_id) for task_id in (third, first, second)))
-    assert {world.task(task_id).state for task_id in (first, second, third)} == {C}
+    assert {world.task(task_id).state for task_id in (first, second, third)} == {TaskState.CANCELLED}
     assert not world.state.indexes.dependents

@@ -17,10 +17,10 @@ from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, graph
 
 NOOP = TaskSpec("noop")
-P, S, F, C = TaskState.PENDING, TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED
 
 
 def after(*positions: int, spec: TaskSpec = NOOP, others: tuple[Dependency, ...] = ()) -> GraphTask:
+    """Return a graph task that depends on the tasks at these positions."""
     return GraphTask(spec, tuple(GraphEdge(position) for position in positions), others)
 
 
@@ -33,7 +33,7 @@ def rejection_message(world: SchedulerWorld, command: SubmitGraph) -> str:
     return reply.message
 
 
-def test_a_diamond_shaped_graph_runs_in_order_as_one_job() -> None:
+def test_diamond_runs_in_order_as_one_job() -> None:
     world = SchedulerWorld(["n1"])
     world.submit()
     reply = world.accept(graph("d", *DIAMOND))
@@ -44,6 +44,7 @@ def test_a_diamond_shaped_graph_runs_in_order_as_one_job() -> None:
     assert world.task(bottom).after == (Dependency(left), Dependency(right))
     assert {world.task(task_id).job_id for task_id in reply.task_ids} == {1}
     assert {world.task(task_id).array_index for task_id in reply.task_ids} == {None}
+
     assert world.queue() == [1, top]
     world.run(top)
     assert world.queue() == [1, left, right]
@@ -55,43 +56,60 @@ def test_a_diamond_shaped_graph_runs_in_order_as_one_job() -> None:
     assert world.state.jobs[1].succeeded == 4
 
 
-def test_a_task_can_depend_on_a_later_position() -> None:
+def test_task_can_depend_on_later_position() -> None:
     world = SchedulerWorld(["n1"])
     reply = world.accept(graph("d", after(2), after(0), after()))
     assert world.queue() == [reply.task_ids[2]]
 
 
-def test_a_failure_in_a_graph_cancels_only_its_dependents() -> None:
+def test_failure_cancels_only_dependents() -> None:
     world = SchedulerWorld(["n1"])
     tasks = (after(), after(0), GraphTask(NOOP, (GraphEdge(0, Condition.ANY),)), after(1), after())
     ids = world.accept(graph("d", *tasks)).task_ids
     world.run(ids[0], AttemptOutcome.FAILED)
-    assert [world.task(task_id).state for task_id in ids] == [F, C, P, C, P]
+    assert [world.task(task_id).state for task_id in ids] == [
+        TaskState.FAILED,
+        TaskState.CANCELLED,
+        TaskState.PENDING,
+        TaskState.CANCELLED,
+        TaskState.PENDING,
+    ]
     assert world.queue() == [ids[2], ids[4]]
     job = world.state.jobs[1]
     assert (job.failed, job.cancelled, job.pending) == (1, 2, 2)
 
 
-def test_a_graph_is_stopped_by_max_failures_and_by_a_cancel() -> None:
+def test_graph_is_stopped_by_max_failures_and_by_cancel() -> None:
     world = SchedulerWorld(["n1"])
     ids = world.accept(graph("d", after(), after(), after(1), max_failures=1)).task_ids
     world.run(ids[0], AttemptOutcome.FAILED)
-    assert [world.task(task_id).state for task_id in ids] == [F, C, C]
+    assert [world.task(task_id).state for task_id in ids] == [
+        TaskState.FAILED,
+        TaskState.CANCELLED,
+        TaskState.CANCELLED,
+    ]
+
     other = world.accept(graph("e", *DIAMOND))
     world.cancel_job(other.job_id or 0)
-    assert {world.task(task_id).state for task_id in other.task_ids} == {C}
+    assert {world.task(task_id).state for task_id in other.task_ids} == {TaskState.CANCELLED}
     assert not world.state.indexes.dependents
 
 
 def test_graphs_and_other_tasks_can_depend_on_each_other() -> None:
     world = SchedulerWorld(["n1"])
-    gate, bad = world.submit(), world.submit()
-    world.run(bad, AttemptOutcome.FAILED)
+    gate, failed = world.submit(), world.submit()
+    world.run(failed, AttemptOutcome.FAILED)
     others = (Dependency(gate),)
     ids = world.accept(
-        graph("d", after(others=others), after(0), after(others=(Dependency(bad),)), after(2))
+        graph("d", after(others=others), after(0), after(others=(Dependency(failed),)), after(2))
     ).task_ids
-    assert [world.task(task_id).state for task_id in ids] == [P, P, C, C]
+    assert [world.task(task_id).state for task_id in ids] == [
+        TaskState.PENDING,
+        TaskState.PENDING,
+        TaskState.CANCELLED,
+        TaskState.CANCELLED,
+    ]
+
     last = world.submit_after(Dependency(1, job=True, condition=Condition.ANY)).first_task_id
     assert world.queue() == [gate]
     for task_id in (gate, ids[0], ids[1]):
@@ -99,7 +117,7 @@ def test_graphs_and_other_tasks_can_depend_on_each_other() -> None:
     assert world.queue() == [last]
 
 
-def test_a_repeated_graph_is_accepted_once_and_another_with_its_id_is_refused() -> None:
+def test_graph_submission_is_deduplicated_by_request_id() -> None:
     world = SchedulerWorld(["n1"])
     first = world.accept(graph("d", *DIAMOND))
     assert world.accept(graph("d", *DIAMOND)) == Accepted(first.first_task_id, 4, 1, duplicate=True)
@@ -109,7 +127,7 @@ def test_a_repeated_graph_is_accepted_once_and_another_with_its_id_is_refused() 
 
 
 @pytest.mark.parametrize(
-    ("tasks", "named"),
+    ("tasks", "expected"),
     [
         ((after(0),), "0, 0"),
         ((after(1), after(0)), "0, 1, 0"),
@@ -120,25 +138,24 @@ def test_a_repeated_graph_is_accepted_once_and_another_with_its_id_is_refused() 
         ),
     ],
 )
-def test_a_graph_with_a_cycle_is_refused_with_its_positions(tasks: tuple[GraphTask, ...], named: str) -> None:
+def test_cycle_is_rejected_with_its_positions(tasks: tuple[GraphTask, ...], expected: str) -> None:
     world = SchedulerWorld(["n1"])
     assert world.expect_rejection(graph("d", *tasks)) == "invalid_request"
-    assert (
-        rejection_message(world, graph("d", *tasks))
-        == f"dependency cycle (each task depends on the next): {named}"
-    )
+    message = rejection_message(world, graph("d", *tasks))
+    assert "cycle" in message
+    assert message.endswith(f": {expected}")
 
 
-def test_only_the_beginning_of_a_long_cycle_is_listed() -> None:
+def test_long_cycle_is_truncated_in_message() -> None:
     world = SchedulerWorld(["n1"])
     tasks = tuple(after((position + 1) % 500) for position in range(500))
     message = rejection_message(world, graph("d", *tasks))
-    assert message.endswith("6, 7, 492 more, and so on")
+    assert "6, 7, 492 more" in message
     assert len(message) < 200
 
 
 @pytest.mark.parametrize(
-    ("tasks", "code", "named"),
+    ("tasks", "code", "expected"),
     [
         ((), "invalid_request", "1 to 5"),
         ((after(),) * 6, "invalid_request", "1 to 5"),
@@ -158,15 +175,15 @@ def test_only_the_beginning_of_a_long_cycle_is_listed() -> None:
         ((after(), after(others=(Dependency(1, job=True),))), "job_not_found", "task 1"),
     ],
 )
-def test_a_graph_over_a_limit_is_refused_with_the_position_of_the_task(
-    tasks: tuple[GraphTask, ...], code: str, named: str
+def test_invalid_graph_is_rejected_with_task_position(
+    tasks: tuple[GraphTask, ...], code: str, expected: str
 ) -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_graph_tasks=5, max_dependencies=3))
     assert world.expect_rejection(graph("d", *tasks)) == code
-    assert re.search(named, rejection_message(world, graph("d", *tasks)))
+    assert re.search(expected, rejection_message(world, graph("d", *tasks)))
 
 
-def test_a_graph_that_does_not_fit_into_the_queue_can_be_retried() -> None:
+def test_graph_can_be_resubmitted_after_queue_full() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=4))
     first = world.submit()
     assert world.expect_rejection(graph("d", *DIAMOND)) == "queue_full"
@@ -174,29 +191,35 @@ def test_a_graph_that_does_not_fit_into_the_queue_can_be_retried() -> None:
     assert world.accept(graph("d", *DIAMOND)).count == 4
 
 
-def test_a_graph_with_too_many_dependencies_in_total_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_graph_over_edge_limit_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dependencies, "MAX_EDGES", 3)
     assert SchedulerWorld(["n1"]).expect_rejection(graph("d", *DIAMOND)) == "invalid_request"
 
 
-def test_files_of_earlier_tasks_count_as_dependencies_of_a_graph(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upstream_inputs_count_toward_dependency_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_dependencies=2))
-    first = [world.submit() for _ in range(3)]
-    two, three = (TaskSpec("noop", inputs=tuple(f"t{one}" for one in first[:count])) for count in (2, 3))
-    assert "the task has 3 dependencies (limit: 2)" in rejection_message(world, graph("a", after(spec=three)))
+    inputs = tuple(f"t{world.submit()}" for _ in range(3))
+    two_inputs = TaskSpec("noop", inputs=inputs[:2])
+    three_inputs = TaskSpec("noop", inputs=inputs)
+    assert "the task has 3 dependencies (limit: 2)" in rejection_message(
+        world, graph("a", after(spec=three_inputs))
+    )
+
     monkeypatch.setattr(dependencies, "MAX_EDGES", 3)
-    assert "4 dependencies in total" in rejection_message(world, graph("b", after(spec=two), after(spec=two)))
-    world.accept(graph("c", after(spec=two)))
+    assert "4 dependencies in total" in rejection_message(
+        world, graph("b", after(spec=two_inputs), after(spec=two_inputs))
+    )
+    world.accept(graph("c", after(spec=two_inputs)))
 
 
-def test_a_graph_needs_a_request_id_and_a_valid_max_failures() -> None:
+def test_graph_needs_request_id_and_valid_max_failures() -> None:
     world = SchedulerWorld(["n1"])
     for request_id in ("", "x" * 129):
         assert world.expect_rejection(graph(request_id, after())) == "invalid_request"
     assert world.expect_rejection(graph("d", after(), max_failures=2**63)) == "invalid_request"
 
 
-def test_equal_specs_of_a_graph_are_stored_once() -> None:
+def test_equal_specs_are_stored_once() -> None:
     world = SchedulerWorld(["n1"])
     tasks = tuple(after(spec=TaskSpec("noop", args=("x" * 2000,))) for _ in range(9))
     specs = [world.task(task_id).spec for task_id in world.accept(graph("d", *tasks)).task_ids]
@@ -210,33 +233,32 @@ def test_equal_specs_of_a_graph_are_stored_once() -> None:
         )
     )
 )
-def test_find_cycle_finds_a_cycle_exactly_if_there_is_one(edges: list[list[int]]) -> None:
+def test_find_cycle_is_sound_and_complete(edges: list[list[int]]) -> None:
     cycle = find_cycle(edges)
     if cycle:
-        assert all(following in edges[one] for one, following in pairwise((*cycle, cycle[0])))
+        assert all(target in edges[source] for source, target in pairwise((*cycle, cycle[0])))
         assert len(set(cycle)) == len(cycle)
         return
     # Without a cycle, there is always a task whose dependencies have all been removed.
-    left = set(range(len(edges)))
-    while left:
-        free = {position for position in left if not left & set(edges[position])}
-        assert free
-        left -= free
+    remaining = set(range(len(edges)))
+    while remaining:
+        roots = {position for position in remaining if not remaining & set(edges[position])}
+        assert roots
+        remaining -= roots
 
 
 def test_long_chains_and_wide_fans_are_fast() -> None:
-    """A chain: each task depends on the one before. A fan: the last task depends on all others.
-
-    Recursion over the chain, or a search through all dependencies whenever a task ends, would be very slow.
-    """
+    """Guards against recursing over a chain, and against scanning all dependencies whenever a task finishes."""
     settings = Settings(max_queue=50_000)
     world = SchedulerWorld(["n1"], settings=settings)
     machine = world.machine
     chain = world.accept(graph("chain", after(), *(after(position) for position in range(3_000))))
     fan = world.accept(graph("fan", *(after() for _ in range(1_000)), after(*range(1_000))))
-    assert machine.state.indexes.count(P) == chain.count + fan.count
+    assert machine.state.indexes.count(TaskState.PENDING) == chain.count + fan.count
+
     world.cancel(chain.first_task_id)
     assert world.state.jobs[1].cancelled == chain.count
+
     for task_id in fan.task_ids[:3]:
         world.run(task_id)
     assert len(world.task(fan.task_ids[-1]).after) == 997

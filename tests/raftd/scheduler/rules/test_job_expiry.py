@@ -1,4 +1,4 @@
-"""The age limit counts from the end of a job."""
+"""Tests for job expiry: the retention period starts when the whole job finishes."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, graph, job_resubmission, resubmission, submission
 
-KEPT_MS = Settings().task_retention_ms
+RETENTION_MS = Settings().task_retention_ms
 NOOP = TaskSpec("noop")
 
 
@@ -27,50 +27,53 @@ def tasks_after(world: SchedulerWorld, delay_ms: int) -> list[int]:
 
 
 def assert_expire_together(world: SchedulerWorld, task_ids: list[int]) -> None:
-    assert tasks_after(world, KEPT_MS) == task_ids
+    assert tasks_after(world, RETENTION_MS) == task_ids
     assert tasks_after(world, 1) == []
     assert not len(world.state.jobs)
 
 
 @pytest.mark.parametrize("shape", ["array", "large array", "graph"])
-def test_a_long_job_keeps_its_first_results(shape: str) -> None:
+def test_long_running_job_retains_early_results(shape: str) -> None:
     world = SchedulerWorld(["n1"], settings=Settings(array_window=1 if shape == "large array" else 2))
     if shape == "graph":
         world.accept(graph("graph", GraphTask(NOOP), GraphTask(NOOP)))
     else:
         world.submit_array(2)
+
     world.occupy(1)
     world.end(1, result=BlobRef("a" * 64, 1), locations=("n1", "n2", "n3"))
-    assert tasks_after(world, 3 * KEPT_MS) == [1, 2]
+    assert tasks_after(world, 3 * RETENTION_MS) == [1, 2]
     assert world.state.indexes.blob_refcounts
+
     world.run(2)
     assert_expire_together(world, [1, 2])
     assert not world.state.indexes.blob_refcounts
 
 
-def test_a_long_job_does_not_delay_the_expiry_of_other_tasks(world: SchedulerWorld) -> None:
+def test_long_job_does_not_delay_expiry_of_other_tasks(world: SchedulerWorld) -> None:
     job = world.submit_array(40)
     for task_id in (*job.task_ids[:-1], world.submit(), *world.submit_array(2).task_ids):
         world.cancel(task_id)
-    assert tasks_after(world, KEPT_MS + 1) == list(job.task_ids)
+    assert tasks_after(world, RETENTION_MS + 1) == list(job.task_ids)
 
 
 @pytest.mark.parametrize("as_job", [False, True])
-def test_a_late_retry_keeps_the_job_and_releases_the_next_stage(world: SchedulerWorld, as_job: bool) -> None:
+def test_late_retry_retains_job_and_releases_next_stage(world: SchedulerWorld, as_job: bool) -> None:
     world.submit_array(2)
-    world.submit_after(Dependency(1, True))
+    world.submit_after(Dependency(1, job=True))
     world.run(1)
     world.run(2, AttemptOutcome.FAILED)
-    world.later(KEPT_MS - 1)
+
+    world.later(RETENTION_MS - 1)
     world.accept(job_resubmission("retry", 1) if as_job else resubmission("retry", 2))
-    tasks_after(world, 2 * KEPT_MS)
+    tasks_after(world, 2 * RETENTION_MS)
     world.run(2)
     assert world.queue() == [3]
     world.run(3)
     assert_expire_together(world, [1, 2, 3])
 
 
-def test_the_count_limit_evicts_from_a_running_job_before_a_newer_finished_one() -> None:
+def test_count_limit_evicts_oldest_tasks_even_from_running_job() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=3))
     world.submit_array(4)
     world.submit_array(2)
@@ -80,23 +83,24 @@ def test_the_count_limit_evicts_from_a_running_job_before_a_newer_finished_one()
     assert tasks_after(world, 0) == [3, 4, 5, 6]
 
 
-def test_a_job_that_lost_tasks_in_a_corrupt_backup_still_expires(world: SchedulerWorld) -> None:
+def test_job_with_missing_task_records_still_expires(world: SchedulerWorld) -> None:
     world.submit_array(2)
     world.cancel_job(1)
-    world.state.delete_task(world.task(1))
-    assert tasks_after(world, KEPT_MS + 1) == []
+    world.state.delete_task(world.task(1))  # as after restoring a corrupt backup
+    assert tasks_after(world, RETENTION_MS + 1) == []
     assert not len(world.state.jobs)
 
 
 @pytest.mark.parametrize("restart", [False, True])
-def test_stages_cancelled_early_in_a_long_job_are_requeued(world: SchedulerWorld, restart: bool) -> None:
+def test_stages_cancelled_early_in_long_job_are_requeued(world: SchedulerWorld, restart: bool) -> None:
     world.submit_array(2)
-    world.accept(submission("stage 2", NOOP, ArrayRange(0, 0), after=(Dependency(1, False),)))
-    world.submit_after(Dependency(2, True))
+    world.accept(submission("stage 2", NOOP, ArrayRange(0, 0), after=(Dependency(1),)))
+    world.submit_after(Dependency(2, job=True))
     world.run(1, AttemptOutcome.FAILED)
     if restart:
         world.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
-    assert tasks_after(world, 2 * KEPT_MS) == [1, 2, 3, 4]
+    assert tasks_after(world, 2 * RETENTION_MS) == [1, 2, 3, 4]
+
     world.run(2)
     world.accept(resubmission("retry", 1))
     for task_id in (1, 3, 4):
@@ -106,11 +110,11 @@ def test_stages_cancelled_early_in_a_long_job_are_requeued(world: SchedulerWorld
 
 def test_cancelled_stages_expire_with_their_dependency(world: SchedulerWorld) -> None:
     world.submit_array(2)
-    world.submit_after(Dependency(1, True))
-    world.submit_after(Dependency(3, False))
+    world.submit_after(Dependency(1, job=True))
+    world.submit_after(Dependency(3))
     world.run(1, AttemptOutcome.FAILED)
     world.run(2, AttemptOutcome.FAILED)
     world.accept(resubmission("retry", 1))  # not enough to requeue them
-    tasks_after(world, 2 * KEPT_MS)
+    tasks_after(world, 2 * RETENTION_MS)
     world.run(1)
     assert_expire_together(world, [1, 2, 3, 4])

@@ -27,7 +27,7 @@ from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, submis
 
 TIMEOUT_MS = 1_000
 NOOP = TaskSpec("noop")
-IMPATIENT = TaskSpec("noop", queue_timeout_ms=TIMEOUT_MS)
+WITH_TIMEOUT = TaskSpec("noop", queue_timeout_ms=TIMEOUT_MS)
 
 any_array_size = pytest.mark.parametrize(
     "settings", [Settings(array_window=2), Settings()], ids=["large", "small"]
@@ -76,7 +76,7 @@ def test_task_in_backoff_does_not_count() -> None:
     assert place(world) == [first]
 
 
-def test_task_that_fits_nowhere_does_not_stall_its_job() -> None:
+def test_unplaceable_task_does_not_stall_its_job() -> None:
     world = SchedulerWorld(["n1"], slots=4)
     first, second, _ = submit(world, 3, 1)
     world.run(first, AttemptOutcome.FAILED)
@@ -86,9 +86,9 @@ def test_task_that_fits_nowhere_does_not_stall_its_job() -> None:
 
 
 @any_array_size
-def test_retried_tasks_keep_the_limit(settings: Settings) -> None:
+def test_limit_applies_to_retried_tasks(settings: Settings) -> None:
     world = SchedulerWorld(["n1"], slots=4, settings=settings)
-    task_ids = submit(world, 4, 1, IMPATIENT)
+    task_ids = submit(world, 4, 1, WITH_TIMEOUT)
     world.cancel_job(1)
     world.later(10 * TIMEOUT_MS)
     world.do(job_resubmission("retry", 1))
@@ -97,24 +97,27 @@ def test_retried_tasks_keep_the_limit(settings: Settings) -> None:
         world.end(task_id)
 
 
-def test_tasks_are_prefetched_up_to_the_limit() -> None:
+def test_tasks_are_prefetched_up_to_limit() -> None:
     world = SchedulerWorld(["n1"])
     sample, first, second, third, fourth = submit(world, 5, 3)
     world.occupy(sample)
     world.end(sample, started_at_ms=world.now_ms)
     prefetcher = Prefetcher()
     prefetcher.observe(world.effects)
+
     world.apply(*plan(PlanningView(world.state, InFlight(), prefetcher), Observations(), world.now_ms))
     assert world.on_slot() == [first, second, third]
+
     world.register("n2")
     world.expect_rejection(Occupy(fourth, "n2", 1, 0))
     world.expect_rejection(Occupy(fourth, "n1", 1, 0, prefetch=True))
+
     world.end(third, AttemptOutcome.RETRACTED)
     assert place(world) == [first, third]
 
 
 @pytest.mark.parametrize("delay_ms", [0, 500])
-def test_demand_and_placement_stop_at_the_limit(delay_ms: int) -> None:
+def test_demand_and_placement_stop_at_limit(delay_ms: int) -> None:
     world = SchedulerWorld(["n1"], slots=4)
     first, second, *_ = submit(world, 9, 2, replace(NOOP, delay_ms=delay_ms))
     world.later(delay_ms)
@@ -131,7 +134,7 @@ def test_blocked_delayed_tasks_do_not_hide_later_ones() -> None:
     assert place(world) == [later]
 
 
-def test_explanation_names_the_job_and_the_task_that_uses_its_limit() -> None:
+def test_explanation_names_job_and_blocking_task() -> None:
     world = SchedulerWorld(["n1"], slots=4)
     first, second = submit(world, 2, 1)
     before = explain(world.state, world.task(second), world.now_ms)
@@ -143,9 +146,9 @@ def test_explanation_names_the_job_and_the_task_that_uses_its_limit() -> None:
 
 
 @any_array_size
-def test_waiting_for_the_limit_does_not_time_out(settings: Settings) -> None:
+def test_waiting_for_limit_does_not_time_out(settings: Settings) -> None:
     world = SchedulerWorld(["n1"], slots=4, settings=settings)
-    for task_id in submit(world, 4, 1, IMPATIENT):
+    for task_id in submit(world, 4, 1, WITH_TIMEOUT):
         world.expect_rejection(Expire(task_id))
         assert place(world) == [task_id]
         assert next_wakeup_ms(world.state, world.now_ms) is None
@@ -158,15 +161,15 @@ def test_waiting_for_the_limit_does_not_time_out(settings: Settings) -> None:
 @any_array_size
 def test_job_with_fewer_slots_than_its_limit_does_not_time_out(settings: Settings) -> None:
     world = SchedulerWorld(["n1"], settings=settings)
-    for task_id in submit(world, 9, 2, IMPATIENT):
+    for task_id in submit(world, 9, 2, WITH_TIMEOUT):
         assert place(world) == [task_id]
         world.later(TIMEOUT_MS // 2)
         world.end(task_id)
 
 
-def test_queue_timeout_runs_once_the_limit_has_headroom() -> None:
+def test_queue_timeout_runs_once_limit_has_headroom() -> None:
     world = SchedulerWorld(["n1"])
-    first, second = submit(world, 2, 1, IMPATIENT)
+    first, second = submit(world, 2, 1, WITH_TIMEOUT)
     world.occupy(first)
     world.later(10 * TIMEOUT_MS)
     world.end(first)
@@ -177,9 +180,9 @@ def test_queue_timeout_runs_once_the_limit_has_headroom() -> None:
     assert world.task(second).state is TaskState.FAILED
 
 
-def test_limit_that_blocks_nothing_does_not_extend_the_timeout() -> None:
+def test_limit_that_blocks_nothing_does_not_extend_timeout() -> None:
     world = SchedulerWorld(["n1"])
-    first, second = submit(world, 2, 2, IMPATIENT)
+    first, second = submit(world, 2, 2, WITH_TIMEOUT)
     world.occupy(first)
     world.later(TIMEOUT_MS)
     world.end(first)
@@ -188,9 +191,9 @@ def test_limit_that_blocks_nothing_does_not_extend_the_timeout() -> None:
 
 @any_array_size
 @pytest.mark.parametrize("delay_ms", [0, 500])
-def test_job_that_fits_nowhere_times_out(settings: Settings, delay_ms: int) -> None:
+def test_unplaceable_job_times_out(settings: Settings, delay_ms: int) -> None:
     world = SchedulerWorld(["n1"], settings=settings)
-    submit(world, 4, 1, replace(IMPATIENT, slots=2, delay_ms=delay_ms))
+    submit(world, 4, 1, replace(WITH_TIMEOUT, slots=2, delay_ms=delay_ms))
     world.later(delay_ms + TIMEOUT_MS)
     world.place()
     world.place()
@@ -201,7 +204,7 @@ def count_planning_calls(job_count: int, size: int, waited_ms: int) -> int:
     """Count the function calls of a planning round on two slots, after the first tasks have started."""
     world = SchedulerWorld(["n1"], slots=2)
     array = ArrayRange(1, size, max_running=1)
-    result = world.apply(*[submission(f"job-{number}", IMPATIENT, array) for number in range(job_count)])
+    result = world.apply(*[submission(f"job-{number}", WITH_TIMEOUT, array) for number in range(job_count)])
     assert all(isinstance(reply, Accepted) for reply in result.replies)
     world.place()
     world.later(waited_ms)
@@ -212,9 +215,9 @@ def count_planning_calls(job_count: int, size: int, waited_ms: int) -> int:
 
 
 @pytest.mark.ci
-def test_planning_cost_is_independent_of_the_number_of_limited_jobs() -> None:
+def test_planning_cost_is_independent_of_job_count() -> None:
     assert count_planning_calls(2_000, 2, 0) < 2 * count_planning_calls(3, 2, 0)
 
 
-def test_planning_cost_is_independent_of_the_number_of_blocked_tasks() -> None:
+def test_planning_cost_is_independent_of_blocked_task_count() -> None:
     assert count_planning_calls(1, 2_000, TIMEOUT_MS) < 2 * count_planning_calls(1, 2, TIMEOUT_MS)

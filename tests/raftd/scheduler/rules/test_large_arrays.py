@@ -12,14 +12,18 @@ from raftd.spec.arrays import ArrayRange
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
-SMALL = Settings(array_window=3, max_queue=50)
+SMALL_WINDOW = Settings(array_window=3, max_queue=50)
 
 
-def world_with(
-    array: ArrayRange, after: tuple[Dependency, ...] = (), *, settings: Settings = SMALL, before: int = 0
+def make_world(
+    array: ArrayRange,
+    after: tuple[Dependency, ...] = (),
+    *,
+    settings: Settings = SMALL_WINDOW,
+    upstream_count: int = 0,
 ) -> SchedulerWorld:
     world = SchedulerWorld(["n1"], settings=settings)
-    for _ in range(before):
+    for _ in range(upstream_count):
         world.submit()
     world.accept(submission("r", TaskSpec("noop", ("{}",)), array, after))
     return world
@@ -30,12 +34,13 @@ def job_counts(world: SchedulerWorld, job_id: int = 1) -> tuple[int, int, int, i
     return job.pending, job.running, job.succeeded, job.failed, job.cancelled
 
 
-def test_the_next_task_gets_its_record_when_one_has_ended() -> None:
-    world = world_with(ArrayRange.each(list("abcdefg")))
+def test_next_task_is_materialized_when_one_finishes() -> None:
+    world = make_world(ArrayRange.each(list("abcdefg")))
     other = world.submit()
     assert other == 8  # the ids of all tasks of the array are reserved
-    assert list(world.state.tasks.values()) == [world.task(at) for at in (1, 2, 3, 8)]
+    assert list(world.state.tasks.values()) == [world.task(task_id) for task_id in (1, 2, 3, 8)]
     assert job_counts(world) == (7, 0, 0, 0, 0)
+
     for task_id in range(1, 8):
         assert task_args(world.task(task_id)) == ("abcdefg"[task_id - 1],)
         world.run(task_id)
@@ -44,15 +49,15 @@ def test_the_next_task_gets_its_record_when_one_has_ended() -> None:
     assert world.state.jobs[1].finished_at_ms
 
 
-def test_a_snapshot_contains_the_tasks_without_records() -> None:
-    world = world_with(ArrayRange.each(list("abcde")))
+def test_snapshot_includes_unmaterialized_tasks() -> None:
+    world = make_world(ArrayRange.each(list("abcde")))
     world.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
     world.run(1)
     assert task_args(world.task(4)) == ("d",)
 
 
-def test_cancelling_a_large_array_cancels_also_tasks_without_records() -> None:
-    world = world_with(ArrayRange(0, 9))
+def test_cancel_includes_unmaterialized_tasks() -> None:
+    world = make_world(ArrayRange(0, 9))
     reply = world.cancel_job(1)
     assert reply == Affected(10, None)
     assert job_counts(world) == (0, 0, 0, 0, 10)
@@ -60,22 +65,24 @@ def test_cancelling_a_large_array_cancels_also_tasks_without_records() -> None:
     assert count_tasks(world.state) == TaskCounts(pending=0, running=0, succeeded=0, failed=0, cancelled=10)
 
 
-def test_a_large_array_stops_at_its_limit_of_failures() -> None:
-    world = world_with(ArrayRange(0, 9, max_failures=2))
+def test_large_array_respects_max_failures() -> None:
+    world = make_world(ArrayRange(0, 9, max_failures=2))
     for task_id in (1, 2):
         world.run(task_id, AttemptOutcome.FAILED)
     assert job_counts(world) == (0, 0, 0, 2, 8)
 
 
-def test_a_large_array_keeps_its_limit_of_running_tasks() -> None:
-    world = world_with(ArrayRange(0, 9, max_running=2))
+def test_large_array_respects_max_running() -> None:
+    world = make_world(ArrayRange(0, 9, max_running=2))
     for task_id in range(1, 11):
         assert len(world.queue()) == min(2, 11 - task_id)
         world.run(task_id)
 
 
-def test_a_large_array_waits_for_its_dependencies() -> None:
-    world = world_with(ArrayRange(0, 9), (Dependency(1), Dependency(2, condition=Condition.ANY)), before=2)
+def test_large_array_waits_for_its_dependencies() -> None:
+    world = make_world(
+        ArrayRange(0, 9), (Dependency(1), Dependency(2, condition=Condition.ANY)), upstream_count=2
+    )
     world.cancel(3)  # the task that takes its place has the same dependencies
     assert {world.task(task_id).after for task_id in (4, 5, 6)} == {world.task(4).after}
     assert world.queue() == [1, 2]
@@ -84,46 +91,48 @@ def test_a_large_array_waits_for_its_dependencies() -> None:
     assert world.queue() == [4, 5, 6]
 
 
-def test_the_queue_timeout_begins_when_the_dependencies_have_ended() -> None:
-    world = SchedulerWorld(["n1"], settings=SMALL)
+def test_queue_timeout_starts_when_dependencies_finish() -> None:
+    world = SchedulerWorld(["n1"], settings=SMALL_WINDOW)
     first = world.submit()
     spec = TaskSpec("noop", queue_timeout_ms=1_000)
     array = world.accept(submission("r", spec, ArrayRange(0, 9), (Dependency(first),)))
     world.later(5_000)
     world.run(first)
+
     world.later(600)
     world.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
     world.run(array.task_ids[0])
     created_later = array.task_ids[3]
     assert world.expect_rejection(Expire(created_later)) == "rejected"
+
     world.later(400)
     world.do(Expire(created_later))
     assert world.task(created_later).state is TaskState.FAILED
 
 
-def test_a_failed_dependency_cancels_the_whole_array() -> None:
-    world = world_with(ArrayRange(0, 9), (Dependency(1),), before=1)
+def test_failed_dependency_cancels_whole_array() -> None:
+    world = make_world(ArrayRange(0, 9), (Dependency(1),), upstream_count=1)
     world.cancel(1)
     assert job_counts(world) == (0, 0, 0, 0, 10)
     world.accept(submission("late", TaskSpec("noop"), ArrayRange(0, 9), (Dependency(1),)))
     assert job_counts(world, 2) == (0, 0, 0, 0, 10)
 
 
-def test_a_new_priority_counts_for_tasks_without_records() -> None:
-    world = world_with(ArrayRange(0, 9))
+def test_new_priority_applies_to_unmaterialized_tasks() -> None:
+    world = make_world(ArrayRange(0, 9))
     assert world.do(SetPriority(7, job_id=1)) == Affected(10, None)
     world.run(1)
     assert world.task(4).spec.priority == 7
 
 
-def test_all_tasks_of_an_array_count_in_the_queue() -> None:
-    world = world_with(ArrayRange(0, 44))
+def test_unmaterialized_tasks_count_toward_max_queue() -> None:
+    world = make_world(ArrayRange(0, 44))
     assert world.expect_rejection(submission("more", TaskSpec("noop"), ArrayRange(0, 5))) == "queue_full"
     world.accept(submission("fits", TaskSpec("noop"), ArrayRange(0, 4)))
 
 
-def test_the_record_of_a_large_array_is_deleted_with_its_last_task() -> None:
-    world = world_with(ArrayRange(0, 9), settings=replace(SMALL, max_finished_tasks=0))
+def test_array_record_is_evicted_with_its_last_task() -> None:
+    world = make_world(ArrayRange(0, 9), settings=replace(SMALL_WINDOW, max_finished_tasks=0))
     world.cancel_job(1)
     world.submit()
     assert not world.state.arrays

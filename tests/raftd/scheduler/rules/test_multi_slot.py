@@ -15,12 +15,12 @@ def test_one_attempt_can_occupy_several_slots() -> None:
     world.occupy(task_id, "n1", 0, 2, 3)
     assert world.executing() == {("n1", slot): task_id for slot in (0, 2, 3)}
     assert world.free() == {"n1": 1}
-    (wanted,) = queries.node_assignments(world.state, "n1")
-    assert (wanted.slot, wanted.extra_slots) == (0, (2, 3))
+    (assignment,) = queries.node_assignments(world.state, "n1")
+    assert (assignment.slot, assignment.extra_slots) == (0, (2, 3))
     assert world.attempt(task_id).slots == (0, 2, 3)
 
 
-def test_the_end_of_an_attempt_frees_all_its_slots() -> None:
+def test_vacate_frees_all_slots() -> None:
     world = SchedulerWorld(["n1"], slots=3)
     task_id = world.submit(slots=2)
     world.occupy(task_id, "n1", 1, 2)
@@ -31,7 +31,7 @@ def test_the_end_of_an_attempt_frees_all_its_slots() -> None:
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_the_loss_of_a_node_ends_an_attempt_on_several_slots_once(restarted: bool) -> None:
+def test_node_loss_charges_multi_slot_task_once(restarted: bool) -> None:
     world = SchedulerWorld(["n1"], slots=3)
     task_id = world.submit(slots=3)
     world.occupy(task_id, "n1", 0, 1, 2)
@@ -44,7 +44,7 @@ def test_the_loss_of_a_node_ends_an_attempt_on_several_slots_once(restarted: boo
     assert world.executing() == {}
 
 
-def test_a_stopping_attempt_keeps_all_its_slots() -> None:
+def test_stopping_attempt_keeps_all_its_slots() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     task_id = world.submit(slots=2)
     world.occupy(task_id, "n1", 0, 1)
@@ -55,16 +55,16 @@ def test_a_stopping_attempt_keeps_all_its_slots() -> None:
 @pytest.mark.parametrize(
     "slots",
     [(0,), (0, 1, 2), (1, 0), (0, 0), (0, 4), (0, 3), (-1, 0)],
-    ids=["too few", "too many", "descending", "one twice", "none such", "occupied", "negative"],
+    ids=["too few", "too many", "descending", "duplicate", "out of range", "occupied", "negative"],
 )
-def test_slots_that_do_not_fit_are_refused(slots: tuple[int, ...]) -> None:
+def test_invalid_slot_sets_are_rejected(slots: tuple[int, ...]) -> None:
     world = SchedulerWorld(["n1"], slots=4)
     world.occupy(world.submit(), "n1", 3)
     task_id = world.submit(slots=2)
     assert world.expect_rejection(Occupy(task_id, "n1", 1, slots[0], slots[1:])) == "rejected"
 
 
-def test_a_task_is_refused_on_a_node_without_a_required_label() -> None:
+def test_occupy_is_rejected_without_required_label() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(require=(("gpu", "a100"),))
     assert world.expect_rejection(Occupy(task_id, "n1", 1, 0)) == "rejected"

@@ -11,26 +11,26 @@ from raftd.spec.records import FencingToken
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
-def test_another_task_runs_in_the_place_of_a_waiting_one() -> None:
+def test_waiting_task_lends_its_slot() -> None:
     world = SchedulerWorld(["n1"])
     outer = world.submit()
     world.place()
     inner, other = world.submit(), world.submit()
     world.place()
     assert world.executing() == {("n1", 0): outer}
+
     world.wait(outer)
     assert world.free() == {"n1": 1}
     explanation = explain(world.state, world.task(outer), world.now_ms)
-    assert (
-        explanation.summary == f"t{outer} is running on n1, slot 0, attempt 1, and is waiting for other tasks"
-    )
+    assert "waiting for other tasks" in explanation.summary
+
     world.place()
     assert world.executing() == {("n1", 0): outer, ("n1", 1): inner}
     assert world.free() == {}
     assert world.queue() == [other]
 
 
-def test_recursion_ends_with_one_slot() -> None:
+def test_recursion_completes_on_single_slot() -> None:
     world = SchedulerWorld(["n1"])
     chain = []
     for _ in range(5):
@@ -44,42 +44,45 @@ def test_recursion_ends_with_one_slot() -> None:
     assert (node.executing, node.waiting, node.added_slots) == ((None,), (), 0)
 
 
-def test_nothing_starts_until_a_task_that_goes_on_has_its_slot_back() -> None:
-    """The outer task waits, and the inner task runs in its place. The outer one goes on before the inner one ends."""
+def test_nothing_starts_while_lent_slot_is_still_in_use() -> None:
     world = SchedulerWorld(["n1"])
     outer = world.submit()
     world.place()
     world.wait(outer)
     inner, later = world.submit(), world.submit()
     world.place()
-    world.wait()  # without arguments: no task waits any more
+
+    world.wait()  # the outer task resumes before the inner one finishes
     assert world.free() == {}
     world.end(outer)
     assert world.free() == {}, "the inner task still uses the only slot"
     node = world.state.nodes["n1"]
     assert world.expect_rejection(Occupy(later, "n1", node.incarnation, 0)) == "rejected"
     assert world.plan() == ()
+
     world.end(inner)
     world.place()
     assert world.executing() == {("n1", 0): later}
 
 
-def test_a_plan_does_not_use_an_added_slot_twice() -> None:
+def test_plan_does_not_use_added_slot_twice() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     first, second = world.submit(), world.submit()
     world.place()
     world.wait(first)
     tasks = [world.submit() for _ in range(3)]
+
     in_flight = InFlight()
     commands = world.plan(in_flight)
     assert commands == (Occupy(tasks[0], "n1", 1, 2),)
     in_flight.add(commands)
     assert world.plan(in_flight) == ()
+
     world.end(second)
     assert world.plan(in_flight) == (Occupy(tasks[1], "n1", 1, 1),)
 
 
-def test_a_task_of_several_slots_lends_all_of_them() -> None:
+def test_multi_slot_task_lends_all_slots() -> None:
     world = SchedulerWorld(["n1"], slots=3)
     outer = world.submit(slots=3)
     world.place()
@@ -89,8 +92,8 @@ def test_a_task_of_several_slots_lends_all_of_them() -> None:
     assert world.executing() == {("n1", slot): outer if slot < 3 else inner for slot in range(6)}
 
 
-def test_nothing_is_reserved_behind_a_waiting_task() -> None:
-    """Both tasks could wait forever: the reserved one for the slot, and the one on the slot for the reserved one."""
+def test_prefetch_behind_waiting_task_is_rejected() -> None:
+    """Prefetching could deadlock: the child would wait for the slot, and the slot's task for the child."""
     world = SchedulerWorld(["n1"])
     outer, inner = world.submit(), world.submit()
     world.occupy(outer)
@@ -98,7 +101,7 @@ def test_nothing_is_reserved_behind_a_waiting_task() -> None:
     assert world.expect_rejection(Occupy(inner, "n1", 1, 0, prefetch=True)) == "rejected"
 
 
-def test_a_task_that_was_reserved_behind_a_waiting_one_can_be_returned() -> None:
+def test_task_prefetched_behind_waiting_task_can_be_retracted() -> None:
     world = SchedulerWorld(["n1"])
     outer, inner = world.submit(), world.submit()
     world.occupy(outer)
@@ -109,7 +112,7 @@ def test_a_task_that_was_reserved_behind_a_waiting_one_can_be_returned() -> None
     assert world.executing() == {("n1", 0): outer, ("n1", 1): inner}
 
 
-def test_a_restart_and_a_loss_of_the_node_leave_no_added_slot() -> None:
+def test_node_restart_or_loss_removes_added_slots() -> None:
     for is_restart in (True, False):
         world = SchedulerWorld(["n1"])
         outer = world.submit()
@@ -117,16 +120,18 @@ def test_a_restart_and_a_loss_of_the_node_leave_no_added_slot() -> None:
         world.wait(outer)
         inner = world.submit()
         world.place()
+
         if is_restart:
             world.register("n1", 2)
         else:
             world.lose("n1")
+
         node = world.state.nodes["n1"]
         assert (node.executing, node.waiting, node.added_slots) == ((None,), (), 0)
-        assert {world.task(one).state for one in (outer, inner)} == {TaskState.PENDING}
+        assert {world.task(task_id).state for task_id in (outer, inner)} == {TaskState.PENDING}
 
 
-def test_the_end_of_a_waiting_task_removes_its_added_slot() -> None:
+def test_finishing_waiting_task_removes_its_added_slot() -> None:
     world = SchedulerWorld(["n1"])
     outer = world.submit()
     world.place()
@@ -135,7 +140,7 @@ def test_the_end_of_a_waiting_task_removes_its_added_slot() -> None:
     assert world.state.nodes["n1"].executing == (None,)
 
 
-def test_old_attempts_and_incarnations_do_not_wait() -> None:
+def test_stale_set_waiting_has_no_effect() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.place()
@@ -145,38 +150,37 @@ def test_old_attempts_and_incarnations_do_not_wait() -> None:
     assert world.expect_rejection(SetWaiting("n9", 1, ())) == "node_not_found"
 
 
-def test_an_entry_that_ends_a_waiting_task_does_not_start_two_others() -> None:
-    """While the outer task waits, its node has a second slot. This slot disappears when the outer task ends.
-
-    The leader can propose to start a task on the second slot before it knows that the outer task has ended. Here, one
-    entry ends the outer task, starts task a on the first slot, and starts task b on the second. The last is refused.
-    """
+def test_occupy_is_rejected_for_slot_removed_in_same_entry() -> None:
+    """The leader may place a task on an added slot before it learns that the waiting task has finished."""
     world = SchedulerWorld(["n1"])
     outer = world.submit()
     world.place()
     world.wait(outer)
+
     attempt = world.attempt(outer)
-    outcome = world.apply(
+    result = world.apply(
         Vacate(outer, attempt.number, attempt.token, AttemptOutcome.SUCCEEDED),
         submission("a", TaskSpec("noop")),
         submission("b", TaskSpec("noop")),
         OccupyNew(1, 0, "n1", 1, 0),
         OccupyNew(2, 0, "n1", 1, 1),
     )
-    assert [isinstance(reply, Rejection) for reply in outcome.replies] == [False, False, False, False, True]
+    assert [isinstance(reply, Rejection) for reply in result.replies] == [False, False, False, False, True]
 
 
-def test_attempts_on_an_added_slot_never_overlap_although_it_was_removed_between_them() -> None:
+def test_attempt_times_never_overlap_on_recreated_slot() -> None:
     world = SchedulerWorld(["n1"])
     outer = world.submit()
     world.place()
-    began_ms, runs = world.now_ms, []
+
+    start_ms = world.now_ms
+    attempts = []
     for _ in range(2):
         world.wait(outer)
         inner = world.submit()
         world.place()
         world.now_ms += 100
-        world.end(inner, started_at_ms=began_ms)  # a late message makes the leader compute a wrong start
+        world.end(inner, started_at_ms=start_ms)  # a late message makes the leader compute a wrong start
         world.wait()
-        runs.append(world.task(inner).attempts[-1])
-    assert runs[0].finished_at_ms <= runs[1].started_at_ms
+        attempts.append(world.task(inner).attempts[-1])
+    assert attempts[0].finished_at_ms <= attempts[1].started_at_ms

@@ -22,36 +22,39 @@ READY, CORDONED, DRAINING = Eligibility.READY, Eligibility.CORDONED, Eligibility
 
 
 @pytest.mark.parametrize("eligibility", [CORDONED, DRAINING])
-def test_a_node_that_is_not_ready_gets_no_new_tasks_and_keeps_its_own(
+def test_ineligible_node_keeps_running_tasks_but_gets_no_more(
     eligibility: Eligibility,
 ) -> None:
     world = SchedulerWorld(["n1"], slots=2)
     running, waiting = world.submit(), world.submit()
     world.occupy(running)
+
     assert world.set_eligibility("n1", eligibility) == NodeUpdated("n1", 1)
     assert [change.change for change in world.last_effects(NodeChanged)] == [NodeChange.UPDATED]
     assert world.free() == {}
     assert world.plan() == ()
     assert world.expect_rejection(Occupy(waiting, "n1", 1, 1)) == "rejected"
     assert world.executing() == {("n1", 0): running}
+
     world.end(running)
     world.set_eligibility("n1", READY)
     assert world.free() == {"n1": 2}
 
 
-def test_repeated_settings_of_a_node_change_nothing() -> None:
+def test_set_eligibility_and_set_labels_are_idempotent() -> None:
     world = SchedulerWorld(["n1"])
     world.set_eligibility("n1", DRAINING, 5_000)
     before = world.state.nodes["n1"]
     assert world.set_eligibility("n1", DRAINING, 5_000) == NodeUpdated("n1", 0)
     assert world.state.nodes["n1"] == before
     assert not world.effects
+
     world.set_labels("n1", ("zone", "a"))
     assert world.set_labels("n1", ("zone", "a"), remove=("gpu",)) == NodeUpdated("n1", 0)
     assert not world.effects
 
 
-def test_a_new_drain_deadline_replaces_the_first() -> None:
+def test_new_drain_deadline_replaces_previous() -> None:
     world = SchedulerWorld(["n1"])
     world.set_eligibility("n1", DRAINING, 5_000)
     world.set_eligibility("n1", DRAINING, 9_000)
@@ -60,7 +63,7 @@ def test_a_new_drain_deadline_replaces_the_first() -> None:
     assert world.state.nodes["n1"].drain_deadline_ms == 0
 
 
-def test_commands_for_an_unknown_node_are_refused() -> None:
+def test_commands_for_unknown_node_are_rejected() -> None:
     world = SchedulerWorld(["n1"])
     for command in (SetEligibility("n9", CORDONED), SetLabels("n9", (("a", "b"),)), DeleteNode("n9")):
         assert world.expect_rejection(command) == "node_not_found"
@@ -78,7 +81,7 @@ def test_eligibility_and_labels_survive_restarts_and_losses() -> None:
     assert node.all_labels == (("zone", "a"),)
 
 
-def test_operator_labels_override_the_labels_of_the_node() -> None:
+def test_operator_labels_override_node_labels() -> None:
     def labels() -> dict[str, str]:
         return dict(world.state.nodes["n1"].all_labels)
 
@@ -103,13 +106,11 @@ def test_operator_labels_override_the_labels_of_the_node() -> None:
         (tuple((str(number), "") for number in range(65)), ()),
     ],
 )
-def test_labels_beyond_the_limits_are_refused(
-    labels: tuple[tuple[str, str], ...], remove: tuple[str, ...]
-) -> None:
+def test_invalid_labels_are_rejected(labels: tuple[tuple[str, str], ...], remove: tuple[str, ...]) -> None:
     assert SchedulerWorld(["n1"]).expect_rejection(SetLabels("n1", labels, remove)) == "invalid_request"
 
 
-def test_a_node_that_was_removed_from_the_cluster_is_not_made_ready_again() -> None:
+def test_removed_node_cannot_be_made_ready() -> None:
     world = SchedulerWorld(["n1"])
     batch = Batch(Header(world.now_ms, 0), (SetEligibility("n1", READY),))
     world.set_eligibility("n1", DRAINING)
@@ -124,30 +125,32 @@ def worker(name: str, store_id: int, incarnation: int = 1) -> RegisterNode:
     return RegisterNode(name, store_id, incarnation, NodeRole.WORKER, 1, (), ("noop",), "")
 
 
-def test_a_lost_worker_is_forgotten_with_the_blobs_that_it_held() -> None:
+def test_deleting_lost_worker_frees_its_name_and_blob_locations() -> None:
     world = SchedulerWorld(["n1"])
     world.do(worker("w7", 77))
     world.do(RecordBlob(BlobRef("ab" * 32, 7), ("n1", "w7")))
     assert world.expect_rejection(DeleteNode("w7")) == "rejected"
+
     world.lose("w7")
     assert world.do(DeleteNode("w7")) == NodeDeleted("w7")
     assert "w7" not in world.state.nodes
     record = world.state.blob("ab" * 32)
     assert record is not None
     assert record.locations == ("n1",)
+
     # A node with another data directory can use the name now.
     world.do(worker("w7", 78))
     assert world.state.nodes["w7"].store_id == 78
 
 
-def test_a_member_is_not_forgotten_lost_or_not() -> None:
+def test_lost_member_cannot_be_deleted() -> None:
     world = SchedulerWorld(["n1"])
     world.lose("n1")
     assert world.expect_rejection(DeleteNode("n1")) == "rejected"
 
 
 @pytest.mark.parametrize("outcome", list(AttemptOutcome))
-def test_an_attempt_stopped_by_a_drain_costs_nothing(
+def test_drained_attempt_is_not_charged(
     outcome: AttemptOutcome,
 ) -> None:
     world = SchedulerWorld(["n1"])
@@ -155,6 +158,7 @@ def test_an_attempt_stopped_by_a_drain_costs_nothing(
     world.occupy(task_id)
     assert world.stop(task_id, StopReason.DRAINED) == Marked(task_id)
     world.end(task_id, outcome)
+
     task = world.task(task_id)
     if outcome is AttemptOutcome.SUCCEEDED:
         assert task.state is TaskState.SUCCEEDED
@@ -165,7 +169,7 @@ def test_an_attempt_stopped_by_a_drain_costs_nothing(
     assert code_of(task.attempts[-1].reason) == ReasonCode.NODE_DRAINED
 
 
-def test_a_cancel_and_a_timeout_replace_a_drain_but_not_vice_versa() -> None:
+def test_cancel_and_timeout_take_precedence_over_drain() -> None:
     world = SchedulerWorld(["n1", "n2"])
     for node, reason, state in (
         ("n1", StopReason.CANCELLED, TaskState.CANCELLED),

@@ -25,14 +25,14 @@ from raftd.scheduler.state.replies import (
 from tests.raftd.scheduler.world import SchedulerWorld, registration
 
 
-def test_a_node_registers_and_its_slots_are_free() -> None:
+def test_registration_adds_free_slots() -> None:
     world = SchedulerWorld()
     assert world.register("n1", slots=3) == Registered("n1", 1)
     assert world.free() == {"n1": 3}
     assert [change.change for change in world.last_effects(NodeChanged)] == [NodeChange.UP]
 
 
-def test_an_incarnation_that_registers_again_keeps_its_tasks() -> None:
+def test_repeated_registration_keeps_tasks() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
@@ -41,7 +41,7 @@ def test_an_incarnation_that_registers_again_keeps_its_tasks() -> None:
     assert world.executing() == {("n1", 0): task_id}
 
 
-def test_an_incarnation_can_change_its_kinds_but_not_its_slots() -> None:
+def test_incarnation_can_change_its_kinds_but_not_its_slots() -> None:
     world = SchedulerWorld(["n1"])
     world.register("n1", kinds=("noop", "brand-new"), slots=9)
     assert world.state.nodes["n1"].kinds == ("brand-new", "noop")
@@ -50,10 +50,11 @@ def test_an_incarnation_can_change_its_kinds_but_not_its_slots() -> None:
     assert world.submit("brand-new")
 
 
-def test_tasks_of_a_lost_node_return_to_their_positions_in_the_queue() -> None:
+def test_node_loss_requeues_tasks_at_original_position() -> None:
     world = SchedulerWorld(["n1", "n2"])
     first, second, third = world.submit(), world.submit(), world.submit()
     token = world.occupy(first).token
+
     assert world.lose("n1") == Lost("n1", 1)
     assert world.queue() == [first, second, third]
     task = world.task(first)
@@ -64,7 +65,7 @@ def test_tasks_of_a_lost_node_return_to_their_positions_in_the_queue() -> None:
     assert world.last_effects(TaskChanged)[0].change is TaskChange.RETRYING
 
 
-def test_the_loss_of_an_old_incarnation_does_not_affect_the_next_one() -> None:
+def test_node_lost_for_other_incarnation_is_rejected() -> None:
     """A leader can propose ``NodeLost`` for an incarnation just before the node registers with the next one."""
     world = SchedulerWorld(["n1"])
     world.register("n1", incarnation=2)
@@ -75,7 +76,7 @@ def test_the_loss_of_an_old_incarnation_does_not_affect_the_next_one() -> None:
     assert world.executing() == {("n1", 0): task_id}
 
 
-def test_a_lost_incarnation_cannot_register_again() -> None:
+def test_lost_incarnation_cannot_register_again() -> None:
     world = SchedulerWorld(["n1"])
     world.lose("n1")
     assert world.expect_rejection(registration("n1", 1)) == "incarnation_lost"
@@ -83,13 +84,13 @@ def test_a_lost_incarnation_cannot_register_again() -> None:
     assert world.free() == {"n1": 1}
 
 
-def test_an_older_incarnation_is_refused() -> None:
+def test_older_incarnation_is_rejected() -> None:
     world = SchedulerWorld()
     world.register("n1", 5)
     assert world.expect_rejection(registration("n1", 4)) == "incarnation_lost"
 
 
-def test_a_restart_ends_the_attempts_of_the_old_incarnation() -> None:
+def test_restart_requeues_attempts_of_old_incarnation() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
@@ -100,8 +101,8 @@ def test_a_restart_ends_the_attempts_of_the_old_incarnation() -> None:
     assert describe_reason(world.attempt(task_id).reason) == "node n1 was restarted"
 
 
-def test_a_lost_attempt_does_not_end_before_it_began() -> None:
-    """The leader may start an attempt on a node that is silent already."""
+def test_lost_attempt_never_finishes_before_it_started() -> None:
+    """The leader may start an attempt on a node that is already unresponsive."""
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.later(1_000)
@@ -111,7 +112,7 @@ def test_a_lost_attempt_does_not_end_before_it_began() -> None:
     assert attempt.finished_at_ms == attempt.occupied_at_ms
 
 
-def test_the_second_loss_of_an_incarnation_is_refused() -> None:
+def test_repeated_node_loss_charges_one_crash() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
@@ -121,95 +122,89 @@ def test_the_second_loss_of_an_incarnation_is_refused() -> None:
     assert world.task(task_id).crashes == 1
 
 
-def partitioned_world() -> tuple[SchedulerWorld, int, int]:
-    """Return a world in which n1 is unreachable, the task that n1 keeps, and the one that it lost."""
+def make_partitioned_world() -> tuple[SchedulerWorld, int, int]:
+    """Return a world with n1 unreachable, a task whose lease is still valid, and one whose lease expired."""
     world = SchedulerWorld(["n1"], slots=3)
-    kept, finished = world.submit(slots=2), world.submit()
-    world.occupy(kept, "n1", 0, 1)
-    world.occupy(finished, "n1", 2)
-    assert world.do(NodeLost("n1", 1, (world.attempt(kept).token,))) == Lost("n1", 1)
+    leased, expired = world.submit(slots=2), world.submit()
+    world.occupy(leased, "n1", 0, 1)
+    world.occupy(expired, "n1", 2)
+    assert world.do(NodeLost("n1", 1, (world.attempt(leased).token,))) == Lost("n1", 1)
     assert [change.change for change in world.last_effects(NodeChanged)] == [NodeChange.UNREACHABLE]
     assert world.state.nodes["n1"].health is Health.UNREACHABLE
-    return world, kept, finished
+    return world, leased, expired
 
 
-def test_an_unreachable_node_keeps_attempts_with_a_lease_and_gets_no_others() -> None:
-    world, kept, finished = partitioned_world()
-    assert world.executing() == {("n1", 0): kept, ("n1", 1): kept}
-    assert (world.queue(), world.attempt(finished).outcome) == ([finished], AttemptOutcome.LOST)
-    assert world.expect_rejection(Occupy(finished, "n1", 1, 2)) == "rejected"
+def test_unreachable_node_keeps_only_leased_attempts() -> None:
+    world, leased, expired = make_partitioned_world()
+    assert world.executing() == {("n1", 0): leased, ("n1", 1): leased}
+    assert (world.queue(), world.attempt(expired).outcome) == ([expired], AttemptOutcome.LOST)
+    assert world.expect_rejection(Occupy(expired, "n1", 1, 2)) == "rejected"
 
 
-def test_an_unreachable_node_can_come_back_with_its_attempts() -> None:
-    world, kept, finished = partitioned_world()
+def test_unreachable_node_reconnects_with_its_attempts() -> None:
+    world, leased, expired = make_partitioned_world()
     world.register("n1", slots=3)
     assert [change.change for change in world.last_effects(NodeChanged)] == [NodeChange.UP]
-    world.occupy(finished, "n1", 2)
-    world.end(kept)
-    assert world.task(kept).state is TaskState.SUCCEEDED
-    assert len(world.task(kept).attempts) == 1
+    world.occupy(expired, "n1", 2)
+    world.end(leased)
+    assert world.task(leased).state is TaskState.SUCCEEDED
+    assert len(world.task(leased).attempts) == 1
 
 
-def test_the_attempts_of_an_unreachable_node_end_if_it_has_restarted() -> None:
-    world, kept, finished = partitioned_world()
+def test_restart_of_unreachable_node_requeues_its_attempts() -> None:
+    world, leased, expired = make_partitioned_world()
     world.register("n1", 2, slots=3)
-    assert world.queue() == [kept, finished]
+    assert world.queue() == [leased, expired]
 
 
-def test_an_unreachable_node_without_attempts_is_lost() -> None:
-    world, kept, finished = partitioned_world()
+def test_unreachable_node_without_attempts_is_lost() -> None:
+    world, leased, expired = make_partitioned_world()
     world.lose("n1")
     assert world.state.nodes["n1"].health is Health.LOST
-    assert world.queue() == [kept, finished]
+    assert world.queue() == [leased, expired]
     assert world.expect_rejection(registration("n1", slots=3)) == "incarnation_lost"
 
 
-def test_an_operator_can_declare_only_an_unreachable_node_dead() -> None:
-    world, kept, finished = partitioned_world()
+def test_only_unreachable_node_can_be_declared_dead() -> None:
+    world, leased, expired = make_partitioned_world()
     assert world.do(DeclareDead("n1")) == NodeUpdated("n1", 0)
     assert world.state.nodes["n1"].health is Health.LOST
-    assert world.queue() == [kept, finished]
+    assert world.queue() == [leased, expired]
     assert world.do(DeclareDead("n1")) == NodeUpdated("n1", 0)
+
     world.register("n2")
     assert world.expect_rejection(DeclareDead("n2")) == "rejected"
     assert world.expect_rejection(DeclareDead("n9")) == "node_not_found"
 
 
-def test_another_store_cannot_take_a_name() -> None:
+def test_other_store_cannot_register_member_name() -> None:
     world = SchedulerWorld(["n1"])
-    stranger = registration("n1", 9)
-    for store_id, code in ((77, "wrong_identity"), (2, "wrong_identity")):
-        changed = type(stranger)("n1", store_id, 9, NodeRole.VOTER, 1, (), ("noop",), "")
-        assert world.expect_rejection(changed) == code
+    for store_id in (77, 2):  # an unknown store, and that of n2
+        impostor = replace(registration("n1", 9, kinds=("noop",)), store_id=store_id, address="")
+        assert world.expect_rejection(impostor) == "wrong_identity"
 
 
-def test_a_worker_can_register_and_then_owns_its_name() -> None:
+def test_registration_binds_worker_name_to_store() -> None:
     world = SchedulerWorld()
     world.register("w77", kinds=("sleep",))
-    worker = registration("w77", 2)
-    assert (
-        world.expect_rejection(type(worker)("w77", 78, 2, NodeRole.WORKER, 1, (), ("noop",), ""))
-        == "name_taken"
-    )
-    assert (
-        world.expect_rejection(type(worker)("w78", 77, 2, NodeRole.WORKER, 1, (), ("noop",), ""))
-        == "wrong_identity"
-    )
+    worker = replace(registration("w77", 2, kinds=("noop",)), role=NodeRole.WORKER, address="")
+    assert world.expect_rejection(replace(worker, store_id=78)) == "name_taken"
+    assert world.expect_rejection(replace(worker, name="w78")) == "wrong_identity"
 
 
-def test_one_entry_gives_the_name_of_a_lost_worker_to_a_new_one() -> None:
+def test_lost_worker_is_replaced_atomically() -> None:
     """Leaders write both commands into one entry, so that no other worker can register in between."""
     world = SchedulerWorld()
     world.register("w77")
     task_id = world.submit()
     old = world.occupy(task_id, "w77")
     new = replace(registration("w77"), store_id=78)
-    refused = world.apply(DeleteNode("w77"), new).replies
-    assert [reply.code for reply in refused if isinstance(reply, Rejection)] == ["rejected", "name_taken"]
+    replies = world.apply(DeleteNode("w77"), new).replies
+    assert [reply.code for reply in replies if isinstance(reply, Rejection)] == ["rejected", "name_taken"]
 
     world.lose("w77")
-    evicted_count, registered = world.apply(DeleteNode("w77"), new).replies
-    assert (evicted_count, registered) == (NodeDeleted("w77"), Registered("w77", 1))
+    deleted, registered = world.apply(DeleteNode("w77"), new).replies
+    assert (deleted, registered) == (NodeDeleted("w77"), Registered("w77", 1))
     assert world.state.nodes["w77"].store_id == 78
     assert world.expect_rejection(registration("w77", 2)) == "name_taken"
 
@@ -239,13 +234,13 @@ def test_one_entry_gives_the_name_of_a_lost_worker_to_a_new_one() -> None:
         {"address": "a" * 257},
     ],
 )
-def test_a_registration_with_values_over_the_limits_is_refused(changes: dict[str, Any]) -> None:
+def test_invalid_registration_is_rejected(changes: dict[str, Any]) -> None:
     world = SchedulerWorld()
-    plain = registration("n1")
-    assert world.expect_rejection(replace(plain, **changes)) == "invalid_request"
+    valid = registration("n1")
+    assert world.expect_rejection(replace(valid, **changes)) == "invalid_request"
 
 
-def test_a_node_without_slots_takes_no_work() -> None:
+def test_node_without_slots_takes_no_work() -> None:
     world = SchedulerWorld()
     world.register("n1", slots=0)
     world.submit()
@@ -253,7 +248,7 @@ def test_a_node_without_slots_takes_no_work() -> None:
     assert world.plan() == ()
 
 
-def test_the_loss_of_all_nodes_loses_no_task() -> None:
+def test_restarting_all_nodes_loses_no_task() -> None:
     names = [f"n{number}" for number in range(1, 6)]
     world = SchedulerWorld(names)
     tasks = [world.submit("sleep") for _ in range(100)]
@@ -261,13 +256,14 @@ def test_the_loss_of_all_nodes_loses_no_task() -> None:
         world.place()
         for name in names:
             world.register(name, incarnation)
-    ends = 0
+
+    finished_count = 0
     while world.queue():
         world.place()
         for task_id in list(world.executing().values()):
             world.end(task_id)
-            ends += 1
-    assert ends == 100
+            finished_count += 1
+    assert finished_count == 100
     assert {world.task(task_id).state for task_id in tasks} == {TaskState.SUCCEEDED}
 
 
@@ -277,43 +273,42 @@ def run_out_of_memory(world: SchedulerWorld, node: str) -> None:
     world.do(replace(registration(node, incarnation), out_of_memory=True))
 
 
-def test_a_task_is_put_on_hold_after_two_nodes_ran_out_of_memory_while_they_ran_it() -> None:
+def test_task_fails_after_two_of_its_nodes_run_out_of_memory() -> None:
     world = SchedulerWorld(("n1", "n2", "n3"))
     world.do(replace(registration("n3"), address="elsewhere:7003"))
-    task = world.submit()
-    world.occupy(task, "n1")
-    # n1 and n2 are on one machine, which runs out of memory. The kernel kills n1, so only n2 can report the lack of
-    # memory. Its report must also explain the loss of n1.
+    task_id = world.submit()
+    world.occupy(task_id, "n1")
+
+    # n1 and n2 share a machine. The kernel kills n1, so only n2 can report the OOM.
     run_out_of_memory(world, "n2")
     world.lose("n1")
-    assert world.task(task).state is TaskState.PENDING
-    assert world.attempt(task).outcome is AttemptOutcome.OUT_OF_MEMORY
-    world.occupy(task, "n3")
+    assert world.task(task_id).state is TaskState.PENDING
+    assert world.attempt(task_id).outcome is AttemptOutcome.OUT_OF_MEMORY
+
+    world.occupy(task_id, "n3")
     world.lose("n3")
-    assert world.attempt(task).outcome is AttemptOutcome.LOST, "its machine had enough memory"
+    assert world.attempt(task_id).outcome is AttemptOutcome.LOST, "its machine had enough memory"
+
     world.register("n1", 2)
-    world.occupy(task, "n1")
+    world.occupy(task_id, "n1")
     run_out_of_memory(world, "n1")
     world.register("n1", 3)
-    assert world.task(task).state is TaskState.PENDING, "the same node is not counted twice"
-    world.occupy(task, "n2")
+    assert world.task(task_id).state is TaskState.PENDING, "the same node is not counted twice"
+
+    world.occupy(task_id, "n2")
     world.lose("n2")
-    held = world.task(task)
-    assert (held.state, world.queue()) == (TaskState.FAILED, [])
-    assert held.reason == Reason.of(ReasonCode.OUT_OF_MEMORY_LIMIT, nodes="n1, n2")
+    task = world.task(task_id)
+    assert (task.state, world.queue()) == (TaskState.FAILED, [])
+    assert task.reason == Reason.of(ReasonCode.OUT_OF_MEMORY_LIMIT, nodes="n1, n2")
 
 
-def test_nodes_that_are_lost_for_other_reasons_put_no_task_on_hold() -> None:
-    """Only a lack of memory puts a task on hold. These nodes were killed or cut off.
-
-    The machine of n1 had run out of memory, too, but long before n1 was lost.
-    """
+def test_node_loss_without_recent_oom_does_not_count_as_oom() -> None:
     world = SchedulerWorld(("n1", "n2", "n3"))
-    task = world.submit()
+    task_id = world.submit()
     run_out_of_memory(world, "n1")
     world.later(OUT_OF_MEMORY_WINDOW_MS)
     for node in ("n1", "n2", "n3"):
-        world.occupy(task, node)
+        world.occupy(task_id, node)
         world.lose(node)
-        assert world.task(task).state is TaskState.PENDING
-        assert world.attempt(task).outcome is AttemptOutcome.LOST
+        assert world.task(task_id).state is TaskState.PENDING
+        assert world.attempt(task_id).outcome is AttemptOutcome.LOST

@@ -27,7 +27,7 @@ from tests.raftd.scheduler.world import SchedulerWorld, submission
 DIGEST = "ab" * 32
 
 
-def test_occupy_moves_a_task_from_the_queue_to_executing_and_the_slot_from_free() -> None:
+def test_occupy_dequeues_task_and_takes_free_slot() -> None:
     world = SchedulerWorld(["n1", "n2"])
     task_id = world.submit()
     reply = world.occupy(task_id, "n2")
@@ -40,24 +40,22 @@ def test_occupy_moves_a_task_from_the_queue_to_executing_and_the_slot_from_free(
     assert world.last_effects(TaskChanged)[0].change is TaskChange.RUNNING
 
 
-def test_vacate_records_the_result_and_frees_the_slot() -> None:
+def test_vacate_records_result_and_frees_slot() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     token = world.occupy(task_id).token
     world.later(250)
+
     assert world.end(task_id, result=b"42") == Vacated(task_id, TaskState.SUCCEEDED)
     task = world.task(task_id)
-    assert (task.result, task.finished_at_ms, task.attempts[0].outcome) == (
-        b"42",
-        world.now_ms,
-        AttemptOutcome.SUCCEEDED,
-    )
+    assert (task.result, task.finished_at_ms) == (b"42", world.now_ms)
+    assert task.attempts[0].outcome is AttemptOutcome.SUCCEEDED
     assert world.free() == {"n1": 1}
     (freed,) = world.last_effects(SlotFreed)
     assert (freed.node, freed.slot, freed.token) == ("n1", 0, token)
 
 
-def test_tokens_grow_from_attempt_to_attempt_and_from_task_to_task() -> None:
+def test_tokens_increase_across_attempts_and_tasks() -> None:
     world = SchedulerWorld(["n1"])
     first, second = world.submit(retries=5), world.submit()
     tokens = []
@@ -69,13 +67,14 @@ def test_tokens_grow_from_attempt_to_attempt_and_from_task_to_task() -> None:
     assert [attempt.number for attempt in world.task(first).attempts] == [1, 2]
 
 
-def test_the_outcome_of_a_replaced_attempt_is_refused() -> None:
+def test_vacate_of_superseded_attempt_is_rejected() -> None:
     world = SchedulerWorld(["n1", "n2"])
     task_id = world.submit()
     old = world.occupy(task_id, "n1")
     world.lose("n1")
     new = world.occupy(task_id, "n2")
     assert new.token > old.token
+
     late = Vacate(task_id, old.attempt, old.token, AttemptOutcome.SUCCEEDED, result=b"old")
     assert world.expect_rejection(late) == "stale_token"
     world.end(task_id, result=b"new")
@@ -94,14 +93,14 @@ def test_the_outcome_of_a_replaced_attempt_is_refused() -> None:
         (0, FencingToken(1, 1)),
     ],
 )
-def test_a_greater_token_is_refused_too(attempt: int, token: FencingToken) -> None:
+def test_vacate_requires_exact_attempt_and_token(attempt: int, token: FencingToken) -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     assert world.occupy(task_id).token == FencingToken(1, 1)
     assert world.expect_rejection(Vacate(task_id, attempt, token, AttemptOutcome.SUCCEEDED)) == "stale_token"
 
 
-def test_a_repeated_outcome_is_recorded_once() -> None:
+def test_duplicate_vacate_is_recorded_once() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=3)
     occupied = world.occupy(task_id)
@@ -126,7 +125,7 @@ def test_a_repeated_outcome_is_recorded_once() -> None:
         (Occupy(3, "n1", 1, 0), "rejected"),
     ],
 )
-def test_occupy_is_checked_against_the_state(command: Occupy, code: str) -> None:
+def test_invalid_occupy_is_rejected(command: Occupy, code: str) -> None:
     world = SchedulerWorld(["n1", "n2", "n3"])
     pending, running, finished = world.submit(), world.submit(), world.submit()
     world.occupy(running, "n3")
@@ -136,7 +135,7 @@ def test_occupy_is_checked_against_the_state(command: Occupy, code: str) -> None
     assert world.expect_rejection(command) == code
 
 
-def test_the_first_of_two_tasks_for_one_slot_gets_it() -> None:
+def test_second_occupy_of_same_slot_is_rejected() -> None:
     world = SchedulerWorld(["n1"])
     first, second = world.submit(), world.submit()
     replies = world.apply(Occupy(first, "n1", 1, 0), Occupy(second, "n1", 1, 0)).replies
@@ -145,23 +144,24 @@ def test_the_first_of_two_tasks_for_one_slot_gets_it() -> None:
     assert world.executing() == {("n1", 0): first}
 
 
-def test_a_failed_attempt_is_retried_after_its_backoff_and_keeps_its_place_in_the_queue() -> None:
+def test_failed_task_regains_queue_position_after_backoff() -> None:
     world = SchedulerWorld(["n1"])
-    unlucky = world.submit(retries=1)
+    failing = world.submit(retries=1)
     later = world.submit()
-    assert world.run(unlucky, AttemptOutcome.FAILED) is TaskState.PENDING
-    wait_ms = world.task(unlucky).not_before_ms - world.now_ms
+    assert world.run(failing, AttemptOutcome.FAILED) is TaskState.PENDING
+    wait_ms = world.task(failing).not_before_ms - world.now_ms
     assert 500 <= wait_ms <= 1_000
-    assert world.expect_rejection(Occupy(unlucky, "n1", 1, 0)) == "rejected"
-    assert world.queue() == [later, unlucky]
+    assert world.expect_rejection(Occupy(failing, "n1", 1, 0)) == "rejected"
+    assert world.queue() == [later, failing]
+
     world.later(wait_ms)
     world.apply()
-    assert world.queue() == [unlucky, later]
-    assert world.run(unlucky, AttemptOutcome.FAILED) is TaskState.FAILED
-    assert describe_reason(world.task(unlucky).reason) == "boom"
+    assert world.queue() == [failing, later]
+    assert world.run(failing, AttemptOutcome.FAILED) is TaskState.FAILED
+    assert describe_reason(world.task(failing).reason) == "boom"
 
 
-def test_the_retry_delay_depends_only_on_the_random_number_of_the_entry() -> None:
+def test_retry_jitter_is_determined_by_entry() -> None:
     def next_start_ms(random_u64: int) -> int:
         world = SchedulerWorld(["n1"])
         task_id = world.submit(retries=1)
@@ -174,7 +174,7 @@ def test_the_retry_delay_depends_only_on_the_random_number_of_the_entry() -> Non
     assert list(map(next_start_ms, range(20))) == starts
 
 
-def test_a_task_out_of_retries_fails_with_the_reason_of_its_last_attempt() -> None:
+def test_task_without_retries_fails_with_attempt_reason() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     assert world.run(task_id, AttemptOutcome.TIMED_OUT) is TaskState.FAILED
@@ -182,21 +182,17 @@ def test_a_task_out_of_retries_fails_with_the_reason_of_its_last_attempt() -> No
     assert world.last_effects(TaskChanged)[0].change is TaskChange.FAILED
 
 
-def test_crashes_have_a_separate_limit_and_use_up_no_retries() -> None:
+def test_crashes_count_toward_crash_limit_not_retries() -> None:
     world = SchedulerWorld(["n1", "n2"])
     poison = world.submit(retries=0)
     for crash in range(1, 5):
-        state = world.run(poison, AttemptOutcome.CRASHED)
-        assert (state, world.task(poison).crashes, world.task(poison).failures) == (
-            TaskState.PENDING,
-            crash,
-            0,
-        )
+        assert world.run(poison, AttemptOutcome.CRASHED) is TaskState.PENDING
+        assert (world.task(poison).crashes, world.task(poison).failures) == (crash, 0)
     assert world.run(poison, AttemptOutcome.CRASHED) is TaskState.FAILED
     assert "5 times" in describe_reason(world.task(poison).reason)
 
 
-def test_a_task_that_always_kills_its_node_fails_in_the_end() -> None:
+def test_task_that_kills_its_node_eventually_fails() -> None:
     world = SchedulerWorld(["n1"])
     poison = world.submit(retries=100)
     for incarnation in range(2, 7):
@@ -206,7 +202,7 @@ def test_a_task_that_always_kills_its_node_fails_in_the_end() -> None:
     assert world.free() == {"n1": 1}
 
 
-def test_an_attempt_that_could_not_start_costs_only_a_short_wait() -> None:
+def test_unstarted_attempt_is_requeued_with_backoff_and_no_charge() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     for uncharged_attempts in range(1, 30):
@@ -220,29 +216,30 @@ def test_an_attempt_that_could_not_start_costs_only_a_short_wait() -> None:
     assert world.attempt(task_id).number == 29
 
 
-def test_a_blob_result_is_recorded_with_its_holders() -> None:
+def test_blob_result_is_recorded_with_its_locations() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit("render-tile")
     world.occupy(task_id)
     ref = BlobRef(DIGEST, 6_000)
-    world.end(task_id, result=ref, locations=("n3", "n1", "stranger"))
+    world.end(task_id, result=ref, locations=("n3", "n1", "unknown"))
     assert world.task(task_id).result == ref
     record = find_blob(world.state, DIGEST)
     assert record is not None
     assert record.locations == ("n1", "n3")
+
     assert world.do(RecordBlob(ref, ("n2", "n3"))) == Recorded(DIGEST, ("n1", "n2", "n3"))
     assert world.expect_rejection(RecordBlob(BlobRef(DIGEST, 6_001), ("n2",))) == "invalid_request"
 
 
 @pytest.mark.parametrize("digest", ["", "ab", "AB" * 32, "zz" * 32, "ab" * 33, "ab" * 31 + "\n "])
-def test_an_invalid_digest_is_refused(digest: str) -> None:
+def test_invalid_digest_is_rejected(digest: str) -> None:
     world = SchedulerWorld(["n1"])
     assert world.expect_rejection(RecordBlob(BlobRef(digest, 1), ("n1",))) == "invalid_request"
     assert find_blob(world.state, digest) is None
 
 
 @pytest.mark.parametrize("result", [b"x" * 4_097, BlobRef("nonsense", 1), BlobRef(DIGEST, -1)])
-def test_a_success_with_an_invalid_result_counts_as_a_failure(result: bytes | BlobRef) -> None:
+def test_success_with_invalid_result_counts_as_failure(result: bytes | BlobRef) -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
@@ -251,25 +248,23 @@ def test_a_success_with_an_invalid_result_counts_as_a_failure(result: bytes | Bl
     assert world.free() == {"n1": 1}
 
 
-def test_the_error_result_of_the_last_attempt_is_kept() -> None:
+def test_only_final_error_result_is_stored() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1)
     world.occupy(task_id)
     world.end(task_id, AttemptOutcome.FAILED, result=b"first error")
     assert (world.task(task_id).state, world.task(task_id).result) == (TaskState.PENDING, None)
+
     world.later(60_000)
     world.apply()
     world.occupy(task_id)
     world.end(task_id, AttemptOutcome.FAILED, reason="boom", result=b"last error")
     task = world.task(task_id)
-    assert (task.state, task.result, describe_reason(task.reason)) == (
-        TaskState.FAILED,
-        b"last error",
-        "boom",
-    )
+    assert (task.state, task.result) == (TaskState.FAILED, b"last error")
+    assert describe_reason(task.reason) == "boom"
 
 
-def test_an_error_result_in_a_blob_is_recorded_with_its_holders() -> None:
+def test_blob_error_result_is_recorded_with_its_locations() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
@@ -280,7 +275,7 @@ def test_an_error_result_in_a_blob_is_recorded_with_its_holders() -> None:
     assert record.locations == ("n1",)
 
 
-def test_a_failed_task_without_an_error_result_has_failed() -> None:
+def test_oversized_error_result_is_dropped() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
@@ -292,7 +287,7 @@ def test_a_failed_task_without_an_error_result_has_failed() -> None:
 @pytest.mark.parametrize(
     "outcome", sorted(set(AttemptOutcome) - {AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED})
 )
-def test_only_successes_and_errors_have_a_result(outcome: AttemptOutcome) -> None:
+def test_only_successes_and_errors_have_result(outcome: AttemptOutcome) -> None:
     world = SchedulerWorld(["n1"], settings=Settings(crash_limit=1))
     task_id = world.submit()
     world.occupy(task_id)
@@ -300,13 +295,14 @@ def test_only_successes_and_errors_have_a_result(outcome: AttemptOutcome) -> Non
     assert world.task(task_id).result is None
 
 
-def test_cluster_time_never_goes_back() -> None:
+def test_cluster_time_is_monotonic() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1)
     world.run(task_id, AttemptOutcome.FAILED)
     due_ms = world.task(task_id).not_before_ms
     world.later(due_ms - world.now_ms)
     world.apply()
+
     # The clock of the new leader is an hour behind.
     world.later(-3_600_000)
     world.apply()
@@ -322,19 +318,19 @@ def test_priority_then_order_of_submission() -> None:
     assert world.queue() == [high, normal, also_normal, low]
 
 
-def test_the_loss_of_an_unknown_node_changes_nothing() -> None:
+def test_node_lost_is_rejected_for_unknown_node_or_incarnation() -> None:
     world = SchedulerWorld(["n1"])
     assert world.expect_rejection(NodeLost("n7", 1)) == "node_not_found"
     assert world.expect_rejection(NodeLost("n1", 2)) == "incarnation_lost"
 
 
-def test_new_tasks_can_start_in_the_entry_that_creates_them() -> None:
+def test_new_tasks_can_start_in_entry_that_creates_them() -> None:
     world = SchedulerWorld(["n1"])
     replies = world.apply(submission("a", TaskSpec("noop")), Occupy(1, "n1", 1, 0)).replies
     assert isinstance(replies[1], Occupied)
 
 
-def test_reports_with_extreme_values_are_limited() -> None:
+def test_extreme_report_values_are_clamped() -> None:
     world = SchedulerWorld(["n1"], settings=Settings())
     task_id = world.submit()
     token = world.occupy(task_id).token
@@ -349,19 +345,21 @@ def test_reports_with_extreme_values_are_limited() -> None:
             finished_at_ms=2**64 - 1,
         )
     )
+
     attempt = world.attempt(task_id)
     assert len(describe_reason(attempt.reason)) == 1_000
     assert (attempt.started_at_ms, attempt.finished_at_ms) == (world.now_ms, world.now_ms)
 
 
-def test_the_times_of_attempts_on_one_slot_never_overlap() -> None:
-    """The executor's messages take different times, so the leader can compute times that overlap."""
+def test_attempt_times_on_one_slot_never_overlap() -> None:
+    """Message latency varies, so the times that the leader computes can overlap."""
     world = SchedulerWorld(["n1"])
     first, second = world.submit(), world.submit()
     world.occupy(first)
     world.later(5_000)
     world.end(first, started_at_ms=world.now_ms - 4_000)
     freed_ms = world.now_ms
+
     world.occupy(second)
     world.later(2_000)
     world.end(second, started_at_ms=freed_ms - 300)
@@ -370,7 +368,7 @@ def test_the_times_of_attempts_on_one_slot_never_overlap() -> None:
 
 
 @pytest.mark.parametrize(
-    ("exit_status", "usage", "is_kept"),
+    ("exit_status", "usage", "is_valid"),
     [
         (0, Usage(1, 1), True),
         (255, Usage(), True),
@@ -378,20 +376,18 @@ def test_the_times_of_attempts_on_one_slot_never_overlap() -> None:
         (-5, Usage(1, -1), False),
     ],
 )
-def test_an_impossible_exit_status_or_usage_is_left_out(
-    exit_status: int, usage: Usage, is_kept: bool
-) -> None:
+def test_invalid_exit_status_or_usage_is_dropped(exit_status: int, usage: Usage, is_valid: bool) -> None:
     world = SchedulerWorld(["n1"])
-    placed = world.occupy(world.submit())
-    world.do(Vacate(1, 1, placed.token, AttemptOutcome.FAILED, stats=AttemptStats(exit_status, usage)))
-    assert world.attempt(1).stats == (AttemptStats(exit_status, usage) if is_kept else AttemptStats())
+    occupied = world.occupy(world.submit())
+    world.do(Vacate(1, 1, occupied.token, AttemptOutcome.FAILED, stats=AttemptStats(exit_status, usage)))
+    assert world.attempt(1).stats == (AttemptStats(exit_status, usage) if is_valid else AttemptStats())
 
 
 @pytest.mark.parametrize(("length", "is_valid"), [(0, True), (1 << 40, True), (1 << 63, False), (-1, False)])
 def test_invalid_stream_lengths_are_recorded_as_unknown(length: int, is_valid: bool) -> None:
     world = SchedulerWorld(["n1"])
-    placed = world.occupy(world.submit())
+    occupied = world.occupy(world.submit())
     stats = AttemptStats(stdout_bytes=0, stderr_bytes=length)
-    world.do(Vacate(1, 1, placed.token, AttemptOutcome.FAILED, stats=stats))
+    world.do(Vacate(1, 1, occupied.token, AttemptOutcome.FAILED, stats=stats))
     assert world.attempt(1).stats == (stats if is_valid else AttemptStats())
     assert world.attempt(1).stats.may_have_output == (length != 0)

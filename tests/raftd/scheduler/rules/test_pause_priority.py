@@ -11,18 +11,18 @@ from raftd.spec.arrays import ArrayRange
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
-FAILED = AttemptOutcome.FAILED
 
-
-def test_no_task_of_a_paused_job_gets_an_attempt() -> None:
+def test_paused_job_starts_no_tasks() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(array_window=3))
     world.submit_array(5, retries=1)
     world.occupy(1)
     world.prefetch(2)
+
     assert world.do(SetPaused(True, job_id=1)) == Affected(5, None)
     assert (world.attempt(1).stopping, world.attempt(2).stopping) == (None, StopReason.RETRACTED)
-    world.end(1, FAILED)
-    world.end(2)  # its node had started it; now t4 gets its record
+
+    world.end(1, AttemptOutcome.FAILED)
+    world.end(2)  # t2 started before the retraction arrived; finishing it materializes t4
     world.later(100_000)
     world.apply()
     assert world.plan() == ()
@@ -31,32 +31,36 @@ def test_no_task_of_a_paused_job_gets_an_attempt() -> None:
     assert explain(world.state, world.task(4), world.now_ms).paused_id == "j1"
     [row] = job_progress.list_progress(world.state, world.now_ms, 9)
     assert (row.job.paused, row.remaining_ms) == (True, None)
+
     world.do(SetPaused(False, job_id=1))
     assert {world.run(task_id) for task_id in (1, 3, 4, 5)} == {TaskState.SUCCEEDED}
 
 
-def test_no_slots_are_kept_free_for_a_paused_task() -> None:
+def test_no_slots_are_held_back_for_paused_task() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     world.occupy(world.submit())
     wide = world.submit(slots=2)
     world.submit(slots=2)
     world.place()
+
     world.do(SetPaused(True, wide))
     world.end(1)
     world.place()
     assert set(world.executing().values()) == {3}
 
 
-def test_the_queue_timeout_begins_again_after_a_pause() -> None:
+def test_resume_restarts_queue_timeout() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(array_window=1))
     world.accept(submission("a", TaskSpec("noop", queue_timeout_ms=10), ArrayRange(1, 2)))
     world.do(SetPaused(True, job_id=1))
     world.later(50)
     world.expect_rejection(Expire(1))
+
     world.do(SetPaused(False, job_id=1))
     world.expect_rejection(Expire(1))
     world.run(1)
     world.expect_rejection(Expire(2))
+
     world.later(10)
     world.do(Expire(2))
     assert world.task(2).state is TaskState.FAILED

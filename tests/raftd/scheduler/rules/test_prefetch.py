@@ -22,7 +22,7 @@ from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
-def world_with_prefetch(length: int = 3, prefetch_depth: int = 8) -> tuple[SchedulerWorld, list[int]]:
+def make_prefetched_world(length: int = 3, prefetch_depth: int = 8) -> tuple[SchedulerWorld, list[int]]:
     """Return a world with one slot, a running task and prefetched tasks behind it."""
     world = SchedulerWorld(["n1"], settings=Settings(prefetch_depth=prefetch_depth))
     tasks = [world.submit() for _ in range(length)]
@@ -36,13 +36,13 @@ def changes(world: SchedulerWorld) -> list[tuple[int, TaskChange]]:
     return [(effect.task.id, effect.change) for effect in world.last_effects(TaskChanged)]
 
 
-def costs(world: SchedulerWorld, task_id: int) -> tuple[int, int, int]:
+def charges(world: SchedulerWorld, task_id: int) -> tuple[int, int, int]:
     task = world.task(task_id)
     return task.failures, task.crashes, task.uncharged_attempts
 
 
-def test_a_reserved_attempt_is_assigned_with_its_token_at_once() -> None:
-    world, (head, _) = world_with_prefetch(2)
+def test_prefetch_assigns_attempt_and_token_immediately() -> None:
+    world, (head, _) = make_prefetched_world(2)
     third = world.submit()
     reply = world.prefetch(third)
     assert reply == Occupied(third, 1, FencingToken(1, 3))
@@ -54,8 +54,8 @@ def test_a_reserved_attempt_is_assigned_with_its_token_at_once() -> None:
     assert world.executing() == {("n1", 0): head}
 
 
-def test_a_reserved_task_is_shown_as_pending() -> None:
-    world, _ = world_with_prefetch(3)
+def test_prefetched_task_counts_as_pending() -> None:
+    world, _ = make_prefetched_world(3)
     assert queries.count_tasks(world.state).pending == 2
     job = world.submit_array(2)
     world.prefetch(job.first_task_id)
@@ -64,8 +64,8 @@ def test_a_reserved_task_is_shown_as_pending() -> None:
     assert world.state.jobs[job.job_id].running == 0
 
 
-def test_the_next_reserved_attempt_runs_when_the_slot_is_vacated() -> None:
-    world, (head, second, third) = world_with_prefetch(3)
+def test_vacate_promotes_next_prefetched_attempt() -> None:
+    world, (head, second, third) = make_prefetched_world(3)
     before = world.attempt(second)
     world.later(40)
     assert world.end(head) == Vacated(head, TaskState.SUCCEEDED)
@@ -77,20 +77,21 @@ def test_the_next_reserved_attempt_runs_when_the_slot_is_vacated() -> None:
     assert world.free() == {}
 
 
-def test_a_reserved_attempt_can_end_before_its_turn() -> None:
-    world, (head, second, third) = world_with_prefetch(3)
+def test_prefetched_attempt_can_finish_out_of_order() -> None:
+    world, (head, second, third) = make_prefetched_world(3)
     assert world.end(third, result=b"3") == Vacated(third, TaskState.SUCCEEDED)
     assert [freed.task_id for freed in world.last_effects(SlotFreed)] == [third]
     assert world.on_slot() == [head, second]
     assert world.task(third).result == b"3"
+
     world.end(second, AttemptOutcome.FAILED, reason="boom")
-    assert (world.task(second).state, costs(world, second)) == (TaskState.FAILED, (1, 0, 0))
+    assert (world.task(second).state, charges(world, second)) == (TaskState.FAILED, (1, 0, 0))
     world.end(head)
     assert world.free() == {"n1": 1}
 
 
-def test_a_reserved_attempt_ends_only_with_its_own_token() -> None:
-    world, (_, second) = world_with_prefetch(2)
+def test_prefetched_attempt_rejects_other_tokens() -> None:
+    world, (_, second) = make_prefetched_world(2)
     for token in (FencingToken(1, 1), FencingToken(1, 3), FencingToken(2, 2)):
         assert world.expect_rejection(Vacate(second, 1, token, AttemptOutcome.SUCCEEDED)) == "stale_token"
 
@@ -105,18 +106,18 @@ def test_a_reserved_attempt_ends_only_with_its_own_token() -> None:
         Occupy(2, "n1", 1, 0, prefetch=True),
     ],
 )
-def test_an_invalid_reservation_is_refused(command: Occupy) -> None:
-    world, _ = world_with_prefetch(3)
+def test_invalid_prefetch_is_rejected(command: Occupy) -> None:
+    world, _ = make_prefetched_world(3)
     world.submit()
     assert world.expect_rejection(command) == "rejected"
 
 
-def test_the_number_of_reservations_on_a_slot_is_limited() -> None:
-    world, _ = world_with_prefetch(3, prefetch_depth=2)
+def test_prefetch_beyond_depth_is_rejected() -> None:
+    world, _ = make_prefetched_world(3, prefetch_depth=2)
     assert world.expect_rejection(Occupy(world.submit(), "n1", 1, 0, prefetch=True)) == "rejected"
 
 
-def test_a_reservation_on_a_free_slot_starts_at_once() -> None:
+def test_prefetch_on_free_slot_starts_immediately() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.prefetch(task_id)
@@ -124,15 +125,16 @@ def test_a_reservation_on_a_free_slot_starts_at_once() -> None:
     assert changes(world) == [(task_id, TaskChange.RUNNING)]
 
 
-def test_the_assignments_of_a_node_include_reserved_tasks_in_order() -> None:
+def test_node_assignments_list_prefetched_tasks_in_order() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     tasks = [world.submit() for _ in range(5)]
     world.occupy(tasks[0], slot=1)
     world.occupy(tasks[1], slot=0)
     for task_id, slot in ((tasks[2], 1), (tasks[3], 0), (tasks[4], 1)):
         world.prefetch(task_id, slot=slot)
-    wanted = queries.node_assignments(world.state, "n1")
-    assert [(each.slot, each.task_id) for each in wanted] == [
+
+    assignments = queries.node_assignments(world.state, "n1")
+    assert [(assignment.slot, assignment.task_id) for assignment in assignments] == [
         (0, tasks[1]),
         (0, tasks[3]),
         (1, tasks[0]),
@@ -141,27 +143,30 @@ def test_the_assignments_of_a_node_include_reserved_tasks_in_order() -> None:
     ]
 
 
-def test_a_cancelled_reserved_attempt_is_asked_to_stop() -> None:
-    world, (head, second, third) = world_with_prefetch(3)
+def test_cancel_requests_stop_of_prefetched_attempt() -> None:
+    world, (head, second, third) = make_prefetched_world(3)
     world.cancel(second)
     (stop,) = world.last_effects(StopRequested)
     assert (stop.token, stop.reason) == (world.attempt(second).token, StopReason.CANCELLED)
     assert world.task(second).state is TaskState.PREFETCHED
+
     world.end(head)
     assert world.on_slot() == [second, third]
     assert world.attempt(second).stopping is StopReason.CANCELLED
+
     world.end(second, AttemptOutcome.CANCELLED)
     assert world.task(second).state is TaskState.CANCELLED
     assert world.on_slot() == [third]
 
 
-def test_stopping_a_job_stops_its_reserved_tasks() -> None:
+def test_stopping_job_stops_its_prefetched_tasks() -> None:
     world = SchedulerWorld(["n1"])
     job = world.submit_array(4, max_failures=1)
     first, second, third, _ = job.task_ids
     world.occupy(first)
     world.prefetch(second)
     world.prefetch(third)
+
     world.end(first, AttemptOutcome.FAILED, reason="boom")
     assert [world.task(task_id).state for task_id in job.task_ids] == [
         TaskState.FAILED,
@@ -170,54 +175,59 @@ def test_stopping_a_job_stops_its_reserved_tasks() -> None:
         TaskState.CANCELLED,
     ]
     assert {world.attempt(task_id).stopping for task_id in (second, third)} == {StopReason.CANCELLED}
+
     world.end(third, AttemptOutcome.CANCELLED)
     world.end(second, AttemptOutcome.CANCELLED)
     assert world.last_effects(JobChanged)[-1].job.cancelled == 3
 
 
-def test_a_withdrawn_task_returns_to_its_position_in_the_queue() -> None:
-    world, (_, second, third) = world_with_prefetch(3)
+def test_retracted_task_regains_queue_position() -> None:
+    world, (_, second, third) = make_prefetched_world(3)
     later = world.submit()
     world.withdraw(second)
     (stop,) = world.last_effects(StopRequested)
     assert (stop.token, stop.reason) == (world.attempt(second).token, StopReason.RETRACTED)
     assert changes(world) == []
+
     world.end(second, AttemptOutcome.RETRACTED)
     assert changes(world) == []
     assert world.queue() == [second, later]
-    assert (world.task(second).state, costs(world, second)) == (TaskState.PENDING, (0, 0, 0))
+    assert (world.task(second).state, charges(world, second)) == (TaskState.PENDING, (0, 0, 0))
     assert third in world.on_slot()
+
     world.prefetch(second)
     assert world.attempt(second).number == 2
 
 
-def test_a_withdrawn_attempt_that_had_started_ends_normally() -> None:
-    world, (head, second) = world_with_prefetch(2)
+def test_attempt_started_before_retraction_finishes_normally() -> None:
+    world, (head, second) = make_prefetched_world(2)
     world.withdraw(second)
     world.end(second, result=b"2")
     assert world.task(second).state is TaskState.SUCCEEDED
     assert world.on_slot() == [head]
 
 
-def test_a_running_attempt_cannot_be_withdrawn() -> None:
+def test_running_attempt_cannot_be_retracted() -> None:
     world = SchedulerWorld(["n1"])
     head, second = world.submit(), world.submit(run_timeout_ms=500)
     world.occupy(head)
     world.prefetch(second)
     world.withdraw(second)
     world.later(10_000)
+
     world.end(head)
     assert world.attempt(second).stopping is None
     attempt = world.attempt(second)
-    withdraw = MarkStopping(second, attempt.number, attempt.token, StopReason.RETRACTED)
-    assert world.expect_rejection(withdraw) == "rejected"
-    assert [key & 0xFF for key in world.state.indexes.run_deadlines] == [second]
-    # The executor may have withdrawn the attempt before it learned that the attempt runs now. Its report is accepted.
+    retraction = MarkStopping(second, attempt.number, attempt.token, StopReason.RETRACTED)
+    assert world.expect_rejection(retraction) == "rejected"
+    assert [key & 0xFF for key in world.state.indexes.run_deadlines] == [second]  # keys end in the task id
+
+    # The executor may have given up the attempt before it learned of the promotion, so this report is accepted.
     world.end(second, AttemptOutcome.RETRACTED)
-    assert (world.queue(), costs(world, second)) == ([second], (0, 0, 0))
+    assert (world.queue(), charges(world, second)) == ([second], (0, 0, 0))
 
 
-def test_the_run_timeout_does_not_count_while_a_task_is_reserved() -> None:
+def test_run_timeout_does_not_apply_while_prefetched() -> None:
     world = SchedulerWorld(["n1"])
     head, second = world.submit(), world.submit(run_timeout_ms=500)
     world.occupy(head)
@@ -228,8 +238,8 @@ def test_the_run_timeout_does_not_count_while_a_task_is_reserved() -> None:
     assert world.expect_rejection(time_out) == "rejected"
 
 
-def test_a_cancel_replaces_a_withdrawal_but_not_vice_versa() -> None:
-    world, (_, second) = world_with_prefetch(2)
+def test_cancel_takes_precedence_over_retraction() -> None:
+    world, (_, second) = make_prefetched_world(2)
     world.withdraw(second)
     world.cancel(second)
     assert world.attempt(second).stopping is StopReason.CANCELLED
@@ -239,23 +249,24 @@ def test_a_cancel_replaces_a_withdrawal_but_not_vice_versa() -> None:
     assert world.task(second).state is TaskState.CANCELLED
 
 
-@pytest.mark.parametrize("how", ["lost", "restarted"])
-def test_the_loss_of_a_node_is_a_crash_only_for_the_running_task(how: str) -> None:
-    world, (head, second, third) = world_with_prefetch(3)
+@pytest.mark.parametrize("event", ["lost", "restarted"])
+def test_node_loss_charges_only_running_task(event: str) -> None:
+    world, (head, second, third) = make_prefetched_world(3)
     world.cancel(third)
-    if how == "lost":
+    if event == "lost":
         world.lose("n1")
     else:
         world.register("n1", 2)
-    assert costs(world, head) == (0, 1, 0)
-    assert (world.task(second).state, costs(world, second)) == (TaskState.PENDING, (0, 0, 0))
+
+    assert charges(world, head) == (0, 1, 0)
+    assert (world.task(second).state, charges(world, second)) == (TaskState.PENDING, (0, 0, 0))
     assert world.attempt(second).outcome is AttemptOutcome.LOST
     assert world.task(second).not_before_ms <= world.now_ms
     assert world.task(third).state is TaskState.CANCELLED
     assert world.queue() == [head, second]
 
 
-def test_a_new_task_can_be_placed_in_the_entry_of_its_submission() -> None:
+def test_occupy_new_places_task_from_same_entry() -> None:
     world = SchedulerWorld(["n1", "n2"])
     replies = world.apply(
         submission("a", TaskSpec("noop")),
@@ -271,29 +282,29 @@ def test_a_new_task_can_be_placed_in_the_entry_of_its_submission() -> None:
 @pytest.mark.parametrize(
     "command",
     [
-        # The first argument is the position of a command in the log entry. This command must have created the task. The
-        # second argument is the position of the task among those that the command has created.
-        OccupyNew(0, 0, "n1", 1, 0),  # position 0 repeats an earlier submission
-        OccupyNew(1, 0, "n1", 1, 0),  # position 1 is a submission that is refused
-        OccupyNew(2, 0, "n1", 1, 0),  # position 2 is not a submission
-        OccupyNew(3, 1, "n1", 1, 0),  # the command at position 3 creates only task 0
-        OccupyNew(3, -1, "n1", 1, 0),
-        OccupyNew(-1, 0, "n1", 1, 0),
-        OccupyNew(4, 0, "n1", 1, 0),  # command 4 is this ``OccupyNew`` itself
-        OccupyNew(99, 0, "n1", 1, 0),
-        OccupyNew(3, 0, "n1", 2, 0),
-        OccupyNew(3, 0, "n1", 1, 1),
-        OccupyNew(3, 0, "n2", 1, 0),
-        OccupyNew(3, 0, "n3", 1, 0),
+        # OccupyNew(position of the submission in the entry, task offset, node, incarnation, slot)
+        pytest.param(OccupyNew(0, 0, "n1", 1, 0), id="duplicate submission"),
+        pytest.param(OccupyNew(1, 0, "n1", 1, 0), id="rejected submission"),
+        pytest.param(OccupyNew(2, 0, "n1", 1, 0), id="not a submission"),
+        pytest.param(OccupyNew(3, 1, "n1", 1, 0), id="offset too large"),
+        pytest.param(OccupyNew(3, -1, "n1", 1, 0), id="negative offset"),
+        pytest.param(OccupyNew(-1, 0, "n1", 1, 0), id="negative position"),
+        pytest.param(OccupyNew(4, 0, "n1", 1, 0), id="own position"),
+        pytest.param(OccupyNew(99, 0, "n1", 1, 0), id="position too large"),
+        pytest.param(OccupyNew(3, 0, "n1", 2, 0), id="wrong incarnation"),
+        pytest.param(OccupyNew(3, 0, "n1", 1, 1), id="unknown slot"),
+        pytest.param(OccupyNew(3, 0, "n2", 1, 0), id="lost node"),
+        pytest.param(OccupyNew(3, 0, "n3", 1, 0), id="unknown node"),
     ],
 )
-def test_occupy_new_is_refused_without_a_matching_new_task(command: OccupyNew) -> None:
+def test_invalid_occupy_new_is_rejected(command: OccupyNew) -> None:
     world = SchedulerWorld(["n1", "n2"])
     world.lose("n2")
-    known = submission("known", TaskSpec("noop"))
-    world.accept(known)
+    duplicate = submission("known", TaskSpec("noop"))
+    world.accept(duplicate)
+
     replies = world.apply(
-        known,
+        duplicate,
         submission("bad", TaskSpec("unheard-of")),
         Occupy(99, "n1", 1, 0),
         submission("new", TaskSpec("noop")),
@@ -304,7 +315,7 @@ def test_occupy_new_is_refused_without_a_matching_new_task(command: OccupyNew) -
     assert world.queue() == [1, 2]
 
 
-def test_tasks_that_need_several_slots_have_no_reservations() -> None:
+def test_no_prefetch_of_or_behind_multi_slot_task() -> None:
     world = SchedulerWorld(["n1"], slots=3)
     wide, single = world.submit(slots=2), world.submit()
     world.occupy(single, "n1", 2)

@@ -21,60 +21,70 @@ records = st.builds(
 
 
 @given(ids, ids)
-def test_each_request_id_has_a_unique_key(one: str, other: str) -> None:
-    assert key_to_request_id(request_key(one)) == one
-    assert (request_key(one) == request_key(other)) == (one == other)
+def test_each_request_id_has_unique_key(first: str, second: str) -> None:
+    assert key_to_request_id(request_key(first)) == first
+    assert (request_key(first) == request_key(second)) == (first == second)
 
 
-moves = st.lists(st.sampled_from(("add", "add", "forget", "hold", "drop")), max_size=60)
+operation_lists = st.lists(st.sampled_from(("add", "add", "evict", "retain", "evict retained")), max_size=60)
 
 
-@given(st.lists(records, max_size=20, unique_by=lambda record: record.request_id), moves)
-def test_a_request_table_behaves_like_a_simple_model(made: list[RequestRecord], moves: list[str]) -> None:
-    table, coming = RequestTable(), iter(made)
-    line, held = dict[int, RequestRecord](), dict[int, RequestRecord]()
-    frozen = []
-    for move in moves:
-        if move == "add" and (record := next(coming, None)) is not None:
-            line[table.next_number] = replace(record, number=table.next_number)
+@given(st.lists(records, max_size=20, unique_by=lambda record: record.request_id), operation_lists)
+def test_request_table_matches_dict_model(requests: list[RequestRecord], operations: list[str]) -> None:
+    table = RequestTable()
+    remaining = iter(requests)
+    unexpired: dict[int, RequestRecord] = {}
+    retained: dict[int, RequestRecord] = {}
+    snapshots = []
+
+    for operation in operations:
+        if operation == "add" and (record := next(remaining, None)) is not None:
+            unexpired[table.next_number] = replace(record, number=table.next_number)
             table.add(record)
-        elif move == "forget" and line:
+        elif operation == "evict" and unexpired:
             table.evict_oldest()
-            del line[min(line)]
-        elif move == "hold" and line:
+            del unexpired[min(unexpired)]
+        elif operation == "retain" and unexpired:
             table.retain_oldest()
-            number = min(line)
-            held[number] = line.pop(number)
-        elif move == "drop":
-            dropped = {one.request_id for one in made[::2]}
+            number = min(unexpired)
+            retained[number] = unexpired.pop(number)
+        elif operation == "evict retained":
+            dropped = {request.request_id for request in requests[::2]}
             for request_id in dropped:
                 table.evict_retained(request_id)
-            held = {number: one for number, one in held.items() if one.request_id not in dropped}
-        kept = dict(sorted((held | line).items()))
-        frozen.append((table.freeze(), kept, line.copy(), table.oldest_number, table.next_number))
-        assert request_records(table) == list(kept.values())
-        assert table.oldest == next(iter(line.values()), None)
-        assert len(table) == len(kept)
-        known = {one.request_id: one for one in kept.values()}
-        assert [table.get(one.request_id) for one in made] == [known.get(one.request_id) for one in made]
-        assert list(line) == list(range(table.oldest_number, table.next_number))
-    for chunks, then, line_then, oldest_number, next_number in frozen:
+            retained = {
+                number: request for number, request in retained.items() if request.request_id not in dropped
+            }
+
+        expected = dict(sorted((retained | unexpired).items()))
+        snapshots.append((table.freeze(), expected, unexpired.copy(), table.oldest_number, table.next_number))
+        assert request_records(table) == list(expected.values())
+        assert table.oldest == next(iter(unexpired.values()), None)
+        assert len(table) == len(expected)
+        by_id = {request.request_id: request for request in expected.values()}
+        assert [table.get(request.request_id) for request in requests] == [
+            by_id.get(request.request_id) for request in requests
+        ]
+        assert list(unexpired) == list(range(table.oldest_number, table.next_number))
+
+    # Later operations did not affect the snapshots.
+    for chunks, expected_then, unexpired_then, oldest_number, next_number in snapshots:
         records_then = [unpack_request(key, data) for chunk in chunks for key, data in chunk.items()]
-        assert {record.number: record for record in records_then} == then
-        again = RequestTable.thaw(reversed(chunks), oldest_number, next_number)
-        assert request_records(again) == list(then.values())
-        assert again.oldest == next(iter(line_then.values()), None)
+        assert {record.number: record for record in records_then} == expected_then
+        restored = RequestTable.thaw(reversed(chunks), oldest_number, next_number)
+        assert request_records(restored) == list(expected_then.values())
+        assert restored.oldest == next(iter(unexpired_then.values()), None)
 
 
-def test_an_empty_request_table_has_no_oldest_record() -> None:
+def test_empty_request_table_has_no_oldest_record() -> None:
     with pytest.raises(IndexError):
         RequestTable().evict_oldest()
 
 
 def test_similar_request_ids_are_spread_over_many_buckets() -> None:
-    """After a snapshot, a write first copies the bucket that it changes. So all buckets must be small."""
-    for form in ("sweep-{:06}", "{:06}.task", "0190c0ffee00-{:06x}feedfeedfeedbe"):
+    """After a snapshot, buckets are copied on write, so all of them must be small."""
+    for template in ("sweep-{:06}", "{:06}.task", "0190c0ffee00-{:06x}feedfeedfeedbe"):
         table = RequestTable()
         for number in range(20_000):
-            table.add(RequestRecord(form.format(number), b"d", 1, 1, None, 1))
+            table.add(RequestRecord(template.format(number), b"d", 1, 1, None, 1))
         assert max(map(len, table.freeze())) < 100

@@ -14,18 +14,18 @@ from raftd.spec.records import BlobRef
 from tests.raftd.codec.formats import previous_format
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
-NEW = Bootstrap(0xC2, 7, (Member("n1", 1, "h:1"), Member("n2", 2, "h:2")))
+NEW_CLUSTER = Bootstrap(0xC2, 7, (Member("n1", 1, "h:1"), Member("n2", 2, "h:2")))
 
 
 def restore(world: SchedulerWorld, stored_blobs: tuple[str, ...] = ()) -> SchedulerWorld:
     """Restore the world's state into a new cluster through a snapshot, as a backup would."""
     state = decode_snapshot(encode_snapshot(world.state.freeze()))
     world.machine.state = state
-    world.machine.apply_restore(state.applied_index + 1, NEW, stored_blobs)
+    world.machine.apply_restore(state.applied_index + 1, NEW_CLUSTER, stored_blobs)
     return world
 
 
-def test_tasks_of_old_nodes_return_to_the_queue_without_a_crash() -> None:
+def test_restore_requeues_active_tasks_without_charging_crash() -> None:
     world = SchedulerWorld(["n1", "n6"])
     running, prefetched, pending = world.submit(), world.submit(), world.submit()
     for _ in range(world.state.settings.crash_limit - 1):
@@ -33,17 +33,19 @@ def test_tasks_of_old_nodes_return_to_the_queue_without_a_crash() -> None:
         world.end(running, AttemptOutcome.CRASHED)
     world.occupy(running)
     world.prefetch(prefetched)
+
     restore(world)
     assert world.queue() == [running, prefetched, pending]
     assert world.task(running).crashes == world.state.settings.crash_limit - 1
     assert not world.state.nodes
+
     world.register("n1")
     world.set_eligibility("n1", Eligibility.READY)
     world.run(running)
     assert world.task(running).state is TaskState.SUCCEEDED
 
 
-def test_a_task_that_was_being_cancelled_does_not_start_again() -> None:
+def test_restore_completes_pending_cancellation() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
@@ -53,7 +55,7 @@ def test_a_task_that_was_being_cancelled_does_not_start_again() -> None:
     assert world.task(task_id).state is TaskState.CANCELLED
 
 
-def test_an_old_attempt_can_never_end_a_task_of_the_new_cluster() -> None:
+def test_restore_starts_new_token_epoch() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     old = world.occupy(task_id).token
@@ -62,65 +64,69 @@ def test_an_old_attempt_can_never_end_a_task_of_the_new_cluster() -> None:
     world.set_eligibility("n1", Eligibility.READY)
     new = world.occupy(task_id).token
     assert new > old
-    assert new.epoch == NEW.epoch
+    assert new.epoch == NEW_CLUSTER.epoch
 
 
-def test_the_new_cluster_has_its_own_members_ids_and_no_invitations() -> None:
+def test_restore_replaces_members_drops_invitations_and_skips_ids() -> None:
     world = SchedulerWorld(["n1"])
     last = world.submit()
     world.do(Invite("anna", "operator", b"digest"))
     assert world.state.invitations
     state = restore(world).state
-    assert [(one.name, one.store_id) for one in state.members] == [("n1", 1), ("n2", 2)]
-    assert state.cluster_id == NEW.cluster_id
+    assert [(member.name, member.store_id) for member in state.members] == [("n1", 1), ("n2", 2)]
+    assert state.cluster_id == NEW_CLUSTER.cluster_id
     assert not state.invitations
     assert world.submit() == last + 1 + SKIPPED_IDS
 
 
-def test_nodes_begin_cordoned_until_an_operator_starts_the_work() -> None:
+def test_nodes_start_cordoned_after_restore() -> None:
     world = restore(SchedulerWorld(["n1"]))
     world.register("n1")
     world.register("n6")
     assert [node.eligibility for node in world.state.nodes.values()] == [Eligibility.CORDONED] * 2
     assert all(node.health is Health.UP for node in world.state.nodes.values())
+
     world.do(SetSettings((("cordon_new_nodes", 0),)))
     world.register("n7")
     assert world.state.nodes["n7"].eligibility is Eligibility.READY
 
 
-def test_a_blob_that_is_not_in_the_backup_can_be_stored_again() -> None:
+def test_blob_missing_from_backup_can_be_uploaded_again() -> None:
     world = SchedulerWorld(["n1"])
-    kept, lost = BlobRef("aa" * 32, 5), BlobRef("bb" * 32, 5)
-    for ref in (kept, lost):
+    included, omitted = BlobRef("aa" * 32, 5), BlobRef("bb" * 32, 5)
+    for ref in (included, omitted):
         world.do(RecordBlob(ref, ("n1", "n5")))
         world.do(NameBlob(ref.digest[:2], ref.digest))
-    restore(world, (kept.digest,))
-    record = world.state.blob(kept.digest)
+
+    restore(world, (included.digest,))
+    record = world.state.blob(included.digest)
     assert record is not None
     assert record.locations == ("n1", "n2")
-    assert [is_missing_from_backup(world.state, ref.digest) for ref in (kept, lost)] == [False, True]
+    assert [is_missing_from_backup(world.state, ref.digest) for ref in (included, omitted)] == [False, True]
+
     # A client sends this command to ask whether it must send the bytes again.
-    assert world.expect_rejection(RecordBlob(lost, ())) == "blob_not_found"
-    world.do(RecordBlob(lost, ("n1",)))
-    assert not is_missing_from_backup(world.state, lost.digest)
+    assert world.expect_rejection(RecordBlob(omitted, ())) == "blob_not_found"
+    world.do(RecordBlob(omitted, ("n1",)))
+    assert not is_missing_from_backup(world.state, omitted.digest)
 
 
 @previous_format()
-def test_a_restored_cluster_uses_the_newest_format() -> None:
+def test_restored_cluster_uses_newest_format() -> None:
     world = SchedulerWorld(["n1"])
     world.state.format = FORMAT - 1
-    assert restore(world).state.format == FORMAT, "an older version would make another state of the backup"
+    assert restore(world).state.format == FORMAT, "an older version would restore a different state"
 
 
-def test_new_tasks_cannot_get_files_that_were_left_out_of_the_backup() -> None:
+def test_input_missing_from_backup_is_rejected() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     ref = BlobRef("bb" * 32, 5)
     world.do(RecordBlob(ref, ("n1",)))
     world.occupy(task_id)
     world.end(task_id, output_files=(("model.bin", ref),))
-    later = submission("later", TaskSpec("noop", inputs=(f"t{task_id}:model.bin",)))
+    dependent = submission("later", TaskSpec("noop", inputs=(f"t{task_id}:model.bin",)))
+
     restore(world)
-    reply = world.do(later)
+    reply = world.do(dependent)
     assert isinstance(reply, Rejection)
     assert "resubmit" in reply.message

@@ -14,7 +14,7 @@ def retained_ids(world: SchedulerWorld) -> list[int]:
     return [task.id for task in world.state.tasks.values()]
 
 
-def test_the_oldest_ended_tasks_are_deleted_when_there_are_too_many() -> None:
+def test_count_limit_evicts_oldest_finished_tasks() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=2))
     tasks = [world.submit() for _ in range(4)]
     for task_id in (tasks[1], tasks[0], tasks[2]):
@@ -23,7 +23,7 @@ def test_the_oldest_ended_tasks_are_deleted_when_there_are_too_many() -> None:
     assert retained_ids(world) == [tasks[0], tasks[2], tasks[3]]
 
 
-def test_old_ended_tasks_are_deleted() -> None:
+def test_finished_tasks_expire_after_retention() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(task_retention_ms=1_000))
     old, running, pending = world.submit(), world.submit(), world.submit()
     world.run(old)
@@ -31,16 +31,18 @@ def test_old_ended_tasks_are_deleted() -> None:
     world.later(1_000)
     world.apply()
     assert retained_ids(world) == [old, running, pending]
+
     world.later(1)
     world.apply()
     assert retained_ids(world) == [running, pending]
 
 
-def test_an_entry_deletes_only_a_few_records() -> None:
+def test_evictions_per_entry_are_bounded() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(task_retention_ms=1_000))
     job = world.accept(submission("job", TaskSpec("noop"), ArrayRange(0, 499)))
     world.do(Cancel(job_id=job.job_id))
     world.later(10_000)
+
     before = len(world.state.tasks)
     rounds = 0
     while len(world.state.tasks):
@@ -51,7 +53,7 @@ def test_an_entry_deletes_only_a_few_records() -> None:
     assert rounds > 20
 
 
-def test_the_number_of_ended_tasks_stays_at_the_limit() -> None:
+def test_eviction_backlog_drains_over_later_entries() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=0))
     for _ in range(10):
         job = world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArrayRange(0, 99)))
@@ -61,7 +63,7 @@ def test_the_number_of_ended_tasks_stays_at_the_limit() -> None:
     assert len(world.state.tasks) == 0
 
 
-def test_a_job_is_deleted_with_its_last_task() -> None:
+def test_job_is_deleted_with_its_last_task() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=1))
     job = world.submit_array(3)
     assert job.job_id is not None
@@ -70,18 +72,20 @@ def test_a_job_is_deleted_with_its_last_task() -> None:
         world.run(task_id)
     record = world.state.jobs[job.job_id]
     assert (record.succeeded, record.evicted_count, record.total) == (3, 2, 3)
+
     world.run(world.submit())
     assert world.state.jobs.get(job.job_id) is None
 
 
-def test_request_ids_are_remembered_longer_than_their_tasks() -> None:
+def test_request_id_outlives_its_task() -> None:
     settings = Settings(task_retention_ms=1_000, request_retention_ms=5_000)
     world = SchedulerWorld(["n1"], settings=settings)
     world.run(world.submit(request_id="a"))
     world.later(1_001)
     world.apply()
     assert retained_ids(world) == []
-    assert world.state.requests.get("a") is not None, "the id is kept longer than its task"
+    assert world.state.requests.get("a") is not None
+
     world.later(4_000)
     world.apply()
     assert world.state.requests.get("a") is None
@@ -96,28 +100,28 @@ def submit_and_cancel(world: SchedulerWorld, owner: str, count: int = 1, **field
     return list(job.task_ids)
 
 
-def test_only_your_own_tasks_push_out_yours() -> None:
+def test_count_limit_applies_per_owner() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=5))
-    of_anna = submit_and_cancel(world, "anna", 3)
-    of_sam = [submit_and_cancel(world, "sam", 5) for _ in range(3)]
-    assert retained_ids(world) == of_anna + of_sam[-1]
+    anna_tasks = submit_and_cancel(world, "anna", 3)
+    sam_jobs = [submit_and_cancel(world, "sam", 5) for _ in range(3)]
+    assert retained_ids(world) == anna_tasks + sam_jobs[-1]
 
 
-def test_above_the_limit_in_bytes_the_owner_with_the_most_loses_the_oldest_tasks() -> None:
+def test_byte_limit_evicts_oldest_tasks_of_largest_owner() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
-    of_anna = submit_and_cancel(world, "anna", args=("x" * 30_000,))
-    of_sam = [submit_and_cancel(world, "sam", args=("x" * 20_000,)) for _ in range(9)]
-    assert retained_ids(world) == [*of_anna, *of_sam[-3], *of_sam[-2], *of_sam[-1]]
+    anna_tasks = submit_and_cancel(world, "anna", args=("x" * 30_000,))
+    sam_jobs = [submit_and_cancel(world, "sam", args=("x" * 20_000,)) for _ in range(9)]
+    assert retained_ids(world) == [*anna_tasks, *sam_jobs[-3], *sam_jobs[-2], *sam_jobs[-1]]
 
 
-def test_a_tie_in_bytes_goes_by_name() -> None:
+def test_byte_limit_breaks_ties_by_owner_name() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
-    of_ben = submit_and_cancel(world, "ben", args=("x" * 60_000,))
+    ben_tasks = submit_and_cancel(world, "ben", args=("x" * 60_000,))
     submit_and_cancel(world, "ada", args=("x" * 60_000,))
-    assert retained_ids(world) == of_ben
+    assert retained_ids(world) == ben_tasks
 
 
-def test_results_count_towards_the_limit_in_bytes() -> None:
+def test_results_count_toward_byte_limit() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=10_000))
     tasks = world.submit_array(5).task_ids
     for task_id in tasks:
@@ -126,7 +130,7 @@ def test_results_count_towards_the_limit_in_bytes() -> None:
     assert retained_ids(world) == list(tasks[-2:])
 
 
-def test_one_large_task_makes_room_for_itself_at_once() -> None:
+def test_large_task_evicts_enough_small_tasks_immediately() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=70_000))
     submit_and_cancel(world, "sam", 500)
     large = submit_and_cancel(world, "sam", args=("x" * 60_000,))
@@ -134,7 +138,7 @@ def test_one_large_task_makes_room_for_itself_at_once() -> None:
     assert retained_ids(world)[-1:] == large
 
 
-def test_what_a_job_keeps_besides_its_tasks_counts_too() -> None:
+def test_array_parameters_count_toward_byte_limit() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(array_window=1, max_queue_memory_bytes=100_000))
     array = ArrayRange.each([f"{number:0100}" for number in range(600)])
     for job_id in (1, 2):
@@ -143,21 +147,23 @@ def test_what_a_job_keeps_besides_its_tasks_counts_too() -> None:
     assert list(world.state.arrays) == [2]
 
 
-def test_the_files_that_a_job_keeps_of_deleted_tasks_count_too() -> None:
+def test_retained_files_of_evicted_tasks_count_toward_byte_limit() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=0))
     job = world.submit_array(2)
     world.submit_after(Dependency(job.job_id or 0, True))
     first, last = job.task_ids
+
     world.occupy(first)
     world.end(first, output_files=tuple([(f"{number:0200}", BlobRef("a" * 64, 1)) for number in range(100)]))
     assert first not in retained_ids(world)
     assert world.state.indexes.inputs.memory_bytes > 20_000
+
     world.occupy(last)
     world.end(last)
     assert world.state.indexes.inputs.memory_bytes + world.state.indexes.finished_sizes.size_bytes < 1_000
 
 
-def test_very_many_short_arguments_count_with_their_size_in_memory() -> None:
+def test_per_argument_overhead_counts_toward_byte_limit() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
     args = ("ab",) * 1_000
     first = world.submit(args=args)

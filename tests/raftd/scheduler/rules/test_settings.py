@@ -11,14 +11,14 @@ from raftd.spec.settings import Placement, Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
-def test_every_default_is_within_the_limits_of_its_setting() -> None:
+def test_defaults_are_within_range() -> None:
     defaults = Settings()
     assert list(SETTING_RANGES) == [field.name for field in fields(Settings)]
     for name, limits in SETTING_RANGES.items():
         assert limits.minimum <= getattr(defaults, name) <= limits.maximum, name
 
 
-def test_settings_change_together() -> None:
+def test_multiple_settings_change_in_one_command() -> None:
     world = SchedulerWorld()
     assert world.do(SetSettings((("max_queue", 3), ("placement", 2)))) == SettingsUpdated()
     settings = world.state.settings
@@ -26,14 +26,14 @@ def test_settings_change_together() -> None:
     assert isinstance(settings.placement, Placement)
 
 
-def test_one_invalid_change_refuses_all_changes() -> None:
+def test_one_invalid_change_rejects_whole_command() -> None:
     world = SchedulerWorld()
     for bad in (("no_such_setting", 1), ("max_queue", 0), ("max_queue", 5), ("placement", 3)):
         assert world.expect_rejection(SetSettings((("max_queue", 9), bad))) == "invalid_request"
 
 
 @pytest.mark.parametrize("name", list(SETTING_RANGES))
-def test_a_value_outside_of_the_limits_is_refused(name: str) -> None:
+def test_out_of_range_value_is_rejected(name: str) -> None:
     world = SchedulerWorld()
     limits = SETTING_RANGES[name]
     for value in (limits.minimum - 1, limits.maximum + 1, 2**64 - 1):
@@ -55,7 +55,7 @@ def test_request_retention_ms_can_only_be_lowered() -> None:
     assert world.expect_rejection(SetSettings((("request_retention_ms", 3_600_000),))) == "rejected"
 
 
-def test_a_lower_queue_limit_keeps_accepted_tasks() -> None:
+def test_lower_queue_limit_keeps_accepted_tasks() -> None:
     world = SchedulerWorld(["n1"])
     tasks = [world.submit() for _ in range(3)]
     world.do(SetSettings((("max_queue", 2),)))

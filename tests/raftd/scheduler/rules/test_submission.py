@@ -21,7 +21,7 @@ from tests.raftd.scheduler.invariants import request_records
 from tests.raftd.scheduler.world import START_MS, SchedulerWorld, submission
 
 
-def test_a_submission_creates_one_pending_task() -> None:
+def test_submission_creates_one_pending_task() -> None:
     world = SchedulerWorld(["n1"])
     reply = world.accept(submission("a", TaskSpec("noop", args=("x",), priority=3)))
     assert reply == Accepted(first_task_id=1, count=1)
@@ -31,17 +31,17 @@ def test_a_submission_creates_one_pending_task() -> None:
     assert world.last_effects(TaskChanged)[0].task == task
 
 
-def test_a_request_that_is_repeated_twenty_times_creates_one_task() -> None:
+def test_repeated_request_creates_one_task() -> None:
     world = SchedulerWorld(["n1"])
     submit = submission("same", TaskSpec("noop"))
     first = world.accept(submit)
-    again = [world.accept(submit) for _ in range(19)]
-    assert again == [Accepted(first.first_task_id, 1, None, duplicate=True)] * 19
+    replies = [world.accept(submit) for _ in range(19)]
+    assert replies == [Accepted(first.first_task_id, 1, None, duplicate=True)] * 19
     assert world.queue() == [first.first_task_id]
     assert not world.effects
 
 
-def test_a_request_that_is_repeated_in_one_entry_creates_one_task() -> None:
+def test_duplicate_within_entry_creates_one_task() -> None:
     world = SchedulerWorld(["n1"])
     submit = submission("same", TaskSpec("noop"))
     first, second = world.apply(submit, submit).replies
@@ -49,7 +49,7 @@ def test_a_request_that_is_repeated_in_one_entry_creates_one_task() -> None:
     assert second == Accepted(1, 1, duplicate=True)
 
 
-def test_a_repeated_request_is_answered_after_its_task_was_deleted() -> None:
+def test_duplicate_is_detected_after_task_eviction() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=0))
     submit = submission("same", TaskSpec("noop"))
     task_id = world.accept(submit).first_task_id
@@ -59,28 +59,28 @@ def test_a_repeated_request_is_answered_after_its_task_was_deleted() -> None:
     assert world.accept(submit) == Accepted(task_id, 1, duplicate=True)
 
 
-def test_another_request_with_the_same_id_is_refused() -> None:
+def test_different_request_with_same_id_is_rejected() -> None:
     world = SchedulerWorld(["n1"])
     world.accept(submission("same", TaskSpec("noop")))
     assert world.expect_rejection(submission("same", TaskSpec("sleep"))) == "request_id_conflict"
-    assert (
-        world.expect_rejection(submission("same", TaskSpec("noop"), ArrayRange(0, 0)))
-        == "request_id_conflict"
-    )
+    as_array = submission("same", TaskSpec("noop"), ArrayRange(0, 0))
+    assert world.expect_rejection(as_array) == "request_id_conflict"
 
 
-def test_an_id_with_an_age_above_the_retention_is_refused() -> None:
+def test_request_id_older_than_retention_is_rejected() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000))
     submit = submission(f"{START_MS:012x}-k3", TaskSpec("noop"))
     assert submit.created_ms == START_MS
     world.accept(submit)
     world.later(1_000)
     assert world.accept(submit).duplicate
+
     world.later(1)
     world.apply()
-    # The record of the request may have been deleted. In that case the request must be refused, not accepted as new.
+    # If the record has been evicted, the request must be rejected, not accepted as new.
     reply = world.do(submit)
     assert isinstance(reply, Rejection) or reply == Accepted(1, 1, duplicate=True)
+
     world.later(10_000)
     world.apply()
     assert not len(world.state.requests)
@@ -88,7 +88,7 @@ def test_an_id_with_an_age_above_the_retention_is_refused() -> None:
 
 
 @pytest.mark.parametrize("transit_ms", [0, 1, 250, 499, 500])
-def test_a_request_with_a_long_transit_is_accepted_once(transit_ms: int) -> None:
+def test_delayed_duplicate_is_never_accepted_as_new(transit_ms: int) -> None:
     settings = Settings(request_retention_ms=1_000)
     world = SchedulerWorld(["n1"], settings=settings)
     submit = submission("a", TaskSpec("noop"))
@@ -96,32 +96,34 @@ def test_a_request_with_a_long_transit_is_accepted_once(transit_ms: int) -> None
     for elapsed_ms in range(0, 3_000, 50):
         # The client states the age of the request id when it sends the request, which arrives ``transit_ms`` later.
         age_ms = max(0, elapsed_ms - transit_ms)
-        again = replace(submit, created_ms=created_ms(age_ms, world.now_ms, settings))
-        reply = world.do(again)
+        duplicate = replace(submit, created_ms=created_ms(age_ms, world.now_ms, settings))
+        reply = world.do(duplicate)
         assert reply == Accepted(1, 1, duplicate=True) or isinstance(reply, Rejection), elapsed_ms
         world.later(50)
         world.apply()
 
 
-def test_an_id_without_an_age_is_new_again_after_its_task_was_deleted() -> None:
+def test_id_without_timestamp_is_reusable_after_task_eviction() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000, task_retention_ms=5_000))
     submit = submission("nightly", TaskSpec("noop"))
     world.accept(submit)
     world.later(20_000)
     world.apply()
     assert world.accept(submit) == Accepted(1, 1, duplicate=True)
+
     world.run(1)
     world.later(4_000)
     world.apply()
     assert (
         world.expect_rejection(submission("nightly", TaskSpec("noop", priority=1))) == "request_id_conflict"
     )
+
     world.later(1_001)
     world.apply()
     assert world.accept(submit) == Accepted(2, 1)
 
 
-def test_the_id_of_an_array_is_held_until_its_last_task_was_deleted() -> None:
+def test_array_request_id_is_retained_until_job_is_evicted() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000, task_retention_ms=5_000))
     submit = submission("nightly", TaskSpec("noop"), ArrayRange(0, 1))
     world.accept(submit)
@@ -131,6 +133,7 @@ def test_the_id_of_an_array_is_held_until_its_last_task_was_deleted() -> None:
     world.do(Purge(task_ids=(1,)))
     assert world.state.tasks.get(1) is None
     assert world.accept(submit).duplicate
+
     world.run(2)
     world.later(5_001)
     world.apply()
@@ -138,7 +141,7 @@ def test_the_id_of_an_array_is_held_until_its_last_task_was_deleted() -> None:
     assert not world.accept(submit).duplicate
 
 
-def test_held_ids_are_in_snapshots() -> None:
+def test_snapshot_includes_retained_request_ids() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000))
     submit = submission("nightly", TaskSpec("noop"))
     world.accept(submit)
@@ -147,14 +150,15 @@ def test_held_ids_are_in_snapshots() -> None:
     world.later(1_001)
     world.apply()
     world.accept(submission("young", TaskSpec("noop")))
-    again = State.thaw(world.state.freeze())
-    invariants.check(again)
-    assert request_records(again.requests) == request_records(world.state.requests)
-    assert invariants.state_hash(again) == invariants.state_hash(world.state)
-    assert again.requests.oldest == world.state.requests.get("young")
+
+    restored = State.thaw(world.state.freeze())
+    invariants.check(restored)
+    assert request_records(restored.requests) == request_records(world.state.requests)
+    assert invariants.state_hash(restored) == invariants.state_hash(world.state)
+    assert restored.requests.oldest == world.state.requests.get("young")
 
 
-def test_a_purge_deletes_the_held_id_of_its_task() -> None:
+def test_purge_deletes_retained_request_id() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000))
     submit = submission("nightly", TaskSpec("noop"))
     world.accept(submit)
@@ -164,7 +168,7 @@ def test_a_purge_deletes_the_held_id_of_its_task() -> None:
     assert len(world.state.requests) == 0
 
 
-def test_an_array_is_one_job_with_contiguous_task_ids() -> None:
+def test_array_is_one_job_with_contiguous_task_ids() -> None:
     world = SchedulerWorld(["n1"])
     world.submit()
     reply = world.accept(submission("job", TaskSpec("render-tile", args=("{}",)), ArrayRange(10, 13)))
@@ -178,7 +182,7 @@ def test_an_array_is_one_job_with_contiguous_task_ids() -> None:
     assert len({id(world.task(task_id).spec) for task_id in reply.task_ids}) == 1
 
 
-def test_an_array_that_does_not_fit_into_the_queue_can_be_retried() -> None:
+def test_array_can_be_resubmitted_after_queue_full() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=5))
     for _ in range(3):
         world.submit()
@@ -187,15 +191,16 @@ def test_an_array_that_does_not_fit_into_the_queue_can_be_retried() -> None:
     assert isinstance(reply, Rejection)
     assert (reply.code, reply.retryable) == ("queue_full", True)
     assert "5" in reply.message
+
     world.run(1)
     assert world.accept(submit).count == 3
 
 
-def test_a_full_queue_does_not_affect_accepted_tasks() -> None:
+def test_full_queue_does_not_affect_accepted_tasks() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=2))
-    kept = [world.submit(), world.submit()]
+    task_ids = [world.submit(), world.submit()]
     assert world.expect_rejection(submission("more", TaskSpec("noop"))) == "queue_full"
-    assert world.queue() == kept
+    assert world.queue() == task_ids
 
 
 @pytest.mark.parametrize(
@@ -228,14 +233,12 @@ def test_a_full_queue_does_not_affect_accepted_tasks() -> None:
         (TaskSpec("noop"), ArrayRange(0, 3, max_failures=-1), "invalid_request"),
     ],
 )
-def test_a_submission_over_a_limit_is_refused_and_changes_nothing(
-    spec: TaskSpec, array: ArrayRange | None, code: str
-) -> None:
+def test_invalid_submission_is_rejected(spec: TaskSpec, array: ArrayRange | None, code: str) -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_args_bytes=100, max_queue=100))
     assert world.expect_rejection(submission("a", spec, array)) == code
 
 
-def test_the_number_of_required_labels_is_limited() -> None:
+def test_number_of_required_labels_is_limited() -> None:
     world = SchedulerWorld(["n1"])
     labels = tuple((f"label-{number:02}", "") for number in range(65))
     assert world.expect_rejection(submission("a", TaskSpec("noop", require=labels))) == "invalid_request"
@@ -250,13 +253,13 @@ def test_equal_specs_of_one_entry_are_stored_once() -> None:
     assert all(spec is specs[0] for spec in specs)
 
 
-def test_empty_and_long_request_ids_are_refused() -> None:
+def test_empty_and_long_request_ids_are_rejected() -> None:
     world = SchedulerWorld(["n1"])
     for request_id in ("", "x" * 129):
         assert world.expect_rejection(submission(request_id, TaskSpec("noop"))) == "invalid_request"
 
 
-def test_a_refused_request_is_not_remembered() -> None:
+def test_rejected_request_is_not_recorded() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=1))
     world.submit()
     submit = submission("later", TaskSpec("noop"))
@@ -265,7 +268,7 @@ def test_a_refused_request_is_not_remembered() -> None:
     assert not world.accept(submit).duplicate
 
 
-def test_a_refused_command_does_not_affect_the_others_of_its_entry() -> None:
+def test_rejection_does_not_affect_other_commands_in_entry() -> None:
     world = SchedulerWorld(["n1"])
     replies = world.apply(
         submission("a", TaskSpec("noop")), submission("b", TaskSpec("bad")), submission("c", TaskSpec("noop"))
@@ -274,7 +277,7 @@ def test_a_refused_command_does_not_affect_the_others_of_its_entry() -> None:
     assert world.queue() == [1, 2]
 
 
-def test_a_kind_stays_known_when_the_nodes_that_offered_it_are_lost() -> None:
+def test_kind_stays_known_after_its_nodes_are_lost() -> None:
     world = SchedulerWorld(["n1"])
     world.lose("n1")
     assert world.submit("render-tile") == 1
@@ -300,24 +303,24 @@ def test_similar_requests_have_different_digests() -> None:
     assert len(digests) == len(specs) * len(arrays)
 
 
-def test_a_request_can_be_repeated_after_the_environment_of_its_client_has_changed() -> None:
-    """The client then sends another file, or a blob with another key."""
+def test_request_digest_ignores_runtime_environment() -> None:
+    """A client must be able to resend a request after its environment has changed."""
 
-    def spec(value: str) -> TaskSpec:
+    def make_spec(value: str) -> TaskSpec:
         files = (("a", "0" * 64), (RUNTIME_ENV, value * 64))
         return TaskSpec("shell", env=(("A", ""), (RUNTIME_ENV_VARIABLE, value)), files=files)
 
-    first, second = spec("1"), spec("2")
+    first, second = make_spec("1"), make_spec("2")
     assert request_digest(first) == request_digest(second)
     assert request_digest(first) != request_digest(TaskSpec("shell"))
     assert graph_digest("", (GraphTask(first),), 0) == graph_digest("", (GraphTask(second),), 0)
 
 
-def test_a_digest_of_any_form_is_accepted() -> None:
+def test_empty_digest_is_accepted() -> None:
     world = SchedulerWorld(["n1"])
-    odd = Submit("a", b"", 0, TaskSpec("noop"))
-    assert world.do(odd) == Accepted(1, 1)
-    assert world.do(odd) == Accepted(1, 1, duplicate=True)
+    command = Submit("a", b"", 0, TaskSpec("noop"))
+    assert world.do(command) == Accepted(1, 1)
+    assert world.do(command) == Accepted(1, 1, duplicate=True)
 
 
 def test_equal_specs_have_equal_encodings() -> None:

@@ -12,31 +12,24 @@ from raftd.scheduler.state.replies import Rejection
 from raftd.spec.records import FencingToken
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
-P, R, S, F, C, W = (
-    TaskState.PENDING,
-    TaskState.RUNNING,
-    TaskState.SUCCEEDED,
-    TaskState.FAILED,
-    TaskState.CANCELLED,
-    TaskState.PREFETCHED,
-)
 
-
-def world_with_task_in(state: TaskState) -> tuple[SchedulerWorld, int]:
+def make_task_in_state(state: TaskState) -> tuple[SchedulerWorld, int]:
     world = SchedulerWorld(["n1"])
     if state is TaskState.SCHEDULED:
         command = replace(submission("r", TaskSpec("noop", cron="* * * * *")), schedule=Schedule(1, 2))
         return world, world.accept(command).first_task_id
     task_id = world.submit()
-    if state is C:
+    if state is TaskState.CANCELLED:
         world.cancel(task_id)
-    elif state is W:
+    elif state is TaskState.PREFETCHED:
         world.occupy(world.submit())
         world.prefetch(task_id)
-    elif state is not P:
+    elif state is not TaskState.PENDING:
         world.occupy(task_id)
-        if state is not R:
-            world.end(task_id, AttemptOutcome.SUCCEEDED if state is S else AttemptOutcome.FAILED)
+        if state is not TaskState.RUNNING:
+            world.end(
+                task_id, AttemptOutcome.SUCCEEDED if state is TaskState.SUCCEEDED else AttemptOutcome.FAILED
+            )
     assert world.task(task_id).state is state
     return world, task_id
 
@@ -50,10 +43,11 @@ def test_only_success_is_final() -> None:
 @pytest.mark.parametrize(
     "event", ["occupy", "vacate", "cancel", "mark_stopping", "node_lost", "node_restarted"]
 )
-def test_every_event_in_every_state_is_allowed_by_the_table(state: TaskState, event: str) -> None:
-    world, task_id = world_with_task_in(state)
+def test_events_follow_transition_table(state: TaskState, event: str) -> None:
+    world, task_id = make_task_in_state(state)
     before = world.task(task_id)
     token = before.attempts[-1].token if before.attempts else FencingToken(1, 1)
+
     if event == "node_restarted":
         world.register("n1", incarnation=2)
     elif event == "node_lost":
@@ -67,8 +61,13 @@ def test_every_event_in_every_state_is_allowed_by_the_table(state: TaskState, ev
             "mark_stopping": MarkStopping(task_id, 1, token, StopReason.TIMED_OUT),
         }
         reply = world.do(commands[event])
-        wanted = {"occupy": (P,), "vacate": (R, W), "mark_stopping": (R,)}[event]
-        assert isinstance(reply, Rejection) == (state not in wanted)
+        valid_states = {
+            "occupy": (TaskState.PENDING,),
+            "vacate": (TaskState.RUNNING, TaskState.PREFETCHED),
+            "mark_stopping": (TaskState.RUNNING,),
+        }
+        assert isinstance(reply, Rejection) == (state not in valid_states[event])
+
     after = world.task(task_id)
     if after.state is not before.state:
         assert after.state in TRANSITIONS[before.state]
@@ -79,33 +78,33 @@ def test_every_event_in_every_state_is_allowed_by_the_table(state: TaskState, ev
 @pytest.mark.parametrize(
     ("outcome", "stopping", "state", "charge"),
     [
-        (AttemptOutcome.SUCCEEDED, None, S, Charge.NOTHING),
-        (AttemptOutcome.FAILED, None, P, Charge.FAILURE),
-        (AttemptOutcome.TIMED_OUT, None, P, Charge.FAILURE),
-        # Only the attempt was cancelled, not the task. So the task returns to the queue.
-        (AttemptOutcome.CANCELLED, None, P, Charge.REQUEUE),
-        (AttemptOutcome.CRASHED, None, P, Charge.CRASH),
-        (AttemptOutcome.LOST, None, P, Charge.CRASH),
-        (AttemptOutcome.NOT_STARTED, None, P, Charge.REQUEUE),
+        (AttemptOutcome.SUCCEEDED, None, TaskState.SUCCEEDED, Charge.NOTHING),
+        (AttemptOutcome.FAILED, None, TaskState.PENDING, Charge.FAILURE),
+        (AttemptOutcome.TIMED_OUT, None, TaskState.PENDING, Charge.FAILURE),
+        # Only the attempt was cancelled, not the task, so the task is requeued.
+        (AttemptOutcome.CANCELLED, None, TaskState.PENDING, Charge.REQUEUE),
+        (AttemptOutcome.CRASHED, None, TaskState.PENDING, Charge.CRASH),
+        (AttemptOutcome.LOST, None, TaskState.PENDING, Charge.CRASH),
+        (AttemptOutcome.NOT_STARTED, None, TaskState.PENDING, Charge.REQUEUE),
         # After a Cancel, the task is cancelled unless it had already succeeded.
-        (AttemptOutcome.SUCCEEDED, StopReason.CANCELLED, S, Charge.NOTHING),
-        (AttemptOutcome.FAILED, StopReason.CANCELLED, C, Charge.NOTHING),
-        (AttemptOutcome.TIMED_OUT, StopReason.CANCELLED, C, Charge.NOTHING),
-        (AttemptOutcome.CANCELLED, StopReason.CANCELLED, C, Charge.NOTHING),
-        (AttemptOutcome.CRASHED, StopReason.CANCELLED, C, Charge.NOTHING),
-        (AttemptOutcome.LOST, StopReason.CANCELLED, C, Charge.NOTHING),
-        (AttemptOutcome.NOT_STARTED, StopReason.CANCELLED, C, Charge.NOTHING),
-        # After its run timeout, the attempt uses up a retry unless it had already succeeded.
-        (AttemptOutcome.SUCCEEDED, StopReason.TIMED_OUT, S, Charge.NOTHING),
-        (AttemptOutcome.FAILED, StopReason.TIMED_OUT, P, Charge.FAILURE),
-        (AttemptOutcome.TIMED_OUT, StopReason.TIMED_OUT, P, Charge.FAILURE),
-        (AttemptOutcome.CANCELLED, StopReason.TIMED_OUT, P, Charge.FAILURE),
-        (AttemptOutcome.CRASHED, StopReason.TIMED_OUT, P, Charge.FAILURE),
-        (AttemptOutcome.LOST, StopReason.TIMED_OUT, P, Charge.FAILURE),
-        (AttemptOutcome.NOT_STARTED, StopReason.TIMED_OUT, P, Charge.FAILURE),
+        (AttemptOutcome.SUCCEEDED, StopReason.CANCELLED, TaskState.SUCCEEDED, Charge.NOTHING),
+        (AttemptOutcome.FAILED, StopReason.CANCELLED, TaskState.CANCELLED, Charge.NOTHING),
+        (AttemptOutcome.TIMED_OUT, StopReason.CANCELLED, TaskState.CANCELLED, Charge.NOTHING),
+        (AttemptOutcome.CANCELLED, StopReason.CANCELLED, TaskState.CANCELLED, Charge.NOTHING),
+        (AttemptOutcome.CRASHED, StopReason.CANCELLED, TaskState.CANCELLED, Charge.NOTHING),
+        (AttemptOutcome.LOST, StopReason.CANCELLED, TaskState.CANCELLED, Charge.NOTHING),
+        (AttemptOutcome.NOT_STARTED, StopReason.CANCELLED, TaskState.CANCELLED, Charge.NOTHING),
+        # After its run timeout, the attempt consumes a retry unless it had already succeeded.
+        (AttemptOutcome.SUCCEEDED, StopReason.TIMED_OUT, TaskState.SUCCEEDED, Charge.NOTHING),
+        (AttemptOutcome.FAILED, StopReason.TIMED_OUT, TaskState.PENDING, Charge.FAILURE),
+        (AttemptOutcome.TIMED_OUT, StopReason.TIMED_OUT, TaskState.PENDING, Charge.FAILURE),
+        (AttemptOutcome.CANCELLED, StopReason.TIMED_OUT, TaskState.PENDING, Charge.FAILURE),
+        (AttemptOutcome.CRASHED, StopReason.TIMED_OUT, TaskState.PENDING, Charge.FAILURE),
+        (AttemptOutcome.LOST, StopReason.TIMED_OUT, TaskState.PENDING, Charge.FAILURE),
+        (AttemptOutcome.NOT_STARTED, StopReason.TIMED_OUT, TaskState.PENDING, Charge.FAILURE),
     ],
 )
-def test_the_effect_of_each_outcome_on_the_task(
+def test_outcome_determines_state_and_charge(
     outcome: AttemptOutcome, stopping: StopReason | None, state: TaskState, charge: Charge
 ) -> None:
     world = SchedulerWorld(["n1"])
@@ -115,18 +114,19 @@ def test_the_effect_of_each_outcome_on_the_task(
         world.cancel(task_id)
     elif stopping is StopReason.TIMED_OUT:
         world.time_out(task_id)
+
     world.end(task_id, outcome)
     task = world.task(task_id)
     assert task.state is state
-    assert (task.failures, task.crashes, task.uncharged_attempts) == tuple(
-        int(charge is counted) for counted in (Charge.FAILURE, Charge.CRASH, Charge.REQUEUE)
-    )
+    assert task.failures == (1 if charge is Charge.FAILURE else 0)
+    assert task.crashes == (1 if charge is Charge.CRASH else 0)
+    assert task.uncharged_attempts == (1 if charge is Charge.REQUEUE else 0)
     assert task.attempts[-1].outcome is outcome
     assert task.attempts[-1].stopping is stopping
     assert world.free() == {"n1": 1}
 
 
-def test_every_outcome_has_a_charge() -> None:
+def test_every_outcome_has_charge() -> None:
     assert sorted(CHARGES) == sorted(AttemptOutcome)
 
 
@@ -136,21 +136,21 @@ def test_every_outcome_has_a_charge() -> None:
     st.integers(0, 10**12),
     st.integers(0, 2**64 - 1),
 )
-def test_a_backoff_is_between_half_and_all_of_its_step(
-    times: int, first_ms: int, max_ms: int, random_u64: int
+def test_backoff_is_between_half_and_full_step(
+    attempt: int, first_ms: int, max_ms: int, random_u64: int
 ) -> None:
-    delay_ms = backoff_ms(times, first_ms, max_ms, random_u64)
-    step_ms = min(first_ms * 2 ** min(times - 1, 40), max(first_ms, max_ms))
+    delay_ms = backoff_ms(attempt, first_ms, max_ms, random_u64)
+    step_ms = min(first_ms * 2 ** min(attempt - 1, 40), max(first_ms, max_ms))
     assert step_ms // 2 <= delay_ms <= step_ms
 
 
-def test_the_backoff_doubles_up_to_its_limit() -> None:
-    longest = [backoff_ms(times, 1_000, 60_000, 500) for times in range(1, 9)]
-    assert longest[0] == 500 + 500
-    assert sorted(longest) == longest
-    assert all(delay_ms <= 60_000 for delay_ms in longest)
+def test_backoff_doubles_up_to_its_limit() -> None:
+    delays_ms = [backoff_ms(attempt, 1_000, 60_000, 500) for attempt in range(1, 9)]
+    assert delays_ms[0] == 500 + 500  # half the step, plus jitter
+    assert sorted(delays_ms) == delays_ms
+    assert all(delay_ms <= 60_000 for delay_ms in delays_ms)
 
 
-def test_tasks_get_different_delays_from_one_random_number() -> None:
+def test_jitter_differs_per_task() -> None:
     assert len({splitmix64(7, task_id) for task_id in range(1_000)}) == 1_000
     assert all(0 <= splitmix64(2**64 - 1, task_id) < 2**64 for task_id in range(100))

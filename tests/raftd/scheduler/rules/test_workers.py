@@ -21,10 +21,11 @@ HOUR_MS = 60 * MINUTE_MS
 def worker(incarnation: int = 1, *, temporary: bool = False, remaining_ms: int = 0) -> RegisterNode:
     """Return the registration of the worker w7."""
     plain = replace(registration("w7", incarnation), role=NodeRole.WORKER)
-    return replace(plain, temporary=temporary, expires_at_ms=remaining_ms and START_MS + remaining_ms)
+    expires_at_ms = START_MS + remaining_ms if remaining_ms else 0
+    return replace(plain, temporary=temporary, expires_at_ms=expires_at_ms)
 
 
-def with_worker(command: RegisterNode) -> SchedulerWorld:
+def make_world(command: RegisterNode) -> SchedulerWorld:
     world = SchedulerWorld()
     world.do(command)
     return world
@@ -36,8 +37,8 @@ def submit_with_timeout(world: SchedulerWorld, run_timeout_ms: int, grace_ms: in
     return world.accept(submission(world.new_request_id(), spec)).first_task_id
 
 
-def test_a_temporary_worker_that_stops_is_removed_and_tasks_on_their_way_to_it_have_no_crash() -> None:
-    world = with_worker(worker(temporary=True))
+def test_stopped_temporary_worker_is_deleted_without_charging_tasks() -> None:
+    world = make_world(worker(temporary=True))
     placed, prefetched = world.submit(), world.submit()
     world.occupy(placed, "w7")
     world.prefetch(prefetched, "w7")
@@ -47,90 +48,96 @@ def test_a_temporary_worker_that_stops_is_removed_and_tasks_on_their_way_to_it_h
         assert (task.state, task.crashes, task.failures) == (TaskState.PENDING, 0, 0)
 
 
-def test_a_worker_with_a_directory_counts_as_stopped_and_keeps_its_cordon_and_labels() -> None:
-    world = with_worker(worker())
+def test_persistent_worker_keeps_cordon_and_labels_across_stop() -> None:
+    world = make_world(worker())
     world.set_eligibility("w7", Eligibility.CORDONED)
     world.set_labels("w7", ("rack", "a"))
     world.do(NodeLost("w7", 1, stopped=True))
     world.later(100 * LOST_WORKER_TTL_MS)
     assert (world.state.nodes["w7"].health_status, world.plan()) == ("stopped", ())
+
     world.do(worker(2))
     node = world.state.nodes["w7"]
     assert (node.health_status, node.eligibility) == ("up", Eligibility.CORDONED)
     assert node.all_labels == (("rack", "a"),)
+
     world.lose("w7")
     world.later(100 * LOST_WORKER_TTL_MS)
     assert (world.state.nodes["w7"].health_status, world.plan()) == ("lost", ())
 
 
-def test_a_temporary_worker_is_removed_an_hour_after_it_was_last_lost() -> None:
-    world = with_worker(worker(temporary=True))
+def test_lost_temporary_worker_is_deleted_after_one_hour() -> None:
+    world = make_world(worker(temporary=True))
     world.lose("w7")
     world.later(HOUR_MS - 1)
     world.do(worker(2, temporary=True))
     world.lose("w7")
     world.later(HOUR_MS - 1)
     assert world.plan() == ()
+
     world.later(1)
     assert world.plan() == (DeleteNode("w7"),)
     in_flight = InFlight()
     in_flight.add(world.plan())
     assert world.plan(in_flight) == ()
+
     world.place()
     assert not world.state.nodes
 
 
-def test_a_temporary_worker_never_counts_as_the_holder_of_a_blob() -> None:
-    world = with_worker(worker(temporary=True))
+def test_temporary_worker_is_never_a_blob_location() -> None:
+    world = make_world(worker(temporary=True))
     world.do(RecordBlob(BlobRef("ab" * 32, 7), ("n1", "w7")))
     assert [record.locations for _, record in world.state.blobs.items()] == [("n1",)]
 
 
-def test_a_task_that_is_too_long_for_a_worker_does_not_block_shorter_ones_and_says_why() -> None:
-    world = with_worker(worker(remaining_ms=HOUR_MS))
+def test_task_exceeding_time_limit_does_not_block_shorter_tasks() -> None:
+    world = make_world(worker(remaining_ms=HOUR_MS))
     world.later(10 * MINUTE_MS)
-    long, graceful = (
-        submit_with_timeout(world, 51 * MINUTE_MS),
-        submit_with_timeout(world, 50 * MINUTE_MS, grace_ms=1),
-    )
-    fitting, unlimited = submit_with_timeout(world, 50 * MINUTE_MS), submit_with_timeout(world, 0)
+    long = submit_with_timeout(world, 51 * MINUTE_MS)
+    graceful = submit_with_timeout(world, 50 * MINUTE_MS, grace_ms=1)
+    fitting = submit_with_timeout(world, 50 * MINUTE_MS)
+    unlimited = submit_with_timeout(world, 0)
+
     for expected in (fitting, unlimited):
         world.place()
         assert world.on_slot("w7") == [expected]
         world.end(expected)
     assert (world.plan(), world.queue()) == ((), [long, graceful])
+
     (verdict,) = explain(world.state, world.task(graceful), world.now_ms).nodes
     (reason,) = verdict.reasons
-    assert all(word in reason for word in ("time limit", "50m", "51m", "grace"))
+    assert all(fact in reason for fact in ("time limit", "50m", "51m", "grace"))
 
 
-def test_a_task_that_is_too_long_is_neither_reserved_nor_placed_with_its_submission() -> None:
-    world = with_worker(worker(remaining_ms=HOUR_MS))
+def test_time_limit_applies_to_new_tasks_and_prefetching() -> None:
+    world = make_world(worker(remaining_ms=HOUR_MS))
     world.later(HOUR_MS - MINUTE_MS)
     new = submission("new", TaskSpec("noop", run_timeout_ms=2 * MINUTE_MS))
     assert not place_new_tasks(PlanningView(world.state, InFlight()), Observations(), [new], world.now_ms)
+
+    # Run one task, so that the leader has a run time estimate and prefetches.
     leader = Leader(world)
-    stats = world.submit()
+    sample = world.submit()
     leader.place()
-    leader.end(stats)
-    first, _, short = (
-        world.submit(),
-        submit_with_timeout(world, 2 * MINUTE_MS),
-        submit_with_timeout(world, 1_000),
-    )
+    leader.end(sample)
+
+    first = world.submit()
+    submit_with_timeout(world, 2 * MINUTE_MS)
+    short = submit_with_timeout(world, 1_000)
     leader.place()
     assert world.on_slot("w7") == [first, short]
 
 
-def test_a_worker_corrects_its_time_limit_without_losing_its_tasks() -> None:
-    world = with_worker(worker(remaining_ms=HOUR_MS))
+def test_worker_updates_time_limit_without_losing_tasks() -> None:
+    world = make_world(worker(remaining_ms=HOUR_MS))
     task_id = world.submit()
     world.place()
     world.do(worker(remaining_ms=MINUTE_MS))
     assert (world.state.nodes["w7"].expires_at_ms, world.on_slot("w7")) == (START_MS + MINUTE_MS, [task_id])
 
 
-def test_times_are_rounded_up_a_little_and_make_few_classes() -> None:
+def test_timeouts_round_up_into_few_task_classes() -> None:
     rounded = {
         ms: classify(TaskSpec("noop", run_timeout_ms=ms)).time_ms for ms in range(1, 24 * HOUR_MS, 9_973)
     }

@@ -19,20 +19,20 @@ TASKS = 4_000
 SLOTS = 100
 
 
-def array(first: int) -> list[Command]:
-    return [submission(request_id(first), TaskSpec("noop", args=("{}",)), ArrayRange(0, 999))]
+def make_array(first: int) -> list[Command]:
+    return [submission(make_request_id(first), TaskSpec("noop", args=("{}",)), ArrayRange(0, 999))]
 
 
-def singles(first: int) -> list[Command]:
+def make_single_tasks(first: int) -> list[Command]:
     """Return submissions of single tasks, each with its own argument and request id, as the SDK creates them."""
-    return [single(number) for number in range(first, first + 1_000)]
+    return [make_single_task(number) for number in range(first, first + 1_000)]
 
 
-def single(number: int) -> Submit:
-    return submission(request_id(number), TaskSpec("noop", args=(f"input-{number}",)))
+def make_single_task(number: int) -> Submit:
+    return submission(make_request_id(number), TaskSpec("noop", args=(f"input-{number}",)))
 
 
-def request_id(number: int) -> str:
+def make_request_id(number: int) -> str:
     return f"{START_MS:012x}-{number:020x}"
 
 
@@ -40,9 +40,9 @@ def request_id(number: int) -> str:
 @pytest.mark.parametrize(
     ("submissions", "pending_bytes", "finished_bytes"),
     # The tasks of an array share one spec, request id and digest. A single task has its own, so it needs more memory.
-    [(array, 300, 350), (singles, 600, 580)],
+    [(make_array, 300, 350), (make_single_tasks, 600, 580)],
 )
-def test_the_memory_of_a_task_is_limited_and_smaller_after_its_end(
+def test_memory_per_task_is_bounded(
     submissions: Callable[[int], list[Command]],
     pending_bytes: int,
     finished_bytes: int,
@@ -66,9 +66,10 @@ def test_the_memory_of_a_task_is_limited_and_smaller_after_its_end(
             apply(submissions(first))
         gc.collect()
         assert tracemalloc.get_traced_memory()[0] / TASKS < pending_bytes
+
         for first in range(1, TASKS + 1, SLOTS):
-            placed = apply([Occupy(first + slot, "n1", 1, slot) for slot in range(SLOTS)])
-            apply([make_vacate(reply) for reply in placed])
+            occupied = apply([Occupy(first + slot, "n1", 1, slot) for slot in range(SLOTS)])
+            apply([make_vacate(reply) for reply in occupied])
         gc.collect()
         assert tracemalloc.get_traced_memory()[0] / TASKS < finished_bytes
     finally:
@@ -76,7 +77,8 @@ def test_the_memory_of_a_task_is_limited_and_smaller_after_its_end(
     assert machine.state.indexes.finished_count == TASKS
 
 
-def make_vacate(placed: Reply) -> Vacate:
-    assert isinstance(placed, Occupied)
-    outcome, times = AttemptOutcome.SUCCEEDED, (START_MS + placed.task_id, START_MS + placed.task_id + 9)
-    return Vacate(placed.task_id, placed.attempt, placed.token, outcome, None, b"ok", (), *times)
+def make_vacate(occupied: Reply) -> Vacate:
+    assert isinstance(occupied, Occupied)
+    outcome = AttemptOutcome.SUCCEEDED
+    times = (START_MS + occupied.task_id, START_MS + occupied.task_id + 9)
+    return Vacate(occupied.task_id, occupied.attempt, occupied.token, outcome, None, b"ok", (), *times)

@@ -13,7 +13,7 @@ from raftd.spec.limits import MAX_TIME_MS
 from raftd.spec.records import Backoff, BlobRef, FencingToken
 from tests.support import EFFORT
 
-ENDS = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED)
+TERMINAL_STATES = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED)
 u64 = st.integers(0, 2**64 - 1)
 u32 = st.integers(0, 2**32 - 1)
 # Numbers of all sizes, not mainly large ones.
@@ -64,7 +64,7 @@ tasks = st.builds(
     Task,
     u64,
     specs,
-    st.sampled_from(ENDS),
+    st.sampled_from(TERMINAL_STATES),
     st.none() | st.integers(1, 2**64 - 1),
     st.none() | st.integers(0, 2**53),
     request_ids,
@@ -81,9 +81,15 @@ tasks = st.builds(
 )
 
 
+PENDING_TASK = Task(
+    1, TaskSpec("noop"), TaskState.PENDING, None, None, "r", 1, 0, (), 0, 0, 0, None, None, 0, 1
+)
+FAILED_TASK = replace(PENDING_TASK, state=TaskState.FAILED, crashes=1, finished_at_ms=2, changed_index=3)
+
+
 @given(tasks)
 @settings(max_examples=40 * EFFORT)
-def test_packing_an_ended_task_loses_nothing(task: Task) -> None:
+def test_pack_round_trips_finished_task(task: Task) -> None:
     packed = pack(task)
     assert unpack(packed) == task
     assert pack(unpack(packed)) == packed
@@ -92,35 +98,18 @@ def test_packing_an_ended_task_loses_nothing(task: Task) -> None:
         assert packed.spec is task.spec
 
 
-def test_packing_a_task_with_many_attempts_and_slots_loses_nothing() -> None:
+def test_pack_round_trips_many_attempts_and_slots() -> None:
     attempt = Attempt(
         1, "n1", 0, 1, FencingToken(1, 1), 1, 1, 1, AttemptOutcome.LOST, extra_slots=tuple(range(1, 1_024))
     )
     attempts = tuple(replace(attempt, number=number) for number in range(1, 1_001))
-    task = Task(
-        1,
-        TaskSpec("noop", slots=1_024),
-        TaskState.FAILED,
-        None,
-        None,
-        "r",
-        1,
-        0,
-        attempts,
-        0,
-        1,
-        0,
-        None,
-        None,
-        2,
-        3,
-    )
+    task = replace(FAILED_TASK, spec=TaskSpec("noop", slots=1_024), attempts=attempts)
     assert unpack(pack(task)) == task
 
 
-def test_a_large_spec_is_not_encoded_with_the_task() -> None:
+def test_large_spec_is_shared_not_encoded() -> None:
     spec = TaskSpec("noop", payload=bytes(3_000))
-    task = Task(1, spec, TaskState.FAILED, None, None, "r", 1, 0, (), 0, 1, 0, None, None, 2, 3)
+    task = replace(FAILED_TASK, spec=spec)
     assert unpack(pack(task)).spec is spec
 
 
@@ -131,52 +120,54 @@ def test_a_large_spec_is_not_encoded_with_the_task() -> None:
         tasks.map(lambda task: replace(task, id=task.id % 600)), max_size=9, unique_by=lambda task: task.id
     )
 )
-def test_a_task_table_returns_packed_and_unpacked_tasks(mixed: list[Task]) -> None:
-    table, plain = TaskTable(), dict[int, Task]()
-    for task in sorted(mixed, key=lambda task: task.id):
-        live = replace(task, state=TaskState.RUNNING) if task.id % 2 else task
-        table.put(task.id, live)
-        plain[task.id] = live
-    assert list(table.values()) == list(plain.values())
-    assert [table.get(task_id) for task_id in range(600)] == [plain.get(task_id) for task_id in range(600)]
-    assert [task.id for task in table.values_from(300)] == [task_id for task_id in plain if task_id >= 300]
+def test_task_table_returns_packed_and_unpacked_tasks(records: list[Task]) -> None:
+    table = TaskTable()
+    model: dict[int, Task] = {}
+    for task in sorted(records, key=lambda task: task.id):
+        stored = replace(task, state=TaskState.RUNNING) if task.id % 2 else task
+        table.put(task.id, stored)
+        model[task.id] = stored
+
+    assert list(table.values()) == list(model.values())
+    assert [table.get(task_id) for task_id in range(600)] == [model.get(task_id) for task_id in range(600)]
+    assert [task.id for task in table.values_from(300)] == [task_id for task_id in model if task_id >= 300]
     frozen = {task_id: as_task(record) for chunk in table.freeze() for task_id, record in chunk.items()}
-    assert frozen == plain
-    for task_id in plain:
-        assert table[task_id] == plain[task_id]
+    assert frozen == model
+
+    for task_id, expected in model.items():
+        assert table[task_id] == expected
         table.remove(task_id)
         assert task_id not in table
     assert len(table) == 0
 
 
 @pytest.mark.parametrize("state", TaskState)
-def test_only_ended_tasks_are_encoded_at_once(state: TaskState) -> None:
+def test_only_finished_tasks_are_packed_immediately(state: TaskState) -> None:
     table = TaskTable()
-    task = Task(1, TaskSpec("noop"), state, None, None, "r", 1, 0, (), 0, 0, 0, None, None, 0, 1)
+    task = replace(PENDING_TASK, state=state)
     table.put(1, task)
     assert table[1] == task
-    ((record,),) = (tuple(chunk.values()) for chunk in table.freeze())
+    (chunk,) = table.freeze()
+    (record,) = chunk.values()
     assert isinstance(record, Task) == (not state.terminal)
     with pytest.raises(KeyError):
         table.remove(2)
 
 
-def test_if_many_tasks_are_pending_the_oldest_are_encoded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_pending_tasks_are_packed_above_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tables, "_MAX_DECODED_PENDING", 3)
     table = TaskTable()
-    pending = Task(
-        1, TaskSpec("noop"), TaskState.PENDING, None, None, "r", 1, 0, (), 0, 0, 0, None, None, 0, 1
-    )
     for task_id in range(1, 4):
-        table.put(task_id, replace(pending, id=task_id))
-    table.put(2, replace(pending, id=2, state=TaskState.RUNNING))
+        table.put(task_id, replace(PENDING_TASK, id=task_id))
+    table.put(2, replace(PENDING_TASK, id=2, state=TaskState.RUNNING))
     table.remove(3)
     for task_id in range(4, 9):
-        table.put(task_id, replace(pending, id=task_id))
+        table.put(task_id, replace(PENDING_TASK, id=task_id))
+
     (chunk,) = table.freeze()
     assert {task_id: isinstance(record, Task) for task_id, record in chunk.items()} == {
         1: False,
-        2: True,  # it runs
+        2: True,  # running
         4: False,
         5: False,
         6: True,

@@ -20,7 +20,7 @@ from tests.support.profiling import count_calls
 
 
 @pytest.fixture(autouse=True)
-def many_tasks_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+def pack_all_pending_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tables, "_MAX_DECODED_PENDING", 0)
 
 
@@ -28,7 +28,7 @@ def snapshot_chunks(state: State) -> list[bytes]:
     return list(encode_snapshot(state.freeze()))
 
 
-def test_tasks_that_differ_in_any_way_get_the_same_indexes_as_before() -> None:
+def test_restore_rebuilds_indexes_for_varied_tasks() -> None:
     world = SchedulerWorld(["n1"])
     parameters = (Parameter("", tuple("x" * size for size in range(300))),)
     world.accept(submission("a", TaskSpec("noop", client="c"), ArrayRange(0, 299, parameters=parameters)))
@@ -38,14 +38,15 @@ def test_tasks_that_differ_in_any_way_get_the_same_indexes_as_before() -> None:
     world.occupy(7)
     world.cancel(20)
     world.cancel(21)
+
     restored = decode_snapshot(snapshot_chunks(world.state))
     invariants.check_step(world.attempt(7).token, restored)
     assert len(restored.tasks) == 328
     assert snapshot_chunks(restored) == snapshot_chunks(world.state)
 
 
-def test_tasks_that_an_earlier_version_has_encoded_are_encoded_again() -> None:
-    """Otherwise this node would have other bytes than one that has read the log, and report a different state."""
+def test_tasks_packed_by_older_version_are_repacked() -> None:
+    """Stale encodings would differ from those of a node that replayed the log, and fail the consistency check."""
     world = SchedulerWorld(["n1"])
     for _ in range(3):
         world.submit_array(3)
@@ -55,12 +56,15 @@ def test_tasks_that_an_earlier_version_has_encoded_are_encoded_again() -> None:
         return structs.replace(packed, data=msgspec.msgpack.encode(msgspec.msgpack.decode(packed.data)[:-1]))
 
     frozen = world.state.freeze()
-    earlier = tuple({key: without_last_field(one) for key, one in chunk.items()} for chunk in frozen.tasks)
-    assert snapshot_chunks(State.thaw(replace(frozen, tasks=earlier))) == snapshot_chunks(world.state)
+    old_chunks = tuple(
+        {key: without_last_field(task) for key, task in chunk.items()} for chunk in frozen.tasks
+    )
+    assert snapshot_chunks(State.thaw(replace(frozen, tasks=old_chunks))) == snapshot_chunks(world.state)
 
 
-def test_a_task_of_an_array_needs_few_calls_both_from_the_log_and_from_a_snapshot() -> None:
-    world, count = SchedulerWorld(["n1"]), 2_000
+def test_loading_array_tasks_from_log_or_snapshot_is_cheap() -> None:
+    world = SchedulerWorld(["n1"])
+    count = 2_000
 
     def apply_arrays() -> None:
         for number in range(4):

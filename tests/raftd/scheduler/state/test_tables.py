@@ -11,42 +11,45 @@ steps = st.lists(st.tuples(st.sampled_from(("put", "remove", "freeze")), keys), 
 
 
 @given(steps)
-def test_a_table_behaves_like_a_dictionary_and_frozen_views_never_change(
-    moves: list[tuple[str, int]],
+def test_table_matches_dict_and_frozen_views_are_immutable(
+    operations: list[tuple[str, int]],
 ) -> None:
     table: Table[int] = Table()
-    plain: dict[int, int] = {}
+    model: dict[int, int] = {}
     frozen = []
-    for turn, (move, key) in enumerate(moves):
-        if move == "put":
-            table.put(key, turn)
-            plain[key] = turn
-        elif move == "remove" and key in plain:
+    for step, (operation, key) in enumerate(operations):
+        if operation == "put":
+            table.put(key, step)
+            model[key] = step
+        elif operation == "remove" and key in model:
             table.remove(key)
-            del plain[key]
-        elif move == "freeze":
-            frozen.append((table.freeze(), dict(plain)))
-        assert len(table) == len(plain)
-        assert table.get(key) == plain.get(key)
-        assert (key in table) == (key in plain)
-    assert dict(table.items()) == plain
-    for chunks, then in frozen:
-        assert {key: value for chunk in chunks for key, value in chunk.items()} == then
+            del model[key]
+        elif operation == "freeze":
+            frozen.append((table.freeze(), dict(model)))
+        assert len(table) == len(model)
+        assert table.get(key) == model.get(key)
+        assert (key in table) == (key in model)
+
+    assert dict(table.items()) == model
+    for chunks, expected in frozen:
+        assert {key: value for chunk in chunks for key, value in chunk.items()} == expected
 
 
 @given(st.lists(keys, unique=True), st.sets(keys), keys)
-def test_a_table_can_be_read_in_order_from_any_key(found: list[int], removed: set[int], first: int) -> None:
+def test_table_iterates_in_order_from_any_key(inserted: list[int], removed: set[int], first: int) -> None:
     table: Table[int] = Table()
-    for key in found:
+    for key in inserted:
         table.put(key, key)
-    for key in removed.intersection(found):
+    for key in removed.intersection(inserted):
         table.remove(key)
-    left = sorted(set(found) - removed)
-    assert [key for key, _ in table.items_from(first)] == [key for key in left if key >= first]
-    assert [key for key, _ in table.items_down_from(first)] == [key for key in reversed(left) if key <= first]
+    remaining = sorted(set(inserted) - removed)
+    assert [key for key, _ in table.items_from(first)] == [key for key in remaining if key >= first]
+    assert [key for key, _ in table.items_down_from(first)] == [
+        key for key in reversed(remaining) if key <= first
+    ]
 
 
-def test_the_first_write_after_a_freeze_copies_one_chunk() -> None:
+def test_first_write_after_freeze_copies_one_chunk() -> None:
     table: Table[int] = Table()
     for key in range(100_000):
         table.put(key, key)
@@ -58,34 +61,36 @@ def test_the_first_write_after_a_freeze_copies_one_chunk() -> None:
 
 
 @given(st.lists(st.tuples(st.booleans(), keys), max_size=400), st.sets(keys))
-def test_ordered_keys_behave_like_a_sorted_list(moves: list[tuple[bool, int]], start: set[int]) -> None:
+def test_ordered_keys_behave_like_sorted_list(operations: list[tuple[bool, int]], start: set[int]) -> None:
     ordered = OrderedKeys(start)
-    plain = set(start)
-    for adding, key in moves:
-        if adding and key not in plain:
+    model = set(start)
+    for adding, key in operations:
+        if adding and key not in model:
             ordered.add(key)
-            plain.add(key)
-        elif not adding and key in plain:
+            model.add(key)
+        elif not adding and key in model:
             ordered.remove(key)
-            plain.remove(key)
-        assert ordered.first == min(plain, default=None)
-        assert ordered.last_below(key) == max((other for other in plain if other < key), default=None)
-    assert list(ordered) == sorted(plain)
-    assert list(reversed(ordered)) == sorted(plain, reverse=True)
-    assert len(ordered) == len(plain)
+            model.remove(key)
+        assert ordered.first == min(model, default=None)
+        assert ordered.last_below(key) == max((other for other in model if other < key), default=None)
+
+    assert list(ordered) == sorted(model)
+    assert list(reversed(ordered)) == sorted(model, reverse=True)
+    assert len(ordered) == len(model)
 
 
-def test_consecutive_keys_can_be_added_together_at_any_place() -> None:
-    ordered, plain = OrderedKeys[int](), list[int]()
+def test_key_ranges_can_be_inserted_anywhere() -> None:
+    ordered = OrderedKeys[int]()
+    model: list[int] = []
     for first, count in ((10_000, 3), (0, 5_000), (20_000, 2_500), (7_000, 3_000), (5_000, 2)):
         ordered.add(first, count)
-        plain = sorted([*plain, *range(first, first + count)])
-        assert (list(ordered), len(ordered)) == (plain, len(plain))
-    for key in plain:
+        model = sorted([*model, *range(first, first + count)])
+        assert (list(ordered), len(ordered)) == (model, len(model))
+    for key in model:
         ordered.remove(key)
 
 
-def test_many_ordered_keys_stay_in_order_through_splits_and_empty_blocks() -> None:
+def test_order_survives_block_splits_and_removals() -> None:
     ordered: OrderedKeys[int] = OrderedKeys()
     for key in range(0, 20_000, 2):
         ordered.add(key)
