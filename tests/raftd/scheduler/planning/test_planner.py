@@ -29,9 +29,10 @@ from raftd.scheduler.state.task_class import classify
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import FencingToken
 from raftd.spec.settings import Placement, Settings
-from tests.raftd.scheduler.planning.costs import apply_unchecked, count_calls
+from tests.raftd.scheduler.planning.costs import apply_unchecked
 from tests.raftd.scheduler.world import SchedulerWorld, registration, submission
 from tests.support import EFFORT
+from tests.support.profiling import count_calls
 
 
 def placements(commands: tuple[Command, ...]) -> list[tuple[int, str, int]]:

@@ -12,7 +12,7 @@ from raftd.scheduler.state.replies import Rejection
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.resources import Resources, new_resources
 from raftd.spec.settings import Settings
-from tests.raftd.scheduler.planning.costs import apply_unchecked, count_calls
+from tests.raftd.scheduler.planning.costs import apply_unchecked
 from tests.raftd.scheduler.planning.leader import Leader, place_in_batch
 from tests.raftd.scheduler.planning.resources import LABELS, make_cluster, resources, running
 from tests.raftd.scheduler.reads.explanations import explain_task, reasons
@@ -22,6 +22,7 @@ from tests.raftd.scheduler.world import (
     registration,
     submission,
 )
+from tests.support.profiling import count_calls
 
 
 def submit_and_place(world: SchedulerWorld, *requests: Resources | None) -> list[int]:

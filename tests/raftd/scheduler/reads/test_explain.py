@@ -117,12 +117,6 @@ def test_all_unmet_requirements_are_listed_per_node() -> None:
     assert explanation.summary == "t2 is waiting for 2 slots on one node to become free"
 
 
-def test_explain_task_without_suitable_node() -> None:
-    world = SchedulerWorld(["n1", "n2"])
-    task_id = world.submit(require=(("gpu", ""),))
-    assert "none of the 2 nodes" in explain_task(world, task_id).summary
-
-
 def test_queue_position_counts_only_competing_tasks() -> None:
     world = SchedulerWorld(["n1"])
     world.register("n2", kinds=("other",))

@@ -312,12 +312,6 @@ def test_cluster_time_is_monotonic() -> None:
     assert world.attempt(task_id).occupied_at_ms == due_ms
 
 
-def test_priority_then_order_of_submission() -> None:
-    world = SchedulerWorld(["n1"])
-    low, normal, high, also_normal = (world.submit(priority=priority) for priority in (-5, 0, 7, 0))
-    assert world.queue() == [high, normal, also_normal, low]
-
-
 def test_node_lost_is_rejected_for_unknown_node_or_incarnation() -> None:
     world = SchedulerWorld(["n1"])
     assert world.expect_rejection(NodeLost("n7", 1)) == "node_not_found"

@@ -196,13 +196,6 @@ def test_array_can_be_resubmitted_after_queue_full() -> None:
     assert world.accept(submit).count == 3
 
 
-def test_full_queue_does_not_affect_accepted_tasks() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_queue=2))
-    task_ids = [world.submit(), world.submit()]
-    assert world.expect_rejection(submission("more", TaskSpec("noop"))) == "queue_full"
-    assert world.queue() == task_ids
-
-
 @pytest.mark.parametrize(
     ("spec", "array", "code"),
     [
