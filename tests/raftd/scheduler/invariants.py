@@ -1,6 +1,8 @@
-"""Invariants of the replicated state.
+"""Scheduler invariants, shared by the unit tests, the random histories and the simulator.
 
-Checking them scans every record, so only tests and the simulator do it.
+``check`` scans every record of a state. ``check_entry`` examines one entry's effects, and is cheap enough for the
+simulator to run on every entry. Both trust the scheduler's own records; the simulator also compares those with
+independent models (see ``docs/internals/simulation.md``).
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ class InvariantBroken(AssertionError):
 
 
 def check(state: State) -> None:
-    """Check all invariants.
+    """Check the invariants that hold in every state.
 
     Raises:
         InvariantBroken: an invariant does not hold.
@@ -57,12 +59,32 @@ def check(state: State) -> None:
     _check_payloads(state, tasks)
 
 
-def check_step(before: FencingToken, state: State) -> FencingToken:
-    """Check all invariants and that the latest fencing token has not decreased. Return that token."""
-    check(state)
-    last = FencingToken(state.epoch, state.token_counter)
-    _require(before <= last, "TokensIncrease", "the last token was {}, but is now {}", before, last)
-    return last
+def check_entry(state: State, effects: Sequence[object], last_token: FencingToken) -> FencingToken:
+    """Check the effects of the entry that produced ``state``, and return the latest fencing token.
+
+    Args:
+        last_token: the latest fencing token before the entry.
+
+    Raises:
+        InvariantBroken: an invariant does not hold.
+    """
+    never_overbooked(state, effects)
+    paused_stay(effects)
+    jobs_limited(state)
+    _check_requeue_count(state, effects)
+    return _check_new_tokens(state, effects, last_token)
+
+
+def _check_new_tokens(state: State, effects: Sequence[object], last_token: FencingToken) -> FencingToken:
+    """TokensIncrease: each new token exceeds all earlier ones, and the counter never falls behind them."""
+    for effect in effects:
+        if isinstance(effect, Assigned):
+            token = effect.attempt.token
+            _require(token > last_token, "TokensIncrease", "{} was assigned after {}", token, last_token)
+            last_token = token
+    current = FencingToken(state.epoch, state.token_counter)
+    _require(current >= last_token, "TokensIncrease", "the counter fell from {} to {}", last_token, current)
+    return current
 
 
 def _check_slots(state: State, tasks: Tasks) -> None:
@@ -507,7 +529,7 @@ def _check_retries(state: State) -> None:
         _require(len(retry.worklist) == len(set(retry.worklist)), "RetriesRecorded", "invalid {}", retry)
 
 
-def requeues_bounded(state: State, effects: Sequence[object]) -> None:
+def _check_requeue_count(state: State, effects: Sequence[object]) -> None:
     """RequeuesBounded: one entry requeues at most ``array_window`` tasks."""
     count = sum(
         isinstance(effect, TaskChanged) and effect.change is TaskChange.REQUEUED for effect in effects

@@ -58,9 +58,8 @@ def test_invariants_hold_after_every_entry(seed: int, length: int) -> None:
         running = active_tokens(machine.state, removed)
         result = play(machine, index, entry)
         assert len(result.replies) == (len(entry.commands) if isinstance(entry, Batch) else 0)
-        token = invariants.check_step(token, machine.state)
-        invariants.never_overbooked(machine.state, result.effects)
-        invariants.paused_stay(result.effects)
+        invariants.check(machine.state)
+        token = invariants.check_entry(machine.state, result.effects, token)
         assert removed <= machine.state.removed_stores
         assert active_tokens(machine.state, removed) <= running, "a removed store gets no new attempts"
 
@@ -315,7 +314,14 @@ def test_checker_detects_decreasing_token() -> None:
     play(machine, 2, Historian(1).entry(state))
     state.token_counter -= 1
     with pytest.raises(invariants.InvariantBroken, match="TokensIncrease"):
-        invariants.check_step(FencingToken(1, 0), state)
+        invariants.check_entry(state, (), FencingToken(1, 0))
+
+
+def test_checker_detects_reassigned_token() -> None:
+    world = SchedulerWorld(["n1"])
+    token = world.occupy(world.submit()).token
+    with pytest.raises(invariants.InvariantBroken, match="TokensIncrease"):
+        invariants.check_entry(world.state, world.effects, last_token=token)
 
 
 def test_checker_detects_corrupt_state() -> None:

@@ -158,10 +158,8 @@ class SchedulerWorld:
         """Apply an entry and store its effects in ``effects``."""
         header = Header(self.now_ms, random_u64)
         result = self.machine.apply(self.state.applied_index + 1, Batch(header, commands))
-        self._last_token = invariants.check_step(self._last_token, self.state)
-        invariants.never_overbooked(self.state, result.effects)
-        invariants.paused_stay(result.effects)
-        invariants.requeues_bounded(self.state, result.effects)
+        invariants.check(self.state)
+        self._last_token = invariants.check_entry(self.state, result.effects, self._last_token)
         assert len(result.replies) == len(commands)
         self.effects = list(result.effects)
         return result

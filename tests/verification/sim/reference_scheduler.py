@@ -1,7 +1,10 @@
 """Reference model of dependencies, placement and retries, which the scheduler's state must match.
 
 It also covers delays, queue timeouts, required labels, multi-slot tasks, purges, settings and node eligibility, using
-only commands, replies and effects. Slot occupancy is checked by ``scheduler_invariants``.
+only commands, replies and effects. Slots and fencing tokens are checked by ``scheduler_invariants``.
+
+The model deliberately reimplements the rules instead of calling them. It remembers what clients requested, so it also
+detects a scheduler that drops a pause or a dependency and is left with consistent records.
 
 Each entry is processed in two passes: effects first, then commands with their replies. A command's check may therefore
 see the effects of later commands in the same entry. This hides no bugs, because the leader plans only between entries
@@ -100,7 +103,6 @@ class _Task:
     after: tuple[Dependency, ...] = ()
     job_id: int | None = None
     state: TaskState = TaskState.PENDING
-    token: FencingToken | None = None
     started: bool = False
     costs: tuple[int, int, int] = (0, 0, 0)
     finished_ms: int = 0
@@ -205,7 +207,6 @@ class ReferenceScheduler:
             match effect:
                 case Assigned():
                     task = self._tasks[effect.task.id]
-                    task.token = effect.attempt.token
                     task.oom_limits = {limit.machine: limit.max_tasks for limit in effect.task.oom_limits}
                     if effect.task.state is TaskState.PREFETCHED:
                         task.state = TaskState.PREFETCHED
@@ -281,11 +282,6 @@ class ReferenceScheduler:
             )
         if effect.change is TaskChange.RUNNING:
             token = actual.attempts[-1].token
-            if token != task.token:
-                raise ModelViolation(
-                    "OnlyCurrentTokenAccepted",
-                    f"t{task.id} was assigned with {task.token}, but runs with {token}",
-                )
             if self._stops.get(token) is StopReason.RETRACTED:
                 del self._stops[token]
             if not task.started and task.spec.delay_ms:
@@ -413,15 +409,9 @@ class ReferenceScheduler:
 
     def _apply_requeues(self, effects: Sequence[object]) -> None:
         """Record an entry's requeues, which follow all of its commands."""
-        tasks = [
-            effect.task
-            for effect in effects
-            if isinstance(effect, TaskChanged) and effect.change is TaskChange.REQUEUED
-        ]
-        if len(tasks) > self.settings.array_window:
-            raise ModelViolation("WithinLimits", f"one entry requeued {len(tasks)} tasks")
-        for task in tasks:
-            self._requeue(task)
+        for effect in effects:
+            if isinstance(effect, TaskChanged) and effect.change is TaskChange.REQUEUED:
+                self._requeue(effect.task)
 
     def _requeue(self, actual: Task) -> None:
         """Check that a requeue has a cause, and that the task still waits for what has not succeeded."""

@@ -2,6 +2,10 @@
 
 The model is built only from commands, replies and effects, and processes each log entry once, when the first node
 applies it. Client responses are checked against it too.
+
+The model deliberately tracks slots and task counts itself: ``tests.raftd.scheduler.invariants`` shows that the records
+agree with each other, but not that they agree with the effects on which executors act. Invariants that need no model
+are defined only there.
 """
 
 from __future__ import annotations
@@ -32,6 +36,7 @@ from raftd.scheduler.state.replies import (
     Vacated,
 )
 from raftd.spec.records import FencingToken
+from tests.raftd.scheduler.invariants import check_entry
 from tests.verification.sim.plan import Plan
 from tests.verification.sim.reference_scheduler import ModelViolation, ReferenceScheduler
 from tests.verification.sim.trace import Trace
@@ -88,7 +93,9 @@ class SchedulerInvariants:
 
         Raises:
             ModelViolation: the scheduler's state differs from the model.
+            InvariantBroken: the entry violates an invariant that needs no model.
         """
+        self._last_token = check_entry(state, effects, self._last_token)
         for effect in effects:
             match effect:
                 case Assigned():
@@ -136,13 +143,9 @@ class SchedulerInvariants:
     def _on_assigned(self, effect: Assigned) -> None:
         task, token = effect.task, effect.attempt.token
         slot = (effect.node, effect.incarnation, effect.attempt.slot)
-        if token <= self._last_token:
-            raise ModelViolation(
-                "TokensIncrease", f"the token {token} is not higher than the last one, {self._last_token}"
-            )
         if self._states.get(task.id) is not TaskState.PENDING or task.id in self._tokens:
             raise ModelViolation("TasksConserved", f"t{task.id} was started, but was not pending")
-        self._last_token = self._tokens[task.id] = token
+        self._tokens[task.id] = token
         if task.state is TaskState.PREFETCHED:
             if slot not in self._slots:
                 raise ModelViolation("SlotsConsistent", f"{token} is prefetched on {slot}, which is free")
@@ -192,9 +195,13 @@ class SchedulerInvariants:
             # If the same entry also finishes the task, a later effect reports that.
             self._set_state(effect.task_id, TaskState.PENDING)
             self._requeue_count += 1
-        if self._tokens.pop(effect.task_id, None) != effect.token:
+        self._check_current_token(effect.task_id, effect.token)
+        del self._tokens[effect.task_id]
+
+    def _check_current_token(self, task_id: int, token: FencingToken) -> None:
+        if token != self._tokens.get(task_id):
             raise ModelViolation(
-                "OnlyCurrentTokenAccepted", f"{effect.token} is not the current token of t{effect.task_id}"
+                "OnlyCurrentTokenAccepted", f"{token} is not the current token of t{task_id}"
             )
 
     def _on_task_changed(self, effect: TaskChanged) -> None:
@@ -208,6 +215,8 @@ class SchedulerInvariants:
             raise ModelViolation(
                 "TasksConserved", f"t{task.id} has the change {effect.change}, but was {previous}"
             )
+        if effect.change is TaskChange.RUNNING:
+            self._check_current_token(task.id, task.attempts[-1].token)
         if previous is TaskState.RUNNING and effect.change is TaskChange.CANCELLED:
             self._trace.count("cancelled while running")
         if previous is TaskState.PREFETCHED and task.state is TaskState.RUNNING:
@@ -307,9 +316,7 @@ class SchedulerInvariants:
             raise ModelViolation(
                 "AckedDurable", f"{request_id} was acknowledged as {reply}, but applied as {original}"
             )
-        previous = self._acknowledged.setdefault(request_id, reply)
-        if _assigned_ids(previous) != _assigned_ids(reply):
-            raise ModelViolation("ReplyStable", f"{request_id} first got the reply {previous}, then {reply}")
+        self._acknowledged.setdefault(request_id, reply)
         self._seen_index = max(self._seen_index, original.index)
         self._trace.count("acknowledged submissions")
 

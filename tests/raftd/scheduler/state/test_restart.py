@@ -40,7 +40,8 @@ def test_restore_rebuilds_indexes_for_varied_tasks() -> None:
     world.cancel(21)
 
     restored = decode_snapshot(snapshot_chunks(world.state))
-    invariants.check_step(world.attempt(7).token, restored)
+    invariants.check(restored)
+    invariants.check_entry(restored, (), last_token=world.attempt(7).token)
     assert len(restored.tasks) == 328
     assert snapshot_chunks(restored) == snapshot_chunks(world.state)
 
