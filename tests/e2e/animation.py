@@ -57,8 +57,11 @@ def _render_line(line: Text, theme: TerminalTheme) -> Iterator[str]:
     for segment in line.render(Console()):
         style = segment.style or Style()
         colour = (style.color.get_truecolor(theme) if style.color else theme.foreground_color).hex
-        classes = ' class="d"' if style.dim else ' class="b"' if style.bold else ""
-        paint = f' fill="{colour}"' * bool(style.color) + classes
+        paint = f' fill="{colour}"' if style.color else ""
+        if style.dim:
+            paint += ' class="d"'
+        elif style.bold:
+            paint += ' class="b"'
         for piece in _PIECE.finditer(segment.text):
             text = piece[0]
             x, width = (column + piece.start()) * _CELL_WIDTH, len(text) * _CELL_WIDTH
@@ -112,18 +115,19 @@ def _pause(seconds: float) -> None:
     wait_until(lambda: time.monotonic() >= end, seconds + 60, "the end of the pause")
 
 
-def _play_demo(cluster: ProcessCluster, typed: list[str]) -> None:
-    """Run the demo commands, pausing for the viewer, and append each to `typed`."""
+def _play_demo(cluster: ProcessCluster, commands: list[str]) -> None:
+    """Run the demo commands, pausing for the viewer, and append each to `commands`."""
     _pause(3)
     for command, seconds in (("kill leader", 13), ("cluster start", 6)):
-        typed.append(f"raftctl {command}")
+        commands.append(f"raftctl {command}")
         cluster.run(*command.split())
         _pause(seconds)
 
 
 def record() -> list[list[Text]]:
     """Capture frames in real time. The last line of each shows the most recent command."""
-    frames, typed = [], ["raftctl status --watch"]
+    frames = []
+    commands = ["raftctl status --watch"]
     with new_home() as home:
         cluster = ProcessCluster("default", home)
         cluster.run("cluster", "up", "-n", "5", "--slots", "2")
@@ -135,9 +139,9 @@ def record() -> list[list[Text]]:
             ):
                 cluster.run("run", "-d", *job.split())
             _pause(31)  # fills the lanes
-            demo = threads.submit(_play_demo, cluster, typed)
+            demo = threads.submit(_play_demo, cluster, commands)
             while not wait([demo], FRAME_S).done:
-                prompt = Text.assemble(("$ ", "green"), (typed[-1], "bold"))
+                prompt = Text.assemble(("$ ", "green"), (commands[-1], "bold"))
                 frames.append([*map(Text.from_ansi, screen.frames()[-1]), prompt])
             demo.result()
     return frames

@@ -99,7 +99,7 @@ class PlainHandler(SimpleHTTPRequestHandler):
 def serve_lab() -> Iterator[LabPage]:
     """Build the lab, serve it under a path, and load it in a browser."""
     program = find_chromium()
-    assert program, "this needs the browser Chromium (package chromium)"
+    assert program, "Chromium is not installed (package chromium)"
     with tempfile.TemporaryDirectory() as site:
         subprocess.run(
             [sys.executable, ROOT / "scripts" / "lib" / "lab.py", "--build", PATH], cwd=site, check=True

@@ -67,7 +67,7 @@ def fibonacci(pool: str, number: int) -> int:
     if number < 2:
         return number
     with POOLS[pool]() as executor:
-        parts = [executor.submit(fibonacci, pool, number - less) for less in (1, 2)]
+        parts = [executor.submit(fibonacci, pool, number - offset) for offset in (1, 2)]
         return sum(part.result() for part in parts)
 
 
@@ -101,14 +101,14 @@ def generator(executor: Executor) -> str:
     return f"`{type(error).__name__}`, but `map` accepts one as its input"
 
 
-def wait_for_end(number: int) -> None:
-    Path(f"began_{number}").touch()
-    wait_until(Path("end").exists, DEADLINE_S, "the end")
-    Path(f"ended_{number}").touch()
+def wait_for_release(number: int) -> None:
+    Path(f"started_{number}").touch()
+    wait_until(Path("release").exists, DEADLINE_S, "the release file")
+    Path(f"finished_{number}").touch()
 
 
 def many(executor: Executor) -> str:
-    for future in [executor.submit(wait_for_end, number) for number in range(CALLS)]:
+    for future in [executor.submit(wait_for_release, number) for number in range(CALLS)]:
         future.result()
     return ""
 
@@ -149,28 +149,30 @@ def run_after_edit(directory: Path, pool: str) -> str:
     return run_program(directory, "module", pool)
 
 
-def count_markers(directory: Path, what: str) -> int:
-    return len(list(directory.glob(f"{what}_*")))
+def count_markers(directory: Path, prefix: str) -> int:
+    return len(list(directory.glob(f"{prefix}_*")))
 
 
 def ctrl_c(directory: Path, pool: str) -> str:
     """Send Ctrl-C while calls are running, and describe how the program reacts."""
     with start_program(directory, "many", pool) as process:
-        wait_until(lambda: count_markers(directory, "began") >= WORKERS, DEADLINE_S, "calls run")
+        wait_until(lambda: count_markers(directory, "started") >= WORKERS, DEADLINE_S, "calls run")
         os.killpg(process.pid, signal.SIGINT)
         if pool == "ProcessPoolExecutor":
             wait_until(
-                lambda: count_markers(directory, "began") > WORKERS, DEADLINE_S, "it runs further calls"
+                lambda: count_markers(directory, "started") > WORKERS,
+                DEADLINE_S,
+                "the pool starts more calls",
             )
-            (directory / "end").touch()
+            (directory / "release").touch()
         process.wait(DEADLINE_S)
     if pool != "ProcessPoolExecutor":
         wait_until(
             lambda: not count_unfinished(),
             DEADLINE_S,
-            "the calls that ran have ended, and write no more files",
+            "running calls finish",
         )
-    if count_markers(directory, "began") == CALLS:
+    if count_markers(directory, "started") == CALLS:
         return "all queued calls run first"
     return "the program exits immediately; its calls are cancelled"
 
@@ -185,25 +187,25 @@ def count_unfinished() -> int:
 def kill_client(directory: Path, pool: str) -> str:
     """Kill the client while its calls are running, and describe what happens to them."""
     with start_program(directory, "many", pool) as process:
-        wait_until(lambda: count_markers(directory, "began"), DEADLINE_S, "calls run")
+        wait_until(lambda: count_markers(directory, "started"), DEADLINE_S, "calls run")
         if pool != "ProcessPoolExecutor":
             wait_until(lambda: count_unfinished() == CALLS, DEADLINE_S, "the cluster has all calls")
         process.kill()
         process.wait()
         if pool != "cancelling":
-            (directory / "end").touch()
+            (directory / "release").touch()
         if pool == "ProcessPoolExecutor":
             wait_until(
-                lambda: count_markers(directory, "began") == count_markers(directory, "ended"),
+                lambda: count_markers(directory, "started") == count_markers(directory, "finished"),
                 DEADLINE_S,
-                "they end",
+                "running calls finish",
             )
             os.killpg(process.pid, signal.SIGKILL)  # raises if no process survived
             return "its processes are orphaned and hang"
-    wait_until(lambda: not count_unfinished(), DEADLINE_S, "all end")
+    wait_until(lambda: not count_unfinished(), DEADLINE_S, "all tasks finish")
     return (
         "its calls run to completion"
-        if count_markers(directory, "ended") == CALLS
+        if count_markers(directory, "finished") == CALLS
         else "its calls are cancelled"
     )
 
@@ -247,5 +249,5 @@ if __name__ == "__main__":
         for line in render_table():
             print(line, flush=True)
     else:
-        with POOLS[sys.argv[2]]() as found:
-            print(globals()[sys.argv[1]](found))
+        with POOLS[sys.argv[2]]() as executor:
+            print(globals()[sys.argv[1]](executor))

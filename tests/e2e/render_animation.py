@@ -42,7 +42,8 @@ def _iter_cells(frame: Sequence[Text], columns: int, theme: TerminalTheme) -> It
 
 
 def _render_layer(cells: set[Cell]) -> str:
-    dots, text = defaultdict[str, str](str), ""
+    dots = defaultdict[str, str](str)
+    text = ""
     for x, y, char, foreground, background in sorted(cells):
         dots[foreground if char == "▀" else background] += f"M{x} {y}h1"
         dots[background] += f"M{x} {y + 1}h1"
@@ -56,7 +57,8 @@ def render_svg(frames: Sequence[Sequence[Text]], theme: TerminalTheme = THEME) -
     columns = max(line.cell_len for frame in frames for line in frame)
     width, height = columns + 2, 2 * len(frames[0]) + 2
     count = len(frames) + HOLD_FRAMES
-    rules, layers, previous = "", "", set[Cell]()
+    rules = layers = ""
+    previous: set[Cell] = set()
     for index, frame in enumerate(frames):
         cells = set(_iter_cells(frame, columns, theme))
         rules += f"@keyframes f{index} {{ from {{ opacity: 0 }} {index / count:.1%} {{ opacity: 1 }} }}\n"

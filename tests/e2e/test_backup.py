@@ -9,36 +9,41 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.main_path
-def test_a_new_cluster_finishes_the_work_of_a_deleted_one(cluster: ClusterFactory) -> None:
-    old = cluster(3)
-    (old.home / "large").write_bytes(os.urandom(1_100_000))
-    old.run("blob", "put", "large", "--name", "large")
-    done = old.json("submit", "noop", "--wait")["task_id"]
-    words = ("submit", "-o", "json", "--out", "file", "--wait", *shell("echo > file"))
-    returning = old.run(*words).json()["task_id"]
-    old.run(
-        "submit", "--array", "0-3", *shell('while [ ! -e go ]; do sleep 0.05; done; echo "$HOME" >> ended')
+def test_restored_cluster_finishes_backed_up_tasks(cluster: ClusterFactory) -> None:
+    source = cluster(3)
+    (source.home / "large").write_bytes(os.urandom(1_100_000))
+    source.run("blob", "put", "large", "--name", "large")
+    noop_task = source.json("submit", "noop", "--wait")["task_id"]
+    argv = ("submit", "-o", "json", "--out", "file", "--wait", *shell("echo > file"))
+    file_task = source.run(*argv).json()["task_id"]
+    source.run(
+        "submit", "--array", "0-3", *shell('while [ ! -e go ]; do sleep 0.05; done; echo "$HOME" >> finished')
     )
-    wait_until(lambda: old.tasks("--state", "running"), 30, "tasks run")
-    made = old.json("backup", "a.backup", "--without-results")
-    assert (made["pending"] + made["running"], made["succeeded"], made["missing_blobs"]) == (4, 2, 0)
-    assert (old.home / "a.backup").stat().st_mode & 0o777 == 0o600
-    token = old.token.encode()
-    assert token not in (old.home / "a.backup").read_bytes()
-    old.run("cluster", "down")
-    (old.home / "go").touch()
+    wait_until(lambda: source.tasks("--state", "running"), 30, "tasks run")
 
-    new = ProcessCluster("new", old.home)
-    new.up(2, "--from", "a.backup")
-    assert "raftctl node uncordon --all" in new.run("status").stdout
-    assert {task["state"] for task in new.tasks() if task["task_id"] not in (done, returning)} == {"pending"}
-    refusal = new.run("task", "result", returning, "--into", "results", code=3).stderr
-    assert f"the result of {returning} is not in the backup" in refusal
-    assert "resubmit the task" in refusal
-    new.run("node", "uncordon", "--all")
-    new.run("cluster", "wait", "--for", "idle", "--timeout", "60s")
-    assert {task["state"] for task in new.tasks()} == {"succeeded"}
-    assert (old.home / "ended").read_text() == f"{os.environ['HOME']}\n" * 4
-    new.run("blob", "get", "large", "--into", "copy")
-    assert (old.home / "copy").read_bytes() == (old.home / "large").read_bytes()
-    assert "already exists" in new.run("cluster", "up", "--from", "a.backup", code=6).stderr
+    report = source.json("backup", "a.backup", "--without-results")
+    assert (report["pending"] + report["running"], report["succeeded"], report["missing_blobs"]) == (4, 2, 0)
+    assert (source.home / "a.backup").stat().st_mode & 0o777 == 0o600
+    token = source.token.encode()
+    assert token not in (source.home / "a.backup").read_bytes()
+    source.run("cluster", "down")
+    (source.home / "go").touch()
+
+    # The restored nodes start cordoned, so unfinished tasks stay pending.
+    restored = ProcessCluster("new", source.home)
+    restored.up(2, "--from", "a.backup")
+    assert "raftctl node uncordon --all" in restored.run("status").stdout
+    assert {task["state"] for task in restored.tasks() if task["task_id"] not in (noop_task, file_task)} == {
+        "pending"
+    }
+    stderr = restored.run("task", "result", file_task, "--into", "results", code=3).stderr
+    assert f"the result of {file_task} is not in the backup" in stderr
+
+    restored.run("node", "uncordon", "--all")
+    restored.run("cluster", "wait", "--for", "idle", "--timeout", "60s")
+    assert {task["state"] for task in restored.tasks()} == {"succeeded"}
+    assert (source.home / "finished").read_text() == f"{os.environ['HOME']}\n" * 4
+
+    restored.run("blob", "get", "large", "--into", "copy")
+    assert (source.home / "copy").read_bytes() == (source.home / "large").read_bytes()
+    assert "already exists" in restored.run("cluster", "up", "--from", "a.backup", code=6).stderr

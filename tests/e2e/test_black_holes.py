@@ -26,7 +26,7 @@ with RaftExecutor(address="@client.join", retries=int(sys.argv[1])) as executor:
 """
 
 
-def install(cluster: ProcessCluster, name: str, version: str) -> dict[str, str]:
+def install_package(cluster: ProcessCluster, name: str, version: str) -> dict[str, str]:
     """Return an environment with this version of the package, or without it if the version is empty."""
     directory = cluster.home / name / "site-packages"
     if version:
@@ -37,7 +37,7 @@ def install(cluster: ProcessCluster, name: str, version: str) -> dict[str, str]:
 
 
 @pytest.fixture(scope="module")
-def workers() -> Iterator[ProcessCluster]:
+def made() -> Iterator[ProcessCluster]:
     with new_home() as home, ExitStack() as stack:
         cluster = ProcessCluster("test", home)
         cluster.up(1)
@@ -48,7 +48,7 @@ def workers() -> Iterator[ProcessCluster]:
         command = [sys.executable, "-m", "raftd", "run", "--join-file", "workers.join", "--slots", "1"]
         for name, version in (("w1", ""), ("w2", "1"), ("w3", "2")):
             worker = subprocess.Popen(
-                [*command, "--name", name], env=install(cluster, name, version), cwd=home
+                [*command, "--name", name], env=install_package(cluster, name, version), cwd=home
             )
             stack.enter_context(worker)
             stack.callback(worker.terminate)
@@ -56,27 +56,31 @@ def workers() -> Iterator[ProcessCluster]:
         yield cluster
 
 
-def run(cluster: ProcessCluster, *, retries: int, version: str) -> tuple[list[str], str]:
+def run_client(cluster: ProcessCluster, *, retries: int, version: str) -> tuple[list[str], str]:
     """Run the program with its own version of the package. Return the calls' errors and its stderr."""
     command = [sys.executable, "-c", PROGRAM, str(retries)]
-    env = install(cluster, f"client{version}", version)
-    done = subprocess.run(command, env=env, cwd=cluster.home, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout), done.stderr
+    env = install_package(cluster, f"client{version}", version)
+    result = subprocess.run(command, env=env, cwd=cluster.home, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    return json.loads(result.stdout), result.stderr
 
 
-def test_few_calls_fail_and_the_client_warns_that_the_nodes_differ(workers: ProcessCluster) -> None:
-    errors, stderr = run(workers, retries=0, version="")
+def test_node_missing_package_fails_few_calls(made: ProcessCluster) -> None:
+    errors, stderr = run_client(made, retries=0, version="")
     assert set(errors) == {"ModuleNotFoundError"}
     assert len(errors) <= 6
+
+    # The client warns that the other two nodes have different versions.
     [warning] = [line for line in stderr.splitlines() if "abacus is" in line]
     assert "w2" in warning
     assert "w3" in warning
 
 
-def test_one_retry_is_enough_and_the_client_compares_its_own_version(workers: ProcessCluster) -> None:
-    errors, stderr = run(workers, retries=1, version="2")
+def test_single_retry_avoids_node_missing_package(made: ProcessCluster) -> None:
+    errors, stderr = run_client(made, retries=1, version="2")
     assert not errors
+
+    # The client warns about the node whose version differs from its own.
     [warning] = [line for line in stderr.splitlines() if "abacus is" in line]
     assert "2 in this program" in warning
     assert "w2" in warning

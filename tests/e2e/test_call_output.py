@@ -17,6 +17,7 @@ DEADLINE_S = 120
 FAULTS = [(signal.SIGKILL, "start"), (signal.SIGSTOP, "thaw")] * 2
 LONG_CALLS, SHORT_CALLS = 2, 150
 LONG_LINES, SHORT_LINES = 250, 5  # per call and fault
+TOTAL_LINES = len(FAULTS) * (LONG_CALLS * LONG_LINES + SHORT_CALLS * SHORT_LINES)
 
 
 def test_each_line_arrives_once_despite_leader_failures(
@@ -32,7 +33,7 @@ def test_each_line_arrives_once_despite_leader_failures(
             short_call(numbers)
 
     def take(count: int) -> list[int]:
-        return [next(unused) for _ in range(count)]
+        return [next(line_numbers) for _ in range(count)]
 
     def wait_for_lines(expected: set[int]) -> None:
         wait_until(lambda: expected <= set(received()), DEADLINE_S, "the running calls' lines")
@@ -41,28 +42,32 @@ def test_each_line_arrives_once_despite_leader_failures(
         return [int(line) for line in stdout.getvalue().splitlines()]
 
     monkeypatch.setattr(forwarding, "READ_TIMEOUT_S", DEADLINE_S)  # a slow failover must not drop lines
-    nodes = cluster(3, "--slots", "3")
-    nodes.run("node", "drain", "n1")
-    unused = iter(range(5_000))
+    made = cluster(3, "--slots", "3")
+    made.run("node", "drain", "n1")
+    line_numbers = iter(range(TOTAL_LINES))
     plans = [[take(LONG_LINES) for _ in FAULTS] for _ in range(LONG_CALLS)]
-    monkeypatch.setattr(sys, "stdout", stdout := io.StringIO())
-    with Client(nodes.endpoints()) as client:
+    stdout = io.StringIO()
+    monkeypatch.setattr(sys, "stdout", stdout)
+
+    with Client(made.endpoints()) as client:
         client.admin.set_settings({"lease_ms": 30_000})  # a slow election must not cause reruns
         futures = client.map(long_call, plans)
         for index, (fault, repair) in enumerate(FAULTS):
             wait_until(
-                lambda: nodes.run("raft", "transfer-leader", "n1", code=None).code == 0,
+                lambda: made.run("raft", "transfer-leader", "n1", code=None).code == 0,
                 DEADLINE_S,
                 "n1 to lead",
             )
-            leader_pid = nodes.pid("n1")
+            leader_pid = made.pid("n1")
             short_futures = client.map(short_call, [take(SHORT_LINES) for _ in range(SHORT_CALLS)])
             short_futures[0].result(DEADLINE_S)
+
             os.kill(leader_pid, fault)  # a command would take longer than the short calls
             (tmp_path / str(index)).touch()
             client.gather(short_futures, timeout=DEADLINE_S)
             wait_for_lines({plan[index][-1] for plan in plans})
-            nodes.run("node", repair, "n1")
+            made.run("node", repair, "n1")
+
         (tmp_path / str(len(FAULTS))).touch()
         client.gather(futures, timeout=DEADLINE_S)
-        assert sorted(received()) == list(range(5_000))
+        assert sorted(received()) == list(range(TOTAL_LINES))

@@ -1,4 +1,4 @@
-"""Starting, stopping, pausing and partitioning clusters and single nodes, and the exit codes of these commands."""
+"""Starting, stopping, freezing and partitioning local clusters and their nodes."""
 
 import dataclasses
 import json
@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from raftctl.discovery.process import ProcessIdentity, identify, is_alive
+from raftd.errors import ExitCode
 from tests.support.cluster_fixtures import lend_cluster
 from tests.support.ports import free_port
 from tests.support.process_cluster import ClusterFactory, ProcessCluster, stable_cluster
@@ -36,14 +37,14 @@ def three(request: pytest.FixtureRequest, shared_three: ProcessCluster) -> Itera
 
 
 @contextmanager
-def swap_directories(one: Path, other: Path) -> Iterator[None]:
+def swap_directories(first: Path, second: Path) -> Iterator[None]:
     """Swap two directories during the block."""
-    kept = one.with_name("kept")
+    temporary = first.with_name("swap")
 
     def swap() -> None:
-        one.rename(kept)
-        other.rename(one)
-        kept.rename(other)
+        first.rename(temporary)
+        second.rename(first)
+        temporary.rename(second)
 
     swap()
     try:
@@ -52,164 +53,181 @@ def swap_directories(one: Path, other: Path) -> Iterator[None]:
         swap()
 
 
-def identities(cluster: ProcessCluster) -> dict[str, ProcessIdentity]:
-    found = {}
+def read_processes(cluster: ProcessCluster) -> dict[str, ProcessIdentity]:
+    processes = {}
     for path in cluster.directory.glob("*/pid.json"):
-        read = json.loads(path.read_text())
-        found[path.parent.name] = ProcessIdentity(read["pid"], read["started"])
-    return found
+        record = json.loads(path.read_text())
+        processes[path.parent.name] = ProcessIdentity(record["pid"], record["started"])
+    return processes
 
 
-def test_up_creates_a_ready_cluster_and_down_deletes_it(
+def test_up_creates_ready_cluster_and_down_deletes_it(
     cluster: ClusterFactory, patient: tuple[str, str]
 ) -> None:
     made = cluster(0)
-    up = made.json("cluster", "up", "-n", "3", "--slots", "1", *patient)
-    assert up["created"]
-    assert up["leader"] in {"n1", "n2", "n3"}
-    assert [node["state"] for node in up["nodes"]] == ["running"] * 3
+    result = made.json("cluster", "up", "-n", "3", "--slots", "1", *patient)
+    assert result["created"]
+    assert result["leader"] in {"n1", "n2", "n3"}
+    assert [node["state"] for node in result["nodes"]] == ["running"] * 3
+
     status = made.status()
-    assert status["leader"] == up["leader"]
+    assert status["leader"] == result["leader"]
     assert status["quorum"] == {"voters": 3, "up": 3, "ok": True}
     assert len(status["free_nodes"]) == 3, "all slots are registered when `cluster up` returns"
-    processes = identities(made)
+
+    processes = read_processes(made)
     made.run("cluster", "down")
     assert not any(map(is_alive, processes.values()))
     assert not made.directory.exists()
     assert made.run("cluster", "down").stdout.startswith("nothing to delete")
 
 
-def test_a_second_up_starts_nothing_and_another_size_is_refused(three: ProcessCluster) -> None:
-    before = identities(three)
-    again = three.run("cluster", "up", "-n", "3")
-    assert "already running" in again.stdout
-    assert identities(three) == before
-    refused = three.run("cluster", "up", "-n", "5", code=6)
-    assert "3 nodes, not 5" in refused.stderr
-    assert "try:" in refused.stderr
-    assert identities(three) == before
+def test_up_is_idempotent_and_rejects_different_size(three: ProcessCluster) -> None:
+    before = read_processes(three)
+    result = three.run("cluster", "up", "-n", "3")
+    assert "already running" in result.stdout
+    assert read_processes(three) == before
+
+    result = three.run("cluster", "up", "-n", "5", code=6)
+    assert "3 nodes, not 5" in result.stderr
+    assert "try:" in result.stderr
+    assert read_processes(three) == before
 
 
-def test_the_files_of_a_cluster_are_private(three: ProcessCluster) -> None:
+def test_cluster_files_are_private(three: ProcessCluster) -> None:
     assert stat.S_IMODE(three.join_file.stat().st_mode) == 0o600
     assert stat.S_IMODE(three.directory.stat().st_mode) == 0o700
 
 
 @pytest.mark.main_path
-def test_stop_and_start_keep_tasks_and_results(three: ProcessCluster) -> None:
+def test_tasks_survive_cluster_restart(three: ProcessCluster) -> None:
     task = three.json("submit", "noop", "--wait")
+
     stopped = three.run("cluster", "stop")
     assert "n1, n2, n3" in stopped.stdout
     assert "already stopped" in three.run("cluster", "stop").stdout
     assert [row["state"] for row in three.json("cluster", "list")] == ["stopped"]
+
     three.run("cluster", "start")
     assert "already running" in three.run("cluster", "start").stdout
     assert three.json("task", "info", task["task_id"])["state"] == "succeeded"
 
 
-def check_election_events(cluster: ProcessCluster, victim: str, leader: str, killed_after: datetime) -> None:
+def assert_election_events(cluster: ProcessCluster, victim: str, leader: str, killed_after: datetime) -> None:
     """Assert that `events` shows the killed leader, the votes and the new leader in order, with correct times."""
-    shown = [
+    all_events = [
         json.loads(line)
         for line in cluster.run("events", "-o", "json", "--timeout", "20s").stdout.splitlines()
     ]
-    after = [event for event in shown if datetime.fromisoformat(event["at"]) >= killed_after]
-    noticed = [event for event in after if event["type"] in ("peer_exited", "leader_timeout")]
-    assert noticed[0]["peers"] == [victim]
-    won = next(event for event in after if event["type"] == "became_leader" and event["node"] == leader)
-    votes = [event for event in after if event["type"] == "voted" and event["term"] == won["term"]]
+    events = [event for event in all_events if datetime.fromisoformat(event["at"]) >= killed_after]
+    detections = [event for event in events if event["type"] in ("peer_exited", "leader_timeout")]
+    assert detections[0]["peers"] == [victim]
+    election = next(event for event in events if event["type"] == "became_leader" and event["node"] == leader)
+    votes = [event for event in events if event["type"] == "voted" and event["term"] == election["term"]]
     assert votes[0]["peers"] == [leader]
-    assert after.index(noticed[0]) < after.index(votes[0]) < after.index(won)
-    times = [datetime.fromisoformat(event["at"]) for event in (noticed[0], votes[0], won)]
+    assert events.index(detections[0]) < events.index(votes[0]) < events.index(election)
+    times = [datetime.fromisoformat(event["at"]) for event in (detections[0], votes[0], election)]
     assert times == sorted(times)
     assert times[-1] <= datetime.now(UTC)
 
 
 @pytest.mark.main_path
-def test_a_killed_node_stays_down_until_it_is_started(three: ProcessCluster) -> None:
+def test_killed_node_stays_down_until_started(three: ProcessCluster) -> None:
     pids = {name: three.pid(name) for name in three.nodes()}
     before = datetime.now(UTC)
     [victim] = three.json("kill", "leader")["killed"]
     assert "already down" in three.run("kill", victim).stdout
     successor = three.leader()
     assert successor != victim
-    check_election_events(three, victim, successor, before)
+    assert_election_events(three, victim, successor, before)
     assert three.nodes()[victim]["process"] == "down"
+
     three.run("node", "start", victim)
     assert three.pid(victim) != pids[victim]
     wait_until(lambda: three.nodes()[victim]["raft_role"] == "follower", 20, f"{victim} to follow again")
     assert "already running" in three.run("node", "start", victim).stdout
 
 
-def test_slow_elections_can_be_watched_and_interrupt_no_task(cluster: ClusterFactory) -> None:
+def test_slow_mode_delays_elections_without_interrupting_tasks(cluster: ClusterFactory) -> None:
     made = cluster(3, "--slow")
     task_id = made.submit("sleep", "30")
     made.wait_running(task_id)
-    old = made.leader()
-    made.run("partition", "--add", old)
-    new = made.leader()
-    assert new != old
+
+    old_leader = made.leader()
+    made.run("partition", "--add", old_leader)
+    new_leader = made.leader()
+    assert new_leader != old_leader
+
     lines = made.run("events", "--raft", "-o", "json", "--timeout", "20s").stdout.splitlines()
     events = [json.loads(line) for line in lines]
-    [won] = [event for event in events if (event["type"], event["node"]) == ("became_leader", new)][-1:]
-    asked = [event for event in events if event["type"] == "requested_pre_votes" and event["node"] == new][-1]
-    took = datetime.fromisoformat(won["at"]) - datetime.fromisoformat(asked["at"])
-    assert took >= timedelta(seconds=1.6), "four messages are held back for 0.4 s each"
+    election = [
+        event for event in events if event["type"] == "became_leader" and event["node"] == new_leader
+    ][-1]
+    pre_vote = [
+        event for event in events if event["type"] == "requested_pre_votes" and event["node"] == new_leader
+    ][-1]
+    duration = datetime.fromisoformat(election["at"]) - datetime.fromisoformat(pre_vote["at"])
+    assert duration >= timedelta(seconds=1.6), "four messages are delayed by 0.4 s each"
+
     made.run("heal")
     made.run("task", "wait", task_id, "--timeout", "120s")
-    assert len(made.task(task_id)["attempts"]) == 1, "no lease ended during the election"
+    assert len(made.task(task_id)["attempts"]) == 1, "a lease expired during the election"
 
 
-def test_a_paused_leader_is_replaced_and_follows_when_resumed(three: ProcessCluster) -> None:
-    paused = "n1"  # the node that a client asks first
-    three.run("raft", "transfer-leader", paused)
+def test_frozen_leader_is_replaced_and_rejoins_as_follower(three: ProcessCluster) -> None:
+    old_leader = "n1"  # the node that a client contacts first
+    three.run("raft", "transfer-leader", old_leader)
     three.run("node", "freeze", "leader")
-    assert "already frozen" in three.run("node", "freeze", paused).stdout
-    wait_until(lambda: three.leader() != paused, 20, "another leader")
-    assert three.nodes()[paused]["process"] == "frozen"
-    three.run("node", "thaw", paused)
-    wait_until(lambda: three.nodes()[paused]["raft_role"] == "follower", 20, f"{paused} to follow")
+    assert "already frozen" in three.run("node", "freeze", old_leader).stdout
+    wait_until(lambda: three.leader() != old_leader, 20, "another leader")
+    assert three.nodes()[old_leader]["process"] == "frozen"
+
+    three.run("node", "thaw", old_leader)
+    wait_until(lambda: three.nodes()[old_leader]["raft_role"] == "follower", 20, f"{old_leader} to follow")
 
 
-def test_a_stopped_node_cannot_be_paused(three: ProcessCluster) -> None:
+def test_stopped_node_cannot_be_frozen(three: ProcessCluster) -> None:
     three.run("node", "stop", "n1")
-    refused = three.run("node", "freeze", "n1", code=4)
-    assert "raftctl node start n1" in refused.stderr
+    result = three.run("node", "freeze", "n1", code=4)
+    assert "raftctl node start n1" in result.stderr
 
 
-def test_the_error_for_an_unknown_name_lists_the_known_names(three: ProcessCluster) -> None:
+def test_unknown_node_error_lists_known_nodes(three: ProcessCluster) -> None:
     assert "n1" in three.run("kill", "n7", code=3).stderr
     assert "n1" in three.run("node", "info", "n7", code=3).stderr
     assert "local cluster 'other' not found" in three.run("node", "list", "-c", "other", code=3).stderr
 
 
-def test_the_other_nodes_start_despite_used_ports_and_a_damaged_store(cluster: ClusterFactory) -> None:
-    """After a reboot, other programs may use the ports of nodes, and files may be damaged."""
+def test_start_tolerates_occupied_ports_and_corrupt_store(cluster: ClusterFactory) -> None:
+    """After a reboot, other programs may hold the nodes' ports, and files may be corrupt."""
     made = cluster(3)
     task = made.json("submit", "noop", "--wait")
     ports = [int(made.nodes()[name]["address"].rpartition(":")[2]) for name in ("n1", "n2")]
     made.run("kill", "n1", "n2", "n3")
+
     segment = min((made.directory / "n3" / "data" / "log").iterdir())
     with segment.open("r+b") as log:
         log.seek(600)
-        log.write(b"damaged")
-    with socket.socket() as one, socket.socket() as other:
-        for thief, port in zip((one, other), ports, strict=True):
-            thief.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            thief.bind(("127.0.0.1", port))
-            thief.listen()
-        started = made.run("cluster", "start", code=7)
-    assert "started n1, n2 in" in started.stdout
-    assert f"port {ports[1]} is in use; n2 now uses port" in started.stderr
-    assert started.stderr.endswith("\ntry: raftctl node replace n3\n")
+        log.write(b"corrupt")
+    with socket.socket() as first, socket.socket() as second:
+        for listener, port in zip((first, second), ports, strict=True):
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listener.bind(("127.0.0.1", port))
+            listener.listen()
+        result = made.run("cluster", "start", code=7)
+
+    assert "started n1, n2 in" in result.stdout
+    assert f"port {ports[1]} is in use; n2 now uses port" in result.stderr
+    assert result.stderr.endswith("\ntry: raftctl node replace n3\n")
+
     made.run("node", "replace", "n3")
     assert made.status()["quorum"] == {"voters": 3, "up": 3, "ok": True}
     assert made.task(task["task_id"])["state"] == "succeeded"
 
 
-def test_a_second_raftd_on_the_same_directory_is_refused(three: ProcessCluster) -> None:
+def test_second_node_on_same_data_directory_is_rejected(three: ProcessCluster) -> None:
     leader, pid = three.leader(), three.pid("n1")
-    finished = subprocess.run(
+    result = subprocess.run(
         [
             sys.executable,
             "-m",
@@ -228,50 +246,54 @@ def test_a_second_raftd_on_the_same_directory_is_refused(three: ProcessCluster) 
         check=False,
         env=three.environment,
     )
-    assert finished.returncode == 3, finished.stderr
-    assert "error:" in finished.stderr
+
+    assert result.returncode == 3, result.stderr
+    assert "error:" in result.stderr
     assert (three.status()["leader"], three.pid("n1")) == (leader, pid)
     assert three.nodes()["n1"]["process"] == "running"
 
 
-def test_an_emptied_directory_and_that_of_another_node_are_refused(three: ProcessCluster) -> None:
+def test_empty_or_foreign_data_directory_is_rejected(three: ProcessCluster) -> None:
     three.run("node", "stop", "n1", "n2")
-    own, empty = three.directory / "n1" / "data", three.directory / "n1" / "empty"
+    data, empty = three.directory / "n1" / "data", three.directory / "n1" / "empty"
     empty.mkdir()
-    for other, reason in (
+    for replacement, reason in (
         (three.directory / "n2" / "data", "belongs to node n2"),
         (empty, "is missing or empty"),
     ):
-        with swap_directories(own, other):
-            refused = three.run("node", "start", "n1", code=1)
-        assert reason in refused.stderr
+        with swap_directories(data, replacement):
+            result = three.run("node", "start", "n1", code=1)
+        assert reason in result.stderr
         assert three.nodes()["n1"]["process"] == "down"
 
 
-def test_the_directory_of_another_cluster_is_refused(cluster: ClusterFactory) -> None:
+def test_data_directory_of_another_cluster_is_rejected(cluster: ClusterFactory) -> None:
     made, other = cluster(1), cluster(1, name="other")
     made.run("cluster", "stop")
     data = made.directory / "n1" / "data"
-    data.rename(made.directory / "n1" / "kept")
+    data.rename(made.directory / "n1" / "original")
     other.run("cluster", "stop")
     (other.directory / "n1" / "data").rename(data)
-    refused = made.run("node", "start", "n1", code=1)
-    assert "n1 exited during startup (exit code 3)" in refused.stderr
-    assert f"not to cluster {made.json('cluster', 'info')['cluster_id']}" in refused.stderr
+
+    result = made.run("node", "start", "n1", code=1)
+    assert "n1 exited during startup (exit code 3)" in result.stderr
+    assert f"not to cluster {made.json('cluster', 'info')['cluster_id']}" in result.stderr
+
     data.rename(other.directory / "n1" / "data")
     other.run("cluster", "start")
-    assert other.leader() == "n1", "the other program was not signalled"
+    assert other.leader() == "n1"
 
 
-def test_a_recycled_pid_is_never_signalled(cluster: ClusterFactory) -> None:
+def test_recycled_pid_is_never_signalled(cluster: ClusterFactory) -> None:
     made = cluster(1)
     made.run("node", "stop", "n1")
     with subprocess.Popen([sys.executable, "-S", "-c", "import signal; signal.pause()"]) as bystander:
         identity = identify(bystander.pid)
         assert identity is not None
         earlier = dataclasses.replace(identity, started=identity.started + "0")
-        found = {**dataclasses.asdict(earlier), "started_at": "2026-01-01T00:00:00.000000Z"}
-        (made.directory / "n1" / "pid.json").write_text(json.dumps(found))
+        record = {**dataclasses.asdict(earlier), "started_at": "2026-01-01T00:00:00.000000Z"}
+        (made.directory / "n1" / "pid.json").write_text(json.dumps(record))
+
         assert "already down" in made.run("kill", "n1").stdout
         assert "already down" in made.run("node", "stop", "n1").stdout
         made.run("cluster", "down")
@@ -279,18 +301,18 @@ def test_a_recycled_pid_is_never_signalled(cluster: ClusterFactory) -> None:
         bystander.kill()
 
 
-def test_a_partition_is_created_shown_and_healed(three: ProcessCluster) -> None:
+def test_partition_isolates_leader_until_healed(three: ProcessCluster) -> None:
     leader = three.leader()
     others = sorted({"n1", "n2", "n3"} - {leader})
-    found = three.json("partition", "--add", leader)
-    assert sorted(map(sorted, found["groups"])) == sorted([[leader], others])
+    partition = three.json("partition", "--add", leader)
+    assert sorted(map(sorted, partition["groups"])) == sorted([[leader], others])
     assert wait_until(lambda: three.leader() in others, 30, "a leader on the majority's side")
     three.run("heal")
     assert three.json("status")["blocked_links"] == []
     wait_until(lambda: three.nodes()[leader]["raft_role"] == "follower", 30, f"{leader} to follow")
 
 
-def test_a_cut_has_one_direction_and_survives_a_restart(three: ProcessCluster) -> None:
+def test_one_way_partition_survives_restart(three: ProcessCluster) -> None:
     three.run("partition", "--one-way", "n2", "n3")
     assert three.json("status")["blocked_links"] == [{"from": "n2", "to": "n3"}]
     three.run("kill", "n2")
@@ -299,7 +321,7 @@ def test_a_cut_has_one_direction_and_survives_a_restart(three: ProcessCluster) -
     assert three.json("status")["blocked_links"] == [{"from": "n2", "to": "n3"}]
 
 
-def test_a_node_that_was_down_applies_a_heal_when_it_starts(three: ProcessCluster) -> None:
+def test_heal_applies_to_node_that_was_down(three: ProcessCluster) -> None:
     three.run("partition", "n3", "n1,n2")
     three.run("kill", "n3")
     three.run("heal")
@@ -307,48 +329,51 @@ def test_a_node_that_was_down_applies_a_heal_when_it_starts(three: ProcessCluste
     assert three.json("status")["blocked_links"] == []
 
 
-def test_a_failed_up_prints_the_reason_and_leaves_no_files(cluster: ClusterFactory) -> None:
+def test_failed_up_reports_reason_and_leaves_no_files(cluster: ClusterFactory) -> None:
     made = cluster(0)
     config = made.home / "bad.toml"
     config.write_text("no_such_setting = 1\n")
-    failed = made.run("cluster", "up", "-n", "2", "--config", str(config), code=1)
-    assert "no_such_setting" in failed.stderr
+    result = made.run("cluster", "up", "-n", "2", "--config", str(config), code=1)
+    assert "no_such_setting" in result.stderr
     assert not made.directory.exists()
 
 
-def test_two_clusters_can_run_and_use_selects_the_default_one(cluster: ClusterFactory) -> None:
-    one, other = cluster(1, name="one"), cluster(1, name="other")
-    assert [row["name"] for row in one.json("cluster", "list")] == ["one", "other"]
-    assert one.json("cluster", "info")["cluster_id"] != other.json("cluster", "info")["cluster_id"]
-    one.run("cluster", "use", "nowhere", code=3)
-    bare = ProcessCluster("", one.home)
-    for chosen in (one, other):
-        one.run("cluster", "use", chosen.name)
-        assert bare.json("cluster", "info")["cluster"] == chosen.name
-    one.run("cluster", "down")
-    assert other.status()["leader"] == "n1"
+def test_use_selects_default_cluster(cluster: ClusterFactory) -> None:
+    first, second = cluster(1, name="one"), cluster(1, name="other")
+    assert [row["name"] for row in first.json("cluster", "list")] == ["one", "other"]
+    assert first.json("cluster", "info")["cluster_id"] != second.json("cluster", "info")["cluster_id"]
+
+    first.run("cluster", "use", "nowhere", code=3)
+    default = ProcessCluster("", first.home)
+    for selected in (first, second):
+        first.run("cluster", "use", selected.name)
+        assert default.json("cluster", "info")["cluster"] == selected.name
+
+    first.run("cluster", "down")
+    assert second.status()["leader"] == "n1"
 
 
-def test_cluster_wait_waits_for_a_condition(three: ProcessCluster) -> None:
+def test_wait_blocks_until_condition_holds(three: ProcessCluster) -> None:
     for condition in ("leader", "healthy", "idle"):
         assert three.json("cluster", "wait", "--for", condition)["condition"] == condition
     three.run("cluster", "wait", "--for", "rain", code=2)
+
     follower = next(name for name in ("n1", "n2") if name != three.leader())
     three.run("kill", follower)
-    late = three.run("cluster", "wait", "--for", "healthy", "--timeout", "1s", code=124)
-    assert follower in late.stderr
+    result = three.run("cluster", "wait", "--for", "healthy", "--timeout", "1s", code=124)
+    assert follower in result.stderr
     three.run("cluster", "wait", "--for", "leader")
 
 
-def test_logs_of_a_node_are_shown_and_followed(three: ProcessCluster) -> None:
+def test_node_logs_can_be_followed(three: ProcessCluster) -> None:
     assert three.run("node", "logs", "n1").stdout
-    with three.start("node", "logs", "-f", "n1") as following:
-        assert following.stdout is not None
-        assert following.stdout.readline()
-        following.send_signal(signal.SIGINT)
-        assert following.wait(10) == 130
+    with three.start("node", "logs", "-f", "n1") as process:
+        assert process.stdout is not None
+        assert process.stdout.readline()
+        process.send_signal(signal.SIGINT)
+        assert process.wait(10) == ExitCode.INTERRUPTED
 
 
-def test_a_node_runs_in_its_own_session(three: ProcessCluster) -> None:
-    """A node must not get signals from the terminal in which it was started, such as that of Ctrl-C."""
+def test_node_runs_in_own_session(three: ProcessCluster) -> None:
+    """Terminal signals such as Ctrl-C must not reach the nodes."""
     assert os.getsid(three.pid("n1")) == three.pid("n1")

@@ -95,21 +95,21 @@ with raftctl.Client() as client:
 
 
 def test_every_entry_point_runs_coroutines(shared_pair: ProcessCluster) -> None:
-    run = POOL.run_on_cluster(shared_pair, ENTRY_POINTS)
-    assert (run.exit_code, run.warnings) == (0, []), run.stderr
+    result = POOL.run_on_cluster(shared_pair, ENTRY_POINTS)
+    assert (result.exit_code, result.warnings) == (0, []), result.stderr
 
 
 @pytest.mark.parametrize(
     "wait", ["await asyncio.Event().wait()", "await asyncio.sleep(0)", "threading.Event().wait(1)"]
 )
 def test_cancellation_raises_cancelled_error(shared_pair: ProcessCluster, wait: str) -> None:
-    run = POOL.run_on_cluster(shared_pair, CANCELLATION.format(wait=wait))
-    assert run.exit_code == 0, run.stderr
+    result = POOL.run_on_cluster(shared_pair, CANCELLATION.format(wait=wait))
+    assert result.exit_code == 0, result.stderr
 
 
 @pytest.mark.parametrize("steps", ["exit_in_a_subtask", "alarm", "keep_loop, close_loop"])
 def test_aborted_or_closed_loop_does_not_affect_the_next_call(
     shared_pair: ProcessCluster, steps: str
 ) -> None:
-    run = POOL.run_on_cluster(shared_pair, ISOLATION.format(steps=steps))
-    assert run.exit_code == 0, run.stderr
+    result = POOL.run_on_cluster(shared_pair, ISOLATION.format(steps=steps))
+    assert result.exit_code == 0, result.stderr

@@ -20,9 +20,9 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.browser
 
 
-NUMBERS = (
+TASK_COUNTS = (
     "[...document.querySelectorAll('#stats div')].slice(0, 4)"
-    ".map(one => `${one.lastChild.textContent} ${one.firstChild.textContent}`).join(', ')"
+    ".map(element => `${element.lastChild.textContent} ${element.firstChild.textContent}`).join(', ')"
 )
 
 
@@ -41,16 +41,16 @@ def recording_browser(home: Path) -> Iterator[Path]:
     program, arguments = home / "browser", home / "arguments"
     program.write_text(f'#!/bin/sh\necho "$@" >{arguments}.new\nmv {arguments}.new {arguments}\n')
     program.chmod(0o700)
-    with pytest.MonkeyPatch.context() as changed:
-        changed.setenv("BROWSER", str(program))
-        changed.setenv("HOME", str(home))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("BROWSER", str(program))
+        patch.setenv("HOME", str(home))
         yield arguments
 
 
 @pytest.fixture(scope="module")
 def page(three: ProcessCluster) -> Iterator[Page]:
-    with open_dashboard(three) as opened:
-        yield opened
+    with open_dashboard(three) as dashboard:
+        yield dashboard
 
 
 @contextmanager
@@ -65,35 +65,40 @@ def open_dashboard(cluster: ProcessCluster) -> Iterator[Page]:
         recording_browser(cluster.home) as arguments,
         cluster.start("dashboard", "--port", "0", "--open") as server,
         kill_on_exit(server),
-        browser(program) as opened,
+        browser(program) as page,
     ):
         assert server.stdout is not None
-        wait_until(arguments.exists, TIMEOUT_S, "the start of the browser")
+        wait_until(arguments.exists, TIMEOUT_S, "the browser starts")
         token = server.stdout.readline().strip().partition("#")[2]
-        address = arguments.read_text().strip()
-        assert token not in address, "other users can see the arguments of the browser"
-        forwards = Path(address.removeprefix("file://"))
-        assert token in forwards.read_text()
-        assert forwards.stat().st_mode & 0o777 == 0o600
-        opened.open(address)
-        wait_until(lambda: not forwards.exists(), TIMEOUT_S, "the end of the file that forwards the browser")
-        opened.wait("document.querySelector('#faults')?.textContent.startsWith('Kill n')", TIMEOUT_S)
-        yield opened
-        assert opened.errors == []
+        url = arguments.read_text().strip()
+        assert token not in url, "other users can see the browser's argv"
+        redirect_file = Path(url.removeprefix("file://"))
+        assert token in redirect_file.read_text()
+        assert redirect_file.stat().st_mode & 0o777 == 0o600
+
+        page.open(url)
+        wait_until(lambda: not redirect_file.exists(), TIMEOUT_S, "the redirect file is deleted")
+        page.wait("document.querySelector('#faults')?.textContent.startsWith('Kill n')", TIMEOUT_S)
+        yield page
+
+        assert page.errors == []
         server.send_signal(signal.SIGINT)
-        _, errors = server.communicate(timeout=TIMEOUT_S)
-        assert (server.returncode, "Traceback" in errors) == (ExitCode.INTERRUPTED, False), errors
+        _, stderr = server.communicate(timeout=TIMEOUT_S)
+        assert server.returncode == ExitCode.INTERRUPTED, stderr
+        assert "Traceback" not in stderr
 
 
 def wait_for_text(page: Page, selector: str, text: str) -> None:
     """Wait until an element is visible and contains `text`."""
-    check = f"(one => one?.checkVisibility() && one.innerText.includes({json.dumps(text)}))"
+    check = f"(element => element?.checkVisibility() && element.innerText.includes({json.dumps(text)}))"
     page.wait(f"{check}(document.querySelector({json.dumps(selector)}))", TIMEOUT_S)
 
 
 def fill_in(page: Page, selector: str, text: str) -> None:
     """Set a filter and wait for the task list to update."""
-    change = f"(one => {{ one.value = {json.dumps(text)}; one.dispatchEvent(new Event('input')) }})"
+    change = (
+        f"(element => {{ element.value = {json.dumps(text)}; element.dispatchEvent(new Event('input')) }})"
+    )
     page.run(f"{change}(document.querySelector('{selector}'))")
     page.wait("document.querySelector('#tasks').ariaBusy === 'false'", TIMEOUT_S)
 
@@ -104,22 +109,26 @@ def confirm(page: Page) -> str:
     return page.press("#yes")
 
 
-def test_work_goes_on_while_the_leader_is_killed(three: ProcessCluster, page: Page, tmp_path: Path) -> None:
-    # The tasks wait for a file, so that none ends before the page has shown the job.
+def test_job_progress_and_controls_survive_leader_failure(
+    three: ProcessCluster, page: Page, tmp_path: Path
+) -> None:
+    # The tasks wait for a file, so that none finishes before the dashboard has shown the job.
     go = tmp_path / "go"
     three.run(
         "submit", "--array", "0-59", "shell", "--", "sh", "-c", f"until [ -e {go} ]; do sleep 0.1; done"
     )
     page.wait("document.querySelector('#job-rows').textContent.includes('of 60')", TIMEOUT_S)
+
     leader = page.press("#faults button").removeprefix("Kill ")
-    wait_for_text(page, "#logs", "down")  # Raft unfolds by itself
+    wait_for_text(page, "#logs", "down")  # the Raft panel expands automatically
     page.wait(
         f"/{leader} is down. n. is the leader/.test(document.querySelector('#headline').textContent)",
         TIMEOUT_S,
     )
+
     go.touch()
     page.wait("document.querySelector('#job-rows').textContent.includes('60 succeeded in ')", TIMEOUT_S)
-    page.wait(f"{NUMBERS} === '0 pending, 0 running, 60 succeeded, 0 failed'", TIMEOUT_S)
+    page.wait(f"{TASK_COUNTS} === '0 pending, 0 running, 60 succeeded, 0 failed'", TIMEOUT_S)
 
     three.run("submit", "--array", "0-9", "sleep", "100")
     page.wait("document.querySelector('#job-rows tr:nth-child(2)') !== null", TIMEOUT_S)
@@ -128,6 +137,7 @@ def test_work_goes_on_while_the_leader_is_killed(three: ProcessCluster, page: Pa
     wait_for_text(page, "#job-rows tr:first-child", "0 of 10, paused")
     assert page.press("#job-rows tr:first-child button + button") == "Resume"
     wait_for_text(page, "#job-rows tr:first-child", "Pause")
+
     page.press("#job-rows tr:first-child button")
     assert confirm(page) == "Cancel 10 tasks"
     wait_for_text(page, "#job-rows tr:first-child", "10 cancelled")
@@ -142,53 +152,57 @@ ENTRIES = """Object.fromEntries([...document.querySelectorAll('#logs tr')].map(r
 """Extracts the entry labels of each log, such as ``Entry 12, term 3, not committed``."""
 
 
-def test_entries_of_a_leader_that_is_cut_off_are_replaced() -> None:
+def test_log_view_shows_partitioned_leader_entries_being_replaced() -> None:
     with new_home() as home:
         cluster = ProcessCluster("test", home)
         cluster.run("cluster", "up", "-n", "3", "--slots", "2", "--slow")
         with open_dashboard(cluster) as page:
             cluster.run("submit", "--array", "0-199", "sleep", "1")
             page.wait("document.querySelector('#job-rows').textContent.includes('of 200')", TIMEOUT_S)
-            old = page.press("#faults button:nth-child(3)").removeprefix("Isolate ")
+            old_leader = page.press("#faults button:nth-child(3)").removeprefix("Isolate ")
 
-            def replacements() -> set[str]:
-                """Return the committed entries at whose places the old leader has entries of its own term.
-
-                Others that it has not committed may be on the other nodes, too. Those are never replaced.
-                """
+            def find_conflicting_entries() -> set[str]:
+                """Return the committed entries that conflict with an uncommitted entry of the old leader."""
                 logs: dict[str, list[str]] = page.run(ENTRIES)
-                own = {text.split(", ")[0]: text for text in logs.pop(old) if text.endswith("not committed")}
+                uncommitted = {
+                    text.split(", ")[0]: text
+                    for text in logs.pop(old_leader)
+                    if text.endswith("not committed")
+                }
                 committed = {text for texts in logs.values() for text in texts if "not committed" not in text}
-                return {text for text in committed if text not in own.get(text.split(", ")[0], text)}
+                return {text for text in committed if text not in uncommitted.get(text.split(", ")[0], text)}
 
             expected = wait_until(
-                replacements, TIMEOUT_S, "a new leader writes other entries at the same places"
+                find_conflicting_entries, TIMEOUT_S, "the new leader commits conflicting entries"
             )
             assert page.press("#faults button") == "Heal partition"
-            wait_until(lambda: expected <= set(page.run(ENTRIES)[old]), TIMEOUT_S, f"{old} has {expected}")
+            wait_until(
+                lambda: expected <= set(page.run(ENTRIES)[old_leader]),
+                TIMEOUT_S,
+                f"{old_leader} has {expected}",
+            )
 
             page.wait("document.querySelector('#faults').children.length === 3", TIMEOUT_S)
-            paused = page.press("#faults button:nth-child(2)").removeprefix("Freeze ")
-            page.wait(f"document.querySelector('#faults').textContent === 'Thaw {paused}'", TIMEOUT_S)
+            frozen_node = page.press("#faults button:nth-child(2)").removeprefix("Freeze ")
+            page.wait(f"document.querySelector('#faults').textContent === 'Thaw {frozen_node}'", TIMEOUT_S)
             page.press("#faults button")
             page.wait("document.querySelector('#faults').textContent.startsWith('Kill n')", TIMEOUT_S)
 
 
-def test_only_tasks_that_have_ended_are_listed_for_a_retry(three: ProcessCluster, page: Page) -> None:
-    three.run(
-        "submit", "--name", "tries-again", "--retries", "1", "--backoff", "1h..1h", "shell", "--", "false"
-    )
+def test_bulk_retry_includes_only_finished_tasks(three: ProcessCluster, page: Page) -> None:
+    three.run("submit", "--name", "retrying", "--retries", "1", "--backoff", "1h..1h", "shell", "--", "false")
     wait_for_text(page, "#task-rows", "pending: exit status 1")
-    three.run("submit", "--name", "has-ended", "shell", "--", "false")
+    three.run("submit", "--name", "finished-task", "shell", "--", "false")
     fill_in(page, "#state", "failed")
-    wait_for_text(page, "#task-rows", "has-ended")
+    wait_for_text(page, "#task-rows", "finished-task")
+
     page.press("#bulk-action")
     assert confirm(page) == "Retry 1 task"
     wait_for_text(page, "#notice", "Requeued 1 task")
     fill_in(page, "#state", "")
 
 
-def test_a_retry_says_how_many_tasks_have_come_back(three: ProcessCluster, page: Page) -> None:
+def test_retry_reports_requeued_task_count(three: ProcessCluster, page: Page) -> None:
     failing = three.submit("shell", "--", "false")
     dependent = three.submit("--after", failing, "noop")
     page.run(f"location.hash = '{dependent}'")
@@ -200,8 +214,8 @@ def test_a_retry_says_how_many_tasks_have_come_back(three: ProcessCluster, page:
     page.run("location.hash = ''")
 
 
-def test_old_jobs_and_reasons_are_behind_a_button(three: ProcessCluster, page: Page) -> None:
-    waiting = three.run(
+def test_old_jobs_and_failure_reasons_are_collapsed(three: ProcessCluster, page: Page) -> None:
+    pending_job = three.run(
         "submit", "-q", "noop", "--array", "1-2", "--require", "never=yes", "--name", "present"
     )
     for status in range(11, 15):
@@ -209,6 +223,7 @@ def test_old_jobs_and_reasons_are_behind_a_button(three: ProcessCluster, page: P
             "submit", "--array", "1-1", "--name", f"old-{status}", "shell", "--", "sh", "-c", f"exit {status}"
         )
     wait_for_text(page, "#reason-rows", " ago")
+
     for rows, button, text in (
         ("#reason-rows", "#more-reasons", "status "),
         ("#job-rows", "#more-jobs", "old-"),
@@ -220,12 +235,10 @@ def test_old_jobs_and_reasons_are_behind_a_button(three: ProcessCluster, page: P
         page.press(button)
         page.wait(f"document.querySelector('{rows}').children.length === 3", TIMEOUT_S)
     wait_for_text(page, "#job-rows", "present")
-    three.run("cancel", waiting.stdout.strip())
+    three.run("cancel", pending_job.stdout.strip())
 
 
-def test_the_list_shows_the_end_of_a_task_while_its_request_hangs(
-    three: ProcessCluster, page: Page, tmp_path: Path
-) -> None:
+def test_task_row_updates_while_list_request_hangs(three: ProcessCluster, page: Page, tmp_path: Path) -> None:
     task = three.submit("shell", "--", "sh", "-c", f"until [ -e {tmp_path}/go ]; do sleep 0.1; done")
     row = f"#task-rows [data-key='{task[1:]}']"
     wait_for_text(page, row, "running")
@@ -241,78 +254,81 @@ def test_the_list_shows_the_end_of_a_task_while_its_request_hangs(
         page.run("release()")
 
 
-def test_the_end_of_the_output_is_in_the_window(three: ProcessCluster, page: Page) -> None:
+def test_task_output_is_scrolled_to_bottom(three: ProcessCluster, page: Page) -> None:
     task = three.submit("shell", "--", "seq", "500")
     three.run("wait", task)
     page.run(f"location.hash = '{task}'")
     wait_for_text(page, "#details pre", "500")
     assert page.run(
-        "(one => one.getBoundingClientRect().bottom <= innerHeight + 1 && one.scrollTop > 400 * 16)"
+        "(element => element.getBoundingClientRect().bottom <= innerHeight + 1 && element.scrollTop > 400 * 16)"
         "(document.querySelector('#details pre'))"
     )
     page.run("location.hash = ''")
 
 
-def test_no_earlier_timer_hides_an_error(page: Page) -> None:
-    shown = page.run("""import('/page/actions.js').then(async ({ runAction }) => {
+def test_earlier_notice_timer_does_not_hide_error(page: Page) -> None:
+    notice = page.run("""import('/page/actions.js').then(async ({ runAction }) => {
         const [real, timers] = [{ setTimeout, clearTimeout }, new Set()]
         window.setTimeout = action => { timers.add(action); return action }
         window.clearTimeout = timer => timers.delete(timer) || real.clearTimeout.call(window, timer)
         await runAction({}, async () => ['done'])
-        await runAction({}, async () => { throw new Error('refused') })
+        await runAction({}, async () => { throw new Error('rejected') })
         Object.assign(window, real)
         for (const action of timers) action()
         return document.querySelector('#notice').textContent
     })""")
-    assert shown == "refused"
+    assert notice == "rejected"
 
 
-def test_streams_are_requested_so_that_the_proxy_of_jupyter_passes_them_on(page: Page) -> None:
-    """It holds back all other responses until they end, so the page would never show anything."""
+def test_streams_request_event_stream_content_type(page: Page) -> None:
+    """Jupyter's proxy buffers all other responses until they complete, so the dashboard would stay empty."""
     accepted = page.run(
         "import('/page/connection.js').then(async ({ streamMessages, streamText }) => {"
         "const [real, accepted] = [fetch, []];"
         "window.fetch = async (_, { headers }) => { accepted.push(headers.accept); return new Response('') };"
-        "const asked = [streamMessages().next(), streamText('/tasks/t1/output').next()];"
-        "window.fetch = real; await Promise.all(asked); return accepted })"
+        "const requests = [streamMessages().next(), streamText('/tasks/t1/output').next()];"
+        "window.fetch = real; await Promise.all(requests); return accepted })"
     )
     assert accepted == ["text/event-stream"] * 2
 
 
-def test_one_failure_among_20_000_tasks_is_found_opened_and_retried(tmp_path: Path) -> None:
+def test_failed_task_among_20_000_can_be_found_and_retried(tmp_path: Path) -> None:
     repaired = tmp_path / "repaired"
     with new_home() as home:
         cluster = ProcessCluster("test", home)
         cluster.run("cluster", "up", "-n", "1", "--slots", "4")
         cluster.run("submit", "--array", "1-7000", "noop")
-        for number, reason in enumerate(
-            ("bad header in sample 7", "the checksum is wrong", "bad header in sample 9")
-        ):
-            (tmp_path / str(number)).write_text(
-                reason
-            )  # not in the command, where a search would find it, too
+        reasons = ("bad header in sample 7", "the checksum is wrong", "bad header in sample 9")
+        for number, reason in enumerate(reasons):
+            # Keep the reason out of the command line, which the search also matches.
+            (tmp_path / str(number)).write_text(reason)
             cluster.submit("shell", "--", "sh", "-c", f"[ -e {repaired} ] || ! cat {tmp_path}/{number} >&2")
         cluster.run("submit", "--array", "1-12997", "noop")
+
         with open_dashboard(cluster) as page:
-            page.wait(f"{NUMBERS} === '0 pending, 0 running, 19,997 succeeded, 3 failed'", 5 * TIMEOUT_S)
-            assert not page.run("document.querySelector('#logs').checkVisibility()"), "Raft is folded"
+            page.wait(f"{TASK_COUNTS} === '0 pending, 0 running, 19,997 succeeded, 3 failed'", 5 * TIMEOUT_S)
+            assert not page.run("document.querySelector('#logs').checkVisibility()"), (
+                "the Raft panel is collapsed"
+            )
             assert not page.run("document.querySelector('#faults').checkVisibility()")
             wait_for_text(page, "#reason-rows", "2 \N{MULTIPLICATION SIGN}")
             wait_for_text(page, "#reason-rows", "e.g. bad header in sample")  # whichever failed last
+
             fill_in(page, "#search", "Checksum")
             assert page.run("document.querySelectorAll('#task-rows tr').length") == 1
             page.press("#task-rows tr")
-            address = page.run("location.href")
-            assert address.endswith("/#t7002")
+            task_url = page.run("location.href")
+            assert task_url.endswith("/#t7002")
 
-            # An address with a wrong token does not replace the right one either.
-            for visited in (address.replace("t7002", "x" * 22), address):
+            # Opening a URL with an invalid token does not overwrite the stored token.
+            for url in (task_url.replace("t7002", "x" * 22), task_url):
                 page.open("about:blank")
                 page.wait("location.href === 'about:blank'", TIMEOUT_S)
-                page.open(visited)
+                page.open(url)
                 wait_for_text(page, "#headline", "is the leader")
             page.errors[:] = [error for error in page.errors if "403" not in error]
             wait_for_text(page, "#details", "the checksum is wrong")
+
             repaired.touch()
             assert page.press("#details button") == "Retry"
             wait_for_text(page, "#details", "succeeded")
@@ -320,87 +336,95 @@ def test_one_failure_among_20_000_tasks_is_found_opened_and_retried(tmp_path: Pa
 
 
 @pytest.mark.parametrize(("role", "expected"), [("submitter", ["Cancel own"]), ("viewer", [])])
-def test_buttons_that_would_be_refused_are_not_shown(
-    three: ProcessCluster, role: str, expected: list[str]
-) -> None:
-    program, path = find_chromium(), f"{role}.join"
+def test_unauthorized_actions_are_hidden(three: ProcessCluster, role: str, expected: list[str]) -> None:
+    join_file = f"{role}.join"
+    program = find_chromium()
     assert program is not None
     three.run("cluster", "invite", role, "--role", role)
-    waiting = ("submit", "noop", "--array", "1-2", "--require", "never=yes", "--name")
-    three.run(*waiting, f"not-for-{role}")
+    submit_pending = ("submit", "noop", "--array", "1-2", "--require", "never=yes", "--name")
+    three.run(*submit_pending, f"not-for-{role}")
     if expected:
-        three.run("--join-file", path, *waiting, "own")
+        three.run("--join-file", join_file, *submit_pending, "own")
+
     with (
-        three.start("--join-file", path, "dashboard", "--port", "0") as server,
+        three.start("--join-file", join_file, "dashboard", "--port", "0") as server,
         kill_on_exit(server),
-        browser(program) as opened,
+        browser(program) as page,
     ):
         assert server.stdout is not None
-        opened.open(server.stdout.readline().strip())
-        opened.wait(f"document.querySelector('#job-rows')?.textContent.includes('not-for-{role}')", TIMEOUT_S)
+        page.open(server.stdout.readline().strip())
+        page.wait(f"document.querySelector('#job-rows')?.textContent.includes('not-for-{role}')", TIMEOUT_S)
         buttons = "document.querySelectorAll('#job-rows button:first-child:not([hidden])')"
-        labels = opened.run(f"[...{buttons}].map(one => one.ariaLabel)")
+        labels = page.run(f"[...{buttons}].map(element => element.ariaLabel)")
         assert [label.rpartition(" ")[0] for label in labels] == expected
-        assert opened.errors == []
+        assert page.errors == []
     three.run("cancel", "--all-owners")
 
 
-def test_the_page_is_small_and_asks_no_other_server(page: Page) -> None:
+def test_assets_are_small_and_self_hosted(page: Page) -> None:
     """The first load needs at most 24 requests and 130 kB."""
     sizes = get_asset_sizes(page)
     assert 10 < len(sizes) <= 21, "the messages, the tasks and the failures need a request each"
     assert sum(sizes) < 130_000
-    own = page.run("location.origin")
-    assert page.run(f"performance.getEntriesByType('resource').every(one => one.name.startsWith('{own}/'))")
+    origin = page.run("location.origin")
+    assert page.run(
+        f"performance.getEntriesByType('resource').every(entry => entry.name.startsWith('{origin}/'))"
+    )
 
 
-def test_a_removed_node_has_no_details(page: Page) -> None:
-    """The timeline still has its name, next to its attempts."""
-    opened = "import('/page/details.js').then(one => new one.DetailPanel({ nodes: [] }).openNode('n9'))"
-    assert page.run(f"{opened}.catch(error => error.message)") == "n9 is no longer in the cluster"
+def test_removed_node_has_no_details(page: Page) -> None:
+    """The timeline still links to a removed node from its attempts."""
+    open_details = (
+        "import('/page/details.js').then(details => new details.DetailPanel({ nodes: [] }).openNode('n9'))"
+    )
+    assert page.run(f"{open_details}.catch(error => error.message)") == "n9 is no longer in the cluster"
 
 
-def event(at_ms: int, node: str, what: str, *peers: str, term: int = 2) -> dict[str, Any]:
+def make_event(at_ms: int, node: str, kind: str, *peers: str, term: int = 2) -> dict[str, Any]:
     """Build a Raft event in the server's format."""
-    return {"at_ms": at_ms, "node": node, "event": what, "peers": peers, "term": term}
+    return {"at_ms": at_ms, "node": node, "event": kind, "peers": peers, "term": term}
 
 
-CUT_OFF = (
-    event(1_000, "n1", "became_leader"),
-    event(1_010, "n2", "became_follower", "n1"),
-    event(5_000, "n1", "partitioned", "n2", "n3"),
-    event(5_001, "n2", "partitioned", "n1"),
-    event(5_001, "n3", "partitioned", "n1"),
-    event(6_500, "n3", "became_leader", term=3),
-    event(6_510, "n2", "became_follower", "n3", term=3),
-    event(6_600, "n1", "no_quorum"),
-    event(9_000, "n1", "healed", "n2", "n3"),
+PARTITION_EVENTS = (
+    make_event(1_000, "n1", "became_leader"),
+    make_event(1_010, "n2", "became_follower", "n1"),
+    make_event(5_000, "n1", "partitioned", "n2", "n3"),
+    make_event(5_001, "n2", "partitioned", "n1"),
+    make_event(5_001, "n3", "partitioned", "n1"),
+    make_event(6_500, "n3", "became_leader", term=3),
+    make_event(6_510, "n2", "became_follower", "n3", term=3),
+    make_event(6_600, "n1", "no_quorum"),
+    make_event(9_000, "n1", "healed", "n2", "n3"),
 )
-KILLED = (  # n1 has forgotten its events: only n2 knows that it led
-    event(1_010, "n2", "became_follower", "n1"),
-    event(5_000, "n2", "peer_exited", "n1"),
-    event(5_001, "n3", "peer_exited", "n1"),
-    event(5_400, "n3", "became_leader", term=3),
-    event(9_000, "n1", "started", term=3),
+KILL_EVENTS = (  # n1 lost its events on restart; only n2 recorded its leadership
+    make_event(1_010, "n2", "became_follower", "n1"),
+    make_event(5_000, "n2", "peer_exited", "n1"),
+    make_event(5_001, "n3", "peer_exited", "n1"),
+    make_event(5_400, "n3", "became_leader", term=3),
+    make_event(9_000, "n1", "started", term=3),
 )
 
 
 @pytest.mark.parametrize(
-    ("events", "expected", "without_leader"),
+    ("events", "expected", "gap"),
     [
         (
-            CUT_OFF,
+            PARTITION_EVENTS,
             ["n1 elected, term 2", "n1 is partitioned", "n3 elected, term 3", "n1 is back"],
             [5_000, 6_500],
         ),
-        (KILLED, ["n1 elected, term 2", "n1 is down", "n3 elected, term 3", "n1 is back"], [5_000, 5_400]),
+        (
+            KILL_EVENTS,
+            ["n1 elected, term 2", "n1 is down", "n3 elected, term 3", "n1 is back"],
+            [5_000, 5_400],
+        ),
     ],
     ids=["partitioned", "killed"],
 )
-def test_what_the_timeline_shows_about_an_election(
-    page: Page, events: tuple[dict[str, Any], ...], expected: list[str], without_leader: list[int]
+def test_timeline_shows_elections_and_leaderless_gaps(
+    page: Page, events: tuple[dict[str, Any], ...], expected: list[str], gap: list[int]
 ) -> None:
-    shown = page.run(
+    timeline = page.run(
         "import('/page/raft-history.js').then(raft => {"
         f"const events = {json.dumps(events)};"
         "const absences = [...raft.findDowntimes(events), ...raft.findPartitions(events, ['n1', 'n2', 'n3'])];"
@@ -408,5 +432,5 @@ def test_what_the_timeline_shows_about_an_election(
         "return { marks: raft.buildMarkers(leads, absences).map(mark => mark.text),"
         "gaps: raft.findLeaderGaps(leads) } })"
     )
-    assert shown["marks"] == expected
-    assert shown["gaps"] == [{"start": without_leader[0], "end": without_leader[1]}]
+    assert timeline["marks"] == expected
+    assert timeline["gaps"] == [{"start": gap[0], "end": gap[1]}]

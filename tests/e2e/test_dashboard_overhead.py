@@ -11,7 +11,6 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
-from operator import sub
 from statistics import median
 from urllib.request import Request, urlopen
 
@@ -30,7 +29,7 @@ ALL_UP = "/All 5 nodes are up/.test(document.querySelector('#headline')?.textCon
 ROUNDS = 15
 ROUND_WINDOW_S = 4.0
 """Kept short: within a minute, machine speed drifts by more than the dashboard adds to the leader's load."""
-PICTURES = 50
+FRAMES = 50
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,16 +71,16 @@ def dashboard() -> Iterator[OpenDashboard]:
             yield OpenDashboard(cluster, address, page, sorted(set(descendants(os.getpid())) - before))
 
 
-def check_limit(what: str, value: float, most: float, unit: str) -> None:
+def assert_within_limit(label: str, value: float, limit: float, unit: str) -> None:
     """Print a measurement and assert that it is within its limit."""
-    print(f"\n{what}: {value:.1f} {unit}, at most {most:.1f}")
-    assert value <= most
+    print(f"\n{label}: {value:.1f} {unit}, at most {limit:.1f}")
+    assert value <= limit
 
 
-def test_first_load(dashboard: OpenDashboard) -> None:
+def test_initial_load_size(dashboard: OpenDashboard) -> None:
     sizes = get_asset_sizes(dashboard.page)
-    check_limit("first load", sum(sizes) / 1000, 130, "kB")
-    check_limit("first load", len(sizes), 24, "requests")
+    assert_within_limit("first load", sum(sizes) / 1000, 130, "kB")
+    assert_within_limit("first load", len(sizes), 24, "requests")
 
 
 HISTORY = """(async () => {
@@ -109,53 +108,59 @@ HISTORY = """(async () => {
 })()"""
 
 
-def test_drawing_100_000_attempts(dashboard: OpenDashboard) -> None:
+def test_timeline_draw_time_with_100_000_attempts(dashboard: OpenDashboard) -> None:
     page = dashboard.page
 
     def thread_ms() -> float:
-        """Return the processor time of the thread that runs the scripts of the page."""
-        metrics = {one["name"]: one["value"] for one in page.send("Performance.getMetrics")["metrics"]}
+        """Return the CPU time of the page's main thread."""
+        metrics = {
+            metric["name"]: metric["value"] for metric in page.send("Performance.getMetrics")["metrics"]
+        }
         return 1000 * float(metrics["ThreadTime"])
 
     page.send("Performance.enable", timeDomain="threadTicks")
     page.run(HISTORY)
     before_ms = thread_ms()
-    page.run(f"for (let picture = 0; picture < {PICTURES}; picture++) window.large.draw()")
-    check_limit("one picture of 100,000 attempts", (thread_ms() - before_ms) / PICTURES, 20, "ms")
+    page.run(f"for (let frame = 0; frame < {FRAMES}; frame++) window.large.draw()")
+    assert_within_limit("one frame of 100,000 attempts", (thread_ms() - before_ms) / FRAMES, 20, "ms")
 
 
-def test_an_idle_page(dashboard: OpenDashboard) -> None:
-    """A browser also works while it shows an empty page. So compare both."""
+def test_idle_browser_cpu_usage(dashboard: OpenDashboard) -> None:
+    """A browser uses CPU even for a blank page, so that baseline is subtracted."""
     page, pids = dashboard.page, dashboard.browser_pids
     page.open("about:blank")
     wait_idle(page)
-    empty = measure_cpu_percent(page, pids)
+    baseline = measure_cpu_percent(page, pids)
+
     page.open(dashboard.address)  # without the history of another test
     page.wait(ALL_UP, TIMEOUT_S)
-    wait_idle(page)  # until the work after the start is done
-    used = measure_cpu_percent(page, pids)
-    print(f"\nempty page and idle page: {empty:.1f} and {used:.1f} %")
-    check_limit("browser with an idle page, more than with an empty one", used - empty, 1, "% of a core")
+    wait_idle(page)  # let startup work finish
+    usage = measure_cpu_percent(page, pids)
+    print(f"\nempty page and idle page: {baseline:.1f} and {usage:.1f} %")
+    assert_within_limit("idle dashboard overhead", usage - baseline, 1, "% of a core")
 
 
-def test_the_leader_with_ten_pages(dashboard: OpenDashboard) -> None:
-    """Compare the leader without and with pages in turn, while tasks end all the time."""
+def test_leader_cpu_overhead_with_ten_subscribers(dashboard: OpenDashboard) -> None:
+    """Measurements with and without subscribers are interleaved under a steady task load."""
     cluster, page = dashboard.cluster, dashboard.page
     page.open("about:blank")
     leader = [cluster.pid(cluster.leader())]
     cluster.submit("--array", "0-9999", "sleep", "0.5")
-    shares: dict[bool, list[float]] = {False: [], True: []}
-    for has_pages in (False, True) * ROUNDS:
+
+    def measure_leader(subscribers: int) -> float:
         with ExitStack() as stack:
-            for _ in range(10 * has_pages):
-                stack.enter_context(
-                    urlopen(Request(f"{dashboard.server}/messages", headers=dashboard.headers))
-                )
+            for _ in range(subscribers):
+                request = Request(f"{dashboard.server}/messages", headers=dashboard.headers)
+                stack.enter_context(urlopen(request))
             wait_idle(page, ROUND_WINDOW_S / 2)
-            shares[has_pages].append(measure_cpu_percent(page, leader, ROUND_WINDOW_S))
+            return measure_cpu_percent(page, leader, ROUND_WINDOW_S)
+
+    samples = [(measure_leader(0), measure_leader(10)) for _ in range(ROUNDS)]
     cluster.run("cancel", "j1")
-    print(f"\nwithout and with ten pages: {shares}")
-    check_limit("leader, for ten pages", median(map(sub, shares[True], shares[False])), 2.5, "% of a core")
+
+    print(f"\nwithout and with ten subscribers: {samples}")
+    overhead = median(usage - baseline for baseline, usage in samples)
+    assert_within_limit("leader overhead for ten subscribers", overhead, 2.5, "% of a core")
 
 
 def wait_idle(page: Page, window_s: float = WINDOW_S) -> None:
@@ -165,6 +170,6 @@ def wait_idle(page: Page, window_s: float = WINDOW_S) -> None:
 
 def measure_cpu_percent(page: Page, pids: list[int], window_s: float = WINDOW_S) -> float:
     """Return the processes' CPU usage as a percentage of one core."""
-    before_ms, began_s = cpu_ms(pids), time.monotonic()
+    before_ms, start_s = cpu_ms(pids), time.monotonic()
     wait_idle(page, window_s)
-    return (cpu_ms(pids) - before_ms) / (time.monotonic() - began_s) / 10
+    return (cpu_ms(pids) - before_ms) / (time.monotonic() - start_s) / 10

@@ -16,24 +16,25 @@ from tests.support.process_cluster import ProcessCluster
 
 
 @pytest.mark.timeout(900)
-def test_every_command_of_the_readme_can_be_pasted_into_a_fresh_clone(home: Path, tmp_path: Path) -> None:
+def test_readme_commands_run_in_fresh_clone(home: Path, tmp_path: Path) -> None:
     clone = tmp_path / "clone"
     for name in ("raftd", "raftctl", "docs"):
         shutil.copytree(ROOT / name, clone / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, clone)
+
     checks, *blocks = (
         text for _, _, text in _BLOCK.findall((ROOT / "README.md").read_text(encoding="utf-8"))
     )
-    assert checks == "scripts/demo\nscripts/test\n"  # scripts/nightly and .ci/run type these two
+    assert checks == "scripts/demo\nscripts/test\n"  # scripts/nightly and .ci/run run these two
     assert not any("#" in block for block in blocks), "an interactive zsh has no comments"
 
     environment = ProcessCluster("default", home).environment
     del environment["PYTHONPATH"]
     environment["PATH"] = os.pathsep.join((str(Path(sys.executable).resolve().parent), environment["PATH"]))
-    # Nobody is there to press `q`. test_live_screen.py runs the live screen on a terminal.
+    # `--watch` would wait for a key. test_live_screen.py runs the live screen on a terminal.
     script = "".join(blocks).replace("raftctl status --watch\n", "raftctl status\n")
-    finished = subprocess.run(
+    result = subprocess.run(
         ["bash", "-exc", script],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
@@ -43,7 +44,8 @@ def test_every_command_of_the_readme_can_be_pasted_into_a_fresh_clone(home: Path
         cwd=clone,
         env=environment,
     )
-    assert finished.returncode == 0, finished.stdout
+
+    assert result.returncode == 0, result.stdout
     for line in (
         "task 5",
         "train --lr 0.01 --depth 5",
@@ -51,29 +53,27 @@ def test_every_command_of_the_readme_can_be_pasted_into_a_fresh_clone(home: Path
         "50 succeeded",
         "deleted default",
     ):
-        assert line in finished.stdout
+        assert line in result.stdout
     assert (clone / "spheres.png").exists()
 
 
 @pytest.mark.timeout(600)  # the test runs about thirty commands, one after the other
-def test_the_first_hour_is_as_documented(home: Path, tmp_path: Path) -> None:
+def test_tutorial_examples(home: Path, tmp_path: Path) -> None:
     replay_steps(parse_steps(ROOT / "docs/getting-started/tutorial.md"), home, tmp_path)
 
 
 @pytest.mark.timeout(600)
-def test_the_cheat_sheet_recipes_handle_names_with_spaces(home: Path, tmp_path: Path) -> None:
+def test_cheat_sheet_examples(home: Path, tmp_path: Path) -> None:
     replay_steps(parse_steps(ROOT / "docs/getting-started/cheat-sheet.md"), home, tmp_path)
 
 
 @pytest.mark.nightly  # its commands need half a minute of CPU time
 @pytest.mark.timeout(900)
-def test_programs_run_as_their_guide_shows(
-    home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")  # the machine of the guide has no GPUs
+def test_programs_guide_examples(home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")  # the guide assumes no GPUs
     replay_steps(parse_steps(ROOT / "docs/guide/programs.md"), home, tmp_path)
 
 
 @pytest.mark.timeout(600)
-def test_the_exercises_show_what_is_documented(home: Path, tmp_path: Path) -> None:
+def test_raft_exercises(home: Path, tmp_path: Path) -> None:
     replay_steps(parse_steps(ROOT / "docs/learn-raft/exercises.md"), home, tmp_path)

@@ -11,27 +11,31 @@ import pytest
 from raftctl import Client, Submission
 from tests.support.process_cluster import ClusterFactory
 
-LIMIT = 200
+FD_LIMIT = 200
 
 
-def test_many_connections_leave_descriptors_for_the_log(
+def test_connection_flood_does_not_block_log_writes(
     cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = cluster(0)
     config = tmp_path / "raftd.toml"
     config.write_text("segment_bytes = 65536\n")
-    up = [sys.executable, "-m", "raftctl", "cluster", "up", "-n", "1", "--slots=1", "--config", str(config)]
-    limited = ["sh", "-c", f'ulimit -n {LIMIT} && exec "$@"', "sh", *up]
-    subprocess.run(limited, check=True, capture_output=True, cwd=made.home, env=made.environment, timeout=60)
+    argv = [sys.executable, "-m", "raftctl", "cluster", "up", "-n", "1", "--slots=1", "--config", str(config)]
+    limited_argv = ["sh", "-c", f'ulimit -n {FD_LIMIT} && exec "$@"', "sh", *argv]
+    subprocess.run(
+        limited_argv, check=True, capture_output=True, cwd=made.home, env=made.environment, timeout=60
+    )
     pid = made.pid("n1")
     host, _, port = made.nodes()["n1"]["address"].rpartition(":")
+
     monkeypatch.setenv("XDG_STATE_HOME", str(made.home))
-    with Client(cluster=made.name) as client, ExitStack() as strangers:
+    with Client(cluster=made.name) as client, ExitStack() as connections:
         client.wait([client.submit(Submission("noop")).task_id], timeout=60)  # now the client is connected
-        for _ in range(LIMIT + 50):
-            strangers.enter_context(socket.create_connection((host, int(port)), 10))
-        large = Submission("noop", stdin=b"x" * 16_000)
-        ids = [client.submit(large).task_id for _ in range(20)]  # enough for several log segments
-        assert {task.state for task in client.wait(ids, timeout=60)} == {"succeeded"}
+        for _ in range(FD_LIMIT + 50):
+            connections.enter_context(socket.create_connection((host, int(port)), 10))
+        large_task = Submission("noop", stdin=b"x" * 16_000)
+        task_ids = [client.submit(large_task).task_id for _ in range(20)]  # enough for several log segments
+        assert {task.state for task in client.wait(task_ids, timeout=60)} == {"succeeded"}
+
     made.run("submit", "noop", "--wait")
     assert made.pid("n1") == pid

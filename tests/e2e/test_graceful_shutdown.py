@@ -13,7 +13,7 @@ from tests.support.waiting import wait_until
 
 
 def start_saving_task(made: ProcessCluster, directory: Path) -> None:
-    """Run a task that saves after SIGTERM, as soon as the file ``go`` exists. Later attempts succeed at once."""
+    """Run a task that handles SIGTERM by saving once the file ``go`` exists. Later attempts succeed immediately."""
     save = "touch told; until [ -e go ]; do sleep 0.1; done; touch saved; exit"
     script = (
         f"cd {directory}; [ -e runs ] && exit; trap '{save}' TERM; touch runs; while :; do sleep 0.1; done"
@@ -22,34 +22,37 @@ def start_saving_task(made: ProcessCluster, directory: Path) -> None:
     wait_until((directory / "runs").exists, 60, "the task runs")
 
 
-def test_node_stop_waits_for_a_task_and_names_it(cluster: ClusterFactory, tmp_path: Path) -> None:
-    (config := tmp_path / "raftd.toml").write_text("stop_grace_ms = 0")
+def test_node_stop_waits_for_task_grace_period(cluster: ClusterFactory, tmp_path: Path) -> None:
+    config = tmp_path / "raftd.toml"
+    config.write_text("stop_grace_ms = 0")
     made = cluster(1, "--slots", "1", "--config", str(config))
     start_saving_task(made, tmp_path)
-    with made.start("node", "stop", "n1") as stopping:
-        assert stopping.stderr is not None
-        select.select([stopping.stderr], [], [], 60)
+
+    with made.start("node", "stop", "n1") as process:
+        assert process.stderr is not None
+        select.select([process.stderr], [], [], 60)
         (tmp_path / "go").touch()
-        _, said = stopping.communicate(timeout=60)
-    assert "waiting up to 10m00s for t1" in said
-    assert (stopping.returncode, (tmp_path / "saved").exists()) == (0, True)
+        _, stderr = process.communicate(timeout=60)
+
+    assert "waiting up to 10m00s for t1" in stderr
+    assert process.returncode == 0
+    assert (tmp_path / "saved").exists()
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGQUIT, marks=pytest.mark.nightly)])
-def test_a_second_signal_ends_the_wait_and_the_end_is_reported(
-    cluster: ClusterFactory, tmp_path: Path, number: int
-) -> None:
-    (config := tmp_path / "raftd.toml").write_text(
-        "stop_grace_ms = 600000" if number == signal.SIGINT else ""
-    )
+@pytest.mark.parametrize("signum", [signal.SIGINT, pytest.param(signal.SIGQUIT, marks=pytest.mark.nightly)])
+def test_second_signal_aborts_grace_period(cluster: ClusterFactory, tmp_path: Path, signum: int) -> None:
+    config = tmp_path / "raftd.toml"
+    config.write_text("stop_grace_ms = 600000" if signum == signal.SIGINT else "")
     made = cluster(1, "--slots", "1", "--config", str(config))
     start_saving_task(made, tmp_path)
     node = made.process("n1")
     assert node is not None
+
     os.kill(node.pid, signal.SIGTERM)
-    wait_until((tmp_path / "told").exists, 60, "the task has got SIGTERM")
-    os.kill(node.pid, number)
-    wait_until(lambda: not is_alive(node), 60, "the node has ended")
+    wait_until((tmp_path / "told").exists, 60, "the task receives SIGTERM")
+    os.kill(node.pid, signum)
+    wait_until(lambda: not is_alive(node), 60, "the node exits")
+
     made.run("cluster", "start")
     made.run("wait", "t1")
     assert "when its node shut down" in made.task("t1")["attempts"][0]["reason"]

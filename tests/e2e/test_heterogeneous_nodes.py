@@ -22,7 +22,12 @@ class MissingOn:
 
     def __reduce__(self) -> tuple[Any, ...]:
         nodes = self._nodes
-        return lambda: import_module("abacus") if (node := os.environ["RAFTD_NODE"]) in nodes else node, ()
+
+        def load() -> object:
+            node = os.environ["RAFTD_NODE"]
+            return import_module("abacus") if node in nodes else node
+
+        return load, ()
 
 
 @pytest.fixture(autouse=True)
@@ -33,26 +38,27 @@ def nodes(pair: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 @pytest.mark.parametrize("options", [{}, {"name": "named"}])
-def test_calls_move_to_the_node_that_has_their_module(nodes: list[str], options: Any) -> None:
+def test_calls_move_to_node_with_required_module(nodes: list[str], options: Any) -> None:
     with RaftExecutor(initializer=int, **options) as executor:  # with an initializer, it is a new program
         assert set(executor.map(str, [MissingOn(nodes[0])] * 20, timeout=60)) == {nodes[1]}
 
 
-def test_errors_name_the_nodes_without_the_module(nodes: list[str]) -> None:
-    words = f"'abacus'; the module is missing on {', '.join(nodes)}; .*project="
+def test_import_error_lists_nodes_missing_module(nodes: list[str]) -> None:
+    message = f"'abacus'; the module is missing on {', '.join(nodes)}; .*project="
     with RaftExecutor() as executor:
-        with pytest.raises(ModuleNotFoundError, match=words):
+        with pytest.raises(ModuleNotFoundError, match=message):
             executor.submit(str, MissingOn(*nodes)).result(60)
         with pytest.raises(ModuleNotFoundError, match=r"'abacus'\nin .*task t.* on node"):
             executor.submit(import_module, "abacus").result(60)
+
     with (
         RaftExecutor(initializer=import_module, initargs=("abacus",)) as executor,
-        pytest.raises(BrokenExecutor, match=words),
+        pytest.raises(BrokenExecutor, match=message),
     ):
         executor.submit(int).result(60)
 
 
-def test_without_a_node_for_its_python_a_call_is_refused_or_waits(
+def test_python_mismatch_rejects_local_call_and_queues_remote_call(
     pair: ProcessCluster, nodes: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     address = pair.nodes()[nodes[0]]["address"]
@@ -62,10 +68,11 @@ def test_without_a_node_for_its_python_a_call_is_refused_or_waits(
                 local.admin.set_labels(node, labels={"python": "2.7"})
             with pytest.raises(InvalidArguments, match=r"the nodes have Python 2\.7"):
                 local.call(int).result(60)
-            waiting = remote.submit(abs, -1)
+
+            future = remote.submit(abs, -1)
             note = f"is waiting for a node with Python {PYTHON_VERSION}; the nodes have 2.7"
             wait_until(lambda: note in caplog.text, 60, "the note is printed")
         finally:
             for node in nodes:
                 local.admin.set_labels(node, remove=["python"])
-        assert waiting.result(60) == 1
+        assert future.result(60) == 1

@@ -98,9 +98,9 @@ PROGRAMS = {
 }
 
 
-def run(pair: ProcessCluster, tmp_path: Path, source: str) -> None:
+def run_program(pair: ProcessCluster, tmp_path: Path, source: str) -> None:
     (tmp_path / "program.py").write_text(PRELUDE + dedent(source))
-    program = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "program.py"],
         cwd=tmp_path,
         env={**pair.environment, "RAFTCTL_CLUSTER": pair.name},
@@ -109,17 +109,17 @@ def run(pair: ProcessCluster, tmp_path: Path, source: str) -> None:
         timeout=DEADLINE_S,
         check=False,
     )
-    assert program.returncode <= 0, program.stderr
-    assert "try:" not in program.stderr
+    assert result.returncode <= 0, result.stderr
+    assert "try:" not in result.stderr
 
 
 @pytest.mark.parametrize("case", PROGRAMS)
-def test_ctrl_c_stops_a_running_call_gracefully(pair: ProcessCluster, tmp_path: Path, case: str) -> None:
-    run(pair, tmp_path, PROGRAMS[case])
+def test_ctrl_c_stops_running_call_gracefully(pair: ProcessCluster, tmp_path: Path, case: str) -> None:
+    run_program(pair, tmp_path, PROGRAMS[case])
     wait_until((tmp_path / "saved").exists, DEADLINE_S, "the call's SIGTERM handler finishes")
 
 
-def test_calls_made_after_ctrl_c_finish(pair: ProcessCluster, tmp_path: Path) -> None:
+def test_calls_submitted_after_ctrl_c_finish(pair: ProcessCluster, tmp_path: Path) -> None:
     program = """
         def clean_up(name):
             threading.Event().wait(0.5)
@@ -132,6 +132,6 @@ def test_calls_made_after_ctrl_c_finish(pair: ProcessCluster, tmp_path: Path) ->
                     second.submit(clean_up, "cleaned")
                     raise ValueError
             except ValueError: executor.submit(clean_up, "released")"""
-    run(pair, tmp_path, program)
+    run_program(pair, tmp_path, program)
     assert (tmp_path / "cleaned").exists()
     assert (tmp_path / "released").exists()

@@ -17,155 +17,156 @@ from tests.support.ports import free_port, free_ports
 from tests.support.process_cluster import COMMAND_TIMEOUT_S, ProcessCluster, wait_for_log
 from tests.support.waiting import wait_until
 
-Start = Callable[..., tuple["subprocess.Popen[bytes]", Path]]
+NodeStarter = Callable[..., tuple["subprocess.Popen[bytes]", Path]]
 
 
 @pytest.fixture
-def farm(home: Path) -> ProcessCluster:
+def made(home: Path) -> ProcessCluster:
     """Runs commands in the directory that holds the join files."""
-    return ProcessCluster("farm", home)
+    return ProcessCluster("test", home)
 
 
-def prepare(farm: ProcessCluster, size: int) -> None:
+def prepare(made: ProcessCluster, size: int) -> None:
     """Write the join files of a new cluster. No member is started."""
-    farm.run("cluster", "prepare", "farm", *(f"127.0.0.1:{port}" for port in free_ports(size)))
+    made.run("cluster", "prepare", "test", *(f"127.0.0.1:{port}" for port in free_ports(size)))
 
 
-def wait_until_ready(farm: ProcessCluster, file: str) -> None:
+def wait_until_ready(made: ProcessCluster, file: str) -> None:
     def is_ready() -> bool:
-        return farm.run("--join-file", file, "status", "--check", code=None).code == 0
+        return made.run("--join-file", file, "status", "--check", code=None).code == 0
 
     wait_until(is_ready, 60, "all nodes are ready")
 
 
 @pytest.fixture
-def start(farm: ProcessCluster) -> Iterator[Start]:
+def start_node(made: ProcessCluster) -> Iterator[NodeStarter]:
     """Yield a function that starts a node from its join file and returns the process and its output file."""
-    started: list[subprocess.Popen[bytes]] = []
+    processes: list[subprocess.Popen[bytes]] = []
 
     def run(name: str, *options: str) -> tuple[subprocess.Popen[bytes], Path]:
-        said = farm.home / f"{name}-{len(started)}.log"
-        with said.open("wb") as file:
-            words = [sys.executable, "-m", "raftd", "run", "--join-file", f"{name}.join", *options]
-            started.append(
+        log = made.home / f"{name}-{len(processes)}.log"
+        with log.open("wb") as file:
+            argv = [sys.executable, "-m", "raftd", "run", "--join-file", f"{name}.join", *options]
+            processes.append(
                 subprocess.Popen(
-                    words,
+                    argv,
                     stdin=subprocess.DEVNULL,
                     stdout=file,
                     stderr=file,
-                    cwd=farm.home,
-                    env=farm.environment,
+                    cwd=made.home,
+                    env=made.environment,
                 )
             )
-        return started[-1], said
+        return processes[-1], log
 
     yield run
-    for process in started:
+    for process in processes:
         process.terminate()
-    for process in started:
+    for process in processes:
         process.wait(COMMAND_TIMEOUT_S)
 
 
-def test_a_cluster_starts_from_join_files_and_never_forgets_a_vote(
-    farm: ProcessCluster, start: Start
+def test_members_bootstrap_restart_and_recover_from_disk_loss(
+    made: ProcessCluster, start_node: NodeStarter
 ) -> None:
     def stores() -> dict[str, Path]:
-        return {path.parent.name: path.parent for path in farm.home.glob("raftd/farm-*/*/identity.json")}
+        return {path.parent.name: path.parent for path in made.home.glob("raftd/test-*/*/identity.json")}
 
-    prepare(farm, 3)
-    # Two members are a majority, but the first start waits for the third, also after a restart.
-    start("n2")
-    waiting, said = start("n1")
-    wait_for_log(said, "blocked until all members are up: n3: ")
-    waiting.kill()
-    waiting.wait(COMMAND_TIMEOUT_S)
-    first, said = start("n1")
-    wait_for_log(said, "blocked until all members are up: n3: ")
+    prepare(made, 3)
+    # Two members are a majority, but bootstrap waits for the third, even after a restart.
+    start_node("n2")
+    blocked_node, log = start_node("n1")
+    wait_for_log(log, "blocked until all members are up: n3: ")
+    blocked_node.kill()
+    blocked_node.wait(COMMAND_TIMEOUT_S)
+    node, log = start_node("n1")
+    wait_for_log(log, "blocked until all members are up: n3: ")
     assert not stores()
     status = ("--join-file", "n1.join", "status")
     wait_until(
-        lambda: "; missing: n3\ntry: start n3" in farm.run(*status, code=ExitCode.UNAVAILABLE).stderr,
+        lambda: "; missing: n3\ntry: start n3" in made.run(*status, code=ExitCode.UNAVAILABLE).stderr,
         COMMAND_TIMEOUT_S,
         "the status names the missing member",
     )
 
-    start("n3")
-    wait_until_ready(farm, "n1.join")
-    assert farm.run(*status).stdout.splitlines()[1].split()[0] == "farm"
+    start_node("n3")
+    wait_until_ready(made, "n1.join")
+    assert made.run(*status).stdout.splitlines()[1].split()[0] == "test"
     assert stores().keys() == {"n1", "n2", "n3"}
     # The members allow all kinds of tasks.
-    farm.run("--join-file", "n1.join", "submit", "shell", "--wait", "--", "true")
+    made.run("--join-file", "n1.join", "submit", "shell", "--wait", "--", "true")
 
-    # The same command starts a member again. A renewal of the signing key waits for it.
-    first.terminate()
-    first.wait(COMMAND_TIMEOUT_S)
-    renew = ("--join-file", "n2.join", "cluster", "rotate-key")
-    timed_out = farm.run(*renew, "--timeout", "2s", code=ExitCode.WAIT_TIMED_OUT)
-    assert "raftctl node remove n1" in timed_out.stderr
-    assert "raftctl --join-file n2.join" in timed_out.stderr
-    again, said = start("n1")
-    wait_for_log(said, "incarnation 2) serving on")
-    farm.run(*renew)
-    keys = {read(farm.home / f"{name}.join").signing_key for name in ("n1", "n2", "n3")}
+    # Key rotation waits for a stopped member, which restarts with the same command.
+    node.terminate()
+    node.wait(COMMAND_TIMEOUT_S)
+    rotate_key = ("--join-file", "n2.join", "cluster", "rotate-key")
+    result = made.run(*rotate_key, "--timeout", "2s", code=ExitCode.WAIT_TIMED_OUT)
+    assert "raftctl node remove n1" in result.stderr
+    assert "raftctl --join-file n2.join" in result.stderr
+    restarted_node, log = start_node("n1")
+    wait_for_log(log, "incarnation 2) serving on")
+    made.run(*rotate_key)
+    keys = {read(made.home / f"{name}.join").signing_key for name in ("n1", "n2", "n3")}
     assert [key.count("BEGIN PRIVATE KEY") for key in keys] == [1]
 
-    # If its disk is lost, the same command must not create an empty store that does not know the member's votes.
-    again.kill()
-    again.wait(COMMAND_TIMEOUT_S)
+    # After disk loss, the same command must not create an empty store: the member could vote twice.
+    restarted_node.kill()
+    restarted_node.wait(COMMAND_TIMEOUT_S)
     shutil.rmtree(stores()["n1"])
-    refused, said = start("n1")
-    assert refused.wait(COMMAND_TIMEOUT_S) == 3
-    assert "has seen incarnation " in said.read_text()
-    assert "raftctl node replace n1" in said.read_text()
+    rejected_node, log = start_node("n1")
+    assert rejected_node.wait(COMMAND_TIMEOUT_S) == 3
+    assert "has seen incarnation " in log.read_text()
+    assert "raftctl node replace n1" in log.read_text()
     assert stores().keys() == {"n2", "n3"}
 
-    # It comes back under its name as another store. A member that is up is not replaced.
-    old_id, replace = read(farm.home / "n1.join").store_id, ("--join-file", "n2.join", "node", "replace")
-    farm.run(*replace, "n3", "n3", code=ExitCode.REJECTED)
-    farm.run("--join-file", "n2.join", "cluster", "wait", "--for", "leader")
+    # The member rejoins under its old name with a new store. A live member cannot be replaced.
+    old_id = read(made.home / "n1.join").store_id
+    replace = ("--join-file", "n2.join", "node", "replace")
+    made.run(*replace, "n3", "n3", code=ExitCode.REJECTED)
+    made.run("--join-file", "n2.join", "cluster", "wait", "--for", "leader")
     with ThreadPoolExecutor(1) as pool:
-        replacing = pool.submit(farm.json, *replace, "n1", "n1")
-        wait_until(lambda: read(farm.home / "n1.join").address, COMMAND_TIMEOUT_S, "the file is replaced")
-        start("n1")
-        added = replacing.result()
-    assert sorted(added["voters"]) == ["n1", "n2", "n3"]
-    assert int(added["store_id"], 16) != old_id
+        replacement = pool.submit(made.json, *replace, "n1", "n1")
+        wait_until(lambda: read(made.home / "n1.join").address, COMMAND_TIMEOUT_S, "the file is replaced")
+        start_node("n1")
+        member = replacement.result()
+    assert sorted(member["voters"]) == ["n1", "n2", "n3"]
+    assert int(member["store_id"], 16) != old_id
 
 
-def test_workers_and_persons_join_by_invitation(farm: ProcessCluster, start: Start) -> None:
-    prepare(farm, 1)
-    start("n1")
-    wait_until_ready(farm, "n1.join")
-    member = ("--join-file", "n1.join", "cluster")
-    farm.run(*member, "invite", "gpu", "--role", "worker", "--expires", "1d", "--allow", "none")
-    farm.run(*member, "invite", "anna", "--role", "operator")
-    assert [row["name"] for row in farm.json(*member, "invitations")] == ["gpu", "anna"]
+def test_workers_and_users_join_by_invitation(made: ProcessCluster, start_node: NodeStarter) -> None:
+    prepare(made, 1)
+    start_node("n1")
+    wait_until_ready(made, "n1.join")
+    as_member = ("--join-file", "n1.join")
+    made.run(*as_member, "cluster", "invite", "gpu", "--role", "worker", "--expires", "1d", "--allow", "none")
+    made.run(*as_member, "cluster", "invite", "anna", "--role", "operator")
+    assert [row["name"] for row in made.json(*as_member, "cluster", "invitations")] == ["gpu", "anna"]
 
     options = ("--name", "w1", "--listen", f"127.0.0.1:{free_port()}")
-    worker, said = start("gpu", *options)
-    wait_for_log(said, "incarnation 1) serving on")
-    person = ("--join-file", "anna.join")
-    wait_until(lambda: "w1" in farm.run(*person, "node", "list", "-o", "name").stdout, 60, "w1 has joined")
-    # This also asks the worker. Members pass the question on, because persons send their tokens only to members.
-    wait_until_ready(farm, "anna.join")
+    worker, log = start_node("gpu", *options)
+    wait_for_log(log, "incarnation 1) serving on")
+    as_user = ("--join-file", "anna.join")
+    wait_until(lambda: "w1" in made.run(*as_user, "node", "list", "-o", "name").stdout, 60, "w1 has joined")
+    # The check includes the worker. Members proxy that request, because users send their tokens only to members.
+    wait_until_ready(made, "anna.join")
 
-    farm.run(*member, "revoke", "anna")
-    assert "expired or was revoked" in farm.run(*person, "status", code=1).stderr
+    made.run(*as_member, "cluster", "revoke", "anna")
+    assert "expired or was revoked" in made.run(*as_user, "status", code=1).stderr
 
-    # The worker finishes its task. Then it ends with a code at which systemd does not restart it.
-    farm.run(*member[:2], "node", "cordon", "n1")
-    farm.run(*member[:2], "submit", "sleep", "5")
-    wait_until(lambda: farm.json(*member[:2], "task", "info", "t1")["state"] == "running", 60, "t1 runs")
-    farm.run(*member, "revoke", "gpu")
-    farm.run(*member[:2], "wait", "t1")
+    # A revoked worker finishes its task, then exits with a code that systemd does not restart.
+    made.run(*as_member, "node", "cordon", "n1")
+    made.run(*as_member, "submit", "sleep", "5")
+    wait_until(lambda: made.json(*as_member, "task", "info", "t1")["state"] == "running", 60, "t1 runs")
+    made.run(*as_member, "cluster", "revoke", "gpu")
+    made.run(*as_member, "wait", "t1")
     assert worker.wait(COMMAND_TIMEOUT_S) == 3
-    for words in (options, ("--name", "w2", "--listen", f"127.0.0.1:{free_port()}")):
-        refused, said = start("gpu", *words)
-        assert refused.wait(COMMAND_TIMEOUT_S) == 3
-        assert "expired or was revoked" in said.read_text()
+    for argv in (options, ("--name", "w2", "--listen", f"127.0.0.1:{free_port()}")):
+        rejected_node, log = start_node("gpu", *argv)
+        assert rejected_node.wait(COMMAND_TIMEOUT_S) == 3
+        assert "expired or was revoked" in log.read_text()
 
     # With a new invitation, it keeps its store.
-    farm.run(*member, "invite", "gpu", "--role", "worker", "--force")
-    _, said = start("gpu", *options)
-    wait_for_log(said, "serving on")
-    wait_until(lambda: "w1" in farm.run(*member[:2], "node", "list", "-o", "name").stdout, 60, "w1 is back")
+    made.run(*as_member, "cluster", "invite", "gpu", "--role", "worker", "--force")
+    _, log = start_node("gpu", *options)
+    wait_for_log(log, "serving on")
+    wait_until(lambda: "w1" in made.run(*as_member, "node", "list", "-o", "name").stdout, 60, "w1 is back")

@@ -14,7 +14,7 @@ from tests.support.blocking import run_on
 from tests.support.process_cluster import COMMAND_TIMEOUT_S, ClusterFactory
 from tests.support.waiting import wait_until
 
-ASKS_THE_CLUSTER = """
+POLLING_CLIENT = """
 import os, raftctl
 from tests.support.waiting import wait_until
 with raftctl.Client(timeout=120) as client:
@@ -22,60 +22,60 @@ with raftctl.Client(timeout=120) as client:
 """
 
 
-def test_nothing_is_lost_if_the_leader_is_killed_at_each_step(cluster: ClusterFactory) -> None:
-    farm = cluster(4, "--workers", "1", "--slots", "2")
-    shutil.copy(farm.directory / "n4.join", farm.home / "removed.join")
-    farm.run("node", "remove", "n4")
-    farm.run("node", "label", "w1", "place=worker")
-    program = farm.start("run", "--require", "place=worker", sys.executable, "-c", ASKS_THE_CLUSTER)
-    wait_until(farm.tasks, 60, "the program is submitted")
-    farm.wait_running("t1")
+def test_rotation_survives_leader_failure_at_each_step(cluster: ClusterFactory) -> None:
+    made = cluster(4, "--workers", "1", "--slots", "2")
+    shutil.copy(made.directory / "n4.join", made.home / "removed.join")
+    made.run("node", "remove", "n4")
+    made.run("node", "label", "w1", "place=worker")
+    program = made.start("run", "--require", "place=worker", sys.executable, "-c", POLLING_CLIENT)
+    wait_until(made.tasks, 60, "the program is submitted")
+    made.wait_running("t1")
     jobs: list[str] = []
 
-    with Client(address=f"@{farm.join_file}", timeout=120) as client:
+    with Client(address=f"@{made.join_file}", timeout=120) as client:
 
-        def step() -> bool:
-            """Take the next step if all nodes have taken the last one. Return whether the keys have changed."""
-            before = read(farm.join_file).signing_certificates
-            answer = run_on(client, admin_steps.rotate_key(client, before if jobs[1:] else ""))
-            return answer.certificates != before
+        def advance_rotation() -> bool:
+            """Start the next phase if all nodes have completed the last. Return whether the keys changed."""
+            before = read(made.join_file).signing_certificates
+            response = run_on(client, admin_steps.rotate_key(client, before if len(jobs) > 1 else ""))
+            return response.certificates != before
 
         for _ in range(3):
-            jobs.append(farm.submit("sleep", "0.2", "--array", "1-30"))
-            wait_until(step, 60, "the next step")
-            leader = farm.leader()
-            farm.run("kill", leader)
-            waiting = farm.run("cluster", "rotate-key", "--timeout", "5s", code=ExitCode.WAIT_TIMED_OUT)
-            assert f"raftctl node remove {leader}" in waiting.stderr
-            farm.run("node", "start", leader)
-        farm.run("cluster", "rotate-key")
+            jobs.append(made.submit("sleep", "0.2", "--array", "1-30"))
+            wait_until(advance_rotation, 60, "the next step")
+            leader = made.leader()
+            made.run("kill", leader)
+            result = made.run("cluster", "rotate-key", "--timeout", "5s", code=ExitCode.WAIT_TIMED_OUT)
+            assert f"raftctl node remove {leader}" in result.stderr
+            made.run("node", "start", leader)
+        made.run("cluster", "rotate-key")
         client.status()
 
-    # A command that is killed leaves a renewal that the next one continues.
-    certificates = read(farm.join_file).signing_certificates
-    killed = farm.start("cluster", "rotate-key")
-    wait_until(lambda: read(farm.join_file).signing_certificates != certificates, 60, "a new key")
-    killed.send_signal(signal.SIGKILL)
-    killed.communicate()
-    farm.run("cluster", "rotate-key")
+    # The next command resumes an interrupted rotation.
+    certificates = read(made.join_file).signing_certificates
+    rotation = made.start("cluster", "rotate-key")
+    wait_until(lambda: read(made.join_file).signing_certificates != certificates, 60, "a new key")
+    rotation.send_signal(signal.SIGKILL)
+    rotation.communicate()
+    made.run("cluster", "rotate-key")
 
-    (farm.home / "end").touch()
+    (made.home / "end").touch()
     assert program.wait(COMMAND_TIMEOUT_S) == 0, program.communicate()
     program.communicate()
-    farm.run("wait", *jobs)
-    assert len(farm.task("t1")["attempts"]) == 1
-    removed = farm.run("--join-file", "removed.join", "status", "--timeout", "2s", code=None)
-    assert "signing key was rotated" in removed.stderr
+    made.run("wait", *jobs)
+    assert len(made.task("t1")["attempts"]) == 1
+    stale_client = made.run("--join-file", "removed.join", "status", "--timeout", "2s", code=None)
+    assert "signing key was rotated" in stale_client.stderr
 
-    # A worker that is off gets the new key from its file, which the command has written.
-    farm.run("node", "stop", "w1")
-    farm.run("cluster", "rotate-key")
-    farm.run("cluster", "restart")
-    farm.run("node", "start", "w1")
-    farm.run("run", "--require", "place=worker", "true")
+    # A stopped worker reads the new key from its updated join file.
+    made.run("node", "stop", "w1")
+    made.run("cluster", "rotate-key")
+    made.run("cluster", "restart")
+    made.run("node", "start", "w1")
+    made.run("run", "--require", "place=worker", "true")
 
-    # A cluster that begins with a backup has keys of its own, and can replace them.
-    farm.run("backup", "farm.backup")
-    farm.run("cluster", "down")
-    farm.up(1, "--from", "farm.backup")
-    farm.run("cluster", "rotate-key")
+    # A restored cluster has its own keys, and can rotate them.
+    made.run("backup", "test.backup")
+    made.run("cluster", "down")
+    made.up(1, "--from", "test.backup")
+    made.run("cluster", "rotate-key")

@@ -40,40 +40,43 @@ def fetch_result(cluster: ProcessCluster, task: str, file: Path) -> bytes:
     return file.read_bytes()
 
 
-def test_an_installed_package_offers_its_kinds(three: ProcessCluster, tmp_path: Path) -> None:
+def test_installed_package_provides_task_kinds(three: ProcessCluster, tmp_path: Path) -> None:
     task = three.run("submit", "-q", "--wait", "count-primes", "--", "0", "3000").stdout.strip()
-    assert json.loads(fetch_result(three, task, tmp_path / "one")) == {"from": 0, "to": 3000, "primes": 430}
-    refused = three.run("submit", "count-primes", "--", "3", "2", code=2)
-    assert "the smaller one first" in refused.stderr
+    assert json.loads(fetch_result(three, task, tmp_path / "count")) == {"from": 0, "to": 3000, "primes": 430}
+
+    result = three.run("submit", "count-primes", "--", "3", "2", code=2)
+    assert "the smaller one first" in result.stderr
+
     job = three.submit("count-primes", "--array", "1-3", "--wait", "--", "{}000", "{}999")
     assert [task["state"] for task in three.tasks(job)] == ["succeeded"] * 3
+
     task = three.run("submit", "-q", "--wait", "list-primes", "--", "0", "100").stdout.strip()
-    listed = json.loads(fetch_result(three, task, tmp_path / "two"))
-    digest = bytes.fromhex(listed["blob"])
-    held = [pack for pack in three.directory.glob("*/**/*.pack") if digest in pack.read_bytes()]
-    assert len(held) >= 2, "a blob that a task stores is on a majority of the nodes"
-    assert b"\n89\n97" in held[0].read_bytes()
+    listing = json.loads(fetch_result(three, task, tmp_path / "list"))
+    digest = bytes.fromhex(listing["blob"])
+    packs = [pack for pack in three.directory.glob("*/**/*.pack") if digest in pack.read_bytes()]
+    assert len(packs) >= 2, "a blob that a task stores is on a majority of the nodes"
+    assert b"\n89\n97" in packs[0].read_bytes()
+
     path = tmp_path / "answer"
-    words = ("--wait", "--stdin", "-", "publish", "--", str(path))
-    three.run("submit", *words, stdin="42")
+    argv = ("--wait", "--stdin", "-", "publish", "--", str(path))
+    three.run("submit", *argv, stdin="42")
     assert path.read_text() == "42"
 
 
-def test_a_function_runs_only_on_nodes_that_allow_it(
-    three: ProcessCluster, tmp_path: Path, monkeypatch: Any
-) -> None:
-    def product(one: int, two: int) -> tuple[int, str]:
+def test_python_kind_runs_pickled_function(three: ProcessCluster, tmp_path: Path, monkeypatch: Any) -> None:
+    def product(left: int, right: int) -> tuple[int, str]:
         context = current_context()
         context.log("multiplies")
-        return one * two, context.blobs.put(b"seen")
+        return left * right, context.blobs.put(b"data")
 
     for key, value in three.environment.items():
         monkeypatch.setenv(key, value)
     with Client() as client:
-        call = cloudpickle.dumps((product, (6,), {"two": 7}))
+        call = cloudpickle.dumps((product, (6,), {"right": 7}))
         task = client.submit(Submission("python", (VERSION,), stdin=call)).task_id
-        wrong = client.submit(Submission("python", (VERSION,), stdin=b"nonsense")).task_id
+        invalid_task = client.submit(Submission("python", (VERSION,), stdin=b"nonsense")).task_id
+
     wait_until(lambda: three.task(task)["state"] == "succeeded", 60, "the function has returned")
     assert cloudpickle.loads(fetch_result(three, task, tmp_path / "value"))[0] == 42
     assert "multiplies" in three.run("task", "logs", task).stderr
-    wait_until(lambda: three.task(wrong)["state"] == "failed", 60, "what is no function has failed")
+    wait_until(lambda: three.task(invalid_task)["state"] == "failed", 60, "the invalid task fails")

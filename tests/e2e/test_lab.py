@@ -26,26 +26,26 @@ LOADING_TEXT = "document.querySelector('#loading-text')?.textContent"
 
 
 @pytest.fixture(scope="module")
-def loaded() -> Iterator[LabPage]:
+def shared_lab() -> Iterator[LabPage]:
     with serve_lab() as lab:
         yield lab
 
 
 @pytest.fixture
-def lab(loaded: LabPage) -> Iterator[LabPage]:
+def lab(shared_lab: LabPage) -> Iterator[LabPage]:
     """Yield the lab in free play. Fail on any page error or request outside the lab's directory."""
-    loaded.page.errors.clear()
-    loaded.set_preferences()
-    loaded.press("Escape")
-    loaded.open()
-    yield loaded
-    requests = loaded.page.run("performance.getEntriesByType('resource').map(entry => entry.name)")
-    assert f"{loaded.url}lab.zip" in requests
-    assert [url for url in requests if not url.startswith(loaded.url)] == []
-    assert loaded.page.errors == []
+    shared_lab.page.errors.clear()
+    shared_lab.set_preferences()
+    shared_lab.press("Escape")
+    shared_lab.open()
+    yield shared_lab
+    requests = shared_lab.page.run("performance.getEntriesByType('resource').map(entry => entry.name)")
+    assert f"{shared_lab.url}lab.zip" in requests
+    assert [url for url in requests if not url.startswith(shared_lab.url)] == []
+    assert shared_lab.page.errors == []
 
 
-def state(lab: LabPage) -> list[str]:
+def read_state(lab: LabPage) -> list[str]:
     """Return the cluster state as displayed."""
     return [
         lab.text("#nodes, #messages, #sentence, #narration, #history, #tables, #violation, #properties"),
@@ -55,12 +55,12 @@ def state(lab: LabPage) -> list[str]:
     ]
 
 
-def slider(lab: LabPage, attribute: str = "value") -> int:
+def read_slider(lab: LabPage, attribute: str = "value") -> int:
     """Return the number of the current step, or with "max" of the last one."""
     return int(lab.page.run(f"document.querySelector('#position').{attribute}"))
 
 
-def node(number: int) -> str:
+def node_selector(number: int) -> str:
     return f".node:nth-child({number})"
 
 
@@ -72,7 +72,7 @@ def settle(lab: LabPage) -> None:
 
 
 def elect(lab: LabPage, number: int) -> None:
-    lab.click(node(number))
+    lab.click(node_selector(number))
     lab.click("#campaign")
     settle(lab)
     assert f"S{number}" in lab.text(".node.leader")
@@ -87,7 +87,7 @@ def tab_to(lab: LabPage, selector: str) -> None:
 
 
 @pytest.mark.parametrize("name", LESSONS)
-def test_a_lesson_plays_to_its_end(lab: LabPage, name: str) -> None:
+def test_lesson_plays_to_completion(lab: LabPage, name: str) -> None:
     lesson = LESSONS[name]
     lab.set_preferences(motion=name == "election")  # without a graphics card, animations are slow
     if name not in RULES:
@@ -95,23 +95,26 @@ def test_a_lesson_plays_to_its_end(lab: LabPage, name: str) -> None:
     lab.click(f"{'#rules' if name in RULES else '#lessons'} a[href='#lesson={name}']")
     lab.page.wait("document.querySelector('#question').textContent", TIMEOUT_S)
     assert lab.text("#question") == lesson.question
+
     lab.page.run("{ const speed = document.querySelector('#speed'); speed.value = speed.max }")
-    while slider(lab) < slider(lab, "max"):  # it pauses when a property is violated
+    while read_slider(lab) < read_slider(lab, "max"):  # it pauses when a property is violated
         lab.click("#play")
         lab.page.wait("document.querySelector('#play').textContent == 'Play'", TIMEOUT_S)
         assert not lab.text("#notice")
+
     assert bool(lab.text(VIOLATED)) == bool(lesson.off)
     lab.click("#solved summary")
     assert lab.text("#answer") == lesson.answer
 
 
 @pytest.mark.parametrize("name", RULES)
-def test_a_solution_violates_its_property_only_without_the_rule(lab: LabPage, name: str) -> None:
+def test_solution_violates_property_only_with_rule_disabled(lab: LabPage, name: str) -> None:
     lab.open(f"lesson={name}")
     lab.press("End")
     assert VIOLATES[name] in lab.text(VIOLATED)
     assert re.search(r"S\d", lab.text("#violation"))
     assert lab.text(".node.evidence")
+
     if not lab.text("#rules"):
         lab.click("#rules-title")
     lab.click(f"#rules input[value={name}]")
@@ -122,49 +125,61 @@ def test_a_solution_violates_its_property_only_without_the_rule(lab: LabPage, na
 
 
 @pytest.mark.parametrize("name", LESSONS)
-def test_each_step_fits_a_projector_and_is_the_same_on_the_way_back(lab: LabPage, name: str) -> None:
+def test_steps_fit_viewport_and_are_reversible(lab: LabPage, name: str) -> None:
     lab.open(f"lesson={name}")
     states = []
-    for step in range(slider(lab, "max")):
-        states.append(state(lab))
+    for step in range(read_slider(lab, "max")):
+        states.append(read_state(lab))
         lab.press("ArrowRight")
         assert lab.text("#sentence"), step
         assert lab.text("#section"), step
         page = "document.documentElement"
         assert lab.page.run(f"{page}.scrollHeight <= innerHeight && {page}.scrollWidth <= innerWidth"), step
+
     while states:
         lab.press("ArrowLeft")
-        assert state(lab) == states.pop()
+        assert read_state(lab) == states.pop()
 
 
 @pytest.mark.parametrize("start", ["steps=step*30&at=30", "lesson=own-term&at=12"])
-def test_a_link_restores_the_state_after_diverging(lab: LabPage, start: str) -> None:
+def test_link_restores_state_after_diverging(lab: LabPage, start: str) -> None:
     lab.open(start)
-    for selector in ("#back", "#back", node(4), "#crash", "#next", "#next", "#next", "#next", "#back"):
+    for selector in (
+        "#back",
+        "#back",
+        node_selector(4),
+        "#crash",
+        "#next",
+        "#next",
+        "#next",
+        "#next",
+        "#back",
+    ):
         lab.click(selector)
     # The page changes its fragment after a delay.
-    lab.page.wait(f"location.hash.endsWith('crash_4,step*4&at={slider(lab)}')", TIMEOUT_S)
-    before = state(lab), lab.text("#count, #rules-title")
+    lab.page.wait(f"location.hash.endsWith('crash_4,step*4&at={read_slider(lab)}')", TIMEOUT_S)
+    before = read_state(lab), lab.text("#count, #rules-title")
     lab.load(lab.page.run("location.hash.slice(1)"))
-    assert (state(lab), lab.text("#count, #rules-title")) == before
+    assert (read_state(lab), lab.text("#count, #rules-title")) == before
 
 
-def test_returning_to_a_lesson_and_advancing_to_the_next(lab: LabPage) -> None:
+def test_lesson_can_be_resumed_and_advanced(lab: LabPage) -> None:
     lab.open("lesson=election&at=20")
-    before = state(lab), lab.text("#count")
+    before = read_state(lab), lab.text("#count")
     sentence = lab.text("#sentence")
     lab.click("#read")
     assert lab.text("#history li:first-child") == sentence
     lab.click("#back")
     lab.click("#resume")
-    assert (state(lab), lab.text("#count")) == before
+    assert (read_state(lab), lab.text("#count")) == before
+
     lab.press("End")
     lab.click("#next-lesson")
     lab.page.wait("document.querySelector('#position').value == 0", TIMEOUT_S)
     assert lab.text("#title") == LESSONS["split-vote"].title
 
 
-def test_timer_rings_share_a_scale_and_run_out(lab: LabPage) -> None:
+def test_election_timers_share_scale_and_expire(lab: LabPage) -> None:
     lab.open("lesson=election")
     assert lab.page.run(TIMERS) == ["0.5", "0.55", "0.6", "0.65", "0.7"]
     lab.press("ArrowRight")
@@ -172,31 +187,31 @@ def test_timer_rings_share_a_scale_and_run_out(lab: LabPage) -> None:
 
 
 @pytest.mark.parametrize("dark", [False, True])
-def test_each_term_of_figure_7_has_its_own_colour(lab: LabPage, dark: bool) -> None:
+def test_figure_7_terms_have_distinct_colours(lab: LabPage, dark: bool) -> None:
     lab.set_preferences(dark=dark)
     lab.open("lesson=figure-7&at=13")
     colours = "[...document.querySelectorAll('#logs .entry')].map(box => getComputedStyle(box).borderColor)"
     assert len(set(lab.page.run(colours))) == 8
 
 
-def test_the_actions_on_nodes(lab: LabPage) -> None:
+def test_node_actions_update_display(lab: LabPage) -> None:
     elect(lab, 1)
-    for button, place, expected in [
+    for button, selector, expected in [
         ("#submit", "#tables", "t1"),
         ("#submit", "#workers", "n2 runs t2"),
         ("#snapshot", "#logs", "snapshot"),
         ("[title='Add server S6']", "#tables tr:last-child", "t1"),
         ("[title='Remove server S2']", "#members", "+2"),
-        ("#crash", node(1), "down"),
-        ("#crash", node(1), "follower"),
+        ("#crash", node_selector(1), "down"),
+        ("#crash", node_selector(1), "follower"),
     ]:
         lab.click(button)
         settle(lab)
-        assert expected in lab.text(place).lower(), button
+        assert expected in lab.text(selector).lower(), button
     assert "S6" in lab.text("#nodes")
 
 
-def test_a_read_is_served(lab: LabPage) -> None:
+def test_leader_serves_read(lab: LabPage) -> None:
     elect(lab, 1)
     lab.click("#read")
     while "serves the read" not in lab.text("#sentence"):
@@ -216,15 +231,19 @@ def test_link_failures_and_partitions(lab: LabPage) -> None:
         assert lab.page.run("document.querySelectorAll('#links .cut').length") == blocked_links
 
 
-def test_a_message_shows_its_fields_and_the_real_function(lab: LabPage) -> None:
+def test_message_shows_fields_and_handler_source(lab: LabPage) -> None:
     elect(lab, 1)
     lab.click("#submit")
     lab.click(".message[title$=S2]")
     assert {"term", "prevLogIndex", "prevLogTerm", "leaderCommit"} <= set(lab.text("#fields dt").split())
+
     lab.click("#drop")
     lab.click(".message[title$=S4]")
     lab.click("#arrive")
-    assert ["Occupy" in lab.text(f"#logs tr:nth-child({1 + number})") for number in (2, 4)] == [False, True]
+    # The first row is the header.
+    assert "Occupy" not in lab.text("#logs tr:nth-child(3)")
+    assert "Occupy" in lab.text("#logs tr:nth-child(5)")
+
     lab.click("#show-code")
     source = (ROOT / lab.text("#code-name").partition(",")[0]).read_text(encoding="utf-8")
     assert "def " in lab.text("#source")
@@ -233,22 +252,23 @@ def test_a_message_shows_its_fields_and_the_real_function(lab: LabPage) -> None:
     assert "".join(lab.text("#source").split()) in "".join(source.split())
 
 
-def test_the_keyboard_is_enough(lab: LabPage) -> None:
-    for selector in (node(3), "#campaign", ".message", "#drop", "#next", "#show-code"):
+def test_keyboard_only_navigation(lab: LabPage) -> None:
+    for selector in (node_selector(3), "#campaign", ".message", "#drop", "#next", "#show-code"):
         tab_to(lab, selector)
         lab.press("Enter")
     assert lab.text("#source")
+
     lab.press("Escape")
     lab.press("5")
     tab_to(lab, "#crash")
     lab.press("Enter")
     assert "S5" in lab.text(".node.down")
-    assert slider(lab) == 4
+    assert read_slider(lab) == 4
     lab.press("Home")
     assert not lab.text(".node.down")
 
 
-def test_the_page_follows_the_dark_mode(lab: LabPage) -> None:
+def test_page_follows_dark_mode(lab: LabPage) -> None:
     background = "getComputedStyle(document.body).backgroundColor"
     light = lab.page.run(background)
     lab.set_preferences(dark=True)
@@ -275,22 +295,22 @@ def test_the_page_follows_the_dark_mode(lab: LabPage) -> None:
         pytest.param("steps=" + "heal," * 12_500, id="long"),
     ],
 )
-def test_an_invalid_url_shows_an_error_and_the_lab_keeps_working(lab: LabPage, fragment: str) -> None:
+def test_invalid_url_shows_recoverable_error(lab: LabPage, fragment: str) -> None:
     lab.open(fragment)
     assert "cannot be opened" in lab.text("#notice")
     assert len(lab.text("#notice")) < 300
     assert not lab.page.run("document.images.length")
     lab.press("ArrowRight")
-    assert slider(lab) == 1
+    assert read_slider(lab) == 1
 
 
-def test_an_invalid_url_at_the_start(lab: LabPage) -> None:
+def test_invalid_initial_url_falls_back_to_free_play(lab: LabPage) -> None:
     lab.load("lesson=paxos")
     assert "paxos" in lab.text("#notice")
     assert "S5" in lab.text("#nodes")
 
 
-def test_loading_shows_its_progress(lab: LabPage) -> None:
+def test_loading_shows_progress(lab: LabPage) -> None:
     watch = f"""window.texts = new Set()
         new MutationObserver(() => texts.add({LOADING_TEXT}))
             .observe(document, {{ subtree: true, childList: true, characterData: true }})"""
@@ -302,7 +322,7 @@ def test_loading_shows_its_progress(lab: LabPage) -> None:
     assert percents[0] < percents[-1] == 100
 
 
-def test_a_missing_or_corrupt_file_shows_an_error(lab: LabPage) -> None:
+def test_missing_or_corrupt_runtime_shows_error(lab: LabPage) -> None:
     def expect(problem: str) -> None:
         lab.page.send("Network.clearBrowserCache")
         lab.start_loading(lab.url)
@@ -322,7 +342,7 @@ def test_a_missing_or_corrupt_file_shows_an_error(lab: LabPage) -> None:
         lab.page.errors.clear()
 
 
-def test_the_script_serves_the_lab_until_ctrl_c() -> None:
+def test_script_serves_lab_until_interrupted() -> None:
     with subprocess.Popen(
         [ROOT / "scripts" / "lab", "--port", "0"], stdout=subprocess.PIPE, text=True
     ) as server:

@@ -39,107 +39,112 @@ def attempt_pid(directory: Path, attempt: int) -> int:
 
 def find_slot_processes(cluster: ProcessCluster, node: str) -> tuple[ProcessIdentity, ...]:
     """Return a node's slot and supervisor processes, identified by an environment variable."""
-    marked = find_by_marker("RAFTD_SLOT_OF", [cluster.raft_status()[node]["store_id"]])
+    processes = find_by_marker("RAFTD_SLOT_OF", [cluster.raft_status()[node]["store_id"]])
     return tuple(
-        one for one in marked if b"raftd.slot.main\0" in Path(f"/proc/{one.pid}/cmdline").read_bytes()
+        process
+        for process in processes
+        if b"raftd.slot.main\0" in Path(f"/proc/{process.pid}/cmdline").read_bytes()
     )
 
 
-def test_the_attempt_of_a_paused_node_ends_before_the_task_runs_elsewhere(
-    five: ProcessCluster, tmp_path: Path
-) -> None:
+def test_frozen_node_attempt_is_killed_before_rerun(five: ProcessCluster, tmp_path: Path) -> None:
     """There are two tasks, because raftd kills attempts in two ways.
 
-    The first task runs in a process of its own, and its second attempt checks that this process is dead. The other task
-    runs inside a slot, and must end with the slot.
+    The first task runs in a subprocess, and its second attempt checks that this process is dead. The other task
+    runs inside a slot, and must die with the slot.
     """
-    look = f"kill -0 $(cat {tmp_path}/1) 2>/dev/null && echo alive || echo dead"
-    body = f"[ $RAFTD_ATTEMPT = 1 ] && echo $$ > {tmp_path}/1 && exec sleep 60; ({look}) > {tmp_path}/verdict"
-    own, in_slot = five.submit(*shell(body)), five.submit("sleep", "60")
-    nodes = {task: five.wait_running(task)["node"] for task in (own, in_slot)}
-    first = attempt_pid(tmp_path, 1)
-    slots = find_slot_processes(five, nodes[in_slot])
+    probe = f"kill -0 $(cat {tmp_path}/1) 2>/dev/null && echo alive || echo dead"
+    body = (
+        f"[ $RAFTD_ATTEMPT = 1 ] && echo $$ > {tmp_path}/1 && exec sleep 60; ({probe}) > {tmp_path}/verdict"
+    )
+    shell_task, slot_task = five.submit(*shell(body)), five.submit("sleep", "60")
+    nodes = {task: five.wait_running(task)["node"] for task in (shell_task, slot_task)}
+    first_pid = attempt_pid(tmp_path, 1)
+    slots = find_slot_processes(five, nodes[slot_task])
     assert slots
     five.run("node", "freeze", *nodes.values())
 
-    def moved() -> list[dict[str, Any]]:
-        attempts: list[dict[str, Any]] = five.task(in_slot, "--timeout", "20s")["attempts"]
+    def attempts_after_rerun() -> list[dict[str, Any]]:
+        attempts: list[dict[str, Any]] = five.task(slot_task, "--timeout", "20s")["attempts"]
         return attempts if len(attempts) > 1 else []
 
-    attempts = {in_slot: wait_until(moved, 40, "the other task runs again")}
+    attempts = {slot_task: wait_until(attempts_after_rerun, 40, "the other task runs again")}
     assert not any(is_alive(slot) for slot in slots)
-    five.run("task", "wait", own, "--timeout", "40s")
+    five.run("task", "wait", shell_task, "--timeout", "40s")
     assert (tmp_path / "verdict").read_text().strip() == "dead"
-    assert not is_pid_alive(first)
-    five.run("task", "cancel", in_slot)
-    attempts[own] = five.task(own)["attempts"]
-    for task, last in ((own, "succeeded"), (in_slot, "running")):
-        one, other = attempts[task]
-        assert (one["node"], one["outcome"]) == (nodes[task], "lost")
-        assert (other["node"] in nodes.values(), other["outcome"]) == (False, last)
-        assert fencing_token(one) < fencing_token(other)
+    assert not is_pid_alive(first_pid)
+    five.run("task", "cancel", slot_task)
+
+    attempts[shell_task] = five.task(shell_task)["attempts"]
+    for task, outcome in ((shell_task, "succeeded"), (slot_task, "running")):
+        lost, rerun = attempts[task]
+        assert (lost["node"], lost["outcome"]) == (nodes[task], "lost")
+        assert rerun["node"] not in nodes.values()
+        assert rerun["outcome"] == outcome
+        assert fencing_token(lost) < fencing_token(rerun)
+
     five.run("node", "thaw", *nodes.values())
     five.run("cluster", "wait", "--for", "healthy", "--timeout", "30s")
 
 
-def test_running_attempts_survive_a_change_of_leader(five: ProcessCluster, tmp_path: Path) -> None:
+def test_running_attempts_survive_leader_change(five: ProcessCluster, tmp_path: Path) -> None:
     leader = five.leader()
-    until = f"while [ ! -e {tmp_path}/go ]; do sleep 0.1; done"
-    body = f"echo $$ >> {tmp_path}/$RAFTD_ARRAY_INDEX; {until}"
+    wait_for_gate = f"while [ ! -e {tmp_path}/go ]; do sleep 0.1; done"
+    body = f"echo $$ >> {tmp_path}/$RAFTD_ARRAY_INDEX; {wait_for_gate}"
     job = five.submit("--array", "0-4", *shell(body))
     wait_until(lambda: len(list(tmp_path.iterdir())) == 5, 20, "one task runs on each node")
-    before = {task["task_id"]: task["attempts"][-1] for task in five.tasks(job)}
+    first_attempts = {task["task_id"]: task["attempts"][-1] for task in five.tasks(job)}
+
     five.run("kill", leader)
     assert five.leader() != leader
     (tmp_path / "go").touch()
     five.run("cluster", "wait", "--for", "idle", "--timeout", "60s")
+
     for task in five.tasks(job):
-        first = before[task["task_id"]]
+        first_attempt = first_attempts[task["task_id"]]
         assert task["state"] == "succeeded"
-        if first["node"] != leader:
+        if first_attempt["node"] != leader:
             [attempt] = task["attempts"]
-            assert attempt["fencing_token"] == first["fencing_token"]
+            assert attempt["fencing_token"] == first_attempt["fencing_token"]
             pids = (tmp_path / str(task["array_index"])).read_text().split()
-            assert len(pids) == 1, "a task on a node that still runs was not started again"
+            assert len(pids) == 1, "a task on a live node was restarted"
 
 
-def test_cancel_kills_the_process_tree_of_a_task_that_ignores_sigterm(
-    five: ProcessCluster, tmp_path: Path
-) -> None:
+def test_cancel_kills_process_tree_that_ignores_sigterm(five: ProcessCluster, tmp_path: Path) -> None:
     child_body = f'trap "" TERM; echo $$ > {tmp_path}/1; sleep 60'
     task = five.submit(*shell(f"trap '' TERM; sh -c '{child_body}' & wait; sleep 60"))
     five.wait_running(task)
     child = attempt_pid(tmp_path, 1)
+
     five.run("task", "cancel", task)
     five.run("task", "wait", task, "--timeout", "30s", code=5)
     assert five.task(task)["state"] == "cancelled"
     wait_until(lambda: not is_pid_alive(child), 30, "its child is gone")
 
 
-def test_the_task_of_a_killed_node_runs_again_after_the_lease(five: ProcessCluster, tmp_path: Path) -> None:
+def test_killed_node_task_reruns_after_lease_expiry(five: ProcessCluster, tmp_path: Path) -> None:
     task = five.submit(*pid_writing_task(tmp_path))
     node = five.wait_running(task)["node"]
-    first = attempt_pid(tmp_path, 1)
+    first_pid = attempt_pid(tmp_path, 1)
+
     os.kill(five.pid(node), signal.SIGKILL)
-    second = attempt_pid(tmp_path, 2)
-    assert not is_pid_alive(first), "the old attempt had ended before the new one started"
-    assert is_pid_alive(second)
+    second_pid = attempt_pid(tmp_path, 2)
+    assert not is_pid_alive(first_pid), "the attempts overlap"
+    assert is_pid_alive(second_pid)
+
     five.run("task", "cancel", task)
     five.run("task", "wait", task, "--timeout", "30s", code=5)
 
 
 @pytest.mark.nightly  # the task must run for four minutes before its lease is long enough
 @pytest.mark.timeout(600)
-def test_a_long_attempt_survives_a_cut_that_is_longer_than_the_lease_of_its_node(
-    five: ProcessCluster, tmp_path: Path
-) -> None:
+def test_long_attempt_survives_partition_longer_than_node_lease(five: ProcessCluster, tmp_path: Path) -> None:
     leader = five.leader()
-    five.run(
-        "node", "cordon", leader
-    )  # if the leader were cut off, another one would wait for its whole lease
+    # Keep the task off the leader: a new leader would restart the lease.
+    five.run("node", "cordon", leader)
     task = five.submit(*pid_writing_task(tmp_path))
     node = five.wait_running(task)["node"]
-    first = attempt_pid(tmp_path, 1)
+    pid = attempt_pid(tmp_path, 1)
 
     def run_ms() -> int:
         rows = five.status()["executing"]
@@ -147,12 +152,14 @@ def test_a_long_attempt_survives_a_cut_that_is_longer_than_the_lease_of_its_node
 
     wait_until(lambda: run_ms() > 240_000, 400, "the task has a lease of 24 s")
     five.run("partition", "--add", node)
-    wait_until(lambda: five.nodes()[node]["health"] == "unreachable", 60, "the lease of its node has expired")
+    wait_until(lambda: five.nodes()[node]["health"] == "unreachable", 60, "the node's lease has expired")
     assert "to reconnect" in str(five.run("task", "explain", task))
+
     five.run("heal")
     wait_until(lambda: five.nodes()[node]["health"] == "up", 60, "its node is back")
-    assert is_pid_alive(first)
+    assert is_pid_alive(pid)
     assert len(five.task(task)["attempts"]) == 1
+
     five.run("task", "cancel", task)
     five.run("task", "wait", task, "--timeout", "30s", code=5)
     five.run("node", "uncordon", leader)

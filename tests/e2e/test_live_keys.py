@@ -13,66 +13,70 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
 
-def run_key(screen: LiveScreen, key: str, target: str) -> None:
+def press_and_confirm(screen: LiveScreen, key: str, target: str) -> None:
     """Press a destructive key, and confirm the question that names `target`."""
     screen.press(key, rf" {target}\? y/n")
     screen.press("y", r"\A(?!(?s:.*)y/n)")
 
 
-def test_inspect_and_cancel_a_hung_call_and_control_a_job(
-    cluster: ClusterFactory, patient: tuple[str, str]
-) -> None:
+def test_keys_inspect_and_control_tasks_and_jobs(cluster: ClusterFactory, patient: tuple[str, str]) -> None:
     def wait_forever() -> None:
         print("\x1b]0;title\x07waiting", flush=True)
         threading.Event().wait()
 
-    single = cluster(1, "--slots", "2", *patient)
+    made = cluster(1, "--slots", "2", *patient)
     with (
-        Client(single.endpoints()) as client,
-        watch_status(single, 80, 24, LC_ALL="C", NO_COLOR="1") as screen,
+        Client(made.endpoints()) as client,
+        watch_status(made, 80, 24, LC_ALL="C", NO_COLOR="1") as screen,
     ):
         client.call(wait_forever)
         screen.expect(r"n1 +t1 ")
         screen.press(DOWN, r">n1 +t1 ")
         screen.press("l", r"title\\x07waiting")
-        single.submit("sleep", "1000", "--array", "1-3")
+        made.submit("sleep", "1000", "--array", "1-3")
         screen.press("s", r"in[ |\n]+wait_forever")
-        run_key(screen, "cy", "t1")  # type-ahead must not answer the question
+
+        press_and_confirm(screen, "cy", "t1")  # type-ahead must not answer the question
         assert client.wait("t1")[0].state == "cancelled"
         screen.press("s", "error: ")
         screen.press("?", "raftctl task stack TASK")
+
         screen.press(ESC, r"\| j1 ")
         screen.press(TAB, ">j1 ")
         screen.press("p", ">j1 .*paused")
         screen.press("r", ">j1 (?!.*paused)")
-        run_key(screen, "c", "j1")
+        press_and_confirm(screen, "c", "j1")
         assert client.wait_job("j1").cancelled == 3
+
     assert screen.terminal.text().isascii()
     assert "\x1b]" not in screen.terminal.text()
 
 
-def test_kill_the_leader_then_restart_partition_and_heal(cluster: ClusterFactory) -> None:
+def test_keys_kill_restart_partition_and_heal_node(cluster: ClusterFactory) -> None:
     three = cluster(3, "--slots", "1")
     with watch_status(three, 80, 24) as screen:
         leader = screen.expect(r"(n\d) is the leader")[1]
         screen.press(TAB + DOWN * (int(leader[1]) - 1), f">{leader} ")
-        run_key(screen, "k", leader)
+        press_and_confirm(screen, "k", leader)
         screen.expect(rf"{leader} is down\. n\d is the leader")
-        run_key(screen, "r", leader)
+
+        press_and_confirm(screen, "r", leader)
         screen.expect("All 3 nodes are up")
-        run_key(screen, "p", leader)
+
+        press_and_confirm(screen, "p", leader)
         screen.expect(f"{leader} is partitioned")
         screen.press("h", "All 3 nodes are up")
 
 
-def test_output_continues_with_the_next_attempt(cluster: ClusterFactory, patient: tuple[str, str]) -> None:
-    single = cluster(1, "--slots", "1", *patient)
-    flag = single.home / "flag"
+def test_output_pane_follows_next_attempt(cluster: ClusterFactory, patient: tuple[str, str]) -> None:
+    made = cluster(1, "--slots", "1", *patient)
+    flag = made.home / "flag"
     script = (
         f"test -e {flag} && exec echo second; echo first; until test -e {flag}; do sleep 0.2; done; exit 1"
     )
-    single.run("run", "-d", "--retries", "1", "sh", "-c", script)
-    with watch_status(single, 120, 40) as screen:
+    made.run("run", "-d", "--retries", "1", "sh", "-c", script)
+
+    with watch_status(made, 120, 40) as screen:
         screen.expect(r"n1 +t1 ")
         screen.press(DOWN + "\r", "│ first ")
         flag.touch()
@@ -80,21 +84,22 @@ def test_output_continues_with_the_next_attempt(cluster: ClusterFactory, patient
 
 
 def test_restart_completes_after_quitting(cluster: ClusterFactory, patient: tuple[str, str]) -> None:
-    single = cluster(1, "--slots", "1", *patient)
-    flag = single.home / "flag"
-    script = (
-        f"trap '' TERM; echo ready; until test -e {flag}; do sleep 0.2; done"  # delays the node's shutdown
-    )
-    single.run("run", "-d", "--grace", "5m", "sh", "-c", script)
-    old_process = single.process("n1")
-    with watch_status(single, 80, 24, -signal.SIGTERM) as screen:
+    made = cluster(1, "--slots", "1", *patient)
+    flag = made.home / "flag"
+    # The task delays the node's shutdown.
+    script = f"trap '' TERM; echo ready; until test -e {flag}; do sleep 0.2; done"
+    made.run("run", "-d", "--grace", "5m", "sh", "-c", script)
+    old_process = made.process("n1")
+
+    with watch_status(made, 80, 24, -signal.SIGTERM) as screen:
         screen.expect(r"n1 +t1 ")
         screen.press(DOWN + "l", "│ ready ")
         screen.press(TAB, ">n1 +leader")
-        run_key(screen, "r", "n1")
+        press_and_confirm(screen, "r", "n1")
         screen.terminal.press("q")
         wait_until(lambda: "restart n1` is still running" in screen.terminal.text(), 120, "the note")
         screen.process.terminate()
+
     flag.touch()
-    wait_until(lambda: single.process("n1") not in (None, old_process), 120, "the restart")
-    assert single.leader(120) == "n1"
+    wait_until(lambda: made.process("n1") not in (None, old_process), 120, "the restart")
+    assert made.leader(120) == "n1"

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.e2e
 
 SIZES = ((80, 24), (120, 40), (200, 50))
 MEMBERS = ["n1", "n2", "n3", "n4", "n5"]
-TROUBLE = "down|partitioned|unreachable|lost"
+UNHEALTHY = "down|partitioned|unreachable|lost"
 
 Condition = Callable[[str], object]
 
@@ -32,13 +32,13 @@ def node_rows(frame: str) -> dict[str, str]:
 def count_nodes(frame: str, states: str) -> int:
     """Count the nodes in these states, whether the frame lists or summarizes them."""
     rows = node_rows(frame)
-    counted = re.findall(rf"(\d+) (?:{states})", rows.pop("and", ""))
-    return sum(map(int, counted)) + sum(bool(re.match(states, row)) for row in rows.values())
+    counts = re.findall(rf"(\d+) (?:{states})", rows.pop("and", ""))
+    return sum(map(int, counts)) + sum(bool(re.match(states, row)) for row in rows.values())
 
 
-def check_layout(screen: LiveScreen, nodes: int) -> None:
+def assert_layout(screen: LiveScreen, nodes: int) -> None:
     """Assert the layout invariants on every frame."""
-    places = set()
+    panel_positions = set()
     for frame in map(strip_colours, screen.frames()):
         lines, rows = frame.split("\n"), node_rows(frame)
         assert max(map(cell_len, lines)) <= screen.columns, frame
@@ -47,8 +47,8 @@ def check_layout(screen: LiveScreen, nodes: int) -> None:
         assert int(rows.pop("and", "0").split()[0]) + len(rows) == nodes, frame
         assert re.search(r"^╭─ Executing .*╭─ Free Nodes ", frame, re.MULTILINE), frame
         assert "╭─ Jobs " in frame, frame
-        places.add(tuple(number for number, line in enumerate(lines) if line.startswith("╭")))
-    assert len(places) == 1, "the parts have moved"
+        panel_positions.add(tuple(number for number, line in enumerate(lines) if line.startswith("╭")))
+    assert len(panel_positions) == 1, "the panels moved between frames"
 
 
 @contextmanager
@@ -58,7 +58,7 @@ def checked_screens(cluster: ProcessCluster, nodes: int) -> Iterator[list[LiveSc
         screens = [stack.enter_context(watch_status(cluster, *size)) for size in SIZES]
         yield screens
     for screen in screens:
-        check_layout(screen, nodes)
+        assert_layout(screen, nodes)
 
 
 def wait_for(screens: Sequence[LiveScreen], condition: Condition) -> list[int]:
@@ -71,12 +71,13 @@ def wait_for(screens: Sequence[LiveScreen], condition: Condition) -> list[int]:
     try:
         return [wait_until(partial(frame_count, screen), 120, "the expected frame") - 1 for screen in screens]
     finally:
-        print(
-            *(strip_colours(screen.frames()[-1]) for screen in screens), sep="\n"
-        )  # for the report of a failure
+        for screen in screens:
+            print(strip_colours(screen.frames()[-1]))  # for the failure report
 
 
-def check_since(screens: Sequence[LiveScreen], positions: Sequence[int], condition: Condition) -> None:
+def assert_frames_since(
+    screens: Sequence[LiveScreen], positions: Sequence[int], condition: Condition
+) -> None:
     """Assert `condition` on every frame from these indexes onwards."""
     for screen, position in zip(screens, positions, strict=True):
         for frame in map(strip_colours, screen.frames()[position:]):
@@ -84,7 +85,7 @@ def check_since(screens: Sequence[LiveScreen], positions: Sequence[int], conditi
 
 
 @pytest.mark.timeout(600)
-def test_each_step_of_the_readme_fault_injection_is_visible(cluster: ClusterFactory) -> None:
+def test_readme_fault_injection_steps_are_visible(cluster: ClusterFactory) -> None:
     five = cluster(5)
     readme = (ROOT / "README.md").read_text(encoding="utf-8").partition("**Fault injection.**")[2]
 
@@ -98,16 +99,18 @@ def test_each_step_of_the_readme_fault_injection_is_visible(cluster: ClusterFact
         [dead] = [name for name, node in five.nodes().items() if node["process"] != "running"]
         since = wait_for(screens, lambda frame: node_rows(frame)[dead].startswith("down"))
         wait_for(screens, re.compile(rf"{dead} is down\. n\d is the leader").match)
-        check_since(screens, since, lambda frame: re.match(TROUBLE, node_rows(frame)[dead]))
+        assert_frames_since(screens, since, lambda frame: re.match(UNHEALTHY, node_rows(frame)[dead]))
 
         step("cluster start")
         wait_for(screens, lambda frame: frame.startswith("All 5 nodes are up."))
 
         step("partition n1,n2")
         since = wait_for(screens, lambda frame: "partition: n1 n2 | n3 n4 n5" in frame)
-        wait_for(screens, lambda frame: all(re.match(TROUBLE, node_rows(frame)[one]) for one in ("n1", "n2")))
+        wait_for(
+            screens, lambda frame: all(re.match(UNHEALTHY, node_rows(frame)[name]) for name in ("n1", "n2"))
+        )
         step("status")
-        check_since(screens, since, re.compile("partition: |Data (is|may be) stale").search)
+        assert_frames_since(screens, since, re.compile("partition: |Data (is|may be) stale").search)
 
         step("heal")
         step("wait last")
@@ -120,24 +123,20 @@ def test_each_step_of_the_readme_fault_injection_is_visible(cluster: ClusterFact
 
 @pytest.mark.nightly
 @pytest.mark.timeout(1200)
-def test_lost_workers_among_60_are_named_or_counted(
-    cluster: ClusterFactory, patient: tuple[str, str]
-) -> None:
-    large = cluster(5, "--workers", "60", "--timeout", "170s", *patient)
-    with checked_screens(large, 65) as screens:
-        large.submit("sleep", "1000", "--array", "1-50")
-        large.run("kill", "w60")
-        wait_for(screens, lambda frame: re.match(TROUBLE, node_rows(frame).get("w60", "")))
+def test_lost_workers_are_listed_or_summarized(cluster: ClusterFactory, patient: tuple[str, str]) -> None:
+    made = cluster(5, "--workers", "60", "--timeout", "170s", *patient)
+    with checked_screens(made, 65) as screens:
+        made.submit("sleep", "1000", "--array", "1-50")
+        made.run("kill", "w60")
+        wait_for(screens, lambda frame: re.match(UNHEALTHY, node_rows(frame).get("w60", "")))
 
-        large.run("kill", "leader", *(f"w{number}" for number in range(30, 50)))
+        made.run("kill", "leader", *(f"w{number}" for number in range(30, 50)))
         since = wait_for(screens, lambda frame: count_nodes(frame, "down") == 22)
         wait_for(screens, lambda frame: "tasks keep running" in frame and " restart" not in frame)
-        check_since(screens, since, lambda frame: count_nodes(frame, TROUBLE) >= 22)
+        assert_frames_since(screens, since, lambda frame: count_nodes(frame, UNHEALTHY) >= 22)
 
 
-def test_the_quickstart_shows_a_tile_that_finished_before_the_watch(
-    cluster: ClusterFactory, patient: tuple[str, str]
-) -> None:
+def test_task_finished_before_watch_is_shown(cluster: ClusterFactory, patient: tuple[str, str]) -> None:
     five = cluster(5, *patient)
     five.run("submit", "render-tile", "42")
     five.run("wait", "t1")
@@ -148,19 +147,21 @@ def test_the_quickstart_shows_a_tile_that_finished_before_the_watch(
     for size in SIZES[:2]:
         with watch_status(five, *size) as screen:
             wait_for([screen], expected.search)
-        check_layout(screen, 5)
+        assert_layout(screen, 5)
 
 
-def test_live_events_continue_the_history_and_an_old_job_stays_listed(cluster: ClusterFactory) -> None:
-    single = cluster(1)
-    single.submit("noop", "--array", "1-2", "--require", "never=yes")
-    with Client(single.endpoints()) as client:
+def test_live_events_extend_history_and_keep_old_job(cluster: ClusterFactory) -> None:
+    made = cluster(1)
+    made.submit("noop", "--array", "1-2", "--require", "never=yes")
+    with Client(made.endpoints()) as client:
         for _ in range(MAX_FINISHED):  # j1 is no longer among the newest jobs
             client.wait_job(client.submit(Submission("noop", array=range(1))).job_id)
-    with watch_status(single, 120, 50) as screen:
+
+    with watch_status(made, 120, 50) as screen:
         wait_for([screen], re.compile(r"j11 +noop +1 succeeded").search)
-        single.run("cancel", "j1")
-        single.submit("noop")
+        made.run("cancel", "j1")
+        made.submit("noop")
         wait_for([screen], re.compile(r"(?s)t13 +noop +succeeded.*j1 +noop +2 cancelled.*Vacate +t13").search)
+
     events = re.findall(r"(Occupy|Vacate) +t(\d+) ", strip_colours(screen.frames()[-1]))
     assert events == [(label, str(task)) for task in range(13, 2, -1) for label in ("Vacate", "Occupy")]

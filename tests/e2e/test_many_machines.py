@@ -18,26 +18,26 @@ OPERATIONS = ROOT / "docs/deployment/operations.md"
 BACKUP = ROOT / "docs/deployment/backup.md"
 
 
-def join(hosts: dict[str, Host], command: str, new: str) -> str:
+def add_host(hosts: dict[str, Host], command: str, new_host: str) -> str:
     """Run a command on m1 that adds a host, follow its instructions on that host, and return its output."""
-    adding = hosts["m1"].start(command)
-    printed = wait_until(
-        lambda: re.findall(r"^  (raftd .*)$", adding.text(), re.MULTILINE), 60, "the command"
+    program = hosts["m1"].start(command)
+    instructions = wait_until(
+        lambda: re.findall(r"^  (raftd .*)$", program.text(), re.MULTILINE), 60, "the command"
     )
-    shutil.copy2(hosts["m1"].home / f"{new}.join", hosts[new].home)
-    hosts[new].start(f"exec {printed[0]}")
-    assert adding.process.wait(60) == 0, adding.text()
-    return adding.text()
+    shutil.copy2(hosts["m1"].home / f"{new_host}.join", hosts[new_host].home)
+    hosts[new_host].start(f"exec {instructions[0]}")
+    assert program.process.wait(60) == 0, program.text()
+    return program.text()
 
 
 @pytest.mark.hosts
-def test_three_empty_machines_run_a_task_and_others_join(tmp_path: Path) -> None:
+def test_manual_deployment_adds_members_users_and_workers(tmp_path: Path) -> None:
     with network(*INITIAL_MEMBERS, "m4", "laptop", "w1", directory=tmp_path) as hosts:
-        settings, output = replay_commands(hosts, documented_commands(PAGE, "Manual deployment"))
+        shell_setup, output = replay_commands(hosts, documented_commands(PAGE, "Manual deployment"))
         assert re.search(r"^m[123]$", output, re.MULTILINE), output
 
         (add,) = [line for _, line in documented_commands(PAGE, "Adding members") if "node add m4" in line]
-        assert "voters: m1, m2, m3, m4" in join(hosts, f"{settings}; {add}", "m4")
+        assert "voters: m1, m2, m3, m4" in add_host(hosts, f"{shell_setup}; {add}", "m4")
 
         export = ("m1", "export RAFTCTL_JOIN_FILE=m1.join")
         *invite, (laptop, run) = documented_commands(PAGE, "Invitations")
@@ -50,21 +50,21 @@ def test_three_empty_machines_run_a_task_and_others_join(tmp_path: Path) -> None
 
 
 @pytest.mark.hosts
-def test_a_cluster_moves_to_other_machines_while_it_works(tmp_path: Path) -> None:
+def test_live_cluster_migrates_to_new_hosts(tmp_path: Path) -> None:
     with network(*INITIAL_MEMBERS, "m4", "m5", "m6", directory=tmp_path) as hosts:
-        settings, _ = replay_commands(hosts, documented_commands(PAGE, "Manual deployment"))
-        task_id = hosts["m1"].run(f"{settings}; raftctl submit -o name shell -- sleep 1").strip()
+        shell_setup, _ = replay_commands(hosts, documented_commands(PAGE, "Manual deployment"))
+        task_id = hosts["m1"].run(f"{shell_setup}; raftctl submit -o name shell -- sleep 1").strip()
         *replacements, last = (
             line for _, line in documented_commands(OPERATIONS, "Migrating to new machines")
         )
         for line in replacements:
-            join(hosts, line, line.split()[-1])
+            add_host(hosts, line, line.split()[-1])
         hosts["m1"].run(last)
         assert "succeeded" in hosts["m1"].run(f"raftctl --join-file m6.join task wait {task_id}")
 
 
 @pytest.mark.hosts
-def test_three_empty_machines_begin_with_a_backup(tmp_path: Path) -> None:
+def test_backup_restores_on_multiple_hosts(tmp_path: Path) -> None:
     async def make_backup(path: Path) -> int:
         source = BackupSource(tmp_path)
         task_id = source.world.submit()
@@ -76,29 +76,29 @@ def test_three_empty_machines_begin_with_a_backup(tmp_path: Path) -> None:
     with network(*INITIAL_MEMBERS, directory=tmp_path / "hosts") as hosts:
         task_id = asyncio.run(make_backup(hosts["m1"].home / "monday.backup"))
         commands = list(documented_commands(BACKUP, "Restoring on multiple machines"))
-        (_, start) = next(one for one in commands if one[1].startswith("raftd "))
-        first = commands.index(("m1", start))
-        replay_commands(hosts, commands[:first])
+        start = next(line for _, line in commands if line.startswith("raftd "))
+        start_index = commands.index(("m1", start))
+        replay_commands(hosts, commands[:start_index])
 
         # Two members are a majority, but they must not elect a leader while the third has no usable backup.
         for name in ("m1", "m2"):
-            waiting = hosts[name].start(f"exec {start}")
-            wait_for_log(waiting.output, "blocked until all members are up: ")
-        copy = hosts["m3"].home / "monday.backup"
-        content = copy.read_bytes()
-        for damage in (content[:-1], b"!" + content[1:], None):
-            copy.unlink()
-            if damage is not None:
-                copy.write_bytes(damage)
+            node = hosts[name].start(f"exec {start}")
+            wait_for_log(node.output, "blocked until all members are up: ")
+        backup = hosts["m3"].home / "monday.backup"
+        content = backup.read_bytes()
+        for bad_content in (content[:-1], b"!" + content[1:], None):
+            backup.unlink()
+            if bad_content is not None:
+                backup.write_bytes(bad_content)
             assert "try: copy " in hosts["m3"].run(start, code=3)
-            copy.touch()
-        copy.write_bytes(content)
+            backup.touch()
+        backup.write_bytes(content)
         hosts["m2"].crash()
         assert not list(tmp_path.rglob("identity.json"))
 
         _, output = replay_commands(
-            hosts, [("m2", start), ("m3", start), *commands[first + len(INITIAL_MEMBERS) :]]
+            hosts, [("m2", start), ("m3", start), *commands[start_index + len(INITIAL_MEMBERS) :]]
         )
         assert "new nodes now accept tasks" in output
-        settings = "export RAFTCTL_JOIN_FILE=m1.join"
-        assert "succeeded" in hosts["m1"].run(f"{settings}; raftctl task wait t{task_id}")
+        shell_setup = "export RAFTCTL_JOIN_FILE=m1.join"
+        assert "succeeded" in hosts["m1"].run(f"{shell_setup}; raftctl task wait t{task_id}")

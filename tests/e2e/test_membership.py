@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl import Client as NamedClient
+from raftctl import Client
 from tests.e2e.writes import background_writer
 from tests.support.process_cluster import (
     STABLE_LEADER_CONFIG,
@@ -34,24 +34,24 @@ def settings(tmp_path: Path) -> str:
 def wait_for_leader(cluster: ProcessCluster) -> tuple[str, int]:
     """Wait until a majority follows a leader; return its name and term."""
 
-    def known() -> tuple[str, int] | None:
-        asked = cluster.run("status", "-o", "json", code=None)
-        if asked.code:  # on a busy machine, no node may answer in time
+    def current_leader() -> tuple[str, int] | None:
+        result = cluster.run("status", "-o", "json", code=None)
+        if result.code:  # on a busy machine, no node may respond in time
             return None
-        found = asked.json()
-        return None if found["stale"] else (found["leader"], found["term"])
+        status = result.json()
+        return None if status["stale"] else (status["leader"], status["term"])
 
-    return wait_until(known, 30, "a leader") or ("", 0)
+    return wait_until(current_leader, 30, "a leader") or ("", 0)
 
 
-def events(cluster: ProcessCluster, node: str, in_term: int) -> list[str]:
+def read_trace(cluster: ProcessCluster, node: str, in_term: int) -> list[str]:
     """Return the lines of a node's trace for one term."""
     lines = (cluster.directory / node / TRACE).read_text().splitlines()
     return [line["event"] for line in map(json.loads, lines) if line["term"] == in_term]
 
 
 @pytest.mark.parametrize("size", [3, 5])
-def test_a_cluster_grows_and_shrinks_to_one_while_a_client_writes(
+def test_cluster_grows_and_shrinks_under_write_load(
     cluster: ClusterFactory, settings: str, size: int
 ) -> None:
     made = cluster(1, "--config", settings)
@@ -62,31 +62,38 @@ def test_a_cluster_grows_and_shrinks_to_one_while_a_client_writes(
             assert (added["node"], added["role"], len(added["voters"])) == (f"n{number}", "voter", number)
             writer.wait_for_acks(5)
         assert wait_for_leader(made) == (leader, term), "a new member does not cause an election"
-        for word, left in (("leader", 4), ("n3", 3), ("leader", 2), ("leader", 1))[5 - size :]:
-            done = made.json("node", "remove", word if word != leader else "n4")
+
+        removals = [("leader", 2), ("leader", 1)]  # (node, remaining voters)
+        if size == 5:
+            removals = [("leader", 4), ("n3", 3), *removals]
+        for selector, voters in removals:
+            result = made.json("node", "remove", selector if selector != leader else "n4")
             writer.wait_for_acks(5)
-            assert len(done["voters"]) == left
-            before, (leader, term) = (leader, term), wait_for_leader(made)
-            if word == "leader":
-                assert done["removed"] == [before[0]]
-                assert term == before[1] + 1, "a removed leader asks another node to campaign at once"
-                assert "is told to campaign" in events(made, leader, before[1])
+            assert len(result["voters"]) == voters
+
+            old_leader, old_term = leader, term
+            leader, term = wait_for_leader(made)
+            if selector == "leader":
+                assert result["removed"] == [old_leader]
+                assert term == old_term + 1, "a removed leader transfers leadership"
+                assert "is told to campaign" in read_trace(made, leader, old_term)
             else:
-                assert (leader, term) == before
+                assert (leader, term) == (old_leader, old_term)
+
     writer.assert_no_lost_writes()
-    found = made.json("raft", "status")
-    assert [member["id"] for member in found["members"]] == [leader]
-    assert (len(set(found["removed_stores"])), found["joint"]) == (size - 1, False)
+    status = made.json("raft", "status")
+    assert [member["id"] for member in status["members"]] == [leader]
+    assert (len(set(status["removed_stores"])), status["joint"]) == (size - 1, False)
     made.run("node", "remove", leader, code=6)
     wait_until(lambda: list(made.nodes()) == [leader], 30, "removed nodes disappear when their leases expire")
 
 
-def test_blobs_of_removed_nodes_are_copied_to_the_remaining_ones(
+def test_removed_node_blobs_are_rereplicated(
     cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = cluster(3)
     monkeypatch.setenv("XDG_STATE_HOME", str(made.home))
-    with NamedClient(made.name) as client:
+    with Client(made.name) as client:
         ref = client.blobs.put(b"a result " * 10_000)
         locations = client.blobs.list(ref.digest)[0].locations
         assert len(locations) == 2
@@ -95,44 +102,46 @@ def test_blobs_of_removed_nodes_are_copied_to_the_remaining_ones(
         assert client.blobs.get(ref.digest) == b"a result " * 10_000
 
 
-def run_on(cluster: ProcessCluster, node: str) -> str:
+def run_task_on(cluster: ProcessCluster, node: str) -> str:
     """Run a task on this node, wait until its output is replicated, and return its id."""
     cluster.run("node", "label", node, "place=here")
     task = cluster.submit("--require", "place=here", *shell("echo one >&2; echo two >&2"))
     cluster.run("task", "wait", task)
-    wait_until(lambda: list(cluster.directory.glob("*/data/replicas/[0-9]*")), 30, "the output is copied")
+    wait_until(lambda: list(cluster.directory.glob("*/data/replicas/[0-9]*")), 30, "the output is replicated")
     return task
 
 
-def test_a_killed_node_is_replaced_and_its_store_is_refused(
+def test_killed_node_is_replaced_and_old_store_is_rejected(
     cluster: ClusterFactory, patient: tuple[str, str], start_member: MemberStarter, tmp_path: Path
 ) -> None:
     made = cluster(3, *patient)
     with background_writer(made) as writer:
         writer.wait_for_acks(5)
         leader, _ = wait_for_leader(made)
-        old, other = [name for name in ("n1", "n2", "n3") if name != leader]
-        known = made.raft_status()[old]
-        task = run_on(made, old)
-        made.run("kill", old)
+        victim, other = [name for name in ("n1", "n2", "n3") if name != leader]
+        identity = made.raft_status()[victim]
+        task = run_task_on(made, victim)
+
+        made.run("kill", victim)
         assert made.run("logs", task).stderr == "one\ntwo\n"
-        done = made.json("node", "replace", old, "--keep-data")
+        result = made.json("node", "replace", victim, "--keep-data")
         assert made.run("logs", task).stderr == "one\ntwo\n"
-        assert (done["node"], done["replaced"], done["role"]) == ("n4", old, "voter")
-        assert set(done["voters"]) == {"n1", "n2", "n3", "n4"} - {old}
-        found = made.json("raft", "status")
-        assert (found["joint"], found["removed_stores"]) == (False, [known["store_id"]])
+        assert (result["node"], result["replaced"], result["role"]) == ("n4", victim, "voter")
+        assert set(result["voters"]) == {"n1", "n2", "n3", "n4"} - {victim}
+        status = made.json("raft", "status")
+        assert (status["joint"], status["removed_stores"]) == (False, [identity["store_id"]])
+
         made.run("kill", other)
         writer.wait_for_acks(5)  # one of the three voters is down, so the new node is needed for a majority
         made.run("cluster", "start")
 
-        said = tmp_path / "said"
-        start_member(made, Path(done["data_dir"]) / "data", said, known["address"])
+        log = tmp_path / "said"
+        start_member(made, Path(result["data_dir"]) / "data", log, identity["address"])
         wait_for_log(
-            said, f"{old}, store {known['store_id']}, was removed from cluster {known['cluster_id']}"
+            log, f"{victim}, store {identity['store_id']}, was removed from cluster {identity['cluster_id']}"
         )
         wait_for_log(
-            made.directory / leader / "raftd.log", f"rejected peer: {old}, store {known['store_id']}"
+            made.directory / leader / "raftd.log", f"rejected peer: {victim}, store {identity['store_id']}"
         )
         writer.wait_for_acks(5)
         assert wait_for_leader(made)[0] == leader
@@ -140,7 +149,7 @@ def test_a_killed_node_is_replaced_and_its_store_is_refused(
 
 
 @pytest.mark.main_path
-def test_files_survive_if_the_only_member_is_replaced(cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_files_survive_replacement_of_sole_member(cluster: ClusterFactory, tmp_path: Path) -> None:
     made = cluster(1)
     made.run("run", "-d", "--name", "early", "--out", "f", "head -c 300000 /dev/zero > f")
     made.run("wait", "early")
@@ -149,32 +158,28 @@ def test_files_survive_if_the_only_member_is_replaced(cluster: ClusterFactory, t
     assert (tmp_path / "f").read_bytes() == bytes(300_000)
 
 
-def test_the_leadership_is_transferred_on_request_and_when_the_leader_stops(
-    cluster: ClusterFactory, settings: str
-) -> None:
+def test_leadership_transfers_on_request_and_on_shutdown(cluster: ClusterFactory, settings: str) -> None:
     made = cluster(3, "--config", settings)
     with background_writer(made) as writer:
         leader, term = wait_for_leader(made)
-        to, other = [name for name in ("n1", "n2", "n3") if name != leader]
-        moved = made.json("raft", "transfer-leader", to)
-        assert (moved["leader"], moved["term"], moved["previous"]) == (to, term + 1, leader)
+        target, other = [name for name in ("n1", "n2", "n3") if name != leader]
+        transfer = made.json("raft", "transfer-leader", target)
+        assert (transfer["leader"], transfer["term"], transfer["previous"]) == (target, term + 1, leader)
         writer.wait_for_acks(1)
-        again = made.json("raft", "transfer-leader", to)
-        assert (again["leader"], again["term"]) == (to, term + 1), "it is already the leader"
+        repeat = made.json("raft", "transfer-leader", target)
+        assert (repeat["leader"], repeat["term"]) == (target, term + 1), "it is already the leader"
 
         made.run("node", "stop", "leader")
         writer.wait_for_acks(1)
-        new, reached = wait_for_leader(made)
-        assert (new in (leader, other), reached) == (True, term + 2)
-        assert "transfers the leadership" in events(made, to, term + 1)
-        assert "is told to campaign" in events(made, new, term + 1), (
-            "the leader asked it to campaign, so it did not wait for an election timeout"
-        )
+        new_leader, new_term = wait_for_leader(made)
+        assert new_leader in (leader, other)
+        assert new_term == term + 2
+        assert "transfers the leadership" in read_trace(made, target, term + 1)
+        assert "is told to campaign" in read_trace(made, new_leader, term + 1)
 
-        made.run("raft", "transfer-leader", to, code=4)
+        # A transfer to a stopped node fails and leaves the leader in place.
+        made.run("raft", "transfer-leader", target, code=4)
         writer.wait_for_acks(1)
-        assert wait_for_leader(made) == (new, term + 2), (
-            "the leadership cannot be transferred to a stopped node, and the leader stays"
-        )
+        assert wait_for_leader(made) == (new_leader, term + 2)
     made.run("cluster", "start")
     writer.assert_no_lost_writes()

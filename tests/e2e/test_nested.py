@@ -12,13 +12,13 @@ from raftctl import Client
 from raftd.errors import Unauthenticated
 from tests.support.process_cluster import ProcessCluster, new_home, shell
 
-ELSEWHERE = f"env -u RAFTCTL_CLUSTER -u XDG_STATE_HOME HOME=/ '{sys.executable}' -m raftctl"
+REMOTE_RAFTCTL = f"env -u RAFTCTL_CLUSTER -u XDG_STATE_HOME HOME=/ '{sys.executable}' -m raftctl"
 """Runs ``raftctl`` without access to the local cluster files, as on a remote host."""
 
 
 @pytest.fixture(scope="module")
 def shared_pair() -> Iterator[ProcessCluster]:
-    """The cluster for the fixture `pair`: a member and a worker with one slot each."""
+    """A member and a worker with one slot each."""
     with new_home() as home:
         made = ProcessCluster("test", home)
         made.up(1, "--workers", "1")
@@ -28,22 +28,24 @@ def shared_pair() -> Iterator[ProcessCluster]:
 
 
 @pytest.mark.parametrize("node", ["n1", "w1"])
-def test_a_task_is_a_user_of_its_cluster_until_it_ends(pair: ProcessCluster, node: str) -> None:
+def test_task_token_is_valid_only_while_task_runs(pair: ProcessCluster, node: str) -> None:
     script = f"""
         echo $RAFTCTL_TOKEN > token
-        {ELSEWHERE} submit -q shell -- true && ! {ELSEWHERE} settings max_queue=5"""
+        {REMOTE_RAFTCTL} submit -q shell -- true && ! {REMOTE_RAFTCTL} settings max_queue=5"""
     task_id = pair.submit("--wait", "--require", f"at={node}", *shell(script))
     output = pair.run("logs", task_id)
     assert output.stdout.startswith("t")
     assert "SetSettings requires the role operator" in output.stderr
+
     token = (pair.home / "token").read_text().strip()
     with (
-        Client(replace(pair.endpoints(pair.nodes()["n1"]["address"]), token=token)) as late,
+        Client(replace(pair.endpoints(pair.nodes()["n1"]["address"]), token=token)) as client,
         pytest.raises(Unauthenticated, match=f"token of {task_id} is invalid or has expired"),
     ):
-        late.status()
-    found = subprocess.run(["grep", "-rl", "--", token, pair.directory], capture_output=True, check=False)
-    assert not found.stdout, "the token is stored nowhere"
+        client.status()
+
+    grep = subprocess.run(["grep", "-rl", "--", token, pair.directory], capture_output=True, check=False)
+    assert not grep.stdout, "the token must not be written to disk"
     assert token not in os.fsdecode(pair.run("task", "info", task_id, "-o", "json").stdout)
 
 
@@ -65,8 +67,8 @@ with RaftExecutor(require=node) as executor:
 
 
 @pytest.mark.main_path
-def test_functions_that_call_functions_end_on_a_worker_with_one_slot(pair: ProcessCluster) -> None:
-    finished = subprocess.run(
+def test_nested_calls_finish_on_single_slot_worker(pair: ProcessCluster) -> None:
+    result = subprocess.run(
         [sys.executable, "-c", RECURSION, "w1"],
         cwd=pair.home,
         env=pair.environment,
@@ -75,10 +77,10 @@ def test_functions_that_call_functions_end_on_a_worker_with_one_slot(pair: Proce
         timeout=170,
         check=False,
     )
-    assert (finished.stdout, finished.returncode) == ("3\n", 0), finished.stderr
+    assert (result.stdout, result.returncode) == ("3\n", 0), result.stderr
 
 
-def test_a_program_that_waits_for_a_task_ends_on_a_member_with_one_slot(pair: ProcessCluster) -> None:
+def test_nested_wait_finishes_on_single_slot_member(pair: ProcessCluster) -> None:
     raftctl = f"'{sys.executable}' -m raftctl submit --require at=n1"
     task_id = pair.submit(
         "--wait",
@@ -88,4 +90,4 @@ def test_a_program_that_waits_for_a_task_ends_on_a_member_with_one_slot(pair: Pr
     )
     assert "deep" in pair.run("logs", task_id).stdout
     free = {row["node"]: (row["slots_free"], row["slots"]) for row in pair.status()["free_nodes"]}
-    assert free["n1"] == (1, 1), "no additional slot is left"
+    assert free["n1"] == (1, 1), "a temporary slot leaked"

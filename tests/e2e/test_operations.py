@@ -5,34 +5,38 @@ from tests.support.runbook import rows
 from tests.support.waiting import wait_until
 
 
-def run_runbook_entry(cluster: ProcessCluster, situation: str, node: str) -> None:
+def run_runbook_entry(cluster: ProcessCluster, anchor: str, node: str) -> None:
     """Run a runbook entry's commands against this node."""
-    for command in rows()[situation].commands:
-        program, *words = command.replace("n2", node).split()
+    for command in rows()[anchor].commands:
+        program, *argv = command.replace("n2", node).split()
         assert program == "raftctl"
-        cluster.run(*words)
+        cluster.run(*argv)
 
 
-def test_the_tasks_of_a_slow_leader_end_there(cluster: ClusterFactory, patient: tuple[str, str]) -> None:
+def test_slow_node_runbook_lets_running_tasks_finish(
+    cluster: ClusterFactory, patient: tuple[str, str]
+) -> None:
     made = cluster(3, *patient)
-    slow = next(name for name in ("n1", "n2", "n3") if name != made.leader())
+    slow_node = next(name for name in ("n1", "n2", "n3") if name != made.leader())
 
-    def is_named() -> bool:
-        """Pause the node during a slow command, and look whether its delay is noticed."""
-        made.run("node", "freeze", slow)
+    def is_reported() -> bool:
+        """Freeze the node during a slow command, and return whether doctor reports the stall."""
+        made.run("node", "freeze", slow_node)
         made.run("doctor", code=None)
-        made.run("node", "thaw", slow)
-        found = made.json("doctor", code=None)
-        return any((finding["code"], finding["node"]) == ("overloaded", slow) for finding in found)
+        made.run("node", "thaw", slow_node)
+        findings = made.json("doctor", code=None)
+        return any((finding["code"], finding["node"]) == ("overloaded", slow_node) for finding in findings)
 
-    wait_until(is_named, 120, "doctor names the slow node")
+    wait_until(is_reported, 120, "doctor reports the slow node")
+
     made.run("cluster", "wait", "--for", "healthy")
-    made.run("raft", "transfer-leader", slow)
-    made.run("node", "label", slow, "place=here")
-    task = made.submit("--require", "place=here", "sleep", "3")
-    made.wait_running(task)
-    run_runbook_entry(made, "slow-node", slow)
-    finished = made.task(task)
-    assert (finished["state"], len(finished["attempts"])) == ("succeeded", 1)
-    assert made.leader() != slow
-    assert made.nodes()[slow]["eligibility"] == "ready"
+    made.run("raft", "transfer-leader", slow_node)
+    made.run("node", "label", slow_node, "place=here")
+    task_id = made.submit("--require", "place=here", "sleep", "3")
+    made.wait_running(task_id)
+
+    run_runbook_entry(made, "slow-node", slow_node)
+    task = made.task(task_id)
+    assert (task["state"], len(task["attempts"])) == ("succeeded", 1)
+    assert made.leader() != slow_node
+    assert made.nodes()[slow_node]["eligibility"] == "ready"

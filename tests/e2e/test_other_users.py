@@ -44,10 +44,11 @@ class Impostor(socketserver.ThreadingTCPServer):
 
     def finish_request(self, request: object, client_address: object) -> None:
         assert isinstance(request, socket.socket)
-        self.received.append(data := bytearray())
+        data = bytearray()
+        self.received.append(data)
         request.settimeout(1)
         with (
-            suppress(OSError),  # the caller has refused this server, or says nothing more
+            suppress(OSError),  # the client rejected this server or stopped sending
             request if self._tls is None else self._tls.wrap_socket(request, server_side=True) as connection,
         ):
             connection.sendall(SETTINGS)
@@ -76,68 +77,84 @@ def forge_tls_context(cluster: ProcessCluster, node: str, directory: Path) -> ss
     return context
 
 
-def test_no_token_goes_to_a_program_on_the_port_of_a_killed_leader(
-    cluster: ClusterFactory, tmp_path: Path
-) -> None:
+def test_token_is_not_sent_to_impostor_on_leader_port(cluster: ClusterFactory, tmp_path: Path) -> None:
     made = cluster(3, "--workers", "1")
     made.run("node", "label", "w1", "at=w1")
     leader = made.leader()
-    address, own_tls = made.nodes()[leader]["address"], forge_tls_context(made, leader, tmp_path)
+    address = made.nodes()[leader]["address"]
+    forged_tls = forge_tls_context(made, leader, tmp_path)
     _, port = split_address(address)
     made.run("kill", leader)
-    for tls in (None, own_tls):
-        with impostors(port, node_port(port), tls=tls) as (for_clients, for_nodes):
+
+    for tls in (None, forged_tls):
+        with impostors(port, node_port(port), tls=tls) as (client_port, peer_port):
             made.run("--address", address, "--timeout", "1s", "task", "list", code=4)
-            # The task on the worker has a token of its own, and calls the cluster with it.
+            # The task on the worker authenticates with its own token.
             status = (sys.executable, "-m", "raftctl", "status")
             made.run("submit", "--wait", "--require", "at=w1", "shell", "--", *status)
-            with Client(made.endpoints(address, *(one for _, one in made.endpoints().addresses))) as client:
+            addresses = [node_address for _, node_address in made.endpoints().addresses]
+            with Client(made.endpoints(address, *addresses)) as client:
                 assert client.submit(Submission("noop")).task_id
-            wait_until(lambda: for_nodes.received, 30, "the other nodes call the port")
-        assert for_clients.received
-        received = b"".join((*for_clients.received, *for_nodes.received))
+            wait_until(lambda: peer_port.received, 30, "the other nodes connect to the port")
+
+        assert client_port.received
+        received = b"".join((*client_port.received, *peer_port.received))
         if tls is None:
-            assert not any(word in received for word in (made.token.encode(), b"authorization", b"raftd-"))
+            assert not any(
+                secret in received for secret in (made.token.encode(), b"authorization", b"raftd-")
+            )
         else:
             assert not received
 
 
-def test_a_worker_outlives_the_ports_of_all_members_its_invitation_and_any_date(
+def test_local_worker_survives_port_change_and_revoked_invitation(
     cluster: ClusterFactory,
 ) -> None:
     made = cluster(1, "--workers", "1")
     made.run("node", "label", "w1", "at=w1")
     on_worker = ("submit", "--wait", "--require", "at=w1", "--timeout", "60s", "noop")
-    worker, (_, port) = made.pid("w1"), split_address(made.nodes()["n1"]["address"])
+    worker_pid = made.pid("w1")
+    _, port = split_address(made.nodes()["n1"]["address"])
+
     made.run("node", "stop", "n1")
     with impostors(port):
         assert "n1 now uses port" in made.run("cluster", "start").stderr
     made.run(*on_worker)
-    assert made.pid("w1") == worker
+    assert made.pid("w1") == worker_pid
 
     made.run("cluster", "revoke", "local-workers", "--now")
     made.run("cluster", "restart")
     made.run("node", "label", "w1", "at=w1")
     made.run(*on_worker)
-    of_member = ssl.get_server_certificate(split_address(made.nodes()["n1"]["address"])).encode()
-    for certificate in (of_member, (made.directory / "w1" / "data" / "certificate.pem").read_bytes()):
+
+    # A local cluster's certificates never expire.
+    member_certificate = ssl.get_server_certificate(split_address(made.nodes()["n1"]["address"])).encode()
+    for certificate in (
+        member_certificate,
+        (made.directory / "w1" / "data" / "certificate.pem").read_bytes(),
+    ):
         validity = read_validity(certificate)
         assert validity.issued < datetime(1971, 1, 1, tzinfo=UTC)
         assert validity.is_valid(datetime(9000, 1, 1, tzinfo=UTC))
 
 
 @pytest.mark.hosts
-def test_the_traffic_on_loopback_shows_no_token_argument_or_output(tmp_path: Path) -> None:
+def test_loopback_traffic_is_encrypted(tmp_path: Path) -> None:
     with network("laptop", directory=tmp_path) as hosts:
-        laptop, capture = hosts["laptop"], hosts["laptop"].home / "capture"
+        laptop = hosts["laptop"]
+        capture = laptop.home / "capture"
         laptop.start(CAPTURE)
         wait_until(capture.exists, 30, "the capture")
+
         laptop.run("raftctl cluster up -n 1 --workers 1 --slots 1 && raftctl node cordon n1", timeout_s=120)
         argument = "a-secret-argument"
         assert argument[::-1] in laptop.run(f"raftctl run sh -c 'echo {argument} | rev'")
         laptop.run("echo the-end >/dev/udp/127.0.0.1/9")
-        wait_until(lambda: b"the-end" in capture.read_bytes(), 30, "the capture shows what is not encrypted")
+        wait_until(
+            lambda: b"the-end" in capture.read_bytes(), 30, "the capture contains the plaintext marker"
+        )
+
         tokens = [join_file.read(file).token for file in laptop.home.rglob("*.join")]
         assert len(tokens) == 2
-        for word in (*tokens, "Bearer", argument, argument[::-1]):
-            assert word.encode() not in capture.read_bytes()
+        for secret in (*tokens, "Bearer", argument, argument[::-1]):
+            assert secret.encode() not in capture.read_bytes()

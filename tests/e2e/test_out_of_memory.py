@@ -66,7 +66,9 @@ subprocess.run([sys.executable, "-m", "raftctl", *sys.argv[1:]], check=True, cap
 
 @pytest.mark.parametrize("kind", ["calls", "programs"])
 @pytest.mark.parametrize(("node_count", "slots"), [(1, 4), (5, 1)])
-def test_only_tasks_that_do_not_fit_alone_fail(cgroup: Path, node_count: int, slots: int, kind: str) -> None:
+def test_only_oversized_tasks_fail_under_memory_pressure(
+    cgroup: Path, node_count: int, slots: int, kind: str
+) -> None:
     with new_home() as home:
         cluster = ProcessCluster("test", home)
         start_in_cgroup(cluster, cgroup, node_count, slots)

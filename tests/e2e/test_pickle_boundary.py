@@ -1,4 +1,4 @@
-"""What pickles name and what interpreters import, observed in the processes of a real cluster."""
+"""The modules that pickles reference and interpreters import, observed on a real cluster."""
 
 from collections.abc import Iterator
 
@@ -81,7 +81,7 @@ assert result.filename == array.filename
 
 
 @pytest.fixture(scope="module")
-def audited() -> Iterator[ProcessCluster]:
+def audited_cluster() -> Iterator[ProcessCluster]:
     with new_home() as home:
         (home / "audit").mkdir()
         (home / "audit/sitecustomize.py").write_text(AUDIT_HOOK)
@@ -101,20 +101,20 @@ def run_audited(cluster: ProcessCluster, program: str, *expected_modules: str) -
     return stdout
 
 
-def test_plain_calls_and_maps_do_not_load_the_sdk(audited: ProcessCluster) -> None:
+def test_plain_calls_and_maps_do_not_load_the_sdk(audited_cluster: ProcessCluster) -> None:
     modules = ("raftd.tasks.call_parts", "raftd.tasks.chunks", "raftd.tasks.map_input")
-    assert run_audited(audited, PLAIN_CALLS, *modules) == "{False}\n"
+    assert run_audited(audited_cluster, PLAIN_CALLS, *modules) == "{False}\n"
 
 
-def test_nested_calls_name_no_internal_modules(audited: ProcessCluster) -> None:
-    run_audited(audited, NESTED_CALLS, "raftd.errors", "raftd.errors.futures")
+def test_nested_call_pickles_reference_no_internal_modules(audited_cluster: ProcessCluster) -> None:
+    run_audited(audited_cluster, NESTED_CALLS, "raftd.errors", "raftd.errors.futures")
 
 
-def test_nested_calls_import_nothing_once_the_client_exists(audited: ProcessCluster) -> None:
-    """After an installation over the node, such an import would requeue the parent."""
-    assert run_audited(audited, LATE_IMPORTS) == "[]\n"
+def test_nested_calls_import_nothing_once_the_client_exists(audited_cluster: ProcessCluster) -> None:
+    """After an in-place upgrade, a late import would requeue the parent task."""
+    assert run_audited(audited_cluster, LATE_IMPORTS) == "[]\n"
 
 
 @pytest.mark.requires(modules=("joblib", "numpy"))
-def test_joblib_batches_name_no_internal_modules(audited: ProcessCluster) -> None:
-    run_audited(audited, JOBLIB_BATCHES, "raftd.tasks.memmaps")
+def test_joblib_pickles_reference_no_internal_modules(audited_cluster: ProcessCluster) -> None:
+    run_audited(audited_cluster, JOBLIB_BATCHES, "raftd.tasks.memmaps")

@@ -23,42 +23,42 @@ POOLS = {
 }
 POOL = "\ndef Pool(*args, **options): return Executor(1, *args, **options)"
 
-Run = Callable[..., subprocess.CompletedProcess[str]]
+ProgramRunner = Callable[..., subprocess.CompletedProcess[str]]
 
-# The real pool shows only that the tests expect the right results.
-BOTH = pytest.mark.parametrize("kind", ["cluster", "pool"])
+# Running the real pool validates the programs' expectations.
+with_both_executors = pytest.mark.parametrize("kind", ["cluster", "pool"])
 
 
 @pytest.fixture(scope="module")
-def single() -> Iterator[ProcessCluster]:
-    """A cluster with one slot."""
+def made() -> Iterator[ProcessCluster]:
+    """A single-node cluster."""
     with plain_cluster(1) as made:
         yield made
 
 
 @pytest.fixture
-def run(single: ProcessCluster, tmp_path: Path) -> Run:
+def run(made: ProcessCluster, tmp_path: Path) -> ProgramRunner:
     """Return a function that runs a program with the given interpreter arguments and asserts success."""
 
     def run(
-        program: str, *words: str, kind: str = "cluster", is_local: bool = True
+        program: str, *argv: str, kind: str = "cluster", is_local: bool = True
     ) -> subprocess.CompletedProcess[str]:
         (tmp_path / "pools.py").write_text(POOLS[kind] + POOL)
         (tmp_path / "work").mkdir(exist_ok=True)
         (tmp_path / "work" / "__init__.py").touch()
         for name in ("my program.py", "work/program.py"):
             (tmp_path / name).write_text(program)
-        finished = subprocess.run(
-            [sys.executable, *(words or ["my program.py"])],
+        result = subprocess.run(
+            [sys.executable, *(argv or ["my program.py"])],
             cwd=tmp_path,
-            env=single.environment if is_local else remote_environment(single, tmp_path),
+            env=made.environment if is_local else remote_environment(made, tmp_path),
             capture_output=True,
             text=True,
             timeout=100,
             check=False,
         )
-        assert finished.returncode == 0, finished.stderr
-        return finished
+        assert result.returncode == 0, result.stderr
+        return result
 
     return run
 
@@ -140,12 +140,12 @@ CHANGES = """
         return "defined again"
     assert pool.submit(model).result() == "defined again"
     MISSING, DEFAULT = object(), Default()
-    assert pool.submit(lambda one=MISSING, other=DEFAULT: one is MISSING and other is DEFAULT).result()
+    assert pool.submit(lambda a=MISSING, b=DEFAULT: a is MISSING and b is DEFAULT).result()
 """
 
 
-@BOTH
-def test_variables_that_an_initializer_or_function_has_set_stay(run: Run, kind: str) -> None:
+@with_both_executors
+def test_worker_globals_persist_between_calls(run: ProgramRunner, kind: str) -> None:
     # A pool never sees what the program changes later.
     run(VARIABLES + (CHANGES if kind == "cluster" else ""), kind=kind)
 
@@ -181,22 +181,22 @@ if __name__ == "__main__":
 """
 
 
-@BOTH
-def test_with_spawn_each_interpreter_imports_the_main_file(run: Run, kind: str, tmp_path: Path) -> None:
+@with_both_executors
+def test_spawn_imports_main_file_in_each_interpreter(run: ProgramRunner, kind: str, tmp_path: Path) -> None:
     run(SPAWN, kind=kind)
     assert (tmp_path / "log.txt").read_text() == "call 1\ncall 2\n"
 
 
-@pytest.mark.parametrize("words", [(), ("-m", "work.program")])
-def test_spawn_and_initializers_work_on_other_machines(run: Run, words: tuple[str, ...]) -> None:
-    further = """
+@pytest.mark.parametrize("argv", [(), ("-m", "work.program")])
+def test_spawn_and_initializer_work_on_remote_cluster(run: ProgramRunner, argv: tuple[str, ...]) -> None:
+    extra_checks = """
         table = pool.submit(Point, 3)
         assert pool.submit(lambda point: CALLS[-1:] + [point], table).result() == [Point(2), Point(3)]
     multiprocessing.set_start_method("forkserver")
     with Pool(initializer=setup, initargs=(bytes(400_000),)) as pool:
         assert pool.submit(lambda: (__name__, len(CALLS[0]))).result() == ("__mp_main__", 400_000)
 """
-    run(SPAWN + further, *words, is_local=False)
+    run(SPAWN + extra_checks, *argv, is_local=False)
 
 
 BROKEN = """
@@ -222,20 +222,20 @@ for options in ({"mp_context": multiprocessing.get_context("spawn")}, {"initiali
             raise error
         assert isinstance(error, BrokenProcessPool)
         print(error, error.__cause__)
-        wait_until(lambda: is_broken(pool), 20, "it refuses further calls")
+        wait_until(lambda: is_broken(pool), 20, "the pool rejects new calls")
 with Pool() as pool:
     print(pool.submit(work).exception())
 """
 
 
-def test_errors_say_what_to_change(run: Run) -> None:
+def test_startup_and_pickling_errors_include_hints(run: ProgramRunner) -> None:
     unguarded, _, rest = run(BROKEN).stdout.partition("invalid literal for int()")
     assert 'if __name__ == "__main__"' in unguarded
-    for words in ("global variable CONNECTION", "function send", "initializer=", '"spawn"'):
-        assert words in rest
+    for hint in ("global variable CONNECTION", "function send", "initializer=", '"spawn"'):
+        assert hint in rest
 
 
-def test_spawn_without_a_main_file_says_so_and_sends_the_functions(run: Run) -> None:
+def test_spawn_without_main_file_warns_and_pickles_by_value(run: ProgramRunner) -> None:
     program = """
 import multiprocessing, pools
 def work(): return 7
@@ -307,7 +307,7 @@ with Pool() as pool:
         found = pool.submit(create, cls, cls(1)).result()
         assert type(found) is cls and found == cls(1), cls
 RATE = 2
-assert found.rate() == 2, "a result does not change the classes of the program"
+assert found.rate() == 2, "a result must not modify the caller's classes"
 multiprocessing.current_process().authkey = sys.argv[1][::-1].encode()
 with_manager()
 with Pool() as pool:
@@ -317,10 +317,10 @@ with Pool() as pool:
 """
 
 
-@BOTH
-def test_objects_of_the_program_and_of_its_managers_arrive(
-    run: Run, kind: str, single: ProcessCluster
+@with_both_executors
+def test_main_module_classes_and_manager_proxies_round_trip(
+    run: ProgramRunner, kind: str, made: ProcessCluster
 ) -> None:
     key = token_hex(10)
     run(CLASSES, "my program.py", key[::-1], kind=kind)
-    assert not find_files_containing(key, single.directory)
+    assert not find_files_containing(key, made.directory)

@@ -13,40 +13,40 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.requires("make")
-def test_make_runs_each_rule_as_a_task(cluster: ClusterFactory, tmp_path: Path) -> None:
-    one = cluster(1, name="default")
+def test_make_recipe_runs_each_rule_as_task(cluster: ClusterFactory, tmp_path: Path) -> None:
+    made = cluster(1, name="default")
     for sample in "abc":
         (tmp_path / f"{sample}.fq").write_text(sample)
-    replay_steps(recipe("make"), one.home, tmp_path)
-    assert [gzip.decompress(path.read_bytes()) for path in sorted(tmp_path.glob("*.gz"))] == [
-        b"a",
-        b"b",
-        b"c",
-    ]
-    assert [task["state"] for task in one.tasks()] == ["succeeded"] * 3
+    replay_steps(recipe("make"), made.home, tmp_path)
+    contents = [gzip.decompress(path.read_bytes()) for path in sorted(tmp_path.glob("*.gz"))]
+    assert contents == [b"a", b"b", b"c"]
+    assert [task["state"] for task in made.tasks()] == ["succeeded"] * 3
 
 
-def test_a_nightly_job_has_a_lock_and_runs_by_hand_once_a_day(
+def test_cron_recipe_prevents_overlap_and_duplicate_manual_runs(
     cluster: ClusterFactory, tmp_path: Path
 ) -> None:
-    one = cluster(1, "--slots", "2", name="default")
+    made = cluster(1, "--slots", "2", name="default")
     (tmp_path / "backup.sh").write_text(
         "#!/bin/sh\nmkdir lock || touch overlap\nsleep 1; rmdir lock\n"
         'if [ -n "$RAFTD_SCHEDULED_AT" ]; then echo the disk is full >&2; exit 1; fi\necho once >> by_hand\n'
     )
     (tmp_path / "backup.sh").chmod(0o755)
-    # Run every second, and let the day not change between two commands.
+
+    # Fire every second, and pin the date so that the test can run across midnight.
     schedule, by_hand, runs, logs = (
         replace(step, line=step.line.replace("30 2 * * *", "* * * * * *").replace("%F", "today"))
         for step in recipe("Nightly cron job")
         if isinstance(step, Command)
     )
-    replay_steps([schedule, by_hand, by_hand], one.home, tmp_path)
-    failed = wait_until(lambda: one.tasks("--name", "backup", "--state", "failed"), 60, "a run has failed")
+
+    replay_steps([schedule, by_hand, by_hand], made.home, tmp_path)
+    failed = wait_until(lambda: made.tasks("--name", "backup", "--state", "failed"), 60, "a run has failed")
     assert "the disk is full" in failed[0]["reason"]
-    one.run("cancel", "t1")  # the name would also cancel an open run
-    one.run("cluster", "wait", "--for", "idle")
-    replay_steps([runs, replace(logs, output="the disk is full\n")], one.home, tmp_path)
+
+    made.run("cancel", "t1")  # the name would also cancel an open run
+    made.run("cluster", "wait", "--for", "idle")
+    replay_steps([runs, replace(logs, output="the disk is full\n")], made.home, tmp_path)
     assert (tmp_path / "by_hand").read_text() == "once\n"
     assert not (tmp_path / "overlap").exists()
 
@@ -56,38 +56,40 @@ def write_script(path: Path, text: str) -> None:
     path.chmod(0o755)
 
 
-def test_a_mail_says_how_a_job_or_a_run_has_failed(
+def test_email_recipe_reports_failures(
     cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
-    one = cluster(1, name="default")
+    made = cluster(1, name="default")
     write_script(tmp_path / "mail", 'cat > "$2.part" && mv "$2.part" "$2.mail"')
     write_script(tmp_path / "backup.sh", "echo the disk is full >&2; exit 1")
+
     job = Command("raftctl run -dq --name conv --array 1-3 test {} != 2", "j1\n")
-    replay_steps([job, *recipe("Email notifications")], one.home, tmp_path)
+    replay_steps([job, *recipe("Email notifications")], made.home, tmp_path)
     wait_until(lambda: len(list(tmp_path.glob("*.mail"))) == 2, 120, "both mails")
     assert "2 succeeded, 1 failed" in (tmp_path / "conv.mail").read_text()
     assert "the disk is full" in (tmp_path / "backup.mail").read_text()
-    assert one.tasks("--state", "scheduled")[0]["schedule"]["last_run_state"] == "failed"
+    assert made.tasks("--state", "scheduled")[0]["schedule"]["last_run_state"] == "failed"
 
 
-def test_the_rest_of_a_job_runs_with_another_command(cluster: ClusterFactory, tmp_path: Path) -> None:
-    one = cluster(1, "--slots", "1", name="default")
+def test_unfinished_tasks_rerun_with_corrected_command(cluster: ClusterFactory, tmp_path: Path) -> None:
+    made = cluster(1, "--slots", "1", name="default")
     script = "case $1 in b) exit 1;; c) touch hangs; exec sleep 600;; esac"
     write_script(tmp_path / "convert.sh", script)
     job = Command("raftctl run -dq --name conv --each file=a,b,c,d ./convert.sh {file}", "j1\n")
-    replay_steps([job], one.home, tmp_path)
+    replay_steps([job], made.home, tmp_path)
     wait_until((tmp_path / "hangs").exists, 60, "the third task")
+
     for name in "abcd":
         (tmp_path / name).touch()
     section = parse_steps(ROOT / "docs/guide/programs.md", "Correcting a job")
     replay_steps(
-        [Command(step.line, "...\n") for step in section if isinstance(step, Command)], one.home, tmp_path
+        [Command(step.line, "...\n") for step in section if isinstance(step, Command)], made.home, tmp_path
     )
     assert sorted(path.stem for path in tmp_path.glob("*.sorted")) == ["b", "c", "d"]
 
 
-def test_a_colleague_gets_one_gpu_for_each_task(
+def test_shared_gpu_recipe_assigns_one_gpu_per_task(
     home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5")
@@ -98,6 +100,7 @@ def test_a_colleague_gets_one_gpu_for_each_task(
     text = (ROOT / "docs/guide/recipes.md").read_text(encoding="utf-8").partition("## Shared GPU server")[2]
     (home / "raftctl").mkdir(mode=0o700, exist_ok=True)
     (home / "raftctl" / "config.toml").write_text(text.split("```toml")[1].partition("```")[0])
+
     replay_steps([Command("export RAFTCTL_CLUSTER=", ""), *recipe("Shared GPU server")], home, tmp_path)
     assert (tmp_path / "0.1.gpu").stat().st_mode & 0o777 == 0o664
     assert {(tmp_path / f"{rate}.gpu").read_text() for rate in (0.1, 0.01)} <= {"4\n", "5\n"}

@@ -9,35 +9,41 @@ from tests.support.waiting import wait_until
 FRAME = bytes(1_000_000)
 
 
-def test_the_work_survives_the_loss_of_two_disks(cluster: ClusterFactory) -> None:
-    old = cluster(3)
-    finished = old.submit("--out", "frame", "--wait", *shell(f"head -c {len(FRAME)} /dev/zero > frame"))
-    old.submit("--array", "0-3", "sleep", "1000")
-    # The test is about what one node has. So choose one with the result, and wait until it has the whole log.
-    left = old.json("blob", "list", digest_of(FRAME))[0]["locations"][0]
-    lost = [name for name in ("n1", "n2", "n3") if name != left]
-    wait_until(
-        lambda: len({node["last_applied"] for node in old.raft_status().values()}) == 1, 30, "equal nodes"
+def test_recover_restores_tasks_after_losing_two_of_three_disks(cluster: ClusterFactory) -> None:
+    source = cluster(3)
+    finished_task = source.submit(
+        "--out", "frame", "--wait", *shell(f"head -c {len(FRAME)} /dev/zero > frame")
     )
-    before = {task["task_id"]: task["args"] for task in old.tasks()}
-    recover = ("cluster", "recover", "--lost", ",".join(lost), "--into", "left.backup")
-    assert "nodes still running: n1, n2, n3" in old.run(*recover, code=1).stderr
-    old.run("kill", "n1", "n2", "n3")
-    one_lost = ("cluster", "recover", "--lost", lost[0], "--into", "x")
-    assert "are intact and form a quorum" in old.run(*one_lost, code=1).stderr
-    for name in lost:
-        shutil.rmtree(old.directory / name / "data")
-    assert f"--lost {','.join(lost)}" in old.run(*one_lost, code=1).stderr
-    planned = old.json(*recover, "--dry-run")
-    assert not (old.home / "left.backup").exists()
-    made = old.json(*recover)
-    assert made["text"] == planned["text"]
-    assert (made["lost_nodes"], made["tasks_without_files"], made["missing_names"]) == (lost, [], [])
+    source.submit("--array", "0-3", "sleep", "1000")
 
-    new = ProcessCluster("new", old.home)
-    new.run("cluster", "up", "--from", "left.backup", "-n", "1")
-    tasks = new.tasks()
-    assert {task["task_id"]: task["args"] for task in tasks} == before
-    assert {task["state"] for task in tasks if task["task_id"] != finished} == {"pending"}
-    new.run("task", "result", finished, "--into", "results")
-    assert (old.home / "results" / "frame").read_bytes() == FRAME
+    # Choose a survivor that stores the result, and wait until it has the whole log.
+    survivor = source.json("blob", "list", digest_of(FRAME))[0]["locations"][0]
+    lost = [name for name in ("n1", "n2", "n3") if name != survivor]
+    wait_until(
+        lambda: len({node["last_applied"] for node in source.raft_status().values()}) == 1, 30, "replication"
+    )
+    expected_args = {task["task_id"]: task["args"] for task in source.tasks()}
+
+    # Recovery is rejected while nodes run, while a quorum is intact, or if --lost is incomplete.
+    recover = ("cluster", "recover", "--lost", ",".join(lost), "--into", "recovered.backup")
+    assert "nodes still running: n1, n2, n3" in source.run(*recover, code=1).stderr
+    source.run("kill", "n1", "n2", "n3")
+    recover_one = ("cluster", "recover", "--lost", lost[0], "--into", "x")
+    assert "are intact and form a quorum" in source.run(*recover_one, code=1).stderr
+    for name in lost:
+        shutil.rmtree(source.directory / name / "data")
+    assert f"--lost {','.join(lost)}" in source.run(*recover_one, code=1).stderr
+
+    plan = source.json(*recover, "--dry-run")
+    assert not (source.home / "recovered.backup").exists()
+    report = source.json(*recover)
+    assert report["text"] == plan["text"]
+    assert (report["lost_nodes"], report["tasks_without_files"], report["missing_names"]) == (lost, [], [])
+
+    restored = ProcessCluster("new", source.home)
+    restored.run("cluster", "up", "--from", "recovered.backup", "-n", "1")
+    tasks = restored.tasks()
+    assert {task["task_id"]: task["args"] for task in tasks} == expected_args
+    assert {task["state"] for task in tasks if task["task_id"] != finished_task} == {"pending"}
+    restored.run("task", "result", finished_task, "--into", "results")
+    assert (source.home / "results" / "frame").read_bytes() == FRAME

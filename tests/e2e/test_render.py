@@ -18,29 +18,30 @@ from tests.support.waiting import wait_until
 FRAME = ("--width", "128", "--height", "96", "--tiles", "6x6", "--samples", "64")
 
 
-def test_a_picture_is_the_same_after_nodes_were_killed_and_isolated(
-    five: ProcessCluster, tmp_path: Path
-) -> None:
+def test_image_is_identical_despite_node_failures(five: ProcessCluster, tmp_path: Path) -> None:
     before = five.status()["succeeded"]
 
-    def tiles() -> int:
+    def count_tiles() -> int:
         done: int = five.status("--timeout", "20s")["succeeded"] - before
         return done
 
-    rendering = five.start("render", *FRAME, "-o", str(tmp_path / "cluster.png"))
+    process = five.start("render", *FRAME, "-o", str(tmp_path / "cluster.png"))
     try:
-        wait_until(lambda: tiles() >= 6, 180, "the first tiles are done")
+        wait_until(lambda: count_tiles() >= 6, 180, "the first tiles are done")
         leader = five.leader()
         five.run("kill", leader)
-        cut_off = next(name for name in five.nodes() if name not in (leader, five.leader()))
-        five.run("partition", "--add", cut_off)
-        wait_until(lambda: tiles() >= 18 or rendering.poll() is not None, 180, "half of the tiles are done")
+        isolated = next(name for name in five.nodes() if name not in (leader, five.leader()))
+        five.run("partition", "--add", isolated)
+        wait_until(
+            lambda: count_tiles() >= 18 or process.poll() is not None, 180, "half of the tiles are done"
+        )
         five.run("heal")
         five.run("node", "start", leader)
-        _, said = rendering.communicate(timeout=180)
+        _, stderr = process.communicate(timeout=180)
     finally:
-        rendering.kill()
-    assert rendering.returncode == 0, said
+        process.kill()
+    assert process.returncode == 0, stderr
+
     reference = str(tmp_path / "reference.tiles")
     subprocess.run(
         [sys.executable, "-m", "raftd.tasks.render", *FRAME, "--out", reference], check=True, cwd=ROOT
@@ -49,7 +50,7 @@ def test_a_picture_is_the_same_after_nodes_were_killed_and_isolated(
     assert (tmp_path / "cluster.png").read_bytes() == (tmp_path / "reference.png").read_bytes()
 
 
-def test_preview_shows_a_killed_nodes_tile_being_taken_over(five: ProcessCluster) -> None:
+def test_preview_shows_tile_reassigned_from_killed_node(five: ProcessCluster) -> None:
     """Both commands attach to one job. Its tiles take minutes, so none finishes before the kill."""
     args = ("--tiles", "2x1", "--samples", "65536", "--request-id", "preview")
     with start_render(five, 80, 24, *args) as small, start_render(five, 120, 40, *args) as large:
@@ -68,6 +69,7 @@ def test_preview_shows_a_killed_nodes_tile_being_taken_over(five: ProcessCluster
         for process, _ in (small, large):
             process.send_signal(signal.SIGINT)
             assert process.wait(60) != 0
+
     for (_, terminal), size in ((small, (57, 16)), (large, (114, 32))):
         images = [[line for line in frame if "▀" in line] for frame in parse_frames(terminal)]
         assert {(image[0].cell_len, len(image)) for image in images} == {size}
@@ -88,7 +90,7 @@ TURNING_CUBE = """<scene version="3.0.0"><default name="angle" value="0"/>
 </scene>"""
 
 
-def test_the_recipes_for_mitsuba_are_as_documented(cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_mitsuba_recipes(cluster: ClusterFactory, tmp_path: Path) -> None:
     (tmp_path / "scene.xml").write_text(TURNING_CUBE)
     recipes = takewhile(lambda step: isinstance(step, Command), parse_steps(ROOT / "docs/guide/rendering.md"))
     replay_steps(recipes, cluster(1, name="default").home, tmp_path)

@@ -12,13 +12,14 @@ from tests.support.process_cluster import COMMAND_TIMEOUT_S, ClusterFactory
 from tests.support.waiting import wait_until
 
 
-def test_pipeline_retry_survives_a_killed_leader(cluster: ClusterFactory, tmp_path: Path) -> None:
-    three, fixed, size = cluster(3), tmp_path / "fixed", 40
+def test_pipeline_retry_survives_failover(cluster: ClusterFactory, tmp_path: Path) -> None:
+    three = cluster(3)
+    fixed = tmp_path / "fixed"
+    size = 40
     three.run("run", "-d", "--array", "1-2", f"test {{}} = 1 -o -e {fixed}")
     three.submit("noop", "--array", f"1-{size}", "--after", "j1")
-    three.run(
-        "settings", "array_window=2"
-    )  # the retry needs many log entries, and j3 has unmaterialized tasks
+    # With a small window, the retry needs many log entries, and j3 has unmaterialized tasks.
+    three.run("settings", "array_window=2")
     three.submit("noop", "--array", f"1-{size}", "--after", "j2")
     three.run("wait", "j1", "j2", "j3", code=ExitCode.TASK_FAILED)
     fixed.touch()
@@ -31,6 +32,7 @@ def test_pipeline_retry_survives_a_killed_leader(cluster: ClusterFactory, tmp_pa
             os.kill(leader_pid, signal.SIGKILL)
             stdout, stderr = retry.communicate(timeout=COMMAND_TIMEOUT_S)
     assert (retry.returncode, stdout.split()) == (0, ["j1", "j2", "j3"]), stderr
+
     tasks = three.json("wait", "j1", "j2", "j3")
     assert [task["task_id"] for task in tasks] == [f"t{number}" for number in range(1, 2 * size + 3)]
     for task in tasks:
@@ -39,45 +41,47 @@ def test_pipeline_retry_survives_a_killed_leader(cluster: ClusterFactory, tmp_pa
 
 @pytest.mark.timeout(600)
 def test_interrupted_run_keeps_its_input_files(cluster: ClusterFactory, tmp_path: Path) -> None:
-    single, go = cluster(1), tmp_path / "go"
-    (single.home / "input").write_text("data")
-    program = f"until test -e {go}; do sleep 0.1; done; cp input {{}}.out"
-    with Client(single.endpoints()) as client:
-        with single.start(
+    made, gate = cluster(1), tmp_path / "go"
+    (made.home / "input").write_text("data")
+    program = f"until test -e {gate}; do sleep 0.1; done; cp input {{}}.out"
+    with Client(made.endpoints()) as client:
+        with made.start(
             "run", "--array", "1-3", "-j", "1", "--in", "input", "--out", "{}.out", program
         ) as run:
             assert run.stderr is not None
             assert "j1" in run.stderr.readline()
-            single.wait_running("t1")
+            made.wait_running("t1")
             run.send_signal(signal.SIGINT)
             _, stderr = run.communicate(timeout=COMMAND_TIMEOUT_S)
         assert "raftctl retry j1" in stderr
         assert "raftctl result j1 --into ./" in stderr
-        single.run("wait", "j1", code=ExitCode.TASK_FAILED)
+        made.run("wait", "j1", code=ExitCode.TASK_FAILED)
 
         # Once a newer, unreferenced blob has been collected, an unreferenced input would be gone too.
-        (single.home / "input").write_text("unused")
-        single.run("run", "--in", "input", "true")
+        (made.home / "input").write_text("unused")
+        made.run("run", "--in", "input", "true")
         unused = client.task("t4").files["input"]
-        single.run("settings", "blob_retention_ms=60000")  # the minimum
+        made.run("settings", "blob_retention_ms=60000")  # the minimum
         wait_until(
             lambda: unused not in {stat.blob.digest for stat in client.blobs.list()}, 300, "blob collection"
         )
-    go.touch()
-    single.run("retry", "j1")
-    single.run("wait", "j1")
-    single.run("result", "j1", "--into", "./")
-    assert [path.read_text() for path in single.home.glob("*.out")] == ["data"] * 3
+
+    gate.touch()
+    made.run("retry", "j1")
+    made.run("wait", "j1")
+    made.run("result", "j1", "--into", "./")
+    assert [path.read_text() for path in made.home.glob("*.out")] == ["data"] * 3
 
 
 def test_retry_of_partly_evicted_job_fails(cluster: ClusterFactory, tmp_path: Path) -> None:
-    single, fixed = cluster(1), tmp_path / "fixed"
-    single.run("settings", "max_finished_tasks=3")
-    single.run("run", "-d", "--array", "1-5", "test", "-e", str(fixed))
-    single.run("wait", "j1", code=ExitCode.TASK_FAILED)
+    made, fixed = cluster(1), tmp_path / "fixed"
+    made.run("settings", "max_finished_tasks=3")
+    made.run("run", "-d", "--array", "1-5", "test", "-e", str(fixed))
+    made.run("wait", "j1", code=ExitCode.TASK_FAILED)
+
     fixed.touch()
-    reply = single.json("retry", "j1", code=ExitCode.REJECTED)
+    reply = made.json("retry", "j1", code=ExitCode.REJECTED)
     assert (reply["requeued_count"], reply["evicted_count"]) == (3, 2)
-    single.run("wait", "j1", code=ExitCode.TASK_FAILED)
-    job = single.json("job", "info", "j1")
+    made.run("wait", "j1", code=ExitCode.TASK_FAILED)
+    job = made.json("job", "info", "j1")
     assert (job["succeeded"], job["failed"]) == (3, 2)

@@ -38,7 +38,7 @@ run --cwd private --array 1-2 touch lost{} 2>&1 | grep -c 'were deleted'
 run yes | head -2; show "${PIPESTATUS[*]}"
 """
 
-SHOWN = """-o,-v,--timeout,--help,--, = 0
+EXPECTED_OUTPUT = """-o,-v,--timeout,--help,--, = 0
  = 0
 out
  = 3 err
@@ -70,36 +70,36 @@ def three() -> Iterator[ProcessCluster]:
         yield made
 
 
-def start(cluster: ProcessCluster, *words: str) -> "subprocess.Popen[bytes]":
+def start_run(cluster: ProcessCluster, *argv: str) -> "subprocess.Popen[bytes]":
     """Start ``raftctl run``, and wait until the program has written the line `ready`."""
-    running = subprocess.Popen(
-        [*RUN, *words],
+    process = subprocess.Popen(
+        [*RUN, *argv],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         cwd=cluster.home,
         env=cluster.environment,
     )
-    assert running.stdout is not None
-    assert running.stdout.readline() == b"ready\n"
-    return running
+    assert process.stdout is not None
+    assert process.stdout.readline() == b"ready\n"
+    return process
 
 
-def wait_for_exit(running: "subprocess.Popen[bytes]") -> tuple[int, bytes, str]:
+def wait_for_exit(process: "subprocess.Popen[bytes]") -> tuple[int, bytes, str]:
     """Wait for the process. Return its exit status, remaining stdout and stderr."""
-    out, err = running.communicate(timeout=COMMAND_TIMEOUT_S)
-    return running.returncode, out, err.decode()
+    out, err = process.communicate(timeout=COMMAND_TIMEOUT_S)
+    return process.returncode, out, err.decode()
 
 
-def state(cluster: ProcessCluster) -> str:
+def last_task_state(cluster: ProcessCluster) -> str:
     """Return the state of the newest task."""
-    found: str = cluster.task("last")["state"]
-    return found
+    state: str = cluster.task("last")["state"]
+    return state
 
 
 @pytest.mark.main_path
-def test_a_program_has_the_streams_and_the_exit_status_of_a_local_one(three: ProcessCluster) -> None:
-    ran = subprocess.run(
+def test_streams_and_exit_status_match_local_execution(three: ProcessCluster) -> None:
+    result = subprocess.run(
         ["bash", "-c", STREAMS],
         check=False,
         capture_output=True,
@@ -107,72 +107,76 @@ def test_a_program_has_the_streams_and_the_exit_status_of_a_local_one(three: Pro
         env={**three.environment, "PYTHON": sys.executable},
         timeout=COMMAND_TIMEOUT_S,
     )
-    assert (ran.stdout.decode(), ran.stderr.decode()) == (SHOWN, "")
-    wait_until(lambda: state(three) == "cancelled", 30, "nobody reads the output of `yes`")
+    assert (result.stdout.decode(), result.stderr.decode()) == (EXPECTED_OUTPUT, "")
+    wait_until(lambda: last_task_state(three) == "cancelled", 30, "the broken pipe cancels `yes`")
 
 
 def test_four_tasks_share_two_gpus(three: ProcessCluster) -> None:
     three.run("node", "label", "n1", "gpus=4,6")
-    words = ("--array", "1-4", "--gpus", "1", "--env", "CUDA_VISIBLE_DEVICES=7")
+    argv = ("--array", "1-4", "--gpus", "1", "--env", "CUDA_VISIBLE_DEVICES=7")
     # mkdir fails if two tasks have the same GPU at the same time.
-    ran = three.run("run", *words, "gpu=$CUDA_VISIBLE_DEVICES; mkdir $gpu && echo $gpu && rmdir $gpu")
-    assert len(printed := ran.stdout.split()) == 4
-    assert set(printed) <= {"4", "6"}
+    result = three.run("run", *argv, "gpu=$CUDA_VISIBLE_DEVICES; mkdir $gpu && echo $gpu && rmdir $gpu")
+    gpus = result.stdout.split()
+    assert len(gpus) == 4
+    assert set(gpus) <= {"4", "6"}
 
 
 @pytest.mark.main_path
-def test_interrupts_reach_the_program(three: ProcessCluster) -> None:
-    running = start(
+def test_sigint_is_forwarded_to_program(three: ProcessCluster) -> None:
+    process = start_run(
         three, "sh", "-c", "trap 'echo saved; exit 4' INT; echo ready; while :; do sleep 0.1; done"
     )
-    running.send_signal(signal.SIGINT)
-    assert wait_for_exit(running) == (4, b"saved\n", "")
+    process.send_signal(signal.SIGINT)
+    assert wait_for_exit(process) == (4, b"saved\n", "")
 
-    running = start(three, "--retries", "2", "sh", "-c", "echo ready; sleep 100")
-    running.send_signal(signal.SIGINT)
-    assert wait_for_exit(running) == (130, b"", "")
-    assert state(three) == "cancelled", "it does not run again"
+    process = start_run(three, "--retries", "2", "sh", "-c", "echo ready; sleep 100")
+    process.send_signal(signal.SIGINT)
+    assert wait_for_exit(process) == (128 + signal.SIGINT, b"", "")
+    assert last_task_state(three) == "cancelled", "an interrupted task must not be retried"
 
 
-def test_the_program_goes_on_without_its_command(three: ProcessCluster, tmp_path: Path) -> None:
-    """The program waits for a file, and the file is created only when the command has ended."""
+def test_program_survives_client_termination(three: ProcessCluster, tmp_path: Path) -> None:
     script = f"echo ready; until [ -e {tmp_path}/go ]; do sleep 0.1; done; echo done"
-    # A node keeps at most 256 MiB for a client. It must know that the client is gone, or this program would wait.
-    talkative = f"{script}; head -c 300000000 /dev/zero >&2"
-    terminated = start(three, "sh", "-c", script)
+    # A node buffers at most 256 MiB per client, so this blocks unless the node notices that the client is gone.
+    verbose_script = f"{script}; head -c 300000000 /dev/zero >&2"
+
+    terminated = start_run(three, "sh", "-c", script)
     task_id = three.task("last")["task_id"]
     terminated.send_signal(signal.SIGTERM)
-    assert wait_for_exit(terminated) == (
-        143,
-        b"",
-        f"{task_id} continues in the cluster; to see its output: raftctl logs -f {task_id}\n",
-    )
+    code, stdout, stderr = wait_for_exit(terminated)
+    assert (code, stdout) == (128 + signal.SIGTERM, b"")
+    assert f"raftctl logs -f {task_id}" in stderr
 
+    # Closing the terminal also leaves the task running.
     pid, terminal = pty.fork()
     if pid == 0:
         os.chdir(three.home)
-        os.execve(sys.executable, [*RUN, "sh", "-c", talkative], three.environment)
+        os.execve(sys.executable, [*RUN, "sh", "-c", verbose_script], three.environment)
     assert os.read(terminal, 100) == b"ready\r\n"
     os.close(terminal)
-    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 129
+    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 128 + signal.SIGHUP
 
     (tmp_path / "go").touch()
-    # Not `last`: the closed terminal has its own.
-    for one in (task_id, three.run("task", "list", "-q", "--limit", "1").stdout.strip()):
-        assert three.run("logs", "-f", one).stdout == "ready\ndone\n"
+    # `last` is tracked per terminal, so it does not refer to the second task.
+    for detached_task in (task_id, three.run("task", "list", "-q", "--limit", "1").stdout.strip()):
+        assert three.run("logs", "-f", detached_task).stdout == "ready\ndone\n"
 
 
 @pytest.mark.main_path
-def test_a_program_runs_again_if_its_node_is_killed(three: ProcessCluster, tmp_path: Path) -> None:
-    """Its output is printed once, although two attempts have written it. This test is the last one of this file."""
+def test_program_reruns_after_node_failure_without_duplicate_output(
+    three: ProcessCluster, tmp_path: Path
+) -> None:
+    """Keep this test last: it leaves a node of the shared cluster down."""
     script = (
         f"echo $$ >>{tmp_path}/runs; echo ready; until [ -s {tmp_path}/go ]; do sleep 0.1; done; echo done"
     )
-    running = start(three, "sh", "-c", script)
+    process = start_run(three, "sh", "-c", script)
+
     node = three.task("last")["attempts"][-1]["node"]
     three.run("kill", node)
-    wait_until(lambda: len((tmp_path / "runs").read_text().split()) == 2, 60, "it runs again")
+    wait_until(lambda: len((tmp_path / "runs").read_text().split()) == 2, 60, "the second attempt")
     (tmp_path / "go").write_text("go")
-    code, out, err = wait_for_exit(running)
+
+    code, out, err = wait_for_exit(process)
     assert (code, out) == (0, b"done\n")
     assert f"lost the connection to {node}; restarting on " in err

@@ -30,7 +30,7 @@ DOCUMENT = ROOT / "docs/reference/python.md"
 
 
 @pytest.mark.parametrize("title", [title for title in pools.CASES if title != pools.LARGE])
-def test_a_program_does_on_the_cluster_what_the_documentation_says(
+def test_executor_behaviour_matches_documented_table(
     pair: ProcessCluster, monkeypatch: pytest.MonkeyPatch, title: str
 ) -> None:
     for name in ("XDG_STATE_HOME", "RAFTCTL_CLUSTER"):
@@ -42,7 +42,7 @@ def test_a_program_does_on_the_cluster_what_the_documentation_says(
     assert pools.run_case(pools.CASES[title], "RaftExecutor") == documented
 
 
-def test_a_shell_task_has_the_directory_and_environment_of_its_submitter(
+def test_shell_task_inherits_submitter_cwd_and_environment(
     pair: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory = tmp_path / "some data"
@@ -50,9 +50,10 @@ def test_a_shell_task_has_the_directory_and_environment_of_its_submitter(
     (directory / "job.sh").write_text('#!/bin/sh\necho "$SECRET" > result.txt\npwd\n')
     (directory / "job.sh").chmod(0o755)
     (directory / "job.json").write_text('{"kind": "shell", "args": ["./job.sh"]}')
-    for words in (["shell", "--", "./job.sh"], ["--file", "job.json"]):
-        finished = subprocess.run(
-            [sys.executable, "-m", "raftctl", "submit", "--wait", "-o", "json", *words],
+
+    for argv in (["shell", "--", "./job.sh"], ["--file", "job.json"]):
+        result = subprocess.run(
+            [sys.executable, "-m", "raftctl", "submit", "--wait", "-o", "json", *argv],
             cwd=directory,
             env={**pair.environment, "SECRET": "tiger", "PYTHONPATH": os.getcwd()},
             capture_output=True,
@@ -60,25 +61,27 @@ def test_a_shell_task_has_the_directory_and_environment_of_its_submitter(
             timeout=100,
             check=False,
         )
-        assert finished.returncode == 0, finished.stderr
+        assert result.returncode == 0, result.stderr
         assert (directory / "result.txt").read_text() == "tiger\n"
         (directory / "result.txt").unlink()
-        assert "tiger" not in finished.stdout, "the environment of the submitter is not shown"
+        assert "tiger" not in result.stdout, "the environment must be redacted"
+
     monkeypatch.setenv("XDG_STATE_HOME", str(pair.home))
     monkeypatch.setenv("SECRET", "tiger")
     monkeypatch.chdir(directory)
     with Client(pair.name) as client:
-        [ended_task] = client.wait([client.submit(Submission("shell", ("./job.sh",))).task_id], timeout=60)
-        assert client.result(ended_task) == os.fsencode(directory) + b"\n"
+        [task] = client.wait([client.submit(Submission("shell", ("./job.sh",))).task_id], timeout=60)
+        assert client.result(task) == os.fsencode(directory) + b"\n"
     assert (directory / "result.txt").read_text() == "tiger\n"
-    words = ["submit", "--wait", "-o", "json", "--cwd"]
-    private = pair.run(*words, "private", "shell", "--", "pwd").json()
+
+    argv = ["submit", "--wait", "-o", "json", "--cwd"]
+    private = pair.run(*argv, "private", "shell", "--", "pwd").json()
     assert str(tmp_path) not in private["result"]["text"]
-    refused = pair.run("submit", "--cwd", str(tmp_path / "nowhere"), "shell", "--", "pwd", code=2)
-    assert "nowhere" in refused.stderr
+    rejection = pair.run("submit", "--cwd", str(tmp_path / "nowhere"), "shell", "--", "pwd", code=2)
+    assert "nowhere" in rejection.stderr
 
 
-ELSEWHERE = """
+REMOTE_PROGRAM = """
 import os, shutil, sys
 from raftctl import RaftExecutor
 from helper import double
@@ -95,15 +98,13 @@ with RaftExecutor(inherit_env=["SECRET"]) as executor:
 """
 
 
-def test_functions_on_another_machine_find_the_modules_of_their_program(
-    pair: ProcessCluster, tmp_path: Path
-) -> None:
+def test_remote_call_imports_uploaded_caller_modules(pair: ProcessCluster, tmp_path: Path) -> None:
     """Simulate a program on another machine: the cluster cannot use the program's files.
 
     The program's environment hides that the cluster is local, and the program deletes its files before the last call.
     """
     files = {
-        "program.py": ELSEWHERE,
+        "program.py": REMOTE_PROGRAM,
         "helper.py": "def double(n): return 2 * n",
         "pack/__init__.py": "",
         "pack/late.py": "import pkgutil; TEXT = pkgutil.get_data('pack', 'data.txt').decode()",
@@ -113,7 +114,8 @@ def test_functions_on_another_machine_find_the_modules_of_their_program(
     for name, text in files.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_text(text)
-    finished = subprocess.run(
+
+    result = subprocess.run(
         [sys.executable, directory / "program.py"],
         cwd=directory,
         env={**remote_environment(pair, tmp_path), "SECRET": "tiger", "PATH": "/nowhere"},
@@ -122,10 +124,11 @@ def test_functions_on_another_machine_find_the_modules_of_their_program(
         timeout=100,
         check=False,
     )
-    assert finished.returncode == 0, finished.stderr
-    text, number, secret, where, path = finished.stdout.strip().split("|")
+
+    assert result.returncode == 0, result.stderr
+    text, number, secret, cwd, path = result.stdout.strip().split("|")
     assert (text, number, secret) == ("some data", "42", "tiger")
-    assert where.startswith(str(pair.home)), "a private directory of the node"
+    assert cwd.startswith(str(pair.home)), "the call runs in a private directory"
     assert path != "/nowhere"
     newest = pair.tasks("--limit", "1")[-1]
     assert "tiger" not in str(newest)
@@ -188,12 +191,10 @@ def train(x): return x * ARGS.lr
 
 
 @pytest.mark.parametrize("is_local", [True, False])
-def test_functions_see_the_main_program_as_in_a_process_pool(
-    pair: ProcessCluster, tmp_path: Path, is_local: bool
-) -> None:
+def test_calls_can_access_main_module_and_argv(pair: ProcessCluster, tmp_path: Path, is_local: bool) -> None:
     (tmp_path / "my-program.py").write_text(PROGRAM)  # this name cannot be imported
     (tmp_path / "options.py").write_text(OPTIONS)
-    finished = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "my-program.py", "--lr", "0.5"],
         cwd=tmp_path,
         env=pair.environment if is_local else remote_environment(pair, tmp_path),
@@ -202,7 +203,7 @@ def test_functions_see_the_main_program_as_in_a_process_pool(
         timeout=100,
         check=False,
     )
-    assert finished.stdout == "done\n", finished.stderr
+    assert result.stdout == "done\n", result.stderr
 
 
 VISIBLE = "visible-argument"
@@ -210,14 +211,14 @@ CHECK = '[ "$OWN" = "$INHERITED" ] && [ -n "$OWN" ]'
 """Succeeds if both variables reached the task."""
 
 
-def submit_in_every_way(client: Client, raftctl: Callable[..., None], directory: Path) -> list[str]:
+def submit_through_every_api(client: Client, raftctl: Callable[..., None], directory: Path) -> list[str]:
     """Submit tasks that need the same secret from `Submission.env` and from the inherited environment."""
     secret = os.environ["INHERITED"]
     program = Submission("shell", ("sh", "-c", CHECK), env={"OWN": secret}, inherit_env=("INHERITED",))
     single = client.submit(replace(program, args=(*program.args, VISIBLE)))
     array = client.submit(replace(program, array=range(2)))
-    several, _ = client.submit_many([program, replace(program, env={"OWN": "other"})])
-    assert isinstance(several, Accepted), several
+    batched, _ = client.submit_many([program, replace(program, env={"OWN": "other"})])
+    assert isinstance(batched, Accepted), batched
     first, second = program, replace(program, after="first")
     graph = client.submit(Graph({"first": first, "second": second}))
     other = client.submit(Submission("noop", env={"OWN": secret}))
@@ -227,16 +228,17 @@ def submit_in_every_way(client: Client, raftctl: Callable[..., None], directory:
 
     call = client.with_options(env={"OWN": secret}, inherit_env=["INHERITED"]).call(look)
     assert call.result(60)
+
     options = ("--env", f"OWN={secret}", "--inherit-env", "INHERITED")
     raftctl("submit", "--wait", *options, "shell", "--", "sh", "-c", CHECK)
     work = {"kind": "shell", "args": program.args, "env": {"OWN": secret}, "inherit_env": ["INHERITED"]}
     (directory / "work.json").write_text(json.dumps(work))
     raftctl("submit", "--wait", "--file", str(directory / "work.json"))
-    return [single.task_id, *array.task_ids, several.task_id, *graph.task_ids, other.task_id]
+    return [single.task_id, *array.task_ids, batched.task_id, *graph.task_ids, other.task_id]
 
 
 @pytest.mark.parametrize("is_local", [True, False])
-def test_the_environment_is_in_no_log_snapshot_blob_or_answer(
+def test_environment_secrets_are_never_stored_or_returned_in_plaintext(
     pair: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_local: bool
 ) -> None:
     secret = token_hex(10)
@@ -244,14 +246,14 @@ def test_the_environment_is_in_no_log_snapshot_blob_or_answer(
     monkeypatch.setenv("XDG_STATE_HOME", str(pair.home if is_local else tmp_path))
     if is_local:
         monkeypatch.setenv("RAFTCTL_CLUSTER", pair.name)
-    else:  # as on another machine: nothing there belongs to the cluster
+    else:  # a remote client has only the join file
         monkeypatch.setenv("RAFTCTL_JOIN_FILE", str(pair.join_file))
 
-    def raftctl(*words: str) -> None:
-        assert run(words) == 0, words
+    def raftctl(*argv: str) -> None:
+        assert run(argv) == 0, argv
 
     with Client() as client:
-        ids = submit_in_every_way(client, raftctl, tmp_path)
+        ids = submit_through_every_api(client, raftctl, tmp_path)
         script = f"test -e {tmp_path}/fixed || exit 1; {CHECK}"
         failing = Submission("shell", ("sh", "-c", script), env={"OWN": secret}, inherit_env=("INHERITED",))
         [failed] = client.wait(client.submit(failing), timeout=60)
@@ -259,23 +261,25 @@ def test_the_environment_is_in_no_log_snapshot_blob_or_answer(
         monkeypatch.setenv("INHERITED", "changed")
         ids += client.retry(failed)[0].ids
         assert {task.state for task in client.wait(ids, timeout=60)} == {"succeeded"}
+
         for node in pair.nodes():
             run_on(client, diagnostics.take_snapshot(client, node))
-        answers: list[Any] = [client.status(), client.task(ids[0]), client.explain(ids[0]), *client.tasks()]
-        answers += client.watch(task=ids[0], from_index=1, to_index=client.task(ids[0])._changed_index)
-        answers += [client.blobs.get(stat.blob.digest) for stat in client.blobs.list()]
-    shown = "".join(map(repr, answers))
-    assert "OWN" in shown
-    assert secret not in shown
-    written = {path.suffix for path in find_files_containing(VISIBLE, pair.directory)}
-    assert {".wal", ".snapshot"} <= written, "this test finds what the nodes have written"
+        responses: list[Any] = [client.status(), client.task(ids[0]), client.explain(ids[0]), *client.tasks()]
+        responses += client.watch(task=ids[0], from_index=1, to_index=client.task(ids[0])._changed_index)
+        responses += [client.blobs.get(stat.blob.digest) for stat in client.blobs.list()]
+    response_text = "".join(map(repr, responses))
+    assert "OWN" in response_text
+    assert secret not in response_text
+
+    suffixes = {path.suffix for path in find_files_containing(VISIBLE, pair.directory)}
+    assert {".wal", ".snapshot"} <= suffixes, "the search must find unencrypted data"
     assert not find_files_containing(secret, pair.directory)
 
 
-def test_a_project_can_need_an_old_cloudpickle(
+def test_project_can_pin_old_cloudpickle(
     cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A script takes the place of uv, and a package that cannot do anything the place of cloudpickle."""
+    """Both uv and the project's cloudpickle are stubs."""
     uv, project = tmp_path / "bin" / "uv", tmp_path / "project"
     uv.parent.mkdir()
     uv.write_text(UV.format(log=tmp_path / "log", python=sys.executable))
@@ -284,13 +288,13 @@ def test_a_project_can_need_an_old_cloudpickle(
     (project / "cloudpickle" / "__init__.py").write_text("__version__ = '2.2.1'")
     (project / "requirements.txt").write_text("cloudpickle==2.2.1")
     monkeypatch.setenv("PATH", f"{uv.parent}:{os.environ['PATH']}")
-    one = cluster(1)
-    monkeypatch.setenv("XDG_STATE_HOME", str(one.home))
+    made = cluster(1)
+    monkeypatch.setenv("XDG_STATE_HOME", str(made.home))
 
     def version() -> Any:
         import cloudpickle
 
         return cloudpickle.__version__
 
-    with RaftExecutor(cluster=one.name, project=project) as executor:
+    with RaftExecutor(cluster=made.name, project=project) as executor:
         assert executor.submit(version).result(60) == "2.2.1"

@@ -13,52 +13,52 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.timeout(600)
-def test_no_lock_is_taken_twice_and_each_date_has_one_run_or_is_merged(
-    cluster: ClusterFactory, tmp_path: Path
-) -> None:
+def test_limit_and_schedule_hold_across_failovers(cluster: ClusterFactory, tmp_path: Path) -> None:
     three = cluster(3, "--slots", "2")
-    dates, locks = tmp_path / "dates", tmp_path / "locks"
-    dates.touch()
-    locks.touch()
-    # The kernel releases the lock when the processes of a killed node have ended.
-    locking = f"flock -n {tmp_path}/lock sleep 0.3; echo $? >>{locks}"
-    job = three.run("run", "-d", "-q", "--array", "1-1000", "--limit", "db=1", locking).stdout.strip()
+    run_log, lock_log = tmp_path / "dates", tmp_path / "locks"
+    run_log.touch()
+    lock_log.touch()
+    # The kernel releases the lock when a killed node's processes exit.
+    lock_script = f"flock -n {tmp_path}/lock sleep 0.3; echo $? >>{lock_log}"
+    job = three.run("run", "-d", "-q", "--array", "1-1000", "--limit", "db=1", lock_script).stdout.strip()
     # The first run takes longer than two periods, because an election may be too short for a time to be missed.
-    writing = f"test -s {dates} || sleep 5; echo $RAFTD_SCHEDULED_AT $RAFTD_TASK_ID >>{dates}"
-    three.run("run", "-d", "--name", "tick", "--cron", "*/2 * * * * *", writing)
+    cron_script = f"test -s {run_log} || sleep 5; echo $RAFTD_SCHEDULED_AT $RAFTD_TASK_ID >>{run_log}"
+    three.run("run", "-d", "--name", "tick", "--cron", "*/2 * * * * *", cron_script)
 
-    def both_go_on() -> None:
-        before = {file: len(file.read_text().splitlines()) for file in (dates, locks)}
+    def wait_for_progress() -> None:
+        before = {file: len(file.read_text().splitlines()) for file in (run_log, lock_log)}
         wait_until(
             lambda: all(len(file.read_text().splitlines()) >= count + 2 for file, count in before.items()),
             120,
-            "further runs and locks",
+            "both jobs make progress",
         )
 
     for _ in range(3):
-        both_go_on()
+        wait_for_progress()
         leader = three.leader()
         three.run("node", "kill", leader)
-        both_go_on()
+        wait_for_progress()
         three.run("node", "start", leader)
     [schedule] = three.tasks("--state", "scheduled")
     three.run("cancel", schedule["task_id"], job)  # its name would also cancel an open run
     three.run("cluster", "wait", "--for", "idle", "--timeout", "120s")
 
-    assert "1" not in locks.read_text().split(), "flock has found the lock taken"
-    # A run writes its line again if its node was killed before the end was recorded.
-    runs = [line.split() for line in sorted(set(dates.read_text().splitlines()))]
-    assert len(dict(runs)) == len(runs), "a date has two runs"
+    assert "1" not in lock_log.read_text().split(), "two tasks held the limit at once"
+    # A run writes its line again if its node was killed before the result was recorded.
+    runs = [line.split() for line in sorted(set(run_log.read_text().splitlines()))]
+    assert len(dict(runs)) == len(runs), "a scheduled time fired twice"
+
+    # Every scheduled time either ran or was coalesced into the next run.
     events = [
         json.loads(line) for line in three.run("events", "--task", "tick", "-o", "json").stdout.splitlines()
     ]
-    merged = {
+    coalesced = {
         event["message"].split()[0]: sum(map(int, re.findall(r"coalesced: (\d+)", event["message"])))
         for event in events
         if event["type"] == "fired"
     }
-    assert list(merged) == [task_id for _, task_id in runs]
-    assert any(merged.values())
-    for (earlier, _), (date, task_id) in pairwise(runs):
-        passed_s = (datetime.fromisoformat(date) - datetime.fromisoformat(earlier)).total_seconds()
-        assert passed_s == 2 * (1 + merged[task_id])
+    assert list(coalesced) == [task_id for _, task_id in runs]
+    assert any(coalesced.values())
+    for (earlier, _), (later, task_id) in pairwise(runs):
+        interval_s = (datetime.fromisoformat(later) - datetime.fromisoformat(earlier)).total_seconds()
+        assert interval_s == 2 * (1 + coalesced[task_id])

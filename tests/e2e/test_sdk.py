@@ -46,25 +46,25 @@ def client(shared: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[
     """A client that finds the cluster through the environment, like a user's program."""
     monkeypatch.setenv("XDG_STATE_HOME", str(shared.home))
     monkeypatch.setenv("RAFTCTL_CLUSTER", shared.name)
-    with Client() as made:
-        yield made
+    with Client() as client:
+        yield client
 
 
-def sections() -> list[str]:
+def read_sections() -> list[str]:
     """Return the documentation sections that contain programs, including their headings."""
     parts = (part for page in DOCUMENTS for part in page.read_text(encoding="utf-8").split("\n## "))
     return [part for part in parts if "```python\n" in part]
 
 
-@pytest.mark.parametrize("section", sections(), ids=lambda section: section.partition("\n")[0])
-def test_the_documented_programs_print_the_documented_output(shared: ProcessCluster, section: str) -> None:
+@pytest.mark.parametrize("section", read_sections(), ids=lambda section: section.partition("\n")[0])
+def test_documented_programs_print_documented_output(shared: ProcessCluster, section: str) -> None:
     """The programs of a section run in order, because one may pick up the work of another."""
     for program, output in _PROGRAM.findall(section):
         assert run_python(shared, "-c", program) == output
 
 
-def test_every_documented_program_has_its_output_beside_it() -> None:
-    text = "\n".join(sections())
+def test_every_documented_program_has_output_block() -> None:
+    text = "\n".join(read_sections())
     assert len(_PROGRAM.findall(text)) == text.count("```python\n") >= 6
 
 
@@ -77,14 +77,16 @@ def test_every_documented_program_has_its_output_beside_it() -> None:
         ("pipeline.py", "1 1\n2 4\n3 9\n"),
     ],
 )
-def test_the_examples_work(shared: ProcessCluster, tmp_path: Path, example: str, output: str) -> None:
+def test_example_prints_expected_output(
+    shared: ProcessCluster, tmp_path: Path, example: str, output: str
+) -> None:
     files = [tmp_path / "one.txt", tmp_path / "two.txt"]
     files[0].write_text("a node runs a task\n")
     files[1].write_text("A log task\n")
     assert run_python(shared, str(EXAMPLES / example), *map(str, files)) == output
 
 
-def test_raftctl_joblib_says_that_joblib_is_missing(shared: ProcessCluster) -> None:
+def test_missing_joblib_suggests_installation(shared: ProcessCluster) -> None:
     program = "\n".join(
         (
             "import sys",
@@ -96,7 +98,7 @@ def test_raftctl_joblib_says_that_joblib_is_missing(shared: ProcessCluster) -> N
     assert "pip install joblib" in run_python(shared, "-c", program)
 
 
-OWN_CLUSTER = """
+LOCAL_CLUSTER_PROGRAM = """
 from raftctl import LocalCluster
 
 def main():
@@ -117,18 +119,18 @@ if __name__ == "__main__":
     ],
     ids=["Ctrl-C", "not closed"],
 )
-def test_nothing_is_left_of_the_cluster_of_a_program(home: Path, then: str, code: int) -> None:
+def test_local_cluster_is_cleaned_up_on_exit(home: Path, then: str, code: int) -> None:
     made = ProcessCluster("unused", home)
-    finished = subprocess.run(
-        [sys.executable, "-c", OWN_CLUSTER.format(then=then)],
+    result = subprocess.run(
+        [sys.executable, "-c", LOCAL_CLUSTER_PROGRAM.format(then=then)],
         capture_output=True,
         text=True,
         timeout=DEADLINE_S,
         check=False,
         env=made.environment,
     )
-    assert finished.returncode == code, finished.stderr
-    name, *rest = finished.stdout.split()
+    assert result.returncode == code, result.stderr
+    name, *rest = result.stdout.split()
     assert name.startswith("local-")
     assert rest == ([] if code else ["1"])
     assert made.json("cluster", "list") == []
@@ -136,20 +138,19 @@ def test_nothing_is_left_of_the_cluster_of_a_program(home: Path, then: str, code
 
 
 @pytest.mark.main_path
-def test_an_exception_of_a_call_is_raised_in_the_client(client: Client) -> None:
+def test_remote_exception_is_raised_in_client(client: Client) -> None:
     class Refused(Exception):
         """An exception class that only this program defines."""
 
-    def refuse(what: str) -> None:
-        raise Refused(what, 3)
+    def fail(message: str) -> None:
+        raise Refused(message, 3)
 
-    with pytest.raises(Refused) as caught:
-        client.call(refuse, "tea").result(DEADLINE_S)
-    assert caught.value.args == ("tea", 3)
-    assert isinstance(caught.value.__cause__, pickling.RemoteTraceback)
-    assert "raise Refused(what, 3)" in str(caught.value.__cause__) or "in refuse" in str(
-        caught.value.__cause__
-    )
+    with pytest.raises(Refused) as exc_info:
+        client.call(fail, "boom").result(DEADLINE_S)
+    assert exc_info.value.args == ("boom", 3)
+    assert isinstance(exc_info.value.__cause__, pickling.RemoteTraceback)
+    traceback = str(exc_info.value.__cause__)
+    assert "raise Refused(message, 3)" in traceback or "in fail" in traceback
 
 
 @pytest.mark.main_path
@@ -162,37 +163,36 @@ def test_large_calls_and_results_are_stored_as_blobs(client: Client) -> None:
     assert task.result.blob is not None
 
 
-def test_calls_and_results_can_have_any_size(client: Client) -> None:
-    """Those of some kilobytes are in the log, larger ones are small blobs, and the largest have files of their own."""
-    large = [os.urandom(size) for size in (3_000, 4_096, 5_000, 66_000, 261_000, 262_144, 300_000)]
-    assert client.gather(client.map(lambda data: data[::-1], large), timeout=DEADLINE_S) == [
-        data[::-1] for data in large
-    ]
+def test_payloads_round_trip_at_storage_thresholds(client: Client) -> None:
+    """Small payloads are stored in the log, medium ones in packs, and large ones in separate files."""
+    payloads = [os.urandom(size) for size in (3_000, 4_096, 5_000, 66_000, 261_000, 262_144, 300_000)]
+    results = client.gather(client.map(lambda data: data[::-1], payloads), timeout=DEADLINE_S)
+    assert results == [data[::-1] for data in payloads]
 
 
-def test_a_table_that_many_calls_use_is_stored_once(client: Client) -> None:
+def test_large_shared_value_is_uploaded_once(client: Client) -> None:
     table = os.urandom(2_000_123)  # no other test stores a blob of this size
-    found = client.gather(client.map(lambda number: table[number], range(20)), timeout=DEADLINE_S)
-    assert found == list(table[:20])
+    results = client.gather(client.map(lambda number: table[number], range(20)), timeout=DEADLINE_S)
+    assert results == list(table[:20])
     assert [stat.blob.size_bytes for stat in client.blobs.list()].count(len(table)) == 1
 
 
-def test_a_running_call_can_be_cancelled_by_the_client(client: Client) -> None:
+def test_client_cancels_running_call(client: Client) -> None:
     future = client.call(time.sleep, 600)
-    wait_until(future.running, DEADLINE_S, "it runs")
+    wait_until(future.running, DEADLINE_S, "the call starts")
     assert not future.cancel()
     client.cancel(future)
     with pytest.raises(concurrent.futures.CancelledError):
         future.result(DEADLINE_S)
 
 
-def test_a_call_that_always_kills_its_slot_fails(client: Client) -> None:
+def test_call_that_always_crashes_fails(client: Client) -> None:
     with pytest.raises(errors.TaskFailed, match="on n1, n2"):
         client.call(lambda: os._exit(3)).result(DEADLINE_S)
     assert client.call(abs, -1).result(DEADLINE_S) == 1
 
 
-def test_a_call_that_kills_its_slot_does_not_harm_the_others_of_its_chunk(client: Client) -> None:
+def test_crashing_call_does_not_fail_rest_of_chunk(client: Client) -> None:
     with RaftExecutor(1) as executor:
         results = executor.map(lambda x: x or os._exit(9), range(-20, 1), timeout=DEADLINE_S)
         assert list(itertools.islice(results, 20)) == list(range(-20, 0))
@@ -223,12 +223,12 @@ def test_first_crash_warns_once_with_its_item_and_line(
 
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
-def test_the_results_of_a_large_map_are_right_while_leaders_are_killed(cluster: ClusterFactory) -> None:
+def test_large_map_survives_repeated_failovers(cluster: ClusterFactory) -> None:
     made = cluster(3)
     count = 100_000
 
     def numbers() -> Iterator[int]:
-        """Yield the input. Kill a leader just after each quarter of it, while its chunks are under way."""
+        """Yield the input. Kill a leader just after each quarter of it, while its chunks are in flight."""
         for first in range(0, count, count // 4):
             leader = made.leader()
             yield from range(first, first + count // 4)
@@ -240,11 +240,11 @@ def test_the_results_of_a_large_map_are_right_while_leaders_are_killed(cluster: 
         assert list(executor.map(lambda x: x * x, numbers())) == [x * x for x in range(count)]
 
 
-def test_a_thousand_calls_share_log_entries(client: Client) -> None:
+def test_call_submissions_share_log_entries(client: Client) -> None:
     before = client.status().commit_index
-    assert sum(client.gather(client.map(lambda x: x, range(300)), timeout=DEADLINE_S)) == 44_850
-    submitted_and_ended = client.status().commit_index - before
-    assert submitted_and_ended < 700, "at most one entry per Occupy and Vacate, and a few for the submissions"
+    assert sum(client.gather(client.map(lambda x: x, range(300)), timeout=DEADLINE_S)) == sum(range(300))
+    entries = client.status().commit_index - before
+    assert entries < 700, "at most one entry per Occupy and Vacate, and a few for the submissions"
 
 
 RANDOM_OUTPUT = """
@@ -264,31 +264,33 @@ def read_output(client: Client, task_id: str, after_megabyte: Callable[[int], No
     Args:
         after_megabyte: called with the running count after each megabyte.
     """
-    got, size, told = hashlib.sha256(), 0, ""
+    digest = hashlib.sha256()
+    size = 0
+    expected_digest = ""
     for chunk in client.logs(task_id, attempt=1, follow=True, consume=True):
         assert not chunk.gap_bytes
         if chunk.stream is OutputStream.STDERR:
-            told += chunk.data.decode()
+            expected_digest += chunk.data.decode()
             continue
-        got.update(chunk.data)
+        digest.update(chunk.data)
         for number in range(size // 1_000_000, (size + len(chunk.data)) // 1_000_000):
             after_megabyte(number + 1)
         size += len(chunk.data)
-    assert told == got.hexdigest()
+    assert expected_digest == digest.hexdigest()
     return size
 
 
-def test_a_program_gets_the_complete_output_of_its_task(client: Client) -> None:
+def test_complete_output_is_streamed_then_deleted(client: Client) -> None:
     command = (sys.executable, "-c", RANDOM_OUTPUT, "50")
     task_id = client.submit(Submission("shell", command, complete_output=True)).task_id
     wait_until(lambda: client.task(task_id).attempts, DEADLINE_S, "the task runs")
     assert read_output(client, task_id, lambda _: None) == 50_000_000
-    kept = sum(len(chunk.data) for chunk in client.logs(task_id))
-    assert kept < 1_100_000, "the node has deleted what was read"
+    retained_bytes = sum(len(chunk.data) for chunk in client.logs(task_id))
+    assert retained_bytes < 1_100_000, "the node has deleted what was read"
 
 
 @pytest.mark.nightly  # 1 GB
-def test_a_slow_reader_gets_everything_although_the_leader_is_killed(
+def test_slow_reader_receives_all_output_across_failover(
     cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     settings = tmp_path / "settings.toml"
@@ -299,7 +301,7 @@ def test_a_slow_reader_gets_everything_although_the_leader_is_killed(
     leader = three.leader()
     three.run("node", "cordon", leader)  # the task must run on another node
 
-    def be_slow(megabytes: int) -> None:
+    def inject_faults(megabytes: int) -> None:
         if megabytes % 100 == 0:
             three.run("status")
         if megabytes == 500:
@@ -309,10 +311,10 @@ def test_a_slow_reader_gets_everything_although_the_leader_is_killed(
         command = (sys.executable, "-c", RANDOM_OUTPUT, "1000")
         task_id = reader.submit(Submission("shell", command, complete_output=True)).task_id
         wait_until(lambda: reader.task(task_id).attempts, DEADLINE_S, "the task runs")
-        assert read_output(reader, task_id, be_slow) == 1_000_000_000
+        assert read_output(reader, task_id, inject_faults) == 1_000_000_000
 
 
-def test_a_sweep_continues_after_the_leader_was_killed(cluster: ClusterFactory) -> None:
+def test_sweep_example_survives_failover(cluster: ClusterFactory) -> None:
     made = cluster(3)
     program = subprocess.Popen(
         [sys.executable, str(EXAMPLES / "sweep.py"), "--size", "6", "--steps", "100000"],
@@ -331,19 +333,19 @@ def test_a_sweep_continues_after_the_leader_was_killed(cluster: ClusterFactory) 
         lines += program.stdout
         watchdog.cancel()
         assert without_notes(program.stderr.read()) == ""
+
     assert program.wait() == 0
     assert [line.strip() for line in lines[:36]] == [f"{n} of 36" for n in range(1, 37)]
-    sweep = load(EXAMPLES / "sweep.py")
+    sweep = import_file(EXAMPLES / "sweep.py")
     assert lines[37].split()[:3] == ["i=0.20", *(f"{sweep.peak(0.2, r, 100_000):.1%}" for r in (0.05, 0.07))]
 
 
-def test_an_executor_finds_the_cluster_and_breaks_when_it_is_gone(
-    cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_executor_breaks_when_cluster_stops(cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch) -> None:
     made = cluster(1)
     monkeypatch.setenv("XDG_STATE_HOME", str(made.home))
     with RaftExecutor(cluster=made.name, unreachable_timeout=1.0) as executor:
         assert executor.submit(abs, -1).result(DEADLINE_S) == 1
+
         made.run("cluster", "stop")
         with pytest.raises(concurrent.futures.BrokenExecutor):
             executor.submit(abs, -1).result(DEADLINE_S)
@@ -351,7 +353,7 @@ def test_an_executor_finds_the_cluster_and_breaks_when_it_is_gone(
             executor.submit(abs, -1)
 
 
-def load(path: Path) -> Any:
+def import_file(path: Path) -> Any:
     """Import a program as a module."""
     spec = importlib.util.spec_from_file_location(path.stem, path)
     assert spec is not None

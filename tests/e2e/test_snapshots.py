@@ -28,16 +28,14 @@ def settings(tmp_path: Path) -> str:
 def wait_for_catch_up(cluster: ProcessCluster) -> None:
     """Wait until all nodes have applied the same index."""
 
-    def level() -> bool:
+    def is_caught_up() -> bool:
         nodes = cluster.raft_status().values()
         return len({node["last_applied"] for node in nodes}) == 1 and len(nodes) == len(NAMES)
 
-    wait_until(level, 30, "all nodes have applied the same index")
+    wait_until(is_caught_up, 30, "all nodes have applied the same index")
 
 
-def test_a_follower_that_missed_a_compaction_gets_a_snapshot_without_delaying_others(
-    cluster: ClusterFactory, settings: str
-) -> None:
+def test_lagging_follower_catches_up_from_snapshot(cluster: ClusterFactory, settings: str) -> None:
     made = cluster(3, "--config", settings)
     with background_writer(made) as writer:
         leader = made.leader()
@@ -48,20 +46,21 @@ def test_a_follower_that_missed_a_compaction_gets_a_snapshot_without_delaying_ot
         def compacted() -> bool:
             return bool(made.raft_status()[leader]["first_index"] > before["last_index"] + 40)
 
-        wait_until(compacted, 60, "the entries that the victim lacks are compacted")
+        wait_until(compacted, 60, "the entries that the follower is missing are compacted")
         made.run("node", "start", victim)
         writer.wait_for_acks(5)
 
         def caught_up() -> bool:
             nodes = made.raft_status()
-            peer: dict[str, Any] = next((one for one in nodes[leader]["peers"] if one["id"] == victim), {})
+            peer: dict[str, Any] = next((row for row in nodes[leader]["peers"] if row["id"] == victim), {})
             return (nodes[victim]["snapshot_index"] or 0) > before["last_index"] and (
                 peer.get("progress") == "replicate"
             )
 
-        wait_until(caught_up, 60, "it has a snapshot from the leader, and follows")
+        wait_until(caught_up, 60, "the follower installs the snapshot")
         writer.wait_for_acks(5)
         assert made.leader() == leader
+
         # A node with a restored state must also be able to lead.
         assert made.json("raft", "transfer-leader", victim)["leader"] == victim
         writer.wait_for_acks(5)
@@ -69,46 +68,52 @@ def test_a_follower_that_missed_a_compaction_gets_a_snapshot_without_delaying_ot
     wait_for_catch_up(made)
 
 
-def test_killing_all_nodes_after_snapshots_loses_nothing(cluster: ClusterFactory, settings: str) -> None:
+def test_full_cluster_crash_after_snapshots_loses_nothing(cluster: ClusterFactory, settings: str) -> None:
     made = cluster(3, "--config", settings)
     with background_writer(made) as writer:
         for _ in range(2):
-            seen = {name: node["snapshot_index"] or 0 for name, node in made.raft_status().items()}
+            old_indexes = {name: node["snapshot_index"] or 0 for name, node in made.raft_status().items()}
 
-            def newer(seen: dict[str, int] = seen) -> bool:
+            def has_new_snapshots(old_indexes: dict[str, int] = old_indexes) -> bool:
                 return all(
-                    (node["snapshot_index"] or 0) > seen[name] for name, node in made.raft_status().items()
+                    (node["snapshot_index"] or 0) > old_indexes[name]
+                    for name, node in made.raft_status().items()
                 )
 
-            wait_until(newer, 60, "all nodes have taken a snapshot")
+            wait_until(has_new_snapshots, 60, "all nodes have taken a snapshot")
             made.run("kill", *NAMES)
             made.run("cluster", "start")
             writer.wait_for_acks(5)
             assert all(node["first_index"] > 1 for node in made.raft_status().values())
+
     writer.assert_no_lost_writes()
     wait_for_catch_up(made)
-    first = "write-0-0"
-    again = made.json("submit", "noop", "--request-id", first)
-    assert (again["duplicate"], again["task_id"]) == (True, writer.acknowledged[first])
+
+    # Request ids are still deduplicated after compaction.
+    request_id = "write-0-0"
+    response = made.json("submit", "noop", "--request-id", request_id)
+    assert (response["duplicate"], response["task_id"]) == (True, writer.acknowledged[request_id])
 
 
-def test_a_snapshot_is_taken_on_request(cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_snapshot_command_compacts_log(cluster: ClusterFactory, tmp_path: Path) -> None:
     settings = tmp_path / "settings.toml"
     settings.write_text(f"{STABLE_LEADER_CONFIG}snapshot_catchup_entries = 0\n")
     made = cluster(3, "--config", str(settings))
     made.run("submit", "noop", "--array", "0-9", "--wait")
     leader = made.leader()
     other = next(name for name in NAMES if name != leader)
-    for words, node in ((), leader), ((other,), other):
+
+    for argv, node in ((), leader), ((other,), other):
         before = made.raft_status()[node]
         assert before["snapshot_index"] is None
-        taken = made.json("raft", "snapshot", *words)
-        assert taken["node"] == node
-        assert taken["index"] >= before["last_applied"]
-        assert taken["first_index"] == taken["index"] + 1
-        assert taken["size_bytes"] > 0
+        snapshot = made.json("raft", "snapshot", *argv)
+        assert snapshot["node"] == node
+        assert snapshot["index"] >= before["last_applied"]
+        assert snapshot["first_index"] == snapshot["index"] + 1
+        assert snapshot["size_bytes"] > 0
         after = made.raft_status()[node]
-        assert (after["snapshot_index"], after["first_index"]) == (taken["index"], taken["first_index"])
+        assert (after["snapshot_index"], after["first_index"]) == (snapshot["index"], snapshot["first_index"])
+
     made.run("kill", other)
     made.run("raft", "snapshot", other, code=4)
     made.run("node", "restart", leader)  # the leader starts from its own snapshot

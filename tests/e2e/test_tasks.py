@@ -36,29 +36,32 @@ def three(request: pytest.FixtureRequest, shared_three: ProcessCluster) -> Itera
     yield from lend_cluster(request, shared_three)
 
 
-def test_twenty_simultaneous_submissions_of_one_request_create_one_task(three: ProcessCluster) -> None:
-    words = ("submit", "noop", "--request-id", "twenty", "--timeout", "60s")
+def test_concurrent_duplicate_submissions_create_one_task(three: ProcessCluster) -> None:
+    argv = ("submit", "noop", "--request-id", "twenty", "--timeout", "60s")
     with ThreadPoolExecutor(20) as pool:
-        answers = list(pool.map(lambda _: three.json(*words), range(20)))
-    assert len({answer["task_id"] for answer in answers}) == 1
-    assert sorted(answer["duplicate"] for answer in answers) == [False] + [True] * 19
+        responses = list(pool.map(lambda _: three.json(*argv), range(20)))
+    assert len({response["task_id"] for response in responses}) == 1
+    assert sorted(response["duplicate"] for response in responses) == [False] + [True] * 19
     assert len([task for task in three.tasks() if task["request_id"] == "twenty"]) == 1
+
     conflict = three.run("submit", "sleep", "1", "--request-id", "twenty", code=6)
     assert "twenty" in conflict.stderr
 
 
 @pytest.mark.main_path
-def test_a_task_from_submission_to_its_output_and_result(three: ProcessCluster, tmp_path: Path) -> None:
-    words = ("--stdin", "-", "--wait", "--env", "A=1", "-o", "json")
+def test_submitted_task_produces_output_and_result(three: ProcessCluster, tmp_path: Path) -> None:
+    argv = ("--stdin", "-", "--wait", "--env", "A=1", "-o", "json")
     body = "echo out; echo err >&2; cat; printenv A"
-    task = three.run("submit", *words, *shell(body), stdin="typed\n").json()["task_id"]
-    found = three.task(task)
-    assert found["state"] == "succeeded"
-    assert found["env_names"] == ["A"]
-    [attempt] = found["attempts"]
+    task_id = three.run("submit", *argv, *shell(body), stdin="typed\n").json()["task_id"]
+    task = three.task(task_id)
+    assert task["state"] == "succeeded"
+    assert task["env_names"] == ["A"]
+    [attempt] = task["attempts"]
     assert attempt["outcome"] == "succeeded"
-    logged = three.run("task", "logs", task)
-    assert {"out", "err", "typed", "1"} <= set((logged.stdout + logged.stderr).split())
+
+    logs = three.run("task", "logs", task_id)
+    assert {"out", "err", "typed", "1"} <= set((logs.stdout + logs.stderr).split())
+
     frame = ("--", "3", "--width", "64", "--height", "64", "--samples", "1")
     tile = three.run("submit", "--wait", "-o", "json", "render-tile", *frame).json()["task_id"]
     three.run("task", "result", tile, "-o", str(tmp_path / "tile"))
@@ -66,35 +69,43 @@ def test_a_task_from_submission_to_its_output_and_result(three: ProcessCluster, 
 
 
 @pytest.mark.main_path
-def test_files_are_passed_on_although_the_node_that_made_them_was_killed(
+def test_output_files_reach_dependents_after_producer_node_dies(
     three: ProcessCluster, tmp_path: Path
 ) -> None:
     gate = three.submit(*shell(f"until [ -e {tmp_path}/open ]; do sleep 0.1; done"))
-    node = three.wait_running(gate)["node"]
-    first = three.submit("--out", "data/", *shell("mkdir data; head -c 1000000 /dev/zero > data/zeros"))
-    parts = ("--array", "1-2", "--after", gate, "--in", f"{first}:data/zeros", "--out", "part")
-    second = three.submit(*parts, *shell("head -c {}000 data/zeros | wc -c > part"))
-    third = three.submit("--in", f"{second}:part", *shell("cat 1/part 2/part"))
-    three.run("task", "wait", first, "--timeout", "60s")
-    [made] = three.task(first)["attempts"]
-    assert made["node"] != node, "each node has one slot, and the first task has occupied this one"
-    three.run("kill", made["node"])
+    gate_node = three.wait_running(gate)["node"]
+    producer = three.submit("--out", "data/", *shell("mkdir data; head -c 1000000 /dev/zero > data/zeros"))
+    parts = ("--array", "1-2", "--after", gate, "--in", f"{producer}:data/zeros", "--out", "part")
+    splitter = three.submit(*parts, *shell("head -c {}000 data/zeros | wc -c > part"))
+    consumer = three.submit("--in", f"{splitter}:part", *shell("cat 1/part 2/part"))
+
+    three.run("task", "wait", producer, "--timeout", "60s")
+    [attempt] = three.task(producer)["attempts"]
+    assert attempt["node"] != gate_node, "each node has one slot, and the gate task occupies this one"
+    three.run("kill", attempt["node"])
     (tmp_path / "open").touch()
-    three.run("task", "wait", third, "--timeout", "60s")
-    assert three.run("task", "result", third).stdout.split() == ["1000", "2000"]
+
+    three.run("task", "wait", consumer, "--timeout", "60s")
+    assert three.run("task", "result", consumer).stdout.split() == ["1000", "2000"]
 
 
 @pytest.mark.main_path
 def test_failures_are_reported_and_retried(three: ProcessCluster, tmp_path: Path) -> None:
-    failed = three.run("submit", "--wait", *shell("exit 3"), code=5)
-    assert "exit status 3" in failed.stdout + failed.stderr
-    words = ("--retries", "2", "--backoff", "10ms..20ms", "--wait", "-o", "json")
+    failure = three.run("submit", "--wait", *shell("exit 3"), code=5)
+    assert "exit status 3" in failure.stdout + failure.stderr
+
+    argv = ("--retries", "2", "--backoff", "10ms..20ms", "--wait", "-o", "json")
     body = f"echo $RAFTD_ATTEMPT >> {tmp_path}/runs; [ $RAFTD_ATTEMPT = 3 ]"
-    task = three.run("submit", *words, *shell(body)).json()["task_id"]
-    assert [one["outcome"] for one in three.task(task)["attempts"]] == ["failed", "failed", "succeeded"]
+    task = three.run("submit", *argv, *shell(body)).json()["task_id"]
+    assert [attempt["outcome"] for attempt in three.task(task)["attempts"]] == [
+        "failed",
+        "failed",
+        "succeeded",
+    ]
     assert (tmp_path / "runs").read_text().split() == ["1", "2", "3"]
-    late = three.run("submit", "sleep", "60", "--run-timeout", "300ms", "--wait", code=5)
-    assert "time" in late.stdout + late.stderr
+
+    timeout = three.run("submit", "sleep", "60", "--run-timeout", "300ms", "--wait", code=5)
+    assert "time" in timeout.stdout + timeout.stderr
 
 
 @pytest.mark.main_path
@@ -106,32 +117,33 @@ def test_pending_and_running_tasks_can_be_cancelled(three: ProcessCluster) -> No
     assert {task["state"] for task in three.tasks(job)} == {"cancelled"}
 
 
-def test_a_label_selects_a_node_and_cannot_forge_a_line(three: ProcessCluster) -> None:
-    shown = three.run("node", "label", "n3", "gpu=yes", "note=new\nline").stdout
-    assert shown == "n3: gpu=yes note=new\\nline\n"
+def test_label_selects_node_and_is_escaped_in_output(three: ProcessCluster) -> None:
+    stdout = three.run("node", "label", "n3", "gpu=yes", "note=new\nline").stdout
+    assert stdout == "n3: gpu=yes note=new\\nline\n"
     task = three.json("submit", "noop", "--require", "gpu=yes", "--wait")
-    assert [one["node"] for one in task["attempts"]] == ["n3"]
+    assert [attempt["node"] for attempt in task["attempts"]] == ["n3"]
     assert three.run("node", "label", "n3", "gpu-", "note-").stdout == "n3: no labels\n"
     events = map(json.loads, three.run("events", "--tail", "20", "-o", "json").stdout.splitlines())
     assert {event["by"] for event in events if event["type"] == "node_updated"} == {current_user()}
 
 
-def test_priority_comes_before_the_order_of_submission(three: ProcessCluster) -> None:
-    hold = three.submit("sleep", "600", "--array", "0-2")
+def test_priority_overrides_submission_order(three: ProcessCluster) -> None:
+    blockers = three.submit("sleep", "600", "--array", "0-2")
     wait_until(lambda: three.status()["running"] == 3, 20, "every slot is taken")
     ids = [three.submit("noop", "--priority", str(priority)) for priority in (0, 5, 9, 5)]
     three.run("task", "priority", ids[2], "-5")
+
     # This frees one slot, and all other tasks run in it one after the other.
-    three.run("task", "cancel", three.tasks(hold)[0]["task_id"])
+    three.run("task", "cancel", three.tasks(blockers)[0]["task_id"])
     for task in ids:
         three.run("task", "wait", task, "--timeout", "30s")
-    # Compare the last attempts: tasks that waited for a slot may have been withdrawn and assigned again.
-    begun = sorted(ids, key=lambda task: fencing_token(three.task(task)["attempts"][-1]))
-    assert begun == [ids[1], ids[3], ids[0], ids[2]]
+    # Compare the last attempts, because prefetched tasks may have been retracted and reassigned.
+    start_order = sorted(ids, key=lambda task: fencing_token(three.task(task)["attempts"][-1]))
+    assert start_order == [ids[1], ids[3], ids[0], ids[2]]
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "said"),
+    ("argv", "code", "culprit"),
     [
         (("submit", "juggle"), 2, "juggle"),
         (("submit", "render-tile", "64"), 2, "64"),
@@ -146,17 +158,15 @@ def test_priority_comes_before_the_order_of_submission(three: ProcessCluster) ->
     ],
 )
 def test_invalid_input_has_the_documented_exit_code(
-    shared_three: ProcessCluster, words: tuple[str, ...], code: int, said: str
+    shared_three: ProcessCluster, argv: tuple[str, ...], code: int, culprit: str
 ) -> None:
-    refused = shared_three.run(*words, code=code)
-    assert refused.stderr.startswith("error: ")
-    assert said in refused.stderr
-    assert refused.stdout == ""
+    result = shared_three.run(*argv, code=code)
+    assert result.stderr.startswith("error: ")
+    assert culprit in result.stderr
+    assert result.stdout == ""
 
 
-def test_a_payload_over_the_limit_is_refused_without_other_effects(
-    three: ProcessCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_oversized_payload_is_rejected(three: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(three.home))
     with Client(three.name) as client:
         with pytest.raises(PayloadTooLarge, match="submission too large"):
@@ -167,41 +177,42 @@ def test_a_payload_over_the_limit_is_refused_without_other_effects(
     three.run("submit", "noop", "--stdin", "-", "--wait", stdin="x" * (2 * 1024 * 1024))
 
 
-def test_the_client_returns_a_task_with_all_attempts_and_its_result(
-    three: ProcessCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_client_returns_attempts_and_result(three: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(three.home))
     with Client(three.name) as client:
         body = '[ $RAFTD_ATTEMPT = 2 ] && printf "made by attempt $A"'
-        words = tuple(shell(body)[2:])
-        submission = Submission("shell", words, env={"A": "2"}, retries=1, backoff=Backoff(1, 1))
+        argv = tuple(shell(body)[2:])
+        submission = Submission("shell", argv, env={"A": "2"}, retries=1, backoff=Backoff(1, 1))
         accepted = client.submit(submission)
         [task] = client.wait([accepted.task_id], timeout=30)
-        assert [str(one.outcome) for one in task.attempts] == ["failed", "succeeded"]
+        assert [str(attempt.outcome) for attempt in task.attempts] == ["failed", "succeeded"]
         assert task.env_names == ("A",)
         assert client.result(task) == b"made by attempt 2"
         assert client.result(accepted.task_id) == b"made by attempt 2"
 
 
-def test_a_client_without_generated_code_uses_reflection(three: ProcessCluster) -> None:
+def test_generic_grpc_client_works_through_reflection(three: ProcessCluster) -> None:
     leader = three.leader()
     follower = next(node for name, node in three.nodes().items() if name != leader)
-    signed = [("authorization", f"Bearer {three.token}")]
+    credentials = [("authorization", f"Bearer {three.token}")]
     with grpc.secure_channel(*three.encryption().channel_args(follower["address"], (), 0)) as channel:
         pool = DescriptorPool(ProtoReflectionDescriptorDatabase(channel))
 
         def call(service: str, name: str, request: dict[str, Any], metadata: Any = None) -> dict[str, Any]:
             method = pool.FindServiceByName(service).FindMethodByName(name)
-            asked, answered = map(GetMessageClass, (method.input_type, method.output_type))
-            ask = channel.unary_unary(f"/{service}/{name}", asked.SerializeToString, answered.FromString)
-            answer = ask(ParseDict(request, asked()), metadata=metadata)
-            return MessageToDict(answer, preserving_proto_field_name=True)
+            request_type, response_type = map(GetMessageClass, (method.input_type, method.output_type))
+            rpc = channel.unary_unary(
+                f"/{service}/{name}", request_type.SerializeToString, response_type.FromString
+            )
+            response = rpc(ParseDict(request, request_type()), metadata=metadata)
+            return MessageToDict(response, preserving_proto_field_name=True)
 
-        wanted = {"submissions": [{"kind": "noop", "request_id": "generic"}]}
-        submitted = call("raftd.v2.Scheduler", "Submit", wanted, signed)
-        task = submitted["replies"][0]["accepted"]["task_id"]
+        submit_request = {"submissions": [{"kind": "noop", "request_id": "generic"}]}
+        submit_response = call("raftd.v2.Scheduler", "Submit", submit_request, credentials)
+        task = submit_response["replies"][0]["accepted"]["task_id"]
         three.run("task", "wait", task, "--timeout", "30s")
-        status = call("raftd.v2.Scheduler", "Status", {}, signed)
+
+        status = call("raftd.v2.Scheduler", "Status", {}, credentials)
         assert status["leader"] in (leader, three.leader())
         assert status["quorum"]["ok"] is True
         health = call("grpc.health.v1.Health", "Check", {"service": "raftd.v2.Scheduler"})
@@ -210,10 +221,10 @@ def test_a_client_without_generated_code_uses_reflection(three: ProcessCluster) 
             call("raftd.v2.Scheduler", "Status", {})
 
 
-def test_the_output_of_a_superseded_attempt_is_kept_and_marked(three: ProcessCluster) -> None:
-    words = ("--retries", "1", "--backoff", "10ms..10ms", "--wait", "-o", "json")
+def test_superseded_attempt_output_is_kept_and_marked(three: ProcessCluster) -> None:
+    argv = ("--retries", "1", "--backoff", "10ms..10ms", "--wait", "-o", "json")
     body = "echo attempt $RAFTD_ATTEMPT; test $RAFTD_ATTEMPT = 2"
-    task_id = three.run("submit", *words, *shell(body)).json()["task_id"]
+    task_id = three.run("submit", *argv, *shell(body)).json()["task_id"]
     last = three.run("logs", task_id)
     assert (last.stdout, last.stderr) == ("attempt 2\n", "")
     first = three.run("logs", task_id, "--attempt", "1")
@@ -221,7 +232,7 @@ def test_the_output_of_a_superseded_attempt_is_kept_and_marked(three: ProcessClu
     assert "attempt 1 was superseded" in first.stderr
 
 
-def test_a_named_file_is_stored_fetched_repaired_and_removed(three: ProcessCluster, tmp_path: Path) -> None:
+def test_named_blob_is_stored_fetched_repaired_and_removed(three: ProcessCluster, tmp_path: Path) -> None:
     source, target = tmp_path / "a scene.bin", tmp_path / "copy.bin"
     source.write_bytes(DATA)
     digest = three.json("blob", "put", str(source), "--name", "scenes/city-1")["digest"]
@@ -229,22 +240,22 @@ def test_a_named_file_is_stored_fetched_repaired_and_removed(three: ProcessClust
     assert target.read_bytes() == DATA
     assert sorted(path.name for path in tmp_path.iterdir()) == ["a scene.bin", "copy.bin"]
 
-    (listed,) = three.json("blob", "list", "scenes/")
-    assert (listed["digest"], listed["names"], listed["ref_count"]) == (digest, ["scenes/city-1"], 1)
-    assert len(listed["locations"]) >= 2
+    (info,) = three.json("blob", "list", "scenes/")
+    assert (info["digest"], info["names"], info["ref_count"]) == (digest, ["scenes/city-1"], 1)
+    assert len(info["locations"]) >= 2
     assert digest not in {blob["digest"] for blob in three.json("blob", "list", "--unused")}
 
-    other = three.run("blob", "put", "-", "--name", "scenes/city-1", code=6, stdin="other bytes")
-    assert "is permanently bound" in other.stderr
-    refused = three.run("blob", "remove", digest, code=6)
-    assert "remove its names" in refused.stderr
+    conflict = three.run("blob", "put", "-", "--name", "scenes/city-1", code=6, stdin="other bytes")
+    assert "is permanently bound" in conflict.stderr
+    removal = three.run("blob", "remove", digest, code=6)
+    assert "remove its names" in removal.stderr
 
-    holder = listed["locations"][0]
-    copy = three.directory / holder / "data" / "blobs" / "pinned" / digest
-    copy.write_bytes(DATA[:-1] + b"x")
-    damaged = three.run("blob", "verify", "scenes/city-1", code=7)
-    assert f"replaced on {holder}" in damaged.stdout
-    assert copy.read_bytes() == DATA
+    node = info["locations"][0]
+    replica = three.directory / node / "data" / "blobs" / "pinned" / digest
+    replica.write_bytes(DATA[:-1] + b"x")
+    verification = three.run("blob", "verify", "scenes/city-1", code=7)
+    assert f"replaced on {node}" in verification.stdout
+    assert replica.read_bytes() == DATA
     three.run("blob", "verify", "--all")
 
     three.run("blob", "remove", "scenes/city-1")
@@ -253,7 +264,7 @@ def test_a_named_file_is_stored_fetched_repaired_and_removed(three: ProcessClust
     three.run("blob", "list", digest, code=3)
 
 
-def test_a_job_shows_its_failures_while_it_runs_and_afterwards(three: ProcessCluster, tmp_path: Path) -> None:
+def test_job_reports_failures_during_and_after_run(three: ProcessCluster, tmp_path: Path) -> None:
     body = f"[ {{}} != 1 ] || {{ echo 'no row 1' >&2; exit 1; }}; until [ -e {tmp_path}/go ]; do sleep 0.05; done"
     job_id = three.run("submit", "--array", "0-2", "-q", *shell(body)).stdout.strip()
 
@@ -264,6 +275,7 @@ def test_a_job_shows_its_failures_while_it_runs_and_afterwards(three: ProcessClu
     row = wait_until(failed, 60, "one task has failed") or {}
     assert (row["total"], row["remaining_ms"] is not None) == (3, True)
     assert job_id in three.run("status").stdout
+
     (tmp_path / "go").touch()
     assert "1 x no row 1 (1)" in three.run("job", "wait", job_id, code=5).stdout
     assert "no row 1" in three.run("logs", job_id, "--failed").stderr

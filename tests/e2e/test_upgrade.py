@@ -1,4 +1,4 @@
-"""Upgrades from this checkout to a made-up next version, and the break with the real 0.5.0.
+"""Upgrades from this checkout to a synthetic next version, and rejection of the incompatible 0.5.0.
 
 Only ``scripts/nightly`` runs this file, because it takes minutes.
 """
@@ -109,9 +109,8 @@ class Installation:
     def start_cluster(self, *options: str, members: int, workers: int = 1) -> None:
         """Start the members and workers, with one slot each."""
         config = self._home / "config.toml"
-        config.write_text(
-            f"{STABLE_LEADER_CONFIG}slot_nice = 0\n"
-        )  # on a busy machine, low-priority slots would starve
+        # On a busy machine, low-priority slots would starve.
+        config.write_text(f"{STABLE_LEADER_CONFIG}slot_nice = 0\n")
         self.raftctl(
             "cluster",
             "up",
@@ -184,7 +183,7 @@ def only_on(cluster: ProcessCluster, node: str) -> Iterator[None]:
     cluster.run("node", "uncordon", *others)
 
 
-def check_versions(cluster: ProcessCluster, *, upgraded: set[str]) -> None:
+def assert_versions(cluster: ProcessCluster, *, upgraded: set[str]) -> None:
     """Check each node's version, and that the cluster uses the new format exactly if all nodes are upgraded."""
     cluster.run("cluster", "wait", "--for", "healthy", "--timeout", "120s")
     cluster.run("submit", "--wait", "noop")  # gives the leader a chance to switch too early
@@ -194,7 +193,7 @@ def check_versions(cluster: ProcessCluster, *, upgraded: set[str]) -> None:
     wait_until(lambda: cluster.json("version")["format"] == expected, 60, f"format {expected}")
 
 
-def check_no_task_failed(cluster: ProcessCluster) -> None:
+def assert_no_task_failed(cluster: ProcessCluster) -> None:
     """Check the attempts too, because a retry would hide a slot that crashed on an import."""
     tasks = cluster.tasks()
     assert tasks
@@ -241,87 +240,87 @@ def test_rolling_upgrade(
     next_version: Path,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
-    farm = cluster(0)
-    old, new = Installation(farm, tmp_path / "old", ROOT), Installation(farm, tmp_path / "new", next_version)
+    made = cluster(0)
+    old, new = Installation(made, tmp_path / "old", ROOT), Installation(made, tmp_path / "new", next_version)
     old.start_cluster(members=3)
-    check_versions(farm, upgraded=set())
+    assert_versions(made, upgraded=set())
     old.run_steps("enqueue", *WORKLOAD)
     new.run_steps(*WORKLOAD)
 
-    with under_load(farm, old), under_load(farm, new):
+    with under_load(made, old), under_load(made, new):
         new.raftctl("node", "restart", "n1")
         new.raftctl("node", "restart", "n2")
-        check_versions(farm, upgraded={"n1", "n2"})
+        assert_versions(made, upgraded={"n1", "n2"})
         for leader, node in (("n3", "n1"), ("n2", "w1")):  # old leader and new executor, then the reverse
-            farm.run("raft", "transfer-leader", leader)
-            with only_on(farm, node):
+            made.run("raft", "transfer-leader", leader)
+            with only_on(made, node):
                 old.run_steps(*WORKLOAD)
                 new.run_steps(*WORKLOAD)
 
         old.raftctl("node", "restart", "n1")  # a rollback is possible until the last node is upgraded
-        check_versions(farm, upgraded={"n2"})
+        assert_versions(made, upgraded={"n2"})
         new.raftctl("node", "restart", "n1")
         new.raftctl("node", "restart", "n3")
-        check_versions(farm, upgraded={"n1", "n2", "n3"})
+        assert_versions(made, upgraded={"n1", "n2", "n3"})
         new.raftctl("node", "restart", "w1")
-        check_versions(farm, upgraded={"n1", "n2", "n3", "w1"})
+        assert_versions(made, upgraded={"n1", "n2", "n3", "w1"})
 
-    farm.run("node", "label", "w1", "gate=open")
+    made.run("node", "label", "w1", "gate=open")
     for client in (old, new):
         client.run_steps("collect", *WORKLOAD)
-    check_no_task_failed(farm)
+    assert_no_task_failed(made)
     old.raftctl("node", "restart", "n1", code=1)
     assert f"has format {NEXT_FORMAT}" in capfd.readouterr().err
 
 
 def test_install_over_busy_cluster(cluster: ClusterFactory, tmp_path: Path, next_version: Path) -> None:
-    farm = cluster(0)
+    made = cluster(0)
     nodes, client = (
-        Installation(farm, tmp_path / "nodes", ROOT),
-        Installation(farm, tmp_path / "client", ROOT),
+        Installation(made, tmp_path / "nodes", ROOT),
+        Installation(made, tmp_path / "client", ROOT),
     )
     nodes.start_cluster(members=3)
-    with under_load(farm, client), client.python(client.client, "parents") as parents:
-        install_over(farm, nodes, next_version, parent_count=3)
-        assert farm.json("task", "explain", farm.submit("noop"))["code"] == "restart_required"
+    with under_load(made, client), client.python(client.client, "parents") as parents:
+        install_over(made, nodes, next_version, parent_count=3)
+        assert made.json("task", "explain", made.submit("noop"))["code"] == "restart_required"
         assert "restart required" in nodes.raftctl("status", "--check", code=7)
         assert "restart required" in nodes.raftctl("doctor", code=1)
-        wait_until(lambda: farm.nodes()["w1"]["slots_free"], 60, "an idle worker")
-        kill_slots(farm, "w1")
+        wait_until(lambda: made.nodes()["w1"]["slots_free"], 60, "an idle worker")
+        kill_slots(made, "w1")
         nodes.raftctl("cluster", "restart", "--rolling", "--drain")
         finish(parents)
 
-    check_versions(farm, upgraded={"n1", "n2", "n3", "w1"})
-    for task in farm.tasks("--name=parent"):
+    assert_versions(made, upgraded={"n1", "n2", "n3", "w1"})
+    for task in made.tasks("--name=parent"):
         outcomes = {attempt["outcome"] for attempt in task["attempts"]}
         assert "cancelled" not in outcomes, "the worker restarts first, and runs the nested calls"
     nodes.run_steps(*WORKLOAD)
-    check_no_task_failed(farm)
+    assert_no_task_failed(made)
 
 
-def test_drain_requeues_a_parent_whose_nested_call_no_node_accepts(
+def test_drain_requeues_parent_with_unschedulable_nested_call(
     cluster: ClusterFactory, tmp_path: Path, next_version: Path
 ) -> None:
-    farm = cluster(0)
+    made = cluster(0)
     nodes, client = (
-        Installation(farm, tmp_path / "nodes", ROOT),
-        Installation(farm, tmp_path / "client", ROOT),
+        Installation(made, tmp_path / "nodes", ROOT),
+        Installation(made, tmp_path / "client", ROOT),
     )
     nodes.start_cluster(members=1, workers=0)
     with client.python(client.client, "parents") as parents:
-        install_over(farm, nodes, next_version, parent_count=1)
+        install_over(made, nodes, next_version, parent_count=1)
         nodes.raftctl("cluster", "restart", "--rolling", "--drain")
         finish(parents)
 
-    check_versions(farm, upgraded={"n1"})
-    [parent] = farm.tasks("--name=parent")
+    assert_versions(made, upgraded={"n1"})
+    [parent] = made.tasks("--name=parent")
     assert [attempt["outcome"] for attempt in parent["attempts"]] == ["cancelled", "succeeded"]
-    assert not farm.tasks("--state=failed")
+    assert not made.tasks("--state=failed")
 
 
 def test_restore_old_backup(cluster: ClusterFactory, tmp_path: Path, next_version: Path) -> None:
-    farm = cluster(0)
-    old, new = Installation(farm, tmp_path / "old", ROOT), Installation(farm, tmp_path / "new", next_version)
+    made = cluster(0)
+    old, new = Installation(made, tmp_path / "old", ROOT), Installation(made, tmp_path / "new", next_version)
     old.start_cluster(members=1)
     output = old.raftctl("run", "--name=finished", "seq", "100")
     old.run_steps("enqueue")
@@ -329,31 +328,31 @@ def test_restore_old_backup(cluster: ClusterFactory, tmp_path: Path, next_versio
     old.raftctl("cluster", "down")
 
     new.start_cluster("--from=old.backup", members=1)
-    farm.run("node", "uncordon", "--all")
-    check_versions(farm, upgraded={"n1", "w1"})
+    made.run("node", "uncordon", "--all")
+    assert_versions(made, upgraded={"n1", "w1"})
     assert new.raftctl("result", "finished") == output
-    farm.run("node", "label", "w1", "gate=open")
+    made.run("node", "label", "w1", "gate=open")
     new.run_steps("collect")
-    check_no_task_failed(farm)
+    assert_no_task_failed(made)
 
 
 def test_legacy_cluster_is_rejected_and_left_untouched(
     cluster: ClusterFactory, tmp_path: Path, legacy_version: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    farm = cluster(0)
+    made = cluster(0)
     old, new = (
-        Installation(farm, tmp_path / "old", legacy_version),
-        Installation(farm, tmp_path / "new", ROOT),
+        Installation(made, tmp_path / "old", legacy_version),
+        Installation(made, tmp_path / "new", ROOT),
     )
     old.start_cluster(members=1)
     output = old.raftctl("run", "--name=finished", "seq", "100")
-    [listed] = json.loads(new.raftctl("cluster", "list", "-o", "json"))
-    assert (listed["state"], listed["old_version"]) == ("running", True)
-    directory = Path(listed["directory"])
+    [row] = json.loads(new.raftctl("cluster", "list", "-o", "json"))
+    assert (row["state"], row["old_version"]) == ("running", True)
+    directory = Path(row["directory"])
     old.raftctl("backup", f"{directory}/old.backup")
     new.raftctl("cluster", "stop")
     new.raftctl("cluster", "prepare", "next", "127.0.0.1:7411")
-    [new_join_file] = set(farm.home.rglob("n1.join")) - {directory / "n1.join"}
+    [new_join_file] = set(made.home.rglob("n1.join")) - {directory / "n1.join"}
 
     before = fingerprint_tree(directory)
     for command in (
@@ -385,10 +384,10 @@ def test_legacy_and_current_versions_reject_each_others_rpcs(
     is_node_legacy: bool,
 ) -> None:
     """A client inside a task needs no join file, so nothing stops it before it reaches the node."""
-    farm = cluster(0)
+    made = cluster(0)
     node_source, client_source = (legacy_version, ROOT) if is_node_legacy else (ROOT, legacy_version)
-    node = Installation(farm, tmp_path / "node", node_source)
-    Installation(farm, tmp_path / "client", client_source)
+    node = Installation(made, tmp_path / "node", node_source)
+    Installation(made, tmp_path / "client", client_source)
     node.start_cluster(members=1)
     node.raftctl("run", f"{tmp_path}/client/bin/python", "-m", "raftctl", "submit", "noop", code=1)
     error = capfd.readouterr().err

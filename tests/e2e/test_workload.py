@@ -12,7 +12,7 @@ from tests.verification.workload.job import JobPlan, run_job
 from tests.verification.workload.run import PLUGIN, Plan, run
 
 SEED = 22
-"""This seed injects: kill, one-way cut, pause, cut, stop, partition.
+"""This seed injects: kill, one-way partition, freeze, link failure, stop, partition.
 
 A run gets through as many as its duration allows.
 """
@@ -20,7 +20,7 @@ A run gets through as many as its duration allows.
 
 @pytest.fixture(scope="module")
 def shared_five() -> Iterator[ProcessCluster]:
-    """The cluster for the fixture `five`. Its nodes offer the task kinds of the workload."""
+    """Five nodes with the workload's task kinds."""
     with new_home() as home:
         made = ProcessCluster("test", home, (PLUGIN,))
         made.run("cluster", "up", "-n", "5", "--slots", "2", "--timeout", "80s")
@@ -28,20 +28,16 @@ def shared_five() -> Iterator[ProcessCluster]:
 
 
 @pytest.mark.timeout(600)
-def test_answers_to_clients_stay_true_while_nodes_fail(five: ProcessCluster, tmp_path: Path) -> None:
-    """This test is the first one of this file, because the audit expects only the tasks of its own clients."""
+def test_client_history_is_consistent_under_faults(five: ProcessCluster, tmp_path: Path) -> None:
+    """Keep this test first: the audit expects only its own clients' tasks."""
     report = run(Plan(SEED, for_s=12), five, tmp_path / "run")
     print(report)
     assert not report.failures, str(report)
 
 
 @pytest.mark.timeout(600)
-def test_reports_about_a_job_and_a_graph_are_true_while_a_leader_is_killed(
-    five: ProcessCluster, tmp_path: Path
-) -> None:
+def test_job_and_graph_progress_is_consistent_across_failover(five: ProcessCluster, tmp_path: Path) -> None:
     report = run_job(JobPlan(job_count=500, graph_count=60, kills_at=(0.3,)), five, tmp_path / "run")
     print(report)
     assert not report.failures, str(report)
-    assert any(one.waits_for for one in report.explanations), (
-        "some explanations were of tasks that waited for dependencies"
-    )
+    assert any(explanation.waits_for for explanation in report.explanations), "no blocked task was sampled"

@@ -18,7 +18,7 @@ from raftctl import Client, RaftExecutor
 EXPECTED_FAILURE = "expected-failure"
 """The name of the only tasks that may fail."""
 
-LARGE = 1_500_000  # bytes; too large for the log and for an end report
+LARGE = 1_500_000  # bytes; too large for the log and for an inline result
 SQUARES = [number * number for number in range(8)]
 
 

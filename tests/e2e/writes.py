@@ -13,7 +13,7 @@ from contextlib import contextmanager
 import grpc
 
 from raftctl import AsyncClient
-from raftctl.client.submission import Submission as OneTask
+from raftctl.client.submission import Submission as SdkSubmission
 from raftd.errors import Unavailable
 from raftd.pb.admin_pb2 import NodeInfoRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
@@ -101,7 +101,7 @@ class Writer:
         while not self._stopping.is_set():
             name = f"write-{lane}-{number}"
             try:
-                accepted = await client.submit(OneTask("noop", request_id=name))
+                accepted = await client.submit(SdkSubmission("noop", request_id=name))
             except Unavailable:
                 continue  # retry the same request, because its outcome is unknown
             self._acknowledged[name] = accepted.task_id
@@ -161,7 +161,7 @@ async def _write_until_rejected(
     """
     metadata = (("authorization", f"Bearer {cluster.token}"),)
     after_isolation: set[str] = set()
-    sent: dict[str, asyncio.Task[str]] = {}
+    rpcs: dict[str, asyncio.Task[str]] = {}
     async with open_channel(address, (), cluster.encryption()) as channel:
         scheduler, admin = SchedulerStub(channel), AdminStub(channel)
 
@@ -175,15 +175,15 @@ async def _write_until_rejected(
             return response.replies[0].error.code or ACKNOWLEDGED
 
         async def submit_next() -> bool:
-            is_cut = bool((await admin.NodeInfo(NodeInfoRequest(), metadata=metadata)).blocked_links)
-            name = f"amid-{len(sent)}"
-            sent[name] = asyncio.create_task(submit(name))
-            if is_cut:
+            is_isolated = bool((await admin.NodeInfo(NodeInfoRequest(), metadata=metadata)).blocked_links)
+            name = f"amid-{len(rpcs)}"
+            rpcs[name] = asyncio.create_task(submit(name))
+            if is_isolated:
                 after_isolation.add(name)
-            return is_cut and any(one.done() and one.result() != ACKNOWLEDGED for one in sent.values())
+            return is_isolated and any(rpc.done() and rpc.result() != ACKNOWLEDGED for rpc in rpcs.values())
 
         def is_rejected() -> bool | Awaitable[bool]:
             return submit_next()
 
         await eventually(is_rejected, 30, "the leader is isolated and steps down")
-        return after_isolation, {name: await one for name, one in sent.items()}
+        return after_isolation, {name: await rpc for name, rpc in rpcs.items()}

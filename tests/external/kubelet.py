@@ -121,4 +121,4 @@ def _cgroups() -> Iterator[list[Path]]:
 
 def _remove_cgroup(group: Path) -> None:
     command = ["find", str(group), "-depth", "-type", "d", "-delete"]
-    wait_until(lambda: subprocess.call(command) == 0, DEADLINE_S, f"the processes of {group} have ended")
+    wait_until(lambda: subprocess.call(command) == 0, DEADLINE_S, f"the processes in {group} exit")

@@ -1,7 +1,7 @@
-# Runs containerd, a kubelet and a DNS server on a host of tests/support/hosts.py, in its home directory. kubelet.py starts it:
+# Runs containerd, a kubelet and a DNS server in the home directory of a virtual host. Started by kubelet.py:
 #     bash kubelet.sh IMAGES ADDRESS
-# IMAGES is a directory with archives, and ADDRESS that of the host in the network of the pods. The script needs new
-# namespaces for mounts and cgroups. It changes no setting of the machine, and everything ends with the host.
+# IMAGES is a directory of image archives, and ADDRESS is the host's address on the pod network. Requires new mount and
+# cgroup namespaces. No machine-wide setting is changed, and all processes exit with the host.
 set -eu
 images=$1 address=$2
 mkdir cni lib log sysctl
@@ -44,7 +44,7 @@ END
 mount -t tmpfs tmpfs /run
 mount --bind lib /var/lib
 mount --bind log /var/log
-# Mounted again, the cgroups show only what is below those of this script.
+# Remount the cgroup hierarchies so that they are rooted at this script's cgroups.
 umount -R /sys/fs/cgroup
 mount -t sysfs sysfs /sys
 mount -t tmpfs tmpfs /sys/fs/cgroup
@@ -52,7 +52,7 @@ for controllers in $(cut -d: -f2 /proc/self/cgroup); do
     mkdir "/sys/fs/cgroup/${controllers#name=}"
     mount -t cgroup -o "${controllers/name=/none,name=}" cgroup "/sys/fs/cgroup/${controllers#name=}"
 done
-# The kubelet demands these values for the whole machine. Let it read them from files instead.
+# The kubelet requires these machine-wide sysctls. Fake them with bind mounts.
 for pair in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/panic_on_oops=1 \
     kernel/keys/root_maxkeys=1000000 kernel/keys/root_maxbytes=25000000; do
     file=sysctl/$(basename "${pair%=*}")
@@ -61,7 +61,7 @@ for pair in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/pani
 done
 mount --make-rshared /
 
-# Without an address of its own, a bridge takes that of a port, and changes it when this pod is deleted.
+# Pin the MAC address. Otherwise the bridge borrows a port's, and changes it when that pod is deleted.
 ip link add pods address 02:00:00:00:00:01 type bridge
 ip address add "$address/24" dev pods
 ip link set pods up
@@ -71,7 +71,7 @@ until ctr version >/dev/null; do kill -0 $! && sleep 0.5 || exit 1; done
 for archive in "$images"/*.tar; do ctr --namespace k8s.io images import "$archive"; done
 kubelet --kubeconfig=.kube/config --config=kubelet.yaml --node-ip="$address" >log/kubelet 2>&1 &
 
-# dnsmasq replaces CoreDNS. It knows the pods of headless services, and has no cache.
+# dnsmasq replaces CoreDNS. It resolves the pods of headless services, and has no cache.
 touch names
 dnsmasq --keep-in-foreground --conf-file=/dev/null --user=root --no-resolv --no-hosts --local=/#/ --pid-file= \
     --log-facility=- --addn-hosts="$PWD/names" >log/dnsmasq 2>&1 &
@@ -80,7 +80,7 @@ template='{{range .items}}{{$service := index .metadata.labels "kubernetes.io/se
 {{range .endpoints}}{{if and .hostname .conditions.ready}}
 {{index .addresses 0}} {{.hostname}}.{{$service}}.default.svc.cluster.local
 {{end}}{{end}}{{end}}'
-while true; do # the API server ends a watch after some time
+while true; do # the API server closes watches periodically
     kubectl get endpointslices -o name --watch | while read -r _; do
         kubectl get endpointslices -o go-template="$template" >names.new
         mv names.new names

@@ -15,31 +15,31 @@ pytestmark = [pytest.mark.check("pipeline"), pytest.mark.requires("bwa", "samtoo
 READS = {"a.fq": 10, "b.fastq": 20, "c.fq": 30}
 
 
-def test_one_retry_completes_the_sample_whose_reads_were_missing(
+def test_retry_completes_sample_with_missing_reads(
     cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     genome = "".join(Random(1).choices("ACGT", k=5000))
     (tmp_path / "ref.fa").write_text(f">genome\n{genome}\n")
     subprocess.run(["bwa", "index", "ref.fa"], cwd=tmp_path, check=True)
     for name, count in READS.items():
-        reads = [f"@{at}\n{genome[at * 100 :][:100]}\n+\n{'I' * 100}\n" for at in range(count)]
+        reads = [f"@{index}\n{genome[index * 100 :][:100]}\n+\n{'I' * 100}\n" for index in range(count)]
         (tmp_path / name).write_text("".join(reads))
     (tmp_path / "mail").write_text("#!/bin/sh\necho sent >> mails\n")
     (tmp_path / "mail").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    one = cluster(1, name="default")
+    made = cluster(1, name="default")
 
     *submit, wait, repair, retry, wait_again = recipe("Sample sheet pipeline")
-    replay_steps(submit, one.home, tmp_path)
+    replay_steps(submit, made.home, tmp_path)
     # Two more stages show that --in takes a file from the retry.
     keep = ("--after=count:each", "--out={s}.txt", "cp", f"{tmp_path}/{{s}}.txt", ".")
-    one.run("run", "-d", "--name=keep", "--each=s=a,b,c", *keep)
-    one.run("run", "-d", "--name=merge", "--in=keep:*.txt", "cat a.txt b.txt c.txt")
-    replay_steps([wait], one.home, tmp_path)
+    made.run("run", "-d", "--name=keep", "--each=s=a,b,c", *keep)
+    made.run("run", "-d", "--name=merge", "--in=keep:*.txt", "cat a.txt b.txt c.txt")
+    replay_steps([wait], made.home, tmp_path)
     assert sorted(path.name for path in tmp_path.glob("*.txt")) == ["a.txt", "c.txt"]
     assert "b.fq" in (tmp_path / "logs/b.log").read_text()
 
-    replay_steps([repair, retry, wait_again], one.home, tmp_path)
-    one.run("wait", "count", "alarm", "merge")
-    assert one.run("logs", "merge").stdout.split() == ["10", "20", "30"]
+    replay_steps([repair, retry, wait_again], made.home, tmp_path)
+    made.run("wait", "count", "alarm", "merge")
+    assert made.run("logs", "merge").stdout.split() == ["10", "20", "30"]
     assert (tmp_path / "mails").read_text() == "sent\n"

@@ -52,27 +52,27 @@ if sys.argv[-1] != "1":
 """
 
 
-def run(directory: Path, *words: str) -> str:
+def run(directory: Path, *argv: str) -> str:
     environment = os.environ | {"PWD": str(directory)}  # Blender looks for its files there
-    return subprocess.check_output(words, cwd=directory, env=environment, text=True)
+    return subprocess.check_output(argv, cwd=directory, env=environment, text=True)
 
 
-def pixels(directory: Path, name: str) -> list[str]:
+def hash_frames(directory: Path, name: str) -> list[str]:
     """Return a pixel digest per frame. The files themselves differ, because they embed the render time."""
     lines = run(directory, "ffmpeg", "-v", "error", "-i", name, "-f", "framemd5", "-").splitlines()
     return [line.split()[-1] for line in lines if not line.startswith("#")]
 
 
 @pytest.mark.timeout(600)
-def test_an_animation_has_the_pixels_of_one_blender(cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_distributed_animation_matches_local_render(cluster: ClusterFactory, tmp_path: Path) -> None:
     run(tmp_path, "blender", "-b", "--python-exit-code", "1", "--python-expr", MAKE_SCENE)
-    run(tmp_path, "blender", "-b", "s.blend", "-o", "//alone/f_####", "-a")
-    expected = pixels(tmp_path, "alone/f_%04d.png")
+    run(tmp_path, "blender", "-b", "s.blend", "-o", "//reference/f_####", "-a")
+    expected = hash_frames(tmp_path, "reference/f_%04d.png")
     assert len(set(expected)) == FRAMES
 
     page = list(parse_steps(ROOT / "docs/guide/rendering.md"))
     [script] = [step for step in page if isinstance(step, File)]
-    render, film = (step for step in page[page.index(script) :] if isinstance(step, Command))
+    render, encode = (step for step in page[page.index(script) :] if isinstance(step, Command))
     three = cluster(3, "--slots", "1", name="default")
 
     def render_up_to(last: int) -> None:
@@ -84,21 +84,21 @@ def test_an_animation_has_the_pixels_of_one_blender(cluster: ClusterFactory, tmp
 
     # All frames but the first wait for a file, so that the leader is sure to have one when it is killed.
     (tmp_path / script.name).write_text(script.content + GATE.format(tmp_path / "killed"))
-    with ThreadPoolExecutor(1) as terminal:
-        rendering = terminal.submit(render_up_to, 4)
+    with ThreadPoolExecutor(1) as pool:
+        rendering = pool.submit(render_up_to, 4)
         wait_until(all_nodes_wait, 120, "the first frame is done, and each node has another one")
         three.run("kill", three.leader())
         (tmp_path / "killed").touch()
         rendering.result()
     assert any(len(task["attempts"]) > 1 for task in three.tasks())
-    assert pixels(tmp_path, "frames/f_%04d.png") == expected[:4]
+    assert hash_frames(tmp_path, "frames/f_%04d.png") == expected[:4]
 
     (tmp_path / "frames/f_0002.png").unlink()
     render_up_to(FRAMES)
     assert len(three.tasks()) == FRAMES
-    assert pixels(tmp_path, "frames/f_%04d.png") == expected
-    replay_steps([film], three.home, tmp_path)
-    assert len(pixels(tmp_path, "film.mp4")) == FRAMES
+    assert hash_frames(tmp_path, "frames/f_%04d.png") == expected
+    replay_steps([encode], three.home, tmp_path)
+    assert len(hash_frames(tmp_path, "film.mp4")) == FRAMES
 
     (tmp_path / "tex/grid.png").rename(tmp_path / "tex/other.png")
     render_up_to(1)

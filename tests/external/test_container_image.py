@@ -22,18 +22,18 @@ def buildah(tmp_path: Path) -> Iterator[Callable[..., str]]:
     """Yield a function that runs buildah with private storage and returns its output."""
     store = tmp_path / "store"
 
-    def run(*words: str) -> str:
-        own = ("--storage-driver=vfs", f"--root={store}/root", f"--runroot={store}/run")
-        return subprocess.check_output(["buildah", *own, *words], text=True, cwd=ROOT).strip()
+    def run(*argv: str) -> str:
+        storage_options = ("--storage-driver=vfs", f"--root={store}/root", f"--runroot={store}/run")
+        return subprocess.check_output(["buildah", *storage_options, *argv], text=True, cwd=ROOT).strip()
 
     yield run
     shutil.rmtree(store)  # the unpacked image is large
 
 
 @pytest.mark.timeout(1800)
-def test_the_image_runs_a_task_as_a_user_other_than_root(buildah: Callable[..., str]) -> None:
-    inside = ("run", "--isolation=chroot", buildah("from", "docker-archive:build/image/raft.tar"), "--")
-    assert buildah(*inside, "uv", "--version").startswith("uv ")
-    assert buildah(*inside, "raftd", "version") == f"raftd {__version__}"
+def test_image_runs_tasks_as_non_root(buildah: Callable[..., str]) -> None:
+    in_container = ("run", "--isolation=chroot", buildah("from", "docker-archive:build/image/raft.tar"), "--")
+    assert buildah(*in_container, "uv", "--version").startswith("uv ")
+    assert buildah(*in_container, "raftd", "version") == f"raftd {__version__}"
     script = "trap 'raftctl cluster down --purge >&2' EXIT; raftctl cluster up -n 1 >&2; raftctl run id -u"
-    assert buildah(*inside, "sh", "-ec", script) == "10001"
+    assert buildah(*in_container, "sh", "-ec", script) == "10001"

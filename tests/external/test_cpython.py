@@ -32,8 +32,8 @@ NOT_APPLICABLE = {
     "test_interpreter_shutdown": "its program looks for a task's output in its own output, but a cluster stores it "
     "with the task; tests/raftctl/client/test_executor.py tests the same with results",
     "test_submit_after_interpreter_shutdown": "as test_interpreter_shutdown",
-    "test_cancel_futures": "expects that one of 50 calls has started when shutdown follows at once; a slot of the "
-    "cluster starts it later, so all may be cancelled; tests/raftctl/client/test_executor.py waits for the first",
+    "test_cancel_futures": "expects one of 50 calls to start before an immediate shutdown, but a cluster may start "
+    "it later; tests/raftctl/client/test_executor.py waits for the first call",
     "test_hang_gh83386": "as test_interpreter_shutdown, with shutdown(wait=False)",
 }
 
@@ -43,14 +43,14 @@ def cpython(module: str) -> ModuleType:
     """Import a CPython test module. The suite is a package since 3.12 and a single module before."""
     try:
         return importlib.import_module(f"{PACKAGE}.{module}")
-    except ModuleNotFoundError as missing:
-        if missing.name != f"{PACKAGE}.{module}":
+    except ModuleNotFoundError as error:
+        if error.name != f"{PACKAGE}.{module}":
             raise
         return importlib.import_module(PACKAGE)
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _on_a_cluster() -> Iterator[None]:
+def _start_cluster() -> Iterator[None]:
     with new_home() as home, pytest.MonkeyPatch.context() as patch:
         made = ProcessCluster("cpython", home)
         made.run("cluster", "up", "-n", "3", "--slots", "2")
@@ -68,16 +68,16 @@ class ThreadCleanupMixin:
 
     def tearDown(self) -> None:
         dangling = vars(threading)["_dangling"]
-        for thread in [one for one in dangling if not one.is_alive()]:
+        for thread in [thread for thread in dangling if not thread.is_alive()]:
             dangling.discard(thread)
         super().tearDown()  # type: ignore[misc]  # of unittest.TestCase
 
 
-def cases(name: str, *mixins: type, **members: Any) -> type[unittest.TestCase]:
+def make_test_case(name: str, *mixins: type, **members: Any) -> type[unittest.TestCase]:
     """Build a test case that runs the applicable tests of these CPython mixins with `RaftExecutor`."""
     util = cpython("util")
-    left_out = {case: None for case in NOT_APPLICABLE if any(hasattr(mixin, case) for mixin in mixins)}
-    members = {"executor_type": RaftExecutor, "__module__": __name__, **left_out, **members}
+    excluded = {case: None for case in NOT_APPLICABLE if any(hasattr(mixin, case) for mixin in mixins)}
+    members = {"executor_type": RaftExecutor, "__module__": __name__, **excluded, **members}
     return type(name, (*mixins, util.ExecutorMixin, ThreadCleanupMixin, util.BaseTestCase), members)
 
 
@@ -103,10 +103,10 @@ class UsesRaftFutures(unittest.TestCase):
         module = cpython("test_future")
         patch = pytest.MonkeyPatch()
         cls.addClassCleanup(patch.undo)
-        made = {
+        futures = {
             name: convert_future(getattr(module, name)) for name in vars(module) if name.endswith("_FUTURE")
         }
-        for name, future in made.items():
+        for name, future in futures.items():
             patch.setattr(module, name, future)
         patch.setattr(module, "Future", Future)
         patch.setattr(module, "create_future", create_future)
@@ -135,17 +135,17 @@ def convert_future(future: Any) -> Future[Any]:
 
 # Factories, so that collecting this file does not import CPython's tests.
 SUITES: dict[str, Callable[[str], type[unittest.TestCase]]] = {
-    "executor": lambda name: cases(
+    "executor": lambda name: make_test_case(
         name,
         cpython("executor").ExecutorTest,
         test_free_reference=_results_are_freed,
         test_map_chunksize=cpython("test_process_pool").ProcessPoolExecutorTest.test_map_chunksize,
     ),
-    "shutdown": lambda name: cases(name, cpython("test_shutdown").ExecutorShutdownTest),
-    "wait": lambda name: cases(name, cpython("test_wait").WaitTests),
-    "as_completed": lambda name: cases(name, cpython("test_as_completed").AsCompletedTests),
+    "shutdown": lambda name: make_test_case(name, cpython("test_shutdown").ExecutorShutdownTest),
+    "wait": lambda name: make_test_case(name, cpython("test_wait").WaitTests),
+    "as_completed": lambda name: make_test_case(name, cpython("test_as_completed").AsCompletedTests),
     # FailingInitializerMixin reads the pool's private state and log; see tests/e2e/test_process_pool_parity.py instead.
-    "initializer": lambda name: cases(name, cpython("test_init").InitializerMixin),
+    "initializer": lambda name: make_test_case(name, cpython("test_init").InitializerMixin),
     "future": lambda name: type(name, (UsesRaftFutures, cpython("test_future").FutureTests), {}),
 }
 

@@ -13,17 +13,18 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.check("jupyter"), pytest.mark.requires(modules=["ipykernel"])]
 
 
-def test_a_new_kernel_gets_all_results(cluster: ClusterFactory) -> None:
+def test_new_kernel_collects_results_after_failover(cluster: ClusterFactory) -> None:
     made = cluster(3)
     with kernel(made) as first:
         first.execute(FIRST)
         wait_for_gate(made)
     made.run("kill", made.leader())
-    shown: list[Any] = []
+
+    messages: list[Any] = []
     with kernel(made) as second:
-        reply = second.execute_interactive(SECOND, timeout=DEADLINE_S, output_hook=shown.append)
+        reply = second.execute_interactive(SECOND, timeout=DEADLINE_S, output_hook=messages.append)
     assert reply["content"]["status"] == "ok", reply["content"]
-    assert "20/20, 0 running, 0 failed" in str(shown)
+    assert "20/20, 0 running, 0 failed" in str(messages)
 
 
 def test_output_appears_in_the_submitting_cell(cluster: ClusterFactory) -> None:
@@ -33,9 +34,9 @@ def test_output_appears_in_the_submitting_cell(cluster: ClusterFactory) -> None:
     }
     with kernel(cluster(1)) as notebook:
         for expected, cell in cells.items():
-            shown: list[Any] = []
-            notebook.execute_interactive(cell, timeout=DEADLINE_S, output_hook=shown.append)
-            assert "".join(message["content"].get("text", "") for message in shown) == expected
+            messages: list[Any] = []
+            notebook.execute_interactive(cell, timeout=DEADLINE_S, output_hook=messages.append)
+            assert "".join(message["content"].get("text", "") for message in messages) == expected
 
 
 INTERRUPTED_CELL = """
@@ -57,12 +58,12 @@ list(executor.map(block, ["map"]))
 
 
 def test_interrupt_cancels_map_but_not_futures(cluster: ClusterFactory) -> None:
-    pair = cluster(2)
-    with kernel(pair) as notebook:
+    made = cluster(2)
+    with kernel(made) as notebook:
         notebook.execute(INTERRUPTED_CELL, stop_on_error=False)
-        wait_until(lambda: len(list(pair.home.glob("*.started"))) == 2, DEADLINE_S, "both calls to start")
+        wait_until(lambda: len(list(made.home.glob("*.started"))) == 2, DEADLINE_S, "both calls to start")
         notebook.parent.interrupt_kernel()
-        wait_until((pair.home / "map.finished").exists, DEADLINE_S, "the map to be cancelled")
-        (pair.home / "released").touch()
+        wait_until((made.home / "map.finished").exists, DEADLINE_S, "the map to be cancelled")
+        (made.home / "released").touch()
         reply = notebook.execute_interactive("assert future.result() == 'call'", timeout=DEADLINE_S)
     assert reply["content"]["status"] == "ok", reply["content"]

@@ -34,15 +34,15 @@ pytestmark = [
 ]
 
 PAGE = (ROOT / "contrib" / "chart" / "README.md").read_text()
-INSTALL, ADD_WORKERS, FROM_A_LAPTOP, REPLACE, NEW_WORKER_FILE = (
+INSTALL, ADD_WORKERS, REMOTE_ACCESS, REPLACE, NEW_WORKER_FILE = (
     [line.removeprefix("$ ").replace("IMAGE", IMAGE) for line in block.splitlines()]
     for block in re.findall(r"^```console\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 )
-SMALL = " ".join(re.findall(r"^--set .*", PAGE, re.MULTILINE))
+SMALL_CLUSTER_FLAGS = " ".join(re.findall(r"^--set .*", PAGE, re.MULTILINE))
 MEMBERS = {"raft-0", "raft-1", "raft-2"}
 RAFTCTL = "raftctl --join-file tests.join --timeout 200s"
 
-# A dictionary outside of the pods. Tasks keep their checkpoints in it, and tell the test how far they are.
+# A key-value store outside the pods, in which tasks save checkpoints and report progress.
 STORE_SERVER = """
 from xmlrpc.server import SimpleXMLRPCServer
 server = SimpleXMLRPCServer(("", 8000), logRequests=False, allow_none=True)
@@ -54,7 +54,7 @@ COPY = """
 import pathlib, sys
 from time import sleep
 store.update({"started": True})
-while not store.get("go on"):
+while not store.get("resume"):
     sleep(1)
 pathlib.Path(sys.argv[1] + ".out").write_bytes(pathlib.Path("input").read_bytes() + sys.argv[1].encode())
 """
@@ -67,7 +67,7 @@ else:
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
     store.update({"pod": socket.gethostname()})
     signal.sigwait([signal.SIGTERM])
-    sleep(12)  # saving takes longer than a task without --grace may take
+    sleep(12)  # longer than the default grace period
     store.update({"checkpoint": socket.gethostname()})
     raise SystemExit(143)
 """
@@ -90,15 +90,17 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Ho
         add_volume(node, "data-raft-0")
         add_volume(node, "data-raft-1")
         for line in INSTALL[:-1]:
-            run(laptop, f"{line} {SMALL}" if line.startswith("helm") else line)
+            run(laptop, f"{line} {SMALL_CLUSTER_FLAGS}" if line.startswith("helm") else line)
+
         retry_until_success(node, "kubectl logs raft-0 | grep 'bootstrap is blocked'")
-        waiting = get(node, "pod/raft-0")
-        assert not waiting["status"]["containerStatuses"][0]["ready"]
-        probe = waiting["spec"]["containers"][0]["startupProbe"]
+        pod = kubectl_get(node, "pod/raft-0")
+        assert not pod["status"]["containerStatuses"][0]["ready"]
+        probe = pod["spec"]["containers"][0]["startupProbe"]
         assert probe["failureThreshold"] * probe["periodSeconds"] > 365 * 86_400
+
         add_volume(node, "data-raft-2")
-        printed = [run(laptop, line) for line in (INSTALL[-1], *ADD_WORKERS)]
-        assert "raft-workers-" in printed[-1]
+        outputs = [run(laptop, line) for line in (INSTALL[-1], *ADD_WORKERS)]
+        assert "raft-workers-" in outputs[-1]
         copy_join_file(node)
         yield hosts
 
@@ -119,12 +121,12 @@ def finish(program: Program) -> str:
     return program.text()
 
 
-def get(node: Host, what: str) -> Any:
-    return json.loads(run(node, f"kubectl get {what} -o json"))
+def kubectl_get(node: Host, resource: str) -> Any:
+    return json.loads(run(node, f"kubectl get {resource} -o json"))
 
 
-def query_cluster(node: Host, words: str) -> Any:
-    return json.loads(run(node, f"{RAFTCTL} {words} -o json 2>>notes"))
+def query_cluster(node: Host, command: str) -> Any:
+    return json.loads(run(node, f"{RAFTCTL} {command} -o json 2>>notes"))
 
 
 def with_store(code: str) -> str:
@@ -136,7 +138,7 @@ def copy_join_file(node: Host) -> None:
     run(node, "umask 077; kubectl exec raft-0 -- cat /mnt/data/member.join >tests.join")
 
 
-def nodes(node: Host) -> dict[str, dict[str, Any]]:
+def list_nodes(node: Host) -> dict[str, dict[str, Any]]:
     return {row["id"]: row for row in query_cluster(node, "node list")}
 
 
@@ -150,9 +152,10 @@ def scale_workers(node: Host, count: int) -> None:
 
     def is_done() -> bool:
         pods = {
-            pod["metadata"]["name"] for pod in get(node, "pods -l app.kubernetes.io/instance=raft")["items"]
+            pod["metadata"]["name"]
+            for pod in kubectl_get(node, "pods -l app.kubernetes.io/instance=raft")["items"]
         }
-        return len(pods) == len(MEMBERS) + count and nodes(node).keys() == pods
+        return len(pods) == len(MEMBERS) + count and list_nodes(node).keys() == pods
 
     wait_until(is_done, DEADLINE_S, f"the cluster has {count} workers")
 
@@ -171,75 +174,81 @@ def tasks_with_files(node: Host) -> Iterator[None]:
     )
     retry_until_success(node, with_store("assert store.get('started')"))
     yield
-    run(node, with_store("store.update({'go on': True})"))
+    run(node, with_store("store.update({'resume': True})"))
     finish(client)
     files = {path.stem: path.read_bytes() for path in (node.home / "results").rglob("*.out")}
     assert sorted(map(int, files)) == list(range(1, 13))
     assert not [name for name, contents in files.items() if contents != data + name.encode()]
 
 
-def test_the_api_server_accepts_the_chart(tmp_path: Path) -> None:
+def test_api_server_accepts_chart(tmp_path: Path) -> None:
     with control_plane(tmp_path) as hosts:
         for line in INSTALL[:-1]:
             run(hosts["laptop"], line)
-        # The rules of pod security are checked only when the controllers create the pods.
-        wait_until(lambda: len(get(hosts["laptop"], "pods")["items"]) == 5, DEADLINE_S, "all pods exist")
+        # Pod security is enforced only when the controllers create the pods.
+        wait_until(
+            lambda: len(kubectl_get(hosts["laptop"], "pods")["items"]) == 5, DEADLINE_S, "all pods exist"
+        )
 
 
-def test_tasks_run_on_workers_and_not_as_root(node: Host) -> None:
+def test_tasks_run_on_workers_as_non_root(node: Host) -> None:
     scale_workers(node, 2)
     assert "10001" in run(node, f"{RAFTCTL} run id -u").splitlines()
-    assert {name for name, row in nodes(node).items() if not row["slots"]} == MEMBERS
+    assert {name for name, row in list_nodes(node).items() if not row["slots"]} == MEMBERS
 
 
-def test_a_laptop_works_through_a_forwarded_port_of_a_follower(
-    node: Host, installed: dict[str, Host]
-) -> None:
+def test_client_connects_through_follower_port_forward(node: Host, installed: dict[str, Host]) -> None:
     scale_workers(node, 2)
     if query_cluster(node, "status")["leader"] == "raft-0":
         run(node, f"{RAFTCTL} raft transfer-leader raft-1")
+
     laptop = installed["laptop"]
-    *invite, forward, choose, use = FROM_A_LAPTOP
+    *invite, forward, export, run_task = REMOTE_ACCESS
     for line in invite:
         run(laptop, line)
     forwarding = laptop.start(forward.removesuffix("&"))
     wait_until(lambda: "Forwarding from" in forwarding.text(), DEADLINE_S, "the port is open")
-    assert "raft-workers-" in run(laptop, f"{choose}; {use}")
-    run(laptop, f"{choose}; seq 300000 >a; raftctl run --in a --out b cp a b && cmp a b")
+
+    assert "raft-workers-" in run(laptop, f"{export}; {run_task}")
+    run(laptop, f"{export}; seq 300000 >a; raftctl run --in a --out b cp a b && cmp a b")
     run(laptop, "mkdir project; touch project/requirements.txt; echo 'print(6 * 7)' >project/main.py")
-    assert "42" in run(laptop, f"{choose}; raftctl run --project project python main.py").splitlines()
+    assert "42" in run(laptop, f"{export}; raftctl run --project project python main.py").splitlines()
     forwarding.stop()
 
 
-def test_tasks_with_files_succeed_while_the_pod_of_the_leader_is_deleted(node: Host) -> None:
+def test_tasks_survive_leader_pod_deletion(node: Host) -> None:
     with tasks_with_files(node):
         leader = query_cluster(node, "status")["leader"]
-        store, address = nodes(node)[leader]["store_id"], get(node, f"pod/{leader}")["status"]["podIP"]
+        store, address = (
+            list_nodes(node)[leader]["store_id"],
+            kubectl_get(node, f"pod/{leader}")["status"]["podIP"],
+        )
         run(node, f"kubectl delete pod {leader}")
     wait_until_healthy(node)
-    assert nodes(node)[leader]["store_id"] == store
-    assert get(node, f"pod/{leader}")["status"]["podIP"] != address
+    assert list_nodes(node)[leader]["store_id"] == store
+    assert kubectl_get(node, f"pod/{leader}")["status"]["podIP"] != address
 
 
-def test_tasks_with_files_succeed_during_a_rolling_restart(node: Host) -> None:
+def test_tasks_survive_rolling_restart(node: Host) -> None:
     with tasks_with_files(node):
         for pods in ("statefulset/raft", "deployment/raft-workers"):
             run(node, f"kubectl rollout restart {pods} && kubectl rollout status {pods}")
 
 
-def test_an_evicted_task_writes_a_checkpoint_and_goes_on_in_another_pod(node: Host) -> None:
+def test_evicted_task_resumes_from_checkpoint(node: Host) -> None:
     scale_workers(node, 2)
     (node.home / "train.py").write_text(STORE + TRAIN)
     client = node.start("raftctl --join-file tests.join run --grace 2m --in train.py python train.py")
     retry_until_success(node, with_store("assert store.get('pod')"))
     pod = run(node, with_store("print(store.get('pod'))")).strip()
+
     eviction = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}})
     run(node, f"kubectl create --raw /api/v1/namespaces/default/pods/{pod}/eviction -f - <<<'{eviction}'")
     assert f"resumed from {pod}" in finish(client)
 
 
-def test_the_liveness_probe_notices_a_node_that_hangs(node: Host) -> None:
-    uid = get(node, "pod/raft-1")["metadata"]["uid"]
+def test_liveness_probe_detects_hung_node(node: Host) -> None:
+    uid = kubectl_get(node, "pod/raft-1")["metadata"]["uid"]
     run(node, "kubectl exec raft-1 -- sh -c 'kill -STOP -1'")
     try:
         retry_until_success(
@@ -250,38 +259,42 @@ def test_the_liveness_probe_notices_a_node_that_hangs(node: Host) -> None:
         retry_until_success(node, "kubectl exec raft-1 -- sh -c 'kill -CONT -1'")
 
 
-def test_a_pool_starts_workers_for_tasks_and_they_end_when_idle(node: Host) -> None:
+def test_pool_scales_workers_up_and_down(node: Host) -> None:
     scale_workers(node, 0)
     pool = node.start(
         f"exec {RAFTCTL} pool kubernetes pods --max 2 --image {IMAGE} --idle-timeout 3s --interval 2s"
     )
     run(node, f"{RAFTCTL} submit --wait --array 1-6 sleep 1")
-    assert get(node, "jobs")["items"], pool.text()
+    assert kubectl_get(node, "jobs")["items"], pool.text()
+
     wait_until(
-        lambda: all(job["status"].get("succeeded") for job in get(node, "jobs")["items"]),
+        lambda: all(job["status"].get("succeeded") for job in kubectl_get(node, "jobs")["items"]),
         DEADLINE_S,
-        "the jobs have ended",
+        "the jobs finish",
     )
-    wait_until(lambda: nodes(node).keys() == MEMBERS, DEADLINE_S, "their workers have left")
+    wait_until(lambda: list_nodes(node).keys() == MEMBERS, DEADLINE_S, "their workers have left")
     assert pool.process.poll() is None, pool.text()
     pool.stop()
 
 
-def test_a_member_with_an_empty_volume_is_refused_until_it_is_replaced(node: Host) -> None:
-    before = nodes(node)["raft-2"]["store_id"]
+def test_member_with_empty_volume_is_rejected_until_replaced(node: Host) -> None:
+    before = list_nodes(node)["raft-2"]["store_id"]
     run(node, "mv data-raft-2 lost && mkdir data-raft-2 && kubectl delete pod raft-2")
     retry_until_success(node, "kubectl logs raft-2 | grep 'node replace'")
-    replacing = node.start(REPLACE[0])
-    wait_until(lambda: re.search("raft-2.join|error", replacing.text()), DEADLINE_S, "the command answers")
-    assert "raft-2.join" in replacing.text()
+
+    replacement = node.start(REPLACE[0])
+    wait_until(
+        lambda: re.search("raft-2.join|error", replacement.text()), DEADLINE_S, "the command's first output"
+    )
+    assert "raft-2.join" in replacement.text()
     for line in REPLACE[1:]:
         run(node, line)
-    finish(replacing)
+    finish(replacement)
     wait_until_healthy(node)
-    assert nodes(node)["raft-2"]["store_id"] != before
+    assert list_nodes(node)["raft-2"]["store_id"] != before
 
 
-def test_members_and_new_workers_start_after_the_key_was_renewed(node: Host) -> None:
+def test_nodes_start_after_key_rotation(node: Host) -> None:
     scale_workers(node, 0)
     run(node, "kubectl exec raft-0 -- raftctl cluster rotate-key")
     copy_join_file(node)

@@ -58,6 +58,6 @@ def test_results_match_local_calls(shared_pair: ProcessCluster, program: str) ->
     WITH_LIBRARIES.assert_same(shared_pair, program)
 
 
-def test_numba_uses_its_share_and_survives_changes(shared_pair: ProcessCluster) -> None:
-    run = WITH_LIBRARIES.run_on_cluster(shared_pair, NUMBA)
-    assert (run.exit_code, run.stdout) == (0, "True\n"), run.stderr
+def test_numba_thread_count_matches_slot_and_can_change(shared_pair: ProcessCluster) -> None:
+    result = WITH_LIBRARIES.run_on_cluster(shared_pair, NUMBA)
+    assert (result.exit_code, result.stdout) == (0, "True\n"), result.stderr

@@ -80,11 +80,11 @@ SWEEP = ("train.py", "-m", "hydra/launcher=raft", "hydra.sweep.dir=runs")
 class Program:
     """A background Python process."""
 
-    def __init__(self, cluster: ProcessCluster, directory: Path, words: tuple[str, ...]) -> None:
+    def __init__(self, cluster: ProcessCluster, directory: Path, argv: tuple[str, ...]) -> None:
         self._output = directory / "output"
         with self._output.open("w") as file:
             self.process = subprocess.Popen(
-                ["env", "--default-signal=INT", sys.executable, *words],
+                ["env", "--default-signal=INT", sys.executable, *argv],
                 cwd=directory,
                 env={**cluster.environment, "PASSWORD": SECRET, "XDG_CACHE_HOME": str(cluster.home)},
                 stdout=file,
@@ -94,17 +94,17 @@ class Program:
     def text(self) -> str:
         return self._output.read_text()
 
-    def end(self, code: int) -> str:
+    def wait(self, code: int) -> str:
         """Wait for the process, check its exit code and return its output."""
         assert self.process.wait(DEADLINE_S) == code, self.text()
         return self.text()
 
 
-Start = Callable[..., Program]
+ProgramStarter = Callable[..., Program]
 
 
 @pytest.fixture(scope="module")
-def shared() -> Iterator[ProcessCluster]:
+def shared_cluster() -> Iterator[ProcessCluster]:
     with plain_cluster(3) as made:
         made.run("cluster", "restart", "--slots", "2")
         for node in made.nodes():
@@ -113,14 +113,14 @@ def shared() -> Iterator[ProcessCluster]:
 
 
 @pytest.fixture
-def three(request: pytest.FixtureRequest, shared: ProcessCluster) -> Iterator[ProcessCluster]:
+def three(request: pytest.FixtureRequest, shared_cluster: ProcessCluster) -> Iterator[ProcessCluster]:
     """Three nodes, each with two slots and two GPUs, and without tasks."""
-    shared.run("task", "purge", "--older-than", "0s")
-    yield from lend_cluster(request, shared)
+    shared_cluster.run("task", "purge", "--older-than", "0s")
+    yield from lend_cluster(request, shared_cluster)
 
 
 @pytest.fixture
-def work(tmp_path: Path) -> Path:
+def workdir(tmp_path: Path) -> Path:
     """The working directory for the workflow and the sweep."""
     (tmp_path / "Snakefile").write_text(SNAKEFILE)
     (tmp_path / "train.py").write_text(TRAIN)
@@ -128,11 +128,11 @@ def work(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def start(three: ProcessCluster, work: Path) -> Iterator[Start]:
+def start(three: ProcessCluster, workdir: Path) -> Iterator[ProgramStarter]:
     programs: list[Program] = []
 
-    def run(*words: str) -> Program:
-        programs.append(Program(three, work, words))
+    def run(*argv: str) -> Program:
+        programs.append(Program(three, workdir, argv))
         return programs[-1]
 
     yield run
@@ -142,20 +142,22 @@ def start(three: ProcessCluster, work: Path) -> Iterator[Start]:
         program.process.wait()
 
 
-def wait_started(work: Path, count: int) -> None:
-    wait_until(lambda: len(list(work.glob("started-*"))) == count, DEADLINE_S, f"{count} jobs have started")
+def wait_started(workdir: Path, count: int) -> None:
+    wait_until(
+        lambda: len(list(workdir.glob("started-*"))) == count, DEADLINE_S, f"{count} jobs have started"
+    )
 
 
-def kill_leader_with_a_job(cluster: ProcessCluster, work: Path) -> dict[str, Any]:
+def kill_busy_leader(cluster: ProcessCluster, workdir: Path) -> dict[str, Any]:
     """Kill the leader while it runs a task. Let all jobs finish and return that task."""
-    task = cluster.tasks("--state", "running", "--name", "part")[:1] or cluster.tasks("--state", "running")
-    node = task[0]["attempts"][-1]["node"]
+    tasks = cluster.tasks("--state", "running", "--name", "part")[:1] or cluster.tasks("--state", "running")
+    node = tasks[0]["attempts"][-1]["node"]
     if cluster.leader() != node:
         cluster.run("raft", "transfer-leader", node)
     cluster.run("kill", node)
     wait_until(lambda: cluster.nodes()[node]["health"] == "lost", DEADLINE_S, f"{node} is lost")
-    (work / "go").touch()
-    return task[0]
+    (workdir / "go").touch()
+    return tasks[0]
 
 
 def read_suggested_logs(cluster: ProcessCluster, text: str) -> str:
@@ -165,80 +167,78 @@ def read_suggested_logs(cluster: ProcessCluster, text: str) -> str:
         return "".join(command.communicate())
 
 
-def test_a_workflow_survives_its_leader_and_names_the_job_that_failed(
-    three: ProcessCluster, work: Path, start: Start
+def test_workflow_survives_failover_and_reports_failed_job(
+    three: ProcessCluster, workdir: Path, start: ProgramStarter
 ) -> None:
     snakemake = start(*SNAKEMAKE, "--keep-going", "all", "broken")
-    wait_started(work, 2)
+    wait_started(workdir, 2)
     assert SECRET not in subprocess.check_output(["ps", "-eww", "-o", "args"], text=True)
-    hit = kill_leader_with_a_job(three, work)
-    text = snakemake.end(1)
+    interrupted = kill_busy_leader(three, workdir)
+    text = snakemake.wait(1)
 
-    lines = (work / "sum.txt").read_text().splitlines()
+    lines = (workdir / "sum.txt").read_text().splitlines()
     assert lines[::2] == ["begun", "begun"]
     assert set(lines[1::2]) <= {f"2 0 {SECRET}", f"2 1 {SECRET}"}
-    task = three.task(hit["task_id"])
+    task = three.task(interrupted["task_id"])
     assert (task["state"], len(task["attempts"])) == ("succeeded", 2)
     assert (task["slots"], task["run_timeout_ms"], task["resources"]["milli_gpus"]) == (2, 600_000, 1000)
-    assert task["resources"]["memory_mib"] == 477
+    assert task["resources"]["memory_mib"] == 477  # 500 MB
     assert [task["name"] for task in three.tasks("--state", "failed")] == ["broken"]
-    three.run("cluster", "start")  # the killed node may have the only copy of the output
+    three.run("cluster", "start")  # the killed node may have the only replica of the output
     assert "the input is damaged" in read_suggested_logs(three, text)
 
 
-def test_the_recipe_for_snakemake_is_as_documented(
-    three: ProcessCluster, work: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_snakemake_recipe(three: ProcessCluster, workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PASSWORD", SECRET)
     monkeypatch.setenv("XDG_CACHE_HOME", str(three.home))
-    (work / "go").touch()
+    (workdir / "go").touch()
     replay_steps(
-        [Command(f"export RAFTCTL_CLUSTER={three.name}", ""), *recipe("Snakemake")], three.home, work
+        [Command(f"export RAFTCTL_CLUSTER={three.name}", ""), *recipe("Snakemake")], three.home, workdir
     )
-    assert (work / "sum.txt").exists()
+    assert (workdir / "sum.txt").exists()
     assert [task["state"] for task in three.tasks()] == ["succeeded"] * 3
 
 
-def test_ctrl_c_cancels_a_workflow(three: ProcessCluster, work: Path, start: Start) -> None:
+def test_ctrl_c_cancels_workflow(three: ProcessCluster, workdir: Path, start: ProgramStarter) -> None:
     snakemake = start(*SNAKEMAKE, "--", "all", "huge")
-    wait_started(work, 2)
+    wait_started(workdir, 2)
     wait_until(lambda: "No node can run huge" in snakemake.text(), DEADLINE_S, "a warning")
     snakemake.process.send_signal(signal.SIGINT)
-    snakemake.end(1)
+    snakemake.wait(1)
     three.run("cluster", "wait", "--for", "idle")
     assert [task["state"] for task in three.tasks()] == ["cancelled"] * 3
 
 
-def test_a_sweep_survives_its_leader_and_names_the_job_that_failed(
-    three: ProcessCluster, work: Path, start: Start
+def test_sweep_survives_failover_and_reports_failed_job(
+    three: ProcessCluster, workdir: Path, start: ProgramStarter
 ) -> None:
     sweep = start(*SWEEP, "+lr=1,-1,2,3")
-    wait_started(work, 4)
-    hit = kill_leader_with_a_job(three, work)
-    text = sweep.end(1)
+    wait_started(workdir, 4)
+    interrupted = kill_busy_leader(three, workdir)
+    text = sweep.wait(1)
 
-    assert sorted(path.parent.name for path in work.glob("runs/*/gpu")) == ["0", "2", "3"]
-    assert len(three.task(hit["task_id"])["attempts"]) == 2
+    assert sorted(path.parent.name for path in workdir.glob("runs/*/gpu")) == ["0", "2", "3"]
+    assert len(three.task(interrupted["task_id"])["attempts"]) == 2
     assert [task["name"] for task in three.tasks("--state", "failed")] == ["train#1"]
     assert "ValueError: the rate is negative" in text
     three.run("cluster", "start")
     assert "lr=-1" in read_suggested_logs(three, text)
 
 
-def test_each_job_of_a_sweep_gets_a_gpu_of_its_own(three: ProcessCluster, work: Path, start: Start) -> None:
+def test_sweep_jobs_get_distinct_gpus(three: ProcessCluster, workdir: Path, start: ProgramStarter) -> None:
     sweep = start(*SWEEP, "+lr=range(6)", "hydra.launcher.gpus=1", "hydra.launcher.limits={db:6}")
-    wait_started(work, 6)
-    (work / "go").touch()
-    sweep.end(0)
-    gpus = sorted(path.read_text() for path in work.glob("runs/*/gpu"))
+    wait_started(workdir, 6)
+    (workdir / "go").touch()
+    sweep.wait(0)
+    gpus = sorted(path.read_text() for path in workdir.glob("runs/*/gpu"))
     assert gpus == [f"{node} {gpu}" for node in sorted(three.nodes()) for gpu in (0, 1)]
 
 
-def test_ctrl_c_cancels_a_sweep(three: ProcessCluster, work: Path, start: Start) -> None:
+def test_ctrl_c_cancels_sweep(three: ProcessCluster, workdir: Path, start: ProgramStarter) -> None:
     sweep = start(*SWEEP, "+lr=1,2,3", "hydra.launcher.limits={db:1}")
-    wait_started(work, 1)
+    wait_started(workdir, 1)
     sweep.process.send_signal(signal.SIGINT)
-    sweep.end(-signal.SIGINT)
+    sweep.wait(-signal.SIGINT)
     three.run("cluster", "wait", "--for", "idle")
     assert [task["state"] for task in three.tasks()] == ["cancelled"] * 3
 
@@ -246,6 +246,8 @@ def test_ctrl_c_cancels_a_sweep(three: ProcessCluster, work: Path, start: Start)
 @pytest.mark.parametrize(
     "option", ["hydra.launcher.mem=8", "hydra.launcher.gpus=1.5", "+hydra.launcher.gpu=1"]
 )
-def test_a_wrong_option_of_a_sweep_submits_nothing(three: ProcessCluster, start: Start, option: str) -> None:
-    assert "Traceback" not in start(*SWEEP, "+lr=1", option).end(1)
+def test_invalid_sweep_option_submits_nothing(
+    three: ProcessCluster, start: ProgramStarter, option: str
+) -> None:
+    assert "Traceback" not in start(*SWEEP, "+lr=1", option).wait(1)
     assert three.tasks() == []

@@ -23,10 +23,10 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.check("prometheus"), pytest.mark.root, pytest.mark.requires("prometheus")]
 
-SMALL = "segment_bytes = 65536\n"
+SMALL_SEGMENTS = "segment_bytes = 65536\n"
 """Small segments make a node allocate disk space soon."""
 
-FULL = "n2"
+FULL_NODE = "n2"
 
 
 @contextmanager
@@ -54,10 +54,10 @@ class Prometheus:
         config = re.sub(r"targets: .*", f"targets: {json.dumps(targets)}", config).replace("15s", "1s")
         (directory / "prometheus.yml").write_text(config)
         (directory / "alerts.yml").write_text(ALERTS.read_text())
-        (without_waiting,) = re.findall(r"^sed .*", page, re.MULTILINE)
+        (remove_alert_delays,) = re.findall(r"^sed .*", page, re.MULTILINE)
         for command in (
             "promtool check rules alerts.yml",
-            without_waiting,
+            remove_alert_delays,
             "promtool check config prometheus.yml",
         ):
             subprocess.run(["sh", "-c", command], check=True, cwd=directory)
@@ -71,9 +71,9 @@ class Prometheus:
 
     def call_api(self, path: str, **query: str) -> Any:
         """Call the Prometheus HTTP API."""
-        answer = json.loads(read_url(f"http://{self.address}/api/v1/{path}?{urlencode(query)}"))
-        assert answer["status"] == "success", answer
-        return answer["data"]
+        response = json.loads(read_url(f"http://{self.address}/api/v1/{path}?{urlencode(query)}"))
+        assert response["status"] == "success", response
+        return response["data"]
 
     def firing(self) -> set[tuple[str, str]]:
         """Return the firing alerts, each with its node's address."""
@@ -86,7 +86,7 @@ class Prometheus:
 
     def is_ready(self) -> bool:
         """Return whether every node has been scraped."""
-        assert self.process.poll() is None, "Prometheus has ended: its log says why"
+        assert self.process.poll() is None, "Prometheus exited; see prometheus.log"
         try:
             return all(target["health"] == "up" for target in self.call_api("targets")["activeTargets"])
         except OSError:
@@ -99,14 +99,14 @@ def run_prometheus(cluster: ProcessCluster, directory: Path) -> Iterator[Prometh
     addresses = [re.sub("http://(.*)/metrics", r"\1", url) for url in metrics_urls(cluster).values()]
     prometheus = Prometheus(directory, addresses)
     try:
-        wait_until(prometheus.is_ready, 60, "Prometheus has read the metrics of all nodes")
+        wait_until(prometheus.is_ready, 60, "Prometheus has scraped all nodes")
         yield prometheus
     finally:
         prometheus.process.terminate()
         prometheus.process.wait(30)
 
 
-def fill(disk: Path) -> Path:
+def fill_disk(disk: Path) -> Path:
     """Write a file until the disk is full. Return its path."""
     path = disk / "filler"
 
@@ -121,12 +121,10 @@ def fill(disk: Path) -> Path:
 
 
 @pytest.mark.timeout(600)
-def test_alerts_fire_and_end_when_the_cluster_is_repaired(
-    cluster: ClusterFactory, home: Path, tmp_path: Path
-) -> None:
-    (tmp_path / "small.toml").write_text(SMALL)
+def test_alerts_fire_and_resolve(cluster: ClusterFactory, home: Path, tmp_path: Path) -> None:
+    (tmp_path / "small.toml").write_text(SMALL_SEGMENTS)
     made = cluster(0)
-    with small_disk(made.directory / FULL / "data"):
+    with small_disk(made.directory / FULL_NODE / "data"):
         try:
             made.up(5, "--metrics", "--config", str(tmp_path / "small.toml"))
             with run_prometheus(made, tmp_path) as prometheus:
@@ -139,30 +137,32 @@ def test_alerts_fire_and_end_when_the_cluster_is_repaired(
 def check_dashboard(prometheus: Prometheus) -> None:
     """Assert that every dashboard query returns data."""
     for query in dashboard_queries():
-        found = prometheus.call_api(
+        response = prometheus.call_api(
             "query", query=query.replace("$job", "raftd").replace("$__rate_interval", "1m")
         )
         # Local clusters have no certificates.
-        assert found["result"] or "certificate" in query, f"no data for {query}"
+        assert response["result"] or "certificate" in query, f"no data for {query}"
 
 
 def check_alerts(made: ProcessCluster, prometheus: Prometheus) -> None:
     """Fill a disk and kill the leader. Both alerts must fire, then resolve after recovery."""
     addresses = {name: url.split("/")[2] for name, url in metrics_urls(made).items()}
-    disk_full = ("RaftdDiskFull", addresses[FULL])
+    disk_full = ("RaftdDiskFull", addresses[FULL_NODE])
 
     def is_full() -> bool:
-        made.run("submit", "noop", "--array", "0-99", code=None)  # the log needs a new file sometimes
+        made.run("submit", "noop", "--array", "0-99", code=None)  # eventually needs a new segment
         return disk_full in prometheus.firing()
 
     assert disk_full not in prometheus.firing()
-    filler = fill(made.directory / FULL / "data")
+    filler = fill_disk(made.directory / FULL_NODE / "data")
     wait_until(is_full, 120, "the alert for the full disk")
+
     leader = made.leader()
-    assert leader != FULL, "a leader whose disk is full transfers its leadership"
+    assert leader != FULL_NODE, "a leader whose disk is full transfers its leadership"
     node_down = ("RaftdNodeDown", addresses[leader])
     os.kill(made.pid(leader), signal.SIGKILL)
     wait_until(lambda: {disk_full, node_down} <= prometheus.firing(), 60, "both alerts")
+
     filler.unlink()
     made.run("node", "start", leader)
-    wait_until(lambda: not {disk_full, node_down} & prometheus.firing(), 60, "the end of both alerts")
+    wait_until(lambda: not {disk_full, node_down} & prometheus.firing(), 60, "both alerts resolve")

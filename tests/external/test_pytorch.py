@@ -24,14 +24,14 @@ def train(seed: int) -> tuple[list[int], int]:
     model = torch.nn.Linear(10, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     data: Any = torch.utils.data.TensorDataset(torch.randn(64, 10), torch.randn(64, 1))
-    for inputs, wanted in torch.utils.data.DataLoader(data, batch_size=16, num_workers=2):
+    for inputs, targets in torch.utils.data.DataLoader(data, batch_size=16, num_workers=2):
         optimizer.zero_grad()
-        ((model(inputs) - wanted) ** 2).mean().backward()
+        ((model(inputs) - targets) ** 2).mean().backward()
         optimizer.step()
     return list(model.weight.shape), torch.get_num_threads()
 
 
-def test_pytorch_trains_in_functions_of_a_program_that_uses_it_too(
+def test_training_works_when_caller_imports_torch(
     five: ProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import torch
@@ -63,11 +63,11 @@ if __name__ == "__main__":
 """
 
 
-def test_settings_and_changed_models_stay_in_interpreters(five: ProcessCluster, tmp_path: Path) -> None:
+def test_settings_and_model_state_persist_in_interpreters(five: ProcessCluster, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(SETTINGS)
     env = {**five.environment, "PYTHONPATH": os.pathsep.join(sys.path)}
-    shown = subprocess.check_output([sys.executable, tmp_path / "program.py"], env=env, text=True)
-    assert shown == "('torch.float64', False)\n('torch.float64', False)\n"
+    stdout = subprocess.check_output([sys.executable, tmp_path / "program.py"], env=env, text=True)
+    assert stdout == "('torch.float64', False)\n('torch.float64', False)\n"
 
 
 SHARED_MEMORY = """
@@ -93,7 +93,7 @@ with pytest.warns(RuntimeWarning, match="shared memory"), RaftExecutor(1, None, 
 """
 
 
-def test_copying_shared_tensors_causes_a_warning(five: ProcessCluster, tmp_path: Path) -> None:
+def test_copying_shared_tensor_warns(five: ProcessCluster, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(SHARED_MEMORY)
     env = {**five.environment, "PYTHONPATH": os.pathsep.join(sys.path)}
     subprocess.run([sys.executable, tmp_path / "program.py"], env=env, check=True)

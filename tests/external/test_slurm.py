@@ -30,17 +30,17 @@ class Site:
     """The member m1, the login nodes l1 and l2, and Slurm on c1."""
 
     hosts: dict[str, Host]
-    settings: str
+    shell_setup: str
 
     def run(self, line: str, code: int = 0) -> str:
-        return self.hosts["m1"].run(f"{self.settings}; {line}", code=code, timeout_s=240)
+        return self.hosts["m1"].run(f"{self.shell_setup}; {line}", code=code, timeout_s=240)
 
-    def value(self, line: str) -> Any:
+    def run_json(self, line: str) -> Any:
         return json.loads(self.run(f"{line} -o json"))
 
     def busy_allocations(self) -> list[str]:
         """Return the Slurm job ids of busy workers."""
-        workers = [row for row in self.value("raftctl node list") if row["labels"].get("pool") == "cpu"]
+        workers = [row for row in self.run_json("raftctl node list") if row["labels"].get("pool") == "cpu"]
         return [row["id"].removeprefix("c1-") for row in workers if row["slots_free"] < row["slots"]]
 
 
@@ -48,49 +48,52 @@ class Site:
 def site(tmp_path: Path) -> Iterator[Site]:
     with network("m1", "l1", "l2", "c1", directory=tmp_path) as hosts:
         site = Site(hosts, start_slurm(hosts["c1"]) + " RAFTCTL_JOIN_FILE=m1.join")
-        hosts["m1"].run("raftctl cluster prepare farm m1:7411")
+        hosts["m1"].run("raftctl cluster prepare test m1:7411")
         hosts["m1"].start("exec raftd run --join-file m1.join --slots 0")
         site.run("raftctl cluster wait --for healthy && raftctl cluster invite workers --role worker")
         yield site
 
 
-def test_all_tasks_succeed_although_an_allocation_and_the_node_of_the_pool_are_lost(site: Site) -> None:
+def test_tasks_survive_loss_of_allocation_and_pool_node(site: Site) -> None:
     for name in ("l1", "l2"):
         worker = "raftd run --join-file ../m1/workers.join --slots 1 --label login=yes"
-        site.hosts[name].start(f"{site.settings}; exec {worker}")
+        site.hosts[name].start(f"{site.shell_setup}; exec {worker}")
     site.run(f"raftctl run -d --require login=yes --cwd . {POOL} --max 3 --slots 4 -- --partition=main")
-    # No task ends before both faults have happened.
+    # No task finishes before both faults have happened.
     program = "'until [ -e go ]; do sleep 1; done; echo $SLURM_JOB_ID'"
     site.run(f"raftctl run -d --require pool=cpu --cwd . --array 1-60 {program}")
     wait_until(lambda: len(site.busy_allocations()) == 3, 120, "three workers")
-    first = site.busy_allocations()
+    allocations = site.busy_allocations()
 
-    site.hosts[site.value("raftctl task info t1")["attempts"][-1]["node"]].crash()
-    site.run(f"scancel {first[0]}")
-    wait_until(lambda: {*site.busy_allocations()} - {*first}, 120, "the second attempt starts a worker")
-    assert len(site.value("raftctl task info t1")["attempts"]) == 2
+    site.hosts[site.run_json("raftctl task info t1")["attempts"][-1]["node"]].crash()
+    site.run(f"scancel {allocations[0]}")
+    wait_until(
+        lambda: set(site.busy_allocations()) - set(allocations), 120, "the second attempt starts a worker"
+    )
+    assert len(site.run_json("raftctl task info t1")["attempts"]) == 2
     assert len(site.run("squeue -h -t pending,running").splitlines()) == 3
 
     site.run("touch go && raftctl wait j1")
-    assert site.value("raftctl job info j1")["succeeded"] == 60
+    assert site.run_json("raftctl job info j1")["succeeded"] == 60
     wait_until(lambda: not site.run("squeue -h"), 120, "Slurm's queue is empty")
 
 
-def test_wrong_options_and_a_join_file_that_is_not_valid_end_the_pool(site: Site) -> None:
+def test_pool_exits_on_invalid_options_or_revoked_invitation(site: Site) -> None:
     site.run("raftctl run -d true")
     assert "invalid partition" in site.run(f"{POOL} --max 1 -- --partition=nowhere", code=2)
     assert "would submit 1 allocation" in site.run(f"{POOL} --max 1 --mem 1G --time-limit 1h --dry-run")
     assert not site.run("squeue -h")
 
     site.run("raftctl cluster revoke workers")
-    said = site.run(f"{POOL} --max 1", code=1)
-    assert said.count("submitted") == 3
-    assert "invitation" in said
+    output = site.run(f"{POOL} --max 1", code=1)
+    assert output.count("submitted") == 3
+    assert "invitation" in output
 
 
-def test_workers_with_less_time_than_the_pool_knows_end_it_and_other_jobs_stay(site: Site) -> None:
+def test_pool_exits_on_short_time_limit_and_spares_other_jobs(site: Site) -> None:
     site.run("sbatch --hold --job-name=cpu --wrap true")
     site.run("raftctl run -d --run-timeout 2h true")
-    said = site.run(f"SBATCH_TIMELIMIT=60 {POOL} --max 1", code=1)
-    assert (said.count("submitted"), "--time-limit" in said) == (3, True)
+    output = site.run(f"SBATCH_TIMELIMIT=60 {POOL} --max 1", code=1)
+    assert output.count("submitted") == 3
+    assert "--time-limit" in output
     assert site.run("squeue -h -t pending -o %j") == "cpu\n"

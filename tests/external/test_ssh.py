@@ -31,7 +31,7 @@ pytestmark = [
 
 
 @contextmanager
-def with_sshd(directory: Path) -> Iterator[tuple[dict[str, Host], Callable[..., str]]]:
+def ssh_network(directory: Path) -> Iterator[tuple[dict[str, Host], Callable[..., str]]]:
     """Yield the hosts and a function that runs a command on `desk`. w2 has no raftd; m2 and m3 share a home."""
     for key in ("host-key", "user-key"):
         subprocess.run(["ssh-keygen", "-qN", "", "-t", "ed25519", "-f", directory / key], check=True)
@@ -58,45 +58,48 @@ def with_sshd(directory: Path) -> Iterator[tuple[dict[str, Host], Callable[..., 
                 f"mount -t tmpfs run /run && mkdir /run/sshd && exec {SSHD} -De -f ~/sshd_config"
             )
             wait_for_log(server.output, "Server listening")
-        settings = f"export PATH={ssh.parent}:$PATH RAFTCTL_CLUSTER=farm"
-        yield hosts, lambda line, code=0: hosts["desk"].run(f"{settings}; {line}", code=code, timeout_s=180)
+        shell_setup = f"export PATH={ssh.parent}:$PATH RAFTCTL_CLUSTER=farm"
+        yield (
+            hosts,
+            lambda line, code=0: hosts["desk"].run(f"{shell_setup}; {line}", code=code, timeout_s=180),
+        )
 
 
-def test_a_cluster_is_started_used_and_deleted_over_ssh(tmp_path: Path) -> None:
-    with with_sshd(tmp_path) as (hosts, desk):
-        refused = desk("raftctl cluster up farm --hosts m1,w2,stranger@m3,m9 --raftd raft/bin/raftd", 1)
-        assert re.findall(r"^  (\w+): .*; try: (\S+)", refused, re.MULTILINE) == [
+def test_cluster_lifecycle_over_ssh(tmp_path: Path) -> None:
+    with ssh_network(tmp_path) as (hosts, run):
+        output = run("raftctl cluster up farm --hosts m1,w2,stranger@m3,m9 --raftd raft/bin/raftd", code=1)
+        assert re.findall(r"^  (\w+): .*; try: (\S+)", output, re.MULTILINE) == [
             ("w2", "--raftd"),
             ("m3", "ssh-copy-id"),
             ("m9", "ssh"),
         ]
         assert not list(tmp_path.glob("*/.local/state/raftd"))
 
-        (_, up), *more = documented_commands(PAGE, "Deploying over SSH")
-        assert "\n  w2: raft/bin/raftd not found" in desk(up, 7)
+        (_, up), *commands = documented_commands(PAGE, "Deploying over SSH")
+        assert "\n  w2: raft/bin/raftd not found" in run(up, code=7)
         (hosts["desk"].home / "train.py").write_text("print('trained')")
-        assert "--in train.py" in desk("raftctl run python train.py", 2)
-        for _, line in more:
-            desk(line)
-        assert desk("raftctl run which python") == f"{Path(sys.prefix).resolve()}/bin/python\n"
+        assert "--in train.py" in run("raftctl run python train.py", code=2)
+        for _, line in commands:
+            run(line)
+        assert run("raftctl run which python") == f"{Path(sys.prefix).resolve()}/bin/python\n"
         for name in NAMES[:4]:
-            desk(f"raftctl node label {name} host={name}")
-            assert desk(f"raftctl run --require host={name} hostname") == f"{name}\n"
+            run(f"raftctl node label {name} host={name}")
+            assert run(f"raftctl run --require host={name} hostname") == f"{name}\n"
 
-        (killed,) = json.loads(desk("raftctl kill leader -o json"))["killed"]
-        assert desk("raftctl run --in train.py python train.py") == "trained\n"
-        assert " serving on " in desk(f"raftctl node logs {killed}")
+        (killed,) = json.loads(run("raftctl kill leader -o json"))["killed"]
+        assert run("raftctl run --in train.py python train.py") == "trained\n"
+        assert " serving on " in run(f"raftctl node logs {killed}")
         (data,) = tmp_path.glob(f"*/.local/state/raftd/farm-*/{killed}/data")
         shutil.rmtree(data)
-        assert "is missing or empty" in desk(f"raftctl node start {killed}", 1)
-        assert "voters: " in desk(f"raftctl node replace {killed} {killed}")
-        desk("raftctl cluster rotate-key && raftctl run true")
+        assert "is missing or empty" in run(f"raftctl node start {killed}", code=1)
+        assert "voters: " in run(f"raftctl node replace {killed} {killed}")
+        run("raftctl cluster rotate-key && raftctl run true")
 
         hosts["m1"].unplug()
-        assert "m1 may still run" in desk("raftctl cluster down", 4)
-        assert "unknown" in desk("raftctl cluster list")
+        assert "m1 may still run" in run("raftctl cluster down", code=4)
+        assert "unknown" in run("raftctl cluster list")
         hosts["m1"].plug_in()
-        assert desk("raftctl cluster down") == "deleted farm\n"
+        assert run("raftctl cluster down") == "deleted farm\n"
         for host in hosts.values():
             assert "python" not in host.run("ps -e -o args=")
         assert not list(tmp_path.glob("*/.local/state/raftd/*"))

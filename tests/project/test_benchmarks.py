@@ -45,7 +45,7 @@ def comparison() -> report.Comparison:
     return report.Comparison({"Memory": "24 GiB"}, 3, rounds)
 
 
-def test_the_tables_show_medians_ranges_and_cpu_time(comparison: report.Comparison) -> None:
+def test_tables_show_medians_ranges_and_cpu_time(comparison: report.Comparison) -> None:
     lines = report.render_tables(comparison).splitlines()
     assert "| Ray | 8,000 (4,000 to 16,000) | 1,000 (500 to 2,000) | - | 2.0 ms (1.0 to 4.0) |" in lines
     assert (
@@ -56,7 +56,7 @@ def test_the_tables_show_medians_ranges_and_cpu_time(comparison: report.Comparis
     assert "| Versions | Ray 1, etcd 3 |" in lines
 
 
-def test_a_figure_is_divided_by_its_baseline_of_the_same_round() -> None:
+def test_ratios_use_baseline_from_same_round() -> None:
     ours = {
         "version": "1",
         "result_ms": 900.0,
@@ -67,24 +67,26 @@ def test_a_figure_is_divided_by_its_baseline_of_the_same_round() -> None:
     }
     figures: dict[str, list[dict[str, Any]]] = {
         report.OURS: [{}, ours],
-        "pool": [{"version": "2", "result_ms": took_ms} for took_ms in (1.0, 300.0)],
+        "pool": [{"version": "2", "result_ms": duration_ms} for duration_ms in (1.0, 300.0)],
         "cp": [{"version": "3", "in_ms": 100.0}] * 2,
     }
+
     text = report.render_tables(report.Comparison({}, 2, figures))
     for cells in ("process pool | 3.00 |", "`sync` | 8.00 |", "SDK | 0.90 |", "ideal speed | 0.80 |"):
         assert cells in text
 
 
 @pytest.mark.parametrize("cost_ms", [0.2, 4.0, 11.0])
-def test_the_cores_are_half_busy_if_a_task_is_as_long_as_its_cost(cost_ms: float) -> None:
-    found_ms = work.find_min_granularity_ms(lambda length_ms: length_ms / (length_ms + cost_ms))
-    assert found_ms == pytest.approx(cost_ms, rel=0.02)
+def test_min_granularity_equals_per_task_overhead(cost_ms: float) -> None:
+    granularity_ms = work.find_min_granularity_ms(lambda length_ms: length_ms / (length_ms + cost_ms))
+    assert granularity_ms == pytest.approx(cost_ms, rel=0.02)
 
 
-def test_only_the_part_between_the_markers_is_replaced(comparison: report.Comparison, tmp_path: Path) -> None:
+def test_write_replaces_only_marked_section(comparison: report.Comparison, tmp_path: Path) -> None:
     page = tmp_path / "performance.md"
     (tmp_path / "images").mkdir()
     page.write_text(f"above\n{report.BEGIN}\nold\n{report.END}\nbelow\n")
+
     for _ in range(2):
         report.write(comparison, tmp_path)
         text = page.read_text()
@@ -92,11 +94,12 @@ def test_only_the_part_between_the_markers_is_replaced(comparison: report.Compar
         assert text.endswith(f"{report.END}\nbelow\n")
         assert text.count("### Commits") == 1
         assert "old" not in text
-    picture = ElementTree.parse(tmp_path / "images" / "performance.svg").getroot()
-    assert len(picture.findall("{*}rect")) == 1 + 3 + 3
+
+    image = ElementTree.parse(tmp_path / "images" / "performance.svg").getroot()
+    assert len(image.findall("{*}rect")) == 1 + 3 + 3
 
 
-def test_every_system_can_be_measured_and_has_a_title() -> None:
+def test_every_system_has_benchmark_and_title() -> None:
     assert peers.PEERS.keys() == systems.SYSTEMS.keys() == report.TITLES.keys() - {report.BEFORE}
     assert rounds.METRICS.keys() == report.METRICS.keys()
 
@@ -110,16 +113,17 @@ def test_every_system_can_be_measured_and_has_a_title() -> None:
         ("commit_ms", (900, 900, 900, 900, 900), True),
     ],
 )
-def test_a_figure_is_slower_than_the_release_if_all_rounds_but_one_say_so(
+def test_regression_requires_all_but_one_slow_round(
     key: str, values: tuple[int, ...], is_too_slow: bool
 ) -> None:
     before = dict.fromkeys(report.METRICS, 100)
     figures = {report.BEFORE: [before] * 5, report.OURS: [before | {key: value} for value in values]}
-    assert release.find_regressions(report.Comparison({}, 5, figures)) == [key] * is_too_slow
+    expected = [key] if is_too_slow else []
+    assert release.find_regressions(report.Comparison({}, 5, figures)) == expected
 
 
-def test_the_measuring_process_imports_no_internals() -> None:
-    """It also runs against the last release, whose internal modules have other names."""
+def test_benchmark_process_imports_no_internals() -> None:
+    """The benchmark also runs against the last release, whose internal modules have other names."""
     program = "import sys; sys.modules.update(raftd=None, raftctl=None)\n"
     program += "from scripts.lib.bench import rounds, workloads"
     subprocess.run([sys.executable, "-c", program], cwd=peers.ROOT, check=True)
@@ -128,11 +132,14 @@ def test_the_measuring_process_imports_no_internals() -> None:
 
 
 def test_remeasuring_a_workload_keeps_other_rows_and_sections(tmp_path: Path) -> None:
-    page, microbenchmarks = tmp_path / "performance.md", f"{report.BEGIN}\nold\n{report.END}\n"
+    page = tmp_path / "performance.md"
+    microbenchmarks = f"{report.BEGIN}\nold\n{report.END}\n"
     page.write_text(f"{workload_comparison.BEGIN}\n{report.END}\n{microbenchmarks}")
+
     for key, wall_ms in (("trees", 1110), ("svc", 2220), ("trees", 3330)):
         usage = {"wall_ms": wall_ms, "cpu_ms": 500, "peak_mib": 70}
         workload_comparison.publish({key: {"machine": {}, "systems": {report.OURS: [usage]}}}, tmp_path)
+
     text = page.read_text()
     assert re.findall(r"\| ([\d.]+) s \|", text) == ["3.33", "2.22"]
     assert text.count("0.50 s, 70 MiB") == 2

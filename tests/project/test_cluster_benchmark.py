@@ -33,22 +33,21 @@ async def test_measurements_delete_their_tasks(
     assert cluster.tasks == {}
 
 
-async def test_an_interrupted_run_leaves_nothing(cluster: ThreadedCluster) -> None:
-    """The interrupted benchmark also deletes the tasks that it was submitting, although it does not know their ids."""
+async def test_interrupted_benchmark_deletes_in_flight_submissions(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
-        unfinished = asyncio.Event()
+        interrupted = asyncio.Event()
 
-        async def round_(bench: Workbench, result: BenchResult) -> None:
-            submitting = asyncio.gather(*(bench.submit_delayed() for _ in range(5)))
+        async def interrupted_round(bench: Workbench, result: BenchResult) -> None:
+            submissions = asyncio.gather(*(bench.submit_delayed() for _ in range(5)))
             await asyncio.sleep(0)
-            submitting.cancel()
-            unfinished.set()
-            await submitting
+            submissions.cancel()
+            interrupted.set()
+            await submissions
 
-        measuring = asyncio.create_task(Measurement("", round_).run(Workbench(client), 0))
-        await unfinished.wait()
+        measurement = asyncio.create_task(Measurement("", interrupted_round).run(Workbench(client), 0))
+        await interrupted.wait()
         with pytest.raises(asyncio.CancelledError):
-            await measuring
+            await measurement
     assert cluster.rpc_count("Submit")
     assert cluster.tasks == {}
 

@@ -28,14 +28,14 @@ def ensure_venv(venv: Path, installer: str = "true", python: str = sys.executabl
     return subprocess.run(argv, cwd=venv.parent, check=False).returncode == 0
 
 
-def test_a_foreign_environment_is_left_untouched(venv: Path) -> None:
+def test_foreign_environment_is_left_untouched(venv: Path) -> None:
     venv.mkdir()
     (venv / "pyvenv.cfg").write_text("mine")
     assert not ensure_venv(venv)
     assert [path.read_text() for path in venv.iterdir()] == ["mine"]
 
 
-def test_a_symlink_is_foreign_even_if_its_target_has_a_stamp(venv: Path, tmp_path: Path) -> None:
+def test_symlinked_environment_is_foreign_despite_stamp(venv: Path, tmp_path: Path) -> None:
     target = tmp_path / "shared"
     venv.symlink_to(target)
     assert not ensure_venv(venv)
@@ -46,14 +46,14 @@ def test_a_symlink_is_foreign_even_if_its_target_has_a_stamp(venv: Path, tmp_pat
 
 
 @pytest.mark.parametrize("installer", ["false", "kill -KILL $$"])
-def test_an_interrupted_installation_starts_over(venv: Path, installer: str) -> None:
+def test_interrupted_installation_starts_over(venv: Path, installer: str) -> None:
     assert not ensure_venv(venv, installer)
     assert ensure_venv(venv, "touch .venv/package")
     assert (venv / "package").exists()
 
 
 @pytest.mark.parametrize("name", ["pyproject.toml", "scripts/constraints.txt"])
-def test_the_environment_is_rebuilt_only_when_its_inputs_change(venv: Path, name: str) -> None:
+def test_environment_is_rebuilt_only_when_inputs_change(venv: Path, name: str) -> None:
     assert ensure_venv(venv, "touch .venv/package")
     assert ensure_venv(venv)
     assert (venv / "package").exists()

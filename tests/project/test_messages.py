@@ -20,17 +20,21 @@ MESSAGE = re.compile(r"(.*\.(message|hint|summary|cause|fault|note|reason)|hint|
 """Matches expressions that hold a message."""
 
 TEXT_OPERATIONS = {
-    *(
-        "startswith",
-        "endswith",
-        "removeprefix",
-        "removesuffix",
-        "replace",
-        "partition",
-        "rpartition",
-        "split",
-    ),
-    *("find", "search", "match", "fullmatch", "sub", "findall", "finditer"),
+    "startswith",
+    "endswith",
+    "removeprefix",
+    "removesuffix",
+    "replace",
+    "partition",
+    "rpartition",
+    "split",
+    "find",
+    "search",
+    "match",
+    "fullmatch",
+    "sub",
+    "findall",
+    "finditer",
 }
 
 FOREIGN_MESSAGES = {
@@ -42,16 +46,19 @@ FOREIGN_MESSAGES = {
 """Modules that parse ``str(error)`` from a library without error codes."""
 
 SHARED_CODE = (
-    *("raftctl/client/**/*.py", "raftctl/discovery/find.py", "raftctl/discovery/target.py"),
-    *("raftd/scheduler/**/*.py", "raftd/services/**/*.py", "raftd/rpc/**/*.py", "raftd/blobs/*.py"),
-    *(
-        "raftd/codec/*.py",
-        "raftd/leader/*.py",
-        "raftd/spec/*.py",
-        "raftd/tasks/*.py",
-        "raftd/base/cron.py",
-        "raftd/backup/create.py",
-    ),
+    "raftctl/client/**/*.py",
+    "raftctl/discovery/find.py",
+    "raftctl/discovery/target.py",
+    "raftd/scheduler/**/*.py",
+    "raftd/services/**/*.py",
+    "raftd/rpc/**/*.py",
+    "raftd/blobs/*.py",
+    "raftd/codec/*.py",
+    "raftd/leader/*.py",
+    "raftd/spec/*.py",
+    "raftd/tasks/*.py",
+    "raftd/base/cron.py",
+    "raftd/backup/create.py",
 )
 """Code whose errors reach both the CLI and the SDK."""
 
@@ -108,9 +115,8 @@ def inspected_operands(node: ast.AST) -> list[ast.expr]:
             return node.comparators
         case ast.Compare(comparators=[ast.Constant(value=str())]):
             return [node.left]
-        case ast.Compare(comparators=[ast.Name(id=name)]) if (
-            name.isupper() and name != "NO_OP"
-        ):  # an entry type
+        # NO_OP is an entry type, not a message.
+        case ast.Compare(comparators=[ast.Name(id=name)]) if name.isupper() and name != "NO_OP":
             return [node.left]
     return []
 
@@ -145,7 +151,7 @@ def test_shared_errors_contain_no_python_syntax() -> None:
     assert not violations, "\n".join(("set the error's parameter instead:", *violations))
 
 
-def test_each_error_parameter_exists_in_the_sdk_and_the_cli() -> None:
+def test_error_parameters_exist_in_sdk_and_cli() -> None:
     parameters = {
         str(value.value)
         for _, nodes in modules("raftd/**/*.py", "raftctl/**/*.py")
@@ -154,6 +160,7 @@ def test_each_error_parameter_exists_in_the_sdk_and_the_cli() -> None:
         for value in ast.walk(node)
         if isinstance(value, ast.Constant)
     }
+
     sdk = (
         "raftctl/client/**/*.py",
         "raftctl/cluster/local_cluster.py",
@@ -163,6 +170,7 @@ def test_each_error_parameter_exists_in_the_sdk_and_the_cli() -> None:
     arguments = {node.arg for node in nodes if isinstance(node, ast.arg)}
     fields = {ast.unparse(node.target) for node in nodes if isinstance(node, ast.AnnAssign)}
     options = {name for _, command in every_command() for param in command.params for name in param.opts}
+
     assert "mem" in parameters
     assert parameters - arguments - fields == set()
     assert set(map(option_name, parameters)) - options == set()

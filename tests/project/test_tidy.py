@@ -28,7 +28,7 @@ MAX_ARCHITECTURE_LINES = 180
 # Written in two parts, so that this file does not contain what it forbids.
 KILL_BY_NAME = re.compile(r"\b(p" + "kill|kill" + r"all)\b")
 MACHINE_PATH = re.compile(r"(?<![\w.~$}-])/(wo" + "rk|ro" + "ot|ho" + "me|Us" + r"ers|tmp/v)/")
-ELSEWHERE = re.compile(r"\.\./shared|shared" + "/design")
+EXTERNAL_REFERENCE = re.compile(r"\.\./shared|shared" + "/design")
 
 # Forbidden names and their replacements (docs/reference/glossary.md). A name is an identifier, or
 # a part of one between underscores.
@@ -64,10 +64,10 @@ def contrib_files() -> list[Path]:
 @cache
 def python_files() -> tuple[Path, ...]:
     """Return all modules except generated ones."""
-    found = repository_files(*(f"{top}/**/*.py" for top in (*PACKAGES, "tests")))
-    found += [path for path in contrib_files() if path.suffix == ".py"]
+    paths = repository_files(*(f"{top}/**/*.py" for top in (*PACKAGES, "tests")))
+    paths += [path for path in contrib_files() if path.suffix == ".py"]
     return tuple(
-        sorted(path for path in found if "_pb2" not in path.name and "__pycache__" not in path.parts)
+        sorted(path for path in paths if "_pb2" not in path.name and "__pycache__" not in path.parts)
     )
 
 
@@ -146,16 +146,16 @@ def lines_matching(
     ]
 
 
-def assert_none(found: list[str], rule: str) -> None:
-    assert not found, f"{rule}:\n  " + "\n  ".join(found)
+def assert_none(violations: list[str], rule: str) -> None:
+    assert not violations, f"{rule}:\n  " + "\n  ".join(violations)
 
 
 def test_modules_are_short() -> None:
     counts = {path: count_code_lines(path) for path in python_files() if is_product(path)}
-    long = [
+    violations = [
         f"{relative_name(path)}: {count} lines" for path, count in counts.items() if count > MAX_MODULE_LINES
     ]
-    assert_none(long, f"a module has at most {MAX_MODULE_LINES} lines of code")
+    assert_none(violations, f"a module has at most {MAX_MODULE_LINES} lines of code")
 
 
 @cache
@@ -168,18 +168,18 @@ def product_modules() -> dict[str, Path]:
     }
 
 
-def test_no_files_import_each_other() -> None:
-    """Imports in functions and under ``TYPE_CHECKING`` count, too: they only hide the circle."""
+def test_no_import_cycles() -> None:
+    """Imports in functions and under ``TYPE_CHECKING`` count, too: they only hide the cycle."""
     modules = product_modules()
     imported: dict[str, set[str]] = {name: set() for name in modules}
     for name, path in modules.items():
         for node in ast_nodes(path):
             if isinstance(node, ast.ImportFrom) and node.module:
-                wanted = (f"{node.module}.{alias.name}" for alias in node.names)
-                imported[name].update(one if one in modules else node.module for one in wanted)
+                targets = (f"{node.module}.{alias.name}" for alias in node.names)
+                imported[name].update(target if target in modules else node.module for target in targets)
             elif isinstance(node, ast.Import):
                 imported[name].update(alias.name for alias in node.names)
-    TopologicalSorter(imported).prepare()  # the error names the modules of the circle
+    TopologicalSorter(imported).prepare()  # raises CycleError
 
 
 # These functions create asyncio tasks whose result or exception reaches a caller.
@@ -203,7 +203,7 @@ AWAITED_TASKS = {
 
 def test_node_has_no_unsupervised_tasks() -> None:
     creates_task = re.compile(r"(?<!group\.)\b(create_task|ensure_future)\(")
-    found = [
+    violations = [
         f"{module}.{node.name}"
         for module, path in product_modules().items()
         if module.startswith("raftd.")
@@ -212,10 +212,10 @@ def test_node_has_no_unsupervised_tasks() -> None:
         and node.name not in AWAITED_TASKS.get(module, ())
         and any(map(creates_task.search, read_lines(path)[node.lineno : node.end_lineno]))
     ]
-    assert_none(found, "start background tasks with raftd.base.background, so that no exception is lost")
+    assert_none(violations, "start background tasks with raftd.base.background, so that no exception is lost")
 
 
-def test_only_code_counts(tmp_path: Path) -> None:
+def test_line_count_excludes_comments_and_docstrings(tmp_path: Path) -> None:
     module = tmp_path / "module.py"
     module.write_text(
         '"""A module."""\n\n# A comment.\nTEXT = """two\nlines"""  # another one\n"""A docstring."""\n'
@@ -224,7 +224,7 @@ def test_only_code_counts(tmp_path: Path) -> None:
 
 
 def test_functions_are_short() -> None:
-    long = [
+    violations = [
         f"{relative_name(path)}:{node.lineno} {node.name}: {node.end_lineno - node.lineno + 1} lines"
         for path in python_files()
         for node in ast_nodes(path)
@@ -232,25 +232,25 @@ def test_functions_are_short() -> None:
         and node.end_lineno is not None
         and node.end_lineno - node.lineno + 1 > MAX_FUNCTION_LINES
     ]
-    assert_none(long, f"a function has at most {MAX_FUNCTION_LINES} lines")
+    assert_none(violations, f"a function has at most {MAX_FUNCTION_LINES} lines")
 
 
-def test_no_module_has_a_general_name() -> None:
-    drawers = [relative_name(path) for path in python_files() if path.name in FORBIDDEN_MODULES]
-    assert_none(drawers, "a module is named after its subject")
+def test_no_generic_module_names() -> None:
+    violations = [relative_name(path) for path in python_files() if path.name in FORBIDDEN_MODULES]
+    assert_none(violations, "a module is named after its subject")
 
 
-def test_names_are_the_terms_of_the_project() -> None:
-    found = []
+def test_identifiers_use_glossary_terms() -> None:
+    violations = []
     for path in python_files():
         for line, name in sorted(set(identifiers(path))):
             lower = name.lower().strip("_")
-            said = [right for wrong, right in FORBIDDEN_NAMES.items() if f"_{wrong}_" in f"_{lower}_"]
-            if said or lower.endswith(FORBIDDEN_SUFFIXES):
-                found.append(
-                    f"{relative_name(path)}:{line}: {name} ({said[0] if said else 'units are _ms, _bytes, _count'})"
+            replacements = [right for wrong, right in FORBIDDEN_NAMES.items() if f"_{wrong}_" in f"_{lower}_"]
+            if replacements or lower.endswith(FORBIDDEN_SUFFIXES):
+                violations.append(
+                    f"{relative_name(path)}:{line}: {name} ({replacements[0] if replacements else 'units are _ms, _bytes, _count'})"
                 )
-    assert_none(found, "one word per concept (docs/reference/glossary.md#names-in-the-code)")
+    assert_none(violations, "one word per concept (docs/reference/glossary.md#names-in-the-code)")
 
 
 def identifiers(path: Path) -> Iterator[tuple[int, str]]:
@@ -266,7 +266,7 @@ def identifiers(path: Path) -> Iterator[tuple[int, str]]:
             yield node.lineno, node.attr
 
 
-def test_tests_wait_for_conditions() -> None:
+def test_tests_do_not_sleep() -> None:
     sleeping = re.compile(r"\btime\.sleep\(|asyncio\.sleep\((?!0\))")
     tests = [
         path
@@ -277,7 +277,7 @@ def test_tests_wait_for_conditions() -> None:
     assert_none(lines_matching(sleeping, tests), "a test waits with wait_until or eventually")
 
 
-def test_nothing_imports_a_test_module_or_a_conftest() -> None:
+def test_test_modules_and_conftests_are_not_imported() -> None:
     forbidden = re.compile(r"tests\.(\w+\.)*(test_\w+|conftest)\b")
     violations = [
         f"{relative_name(path)}:{node.lineno} {alias.name}"
@@ -298,16 +298,16 @@ def runs_commands(definition: ast.AST) -> bool:
 
 
 def test_asynchronous_tests_do_not_start_their_own_loop() -> None:
-    """A command starts its own event loop, so a test that types commands cannot be a coroutine itself."""
+    """A command starts its own event loop, so a test that runs commands cannot be a coroutine itself."""
     may_start_loops = (
         "tests/conftest.py",
-        "tests/e2e/",  # types commands
-        "tests/external/",  # types commands
-        "tests/verification/workload/",  # types commands
-        "tests/raftctl/test_hostile_input.py",  # types commands
+        "tests/e2e/",  # runs commands
+        "tests/external/",  # runs commands
+        "tests/verification/workload/",  # runs commands
+        "tests/raftctl/test_hostile_input.py",  # runs commands
         "tests/raftd/backup/test_restore.py",  # forks, and has a fixture that awaits
     )
-    found = [
+    violations = [
         f"{relative_name(path)}:{node.lineno} {definition.name}"
         for path in python_files()
         if relative_name(path).startswith("tests/") and not relative_name(path).startswith(may_start_loops)
@@ -316,67 +316,63 @@ def test_asynchronous_tests_do_not_start_their_own_loop() -> None:
         for node in ast.walk(definition)
         if isinstance(node, ast.Call) and ast.unparse(node.func) == "asyncio.run"
     ]
-    assert_none(found, "write `async def test_...` instead of calling asyncio.run")
+    assert_none(violations, "write `async def test_...` instead of calling asyncio.run")
 
 
-def test_processes_are_ended_by_id() -> None:
+def test_processes_are_not_killed_by_name() -> None:
+    assert_none(lines_matching(KILL_BY_NAME, text_files()), "kill processes by pid, not by name")
+
+
+def test_no_machine_specific_paths() -> None:
+    assert_none(lines_matching(MACHINE_PATH, text_files()), "machine-specific path")
+
+
+def test_no_references_outside_repository() -> None:
     assert_none(
-        lines_matching(KILL_BY_NAME, text_files()), "a process is ended by its pid, never by its name"
+        lines_matching(EXTERNAL_REFERENCE, text_files()), "reference to a file outside the repository"
     )
 
 
-def test_no_paths_of_a_single_machine() -> None:
-    assert_none(lines_matching(MACHINE_PATH, text_files()), "the project contains no paths of one machine")
-
-
-def test_no_references_to_files_outside_of_the_project() -> None:
-    assert_none(lines_matching(ELSEWHERE, text_files()), "every document that is referred to exists")
-
-
-def test_no_handler_selects_from_an_exception_group() -> None:
-    """The code must not use ``except*``.
-
-    In Python 3.11.2 (Debian 12), an exception that is raised in an ``except*`` block is wrapped in a group again. So
-    callers that expect the exception itself would not catch it.
-    """
-    found = [
+def test_no_except_star() -> None:
+    """Python 3.11.2 (Debian 12) wraps exceptions raised in an ``except*`` block in a group, so callers miss them."""
+    violations = [
         f"{relative_name(path)}:{node.lineno}"
         for path in python_files()
         for node in ast_nodes(path)
         if isinstance(node, ast.TryStar)
     ]
-    assert_none(found, "no `except*`: raftctl.cli.runner.task_group raises the first failure itself")
+    assert_none(violations, "no `except*`: raftctl.cli.runner.task_group raises the first failure itself")
 
 
 def test_only_one_module_prints() -> None:
     """Only ``raftctl.cli.output`` prints, because it replaces control characters. A plain ``print`` does not."""
     prints = re.compile(r"(?<![\w.])print\(|\btyper\.s?echo\(|\.(stdout|stderr)\.write\(|\bConsole\(")
-    screen = ("raftctl/cli/output.py", "raftctl/views/style.py")
+    allowed = ("raftctl/cli/output.py", "raftctl/views/style.py")
     commands = [path for path in python_files() if relative_name(path).startswith("raftctl/")]
-    found = lines_matching(prints, [path for path in commands if relative_name(path) not in screen])
-    assert_none(found, "raftctl prints text with raftctl.cli.output")
+    violations = lines_matching(prints, [path for path in commands if relative_name(path) not in allowed])
+    assert_none(violations, "raftctl prints text with raftctl.cli.output")
 
 
-def test_every_silenced_check_has_a_reason() -> None:
+def test_lint_suppressions_have_reasons() -> None:
     bare = re.compile(r"#\s*(type:\s*ignore|noqa|pragma:)(?!(: )?\S*\s+#\s*\w)")
     files = [path for path in python_files() if path.name != "test_tidy.py"]
     assert_none(lines_matching(bare, files), "a silenced check is followed by `# and why`")
 
 
-def test_all_versions_are_equal() -> None:
+def test_versions_are_consistent() -> None:
     version = project()["project"]["version"]
     for package in PACKAGES:
         assert f'__version__ = "{version}"' in (ROOT / package / "__init__.py").read_text(encoding="utf-8")
     assert f"## {version.partition('.dev')[0]}" in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
 
 
-def test_each_entry_of_the_changelog_begins_with_a_summary() -> None:
+def test_changelog_entries_start_with_summary() -> None:
     for entry in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8").split("\n## ")[1:]:
         version, _, summary = entry.partition("\n### ")[0].partition("\n")
         assert 1 <= len(summary.strip().splitlines()) <= 10, f"{version}: move the details below a heading"
 
 
-def test_every_task_kind_has_a_function() -> None:
+def test_task_kind_entry_points_exist() -> None:
     for kind, target in project()["project"]["entry-points"]["raftd.tasks"].items():
         module, _, name = target.partition(":")
         path = ROOT / (module.replace(".", "/") + ".py")
@@ -392,8 +388,8 @@ def project() -> dict[str, Any]:
 
 
 def scripts() -> list[Path]:
-    found = (path for path in repository_files("scripts/*", "scripts/lib/*") if path.suffix in ("", ".sh"))
-    return [*sorted(found), ROOT / ".ci" / "run"]
+    paths = (path for path in repository_files("scripts/*", "scripts/lib/*") if path.suffix in ("", ".sh"))
+    return [*sorted(paths), ROOT / ".ci" / "run"]
 
 
 @pytest.mark.parametrize("script", scripts(), ids=relative_name)
@@ -403,11 +399,11 @@ def test_scripts_are_plain_bash(script: Path) -> None:
     if not script.name.endswith(".sh"):
         assert os.access(script, os.X_OK), "not executable"
         assert text.startswith("#!/usr/bin/env bash\n")
-    newer = re.compile(
+    bash4_syntax = re.compile(
         r"declare\s+-[a-zA-Z]*[Agn]|local\s+-[An]|\b(mapfile|readarray|coproc)\b|\$\{\w+(\[[@*]\])?(,,?|\^\^?|@\w)"
         r"|\|&|&>>|\$\{\w+\[-\d|;;&|\bwait\s+-n\b|\bEPOCH(SECONDS|REALTIME)\b"
     )
-    assert_none(lines_matching(newer, [script]), "needs a bash newer than 3.2")
+    assert_none(lines_matching(bash4_syntax, [script]), "needs a bash newer than 3.2")
     assert_none(lines_matching(re.compile(r"\t"), [script]), "tabs")
 
 
@@ -419,59 +415,60 @@ def link_exists(directory: Path, link: str) -> bool:
         return path.exists()
     text = path.read_text(encoding="utf-8")
     headings = re.findall(r"^#+ (.*)$", text, re.MULTILINE)
-    anchors = [re.sub(r"[^\w -]", "", one.lower()).replace(" ", "-") for one in headings]  # as on GitHub
+    anchors = [
+        re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings
+    ]  # as on GitHub
     return anchor in anchors or f'<a id="{anchor}">' in text
 
 
-def test_links_in_documents_exist() -> None:
+def test_documentation_links_resolve() -> None:
     link = re.compile(r"\]\((?!https?://|mailto:)([^)\s]+)")
-    dead = [
+    violations = [
         f"{relative_name(path)}: {target}"
         for path in text_files()
         if path.suffix == ".md"
         for target in link.findall(path.read_text(encoding="utf-8"))
         if not link_exists(path.parent, path.name + target if target.startswith("#") else target)
     ]
-    assert_none(dead, "a dead link")
+    assert_none(violations, "a dead link")
 
 
-def test_each_row_about_security_names_its_tests() -> None:
+def test_security_table_cites_existing_tests() -> None:
     rows = [line for line in read_lines(ROOT / "docs" / "SECURITY.md") if line.startswith("| ")][1:]
-    named = [re.findall(r"`(\S+\.py)`", row.split(" | ")[-1]) for row in rows]
-    assert all(named)
+    cited_tests = [re.findall(r"`(\S+\.py)`", row.split(" | ")[-1]) for row in rows]
+    assert all(cited_tests)
     assert_none(
-        [name for row in named for name in row if not (ROOT / "tests" / name).exists()], "no such test"
+        [name for row in cited_tests for name in row if not (ROOT / "tests" / name).exists()], "no such test"
     )
 
 
-def test_documents_that_the_code_names_exist() -> None:
+def test_referenced_documents_exist() -> None:
     mention = re.compile(r"(?<![\w/])docs/[\w./-]+\.\w+(?:#[\w-]+)?")
-    dead = [
+    violations = [
         f"{relative_name(path)}: {target}"
         for path in text_files()
         for target in mention.findall(path.read_text(encoding="utf-8"))
         if not link_exists(ROOT, target)
     ]
-    assert_none(dead, "a document that is not there")
+    assert_none(violations, "no such document")
 
 
-def test_the_overview_of_the_architecture_stays_short() -> None:
+def test_architecture_overview_is_short() -> None:
     assert len(read_lines(ROOT / "ARCHITECTURE.md")) <= MAX_ARCHITECTURE_LINES
 
 
-def test_every_page_of_decisions_is_in_their_list() -> None:
+def test_decision_index_is_complete() -> None:
     directory = ROOT / "docs" / "internals" / "decisions"
     listed = set(re.findall(r"\]\((\w+\.md)\)", (directory / "README.md").read_text()))
     assert listed == {path.name for path in directory.glob("*.md")} - {"README.md"}
 
 
-def test_every_directory_of_contrib_is_in_its_list() -> None:
+def test_contrib_index_is_complete() -> None:
     listed = re.findall(r"\]\(([\w-]+)/README\.md\)", (ROOT / "contrib" / "README.md").read_text())
     assert set(listed) == {path.name for path in (ROOT / "contrib").iterdir() if path.is_dir()}
 
 
-def test_readme_begins_with_the_commands_for_a_fresh_clone() -> None:
-    """A newcomer finds both commands before anything else that they must install or read."""
+def test_readme_starts_with_demo_and_test_commands() -> None:
     beginning = "\n".join((ROOT / "README.md").read_text().splitlines()[:20])
     assert "scripts/demo" in beginning
     assert "scripts/test" in beginning
@@ -479,18 +476,18 @@ def test_readme_begins_with_the_commands_for_a_fresh_clone() -> None:
     assert "count scripts/test" in lines, "continuous integration must run the command that the README names"
 
 
-def test_every_file_with_tests_is_run() -> None:
+def test_all_test_files_are_collected() -> None:
     """pytest collects only files named ``test_*.py``."""
-    hidden = [
+    violations = [
         relative_name(path)
         for path in repository_files("tests/**/*.py")
         if not path.name.startswith("test_")
         and re.search(r"^(async )?def test_", path.read_text(encoding="utf-8"), re.MULTILINE)
     ]
-    assert_none(hidden, "a file with tests is named test_*.py")
+    assert_none(violations, "a file with tests is named test_*.py")
 
 
-def test_the_check_of_the_rules_wants_a_reason_for_each_id(tmp_path: Path) -> None:
+def test_rule_checker_requires_justification_for_id_calls(tmp_path: Path) -> None:
     def is_accepted(source: str) -> bool:
         (tmp_path / "rule.py").write_text(source)
         check = [sys.executable, str(ROOT / "scripts" / "lib" / "check_rules.py"), str(tmp_path)]

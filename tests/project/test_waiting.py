@@ -10,28 +10,28 @@ from tests.support.ports import free_ports
 from tests.support.waiting import eventually, wait_until
 
 
-def test_wait_until_returns_the_result() -> None:
-    answers = iter(["", "", "leader"])
-    assert wait_until(lambda: next(answers), 5, "a leader") == "leader"
+def test_wait_until_returns_first_truthy_value() -> None:
+    values = iter(["", "", "leader"])
+    assert wait_until(lambda: next(values), 5, "a leader") == "leader"
 
 
-def test_the_error_of_wait_until_names_the_condition() -> None:
+def test_wait_until_timeout_names_condition() -> None:
     with pytest.raises(AssertionError, match="a leader"):
         wait_until(lambda: False, 0, "a leader")
 
 
 async def test_eventually_accepts_functions_and_coroutine_functions() -> None:
-    answers = iter([0, 7, 0, 8])
+    values = iter([0, 7, 0, 8])
 
-    async def ask() -> int:
-        return next(answers)
+    async def next_value() -> int:
+        return next(values)
 
-    assert await eventually(lambda: next(answers), 5, "seven") == 7
-    answer: int = await eventually(ask, 5, "eight")
-    assert answer == 8
+    assert await eventually(lambda: next(values), 5, "seven") == 7
+    value: int = await eventually(next_value, 5, "eight")
+    assert value == 8
 
 
-async def test_the_error_of_eventually_names_the_condition() -> None:
+async def test_eventually_timeout_names_condition() -> None:
     with pytest.raises(AssertionError, match="a leader"):
         await eventually(lambda: None, 0, "a leader")
 
@@ -44,7 +44,7 @@ def test_free_ports_are_distinct_and_can_be_bound() -> None:
 
 
 @pytest.mark.steady_time
-async def test_steady_time_passes_only_while_nothing_runs() -> None:
+async def test_steady_clock_advances_only_while_idle() -> None:
     def block() -> None:
         threading.Event().wait(0.05)
 

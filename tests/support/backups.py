@@ -53,5 +53,5 @@ class BackupSource:
     async def write(self, path: Path, *, allow_missing: bool = False, without_results: bool = False) -> None:
         """Write a backup to a file."""
         stream = self.backups.create(allow_missing=allow_missing, without_results=without_results)
-        pieces = [piece async for piece in stream]
-        await asyncio.to_thread(path.write_bytes, b"".join(pieces))
+        chunks = [chunk async for chunk in stream]
+        await asyncio.to_thread(path.write_bytes, b"".join(chunks))

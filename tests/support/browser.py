@@ -38,8 +38,8 @@ class Page:
     def __init__(self, commands: int, responses: int) -> None:
         self._commands = commands
         self._responses = responses
-        self._unread = b""
-        self._count = 0
+        self._buffer = b""
+        self._request_id = 0
         self._session = ""
         self.errors: list[str] = []
         [target] = [info for info in self.send("Target.getTargets")["targetInfos"] if info["type"] == "page"]
@@ -50,14 +50,14 @@ class Page:
 
     def send(self, method: str, **parameters: Any) -> Any:
         """Send a DevTools command and return its result."""
-        self._count += 1
-        command = {"id": self._count, "method": method, "params": parameters}
+        self._request_id += 1
+        command = {"id": self._request_id, "method": method, "params": parameters}
         if self._session:
             command["sessionId"] = self._session
         os.write(self._commands, json.dumps(command).encode() + b"\0")
         while True:
             response = self._read()
-            if response.get("id") == self._count:
+            if response.get("id") == self._request_id:
                 assert "error" not in response, f"{method}: {response['error']}"
                 return response["result"]
             match response.get("method"):
@@ -67,17 +67,17 @@ class Page:
                     self.errors.append(str(response["params"]["entry"]))
 
     def _read(self) -> dict[str, Any]:
-        while b"\0" not in self._unread:
+        while b"\0" not in self._buffer:
             data = os.read(self._responses, 1 << 20)
-            assert data, "the browser has ended"
-            self._unread += data
-        message, _, self._unread = self._unread.partition(b"\0")
+            assert data, "the browser has exited"
+            self._buffer += data
+        message, _, self._buffer = self._buffer.partition(b"\0")
         decoded: dict[str, Any] = json.loads(message)
         return decoded
 
-    def open(self, address: str) -> None:
+    def open(self, url: str) -> None:
         """Navigate to a URL."""
-        self.send("Page.navigate", url=address)
+        self.send("Page.navigate", url=url)
 
     def run(self, script: str) -> Any:
         """Return the value of a JavaScript expression."""
@@ -118,8 +118,8 @@ class Page:
 @contextmanager
 def browser(program: str) -> Iterator[Page]:
     """Start a browser, and yield its page."""
-    for_browser, commands = os.pipe()
-    responses, from_browser = os.pipe()
+    browser_input, commands = os.pipe()
+    responses, browser_output = os.pipe()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
         options = [
             "--headless=new", "--remote-debugging-pipe", f"--user-data-dir={profile}", "--no-first-run",
@@ -127,16 +127,16 @@ def browser(program: str) -> Iterator[Page]:
             "--window-size=1440,900", "about:blank",
         ]  # fmt: skip
         # Chromium reads commands from descriptor 3 and writes responses to descriptor 4.
-        shell = f'exec "$0" "$@" 3<&{for_browser} 4>&{from_browser}'
+        shell = f'exec "$0" "$@" 3<&{browser_input} 4>&{browser_output}'
         process = subprocess.Popen(
             ["bash", "-c", shell, program, *options],
-            pass_fds=(for_browser, from_browser),
+            pass_fds=(browser_input, browser_output),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
         )
-        os.close(for_browser)
-        os.close(from_browser)
+        os.close(browser_input)
+        os.close(browser_output)
         try:
             page = Page(commands, responses)
             yield page

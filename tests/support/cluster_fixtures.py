@@ -36,7 +36,7 @@ def home() -> Iterator[Path]:
 
 @pytest.fixture
 def cluster(request: pytest.FixtureRequest, home: Path) -> Iterator[ClusterFactory]:
-    """A cluster factory: ``cluster()`` starts three nodes, ``cluster(5, "--slots", "2")`` five, ``cluster(0)`` none."""
+    """A factory that takes a node count and ``cluster up`` options. With a count of 0, it starts nothing."""
 
     def make(
         size: int = 3, *options: str, name: str = "test", extra_path: tuple[Path, ...] = ()
@@ -54,21 +54,21 @@ def cluster(request: pytest.FixtureRequest, home: Path) -> Iterator[ClusterFacto
 @pytest.fixture
 def patient(tmp_path: Path) -> tuple[str, str]:
     """The ``cluster up`` arguments that apply `STABLE_LEADER_CONFIG`."""
-    file = tmp_path / "patient.toml"
+    file = tmp_path / "stable_leader.toml"
     file.write_text(STABLE_LEADER_CONFIG)
     return "--config", str(file)
 
 
 @pytest.fixture(scope="module")
 def shared_five() -> Iterator[ProcessCluster]:
-    """Five nodes shared by a test module. Use them through `five`, which restores them after each test."""
+    """Five nodes shared by a test module. Use them through `cluster`, which restores them after each test."""
     with plain_cluster(5) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def five(request: pytest.FixtureRequest, shared_five: ProcessCluster) -> Iterator[ProcessCluster]:
-    """Five idle nodes, restored after the test."""
+    """A shared cluster of five idle nodes, reset after the test."""
     yield from lend_cluster(request, shared_five)
 
 
@@ -81,7 +81,7 @@ def shared_pair() -> Iterator[ProcessCluster]:
 
 @pytest.fixture
 def pair(request: pytest.FixtureRequest, shared_pair: ProcessCluster) -> Iterator[ProcessCluster]:
-    """Two idle nodes, restored after the test."""
+    """A shared cluster of two idle nodes, reset after the test."""
     yield from lend_cluster(request, shared_pair)
 
 
@@ -90,6 +90,7 @@ def lend_cluster(request: pytest.FixtureRequest, shared: ProcessCluster) -> Iter
     yield shared
     if request.node.stash.get(_failed, False):
         show_logs(shared.home)
+
     nodes = shared.nodes()
     if any(node["process"] == "frozen" for node in nodes.values()):
         shared.run("node", "thaw", *nodes, code=None)
@@ -97,6 +98,7 @@ def lend_cluster(request: pytest.FixtureRequest, shared: ProcessCluster) -> Iter
         shared.run("heal")
     if any(node["process"] not in ("running", "frozen") for node in nodes.values()):
         shared.run("cluster", "start")
+
     unfinished = shared.tasks("--state", "pending", "--state", "running")
     if unfinished:
         shared.run("task", "cancel", *(task["task_id"] for task in unfinished), code=None)
@@ -119,8 +121,9 @@ def start_member() -> Iterator[MemberStarter]:
     """Yield a function that starts a member without raftctl, logging to a file. Stop the members on teardown."""
     processes = []
 
-    def run(cluster: ProcessCluster, data: Path, log_path: Path, address: str) -> "subprocess.Popen[bytes]":
-        template, file = join_file.read(cluster.join_file), log_path.with_suffix(".join")
+    def start(cluster: ProcessCluster, data: Path, log_path: Path, address: str) -> "subprocess.Popen[bytes]":
+        template = join_file.read(cluster.join_file)
+        file = log_path.with_suffix(".join")
         name = json.loads((data / "identity.json").read_text())["name"]
         join_file.write(file, template.for_new_member(name, address, template.members), replace=True)
         args = ["run", f"--join-file={file}", f"--data-dir={data}", "--single-host"]
@@ -136,7 +139,7 @@ def start_member() -> Iterator[MemberStarter]:
         processes.append(process)
         return process
 
-    yield run
+    yield start
     for process in processes:
         process.terminate()
         process.wait(COMMAND_TIMEOUT_S)

@@ -33,41 +33,41 @@ def run_in_new_process(function: Callable[..., None], *arguments: object) -> Non
     process = get_context("spawn").Process(target=function, args=arguments)
     process.start()
     process.join()
-    assert process.exitcode == 0, "the output has the reason"
+    assert process.exitcode == 0, "the child process failed; see its stderr"
 
 
-def kill_before_each_change(act: Callable[[], None], is_complete: Callable[[], bool]) -> None:
-    """Rerun ``act``, killing it at a later mutation each time, until ``is_complete`` returns True.
+def kill_before_each_change(operation: Callable[[], None], is_complete: Callable[[], bool]) -> None:
+    """Rerun ``operation``, killing it at a later mutation each time, until ``is_complete`` returns True.
 
     Call this through ``run_in_new_process``. Nightly runs cover every crash point; other runs skip some.
     """
     for count in range(0, 1000, max(1, 4 // EFFORT)):
-        process = os.fork()
-        if not process:
-            _run(act, count)
-        _, status = os.waitpid(process, 0)
+        pid = os.fork()
+        if not pid:
+            _run(operation, count)
+        _, status = os.waitpid(pid, 0)
         if is_complete():
-            assert count > 10, "it was hardly ever killed"
+            assert count > 10, "too few crash points were tested"
             return
         assert os.waitstatus_to_exitcode(status) == _KILLED
-    raise AssertionError("it needs more changes than expected")
+    raise AssertionError("the operation did not complete within 1000 mutations")
 
 
-def _run(act: Callable[[], None], count: int) -> NoReturn:
-    """Call ``act`` and exit the process after ``count`` mutations."""
+def _run(operation: Callable[[], None], count: int) -> NoReturn:
+    """Call ``operation`` and exit the process after ``count`` mutations."""
 
-    def watch(_frame: object, event: str, called: object) -> None:
+    def count_mutation(_frame: object, event: str, function: object) -> None:
         nonlocal count
-        if event == "c_call" and getattr(called, "__name__", "") in _MUTATING_CALLS:
+        if event == "c_call" and getattr(function, "__name__", "") in _MUTATING_CALLS:
             count -= 1
             if count < 0:
                 os._exit(_KILLED)
 
     for name in ("fsync", "fdatasync"):  # slow, and a process crash loses no written data
         pytest.MonkeyPatch().setattr(os, name, lambda _: None)
-    threading.setprofile(watch)
-    sys.setprofile(watch)
+    threading.setprofile(count_mutation)
+    sys.setprofile(count_mutation)
     try:
-        act()
+        operation()
     finally:
         os._exit(0)

@@ -20,17 +20,19 @@ def documented_commands(page: Path, section: str) -> Iterator[tuple[str, str]]:
     text = page.read_text(encoding="utf-8").split(f"# {section}\n")[1].split("\n## ")[0]
     for block in re.findall(r"^```console\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
         for host, line in re.findall(r"^(\w+)\$ (.*)$", block, re.MULTILINE):
-            yield from ((name, line) for name in (INITIAL_MEMBERS if host == "each" else (host,)))
+            for name in INITIAL_MEMBERS if host == "each" else (host,):
+                yield name, line
 
 
 def replay_commands(hosts: dict[str, Host], commands: Iterable[tuple[str, str]]) -> tuple[str, str]:
     """Run the commands that start a cluster. Return m1's shell setup and the last output."""
-    settings, output = SCP, ""
+    shell_setup = SCP
+    output = ""
     for name, line in commands:
         if line.startswith("export "):
-            settings += f"; {line}"
+            shell_setup += f"; {line}"
         elif line.startswith("raftd "):
             hosts[name].start(f"exec {line}")
         else:
-            output = hosts[name].run(f"{settings}; {line}")
-    return settings, output
+            output = hosts[name].run(f"{shell_setup}; {line}")
+    return shell_setup, output

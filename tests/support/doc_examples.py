@@ -55,8 +55,8 @@ def parse_steps(page: Path, heading: str = "") -> Iterator[File | Command]:
         if name and language != "console":
             yield File(name, content)
         elif language == "console":
-            for typed in re.split(r"^\$ ", content, flags=re.MULTILINE)[1:]:
-                line, _, output = typed.replace("\\\n", "").partition("\n")
+            for transcript in re.split(r"^\$ ", content, flags=re.MULTILINE)[1:]:
+                line, _, output = transcript.replace("\\\n", "").partition("\n")
                 yield Command(line, output)
 
 

@@ -14,14 +14,14 @@ from raftd.storage.identity import read_identity, read_incarnation, write_incarn
 @contextmanager
 def exhausted_descriptors() -> Iterator[None]:
     """Exhaust this process's file descriptors during the block."""
-    before = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     lowest_free = os.dup(0)
     os.close(lowest_free)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (lowest_free, before[1]))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (lowest_free, limits[1]))
     try:
         yield
     finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, before)
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
 def roll_back_directory(saved: Path, data: Path) -> None:

@@ -145,8 +145,8 @@ class Host:
     def _command(self, line: str) -> list[str]:
         # `nsenter` remains the program's parent and relays its exit code, so it must ignore the signals that
         # `Program.stop` sends to the process group.
-        spaces = ("--net", "--uts", "--mount", f"--pid=/proc/{self.pid}/ns/pid_for_children")
-        enter = ["env", f"--ignore-signal={_SIGNALS}", "nsenter", f"--target={self.pid}", *spaces]
+        namespaces = ("--net", "--uts", "--mount", f"--pid=/proc/{self.pid}/ns/pid_for_children")
+        enter = ["env", f"--ignore-signal={_SIGNALS}", "nsenter", f"--target={self.pid}", *namespaces]
         return [*enter, "env", f"--default-signal={_SIGNALS}", f"--chdir={self.home}", "bash", "-c", line]
 
 
@@ -163,14 +163,18 @@ def network(*names: str, directory: Path) -> Iterator[dict[str, Host]]:
         "127.0.0.1 localhost\n" + "".join(f"{ip} {name}\n" for name, ip in addresses.items())
     )
     hosts: dict[str, Host] = {}
+
+    def reap_programs() -> None:
+        for host in hosts.values():
+            for program in host.programs:
+                program.process.wait()
+
     with ExitStack() as stack:
-        stack.callback(
-            lambda: [program.process.wait() for host in hosts.values() for program in host.programs]
-        )
+        stack.callback(reap_programs)
         switch = stack.enter_context(_namespace("--net", script=_SWITCH))
         machines = {
             name: stack.enter_context(
-                _namespace(*_NAMESPACES, script=_INIT_SCRIPT, words=(name, str(hosts_file)))
+                _namespace(*_NAMESPACES, script=_INIT_SCRIPT, argv=(name, str(hosts_file)))
             )
             for name in names
         }
@@ -188,10 +192,10 @@ def network(*names: str, directory: Path) -> Iterator[dict[str, Host]]:
 
 
 @contextmanager
-def _namespace(*kinds: str, script: str, words: tuple[str, ...] = ()) -> Iterator["subprocess.Popen[str]"]:
+def _namespace(*kinds: str, script: str, argv: tuple[str, ...] = ()) -> Iterator["subprocess.Popen[str]"]:
     """Run a script in new namespaces, which are destroyed when its stdin is closed on exit."""
     with subprocess.Popen(
-        ["unshare", *kinds, "sh", "-c", script, "sh", *words],
+        ["unshare", *kinds, "sh", "-c", script, "sh", *argv],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,

@@ -19,7 +19,6 @@ def kernel(cluster: ProcessCluster) -> Iterator[Any]:
         yield client
     finally:
         client.stop_channels()
-        manager.signal_kernel(
-            signal.SIGKILL
-        )  # `shutdown_kernel` first sends Ctrl-C, which would cancel the job
+        # `shutdown_kernel` first sends Ctrl-C, which would cancel the job.
+        manager.signal_kernel(signal.SIGKILL)
         manager.shutdown_kernel(now=True)

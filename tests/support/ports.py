@@ -26,7 +26,7 @@ def _reserve_port_range() -> tuple[socket.socket, Iterator[int]]:
             continue
         atexit.register(claim.close)
         return claim, itertools.cycle(range(first + 1, first + PORTS_PER_PROCESS - 2, 3))
-    raise AssertionError("no range of ports is free for the tests")
+    raise AssertionError("no free port range")
 
 
 def free_ports(count: int) -> list[int]:

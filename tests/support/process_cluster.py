@@ -104,7 +104,7 @@ class ProcessCluster:
 
     def run(self, *arguments: str, code: int | None = 0, stdin: str = "") -> Outcome:
         """Run a command to completion and check its exit code, unless `code` is None."""
-        outcome = Outcome(
+        result = Outcome(
             arguments,
             *run_command(
                 arguments,
@@ -114,9 +114,9 @@ class ProcessCluster:
                 timeout_s=COMMAND_TIMEOUT_S,
             ),
         )
-        assert code is None or outcome.code == code, f"expected exit code {code}\n{outcome}"
-        assert "Traceback" not in outcome.stderr, outcome
-        return outcome
+        assert code is None or result.code == code, f"expected exit code {code}\n{result}"
+        assert "Traceback" not in result.stderr, result
+        return result
 
     def up(self, size: int, *options: str) -> None:
         """Create the cluster. Unless `options` sets ``--slots``, each node has one slot, or a sole node two."""
@@ -224,9 +224,9 @@ def new_home() -> Iterator[Path]:
 def stable_cluster(size: int) -> Iterator[ProcessCluster]:
     """Run a cluster with a long election timeout (``STABLE_LEADER_CONFIG``) for one test module."""
     with new_home() as home:
-        (home / "patient.toml").write_text(STABLE_LEADER_CONFIG)
+        (home / "stable_leader.toml").write_text(STABLE_LEADER_CONFIG)
         cluster = ProcessCluster("test", home)
-        cluster.up(size, "--config", str(home / "patient.toml"))
+        cluster.up(size, "--config", str(home / "stable_leader.toml"))
         yield cluster
 
 
@@ -244,12 +244,12 @@ def plain_cluster(size: int) -> Iterator[ProcessCluster]:
 
 def tear_down(home: Path) -> None:
     """Tear down every cluster in a state directory, and fail if a process leaks."""
-    any_cluster = ProcessCluster("test", home)
-    down = any_cluster.run("cluster", "down", "--all", "--purge", code=None)
-    survivors = wait_for_exit(any_cluster.processes(), 5)
+    cluster = ProcessCluster("test", home)
+    result = cluster.run("cluster", "down", "--all", "--purge", code=None)
+    survivors = wait_for_exit(cluster.processes(), 5)
     for identity in survivors:
         send_signal(identity, signal.SIGKILL)
-    assert down.code == 0, down
+    assert result.code == 0, result
     assert not survivors, (
         f"processes outlived their cluster: {[_describe_process(process) for process in survivors]}"
     )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+
 from raftd.blobs.ref import compute_ref
 from raftd.codec.snapshot import encode_snapshot
 from raftd.wire.backup_archive import Manifest, encode_manifest, encode_member, encode_trailer
@@ -11,8 +13,7 @@ MANIFEST = Manifest("00000000000000c1", 1, 19, 1_800_000_000_000, "0.1.0", 4, 3,
 
 
 def build_archive(*members: bytes) -> bytes:
-    import hashlib
-
+    """Concatenate encoded members and append the checksum trailer."""
     data = b"".join(members)
     return data + encode_trailer(hashlib.sha256(data).hexdigest())
 

@@ -30,9 +30,9 @@ def start_slurm(host: Host) -> str:
     (host.home / "slurm.conf").write_text(_CONFIG.format(home=host.home, name=host.name))
     for name in ("state", "spool", "tmp"):
         (host.home / name).mkdir()
-    settings = f"export SLURM_CONF={host.home}/slurm.conf TMPDIR={host.home}/tmp"
-    host.start(f"{settings}; exec slurmctld -D -c")
-    host.start(f"{settings}; exec slurmd -D -N {host.name}")
-    idle = f"{settings}; sinfo -h -t idle -o %D 2>&1 || true"
-    wait_until(lambda: host.run(idle) == "1\n", 60, "Slurm is up")
-    return settings
+    shell_setup = f"export SLURM_CONF={host.home}/slurm.conf TMPDIR={host.home}/tmp"
+    host.start(f"{shell_setup}; exec slurmctld -D -c")
+    host.start(f"{shell_setup}; exec slurmd -D -N {host.name}")
+    count_idle_nodes = f"{shell_setup}; sinfo -h -t idle -o %D 2>&1 || true"
+    wait_until(lambda: host.run(count_idle_nodes) == "1\n", 60, "Slurm is up")
+    return shell_setup

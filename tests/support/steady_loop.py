@@ -18,12 +18,12 @@ class _Selector(selectors.DefaultSelector):
     def __init__(self) -> None:
         super().__init__()
         self.now_s = 0.0
-        self.threads_count = 0
+        self.busy_threads = 0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         step_s = STEP_S if timeout is None else min(timeout, STEP_S)
         events = super().select(step_s)
-        if not events and not self.threads_count:
+        if not events and not self.busy_threads:
             self.now_s += step_s
         return events
 
@@ -32,17 +32,17 @@ class SteadyLoop(asyncio.SelectorEventLoop):
     """An event loop whose clock stops while callbacks or ``run_in_executor`` functions run."""
 
     def __init__(self) -> None:
-        self._steady = _Selector()
-        super().__init__(self._steady)
+        self._steady_selector = _Selector()
+        super().__init__(self._steady_selector)
 
     def time(self) -> float:
-        return self._steady.now_s
+        return self._steady_selector.now_s
 
     def run_in_executor(self, *args: Any) -> "asyncio.Future[Any]":  # type: ignore[override]  # any arguments
-        def count_end(_: object) -> None:
-            self._steady.threads_count -= 1
+        def on_done(_: object) -> None:
+            self._steady_selector.busy_threads -= 1
 
         future: asyncio.Future[Any] = super().run_in_executor(*args)
-        self._steady.threads_count += 1
-        future.add_done_callback(count_end)
+        self._steady_selector.busy_threads += 1
+        future.add_done_callback(on_done)
         return future

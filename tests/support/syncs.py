@@ -1,4 +1,4 @@
-"""A fake for the sync system calls that records what a power failure would spare."""
+"""A fake for the sync system calls that records what would survive a power failure."""
 
 import os
 from pathlib import Path

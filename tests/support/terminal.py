@@ -59,7 +59,8 @@ class Terminal:
 
 def render(written: str, columns: int) -> list[str]:
     """Interpret text and control sequences at this terminal width, and return the screen lines."""
-    lines, row, column, position = [""], 0, 0, 0
+    lines = [""]
+    row = column = position = 0
     while position < len(written):
         character = written[position]
         position += 1
@@ -69,7 +70,9 @@ def render(written: str, columns: int) -> list[str]:
             row += 1
         elif character == "\x1b":
             sequence = _SEQUENCE.match(written, position - 1)
-            assert sequence is not None, f"not understood: {written[position - 1 : position + 9]!r}"
+            assert sequence is not None, (
+                f"unsupported escape sequence: {written[position - 1 : position + 9]!r}"
+            )
             position = sequence.end()
             match sequence["letter"]:
                 case "A":
@@ -78,7 +81,7 @@ def render(written: str, columns: int) -> list[str]:
                     lines[row] = "" if sequence["number"] == "2" else lines[row][:column]
                 case letter:
                     # Ignore cursor visibility (h, l) and colours (m).
-                    assert letter in "hlm", f"not understood: {sequence[0]!r}"
+                    assert letter in "hlm", f"unsupported escape sequence: {sequence[0]!r}"
         else:
             if column == columns:
                 row, column = row + 1, 0

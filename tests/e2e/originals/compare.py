@@ -103,6 +103,7 @@ class ReferenceTool:
         start_s = int(source.stat().st_mtime)
         environment = {**cluster.environment, _MARK: str(directory)}
         environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"
+
         try:
             result = subprocess.run(
                 self.command,
@@ -118,6 +119,7 @@ class ReferenceTool:
             survivors = wait_for_exit(find_by_marker(_MARK, [str(directory)]), _EXIT_TIMEOUT_S)
             for process in survivors:
                 send_signal(process, signal.SIGKILL)
+
         source.touch()  # file timestamps can lag behind `time`
         run_interval = range(start_s, int(source.stat().st_mtime) + 1)
         stdout, stderr = (text.replace(str(directory), ".") for text in (result.stdout, result.stderr))
@@ -138,6 +140,11 @@ class ReferenceTool:
 
 def _read(path: Path, run_interval: range) -> File:
     status = path.lstat()
-    content = bytes(path.readlink()) if path.is_symlink() else path.read_bytes() if path.is_file() else b""
+    if path.is_symlink():
+        content = bytes(path.readlink())
+    elif path.is_file():
+        content = path.read_bytes()
+    else:
+        content = b""
     modified_s = int(status.st_mtime)
     return File(stat.filemode(status.st_mode), content, None if modified_s in run_interval else modified_s)

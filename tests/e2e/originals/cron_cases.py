@@ -6,8 +6,12 @@ from raftd.base.cron import format_timestamp
 
 ZONE = "Europe/Berlin"
 COUNT = 3
-WINTER, SPRING, AUTUMN = "2027-12-30T22:50+01:00", "2027-03-28T01:10+01:00", "2027-10-31T01:40+02:00"
+# Start times: just before a new year, the start of DST and the end of DST.
+WINTER = "2027-12-30T22:50+01:00"
+SPRING = "2027-03-28T01:10+01:00"
+AUTUMN = "2027-10-31T01:40+02:00"
 
+# (expression, start time, first fire times)
 MATCHING_CASES = [
     ("@midnight", WINTER, "2027-12-31 00:00 CET, 2028-01-01 00:00 CET, 2028-01-02 00:00 CET"),
     ("@annually", WINTER, "2028-01-01 00:00 CET, 2029-01-01 00:00 CET, 2030-01-01 00:00 CET"),

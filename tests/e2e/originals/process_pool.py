@@ -10,10 +10,10 @@ import atexit, multiprocessing, os, sys, threading
 from concurrent.futures import *
 from pathlib import Path
 SPAWN = multiprocessing.get_context("spawn")
-def until(name, holds=os.path.exists):
+def until(name, predicate=os.path.exists):
     sys.path.append({str(Path(__file__).parents[3])!r})
     from tests.support.waiting import wait_until
-    wait_until(lambda: holds(name), 100, str(name))
+    wait_until(lambda: predicate(name), 100, str(name))
 def tried(function, *args, **kwargs):
     try: return function(*args, **kwargs)
     except BaseException as error: return type(error).__name__

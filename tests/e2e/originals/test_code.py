@@ -9,7 +9,7 @@ from tests.e2e.originals.function_calls import CALLER, UMLAUTS
 from tests.support.process_cluster import ProcessCluster
 
 SAME = {
-    "a global variable with a reloaded function": """
+    "global bound to reloaded function": """
         write("lib", "def f(): return 1")
         import lib
         from lib import f
@@ -20,7 +20,7 @@ SAME = {
         f = importlib.reload(lib).f
         print(call(g), call(g))
     """,
-    "a module that imports from a reloaded one": """
+    "import from reloaded module": """
         write("lib", "N = 1"); write("user", "from lib import N\\ndef f(): return N")
         import lib, user
         print(call(user.f), call(user.f))
@@ -28,7 +28,7 @@ SAME = {
         importlib.reload(lib); importlib.reload(user)
         print(call(user.f), call(user.f))
     """,
-    "a module that is removed and imported again": """
+    "module removed and reimported": """
         for number in range(4):
             write("lib", f"def f(): return {number}")
             import lib
@@ -36,13 +36,13 @@ SAME = {
             del sys.modules["lib"]
             if number == 2: call(abs, 1)
     """,
-    "a class with slots that a module makes": """
+    "slotted class created by module": """
         write("lib", "def make():\\n class P: __slots__ = 'x',\\n p = P(); p.x = 1; return p")
         import lib
         made = call(lib.make)
         print(made.x, type(made).__qualname__, hasattr(made, "__dict__"), call(lambda p: p, lib.make()).x)
     """,
-    "a dataclass with slots that a call makes": """
+    "slotted dataclass created by call": """
         made = call(lambda: dataclasses.make_dataclass("P", ["x"], slots=True)(1))
         print(made, call(dataclasses.asdict, made))
     """,
@@ -62,7 +62,7 @@ SAME = {
         print(call(lambda: (Planet.HOME.mass, Side(1).other.label, Side.LEFT + 1)))
         print(call(lambda side: side.other, Side.LEFT) is Side.RIGHT)
     """,
-    "an enum that a call makes": """
+    "enum created by call": """
         def make():
             class Right(enum.Flag):
                 READ = 1
@@ -76,7 +76,7 @@ SAME = {
 
 
 @pytest.mark.parametrize("name", SAME)
-def test_same(shared_pair: ProcessCluster, name: str) -> None:
+def test_remote_call_matches_local_call(shared_pair: ProcessCluster, name: str) -> None:
     CALLER.assert_same(shared_pair, SAME[name])
 
 
@@ -104,22 +104,22 @@ UNPICKLABLE = "numbers = (n for n in [1]); call(lambda: next(numbers))"
 
 
 @pytest.mark.parametrize("program", [SUBCLASS, PLUGIN, SETTING], ids=["subclass", "plugin", "setting"])
-def test_the_error_names_spawn(shared_pair: ProcessCluster, program: str) -> None:
-    there, here = CALLER.run_both(shared_pair, program)
-    assert (there.exit_code, here.exit_code) == (0, 1)
-    *_, advice, location = here.stderr.splitlines()
-    assert '"spawn"' in advice
+def test_definition_error_suggests_spawn(shared_pair: ProcessCluster, program: str) -> None:
+    reference, actual = CALLER.run_both(shared_pair, program)
+    assert (reference.exit_code, actual.exit_code) == (0, 1)
+    *_, hint, location = actual.stderr.splitlines()
+    assert '"spawn"' in hint
     assert location.startswith("in task ")
 
 
 @pytest.mark.parametrize("program", [PLUGIN, UNPICKLABLE], ids=["plugin", "unpicklable"])
-def test_a_program_without_a_file_gets_other_advice(shared_pair: ProcessCluster, program: str) -> None:
-    _, here = CALLER.run_both(shared_pair, f"del __file__\n{program}")
-    assert "initializer=" in here.stderr
-    assert "spawn" not in here.stderr
+def test_error_suggests_initializer_without_main_file(shared_pair: ProcessCluster, program: str) -> None:
+    _, actual = CALLER.run_both(shared_pair, f"del __file__\n{program}")
+    assert "initializer=" in actual.stderr
+    assert "spawn" not in actual.stderr
 
 
-def test_listed_differences(shared_pair: ProcessCluster) -> None:
+def test_known_differences(shared_pair: ProcessCluster) -> None:
     program = """
         write("lib", "def f(): return 1")
         import lib
@@ -128,15 +128,17 @@ def test_listed_differences(shared_pair: ProcessCluster) -> None:
         class Child(Base): pass
         print(call(lib.f), call(lambda: len(Base.__subclasses__())))
     """
-    assert [one.stdout for one in CALLER.run_both(shared_pair, program)] == ["1 1\n", "2 0\n"]
+    reference, actual = CALLER.run_both(shared_pair, program)
+    assert reference.stdout == "1 1\n"
+    assert actual.stdout == "2 0\n"
 
 
-def test_functions_with_the_locale_c(shared_pair: ProcessCluster) -> None:
+def test_non_ascii_text_in_c_locale(shared_pair: ProcessCluster) -> None:
     replace(CALLER, command=("env", "LC_ALL=C", *PYTHON)).assert_same(shared_pair, UMLAUTS)
 
 
 @pytest.mark.nightly
-def test_processes_from_before_a_reload_flush_their_files(shared_pair: ProcessCluster) -> None:
+def test_interpreters_replaced_by_reload_flush_their_files(shared_pair: ProcessCluster) -> None:
     program = """
         import raftctl
         write("lib", "")
@@ -150,5 +152,5 @@ def test_processes_from_before_a_reload_flush_their_files(shared_pair: ProcessCl
                 importlib.reload(lib)
                 own.submit(lambda: OUT.write(lib.N)).result()
     """
-    _, here = CALLER.run_both(shared_pair, program + "    print(*sorted(open('out').read()))")
-    assert here.stdout == "0 1 2\n", here.stderr
+    _, actual = CALLER.run_both(shared_pair, program + "    print(*sorted(open('out').read()))")
+    assert actual.stdout == "0 1 2\n", actual.stderr

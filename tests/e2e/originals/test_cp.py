@@ -8,7 +8,8 @@ import pytest
 from tests.e2e.originals.compare import SHELL, ReferenceTool
 from tests.support.process_cluster import ProcessCluster, stable_cluster
 
-# `returned NAME COMMAND` runs a command in another directory, and copies NAME from there. `sent` copies it to there.
+# `returned NAME COMMAND` runs COMMAND in another directory, then copies NAME back.
+# `sent NAME COMMAND` copies NAME to another directory, then runs COMMAND there.
 CP = ReferenceTool(
     SHELL,
     reference_prelude="""
@@ -26,28 +27,28 @@ CP = ReferenceTool(
 SAME = {
     "private key": "returned top.key 'echo secret > top.key; chmod 600 top.key'",
     "private file in a directory": "returned d 'mkdir d; touch d/f; chmod 600 d/f'",
-    "private file sent": "mkdir d; touch d/f; chmod 600 d/f; sent d 'stat -c %a d/f'",
+    "private file as input": "mkdir d; touch d/f; chmod 600 d/f; sent d 'stat -c %a d/f'",
     "link": "returned d 'mkdir d; echo 3 > d/model-3.bin; ln -s model-3.bin d/latest'",
     "contents": r"""returned '*' ': > empty; printf "\0\377\r\n" > bytes; truncate -s 99K holes'""",
-    "odd names": r"""returned d 'mkdir d; cd d; touch -- "a b" -x .y "$(printf "\377\nz")" $(printf %0255d 1)'""",
+    "unusual names": r"""returned d 'mkdir d; cd d; touch -- "a b" -x .y "$(printf "\377\nz")" $(printf %0255d 1)'""",
     "empty directories": "returned '*' 'mkdir -p d/e/f g'",
-    "program": "returned f 'echo true > f; chmod +x f'",
-    "other rights": "returned '*' 'for m in 400 444 640 604 700 711 750; do touch $m; chmod $m $m; done'",
+    "executable": "returned f 'echo true > f; chmod +x f'",
+    "other modes": "returned '*' 'for m in 400 444 640 604 700 711 750; do touch $m; chmod $m $m; done'",
     "private directories": "returned d 'mkdir -m 750 d; mkdir -m 700 d/e d/empty; touch d/e/f'",
-    "private directories sent": "mkdir -m 700 d d/e; touch d/e/f; sent d 'stat -c %a d d/e'",
+    "private directories as input": "mkdir -m 700 d d/e; touch d/e/f; sent d 'stat -c %a d d/e'",
     "private file over a public one": "echo old > f; returned f 'touch f; chmod 600 f'",
-    "time of a file": "returned f 'touch -d @1000000000.123456789 f'; stat -c %y f",
-    "odd times": "returned '*' 'mkdir d; for t in 0 -1.5 4000000000; do touch -d @$t f$t d/f$t; done'",
-    "time in a directory": "returned d 'mkdir d; touch -d @1000000000 d/f'",
-    "fraction of a second sent": "mkdir d; touch -d @1000000000.123456789 d/f; sent d 'stat -c %.9Y d/f'",
-    "times of directories": "returned d 'mkdir -p d/e; touch d/e/f; ln -s e/f d/l; touch -hd @1000 d/* d'",
-    "link sent": "mkdir -p d/e; echo 1 > d/e/f; ln -s ./e/f d/a; sent d 'readlink d/a; cat d/a'",
+    "file mtime": "returned f 'touch -d @1000000000.123456789 f'; stat -c %y f",
+    "extreme mtimes": "returned '*' 'mkdir d; for t in 0 -1.5 4000000000; do touch -d @$t f$t d/f$t; done'",
+    "nested file mtime": "returned d 'mkdir d; touch -d @1000000000 d/f'",
+    "subsecond mtime as input": "mkdir d; touch -d @1000000000.123456789 d/f; sent d 'stat -c %.9Y d/f'",
+    "directory mtimes": "returned d 'mkdir -p d/e; touch d/e/f; ln -s e/f d/l; touch -hd @1000 d/* d'",
+    "link as input": "mkdir -p d/e; echo 1 > d/e/f; ln -s ./e/f d/a; sent d 'readlink d/a; cat d/a'",
     "link moved": "mkdir d; echo 1 > d/1; ln -s 1 d/l; returned d 'mkdir d; echo 2 > d/2; ln -s 2 d/l'",
     "merged directories": "mkdir d; echo old | tee d/a > d/b; returned d 'mkdir d; echo new > d/b'",
     "many files": "returned 'd/*' 'mkdir d; cd d; touch $(seq 101); chmod 600 7; ln -s 7 l; mkdir -m 700 e'",
 }
 
-# Each has a program, what it prints with cp, and what it prints with a cluster.
+# (program, output with cp, output with a cluster)
 LISTED = {
     "setuid": ("returned f 'touch f; chmod 6755 f'; stat -c %a f", "6755", "755"),
     "umask": ("returned f 'touch f; chmod 666 f'; stat -c %a f", "666", "644"),
@@ -63,8 +64,8 @@ LISTED = {
         "700 644",
         "755 600",
     ),
-    "single file sent": ("touch -d @1000 f; sent f 'stat -c %a f; find f -mtime +9'", "644 f", "700"),
-    "time of a directory sent": ("mkdir d; touch -d @1000 d/f d; sent d 'find d -mtime +9'", "d d/f", "d/f"),
+    "single file as input": ("touch -d @1000 f; sent f 'stat -c %a f; find f -mtime +9'", "644 f", "700"),
+    "directory mtime as input": ("mkdir d; touch -d @1000 d/f d; sent d 'find d -mtime +9'", "d d/f", "d/f"),
     "other links": (
         """
         returned d 'mkdir -p d/e; cd d; touch f; ln -s f l; ln -s l 1; ln -s ../d/f 2; ln -s /etc/passwd 3; ln -s e 4'
@@ -81,42 +82,43 @@ LISTED = {
 
 REFUSED = {
     "pipe": ("mkfifo p; sent p true", "p is a named pipe"),
-    "link to nothing": ("ln -s none l; sent l true", "l is a broken symlink"),
+    "broken symlink": ("ln -s none l; sent l true", "l is a broken symlink"),
 }
 
 
 @pytest.fixture(scope="module")
-def one() -> Iterator[ProcessCluster]:
-    before = os.umask(0o022)  # that of the node applies to input files
+def made() -> Iterator[ProcessCluster]:
+    old_umask = os.umask(0o022)  # the node's umask applies to input files
     try:
         with stable_cluster(1) as made:
             yield made
     finally:
-        os.umask(before)
+        os.umask(old_umask)
 
 
 @pytest.mark.parametrize("name", SAME)
-def test_same(one: ProcessCluster, name: str) -> None:
-    CP.assert_same(one, SAME[name])
+def test_transfer_matches_cp(made: ProcessCluster, name: str) -> None:
+    CP.assert_same(made, SAME[name])
 
 
-def test_a_link_arrives_in_the_directory_of_one_task_of_an_array(one: ProcessCluster) -> None:
+def test_per_task_input_directory_preserves_symlink(made: ProcessCluster) -> None:
     array = ReferenceTool(
         SHELL, reference_prelude="run=", cluster_prelude="run='raftctl run --array 1-1 --in d{}'"
     )
-    array.assert_same(one, "mkdir d1; touch d1/f; ln -s f d1/l; $run test -L d1/l > /dev/null")
+    array.assert_same(made, "mkdir d1; touch d1/f; ln -s f d1/l; $run test -L d1/l > /dev/null")
 
 
 @pytest.mark.parametrize("name", LISTED)
-def test_listed(one: ProcessCluster, name: str) -> None:
+def test_known_difference(made: ProcessCluster, name: str) -> None:
     program, *expected = LISTED[name]
-    for observed, words in zip(CP.run_both(one, program), expected, strict=True):
-        assert (observed.exit_code, observed.stdout.split()) == (0, words.split()), observed.stderr
+    for result, output in zip(CP.run_both(made, program), expected, strict=True):
+        assert (result.exit_code, result.stdout.split()) == (0, output.split()), result.stderr
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_refused(one: ProcessCluster, name: str) -> None:
+def test_unsupported_input_is_rejected(made: ProcessCluster, name: str) -> None:
     program, error = REFUSED[name]
-    there, here = CP.run_both(one, program)
-    assert there.exit_code == 0 != here.exit_code
-    assert error in here.stderr
+    reference, actual = CP.run_both(made, program)
+    assert reference.exit_code == 0
+    assert actual.exit_code != 0
+    assert error in actual.stderr

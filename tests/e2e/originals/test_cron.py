@@ -22,22 +22,25 @@ from tests.e2e.originals.cron_cases import (
 )
 
 
-def our_times(fields: str, start: str) -> str:
-    dates_ms = fire_times(fields, ZONE, int(datetime.fromisoformat(start).timestamp()) * 1000)
-    return format_times(wall_ms // 1000 for wall_ms in islice(dates_ms, COUNT))
+def compute_fire_times(expression: str, start: str) -> str:
+    times_ms = fire_times(expression, ZONE, int(datetime.fromisoformat(start).timestamp()) * 1000)
+    return format_times(wall_ms // 1000 for wall_ms in islice(times_ms, COUNT))
 
 
-@pytest.mark.parametrize(("fields", "start", "times"), MATCHING_CASES)
-def test_same(fields: str, start: str, times: str) -> None:
-    assert our_times(fields, start) == times
+@pytest.mark.parametrize(("expression", "start", "times"), MATCHING_CASES)
+def test_fire_times_match_cron(expression: str, start: str, times: str) -> None:
+    assert compute_fire_times(expression, start) == times
 
 
-@pytest.mark.parametrize(("fields", "error"), [(fields, error) for fields, _, _, error in REJECTED_CASES])
-def test_refused(fields: str, error: str) -> None:
+@pytest.mark.parametrize(
+    ("expression", "error"), [(expression, error) for expression, _, _, error in REJECTED_CASES]
+)
+def test_invalid_expression_is_rejected(expression: str, error: str) -> None:
     with pytest.raises(InvalidRequest, match=error):
-        our_times(fields, WINTER)
+        compute_fire_times(expression, WINTER)
 
 
-@pytest.mark.parametrize(("fields", "start", "there", "here"), DIFFERING_CASES)
-def test_listed(fields: str, start: str, there: str, here: str) -> None:
-    assert our_times(fields, start) == here != there
+@pytest.mark.parametrize(("expression", "start", "cron_times", "expected"), DIFFERING_CASES)
+def test_known_difference(expression: str, start: str, cron_times: str, expected: str) -> None:
+    assert compute_fire_times(expression, start) == expected
+    assert expected != cron_times

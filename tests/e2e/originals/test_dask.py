@@ -15,7 +15,8 @@ import dask, raftctl, signal, subprocess
 from raftd.tasks.context import current_context
 def run_raftctl(*argv): subprocess.run([sys.executable, "-m", "raftctl", *argv], stdout=sys.stderr, check=True)
 def task_id(number): return current_context().task_id
-def each(function, count): return [dask.delayed(function)(n, dask_key_name=("step", n)) for n in range(count)]
+def independent_tasks(function, count):
+    return [dask.delayed(function)(n, dask_key_name=("step", n)) for n in range(count)]
 def after_short_tasks(function, count):
     short = [dask.delayed(abs)(n, dask_key_name=("step", 0, n)) for n in range(30)]
     step = dask.delayed(lambda number, _: function(number))
@@ -35,14 +36,14 @@ def cluster() -> Iterator[ProcessCluster]:
         yield cluster
 
 
-def run(cluster: ProcessCluster, program: str) -> str:
+def run_program(cluster: ProcessCluster, program: str) -> str:
     observation = POOL.run_on_cluster(cluster, PRELUDE + textwrap.dedent(program))
     assert observation.exit_code == 0, observation.stderr
     return observation.stdout.strip()
 
 
 @pytest.mark.requires(modules=["dask", "pandas", "pyarrow"])
-def test_collections_match_the_process_pool(cluster: ProcessCluster) -> None:
+def test_collections_match_process_pool(cluster: ProcessCluster) -> None:
     program = """
         import dask, dask.array, dask.bag, dask.dataframe, operator
         def main():
@@ -56,19 +57,24 @@ def test_collections_match_the_process_pool(cluster: ProcessCluster) -> None:
     POOL.assert_same(cluster, with_main_guard(program))
 
 
-def test_short_tasks_share_cluster_tasks(cluster: ProcessCluster) -> None:
-    assert int(run(cluster, "print(len(set(dask.compute(*each(task_id, 400), scheduler=Executor()))))")) < 200
+def test_short_tasks_are_batched(cluster: ProcessCluster) -> None:
+    program = """
+        task_ids = dask.compute(*independent_tasks(task_id, 400), scheduler=Executor())
+        print(len(set(task_ids)))
+    """
+    assert int(run_program(cluster, program)) < 200
 
 
 def test_chunksize_options_and_subclasses_disable_batching(cluster: ProcessCluster) -> None:
     program = """
         class Subclass(raftctl.RaftExecutor):
             def submit(self, *args): return super().submit(*args)
-        def count(executor, **options): return len(set(dask.compute(*each(task_id, 24), scheduler=executor, **options)))
+        def count(executor, **options):
+            return len(set(dask.compute(*independent_tasks(task_id, 24), scheduler=executor, **options)))
         print(count(Executor(retries=1)), count(Subclass()), count(Executor(), chunksize=12))
         with dask.config.set(chunksize=1): print(count(Executor()))
     """
-    assert run(cluster, program).split() == ["24", "24", "2", "24"]
+    assert run_program(cluster, program).split() == ["24", "24", "2", "24"]
 
 
 def test_max_workers_limits_concurrent_batches(cluster: ProcessCluster) -> None:
@@ -77,15 +83,15 @@ def test_max_workers_limits_concurrent_batches(cluster: ProcessCluster) -> None:
             os.mkdir("lock")
             sum(range(100_000))
             os.rmdir("lock")
-        print(len(dask.compute(*each(exclusive, 100), scheduler=Executor(1))))
+        print(len(dask.compute(*independent_tasks(exclusive, 100), scheduler=Executor(1))))
     """
-    assert run(cluster, program) == "100"
+    assert run_program(cluster, program) == "100"
 
 
-@pytest.mark.parametrize("graph", ["each", "after_short_tasks"])
+@pytest.mark.parametrize("graph", ["independent_tasks", "after_short_tasks"])
 def test_long_tasks_use_all_slots(cluster: ProcessCluster, graph: str) -> None:
     program = f"os.cpu_count = lambda: 1\nprint(dask.compute(*{graph}(meet, 3), scheduler=Executor()))"
-    assert run(cluster, program) == "(0, 1, 2)"
+    assert run_program(cluster, program) == "(0, 1, 2)"
 
 
 def test_adjacent_long_tasks_among_short_ones_use_all_slots(cluster: ProcessCluster) -> None:
@@ -96,10 +102,10 @@ def test_adjacent_long_tasks_among_short_ones_use_all_slots(cluster: ProcessClus
                 print(sum(dask.compute(*map(step, range(-60, 3)), scheduler=executor)))
                 for name in "012": os.remove(name)
     """
-    assert run(cluster, program).split() == ["3", "3", "3"]
+    assert run_program(cluster, program).split() == ["3", "3", "3"]
 
 
-def test_exception_in_a_batch_keeps_its_type_and_traceback(cluster: ProcessCluster) -> None:
+def test_exception_in_batch_keeps_type_and_traceback(cluster: ProcessCluster) -> None:
     program = """
         class BadRow(Exception): pass
         def parse_row(number):
@@ -107,7 +113,7 @@ def test_exception_in_a_batch_keeps_its_type_and_traceback(cluster: ProcessClust
         try: dask.compute(*after_short_tasks(parse_row, 40), scheduler=Executor())
         except BadRow as error: print(error.args, "in parse_row" in str(error.__cause__))
     """
-    assert run(cluster, program) == "(20,) True"
+    assert run_program(cluster, program) == "(20,) True"
 
 
 @pytest.mark.parametrize(
@@ -120,7 +126,7 @@ def test_exception_in_a_batch_keeps_its_type_and_traceback(cluster: ProcessClust
     ],
     ids=["unpicklable result", "crash", "transient crash", "cancellation"],
 )
-def test_executor_survives_a_failure_in_a_batch(cluster: ProcessCluster, action: str, outcome: str) -> None:
+def test_executor_survives_failure_in_batch(cluster: ProcessCluster, action: str, outcome: str) -> None:
     program = f"""
         def step(number):
             if number == 20:
@@ -131,7 +137,7 @@ def test_executor_survives_a_failure_in_a_batch(cluster: ProcessCluster, action:
             print(dask.delayed(abs)(-1).compute(scheduler=executor))
     """
     # A call whose start the client has not yet seen is cancelled like a pending one.
-    assert run(cluster, program).replace("CancelledError", "TaskCancelled").split() == [outcome, "1"]
+    assert run_program(cluster, program).replace("CancelledError", "TaskCancelled").split() == [outcome, "1"]
 
 
 @pytest.mark.parametrize("chunksize", [None, 1])
@@ -151,12 +157,12 @@ def test_aborted_graph_cancels_only_its_own_running_calls(
             until("released")
         with Executor() as executor, raftctl.Client() as client:
             unrelated = executor.submit(step, 2)
-            print(tried(dask.compute, *each(step, 2), scheduler=executor, chunksize={chunksize}))
+            print(tried(dask.compute, *independent_tasks(step, 2), scheduler=executor, chunksize={chunksize}))
             until(Path("task-1").read_text(), lambda task: client.task(task).state == "cancelled")
             Path("released").touch()
             unrelated.result()
     """
-    assert run(cluster, program) == error
+    assert run_program(cluster, program) == error
 
 
 def test_shutdown_fails_current_and_later_graphs(cluster: ProcessCluster) -> None:
@@ -164,10 +170,10 @@ def test_shutdown_fails_current_and_later_graphs(cluster: ProcessCluster) -> Non
         from dask.callbacks import Callback
         executor = Executor()
         with Callback(posttask=lambda *_: executor.shutdown(wait=False)):
-            print(tried(dask.compute, *each(abs, 100), scheduler=executor))
-        print(tried(dask.compute, *each(abs, 100), scheduler=executor))
+            print(tried(dask.compute, *independent_tasks(abs, 100), scheduler=executor))
+        print(tried(dask.compute, *independent_tasks(abs, 100), scheduler=executor))
     """
-    assert run(cluster, program).split() == ["RuntimeError", "RuntimeError"]
+    assert run_program(cluster, program).split() == ["RuntimeError", "RuntimeError"]
 
 
 def test_lost_cluster_fails_the_graph() -> None:
@@ -176,18 +182,18 @@ def test_lost_cluster_fails_the_graph() -> None:
         def stop_cluster(key, result, graph, state, worker):
             if len(state["finished"]) == 1: run_raftctl("cluster", "down")
         with Callback(posttask=stop_cluster):
-            print(tried(dask.compute, *each(abs, 100), scheduler=Executor(unreachable_timeout=3)))
+            print(tried(dask.compute, *independent_tasks(abs, 100), scheduler=Executor(unreachable_timeout=3)))
     """
     with new_home() as home:
         cluster = ProcessCluster("test", home)
         cluster.run("cluster", "up", "-n", "1")
-        assert run(cluster, program) == "ClusterLost"
+        assert run_program(cluster, program) == "ClusterLost"
 
 
 def test_graph_without_slots_waits_until_cancelled() -> None:
     program = """
         with Executor() as executor, ThreadPoolExecutor() as threads, raftctl.Client() as client:
-            results = threads.submit(dask.compute, *each(abs, 1), scheduler=executor)
+            results = threads.submit(dask.compute, *independent_tasks(abs, 1), scheduler=executor)
             until("a queued task", lambda _: list(client.tasks()))
             executor.shutdown(cancel_futures=True)
             print(tried(results.result))
@@ -195,13 +201,13 @@ def test_graph_without_slots_waits_until_cancelled() -> None:
     with new_home() as home:
         cluster = ProcessCluster("test", home)
         cluster.run("cluster", "up", "-n", "1", "--slots", "0")
-        assert run(cluster, program) == "CancelledError"
+        assert run_program(cluster, program) == "CancelledError"
 
 
 def test_graph_uses_slots_that_arrive_later() -> None:
     program = """
         with Executor() as executor, ThreadPoolExecutor() as threads:
-            results = threads.submit(dask.compute, *each(meet, 3), scheduler=executor)
+            results = threads.submit(dask.compute, *independent_tasks(meet, 3), scheduler=executor)
             until("0", lambda _: any(map(os.path.exists, "012")))
             run_raftctl("node", "add")
             print(results.result())
@@ -209,7 +215,7 @@ def test_graph_uses_slots_that_arrive_later() -> None:
     with new_home() as home:
         cluster = ProcessCluster("test", home)
         cluster.run("cluster", "up", "-n", "1", "--slots", "2")
-        assert run(cluster, program) == "(0, 1, 2)"
+        assert run_program(cluster, program) == "(0, 1, 2)"
 
 
 def test_client_holds_few_large_results(cluster: ProcessCluster) -> None:
@@ -223,29 +229,29 @@ def test_client_holds_few_large_results(cluster: ProcessCluster) -> None:
             if isinstance(result, Block): blocks.add(result)
             counts.append(len(blocks))
         with Callback(posttask=record):
-            dask.compute(*map(dask.delayed(bool), each(Block, 60)), scheduler=Executor())
+            dask.compute(*map(dask.delayed(bool), independent_tasks(Block, 60)), scheduler=Executor())
         print(max(counts))
     """
-    assert 0 < int(run(cluster, program)) <= 12
+    assert 0 < int(run_program(cluster, program)) <= 12
 
 
-def test_diagnostics_see_each_task_once_when_it_is_sent(cluster: ProcessCluster) -> None:
+def test_diagnostics_report_each_task_once(cluster: ProcessCluster) -> None:
     program = """
         import io
         from dask.diagnostics import Callback, Profiler, ProgressBar
         events, bar = [], io.StringIO()
         recorder = Callback(pretask=lambda *_: events.append("start"), posttask=lambda *_: events.append("end"))
         with ProgressBar(out=bar), Profiler() as profiler, recorder:
-            dask.compute(*each(abs, 100), scheduler=Executor())
+            dask.compute(*independent_tasks(abs, 100), scheduler=Executor())
         print("100%" in bar.getvalue(), len(profiler.results), events.count("start"), events.index("end"))
     """
-    assert run(cluster, program) == "True 100 100 3"
+    assert run_program(cluster, program) == "True 100 100 3"
 
 
 def test_threads_compute_graphs_with_the_same_keys(cluster: ProcessCluster) -> None:
     program = """
-        def total(factor): return sum(dask.compute(*each(factor.__mul__, 100), scheduler=executor))
+        def total(factor): return sum(dask.compute(*independent_tasks(factor.__mul__, 100), scheduler=executor))
         with Executor() as executor, ThreadPoolExecutor(3) as threads:
             print(list(threads.map(total, [1, 2, 3])))
     """
-    assert run(cluster, program) == "[4950, 9900, 14850]"
+    assert run_program(cluster, program) == "[4950, 9900, 14850]"

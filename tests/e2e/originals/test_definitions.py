@@ -21,19 +21,18 @@ LIBRARIES = [pytest.mark.check("libraries"), pytest.mark.requires(modules=["attr
 def test_definitions_match_process_pool(
     shared_pair: ProcessCluster, cases: dict[tuple[int, int], str], header: str
 ) -> None:
+    python_path = os.pathsep.join(sys.path)  # includes the libraries that scripts/nightly installs
     pool = replace(
         POOL,
-        command=(
-            "env",
-            f"PYTHONPATH={os.pathsep.join(sys.path)}",
-            *POOL.command,
-        ),  # for the nightly libraries
+        command=("env", f"PYTHONPATH={python_path}", *POOL.command),
         reference_prelude=header + POOL.reference_prelude,
         cluster_prelude=header + POOL.cluster_prelude,
     )
+
     expected, actual = pool.run_both(shared_pair, build_program(cases))
     assert (expected.exit_code, actual.exit_code) == (0, 0), expected.stderr + actual.stderr
     assert "Error(" not in expected.stdout
+
     pairs = zip(expected.stdout.splitlines(), actual.stdout.splitlines(), strict=True)
     differences = {f"pool:    {left}\ncluster: {right}" for left, right in pairs if left != right}
     assert not differences, "\n".join(sorted(differences))

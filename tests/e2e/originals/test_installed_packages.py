@@ -21,7 +21,7 @@ from tests.support.sdk_programs import DEADLINE_S
 pytestmark = [pytest.mark.check("jupyter"), pytest.mark.requires(modules=["IPython", "django", "gevent"])]
 
 # The source of a module in which NUMBER is edited, a cell, and an expression that returns the number.
-EDITED = {
+AUTORELOAD_CASES = {
     "function": ("def f(): return NUMBER", "", "lib.f()"),
     "imported name": ("def f(): return NUMBER", "from lib import f", "f()"),
     "other module": ("def f(): return NUMBER", "write('user', 'from lib import f'); import user", "user.f()"),
@@ -30,24 +30,25 @@ EDITED = {
 }
 
 
-def run(client: Any, *cells: str) -> None:
+def run_cells(client: Any, *cells: str) -> None:
     for cell in cells:
         reply = client.execute_interactive(cell, timeout=DEADLINE_S)["content"]
         assert reply["status"] == "ok", (cell, reply["evalue"])
 
 
-@pytest.mark.parametrize("name", EDITED)
+@pytest.mark.parametrize("name", AUTORELOAD_CASES)
 def test_autoreload(shared_pair: ProcessCluster, name: str) -> None:
-    source, cell, value = EDITED[name]
+    source, cell, value = AUTORELOAD_CASES[name]
 
     def edit(number: int, text: str = source) -> str:
         return f"write('lib', {text.replace('NUMBER', str(number))!r}); os.utime('lib.py', (0, {number}))"
 
     def expect(number: int) -> str:
-        return f"seen = [{value}, call(lambda: {value}), call(lambda: {value})]; assert seen == [{number}] * 3, seen"
+        values = f"[{value}, call(lambda: {value}), call(lambda: {value})]"
+        return f"values = {values}; assert values == [{number}] * 3, values"
 
     with kernel(shared_pair) as client:
-        run(
+        run_cells(
             client,
             CALLER.cluster_prelude,
             "%load_ext autoreload",
@@ -56,19 +57,21 @@ def test_autoreload(shared_pair: ProcessCluster, name: str) -> None:
             "import lib",
             cell,
         )
-        run(client, expect(1), edit(2), expect(2))
-        run(client, "%autoreload 0", edit(3), expect(2), f"%autoreload\n{expect(3)}")
-        run(client, "%autoreload 2", edit(4, "def ("), expect(3), edit(5), expect(5))
+        run_cells(client, expect(1), edit(2), expect(2))
+        run_cells(client, "%autoreload 0", edit(3), expect(2), f"%autoreload\n{expect(3)}")
+        run_cells(client, "%autoreload 2", edit(4, "def ("), expect(3), edit(5), expect(5))
 
 
-def test_an_editable_install_after_the_start(shared_pair: ProcessCluster, tmp_path: Path) -> None:
-    """setuptools installs such a finder for a project without a directory ``src``."""
+def test_editable_install_after_node_start_is_importable(shared_pair: ProcessCluster, tmp_path: Path) -> None:
     CALLER.assert_same(shared_pair, "call(abs, 1)")
+
+    # setuptools installs a finder like this one for a project without a src directory.
     file = str(tmp_path / "late.py")
     spec = f"__import__('importlib.util').util.spec_from_file_location(name, {file!r})"
     finder = f"types.SimpleNamespace(find_spec=lambda name, *_: {spec} if name == 'late' else None)"
     hook = Path(sysconfig.get_path("purelib"), "late.pth")
     hook.write_text(f"import sys, types; sys.meta_path.append({finder})\n")
+
     program = f"""
         write({file[:-3]!r}, "def f(): return 1")
         import late
@@ -83,7 +86,7 @@ def test_an_editable_install_after_the_start(shared_pair: ProcessCluster, tmp_pa
 
 
 @pytest.mark.parametrize("value", ["ContentType.__name__", "django.conf.settings.DEBUG"])
-def test_the_errors_of_django_name_spawn(shared_pair: ProcessCluster, value: str) -> None:
+def test_django_setup_error_suggests_spawn(shared_pair: ProcessCluster, value: str) -> None:
     program = f"""
         import django.conf, multiprocessing, raftctl
         django.conf.settings.configure(INSTALLED_APPS=["django.contrib.contenttypes"])
@@ -94,34 +97,34 @@ def test_the_errors_of_django_name_spawn(shared_pair: ProcessCluster, value: str
             print(raftctl.RaftExecutor(mp_context=multiprocessing.get_context("spawn")).submit(f).result() == f())
             call(f)
     """
-    _, here = CALLER.run_both(shared_pair, program)
-    assert here.stdout == "True\n"
-    assert '"spawn"' in here.stderr.splitlines()[-2]  # the last line names the task
+    _, actual = CALLER.run_both(shared_pair, program)
+    assert actual.stdout == "True\n"
+    assert '"spawn"' in actual.stderr.splitlines()[-2]  # the last line names the task
 
 
 @pytest.mark.parametrize("options", ["", "thread=False"])
-def test_gevent_is_refused(shared_pair: ProcessCluster, options: str) -> None:
-    first = f"import gevent.monkey; gevent.monkey.patch_all({options})\n"
-    patched = ReferenceTool(CALLER.command, first + CALLER.reference_prelude, first + CALLER.cluster_prelude)
-    there, here = patched.run_both(shared_pair, "print(gevent.spawn(call, abs, -1).get())")
-    assert there.stdout == "1\n"
-    assert "gevent has monkey-patched" in here.exception, here.stderr
+def test_gevent_monkey_patching_is_rejected(shared_pair: ProcessCluster, options: str) -> None:
+    patch = f"import gevent.monkey; gevent.monkey.patch_all({options})\n"
+    patched = ReferenceTool(CALLER.command, patch + CALLER.reference_prelude, patch + CALLER.cluster_prelude)
+    reference, actual = patched.run_both(shared_pair, "print(gevent.spawn(call, abs, -1).get())")
+    assert reference.stdout == "1\n"
+    assert "gevent has monkey-patched" in actual.exception, actual.stderr
 
 
 @pytest.fixture(scope="module")
-def latin(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, ...]:
+def latin1_prefix(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, ...]:
     """Return an argv prefix that selects a Latin-1 locale."""
     directory = tmp_path_factory.mktemp("locales")
     subprocess.run(["localedef", "-i", "C", "-f", "ISO-8859-1", directory / "latin"], check=True)
     return "env", f"LOCPATH={directory}", "LC_ALL=latin"
 
 
-def test_functions_with_latin_1(shared_pair: ProcessCluster, latin: tuple[str, ...]) -> None:
+def test_function_call_in_latin1_locale(shared_pair: ProcessCluster, latin1_prefix: tuple[str, ...]) -> None:
     program = UMLAUTS + "assert sys.getfilesystemencoding() == 'iso8859-1'"
-    replace(CALLER, command=(*latin, *PYTHON)).assert_same(shared_pair, program)
+    replace(CALLER, command=(*latin1_prefix, *PYTHON)).assert_same(shared_pair, program)
 
 
-def test_programs_with_latin_1(shared_pair: ProcessCluster, latin: tuple[str, ...]) -> None:
-    here = f'run() {{ "{sys.executable}" -m raftctl run --stdout "$a.out" "$@" >/dev/null; }}'
-    shell = ReferenceTool((*latin, *SHELL), 'run() { "$@" > "$a.out"; }', here)
+def test_program_in_latin1_locale(shared_pair: ProcessCluster, latin1_prefix: tuple[str, ...]) -> None:
+    cluster_prelude = f'run() {{ "{sys.executable}" -m raftctl run --stdout "$a.out" "$@" >/dev/null; }}'
+    shell = ReferenceTool((*latin1_prefix, *SHELL), 'run() { "$@" > "$a.out"; }', cluster_prelude)
     shell.assert_same(shared_pair, r"a=$(printf '\344'); mkdir $a; cd $a; echo text > $a; run cat $a")

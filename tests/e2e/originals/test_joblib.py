@@ -1,12 +1,11 @@
-"""Programs for ``joblib.Parallel``, on its default backend loky and on a cluster."""
+"""``joblib.Parallel`` on a cluster, compared with its default backend, loky."""
 
-from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
 
 from tests.e2e.originals.compare import MUTE_EXIT_WARNING, PYTHON, ReferenceTool
-from tests.support.process_cluster import ProcessCluster
+from tests.support.process_cluster import ClusterFactory, ProcessCluster
 
 _COMMON = """
 import os, signal, sys, time, warnings
@@ -44,7 +43,8 @@ SAME = {
     """,
     "views of a memmap": """
         out = mapped((6, 4), offset=4104)
-        each(lambda view: view.fill(view.size), [out[0], out[1:3, ::3], np.asarray(out)[3, 1:], out[4:, 1], out[:0]])
+        views = [out[0], out[1:3, ::3], np.asarray(out)[3, 1:], out[4:, 1], out[:0]]
+        each(lambda view: view.fill(view.size), views)
         print(out, each(lambda view: view.flush() or os.path.basename(view.filename), [out[1]]))
     """,
     "memmap in containers and closures": """
@@ -55,7 +55,7 @@ SAME = {
             print(out)
         main(mapped())
     """,
-    "global memmap whose file is made again": """
+    "global memmap with recreated file": """
         def fill(i): out[i] = i + 1
         for _ in range(3):
             out = mapped()
@@ -113,7 +113,7 @@ SAME = {
         print(list(each(abs, range(-9, 0), return_as="generator")), each(abs, []))
         print(sorted(each(abs, range(-9, 0), return_as="generator_unordered")))
     """,
-    "one Parallel in the block of another": """
+    "nested Parallel blocks": """
         with Parallel(2) as outer:
             print(each(abs, [-1]), outer([delayed(abs)(-2)]))
     """,
@@ -122,7 +122,8 @@ SAME = {
             print(repr(error_of(parallel, [delayed(int)("x")])), parallel([delayed(int)("1")]))
     """,
     "sys.exit and a failing input": f"""{MUTE_EXIT_WARNING}
-        print(repr(error_of(each, sys.exit, [3])), repr(error_of(each, abs, (1 / (9 - n) for n in range(20)))))
+        print(repr(error_of(each, sys.exit, [3])))
+        print(repr(error_of(each, abs, (1 / (9 - n) for n in range(20)))))
     """,
     "an exception stops running calls": """
         def work(fails):
@@ -161,6 +162,7 @@ SAME = {
     """,
 }
 
+# (program, output with loky, output with a cluster)
 LISTED = {
     "large array": (
         "print(each(lambda array: array.flags.writeable, [np.zeros(200_000)]))",
@@ -203,44 +205,45 @@ _QUICK = ("views of a memmap", "returned memmap", "warning before an exception")
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name in _QUICK else pytest.mark.nightly) for name in SAME]
 )
-def test_a_program_does_the_same(shared_pair: ProcessCluster, name: str) -> None:
+def test_backend_matches_loky(shared_pair: ProcessCluster, name: str) -> None:
     LOKY.assert_same(shared_pair, SAME[name])
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("name", LISTED)
-def test_a_listed_difference(shared_pair: ProcessCluster, name: str) -> None:
-    program, *printed = LISTED[name]
-    both = LOKY.run_both(shared_pair, program)
-    assert [(one.exit_code, one.stdout.strip()) for one in both] == [(0, text) for text in printed], both
+def test_known_difference(shared_pair: ProcessCluster, name: str) -> None:
+    program, loky_output, cluster_output = LISTED[name]
+    reference, actual = LOKY.run_both(shared_pair, program)
+    assert (reference.exit_code, reference.stdout.strip()) == (0, loky_output), reference.stderr
+    assert (actual.exit_code, actual.stdout.strip()) == (0, cluster_output), actual.stderr
 
 
 @pytest.mark.nightly
-def test_other_machines_can_read_a_memmap(shared_pair: ProcessCluster) -> None:
+def test_remote_cluster_accepts_read_only_memmap(shared_pair: ProcessCluster) -> None:
     REMOTE.assert_same(shared_pair, SAME["read-only memmap"])
 
 
 @pytest.mark.parametrize(
-    "name", ["memmap", pytest.param("global memmap whose file is made again", marks=pytest.mark.nightly)]
+    "name", ["memmap", pytest.param("global memmap with recreated file", marks=pytest.mark.nightly)]
 )
-def test_a_writable_memmap_is_refused_for_other_machines(shared_pair: ProcessCluster, name: str) -> None:
-    there, here = REMOTE.run_both(shared_pair, SAME[name])
-    assert (there.exit_code, here.exit_code, here.stdout) == (0, 1, "")
-    assert "InvalidArguments: calls cannot write to memmap ./out.bin" in here.exception
-    assert "mode='r'" in here.stderr
-    assert "spawn" not in here.stderr
+def test_remote_cluster_rejects_writable_memmap(shared_pair: ProcessCluster, name: str) -> None:
+    reference, actual = REMOTE.run_both(shared_pair, SAME[name])
+    assert (reference.exit_code, actual.exit_code, actual.stdout) == (0, 1, "")
+    assert "InvalidArguments: calls cannot write to memmap ./out.bin" in actual.exception
+    assert "mode='r'" in actual.stderr
+    assert "spawn" not in actual.stderr
 
 
 @pytest.mark.nightly
-def test_inner_max_num_threads_is_refused(shared_pair: ProcessCluster) -> None:
-    """It would have no effect in an interpreter that has loaded its numeric libraries already."""
-    there, here = LOKY.run_both(shared_pair, "parallel_config(BACKEND, inner_max_num_threads=3)")
-    assert (there.exit_code, here.exit_code) == (0, 1)
-    assert "does not accept setting the inner_max_num_threads" in here.exception
+def test_inner_max_num_threads_is_rejected(shared_pair: ProcessCluster) -> None:
+    """The option has no effect in an interpreter that has already loaded its numeric libraries."""
+    reference, actual = LOKY.run_both(shared_pair, "parallel_config(BACKEND, inner_max_num_threads=3)")
+    assert (reference.exit_code, actual.exit_code) == (0, 1)
+    assert "does not accept setting the inner_max_num_threads" in actual.exception
 
 
 @pytest.mark.nightly
-def test_n_jobs_is_a_limit(cluster: Callable[..., ProcessCluster]) -> None:
+def test_n_jobs_limits_concurrency(cluster: ClusterFactory) -> None:
     program = """
         def work(i):
             os.mkdir(f"running/{i}")
@@ -255,7 +258,7 @@ def test_n_jobs_is_a_limit(cluster: Callable[..., ProcessCluster]) -> None:
 
 
 @pytest.mark.ci
-def test_short_calls_share_tasks_unless_an_option_applies_per_call(shared_pair: ProcessCluster) -> None:
+def test_short_calls_are_batched_without_per_call_options(shared_pair: ProcessCluster) -> None:
     program = """
         from raftd.tasks.context import current_context
         raftctl.joblib.RaftBackend.MIN_IDEAL_BATCH_DURATION = 1e6  # every call counts as short, on any machine
@@ -267,5 +270,5 @@ def test_short_calls_share_tasks_unless_an_option_applies_per_call(shared_pair: 
             with parallel_config(BACKEND, **option):
                 print(count_tasks(), count_tasks(batch_size=6, pre_dispatch="all"))
     """
-    observed = LOKY.run_on_cluster(shared_pair, program)
-    assert (observed.stdout.splitlines(), observed.stderr) == (["True 12", "12 2", "12 2"], "")
+    result = LOKY.run_on_cluster(shared_pair, program)
+    assert (result.stdout.splitlines(), result.stderr) == (["True 12", "12 2", "12 2"], "")

@@ -17,7 +17,7 @@ FORKED = ReferenceTool(
 )
 
 
-def test_output_appears_once_and_before_the_result(shared_pair: ProcessCluster) -> None:
+def test_output_is_forwarded_once_before_result(shared_pair: ProcessCluster) -> None:
     program = r"""
         def work(size):
             os.write(1, b"raw \xff\n"); os.system("echo child; echo child >&2")
@@ -33,11 +33,12 @@ def test_output_appears_once_and_before_the_result(shared_pair: ProcessCluster) 
             except ZeroDivisionError: say("failed")
     """
     expected, actual = FORKED.run_both(shared_pair, program)
-    assert (expected.exit_code, actual) == (0, expected)
+    assert expected.exit_code == 0
+    assert actual == expected
     assert sorted(actual.stderr.splitlines()) == sorted(expected.stderr.splitlines())
 
 
-def test_log_records_reach_the_callers_handlers_once(shared_pair: ProcessCluster) -> None:
+def test_log_records_reach_caller_handlers_once(shared_pair: ProcessCluster) -> None:
     program = """
         def work():
             log = logging.getLogger("app")
@@ -56,10 +57,12 @@ def test_log_records_reach_the_callers_handlers_once(shared_pair: ProcessCluster
         run(work, lambda: logging.basicConfig(filename="log", force=True))
     """
     expected, actual = FORKED.run_both(shared_pair, program)
-    assert (expected.exit_code, actual, actual.stderr) == (0, expected, expected.stderr)
+    assert expected.exit_code == 0
+    assert actual == expected
+    assert actual.stderr == expected.stderr
 
 
-def test_options_nesting_and_limits(shared_pair: ProcessCluster) -> None:
+def test_forwarding_respects_options_and_size_limit(shared_pair: ProcessCluster) -> None:
     program = r"""
         def nested():
             with Executor() as executor: executor.submit(say, "nested").result()

@@ -36,18 +36,18 @@ SAME = {
 
 
 @pytest.fixture(scope="module")
-def two_nodes() -> Iterator[ProcessCluster]:
+def made() -> Iterator[ProcessCluster]:
     with stable_cluster(2) as cluster:
         yield cluster
 
 
 @pytest.mark.parametrize("name", SAME)
-def test_same(two_nodes: ProcessCluster, name: str) -> None:
-    PARALLEL.assert_same(two_nodes, SAME[name])
+def test_output_matches_gnu_parallel(made: ProcessCluster, name: str) -> None:
+    PARALLEL.assert_same(made, SAME[name])
 
 
 @pytest.mark.nightly
 @pytest.mark.timeout(700)  # the tasks share one slot, which takes a minute even on an idle machine
-def test_keep_order_holds_5000_tasks_with_few_file_descriptors(two_nodes: ProcessCluster) -> None:
+def test_keep_order_does_not_exhaust_file_descriptors(made: ProcessCluster) -> None:
     seq = ReferenceTool(SHELL, "each() { cat; touch last; }", PARALLEL.cluster_prelude, timeout_s=600)
-    seq.assert_same(two_nodes, f"ulimit -n 64; n=5001 {SLOW_FIRST}")
+    seq.assert_same(made, f"ulimit -n 64; n=5001 {SLOW_FIRST}")

@@ -78,12 +78,14 @@ sys.exit(pytest.main(["--import-mode=importlib", "-sqq", "-pno:cacheprovider", "
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_local_cluster(shared_pair: ProcessCluster, name: str) -> None:
+def test_module_loaded_by_path_on_local_cluster(shared_pair: ProcessCluster, name: str) -> None:
     CALLER.assert_same(shared_pair, HELPERS + PROGRAMS[name])
 
 
 @pytest.mark.parametrize("name", ["name of another file", "package", "pytest"])
-def test_remote_cluster(shared_pair: ProcessCluster, tmp_path: Path, name: str) -> None:
+def test_module_loaded_by_path_on_remote_cluster(
+    shared_pair: ProcessCluster, tmp_path: Path, name: str
+) -> None:
     variables = map("=".join, remote_environment(shared_pair, tmp_path).items())
     caller = replace(CALLER, command=("env", "-i", *variables, *CALLER.command))
     caller.assert_same(shared_pair, HELPERS + PROGRAMS[name])

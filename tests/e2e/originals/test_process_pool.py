@@ -1,4 +1,4 @@
-"""``RaftExecutor`` and ``ProcessPoolExecutor``. The programs follow the documentation and CPython's tracker."""
+"""``RaftExecutor`` compared with ``ProcessPoolExecutor``. Cases come from its documentation and CPython's tracker."""
 
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -23,7 +23,7 @@ SAME = {
             OUT = open(f"part-{os.getpid()}", "w"); atexit.register(OUT.close)
         def work(i): OUT.write(f"{i}\\n")"""
     + WRITE_PARTS,
-    "file of the C library": """
+    "libc stream is flushed": """
         import ctypes
         def start():
             global C, OUT
@@ -46,7 +46,7 @@ SAME = {
         def main():
             with Executor(1, SPAWN, start) as ex: ex.submit(int).result()
             print(os.listdir())""",
-    "finalizer of multiprocessing, without shutdown": """
+    "multiprocessing finalizer without shutdown": """
         def start():
             from multiprocessing.util import Finalize
             Finalize(None, Path("ended").touch, exitpriority=1)
@@ -59,7 +59,7 @@ SAME = {
         def main():
             with Executor(1, SPAWN) as ex: ex.submit(work)
             print(os.path.exists("late"))""",
-    "lock of a file is free after shutdown": """
+    "file lock is released after shutdown": """
         import fcntl
         def lock():
             global FILE
@@ -77,19 +77,19 @@ SAME = {
             with Executor(1) as ex:
                 ex.submit(until, "go").add_done_callback(save); Path("go").touch()
             print("ended"); RETURNED.set()""",
-    "exit handlers of the program see all results": """
+    "caller's exit handlers see all results": """
         def main():
             global ex
-            ex = Executor(1); one = ex.submit(until, "go")
-            atexit.register(lambda: print(one.done())); Path("go").touch()""",
+            ex = Executor(1); future = ex.submit(until, "go")
+            atexit.register(lambda: print(future.done())); Path("go").touch()""",
     "map after shutdown": """
         def main():
             with Executor(1) as ex: pass
             print(tried(ex.submit, int), tried(ex.map, abs, [1]), tried(ex.map, abs, [1], chunksize=2))""",
-    "keywords with the names of parameters": """
+    "keywords that shadow submit parameters": """
         def main():
             with Executor(1) as ex: print(ex.submit(dict, fn=1, self=2, timeout=3, name=4).result())""",
-    "map reads its input at once, up to the shortest": """
+    "map consumes input eagerly up to the shortest iterable": """
         def main():
             with Executor(2) as ex:
                 for size in (1, 2, 9):
@@ -98,7 +98,7 @@ SAME = {
     "map whose results are not read": """
         def main():
             with Executor(2) as ex: ex.map(Path.touch, [Path(str(i)) for i in range(50)])""",
-    "input of map fails": """
+    "map input raises": """
         def names(): yield Path("a"); yield Path("b"); raise KeyError
         def main():
             with Executor(2) as ex: print(tried(ex.map, Path.touch, names()))""",
@@ -111,9 +111,10 @@ SAME = {
     "timeouts": """
         def main():
             with Executor(2) as ex:
-                one = ex.submit(until, "go")
-                print(tried(one.result, 0), tried(one.exception, -1), tried(next, as_completed([one], 0)))
-                print(tried(next, ex.map(until, ["go"], timeout=0.01)), wait([one], 0).done)
+                future = ex.submit(until, "go")
+                print(tried(future.result, 0), tried(future.exception, -1))
+                print(tried(next, as_completed([future], 0)))
+                print(tried(next, ex.map(until, ["go"], timeout=0.01)), wait([future], 0).done)
                 Path("go").touch()""",
     "exceptions that are not errors": f"""{MUTE_EXIT_WARNING}
         def fail(error): raise error
@@ -125,7 +126,7 @@ SAME = {
         def fail():
             try: open("missing")
             except OSError as error:
-                error.add_note("note"); error.own = 1
+                error.add_note("note"); error.custom = 1
                 raise ExceptionGroup("all", [error])
         def main():
             with Executor(1) as ex: group = ex.submit(fail).exception()
@@ -136,14 +137,15 @@ SAME = {
         def lock(): return threading.Lock()
         def main():
             with Executor(1) as ex:
-                print([tried(one.result) for one in (ex.submit(id, lock()), ex.submit(lock), ex.submit(int))])""",
+                futures = [ex.submit(id, lock()), ex.submit(lock), ex.submit(int)]
+                print([tried(future.result) for future in futures])""",
     "order and failures of callbacks": """
         def main():
             with Executor(1) as ex:
-                one = ex.submit(until, "go")
-                for call in (lambda _: print(1), lambda _: 1 / 0, lambda _: print(2)): one.add_done_callback(call)
+                future = ex.submit(until, "go")
+                for call in (lambda _: print(1), lambda _: 1 / 0, lambda _: print(2)): future.add_done_callback(call)
                 Path("go").touch()
-            one.add_done_callback(lambda _: print(threading.current_thread().name))""",
+            future.add_done_callback(lambda _: print(threading.current_thread().name))""",
     "callback submits": """
         def main():
             box = Future()
@@ -159,9 +161,9 @@ SAME = {
     "wait with duplicates and other futures": """
         def main():
             with Executor(1) as ex:
-                one, never = ex.submit(int, "x"), Future()
-                print(wait([one, never, one], return_when=FIRST_EXCEPTION) == ({one}, {never}))
-                print(len(list(as_completed([one, one]))), tried(one.set_result, 1))""",
+                future, never = ex.submit(int, "x"), Future()
+                print(wait([future, never, future], return_when=FIRST_EXCEPTION) == ({future}, {never}))
+                print(len(list(as_completed([future, future]))), tried(future.set_result, 1))""",
     "program waits after shutdown without wait": """
         def work(): until("go"); Path("done").touch()
         def main():
@@ -195,12 +197,12 @@ SAME = {
 
 # Each has a row in docs/reference/differences.md. Values: program, pool output, cluster output.
 DIFFERENT = {
-    "max_tasks_per_child is refused": (
+    "max_tasks_per_child is rejected": (
         "def main(): print(tried(lambda: Executor(1, max_tasks_per_child=1).shutdown()))",
         "None",
         "ValueError",
     ),
-    "a lock of multiprocessing is refused": (
+    "multiprocessing lock is rejected": (
         """
         def main():
             with Executor(1, None, id, [multiprocessing.Lock()]) as ex:
@@ -208,7 +210,7 @@ DIFFERENT = {
         "0",
         "RuntimeError",
     ),
-    "a value that cannot be called is refused at once": (
+    "non-callable is rejected immediately": (
         "def main(): print(tried(lambda: bool(Executor(1).submit(5))))",
         "True",
         "TypeError",
@@ -216,12 +218,12 @@ DIFFERENT = {
     "crash": (
         """
         def work():
-            if not os.path.exists("tried"): Path("tried").touch(); os._exit(1)
+            if not os.path.exists("crashed"): Path("crashed").touch(); os._exit(1)
         def main(): print(tried(Executor(1).submit(work).result))""",
         "BrokenProcessPool",
         "None",
     ),
-    "process stays after shutdown": (
+    "process survives shutdown": (
         """
         def work(): return os.getpid()
         def main():
@@ -237,7 +239,7 @@ DIFFERENT = {
         "False",
         "True",
     ),
-    "directory of an earlier call": (
+    "chdir in an earlier call": (
         """
         def main():
             with Executor(1) as ex: ex.submit(os.chdir, "/").result(); print(ex.submit(os.getcwd).result())""",
@@ -257,16 +259,16 @@ DIFFERENT = {
 
 IN_CI = (
     "exit handler closes a file",
-    "file of the C library",
+    "libc stream is flushed",
     "temporary files",
     "thread that outlives its call",
-    "finalizer of multiprocessing, without shutdown",
+    "multiprocessing finalizer without shutdown",
     "number of workers",
-    "exit handlers of the program see all results",
+    "caller's exit handlers see all results",
     "exception in the middle of map",
     "order and failures of callbacks",
-    "max_tasks_per_child is refused",
-    "directory of an earlier call",
+    "max_tasks_per_child is rejected",
+    "chdir in an earlier call",
 )
 """Each program costs about a second of CPU time, so the rest run nightly."""
 
@@ -275,54 +277,55 @@ IN_CI = (
 def cluster() -> Iterator[ProcessCluster]:
     with new_home() as home:
         made = ProcessCluster("test", home)
-        config = home / "patient.toml"
+        config = home / "config.toml"
         config.write_text("stop_grace_ms = 60000")
         made.run("cluster", "up", "-n", "1", "--workers", "1", "--slots", "1", "--config", str(config))
         yield made
 
 
-def cases(names: Iterable[str]) -> list[Any]:
+def make_params(names: Iterable[str]) -> list[Any]:
     return [pytest.param(name, marks=() if name in IN_CI else pytest.mark.nightly) for name in names]
 
 
-@pytest.mark.parametrize("name", cases(SAME))
-def test_same(cluster: ProcessCluster, name: str) -> None:
+@pytest.mark.parametrize("name", make_params(SAME))
+def test_executor_matches_process_pool(cluster: ProcessCluster, name: str) -> None:
     POOL.assert_same(cluster, with_main_guard(SAME[name]))
 
 
-@pytest.mark.parametrize("name", cases(DIFFERENT))
-def test_different(cluster: ProcessCluster, name: str) -> None:
-    program, *printed = DIFFERENT[name]
-    both = POOL.run_both(cluster, with_main_guard(program))
-    assert [(one.exit_code, one.stdout.strip()) for one in both] == [(0, text) for text in printed], both
+@pytest.mark.parametrize("name", make_params(DIFFERENT))
+def test_known_difference(cluster: ProcessCluster, name: str) -> None:
+    program, pool_output, cluster_output = DIFFERENT[name]
+    reference, actual = POOL.run_both(cluster, with_main_guard(program))
+    assert (reference.exit_code, reference.stdout.strip()) == (0, pool_output), reference.stderr
+    assert (actual.exit_code, actual.stdout.strip()) == (0, cluster_output), actual.stderr
 
 
 @pytest.mark.nightly
-def test_the_failure_of_an_initializer_is_raised_but_not_printed(cluster: ProcessCluster) -> None:
+def test_initializer_failure_is_raised_but_not_printed(cluster: ProcessCluster) -> None:
     program = """
         def main():
             with Executor(1, initializer=int, initargs="x") as ex: print(tried(ex.submit(int).result))
             print(tried(ex.submit, int))"""
-    there, here = POOL.run_both(cluster, with_main_guard(program))
-    assert there.stdout == here.stdout == 2 * "BrokenProcessPool\n"
-    assert (there.exception.partition(":")[0], here.exception) == ("ValueError", "")
+    reference, actual = POOL.run_both(cluster, with_main_guard(program))
+    assert reference.stdout == actual.stdout == 2 * "BrokenProcessPool\n"
+    assert (reference.exception.partition(":")[0], actual.exception) == ("ValueError", "")
 
 
 @pytest.mark.nightly
-def test_a_call_that_has_just_begun_may_be_cancelled(cluster: ProcessCluster) -> None:
+def test_just_started_call_may_be_cancelled(cluster: ProcessCluster) -> None:
     program = """
         def work(): Path("begun").touch(); until("go"); return 1
         def main():
             with Executor(1) as ex:
-                ex.submit(int).result(); one = ex.submit(work)
+                ex.submit(int).result(); future = ex.submit(work)
                 while not os.path.exists("begun"): pass
-                print(one.cancel()); Path("go").touch(); print(tried(one.result))"""
-    there, here = POOL.run_both(cluster, with_main_guard(program))
-    assert there.stdout == "False\n1\n"
-    assert here.stdout in (there.stdout, "True\nCancelledError\n")
+                print(future.cancel()); Path("go").touch(); print(tried(future.result))"""
+    reference, actual = POOL.run_both(cluster, with_main_guard(program))
+    assert reference.stdout == "False\n1\n"
+    assert actual.stdout in (reference.stdout, "True\nCancelledError\n")
 
 
-def test_a_plain_executor_has_all_slots_and_its_processes_exit_after_the_program(
+def test_default_executor_uses_all_slots_and_runs_destructors(
     cluster: ProcessCluster,
 ) -> None:
     ended = cluster.home / "ended"
@@ -341,7 +344,7 @@ def test_a_plain_executor_has_all_slots_and_its_processes_exit_after_the_program
 
 @pytest.mark.nightly
 @pytest.mark.parametrize(("fault", "repair"), [("kill", "start"), ("freeze", "thaw")])
-def test_shutdown_does_not_wait_for_a_node_that_is_down(
+def test_shutdown_does_not_wait_for_unreachable_node(
     cluster: ProcessCluster, fault: str, repair: str
 ) -> None:
     program = f"""
@@ -349,7 +352,7 @@ def test_shutdown_does_not_wait_for_a_node_that_is_down(
             with Executor(2, initializer=int) as ex:
                 list(ex.map(abs, range(9)))
                 if Executor is not ProcessPoolExecutor: assert not os.system("raftctl node {fault} w1")"""
-    here = POOL.run_both(cluster, with_main_guard(program))[1]
+    actual = POOL.run_both(cluster, with_main_guard(program))[1]
     cluster.run("node", repair, "w1")
-    assert here.exit_code == 0, here.stderr
-    assert "may not have closed" not in here.stderr
+    assert actual.exit_code == 0, actual.stderr
+    assert "may not have closed" not in actual.stderr

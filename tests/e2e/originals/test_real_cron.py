@@ -21,18 +21,18 @@ from tests.e2e.originals.cron_cases import (
 
 pytestmark = [pytest.mark.check("cron"), pytest.mark.root, pytest.mark.requires("cc", "cron")]
 
-# A sleep waits for the commands, and then moves the clock. With faketime, cron would skip minutes on a busy machine.
+# A fake clock: sleep() waits for cron's children, then advances. With faketime, cron skips minutes on a busy machine.
 CLOCK = r"""
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
-static time_t passed;
+static time_t elapsed;
 static int runs;
 
 time_t time(time_t *result) {
-    time_t now = atol(getenv("START")) + passed;
+    time_t now = atol(getenv("START")) + elapsed;
     return result ? *result = now : now;
 }
 
@@ -43,15 +43,15 @@ unsigned sleep(unsigned seconds) {
         fflush(stdout);
         runs++;
     }
-    if (runs == atoi(getenv("COUNT")) || passed > atol(getenv("DAYS")) * 86400) exit(0);
-    passed += seconds;
+    if (runs == atoi(getenv("COUNT")) || elapsed > atol(getenv("DAYS")) * 86400) exit(0);
+    elapsed += seconds;
     return 0;
 }
 """
 
 # The mounts hide the machine's own crontabs.
 SCRIPT = """
-for one in /run /var/spool /etc/cron.d; do [ ! -d $one ] || mount -t tmpfs -o mode=755 none $one; done
+for dir in /run /var/spool /etc/cron.d; do [ ! -d $dir ] || mount -t tmpfs -o mode=755 none $dir; done
 [ ! -f /etc/crontab ] || mount --bind /dev/null /etc/crontab
 umask 077
 mkdir -p /var/spool/cron/crontabs
@@ -67,18 +67,19 @@ def clock(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return library
 
 
-def record_fire_times(clock: Path, fields: str, start: str, days: int) -> str:
+def record_fire_times(clock: Path, expression: str, start: str, days: int) -> str:
     start_s = int(datetime.fromisoformat(start).timestamp())
-    printed = subprocess.check_output(
-        ["unshare", "--mount", "sh", "-ec", SCRIPT, "sh", fields, clock],
+    output = subprocess.check_output(
+        ["unshare", "--mount", "sh", "-ec", SCRIPT, "sh", expression, clock],
         env={**os.environ, "TZ": ZONE, "START": str(start_s), "COUNT": str(COUNT), "DAYS": str(days)},
     )
-    return format_times(map(int, printed.split()))
+    return format_times(map(int, output.split()))
 
 
 @pytest.mark.parametrize(
-    ("fields", "start", "times"), [case[:3] for case in (*MATCHING_CASES, *REJECTED_CASES, *DIFFERING_CASES)]
+    ("expression", "start", "times"),
+    [case[:3] for case in (*MATCHING_CASES, *REJECTED_CASES, *DIFFERING_CASES)],
 )
-def test_the_recorded_times_are_those_of_cron(clock: Path, fields: str, start: str, times: str) -> None:
+def test_recorded_fire_times_match_cron(clock: Path, expression: str, start: str, times: str) -> None:
     days = 1000 if len(times.split(",")) == COUNT else 70
-    assert record_fire_times(clock, fields, start, days) == times
+    assert record_fire_times(clock, expression, start, days) == times

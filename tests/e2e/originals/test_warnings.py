@@ -20,7 +20,7 @@ FORKED = ReferenceTool(
 )
 
 
-def test_a_warning_is_shown_once_and_the_filters_of_the_caller_apply(shared_pair: ProcessCluster) -> None:
+def test_warning_is_shown_once_and_respects_caller_filters(shared_pair: ProcessCluster) -> None:
     program = """
         warnings.filterwarnings("ignore", "hidden", Mine, "__main__")
         with pool() as executor:
@@ -31,9 +31,10 @@ def test_a_warning_is_shown_once_and_the_filters_of_the_caller_apply(shared_pair
         with pool() as executor:
             print([type(executor.submit(warn, "often").exception()) is Mine for _ in range(5)])
     """
-    there, here = FORKED.run_both(shared_pair, program)
-    assert (there.exit_code, here) == (0, there)
-    assert [here.stderr.count(f"Mine: {text}") for text in ("often", "last", "hidden")] == [1, 1, 0]
+    reference, actual = FORKED.run_both(shared_pair, program)
+    assert reference.exit_code == 0
+    assert actual == reference
+    assert [actual.stderr.count(f"Mine: {text}") for text in ("often", "last", "hidden")] == [1, 1, 0]
 
 
 @pytest.mark.nightly
@@ -48,6 +49,6 @@ def test_filters_and_memmaps_are_not_inherited(shared_pair: ProcessCluster) -> N
                 warnings.warn("raised", ImportWarning)
             print(executor.submit(work).exception(), out)
     """
-    there, here = FORKED.run_both(shared_pair, program)
-    assert (there.stdout, here.stdout) == ("raised [1]\n", "None [0]\n")
-    assert "a copy of the memmap" in here.stderr
+    reference, actual = FORKED.run_both(shared_pair, program)
+    assert (reference.stdout, actual.stdout) == ("raised [1]\n", "None [0]\n")
+    assert "a copy of the memmap" in actual.stderr

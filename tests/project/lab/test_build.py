@@ -18,11 +18,11 @@ SHA256 = hashlib.sha256(b"right\n").hexdigest()
 
 
 @pytest.fixture(autouse=True)
-def _own_downloads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _isolate_downloads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lab, "DOWNLOADS", tmp_path / "down loads")
 
 
-def test_the_archive_has_all_that_the_lab_imports(tmp_path: Path) -> None:
+def test_archive_contains_all_imported_modules(tmp_path: Path) -> None:
     wheel = tmp_path / "empty.whl"
     zipfile.ZipFile(wheel, "w").close()
     with zipfile.ZipFile(io.BytesIO(lab.build_python_archive(wheel))) as archive:
@@ -33,11 +33,11 @@ def test_the_archive_has_all_that_the_lab_imports(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-ESc", f"import {modules}"], cwd=tmp_path, check=True)
 
 
-def test_the_page_gets_the_colours_of_the_dashboard() -> None:
+def test_page_includes_dashboard_colours() -> None:
     assert lab.read_page_files()["dashboard/colours.css"].count(b"--term-0:") == 2, "light and dark"
 
 
-def test_a_package_is_checked_and_fetched_only_once() -> None:
+def test_download_is_verified_and_cached() -> None:
     with pytest.raises(SystemExit, match="cannot fetch package"):
         lab.download("package", SHA256, ["false"])
     with pytest.raises(SystemExit, match="does not have the SHA-256"):
@@ -46,21 +46,21 @@ def test_a_package_is_checked_and_fetched_only_once() -> None:
     assert lab.download("package", SHA256, ["false"]) == path
 
 
-def test_without_npm_the_error_says_how_to_get_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_npm_suggests_installation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(SystemExit, match=r"npm is not installed.*\ntry: apt-get install npm"):
         lab.build(tmp_path / "lab")
 
 
-def test_another_site_is_not_overwritten(tmp_path: Path) -> None:
+def test_build_does_not_overwrite_other_site(tmp_path: Path) -> None:
     (tmp_path / "index.html").write_text("my course")
     with pytest.raises(SystemExit, match="has other files"):
         lab.build(tmp_path)
 
 
-def test_a_port_in_use_names_the_option(tmp_path: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(SystemExit, match="--port 0"):
-        lab.serve(tmp_path, taken.getsockname()[1])
+def test_port_in_use_suggests_port_option(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, pytest.raises(SystemExit, match="--port 0"):
+        lab.serve(tmp_path, listener.getsockname()[1])
 
 
 def test_script_does_not_install_the_development_environment(

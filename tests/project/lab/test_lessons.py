@@ -17,10 +17,10 @@ def final_frame(fragment: str) -> Frame:
 
 
 def violated_properties(frame: Frame) -> dict[str, list[int]]:
-    return {each.name: each.nodes for each in frame.properties if each.violation}
+    return {prop.name: prop.nodes for prop in frame.properties if prop.violation}
 
 
-def test_the_comments_of_a_scenario_are_the_texts_of_its_lesson() -> None:
+def test_scenario_comments_become_lesson_text() -> None:
     text = (
         "# T\n\n# Question: a\n# b?\n\n# Answer: c\n\nvoters 1\n\n# d\ntick\n    an effect\nheal\n# e\nstep\n"
     )
@@ -29,7 +29,7 @@ def test_the_comments_of_a_scenario_are_the_texts_of_its_lesson() -> None:
     )
 
 
-def test_each_file_is_listed() -> None:
+def test_every_scenario_file_has_lesson() -> None:
     assert {file.stem for file in SCENARIO_DIR.glob("*.txt")} == set(LESSONS)
 
 
@@ -42,14 +42,14 @@ def test_each_file_is_listed() -> None:
         ("confirm-reads", [1]),
     ],
 )
-def test_a_solution_violates_safety_only_without_its_rule(name: str, nodes: list[int]) -> None:
+def test_solution_violates_safety_only_with_rule_disabled(name: str, nodes: list[int]) -> None:
     assert violated_properties(final_frame(f"lesson={name}"))[PROPERTIES[RULES[name].violates]] == nodes
     safe = final_frame(f"lesson={name}&off=")
     assert not violated_properties(safe)
     assert not safe.stopped
 
 
-def test_a_student_can_lose_a_committed_entry_of_an_earlier_term_in_free_play() -> None:
+def test_free_play_can_lose_committed_entry_from_earlier_term() -> None:
     steps = ",".join(["campaign 1", "step*25", "submit 1", *LESSONS["own-term"].commands[1:]])
     assert list(violated_properties(final_frame(f"off=own-term&steps={steps}"))) == [
         "Leader Completeness",
@@ -57,11 +57,11 @@ def test_a_student_can_lose_a_committed_entry_of_an_earlier_term_in_free_play() 
     ]
 
 
-def test_figure_8_loses_a_committed_entry_without_its_rule() -> None:
+def test_figure_8_loses_committed_entry_without_own_term_rule() -> None:
     assert "Leader Completeness" in violated_properties(final_frame("lesson=figure-8&off=own-term"))
 
 
-def test_figure_8_ends_differently_if_the_last_lost_message_arrives() -> None:
+def test_figure_8_keeps_entry_if_last_message_is_delivered() -> None:
     assert [node.log[1].term for node in final_frame("lesson=figure-8").nodes] == [3] * 5
     last = LESSONS["figure-8"].commands.index("sever 1 3")
     assert f"at step {last}," in LESSONS["figure-8"].answer
@@ -71,6 +71,6 @@ def test_figure_8_ends_differently_if_the_last_lost_message_arrives() -> None:
 
 
 @pytest.mark.parametrize("name", LESSONS)
-def test_a_lesson_also_plays_with_all_rules_off(name: str) -> None:
-    """Without a rule, nodes send other messages. A message that the lesson names must still exist."""
+def test_lesson_plays_with_all_rules_disabled(name: str) -> None:
+    """Disabling rules changes the traffic, but the messages that a lesson refers to must still exist."""
     assert final_frame(f"lesson={name}&off={','.join(RULES)}").sentence
