@@ -23,7 +23,7 @@ def kill_on_exit(process: subprocess.Popen[str]) -> Iterator[None]:
 def get_asset_sizes(page: Page) -> list[int]:
     """Return the sizes of the dashboard's static assets, excluding the feed and task details."""
     sizes = page.run(
-        "performance.getEntries().filter(one => one.encodedBodySize && /\\/(page\\/.*|#.*)?$/.test(one.name))"
-        ".map(one => one.encodedBodySize)"
+        "performance.getEntries().filter(entry => entry.encodedBodySize && /\\/(page\\/.*|#.*)?$/.test(entry.name))"
+        ".map(entry => entry.encodedBodySize)"
     )
     return [int(size) for size in sizes]

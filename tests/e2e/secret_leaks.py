@@ -9,10 +9,10 @@ from pathlib import Path
 
 CAPTURE = f"""exec "{sys.executable}" -c '
 import socket
-card = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
+sniffer = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
 with open("capture", "wb", buffering=0) as file:
     while True:
-        file.write(card.recv(65536))
+        file.write(sniffer.recv(65536))
 '"""
 """Shell command that captures all of a host's network traffic to a file."""
 

@@ -4,13 +4,14 @@ import os
 
 import pytest
 
+from raftd.errors import ExitCode
 from tests.support.process_cluster import ClusterFactory, ProcessCluster, shell
 from tests.support.waiting import wait_until
 
 
 @pytest.mark.main_path
-def test_restored_cluster_finishes_backed_up_tasks(cluster: ClusterFactory) -> None:
-    source = cluster(3)
+def test_restored_cluster_finishes_backed_up_tasks(make_cluster: ClusterFactory) -> None:
+    source = make_cluster(3)
     (source.home / "large").write_bytes(os.urandom(1_100_000))
     source.run("blob", "put", "large", "--name", "large")
     noop_task = source.json("submit", "noop", "--wait")["task_id"]
@@ -36,7 +37,7 @@ def test_restored_cluster_finishes_backed_up_tasks(cluster: ClusterFactory) -> N
     assert {task["state"] for task in restored.tasks() if task["task_id"] not in (noop_task, file_task)} == {
         "pending"
     }
-    stderr = restored.run("task", "result", file_task, "--into", "results", code=3).stderr
+    stderr = restored.run("task", "result", file_task, "--into", "results", code=ExitCode.NOT_FOUND).stderr
     assert f"the result of {file_task} is not in the backup" in stderr
 
     restored.run("node", "uncordon", "--all")
@@ -46,4 +47,6 @@ def test_restored_cluster_finishes_backed_up_tasks(cluster: ClusterFactory) -> N
 
     restored.run("blob", "get", "large", "--into", "copy")
     assert (source.home / "copy").read_bytes() == (source.home / "large").read_bytes()
-    assert "already exists" in restored.run("cluster", "up", "--from", "a.backup", code=6).stderr
+    assert (
+        "already exists" in restored.run("cluster", "up", "--from", "a.backup", code=ExitCode.REJECTED).stderr
+    )

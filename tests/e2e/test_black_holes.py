@@ -37,7 +37,7 @@ def install_package(cluster: ProcessCluster, name: str, version: str) -> dict[st
 
 
 @pytest.fixture(scope="module")
-def made() -> Iterator[ProcessCluster]:
+def cluster() -> Iterator[ProcessCluster]:
     with new_home() as home, ExitStack() as stack:
         cluster = ProcessCluster("test", home)
         cluster.up(1)
@@ -65,8 +65,8 @@ def run_client(cluster: ProcessCluster, *, retries: int, version: str) -> tuple[
     return json.loads(result.stdout), result.stderr
 
 
-def test_node_missing_package_fails_few_calls(made: ProcessCluster) -> None:
-    errors, stderr = run_client(made, retries=0, version="")
+def test_node_missing_package_fails_few_calls(cluster: ProcessCluster) -> None:
+    errors, stderr = run_client(cluster, retries=0, version="")
     assert set(errors) == {"ModuleNotFoundError"}
     assert len(errors) <= 6
 
@@ -76,8 +76,8 @@ def test_node_missing_package_fails_few_calls(made: ProcessCluster) -> None:
     assert "w3" in warning
 
 
-def test_single_retry_avoids_node_missing_package(made: ProcessCluster) -> None:
-    errors, stderr = run_client(made, retries=1, version="2")
+def test_single_retry_avoids_node_missing_package(cluster: ProcessCluster) -> None:
+    errors, stderr = run_client(cluster, retries=1, version="2")
     assert not errors
 
     # The client warns about the node whose version differs from its own.

@@ -12,7 +12,7 @@ import pytest
 
 from raftctl import Client
 from raftd.base.digests import digest_of
-from raftd.errors import Unavailable
+from raftd.errors import ExitCode, Unavailable
 from tests.support.deployment_guide import INITIAL_MEMBERS, PAGE, documented_commands, replay_commands
 from tests.support.hosts import network
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
@@ -21,20 +21,22 @@ from tests.support.waiting import wait_until
 SIZE_BYTES = 1_100_000  # too large for a pack
 
 
-def find_replicas(made: ProcessCluster, digest: str) -> dict[str, Path]:
+def find_replicas(cluster: ProcessCluster, digest: str) -> dict[str, Path]:
     """Return a blob's intact pinned replicas by node name."""
-    paths = [path for node in made.directory.glob("n[0-9]") for path in node.glob(f"*/blobs/pinned/{digest}")]
+    paths = [
+        path for node in cluster.directory.glob("n[0-9]") for path in node.glob(f"*/blobs/pinned/{digest}")
+    ]
     return {path.parents[3].name: path for path in paths if digest_of(path.read_bytes()) == digest}
 
 
 @contextmanager
-def background_uploads(made: ProcessCluster) -> Iterator[list[str]]:
+def background_uploads(cluster: ProcessCluster) -> Iterator[list[str]]:
     """Upload blobs continuously during the block. Yield the acknowledged digests."""
     digests: list[str] = []
     stop = threading.Event()
 
     def upload() -> None:
-        with Client(made.endpoints()) as client:
+        with Client(cluster.endpoints()) as client:
             while not stop.wait(0.02):
                 with suppress(Unavailable):
                     digests.append(client.blobs.put(os.urandom(SIZE_BYTES)).digest)
@@ -50,54 +52,56 @@ def background_uploads(made: ProcessCluster) -> Iterator[list[str]]:
 
 
 def test_membership_changes_under_load_keep_blobs_replicated(
-    cluster: ClusterFactory, patient: tuple[str, str]
+    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
 ) -> None:
-    made = cluster(3, *patient)
+    cluster = make_cluster(3, *stable_leader)
     digests = []
     for command in ("remove n1", "replace n2 n4", "remove n3", "replace n4 n5"):
-        with background_uploads(made) as uploaded:
+        with background_uploads(cluster) as uploaded:
             digests += uploaded
-            membership = made.json("node", *command.split())
+            membership = cluster.json("node", *command.split())
             assert membership["data_dir"] is None
-            assert all(find_replicas(made, digest).keys() == set(membership["voters"]) for digest in digests)
+            assert all(
+                find_replicas(cluster, digest).keys() == set(membership["voters"]) for digest in digests
+            )
         digests += uploaded
-    assert all(find_replicas(made, digest) for digest in digests)
+    assert all(find_replicas(cluster, digest) for digest in digests)
 
 
 def test_member_with_only_intact_replica_cannot_be_removed(
-    cluster: ClusterFactory, patient: tuple[str, str]
+    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
 ) -> None:
-    made = cluster(3, *patient)
+    cluster = make_cluster(3, *stable_leader)
 
     def store_with_single_intact_replica() -> tuple[str, str]:
         """Store a blob and corrupt all replicas except a stopped follower's. Return the digest and that follower."""
-        with Client(made.endpoints()) as client:
+        with Client(cluster.endpoints()) as client:
             digest = client.blobs.put(os.urandom(SIZE_BYTES)).digest
-        replicas = find_replicas(made, digest)
-        intact_node = min(replicas.keys() - {made.leader()})
-        made.run("node", "stop", intact_node)  # otherwise the others might repair their replicas
+        replicas = find_replicas(cluster, digest)
+        intact_node = min(replicas.keys() - {cluster.leader()})
+        cluster.run("node", "stop", intact_node)  # otherwise the others might repair their replicas
         for name in replicas.keys() - {intact_node}:
             replicas[name].write_bytes(bytes(SIZE_BYTES))
         return digest, intact_node
 
     # The replacement is rejected until the blob has been repaired.
     digest, stopped_node = store_with_single_intact_replica()
-    assert digest[:12] in made.run("node", "replace", stopped_node, "n4", code=6).stderr
-    made.run("node", "start", stopped_node, code=None)  # it may be removed before it is ready
-    wait_until(lambda: len(find_replicas(made, digest)) > 1, 60, "a second replica")
-    made.run("node", "replace", stopped_node, "n4")
-    assert len(find_replicas(made, digest).keys() - {stopped_node}) >= 2
+    assert digest[:12] in cluster.run("node", "replace", stopped_node, "n4", code=ExitCode.REJECTED).stderr
+    cluster.run("node", "start", stopped_node, code=None)  # it may be removed before it is ready
+    wait_until(lambda: len(find_replicas(cluster, digest)) > 1, 60, "a second replica")
+    cluster.run("node", "replace", stopped_node, "n4")
+    assert len(find_replicas(cluster, digest).keys() - {stopped_node}) >= 2
 
     # If that replica is lost for good, only --force removes the member.
     digest, dead_node = store_with_single_intact_replica()
-    shutil.rmtree(made.directory / dead_node / "data")
-    made.run("node", "remove", dead_node, code=6)
-    with background_uploads(made) as uploaded:
+    shutil.rmtree(cluster.directory / dead_node / "data")
+    cluster.run("node", "remove", dead_node, code=ExitCode.REJECTED)
+    with background_uploads(cluster) as uploaded:
         digests = list(uploaded)
-        made.run("node", "replace", "leader", "n5")
-        assert all(len(find_replicas(made, upload)) == 2 for upload in digests)
-    made.run("node", "replace", dead_node, "n6", "--force")
-    assert made.json("blob", "list", digest)[0]["locations"] == []
+        cluster.run("node", "replace", "leader", "n5")
+        assert all(len(find_replicas(cluster, upload)) == 2 for upload in digests)
+    cluster.run("node", "replace", dead_node, "n6", "--force")
+    assert cluster.json("blob", "list", digest)[0]["locations"] == []
 
 
 @pytest.mark.hosts
@@ -106,7 +110,8 @@ def test_member_with_only_intact_replica_cannot_be_removed(
 def test_slow_link_carries_each_replica_once(tmp_path: Path, rate: str, size_bytes: int) -> None:
     with network(*INITIAL_MEMBERS, "w1", directory=tmp_path) as hosts:
         shell_setup, _ = replay_commands(hosts, documented_commands(PAGE, "Manual deployment"))
-        m1, w1 = hosts["m1"], hosts["w1"]
+        m1 = hosts["m1"]
+        w1 = hosts["w1"]
         m1.run(f"{shell_setup}; raftctl cluster invite workers --role worker; scp workers.join m1.join w1:")
         m1.run(f"{shell_setup}; for name in m1 m2 m3; do raftctl node cordon $name; done")
         limit = f"tc qdisc add dev eth0 root tbf rate {rate} burst 64kb latency 100ms"

@@ -15,13 +15,14 @@ from tests.support.waiting import wait_until
 
 DEADLINE_S = 120
 FAULTS = [(signal.SIGKILL, "start"), (signal.SIGSTOP, "thaw")] * 2
-LONG_CALLS, SHORT_CALLS = 2, 150
+LONG_CALLS = 2
+SHORT_CALLS = 150
 LONG_LINES, SHORT_LINES = 250, 5  # per call and fault
 TOTAL_LINES = len(FAULTS) * (LONG_CALLS * LONG_LINES + SHORT_CALLS * SHORT_LINES)
 
 
 def test_each_line_arrives_once_despite_leader_failures(
-    cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    make_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def short_call(numbers: list[int]) -> None:
         for number in numbers:
@@ -42,23 +43,23 @@ def test_each_line_arrives_once_despite_leader_failures(
         return [int(line) for line in stdout.getvalue().splitlines()]
 
     monkeypatch.setattr(forwarding, "READ_TIMEOUT_S", DEADLINE_S)  # a slow failover must not drop lines
-    made = cluster(3, "--slots", "3")
-    made.run("node", "drain", "n1")
+    cluster = make_cluster(3, "--slots", "3")
+    cluster.run("node", "drain", "n1")
     line_numbers = iter(range(TOTAL_LINES))
     plans = [[take(LONG_LINES) for _ in FAULTS] for _ in range(LONG_CALLS)]
     stdout = io.StringIO()
     monkeypatch.setattr(sys, "stdout", stdout)
 
-    with Client(made.endpoints()) as client:
+    with Client(cluster.endpoints()) as client:
         client.admin.set_settings({"lease_ms": 30_000})  # a slow election must not cause reruns
         futures = client.map(long_call, plans)
         for index, (fault, repair) in enumerate(FAULTS):
             wait_until(
-                lambda: made.run("raft", "transfer-leader", "n1", code=None).code == 0,
+                lambda: cluster.run("raft", "transfer-leader", "n1", code=None).code == 0,
                 DEADLINE_S,
                 "n1 to lead",
             )
-            leader_pid = made.pid("n1")
+            leader_pid = cluster.pid("n1")
             short_futures = client.map(short_call, [take(SHORT_LINES) for _ in range(SHORT_CALLS)])
             short_futures[0].result(DEADLINE_S)
 
@@ -66,7 +67,7 @@ def test_each_line_arrives_once_despite_leader_failures(
             (tmp_path / str(index)).touch()
             client.gather(short_futures, timeout=DEADLINE_S)
             wait_for_lines({plan[index][-1] for plan in plans})
-            made.run("node", repair, "n1")
+            cluster.run("node", repair, "n1")
 
         (tmp_path / str(len(FAULTS))).touch()
         client.gather(futures, timeout=DEADLINE_S)

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from raftctl.discovery.process import ProcessIdentity, identify, is_alive
+from raftd.app.process import STORAGE_EXIT_CODE
 from raftd.errors import ExitCode
 from tests.support.cluster_fixtures import lend_cluster
 from tests.support.ports import free_port
@@ -24,16 +25,16 @@ from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
-def shared_three() -> Iterator[ProcessCluster]:
+def shared_cluster() -> Iterator[ProcessCluster]:
     """Three nodes shared by the tests that do not modify them."""
-    with stable_cluster(3) as made:
-        yield made
+    with stable_cluster(3) as cluster:
+        yield cluster
 
 
 @pytest.fixture
-def three(request: pytest.FixtureRequest, shared_three: ProcessCluster) -> Iterator[ProcessCluster]:
+def cluster(request: pytest.FixtureRequest, shared_cluster: ProcessCluster) -> Iterator[ProcessCluster]:
     """The shared cluster, restored after each test."""
-    yield from lend_cluster(request, shared_three)
+    yield from lend_cluster(request, shared_cluster)
 
 
 @contextmanager
@@ -62,55 +63,55 @@ def read_processes(cluster: ProcessCluster) -> dict[str, ProcessIdentity]:
 
 
 def test_up_creates_ready_cluster_and_down_deletes_it(
-    cluster: ClusterFactory, patient: tuple[str, str]
+    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
 ) -> None:
-    made = cluster(0)
-    result = made.json("cluster", "up", "-n", "3", "--slots", "1", *patient)
+    cluster = make_cluster(0)
+    result = cluster.json("cluster", "up", "-n", "3", "--slots", "1", *stable_leader)
     assert result["created"]
     assert result["leader"] in {"n1", "n2", "n3"}
     assert [node["state"] for node in result["nodes"]] == ["running"] * 3
 
-    status = made.status()
+    status = cluster.status()
     assert status["leader"] == result["leader"]
     assert status["quorum"] == {"voters": 3, "up": 3, "ok": True}
     assert len(status["free_nodes"]) == 3, "all slots are registered when `cluster up` returns"
 
-    processes = read_processes(made)
-    made.run("cluster", "down")
+    processes = read_processes(cluster)
+    cluster.run("cluster", "down")
     assert not any(map(is_alive, processes.values()))
-    assert not made.directory.exists()
-    assert made.run("cluster", "down").stdout.startswith("nothing to delete")
+    assert not cluster.directory.exists()
+    assert cluster.run("cluster", "down").stdout.startswith("nothing to delete")
 
 
-def test_up_is_idempotent_and_rejects_different_size(three: ProcessCluster) -> None:
-    before = read_processes(three)
-    result = three.run("cluster", "up", "-n", "3")
+def test_up_is_idempotent_and_rejects_different_size(cluster: ProcessCluster) -> None:
+    before = read_processes(cluster)
+    result = cluster.run("cluster", "up", "-n", "3")
     assert "already running" in result.stdout
-    assert read_processes(three) == before
+    assert read_processes(cluster) == before
 
-    result = three.run("cluster", "up", "-n", "5", code=6)
+    result = cluster.run("cluster", "up", "-n", "5", code=ExitCode.REJECTED)
     assert "3 nodes, not 5" in result.stderr
     assert "try:" in result.stderr
-    assert read_processes(three) == before
+    assert read_processes(cluster) == before
 
 
-def test_cluster_files_are_private(three: ProcessCluster) -> None:
-    assert stat.S_IMODE(three.join_file.stat().st_mode) == 0o600
-    assert stat.S_IMODE(three.directory.stat().st_mode) == 0o700
+def test_cluster_files_are_private(cluster: ProcessCluster) -> None:
+    assert stat.S_IMODE(cluster.join_file.stat().st_mode) == 0o600
+    assert stat.S_IMODE(cluster.directory.stat().st_mode) == 0o700
 
 
 @pytest.mark.main_path
-def test_tasks_survive_cluster_restart(three: ProcessCluster) -> None:
-    task = three.json("submit", "noop", "--wait")
+def test_tasks_survive_cluster_restart(cluster: ProcessCluster) -> None:
+    task = cluster.json("submit", "noop", "--wait")
 
-    stopped = three.run("cluster", "stop")
+    stopped = cluster.run("cluster", "stop")
     assert "n1, n2, n3" in stopped.stdout
-    assert "already stopped" in three.run("cluster", "stop").stdout
-    assert [row["state"] for row in three.json("cluster", "list")] == ["stopped"]
+    assert "already stopped" in cluster.run("cluster", "stop").stdout
+    assert [row["state"] for row in cluster.json("cluster", "list")] == ["stopped"]
 
-    three.run("cluster", "start")
-    assert "already running" in three.run("cluster", "start").stdout
-    assert three.json("task", "info", task["task_id"])["state"] == "succeeded"
+    cluster.run("cluster", "start")
+    assert "already running" in cluster.run("cluster", "start").stdout
+    assert cluster.json("task", "info", task["task_id"])["state"] == "succeeded"
 
 
 def assert_election_events(cluster: ProcessCluster, victim: str, leader: str, killed_after: datetime) -> None:
@@ -132,33 +133,33 @@ def assert_election_events(cluster: ProcessCluster, victim: str, leader: str, ki
 
 
 @pytest.mark.main_path
-def test_killed_node_stays_down_until_started(three: ProcessCluster) -> None:
-    pids = {name: three.pid(name) for name in three.nodes()}
+def test_killed_node_stays_down_until_started(cluster: ProcessCluster) -> None:
+    pids = {name: cluster.pid(name) for name in cluster.nodes()}
     before = datetime.now(UTC)
-    [victim] = three.json("kill", "leader")["killed"]
-    assert "already down" in three.run("kill", victim).stdout
-    successor = three.leader()
+    [victim] = cluster.json("kill", "leader")["killed"]
+    assert "already down" in cluster.run("kill", victim).stdout
+    successor = cluster.leader()
     assert successor != victim
-    assert_election_events(three, victim, successor, before)
-    assert three.nodes()[victim]["process"] == "down"
+    assert_election_events(cluster, victim, successor, before)
+    assert cluster.nodes()[victim]["process"] == "down"
 
-    three.run("node", "start", victim)
-    assert three.pid(victim) != pids[victim]
-    wait_until(lambda: three.nodes()[victim]["raft_role"] == "follower", 20, f"{victim} to follow again")
-    assert "already running" in three.run("node", "start", victim).stdout
+    cluster.run("node", "start", victim)
+    assert cluster.pid(victim) != pids[victim]
+    wait_until(lambda: cluster.nodes()[victim]["raft_role"] == "follower", 20, f"{victim} to follow again")
+    assert "already running" in cluster.run("node", "start", victim).stdout
 
 
-def test_slow_mode_delays_elections_without_interrupting_tasks(cluster: ClusterFactory) -> None:
-    made = cluster(3, "--slow")
-    task_id = made.submit("sleep", "30")
-    made.wait_running(task_id)
+def test_slow_mode_delays_elections_without_interrupting_tasks(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(3, "--slow")
+    task_id = cluster.submit("sleep", "30")
+    cluster.wait_running(task_id)
 
-    old_leader = made.leader()
-    made.run("partition", "--add", old_leader)
-    new_leader = made.leader()
+    old_leader = cluster.leader()
+    cluster.run("partition", "--add", old_leader)
+    new_leader = cluster.leader()
     assert new_leader != old_leader
 
-    lines = made.run("events", "--raft", "-o", "json", "--timeout", "20s").stdout.splitlines()
+    lines = cluster.run("events", "--raft", "-o", "json", "--timeout", "20s").stdout.splitlines()
     events = [json.loads(line) for line in lines]
     election = [
         event for event in events if event["type"] == "became_leader" and event["node"] == new_leader
@@ -169,43 +170,46 @@ def test_slow_mode_delays_elections_without_interrupting_tasks(cluster: ClusterF
     duration = datetime.fromisoformat(election["at"]) - datetime.fromisoformat(pre_vote["at"])
     assert duration >= timedelta(seconds=1.6), "four messages are delayed by 0.4 s each"
 
-    made.run("heal")
-    made.run("task", "wait", task_id, "--timeout", "120s")
-    assert len(made.task(task_id)["attempts"]) == 1, "a lease expired during the election"
+    cluster.run("heal")
+    cluster.run("task", "wait", task_id, "--timeout", "120s")
+    assert len(cluster.task(task_id)["attempts"]) == 1, "a lease expired during the election"
 
 
-def test_frozen_leader_is_replaced_and_rejoins_as_follower(three: ProcessCluster) -> None:
+def test_frozen_leader_is_replaced_and_rejoins_as_follower(cluster: ProcessCluster) -> None:
     old_leader = "n1"  # the node that a client contacts first
-    three.run("raft", "transfer-leader", old_leader)
-    three.run("node", "freeze", "leader")
-    assert "already frozen" in three.run("node", "freeze", old_leader).stdout
-    wait_until(lambda: three.leader() != old_leader, 20, "another leader")
-    assert three.nodes()[old_leader]["process"] == "frozen"
+    cluster.run("raft", "transfer-leader", old_leader)
+    cluster.run("node", "freeze", "leader")
+    assert "already frozen" in cluster.run("node", "freeze", old_leader).stdout
+    wait_until(lambda: cluster.leader() != old_leader, 20, "another leader")
+    assert cluster.nodes()[old_leader]["process"] == "frozen"
 
-    three.run("node", "thaw", old_leader)
-    wait_until(lambda: three.nodes()[old_leader]["raft_role"] == "follower", 20, f"{old_leader} to follow")
+    cluster.run("node", "thaw", old_leader)
+    wait_until(lambda: cluster.nodes()[old_leader]["raft_role"] == "follower", 20, f"{old_leader} to follow")
 
 
-def test_stopped_node_cannot_be_frozen(three: ProcessCluster) -> None:
-    three.run("node", "stop", "n1")
-    result = three.run("node", "freeze", "n1", code=4)
+def test_stopped_node_cannot_be_frozen(cluster: ProcessCluster) -> None:
+    cluster.run("node", "stop", "n1")
+    result = cluster.run("node", "freeze", "n1", code=ExitCode.UNAVAILABLE)
     assert "raftctl node start n1" in result.stderr
 
 
-def test_unknown_node_error_lists_known_nodes(three: ProcessCluster) -> None:
-    assert "n1" in three.run("kill", "n7", code=3).stderr
-    assert "n1" in three.run("node", "info", "n7", code=3).stderr
-    assert "local cluster 'other' not found" in three.run("node", "list", "-c", "other", code=3).stderr
+def test_unknown_node_error_lists_known_nodes(cluster: ProcessCluster) -> None:
+    assert "n1" in cluster.run("kill", "n7", code=ExitCode.NOT_FOUND).stderr
+    assert "n1" in cluster.run("node", "info", "n7", code=ExitCode.NOT_FOUND).stderr
+    assert (
+        "local cluster 'other' not found"
+        in cluster.run("node", "list", "-c", "other", code=ExitCode.NOT_FOUND).stderr
+    )
 
 
-def test_start_tolerates_occupied_ports_and_corrupt_store(cluster: ClusterFactory) -> None:
+def test_start_tolerates_occupied_ports_and_corrupt_store(make_cluster: ClusterFactory) -> None:
     """After a reboot, other programs may hold the nodes' ports, and files may be corrupt."""
-    made = cluster(3)
-    task = made.json("submit", "noop", "--wait")
-    ports = [int(made.nodes()[name]["address"].rpartition(":")[2]) for name in ("n1", "n2")]
-    made.run("kill", "n1", "n2", "n3")
+    cluster = make_cluster(3)
+    task = cluster.json("submit", "noop", "--wait")
+    ports = [int(cluster.nodes()[name]["address"].rpartition(":")[2]) for name in ("n1", "n2")]
+    cluster.run("kill", "n1", "n2", "n3")
 
-    segment = min((made.directory / "n3" / "data" / "log").iterdir())
+    segment = min((cluster.directory / "n3" / "data" / "log").iterdir())
     with segment.open("r+b") as log:
         log.seek(600)
         log.write(b"corrupt")
@@ -214,19 +218,20 @@ def test_start_tolerates_occupied_ports_and_corrupt_store(cluster: ClusterFactor
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             listener.bind(("127.0.0.1", port))
             listener.listen()
-        result = made.run("cluster", "start", code=7)
+        result = cluster.run("cluster", "start", code=ExitCode.DEGRADED)
 
     assert "started n1, n2 in" in result.stdout
     assert f"port {ports[1]} is in use; n2 now uses port" in result.stderr
     assert result.stderr.endswith("\ntry: raftctl node replace n3\n")
 
-    made.run("node", "replace", "n3")
-    assert made.status()["quorum"] == {"voters": 3, "up": 3, "ok": True}
-    assert made.task(task["task_id"])["state"] == "succeeded"
+    cluster.run("node", "replace", "n3")
+    assert cluster.status()["quorum"] == {"voters": 3, "up": 3, "ok": True}
+    assert cluster.task(task["task_id"])["state"] == "succeeded"
 
 
-def test_second_node_on_same_data_directory_is_rejected(three: ProcessCluster) -> None:
-    leader, pid = three.leader(), three.pid("n1")
+def test_second_node_on_same_data_directory_is_rejected(cluster: ProcessCluster) -> None:
+    leader = cluster.leader()
+    pid = cluster.pid("n1")
     result = subprocess.run(
         [
             sys.executable,
@@ -234,9 +239,9 @@ def test_second_node_on_same_data_directory_is_rejected(three: ProcessCluster) -
             "raftd",
             "run",
             "--join-file",
-            str(three.directory / "n1.join"),
+            str(cluster.directory / "n1.join"),
             "--data-dir",
-            str(three.directory / "n1" / "data"),
+            str(cluster.directory / "n1" / "data"),
             "--listen",
             f"127.0.0.1:{free_port()}",
         ],
@@ -244,106 +249,109 @@ def test_second_node_on_same_data_directory_is_rejected(three: ProcessCluster) -
         text=True,
         timeout=30,
         check=False,
-        env=three.environment,
+        env=cluster.environment,
     )
 
-    assert result.returncode == 3, result.stderr
+    assert result.returncode == STORAGE_EXIT_CODE, result.stderr
     assert "error:" in result.stderr
-    assert (three.status()["leader"], three.pid("n1")) == (leader, pid)
-    assert three.nodes()["n1"]["process"] == "running"
+    assert (cluster.status()["leader"], cluster.pid("n1")) == (leader, pid)
+    assert cluster.nodes()["n1"]["process"] == "running"
 
 
-def test_empty_or_foreign_data_directory_is_rejected(three: ProcessCluster) -> None:
-    three.run("node", "stop", "n1", "n2")
-    data, empty = three.directory / "n1" / "data", three.directory / "n1" / "empty"
+def test_empty_or_foreign_data_directory_is_rejected(cluster: ProcessCluster) -> None:
+    cluster.run("node", "stop", "n1", "n2")
+    data = cluster.directory / "n1" / "data"
+    empty = cluster.directory / "n1" / "empty"
     empty.mkdir()
     for replacement, reason in (
-        (three.directory / "n2" / "data", "belongs to node n2"),
+        (cluster.directory / "n2" / "data", "belongs to node n2"),
         (empty, "is missing or empty"),
     ):
         with swap_directories(data, replacement):
-            result = three.run("node", "start", "n1", code=1)
+            result = cluster.run("node", "start", "n1", code=ExitCode.ERROR)
         assert reason in result.stderr
-        assert three.nodes()["n1"]["process"] == "down"
+        assert cluster.nodes()["n1"]["process"] == "down"
 
 
-def test_data_directory_of_another_cluster_is_rejected(cluster: ClusterFactory) -> None:
-    made, other = cluster(1), cluster(1, name="other")
-    made.run("cluster", "stop")
-    data = made.directory / "n1" / "data"
-    data.rename(made.directory / "n1" / "original")
+def test_data_directory_of_another_cluster_is_rejected(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(1)
+    other = make_cluster(1, name="other")
+    cluster.run("cluster", "stop")
+    data = cluster.directory / "n1" / "data"
+    data.rename(cluster.directory / "n1" / "original")
     other.run("cluster", "stop")
     (other.directory / "n1" / "data").rename(data)
 
-    result = made.run("node", "start", "n1", code=1)
+    result = cluster.run("node", "start", "n1", code=ExitCode.ERROR)
     assert "n1 exited during startup (exit code 3)" in result.stderr
-    assert f"not to cluster {made.json('cluster', 'info')['cluster_id']}" in result.stderr
+    assert f"not to cluster {cluster.json('cluster', 'info')['cluster_id']}" in result.stderr
 
     data.rename(other.directory / "n1" / "data")
     other.run("cluster", "start")
     assert other.leader() == "n1"
 
 
-def test_recycled_pid_is_never_signalled(cluster: ClusterFactory) -> None:
-    made = cluster(1)
-    made.run("node", "stop", "n1")
+def test_recycled_pid_is_never_signalled(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(1)
+    cluster.run("node", "stop", "n1")
     with subprocess.Popen([sys.executable, "-S", "-c", "import signal; signal.pause()"]) as bystander:
         identity = identify(bystander.pid)
         assert identity is not None
         earlier = dataclasses.replace(identity, started=identity.started + "0")
         record = {**dataclasses.asdict(earlier), "started_at": "2026-01-01T00:00:00.000000Z"}
-        (made.directory / "n1" / "pid.json").write_text(json.dumps(record))
+        (cluster.directory / "n1" / "pid.json").write_text(json.dumps(record))
 
-        assert "already down" in made.run("kill", "n1").stdout
-        assert "already down" in made.run("node", "stop", "n1").stdout
-        made.run("cluster", "down")
+        assert "already down" in cluster.run("kill", "n1").stdout
+        assert "already down" in cluster.run("node", "stop", "n1").stdout
+        cluster.run("cluster", "down")
         assert bystander.poll() is None
         bystander.kill()
 
 
-def test_partition_isolates_leader_until_healed(three: ProcessCluster) -> None:
-    leader = three.leader()
+def test_partition_isolates_leader_until_healed(cluster: ProcessCluster) -> None:
+    leader = cluster.leader()
     others = sorted({"n1", "n2", "n3"} - {leader})
-    partition = three.json("partition", "--add", leader)
+    partition = cluster.json("partition", "--add", leader)
     assert sorted(map(sorted, partition["groups"])) == sorted([[leader], others])
-    assert wait_until(lambda: three.leader() in others, 30, "a leader on the majority's side")
-    three.run("heal")
-    assert three.json("status")["blocked_links"] == []
-    wait_until(lambda: three.nodes()[leader]["raft_role"] == "follower", 30, f"{leader} to follow")
+    assert wait_until(lambda: cluster.leader() in others, 30, "a leader on the majority's side")
+    cluster.run("heal")
+    assert cluster.json("status")["blocked_links"] == []
+    wait_until(lambda: cluster.nodes()[leader]["raft_role"] == "follower", 30, f"{leader} to follow")
 
 
-def test_one_way_partition_survives_restart(three: ProcessCluster) -> None:
-    three.run("partition", "--one-way", "n2", "n3")
-    assert three.json("status")["blocked_links"] == [{"from": "n2", "to": "n3"}]
-    three.run("kill", "n2")
-    three.run("kill", "n3")
-    three.run("node", "start", "n2", "n3")
-    assert three.json("status")["blocked_links"] == [{"from": "n2", "to": "n3"}]
+def test_one_way_partition_survives_restart(cluster: ProcessCluster) -> None:
+    cluster.run("partition", "--one-way", "n2", "n3")
+    assert cluster.json("status")["blocked_links"] == [{"from": "n2", "to": "n3"}]
+    cluster.run("kill", "n2")
+    cluster.run("kill", "n3")
+    cluster.run("node", "start", "n2", "n3")
+    assert cluster.json("status")["blocked_links"] == [{"from": "n2", "to": "n3"}]
 
 
-def test_heal_applies_to_node_that_was_down(three: ProcessCluster) -> None:
-    three.run("partition", "n3", "n1,n2")
-    three.run("kill", "n3")
-    three.run("heal")
-    three.run("node", "start", "n3")
-    assert three.json("status")["blocked_links"] == []
+def test_heal_applies_to_node_that_was_down(cluster: ProcessCluster) -> None:
+    cluster.run("partition", "n3", "n1,n2")
+    cluster.run("kill", "n3")
+    cluster.run("heal")
+    cluster.run("node", "start", "n3")
+    assert cluster.json("status")["blocked_links"] == []
 
 
-def test_failed_up_reports_reason_and_leaves_no_files(cluster: ClusterFactory) -> None:
-    made = cluster(0)
-    config = made.home / "bad.toml"
+def test_failed_up_reports_reason_and_leaves_no_files(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(0)
+    config = cluster.home / "bad.toml"
     config.write_text("no_such_setting = 1\n")
-    result = made.run("cluster", "up", "-n", "2", "--config", str(config), code=1)
+    result = cluster.run("cluster", "up", "-n", "2", "--config", str(config), code=ExitCode.ERROR)
     assert "no_such_setting" in result.stderr
-    assert not made.directory.exists()
+    assert not cluster.directory.exists()
 
 
-def test_use_selects_default_cluster(cluster: ClusterFactory) -> None:
-    first, second = cluster(1, name="one"), cluster(1, name="other")
+def test_use_selects_default_cluster(make_cluster: ClusterFactory) -> None:
+    first = make_cluster(1, name="one")
+    second = make_cluster(1, name="other")
     assert [row["name"] for row in first.json("cluster", "list")] == ["one", "other"]
     assert first.json("cluster", "info")["cluster_id"] != second.json("cluster", "info")["cluster_id"]
 
-    first.run("cluster", "use", "nowhere", code=3)
+    first.run("cluster", "use", "nowhere", code=ExitCode.NOT_FOUND)
     default = ProcessCluster("", first.home)
     for selected in (first, second):
         first.run("cluster", "use", selected.name)
@@ -353,27 +361,29 @@ def test_use_selects_default_cluster(cluster: ClusterFactory) -> None:
     assert second.status()["leader"] == "n1"
 
 
-def test_wait_blocks_until_condition_holds(three: ProcessCluster) -> None:
+def test_wait_blocks_until_condition_holds(cluster: ProcessCluster) -> None:
     for condition in ("leader", "healthy", "idle"):
-        assert three.json("cluster", "wait", "--for", condition)["condition"] == condition
-    three.run("cluster", "wait", "--for", "rain", code=2)
+        assert cluster.json("cluster", "wait", "--for", condition)["condition"] == condition
+    cluster.run("cluster", "wait", "--for", "rain", code=ExitCode.USAGE)
 
-    follower = next(name for name in ("n1", "n2") if name != three.leader())
-    three.run("kill", follower)
-    result = three.run("cluster", "wait", "--for", "healthy", "--timeout", "1s", code=124)
+    follower = next(name for name in ("n1", "n2") if name != cluster.leader())
+    cluster.run("kill", follower)
+    result = cluster.run(
+        "cluster", "wait", "--for", "healthy", "--timeout", "1s", code=ExitCode.WAIT_TIMED_OUT
+    )
     assert follower in result.stderr
-    three.run("cluster", "wait", "--for", "leader")
+    cluster.run("cluster", "wait", "--for", "leader")
 
 
-def test_node_logs_can_be_followed(three: ProcessCluster) -> None:
-    assert three.run("node", "logs", "n1").stdout
-    with three.start("node", "logs", "-f", "n1") as process:
+def test_node_logs_can_be_followed(cluster: ProcessCluster) -> None:
+    assert cluster.run("node", "logs", "n1").stdout
+    with cluster.start("node", "logs", "-f", "n1") as process:
         assert process.stdout is not None
         assert process.stdout.readline()
         process.send_signal(signal.SIGINT)
         assert process.wait(10) == ExitCode.INTERRUPTED
 
 
-def test_node_runs_in_own_session(three: ProcessCluster) -> None:
+def test_node_runs_in_own_session(cluster: ProcessCluster) -> None:
     """Terminal signals such as Ctrl-C must not reach the nodes."""
-    assert os.getsid(three.pid("n1")) == three.pid("n1")
+    assert os.getsid(cluster.pid("n1")) == cluster.pid("n1")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.e2e.originals.process_pool import POOL
+from tests.e2e.differential.process_pool import POOL
 from tests.support.process_cluster import ProcessCluster
 
 ENTRY_POINTS = """
@@ -94,22 +94,22 @@ with raftctl.Client() as client:
 """
 
 
-def test_every_entry_point_runs_coroutines(shared_pair: ProcessCluster) -> None:
-    result = POOL.run_on_cluster(shared_pair, ENTRY_POINTS)
+def test_every_entry_point_runs_coroutines(shared_small_cluster: ProcessCluster) -> None:
+    result = POOL.run_on_cluster(shared_small_cluster, ENTRY_POINTS)
     assert (result.exit_code, result.warnings) == (0, []), result.stderr
 
 
 @pytest.mark.parametrize(
     "wait", ["await asyncio.Event().wait()", "await asyncio.sleep(0)", "threading.Event().wait(1)"]
 )
-def test_cancellation_raises_cancelled_error(shared_pair: ProcessCluster, wait: str) -> None:
-    result = POOL.run_on_cluster(shared_pair, CANCELLATION.format(wait=wait))
+def test_cancellation_raises_cancelled_error(shared_small_cluster: ProcessCluster, wait: str) -> None:
+    result = POOL.run_on_cluster(shared_small_cluster, CANCELLATION.format(wait=wait))
     assert result.exit_code == 0, result.stderr
 
 
 @pytest.mark.parametrize("steps", ["exit_in_a_subtask", "alarm", "keep_loop, close_loop"])
 def test_aborted_or_closed_loop_does_not_affect_the_next_call(
-    shared_pair: ProcessCluster, steps: str
+    shared_small_cluster: ProcessCluster, steps: str
 ) -> None:
-    result = POOL.run_on_cluster(shared_pair, ISOLATION.format(steps=steps))
+    result = POOL.run_on_cluster(shared_small_cluster, ISOLATION.format(steps=steps))
     assert result.exit_code == 0, result.stderr

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from raftd.base.filesystem import RealFileSystem
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
+from raftd.errors import ExitCode
 from raftd.storage.segment import SECTOR_BYTES, WalRecord, decode_header, scan_record
 from raftd.storage.snapshot_files import open_snapshots
 from tests.e2e.writes import isolate_during_writes
@@ -43,13 +44,13 @@ def tear_last_large_record(segment: Path) -> None:
     segment.write_bytes(data[: final_sectors[-1]].ljust(len(data), b"\0"))
 
 
-def test_flipped_bit_stops_only_affected_node(cluster: ClusterFactory) -> None:
-    made = cluster(3)
-    made.run("submit", "noop", "--array", "0-49", "--wait")
-    victim = next(name for name in ("n1", "n2", "n3") if name != made.leader())
-    made.run("node", "stop", victim)
+def test_flipped_bit_stops_only_affected_node(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(3)
+    cluster.run("submit", "noop", "--array", "0-49", "--wait")
+    victim = next(name for name in ("n1", "n2", "n3") if name != cluster.leader())
+    cluster.run("node", "stop", victim)
 
-    segment = list_segments(made, victim)[0]
+    segment = list_segments(cluster, victim)[0]
     with segment.open("r+b") as file:
         offset = used_bytes(segment) // 2
         file.seek(offset)
@@ -57,52 +58,54 @@ def test_flipped_bit_stops_only_affected_node(cluster: ClusterFactory) -> None:
         file.seek(offset)
         file.write(bytes([byte[0] ^ 0x10]))
 
-    result = made.run("node", "start", victim, code=1)
+    result = cluster.run("node", "start", victim, code=ExitCode.ERROR)
     assert f"corruption in {segment}" in result.stderr
     assert f"try: raftctl node replace {victim}" in result.stderr
     assert f"{victim} exited during startup (exit code 3)" in result.stderr
-    assert made.json("submit", "noop", "--wait")["state"] == "succeeded"
+    assert cluster.json("submit", "noop", "--wait")["state"] == "succeeded"
 
-    result = made.run("node", "start", victim, code=1)
+    result = cluster.run("node", "start", victim, code=ExitCode.ERROR)
     assert segment.name in result.stderr, "the corrupt log must be left unchanged"
 
 
-def test_torn_final_record_is_truncated_on_start(cluster: ClusterFactory, patient: tuple[str, str]) -> None:
+def test_torn_final_record_is_truncated_on_start(
+    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
+) -> None:
     """An isolated leader wrote the record and never acknowledged it, so truncation is safe."""
-    made = cluster(3, *patient)
-    made.run("submit", "noop", "--array", "0-49", "--wait")
-    victim = made.leader()
-    writes = isolate_during_writes(made, victim, payload=bytes(range(1, 251)) * 10)
-    made.run("kill", victim)
-    tear_last_large_record(list_segments(made, victim)[-1])
+    cluster = make_cluster(3, *stable_leader)
+    cluster.run("submit", "noop", "--array", "0-49", "--wait")
+    victim = cluster.leader()
+    writes = isolate_during_writes(cluster, victim, payload=bytes(range(1, 251)) * 10)
+    cluster.run("kill", victim)
+    tear_last_large_record(list_segments(cluster, victim)[-1])
 
-    made.run("heal")
-    made.run("node", "start", victim)
-    assert "torn write at the end of the log" in made.run("node", "logs", victim).stdout
+    cluster.run("heal")
+    cluster.run("node", "start", victim)
+    assert "torn write at the end of the log" in cluster.run("node", "logs", victim).stdout
 
     def is_caught_up() -> bool:
-        nodes = made.json("raft", "status")["nodes"]
+        nodes = cluster.json("raft", "status")["nodes"]
         return len({(node["commit_index"], node["last_index"]) for node in nodes}) == 1
 
     wait_until(is_caught_up, 30, "the node has caught up")
 
-    made.run("submit", "noop", "--wait")
-    request_ids = {task["request_id"] for task in made.tasks()}
+    cluster.run("submit", "noop", "--wait")
+    request_ids = {task["request_id"] for task in cluster.tasks()}
     assert writes.acknowledged <= request_ids
     assert not writes.after_isolation & request_ids
 
 
 def test_node_that_lost_acknowledged_entries_is_rejected(
-    cluster: ClusterFactory,
+    make_cluster: ClusterFactory,
 ) -> None:
     """The loss is detected even under a new leader, which does not know what the node acknowledged."""
-    made = cluster(3)
-    made.run("submit", "noop", "--array", "0-11", "--wait")
-    leader = made.leader()
+    cluster = make_cluster(3)
+    cluster.run("submit", "noop", "--array", "0-11", "--wait")
+    leader = cluster.leader()
     victim, successor = (name for name in ("n1", "n2", "n3") if name != leader)
-    made.run("kill", victim)
+    cluster.run("kill", victim)
 
-    segment = list_segments(made, victim)[-1]
+    segment = list_segments(cluster, victim)[-1]
     used_sectors = math.ceil(used_bytes(segment) / SECTOR_BYTES)
     with segment.open("r+b") as file:
         # Keep the first half, which contains a hard state (term and vote). Without one, the node reports another error.
@@ -110,15 +113,15 @@ def test_node_that_lost_acknowledged_entries_is_rejected(
         file.seek((used_sectors - lost_sectors) * SECTOR_BYTES)
         file.write(bytes(lost_sectors * SECTOR_BYTES))
 
-    made.run("raft", "transfer-leader", successor)
-    result = made.run("node", "start", victim, code=1)
+    cluster.run("raft", "transfer-leader", successor)
+    result = cluster.run("node", "start", victim, code=ExitCode.ERROR)
     assert "lost acknowledged entries or votes" in result.stderr
     assert f"try: raftctl node replace {victim}" in result.stderr
-    status = made.run("status", "--check", code=7)
+    status = cluster.run("status", "--check", code=ExitCode.DEGRADED)
     assert victim in status.stdout
 
-    made.run("node", "replace", victim)
-    wait_until(lambda: made.run("status", "--check", code=None).code == 0, 30, "the cluster is healthy")
+    cluster.run("node", "replace", victim)
+    wait_until(lambda: cluster.run("status", "--check", code=None).code == 0, 30, "the cluster is healthy")
 
 
 def corrupt_snapshot_state(cluster: ProcessCluster, node: str) -> None:
@@ -138,21 +141,21 @@ def corrupt_snapshot_state(cluster: ProcessCluster, node: str) -> None:
     files.publish(writer)
 
 
-def test_diverged_node_exits_and_can_be_replaced(cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_diverged_node_exits_and_can_be_replaced(make_cluster: ClusterFactory, tmp_path: Path) -> None:
     settings = tmp_path / "settings.toml"
     settings.write_text(f"{STABLE_LEADER_CONFIG}consistency_check_interval = 1\n")
-    made = cluster(3, "--config", str(settings))
-    victim = next(name for name in ("n1", "n2", "n3") if name != made.leader())
-    made.run("raft", "snapshot", victim)
-    made.run("node", "stop", victim)
-    corrupt_snapshot_state(made, victim)
+    cluster = make_cluster(3, "--config", str(settings))
+    victim = next(name for name in ("n1", "n2", "n3") if name != cluster.leader())
+    cluster.run("raft", "snapshot", victim)
+    cluster.run("node", "stop", victim)
+    corrupt_snapshot_state(cluster, victim)
 
-    made.run("node", "start", victim, code=None)  # the node may exit before it is ready
+    cluster.run("node", "start", victim, code=None)  # the node may exit before it is ready
     finding = f"{victim} exited because its state diverged from the majority"
-    wait_until(lambda: finding in made.run("doctor", code=None).stdout, 60, "the node has exited")
-    result = made.run("node", "start", victim, code=1)
+    wait_until(lambda: finding in cluster.run("doctor", code=None).stdout, 60, "the node has exited")
+    result = cluster.run("node", "start", victim, code=ExitCode.ERROR)
     assert "state diverges from the majority" in result.stderr
     assert f"try: raftctl node replace {victim}" in result.stderr
 
-    made.run("node", "replace", victim)
-    wait_until(lambda: made.run("status", "--check", code=None).code == 0, 30, "the cluster is healthy")
+    cluster.run("node", "replace", victim)
+    wait_until(lambda: cluster.run("status", "--check", code=None).code == 0, 30, "the cluster is healthy")

@@ -27,18 +27,19 @@ TASK_COUNTS = (
 
 
 @pytest.fixture(scope="module")
-def three() -> Iterator[ProcessCluster]:
+def cluster() -> Iterator[ProcessCluster]:
     """Three nodes with two slots each."""
     with new_home() as home:
-        made = ProcessCluster("test", home)
-        made.run("cluster", "up", "-n", "3", "--slots", "2")
-        yield made
+        cluster = ProcessCluster("test", home)
+        cluster.run("cluster", "up", "-n", "3", "--slots", "2")
+        yield cluster
 
 
 @contextmanager
 def recording_browser(home: Path) -> Iterator[Path]:
     """Point ``--open`` at a fake browser. Yield the file in which it records its arguments."""
-    program, arguments = home / "browser", home / "arguments"
+    program = home / "browser"
+    arguments = home / "arguments"
     program.write_text(f'#!/bin/sh\necho "$@" >{arguments}.new\nmv {arguments}.new {arguments}\n')
     program.chmod(0o700)
     with pytest.MonkeyPatch.context() as patch:
@@ -48,8 +49,8 @@ def recording_browser(home: Path) -> Iterator[Path]:
 
 
 @pytest.fixture(scope="module")
-def page(three: ProcessCluster) -> Iterator[Page]:
-    with open_dashboard(three) as dashboard:
+def page(cluster: ProcessCluster) -> Iterator[Page]:
+    with open_dashboard(cluster) as dashboard:
         yield dashboard
 
 
@@ -110,11 +111,11 @@ def confirm(page: Page) -> str:
 
 
 def test_job_progress_and_controls_survive_leader_failure(
-    three: ProcessCluster, page: Page, tmp_path: Path
+    cluster: ProcessCluster, page: Page, tmp_path: Path
 ) -> None:
     # The tasks wait for a file, so that none finishes before the dashboard has shown the job.
     go = tmp_path / "go"
-    three.run(
+    cluster.run(
         "submit", "--array", "0-59", "shell", "--", "sh", "-c", f"until [ -e {go} ]; do sleep 0.1; done"
     )
     page.wait("document.querySelector('#job-rows').textContent.includes('of 60')", TIMEOUT_S)
@@ -130,7 +131,7 @@ def test_job_progress_and_controls_survive_leader_failure(
     page.wait("document.querySelector('#job-rows').textContent.includes('60 succeeded in ')", TIMEOUT_S)
     page.wait(f"{TASK_COUNTS} === '0 pending, 0 running, 60 succeeded, 0 failed'", TIMEOUT_S)
 
-    three.run("submit", "--array", "0-9", "sleep", "100")
+    cluster.run("submit", "--array", "0-9", "sleep", "100")
     page.wait("document.querySelector('#job-rows tr:nth-child(2)') !== null", TIMEOUT_S)
     assert page.press("#job-rows tr:first-child button + button") == "Pause"
     wait_for_text(page, "#notice", "Paused 10 tasks")
@@ -141,7 +142,7 @@ def test_job_progress_and_controls_survive_leader_failure(
     page.press("#job-rows tr:first-child button")
     assert confirm(page) == "Cancel 10 tasks"
     wait_for_text(page, "#job-rows tr:first-child", "10 cancelled")
-    assert {job["cancelled"] for job in three.json("job", "list")} == {0, 10}
+    assert {job["cancelled"] for job in cluster.json("job", "list")} == {0, 10}
 
 
 ENTRIES = """Object.fromEntries([...document.querySelectorAll('#logs tr')].map(row =>
@@ -189,10 +190,12 @@ def test_log_view_shows_partitioned_leader_entries_being_replaced() -> None:
             page.wait("document.querySelector('#faults').textContent.startsWith('Kill n')", TIMEOUT_S)
 
 
-def test_bulk_retry_includes_only_finished_tasks(three: ProcessCluster, page: Page) -> None:
-    three.run("submit", "--name", "retrying", "--retries", "1", "--backoff", "1h..1h", "shell", "--", "false")
+def test_bulk_retry_includes_only_finished_tasks(cluster: ProcessCluster, page: Page) -> None:
+    cluster.run(
+        "submit", "--name", "retrying", "--retries", "1", "--backoff", "1h..1h", "shell", "--", "false"
+    )
     wait_for_text(page, "#task-rows", "pending: exit status 1")
-    three.run("submit", "--name", "finished-task", "shell", "--", "false")
+    cluster.run("submit", "--name", "finished-task", "shell", "--", "false")
     fill_in(page, "#state", "failed")
     wait_for_text(page, "#task-rows", "finished-task")
 
@@ -202,9 +205,9 @@ def test_bulk_retry_includes_only_finished_tasks(three: ProcessCluster, page: Pa
     fill_in(page, "#state", "")
 
 
-def test_retry_reports_requeued_task_count(three: ProcessCluster, page: Page) -> None:
-    failing = three.submit("shell", "--", "false")
-    dependent = three.submit("--after", failing, "noop")
+def test_retry_reports_requeued_task_count(cluster: ProcessCluster, page: Page) -> None:
+    failing = cluster.submit("shell", "--", "false")
+    dependent = cluster.submit("--after", failing, "noop")
     page.run(f"location.hash = '{dependent}'")
     wait_for_text(page, "#details", "cancelled")
     page.run(f"location.hash = '{failing}'")
@@ -214,12 +217,12 @@ def test_retry_reports_requeued_task_count(three: ProcessCluster, page: Page) ->
     page.run("location.hash = ''")
 
 
-def test_old_jobs_and_failure_reasons_are_collapsed(three: ProcessCluster, page: Page) -> None:
-    pending_job = three.run(
+def test_old_jobs_and_failure_reasons_are_collapsed(cluster: ProcessCluster, page: Page) -> None:
+    pending_job = cluster.run(
         "submit", "-q", "noop", "--array", "1-2", "--require", "never=yes", "--name", "present"
     )
     for status in range(11, 15):
-        three.run(
+        cluster.run(
             "submit", "--array", "1-1", "--name", f"old-{status}", "shell", "--", "sh", "-c", f"exit {status}"
         )
     wait_for_text(page, "#reason-rows", " ago")
@@ -235,11 +238,13 @@ def test_old_jobs_and_failure_reasons_are_collapsed(three: ProcessCluster, page:
         page.press(button)
         page.wait(f"document.querySelector('{rows}').children.length === 3", TIMEOUT_S)
     wait_for_text(page, "#job-rows", "present")
-    three.run("cancel", pending_job.stdout.strip())
+    cluster.run("cancel", pending_job.stdout.strip())
 
 
-def test_task_row_updates_while_list_request_hangs(three: ProcessCluster, page: Page, tmp_path: Path) -> None:
-    task = three.submit("shell", "--", "sh", "-c", f"until [ -e {tmp_path}/go ]; do sleep 0.1; done")
+def test_task_row_updates_while_list_request_hangs(
+    cluster: ProcessCluster, page: Page, tmp_path: Path
+) -> None:
+    task = cluster.submit("shell", "--", "sh", "-c", f"until [ -e {tmp_path}/go ]; do sleep 0.1; done")
     row = f"#task-rows [data-key='{task[1:]}']"
     wait_for_text(page, row, "running")
     page.run("""{
@@ -254,9 +259,9 @@ def test_task_row_updates_while_list_request_hangs(three: ProcessCluster, page: 
         page.run("release()")
 
 
-def test_task_output_is_scrolled_to_bottom(three: ProcessCluster, page: Page) -> None:
-    task = three.submit("shell", "--", "seq", "500")
-    three.run("wait", task)
+def test_task_output_is_scrolled_to_bottom(cluster: ProcessCluster, page: Page) -> None:
+    task = cluster.submit("shell", "--", "seq", "500")
+    cluster.run("wait", task)
     page.run(f"location.hash = '{task}'")
     wait_for_text(page, "#details pre", "500")
     assert page.run(
@@ -336,18 +341,18 @@ def test_failed_task_among_20_000_can_be_found_and_retried(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(("role", "expected"), [("submitter", ["Cancel own"]), ("viewer", [])])
-def test_unauthorized_actions_are_hidden(three: ProcessCluster, role: str, expected: list[str]) -> None:
+def test_unauthorized_actions_are_hidden(cluster: ProcessCluster, role: str, expected: list[str]) -> None:
     join_file = f"{role}.join"
     program = find_chromium()
     assert program is not None
-    three.run("cluster", "invite", role, "--role", role)
+    cluster.run("cluster", "invite", role, "--role", role)
     submit_pending = ("submit", "noop", "--array", "1-2", "--require", "never=yes", "--name")
-    three.run(*submit_pending, f"not-for-{role}")
+    cluster.run(*submit_pending, f"not-for-{role}")
     if expected:
-        three.run("--join-file", join_file, *submit_pending, "own")
+        cluster.run("--join-file", join_file, *submit_pending, "own")
 
     with (
-        three.start("--join-file", join_file, "dashboard", "--port", "0") as server,
+        cluster.start("--join-file", join_file, "dashboard", "--port", "0") as server,
         kill_on_exit(server),
         browser(program) as page,
     ):
@@ -358,7 +363,7 @@ def test_unauthorized_actions_are_hidden(three: ProcessCluster, role: str, expec
         labels = page.run(f"[...{buttons}].map(element => element.ariaLabel)")
         assert [label.rpartition(" ")[0] for label in labels] == expected
         assert page.errors == []
-    three.run("cancel", "--all-owners")
+    cluster.run("cancel", "--all-owners")
 
 
 def test_assets_are_small_and_self_hosted(page: Page) -> None:

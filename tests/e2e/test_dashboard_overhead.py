@@ -127,7 +127,8 @@ def test_timeline_draw_time_with_100_000_attempts(dashboard: OpenDashboard) -> N
 
 def test_idle_browser_cpu_usage(dashboard: OpenDashboard) -> None:
     """A browser uses CPU even for a blank page, so that baseline is subtracted."""
-    page, pids = dashboard.page, dashboard.browser_pids
+    page = dashboard.page
+    pids = dashboard.browser_pids
     page.open("about:blank")
     wait_idle(page)
     baseline = measure_cpu_percent(page, pids)
@@ -142,7 +143,8 @@ def test_idle_browser_cpu_usage(dashboard: OpenDashboard) -> None:
 
 def test_leader_cpu_overhead_with_ten_subscribers(dashboard: OpenDashboard) -> None:
     """Measurements with and without subscribers are interleaved under a steady task load."""
-    cluster, page = dashboard.cluster, dashboard.page
+    cluster = dashboard.cluster
+    page = dashboard.page
     page.open("about:blank")
     leader = [cluster.pid(cluster.leader())]
     cluster.submit("--array", "0-9999", "sleep", "0.5")
@@ -170,6 +172,7 @@ def wait_idle(page: Page, window_s: float = WINDOW_S) -> None:
 
 def measure_cpu_percent(page: Page, pids: list[int], window_s: float = WINDOW_S) -> float:
     """Return the processes' CPU usage as a percentage of one core."""
-    before_ms, start_s = cpu_ms(pids), time.monotonic()
+    before_ms = cpu_ms(pids)
+    start_s = time.monotonic()
     wait_idle(page, window_s)
     return (cpu_ms(pids) - before_ms) / (time.monotonic() - start_s) / 10

@@ -15,21 +15,21 @@ FD_LIMIT = 200
 
 
 def test_connection_flood_does_not_block_log_writes(
-    cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    make_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made = cluster(0)
+    cluster = make_cluster(0)
     config = tmp_path / "raftd.toml"
     config.write_text("segment_bytes = 65536\n")
     argv = [sys.executable, "-m", "raftctl", "cluster", "up", "-n", "1", "--slots=1", "--config", str(config)]
     limited_argv = ["sh", "-c", f'ulimit -n {FD_LIMIT} && exec "$@"', "sh", *argv]
     subprocess.run(
-        limited_argv, check=True, capture_output=True, cwd=made.home, env=made.environment, timeout=60
+        limited_argv, check=True, capture_output=True, cwd=cluster.home, env=cluster.environment, timeout=60
     )
-    pid = made.pid("n1")
-    host, _, port = made.nodes()["n1"]["address"].rpartition(":")
+    pid = cluster.pid("n1")
+    host, _, port = cluster.nodes()["n1"]["address"].rpartition(":")
 
-    monkeypatch.setenv("XDG_STATE_HOME", str(made.home))
-    with Client(cluster=made.name) as client, ExitStack() as connections:
+    monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
+    with Client(cluster=cluster.name) as client, ExitStack() as connections:
         client.wait([client.submit(Submission("noop")).task_id], timeout=60)  # now the client is connected
         for _ in range(FD_LIMIT + 50):
             connections.enter_context(socket.create_connection((host, int(port)), 10))
@@ -37,5 +37,5 @@ def test_connection_flood_does_not_block_log_writes(
         task_ids = [client.submit(large_task).task_id for _ in range(20)]  # enough for several log segments
         assert {task.state for task in client.wait(task_ids, timeout=60)} == {"succeeded"}
 
-    made.run("submit", "noop", "--wait")
-    assert made.pid("n1") == pid
+    cluster.run("submit", "noop", "--wait")
+    assert cluster.pid("n1") == pid

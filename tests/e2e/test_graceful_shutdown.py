@@ -12,23 +12,23 @@ from tests.support.process_cluster import ClusterFactory, ProcessCluster, shell
 from tests.support.waiting import wait_until
 
 
-def start_saving_task(made: ProcessCluster, directory: Path) -> None:
+def start_saving_task(cluster: ProcessCluster, directory: Path) -> None:
     """Run a task that handles SIGTERM by saving once the file ``go`` exists. Later attempts succeed immediately."""
-    save = "touch told; until [ -e go ]; do sleep 0.1; done; touch saved; exit"
+    save = "touch terminated; until [ -e go ]; do sleep 0.1; done; touch saved; exit"
     script = (
         f"cd {directory}; [ -e runs ] && exit; trap '{save}' TERM; touch runs; while :; do sleep 0.1; done"
     )
-    made.submit("--grace", "10m", *shell(script))
+    cluster.submit("--grace", "10m", *shell(script))
     wait_until((directory / "runs").exists, 60, "the task runs")
 
 
-def test_node_stop_waits_for_task_grace_period(cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_node_stop_waits_for_task_grace_period(make_cluster: ClusterFactory, tmp_path: Path) -> None:
     config = tmp_path / "raftd.toml"
     config.write_text("stop_grace_ms = 0")
-    made = cluster(1, "--slots", "1", "--config", str(config))
-    start_saving_task(made, tmp_path)
+    cluster = make_cluster(1, "--slots", "1", "--config", str(config))
+    start_saving_task(cluster, tmp_path)
 
-    with made.start("node", "stop", "n1") as process:
+    with cluster.start("node", "stop", "n1") as process:
         assert process.stderr is not None
         select.select([process.stderr], [], [], 60)
         (tmp_path / "go").touch()
@@ -40,19 +40,19 @@ def test_node_stop_waits_for_task_grace_period(cluster: ClusterFactory, tmp_path
 
 
 @pytest.mark.parametrize("signum", [signal.SIGINT, pytest.param(signal.SIGQUIT, marks=pytest.mark.nightly)])
-def test_second_signal_aborts_grace_period(cluster: ClusterFactory, tmp_path: Path, signum: int) -> None:
+def test_second_signal_aborts_grace_period(make_cluster: ClusterFactory, tmp_path: Path, signum: int) -> None:
     config = tmp_path / "raftd.toml"
     config.write_text("stop_grace_ms = 600000" if signum == signal.SIGINT else "")
-    made = cluster(1, "--slots", "1", "--config", str(config))
-    start_saving_task(made, tmp_path)
-    node = made.process("n1")
+    cluster = make_cluster(1, "--slots", "1", "--config", str(config))
+    start_saving_task(cluster, tmp_path)
+    node = cluster.process("n1")
     assert node is not None
 
     os.kill(node.pid, signal.SIGTERM)
-    wait_until((tmp_path / "told").exists, 60, "the task receives SIGTERM")
+    wait_until((tmp_path / "terminated").exists, 60, "the task receives SIGTERM")
     os.kill(node.pid, signum)
     wait_until(lambda: not is_alive(node), 60, "the node exits")
 
-    made.run("cluster", "start")
-    made.run("wait", "t1")
-    assert "when its node shut down" in made.task("t1")["attempts"][0]["reason"]
+    cluster.run("cluster", "start")
+    cluster.run("wait", "t1")
+    assert "when its node shut down" in cluster.task("t1")["attempts"][0]["reason"]

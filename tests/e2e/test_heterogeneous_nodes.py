@@ -31,10 +31,10 @@ class MissingOn:
 
 
 @pytest.fixture(autouse=True)
-def nodes(pair: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    for key, value in pair.environment.items():
+def nodes(small_cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    for key, value in small_cluster.environment.items():
         monkeypatch.setenv(key, value)
-    return sorted(pair.nodes())
+    return sorted(small_cluster.nodes())
 
 
 @pytest.mark.parametrize("options", [{}, {"name": "named"}])
@@ -59,10 +59,10 @@ def test_import_error_lists_nodes_missing_module(nodes: list[str]) -> None:
 
 
 def test_python_mismatch_rejects_local_call_and_queues_remote_call(
-    pair: ProcessCluster, nodes: list[str], caplog: pytest.LogCaptureFixture
+    small_cluster: ProcessCluster, nodes: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    address = pair.nodes()[nodes[0]]["address"]
-    with Client() as local, RaftExecutor(cluster=pair.endpoints(address)) as remote:
+    address = small_cluster.nodes()[nodes[0]]["address"]
+    with Client() as local, RaftExecutor(cluster=small_cluster.endpoints(address)) as remote:
         try:
             for node in nodes:
                 local.admin.set_labels(node, labels={"python": "2.7"})

@@ -98,12 +98,12 @@ PROGRAMS = {
 }
 
 
-def run_program(pair: ProcessCluster, tmp_path: Path, source: str) -> None:
+def run_program(small_cluster: ProcessCluster, tmp_path: Path, source: str) -> None:
     (tmp_path / "program.py").write_text(PRELUDE + dedent(source))
     result = subprocess.run(
         [sys.executable, "program.py"],
         cwd=tmp_path,
-        env={**pair.environment, "RAFTCTL_CLUSTER": pair.name},
+        env={**small_cluster.environment, "RAFTCTL_CLUSTER": small_cluster.name},
         capture_output=True,
         text=True,
         timeout=DEADLINE_S,
@@ -114,12 +114,14 @@ def run_program(pair: ProcessCluster, tmp_path: Path, source: str) -> None:
 
 
 @pytest.mark.parametrize("case", PROGRAMS)
-def test_ctrl_c_stops_running_call_gracefully(pair: ProcessCluster, tmp_path: Path, case: str) -> None:
-    run_program(pair, tmp_path, PROGRAMS[case])
+def test_ctrl_c_stops_running_call_gracefully(
+    small_cluster: ProcessCluster, tmp_path: Path, case: str
+) -> None:
+    run_program(small_cluster, tmp_path, PROGRAMS[case])
     wait_until((tmp_path / "saved").exists, DEADLINE_S, "the call's SIGTERM handler finishes")
 
 
-def test_calls_submitted_after_ctrl_c_finish(pair: ProcessCluster, tmp_path: Path) -> None:
+def test_calls_submitted_after_ctrl_c_finish(small_cluster: ProcessCluster, tmp_path: Path) -> None:
     program = """
         def clean_up(name):
             threading.Event().wait(0.5)
@@ -132,6 +134,6 @@ def test_calls_submitted_after_ctrl_c_finish(pair: ProcessCluster, tmp_path: Pat
                     second.submit(clean_up, "cleaned")
                     raise ValueError
             except ValueError: executor.submit(clean_up, "released")"""
-    run_program(pair, tmp_path, program)
+    run_program(small_cluster, tmp_path, program)
     assert (tmp_path / "cleaned").exists()
     assert (tmp_path / "released").exists()

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from raftd.app.process import STORAGE_EXIT_CODE
 from raftd.errors import ExitCode
 from raftd.security.join_file import read
 from tests.support.ports import free_port, free_ports
@@ -21,30 +22,30 @@ NodeStarter = Callable[..., tuple["subprocess.Popen[bytes]", Path]]
 
 
 @pytest.fixture
-def made(home: Path) -> ProcessCluster:
+def cluster(home: Path) -> ProcessCluster:
     """Runs commands in the directory that holds the join files."""
     return ProcessCluster("test", home)
 
 
-def prepare(made: ProcessCluster, size: int) -> None:
+def prepare(cluster: ProcessCluster, size: int) -> None:
     """Write the join files of a new cluster. No member is started."""
-    made.run("cluster", "prepare", "test", *(f"127.0.0.1:{port}" for port in free_ports(size)))
+    cluster.run("cluster", "prepare", "test", *(f"127.0.0.1:{port}" for port in free_ports(size)))
 
 
-def wait_until_ready(made: ProcessCluster, file: str) -> None:
+def wait_until_ready(cluster: ProcessCluster, file: str) -> None:
     def is_ready() -> bool:
-        return made.run("--join-file", file, "status", "--check", code=None).code == 0
+        return cluster.run("--join-file", file, "status", "--check", code=None).code == 0
 
     wait_until(is_ready, 60, "all nodes are ready")
 
 
 @pytest.fixture
-def start_node(made: ProcessCluster) -> Iterator[NodeStarter]:
+def start_node(cluster: ProcessCluster) -> Iterator[NodeStarter]:
     """Yield a function that starts a node from its join file and returns the process and its output file."""
     processes: list[subprocess.Popen[bytes]] = []
 
     def run(name: str, *options: str) -> tuple[subprocess.Popen[bytes], Path]:
-        log = made.home / f"{name}-{len(processes)}.log"
+        log = cluster.home / f"{name}-{len(processes)}.log"
         with log.open("wb") as file:
             argv = [sys.executable, "-m", "raftd", "run", "--join-file", f"{name}.join", *options]
             processes.append(
@@ -53,8 +54,8 @@ def start_node(made: ProcessCluster) -> Iterator[NodeStarter]:
                     stdin=subprocess.DEVNULL,
                     stdout=file,
                     stderr=file,
-                    cwd=made.home,
-                    env=made.environment,
+                    cwd=cluster.home,
+                    env=cluster.environment,
                 )
             )
         return processes[-1], log
@@ -67,12 +68,12 @@ def start_node(made: ProcessCluster) -> Iterator[NodeStarter]:
 
 
 def test_members_bootstrap_restart_and_recover_from_disk_loss(
-    made: ProcessCluster, start_node: NodeStarter
+    cluster: ProcessCluster, start_node: NodeStarter
 ) -> None:
     def stores() -> dict[str, Path]:
-        return {path.parent.name: path.parent for path in made.home.glob("raftd/test-*/*/identity.json")}
+        return {path.parent.name: path.parent for path in cluster.home.glob("raftd/test-*/*/identity.json")}
 
-    prepare(made, 3)
+    prepare(cluster, 3)
     # Two members are a majority, but bootstrap waits for the third, even after a restart.
     start_node("n2")
     blocked_node, log = start_node("n1")
@@ -84,29 +85,29 @@ def test_members_bootstrap_restart_and_recover_from_disk_loss(
     assert not stores()
     status = ("--join-file", "n1.join", "status")
     wait_until(
-        lambda: "; missing: n3\ntry: start n3" in made.run(*status, code=ExitCode.UNAVAILABLE).stderr,
+        lambda: "; missing: n3\ntry: start n3" in cluster.run(*status, code=ExitCode.UNAVAILABLE).stderr,
         COMMAND_TIMEOUT_S,
         "the status names the missing member",
     )
 
     start_node("n3")
-    wait_until_ready(made, "n1.join")
-    assert made.run(*status).stdout.splitlines()[1].split()[0] == "test"
+    wait_until_ready(cluster, "n1.join")
+    assert cluster.run(*status).stdout.splitlines()[1].split()[0] == "test"
     assert stores().keys() == {"n1", "n2", "n3"}
     # The members allow all kinds of tasks.
-    made.run("--join-file", "n1.join", "submit", "shell", "--wait", "--", "true")
+    cluster.run("--join-file", "n1.join", "submit", "shell", "--wait", "--", "true")
 
     # Key rotation waits for a stopped member, which restarts with the same command.
     node.terminate()
     node.wait(COMMAND_TIMEOUT_S)
     rotate_key = ("--join-file", "n2.join", "cluster", "rotate-key")
-    result = made.run(*rotate_key, "--timeout", "2s", code=ExitCode.WAIT_TIMED_OUT)
+    result = cluster.run(*rotate_key, "--timeout", "2s", code=ExitCode.WAIT_TIMED_OUT)
     assert "raftctl node remove n1" in result.stderr
     assert "raftctl --join-file n2.join" in result.stderr
     restarted_node, log = start_node("n1")
     wait_for_log(log, "incarnation 2) serving on")
-    made.run(*rotate_key)
-    keys = {read(made.home / f"{name}.join").signing_key for name in ("n1", "n2", "n3")}
+    cluster.run(*rotate_key)
+    keys = {read(cluster.home / f"{name}.join").signing_key for name in ("n1", "n2", "n3")}
     assert [key.count("BEGIN PRIVATE KEY") for key in keys] == [1]
 
     # After disk loss, the same command must not create an empty store: the member could vote twice.
@@ -114,59 +115,63 @@ def test_members_bootstrap_restart_and_recover_from_disk_loss(
     restarted_node.wait(COMMAND_TIMEOUT_S)
     shutil.rmtree(stores()["n1"])
     rejected_node, log = start_node("n1")
-    assert rejected_node.wait(COMMAND_TIMEOUT_S) == 3
+    assert rejected_node.wait(COMMAND_TIMEOUT_S) == STORAGE_EXIT_CODE
     assert "has seen incarnation " in log.read_text()
     assert "raftctl node replace n1" in log.read_text()
     assert stores().keys() == {"n2", "n3"}
 
     # The member rejoins under its old name with a new store. A live member cannot be replaced.
-    old_id = read(made.home / "n1.join").store_id
+    old_id = read(cluster.home / "n1.join").store_id
     replace = ("--join-file", "n2.join", "node", "replace")
-    made.run(*replace, "n3", "n3", code=ExitCode.REJECTED)
-    made.run("--join-file", "n2.join", "cluster", "wait", "--for", "leader")
+    cluster.run(*replace, "n3", "n3", code=ExitCode.REJECTED)
+    cluster.run("--join-file", "n2.join", "cluster", "wait", "--for", "leader")
     with ThreadPoolExecutor(1) as pool:
-        replacement = pool.submit(made.json, *replace, "n1", "n1")
-        wait_until(lambda: read(made.home / "n1.join").address, COMMAND_TIMEOUT_S, "the file is replaced")
+        replacement = pool.submit(cluster.json, *replace, "n1", "n1")
+        wait_until(lambda: read(cluster.home / "n1.join").address, COMMAND_TIMEOUT_S, "the file is replaced")
         start_node("n1")
         member = replacement.result()
     assert sorted(member["voters"]) == ["n1", "n2", "n3"]
     assert int(member["store_id"], 16) != old_id
 
 
-def test_workers_and_users_join_by_invitation(made: ProcessCluster, start_node: NodeStarter) -> None:
-    prepare(made, 1)
+def test_workers_and_users_join_by_invitation(cluster: ProcessCluster, start_node: NodeStarter) -> None:
+    prepare(cluster, 1)
     start_node("n1")
-    wait_until_ready(made, "n1.join")
+    wait_until_ready(cluster, "n1.join")
     as_member = ("--join-file", "n1.join")
-    made.run(*as_member, "cluster", "invite", "gpu", "--role", "worker", "--expires", "1d", "--allow", "none")
-    made.run(*as_member, "cluster", "invite", "anna", "--role", "operator")
-    assert [row["name"] for row in made.json(*as_member, "cluster", "invitations")] == ["gpu", "anna"]
+    cluster.run(
+        *as_member, "cluster", "invite", "gpu", "--role", "worker", "--expires", "1d", "--allow", "none"
+    )
+    cluster.run(*as_member, "cluster", "invite", "anna", "--role", "operator")
+    assert [row["name"] for row in cluster.json(*as_member, "cluster", "invitations")] == ["gpu", "anna"]
 
     options = ("--name", "w1", "--listen", f"127.0.0.1:{free_port()}")
     worker, log = start_node("gpu", *options)
     wait_for_log(log, "incarnation 1) serving on")
     as_user = ("--join-file", "anna.join")
-    wait_until(lambda: "w1" in made.run(*as_user, "node", "list", "-o", "name").stdout, 60, "w1 has joined")
+    wait_until(
+        lambda: "w1" in cluster.run(*as_user, "node", "list", "-o", "name").stdout, 60, "w1 has joined"
+    )
     # The check includes the worker. Members proxy that request, because users send their tokens only to members.
-    wait_until_ready(made, "anna.join")
+    wait_until_ready(cluster, "anna.join")
 
-    made.run(*as_member, "cluster", "revoke", "anna")
-    assert "expired or was revoked" in made.run(*as_user, "status", code=1).stderr
+    cluster.run(*as_member, "cluster", "revoke", "anna")
+    assert "expired or was revoked" in cluster.run(*as_user, "status", code=ExitCode.ERROR).stderr
 
     # A revoked worker finishes its task, then exits with a code that systemd does not restart.
-    made.run(*as_member, "node", "cordon", "n1")
-    made.run(*as_member, "submit", "sleep", "5")
-    wait_until(lambda: made.json(*as_member, "task", "info", "t1")["state"] == "running", 60, "t1 runs")
-    made.run(*as_member, "cluster", "revoke", "gpu")
-    made.run(*as_member, "wait", "t1")
-    assert worker.wait(COMMAND_TIMEOUT_S) == 3
+    cluster.run(*as_member, "node", "cordon", "n1")
+    cluster.run(*as_member, "submit", "sleep", "5")
+    wait_until(lambda: cluster.json(*as_member, "task", "info", "t1")["state"] == "running", 60, "t1 runs")
+    cluster.run(*as_member, "cluster", "revoke", "gpu")
+    cluster.run(*as_member, "wait", "t1")
+    assert worker.wait(COMMAND_TIMEOUT_S) == STORAGE_EXIT_CODE
     for argv in (options, ("--name", "w2", "--listen", f"127.0.0.1:{free_port()}")):
         rejected_node, log = start_node("gpu", *argv)
-        assert rejected_node.wait(COMMAND_TIMEOUT_S) == 3
+        assert rejected_node.wait(COMMAND_TIMEOUT_S) == STORAGE_EXIT_CODE
         assert "expired or was revoked" in log.read_text()
 
     # With a new invitation, it keeps its store.
-    made.run(*as_member, "cluster", "invite", "gpu", "--role", "worker", "--force")
+    cluster.run(*as_member, "cluster", "invite", "gpu", "--role", "worker", "--force")
     _, log = start_node("gpu", *options)
     wait_for_log(log, "serving on")
-    wait_until(lambda: "w1" in made.run(*as_member, "node", "list", "-o", "name").stdout, 60, "w1 is back")
+    wait_until(lambda: "w1" in cluster.run(*as_member, "node", "list", "-o", "name").stdout, 60, "w1 is back")

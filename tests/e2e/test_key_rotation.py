@@ -22,60 +22,60 @@ with raftctl.Client(timeout=120) as client:
 """
 
 
-def test_rotation_survives_leader_failure_at_each_step(cluster: ClusterFactory) -> None:
-    made = cluster(4, "--workers", "1", "--slots", "2")
-    shutil.copy(made.directory / "n4.join", made.home / "removed.join")
-    made.run("node", "remove", "n4")
-    made.run("node", "label", "w1", "place=worker")
-    program = made.start("run", "--require", "place=worker", sys.executable, "-c", POLLING_CLIENT)
-    wait_until(made.tasks, 60, "the program is submitted")
-    made.wait_running("t1")
+def test_rotation_survives_leader_failure_at_each_step(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(4, "--workers", "1", "--slots", "2")
+    shutil.copy(cluster.directory / "n4.join", cluster.home / "removed.join")
+    cluster.run("node", "remove", "n4")
+    cluster.run("node", "label", "w1", "place=worker")
+    program = cluster.start("run", "--require", "place=worker", sys.executable, "-c", POLLING_CLIENT)
+    wait_until(cluster.tasks, 60, "the program is submitted")
+    cluster.wait_running("t1")
     jobs: list[str] = []
 
-    with Client(address=f"@{made.join_file}", timeout=120) as client:
+    with Client(address=f"@{cluster.join_file}", timeout=120) as client:
 
         def advance_rotation() -> bool:
             """Start the next phase if all nodes have completed the last. Return whether the keys changed."""
-            before = read(made.join_file).signing_certificates
+            before = read(cluster.join_file).signing_certificates
             response = run_on(client, admin_steps.rotate_key(client, before if len(jobs) > 1 else ""))
             return response.certificates != before
 
         for _ in range(3):
-            jobs.append(made.submit("sleep", "0.2", "--array", "1-30"))
+            jobs.append(cluster.submit("sleep", "0.2", "--array", "1-30"))
             wait_until(advance_rotation, 60, "the next step")
-            leader = made.leader()
-            made.run("kill", leader)
-            result = made.run("cluster", "rotate-key", "--timeout", "5s", code=ExitCode.WAIT_TIMED_OUT)
+            leader = cluster.leader()
+            cluster.run("kill", leader)
+            result = cluster.run("cluster", "rotate-key", "--timeout", "5s", code=ExitCode.WAIT_TIMED_OUT)
             assert f"raftctl node remove {leader}" in result.stderr
-            made.run("node", "start", leader)
-        made.run("cluster", "rotate-key")
+            cluster.run("node", "start", leader)
+        cluster.run("cluster", "rotate-key")
         client.status()
 
     # The next command resumes an interrupted rotation.
-    certificates = read(made.join_file).signing_certificates
-    rotation = made.start("cluster", "rotate-key")
-    wait_until(lambda: read(made.join_file).signing_certificates != certificates, 60, "a new key")
+    certificates = read(cluster.join_file).signing_certificates
+    rotation = cluster.start("cluster", "rotate-key")
+    wait_until(lambda: read(cluster.join_file).signing_certificates != certificates, 60, "a new key")
     rotation.send_signal(signal.SIGKILL)
     rotation.communicate()
-    made.run("cluster", "rotate-key")
+    cluster.run("cluster", "rotate-key")
 
-    (made.home / "end").touch()
+    (cluster.home / "end").touch()
     assert program.wait(COMMAND_TIMEOUT_S) == 0, program.communicate()
     program.communicate()
-    made.run("wait", *jobs)
-    assert len(made.task("t1")["attempts"]) == 1
-    stale_client = made.run("--join-file", "removed.join", "status", "--timeout", "2s", code=None)
+    cluster.run("wait", *jobs)
+    assert len(cluster.task("t1")["attempts"]) == 1
+    stale_client = cluster.run("--join-file", "removed.join", "status", "--timeout", "2s", code=None)
     assert "signing key was rotated" in stale_client.stderr
 
     # A stopped worker reads the new key from its updated join file.
-    made.run("node", "stop", "w1")
-    made.run("cluster", "rotate-key")
-    made.run("cluster", "restart")
-    made.run("node", "start", "w1")
-    made.run("run", "--require", "place=worker", "true")
+    cluster.run("node", "stop", "w1")
+    cluster.run("cluster", "rotate-key")
+    cluster.run("cluster", "restart")
+    cluster.run("node", "start", "w1")
+    cluster.run("run", "--require", "place=worker", "true")
 
     # A restored cluster has its own keys, and can rotate them.
-    made.run("backup", "test.backup")
-    made.run("cluster", "down")
-    made.up(1, "--from", "test.backup")
-    made.run("cluster", "rotate-key")
+    cluster.run("backup", "test.backup")
+    cluster.run("cluster", "down")
+    cluster.up(1, "--from", "test.backup")
+    cluster.run("cluster", "rotate-key")

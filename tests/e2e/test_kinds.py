@@ -13,6 +13,7 @@ import cloudpickle
 import pytest
 
 from raftctl import Client, Submission
+from raftd.errors import ExitCode
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.context import current_context
 from tests.raftd.tasks.example import install
@@ -26,13 +27,13 @@ task_memory_bytes = 600_000_000
 
 
 @pytest.fixture(scope="module")
-def three() -> Iterator[ProcessCluster]:
+def cluster() -> Iterator[ProcessCluster]:
     """Three nodes with the example package, resource limits, and all opt-in kinds allowed."""
     with new_home() as home:
         (home / "settings.toml").write_text(SETTINGS)
-        made = dataclasses.replace(ProcessCluster("test", home), extra_path=(install(home / "site"),))
-        made.up(3, "--config", str(home / "settings.toml"))
-        yield made
+        cluster = dataclasses.replace(ProcessCluster("test", home), extra_path=(install(home / "site"),))
+        cluster.up(3, "--config", str(home / "settings.toml"))
+        yield cluster
 
 
 def fetch_result(cluster: ProcessCluster, task: str, file: Path) -> bytes:
@@ -40,43 +41,47 @@ def fetch_result(cluster: ProcessCluster, task: str, file: Path) -> bytes:
     return file.read_bytes()
 
 
-def test_installed_package_provides_task_kinds(three: ProcessCluster, tmp_path: Path) -> None:
-    task = three.run("submit", "-q", "--wait", "count-primes", "--", "0", "3000").stdout.strip()
-    assert json.loads(fetch_result(three, task, tmp_path / "count")) == {"from": 0, "to": 3000, "primes": 430}
+def test_installed_package_provides_task_kinds(cluster: ProcessCluster, tmp_path: Path) -> None:
+    task = cluster.run("submit", "-q", "--wait", "count-primes", "--", "0", "3000").stdout.strip()
+    assert json.loads(fetch_result(cluster, task, tmp_path / "count")) == {
+        "from": 0,
+        "to": 3000,
+        "primes": 430,
+    }
 
-    result = three.run("submit", "count-primes", "--", "3", "2", code=2)
+    result = cluster.run("submit", "count-primes", "--", "3", "2", code=ExitCode.USAGE)
     assert "the smaller one first" in result.stderr
 
-    job = three.submit("count-primes", "--array", "1-3", "--wait", "--", "{}000", "{}999")
-    assert [task["state"] for task in three.tasks(job)] == ["succeeded"] * 3
+    job = cluster.submit("count-primes", "--array", "1-3", "--wait", "--", "{}000", "{}999")
+    assert [task["state"] for task in cluster.tasks(job)] == ["succeeded"] * 3
 
-    task = three.run("submit", "-q", "--wait", "list-primes", "--", "0", "100").stdout.strip()
-    listing = json.loads(fetch_result(three, task, tmp_path / "list"))
+    task = cluster.run("submit", "-q", "--wait", "list-primes", "--", "0", "100").stdout.strip()
+    listing = json.loads(fetch_result(cluster, task, tmp_path / "list"))
     digest = bytes.fromhex(listing["blob"])
-    packs = [pack for pack in three.directory.glob("*/**/*.pack") if digest in pack.read_bytes()]
+    packs = [pack for pack in cluster.directory.glob("*/**/*.pack") if digest in pack.read_bytes()]
     assert len(packs) >= 2, "a blob that a task stores is on a majority of the nodes"
     assert b"\n89\n97" in packs[0].read_bytes()
 
     path = tmp_path / "answer"
     argv = ("--wait", "--stdin", "-", "publish", "--", str(path))
-    three.run("submit", *argv, stdin="42")
+    cluster.run("submit", *argv, stdin="42")
     assert path.read_text() == "42"
 
 
-def test_python_kind_runs_pickled_function(three: ProcessCluster, tmp_path: Path, monkeypatch: Any) -> None:
+def test_python_kind_runs_pickled_function(cluster: ProcessCluster, tmp_path: Path, monkeypatch: Any) -> None:
     def product(left: int, right: int) -> tuple[int, str]:
         context = current_context()
         context.log("multiplies")
         return left * right, context.blobs.put(b"data")
 
-    for key, value in three.environment.items():
+    for key, value in cluster.environment.items():
         monkeypatch.setenv(key, value)
     with Client() as client:
         call = cloudpickle.dumps((product, (6,), {"right": 7}))
         task = client.submit(Submission("python", (VERSION,), stdin=call)).task_id
         invalid_task = client.submit(Submission("python", (VERSION,), stdin=b"nonsense")).task_id
 
-    wait_until(lambda: three.task(task)["state"] == "succeeded", 60, "the function has returned")
-    assert cloudpickle.loads(fetch_result(three, task, tmp_path / "value"))[0] == 42
-    assert "multiplies" in three.run("task", "logs", task).stderr
-    wait_until(lambda: three.task(invalid_task)["state"] == "failed", 60, "the invalid task fails")
+    wait_until(lambda: cluster.task(task)["state"] == "succeeded", 60, "the function has returned")
+    assert cloudpickle.loads(fetch_result(cluster, task, tmp_path / "value"))[0] == 42
+    assert "multiplies" in cluster.run("task", "logs", task).stderr
+    wait_until(lambda: cluster.task(invalid_task)["state"] == "failed", 60, "the invalid task fails")

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from raftctl.discovery.process import ProcessIdentity, find_by_marker, is_alive
+from raftd.errors import ExitCode
 from tests.support.process_cluster import ProcessCluster, fencing_token, shell
 from tests.support.waiting import wait_until
 
@@ -47,7 +48,7 @@ def find_slot_processes(cluster: ProcessCluster, node: str) -> tuple[ProcessIden
     )
 
 
-def test_frozen_node_attempt_is_killed_before_rerun(five: ProcessCluster, tmp_path: Path) -> None:
+def test_frozen_node_attempt_is_killed_before_rerun(cluster: ProcessCluster, tmp_path: Path) -> None:
     """There are two tasks, because raftd kills attempts in two ways.
 
     The first task runs in a subprocess, and its second attempt checks that this process is dead. The other task
@@ -57,25 +58,26 @@ def test_frozen_node_attempt_is_killed_before_rerun(five: ProcessCluster, tmp_pa
     body = (
         f"[ $RAFTD_ATTEMPT = 1 ] && echo $$ > {tmp_path}/1 && exec sleep 60; ({probe}) > {tmp_path}/verdict"
     )
-    shell_task, slot_task = five.submit(*shell(body)), five.submit("sleep", "60")
-    nodes = {task: five.wait_running(task)["node"] for task in (shell_task, slot_task)}
+    shell_task = cluster.submit(*shell(body))
+    slot_task = cluster.submit("sleep", "60")
+    nodes = {task: cluster.wait_running(task)["node"] for task in (shell_task, slot_task)}
     first_pid = attempt_pid(tmp_path, 1)
-    slots = find_slot_processes(five, nodes[slot_task])
+    slots = find_slot_processes(cluster, nodes[slot_task])
     assert slots
-    five.run("node", "freeze", *nodes.values())
+    cluster.run("node", "freeze", *nodes.values())
 
     def attempts_after_rerun() -> list[dict[str, Any]]:
-        attempts: list[dict[str, Any]] = five.task(slot_task, "--timeout", "20s")["attempts"]
+        attempts: list[dict[str, Any]] = cluster.task(slot_task, "--timeout", "20s")["attempts"]
         return attempts if len(attempts) > 1 else []
 
     attempts = {slot_task: wait_until(attempts_after_rerun, 40, "the other task runs again")}
     assert not any(is_alive(slot) for slot in slots)
-    five.run("task", "wait", shell_task, "--timeout", "40s")
+    cluster.run("task", "wait", shell_task, "--timeout", "40s")
     assert (tmp_path / "verdict").read_text().strip() == "dead"
     assert not is_pid_alive(first_pid)
-    five.run("task", "cancel", slot_task)
+    cluster.run("task", "cancel", slot_task)
 
-    attempts[shell_task] = five.task(shell_task)["attempts"]
+    attempts[shell_task] = cluster.task(shell_task)["attempts"]
     for task, outcome in ((shell_task, "succeeded"), (slot_task, "running")):
         lost, rerun = attempts[task]
         assert (lost["node"], lost["outcome"]) == (nodes[task], "lost")
@@ -83,24 +85,24 @@ def test_frozen_node_attempt_is_killed_before_rerun(five: ProcessCluster, tmp_pa
         assert rerun["outcome"] == outcome
         assert fencing_token(lost) < fencing_token(rerun)
 
-    five.run("node", "thaw", *nodes.values())
-    five.run("cluster", "wait", "--for", "healthy", "--timeout", "30s")
+    cluster.run("node", "thaw", *nodes.values())
+    cluster.run("cluster", "wait", "--for", "healthy", "--timeout", "30s")
 
 
-def test_running_attempts_survive_leader_change(five: ProcessCluster, tmp_path: Path) -> None:
-    leader = five.leader()
+def test_running_attempts_survive_leader_change(cluster: ProcessCluster, tmp_path: Path) -> None:
+    leader = cluster.leader()
     wait_for_gate = f"while [ ! -e {tmp_path}/go ]; do sleep 0.1; done"
     body = f"echo $$ >> {tmp_path}/$RAFTD_ARRAY_INDEX; {wait_for_gate}"
-    job = five.submit("--array", "0-4", *shell(body))
+    job = cluster.submit("--array", "0-4", *shell(body))
     wait_until(lambda: len(list(tmp_path.iterdir())) == 5, 20, "one task runs on each node")
-    first_attempts = {task["task_id"]: task["attempts"][-1] for task in five.tasks(job)}
+    first_attempts = {task["task_id"]: task["attempts"][-1] for task in cluster.tasks(job)}
 
-    five.run("kill", leader)
-    assert five.leader() != leader
+    cluster.run("kill", leader)
+    assert cluster.leader() != leader
     (tmp_path / "go").touch()
-    five.run("cluster", "wait", "--for", "idle", "--timeout", "60s")
+    cluster.run("cluster", "wait", "--for", "idle", "--timeout", "60s")
 
-    for task in five.tasks(job):
+    for task in cluster.tasks(job):
         first_attempt = first_attempts[task["task_id"]]
         assert task["state"] == "succeeded"
         if first_attempt["node"] != leader:
@@ -110,56 +112,58 @@ def test_running_attempts_survive_leader_change(five: ProcessCluster, tmp_path: 
             assert len(pids) == 1, "a task on a live node was restarted"
 
 
-def test_cancel_kills_process_tree_that_ignores_sigterm(five: ProcessCluster, tmp_path: Path) -> None:
+def test_cancel_kills_process_tree_that_ignores_sigterm(cluster: ProcessCluster, tmp_path: Path) -> None:
     child_body = f'trap "" TERM; echo $$ > {tmp_path}/1; sleep 60'
-    task = five.submit(*shell(f"trap '' TERM; sh -c '{child_body}' & wait; sleep 60"))
-    five.wait_running(task)
+    task = cluster.submit(*shell(f"trap '' TERM; sh -c '{child_body}' & wait; sleep 60"))
+    cluster.wait_running(task)
     child = attempt_pid(tmp_path, 1)
 
-    five.run("task", "cancel", task)
-    five.run("task", "wait", task, "--timeout", "30s", code=5)
-    assert five.task(task)["state"] == "cancelled"
+    cluster.run("task", "cancel", task)
+    cluster.run("task", "wait", task, "--timeout", "30s", code=ExitCode.TASK_FAILED)
+    assert cluster.task(task)["state"] == "cancelled"
     wait_until(lambda: not is_pid_alive(child), 30, "its child is gone")
 
 
-def test_killed_node_task_reruns_after_lease_expiry(five: ProcessCluster, tmp_path: Path) -> None:
-    task = five.submit(*pid_writing_task(tmp_path))
-    node = five.wait_running(task)["node"]
+def test_killed_node_task_reruns_after_lease_expiry(cluster: ProcessCluster, tmp_path: Path) -> None:
+    task = cluster.submit(*pid_writing_task(tmp_path))
+    node = cluster.wait_running(task)["node"]
     first_pid = attempt_pid(tmp_path, 1)
 
-    os.kill(five.pid(node), signal.SIGKILL)
+    os.kill(cluster.pid(node), signal.SIGKILL)
     second_pid = attempt_pid(tmp_path, 2)
     assert not is_pid_alive(first_pid), "the attempts overlap"
     assert is_pid_alive(second_pid)
 
-    five.run("task", "cancel", task)
-    five.run("task", "wait", task, "--timeout", "30s", code=5)
+    cluster.run("task", "cancel", task)
+    cluster.run("task", "wait", task, "--timeout", "30s", code=ExitCode.TASK_FAILED)
 
 
 @pytest.mark.nightly  # the task must run for four minutes before its lease is long enough
 @pytest.mark.timeout(600)
-def test_long_attempt_survives_partition_longer_than_node_lease(five: ProcessCluster, tmp_path: Path) -> None:
-    leader = five.leader()
+def test_long_attempt_survives_partition_longer_than_node_lease(
+    cluster: ProcessCluster, tmp_path: Path
+) -> None:
+    leader = cluster.leader()
     # Keep the task off the leader: a new leader would restart the lease.
-    five.run("node", "cordon", leader)
-    task = five.submit(*pid_writing_task(tmp_path))
-    node = five.wait_running(task)["node"]
+    cluster.run("node", "cordon", leader)
+    task = cluster.submit(*pid_writing_task(tmp_path))
+    node = cluster.wait_running(task)["node"]
     pid = attempt_pid(tmp_path, 1)
 
     def run_ms() -> int:
-        rows = five.status()["executing"]
+        rows = cluster.status()["executing"]
         return next((row["elapsed_ms"] for row in rows if row["task_id"] == task), 0)
 
     wait_until(lambda: run_ms() > 240_000, 400, "the task has a lease of 24 s")
-    five.run("partition", "--add", node)
-    wait_until(lambda: five.nodes()[node]["health"] == "unreachable", 60, "the node's lease has expired")
-    assert "to reconnect" in str(five.run("task", "explain", task))
+    cluster.run("partition", "--add", node)
+    wait_until(lambda: cluster.nodes()[node]["health"] == "unreachable", 60, "the node's lease has expired")
+    assert "to reconnect" in str(cluster.run("task", "explain", task))
 
-    five.run("heal")
-    wait_until(lambda: five.nodes()[node]["health"] == "up", 60, "its node is back")
+    cluster.run("heal")
+    wait_until(lambda: cluster.nodes()[node]["health"] == "up", 60, "its node is back")
     assert is_pid_alive(pid)
-    assert len(five.task(task)["attempts"]) == 1
+    assert len(cluster.task(task)["attempts"]) == 1
 
-    five.run("task", "cancel", task)
-    five.run("task", "wait", task, "--timeout", "30s", code=5)
-    five.run("node", "uncordon", leader)
+    cluster.run("task", "cancel", task)
+    cluster.run("task", "wait", task, "--timeout", "30s", code=ExitCode.TASK_FAILED)
+    cluster.run("node", "uncordon", leader)

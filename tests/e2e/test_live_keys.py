@@ -19,21 +19,23 @@ def press_and_confirm(screen: LiveScreen, key: str, target: str) -> None:
     screen.press("y", r"\A(?!(?s:.*)y/n)")
 
 
-def test_keys_inspect_and_control_tasks_and_jobs(cluster: ClusterFactory, patient: tuple[str, str]) -> None:
+def test_keys_inspect_and_control_tasks_and_jobs(
+    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
+) -> None:
     def wait_forever() -> None:
         print("\x1b]0;title\x07waiting", flush=True)
         threading.Event().wait()
 
-    made = cluster(1, "--slots", "2", *patient)
+    cluster = make_cluster(1, "--slots", "2", *stable_leader)
     with (
-        Client(made.endpoints()) as client,
-        watch_status(made, 80, 24, LC_ALL="C", NO_COLOR="1") as screen,
+        Client(cluster.endpoints()) as client,
+        watch_status(cluster, 80, 24, LC_ALL="C", NO_COLOR="1") as screen,
     ):
         client.call(wait_forever)
         screen.expect(r"n1 +t1 ")
         screen.press(DOWN, r">n1 +t1 ")
         screen.press("l", r"title\\x07waiting")
-        made.submit("sleep", "1000", "--array", "1-3")
+        cluster.submit("sleep", "1000", "--array", "1-3")
         screen.press("s", r"in[ |\n]+wait_forever")
 
         press_and_confirm(screen, "cy", "t1")  # type-ahead must not answer the question
@@ -52,9 +54,9 @@ def test_keys_inspect_and_control_tasks_and_jobs(cluster: ClusterFactory, patien
     assert "\x1b]" not in screen.terminal.text()
 
 
-def test_keys_kill_restart_partition_and_heal_node(cluster: ClusterFactory) -> None:
-    three = cluster(3, "--slots", "1")
-    with watch_status(three, 80, 24) as screen:
+def test_keys_kill_restart_partition_and_heal_node(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(3, "--slots", "1")
+    with watch_status(cluster, 80, 24) as screen:
         leader = screen.expect(r"(n\d) is the leader")[1]
         screen.press(TAB + DOWN * (int(leader[1]) - 1), f">{leader} ")
         press_and_confirm(screen, "k", leader)
@@ -68,30 +70,34 @@ def test_keys_kill_restart_partition_and_heal_node(cluster: ClusterFactory) -> N
         screen.press("h", "All 3 nodes are up")
 
 
-def test_output_pane_follows_next_attempt(cluster: ClusterFactory, patient: tuple[str, str]) -> None:
-    made = cluster(1, "--slots", "1", *patient)
-    flag = made.home / "flag"
+def test_output_pane_follows_next_attempt(
+    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
+) -> None:
+    cluster = make_cluster(1, "--slots", "1", *stable_leader)
+    flag = cluster.home / "flag"
     script = (
         f"test -e {flag} && exec echo second; echo first; until test -e {flag}; do sleep 0.2; done; exit 1"
     )
-    made.run("run", "-d", "--retries", "1", "sh", "-c", script)
+    cluster.run("run", "-d", "--retries", "1", "sh", "-c", script)
 
-    with watch_status(made, 120, 40) as screen:
+    with watch_status(cluster, 120, 40) as screen:
         screen.expect(r"n1 +t1 ")
         screen.press(DOWN + "\r", "│ first ")
         flag.touch()
         screen.expect(r"(?s)│ first .*attempt 1 failed.*│ second .*t1 succeeded")
 
 
-def test_restart_completes_after_quitting(cluster: ClusterFactory, patient: tuple[str, str]) -> None:
-    made = cluster(1, "--slots", "1", *patient)
-    flag = made.home / "flag"
+def test_restart_completes_after_quitting(
+    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
+) -> None:
+    cluster = make_cluster(1, "--slots", "1", *stable_leader)
+    flag = cluster.home / "flag"
     # The task delays the node's shutdown.
     script = f"trap '' TERM; echo ready; until test -e {flag}; do sleep 0.2; done"
-    made.run("run", "-d", "--grace", "5m", "sh", "-c", script)
-    old_process = made.process("n1")
+    cluster.run("run", "-d", "--grace", "5m", "sh", "-c", script)
+    old_process = cluster.process("n1")
 
-    with watch_status(made, 80, 24, -signal.SIGTERM) as screen:
+    with watch_status(cluster, 80, 24, -signal.SIGTERM) as screen:
         screen.expect(r"n1 +t1 ")
         screen.press(DOWN + "l", "│ ready ")
         screen.press(TAB, ">n1 +leader")
@@ -101,5 +107,5 @@ def test_restart_completes_after_quitting(cluster: ClusterFactory, patient: tupl
         screen.process.terminate()
 
     flag.touch()
-    wait_until(lambda: made.process("n1") not in (None, old_process), 120, "the restart")
-    assert made.leader(120) == "n1"
+    wait_until(lambda: cluster.process("n1") not in (None, old_process), 120, "the restart")
+    assert cluster.leader(120) == "n1"

@@ -40,7 +40,8 @@ def assert_layout(screen: LiveScreen, nodes: int) -> None:
     """Assert the layout invariants on every frame."""
     panel_positions = set()
     for frame in map(strip_colours, screen.frames()):
-        lines, rows = frame.split("\n"), node_rows(frame)
+        lines = frame.split("\n")
+        rows = node_rows(frame)
         assert max(map(cell_len, lines)) <= screen.columns, frame
         assert lines[-1].startswith("╰"), frame
         assert list(rows)[:5] == MEMBERS, frame
@@ -85,18 +86,18 @@ def assert_frames_since(
 
 
 @pytest.mark.timeout(600)
-def test_readme_fault_injection_steps_are_visible(cluster: ClusterFactory) -> None:
-    five = cluster(5)
+def test_readme_fault_injection_steps_are_visible(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(5)
     readme = (ROOT / "README.md").read_text(encoding="utf-8").partition("**Fault injection.**")[2]
 
     def step(command: str) -> None:
         assert f"\nraftctl {command}\n" in readme
-        five.run(*command.split())
+        cluster.run(*command.split())
 
-    with checked_screens(five, 5) as screens:
+    with checked_screens(cluster, 5) as screens:
         step("run -d --array 1-50 sleep 2")
         step("kill leader")
-        [dead] = [name for name, node in five.nodes().items() if node["process"] != "running"]
+        [dead] = [name for name, node in cluster.nodes().items() if node["process"] != "running"]
         since = wait_for(screens, lambda frame: node_rows(frame)[dead].startswith("down"))
         wait_for(screens, re.compile(rf"{dead} is down\. n\d is the leader").match)
         assert_frames_since(screens, since, lambda frame: re.match(UNHEALTHY, node_rows(frame)[dead]))
@@ -123,44 +124,48 @@ def test_readme_fault_injection_steps_are_visible(cluster: ClusterFactory) -> No
 
 @pytest.mark.nightly
 @pytest.mark.timeout(1200)
-def test_lost_workers_are_listed_or_summarized(cluster: ClusterFactory, patient: tuple[str, str]) -> None:
-    made = cluster(5, "--workers", "60", "--timeout", "170s", *patient)
-    with checked_screens(made, 65) as screens:
-        made.submit("sleep", "1000", "--array", "1-50")
-        made.run("kill", "w60")
+def test_lost_workers_are_listed_or_summarized(
+    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
+) -> None:
+    cluster = make_cluster(5, "--workers", "60", "--timeout", "170s", *stable_leader)
+    with checked_screens(cluster, 65) as screens:
+        cluster.submit("sleep", "1000", "--array", "1-50")
+        cluster.run("kill", "w60")
         wait_for(screens, lambda frame: re.match(UNHEALTHY, node_rows(frame).get("w60", "")))
 
-        made.run("kill", "leader", *(f"w{number}" for number in range(30, 50)))
+        cluster.run("kill", "leader", *(f"w{number}" for number in range(30, 50)))
         since = wait_for(screens, lambda frame: count_nodes(frame, "down") == 22)
         wait_for(screens, lambda frame: "tasks keep running" in frame and " restart" not in frame)
         assert_frames_since(screens, since, lambda frame: count_nodes(frame, UNHEALTHY) >= 22)
 
 
-def test_task_finished_before_watch_is_shown(cluster: ClusterFactory, patient: tuple[str, str]) -> None:
-    five = cluster(5, *patient)
-    five.run("submit", "render-tile", "42")
-    five.run("wait", "t1")
+def test_task_finished_before_watch_is_shown(
+    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
+) -> None:
+    cluster = make_cluster(5, *stable_leader)
+    cluster.run("submit", "render-tile", "42")
+    cluster.run("wait", "t1")
     expected = re.compile(
         r"Jobs .*\n│ t1 +render-tile 42 +succeeded (?s:.*)"
         r"Vacate +t1 on (n\d): succeeded +render-tile 42 .*\n.* Occupy +t1 on \1.* render-tile 42 "
     )
     for size in SIZES[:2]:
-        with watch_status(five, *size) as screen:
+        with watch_status(cluster, *size) as screen:
             wait_for([screen], expected.search)
         assert_layout(screen, 5)
 
 
-def test_live_events_extend_history_and_keep_old_job(cluster: ClusterFactory) -> None:
-    made = cluster(1)
-    made.submit("noop", "--array", "1-2", "--require", "never=yes")
-    with Client(made.endpoints()) as client:
+def test_live_events_extend_history_and_keep_old_job(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(1)
+    cluster.submit("noop", "--array", "1-2", "--require", "never=yes")
+    with Client(cluster.endpoints()) as client:
         for _ in range(MAX_FINISHED):  # j1 is no longer among the newest jobs
             client.wait_job(client.submit(Submission("noop", array=range(1))).job_id)
 
-    with watch_status(made, 120, 50) as screen:
+    with watch_status(cluster, 120, 50) as screen:
         wait_for([screen], re.compile(r"j11 +noop +1 succeeded").search)
-        made.run("cancel", "j1")
-        made.submit("noop")
+        cluster.run("cancel", "j1")
+        cluster.submit("noop")
         wait_for([screen], re.compile(r"(?s)t13 +noop +succeeded.*j1 +noop +2 cancelled.*Vacate +t13").search)
 
     events = re.findall(r"(Occupy|Vacate) +t(\d+) ", strip_colours(screen.frames()[-1]))

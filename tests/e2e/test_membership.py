@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
+from raftd.errors import ExitCode
 from tests.e2e.writes import background_writer
 from tests.support.process_cluster import (
     STABLE_LEADER_CONFIG,
@@ -52,53 +53,56 @@ def read_trace(cluster: ProcessCluster, node: str, in_term: int) -> list[str]:
 
 @pytest.mark.parametrize("size", [3, 5])
 def test_cluster_grows_and_shrinks_under_write_load(
-    cluster: ClusterFactory, settings: str, size: int
+    make_cluster: ClusterFactory, settings: str, size: int
 ) -> None:
-    made = cluster(1, "--config", settings)
-    leader, term = wait_for_leader(made)
-    with background_writer(made) as writer:
+    cluster = make_cluster(1, "--config", settings)
+    leader, term = wait_for_leader(cluster)
+    with background_writer(cluster) as writer:
         for number in range(2, size + 1):
-            added = made.json("node", "add")
+            added = cluster.json("node", "add")
             assert (added["node"], added["role"], len(added["voters"])) == (f"n{number}", "voter", number)
             writer.wait_for_acks(5)
-        assert wait_for_leader(made) == (leader, term), "a new member does not cause an election"
+        assert wait_for_leader(cluster) == (leader, term), "a new member does not cause an election"
 
         removals = [("leader", 2), ("leader", 1)]  # (node, remaining voters)
         if size == 5:
             removals = [("leader", 4), ("n3", 3), *removals]
         for selector, voters in removals:
-            result = made.json("node", "remove", selector if selector != leader else "n4")
+            result = cluster.json("node", "remove", selector if selector != leader else "n4")
             writer.wait_for_acks(5)
             assert len(result["voters"]) == voters
 
-            old_leader, old_term = leader, term
-            leader, term = wait_for_leader(made)
+            old_leader = leader
+            old_term = term
+            leader, term = wait_for_leader(cluster)
             if selector == "leader":
                 assert result["removed"] == [old_leader]
                 assert term == old_term + 1, "a removed leader transfers leadership"
-                assert "is told to campaign" in read_trace(made, leader, old_term)
+                assert "is told to campaign" in read_trace(cluster, leader, old_term)
             else:
                 assert (leader, term) == (old_leader, old_term)
 
     writer.assert_no_lost_writes()
-    status = made.json("raft", "status")
+    status = cluster.json("raft", "status")
     assert [member["id"] for member in status["members"]] == [leader]
     assert (len(set(status["removed_stores"])), status["joint"]) == (size - 1, False)
-    made.run("node", "remove", leader, code=6)
-    wait_until(lambda: list(made.nodes()) == [leader], 30, "removed nodes disappear when their leases expire")
+    cluster.run("node", "remove", leader, code=ExitCode.REJECTED)
+    wait_until(
+        lambda: list(cluster.nodes()) == [leader], 30, "removed nodes disappear when their leases expire"
+    )
 
 
 def test_removed_node_blobs_are_rereplicated(
-    cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch
+    make_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made = cluster(3)
-    monkeypatch.setenv("XDG_STATE_HOME", str(made.home))
-    with Client(made.name) as client:
+    cluster = make_cluster(3)
+    monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
+    with Client(cluster.name) as client:
         ref = client.blobs.put(b"a result " * 10_000)
         locations = client.blobs.list(ref.digest)[0].locations
         assert len(locations) == 2
         for name in locations:
-            made.run("node", "remove", name)
+            cluster.run("node", "remove", name)
         assert client.blobs.get(ref.digest) == b"a result " * 10_000
 
 
@@ -112,74 +116,74 @@ def run_task_on(cluster: ProcessCluster, node: str) -> str:
 
 
 def test_killed_node_is_replaced_and_old_store_is_rejected(
-    cluster: ClusterFactory, patient: tuple[str, str], start_member: MemberStarter, tmp_path: Path
+    make_cluster: ClusterFactory, stable_leader: tuple[str, str], start_member: MemberStarter, tmp_path: Path
 ) -> None:
-    made = cluster(3, *patient)
-    with background_writer(made) as writer:
+    cluster = make_cluster(3, *stable_leader)
+    with background_writer(cluster) as writer:
         writer.wait_for_acks(5)
-        leader, _ = wait_for_leader(made)
+        leader, _ = wait_for_leader(cluster)
         victim, other = [name for name in ("n1", "n2", "n3") if name != leader]
-        identity = made.raft_status()[victim]
-        task = run_task_on(made, victim)
+        identity = cluster.raft_status()[victim]
+        task = run_task_on(cluster, victim)
 
-        made.run("kill", victim)
-        assert made.run("logs", task).stderr == "one\ntwo\n"
-        result = made.json("node", "replace", victim, "--keep-data")
-        assert made.run("logs", task).stderr == "one\ntwo\n"
+        cluster.run("kill", victim)
+        assert cluster.run("logs", task).stderr == "one\ntwo\n"
+        result = cluster.json("node", "replace", victim, "--keep-data")
+        assert cluster.run("logs", task).stderr == "one\ntwo\n"
         assert (result["node"], result["replaced"], result["role"]) == ("n4", victim, "voter")
         assert set(result["voters"]) == {"n1", "n2", "n3", "n4"} - {victim}
-        status = made.json("raft", "status")
+        status = cluster.json("raft", "status")
         assert (status["joint"], status["removed_stores"]) == (False, [identity["store_id"]])
 
-        made.run("kill", other)
+        cluster.run("kill", other)
         writer.wait_for_acks(5)  # one of the three voters is down, so the new node is needed for a majority
-        made.run("cluster", "start")
+        cluster.run("cluster", "start")
 
-        log = tmp_path / "said"
-        start_member(made, Path(result["data_dir"]) / "data", log, identity["address"])
+        log = tmp_path / "raftd.log"
+        start_member(cluster, Path(result["data_dir"]) / "data", log, identity["address"])
         wait_for_log(
             log, f"{victim}, store {identity['store_id']}, was removed from cluster {identity['cluster_id']}"
         )
         wait_for_log(
-            made.directory / leader / "raftd.log", f"rejected peer: {victim}, store {identity['store_id']}"
+            cluster.directory / leader / "raftd.log", f"rejected peer: {victim}, store {identity['store_id']}"
         )
         writer.wait_for_acks(5)
-        assert wait_for_leader(made)[0] == leader
+        assert wait_for_leader(cluster)[0] == leader
     writer.assert_no_lost_writes()
 
 
 @pytest.mark.main_path
-def test_files_survive_replacement_of_sole_member(cluster: ClusterFactory, tmp_path: Path) -> None:
-    made = cluster(1)
-    made.run("run", "-d", "--name", "early", "--out", "f", "head -c 300000 /dev/zero > f")
-    made.run("wait", "early")
-    assert made.json("node", "replace", "n1")["voters"] == ["n2"]
-    made.run("result", "early", "--into", str(tmp_path))
+def test_files_survive_replacement_of_sole_member(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    cluster = make_cluster(1)
+    cluster.run("run", "-d", "--name", "early", "--out", "f", "head -c 300000 /dev/zero > f")
+    cluster.run("wait", "early")
+    assert cluster.json("node", "replace", "n1")["voters"] == ["n2"]
+    cluster.run("result", "early", "--into", str(tmp_path))
     assert (tmp_path / "f").read_bytes() == bytes(300_000)
 
 
-def test_leadership_transfers_on_request_and_on_shutdown(cluster: ClusterFactory, settings: str) -> None:
-    made = cluster(3, "--config", settings)
-    with background_writer(made) as writer:
-        leader, term = wait_for_leader(made)
+def test_leadership_transfers_on_request_and_on_shutdown(make_cluster: ClusterFactory, settings: str) -> None:
+    cluster = make_cluster(3, "--config", settings)
+    with background_writer(cluster) as writer:
+        leader, term = wait_for_leader(cluster)
         target, other = [name for name in ("n1", "n2", "n3") if name != leader]
-        transfer = made.json("raft", "transfer-leader", target)
+        transfer = cluster.json("raft", "transfer-leader", target)
         assert (transfer["leader"], transfer["term"], transfer["previous"]) == (target, term + 1, leader)
         writer.wait_for_acks(1)
-        repeat = made.json("raft", "transfer-leader", target)
+        repeat = cluster.json("raft", "transfer-leader", target)
         assert (repeat["leader"], repeat["term"]) == (target, term + 1), "it is already the leader"
 
-        made.run("node", "stop", "leader")
+        cluster.run("node", "stop", "leader")
         writer.wait_for_acks(1)
-        new_leader, new_term = wait_for_leader(made)
+        new_leader, new_term = wait_for_leader(cluster)
         assert new_leader in (leader, other)
         assert new_term == term + 2
-        assert "transfers the leadership" in read_trace(made, target, term + 1)
-        assert "is told to campaign" in read_trace(made, new_leader, term + 1)
+        assert "transfers the leadership" in read_trace(cluster, target, term + 1)
+        assert "is told to campaign" in read_trace(cluster, new_leader, term + 1)
 
         # A transfer to a stopped node fails and leaves the leader in place.
-        made.run("raft", "transfer-leader", target, code=4)
+        cluster.run("raft", "transfer-leader", target, code=ExitCode.UNAVAILABLE)
         writer.wait_for_acks(1)
-        assert wait_for_leader(made) == (new_leader, term + 2)
-    made.run("cluster", "start")
+        assert wait_for_leader(cluster) == (new_leader, term + 2)
+    cluster.run("cluster", "start")
     writer.assert_no_lost_writes()

@@ -17,36 +17,36 @@ REMOTE_RAFTCTL = f"env -u RAFTCTL_CLUSTER -u XDG_STATE_HOME HOME=/ '{sys.executa
 
 
 @pytest.fixture(scope="module")
-def shared_pair() -> Iterator[ProcessCluster]:
+def shared_cluster() -> Iterator[ProcessCluster]:
     """A member and a worker with one slot each."""
     with new_home() as home:
-        made = ProcessCluster("test", home)
-        made.up(1, "--workers", "1")
+        cluster = ProcessCluster("test", home)
+        cluster.up(1, "--workers", "1")
         for node in ("n1", "w1"):
-            made.run("node", "label", node, f"at={node}")
-        yield made
+            cluster.run("node", "label", node, f"at={node}")
+        yield cluster
 
 
 @pytest.mark.parametrize("node", ["n1", "w1"])
-def test_task_token_is_valid_only_while_task_runs(pair: ProcessCluster, node: str) -> None:
+def test_task_token_is_valid_only_while_task_runs(cluster: ProcessCluster, node: str) -> None:
     script = f"""
         echo $RAFTCTL_TOKEN > token
         {REMOTE_RAFTCTL} submit -q shell -- true && ! {REMOTE_RAFTCTL} settings max_queue=5"""
-    task_id = pair.submit("--wait", "--require", f"at={node}", *shell(script))
-    output = pair.run("logs", task_id)
+    task_id = cluster.submit("--wait", "--require", f"at={node}", *shell(script))
+    output = cluster.run("logs", task_id)
     assert output.stdout.startswith("t")
     assert "SetSettings requires the role operator" in output.stderr
 
-    token = (pair.home / "token").read_text().strip()
+    token = (cluster.home / "token").read_text().strip()
     with (
-        Client(replace(pair.endpoints(pair.nodes()["n1"]["address"]), token=token)) as client,
+        Client(replace(cluster.endpoints(cluster.nodes()["n1"]["address"]), token=token)) as client,
         pytest.raises(Unauthenticated, match=f"token of {task_id} is invalid or has expired"),
     ):
         client.status()
 
-    grep = subprocess.run(["grep", "-rl", "--", token, pair.directory], capture_output=True, check=False)
+    grep = subprocess.run(["grep", "-rl", "--", token, cluster.directory], capture_output=True, check=False)
     assert not grep.stdout, "the token must not be written to disk"
-    assert token not in os.fsdecode(pair.run("task", "info", task_id, "-o", "json").stdout)
+    assert token not in os.fsdecode(cluster.run("task", "info", task_id, "-o", "json").stdout)
 
 
 RECURSION = """
@@ -67,11 +67,11 @@ with RaftExecutor(require=node) as executor:
 
 
 @pytest.mark.main_path
-def test_nested_calls_finish_on_single_slot_worker(pair: ProcessCluster) -> None:
+def test_nested_calls_finish_on_single_slot_worker(cluster: ProcessCluster) -> None:
     result = subprocess.run(
         [sys.executable, "-c", RECURSION, "w1"],
-        cwd=pair.home,
-        env=pair.environment,
+        cwd=cluster.home,
+        env=cluster.environment,
         capture_output=True,
         text=True,
         timeout=170,
@@ -80,14 +80,14 @@ def test_nested_calls_finish_on_single_slot_worker(pair: ProcessCluster) -> None
     assert (result.stdout, result.returncode) == ("3\n", 0), result.stderr
 
 
-def test_nested_wait_finishes_on_single_slot_member(pair: ProcessCluster) -> None:
+def test_nested_wait_finishes_on_single_slot_member(cluster: ProcessCluster) -> None:
     raftctl = f"'{sys.executable}' -m raftctl submit --require at=n1"
-    task_id = pair.submit(
+    task_id = cluster.submit(
         "--wait",
         "--require",
         "at=n1",
         *shell(f"{raftctl} --follow shell -- echo deep && {raftctl} --array 0-2 --wait noop"),
     )
-    assert "deep" in pair.run("logs", task_id).stdout
-    free = {row["node"]: (row["slots_free"], row["slots"]) for row in pair.status()["free_nodes"]}
+    assert "deep" in cluster.run("logs", task_id).stdout
+    free = {row["node"]: (row["slots_free"], row["slots"]) for row in cluster.status()["free_nodes"]}
     assert free["n1"] == (1, 1), "a temporary slot leaked"

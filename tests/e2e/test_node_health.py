@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
+from raftd.errors import ExitCode
 from tests.support.data_directories import adopt_copy
 from tests.support.process_cluster import ClusterFactory, ProcessCluster, shell
 from tests.support.waiting import wait_until
@@ -38,13 +39,13 @@ def frozen(mount: Path) -> Iterator[None]:
 
 @contextmanager
 def run_worker(cluster: ProcessCluster, tmp_dir: Path) -> Iterator["subprocess.Popen[str]"]:
-    """Run the worker ``sick`` with its default directory in `tmp_dir`."""
+    """Run the worker ``faulty`` with its default directory in `tmp_dir`."""
     cluster.run("cluster", "invite", "workers", "--role", "worker")
-    command = [sys.executable, "-m", "raftd", "run", "--join-file", "workers.join", "--name", "sick"]
+    command = [sys.executable, "-m", "raftd", "run", "--join-file", "workers.join", "--name", "faulty"]
     env = cluster.environment | {"TMPDIR": str(tmp_dir)}
     with subprocess.Popen(command, cwd=cluster.home, env=env, stderr=subprocess.PIPE, text=True) as process:
         try:
-            wait_until(lambda: "sick" in cluster.nodes(), 60, "the worker joins")
+            wait_until(lambda: "faulty" in cluster.nodes(), 60, "the worker joins")
             yield process
         finally:
             process.terminate()
@@ -64,45 +65,48 @@ def finish_job(cluster: ProcessCluster, job: str) -> None:
 
 
 @pytest.mark.root
-def test_full_worker_disk_fails_no_tasks(cluster: ClusterFactory, tmp_path: Path) -> None:
-    made = cluster(1, "--slots", "1")
-    with mounted(tmp_path / "disk", "-t", "tmpfs", "-o", "size=16m", "tmpfs") as disk, run_worker(made, disk):
-        job = submit_job(made, 60)
+def test_full_worker_disk_fails_no_tasks(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    cluster = make_cluster(1, "--slots", "1")
+    with (
+        mounted(tmp_path / "disk", "-t", "tmpfs", "-o", "size=16m", "tmpfs") as disk,
+        run_worker(cluster, disk),
+    ):
+        job = submit_job(cluster, 60)
         wait_until(lambda: list(disk.glob("*/data/work/*/*/in")), 60, "the worker runs a task")
         with pytest.raises(OSError, match=f"Errno {errno.ENOSPC}"):
             (disk / "filler").write_bytes(bytes(17 << 20))
-        finish_job(made, job)
-        assert "sick is unhealthy" in made.run("status", "--check", code=7).stdout
-        assert "No space left" in made.run("doctor", code=None).stdout
+        finish_job(cluster, job)
+        assert "faulty is unhealthy" in cluster.run("status", "--check", code=ExitCode.DEGRADED).stdout
+        assert "No space left" in cluster.run("doctor", code=None).stdout
 
-        made.run("node", "cordon", "n1")
-        result = made.run("submit", "noop")
+        cluster.run("node", "cordon", "n1")
+        result = cluster.run("submit", "noop")
         assert "No space left" in result.stderr
-        assert "No space left" in made.run("task", "explain", "last").stdout
+        assert "No space left" in cluster.run("task", "explain", "last").stdout
         (disk / "filler").unlink()
-        made.run("wait", "last", "--timeout", "60s")
+        cluster.run("wait", "last", "--timeout", "60s")
 
 
 @pytest.mark.requires("systemd-tmpfiles")
-def test_cleaned_worker_directory_fails_no_tasks(cluster: ClusterFactory, tmp_path: Path) -> None:
-    made = cluster(1, "--slots", "1")
-    made.run("node", "cordon", "n1")
-    with run_worker(made, tmp_path) as process, Client(made.endpoints()) as client:
+def test_cleaned_worker_directory_fails_no_tasks(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    cluster = make_cluster(1, "--slots", "1")
+    cluster.run("node", "cordon", "n1")
+    with run_worker(cluster, tmp_path) as process, Client(cluster.endpoints()) as client:
         [data] = tmp_path.glob("raftd-*/data")
-        job = submit_job(made, 10)
+        job = submit_job(cluster, 10)
         (tmp_path / "unprotected").touch()
         subprocess.run(
             ["systemd-tmpfiles", "--clean", "-"], input=f"e {tmp_path} - - - 0".encode(), check=True
         )
         assert not (tmp_path / "unprotected").exists()
         assert (data / "identity.json").exists()
-        finish_job(made, job)
+        finish_job(cluster, job)
 
         assert len(client.call(bytes, 1_400_000).result(60)) == 1_400_000
         for name in ("work", "attempts", "blobs"):  # other cleaners ignore the lock
             shutil.rmtree(data / name, ignore_errors=True)
         assert len(client.call(bytes, 1_500_000).result(60)) == 1_500_000
-        finish_job(made, submit_job(made, 10))
+        finish_job(cluster, submit_job(cluster, 10))
 
         (data / "identity.json").unlink()
         assert process.wait(60) != 0
@@ -114,28 +118,31 @@ def test_cleaned_worker_directory_fails_no_tasks(cluster: ClusterFactory, tmp_pa
 @pytest.mark.root
 @pytest.mark.requires("fsfreeze", "mkfs.ext4", files=("/dev/loop-control",))
 def test_drain_moves_task_off_leader_with_hung_disk(
-    cluster: ClusterFactory, patient: tuple[str, str], tmp_path: Path
+    make_cluster: ClusterFactory, stable_leader: tuple[str, str], tmp_path: Path
 ) -> None:
-    made = cluster(3, "--slots", "1", *patient)
-    made.run("node", "stop", "n1")
-    image, directory = tmp_path / "image", made.directory / "n1"
+    cluster = make_cluster(3, "--slots", "1", *stable_leader)
+    cluster.run("node", "stop", "n1")
+    image = tmp_path / "image"
+    directory = cluster.directory / "n1"
     subprocess.run(["mkfs.ext4", "-q", "-d", directory, image, "400M"], check=True)
     with mounted(directory, "-o", "loop", image):
         adopt_copy(directory / "data")
-        made.run("node", "start", "n1")
-        made.run("raft", "transfer-leader", "n1")
-        made.run("node", "cordon", "n2", "n3")
-        task = made.submit(*shell(f"while [ $RAFTD_NODE = n1 ]; do echo > {directory}/file; sleep 0.1; done"))
+        cluster.run("node", "start", "n1")
+        cluster.run("raft", "transfer-leader", "n1")
+        cluster.run("node", "cordon", "n2", "n3")
+        task = cluster.submit(
+            *shell(f"while [ $RAFTD_NODE = n1 ]; do echo > {directory}/file; sleep 0.1; done")
+        )
         wait_until((directory / "file").exists, 60, "the task runs")
 
         # Not after the freeze: n1 then steps down, which leaves the outcome of a pending change unknown.
-        made.run("node", "uncordon", "n2", "n3")
+        cluster.run("node", "uncordon", "n2", "n3")
         with frozen(directory):
-            made.submit("noop", "--timeout", "60s")  # blocks n1's log
-            wait_until(lambda: "n1 is unhealthy" in made.run("status").stdout, 90, "the probe times out")
-            assert made.run("node", "declare-dead", "n1", code=None).code, "its lease is live"
-            made.run("node", "drain", "n1", "--deadline", "1s", "--timeout", "120s")
-            made.run("wait", task, "--timeout", "60s")
+            cluster.submit("noop", "--timeout", "60s")  # blocks n1's log
+            wait_until(lambda: "n1 is unhealthy" in cluster.run("status").stdout, 90, "the probe times out")
+            assert cluster.run("node", "declare-dead", "n1", code=None).code, "its lease is live"
+            cluster.run("node", "drain", "n1", "--deadline", "1s", "--timeout", "120s")
+            cluster.run("wait", task, "--timeout", "60s")
 
-        wait_until(lambda: made.run("status", "--check", code=None).code == 0, 60, "n1 recovers")
-        made.run("cluster", "stop")
+        wait_until(lambda: cluster.run("status", "--check", code=None).code == 0, 60, "n1 recovers")
+        cluster.run("cluster", "stop")

@@ -14,29 +14,29 @@ def run_runbook_entry(cluster: ProcessCluster, anchor: str, node: str) -> None:
 
 
 def test_slow_node_runbook_lets_running_tasks_finish(
-    cluster: ClusterFactory, patient: tuple[str, str]
+    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
 ) -> None:
-    made = cluster(3, *patient)
-    slow_node = next(name for name in ("n1", "n2", "n3") if name != made.leader())
+    cluster = make_cluster(3, *stable_leader)
+    slow_node = next(name for name in ("n1", "n2", "n3") if name != cluster.leader())
 
     def is_reported() -> bool:
         """Freeze the node during a slow command, and return whether doctor reports the stall."""
-        made.run("node", "freeze", slow_node)
-        made.run("doctor", code=None)
-        made.run("node", "thaw", slow_node)
-        findings = made.json("doctor", code=None)
+        cluster.run("node", "freeze", slow_node)
+        cluster.run("doctor", code=None)
+        cluster.run("node", "thaw", slow_node)
+        findings = cluster.json("doctor", code=None)
         return any((finding["code"], finding["node"]) == ("overloaded", slow_node) for finding in findings)
 
     wait_until(is_reported, 120, "doctor reports the slow node")
 
-    made.run("cluster", "wait", "--for", "healthy")
-    made.run("raft", "transfer-leader", slow_node)
-    made.run("node", "label", slow_node, "place=here")
-    task_id = made.submit("--require", "place=here", "sleep", "3")
-    made.wait_running(task_id)
+    cluster.run("cluster", "wait", "--for", "healthy")
+    cluster.run("raft", "transfer-leader", slow_node)
+    cluster.run("node", "label", slow_node, "place=here")
+    task_id = cluster.submit("--require", "place=here", "sleep", "3")
+    cluster.wait_running(task_id)
 
-    run_runbook_entry(made, "slow-node", slow_node)
-    task = made.task(task_id)
+    run_runbook_entry(cluster, "slow-node", slow_node)
+    task = cluster.task(task_id)
     assert (task["state"], len(task["attempts"])) == ("succeeded", 1)
-    assert made.leader() != slow_node
-    assert made.nodes()[slow_node]["eligibility"] == "ready"
+    assert cluster.leader() != slow_node
+    assert cluster.nodes()[slow_node]["eligibility"] == "ready"

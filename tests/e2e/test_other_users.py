@@ -15,6 +15,7 @@ import pytest
 from raftctl import Client
 from raftctl.client.submission import Submission
 from raftd.base.addresses import node_port, split_address
+from raftd.errors import ExitCode
 from raftd.security import join_file
 from raftd.security.certificates import create_signer, read_validity
 from raftd.security.tls import CertificateSubject
@@ -77,23 +78,23 @@ def forge_tls_context(cluster: ProcessCluster, node: str, directory: Path) -> ss
     return context
 
 
-def test_token_is_not_sent_to_impostor_on_leader_port(cluster: ClusterFactory, tmp_path: Path) -> None:
-    made = cluster(3, "--workers", "1")
-    made.run("node", "label", "w1", "at=w1")
-    leader = made.leader()
-    address = made.nodes()[leader]["address"]
-    forged_tls = forge_tls_context(made, leader, tmp_path)
+def test_token_is_not_sent_to_impostor_on_leader_port(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    cluster = make_cluster(3, "--workers", "1")
+    cluster.run("node", "label", "w1", "at=w1")
+    leader = cluster.leader()
+    address = cluster.nodes()[leader]["address"]
+    forged_tls = forge_tls_context(cluster, leader, tmp_path)
     _, port = split_address(address)
-    made.run("kill", leader)
+    cluster.run("kill", leader)
 
     for tls in (None, forged_tls):
         with impostors(port, node_port(port), tls=tls) as (client_port, peer_port):
-            made.run("--address", address, "--timeout", "1s", "task", "list", code=4)
+            cluster.run("--address", address, "--timeout", "1s", "task", "list", code=ExitCode.UNAVAILABLE)
             # The task on the worker authenticates with its own token.
             status = (sys.executable, "-m", "raftctl", "status")
-            made.run("submit", "--wait", "--require", "at=w1", "shell", "--", *status)
-            addresses = [node_address for _, node_address in made.endpoints().addresses]
-            with Client(made.endpoints(address, *addresses)) as client:
+            cluster.run("submit", "--wait", "--require", "at=w1", "shell", "--", *status)
+            addresses = [node_address for _, node_address in cluster.endpoints().addresses]
+            with Client(cluster.endpoints(address, *addresses)) as client:
                 assert client.submit(Submission("noop")).task_id
             wait_until(lambda: peer_port.received, 30, "the other nodes connect to the port")
 
@@ -101,37 +102,37 @@ def test_token_is_not_sent_to_impostor_on_leader_port(cluster: ClusterFactory, t
         received = b"".join((*client_port.received, *peer_port.received))
         if tls is None:
             assert not any(
-                secret in received for secret in (made.token.encode(), b"authorization", b"raftd-")
+                secret in received for secret in (cluster.token.encode(), b"authorization", b"raftd-")
             )
         else:
             assert not received
 
 
 def test_local_worker_survives_port_change_and_revoked_invitation(
-    cluster: ClusterFactory,
+    make_cluster: ClusterFactory,
 ) -> None:
-    made = cluster(1, "--workers", "1")
-    made.run("node", "label", "w1", "at=w1")
+    cluster = make_cluster(1, "--workers", "1")
+    cluster.run("node", "label", "w1", "at=w1")
     on_worker = ("submit", "--wait", "--require", "at=w1", "--timeout", "60s", "noop")
-    worker_pid = made.pid("w1")
-    _, port = split_address(made.nodes()["n1"]["address"])
+    worker_pid = cluster.pid("w1")
+    _, port = split_address(cluster.nodes()["n1"]["address"])
 
-    made.run("node", "stop", "n1")
+    cluster.run("node", "stop", "n1")
     with impostors(port):
-        assert "n1 now uses port" in made.run("cluster", "start").stderr
-    made.run(*on_worker)
-    assert made.pid("w1") == worker_pid
+        assert "n1 now uses port" in cluster.run("cluster", "start").stderr
+    cluster.run(*on_worker)
+    assert cluster.pid("w1") == worker_pid
 
-    made.run("cluster", "revoke", "local-workers", "--now")
-    made.run("cluster", "restart")
-    made.run("node", "label", "w1", "at=w1")
-    made.run(*on_worker)
+    cluster.run("cluster", "revoke", "local-workers", "--now")
+    cluster.run("cluster", "restart")
+    cluster.run("node", "label", "w1", "at=w1")
+    cluster.run(*on_worker)
 
     # A local cluster's certificates never expire.
-    member_certificate = ssl.get_server_certificate(split_address(made.nodes()["n1"]["address"])).encode()
+    member_certificate = ssl.get_server_certificate(split_address(cluster.nodes()["n1"]["address"])).encode()
     for certificate in (
         member_certificate,
-        (made.directory / "w1" / "data" / "certificate.pem").read_bytes(),
+        (cluster.directory / "w1" / "data" / "certificate.pem").read_bytes(),
     ):
         validity = read_validity(certificate)
         assert validity.issued < datetime(1971, 1, 1, tzinfo=UTC)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from raftd.errors import ExitCode
 from tests.support.cgroups import writable_memory_cgroup
 from tests.support.process_cluster import ProcessCluster, new_home
 from tests.support.sdk_programs import run_python
@@ -79,5 +80,5 @@ def test_only_oversized_tasks_fail_under_memory_pressure(
         assert any(attempt["reason_code"] == "out_of_memory" for attempt in attempts)
 
         oversized = run_python(cluster, "-c", PROGRAM, kind, "2000", after_node_loss=True).strip()
-        cluster.run("wait", oversized, code=5)
+        cluster.run("wait", oversized, code=ExitCode.TASK_FAILED)
         assert cluster.task(oversized)["reason_fields"]["attempts"] == "3"

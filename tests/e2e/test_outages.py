@@ -15,28 +15,28 @@ from tests.support.process_cluster import ClusterFactory, ProcessCluster, wait_f
 from tests.support.waiting import wait_until
 
 
-def test_worker_rejoins_after_certificate_expiry(cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_worker_rejoins_after_certificate_expiry(make_cluster: ClusterFactory, tmp_path: Path) -> None:
     (tmp_path / "short.toml").write_text("certificate_ttl = 10\n")
-    made = cluster(1, "--workers", "1", "--config", str(tmp_path / "short.toml"))
-    made.run("node", "cordon", "n1")
-    made.run("kill", "n1")
-    data = str(made.directory / "w1" / "data")
+    cluster = make_cluster(1, "--workers", "1", "--config", str(tmp_path / "short.toml"))
+    cluster.run("node", "cordon", "n1")
+    cluster.run("kill", "n1")
+    data = str(cluster.directory / "w1" / "data")
     wait_until(lambda: read_validity(read_certificate(data)).expires < datetime.now(UTC), 30, "expiry")
 
-    made.run("node", "start", "n1")
-    task = made.submit("noop")
-    made.run("task", "wait", task, "--timeout", "40s")
-    assert made.task(task)["attempts"][-1]["node"] == "w1"
+    cluster.run("node", "start", "n1")
+    task = cluster.submit("noop")
+    cluster.run("task", "wait", task, "--timeout", "40s")
+    assert cluster.task(task)["attempts"][-1]["node"] == "w1"
 
 
 @contextmanager
-def run_member(made: ProcessCluster, name: str, *options: str) -> Iterator[Path]:
+def run_member(cluster: ProcessCluster, name: str, *options: str) -> Iterator[Path]:
     """Run a member from its join file, and yield the path of its log."""
-    log = made.home / f"{name}.log"
+    log = cluster.home / f"{name}.log"
     argv = [sys.executable, "-m", "raftd", "run", f"--join-file={name}.join", f"--data-dir={name}", *options]
     with (
         log.open("w") as output,
-        subprocess.Popen(argv, stderr=output, cwd=made.home, env=made.environment) as process,
+        subprocess.Popen(argv, stderr=output, cwd=cluster.home, env=cluster.environment) as process,
     ):
         try:
             yield log
@@ -44,21 +44,21 @@ def run_member(made: ProcessCluster, name: str, *options: str) -> Iterator[Path]
             process.terminate()
 
 
-def test_members_at_new_addresses_recover_with_suggested_peer_option(cluster: ClusterFactory) -> None:
-    made = cluster(0)
+def test_members_at_new_addresses_recover_with_suggested_peer_option(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(0)
     old1, old2, new1, new2 = (f"127.0.0.1:{port}" for port in free_ports(4))
     run_task = ("--join-file", "n1.join", "submit", "noop", "--wait", "--timeout", "60s")
     wait = ("--join-file", "n1.join", "cluster", "wait", "--for", "healthy", "--timeout", "60s")
-    made.run("cluster", "prepare", "test", old1, old2)
-    with run_member(made, "n1"), run_member(made, "n2"):
-        made.run(*wait)
-    for file in made.home.glob("*.join"):
+    cluster.run("cluster", "prepare", "test", old1, old2)
+    with run_member(cluster, "n1"), run_member(cluster, "n2"):
+        cluster.run(*wait)
+    for file in cluster.home.glob("*.join"):
         file.write_text(file.read_text().replace(old1, new1).replace(old2, new2))
 
-    with run_member(made, "n2"):
-        with run_member(made, "n1") as log:
+    with run_member(cluster, "n2"):
+        with run_member(cluster, "n1") as log:
             wait_for_log(log, "@HOST:PORT")
         peer = re.findall(r"--peer (\S+)", log.read_text())[0].replace("HOST:PORT", new2)
-        with run_member(made, "n1", "--peer", peer):
-            made.run(*wait)
-            made.run(*run_task)
+        with run_member(cluster, "n1", "--peer", peer):
+            cluster.run(*wait)
+            cluster.run(*run_task)

@@ -13,34 +13,34 @@ def block_output_files(cluster: ProcessCluster, task_ids: range) -> None:
             (directory / f"t{task_id}.1.{stream}").mkdir()
 
 
-def test_run_fails_when_output_is_incomplete(cluster: ClusterFactory) -> None:
-    made = cluster(1)
-    block_output_files(made, range(1, 7))
+def test_run_fails_when_output_is_incomplete(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(1)
+    block_output_files(cluster, range(1, 7))
 
     # Short stdout is also stored in the task record, so it needs no file.
-    assert made.run("run", "echo", "from the record").stdout == "from the record\n"
-    assert "stdout" in made.run("run", "seq", "200000", code=ExitCode.NOT_RUN).stderr
-    assert made.run("run", "sh", "-c", "echo out; echo err >&2", code=ExitCode.NOT_RUN).stdout == "out\n"
-    made.run("run", "sh", "-c", "echo out; exit 3", code=ExitCode.NOT_RUN)
-    made.run("run", "--array", "20000-20001", "seq", "{}", code=ExitCode.NOT_RUN)
+    assert cluster.run("run", "echo", "from the record").stdout == "from the record\n"
+    assert "stdout" in cluster.run("run", "seq", "200000", code=ExitCode.NOT_RUN).stderr
+    assert cluster.run("run", "sh", "-c", "echo out; echo err >&2", code=ExitCode.NOT_RUN).stdout == "out\n"
+    cluster.run("run", "sh", "-c", "echo out; exit 3", code=ExitCode.NOT_RUN)
+    cluster.run("run", "--array", "20000-20001", "seq", "{}", code=ExitCode.NOT_RUN)
 
-    partial = made.run("logs", "t2")
+    partial = cluster.run("logs", "t2")
     assert partial.stdout.endswith("\n200000\n")
     assert "missing" in partial.stderr
-    assert not made.run("result", "t2", code=ExitCode.NOT_FOUND).stdout
-    made.run("logs", "t4", code=ExitCode.NOT_FOUND)
+    assert not cluster.run("result", "t2", code=ExitCode.NOT_FOUND).stdout
+    cluster.run("logs", "t4", code=ExitCode.NOT_FOUND)
 
 
-def test_logs_warns_that_lost_attempt_may_be_truncated(cluster: ClusterFactory) -> None:
-    made = cluster(1)
-    task_id = made.submit(*shell("echo $RAFTD_ATTEMPT; test $RAFTD_ATTEMPT != 1 || sleep 600"))
-    wait_until(lambda: made.run("logs", task_id, code=None).stdout, 30, "the first line")
-    made.run("node", "kill", "n1")
-    made.run("node", "start", "n1")
-    made.run("wait", task_id)
+def test_logs_warns_that_lost_attempt_may_be_truncated(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(1)
+    task_id = cluster.submit(*shell("echo $RAFTD_ATTEMPT; test $RAFTD_ATTEMPT != 1 || sleep 600"))
+    wait_until(lambda: cluster.run("logs", task_id, code=None).stdout, 30, "the first line")
+    cluster.run("node", "kill", "n1")
+    cluster.run("node", "start", "n1")
+    cluster.run("wait", task_id)
 
     for options in ((), ("--follow",)):
-        result = made.run("logs", task_id, "--attempt", "1", *options)
+        result = cluster.run("logs", task_id, "--attempt", "1", *options)
         assert result.stdout == "1\n"
         assert "unknown" in result.stderr
-    assert not made.run("logs", task_id).stderr
+    assert not cluster.run("logs", task_id).stderr

@@ -30,14 +30,14 @@ with_both_executors = pytest.mark.parametrize("kind", ["cluster", "pool"])
 
 
 @pytest.fixture(scope="module")
-def made() -> Iterator[ProcessCluster]:
+def cluster() -> Iterator[ProcessCluster]:
     """A single-node cluster."""
-    with plain_cluster(1) as made:
-        yield made
+    with plain_cluster(1) as cluster:
+        yield cluster
 
 
 @pytest.fixture
-def run(made: ProcessCluster, tmp_path: Path) -> ProgramRunner:
+def run(cluster: ProcessCluster, tmp_path: Path) -> ProgramRunner:
     """Return a function that runs a program with the given interpreter arguments and asserts success."""
 
     def run(
@@ -51,7 +51,7 @@ def run(made: ProcessCluster, tmp_path: Path) -> ProgramRunner:
         result = subprocess.run(
             [sys.executable, *(argv or ["my program.py"])],
             cwd=tmp_path,
-            env=made.environment if is_local else remote_environment(made, tmp_path),
+            env=cluster.environment if is_local else remote_environment(cluster, tmp_path),
             capture_output=True,
             text=True,
             timeout=100,
@@ -90,26 +90,26 @@ def setup(number, table):
     os.chdir("work")
     sys.setrecursionlimit(2345)
 
-def remembered(function):
-    known = []
+def record_results(function):
+    results = []
     @functools.wraps(function)
     def wrapper():
-        known.append(function())
-        return known
+        results.append(function())
+        return results
     return wrapper
 
-@remembered
+@record_results
 def count():
     Holder().load()
     CACHE[len(CACHE)] = DEFAULT and MISSING
     return COUNT, Holder.loads, len(CACHE)
 
-def look(absent=MISSING, default=DEFAULT, seen=[]):
-    seen.append(1)
+def inspect_state(absent=MISSING, default=DEFAULT, calls=[]):
+    calls.append(1)
     assert default is DEFAULT and "PROXY" not in os.environ
     assert absent is MISSING and all(value is MISSING for value in CACHE.values())
-    place = os.environ["DEVICE"], os.path.basename(os.getcwd()), sys.getrecursionlimit()
-    return MODEL, LIMIT, len(TABLE), len(seen), place
+    process_state = os.environ["DEVICE"], os.path.basename(os.getcwd()), sys.getrecursionlimit()
+    return MODEL, LIMIT, len(TABLE), len(calls), process_state
 
 def model():
     return MODEL
@@ -119,9 +119,9 @@ def has_alias():
 
 with Pool(None, setup, (10, bytes(400_000))) as pool, Pool() as other:
     assert [pool.submit(count).result() for _ in range(2)][-1] == [(1, 1, 1), (2, 2, 2)]
-    assert pool.submit(look).result() == ([10], 3, 400_000, 1, ("gpu", "work", 2345))
+    assert pool.submit(inspect_state).result() == ([10], 3, 400_000, 1, ("gpu", "work", 2345))
     new_name = os.environ["NEW"] = "the runtime environment is sent again"
-    assert pool.submit(look).result() == ([10], 3, 400_000, 2, ("gpu", "work", 2345))
+    assert pool.submit(inspect_state).result() == ([10], 3, 400_000, 2, ("gpu", "work", 2345))
     assert pool.submit(count).result()[-1] == (3, 3, 3)
     assert other.submit(model).result() is None
     assert [other.submit(count).result() for _ in range(2)][-1] == [(1, 1, 1), (2, 2, 2)]
@@ -304,10 +304,10 @@ def with_manager():
 RATE = 1
 with Pool() as pool:
     for cls in (Point, Frozen, Slots, Pair, Color, Failure, Outer.Inner):
-        found = pool.submit(create, cls, cls(1)).result()
-        assert type(found) is cls and found == cls(1), cls
+        result = pool.submit(create, cls, cls(1)).result()
+        assert type(result) is cls and result == cls(1), cls
 RATE = 2
-assert found.rate() == 2, "a result must not modify the caller's classes"
+assert result.rate() == 2, "a result must not modify the caller's classes"
 multiprocessing.current_process().authkey = sys.argv[1][::-1].encode()
 with_manager()
 with Pool() as pool:
@@ -319,8 +319,8 @@ with Pool() as pool:
 
 @with_both_executors
 def test_main_module_classes_and_manager_proxies_round_trip(
-    run: ProgramRunner, kind: str, made: ProcessCluster
+    run: ProgramRunner, kind: str, cluster: ProcessCluster
 ) -> None:
     key = token_hex(10)
     run(CLASSES, "my program.py", key[::-1], kind=kind)
-    assert not find_files_containing(key, made.directory)
+    assert not find_files_containing(key, cluster.directory)

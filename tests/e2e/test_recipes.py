@@ -13,41 +13,43 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.requires("make")
-def test_make_recipe_runs_each_rule_as_task(cluster: ClusterFactory, tmp_path: Path) -> None:
-    made = cluster(1, name="default")
+def test_make_recipe_runs_each_rule_as_task(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    cluster = make_cluster(1, name="default")
     for sample in "abc":
         (tmp_path / f"{sample}.fq").write_text(sample)
-    replay_steps(recipe("make"), made.home, tmp_path)
+    replay_steps(recipe("make"), cluster.home, tmp_path)
     contents = [gzip.decompress(path.read_bytes()) for path in sorted(tmp_path.glob("*.gz"))]
     assert contents == [b"a", b"b", b"c"]
-    assert [task["state"] for task in made.tasks()] == ["succeeded"] * 3
+    assert [task["state"] for task in cluster.tasks()] == ["succeeded"] * 3
 
 
 def test_cron_recipe_prevents_overlap_and_duplicate_manual_runs(
-    cluster: ClusterFactory, tmp_path: Path
+    make_cluster: ClusterFactory, tmp_path: Path
 ) -> None:
-    made = cluster(1, "--slots", "2", name="default")
+    cluster = make_cluster(1, "--slots", "2", name="default")
     (tmp_path / "backup.sh").write_text(
         "#!/bin/sh\nmkdir lock || touch overlap\nsleep 1; rmdir lock\n"
-        'if [ -n "$RAFTD_SCHEDULED_AT" ]; then echo the disk is full >&2; exit 1; fi\necho once >> by_hand\n'
+        'if [ -n "$RAFTD_SCHEDULED_AT" ]; then echo the disk is full >&2; exit 1; fi\necho once >> manual_run\n'
     )
     (tmp_path / "backup.sh").chmod(0o755)
 
     # Fire every second, and pin the date so that the test can run across midnight.
-    schedule, by_hand, runs, logs = (
+    schedule, manual_run, runs, logs = (
         replace(step, line=step.line.replace("30 2 * * *", "* * * * * *").replace("%F", "today"))
         for step in recipe("Nightly cron job")
         if isinstance(step, Command)
     )
 
-    replay_steps([schedule, by_hand, by_hand], made.home, tmp_path)
-    failed = wait_until(lambda: made.tasks("--name", "backup", "--state", "failed"), 60, "a run has failed")
+    replay_steps([schedule, manual_run, manual_run], cluster.home, tmp_path)
+    failed = wait_until(
+        lambda: cluster.tasks("--name", "backup", "--state", "failed"), 60, "a run has failed"
+    )
     assert "the disk is full" in failed[0]["reason"]
 
-    made.run("cancel", "t1")  # the name would also cancel an open run
-    made.run("cluster", "wait", "--for", "idle")
-    replay_steps([runs, replace(logs, output="the disk is full\n")], made.home, tmp_path)
-    assert (tmp_path / "by_hand").read_text() == "once\n"
+    cluster.run("cancel", "t1")  # the name would also cancel an open run
+    cluster.run("cluster", "wait", "--for", "idle")
+    replay_steps([runs, replace(logs, output="the disk is full\n")], cluster.home, tmp_path)
+    assert (tmp_path / "manual_run").read_text() == "once\n"
     assert not (tmp_path / "overlap").exists()
 
 
@@ -57,34 +59,34 @@ def write_script(path: Path, text: str) -> None:
 
 
 def test_email_recipe_reports_failures(
-    cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    make_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
-    made = cluster(1, name="default")
+    cluster = make_cluster(1, name="default")
     write_script(tmp_path / "mail", 'cat > "$2.part" && mv "$2.part" "$2.mail"')
     write_script(tmp_path / "backup.sh", "echo the disk is full >&2; exit 1")
 
     job = Command("raftctl run -dq --name conv --array 1-3 test {} != 2", "j1\n")
-    replay_steps([job, *recipe("Email notifications")], made.home, tmp_path)
+    replay_steps([job, *recipe("Email notifications")], cluster.home, tmp_path)
     wait_until(lambda: len(list(tmp_path.glob("*.mail"))) == 2, 120, "both mails")
     assert "2 succeeded, 1 failed" in (tmp_path / "conv.mail").read_text()
     assert "the disk is full" in (tmp_path / "backup.mail").read_text()
-    assert made.tasks("--state", "scheduled")[0]["schedule"]["last_run_state"] == "failed"
+    assert cluster.tasks("--state", "scheduled")[0]["schedule"]["last_run_state"] == "failed"
 
 
-def test_unfinished_tasks_rerun_with_corrected_command(cluster: ClusterFactory, tmp_path: Path) -> None:
-    made = cluster(1, "--slots", "1", name="default")
+def test_unfinished_tasks_rerun_with_corrected_command(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    cluster = make_cluster(1, "--slots", "1", name="default")
     script = "case $1 in b) exit 1;; c) touch hangs; exec sleep 600;; esac"
     write_script(tmp_path / "convert.sh", script)
     job = Command("raftctl run -dq --name conv --each file=a,b,c,d ./convert.sh {file}", "j1\n")
-    replay_steps([job], made.home, tmp_path)
+    replay_steps([job], cluster.home, tmp_path)
     wait_until((tmp_path / "hangs").exists, 60, "the third task")
 
     for name in "abcd":
         (tmp_path / name).touch()
     section = parse_steps(ROOT / "docs/guide/programs.md", "Correcting a job")
     replay_steps(
-        [Command(step.line, "...\n") for step in section if isinstance(step, Command)], made.home, tmp_path
+        [Command(step.line, "...\n") for step in section if isinstance(step, Command)], cluster.home, tmp_path
     )
     assert sorted(path.stem for path in tmp_path.glob("*.sorted")) == ["b", "c", "d"]
 

@@ -3,14 +3,15 @@
 import shutil
 
 from raftd.base.digests import digest_of
+from raftd.errors import ExitCode
 from tests.support.process_cluster import ClusterFactory, ProcessCluster, shell
 from tests.support.waiting import wait_until
 
 FRAME = bytes(1_000_000)
 
 
-def test_recover_restores_tasks_after_losing_two_of_three_disks(cluster: ClusterFactory) -> None:
-    source = cluster(3)
+def test_recover_restores_tasks_after_losing_two_of_three_disks(make_cluster: ClusterFactory) -> None:
+    source = make_cluster(3)
     finished_task = source.submit(
         "--out", "frame", "--wait", *shell(f"head -c {len(FRAME)} /dev/zero > frame")
     )
@@ -26,13 +27,13 @@ def test_recover_restores_tasks_after_losing_two_of_three_disks(cluster: Cluster
 
     # Recovery is rejected while nodes run, while a quorum is intact, or if --lost is incomplete.
     recover = ("cluster", "recover", "--lost", ",".join(lost), "--into", "recovered.backup")
-    assert "nodes still running: n1, n2, n3" in source.run(*recover, code=1).stderr
+    assert "nodes still running: n1, n2, n3" in source.run(*recover, code=ExitCode.ERROR).stderr
     source.run("kill", "n1", "n2", "n3")
     recover_one = ("cluster", "recover", "--lost", lost[0], "--into", "x")
-    assert "are intact and form a quorum" in source.run(*recover_one, code=1).stderr
+    assert "are intact and form a quorum" in source.run(*recover_one, code=ExitCode.ERROR).stderr
     for name in lost:
         shutil.rmtree(source.directory / name / "data")
-    assert f"--lost {','.join(lost)}" in source.run(*recover_one, code=1).stderr
+    assert f"--lost {','.join(lost)}" in source.run(*recover_one, code=ExitCode.ERROR).stderr
 
     plan = source.json(*recover, "--dry-run")
     assert not (source.home / "recovered.backup").exists()

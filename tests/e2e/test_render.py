@@ -18,25 +18,25 @@ from tests.support.waiting import wait_until
 FRAME = ("--width", "128", "--height", "96", "--tiles", "6x6", "--samples", "64")
 
 
-def test_image_is_identical_despite_node_failures(five: ProcessCluster, tmp_path: Path) -> None:
-    before = five.status()["succeeded"]
+def test_image_is_identical_despite_node_failures(cluster: ProcessCluster, tmp_path: Path) -> None:
+    before = cluster.status()["succeeded"]
 
     def count_tiles() -> int:
-        done: int = five.status("--timeout", "20s")["succeeded"] - before
+        done: int = cluster.status("--timeout", "20s")["succeeded"] - before
         return done
 
-    process = five.start("render", *FRAME, "-o", str(tmp_path / "cluster.png"))
+    process = cluster.start("render", *FRAME, "-o", str(tmp_path / "cluster.png"))
     try:
         wait_until(lambda: count_tiles() >= 6, 180, "the first tiles are done")
-        leader = five.leader()
-        five.run("kill", leader)
-        isolated = next(name for name in five.nodes() if name not in (leader, five.leader()))
-        five.run("partition", "--add", isolated)
+        leader = cluster.leader()
+        cluster.run("kill", leader)
+        isolated = next(name for name in cluster.nodes() if name not in (leader, cluster.leader()))
+        cluster.run("partition", "--add", isolated)
         wait_until(
             lambda: count_tiles() >= 18 or process.poll() is not None, 180, "half of the tiles are done"
         )
-        five.run("heal")
-        five.run("node", "start", leader)
+        cluster.run("heal")
+        cluster.run("node", "start", leader)
         _, stderr = process.communicate(timeout=180)
     finally:
         process.kill()
@@ -46,14 +46,14 @@ def test_image_is_identical_despite_node_failures(five: ProcessCluster, tmp_path
     subprocess.run(
         [sys.executable, "-m", "raftd.tasks.render", *FRAME, "--out", reference], check=True, cwd=ROOT
     )
-    five.run("render", *FRAME, "--assemble", reference, "-o", str(tmp_path / "reference.png"))
+    cluster.run("render", *FRAME, "--assemble", reference, "-o", str(tmp_path / "reference.png"))
     assert (tmp_path / "cluster.png").read_bytes() == (tmp_path / "reference.png").read_bytes()
 
 
-def test_preview_shows_tile_reassigned_from_killed_node(five: ProcessCluster) -> None:
+def test_preview_shows_tile_reassigned_from_killed_node(cluster: ProcessCluster) -> None:
     """Both commands attach to one job. Its tiles take minutes, so none finishes before the kill."""
     args = ("--tiles", "2x1", "--samples", "65536", "--request-id", "preview")
-    with start_render(five, 80, 24, *args) as small, start_render(five, 120, 40, *args) as large:
+    with start_render(cluster, 80, 24, *args) as small, start_render(cluster, 120, 40, *args) as large:
 
         def wait_for_label(pattern: str) -> list[str]:
             def find(terminal: Terminal) -> list[str]:
@@ -63,7 +63,7 @@ def test_preview_shows_tile_reassigned_from_killed_node(five: ProcessCluster) ->
             return find(small[1])
 
         victim = wait_for_label(r"n\d")[-1]
-        five.run("kill", victim)
+        cluster.run("kill", victim)
         wait_until(lambda: f"{victim} is down" in small[1].text(), 120, "the headline")
         wait_for_label(rf"{victim}→n\d")
         for process, _ in (small, large):
@@ -90,9 +90,9 @@ TURNING_CUBE = """<scene version="3.0.0"><default name="angle" value="0"/>
 </scene>"""
 
 
-def test_mitsuba_recipes(cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_mitsuba_recipes(make_cluster: ClusterFactory, tmp_path: Path) -> None:
     (tmp_path / "scene.xml").write_text(TURNING_CUBE)
     recipes = takewhile(lambda step: isinstance(step, Command), parse_steps(ROOT / "docs/guide/rendering.md"))
-    replay_steps(recipes, cluster(1, name="default").home, tmp_path)
+    replay_steps(recipes, make_cluster(1, name="default").home, tmp_path)
     assert (tmp_path / "frame.png").read_bytes().startswith(b"\x89PNG")
     assert len({(tmp_path / "frames" / f"{angle}.exr").read_bytes() for angle in (0, 20, 40)}) == 3

@@ -12,76 +12,78 @@ from tests.support.process_cluster import COMMAND_TIMEOUT_S, ClusterFactory
 from tests.support.waiting import wait_until
 
 
-def test_pipeline_retry_survives_failover(cluster: ClusterFactory, tmp_path: Path) -> None:
-    three = cluster(3)
+def test_pipeline_retry_survives_failover(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    cluster = make_cluster(3)
     fixed = tmp_path / "fixed"
     size = 40
-    three.run("run", "-d", "--array", "1-2", f"test {{}} = 1 -o -e {fixed}")
-    three.submit("noop", "--array", f"1-{size}", "--after", "j1")
+    cluster.run("run", "-d", "--array", "1-2", f"test {{}} = 1 -o -e {fixed}")
+    cluster.submit("noop", "--array", f"1-{size}", "--after", "j1")
     # With a small window, the retry needs many log entries, and j3 has unmaterialized tasks.
-    three.run("settings", "array_window=2")
-    three.submit("noop", "--array", f"1-{size}", "--after", "j2")
-    three.run("wait", "j1", "j2", "j3", code=ExitCode.TASK_FAILED)
+    cluster.run("settings", "array_window=2")
+    cluster.submit("noop", "--array", f"1-{size}", "--after", "j2")
+    cluster.run("wait", "j1", "j2", "j3", code=ExitCode.TASK_FAILED)
     fixed.touch()
 
-    leader_pid = three.pid(three.leader())
-    with Client(three.endpoints()) as client:
+    leader_pid = cluster.pid(cluster.leader())
+    with Client(cluster.endpoints()) as client:
         batches = client.watch(task="t2", from_index=client.task("t2")._changed_index + 1)
-        with three.start("retry", "j1", "-q", "--timeout", "60s") as retry:
+        with cluster.start("retry", "j1", "-q", "--timeout", "60s") as retry:
             next(batch for batch in batches if batch.events)  # the retry's first entry
             os.kill(leader_pid, signal.SIGKILL)
             stdout, stderr = retry.communicate(timeout=COMMAND_TIMEOUT_S)
     assert (retry.returncode, stdout.split()) == (0, ["j1", "j2", "j3"]), stderr
 
-    tasks = three.json("wait", "j1", "j2", "j3")
+    tasks = cluster.json("wait", "j1", "j2", "j3")
     assert [task["task_id"] for task in tasks] == [f"t{number}" for number in range(1, 2 * size + 3)]
     for task in tasks:
         assert [attempt["outcome"] for attempt in task["attempts"]].count("succeeded") == 1
 
 
 @pytest.mark.timeout(600)
-def test_interrupted_run_keeps_its_input_files(cluster: ClusterFactory, tmp_path: Path) -> None:
-    made, gate = cluster(1), tmp_path / "go"
-    (made.home / "input").write_text("data")
+def test_interrupted_run_keeps_its_input_files(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    cluster = make_cluster(1)
+    gate = tmp_path / "go"
+    (cluster.home / "input").write_text("data")
     program = f"until test -e {gate}; do sleep 0.1; done; cp input {{}}.out"
-    with Client(made.endpoints()) as client:
-        with made.start(
+    with Client(cluster.endpoints()) as client:
+        with cluster.start(
             "run", "--array", "1-3", "-j", "1", "--in", "input", "--out", "{}.out", program
         ) as run:
             assert run.stderr is not None
             assert "j1" in run.stderr.readline()
-            made.wait_running("t1")
+            cluster.wait_running("t1")
             run.send_signal(signal.SIGINT)
             _, stderr = run.communicate(timeout=COMMAND_TIMEOUT_S)
         assert "raftctl retry j1" in stderr
         assert "raftctl result j1 --into ./" in stderr
-        made.run("wait", "j1", code=ExitCode.TASK_FAILED)
+        cluster.run("wait", "j1", code=ExitCode.TASK_FAILED)
 
         # Once a newer, unreferenced blob has been collected, an unreferenced input would be gone too.
-        (made.home / "input").write_text("unused")
-        made.run("run", "--in", "input", "true")
+        (cluster.home / "input").write_text("unused")
+        cluster.run("run", "--in", "input", "true")
         unused = client.task("t4").files["input"]
-        made.run("settings", "blob_retention_ms=60000")  # the minimum
+        cluster.run("settings", "blob_retention_ms=60000")  # the minimum
         wait_until(
             lambda: unused not in {stat.blob.digest for stat in client.blobs.list()}, 300, "blob collection"
         )
 
     gate.touch()
-    made.run("retry", "j1")
-    made.run("wait", "j1")
-    made.run("result", "j1", "--into", "./")
-    assert [path.read_text() for path in made.home.glob("*.out")] == ["data"] * 3
+    cluster.run("retry", "j1")
+    cluster.run("wait", "j1")
+    cluster.run("result", "j1", "--into", "./")
+    assert [path.read_text() for path in cluster.home.glob("*.out")] == ["data"] * 3
 
 
-def test_retry_of_partly_evicted_job_fails(cluster: ClusterFactory, tmp_path: Path) -> None:
-    made, fixed = cluster(1), tmp_path / "fixed"
-    made.run("settings", "max_finished_tasks=3")
-    made.run("run", "-d", "--array", "1-5", "test", "-e", str(fixed))
-    made.run("wait", "j1", code=ExitCode.TASK_FAILED)
+def test_retry_of_partly_evicted_job_fails(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    cluster = make_cluster(1)
+    fixed = tmp_path / "fixed"
+    cluster.run("settings", "max_finished_tasks=3")
+    cluster.run("run", "-d", "--array", "1-5", "test", "-e", str(fixed))
+    cluster.run("wait", "j1", code=ExitCode.TASK_FAILED)
 
     fixed.touch()
-    reply = made.json("retry", "j1", code=ExitCode.REJECTED)
+    reply = cluster.json("retry", "j1", code=ExitCode.REJECTED)
     assert (reply["requeued_count"], reply["evicted_count"]) == (3, 2)
-    made.run("wait", "j1", code=ExitCode.TASK_FAILED)
-    job = made.json("job", "info", "j1")
+    cluster.run("wait", "j1", code=ExitCode.TASK_FAILED)
+    job = cluster.json("job", "info", "j1")
     assert (job["succeeded"], job["failed"]) == (3, 2)

@@ -64,10 +64,10 @@ y
 
 
 @pytest.fixture(scope="module")
-def three() -> Iterator[ProcessCluster]:
+def cluster() -> Iterator[ProcessCluster]:
     """Three nodes for all tests of this file."""
-    with stable_cluster(3) as made:
-        yield made
+    with stable_cluster(3) as cluster:
+        yield cluster
 
 
 def start_run(cluster: ProcessCluster, *argv: str) -> "subprocess.Popen[bytes]":
@@ -98,50 +98,50 @@ def last_task_state(cluster: ProcessCluster) -> str:
 
 
 @pytest.mark.main_path
-def test_streams_and_exit_status_match_local_execution(three: ProcessCluster) -> None:
+def test_streams_and_exit_status_match_local_execution(cluster: ProcessCluster) -> None:
     result = subprocess.run(
         ["bash", "-c", STREAMS],
         check=False,
         capture_output=True,
-        cwd=three.home,
-        env={**three.environment, "PYTHON": sys.executable},
+        cwd=cluster.home,
+        env={**cluster.environment, "PYTHON": sys.executable},
         timeout=COMMAND_TIMEOUT_S,
     )
     assert (result.stdout.decode(), result.stderr.decode()) == (EXPECTED_OUTPUT, "")
-    wait_until(lambda: last_task_state(three) == "cancelled", 30, "the broken pipe cancels `yes`")
+    wait_until(lambda: last_task_state(cluster) == "cancelled", 30, "the broken pipe cancels `yes`")
 
 
-def test_four_tasks_share_two_gpus(three: ProcessCluster) -> None:
-    three.run("node", "label", "n1", "gpus=4,6")
+def test_four_tasks_share_two_gpus(cluster: ProcessCluster) -> None:
+    cluster.run("node", "label", "n1", "gpus=4,6")
     argv = ("--array", "1-4", "--gpus", "1", "--env", "CUDA_VISIBLE_DEVICES=7")
     # mkdir fails if two tasks have the same GPU at the same time.
-    result = three.run("run", *argv, "gpu=$CUDA_VISIBLE_DEVICES; mkdir $gpu && echo $gpu && rmdir $gpu")
+    result = cluster.run("run", *argv, "gpu=$CUDA_VISIBLE_DEVICES; mkdir $gpu && echo $gpu && rmdir $gpu")
     gpus = result.stdout.split()
     assert len(gpus) == 4
     assert set(gpus) <= {"4", "6"}
 
 
 @pytest.mark.main_path
-def test_sigint_is_forwarded_to_program(three: ProcessCluster) -> None:
+def test_sigint_is_forwarded_to_program(cluster: ProcessCluster) -> None:
     process = start_run(
-        three, "sh", "-c", "trap 'echo saved; exit 4' INT; echo ready; while :; do sleep 0.1; done"
+        cluster, "sh", "-c", "trap 'echo saved; exit 4' INT; echo ready; while :; do sleep 0.1; done"
     )
     process.send_signal(signal.SIGINT)
     assert wait_for_exit(process) == (4, b"saved\n", "")
 
-    process = start_run(three, "--retries", "2", "sh", "-c", "echo ready; sleep 100")
+    process = start_run(cluster, "--retries", "2", "sh", "-c", "echo ready; sleep 100")
     process.send_signal(signal.SIGINT)
     assert wait_for_exit(process) == (128 + signal.SIGINT, b"", "")
-    assert last_task_state(three) == "cancelled", "an interrupted task must not be retried"
+    assert last_task_state(cluster) == "cancelled", "an interrupted task must not be retried"
 
 
-def test_program_survives_client_termination(three: ProcessCluster, tmp_path: Path) -> None:
+def test_program_survives_client_termination(cluster: ProcessCluster, tmp_path: Path) -> None:
     script = f"echo ready; until [ -e {tmp_path}/go ]; do sleep 0.1; done; echo done"
     # A node buffers at most 256 MiB per client, so this blocks unless the node notices that the client is gone.
     verbose_script = f"{script}; head -c 300000000 /dev/zero >&2"
 
-    terminated = start_run(three, "sh", "-c", script)
-    task_id = three.task("last")["task_id"]
+    terminated = start_run(cluster, "sh", "-c", script)
+    task_id = cluster.task("last")["task_id"]
     terminated.send_signal(signal.SIGTERM)
     code, stdout, stderr = wait_for_exit(terminated)
     assert (code, stdout) == (128 + signal.SIGTERM, b"")
@@ -150,30 +150,30 @@ def test_program_survives_client_termination(three: ProcessCluster, tmp_path: Pa
     # Closing the terminal also leaves the task running.
     pid, terminal = pty.fork()
     if pid == 0:
-        os.chdir(three.home)
-        os.execve(sys.executable, [*RUN, "sh", "-c", verbose_script], three.environment)
+        os.chdir(cluster.home)
+        os.execve(sys.executable, [*RUN, "sh", "-c", verbose_script], cluster.environment)
     assert os.read(terminal, 100) == b"ready\r\n"
     os.close(terminal)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 128 + signal.SIGHUP
 
     (tmp_path / "go").touch()
     # `last` is tracked per terminal, so it does not refer to the second task.
-    for detached_task in (task_id, three.run("task", "list", "-q", "--limit", "1").stdout.strip()):
-        assert three.run("logs", "-f", detached_task).stdout == "ready\ndone\n"
+    for detached_task in (task_id, cluster.run("task", "list", "-q", "--limit", "1").stdout.strip()):
+        assert cluster.run("logs", "-f", detached_task).stdout == "ready\ndone\n"
 
 
 @pytest.mark.main_path
 def test_program_reruns_after_node_failure_without_duplicate_output(
-    three: ProcessCluster, tmp_path: Path
+    cluster: ProcessCluster, tmp_path: Path
 ) -> None:
     """Keep this test last: it leaves a node of the shared cluster down."""
     script = (
         f"echo $$ >>{tmp_path}/runs; echo ready; until [ -s {tmp_path}/go ]; do sleep 0.1; done; echo done"
     )
-    process = start_run(three, "sh", "-c", script)
+    process = start_run(cluster, "sh", "-c", script)
 
-    node = three.task("last")["attempts"][-1]["node"]
-    three.run("kill", node)
+    node = cluster.task("last")["attempts"][-1]["node"]
+    cluster.run("kill", node)
     wait_until(lambda: len((tmp_path / "runs").read_text().split()) == 2, 60, "the second attempt")
     (tmp_path / "go").write_text("go")
 

@@ -18,6 +18,7 @@ from raftctl.cli.dispatch import run
 from raftctl.client import diagnostics
 from raftctl.client.models import Accepted
 from raftctl.client.submission import Graph, Submission
+from raftd.errors import ExitCode
 from tests.e2e import pools
 from tests.e2e.secret_leaks import find_files_containing
 from tests.support import ROOT
@@ -31,19 +32,19 @@ DOCUMENT = ROOT / "docs/reference/python.md"
 
 @pytest.mark.parametrize("title", [title for title in pools.CASES if title != pools.LARGE])
 def test_executor_behaviour_matches_documented_table(
-    pair: ProcessCluster, monkeypatch: pytest.MonkeyPatch, title: str
+    small_cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch, title: str
 ) -> None:
     for name in ("XDG_STATE_HOME", "RAFTCTL_CLUSTER"):
-        monkeypatch.setenv(name, pair.environment[name])
+        monkeypatch.setenv(name, small_cluster.environment[name])
     if "cancel_on_disconnect" in title:
-        pair.run("settings", "client_timeout_ms=2000")
+        small_cluster.run("settings", "client_timeout_ms=2000")
     page = DOCUMENT.read_text(encoding="utf-8")
     [documented] = re.findall(rf"^\| {re.escape(title)} \| .+ \| (.+) \|$", page, re.MULTILINE)
     assert pools.run_case(pools.CASES[title], "RaftExecutor") == documented
 
 
 def test_shell_task_inherits_submitter_cwd_and_environment(
-    pair: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    small_cluster: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory = tmp_path / "some data"
     directory.mkdir()
@@ -55,7 +56,7 @@ def test_shell_task_inherits_submitter_cwd_and_environment(
         result = subprocess.run(
             [sys.executable, "-m", "raftctl", "submit", "--wait", "-o", "json", *argv],
             cwd=directory,
-            env={**pair.environment, "SECRET": "tiger", "PYTHONPATH": os.getcwd()},
+            env={**small_cluster.environment, "SECRET": "tiger", "PYTHONPATH": os.getcwd()},
             capture_output=True,
             text=True,
             timeout=100,
@@ -66,18 +67,20 @@ def test_shell_task_inherits_submitter_cwd_and_environment(
         (directory / "result.txt").unlink()
         assert "tiger" not in result.stdout, "the environment must be redacted"
 
-    monkeypatch.setenv("XDG_STATE_HOME", str(pair.home))
+    monkeypatch.setenv("XDG_STATE_HOME", str(small_cluster.home))
     monkeypatch.setenv("SECRET", "tiger")
     monkeypatch.chdir(directory)
-    with Client(pair.name) as client:
+    with Client(small_cluster.name) as client:
         [task] = client.wait([client.submit(Submission("shell", ("./job.sh",))).task_id], timeout=60)
         assert client.result(task) == os.fsencode(directory) + b"\n"
     assert (directory / "result.txt").read_text() == "tiger\n"
 
     argv = ["submit", "--wait", "-o", "json", "--cwd"]
-    private = pair.run(*argv, "private", "shell", "--", "pwd").json()
+    private = small_cluster.run(*argv, "private", "shell", "--", "pwd").json()
     assert str(tmp_path) not in private["result"]["text"]
-    rejection = pair.run("submit", "--cwd", str(tmp_path / "nowhere"), "shell", "--", "pwd", code=2)
+    rejection = small_cluster.run(
+        "submit", "--cwd", str(tmp_path / "nowhere"), "shell", "--", "pwd", code=ExitCode.USAGE
+    )
     assert "nowhere" in rejection.stderr
 
 
@@ -86,7 +89,7 @@ import os, shutil, sys
 from raftctl import RaftExecutor
 from helper import double
 
-def look():
+def probe():
     import pack.late
     return pack.late.TEXT, double(21), os.getenv("SECRET"), os.getcwd(), os.getenv("PATH")
 
@@ -94,11 +97,11 @@ with RaftExecutor(inherit_env=["SECRET"]) as executor:
     executor.submit(double, 1).result()
     os.chdir("/")
     shutil.rmtree(os.path.dirname(os.path.abspath(sys.argv[0])))
-    print(*executor.submit(look).result(), sep="|")
+    print(*executor.submit(probe).result(), sep="|")
 """
 
 
-def test_remote_call_imports_uploaded_caller_modules(pair: ProcessCluster, tmp_path: Path) -> None:
+def test_remote_call_imports_uploaded_caller_modules(small_cluster: ProcessCluster, tmp_path: Path) -> None:
     """Simulate a program on another machine: the cluster cannot use the program's files.
 
     The program's environment hides that the cluster is local, and the program deletes its files before the last call.
@@ -118,7 +121,7 @@ def test_remote_call_imports_uploaded_caller_modules(pair: ProcessCluster, tmp_p
     result = subprocess.run(
         [sys.executable, directory / "program.py"],
         cwd=directory,
-        env={**remote_environment(pair, tmp_path), "SECRET": "tiger", "PATH": "/nowhere"},
+        env={**remote_environment(small_cluster, tmp_path), "SECRET": "tiger", "PATH": "/nowhere"},
         capture_output=True,
         text=True,
         timeout=100,
@@ -128,9 +131,9 @@ def test_remote_call_imports_uploaded_caller_modules(pair: ProcessCluster, tmp_p
     assert result.returncode == 0, result.stderr
     text, number, secret, cwd, path = result.stdout.strip().split("|")
     assert (text, number, secret) == ("some data", "42", "tiger")
-    assert cwd.startswith(str(pair.home)), "the call runs in a private directory"
+    assert cwd.startswith(str(small_cluster.home)), "the call runs in a private directory"
     assert path != "/nowhere"
-    newest = pair.tasks("--limit", "1")[-1]
+    newest = small_cluster.tasks("--limit", "1")[-1]
     assert "tiger" not in str(newest)
 
 
@@ -160,7 +163,7 @@ def pool(method):
     with multiprocessing.get_context(method).Pool(2) as workers:
         return workers.map(square, range(5))
 
-def look(point):
+def probe(point):
     import __main__
     assert __main__.square(3) == 9
     assert type(pickle.loads(pickle.dumps(point))) is Point
@@ -173,7 +176,7 @@ if __name__ == "__main__":
     with RaftExecutor() as executor:
         assert list(executor.map(train, range(3))) == [0.0, 0.5, 1.0]
         assert list(executor.map(pool, ["fork", "spawn"])) == [[0, 1, 4, 9, 16]] * 2
-        point, arguments = executor.submit(look, Point(1)).result()
+        point, arguments = executor.submit(probe, Point(1)).result()
     assert arguments == ["--lr", "0.5"]
     assert type(point) is Point
     point.move()
@@ -191,13 +194,15 @@ def train(x): return x * ARGS.lr
 
 
 @pytest.mark.parametrize("is_local", [True, False])
-def test_calls_can_access_main_module_and_argv(pair: ProcessCluster, tmp_path: Path, is_local: bool) -> None:
+def test_calls_can_access_main_module_and_argv(
+    small_cluster: ProcessCluster, tmp_path: Path, is_local: bool
+) -> None:
     (tmp_path / "my-program.py").write_text(PROGRAM)  # this name cannot be imported
     (tmp_path / "options.py").write_text(OPTIONS)
     result = subprocess.run(
         [sys.executable, "my-program.py", "--lr", "0.5"],
         cwd=tmp_path,
-        env=pair.environment if is_local else remote_environment(pair, tmp_path),
+        env=small_cluster.environment if is_local else remote_environment(small_cluster, tmp_path),
         capture_output=True,
         text=True,
         timeout=100,
@@ -207,31 +212,32 @@ def test_calls_can_access_main_module_and_argv(pair: ProcessCluster, tmp_path: P
 
 
 VISIBLE = "visible-argument"
-CHECK = '[ "$OWN" = "$INHERITED" ] && [ -n "$OWN" ]'
+CHECK = '[ "$EXPLICIT" = "$INHERITED" ] && [ -n "$EXPLICIT" ]'
 """Succeeds if both variables reached the task."""
 
 
 def submit_through_every_api(client: Client, raftctl: Callable[..., None], directory: Path) -> list[str]:
     """Submit tasks that need the same secret from `Submission.env` and from the inherited environment."""
     secret = os.environ["INHERITED"]
-    program = Submission("shell", ("sh", "-c", CHECK), env={"OWN": secret}, inherit_env=("INHERITED",))
+    program = Submission("shell", ("sh", "-c", CHECK), env={"EXPLICIT": secret}, inherit_env=("INHERITED",))
     single = client.submit(replace(program, args=(*program.args, VISIBLE)))
     array = client.submit(replace(program, array=range(2)))
-    batched, _ = client.submit_many([program, replace(program, env={"OWN": "other"})])
+    batched, _ = client.submit_many([program, replace(program, env={"EXPLICIT": "other"})])
     assert isinstance(batched, Accepted), batched
-    first, second = program, replace(program, after="first")
+    first = program
+    second = replace(program, after="first")
     graph = client.submit(Graph({"first": first, "second": second}))
-    other = client.submit(Submission("noop", env={"OWN": secret}))
+    other = client.submit(Submission("noop", env={"EXPLICIT": secret}))
 
-    def look() -> bool:
-        return os.environ["OWN"] == os.environ["INHERITED"] != ""
+    def probe() -> bool:
+        return os.environ["EXPLICIT"] == os.environ["INHERITED"] != ""
 
-    call = client.with_options(env={"OWN": secret}, inherit_env=["INHERITED"]).call(look)
+    call = client.with_options(env={"EXPLICIT": secret}, inherit_env=["INHERITED"]).call(probe)
     assert call.result(60)
 
-    options = ("--env", f"OWN={secret}", "--inherit-env", "INHERITED")
+    options = ("--env", f"EXPLICIT={secret}", "--inherit-env", "INHERITED")
     raftctl("submit", "--wait", *options, "shell", "--", "sh", "-c", CHECK)
-    work = {"kind": "shell", "args": program.args, "env": {"OWN": secret}, "inherit_env": ["INHERITED"]}
+    work = {"kind": "shell", "args": program.args, "env": {"EXPLICIT": secret}, "inherit_env": ["INHERITED"]}
     (directory / "work.json").write_text(json.dumps(work))
     raftctl("submit", "--wait", "--file", str(directory / "work.json"))
     return [single.task_id, *array.task_ids, batched.task_id, *graph.task_ids, other.task_id]
@@ -239,15 +245,15 @@ def submit_through_every_api(client: Client, raftctl: Callable[..., None], direc
 
 @pytest.mark.parametrize("is_local", [True, False])
 def test_environment_secrets_are_never_stored_or_returned_in_plaintext(
-    pair: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_local: bool
+    small_cluster: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_local: bool
 ) -> None:
     secret = token_hex(10)
     monkeypatch.setenv("INHERITED", secret)
-    monkeypatch.setenv("XDG_STATE_HOME", str(pair.home if is_local else tmp_path))
+    monkeypatch.setenv("XDG_STATE_HOME", str(small_cluster.home if is_local else tmp_path))
     if is_local:
-        monkeypatch.setenv("RAFTCTL_CLUSTER", pair.name)
+        monkeypatch.setenv("RAFTCTL_CLUSTER", small_cluster.name)
     else:  # a remote client has only the join file
-        monkeypatch.setenv("RAFTCTL_JOIN_FILE", str(pair.join_file))
+        monkeypatch.setenv("RAFTCTL_JOIN_FILE", str(small_cluster.join_file))
 
     def raftctl(*argv: str) -> None:
         assert run(argv) == 0, argv
@@ -255,32 +261,35 @@ def test_environment_secrets_are_never_stored_or_returned_in_plaintext(
     with Client() as client:
         ids = submit_through_every_api(client, raftctl, tmp_path)
         script = f"test -e {tmp_path}/fixed || exit 1; {CHECK}"
-        failing = Submission("shell", ("sh", "-c", script), env={"OWN": secret}, inherit_env=("INHERITED",))
+        failing = Submission(
+            "shell", ("sh", "-c", script), env={"EXPLICIT": secret}, inherit_env=("INHERITED",)
+        )
         [failed] = client.wait(client.submit(failing), timeout=60)
         (tmp_path / "fixed").touch()
         monkeypatch.setenv("INHERITED", "changed")
         ids += client.retry(failed)[0].ids
         assert {task.state for task in client.wait(ids, timeout=60)} == {"succeeded"}
 
-        for node in pair.nodes():
+        for node in small_cluster.nodes():
             run_on(client, diagnostics.take_snapshot(client, node))
         responses: list[Any] = [client.status(), client.task(ids[0]), client.explain(ids[0]), *client.tasks()]
         responses += client.watch(task=ids[0], from_index=1, to_index=client.task(ids[0])._changed_index)
         responses += [client.blobs.get(stat.blob.digest) for stat in client.blobs.list()]
     response_text = "".join(map(repr, responses))
-    assert "OWN" in response_text
+    assert "EXPLICIT" in response_text
     assert secret not in response_text
 
-    suffixes = {path.suffix for path in find_files_containing(VISIBLE, pair.directory)}
+    suffixes = {path.suffix for path in find_files_containing(VISIBLE, small_cluster.directory)}
     assert {".wal", ".snapshot"} <= suffixes, "the search must find unencrypted data"
-    assert not find_files_containing(secret, pair.directory)
+    assert not find_files_containing(secret, small_cluster.directory)
 
 
 def test_project_can_pin_old_cloudpickle(
-    cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    make_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Both uv and the project's cloudpickle are stubs."""
-    uv, project = tmp_path / "bin" / "uv", tmp_path / "project"
+    uv = tmp_path / "bin" / "uv"
+    project = tmp_path / "project"
     uv.parent.mkdir()
     uv.write_text(UV.format(log=tmp_path / "log", python=sys.executable))
     uv.chmod(0o755)
@@ -288,13 +297,13 @@ def test_project_can_pin_old_cloudpickle(
     (project / "cloudpickle" / "__init__.py").write_text("__version__ = '2.2.1'")
     (project / "requirements.txt").write_text("cloudpickle==2.2.1")
     monkeypatch.setenv("PATH", f"{uv.parent}:{os.environ['PATH']}")
-    made = cluster(1)
-    monkeypatch.setenv("XDG_STATE_HOME", str(made.home))
+    cluster = make_cluster(1)
+    monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
 
     def version() -> Any:
         import cloudpickle
 
         return cloudpickle.__version__
 
-    with RaftExecutor(cluster=made.name, project=project) as executor:
+    with RaftExecutor(cluster=cluster.name, project=project) as executor:
         assert executor.submit(version).result(60) == "2.2.1"

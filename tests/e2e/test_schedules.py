@@ -13,17 +13,18 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.timeout(600)
-def test_limit_and_schedule_hold_across_failovers(cluster: ClusterFactory, tmp_path: Path) -> None:
-    three = cluster(3, "--slots", "2")
-    run_log, lock_log = tmp_path / "dates", tmp_path / "locks"
+def test_limit_and_schedule_hold_across_failovers(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    cluster = make_cluster(3, "--slots", "2")
+    run_log = tmp_path / "dates"
+    lock_log = tmp_path / "locks"
     run_log.touch()
     lock_log.touch()
     # The kernel releases the lock when a killed node's processes exit.
     lock_script = f"flock -n {tmp_path}/lock sleep 0.3; echo $? >>{lock_log}"
-    job = three.run("run", "-d", "-q", "--array", "1-1000", "--limit", "db=1", lock_script).stdout.strip()
+    job = cluster.run("run", "-d", "-q", "--array", "1-1000", "--limit", "db=1", lock_script).stdout.strip()
     # The first run takes longer than two periods, because an election may be too short for a time to be missed.
     cron_script = f"test -s {run_log} || sleep 5; echo $RAFTD_SCHEDULED_AT $RAFTD_TASK_ID >>{run_log}"
-    three.run("run", "-d", "--name", "tick", "--cron", "*/2 * * * * *", cron_script)
+    cluster.run("run", "-d", "--name", "tick", "--cron", "*/2 * * * * *", cron_script)
 
     def wait_for_progress() -> None:
         before = {file: len(file.read_text().splitlines()) for file in (run_log, lock_log)}
@@ -35,13 +36,13 @@ def test_limit_and_schedule_hold_across_failovers(cluster: ClusterFactory, tmp_p
 
     for _ in range(3):
         wait_for_progress()
-        leader = three.leader()
-        three.run("node", "kill", leader)
+        leader = cluster.leader()
+        cluster.run("node", "kill", leader)
         wait_for_progress()
-        three.run("node", "start", leader)
-    [schedule] = three.tasks("--state", "scheduled")
-    three.run("cancel", schedule["task_id"], job)  # its name would also cancel an open run
-    three.run("cluster", "wait", "--for", "idle", "--timeout", "120s")
+        cluster.run("node", "start", leader)
+    [schedule] = cluster.tasks("--state", "scheduled")
+    cluster.run("cancel", schedule["task_id"], job)  # its name would also cancel an open run
+    cluster.run("cluster", "wait", "--for", "idle", "--timeout", "120s")
 
     assert "1" not in lock_log.read_text().split(), "two tasks held the limit at once"
     # A run writes its line again if its node was killed before the result was recorded.
@@ -50,7 +51,7 @@ def test_limit_and_schedule_hold_across_failovers(cluster: ClusterFactory, tmp_p
 
     # Every scheduled time either ran or was coalesced into the next run.
     events = [
-        json.loads(line) for line in three.run("events", "--task", "tick", "-o", "json").stdout.splitlines()
+        json.loads(line) for line in cluster.run("events", "--task", "tick", "-o", "json").stdout.splitlines()
     ]
     coalesced = {
         event["message"].split()[0]: sum(map(int, re.findall(r"coalesced: (\d+)", event["message"])))

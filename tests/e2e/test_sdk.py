@@ -35,17 +35,17 @@ _PROGRAM = re.compile(r"^```python\n(.*?)^```\n\n```output\n(.*?)^```", re.MULTI
 
 
 @pytest.fixture(scope="module")
-def shared() -> Iterator[ProcessCluster]:
+def cluster() -> Iterator[ProcessCluster]:
     """Two nodes for tests that do not change them. With more slots, each program would start more interpreters."""
-    with plain_cluster(2) as made:
-        yield made
+    with plain_cluster(2) as cluster:
+        yield cluster
 
 
 @pytest.fixture
-def client(shared: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+def client(cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
     """A client that finds the cluster through the environment, like a user's program."""
-    monkeypatch.setenv("XDG_STATE_HOME", str(shared.home))
-    monkeypatch.setenv("RAFTCTL_CLUSTER", shared.name)
+    monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
+    monkeypatch.setenv("RAFTCTL_CLUSTER", cluster.name)
     with Client() as client:
         yield client
 
@@ -57,10 +57,10 @@ def read_sections() -> list[str]:
 
 
 @pytest.mark.parametrize("section", read_sections(), ids=lambda section: section.partition("\n")[0])
-def test_documented_programs_print_documented_output(shared: ProcessCluster, section: str) -> None:
+def test_documented_programs_print_documented_output(cluster: ProcessCluster, section: str) -> None:
     """The programs of a section run in order, because one may pick up the work of another."""
     for program, output in _PROGRAM.findall(section):
-        assert run_python(shared, "-c", program) == output
+        assert run_python(cluster, "-c", program) == output
 
 
 def test_every_documented_program_has_output_block() -> None:
@@ -78,15 +78,15 @@ def test_every_documented_program_has_output_block() -> None:
     ],
 )
 def test_example_prints_expected_output(
-    shared: ProcessCluster, tmp_path: Path, example: str, output: str
+    cluster: ProcessCluster, tmp_path: Path, example: str, output: str
 ) -> None:
     files = [tmp_path / "one.txt", tmp_path / "two.txt"]
     files[0].write_text("a node runs a task\n")
     files[1].write_text("A log task\n")
-    assert run_python(shared, str(EXAMPLES / example), *map(str, files)) == output
+    assert run_python(cluster, str(EXAMPLES / example), *map(str, files)) == output
 
 
-def test_missing_joblib_suggests_installation(shared: ProcessCluster) -> None:
+def test_missing_joblib_suggests_installation(cluster: ProcessCluster) -> None:
     program = "\n".join(
         (
             "import sys",
@@ -95,7 +95,7 @@ def test_missing_joblib_suggests_installation(shared: ProcessCluster) -> None:
             "except ImportError as error: print(error)",
         )
     )
-    assert "pip install joblib" in run_python(shared, "-c", program)
+    assert "pip install joblib" in run_python(cluster, "-c", program)
 
 
 LOCAL_CLUSTER_PROGRAM = """
@@ -104,7 +104,7 @@ from raftctl import LocalCluster
 def main():
     cluster = LocalCluster(1)
     print(cluster.name, flush=True)
-    {then}
+    {body}
 
 if __name__ == "__main__":
     main()
@@ -112,45 +112,45 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize(
-    ("then", "code"),
+    ("body", "code"),
     [
         ("with cluster: import signal; signal.raise_signal(signal.SIGINT)", -signal.SIGINT),
         ("cluster.executor().submit(abs, -1).add_done_callback(lambda future: print(future.result()))", 0),
     ],
     ids=["Ctrl-C", "not closed"],
 )
-def test_local_cluster_is_cleaned_up_on_exit(home: Path, then: str, code: int) -> None:
-    made = ProcessCluster("unused", home)
+def test_local_cluster_is_cleaned_up_on_exit(home: Path, body: str, code: int) -> None:
+    cluster = ProcessCluster("unused", home)
     result = subprocess.run(
-        [sys.executable, "-c", LOCAL_CLUSTER_PROGRAM.format(then=then)],
+        [sys.executable, "-c", LOCAL_CLUSTER_PROGRAM.format(body=body)],
         capture_output=True,
         text=True,
         timeout=DEADLINE_S,
         check=False,
-        env=made.environment,
+        env=cluster.environment,
     )
     assert result.returncode == code, result.stderr
     name, *rest = result.stdout.split()
     assert name.startswith("local-")
     assert rest == ([] if code else ["1"])
-    assert made.json("cluster", "list") == []
-    assert made.processes() == ()
+    assert cluster.json("cluster", "list") == []
+    assert cluster.processes() == ()
 
 
 @pytest.mark.main_path
 def test_remote_exception_is_raised_in_client(client: Client) -> None:
-    class Refused(Exception):
+    class CustomError(Exception):
         """An exception class that only this program defines."""
 
     def fail(message: str) -> None:
-        raise Refused(message, 3)
+        raise CustomError(message, 3)
 
-    with pytest.raises(Refused) as exc_info:
+    with pytest.raises(CustomError) as exc_info:
         client.call(fail, "boom").result(DEADLINE_S)
     assert exc_info.value.args == ("boom", 3)
     assert isinstance(exc_info.value.__cause__, pickling.RemoteTraceback)
     traceback = str(exc_info.value.__cause__)
-    assert "raise Refused(message, 3)" in traceback or "in fail" in traceback
+    assert "raise CustomError(message, 3)" in traceback or "in fail" in traceback
 
 
 @pytest.mark.main_path
@@ -223,20 +223,20 @@ def test_first_crash_warns_once_with_its_item_and_line(
 
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
-def test_large_map_survives_repeated_failovers(cluster: ClusterFactory) -> None:
-    made = cluster(3)
+def test_large_map_survives_repeated_failovers(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(3)
     count = 100_000
 
     def numbers() -> Iterator[int]:
         """Yield the input. Kill a leader just after each quarter of it, while its chunks are in flight."""
         for first in range(0, count, count // 4):
-            leader = made.leader()
+            leader = cluster.leader()
             yield from range(first, first + count // 4)
             if first + count // 4 < count:
-                made.run("kill", leader)
-                made.run("node", "start", leader)
+                cluster.run("kill", leader)
+                cluster.run("node", "start", leader)
 
-    with RaftExecutor(cluster=made.endpoints()) as executor:
+    with RaftExecutor(cluster=cluster.endpoints()) as executor:
         assert list(executor.map(lambda x: x * x, numbers())) == [x * x for x in range(count)]
 
 
@@ -291,21 +291,21 @@ def test_complete_output_is_streamed_then_deleted(client: Client) -> None:
 
 @pytest.mark.nightly  # 1 GB
 def test_slow_reader_receives_all_output_across_failover(
-    cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    make_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     settings = tmp_path / "settings.toml"
     settings.write_text("unread_output_bytes = 20_000_000\n")
-    three = cluster(3, "--config", str(settings))
-    monkeypatch.setenv("XDG_STATE_HOME", str(three.home))
-    monkeypatch.setenv("RAFTCTL_CLUSTER", three.name)
-    leader = three.leader()
-    three.run("node", "cordon", leader)  # the task must run on another node
+    cluster = make_cluster(3, "--config", str(settings))
+    monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
+    monkeypatch.setenv("RAFTCTL_CLUSTER", cluster.name)
+    leader = cluster.leader()
+    cluster.run("node", "cordon", leader)  # the task must run on another node
 
     def inject_faults(megabytes: int) -> None:
         if megabytes % 100 == 0:
-            three.run("status")
+            cluster.run("status")
         if megabytes == 500:
-            three.run("kill", leader)
+            cluster.run("kill", leader)
 
     with Client() as reader:
         command = (sys.executable, "-c", RANDOM_OUTPUT, "1000")
@@ -314,14 +314,14 @@ def test_slow_reader_receives_all_output_across_failover(
         assert read_output(reader, task_id, inject_faults) == 1_000_000_000
 
 
-def test_sweep_example_survives_failover(cluster: ClusterFactory) -> None:
-    made = cluster(3)
+def test_sweep_example_survives_failover(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(3)
     program = subprocess.Popen(
         [sys.executable, str(EXAMPLES / "sweep.py"), "--size", "6", "--steps", "100000"],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
-        env=made.environment,
+        env=cluster.environment,
     )
     with program:
         watchdog = threading.Timer(DEADLINE_S, program.kill)
@@ -329,7 +329,7 @@ def test_sweep_example_survives_failover(cluster: ClusterFactory) -> None:
         assert program.stdout is not None
         assert program.stderr is not None
         lines = list(itertools.islice(program.stdout, 4))
-        made.run("kill", "leader")
+        cluster.run("kill", "leader")
         lines += program.stdout
         watchdog.cancel()
         assert without_notes(program.stderr.read()) == ""
@@ -340,13 +340,15 @@ def test_sweep_example_survives_failover(cluster: ClusterFactory) -> None:
     assert lines[37].split()[:3] == ["i=0.20", *(f"{sweep.peak(0.2, r, 100_000):.1%}" for r in (0.05, 0.07))]
 
 
-def test_executor_breaks_when_cluster_stops(cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch) -> None:
-    made = cluster(1)
-    monkeypatch.setenv("XDG_STATE_HOME", str(made.home))
-    with RaftExecutor(cluster=made.name, unreachable_timeout=1.0) as executor:
+def test_executor_breaks_when_cluster_stops(
+    make_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = make_cluster(1)
+    monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
+    with RaftExecutor(cluster=cluster.name, unreachable_timeout=1.0) as executor:
         assert executor.submit(abs, -1).result(DEADLINE_S) == 1
 
-        made.run("cluster", "stop")
+        cluster.run("cluster", "stop")
         with pytest.raises(concurrent.futures.BrokenExecutor):
             executor.submit(abs, -1).result(DEADLINE_S)
         with pytest.raises(concurrent.futures.BrokenExecutor):

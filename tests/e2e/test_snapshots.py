@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from raftd.errors import ExitCode
 from tests.e2e.writes import background_writer
 from tests.support.process_cluster import STABLE_LEADER_CONFIG, ClusterFactory, ProcessCluster
 from tests.support.waiting import wait_until
@@ -35,23 +36,23 @@ def wait_for_catch_up(cluster: ProcessCluster) -> None:
     wait_until(is_caught_up, 30, "all nodes have applied the same index")
 
 
-def test_lagging_follower_catches_up_from_snapshot(cluster: ClusterFactory, settings: str) -> None:
-    made = cluster(3, "--config", settings)
-    with background_writer(made) as writer:
-        leader = made.leader()
+def test_lagging_follower_catches_up_from_snapshot(make_cluster: ClusterFactory, settings: str) -> None:
+    cluster = make_cluster(3, "--config", settings)
+    with background_writer(cluster) as writer:
+        leader = cluster.leader()
         victim = next(name for name in NAMES if name != leader)
-        before = made.raft_status()[victim]
-        made.run("kill", victim)
+        before = cluster.raft_status()[victim]
+        cluster.run("kill", victim)
 
         def compacted() -> bool:
-            return bool(made.raft_status()[leader]["first_index"] > before["last_index"] + 40)
+            return bool(cluster.raft_status()[leader]["first_index"] > before["last_index"] + 40)
 
         wait_until(compacted, 60, "the entries that the follower is missing are compacted")
-        made.run("node", "start", victim)
+        cluster.run("node", "start", victim)
         writer.wait_for_acks(5)
 
         def caught_up() -> bool:
-            nodes = made.raft_status()
+            nodes = cluster.raft_status()
             peer: dict[str, Any] = next((row for row in nodes[leader]["peers"] if row["id"] == victim), {})
             return (nodes[victim]["snapshot_index"] or 0) > before["last_index"] and (
                 peer.get("progress") == "replicate"
@@ -59,62 +60,64 @@ def test_lagging_follower_catches_up_from_snapshot(cluster: ClusterFactory, sett
 
         wait_until(caught_up, 60, "the follower installs the snapshot")
         writer.wait_for_acks(5)
-        assert made.leader() == leader
+        assert cluster.leader() == leader
 
         # A node with a restored state must also be able to lead.
-        assert made.json("raft", "transfer-leader", victim)["leader"] == victim
+        assert cluster.json("raft", "transfer-leader", victim)["leader"] == victim
         writer.wait_for_acks(5)
     writer.assert_no_lost_writes()
-    wait_for_catch_up(made)
+    wait_for_catch_up(cluster)
 
 
-def test_full_cluster_crash_after_snapshots_loses_nothing(cluster: ClusterFactory, settings: str) -> None:
-    made = cluster(3, "--config", settings)
-    with background_writer(made) as writer:
+def test_full_cluster_crash_after_snapshots_loses_nothing(
+    make_cluster: ClusterFactory, settings: str
+) -> None:
+    cluster = make_cluster(3, "--config", settings)
+    with background_writer(cluster) as writer:
         for _ in range(2):
-            old_indexes = {name: node["snapshot_index"] or 0 for name, node in made.raft_status().items()}
+            old_indexes = {name: node["snapshot_index"] or 0 for name, node in cluster.raft_status().items()}
 
             def has_new_snapshots(old_indexes: dict[str, int] = old_indexes) -> bool:
                 return all(
                     (node["snapshot_index"] or 0) > old_indexes[name]
-                    for name, node in made.raft_status().items()
+                    for name, node in cluster.raft_status().items()
                 )
 
             wait_until(has_new_snapshots, 60, "all nodes have taken a snapshot")
-            made.run("kill", *NAMES)
-            made.run("cluster", "start")
+            cluster.run("kill", *NAMES)
+            cluster.run("cluster", "start")
             writer.wait_for_acks(5)
-            assert all(node["first_index"] > 1 for node in made.raft_status().values())
+            assert all(node["first_index"] > 1 for node in cluster.raft_status().values())
 
     writer.assert_no_lost_writes()
-    wait_for_catch_up(made)
+    wait_for_catch_up(cluster)
 
     # Request ids are still deduplicated after compaction.
     request_id = "write-0-0"
-    response = made.json("submit", "noop", "--request-id", request_id)
+    response = cluster.json("submit", "noop", "--request-id", request_id)
     assert (response["duplicate"], response["task_id"]) == (True, writer.acknowledged[request_id])
 
 
-def test_snapshot_command_compacts_log(cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_snapshot_command_compacts_log(make_cluster: ClusterFactory, tmp_path: Path) -> None:
     settings = tmp_path / "settings.toml"
     settings.write_text(f"{STABLE_LEADER_CONFIG}snapshot_catchup_entries = 0\n")
-    made = cluster(3, "--config", str(settings))
-    made.run("submit", "noop", "--array", "0-9", "--wait")
-    leader = made.leader()
+    cluster = make_cluster(3, "--config", str(settings))
+    cluster.run("submit", "noop", "--array", "0-9", "--wait")
+    leader = cluster.leader()
     other = next(name for name in NAMES if name != leader)
 
     for argv, node in ((), leader), ((other,), other):
-        before = made.raft_status()[node]
+        before = cluster.raft_status()[node]
         assert before["snapshot_index"] is None
-        snapshot = made.json("raft", "snapshot", *argv)
+        snapshot = cluster.json("raft", "snapshot", *argv)
         assert snapshot["node"] == node
         assert snapshot["index"] >= before["last_applied"]
         assert snapshot["first_index"] == snapshot["index"] + 1
         assert snapshot["size_bytes"] > 0
-        after = made.raft_status()[node]
+        after = cluster.raft_status()[node]
         assert (after["snapshot_index"], after["first_index"]) == (snapshot["index"], snapshot["first_index"])
 
-    made.run("kill", other)
-    made.run("raft", "snapshot", other, code=4)
-    made.run("node", "restart", leader)  # the leader starts from its own snapshot
-    made.run("submit", "noop", "--wait")
+    cluster.run("kill", other)
+    cluster.run("raft", "snapshot", other, code=ExitCode.UNAVAILABLE)
+    cluster.run("node", "restart", leader)  # the leader starts from its own snapshot
+    cluster.run("submit", "noop", "--wait")

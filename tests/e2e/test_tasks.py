@@ -15,7 +15,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 
 from raftctl import Backoff, Client, Submission
 from raftctl.client.process.user import current_user
-from raftd.errors import InvalidRequest, PayloadTooLarge
+from raftd.errors import ExitCode, InvalidRequest, PayloadTooLarge
 from tests.support.cluster_fixtures import lend_cluster
 from tests.support.process_cluster import ProcessCluster, fencing_token, plain_cluster, shell
 from tests.support.waiting import wait_until
@@ -24,121 +24,123 @@ DATA = bytes(range(256)) * 4_500  # too large for a pack
 
 
 @pytest.fixture(scope="module")
-def shared_three() -> Iterator[ProcessCluster]:
+def shared_cluster() -> Iterator[ProcessCluster]:
     """Three nodes with one slot each, for all tests of this file."""
-    with plain_cluster(3) as made:
-        yield made
+    with plain_cluster(3) as cluster:
+        yield cluster
 
 
 @pytest.fixture
-def three(request: pytest.FixtureRequest, shared_three: ProcessCluster) -> Iterator[ProcessCluster]:
+def cluster(request: pytest.FixtureRequest, shared_cluster: ProcessCluster) -> Iterator[ProcessCluster]:
     """The shared cluster, restored after each test."""
-    yield from lend_cluster(request, shared_three)
+    yield from lend_cluster(request, shared_cluster)
 
 
-def test_concurrent_duplicate_submissions_create_one_task(three: ProcessCluster) -> None:
+def test_concurrent_duplicate_submissions_create_one_task(cluster: ProcessCluster) -> None:
     argv = ("submit", "noop", "--request-id", "twenty", "--timeout", "60s")
     with ThreadPoolExecutor(20) as pool:
-        responses = list(pool.map(lambda _: three.json(*argv), range(20)))
+        responses = list(pool.map(lambda _: cluster.json(*argv), range(20)))
     assert len({response["task_id"] for response in responses}) == 1
     assert sorted(response["duplicate"] for response in responses) == [False] + [True] * 19
-    assert len([task for task in three.tasks() if task["request_id"] == "twenty"]) == 1
+    assert len([task for task in cluster.tasks() if task["request_id"] == "twenty"]) == 1
 
-    conflict = three.run("submit", "sleep", "1", "--request-id", "twenty", code=6)
+    conflict = cluster.run("submit", "sleep", "1", "--request-id", "twenty", code=ExitCode.REJECTED)
     assert "twenty" in conflict.stderr
 
 
 @pytest.mark.main_path
-def test_submitted_task_produces_output_and_result(three: ProcessCluster, tmp_path: Path) -> None:
+def test_submitted_task_produces_output_and_result(cluster: ProcessCluster, tmp_path: Path) -> None:
     argv = ("--stdin", "-", "--wait", "--env", "A=1", "-o", "json")
     body = "echo out; echo err >&2; cat; printenv A"
-    task_id = three.run("submit", *argv, *shell(body), stdin="typed\n").json()["task_id"]
-    task = three.task(task_id)
+    task_id = cluster.run("submit", *argv, *shell(body), stdin="typed\n").json()["task_id"]
+    task = cluster.task(task_id)
     assert task["state"] == "succeeded"
     assert task["env_names"] == ["A"]
     [attempt] = task["attempts"]
     assert attempt["outcome"] == "succeeded"
 
-    logs = three.run("task", "logs", task_id)
+    logs = cluster.run("task", "logs", task_id)
     assert {"out", "err", "typed", "1"} <= set((logs.stdout + logs.stderr).split())
 
     frame = ("--", "3", "--width", "64", "--height", "64", "--samples", "1")
-    tile = three.run("submit", "--wait", "-o", "json", "render-tile", *frame).json()["task_id"]
-    three.run("task", "result", tile, "-o", str(tmp_path / "tile"))
-    assert (tmp_path / "tile").stat().st_size == three.task(tile)["result"]["size_bytes"]
+    tile = cluster.run("submit", "--wait", "-o", "json", "render-tile", *frame).json()["task_id"]
+    cluster.run("task", "result", tile, "-o", str(tmp_path / "tile"))
+    assert (tmp_path / "tile").stat().st_size == cluster.task(tile)["result"]["size_bytes"]
 
 
 @pytest.mark.main_path
 def test_output_files_reach_dependents_after_producer_node_dies(
-    three: ProcessCluster, tmp_path: Path
+    cluster: ProcessCluster, tmp_path: Path
 ) -> None:
-    gate = three.submit(*shell(f"until [ -e {tmp_path}/open ]; do sleep 0.1; done"))
-    gate_node = three.wait_running(gate)["node"]
-    producer = three.submit("--out", "data/", *shell("mkdir data; head -c 1000000 /dev/zero > data/zeros"))
+    gate = cluster.submit(*shell(f"until [ -e {tmp_path}/open ]; do sleep 0.1; done"))
+    gate_node = cluster.wait_running(gate)["node"]
+    producer = cluster.submit("--out", "data/", *shell("mkdir data; head -c 1000000 /dev/zero > data/zeros"))
     parts = ("--array", "1-2", "--after", gate, "--in", f"{producer}:data/zeros", "--out", "part")
-    splitter = three.submit(*parts, *shell("head -c {}000 data/zeros | wc -c > part"))
-    consumer = three.submit("--in", f"{splitter}:part", *shell("cat 1/part 2/part"))
+    splitter = cluster.submit(*parts, *shell("head -c {}000 data/zeros | wc -c > part"))
+    consumer = cluster.submit("--in", f"{splitter}:part", *shell("cat 1/part 2/part"))
 
-    three.run("task", "wait", producer, "--timeout", "60s")
-    [attempt] = three.task(producer)["attempts"]
+    cluster.run("task", "wait", producer, "--timeout", "60s")
+    [attempt] = cluster.task(producer)["attempts"]
     assert attempt["node"] != gate_node, "each node has one slot, and the gate task occupies this one"
-    three.run("kill", attempt["node"])
+    cluster.run("kill", attempt["node"])
     (tmp_path / "open").touch()
 
-    three.run("task", "wait", consumer, "--timeout", "60s")
-    assert three.run("task", "result", consumer).stdout.split() == ["1000", "2000"]
+    cluster.run("task", "wait", consumer, "--timeout", "60s")
+    assert cluster.run("task", "result", consumer).stdout.split() == ["1000", "2000"]
 
 
 @pytest.mark.main_path
-def test_failures_are_reported_and_retried(three: ProcessCluster, tmp_path: Path) -> None:
-    failure = three.run("submit", "--wait", *shell("exit 3"), code=5)
+def test_failures_are_reported_and_retried(cluster: ProcessCluster, tmp_path: Path) -> None:
+    failure = cluster.run("submit", "--wait", *shell("exit 3"), code=ExitCode.TASK_FAILED)
     assert "exit status 3" in failure.stdout + failure.stderr
 
     argv = ("--retries", "2", "--backoff", "10ms..20ms", "--wait", "-o", "json")
     body = f"echo $RAFTD_ATTEMPT >> {tmp_path}/runs; [ $RAFTD_ATTEMPT = 3 ]"
-    task = three.run("submit", *argv, *shell(body)).json()["task_id"]
-    assert [attempt["outcome"] for attempt in three.task(task)["attempts"]] == [
+    task = cluster.run("submit", *argv, *shell(body)).json()["task_id"]
+    assert [attempt["outcome"] for attempt in cluster.task(task)["attempts"]] == [
         "failed",
         "failed",
         "succeeded",
     ]
     assert (tmp_path / "runs").read_text().split() == ["1", "2", "3"]
 
-    timeout = three.run("submit", "sleep", "60", "--run-timeout", "300ms", "--wait", code=5)
+    timeout = cluster.run(
+        "submit", "sleep", "60", "--run-timeout", "300ms", "--wait", code=ExitCode.TASK_FAILED
+    )
     assert "time" in timeout.stdout + timeout.stderr
 
 
 @pytest.mark.main_path
-def test_pending_and_running_tasks_can_be_cancelled(three: ProcessCluster) -> None:
-    job = three.submit("sleep", "60", "--array", "0-9")
-    wait_until(lambda: three.status()["running"] == 3, 20, "every slot is taken")
-    three.run("task", "cancel", *[task["task_id"] for task in three.tasks(job)])
-    three.run("cluster", "wait", "--for", "idle", "--timeout", "30s")
-    assert {task["state"] for task in three.tasks(job)} == {"cancelled"}
+def test_pending_and_running_tasks_can_be_cancelled(cluster: ProcessCluster) -> None:
+    job = cluster.submit("sleep", "60", "--array", "0-9")
+    wait_until(lambda: cluster.status()["running"] == 3, 20, "every slot is taken")
+    cluster.run("task", "cancel", *[task["task_id"] for task in cluster.tasks(job)])
+    cluster.run("cluster", "wait", "--for", "idle", "--timeout", "30s")
+    assert {task["state"] for task in cluster.tasks(job)} == {"cancelled"}
 
 
-def test_label_selects_node_and_is_escaped_in_output(three: ProcessCluster) -> None:
-    stdout = three.run("node", "label", "n3", "gpu=yes", "note=new\nline").stdout
+def test_label_selects_node_and_is_escaped_in_output(cluster: ProcessCluster) -> None:
+    stdout = cluster.run("node", "label", "n3", "gpu=yes", "note=new\nline").stdout
     assert stdout == "n3: gpu=yes note=new\\nline\n"
-    task = three.json("submit", "noop", "--require", "gpu=yes", "--wait")
+    task = cluster.json("submit", "noop", "--require", "gpu=yes", "--wait")
     assert [attempt["node"] for attempt in task["attempts"]] == ["n3"]
-    assert three.run("node", "label", "n3", "gpu-", "note-").stdout == "n3: no labels\n"
-    events = map(json.loads, three.run("events", "--tail", "20", "-o", "json").stdout.splitlines())
+    assert cluster.run("node", "label", "n3", "gpu-", "note-").stdout == "n3: no labels\n"
+    events = map(json.loads, cluster.run("events", "--tail", "20", "-o", "json").stdout.splitlines())
     assert {event["by"] for event in events if event["type"] == "node_updated"} == {current_user()}
 
 
-def test_priority_overrides_submission_order(three: ProcessCluster) -> None:
-    blockers = three.submit("sleep", "600", "--array", "0-2")
-    wait_until(lambda: three.status()["running"] == 3, 20, "every slot is taken")
-    ids = [three.submit("noop", "--priority", str(priority)) for priority in (0, 5, 9, 5)]
-    three.run("task", "priority", ids[2], "-5")
+def test_priority_overrides_submission_order(cluster: ProcessCluster) -> None:
+    blockers = cluster.submit("sleep", "600", "--array", "0-2")
+    wait_until(lambda: cluster.status()["running"] == 3, 20, "every slot is taken")
+    ids = [cluster.submit("noop", "--priority", str(priority)) for priority in (0, 5, 9, 5)]
+    cluster.run("task", "priority", ids[2], "-5")
 
     # This frees one slot, and all other tasks run in it one after the other.
-    three.run("task", "cancel", three.tasks(blockers)[0]["task_id"])
+    cluster.run("task", "cancel", cluster.tasks(blockers)[0]["task_id"])
     for task in ids:
-        three.run("task", "wait", task, "--timeout", "30s")
+        cluster.run("task", "wait", task, "--timeout", "30s")
     # Compare the last attempts, because prefetched tasks may have been retracted and reassigned.
-    start_order = sorted(ids, key=lambda task: fencing_token(three.task(task)["attempts"][-1]))
+    start_order = sorted(ids, key=lambda task: fencing_token(cluster.task(task)["attempts"][-1]))
     assert start_order == [ids[1], ids[3], ids[0], ids[2]]
 
 
@@ -158,28 +160,28 @@ def test_priority_overrides_submission_order(three: ProcessCluster) -> None:
     ],
 )
 def test_invalid_input_has_the_documented_exit_code(
-    shared_three: ProcessCluster, argv: tuple[str, ...], code: int, culprit: str
+    shared_cluster: ProcessCluster, argv: tuple[str, ...], code: int, culprit: str
 ) -> None:
-    result = shared_three.run(*argv, code=code)
+    result = shared_cluster.run(*argv, code=code)
     assert result.stderr.startswith("error: ")
     assert culprit in result.stderr
     assert result.stdout == ""
 
 
-def test_oversized_payload_is_rejected(three: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("XDG_STATE_HOME", str(three.home))
-    with Client(three.name) as client:
+def test_oversized_payload_is_rejected(cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
+    with Client(cluster.name) as client:
         with pytest.raises(PayloadTooLarge, match="submission too large"):
             client.submit(Submission("noop", stdin=bytes(9 * 1024 * 1024)))
         with pytest.raises(InvalidRequest, match="payload"):
             client.submit(Submission("noop", stdin=bytes(2 * 1024 * 1024)))
     # This limit is only for payloads. Standard input may be larger.
-    three.run("submit", "noop", "--stdin", "-", "--wait", stdin="x" * (2 * 1024 * 1024))
+    cluster.run("submit", "noop", "--stdin", "-", "--wait", stdin="x" * (2 * 1024 * 1024))
 
 
-def test_client_returns_attempts_and_result(three: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("XDG_STATE_HOME", str(three.home))
-    with Client(three.name) as client:
+def test_client_returns_attempts_and_result(cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
+    with Client(cluster.name) as client:
         body = '[ $RAFTD_ATTEMPT = 2 ] && printf "made by attempt $A"'
         argv = tuple(shell(body)[2:])
         submission = Submission("shell", argv, env={"A": "2"}, retries=1, backoff=Backoff(1, 1))
@@ -191,11 +193,11 @@ def test_client_returns_attempts_and_result(three: ProcessCluster, monkeypatch: 
         assert client.result(accepted.task_id) == b"made by attempt 2"
 
 
-def test_generic_grpc_client_works_through_reflection(three: ProcessCluster) -> None:
-    leader = three.leader()
-    follower = next(node for name, node in three.nodes().items() if name != leader)
-    credentials = [("authorization", f"Bearer {three.token}")]
-    with grpc.secure_channel(*three.encryption().channel_args(follower["address"], (), 0)) as channel:
+def test_generic_grpc_client_works_through_reflection(cluster: ProcessCluster) -> None:
+    leader = cluster.leader()
+    follower = next(node for name, node in cluster.nodes().items() if name != leader)
+    credentials = [("authorization", f"Bearer {cluster.token}")]
+    with grpc.secure_channel(*cluster.tls_config().channel_args(follower["address"], (), 0)) as channel:
         pool = DescriptorPool(ProtoReflectionDescriptorDatabase(channel))
 
         def call(service: str, name: str, request: dict[str, Any], metadata: Any = None) -> dict[str, Any]:
@@ -210,10 +212,10 @@ def test_generic_grpc_client_works_through_reflection(three: ProcessCluster) -> 
         submit_request = {"submissions": [{"kind": "noop", "request_id": "generic"}]}
         submit_response = call("raftd.v2.Scheduler", "Submit", submit_request, credentials)
         task = submit_response["replies"][0]["accepted"]["task_id"]
-        three.run("task", "wait", task, "--timeout", "30s")
+        cluster.run("task", "wait", task, "--timeout", "30s")
 
         status = call("raftd.v2.Scheduler", "Status", {}, credentials)
-        assert status["leader"] in (leader, three.leader())
+        assert status["leader"] in (leader, cluster.leader())
         assert status["quorum"]["ok"] is True
         health = call("grpc.health.v1.Health", "Check", {"service": "raftd.v2.Scheduler"})
         assert health["status"] == "SERVING"
@@ -221,61 +223,64 @@ def test_generic_grpc_client_works_through_reflection(three: ProcessCluster) -> 
             call("raftd.v2.Scheduler", "Status", {})
 
 
-def test_superseded_attempt_output_is_kept_and_marked(three: ProcessCluster) -> None:
+def test_superseded_attempt_output_is_kept_and_marked(cluster: ProcessCluster) -> None:
     argv = ("--retries", "1", "--backoff", "10ms..10ms", "--wait", "-o", "json")
     body = "echo attempt $RAFTD_ATTEMPT; test $RAFTD_ATTEMPT = 2"
-    task_id = three.run("submit", *argv, *shell(body)).json()["task_id"]
-    last = three.run("logs", task_id)
+    task_id = cluster.run("submit", *argv, *shell(body)).json()["task_id"]
+    last = cluster.run("logs", task_id)
     assert (last.stdout, last.stderr) == ("attempt 2\n", "")
-    first = three.run("logs", task_id, "--attempt", "1")
+    first = cluster.run("logs", task_id, "--attempt", "1")
     assert first.stdout == "attempt 1\n"
     assert "attempt 1 was superseded" in first.stderr
 
 
-def test_named_blob_is_stored_fetched_repaired_and_removed(three: ProcessCluster, tmp_path: Path) -> None:
-    source, target = tmp_path / "a scene.bin", tmp_path / "copy.bin"
+def test_named_blob_is_stored_fetched_repaired_and_removed(cluster: ProcessCluster, tmp_path: Path) -> None:
+    source = tmp_path / "a scene.bin"
+    target = tmp_path / "copy.bin"
     source.write_bytes(DATA)
-    digest = three.json("blob", "put", str(source), "--name", "scenes/city-1")["digest"]
-    three.run("blob", "get", "scenes/city-1", "--into", str(target))
+    digest = cluster.json("blob", "put", str(source), "--name", "scenes/city-1")["digest"]
+    cluster.run("blob", "get", "scenes/city-1", "--into", str(target))
     assert target.read_bytes() == DATA
     assert sorted(path.name for path in tmp_path.iterdir()) == ["a scene.bin", "copy.bin"]
 
-    (info,) = three.json("blob", "list", "scenes/")
+    (info,) = cluster.json("blob", "list", "scenes/")
     assert (info["digest"], info["names"], info["ref_count"]) == (digest, ["scenes/city-1"], 1)
     assert len(info["locations"]) >= 2
-    assert digest not in {blob["digest"] for blob in three.json("blob", "list", "--unused")}
+    assert digest not in {blob["digest"] for blob in cluster.json("blob", "list", "--unused")}
 
-    conflict = three.run("blob", "put", "-", "--name", "scenes/city-1", code=6, stdin="other bytes")
+    conflict = cluster.run(
+        "blob", "put", "-", "--name", "scenes/city-1", code=ExitCode.REJECTED, stdin="other bytes"
+    )
     assert "is permanently bound" in conflict.stderr
-    removal = three.run("blob", "remove", digest, code=6)
+    removal = cluster.run("blob", "remove", digest, code=ExitCode.REJECTED)
     assert "remove its names" in removal.stderr
 
     node = info["locations"][0]
-    replica = three.directory / node / "data" / "blobs" / "pinned" / digest
+    replica = cluster.directory / node / "data" / "blobs" / "pinned" / digest
     replica.write_bytes(DATA[:-1] + b"x")
-    verification = three.run("blob", "verify", "scenes/city-1", code=7)
+    verification = cluster.run("blob", "verify", "scenes/city-1", code=ExitCode.DEGRADED)
     assert f"replaced on {node}" in verification.stdout
     assert replica.read_bytes() == DATA
-    three.run("blob", "verify", "--all")
+    cluster.run("blob", "verify", "--all")
 
-    three.run("blob", "remove", "scenes/city-1")
-    three.run("blob", "get", "scenes/city-1", code=3)
-    three.run("blob", "remove", digest)
-    three.run("blob", "list", digest, code=3)
+    cluster.run("blob", "remove", "scenes/city-1")
+    cluster.run("blob", "get", "scenes/city-1", code=ExitCode.NOT_FOUND)
+    cluster.run("blob", "remove", digest)
+    cluster.run("blob", "list", digest, code=ExitCode.NOT_FOUND)
 
 
-def test_job_reports_failures_during_and_after_run(three: ProcessCluster, tmp_path: Path) -> None:
+def test_job_reports_failures_during_and_after_run(cluster: ProcessCluster, tmp_path: Path) -> None:
     body = f"[ {{}} != 1 ] || {{ echo 'no row 1' >&2; exit 1; }}; until [ -e {tmp_path}/go ]; do sleep 0.05; done"
-    job_id = three.run("submit", "--array", "0-2", "-q", *shell(body)).stdout.strip()
+    job_id = cluster.run("submit", "--array", "0-2", "-q", *shell(body)).stdout.strip()
 
     def failed() -> dict[str, Any] | None:
-        rows = [row for row in three.status()["jobs"] if row["job_id"] == job_id]
+        rows = [row for row in cluster.status()["jobs"] if row["job_id"] == job_id]
         return rows[0] if rows and rows[0]["failed"] else None
 
     row = wait_until(failed, 60, "one task has failed") or {}
     assert (row["total"], row["remaining_ms"] is not None) == (3, True)
-    assert job_id in three.run("status").stdout
+    assert job_id in cluster.run("status").stdout
 
     (tmp_path / "go").touch()
-    assert "1 x no row 1 (1)" in three.run("job", "wait", job_id, code=5).stdout
-    assert "no row 1" in three.run("logs", job_id, "--failed").stderr
+    assert "1 x no row 1 (1)" in cluster.run("job", "wait", job_id, code=ExitCode.TASK_FAILED).stdout
+    assert "no row 1" in cluster.run("logs", job_id, "--failed").stderr

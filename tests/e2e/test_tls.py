@@ -29,7 +29,8 @@ RESET_CONNECTIONS = "ss --kill --tcp state established dst 10.77.0.0/24 >/dev/nu
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Host]]:
     """Three members and a worker, started from join files."""
     with network(*MEMBERS, "w1", directory=tmp_path_factory.mktemp("hosts")) as hosts:
-        first, worker = hosts["m1"], hosts["w1"]
+        first = hosts["m1"]
+        worker = hosts["w1"]
         first.run("raftctl cluster prepare test m1:7411 m2:7411 m3:7411")
         for name in MEMBERS:
             move_file(f"{name}.join", first, hosts[name])

@@ -22,6 +22,7 @@ import pytest
 from raftd import __version__
 from raftd.base.formats import FORMAT
 from raftd.codec.released_formats import SCHEMA_DIR
+from raftd.errors import ExitCode
 from raftd.slot.syscalls import SLOT_MODULE, descendants, process_table, send_signal
 from tests.e2e import upgrade_client
 from tests.raftd.codec.formats import describe
@@ -41,8 +42,10 @@ pytestmark = [
     pytest.mark.requires("git", files=[".git"]),
 ]
 
-NEXT_VERSION, NEXT_FORMAT = "1.99.0", FORMAT + 1
-LEGACY_VERSION, LEGACY_COMMIT = "0.5.0", "e7409643"
+NEXT_VERSION = "1.99.0"
+NEXT_FORMAT = FORMAT + 1
+LEGACY_VERSION = "0.5.0"
+LEGACY_COMMIT = "e7409643"
 PACKAGES = ("raftd", "raftctl")
 WORKLOAD = ("programs", "calls", "batches", "lazy_imports", "nested")
 """The steps of ``upgrade_client`` that any client can run on any node."""
@@ -235,92 +238,90 @@ def read_argv(pid: int) -> list[str]:
 
 
 def test_rolling_upgrade(
-    cluster: ClusterFactory,
+    make_cluster: ClusterFactory,
     tmp_path: Path,
     next_version: Path,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
-    made = cluster(0)
-    old, new = Installation(made, tmp_path / "old", ROOT), Installation(made, tmp_path / "new", next_version)
+    cluster = make_cluster(0)
+    old = Installation(cluster, tmp_path / "old", ROOT)
+    new = Installation(cluster, tmp_path / "new", next_version)
     old.start_cluster(members=3)
-    assert_versions(made, upgraded=set())
+    assert_versions(cluster, upgraded=set())
     old.run_steps("enqueue", *WORKLOAD)
     new.run_steps(*WORKLOAD)
 
-    with under_load(made, old), under_load(made, new):
+    with under_load(cluster, old), under_load(cluster, new):
         new.raftctl("node", "restart", "n1")
         new.raftctl("node", "restart", "n2")
-        assert_versions(made, upgraded={"n1", "n2"})
+        assert_versions(cluster, upgraded={"n1", "n2"})
         for leader, node in (("n3", "n1"), ("n2", "w1")):  # old leader and new executor, then the reverse
-            made.run("raft", "transfer-leader", leader)
-            with only_on(made, node):
+            cluster.run("raft", "transfer-leader", leader)
+            with only_on(cluster, node):
                 old.run_steps(*WORKLOAD)
                 new.run_steps(*WORKLOAD)
 
         old.raftctl("node", "restart", "n1")  # a rollback is possible until the last node is upgraded
-        assert_versions(made, upgraded={"n2"})
+        assert_versions(cluster, upgraded={"n2"})
         new.raftctl("node", "restart", "n1")
         new.raftctl("node", "restart", "n3")
-        assert_versions(made, upgraded={"n1", "n2", "n3"})
+        assert_versions(cluster, upgraded={"n1", "n2", "n3"})
         new.raftctl("node", "restart", "w1")
-        assert_versions(made, upgraded={"n1", "n2", "n3", "w1"})
+        assert_versions(cluster, upgraded={"n1", "n2", "n3", "w1"})
 
-    made.run("node", "label", "w1", "gate=open")
+    cluster.run("node", "label", "w1", "gate=open")
     for client in (old, new):
         client.run_steps("collect", *WORKLOAD)
-    assert_no_task_failed(made)
-    old.raftctl("node", "restart", "n1", code=1)
+    assert_no_task_failed(cluster)
+    old.raftctl("node", "restart", "n1", code=ExitCode.ERROR)
     assert f"has format {NEXT_FORMAT}" in capfd.readouterr().err
 
 
-def test_install_over_busy_cluster(cluster: ClusterFactory, tmp_path: Path, next_version: Path) -> None:
-    made = cluster(0)
-    nodes, client = (
-        Installation(made, tmp_path / "nodes", ROOT),
-        Installation(made, tmp_path / "client", ROOT),
-    )
+def test_install_over_busy_cluster(make_cluster: ClusterFactory, tmp_path: Path, next_version: Path) -> None:
+    cluster = make_cluster(0)
+    nodes = Installation(cluster, tmp_path / "nodes", ROOT)
+    client = Installation(cluster, tmp_path / "client", ROOT)
     nodes.start_cluster(members=3)
-    with under_load(made, client), client.python(client.client, "parents") as parents:
-        install_over(made, nodes, next_version, parent_count=3)
-        assert made.json("task", "explain", made.submit("noop"))["code"] == "restart_required"
-        assert "restart required" in nodes.raftctl("status", "--check", code=7)
-        assert "restart required" in nodes.raftctl("doctor", code=1)
-        wait_until(lambda: made.nodes()["w1"]["slots_free"], 60, "an idle worker")
-        kill_slots(made, "w1")
+    with under_load(cluster, client), client.python(client.client, "parents") as parents:
+        install_over(cluster, nodes, next_version, parent_count=3)
+        assert cluster.json("task", "explain", cluster.submit("noop"))["code"] == "restart_required"
+        assert "restart required" in nodes.raftctl("status", "--check", code=ExitCode.DEGRADED)
+        assert "restart required" in nodes.raftctl("doctor", code=ExitCode.ERROR)
+        wait_until(lambda: cluster.nodes()["w1"]["slots_free"], 60, "an idle worker")
+        kill_slots(cluster, "w1")
         nodes.raftctl("cluster", "restart", "--rolling", "--drain")
         finish(parents)
 
-    assert_versions(made, upgraded={"n1", "n2", "n3", "w1"})
-    for task in made.tasks("--name=parent"):
+    assert_versions(cluster, upgraded={"n1", "n2", "n3", "w1"})
+    for task in cluster.tasks("--name=parent"):
         outcomes = {attempt["outcome"] for attempt in task["attempts"]}
         assert "cancelled" not in outcomes, "the worker restarts first, and runs the nested calls"
     nodes.run_steps(*WORKLOAD)
-    assert_no_task_failed(made)
+    assert_no_task_failed(cluster)
 
 
 def test_drain_requeues_parent_with_unschedulable_nested_call(
-    cluster: ClusterFactory, tmp_path: Path, next_version: Path
+    make_cluster: ClusterFactory, tmp_path: Path, next_version: Path
 ) -> None:
-    made = cluster(0)
-    nodes, client = (
-        Installation(made, tmp_path / "nodes", ROOT),
-        Installation(made, tmp_path / "client", ROOT),
-    )
+    cluster = make_cluster(0)
+    nodes = Installation(cluster, tmp_path / "nodes", ROOT)
+    client = Installation(cluster, tmp_path / "client", ROOT)
     nodes.start_cluster(members=1, workers=0)
     with client.python(client.client, "parents") as parents:
-        install_over(made, nodes, next_version, parent_count=1)
+        install_over(cluster, nodes, next_version, parent_count=1)
         nodes.raftctl("cluster", "restart", "--rolling", "--drain")
         finish(parents)
 
-    assert_versions(made, upgraded={"n1"})
-    [parent] = made.tasks("--name=parent")
+    assert_versions(cluster, upgraded={"n1"})
+    [parent] = cluster.tasks("--name=parent")
     assert [attempt["outcome"] for attempt in parent["attempts"]] == ["cancelled", "succeeded"]
-    assert not made.tasks("--state=failed")
+    assert not cluster.tasks("--state=failed")
 
 
-def test_restore_old_backup(cluster: ClusterFactory, tmp_path: Path, next_version: Path) -> None:
-    made = cluster(0)
-    old, new = Installation(made, tmp_path / "old", ROOT), Installation(made, tmp_path / "new", next_version)
+def test_restore_old_backup(make_cluster: ClusterFactory, tmp_path: Path, next_version: Path) -> None:
+    cluster = make_cluster(0)
+    old = Installation(cluster, tmp_path / "old", ROOT)
+    new = Installation(cluster, tmp_path / "new", next_version)
     old.start_cluster(members=1)
     output = old.raftctl("run", "--name=finished", "seq", "100")
     old.run_steps("enqueue")
@@ -328,22 +329,20 @@ def test_restore_old_backup(cluster: ClusterFactory, tmp_path: Path, next_versio
     old.raftctl("cluster", "down")
 
     new.start_cluster("--from=old.backup", members=1)
-    made.run("node", "uncordon", "--all")
-    assert_versions(made, upgraded={"n1", "w1"})
+    cluster.run("node", "uncordon", "--all")
+    assert_versions(cluster, upgraded={"n1", "w1"})
     assert new.raftctl("result", "finished") == output
-    made.run("node", "label", "w1", "gate=open")
+    cluster.run("node", "label", "w1", "gate=open")
     new.run_steps("collect")
-    assert_no_task_failed(made)
+    assert_no_task_failed(cluster)
 
 
 def test_legacy_cluster_is_rejected_and_left_untouched(
-    cluster: ClusterFactory, tmp_path: Path, legacy_version: Path, capfd: pytest.CaptureFixture[str]
+    make_cluster: ClusterFactory, tmp_path: Path, legacy_version: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    made = cluster(0)
-    old, new = (
-        Installation(made, tmp_path / "old", legacy_version),
-        Installation(made, tmp_path / "new", ROOT),
-    )
+    cluster = make_cluster(0)
+    old = Installation(cluster, tmp_path / "old", legacy_version)
+    new = Installation(cluster, tmp_path / "new", ROOT)
     old.start_cluster(members=1)
     output = old.raftctl("run", "--name=finished", "seq", "100")
     [row] = json.loads(new.raftctl("cluster", "list", "-o", "json"))
@@ -352,7 +351,7 @@ def test_legacy_cluster_is_rejected_and_left_untouched(
     old.raftctl("backup", f"{directory}/old.backup")
     new.raftctl("cluster", "stop")
     new.raftctl("cluster", "prepare", "next", "127.0.0.1:7411")
-    [new_join_file] = set(made.home.rglob("n1.join")) - {directory / "n1.join"}
+    [new_join_file] = set(cluster.home.rglob("n1.join")) - {directory / "n1.join"}
 
     before = fingerprint_tree(directory)
     for command in (
@@ -377,19 +376,21 @@ def test_legacy_cluster_is_rejected_and_left_untouched(
 
 @pytest.mark.parametrize("is_node_legacy", [True, False])
 def test_legacy_and_current_versions_reject_each_others_rpcs(
-    cluster: ClusterFactory,
+    make_cluster: ClusterFactory,
     tmp_path: Path,
     legacy_version: Path,
     capfd: pytest.CaptureFixture[str],
     is_node_legacy: bool,
 ) -> None:
     """A client inside a task needs no join file, so nothing stops it before it reaches the node."""
-    made = cluster(0)
+    cluster = make_cluster(0)
     node_source, client_source = (legacy_version, ROOT) if is_node_legacy else (ROOT, legacy_version)
-    node = Installation(made, tmp_path / "node", node_source)
-    Installation(made, tmp_path / "client", client_source)
+    node = Installation(cluster, tmp_path / "node", node_source)
+    Installation(cluster, tmp_path / "client", client_source)
     node.start_cluster(members=1)
-    node.raftctl("run", f"{tmp_path}/client/bin/python", "-m", "raftctl", "submit", "noop", code=1)
+    node.raftctl(
+        "run", f"{tmp_path}/client/bin/python", "-m", "raftctl", "submit", "noop", code=ExitCode.ERROR
+    )
     error = capfd.readouterr().err
     assert LEGACY_VERSION in error
     assert __version__ in error

@@ -8,23 +8,24 @@ from pathlib import Path
 
 import pytest
 
+from raftd.errors import ExitCode
 from tests.support.cluster_fixtures import lend_cluster
 from tests.support.process_cluster import ClusterFactory, ProcessCluster, new_home, shell
 from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
-def shared_mixed() -> Iterator[ProcessCluster]:
+def shared_cluster() -> Iterator[ProcessCluster]:
     with new_home() as home:
-        made = ProcessCluster("test", home)
-        made.up(3, "--workers", "2")
-        yield made
+        cluster = ProcessCluster("test", home)
+        cluster.up(3, "--workers", "2")
+        yield cluster
 
 
 @pytest.fixture
-def made(request: pytest.FixtureRequest, shared_mixed: ProcessCluster) -> Iterator[ProcessCluster]:
+def cluster(request: pytest.FixtureRequest, shared_cluster: ProcessCluster) -> Iterator[ProcessCluster]:
     """Three members and two workers; they are restored after the test."""
-    yield from lend_cluster(request, shared_mixed)
+    yield from lend_cluster(request, shared_cluster)
 
 
 def occupy_members(cluster: ProcessCluster) -> list[str]:
@@ -47,51 +48,53 @@ def gated_task(cluster: ProcessCluster, name: str) -> tuple[str, ...]:
     return shell(f"while [ ! -e '{cluster.home}/{name}' ]; do sleep 0.1; done; echo done")
 
 
-def test_workers_survive_failover_and_restart(made: ProcessCluster) -> None:
-    assert made.run("cluster", "up", "-n", "3", "--workers", "2").stdout.startswith("test: already running")
-    conflict = made.run("cluster", "up", "-n", "3", "--workers", "1", code=6)
+def test_workers_survive_failover_and_restart(cluster: ProcessCluster) -> None:
+    assert cluster.run("cluster", "up", "-n", "3", "--workers", "2").stdout.startswith(
+        "test: already running"
+    )
+    conflict = cluster.run("cluster", "up", "-n", "3", "--workers", "1", code=ExitCode.REJECTED)
     assert "2 workers, not 1" in conflict.stderr
-    roles = {name: row["role"] for name, row in made.nodes().items()}
+    roles = {name: row["role"] for name, row in cluster.nodes().items()}
     assert roles == {"n1": "voter", "n2": "voter", "n3": "voter", "w1": "worker", "w2": "worker"}
 
-    occupy_members(made)
+    occupy_members(cluster)
     # Kill the leader while workers run tasks: they continue under the next leader, and no task runs again.
-    running = [made.submit(*gated_task(made, "go")) for _ in range(2)]
-    attempts = {task: made.wait_running(task) for task in running}
+    running = [cluster.submit(*gated_task(cluster, "go")) for _ in range(2)]
+    attempts = {task: cluster.wait_running(task) for task in running}
     assert {attempt["node"] for attempt in attempts.values()} == {"w1", "w2"}
-    made.run("kill", "leader")
-    made.leader(60)
-    (made.home / "go").touch()
-    made.run("task", "wait", *running, "--timeout", "60s")
+    cluster.run("kill", "leader")
+    cluster.leader(60)
+    (cluster.home / "go").touch()
+    cluster.run("task", "wait", *running, "--timeout", "60s")
     for task in running:
-        assert [attempt["node"] for attempt in made.task(task)["attempts"]] == [attempts[task]["node"]]
-        assert made.run("logs", task).stdout == "done\n", "every member can read a worker's output"
+        assert [attempt["node"] for attempt in cluster.task(task)["attempts"]] == [attempts[task]["node"]]
+        assert cluster.run("logs", task).stdout == "done\n", "every member can read a worker's output"
 
     # Kill a worker while it runs a task. The task must run again, and the worker must be able to start again.
-    lost_task = made.submit(*gated_task(made, "resume"))
-    victim = made.wait_running(lost_task)["node"]
-    made.run("kill", victim)
-    wait_until(lambda: made.nodes()[victim]["health"] == "lost", 60, "the worker is declared lost")
-    made.run("node", "start", victim)
-    wait_until(lambda: made.nodes()[victim]["health"] == "up", 60, "the worker is back")
-    (made.home / "resume").touch()
-    made.run("task", "wait", lost_task, "--timeout", "60s")
-    assert [attempt["outcome"] for attempt in made.task(lost_task)["attempts"]] == ["lost", "succeeded"]
+    lost_task = cluster.submit(*gated_task(cluster, "resume"))
+    victim = cluster.wait_running(lost_task)["node"]
+    cluster.run("kill", victim)
+    wait_until(lambda: cluster.nodes()[victim]["health"] == "lost", 60, "the worker is declared lost")
+    cluster.run("node", "start", victim)
+    wait_until(lambda: cluster.nodes()[victim]["health"] == "up", 60, "the worker is back")
+    (cluster.home / "resume").touch()
+    cluster.run("task", "wait", lost_task, "--timeout", "60s")
+    assert [attempt["outcome"] for attempt in cluster.task(lost_task)["attempts"]] == ["lost", "succeeded"]
 
 
 def test_ephemeral_workers_exit_when_idle_and_clean_up(
-    made: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(made.home)
+    monkeypatch.chdir(cluster.home)
     temporary = tmp_path / "t m p"
     temporary.mkdir()
-    made.run("cluster", "invite", "workers", "--role", "worker")
+    cluster.run("cluster", "invite", "workers", "--role", "worker")
     command = [sys.executable, "-m", "raftd", "run", "--join-file", "workers.join", "--idle-timeout", "1s"]
 
     with ExitStack() as stack:
         workers = []
         for overrides in ({}, {"RAFTD_NAME": "w1"}):  # this name is taken, whichever worker is faster
-            environment = {**made.environment, "TMPDIR": str(temporary), **overrides}
+            environment = {**cluster.environment, "TMPDIR": str(temporary), **overrides}
             workers.append(subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True))
             stack.enter_context(workers[-1])
             stack.callback(workers[-1].kill)
@@ -100,45 +103,47 @@ def test_ephemeral_workers_exit_when_idle_and_clean_up(
     assert [worker.returncode for worker in workers] == [0, 0], logs
     assert "w1." in logs[1]
     assert not list(temporary.iterdir())
-    wait_until(lambda: made.nodes().keys() == {"n1", "n2", "n3", "w1", "w2"}, 30, "the workers are removed")
+    wait_until(
+        lambda: cluster.nodes().keys() == {"n1", "n2", "n3", "w1", "w2"}, 30, "the workers are removed"
+    )
 
     # A worker with a persistent data directory stays in the node list.
-    made.run("node", "stop", "w1")
-    wait_until(lambda: made.nodes()["w1"]["health"] == "stopped", 30, "w1 is listed as stopped")
-    made.run("cluster", "wait", "--for", "healthy")
+    cluster.run("node", "stop", "w1")
+    wait_until(lambda: cluster.nodes()["w1"]["health"] == "stopped", 30, "w1 is listed as stopped")
+    cluster.run("cluster", "wait", "--for", "healthy")
 
 
 def test_worker_finds_leader_after_all_seed_members_are_replaced(
-    cluster: ClusterFactory,
+    make_cluster: ClusterFactory,
 ) -> None:
-    made = cluster(1, "--workers", "1")
-    made.run("node", "add")
-    made.run("node", "remove", "n1")
-    wait_until(lambda: made.nodes()["w1"]["leader"] == "n2", 60, "w1 follows")
+    cluster = make_cluster(1, "--workers", "1")
+    cluster.run("node", "add")
+    cluster.run("node", "remove", "n1")
+    wait_until(lambda: cluster.nodes()["w1"]["leader"] == "n2", 60, "w1 follows")
 
-    added = made.json("node", "add", "--worker")
+    added = cluster.json("node", "add", "--worker")
     assert (added["node"], added["role"]) == ("w2", "worker")
-    made.run("node", "restart", "w1")
-    wait_until(lambda: made.nodes()["w1"]["slots_ready"], 60, "w1 is back")
+    cluster.run("node", "restart", "w1")
+    wait_until(lambda: cluster.nodes()["w1"]["slots_ready"], 60, "w1 is back")
 
-    made.run("node", "remove", "w2")
-    assert "w2" not in [node["id"] for node in made.json("cluster", "info")["nodes"]]
-    assert "w2" not in [row["id"] for row in made.json("status")["nodes"]]
+    cluster.run("node", "remove", "w2")
+    assert "w2" not in [node["id"] for node in cluster.json("cluster", "info")["nodes"]]
+    assert "w2" not in [row["id"] for row in cluster.json("status")["nodes"]]
 
 
-def test_workers_render_frame_and_recover_from_partition(made: ProcessCluster) -> None:
-    occupy_members(made)
+def test_workers_render_frame_and_recover_from_partition(cluster: ProcessCluster) -> None:
+    occupy_members(cluster)
     size = ("--width", "32", "--height", "16", "--samples", "1", "--tiles", "2x2")
-    report = made.json("render", *size, "--timeout", "180s")
+    report = cluster.json("render", *size, "--timeout", "180s")
     assert set(report["nodes"]) <= {"w1", "w2"}, report
     assert report["tiles"] == 4
 
-    result = made.run("partition", "--add", "w1")
+    result = cluster.run("partition", "--add", "w1")
     assert "w1" in result.stdout
     wait_until(
-        lambda: made.nodes()["w1"]["health"] == "lost",
+        lambda: cluster.nodes()["w1"]["health"] == "lost",
         60,
         "w1 is declared lost",
     )
-    made.run("heal")
-    wait_until(lambda: made.nodes()["w1"]["health"] == "up", 60, "w1 reconnects")
+    cluster.run("heal")
+    wait_until(lambda: cluster.nodes()["w1"]["health"] == "up", 60, "w1 reconnects")

@@ -19,25 +19,27 @@ A run gets through as many as its duration allows.
 
 
 @pytest.fixture(scope="module")
-def shared_five() -> Iterator[ProcessCluster]:
+def shared_cluster() -> Iterator[ProcessCluster]:
     """Five nodes with the workload's task kinds."""
     with new_home() as home:
-        made = ProcessCluster("test", home, (PLUGIN,))
-        made.run("cluster", "up", "-n", "5", "--slots", "2", "--timeout", "80s")
-        yield made
+        cluster = ProcessCluster("test", home, (PLUGIN,))
+        cluster.run("cluster", "up", "-n", "5", "--slots", "2", "--timeout", "80s")
+        yield cluster
 
 
 @pytest.mark.timeout(600)
-def test_client_history_is_consistent_under_faults(five: ProcessCluster, tmp_path: Path) -> None:
+def test_client_history_is_consistent_under_faults(cluster: ProcessCluster, tmp_path: Path) -> None:
     """Keep this test first: the audit expects only its own clients' tasks."""
-    report = run(Plan(SEED, for_s=12), five, tmp_path / "run")
+    report = run(Plan(SEED, for_s=12), cluster, tmp_path / "run")
     print(report)
     assert not report.failures, str(report)
 
 
 @pytest.mark.timeout(600)
-def test_job_and_graph_progress_is_consistent_across_failover(five: ProcessCluster, tmp_path: Path) -> None:
-    report = run_job(JobPlan(job_count=500, graph_count=60, kills_at=(0.3,)), five, tmp_path / "run")
+def test_job_and_graph_progress_is_consistent_across_failover(
+    cluster: ProcessCluster, tmp_path: Path
+) -> None:
+    report = run_job(JobPlan(job_count=500, graph_count=60, kills_at=(0.3,)), cluster, tmp_path / "run")
     print(report)
     assert not report.failures, str(report)
     assert any(explanation.waits_for for explanation in report.explanations), "no blocked task was sampled"

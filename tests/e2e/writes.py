@@ -162,7 +162,7 @@ async def _write_until_rejected(
     metadata = (("authorization", f"Bearer {cluster.token}"),)
     after_isolation: set[str] = set()
     rpcs: dict[str, asyncio.Task[str]] = {}
-    async with open_channel(address, (), cluster.encryption()) as channel:
+    async with open_channel(address, (), cluster.tls_config()) as channel:
         scheduler, admin = SchedulerStub(channel), AdminStub(channel)
 
         async def submit(name: str) -> str:
@@ -176,7 +176,7 @@ async def _write_until_rejected(
 
         async def submit_next() -> bool:
             is_isolated = bool((await admin.NodeInfo(NodeInfoRequest(), metadata=metadata)).blocked_links)
-            name = f"amid-{len(rpcs)}"
+            name = f"isolation-{len(rpcs)}"
             rpcs[name] = asyncio.create_task(submit(name))
             if is_isolated:
                 after_isolation.add(name)

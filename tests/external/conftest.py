@@ -2,24 +2,24 @@
 
 from tests.support.cluster_fixtures import (
     cluster,
-    five,
     home,
-    pair,
-    patient,
+    make_cluster,
     pytest_runtest_makereport,
-    shared_five,
-    shared_pair,
+    shared_cluster,
+    shared_small_cluster,
+    small_cluster,
+    stable_leader,
     start_member,
 )
 
 __all__ = [
     "cluster",
-    "five",
     "home",
-    "pair",
-    "patient",
+    "make_cluster",
     "pytest_runtest_makereport",
-    "shared_five",
-    "shared_pair",
+    "shared_cluster",
+    "shared_small_cluster",
+    "small_cluster",
+    "stable_leader",
     "start_member",
 ]

@@ -16,7 +16,7 @@ READS = {"a.fq": 10, "b.fastq": 20, "c.fq": 30}
 
 
 def test_retry_completes_sample_with_missing_reads(
-    cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    make_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     genome = "".join(Random(1).choices("ACGT", k=5000))
     (tmp_path / "ref.fa").write_text(f">genome\n{genome}\n")
@@ -27,19 +27,19 @@ def test_retry_completes_sample_with_missing_reads(
     (tmp_path / "mail").write_text("#!/bin/sh\necho sent >> mails\n")
     (tmp_path / "mail").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    made = cluster(1, name="default")
+    cluster = make_cluster(1, name="default")
 
     *submit, wait, repair, retry, wait_again = recipe("Sample sheet pipeline")
-    replay_steps(submit, made.home, tmp_path)
+    replay_steps(submit, cluster.home, tmp_path)
     # Two more stages show that --in takes a file from the retry.
     keep = ("--after=count:each", "--out={s}.txt", "cp", f"{tmp_path}/{{s}}.txt", ".")
-    made.run("run", "-d", "--name=keep", "--each=s=a,b,c", *keep)
-    made.run("run", "-d", "--name=merge", "--in=keep:*.txt", "cat a.txt b.txt c.txt")
-    replay_steps([wait], made.home, tmp_path)
+    cluster.run("run", "-d", "--name=keep", "--each=s=a,b,c", *keep)
+    cluster.run("run", "-d", "--name=merge", "--in=keep:*.txt", "cat a.txt b.txt c.txt")
+    replay_steps([wait], cluster.home, tmp_path)
     assert sorted(path.name for path in tmp_path.glob("*.txt")) == ["a.txt", "c.txt"]
     assert "b.fq" in (tmp_path / "logs/b.log").read_text()
 
-    replay_steps([repair, retry, wait_again], made.home, tmp_path)
-    made.run("wait", "count", "alarm", "merge")
-    assert made.run("logs", "merge").stdout.split() == ["10", "20", "30"]
+    replay_steps([repair, retry, wait_again], cluster.home, tmp_path)
+    cluster.run("wait", "count", "alarm", "merge")
+    assert cluster.run("logs", "merge").stdout.split() == ["10", "20", "30"]
     assert (tmp_path / "mails").read_text() == "sent\n"

@@ -64,7 +64,7 @@ def hash_frames(directory: Path, name: str) -> list[str]:
 
 
 @pytest.mark.timeout(600)
-def test_distributed_animation_matches_local_render(cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_distributed_animation_matches_local_render(make_cluster: ClusterFactory, tmp_path: Path) -> None:
     run(tmp_path, "blender", "-b", "--python-exit-code", "1", "--python-expr", MAKE_SCENE)
     run(tmp_path, "blender", "-b", "s.blend", "-o", "//reference/f_####", "-a")
     expected = hash_frames(tmp_path, "reference/f_%04d.png")
@@ -73,13 +73,13 @@ def test_distributed_animation_matches_local_render(cluster: ClusterFactory, tmp
     page = list(parse_steps(ROOT / "docs/guide/rendering.md"))
     [script] = [step for step in page if isinstance(step, File)]
     render, encode = (step for step in page[page.index(script) :] if isinstance(step, Command))
-    three = cluster(3, "--slots", "1", name="default")
+    cluster = make_cluster(3, "--slots", "1", name="default")
 
     def render_up_to(last: int) -> None:
-        replay_steps([replace(render, line=render.line.replace("250", str(last)))], three.home, tmp_path)
+        replay_steps([replace(render, line=render.line.replace("250", str(last)))], cluster.home, tmp_path)
 
     def all_nodes_wait() -> bool:
-        states = [task["state"] for task in three.tasks()]
+        states = [task["state"] for task in cluster.tasks()]
         return (states.count("succeeded"), states.count("running")) == (1, 3)
 
     # All frames but the first wait for a file, so that the leader is sure to have one when it is killed.
@@ -87,22 +87,22 @@ def test_distributed_animation_matches_local_render(cluster: ClusterFactory, tmp
     with ThreadPoolExecutor(1) as pool:
         rendering = pool.submit(render_up_to, 4)
         wait_until(all_nodes_wait, 120, "the first frame is done, and each node has another one")
-        three.run("kill", three.leader())
+        cluster.run("kill", cluster.leader())
         (tmp_path / "killed").touch()
         rendering.result()
-    assert any(len(task["attempts"]) > 1 for task in three.tasks())
+    assert any(len(task["attempts"]) > 1 for task in cluster.tasks())
     assert hash_frames(tmp_path, "frames/f_%04d.png") == expected[:4]
 
     (tmp_path / "frames/f_0002.png").unlink()
     render_up_to(FRAMES)
-    assert len(three.tasks()) == FRAMES
+    assert len(cluster.tasks()) == FRAMES
     assert hash_frames(tmp_path, "frames/f_%04d.png") == expected
-    replay_steps([encode], three.home, tmp_path)
+    replay_steps([encode], cluster.home, tmp_path)
     assert len(hash_frames(tmp_path, "film.mp4")) == FRAMES
 
     (tmp_path / "tex/grid.png").rename(tmp_path / "tex/other.png")
     render_up_to(1)
-    [failed] = three.tasks("--state", "failed")
+    [failed] = cluster.tasks("--state", "failed")
     assert "grid.png" in failed["reason"]
 
     (ROOT / "build").mkdir(exist_ok=True)

@@ -52,10 +52,10 @@ def cpython(module: str) -> ModuleType:
 @pytest.fixture(scope="module", autouse=True)
 def _start_cluster() -> Iterator[None]:
     with new_home() as home, pytest.MonkeyPatch.context() as patch:
-        made = ProcessCluster("cpython", home)
-        made.run("cluster", "up", "-n", "3", "--slots", "2")
+        cluster = ProcessCluster("cpython", home)
+        cluster.run("cluster", "up", "-n", "3", "--slots", "2")
         patch.setenv("XDG_STATE_HOME", str(home))
-        patch.setenv("RAFTCTL_CLUSTER", made.name)
+        patch.setenv("RAFTCTL_CLUSTER", cluster.name)
         yield
 
 

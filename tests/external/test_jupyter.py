@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from tests.support.jupyter import kernel
-from tests.support.named_map import FIRST, SECOND, wait_for_gate
+from tests.support.named_map import COLLECT_PROGRAM, SUBMIT_PROGRAM, wait_for_gate
 from tests.support.process_cluster import ClusterFactory
 from tests.support.sdk_programs import DEADLINE_S
 from tests.support.waiting import wait_until
@@ -13,26 +13,26 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.check("jupyter"), pytest.mark.requires(modules=["ipykernel"])]
 
 
-def test_new_kernel_collects_results_after_failover(cluster: ClusterFactory) -> None:
-    made = cluster(3)
-    with kernel(made) as first:
-        first.execute(FIRST)
-        wait_for_gate(made)
-    made.run("kill", made.leader())
+def test_new_kernel_collects_results_after_failover(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(3)
+    with kernel(cluster) as first:
+        first.execute(SUBMIT_PROGRAM)
+        wait_for_gate(cluster)
+    cluster.run("kill", cluster.leader())
 
     messages: list[Any] = []
-    with kernel(made) as second:
-        reply = second.execute_interactive(SECOND, timeout=DEADLINE_S, output_hook=messages.append)
+    with kernel(cluster) as second:
+        reply = second.execute_interactive(COLLECT_PROGRAM, timeout=DEADLINE_S, output_hook=messages.append)
     assert reply["content"]["status"] == "ok", reply["content"]
     assert "20/20, 0 running, 0 failed" in str(messages)
 
 
-def test_output_appears_in_the_submitting_cell(cluster: ClusterFactory) -> None:
+def test_output_appears_in_the_submitting_cell(make_cluster: ClusterFactory) -> None:
     cells = {
         "a\n": "import raftctl; executor = raftctl.RaftExecutor(); executor.submit(print, 'a').result()",
         "b\n" * 200: "results = list(executor.map(print, 'b' * 200, progress=True))",
     }
-    with kernel(cluster(1)) as notebook:
+    with kernel(make_cluster(1)) as notebook:
         for expected, cell in cells.items():
             messages: list[Any] = []
             notebook.execute_interactive(cell, timeout=DEADLINE_S, output_hook=messages.append)
@@ -57,13 +57,13 @@ list(executor.map(block, ["map"]))
 """
 
 
-def test_interrupt_cancels_map_but_not_futures(cluster: ClusterFactory) -> None:
-    made = cluster(2)
-    with kernel(made) as notebook:
+def test_interrupt_cancels_map_but_not_futures(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(2)
+    with kernel(cluster) as notebook:
         notebook.execute(INTERRUPTED_CELL, stop_on_error=False)
-        wait_until(lambda: len(list(made.home.glob("*.started"))) == 2, DEADLINE_S, "both calls to start")
+        wait_until(lambda: len(list(cluster.home.glob("*.started"))) == 2, DEADLINE_S, "both calls to start")
         notebook.parent.interrupt_kernel()
-        wait_until((made.home / "map.finished").exists, DEADLINE_S, "the map to be cancelled")
-        (made.home / "released").touch()
+        wait_until((cluster.home / "map.finished").exists, DEADLINE_S, "the map to be cancelled")
+        (cluster.home / "released").touch()
         reply = notebook.execute_interactive("assert future.result() == 'call'", timeout=DEADLINE_S)
     assert reply["content"]["status"] == "ok", reply["content"]

@@ -85,7 +85,8 @@ def isolate_kubeconfig() -> Iterator[None]:
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Host]]:
     """The chart with its workers. One member starts late, because its volume is missing."""
     with kubernetes(tmp_path_factory.mktemp("kubernetes")) as hosts:
-        node, laptop = hosts["node"], hosts["laptop"]
+        node = hosts["node"]
+        laptop = hosts["laptop"]
         node.start(f"python -c {shlex.quote(STORE_SERVER)}")
         add_volume(node, "data-raft-0")
         add_volume(node, "data-raft-1")
@@ -219,10 +220,8 @@ def test_client_connects_through_follower_port_forward(node: Host, installed: di
 def test_tasks_survive_leader_pod_deletion(node: Host) -> None:
     with tasks_with_files(node):
         leader = query_cluster(node, "status")["leader"]
-        store, address = (
-            list_nodes(node)[leader]["store_id"],
-            kubectl_get(node, f"pod/{leader}")["status"]["podIP"],
-        )
+        store = list_nodes(node)[leader]["store_id"]
+        address = kubectl_get(node, f"pod/{leader}")["status"]["podIP"]
         run(node, f"kubectl delete pod {leader}")
     wait_until_healthy(node)
     assert list_nodes(node)[leader]["store_id"] == store

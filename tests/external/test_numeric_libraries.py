@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.e2e.originals.function_calls import CALLER
+from tests.e2e.differential.function_calls import CALLER
 from tests.support.process_cluster import ProcessCluster
 
 pytestmark = [
@@ -54,10 +54,10 @@ for threads in range(2, 7):
 
 
 @pytest.mark.parametrize("program", [JAX, TORCH, MPMATH], ids=["jax", "torch", "mpmath"])
-def test_results_match_local_calls(shared_pair: ProcessCluster, program: str) -> None:
-    WITH_LIBRARIES.assert_same(shared_pair, program)
+def test_results_match_local_calls(shared_small_cluster: ProcessCluster, program: str) -> None:
+    WITH_LIBRARIES.assert_same(shared_small_cluster, program)
 
 
-def test_numba_thread_count_matches_slot_and_can_change(shared_pair: ProcessCluster) -> None:
-    result = WITH_LIBRARIES.run_on_cluster(shared_pair, NUMBA)
+def test_numba_thread_count_matches_slot_and_can_change(shared_small_cluster: ProcessCluster) -> None:
+    result = WITH_LIBRARIES.run_on_cluster(shared_small_cluster, NUMBA)
     assert (result.exit_code, result.stdout) == (0, "True\n"), result.stderr

@@ -37,7 +37,7 @@ rule part:
     resources: mem_mb=500, gpu=1, runtime=10
     threads: 2
     shell:
-        "echo begun > {output}; touch started-{wildcards.n}; until [ -e go ]; do sleep 0.1; done; "
+        "echo started > {output}; touch started-{wildcards.n}; until [ -e go ]; do sleep 0.1; done; "
         "echo {threads} $CUDA_VISIBLE_DEVICES $PASSWORD >> {output}"
 
 rule total:
@@ -47,7 +47,7 @@ rule total:
 
 rule broken:
     output: "broken.txt"
-    shell: "echo the input is damaged >&2; exit 3"
+    shell: "echo the input is corrupt >&2; exit 3"
 
 rule huge:
     output: "huge.txt"
@@ -105,15 +105,15 @@ ProgramStarter = Callable[..., Program]
 
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[ProcessCluster]:
-    with plain_cluster(3) as made:
-        made.run("cluster", "restart", "--slots", "2")
-        for node in made.nodes():
-            made.run("node", "label", node, "gpus=0,1", "mem=4G")
-        yield made
+    with plain_cluster(3) as cluster:
+        cluster.run("cluster", "restart", "--slots", "2")
+        for node in cluster.nodes():
+            cluster.run("node", "label", node, "gpus=0,1", "mem=4G")
+        yield cluster
 
 
 @pytest.fixture
-def three(request: pytest.FixtureRequest, shared_cluster: ProcessCluster) -> Iterator[ProcessCluster]:
+def cluster(request: pytest.FixtureRequest, shared_cluster: ProcessCluster) -> Iterator[ProcessCluster]:
     """Three nodes, each with two slots and two GPUs, and without tasks."""
     shared_cluster.run("task", "purge", "--older-than", "0s")
     yield from lend_cluster(request, shared_cluster)
@@ -128,11 +128,11 @@ def workdir(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def start(three: ProcessCluster, workdir: Path) -> Iterator[ProgramStarter]:
+def start(cluster: ProcessCluster, workdir: Path) -> Iterator[ProgramStarter]:
     programs: list[Program] = []
 
     def run(*argv: str) -> Program:
-        programs.append(Program(three, workdir, argv))
+        programs.append(Program(cluster, workdir, argv))
         return programs[-1]
 
     yield run
@@ -168,86 +168,86 @@ def read_suggested_logs(cluster: ProcessCluster, text: str) -> str:
 
 
 def test_workflow_survives_failover_and_reports_failed_job(
-    three: ProcessCluster, workdir: Path, start: ProgramStarter
+    cluster: ProcessCluster, workdir: Path, start: ProgramStarter
 ) -> None:
     snakemake = start(*SNAKEMAKE, "--keep-going", "all", "broken")
     wait_started(workdir, 2)
     assert SECRET not in subprocess.check_output(["ps", "-eww", "-o", "args"], text=True)
-    interrupted = kill_busy_leader(three, workdir)
+    interrupted = kill_busy_leader(cluster, workdir)
     text = snakemake.wait(1)
 
     lines = (workdir / "sum.txt").read_text().splitlines()
-    assert lines[::2] == ["begun", "begun"]
+    assert lines[::2] == ["started", "started"]
     assert set(lines[1::2]) <= {f"2 0 {SECRET}", f"2 1 {SECRET}"}
-    task = three.task(interrupted["task_id"])
+    task = cluster.task(interrupted["task_id"])
     assert (task["state"], len(task["attempts"])) == ("succeeded", 2)
     assert (task["slots"], task["run_timeout_ms"], task["resources"]["milli_gpus"]) == (2, 600_000, 1000)
     assert task["resources"]["memory_mib"] == 477  # 500 MB
-    assert [task["name"] for task in three.tasks("--state", "failed")] == ["broken"]
-    three.run("cluster", "start")  # the killed node may have the only replica of the output
-    assert "the input is damaged" in read_suggested_logs(three, text)
+    assert [task["name"] for task in cluster.tasks("--state", "failed")] == ["broken"]
+    cluster.run("cluster", "start")  # the killed node may have the only replica of the output
+    assert "the input is corrupt" in read_suggested_logs(cluster, text)
 
 
-def test_snakemake_recipe(three: ProcessCluster, workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snakemake_recipe(cluster: ProcessCluster, workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PASSWORD", SECRET)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(three.home))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(cluster.home))
     (workdir / "go").touch()
     replay_steps(
-        [Command(f"export RAFTCTL_CLUSTER={three.name}", ""), *recipe("Snakemake")], three.home, workdir
+        [Command(f"export RAFTCTL_CLUSTER={cluster.name}", ""), *recipe("Snakemake")], cluster.home, workdir
     )
     assert (workdir / "sum.txt").exists()
-    assert [task["state"] for task in three.tasks()] == ["succeeded"] * 3
+    assert [task["state"] for task in cluster.tasks()] == ["succeeded"] * 3
 
 
-def test_ctrl_c_cancels_workflow(three: ProcessCluster, workdir: Path, start: ProgramStarter) -> None:
+def test_ctrl_c_cancels_workflow(cluster: ProcessCluster, workdir: Path, start: ProgramStarter) -> None:
     snakemake = start(*SNAKEMAKE, "--", "all", "huge")
     wait_started(workdir, 2)
     wait_until(lambda: "No node can run huge" in snakemake.text(), DEADLINE_S, "a warning")
     snakemake.process.send_signal(signal.SIGINT)
     snakemake.wait(1)
-    three.run("cluster", "wait", "--for", "idle")
-    assert [task["state"] for task in three.tasks()] == ["cancelled"] * 3
+    cluster.run("cluster", "wait", "--for", "idle")
+    assert [task["state"] for task in cluster.tasks()] == ["cancelled"] * 3
 
 
 def test_sweep_survives_failover_and_reports_failed_job(
-    three: ProcessCluster, workdir: Path, start: ProgramStarter
+    cluster: ProcessCluster, workdir: Path, start: ProgramStarter
 ) -> None:
     sweep = start(*SWEEP, "+lr=1,-1,2,3")
     wait_started(workdir, 4)
-    interrupted = kill_busy_leader(three, workdir)
+    interrupted = kill_busy_leader(cluster, workdir)
     text = sweep.wait(1)
 
     assert sorted(path.parent.name for path in workdir.glob("runs/*/gpu")) == ["0", "2", "3"]
-    assert len(three.task(interrupted["task_id"])["attempts"]) == 2
-    assert [task["name"] for task in three.tasks("--state", "failed")] == ["train#1"]
+    assert len(cluster.task(interrupted["task_id"])["attempts"]) == 2
+    assert [task["name"] for task in cluster.tasks("--state", "failed")] == ["train#1"]
     assert "ValueError: the rate is negative" in text
-    three.run("cluster", "start")
-    assert "lr=-1" in read_suggested_logs(three, text)
+    cluster.run("cluster", "start")
+    assert "lr=-1" in read_suggested_logs(cluster, text)
 
 
-def test_sweep_jobs_get_distinct_gpus(three: ProcessCluster, workdir: Path, start: ProgramStarter) -> None:
+def test_sweep_jobs_get_distinct_gpus(cluster: ProcessCluster, workdir: Path, start: ProgramStarter) -> None:
     sweep = start(*SWEEP, "+lr=range(6)", "hydra.launcher.gpus=1", "hydra.launcher.limits={db:6}")
     wait_started(workdir, 6)
     (workdir / "go").touch()
     sweep.wait(0)
     gpus = sorted(path.read_text() for path in workdir.glob("runs/*/gpu"))
-    assert gpus == [f"{node} {gpu}" for node in sorted(three.nodes()) for gpu in (0, 1)]
+    assert gpus == [f"{node} {gpu}" for node in sorted(cluster.nodes()) for gpu in (0, 1)]
 
 
-def test_ctrl_c_cancels_sweep(three: ProcessCluster, workdir: Path, start: ProgramStarter) -> None:
+def test_ctrl_c_cancels_sweep(cluster: ProcessCluster, workdir: Path, start: ProgramStarter) -> None:
     sweep = start(*SWEEP, "+lr=1,2,3", "hydra.launcher.limits={db:1}")
     wait_started(workdir, 1)
     sweep.process.send_signal(signal.SIGINT)
     sweep.wait(-signal.SIGINT)
-    three.run("cluster", "wait", "--for", "idle")
-    assert [task["state"] for task in three.tasks()] == ["cancelled"] * 3
+    cluster.run("cluster", "wait", "--for", "idle")
+    assert [task["state"] for task in cluster.tasks()] == ["cancelled"] * 3
 
 
 @pytest.mark.parametrize(
     "option", ["hydra.launcher.mem=8", "hydra.launcher.gpus=1.5", "+hydra.launcher.gpu=1"]
 )
 def test_invalid_sweep_option_submits_nothing(
-    three: ProcessCluster, start: ProgramStarter, option: str
+    cluster: ProcessCluster, start: ProgramStarter, option: str
 ) -> None:
     assert "Traceback" not in start(*SWEEP, "+lr=1", option).wait(1)
-    assert three.tasks() == []
+    assert cluster.tasks() == []

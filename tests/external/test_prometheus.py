@@ -121,17 +121,17 @@ def fill_disk(disk: Path) -> Path:
 
 
 @pytest.mark.timeout(600)
-def test_alerts_fire_and_resolve(cluster: ClusterFactory, home: Path, tmp_path: Path) -> None:
+def test_alerts_fire_and_resolve(make_cluster: ClusterFactory, home: Path, tmp_path: Path) -> None:
     (tmp_path / "small.toml").write_text(SMALL_SEGMENTS)
-    made = cluster(0)
-    with small_disk(made.directory / FULL_NODE / "data"):
+    cluster = make_cluster(0)
+    with small_disk(cluster.directory / FULL_NODE / "data"):
         try:
-            made.up(5, "--metrics", "--config", str(tmp_path / "small.toml"))
-            with run_prometheus(made, tmp_path) as prometheus:
-                check_alerts(made, prometheus)
+            cluster.up(5, "--metrics", "--config", str(tmp_path / "small.toml"))
+            with run_prometheus(cluster, tmp_path) as prometheus:
+                check_alerts(cluster, prometheus)
                 check_dashboard(prometheus)
         finally:
-            made.run("cluster", "down")
+            cluster.run("cluster", "down")
 
 
 def check_dashboard(prometheus: Prometheus) -> None:
@@ -144,25 +144,25 @@ def check_dashboard(prometheus: Prometheus) -> None:
         assert response["result"] or "certificate" in query, f"no data for {query}"
 
 
-def check_alerts(made: ProcessCluster, prometheus: Prometheus) -> None:
+def check_alerts(cluster: ProcessCluster, prometheus: Prometheus) -> None:
     """Fill a disk and kill the leader. Both alerts must fire, then resolve after recovery."""
-    addresses = {name: url.split("/")[2] for name, url in metrics_urls(made).items()}
+    addresses = {name: url.split("/")[2] for name, url in metrics_urls(cluster).items()}
     disk_full = ("RaftdDiskFull", addresses[FULL_NODE])
 
     def is_full() -> bool:
-        made.run("submit", "noop", "--array", "0-99", code=None)  # eventually needs a new segment
+        cluster.run("submit", "noop", "--array", "0-99", code=None)  # eventually needs a new segment
         return disk_full in prometheus.firing()
 
     assert disk_full not in prometheus.firing()
-    filler = fill_disk(made.directory / FULL_NODE / "data")
+    filler = fill_disk(cluster.directory / FULL_NODE / "data")
     wait_until(is_full, 120, "the alert for the full disk")
 
-    leader = made.leader()
+    leader = cluster.leader()
     assert leader != FULL_NODE, "a leader whose disk is full transfers its leadership"
     node_down = ("RaftdNodeDown", addresses[leader])
-    os.kill(made.pid(leader), signal.SIGKILL)
+    os.kill(cluster.pid(leader), signal.SIGKILL)
     wait_until(lambda: {disk_full, node_down} <= prometheus.firing(), 60, "both alerts")
 
     filler.unlink()
-    made.run("node", "start", leader)
+    cluster.run("node", "start", leader)
     wait_until(lambda: not {disk_full, node_down} & prometheus.firing(), 60, "both alerts resolve")

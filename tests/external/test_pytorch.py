@@ -32,13 +32,13 @@ def train(seed: int) -> tuple[list[int], int]:
 
 
 def test_training_works_when_caller_imports_torch(
-    five: ProcessCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import torch
 
-    monkeypatch.setenv("XDG_STATE_HOME", str(five.home))
+    monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
     for _ in range(2):
-        with RaftExecutor(cluster=five.name) as executor:
+        with RaftExecutor(cluster=cluster.name) as executor:
             assert list(executor.map(train, range(4))) == [([1, 10], 1)] * 4
     assert torch.get_num_threads() >= 1
 
@@ -50,7 +50,7 @@ from raftctl import RaftExecutor
 torch.set_default_dtype(torch.float64)
 MODEL = torch.nn.Linear(1, 1)
 
-def look(_):
+def read_settings(_):
     return str(torch.ones(1).dtype), MODEL.training
 
 def setup():
@@ -59,13 +59,13 @@ def setup():
 if __name__ == "__main__":
     for method in ("spawn", "fork"):
         with RaftExecutor(1, multiprocessing.get_context(method), setup) as executor:
-            print(*{*executor.map(look, range(8))})
+            print(*{*executor.map(read_settings, range(8))})
 """
 
 
-def test_settings_and_model_state_persist_in_interpreters(five: ProcessCluster, tmp_path: Path) -> None:
+def test_settings_and_model_state_persist_in_interpreters(cluster: ProcessCluster, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(SETTINGS)
-    env = {**five.environment, "PYTHONPATH": os.pathsep.join(sys.path)}
+    env = {**cluster.environment, "PYTHONPATH": os.pathsep.join(sys.path)}
     stdout = subprocess.check_output([sys.executable, tmp_path / "program.py"], env=env, text=True)
     assert stdout == "('torch.float64', False)\n('torch.float64', False)\n"
 
@@ -93,7 +93,7 @@ with pytest.warns(RuntimeWarning, match="shared memory"), RaftExecutor(1, None, 
 """
 
 
-def test_copying_shared_tensor_warns(five: ProcessCluster, tmp_path: Path) -> None:
+def test_copying_shared_tensor_warns(cluster: ProcessCluster, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(SHARED_MEMORY)
-    env = {**five.environment, "PYTHONPATH": os.pathsep.join(sys.path)}
+    env = {**cluster.environment, "PYTHONPATH": os.pathsep.join(sys.path)}
     subprocess.run([sys.executable, tmp_path / "program.py"], env=env, check=True)

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from raftd.errors import ExitCode
 from tests.support.hosts import Host, network
 from tests.support.slurm import start_slurm
 from tests.support.waiting import wait_until
@@ -80,12 +81,12 @@ def test_tasks_survive_loss_of_allocation_and_pool_node(site: Site) -> None:
 
 def test_pool_exits_on_invalid_options_or_revoked_invitation(site: Site) -> None:
     site.run("raftctl run -d true")
-    assert "invalid partition" in site.run(f"{POOL} --max 1 -- --partition=nowhere", code=2)
+    assert "invalid partition" in site.run(f"{POOL} --max 1 -- --partition=nowhere", code=ExitCode.USAGE)
     assert "would submit 1 allocation" in site.run(f"{POOL} --max 1 --mem 1G --time-limit 1h --dry-run")
     assert not site.run("squeue -h")
 
     site.run("raftctl cluster revoke workers")
-    output = site.run(f"{POOL} --max 1", code=1)
+    output = site.run(f"{POOL} --max 1", code=ExitCode.ERROR)
     assert output.count("submitted") == 3
     assert "invitation" in output
 
@@ -93,7 +94,7 @@ def test_pool_exits_on_invalid_options_or_revoked_invitation(site: Site) -> None
 def test_pool_exits_on_short_time_limit_and_spares_other_jobs(site: Site) -> None:
     site.run("sbatch --hold --job-name=cpu --wrap true")
     site.run("raftctl run -d --run-timeout 2h true")
-    output = site.run(f"SBATCH_TIMELIMIT=60 {POOL} --max 1", code=1)
+    output = site.run(f"SBATCH_TIMELIMIT=60 {POOL} --max 1", code=ExitCode.ERROR)
     assert output.count("submitted") == 3
     assert "--time-limit" in output
     assert site.run("squeue -h -t pending -o %j") == "cpu\n"

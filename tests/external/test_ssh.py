@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from raftd.errors import ExitCode
 from tests.support.deployment_guide import PAGE, documented_commands
 from tests.support.hosts import Host, network
 from tests.support.process_cluster import wait_for_log
@@ -67,7 +68,9 @@ def ssh_network(directory: Path) -> Iterator[tuple[dict[str, Host], Callable[...
 
 def test_cluster_lifecycle_over_ssh(tmp_path: Path) -> None:
     with ssh_network(tmp_path) as (hosts, run):
-        output = run("raftctl cluster up farm --hosts m1,w2,stranger@m3,m9 --raftd raft/bin/raftd", code=1)
+        output = run(
+            "raftctl cluster up farm --hosts m1,w2,stranger@m3,m9 --raftd raft/bin/raftd", code=ExitCode.ERROR
+        )
         assert re.findall(r"^  (\w+): .*; try: (\S+)", output, re.MULTILINE) == [
             ("w2", "--raftd"),
             ("m3", "ssh-copy-id"),
@@ -76,7 +79,7 @@ def test_cluster_lifecycle_over_ssh(tmp_path: Path) -> None:
         assert not list(tmp_path.glob("*/.local/state/raftd"))
 
         (_, up), *commands = documented_commands(PAGE, "Deploying over SSH")
-        assert "\n  w2: raft/bin/raftd not found" in run(up, code=7)
+        assert "\n  w2: raft/bin/raftd not found" in run(up, code=ExitCode.DEGRADED)
         (hosts["desk"].home / "train.py").write_text("print('trained')")
         assert "--in train.py" in run("raftctl run python train.py", code=2)
         for _, line in commands:
@@ -91,12 +94,12 @@ def test_cluster_lifecycle_over_ssh(tmp_path: Path) -> None:
         assert " serving on " in run(f"raftctl node logs {killed}")
         (data,) = tmp_path.glob(f"*/.local/state/raftd/farm-*/{killed}/data")
         shutil.rmtree(data)
-        assert "is missing or empty" in run(f"raftctl node start {killed}", code=1)
+        assert "is missing or empty" in run(f"raftctl node start {killed}", code=ExitCode.ERROR)
         assert "voters: " in run(f"raftctl node replace {killed} {killed}")
         run("raftctl cluster rotate-key && raftctl run true")
 
         hosts["m1"].unplug()
-        assert "m1 may still run" in run("raftctl cluster down", code=4)
+        assert "m1 may still run" in run("raftctl cluster down", code=ExitCode.UNAVAILABLE)
         assert "unknown" in run("raftctl cluster list")
         hosts["m1"].plug_in()
         assert run("raftctl cluster down") == "deleted farm\n"

@@ -247,9 +247,8 @@ def test_identifiers_use_glossary_terms() -> None:
             lower = name.lower().strip("_")
             replacements = [right for wrong, right in FORBIDDEN_NAMES.items() if f"_{wrong}_" in f"_{lower}_"]
             if replacements or lower.endswith(FORBIDDEN_SUFFIXES):
-                violations.append(
-                    f"{relative_name(path)}:{line}: {name} ({replacements[0] if replacements else 'units are _ms, _bytes, _count'})"
-                )
+                hint = replacements[0] if replacements else "units are _ms, _bytes, _count"
+                violations.append(f"{relative_name(path)}:{line}: {name} ({hint})")
     assert_none(violations, "one word per concept (docs/reference/glossary.md#names-in-the-code)")
 
 

@@ -35,7 +35,7 @@ def home() -> Iterator[Path]:
 
 
 @pytest.fixture
-def cluster(request: pytest.FixtureRequest, home: Path) -> Iterator[ClusterFactory]:
+def make_cluster(request: pytest.FixtureRequest, home: Path) -> Iterator[ClusterFactory]:
     """A factory that takes a node count and ``cluster up`` options. With a count of 0, it starts nothing."""
 
     def make(
@@ -52,7 +52,7 @@ def cluster(request: pytest.FixtureRequest, home: Path) -> Iterator[ClusterFacto
 
 
 @pytest.fixture
-def patient(tmp_path: Path) -> tuple[str, str]:
+def stable_leader(tmp_path: Path) -> tuple[str, str]:
     """The ``cluster up`` arguments that apply `STABLE_LEADER_CONFIG`."""
     file = tmp_path / "stable_leader.toml"
     file.write_text(STABLE_LEADER_CONFIG)
@@ -60,29 +60,31 @@ def patient(tmp_path: Path) -> tuple[str, str]:
 
 
 @pytest.fixture(scope="module")
-def shared_five() -> Iterator[ProcessCluster]:
+def shared_cluster() -> Iterator[ProcessCluster]:
     """Five nodes shared by a test module. Use them through `cluster`, which restores them after each test."""
     with plain_cluster(5) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def five(request: pytest.FixtureRequest, shared_five: ProcessCluster) -> Iterator[ProcessCluster]:
+def cluster(request: pytest.FixtureRequest, shared_cluster: ProcessCluster) -> Iterator[ProcessCluster]:
     """A shared cluster of five idle nodes, reset after the test."""
-    yield from lend_cluster(request, shared_five)
+    yield from lend_cluster(request, shared_cluster)
 
 
 @pytest.fixture(scope="module")
-def shared_pair() -> Iterator[ProcessCluster]:
+def shared_small_cluster() -> Iterator[ProcessCluster]:
     """Two nodes shared by a test module. With more slots, each program would start more interpreters."""
     with plain_cluster(2) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def pair(request: pytest.FixtureRequest, shared_pair: ProcessCluster) -> Iterator[ProcessCluster]:
+def small_cluster(
+    request: pytest.FixtureRequest, shared_small_cluster: ProcessCluster
+) -> Iterator[ProcessCluster]:
     """A shared cluster of two idle nodes, reset after the test."""
-    yield from lend_cluster(request, shared_pair)
+    yield from lend_cluster(request, shared_small_cluster)
 
 
 def lend_cluster(request: pytest.FixtureRequest, shared: ProcessCluster) -> Iterator[ProcessCluster]:

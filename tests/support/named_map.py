@@ -12,7 +12,7 @@ from raftctl import Client
 class Square:
     area: int
 """
-FIRST = f"""{_COMMON}
+SUBMIT_PROGRAM = f"""{_COMMON}
 def square(x):
     if x >= 12:
         os.system("until [ -e gate ]; do sleep 0.1; done")
@@ -21,7 +21,7 @@ def square(x):
 with Client(max_in_flight=2) as client:
     client.gather(client.with_options(name="vec").map(square, range(20), chunksize=3), progress=True)
 """
-SECOND = f"""{_COMMON}
+COLLECT_PROGRAM = f"""{_COMMON}
 with Client() as client:
     futures = client.futures("vec")
     open("gate", "w").close()
@@ -30,7 +30,7 @@ with Client() as client:
 
 
 def wait_for_gate(cluster: ProcessCluster) -> None:
-    """Wait until the initial calls of `FIRST` have finished and the next ones are blocked on `SECOND`."""
+    """Wait until the first calls have finished, and the next ones are blocked until `COLLECT_PROGRAM` runs."""
 
     def counts() -> list[tuple[str, int, int]]:
         return [(job["task"], job["succeeded"], job["running"]) for job in cluster.status()["jobs"]]

@@ -31,7 +31,7 @@ A busy machine can delay a process for a second, which causes an election if the
 
 
 @dataclasses.dataclass(frozen=True)
-class Outcome:
+class CommandResult:
     """A command's exit code and output."""
 
     arguments: tuple[str, ...]
@@ -98,13 +98,13 @@ class ProcessCluster:
         ]
         return Endpoints(tuple(nodes), credentials.token, credentials.signing_certificates, self.name)
 
-    def encryption(self) -> TlsConfig:
+    def tls_config(self) -> TlsConfig:
         """Return the TLS config for connecting to a member."""
         return TlsConfig(join_file.read(self.join_file).signing_certificates.encode())
 
-    def run(self, *arguments: str, code: int | None = 0, stdin: str = "") -> Outcome:
+    def run(self, *arguments: str, code: int | None = 0, stdin: str = "") -> CommandResult:
         """Run a command to completion and check its exit code, unless `code` is None."""
-        result = Outcome(
+        result = CommandResult(
             arguments,
             *run_command(
                 arguments,

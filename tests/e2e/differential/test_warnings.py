@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.e2e.originals.compare import PYTHON, ReferenceTool
+from tests.e2e.differential.compare import PYTHON, ReferenceTool
 from tests.support.process_cluster import ProcessCluster
 
 _COMMON = """
 import concurrent.futures, multiprocessing, warnings
-class Mine(UserWarning): pass
+class CustomWarning(UserWarning): pass
 def warn(text):
-    warnings.warn(text, Mine)
+    warnings.warn(text, CustomWarning)
     return text
 def pool(): return Executor(2, multiprocessing.get_context("fork"))
 """
@@ -20,25 +20,29 @@ FORKED = ReferenceTool(
 )
 
 
-def test_warning_is_shown_once_and_respects_caller_filters(shared_pair: ProcessCluster) -> None:
+def test_warning_is_shown_once_and_respects_caller_filters(cluster: ProcessCluster) -> None:
     program = """
-        warnings.filterwarnings("ignore", "hidden", Mine, "__main__")
+        warnings.filterwarnings("ignore", "hidden", CustomWarning, "__main__")
         with pool() as executor:
-            print(list(executor.map(warn, ["often", "hidden"] * 100 + ["last"])))
+            print(list(executor.map(warn, ["repeated", "hidden"] * 100 + ["last"])))
             with warnings.catch_warnings(): pass
-            executor.submit(warn, "often").result()
-        warnings.simplefilter("error", Mine)
+            executor.submit(warn, "repeated").result()
+        warnings.simplefilter("error", CustomWarning)
         with pool() as executor:
-            print([type(executor.submit(warn, "often").exception()) is Mine for _ in range(5)])
+            print([type(executor.submit(warn, "repeated").exception()) is CustomWarning for _ in range(5)])
     """
-    reference, actual = FORKED.run_both(shared_pair, program)
+    reference, actual = FORKED.run_both(cluster, program)
     assert reference.exit_code == 0
     assert actual == reference
-    assert [actual.stderr.count(f"Mine: {text}") for text in ("often", "last", "hidden")] == [1, 1, 0]
+    assert [actual.stderr.count(f"CustomWarning: {text}") for text in ("repeated", "last", "hidden")] == [
+        1,
+        1,
+        0,
+    ]
 
 
 @pytest.mark.nightly
-def test_filters_and_memmaps_are_not_inherited(shared_pair: ProcessCluster) -> None:
+def test_filters_and_memmaps_are_not_inherited(cluster: ProcessCluster) -> None:
     program = """
         import numpy as np
         out = np.memmap("out.bin", mode="w+", shape=1)
@@ -49,6 +53,6 @@ def test_filters_and_memmaps_are_not_inherited(shared_pair: ProcessCluster) -> N
                 warnings.warn("raised", ImportWarning)
             print(executor.submit(work).exception(), out)
     """
-    reference, actual = FORKED.run_both(shared_pair, program)
+    reference, actual = FORKED.run_both(cluster, program)
     assert (reference.stdout, actual.stdout) == ("raised [1]\n", "None [0]\n")
     assert "a copy of the memmap" in actual.stderr

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.originals.compare import PYTHON, SHELL, ReferenceTool
-from tests.e2e.originals.function_calls import CALLER, UMLAUTS
+from tests.e2e.differential.compare import PYTHON, SHELL, ReferenceTool
+from tests.e2e.differential.function_calls import CALLER, NON_ASCII_PROGRAM
 from tests.support.jupyter import kernel
 from tests.support.process_cluster import ProcessCluster
 from tests.support.sdk_programs import DEADLINE_S
@@ -37,7 +37,7 @@ def run_cells(client: Any, *cells: str) -> None:
 
 
 @pytest.mark.parametrize("name", AUTORELOAD_CASES)
-def test_autoreload(shared_pair: ProcessCluster, name: str) -> None:
+def test_autoreload(cluster: ProcessCluster, name: str) -> None:
     source, cell, value = AUTORELOAD_CASES[name]
 
     def edit(number: int, text: str = source) -> str:
@@ -47,7 +47,7 @@ def test_autoreload(shared_pair: ProcessCluster, name: str) -> None:
         values = f"[{value}, call(lambda: {value}), call(lambda: {value})]"
         return f"values = {values}; assert values == [{number}] * 3, values"
 
-    with kernel(shared_pair) as client:
+    with kernel(cluster) as client:
         run_cells(
             client,
             CALLER.cluster_prelude,
@@ -62,8 +62,8 @@ def test_autoreload(shared_pair: ProcessCluster, name: str) -> None:
         run_cells(client, "%autoreload 2", edit(4, "def ("), expect(3), edit(5), expect(5))
 
 
-def test_editable_install_after_node_start_is_importable(shared_pair: ProcessCluster, tmp_path: Path) -> None:
-    CALLER.assert_same(shared_pair, "call(abs, 1)")
+def test_editable_install_after_node_start_is_importable(cluster: ProcessCluster, tmp_path: Path) -> None:
+    CALLER.assert_same(cluster, "call(abs, 1)")
 
     # setuptools installs a finder like this one for a project without a src directory.
     file = str(tmp_path / "late.py")
@@ -80,13 +80,13 @@ def test_editable_install_after_node_start_is_importable(shared_pair: ProcessClu
         print(call(late.f))
     """
     try:
-        CALLER.assert_same(shared_pair, program)
+        CALLER.assert_same(cluster, program)
     finally:
         hook.unlink()
 
 
 @pytest.mark.parametrize("value", ["ContentType.__name__", "django.conf.settings.DEBUG"])
-def test_django_setup_error_suggests_spawn(shared_pair: ProcessCluster, value: str) -> None:
+def test_django_setup_error_suggests_spawn(cluster: ProcessCluster, value: str) -> None:
     program = f"""
         import django.conf, multiprocessing, raftctl
         django.conf.settings.configure(INSTALLED_APPS=["django.contrib.contenttypes"])
@@ -97,16 +97,16 @@ def test_django_setup_error_suggests_spawn(shared_pair: ProcessCluster, value: s
             print(raftctl.RaftExecutor(mp_context=multiprocessing.get_context("spawn")).submit(f).result() == f())
             call(f)
     """
-    _, actual = CALLER.run_both(shared_pair, program)
+    _, actual = CALLER.run_both(cluster, program)
     assert actual.stdout == "True\n"
     assert '"spawn"' in actual.stderr.splitlines()[-2]  # the last line names the task
 
 
 @pytest.mark.parametrize("options", ["", "thread=False"])
-def test_gevent_monkey_patching_is_rejected(shared_pair: ProcessCluster, options: str) -> None:
+def test_gevent_monkey_patching_is_rejected(cluster: ProcessCluster, options: str) -> None:
     patch = f"import gevent.monkey; gevent.monkey.patch_all({options})\n"
     patched = ReferenceTool(CALLER.command, patch + CALLER.reference_prelude, patch + CALLER.cluster_prelude)
-    reference, actual = patched.run_both(shared_pair, "print(gevent.spawn(call, abs, -1).get())")
+    reference, actual = patched.run_both(cluster, "print(gevent.spawn(call, abs, -1).get())")
     assert reference.stdout == "1\n"
     assert "gevent has monkey-patched" in actual.exception, actual.stderr
 
@@ -119,12 +119,12 @@ def latin1_prefix(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, ...]:
     return "env", f"LOCPATH={directory}", "LC_ALL=latin"
 
 
-def test_function_call_in_latin1_locale(shared_pair: ProcessCluster, latin1_prefix: tuple[str, ...]) -> None:
-    program = UMLAUTS + "assert sys.getfilesystemencoding() == 'iso8859-1'"
-    replace(CALLER, command=(*latin1_prefix, *PYTHON)).assert_same(shared_pair, program)
+def test_function_call_in_latin1_locale(cluster: ProcessCluster, latin1_prefix: tuple[str, ...]) -> None:
+    program = NON_ASCII_PROGRAM + "assert sys.getfilesystemencoding() == 'iso8859-1'"
+    replace(CALLER, command=(*latin1_prefix, *PYTHON)).assert_same(cluster, program)
 
 
-def test_program_in_latin1_locale(shared_pair: ProcessCluster, latin1_prefix: tuple[str, ...]) -> None:
+def test_program_in_latin1_locale(cluster: ProcessCluster, latin1_prefix: tuple[str, ...]) -> None:
     cluster_prelude = f'run() {{ "{sys.executable}" -m raftctl run --stdout "$a.out" "$@" >/dev/null; }}'
     shell = ReferenceTool((*latin1_prefix, *SHELL), 'run() { "$@" > "$a.out"; }', cluster_prelude)
-    shell.assert_same(shared_pair, r"a=$(printf '\344'); mkdir $a; cd $a; echo text > $a; run cat $a")
+    shell.assert_same(cluster, r"a=$(printf '\344'); mkdir $a; cd $a; echo text > $a; run cat $a")

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e.originals.process_pool import POOL, with_main_guard
+from tests.e2e.differential.process_pool import POOL, with_main_guard
 from tests.support.process_cluster import ProcessCluster, new_home
 
 pytestmark = [pytest.mark.check("jupyter"), pytest.mark.requires(modules=["dask"])]
@@ -21,7 +21,7 @@ def after_short_tasks(function, count):
     short = [dask.delayed(abs)(n, dask_key_name=("step", 0, n)) for n in range(30)]
     step = dask.delayed(lambda number, _: function(number))
     return [step(n, short, dask_key_name=("step", 1, n)) for n in range(count)]
-def meet(number):
+def barrier(number):
     Path(str(number)).touch()
     for other in range(3): until(str(other))
     return number
@@ -90,13 +90,13 @@ def test_max_workers_limits_concurrent_batches(cluster: ProcessCluster) -> None:
 
 @pytest.mark.parametrize("graph", ["independent_tasks", "after_short_tasks"])
 def test_long_tasks_use_all_slots(cluster: ProcessCluster, graph: str) -> None:
-    program = f"os.cpu_count = lambda: 1\nprint(dask.compute(*{graph}(meet, 3), scheduler=Executor()))"
+    program = f"os.cpu_count = lambda: 1\nprint(dask.compute(*{graph}(barrier, 3), scheduler=Executor()))"
     assert run_program(cluster, program) == "(0, 1, 2)"
 
 
 def test_adjacent_long_tasks_among_short_ones_use_all_slots(cluster: ProcessCluster) -> None:
     program = """
-        step = dask.delayed(lambda number: meet(number) if number >= 0 else 0)
+        step = dask.delayed(lambda number: barrier(number) if number >= 0 else 0)
         with Executor() as executor:
             for _ in range(3):  # Dask orders these tasks randomly
                 print(sum(dask.compute(*map(step, range(-60, 3)), scheduler=executor)))
@@ -133,7 +133,7 @@ def test_executor_survives_failure_in_batch(cluster: ProcessCluster, action: str
                 {action}
             return number
         with Executor() as executor:
-            print(tried(dask.delayed(sum)(after_short_tasks(step, 40)).compute, scheduler=executor))
+            print(try_call(dask.delayed(sum)(after_short_tasks(step, 40)).compute, scheduler=executor))
             print(dask.delayed(abs)(-1).compute(scheduler=executor))
     """
     # A call whose start the client has not yet seen is cancelled like a pending one.
@@ -153,11 +153,11 @@ def test_aborted_graph_cancels_only_its_own_running_calls(
         PID = os.getpid()
         def step(number):
             Path(f"task-{{number}}").write_text(task_id(number))
-            if meet(number) == 0: {action}
+            if barrier(number) == 0: {action}
             until("released")
         with Executor() as executor, raftctl.Client() as client:
             unrelated = executor.submit(step, 2)
-            print(tried(dask.compute, *independent_tasks(step, 2), scheduler=executor, chunksize={chunksize}))
+            print(try_call(dask.compute, *independent_tasks(step, 2), scheduler=executor, chunksize={chunksize}))
             until(Path("task-1").read_text(), lambda task: client.task(task).state == "cancelled")
             Path("released").touch()
             unrelated.result()
@@ -170,8 +170,8 @@ def test_shutdown_fails_current_and_later_graphs(cluster: ProcessCluster) -> Non
         from dask.callbacks import Callback
         executor = Executor()
         with Callback(posttask=lambda *_: executor.shutdown(wait=False)):
-            print(tried(dask.compute, *independent_tasks(abs, 100), scheduler=executor))
-        print(tried(dask.compute, *independent_tasks(abs, 100), scheduler=executor))
+            print(try_call(dask.compute, *independent_tasks(abs, 100), scheduler=executor))
+        print(try_call(dask.compute, *independent_tasks(abs, 100), scheduler=executor))
     """
     assert run_program(cluster, program).split() == ["RuntimeError", "RuntimeError"]
 
@@ -182,7 +182,7 @@ def test_lost_cluster_fails_the_graph() -> None:
         def stop_cluster(key, result, graph, state, worker):
             if len(state["finished"]) == 1: run_raftctl("cluster", "down")
         with Callback(posttask=stop_cluster):
-            print(tried(dask.compute, *independent_tasks(abs, 100), scheduler=Executor(unreachable_timeout=3)))
+            print(try_call(dask.compute, *independent_tasks(abs, 100), scheduler=Executor(unreachable_timeout=3)))
     """
     with new_home() as home:
         cluster = ProcessCluster("test", home)
@@ -196,7 +196,7 @@ def test_graph_without_slots_waits_until_cancelled() -> None:
             results = threads.submit(dask.compute, *independent_tasks(abs, 1), scheduler=executor)
             until("a queued task", lambda _: list(client.tasks()))
             executor.shutdown(cancel_futures=True)
-            print(tried(results.result))
+            print(try_call(results.result))
     """
     with new_home() as home:
         cluster = ProcessCluster("test", home)
@@ -207,7 +207,7 @@ def test_graph_without_slots_waits_until_cancelled() -> None:
 def test_graph_uses_slots_that_arrive_later() -> None:
     program = """
         with Executor() as executor, ThreadPoolExecutor() as threads:
-            results = threads.submit(dask.compute, *independent_tasks(meet, 3), scheduler=executor)
+            results = threads.submit(dask.compute, *independent_tasks(barrier, 3), scheduler=executor)
             until("0", lambda _: any(map(os.path.exists, "012")))
             run_raftctl("node", "add")
             print(results.result())

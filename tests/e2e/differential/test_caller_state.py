@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from tests.e2e.originals.compare import PYTHON
-from tests.e2e.originals.function_calls import CALLER, UMLAUTS
+from tests.e2e.differential.compare import PYTHON
+from tests.e2e.differential.function_calls import CALLER, NON_ASCII_PROGRAM
 from tests.support.process_cluster import ProcessCluster
 
-SAME = {
+MATCHING_CASES = {
     "global bound to reloaded function": """
         write("lib", "def f(): return 1")
         import lib
@@ -39,12 +39,12 @@ SAME = {
     "slotted class created by module": """
         write("lib", "def make():\\n class P: __slots__ = 'x',\\n p = P(); p.x = 1; return p")
         import lib
-        made = call(lib.make)
-        print(made.x, type(made).__qualname__, hasattr(made, "__dict__"), call(lambda p: p, lib.make()).x)
+        point = call(lib.make)
+        print(point.x, type(point).__qualname__, hasattr(point, "__dict__"), call(lambda p: p, lib.make()).x)
     """,
     "slotted dataclass created by call": """
-        made = call(lambda: dataclasses.make_dataclass("P", ["x"], slots=True)(1))
-        print(made, call(dataclasses.asdict, made))
+        point = call(lambda: dataclasses.make_dataclass("P", ["x"], slots=True)(1))
+        print(point, call(dataclasses.asdict, point))
     """,
     "enums with attributes": """
         class Planet(enum.Enum):
@@ -64,20 +64,20 @@ SAME = {
     """,
     "enum created by call": """
         def make():
-            class Right(enum.Flag):
+            class Permission(enum.Flag):
                 READ = 1
                 WRITE = 2
                 BOTH = 3
                 def __init__(self, value): self.twice = 2 * value
-            return Right.WRITE
+            return Permission.WRITE
         print(call(make).twice, type(call(make)).BOTH.twice)
     """,
 }
 
 
-@pytest.mark.parametrize("name", SAME)
-def test_remote_call_matches_local_call(shared_pair: ProcessCluster, name: str) -> None:
-    CALLER.assert_same(shared_pair, SAME[name])
+@pytest.mark.parametrize("name", MATCHING_CASES)
+def test_remote_call_matches_local_call(cluster: ProcessCluster, name: str) -> None:
+    CALLER.assert_same(cluster, MATCHING_CASES[name])
 
 
 SUBCLASS = """
@@ -104,8 +104,8 @@ UNPICKLABLE = "numbers = (n for n in [1]); call(lambda: next(numbers))"
 
 
 @pytest.mark.parametrize("program", [SUBCLASS, PLUGIN, SETTING], ids=["subclass", "plugin", "setting"])
-def test_definition_error_suggests_spawn(shared_pair: ProcessCluster, program: str) -> None:
-    reference, actual = CALLER.run_both(shared_pair, program)
+def test_definition_error_suggests_spawn(cluster: ProcessCluster, program: str) -> None:
+    reference, actual = CALLER.run_both(cluster, program)
     assert (reference.exit_code, actual.exit_code) == (0, 1)
     *_, hint, location = actual.stderr.splitlines()
     assert '"spawn"' in hint
@@ -113,13 +113,13 @@ def test_definition_error_suggests_spawn(shared_pair: ProcessCluster, program: s
 
 
 @pytest.mark.parametrize("program", [PLUGIN, UNPICKLABLE], ids=["plugin", "unpicklable"])
-def test_error_suggests_initializer_without_main_file(shared_pair: ProcessCluster, program: str) -> None:
-    _, actual = CALLER.run_both(shared_pair, f"del __file__\n{program}")
+def test_error_suggests_initializer_without_main_file(cluster: ProcessCluster, program: str) -> None:
+    _, actual = CALLER.run_both(cluster, f"del __file__\n{program}")
     assert "initializer=" in actual.stderr
     assert "spawn" not in actual.stderr
 
 
-def test_known_differences(shared_pair: ProcessCluster) -> None:
+def test_known_differences(cluster: ProcessCluster) -> None:
     program = """
         write("lib", "def f(): return 1")
         import lib
@@ -128,17 +128,17 @@ def test_known_differences(shared_pair: ProcessCluster) -> None:
         class Child(Base): pass
         print(call(lib.f), call(lambda: len(Base.__subclasses__())))
     """
-    reference, actual = CALLER.run_both(shared_pair, program)
+    reference, actual = CALLER.run_both(cluster, program)
     assert reference.stdout == "1 1\n"
     assert actual.stdout == "2 0\n"
 
 
-def test_non_ascii_text_in_c_locale(shared_pair: ProcessCluster) -> None:
-    replace(CALLER, command=("env", "LC_ALL=C", *PYTHON)).assert_same(shared_pair, UMLAUTS)
+def test_non_ascii_text_in_c_locale(cluster: ProcessCluster) -> None:
+    replace(CALLER, command=("env", "LC_ALL=C", *PYTHON)).assert_same(cluster, NON_ASCII_PROGRAM)
 
 
 @pytest.mark.nightly
-def test_interpreters_replaced_by_reload_flush_their_files(shared_pair: ProcessCluster) -> None:
+def test_interpreters_replaced_by_reload_flush_their_files(cluster: ProcessCluster) -> None:
     program = """
         import raftctl
         write("lib", "")
@@ -146,11 +146,11 @@ def test_interpreters_replaced_by_reload_flush_their_files(shared_pair: ProcessC
         def start():
             global OUT
             OUT = open("out", "a")
-        with raftctl.RaftExecutor(initializer=start) as own:
+        with raftctl.RaftExecutor(initializer=start) as pool:
             for number in range(3):
                 write("lib", f"N = '{number}'")
                 importlib.reload(lib)
-                own.submit(lambda: OUT.write(lib.N)).result()
+                pool.submit(lambda: OUT.write(lib.N)).result()
     """
-    _, actual = CALLER.run_both(shared_pair, program + "    print(*sorted(open('out').read()))")
+    _, actual = CALLER.run_both(cluster, program + "    print(*sorted(open('out').read()))")
     assert actual.stdout == "0 1 2\n", actual.stderr

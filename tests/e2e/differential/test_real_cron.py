@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.originals.cron_cases import (
+from tests.e2e.differential.cron_cases import (
     COUNT,
     DIFFERING_CASES,
     MATCHING_CASES,

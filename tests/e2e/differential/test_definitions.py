@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.e2e.originals.definitions import STANDARD, THIRD_PARTY, build_program
-from tests.e2e.originals.process_pool import POOL
+from tests.e2e.differential.definitions import STANDARD, THIRD_PARTY, build_program
+from tests.e2e.differential.process_pool import POOL
 from tests.support.process_cluster import ProcessCluster
 
 LIBRARIES = [pytest.mark.check("libraries"), pytest.mark.requires(modules=["attrs", "pydantic"])]
@@ -19,7 +19,7 @@ LIBRARIES = [pytest.mark.check("libraries"), pytest.mark.requires(modules=["attr
     [pytest.param(STANDARD, id="standard"), pytest.param(THIRD_PARTY, id="third-party", marks=LIBRARIES)],
 )
 def test_definitions_match_process_pool(
-    shared_pair: ProcessCluster, cases: dict[tuple[int, int], str], header: str
+    cluster: ProcessCluster, cases: dict[tuple[int, int], str], header: str
 ) -> None:
     python_path = os.pathsep.join(sys.path)  # includes the libraries that scripts/nightly installs
     pool = replace(
@@ -29,7 +29,7 @@ def test_definitions_match_process_pool(
         cluster_prelude=header + POOL.cluster_prelude,
     )
 
-    expected, actual = pool.run_both(shared_pair, build_program(cases))
+    expected, actual = pool.run_both(cluster, build_program(cases))
     assert (expected.exit_code, actual.exit_code) == (0, 0), expected.stderr + actual.stderr
     assert "Error(" not in expected.stdout
 

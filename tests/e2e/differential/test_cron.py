@@ -11,7 +11,7 @@ import pytest
 
 from raftd.base.cron import fire_times
 from raftd.errors import InvalidRequest
-from tests.e2e.originals.cron_cases import (
+from tests.e2e.differential.cron_cases import (
     COUNT,
     DIFFERING_CASES,
     MATCHING_CASES,

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e.originals.compare import SHELL, ReferenceTool
+from tests.e2e.differential.compare import SHELL, ReferenceTool
 from tests.support.process_cluster import ProcessCluster, stable_cluster
 
 pytestmark = pytest.mark.requires("parallel")
@@ -26,7 +26,7 @@ SLOW_FIRST = """
     seq $n | each -k "case {} in 1) until [ -e last ]; do sleep 0.1; done;; $n) touch last;; esac; echo {}"
 """
 
-SAME = {
+MATCHING_CASES = {
     "slow first task": f"n=20 {SLOW_FIRST}",
     "large output": "seq 3 | each -k --tag seq {} 600000 | cksum",
     "no interleaving": "seq 3 | each 'yes {} | head -n 900000' | uniq -c | sort",
@@ -36,18 +36,18 @@ SAME = {
 
 
 @pytest.fixture(scope="module")
-def made() -> Iterator[ProcessCluster]:
+def cluster() -> Iterator[ProcessCluster]:
     with stable_cluster(2) as cluster:
         yield cluster
 
 
-@pytest.mark.parametrize("name", SAME)
-def test_output_matches_gnu_parallel(made: ProcessCluster, name: str) -> None:
-    PARALLEL.assert_same(made, SAME[name])
+@pytest.mark.parametrize("name", MATCHING_CASES)
+def test_output_matches_gnu_parallel(cluster: ProcessCluster, name: str) -> None:
+    PARALLEL.assert_same(cluster, MATCHING_CASES[name])
 
 
 @pytest.mark.nightly
 @pytest.mark.timeout(700)  # the tasks share one slot, which takes a minute even on an idle machine
-def test_keep_order_does_not_exhaust_file_descriptors(made: ProcessCluster) -> None:
+def test_keep_order_does_not_exhaust_file_descriptors(cluster: ProcessCluster) -> None:
     seq = ReferenceTool(SHELL, "each() { cat; touch last; }", PARALLEL.cluster_prelude, timeout_s=600)
-    seq.assert_same(made, f"ulimit -n 64; n=5001 {SLOW_FIRST}")
+    seq.assert_same(cluster, f"ulimit -n 64; n=5001 {SLOW_FIRST}")

@@ -5,18 +5,18 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.originals.compare import MUTE_EXIT_WARNING
-from tests.e2e.originals.process_pool import POOL, with_main_guard
+from tests.e2e.differential.compare import MUTE_EXIT_WARNING
+from tests.e2e.differential.process_pool import POOL, with_main_guard
 from tests.support.process_cluster import ProcessCluster, new_home
 from tests.support.waiting import wait_until
 
 WRITE_PARTS = """
         def main():
-            with Executor(2, SPAWN, start) as ex: list(ex.map(work, range(100)))
-            take_parts()
+            with Executor(2, SPAWN, start) as pool: list(pool.map(work, range(100)))
+            print_and_delete_parts()
 """
 
-SAME = {
+MATCHING_CASES = {
     "exit handler closes a file": """
         def start():
             global OUT
@@ -41,23 +41,23 @@ SAME = {
     "temporary files": """
         import tempfile
         def start():
-            global KEPT
-            KEPT = tempfile.TemporaryDirectory(dir="."), tempfile.NamedTemporaryFile(dir=".")
+            global RESOURCE
+            RESOURCE = tempfile.TemporaryDirectory(dir="."), tempfile.NamedTemporaryFile(dir=".")
         def main():
-            with Executor(1, SPAWN, start) as ex: ex.submit(int).result()
+            with Executor(1, SPAWN, start) as pool: pool.submit(int).result()
             print(os.listdir())""",
     "multiprocessing finalizer without shutdown": """
         def start():
             from multiprocessing.util import Finalize
-            Finalize(None, Path("ended").touch, exitpriority=1)
+            Finalize(None, Path("exited").touch, exitpriority=1)
         def main():
-            global ex
-            ex = Executor(1, initializer=start); ex.submit(int)""",
+            global pool
+            pool = Executor(1, initializer=start); pool.submit(int)""",
     "thread that outlives its call": """
         def late(): threading.main_thread().join(); Path("late").touch()
         def work(): threading.Thread(target=late).start()
         def main():
-            with Executor(1, SPAWN) as ex: ex.submit(work)
+            with Executor(1, SPAWN) as pool: pool.submit(work)
             print(os.path.exists("late"))""",
     "file lock is released after shutdown": """
         import fcntl
@@ -65,63 +65,64 @@ SAME = {
             global FILE
             FILE = os.open("lock", os.O_CREAT); fcntl.flock(FILE, fcntl.LOCK_EX | fcntl.LOCK_NB)
         def main():
-            with Executor(1, initializer=lock) as ex: ex.submit(int)
-            print(tried(lock))""",
+            with Executor(1, initializer=lock) as pool: pool.submit(int)
+            print(try_call(lock))""",
     "number of workers": """
         def main():
-            with Executor(3) as ex: print(ex._max_workers)""",
+            with Executor(3) as pool: print(pool._max_workers)""",
     "shutdown waits for slow callbacks": """
         RETURNED = threading.Event()
         def save(_): print(RETURNED.wait(6))
         def main():
-            with Executor(1) as ex:
-                ex.submit(until, "go").add_done_callback(save); Path("go").touch()
-            print("ended"); RETURNED.set()""",
+            with Executor(1) as pool:
+                pool.submit(until, "go").add_done_callback(save); Path("go").touch()
+            print("exited"); RETURNED.set()""",
     "caller's exit handlers see all results": """
         def main():
-            global ex
-            ex = Executor(1); future = ex.submit(until, "go")
+            global pool
+            pool = Executor(1); future = pool.submit(until, "go")
             atexit.register(lambda: print(future.done())); Path("go").touch()""",
     "map after shutdown": """
         def main():
-            with Executor(1) as ex: pass
-            print(tried(ex.submit, int), tried(ex.map, abs, [1]), tried(ex.map, abs, [1], chunksize=2))""",
+            with Executor(1) as pool: pass
+            print(try_call(pool.submit, int))
+            print(try_call(pool.map, abs, [1]), try_call(pool.map, abs, [1], chunksize=2))""",
     "keywords that shadow submit parameters": """
         def main():
-            with Executor(1) as ex: print(ex.submit(dict, fn=1, self=2, timeout=3, name=4).result())""",
+            with Executor(1) as pool: print(pool.submit(dict, fn=1, self=2, timeout=3, name=4).result())""",
     "map consumes input eagerly up to the shortest iterable": """
         def main():
-            with Executor(2) as ex:
+            with Executor(2) as pool:
                 for size in (1, 2, 9):
-                    numbers = iter(range(9)); results = ex.map(pow, [1, 2, 3], numbers, chunksize=size)
-                    print(next(numbers), list(results), list(ex.map(abs)), list(ex.map(abs, [])))""",
+                    numbers = iter(range(9)); results = pool.map(pow, [1, 2, 3], numbers, chunksize=size)
+                    print(next(numbers), list(results), list(pool.map(abs)), list(pool.map(abs, [])))""",
     "map whose results are not read": """
         def main():
-            with Executor(2) as ex: ex.map(Path.touch, [Path(str(i)) for i in range(50)])""",
+            with Executor(2) as pool: pool.map(Path.touch, [Path(str(i)) for i in range(50)])""",
     "map input raises": """
         def names(): yield Path("a"); yield Path("b"); raise KeyError
         def main():
-            with Executor(2) as ex: print(tried(ex.map, Path.touch, names()))""",
+            with Executor(2) as pool: print(try_call(pool.map, Path.touch, names()))""",
     "exception in the middle of map": """
         def main():
-            with Executor(2) as ex:
+            with Executor(2) as pool:
                 for options in ({}, {"chunksize": 2}):
-                    results = ex.map(int, "123x5", **options)
-                    print([tried(next, results) for _ in range(5)])""",
+                    results = pool.map(int, "123x5", **options)
+                    print([try_call(next, results) for _ in range(5)])""",
     "timeouts": """
         def main():
-            with Executor(2) as ex:
-                future = ex.submit(until, "go")
-                print(tried(future.result, 0), tried(future.exception, -1))
-                print(tried(next, as_completed([future], 0)))
-                print(tried(next, ex.map(until, ["go"], timeout=0.01)), wait([future], 0).done)
+            with Executor(2) as pool:
+                future = pool.submit(until, "go")
+                print(try_call(future.result, 0), try_call(future.exception, -1))
+                print(try_call(next, as_completed([future], 0)))
+                print(try_call(next, pool.map(until, ["go"], timeout=0.01)), wait([future], 0).done)
                 Path("go").touch()""",
     "exceptions that are not errors": f"""{MUTE_EXIT_WARNING}
         def fail(error): raise error
         def main():
-            with Executor(1) as ex:
+            with Executor(1) as pool:
                 for error in (SystemExit(3), KeyboardInterrupt(), StopIteration(1), CancelledError(), GeneratorExit()):
-                    print(repr(ex.submit(fail, error).exception()), tried(list, ex.map(fail, [error])))""",
+                    print(repr(pool.submit(fail, error).exception()), try_call(list, pool.map(fail, [error])))""",
     "attributes, notes and groups of exceptions": """
         def fail():
             try: open("missing")
@@ -129,89 +130,89 @@ SAME = {
                 error.add_note("note"); error.custom = 1
                 raise ExceptionGroup("all", [error])
         def main():
-            with Executor(1) as ex: group = ex.submit(fail).exception()
+            with Executor(1) as pool: group = pool.submit(fail).exception()
             vars(group).pop("__notes__", None)  # the SDK adds a note that names the task
             print(repr(group), vars(group), vars(group.exceptions[0]), group.exceptions[0].filename)
             print("in fail" in str(group.__cause__))""",
     "values that cannot be pickled": """
         def lock(): return threading.Lock()
         def main():
-            with Executor(1) as ex:
-                futures = [ex.submit(id, lock()), ex.submit(lock), ex.submit(int)]
-                print([tried(future.result) for future in futures])""",
+            with Executor(1) as pool:
+                futures = [pool.submit(id, lock()), pool.submit(lock), pool.submit(int)]
+                print([try_call(future.result) for future in futures])""",
     "order and failures of callbacks": """
         def main():
-            with Executor(1) as ex:
-                future = ex.submit(until, "go")
+            with Executor(1) as pool:
+                future = pool.submit(until, "go")
                 for call in (lambda _: print(1), lambda _: 1 / 0, lambda _: print(2)): future.add_done_callback(call)
                 Path("go").touch()
             future.add_done_callback(lambda _: print(threading.current_thread().name))""",
     "callback submits": """
         def main():
-            box = Future()
-            with Executor(1) as ex:
-                ex.submit(int).add_done_callback(lambda _: box.set_result(ex.submit(abs, -1)))
-                print(box.result().result())""",
+            nested = Future()
+            with Executor(1) as pool:
+                pool.submit(int).add_done_callback(lambda _: nested.set_result(pool.submit(abs, -1)))
+                print(nested.result().result())""",
     "cancel": """
         def main():
-            with Executor(1) as ex:
-                first, *_, last = [ex.submit(until, "go") for _ in range(6)]
+            with Executor(1) as pool:
+                first, *_, last = [pool.submit(until, "go") for _ in range(6)]
                 until(first, Future.running)
-                print(first.cancel(), last.cancel(), last.cancel(), tried(last.result)); Path("go").touch()""",
+                print(first.cancel(), last.cancel(), last.cancel(), try_call(last.result)); Path("go").touch()""",
     "wait with duplicates and other futures": """
         def main():
-            with Executor(1) as ex:
-                future, never = ex.submit(int, "x"), Future()
+            with Executor(1) as pool:
+                future, never = pool.submit(int, "x"), Future()
                 print(wait([future, never, future], return_when=FIRST_EXCEPTION) == ({future}, {never}))
-                print(len(list(as_completed([future, future]))), tried(future.set_result, 1))""",
+                print(len(list(as_completed([future, future]))), try_call(future.set_result, 1))""",
     "program waits after shutdown without wait": """
         def work(): until("go"); Path("done").touch()
         def main():
-            ex = Executor(1); ex.submit(work); ex.shutdown(wait=False); Path("go").touch()""",
+            pool = Executor(1); pool.submit(work); pool.shutdown(wait=False); Path("go").touch()""",
     "invalid arguments": """
         def main():
-            print(tried(Executor, 0), tried(Executor, "2"), tried(Executor, initializer=1))
-            print(tried(Executor(1).map, abs, [], chunksize=0))""",
+            print(try_call(Executor, 0), try_call(Executor, "2"), try_call(Executor, initializer=1))
+            print(try_call(Executor(1).map, abs, [], chunksize=0))""",
     "asyncio": """
         import asyncio
-        async def calls(ex):
+        async def calls(pool):
             run = asyncio.get_running_loop().run_in_executor
-            print(await asyncio.gather(run(ex, int, "1"), run(ex, int, "x"), return_exceptions=True))
+            print(await asyncio.gather(run(pool, int, "1"), run(pool, int, "x"), return_exceptions=True))
         def main():
-            with Executor(2) as ex: asyncio.run(calls(ex))""",
+            with Executor(2) as pool: asyncio.run(calls(pool))""",
     "one worker keeps the order": """
         def work(i):
             with open("order", "a") as file: print(i, file=file)
         def main():
-            with Executor(1) as ex:
-                for i in range(5): ex.submit(work, i)
-                list(ex.map(work, range(5, 200)))""",
+            with Executor(1) as pool:
+                for i in range(5): pool.submit(work, i)
+                list(pool.map(work, range(5, 200)))""",
     "alarm and standard input in a call": """
         import signal
         def work():
             signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
-            return tried(lambda: (signal.setitimer(0, 0.01), threading.Event().wait())), tried(input)
+            return try_call(lambda: (signal.setitimer(0, 0.01), threading.Event().wait())), try_call(input)
         def main():
-            with Executor(1) as ex: print(ex.submit(work).result())""",
+            with Executor(1) as pool: print(pool.submit(work).result())""",
 }
 
 # Each has a row in docs/reference/differences.md. Values: program, pool output, cluster output.
-DIFFERENT = {
+KNOWN_DIFFERENCES = {
     "max_tasks_per_child is rejected": (
-        "def main(): print(tried(lambda: Executor(1, max_tasks_per_child=1).shutdown()))",
+        "def main(): print(try_call(lambda: Executor(1, max_tasks_per_child=1).shutdown()))",
         "None",
         "ValueError",
     ),
     "multiprocessing lock is rejected": (
         """
         def main():
-            with Executor(1, None, id, [multiprocessing.Lock()]) as ex:
-                print(tried(lambda: ex.submit(int).result()))""",
+            with Executor(1, None, id, [multiprocessing.Lock()]) as pool:
+                print(try_call(lambda: pool.submit(int).result()))""",
         "0",
         "RuntimeError",
     ),
     "non-callable is rejected immediately": (
-        "def main(): print(tried(lambda: bool(Executor(1).submit(5))))",
+        "def main(): print(try_call(lambda: bool(Executor(1).submit(5))))",
         "True",
         "TypeError",
     ),
@@ -219,7 +220,7 @@ DIFFERENT = {
         """
         def work():
             if not os.path.exists("crashed"): Path("crashed").touch(); os._exit(1)
-        def main(): print(tried(Executor(1).submit(work).result))""",
+        def main(): print(try_call(Executor(1).submit(work).result))""",
         "BrokenProcessPool",
         "None",
     ),
@@ -227,8 +228,8 @@ DIFFERENT = {
         """
         def work(): return os.getpid()
         def main():
-            with Executor(1) as ex: pid = ex.submit(work).result()
-            print(tried(os.kill, pid, 0))""",
+            with Executor(1) as pool: pid = pool.submit(work).result()
+            print(try_call(os.kill, pid, 0))""",
         "ProcessLookupError",
         "None",
     ),
@@ -242,22 +243,22 @@ DIFFERENT = {
     "chdir in an earlier call": (
         """
         def main():
-            with Executor(1) as ex: ex.submit(os.chdir, "/").result(); print(ex.submit(os.getcwd).result())""",
+            with Executor(1) as pool: pool.submit(os.chdir, "/").result(); print(pool.submit(os.getcwd).result())""",
         "/",
         ".",
     ),
     "exception that cannot be unpickled": (
         """
-        class Odd(Exception):
+        class Unpicklable(Exception):
             def __init__(self, a, b): super().__init__(a)
-        def work(): raise Odd(1, 2)
-        def main(): print(tried(Executor(1).submit(work).result))""",
+        def work(): raise Unpicklable(1, 2)
+        def main(): print(try_call(Executor(1).submit(work).result))""",
         "BrokenProcessPool",
         "RemoteError",
     ),
 }
 
-IN_CI = (
+CI_CASES = (
     "exit handler closes a file",
     "libc stream is flushed",
     "temporary files",
@@ -276,25 +277,25 @@ IN_CI = (
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ProcessCluster]:
     with new_home() as home:
-        made = ProcessCluster("test", home)
+        cluster = ProcessCluster("test", home)
         config = home / "config.toml"
         config.write_text("stop_grace_ms = 60000")
-        made.run("cluster", "up", "-n", "1", "--workers", "1", "--slots", "1", "--config", str(config))
-        yield made
+        cluster.run("cluster", "up", "-n", "1", "--workers", "1", "--slots", "1", "--config", str(config))
+        yield cluster
 
 
 def make_params(names: Iterable[str]) -> list[Any]:
-    return [pytest.param(name, marks=() if name in IN_CI else pytest.mark.nightly) for name in names]
+    return [pytest.param(name, marks=() if name in CI_CASES else pytest.mark.nightly) for name in names]
 
 
-@pytest.mark.parametrize("name", make_params(SAME))
+@pytest.mark.parametrize("name", make_params(MATCHING_CASES))
 def test_executor_matches_process_pool(cluster: ProcessCluster, name: str) -> None:
-    POOL.assert_same(cluster, with_main_guard(SAME[name]))
+    POOL.assert_same(cluster, with_main_guard(MATCHING_CASES[name]))
 
 
-@pytest.mark.parametrize("name", make_params(DIFFERENT))
+@pytest.mark.parametrize("name", make_params(KNOWN_DIFFERENCES))
 def test_known_difference(cluster: ProcessCluster, name: str) -> None:
-    program, pool_output, cluster_output = DIFFERENT[name]
+    program, pool_output, cluster_output = KNOWN_DIFFERENCES[name]
     reference, actual = POOL.run_both(cluster, with_main_guard(program))
     assert (reference.exit_code, reference.stdout.strip()) == (0, pool_output), reference.stderr
     assert (actual.exit_code, actual.stdout.strip()) == (0, cluster_output), actual.stderr
@@ -304,8 +305,8 @@ def test_known_difference(cluster: ProcessCluster, name: str) -> None:
 def test_initializer_failure_is_raised_but_not_printed(cluster: ProcessCluster) -> None:
     program = """
         def main():
-            with Executor(1, initializer=int, initargs="x") as ex: print(tried(ex.submit(int).result))
-            print(tried(ex.submit, int))"""
+            with Executor(1, initializer=int, initargs="x") as pool: print(try_call(pool.submit(int).result))
+            print(try_call(pool.submit, int))"""
     reference, actual = POOL.run_both(cluster, with_main_guard(program))
     assert reference.stdout == actual.stdout == 2 * "BrokenProcessPool\n"
     assert (reference.exception.partition(":")[0], actual.exception) == ("ValueError", "")
@@ -314,12 +315,12 @@ def test_initializer_failure_is_raised_but_not_printed(cluster: ProcessCluster) 
 @pytest.mark.nightly
 def test_just_started_call_may_be_cancelled(cluster: ProcessCluster) -> None:
     program = """
-        def work(): Path("begun").touch(); until("go"); return 1
+        def work(): Path("started").touch(); until("go"); return 1
         def main():
-            with Executor(1) as ex:
-                ex.submit(int).result(); future = ex.submit(work)
-                while not os.path.exists("begun"): pass
-                print(future.cancel()); Path("go").touch(); print(tried(future.result))"""
+            with Executor(1) as pool:
+                pool.submit(int).result(); future = pool.submit(work)
+                while not os.path.exists("started"): pass
+                print(future.cancel()); Path("go").touch(); print(try_call(future.result))"""
     reference, actual = POOL.run_both(cluster, with_main_guard(program))
     assert reference.stdout == "False\n1\n"
     assert actual.stdout in (reference.stdout, "True\nCancelledError\n")
@@ -328,18 +329,18 @@ def test_just_started_call_may_be_cancelled(cluster: ProcessCluster) -> None:
 def test_default_executor_uses_all_slots_and_runs_destructors(
     cluster: ProcessCluster,
 ) -> None:
-    ended = cluster.home / "ended"
+    exited = cluster.home / "exited"
     program = f"""
-        class Kept:
-            def __del__(self, create=os.mkdir): create({str(ended)!r})
+        class Resource:
+            def __del__(self, create=os.mkdir): create({str(exited)!r})
         def work():
-            global KEPT
-            KEPT = Kept()
+            global RESOURCE
+            RESOURCE = Resource()
         def main():
             if Executor is not ProcessPoolExecutor:
-                with Executor() as ex: print(ex._max_workers, ex.submit(work).result())"""
+                with Executor() as pool: print(pool._max_workers, pool.submit(work).result())"""
     assert POOL.run_both(cluster, with_main_guard(program))[1].stdout == "2 None\n"
-    wait_until(ended.exists, 60, "the destructor of a global variable")
+    wait_until(exited.exists, 60, "the destructor of a global variable")
 
 
 @pytest.mark.nightly
@@ -349,8 +350,8 @@ def test_shutdown_does_not_wait_for_unreachable_node(
 ) -> None:
     program = f"""
         def main():
-            with Executor(2, initializer=int) as ex:
-                list(ex.map(abs, range(9)))
+            with Executor(2, initializer=int) as pool:
+                list(pool.map(abs, range(9)))
                 if Executor is not ProcessPoolExecutor: assert not os.system("raftctl node {fault} w1")"""
     actual = POOL.run_both(cluster, with_main_guard(program))[1]
     cluster.run("node", repair, "w1")

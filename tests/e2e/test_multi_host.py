@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from raftd.app.process import STORAGE_EXIT_CODE
 from tests.support import ROOT
 from tests.support.backups import BackupSource
 from tests.support.deployment_guide import INITIAL_MEMBERS, PAGE, documented_commands, replay_commands
@@ -90,7 +91,7 @@ def test_backup_restores_on_multiple_hosts(tmp_path: Path) -> None:
             backup.unlink()
             if bad_content is not None:
                 backup.write_bytes(bad_content)
-            assert "try: copy " in hosts["m3"].run(start, code=3)
+            assert "try: copy " in hosts["m3"].run(start, code=STORAGE_EXIT_CODE)
             backup.touch()
         backup.write_bytes(content)
         hosts["m2"].crash()

@@ -3,7 +3,7 @@
 import textwrap
 from pathlib import Path
 
-from tests.e2e.originals.compare import PYTHON, ReferenceTool
+from tests.e2e.differential.compare import PYTHON, ReferenceTool
 
 COMMON = f"""
 import atexit, multiprocessing, os, sys, threading
@@ -14,10 +14,10 @@ def until(name, predicate=os.path.exists):
     sys.path.append({str(Path(__file__).parents[3])!r})
     from tests.support.waiting import wait_until
     wait_until(lambda: predicate(name), 100, str(name))
-def tried(function, *args, **kwargs):
+def try_call(function, *args, **kwargs):
     try: return function(*args, **kwargs)
     except BaseException as error: return type(error).__name__
-def take_parts():
+def print_and_delete_parts():
     paths = list(Path().glob("part-*"))
     print(sorted(word for path in paths for word in path.read_text().split()))
     for path in paths: path.unlink()

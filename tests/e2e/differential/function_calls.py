@@ -1,6 +1,6 @@
 """Compares a local function call with the same call on a cluster."""
 
-from tests.e2e.originals.compare import PYTHON, ReferenceTool
+from tests.e2e.differential.compare import PYTHON, ReferenceTool
 
 _COMMON = """
 import dataclasses, enum, importlib, os, pathlib, sys
@@ -17,7 +17,7 @@ CALLER = ReferenceTool(
     + "def call(function, *args): return executor.submit(function, *args).result()",
 )
 
-UMLAUTS = r"""
+NON_ASCII_PROGRAM = r"""
 os.mkdir("\xf6"); os.chdir("\xf6")
 os.environ["WORD"] = "\xfc"
 file = pathlib.Path("\xe4")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.originals.function_calls import CALLER
+from tests.e2e.differential.function_calls import CALLER
 from tests.support.process_cluster import ProcessCluster
 from tests.support.sdk_programs import remote_environment
 
@@ -78,14 +78,12 @@ sys.exit(pytest.main(["--import-mode=importlib", "-sqq", "-pno:cacheprovider", "
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_module_loaded_by_path_on_local_cluster(shared_pair: ProcessCluster, name: str) -> None:
-    CALLER.assert_same(shared_pair, HELPERS + PROGRAMS[name])
+def test_module_loaded_by_path_on_local_cluster(cluster: ProcessCluster, name: str) -> None:
+    CALLER.assert_same(cluster, HELPERS + PROGRAMS[name])
 
 
 @pytest.mark.parametrize("name", ["name of another file", "package", "pytest"])
-def test_module_loaded_by_path_on_remote_cluster(
-    shared_pair: ProcessCluster, tmp_path: Path, name: str
-) -> None:
-    variables = map("=".join, remote_environment(shared_pair, tmp_path).items())
+def test_module_loaded_by_path_on_remote_cluster(cluster: ProcessCluster, tmp_path: Path, name: str) -> None:
+    variables = map("=".join, remote_environment(cluster, tmp_path).items())
     caller = replace(CALLER, command=("env", "-i", *variables, *CALLER.command))
-    caller.assert_same(shared_pair, HELPERS + PROGRAMS[name])
+    caller.assert_same(cluster, HELPERS + PROGRAMS[name])

@@ -2,13 +2,13 @@
 
 import re
 
-from tests.e2e.originals.compare import PYTHON, ReferenceTool
+from tests.e2e.differential.compare import PYTHON, ReferenceTool
 from tests.support.process_cluster import ProcessCluster
 
 _COMMON = """
 import concurrent.futures, logging, multiprocessing, os, sys
 def pool(*args): return Executor(1, multiprocessing.get_context("fork"), *args)
-def say(text): print(text, flush=True)
+def echo(text): print(text, flush=True)
 """
 FORKED = ReferenceTool(
     PYTHON,
@@ -17,7 +17,7 @@ FORKED = ReferenceTool(
 )
 
 
-def test_output_is_forwarded_once_before_result(shared_pair: ProcessCluster) -> None:
+def test_output_is_forwarded_once_before_result(cluster: ProcessCluster) -> None:
     program = r"""
         def work(size):
             os.write(1, b"raw \xff\n"); os.system("echo child; echo child >&2")
@@ -27,18 +27,18 @@ def test_output_is_forwarded_once_before_result(shared_pair: ProcessCluster) -> 
             return 1 / (299 - i)
         with pool() as executor:
             for size in 1, 1_000_000:
-                say(len(executor.submit(work, size).result()))
-            say("    row" in str(vars(executor.submit(row, 299).exception())))
+                echo(len(executor.submit(work, size).result()))
+            echo("    row" in str(vars(executor.submit(row, 299).exception())))
             try: list(executor.map(row, range(300)))
-            except ZeroDivisionError: say("failed")
+            except ZeroDivisionError: echo("failed")
     """
-    expected, actual = FORKED.run_both(shared_pair, program)
+    expected, actual = FORKED.run_both(cluster, program)
     assert expected.exit_code == 0
     assert actual == expected
     assert sorted(actual.stderr.splitlines()) == sorted(expected.stderr.splitlines())
 
 
-def test_log_records_reach_caller_handlers_once(shared_pair: ProcessCluster) -> None:
+def test_log_records_reach_caller_handlers_once(cluster: ProcessCluster) -> None:
     program = """
         def work():
             log = logging.getLogger("app")
@@ -56,30 +56,30 @@ def test_log_records_reach_caller_handlers_once(shared_pair: ProcessCluster) -> 
             run(work)
         run(work, lambda: logging.basicConfig(filename="log", force=True))
     """
-    expected, actual = FORKED.run_both(shared_pair, program)
+    expected, actual = FORKED.run_both(cluster, program)
     assert expected.exit_code == 0
     assert actual == expected
     assert actual.stderr == expected.stderr
 
 
-def test_forwarding_respects_options_and_size_limit(shared_pair: ProcessCluster) -> None:
+def test_forwarding_respects_options_and_size_limit(cluster: ProcessCluster) -> None:
     program = r"""
         def nested():
-            with Executor() as executor: executor.submit(say, "nested").result()
+            with Executor() as executor: executor.submit(echo, "nested").result()
         with Executor(forward_output=False) as executor:
-            executor.submit(lambda: (say("hidden"), logging.getLogger("app").error("hidden")))
-            executor.submit(lambda: say("hidden") + 1)
+            executor.submit(lambda: (echo("hidden"), logging.getLogger("app").error("hidden")))
+            executor.submit(lambda: echo("hidden") + 1)
         from raftctl import Client
         with Client() as client:
-            client.gather(client.with_options(name=f"forward-{os.getpid()}").map(say, ["named"]))
+            client.gather(client.with_options(name=f"forward-{os.getpid()}").map(echo, ["named"]))
         with Executor() as executor:
-            executor.submit(say, executor.submit(nested)).result()
+            executor.submit(echo, executor.submit(nested)).result()
             executor.submit(lambda: [logging.getLogger("app").error("many") for _ in range(3000)]).result()
-            executor.submit(lambda: say("x" * 30_000_000)).result()
+            executor.submit(lambda: echo("x" * 30_000_000)).result()
             sys.stdout.close()
-            executor.submit(say, "closed").result()
+            executor.submit(echo, "closed").result()
     """
-    actual = FORKED.run_on_cluster(shared_pair, program)
+    actual = FORKED.run_on_cluster(cluster, program)
     assert actual.exit_code == 0, actual.stderr
     assert actual.stdout.replace("x", "").split() == ["named", "nested", "None"]
     assert 500_000 < actual.stdout.count("x") < 30_000_000
@@ -88,7 +88,7 @@ def test_forwarding_respects_options_and_size_limit(shared_pair: ProcessCluster)
     assert re.search(r"raftctl logs t\d+", note)
 
 
-def test_records_survive_threads_forks_and_redirection(shared_pair: ProcessCluster) -> None:
+def test_records_survive_threads_forks_and_redirection(cluster: ProcessCluster) -> None:
     program = """
         def emit(letter):
             for _ in range(5): logging.error(letter * 10_000)
@@ -102,18 +102,18 @@ def test_records_survive_threads_forks_and_redirection(shared_pair: ProcessClust
         logging.basicConfig(stream=sys.stdout, format="%(message)s")
         with pool() as executor: assert executor.submit(work).result() == 0
     """
-    actual = FORKED.run_on_cluster(shared_pair, program)
+    actual = FORKED.run_on_cluster(cluster, program)
     assert (actual.exit_code, actual.stderr) == (0, "")
     assert sorted(actual.stdout.split()) == sorted(letter * 10_000 for letter in "abcd" * 5)
 
 
-def test_crashed_and_cancelled_attempts_show_their_output(shared_pair: ProcessCluster) -> None:
+def test_crashed_and_cancelled_attempts_show_their_output(cluster: ProcessCluster) -> None:
     program = """
         import signal, raftctl
         from pathlib import Path
         os.mkfifo("waiting")
         def work():
-            say("started")
+            echo("started")
             if not os.path.exists("crashed"):
                 os.mkdir("crashed"); os._exit(3)
             Path("waiting").write_text(os.environ["RAFTD_TASK_ID"])
@@ -122,8 +122,8 @@ def test_crashed_and_cancelled_attempts_show_their_output(shared_pair: ProcessCl
             future = client.call(work)
             client.cancel(Path("waiting").read_text())
             concurrent.futures.wait([future])
-            say(future.reason_code)
+            echo(future.reason_code)
     """
-    actual = FORKED.run_on_cluster(shared_pair, program)
+    actual = FORKED.run_on_cluster(cluster, program)
     assert actual.stdout.split() == ["started", "started", "cancelled"], actual.stderr
     assert len(actual.stderr.splitlines()) == 2, "only the crash and the rerun are announced"

@@ -129,7 +129,7 @@ class Shape(abc.ABC):
     def area(self) -> float: ...
     @Traced
     def double(x: int) -> int: return 2 * x
-def check_abstract_class(): return tried(Shape), hints(Shape), Shape.double(2)
+def check_abstract_class(): return try_call(Shape), hints(Shape), Shape.double(2)
 
 @functools.singledispatch
 def describe(value: object): return "object"
@@ -156,7 +156,7 @@ def check_wraps_in_call(): return hints(logged(scale))
 def check_cache(): return square(3), hints(square)
 
 def quoted(frame: "DataFrame", rows: Optional["DataFrame"] = None): return frame
-def check_quoted_missing_name(): return quoted(1), tried(hints, quoted)
+def check_quoted_missing_name(): return quoted(1), try_call(hints, quoted)
 """,
     (3, 12): """
 type Vector = list[float]
@@ -170,7 +170,7 @@ type Expression = int | Sum
 class Sum:
     left: Expression
 def norm(vector: Vector, frames: Frames = ()): return sum(vector)
-def check_alias(): return norm([1]), hints(norm), Vector.__value__, Vector, tried(lambda: Frames.__value__)
+def check_alias(): return norm([1]), hints(norm), Vector.__value__, Vector, try_call(lambda: Frames.__value__)
 def check_generic_alias():
     key, value = Table.__type_params__
     return str(Table[str, int]), Table.__value__ == dict[value, key], key.__bound__
@@ -202,7 +202,7 @@ def check_missing_name(frame: DataFrame = None) -> DataFrame | None: return fram
 def check_invalid_annotations(a: typing.missing = 1, b: "Leaf" | None = 2): return a + b
 @logged
 def head(frame: DataFrame, rows: list[DataFrame], count: int) -> DataFrame[int]: return count
-def check_wrapped_missing_name(): return head(0, [], 1), tried(hints, head), strings(head)["frame"]
+def check_wrapped_missing_name(): return head(0, [], 1), try_call(hints, head), strings(head)["frame"]
 @dataclasses.dataclass
 class Report:
     frame: DataFrame
@@ -240,7 +240,7 @@ class User(pydantic.BaseModel):
     @pydantic.field_validator("age")
     @classmethod
     def double(cls, age: int) -> int: return 2 * age
-def check_model(): return User(age="1", friends=[{"age": 2}]), tried(User, age=0), User.model_json_schema()
+def check_model(): return User(age="1", friends=[{"age": 2}]), try_call(User, age=0), User.model_json_schema()
 def check_model_subclassed_in_call():
     return pydantic.create_model("Admin", __base__=User, level=(int, 1))(age=1).model_dump()
 @dataclasses.dataclass
@@ -248,7 +248,7 @@ class Point:
     x: int
 def check_dataclass_adapter():
     adapter = pydantic.TypeAdapter(Point)
-    return adapter.validate_python({"x": "1"}), tried(adapter.validate_python, {})
+    return adapter.validate_python({"x": "1"}), try_call(adapter.validate_python, {})
 def increment(x: int): return x + 1
 def check_validate_call(): return pydantic.validate_call(increment)("1")
 Ids = typing_extensions.TypeAliasType("Ids", list[int])
