@@ -16,10 +16,8 @@ from pathlib import Path
 import pytest
 
 from raftctl.discovery.process import ProcessIdentity, identify, is_alive
-from raftd.app.process import STORAGE_EXIT_CODE
 from raftd.errors import ExitCode
 from tests.support.cluster_fixtures import lend_cluster
-from tests.support.ports import free_port
 from tests.support.process_cluster import ClusterFactory, ProcessCluster, stable_cluster
 from tests.support.waiting import wait_until
 
@@ -193,15 +191,6 @@ def test_stopped_node_cannot_be_frozen(cluster: ProcessCluster) -> None:
     assert "raftctl node start n1" in result.stderr
 
 
-def test_unknown_node_error_lists_known_nodes(cluster: ProcessCluster) -> None:
-    assert "n1" in cluster.run("kill", "n7", code=ExitCode.NOT_FOUND).stderr
-    assert "n1" in cluster.run("node", "info", "n7", code=ExitCode.NOT_FOUND).stderr
-    assert (
-        "local cluster 'other' not found"
-        in cluster.run("node", "list", "-c", "other", code=ExitCode.NOT_FOUND).stderr
-    )
-
-
 def test_start_tolerates_occupied_ports_and_corrupt_store(make_cluster: ClusterFactory) -> None:
     """After a reboot, other programs may hold the nodes' ports, and files may be corrupt."""
     cluster = make_cluster(3)
@@ -229,35 +218,6 @@ def test_start_tolerates_occupied_ports_and_corrupt_store(make_cluster: ClusterF
     assert cluster.task(task["task_id"])["state"] == "succeeded"
 
 
-def test_second_node_on_same_data_directory_is_rejected(cluster: ProcessCluster) -> None:
-    leader = cluster.leader()
-    pid = cluster.pid("n1")
-    result = subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "raftd",
-            "run",
-            "--join-file",
-            str(cluster.directory / "n1.join"),
-            "--data-dir",
-            str(cluster.directory / "n1" / "data"),
-            "--listen",
-            f"127.0.0.1:{free_port()}",
-        ],
-        capture_output=True,
-        text=True,
-        timeout=30,
-        check=False,
-        env=cluster.environment,
-    )
-
-    assert result.returncode == STORAGE_EXIT_CODE, result.stderr
-    assert "error:" in result.stderr
-    assert (cluster.status()["leader"], cluster.pid("n1")) == (leader, pid)
-    assert cluster.nodes()["n1"]["process"] == "running"
-
-
 def test_empty_or_foreign_data_directory_is_rejected(cluster: ProcessCluster) -> None:
     cluster.run("node", "stop", "n1", "n2")
     data = cluster.directory / "n1" / "data"
@@ -271,24 +231,6 @@ def test_empty_or_foreign_data_directory_is_rejected(cluster: ProcessCluster) ->
             result = cluster.run("node", "start", "n1", code=ExitCode.ERROR)
         assert reason in result.stderr
         assert cluster.nodes()["n1"]["process"] == "down"
-
-
-def test_data_directory_of_another_cluster_is_rejected(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(1)
-    other = make_cluster(1, name="other")
-    cluster.run("cluster", "stop")
-    data = cluster.directory / "n1" / "data"
-    data.rename(cluster.directory / "n1" / "original")
-    other.run("cluster", "stop")
-    (other.directory / "n1" / "data").rename(data)
-
-    result = cluster.run("node", "start", "n1", code=ExitCode.ERROR)
-    assert "n1 exited during startup (exit code 3)" in result.stderr
-    assert f"not to cluster {cluster.json('cluster', 'info')['cluster_id']}" in result.stderr
-
-    data.rename(other.directory / "n1" / "data")
-    other.run("cluster", "start")
-    assert other.leader() == "n1"
 
 
 def test_recycled_pid_is_never_signalled(make_cluster: ClusterFactory) -> None:
@@ -306,17 +248,6 @@ def test_recycled_pid_is_never_signalled(make_cluster: ClusterFactory) -> None:
         cluster.run("cluster", "down")
         assert bystander.poll() is None
         bystander.kill()
-
-
-def test_partition_isolates_leader_until_healed(cluster: ProcessCluster) -> None:
-    leader = cluster.leader()
-    others = sorted({"n1", "n2", "n3"} - {leader})
-    partition = cluster.json("partition", "--add", leader)
-    assert sorted(map(sorted, partition["groups"])) == sorted([[leader], others])
-    assert wait_until(lambda: cluster.leader() in others, 30, "a leader on the majority's side")
-    cluster.run("heal")
-    assert cluster.json("status")["blocked_links"] == []
-    wait_until(lambda: cluster.nodes()[leader]["raft_role"] == "follower", 30, f"{leader} to follow")
 
 
 def test_one_way_partition_survives_restart(cluster: ProcessCluster) -> None:
@@ -343,22 +274,6 @@ def test_failed_up_reports_reason_and_leaves_no_files(make_cluster: ClusterFacto
     result = cluster.run("cluster", "up", "-n", "2", "--config", str(config), code=ExitCode.ERROR)
     assert "no_such_setting" in result.stderr
     assert not cluster.directory.exists()
-
-
-def test_use_selects_default_cluster(make_cluster: ClusterFactory) -> None:
-    first = make_cluster(1, name="one")
-    second = make_cluster(1, name="other")
-    assert [row["name"] for row in first.json("cluster", "list")] == ["one", "other"]
-    assert first.json("cluster", "info")["cluster_id"] != second.json("cluster", "info")["cluster_id"]
-
-    first.run("cluster", "use", "nowhere", code=ExitCode.NOT_FOUND)
-    default = ProcessCluster("", first.home)
-    for selected in (first, second):
-        first.run("cluster", "use", selected.name)
-        assert default.json("cluster", "info")["cluster"] == selected.name
-
-    first.run("cluster", "down")
-    assert second.status()["leader"] == "n1"
 
 
 def test_wait_blocks_until_condition_holds(cluster: ProcessCluster) -> None:

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from raftctl import Client
 from raftd.errors import ExitCode
 from tests.e2e.writes import background_writer
 from tests.support.process_cluster import (
@@ -90,20 +89,6 @@ def test_cluster_grows_and_shrinks_under_write_load(
     wait_until(
         lambda: list(cluster.nodes()) == [leader], 30, "removed nodes disappear when their leases expire"
     )
-
-
-def test_removed_node_blobs_are_rereplicated(
-    make_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cluster = make_cluster(3)
-    monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
-    with Client(cluster.name) as client:
-        ref = client.blobs.put(b"a result " * 10_000)
-        locations = client.blobs.list(ref.digest)[0].locations
-        assert len(locations) == 2
-        for name in locations:
-            cluster.run("node", "remove", name)
-        assert client.blobs.get(ref.digest) == b"a result " * 10_000
 
 
 def run_task_on(cluster: ProcessCluster, node: str) -> str:

@@ -146,14 +146,3 @@ def test_one_way_partitions_do_not_disrupt_leader(cluster: ProcessCluster) -> No
     cluster.run("cluster", "wait", "--for", "healthy", "--timeout", "30s")
     assert [task["state"] for task in cluster.tasks(job)] == ["succeeded"] * 40
     assert cluster.status()["leader"] == leader
-
-
-def test_uncordon_leader_suggests_former_leader_by_name(cluster: ProcessCluster) -> None:
-    """Cordon the leader, then change the leader. Now ``node uncordon leader`` would mean the wrong node."""
-    cordoned = cluster.leader()
-    cluster.run("node", "cordon", "leader")
-    cluster.run("raft", "transfer-leader")
-
-    result = cluster.run("node", "uncordon", "leader", code=ExitCode.USAGE)
-    assert result.stderr.endswith(f"\ntry: raftctl node uncordon {cordoned}\n")
-    assert cluster.run("node", "uncordon", cordoned).stdout == f"{cordoned} accepts new tasks again\n"

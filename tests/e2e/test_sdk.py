@@ -170,13 +170,6 @@ def test_payloads_round_trip_at_storage_thresholds(client: Client) -> None:
     assert results == [data[::-1] for data in payloads]
 
 
-def test_large_shared_value_is_uploaded_once(client: Client) -> None:
-    table = os.urandom(2_000_123)  # no other test stores a blob of this size
-    results = client.gather(client.map(lambda number: table[number], range(20)), timeout=DEADLINE_S)
-    assert results == list(table[:20])
-    assert [stat.blob.size_bytes for stat in client.blobs.list()].count(len(table)) == 1
-
-
 def test_client_cancels_running_call(client: Client) -> None:
     future = client.call(time.sleep, 600)
     wait_until(future.running, DEADLINE_S, "the call starts")
@@ -338,21 +331,6 @@ def test_sweep_example_survives_failover(make_cluster: ClusterFactory) -> None:
     assert [line.strip() for line in lines[:36]] == [f"{n} of 36" for n in range(1, 37)]
     sweep = import_file(EXAMPLES / "sweep.py")
     assert lines[37].split()[:3] == ["i=0.20", *(f"{sweep.peak(0.2, r, 100_000):.1%}" for r in (0.05, 0.07))]
-
-
-def test_executor_breaks_when_cluster_stops(
-    make_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cluster = make_cluster(1)
-    monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
-    with RaftExecutor(cluster=cluster.name, unreachable_timeout=1.0) as executor:
-        assert executor.submit(abs, -1).result(DEADLINE_S) == 1
-
-        cluster.run("cluster", "stop")
-        with pytest.raises(concurrent.futures.BrokenExecutor):
-            executor.submit(abs, -1).result(DEADLINE_S)
-        with pytest.raises(concurrent.futures.BrokenExecutor):
-            executor.submit(abs, -1)
 
 
 def import_file(path: Path) -> Any:

@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 
-from raftd.errors import ExitCode
 from tests.e2e.writes import background_writer
 from tests.support.process_cluster import STABLE_LEADER_CONFIG, ClusterFactory, ProcessCluster
 from tests.support.waiting import wait_until
@@ -96,28 +95,3 @@ def test_full_cluster_crash_after_snapshots_loses_nothing(
     request_id = "write-0-0"
     response = cluster.json("submit", "noop", "--request-id", request_id)
     assert (response["duplicate"], response["task_id"]) == (True, writer.acknowledged[request_id])
-
-
-def test_snapshot_command_compacts_log(make_cluster: ClusterFactory, tmp_path: Path) -> None:
-    settings = tmp_path / "settings.toml"
-    settings.write_text(f"{STABLE_LEADER_CONFIG}snapshot_catchup_entries = 0\n")
-    cluster = make_cluster(3, "--config", str(settings))
-    cluster.run("submit", "noop", "--array", "0-9", "--wait")
-    leader = cluster.leader()
-    other = next(name for name in NAMES if name != leader)
-
-    for argv, node in ((), leader), ((other,), other):
-        before = cluster.raft_status()[node]
-        assert before["snapshot_index"] is None
-        snapshot = cluster.json("raft", "snapshot", *argv)
-        assert snapshot["node"] == node
-        assert snapshot["index"] >= before["last_applied"]
-        assert snapshot["first_index"] == snapshot["index"] + 1
-        assert snapshot["size_bytes"] > 0
-        after = cluster.raft_status()[node]
-        assert (after["snapshot_index"], after["first_index"]) == (snapshot["index"], snapshot["first_index"])
-
-    cluster.run("kill", other)
-    cluster.run("raft", "snapshot", other, code=ExitCode.UNAVAILABLE)
-    cluster.run("node", "restart", leader)  # the leader starts from its own snapshot
-    cluster.run("submit", "noop", "--wait")

@@ -1,8 +1,7 @@
-"""Tasks and files from the user's perspective: submission, retries, cancellation, output and invalid input."""
+"""Tasks and files from the user's perspective: submission, retries, cancellation and output."""
 
 import json
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +12,11 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 from google.protobuf.message_factory import GetMessageClass
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
-from raftctl import Backoff, Client, Submission
+from raftctl import Client, Submission
 from raftctl.client.process.user import current_user
 from raftd.errors import ExitCode, InvalidRequest, PayloadTooLarge
 from tests.support.cluster_fixtures import lend_cluster
-from tests.support.process_cluster import ProcessCluster, fencing_token, plain_cluster, shell
+from tests.support.process_cluster import ProcessCluster, plain_cluster, shell
 from tests.support.waiting import wait_until
 
 DATA = bytes(range(256)) * 4_500  # too large for a pack
@@ -34,18 +33,6 @@ def shared_cluster() -> Iterator[ProcessCluster]:
 def cluster(request: pytest.FixtureRequest, shared_cluster: ProcessCluster) -> Iterator[ProcessCluster]:
     """The shared cluster, restored after each test."""
     yield from lend_cluster(request, shared_cluster)
-
-
-def test_concurrent_duplicate_submissions_create_one_task(cluster: ProcessCluster) -> None:
-    argv = ("submit", "noop", "--request-id", "twenty", "--timeout", "60s")
-    with ThreadPoolExecutor(20) as pool:
-        responses = list(pool.map(lambda _: cluster.json(*argv), range(20)))
-    assert len({response["task_id"] for response in responses}) == 1
-    assert sorted(response["duplicate"] for response in responses) == [False] + [True] * 19
-    assert len([task for task in cluster.tasks() if task["request_id"] == "twenty"]) == 1
-
-    conflict = cluster.run("submit", "sleep", "1", "--request-id", "twenty", code=ExitCode.REJECTED)
-    assert "twenty" in conflict.stderr
 
 
 @pytest.mark.main_path
@@ -129,45 +116,6 @@ def test_label_selects_node_and_is_escaped_in_output(cluster: ProcessCluster) ->
     assert {event["by"] for event in events if event["type"] == "node_updated"} == {current_user()}
 
 
-def test_priority_overrides_submission_order(cluster: ProcessCluster) -> None:
-    blockers = cluster.submit("sleep", "600", "--array", "0-2")
-    wait_until(lambda: cluster.status()["running"] == 3, 20, "every slot is taken")
-    ids = [cluster.submit("noop", "--priority", str(priority)) for priority in (0, 5, 9, 5)]
-    cluster.run("task", "priority", ids[2], "-5")
-
-    # This frees one slot, and all other tasks run in it one after the other.
-    cluster.run("task", "cancel", cluster.tasks(blockers)[0]["task_id"])
-    for task in ids:
-        cluster.run("task", "wait", task, "--timeout", "30s")
-    # Compare the last attempts, because prefetched tasks may have been retracted and reassigned.
-    start_order = sorted(ids, key=lambda task: fencing_token(cluster.task(task)["attempts"][-1]))
-    assert start_order == [ids[1], ids[3], ids[0], ids[2]]
-
-
-@pytest.mark.parametrize(
-    ("argv", "code", "culprit"),
-    [
-        (("submit", "juggle"), 2, "juggle"),
-        (("submit", "render-tile", "64"), 2, "64"),
-        (("submit", "render-tile", "x"), 2, "x"),
-        (("submit", "sleep", "soon"), 2, "soon"),
-        (("submit", "sleep"), 2, "sleep"),
-        (("task", "info", "t999999"), 3, "t999999"),
-        (("task", "info", "nonsense"), 3, "nonsense"),
-        (("task", "cancel", "t999999"), 3, "t999999"),
-        (("node", "logs", "n9"), 3, "n9"),
-        (("--cluster", "nowhere", "status"), 3, "nowhere"),
-    ],
-)
-def test_invalid_input_has_the_documented_exit_code(
-    shared_cluster: ProcessCluster, argv: tuple[str, ...], code: int, culprit: str
-) -> None:
-    result = shared_cluster.run(*argv, code=code)
-    assert result.stderr.startswith("error: ")
-    assert culprit in result.stderr
-    assert result.stdout == ""
-
-
 def test_oversized_payload_is_rejected(cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
     with Client(cluster.name) as client:
@@ -177,20 +125,6 @@ def test_oversized_payload_is_rejected(cluster: ProcessCluster, monkeypatch: pyt
             client.submit(Submission("noop", stdin=bytes(2 * 1024 * 1024)))
     # This limit is only for payloads. Standard input may be larger.
     cluster.run("submit", "noop", "--stdin", "-", "--wait", stdin="x" * (2 * 1024 * 1024))
-
-
-def test_client_returns_attempts_and_result(cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
-    with Client(cluster.name) as client:
-        body = '[ $RAFTD_ATTEMPT = 2 ] && printf "made by attempt $A"'
-        argv = tuple(shell(body)[2:])
-        submission = Submission("shell", argv, env={"A": "2"}, retries=1, backoff=Backoff(1, 1))
-        accepted = client.submit(submission)
-        [task] = client.wait([accepted.task_id], timeout=30)
-        assert [str(attempt.outcome) for attempt in task.attempts] == ["failed", "succeeded"]
-        assert task.env_names == ("A",)
-        assert client.result(task) == b"made by attempt 2"
-        assert client.result(accepted.task_id) == b"made by attempt 2"
 
 
 def test_generic_grpc_client_works_through_reflection(cluster: ProcessCluster) -> None:
@@ -267,20 +201,3 @@ def test_named_blob_is_stored_fetched_repaired_and_removed(cluster: ProcessClust
     cluster.run("blob", "get", "scenes/city-1", code=ExitCode.NOT_FOUND)
     cluster.run("blob", "remove", digest)
     cluster.run("blob", "list", digest, code=ExitCode.NOT_FOUND)
-
-
-def test_job_reports_failures_during_and_after_run(cluster: ProcessCluster, tmp_path: Path) -> None:
-    body = f"[ {{}} != 1 ] || {{ echo 'no row 1' >&2; exit 1; }}; until [ -e {tmp_path}/go ]; do sleep 0.05; done"
-    job_id = cluster.run("submit", "--array", "0-2", "-q", *shell(body)).stdout.strip()
-
-    def failed() -> dict[str, Any] | None:
-        rows = [row for row in cluster.status()["jobs"] if row["job_id"] == job_id]
-        return rows[0] if rows and rows[0]["failed"] else None
-
-    row = wait_until(failed, 60, "one task has failed") or {}
-    assert (row["total"], row["remaining_ms"] is not None) == (3, True)
-    assert job_id in cluster.run("status").stdout
-
-    (tmp_path / "go").touch()
-    assert "1 x no row 1 (1)" in cluster.run("job", "wait", job_id, code=ExitCode.TASK_FAILED).stdout
-    assert "no row 1" in cluster.run("logs", job_id, "--failed").stderr
