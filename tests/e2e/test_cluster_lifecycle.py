@@ -17,22 +17,15 @@ import pytest
 
 from raftctl.discovery.process import ProcessIdentity, identify, is_alive
 from raftd.errors import ExitCode
-from tests.support.cluster_fixtures import lend_cluster
 from tests.support.process_cluster import ClusterFactory, ProcessCluster, stable_cluster
 from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[ProcessCluster]:
-    """Three nodes shared by the tests that do not modify them."""
+    """Three nodes with a stable leader."""
     with stable_cluster(3) as cluster:
         yield cluster
-
-
-@pytest.fixture
-def cluster(request: pytest.FixtureRequest, shared_cluster: ProcessCluster) -> Iterator[ProcessCluster]:
-    """The shared cluster, restored after each test."""
-    yield from lend_cluster(request, shared_cluster)
 
 
 @contextmanager

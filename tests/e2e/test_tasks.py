@@ -15,7 +15,6 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from raftctl import Client, Submission
 from raftctl.client.process.user import current_user
 from raftd.errors import ExitCode, InvalidRequest, PayloadTooLarge
-from tests.support.cluster_fixtures import lend_cluster
 from tests.support.process_cluster import ProcessCluster, plain_cluster, shell
 from tests.support.waiting import wait_until
 
@@ -27,12 +26,6 @@ def shared_cluster() -> Iterator[ProcessCluster]:
     """Three nodes with one slot each, for all tests of this file."""
     with plain_cluster(3) as cluster:
         yield cluster
-
-
-@pytest.fixture
-def cluster(request: pytest.FixtureRequest, shared_cluster: ProcessCluster) -> Iterator[ProcessCluster]:
-    """The shared cluster, restored after each test."""
-    yield from lend_cluster(request, shared_cluster)
 
 
 @pytest.mark.main_path

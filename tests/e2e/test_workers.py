@@ -9,23 +9,17 @@ from pathlib import Path
 import pytest
 
 from raftd.errors import ExitCode
-from tests.support.cluster_fixtures import lend_cluster
 from tests.support.process_cluster import ClusterFactory, ProcessCluster, new_home, shell
 from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[ProcessCluster]:
+    """Three members and two workers."""
     with new_home() as home:
         cluster = ProcessCluster("test", home)
         cluster.up(3, "--workers", "2")
         yield cluster
-
-
-@pytest.fixture
-def cluster(request: pytest.FixtureRequest, shared_cluster: ProcessCluster) -> Iterator[ProcessCluster]:
-    """Three members and two workers; they are restored after the test."""
-    yield from lend_cluster(request, shared_cluster)
 
 
 def occupy_members(cluster: ProcessCluster) -> list[str]:

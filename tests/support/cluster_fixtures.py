@@ -61,14 +61,14 @@ def stable_leader(tmp_path: Path) -> tuple[str, str]:
 
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[ProcessCluster]:
-    """Five nodes shared by a test module. Use them through `cluster`, which restores them after each test."""
+    """The nodes behind `cluster`: five, unless the test module overrides this fixture."""
     with plain_cluster(5) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def cluster(request: pytest.FixtureRequest, shared_cluster: ProcessCluster) -> Iterator[ProcessCluster]:
-    """A shared cluster of five idle nodes, reset after the test."""
+    """The idle cluster that a test module shares, reset after the test."""
     yield from lend_cluster(request, shared_cluster)
 
 
