@@ -276,10 +276,12 @@ def random_call(rng: Random, view: View) -> tuple[str, object]:
     return rng.choices(list(calls), list(calls.values()))[0]
 
 
-@settings(max_examples=15 * EFFORT)
-@given(st.sampled_from(["", *LESSONS]), st.integers())
+# An example takes about a second of CPU time. In a single test, they would exceed the timeout on a busy machine.
+@pytest.mark.parametrize("lesson", [pytest.param("", id="free-play"), *LESSONS])
+@settings(max_examples=EFFORT)
+@given(seed=st.integers())
 def test_random_play_is_safe_and_restorable_from_link(lesson: str, seed: int) -> None:
-    rng = Random(seed)
+    rng = Random(f"{lesson} {seed}")
     lab, view = play_to_end(f"lesson={lesson}")
     view = call(lab, "go", rng.randint(0, view.length))
     for _ in range(150):
