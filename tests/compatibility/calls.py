@@ -17,8 +17,8 @@ from raftd.tasks.testing import LocalSlot
 @cache
 def run_submitter() -> Mapping[str, Any]:
     """Return the pickles that the current SDK sends."""
-    program = [sys.executable, "-P", str(Path(__file__).with_name("submitter.py"))]
-    return dict(json.loads(subprocess.check_output(program)))
+    argv = [sys.executable, "-P", str(Path(__file__).with_name("submitter.py"))]
+    return dict(json.loads(subprocess.check_output(argv)))
 
 
 def run_call(pickles: Mapping[str, Any], name: str, directory: Path) -> str:

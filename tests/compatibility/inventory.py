@@ -62,17 +62,19 @@ def compare(released: Collection[str], current: Collection[str]) -> list[str]:
 
 def wire() -> Inventory:
     """Describe all protobuf messages, enums and services, regardless of the file that declares them."""
-    found: dict[str, list[str]] = {}
+    inventory: dict[str, list[str]] = {}
     for module in (name for name in MODULES if name.endswith("_pb2")):
         file = FileDescriptorProto.FromString(import_module(module).DESCRIPTOR.serialized_pb)
-        found.update(_wire_types(file.package, file.message_type, file.enum_type))
+        inventory.update(_wire_types(file.package, file.message_type, file.enum_type))
         for service in file.service:
-            found[f"{file.package}.{service.name}"] = [
-                f"{rpc.name}({'stream ' * rpc.client_streaming}{rpc.input_type})"
-                f" -> {'stream ' * rpc.server_streaming}{rpc.output_type}"
-                for rpc in service.method
-            ]
-    return found
+            inventory[f"{file.package}.{service.name}"] = [_wire_method(rpc) for rpc in service.method]
+    return inventory
+
+
+def _wire_method(rpc: Any) -> str:
+    request = f"stream {rpc.input_type}" if rpc.client_streaming else rpc.input_type
+    response = f"stream {rpc.output_type}" if rpc.server_streaming else rpc.output_type
+    return f"{rpc.name}({request}) -> {response}"
 
 
 def _wire_types(scope: str, messages: Iterable[Any], enums: Iterable[Any]) -> Iterator[tuple[str, list[str]]]:
@@ -84,7 +86,7 @@ def _wire_types(scope: str, messages: Iterable[Any], enums: Iterable[Any]) -> It
 
 
 def _wire_field(message: Any, field: FieldDescriptorProto) -> str:
-    label = "repeated " * (field.label == field.LABEL_REPEATED)
+    label = "repeated " if field.label == field.LABEL_REPEATED else ""
     kind = field.type_name or field.Type.Name(field.type).removeprefix("TYPE_").lower()
     # An `optional` field appears as a oneof with a single member.
     oneof = f" in {message.oneof_decl[field.oneof_index].name}" if field.HasField("oneof_index") else ""
@@ -106,12 +108,12 @@ def classes() -> dict[str, type]:
 @cache
 def structs() -> Inventory:
     """Describe how msgspec serializes each struct, dataclass and named tuple."""
-    found = {}
+    inventory = {}
     for name, cls in classes().items():
         if issubclass(cls, msgspec.Struct) or dataclasses.is_dataclass(cls) or hasattr(cls, "_fields"):
             with suppress(NameError, TypeError):  # msgspec cannot decode this class, so it is not a format
-                found[name] = list(_struct_facts(msgspec.inspect.type_info(cls)))
-    return found
+                inventory[name] = list(_struct_facts(msgspec.inspect.type_info(cls)))
+    return inventory
 
 
 def _struct_facts(struct: Any) -> Iterator[str]:
@@ -120,7 +122,8 @@ def _struct_facts(struct: Any) -> Iterator[str]:
     if not getattr(struct, "forbid_unknown_fields", False):
         yield "ignores unknown fields"
     for position, field in enumerate(struct.fields):
-        yield f"#{position} " * by_position + f"{field.encode_name}: {_type_name(field.type)}"
+        prefix = f"#{position} " if by_position else ""
+        yield f"{prefix}{field.encode_name}: {_type_name(field.type)}"
         if field.required:
             yield REQUIRED + field.encode_name
         else:
@@ -168,13 +171,13 @@ def enums() -> Inventory:
 
 def interfaces(names: Iterable[str]) -> Inventory:
     """Describe objects given as ``module:qualified.name``. Omit those that do not exist."""
-    found = {}
+    inventory = {}
     for name in names:
         with suppress(ImportError, AttributeError):
             value = pkgutil.resolve_name(name)
             describe = _class_facts if isinstance(value, type) else _signature_facts
-            found[name] = list(describe(value))
-    return found
+            inventory[name] = list(describe(value))
+    return inventory
 
 
 def is_ours(value: object) -> bool:

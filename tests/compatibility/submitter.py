@@ -85,14 +85,14 @@ def other_pickles() -> list[bytes]:
     """Return pickles that depend on a local file, a library version or an interpreter's state."""
     definition = pickles.dump_definition([compute, Box, Client])
     assert definition is not None
-    found = [definition[0]]
+    payloads = [definition[0]]
     with tempfile.NamedTemporaryFile() as file:
         array = np.memmap(file.name, mode="w+", shape=1)
         array.flags.writeable = False
         for is_local in (True, False):
             with memmaps.in_calls(is_local=is_local):
-                found.append(pickling.dump_call(len, (array,), {}))
-    return found
+                payloads.append(pickling.dump_call(len, (array,), {}))
+    return payloads
 
 
 class NameRecorder(pickle.Unpickler):
@@ -104,7 +104,8 @@ class NameRecorder(pickle.Unpickler):
 
     def find_class(self, module: str, name: str, /) -> type:
         if module == "raftd.tasks.cloudpickle":  # its names belong to the installed cloudpickle
-            self.names[f"{module}:"], facts = set(), set[str]()
+            self.names[f"{module}:"] = set()
+            facts = set[str]()
         else:
             facts = self.names.setdefault(f"{module}:{name}", set())
 
@@ -131,9 +132,11 @@ def main() -> None:
     names: dict[str, set[str]] = {}
     for data in (*calls.values(), *other_pickles()):
         record_names(data, names)
+
     call_warnings.warn_once("compatibility", "a warning from the task")
     call_warnings.IMPORTS.watch(lambda _: ({"late": ("late", "1.0")}, "n1", False))
     sys.modules["late"] = ModuleType("late")
+
     report = {
         "calls": {name: data.hex() for name, data in calls.items()},
         "blobs": [data.hex() for data in blobs.values()],

@@ -42,7 +42,7 @@ def cluster(release: Release, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     return ClusterDirectory("default")
 
 
-def test_cluster_record_and_join_files(cluster: ClusterDirectory) -> None:
+def test_cluster_record_and_join_files_are_readable(cluster: ClusterDirectory) -> None:
     record = cluster.require()
     assert [(node.name, node.worker) for node in record.nodes] == [("n1", False), ("n2", False), ("w1", True)]
     for node in record.nodes:
@@ -53,7 +53,7 @@ def test_cluster_record_and_join_files(cluster: ClusterDirectory) -> None:
     assert read_certificate(str(cluster.data("w1")))
 
 
-def test_member_recovers_its_snapshot_and_log(cluster: ClusterDirectory) -> None:
+def test_member_recovers_snapshot_and_log(cluster: ClusterDirectory) -> None:
     peer = int(cluster.require().node("n2").store_id, 16)
     with (
         closing(DataDirectory.open(adopt_copy(cluster.data("n1")))) as directory,
@@ -61,13 +61,14 @@ def test_member_recovers_its_snapshot_and_log(cluster: ClusterDirectory) -> None
     ):
         assert directory.starts.own_start_ids
         assert directory.starts.latest(peer).start_id
-        snapshot, log = load_initial_state(directory), directory.recovered
+        snapshot = load_initial_state(directory)
+        log = directory.recovered
         assert len(snapshot.state.tasks) == 1
         tasks = replay_committed(snapshot, log.entries, log.hard_state.commit).state.tasks
     assert (tasks[1].state, tasks[2].state) == (TaskState.SUCCEEDED, TaskState.PENDING)
 
 
-def test_worker_remembers_the_members(cluster: ClusterDirectory) -> None:
+def test_worker_loads_stored_member_list(cluster: ClusterDirectory) -> None:
     with closing(WorkerDirectory.open(adopt_copy(cluster.data("w1")))) as directory:
         assert {member.name for member in directory.nodes()} == {"n1", "n2"}
 
@@ -77,26 +78,27 @@ def test_copied_store_is_detected(cluster: ClusterDirectory) -> None:
         DataDirectory.open(str(cluster.data("n1")))
 
 
-def test_banned_store_stays_banned(cluster: ClusterDirectory) -> None:
+def test_tombstoned_store_is_rejected(cluster: ClusterDirectory) -> None:
     with pytest.raises(StoreTombstoned, match="banned by"):
         DataDirectory.open(str(cluster.data("n2")))
 
 
 @pytest.mark.parametrize("size_bytes", [10, 2_000_000], ids=["in a pack", "in a file"])
-async def test_blobs(cluster: ClusterDirectory, size_bytes: int) -> None:
-    directory, content = cluster.data("n1") / "blobs", b"x" * size_bytes
+async def test_blob_is_readable(cluster: ClusterDirectory, size_bytes: int) -> None:
+    directory = cluster.data("n1") / "blobs"
+    content = b"x" * size_bytes
     with closing(PackStore(RealFileSystem(), str(directory / "packs"))) as packs:
         path = await LocalBlobs(DiskBlobs(directory), packs).path(digest_of(content))
         assert path.read_bytes() == content
 
 
-def test_large_packed_blob(cluster: ClusterDirectory) -> None:
+def test_large_packed_blob_is_readable(cluster: ClusterDirectory) -> None:
     content = b"x" * 1_048_000
     with closing(PackStore(RealFileSystem(), str(cluster.data("n1") / "blobs" / "packs"))) as packs:
         assert list(packs.read([digest_of(content)]).values()) == [content]
 
 
-async def test_task_output_and_its_replica(cluster: ClusterDirectory) -> None:
+async def test_task_output_and_replica_are_readable(cluster: ClusterDirectory) -> None:
     original = OutputStore(cluster.data("w1") / "attempts", limit_bytes=1 << 20)
     for store in (original, ReplicaStore(cluster.data("n1") / "replicas")):
         store.load()
@@ -104,7 +106,7 @@ async def test_task_output_and_its_replica(cluster: ClusterDirectory) -> None:
 
 
 @pytest.mark.usefixtures("cluster")
-def test_backup(tmp_path: Path) -> None:
+def test_backup_is_restorable(tmp_path: Path) -> None:
     backup = check_restorable(tmp_path / "cluster.backup")
     assert (backup.manifest.succeeded, backup.manifest.pending) == (1, 1)
     assert (backup.blob_count, backup.missing_count, backup.single_host) == (3, 0, True)

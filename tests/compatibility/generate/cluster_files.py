@@ -16,7 +16,6 @@ from tests.compatibility.releases import Release
 
 def run_cluster(home: Path) -> None:
     """Run two members and a worker. Leave a snapshot, later log entries, blobs, task output and a backup."""
-
     environment = {"PATH": os.defpath, "HOME": str(home), "XDG_STATE_HOME": str(home), "LOGNAME": "alice"}
 
     def cli(*args: str) -> None:
@@ -47,13 +46,14 @@ def write_cluster_files(release: Release) -> None:
         run_cluster(home)
         cluster = home / "raftctl/default"
         write_tombstone(RealFileSystem(), str(cluster / "n2/data"), f"banned by {release}", "store_removed")
-        private = directory, str(sources.ROOT), sys.base_prefix, f'"{os.uname().nodename}"'
+
+        host_details = directory, str(sources.ROOT), sys.base_prefix, f'"{os.uname().nodename}"'
         with tarfile.open(release.directory / "cluster.tar.xz", "w:xz") as archive:
             for path in (home / "cluster.backup", *sorted(cluster.rglob("*"))):
                 if path.suffix == ".log" and "data" not in path.parts:
                     continue
                 content = path.read_bytes() if path.is_file() else b""
-                assert not any(text.encode() in content for text in private), path
+                assert not any(text.encode() in content for text in host_details), path
                 archive.add(path, path.relative_to(home), recursive=False, filter=anonymize)
 
 

@@ -1,4 +1,4 @@
-"""Selects the declarations that leave the process."""
+"""Selects the externally visible declarations that a release pins."""
 
 import ast
 import inspect
@@ -78,7 +78,7 @@ def pin(declarations: Inventory, patterns: str) -> dict[str, Collection[str]]:
     return {name: declarations[name] for name in select(declarations, patterns)}
 
 
-def nodes(modules: Iterable[str], kind: type[Node]) -> list[Node]:
+def find_nodes(modules: Iterable[str], kind: type[Node]) -> list[Node]:
     return [node for module in modules for node in ast.walk(sources.parse(module)) if isinstance(node, kind)]
 
 
@@ -99,12 +99,12 @@ def public_api() -> Inventory:
 
 
 def shared_strings() -> Inventory:
-    """Return names found by pattern, keys that are set one by one, and words that another program compares."""
+    """Return strings that other programs depend on: file and variable names, JSON keys and compared values."""
     strings = {package: set(facts) for package, facts in inventory.literals()["strings"].items()}
     client = [module for module in sources.MODULES if module.startswith("raftctl")]
     compared = {
         str(node.value)
-        for comparison in nodes(client, ast.Compare)
+        for comparison in find_nodes(client, ast.Compare)
         if re.search(
             r"role|health|state|kind|change|eligibility|outcome|event|reason", ast.unparse(comparison.left)
         )
@@ -118,10 +118,10 @@ def shared_strings() -> Inventory:
     # These occur in raftd only by coincidence.
     strings["raftd"] -= {"text everything", "text attempts", "text logs"}
     writers = {name.partition(":")[0] for name in select(inventory.literals()["keys"], KEYS)}
-    for node in nodes(writers, ast.Subscript):
+    for node in find_nodes(writers, ast.Subscript):
         if isinstance(node.ctx, ast.Store) and isinstance(node.slice, ast.Constant):
             facts.add(f"key {node.slice.value!s}")
-    return {package: found & facts for package, found in strings.items()}
+    return {package: package_facts & facts for package, package_facts in strings.items()}
 
 
 def write_inventories(release: Release) -> None:

@@ -24,13 +24,13 @@ from tests.raftd.scheduler.world import BOOTSTRAP, SchedulerWorld, job_resubmiss
 BLOB = BlobRef("ab" * 32, 7)
 
 
-def collect(value: object, seen: set[object]) -> None:
+def collect(value: object, collected: set[object]) -> None:
     """Add a value and everything nested in it to a set."""
-    if isinstance(value, str | tuple | Struct) and value not in seen:
-        seen.add(value)
+    if isinstance(value, str | tuple | Struct) and value not in collected:
+        collected.add(value)
         if not isinstance(value, str):
             for part in astuple(value) if isinstance(value, Struct) else value:
-                collect(part, seen)
+                collect(part, collected)
 
 
 class Recorder(SchedulerWorld):
@@ -41,10 +41,12 @@ class Recorder(SchedulerWorld):
 
     def __init__(self, name: str, interval: int = 1) -> None:
         super().__init__(format=BASE_FORMAT)
-        self._name, self._interval = name, interval
+        self._name = name
+        self._interval = interval
         self._entries = [LogEntry(1, "bootstrap", encode_bootstrap(BOOTSTRAP))]
         self._hasher = StateHasher(describe())
-        self._stored, self._logged = set[object](), set[object]()
+        self._stored = set[object]()
+        self._logged = set[object]()
 
     def apply(self, *commands: Command, random_u64: int = 0) -> ApplyResult:
         self.later(1)
@@ -120,7 +122,8 @@ class Recorder(SchedulerWorld):
         """Finish the task's attempt, starting one if necessary. ``files`` names its output files."""
         if self.task(task_id).current is None:
             self.occupy(task_id)
-        attempt, outputs = self.attempt(task_id), tuple((name, BLOB) for name in files)
+        attempt = self.attempt(task_id)
+        outputs = tuple((name, BLOB) for name in files)
         self.do(Vacate(task_id, attempt.number, attempt.token, outcome, output_files=outputs, **fields))
 
     def fail(self, task_id: int) -> None:

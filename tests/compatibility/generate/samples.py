@@ -11,7 +11,8 @@ from tests.compatibility.releases import Release
 
 
 def write_samples(release: Release) -> None:
-    pickles, results = run_submitter(), {}
+    pickles = run_submitter()
+    results = {}
     for name in pickles["calls"]:
         with tempfile.TemporaryDirectory() as directory:
             results[name] = run_call(pickles, name, Path(directory))

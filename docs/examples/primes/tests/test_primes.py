@@ -11,7 +11,7 @@ from raftd.tasks.context import AttemptCancelled, AttemptFailed
 from raftd.tasks.testing import LocalSlot
 
 
-def test_primes_are_counted_and_progress_is_reported(tmp_path: Path) -> None:
+def test_count_primes_reports_result_and_progress(tmp_path: Path) -> None:
     slot = LocalSlot(tmp_path)
     result = slot.run(raftd_primes.count_primes, "0", "3000")
     assert json.loads(result) == {"from": 0, "to": 3000, "primes": 430}
@@ -24,13 +24,17 @@ def test_invalid_arguments_are_rejected(args: tuple[str, ...]) -> None:
         raftd_primes.count_primes.check(args)
 
 
-def test_list_primes_stores_a_blob(tmp_path: Path) -> None:
+def test_list_primes_stores_result_as_blob(tmp_path: Path) -> None:
     slot = LocalSlot(tmp_path)
     result = json.loads(slot.run(raftd_primes.list_primes, "10", "20"))
     assert slot.blob(result["blob"]) == b"11\n13\n17\n19\n"
-    with pytest.raises(AttemptFailed, match="no prime") as failed:
+
+
+def test_list_primes_fails_if_range_has_no_primes(tmp_path: Path) -> None:
+    slot = LocalSlot(tmp_path)
+    with pytest.raises(AttemptFailed, match="no prime") as exc_info:
         slot.run(raftd_primes.list_primes, "24", "28")
-    assert json.loads(failed.value.result) == {"from": 24, "to": 28}
+    assert json.loads(exc_info.value.result) == {"from": 24, "to": 28}
 
 
 def test_cancellation_logs_progress(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -40,8 +44,9 @@ def test_cancellation_logs_progress(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert capsys.readouterr().err == "stopped after 303 primes\n"
 
 
-def test_a_stale_attempt_cannot_publish(tmp_path: Path) -> None:
-    slot, path = LocalSlot(tmp_path / "slot"), tmp_path / "result"
+def test_stale_attempt_cannot_publish(tmp_path: Path) -> None:
+    slot = LocalSlot(tmp_path / "slot")
+    path = tmp_path / "result"
     slot.run(raftd_primes.publish, str(path), payload=b"first", fencing_token="1.9")
     slot.run(raftd_primes.publish, str(path), payload=b"second", fencing_token="1.10")
     with pytest.raises(AttemptFailed, match="older"):
