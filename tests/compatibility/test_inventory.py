@@ -1,4 +1,4 @@
-"""Every name and value that left the process in a release is still declared, with the same meaning.
+"""Every externally visible name and value of a release is still declared, with the same meaning.
 
 If one of these tests fails, restore the old name or value. Do not change the fixture.
 """
@@ -20,37 +20,36 @@ release = release_fixture(write_inventories, level=pytest.mark.ci)
 
 def assert_compatible(release: Release, fixture: str, current: Inventory, *, may_move: bool = False) -> None:
     violations = find_violations(release.load(fixture), current, may_move=may_move)
-    assert not violations, f"incompatible with {release} (docs/internals/formats.md):\n" + "\n".join(
-        violations
-    )
+    header = f"incompatible with {release} (docs/internals/formats.md):"
+    assert not violations, "\n".join([header, *violations])
 
 
 def test_release_version_has_fixtures() -> None:
     assert ".dev" in __version__ or __version__ in map(str, RELEASES), "see docs/CONTRIBUTING.md#releasing"
 
 
-def test_protobuf_descriptors(release: Release) -> None:
+def test_protobuf_descriptors_are_compatible(release: Release) -> None:
     assert_compatible(release, "wire", inventory.wire())
 
 
-def test_serialized_structs(release: Release) -> None:
+def test_serialized_structs_are_compatible(release: Release) -> None:
     assert_compatible(release, "structs", inventory.structs(), may_move=True)
 
 
-def test_enum_values(release: Release) -> None:
+def test_enum_values_are_compatible(release: Release) -> None:
     assert_compatible(release, "enums", inventory.enums(), may_move=True)
 
 
 @pytest.mark.parametrize("fixture", ["constants", "keys", "strings"])
-def test_literals(release: Release, fixture: str) -> None:
+def test_literals_are_compatible(release: Release, fixture: str) -> None:
     assert_compatible(release, fixture, inventory.literals()[fixture], may_move=True)
 
 
-def test_public_api(release: Release) -> None:
+def test_public_api_is_compatible(release: Release) -> None:
     assert_compatible(release, "api", inventory.interfaces(release.load("api")))
 
 
-def test_commands_and_options(release: Release) -> None:
+def test_commands_and_options_are_compatible(release: Release) -> None:
     commands = [*inventory.commands("raftctl", get_root()), *inventory.commands("raftd", get_command(app))]
     assert_compatible(release, "cli", dict(commands))
 
@@ -61,10 +60,11 @@ def test_commands_and_options(release: Release) -> None:
         pytest.param({"A": ["x", "y"]}, True, id="optional field added"),
         pytest.param({"B": ["x", "requires x"]}, True, id="moved"),
         pytest.param({"A": ["x", "y", "requires y"]}, False, id="required field added"),
-        pytest.param({"A": ["y"], "B": ["x"]}, False, id="changed next to a lookalike"),
+        pytest.param({"A": ["y"], "B": ["x"]}, False, id="changed while another declaration matches"),
         pytest.param({"B": ["y"]}, False, id="moved and changed"),
         pytest.param({}, False, id="removed"),
     ],
 )
 def test_only_additions_and_moves_are_compatible(current: Inventory, is_compatible: bool) -> None:
-    assert (not find_violations({"A": ["x", "requires x"]}, current, may_move=True)) == is_compatible
+    violations = find_violations({"A": ["x", "requires x"]}, current, may_move=True)
+    assert (violations == []) == is_compatible

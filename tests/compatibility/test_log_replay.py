@@ -34,7 +34,7 @@ FAST_GROUPS = ("directed", "workflows", "random")
 SLOW_GROUP = "limits"
 
 
-def load(release: Release, *groups: str) -> Iterator[History]:
+def load_histories(release: Release, *groups: str) -> Iterator[History]:
     for group in groups:
         data = lzma.decompress((release.directory / "logs" / f"{group}.msgpack.xz").read_bytes())
         yield from msgpack.decode(data, type=list[History])
@@ -43,11 +43,11 @@ def load(release: Release, *groups: str) -> Iterator[History]:
 @cache
 def newest_format(release: Release) -> int:
     """Return a release's newest format, in which all of its histories end."""
-    return decode_snapshot([next(load(release, "directed")).entries[-1].snapshot]).format
+    return decode_snapshot([next(load_histories(release, "directed")).entries[-1].snapshot]).format
 
 
-def commands_in(release: Release, *groups: str) -> Iterator[Command]:
-    for history in load(release, *groups):
+def load_commands(release: Release, *groups: str) -> Iterator[Command]:
+    for history in load_histories(release, *groups):
         for entry in history.entries:
             if entry.kind == "commands":
                 yield from decode_batch(entry.data).commands
@@ -66,21 +66,26 @@ def apply(machine: StateMachine, entry: LogEntry) -> None:
             machine.state = decode_snapshot([entry.data])
 
 
-def first_divergence(release: Release, history: History, restart_from: str) -> str | None:
+def find_divergence(release: Release, history: History, restart_from: str) -> str | None:
     """Replay a history, and describe the first checkpoint that differs from the release."""
-    machine, hasher, verified_index = StateMachine(), StateHasher(schema_of(newest_format(release))), 0
     assert history.entries[-1].digests
     assert any(entry.snapshot for entry in history.entries)
+
+    machine = StateMachine()
+    hasher = StateHasher(schema_of(newest_format(release)))
+    verified_index = 0
     for entry in history.entries:
         try:
             apply(machine, entry)
         except Exception as error:
             error.add_note(f"history {history.name}, entry {entry.index}")
             raise
+
         if entry.snapshot and restart_from == "released_snapshot":
             machine.state = decode_snapshot([entry.snapshot])
         elif entry.snapshot and restart_from == "own_snapshot":
             machine.state = decode_snapshot(encode_snapshot(machine.state.freeze()))
+
         if entry.digests:
             actual = hasher.digests(state_tables(machine.state))
             if tables := [name for name, digest in entry.digests.items() if actual[name] != digest]:
@@ -99,17 +104,20 @@ def replay_cases() -> Iterator[object]:
 
 
 @pytest.mark.parametrize(("group", "restart_from"), list(replay_cases()), ids=str)
-def test_replay_produces_the_released_state(release: Release, group: str, restart_from: str) -> None:
-    if divergences := list(
-        filter(None, (first_divergence(release, history, restart_from) for history in load(release, group)))
-    ):
+def test_replay_reproduces_released_state(release: Release, group: str, restart_from: str) -> None:
+    divergences = []
+    for history in load_histories(release, group):
+        if divergence := find_divergence(release, history, restart_from):
+            divergences.append(divergence)
+
+    if divergences:
         hint = f"These tables differ from {release}. Gate the change on a newer format; do not regenerate the corpus."
         pytest.fail("\n".join([hint, *divergences]), pytrace=False)
 
 
 def test_request_digests_are_unchanged(release: Release) -> None:
-    """Otherwise, a request that is resent across an upgrade would conflict with its own record."""
-    for command in commands_in(release, "directed", "workflows"):
+    """A changed digest would make a request that is resent across an upgrade conflict with itself."""
+    for command in load_commands(release, "directed", "workflows"):
         match command:
             case Submit():
                 digest = request_digest(command.spec, command.array, command.after)
@@ -124,24 +132,27 @@ def test_request_digests_are_unchanged(release: Release) -> None:
 
 def last_command_has_effect(release: Release, state: State, batch: Batch) -> bool:
     def digests_after(commands: tuple[Command, ...]) -> dict[str, bytes]:
-        copy = StateMachine(decode_snapshot(encode_snapshot(state.freeze())))
-        copy.apply(state.applied_index + 1, replace(batch, commands=commands))
-        return StateHasher(schema_of(newest_format(release))).digests(state_tables(copy.state))
+        machine = StateMachine(decode_snapshot(encode_snapshot(state.freeze())))
+        machine.apply(state.applied_index + 1, replace(batch, commands=commands))
+        return StateHasher(schema_of(newest_format(release))).digests(state_tables(machine.state))
 
     return digests_after(batch.commands) != digests_after(batch.commands[:-1])
 
 
-def test_every_command_changes_the_state_at_a_checkpoint(release: Release) -> None:
-    # An empty entry continues retries too, and there may be no newer format.
+def test_corpus_covers_every_command(release: Release) -> None:
+    """Every command type must change the state at some checkpoint, or the replay would not verify it."""
+    # These need only occur. An empty entry continues retries too, and there may be no newer format.
     stateless = {"CheckConsistency", "ContinueRetries", "RecordBackup", "UseFormat"}
     schema = schema_of(newest_format(release))
     missing = {name.removeprefix("tag of ") for name in schema if name.startswith("tag of ")}
     assert missing > stateless
-    for history in load(release, "directed"):
+
+    for history in load_histories(release, "directed"):
         machine = StateMachine()
         for entry in history.entries:
-            if entry.kind == "commands" and entry.digests and (batch := decode_batch(entry.data)).commands:
-                name = type(batch.commands[-1]).__name__
+            if entry.kind == "commands" and entry.digests:
+                batch = decode_batch(entry.data)
+                name = type(batch.commands[-1]).__name__ if batch.commands else ""
                 if name in missing and (
                     name in stateless or last_command_has_effect(release, machine.state, batch)
                 ):
@@ -150,27 +161,32 @@ def test_every_command_changes_the_state_at_a_checkpoint(release: Release) -> No
     assert not missing
 
 
-def test_every_kind_of_membership_change_is_replayed(release: Release) -> None:
-    logged = [
+def test_corpus_covers_every_membership_change_kind(release: Release) -> None:
+    payloads = [
         entry.data
-        for history in load(release, "random")
+        for history in load_histories(release, "random")
         for entry in history.entries
         if entry.kind == "membership"
     ]
-    kinds = {change.kind for data in logged if data for change in decode_conf_change(data)}
+    kinds = {change.kind for data in payloads if data for change in decode_conf_change(data)}
     schema = schema_of(newest_format(release))
     assert {f"{kind.name} {kind.value}" for kind in kinds} == set(schema["MembershipChangeKind"])
-    assert b"" in logged, "no history leaves a joint configuration"
+    assert b"" in payloads, "no history leaves a joint configuration"
 
 
-def test_every_reason_code_of_the_rules_reaches_a_checkpoint(release: Release) -> None:
-    released = inspect.getsource(ReasonCode).partition(f"# Since format {newest_format(release) + 1}")[0]
-    source = "".join(path.read_text() for path in Path(rules.__file__).parent.glob("*.py"))
-    codes = {
+def test_corpus_covers_every_reason_code(release: Release) -> None:
+    released_enum_source = inspect.getsource(ReasonCode).partition(
+        f"# Since format {newest_format(release) + 1}"
+    )[0]
+    rules_source = "".join(path.read_text() for path in Path(rules.__file__).parent.glob("*.py"))
+    expected_codes = {
         ReasonCode[name].value
-        for name in re.findall(r"(?<!== )ReasonCode\.(\w+)", source)  # a comparison generates no reason
-        if f" {name} =" in released
+        for name in re.findall(r"(?<!== )ReasonCode\.(\w+)", rules_source)  # a comparison generates no reason
+        if f" {name} =" in released_enum_source
     }
-    assert codes
-    stored = {text for history in load(release, *FAST_GROUPS, SLOW_GROUP) for text in history.strings}
-    assert not codes - stored
+    assert expected_codes
+
+    corpus_strings = {
+        text for history in load_histories(release, *FAST_GROUPS, SLOW_GROUP) for text in history.strings
+    }
+    assert not expected_codes - corpus_strings

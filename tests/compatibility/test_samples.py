@@ -20,7 +20,7 @@ from tests.compatibility.releases import Release, release_fixture
 release = release_fixture(write_samples, level=pytest.mark.ci)
 
 
-def test_old_calls_return_the_same_results(
+def test_released_calls_return_same_results(
     release: Release, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     pickles = release.load("pickles")
@@ -28,7 +28,7 @@ def test_old_calls_return_the_same_results(
     assert results == pickles["results"]
 
 
-def test_old_failure_carries_its_exception_and_warnings(
+def test_released_failure_decodes_with_exception_and_warnings(
     release: Release, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(call_warnings, "_issued_subjects", set())  # each release sends the same warning
@@ -36,23 +36,24 @@ def test_old_failure_carries_its_exception_and_warnings(
     with pytest.warns(UserWarning, match="a warning from the task"):
         packages = call_warnings.issue(failure)
     assert packages == ({"late": ("late", "1.0")}, "n1", False)
+
     error = pickling.load_error("t1", failure)
     assert isinstance(error, errors.TaskFailed)
     assert vars(error) == vars(errors.TaskFailed("failed", "retry"))
     assert error.hint == "retry"
 
 
-def test_new_pickles_use_the_old_names(release: Release) -> None:
+def test_current_pickles_use_released_names(release: Release) -> None:
     assert run_submitter()["names"] == release.load("pickles")["names"]
 
 
 @pytest.mark.ci
-def test_pickles_name_only_tasks_and_errors() -> None:
+def test_pickles_reference_only_tasks_and_errors_packages() -> None:
     modules = {name.partition(":")[0] for name in run_submitter()["names"]}
     assert {".".join(module.split(".")[:2]) for module in modules} == {"raftd.tasks", "raftd.errors"}
 
 
-def test_exported_classes_pickle_by_their_public_names() -> None:
+def test_exported_classes_pickle_by_public_name() -> None:
     exports = [getattr(raftctl, name) for name in raftctl.__all__]
     data = dump_result([export for export in exports if isinstance(export, type)])
     assert set(re.findall(rb"raft(?:d|ctl)\.\w+", data)) == {b"raftd.errors", b"raftd.tasks"}
@@ -76,12 +77,12 @@ def test_submission_pickles_without_private_names(options: dict[str, Any]) -> No
 
 
 def test_option_error_pickles_without_private_names() -> None:
-    with pytest.raises(TypeError) as raised:
+    with pytest.raises(TypeError) as exc_info:
         raftctl.Submission("shell", "echo hello")
-    assert b"raftctl." not in dump_result(raised.value)
+    assert b"raftctl." not in dump_result(exc_info.value)
 
 
-def test_encrypted_runtime_environment(release: Release, tmp_path: Path) -> None:
+def test_released_runtime_env_is_decrypted(release: Release, tmp_path: Path) -> None:
     variables, blob = release.load("messages")["environment"]
     (tmp_path / "digest").write_text(blob)
     environment = runtime_env.read(variables, "digest", tmp_path.joinpath)
@@ -89,12 +90,12 @@ def test_encrypted_runtime_environment(release: Release, tmp_path: Path) -> None
     assert (environment.cwd, environment.env) == ("/project", {b"A": b"1"})
 
 
-def test_forwarded_output(release: Release) -> None:
+def test_released_call_output_is_decoded(release: Release) -> None:
     messages = call_output.Decoder().feed(bytes.fromhex(release.load("messages")["output"]))
     assert call_output.plain_text(messages) == b"INFO:app:hello\n" + b"x" * 5_000
 
 
-def test_attempt_token(release: Release) -> None:
+def test_released_attempt_token_is_verified(release: Release) -> None:
     token_verifier, token = release.load("messages")["token"]
     assert attempt_tokens.derive_token(b"secret", bytes.fromhex(token_verifier), 7, "1.2") == token
     assert attempt_tokens.verify(token, bytes.fromhex(token_verifier))

@@ -82,26 +82,25 @@ def test_surface_matches_snapshot() -> None:
     assert surface.describe() == surface.SNAPSHOT.read_text(), hint
 
 
-def test_types_in_public_signatures_and_fields_are_public() -> None:
-    private = set()
+def test_public_annotations_use_only_public_types() -> None:
+    private_types = set()
     for name, declaration in public_declarations():
         hints = get_type_hints(declaration, localns={"TaskFiles": CLASSES["TaskFiles"]})  # imported lazily
         if isinstance(declaration, type):
             hints = {field: hints.get(field) for field in inventory.attributes(declaration)}
         for key, annotation in hints.items():
             allowed = [*PUBLIC.values(), OPAQUE_TYPES.get(key)]
-            private |= {(name, key, cls.__name__) for cls in classes_in(annotation) if cls not in allowed}
-    assert not private
+            private_types |= {
+                (name, key, cls.__name__) for cls in classes_in(annotation) if cls not in allowed
+            }
+    assert not private_types
 
 
-def test_public_docstrings_name_only_exported_errors() -> None:
-    private = PRIVATE_ERRORS | {"CliError", "UsageError"}
-    assert not [
-        (name, word)
-        for name, declaration in public_declarations()
-        for word in re.findall(r"\w+", declaration.__doc__ or "")
-        if word in private
-    ]
+def test_public_docstrings_mention_only_exported_errors() -> None:
+    private_errors = PRIVATE_ERRORS | {"CliError", "UsageError"}
+    for name, declaration in public_declarations():
+        identifiers = set(re.findall(r"\w+", declaration.__doc__ or ""))
+        assert not identifiers & private_errors, name
 
 
 def test_error_codes_are_unique() -> None:
@@ -110,20 +109,17 @@ def test_error_codes_are_unique() -> None:
 
 
 def test_guides_examples_and_plugins_use_only_public_names() -> None:
-    assert not [
-        (str(path.relative_to(ROOT)), name)
-        for path in repository_files(*USER_FILES)
-        if path != RAFT_TEACHING_EXAMPLE
-        for name in find_private_names(path.read_text())
-    ]
+    for path in repository_files(*USER_FILES):
+        if path != RAFT_TEACHING_EXAMPLE:
+            assert not find_private_names(path.read_text()), path
 
 
-def test_python_reference_names_only_exported_classes() -> None:
+def test_python_reference_mentions_only_exported_classes() -> None:
     pages = repository_files("docs/reference/api.md", "docs/guide/python.md", "docs/reference/python.md")
     code = " ".join(span for page in pages for span in re.findall(r"`[^`\n]+`", page.read_text()))
     sources = repository_files("raftctl/client/**/*.py", "raftctl/errors.py", "raftd/spec/*.py")
-    defined = {name for path in sources for name in re.findall(r"(?m)^class (\w+)", path.read_text())}
-    assert defined.intersection(re.findall(r"\w+", code)) <= set(raftctl.__all__)
+    class_names = {name for path in sources for name in re.findall(r"(?m)^class (\w+)", path.read_text())}
+    assert class_names.intersection(re.findall(r"\w+", code)) <= set(raftctl.__all__)
 
 
 @pytest.mark.parametrize(

@@ -68,7 +68,8 @@ from tests.raftd.scheduler.world import SchedulerWorld
 CLIENT_STEPS = "api sdk json"
 STORAGE_STEPS = "snapshot hash"
 
-ROUTES: dict[type[Struct], dict[str, str]] = {
+# Record type -> space-separated field names -> the steps that must preserve them.
+FIELD_STEPS: dict[type[Struct], dict[str, str]] = {
     TaskSpec: {
         "kind args env name priority retries run_timeout_ms queue_timeout_ms require slots owner files "
         "outputs inputs": (f"log digest {STORAGE_STEPS} packed {CLIENT_STEPS}"),
@@ -137,9 +138,8 @@ ROUTES: dict[type[Struct], dict[str, str]] = {
     members.Member: {"name store_id address voter": f"log {STORAGE_STEPS}"},
 }
 
-# Fields that ``test_a_field_is_kept_while_its_record_changes`` does not check: those that may change after a record was
-# created, and those that refer to other records.
-MOVED: dict[type[Struct], str] = {
+# Fields that may change after a record was created, or that refer to other records.
+MUTABLE_FIELDS: dict[type[Struct], str] = {
     Task: "id job_id state not_before_ms attempts failures "
     "crashes uncharged_attempts result reason finished_at_ms changed_index "
     "after output_files stored schedule upstream_failed attempts_before_retry input_waits oom_limits",
@@ -151,8 +151,8 @@ MOVED: dict[type[Struct], str] = {
     "waiting added_slots finished_at_ms invitation revocation stopped evict_at_ms down_at_ms",
 }
 
-# Small values that are tested only as parts of the records in `ROUTES`.
-PARTS = {
+# Small values that are tested only as parts of the records in `FIELD_STEPS`.
+NESTED_RECORDS = {
     FencingToken,
     BlobRef,
     model.OomLimit,
@@ -172,8 +172,8 @@ def field_names(record: type[Struct]) -> list[str]:
     return [field.name for field in fields(record)]
 
 
-def routes() -> Iterator[tuple[type[Struct], str, str]]:
-    for record, groups in ROUTES.items():
+def propagation_cases() -> Iterator[tuple[type[Struct], str, str]]:
+    for record, groups in FIELD_STEPS.items():
         for names, steps in groups.items():
             yield from ((record, name, step) for name in names.split() for step in steps.split())
 
@@ -188,48 +188,56 @@ def record_types(module: types.ModuleType) -> list[type[Struct]]:
     ]
 
 
-def test_every_field_of_every_record_has_a_route() -> None:
-    shared = [import_module(module.name) for module in iter_modules(raftd.spec.__path__, "raftd.spec.")]
-    records: set[Any] = {AttemptStats, *chain.from_iterable(map(record_types, (model, members, *shared)))}
-    records -= {*PARTS, Record, SparseRecord}
-    assert records == set(ROUTES)
+def test_every_record_field_is_listed() -> None:
+    spec_modules = [import_module(module.name) for module in iter_modules(raftd.spec.__path__, "raftd.spec.")]
+    records: set[Any] = {
+        AttemptStats,
+        *chain.from_iterable(map(record_types, (model, members, *spec_modules))),
+    }
+    records -= {*NESTED_RECORDS, Record, SparseRecord}
+    assert records == set(FIELD_STEPS)
     for record in records:
-        listed = " ".join(ROUTES[record]).split()
-        assert sorted(listed) == sorted(field_names(record)), f"{record.__name__}: list each field once"
+        listed_names = " ".join(FIELD_STEPS[record]).split()
+        assert sorted(listed_names) == sorted(field_names(record)), f"{record.__name__}: list each field once"
 
 
 @pytest.mark.parametrize(
-    ("record", "name", "step"), [*routes()], ids=lambda part: getattr(part, "__name__", part)
+    ("record", "name", "step"), [*propagation_cases()], ids=lambda part: getattr(part, "__name__", part)
 )
-def test_a_field_is_kept_by_each_step(record: type[Struct], name: str, step: str) -> None:
-    plain = PLAIN[record]
-    changed = with_changed_field(plain, name)
-    send = STEPS[step]
-    assert send(wrap_in_record(plain)) != send(wrap_in_record(changed)), (
+def test_step_preserves_field(record: type[Struct], name: str, step: str) -> None:
+    original = BASE_RECORDS[record]
+    changed = with_changed_field(original, name)
+    convert = STEPS[step]
+    assert convert(wrap_in_record(original)) != convert(wrap_in_record(changed)), (
         f"{step} omits {record.__name__}.{name}"
     )
 
 
-def kept_fields() -> Iterator[tuple[type[Struct], str]]:
-    for record, moved in MOVED.items():
-        yield from ((record, name) for name in field_names(record) if name not in moved.split())
+def immutable_fields() -> Iterator[tuple[type[Struct], str]]:
+    for record, mutable in MUTABLE_FIELDS.items():
+        yield from ((record, name) for name in field_names(record) if name not in mutable.split())
 
 
 @pytest.mark.parametrize(
-    ("record", "name"), [*kept_fields()], ids=lambda part: getattr(part, "__name__", part)
+    ("record", "name"), [*immutable_fields()], ids=lambda part: getattr(part, "__name__", part)
 )
-def test_a_field_is_kept_while_its_record_changes(record: type[Struct], name: str) -> None:
-    """When a task changes its state, only the fields in ``MOVED`` may change in the task, its job and its node."""
+def test_state_transitions_preserve_immutable_field(record: type[Struct], name: str) -> None:
+    """Run a task through its lifecycle, and check a field of the task, its attempt, its job or its node."""
     world = SchedulerWorld(["n1"])
-    first = world.submit()
-    task_id = world.submit_after(Dependency(first), count=1).first_task_id
+    upstream_id = world.submit()
+    task_id = world.submit_after(Dependency(upstream_id), count=1).first_task_id
 
-    def records() -> dict[type, Any]:
-        task, job, node = world.task(task_id), world.state.jobs[1], world.state.nodes["n1"]
-        return {Task: task, Job: job, model.Node: node, Attempt: task.attempts[-1] if task.attempts else None}
+    def get_records() -> dict[type, Any]:
+        task = world.task(task_id)
+        return {
+            Task: task,
+            Job: world.state.jobs[1],
+            model.Node: world.state.nodes["n1"],
+            Attempt: task.attempts[-1] if task.attempts else None,
+        }
 
-    def change() -> object:
-        changed = with_changed_field(records()[record], name)
+    def set_field() -> object:
+        changed = with_changed_field(get_records()[record], name)
         task = world.task(task_id)
         match changed:
             case Task():
@@ -243,34 +251,40 @@ def test_a_field_is_kept_while_its_record_changes(record: type[Struct], name: st
         world.machine.state = State.thaw(world.state.freeze())  # no rule changes a name, so rebuild its index
         return getattr(changed, name)
 
-    value = None if record is Attempt else change()
-    world.run(first)  # the dependency of the task has ended, so the task is pending
-    second = world.submit()
-    world.occupy(second)
+    # An attempt does not exist until the task is prefetched, so its field is set later.
+    expected = None if record is Attempt else set_field()
+    world.run(upstream_id)  # unblocks the task
+    blocker_id = world.submit()
+    world.occupy(blocker_id)
     world.prefetch(task_id)
-    value = change() if record is Attempt else value
-    world.end(second)  # this frees the slot, and the task that is reserved for the slot starts
+    if record is Attempt:
+        expected = set_field()
+
+    world.end(blocker_id)  # frees the slot, so the prefetched task starts
     world.stop(task_id, StopReason.DRAINED)
-    world.end(task_id, AttemptOutcome.CANCELLED)  # this returns the task to the queue
+    world.end(task_id, AttemptOutcome.CANCELLED)  # requeues the task
     world.cancel(task_id)
-    assert records()[Task].state is TaskState.CANCELLED
-    assert getattr(records()[record], name) == value, f"a change of state loses {record.__name__}.{name}"
+
+    assert get_records()[Task].state is TaskState.CANCELLED
+    assert getattr(get_records()[record], name) == expected, (
+        f"a state transition lost {record.__name__}.{name}"
+    )
 
 
 @previous_format()
-def test_every_number_of_the_state_is_in_snapshots() -> None:
+def test_snapshot_preserves_integer_state_fields() -> None:
     for name in State.__slots__:
         state = State()
         before = b"".join(encode_snapshot(state.freeze()))
         if isinstance(getattr(state, name), int):
             value = FORMAT - 1 if name == "format" else 7
             setattr(state, name, value)
-            slices = b"".join(encode_snapshot(state.freeze()))
-            assert slices != before, f"a snapshot loses {name}"
-            assert getattr(decode_snapshot([slices]), name) == value
+            snapshot = b"".join(encode_snapshot(state.freeze()))
+            assert snapshot != before, f"a snapshot loses {name}"
+            assert getattr(decode_snapshot([snapshot]), name) == value
 
 
-def test_every_command_is_decoded_unchanged() -> None:
+def test_every_command_round_trips() -> None:
     for command in get_args(commands.Command):
         value = populate(command, only_required=True)
         for name in field_names(command):
@@ -280,39 +294,43 @@ def test_every_command_is_decoded_unchanged() -> None:
             assert decode_batch(encode_batch(batch)) == batch, f"{command.__name__}.{name}"
 
 
-def test_a_membership_change_is_decoded_unchanged() -> None:
+def test_membership_change_round_trips() -> None:
     change = populate(commands.MembershipChange)
     assert decode_conf_change(encode_conf_change((change,))) == (change,)
 
 
-def test_every_field_of_a_submission_except_its_runtime_env_is_in_the_command() -> None:
-    """The client sends the directory and the environment, so that they are not in the log. It also checks braces."""
-    apart = {"cwd", "env", "inherit_env", "literal_braces"}
+def test_submit_command_preserves_submission_fields() -> None:
+    # The runtime environment is sent outside the log, and only the client checks braces.
+    excluded = {"cwd", "env", "inherit_env", "literal_braces"}
     hints = typing.get_type_hints(Submission)
-    given: dict[str, Any] = {
+    sample_values: dict[str, Any] = {
         "array": ArrayRange(3, 9),
         "after": (models.Dependency("j4"),),
         "each": ArrayRange.each([1]),
     }
-    given |= dict.fromkeys(("run_timeout", "queue_timeout", "delay", "grace"), 1.5)
-    given |= {"mem": "8G", "gpus": 0.5, "limits": {"db": 2}, "cron": "30 2 * * *"}
-    for name in {field.name for field in fields(Submission)} - apart:
-        plain = Submission("noop", ["{}"], request_id="r", array="0-1" if name.startswith("max_") else None)
-        other = given.get(name)
-        changed = replace(plain, **{name: other or different_value(hints[name], getattr(plain, name))})
-        assert to_command(plain) != to_command(changed), f"a submission omits {name}"
-        [in_graph] = wire.encode_graph(Graph({"a": Submission("noop")}), [wire.LinkedTask(changed)]).tasks
-        assert in_graph.submission == wire.encode_submission(changed), f"a graph omits {name}"
+    sample_values |= dict.fromkeys(("run_timeout", "queue_timeout", "delay", "grace"), 1.5)
+    sample_values |= {"mem": "8G", "gpus": 0.5, "limits": {"db": 2}, "cron": "30 2 * * *"}
+
+    for name in {field.name for field in fields(Submission)} - excluded:
+        original = Submission(
+            "noop", ["{}"], request_id="r", array="0-1" if name.startswith("max_") else None
+        )
+        value = sample_values.get(name) or different_value(hints[name], getattr(original, name))
+        changed = replace(original, **{name: value})
+        assert to_command(original) != to_command(changed), f"a submission omits {name}"
+
+        [graph_task] = wire.encode_graph(Graph({"a": Submission("noop")}), [wire.LinkedTask(changed)]).tasks
+        assert graph_task.submission == wire.encode_submission(changed), f"a graph omits {name}"
 
 
-# --- the steps -------------------------------------------------------------------------------------------------------
+# --- steps -----------------------------------------------------------------------------------------------------------
 
 
 def to_command(submission: Submission) -> commands.Submit:
     return decode_submission(wire.encode_submission(submission), created_ms=0)
 
 
-def state_with(record: Any) -> State:
+def make_state_with(record: Any) -> State:
     state = State()
     match record:
         case Task():
@@ -358,10 +376,10 @@ def through_log(record: Any) -> object:
 
 
 def through_snapshot(record: Any) -> object:
-    frozen = state_with(record).freeze()
-    slices = b"".join(encode_snapshot(frozen))
-    assert decode_snapshot([slices]).freeze() == frozen
-    return slices
+    frozen = make_state_with(record).freeze()
+    snapshot = b"".join(encode_snapshot(frozen))
+    assert decode_snapshot([snapshot]).freeze() == frozen
+    return snapshot
 
 
 def through_packing(task: Task) -> object:
@@ -394,7 +412,7 @@ STEPS: dict[str, Callable[[Any], object]] = {
     "log": through_log,
     "digest": lambda task: request_digest(task.spec, None, task.after),
     "snapshot": through_snapshot,
-    "hash": lambda record: state_hash(state_with(record)),
+    "hash": lambda record: state_hash(make_state_with(record)),
     "packed": through_packing,
     "api": through_api,
     "sdk": through_sdk,
@@ -418,7 +436,8 @@ def different_value(hint: Any, current: object = None) -> Any:
         return items if items != current else items + items
     if isinstance(hint, type):
         if issubclass(hint, Enum):
-            return next(member for member in [*[*hint][1:], *hint] if member is not current)
+            first, *others = hint  # the first member is usually the default
+            return next(member for member in [*others, first] if member is not current)
         if issubclass(hint, Struct):
             return populate(hint)
         if hint is bool:
@@ -426,12 +445,13 @@ def different_value(hint: Any, current: object = None) -> Any:
         if hint is int:
             return 7 if current != 7 else 8
         if hint is str:
-            return "ab" * 32 if isinstance(current, str) and len(current) == 64 else f"{current}-other"
+            is_digest = isinstance(current, str) and len(current) == 64
+            return "ab" * 32 if is_digest else f"{current}-other"
         if hint is bytes:
             return b"other"
     if origin is not None and issubclass(origin, typing.cast(type, typing.Mapping)):
         return {"name": "value"}
-    raise TypeError(f"this test knows no value of type {hint!r}")
+    raise TypeError(f"no sample value for type {hint!r}")
 
 
 def with_changed_field(record: Any, name: str) -> Any:
@@ -446,7 +466,7 @@ def populate(record: type[Struct], *, only_required: bool = False) -> Any:
     hints = typing.get_type_hints(record)
     names = [field.name for field in fields(record) if not only_required or field.required]
     values = {name: different_value(hints[name]) for name in names}
-    if "digest" in values and record in PARTS:
+    if "digest" in values and record in NESTED_RECORDS:
         values["digest"] = "cd" * 32
     return record(**values)
 
@@ -457,7 +477,7 @@ TASK = Task(1, TaskSpec("noop"), TaskState.PENDING, None, None, "r", 5, 0, (), 0
 MEMBER = members.Member("n1", 1, "a:1")
 BOOTSTRAP = members.Bootstrap(1, 1, (MEMBER,))
 
-PLAIN: dict[type, Any] = {
+BASE_RECORDS: dict[type, Any] = {
     TaskSpec: TASK.spec,
     Task: TASK,
     Attempt: ATTEMPT,

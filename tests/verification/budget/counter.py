@@ -48,9 +48,8 @@ def count_bytecodes() -> Iterator[Counter[str]]:
     """Yield a counter, keyed by ``ROLE FILE FUNCTION``, that is filled when the block exits."""
     counts: Counter[str] = Counter()
     cells: list[tuple[str, list[int]]] = []
-    tracers: dict[
-        tuple[str, int], tuple[Tracer | None, CodeType]
-    ] = {}  # keeps the code object alive, so that its id stays unique
+    # Each value keeps its code object alive, so that the id in the key stays unique.
+    tracers: dict[tuple[str, int], tuple[Tracer | None, CodeType]] = {}
 
     def make_tracer(code: CodeType) -> Tracer | None:
         if not (name := _display_name(code)):
@@ -69,7 +68,8 @@ def count_bytecodes() -> Iterator[Counter[str]]:
             tracers[key] = make_tracer(frame.f_code), frame.f_code
         if tracer := tracers[key][0]:
             frame.f_trace = tracer  # Python 3.13 needs this before the next line
-            frame.f_trace_opcodes, frame.f_trace_lines = True, False
+            frame.f_trace_opcodes = True
+            frame.f_trace_lines = False
         return tracer
 
     sys._getframe().f_trace_opcodes = True  # otherwise Python 3.12 reports no bytecodes

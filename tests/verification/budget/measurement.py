@@ -24,13 +24,13 @@ TOLERANCE = 0.05
 ROLES = ("leader", "followers", "slots", "client")
 
 WORKLOADS = {
-    "call": (10, "one call at a time"),
-    "submit_loop": (200, "a call in a loop of submit"),
-    "map": (300, "a call of map"),
-    "program": (10, "one program at a time"),
-    "array": (200, "a program of an array"),
-    "commit": (10, "one commit at a time"),
-    "commits": (512, "a commit, 256 callers"),
+    "call": (10, "sequential call"),
+    "submit_loop": (200, "call in a submit loop"),
+    "map": (300, "map item"),
+    "program": (10, "sequential program"),
+    "array": (200, "job array element"),
+    "commit": (10, "sequential commit"),
+    "commits": (512, "commit with 256 callers"),
 }
 """``workloads.Workloads`` method -> (iteration count, title)."""
 
@@ -83,7 +83,7 @@ def _run_harness(counts: list[str], code: str) -> list[bytes]:
         if not modules:
             raise MeasurementError(f"{code} has no budget harness")
         # Tasks carry their submitter's environment, so use a fixed one.
-        env = {f"VARIABLE_{number}": "a usual value" for number in range(30)}
+        env = {f"VARIABLE_{number}": "typical value" for number in range(30)}
         env |= {"HOME": home, "PATH": home, "PYTHONPATH": f"{packages}:{harness}", "PYTHONHASHSEED": "0"}
         return _run([sys.executable, "-m", modules[0], *counts], env, home).splitlines()
 
@@ -112,7 +112,7 @@ def write_budget(costs: dict[str, Cost]) -> None:
             budget[name] = round(cost.bytecodes())
     lines = [f"{name} = {bytecodes}\n" for name, bytecodes in budget.items()]
     BUDGET_FILE.write_text(
-        "".join(["# Bytecodes for each work. `scripts/budget --save` writes this file.\n", *lines])
+        "".join(["# Bytecodes per operation. `scripts/budget --save` writes this file.\n", *lines])
     )
 
 
@@ -138,10 +138,13 @@ def report_overruns(costs: dict[str, Cost], budget: Mapping[str, float]) -> str:
     overruns = [name for name, limit in budget.items() if costs[name].bytecodes() > limit * (1 + TOLERANCE)]
     if not overruns:
         return ""
+
+    lines = []
     try:
-        before, lines = measure_baseline(overruns), []
+        before = measure_baseline(overruns)
     except MeasurementError as error:
-        before, lines = {}, [f"cannot count the baseline: {error}"]
+        before = {}
+        lines.append(f"cannot measure the baseline: {error}")
     for name in overruns:
         current = costs[name].bytecodes()
         lines.append(

@@ -73,14 +73,17 @@ class Pipe:
 class _Endpoint:
     """Base class for both sides of an RPC."""
 
-    def __init__(self, reading: Pipe, writing: Pipe, decode: Any, encode: Any) -> None:
-        self._reading, self._writing, self._decode, self._encode = reading, writing, decode, encode
+    def __init__(self, inbound: Pipe, outbound: Pipe, decode: Any, encode: Any) -> None:
+        self._inbound = inbound
+        self._outbound = outbound
+        self._decode = decode
+        self._encode = encode
 
     async def read(self) -> Any:
-        return await self._reading.read(self._decode)
+        return await self._inbound.read(self._decode)
 
     async def write(self, message: Any) -> None:
-        await self._writing.write(self._encode(message) if self._encode else message)
+        await self._outbound.write(self._encode(message) if self._encode else message)
 
     async def __aiter__(self) -> AsyncIterator[Any]:
         while (message := await self.read()) is not grpc.aio.EOF:
@@ -109,7 +112,7 @@ class _Context(_Endpoint):
         return self._call.timeout_s
 
     def add_done_callback(self, callback: Any) -> None:
-        self._call._serving.add_done_callback(callback)
+        self._call._server_task.add_done_callback(callback)
 
     async def send_initial_metadata(self, metadata: Any) -> None:
         self._call.first_metadata.set_result(grpc.aio.Metadata(*metadata))
@@ -126,14 +129,17 @@ class _Call(_Endpoint):
     ) -> None:
         self.requests, self.responses = Pipe(), Pipe()
         super().__init__(self.responses, self.requests, decode, encode)
-        self.channel, self.metadata, self.timeout_s = channel, options.get("metadata"), options.get("timeout")
+        self.channel = channel
+        self.metadata = options.get("metadata")
+        self.timeout_s = options.get("timeout")
         self.first_metadata = asyncio.get_running_loop().create_future()
         server = _servers[channel.address]
-        self._serving = asyncio.create_task(
+        self._server_task = asyncio.create_task(
             self._serve(server, method, request), context=server.context.copy()
         )
-        self._serving.add_done_callback(lambda _: self.responses.close())
-        self.cancel, self.done = self._serving.cancel, self._serving.done
+        self._server_task.add_done_callback(lambda _: self.responses.close())
+        self.cancel = self._server_task.cancel
+        self.done = self._server_task.done
 
     async def _serve(self, server: _Server, method: str, request: Any) -> None:
         handler = await server.handler(SimpleNamespace(method=method, invocation_metadata=self.metadata))
@@ -151,14 +157,14 @@ class _Call(_Endpoint):
     async def read(self) -> Any:
         message = await super().read()
         if message is grpc.aio.EOF:
-            self._serving.result()
+            self._server_task.result()
         return message
 
     def __await__(self) -> Generator[Any, None, Any]:
         return self.read().__await__()
 
     def add_done_callback(self, callback: Callable[[Any], object]) -> None:
-        self._serving.add_done_callback(lambda _: callback(self))
+        self._server_task.add_done_callback(lambda _: callback(self))
 
     async def done_writing(self) -> None:
         self.requests.close()
@@ -170,7 +176,7 @@ class _Call(_Endpoint):
         return await self.first_metadata
 
     async def code(self) -> grpc.StatusCode:
-        return grpc.StatusCode.CANCELLED if self._serving.cancelled() else grpc.StatusCode.OK
+        return grpc.StatusCode.CANCELLED if self._server_task.cancelled() else grpc.StatusCode.OK
 
     async def details(self) -> str:
         return ""

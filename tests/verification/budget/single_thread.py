@@ -45,7 +45,7 @@ async def _run_inline(executor: object, function: Callable[..., Any], *args: Any
 def replace(owner: object, **values: object) -> None:
     """Monkeypatch existing attributes for the rest of this process."""
     for name, value in values.items():
-        assert hasattr(owner, name), f"{owner} has no {name} any more"
+        assert hasattr(owner, name), f"{owner} has no attribute {name}"
         setattr(owner, name, value)
 
 
@@ -64,7 +64,8 @@ def simulate() -> asyncio.AbstractEventLoop:
 
 
 def _replace_clocks(selector: _Selector) -> None:
-    date_ns, boot_ns = time.time_ns() // 10**9 * 10**9, 10**12
+    wall_ns = time.time_ns() // 10**9 * 10**9  # rounded down to a whole second
+    boot_ns = 10**12
 
     def now_ns(_: int = 0) -> int:
         return boot_ns + selector.elapsed_ns
@@ -74,7 +75,7 @@ def _replace_clocks(selector: _Selector) -> None:
 
     replace(time, monotonic_ns=now_ns, perf_counter_ns=now_ns, clock_gettime_ns=now_ns)
     replace(time, monotonic=now_s, perf_counter=now_s)
-    replace(time, time_ns=lambda: date_ns + selector.elapsed_ns, time=lambda: time.time_ns() / 1e9)
+    replace(time, time_ns=lambda: wall_ns + selector.elapsed_ns, time=lambda: time.time_ns() / 1e9)
 
 
 def _replace_storage_threads(loop: asyncio.AbstractEventLoop) -> None:
@@ -103,7 +104,8 @@ def _replace_storage_threads(loop: asyncio.AbstractEventLoop) -> None:
 
 def _replace_client_threads(loop: asyncio.AbstractEventLoop) -> None:
     def use_shared_loop(thread: LoopThread) -> None:
-        thread.loop, thread.ident = loop, 0
+        thread.loop = loop
+        thread.ident = 0
 
     def wait(condition: Any, timeout: float | None = None) -> bool:
         """Run the loop until the condition is notified. Futures, events and queues all wait in this method."""
@@ -119,7 +121,7 @@ def _replace_client_threads(loop: asyncio.AbstractEventLoop) -> None:
 
     def forbid_start(thread: threading.Thread) -> None:
         raise AssertionError(
-            f"the thread {thread.name} would make the figures vary; replace it in {__file__}"
+            f"thread {thread.name} would make the counts nondeterministic; replace it in {__file__}"
         )
 
     replace(LoopThread, __init__=use_shared_loop, run=lambda _, coroutine: loop.run_until_complete(coroutine))

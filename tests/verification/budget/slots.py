@@ -51,7 +51,8 @@ class FakeSupervisor:
     """Fake ``SupervisorClient``."""
 
     def __init__(self, config: ExecutorConfig, pool: SlotPool) -> None:
-        self._config, self._pool = config.node, pool
+        self._config = config.node
+        self._pool = pool
         self._slots: list[asyncio.Task[None]] = []
         self.pid = 0
 

@@ -14,30 +14,44 @@ from tests.verification.budget import growth, measurement
 
 
 @pytest.mark.budget
-@pytest.mark.timeout(600)  # a failure, or another version of Python, needs a second count
-def test_no_work_exceeds_its_budget() -> None:
+@pytest.mark.timeout(600)  # a failure or another Python version also measures the baseline
+def test_workloads_stay_within_bytecode_budget() -> None:
     if report := measurement.report_overruns(measurement.measure(), measurement.read_budget()):
         pytest.fail(report, pytrace=False)
 
 
-def test_another_checkout_is_counted_by_its_own_harness(tmp_path: Path) -> None:
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    """A checkout with empty packages and no budget harness."""
     for package in ("raftd", "raftctl", "tests", "tests/verification", "tests/verification/budget"):
         (tmp_path / package).mkdir()
         (tmp_path / package / "__init__.py").touch()
+    return tmp_path
+
+
+def write_fake_harness(checkout: Path, bytecodes_by_function: dict[str, int]) -> None:
+    output = json.dumps({"functions": bytecodes_by_function, "messages": 0, "fsyncs": 0})
+    (checkout / "tests/verification/budget/workloads.py").write_text(f"print({output!r})")
+
+
+def test_measure_uses_harness_of_measured_checkout(checkout: Path) -> None:
+    write_fake_harness(checkout, {"leader loop.py run": 42})
+    costs = measurement.measure(["call"], str(checkout))
+    assert costs["call"].bytecodes() == 42
+
+
+def test_measure_fails_without_harness(checkout: Path) -> None:
     with pytest.raises(measurement.MeasurementError):
-        measurement.measure(["call"], str(tmp_path))
+        measurement.measure(["call"], str(checkout))
 
-    def count(functions: dict[str, int]) -> float:
-        output = json.dumps({"functions": functions, "messages": 0, "fsyncs": 0})
-        (tmp_path / "tests/verification/budget/workloads.py").write_text(f"print({output!r})")
-        return measurement.measure(["call"], str(tmp_path))["call"].bytecodes()
 
-    assert count({"leader loop.py run": 42}) == 42
+def test_measure_fails_if_no_bytecodes_are_counted(checkout: Path) -> None:
+    write_fake_harness(checkout, {})
     with pytest.raises(measurement.MeasurementError):
-        count({})
+        measurement.measure(["call"], str(checkout))
 
 
-def test_a_baseline_that_cannot_be_counted_is_an_error(
+def test_read_budget_fails_if_baseline_is_unavailable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(measurement, "BUDGET_PYTHON", (2, 7))
@@ -46,20 +60,22 @@ def test_a_baseline_that_cannot_be_counted_is_an_error(
         measurement.read_budget()
 
 
-def test_large_blobs_are_hashed_neither_more_nor_less_often() -> None:
-    """More costs time, and less means that a check is gone."""
+def test_large_blob_hash_count_is_unchanged() -> None:
+    """An extra pass costs time, and a missing one means that an integrity check was dropped."""
     assert measurement.count_hashes() == {"input": 7, "result": 8}
 
 
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
-def test_nodes_keep_nothing_for_each_task_once_their_limits_are_reached(tmp_path: Path) -> None:
+def test_memory_does_not_grow_under_steady_load(tmp_path: Path) -> None:
     rounds = 8
-    command, env = (
-        (sys.executable, "-m", growth.__name__, str(rounds)),
-        {**os.environ, "PYTHONPATH": str(measurement.ROOT)},
-    )
-    printed = subprocess.run(command, env=env, cwd=tmp_path, stdout=subprocess.PIPE, check=True).stdout
-    objects = [int(line) for line in printed.split()]
-    # The number varies by some hundreds. One object for each task, on only one of the nodes, would add 1,000.
-    assert objects[-1] - objects[2] < (rounds - 3) * growth.TASKS_PER_ROUND / 2, objects
+    warmup_rounds = 3
+    argv = [sys.executable, "-m", growth.__name__, str(rounds)]
+    env = {**os.environ, "PYTHONPATH": str(measurement.ROOT)}
+
+    output = subprocess.check_output(argv, env=env, cwd=tmp_path)
+
+    # The noise is a few hundred allocations. Leaking one object per task on a single node would add 1,000.
+    allocations = [int(line) for line in output.split()]
+    task_count = (rounds - warmup_rounds) * growth.TASKS_PER_ROUND
+    assert allocations[-1] - allocations[warmup_rounds - 1] < task_count / 2, allocations

@@ -81,7 +81,8 @@ class Workloads:
         single_thread.replace(modules, own_modules=lambda _: {}, own_path=list)
         self._servers = self._loop.run_until_complete(_start_cluster())
         endpoints = Endpoints(tuple(ADDRESSES.items()), TOKEN, get_signer(CLUSTER_ID).certificate.decode())
-        self._client, self._executor = Client(endpoints), RaftExecutor(cluster=endpoints)
+        self._client = Client(endpoints)
+        self._executor = RaftExecutor(cluster=endpoints)
 
     def call(self, count: int) -> None:
         for number in range(count):
@@ -121,7 +122,8 @@ class Workloads:
         workload(count)  # warm up connections, imports and caches
         # Always start at the same phase of the nodes' periodic background tasks.
         self._loop.run_until_complete(asyncio.sleep(2.1 - time.monotonic() % 2))
-        messages, fsyncs = memory_grpc.Pipe.sent_count, self._fsyncs()
+        messages = memory_grpc.Pipe.sent_count
+        fsyncs = self._fsyncs()
         with count_bytecodes() as functions:
             workload(count)
             self._loop.run_until_complete(self._wait_until_applied())
@@ -132,7 +134,7 @@ class Workloads:
         }
 
     def hashes(self, size_bytes: int) -> dict[str, float]:
-        """Return how many times each byte of a large blob is hashed between the client and a holder's slot."""
+        """Count how often each byte of a large blob is hashed between the client and a slot with a local replica."""
         from raftd.base import digests  # local import: the other workloads also run on older versions
 
         sizes: list[int] = []
@@ -148,7 +150,8 @@ class Workloads:
                 self._hash.update(data)
 
         single_thread.replace(digests, blake3=CountingHash)
-        blobs, run = self._servers[0].member.blobs, self._loop.run_until_complete
+        blobs = self._servers[0].member.blobs
+        run = self._loop.run_until_complete
         run(blobs.fetch(self._client.blobs.put(b"i" * size_bytes).digest))
         input_bytes = sum(sizes)
         result = run(self._servers[1].member.blobs.put(b"r" * size_bytes, 1))
@@ -184,8 +187,9 @@ def main() -> None:
             )
             print(json.dumps(result), flush=True)
             os._exit(0)  # the fakes do not support shutdown
-        if os.wait()[1]:
-            sys.exit(f"the work {name} has failed")
+        _, exit_status = os.wait()
+        if exit_status != 0:
+            sys.exit(f"workload {name} failed")
 
 
 if __name__ == "__main__":

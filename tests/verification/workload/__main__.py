@@ -25,11 +25,9 @@ def main(argv: list[str]) -> int:
     """Run the command line and return its exit code."""
     parser = argparse.ArgumentParser(
         prog="scripts/workload",
-        description="Run clients on a real cluster of five nodes that are killed, paused, cut off and restarted.",
+        description="Run clients on a real five-node cluster while nodes are killed, frozen and partitioned.",
     )
-    parser.add_argument(
-        "--seed", metavar="N", type=int, help="seed of the random choices (default: random, and printed)"
-    )
+    parser.add_argument("--seed", metavar="N", type=int, help="random seed (default: generated and printed)")
     parser.add_argument(
         "--for-s",
         metavar="S",
@@ -50,7 +48,7 @@ def main(argv: list[str]) -> int:
     parser.add_argument(
         "--mixed",
         action="store_true",
-        help="run mixed work instead, and also replace members and delete disks",
+        help="run the mixed workload instead, and also replace members and delete disks",
     )
     parser.add_argument(
         "--retention-s",
@@ -93,9 +91,8 @@ def _run_on_new_cluster(workload: Callable[[ProcessCluster], R], *options: str, 
             options += ("--config", str(home / "nodes.toml"))
         try:
             cluster.run("cluster", "up", "-n", "5", "--slots", "2", "--timeout", "80s", *options)
-            cluster.run(
-                "settings", "max_finished_tasks=1000000"
-            )  # otherwise `map` calls would evict the audited tasks
+            # With the default limit, `map` calls would evict the audited tasks.
+            cluster.run("settings", "max_finished_tasks=1000000")
             report = workload(cluster)
             passed = not report.failures
             return report

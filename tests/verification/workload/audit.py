@@ -41,6 +41,7 @@ another full lease. The value allows for a slow machine.
 """
 
 _TERMINAL_CHANGES = frozenset({"succeeded", "failed", "cancelled"})
+_CRASH_LIMIT = 5
 _NEVER = 1 << 62
 
 
@@ -121,7 +122,7 @@ class _Auditor:
             by_request[task.request_id][task.position] = task.task_id
         for request_id, task_ids in self._acknowledged.items():
             if len(task_ids) != self._params[request_id]["count"]:
-                yield f"{request_id} has {self._params[request_id]['count']} tasks, but was answered with {task_ids}"
+                yield f"{request_id} has {self._params[request_id]['count']} tasks, but the response lists {task_ids}"
             for position, task_id in enumerate(task_ids):
                 recorded_id = by_request[request_id].get(position)
                 if recorded_id != task_id:
@@ -133,7 +134,7 @@ class _Auditor:
         """Find tasks that never finished."""
         for task in self._final_tasks.values():
             if not task.state.terminal:
-                yield f"not ended: {task.task_id} of {task.request_id} is {task.state}"
+                yield f"unfinished: {task.task_id} of {task.request_id} is {task.state}"
 
     # --- executions ---------------------------------------------------------------------------------------------------
 
@@ -150,11 +151,11 @@ class _Auditor:
                 ):
                     yield f"one attempt ran twice: {task_id} {execution.token}"
                 if len(final_events) > 1 or (final_events and kinds[-1] not in FINAL_EVENTS):
-                    yield f"an attempt continued after its end: {task_id} {execution.token}: {kinds[-3:]}"
+                    yield f"attempt continued after finishing: {task_id} {execution.token}: {kinds[-3:]}"
             for earlier, later in pairwise(executions):
                 if earlier.lines[-1].position > later.lines[0].position:
-                    late_ms = (earlier.lines[-1].time_ns - later.lines[0].time_ns) / 1e6
-                    yield f"two attempts of {task_id} at once, for {late_ms:.0f} ms: {earlier.token} and {later.token}"
+                    overlap_ms = (earlier.lines[-1].time_ns - later.lines[0].time_ns) / 1e6
+                    yield f"attempts of {task_id} overlap by {overlap_ms:.0f} ms: {earlier.token} and {later.token}"
                 if not (earlier.token < later.token and earlier.attempt < later.attempt):
                     yield f"tokens of {task_id} decreased: {earlier.token}, then {later.token}"
 
@@ -199,9 +200,9 @@ class _Auditor:
         final_event = execution.final_event if execution is not None else ""
         match attempt.outcome:
             case AttemptOutcome.SUCCEEDED:
-                return "" if final_event == END else "the ledger has no end of it"
+                return "" if final_event == END else "no success in the ledger"
             case AttemptOutcome.FAILED:
-                return "" if final_event in (FAIL, DIE) else "the ledger has no failure of it"
+                return "" if final_event in (FAIL, DIE) else "no failure in the ledger"
             case AttemptOutcome.CRASHED if final_event == DIE:
                 return ""  # the workload told this task to kill its own process
             case AttemptOutcome.TIMED_OUT:
@@ -223,7 +224,7 @@ class _Auditor:
             case AttemptOutcome.LOST | AttemptOutcome.CRASHED:
                 return "" if self._overlaps_fault(attempt) else "its node had no fault"
             case _:
-                return "this outcome is unknown"
+                return "unknown outcome"
 
     def _check_final_state(self, task: TaskView, params: Mapping[str, Any]) -> Iterator[str]:
         if task.state is TaskState.CANCELLED and not self._was_cancelled(task):
@@ -238,7 +239,7 @@ class _Auditor:
         crashes = sum(
             attempt.outcome in (AttemptOutcome.LOST, AttemptOutcome.CRASHED) for attempt in task.attempts
         )
-        if task.state is TaskState.FAILED and failures <= params["retries"] and crashes < 5:
+        if task.state is TaskState.FAILED and failures <= params["retries"] and crashes < _CRASH_LIMIT:
             yield f"failed with retries left: {task.task_id} of {task.request_id}, {task.reason}"
 
     def _was_cancelled(self, task: TaskView) -> bool:
@@ -286,11 +287,11 @@ class _Auditor:
                     if condition == "any" and self._retries[upstream_id]:
                         continue  # the dependency may have been met before the retry
                     if self._started_before_finish(task.task_id, upstream_id):
-                        yield f"ran too soon: {task.task_id} depends on {name}, but started before {upstream_id} ended"
+                        yield f"early start: {task.task_id} depends on {name}, but ran before {upstream_id} finished"
                     if started_at.get(task.task_id, _NEVER) < finished_at.get(upstream_id, 0):
                         yield (
-                            f"recorded too soon: {task.task_id} depends on {name}, "
-                            f"but started before {upstream_id} ended"
+                            f"early running event: {task.task_id} depends on {name}, "
+                            f"but started before {upstream_id} finished"
                         )
             failed = [
                 name
@@ -355,25 +356,28 @@ class _Auditor:
     def find_watch_violations(self) -> Iterator[str]:
         """Find watch events that were reordered, duplicated or silently dropped."""
         changes = [event for event in self._events if event.kind == WATCH and event.response is not None]
-        gap = any(event.response is not None and event.response.get("gap") for event in changes)
+        has_gap = any(event.response is not None and event.response.get("gap") for event in changes)
         last_index = 0
         changes_by_task: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
         for event, index, change in self._watch_events():
             if index < last_index:
-                yield f"the watch went back from {last_index} to {index}"
+                yield f"watch index decreased from {last_index} to {index}"
             last_index = index
             if (index, change) in changes_by_task[event.subject]:
                 yield f"the watch reported {event.subject} twice: {change} at {index}"
             changes_by_task[event.subject].append((index, change))
-        for task in self._final_tasks.values() if not gap and changes else ():
-            seen = Counter(change for _, change in changes_by_task[task.task_id])
+
+        if has_gap or not changes:
+            return
+        for task in self._final_tasks.values():
+            actual = Counter(change for _, change in changes_by_task[task.task_id])
             # An attempt that was only prefetched is never reported as running, and has no start time.
             expected = {
                 "submitted": 1,
                 "running": sum(attempt.occupied_at_ms > 0 for attempt in task.attempts),
             }
             if (
-                any(seen[change] != count for change, count in expected.items())
-                or sum(seen[change] for change in _TERMINAL_CHANGES) != 1 + seen["requeued"]
+                any(actual[change] != count for change, count in expected.items())
+                or sum(actual[change] for change in _TERMINAL_CHANGES) != 1 + actual["requeued"]
             ):
-                yield f"wrong changes of {task.task_id} ({task.state}, {len(task.attempts)} attempts): {dict(seen)}"
+                yield f"wrong events for {task.task_id} ({task.state}, {len(task.attempts)} attempts): {dict(actual)}"

@@ -48,7 +48,11 @@ class OnlineChecker:
     def summary(self) -> str:
         """Summarize what has been checked so far."""
         with self._lock:
-            counts = {"tasks ended": len(self._finished), "scheduled runs": len(self._runs), **self._counts}
+            counts = {
+                "tasks finished": len(self._finished),
+                "scheduled runs": len(self._runs),
+                **self._counts,
+            }
         return ", ".join(f"{count:,} {label}" for label, count in counts.items())
 
     def record_acknowledged(self, task_ids: Iterable[str]) -> None:
@@ -56,7 +60,7 @@ class OnlineChecker:
         with self._lock:
             for task_id in task_ids:
                 if task_id in self._expected:
-                    self._on_violation(f"two requests got the id {task_id}")
+                    self._on_violation(f"duplicate task id: {task_id}")
                 self._expected.add(task_id)
 
     def record_scheduled(self, task_id: str, wall_ms: int) -> None:
@@ -64,20 +68,20 @@ class OnlineChecker:
         with self._lock:
             self._expected.add(task_id)
             if (first := self._runs.setdefault(wall_ms, task_id)) != task_id:
-                self._on_violation(f"two runs for the date {wall_ms}: {first} and {task_id}")
+                self._on_violation(f"duplicate scheduled run: {first} and {task_id} at {wall_ms}")
 
     def check_finished(self, task: TaskView, *, by_watch: bool = False) -> None:
         """Check a finished task. Reads may report it repeatedly, but the watch only once."""
         with self._lock:
             if by_watch:
                 if task.task_id in self._announced:
-                    self._on_violation(f"ended twice: {task}")
+                    self._on_violation(f"finished twice: {task}")
                 self._announced.add(task.task_id)
             first = self._finished.setdefault(task.task_id, task)
             if (first.state, _successful_tokens(first)) != (task.state, _successful_tokens(task)):
-                self._on_violation(f"different ends: {first}, then {task}")
+                self._on_violation(f"conflicting outcomes: {first}, then {task}")
             elif task.state is not TaskState.SUCCEEDED or len(_successful_tokens(task)) != 1:
-                self._on_violation(f"did not succeed once: {task}")
+                self._on_violation(f"did not succeed exactly once: {task}")
 
     def check_file(self, name: str, expected: bytes, actual: bytes | Exception) -> None:
         """Check the result of reading a file."""
@@ -93,7 +97,7 @@ class OnlineChecker:
 
     def check_pause(self, job_id: str, before: set[FencingToken], after: set[FencingToken]) -> None:
         """Check that a job started no attempts while it was paused."""
-        self.count("pauses of jobs")
+        self.count("job pauses")
         if after - before:
             self._on_violation(
                 f"started while paused: {job_id} has the new attempts {sorted(after - before)}"
@@ -120,7 +124,8 @@ class OnlineChecker:
                 self._on_violation(f"task missing from backup: {task_id}")
             elif task_id in outputs:
                 self.count("files checked in backups")
-                task, (name, digest) = tasks[task_id], outputs[task_id]
+                task = tasks[task_id]
+                name, digest = outputs[task_id]
                 files = {file: ref.digest for file, ref in task.output_files}
                 if task.state is not model.TaskState.SUCCEEDED:
                     self._on_violation(f"wrong state in backup: {task_id} is {task.state.name}")
@@ -130,30 +135,31 @@ class OnlineChecker:
     def finish(self, ledger: Ledger) -> None:
         """Check that all tasks finished, with outcomes that match the ledger."""
         for task_id in sorted(self._expected - self._finished.keys()):
-            self._on_violation(f"lost: {task_id} was acknowledged, but has not ended")
+            self._on_violation(f"lost: {task_id} was acknowledged, but never finished")
         for task_id in sorted(ledger.keys() - self._expected):
             self._on_violation(f"ran, but was not acknowledged: {task_id}")
         for task_id in sorted(self._expected & self._finished.keys()):
             executions = ledger.get(task_id, [])
-            self.count("repeated programs", len(executions[1:]))
+            self.count("re-executions", len(executions[1:]))
             lines = sorted(
                 (line.position, line.token) for execution in executions for line in execution.lines
             )
             tokens = [token for _, token in lines]
             if tokens != sorted(tokens):
-                self._on_violation(f"two attempts at once: {task_id}: {tokens}")
+                self._on_violation(f"overlapping attempts: {task_id}: {tokens}")
             last = [
                 (execution.token, [line.kind for line in execution.lines]) for execution in executions[-1:]
             ]
             if last != [(token, [START, END]) for token in _successful_tokens(self._finished[task_id])]:
-                self._on_violation(f"the ledger contradicts the end of {task_id}: {last}")
+                self._on_violation(f"outcome contradicts ledger: {task_id}: {last}")
 
     def check_growth(
-        self, group: str, samples: Sequence[Sample], for_s: float, *, enforced: bool
+        self, group: str, samples: Sequence[Sample], duration_s: float, *, enforced: bool
     ) -> list[str]:
         """Check for leaks by comparing mean usage in the run's last two quarters. Return report lines."""
         quarters = [
-            [sample for sample in samples if int(4 * sample.at_s / for_s) == quarter] for quarter in (2, 3)
+            [sample for sample in samples if int(4 * sample.at_s / duration_s) == quarter]
+            for quarter in (2, 3)
         ]
         if not all(quarters):
             if enforced:

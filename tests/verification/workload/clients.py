@@ -19,8 +19,7 @@ from msgspec.structs import replace
 
 from raftctl import AsyncClient, RaftExecutor
 from raftctl.base.arguments import to_ms
-from raftctl.client import models as m
-from raftctl.client import wire
+from raftctl.client import models, wire
 from raftctl.client.routing.rpc_errors import from_rpc_error
 from raftctl.client.submission import Submission
 from raftctl.discovery.endpoints import Endpoints
@@ -114,20 +113,20 @@ class SharedState:
     stopping: asyncio.Event = field(default_factory=asyncio.Event)
     requests: list[Request] = field(default_factory=list)
     finished: set[str] = field(default_factory=set)
-    unsuccessful: list[m.Task] = field(default_factory=list)
+    unsuccessful: list[models.Task] = field(default_factory=list)
     """The failures and cancellations that `watch` has observed, oldest first."""
 
     def acknowledged(self) -> list[Request]:
         """Return the acknowledged requests."""
         return [request for request in self.requests if request.task_ids]
 
-    def track(self, task: m.Task) -> None:
+    def track(self, task: models.Task) -> None:
         """Record a task's new state."""
         if task.state.terminal:
             self.finished.add(task.task_id)
         else:
             self.finished.discard(task.task_id)
-        if task.state in (m.TaskState.FAILED, m.TaskState.CANCELLED):
+        if task.state in (models.TaskState.FAILED, models.TaskState.CANCELLED):
             self.unsuccessful.append(task)
 
     def backlog(self) -> int:
@@ -141,72 +140,73 @@ class Client:
     def __init__(self, shared: SharedState, number: int) -> None:
         self._shared = shared
         self._name = f"c{number}"
-        self._random = Random(f"{shared.seed}/{self._name}")
+        self._rng = Random(f"{shared.seed}/{self._name}")
         self._request_count = 0
         self._channels: dict[str, aio.Channel] = {}
 
     async def run(self) -> None:
         """Send requests sequentially, with random think times."""
-        random, stopping = self._random, self._shared.stopping
+        rng = self._rng
+        stopping = self._shared.stopping
         try:
             async with AsyncClient(self._shared.endpoints, timeout=RPC_TIMEOUT_S) as client:
                 while not stopping.is_set():
                     with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(random.expovariate(1 / self._shared.pause_s)):
+                        async with asyncio.timeout(rng.expovariate(1 / self._shared.pause_s)):
                             await stopping.wait()
-                    await self._send_random_request(client, random.randrange(100))
+                    await self._send_random_request(client, rng.randrange(100))
         finally:
             await asyncio.gather(*(channel.close() for channel in self._channels.values()))
 
     async def _send_random_request(self, client: AsyncClient, roll: int) -> None:
         acknowledged = self._shared.acknowledged()
         # Favor recent requests, whose tasks are still changing.
-        recent = acknowledged[-20:] if self._random.random() < 0.8 else acknowledged
+        recent = acknowledged[-20:] if self._rng.random() < 0.8 else acknowledged
         if recent and roll < 40 and self._shared.backlog() >= MAX_BACKLOG:
             roll = 60  # the backlog is full: read instead of submitting
         if not recent or roll < 40:
             first = self._new_submission(recent)
-            similar = [
-                self._new_mergeable_submission(first) for _ in range(self._random.choice((0, 0, 0, 2)))
-            ]
+            similar = [self._new_mergeable_submission(first) for _ in range(self._rng.choice((0, 0, 0, 2)))]
             requests = [Request(submission) for submission in (first, *similar)]
             self._shared.requests += requests
             await asyncio.gather(*(self._submit(client, request) for request in requests))
         elif roll < 48:
             # Resend any client's request, possibly concurrently with the original. It must take effect only once.
-            await self._submit(client, self._random.choice(self._shared.requests[-20:]))
+            await self._submit(client, self._rng.choice(self._shared.requests[-20:]))
         elif roll < 50:
-            await self._submit_conflicting(client, self._random.choice(recent))
+            await self._submit_conflicting(client, self._rng.choice(recent))
         elif roll < 60:
-            await self._cancel(client, self._random.choice(recent))
+            await self._cancel(client, self._rng.choice(recent))
         elif roll < 80:
-            await self._read(client, self._random.choice(self._random.choice(recent).task_ids))
+            await self._read(client, self._rng.choice(self._rng.choice(recent).task_ids))
         elif roll < 90 and self._shared.unsuccessful:
-            await self._retry(client, self._random.choice(self._shared.unsuccessful[-10:]))
+            await self._retry(client, self._rng.choice(self._shared.unsuccessful[-10:]))
         else:
             await self._read_job(client, [request for request in recent if request.job_id])
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def _new_submission(self, candidates: Sequence[Request]) -> Submission:
-        random = self._random
+        rng = self._rng
         self._request_count += 1
-        first_ms, last_ms = _weighted_choice(random, DURATIONS_MS)
-        failing, dying = random.choice((0, 0, 0, 0, 0, 1, 2)), random.choice((0,) * 12 + (1,))
-        array, max_failures = None, None
-        if random.random() < 0.15:
-            array, max_failures = range(random.randrange(2, 8)), random.choice((None, None, 1))
-        duration_ms = random.randint(first_ms, last_ms)
-        size = _weighted_choice(random, SIZES)
+        min_ms, max_ms = _weighted_choice(rng, DURATIONS_MS)
+        failing = rng.choice((0, 0, 0, 0, 0, 1, 2))
+        dying = rng.choice((0,) * 12 + (1,))
+        array = max_failures = None
+        if rng.random() < 0.15:
+            array = range(rng.randrange(2, 8))
+            max_failures = rng.choice((None, None, 1))
+        duration_ms = rng.randint(min_ms, max_ms)
+        size = _weighted_choice(rng, SIZES)
         numbers = (duration_ms, failing, dying, size)
         return Submission(
-            random.choice(("workload",) * 7 + ("workload-isolated",)),
+            rng.choice(("workload",) * 7 + ("workload-isolated",)),
             (self._shared.ledger, *map(str, numbers)),
             stdin=(b"%d." % size * size)[:size],
-            priority=random.choice((0, 0, 0, 5)),
-            retries=random.choice((0, 1, 3)),
-            backoff=m.Backoff(20, 500),
-            run_timeout=random.choice((0,) * 9 + (1.5,)),
+            priority=rng.choice((0, 0, 0, 5)),
+            retries=rng.choice((0, 1, 3)),
+            backoff=models.Backoff(20, 500),
+            run_timeout=rng.choice((0,) * 9 + (1.5,)),
             array=array,
             max_failures=max_failures,
             after=self._choose_dependencies(candidates),
@@ -218,16 +218,18 @@ class Client:
         variant = self._new_submission(())
         return replace(first, args=variant.args, stdin=variant.stdin, request_id=variant.request_id)
 
-    def _choose_dependencies(self, candidates: Sequence[Request]) -> tuple[m.Dependency, ...]:
+    def _choose_dependencies(self, candidates: Sequence[Request]) -> tuple[models.Dependency, ...]:
         """Choose dependencies among recently acknowledged requests, which may be pending, running or finished."""
-        random = self._random
-        if not candidates or random.random() >= DEPENDENCY_PROBABILITY:
+        rng = self._rng
+        if not candidates or rng.random() >= DEPENDENCY_PROBABILITY:
             return ()
-        dependencies: dict[str, m.Dependency] = {}
-        for request in random.sample(candidates, min(len(candidates), random.choice((1, 1, 2, 3)))):
-            whole_job = bool(request.job_id) and random.random() < 0.5
-            target = request.job_id if whole_job else random.choice(request.task_ids)
-            dependencies[target] = m.Dependency(target, random.choice((m.Condition.OK, m.Condition.ANY)))
+        dependencies: dict[str, models.Dependency] = {}
+        for request in rng.sample(candidates, min(len(candidates), rng.choice((1, 1, 2, 3)))):
+            whole_job = bool(request.job_id) and rng.random() < 0.5
+            target = request.job_id if whole_job else rng.choice(request.task_ids)
+            dependencies[target] = models.Dependency(
+                target, rng.choice((models.Condition.OK, models.Condition.ANY))
+            )
         return tuple(dependencies.values())
 
     async def _submit(self, client: AsyncClient, request: Request) -> None:
@@ -267,8 +269,8 @@ class Client:
         self._record(SUBMIT, original.request_id, invoked_ns, params=request.params(), response=response)
 
     async def _cancel(self, client: AsyncClient, request: Request) -> None:
-        whole_job = bool(request.job_id) and self._random.random() < 0.5
-        target = request.job_id if whole_job else self._random.choice(request.task_ids)
+        whole_job = bool(request.job_id) and self._rng.random() < 0.5
+        target = request.job_id if whole_job else self._rng.choice(request.task_ids)
         invoked_ns = time.monotonic_ns()
         try:
             [cancelled] = await client.cancel(target, missing_ok=True)
@@ -284,13 +286,13 @@ class Client:
                 CANCEL, target, invoked_ns, response={"state": None if whole_job else cancelled.state}
             )
 
-    async def _retry(self, client: AsyncClient, task: m.Task) -> None:
+    async def _retry(self, client: AsyncClient, task: models.Task) -> None:
         """Retry a task or its job, resending the request until a response arrives.
 
         The request id depends only on the target, so clients also resend each other's retries, even after the task has
         finished again.
         """
-        target = task.job_id if task.job_id and self._random.random() < 0.5 else task.task_id
+        target = task.job_id if task.job_id and self._rng.random() < 0.5 else task.task_id
         params = {"request_id": f"retry-{target}"}
         while True:
             invoked_ns = time.monotonic_ns()
@@ -308,10 +310,10 @@ class Client:
     async def _read(self, client: AsyncClient, task_id: str) -> None:
         invoked_ns = time.monotonic_ns()
         try:
-            if self._random.random() < 0.5:
+            if self._rng.random() < 0.5:
                 task = await client.task(task_id)
             else:
-                task = await self._read_at(self._random.choice(self._shared.endpoints.addresses)[1], task_id)
+                task = await self._read_at(self._rng.choice(self._shared.endpoints.addresses)[1], task_id)
         except NotFound:
             self._record(READ, task_id, invoked_ns, response={"not_found": True})
         except Unavailable as error:
@@ -319,7 +321,7 @@ class Client:
         else:
             self._record(READ, task_id, invoked_ns, response={}, tasks=(TaskView.from_task(task),))
 
-    async def _read_at(self, address: str, task_id: str) -> m.Task:
+    async def _read_at(self, address: str, task_id: str) -> models.Task:
         """Read a task from a specific node. The SDK would use the leader, but follower reads must be correct too."""
         channel = self._channels.get(address)
         if channel is None:
@@ -337,7 +339,7 @@ class Client:
     async def _read_job(self, client: AsyncClient, requests: Sequence[Request]) -> None:
         if not requests:
             return
-        job_id = self._random.choice(requests).job_id
+        job_id = self._rng.choice(requests).job_id
         invoked_ns = time.monotonic_ns()
         try:
             tasks = [TaskView.from_task(task) async for task in client.tasks(job=job_id)]
@@ -377,7 +379,7 @@ async def map_in_chunks(shared: SharedState) -> None:
         while not shared.stopping.is_set():
             invoked_ns = time.monotonic_ns()
             results = await asyncio.to_thread(lambda: list(executor.map(hex, numbers)))
-            assert results == list(map(hex, numbers)), "map has returned wrong results"
+            assert results == list(map(hex, numbers)), "map returned wrong results"
             shared.history.record("mapper", MAP, "", invoked_ns, response={})
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(shared.stopping.wait(), MAP_PAUSE_S)
@@ -424,12 +426,12 @@ async def read_final_state(shared: SharedState) -> None:
         views = tuple(map(TaskView.from_task, tasks))
         shared.history.record("auditor", RECORD, "", invoked_ns, response={}, tasks=views)
         for task in tasks:
-            if task.state is m.TaskState.SUCCEEDED:
+            if task.state is models.TaskState.SUCCEEDED:
                 result = await client.result(task)
                 response = {"result": result.decode()}
                 shared.history.record("auditor", RESULT, task.task_id, time.monotonic_ns(), response=response)
 
 
-def _weighted_choice(random: Random, choices: Iterable[tuple[int, Any]]) -> Any:
+def _weighted_choice(rng: Random, choices: Iterable[tuple[int, Any]]) -> Any:
     weights, values = zip(*choices, strict=True)
-    return random.choices(values, weights)[0]
+    return rng.choices(values, weights)[0]

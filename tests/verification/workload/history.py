@@ -16,14 +16,20 @@ from typing import Any, TypeAlias
 
 from msgspec import to_builtins
 
-from raftctl.client import models as m
+from raftctl.client import models
 
 Json: TypeAlias = dict[str, Any]
 
-SUBMIT, CANCEL, RETRY, READ, WATCH, FAULT, RECORD, RESULT, MAP = (
-    "submit", "cancel", "retry", "read", "watch", "fault", "record", "result", "map",
-)  # fmt: skip
-"""Event kinds. RECORD is the final read of all tasks, and RESULT is one task's result."""
+# Event kinds
+SUBMIT = "submit"
+CANCEL = "cancel"
+RETRY = "retry"
+READ = "read"
+WATCH = "watch"
+FAULT = "fault"
+RECORD = "record"  # the final read of all tasks
+RESULT = "result"  # one task's result
+MAP = "map"
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,8 +37,8 @@ class AttemptView:
     """An attempt as a client saw it."""
 
     number: int
-    token: m.FencingToken
-    outcome: m.AttemptOutcome
+    token: models.FencingToken
+    outcome: models.AttemptOutcome
     node: str
     reason: str
     occupied_at_ms: int
@@ -47,7 +53,7 @@ class TaskView:
     task_id: str
     request_id: str
     position: int
-    state: m.TaskState
+    state: models.TaskState
     attempts: tuple[AttemptView, ...]
     reason: str
     changed_index: int
@@ -56,7 +62,7 @@ class TaskView:
     """The task or job whose outcome cancelled this task."""
 
     @staticmethod
-    def from_task(task: m.Task) -> TaskView:
+    def from_task(task: models.Task) -> TaskView:
         """Extract the task fields that the history records."""
         attempts = tuple(
             AttemptView(
@@ -91,13 +97,13 @@ class TaskView:
             AttemptView(
                 **{
                     **attempt,
-                    "token": m.FencingToken(*attempt["token"]),
-                    "outcome": m.AttemptOutcome(attempt["outcome"]),
+                    "token": models.FencingToken(*attempt["token"]),
+                    "outcome": models.AttemptOutcome(attempt["outcome"]),
                 }
             )
             for attempt in data["attempts"]
         )
-        return TaskView(**{**data, "attempts": attempts, "state": m.TaskState(data["state"])})
+        return TaskView(**{**data, "attempts": attempts, "state": models.TaskState(data["state"])})
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ from random import Random
 from typing import TypeVar
 
 from raftctl import AsyncClient
-from raftctl.client import models as m
+from raftctl.client import models
 from raftctl.client.submission import Graph, Submission
 from raftd.errors import Unavailable
 from tests.support.process_cluster import ProcessCluster
@@ -68,7 +68,7 @@ class JobReport:
         blocked = sum(bool(sample.waits_for) for sample in waiting)
         lines = [
             f"{self.plan}",
-            f"all ended after {self.duration_s:.1f} s; leaders killed: {', '.join(self.killed)}",
+            f"finished after {self.duration_s:.1f} s; leaders killed: {', '.join(self.killed)}",
             f"progress reports: {len(self.counts)}",
             f"explanations: {len(self.explanations)}, {len(waiting)} of unfinished tasks, {blocked} with dependencies",
         ]
@@ -99,7 +99,7 @@ class _Run:
     def __init__(self, plan: JobPlan, cluster: ProcessCluster, directory: Path, seed: int) -> None:
         self._plan = plan
         self._cluster = cluster
-        self._random = Random(seed)
+        self._rng = Random(seed)
         self._ledger = directory / "ledger"
         self._counts: list[ProgressSample] = []
         self._explanations: list[ExplanationSample] = []
@@ -113,7 +113,6 @@ class _Run:
         started_s = time.monotonic()
         async with AsyncClient(self._endpoints, timeout=SUBMIT_TIMEOUT_S) as client:
             job, graph = await self._submit(client)
-            finished = self._finished
             readers = [
                 asyncio.create_task(self._read_counts(job.job_id)),
                 asyncio.create_task(self._read_counts(graph.job_id)),
@@ -123,18 +122,19 @@ class _Run:
             killer = asyncio.create_task(self._kill_leaders(job.job_id))
             waits = [asyncio.create_task(self._wait(accepted.job_id)) for accepted in (job, graph)]
             commands = [
-                asyncio.create_task(self._wait_by_command(accepted.job_id)) for accepted in (job, graph)
+                asyncio.create_task(self._wait_with_cli(accepted.job_id)) for accepted in (job, graph)
             ]
             try:
                 async with asyncio.timeout(RUN_TIMEOUT_S):
                     await asyncio.gather(killer, *waits, *commands)
             finally:
-                finished.set()
-                for work in (killer, *waits, *commands):
-                    work.cancel()
+                self._finished.set()
+                for waiter in (killer, *waits, *commands):
+                    waiter.cancel()
             await asyncio.gather(*readers)
             duration_s = time.monotonic() - started_s
             tasks = [task for accepted in (job, graph) async for task in client.tasks(job=accepted.job_id)]
+
         after = build_diamonds(self._plan.graph_count)
         edges = {
             task_id: tuple(graph.task_ids[position] for position in positions)
@@ -147,19 +147,19 @@ class _Run:
             self._plan, duration_s, self._killed, self._counts, self._explanations, tuple(self._failures)
         )
 
-    async def _submit(self, client: AsyncClient) -> tuple[m.Accepted, m.Accepted]:
+    async def _submit(self, client: AsyncClient) -> tuple[models.Accepted, models.Accepted]:
         args = (str(self._ledger), "0", "0", "0", "0")
         array = range(self._plan.job_count)
         job = await client.submit(Submission("workload", args, array=array))
         submission = Submission("workload", args, priority=PRIORITY)
         # The root task runs for 3 s, which leaves time to request explanations for its dependents.
         first = Submission("workload", (args[0], "3000", *args[2:]), priority=PRIORITY)
-        conditions = (m.Condition.OK, m.Condition.ANY)
+        conditions = (models.Condition.OK, models.Condition.ANY)
         tasks = {
             str(key): replace(
                 submission if positions else first,
                 after=tuple(
-                    m.Dependency(str(position), self._random.choice(conditions)) for position in positions
+                    models.Dependency(str(position), self._rng.choice(conditions)) for position in positions
                 ),
             )
             for key, positions in enumerate(build_diamonds(self._plan.graph_count))
@@ -174,19 +174,19 @@ class _Run:
             job = await client.wait_job(job_id)
             self._counts.append(ProgressSample.from_response("wait", job))
             if job.finished != job.total:
-                self._failures.append(f"the wait for {job_id} returned before its end: {job}")
+                self._failures.append(f"wait_job returned before {job_id} finished: {job}")
 
-    async def _wait_by_command(self, job_id: str) -> None:
+    async def _wait_with_cli(self, job_id: str) -> None:
         """Run `raftctl job wait`, and check that the job has finished when it exits."""
-        outcome = await asyncio.to_thread(self._job_wait, job_id)
-        if outcome:
-            self._failures.append(outcome)
+        error = await asyncio.to_thread(self._run_job_wait, job_id)
+        if error:
+            self._failures.append(error)
         async with AsyncClient(self._endpoints, timeout=RPC_TIMEOUT_S) as client:
             job = await self._try_call(lambda: client.job(job_id))
             if job is not None and job.succeeded != job.total:
-                self._failures.append(f"raftctl job wait {job_id} returned before its end: {job}")
+                self._failures.append(f"raftctl job wait {job_id} returned before the job finished: {job}")
 
-    def _job_wait(self, job_id: str) -> str:
+    def _run_job_wait(self, job_id: str) -> str:
         command = self._cluster.start("job", "wait", job_id)
         try:
             output, errors = command.communicate(timeout=RUN_TIMEOUT_S)
@@ -204,18 +204,19 @@ class _Run:
     async def _explain(self, task_ids: Sequence[str]) -> None:
         """Request explanations for random tasks and for those about to run."""
         async with AsyncClient(self._endpoints, timeout=RPC_TIMEOUT_S) as client:
-            position, near = 0, -1
+            position = 0  # the latest task known to have finished
+            upcoming = -1
             target = len(task_ids) - 1  # start with the last task, which has unmet dependencies in a graph
             while True:
                 explanation = await self._try_call(partial(client.explain, task_ids[target]))
                 if explanation is not None:
                     self._explanations.append(ExplanationSample.from_response(explanation))
-                    if explanation.task.state.terminal and target == near:
+                    if explanation.task.state.terminal and target == upcoming:
                         position = target
                 if await self._wait_finished(EXPLAIN_INTERVAL_S):
                     return
-                near = min(position + self._random.randrange(3 * WIDTH), len(task_ids) - 1)
-                target = self._random.choice((near, near, self._random.randrange(len(task_ids))))
+                upcoming = min(position + self._rng.randrange(3 * WIDTH), len(task_ids) - 1)
+                target = self._rng.choice((upcoming, upcoming, self._rng.randrange(len(task_ids))))
 
     async def _try_call(self, call: Callable[[], Awaitable[T]]) -> T | None:
         """Return the response, or None if the cluster is unavailable."""

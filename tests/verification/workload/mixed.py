@@ -22,7 +22,7 @@ from random import Random
 from typing import Any
 
 from raftctl import AsyncClient, Client
-from raftctl.client import models as m
+from raftctl.client import models
 from raftctl.client.submission import Submission
 from raftd.base.digests import digest_of
 from raftd.errors import BlobNotFound, RaftdError, Unavailable
@@ -32,7 +32,7 @@ from tests.support.waiting import wait_until
 from tests.verification.workload import ledger
 from tests.verification.workload.checker import OnlineChecker, Sample
 from tests.verification.workload.history import FAULT, MAP, READ, RESULT, SUBMIT, WATCH, History, TaskView
-from tests.verification.workload.nemesis import SPARED, WORKER, MixedNemesis
+from tests.verification.workload.nemesis import LONG_LIVED_MEMBER, WORKER, MixedNemesis
 from tests.verification.workload.observer import Observer
 
 CONFIG = "snapshot_entries = 2000\nsnapshot_catchup_entries = 500\nsegment_bytes = 1048576\n"
@@ -63,12 +63,12 @@ class MixedRun:
     """One run on five members and a worker, retaining tasks, blobs and request ids for `retention_s`."""
 
     def __init__(
-        self, cluster: ProcessCluster, directory: Path, seed: int, for_s: float, retention_s: int
+        self, cluster: ProcessCluster, directory: Path, seed: int, duration_s: float, retention_s: int
     ) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self._cluster = cluster
         self._seed = seed
-        self._for_s = for_s
+        self._duration_s = duration_s
         self._retention_s = retention_s
         self._ledger = directory / "ledger"
         self._history = History(directory / "history.jsonl")
@@ -81,9 +81,8 @@ class MixedRun:
         self._samples: list[Sample] = []
         self._tokens: dict[str, str] = {}
         self._submitted_at_s: dict[str, float] = {}  # by task id
-        self._outputs: dict[
-            str, tuple[str, str]
-        ] = {}  # task id -> (name, expected digest) of its output file
+        # Task id -> the name and expected digest of its output file.
+        self._outputs: dict[str, tuple[str, str]] = {}
         self._to_reread: deque[tuple[float, Callable[[], None]]] = deque()
 
     def run(self) -> MixedReport:
@@ -99,7 +98,7 @@ class MixedRun:
             retained = list(operator.tasks())
             for task in retained:
                 self._observe_task(task)
-            self._checker.count("tasks still kept", len(retained))
+            self._checker.count("tasks retained", len(retained))
         self._checker.finish(ledger.load(self._ledger))
         return self._report()
 
@@ -113,19 +112,21 @@ class MixedRun:
             ("map", 20, self._run_named_map),
             ("pause", 40, partial(self._pause, second)),
             ("backup", 30, partial(self._backup, operator)),
-            ("second reads", 1, self._reread),
+            ("rereads", 1, self._reread),
         ]
         for lane, client in enumerate((first, second) * LANES):
             steps.append((f"files {lane}", 6, partial(self._run_pipeline, client, lane)))
+
         threads = [threading.Thread(target=self._repeat, args=step, daemon=True) for step in steps]
         self._started_s = time.monotonic()
         for thread in threads:
             thread.start()
-        self._stopping.wait(self._for_s)
+        self._stopping.wait(self._duration_s)
         self._stopping.set()
         for thread, (name, _, _) in zip(threads, steps, strict=True):
             thread.join(2 * TIMEOUT_S)
-            assert not thread.is_alive(), f"the thread {name!r} hangs"
+            assert not thread.is_alive(), f"thread {name!r} did not exit"
+
         first.cancel(schedule.task_id)
         self._cluster.run("cluster", "wait", "--for", "idle", "--timeout", "120s")
         nemesis.wait_until_healthy()
@@ -170,17 +171,19 @@ class MixedRun:
             actual = client.blobs.get(task.output_files[name].digest)
         except RaftdError as error:
             actual = error
-        self._record(RESULT, f"{task_id}:{name}", right=actual == expected, size_bytes=len(expected))
+        self._record(RESULT, f"{task_id}:{name}", correct=actual == expected, size_bytes=len(expected))
         self._checker.check_file(f"{task_id}:{name}", expected, actual)
 
     def _reread(self, _: int) -> None:
         while self._to_reread and self._to_reread[0][0] <= self._now_s():
-            self._to_reread.popleft()[1]()
-            self._checker.count("second reads")
+            _, read = self._to_reread.popleft()
+            read()
+            self._checker.count("rereads")
 
     def _run_named_map(self, iteration: int) -> None:
         """Start a named map, close the client, and gather the results with a new client."""
-        owner, name = OWNERS[iteration % len(OWNERS)], f"map-{iteration}"
+        owner = OWNERS[iteration % len(OWNERS)]
+        name = f"map-{iteration}"
         numbers = range(iteration, iteration + MAP_COUNT)
         commands = [f"sleep 0.2; echo {value}" for value in numbers]
         with self._client(owner) as client:
@@ -194,7 +197,7 @@ class MixedRun:
     def _pause(self, client: Client, _: int) -> None:
         job = self._submit(client, "sleep 0.5", array=range(6), limits={"paused": 1})
 
-        def attempts() -> set[m.FencingToken]:
+        def attempts() -> set[models.FencingToken]:
             return {
                 attempt.fencing_token for task in client.tasks(job=job.job_id) for attempt in task.attempts
             }
@@ -213,7 +216,8 @@ class MixedRun:
     def _backup(self, operator: Client, iteration: int) -> None:
         """Take a backup, and compare it with what was acknowledged before it started."""
         path = self._cluster.home / "mixed.backup"
-        submitted_at_s, outputs = self._submitted_at_s.copy(), self._outputs.copy()
+        submitted_at_s = self._submitted_at_s.copy()
+        outputs = self._outputs.copy()
 
         def try_backup() -> bool:
             try:
@@ -238,7 +242,7 @@ class MixedRun:
             "shell", ("sh", "-ec", f"echo start {line}; {body}; echo done; echo end {line}"), **options
         )
 
-    def _submit(self, client: Client, body: str, **options: Any) -> m.Accepted:
+    def _submit(self, client: Client, body: str, **options: Any) -> models.Accepted:
         started_s = self._now_s()
         accepted = client.submit(self._build_submission(body, **options))
         task_ids = accepted.task_ids or (accepted.task_id,)
@@ -258,26 +262,26 @@ class MixedRun:
     # --- recording ----------------------------------------------------------------------------------------------------
 
     async def _watch_during(self, work: Callable[[], None]) -> None:
-        watching = asyncio.create_task(self._watch())
+        watch_task = asyncio.create_task(self._watch())
         try:
             await asyncio.to_thread(work)
         finally:
             self._stopping.set()
-            watching.cancel()
+            watch_task.cancel()
 
     async def _watch(self) -> None:
         with self._guard("the watch"):
             async with AsyncClient(self._cluster.name, timeout=TIMEOUT_S) as client:
                 async for batch in client.watch(from_index=1):
                     if batch.gap:
-                        self._checker.count("gaps of the watch")
+                        self._checker.count("watch gaps")
                         async for task in client.tasks():
                             self._observe_task(task)
                     for change in batch.events:
                         if change.task is not None:
                             self._observe_task(change.task, by_watch=change.type == change.task.state)
 
-    def _observe_task(self, task: m.Task, *, by_watch: bool = False) -> None:
+    def _observe_task(self, task: models.Task, *, by_watch: bool = False) -> None:
         if task.schedule_id and task.scheduled_at_ms:
             self._checker.record_scheduled(task.task_id, task.scheduled_at_ms)
         if task.state.terminal and (task.schedule_id or not task.cron):  # the schedule itself is cancelled
@@ -322,21 +326,28 @@ class MixedRun:
     def _report(self) -> MixedReport:
         # A file lives for two retention periods: its task's, then its own. The run's first half must be longer.
         min_duration_s = 8 * self._retention_s
-        enforced = self._for_s >= min_duration_s
-        lines = [f"seed {self._seed}, {self._for_s:g} s, retention {self._retention_s} s", self._summary()]
+        enforced = self._duration_s >= min_duration_s
+        lines = [
+            f"seed {self._seed}, {self._duration_s:g} s, retention {self._retention_s} s",
+            self._summary(),
+        ]
         lines += [
             f"{len(dict(failures))} backups were retried {len(failures)} times after {cause}: {failures[-1][1]}"
             for cause, failures in sorted(self._backup_failures.items())
         ]
-        spared = [sample for sample in self._samples if sample.node == SPARED]
+        long_lived = [sample for sample in self._samples if sample.node == LONG_LIVED_MEMBER]
         worker = [sample for sample in self._samples if sample.node == WORKER]
         members = [sample for sample in self._samples if sample.node != WORKER]
-        groups = {f"{SPARED} (never restarted)": spared, "the average member": members, "the worker": worker}
+        groups = {
+            f"{LONG_LIVED_MEMBER} (never restarted)": long_lived,
+            "the average member": members,
+            "the worker": worker,
+        }
         for group, samples in groups.items():
-            lines += self._checker.check_growth(group, samples, self._for_s, enforced=enforced)
+            lines += self._checker.check_growth(group, samples, self._duration_s, enforced=enforced)
         if not enforced:
             lines.append(f"growth is not checked in a run of less than {min_duration_s} s")
-        last = {sample.node: sample for sample in self._samples if sample.at_s > self._for_s - 30}
+        last = {sample.node: sample for sample in self._samples if sample.at_s > self._duration_s - 30}
         lines += [
             f"{name} at the end: {sample.age_s:.0f} s old, "
             f"memory {sample.memory_mib:.1f} MiB, disk {sample.disk_mib:.1f} MiB"

@@ -1,4 +1,4 @@
-"""Fault injection for workload runs: randomly kills, pauses, restarts and partitions nodes.
+"""Fault injection for workload runs: randomly kills, freezes, restarts and partitions nodes.
 
 Each fault is recorded in the history, along with the nodes that may lose attempts because of it.
 """
@@ -25,8 +25,8 @@ from tests.verification.workload.history import FAULT, History
 
 NODES = ("n1", "n2", "n3", "n4", "n5")
 WORKER = "w1"
-SPARED = "n1"
-"""The mixed workload only pauses and partitions this member, because a restart would hide a leak."""
+LONG_LIVED_MEMBER = "n1"
+"""The mixed workload only freezes and partitions this member, because a restart would hide a leak."""
 FAULT_DURATIONS_S = ((0.3, 3.0), (0.3, 3.0), (5.0, 9.0))
 """Fault duration ranges. Some faults heal before any node notices, and some outlast a lease."""
 FAULT_GAP_S = (0.5, 3.0)
@@ -70,42 +70,42 @@ class Nemesis:
         self._leader = leader
         self._members: tuple[str, ...] = NODES
         self._blocked_links: frozenset[BlockedLink] = frozenset()
-        self._random = Random(f"{seed}/nemesis")
+        self._rng = Random(f"{seed}/nemesis")
         self._history = history
         self._stopping = stopping
         self._faults: tuple[Callable[[str, str], Fault], ...] = (
-            self._kill, self._kill, self._kill_three, self._pause, self._pause, self._restart,
+            self._kill, self._kill, self._kill_majority, self._freeze, self._freeze, self._restart,
             self._partition_one_way, self._partition_one_way, self._isolate, self._isolate, self._partition_minority,
         )  # fmt: skip
-        self._next: list[Callable[[str, str], Fault]] = []
+        self._remaining_faults: list[Callable[[str, str], Fault]] = []
 
     def run(self) -> None:
         """Inject faults until `stopping` is set, then undo them and start every node."""
         try:
-            while not self._stopping.wait(self._random.uniform(*FAULT_GAP_S)):
+            while not self._stopping.wait(self._rng.uniform(*FAULT_GAP_S)):
                 self._inject_next()
         finally:
             self._heal()
 
     def _inject_next(self) -> None:
-        random = self._random
-        random_member = random.choice(self._members)
-        victim = (self._leader() or random_member) if random.random() < LEADER_PROBABILITY else random_member
+        rng = self._rng
+        random_member = rng.choice(self._members)
+        victim = (self._leader() or random_member) if rng.random() < LEADER_PROBABILITY else random_member
         invoked_ns = time.monotonic_ns()
-        if not self._next:  # use every kind once before repeating one
-            self._next = random.sample(self._faults, len(self._faults))
-        inject = self._next.pop()
+        if not self._remaining_faults:  # use every kind once before repeating one
+            self._remaining_faults = rng.sample(self._faults, len(self._faults))
+        inject = self._remaining_faults.pop()
         targets = self._targets(inject)
-        victim = victim if victim in targets else random.choice(targets)
-        peer = random.choice([node for node in targets if node != victim])
+        victim = victim if victim in targets else rng.choice(targets)
+        peer = rng.choice([node for node in targets if node != victim])
         active_faults = [inject(victim, peer)]
-        if random.random() < 0.3:
-            self._stopping.wait(random.uniform(0.0, 2.0))
+        if rng.random() < 0.3:
+            self._stopping.wait(rng.uniform(0.0, 2.0))
             # The second fault is always a partition. Its target may already be down because of the first fault, and
-            # could then be neither killed nor paused.
-            second = random.choice((self._partition_one_way, self._isolate))
+            # could then be neither killed nor frozen.
+            second = rng.choice((self._partition_one_way, self._isolate))
             active_faults.append(second(peer, victim))
-        self._stopping.wait(random.uniform(*random.choice(FAULT_DURATIONS_S)))
+        self._stopping.wait(rng.uniform(*rng.choice(FAULT_DURATIONS_S)))
         for fault in reversed(active_faults):
             fault.undo()
         for fault in active_faults:
@@ -131,7 +131,7 @@ class Nemesis:
         self._signal(signal.SIGKILL, victim)
         return Fault(f"kill {victim}", (victim,), lambda: self._start(victim))
 
-    def _kill_three(self, victim: str, peer: str) -> Fault:
+    def _kill_majority(self, victim: str, peer: str) -> Fault:
         """Kill a majority, so that nothing can be written and no lease is renewed."""
         third = next(node for node in reversed(self._members) if node not in (victim, peer))
         self._signal(signal.SIGKILL, victim, peer, third)
@@ -141,14 +141,16 @@ class Nemesis:
         self._cluster.run("node", "stop", victim)
         return Fault(f"stop {victim}", (victim,), lambda: self._start(victim))
 
-    def _pause(self, victim: str, _: str) -> Fault:
+    def _freeze(self, victim: str, _: str) -> Fault:
         self._signal(signal.SIGSTOP, victim)
-        return Fault(f"pause {victim}", (victim,), lambda: self._signal(signal.SIGCONT, victim))
+        return Fault(f"freeze {victim}", (victim,), lambda: self._signal(signal.SIGCONT, victim))
 
     def _partition_one_way(self, victim: str, peer: str) -> Fault:
-        sender, receiver = self._random.sample((victim, peer), 2)
+        sender, receiver = self._rng.sample((victim, peer), 2)
         return self._partition(
-            f"cut {sender} -> {receiver}", (sender, receiver), self._blocked_links | {(sender, receiver)}
+            f"partition-one-way {sender} -> {receiver}",
+            (sender, receiver),
+            self._blocked_links | {(sender, receiver)},
         )
 
     def _isolate(self, victim: str, _: str) -> Fault:
@@ -159,7 +161,9 @@ class Nemesis:
     def _partition_minority(self, victim: str, peer: str) -> Fault:
         minority = (victim, peer)
         return self._partition(
-            f"part {victim} {peer} from the rest", minority, partitions.partition([minority], self._nodes())
+            f"partition {victim} {peer} from the rest",
+            minority,
+            partitions.partition([minority], self._nodes()),
         )
 
     def _partition(self, description: str, affected: tuple[str, ...], pairs: Iterable[BlockedLink]) -> Fault:
@@ -180,8 +184,8 @@ class Nemesis:
         """Send the signal directly, because a raftctl command would be slow on a busy machine."""
         for name in names:
             process = self._cluster.process(name)
-            assert process is not None, f"{name} ended by itself"
-            assert send_signal(process, signum), f"{name} ended by itself"
+            assert process is not None, f"{name} exited unexpectedly"
+            assert send_signal(process, signum), f"{name} exited unexpectedly"
 
     def _raftctl(self, *argv: str) -> None:
         self._cluster.run(*argv)
@@ -206,7 +210,7 @@ class MixedNemesis(Nemesis):
         stopping: threading.Event,
     ) -> None:
         super().__init__(cluster, seed, history, leader, stopping)
-        worker_faults = map(_target_worker, (self._kill, self._pause, self._isolate, self._sicken))
+        worker_faults = map(_target_worker, (self._kill, self._freeze, self._isolate, self._fail_blob_writes))
         self._faults = (*dict.fromkeys(self._faults), self._replace, self._lose_disk, *worker_faults)
 
     def wait_until_healthy(self) -> None:
@@ -220,7 +224,7 @@ class MixedNemesis(Nemesis):
                     status.read.stale or under_replicated
                 )
 
-            wait_until(is_healthy, 120, "five members vote, and all copies are back")
+            wait_until(is_healthy, 120, "five voters are up and all blobs are replicated")
 
     def _inject_next(self) -> None:
         self._check_alive()
@@ -237,7 +241,7 @@ class MixedNemesis(Nemesis):
         for name in self._nodes():
             process = self._cluster.process(name)
             assert process is not None, f"{name} is stopped"
-            assert is_alive(process), f"{name} ended by itself, or a fault was not undone"
+            assert is_alive(process), f"{name} exited unexpectedly, or a fault was not undone"
 
     def _nodes(self) -> tuple[str, ...]:
         return (*self._members, WORKER)
@@ -245,12 +249,12 @@ class MixedNemesis(Nemesis):
     def _targets(self, inject: Callable[[str, str], Fault], /) -> tuple[str, ...]:
         terminates_node = inject in (
             self._kill,
-            self._kill_three,
+            self._kill_majority,
             self._restart,
             self._replace,
             self._lose_disk,
         )
-        return tuple(name for name in self._members if not (terminates_node and name == SPARED))
+        return tuple(name for name in self._members if not (terminates_node and name == LONG_LIVED_MEMBER))
 
     def _replace(self, victim: str, _: str) -> Fault:
         self.wait_until_healthy()
@@ -260,9 +264,9 @@ class MixedNemesis(Nemesis):
     def _lose_disk(self, victim: str, _: str) -> Fault:
         self.wait_until_healthy()
         process = self._cluster.process(victim)
-        assert process is not None, f"{victim} ended by itself"
+        assert process is not None, f"{victim} exited unexpectedly"
         self._signal(signal.SIGKILL, victim)
-        assert not wait_for_exit([process], 60), f"{victim} survives SIGKILL"
+        assert not wait_for_exit([process], 60), f"{victim} survived SIGKILL"
         # Move it first, because the node's tasks may still write files.
         lost = (self._cluster.directory / victim / "data").rename(self._cluster.home / f"lost-{victim}")
 
@@ -272,13 +276,13 @@ class MixedNemesis(Nemesis):
 
         return Fault(f"lose-disk {victim}", (victim,), undo)
 
-    def _sicken(self, victim: str, _: str) -> Fault:
+    def _fail_blob_writes(self, victim: str, _: str) -> Fault:
         """Make every blob write fail by replacing the upload directory with a file. The node must recreate it."""
         uploads = self._cluster.directory / victim / "data" / "blobs" / "temp"
         while not uploads.is_file():  # races with the node's probe
             shutil.rmtree(uploads, ignore_errors=True)
             uploads.touch()
-        return Fault(f"sicken {victim}", (victim,), uploads.unlink)
+        return Fault(f"fail-blob-writes {victim}", (victim,), uploads.unlink)
 
     def _replace_member(self, name: str) -> None:
         self._members = tuple(

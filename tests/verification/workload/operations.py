@@ -199,7 +199,8 @@ class PartitionedHistory:
             if self.task_ids[key] != task_id:
                 continue  # a duplicate task, which `audit` reports
             since = min((operation.invoked for operation in self.histories[key]), default=0)
-            history, retry_count = self.histories[key], len(self._retries[task_id])
+            history = self.histories[key]
+            retry_count = len(self._retries[task_id])
             for attempt in task.attempts:
                 token = attempt.token
                 history.append(Operation(CLUSTER_CLIENT, Occupy(token), Done(), since, started_ns[token]))
@@ -212,7 +213,7 @@ class PartitionedHistory:
             if task.state is TaskState.FAILED and not task.attempts:
                 until = max(event.returned_ns for event in events)
                 history.append(Operation(CLUSTER_CLIENT, Expire(), Done(), since, until))
-            cancel_count = int(is_cancelled_by_cluster(task))
+            cancel_count = 1 if is_cancelled_by_cluster(task) else 0
             if task.request_id in self._cancellable_requests:
                 cancel_count += retry_count
             history += [Operation(CLUSTER_CLIENT, Cancel(), None, since, None)] * cancel_count

@@ -14,9 +14,10 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import TypeAlias
 
-from raftctl.client import models as m
+from raftctl.client import models
 from raftctl.client.models import Explanation
 from tests.verification.workload.ledger import END, Ledger
 
@@ -24,6 +25,8 @@ Edges: TypeAlias = Mapping[str, Sequence[str]]
 """Task id -> ids of its dependencies."""
 
 _DEPENDENCY_WAIT = re.compile(r"(t\d+) \((\w+)\) to (?:succeed|finish)")
+_NEVER = 1 << 62
+"""A log index beyond all real ones."""
 _MAX_NAMED = 10
 """An explanation names at most this many dependencies and counts the rest."""
 
@@ -43,7 +46,7 @@ class ProgressSample:
     cancelled: int
 
     @staticmethod
-    def from_response(source: str, job: m.Job) -> ProgressSample:
+    def from_response(source: str, job: models.Job) -> ProgressSample:
         """Convert a job returned by the SDK."""
         return ProgressSample(
             source,
@@ -70,7 +73,7 @@ class ExplanationSample:
 
     task_id: str
     index: int
-    state: m.TaskState
+    state: models.TaskState
     summary: str
     waits_for: tuple[tuple[str, str], ...]
     waits_count: int
@@ -94,7 +97,7 @@ class ExplanationSample:
 
 def audit_progress(
     expected: Mapping[str, int],
-    tasks: Sequence[m.Task],
+    tasks: Sequence[models.Task],
     edges: Edges,
     counts: Sequence[ProgressSample],
     explanations: Sequence[ExplanationSample],
@@ -110,10 +113,8 @@ def audit_progress(
     finish_indexes = {task.task_id: task._changed_index for task in tasks if task.state.terminal}
     by_job: defaultdict[str, list[int]] = defaultdict(list)
     for task in tasks:
-        if task.state is not m.TaskState.SUCCEEDED:
-            by_job[task.job_id or ""].append(1 << 62)
-            continue
-        by_job[task.job_id or ""].append(task._changed_index)
+        success_index = task._changed_index if task.state is models.TaskState.SUCCEEDED else _NEVER
+        by_job[task.job_id or ""].append(success_index)
     return [
         *_check_completion(expected, tasks),
         *_check_counts(expected, {job_id: sorted(indexes) for job_id, indexes in by_job.items()}, counts),
@@ -121,13 +122,13 @@ def audit_progress(
     ]
 
 
-def _check_completion(expected: Mapping[str, int], tasks: Sequence[m.Task]) -> Iterator[str]:
+def _check_completion(expected: Mapping[str, int], tasks: Sequence[models.Task]) -> Iterator[str]:
     for job_id, count in expected.items():
         task_ids = {task.task_id for task in tasks if task.job_id == job_id}
         if len(task_ids) != count:
             yield f"{job_id} has {len(task_ids)} tasks, not {count}"
     for task in tasks:
-        if task.state is not m.TaskState.SUCCEEDED:
+        if task.state is not models.TaskState.SUCCEEDED:
             yield f"{task.task_id} is {task.state}: {task.reason}"
 
 
@@ -151,59 +152,50 @@ def _check_counts(
 def _check_explanations(
     finish_indexes: Mapping[str, int], edges: Edges, explanations: Sequence[ExplanationSample]
 ) -> Iterator[str]:
-    never = 1 << 62
     for sample in explanations:
-        if sample.state.terminal != (finish_indexes.get(sample.task_id, never) <= sample.index):
+        if sample.state.terminal != (finish_indexes.get(sample.task_id, _NEVER) <= sample.index):
             yield (
-                f"{sample.task_id} ended at {finish_indexes.get(sample.task_id)}, "
+                f"{sample.task_id} finished at {finish_indexes.get(sample.task_id)}, "
                 f"but the explanation has another state: {sample}"
             )
-        if sample.state is not m.TaskState.PENDING:
+        if sample.state is not models.TaskState.PENDING:
             continue
         unmet = {
             dependency
             for dependency in edges.get(sample.task_id, ())
-            if finish_indexes.get(dependency, never) > sample.index
+            if finish_indexes.get(dependency, _NEVER) > sample.index
         }
         reported = {task_id for task_id, _ in sample.waits_for}
         if not reported <= unmet:
-            yield f"{sample.task_id} does not wait for {sorted(reported - unmet)} any more: {sample}"
+            yield f"{sample.task_id} no longer waits for {sorted(reported - unmet)}: {sample}"
         if len(reported) < min(len(unmet), _MAX_NAMED):
             yield f"{sample.task_id} also waits for {sorted(unmet - reported)}: {sample}"
         if any(state not in ("pending", "running") for _, state in sample.waits_for):
-            yield f"{sample.task_id} waits for ended tasks: {sample}"
+            yield f"{sample.task_id} waits for finished tasks: {sample}"
         if unmet and not sample.summary.startswith(f"{sample.task_id} is waiting for t"):
-            yield f"{sample.task_id} waits for others, but the summary does not say so: {sample}"
+            yield f"{sample.task_id} has unmet dependencies that the summary omits: {sample}"
 
 
-def audit_executions(tasks: Sequence[m.Task], edges: Edges, ledger: Ledger) -> list[str]:
+def audit_executions(tasks: Sequence[models.Task], edges: Edges, ledger: Ledger) -> list[str]:
     """Find tasks that did not run to completion, ran twice concurrently, or started before their dependencies."""
     violations: list[str] = []
     for task in tasks:
-        completed_tokens = [
-            execution.token for execution in ledger.get(task.task_id, ()) if execution.final_event == END
-        ]
+        executions = ledger.get(task.task_id, [])
+        completed_tokens = [execution.token for execution in executions if execution.final_event == END]
         last = task.last_attempt
         # Only the last attempt counts: a task is rerun if its node dies just after an attempt completes.
         if last is None or last.fencing_token not in completed_tokens:
-            violations.append(
-                f"{task.task_id} has not run to its end in its last attempt: {completed_tokens}"
-            )
-        for earlier, later in zip(
-            ledger.get(task.task_id, ()), ledger.get(task.task_id, ())[1:], strict=False
-        ):
+            violations.append(f"{task.task_id} did not complete its last attempt: {completed_tokens}")
+
+        for earlier, later in pairwise(executions):
             if earlier.lines[-1].position > later.lines[0].position:
-                violations.append(
-                    f"two attempts of {task.task_id} at the same time: {earlier.token} and {later.token}"
-                )
+                violations.append(f"attempts of {task.task_id} overlap: {earlier.token} and {later.token}")
+
         recorded_tokens = {attempt.fencing_token for attempt in task.attempts}
-        unknown = [
-            execution.token
-            for execution in ledger.get(task.task_id, ())
-            if execution.token not in recorded_tokens
-        ]
+        unknown = [execution.token for execution in executions if execution.token not in recorded_tokens]
         if unknown:
             violations.append(f"{task.task_id} ran, but is not recorded: {unknown}")
+
     for task_id, dependencies in edges.items():
         first = min((execution.lines[0].position for execution in ledger.get(task_id, ())), default=0)
         late = [
@@ -212,5 +204,5 @@ def audit_executions(tasks: Sequence[m.Task], edges: Edges, ledger: Ledger) -> l
             if any(run.lines[-1].position > first for run in ledger.get(dependency, ()))
         ]
         if late:
-            violations.append(f"{task_id} ran before {late} had ended")
+            violations.append(f"{task_id} ran before {late} had finished")
     return violations

@@ -70,7 +70,7 @@ class Report:
         cascaded = sum(task.reason_code in CASCADE_CODES for task in record.tasks)
         lines = [
             f"{self.plan}",
-            f"operations: {_format_counts(counts)}; {unknown} without an answer",
+            f"operations: {_format_counts(counts)}; {unknown} without a response",
             f"tasks: {_format_counts(states)}",
             f"dependencies: {len(after)} submissions; {cascaded} tasks cancelled because of one",
             f"attempts: {_format_counts(outcomes)}",
@@ -88,8 +88,8 @@ def format_reproduction(report: Report) -> str:
     plan = report.plan
     return (
         f"seed {plan.seed}; history and ledger: {report.directory}\n"
-        f"repeat the same choices:  scripts/workload --seed {plan.seed} --for-s {plan.for_s:g}\n"
-        f"repeat the audit:    scripts/workload --audit {report.directory}"
+        f"rerun with this seed:  scripts/workload --seed {plan.seed} --for-s {plan.for_s:g}\n"
+        f"repeat the audit:      scripts/workload --audit {report.directory}"
     )
 
 
@@ -138,13 +138,14 @@ async def _run(plan: Plan, cluster: ProcessCluster, directory: Path, history: Hi
         await nemesis_task
         # Stop the clients only after recovery, so that requests started during a fault are retried to completion.
         shared.stopping.set()
+
     idle = ("cluster", "wait", "--for", "idle", "--timeout", f"{SETTLE_S:g}s")
     # The audit reports any tasks that are still unfinished after this loop.
     for _ in range(SETTLE_TRIES):
         if (await asyncio.to_thread(cluster.run, *idle, code=None)).code == 0:
             break
     await read_final_state(shared)
-    assert not watch_task.done(), f"the watch has ended: {watch_task}"
+    assert not watch_task.done(), f"the watch stopped early: {watch_task}"
     watch_task.cancel()
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -12,8 +11,7 @@ import pytest
 
 from raftctl.client.models import AttemptOutcome, FencingToken, TaskState
 from raftd.base.reasons import ReasonCode
-from tests.verification.workload import history as h
-from tests.verification.workload import ledger
+from tests.verification.workload import history, ledger
 from tests.verification.workload.audit import audit
 from tests.verification.workload.history import AttemptView, Event, History, TaskView, load
 
@@ -32,10 +30,10 @@ PARAMS = {
     "max_failures": 0,
     "after": [],
 }
-SECOND = 1_000_000_000
+SECOND_NS = 1_000_000_000
 
 
-def attempt(
+def make_attempt(
     counter: int, outcome: AttemptOutcome = SUCCEEDED, *, number: int = 1, node: str = "n1"
 ) -> AttemptView:
     """Return an attempt with token 1.COUNTER that starts at second COUNTER and lasts half a second."""
@@ -43,7 +41,7 @@ def attempt(
     return AttemptView(number, FencingToken(1, counter), outcome, node, "", at_ms, at_ms, at_ms + 500)
 
 
-def task(
+def make_task(
     number: int,
     request_id: str,
     *attempts: AttemptView,
@@ -57,24 +55,25 @@ def task(
 
 
 @dataclass
-class Run:
+class RecordedRun:
     """A valid run with six tasks from five requests.
 
     t1 was lost with its node and rerun. t4 was cancelled while pending. t5 depends on the job containing t2 and t3, and
     on t4 with any outcome. t6 was cancelled along with t4.
     """
 
-    record: list[TaskView] = field(
+    final_tasks: list[TaskView] = field(
         default_factory=lambda: [
-            task(1, "a", attempt(1, LOST), attempt(4, number=2, node="n2")),
-            task(2, "b", attempt(2)),
-            task(3, "b", attempt(3), position=1),
-            task(4, "c", state=TaskState.CANCELLED),
-            task(5, "d", attempt(5)),
-            task(6, "e", state=TaskState.CANCELLED, dependency="t4"),
+            make_task(1, "a", make_attempt(1, LOST), make_attempt(4, number=2, node="n2")),
+            make_task(2, "b", make_attempt(2)),
+            make_task(3, "b", make_attempt(3), position=1),
+            make_task(4, "c", state=TaskState.CANCELLED),
+            make_task(5, "d", make_attempt(5)),
+            make_task(6, "e", state=TaskState.CANCELLED, dependency="t4"),
         ]
     )
-    lines: list[str] = field(
+    # EVENT TASK ATTEMPT TOKEN NANOSECONDS PID
+    ledger_lines: list[str] = field(
         default_factory=lambda: [
             "start t1 1 1.1 1 7", "beat t1 1 1.1 2 7",
             "start t2 1 1.2 3 8", "end t2 1 1.2 4 8",
@@ -83,6 +82,7 @@ class Run:
             "start t5 1 1.5 9 9", "end t5 1 1.5 9 9",
         ]
     )  # fmt: skip
+    # (request id, acknowledged task ids, parameters)
     submits: list[tuple[str, tuple[str, ...], dict[str, Any]]] = field(
         default_factory=lambda: [
             ("a", ("t1",), PARAMS),
@@ -94,11 +94,12 @@ class Run:
     )
     cancels: list[str] = field(default_factory=lambda: ["t4"])
     retries: list[str] = field(default_factory=list)
-    affected: list[str] = field(default_factory=lambda: ["n1"])
+    faulty_nodes: list[str] = field(default_factory=lambda: ["n1"])
     fault_at_s: int = 0
     results: dict[str, str] = field(
         default_factory=lambda: {"t1": "t1 2 1.4", "t2": "t2 1 1.2", "t3": "t3 1 1.3", "t5": "t5 1 1.5"}
     )
+    # (log index, task id, event type)
     watch_events: list[tuple[int, str, str]] = field(
         default_factory=lambda: [
             (1, "t1", "submitted"), (2, "t1", "running"), (3, "t2", "submitted"), (3, "t3", "submitted"),
@@ -115,234 +116,274 @@ class Run:
         events: list[Event] = []
 
         def add(client: str, kind: str, subject: str, **overrides: Any) -> None:
-            event = Event(
-                client, kind, subject, {}, {}, (), len(events) * SECOND, len(events) * SECOND + SECOND // 2
-            )
+            invoked_ns = len(events) * SECOND_NS
+            event = Event(client, kind, subject, {}, {}, (), invoked_ns, invoked_ns + SECOND_NS // 2)
             events.append(dataclasses.replace(event, **overrides))
 
         for request_id, task_ids, params in self.submits:
             job_id = "j1" if params["count"] > 1 else ""
             response = {"task_ids": task_ids, "job_id": job_id, "fresh": True}
-            add("c1", h.SUBMIT, request_id, params=params, response=response)
+            add("c1", history.SUBMIT, request_id, params=params, response=response)
         for task_id in self.cancels:
-            add("c2", h.CANCEL, task_id, response={"state": "cancelled"})
+            add("c2", history.CANCEL, task_id, response={"state": "cancelled"})
         for task_id in self.retries:
-            add("c2", h.RETRY, task_id, params={"request_id": "r1"}, response={"requeued_count": 2})
+            add("c2", history.RETRY, task_id, params={"request_id": "r1"}, response={"requeued_count": 2})
         add(
             "nemesis",
-            h.FAULT,
+            history.FAULT,
             "kill n1",
-            params={"affected": self.affected},
-            invoked_ns=self.fault_at_s * SECOND,
+            params={"affected": self.faulty_nodes},
+            invoked_ns=self.fault_at_s * SECOND_NS,
         )
         for index, task_id, change in self.watch_events:
-            add("watch", h.WATCH, task_id, response={"index": index, "type": change})
-        add("auditor", h.RECORD, "", tasks=tuple(self.record))
+            add("watch", history.WATCH, task_id, response={"index": index, "type": change})
+        add("auditor", history.RECORD, "", tasks=tuple(self.final_tasks))
         for task_id, result in self.results.items():
-            add("auditor", h.RESULT, task_id, response={"result": result})
+            add("auditor", history.RESULT, task_id, response={"result": result})
         return events
 
     def violations(self) -> list[str]:
         """Return the violations that the audit finds."""
-        return audit(self.events(), ledger.parse("\n".join(self.lines)), 0)
+        return audit(self.events(), ledger.parse("\n".join(self.ledger_lines)), 0)
 
 
-def test_a_correct_run_is_accepted() -> None:
-    assert Run().violations() == []
+def test_valid_run_has_no_violations() -> None:
+    assert RecordedRun().violations() == []
 
 
-def test_a_lost_attempt_ends_when_its_node_was_last_heard() -> None:
-    assert Run(fault_at_s=2).violations() == [], (
-        "the attempt ends at 1.5 s, and the fault begins before the lease ends"
-    )
+def test_fault_within_lease_explains_lost_attempt() -> None:
+    # The lost attempt's finish time, 1.5 s, is the last contact with its node, so it precedes the fault.
+    assert RecordedRun(fault_at_s=2).violations() == []
 
 
-def test_a_history_is_read_back_unchanged(tmp_path: Path) -> None:
-    kept = History(tmp_path / "history.jsonl")
-    for event in Run().events():
-        response, tasks = event.response, event.tasks
-        kept.record(
-            event.client, event.kind, event.subject, 0, params=event.params, response=response, tasks=tasks
+def test_history_file_round_trips(tmp_path: Path) -> None:
+    recorder = History(tmp_path / "history.jsonl")
+    for event in RecordedRun().events():
+        recorder.record(
+            event.client,
+            event.kind,
+            event.subject,
+            0,
+            params=event.params,
+            response=event.response,
+            tasks=event.tasks,
         )
-    assert [dataclasses.asdict(event) for event in load(kept.path)] == [
-        dataclasses.asdict(dataclasses.replace(event, response=_as_lists(event.response)))
-        for event in kept.events
+
+    assert [dataclasses.asdict(event) for event in load(recorder.path)] == [
+        dataclasses.asdict(dataclasses.replace(event, response=tuples_to_lists(event.response)))
+        for event in recorder.events
     ]
 
 
-def _as_lists(response: Any) -> Any:
+def tuples_to_lists(response: Any) -> Any:
     return {key: list(value) if isinstance(value, tuple) else value for key, value in response.items()}
 
 
-def _replace(run: Run, position: int, **overrides: Any) -> None:
-    run.record[position] = dataclasses.replace(run.record[position], **overrides)
+def replace_task(run: RecordedRun, position: int, **overrides: Any) -> None:
+    run.final_tasks[position] = dataclasses.replace(run.final_tasks[position], **overrides)
 
 
-def _rerun(run: Run, number: int) -> None:
+def rerun_task(run: RecordedRun, number: int) -> None:
     """Requeue a cancelled task, and let it succeed after all others."""
-    task_id, index = f"t{number}", run.watch_events[-1][0] + 1
-    run.record[number - 1] = task(number, run.record[number - 1].request_id, attempt(index))
-    run.lines += [f"{event} {task_id} 1 1.{index} 9 9" for event in ("start", "end")]
+    task_id = f"t{number}"
+    index = run.watch_events[-1][0] + 1
+    run.final_tasks[number - 1] = make_task(
+        number, run.final_tasks[number - 1].request_id, make_attempt(index)
+    )
+    run.ledger_lines += [f"{event} {task_id} 1 1.{index} 9 9" for event in ("start", "end")]
     run.results[task_id] = f"{task_id} 1 1.{index}"
     run.watch_events += [(index, task_id, change) for change in ("requeued", "running", "succeeded")]
 
 
-def _retry_t4(run: Run) -> None:
+def retry_t4(run: RecordedRun) -> None:
     run.retries += ["t4", "t4"]  # one request, sent twice
-    _rerun(run, 4)
+    rerun_task(run, 4)
 
 
-def test_retry_reruns_only_the_cancelled_dependent() -> None:
-    run = Run()
-    _retry_t4(run)
-    _rerun(run, 6)
+def test_retry_that_reruns_cancelled_dependent_is_valid() -> None:
+    run = RecordedRun()
+    retry_t4(run)
+    rerun_task(run, 6)
     assert run.violations() == []
 
 
-def _requeue_twice(run: Run) -> None:
-    run.watch_events += [(13, "t4", "requeued"), (14, "t4", "cancelled")]
-    _retry_t4(run)
+def assert_violation(run: RecordedRun, expected: str) -> None:
+    violations = run.violations()
+    assert any(expected in message for message in violations), violations
 
 
-def _fail_too_soon(run: Run) -> None:
+@pytest.mark.parametrize(
+    ("extra_task", "expected"),
+    [
+        pytest.param(RecordedRun().final_tasks[0], "recorded twice: t1", id="duplicate task"),
+        pytest.param(make_task(5, "a", make_attempt(5)), "recorded twice: a[0]", id="duplicate request"),
+        pytest.param(make_task(5, "z", make_attempt(5)), "not acknowledged: z", id="unacknowledged request"),
+    ],
+)
+def test_extra_task_is_reported(extra_task: TaskView, expected: str) -> None:
+    run = RecordedRun()
+    run.final_tasks.append(extra_task)
+    assert_violation(run, expected)
+
+
+def test_lost_task_is_reported() -> None:
+    run = RecordedRun()
+    del run.final_tasks[1]
+    assert_violation(run, "lost: b[0] was acknowledged as t2, the record has None")
+
+
+@pytest.mark.parametrize(
+    ("overrides", "expected"),
+    [
+        ({"task_id": "t9"}, "the record has t9"),
+        ({"state": TaskState.RUNNING}, "unfinished: t2 of b is running"),
+        ({"attempts": (make_attempt(2, FAILED),), "state": TaskState.FAILED}, "no failure in the ledger"),
+        ({"attempts": (make_attempt(2), make_attempt(5, number=2))}, "ran again after it had succeeded: t2"),
+        ({"attempts": (make_attempt(2, number=2),)}, "its number should be 1"),
+    ],
+)
+def test_wrong_task_record_is_reported(overrides: dict[str, Any], expected: str) -> None:
+    run = RecordedRun()
+    replace_task(run, 1, **overrides)
+    assert_violation(run, expected)
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("beat t1 1 1.1 9 7", "attempts of t1 overlap by 0 ms: 1.1 and 1.4"),
+        ("beat t2 1 1.2 9 8", "continued after finishing: t2"),
+        ("start t1 3 1.2 9 9", "tokens of t1 decreased: 1.4, then 1.2"),
+        ("start t8 1 1.8 9 9", "not recorded: t8"),
+        ("start t3 2 1.8 9 9", "not recorded: attempt 2 of t3, 1.8"),
+    ],
+)
+def test_unexpected_ledger_line_is_reported(line: str, expected: str) -> None:
+    run = RecordedRun()
+    run.ledger_lines.append(line)
+    assert_violation(run, expected)
+
+
+@pytest.mark.parametrize("ledger_event", ["start", "beat"])
+def test_attempt_in_second_process_is_reported(ledger_event: str) -> None:
+    run = RecordedRun()
+    run.ledger_lines.insert(3, f"{ledger_event} t2 1 1.2 3 9")
+    assert_violation(run, "one attempt ran twice: t2 1.2")
+
+
+@pytest.mark.parametrize(
+    "run", [RecordedRun(fault_at_s=8), RecordedRun(faulty_nodes=[])], ids=["later fault", "no fault"]
+)
+def test_attempt_lost_on_healthy_node_is_reported(run: RecordedRun) -> None:
+    assert_violation(run, "on n1 lost (): its node had no fault")
+
+
+def test_success_missing_from_ledger_is_reported() -> None:
+    run = RecordedRun()
+    run.ledger_lines.remove("end t2 1 1.2 4 8")
+    assert_violation(run, "no success in the ledger")
+
+
+def test_failure_with_retries_left_is_reported() -> None:
+    run = RecordedRun()
     run.submits[1] = ("b", ("t2", "t3"), {**PARAMS, "count": 2, "retries": 3})
-    _replace(run, 1, attempts=(attempt(2, FAILED),), state=TaskState.FAILED)
+    replace_task(run, 1, attempts=(make_attempt(2, FAILED),), state=TaskState.FAILED)
+    assert_violation(run, "failed with retries left: t2")
 
 
-def _time_out_too_early(run: Run) -> None:
-    run.submits[1] = ("b", ("t2", "t3"), {**PARAMS, "count": 2, "run_timeout_ms": 501})
-    _replace(run, 1, attempts=(attempt(2, AttemptOutcome.TIMED_OUT),))
+@pytest.mark.parametrize("timeout_ms", [0, 501], ids=["no timeout", "longer timeout"])
+def test_premature_timeout_is_reported(timeout_ms: int) -> None:
+    run = RecordedRun()
+    run.submits[1] = ("b", ("t2", "t3"), {**PARAMS, "count": 2, "run_timeout_ms": timeout_ms})
+    replace_task(run, 1, attempts=(make_attempt(2, AttemptOutcome.TIMED_OUT),))
+    assert_violation(run, "timed_out (): it lasted 500 ms")
 
 
-VIOLATIONS: dict[str, tuple[Callable[[Run], object], str]] = {
-    "a task is lost": (
-        lambda run: run.record.pop(1),
-        "lost: b[0] was acknowledged as t2, the record has None",
-    ),
-    "a task is under another id": (lambda run: _replace(run, 1, task_id="t9"), "the record has t9"),
-    "a task is there twice": (lambda run: run.record.append(run.record[0]), "recorded twice: t1"),
-    "a request is there twice": (
-        lambda run: run.record.append(task(5, "a", attempt(5))),
-        "recorded twice: a[0]",
-    ),
-    "an unacknowledged task": (
-        lambda run: run.record.append(task(5, "z", attempt(5))),
-        "not acknowledged: z",
-    ),
-    "a task has not ended": (
-        lambda run: _replace(run, 1, state=TaskState.RUNNING),
-        "not ended: t2 of b is running",
-    ),
-    "two runs at once": (
-        lambda run: run.lines.append("beat t1 1 1.1 9 7"),
-        "two attempts of t1 at once, for 0 ms: 1.1 and 1.4",
-    ),
-    "one attempt ran twice": (
-        lambda run: run.lines.insert(3, "start t2 1 1.2 3 9"),
-        "one attempt ran twice: t2 1.2",
-    ),
-    "one attempt ran in two processes": (
-        lambda run: run.lines.insert(3, "beat t2 1 1.2 3 9"),
-        "one attempt ran twice: t2 1.2",
-    ),
-    "an attempt continued after its end": (
-        lambda run: run.lines.append("beat t2 1 1.2 9 8"),
-        "continued after its end: t2",
-    ),
-    "a run with an older token": (
-        lambda run: run.lines.append("start t1 3 1.2 9 9"),
-        "tokens of t1 decreased: 1.4, then 1.2",
-    ),
-    "an unknown task ran": (
-        lambda run: run.lines.append("start t8 1 1.8 9 9"),
-        "not recorded: t8",
-    ),
-    "an unknown attempt ran": (
-        lambda run: run.lines.append("start t3 2 1.8 9 9"),
-        "not recorded: attempt 2 of t3, 1.8",
-    ),
-    "lost before the fault of its node": (
-        lambda run: setattr(run, "fault_at_s", 8),
-        "on n1 lost (): its node had no fault",
-    ),
-    "lost without a fault of its node": (
-        lambda run: run.affected.remove("n1"),
-        "on n1 lost (): its node had no fault",
-    ),
-    "succeeded without an end": (lambda run: run.lines.pop(3), "succeeded (): the ledger has no end of it"),
-    "failed without a failure in the ledger": (
-        lambda run: _replace(run, 1, attempts=(attempt(2, FAILED),), state=TaskState.FAILED),
-        "failed (): the ledger has no failure of it",
-    ),
-    "failed with retries left": (
-        _fail_too_soon,
-        "failed with retries left: t2",
-    ),
-    "timed out without a timeout": (
-        lambda run: _replace(run, 1, attempts=(attempt(2, AttemptOutcome.TIMED_OUT),)),
-        "timed_out (): it lasted 500 ms",
-    ),
-    "timed out too early": (
-        _time_out_too_early,
-        "timed_out (): it lasted 500 ms",
-    ),
-    "ran again after it had succeeded": (
-        lambda run: _replace(run, 1, attempts=(attempt(2), attempt(5, number=2))),
-        "ran again after it had succeeded: t2",
-    ),
-    "attempts are missing": (
-        lambda run: _replace(run, 1, attempts=(attempt(2, number=2),)),
-        "its number should be 1",
-    ),
-    "cancelled without a reason": (lambda run: run.cancels.clear(), "cancelled without a reason: t4"),
-    "the result of another attempt": (
-        lambda run: run.results.__setitem__("t1", "t1 1 1.1"),
-        "the result of t1 is 't1 1 1.1', not 't1 2 1.4'",
-    ),
-    "a result is missing": (lambda run: run.results.pop("t2"), "the result of t2 is None"),
-    "the watch goes back": (
-        lambda run: run.watch_events.append((2, "t1", "stopping")),
-        "the watch went back",
-    ),
-    "the watch reports a change twice": (
-        lambda run: run.watch_events.append((12, "t5", "succeeded")),
-        "reported t5 twice",
-    ),
-    "the watch omits a change": (lambda run: run.watch_events.pop(0), "wrong changes of t1"),
-    "a task ran before its dependency had ended": (
-        lambda run: run.lines.insert(3, run.lines.pop(8)),
-        "ran too soon: t5 depends on j1, but started before t2 ended",
-    ),
-    "a task was recorded as running too soon": (
-        lambda run: run.watch_events.insert(10, (8, "t5", "running")),
-        "recorded too soon: t5 depends on j1, but started before t3 ended",
-    ),
-    "a task ran although its dependency failed": (
-        lambda run: run.submits.__setitem__(3, ("d", ("t5",), {**PARAMS, "after": [["t4", "ok"]]})),
-        "not cancelled: t5 is succeeded, though t4 did not succeed",
-    ),
-    "a task was cancelled although its dependencies succeeded": (
-        lambda run: _replace(run, 5, dependency="t1"),
-        "cancelled although its dependencies succeeded: t6",
-    ),
-    "the answers fit no order of requests": (
-        lambda run: run.submits.append(("a", ("t1",), PARAMS)),  # the same request was accepted as new twice
-        "not linearizable: a[0]",
-    ),
-    "requeued without a retry": (lambda run: _rerun(run, 4), "not linearizable: c[0]"),
-    "a resent retry requeues again": (_requeue_twice, "too many requeues of t4: 2"),
-    "a successful task is retried": (lambda run: run.retries.append("t2"), "not linearizable: b[0]"),
-    "a retry misses a dependent": (_retry_t4, "cancelled although its dependencies succeeded: t6"),
-    "a submission has two ids": (
-        lambda run: run.submits.append(("a", ("t9",), PARAMS)),
-        "not linearizable: a[0]",
-    ),
-}
+def test_unrequested_cancellation_is_reported() -> None:
+    assert_violation(RecordedRun(cancels=[]), "cancelled without a reason: t4")
 
 
-@pytest.mark.parametrize("name", VIOLATIONS)
-def test_each_violation_is_reported(name: str) -> None:
-    break_it, expected = VIOLATIONS[name]
-    run = Run()
-    break_it(run)
-    assert any(expected in message for message in run.violations()), run.violations()
+def test_result_from_stale_attempt_is_reported() -> None:
+    run = RecordedRun()
+    run.results["t1"] = "t1 1 1.1"
+    assert_violation(run, "the result of t1 is 't1 1 1.1', not 't1 2 1.4'")
+
+
+def test_missing_result_is_reported() -> None:
+    run = RecordedRun()
+    del run.results["t2"]
+    assert_violation(run, "the result of t2 is None")
+
+
+@pytest.mark.parametrize(
+    ("event", "expected"),
+    [
+        pytest.param((2, "t1", "stopping"), "watch index decreased", id="out of order"),
+        pytest.param((12, "t5", "succeeded"), "reported t5 twice", id="duplicate"),
+    ],
+)
+def test_unexpected_watch_event_is_reported(event: tuple[int, str, str], expected: str) -> None:
+    run = RecordedRun()
+    run.watch_events.append(event)
+    assert_violation(run, expected)
+
+
+def test_dropped_watch_event_is_reported() -> None:
+    run = RecordedRun()
+    run.watch_events.remove((1, "t1", "submitted"))
+    assert_violation(run, "wrong events for t1")
+
+
+def test_start_before_dependency_finishes_is_reported() -> None:
+    run = RecordedRun()
+    t5_start = run.ledger_lines.pop(8)
+    run.ledger_lines.insert(3, t5_start)
+    assert_violation(run, "early start: t5 depends on j1, but ran before t2 finished")
+
+
+def test_running_event_before_dependency_finishes_is_reported() -> None:
+    run = RecordedRun()
+    run.watch_events.insert(10, (8, "t5", "running"))
+    assert_violation(run, "early running event: t5 depends on j1, but started before t3 finished")
+
+
+def test_success_despite_failed_dependency_is_reported() -> None:
+    run = RecordedRun()
+    run.submits[3] = ("d", ("t5",), {**PARAMS, "after": [["t4", "ok"]]})
+    assert_violation(run, "not cancelled: t5 is succeeded, though t4 did not succeed")
+
+
+def test_cancellation_by_successful_dependency_is_reported() -> None:
+    run = RecordedRun()
+    replace_task(run, 5, dependency="t1")
+    assert_violation(run, "cancelled although its dependencies succeeded: t6")
+
+
+@pytest.mark.parametrize("task_id", ["t1", "t9"], ids=["same task id", "different task id"])
+def test_request_accepted_twice_is_not_linearizable(task_id: str) -> None:
+    run = RecordedRun()
+    run.submits.append(("a", (task_id,), PARAMS))
+    assert_violation(run, "not linearizable: a[0]")
+
+
+def test_requeue_without_retry_is_not_linearizable() -> None:
+    run = RecordedRun()
+    rerun_task(run, 4)
+    assert_violation(run, "not linearizable: c[0]")
+
+
+def test_retry_of_successful_task_is_not_linearizable() -> None:
+    assert_violation(RecordedRun(retries=["t2"]), "not linearizable: b[0]")
+
+
+def test_resent_retry_that_requeues_twice_is_reported() -> None:
+    run = RecordedRun()
+    run.watch_events += [(13, "t4", "requeued"), (14, "t4", "cancelled")]
+    retry_t4(run)
+    assert_violation(run, "too many requeues of t4: 2")
+
+
+def test_retry_that_skips_dependent_is_reported() -> None:
+    run = RecordedRun()
+    retry_t4(run)
+    assert_violation(run, "cancelled although its dependencies succeeded: t6")

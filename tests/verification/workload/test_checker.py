@@ -13,7 +13,9 @@ from tests.verification.workload.history import AttemptView, TaskView
 
 pytestmark = pytest.mark.ci
 
-FIRST, SECOND = FencingToken(1, 1), FencingToken(1, 2)
+FIRST_TOKEN = FencingToken(1, 1)
+SECOND_TOKEN = FencingToken(1, 2)
+# EVENT TASK ATTEMPT TOKEN NANOSECONDS PID
 LEDGER = "start t1 2 1.2 0 7\nend t1 2 1.2 0 7\n"
 
 
@@ -24,89 +26,127 @@ class RecordingChecker(OnlineChecker):
         self.violations: list[str] = []
         super().__init__(lambda text: self.violations.append(text.split(":")[0]))
         self.record_acknowledged(["t1"])
-        self.check_finished(finished_task(), by_watch=True)
+        self.check_finished(make_finished_task(), by_watch=True)
 
 
-def finished_task(
-    task_id: str = "t1", token: FencingToken = SECOND, state: TaskState = TaskState.SUCCEEDED
+def make_finished_task(
+    task_id: str = "t1", token: FencingToken = SECOND_TOKEN, state: TaskState = TaskState.SUCCEEDED
 ) -> TaskView:
-    attempt = AttemptView(2, token, AttemptOutcome(state.value), "n1", "", 1, 2, 3)
-    return TaskView(task_id, "", 0, state, (attempt,), "", 9)
+    attempt = AttemptView(
+        2,
+        token,
+        AttemptOutcome(state.value),
+        "n1",
+        reason="",
+        occupied_at_ms=1,
+        started_at_ms=2,
+        finished_at_ms=3,
+    )
+    return TaskView(
+        task_id, request_id="", position=0, state=state, attempts=(attempt,), reason="", changed_index=9
+    )
 
 
-def test_a_correct_run_has_no_violations() -> None:
-    probe = RecordingChecker()
-    probe.check_finished(finished_task())
-    probe.record_scheduled("t1", 5)
-    probe.record_scheduled("t1", 5)
-    probe.check_file("a", b"x", b"x")
-    probe.check_pause("j1", {FIRST}, {FIRST})
-    probe.finish(ledger.parse("start t1 1 1.1 0 6\n" + LEDGER))
-    assert probe.violations == []
+def test_valid_run_has_no_violations() -> None:
+    checker = RecordingChecker()
+    checker.check_finished(make_finished_task())
+    checker.record_scheduled("t1", wall_ms=5)
+    checker.record_scheduled("t1", wall_ms=5)
+    checker.check_file("a", expected=b"x", actual=b"x")
+    checker.check_pause("j1", before={FIRST_TOKEN}, after={FIRST_TOKEN})
+    checker.finish(ledger.parse("start t1 1 1.1 0 6\n" + LEDGER))
+    assert checker.violations == []
 
 
-def test_a_lost_task_and_a_reused_id() -> None:
-    probe = RecordingChecker()
-    probe.record_acknowledged(["t1", "t2"])
-    probe.finish(ledger.parse(LEDGER))
-    assert probe.violations == ["two requests got the id t1", "lost"]
+def test_lost_task_is_reported() -> None:
+    checker = RecordingChecker()
+    checker.record_acknowledged(["t2"])
+    checker.finish(ledger.parse(LEDGER))
+    assert checker.violations == ["lost"]
 
 
-def test_a_second_a_different_and_a_failed_end() -> None:
-    probe = RecordingChecker()
-    probe.check_finished(finished_task(), by_watch=True)
-    probe.check_finished(finished_task(token=FIRST))
-    probe.check_finished(finished_task("t2", state=TaskState.FAILED))
-    assert probe.violations == ["ended twice", "different ends", "did not succeed once"]
+def test_duplicate_task_id_is_reported() -> None:
+    checker = RecordingChecker()
+    checker.record_acknowledged(["t1"])
+    assert checker.violations == ["duplicate task id"]
 
 
-def test_a_wrong_and_an_unreadable_file() -> None:
-    probe = RecordingChecker()
-    probe.check_file("a", b"x", b"y")
-    probe.check_file("a", b"x", OSError())
-    assert probe.violations == ["wrong file", "unreadable file"]
+def test_duplicate_finish_event_is_reported() -> None:
+    checker = RecordingChecker()
+    checker.check_finished(make_finished_task(), by_watch=True)
+    assert checker.violations == ["finished twice"]
 
 
-def test_a_start_during_a_pause() -> None:
-    probe = RecordingChecker()
-    probe.check_pause("j1", {FIRST}, {FIRST, SECOND})
-    assert probe.violations == ["started while paused"]
+def test_conflicting_outcomes_are_reported() -> None:
+    checker = RecordingChecker()
+    checker.check_finished(make_finished_task(token=FIRST_TOKEN))
+    assert checker.violations == ["conflicting outcomes"]
 
 
-def test_a_doubled_run_of_the_schedule() -> None:
-    probe = RecordingChecker()
-    probe.record_scheduled("t2", 5)
-    probe.record_scheduled("t3", 5)
-    assert probe.violations == ["two runs for the date 5"]
+def test_failed_task_is_reported() -> None:
+    checker = RecordingChecker()
+    checker.check_finished(make_finished_task("t2", state=TaskState.FAILED))
+    assert checker.violations == ["did not succeed exactly once"]
+
+
+def test_wrong_or_unreadable_file_is_reported() -> None:
+    checker = RecordingChecker()
+    checker.check_file("a", expected=b"x", actual=b"y")
+    checker.check_file("a", expected=b"x", actual=OSError())
+    assert checker.violations == ["wrong file", "unreadable file"]
+
+
+def test_attempt_started_while_paused_is_reported() -> None:
+    checker = RecordingChecker()
+    checker.check_pause("j1", before={FIRST_TOKEN}, after={FIRST_TOKEN, SECOND_TOKEN})
+    assert checker.violations == ["started while paused"]
+
+
+def test_duplicate_scheduled_run_is_reported() -> None:
+    checker = RecordingChecker()
+    checker.record_scheduled("t2", wall_ms=5)
+    checker.record_scheduled("t3", wall_ms=5)
+    assert checker.violations == ["duplicate scheduled run"]
 
 
 @pytest.mark.parametrize(
     ("text", "violation"),
     [
-        ("", "the ledger contradicts the end of t1"),
-        (LEDGER + LEDGER, "the ledger contradicts the end of t1"),
+        ("", "outcome contradicts ledger"),
+        (LEDGER + LEDGER, "outcome contradicts ledger"),
         (LEDGER + "start t2 1 1.3 0 8", "ran, but was not acknowledged"),
-        (f"start t1 1 1.1 0 6\n{LEDGER}end t1 1 1.1 0 6", "two attempts at once"),
+        (f"start t1 1 1.1 0 6\n{LEDGER}end t1 1 1.1 0 6", "overlapping attempts"),
     ],
 )
-def test_a_ledger_that_disagrees(text: str, violation: str) -> None:
-    probe = RecordingChecker()
-    probe.finish(ledger.parse(text))
-    assert probe.violations == [violation]
+def test_ledger_mismatch_is_reported(text: str, violation: str) -> None:
+    checker = RecordingChecker()
+    checker.finish(ledger.parse(text))
+    assert checker.violations == [violation]
 
 
 @pytest.mark.parametrize(
-    ("memory", "disk", "enforced", "count"),
-    [(109, 109, True, 0), (111, 100, True, 1), (100, 111, True, 1), (200, 200, False, 0)],
+    ("memory", "disk", "enforced", "expected"),
+    [
+        (109, 109, True, []),
+        (111, 100, True, ["growth"]),
+        (100, 111, True, ["growth"]),
+        (200, 200, False, []),
+    ],
 )
-def test_growth_of_more_than_a_tenth(memory: int, disk: int, enforced: bool, count: int) -> None:
-    probe = RecordingChecker()
-    samples = [Sample(20, "n1", 20, 1, 1), Sample(40, "n1", 40, 100, 100), Sample(50, "n1", 50, memory, disk)]
-    probe.check_growth("n1", samples, 60, enforced=enforced)
-    assert probe.violations == ["growth"] * count
+def test_growth_above_ten_percent_is_reported(
+    memory: int, disk: int, enforced: bool, expected: list[str]
+) -> None:
+    checker = RecordingChecker()
+    samples = [
+        Sample(at_s=20, node="n1", age_s=20, memory_mib=1, disk_mib=1),  # the first half is ignored
+        Sample(at_s=40, node="n1", age_s=40, memory_mib=100, disk_mib=100),
+        Sample(at_s=50, node="n1", age_s=50, memory_mib=memory, disk_mib=disk),
+    ]
+    checker.check_growth("n1", samples, duration_s=60, enforced=enforced)
+    assert checker.violations == expected
 
 
-def backup_task(
+def make_backup_task(
     task_id: int = 1, state: model.TaskState = model.TaskState.SUCCEEDED, digest: str = "d1"
 ) -> model.Task:
     task = model.Task(
@@ -118,15 +158,20 @@ def backup_task(
 @pytest.mark.parametrize(
     ("backup", "violations"),
     [
-        (BackupContents([backup_task(), backup_task(2)], {"d1"}), []),
-        (BackupContents([backup_task(2)], {"d1"}), ["task missing from backup"]),
-        (BackupContents([backup_task(), backup_task()], {"d1"}), ["duplicate task in backup"]),
-        (BackupContents([backup_task(state=model.TaskState.RUNNING)], {"d1"}), ["wrong state in backup"]),
-        (BackupContents([backup_task()], set()), ["wrong or missing file in backup"]),
-        (BackupContents([backup_task(digest="d2")], {"d1", "d2"}), ["wrong or missing file in backup"]),
+        (BackupContents([make_backup_task(), make_backup_task(2)], {"d1"}), []),
+        (BackupContents([make_backup_task(2)], {"d1"}), ["task missing from backup"]),
+        (BackupContents([make_backup_task(), make_backup_task()], {"d1"}), ["duplicate task in backup"]),
+        (
+            BackupContents([make_backup_task(state=model.TaskState.RUNNING)], {"d1"}),
+            ["wrong state in backup"],
+        ),
+        (BackupContents([make_backup_task()], set()), ["wrong or missing file in backup"]),
+        (BackupContents([make_backup_task(digest="d2")], {"d1", "d2"}), ["wrong or missing file in backup"]),
     ],
 )
-def test_a_backup_must_contain_what_was_acknowledged(backup: BackupContents, violations: list[str]) -> None:
-    probe = RecordingChecker()
-    probe.check_backup(backup, task_ids=["t1"], outputs={"t1": ("a", "d1")})
-    assert probe.violations == violations
+def test_backup_must_contain_acknowledged_tasks_and_files(
+    backup: BackupContents, violations: list[str]
+) -> None:
+    checker = RecordingChecker()
+    checker.check_backup(backup, task_ids=["t1"], outputs={"t1": ("a", "d1")})
+    assert checker.violations == violations

@@ -21,7 +21,8 @@ def run(ctx: TaskContext, args: Args) -> str:
     The arguments are `FILE DURATION_MS FAILING DYING RESULT_BYTES`. The first DYING attempts crash, the next FAILING
     attempts fail, and the next one succeeds. The input must also be RESULT_BYTES long.
     """
-    path, duration_ms, failing, dying, result_bytes = args[0], *map(int, args[1:])
+    path = args[0]
+    duration_ms, failing, dying, result_bytes = map(int, args[1:])
     ledger = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
 
     def log(event: str) -> None:
@@ -40,9 +41,9 @@ def run(ctx: TaskContext, args: Args) -> str:
             os._exit(ctx.attempt)  # the same status twice would fail the task
         if ctx.attempt <= dying + failing:
             log("fail")
-            raise RuntimeError("as asked")
+            raise RuntimeError("injected failure")
         if ctx.payload != (b"%d." % result_bytes * result_bytes)[:result_bytes]:
-            return "the task got a wrong input"
+            return "unexpected payload"
         log("end")
         return f"{ctx.task_id} {ctx.attempt} {ctx.fencing_token}".ljust(result_bytes, ".")
     except AttemptCancelled:
