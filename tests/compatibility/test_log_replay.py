@@ -105,11 +105,8 @@ def replay_cases() -> Iterator[object]:
 
 @pytest.mark.parametrize(("group", "restart_from"), list(replay_cases()), ids=str)
 def test_replay_reproduces_released_state(release: Release, group: str, restart_from: str) -> None:
-    divergences = []
-    for history in load_histories(release, group):
-        if divergence := find_divergence(release, history, restart_from):
-            divergences.append(divergence)
-
+    results = [find_divergence(release, history, restart_from) for history in load_histories(release, group)]
+    divergences = [result for result in results if result is not None]
     if divergences:
         hint = f"These tables differ from {release}. Gate the change on a newer format; do not regenerate the corpus."
         pytest.fail("\n".join([hint, *divergences]), pytrace=False)

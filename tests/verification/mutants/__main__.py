@@ -34,12 +34,13 @@ def main(argv: list[str]) -> int:
         metavar="N",
         type=int,
         default=SEEDS,
-        help="highest number of simulator seeds per mutant (%(default)s)",
+        help="maximum number of simulator seeds per mutant (%(default)s)",
     )
     parser.add_argument("--jobs", metavar="N", type=int, default=1, help="mutants to test in parallel")
     parser.add_argument("-o", "--output", choices=("table", "json"), default="table")
     parser.add_argument("--list", action="store_true", help="print the names of the mutants and exit")
     options = parser.parse_args(argv)
+
     mutants = [
         mutant for mutant in MUTANTS if not options.only or any(part in mutant.name for part in options.only)
     ]
@@ -48,6 +49,7 @@ def main(argv: list[str]) -> int:
     if options.list:
         print("\n".join(mutant.name for mutant in mutants))
         return 0
+
     results = _run_campaign(mutants, options.jobs, options.seeds)
     if options.output == "json":
         print(json.dumps([_to_json(result) for result in results], indent=2))

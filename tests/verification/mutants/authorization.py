@@ -33,27 +33,27 @@ MUTANTS = (
     ),
     Mutant(
         "let a viewer make a backup",
-        "each role may make its calls, and no others",
+        "each role may call only its permitted RPCs",
         (Edit("raftd/rpc/permissions.py", '"Admin/Backup": _OPERATORS', '"Admin/Backup": _VIEWERS'),),
         checks=(TESTS,),
         tests=("tests/raftctl/test_roles.py",),
     ),
     Mutant(
-        "believe a follower that its caller is still allowed",
-        "the leader asks again about a forwarded caller, because the follower may have missed a withdrawal",
+        "trust a follower's authorization of a forwarded principal",
+        "the leader reauthorizes a forwarded principal, because the follower may have missed a revocation",
         (Edit(CERTIFICATE_AUTH, "if principal is not node:", "if False:"),),
         checks=(TESTS,),
         tests=("tests/raftd/rpc/test_authorization.py",),
     ),
     Mutant(
-        "believe what a worker says about its caller",
-        "only a member can pass a caller on",
+        "trust a principal forwarded by a worker",
+        "only members may forward a principal",
         (Edit(CERTIFICATE_AUTH, "if on_behalf_of and node.role is AccessRole.MEMBER:", "if on_behalf_of:"),),
         checks=(TESTS,),
         tests=("tests/raftd/rpc/test_principal.py",),
     ),
     Mutant(
-        "let a submitter use the tasks of others",
+        "let a submitter access other owners' tasks",
         "submitters and attempts change and read only their own tasks",
         (Edit("raftd/services/ownership.py", "if not is_redacted(spec):", "if True:"),),
         checks=(TESTS,),
@@ -61,7 +61,7 @@ MUTANTS = (
     ),
     Mutant(
         "let a worker renew the certificate of any store",
-        "without the token of an invitation, a worker cannot make further workers",
+        "a worker cannot enroll other workers without an invitation token",
         (
             Edit(
                 "raftd/services/admin/invitations.py",
@@ -73,8 +73,8 @@ MUTANTS = (
         tests=("tests/raftctl/commands/cluster/test_revocation.py",),
     ),
     Mutant(
-        "accept messages over a stream whose token was withdrawn",
-        "the gate asks about the caller for each message",
+        "accept stream messages after the token is revoked",
+        "every message on a stream is authorized",
         (
             Edit(
                 "raftd/rpc/authorization.py", "in request:\n                self._check()\n", "in request:\n"
@@ -84,8 +84,8 @@ MUTANTS = (
         tests=("tests/raftd/rpc/test_authorization.py",),
     ),
     Mutant(
-        "end a renewal although a member was removed meanwhile",
-        "a member that was removed during a renewal does not have the final key",
+        "finish a key rotation despite a concurrent member removal",
+        "a member that is removed during a rotation never has the final key",
         (
             Edit(
                 "raftd/scheduler/rules/key_rotation.py",

@@ -19,7 +19,7 @@ from tests.verification.mutants.mutant import CHECKS, SIMULATOR, SOAK, TESTS, Mu
 COPIED_PATHS = ("raftd", "raftctl", "tests", "pyproject.toml")
 SOAK_SEEDS_PER_SEED = 6
 """Soak test seeds (tests/raftd/raft/soak.py) that take as long as one simulator seed."""
-HANGS = "HangsForEver"
+HANGS = "Timeout"
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ class Campaign:
     def __init__(self, root: Path, scratch: Path, seeds: int) -> None:
         self._scratch = scratch
         self._seeds = seeds
-        self._base = scratch / "as-it-is"
+        self._base = scratch / "baseline"
         self._baseline_results: dict[tuple[str, ...], bool] = {}
         self._lock = Lock()
         copy_tree(root, self._base)
@@ -159,7 +159,7 @@ def _run_check(tree: Path, argv: Sequence[str]) -> _Verdict:
     if "Timeout" in process.stderr and last:
         return _Verdict(HANGS, last["tried"] + 1)
     return _Verdict(
-        None, 0, error=last.get("mistake") or process.stderr[-2000:] or f"it ended with {process.returncode}"
+        None, 0, error=last.get("patch_error") or process.stderr[-2000:] or f"exit code {process.returncode}"
     )
 
 

@@ -27,6 +27,7 @@ from tests.verification.sim.world import run
 
 SEED_TIMEOUT_S = 120
 """Per-seed timeout. Normal seeds take less than 12 s, so only an infinite loop reaches it."""
+PYTEST_TIMEOUT_S = 1800
 MEMORY_BYTES = 4 << 30
 ALL_LEVELS = ("-m", "not check")
 MESSAGE_CHARS = 500
@@ -66,21 +67,24 @@ def main(argv: list[str]) -> int:
     parser.add_argument("paths", nargs="*")
     options = parser.parse_args(argv)
     if Path(raftd.__file__).parent.parent != Path.cwd():
-        raise RuntimeError(f"{raftd.__file__} would be checked, and not {Path.cwd()}")
+        raise RuntimeError(f"raftd was imported from {raftd.__file__} instead of {Path.cwd()}")
     if sys.platform == "linux":
         resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
+
     seed_count = 0
     result: dict[str, object] = {"by": None}
     try:
         for trial in _build_trials(options.check, options.seeds, options.focus, options.paths):
             emit({"tried": seed_count})
-            faulthandler.dump_traceback_later(SEED_TIMEOUT_S if options.check != TESTS else 1800, exit=True)
+            faulthandler.dump_traceback_later(
+                PYTEST_TIMEOUT_S if options.check == TESTS else SEED_TIMEOUT_S, exit=True
+            )
             seed_count += 1
             trial()
     except CheckFailed as failure:
         result = {"by": str(failure), "message": failure.message}
     except InvalidPatch as patch_error:
-        result = {"mistake": str(patch_error)}
+        result = {"patch_error": str(patch_error)}
     faulthandler.cancel_dump_traceback_later()
     emit({"tried": seed_count, **result})
     return 0
@@ -98,7 +102,9 @@ def _build_trials(
         return (partial(_simulate, seed, focus) for seed in range(*seeds))
     if check == SOAK:
         return (partial(_soak, seed) for seed in range(*seeds))
-    return iter((_explore,) if check == EXPLORATION else (partial(_run_pytest, paths),))
+    if check == EXPLORATION:
+        return iter([_explore])
+    return iter([partial(_run_pytest, paths)])
 
 
 def _simulate(seed: int, focus: str | None) -> None:

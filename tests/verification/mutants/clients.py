@@ -50,14 +50,14 @@ MUTANTS = (
     ),
     Mutant(
         "keep the stream of an unreachable node",
-        "an unreachable node compares its attempts with the record before it gets a lease",
+        "an unreachable node reconciles its attempts before it gets a new lease",
         (Edit(SESSIONS, "elif effect.change is NodeChange.UNREACHABLE:", "elif False:"),),
         checks=(TESTS,),
         tests=("tests/raftd/leader/test_leadership.py",),
     ),
     Mutant(
-        "accept the end of an attempt from any node",
-        "only the node of an attempt reports its end",
+        "accept an attempt's result from any node",
+        "only the node that runs an attempt may report its result",
         (
             Edit(
                 "raftd/leader/attach/results.py",
@@ -69,7 +69,7 @@ MUTANTS = (
         tests=("tests/raftd/leader/attach/test_sessions.py",),
     ),
     Mutant(
-        "give a refused call a new request id",
+        "give a rejected call a new request id",
         "a call has one request id, however often it is sent",
         (
             Edit(
@@ -89,7 +89,7 @@ MUTANTS = (
         tests=("tests/raftd/executor/test_supervisor.py",),
     ),
     Mutant(
-        "take the state for a backup before it is up to date",
+        "capture the backup state before the read barrier",
         "a backup contains everything that was acknowledged before it began",
         (
             Edit(
@@ -116,7 +116,7 @@ MUTANTS = (
         tests=("tests/raftctl/client/calls/test_dask_core.py",),
     ),
     Mutant(
-        "send a cancelled chunk again",
+        "resend a cancelled chunk",
         "calls whose task was cancelled do not run",
         (
             Edit(
@@ -129,7 +129,7 @@ MUTANTS = (
         tests=("tests/raftctl/client/calls/test_chunks.py",),
     ),
     Mutant(
-        "go on with a chunk in a forked child",
+        "continue a chunk in a forked child",
         "each call of a chunk runs once",
         (Edit("raftd/tasks/chunks.py", "RESULTS_BYTES or os.getpid() != pid", "RESULTS_BYTES"),),
         checks=(TESTS,),

@@ -26,7 +26,7 @@ MUTANTS = (
     ),
     Mutant(
         "vote twice in a term",
-        "a node votes once in a term",
+        "a node votes at most once per term",
         (
             Edit(
                 ELECTION,
@@ -38,8 +38,8 @@ MUTANTS = (
         focus="short terms",
     ),
     Mutant(
-        "forget the vote in a restart",
-        "a node knows its vote after a crash",
+        "lose the vote on restart",
+        "a node's vote survives a crash",
         (
             Edit(
                 STATE,
@@ -56,8 +56,8 @@ MUTANTS = (
         (Edit(STATE, "            self.vote = NO_NODE\n", ""), disable_invariants("role")),
     ),
     Mutant(
-        "a pre-vote changes the vote",
-        "a pre-vote promises nothing and changes nothing (thesis §9.6)",
+        "record a pre-vote as a vote",
+        "a pre-vote does not change the voter's state (thesis §9.6)",
         (
             Edit(
                 ELECTION,
@@ -69,7 +69,7 @@ MUTANTS = (
     ),
     Mutant(
         "send a vote before it is durable",
-        "a vote is sent only when it is on the disk",
+        "a vote is sent only after it is persisted",
         (
             Edit(
                 ELECTION,
@@ -79,8 +79,8 @@ MUTANTS = (
         ),
     ),
     Mutant(
-        "lead before its own vote is durable",
-        "a candidate counts its own vote only when it is on the disk",
+        "become leader before the self-vote is durable",
+        "a candidate counts its own vote only after it is persisted",
         (
             Edit(
                 ELECTION,
@@ -133,8 +133,8 @@ MUTANTS = (
         tests=ELECTION_TESTS,
     ),
     Mutant(
-        "refuse candidates while campaigning",
-        "a node that campaigns itself does not refuse other candidates because of its former leader",
+        "reject candidates while campaigning",
+        "a campaigning node does not reject other candidates because of its former leader",
         (
             Edit(
                 STATE,
@@ -158,8 +158,8 @@ MUTANTS = (
         tests=ELECTION_TESTS,
     ),
     Mutant(
-        "do not answer an old leader",
-        "a leader with a lower term gets an answer, or a node with a higher term could never rejoin",
+        "do not reply to a stale leader",
+        "a leader with a lower term gets a reply, or a node with a higher term could never rejoin",
         (Edit(CORE, "        _reject_stale(state, message)\n        return\n", "        return\n"),),
     ),
     Mutant(
@@ -178,14 +178,14 @@ MUTANTS = (
     ),
     Mutant(
         "stay leader without a quorum",
-        "a leader steps down if a quorum does not answer",
+        "a leader steps down if a quorum does not respond",
         (Edit(LEADER, "if not state.tracker.quorum_is_active() and config.check_quorum:", "if False:"),),
         checks=DEFAULT_CHECKS,
         tests=ELECTION_TESTS,
     ),
     Mutant(
         "stay leader with a stalled disk",
-        "a leader steps down if its own disk does not write: its heartbeats alone would keep it leader",
+        "a leader steps down if its disk stalls, although it can still send heartbeats",
         (
             Edit(
                 LEADER,

@@ -25,7 +25,7 @@ _MAY_CHANGE = """    return (
 
 MUTANTS = (
     Mutant(
-        "change while a change is pending",
+        "change membership while a change is pending",
         "only one change is in progress at a time (thesis §4.1)",
         (Edit(RECONFIGURATION, _MAY_CHANGE, "    return (\n        state.has_committed_in_term()\n"),),
         checks=DEFAULT_CHECKS,
@@ -33,7 +33,7 @@ MUTANTS = (
         tests=RECONFIGURATION_TESTS,
     ),
     Mutant(
-        "change before the no-op commits",
+        "change membership before the no-op commits",
         "a leader accepts changes only after its own no-op is committed",
         (
             Edit(
@@ -48,7 +48,7 @@ MUTANTS = (
     ),
     Mutant(
         "apply a change before its commit is durable",
-        "a node that has applied a change must know that after a crash, because the removed nodes may be switched off",
+        "an applied change survives a crash, because the removed nodes may already be shut down",
         (Edit(LOG, "return min(self.commit_before_change(durable_commit), ", "return min(self.commit, "),),
         checks=(TESTS,),
         tests=RECONFIGURATION_TESTS,
@@ -102,14 +102,14 @@ MUTANTS = (
     ),
     Mutant(
         "change many voters in one step",
-        "more than one voter goes through a joint configuration",
+        "changing more than one voter requires a joint configuration",
         (Edit(RECONFIGURATION, "() if simple else configuration.voters)", "())"),),
         checks=DEFAULT_CHECKS,
         focus="changing members",
     ),
     Mutant(
-        "end the joint configuration early",
-        "the entry that ends a joint configuration must be committed by both majorities",
+        "leave the joint configuration early",
+        "the entry that leaves a joint configuration must be committed by both majorities",
         (
             Edit(
                 RECONFIGURATION,
@@ -123,8 +123,8 @@ MUTANTS = (
         focus="changing members",
     ),
     Mutant(
-        "end the joint configuration twice",
-        "the current leader ends it, with one entry",
+        "leave the joint configuration twice",
+        "the leader appends exactly one entry to leave a joint configuration",
         (
             Edit(
                 RECONFIGURATION,
@@ -137,7 +137,7 @@ MUTANTS = (
         focus="changing members",
     ),
     Mutant(
-        "never end the joint configuration",
+        "never leave the joint configuration",
         "a new leader completes a change that its predecessor began",
         (
             Edit(
@@ -150,8 +150,8 @@ MUTANTS = (
         focus="changing members",
     ),
     Mutant(
-        "count a learner",
-        "only voters are counted",
+        "count a learner towards the quorum",
+        "only voters count towards the quorum",
         (
             Edit(
                 "raftd/raft/quorum.py",
@@ -175,7 +175,7 @@ MUTANTS = (
     ),
     Mutant(
         "stay leader after its removal",
-        "a leader that is not a voter any more steps down (thesis §4.2.2)",
+        "a leader that is no longer a voter steps down (thesis §4.2.2)",
         (
             Edit(
                 RECONFIGURATION,
@@ -202,7 +202,7 @@ MUTANTS = (
         tests=RECONFIGURATION_TESTS,
     ),
     Mutant(
-        "ignore the commit in a refusal with a lower term",
+        "ignore the commit in a rejection with a lower term",
         "a removed node with a lower term reports that its removal is committed (docs/internals/decisions/raft.md)",
         (
             Edit(
@@ -252,13 +252,13 @@ MUTANTS = (
     ),
     Mutant(
         "keep a TimeoutNow for the next term",
-        "a node that could not campaign at once forgets the request when the term ends",
+        "a deferred TimeoutNow is discarded when the term changes",
         (Edit("raftd/raft/raft_state.py", "            self.timeout_now_at = None\n", ""),),
         checks=(TESTS,),
         tests=("tests/raftd/raft/test_transfer.py",),
     ),
     Mutant(
-        "transfer the leadership to a node that lacks entries",
+        "transfer leadership to a lagging node",
         "the target must have the whole log before it is asked to campaign (thesis §3.10)",
         (
             Edit(
@@ -287,7 +287,7 @@ MUTANTS = (
     ),
     Mutant(
         "wait for a snapshot that is not needed",
-        "a follower gets entries again as soon as the leader's log contains all that it lacks",
+        "replication resumes as soon as the leader's log has all entries that the follower is missing",
         (
             Edit(
                 "raftd/raft/progress.py",
@@ -301,7 +301,7 @@ MUTANTS = (
     ),
     Mutant(
         "send a whole snapshot because acknowledgements were lost",
-        "an answer to a heartbeat shows that a follower needs no snapshot",
+        "a heartbeat reply shows that a follower needs no snapshot",
         (Edit(TRANSFER, "if state.log.term(message.hint_index) == message.hint_term:", "if False:"),),
         checks=(TESTS,),
         tests=SNAPSHOT_TESTS,
@@ -370,7 +370,7 @@ MUTANTS = (
     ),
     Mutant(
         "acknowledge a snapshot before it is durable",
-        "a message is sent only when the data that it promises is on the disk",
+        "an acknowledgement is sent only after its data is persisted",
         (
             Edit(
                 FOLLOWER,
@@ -395,8 +395,8 @@ MUTANTS = (
         focus="changing members",
     ),
     Mutant(
-        "send snapshots to nodes that do not answer",
-        "a snapshot is sent only to a follower that answers",
+        "send snapshots to unresponsive nodes",
+        "a snapshot is sent only to a recently active follower",
         (Edit(TRANSFER, " or not progress.recent_active:\n", ":\n"),),
         checks=DEFAULT_CHECKS,
         focus="changing members",

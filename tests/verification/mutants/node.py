@@ -27,8 +27,8 @@ CHANGE_TESTS = ("tests/raftd/node/test_reconfiguration.py",)
 
 MUTANTS = (
     Mutant(
-        "report a gap while a holder is unreachable",
-        "the end of a stream is given up only if no node can have it",
+        "report an output gap while a replica is unreachable",
+        "the tail of an output stream is reported lost only if no node can have it",
         (
             Edit(
                 "raftd/services/scheduler/output_reads/merge.py",
@@ -40,7 +40,7 @@ MUTANTS = (
         tests=("tests/raftd/services/scheduler/output_reads/test_attempt.py",),
     ),
     Mutant(
-        "count the time of a sleep after the messages that ended it",
+        "count idle ticks after the messages that woke the loop",
         "ticks that passed before a message arrived are counted before it",
         (
             Edit(
@@ -59,8 +59,8 @@ MUTANTS = (
         tests=LOOP_TESTS,
     ),
     Mutant(
-        "count calls of Submit that have ended",
-        "a call counts towards the limit only until it ends",
+        "count completed Submit RPCs as in flight",
+        "only in-flight RPCs count towards the limit",
         (
             Edit(
                 "raftd/services/scheduler/submissions.py",
@@ -100,7 +100,7 @@ MUTANTS = (
         checks=DEFAULT_CHECKS,
     ),
     Mutant(
-        "answer a read before it is applied",
+        "serve a read before it is applied",
         "a confirmed read waits until this node has applied its index",
         (
             Edit(
@@ -120,8 +120,8 @@ MUTANTS = (
         tests=("tests/raftd/node/test_components.py",),
     ),
     Mutant(
-        "regard another leader's entry as its own",
-        "a proposal is answered only if the entry at its index has the same term",
+        "mistake another leader's entry for a local proposal",
+        "a proposal succeeds only if the entry at its index has the same term",
         (
             Edit(
                 "raftd/node/proposals.py", "        if entry.term != term:\n", "        if entry.term < 0:\n"
@@ -131,7 +131,7 @@ MUTANTS = (
         tests=("tests/raftd/node/test_components.py",),
     ),
     Mutant(
-        "renew the leases of executors without a quorum",
+        "renew executor leases without a quorum",
         "an executor's lease is renewed only after a quorum has confirmed heartbeats that the leader sent later",
         (
             Edit(
@@ -145,7 +145,7 @@ MUTANTS = (
         focus="isolated leaders",
     ),
     Mutant(
-        "declare a node lost before its lease ends",
+        "declare a node lost before its lease expires",
         "the leader waits longer than the lease of the executor",
         (
             Edit(
@@ -159,7 +159,7 @@ MUTANTS = (
         focus="isolated leaders",
     ),
     Mutant(
-        "count the leader's own pauses as silence of a node",
+        "count leader stalls against node leases",
         "heartbeats may have been waiting while the leader's event loop was blocked",
         (Edit(LEASES, "        self._stalls_ms += max(0, stall_ms)\n", ""),),
         checks=DEFAULT_CHECKS,
@@ -181,7 +181,7 @@ MUTANTS = (
         focus="isolated leaders",
     ),
     Mutant(
-        "forget the leases of attempts when the leader changes",
+        "drop attempt leases when the leader changes",
         "a new leader assumes that its predecessor has just renewed the leases of all attempts",
         (
             Edit(
@@ -195,8 +195,8 @@ MUTANTS = (
         focus="long attempts",
     ),
     Mutant(
-        "let the next attempt on a slot have the lease of the previous one",
-        "a slot process has the lease of an attempt only until it gets another attempt",
+        "let an attempt inherit the lease of its slot's previous attempt",
+        "a slot's attempt lease is reset when it gets another attempt",
         (
             Edit(
                 "raftd/executor/slot_core.py",
@@ -231,8 +231,8 @@ MUTANTS = (
         focus="isolated leaders",
     ),
     Mutant(
-        "let the attempts in its queue crash with a slot",
-        "if a slot dies, only the attempt that has begun has crashed",
+        "mark queued attempts as crashed when their slot dies",
+        "a slot's death crashes only the attempt that has started",
         (
             Edit(
                 SLOTS,
@@ -244,8 +244,8 @@ MUTANTS = (
         tests=SLOT_TESTS,
     ),
     Mutant(
-        "kill the next attempt instead of one that has ended",
-        "a slot is killed only if it still runs the attempt that must end",
+        "kill the successor of a finished attempt",
+        "a slot is killed only if it still runs the attempt that is being stopped",
         (Edit(SLOTS, "return bool(sent) and sent[-1] is attempt", "return bool(sent)"),),
         checks=(TESTS,),
         tests=SLOT_TESTS,
@@ -264,8 +264,8 @@ MUTANTS = (
         tests=("tests/raftd/node/test_components.py",),
     ),
     Mutant(
-        "set the cluster's clock back to an entry that was left over",
-        "the cluster's clock never goes back",
+        "rewind the cluster clock to a stale entry",
+        "the cluster clock is monotonic",
         (
             Edit(
                 "raftd/node/clock.py", "cluster_time_ms > self.now_ms():", "cluster_time_ms > self._last_ms:"
@@ -275,8 +275,8 @@ MUTANTS = (
         tests=("tests/raftd/node/test_components.py",),
     ),
     Mutant(
-        "start an attempt again that has already finished",
-        "an attempt that has ended is not started again, even if its end is not recorded yet",
+        "restart a finished attempt",
+        "a finished attempt is not restarted, even if its result is not committed yet",
         (
             Edit(
                 "raftd/executor/attach_loop.py",
@@ -288,15 +288,15 @@ MUTANTS = (
         tests=("tests/raftd/executor/test_components.py",),
     ),
     Mutant(
-        "lose the request ids with a snapshot",
-        "a repeated request creates one task, also after a snapshot",
+        "drop request ids from snapshots",
+        "requests are still deduplicated after a snapshot",
         (Edit(CODEC, "            requests=(self._requests,),\n", "            requests=({},),\n"),),
         checks=DEFAULT_CHECKS,
         tests=CODEC_TESTS,
     ),
     Mutant(
-        "forget removed stores in a snapshot",
-        "a removed store cannot join again, also after a snapshot",
+        "drop removed stores from snapshots",
+        "a removed store cannot rejoin, even after a snapshot",
         (
             Edit(
                 "raftd/scheduler/state/replicated.py",
@@ -308,7 +308,7 @@ MUTANTS = (
         tests=CODEC_TESTS,
     ),
     Mutant(
-        "restart the fencing tokens after a snapshot",
+        "reset the fencing tokens after a snapshot",
         "fencing tokens only increase",
         (
             Edit(
@@ -348,7 +348,7 @@ MUTANTS = (
     ),
     Mutant(
         "keep no entries after a snapshot",
-        "a follower that lacks only a few entries gets them without a snapshot",
+        "a slightly lagging follower catches up without a snapshot",
         (
             Edit(
                 "raftd/node/loop.py",
@@ -374,7 +374,7 @@ MUTANTS = (
     ),
     Mutant(
         "accept messages from a removed store",
-        "a removed store is refused",
+        "a removed store is rejected",
         (Edit("raftd/transport/admission.py", "if self._stores.is_removed(store_id):", "if False:"),),
         checks=(TESTS,),
         tests=("tests/raftd/rpc/test_identity.py",),
@@ -394,7 +394,7 @@ MUTANTS = (
     ),
     Mutant(
         "accept a chunk with a wrong checksum",
-        "a snapshot that was damaged on the way is refused",
+        "a snapshot that was corrupted in transit is rejected",
         (
             Edit(
                 "raftd/services/consensus.py",
@@ -459,7 +459,7 @@ MUTANTS = (
         tests=("tests/raftd/node/test_reconfiguration.py",),
     ),
     Mutant(
-        "continue to run on an old copy of a directory",
+        "keep running on a stale copy of a data directory",
         "a node on a copied or restored directory is detected and stops",
         (Edit("raftd/node/membership_monitor.py", "and node.incarnation > (local", "and 0 > (local"),),
         checks=DEFAULT_CHECKS,
@@ -486,7 +486,7 @@ MUTANTS = (
         tests=("tests/raftd/transport/test_raft_sender.py",),
     ),
     Mutant(
-        "keep sending to the first members",
+        "keep sending to the initial members",
         "the peers change with the membership",
         (
             Edit(
@@ -499,8 +499,8 @@ MUTANTS = (
         tests=("tests/raftd/node/test_membership_monitor.py",),
     ),
     Mutant(
-        "count a receipt for all batches before it",
-        "a follower sends only a few batches that its leader has not read",
+        "treat a receipt as acknowledging all outstanding batches",
+        "a follower limits the number of unacknowledged batches",
         (
             Edit(
                 "raftd/transport/raft_sender.py",

@@ -16,14 +16,14 @@ LOG_MERGE_TESTS = "tests/raftd/backup/test_salvage.py"
 RECOVER_TESTS = "tests/raftd/backup/test_recover.py"
 
 
-def _mutant(name: str, breaks: str, edit: Edit, tests: str) -> Mutant:
+def _make_mutant(name: str, breaks: str, edit: Edit, tests: str) -> Mutant:
     return Mutant(name, breaks, (edit,), checks=(TESTS,), tests=(tests,))
 
 
 MUTANTS = (
-    _mutant(
-        "forget stale incarnations after a restart",
-        "an old copy gets no vote counted, also from nodes that have restarted",
+    _make_mutant(
+        "accept stale incarnations after a restart",
+        "votes from a stale copy of a store are ignored, even by restarted nodes",
         Edit(
             CONSENSUS,
             "header.incarnation < start.incarnation",
@@ -31,15 +31,15 @@ MUTANTS = (
         ),
         PEER_TESTS,
     ),
-    _mutant(
+    _make_mutant(
         "compare only the incarnations of a store",
-        "a store must show the latest start that a member knows",
+        "a store must echo the latest start id that a member has recorded for it",
         Edit(CONSENSUS, "start.start_id not in (0, header.start_id, header.echoed_start_id)", "False"),
         PEER_TESTS,
     ),
-    _mutant(
-        "take a delayed header for that of a copy",
-        "a sender is refused only for a start that was known when it connected",
+    _make_mutant(
+        "mistake a delayed header for a copied store",
+        "a sender is rejected only for a start id that was known when it connected",
         Edit(
             CONSENSUS,
             "if _is_missing_start(header, known_start_id):",
@@ -47,9 +47,9 @@ MUTANTS = (
         ),
         PEER_TESTS,
     ),
-    _mutant(
-        "count a start as noted although the write has failed",
-        "the start of a sender is durable before its messages are handled",
+    _make_mutant(
+        "record a start id in memory although its write failed",
+        "a sender's start id is durable before its messages are handled",
         Edit(
             START_HISTORY,
             "        self._write(STARTS_FILE,",
@@ -57,45 +57,45 @@ MUTANTS = (
         ),
         DIRECTORY_TESTS,
     ),
-    _mutant(
-        "keep only the latest own start",
-        "a store can show each of its starts",
+    _make_mutant(
+        "persist only the latest local start id",
+        "a store can echo any of its past start ids",
         Edit(START_HISTORY, "starts=self.own_start_ids)", "starts={start_id: self.own_start_ids[start_id]})"),
         DIRECTORY_TESTS,
     ),
-    _mutant(
+    _make_mutant(
         "ignore the inode of the incarnation file",
-        "a copy that was written over its original is refused",
+        "a copy that was written over its original is rejected",
         Edit("raftd/storage/identity.py", " and not is_restored:", ":"),
         DIRECTORY_TESTS,
     ),
-    _mutant(
-        "do not ask members that only the answers name",
-        "all members confirm a first start, also those that the join file omits",
+    _make_mutant(
+        "skip members that are discovered during the bootstrap check",
+        "all members confirm a bootstrap, including those missing from the join file",
         Edit(BOOTSTRAP_CHECK, "if node.store_id not in peers}", "if False}"),
         BOOTSTRAP_TESTS,
     ),
-    _mutant(
-        "wait for a member that an answer calls removed",
-        "a removed member does not block a first start",
+    _make_mutant(
+        "wait for a member that a peer reports as removed",
+        "a removed member does not block a bootstrap",
         Edit(BOOTSTRAP_CHECK, "removed |= report.removed_stores", "pass"),
         BOOTSTRAP_TESTS,
     ),
-    _mutant(
+    _make_mutant(
         "recover the log with the highest term",
-        "no entry is lost that one of the disks knows to be committed",
+        "recovery keeps every entry that any disk records as committed",
         Edit(LOG_MERGE, " if graph.is_viable(log.last)", ""),
         LOG_MERGE_TESTS,
     ),
-    _mutant(
-        "recover entries that follow an impossible one",
-        "a log is left out from where it contradicts a committed entry",
+    _make_mutant(
+        "recover entries that follow a conflicting one",
+        "a log is ignored from its first conflict with a committed entry",
         Edit(LOG_MERGE, "self._first_conflict.setdefault(key.term, key.index)", "pass"),
         LOG_MERGE_TESTS,
     ),
-    _mutant(
-        "count learners for the majority of a recovery",
-        "a recovery is refused only if the voters can elect a leader",
+    _make_mutant(
+        "count learners in the recovery quorum check",
+        "a recovery is rejected only if the voters can elect a leader",
         Edit(
             RECOVER,
             "if has_quorum(config, usable):",
@@ -103,9 +103,9 @@ MUTANTS = (
         ),
         RECOVER_TESTS,
     ),
-    _mutant(
-        "judge a recovery by members that are not committed",
-        "a recovery is refused only if the committed voters can elect a leader",
+    _make_mutant(
+        "use uncommitted membership in the recovery quorum check",
+        "a recovery is rejected only if the committed voters can elect a leader",
         Edit(
             RECOVER,
             "_replay(fs, stores, merged, commit)",

@@ -23,8 +23,8 @@ MUTANTS = (
         checks=tuple(check for check in CHECKS if check != "simulator"),
     ),
     Mutant(
-        "remove entries although they match",
-        "entries are removed only if their terms conflict",
+        "truncate matching entries",
+        "entries are truncated only if their terms conflict",
         (
             Edit(
                 LOG,
@@ -84,7 +84,7 @@ MUTANTS = (
     ),
     Mutant(
         "commit with half of the voters",
-        "any two quorums have a common node",
+        "any two quorums intersect",
         (Edit(QUORUM, "return voter_count // 2 + 1", "return max(1, voter_count // 2)"),),
     ),
     Mutant(
@@ -107,7 +107,7 @@ MUTANTS = (
     ),
     Mutant(
         "continue with a log that has lost entries",
-        "a follower that lost acknowledged entries neither votes nor acknowledges any more",
+        "a follower that lost acknowledged entries stops voting and acknowledging",
         (
             Edit(
                 FOLLOWER,
@@ -119,7 +119,7 @@ MUTANTS = (
         tests=LOST_ENTRIES_TESTS,
     ),
     Mutant(
-        "count on a follower that has lost entries",
+        "count acknowledgements from a follower that lost entries",
         "acknowledgements of entries that the follower has lost do not count for a commit",
         (
             Edit(
@@ -132,7 +132,7 @@ MUTANTS = (
         tests=LOST_ENTRIES_TESTS,
     ),
     Mutant(
-        "send entries again at once if a follower refuses what it had acknowledged",
+        "resend immediately when a follower rejects acknowledged entries",
         "a leader and a follower that has lost entries do not exchange the same append forever",
         (Edit(LEADER, "message.reject_index <= progress.match_index:", "message.reject_index < 0:"),),
         checks=(TESTS,),
@@ -153,7 +153,7 @@ MUTANTS = (
         tests=LOST_ENTRIES_TESTS,
     ),
     Mutant(
-        "regard a late answer from an earlier term as a loss of entries",
+        "treat a stale reply as a report of lost entries",
         "a follower has lost entries only if it reports that",
         (
             Edit(
@@ -167,7 +167,7 @@ MUTANTS = (
     ),
     Mutant(
         "acknowledge entries before they are durable",
-        "a message is sent only when the data that it promises is on the disk",
+        "an acknowledgement is sent only after its data is persisted",
         (
             Edit(
                 STATE,
@@ -178,7 +178,7 @@ MUTANTS = (
         ),
     ),
     Mutant(
-        "answer heartbeats only after pending writes",
+        "reply to heartbeats only after pending writes",
         "a follower that is writing a snapshot still counts as active",
         (Edit(FOLLOWER, "min(prev, log.durable_index) if message.heartbeat else log.commit", "log.commit"),),
         checks=(TESTS,),
@@ -197,18 +197,18 @@ MUTANTS = (
         ),
     ),
     Mutant(
-        "append no no-op after an election",
+        "skip the no-op after an election",
         "entries of earlier terms are committed with the first entry of a new leader (§8)",
         (Edit(LEADER, '    _append(state, (b"",))\n', ""),),
     ),
     Mutant(
-        "never send again after a message was lost",
-        "after the answer to a heartbeat, the leader sends entries again that may be lost",
+        "never retransmit lost entries",
+        "a heartbeat reply triggers retransmission of entries that may be lost",
         (Edit(LEADER, "_handle_heartbeat_reply(state, message, progress)", "pass"),),
     ),
     Mutant(
         "send nothing while the window is full",
-        "if all messages in the window were lost, an empty append shows that",
+        "an empty append detects that all in-flight messages were lost",
         (
             Edit(
                 LEADER,
@@ -219,7 +219,7 @@ MUTANTS = (
     ),
     Mutant(
         "never release the limit for uncommitted data",
-        "committed entries do not count towards the limit any more",
+        "committed entries no longer count towards the limit",
         (Edit(LEADER, "        state.quota.release_to(index)\n", ""),),
     ),
     Mutant(
@@ -260,7 +260,7 @@ MUTANTS = (
     ),
     Mutant(
         "confirm reads without a quorum",
-        "a read waits until a quorum has answered",
+        "a read waits until a quorum has responded",
         (
             Edit(
                 QUORUM,
@@ -271,8 +271,8 @@ MUTANTS = (
         focus="isolated leaders",
     ),
     Mutant(
-        "count an old answer for a new heartbeat round",
-        "an answer confirms only rounds that had begun before its heartbeat was sent",
+        "count a stale reply for a new heartbeat round",
+        "a reply confirms only rounds that had begun before its heartbeat was sent",
         (
             Edit(
                 LEADER,

@@ -43,7 +43,7 @@ DEPENDENCIES_AND_QUEUE = (
     ),
     Mutant(
         "ignore dependencies that have failed before the submission",
-        "dependencies that have ended are resolved at the submission",
+        "finished dependencies are resolved at submission",
         (
             Edit(
                 SUBMISSION,
@@ -76,7 +76,7 @@ DEPENDENCIES_AND_QUEUE = (
     ),
     Mutant(
         "do not update the dependents of a job",
-        "the end of a job releases its dependents",
+        "a finished job releases its dependents",
         (
             Edit(
                 "raftd/scheduler/state/replicated.py",
@@ -89,7 +89,7 @@ DEPENDENCIES_AND_QUEUE = (
     ),
     Mutant(
         "accept a cycle",
-        "a graph with a cycle is refused",
+        "a graph with a cycle is rejected",
         (
             Edit(
                 "raftd/scheduler/validation/submissions.py",
@@ -102,7 +102,7 @@ DEPENDENCIES_AND_QUEUE = (
     ),
     Mutant(
         "place a task with unmet dependencies",
-        "a task does not start before its dependencies have ended, even if the leader asks for it",
+        "a task does not start before its dependencies have finished, even if the leader asks for it",
         (
             Edit(
                 ATTEMPTS,
@@ -114,7 +114,7 @@ DEPENDENCIES_AND_QUEUE = (
         tests=DEPENDENCY_TESTS,
     ),
     Mutant(
-        "leave dependencies out of the digest",
+        "omit dependencies from the request digest",
         "requests with different dependencies are different requests",
         (
             Edit(
@@ -163,8 +163,8 @@ DEPENDENCIES_AND_QUEUE = (
 
 PREFETCHING = (
     Mutant(
-        "place a task of a repeated submission",
-        "a submission starts its task at once only if it has created the task, not if it is a repetition",
+        "place the task of a duplicate submission",
+        "only the submission that creates a task starts it immediately",
         (
             Edit(
                 ATTEMPTS,
@@ -177,7 +177,7 @@ PREFETCHING = (
     ),
     Mutant(
         "give a promoted attempt a new token",
-        "a reserved attempt keeps its token when it becomes the running one",
+        "a prefetched attempt keeps its token when it becomes the running one",
         (
             Edit(
                 ATTEMPTS,
@@ -190,15 +190,15 @@ PREFETCHING = (
         tests=PREFETCH_TESTS,
     ),
     Mutant(
-        "promote the last reservation",
-        "reserved attempts run in the order of their reservations",
+        "promote the last prefetched attempt",
+        "prefetched attempts run in FIFO order",
         (Edit(SLOTS, "queue.pop(0)", "queue.pop()"),),
         checks=DEFAULT_CHECKS,
         tests=PREFETCH_TESTS,
     ),
     Mutant(
-        "charge a reserved task for the loss of its node",
-        "the loss of a node uses up no retry of a task that only waited for its slot there",
+        "charge a prefetched task for the loss of its node",
+        "losing a node does not consume the retries of its prefetched tasks",
         (
             Edit(
                 ATTEMPTS,
@@ -210,8 +210,8 @@ PREFETCHING = (
         tests=PREFETCH_TESTS,
     ),
     Mutant(
-        "charge a withdrawn task",
-        "a withdrawal uses up no retry of the task",
+        "charge a retracted task",
+        "retraction does not consume a retry",
         (
             Edit(
                 ATTEMPTS,
@@ -223,8 +223,8 @@ PREFETCHING = (
         tests=PREFETCH_TESTS,
     ),
     Mutant(
-        "withdraw a running attempt",
-        "only reserved attempts are withdrawn",
+        "retract a running attempt",
+        "only prefetched attempts are retracted",
         (
             Edit(
                 "raftd/scheduler/rules/cancellation.py",
@@ -236,8 +236,8 @@ PREFETCHING = (
         tests=PREFETCH_TESTS,
     ),
     Mutant(
-        "forget the reserved tasks of a lost node",
-        "the reserved tasks of a lost node return to the queue",
+        "leak the prefetched tasks of a lost node",
+        "the prefetched tasks of a lost node return to the queue",
         (
             Edit(
                 REGISTRATION,
@@ -250,7 +250,7 @@ PREFETCHING = (
     ),
     Mutant(
         "free only the first of several slots",
-        "the end of a task frees all of its slots",
+        "a finished task frees all of its slots",
         (
             Edit(
                 SLOTS,
@@ -262,22 +262,22 @@ PREFETCHING = (
         tests=SLOT_TESTS,
     ),
     Mutant(
-        "start a task on the slot of one that has waited and goes on",
+        "reuse the slot of a task that resumed from a nested wait",
         "an added slot is free only while a task waits",
         (Edit(SLOTS, "return sum(busy) + count <= self.node.slots", "return True"),),
         checks=(TESTS,),
         tests=WAITING_TESTS,
     ),
     Mutant(
-        "reserve a task behind one that waits",
-        "no task is reserved behind one that may wait for it",
+        "prefetch a task behind a waiting task",
+        "no task is prefetched behind one that may wait for it",
         (Edit(ATTEMPTS, "if running_id in slots.waiting:", "if False:"),),
         checks=(TESTS,),
         tests=WAITING_TESTS,
     ),
     Mutant(
-        "reserve a slot of a task that has several",
-        "no task is reserved on a slot of a task that has several",
+        "prefetch behind a multi-slot task",
+        "no task is prefetched behind a multi-slot task",
         (
             Edit(
                 ATTEMPTS,
@@ -305,7 +305,7 @@ OPERATIONS = (
         tests=NODE_TESTS,
     ),
     Mutant(
-        "forget a cordon in a restart",
+        "lose a cordon on restart",
         "a cordon survives a restart of the node",
         (
             Edit(
@@ -326,21 +326,21 @@ OPERATIONS = (
     ),
     Mutant(
         "charge a drained task",
-        "a drain uses up no retry of the task",
+        "draining does not consume a retry",
         (Edit(ATTEMPTS, "if attempt.stopping is StopReason.DRAINED:", "if False:"),),
         checks=DEFAULT_CHECKS,
         tests=NODE_TESTS,
     ),
     Mutant(
         "purge unfinished tasks",
-        "only ended tasks are purged",
+        "only finished tasks are purged",
         (Edit("raftd/scheduler/rules/retention.py", "elif not task.state.terminal:", "elif False:"),),
         checks=DEFAULT_CHECKS,
         tests=PURGE_TESTS,
     ),
     Mutant(
-        "keep half of a change of settings",
-        "either all settings of a command change or none",
+        "apply part of a rejected settings change",
+        "a settings change is atomic",
         (
             Edit(
                 "raftd/scheduler/rules/settings.py",
@@ -403,8 +403,8 @@ RESOURCE_REQUESTS = (
         tests=("tests/raftd/scheduler/rules/test_job_limit.py",),
     ),
     Mutant(
-        "give away the memory of running tasks",
-        "a node is never overbooked",
+        "ignore the memory reserved by running tasks",
+        "a node is never overcommitted",
         (
             Edit(
                 "raftd/scheduler/state/capacity.py", "        self.memory_mib -= resources.reserved_mib\n", ""
@@ -421,8 +421,8 @@ RESOURCE_REQUESTS = (
         tests=("tests/raftd/leader/test_due_schedules.py",),
     ),
     Mutant(
-        "count similar tasks once for their limit",
-        "a limit keeps its number as long as any task uses it",
+        "count a batch of tasks as one user of a limit",
+        "a concurrency limit exists as long as any task uses it",
         (Edit(INDEXES, "task.spec.resources, count)", "task.spec.resources, 1)"),),
         checks=(TESTS,),
         tests=("tests/raftd/scheduler/planning/test_resource_requests.py",),

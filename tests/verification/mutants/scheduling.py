@@ -21,8 +21,8 @@ SUBMISSION_TESTS = (
 
 MUTANTS = (
     Mutant(
-        "accept an old token",
-        "an attempt ends only with its own token",
+        "accept a stale fencing token",
+        "only an attempt's own fencing token can finish it",
         (
             Edit(
                 ATTEMPTS,
@@ -82,8 +82,8 @@ MUTANTS = (
         tests=("tests/raftd/executor/test_restart_required.py",),
     ),
     Mutant(
-        "lose another incarnation",
-        "the report that a node is lost has no effect if the node has restarted since then",
+        "apply NodeLost to a different incarnation",
+        "NodeLost has no effect if the node has restarted since it was proposed",
         (
             Edit(
                 REGISTRATION,
@@ -95,8 +95,8 @@ MUTANTS = (
         tests=NODE_TESTS,
     ),
     Mutant(
-        "forget the attempts of a lost node",
-        "the end of an incarnation ends its attempts",
+        "leak the attempts of a lost node",
+        "losing a node finishes its attempts",
         (
             Edit(
                 REGISTRATION,
@@ -108,8 +108,8 @@ MUTANTS = (
         tests=NODE_TESTS,
     ),
     Mutant(
-        "forget request ids",
-        "a repeated request creates no further task",
+        "skip request deduplication",
+        "a duplicate request creates no new task",
         (
             Edit(
                 REQUESTS,
@@ -121,7 +121,7 @@ MUTANTS = (
         tests=SUBMISSION_TESTS,
     ),
     Mutant(
-        "forget request ids too early",
+        "evict request ids too early",
         "the record of a request id is kept until the id is too old to be accepted",
         (
             Edit(
@@ -134,8 +134,8 @@ MUTANTS = (
         tests=SUBMISSION_TESTS,
     ),
     Mutant(
-        "forget the request id of a task that is still listed",
-        "a request id does not count as new while its tasks are listed",
+        "evict the request id of a retained task",
+        "a request is deduplicated as long as its tasks are retained",
         (
             Edit(
                 "raftd/scheduler/rules/retention.py",
@@ -147,15 +147,15 @@ MUTANTS = (
         tests=SUBMISSION_TESTS,
     ),
     Mutant(
-        "accept another request with a known id",
-        "two different requests with the same id are distinguished",
+        "accept a different request with a known id",
+        "reusing a request id for a different request is a conflict",
         (Edit(REQUESTS, "        if record.digest != command.digest:\n", "        if False:\n"),),
         checks=DEFAULT_CHECKS,
         tests=SUBMISSION_TESTS,
     ),
     Mutant(
-        "accept a request that is too old",
-        "a request id that is older than the retention time is refused",
+        "accept an expired request",
+        "a request id that is older than the retention time is rejected",
         (
             Edit(
                 REQUESTS,
@@ -167,8 +167,8 @@ MUTANTS = (
         tests=SUBMISSION_TESTS,
     ),
     Mutant(
-        "use a random number of the replica",
-        "the result of an entry depends on the state and the entry only",
+        "use replica-local randomness",
+        "applying an entry is deterministic",
         (
             Edit(
                 ATTEMPTS,
@@ -180,8 +180,8 @@ MUTANTS = (
         tests=("tests/raftd/scheduler/rules/test_occupy_vacate.py",),
     ),
     Mutant(
-        "forget removed stores",
-        "a removed store cannot come back",
+        "do not record removed stores",
+        "a removed store cannot rejoin",
         (
             Edit(
                 MEMBERSHIP,
@@ -201,14 +201,14 @@ MUTANTS = (
     ),
     Mutant(
         "register a removed store",
-        "a removed store cannot come back",
+        "a removed store cannot rejoin",
         (Edit(REGISTRATION, "    if command.store_id in state.removed_stores:\n", "    if False:\n"),),
         checks=DEFAULT_CHECKS,
         tests=MEMBER_TESTS,
     ),
     Mutant(
         "add a removed store",
-        "a removed store cannot come back",
+        "a removed store cannot rejoin",
         (
             Edit(
                 MEMBERSHIP_VALIDATION, "    if change.store_id in state.removed_stores:\n", "    if False:\n"
@@ -225,7 +225,7 @@ MUTANTS = (
         tests=MEMBER_TESTS,
     ),
     Mutant(
-        "merge submissions with other dependencies",
+        "merge submissions with different dependencies",
         "merged submissions have the same result as single ones",
         (
             Edit(
@@ -274,14 +274,14 @@ MUTANTS = (
     ),
     Mutant(
         "accept a column without values",
-        "a rule refuses what it cannot apply",
+        "a rule rejects input that it cannot apply",
         (Edit("raftd/spec/arrays.py", "int(0 < count == previous)", "int(count == previous)"),),
         checks=(TESTS,),
         tests=("tests/verification/generated/test_generated.py",),
     ),
     Mutant(
-        "share files only with the same object",
-        "no result of a rule depends on whether equal records are one object",
+        "cache file bindings by object identity",
+        "rules depend on record equality, not on object identity",
         (
             Edit(UPSTREAM_FILES, "key = spec, expanded, ", "key = id(spec), spec, expanded, "),
             Edit(UPSTREAM_FILES, "self._bind_patterns(*key)", "self._bind_patterns(*key[1:])"),

@@ -28,8 +28,8 @@ _ROLL = """        file, chain = self._allocator.publish()
 
 MUTANTS = (
     Mutant(
-        "join damaged logs by index alone",
-        "a damaged entry is taken from another log only if that log contains the same later entry",
+        "merge corrupt logs by index alone",
+        "a corrupt entry is taken from another log only if that log contains the same later entry",
         (
             Edit(
                 "raftd/backup/log_merge.py",
@@ -42,7 +42,7 @@ MUTANTS = (
     ),
     Mutant(
         "start with a log that lost acknowledged records",
-        "a log that ends before its end mark is refused, because records are missing",
+        "a log that ends before its end mark is rejected, because records are missing",
         (Edit(WAL, "        check_end_mark(directory, scan, read_mark(fs, mark_path))\n", ""),),
         checks=(TESTS,),
         tests=("tests/raftd/storage/test_end_mark.py",),
@@ -62,7 +62,7 @@ MUTANTS = (
     ),
     Mutant(
         "skip an fsync",
-        "a record is synced before it is called durable",
+        "a record is synced before it is reported as durable",
         (
             Edit(
                 WAL,
@@ -100,7 +100,7 @@ MUTANTS = (
         tests=CRASH_TESTS,
     ),
     Mutant(
-        "treat a torn record as damage",
+        "treat a torn record as corruption",
         "an unfinished last record is removed, because a crash explains it",
         (Edit(SEGMENT, "    return TornWrite(last_end)", '    return Corruption(offset, "a torn record")'),),
         checks=DEFAULT_CHECKS,
@@ -108,8 +108,8 @@ MUTANTS = (
         focus="interrupted writes",
     ),
     Mutant(
-        "treat damage as a torn record",
-        "damage that no crash explains stops the node",
+        "treat corruption as a torn record",
+        "corruption that no crash explains stops the node",
         (
             Edit(
                 SEGMENT,
@@ -122,7 +122,7 @@ MUTANTS = (
     ),
     Mutant(
         "do not zero a torn record",
-        "a torn record is overwritten with zeros; otherwise it looks like damage after the next record",
+        "a torn record is overwritten with zeros; otherwise it looks like corruption after the next record",
         (
             Edit(
                 WAL,
@@ -200,8 +200,8 @@ MUTANTS = (
         focus="interrupted writes",
     ),
     Mutant(
-        "skip the directory's fsync of a rename",
-        "a rename is durable after the directory's fsync",
+        "skip the directory fsync after a segment rename",
+        "a rename is durable after the directory fsync",
         (Edit(SEGMENT, "        self._fs.fsync_dir(self._directory)\n", ""),),
         checks=DEFAULT_CHECKS,
         tests=CRASH_TESTS,
@@ -265,7 +265,7 @@ MUTANTS = (
         tests=SNAPSHOT_TESTS,
     ),
     Mutant(
-        "remove segments without the directory's fsync",
+        "remove segments without the directory fsync",
         "the removal of each segment is durable before the next one",
         (
             Edit(
@@ -306,7 +306,7 @@ MUTANTS = (
         tests=SNAPSHOT_TESTS,
     ),
     Mutant(
-        "skip the directory's fsync of a snapshot",
+        "skip the directory fsync after a snapshot rename",
         "a snapshot is used only after its name is durable",
         (
             Edit(
@@ -319,7 +319,7 @@ MUTANTS = (
         tests=SNAPSHOT_TESTS,
     ),
     Mutant(
-        "accept a damaged snapshot",
+        "accept a corrupt snapshot",
         "every block is verified before it is used",
         (
             Edit(
@@ -366,7 +366,7 @@ MUTANTS = (
     ),
     Mutant(
         "keep a short output replica",
-        "a short copy never hides a longer one",
+        "a short replica never hides a longer one",
         (Edit("raftd/output/batches.py", "piece.start, piece.size)\n", "piece.start, 1)\n"),),
         checks=(TESTS,),
         tests=("tests/raftd/output/test_replicas.py",),

@@ -36,27 +36,31 @@ def find_mutant(name: str) -> Mutant:
     return next(mutant for mutant in MUTANTS if mutant.name == name)
 
 
-def test_every_patch_applies_and_gives_valid_code(tmp_path: Path) -> None:
-    wrong = []
+def test_every_patch_applies_and_compiles(tmp_path: Path) -> None:
+    errors = []
     for mutant in MUTANTS:
         for edit in mutant.edits:
-            copy = tmp_path / edit.file
-            copy.parent.mkdir(parents=True, exist_ok=True)
-            copy.write_text((ROOT / edit.file).read_text("utf-8"), "utf-8")
+            target = tmp_path / edit.file
+            target.parent.mkdir(parents=True, exist_ok=True)
+            target.write_text((ROOT / edit.file).read_text("utf-8"), "utf-8")
+
         try:
             apply(mutant, tmp_path)
             for edit in mutant.edits:
                 compile((tmp_path / edit.file).read_text("utf-8"), edit.file, "exec")
         except (StalePatch, SyntaxError) as error:
-            wrong.append(f"{mutant.name}: {error}")
-    assert not wrong, "update these patches, or remove them if their rule no longer exists:\n" + "\n".join(
-        wrong
-    )
+            errors.append(f"{mutant.name}: {error}")
+
+    hint = "update these patches, or remove them if their rule no longer exists:"
+    assert not errors, "\n".join([hint, *errors])
 
 
-def test_every_mutant_has_a_unique_name_and_a_check_that_can_detect_it() -> None:
+def test_mutant_names_are_unique() -> None:
     names = [mutant.name for mutant in MUTANTS]
     assert len(set(names)) == len(names) >= 40
+
+
+def test_every_mutant_has_runnable_check() -> None:
     for mutant in MUTANTS:
         assert mutant.checks, mutant.name
         assert mutant.tests or mutant.checks != (TESTS,), mutant.name
@@ -66,34 +70,36 @@ def test_every_mutant_has_a_unique_name_and_a_check_that_can_detect_it() -> None
 @pytest.mark.nightly
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
-    ("name", "check", "by"),
+    ("name", "check", "expected_killer"),
     [
         ("skip an fsync", SIMULATOR, "DurableBeforeSend"),
-        # Without a quorum, an old leader can answer reads (ReadFresh) and renew the leases of executors
+        # Without a quorum, a deposed leader can serve reads (ReadFresh) and renew executor leases
         # (AtMostOneRuns). Either invariant can break first.
         ("confirm reads without a quorum", SIMULATOR, ("ReadFresh", "AtMostOneRuns")),
-        ("count a learner", SOAK, "QuorumsMeet"),
+        ("count a learner towards the quorum", SOAK, "QuorumsMeet"),
         ("commit with half of the voters", EXPLORATION, "OneLeaderPerTerm"),
         ("vote without comparing the logs", EXPLORATION, "LeaderComplete"),
-        ("forget removed stores", TESTS, "tests/raftd/scheduler/rules/test_membership.py"),
+        ("do not record removed stores", TESTS, "tests/raftd/scheduler/rules/test_membership.py"),
     ],
 )
-def test_a_mutant_is_detected(campaign: Campaign, name: str, check: str, by: str | tuple[str, ...]) -> None:
+def test_check_kills_mutant(
+    campaign: Campaign, name: str, check: str, expected_killer: str | tuple[str, ...]
+) -> None:
     result = campaign.run_mutant(replace(find_mutant(name), checks=(check,)))
     assert result.killed, result
-    assert result.killed_by.startswith(by), result
+    assert result.killed_by.startswith(expected_killer), result
 
 
-def run_quorum_patch(campaign: Campaign, new: str) -> Result:
-    edit = Edit("raftd/raft/quorum.py", "return voter_count // 2 + 1", new)
+def run_quorum_patch(campaign: Campaign, replacement: str) -> Result:
+    edit = Edit("raftd/raft/quorum.py", "return voter_count // 2 + 1", replacement)
     checks = (SOAK, TESTS)
     return campaign.run_mutant(
-        Mutant("one of a kind", "", (edit,), checks, ("tests/raftd/raft/test_quorum.py",))
+        Mutant("test mutant", "", (edit,), checks, ("tests/raftd/raft/test_quorum.py",))
     )
 
 
 @pytest.mark.nightly
-def test_a_mutant_without_effect_is_not_detected(campaign: Campaign) -> None:
+def test_equivalent_mutant_survives(campaign: Campaign) -> None:
     result = run_quorum_patch(campaign, "return 1 + voter_count // 2")
     assert not result.killed
     assert not result.problem
@@ -108,14 +114,14 @@ def test_a_mutant_without_effect_is_not_detected(campaign: Campaign) -> None:
         ("return round(voter_count, renamed=1)", "TypeError"),
     ],
 )
-def test_patch_with_a_stale_name_is_not_a_kill(campaign: Campaign, patch: str, error: str) -> None:
+def test_invalid_patch_does_not_count_as_kill(campaign: Campaign, patch: str, error: str) -> None:
     result = run_quorum_patch(campaign, patch)
     assert not result.killed
     assert error in result.problem
 
 
-def test_a_patch_whose_text_does_not_exist_raises_an_error(tmp_path: Path) -> None:
+def test_apply_rejects_stale_patch(tmp_path: Path) -> None:
     copy_tree(ROOT, tmp_path / "tree")
-    mutant = Mutant("one of a kind", "", (Edit("raftd/raft/quorum.py", "no such text", ""),))
-    with pytest.raises(StalePatch, match="one of a kind"):
+    mutant = Mutant("test mutant", "", (Edit("raftd/raft/quorum.py", "no such text", ""),))
+    with pytest.raises(StalePatch, match="test mutant"):
         apply(mutant, tmp_path / "tree")
