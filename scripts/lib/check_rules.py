@@ -18,9 +18,11 @@ def find_violations(source: str) -> Iterator[int]:
     lines = source.splitlines()
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Name) and node.id == "id" and isinstance(node.ctx, ast.Load):
-            comments, index = lines[node.lineno - 1].partition("#")[2], node.lineno - 2
-            while index >= 0 and lines[index].lstrip().startswith("#"):
-                comments, index = lines[index] + comments, index - 1
+            comments = lines[node.lineno - 1].partition("#")[2]
+            for line in reversed(lines[: node.lineno - 1]):
+                if not line.lstrip().startswith("#"):
+                    break
+                comments = line + comments
             if JUSTIFICATION not in re.sub(r"[#\s]+", " ", comments):
                 yield node.lineno
 

@@ -73,7 +73,7 @@ lab.zip contains msgspec {MSGSPEC}, under this licence:
 
 All other files belong to raft-scheduler, under this licence:
 
-{{own}}"""
+{{project}}"""
 
 
 def fail(message: str, hint: str) -> NoReturn:
@@ -152,7 +152,7 @@ def render_licences(wheel: Path) -> bytes:
     """Return ``licences.txt``."""
     with zipfile.ZipFile(wheel) as archive:
         msgspec = archive.read(f"msgspec-{MSGSPEC}.dist-info/licenses/LICENSE").decode()
-    return LICENCES.format(msgspec=msgspec, own=(ROOT / "LICENSE").read_text()).encode()
+    return LICENCES.format(msgspec=msgspec, project=(ROOT / "LICENSE").read_text()).encode()
 
 
 def build(directory: Path) -> None:

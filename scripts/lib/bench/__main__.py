@@ -58,6 +58,7 @@ def main() -> None:
         "`scripts/bench cluster` measures a cluster that is already running.",
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help="benchmarks to run")
+
     if sys.argv[1:3] == ["peers", "workloads"]:
         workload_comparison.main(sys.argv[3:])
         return
@@ -67,6 +68,7 @@ def main() -> None:
     if sys.argv[1:2] == ["cluster"]:
         running_cluster.main(sys.argv[2:])
         return
+
     options = parser.parse_args()
     unknown = [name for name in options.names if name not in BENCHMARKS]
     if unknown:

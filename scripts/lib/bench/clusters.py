@@ -72,13 +72,16 @@ def time_action(action: Callable[[], object]) -> float:
 
 def bench_start() -> None:
     """Latency of `cluster up -n 5` and `submit noop`."""
-    times, submit_times_ms = [], []
+    times = []
+    submit_times_ms = []
     for _ in range(5):
         times.append(time_action(lambda: raftctl("cluster", "up", "-n", "5", "-q")))
         submit_times_ms += [1000 * time_action(lambda: raftctl("submit", "noop")) for _ in range(2)]
         raftctl("cluster", "down", "--purge", "-q")
     print_result("cluster up -n 5", format_spread(times, "s"), "5 runs, including interpreter startup")
-    print_result("raftctl submit noop", format_spread(submit_times_ms, "ms"), "10 runs, the same")
+    print_result(
+        "raftctl submit noop", format_spread(submit_times_ms, "ms"), "10 runs, including interpreter startup"
+    )
 
 
 async def kill_leader(client: AsyncClient, launcher: Launcher) -> float:
@@ -107,11 +110,11 @@ def bench_failover() -> None:
     with temporary_cluster(5):
         times_ms = asyncio.run(measure())
     print_result(
-        "from SIGKILL of the leader to the next command",
+        "failover after SIGKILL of the leader",
         format_spread(times_ms, "ms"),
         f"{KILLS} kills, 5 nodes",
     )
-    print_result("the same, p99", f"{percentile(times_ms, 99):.1f} ms", "the same kills")
+    print_result("failover, p99", f"{percentile(times_ms, 99):.1f} ms", f"{KILLS} kills, 5 nodes")
 
 
 def bench_idle() -> None:
@@ -124,13 +127,11 @@ def bench_idle() -> None:
         percents = [(cpu_ms([pid]) - before_ms[pid]) / IDLE_S / 10 for pid in pids]
         memory = [memory_mib(pid) for pid in pids]
     print_result(
-        "an idle node: CPU use (100 % is one core)",
+        "idle node CPU (100 % is one core)",
         format_spread(percents, "%"),
         f"5 nodes over {IDLE_S:.0f} s",
     )
-    print_result(
-        "an idle node: memory of raftd (PSS)", format_spread(memory, "MiB"), "without supervisor and slots"
-    )
+    print_result("idle node memory (PSS)", format_spread(memory, "MiB"), "without supervisor and slots")
 
 
 def bench_growth() -> None:
@@ -156,23 +157,23 @@ def bench_render() -> None:
         with temporary_cluster(5):
             raftctl("submit", "--array", "0-4", "--wait", "render-tile", "--", "0", "--samples", "1")
             pids = [node["pid"] for node in json.loads(raftctl("node", "list", "-o", "json"))]
-            nodes_ms, client_ms = -cpu_ms(pids), -children_cpu_ms()
+            initial_nodes_ms = cpu_ms(pids)
+            initial_client_ms = children_cpu_ms()
             on_cluster_s = time_action(lambda: raftctl("render", *FRAME, "-o", f"{scratch}/a.png"))
-            nodes_ms, client_ms = nodes_ms + cpu_ms(pids), client_ms + children_cpu_ms()
+            nodes_ms = cpu_ms(pids) - initial_nodes_ms
+            client_ms = children_cpu_ms() - initial_client_ms
+
         before_ms = children_cpu_ms()
         baseline_s = time_action(lambda: render_locally(Path(scratch), cores)) / cores
         baseline_ms = (children_cpu_ms() - before_ms) / cores
+
+    print_result("64-tile frame on 5 nodes", f"{on_cluster_s:.1f} s", f"400x225, 256 samples, {cores} cores")
     print_result(
-        "a frame of 64 tiles on 5 nodes", f"{on_cluster_s:.1f} s", f"400x225, 256 samples, {cores} cores"
-    )
-    print_result(
-        "the same without a cluster",
+        "64-tile frame without a cluster",
         f"{baseline_s:.1f} s",
         f"{cores} concurrent frames, one process each, / {cores}",
     )
-    print_result(
-        "speed of the cluster, relative to that", f"{baseline_s / on_cluster_s:.2f}", "1 run of each"
-    )
+    print_result("cluster speedup", f"{baseline_s / on_cluster_s:.2f}", "1 run of each")
     print_result(
         "CPU time per tile: rendering, nodes, client",
         ", ".join(f"{used_ms / TILES:.0f}" for used_ms in (baseline_ms, nodes_ms, client_ms)) + " ms",
@@ -192,4 +193,4 @@ def render_locally(scratch: Path, frames: int) -> None:
     renderers = [subprocess.Popen((*reference, f"{scratch}/{index}.tiles")) for index in range(frames)]
     exit_codes = [renderer.wait() for renderer in renderers]
     if any(exit_codes):
-        sys.exit("the reference was not rendered")
+        sys.exit("the reference render failed")

@@ -11,8 +11,20 @@ import contextlib
 import struct
 from typing import Self
 
-_DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
-_END_STREAM, _ACK, _END_HEADERS = 1, 1, 4
+# Frame types
+_DATA = 0
+_HEADERS = 1
+_RST_STREAM = 3
+_SETTINGS = 4
+_PING = 6
+_WINDOW_UPDATE = 8
+
+# Frame flags
+_END_STREAM = 0x1
+_ACK = 0x1
+_END_HEADERS = 0x4
+
+_FRAME_HEADER_BYTES = 9
 _WINDOW_BYTES = 2**30
 
 KEY = b"scripts/bench"
@@ -45,10 +57,11 @@ class EtcdClient:
 
     def put(self, value: bytes) -> asyncio.Future[None]:
         """Send a put of at most 127 bytes. The future resolves on acknowledgement or fails with `PutError`."""
-        stream_id, self._next_stream_id = self._next_stream_id, self._next_stream_id + 2
+        stream_id = self._next_stream_id
+        self._next_stream_id += 2  # client streams have odd ids
         future = asyncio.get_running_loop().create_future()
         if self._is_disconnected:
-            future.set_exception(PutError("the connection is lost"))
+            future.set_exception(PutError("connection lost"))
             return future
         self._pending[stream_id] = future
         message = _KEY_FIELD + _encode_field(2, value)
@@ -69,14 +82,14 @@ class EtcdClient:
     async def _read_frames(self) -> None:
         try:
             while True:
-                header = await self._reader.readexactly(9)
+                header = await self._reader.readexactly(_FRAME_HEADER_BYTES)
                 body = await self._reader.readexactly(int.from_bytes(header[:3], "big"))
                 self._handle_frame(header[3], header[4], int.from_bytes(header[5:], "big"), body)
         except (OSError, asyncio.IncompleteReadError):
             self._is_disconnected = True
             for future in self._pending.values():
                 if not future.done():
-                    future.set_exception(PutError("the connection is lost"))
+                    future.set_exception(PutError("connection lost"))
 
     def _handle_frame(self, frame_type: int, flags: int, stream_id: int, body: bytes) -> None:
         if frame_type == _DATA:

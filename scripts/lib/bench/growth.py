@@ -44,14 +44,18 @@ async def main(directory: Path, listen: str, entries: int) -> None:
     await server.start()
     while not server.member.node.is_leader:
         await server.member.node.leader_changed()
+
     pid = os.getpid()
-    start_s, initial_mib, peak_mib = time.monotonic(), memory_mib(pid), 0.0
+    start_s = time.monotonic()
+    initial_mib = memory_mib(pid)
+    peak_mib = 0.0
     command = [Cancel(task_id=10**9)]  # a nonexistent task, so the state stays empty
     while (last_index := server.member.node.status().last_index) < entries:
         await asyncio.gather(
             *(server.member.node.propose(command, timeout=60) for _ in range(CONCURRENT_PROPOSALS))
         )
         peak_mib = max(peak_mib, memory_mib(pid))
+
     elapsed_s = time.monotonic() - start_s
     log_mib = sum(entry.stat().st_size for entry in os.scandir(directory / "log")) / 2**20
     print(

@@ -47,28 +47,33 @@ def slotless_cluster(count: int = 3) -> Iterator[None]:
 async def simulate_workers(client: AsyncClient, count: int, task_s: float) -> AsyncIterator[None]:
     """Run simulated workers for the duration of the block, which is entered once all have registered."""
     with tempfile.TemporaryDirectory() as scratch:
-        invite = (RAFTCTL, "cluster", "invite", "farm", "--role", "worker", "-q")
+        invite = (RAFTCTL, "cluster", "invite", "workers", "--role", "worker", "-q")
         await asyncio.to_thread(subprocess.run, invite, cwd=scratch, check=True, capture_output=True)
-        program, children = (sys.executable, "-m", "scripts.lib.bench.workers", f"{scratch}/farm.join"), []
+        program = (sys.executable, "-m", "scripts.lib.bench.workers", f"{scratch}/workers.join")
+        children = []
         try:
             for first in range(0, count, WORKERS_PER_PROCESS):
                 arguments = first, min(WORKERS_PER_PROCESS, count - first), SLOTS, task_s
                 children.append(await asyncio.create_subprocess_exec(*program, *map(str, arguments)))
-            deadline_s = time.monotonic() + TIMEOUT_S
-            while (
-                worker_count := sum(node.name.startswith("w") for node in (await client.status()).nodes)
-            ) < count:
-                if time.monotonic() > deadline_s:
-                    sys.exit(
-                        f"only {worker_count} of {count} simulated workers have registered. Is the machine busy?"
-                    )
-                await asyncio.sleep(1)
+            await _wait_for_workers(client, count)
             yield
         finally:
             for child in children:
                 with suppress(ProcessLookupError):
                     child.kill()
                 await child.wait()
+
+
+async def _wait_for_workers(client: AsyncClient, count: int) -> None:
+    deadline_s = time.monotonic() + TIMEOUT_S
+    while True:
+        status = await client.status()
+        worker_count = sum(node.name.startswith("w") for node in status.nodes)
+        if worker_count >= count:
+            return
+        if time.monotonic() > deadline_s:
+            sys.exit(f"only {worker_count} of {count} simulated workers registered. Is the machine busy?")
+        await asyncio.sleep(1)
 
 
 async def find_leader(client: AsyncClient) -> tuple[int, int]:
@@ -100,15 +105,16 @@ def run_array(count: int, task_s: float = 0.0) -> None:
             pid, term = await find_leader(client)
             job_id = (await client.submit(Submission("noop", array=range(1, 900_001)))).job_id or ""
             await asyncio.sleep(WARM_UP_S + task_s)
-            initial_count, start_s, start_cpu_ms = (
-                (await client.job(job_id)).succeeded,
-                time.monotonic(),
-                cpu_ms([pid]),
-            )
+
+            initial_count = (await client.job(job_id)).succeeded
+            start_s = time.monotonic()
+            start_cpu_ms = cpu_ms([pid])
             times_ms = await time_submits_ms(client, MEASURE_S, 0.2)
             task_count = (await client.job(job_id)).succeeded - initial_count
-            elapsed_s, used_ms = time.monotonic() - start_s, cpu_ms([pid]) - start_cpu_ms
+            elapsed_s = time.monotonic() - start_s
+            used_ms = cpu_ms([pid]) - start_cpu_ms
             status = await client.status()
+
         lost_count = sum(node.health != "up" for node in status.nodes)
         print_result(
             f"{count:,} workers with {SLOTS} slots, tasks of {task_s:g} s",
@@ -139,7 +145,7 @@ async def _compare_latency(client: AsyncClient, scenario: str, baseline_ms: list
     conditions = (
         f"{median(times_ms) / median(baseline_ms):.2f} times the baseline ({median(baseline_ms):.1f} ms)"
     )
-    print_result(f"a commit {scenario}", _format_latencies(times_ms), conditions)
+    print_result(f"commit {scenario}", _format_latencies(times_ms), conditions)
 
 
 def bench_watchers(count: int = 100) -> None:
@@ -151,8 +157,7 @@ def bench_watchers(count: int = 100) -> None:
             status = await client.status()
             address = (await diagnostics.node_info(client, status.leader or "")).address
             code = f"from {__name__} import watch; watch({address!r}, {count})"
-            pipe = subprocess.PIPE
-            child = await asyncio.create_subprocess_exec(sys.executable, "-c", code, stdout=pipe)
+            child = await asyncio.create_subprocess_exec(sys.executable, "-c", code, stdout=subprocess.PIPE)
             try:
                 assert child.stdout is not None
                 await child.stdout.readline()
@@ -227,4 +232,4 @@ def bench_restart(arrays: int = 99) -> None:
         asyncio.run(fill())
         kill_and_start(f"1 member, killed just after it has accepted {arrays} arrays")
         raftctl("raft", "snapshot", "n1", "--timeout", "5m")
-        kill_and_start("the same, just after a snapshot")
+        kill_and_start("1 member, killed just after a snapshot")

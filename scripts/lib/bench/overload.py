@@ -198,6 +198,7 @@ def bench_overload() -> None:
         initial_term = _fetch_status()["term"]
         peak, later_peak, rates, stats, lost_count = asyncio.run(_measure(OVERLOAD_S))
         changes = _fetch_status()["term"] - initial_term
+
     conditions = f"{CALLERS} callers, 3 nodes"
     peaks = f"{peak:.0f} and {later_peak:.0f}"
     print_result(
@@ -205,18 +206,20 @@ def bench_overload() -> None:
         peaks,
         f"{conditions}, each with {IN_FLIGHT} in flight, before and after",
     )
+
     mean = sum(rates) / len(rates)
     spread = f"{mean:.0f} ({min(rates):.0f} to {max(rates):.0f})"
     print_result(
-        "accepted per second if clients send twice that rate",
+        "goodput at twice that load",
         spread,
         f"every {WINDOW_S:.0f} s, for {OVERLOAD_S:.0f} s",
     )
+
     times_ms = [latency_ms for _, latency_ms in stats.accepted]
     print_result("latency: p50, p99, maximum", _format_latencies(times_ms), f"{len(times_ms)} accepted")
     rejections = ", ".join(f"{count} {code}" for code, count in stats.rejected.most_common()) or "none"
     print_result("rejections", rejections, _format_latencies(stats.rejected_ms))
-    print_result("leader changes, missing responses", f"{changes}, {lost_count}", "the same run")
+    print_result("leader changes, missing responses", f"{changes}, {lost_count}", "during the whole run")
 
 
 def _format_latencies(times_ms: list[float]) -> str:

@@ -108,7 +108,7 @@ def _parse_args(arguments: Sequence[str]) -> argparse.Namespace:
         "install them).",
     )
     add = parser.add_argument
-    add("names", nargs="*", metavar="SYSTEM", help=f"some of {', '.join(PEERS)}; default: all")
+    add("names", nargs="*", metavar="SYSTEM", help=f"any of {', '.join(PEERS)}; default: all")
     add(
         "--only",
         nargs="+",
@@ -144,9 +144,10 @@ def main(arguments: Sequence[str]) -> None:
             if filter_supported(SYSTEMS[name], options.only) and (python := installer.prepare(name)):
                 runners[name] = Runner(name, python, installer.path)
         comparison = compare(runners, options.rounds, options.seconds, options.only, options.scale)
+
     print(report.render_tables(comparison), report.render_speedups(comparison), sep="\n\n")
     if not comparison.is_complete:
-        sys.exit("docs/performance.md is unchanged: a measurement has failed")
+        sys.exit("docs/performance.md is unchanged: a measurement failed")
     is_full_run = runners.keys() >= PEERS.keys() and set(options.only) == set(report.METRICS)
     if is_full_run and options.rounds >= ROUNDS and options.seconds >= DURATION_S and options.scale == 1:
         report.write(comparison, ROOT / "docs")
@@ -288,14 +289,9 @@ def track_processes() -> Iterator[str]:
         yield marker
     finally:
         for signum in (signal.SIGTERM, signal.SIGKILL):
-            wait_for_exit(
-                [
-                    process
-                    for process in find_by_marker(MARKER_VARIABLE, [marker])
-                    if send_signal(process, signum)
-                ],
-                5.0,
-            )
+            processes = find_by_marker(MARKER_VARIABLE, [marker])
+            signalled = [process for process in processes if send_signal(process, signum)]
+            wait_for_exit(signalled, 5.0)
 
 
 # --- the machine -----------------------------------------------------------------------------------------------------

@@ -18,7 +18,7 @@ def bench_pool(programs: int = 2_000) -> None:
     """No-op programs on a pool of four allocations versus a Slurm job array."""
     if os.getuid() or not shutil.which("slurmctld"):
         print_result(
-            "a pool in Slurm", "skipped", "requires root and Slurm, which `scripts/nightly slurm` installs"
+            "Slurm pool", "skipped", "requires root and Slurm, which `scripts/nightly slurm` installs"
         )
         return
     with tempfile.TemporaryDirectory() as scratch, network("c1", directory=Path(scratch)) as hosts:
@@ -39,7 +39,7 @@ def bench_pool(programs: int = 2_000) -> None:
             run("raftctl wait j1")
 
         array_s = time_action(run_as_array)
-        run("raftctl cluster prepare farm c1:7411")
+        run("raftctl cluster prepare demo c1:7411")
         host.start("exec raftd run --join-file c1.join --slots 0")
         run("raftctl cluster wait --for healthy; raftctl cluster invite workers --role worker")
         pool_s = time_action(run_on_pool)
@@ -49,6 +49,8 @@ def bench_pool(programs: int = 2_000) -> None:
         "1 run, 16 at a time, default settings",
     )
     print_result(
-        "the same through a pool of 4 allocations", f"{pool_s:.1f} s", "1 run, including worker startup"
+        f"{programs} programs on a pool of 4 allocations",
+        f"{pool_s:.1f} s",
+        "1 run, including worker startup",
     )
     print_result("pool time / job array time", f"{pool_s / array_s:.3f}", "the goal is at most 0.1")

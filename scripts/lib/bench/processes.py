@@ -13,6 +13,12 @@ from pathlib import Path
 _PR_SET_CHILD_SUBREAPER = 36
 _SAMPLE_INTERVAL_S = 0.1
 
+# Positions in the result of `_read_stat`; see proc_pid_stat(5).
+_PARENT_PID = 1
+_CPU_TICKS = slice(11, 13)  # utime and stime
+_CPU_TICKS_WITH_CHILDREN = slice(11, 15)  # also cutime and cstime
+_RESIDENT_PAGES = 21
+
 
 def _read_stat(pid: int) -> list[str]:
     """Return the fields of /proc/PID/stat after the name; the first is the state."""
@@ -25,9 +31,11 @@ def descendants(pid: int) -> list[int]:
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             try:
-                children[int(_read_stat(int(entry.name))[1])].append(int(entry.name))
+                parent = int(_read_stat(int(entry.name))[_PARENT_PID])
             except OSError:  # the process has exited
                 continue
+            children[parent].append(int(entry.name))
+
     pids: list[int] = []
     stack = [pid]
     while stack:
@@ -45,7 +53,7 @@ def cpu_ms(pids: Iterable[int]) -> float:
             fields = _read_stat(pid)
         except OSError:
             continue
-        ticks += int(fields[11]) + int(fields[12])
+        ticks += sum(map(int, fields[_CPU_TICKS]))
     return 1000 * ticks / os.sysconf("SC_CLK_TCK")
 
 
@@ -100,14 +108,15 @@ class Meter:
     def _sample(self) -> int:
         """Update the memory peak and return the CPU ticks used so far, including those of exited children."""
         if (entries := os.listdir("/proc")) != self._proc_entries:
-            self._proc_entries, self._pids = entries, [os.getpid(), *descendants(os.getpid())]
+            self._proc_entries = entries
+            self._pids = [os.getpid(), *descendants(os.getpid())]
         ticks = pages = 0
         for pid in self._pids:
             try:
                 fields = _read_stat(pid)
             except OSError:  # the process has exited
                 continue
-            ticks += sum(map(int, fields[11:15]))
-            pages += int(fields[21])
+            ticks += sum(map(int, fields[_CPU_TICKS_WITH_CHILDREN]))
+            pages += int(fields[_RESIDENT_PAGES])
         self._peak_pages = max(self._peak_pages, pages)
         return ticks

@@ -36,7 +36,7 @@ def bench_release() -> None:
         comparison = peers.compare(runners, ROUNDS, peers.DURATION_S, METRICS)
     print(report.render_speedups(comparison))
     if not comparison.is_complete:
-        sys.exit("a measurement has failed")
+        sys.exit("a measurement failed")
     if regressions := find_regressions(comparison):
         sys.exit(
             f"slower than the last release: {', '.join(regressions)}\ntry: scripts/budget --against COMMIT"

@@ -9,10 +9,12 @@ from statistics import median
 from typing import Any
 from xml.sax.saxutils import escape
 
-BEGIN, END = "<!-- written by scripts/bench peers: -->", "<!-- end -->"
+BEGIN = "<!-- written by scripts/bench peers: -->"
+END = "<!-- end -->"
 
-OURS, BEFORE = "raft-scheduler", "before"
-"""System names for this checkout and for the ``--before`` version, which is printed but never published."""
+OURS = "raft-scheduler"
+BEFORE = "before"
+"""The system name of the ``--before`` version, which is printed but never published."""
 
 TITLES = {
     BEFORE: "before",
@@ -48,15 +50,13 @@ class Comparison:
     @property
     def is_complete(self) -> bool:
         """Whether every measurement succeeded."""
-        return all(map(all, self.results.values()))
+        return all(all(rounds) for rounds in self.results.values())
 
     def speedups(self, peer: str, key: str) -> list[float]:
         """Return this project's speedup over another system in each round, worst first."""
         rounds = zip(self.results.get(OURS, ()), self.results[peer], strict=False)
-        render_speedups = [
-            ours[key] / theirs[key] for ours, theirs in rounds if key in ours and key in theirs
-        ]
-        return sorted(1 / ratio if key.endswith("_ms") else ratio for ratio in render_speedups)
+        ratios = [ours[key] / theirs[key] for ours, theirs in rounds if key in ours and key in theirs]
+        return sorted(1 / ratio if key.endswith("_ms") else ratio for ratio in ratios)
 
     def values(self, system: str, key: str) -> list[float]:
         """Return a metric's value from each round that measured it."""
@@ -97,8 +97,10 @@ def _format_ratio(*values: float) -> str:
 
 
 def _format_range(texts: Sequence[str], unit: str = "") -> str:
-    middle, *bounds = texts if len(set(texts)) > 1 else texts[:1]
-    return f"{middle}{unit}" + (f" ({' to '.join(bounds)})" if bounds else "")
+    middle, *bounds = texts
+    if len(set(texts)) == 1:
+        return f"{middle}{unit}"
+    return f"{middle}{unit} ({' to '.join(bounds)})"
 
 
 CALLS = {
@@ -109,7 +111,7 @@ CALLS = {
 }
 SHORT_CALLS = {
     "busy": ("Utilization with a `map` of 3 ms calls", _format_ratio),
-    "half_busy_ms": ("Minimum task duration for 50% utilization", format_duration),
+    "min_granularity_ms": ("Minimum task duration for 50% utilization", format_duration),
 }
 VALUES = {
     "argument_ms": ("100 MB argument", format_duration),
@@ -131,7 +133,7 @@ COMMITS = {
     "commits_64": ("64 callers, per second", format_rate),
     "commits_256": ("256 callers, per second", format_rate),
     "failover_ms": ("Failover, killed leader", format_duration),
-    "silent_ms": ("Failover, unresponsive leader", format_duration),
+    "frozen_failover_ms": ("Failover, unresponsive leader", format_duration),
 }
 TABLES: dict[str, Mapping[str, tuple[str, Callable[..., str]]]] = {
     "Python calls": CALLS,
@@ -200,9 +202,16 @@ def _divide_by_baseline(comparison: Comparison, system: str, key: str) -> list[f
     """Return a metric divided by its baseline, round by round."""
     if key == "busy":
         return comparison.values(system, key)
-    peer, base = (system, "array_sdk") if key == "array" else ("cp" if key in FILES else "pool", key)
+    if key == "array":
+        peer, baseline_key = system, "array_sdk"
+    elif key in FILES:
+        peer, baseline_key = "cp", key
+    else:
+        peer, baseline_key = "pool", key
     rounds = zip(comparison.results[system], comparison.results.get(peer, ()), strict=False)
-    return [ours[key] / theirs[base] for ours, theirs in rounds if key in ours and base in theirs]
+    return [
+        ours[key] / theirs[baseline_key] for ours, theirs in rounds if key in ours and baseline_key in theirs
+    ]
 
 
 def _render_metrics(
@@ -281,18 +290,23 @@ PANELS = {
         "failover: from killing the leader to the next commit (lower is better)",
         format_duration,
     ),
-    "silent_ms": (
+    "frozen_failover_ms": (
         "failover if the leader stops responding, like a lost machine (lower is better)",
         format_duration,
     ),
 }
-WIDTH, LABEL_WIDTH, BAR_WIDTH, ROW_HEIGHT, TITLE_HEIGHT = 760, 250, 400, 24, 40
+WIDTH = 760
+LABEL_WIDTH = 250
+BAR_WIDTH = 400
+ROW_HEIGHT = 24
+TITLE_HEIGHT = 40
 FONT = 'font-family="sans-serif" font-size="13"'
 
 
 def render_chart(comparison: Comparison) -> str:
     """Render the medians as an SVG bar chart."""
-    parts, top = [], 10
+    parts = []
+    top = 10
     for key, (title, formatter) in PANELS.items():
         values = {system: median(comparison.values(system, key)) for system in comparison.systems(key)}
         parts.append(f'<text x="10" y="{top + 20}" font-weight="bold">{escape(title)}</text>')

@@ -47,14 +47,14 @@ Burst = Callable[[int], Awaitable[None]]
 
 METRICS: dict[str, type] = {
     "failover_ms": StoreSystem,  # first, or a restarted node would have to load the other metrics' data
-    "silent_ms": StoreSystem,
+    "frozen_failover_ms": StoreSystem,
     "call_ms": CallSystem,
     "submit": CallSystem,
     "map": MapSystem,
     "batches": MapSystem,
     "programs": ProgramSystem,
     "busy": FunctionSystem,
-    "half_busy_ms": FunctionSystem,
+    "min_granularity_ms": FunctionSystem,
     "array_sdk": RaftScheduler,
     "array": RaftScheduler,
     "commit_ms": StoreSystem,
@@ -96,12 +96,12 @@ class Round:
         """Measure one of `METRICS`: milliseconds, a utilization, or operations per second."""
         system: Any = self._system
         match name:
-            case "failover_ms" | "silent_ms":
+            case "failover_ms" | "frozen_failover_ms":
                 signum = signal.SIGKILL if name == "failover_ms" else signal.SIGSTOP
                 return float(median([await system.fail_leader(signum) for _ in range(KILLS)]))
             case "busy":
                 return work.measure_utilization(system.map_each, 3 * self._duration_s, 3.0)
-            case "half_busy_ms":
+            case "min_granularity_ms":
                 return work.find_min_granularity_ms(
                     partial(work.measure_utilization, system.call_each, self._duration_s / 2)
                 )
@@ -158,7 +158,8 @@ class Round:
         return median(times_ms)
 
     async def _measure_concurrent(self, name: str, action: timing.Action, callers: int) -> float:
-        record_cpu, start_s = await self._start_cpu_meter(name), time.monotonic()
+        record_cpu = await self._start_cpu_meter(name)
+        start_s = time.monotonic()
         rate = await timing.measure_throughput(action, callers, 2 * self._duration_s)
         record_cpu(rate * (time.monotonic() - start_s))
         return rate
@@ -168,9 +169,9 @@ class Round:
         roles = await self._system.processes()
 
         def sample_cpu_ms() -> dict[str, float]:
-            return {role: processes.cpu_ms(pids) for role, pids in roles.items()} | {
-                "client": 1000 * time.process_time()
-            }
+            cpu_ms = {role: processes.cpu_ms(pids) for role, pids in roles.items()}
+            cpu_ms["client"] = 1000 * time.process_time()
+            return cpu_ms
 
         def record_cpu(operations: float) -> None:
             self.cpu_ms[name] = {

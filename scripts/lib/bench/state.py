@@ -83,7 +83,8 @@ def bench_placement() -> None:
         for pending in PENDING:
             replica = Replica(nodes)
             replica.submit(pending)
-            spent_us, task_count = 0.0, 0
+            spent_us = 0.0
+            task_count = 0
             while task_count < PLACEMENTS:
                 start_ns = time.thread_time_ns()
                 attempts = replica.place()
@@ -110,7 +111,8 @@ def bench_classes() -> None:
         for name, specs in queues.items():
             replica = Replica(nodes, slots=4)
             replica.apply([submission(f"r{index}", spec) for index, spec in enumerate(specs)])
-            running, times_ms = replica.place(), []
+            running = replica.place()
+            times_ms = []
             for _ in range(20):
                 replica.finish([running.pop(0)])
                 start_ns = time.thread_time_ns()
@@ -140,7 +142,7 @@ def bench_snapshot() -> None:
         stalls_ms.append(max(steps_ms))
     conditions = f"{TASKS:,} tasks, 5 snapshots, encoded in {len(steps_ms)} parts"
     print_result(
-        "longest step of a snapshot", f"{median(stalls_ms):.1f} ms (at most {max(stalls_ms):.1f})", conditions
+        "longest snapshot step", f"{median(stalls_ms):.1f} ms (max {max(stalls_ms):.1f})", conditions
     )
 
 
@@ -157,7 +159,7 @@ def bench_memory() -> None:
     finally:
         tracemalloc.stop()
     print_result(
-        "memory of a pending task",
+        "memory per pending task",
         f"{allocated_bytes / TASKS:.0f} bytes",
-        f"{TASKS:,} tasks with their own arguments",
+        f"{TASKS:,} tasks with distinct arguments",
     )

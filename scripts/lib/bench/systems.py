@@ -108,7 +108,8 @@ class ExecutorSystem(FunctionSystem):
         return list(self.executor.map(square, numbers, chunksize=size))
 
     def call_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
-        return [future.result() for future in [self.executor.submit(function, item) for item in values]]
+        futures = [self.executor.submit(function, item) for item in values]
+        return [future.result() for future in futures]
 
     def map_each(self, function: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
         return list(self.executor.map(function, values))
@@ -174,7 +175,8 @@ class RaftScheduler(ExecutorSystem, TransferSystem, ProgramSystem, StoreSystem):
 
     def _connect(self) -> None:
         self._nodes = json.loads(run_raftctl("node", "list", "-o", "json"))
-        self._client, self.executor = self._sdk.AsyncClient(), self._sdk.RaftExecutor()
+        self._client = self._sdk.AsyncClient()
+        self.executor = self._sdk.RaftExecutor()
 
     async def _disconnect(self) -> None:
         self.executor.shutdown()
@@ -198,7 +200,7 @@ class RaftScheduler(ExecutorSystem, TransferSystem, ProgramSystem, StoreSystem):
         array = self._sdk.Submission("shell", ("true",), array=range(1, count + 1))
         job = await self._client.wait_job((await self._client.submit(array)).job_id)
         if job.succeeded != count:
-            raise RuntimeError(f"only {job.succeeded} of {count} programs have succeeded")
+            raise RuntimeError(f"only {job.succeeded} of {count} programs succeeded")
 
     def run_array_with_cli(self, count: int) -> None:
         """Run a job array of `count` no-op programs through the CLI."""
@@ -288,7 +290,8 @@ class Etcd(StoreSystem):
             await asyncio.sleep(0.1)
             output = _capture_stdout("etcdctl", "--endpoints", endpoints, "endpoint", "status", "-w", "json")
             rows = [item["Status"] for item in json.loads(output or "[]")]
-            ids, leaders = [row["header"]["member_id"] for row in rows], {row.get("leader") for row in rows}
+            ids = [row["header"]["member_id"] for row in rows]
+            leaders = {row.get("leader") for row in rows}
         self._leader = ids.index(leaders.pop())
         self._client = await EtcdClient.connect(self._ports[self._leader])
 
@@ -350,7 +353,8 @@ class Ray(FunctionSystem):
             object_store_memory=2**30,
             _temp_dir=os.getcwd(),
         )
-        self._ray, self._remote = ray, cache(ray.remote)
+        self._ray = ray
+        self._remote = cache(ray.remote)
 
     @cached_property
     def _pool(self) -> Any:
@@ -445,9 +449,8 @@ class Celery(CallSystem):
             process.wait()
 
     def version(self) -> str:
-        return (
-            f"Celery {version('celery')}, Redis {_capture_stdout('redis-server', '--version').split()[2][2:]}"
-        )
+        redis_version = _capture_stdout("redis-server", "--version").split()[2].removeprefix("v=")
+        return f"Celery {version('celery')}, Redis {redis_version}"
 
     def map(self, numbers: range, size: int | None) -> list[int]:
         from celery import group
@@ -458,9 +461,8 @@ class Celery(CallSystem):
         return list(itertools.chain.from_iterable(chunks))
 
     def submit(self, numbers: range) -> list[int]:
-        return [
-            result.get(timeout=START_TIMEOUT_S) for result in [self._task.delay(item) for item in numbers]
-        ]
+        results = [self._task.delay(item) for item in numbers]
+        return [result.get(timeout=START_TIMEOUT_S) for result in results]
 
 
 class CeleryEverySecond(Celery):
@@ -522,7 +524,8 @@ class HyperQueue(ProgramSystem):
 
         # `wait_for_jobs` returns up to a second late. Instead, wait for a sentinel file, created by a final task that
         # depends on all others.
-        job, sentinel = Job(), f"{os.getcwd()}/ended-{next(_counter)}"
+        job = Job()
+        sentinel = f"{os.getcwd()}/finished-{next(_counter)}"
         job.program(["touch", sentinel], deps=[job.program(["true"]) for _ in range(count)])
         self._client.submit(job)
         _wait_for_file(sentinel)

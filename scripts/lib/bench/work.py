@@ -17,13 +17,15 @@ from scripts.lib.bench.systems import START_TIMEOUT_S, WORKERS, FunctionSystem
 
 CORES = min(WORKERS, os.cpu_count() or 1)
 """Number of cores that a system's workers can saturate."""
-INITIAL_DURATION_MS, MAX_DURATION_MS = 4.0, 256.0
-"""Initial and maximum task duration in `find_min_granularity_ms`."""
+INITIAL_DURATION_MS = 4.0
+MAX_DURATION_MS = 256.0
+"""The longest task duration tried by `find_min_granularity_ms`."""
 
 
 def warm_up(call_all: Callable[..., list[Any]]) -> None:
     """Wait until every worker has run a call. Some systems start workers on demand."""
-    pids, deadline_s = set[int](), time.monotonic() + START_TIMEOUT_S
+    pids = set[int]()
+    deadline_s = time.monotonic() + START_TIMEOUT_S
     while len(pids) < WORKERS:
         if time.monotonic() > deadline_s:
             raise TimeoutError(f"only {len(pids)} of {WORKERS} workers run calls")
@@ -47,7 +49,8 @@ def time_large_values_ms(system: FunctionSystem, name: str) -> float:
     if name == "result_ms":
         return time_action_ms(lambda: len(system.call_each(new_array, [100 * MB])[0]), 100 * MB)
     if name == "shared_ms":
-        shared, count = new_array(20 * MB), 200
+        shared = new_array(20 * MB)
+        count = 200
         return time_action_ms(
             lambda: system.call_each(get_length, [system.share(shared)] * count), [20 * MB] * count
         )
@@ -57,7 +60,9 @@ def time_large_values_ms(system: FunctionSystem, name: str) -> float:
 
 def time_file_transfer_ms(transfer: Callable[[Path], int], scale: float) -> float:
     """Time the transfer of a new file of `scale` GB. `transfer` returns the number of bytes received."""
-    path, block, count = Path("large"), os.urandom(MB), math.ceil(1000 * scale)
+    path = Path("large")
+    block = os.urandom(MB)
+    count = math.ceil(1000 * scale)
     with path.open("wb", buffering=0) as file:
         file.writelines([block] * count)
         os.fsync(file.fileno())
@@ -73,12 +78,8 @@ def measure_utilization(call_all: Callable[..., list[Any]], ideal_s: float, dura
     """
     count = max(4 * WORKERS, round(1000 * ideal_s * CORES / duration_ms))
     warm_up(call_all)
-    return (
-        count
-        * duration_ms
-        / CORES
-        / time_action_ms(lambda: len(call_all(spin, [duration_ms] * count)), count)
-    )
+    elapsed_ms = time_action_ms(lambda: len(call_all(spin, [duration_ms] * count)), count)
+    return count * duration_ms / CORES / elapsed_ms
 
 
 def find_min_granularity_ms(utilization_at: Callable[[float], float]) -> float:
@@ -87,13 +88,15 @@ def find_min_granularity_ms(utilization_at: Callable[[float], float]) -> float:
     This is the "minimum effective task granularity" of Slaughter et al., *Task Bench*. The search doubles or halves the
     duration until utilization crosses 50%, then interpolates between the last two points.
     """
-    duration_ms, utilization = INITIAL_DURATION_MS, utilization_at(INITIAL_DURATION_MS)
+    duration_ms = INITIAL_DURATION_MS
+    utilization = utilization_at(INITIAL_DURATION_MS)
     factor = 2.0 if utilization < 0.5 else 0.5
     while duration_ms < MAX_DURATION_MS:
         next_utilization = utilization_at(duration_ms * factor)
         if (next_utilization < 0.5) != (utilization < 0.5):
             return duration_ms * math.pow(factor, (0.5 - utilization) / (next_utilization - utilization))
-        duration_ms, utilization = duration_ms * factor, next_utilization
+        duration_ms = duration_ms * factor
+        utilization = next_utilization
     raise RuntimeError(
         f"even calls of {MAX_DURATION_MS:g} ms do not reach 50% utilization; try: an idle machine"
     )

@@ -100,13 +100,10 @@ class FakeSlotCore:
 
     def stop(self, token: FencingToken, reason: StopReason) -> None:
         """Retract a prefetched attempt. A running attempt is left to finish, which it soon does."""
-        for assignment in [
-            assignment
-            for queue in self._queues
-            for assignment in list(queue)[1:]
-            if assignment.token == token
-        ]:
-            self._report(assignment, AttemptOutcome.RETRACTED, 0, 0)
+        for queue in self._queues:
+            for assignment in list(queue)[1:]:
+                if assignment.token == token:
+                    self._report(assignment, AttemptOutcome.RETRACTED, 0, 0)
 
     def discard(self, tokens: Collection[FencingToken]) -> None:
         """Drop attempts without reporting them."""
@@ -130,7 +127,8 @@ class FakeSlotCore:
 
 async def enroll_worker(invitation: join_file.JoinFile, directory: Path) -> PeerClient:
     """Enroll a worker named after `directory` and return its client."""
-    cluster_id, path = int(invitation.cluster_id, 16), str(directory)
+    cluster_id = int(invitation.cluster_id, 16)
+    path = str(directory)
     store_id = create_worker_dir(directory, directory.name, cluster_id)
     await accept_invitation(path, invitation)
     local = LocalNode(
@@ -145,10 +143,12 @@ def new_worker(client: PeerClient, discovery: LeaderDiscovery, slot_count: int, 
     async def next_incarnation() -> int:
         return slots.loop.incarnation + 1
 
-    local, slots = client.local, FakeSlotCore(slot_count, task_s)
+    local = client.local
+    slots = FakeSlotCore(slot_count, task_s)
     node = NodeConfig(Path(), listen="127.0.0.1:9", slots=slot_count)
     config = ExecutorConfig(node, local.store_id, local.name, "worker", ("noop",))
-    transport, core = GrpcAttachTransport(client), cast(SlotCore, slots)
+    transport = GrpcAttachTransport(client)
+    core = cast(SlotCore, slots)
     slots.loop = AttachLoop(
         config, 1, next_incarnation, discovery, transport, core, boottime_ms, lambda _: None
     )
@@ -175,7 +175,8 @@ async def main(path: Path, first: int, count: int, slot_count: int, task_s: floa
 
 
 if __name__ == "__main__":
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     asyncio.run(
         main(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), int(sys.argv[4]), float(sys.argv[5]))
     )

@@ -51,11 +51,12 @@ def main(arguments: Sequence[str]) -> None:
             "Rounds": str(options.rounds),
         }
         for group in dict.fromkeys(WORKLOADS[key].group for key in keys):
-            members = [key for key in keys if WORKLOADS[key].group == group]
-            measured = _measure_group(runners, members, options.rounds, options.scale)
+            group_keys = [key for key in keys if WORKLOADS[key].group == group]
+            measured = _measure_group(runners, group_keys, options.rounds, options.scale)
             results |= {key: {"machine": machine, "systems": systems} for key, systems in measured.items()}
             if is_published and measured:
                 publish(results, ROOT / "docs")
+
     print(render(results))
     log("updated docs/performance.md" if is_published and results else "docs/performance.md is unchanged")
     if failed := [key for key in keys if key not in results]:
@@ -69,7 +70,7 @@ def _parse_args(arguments: Sequence[str]) -> argparse.Namespace:
         f"A full-scale run of at least {ROUNDS} rounds updates their rows in docs/performance.md.",
     )
     add = parser.add_argument
-    add("names", nargs="*", metavar="WORKLOAD", help=f"some of {', '.join(WORKLOADS)}; default: all")
+    add("names", nargs="*", metavar="WORKLOAD", help=f"any of {', '.join(WORKLOADS)}; default: all")
     add("--skip", nargs="+", default=[], metavar="WORKLOAD", help="workloads to omit")
     add("--rounds", type=int, default=ROUNDS, metavar="N", help=f"default: {ROUNDS}")
     add("--scale", type=float, default=1.0, help="workload size multiplier; default: 1")
@@ -153,13 +154,17 @@ def render(results: Results) -> str:
     lines = []
     for heading, formatter in (("Wall time", _format_time), ("CPU time and peak memory", _format_resources)):
         rows = []
-        for key in filter(results.__contains__, WORKLOADS):
+        for key in WORKLOADS:
+            if key not in results:
+                continue
             cells = {name: formatter(rounds) for name, rounds in results[key]["systems"].items()}
-            ours, before = cells.pop(OURS), cells.pop(BEFORE, "-")
+            ours = cells.pop(OURS)
+            before = cells.pop(BEFORE, "-")
             others = "; ".join(f"{TITLES[name]} {cell}" for name, cell in cells.items())
             rows.append([WORKLOADS[key].title, ours, before, others or "-"])
         headers = ["Workload", f">{TITLES[OURS]}", f">{TITLES[BEFORE]}", "Other systems"]
         lines += [f"### {heading}", "", *report.render_table(headers, rows), ""]
+
     # Rows can come from different runs, so list every distinct value.
     machines = [result["machine"] for result in results.values()]
     fields = machines[0] if machines else ()

@@ -111,7 +111,8 @@ def _search(trial: Trial, estimator: Any, grid: dict[str, Any], samples: Any, la
 def _sum_dask_array(trial: Trial, **options: int) -> None:
     import dask.array
 
-    system, chunk_length = trial.system, 10_000
+    system = trial.system
+    chunk_length = 10_000
     work.warm_up(
         lambda function, values: system.call_each(
             partial(functions.call_with_imports, ["dask.array"], function), values
@@ -136,7 +137,8 @@ def _submit_short_calls(trial: Trial, max_workers: int | None) -> None:
     with raftctl.RaftExecutor(max_workers) as executor:
         work.warm_up(lambda function, values: list(executor.map(function, values, chunksize=1)))
         with trial.meter:
-            results = [future.result() for future in [executor.submit(square, number) for number in numbers]]
+            futures = [executor.submit(square, number) for number in numbers]
+            results = [future.result() for future in futures]
     _verify(results, list(map(square, numbers)))
 
 
@@ -149,7 +151,8 @@ def _call_sequentially(trial: Trial) -> None:
 
 
 def _share_array(trial: Trial, function: Callable[[Any], int]) -> None:
-    array, count = new_array(20 * MB), trial.scaled(200)
+    array = new_array(20 * MB)
+    count = trial.scaled(200)
     expected = function(array.copy())
     if trial.name == "dask" and function is functions.overwrite:
         function = functions.overwrite_copy  # Dask calls share their arguments and must not modify them
@@ -187,7 +190,8 @@ def _start_cluster(trial: Trial) -> None:
 
 def _render(trial: Trial, samples: int) -> list[float]:
     """Render the built-in scene and return the mean brightness of each pixel row."""
-    image, count = Path("image.png"), str(trial.scaled(samples))
+    image = Path("image.png")
+    count = str(trial.scaled(samples))
     with trial.meter:
         if trial.name == OURS:
             _run_in_terminal("raftctl", "render", "--samples", count, "-o", str(image))
@@ -210,7 +214,8 @@ def _run_in_terminal(module: str, *arguments: str) -> None:
         key: value for key, value in os.environ.items() if key not in {"NO_COLOR", "COLUMNS", "LINES"}
     }
     environment |= {"TERM": "xterm-256color", "COLORTERM": "truecolor", "LC_ALL": "C.UTF-8"}
-    argv, tail = (sys.executable, "-m", module, *arguments), b""
+    argv = (sys.executable, "-m", module, *arguments)
+    tail = b""
     with subprocess.Popen(argv, stdin=terminal, stdout=terminal, stderr=terminal, env=environment) as process:
         os.close(terminal)
         with open(controller, "rb", buffering=0) as output:
@@ -237,7 +242,8 @@ class Workload:
     group: str
 
 
-_JOBLIB, _DASK = (BEFORE, "joblib", "dask"), (BEFORE, "dask")
+_JOBLIB = (BEFORE, "joblib", "dask")
+_DASK = (BEFORE, "dask")
 WORKLOADS = {
     "trees": Workload("`GridSearchCV`: 500 decision trees on iris", _search_trees, _JOBLIB, "joblib"),
     "svc": Workload("`GridSearchCV`: 45 SVC fits on digits", _search_svc, _JOBLIB, "joblib"),
@@ -318,7 +324,8 @@ def main(name: str, scale: str, *keys: str) -> None:
     results = {}
     with _run_system(name, WORKLOADS[keys[0]].group) as system:
         for key in keys:
-            meter, run = Meter(), WORKLOADS[key].run
+            meter = Meter()
+            run = WORKLOADS[key].run
             run(Trial(name, system, WARM_UP_SCALE, Meter()))
             output = run(Trial(name, system, float(scale), meter))
             results[key] = {"usage": meter.usage, "output": output or []}
