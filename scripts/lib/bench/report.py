@@ -239,7 +239,7 @@ def format_spread(values: Sequence[float], formatter: Callable[..., str]) -> str
 def _render_cpu_times(comparison: Comparison) -> Iterator[str]:
     workloads = {
         "submit": "call in a `submit` loop",
-        "commit": "commit, one client",
+        "commit_ms": "commit, one client",
         "commits_256": "commit, 256 callers",
     }
     rows = []
