@@ -176,7 +176,7 @@ class MixedRun:
 
     def _reread(self, _: int) -> None:
         while self._to_reread and self._to_reread[0][0] <= self._now_s():
-            _, read = self._to_reread.popleft()
+            _due_s, read = self._to_reread.popleft()
             read()
             self._checker.count("rereads")
 
