@@ -17,57 +17,65 @@ from tests.support.certificates import member_node, write_join_file
 from tests.support.ports import free_ports
 
 CLUSTER = 0xC1
-PORTS = 3
+MACHINE_COUNT = 3
 
 
 class Machines:
     """Three machines on their first start."""
 
     def __init__(self, path: Path) -> None:
-        self.addresses = [f"127.0.0.1:{port}" for port in free_ports(PORTS)]
-        self.founders = [f"n{number}={number}@{address}" for number, address in enumerate(self.addresses, 1)]
+        self.addresses = [f"127.0.0.1:{port}" for port in free_ports(MACHINE_COUNT)]
+        self.initial_members = [
+            f"n{number}={number}@{address}" for number, address in enumerate(self.addresses, 1)
+        ]
         self._path = path
 
-    def config(self, number: int, listen: str = "") -> NodeConfig:
+    def make_config(self, number: int, listen: str = "") -> NodeConfig:
         address = self.addresses[number - 1]
         return NodeConfig(
             self._path / f"n{number}",
             name=f"n{number}",
-            join_file=write_join_file(self._path / f"n{number}.join", CLUSTER, f"n{number}", self.founders),
+            join_file=write_join_file(
+                self._path / f"n{number}.join", CLUSTER, f"n{number}", self.initial_members
+            ),
             listen=listen or address,
             advertise=address,
         )
 
     def start(self, number: int, listen: str = "") -> asyncio.Task[None]:
-        config = self.config(number, listen)
+        """Run the first-start check on machine ``number`` in the background."""
+        config = self.make_config(number, listen)
         local = member_node(CLUSTER, number, config.name)
-        return asyncio.create_task(confirm_first_start(config, local, self.founders))
+        return asyncio.create_task(confirm_first_start(config, local, self.initial_members))
 
-    def member(
+    def make_member(
         self,
         number: int,
         *,
-        knows: dict[int, int] | None = None,
+        known_incarnations: dict[int, int] | None = None,
         stores: tuple[int, ...] = (1, 2, 3),
         removed: tuple[int, ...] = (),
     ) -> StartupServer:
         """Return a member with this start history, membership and set of removed stores."""
-        members = [RemoteNode(f"n{store}", store, self.addresses[store % PORTS - 1]) for store in stores]
-        starts = knows or {}
+        members = [
+            RemoteNode(f"n{store}", store, self.addresses[store % MACHINE_COUNT - 1]) for store in stores
+        ]
+        incarnations = known_incarnations or {}
         address = self.addresses[number - 1]
         return StartupServer(
             address,
             member_node(CLUSTER, number, f"n{number}"),
             FaultTable(f"n{number}", None),
-            lambda store: starts.get(store, 0),
+            lambda store: incarnations.get(store, 0),
             lambda: members,
             removed,
-            lambda: Unavailable("it waits"),
+            lambda: Unavailable("waiting for the other members"),
         )
 
 
 @asynccontextmanager
 async def serving(*members: StartupServer) -> AsyncIterator[None]:
+    """Run the members' startup servers for the duration of the block."""
     for member in members:
         await member.start()
     try:

@@ -28,15 +28,17 @@ def fatal(error: BaseException) -> None:
     raise FatalError(str(error)) from error
 
 
-def bootstrap_config(path: Path, founders: int, **changes: Any) -> NodeConfig:
-    """Bootstrap n1 in a cluster of ``founders`` members and return its config. The others never start."""
-    ports = free_ports(founders)
+def bootstrap_config(path: Path, size: int, **overrides: Any) -> NodeConfig:
+    """Bootstrap n1 in a cluster of ``size`` members and return its config. The others never start."""
+    ports = free_ports(size)
     members = [f"n{number}={number}@127.0.0.1:{port}" for number, port in enumerate(ports, 1)]
     create_bootstrap_dir(path / "data", "n1", "c1", members, SEGMENT_BYTES)
-    file = write_join_file(path / "n1.join", CLUSTER, "n1", members)
+    join_file = write_join_file(path / "n1.join", CLUSTER, "n1", members)
     listen = f"127.0.0.1:{ports[0]}"
-    changes.setdefault("slots", 1)
-    return NodeConfig(path / "data", listen=listen, join_file=file, segment_bytes=SEGMENT_BYTES, **changes)
+    overrides.setdefault("slots", 1)
+    return NodeConfig(
+        path / "data", listen=listen, join_file=join_file, segment_bytes=SEGMENT_BYTES, **overrides
+    )
 
 
 def open_directory(config: NodeConfig) -> DataDirectory:
@@ -45,6 +47,7 @@ def open_directory(config: NodeConfig) -> DataDirectory:
 
 @asynccontextmanager
 async def running(config: NodeConfig) -> AsyncIterator[tuple[MemberServer, SchedulerStub]]:
+    """Run a member and yield its server and a client stub."""
     server = MemberServer(config, open_directory(config), fatal)
     await server.start()
     try:

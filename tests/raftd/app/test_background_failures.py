@@ -30,7 +30,7 @@ runpy.run_module("raftd", run_name="__main__")
 def test_unexpected_exception_stops_the_node(tmp_path: Path, method: str) -> None:
     config = bootstrap_config(tmp_path, 2)
     options = [f"--data-dir={config.data_dir}", f"--join-file={config.join_file}", "--slots=1"]
-    command = [sys.executable, "-c", RUN_WITH_BUG, method, "run", *options]
-    node = subprocess.run(command, capture_output=True, text=True, timeout=40, check=False)
-    assert node.returncode == FATAL_EXIT_CODE, node.stderr
-    assert "ZeroDivisionError" in node.stderr
+    argv = [sys.executable, "-c", RUN_WITH_BUG, method, "run", *options]
+    result = subprocess.run(argv, capture_output=True, text=True, timeout=40, check=False)
+    assert result.returncode == FATAL_EXIT_CODE, result.stderr
+    assert "ZeroDivisionError" in result.stderr

@@ -1,4 +1,4 @@
-"""The ``raftd`` command: its output and exit codes, mostly for invalid arguments."""
+"""Tests for the ``raftd`` command's options, output and exit codes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -34,67 +34,80 @@ from tests.support.ports import free_port
 
 CLUSTER = 0xC1
 MEMBER = "n1=1@127.0.0.1:7401"
+SEGMENT_BYTES = 65536
 
-Raftd = Callable[..., tuple[int, str, str]]
+
+class Result(NamedTuple):
+    exit_code: int
+    stdout: str
+    stderr: str
+
+
+Raftd = Callable[..., Result]
 
 
 @pytest.fixture
 def raftd(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Iterator[Raftd]:
     """Run a command line in-process and return its exit code, stdout and stderr."""
 
-    def run(*arguments: str) -> tuple[int, str, str]:
-        monkeypatch.setattr(sys, "argv", ["raftd", *arguments])
-        with pytest.raises(SystemExit) as finished:
+    def run(*argv: str) -> Result:
+        monkeypatch.setattr(sys, "argv", ["raftd", *argv])
+        with pytest.raises(SystemExit) as exc_info:
             cli.main()
-        said = capsys.readouterr()
-        assert isinstance(finished.value.code, int)
-        return finished.value.code, said.out, said.err
+        captured = capsys.readouterr()
+        assert isinstance(exc_info.value.code, int)
+        return Result(exc_info.value.code, captured.out, captured.err)
 
     yield run
     logging.captureWarnings(False)
 
 
 @pytest.fixture
-def started(monkeypatch: pytest.MonkeyPatch) -> list[DataDirectory | WorkerDirectory]:
+def opened_directories(monkeypatch: pytest.MonkeyPatch) -> list[DataDirectory | WorkerDirectory]:
     """Make nodes exit right after opening their data directory, and collect those directories."""
-    found: list[DataDirectory | WorkerDirectory] = []
+    directories: list[DataDirectory | WorkerDirectory] = []
 
     async def serve(_: NodeConfig, directory: DataDirectory | WorkerDirectory, *__: object) -> None:
-        found.append(directory)
+        directories.append(directory)
         directory.close()
 
     monkeypatch.setattr(process, "_serve", serve)
-    return found
+    return directories
 
 
 def node_args(
-    path: Path, name: str = "n1", members: tuple[str, ...] = (MEMBER,), cluster_id: int = CLUSTER, **more: str
+    path: Path,
+    name: str = "n1",
+    members: tuple[str, ...] = (MEMBER,),
+    cluster_id: int = CLUSTER,
+    **options: str,
 ) -> list[str]:
     """Write a join file. Return the arguments that start its node, with the data directory ``path / "data"``."""
-    file = write_join_file(path / f"{name}.join", cluster_id, name, members, **more)
-    return ["--join-file", str(file), "--data-dir", str(path / "data"), "--segment-bytes", "65536"]
+    file = write_join_file(path / f"{name}.join", cluster_id, name, members, **options)
+    return ["--join-file", str(file), "--data-dir", str(path / "data"), "--segment-bytes", str(SEGMENT_BYTES)]
 
 
 def bootstrap_directory(path: Path) -> DataDirectory:
     """Create and open the data directory of ``node_args(path)``."""
-    bootstrap.create_bootstrap_dir(path / "data", "n1", f"{CLUSTER:x}", [MEMBER], 65536)
-    return DataDirectory.open(str(path / "data"), segment_bytes=65536)
+    bootstrap.create_bootstrap_dir(path / "data", "n1", f"{CLUSTER:x}", [MEMBER], SEGMENT_BYTES)
+    return DataDirectory.open(str(path / "data"), segment_bytes=SEGMENT_BYTES)
 
 
-def test_the_first_start_creates_the_directory_that_later_starts_open(
-    raftd: Raftd, tmp_path: Path, started: list[DataDirectory]
+def test_first_start_creates_directory_and_restart_reuses_it(
+    raftd: Raftd, tmp_path: Path, opened_directories: list[DataDirectory]
 ) -> None:
-    words = node_args(tmp_path, members=(f"n1=1@127.0.0.1:{free_port()}",))
-    assert [raftd("run", *words)[0], raftd(*words)[0]] == [0, 0]
-    assert [(one.identity.name, one.identity.store_id, one.incarnation) for one in started] == [
-        ("n1", 1, 1),
-        ("n1", 1, 2),
-    ]
+    argv = node_args(tmp_path, members=(f"n1=1@127.0.0.1:{free_port()}",))
+    assert raftd("run", *argv).exit_code == 0
+    assert raftd(*argv).exit_code == 0  # "run" is the default command
+
+    first, second = opened_directories
+    assert (first.identity.name, first.identity.store_id, first.incarnation) == ("n1", 1, 1)
+    assert (second.identity.name, second.identity.store_id, second.incarnation) == ("n1", 1, 2)
     (segment,) = (tmp_path / "data" / "log").iterdir()
-    assert segment.stat().st_size == 65536
+    assert segment.stat().st_size == SEGMENT_BYTES
 
 
-def test_a_node_offers_its_machine_unless_its_settings_say_otherwise(
+def test_capacity_is_detected_unless_configured(
     raftd: Raftd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     configs = []
@@ -110,18 +123,20 @@ def test_a_node_offers_its_machine_unless_its_settings_say_otherwise(
     monkeypatch.setattr(capacity, "cores", lambda: 128)
     monkeypatch.setattr(capacity, "memory_mib", lambda: 8000)
     monkeypatch.setattr(capacity, "gpus", lambda: ("2", "3"))
+
     raftd(*node_args(tmp_path))
     monkeypatch.setenv("RAFTD_LABELS", "gpus=0,1,mem=2G")
     raftd(*node_args(tmp_path), "--slots", "0")
+
     assert configs == [(128, {"mem": "6492M", "gpus": "2,3"}), (0, {"mem": "2G", "gpus": "0,1"})]
 
 
-def test_every_founder_gets_the_same_first_entry(tmp_path: Path) -> None:
+def test_initial_members_have_identical_first_entry(tmp_path: Path) -> None:
     members = ("n1=1@127.0.0.1:1", "n2=ff@127.0.0.1:2", "n3=3@[::1]:3")
     entries = []
     for name in ("n1", "n2", "n3"):
-        bootstrap.create_bootstrap_dir(tmp_path / name, name, "c1", members, 65536)
-        directory = DataDirectory.open(str(tmp_path / name), segment_bytes=65536)
+        bootstrap.create_bootstrap_dir(tmp_path / name, name, "c1", members, SEGMENT_BYTES)
+        directory = DataDirectory.open(str(tmp_path / name), segment_bytes=SEGMENT_BYTES)
         entries.append(directory.recovered.entries)
         directory.close()
     assert entries[0] == entries[1] == entries[2]
@@ -129,7 +144,7 @@ def test_every_founder_gets_the_same_first_entry(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("members", "said"),
+    ("members", "message"),
     [
         (("n2=1@127.0.0.1:1",), "missing member identity"),
         (("n1",), "'n1': expected NAME=STORE_ID@HOST:PORT"),
@@ -142,44 +157,50 @@ def test_every_founder_gets_the_same_first_entry(tmp_path: Path) -> None:
     ],
 )
 def test_invalid_members_exit_2_and_create_nothing(
-    raftd: Raftd, tmp_path: Path, members: tuple[str, ...], said: str
+    raftd: Raftd, tmp_path: Path, members: tuple[str, ...], message: str
 ) -> None:
-    code, _, err = raftd(*node_args(tmp_path, members=members))
-    assert (code, err.startswith("error: ")) == (2, True)
-    assert said in err
+    result = raftd(*node_args(tmp_path, members=members))
+    assert result.exit_code == 2
+    assert result.stderr.startswith("error: ")
+    assert message in result.stderr
     assert not (tmp_path / "data").exists()
 
 
-def test_a_member_has_the_name_in_its_join_file(raftd: Raftd, tmp_path: Path) -> None:
-    code, _, err = raftd(*node_args(tmp_path, members=(MEMBER, "n2=2@127.0.0.1:2")), "--name", "n2")
-    assert (code, "n1.join is the join file of n1, not of n2" in err) == (2, True)
+def test_name_must_match_join_file(raftd: Raftd, tmp_path: Path) -> None:
+    result = raftd(*node_args(tmp_path, members=(MEMBER, "n2=2@127.0.0.1:2")), "--name", "n2")
+    assert result.exit_code == 2
+    assert "n1.join is the join file of n1, not of n2" in result.stderr
     assert not (tmp_path / "data").exists()
 
 
-def test_a_node_that_joins_gets_a_new_store_id_and_an_empty_log(
-    raftd: Raftd, tmp_path: Path, started: list[DataDirectory]
+def test_joining_node_gets_new_store_id_and_empty_log(
+    raftd: Raftd, tmp_path: Path, opened_directories: list[DataDirectory]
 ) -> None:
-    for path in (tmp_path / "one", tmp_path / "other"):
-        assert raftd(*node_args(path, "n4", address="127.0.0.1:7404"))[0] == 0
-    one, other = started
-    assert (one.identity.name, one.identity.cluster_id) == ("n4", CLUSTER)
-    assert (one.recovered.hard_state, list(one.recovered.entries)) == (HardState(0, 0, 0), [])
-    assert one.identity.store_id != other.identity.store_id
+    for path in (tmp_path / "first", tmp_path / "second"):
+        assert raftd(*node_args(path, "n4", address="127.0.0.1:7404")).exit_code == 0
+    first, second = opened_directories
+    assert (first.identity.name, first.identity.cluster_id) == ("n4", CLUSTER)
+    assert (first.recovered.hard_state, list(first.recovered.entries)) == (HardState(0, 0, 0), [])
+    assert first.identity.store_id != second.identity.store_id
 
 
-def test_a_node_without_a_join_file_says_how_to_get_one(raftd: Raftd) -> None:
-    code, _, err = raftd("run", "--data-dir", "d")
-    assert (code, "raftd run --join-file FILE" in err, "raftctl cluster prepare" in err) == (2, True, True)
+def test_missing_join_file_suggests_cluster_prepare(raftd: Raftd) -> None:
+    result = raftd("run", "--data-dir", "d")
+    assert result.exit_code == 2
+    assert "raftd run --join-file FILE" in result.stderr
+    assert "raftctl cluster prepare" in result.stderr
 
 
-def test_a_directory_that_cannot_be_created_exits_3(raftd: Raftd, tmp_path: Path) -> None:
+def test_uncreatable_directory_exits_3(raftd: Raftd, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("x")
-    code, _, err = raftd(*node_args(tmp_path), "--data-dir", str(tmp_path / "file" / "data"))
-    assert (code, "error: " in err, "Traceback" in err) == (3, True, False)
+    result = raftd(*node_args(tmp_path), "--data-dir", str(tmp_path / "file" / "data"))
+    assert result.exit_code == 3
+    assert "error: " in result.stderr
+    assert "Traceback" not in result.stderr
 
 
 @pytest.mark.parametrize(
-    "arguments",
+    "argv",
     [
         ("--slots", "-1"),
         ("--slots", "many"),
@@ -188,45 +209,50 @@ def test_a_directory_that_cannot_be_created_exits_3(raftd: Raftd, tmp_path: Path
         ("--no-such-flag",),
         ("--config", "none.toml"),
         ("--log-file", "no/such/directory/log"),
-        ("dance",),
+        ("no-such-command",),
     ],
 )
-def test_wrong_arguments_exit_2_without_a_traceback(
-    raftd: Raftd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: tuple[str, ...]
+def test_invalid_arguments_exit_2_without_traceback(
+    raftd: Raftd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, argv: tuple[str, ...]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    code, out, err = raftd(*node_args(tmp_path), *arguments)
-    assert (code, "Traceback" in out + err) == (2, False)
-    assert err
+    result = raftd(*node_args(tmp_path), *argv)
+    assert result.exit_code == 2
+    assert result.stderr
+    assert "Traceback" not in result.stdout + result.stderr
     assert [path.name for path in tmp_path.iterdir()] == ["n1.join"]
 
 
-def test_a_directory_in_use_exits_3(raftd: Raftd, tmp_path: Path) -> None:
+def test_locked_directory_exits_3(raftd: Raftd, tmp_path: Path) -> None:
     directory = bootstrap_directory(tmp_path)
-    code, _, err = raftd(*node_args(tmp_path))
+    result = raftd(*node_args(tmp_path))
     directory.close()
-    assert code == 3
-    assert "error: " in err
+    assert result.exit_code == 3
+    assert "error: " in result.stderr
 
 
-def test_a_start_compacts_the_log_up_to_its_snapshot(raftd: Raftd, tmp_path: Path) -> None:
+def test_startup_compacts_log_up_to_snapshot(raftd: Raftd, tmp_path: Path) -> None:
     directory = bootstrap_directory(tmp_path)
     for index in range(2, 12):
-        more = Entry(1, index, EntryType.NORMAL, bytes(40_000))
-        directory.log.append(HardState(1, 0, index), [more], sync=True)
-    file = directory.snapshots.begin(11, 1, Configuration((1,)), received=False)
-    file.write(b"no state")
-    file.finish()
-    directory.snapshots.publish(file)
+        entry = Entry(1, index, EntryType.NORMAL, bytes(40_000))
+        directory.log.append(HardState(1, 0, index), [entry], sync=True)
+    snapshot = directory.snapshots.begin(11, 1, Configuration((1,)), received=False)
+    snapshot.write(b"no state")
+    snapshot.finish()
+    directory.snapshots.publish(snapshot)
     directory.log.close()
     directory.close()
-    code, _, err = raftd(*node_args(tmp_path), "--snapshot-catchup-entries", "0")
-    assert (code, "error: " in err) == (3, True), "the snapshot cannot be read"
+
+    result = raftd(*node_args(tmp_path), "--snapshot-catchup-entries", "0")
+
+    # The node exits because the snapshot is invalid, but only after compaction.
+    assert result.exit_code == 3
+    assert "error: " in result.stderr
     assert len(list((tmp_path / "data" / "log").glob("*.wal"))) == 1
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "message"),
     [
         ({"name": "n2", "members": ("n2=1@127.0.0.1:2",)}, "of cluster 00000000000000c1, not to node n2"),
         ({"cluster_id": 0xD2}, "of cluster 00000000000000c1, not to cluster 00000000000000d2"),
@@ -234,56 +260,59 @@ def test_a_start_compacts_the_log_up_to_its_snapshot(raftd: Raftd, tmp_path: Pat
         ({"role": WORKER}, "which is not a worker"),
     ],
 )
-def test_a_directory_of_another_node_or_cluster_exits_3_and_is_not_changed(
-    raftd: Raftd, tmp_path: Path, changes: dict[str, Any], said: str
+def test_foreign_directory_exits_3_and_is_left_unchanged(
+    raftd: Raftd, tmp_path: Path, changes: dict[str, Any], message: str
 ) -> None:
     bootstrap_directory(tmp_path).close()
-    code, _, err = raftd(*node_args(tmp_path, **changes))
-    assert code == 3
-    assert "belongs to node n1, store 0000000000000001" in err
-    assert said in err
-    directory = DataDirectory.open(str(tmp_path / "data"), segment_bytes=65536)
-    assert directory.incarnation == 2, "the refused start did not open the directory"
+    result = raftd(*node_args(tmp_path, **changes))
+    assert result.exit_code == 3
+    assert "belongs to node n1, store 0000000000000001" in result.stderr
+    assert message in result.stderr
+
+    directory = DataDirectory.open(str(tmp_path / "data"), segment_bytes=SEGMENT_BYTES)
+    assert directory.incarnation == 2, "a rejected start must not open the directory"
     directory.close()
 
 
-def test_a_damaged_directory_exits_3_and_names_the_file(raftd: Raftd, tmp_path: Path) -> None:
+def test_corrupt_segment_exits_3_and_names_the_file(raftd: Raftd, tmp_path: Path) -> None:
     bootstrap_directory(tmp_path).close()
     (segment,) = (tmp_path / "data" / "log").iterdir()
     data = bytearray(segment.read_bytes())
     data[100:140] = b"\xff" * 40
     segment.write_bytes(data)
-    code, _, err = raftd(*node_args(tmp_path))
-    assert code == 3
-    assert segment.name in err
+    result = raftd(*node_args(tmp_path))
+    assert result.exit_code == 3
+    assert segment.name in result.stderr
 
 
-def test_version_and_help_are_printed(raftd: Raftd) -> None:
-    assert raftd("version")[1] == f"raftd {__version__}\n"
-    for option, count in (("--help", 12), ("--help-all", len(SETTINGS))):
-        code, out, _ = raftd("run", option)
-        shown = [
-            one
-            for one in SETTINGS.values()
-            if re.search(rf"^  {one.option}\s", out.split("Options:")[1], re.M)
-        ]
-        assert (code, len(shown), "--help-all" in out) == (0, count, True)
+def test_version(raftd: Raftd) -> None:
+    assert raftd("version").stdout == f"raftd {__version__}\n"
+
+
+@pytest.mark.parametrize(("option", "count"), [("--help", 12), ("--help-all", len(SETTINGS))])
+def test_help_lists_settings(raftd: Raftd, option: str, count: int) -> None:
+    result = raftd("run", option)
+    assert result.exit_code == 0
+    assert "--help-all" in result.stdout
+    section = result.stdout.split("Options:")[1]
+    listed = [setting for setting in SETTINGS.values() if re.search(rf"^  {setting.option}\s", section, re.M)]
+    assert len(listed) == count
 
 
 def test_options_become_settings(raftd: Raftd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    served: list[NodeConfig] = []
-    monkeypatch.setattr(process, "serve", lambda config, *_, **__: served.append(config))
+    configs: list[NodeConfig] = []
+    monkeypatch.setattr(process, "serve", lambda config, *_, **__: configs.append(config))
     monkeypatch.setenv("RAFTD_ALLOW", "shell")
     monkeypatch.setenv("RAFTD_SINGLE_HOST", "yes")
+
     raftd(*node_args(tmp_path), "--label", "a=1,2", "--label=b=x y", "--tick-ms", "7")
     raftd(*node_args(tmp_path), "--allow=")
-    first, second = served
-    assert (first.labels, first.tick_ms, first.allow, first.single_host) == (
-        {"a": "1,2", "b": "x y"},
-        7,
-        ("shell",),
-        True,
-    )
+
+    first, second = configs
+    assert first.labels == {"a": "1,2", "b": "x y"}
+    assert first.tick_ms == 7
+    assert first.allow == ("shell",)
+    assert first.single_host is True
     assert second.allow == ()
 
 
@@ -306,25 +335,27 @@ def test_exit_codes(
         raise error
 
     monkeypatch.setattr(process, "serve", fail)
-    assert raftd(*node_args(tmp_path))[0] == code
+    assert raftd(*node_args(tmp_path)).exit_code == code
 
 
-def test_an_interrupt_exits_130(raftd: Raftd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def interrupted(*_: object, **__: object) -> None:
+def test_keyboard_interrupt_exits_130(raftd: Raftd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(process, "open_member", interrupted)
-    code, _, err = raftd(*node_args(tmp_path))
-    assert (code, "Traceback" in err) == (130, False)
+    monkeypatch.setattr(process, "open_member", interrupt)
+    result = raftd(*node_args(tmp_path))
+    assert result.exit_code == 130
+    assert "Traceback" not in result.stderr
 
 
-def test_a_bug_is_logged_with_its_traceback_and_exits_1(
+def test_unexpected_exception_logs_traceback_and_exits_1(
     raftd: Raftd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def broken(*_: object, **__: object) -> int:
+    def fail(*_: object, **__: object) -> int:
         raise ZeroDivisionError("a bug")
 
-    monkeypatch.setattr(process, "serve", broken)
-    code, _, err = raftd(*node_args(tmp_path))
-    assert (code, "error: ZeroDivisionError: a bug" in err) == (1, True)
+    monkeypatch.setattr(process, "serve", fail)
+    result = raftd(*node_args(tmp_path))
+    assert result.exit_code == 1
+    assert "error: ZeroDivisionError: a bug" in result.stderr
     assert "Traceback" in caplog.text

@@ -6,7 +6,6 @@ import asyncio
 import errno
 import json
 import shutil
-from collections.abc import Awaitable
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -53,27 +52,33 @@ from tests.support.waiting import eventually
 from tests.verification.sim.disk import SimulatedDisk
 
 
-async def test_a_single_node_runs_a_task_and_restarts_with_its_state(tmp_path: Path) -> None:
+async def wait_for_slots(server: MemberServer) -> None:
+    await eventually(lambda: server.member.slots_ready, 30, "the member's slots to be ready")
+
+
+async def wait_for_leadership(server: MemberServer) -> None:
+    await eventually(lambda: server.member.node.is_leader, 30, "the member to become leader")
+
+
+async def test_single_node_runs_task_and_keeps_it_across_restart(tmp_path: Path) -> None:
     config = bootstrap_config(tmp_path, 1)
     async with running(config) as (server, stub):
-        await eventually(lambda: server.member.slots_ready, 30, "its slot")
-        answer = await stub.Submit(
+        await wait_for_slots(server)
+        response = await stub.Submit(
             pb.SubmitRequest(submissions=[pb.Submission(kind="noop", request_id="a")]), timeout=20
         )
-        task_id = answer.replies[0].accepted.task_id
+        task_id = response.replies[0].accepted.task_id
 
-        async def succeeded() -> bool:
-            got = await stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=20)
-            return got.task.state == pb.TASK_STATE_SUCCEEDED
+        async def has_succeeded() -> bool:
+            task = (await stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=20)).task
+            return task.state == pb.TASK_STATE_SUCCEEDED
 
-        def has_succeeded() -> bool | Awaitable[bool]:
-            return succeeded()
+        await eventually(has_succeeded, 30, "the task to succeed")
 
-        await eventually(has_succeeded, 30, "the task's end")
     async with running(config) as (server, stub):
-        await eventually(lambda: server.member.node.is_leader, 30, "it leads again")
-        got = await stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=20)
-        assert got.task.task_id == task_id
+        await wait_for_leadership(server)
+        task = (await stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=20)).task
+        assert task.task_id == task_id
 
 
 @pytest.mark.parametrize(("hand_off", "health"), [(True, "stopped"), (False, "up")])
@@ -86,11 +91,12 @@ async def test_member_releases_its_lease_unless_the_cluster_stops(
         assert server.member.state.nodes["n1"].health_status == health
 
 
-async def test_the_trace_contains_every_start_of_a_node(tmp_path: Path) -> None:
+async def test_trace_is_appended_across_restarts(tmp_path: Path) -> None:
     config = bootstrap_config(tmp_path, 1, trace=tmp_path / "trace")
     for _ in range(2):
         async with running(config) as (server, _):
-            await eventually(lambda server=server: server.member.node.is_leader, 30, "it leads")  # type: ignore[misc]  # bound now
+            await wait_for_leadership(server)
+
     lines = [json.loads(line) for line in (tmp_path / "trace").read_text().splitlines()]
     assert [(line["node"], line["event"], line["term"]) for line in lines] == [
         ("n1", "started", 1),
@@ -104,141 +110,153 @@ async def test_the_trace_contains_every_start_of_a_node(tmp_path: Path) -> None:
     ]
 
 
-async def test_a_node_stops_while_calls_of_every_kind_wait(tmp_path: Path) -> None:
-    """Two of the three nodes are never started, so calls that need a leader are never answered."""
+async def test_shutdown_fails_pending_rpcs(tmp_path: Path) -> None:
+    """Two of the three nodes are never started, so RPCs that need a leader stay pending."""
     config = bootstrap_config(tmp_path, 3)
     async with running(config) as (server, stub):
         watch = stub.Watch(pb.WatchRequest())
         assert await watch.read()
-        waiting: list[Any] = [
+        calls: list[Any] = [
             stub.Submit(pb.SubmitRequest(submissions=[pb.Submission(kind="noop")]), timeout=60),
             stub.Status(pb.StatusRequest(), timeout=60),
             watch.read(),
         ]
         stale = await stub.Status(pb.StatusRequest(options=pb.ReadOptions(stale=True)), timeout=20)
         assert (stale.leader, stale.quorum.ok) == ("", False)
-        pending = [asyncio.ensure_future(rpc_failure(call)) for call in waiting]
+
+        pending = [asyncio.ensure_future(rpc_failure(call)) for call in calls]
         await asyncio.wait_for(server.stop(), 30)
         for call in pending:
             code, _ = await asyncio.wait_for(call, 30)
             assert code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 
 
-async def test_a_node_stops_while_streams_are_open(tmp_path: Path) -> None:
-    config, worker = bootstrap_config(tmp_path, 1), worker_node(CLUSTER, 9, "w9")
-    async with running(config) as (server, stub), node_channel(worker, config.listen) as of_worker:
-        await eventually(lambda: server.member.slots_ready, 30, "its slot")
+async def test_shutdown_closes_open_streams(tmp_path: Path) -> None:
+    config = bootstrap_config(tmp_path, 1)
+    worker = worker_node(CLUSTER, 9, "w9")
+    async with running(config) as (server, stub), node_channel(worker, config.listen) as worker_channel:
+        await wait_for_slots(server)
         await server.member.node.propose((INVITE_WORKERS,), timeout=30)
+
         watch = stub.Watch(pb.WatchRequest())
         assert await watch.read()
         metadata = rpc_metadata(worker, RemoteNode("", 0, config.listen))
-        attach, runs = SchedulerStub(of_worker).Attach(metadata=metadata), stub.Run()
+        attach = SchedulerStub(worker_channel).Attach(metadata=metadata)
+        run = stub.Run()
         await attach.write(
             pb.AttachUp(hello=pb.Hello(incarnation=1, role="worker", address="w9:1", format=FORMAT))
         )
         await attach.read()
-        await runs.initial_metadata()
+        await run.initial_metadata()
+
         await asyncio.wait_for(server.stop(), 30)
-        for call in (watch, attach, runs):
-            code, _ = await asyncio.wait_for(rpc_failure(_drain(call)), 30)
+        for call in (watch, attach, run):
+            code, _ = await asyncio.wait_for(rpc_failure(drain(call)), 30)
             assert code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 
 
-async def _drain(call: Any) -> None:
+async def drain(call: Any) -> None:
     while await call.read():
         pass
 
 
-async def test_the_started_parts_are_stopped_if_another_part_fails_to_start(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def cannot(_: Executor) -> None:
+async def test_failed_startup_releases_resources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail_to_start(_: Executor) -> None:
         raise Unavailable("the supervisor does not start")
 
     config = bootstrap_config(tmp_path, 1)
     server = MemberServer(config, open_directory(config), fatal)
     with monkeypatch.context() as patch:
-        patch.setattr(Executor, "start", cannot)
+        patch.setattr(Executor, "start", fail_to_start)
         with pytest.raises(Unavailable, match="the supervisor does not start"):
             await server.start()
+
     # Port, lock and storage can be used again by the same process.
-    async with running(config) as (again, _):
-        await eventually(lambda: again.member.node.is_leader, 30, "it leads")
+    async with running(config) as (restarted, _):
+        await wait_for_leadership(restarted)
 
 
-def joiner_config(path: Path, number: int, cluster_id: int = CLUSTER, **changes: Any) -> NodeConfig:
+def joiner_config(path: Path, number: int, cluster_id: int = CLUSTER, **overrides: Any) -> NodeConfig:
     """Return the config of a node with store id `number` that can join the `bootstrap_config` cluster."""
-    name, listen = f"n{number}", f"127.0.0.1:{free_ports(1)[0]}"
+    name = f"n{number}"
+    listen = f"127.0.0.1:{free_ports(1)[0]}"
     create_joining_dir(path / name, Identity(cluster_id, number, name), SEGMENT_BYTES)
-    file = write_join_file(path / f"{name}.join", cluster_id, name, ["n1=1@127.0.0.1:1"], address=listen)
-    changes.setdefault("slots", 1)
-    return NodeConfig(path / name, listen=listen, join_file=file, segment_bytes=SEGMENT_BYTES, **changes)
+    join_file = write_join_file(path / f"{name}.join", cluster_id, name, ["n1=1@127.0.0.1:1"], address=listen)
+    overrides.setdefault("slots", 1)
+    return NodeConfig(
+        path / name, listen=listen, join_file=join_file, segment_bytes=SEGMENT_BYTES, **overrides
+    )
 
 
 @pytest.mark.parametrize("by_snapshot", [False, True])
-async def test_a_node_joins_votes_runs_tasks_leads_and_is_removed(tmp_path: Path, by_snapshot: bool) -> None:
+async def test_new_member_takes_over_and_removes_the_first(tmp_path: Path, by_snapshot: bool) -> None:
     settings = {"snapshot_entries": 20, "snapshot_catchup_entries": 0} if by_snapshot else {}
-    first, second = bootstrap_config(tmp_path, 1, **settings), joiner_config(tmp_path, 2, **settings)
-    async with running(first) as (founder, stub):
-        await eventually(lambda: founder.member.slots_ready, 30, "its slot")
+    n1_config = bootstrap_config(tmp_path, 1, **settings)
+    n2_config = joiner_config(tmp_path, 2, **settings)
+    async with running(n1_config) as (n1, stub):
+        await wait_for_slots(n1)
         for _ in range(30 if by_snapshot else 1):
             await stub.Submit(pb.SubmitRequest(submissions=[pb.Submission(kind="noop")]), timeout=20)
         if by_snapshot:
-            await eventually(lambda: founder.member.node.status().first_index > 1, 30, "a compacted log")
-        async with running(second) as (newcomer, _):
-            await founder.member.membership.add(
-                "n2", 2, second.address, learner=False, replaces="", timeout=20
-            )
-            await eventually(lambda: newcomer.member.slots_ready, 30, "it executes")
-            await eventually(lambda: newcomer.member.node.loop.configuration.voters == (1, 2), 30, "it votes")
-            assert bool(newcomer.member.node.status().snapshot_index) is by_snapshot
-            assert await founder.member.membership.transfer("n2", timeout=20) == (
-                "n2",
-                newcomer.member.node.status().term,
-            )
-            await eventually(lambda: newcomer.member.node.is_leader, 30, "it leads")
-            await newcomer.member.membership.remove("n1", timeout=20)
-            await asyncio.wait_for(founder.finished(), 30)
-            assert newcomer.member.node.loop.configuration.voters == (2,)
+            await eventually(lambda: n1.member.node.status().first_index > 1, 30, "a compacted log")
+
+        async with running(n2_config) as (n2, _):
+            await n1.member.membership.add("n2", 2, n2_config.address, learner=False, replaces="", timeout=20)
+            await wait_for_slots(n2)
+            await eventually(lambda: n2.member.node.loop.configuration.voters == (1, 2), 30, "promotion")
+            assert bool(n2.member.node.status().snapshot_index) is by_snapshot
+
+            leader = await n1.member.membership.transfer("n2", timeout=20)
+            assert leader == ("n2", n2.member.node.status().term)
+            await wait_for_leadership(n2)
+
+            await n2.member.membership.remove("n1", timeout=20)
+            await asyncio.wait_for(n1.finished(), 30)
+            assert n2.member.node.loop.configuration.voters == (2,)
+
     # Start the removed node twice. The second time, it learns of its removal from the snapshot that is taken below.
-    # Each time, it ends only when the other node has confirmed the removal.
+    # Each time, it exits only when the other node has confirmed the removal.
     for _ in range(2):
-        async with running(first) as (again, _):
-            removed = asyncio.ensure_future(again.finished())
-            await eventually(lambda: again.member.node.status().configuration.voters == (2,), 30, "it knows")
+        async with running(n1_config) as (restarted, _):
+            removed = asyncio.ensure_future(restarted.finished())
+            await eventually(
+                lambda: restarted.member.node.status().configuration.voters == (2,),
+                30,
+                "n1 to apply its removal",
+            )
             assert not removed.done()
-            async with running(second):
+            async with running(n2_config):
                 with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
                     await asyncio.wait_for(removed, 30)
-            await again.member.snapshots.take_snapshot()
-            assert again.member.node.status().snapshot_index == again.member.node.status().applied
+            await restarted.member.snapshots.take_snapshot()
+            assert restarted.member.node.status().snapshot_index == restarted.member.node.status().applied
 
 
-async def test_a_learner_that_was_removed_while_it_was_down_ends_itself(tmp_path: Path) -> None:
-    first, second = bootstrap_config(tmp_path, 1), joiner_config(tmp_path, 2)
-    async with running(first) as (founder, _):
-        await eventually(lambda: founder.member.node.is_leader, 30, "it leads")
-        async with running(second) as (newcomer, _):
-            await founder.member.membership.add(
-                "n2", 2, second.address, learner=True, replaces="", timeout=20
-            )
-            await eventually(lambda: newcomer.member.node.loop.configuration.learners == (2,), 30, "it knows")
-        await founder.member.membership.remove("n2", timeout=20)
-        async with running(second) as (again, _):
+async def test_learner_removed_while_down_exits_on_restart(tmp_path: Path) -> None:
+    n1_config, n2_config = bootstrap_config(tmp_path, 1), joiner_config(tmp_path, 2)
+    async with running(n1_config) as (n1, _):
+        await wait_for_leadership(n1)
+        async with running(n2_config) as (n2, _):
+            await n1.member.membership.add("n2", 2, n2_config.address, learner=True, replaces="", timeout=20)
+            await eventually(lambda: n2.member.node.loop.configuration.learners == (2,), 30, "n2 to join")
+
+        await n1.member.membership.remove("n2", timeout=20)
+        async with running(n2_config) as (restarted, _):
             with pytest.raises(StoreRemoved, match="n2, store 0000000000000002, was removed"):
-                await asyncio.wait_for(again.finished(), 30)
+                await asyncio.wait_for(restarted.finished(), 30)
 
 
 async def test_compacted_entries_are_not_loaded_into_memory(tmp_path: Path) -> None:
-    """They are still on disk, because the log is deleted in whole segments, and this log has only one."""
+    """The log is deleted in whole segments, so the compacted entries of its only segment stay on disk."""
     config = bootstrap_config(tmp_path, 1, snapshot_entries=20, snapshot_catchup_entries=0)
     async with running(config) as (server, stub):
-        await eventually(lambda: server.member.slots_ready, 30, "its slot")
+        await wait_for_slots(server)
         for _ in range(30):
             await stub.Submit(pb.SubmitRequest(submissions=[pb.Submission(kind="noop")]), timeout=20)
         await eventually(lambda: server.member.node.status().first_index > 1, 30, "a compacted log")
         await server.member.snapshots.take_snapshot()
-    assert first_index_on_disk(config) == 1, "the disk still has all entries"
+
+    assert first_index_on_disk(config) == 1
     async with running(config) as (server, _):
         assert server.member.node.status().first_index > 20
 
@@ -250,99 +268,105 @@ def first_index_on_disk(config: NodeConfig) -> int:
     return directory.recovered.base_index + 1
 
 
-async def test_an_old_copy_of_a_data_directory_ends_itself(tmp_path: Path) -> None:
+async def test_stale_data_directory_is_fatal_and_tombstoned(tmp_path: Path) -> None:
     config = bootstrap_config(tmp_path, 1)
     async with running(config) as (server, _):
-        await eventually(lambda: server.member.slots_ready, 30, "its incarnation is recorded")
-    counter = config.data_dir / "incarnation.json"
-    old = counter.read_bytes()
-    async with running(config) as (server, _):
-        await eventually(lambda: server.member.slots_ready, 30, "a later incarnation is recorded")
-    async with running(config) as (server, _):
-        await eventually(lambda: server.member.slots_ready, 30, "an even later incarnation is recorded")
-    counter.write_bytes(old)
+        await wait_for_slots(server)  # implies that the incarnation is in the log
+    incarnation_file = config.data_dir / "incarnation.json"
+    first_incarnation = incarnation_file.read_bytes()
+    for _ in range(2):
+        async with running(config) as (server, _):
+            await wait_for_slots(server)
+
+    incarnation_file.write_bytes(first_incarnation)
     roll_back_directory(shutil.copytree(config.data_dir, tmp_path / "saved"), config.data_dir)
-    finished: list[BaseException] = []
-    server = MemberServer(config, open_directory(config), finished.append)
+
+    fatal_errors: list[BaseException] = []
+    server = MemberServer(config, open_directory(config), fatal_errors.append)
     await server.start()
-    await eventually(lambda: bool(finished), 30, "it notices")
+    await eventually(lambda: fatal_errors, 30, "a fatal error")
     await asyncio.wait_for(server.stop(), 30)
-    assert "is a stale copy" in str(finished[0])
+
+    assert "is a stale copy" in str(fatal_errors[0])
     with pytest.raises(StoreTombstoned, match=r"must not be reused: .* is a stale copy"):
         open_directory(config)
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT, errno.EIO])
-async def test_only_a_full_disk_can_delay_a_new_incarnation(tmp_path: Path, code: int) -> None:
-    config, disk = bootstrap_config(tmp_path, 1), SimulatedDisk()
+async def test_incarnation_write_error_is_retryable_only_for_full_disk(tmp_path: Path, code: int) -> None:
+    config = bootstrap_config(tmp_path, 1)
+    disk = SimulatedDisk()
     init_directory("/n1", Identity(0xC1, 1, "n1"), HardState(1, 0, 0), [], fs=disk)
-    common = NodeComponents(config, DataDirectory.open("/n1", fs=disk), fatal)
-    disk.fail_on = lambda what, _: code if what == "write" else 0
+    components = NodeComponents(config, DataDirectory.open("/n1", fs=disk), fatal)
+
+    disk.fail_on = lambda operation, _: code if operation == "write" else 0
     with pytest.raises(StorageFailed if code == errno.EIO else DiskFull, match="writing the incarnation"):
-        await common.next_incarnation()
+        await components.next_incarnation()
+
     disk.fail_on = None
-    assert await common.next_incarnation() == 2
-    await common.client.close()
+    assert await components.next_incarnation() == 2
+    await components.client.close()
 
 
-async def test_only_a_running_node_of_this_cluster_can_be_added(tmp_path: Path) -> None:
-    first, second = bootstrap_config(tmp_path, 1), joiner_config(tmp_path, 2)
-    stranger = joiner_config(tmp_path, 3, cluster_id=0xC2)
-    async with running(first) as (founder, _), running(stranger):
-        await eventually(lambda: founder.member.node.is_leader, 30, "it leads")
-        add = partial(founder.member.membership.add, learner=True, replaces="", timeout=20)
+async def test_add_member_verifies_reachability_and_identity(tmp_path: Path) -> None:
+    n1_config, n2_config = bootstrap_config(tmp_path, 1), joiner_config(tmp_path, 2)
+    foreign_config = joiner_config(tmp_path, 3, cluster_id=0xC2)
+    async with running(n1_config) as (n1, _), running(foreign_config):
+        await wait_for_leadership(n1)
+        add = partial(n1.member.membership.add, learner=True, replaces="", timeout=20)
+
         with pytest.raises(PeerUnreachable, match="cannot reach n2 at"):
-            await add("n2", 2, second.address)
+            await add("n2", 2, n2_config.address)
         with pytest.raises(PeerUnreachable, match="n3 belongs to another cluster"):
-            await add("n3", 3, stranger.address)
-        async with running(second):
+            await add("n3", 3, foreign_config.address)
+
+        async with running(n2_config):
             with pytest.raises(WrongIdentity, match=r"not n2, store 0+7"):
-                await add("n2", 7, second.address)
+                await add("n2", 7, n2_config.address)
             with pytest.raises(WrongIdentity, match="not n9, store"):
-                await add("n9", 2, second.address)
-            assert not founder.member.node.loop.configuration.learners
-            await founder.member.membership.add(
-                "n2", 2, second.address, learner=True, replaces="", timeout=20
-            )
-            assert founder.member.node.loop.configuration.learners == (2,)
+                await add("n9", 2, n2_config.address)
+            assert not n1.member.node.loop.configuration.learners
+
+            await add("n2", 2, n2_config.address)
+            assert n1.member.node.loop.configuration.learners == (2,)
 
 
 @pytest.mark.ci
-async def test_a_copy_that_is_one_start_old_ends_and_cannot_start_again(tmp_path: Path) -> None:
+async def test_directory_rolled_back_by_one_restart_is_tombstoned(tmp_path: Path) -> None:
     """The node was started once after the copy was made. A start from the copy would use the same incarnation again."""
-    first, second = bootstrap_config(tmp_path, 1), joiner_config(tmp_path, 2)
-    async with running(first) as (founder, _):
-        await eventually(lambda: founder.member.node.is_leader, 30, "it leads")
-        async with running(second) as (newcomer, _):
-            await founder.member.membership.add(
-                "n2", 2, second.address, learner=True, replaces="", timeout=20
-            )
-            await eventually(lambda: newcomer.member.slots_ready, 30, "it executes")
-        shutil.copytree(second.data_dir, tmp_path / "saved")
-        async with running(second) as (newcomer, _):
-            await eventually(lambda: newcomer.member.slots_ready, 30, "the next start")
-        roll_back_directory(tmp_path / "saved", second.data_dir)
-        finished: list[BaseException] = []
-        server = MemberServer(second, open_directory(second), finished.append)
+    n1_config, n2_config = bootstrap_config(tmp_path, 1), joiner_config(tmp_path, 2)
+    async with running(n1_config) as (n1, _):
+        await wait_for_leadership(n1)
+        async with running(n2_config) as (n2, _):
+            await n1.member.membership.add("n2", 2, n2_config.address, learner=True, replaces="", timeout=20)
+            await wait_for_slots(n2)
+        shutil.copytree(n2_config.data_dir, tmp_path / "saved")
+        async with running(n2_config) as (n2, _):
+            await wait_for_slots(n2)
+
+        roll_back_directory(tmp_path / "saved", n2_config.data_dir)
+        fatal_errors: list[BaseException] = []
+        server = MemberServer(n2_config, open_directory(n2_config), fatal_errors.append)
         await server.start()
-        await eventually(lambda: finished, 30, "it is refused")
+        await eventually(lambda: fatal_errors, 30, "a fatal error")
         await asyncio.wait_for(server.stop(), 30)
-        assert isinstance(finished[0], StaleStore)
+
+        assert isinstance(fatal_errors[0], StaleStore)
         with pytest.raises(StoreTombstoned, match="is a stale copy"):
-            open_directory(second)
+            open_directory(n2_config)
 
 
-async def test_copy_of_a_running_node_is_rejected_when_restored_after_its_shutdown(tmp_path: Path) -> None:
+async def test_live_copy_restored_after_shutdown_is_rejected(tmp_path: Path) -> None:
     config = bootstrap_config(tmp_path, 1)
     async with running(config) as (server, _):
-        await eventually(lambda: server.member.slots_ready, 30, "it runs")
+        await wait_for_slots(server)
         shutil.copytree(config.data_dir, tmp_path / "early")
     shutil.copy(tmp_path / "early" / "incarnation.json", config.data_dir)
     with pytest.raises(CopiedDirectory):
         open_directory(config)
 
 
-async def test_an_unknown_kind_in_allow_is_refused_at_startup(tmp_path: Path) -> None:
+async def test_unknown_allowed_kind_is_rejected_at_startup(tmp_path: Path) -> None:
     config = bootstrap_config(tmp_path, 1, allow=("shell", "render"))
     directory = open_directory(config)
     try:
@@ -352,62 +376,58 @@ async def test_an_unknown_kind_in_allow_is_refused_at_startup(tmp_path: Path) ->
         directory.close()
 
 
-async def test_a_kind_that_cannot_be_loaded_is_logged_and_named_in_refusals(
+async def test_kind_load_failure_is_logged_and_reported_on_submit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    broken = registry.Registry(
+    broken_registry = registry.Registry(
         registry.load().kinds, {"count": "ModuleNotFoundError: No module named 'abacus'"}
     )
-    monkeypatch.setattr(registry, "load", lambda: broken)
+    monkeypatch.setattr(registry, "load", lambda: broken_registry)
     async with running(bootstrap_config(tmp_path, 1)) as (server, stub):
         assert "ignoring the entry point count in raftd.tasks: ModuleNotFoundError" in caplog.text
-        await eventually(lambda: server.member.slots_ready, 60, "the node is ready")
+
+        await wait_for_slots(server)
         request = pb.SubmitRequest(submissions=[pb.Submission(kind="count", request_id="a")])
         [reply] = (await stub.Submit(request, timeout=20)).replies
         assert "failed to load: ModuleNotFoundError" in reply.error.message
 
 
-@pytest.mark.parametrize("failure", [DiskFull("no space"), PeerUnreachable("no member answers")])
-async def test_a_certificate_is_renewed_after_a_failure(failure: Exception) -> None:
-    """The node must not end because a renewal has failed: there is much time left to try again."""
+@pytest.mark.parametrize("failure", [DiskFull("no space"), PeerUnreachable("no member responds")])
+async def test_certificate_renewal_is_retried_after_failure(failure: Exception) -> None:
     signer, key = create_signer(0xC1), create_key()
-    began = datetime.now(UTC) - timedelta(seconds=5)
-    old, new = (
-        key + issue(signer, public_key(key), CertificateSubject(1), now, timedelta(seconds=length))
-        for now, length in ((began, 10), (datetime.now(UTC), 3600))
-    )
+    now = datetime.now(UTC)
+    issue_certificate = partial(issue, signer, public_key(key), CertificateSubject(1))
+    old = key + issue_certificate(now - timedelta(seconds=5), timedelta(seconds=10))  # due for renewal
+    new = key + issue_certificate(now, timedelta(hours=1))
     failures = [failure]
-
-    encryption = TlsConfig(signer.certificate, old)
+    tls = TlsConfig(signer.certificate, old)
 
     async def renew() -> None:
         if failures:
             raise failures.pop()
-        encryption.renew(new)
+        tls.renew(new)
 
-    renewing = asyncio.create_task(renewal_loop(encryption, renew))
-    await eventually(lambda: encryption.identity == new or renewing.done(), 20, "the new certificate")
-    assert not renewing.done()
-    renewing.cancel()
+    renewal = asyncio.create_task(renewal_loop(tls, renew))
+    await eventually(lambda: tls.identity == new or renewal.done(), 20, "the new certificate")
+    assert not renewal.done()
+    renewal.cancel()
 
 
-async def test_a_member_waiting_for_its_peers_renews_a_certificate_that_is_not_yet_valid(
+async def test_bootstrap_check_renews_not_yet_valid_certificate(
     tmp_path: Path,
 ) -> None:
     config = bootstrap_config(tmp_path, 1)
     local = load_member(config, read_identity(RealFileSystem(), str(config.data_dir)))
-    subject, ahead = (
-        CertificateSubject(local.store_id, local.cluster_id),
-        datetime.now(UTC) + timedelta(hours=5),
-    )
-    local.tls.renew(issue_tls_config(subject, get_signer(local.cluster_id), ahead).identity)
+    subject = CertificateSubject(local.store_id, local.cluster_id)
+    issued_at = datetime.now(UTC) + timedelta(hours=5)
+    local.tls.renew(issue_tls_config(subject, get_signer(local.cluster_id), issued_at).identity)
     async with asyncio.timeout(30):
         await confirm_first_start(config, local, [f"{local.name}={local.store_id:x}@{config.address}"])
     assert not read_validity(local.tls.identity).needs_renewal(datetime.now(UTC))
 
 
 @pytest.mark.ci
-async def test_member_without_slots_is_unhealthy_while_a_blob_directory_is_unwritable(
+async def test_unwritable_blob_directory_makes_slotless_member_unhealthy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftd.executor.health.PROBE_INTERVAL_S", 0.05)
@@ -422,9 +442,10 @@ async def test_member_without_slots_is_unhealthy_while_a_blob_directory_is_unwri
     for link in links:
         (tmp_path / link.name).mkdir()
         redirect(link, tmp_path / link.name)
+
     async with running(config) as (server, _):
         for link in links:
             redirect(link, Path("/dev/fd"))  # not even root can create files there
-            await eventually(lambda: server.executor.slots.health_error, 20, f"a fault in {link.name}")
+            await eventually(lambda: server.executor.slots.health_error, 20, f"an error in {link.name}")
             redirect(link, tmp_path / link.name)
             await eventually(lambda: not server.executor.slots.health_error, 20, "recovery")

@@ -25,7 +25,7 @@ from tests.support.waiting import eventually
         ({"listen": "127.0.0.1:9", "metrics": "w1:7"}, "w1 is not a local", "127.0.0.1:9"),
     ],
 )
-async def test_unknown_names_are_waited_for(
+async def test_startup_waits_until_hostnames_resolve(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -33,31 +33,36 @@ async def test_unknown_names_are_waited_for(
     reason: str,
     listen: str,
 ) -> None:
-    real, known, failures = socket.getaddrinfo, {"127.0.0.1"}, []
+    getaddrinfo = socket.getaddrinfo
+    resolvable = {"127.0.0.1"}
+    failures = []
 
-    def resolve(host: str, *more: Any, **options: Any) -> Any:
-        if host not in known:
+    def resolve(host: str, *args: Any, **kwargs: Any) -> Any:
+        if host not in resolvable:
             failures.append(host)
             raise socket.gaierror("no such name")
-        return real("127.0.0.1", *more, **options)
+        return getaddrinfo("127.0.0.1", *args, **kwargs)
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
     monkeypatch.setattr(startup_retry, "RETRY_DELAY_S", 0.01)
-    file = tmp_path / "workers.join"
-    write_join_file(file, 0xC1, "workers", ["n1=1@m1:1"], role=WORKER)
-    config = load(flags, {}, None, read(file).node_settings(file), tmp_path)
-    waiting = asyncio.create_task(startup_retry.wait_for_network(config, read(file)))
-    await eventually(lambda: len(failures) > 2, 30, "it tries again")
-    known.update(("m1", "w1"))
-    assert (await waiting).listen == listen
+    join_file = tmp_path / "workers.join"
+    write_join_file(join_file, 0xC1, "workers", ["n1=1@m1:1"], role=WORKER)
+    config = load(flags, {}, None, read(join_file).node_settings(join_file), tmp_path)
+
+    startup = asyncio.create_task(startup_retry.wait_for_network(config, read(join_file)))
+    await eventually(lambda: len(failures) > 2, 30, "repeated lookups")
+
+    resolvable.update(("m1", "w1"))
+    assert (await startup).listen == listen
     assert caplog.text.count(reason) == 1
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("option", ["--idle-timeout=1s", "--time-limit=1s"])
-def test_a_worker_gives_up_with_a_code_that_systemd_restarts(tmp_path: Path, option: str) -> None:
+def test_worker_exits_1_if_cluster_stays_unreachable(tmp_path: Path, option: str) -> None:
+    """Exit code 1 makes systemd restart the worker."""
     write_join_file(tmp_path / "w.join", 0xC1, "workers", ["n1=1@127.0.0.1:1"], role=WORKER)
-    command = [sys.executable, "-m", "raftd", f"--join-file={tmp_path}/w.join", option]
-    finished = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert finished.returncode == 1
-    assert "error: cannot reach any of 127.0.0.1:1" in finished.stderr
+    argv = [sys.executable, "-m", "raftd", f"--join-file={tmp_path}/w.join", option]
+    result = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 1
+    assert "error: cannot reach any of 127.0.0.1:1" in result.stderr

@@ -51,22 +51,22 @@ class RepairCluster:
         return ref
 
     def locations(self, ref: BlobRef) -> set[str]:
-        """Return the recorded holders that actually store a pinned replica."""
+        """Return the recorded locations that actually store a pinned replica."""
         record = self.directory.record(ref.digest)
         assert record is not None
-        said = set(record.locations)
+        recorded = set(record.locations)
         pinned = {
             name
             for name, node in self.network.nodes.items()
             if (stat := node.stat(ref.digest)) is not None and stat.pinned
         }
-        return said & pinned
+        return recorded & pinned
 
 
 @pytest.fixture(
     params=[0, PACKED_BLOB_BYTES // 2, PACKED_BLOB_BYTES], ids=["small", "medium", "file"], autouse=True
 )
-def _size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+def blob_size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run each test with small blobs, stored in packs, and with large ones, stored as files."""
     monkeypatch.setattr(RepairCluster, "padding_bytes", request.param)
 
@@ -83,26 +83,26 @@ async def running_repair(path: Path, *, lost_after_ms: int = 3_600_000) -> Async
             await running
 
 
-async def test_a_larger_cluster_gets_more_replicas(tmp_path: Path) -> None:
+async def test_growing_cluster_adds_replicas(tmp_path: Path) -> None:
     async with running_repair(tmp_path) as cluster:
         cluster.directory.elect("n1")
         refs = [await cluster.put(b"tile %d" % number, "n1") for number in range(10)]
         cluster.directory.elect(*NAMES)
-        await eventually(lambda: all(len(cluster.locations(ref)) == 3 for ref in refs), 20, "three of each")
+        await eventually(
+            lambda: all(len(cluster.locations(ref)) == 3 for ref in refs), 20, "three replicas each"
+        )
 
 
-async def test_voters_that_stay_down_do_not_count(tmp_path: Path) -> None:
+async def test_replicas_on_lost_voters_are_replaced(tmp_path: Path) -> None:
     async with running_repair(tmp_path, lost_after_ms=0) as cluster:
         ref = await cluster.put(b"tile", "n3", "n4", "n5")
         cluster.directory.down = {"n4", "n5"}
         await cluster.directory.propose([NodeLost(name, 1) for name in ("n4", "n5")])
-        await eventually(
-            lambda: len(cluster.locations(ref) - {"n4", "n5"}) == 3, 60, "a majority of all five"
-        )
-        assert cluster.locations(ref) == set(NAMES), "the copies of n4 and n5 stay recorded"
+        await eventually(lambda: len(cluster.locations(ref) - {"n4", "n5"}) == 3, 60, "three live replicas")
+        assert cluster.locations(ref) == set(NAMES), "the replicas of n4 and n5 stay recorded"
 
 
-async def test_only_a_leader_restores_replicas(tmp_path: Path) -> None:
+async def test_only_leader_repairs_blobs(tmp_path: Path) -> None:
     async with running_repair(tmp_path) as cluster:
         cluster.member.is_leader = False
         ref = await cluster.put(b"tile", "n2")
@@ -110,50 +110,51 @@ async def test_only_a_leader_restores_replicas(tmp_path: Path) -> None:
             await asyncio.sleep(0)
         assert cluster.locations(ref) == {"n2"}
         cluster.member.is_leader = True
-        await eventually(lambda: len(cluster.locations(ref)) == 3, 20, "three of it")
+        await eventually(lambda: len(cluster.locations(ref)) == 3, 20, "three replicas")
 
 
-async def test_many_small_blobs_share_the_calls_and_the_entries(tmp_path: Path) -> None:
+async def test_small_blob_repairs_are_batched(tmp_path: Path) -> None:
     async with running_repair(tmp_path) as cluster:
-        cluster.member.is_leader, cluster.padding_bytes = False, 0
+        cluster.member.is_leader = False
+        cluster.padding_bytes = 0
         refs = [await cluster.put(b"%d" % number, "n2", "n3") for number in range(20)]
+
         cluster.member.is_leader = True
-        await eventually(lambda: all(len(cluster.locations(ref)) == 3 for ref in refs), 60, "three of each")
-        assert (len(cluster.network.pulls), len(cluster.network.pushes), cluster.directory.entry_count) == (
-            1,
-            0,
-            1,
+        await eventually(
+            lambda: all(len(cluster.locations(ref)) == 3 for ref in refs), 60, "three replicas each"
         )
+        assert len(cluster.network.pulls) == 1
+        assert not cluster.network.pushes
+        assert cluster.directory.entry_count == 1
 
 
-async def test_too_few_copies_are_recorded_and_reported_and_delay_no_other_repair(tmp_path: Path) -> None:
+async def test_partial_repair_is_recorded_and_does_not_block_others(tmp_path: Path) -> None:
     async with running_repair(tmp_path) as cluster:
         cluster.network.cut = {"n3", "n4", "n5"}
         ref = await cluster.put(b"tile", "n2")
-        await eventually(lambda: cluster.locations(ref) == {"n1", "n2"}, 60, "a second copy")
+        await eventually(lambda: cluster.locations(ref) == {"n1", "n2"}, 60, "a second replica")
         other = await cluster.put(b"other", "n2", "n3")
-        await eventually(lambda: len(cluster.locations(other)) == 3, 60, "a third copy")
+        await eventually(lambda: len(cluster.locations(other)) == 3, 60, "a third replica")
         assert blob_health(cluster.member.state, 0) == BlobHealth(
             degraded_count=1, unreadable_count=0, lost_count=0
         )
 
 
-async def test_a_lost_blob_is_found_in_the_cache_of_another_member(tmp_path: Path) -> None:
+async def test_lost_blob_is_recovered_from_member_cache(tmp_path: Path) -> None:
     async with running_repair(tmp_path) as cluster:
         ref = cluster.network.nodes["n4"].disk.put(b"tile" + bytes(cluster.padding_bytes), pinned=False)
         cluster.directory.set_locations(ref)
-        await eventually(lambda: len(cluster.locations(ref)) == 3, 60, "three copies")
+        await eventually(lambda: len(cluster.locations(ref)) == 3, 60, "three replicas")
 
 
-async def test_small_inputs_of_unfinished_tasks_are_copied_to_all_voters(tmp_path: Path) -> None:
+async def test_small_inputs_are_replicated_to_all_voters(tmp_path: Path) -> None:
     async with running_repair(tmp_path) as cluster:
-        result, large = (
-            await cluster.put(b"result", *NAMES[:3]),
-            await cluster.put(bytes(SMALL_BLOB_BYTES + 1), *NAMES[:3]),
-        )
+        result = await cluster.put(b"result", *NAMES[:3])
+        large = await cluster.put(bytes(SMALL_BLOB_BYTES + 1), *NAMES[:3])
         cluster.padding_bytes = 0
         environment = await cluster.put(b"environment", *NAMES[2:])
+
         spec = TaskSpec("noop", files=(("a", environment.digest), ("b", large.digest)))
         cluster.directory.world.accept(submission("request", spec))
-        await eventually(lambda: cluster.locations(environment) == set(NAMES), 10, "a copy on each voter")
+        await eventually(lambda: cluster.locations(environment) == set(NAMES), 10, "a replica on each voter")
         assert cluster.locations(result) == cluster.locations(large) == set(NAMES[:3])

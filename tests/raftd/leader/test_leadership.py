@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 
 import pytest
 from msgspec.structs import replace
@@ -30,23 +29,24 @@ async def submit_task(member: Member, request_id: str) -> int:
     return reply.first_task_id
 
 
-async def test_a_task_runs_on_an_attached_executor_and_its_end_is_recorded() -> None:
+async def test_task_is_assigned_and_its_result_recorded() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         executor = FakeExecutor("n2", 2).attach(leader)
         await eventually(lambda: "n2" in leader.state.nodes, 10, "registration")
+
         task_id = await submit_task(leader, "a")
         await eventually(lambda: executor.started, 10, "assignment")
         (assignment,) = executor.started.values()
         assert assignment.task_id == task_id
-        executor.end(assignment, AttemptOutcome.SUCCEEDED, b"done")
-        await eventually(lambda: assignment.token in executor.recorded, 10, "the record")
+
+        executor.finish(assignment, AttemptOutcome.SUCCEEDED, b"done")
+        await eventually(lambda: assignment.token in executor.recorded, 10, "the acknowledgement")
         assert leader.state.tasks[task_id].result == b"done"
         await executor.detach()
 
 
-async def test_a_large_result_is_stored_before_its_task_ends() -> None:
-    """The log contains only a reference to it."""
+async def test_large_result_is_stored_as_blob_before_task_finishes() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         store = cluster.wire.small_blobs
@@ -54,15 +54,18 @@ async def test_a_large_result_is_stored_before_its_task_ends() -> None:
         await eventually(lambda: "n2" in leader.state.nodes, 10, "registration")
         large, small = await submit_task(leader, "a"), await submit_task(leader, "b")
         await eventually(lambda: len(executor.started) == 2, 10, "assignments")
-        attempts = {one.task_id: one for one in executor.started.values()}
+        attempts = {assignment.task_id: assignment for assignment in executor.started.values()}
+
+        # While blobs cannot be stored, only the inline result is recorded.
         store.error = NotEnoughReplicas("0" * 64, 2, (), {})
         limit = MAX_INLINE_RESULT_BYTES
-        executor.end(attempts[large], AttemptOutcome.SUCCEEDED, bytes(limit + 1))
-        executor.end(attempts[small], AttemptOutcome.SUCCEEDED, bytes(limit))
+        executor.finish(attempts[large], AttemptOutcome.SUCCEEDED, bytes(limit + 1))
+        executor.finish(attempts[small], AttemptOutcome.SUCCEEDED, bytes(limit))
         await eventually(lambda: attempts[small].token in executor.recorded, 10, "the small result")
         assert leader.state.tasks[large].state is TaskState.RUNNING
+
         store.error = None
-        executor.end(attempts[large], AttemptOutcome.SUCCEEDED, bytes(limit + 1))
+        executor.finish(attempts[large], AttemptOutcome.SUCCEEDED, bytes(limit + 1))
         await eventually(lambda: attempts[large].token in executor.recorded, 10, "the large result")
         ref = compute_ref(bytes(limit + 1))
         assert leader.state.tasks[large].result == ref
@@ -74,7 +77,7 @@ async def test_a_large_result_is_stored_before_its_task_ends() -> None:
         await executor.detach()
 
 
-async def test_nothing_is_placed_on_a_node_that_has_not_answered_the_welcome() -> None:
+async def test_no_placement_before_first_heartbeat() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         ready = FakeExecutor("n1", 1).attach(leader)
@@ -82,66 +85,68 @@ async def test_nothing_is_placed_on_a_node_that_has_not_answered_the_welcome() -
         await ready.detach()
         silent = FakeExecutor("n1", 1).attach(leader, silent=True)
         await eventually(lambda: silent.welcomed, 10, "the welcome")
+
         task_id = await submit_task(leader, "a")
         await leader.node.read_barrier(timeout=30)
         assert leader.state.tasks[task_id].state is TaskState.PENDING
+
         silent.beat(1)
         await eventually(lambda: silent.started, 10, "assignment")
         await silent.detach()
 
 
-async def test_heartbeats_are_renewed_only_while_a_quorum_follows() -> None:
+async def test_lease_renewal_requires_quorum() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         executor = FakeExecutor("n1", 1).attach(leader)
         await eventually(lambda: 1 in executor.renewals, 10, "a renewal")
         cluster.wire.isolate(leader.store_id)
         executor.beat(2)
-        await eventually(lambda: leader.node.status().pending_reads, 10, "the leader asks for a quorum")
+        await eventually(lambda: leader.node.status().pending_reads, 10, "the quorum check")
         leader.time_out()
-        await eventually(lambda: executor.error, 20, "the stream ends with leadership")
+        await eventually(lambda: executor.error, 20, "the stream to close")
         assert 2 not in executor.renewals
         assert isinstance(executor.error, NoLeader)
 
 
-async def test_the_task_of_a_silent_node_runs_elsewhere_after_its_lease() -> None:
+async def test_task_is_reassigned_after_lease_expires() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         first = FakeExecutor("w1", 101).attach(leader)
         await eventually(lambda: "w1" in leader.state.nodes, 10, "registration")
         task_id = await submit_task(leader, "a")
         await eventually(lambda: first.started, 10, "assignment")
+
         await first.detach()
         second = FakeExecutor("w2", 102)
         second.keeps_beating = True
         second.attach(leader)
         leader.expire_lease("w1")
-        await eventually(lambda: leader.state.nodes["w1"].health is Health.LOST, 20, "the loss")
-        await eventually(lambda: second.started, 10, "the task elsewhere")
+        await eventually(lambda: leader.state.nodes["w1"].health is Health.LOST, 20, "w1 to be lost")
+        await eventually(lambda: second.started, 10, "reassignment")
         task = leader.state.tasks[task_id]
         assert [attempt.node for attempt in task.attempts] == ["w1", "w2"]
         assert task.attempts[0].token < task.attempts[1].token
         assert task.failures == 0
 
-        late = first.attach(leader)
-        await eventually(lambda: late.error, 10, "the refusal")
-        assert type(late.error) is IncarnationLost
+        stale = first.attach(leader)
+        await eventually(lambda: stale.error, 10, "the rejection")
+        assert type(stale.error) is IncarnationLost
 
+        # After w1 restarts, its old incarnation and its old attempt are both fenced off.
         (assignment,) = first.started.values()
-        returned = FakeExecutor("w1", 101, incarnation=2)
-        returned.keeps_beating = True
-        returned.attach(leader)
-        await eventually(lambda: leader.state.nodes["w1"].health is Health.UP, 10, "the return")
-        late = first.attach(leader)
-        await eventually(lambda: late.error, 10, "the refusal of an old copy")
-        assert isinstance(late.error, StaleStore)
-        returned.end(assignment, AttemptOutcome.SUCCEEDED, b"stale")
-        await eventually(
-            lambda: assignment.token in returned.recorded, 10, "the end of an old attempt is answered"
-        )
+        restarted = FakeExecutor("w1", 101, incarnation=2)
+        restarted.keeps_beating = True
+        restarted.attach(leader)
+        await eventually(lambda: leader.state.nodes["w1"].health is Health.UP, 10, "w1 to be up")
+        stale = first.attach(leader)
+        await eventually(lambda: stale.error, 10, "the rejection")
+        assert isinstance(stale.error, StaleStore)
+        restarted.finish(assignment, AttemptOutcome.SUCCEEDED, b"stale")
+        await eventually(lambda: assignment.token in restarted.recorded, 10, "the acknowledgement")
         assert leader.state.tasks[task_id].state is TaskState.RUNNING
         await second.detach()
-        await returned.detach()
+        await restarted.detach()
 
 
 def make_worker(store_id: int, incarnation: int = 1) -> FakeExecutor:
@@ -152,7 +157,7 @@ def make_worker(store_id: int, incarnation: int = 1) -> FakeExecutor:
     return worker
 
 
-async def test_a_new_worker_takes_the_name_of_one_that_has_shut_down() -> None:
+async def test_new_worker_can_reuse_name_of_stopped_worker() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         old = make_worker(101).attach(leader)
@@ -160,51 +165,57 @@ async def test_a_new_worker_takes_the_name_of_one_that_has_shut_down() -> None:
         task_id = await submit_task(leader, "a")
         await eventually(lambda: old.started, 10, "assignment")
         (assignment,) = old.started.values()
+
         old.leave()
-        old.end(assignment, AttemptOutcome.SUCCEEDED)
-        await eventually(lambda: leader.state.tasks[task_id].state is TaskState.SUCCEEDED, 10, "its end")
+        old.finish(assignment, AttemptOutcome.SUCCEEDED)
+        await eventually(lambda: leader.state.tasks[task_id].state is TaskState.SUCCEEDED, 10, "success")
         old.send(AttachUp(leaving=True, stopped=True))
-        await eventually(lambda: old.error, 10, "the answer, before its lease would run out")
+        await eventually(lambda: old.error, 10, "the stream to close")
         assert (type(old.error), leader.state.nodes["w1"].health_status) == (IncarnationLost, "stopped")
 
         new = make_worker(102).attach(leader)
         await eventually(lambda: new.renewals, 10, "a renewal for the new worker")
         assert leader.state.nodes["w1"].store_id == 102
 
-        back = make_worker(101, incarnation=2).attach(leader)
-        await eventually(lambda: back.error, 10, "the refusal")
-        assert type(back.error) is NameTaken
-        assert "store 0000000000000066 (this is store 0000000000000065)" in back.error.message
+        restarted = make_worker(101, incarnation=2).attach(leader)
+        await eventually(lambda: restarted.error, 10, "the rejection")
+        assert type(restarted.error) is NameTaken
+        assert "store 0000000000000066 (this is store 0000000000000065)" in restarted.error.message
         await submit_task(leader, "b")
         await eventually(lambda: new.started, 10, "assignment to the new worker")
-        assert (new.error, back.started) == (None, {})
+        assert (new.error, restarted.started) == (None, {})
         await new.detach()
 
 
-async def test_a_temporary_worker_takes_no_name_and_leaves_nothing_behind() -> None:
+async def test_temporary_worker_cannot_reuse_names_and_leaves_no_record() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        lasting = make_worker(101).attach(leader)
-        lasting.send(AttachUp(leaving=True, stopped=True))
-        await eventually(lambda: lasting.error, 10, "its end")
-        errors = []
-        for name in ("n1", "w1", "w2"):
+        permanent = make_worker(101).attach(leader)
+        permanent.send(AttachUp(leaving=True, stopped=True))
+        await eventually(lambda: permanent.error, 10, "the stream to close")
+
+        async def attach_and_stop(name: str) -> Exception | None:
             worker = make_worker(102)
             worker.hello = replace(worker.hello, name=name, temporary=True)
             worker.attach(leader).send(AttachUp(leaving=True, stopped=True))
-            errors.append(type(await eventually(partial(getattr, worker, "error"), 10, "the answer")))
-        assert errors == [NameTaken, NameTaken, IncarnationLost]
+            await eventually(lambda: worker.error, 10, "the stream to close")
+            return worker.error
+
+        assert type(await attach_and_stop("n1")) is NameTaken
+        assert type(await attach_and_stop("w1")) is NameTaken
+        assert type(await attach_and_stop("w2")) is IncarnationLost
         assert {name: node.store_id for name, node in leader.state.nodes.items()} == {"w1": 101}
         assert leader.sessions.since_contact_ms("w2") is None
 
 
-async def test_the_time_limit_of_a_worker_is_corrected_when_it_connects_again() -> None:
+async def test_worker_time_limit_is_updated_on_reattach() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         worker = make_worker(101)
         for remaining_ms in (7_200_000, 3_600_000):
             worker.hello = replace(worker.hello, remaining_ms=remaining_ms)
-            worker.keeps_beating, worker.renewals = False, []
+            worker.keeps_beating = False
+            worker.renewals.clear()
             worker.attach(leader)
             await eventually(lambda: worker.renewals, 10, "a renewal")
             recorded_ms = leader.state.nodes["w1"].expires_at_ms - leader.state.cluster_time_ms
@@ -212,22 +223,22 @@ async def test_the_time_limit_of_a_worker_is_corrected_when_it_connects_again() 
             await worker.detach()
 
 
-async def test_a_worker_that_leaves_while_it_has_a_task_keeps_its_lease() -> None:
-    """It may not have killed the task yet."""
+async def test_leaving_worker_with_running_task_keeps_its_lease() -> None:
+    """The worker may not have killed the task yet."""
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        old = make_worker(101).attach(leader)
+        worker = make_worker(101).attach(leader)
         await eventually(lambda: "w1" in leader.state.nodes, 10, "registration")
         await submit_task(leader, "a")
-        await eventually(lambda: old.started, 10, "assignment")
-        old.leave()
-        await old.detach()
+        await eventually(lambda: worker.started, 10, "assignment")
+        worker.leave()
+        await worker.detach()
         remaining_ms = leader.leadership.leases.ttl_ms("w1", 1)
         assert remaining_ms is not None
         assert remaining_ms > 0
 
 
-async def test_a_new_worker_takes_the_name_of_a_lost_one_and_its_task_runs_once() -> None:
+async def test_new_worker_can_reuse_name_only_after_lease_expires() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         old = make_worker(101).attach(leader)
@@ -236,50 +247,53 @@ async def test_a_new_worker_takes_the_name_of_a_lost_one_and_its_task_runs_once(
         await eventually(lambda: old.started, 10, "assignment")
         (assignment,) = old.started.values()
         await old.detach()
-        gone_ms = leader.cluster_clock.now_ms()
+        detached_ms = leader.cluster_clock.now_ms()
 
         early = make_worker(102).attach(leader)
-        await eventually(lambda: early.error, 10, "the refusal")
-        assert type(early.error) is Unavailable, "the new worker tries again until the lease has ended"
+        await eventually(lambda: early.error, 10, "the rejection")
+        assert type(early.error) is Unavailable, "the rejection must be retryable"
+
         leader.clock.shift_ms += 2_000
         leader.expire_lease("w1")
-        await eventually(lambda: leader.state.nodes["w1"].health is Health.LOST, 20, "the loss")
+        await eventually(lambda: leader.state.nodes["w1"].health is Health.LOST, 20, "w1 to be lost")
         new = make_worker(102).attach(leader)
         await eventually(lambda: new.started, 10, "the task on the new worker")
-        lost, _ = leader.state.tasks[task_id].attempts
+        lost_attempt, _ = leader.state.tasks[task_id].attempts
         rounding_ms = 5
-        assert lost.finished_at_ms <= gone_ms + rounding_ms, "it ended when its worker was last heard"
+        assert lost_attempt.finished_at_ms <= detached_ms + rounding_ms, "should be the time of last contact"
 
-        # The old worker had the same incarnation. It cannot report the end of the task, or get it again.
-        late = old.attach(leader)
-        await eventually(lambda: late.error, 10, "the refusal")
-        assert type(late.error) is NameTaken
-        new.end(assignment, AttemptOutcome.SUCCEEDED, b"stale")
-        await eventually(lambda: assignment.token in new.recorded, 10, "the answer to an old attempt")
+        # Both workers have the same incarnation number, but the old one and its attempt are fenced off.
+        stale = old.attach(leader)
+        await eventually(lambda: stale.error, 10, "the rejection")
+        assert type(stale.error) is NameTaken
+        new.finish(assignment, AttemptOutcome.SUCCEEDED, b"stale")
+        await eventually(lambda: assignment.token in new.recorded, 10, "the acknowledgement")
         assert leader.state.tasks[task_id].state is TaskState.RUNNING
         assert new.error is None
         await new.detach()
 
 
-async def test_of_two_workers_that_register_with_one_name_only_one_gets_tasks() -> None:
+async def test_registration_race_for_one_name_has_one_winner() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         second = make_worker(102).attach(leader, silent=True)
         await eventually(lambda: second.welcomed, 10, "the welcome")
+
         # The first worker has sent its registration before, but it is applied only now.
         first = make_worker(101)
         await leader.node.propose([register_command(first.hello)], timeout=30)
         await submit_task(leader, "a")
         second.beat(1)
-        await eventually(lambda: second.error or second.renewals, 10, "an answer")
+        await eventually(lambda: second.error or second.renewals, 10, "a response")
         assert isinstance(second.error, Unavailable)
+
         first.attach(leader)
         await eventually(lambda: first.started, 10, "the task")
         assert second.started == {}
         await first.detach()
 
 
-async def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
+async def test_long_attempt_survives_node_lease_expiry() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         leader.set_lease(50_000)  # less than the lease of the long attempt
@@ -288,6 +302,7 @@ async def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
         long_id = await submit_task(leader, "long")
         await eventually(lambda: executor.started, 10, "assignment")
         (long,) = executor.started.values()
+
         leader.state.advance_clock(leader.state.cluster_time_ms + 10 * 60_000)
         short_id = await submit_task(leader, "short")
         await eventually(lambda: len(executor.started) == 2, 10, "another assignment")
@@ -299,16 +314,16 @@ async def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
             return leader.state.nodes["w1"].health is Health.UNREACHABLE
 
         leader.expire_lease("w1")
-        await eventually(is_unreachable, 20, "the end of the node's lease")
+        await eventually(is_unreachable, 20, "the node's lease to expire")
         assert leader.state.tasks[long_id].state is TaskState.RUNNING
         assert leader.state.tasks[short_id].state is TaskState.PENDING
         remaining_ms = leader.leadership.leases.attempt_ttl_ms(leader.state.tasks[long_id].attempts[-1])
         assert remaining_ms is not None
         assert remaining_ms > 30_000
 
-        # With a renewal on its old stream, the node would go on with the short attempt, which can start elsewhere.
+        # With a renewal on its old stream, the node would continue the short attempt, which can start elsewhere.
         executor.beat(3)
-        await eventually(lambda: executor.error, 10, "the end of the stream")
+        await eventually(lambda: executor.error, 10, "the stream to close")
         assert isinstance(executor.error, Unavailable)
         assert 3 not in executor.renewals
 
@@ -321,14 +336,14 @@ async def test_a_node_that_comes_back_keeps_its_long_attempt() -> None:
         executor.attach(leader)
         await eventually(lambda: executor.welcomed, 10, "the welcome")
         assert [assignment.token for assignment in executor.desired] == [long.token]
-        await eventually(lambda: leader.state.nodes["w1"].health is Health.UP, 10, "the return")
-        executor.end(long, AttemptOutcome.SUCCEEDED, b"done")
-        await eventually(lambda: long.token in executor.recorded, 10, "the record")
+        await eventually(lambda: leader.state.nodes["w1"].health is Health.UP, 10, "w1 to be up")
+        executor.finish(long, AttemptOutcome.SUCCEEDED, b"done")
+        await eventually(lambda: long.token in executor.recorded, 10, "the acknowledgement")
         assert leader.state.tasks[long_id].result == b"done"
         await executor.detach()
 
 
-async def test_a_new_leader_sends_a_reattached_executor_its_attempts() -> None:
+async def test_new_leader_sends_running_attempts_on_reattach() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         executor = FakeExecutor("w1", 101).attach(leader)
@@ -336,47 +351,50 @@ async def test_a_new_leader_sends_a_reattached_executor_its_attempts() -> None:
         await submit_task(leader, "a")
         await eventually(lambda: executor.started, 10, "assignment")
         (token,) = executor.started
+
         await leader.stop()
-        other = await cluster.leader()
-        await eventually(lambda: executor.error, 10, "the old stream ends")
-        executor.attach(other)
+        new_leader = await cluster.leader()
+        await eventually(lambda: executor.error, 10, "the old stream to close")
+        executor.attach(new_leader)
         await eventually(lambda: executor.welcomed, 10, "the new welcome")
         assert [assignment.token for assignment in executor.desired] == [token]
-        executor.end(executor.desired[0], AttemptOutcome.SUCCEEDED)
-        await eventually(lambda: token in executor.recorded, 10, "the record")
+        executor.finish(executor.desired[0], AttemptOutcome.SUCCEEDED)
+        await eventually(lambda: token in executor.recorded, 10, "the acknowledgement")
         await executor.detach()
 
 
-async def test_cancelling_a_running_task_asks_its_executor_to_stop() -> None:
+async def test_cancel_sends_stop_to_executor() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         executor = FakeExecutor("n1", 1).attach(leader)
         await eventually(lambda: "n1" in leader.state.nodes, 10, "registration")
         task_id = await submit_task(leader, "a")
         await eventually(lambda: executor.started, 10, "assignment")
+
         await leader.node.propose([Cancel(task_id=task_id)], timeout=30)
         await eventually(lambda: executor.stopped, 10, "the stop")
         (assignment,) = executor.started.values()
         assert leader.state.tasks[task_id].state is TaskState.RUNNING
-        executor.end(assignment, AttemptOutcome.CANCELLED)
-        await eventually(lambda: leader.state.tasks[task_id].state is TaskState.CANCELLED, 10, "the end")
+
+        executor.finish(assignment, AttemptOutcome.CANCELLED)
+        await eventually(lambda: leader.state.tasks[task_id].state is TaskState.CANCELLED, 10, "cancellation")
         await executor.detach()
 
 
-async def test_executors_of_other_stores_are_refused() -> None:
+async def test_attach_is_rejected_for_wrong_store_or_on_follower() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
         wrong_store = FakeExecutor("n1", 77).attach(leader)
-        await eventually(lambda: wrong_store.error, 10, "the refusal")
+        await eventually(lambda: wrong_store.error, 10, "the rejection")
         assert isinstance(wrong_store.error, WrongIdentity)
 
-        misled = FakeExecutor("n1", 1).attach(follower)
-        await eventually(lambda: misled.error, 10, "the refusal")
-        assert isinstance(misled.error, NoLeader)
+        misdirected = FakeExecutor("n1", 1).attach(follower)
+        await eventually(lambda: misdirected.error, 10, "the rejection")
+        assert isinstance(misdirected.error, NoLeader)
 
 
-async def test_a_planner_that_looks_at_many_classes_in_vain_rests_and_then_goes_on(
+async def test_planner_cools_down_after_fruitless_probes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(leadership, "PROBES_PER_COOLDOWN_MS", 1)
@@ -386,12 +404,16 @@ async def test_a_planner_that_looks_at_many_classes_in_vain_rests_and_then_goes_
         await eventually(lambda: "n1" in leader.state.nodes, 10, "registration")
         specs = [TaskSpec("noop", require=(("rack", str(number)),)) for number in range(100)]
         await leader.node.propose([submission(f"r{n}", spec) for n, spec in enumerate(specs)], timeout=30)
-        loop, last = asyncio.get_running_loop(), leader.leadership.last_plan
-        before, began_s = last.plan_count, loop.time()
+
+        loop = asyncio.get_running_loop()
+        last_plan = leader.leadership.last_plan
+        initial_count = last_plan.plan_count
+        start_s = loop.time()
         for number in range(30):
             await leader.node.propose([submission(f"more{number}", specs[0])], timeout=30)
-        rest_s = leadership.LEASE_CHECK_MS / 1000  # the longest rest
-        assert last.plan_count - before <= 2 + (loop.time() - began_s) / rest_s
+        max_cooldown_s = leadership.LEASE_CHECK_MS / 1000
+        assert last_plan.plan_count - initial_count <= 2 + (loop.time() - start_s) / max_cooldown_s
+
         await submit_task(leader, "a")
         await eventually(lambda: executor.started, 10, "assignment")
         await executor.detach()

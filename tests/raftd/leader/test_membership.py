@@ -10,7 +10,6 @@ from typing import cast
 
 import pytest
 
-from raftd.leader import membership as member_changes
 from raftd.leader.decommission import Decommissioner
 from raftd.leader.membership import MembershipManager
 from raftd.node.member_context import MemberContext
@@ -24,10 +23,11 @@ from raftd.scheduler.state.replicated import State
 from tests.raftd.node.cluster import FakeDecommissioner
 from tests.support.waiting import eventually
 
+CHANGE_INDEX = 99
 LEARNER = ProgressStatus(4, "replicate", 50, 51, 0, 0, True, True)
 
 
-def status(commit: int, learner: ProgressStatus) -> Status:
+def make_status(commit: int, learner: ProgressStatus) -> Status:
     return Status(
         id=1,
         role=Role.LEADER,
@@ -52,37 +52,37 @@ class ScriptedLeader:
 
     is_leader = True
 
-    def __init__(self, *answers: Status) -> None:
-        self.answers = list(answers)
+    def __init__(self, *statuses: Status) -> None:
+        self.statuses = list(statuses)
         self.changes: list[MembershipChange] = []
 
     def status(self) -> Status:
-        return self.answers.pop(0)
+        return self.statuses.pop(0)
 
     async def change_membership(self, changes: Sequence[MembershipChange], *, timeout: float) -> int:
         self.changes += changes
-        return 99
+        return CHANGE_INDEX
 
 
-async def checks_until_promotion(*answers: Status) -> int:
-    """Return the number of checks until the learner was promoted."""
+async def count_checks_until_promotion(*statuses: Status) -> int:
+    """Promote n4 while the leader reports these statuses, and return how many were read."""
     state = State()
     state.members = (MemberRecord("n4", 4, "h:4", MemberStatus.LEARNER),)
-    node = ScriptedLeader(*answers)
+    node = ScriptedLeader(*statuses)
     member = SimpleNamespace(node=node, members=MemberDirectory(StateMachine(state), 1), client=None)
     membership = MembershipManager(
         cast("MemberContext", member), cast("Decommissioner", FakeDecommissioner())
     )
-    assert await membership.promote("n4", timeout=30) == 99
+    assert await membership.promote("n4", timeout=30) == CHANGE_INDEX
     (change,) = node.changes
     assert (change.kind, change.store_id) == (MembershipChangeKind.ADD_VOTER, 4)
-    return len(answers) - len(node.answers)
+    return len(statuses) - len(node.statuses)
 
 
-async def test_a_learner_is_promoted_when_it_has_what_was_committed_before() -> None:
-    behind = [status(100 + 20 * look, replace(LEARNER, match_index=50 + 10 * look)) for look in range(3)]
-    level = status(160, replace(LEARNER, match_index=140))
-    assert await checks_until_promotion(*behind, level) == 4
+async def test_learner_is_promoted_on_reaching_previous_commit_index() -> None:
+    behind = [make_status(100 + 20 * step, replace(LEARNER, match_index=50 + 10 * step)) for step in range(3)]
+    caught_up = make_status(160, replace(LEARNER, match_index=140))
+    assert await count_checks_until_promotion(*behind, caught_up) == 4
 
 
 @pytest.mark.parametrize(
@@ -93,33 +93,41 @@ async def test_a_learner_is_promoted_when_it_has_what_was_committed_before() -> 
         replace(LEARNER, match_index=100, state="snapshot"),
         replace(LEARNER, node=5, match_index=100),
     ],
-    ids=["silent", "probed", "sent a snapshot", "another"],
+    ids=["inactive", "probing", "receiving snapshot", "other learner"],
 )
-async def test_a_learner_that_does_not_get_the_log_is_not_promoted(learner: ProgressStatus) -> None:
-    level = replace(LEARNER, match_index=100)
-    assert await checks_until_promotion(status(100, learner), status(100, learner), status(100, level)) == 3
+async def test_learner_is_not_promoted_unless_replicating(learner: ProgressStatus) -> None:
+    caught_up = replace(LEARNER, match_index=100)
+    assert (
+        await count_checks_until_promotion(
+            make_status(100, learner), make_status(100, learner), make_status(100, caught_up)
+        )
+        == 3
+    )
 
 
-async def test_a_learner_replaces_a_member_only_after_its_blobs_are_copied(
+async def test_replacement_waits_for_blob_replication(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(member_changes, "CHECK_INTERVAL_S", 0)
-    monkeypatch.setattr(member_changes, "DECOMMISSION_RETRY_S", 0)
+    monkeypatch.setattr("raftd.leader.membership.CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr("raftd.leader.membership.DECOMMISSION_RETRY_S", 0)
     state = State()
     state.members = (
         MemberRecord("n1", 1, "h:1", MemberStatus.VOTER),
         MemberRecord("n2", 2, "h:2", MemberStatus.VOTER),
         MemberRecord("n4", 4, "h:4", MemberStatus.LEARNER, promote=True, replaces=2),
     )
-    node, upkeep = ScriptedLeader(), FakeDecommissioner()
-    monkeypatch.setattr(node, "status", lambda: status(50, LEARNER))
-    upkeep.sole_locations.add("n2")
+    node = ScriptedLeader()
+    decommissioner = FakeDecommissioner()
+    monkeypatch.setattr(node, "status", lambda: make_status(50, LEARNER))
+    decommissioner.sole_locations.add("n2")
     member = SimpleNamespace(node=node, members=MemberDirectory(StateMachine(state), 1), client=None)
+
     promoting = asyncio.create_task(
-        MembershipManager(cast("MemberContext", member), cast("Decommissioner", upkeep)).run()
+        MembershipManager(cast("MemberContext", member), cast("Decommissioner", decommissioner)).run()
     )
-    await eventually(lambda: node.changes or upkeep.rejected_count > 1, 10, "two tries")
+    await eventually(lambda: node.changes or decommissioner.rejected_count > 1, 10, "two decommission checks")
     assert not node.changes
-    upkeep.sole_locations.clear()
+
+    decommissioner.sole_locations.clear()
     await eventually(lambda: node.changes, 10, "the promotion")
     promoting.cancel()

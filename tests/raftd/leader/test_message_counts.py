@@ -15,9 +15,10 @@ from tests.raftd.node.proposals import submit
 from tests.support.waiting import eventually
 
 
-async def test_a_task_costs_two_commits_and_no_commit_announcements() -> None:
+async def test_task_costs_two_entries_and_no_commit_broadcasts() -> None:
     counts: Counter[str] = Counter()
-    executor, recorded = FakeExecutor("n2", 2), asyncio.Event()
+    executor = FakeExecutor("n2", 2)
+    recorded = asyncio.Event()
 
     def on_raft_messages(messages: Sequence[Message]) -> None:
         counts.update(type(message).__name__ for message in messages)
@@ -25,7 +26,7 @@ async def test_a_task_costs_two_commits_and_no_commit_announcements() -> None:
     def on_attach_message(message: AttachDown) -> None:
         counts["AttachDown"] += 1
         for assignment in message.start:
-            executor.end(assignment, AttemptOutcome.SUCCEEDED)
+            executor.finish(assignment, AttemptOutcome.SUCCEEDED)
         if message.recorded:
             recorded.set()
 

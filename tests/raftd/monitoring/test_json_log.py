@@ -7,19 +7,19 @@ import sys
 from raftd.monitoring.json_log import JsonFormatter
 
 
-def test_each_message_is_one_line_with_the_same_fields() -> None:
-    formatter = JsonFormatter("n1")
+def format_record(message: str, *args: object, **fields: object) -> dict[str, str]:
+    """Format a warning, check that it is a single line, and parse it."""
+    record = logging.LogRecord("raftd.node.loop", logging.WARNING, "", 0, message, args, None)
+    record.created = 1_800_000_000.25
+    vars(record).update(fields)
+    line = JsonFormatter("n1").format(record)
+    assert "\n" not in line
+    entry: dict[str, str] = json.loads(line)
+    return entry
 
-    def line(message: str, *args: object, **fields: object) -> dict[str, str]:
-        record = logging.LogRecord("raftd.node.loop", logging.WARNING, "", 0, message, args, None)
-        record.created = 1_800_000_000.25
-        vars(record).update(fields)
-        text = formatter.format(record)
-        assert "\n" not in text
-        found: dict[str, str] = json.loads(text)
-        return found
 
-    expected = {
+def test_multiline_message_is_one_json_line() -> None:
+    assert format_record("two\nlines and a %s", "ü") == {
         "time": "2027-01-15T08:00:00.250Z",
         "level": "warning",
         "node": "n1",
@@ -27,10 +27,12 @@ def test_each_message_is_one_line_with_the_same_fields() -> None:
         "message": "two\nlines and a ü",
         "traceback": "",
     }
-    assert line("two\nlines and a %s", "ü") == expected
+
+
+def test_exception_fills_traceback_field() -> None:
     try:
         raise ValueError("broken")
     except ValueError:
-        failed = line("it failed", exc_info=sys.exc_info())
-    assert failed.keys() == expected.keys()
-    assert failed["traceback"].endswith("ValueError: broken")
+        entry = format_record("failed", exc_info=sys.exc_info())
+    assert entry.keys() == format_record("no exception").keys()
+    assert entry["traceback"].endswith("ValueError: broken")

@@ -22,7 +22,7 @@ from tests.support.ports import free_port
 
 
 @asynccontextmanager
-async def serving(
+async def serve_metrics(
     on_loop: Callable[[], Metrics] = lambda: (), in_thread: Callable[[], Metrics] = lambda: ()
 ) -> AsyncIterator[str]:
     """Serve metrics, and yield the address."""
@@ -39,24 +39,25 @@ async def serving(
 
 async def scrape(address: str) -> str:
     def read() -> str:
-        with urllib.request.urlopen(f"http://{address}/metrics", timeout=30) as answer:
-            return str(answer.read().decode())
+        with urllib.request.urlopen(f"http://{address}/metrics", timeout=30) as response:
+            return str(response.read().decode())
 
     return await asyncio.to_thread(read)
 
 
-async def test_each_request_reads_the_current_values() -> None:
+async def test_each_scrape_reads_current_values() -> None:
     value = 1
-    measured = Histogram([0.5, 2])
-    async with serving(
+    histogram = Histogram([0.5, 2])
+    async with serve_metrics(
         lambda: [gauge("a", "First.", value)],
-        lambda: [histograms("b", "Second.", "node", {"n1": measured})],
+        lambda: [histograms("b", "Second.", "node", {"n1": histogram})],
     ) as address:
         assert "\na 1.0\n" in await scrape(address)
         value = 2
-        for one in (0.1, 1, 9):
-            measured.add(one)
+        for sample in (0.1, 1, 9):
+            histogram.add(sample)
         text = await scrape(address)
+
     assert "\na 2.0\n" in text
     assert [line for line in text.splitlines() if line.startswith("b")] == [
         'b_bucket{le="0.5",node="n1"} 1.0',
@@ -68,51 +69,51 @@ async def test_each_request_reads_the_current_values() -> None:
 
 
 @pytest.mark.parametrize(
-    "sent",
+    "request_bytes",
     [b"", b"GET /metr", b"x" * (metrics_server.MAX_REQUEST_BYTES + 1)],
-    ids=["nothing", "half", "long"],
+    ids=["empty", "truncated", "oversized"],
 )
-async def test_a_client_without_a_whole_request_blocks_others_only_for_a_while(
-    monkeypatch: pytest.MonkeyPatch, sent: bytes
+async def test_incomplete_request_is_disconnected(
+    monkeypatch: pytest.MonkeyPatch, request_bytes: bytes
 ) -> None:
-    async with serving(lambda: [gauge("a", "First.", 1)]) as address:
+    async with serve_metrics(lambda: [gauge("a", "First.", 1)]) as address:
         monkeypatch.setattr(metrics_server, "REQUEST_TIMEOUT_S", 0.1)
         reader, writer = await asyncio.open_connection(*address.split(":"))
-        writer.write(sent)
+        writer.write(request_bytes)
         assert await asyncio.wait_for(reader.read(), 30) == b""
         writer.close()
         monkeypatch.undo()
         assert "\na 1.0\n" in await scrape(address)
 
 
-async def test_an_error_is_logged_and_the_next_request_works(
+async def test_collector_error_returns_503_and_is_logged(
     caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]
 ) -> None:
     values = iter([{}, {"a": 1}])
-    async with serving(lambda: [gauge("a", "First.", next(values)["a"])]) as address:
-        with pytest.raises(urllib.error.HTTPError, match="503") as caught:
+    async with serve_metrics(lambda: [gauge("a", "First.", next(values)["a"])]) as address:
+        with pytest.raises(urllib.error.HTTPError, match="503") as exc_info:
             await scrape(address)
-        caught.value.close()
+        exc_info.value.close()
         assert "\na 1.0\n" in await scrape(address)
     assert "failed to collect metrics" in caplog.text
     assert "KeyError" in caplog.text
     assert capfd.readouterr().err == ""
 
 
-async def test_a_port_in_use_is_reported() -> None:
-    async with serving() as address:
+async def test_port_in_use_raises_config_error() -> None:
+    async with serve_metrics() as address:
         with pytest.raises(ConfigError, match=f"cannot serve metrics on {address}: Address already in use"):
             MetricsServer(address, lambda: (), lambda: ())
 
 
-def test_the_number_of_kinds_is_limited() -> None:
-    known = [f"k{number}" for number in range(MAX_KIND_LABELS + 2)]
-    shown = cap_kinds(known, {known[0]: 3, known[-2]: 4, known[-1]: 5})
-    assert len(shown) == MAX_KIND_LABELS + 1
-    assert (shown[known[0]], shown[known[1]], shown[OTHER]) == (3, 0, 9)
+def test_kind_label_cardinality_is_capped() -> None:
+    kinds = [f"k{number}" for number in range(MAX_KIND_LABELS + 2)]
+    counts = cap_kinds(kinds, {kinds[0]: 3, kinds[-2]: 4, kinds[-1]: 5})
+    assert len(counts) == MAX_KIND_LABELS + 1
+    assert (counts[kinds[0]], counts[kinds[1]], counts[OTHER]) == (3, 0, 9)
 
 
-def test_the_certificate_is_reported_with_its_end() -> None:
+def test_certificate_metrics_report_issue_and_expiry_times() -> None:
     certificate = issue(
         create_signer(1), public_key(create_key()), CertificateSubject(2, 1), datetime.now(UTC)
     )

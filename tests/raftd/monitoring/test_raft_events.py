@@ -21,7 +21,7 @@ def name_of(store_id: int) -> str:
     return NAMES.get(store_id, "")
 
 
-def recorder(*, is_first_start: bool = True, max_events: int = 100) -> RaftEventLog:
+def make_event_log(*, is_first_start: bool = True, max_events: int = 100) -> RaftEventLog:
     """Return an event log whose clock reads 1, 2, 3, and so on."""
     clock = count(1)
     return RaftEventLog(
@@ -33,9 +33,9 @@ class Member:
     """The Raft core and event log of n1 in a three-node cluster. Writes are durable immediately."""
 
     def __init__(self, term: int = 4) -> None:
-        self.events = recorder()
+        self.events = make_event_log()
         self.sent: list[Message] = []
-        self._said = 0
+        self._cursor = 0
         self.log = MemoryLog()
         self.raw = RawNode(
             Config(id=1, jitter=lambda _: 0),
@@ -56,18 +56,18 @@ class Member:
             self._process_ready()
         return self.new_events()
 
-    def wait(self, done: Callable[[], bool]) -> list[str]:
+    def tick_until(self, condition: Callable[[], bool]) -> list[str]:
         """Tick until the condition holds."""
-        while not done():
+        while not condition():
             self.raw.tick()
             self._process_ready()
         return self.new_events()
 
     def new_events(self) -> list[str]:
         """Return the descriptions of new events."""
-        found = self.events.after(self._said)
-        self._said += len(found)
-        return [event.describe("n1") for event in found]
+        events = self.events.after(self._cursor)
+        self._cursor += len(events)
+        return [event.describe("n1") for event in events]
 
     def _process_ready(self) -> None:
         while self.raw.has_ready():
@@ -78,11 +78,11 @@ class Member:
             self.send(ready.messages_after_persist)
 
 
-def test_every_kind_of_event_has_a_sentence() -> None:
+def test_every_event_kind_has_message_template() -> None:
     assert MESSAGE_TEMPLATES.keys() == set(RaftEventKind)
 
 
-def test_a_voter_says_for_whom_it_votes() -> None:
+def test_granted_and_denied_votes_are_recorded() -> None:
     member = Member()
     assert member.new_events() == ["n1 starts in term 4"]
     assert member.step(RequestVote(3, 1, 5, 0, 0, pre_vote=True)) == ["n1 grants n3 a pre-vote for term 5"]
@@ -92,11 +92,11 @@ def test_a_voter_says_for_whom_it_votes() -> None:
     assert not member.step(AppendEntries(3, 1, 5, 0, 0, (), 0)), "a heartbeat is not an event"
 
 
-def test_a_node_without_a_leader_becomes_the_leader_and_steps_down() -> None:
+def test_election_and_step_down_are_recorded() -> None:
     member = Member()
     member.step(AppendEntries(2, 1, 4, 0, 0, (), 0))
-    asked = member.wait(lambda: bool(member.sent) and isinstance(member.sent[-1], RequestVote))
-    assert asked == ["n1 loses contact with leader n2", "n1 requests pre-votes for term 5"]
+    events = member.tick_until(lambda: bool(member.sent) and isinstance(member.sent[-1], RequestVote))
+    assert events == ["n1 loses contact with leader n2", "n1 requests pre-votes for term 5"]
     assert member.step(RequestVoteReply(3, 1, 5, True, pre_vote=True)) == ["n1 requests votes in term 5"]
     assert member.step(RequestVoteReply(3, 1, 5, True)) == ["n1 is the leader in term 5"]
     assert member.step(AppendEntries(3, 1, 7, 0, 0, (), 0)) == [
@@ -105,23 +105,23 @@ def test_a_node_without_a_leader_becomes_the_leader_and_steps_down() -> None:
     ]
 
 
-def test_a_node_that_is_cut_off_for_long_does_not_fill_the_list() -> None:
+def test_consecutive_pre_vote_events_are_deduplicated() -> None:
     member = Member()
-    asks = [0]
 
-    def has_asked_often() -> bool:
-        asks[0] = sum(isinstance(message, RequestVote) for message in member.sent)
-        return asks[0] >= 20
+    def count_requests() -> int:
+        return sum(isinstance(message, RequestVote) for message in member.sent)
 
-    assert member.wait(has_asked_often) == ["n1 starts in term 4", "n1 requests pre-votes for term 5"]
+    events = member.tick_until(lambda: count_requests() >= 20)
+    assert events == ["n1 starts in term 4", "n1 requests pre-votes for term 5"]
+
+    # After an unrelated event, the next pre-vote is recorded again.
     member.events.on_peer_exited(2)
-    member.wait(lambda: sum(isinstance(one, RequestVote) for one in member.sent) > asks[0])
-    assert member.events.after(0)[-1].kind is RaftEventKind.REQUESTED_PRE_VOTES, (
-        "after another event, it is new"
-    )
+    previous_count = count_requests()
+    member.tick_until(lambda: count_requests() > previous_count)
+    assert member.events.after(0)[-1].kind is RaftEventKind.REQUESTED_PRE_VOTES
 
 
-def test_a_node_that_catches_up_reports_only_its_latest_term() -> None:
+def test_commits_from_past_terms_are_not_recorded() -> None:
     member = Member(term=4)
     for term in (1, 2, 4, 5):
         member.events.on_new_term(term, 10 * term)
@@ -132,8 +132,8 @@ def test_a_node_that_catches_up_reports_only_its_latest_term() -> None:
     ]
 
 
-def test_cuts_name_all_nodes_and_the_direction() -> None:
-    events = recorder()
+def test_partition_events_name_peers_and_direction() -> None:
+    events = make_event_log()
     events.on_partitions("n1", ())
     events.on_partitions(
         "n1", [("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1"), ("n1", "n4"), ("n5", "n1")]
@@ -147,7 +147,7 @@ def test_cuts_name_all_nodes_and_the_direction() -> None:
     ]
 
 
-def test_a_new_member_is_named_although_its_name_is_learned_later() -> None:
+def test_peer_names_are_resolved_retroactively() -> None:
     names: dict[int, str] = {}
     events = RaftEventLog(lambda store_id: names.get(store_id, ""), is_first_start=True)
     events.on_peer_exited(7)
@@ -155,18 +155,18 @@ def test_a_new_member_is_named_although_its_name_is_learned_later() -> None:
     names[7] = "n7"
     events.on_peer_exited(7)
     del names[7]
-    assert [event.peers for event in events.after(0)] == [("n7",), ("n7",)], "also after it was removed"
+    assert [event.peers for event in events.after(0)] == [("n7",), ("n7",)], "names outlive removal"
 
 
-def test_each_change_of_the_members_is_named() -> None:
-    events = recorder()
-    changed = partial(
+def test_membership_changes_are_recorded() -> None:
+    events = make_event_log()
+    make_transition = partial(
         Transition, 1, Event.CONFIGURATION_CHANGED, Role.FOLLOWER, 5, vote=0, leader=0, last_index=7, commit=7
     )
-    events.on_transition(changed(configuration=Configuration((1, 2, 3))))
-    events.on_transition(changed(configuration=Configuration((1, 2, 3), (7,))))
-    events.on_transition(changed(configuration=Configuration((1, 2, 7), (), (1, 2, 3))))
-    events.on_transition(changed(configuration=Configuration((1, 2, 7))))
+    events.on_transition(make_transition(configuration=Configuration((1, 2, 3))))
+    events.on_transition(make_transition(configuration=Configuration((1, 2, 3), (7,))))
+    events.on_transition(make_transition(configuration=Configuration((1, 2, 7), (), (1, 2, 3))))
+    events.on_transition(make_transition(configuration=Configuration((1, 2, 7))))
     assert [event.describe("n1") for event in events.after(0)] == [
         "n1 learns that 0000000000000007 is now a learner",
         "n1 learns that 0000000000000007 is now a voter",
@@ -174,27 +174,31 @@ def test_each_change_of_the_members_is_named() -> None:
     ]
 
 
-def test_only_the_latest_events_are_kept() -> None:
-    events = recorder(max_events=2)
+def test_oldest_events_are_evicted() -> None:
+    events = make_event_log(max_events=2)
     assert events.since_us == 0
     for term in (1, 2):
         events.on_new_term(term, term)
     assert events.since_us == 0, "nothing is lost yet"
+
     events.on_new_term(3, 3)
     assert [event.number for event in events.after(0)] == [2, 3]
     assert [event.number for event in events.after(2)] == [3]
     assert events.after(3) == []
     assert events.since_us == events.after(0)[0].time_us
-    again = recorder(is_first_start=False)
-    again.on_new_term(3, 3)
-    assert again.since_us == 1, "the events of earlier starts are lost"
 
 
-async def test_a_waiting_client_is_woken() -> None:
-    events = recorder()
-    waiting = asyncio.create_task(events.changed())
+def test_history_begins_at_restart() -> None:
+    restarted = make_event_log(is_first_start=False)
+    restarted.on_new_term(3, 3)
+    assert restarted.since_us == 1, "the events of earlier starts are lost"
+
+
+async def test_new_event_wakes_waiter() -> None:
+    events = make_event_log()
+    waiter = asyncio.create_task(events.changed())
     await asyncio.sleep(0)
-    assert not waiting.done()
+    assert not waiter.done()
     events.on_new_term(1, 1)
     async with asyncio.timeout(20):
-        await waiting
+        await waiter

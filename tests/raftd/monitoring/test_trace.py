@@ -19,30 +19,31 @@ from tests.raftd.raft.memory_log import MemoryLog
 NAMES = {1: "n1", 2: "n2"}
 
 
-def transition(event: Event = Event.ELECTION_STARTED, **fields: Any) -> Transition:
-    known = {
+def make_transition(event: Event = Event.ELECTION_STARTED, **fields: Any) -> Transition:
+    defaults = {
         "node": 1, "role": Role.CANDIDATE, "term": 5, "vote": 1, "leader": 0, "last_index": 7, "commit": 6,
         "configuration": Configuration((1, 2, 3)),
     }  # fmt: skip
-    return Transition(event=event, **{**known, **fields})
+    return Transition(event=event, **{**defaults, **fields})
 
 
-def writer(file: Path) -> TraceWriter:
+def make_writer(file: Path) -> TraceWriter:
     return TraceWriter(file, lambda store_id: NAMES.get(store_id, ""))
 
 
-def test_a_line_has_the_event_and_the_state_of_the_node(tmp_path: Path) -> None:
-    began_ms = time.time_ns() // 1_000_000
-    write = writer(tmp_path / "trace")
-    write.on_transition(transition())
-    write.on_transition(transition(Event.VOTE_GRANTED, vote=2, message=RequestVote(3, 1, 5, 7, 4)))
-    write.on_transition(
-        transition(Event.CONFIGURATION_CHANGED, configuration=Configuration((1, 2), (3,), (1, 3)))
+def test_line_contains_event_and_node_state(tmp_path: Path) -> None:
+    start_ms = time.time_ns() // 1_000_000
+    trace = make_writer(tmp_path / "trace")
+    trace.on_transition(make_transition())
+    trace.on_transition(make_transition(Event.VOTE_GRANTED, vote=2, message=RequestVote(3, 1, 5, 7, 4)))
+    trace.on_transition(
+        make_transition(Event.CONFIGURATION_CHANGED, configuration=Configuration((1, 2), (3,), (1, 3)))
     )
-    write.on_transition(transition(Event.TRANSFER_STARTED, transfer_target=2))
-    write.close()
-    first, vote, configured, handover = map(json.loads, (tmp_path / "trace").read_text().splitlines())
-    assert began_ms <= first.pop("time_ms") <= time.time_ns() // 1_000_000
+    trace.on_transition(make_transition(Event.TRANSFER_STARTED, transfer_target=2))
+    trace.close()
+
+    first, vote, reconfiguration, transfer = map(json.loads, (tmp_path / "trace").read_text().splitlines())
+    assert start_ms <= first.pop("time_ms") <= time.time_ns() // 1_000_000
     assert first == {
         "node": "n1",
         "event": "starts an election",
@@ -56,69 +57,67 @@ def test_a_line_has_the_event_and_the_state_of_the_node(tmp_path: Path) -> None:
         "voters": ["n1", "n2", "0000000000000003"],
     }
     assert vote["message"] == "RequestVote of term 5 from 0000000000000003"
-    assert [configured[key] for key in ("voters", "learners", "outgoing")] == [
+    assert [reconfiguration[key] for key in ("voters", "learners", "outgoing")] == [
         ["n1", "n2"],
         ["0000000000000003"],
         ["n1", "0000000000000003"],
     ]
-    assert handover["transfer_target"] == "n2"
+    assert transfer["transfer_target"] == "n2"
 
 
-def test_the_trace_has_the_events_and_their_messages(tmp_path: Path) -> None:
-    write = writer(tmp_path / "trace")
+def test_raw_node_transitions_are_traced_with_their_trigger(tmp_path: Path) -> None:
+    trace = make_writer(tmp_path / "trace")
     config = Config(id=1, jitter=lambda n: 0)
     raw = RawNode(
-        config, Configuration((1, 2)), HardState(4, 0, 0), MemoryLog(), on_transition=write.on_transition
+        config, Configuration((1, 2)), HardState(4, 0, 0), MemoryLog(), on_transition=trace.on_transition
     )
     raw.step(RequestVote(2, 1, 5, 0, 0))
     lines = [json.loads(line) for line in (tmp_path / "trace").read_text().splitlines()]
-    asked = "RequestVote of term 5 from n2"
+    request = "RequestVote of term 5 from n2"
     assert [(line["event"], line["term"], line["vote"], line["message"]) for line in lines] == [
         ("started", 4, "", ""),
-        ("heard a later term", 5, "", asked),
-        ("gave a vote", 5, "n2", asked),
+        ("heard a later term", 5, "", request),
+        ("gave a vote", 5, "n2", request),
     ]
-    write.close()
+    trace.close()
 
 
-def test_the_file_is_limited_in_size_and_one_old_file_is_kept(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_file_is_rotated_at_size_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftd.monitoring.trace.MAX_BYTES", 1000)
-    write = writer(tmp_path / "trace")
+    trace = make_writer(tmp_path / "trace")
     for term in range(100):
-        write.on_transition(transition(term=term))
-    write.close()
+        trace.on_transition(make_transition(term=term))
+    trace.close()
     sizes = {path.name: path.stat().st_size for path in tmp_path.iterdir()}
     assert sizes.keys() == {"trace", "trace.1"}
     assert max(sizes.values()) <= 1000
     assert json.loads((tmp_path / "trace").read_text().splitlines()[-1])["term"] == 99
 
 
-def test_a_restarted_node_appends_to_its_trace(tmp_path: Path) -> None:
+def test_existing_file_is_appended_to(tmp_path: Path) -> None:
     for term in (1, 2):
-        write = writer(tmp_path / "trace")
-        write.on_transition(transition(term=term))
-        write.close()
+        trace = make_writer(tmp_path / "trace")
+        trace.on_transition(make_transition(term=term))
+        trace.close()
     assert [json.loads(line)["term"] for line in (tmp_path / "trace").read_text().splitlines()] == [1, 2]
 
 
-def test_on_a_full_disk_whole_lines_are_dropped_and_this_is_logged_once(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_full_disk_drops_whole_lines_and_warns_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     file = tmp_path / "trace"
-    write = writer(file)
-    write.on_transition(transition(term=1))
+    trace = make_writer(file)
+    trace.on_transition(make_transition(term=1))
+
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (file.stat().st_size + 10, limits[1]))
     try:
         for _ in range(100):
-            write.on_transition(transition(term=2))
+            trace.on_transition(make_transition(term=2))
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-    write.on_transition(transition(term=3))
-    write.close()
+    trace.on_transition(make_transition(term=3))
+    trace.close()
+
     terms = [json.loads(line)["term"] for line in file.read_text().splitlines()]
     assert (terms[0], terms[-1]) == (1, 3)
     assert [record.getMessage().partition(":")[0] for record in caplog.records] == [

@@ -16,7 +16,7 @@ from typing import Self, cast
 
 from msgspec.structs import replace
 
-from raftd.base.config import NodeConfig as Settings
+from raftd.base.config import NodeConfig
 from raftd.codec.entries import encode_bootstrap
 from raftd.codec.snapshot import decode_snapshot
 from raftd.codec.state_digest import StateDigest
@@ -29,7 +29,7 @@ from raftd.node.change_feed import ChangeFeed, TaskNotifier
 from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.consistency_check import ConsistencyChecker
 from raftd.node.loop import RaftLoop
-from raftd.node.member_context import MemberContext as RealMember
+from raftd.node.member_context import MemberContext
 from raftd.node.member_directory import MemberDirectory
 from raftd.node.protocols import MemberClient
 from raftd.node.raft_node import RaftNode
@@ -41,7 +41,7 @@ from raftd.raft.types import Config, Configuration, Entry, EntryType, HardState,
 from raftd.scheduler.rules.settings import SETTING_RANGES
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.members import Bootstrap
-from raftd.scheduler.state.members import Member as GenesisMember
+from raftd.scheduler.state.members import Member as BootstrapMember
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Effect, MembersChanged
 from raftd.storage.identity import Identity
@@ -74,82 +74,84 @@ class ShiftedClock(SystemClock):
 
 
 @dataclass
-class Wire:
-    """Delivers messages between members, except for the (sender, receiver) pairs in ``cut``."""
+class MemoryNetwork:
+    """Delivers messages between members, except for the (sender, receiver) pairs in ``blocked_links``."""
 
     members: dict[int, Member] = field(default_factory=dict)
-    cut: set[tuple[int, int]] = field(default_factory=set)
-    reads: dict[int, MemberClient] = field(default_factory=dict)
+    blocked_links: set[tuple[int, int]] = field(default_factory=set)
+    grpc_clients: dict[int, MemberClient] = field(default_factory=dict)
     """Clients of the nodes that request read indexes over gRPC, by store id. Others call the leader directly."""
     servers: dict[int, RemoteNode] = field(default_factory=dict)
     """Nodes with a gRPC server, by store id."""
     checkers: dict[int, ConsistencyChecker] = field(default_factory=dict)
     """Consistency checkers by store id."""
-    streams: MemorySnapshotTransport = field(init=False)
+    snapshot_transport: MemorySnapshotTransport = field(init=False)
     small_blobs: FakeSmallBlobs = field(default_factory=FakeSmallBlobs)
 
     def __post_init__(self) -> None:
-        self.streams = MemorySnapshotTransport(self._intake)
+        self.snapshot_transport = MemorySnapshotTransport(self._find_receiver)
 
-    def _intake(self, sender: int, receiver: int) -> Callable[[InstallSnapshot], IncomingSnapshot] | None:
+    def _find_receiver(
+        self, sender: int, receiver: int
+    ) -> Callable[[InstallSnapshot], IncomingSnapshot] | None:
         member = self.members.get(receiver)
-        return None if member is None or (sender, receiver) in self.cut else member.snapshots.begin
+        return None if member is None or (sender, receiver) in self.blocked_links else member.snapshots.begin
 
     def send(self, messages: Sequence[Message]) -> None:
         """Deliver the messages in the next iteration of the event loop."""
         for message in messages:
-            if (message.sender, message.receiver) not in self.cut:
+            if (message.sender, message.receiver) not in self.blocked_links:
                 asyncio.get_running_loop().call_soon(self._deliver, message)
 
     def _deliver(self, message: Message) -> None:
         member = self.members.get(message.receiver)
-        if member is not None and (message.sender, message.receiver) not in self.cut:
+        if member is not None and (message.sender, message.receiver) not in self.blocked_links:
             member.node.loop.deliver([message])
 
     def isolate(self, store_id: int) -> None:
         """Partition a member from all others, in both directions."""
         for other in range(1, 10):
-            self.cut |= {(store_id, other), (other, store_id)}
+            self.blocked_links |= {(store_id, other), (other, store_id)}
 
     def is_isolated(self, store_id: int) -> bool:
         """Return whether ``isolate`` has partitioned this member."""
-        return (store_id, store_id) in self.cut
+        return (store_id, store_id) in self.blocked_links
 
     def heal(self) -> None:
         """Remove all partitions."""
-        self.cut.clear()
+        self.blocked_links.clear()
 
 
-class WireDirectory(MemberDirectory):
+class ServerDirectory(MemberDirectory):
     """A member directory that returns the test servers' addresses instead of the recorded ones."""
 
-    def __init__(self, wire: Wire, machine: StateMachine, own: int) -> None:
-        super().__init__(machine, own)
-        self._wire = wire
+    def __init__(self, network: MemoryNetwork, machine: StateMachine, local_id: int) -> None:
+        super().__init__(machine, local_id)
+        self._network = network
 
     def remote(self, store_id: int) -> RemoteNode | None:
-        return None if store_id == self._local_id else self._wire.servers.get(store_id)
+        return None if store_id == self._local_id else self._network.servers.get(store_id)
 
 
-class WireClient:
+class DirectClient:
     """A ``raftd.node.protocols.MemberClient`` that calls members directly, unless they are partitioned."""
 
-    def __init__(self, wire: Wire, caller: int) -> None:
-        self._wire = wire
+    def __init__(self, network: MemoryNetwork, caller: int) -> None:
+        self._network = network
         self._caller = caller
 
     async def read_index(self, leader: int, timeout_s: float) -> int:
-        if self._caller in self._wire.reads:
-            return await self._wire.reads[self._caller].read_index(leader, timeout_s)
-        member = self._wire.members.get(leader)
-        if member is None or {(self._caller, leader), (leader, self._caller)} & self._wire.cut:
-            raise PeerUnreachable(f"store {leader} is out of reach")
+        if self._caller in self._network.grpc_clients:
+            return await self._network.grpc_clients[self._caller].read_index(leader, timeout_s)
+        member = self._network.members.get(leader)
+        if member is None or {(self._caller, leader), (leader, self._caller)} & self._network.blocked_links:
+            raise PeerUnreachable(f"store {leader} is unreachable")
         return await member.node.read_index(timeout=timeout_s, reader=self._caller)
 
-    async def exchange_digest(self, member: int, own: StateDigest, _timeout_s: float) -> StateDigest:
-        if member not in self._wire.checkers:
-            raise PeerUnreachable(f"store {member} is out of reach")
-        return self._wire.checkers[member].receive(self._caller, own)
+    async def exchange_digest(self, member: int, digest: StateDigest, _timeout_s: float) -> StateDigest:
+        if member not in self._network.checkers:
+            raise PeerUnreachable(f"store {member} is unreachable")
+        return self._network.checkers[member].receive(self._caller, digest)
 
     async def check_identity(self, remote: RemoteNode, _timeout_s: float) -> None:
         """Accept every node."""
@@ -199,27 +201,36 @@ class Member:
 
     def __init__(
         self,
-        wire: Wire,
+        network: MemoryNetwork,
         directory: MemoryDirectory,
         files: MemorySnapshotStore,
         voters: Sequence[int],
         tick_ms: int,
-        snapshot_config: Settings,
+        snapshot_config: NodeConfig,
     ) -> None:
-        self.wire, self.files, self.directory = wire, files, directory
-        self.store_id, self.name = directory.identity.store_id, directory.identity.name
+        self.network = network
+        self.files = files
+        self.directory = directory
+        self.store_id = directory.identity.store_id
+        self.name = directory.identity.name
         self.fatal: list[BaseException] = []
         recovered = directory.log.recovered()
         self.clock = clock = ShiftedClock()
         self.cluster_clock = cluster_clock = ClusterClock(clock)
+
         newest = files.newest
-        state, applied, configuration = State(), (0, 0), Configuration(tuple(voters))
-        if newest is not None:
-            state, applied = decode_snapshot([files.published[newest]]), (newest.index, newest.term)
+        if newest is None:
+            state = State()
+            applied = (0, 0)
+            configuration = Configuration(tuple(voters))
+        else:
+            state = decode_snapshot([files.published[newest]])
+            applied = (newest.index, newest.term)
             configuration = newest.configuration
         state.change_settings(replace(state.settings, lease_ms=LEASE_MS))
         self.machine = StateMachine(state)
         self.applier = Applier(self.machine, cluster_clock, applied)
+
         view = LogStore(recovered.entries, base_index=recovered.base_index, base_term=recovered.base_term)
         self.view = view
         self.storage = StorageThread(
@@ -237,23 +248,24 @@ class Member:
             raw=self.raw,
             storage=self.storage,
             view=view,
-            peers=wire,
+            peers=network,
             applier=self.applier,
             clock=clock,
             cluster_clock=cluster_clock,
             tick_ms=tick_ms,
             on_fatal=self.fatal.append,
         )
-        self.node = RaftNode(loop, WireClient(wire, self.store_id))
+        self.node = RaftNode(loop, DirectClient(network, self.store_id))
         self.disk_failover = self.node.loop.disk_failover = StallTolerantFailover(self.raw)
-        self.parts = RealMember(
-            config=Settings(Path(self.name), slots=1, tick_ms=1_000),  # so that no peer seems unreachable
+
+        self.parts = MemberContext(
+            config=NodeConfig(Path(self.name), slots=1, tick_ms=1_000),  # so that no peer seems unreachable
             local=simulated_node(CLUSTER_ID, self.store_id, self.name),
             node=self.node,
             applier=self.applier,
-            members=WireDirectory(wire, self.machine, self.store_id),
-            client=WireClient(wire, self.store_id),
-            blobs=wire.small_blobs,
+            members=ServerDirectory(network, self.machine, self.store_id),
+            client=DirectClient(network, self.store_id),
+            blobs=network.small_blobs,
             clock=clock,
             cluster_clock=cluster_clock,
         )
@@ -264,7 +276,11 @@ class Member:
         self.applier.on_effects(self._on_effects)
         self.awaited = TaskNotifier(self.applier)
         self.snapshots = SnapshotManager(
-            cast("SnapshotFiles", files), wire.streams, self.applier, self.node.loop, snapshot_config
+            cast("SnapshotFiles", files),
+            network.snapshot_transport,
+            self.applier,
+            self.node.loop,
+            snapshot_config,
         )
         self.decommissioner = FakeDecommissioner()
         self.membership = MembershipManager(self.parts, cast("Decommissioner", self.decommissioner))
@@ -289,7 +305,7 @@ class Member:
         self.storage.start()
         self.node.loop.start(self.leadership, self.snapshots)
         self._promoting = asyncio.create_task(self.membership.run())
-        self.wire.members[self.store_id] = self
+        self.network.members[self.store_id] = self
         if self.node.loop.configuration.voters == (self.store_id,):
             self.time_out()  # a sole voter elects itself
 
@@ -315,12 +331,12 @@ class Member:
     def expire_lease(self, name: str) -> None:
         """Expire a node's lease on this leader. Longer per-attempt leases stay valid."""
         table = self.leadership.leases._table
-        assert table is not None, f"{self.name} does not lead"
+        assert table is not None, f"{self.name} is not the leader"
         table._deadlines[name, self.state.nodes[name].incarnation] = table._earliest_ms = -LEASE_MS
 
     async def stop(self) -> None:
         """Stop the member, keeping its durable data for the next run."""
-        self.wire.members.pop(self.store_id, None)
+        self.network.members.pop(self.store_id, None)
         if self._promoting is not None:
             self._promoting.cancel()
             await asyncio.gather(self._promoting, return_exceptions=True)
@@ -333,13 +349,15 @@ class Member:
 class MemberCluster:
     """An async context manager for a cluster of restartable members."""
 
-    def __init__(self, size: int, *, tick_ms: int = TICK_MS, snapshot_config: Settings | None = None) -> None:
-        self.wire = Wire()
-        self.snapshot_config = snapshot_config or Settings(Path())
+    def __init__(
+        self, size: int, *, tick_ms: int = TICK_MS, snapshot_config: NodeConfig | None = None
+    ) -> None:
+        self.network = MemoryNetwork()
+        self.snapshot_config = snapshot_config or NodeConfig(Path())
         self.tick_ms = tick_ms
         self.voters = tuple(range(1, size + 1))
         bootstrap = Bootstrap(
-            CLUSTER_ID, 1, tuple(GenesisMember(f"n{i}", i, f"127.0.0.1:{7000 + i}") for i in self.voters)
+            CLUSTER_ID, 1, tuple(BootstrapMember(f"n{i}", i, f"127.0.0.1:{7000 + i}") for i in self.voters)
         )
         entry = Entry(1, 1, EntryType.CONFIGURATION, encode_bootstrap(bootstrap))
         self.directories = {
@@ -362,14 +380,14 @@ class MemberCluster:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        for member in tuple(self.wire.members.values()):
+        for member in tuple(self.network.members.values()):
             await member.stop()
 
     def start(self, store_id: int) -> Member:
         """Start or restart a member."""
         voters = self.voters if store_id in self.voters else ()
         member = Member(
-            self.wire,
+            self.network,
             self.directories[store_id],
             self.files[store_id],
             voters,
@@ -382,21 +400,21 @@ class MemberCluster:
     @property
     def members(self) -> tuple[Member, ...]:
         """Return the running members."""
-        return tuple(self.wire.members.values())
+        return tuple(self.network.members.values())
 
     async def leader(self, *, exclude: int = 0) -> Member:
         """Return a serving leader other than store ``exclude``, electing one if needed."""
 
-        def leading() -> Member | None:
+        def find_leader() -> Member | None:
             self._elect(exclude)
-            found = [
+            leaders = [
                 member for member in self.members if member.node.is_leader and member.store_id != exclude
             ]
-            return max(found, key=lambda member: member.node.status().term, default=None)
+            return max(leaders, key=lambda member: member.node.status().term, default=None)
 
-        found = await eventually(leading, 20, "a leader", poll_s=0.001)
-        assert found is not None
-        return found
+        leader = await eventually(find_leader, 20, "a leader", poll_s=0.001)
+        assert leader is not None
+        return leader
 
     def _elect(self, exclude: int) -> None:
         """Make the voter with the most up-to-date log campaign, unless there is a leader or candidate.
@@ -404,9 +422,9 @@ class MemberCluster:
         A partitioned leader steps down first. Calling this again only repeats the pre-vote.
         """
         for member in self.members:
-            if member.raw.state.role is Role.LEADER and self.wire.is_isolated(member.store_id):
+            if member.raw.state.role is Role.LEADER and self.network.is_isolated(member.store_id):
                 member.time_out()
-        connected = [member for member in self.members if not self.wire.is_isolated(member.store_id)]
+        connected = [member for member in self.members if not self.network.is_isolated(member.store_id)]
         if any(member.raw.state.role in (Role.LEADER, Role.CANDIDATE) for member in connected):
             return
         for member in connected:
@@ -423,8 +441,10 @@ class MemberCluster:
     async def converge(self) -> None:
         """Wait until every running member has applied the whole log."""
 
-        def equal() -> bool:
-            last = {member.node.status().last_index for member in self.members}
-            return len(last) == 1 and all(member.applier.last_applied in last for member in self.members)
+        def has_converged() -> bool:
+            last_indexes = {member.node.status().last_index for member in self.members}
+            return len(last_indexes) == 1 and all(
+                member.applier.last_applied in last_indexes for member in self.members
+            )
 
-        await eventually(equal, 20, "equal logs")
+        await eventually(has_converged, 20, "the logs to converge")

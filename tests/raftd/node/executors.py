@@ -49,13 +49,13 @@ class FakeExecutor:
         self._outbox: asyncio.Queue[AttachUp | None] = asyncio.Queue()
         self._task: asyncio.Task[None] | None = None
 
-    def attach(self, member: Member, *, silent: bool = False) -> FakeExecutor:
-        """Open a stream to a member. If ``silent``, send nothing after the Hello."""
+    def attach(self, member: Member, *, hello_only: bool = False) -> FakeExecutor:
+        """Open a stream to a member. If ``hello_only``, send nothing after the Hello."""
         self._outbox = asyncio.Queue()
         self.error = None
         self.welcomed = False
         self._outbox.put_nowait(AttachUp(hello=self.hello))
-        if not silent:
+        if not hello_only:
             self.beat(1)
         self._task = asyncio.create_task(self._run(member))
         return self
@@ -78,7 +78,7 @@ class FakeExecutor:
         """Report that the executor is shutting down."""
         self._outbox.put_nowait(AttachUp(leaving=True))
 
-    def end(self, assignment: Assignment, outcome: AttemptOutcome, result: bytes | None = None) -> None:
+    def finish(self, assignment: Assignment, outcome: AttemptOutcome, result: bytes | None = None) -> None:
         """Report a finished attempt."""
         finished = AttemptFinished(
             assignment.task_id, assignment.attempt, assignment.token, outcome, None, result, (), 1, 2
@@ -94,13 +94,13 @@ class FakeExecutor:
         if message.welcome is not None:
             self.welcomed = True
             self.desired = message.welcome.desired
-            self.started.update({a.token: a for a in message.welcome.desired})
+            self.started.update({assignment.token: assignment for assignment in message.welcome.desired})
         if message.renewal is not None:
             self.renewals.append(message.renewal.sequence)
             self.leases = message.renewal.attempts
             if self.keeps_beating:
                 asyncio.get_running_loop().call_later(0.02, self.beat, message.renewal.sequence + 1)
-        self.started.update({a.token: a for a in message.start})
+        self.started.update({assignment.token: assignment for assignment in message.start})
         self.stopped.extend(stop.token for stop in message.stop)
         self.recorded.update(message.recorded)
 

@@ -12,8 +12,8 @@ from raftd.scheduler.state.replies import Reply
 from tests.raftd.node.cluster import Member, MemberCluster
 
 
-def make_submit(request_id: str, **changes: Any) -> Submit:
-    spec = TaskSpec(kind="noop", **changes)
+def make_submit(request_id: str, **fields: Any) -> Submit:
+    spec = TaskSpec(kind="noop", **fields)
     return Submit(request_id, request_digest(spec, None), 0, spec)
 
 

@@ -19,9 +19,9 @@ class BytesReader:
         self._position = 0
 
     def read(self, max_bytes: int) -> bytes:
-        piece = self._data[self._position : self._position + max_bytes]
-        self._position += len(piece)
-        return piece
+        chunk = self._data[self._position : self._position + max_bytes]
+        self._position += len(chunk)
+        return chunk
 
     def close(self) -> None:
         pass
@@ -30,9 +30,9 @@ class BytesReader:
 class MemoryFile:
     """An in-memory snapshot file."""
 
-    def __init__(self, files: MemorySnapshotStore, place: tuple[int, int, Configuration]) -> None:
+    def __init__(self, files: MemorySnapshotStore, metadata: tuple[int, int, Configuration]) -> None:
         self._files = files
-        self.place = place
+        self.metadata = metadata
         self.data = b""
         self.finished = self.aborted = False
 
@@ -77,9 +77,9 @@ class MemorySnapshotStore:
     def publish(self, file: MemoryFile, /) -> Snapshot:
         assert file.finished
         assert not file.aborted
-        snapshot = Snapshot(*file.place, size_bytes=len(file.data))
+        snapshot = Snapshot(*file.metadata, size_bytes=len(file.data))
         if self.newest is not None and snapshot.index < self.newest.index:
-            raise ValueError("there is a newer one")
+            raise ValueError("a newer snapshot exists")
         self.published = {snapshot: file.data}
         self.newest = snapshot
         return snapshot
@@ -91,7 +91,7 @@ class MemorySnapshotStore:
 
 
 class MemorySnapshotTransport:
-    """A ``raftd.node.snapshots.SnapshotTransport`` that delivers to the members that ``find`` returns.
+    """A ``raftd.node.snapshots.SnapshotTransport`` that delivers directly to the receiving member.
 
     Attributes:
         break_after: the number of chunks after which a stream breaks, or None.
@@ -99,25 +99,25 @@ class MemorySnapshotTransport:
     """
 
     def __init__(
-        self, find: Callable[[int, int], Callable[[InstallSnapshot], IncomingSnapshot] | None]
+        self, find_receiver: Callable[[int, int], Callable[[InstallSnapshot], IncomingSnapshot] | None]
     ) -> None:
-        self._find = find
+        self._find_receiver = find_receiver
         self.break_after: int | None = None
         self.sent: list[InstallSnapshot] = []
 
     async def send(self, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]) -> None:
         self.sent.append(announcement)
-        begin = self._find(announcement.sender, announcement.receiver)
+        begin = self._find_receiver(announcement.sender, announcement.receiver)
         if begin is None:
             raise Unavailable("that member cannot be reached")
-        intake = begin(announcement)
+        incoming = begin(announcement)
         try:
             count = 0
             async for chunk in chunks:
                 if self.break_after is not None and count >= self.break_after:
                     raise Unavailable("the stream broke")
-                await intake.write(chunk)
+                await incoming.write(chunk)
                 count += 1
-            await intake.finish()
+            await incoming.finish()
         finally:
-            await intake.abort()
+            await incoming.abort()

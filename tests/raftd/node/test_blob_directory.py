@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
-
 import pytest
 
 from raftd.errors import Unavailable
@@ -16,12 +14,13 @@ from tests.support.waiting import eventually
 REF = BlobRef("ab" * 32, 200_000)
 
 
-async def test_a_follower_finds_a_blob_whose_entry_it_has_not_applied_yet() -> None:
+async def test_lagging_follower_finds_unapplied_blob_record() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         await cluster.converge()
         follower = next(member for member in cluster.members if member is not leader)
         directory = AppliedDirectory(follower.machine, follower.parts.members, follower.node)
+
         cluster.wire.isolate(follower.store_id)
         await leader.node.propose([RecordBlob(REF, ("n1", "n2"))], timeout=10)
         assert directory.record(REF.digest) is None
@@ -29,14 +28,11 @@ async def test_a_follower_finds_a_blob_whose_entry_it_has_not_applied_yet() -> N
             await directory.latest_record(REF.digest)
         cluster.wire.heal()
 
-        async def latest() -> bool:
+        async def finds_record() -> bool:
             try:
-                found = await directory.latest_record(REF.digest)
+                record = await directory.latest_record(REF.digest)
             except Unavailable:
                 return False  # this member does not know the leader yet
-            return found is not None and found.locations == ("n1", "n2")
+            return record is not None and record.locations == ("n1", "n2")
 
-        def asked() -> bool | Awaitable[bool]:
-            return latest()
-
-        await eventually(asked, 20, "the record")
+        await eventually(finds_record, 20, "the record")

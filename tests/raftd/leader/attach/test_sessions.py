@@ -56,12 +56,12 @@ from tests.support.waiting import eventually
 HELLO = Hello(1, "n1", 1, "voter", 1, {}, ("noop",), "127.0.0.1:1", (), 1)
 
 
-async def hello_error(member: Member, hello: Hello) -> RaftdError | None:
+async def try_hello(member: Member, hello: Hello) -> RaftdError | None:
     """Return the error that rejects a Hello, or None if it is accepted."""
     executor = FakeExecutor("n1", 1)
     executor.hello = hello
     executor.attach(member)
-    await eventually(lambda: executor.error or executor.renewals, 10, "an answer")
+    await eventually(lambda: executor.error or executor.renewals, 10, "a response")
     await executor.detach()
     return None if executor.renewals else executor.error
 
@@ -86,9 +86,9 @@ async def start_tasks(
 
 
 @pytest.mark.parametrize(
-    "changes",
+    "overrides",
     [
-        {"role": "king"},
+        {"role": "unknown"},
         {"role": ""},
         {"role": "VOTER"},
         {"name": ""},
@@ -104,48 +104,50 @@ async def start_tasks(
         {"kinds": ("noop", "")},
         {"address": "h" * 257},
     ],
-    ids=lambda changes: next(iter(changes)),
+    ids=lambda overrides: next(iter(overrides)),
 )
-async def test_an_invalid_hello_is_refused_before_it_is_in_the_log(changes: dict[str, Any]) -> None:
+async def test_invalid_hello_is_rejected_without_log_entry(overrides: dict[str, Any]) -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        before = leader.node.status().last_index
-        assert isinstance(await hello_error(leader, replace(HELLO, **changes)), InvalidRequest)
-        assert leader.node.status().last_index == before
-        assert leader.sessions.session(replace(HELLO, **changes).name) is None
+        last_index = leader.node.status().last_index
+        assert isinstance(await try_hello(leader, replace(HELLO, **overrides)), InvalidRequest)
+        assert leader.node.status().last_index == last_index
+        assert leader.sessions.session(replace(HELLO, **overrides).name) is None
 
 
 @pytest.mark.parametrize("role", ["voter", "learner", "worker"])
-def test_every_role_can_attach(role: str) -> None:
+def test_hello_role_maps_to_node_role(role: str) -> None:
     assert register_command(replace(HELLO, role=role)).role is NodeRole[role.upper()]
 
 
-async def test_the_state_machine_accepts_every_checked_hello() -> None:
+async def test_largest_valid_hello_is_accepted() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        widest = replace(
+        hello = replace(
             HELLO,
             slots=1024,
             labels={f"l{number}": "x" * 256 for number in range(64)},
             kinds=tuple(f"{number:064}" for number in range(256)),
             address=".".join(["h" * 62] * 4) + ":1",
         )
-        assert await hello_error(leader, widest) is None
+        assert await try_hello(leader, hello) is None
 
 
-async def test_an_executor_with_a_wrong_identity_does_not_replace_the_real_one() -> None:
+async def test_impostor_does_not_displace_attached_executor() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         member = await attach_executor(leader, "n1", 1)
         worker = await attach_executor(leader, "w1", 101)
-        assert isinstance(await hello_error(leader, replace(HELLO, store_id=77)), WrongIdentity)
-        assert isinstance(await hello_error(leader, replace(HELLO, name="n9")), WrongIdentity)
-        stranger = replace(HELLO, name="w1", store_id=102, role="worker")
-        assert isinstance(await hello_error(leader, stranger), NameTaken)
+
+        assert isinstance(await try_hello(leader, replace(HELLO, store_id=77)), WrongIdentity)
+        assert isinstance(await try_hello(leader, replace(HELLO, name="n9")), WrongIdentity)
+        impostor = replace(HELLO, name="w1", store_id=102, role="worker")
+        assert isinstance(await try_hello(leader, impostor), NameTaken)
+
         assert (member.error, worker.error) == (None, None)
         member.beat(2)
         worker.beat(2)
-        await eventually(lambda: 2 in member.renewals and 2 in worker.renewals, 10, "both streams continue")
+        await eventually(lambda: 2 in member.renewals and 2 in worker.renewals, 10, "both renewals")
         await member.detach()
         await worker.detach()
 
@@ -153,69 +155,77 @@ async def test_an_executor_with_a_wrong_identity_does_not_replace_the_real_one()
 # --- attached nodes -----------------------------------------------------------------------------------------------
 
 
-async def test_an_executor_is_attached_only_after_its_own_answer() -> None:
+async def test_executor_gets_no_tasks_before_its_first_heartbeat() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        known = await attach_executor(leader, "n1", 1)
-        await known.detach()
-        silent = FakeExecutor("n1", 1).attach(leader, silent=True)
-        await eventually(lambda: silent.welcomed, 10, "the welcome")
-        other = FakeExecutor("w1", 101, slots=0).attach(leader)
-        await eventually(lambda: other.renewals, 10, "a renewal")
+        previous = await attach_executor(leader, "n1", 1)
+        await previous.detach()
+        executor = FakeExecutor("n1", 1).attach(leader, silent=True)
+        await eventually(lambda: executor.welcomed, 10, "the welcome")
+        worker = FakeExecutor("w1", 101, slots=0).attach(leader)
+        await eventually(lambda: worker.renewals, 10, "a renewal")
+
         (reply,) = await leader.node.propose([make_submit("a")], timeout=10)
         assert isinstance(reply, Accepted)
         # If the leader considered n1 attached, it would assign the task before it renews the lease of w1.
-        other.beat(2)
-        await eventually(lambda: 2 in other.renewals, 10, "a renewal")
+        worker.beat(2)
+        await eventually(lambda: 2 in worker.renewals, 10, "a renewal")
         assert leader.state.tasks[reply.first_task_id].state is TaskState.PENDING
-        silent.beat(1)
-        await eventually(lambda: silent.started, 10, "the assignment")
-        await silent.detach()
-        await other.detach()
+
+        executor.beat(1)
+        await eventually(lambda: executor.started, 10, "the assignment")
+        await executor.detach()
+        await worker.detach()
 
 
-async def test_a_leaving_executor_gets_no_tasks_but_can_report_ends() -> None:
+async def test_leaving_executor_gets_no_tasks_but_can_report_outcomes() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         leaving = await attach_executor(leader, "n1", 1)
-        [ran] = await start_tasks(leader, leaving)
+        [assignment] = await start_tasks(leader, leaving)
+
         leaving.leave()
-        # The leaving executor has cancelled the attempt. This does not end the task: it is pending again.
-        leaving.end(ran, AttemptOutcome.CANCELLED)
-        await eventually(lambda: ran.token in leaving.recorded, 10, "the end to be recorded")
+        # An attempt that is cancelled by a shutdown requeues its task.
+        leaving.finish(assignment, AttemptOutcome.CANCELLED)
+        await eventually(lambda: assignment.token in leaving.recorded, 10, "the outcome to be recorded")
+
         # If the leader still gave tasks to this executor, it would assign the task before it renews the lease.
         leaving.beat(2)
         await eventually(lambda: 2 in leaving.renewals, 10, "a renewal")
-        assert leader.state.tasks[ran.task_id].state is TaskState.PENDING
+        assert leader.state.tasks[assignment.task_id].state is TaskState.PENDING
+
         staying = FakeExecutor("w1", 101).attach(leader)
-        await eventually(lambda: staying.started, 10, "the assignment to another")
+        await eventually(lambda: staying.started, 10, "the assignment to w1")
+
         await leaving.detach()
-        back = FakeExecutor("n1", 1, incarnation=2).attach(leader)
+        restarted = FakeExecutor("n1", 1, incarnation=2).attach(leader)
         (reply,) = await leader.node.propose([make_submit("b")], timeout=10)
         assert isinstance(reply, Accepted)
-        await eventually(lambda: back.started, 10, "the assignment to the node that has registered again")
-        assert list(leaving.started) == [ran.token]
-        await back.detach()
+        await eventually(lambda: restarted.started, 10, "the assignment to the restarted node")
+        assert list(leaving.started) == [assignment.token]
+        await restarted.detach()
         await staying.detach()
 
 
-async def test_the_time_of_the_last_message_is_kept_after_the_stream_has_ended() -> None:
+async def test_last_contact_survives_detach_but_not_leadership_loss() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
-        assert leader.sessions.since_contact_ms("n1") is None, "a node without messages has no time"
+        assert leader.sessions.since_contact_ms("n1") is None
         executor = await attach_executor(leader, "n1", 1)
         last_contact_ms = leader.sessions.since_contact_ms("n1")
         assert last_contact_ms is not None
         assert last_contact_ms < 60_000
+
         await executor.detach()
-        await eventually(lambda: leader.sessions.session("n1") is None, 10, "the stream's end")
+        await eventually(lambda: leader.sessions.session("n1") is None, 10, "the stream to close")
         leader.clock.shift_ms += 3_000
         since_contact_ms = leader.sessions.since_contact_ms("n1")
         assert since_contact_ms is not None
         assert since_contact_ms >= 3_000
+
         cluster.wire.isolate(leader.store_id)
         leader.time_out()
-        await eventually(lambda: not leader.node.is_leader, 20, "leadership is lost")
+        await eventually(lambda: not leader.node.is_leader, 20, "the leader to step down")
         assert leader.sessions.since_contact_ms("n1") is None, (
             "other leaders may have received messages since then"
         )
@@ -229,72 +239,83 @@ async def test_progress_reports_are_limited_in_number_and_size() -> None:
         leader = await cluster.leader()
         executor = await attach_executor(leader, "n1", 1, slots=4)
         tokens = [assignment.token for assignment in await start_tasks(leader, executor, 4)]
-        strange = [FencingToken(9, number) for number in range(1000)]
-        said = [math.nan, math.inf, -math.inf, 0.5]
-        progress = [AttemptProgress(t, f, "m" * 10_000) for t, f in zip(tokens, said, strict=True)]
-        progress += [AttemptProgress(token, 0.5, "") for token in strange]
+        unknown_tokens = [FencingToken(9, number) for number in range(1000)]
+        fractions = [math.nan, math.inf, -math.inf, 0.5]
+        progress = [
+            AttemptProgress(t, fraction, "m" * 10_000) for t, fraction in zip(tokens, fractions, strict=True)
+        ]
+        progress += [AttemptProgress(token, 0.5, "") for token in unknown_tokens]
+
         executor.send(AttachUp(heartbeat=Heartbeat(2, tuple(progress))))
         await eventually(lambda: 2 in executor.renewals, 10, "a renewal")
         session = leader.sessions.session("n1")
         assert session is not None
         assert [session.progress[token].fraction for token in tokens] == [-1.0, 1.0, -1.0, 0.5]
-        assert {len(kept.message) for kept in session.progress.values()} == {MAX_PROGRESS_CHARS}
+        assert {len(report.message) for report in session.progress.values()} == {MAX_PROGRESS_CHARS}
         assert len(session.progress) == 4
+
         executor.send(AttachUp(heartbeat=Heartbeat(3)))
         await eventually(lambda: 3 in executor.renewals, 10, "a renewal")
-        assert not session.progress, "progress that is not repeated is deleted"
+        assert not session.progress, "each heartbeat replaces the previous progress"
         await executor.detach()
 
 
-async def test_ends_of_any_size_are_answered() -> None:
+async def test_oversized_attempt_reports_are_acknowledged() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         executor = await attach_executor(leader, "n1", 1, slots=3)
         first, second, third = await start_tasks(leader, executor, 3)
-        strangers = tuple(
-            make_end(
+        unknown_attempts = tuple(
+            make_report(
                 FencingToken(7, number),
                 reason=Reason("c" * 20_000, text="r" * 20_000),
                 locations=("h" * 9_000,) * 200,
             )
             for number in range(600)
         )
-        huge = make_end(first.token, result=b"x" * (5 << 20), task_id=first.task_id)
+        oversized_result = make_report(first.token, result=b"x" * (5 << 20), task_id=first.task_id)
         blob = BlobRef("z" * 100_000, 1 << 63)
-        odd = make_end(second.token, result=blob, task_id=second.task_id, locations=("n1",))
-        failed = make_end(
+        invalid_blob = make_report(second.token, result=blob, task_id=second.task_id, locations=("n1",))
+        failed = make_report(
             third.token, outcome=AttemptOutcome.FAILED, result=b"x" * 9_000, task_id=third.task_id
         )
-        executor.send(AttachUp(finished=(*strangers, huge, odd, failed)))
-        await eventually(lambda: len(executor.recorded) == 603, 20, "all are answered")
-        tasks = [leader.state.tasks[a.task_id] for a in (first, second, third)]
+
+        executor.send(AttachUp(finished=(*unknown_attempts, oversized_result, invalid_blob, failed)))
+        await eventually(
+            lambda: len(executor.recorded) == len(unknown_attempts) + 3, 20, "all acknowledgements"
+        )
+        tasks = [leader.state.tasks[assignment.task_id] for assignment in (first, second, third)]
         assert [task.state for task in tasks] == [TaskState.FAILED] * 3
         assert code_of(tasks[0].reason) == ReasonCode.RESULT_TOO_LARGE
         assert executor.error is None
         await executor.detach()
 
 
-async def test_only_the_node_of_an_attempt_can_report_its_end() -> None:
+async def test_report_for_another_nodes_attempt_is_ignored() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        honest = await attach_executor(leader, "n1", 1)
+        owner = await attach_executor(leader, "n1", 1)
         forger = await attach_executor(leader, "w1", 101, slots=0)
-        [ran] = await start_tasks(leader, honest)
-        before = leader.node.status().last_index
+        [assignment] = await start_tasks(leader, owner)
+        last_index = leader.node.status().last_index
+
         # The next attempt could be applied between the check of this report and its command.
-        later = make_end(replace(ran.token, counter=ran.token.counter + 1), task_id=ran.task_id + 1)
-        forger.send(AttachUp(finished=(later,)))
-        forger.end(ran, AttemptOutcome.SUCCEEDED, b"forged")
-        await eventually(lambda: len(forger.recorded) == 2, 10, "both answers")
-        assert leader.node.status().last_index == before
-        honest.end(ran, AttemptOutcome.SUCCEEDED, b"true")
-        await eventually(lambda: honest.recorded, 10, "the record")
-        assert leader.state.tasks[ran.task_id].result == b"true"
-        await honest.detach()
+        future_report = make_report(
+            replace(assignment.token, counter=assignment.token.counter + 1), task_id=assignment.task_id + 1
+        )
+        forger.send(AttachUp(finished=(future_report,)))
+        forger.finish(assignment, AttemptOutcome.SUCCEEDED, b"forged")
+        await eventually(lambda: len(forger.recorded) == 2, 10, "both acknowledgements")
+        assert leader.node.status().last_index == last_index
+
+        owner.finish(assignment, AttemptOutcome.SUCCEEDED, b"genuine")
+        await eventually(lambda: owner.recorded, 10, "the acknowledgement")
+        assert leader.state.tasks[assignment.task_id].result == b"genuine"
+        await owner.detach()
         await forger.detach()
 
 
-def make_end(
+def make_report(
     token: FencingToken,
     *,
     outcome: AttemptOutcome = AttemptOutcome.SUCCEEDED,
@@ -303,33 +324,34 @@ def make_end(
     task_id: int = 10**18 - 1,
     locations: Sequence[str] = (),
 ) -> AttemptFinished:
+    max_uint64 = (1 << 64) - 1
     return AttemptFinished(
-        task_id, 1, token, outcome, reason, result, tuple(locations), (1 << 64) - 1, (1 << 64) - 1
+        task_id, 1, token, outcome, reason, result, tuple(locations), max_uint64, max_uint64
     )
 
 
-async def test_the_number_of_unanswered_messages_of_an_executor_is_limited() -> None:
+async def test_in_flight_messages_per_session_are_bounded() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         executor = await attach_executor(leader, "w1", 101)
         session = leader.sessions.session("w1")
         assert session is not None
+
         cluster.wire.isolate(leader.store_id)
         for sequence in range(1000):
             executor.beat(sequence + 2)
-        await eventually(
-            lambda: len(session.handlers) >= MAX_HANDLERS, 10, "the leader reads no further messages"
-        )
+        await eventually(lambda: len(session.handlers) >= MAX_HANDLERS, 10, "backpressure")
         for _ in range(1000):
             await asyncio.sleep(0)
         assert len(session.handlers) <= MAX_HANDLERS + 1
+
         leader.time_out()
-        await eventually(lambda: executor.error, 10, "the end of the stream")
+        await eventually(lambda: executor.error, 10, "the stream to close")
         assert isinstance(executor.error, NoLeader)
 
 
 @pytest.mark.parametrize("error", [ZeroDivisionError("a bug"), OSError("gone")])
-async def test_an_unexpected_error_ends_only_its_stream_and_is_logged(
+async def test_unexpected_error_is_logged_and_closes_only_its_stream(
     error: Exception, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with MemberCluster(1) as cluster:
@@ -352,7 +374,7 @@ async def test_an_unexpected_error_ends_only_its_stream_and_is_logged(
 # --- messages to executors ----------------------------------------------------------------------------------------
 
 
-async def test_a_stream_ends_although_the_executor_reads_nothing() -> None:
+async def test_stream_closes_while_send_is_blocked() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         never = asyncio.Event()
@@ -361,17 +383,17 @@ async def test_a_stream_ends_although_the_executor_reads_nothing() -> None:
             yield AttachUp(hello=HELLO)
             await never.wait()
 
-        async def deaf(_: AttachDown) -> None:
+        async def blocked_send(_: AttachDown) -> None:
             await never.wait()
 
-        serving = asyncio.create_task(leader.sessions.serve(incoming(), deaf))
+        serving = asyncio.create_task(leader.sessions.serve(incoming(), blocked_send))
         await eventually(lambda: leader.sessions.session("n1"), 10, "the session")
         leader.sessions.close_all(NoLeader("this node is no longer the leader"))
         with pytest.raises(NoLeader):
             await asyncio.wait_for(serving, 30)
 
 
-async def test_the_queue_for_an_executor_that_does_not_read_is_limited() -> None:
+async def test_send_queue_overflow_closes_session() -> None:
     session = Session(HELLO)
     for sequence in range(MAX_QUEUED_MESSAGES):
         session.push(AttachDown(renewal=Renewal(sequence)))
@@ -381,35 +403,35 @@ async def test_the_queue_for_an_executor_that_does_not_read_is_limited() -> None
 
 
 @pytest.mark.parametrize(
-    "large", [{"payload": b"p" * 200_000}, {"submitter_id": "p" * 60_000}], ids=["payload", "other field"]
+    "fields", [{"payload": b"p" * 200_000}, {"submitter_id": "p" * 60_000}], ids=["payload", "other field"]
 )
-async def test_large_assignments_are_split_into_valid_messages(large: dict[str, Any]) -> None:
+async def test_large_assignments_are_split_into_valid_messages(fields: dict[str, Any]) -> None:
     """40 large tasks are assigned at once. Together, they do not fit into one message."""
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        first = await attach_executor(leader, "n1", 1, slots=40)
+        executor = await attach_executor(leader, "n1", 1, slots=40)
         sizes: list[int] = []
         for number in range(40):
-            await leader.node.propose([make_submit(f"t{number}", **large)], timeout=10)
-        await eventually(lambda: len(first.started) == 40, 10, "the assignments")
-        await first.detach()
+            await leader.node.propose([make_submit(f"t{number}", **fields)], timeout=10)
+        await eventually(lambda: len(executor.started) == 40, 10, "the assignments")
+        await executor.detach()
 
-        again = FakeExecutor("n1", 1, slots=40)
-        tokens = sorted(first.started)
-        again.hello = replace(again.hello, running=tuple(tokens[:20]))
-        again.on_message = lambda message: sizes.append(DOWN.to_message(message).ByteSize())
-        again.attach(leader)
-        await eventually(lambda: len(again.started) == 40, 10, "all assignments")
-        assert {assignment.token for assignment in again.desired} >= set(tokens[:20]), (
-            "the executor kills none of them"
+        reattached = FakeExecutor("n1", 1, slots=40)
+        tokens = sorted(executor.started)
+        reattached.hello = replace(reattached.hello, running=tuple(tokens[:20]))
+        reattached.on_message = lambda message: sizes.append(DOWN.to_message(message).ByteSize())
+        reattached.attach(leader)
+        await eventually(lambda: len(reattached.started) == 40, 10, "all assignments")
+        assert {assignment.token for assignment in reattached.desired} >= set(tokens[:20]), (
+            "the Welcome must list all running attempts"
         )
-        assert all(again.started[token] == first.started[token] for token in tokens[20:])
+        assert all(reattached.started[token] == executor.started[token] for token in tokens[20:])
         assert max(sizes) <= MESSAGE_BYTES
-        await again.detach()
+        await reattached.detach()
 
 
-async def test_messages_are_merged_without_changing_their_meaning() -> None:
-    def task(number: int, size: int = 0) -> Assignment:
+async def test_queued_messages_are_coalesced_in_order() -> None:
+    def make_assignment(number: int, size: int = 0) -> Assignment:
         return Assignment(number, 1, FencingToken(1, number), 0, "noop", (), b"p" * size)
 
     session = Session(HELLO)
@@ -418,29 +440,31 @@ async def test_messages_are_merged_without_changing_their_meaning() -> None:
     for message in (
         welcome,
         AttachDown(renewal=Renewal(1)),
-        AttachDown(start=(task(1),)),
+        AttachDown(start=(make_assignment(1),)),
         stop,
         stop,
-        AttachDown(start=(task(2),)),
+        AttachDown(start=(make_assignment(2),)),
         AttachDown(renewal=Renewal(2)),
         AttachDown(renewal=Renewal(3)),
-        AttachDown(start=(task(3, 600_000),)),
-        AttachDown(start=(task(4, 600_000),)),
-        AttachDown(start=(task(5, 2 * MESSAGE_BYTES),)),
+        AttachDown(start=(make_assignment(3, 600_000),)),
+        AttachDown(start=(make_assignment(4, 600_000),)),
+        AttachDown(start=(make_assignment(5, 2 * MESSAGE_BYTES),)),
         AttachDown(recorded=(FencingToken(1, 9),)),
     ):
         session.push(message)
-    told = [down for _ in range(6) if (down := await session.next()) is not None]
-    shape = [
+
+    messages = [down for _ in range(6) if (down := await session.next()) is not None]
+    # Columns: has welcome, renewal sequence, started tasks, number of stops.
+    summaries = [
         (
             m.welcome is not None,
             m.renewal and m.renewal.sequence,
-            [a.task_id for a in m.start],
+            [assignment.task_id for assignment in m.start],
             len(m.stop),
         )
-        for m in told
+        for m in messages
     ]
-    assert shape == [
+    assert summaries == [
         (True, 1, [1], 2),  # a start that follows a stop must not overtake it
         (False, 2, [2], 0),
         (False, 3, [3], 0),
@@ -448,43 +472,46 @@ async def test_messages_are_merged_without_changing_their_meaning() -> None:
         (False, None, [5], 0),
         (False, None, [], 0),
     ]
-    assert told[-1].recorded == (FencingToken(1, 9),)
+    assert messages[-1].recorded == (FencingToken(1, 9),)
 
 
-async def test_a_second_worker_with_the_same_data_directory_is_refused() -> None:
+async def test_worker_with_duplicate_store_is_rejected() -> None:
     async with MemberCluster(1) as cluster:
         member = await cluster.leader()
         first = replace(HELLO, store_id=9, name="w1", role="worker", start_id=77)
-        assert await hello_error(member, first) is None
-        assert await hello_error(member, first) is None, "the same worker may open a new stream"
-        copy = replace(first, address="127.0.0.1:2", start_id=78)
-        refused = await hello_error(member, copy)
-        assert isinstance(refused, DuplicateStore)
-        assert "raftctl node replace" in refused.hint, "raftctl suggests this command, with the node's name"
-        assert await hello_error(member, replace(copy, incarnation=2)) is None
+        assert await try_hello(member, first) is None
+        assert await try_hello(member, first) is None, "the same worker may open a new stream"
+
+        duplicate = replace(first, address="127.0.0.1:2", start_id=78)
+        error = await try_hello(member, duplicate)
+        assert isinstance(error, DuplicateStore)
+        assert "raftctl node replace" in error.hint
+        assert await try_hello(member, replace(duplicate, incarnation=2)) is None
 
 
-async def test_the_log_records_a_lack_of_memory_before_the_node_is_lost() -> None:
+async def test_out_of_memory_heartbeat_is_recorded_in_state() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         executor = await attach_executor(leader, "n1", 1)
         for sequence in (2, 3):
             executor.send(AttachUp(heartbeat=Heartbeat(sequence, out_of_memory=True)))
         await eventually(lambda: executor.renewals[-1] == 3, 10, "both to be renewed")
-        await eventually(lambda: leader.state.nodes["n1"].out_of_memory_at_ms, 10, "the note in the record")
+        await eventually(
+            lambda: leader.state.nodes["n1"].out_of_memory_at_ms, 10, "the node record to change"
+        )
 
 
 # --- versions -----------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
-def two_formats() -> Iterator[None]:
+def previous_format_supported() -> Iterator[None]:
     with previous_format():
         yield
 
 
-@pytest.mark.usefixtures("two_formats")
-async def test_the_cluster_uses_a_new_format_when_all_members_know_it() -> None:
+@pytest.mark.usefixtures("previous_format_supported")
+async def test_format_is_upgraded_once_all_members_support_it() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         for member in cluster.members:
@@ -494,7 +521,10 @@ async def test_the_cluster_uses_a_new_format_when_all_members_know_it() -> None:
         for executor in executors[:2]:
             executor.attach(leader)
         old = executors[2].attach(leader)
-        await eventually(lambda: all(executor.renewals for executor in executors), 10, "all are attached")
+
+        await eventually(
+            lambda: all(executor.renewals for executor in executors), 10, "all executors to attach"
+        )
         assert leader.sessions.newest_format() == FORMAT - 1
         await leader.node.propose([make_submit("a", delay_ms=60_000)], timeout=10)
         assert leader.state.format == FORMAT - 1
@@ -504,12 +534,11 @@ async def test_the_cluster_uses_a_new_format_when_all_members_know_it() -> None:
         executors[2] = new = FakeExecutor("n3", 3, incarnation=2)
         new.attach(leader)
         await eventually(
-            lambda: all(member.state.format == FORMAT for member in cluster.members),
-            10,
-            "all members use the new format",
+            lambda: all(member.state.format == FORMAT for member in cluster.members), 10, "the format upgrade"
         )
+
         await new.detach()
-        error = await hello_error(leader, replace(old.hello, incarnation=3))
+        error = await try_hello(leader, replace(old.hello, incarnation=3))
         assert isinstance(error, VersionTooOld)
         assert error.message.startswith("n3 runs raftd 0.0.7")
         assert error.message.endswith(f"the cluster uses format {FORMAT} of raftd {__version__}")
@@ -517,8 +546,8 @@ async def test_the_cluster_uses_a_new_format_when_all_members_know_it() -> None:
             await executor.detach()
 
 
-@pytest.mark.usefixtures("two_formats")
-async def test_a_new_format_waits_for_workers_that_are_not_connected_at_the_moment() -> None:
+@pytest.mark.usefixtures("previous_format_supported")
+async def test_format_upgrade_waits_for_disconnected_worker() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         worker = await attach_executor(leader, "w1", 101)
@@ -526,10 +555,12 @@ async def test_a_new_format_waits_for_workers_that_are_not_connected_at_the_mome
         await worker.detach()
         leader.state.format = FORMAT - 1
         worker.hello = replace(worker.hello, role="worker", format=FORMAT - 1)
+
         member = FakeExecutor("n1", 1)
         member.attach(leader)
         await eventually(lambda: member.renewals, 10, "a renewal")
-        assert leader.sessions.newest_format() == 0, "the worker runs a task, and would be refused"
+        assert leader.sessions.newest_format() == 0, "an upgrade would lock out a busy worker"
+
         worker.renewals.clear()
         worker.attach(leader)
         await eventually(lambda: worker.renewals, 10, "a renewal")
