@@ -32,12 +32,15 @@ class CheckerGroup(dict[int, ConsistencyChecker]):
         self._tasks = tasks
         self._running: list[asyncio.Task[None]] = []
 
-    def start(self, member: Member, every_s: float = 0) -> None:
+    def start(self, member: Member, interval_s: float = 0) -> None:
         """Start a member's checker."""
-        config = replace(member.parts.config, consistency_check_interval=Duration(1000 * every_s))
-        made = self[member.store_id] = ConsistencyChecker(dataclasses.replace(member.parts, config=config))
+        config = replace(member.parts.config, consistency_check_interval=Duration(1000 * interval_s))
+        checker = self[member.store_id] = ConsistencyChecker(dataclasses.replace(member.parts, config=config))
         member.wire.checkers = self
-        self._running += [self._tasks.create_task(made.run()), self._tasks.create_task(made.propose_checks())]
+        self._running += [
+            self._tasks.create_task(checker.run()),
+            self._tasks.create_task(checker.propose_checks()),
+        ]
 
     def stop(self) -> None:
         for task in self._running:
@@ -45,20 +48,20 @@ class CheckerGroup(dict[int, ConsistencyChecker]):
 
     def digest(self, store_id: int) -> StateDigest | None:
         """Return a member's latest digest, as its peers receive it."""
-        found = self[store_id].receive(0, StateDigest())
-        return found if found.index else None
+        digest = self[store_id].receive(0, StateDigest())
+        return digest if digest.index else None
 
 
 @asynccontextmanager
 async def checked_cluster(
-    size: int, exclude: Collection[int] = (), every_s: float = 0
+    size: int, exclude: Collection[int] = (), interval_s: float = 0
 ) -> AsyncIterator[tuple[MemberCluster, CheckerGroup]]:
     """Run a cluster with one task, and a consistency checker on every store not in ``exclude``."""
     async with MemberCluster(size) as cluster, asyncio.TaskGroup() as tasks:
         checkers = CheckerGroup(tasks)
         for member in cluster.members:
             if member.store_id not in exclude:
-                checkers.start(member, every_s)
+                checkers.start(member, interval_s)
         await propose_with_retry(cluster, "task")
         await cluster.converge()
         yield cluster, checkers
@@ -76,7 +79,7 @@ async def propose(cluster: MemberCluster, command: Command) -> None:
         return
 
 
-async def compare(cluster: MemberCluster) -> None:
+async def trigger_check(cluster: MemberCluster) -> None:
     """Trigger a consistency check on all members."""
     await propose(cluster, CheckConsistency())
 
@@ -87,70 +90,76 @@ def diverge(member: Member) -> None:
     member.state.tasks.put(task.id, replace(task, reason=task_error("changed by hand")))
 
 
-@pytest.mark.parametrize("leads", [False, True])
-async def test_a_node_with_another_state_than_the_majority_ends(leads: bool) -> None:
+@pytest.mark.parametrize("on_leader", [False, True])
+async def test_minority_node_with_diverged_state_halts(on_leader: bool) -> None:
     async with checked_cluster(3) as (cluster, checkers):
         leader = await cluster.leader()
-        wrong = next(member for member in cluster.members if (member is leader) == leads)
-        diverge(wrong)
-        await compare(cluster)
-        await eventually(lambda: wrong.fatal, 20, "the node to end")
-        assert isinstance(wrong.fatal.pop(), StateDiverged)
+        diverged = next(member for member in cluster.members if (member is leader) == on_leader)
+        diverge(diverged)
+        await trigger_check(cluster)
+
+        await eventually(lambda: diverged.fatal, 20, "a fatal error")
+        assert isinstance(diverged.fatal.pop(), StateDiverged)
         for member in cluster.members:
-            if member is not wrong:
-                assert checkers[member.store_id].diverged == {wrong.store_id}
+            if member is not diverged:
+                assert checkers[member.store_id].diverged == {diverged.store_id}
                 assert not member.fatal
 
 
-async def test_nodes_go_on_if_no_majority_agrees() -> None:
+async def test_divergence_without_majority_is_reported_but_not_fatal() -> None:
     async with checked_cluster(2) as (cluster, checkers):
         diverge(cluster.members[0])
-        await compare(cluster)
+        await trigger_check(cluster)
         await eventually(lambda: checkers[1].diverged and checkers[2].diverged, 20, "a difference")
         assert (checkers[1].diverged, checkers[2].diverged) == ({2}, {1})
+
         (task,) = cluster.members[0].state.tasks.values()
         cluster.members[1].state.tasks.put(task.id, task)
-        await compare(cluster)
+        await trigger_check(cluster)
         await eventually(lambda: not (checkers[1].diverged or checkers[2].diverged), 20, "equal states")
 
 
-async def test_a_node_that_was_down_compares_its_state_later() -> None:
+async def test_restarted_node_runs_missed_check() -> None:
     async with checked_cluster(3, exclude=[3]) as (cluster, checkers):
         await cluster.wire.members[3].stop()
-        await compare(cluster)
+        await trigger_check(cluster)
         await eventually(lambda: checkers.digest(1) and checkers.digest(2), 20, "digests")
-        late = cluster.start(3)
-        late.applier.on_effects(lambda _index, _effects: late.state.kinds.setdefault("another kind"))
-        checkers.start(late)
-        await eventually(lambda: late.fatal, 20, "the node to end")
-        assert isinstance(late.fatal.pop(), StateDiverged)
+
+        restarted = cluster.start(3)
+        restarted.applier.on_effects(
+            lambda _index, _effects: restarted.state.kinds.setdefault("another kind")
+        )
+        checkers.start(restarted)
+        await eventually(lambda: restarted.fatal, 20, "a fatal error")
+        assert isinstance(restarted.fatal.pop(), StateDiverged)
 
 
-async def test_only_states_of_the_same_version_are_compared() -> None:
+async def test_digests_from_other_versions_are_ignored() -> None:
     async with checked_cluster(3, exclude=[2, 3]) as (cluster, checkers):
-        await compare(cluster)
-        own = await eventually(lambda: checkers.digest(1), 20, "a digest")
-        assert own is not None
-        for version, others in (("another version", set()), (own.version, {2, 3})):
+        await trigger_check(cluster)
+        digest = await eventually(lambda: checkers.digest(1), 20, "a digest")
+        assert digest is not None
+        for version, expected in (("another version", set()), (digest.version, {2, 3})):
             for store_id in (2, 3):
-                checkers[1].receive(store_id, StateDigest(own.index, version, b"another digest"))
-            assert checkers[1].diverged == others
+                checkers[1].receive(store_id, StateDigest(digest.index, version, b"another digest"))
+            assert checkers[1].diverged == expected
+
         (member,) = [member for member in cluster.members if member.store_id == 1]
-        await eventually(lambda: member.fatal, 20, "the node to end")
+        await eventually(lambda: member.fatal, 20, "a fatal error")
         member.fatal.clear()
 
 
-async def test_the_leader_begins_a_comparison_from_time_to_time() -> None:
-    async with checked_cluster(3, every_s=0.2) as (_, checkers):
+async def test_leader_triggers_checks_periodically() -> None:
+    async with checked_cluster(3, interval_s=0.2) as (_, checkers):
         first = await eventually(lambda: checkers.digest(1), 20, "a digest")
         assert first is not None
 
-        def is_next() -> bool:
-            found = checkers.digest(1)
-            return found is not None and found.index > first.index
+        def has_newer_digest() -> bool:
+            digest = checkers.digest(1)
+            return digest is not None and digest.index > first.index
 
-        await eventually(is_next, 20, "another digest")
-        assert not any(comparison.diverged for comparison in checkers.values())
+        await eventually(has_newer_digest, 20, "another digest")
+        assert not any(checker.diverged for checker in checkers.values())
 
 
 def test_code_version_covers_subpackages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,8 +7,10 @@ import pytest
 from raftd.node.role import RETRY_ELECTIONS, DiskFailover
 from tests.raftd.raft.cluster import CoreCluster
 
+RETRY_TICKS = RETRY_ELECTIONS * 10  # the election timeout is 10 ticks
 
-def test_a_successor_is_found_right_after_the_quorum_check_was_reset() -> None:
+
+def test_successor_is_found_right_after_quorum_check() -> None:
     cluster = CoreCluster(3).elect(1)
     cluster.propose(1, b"x")
     leader = cluster[1].raw
@@ -17,7 +19,7 @@ def test_a_successor_is_found_right_after_the_quorum_check_was_reset() -> None:
     assert DiskFailover(leader).successor() in (2, 3)
 
 
-def test_a_voter_that_answers_is_preferred_as_successor() -> None:
+def test_responsive_voter_is_preferred_as_successor() -> None:
     cluster = CoreCluster(3).elect(1)
     cluster.isolate(2)
     cluster.tick(30)
@@ -26,21 +28,21 @@ def test_a_voter_that_answers_is_preferred_as_successor() -> None:
     assert DiskFailover(cluster[1].raw).successor() == 3
 
 
-def test_a_leader_with_a_full_disk_tries_another_voter_if_the_first_is_dead() -> None:
+def test_failed_transfer_is_retried_with_another_voter() -> None:
     cluster = CoreCluster(3).elect(1)
     cluster.propose(1, b"x")
     failover = DiskFailover(cluster[1].raw)
     cluster.isolate(2)
     failover.check(disk_full=True, stalled_ms=0)
-    assert cluster[1].raw.status().transfer_target == 2, "it has just answered"
-    for _ in range(RETRY_ELECTIONS * 10 + 1):
+    assert cluster[1].raw.status().transfer_target == 2, "node 2 still counts as active"
+    for _ in range(RETRY_TICKS + 1):
         cluster.tick()
         failover.check(disk_full=True, stalled_ms=0)
     cluster.settle()
     assert cluster.leaders() == [3]
 
 
-def test_leaders_with_full_disks_do_not_transfer_the_leadership_in_a_circle() -> None:
+def test_transfers_back_off_when_all_disks_are_full() -> None:
     cluster = CoreCluster(3).elect(1)
     failovers = [DiskFailover(peer.raw) for peer in cluster.peers.values()]
     for _ in range(3_000):
@@ -50,26 +52,26 @@ def test_leaders_with_full_disks_do_not_transfer_the_leadership_in_a_circle() ->
     assert cluster.terms()[1] < 20
 
 
-def test_leaders_with_full_disks_find_the_voter_with_free_space() -> None:
+def test_leadership_reaches_voter_with_free_space() -> None:
     """If the leader's disk is full, no node writes anything. So the logs do not show which node has free space."""
     cluster = CoreCluster(5).elect(1)
-    without_room = {1: DiskFailover(cluster[1].raw), 2: DiskFailover(cluster[2].raw)}
-    for _ in range(RETRY_ELECTIONS * 10 * 2):
+    full_nodes = {1: DiskFailover(cluster[1].raw), 2: DiskFailover(cluster[2].raw)}
+    for _ in range(RETRY_TICKS * 2):
         cluster.tick()
-        for failover in without_room.values():
+        for failover in full_nodes.values():
             failover.check(disk_full=True, stalled_ms=0)
     cluster.settle()
     assert cluster.leaders() not in ([1], [2])
 
 
-def test_a_voter_that_has_space_again_is_found_after_all_were_tried() -> None:
+def test_transfers_resume_when_a_voter_regains_space() -> None:
     cluster = CoreCluster(3).elect(1)
     failovers = {node: DiskFailover(peer.raw) for node, peer in cluster.peers.items()}
-    for round_ticks, without_room in ((1_000, (1, 2, 3)), (3_000, (1, 2))):
-        for _ in range(round_ticks):
+    for ticks, full_nodes in ((1_000, (1, 2, 3)), (3_000, (1, 2))):
+        for _ in range(ticks):
             cluster.tick()
             for node, failover in failovers.items():
-                failover.check(disk_full=node in without_room, stalled_ms=0)
+                failover.check(disk_full=node in full_nodes, stalled_ms=0)
     assert cluster.leaders() == [3]
 
 
@@ -84,9 +86,10 @@ def test_a_voter_that_has_space_again_is_found_after_all_were_tried() -> None:
         pytest.param([(5_000, 1_500)], 2, id="hung among slow followers"),
     ],
 )
-def test_a_slow_leader_transfers_only_to_much_faster_followers(
+def test_slow_leader_transfers_only_to_much_faster_followers(
     writes: list[tuple[int, int]], leader: int
 ) -> None:
+    """Each write is a pair of latencies in milliseconds: the leader's and the followers'."""
     cluster = CoreCluster(3).elect(1)
     failover = DiskFailover(cluster[1].raw)
     for leader_ms, followers_ms in writes:

@@ -31,44 +31,40 @@ from tests.raftd.node.proposals import make_submit, register, submit
 from tests.support.waiting import eventually
 
 
-def later_term(member: Member) -> AppendEntriesReply:
+def make_higher_term_message(member: Member) -> AppendEntriesReply:
     """Return a message that makes a leader step down as soon as its core handles it."""
     other = next(store_id for store_id in (1, 2, 3) if store_id != member.store_id)
     term = member.node.status().term + 1
     return AppendEntriesReply(sender=other, receiver=member.store_id, term=term, success=False)
 
 
-async def test_a_read_in_the_turn_in_which_the_leadership_is_lost_is_refused() -> None:
+async def test_read_racing_with_step_down_is_rejected() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
 
-        async def ask() -> int:
-            # There is no await between the message and the read, so the main loop handles both in one iteration.
-            leader.node.loop.deliver([later_term(leader)])
-            return await leader.node.read_barrier(timeout=10)
-
+        # Nothing yields between the message and the read, so the main loop handles both in one iteration.
+        leader.node.loop.deliver([make_higher_term_message(leader)])
         with pytest.raises(Unavailable):
-            await ask()
+            await leader.node.read_barrier(timeout=10)
         assert not leader.fatal
-        await (await cluster.leader()).node.read_barrier(timeout=10)
+
+        new_leader = await cluster.leader()
+        await new_leader.node.read_barrier(timeout=10)
 
 
-async def test_a_proposal_in_the_turn_in_which_the_leadership_is_lost_is_not_appended() -> None:
+async def test_proposal_racing_with_step_down_is_not_appended() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
-        before = leader.node.status().last_index
+        last_index = leader.node.status().last_index
 
-        async def ask() -> object:
-            leader.node.loop.deliver([later_term(leader)])
-            return await leader.node.propose([make_submit("a")], timeout=10)
-
-        with pytest.raises(Unavailable) as caught:
-            await ask()
-        assert not isinstance(caught.value, OutcomeUnknown)
-        assert leader.node.status().last_index == before
+        leader.node.loop.deliver([make_higher_term_message(leader)])
+        with pytest.raises(Unavailable) as exc_info:
+            await leader.node.propose([make_submit("a")], timeout=10)
+        assert not isinstance(exc_info.value, OutcomeUnknown)
+        assert leader.node.status().last_index == last_index
 
 
-async def test_a_stall_within_a_turn_does_not_expire_leases() -> None:
+async def test_stall_within_iteration_does_not_expire_leases() -> None:
     """The process may be paused between reading the clock and checking the leases."""
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
@@ -78,50 +74,55 @@ async def test_a_stall_within_a_turn_does_not_expire_leases() -> None:
         executor.attach(leader)
         await eventually(lambda: executor.renewals, 10, "a renewal")
 
-        def stop_for_a_minute(_index: int, _effects: Sequence[Effect]) -> None:
+        def stall(_index: int, _effects: Sequence[Effect]) -> None:
             leader.clock.shift_ms += 60_000
 
-        leader.applier.on_effects(stop_for_a_minute)
+        leader.applier.on_effects(stall)
         assert isinstance(await submit(leader, "a"), Accepted)
-        beaten = len(executor.renewals)
-        await eventually(lambda: len(executor.renewals) > beaten, 10, "the lease is renewed")
+        renewal_count = len(executor.renewals)
+        await eventually(lambda: len(executor.renewals) > renewal_count, 10, "another renewal")
         assert leader.state.nodes["n1"].health is Health.UP
         await executor.detach()
 
 
-async def test_a_leader_that_was_paused_for_longer_than_a_lease_follows_the_new_leader() -> None:
+async def test_paused_leader_steps_down_without_expiring_leases() -> None:
     async with MemberCluster(3) as cluster:
-        old = await cluster.leader()
-        old.set_lease(30_000)
+        old_leader = await cluster.leader()
+        old_leader.set_lease(30_000)
         executor = FakeExecutor("w1", 101)
         executor.keeps_beating = True
-        executor.attach(old)
+        executor.attach(old_leader)
         await eventually(lambda: executor.renewals, 10, "a renewal")
-        # Simulate a paused process: it is cut off, and its clock jumps.
-        cluster.wire.isolate(old.store_id)
-        new = await cluster.leader(exclude=old.store_id)
-        proposed = old.node.status().last_index
-        old.clock.shift_ms += 60_000
+
+        # Simulate a paused process: it is partitioned, and its clock jumps.
+        cluster.wire.isolate(old_leader.store_id)
+        new_leader = await cluster.leader(exclude=old_leader.store_id)
+        last_index = old_leader.node.status().last_index
+        old_leader.clock.shift_ms += 60_000
         cluster.wire.heal()
-        await eventually(lambda: not old.node.is_leader, 10, "it steps down")
-        await eventually(lambda: old.node.leader == new.store_id, 10, "it follows")
-        assert old.node.status().last_index >= proposed
+
+        await eventually(lambda: not old_leader.node.is_leader, 10, "the old leader to step down")
+        await eventually(
+            lambda: old_leader.node.leader == new_leader.store_id, 10, "the old leader to follow"
+        )
+        assert old_leader.node.status().last_index >= last_index
         await cluster.converge()
-        assert new.state.nodes["w1"].health is Health.UP
+        assert new_leader.state.nodes["w1"].health is Health.UP
         await executor.detach()
 
 
-async def test_shutdown_answers_all_callers_that_wait_for_a_quorum() -> None:
+async def test_shutdown_fails_requests_waiting_for_quorum() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         cluster.wire.isolate(leader.store_id)
-        waiting = [
+        requests = [
             asyncio.create_task(leader.node.propose([make_submit("a")], timeout=50)),
             asyncio.create_task(leader.node.read_barrier(timeout=50)),
         ]
-        await eventually(lambda: leader.node.status().pending_reads, 10, "both calls are waiting")
+        await eventually(lambda: leader.node.status().pending_reads, 10, "both requests to be pending")
+
         stopping = asyncio.create_task(leader.stop())
-        write, read = await asyncio.wait_for(asyncio.gather(*waiting, return_exceptions=True), 30)
+        write, read = await asyncio.wait_for(asyncio.gather(*requests, return_exceptions=True), 30)
         await stopping
         assert isinstance(write, OutcomeUnknown)
         assert isinstance(read, ShuttingDown)
@@ -129,22 +130,23 @@ async def test_shutdown_answers_all_callers_that_wait_for_a_quorum() -> None:
             await leader.node.propose([make_submit("b")], timeout=1)
 
 
-async def test_a_cancelled_caller_does_not_affect_others_in_the_same_entry() -> None:
+async def test_cancelled_proposal_does_not_affect_its_batch() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         await leader.node.propose([register()], timeout=10)
-        gone = asyncio.create_task(submit(leader, "gone"))
-        stays = asyncio.create_task(submit(leader, "stays"))
+        cancelled = asyncio.create_task(submit(leader, "cancelled"))
+        surviving = asyncio.create_task(submit(leader, "surviving"))
         log_end = leader.node.status().last_index
-        await eventually(lambda: leader.node.status().last_index > log_end, 10, "they are appended")
-        gone.cancel()
-        reply = await stays
+        await eventually(lambda: leader.node.status().last_index > log_end, 10, "the append")
+
+        cancelled.cancel()
+        reply = await surviving
         assert isinstance(reply, Accepted)
         assert reply.first_task_id in leader.state.tasks
         assert isinstance(await submit(leader, "next"), Accepted)
 
 
-async def test_a_proposal_that_was_not_appended_has_a_known_outcome() -> None:
+async def test_proposal_expiring_before_append_has_no_effect() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         with pytest.raises(DeadlineExceeded):
@@ -153,7 +155,7 @@ async def test_a_proposal_that_was_not_appended_has_a_known_outcome() -> None:
         assert leader.state.requests.get("late") is None
 
 
-async def test_only_the_proposal_that_is_too_large_is_refused() -> None:
+async def test_oversized_proposal_does_not_fail_its_batch() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         await leader.node.propose([register()], timeout=10)
@@ -161,72 +163,75 @@ async def test_only_the_proposal_that_is_too_large_is_refused() -> None:
         large = leader.node.propose(
             [Cancel(task_id=1, reason=Reason("test", text="x" * (5 << 20)))], timeout=10, size_bytes=1
         )
-        wrong, good = await asyncio.gather(large, submit(leader, "good"), return_exceptions=True)
-        assert isinstance(wrong, PayloadTooLarge)
-        assert isinstance(good, Accepted)
+        error, reply = await asyncio.gather(large, submit(leader, "good"), return_exceptions=True)
+        assert isinstance(error, PayloadTooLarge)
+        assert isinstance(reply, Accepted)
 
 
-async def test_reads_of_an_earlier_term_of_leadership_fail() -> None:
+async def test_pending_read_fails_on_step_down() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         cluster.wire.isolate(leader.store_id)
         reading = asyncio.create_task(leader.node.read_barrier(timeout=30))
-        await eventually(lambda: leader.node.status().pending_reads, 10, "the read waits")
+        await eventually(lambda: leader.node.status().pending_reads, 10, "a pending read")
+
         leader.time_out()
-        await eventually(lambda: not leader.node.is_leader, 20, "leadership is lost")
-        (answer,) = await asyncio.gather(reading, return_exceptions=True)
-        assert isinstance(answer, RaftdError)
+        await eventually(lambda: not leader.node.is_leader, 20, "the leader to step down")
+        (error,) = await asyncio.gather(reading, return_exceptions=True)
+        assert isinstance(error, RaftdError)
         cluster.wire.heal()
         await cluster.leader()
         await cluster.converge()
 
 
-async def test_a_restarted_leader_reads_only_what_it_has_applied() -> None:
-    """A single node leads at once, before it has applied its log. So a read must wait until the log is applied."""
+async def test_read_after_restart_waits_for_log_replay() -> None:
+    """A sole voter elects itself immediately, before it has applied its log."""
     async with MemberCluster(1) as cluster:
-        first = await cluster.leader()
-        await first.node.propose([register()], timeout=10)
-        replies = [await submit(first, f"r{number}") for number in range(50)]
-        await first.stop()
-        again = cluster.start(1)
-        await eventually(lambda: again.node.is_leader, 20, "it leads again")
-        await again.node.read_barrier(timeout=10)
+        leader = await cluster.leader()
+        await leader.node.propose([register()], timeout=10)
+        replies = [await submit(leader, f"r{number}") for number in range(50)]
+        await leader.stop()
+
+        restarted = cluster.start(1)
+        await eventually(lambda: restarted.node.is_leader, 20, "reelection")
+        await restarted.node.read_barrier(timeout=10)
         for reply in replies:
             assert isinstance(reply, Accepted)
-            assert reply.first_task_id in again.state.tasks
+            assert reply.first_task_id in restarted.state.tasks
 
 
-async def test_long_applies_are_interrupted_for_other_work() -> None:
+async def test_slow_applies_yield_to_event_loop() -> None:
     """A small entry can contain an array of 10,000 tasks. Applying twenty of them must not cause an election."""
     async with MemberCluster(1) as cluster:
-        first = await cluster.leader()
-        await first.node.propose([register()], timeout=10)
+        leader = await cluster.leader()
+        await leader.node.propose([register()], timeout=10)
         for number in range(10):
-            await submit(first, f"r{number}")
-        await first.stop()
-        again = cluster.start(1)
-        ran = 0
-        seen: list[int] = []
+            await submit(leader, f"r{number}")
+        await leader.stop()
 
-        def takes_long(_index: int, _effects: Sequence[Effect]) -> None:
-            again.clock.shift_ms += 100
-            seen.append(ran)
+        restarted = cluster.start(1)
+        iteration = 0
+        apply_iterations: list[int] = []
 
-        async def others() -> None:
-            nonlocal ran
+        def apply_slowly(_index: int, _effects: Sequence[Effect]) -> None:
+            restarted.clock.shift_ms += 100
+            apply_iterations.append(iteration)
+
+        async def count_iterations() -> None:
+            nonlocal iteration
             while True:
-                ran += 1
+                iteration += 1
                 await asyncio.sleep(0)
 
-        again.applier.on_effects(takes_long)
-        running = asyncio.create_task(others())
-        await eventually(lambda: again.node.is_leader, 20, "it leads again")
-        running.cancel()
-        assert len(seen) >= 11
-        assert len(set(seen)) == len(seen)
+        restarted.applier.on_effects(apply_slowly)
+        counter = asyncio.create_task(count_iterations())
+        await eventually(lambda: restarted.node.is_leader, 20, "reelection")
+        counter.cancel()
+        assert len(apply_iterations) >= 11
+        assert len(set(apply_iterations)) == len(apply_iterations)
 
 
-async def test_a_refused_plan_is_not_repeated_in_every_turn() -> None:
+async def test_rejected_plan_is_not_retried_immediately() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         executor = FakeExecutor("n1", 1).attach(leader)
@@ -234,16 +239,13 @@ async def test_a_refused_plan_is_not_repeated_in_every_turn() -> None:
         assert isinstance(await submit(leader, "a"), Accepted)
         await eventually(lambda: executor.started, 10, "the assignment")
         leader.leadership.plan(leader.clock.monotonic_ms())
-        leader.leadership.on_settled((), Unavailable("refused"))
+        leader.leadership.on_settled((), Unavailable("rejected"))
         assert not leader.leadership.plan(leader.clock.monotonic_ms())
         await executor.detach()
 
 
-# --- a flood -------------------------------------------------------------------------------------------------------
-
-
 @pytest.mark.ci
-async def test_the_end_of_an_attempt_does_not_wait_for_earlier_submissions() -> None:
+async def test_internal_command_overtakes_queued_submissions() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         term = leader.node.status().term
@@ -254,28 +256,30 @@ async def test_the_end_of_an_attempt_does_not_wait_for_earlier_submissions() -> 
             for call in range(60)
         ]
         await asyncio.sleep(0)  # now all these calls are in the queue
+
         await leader.node.propose([NodeLost("nobody", 1)], timeout=60)
-        answered = sum(call.done() for call in flood)
-        assert answered < len(flood) // 2, f"{answered} of {len(flood)} calls were answered before it"
+        completed = sum(call.done() for call in flood)
+        assert completed < len(flood) // 2, f"{completed} of {len(flood)} submissions completed first"
         await asyncio.gather(*flood)
         assert leader.node.status().term == term, "no election"
 
 
-async def test_a_busy_loop_is_not_taken_for_a_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_busy_loop_is_not_mistaken_for_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """The disk has finished the write, but the event loop was busy and has not processed the notification yet."""
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         leader.disk_failover.detects_stalls = True
-        note_durable, submit_write = leader.node.loop.durable, leader.storage.submit
+        original_durable = leader.node.loop.durable
+        original_submit = leader.storage.submit
         written = threading.Event()
 
         def durable(number: int) -> None:
-            note_durable(number)
+            original_durable(number)
             written.set()
 
-        def block_until_written(*write: Any, **options: Any) -> None:
+        def block_until_written(*args: Any, **kwargs: Any) -> None:
             written.clear()
-            submit_write(*write, **options)
+            original_submit(*args, **kwargs)
             leader.node.loop.wake()  # begin the next iteration before the disk has finished
             assert written.wait(20), "the disk is slow"
             leader.clock.shift_ms += 2 * STALL_MS
@@ -287,41 +291,42 @@ async def test_a_busy_loop_is_not_taken_for_a_slow_disk(monkeypatch: pytest.Monk
         assert leader.node.is_leader
 
 
-async def test_submissions_are_refused_before_upkeep_if_much_data_is_uncommitted() -> None:
+async def test_uncommitted_quota_reserves_space_for_internal_commands() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         quota = leader.raw.state.quota
         used = quota.limit_bytes * 4 // 5
         quota.bytes += used
-        with pytest.raises(TooManyUncommitted, match=str(quota.limit_bytes * 3 // 4)) as refused:
+        with pytest.raises(TooManyUncommitted, match=str(quota.limit_bytes * 3 // 4)) as exc_info:
             await leader.node.propose([make_submit("one")], timeout=10)
-        assert refused.value.retryable
+        assert exc_info.value.retryable
+
         (reply,) = await leader.node.propose([NodeLost("nobody", 1)], timeout=10)
         assert isinstance(reply, Rejection)
         quota.bytes -= used
         await leader.node.propose([make_submit("one")], timeout=10)
 
 
-async def test_a_node_that_lost_acknowledged_entries_informs_the_leader_and_ends() -> None:
+async def test_node_with_lost_entries_notifies_leader_and_halts() -> None:
     async with MemberCluster(3) as cluster:
         for member in cluster.members[1:]:
             await member.stop()
         (victim,) = cluster.members
         sent: list[Message] = []
 
-        def keep(messages: Sequence[Message]) -> None:
+        def record(messages: Sequence[Message]) -> None:
             sent.extend(messages)
 
-        cluster.wire.send = keep  # type: ignore[method-assign]  # the other members are stopped
+        cluster.wire.send = record  # type: ignore[method-assign]  # the other members are stopped
         # According to this heartbeat, the node has acknowledged entry 7. But its log does not contain that entry.
         victim.node.loop.deliver([AppendEntries(2, 1, 99, 7, 5, (), 7, heartbeat=True)])
-        await eventually(lambda: victim.fatal, 10, "the node to end")
+        await eventually(lambda: victim.fatal, 10, "a fatal error")
         assert isinstance(victim.fatal.pop(), LostEntries)
-        [told] = [message for message in sent if isinstance(message, AppendEntriesReply)]
-        assert (told.receiver, told.lost_entries) == (2, True)
+        [reply] = [message for message in sent if isinstance(message, AppendEntriesReply)]
+        assert (reply.receiver, reply.lost_entries) == (2, True)
 
 
-async def test_a_leader_sends_heartbeats_at_once_after_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_leader_sends_heartbeats_immediately_after_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     """The stall does not count as time. But the followers have heard nothing meanwhile, and may soon campaign."""
     async with MemberCluster(3, tick_ms=100) as cluster:
         leader = await cluster.leader()
@@ -338,15 +343,12 @@ async def test_a_leader_sends_heartbeats_at_once_after_a_stall(monkeypatch: pyte
         leader.node.loop.wake()
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-        beats = [one for one in sent if isinstance(one, AppendEntries) and one.heartbeat]
-        assert {one.receiver for one in beats} == {1, 2, 3} - {leader.store_id}
+        heartbeats = [message for message in sent if isinstance(message, AppendEntries) and message.heartbeat]
+        assert {message.receiver for message in heartbeats} == {1, 2, 3} - {leader.store_id}
 
 
-async def test_time_that_passed_before_a_message_arrived_does_not_count_after_it() -> None:
-    """A follower sleeps for some ticks, and a message of the leader wakes it.
-
-    If it counted these ticks after the message, it would campaign too early, although the leader is alive.
-    """
+async def test_ticks_slept_before_heartbeat_do_not_advance_election_timer() -> None:
+    """Counting them after the heartbeat would make the follower campaign too early."""
     tick_ms = 1_000_000  # no tick passes unless the test moves the clock
     async with MemberCluster(3, tick_ms=tick_ms) as cluster:
         leader = await cluster.leader()
@@ -354,11 +356,13 @@ async def test_time_that_passed_before_a_message_arrived_does_not_count_after_it
         await leader.node.propose([register(), make_submit("a")], timeout=10)
         status = leader.node.status()
         await eventually(lambda: follower.node.status().last_index >= status.last_index, 10, "the entry")
-        slept = follower.raw.quiet_ticks()
-        assert slept > 0
-        follower.clock.shift_ms += slept * tick_ms
+
+        slept_ticks = follower.raw.quiet_ticks()
+        assert slept_ticks > 0
+        follower.clock.shift_ms += slept_ticks * tick_ms
         # Deliver directly: any later message or wakeup would hide a miscounted sleep.
-        term, receiver = status.term, follower.raw.state.id
+        term = status.term
+        receiver = follower.raw.state.id
         heartbeat = AppendEntries(status.id, receiver, term, status.last_index, term, (), 0, heartbeat=True)
         follower.node.loop.deliver([heartbeat])
         await asyncio.sleep(0)

@@ -7,7 +7,12 @@ from tests.raftd.node.cluster import MemberCluster
 from tests.support.waiting import eventually, wait_until
 
 
-def test_the_maximum_delay_is_reported_for_two_windows() -> None:
+def block_event_loop(duration_s: float) -> None:
+    deadline = time.monotonic() + duration_s
+    wait_until(lambda: time.monotonic() > deadline, 10, f"{duration_s} s to pass")
+
+
+def test_maximum_lag_is_retained_for_two_windows() -> None:
     lag = LoopLag()
     lag.record(100.0, 100.3)
     lag.record(101.0, 101.0)
@@ -20,21 +25,19 @@ def test_the_maximum_delay_is_reported_for_two_windows() -> None:
     assert lag.max_ms == 0
 
 
-async def test_a_node_reports_that_its_loop_is_late() -> None:
+async def test_node_reports_lag_after_blocked_loop() -> None:
     async with MemberCluster(1) as cluster:
         node = (await cluster.leader()).node
-        until_s = time.monotonic() + 0.6  # an idle loop wakes up every 450 ms
-        wait_until(lambda: time.monotonic() > until_s, 10, "the whole process to be blocked for 600 ms")
+        block_event_loop(0.6)  # an idle loop wakes up every 450 ms
         await eventually(lambda: node.lag_ms >= 100, 10, "the loop to notice the delay")
 
 
-async def test_a_delay_is_noticed_if_another_event_runs_the_loop_first() -> None:
+async def test_lag_is_recorded_if_another_event_precedes_the_timer() -> None:
     clock = SystemClock()
-    ticks = Ticker(clock, 10, lambda: None)
-    ticks.schedule(0)
-    until_s = time.monotonic() + 0.2
-    wait_until(lambda: time.monotonic() > until_s, 10, "the process to be blocked for 200 ms")
-    ticks.advance()
-    ticks.schedule(0)
-    ticks.stop()
-    assert ticks.lag.max_ms >= 100
+    ticker = Ticker(clock, 10, lambda: None)
+    ticker.schedule(0)
+    block_event_loop(0.2)
+    ticker.advance()
+    ticker.schedule(0)
+    ticker.stop()
+    assert ticker.lag.max_ms >= 100

@@ -45,7 +45,7 @@ class MonitorHarness:
             state=self.state,
             members=MemberDirectory(applier.machine, 1),
         )
-        self.own_membership = MembershipMonitor(
+        self.monitor = MembershipMonitor(
             cast("Any", member), cast("Any", SimpleNamespace(incarnation=3)), self._set_peers
         )
 
@@ -55,7 +55,7 @@ class MonitorHarness:
     def has_connected(self, count: int) -> bool:
         return len(self.connected_to) == count
 
-    def apply(self, *names: str, removed: frozenset[int] = frozenset()) -> None:
+    def apply_membership(self, *names: str, removed: frozenset[int] = frozenset()) -> None:
         """Apply a membership change."""
         stores = [int(name[1:]) for name in names]
         self.state.members = tuple(
@@ -63,12 +63,12 @@ class MonitorHarness:
             for name, store in zip(names, stores, strict=True)
         )
         self.state.removed_stores |= removed
-        self.own_membership.on_effects(1, (MembersChanged(1, self.state.members),))
+        self.monitor.on_effects(1, (MembersChanged(1, self.state.members),))
 
-    def reject(self, *stores: int) -> None:
+    def reject_from(self, *stores: int) -> None:
         """Have these nodes report that store 1 was removed."""
         for store in stores:
-            self.own_membership.on_rejected(store, StoreRemoved("n1, store 0000000000000001, was removed"))
+            self.monitor.on_rejected(store, StoreRemoved("n1, store 0000000000000001, was removed"))
 
     def register(self, store_id: int, incarnation: int) -> None:
         """Register a node named n1."""
@@ -76,135 +76,132 @@ class MonitorHarness:
         self.state.put_node(
             Node("n1", store_id, incarnation, NodeRole.VOTER, (), (), "h:1", health, eligibility, (), 1)
         )
-        self.own_membership.on_restored()
+        self.monitor.on_restored()
 
 
-async def test_only_a_node_that_was_removed_before_its_start_ends_with_an_error() -> None:
-    for known, refused in ((0, False), (1, True)):
-        harness = MonitorHarness()
-        harness.apply("n2", removed=frozenset({1}))
-        harness.reject(2)
-        if refused:
-            with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
-                await harness.own_membership.wait_for_exit(known)
-        else:
-            await harness.own_membership.wait_for_exit(known)
-
-
-async def test_a_node_removed_while_it_was_down_learns_it_only_from_that_refusal() -> None:
+async def test_removal_while_running_exits_cleanly() -> None:
     harness = MonitorHarness()
-    harness.own_membership.on_rejected(2, WrongIdentity("n1 is of cluster 00000000000000c1, n2 of another"))
-    removed = asyncio.ensure_future(harness.own_membership.wait_for_exit(99))
-    await asyncio.sleep(0)
-    assert not removed.done()
-    harness.reject(2)
+    harness.apply_membership("n2", removed=frozenset({1}))
+    harness.reject_from(2)
+    await harness.monitor.wait_for_exit(0)
+
+
+async def test_removal_committed_before_startup_raises() -> None:
+    harness = MonitorHarness()
+    harness.apply_membership("n2", removed=frozenset({1}))
+    harness.reject_from(2)
     with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
-        await asyncio.wait_for(removed, 10)
+        await harness.monitor.wait_for_exit(1)  # the removal is entry 1
 
 
-async def test_a_node_that_is_refused_during_its_removal_ends_without_an_error() -> None:
+async def test_only_store_removed_rejection_signals_removal() -> None:
     harness = MonitorHarness()
-    removed = asyncio.ensure_future(harness.own_membership.wait_for_exit())
-    harness.reject(2)
+    harness.monitor.on_rejected(2, WrongIdentity("n1 is of cluster 00000000000000c1, n2 of another"))
+    exit_task = asyncio.ensure_future(harness.monitor.wait_for_exit(99))
     await asyncio.sleep(0)
-    assert not removed.done()
-    harness.apply("n2", removed=frozenset({1}))
-    await asyncio.wait_for(removed, 10)
+    assert not exit_task.done()
+    harness.reject_from(2)
+    with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
+        await asyncio.wait_for(exit_task, 10)
 
 
-def test_a_node_ends_if_its_store_is_used_twice() -> None:
+async def test_rejection_shortly_before_removal_entry_exits_cleanly() -> None:
     harness = MonitorHarness()
-    fatal = [DuplicateStore("two"), StaleStore("a later one")]
+    exit_task = asyncio.ensure_future(harness.monitor.wait_for_exit())
+    harness.reject_from(2)
+    await asyncio.sleep(0)
+    assert not exit_task.done()
+    harness.apply_membership("n2", removed=frozenset({1}))
+    await asyncio.wait_for(exit_task, 10)
+
+
+def test_duplicate_or_stale_store_rejection_is_fatal() -> None:
+    harness = MonitorHarness()
+    fatal = [DuplicateStore("duplicate"), StaleStore("stale")]
     for error in (NoLeader("no leader"), *fatal):
-        harness.own_membership.on_rejected(2, error)
+        harness.monitor.on_rejected(2, error)
     assert harness.fatal == fatal
-    assert not harness.own_membership.is_removed
+    assert not harness.monitor.is_removed
 
 
-async def test_the_node_connects_to_the_current_members() -> None:
+async def test_peers_follow_membership_changes() -> None:
     harness = MonitorHarness()
-    running = asyncio.create_task(harness.own_membership.run())
+    running = asyncio.create_task(harness.monitor.run())
     expected = [["n1", "n2"], ["n1", "n2", "n3"], ["n1", "n3"]]
     for count, names in enumerate(expected, 1):
-        harness.apply(*names)
-        await eventually(partial(harness.has_connected, count), 10, "the node connects to them")
+        harness.apply_membership(*names)
+        await eventually(partial(harness.has_connected, count), 10, "the peer update")
     assert harness.connected_to == expected
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
 
 
-async def test_a_removed_node_learns_of_its_removal() -> None:
+async def test_only_removal_of_own_store_sets_is_removed() -> None:
     harness = MonitorHarness()
-    known = []
+    is_removed = []
     for names, removed in ((("n1", "n2"), 9), (("n2",), 1)):
-        harness.apply(*names, removed=frozenset({removed}))
-        known.append(harness.own_membership.is_removed)
-    assert known == [False, True]
-    harness.reject(2)
-    await asyncio.wait_for(harness.own_membership.wait_for_exit(), 10)
+        harness.apply_membership(*names, removed=frozenset({removed}))
+        is_removed.append(harness.monitor.is_removed)
+    assert is_removed == [False, True]
+    harness.reject_from(2)
+    await asyncio.wait_for(harness.monitor.wait_for_exit(), 10)
 
 
-async def test_a_node_removed_according_to_its_snapshot_ends_when_others_confirm_it() -> None:
-    before = MonitorHarness()
-    before.apply("n2", removed=frozenset({1}))
-    harness = MonitorHarness(state=before.state)
-    removed = asyncio.ensure_future(harness.own_membership.wait_for_exit())
+async def test_removal_in_snapshot_waits_for_peer_confirmation() -> None:
+    previous_run = MonitorHarness()
+    previous_run.apply_membership("n2", removed=frozenset({1}))
+    harness = MonitorHarness(state=previous_run.state)
+    exit_task = asyncio.ensure_future(harness.monitor.wait_for_exit())
     await asyncio.sleep(0)
-    assert not removed.done()
-    harness.reject(2)
+    assert not exit_task.done()
+    harness.reject_from(2)
     with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
-        await asyncio.wait_for(removed, 10)
+        await asyncio.wait_for(exit_task, 10)
 
 
-async def test_a_removed_node_runs_until_a_majority_of_the_others_knows_it() -> None:
+async def test_removed_node_runs_until_majority_confirms() -> None:
     """Until then, the removed node may be the only one that can tell the others about the removal."""
     harness = MonitorHarness()
-    harness.apply("n2", "n3", "n4", removed=frozenset({1}))
-    removed = asyncio.ensure_future(harness.own_membership.wait_for_exit())
+    harness.apply_membership("n2", "n3", "n4", removed=frozenset({1}))
+    exit_task = asyncio.ensure_future(harness.monitor.wait_for_exit())
     for store in (2, 2, 9):
-        harness.reject(store)
+        harness.reject_from(store)
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-        assert not removed.done(), (
-            "only one of three has refused it; repeated refusals and unknown nodes do not count"
-        )
-    harness.reject(3)
-    await asyncio.wait_for(removed, 10)
+        assert not exit_task.done(), "repeated rejections and unknown nodes do not count"
+    harness.reject_from(3)
+    await asyncio.wait_for(exit_task, 10)
 
 
-async def test_a_node_removed_according_to_a_refusal_runs_until_a_majority_refuses_it() -> None:
-    """Other members may not know about the removal yet, and may need the vote of this node. So it continues to run."""
+async def test_removal_learned_from_rejection_waits_for_majority() -> None:
+    """Members that have not applied the removal yet may still need this node's vote."""
     harness = MonitorHarness()
-    harness.apply("n1", "n2", "n3", "n4")
-    removed = asyncio.ensure_future(harness.own_membership.wait_for_exit())
-    harness.reject(2)
-    await asyncio.wait_for(harness.own_membership.wait_for_removal(), 10)
+    harness.apply_membership("n1", "n2", "n3", "n4")
+    exit_task = asyncio.ensure_future(harness.monitor.wait_for_exit())
+    harness.reject_from(2)
+    await asyncio.wait_for(harness.monitor.wait_for_removal(), 10)
     await asyncio.sleep(0)
-    assert not removed.done()
-    harness.reject(4)
+    assert not exit_task.done()
+    harness.reject_from(4)
     with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
-        await asyncio.wait_for(removed, 10)
+        await asyncio.wait_for(exit_task, 10)
 
 
-async def test_after_a_timeout_one_refusal_is_enough_for_a_removed_node(
+async def test_single_confirmation_suffices_after_timeout(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A removed node usually keeps running until a majority of the voters that it knows has refused its messages.
-
-    If most of these voters were removed, too, and do not run any more, that never happens. So after a timeout, one
-    refusal is enough.
-    """
+    """A majority never confirms if most of the known voters have been removed too."""
     monkeypatch.setattr("raftd.node.membership_monitor.REMOVAL_WAIT_S", 0.05)
     harness = MonitorHarness()
-    harness.apply("n2", "n3", removed=frozenset({1}))
-    removed = asyncio.ensure_future(harness.own_membership.wait_for_exit())
-    await eventually(lambda: "waiting for one of n2, n3" in caplog.text, 10, "the log names the other voters")
-    assert not removed.done()
-    harness.reject(3)
-    await asyncio.wait_for(removed, 10)
+    harness.apply_membership("n2", "n3", removed=frozenset({1}))
+    exit_task = asyncio.ensure_future(harness.monitor.wait_for_exit())
+    await eventually(lambda: "waiting for one of n2, n3" in caplog.text, 10, "the timeout")
+    assert not exit_task.done()
+    harness.reject_from(3)
+    await asyncio.wait_for(exit_task, 10)
 
 
-def test_an_old_copy_of_a_directory_is_detected_by_its_incarnation() -> None:
+def test_later_registered_incarnation_reveals_stale_directory() -> None:
     harness = MonitorHarness()
     harness.register(1, 3)
     harness.register(7, 4)  # the incarnation of another store, which has the same name, does not matter

@@ -14,7 +14,7 @@ from tests.raftd.node.proposals import make_submit, propose_with_retry, register
 from tests.support.waiting import eventually
 
 
-async def test_one_node_accepts_a_task() -> None:
+async def test_single_node_accepts_task() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         await leader.node.propose([register()], timeout=10)
@@ -23,30 +23,31 @@ async def test_one_node_accepts_a_task() -> None:
         assert reply.first_task_id in leader.state.tasks
 
 
-async def test_simultaneous_proposals_share_entries_and_each_caller_gets_its_reply() -> None:
+async def test_concurrent_proposals_are_batched() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         await leader.node.propose([register()], timeout=10)
-        before = leader.node.status().last_index
+        last_index = leader.node.status().last_index
         replies = await asyncio.gather(*(submit(leader, f"r{i}") for i in range(500)))
         ids = [reply.first_task_id for reply in replies if isinstance(reply, Accepted)]
         assert len(set(ids)) == 500
-        assert leader.node.status().last_index - before < 50
+        assert leader.node.status().last_index - last_index < 50
         await cluster.converge()
 
 
-async def test_a_follower_refuses_proposals_and_answers_reads() -> None:
+async def test_follower_rejects_proposals_and_serves_linearizable_reads() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
         with pytest.raises(Unavailable):
             await submit(follower, "a")
+
         await leader.node.propose([register()], timeout=10)
         reply = await submit(leader, "b")
         assert isinstance(reply, Accepted)
         await follower.node.read_barrier(timeout=10)
-        fresh = reply.first_task_id in follower.state.tasks
-        assert fresh, "a read contains everything that was acknowledged before it"
+        assert reply.first_task_id in follower.state.tasks
+
         with pytest.raises(Unavailable):
             await follower.node.read_index(timeout=1)
         cluster.wire.isolate(follower.store_id)
@@ -54,22 +55,22 @@ async def test_a_follower_refuses_proposals_and_answers_reads() -> None:
             await follower.node.read_barrier(timeout=1)
 
 
-async def test_a_leader_knows_on_which_nodes_clients_wait_for_changes() -> None:
+async def test_leader_tracks_which_followers_have_watchers() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
 
-        def watched() -> bool:
+        def is_watched() -> bool:
             return leader.raw.state.tracker.progress[follower.store_id].watched
 
         with follower.node.watch():
             with follower.node.watch():
-                await eventually(watched, 20, "the leader to learn of the first watch")
+                await eventually(is_watched, 20, "the leader to learn of the first watch")
             assert follower.raw.state.watched
-        await eventually(lambda: not watched(), 20, "the leader to learn that there is no watch any more")
+        await eventually(lambda: not is_watched(), 20, "the leader to learn that the last watch closed")
 
 
-async def test_acknowledged_tasks_survive_the_loss_of_the_leader() -> None:
+async def test_acknowledged_tasks_survive_leader_failure() -> None:
     async with MemberCluster(3) as cluster:
         replies = [await propose_with_retry(cluster, f"r{i}") for i in range(5)]
         leader = await cluster.leader()
@@ -77,45 +78,50 @@ async def test_acknowledged_tasks_survive_the_loss_of_the_leader() -> None:
         replies += [await propose_with_retry(cluster, f"s{i}") for i in range(5)]
         cluster.start(leader.store_id)
         await cluster.converge()
+
         ids = [reply.first_task_id for reply in replies if isinstance(reply, Accepted)]
         assert len(set(ids)) == 10
         for member in cluster.members:
             assert all(task_id in member.state.tasks for task_id in ids)
 
 
-async def test_a_request_repeated_after_a_failover_creates_one_task() -> None:
+async def test_retry_after_failover_is_deduplicated() -> None:
     async with MemberCluster(3) as cluster:
         first = await propose_with_retry(cluster, "same")
         leader = await cluster.leader()
         cluster.wire.isolate(leader.store_id)
-        other = await cluster.leader(exclude=leader.store_id)
-        (again,) = await other.node.propose([make_submit("same")], timeout=10)
+        new_leader = await cluster.leader(exclude=leader.store_id)
+        (retry,) = await new_leader.node.propose([make_submit("same")], timeout=10)
         assert isinstance(first, Accepted)
-        assert isinstance(again, Accepted)
-        assert again.duplicate
-        assert again.first_task_id == first.first_task_id
+        assert isinstance(retry, Accepted)
+        assert retry.duplicate
+        assert retry.first_task_id == first.first_task_id
 
 
-async def test_an_isolated_leader_steps_down_and_confirms_nothing() -> None:
+async def test_isolated_leader_steps_down_and_fails_requests() -> None:
     async with MemberCluster(3) as cluster:
         await propose_with_retry(cluster, "before")
-        old = await cluster.leader()
-        cluster.wire.isolate(old.store_id)
-        lost = asyncio.gather(submit(old, "lost"), old.node.read_barrier(timeout=10), return_exceptions=True)
-        await eventually(lambda: old.node.status().pending_reads, 10, "both calls are waiting")
-        new = await cluster.leader(exclude=old.store_id)
-        await new.node.propose([make_submit("kept")], timeout=10)
-        write, read = await lost
+        old_leader = await cluster.leader()
+        cluster.wire.isolate(old_leader.store_id)
+        pending = asyncio.gather(
+            submit(old_leader, "lost"), old_leader.node.read_barrier(timeout=10), return_exceptions=True
+        )
+        await eventually(lambda: old_leader.node.status().pending_reads, 10, "both requests to be pending")
+
+        new_leader = await cluster.leader(exclude=old_leader.store_id)
+        await new_leader.node.propose([make_submit("kept")], timeout=10)
+        write, read = await pending
         assert isinstance(write, RaftdError)
         assert isinstance(read, RaftdError)
-        await eventually(lambda: not old.node.is_leader, 20, "the old leader steps down")
+        await eventually(lambda: not old_leader.node.is_leader, 20, "the old leader to step down")
+
         cluster.wire.heal()
         await cluster.converge()
-        assert old.state.requests.get("kept") is not None
-        assert old.state.requests.get("lost") is None
+        assert old_leader.state.requests.get("kept") is not None
+        assert old_leader.state.requests.get("lost") is None
 
 
-async def test_everything_restarts_from_its_log() -> None:
+async def test_tasks_survive_full_cluster_restart() -> None:
     async with MemberCluster(3) as cluster:
         replies = [await propose_with_retry(cluster, f"r{i}") for i in range(20)]
         for member in cluster.members:
@@ -128,24 +134,24 @@ async def test_everything_restarts_from_its_log() -> None:
             assert reply.first_task_id in leader.state.tasks
 
 
-async def test_a_value_that_cannot_be_encoded_is_refused_without_other_effects() -> None:
+async def test_unencodable_command_does_not_fail_its_batch() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         await leader.node.propose([register()], timeout=10)
-        bad = leader.node.propose([Expire(1 << 80)], timeout=10)
-        wrong, good = await asyncio.gather(bad, submit(leader, "good"), return_exceptions=True)
-        assert isinstance(wrong, InvalidRequest)
-        assert isinstance(good, Accepted)
+        invalid = leader.node.propose([Expire(1 << 80)], timeout=10)
+        error, reply = await asyncio.gather(invalid, submit(leader, "good"), return_exceptions=True)
+        assert isinstance(error, InvalidRequest)
+        assert isinstance(reply, Accepted)
 
 
-async def test_without_a_quorum_requests_fail_in_time_and_work_again_later() -> None:
+async def test_proposals_fail_without_quorum_and_recover_with_it() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
-        others = [member for member in cluster.members if member is not leader]
+        followers = [member for member in cluster.members if member is not leader]
         await leader.node.propose([register()], timeout=10)
-        for member in others:
+        for member in followers:
             await member.stop()
         with pytest.raises(Unavailable):
             await leader.node.propose([make_submit("alone")], timeout=0.2)
-        cluster.start(others[0].store_id)
+        cluster.start(followers[0].store_id)
         assert isinstance(await propose_with_retry(cluster, "together"), Accepted)

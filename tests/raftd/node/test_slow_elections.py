@@ -9,7 +9,7 @@ from raftd.raft.messages import AppendEntries, Message, RequestVote, RequestVote
 from tests.support.waiting import eventually
 
 
-class Network:
+class RecordingNetwork:
     """Collects a node's outgoing messages."""
 
     def __init__(self) -> None:
@@ -19,11 +19,11 @@ class Network:
         self.sent += messages
 
 
-async def test_only_the_messages_of_an_election_are_held_back() -> None:
+async def test_only_vote_messages_are_delayed() -> None:
     append: Message = AppendEntries(1, 2, 5, 0, 0, (), 0)
-    election: list[Message] = [RequestVote(1, 2, 5, 0, 0), RequestVoteReply(1, 3, 5, granted=True)]
-    network = Network()
-    slow = VoteDelayer(network, delay_ms=1)
-    slow.send([election[0], append, election[1]])
+    votes: list[Message] = [RequestVote(1, 2, 5, 0, 0), RequestVoteReply(1, 3, 5, granted=True)]
+    network = RecordingNetwork()
+    delayer = VoteDelayer(network, delay_ms=1)
+    delayer.send([votes[0], append, votes[1]])
     assert network.sent == [append]
-    await eventually(lambda: network.sent == [append, *election], 20, "the messages of the election")
+    await eventually(lambda: network.sent == [append, *votes], 20, "the delayed messages")

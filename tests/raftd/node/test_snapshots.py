@@ -46,11 +46,11 @@ class RecordingLoop:
     def halt(self, error: BaseException) -> None: ...
 
 
-async def run_inline(work: Callable[..., Any], *args: Any, **named: Any) -> Any:
-    return work(*args, **named)
+async def run_inline(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    return function(*args, **kwargs)
 
 
-def encoded_state(entries: int) -> bytes:
+def encode_state(entries: int) -> bytes:
     """Return the encoded state after this many entries."""
     machine = StateMachine()
     machine.apply_bootstrap(1, Bootstrap(0xC1, 1, (Member("n1", 1, "h:1"),)))
@@ -64,71 +64,71 @@ class SnapshotReceiver:
 
     def __init__(self, blocking: ThreadRunner = run_inline) -> None:
         self.files = MemorySnapshotStore()
-        self.core = RecordingLoop()
+        self.loop = RecordingLoop()
         self.announcement = InstallSnapshot(2, 1, 7, Snapshot(4, 6, CONFIGURATION, 100))
-        self.intake = IncomingSnapshot(
-            cast("SnapshotFiles", self.files), self.core, blocking, self.announcement
+        self.incoming = IncomingSnapshot(
+            cast("SnapshotFiles", self.files), self.loop, blocking, self.announcement
         )
 
-    async def stream(self, *pieces: bytes) -> None:
+    async def stream(self, *chunks: bytes) -> None:
         try:
-            for piece in pieces:
-                await self.intake.write(piece)
-            await self.intake.finish()
+            for chunk in chunks:
+                await self.incoming.write(chunk)
+            await self.incoming.finish()
         finally:
-            await self.intake.abort()
+            await self.incoming.abort()
 
 
-async def test_a_complete_snapshot_is_passed_to_the_core_with_its_state() -> None:
-    arrival = SnapshotReceiver()
-    data = encoded_state(4)
-    await arrival.stream(data[:10], data[10:])
-    (received,) = arrival.core.received
-    assert received.announcement is arrival.announcement
+async def test_complete_snapshot_is_decoded_and_delivered() -> None:
+    receiver = SnapshotReceiver()
+    data = encode_state(4)
+    await receiver.stream(data[:10], data[10:])
+    (received,) = receiver.loop.received
+    assert received.announcement is receiver.announcement
     assert received.state.applied_index == 4
-    (file,) = arrival.files.created
+    (file,) = receiver.files.created
     assert file.finished
     assert not file.aborted
 
 
 @pytest.mark.parametrize(
-    "pieces",
+    "chunks",
     [
-        (encoded_state(3),),
-        (encoded_state(5),),
-        (encoded_state(4)[:-1],),
-        (encoded_state(4), b"more"),
+        (encode_state(3),),
+        (encode_state(5),),
+        (encode_state(4)[:-1],),
+        (encode_state(4), b"more"),
         (b"",),
         (),
     ],
-    ids=["an older state", "a newer state", "cut short", "too long", "empty", "nothing"],
+    ids=["older state", "newer state", "truncated", "trailing data", "empty chunk", "no chunks"],
 )
-async def test_a_snapshot_that_differs_from_its_announcement_is_refused_and_deleted(
-    pieces: tuple[bytes, ...],
+async def test_mismatched_snapshot_is_rejected_and_deleted(
+    chunks: tuple[bytes, ...],
 ) -> None:
-    arrival = SnapshotReceiver()
+    receiver = SnapshotReceiver()
     with pytest.raises(StorageError):
-        await arrival.stream(*pieces)
-    assert not arrival.core.received
-    assert all(file.aborted for file in arrival.files.created)
+        await receiver.stream(*chunks)
+    assert not receiver.loop.received
+    assert all(file.aborted for file in receiver.files.created)
 
 
-async def test_a_stream_that_breaks_while_its_file_is_created_leaves_no_file() -> None:
-    begun, broken = asyncio.Event(), asyncio.Event()
+async def test_cancel_during_file_creation_leaves_no_file() -> None:
+    started, cancelled = asyncio.Event(), asyncio.Event()
 
-    async def slowly(work: Callable[..., Any], *args: Any, **named: Any) -> Any:
-        begun.set()
-        await broken.wait()
-        return work(*args, **named)
+    async def run_after_cancel(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        started.set()
+        await cancelled.wait()
+        return function(*args, **kwargs)
 
-    arrival = SnapshotReceiver(slowly)
-    stream = asyncio.create_task(arrival.stream(encoded_state(4)))
-    await begun.wait()
+    receiver = SnapshotReceiver(run_after_cancel)
+    stream = asyncio.create_task(receiver.stream(encode_state(4)))
+    await started.wait()
     stream.cancel()
-    broken.set()
+    cancelled.set()
     with pytest.raises(asyncio.CancelledError):
         await stream
-    (file,) = arrival.files.created
+    (file,) = receiver.files.created
     assert file.aborted
 
 
@@ -137,35 +137,39 @@ class GatedTransport:
 
     def __init__(self) -> None:
         self.sending: list[InstallSnapshot] = []
-        self.may_end = asyncio.Event()
+        self.release = asyncio.Event()
 
     async def send(self, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]) -> None:
         self.sending.append(announcement)
         try:
-            await self.may_end.wait()
+            await self.release.wait()
         finally:
             self.sending.remove(announcement)
 
 
-async def test_a_new_stream_to_a_follower_ends_the_previous_one() -> None:
-    """Otherwise the end of the old stream would be taken for that of the new one."""
-    files, core, streams = MemorySnapshotStore(), RecordingLoop(), GatedTransport()
+async def test_new_stream_supersedes_previous_one_to_same_follower() -> None:
+    """Otherwise the old stream's result would be attributed to the new one."""
+    files = MemorySnapshotStore()
+    loop = RecordingLoop()
+    transport = GatedTransport()
     files.newest = Snapshot(4, 1, CONFIGURATION)
     files.published[files.newest] = b"state"
     applier = Applier(StateMachine(), ClusterClock(SystemClock()), (0, 0))
     snapshots = SnapshotManager(
-        cast("SnapshotFiles", files), streams, applier, core, NodeConfig(Path()), run_inline
+        cast("SnapshotFiles", files), transport, applier, loop, NodeConfig(Path()), run_inline
     )
-    unneeded, other, new = (
-        InstallSnapshot(1, to, term, files.newest) for to, term in ((3, 1), (2, 1), (3, 2))
-    )
-    snapshots.send(unneeded)
+    superseded = InstallSnapshot(1, 3, 1, files.newest)
+    other = InstallSnapshot(1, 2, 1, files.newest)
+    new = InstallSnapshot(1, 3, 2, files.newest)
+
+    snapshots.send(superseded)
     snapshots.send(other)
-    await eventually(lambda: streams.sending == [unneeded, other], 30, "both streams to begin")
+    await eventually(lambda: transport.sending == [superseded, other], 30, "both streams to begin")
     snapshots.send(new)
-    await eventually(lambda: streams.sending == [other, new], 5, "the new stream to replace the first one")
-    assert core.reports == []
-    streams.may_end.set()
-    await eventually(lambda: len(core.reports) == 2, 30, "the other streams to be reported")
-    assert sorted(core.reports) == [(2, True), (3, True)]
+    await eventually(lambda: transport.sending == [other, new], 5, "the new stream to replace the first one")
+    assert loop.reports == []
+
+    transport.release.set()
+    await eventually(lambda: len(loop.reports) == 2, 30, "the other streams to be reported")
+    assert sorted(loop.reports) == [(2, True), (3, True)]
     await snapshots.close()

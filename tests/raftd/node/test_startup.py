@@ -21,8 +21,8 @@ from tests.verification.sim.disk import SimulatedDisk
 CLUSTER = 0xC1
 STORE = 1
 BOOTSTRAP = Bootstrap(CLUSTER, 1, tuple(Member(f"n{i}", i, f"h:{i}") for i in (1, 2, 3)))
-FOUNDING = Entry(1, 1, EntryType.CONFIGURATION, encode_bootstrap(BOOTSTRAP))
-LATER = Configuration((1, 2, 4), (5,))
+BOOTSTRAP_ENTRY = Entry(1, 1, EntryType.CONFIGURATION, encode_bootstrap(BOOTSTRAP))
+SNAPSHOT_CONFIGURATION = Configuration((1, 2, 4), (5,))
 
 
 def open_directory(*entries: Entry) -> DataDirectory:
@@ -32,75 +32,79 @@ def open_directory(*entries: Entry) -> DataDirectory:
     return DataDirectory.open("/data", fs=disk)
 
 
-def with_snapshot(*, index: int = 4, removed: frozenset[int] = frozenset()) -> InitialState:
+def load_with_snapshot(*, index: int = 4, removed: frozenset[int] = frozenset()) -> InitialState:
     """Load a data directory. Its newest snapshot is named after ``index``, but contains the state after entry 4."""
     machine = StateMachine()
     machine.apply_bootstrap(1, BOOTSTRAP)
     for number in (2, 3, 4):
         machine.apply_noop(number)
     machine.state.removed_stores = removed
-    entries = [FOUNDING, *(Entry(2, number, EntryType.NORMAL, b"") for number in range(2, 7))]
+    entries = [BOOTSTRAP_ENTRY, *(Entry(2, number, EntryType.NORMAL, b"") for number in range(2, 7))]
     directory = open_directory(*entries)
-    writer = directory.snapshots.begin(index, 2, LATER, received=False)
-    for piece in encode_snapshot(machine.state.freeze()):
-        writer.write(piece)
+    writer = directory.snapshots.begin(index, 2, SNAPSHOT_CONFIGURATION, received=False)
+    for chunk in encode_snapshot(machine.state.freeze()):
+        writer.write(chunk)
     writer.finish()
     writer.publish()
     return load_initial_state(directory)
 
 
-def test_a_founder_starts_from_the_genesis_entry() -> None:
-    start = load_initial_state(open_directory(FOUNDING))
-    assert (start.applied, start.snapshot) == ((0, 0), None)
-    assert start.configuration == Configuration((1, 2, 3))
-    assert [member.name for member in start.members] == ["n1", "n2", "n3"]
+def test_initial_member_starts_from_bootstrap_entry() -> None:
+    initial = load_initial_state(open_directory(BOOTSTRAP_ENTRY))
+    assert (initial.applied, initial.snapshot) == ((0, 0), None)
+    assert initial.configuration == Configuration((1, 2, 3))
+    assert [member.name for member in initial.members] == ["n1", "n2", "n3"]
 
 
-def test_the_latest_incarnations_are_known_before_the_log_is_applied() -> None:
-    def registering(index: int, store_id: int, incarnation: int) -> Entry:
+def test_log_scan_finds_latest_incarnations() -> None:
+    def make_registration(index: int, store_id: int, incarnation: int) -> Entry:
         command = RegisterNode("n", store_id, incarnation, NodeRole.VOTER, 1, (), (), "h:1")
         return Entry(1, index, EntryType.NORMAL, encode_batch(Batch(Header(0, 0), (command,))))
 
     log = (
-        FOUNDING,
-        registering(2, 1, 3),
+        BOOTSTRAP_ENTRY,
+        make_registration(2, 1, 3),
         Entry(1, 3, EntryType.NORMAL, b""),
-        registering(4, 2, 5),
-        registering(5, 1, 2),
+        make_registration(4, 2, 5),
+        make_registration(5, 1, 2),
     )
     assert registered_incarnations(log) == {1: 3, 2: 5}
 
 
-def test_a_newer_format_stops_the_start_and_an_undecodable_entry_is_left_to_the_applier() -> None:
+def test_log_scan_rejects_newer_format() -> None:
     newer = encode_batch(Batch(Header(0, 0, FORMAT + 1), ()))
     with pytest.raises(IncompatibleVersion):
-        registered_incarnations([FOUNDING, Entry(1, 2, EntryType.NORMAL, newer)])
-    assert registered_incarnations([FOUNDING, Entry(1, 2, EntryType.NORMAL, b"\xff")]) == {}
+        registered_incarnations([BOOTSTRAP_ENTRY, Entry(1, 2, EntryType.NORMAL, newer)])
 
 
-def test_a_node_that_joins_starts_with_an_empty_state() -> None:
-    start = load_initial_state(open_directory())
-    assert (start.applied, start.configuration, start.members) == ((0, 0), Configuration(()), ())
+def test_log_scan_skips_undecodable_entry() -> None:
+    assert registered_incarnations([BOOTSTRAP_ENTRY, Entry(1, 2, EntryType.NORMAL, b"\xff")]) == {}
 
 
-def test_the_configuration_of_the_snapshot_replaces_that_of_the_founders() -> None:
-    start = with_snapshot()
-    assert start.configuration == LATER
-    assert start.applied == (4, 2)
-    assert start.state.applied_index == 4
-    assert isinstance(start.snapshot, Snapshot)
-    assert [member.store_id for member in start.members] == [1, 2, 3]
+def test_joining_node_starts_empty() -> None:
+    initial = load_initial_state(open_directory())
+    assert (initial.applied, initial.configuration, initial.members) == ((0, 0), Configuration(()), ())
 
 
-def test_a_snapshot_with_the_state_of_another_index_is_refused() -> None:
+def test_snapshot_configuration_overrides_bootstrap_entry() -> None:
+    initial = load_with_snapshot()
+    assert initial.configuration == SNAPSHOT_CONFIGURATION
+    assert initial.applied == (4, 2)
+    assert initial.state.applied_index == 4
+    assert isinstance(initial.snapshot, Snapshot)
+    assert [member.store_id for member in initial.members] == [1, 2, 3]
+
+
+def test_snapshot_with_mismatched_index_is_rejected() -> None:
     with pytest.raises(StorageError, match="contains the state after entry 4"):
-        with_snapshot(index=5)
+        load_with_snapshot(index=5)
 
 
-def test_a_removed_store_can_start_because_others_may_not_know_it() -> None:
-    assert with_snapshot(removed=frozenset({STORE})).state.removed_stores == {STORE}
+def test_removed_store_can_still_start() -> None:
+    """The other members may need it to learn about the removal."""
+    assert load_with_snapshot(removed=frozenset({STORE})).state.removed_stores == {STORE}
 
 
-def test_a_log_without_a_genesis_entry_is_refused() -> None:
+def test_log_without_bootstrap_entry_is_rejected() -> None:
     with pytest.raises(IncompatibleVersion):
         load_initial_state(open_directory(Entry(1, 1, EntryType.NORMAL, b"")))

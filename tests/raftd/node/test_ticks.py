@@ -15,7 +15,7 @@ TICK_MS = 1_000_000
 
 
 @pytest.mark.parametrize(
-    ("quiet", "ticks", "passed"),
+    ("quiet_ticks", "elapsed_ticks", "expected"),
     [
         (0, 0, ElapsedTicks(0, 0, 0)),
         (0, 2, ElapsedTicks(0, 2, 0)),
@@ -26,25 +26,26 @@ TICK_MS = 1_000_000
     ],
     ids=["none", "late", "stalled", "woken early", "slept as planned", "stalled while asleep"],
 )
-async def test_planned_sleep_counts_as_time_and_a_stall_does_not(
-    quiet: int, ticks: int, passed: ElapsedTicks
+async def test_planned_sleep_counts_as_ticks_but_stall_does_not(
+    quiet_ticks: int, elapsed_ticks: int, expected: ElapsedTicks
 ) -> None:
     clock = ShiftedClock()
-    counted = Ticker(clock, TICK_MS, lambda: None)
-    counted.schedule(quiet)
-    clock.shift_ms += ticks * TICK_MS
-    assert counted.advance() == passed
-    assert counted.advance() == ElapsedTicks(0, 0, 0)
-    counted.stop()
+    ticker = Ticker(clock, TICK_MS, lambda: None)
+    ticker.schedule(quiet_ticks)
+    clock.shift_ms += elapsed_ticks * TICK_MS
+    assert ticker.advance() == expected
+    assert ticker.advance() == ElapsedTicks(0, 0, 0)
+    ticker.stop()
 
 
-async def test_a_later_sleep_does_not_wake_the_loop_earlier() -> None:
-    clock, woken = ShiftedClock(), asyncio.Event()
-    ticks = Ticker(clock, 10, woken.set)
-    ticks.schedule(0)
-    ticks.schedule(TICK_MS)
-    await eventually(lambda: clock.monotonic_ms() > ticks.last_ms + 30, 10, "three ticks")
+async def test_rescheduling_replaces_previous_wakeup() -> None:
+    clock = ShiftedClock()
+    woken = asyncio.Event()
+    ticker = Ticker(clock, 10, woken.set)
+    ticker.schedule(0)
+    ticker.schedule(TICK_MS)
+    await eventually(lambda: clock.monotonic_ms() > ticker.last_ms + 30, 10, "three ticks")
     assert not woken.is_set()
-    ticks.schedule(0)
+    ticker.schedule(0)
     await asyncio.wait_for(woken.wait(), 10)
-    ticks.stop()
+    ticker.stop()

@@ -28,11 +28,11 @@ ATTEMPT = AttemptId(17, FencingToken(2, 5))
 
 
 async def rejection_code(
-    channel: grpc.aio.Channel, service: str, method: str, token: str, more: Metadata = ()
+    channel: grpc.aio.Channel, service: str, method: str, token: str, metadata: Metadata = ()
 ) -> str:
     """Send an empty request and return the access error code, or "" if the RPC was admitted."""
     call: Any = channel.stream_stream(f"/raftd.v2.{service}/{method}")(
-        metadata=(("authorization", f"Bearer {token}"), *more)
+        metadata=(("authorization", f"Bearer {token}"), *metadata)
     )
     with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the RPC was already rejected
         await call.write(b"")
@@ -41,7 +41,7 @@ async def rejection_code(
             continue
     # gRPC sometimes reports the failed write instead of the rejection, so retry.
     if await call.details() == WRITE_FAILED:
-        return await rejection_code(channel, service, method, token, more)
+        return await rejection_code(channel, service, method, token, metadata)
     if await call.code() in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED):
         return str(dict(await call.trailing_metadata())["raftd-error"])
     return ""

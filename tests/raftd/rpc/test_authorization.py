@@ -25,7 +25,8 @@ async def revoke_invitation(leader: ServedMember) -> None:
 
 
 async def error_code(call: Awaitable[object]) -> str:
-    return (await rpc_failure(call))[1]["raftd-error"]
+    _, trailing = await rpc_failure(call)
+    return trailing["raftd-error"]
 
 
 async def read_all(call: Any) -> None:
@@ -34,55 +35,60 @@ async def read_all(call: Any) -> None:
         pass
 
 
-def submission(request_id: str) -> pb.SubmitRequest:
+def make_request(request_id: str) -> pb.SubmitRequest:
     return pb.SubmitRequest(submissions=[pb.Submission(kind="noop", request_id=request_id)])
 
 
-async def test_a_request_that_is_held_back_until_after_uninvite_is_refused(tmp_path: Path) -> None:
+async def test_request_body_sent_after_revocation_is_rejected(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
         async with channel_to(leader.address, await invite(leader, role="operator")) as channel:
             call: Any = channel.stream_unary("/raftd.v2.Admin/TakeSnapshot")()
-            await SchedulerStub(channel).ListTasks(pb.ListTasksRequest())  # so the call above has begun
+            await SchedulerStub(channel).ListTasks(pb.ListTasksRequest())  # ensures that the RPC has started
             await revoke_invitation(leader)
             await call.write(b"")
             await call.done_writing()
             assert await error_code(call) == "unauthenticated"
 
 
-async def test_nothing_is_submitted_over_an_open_stream_after_uninvite(tmp_path: Path) -> None:
+async def test_open_stream_cannot_submit_after_revocation(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, _ = await ready(served)
         async with channel_to(leader.address, await invite(leader, role="submitter")) as channel:
             stream = Stream(SchedulerStub(channel).Run())
-            await stream.write(pb.RunRequest(correlation_id=1, submit=submission("a")))
+            await stream.write(pb.RunRequest(correlation_id=1, submit=make_request("a")))
             await stream.read()
+
             await revoke_invitation(leader)
             with pytest.raises(grpc.aio.AioRpcError):  # noqa:PT012  # the stream may have ended already
-                await stream.write(pb.RunRequest(correlation_id=2, submit=submission("b")))
+                await stream.write(pb.RunRequest(correlation_id=2, submit=make_request("b")))
                 await stream.read()
         assert len(leader.member.state.tasks) == 1
 
 
-async def test_a_follower_that_has_missed_the_withdrawal_changes_nothing(tmp_path: Path) -> None:
+async def test_follower_unaware_of_revocation_cannot_forward_writes(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
-        (leader, _), follower = await ready(served), await served.follower()
+        leader, _ = await ready(served)
+        follower = await served.follower()
         token = await invite(leader, role="submitter")
-        await eventually(lambda: follower.member.state.invitations, 20, "the follower knows it")
+        await eventually(lambda: follower.member.state.invitations, 20, "the invitation to replicate")
         async with channel_to(follower.address, token) as channel:
             stub = SchedulerStub(channel)
-            stream, watch = Stream(stub.Run()), stub.Watch(pb.WatchRequest(task_ids=["t99"]))
+            stream = Stream(stub.Run())
+            watch = stub.Watch(pb.WatchRequest(task_ids=["t99"]))
             await watch.read()
-            await stream.write(pb.RunRequest(correlation_id=1, submit=submission("a")))
+            await stream.write(pb.RunRequest(correlation_id=1, submit=make_request("a")))
             await stream.read()
+
             served.cluster.wire.isolate(follower.member.store_id)  # only Raft's messages are lost
             await revoke_invitation(leader)
-            await stream.write(pb.RunRequest(correlation_id=2, submit=submission("b")))
+            await stream.write(pb.RunRequest(correlation_id=2, submit=make_request("b")))
             assert (await stream.read()).responses[0].replies[0].error.code == "unauthenticated"
             assert await error_code(stub.Cancel(pb.CancelRequest(ids=["t1"]))) == "unauthenticated"
             assert follower.member.state.invitations
+
             served.cluster.wire.heal()
             assert await error_code(stub.GetTask(pb.GetTaskRequest(task_id="t1"))) == "unauthenticated"
-            assert await error_code(stream.read()) == "unauthenticated", "an idle stream ends, too"
+            assert await error_code(stream.read()) == "unauthenticated", "idle streams are closed too"
             assert await error_code(read_all(watch)) == "unauthenticated"
         assert len(leader.member.state.tasks) == 1

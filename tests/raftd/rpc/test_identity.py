@@ -40,23 +40,21 @@ async def idle_stream() -> AsyncIterator[bytes]:
     yield b""
 
 
-async def call(channel: grpc.aio.Channel, method: MethodDescriptor, metadata: Metadata) -> object:
+async def invoke(channel: grpc.aio.Channel, method: MethodDescriptor, metadata: Metadata) -> object:
     """Invoke a method with an empty request, or none if it takes a stream, and return the first response."""
     path = f"/{method.containing_service.full_name}/{method.name}"
     if method.client_streaming:
-        make: Any = channel.stream_stream if method.server_streaming else channel.stream_unary
+        make_callable: Any = channel.stream_stream if method.server_streaming else channel.stream_unary
         request: Any = idle_stream()
     else:
-        make = channel.unary_stream if method.server_streaming else channel.unary_unary
+        make_callable = channel.unary_stream if method.server_streaming else channel.unary_unary
         request = b""
-    started = make(path)(request, metadata=metadata, timeout=20)
-    return await (started.read() if method.server_streaming else started)
+    rpc = make_callable(path)(request, metadata=metadata, timeout=20)
+    return await (rpc.read() if method.server_streaming else rpc)
 
 
-async def test_every_rpc_refuses_nodes_that_do_not_belong_to_the_cluster(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    wrong = [
+async def test_every_rpc_rejects_wrong_identity(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    cases = [
         (peer_metadata(cluster=0xBAD), Code.PERMISSION_DENIED, WrongIdentity.code),
         (peer_metadata(receiver=9), Code.PERMISSION_DENIED, WrongIdentity.code),
         (peer_metadata(store_id=0), Code.PERMISSION_DENIED, WrongIdentity.code),
@@ -65,42 +63,47 @@ async def test_every_rpc_refuses_nodes_that_do_not_belong_to_the_cluster(
     ]
     host = make_host(tmp_path)
     host.stores.removed.add(7)
+
     async with serving(host), node_channel(N2, host.address) as channel:
-        for metadata, code, word in wrong:
+        for metadata, code, error_code in cases:
             for method in METHODS:
-                found, trailing = await rpc_failure(call(channel, method, metadata))
-                assert (found, trailing["raftd-error"]) == (code, word), method.full_name
-    loud = [record.levelno for record in caplog.records if record.name == "raftd.transport.admission"]
-    assert loud == [logging.ERROR] * len(wrong), "each refusal is logged once"
+                actual, trailing = await rpc_failure(invoke(channel, method, metadata))
+                assert (actual, trailing["raftd-error"]) == (code, error_code), method.full_name
+
+    levels = [record.levelno for record in caplog.records if record.name == "raftd.transport.admission"]
+    assert levels == [logging.ERROR] * len(cases), "each rejection is logged once"
 
 
-async def test_the_calls_of_raft_must_name_the_store_of_their_receiver(tmp_path: Path) -> None:
-    """Other calls can be meant for the leader, whichever node leads."""
+async def test_consensus_rpcs_require_receiver_store_id(tmp_path: Path) -> None:
+    """Other RPCs may be addressed to whichever node is the leader."""
     host = make_host(tmp_path)
     async with serving(host), node_channel(N2, host.address) as channel:
         await AdminStub(channel).NodeInfo(admin_pb2.NodeInfoRequest(), metadata=peer_metadata(receiver=0))
-        ask, request = ConsensusStub(channel).GetReadIndex, consensus_pb2.ReadIndexRequest()
-        await ask(request, metadata=peer_metadata())
-        _, trailing = await rpc_failure(ask(request, metadata=peer_metadata(receiver=0)))
+        get_read_index = ConsensusStub(channel).GetReadIndex
+        request = consensus_pb2.ReadIndexRequest()
+        await get_read_index(request, metadata=peer_metadata())
+        _, trailing = await rpc_failure(get_read_index(request, metadata=peer_metadata(receiver=0)))
         assert trailing["raftd-error"] == WrongIdentity.code
 
 
-async def test_a_client_of_a_removed_node_is_told_to_ask_another_node(
+async def test_removed_node_returns_unavailable_to_clients(
     tmp_path: Path,
 ) -> None:
     n1, n2 = make_host(tmp_path, 1), make_host(tmp_path, 2)
     n1.node.follow(1, leads=True)
     n2.node.follow(1)
     n1.stores.removed.add(2)
+
     async with serving(n1, n2), channel_to(n2.address) as channel:
         stub = SchedulerStub(channel)
-        for asked in (
+        for rpc in (
             stub.Submit(scheduler_pb2.SubmitRequest(), timeout=20),
             stub.Status(scheduler_pb2.StatusRequest(), timeout=20),
         ):
-            code, trailing = await rpc_failure(asked)
+            code, trailing = await rpc_failure(rpc)
             assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "unavailable")
         assert n1.scheduler.answered == 0
-        with pytest.raises(Unavailable, match="n1 rejects RPCs from n2") as caught:
+
+        with pytest.raises(Unavailable, match="n1 rejects RPCs from n2") as exc_info:
             await GrpcMemberClient(n2.caller, n2.others.get).read_index(1, 20.0)
-        assert type(caught.value) is Unavailable
+        assert type(exc_info.value) is Unavailable

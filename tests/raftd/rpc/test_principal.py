@@ -20,42 +20,38 @@ from tests.raftd.services.servers import CLUSTER, channel_to, empty_servicer, ma
 from tests.support.certificates import worker_node
 
 
-class Recorder(empty_servicer("Admin", AdminServicer)):  # type: ignore[misc]  # made at runtime
+class RecordingAdmin(empty_servicer("Admin", AdminServicer)):  # type: ignore[misc]  # dynamic base class
     """Records the principal of the latest RPC."""
 
-    caller: Principal | None = None
+    principal: Principal | None = None
 
     async def NodeInfo(self, request: pb.NodeInfoRequest, context: Context) -> pb.NodeInfoResponse:
-        self.caller = current_principal()
+        self.principal = current_principal()
         return pb.NodeInfoResponse()
 
 
-async def test_with_the_token_of_the_cluster_the_client_says_its_name(tmp_path: Path) -> None:
-    admin = Recorder()
+async def test_cluster_token_holder_chooses_name_but_not_role(tmp_path: Path) -> None:
+    admin = RecordingAdmin()
     host = make_host(tmp_path, admin=admin)
     metadata = ((USER_KEY, quote("ä" * 1000)), (PRINCIPAL_KEY, Principal(AccessRole.MEMBER).to_header()))
     async with serving(host), channel_to(host.address) as channel:
         await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
-    assert admin.caller is not None
-    assert replace(admin.caller, key="") == Principal(AccessRole.OPERATOR, "ä" * MAX_USER_CHARS)
+    assert admin.principal is not None
+    assert replace(admin.principal, key="") == Principal(AccessRole.OPERATOR, "ä" * MAX_USER_CHARS)
 
 
-async def test_only_a_member_can_pass_a_caller_on(tmp_path: Path) -> None:
-    passed_on = Principal(AccessRole.ATTEMPT, "t17", "änna", attempt=ATTEMPT)
-    nodes = (
-        (N2, passed_on),
-        (
-            worker_node(CLUSTER, 9, "w9"),
-            Principal(AccessRole.WORKER, invitation="0" * 32, node="w9", store_id=9),
-        ),
-    )
-    admin = Recorder()
+async def test_only_members_can_forward_a_principal(tmp_path: Path) -> None:
+    forwarded = Principal(AccessRole.ATTEMPT, "t17", "änna", attempt=ATTEMPT)
+    worker_principal = Principal(AccessRole.WORKER, invitation="0" * 32, node="w9", store_id=9)
+    cases = [(N2, forwarded), (worker_node(CLUSTER, 9, "w9"), worker_principal)]
+    admin = RecordingAdmin()
     host = make_host(tmp_path, admin=admin)
+
     async with serving(host):
-        for node, expected in nodes:
-            said = ((PRINCIPAL_KEY, passed_on.to_header()), (USER_KEY, "ben"))
+        for node, expected in cases:
+            claims = ((PRINCIPAL_KEY, forwarded.to_header()), (USER_KEY, "ben"))
             async with node_channel(node, host.address) as channel:
-                metadata = (*rpc_metadata(node, host.remote), *said)
+                metadata = (*rpc_metadata(node, host.remote), *claims)
                 await AdminStub(channel).NodeInfo(pb.NodeInfoRequest(), metadata=metadata)
-            assert admin.caller is not None
-            assert replace(admin.caller, key="") == expected
+            assert admin.principal is not None
+            assert replace(admin.principal, key="") == expected

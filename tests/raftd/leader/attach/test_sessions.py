@@ -242,7 +242,8 @@ async def test_progress_reports_are_limited_in_number_and_size() -> None:
         unknown_tokens = [FencingToken(9, number) for number in range(1000)]
         fractions = [math.nan, math.inf, -math.inf, 0.5]
         progress = [
-            AttemptProgress(t, fraction, "m" * 10_000) for t, fraction in zip(tokens, fractions, strict=True)
+            AttemptProgress(token, fraction, "m" * 10_000)
+            for token, fraction in zip(tokens, fractions, strict=True)
         ]
         progress += [AttemptProgress(token, 0.5, "") for token in unknown_tokens]
 
@@ -457,12 +458,12 @@ async def test_queued_messages_are_coalesced_in_order() -> None:
     # Columns: has welcome, renewal sequence, started tasks, number of stops.
     summaries = [
         (
-            m.welcome is not None,
-            m.renewal and m.renewal.sequence,
-            [assignment.task_id for assignment in m.start],
-            len(m.stop),
+            message.welcome is not None,
+            message.renewal and message.renewal.sequence,
+            [assignment.task_id for assignment in message.start],
+            len(message.stop),
         )
-        for m in messages
+        for message in messages
     ]
     assert summaries == [
         (True, 1, [1], 2),  # a start that follows a stop must not overtake it

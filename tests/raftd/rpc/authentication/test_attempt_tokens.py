@@ -23,12 +23,14 @@ from tests.raftctl.harness.node import Node
 from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support.certificates import client_tls_config
 
+MAC_CHARS = 32  # a token ends with its MAC in hex
+
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ThreadedCluster]:
-    with ThreadedCluster(3, slots=8) as made:
-        made.start_worker("w1")
-        yield made
+    with ThreadedCluster(3, slots=8) as cluster:
+        cluster.start_worker("w1")
+        yield cluster
 
 
 def start_task(cluster: ThreadedCluster, node: str) -> tuple[str, str]:
@@ -57,51 +59,64 @@ def accepting_nodes(cluster: ThreadedCluster, token: str) -> set[str]:
 
 
 @pytest.mark.parametrize("node", ["n2", "w1"])
-def test_a_token_is_valid_under_each_leader_until_its_attempt_ends(
-    cluster: ThreadedCluster, node: str
-) -> None:
+def test_token_survives_failover_and_expires_with_attempt(cluster: ThreadedCluster, node: str) -> None:
     task_id, token = start_task(cluster, node)
     assert accepting_nodes(cluster, token) == {"n1", "n2", "n3", node}
+
     cluster.lead("n3" if cluster.leader == "n1" else "n1")
     assert accepting_nodes(cluster, token) == {"n1", "n2", "n3", node}
     task = cluster.nodes[cluster.leader].member.state.tasks[int(task_id[1:])]
     session = cluster.nodes[cluster.leader].leadership.sessions.session(node)
     assert session is not None
     assert session.assignment(task).access_token == token, "the new leader can send it again"
+
     cluster.end(task_id)
     assert not accepting_nodes(cluster, token)
 
 
-def test_no_token_can_be_made_from_another_one_or_with_the_secret_of_a_worker(
+def test_token_cannot_be_forged_from_other_token_or_worker_secret(
     cluster: ThreadedCluster,
 ) -> None:
-    (_, own), (_, beside), (other_id, other) = (start_task(cluster, node) for node in ("w1", "w1", "n2"))
+    _, attacker_token = start_task(cluster, "w1")
+    _, same_node_token = start_task(cluster, "w1")
+    other_id, other_node_token = start_task(cluster, "n2")
     leader = cluster.nodes[cluster.leader]
     session = leader.leadership.sessions.session("w1")
     assert session is not None
-    with_own_secret = session.assignment(leader.member.state.tasks[int(other_id[1:])]).access_token
-    for token in (beside[:-32] + own[-32:], other[:-32] + own[-32:], with_own_secret):
+
+    mac = attacker_token[-MAC_CHARS:]
+    forgeries = [
+        same_node_token[:-MAC_CHARS] + mac,
+        other_node_token[:-MAC_CHARS] + mac,
+        session.assignment(leader.member.state.tasks[int(other_id[1:])]).access_token,  # uses w1's secret
+    ]
+    for token in forgeries:
         assert not accepting_nodes(cluster, token)
 
 
-def test_no_node_stores_a_token_or_a_secret(cluster: ThreadedCluster) -> None:
+def test_tokens_and_secrets_are_never_written_to_disk(cluster: ThreadedCluster) -> None:
     _, token = start_task(cluster, "n2")
     sessions = map(cluster.nodes[cluster.leader].leadership.sessions.session, cluster.nodes)
-    secrets = [bytes.fromhex(token[-32:]), *(one.hello.secret for one in sessions if one is not None)]
+    secrets = [bytes.fromhex(token[-MAC_CHARS:])]
+    secrets += [session.hello.secret for session in sessions if session is not None]
     stored = b"".join(path.read_bytes() for path in cluster.path.rglob("*") if path.is_file())
-    assert not [one for one in secrets if one in stored or one.hex().encode() in stored]
+    for secret in secrets:
+        assert secret not in stored
+        assert secret.hex().encode() not in stored
 
 
-async def test_a_node_with_an_old_log_waits_only_for_the_start_of_its_own_attempts() -> None:
-    """A task may call its node before the node has applied its start. A stranger must not cause such a wait."""
+async def test_lagging_node_uses_read_barrier_only_for_local_attempts() -> None:
+    """A task may call its node before the node has applied its start. A forged token must not cost a read."""
     world = SchedulerWorld(["n1"])
-    task_id, token_verifier, reads = world.submit(), new_token_verifier(b"secret"), 0
+    task_id = world.submit()
+    token_verifier = new_token_verifier(b"secret")
+    barrier_count = 0
     attempt = AttemptId(task_id, FencingToken(world.state.epoch, world.state.token_counter + 1))
     token = derive_token(b"secret", token_verifier, task_id, attempt.token)
 
     async def read_barrier(_: object) -> None:
-        nonlocal reads
-        reads += 1
+        nonlocal barrier_count
+        barrier_count += 1
         world.apply(Occupy(task_id, "n1", 1, 0, token_verifier=token_verifier))
 
     member = SimpleNamespace(
@@ -110,15 +125,15 @@ async def test_a_node_with_an_old_log_waits_only_for_the_start_of_its_own_attemp
         local=SimpleNamespace(name="n1"),
         forwarder=SimpleNamespace(read_barrier=read_barrier),
         node=SimpleNamespace(is_leader=False),
-        executor=SimpleNamespace(slots=SimpleNamespace(has_token=lambda _, shown: shown == token)),
+        executor=SimpleNamespace(slots=SimpleNamespace(has_token=lambda _, presented: presented == token)),
     )
-    callers = MemberVerifier(cast("Any", member))
+    verifier = MemberVerifier(cast("Any", member))
+
     with pytest.raises(NoLeader, match="does not know this attempt"):
-        await callers.authenticate_attempt(attempt, token[:-32] + "0" * 32)
-    assert await callers.authenticate_attempt(attempt, token) == await callers.authenticate_attempt(
-        attempt, token
-    )
+        await verifier.authenticate_attempt(attempt, token[:-MAC_CHARS] + "0" * MAC_CHARS)
+    principal = await verifier.authenticate_attempt(attempt, token)
+    assert await verifier.authenticate_attempt(attempt, token) == principal
     world.end(task_id)
     with pytest.raises(Unauthenticated, match="has expired"):
-        await callers.authenticate_attempt(attempt, token)
-    assert reads == 1
+        await verifier.authenticate_attempt(attempt, token)
+    assert barrier_count == 1
