@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Awaitable
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -26,7 +26,8 @@ from tests.support.certificates import TOKEN
 from tests.support.waiting import eventually
 
 SERVICES = ("raftd.v2.Scheduler", "raftd.v2.Admin", "raftd.v2.Blobs", "raftd.v2.Consensus")
-SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
+SERVING = health_pb2.HealthCheckResponse.SERVING
+NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
 
 def health_stub(channel: grpc.aio.Channel) -> Any:
@@ -34,12 +35,12 @@ def health_stub(channel: grpc.aio.Channel) -> Any:
     return health_pb2_grpc.HealthStub(channel)
 
 
-async def test_a_used_port_is_reported(tmp_path: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as other:
-        port = other.getsockname()[1]
-        with pytest.raises(ConfigError, match=f"port in use.*{port}") as caught:
+async def test_port_in_use_raises_config_error(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        with pytest.raises(ConfigError, match=f"port in use.*{port}") as exc_info:
             make_host(tmp_path, listen=f"127.0.0.1:{port}")
-    assert caught.value.hint
+    assert exc_info.value.hint
 
 
 async def test_two_servers_do_not_share_a_port(tmp_path: Path) -> None:
@@ -49,33 +50,29 @@ async def test_two_servers_do_not_share_a_port(tmp_path: Path) -> None:
             make_host(tmp_path, 2, listen=first.address)
 
 
-async def test_an_address_of_another_machine_is_refused(tmp_path: Path) -> None:
+async def test_non_local_listen_address_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"cannot listen on 192\.0\.2\.1:1"):
         make_host(tmp_path, listen="192.0.2.1:1")
 
 
-async def test_health_follows_the_leader(tmp_path: Path) -> None:
+async def test_scheduler_health_requires_known_leader(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
         stub = health_stub(channel)
 
-        async def is_now(service: str, status: int) -> bool:
-            answer = await stub.Check(health_pb2.HealthCheckRequest(service=service))
-            return bool(answer.status == status)
-
-        async def becomes(service: str, status: int) -> None:
-            def it_is() -> bool | Awaitable[bool]:
-                return is_now(service, status)
-
-            await eventually(it_is, 10, f"{service!r} is {status}")
+        async def has_status(service: str, status: int) -> bool:
+            response = await stub.Check(health_pb2.HealthCheckRequest(service=service))
+            return bool(response.status == status)
 
         for leader in (0, 7, 0, 1):
             host.node.follow(leader)
             expected = SERVING if leader else NOT_SERVING
             for service in ("", "raftd.v2.Scheduler"):
-                await becomes(service, expected)
+                await eventually(
+                    partial(has_status, service, expected), 10, f"the health of {service!r} to change"
+                )
             for service in SERVICES[1:]:
-                assert await is_now(service, SERVING)
+                assert await has_status(service, SERVING)
 
 
 async def test_reflection_lists_every_service(tmp_path: Path) -> None:
@@ -84,19 +81,19 @@ async def test_reflection_lists_every_service(tmp_path: Path) -> None:
         stub: Any = reflection_pb2_grpc.ServerReflectionStub(cast("Any", channel))
         call = stub.ServerReflectionInfo()
         await call.write(reflection_pb2.ServerReflectionRequest(list_services=""))
-        answer = await call.read()
-        listed = {service.name for service in answer.list_services_response.service}
-        assert {*SERVICES, "grpc.health.v1.Health"} <= listed
+        response = await call.read()
+        names = {service.name for service in response.list_services_response.service}
+        assert {*SERVICES, "grpc.health.v1.Health"} <= names
         await call.write(reflection_pb2.ServerReflectionRequest(file_containing_symbol="raftd.v2.Scheduler"))
         assert (await call.read()).file_descriptor_response.file_descriptor_proto
         await call.done_writing()
 
 
-@pytest.mark.parametrize("given", [None, "", "Bearer", "Bearer wrong", TOKEN, f"Basic {TOKEN}"])
-async def test_calls_without_the_token_are_refused(tmp_path: Path, given: str | None) -> None:
+@pytest.mark.parametrize("header", [None, "", "Bearer", "Bearer wrong", TOKEN, f"Basic {TOKEN}"])
+async def test_rpc_without_valid_token_is_rejected(tmp_path: Path, header: str | None) -> None:
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
-        metadata = () if given is None else (("authorization", given),)
+        metadata = () if header is None else (("authorization", header),)
         code, trailing = await rpc_failure(AdminStub(channel).NodeInfo(NodeInfoRequest(), metadata=metadata))
         assert code is grpc.StatusCode.UNAUTHENTICATED
         assert trailing["raftd-error"] == "unauthenticated"
@@ -104,14 +101,14 @@ async def test_calls_without_the_token_are_refused(tmp_path: Path, given: str | 
         assert (await rpc_failure(watch.read()))[0] is grpc.StatusCode.UNAUTHENTICATED
 
 
-async def test_a_call_without_a_token_is_refused_before_its_request_arrives(tmp_path: Path) -> None:
+async def test_unauthenticated_rpc_is_rejected_before_request_body(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
         call: Any = channel.stream_unary("/raftd.v2.Scheduler/Submit")()  # sends only the method
         assert (await rpc_failure(asyncio.wait_for(call, 20)))[0] is grpc.StatusCode.UNAUTHENTICATED
 
 
-async def test_streams_without_a_token_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_anonymous_streams_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(anonymous_limits, "MAX_OPEN_RPCS", 2)
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
@@ -126,34 +123,33 @@ async def test_streams_without_a_token_are_limited(tmp_path: Path, monkeypatch: 
         await watch(("authorization", f"Bearer {TOKEN}"))
         first.cancel()
 
-        def opened() -> bool | Awaitable[bool]:
-            async def opens() -> bool:
-                try:
-                    await watch()
-                except grpc.aio.AioRpcError:
-                    return False
-                return True
+        async def can_open_stream() -> bool:
+            try:
+                await watch()
+            except grpc.aio.AioRpcError:
+                return False
+            return True
 
-            return opens()
-
-        await eventually(opened, 20, "room for another stream")
+        await eventually(can_open_stream, 20, "capacity for another stream")
 
 
-async def test_few_checks_without_a_token_can_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pending_anonymous_health_checks_are_limited(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(anonymous_limits, "MAX_OPEN_RPCS", anonymous_limits.MAX_CONCURRENT_CHECKS + 1)
     monkeypatch.setattr(anonymous_limits, "REQUEST_TIMEOUT_S", 60)
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
         check: Any = channel.stream_unary("/grpc.health.v1.Health/Check")
         calls = [check() for _ in range(anonymous_limits.MAX_OPEN_RPCS + 1)]  # none of them sends its request
-        await eventually(lambda: any(call.done() for call in calls), 20, "a refusal")
+        await eventually(lambda: any(call.done() for call in calls), 20, "a rejection")
         assert [await call.code() for call in calls if call.done()] == [grpc.StatusCode.RESOURCE_EXHAUSTED]
         for call in calls:
             call.cancel()
 
 
 @pytest.mark.steady_time
-async def test_a_request_without_a_token_must_be_small_and_arrive_soon(
+async def test_anonymous_request_has_size_and_time_limits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(anonymous_limits, "REQUEST_TIMEOUT_S", 0.05)
@@ -161,11 +157,11 @@ async def test_a_request_without_a_token_must_be_small_and_arrive_soon(
     async with serving(host), channel_to(host.address, token="") as channel:
         large = health_pb2.HealthCheckRequest(service="s" * anonymous_limits.MAX_REQUEST_BYTES)
         assert (await rpc_failure(health_stub(channel).Check(large)))[1]["raftd-error"] == "payload_too_large"
-        never: Any = channel.stream_unary("/grpc.health.v1.Health/Check")()
-        assert (await rpc_failure(asyncio.wait_for(never, 20)))[0] is grpc.StatusCode.DEADLINE_EXCEEDED
+        stalled: Any = channel.stream_unary("/grpc.health.v1.Health/Check")()
+        assert (await rpc_failure(asyncio.wait_for(stalled, 20)))[0] is grpc.StatusCode.DEADLINE_EXCEEDED
 
 
-async def test_calls_with_the_token_are_accepted_and_health_checks_need_none(tmp_path: Path) -> None:
+async def test_valid_token_and_anonymous_health_check_are_accepted(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
         metadata = (("authorization", f"Bearer {TOKEN}"),)
@@ -176,7 +172,7 @@ async def test_calls_with_the_token_are_accepted_and_health_checks_need_none(tmp
 @pytest.mark.parametrize(
     "metadata", [peer_metadata(cluster=0xBAD), peer_metadata(receiver=9)], ids=["cluster", "store"]
 )
-async def test_a_call_for_another_store_is_refused(
+async def test_rpc_for_another_store_is_rejected(
     tmp_path: Path, metadata: tuple[tuple[str, str], ...]
 ) -> None:
     host = make_host(tmp_path)
@@ -185,27 +181,29 @@ async def test_a_call_for_another_store_is_refused(
         assert (code, trailing["raftd-error"]) == (grpc.StatusCode.PERMISSION_DENIED, "wrong_identity")
 
 
-async def test_cuts_affect_nodes_but_not_clients(tmp_path: Path) -> None:
+async def test_partition_blocks_peer_but_not_clients(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with (
         serving(host),
         node_channel(N2, host.address) as channel,
-        node_channel(N3, host.address) as of_n3,
-        channel_to(host.address) as of_client,
+        node_channel(N3, host.address) as n3_channel,
+        channel_to(host.address) as client_channel,
     ):
         admin = AdminStub(channel)
         await admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata())
-        for cut in (("n2", "n1"), ("n1", "n2")):
-            host.faults.change([cut], [], heal=True)
+
+        for link in (("n2", "n1"), ("n1", "n2")):
+            host.faults.change([link], [], heal=True)
             code, trailing = await rpc_failure(admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata()))
             assert (code, trailing["raftd-error"]) == (grpc.StatusCode.UNAVAILABLE, "peer_unreachable")
-            await AdminStub(of_client).NodeInfo(NodeInfoRequest())
-            await AdminStub(of_n3).NodeInfo(NodeInfoRequest(), metadata=peer_metadata("n3", 3))
+            await AdminStub(client_channel).NodeInfo(NodeInfoRequest())
+            await AdminStub(n3_channel).NodeInfo(NodeInfoRequest(), metadata=peer_metadata("n3", 3))
+
         host.faults.change([], [], heal=True)
         await admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata())
 
 
-async def test_a_call_is_executed_if_only_its_answer_is_cut(tmp_path: Path) -> None:
+async def test_rpc_executes_if_only_response_path_is_blocked(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     host.node.follow(1, leads=True)
     async with serving(host), node_channel(N2, host.address) as channel:
@@ -213,12 +211,13 @@ async def test_a_call_is_executed_if_only_its_answer_is_cut(tmp_path: Path) -> N
         host.faults.change([("n2", "n1")], [], heal=True)
         await rpc_failure(submit(scheduler_pb2.SubmitRequest(), metadata=peer_metadata()))
         assert host.scheduler.answered == 0
+
         host.faults.change([("n1", "n2")], [], heal=True)
         await rpc_failure(submit(scheduler_pb2.SubmitRequest(), metadata=peer_metadata()))
         assert host.scheduler.answered == 1
 
 
-async def test_a_cut_ends_streams_of_peers_in_both_directions(tmp_path: Path) -> None:
+async def test_partition_aborts_upload_and_download_streams(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with serving(host), node_channel(N2, host.address) as channel:
         host.scheduler.hold.clear()
@@ -227,6 +226,7 @@ async def test_a_cut_ends_streams_of_peers_in_both_directions(tmp_path: Path) ->
         put = BlobsStub(channel).Put(metadata=peer_metadata())
         await put.write(blobs_pb2.PutRequest())
         await eventually(lambda: host.blobs.frame_count, 10, "the first frame")
+
         host.faults.change([("n1", "n2"), ("n2", "n1")], [], heal=True)
         host.scheduler.hold.set()
         assert (await rpc_failure(watch.read()))[1]["raftd-error"] == "peer_unreachable"

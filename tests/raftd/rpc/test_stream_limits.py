@@ -22,7 +22,7 @@ from tests.support.certificates import get_signer
 from tests.support.logs_rpc import logs_request
 from tests.support.waiting import eventually
 
-LARGE = 200_000
+LARGE_BYTES = 200_000
 """More than gRPC sends to a client that does not read."""
 
 
@@ -30,52 +30,54 @@ class WriteObserver:
     """Observes the writes on all streams.
 
     Attributes:
-        waiting: the number of large writes that have started but not completed or been rejected.
-        done: the large messages written.
+        pending: the number of large writes that have started but not completed or been rejected.
+        completed: the large messages written.
     """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.waiting = 0
-        self.done: list[Any] = []
+        self.pending = 0
+        self.completed: list[Any] = []
         write = stream_limits.MeteredStream.write
 
-        async def seen(stream: stream_limits.MeteredStream, message: Any) -> None:
-            is_large = message.ByteSize() >= LARGE
-            self.waiting += is_large
+        async def observed_write(stream: stream_limits.MeteredStream, message: Any) -> None:
+            if message.ByteSize() < LARGE_BYTES:
+                await write(stream, message)
+                return
+            self.pending += 1
             try:
                 await write(stream, message)
             finally:
-                self.waiting -= is_large
-            self.done += [message] * is_large
+                self.pending -= 1
+            self.completed.append(message)
 
-        monkeypatch.setattr(stream_limits.MeteredStream, "write", seen)
+        monkeypatch.setattr(stream_limits.MeteredStream, "write", observed_write)
 
 
 @pytest.fixture
 def writes(monkeypatch: pytest.MonkeyPatch) -> WriteObserver:
-    monkeypatch.setattr("raftd.base.frame_size.MIN_FRAME_BYTES", LARGE)  # a file is then one message
+    monkeypatch.setattr("raftd.base.frame_size.MIN_FRAME_BYTES", LARGE_BYTES)  # a file is then one message
     return WriteObserver(monkeypatch)
 
 
 @pytest.fixture
 def cluster() -> Iterator[ThreadedCluster]:
     """Return a cluster with many large changes, in which anna's task t1 is running with a lot of output."""
-    with ThreadedCluster(1) as made:
-        made.submit(owner="anna")
-        made.write("t1", bytes(LARGE))
-        made.submit(5, owner="anna", args=("x" * (LARGE // 5),))
-        yield made
+    with ThreadedCluster(1) as cluster:
+        cluster.submit(owner="anna")
+        cluster.write("t1", bytes(LARGE_BYTES))
+        cluster.submit(5, owner="anna", args=("x" * (LARGE_BYTES // 5),))
+        yield cluster
 
 
 def allow_one_large_message(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("MAX_UNREAD_BYTES", "MAX_UNREAD_DATA_BYTES"):
-        monkeypatch.setattr(stream_limits, name, 2 * LARGE)
+        monkeypatch.setattr(stream_limits, name, 2 * LARGE_BYTES)
 
 
 @asynccontextmanager
 async def stream_opener(cluster: ThreadedCluster, kind: str) -> AsyncIterator[Callable[[str], Any]]:
     """Yield a function that takes a token and opens a stream containing a large message."""
-    digest = cluster.put_blob(bytes(LARGE))
+    digest = cluster.put_blob(bytes(LARGE_BYTES))
     options = [("grpc.ssl_target_name_override", cluster_name(CLUSTER_ID)), ("grpc.http2.bdp_probe", 0)]
     credentials = grpc.ssl_channel_credentials(get_signer(CLUSTER_ID).certificate)
     async with grpc.aio.secure_channel(cluster.nodes["n1"].address, credentials, options) as channel:
@@ -88,10 +90,10 @@ async def stream_opener(cluster: ThreadedCluster, kind: str) -> AsyncIterator[Ca
         yield lambda token: method(request, metadata=(("authorization", f"Bearer {token}"),))
 
 
-async def outcome(call: Any) -> str:
+async def read_outcome(call: Any) -> str:
     """Read a stream up to its large message. Return the error code, or ``read``."""
     try:
-        while (await call.read()).ByteSize() < LARGE:
+        while (await call.read()).ByteSize() < LARGE_BYTES:
             pass
     except grpc.aio.AioRpcError as error:
         return str(error.trailing_metadata()["raftd-error"])
@@ -99,53 +101,65 @@ async def outcome(call: Any) -> str:
 
 
 @pytest.mark.parametrize("kind", ["events", "output", "file"])
-async def test_unread_bytes_count_for_their_owner_until_they_are_read_or_dropped(
+async def test_unread_bytes_are_charged_to_owner_until_released(
     cluster: ThreadedCluster, writes: WriteObserver, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     allow_one_large_message(monkeypatch)
-    anna, olga = cluster.invite("anna", "submitter").token, cluster.invite("olga", "operator").token
+    anna = cluster.invite("anna", "submitter").token
+    olga = cluster.invite("olga", "operator").token
     attempt = cluster.start("t1").credentials["RAFTCTL_TOKEN"]
     async with stream_opener(cluster, kind) as open_stream:
+        # A stalled stream uses up the budget that anna shares with her task.
         stalled = open_stream(anna)
-        await eventually(lambda: writes.waiting == 1, 30, "the write waits")
-        outcomes = [await outcome(open_stream(token)) for token in (anna, attempt, olga)]
+        await eventually(lambda: writes.pending == 1, 30, "a blocked write")
+        outcomes = [await read_outcome(open_stream(token)) for token in (anna, attempt, olga)]
         assert outcomes == ["unavailable", "unavailable", "read"]
-        assert await outcome(stalled) == "read"
-        await eventually(lambda: not writes.waiting, 30, "the write has completed")
+
+        # Reading the stream releases the budget.
+        assert await read_outcome(stalled) == "read"
+        await eventually(lambda: not writes.pending, 30, "the write to complete")
         dropped = open_stream(attempt)
-        await eventually(lambda: writes.waiting == 1, 30, "the read stream counts nothing")
+        await eventually(lambda: writes.pending == 1, 30, "a blocked write")
+
+        # So does cancelling it.
         dropped.cancel()
-        while await outcome(open_stream(anna)) != "read":
+        while await read_outcome(open_stream(anna)) != "read":
             pass
 
 
-async def test_200_slow_readers_of_output_fit(cluster: ThreadedCluster, writes: WriteObserver) -> None:
-    cluster.write("t1", bytes(LARGE))
+async def test_default_limit_allows_200_slow_output_readers(
+    cluster: ThreadedCluster, writes: WriteObserver
+) -> None:
+    cluster.write("t1", bytes(LARGE_BYTES))
     anna = cluster.invite("anna", "submitter").token
     async with stream_opener(cluster, "output") as open_stream:
         calls = [open_stream(anna) for _ in range(200)]
-        await eventually(lambda: writes.waiting == 200, 30, "all writes wait")
-        assert {await outcome(call) for call in calls} == {"read"}
+        await eventually(lambda: writes.pending == 200, 30, "all writes to block")
+        assert {await read_outcome(call) for call in calls} == {"read"}
 
 
 @pytest.mark.parametrize("kind", ["events", "output"])
-async def test_an_idle_stream_does_not_keep_its_last_message(
+async def test_idle_stream_releases_its_last_message(
     cluster: ThreadedCluster, writes: WriteObserver, kind: str
 ) -> None:
     async with stream_opener(cluster, kind) as open_stream:
         call = open_stream(cluster.endpoints.token)
-        assert await outcome(call) == "read"
+        assert await read_outcome(call) == "read"
         # The two references are the list and the argument.
-        await eventually(lambda: writes.done and sys.getrefcount(writes.done[0]) == 2, 30, "it is freed")
+        await eventually(
+            lambda: writes.completed and sys.getrefcount(writes.completed[0]) == 2,
+            30,
+            "the message to be freed",
+        )
         assert not call.done()
 
 
-async def test_a_run_stream_ends_with_a_retryable_error(
+async def test_run_stream_over_limit_fails_with_retryable_error(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stream_limits, "MAX_UNREAD_DATA_BYTES", LARGE)
-    cluster.end("t1", inline=bytes(LARGE))
+    monkeypatch.setattr(stream_limits, "MAX_UNREAD_DATA_BYTES", LARGE_BYTES)
+    cluster.end("t1", inline=bytes(LARGE_BYTES))
     async with channel_to(cluster.nodes["n1"].address, cluster.endpoints.token, CLUSTER_ID) as channel:
         call = SchedulerStub(channel).Run()
         await call.write(pb.RunRequest(wait_for=["t1"]))
-        assert await outcome(call) == "unavailable"
+        assert await read_outcome(call) == "unavailable"

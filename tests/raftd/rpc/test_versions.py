@@ -15,37 +15,39 @@ from raftd.rpc.grpc_status import check_unknown_fields
 from raftd.transport.channels import VERSION_KEY, Metadata
 from tests.raftd.services.servers import channel_to, make_host, rpc_failure, serving
 
-LATER: Metadata = ((VERSION_KEY, "12.3.4"),)
-LATER_FIELD = b"\xc0\x3e\x01"  # field 1000 with the value 1
+NEWER_VERSION: Metadata = ((VERSION_KEY, "12.3.4"),)
+UNKNOWN_FIELD = b"\xc0\x3e\x01"  # field 1000 with the value 1
 
 
-def start(channel: grpc.aio.Channel, method: str, request: bytes, metadata: Metadata) -> Any:
-    ask: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(f"/raftd.v2.Scheduler/{method}")
-    return ask(request, metadata=metadata, timeout=20)
+def start_rpc(channel: grpc.aio.Channel, method: str, request: bytes, metadata: Metadata) -> Any:
+    rpc: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(f"/raftd.v2.Scheduler/{method}")
+    return rpc(request, metadata=metadata, timeout=20)
 
 
-async def details(channel: grpc.aio.Channel, method: str, request: bytes, metadata: Metadata) -> str:
+async def expect_version_error(
+    channel: grpc.aio.Channel, method: str, request: bytes, metadata: Metadata
+) -> str:
     """Assert that an RPC is rejected for a version mismatch, and return the error message."""
-    call = start(channel, method, request, metadata)
-    code, pairs = await rpc_failure(call)
-    assert (code, pairs["raftd-error"]) == (grpc.StatusCode.UNIMPLEMENTED, "incompatible_version")
-    assert pairs["raftd-hint"]
+    call = start_rpc(channel, method, request, metadata)
+    code, trailers = await rpc_failure(call)
+    assert (code, trailers["raftd-error"]) == (grpc.StatusCode.UNIMPLEMENTED, "incompatible_version")
+    assert trailers["raftd-hint"]
     return str(await call.details())
 
 
-async def test_errors_of_unknown_requests_name_both_versions(tmp_path: Path) -> None:
+async def test_unknown_rpc_or_field_error_names_both_versions(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address) as channel:
-        unknown = await details(channel, "DoSomethingNew", b"", LATER)
+        unknown = await expect_version_error(channel, "DoSomethingNew", b"", NEWER_VERSION)
         assert unknown == (
             f"this node runs raftd {__version__}, which does not support RPC DoSomethingNew of version 12.3.4"
         )
-        option = await details(channel, "Submit", LATER_FIELD, LATER)
+        option = await expect_version_error(channel, "Submit", UNKNOWN_FIELD, NEWER_VERSION)
         assert option == (
             f"this node runs raftd {__version__}, which does not support an option sent by version 12.3.4"
         )
-        code, _ = await rpc_failure(start(channel, "Submit", b"", LATER))
-        assert code is grpc.StatusCode.UNAVAILABLE, "without a leader, that is the answer to a valid request"
+        code, _ = await rpc_failure(start_rpc(channel, "Submit", b"", NEWER_VERSION))
+        assert code is grpc.StatusCode.UNAVAILABLE, "a compatible request fails only for lack of a leader"
 
 
 async def test_rpc_from_0_5_0_is_rejected_without_being_decoded(tmp_path: Path) -> None:
@@ -60,9 +62,9 @@ async def test_rpc_from_0_5_0_is_rejected_without_being_decoded(tmp_path: Path) 
     assert __version__ in message
 
 
-def test_a_new_option_in_a_part_of_a_request_is_found() -> None:
-    part = Submission.FromString(Submission(request_id="a").SerializeToString() + LATER_FIELD)
-    request = SubmitRequest(submissions=[part])
+def test_nested_unknown_field_is_rejected_only_from_other_versions() -> None:
+    submission = Submission.FromString(Submission(request_id="a").SerializeToString() + UNKNOWN_FIELD)
+    request = SubmitRequest(submissions=[submission])
     check_unknown_fields(request, __version__)
     check_unknown_fields(request, "")
     with pytest.raises(IncompatibleVersion):

@@ -32,6 +32,8 @@ CLUSTER = 0xC1
 NOW = datetime.now(UTC)
 MEMBER = CertificateSubject(0x1A, CLUSTER)
 WORKER = CertificateSubject(0x2B)
+MEMBER_NAME = store_name(MEMBER.store_id)
+WORKER_NAME = store_name(WORKER.store_id)
 
 
 class Node:
@@ -41,14 +43,14 @@ class Node:
         self,
         path: Path,
         signer: Signer,
-        owner: CertificateSubject,
+        subject: CertificateSubject,
         trusted: bytes = b"",
         now: datetime = NOW,
         lifetime: timedelta | None = None,
     ) -> None:
         path.mkdir()
         self.key = create_key()
-        self.certificate = issue(signer, public_key(self.key), owner, now, lifetime)
+        self.certificate = issue(signer, public_key(self.key), subject, now, lifetime)
         self.trusted = trusted or signer.certificate
         self.path = path
         write_certificate(RealFileSystem(), str(path), self.key, self.certificate, self.trusted)
@@ -61,131 +63,137 @@ class Node:
         return context
 
 
-def connect(client: Node, server: Node, name: str) -> tuple[CertificateSubject, CertificateSubject]:
+def handshake(client: Node, server: Node, name: str) -> tuple[CertificateSubject, CertificateSubject]:
     """Perform an in-memory TLS handshake, and return the peer subjects that the server and the client see."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = (
-        client.context(server=False).wrap_bio(to_client, to_server, server_hostname=name),
-        server.context(server=True).wrap_bio(to_server, to_client, server_side=True),
-    )
-    waiting = list(ends)
+    client_socket = client.context(server=False).wrap_bio(to_client, to_server, server_hostname=name)
+    server_socket = server.context(server=True).wrap_bio(to_server, to_client, server_side=True)
+    pending = [client_socket, server_socket]
     for _ in range(10):
-        for end in list(waiting):
+        for sock in list(pending):
             try:
-                end.do_handshake()
-                waiting.remove(end)
+                sock.do_handshake()
+                pending.remove(sock)
             except ssl.SSLWantReadError:
-                pass  # it waits for the other end
-    assert not waiting
-    client_seen, server_seen = (parse_subject(alt_names(end.getpeercert())) for end in reversed(ends))
-    return client_seen, server_seen
+                pass  # needs data from the peer
+    assert not pending
+    client_subject = parse_subject(alt_names(server_socket.getpeercert()))
+    server_subject = parse_subject(alt_names(client_socket.getpeercert()))
+    return client_subject, server_subject
 
 
 def alt_names(certificate: Any) -> list[bytes]:
     return [name.encode() for _, name in certificate["subjectAltName"]]
 
 
-def test_nodes_know_each_other_by_their_certificates(tmp_path: Path) -> None:
+def test_mutual_tls_identifies_both_nodes(tmp_path: Path) -> None:
     signer = create_signer(CLUSTER)
     member, worker = Node(tmp_path / "m", signer, MEMBER), Node(tmp_path / "w", signer, WORKER)
-    assert connect(worker, member, store_name(0x1A)) == (WORKER, MEMBER)
-    assert connect(member, worker, store_name(0x2B)) == (MEMBER, WORKER)
+    assert handshake(worker, member, MEMBER_NAME) == (WORKER, MEMBER)
+    assert handshake(member, worker, WORKER_NAME) == (MEMBER, WORKER)
 
 
-def test_a_client_that_knows_only_an_address_accepts_members_and_no_workers(tmp_path: Path) -> None:
+def test_cluster_name_matches_members_but_not_workers(tmp_path: Path) -> None:
     signer = create_signer(CLUSTER)
     member, worker = Node(tmp_path / "m", signer, MEMBER), Node(tmp_path / "w", signer, WORKER)
-    assert connect(worker, member, cluster_name(CLUSTER)) == (WORKER, MEMBER)
-    for name in (cluster_name(CLUSTER), store_name(0x1A)):
+    assert handshake(worker, member, cluster_name(CLUSTER)) == (WORKER, MEMBER)
+    for name in (cluster_name(CLUSTER), MEMBER_NAME):
         with pytest.raises(ssl.SSLCertVerificationError, match="Hostname mismatch"):
-            connect(member, worker, name)
+            handshake(member, worker, name)
 
 
-def test_certificates_of_other_clusters_and_of_nodes_are_refused(tmp_path: Path) -> None:
+def test_certificate_not_signed_by_cluster_ca_is_rejected(tmp_path: Path) -> None:
     ours, theirs = create_signer(CLUSTER), create_signer(CLUSTER)
     member = Node(tmp_path / "m", ours, MEMBER)
     with pytest.raises(ssl.SSLCertVerificationError, match="certificate verify failed"):
-        connect(member, Node(tmp_path / "stranger", theirs, WORKER), store_name(0x2B))
+        handshake(member, Node(tmp_path / "foreign", theirs, WORKER), WORKER_NAME)
+
+    # A node's own key cannot act as an intermediate CA.
     forged = Node(tmp_path / "forged", Signer(member.key, member.certificate), WORKER)
     (forged.path / CERTIFICATE_FILE).write_bytes(forged.key + forged.certificate + member.certificate)
     with pytest.raises(ssl.SSLCertVerificationError, match="invalid CA certificate"):
-        connect(member, forged, store_name(0x2B))
+        handshake(member, forged, WORKER_NAME)
 
 
 @pytest.mark.parametrize("new_first", [True, False])
-def test_the_signing_key_can_be_replaced(tmp_path: Path, new_first: bool) -> None:
+def test_old_and_new_signing_keys_interoperate_during_rotation(tmp_path: Path, new_first: bool) -> None:
     old, new = create_signer(CLUSTER), create_signer(CLUSTER)
-    both = new.certificate + old.certificate if new_first else old.certificate + new.certificate
-    before, after = Node(tmp_path / "m", old, MEMBER, both), Node(tmp_path / "w", new, WORKER, both)
-    assert connect(before, after, store_name(0x2B)) == (MEMBER, WORKER)
-    assert connect(after, before, store_name(0x1A)) == (WORKER, MEMBER)
+    trusted = new.certificate + old.certificate if new_first else old.certificate + new.certificate
+    old_node, new_node = (
+        Node(tmp_path / "m", old, MEMBER, trusted),
+        Node(tmp_path / "w", new, WORKER, trusted),
+    )
+    assert handshake(old_node, new_node, WORKER_NAME) == (MEMBER, WORKER)
+    assert handshake(new_node, old_node, MEMBER_NAME) == (WORKER, MEMBER)
 
 
-def combine_signers(*keys: Signer) -> Signer:
-    return Signer(b"".join(one.key for one in keys), b"".join(one.certificate for one in keys))
-
-
-def test_a_member_follows_the_keys_in_the_log_and_never_goes_back() -> None:
-    steps = [old := create_signer(CLUSTER)]
-    for _ in range(2):
-        new = create_signer(CLUSTER, old.certificate)
-        steps += [combine_signers(old, new), combine_signers(new, old), old := new]
-    for at, own in enumerate(steps):
-        for earlier in steps[:at]:  # the member applies old entries, and even has their keys
-            assert select_keys(list(earlier.keys), own, earlier) == own
-        for later in steps[at:]:
-            assert select_keys(list(later.keys), own, later) == later
-        assert select_keys((), own, steps[-1]) == own
-    assert select_keys(list(steps[1].keys), steps[0]) == steps[0], "it has not received the new key yet"
-
-
-def test_a_certificate_in_the_log_is_not_accepted_with_another_private_key() -> None:
-    old = create_signer(CLUSTER)
-    new = create_signer(CLUSTER, old.certificate)
-    assert (
-        select_keys(list(combine_signers(old, new).keys), old, Signer(create_key(), new.certificate)) == old
+def combine_signers(*signers: Signer) -> Signer:
+    return Signer(
+        b"".join(signer.key for signer in signers), b"".join(signer.certificate for signer in signers)
     )
 
 
-def test_only_the_signature_shows_which_key_has_made_a_certificate() -> None:
+def test_key_selection_follows_rotation_and_never_regresses() -> None:
+    # Two rotations, each in three steps: trust the new key, sign with it, drop the old key.
+    old = create_signer(CLUSTER)
+    steps = [old]
+    for _ in range(2):
+        new = create_signer(CLUSTER, old.certificate)
+        steps += [combine_signers(old, new), combine_signers(new, old), new]
+        old = new
+
+    for position, current in enumerate(steps):
+        for earlier in steps[:position]:  # the member applies old entries, and even has their keys
+            assert select_keys(list(earlier.keys), current, earlier) == current
+        for later in steps[position:]:
+            assert select_keys(list(later.keys), current, later) == later
+        assert select_keys((), current, steps[-1]) == current
+    assert select_keys(list(steps[1].keys), steps[0]) == steps[0], "the new private key is missing"
+
+
+def test_key_selection_ignores_mismatched_private_key() -> None:
+    old = create_signer(CLUSTER)
+    new = create_signer(CLUSTER, old.certificate)
+    mismatched = Signer(create_key(), new.certificate)
+    assert select_keys(list(combine_signers(old, new).keys), old, mismatched) == old
+
+
+def test_issuer_is_determined_by_signature() -> None:
     old, new = create_signer(CLUSTER), create_signer(CLUSTER)
     forged = issue(Signer(old.key, new.certificate), public_key(create_key()), MEMBER, NOW)
     assert issuer_key_id(forged, new.certificate + old.certificate) == key_id(old.certificate)
     assert not issuer_key_id(forged, new.certificate)
 
 
-def test_a_certificate_is_valid_an_hour_before_it_is_issued_and_ends(tmp_path: Path) -> None:
+def test_validity_period_allows_one_hour_of_clock_skew(tmp_path: Path) -> None:
     signer = create_signer(CLUSTER)
     member = Node(tmp_path / "m", signer, MEMBER)
     fast_clock = Node(tmp_path / "fast", signer, WORKER, now=NOW + timedelta(minutes=59))
-    assert connect(member, fast_clock, store_name(0x2B)) == (MEMBER, WORKER)
+    assert handshake(member, fast_clock, WORKER_NAME) == (MEMBER, WORKER)
     with pytest.raises(ssl.SSLCertVerificationError, match="not yet valid"):
-        connect(
-            member, Node(tmp_path / "early", signer, WORKER, now=NOW + timedelta(hours=2)), store_name(0x2B)
-        )
+        handshake(member, Node(tmp_path / "early", signer, WORKER, now=NOW + timedelta(hours=2)), WORKER_NAME)
     with pytest.raises(ssl.SSLCertVerificationError, match="expired"):
-        connect(
-            member, Node(tmp_path / "late", signer, WORKER, now=NOW - timedelta(days=2)), store_name(0x2B)
-        )
+        handshake(member, Node(tmp_path / "late", signer, WORKER, now=NOW - timedelta(days=2)), WORKER_NAME)
 
 
-async def test_grpc_accepts_the_certificates_and_names_the_caller(tmp_path: Path) -> None:
+async def test_grpc_exposes_client_certificate_subject(tmp_path: Path) -> None:
     signer = create_signer(CLUSTER)
     member, worker = Node(tmp_path / "m", signer, MEMBER), Node(tmp_path / "w", signer, WORKER)
 
-    async def answer(_: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
+    async def handle(_: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
         names = context.auth_context()["x509_subject_alternative_name"]
         return f"{parse_subject(names).store_id:x}".encode()
 
     server = grpc.aio.server()
-    method: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_unary_rpc_method_handler(answer)
+    method: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_unary_rpc_method_handler(handle)
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test", {"Name": method}),))
-    accepts = grpc.ssl_server_credentials([(member.key, member.certificate)], member.trusted, True)
-    port = server.add_secure_port("127.0.0.1:0", accepts)
+    server_credentials = grpc.ssl_server_credentials([(member.key, member.certificate)], member.trusted, True)
+    port = server.add_secure_port("127.0.0.1:0", server_credentials)
     await server.start()
-    shows = grpc.ssl_channel_credentials(worker.trusted, worker.key, worker.certificate)
-    options = [("grpc.ssl_target_name_override", store_name(0x1A))]
-    async with grpc.aio.secure_channel(f"127.0.0.1:{port}", shows, options) as channel:
+
+    client_credentials = grpc.ssl_channel_credentials(worker.trusted, worker.key, worker.certificate)
+    options = [("grpc.ssl_target_name_override", MEMBER_NAME)]
+    async with grpc.aio.secure_channel(f"127.0.0.1:{port}", client_credentials, options) as channel:
         call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/test/Name")
         reply = await call(b"", timeout=20)
     await server.stop(None)
@@ -193,21 +201,28 @@ async def test_grpc_accepts_the_certificates_and_names_the_caller(tmp_path: Path
 
 
 @pytest.mark.parametrize(
-    ("owner", "length"),
+    ("subject", "lifetime"),
     [(MEMBER, timedelta(days=365)), (WORKER, timedelta(days=1)), (WORKER, timedelta(seconds=20))],
 )
-def test_a_certificate_is_renewed_after_a_twelfth_of_its_time(
-    owner: CertificateSubject, length: timedelta
-) -> None:
+def test_renewal_and_expiry_thresholds(subject: CertificateSubject, lifetime: timedelta) -> None:
     now = NOW.replace(microsecond=0)
-    given = length if length < timedelta(days=1) else None
-    found = read_validity(issue(create_signer(CLUSTER), public_key(create_key()), owner, now, given))
-    assert (found.issued, found.expires) == (now, now + length)
-    moment = timedelta(milliseconds=1)
-    assert [found.needs_renewal(now + length / 12 + by) for by in (-moment, moment)] == [False, True]
-    assert [found.is_overdue(now + length / 2 + by) for by in (-moment, moment)] == [False, True]
-    assert [found.is_valid(now + length + by) for by in (-moment, moment)] == [True, False]
-    assert [found.needs_renewal(now - CLOCK_SKEW + by) for by in (-moment, moment)] == [True, False]
+    custom_lifetime = lifetime if lifetime < timedelta(days=1) else None
+    validity = read_validity(
+        issue(create_signer(CLUSTER), public_key(create_key()), subject, now, custom_lifetime)
+    )
+    assert (validity.issued, validity.expires) == (now, now + lifetime)
+    epsilon = timedelta(milliseconds=1)
+
+    assert not validity.needs_renewal(now + lifetime / 12 - epsilon)
+    assert validity.needs_renewal(now + lifetime / 12 + epsilon)
+    assert not validity.is_overdue(now + lifetime / 2 - epsilon)
+    assert validity.is_overdue(now + lifetime / 2 + epsilon)
+    assert validity.is_valid(now + lifetime - epsilon)
+    assert not validity.is_valid(now + lifetime + epsilon)
+
+    # A certificate that is not valid yet needs renewal too.
+    assert validity.needs_renewal(now - CLOCK_SKEW - epsilon)
+    assert not validity.needs_renewal(now - CLOCK_SKEW + epsilon)
 
 
 @pytest.mark.parametrize(
@@ -221,25 +236,29 @@ def test_a_certificate_is_renewed_after_a_twelfth_of_its_time(
         ("\xff.raftd",),
     ],
 )
-def test_a_certificate_with_other_names_belongs_to_no_node(names: tuple[str, ...]) -> None:
+def test_unexpected_alt_names_are_rejected(names: tuple[str, ...]) -> None:
     with pytest.raises(WrongIdentity, match="not a node certificate"):
         parse_subject(name.encode("latin-1") for name in names)
 
 
-def test_only_public_keys_of_the_usual_kind_are_signed() -> None:
-    def encoded(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey) -> bytes:
+def test_malformed_or_unsupported_public_key_is_rejected() -> None:
+    def encode_public_key(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey) -> bytes:
         return key.public_key().public_bytes(
             serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
         )
 
     signer = create_signer(CLUSTER)
-    strange = (b"", b"\xff", create_key(), encoded(ec.generate_private_key(ec.SECP384R1())))
-    for key in (*strange, encoded(rsa.generate_private_key(65537, 2048))):
+    malformed = [b"", b"\xff", create_key()]
+    unsupported = [
+        encode_public_key(ec.generate_private_key(ec.SECP384R1())),
+        encode_public_key(rsa.generate_private_key(65537, 2048)),
+    ]
+    for key in malformed + unsupported:
         with pytest.raises(InvalidRequest):
             issue(signer, key, WORKER, NOW)
 
 
-def test_only_the_owner_can_read_the_key(tmp_path: Path) -> None:
+def test_key_file_is_readable_only_by_owner(tmp_path: Path) -> None:
     node = Node(tmp_path / "m", create_signer(CLUSTER), MEMBER)
     assert (node.path / CERTIFICATE_FILE).stat().st_mode & 0o777 == 0o600
     assert sorted(path.name for path in node.path.iterdir()) == [CERTIFICATE_FILE, TRUSTED_FILE]

@@ -1,1 +1,1 @@
-"""Tests for raftd.services: real gRPC servers on this machine, with fake nodes."""
+"""Tests for raftd.services."""

@@ -50,7 +50,7 @@ STARTED_AT_MS = 1_700_000_000_000
 
 
 class RecordingOutputStore(OutputStore):
-    """An output store that only records confirmations and releases in ``calls``."""
+    """An output store that only records acks and releases in ``calls``."""
 
     def __init__(self, path: Path, calls: list[tuple[object, ...]]) -> None:
         super().__init__(path, 2048)
@@ -77,7 +77,7 @@ class RecordingExecutor:
         self.logs = RecordingOutputStore(path, self.calls)
         self.slots = self.attach = self
 
-    def has_token(self, token: FencingToken, shown: str) -> bool:
+    def has_token(self, token: FencingToken, access_token: str) -> bool:
         return False
 
     def declare_waiting(self, token: FencingToken) -> AbstractContextManager[None]:
@@ -112,11 +112,11 @@ class ServedMember:
 
     member: Member
     server: RpcServer
-    caller: PeerClient
+    peer_client: PeerClient
     faults: LocalFaultTable
     stub: SchedulerStub
     admin: AdminStub
-    attempts: RecordingExecutor
+    executor: RecordingExecutor
     backups: ScriptedBackups
     serving: ServingMember
     address: str
@@ -124,7 +124,7 @@ class ServedMember:
     """A stub that authenticates with worker w9's certificate."""
 
 
-def _check(args: Sequence[str]) -> None:
+def _validate_args(args: Sequence[str]) -> None:
     if "bad" in args:
         raise InvalidArguments("noop takes no such argument")
 
@@ -132,41 +132,45 @@ def _check(args: Sequence[str]) -> None:
 @cache
 def _registry() -> Registry:
     """Return the kinds ``noop``, which rejects only the argument ``bad``, and ``unheard-of``, which no node allows."""
-    noop = replace(registry.load().kinds["noop"], check=_check)
+    noop = replace(registry.load().kinds["noop"], check=_validate_args)
     return Registry({"noop": noop, "unheard-of": replace(noop, opt_in=True)})
 
 
 class ServedCluster:
-    """A cluster with a server for each member."""
+    """A ``MemberCluster`` (``raft``) with a gRPC server for each member (``nodes``)."""
 
-    def __init__(self, cluster: MemberCluster, path: Path) -> None:
-        self.cluster = cluster
-        self.served: dict[int, ServedMember] = {}
+    def __init__(self, raft: MemberCluster, path: Path) -> None:
+        self.raft = raft
+        self.network = raft.wire
+        self.nodes: dict[int, ServedMember] = {}
         self._path = path
 
     async def leader(self) -> ServedMember:
         """Wait for a serving leader and return it."""
-        return self.served[(await self.cluster.leader()).store_id]
+        return self.nodes[(await self.raft.leader()).store_id]
 
     async def follower(self) -> ServedMember:
         """Return a follower that knows the leader."""
         leader = await self.leader()
-        return next(one for one in self.served.values() if one is not leader)
+        return next(node for node in self.nodes.values() if node is not leader)
 
     async def serve(self, member: Member, stack: AsyncExitStack) -> None:
         """Start a server for a member."""
-        local, address = member_node(CLUSTER_ID, member.store_id, member.name), f"127.0.0.1:{free_port()}"
-        joined = member_file(CLUSTER_ID, member.name, ())
+        local = member_node(CLUSTER_ID, member.store_id, member.name)
+        address = f"127.0.0.1:{free_port()}"
+        join_file = member_file(CLUSTER_ID, member.name, ())
         faults = LocalFaultTable(member.name, self._path / f"faults-{member.name}.json")
-        caller = PeerClient(local, faults)
-        replicas = ReplicaStore(self._path / f"copies-{member.name}")
+        peer_client = PeerClient(local, faults)
+        replicas = ReplicaStore(self._path / f"replicas-{member.name}")
         replicas.load()
-        attempts, backups = RecordingExecutor(self._path / f"output-{member.name}"), ScriptedBackups()
+        executor = RecordingExecutor(self._path / f"output-{member.name}")
+        backups = ScriptedBackups()
         members = member.parts.members
+
         serving = ServingMember(
             **vars(replace(member.parts, local=local)),
-            executor=cast("Executor", attempts),
-            peer_client=caller,
+            executor=cast("Executor", executor),
+            peer_client=peer_client,
             faults=faults,
             started_at_ms=STARTED_AT_MS,
             directory=cast(
@@ -176,7 +180,7 @@ class ServedCluster:
             storage=member.storage,
             registry=_registry(),
             network=Network(local, lambda: 1, faults),
-            forwarder=Forwarder(member.node, members, caller),
+            forwarder=Forwarder(member.node, members, peer_client),
             leadership=member.leadership,
             membership=member.membership,
             consistency=ConsistencyChecker(member.parts),
@@ -186,9 +190,10 @@ class ServedCluster:
             change_feed=member.history,
             awaited=member.awaited,
             output_replicas=replicas,
-            signing_keys=SigningKeys(replace(member.parts, local=local), joined),
+            signing_keys=SigningKeys(replace(member.parts, local=local), join_file),
         )
-        self.cluster.wire.reads[member.store_id] = GrpcMemberClient(caller, members.remote)
+        self.network.grpc_clients[member.store_id] = GrpcMemberClient(peer_client, members.remote)
+
         services = Services(
             SchedulerService(serving),
             AdminService(serving),
@@ -200,30 +205,31 @@ class ServedCluster:
         server = RpcServer(address, local, faults, member.node, services)
         await server.start()
         stack.push_async_callback(server.stop, 0)
-        stack.push_async_callback(caller.close)
+        stack.push_async_callback(peer_client.close)
+
         channel = await stack.enter_async_context(channel_to(address))
         worker_stub = await stack.enter_async_context(node_channel(worker_node(CLUSTER_ID, 9, "w9"), address))
-        self.served[member.store_id] = ServedMember(
+        self.nodes[member.store_id] = ServedMember(
             member,
             server,
-            caller,
+            peer_client,
             faults,
             SchedulerStub(channel),
             AdminStub(channel),
-            attempts,
+            executor,
             backups,
             serving,
             address,
             SchedulerStub(worker_stub),
         )
-        self.cluster.wire.servers[member.store_id] = RemoteNode(member.name, member.store_id, address)
+        self.network.servers[member.store_id] = RemoteNode(member.name, member.store_id, address)
 
 
 @asynccontextmanager
 async def served_cluster(path: Path, size: int) -> AsyncIterator[ServedCluster]:
     """Run a cluster with this many members."""
-    async with MemberCluster(size) as cluster, AsyncExitStack() as stack:
-        served = ServedCluster(cluster, path)
-        for member in cluster.members:
+    async with MemberCluster(size) as raft, AsyncExitStack() as stack:
+        served = ServedCluster(raft, path)
+        for member in raft.members:
             await served.serve(member, stack)
         yield served

@@ -61,10 +61,10 @@ class FakeStores:
         self.members = {"n1": 1, "n2": 2, "n3": 3} if members is None else dict(members)
         self.removed = set(removed)
         self.incarnations: dict[int, int] = {}
-        self.others: dict[int, RemoteNode] = {}
+        self.peers: dict[int, RemoteNode] = {}
 
     def remote(self, store_id: int) -> RemoteNode | None:
-        return self.others.get(store_id)
+        return self.peers.get(store_id)
 
     def name_of(self, store_id: int) -> str:
         return next((name for name, store in self.members.items() if store == store_id), "")
@@ -104,9 +104,10 @@ class FakeNode:
         await self.confirm_read()
         return 0
 
-    def follow(self, leader: int, *, leads: bool = False) -> None:
+    def set_leader(self, leader: int, *, is_self: bool = False) -> None:
         """Set the known leader (0 for none), and whether this node is serving as leader."""
-        self.leader, self.is_leader = leader, leads
+        self.leader = leader
+        self.is_leader = is_self
         self._changed.set()
         self._changed = asyncio.Event()
 
@@ -143,24 +144,27 @@ def empty_servicer(name: str, servicer: type) -> Any:
     return type(f"Empty{name}", (servicer,), {method.name: handler(method) for method in service.methods})
 
 
-class FakeScheduler(empty_servicer("Scheduler", SchedulerServicer)):  # type: ignore[misc]  # made at runtime
-    """Responds through the forwarder, like the real service. ``fail`` injects errors on the leader."""
+class FakeScheduler(empty_servicer("Scheduler", SchedulerServicer)):  # type: ignore[misc]  # dynamic base class
+    """Responds through the forwarder, like the real service.
+
+    Set ``fail`` to inject errors on the leader, and clear ``gate`` to block the handlers.
+    """
 
     def __init__(self, name: str, forwarder: Forwarder) -> None:
         self._name = name
         self._forwarder = forwarder
         self.fail: Callable[[], Exception | None] = lambda: None
-        self.hold = asyncio.Event()
-        self.hold.set()
-        self.answered = 0
+        self.gate = asyncio.Event()
+        self.gate.set()
+        self.response_count = 0
         self.remaining_s = 0.0
 
     async def _respond(self, context: Context) -> None:
         self.remaining_s = remaining_s(context)
-        await self.hold.wait()
+        await self.gate.wait()
         if (error := self.fail()) is not None:
             raise error
-        self.answered += 1
+        self.response_count += 1
 
     @rpc_handler
     async def Submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
@@ -181,7 +185,7 @@ class FakeScheduler(empty_servicer("Scheduler", SchedulerServicer)):  # type: ig
     @rpc_handler
     async def Watch(self, request: pb.WatchRequest, context: Context) -> AsyncIterator[pb.WatchResponse]:
         yield pb.WatchResponse(next_index=1)
-        await self.hold.wait()
+        await self.gate.wait()
         if (error := self.fail()) is not None:
             raise error
         yield pb.WatchResponse(next_index=2)
@@ -196,7 +200,7 @@ FakeAdmin = empty_servicer("Admin", AdminServicer)
 FakeConsensus = empty_servicer("Consensus", ConsensusServicer)
 
 
-class FakeBlobs(empty_servicer("Blobs", BlobsServicer)):  # type: ignore[misc]  # made at runtime
+class FakeBlobs(empty_servicer("Blobs", BlobsServicer)):  # type: ignore[misc]  # dynamic base class
     """Counts the frames of blob uploads."""
 
     def __init__(self) -> None:
@@ -217,13 +221,13 @@ class Host:
     local: LocalNode
     node: FakeNode
     faults: LocalFaultTable
-    caller: PeerClient
+    peer_client: PeerClient
     forwarder: Forwarder
     scheduler: FakeScheduler
     blobs: FakeBlobs
     stores: FakeStores
     server: RpcServer
-    others: dict[int, RemoteNode] = field(default_factory=dict)
+    peers: dict[int, RemoteNode] = field(default_factory=dict)
 
     @property
     def address(self) -> str:
@@ -254,38 +258,40 @@ def make_host(
     )
     path.mkdir(exist_ok=True)
     faults = LocalFaultTable(local.name, path / f"faults-{local.name}.json")
-    caller = PeerClient(local, faults)
+    peer_client = PeerClient(local, faults)
     node = FakeNode()
     stores = FakeStores()
-    others = stores.others
-    forwarder = Forwarder(cast("RaftNode", node), cast("MemberDirectory", stores), caller)
-    served_scheduler = scheduler(local.name, forwarder)
-    node.confirm_read = lambda: served_scheduler._respond(local_context())
+    peers = stores.peers
+    forwarder = Forwarder(cast("RaftNode", node), cast("MemberDirectory", stores), peer_client)
+    scheduler_service = scheduler(local.name, forwarder)
+    node.confirm_read = lambda: scheduler_service._respond(local_context())
     fake_blobs = FakeBlobs()
-    served_blobs = fake_blobs if blobs is None else blobs(local, forwarder, caller, others)
+    blobs_service = fake_blobs if blobs is None else blobs(local, forwarder, peer_client, peers)
     services = Services(
-        served_scheduler,
+        scheduler_service,
         admin or FakeAdmin(),
-        served_blobs,
+        blobs_service,
         stores,
         callers or CredentialVerifier(),
         consensus or FakeConsensus(),
     )
     server = RpcServer(local.address, local, faults, node, services)
-    return Host(local, node, faults, caller, forwarder, served_scheduler, fake_blobs, stores, server, others)
+    return Host(
+        local, node, faults, peer_client, forwarder, scheduler_service, fake_blobs, stores, server, peers
+    )
 
 
 @asynccontextmanager
 async def serving(*hosts: Host) -> AsyncIterator[None]:
     """Run the hosts as each other's peers for the duration of the block."""
     for host in hosts:
-        host.others.update({other.local.store_id: other.remote for other in hosts if other is not host})
+        host.peers.update({other.local.store_id: other.remote for other in hosts if other is not host})
         await host.server.start()
     try:
         yield
     finally:
         for host in hosts:
-            await host.caller.close()
+            await host.peer_client.close()
             await host.server.stop(0)
 
 
@@ -303,16 +309,20 @@ def channel_to(
         ("grpc.use_local_subchannel_pool", 1),
     ]
     channel = grpc.aio.secure_channel(address, credentials, options)
+    if not token:
+        return channel
     # gRPC's call credentials can deadlock here: one of its threads needs the GIL for them, while an in-process server
     # can wait for that thread in `stop` without releasing the GIL.
-    for kind in ("unary_unary", "unary_stream", "stream_unary", "stream_stream") if token else ():
+    for kind in ("unary_unary", "unary_stream", "stream_unary", "stream_stream"):
         setattr(channel, kind, partial(_method_with_token, token, getattr(channel, kind)))
     return channel
 
 
-def _method_with_token(token: str, make: Callable[..., Any], *args: Any, **kwargs: Any) -> Callable[..., Any]:
+def _method_with_token(
+    token: str, make_method: Callable[..., Any], *args: Any, **kwargs: Any
+) -> Callable[..., Any]:
     """Create a stub method that adds the token to RPCs that do not have one."""
-    method = make(*args, **kwargs)
+    method = make_method(*args, **kwargs)
 
     def call(*request: Any, metadata: Sequence[tuple[str, str]] | None = None, **options: Any) -> Any:
         pairs = {"authorization": f"Bearer {token}", **dict(metadata or ())}
@@ -333,7 +343,19 @@ async def rpc_failure(call: Awaitable[object]) -> tuple[grpc.StatusCode, dict[st
     except grpc.aio.AioRpcError as error:
         pairs = {str(key): str(value) for key, value in error.trailing_metadata() or ()}
         return error.code(), {key: value for key, value in pairs.items() if key.startswith("raftd-")}
-    raise AssertionError(f"the call did not fail: {reply}")
+    raise AssertionError(f"the RPC did not fail: {reply}")
+
+
+async def rpc_status(call: Awaitable[object]) -> grpc.StatusCode:
+    """Assert that an RPC fails, and return its gRPC status code."""
+    code, _ = await rpc_failure(call)
+    return code
+
+
+async def rpc_error_code(call: Awaitable[object]) -> str:
+    """Assert that an RPC fails, and return its ``RaftdError.code``."""
+    _, trailing = await rpc_failure(call)
+    return trailing["raftd-error"]
 
 
 def fail_once(error: RaftdError) -> Callable[[], Exception | None]:

@@ -1,4 +1,4 @@
-"""The Blobs service and the streams between nodes: three real stores with three real servers."""
+"""Tests for the Blobs service and replica transfers, with three real stores and servers."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ NAMES = ("n1", "n2", "n3")
 
 
 @dataclass
-class Log:
+class FakeLog:
     """A fake ``raftd.blobs.cluster.BlobDirectory``.
 
     Attributes:
@@ -74,8 +74,8 @@ class Log:
             raise self.error
         (command,) = commands
         assert isinstance(command, RecordBlob)
-        known = self.committed.get(command.ref.digest)
-        locations = tuple(sorted({*command.locations, *(known.locations if known else ())}))
+        existing = self.committed.get(command.ref.digest)
+        locations = tuple(sorted({*command.locations, *(existing.locations if existing else ())}))
         self.committed[command.ref.digest] = BlobRecord(command.ref, locations)
         self.catch_up()
         return (Recorded(command.ref.digest, locations),)
@@ -108,7 +108,7 @@ class BlobNode:
 
     host: Host
     path: Path
-    log: Log
+    log: FakeLog
     cluster: ClusterBlobs
     peers: GrpcPeerBlobs
 
@@ -119,8 +119,8 @@ class BlobNode:
     async def push(self, node: str, *digests: str) -> None:
         """Send a group of blobs to another node."""
         group = await self.blobs.load(digests)
-        async with aclosing(self.blobs.send(group, node)) as pieces:
-            await self.peers.push(node, [blob.ref for blob in group], pieces)
+        async with aclosing(self.blobs.send(group, node)) as chunks:
+            await self.peers.push(node, [blob.ref for blob in group], chunks)
 
     def files(self) -> list[str]:
         """Return all files on its disk."""
@@ -129,16 +129,16 @@ class BlobNode:
         )
 
 
-def blob_node(path: Path, number: int, committed: dict[str, BlobRecord]) -> BlobNode:
-    log = Log(committed)
+def make_blob_node(path: Path, number: int, committed: dict[str, BlobRecord]) -> BlobNode:
+    log = FakeLog(committed)
     store = path / f"blobs-{number}"
     parts: list[tuple[ClusterBlobs, GrpcPeerBlobs]] = []
 
     def service(
-        local: LocalNode, forwarder: Forwarder, caller: PeerClient, others: dict[int, RemoteNode]
+        local: LocalNode, forwarder: Forwarder, client: PeerClient, remotes: dict[int, RemoteNode]
     ) -> BlobsService:
         peers = GrpcPeerBlobs(
-            caller, lambda name: next((node for node in others.values() if node.name == name), None)
+            client, lambda name: next((node for node in remotes.values() if node.name == name), None)
         )
         member = SimpleNamespace(local=local, node=log, state=State(), forwarder=forwarder)
         service = BlobsService(cast("ServingMember", member))
@@ -159,10 +159,10 @@ def blob_node(path: Path, number: int, committed: dict[str, BlobRecord]) -> Blob
 
 
 @asynccontextmanager
-async def three_nodes(path: Path) -> AsyncIterator[tuple[BlobNode, BlobNode, BlobNode]]:
+async def blob_cluster(path: Path) -> AsyncIterator[tuple[BlobNode, BlobNode, BlobNode]]:
     """Run three nodes; n1 is the leader."""
     committed: dict[str, BlobRecord] = {}
-    n1, n2, n3 = (blob_node(path, number, committed) for number in (1, 2, 3))
+    n1, n2, n3 = (make_blob_node(path, number, committed) for number in (1, 2, 3))
     async with serving(n1.host, n2.host, n3.host):
         n1.host.node.follow(1, leads=True)
         for follower in (n2, n3):
@@ -170,7 +170,7 @@ async def three_nodes(path: Path) -> AsyncIterator[tuple[BlobNode, BlobNode, Blo
         yield n1, n2, n3
 
 
-def requests(
+def make_put_requests(
     data: bytes = DATA,
     *,
     digest: str = "",
@@ -196,9 +196,9 @@ async def put(node: BlobNode, messages: Iterable[pb.PutRequest]) -> pb.PutRespon
 
         writing = asyncio.create_task(write())
         try:
-            while not (answer := await call.read()).HasField("blob"):
+            while not (response := await call.read()).HasField("blob"):
                 continue
-            return answer
+            return response
         finally:
             await asyncio.gather(writing, return_exceptions=True)
 
@@ -209,9 +209,8 @@ async def get(node: BlobNode, digest: str = DIGEST) -> tuple[int, bytes]:
         request = pb.GetBlobRequest(digest=digest)
         responses = [response async for response in BlobsStub(channel).Get(request, timeout=30)]
     assert all(len(response.data) <= MAX_FRAME_BYTES for response in responses)
-    return sum(response.size_bytes for response in responses), b"".join(
-        response.data for response in responses
-    )
+    size_bytes = sum(response.size_bytes for response in responses)
+    return size_bytes, b"".join(response.data for response in responses)
 
 
 async def stat(node: BlobNode, digest: str = DIGEST) -> pb.StatBlobResponse:
@@ -219,47 +218,47 @@ async def stat(node: BlobNode, digest: str = DIGEST) -> pb.StatBlobResponse:
         return await BlobsStub(channel).Stat(pb.StatBlobRequest(digest=digest), timeout=30)
 
 
-@pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
-async def test_a_put_is_on_a_majority_and_in_the_directory(tmp_path: Path, asked: int) -> None:
-    async with three_nodes(tmp_path) as nodes:
-        answer = await put(nodes[asked], requests())
-        assert (answer.blob.digest, answer.blob.size_bytes) == (DIGEST, len(DATA))
-        assert len(answer.locations) == 2
-        assert nodes[asked].host.local.name in answer.locations
+@pytest.mark.parametrize("node_index", [0, 1], ids=["leader", "follower"])
+async def test_put_replicates_to_majority_and_records_locations(tmp_path: Path, node_index: int) -> None:
+    async with blob_cluster(tmp_path) as nodes:
+        response = await put(nodes[node_index], make_put_requests())
+        assert (response.blob.digest, response.blob.size_bytes) == (DIGEST, len(DATA))
+        assert len(response.locations) == 2
+        assert nodes[node_index].host.local.name in response.locations
         for node in nodes:
-            holds = node.host.local.name in answer.locations
-            assert node.files() == ([f"pinned/{DIGEST}"] if holds else [])
-        assert tuple(answer.locations) == nodes[0].log.committed[DIGEST].locations
+            has_replica = node.host.local.name in response.locations
+            assert node.files() == ([f"pinned/{DIGEST}"] if has_replica else [])
+        assert tuple(response.locations) == nodes[0].log.committed[DIGEST].locations
 
 
-@pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
-@pytest.mark.parametrize("data", [DATA, b""], ids=["frames", "nothing"])
-async def test_a_blob_of_a_task_is_on_a_majority_and_in_the_directory(
-    tmp_path: Path, asked: int, data: bytes
-) -> None:
-    file = tmp_path / "made"
+@pytest.mark.parametrize("node_index", [0, 1], ids=["leader", "follower"])
+@pytest.mark.parametrize("data", [DATA, b""], ids=["frames", "empty"])
+async def test_task_file_is_replicated_and_recorded(tmp_path: Path, node_index: int, data: bytes) -> None:
+    file = tmp_path / "output"
     file.write_bytes(data)
-    async with three_nodes(tmp_path) as nodes:
-        ref = await nodes[asked].cluster.put_file(file, 1)
+    async with blob_cluster(tmp_path) as nodes:
+        ref = await nodes[node_index].cluster.put_file(file, 1)
         assert (ref.digest, ref.size_bytes) == (digest_of(data), len(data))
         locations = nodes[0].log.committed[ref.digest].locations
         assert len(locations) == 2
         for node in nodes:
             assert (node.blobs.stat(ref.digest) is not None) == (node.host.local.name in locations)
-        assert await nodes[asked].cluster.put_file(file, 1) == ref, "repeating the request changes nothing"
+        assert await nodes[node_index].cluster.put_file(file, 1) == ref, (
+            "repeating the request changes nothing"
+        )
 
 
-@pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
-async def test_a_task_can_store_its_blob_again_if_the_leader_changes(tmp_path: Path, asked: int) -> None:
-    async with three_nodes(tmp_path) as nodes:
+@pytest.mark.parametrize("node_index", [0, 1], ids=["leader", "follower"])
+async def test_leader_change_during_put_is_retryable(tmp_path: Path, node_index: int) -> None:
+    async with blob_cluster(tmp_path) as nodes:
         nodes[0].log.error = errors.OutcomeUnknown("the leadership was lost")
-        with pytest.raises(errors.RaftdError) as raised:
-            await nodes[asked].cluster.put(DATA, 1)
-        assert raised.value.retryable
+        with pytest.raises(errors.RaftdError) as exc_info:
+            await nodes[node_index].cluster.put(DATA, 1)
+        assert exc_info.value.retryable
 
 
-async def test_a_task_can_store_only_regular_files(tmp_path: Path) -> None:
-    async with three_nodes(tmp_path) as (n1, *_):
+async def test_put_file_requires_regular_file(tmp_path: Path) -> None:
+    async with blob_cluster(tmp_path) as (n1, *_):
         for path in (tmp_path, Path("/dev/zero")):
             with pytest.raises(OSError, match="not a regular file"):
                 await n1.cluster.put_file(path, 1)
@@ -267,42 +266,40 @@ async def test_a_task_can_store_only_regular_files(tmp_path: Path) -> None:
             await n1.cluster.put_file(tmp_path / "nothing", 1)
 
 
-async def test_any_node_returns_a_blob(tmp_path: Path) -> None:
-    async with three_nodes(tmp_path) as nodes:
-        answer = await put(nodes[1], requests(digest=DIGEST, size_bytes=len(DATA)))
+async def test_any_node_serves_blob(tmp_path: Path) -> None:
+    async with blob_cluster(tmp_path) as nodes:
+        response = await put(nodes[1], make_put_requests(digest=DIGEST, size_bytes=len(DATA)))
         for node in nodes:
-            told = await stat(node)
-            assert tuple(told.locations) == tuple(answer.locations)
-            assert told.local == (node.host.local.name in answer.locations)
+            info = await stat(node)
+            assert tuple(info.locations) == tuple(response.locations)
+            assert info.local == (node.host.local.name in response.locations)
             assert await get(node) == (len(DATA), DATA)
 
 
 @pytest.mark.parametrize("size", [0, 1, FRAME_BYTES, FRAME_BYTES + 1])
-async def test_empty_and_large_blobs_can_be_stored(tmp_path: Path, size: int) -> None:
-    async with three_nodes(tmp_path) as (n1, _, n3):
+async def test_round_trip_at_frame_boundaries(tmp_path: Path, size: int) -> None:
+    async with blob_cluster(tmp_path) as (n1, _, n3):
         data = b"x" * size
-        answer = await put(n1, requests(data, digest=digest_of(data)))
-        assert (answer.blob.size_bytes, len(answer.locations)) == (size, 2)
-        announced, data = await get(n3, answer.blob.digest)
+        response = await put(n1, make_put_requests(data, digest=digest_of(data)))
+        assert (response.blob.size_bytes, len(response.locations)) == (size, 2)
+        announced, data = await get(n3, response.blob.digest)
         assert (announced, len(data)) == (size, size)
 
 
 @pytest.mark.parametrize("group", [[DATA], [b"small", bytes(FRAME_BYTES), b""]], ids=["large", "small"])
-async def test_copies_travel_between_nodes_without_a_change_of_the_directory(
-    tmp_path: Path, group: list[bytes]
-) -> None:
-    async with three_nodes(tmp_path) as (n1, n2, n3):
+async def test_push_and_pull_do_not_change_directory(tmp_path: Path, group: list[bytes]) -> None:
+    async with blob_cluster(tmp_path) as (n1, n2, n3):
         refs = [await store_replica(n1.blobs, data) for data in group]
         await n1.push("n2", *(ref.digest for ref in refs))
         assert len(n2.files()) == 1
         assert not n1.log.committed
         records = [BlobRecord(ref, ("n2",)) for ref in refs]
-        opened = await n3.cluster.open_group(records)
-        assert [b"".join([frame async for frame in frames]) for frames in opened] == group
+        streams = await n3.cluster.open_group(records)
+        assert [b"".join([frame async for frame in frames]) for frames in streams] == group
 
 
-async def test_a_large_copy_is_sent_again_only_if_it_is_damaged(tmp_path: Path) -> None:
-    async with three_nodes(tmp_path) as (n1, n2, _):
+async def test_push_overwrites_only_corrupt_replica(tmp_path: Path) -> None:
+    async with blob_cluster(tmp_path) as (n1, n2, _):
         await store_replica(n1.blobs, DATA)
         await n1.push("n2", DIGEST)
         path = n2.path / "pinned" / DIGEST
@@ -314,15 +311,15 @@ async def test_a_large_copy_is_sent_again_only_if_it_is_damaged(tmp_path: Path) 
         assert path.read_bytes() == DATA
 
 
-async def test_small_blobs_without_an_end_do_not_fill_the_memory(tmp_path: Path) -> None:
-    async with three_nodes(tmp_path) as (n1, _, _):
+async def test_oversized_push_group_is_rejected(tmp_path: Path) -> None:
+    async with blob_cluster(tmp_path) as (n1, _, _):
         refs = [await store_replica(n1.blobs, bytes(FRAME_BYTES - number)) for number in range(12)]
         with pytest.raises(errors.InvalidRequest):
             await n1.push("n2", *(ref.digest for ref in refs))
 
 
-async def test_the_sender_of_a_large_copy_gets_the_reason_of_a_refusal(tmp_path: Path) -> None:
-    async with three_nodes(tmp_path) as (n1, n2, _):
+async def test_rejected_push_reports_receivers_error(tmp_path: Path) -> None:
+    async with blob_cluster(tmp_path) as (n1, n2, _):
         ref = await store_replica(n1.blobs, DATA * 20)
         n2.blobs.disk.max_blob_bytes = len(DATA)
         with pytest.raises(errors.PayloadTooLarge):
@@ -330,67 +327,71 @@ async def test_the_sender_of_a_large_copy_gets_the_reason_of_a_refusal(tmp_path:
 
 
 @pytest.mark.parametrize(
-    ("messages", "code", "word"),
+    ("messages", "code", "error_code"),
     [
-        (requests(digest="0" * 64), Code.INVALID_ARGUMENT, "invalid_request"),
-        (requests(digest="not a digest"), Code.INVALID_ARGUMENT, "invalid_arguments"),
-        (requests(size_bytes=len(DATA) + 1), Code.INVALID_ARGUMENT, "invalid_request"),
-        (requests(size_bytes=len(DATA) - 1), Code.INVALID_ARGUMENT, "invalid_request"),
-        (requests(size_bytes=1 << 50), Code.INVALID_ARGUMENT, "payload_too_large"),
-        (requests(DATA * 4, frame_bytes=MAX_FRAME_BYTES + 1), Code.INVALID_ARGUMENT, "payload_too_large"),
-        (requests()[1:], Code.INVALID_ARGUMENT, "invalid_request"),
-        (requests() + requests(), Code.INVALID_ARGUMENT, "invalid_request"),
+        (make_put_requests(digest="0" * 64), Code.INVALID_ARGUMENT, "invalid_request"),
+        (make_put_requests(digest="not a digest"), Code.INVALID_ARGUMENT, "invalid_arguments"),
+        (make_put_requests(size_bytes=len(DATA) + 1), Code.INVALID_ARGUMENT, "invalid_request"),
+        (make_put_requests(size_bytes=len(DATA) - 1), Code.INVALID_ARGUMENT, "invalid_request"),
+        (make_put_requests(size_bytes=1 << 50), Code.INVALID_ARGUMENT, "payload_too_large"),
+        (
+            make_put_requests(DATA * 4, frame_bytes=MAX_FRAME_BYTES + 1),
+            Code.INVALID_ARGUMENT,
+            "payload_too_large",
+        ),
+        (make_put_requests()[1:], Code.INVALID_ARGUMENT, "invalid_request"),
+        (make_put_requests() + make_put_requests(), Code.INVALID_ARGUMENT, "invalid_request"),
         ([], Code.INVALID_ARGUMENT, "invalid_request"),
-        (requests(size_bytes=0), Code.INVALID_ARGUMENT, "invalid_request"),
+        (make_put_requests(size_bytes=0), Code.INVALID_ARGUMENT, "invalid_request"),
     ],
     ids=[
-        "digest",
-        "no-digest",
-        "short",
-        "long",
-        "huge",
-        "frame",
-        "headless",
-        "twice",
-        "empty",
-        "unannounced",
+        "wrong digest",
+        "malformed digest",
+        "too short",
+        "too long",
+        "oversized blob",
+        "oversized frame",
+        "no header",
+        "two headers",
+        "no messages",
+        "no size or digest",
     ],
 )
-async def test_invalid_puts_are_refused_with_the_reason(
-    tmp_path: Path, messages: list[pb.PutRequest], code: grpc.StatusCode, word: str
+async def test_invalid_put_is_rejected(
+    tmp_path: Path, messages: list[pb.PutRequest], code: grpc.StatusCode, error_code: str
 ) -> None:
-    async with three_nodes(tmp_path) as nodes:
-        found, trailing = await rpc_failure(put(nodes[0], messages))
-        assert (found, trailing["raftd-error"]) == (code, word)
+    async with blob_cluster(tmp_path) as nodes:
+        actual, trailing = await rpc_failure(put(nodes[0], messages))
+        assert (actual, trailing["raftd-error"]) == (code, error_code)
         assert not nodes[0].log.committed
         for node in nodes[1:]:
             assert node.files() == []
 
 
-async def test_an_interrupted_put_leaves_no_files(tmp_path: Path) -> None:
-    async with three_nodes(tmp_path) as (n1, _, _), channel_to(n1.host.address) as channel:
+async def test_cancelled_put_leaves_no_files(tmp_path: Path) -> None:
+    async with blob_cluster(tmp_path) as (n1, _, _), channel_to(n1.host.address) as channel:
         call = BlobsStub(channel).Put()
-        for message in requests()[:3]:
+        for message in make_put_requests()[:3]:
             await call.write(message)
-        await eventually(n1.files, 10, "the upload has begun")
+        await eventually(n1.files, 10, "the upload to start")
         call.cancel()
-        await eventually(lambda: not n1.files(), 10, "the upload is deleted")
+        await eventually(lambda: not n1.files(), 10, "the upload to be deleted")
         assert not n1.log.committed
 
 
-async def test_without_a_majority_a_put_is_not_acknowledged(tmp_path: Path) -> None:
-    async with three_nodes(tmp_path) as (n1, _, _):
+async def test_put_fails_without_majority(tmp_path: Path) -> None:
+    async with blob_cluster(tmp_path) as (n1, _, _):
         n1.host.faults.change([("n1", "n2"), ("n3", "n1")], [], heal=False)
-        code, trailing = await rpc_failure(put(n1, requests()))
+        code, trailing = await rpc_failure(put(n1, make_put_requests()))
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "unavailable")
         assert not n1.log.committed
 
 
-async def test_a_follower_asks_the_leader_for_an_unknown_blob(tmp_path: Path) -> None:
-    async with three_nodes(tmp_path) as (n1, n2, n3):
+async def test_lagging_follower_finds_new_blob(tmp_path: Path) -> None:
+    async with blob_cluster(tmp_path) as (n1, n2, n3):
         for follower in (n2, n3):
             follower.log.lags = True
-        locations = (await put(n1, requests())).locations
+        locations = (await put(n1, make_put_requests())).locations
         other = n3 if "n2" in locations else n2
         assert other.log.record(DIGEST) is None
         assert await get(other) == (len(DATA), DATA)
@@ -398,9 +399,9 @@ async def test_a_follower_asks_the_leader_for_an_unknown_blob(tmp_path: Path) ->
         assert not (await stat(other)).local
 
 
-async def test_a_follower_that_lags_does_not_show_a_removed_blob(tmp_path: Path) -> None:
-    async with three_nodes(tmp_path) as (n1, n2, _):
-        await put(n1, requests())
+async def test_lagging_follower_does_not_report_deleted_blob(tmp_path: Path) -> None:
+    async with blob_cluster(tmp_path) as (n1, n2, _):
+        await put(n1, make_put_requests())
         assert n2.log.record(DIGEST) is not None
         n2.log.lags = True
         del n1.log.committed[DIGEST]
@@ -408,58 +409,64 @@ async def test_a_follower_that_lags_does_not_show_a_removed_blob(tmp_path: Path)
         assert code == Code.NOT_FOUND
 
 
-@pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
-async def test_a_blob_that_no_node_has_is_not_found(tmp_path: Path, asked: int) -> None:
-    async with three_nodes(tmp_path) as nodes:
-        for ask in (get(nodes[asked]), stat(nodes[asked])):
-            code, trailing = await rpc_failure(ask)
+@pytest.mark.parametrize("node_index", [0, 1], ids=["leader", "follower"])
+async def test_unknown_or_malformed_digest_is_rejected(tmp_path: Path, node_index: int) -> None:
+    async with blob_cluster(tmp_path) as nodes:
+        for call in (get(nodes[node_index]), stat(nodes[node_index])):
+            code, trailing = await rpc_failure(call)
             assert (code, trailing["raftd-error"]) == (Code.NOT_FOUND, "blob_not_found")
-        for ask in (get(nodes[asked], "../../etc"), stat(nodes[asked], "A" * 64)):
-            code, trailing = await rpc_failure(ask)
+        for call in (get(nodes[node_index], "../../etc"), stat(nodes[node_index], "A" * 64)):
+            code, trailing = await rpc_failure(call)
             assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_arguments")
 
 
-async def test_holders_can_be_recorded_through_any_node(tmp_path: Path) -> None:
-    async with three_nodes(tmp_path) as (n1, n2, n3), node_channel(n3.host.local, n2.host.address) as channel:
+async def test_locations_can_be_recorded_through_follower(tmp_path: Path) -> None:
+    async with (
+        blob_cluster(tmp_path) as (n1, n2, n3),
+        node_channel(n3.host.local, n2.host.address) as channel,
+    ):
         record = partial(BlobsStub(channel).Record, metadata=rpc_metadata(n3.host.local, n2.host.remote))
         blob = scheduler_pb2.BlobRef(digest=DIGEST, size_bytes=len(DATA))
         await record(pb.RecordBlobRequest(blob=blob, locations=["n1"]))
-        answer = await record(pb.RecordBlobRequest(blob=blob, locations=["n3"]))
-        assert list(answer.locations) == ["n1", "n3"]
+        response = await record(pb.RecordBlobRequest(blob=blob, locations=["n3"]))
+        assert list(response.locations) == ["n1", "n3"]
         assert n1.log.committed[DIGEST].locations == ("n1", "n3")
 
 
-async def test_a_client_can_keep_a_blob_but_cannot_name_holders(tmp_path: Path) -> None:
-    async with three_nodes(tmp_path) as (n1, n2, _), channel_to(n2.host.address) as channel:
-        stored, record = await put(n1, requests()), BlobsStub(channel).Record
+async def test_client_can_renew_blob_but_not_set_locations(tmp_path: Path) -> None:
+    async with blob_cluster(tmp_path) as (n1, n2, _), channel_to(n2.host.address) as channel:
+        stored = await put(n1, make_put_requests())
+        record = BlobsStub(channel).Record
         for request in (
             pb.RecordBlobRequest(blob=stored.blob, locations=["n3"]),
             pb.RecordBlobRequest(blob=stored.blob, task_id=1),
         ):
             assert (await rpc_failure(record(request)))[0] == Code.INVALID_ARGUMENT
-        assert list((await record(pb.RecordBlobRequest(blob=stored.blob))).locations) == list(
-            stored.locations
-        )
+        response = await record(pb.RecordBlobRequest(blob=stored.blob))
+        assert list(response.locations) == list(stored.locations)
 
 
-async def test_another_copy_is_returned_if_one_is_damaged(tmp_path: Path) -> None:
-    async with three_nodes(tmp_path) as nodes:
-        answer = await put(nodes[0], requests())
-        victim = next(node for node in nodes[1:] if node.host.local.name in answer.locations)
+async def test_get_falls_back_from_corrupt_replica(tmp_path: Path) -> None:
+    async with blob_cluster(tmp_path) as nodes:
+        response = await put(nodes[0], make_put_requests())
+        victim = next(node for node in nodes[1:] if node.host.local.name in response.locations)
         (victim.path / "pinned" / DIGEST).write_bytes(DATA[:-1] + b"?")
         assert await get(victim) == (len(DATA), DATA)
 
 
-async def test_a_cut_ends_a_push_and_a_pull(tmp_path: Path) -> None:
-    async with three_nodes(tmp_path) as (n1, n2, _):
+async def test_partition_blocks_push_and_pull(tmp_path: Path) -> None:
+    async with blob_cluster(tmp_path) as (n1, n2, _):
         await store_replica(n1.blobs, DATA)
         await n1.push("n2", DIGEST)
-        for cut in (("n1", "n2"), ("n2", "n1")):
-            n1.host.faults.change([cut], [], heal=True)
+
+        for link in (("n1", "n2"), ("n2", "n1")):
+            n1.host.faults.change([link], [], heal=True)
             with pytest.raises(errors.PeerUnreachable):
                 await n1.push("n2", DIGEST)
             with pytest.raises(errors.PeerUnreachable):
                 await anext(n1.peers.pull("n2", [DIGEST]))
+
+        # The receiver enforces partitions too.
         n1.host.faults.change([], [], heal=True)
         n2.host.faults.change([("n2", "n1")], [], heal=True)
         with pytest.raises(errors.PeerUnreachable):
@@ -469,21 +476,23 @@ async def test_a_cut_ends_a_push_and_a_pull(tmp_path: Path) -> None:
             await n1.push("n2", DIGEST)
 
 
-async def test_errors_of_blob_calls_have_their_types(tmp_path: Path) -> None:
-    async with three_nodes(tmp_path) as (n1, n2, n3):
-        assert [piece async for piece in n1.peers.pull("n2", [DIGEST])] == []
+async def test_unreachable_peer_fails_push_and_is_skipped_by_store(tmp_path: Path) -> None:
+    async with blob_cluster(tmp_path) as (n1, n2, n3):
+        assert [chunk async for chunk in n1.peers.pull("n2", [DIGEST])] == []
         with pytest.raises(errors.PeerUnreachable, match="n7"):
             await n1.push("n7", DIGEST)
+
         await store_replica(n1.blobs, DATA)
         await n2.host.server.stop(0)
         with pytest.raises(errors.PeerUnreachable, match="n2"):
             await n1.push("n2", DIGEST)
-        assert (await n1.cluster.store([DATA]))[1] == ("n1", "n3"), "another node is tried"
+        _, locations = await n1.cluster.store([DATA])
+        assert locations == ("n1", "n3")
         assert n3.files() == [f"pinned/{DIGEST}"]
 
 
-async def test_a_pull_cannot_make_a_node_load_more_than_a_group(tmp_path: Path) -> None:
-    async with three_nodes(tmp_path) as (n1, n2, _):
+async def test_oversized_pull_group_is_rejected(tmp_path: Path) -> None:
+    async with blob_cluster(tmp_path) as (n1, n2, _):
         blobs = [MEDIUM[start:] for start in range(3)]
         for data in blobs:
             await store_replica(n2.blobs, data)
@@ -492,7 +501,7 @@ async def test_a_pull_cannot_make_a_node_load_more_than_a_group(tmp_path: Path) 
                 await n1.blobs.receive_group(chunks)
 
 
-async def test_a_cancelled_push_leaves_no_files_on_the_receiver(tmp_path: Path) -> None:
+async def test_cancelled_push_leaves_no_files_on_receiver(tmp_path: Path) -> None:
     frame = b"x" * FRAME_BYTES
     ref = compute_ref(64 * frame)
 
@@ -500,30 +509,30 @@ async def test_a_cancelled_push_leaves_no_files_on_the_receiver(tmp_path: Path) 
         yield {ref: frame}
         await asyncio.Event().wait()
 
-    async with three_nodes(tmp_path) as (n1, n2, _):
+    async with blob_cluster(tmp_path) as (n1, n2, _):
         push = asyncio.create_task(n1.peers.push("n2", [ref], unfinished()))
-        await eventually(n2.files, 10, "the upload has begun")
+        await eventually(n2.files, 10, "the upload to start")
         push.cancel()
         with pytest.raises(asyncio.CancelledError):
             await push
-        await eventually(lambda: not n2.files(), 10, "no file is left")
+        await eventually(lambda: not n2.files(), 10, "the upload to be deleted")
 
 
 @pytest.mark.parametrize("data", [DATA, MEDIUM, b"small"], ids=["large", "medium", "small"])
-async def test_transfers_free_their_bytes_without_the_garbage_collector(
+async def test_transfers_free_buffers_without_cyclic_gc(
     tmp_path: Path, request: pytest.FixtureRequest, data: bytes
 ) -> None:
     """The collector counts objects, so a node can move gigabytes between two collections."""
 
-    def kept() -> set[int]:
+    def live_buffers() -> set[int]:
         kinds = (Blob, pb.Replicas, pb.GetBlobResponse, pb.PutRequest)
-        return {id(one) for one in gc.get_referents(*gc.get_objects()) if type(one) in kinds}
+        return {id(obj) for obj in gc.get_referents(*gc.get_objects()) if type(obj) in kinds}
 
-    async with three_nodes(tmp_path) as nodes:
+    async with blob_cluster(tmp_path) as nodes:
         gc.disable()
         request.addfinalizer(gc.enable)
-        before = kept()
+        before = live_buffers()
         await nodes[0].cluster.put(data, 1)
         for node in nodes:  # one of them must fetch it first
             assert await get(node, digest_of(data)) == (len(data), data)
-        await eventually(lambda: kept() <= before, 10, "all frames and small blobs are freed")
+        await eventually(lambda: live_buffers() <= before, 10, "all frames and small blobs to be freed")

@@ -23,7 +23,7 @@ from tests.raftctl.harness.node import Node
 from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support.certificates import client_tls_config
 
-MAC_CHARS = 32  # a token ends with its MAC in hex
+KEY_CHARS = 32  # a token ends with its secret key in hex
 
 
 @pytest.fixture(scope="module")
@@ -84,10 +84,10 @@ def test_token_cannot_be_forged_from_other_token_or_worker_secret(
     session = leader.leadership.sessions.session("w1")
     assert session is not None
 
-    mac = attacker_token[-MAC_CHARS:]
+    key = attacker_token[-KEY_CHARS:]
     forgeries = [
-        same_node_token[:-MAC_CHARS] + mac,
-        other_node_token[:-MAC_CHARS] + mac,
+        same_node_token[:-KEY_CHARS] + key,
+        other_node_token[:-KEY_CHARS] + key,
         session.assignment(leader.member.state.tasks[int(other_id[1:])]).access_token,  # uses w1's secret
     ]
     for token in forgeries:
@@ -97,7 +97,7 @@ def test_token_cannot_be_forged_from_other_token_or_worker_secret(
 def test_tokens_and_secrets_are_never_written_to_disk(cluster: ThreadedCluster) -> None:
     _, token = start_task(cluster, "n2")
     sessions = map(cluster.nodes[cluster.leader].leadership.sessions.session, cluster.nodes)
-    secrets = [bytes.fromhex(token[-MAC_CHARS:])]
+    secrets = [bytes.fromhex(token[-KEY_CHARS:])]
     secrets += [session.hello.secret for session in sessions if session is not None]
     stored = b"".join(path.read_bytes() for path in cluster.path.rglob("*") if path.is_file())
     for secret in secrets:
@@ -130,7 +130,7 @@ async def test_lagging_node_uses_read_barrier_only_for_local_attempts() -> None:
     verifier = MemberVerifier(cast("Any", member))
 
     with pytest.raises(NoLeader, match="does not know this attempt"):
-        await verifier.authenticate_attempt(attempt, token[:-MAC_CHARS] + "0" * MAC_CHARS)
+        await verifier.authenticate_attempt(attempt, token[:-KEY_CHARS] + "0" * KEY_CHARS)
     principal = await verifier.authenticate_attempt(attempt, token)
     assert await verifier.authenticate_attempt(attempt, token) == principal
     world.end(task_id)

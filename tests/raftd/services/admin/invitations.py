@@ -6,7 +6,7 @@ from raftd.pb import admin_pb2 as pb
 from tests.raftd.services.members import ServedMember
 
 
-async def invite(served: ServedMember, name: str = "anna", role: str = "viewer") -> str:
+async def invite(node: ServedMember, name: str = "anna", role: str = "viewer") -> str:
     request = pb.InviteRequest(name=name, role=role, duration_ms=60_000)
-    response: pb.InviteResponse = await served.admin.Invite(request)
+    response: pb.InviteResponse = await node.admin.Invite(request)
     return response.token

@@ -19,9 +19,9 @@ from tests.raftd.services.members import ServedMember, served_cluster
 from tests.raftd.services.servers import channel_to
 
 
-async def token_error(served: ServedMember, token: str) -> str:
+async def token_error(node: ServedMember, token: str) -> str:
     """Return the error code with which a member rejects a token, or "" if it is accepted."""
-    async with channel_to(served.address, token) as channel:
+    async with channel_to(node.address, token) as channel:
         try:
             await AdminStub(channel).NodeInfo(pb.NodeInfoRequest())
         except grpc.aio.AioRpcError as error:
@@ -29,22 +29,28 @@ async def token_error(served: ServedMember, token: str) -> str:
     return ""
 
 
-async def test_a_token_is_valid_until_it_is_withdrawn(tmp_path: Path) -> None:
+async def test_token_is_valid_until_revoked(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
         token = await invite(leader)
         assert await token_error(leader, token) == ""
-        another = InvitationToken.make_secret("viewer", "anna")
-        for forged in (another, token.replace("viewer", "operator"), token.replace("anna", "ben")):
+
+        wrong_secret = InvitationToken.make_secret("viewer", "anna")
+        for forged in (wrong_secret, token.replace("viewer", "operator"), token.replace("anna", "ben")):
             assert await token_error(leader, forged) == "unauthenticated"
-        listed = await leader.admin.ListInvitations(pb.ListInvitationsRequest())
-        assert [(one.name, one.role) for one in listed.invitations] == [("anna", "viewer")]
+
+        response = await leader.admin.ListInvitations(pb.ListInvitationsRequest())
+        assert [(invitation.name, invitation.role) for invitation in response.invitations] == [
+            ("anna", "viewer")
+        ]
         await leader.admin.RevokeInvitation(pb.RevokeInvitationRequest(name="anna"))
         await invite(leader)
-        assert await token_error(leader, token) == "unauthenticated", "a new invitation has the same name"
+        assert await token_error(leader, token) == "unauthenticated", (
+            "reusing the name must not revive the token"
+        )
 
 
-async def test_a_member_with_an_old_log_sends_a_new_token_to_the_leader_without_waiting(
+async def test_lagging_follower_redirects_token_newer_than_its_log(
     tmp_path: Path,
 ) -> None:
     async with served_cluster(tmp_path, 3) as served:
@@ -52,13 +58,11 @@ async def test_a_member_with_an_old_log_sends_a_new_token_to_the_leader_without_
         served.cluster.wire.isolate(follower.member.store_id)
         token = await invite(leader)
         assert await token_error(follower, token) == "no_leader"
-        assert (
-            await token_error(follower, f"{InvitationToken.make_secret('viewer', 'x')}@0")
-            == "unauthenticated"
-        )
+        old_token = InvitationToken.make_secret("viewer", "x") + "@0"  # claims to be from log index 0
+        assert await token_error(follower, old_token) == "unauthenticated"
 
 
-async def test_wrong_invitations_are_refused(tmp_path: Path) -> None:
+async def test_invalid_role_or_name_is_rejected(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
         with pytest.raises(grpc.aio.AioRpcError, match="unknown role 'root'"):
@@ -67,22 +71,22 @@ async def test_wrong_invitations_are_refused(tmp_path: Path) -> None:
             await invite(leader, name="a/b")
 
 
-async def test_a_worker_gets_a_certificate_for_the_store_of_its_key_until_that_is_removed(
+async def test_worker_certificate_is_issued_unless_store_is_removed(
     tmp_path: Path,
 ) -> None:
-    public = public_key(create_key())
+    worker_key = public_key(create_key())
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
         async with channel_to(leader.address, await invite(leader, "w", "worker")) as channel:
-            join = AdminStub(channel).IssueCertificate
-            answer = await join(pb.IssueCertificateRequest(public_key=public))
-            assert store_name(derive_store_id(public)) in str(
-                load_pem_x509_certificate(answer.certificate).subject
-            )
-            leader.member.state.removed_stores |= {derive_store_id(public)}
+            issue_certificate = AdminStub(channel).IssueCertificate
+            response = await issue_certificate(pb.IssueCertificateRequest(public_key=worker_key))
+            subject = load_pem_x509_certificate(response.certificate).subject
+            assert store_name(derive_store_id(worker_key)) in str(subject)
+
+            leader.member.state.removed_stores |= {derive_store_id(worker_key)}
             for key, reason in (
-                (public, "was removed from the cluster"),
+                (worker_key, "was removed from the cluster"),
                 (b"x", "invalid public key"),
             ):
                 with pytest.raises(grpc.aio.AioRpcError, match=reason):
-                    await join(pb.IssueCertificateRequest(public_key=key))
+                    await issue_certificate(pb.IssueCertificateRequest(public_key=key))

@@ -41,7 +41,7 @@ from tests.support.waiting import eventually
 
 
 async def add_lost_worker(leader: ServedMember) -> None:
-    """Upgrade the cluster to the newest format and add the lost worker w9."""
+    """Register the worker w9 and mark it as lost."""
     worker = structs.replace(registration("n9"), name="w9", store_id=99, role=NodeRole.WORKER)
     await leader.member.node.propose([worker, NodeLost("w9", worker.incarnation)], timeout=20)
 
@@ -52,40 +52,40 @@ async def test_node_info_contains_identity_and_raft_status(tmp_path: Path) -> No
         await served.cluster.converge()
         name, store_id = follower.member.name, follower.member.store_id
         follower.faults.change([("n9", name)], [], heal=False)
-        taken = await follower.admin.TakeSnapshot(pb.TakeSnapshotRequest())
-        began_ms = time.time_ns() // 1_000_000
+        snapshot = await follower.admin.TakeSnapshot(pb.TakeSnapshotRequest())
+
+        start_ms = time.time_ns() // 1_000_000
         info = await follower.admin.NodeInfo(pb.NodeInfoRequest())
         assert (info.name, info.cluster_id, info.store_id) == (name, f"{0xC1:016x}", f"{store_id:016x}")
         assert (info.incarnation, info.started_at_ms, info.slots_ready) == (4, STARTED_AT_MS, True)
         assert (info.raft_role, info.membership, info.leader) == ("follower", "voter", leader.member.name)
         assert info.leader_address == f"127.0.0.1:{7000 + leader.member.store_id}"
-        assert info.last_index >= info.commit_index >= info.last_applied >= taken.index > 0
-        assert (info.snapshot_index, info.snapshot_bytes) == (taken.index, taken.size_bytes)
-        assert (info.fault_injection, list(info.blocked_links)) == (
-            True,
-            [pb.BlockedLink(from_node="n9", to_node=name)],
-        )
-        assert began_ms <= info.clock_ms <= time.time_ns() // 1_000_000
+        assert info.last_index >= info.commit_index >= info.last_applied >= snapshot.index > 0
+        assert (info.snapshot_index, info.snapshot_bytes) == (snapshot.index, snapshot.size_bytes)
+        assert info.fault_injection
+        assert list(info.blocked_links) == [pb.BlockedLink(from_node="n9", to_node=name)]
+        assert start_ms <= info.clock_ms <= time.time_ns() // 1_000_000
         assert not info.peers
 
         info = await leader.admin.NodeInfo(pb.NodeInfoRequest())
         assert (info.raft_role, info.leader, info.voted_for) == ("leader", info.name, info.name)
         assert {peer.name for peer in info.peers} == {"n1", "n2", "n3"} - {info.name}
         assert all(peer.next_index > peer.match_index for peer in info.peers)
-        assert not info.snapshot_index, "a snapshot is taken on the node that gets the call"
+        assert not info.snapshot_index, "TakeSnapshot must not be forwarded"
 
 
-async def test_the_leader_and_the_members_are_reported_after_every_change(tmp_path: Path) -> None:
+async def test_watch_members_reports_leader_and_membership_changes(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, follower = await served.leader(), await served.follower()
         watch = aiter(follower.admin.WatchMembers(pb.WatchMembersRequest()))
 
-        async def next_with(wanted: Callable[[pb.WatchMembersResponse], object]) -> Any:
-            while not wanted(told := await anext(watch)):
-                pass
-            return told
+        async def wait_for_update(predicate: Callable[[pb.WatchMembersResponse], object]) -> Any:
+            while True:
+                update = await anext(watch)
+                if predicate(update):
+                    return update
 
-        first = await next_with(lambda told: told.leader)
+        first = await wait_for_update(lambda update: update.leader)
         assert (first.node, first.leader) == (follower.member.name, leader.member.name)
         assert first.leader_address == f"127.0.0.1:{7000 + leader.member.store_id}"
         assert [member.name for member in first.members.members] == ["n1", "n2", "n3"]
@@ -93,34 +93,43 @@ async def test_the_leader_and_the_members_are_reported_after_every_change(tmp_pa
         await leader.admin.AddMember(
             pb.AddMemberRequest(name="n6", store_id="6", address="h:6", learner=True)
         )
-        await next_with(lambda told: len(told.members.members) == 4)
+        await wait_for_update(lambda update: len(update.members.members) == 4)
 
         served.cluster.wire.isolate(follower.member.store_id)
         follower.member.time_out()
-        none = await next_with(lambda told: not told.leader)
-        assert none.term == 0, "a term without a leader does not change the last known leader"
+        leaderless = await wait_for_update(lambda update: not update.leader)
+        assert leaderless.term == 0, "a term without a leader does not change the last known leader"
 
 
-async def test_raft_events_are_sent_at_once_and_when_they_happen(tmp_path: Path) -> None:
+async def test_watch_raft_sends_history_then_new_events(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
         events = leader.serving.raft_events
         events.on_new_term(7, 21)
-        (known,) = [answer async for answer in leader.admin.WatchRaft(pb.WatchRaftRequest())]
-        (began,) = known.events
-        assert (known.node, known.started_at_ms, known.since_us) == ("n1", STARTED_AT_MS, began.time_us)
-        assert (began.number, began.event, began.term, began.index) == (1, "term_began", 7, 21)
-        assert began.message == "n1 has committed entry 21, the first of term 7"
-        assert began.time_us <= known.now_us
+        (history,) = [response async for response in leader.admin.WatchRaft(pb.WatchRaftRequest())]
+        (term_began,) = history.events
+        assert (history.node, history.started_at_ms, history.since_us) == (
+            "n1",
+            STARTED_AT_MS,
+            term_began.time_us,
+        )
+        assert (term_began.number, term_began.event, term_began.term, term_began.index) == (
+            1,
+            "term_began",
+            7,
+            21,
+        )
+        assert term_began.message == "n1 has committed entry 21, the first of term 7"
+        assert term_began.time_us <= history.now_us
 
         watch = aiter(leader.admin.WatchRaft(pb.WatchRaftRequest(follow=True)))
-        assert list((await anext(watch)).events) == [began]
+        assert list((await anext(watch)).events) == [term_began]
         events.on_peer_exited(1)
-        later = await anext(watch)
-        assert [(event.event, list(event.peers)) for event in later.events] == [("peer_exited", ["n1"])]
+        update = await anext(watch)
+        assert [(event.event, list(event.peers)) for event in update.events] == [("peer_exited", ["n1"])]
 
 
-async def test_the_end_of_the_log_is_described(tmp_path: Path) -> None:
+async def test_read_raft_log_summarizes_last_entries(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         admin = (await served.leader()).admin
         log = await admin.ReadRaftLog(pb.ReadRaftLogRequest(entry_count=10))
@@ -132,17 +141,17 @@ async def test_the_end_of_the_log_is_described(tmp_path: Path) -> None:
         assert [(entry.term, entry.content) for entry in terms.entries] == [(2, "")]
 
 
-def test_the_content_of_an_entry_is_described_in_a_few_words() -> None:
-    joins = MembershipChange(MembershipChangeKind.ADD_VOTER, 4, "n4", "h:4")
+def test_entry_summary_groups_commands() -> None:
+    add_voter = MembershipChange(MembershipChangeKind.ADD_VOTER, 4, "n4", "h:4")
     few: tuple[Command, ...] = (Cancel(task_id=17), Cancel(task_id=18), DeleteNode("w1"))
     many = (*few, *[Cancel(task_id=1)] * 9)
-    for kind, data, words in (
-        (EntryType.CONF_CHANGE, encode_conf_change([joins]), "add voter n4"),
+    for kind, data, summary in (
+        (EntryType.CONF_CHANGE, encode_conf_change([add_voter]), "add voter n4"),
         (EntryType.CONF_CHANGE, b"", "leave joint configuration"),
         (EntryType.NORMAL, encode_batch(Batch(Header(1, 1), few)), "cancel t17 t18, delete node w1"),
         (EntryType.NORMAL, encode_batch(Batch(Header(1, 1), many)), "cancel (11), delete node w1"),
     ):
-        assert summarize_entry(Entry(7, 20, kind, data)) == words
+        assert summarize_entry(Entry(7, 20, kind, data)) == summary
 
 
 def test_occupy_summary_names_the_node() -> None:
@@ -150,7 +159,7 @@ def test_occupy_summary_names_the_node() -> None:
     assert summarize_entry(Entry(7, 20, EntryType.NORMAL, data)) == "occupy t17@n1, occupy new task@n2"
 
 
-async def test_members_are_changed_through_any_node(tmp_path: Path) -> None:
+async def test_membership_changes_are_forwarded_to_leader(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, follower = await served.leader(), await served.follower()
         await add_lost_worker(leader)
@@ -158,39 +167,47 @@ async def test_members_are_changed_through_any_node(tmp_path: Path) -> None:
         stub = follower.admin
         request = pb.AddMemberRequest(name="n6", store_id="6", address="h:6", learner=True)
         added = await stub.AddMember(request, metadata=((USER_KEY, "anna"),))
-        new = leader.member.state.members[-1]
-        assert (new.name, new.store_id, new.address, new.voter, new.by) == ("n6", 6, "h:6", False, "anna")
+        record = leader.member.state.members[-1]
+        assert (record.name, record.store_id, record.address, record.voter, record.by) == (
+            "n6",
+            6,
+            "h:6",
+            False,
+            "anna",
+        )
+
         promoted = await stub.PromoteMember(pb.PromoteMemberRequest(name="n6"))
         assert leader.member.state.members[-1].voter
         removed = await stub.RemoveMember(pb.RemoveMemberRequest(name="n6"))
         assert 0 < added.index < promoted.index < removed.index
-        told = await leader.admin.Members(pb.MembersRequest())
-        assert [(one.name, one.voter) for one in told.members] == [
+
+        response = await leader.admin.Members(pb.MembersRequest())
+        assert [(member.name, member.voter) for member in response.members] == [
             ("n1", True),
             ("n2", True),
             ("n3", True),
         ]
-        assert (list(told.removed_stores), told.joint) == (["0000000000000006"], False)
+        assert (list(response.removed_stores), response.joint) == (["0000000000000006"], False)
 
         code, trailing = await rpc_failure(stub.RemoveMember(pb.RemoveMemberRequest(name="n9")))
         assert (code, trailing["raftd-error"]) == (grpc.StatusCode.NOT_FOUND, "node_not_found")
         for store_id, address in (("xyz", "h:7"), ("0", "h:7"), ("7", "h"), ("7", "h:0")):
-            wrong = pb.AddMemberRequest(name="n7", store_id=store_id, address=address)
-            assert (await rpc_failure(stub.AddMember(wrong)))[0] is grpc.StatusCode.INVALID_ARGUMENT
+            invalid = pb.AddMemberRequest(name="n7", store_id=store_id, address=address)
+            assert (await rpc_failure(stub.AddMember(invalid)))[0] is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_a_backup_is_sent_in_parts_and_fails_if_blobs_are_missing(tmp_path: Path) -> None:
+async def test_backup_with_missing_blobs_requires_allow_missing(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         stub = (await served.leader()).admin
-        parts = [part.data async for part in stub.Backup(pb.BackupRequest(allow_missing=True))]
-        assert parts == [b"a backup", b" without two blobs"]
+        chunks = [chunk.data async for chunk in stub.Backup(pb.BackupRequest(allow_missing=True))]
+        assert chunks == [b"a backup", b" without two blobs"]
         call = stub.Backup(pb.BackupRequest())
         assert await call.read() == pb.BackupResponse(data=b"a backup")
         code, _ = await rpc_failure(call.read())
         assert code is grpc.StatusCode.NOT_FOUND
 
 
-async def test_a_node_sends_empty_pieces_while_it_prepares_a_backup(
+async def test_backup_sends_keepalives_while_preparing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftd.services.admin.service.HEARTBEAT_S", 0.01)
@@ -198,10 +215,10 @@ async def test_a_node_sends_empty_pieces_while_it_prepares_a_backup(
         leader = await served.leader()
         backups = leader.backups
         backups.blobs_fetched.clear()
-        parts = aiter(leader.admin.Backup(pb.BackupRequest(allow_missing=True)))
-        assert [(await anext(parts)).data for _ in range(3)] == [b""] * 3
+        chunks = aiter(leader.admin.Backup(pb.BackupRequest(allow_missing=True)))
+        assert [(await anext(chunks)).data for _ in range(3)] == [b""] * 3
         backups.blobs_fetched.set()
-        assert b"".join([part.data async for part in parts]) == b"a backup without two blobs"
+        assert b"".join([chunk.data async for chunk in chunks]) == b"a backup without two blobs"
 
         backups.blobs_fetched.clear()
         backups.finished.clear()
@@ -211,7 +228,7 @@ async def test_a_node_sends_empty_pieces_while_it_prepares_a_backup(
         await asyncio.wait_for(backups.finished.wait(), 10)
 
 
-async def test_nodes_can_be_cordoned_drained_labelled_and_forgotten(tmp_path: Path) -> None:
+async def test_drain_label_and_delete_node(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         member, stub = leader.member, leader.admin
@@ -220,34 +237,39 @@ async def test_nodes_can_be_cordoned_drained_labelled_and_forgotten(tmp_path: Pa
         await eventually(lambda: executor.started, 10, "the task to run")
         changes: list[NodeChanged] = []
         member.applier.on_effects(
-            lambda _, effects: changes.extend(one for one in effects if isinstance(one, NodeChanged))
+            lambda _, effects: changes.extend(effect for effect in effects if isinstance(effect, NodeChanged))
         )
 
-        began_ms = member.cluster_clock.now_ms()
+        start_ms = member.cluster_clock.now_ms()
         drained = await stub.SetEligibility(
             pb.SetEligibilityRequest(node="n1", eligibility="draining", deadline_ms=60_000)
         )
         assert (drained.index, drained.running) == (changes[-1].index, 1)
         node = member.state.nodes["n1"]
         assert node.eligibility is Eligibility.DRAINING
-        assert began_ms <= node.drain_deadline_ms - 60_000 <= member.cluster_clock.now_ms()
+        assert start_ms <= node.drain_deadline_ms - 60_000 <= member.cluster_clock.now_ms()
+
         await stub.SetEligibility(pb.SetEligibilityRequest(node="n1", eligibility="draining"))
-        assert member.state.nodes["n1"].drain_deadline_ms == 0, "it waits without a limit"
+        assert member.state.nodes["n1"].drain_deadline_ms == 0, "no deadline"
+
         await stub.SetLabels(
             pb.SetLabelsRequest(node="n1", set={"zone": "a", "gpu": ""}), metadata=((USER_KEY, "anna"),)
         )
         assert changes[-1].by == "anna"
         labelled = await stub.SetLabels(pb.SetLabelsRequest(node="n1", remove=["gpu"]))
         assert dict(labelled.labels) == {"zone": "a"}
+
         code, _ = await rpc_failure(stub.DeclareDead(pb.DeclareDeadRequest(node="n1")))
-        assert code is grpc.StatusCode.FAILED_PRECONDITION, "its lease has not expired"
+        assert code is grpc.StatusCode.FAILED_PRECONDITION, "n1 still has a lease"
         await stub.DeclareDead(pb.DeclareDeadRequest(node="w9"))
+
         code, _ = await rpc_failure(stub.DeleteNode(pb.DeleteNodeRequest(node="n1")))
-        assert code is grpc.StatusCode.FAILED_PRECONDITION, "it is a member"
+        assert code is grpc.StatusCode.FAILED_PRECONDITION, "n1 is a member"
         await stub.DeleteNode(pb.DeleteNodeRequest(node="w9"), metadata=((USER_KEY, "ben"),))
         assert "w9" not in member.state.nodes
         assert (changes[-1].change, changes[-1].by) == ("node_removed", "ben")
-        for call, wanted in (
+
+        for call, expected in (
             (
                 stub.SetEligibility(pb.SetEligibilityRequest(node="n1", eligibility="asleep")),
                 "invalid_request",
@@ -259,50 +281,52 @@ async def test_nodes_can_be_cordoned_drained_labelled_and_forgotten(tmp_path: Pa
             (stub.SetLabels(pb.SetLabelsRequest(node="n1", set={"": "a"})), "invalid_request"),
             (stub.DeleteNode(pb.DeleteNodeRequest(node="n8")), "node_not_found"),
         ):
-            assert (await rpc_failure(call))[1]["raftd-error"] == wanted
+            assert (await rpc_failure(call))[1]["raftd-error"] == expected
 
 
-async def test_settings_are_listed_with_their_limits_and_changed_together(tmp_path: Path) -> None:
+async def test_settings_are_listed_and_updated_atomically(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         stub = (await served.leader()).admin
-        told = {
+        initial = {
             setting.name: setting for setting in (await stub.GetSettings(pb.GetSettingsRequest())).settings
         }
-        assert list(told) == [field.name for field in structs.fields(Settings)]
-        queue = told["max_queue"]
+        assert list(initial) == [field.name for field in structs.fields(Settings)]
+        queue = initial["max_queue"]
         assert (queue.value, queue.default_value, queue.min_value) == (1_000_000, 1_000_000, 1)
-        changed = await stub.SetSettings(pb.SetSettingsRequest(changes={"max_queue": 7, "placement": 2}))
-        now = {setting.name: setting.value for setting in changed.settings}
-        assert (now["max_queue"], now["placement"]) == (7, 2)
+
+        response = await stub.SetSettings(pb.SetSettingsRequest(changes={"max_queue": 7, "placement": 2}))
+        values = {setting.name: setting.value for setting in response.settings}
+        assert (values["max_queue"], values["placement"]) == (7, 2)
+
         for changes in ({}, {"max_queue": 8, "nonsense": 1}, {"max_queue": 0}):
-            refused = await rpc_failure(stub.SetSettings(pb.SetSettingsRequest(changes=changes)))
-            assert refused[0] is grpc.StatusCode.INVALID_ARGUMENT
+            code, _ = await rpc_failure(stub.SetSettings(pb.SetSettingsRequest(changes=changes)))
+            assert code is grpc.StatusCode.INVALID_ARGUMENT
         settings = (await stub.GetSettings(pb.GetSettingsRequest())).settings
-        assert {setting.name: setting.value for setting in settings} == now
+        assert {setting.name: setting.value for setting in settings} == values
 
 
-CHANGES = (
+WRITE_METHODS = (
     "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "SetEligibility", "SetLabels", "DeclareDead",
     "DeleteNode", "SetSettings", "Invite", "RevokeInvitation", "RotateKey",
 )  # fmt: skip
 
 
-async def test_every_change_needs_the_leader_and_is_not_forwarded_twice(tmp_path: Path) -> None:
+async def test_follower_does_not_forward_writes_from_peers(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, follower = await served.leader(), await served.follower()
         remote = served.cluster.wire.servers[follower.member.store_id]
-        for method in CHANGES:
-            with pytest.raises(RpcFailed) as failed:
+        for method in WRITE_METHODS:
+            with pytest.raises(RpcFailed) as exc_info:
                 await leader.caller.unary(remote, f"/raftd.v2.Admin/{method}", b"", 10)
-            assert failed.value.error().code == "not_leader", method
+            assert exc_info.value.error().code == "not_leader", method
 
 
-async def test_a_change_whose_answer_was_lost_is_not_repeated(tmp_path: Path) -> None:
+async def test_write_is_not_retried_after_lost_response(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, follower = await served.leader(), await served.follower()
         leader.faults.change([(leader.member.name, follower.member.name)], [], heal=False)
-        asked = follower.admin.SetSettings(pb.SetSettingsRequest(changes={"max_queue": 9}), timeout=20)
-        code, trailing = await rpc_failure(asked)
+        call = follower.admin.SetSettings(pb.SetSettingsRequest(changes={"max_queue": 9}), timeout=20)
+        code, trailing = await rpc_failure(call)
         assert (code, trailing["raftd-error"]) == (grpc.StatusCode.ABORTED, "outcome_unknown")
         assert "request id" not in trailing["raftd-hint"], "a change has no request id"
         contents = [summarize_entry(entry) for entry in leader.member.node.last_entries(100)]

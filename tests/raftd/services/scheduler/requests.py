@@ -11,7 +11,7 @@ STALE = pb.ReadOptions(stale=True)
 
 
 async def ready(served: ServedCluster, *, slots: int = 1) -> tuple[ServedMember, FakeExecutor]:
-    """Attach an executor and wait until the leader knows its task kinds."""
+    """Attach a fake executor to the leader, wait for its lease, and return both."""
     leader = await served.leader()
     executor = FakeExecutor(leader.member.name, leader.member.store_id, slots=slots)
     executor.keeps_beating = True  # on a busy machine, a test can take longer than the lease
@@ -20,12 +20,12 @@ async def ready(served: ServedCluster, *, slots: int = 1) -> tuple[ServedMember,
     return leader, executor
 
 
-async def submit(to: ServedMember, *submissions: pb.Submission) -> list[pb.SubmitReply]:
-    return list((await to.stub.Submit(pb.SubmitRequest(submissions=submissions), timeout=30)).replies)
+async def submit(node: ServedMember, *submissions: pb.Submission) -> list[pb.SubmitReply]:
+    return list((await node.stub.Submit(pb.SubmitRequest(submissions=submissions), timeout=30)).replies)
 
 
-def make_task(request_id: str = "", *args: str, **changes: object) -> pb.Submission:
-    return pb.Submission(kind="noop", request_id=request_id, args=args, **changes)  # type: ignore[arg-type]  # by name
+def make_task(request_id: str = "", *args: str, **fields: object) -> pb.Submission:
+    return pb.Submission(kind="noop", request_id=request_id, args=args, **fields)  # type: ignore[arg-type]  # arbitrary fields
 
 
 def make_array(request_id: str, count: int, *args: str) -> pb.Submission:

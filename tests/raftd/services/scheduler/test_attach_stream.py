@@ -1,4 +1,4 @@
-"""Both ends of the Attach stream, as nodes use them."""
+"""Tests for the Attach stream over gRPC, with the real client and server."""
 
 from __future__ import annotations
 
@@ -27,56 +27,58 @@ HELLO = Hello(
 
 
 @asynccontextmanager
-async def attached(leader: ServedMember, path: Path) -> AsyncIterator[GrpcAttachStream]:
+async def attach_worker(leader: ServedMember) -> AsyncIterator[GrpcAttachStream]:
     """Attach an executor and wait for its Welcome."""
     await leader.member.node.propose((INVITE_WORKERS,), timeout=10)
-    caller = PeerClient(worker_node(CLUSTER_ID, 9, "w9"), FaultTable("w9", None))
-    stream = await GrpcAttachTransport(caller).connect(leader.member.name, leader.address)
+    client = PeerClient(worker_node(CLUSTER_ID, 9, "w9"), FaultTable("w9", None))
+    stream = await GrpcAttachTransport(client).connect(leader.member.name, leader.address)
     try:
         await stream.send(AttachUp(hello=HELLO))
         assert (await stream.receive()).welcome is not None
         yield stream
     finally:
         await stream.close()
-        await caller.close()
+        await client.close()
 
 
-async def renewal(stream: GrpcAttachStream) -> AttachDown:
+async def receive_renewal(stream: GrpcAttachStream) -> AttachDown:
     """Receive messages until one renews the lease."""
     while (message := await stream.receive()).renewal is None:
         pass
     return message
 
 
-async def test_an_executor_attaches_and_renews_its_lease(tmp_path: Path) -> None:
+async def test_executor_attaches_and_renews_lease(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
-        async with attached(leader, tmp_path) as stream:
+        async with attach_worker(leader) as stream:
             for sequence in (1, 2):
                 await stream.send(AttachUp(heartbeat=Heartbeat(sequence)))
-                renewed = await renewal(stream)
-                assert renewed.renewal is not None
-                assert renewed.renewal.sequence == sequence
-        await eventually(lambda: leader.member.sessions.session("w9") is None, 10, "the end")
+                message = await receive_renewal(stream)
+                assert message.renewal is not None
+                assert message.renewal.sequence == sequence
+        await eventually(lambda: leader.member.sessions.session("w9") is None, 10, "the session to close")
 
 
-async def test_an_executor_learns_why_the_leader_has_ended_its_stream(tmp_path: Path) -> None:
+async def test_session_close_reason_reaches_executor(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
-        async with attached(leader, tmp_path) as stream:
+        async with attach_worker(leader) as stream:
             session = leader.member.sessions.session("w9")
             assert session is not None
             session.close(NoLeader("this node is no longer the leader"))
             with pytest.raises(NoLeader, match="no longer the leader"):
-                await asyncio.wait_for(renewal(stream), 30)
+                await asyncio.wait_for(receive_renewal(stream), 30)
             with pytest.raises(Unavailable):
                 await stream.send(AttachUp(heartbeat=Heartbeat(1)))
 
 
-@pytest.mark.parametrize("cut", [("w9", "n1"), ("n1", "w9")])
-async def test_a_message_that_a_cut_would_drop_ends_the_stream(tmp_path: Path, cut: tuple[str, str]) -> None:
-    async with served_cluster(tmp_path, 1) as served, attached(await served.leader(), tmp_path) as stream:
-        (await served.leader()).faults.change([cut], [], heal=False)
-        await stream.send(AttachUp(heartbeat=Heartbeat(1)))
-        with pytest.raises(Unavailable, match="partitioned"):
-            await asyncio.wait_for(renewal(stream), 30)
+@pytest.mark.parametrize("link", [("w9", "n1"), ("n1", "w9")])
+async def test_partition_in_either_direction_closes_stream(tmp_path: Path, link: tuple[str, str]) -> None:
+    async with served_cluster(tmp_path, 1) as served:
+        leader = await served.leader()
+        async with attach_worker(leader) as stream:
+            leader.faults.change([link], [], heal=False)
+            await stream.send(AttachUp(heartbeat=Heartbeat(1)))
+            with pytest.raises(Unavailable, match="partitioned"):
+                await asyncio.wait_for(receive_renewal(stream), 30)

@@ -16,24 +16,25 @@ async def list_responses(world: SchedulerWorld) -> list[pb.ListAttemptsResponse]
     return [message async for message in list_attempts(world.state)]
 
 
-async def test_the_list_contains_each_attempt_that_has_begun() -> None:
+async def test_lists_every_started_attempt() -> None:
     world = SchedulerWorld(["n1", "n2"])
     first = world.submit_array(2).first_task_id
     second = first + 1
-    alone = world.submit()
-    began_ms = world.now_ms
+    pending = world.submit()
+    start_ms = world.now_ms
     world.occupy(first, "n1")
     world.occupy(second, "n2")
     world.later(100)
     last_contact_ms = world.now_ms
     world.later(6_000)
     world.do(NodeLost("n2", 1, last_contact_ms=last_contact_ms))
+
     (message,) = await list_responses(world)
     strings = list(message.new_strings)
-    assert list(message.task_ids) == [first, second], f"t{alone} has no attempt yet"
+    assert list(message.task_ids) == [first, second], f"t{pending} has no attempt yet"
     assert [strings[position] for position in message.nodes] == ["n1", "n2"]
     assert [strings[position] for position in message.names] == [world.task(first).spec.kind] * 2
-    assert list(message.started_at_ms) == [world.state.wall_clock.wall_ms(began_ms)] * 2
+    assert list(message.started_at_ms) == [world.state.wall_clock.wall_ms(start_ms)] * 2
     assert list(message.finished_at_ms) == [0, world.state.wall_clock.wall_ms(last_contact_ms)]
     assert list(message.outcomes) == [0, AttemptOutcome.LOST]
     assert list(message.array_indexes) == [world.task(task_id).array_index for task_id in (first, second)]
@@ -41,16 +42,14 @@ async def test_the_list_contains_each_attempt_that_has_begun() -> None:
     assert message.next_index == world.state.applied_index + 1
 
 
-async def test_long_lists_are_sent_in_parts_and_each_text_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_long_list_is_chunked_and_strings_are_sent_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attempt_list, "ATTEMPTS_PER_MESSAGE", 1)
     world = SchedulerWorld(["n1"])
     first = world.submit_array(300).first_task_id  # the state stores 256 tasks in one chunk
     last = first + 299
     for task_id in (first, last):
         world.run(task_id)
-    parts = await list_responses(world)
-    assert [list(part.task_ids) for part in parts] == [[first], [last], []]
-    assert [list(part.new_strings) for part in parts] == [
-        ["n1", world.task(1).spec.kind],
-        *[[]] * (len(parts) - 1),
-    ]
+
+    responses = await list_responses(world)
+    assert [list(response.task_ids) for response in responses] == [[first], [last], []]
+    assert [list(response.new_strings) for response in responses] == [["n1", world.task(1).spec.kind], [], []]

@@ -22,34 +22,37 @@ from tests.support.logs_rpc import logs_request
 from tests.support.waiting import eventually
 
 
-async def test_signals_and_confirmations_reach_the_node_that_runs_the_task(tmp_path: Path) -> None:
+async def test_signals_and_acks_are_proxied_to_executing_node(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
-        leader, other = await served.leader(), await served.follower()
-        executor = FakeExecutor(other.member.name, other.member.store_id)
-        executor.hello = replace(executor.hello, address=other.address)
+        leader, follower = await served.leader(), await served.follower()
+        executor = FakeExecutor(follower.member.name, follower.member.store_id)
+        executor.hello = replace(executor.hello, address=follower.address)
         executor.attach(leader.member)
         await eventually(lambda: executor.renewals, 10, "a renewal")
         (reply,) = await submit(leader, make_task("a"))
         task_id = reply.accepted.task_id
         await eventually(lambda: executor.started, 10, "the task to run")
-        for asked in (leader, other):
-            await asked.stub.Signal(pb.SignalRequest(task_id=task_id, signal="INT"), timeout=30)
-            await asked.stub.AckOutput(
+
+        for node in (leader, follower):
+            await node.stub.Signal(pb.SignalRequest(task_id=task_id, signal="INT"), timeout=30)
+            await node.stub.AckOutput(
                 pb.AckOutputRequest(task_id=task_id, attempt=1, stdout_bytes=7), timeout=30
             )
-            await asked.stub.AckOutput(
+            await node.stub.AckOutput(
                 pb.AckOutputRequest(task_id=task_id, attempt=1, release=True), timeout=30
             )
-        assert leader.attempts.calls == []
-        assert other.attempts.calls == 2 * [(1, "INT"), (1, 1, 7, 0), (1, 1)]
+        assert leader.executor.calls == []
+        signal, ack, release = (1, "INT"), (1, 1, 7, 0), (1, 1)
+        assert follower.executor.calls == [signal, ack, release] * 2
+
         (reply,) = await submit(leader, make_task("b"))  # the only slot is occupied
-        for unknown, code in ((reply.accepted.task_id, "not_running"), ("t999", "task_not_found")):
-            call = leader.stub.Signal(pb.SignalRequest(task_id=unknown, signal="INT"), timeout=30)
+        for target, code in ((reply.accepted.task_id, "not_running"), ("t999", "task_not_found")):
+            call = leader.stub.Signal(pb.SignalRequest(task_id=target, signal="INT"), timeout=30)
             assert (await rpc_failure(call))[1]["raftd-error"] == code
         await executor.detach()
 
 
-async def test_a_node_knows_whether_the_client_of_a_complete_output_is_there(tmp_path: Path) -> None:
+async def test_only_connected_consumer_counts_as_reader(tmp_path: Path) -> None:
     store = OutputStore(tmp_path, 2048)
     output = cast("CompleteOutput", store.begin(1, 1, complete=True))
     output.write("stdout", b"hello")
@@ -60,6 +63,7 @@ async def test_a_node_knows_whether_the_client_of_a_complete_output_is_there(tmp
     )
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
+
     for consume in (True, False):
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
             request = logs_request("t1", attempt=1, follow=True, local_only=True, consume=consume)

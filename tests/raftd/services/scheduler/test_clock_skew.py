@@ -13,74 +13,83 @@ from tests.raftd.services.scheduler.requests import make_task, ready, submit
 from tests.support.waiting import eventually
 
 HOUR_MS = 3_600_000
-ERRORS_MS = {"ahead": 2 * HOUR_MS, "behind": -2 * HOUR_MS, "in 1970": -1_700_000_000_000}
+SKEWS_MS = {"ahead": 2 * HOUR_MS, "behind": -2 * HOUR_MS, "in 1970": -1_700_000_000_000}
 
 
-def graph_request(request_id: str, age_ms: int) -> pb.SubmitGraphRequest:
+def make_graph_request(request_id: str, age_ms: int) -> pb.SubmitGraphRequest:
     task = pb.GraphTask(submission=pb.Submission(kind="noop"))
     return pb.SubmitGraphRequest(graph=pb.Graph(request_id=request_id, request_age_ms=age_ms, tasks=[task]))
 
 
-@pytest.mark.parametrize("error_ms", ERRORS_MS.values(), ids=ERRORS_MS)
-async def test_the_wall_clock_of_a_leader_affects_no_decision(tmp_path: Path, error_ms: int) -> None:
+@pytest.mark.parametrize("skew_ms", SKEWS_MS.values(), ids=SKEWS_MS)
+async def test_skewed_leader_clock_affects_no_timer_or_timestamp(tmp_path: Path, skew_ms: int) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
         wall_ms = leader.member.clock.wall_ms()
         await submit(
             leader, make_task("before", request_age_ms=0, queue_timeout_ms=HOUR_MS, delay_ms=HOUR_MS)
         )
-        leader.member.clock.wall_shift_ms = error_ms
-        await submit(leader, make_task("wrong", request_age_ms=0, queue_timeout_ms=HOUR_MS, delay_ms=HOUR_MS))
+
+        leader.member.clock.wall_shift_ms = skew_ms
+        await submit(
+            leader, make_task("skewed", request_age_ms=0, queue_timeout_ms=HOUR_MS, delay_ms=HOUR_MS)
+        )
         await executor.detach()
-        # Stop the leader with the wrong clock. Another node then leads.
+
+        # Fail over to a node with a correct clock.
         await leader.member.stop()
-        other, executor = await ready(served)
-        (reply,) = await submit(other, make_task("after", request_age_ms=0))
+        new_leader, executor = await ready(served)
+        (reply,) = await submit(new_leader, make_task("after", request_age_ms=0))
         assert reply.accepted.task_id, reply
-        answer = await other.stub.ListTasks(pb.ListTasksRequest(), timeout=30)
-        states = {task.request_id: task.state for task in answer.tasks}
-        assert states["before"] == states["wrong"] == pb.TASK_STATE_PENDING
-        for task in answer.tasks:
+
+        response = await new_leader.stub.ListTasks(pb.ListTasksRequest(), timeout=30)
+        states = {task.request_id: task.state for task in response.tasks}
+        assert states["before"] == states["skewed"] == pb.TASK_STATE_PENDING
+        for task in response.tasks:
             assert abs(task.submitted_at_ms - wall_ms) < 60_000, task.request_id
         await executor.detach()
 
 
-async def test_only_the_age_of_a_request_id_decides_whether_it_is_refused(tmp_path: Path) -> None:
+async def test_old_request_id_is_rejected_unless_known(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
         await submit(leader, make_task("first", request_age_ms=0))
-        for to in (leader, await served.follower()):
+
+        for node in (leader, await served.follower()):
             codes = []
             for age_ms in (HOUR_MS // 4, HOUR_MS, (1 << 64) - 1):
-                name = f"{to.member.name}-{age_ms}"
-                replies = await submit(to, make_task(name, request_age_ms=age_ms))
-                replies.append(
-                    (await to.stub.SubmitGraph(graph_request(f"g{name}", age_ms), timeout=30)).reply
+                name = f"{node.member.name}-{age_ms}"
+                [task_reply] = await submit(node, make_task(name, request_age_ms=age_ms))
+                graph_response = await node.stub.SubmitGraph(
+                    make_graph_request(f"g{name}", age_ms), timeout=30
                 )
                 item = pb.RetryItem(task_id="t1", request_id=f"r{name}", request_age_ms=age_ms)
-                [retry] = (await to.stub.Retry(pb.RetryRequest(items=[item]), timeout=30)).replies
-                codes.append([*(reply.error.code for reply in replies), retry.error.code])
+                [retry_reply] = (await node.stub.Retry(pb.RetryRequest(items=[item]), timeout=30)).replies
+                codes.append([task_reply.error.code, graph_response.reply.error.code, retry_reply.error.code])
+            # The recent retry passes the age check, and is rejected because t1 has not finished.
             assert codes == [["", "", "rejected"], ["request_expired"] * 3, ["request_expired"] * 3]
-            # A known request id is answered, whatever age the client reports.
-            (known,) = await submit(to, make_task("first", request_age_ms=HOUR_MS))
-            assert known.accepted.duplicate
+
+            # A known request id is deduplicated, whatever age the client reports.
+            (duplicate,) = await submit(node, make_task("first", request_age_ms=HOUR_MS))
+            assert duplicate.accepted.duplicate
         await executor.detach()
 
 
-async def test_the_time_in_a_frozen_node_counts_for_the_age_of_a_request(tmp_path: Path) -> None:
+async def test_node_freeze_counts_towards_request_age(tmp_path: Path) -> None:
     """After a node was frozen for an hour, it reads a request that may have arrived before the hour.
 
     The client has probably retried at another node, and the record of the request id may already be deleted. So the
-    node must refuse the request.
+    node must reject the request.
     """
     async with served_cluster(tmp_path, 3) as served:
         _, executor = await ready(served)
         follower = await served.follower()
         now_s = asyncio.get_running_loop().time()
         follower.member.node.loop.ticker.lag.record(now_s - HOUR_MS / 1_000, now_s)
+
         (reply,) = await submit(follower, make_task("a", request_age_ms=0))
         assert reply.error.code == "request_expired"
         (reply,) = await submit(follower, make_task("b"))
         assert reply.accepted.task_id, "an id without an age cannot be too old"
-        await eventually(lambda: executor.started, 10, "it runs")
+        await eventually(lambda: executor.started, 10, "the task to start")
         await executor.detach()

@@ -13,40 +13,42 @@ from tests.raftd.services.servers import rpc_failure
 from tests.support.waiting import eventually
 
 
-async def test_any_node_explains_a_task_with_the_information_of_the_leader(tmp_path: Path) -> None:
+async def test_explain_is_served_by_leader_unless_stale(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
         follower = await served.follower()
         (reply,) = await submit(leader, make_task("first", require={"gpu": "a100"}))
-        asked = pb.ExplainRequest(task_id=reply.accepted.task_id)
-        for one in (leader, follower):
-            told = await one.stub.Explain(asked, timeout=30)
-            assert told.task.task_id == reply.accepted.task_id
-            assert told.summary == "t1 is waiting for a node that can run it; none of the 1 nodes can"
-            (verdict,) = told.nodes
+        request = pb.ExplainRequest(task_id=reply.accepted.task_id)
+
+        for node in (leader, follower):
+            response = await node.stub.Explain(request, timeout=30)
+            assert response.task.task_id == reply.accepted.task_id
+            assert response.summary == "t1 is waiting for a node that can run it; none of the 1 nodes can"
+            (verdict,) = response.nodes
             assert (verdict.node, verdict.fits, verdict.available) == (leader.member.name, False, False)
             assert list(verdict.reasons) == ["label gpu=a100 is missing"]
-            assert told.read.served_by == leader.member.name
-            assert not told.read.stale
+            assert response.read.served_by == leader.member.name
+            assert not response.read.stale
 
         await executor.detach()
-
         session = leader.member.sessions.session
-        await eventually(lambda: session(leader.member.name) is None, 20, "the end of the stream")
-        told = await follower.stub.Explain(asked, timeout=30)
-        assert "not connected to the leader" in told.nodes[0].reasons
-        asked.options.CopyFrom(STALE)
+        await eventually(lambda: session(leader.member.name) is None, 20, "the stream to close")
+        response = await follower.stub.Explain(request, timeout=30)
+        assert "not connected to the leader" in response.nodes[0].reasons
+
+        request.options.CopyFrom(STALE)
         await eventually(lambda: follower.member.state.tasks.get(1), 10, "the task")
-        told = await follower.stub.Explain(asked, timeout=30)
-        assert list(told.nodes[0].reasons) == ["label gpu=a100 is missing"], (
+        response = await follower.stub.Explain(request, timeout=30)
+        assert list(response.nodes[0].reasons) == ["label gpu=a100 is missing"], (
             "only the leader knows which streams are open"
         )
-        assert told.read.stale
-        unknown = await rpc_failure(leader.stub.Explain(pb.ExplainRequest(task_id="t99"), timeout=30))
-        assert unknown[0] is grpc.StatusCode.NOT_FOUND
+        assert response.read.stale
+
+        code, _ = await rpc_failure(leader.stub.Explain(pb.ExplainRequest(task_id="t99"), timeout=30))
+        assert code is grpc.StatusCode.NOT_FOUND
 
 
-async def test_a_task_of_several_slots_is_in_the_table_once_for_each_of_them(tmp_path: Path) -> None:
+async def test_multi_slot_task_has_one_status_row_per_slot(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, _ = await ready(served, slots=3)
         await submit(leader, make_task("first", slots=2))

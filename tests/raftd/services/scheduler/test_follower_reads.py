@@ -23,35 +23,41 @@ def generous_barrier_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftd.services.scheduler.output_reads.handler.BARRIER_TIMEOUT_S", 20.0)
 
 
-async def test_a_follower_answers_linearizable_reads_itself(tmp_path: Path) -> None:
+async def test_follower_serves_linearizable_reads_locally(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
         await executor.detach()
         follower = await served.follower()
-        me = follower.member.name
+        follower_name = follower.member.name
+
         for number in range(40):
             (reply,) = await submit(leader, make_task(f"r{number}"))
-            # Read at once, when the follower has most likely not applied the task yet.
-            got = await follower.stub.GetTask(pb.GetTaskRequest(task_id=reply.accepted.task_id), timeout=30)
-            assert (got.read.served_by, got.read.stale) == (me, False)
+            # Read immediately, when the follower has most likely not applied the task yet.
+            response = await follower.stub.GetTask(
+                pb.GetTaskRequest(task_id=reply.accepted.task_id), timeout=30
+            )
+            assert (response.read.served_by, response.read.stale) == (follower_name, False)
+
         (reply,) = await submit(leader, make_array("a", 3))
         job = await follower.stub.GetJob(pb.GetJobRequest(job_id=reply.accepted.job_id), timeout=30)
         page = await follower.stub.ListTasks(pb.ListTasksRequest(job_id=reply.accepted.job_id), timeout=30)
-        assert (job.read.served_by, page.read.served_by, len(page.tasks)) == (me, me, 3)
+        assert (job.read.served_by, page.read.served_by, len(page.tasks)) == (follower_name, follower_name, 3)
         assert job.job.title.split()[0] == page.tasks[0].kind
+
         logs = follower.stub.Logs(logs_request("t999"), timeout=30)
         assert await read_error_code(logs) == "task_not_found"
 
 
-async def test_a_follower_that_lacks_entries_delays_its_answer(tmp_path: Path) -> None:
+async def test_lagging_follower_blocks_read_until_caught_up(tmp_path: Path) -> None:
     """The follower must never report that an acknowledged task does not exist."""
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
         await executor.detach()
         follower = await served.follower()
-        wire = served.cluster.wire
-        wire.cut.add((leader.member.store_id, follower.member.store_id))
+        network = served.cluster.wire
+        network.blocked_links.add((leader.member.store_id, follower.member.store_id))
         (reply,) = await submit(leader, make_task("a"))
+
         read = asyncio.ensure_future(
             follower.stub.GetTask(pb.GetTaskRequest(task_id=reply.accepted.task_id), timeout=30)
         )
@@ -61,54 +67,67 @@ async def test_a_follower_that_lacks_entries_delays_its_answer(tmp_path: Path) -
             pb.GetTaskRequest(task_id=reply.accepted.task_id, options=STALE), timeout=30
         )
         assert (await rpc_failure(stale))[1]["raftd-error"] == "task_not_found"
-        wire.heal()
-        got = await read
-        assert got.read.served_by == follower.member.name
+
+        network.heal()
+        response = await read
+        assert response.read.served_by == follower.member.name
         assert await logs_read in ("output_lost", "no_leader", "not_leader"), (
-            "the task is there; it has no attempt yet"
+            "the task exists but has no attempt yet"
         )
 
 
 @pytest.mark.parametrize("both_ways", [False, True])
-async def test_a_follower_without_a_leader_answers_only_stale_reads(
+async def test_partitioned_follower_serves_only_stale_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, both_ways: bool
 ) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
         await executor.detach()
         (reply,) = await submit(leader, make_task("a"))
-        asked = reply.accepted.task_id
+        task_id = reply.accepted.task_id
         follower = await served.follower()
-        await follower.stub.GetTask(pb.GetTaskRequest(task_id=asked), timeout=30)
-        me, other = follower.member.name, leader.member.name
-        blocked_links = [(me, other), (other, me)] if both_ways else [(other, me)]
+        await follower.stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=30)
+
+        follower_name, leader_name = follower.member.name, leader.member.name
+        blocked_links = (
+            [(follower_name, leader_name), (leader_name, follower_name)]
+            if both_ways
+            else [(leader_name, follower_name)]
+        )
         monkeypatch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.2)
         follower.faults.change(blocked_links, [], heal=False)
         code, trailing = await rpc_failure(
-            follower.stub.GetTask(pb.GetTaskRequest(task_id=asked), timeout=30)
+            follower.stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=30)
         )
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "peer_unreachable")
-        stale = await follower.stub.GetTask(pb.GetTaskRequest(task_id=asked, options=STALE), timeout=30)
+        stale = await follower.stub.GetTask(pb.GetTaskRequest(task_id=task_id, options=STALE), timeout=30)
         assert stale.read.stale
+
         follower.faults.change([], [], heal=True)
         monkeypatch.undo()
-        await follower.stub.GetTask(pb.GetTaskRequest(task_id=asked), timeout=30)
+        await follower.stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=30)
 
 
-async def test_reads_continue_after_a_change_of_leader(tmp_path: Path) -> None:
+async def test_follower_reads_continue_after_failover(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
-        old, executor = await ready(served)
+        old_leader, executor = await ready(served)
         await executor.detach()
-        (reply,) = await submit(old, make_task("a"))
+        (reply,) = await submit(old_leader, make_task("a"))
         follower = await served.follower()
-        served.cluster.wire.isolate(old.member.store_id)
-        new = await served.cluster.leader(exclude=old.member.store_id)
-        third = next(one for one in served.served.values() if one is not old and one.member is not new)
-        got = await third.stub.GetTask(pb.GetTaskRequest(task_id=reply.accepted.task_id), timeout=30)
-        assert got.read.served_by == third.member.name
-        await eventually(lambda: not old.member.node.is_leader, 10, "it steps down")
+
+        served.cluster.wire.isolate(old_leader.member.store_id)
+        new_leader = await served.cluster.leader(exclude=old_leader.member.store_id)
+        third = next(
+            node
+            for node in served.served.values()
+            if node is not old_leader and node.member is not new_leader
+        )
+        response = await third.stub.GetTask(pb.GetTaskRequest(task_id=reply.accepted.task_id), timeout=30)
+        assert response.read.served_by == third.member.name
+
+        await eventually(lambda: not old_leader.member.node.is_leader, 10, "the old leader to step down")
         code, _ = await rpc_failure(
-            old.stub.GetTask(pb.GetTaskRequest(task_id=reply.accepted.task_id), timeout=0.5)
+            old_leader.stub.GetTask(pb.GetTaskRequest(task_id=reply.accepted.task_id), timeout=0.5)
         )
         assert code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
         assert follower.member in served.cluster.members

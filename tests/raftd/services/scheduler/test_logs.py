@@ -43,7 +43,7 @@ def generous_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handler, "FIRST_RESPONSE_S", 600.0)
 
 
-class LogNetwork:
+class LogCluster:
     """Nodes connected by direct calls.
 
     Attributes:
@@ -67,11 +67,11 @@ class LogNetwork:
         self.down.add(name)
         self.members = tuple(member for member in self.members if member.name != name)
 
-    def run(self, node: str, stderr: bytes) -> int:
+    def run_task(self, node: str, stderr: bytes) -> int:
         """Run a task that fails, and return its id."""
         task_id = self.world.submit()
         self.world.occupy(task_id, node)
-        output = self.nodes[node].own.begin(task_id, 1)
+        output = self.nodes[node].outputs.begin(task_id, 1)
         output.write("stderr", stderr)
         output.end()
         self.world.end(
@@ -83,52 +83,51 @@ class LogNetwork:
         """Bring the state up to date."""
         self.catch_up()
 
-    async def reach(self, node: str) -> LogsHandler:
+    async def connect(self, node: str) -> LogsHandler:
         """Return a node's service."""
         self.calls[node] += 1
         if node in self.down:
             raise PeerUnreachable(f"{node} cannot be reached")
         if node in self.frozen:
             await asyncio.Event().wait()
-        return self.nodes[node].control
+        return self.nodes[node].handler
 
 
 class FakeMemberDirectory(MemberDirectory):
-    """The member directory of a ``LogNetwork``."""
+    """The member directory of a ``LogCluster``."""
 
-    def __init__(self, net: LogNetwork) -> None:
-        super().__init__(StateMachine(net.world.state), 0)
-        self._net = net
+    def __init__(self, cluster: LogCluster) -> None:
+        super().__init__(StateMachine(cluster.world.state), 0)
+        self._cluster = cluster
 
     def all(self) -> tuple[MemberView, ...]:
-        return self._net.members
+        return self._cluster.members
 
     def all_nodes(self) -> tuple[MemberView, ...]:
-        return self._net.members
+        return self._cluster.members
 
 
 class FakePeerClient:
-    """A ``raftd.transport.peer_client.PeerClient`` for a ``LogNetwork``."""
+    """A ``raftd.transport.peer_client.PeerClient`` for a ``LogCluster``."""
 
-    def __init__(self, net: LogNetwork, name: str) -> None:
-        self._net = net
+    def __init__(self, cluster: LogCluster, name: str) -> None:
+        self._cluster = cluster
         self.local = SimpleNamespace(name=name)
 
     async def unary(self, remote: RemoteNode, method: str, request: bytes, *_: object) -> bytes:
         assert method == REPLICATE_OUTPUT
-        control = await self._net.reach(remote.name)
-        sender = next(member.store_id for member in self._net.members if member.name == self.local.name)
-        return (
-            await control.store(pb.ReplicateOutputRequest.FromString(request), sender)
-        ).SerializeToString()
+        remote_handler = await self._cluster.connect(remote.name)
+        sender = next(member.store_id for member in self._cluster.members if member.name == self.local.name)
+        response = await remote_handler.store(pb.ReplicateOutputRequest.FromString(request), sender)
+        return response.SerializeToString()
 
     async def stream(
         self, remote: RemoteNode, method: str, request: bytes, *_: object
     ) -> AsyncGenerator[bytes, None]:
-        control = await self._net.reach(remote.name)
+        remote_handler = await self._cluster.connect(remote.name)
         try:
-            async for piece in control.read(pb.LogsRequest.FromString(request)):
-                yield piece.SerializeToString()
+            async for response in remote_handler.read(pb.LogsRequest.FromString(request)):
+                yield response.SerializeToString()
         except RaftdError as error:
             raise RpcFailed(status_code(error), error.message, trailing_metadata(error)) from None
 
@@ -136,26 +135,27 @@ class FakePeerClient:
 class LogNode:
     """A node with its task output, output replicas and services."""
 
-    def __init__(self, net: LogNetwork, path: Path, name: str) -> None:
-        self.own = OutputStore(path / "own", 2048)
-        self.own.load()
-        self.copies = ReplicaStore(path / "replicas", max_attempts=3)
-        self.copies.load()
-        members, caller = FakeMemberDirectory(net), cast("PeerClient", FakePeerClient(net, name))
+    def __init__(self, cluster: LogCluster, path: Path, name: str) -> None:
+        self.outputs = OutputStore(path / "output", 2048)
+        self.outputs.load()
+        self.replicas = ReplicaStore(path / "replicas", max_attempts=3)
+        self.replicas.load()
+        members = FakeMemberDirectory(cluster)
+        client = cast("PeerClient", FakePeerClient(cluster, name))
         member = SimpleNamespace(
-            local=caller.local,
-            node=net,
-            state=net.world.state,
+            local=client.local,
+            node=cluster,
+            state=cluster.world.state,
             members=members,
-            executor=SimpleNamespace(logs=self.own),
-            output_replicas=self.copies,
-            peer_client=caller,
+            executor=SimpleNamespace(logs=self.outputs),
+            output_replicas=self.replicas,
+            peer_client=client,
         )
-        self.control = LogsHandler(cast("Any", member))
-        self.copier = OutputReplicator(
-            self.own,
-            lambda: [one.remote for one in members.all() if one.voter],
-            caller,
+        self.handler = LogsHandler(cast("Any", member))
+        self.replicator = OutputReplicator(
+            self.outputs,
+            lambda: [peer.remote for peer in members.all() if peer.voter],
+            client,
             poll_interval_s=0.01,
             retry_delay_s=0.01,
         )
@@ -163,23 +163,24 @@ class LogNode:
     async def hand_off(self, *voters: str) -> int:
         """Hand off all output to two of these voters. Return the number of under-replicated outputs."""
         request = pb.HandOffOutputRequest(voters=voters, replica_count=2, is_repeated=True)
-        return [answer async for answer in self.control.hand_off(request)][-1].under_replicated_count
+        responses = [response async for response in self.handler.hand_off(request)]
+        return responses[-1].under_replicated_count
 
     def has_replica(self, task_id: int) -> bool:
         """Return whether this node has a replica of a task's output."""
         try:
-            self.copies.open(task_id, 1)
+            self.replicas.open(task_id, 1)
         except OutputLost:
             return False
         return True
 
     async def read(self, task_id: int, *, follow: bool = False) -> bytes:
         """Read a task's output from this node as a client would."""
-        return await read_data(self.control.read(logs_request(f"t{task_id}", follow=follow)))
+        return await read_data(self.handler.read(logs_request(f"t{task_id}", follow=follow)))
 
-    async def gaps(self, task_id: int) -> list[tuple[int, int]]:
+    async def read_gaps(self, task_id: int) -> list[tuple[int, int]]:
         """Read a task's output to its end, and return each gap's offset and size."""
-        updates = await read_updates(self.control.read(logs_request(f"t{task_id}")))
+        updates = await read_updates(self.handler.read(logs_request(f"t{task_id}")))
         assert updates[-1].complete
         chunks = [chunk for update in updates for chunk in update.chunks]
         return [(chunk.offset, chunk.gap_bytes) for chunk in chunks if chunk.gap_bytes]
@@ -188,7 +189,7 @@ class LogNode:
 @asynccontextmanager
 async def replicating(node: LogNode) -> AsyncIterator[None]:
     """Run a node's output replicator."""
-    task = asyncio.create_task(node.copier.run())
+    task = asyncio.create_task(node.replicator.run())
     try:
         yield
     finally:
@@ -198,202 +199,216 @@ async def replicating(node: LogNode) -> AsyncIterator[None]:
 
 
 @pytest.mark.parametrize("size", range(1, 8))
-def test_output_is_copied_to_a_majority_and_each_voter_gets_the_same_amount(size: int) -> None:
+def test_replica_targets_form_balanced_majorities(size: int) -> None:
     voters = [f"n{number}" for number in range(1, size + 1)]
-    chosen = {name: choose_targets(name, voters) for name in voters}
-    assert all(len({name, *locations}) == size // 2 + 1 for name, locations in chosen.items())
-    assert len(set(Counter(holder for locations in chosen.values() for holder in locations).values())) <= 1
+    targets = {name: choose_targets(name, voters) for name in voters}
+    assert all(len({name, *locations}) == size // 2 + 1 for name, locations in targets.items())
+    load = Counter(target for locations in targets.values() for target in locations)
+    assert len(set(load.values())) <= 1
     assert len(set(choose_targets("w1", voters))) == size // 2 + 1, "a worker has no vote"
 
 
-async def test_output_survives_the_loss_of_its_node_and_of_a_node_with_a_copy(tmp_path: Path) -> None:
-    net = LogNetwork(tmp_path, "n1", "n2", "n3", "n4", "n5")
-    reader, ran_it, away, holder = (net.nodes[name] for name in ("n1", "n2", "n3", "n4"))
-    net.down.add("n3")
-    task_id = net.run("n2", b"first\nsecond\n")
-    async with replicating(ran_it):
-        await eventually(lambda: holder.has_replica(task_id), 20, "n4 has a copy")
-        await eventually(lambda: net.calls["n3"] > 1, 20, "n3 is tried again")
-        assert not away.has_replica(task_id)
-        net.down.clear()
-        await eventually(lambda: away.has_replica(task_id), 20, "n3 gets its copy later")
-    assert not net.calls["n1"] + net.calls["n5"], "two other nodes are enough"
+async def test_output_survives_loss_of_origin_and_one_replica(tmp_path: Path) -> None:
+    cluster = LogCluster(tmp_path, "n1", "n2", "n3", "n4", "n5")
+    n1, n2, n3, n4 = (cluster.nodes[name] for name in ("n1", "n2", "n3", "n4"))
+    cluster.down.add("n3")
+    task_id = cluster.run_task("n2", b"first\nsecond\n")
 
-    calls = net.calls.total()
-    assert await holder.read(task_id) == b"first\nsecond\n"
-    assert net.calls.total() == calls, "a node with a copy asks no other node"
-    net.remove("n2")
-    net.down.add("n3")
-    assert await reader.read(task_id) == b"first\nsecond\n"
+    async with replicating(n2):
+        await eventually(lambda: n4.has_replica(task_id), 20, "a replica on n4")
+        await eventually(lambda: cluster.calls["n3"] > 1, 20, "a retry")
+        assert not n3.has_replica(task_id)
+        cluster.down.clear()
+        await eventually(lambda: n3.has_replica(task_id), 20, "a replica on n3")
+    assert cluster.calls["n1"] == cluster.calls["n5"] == 0, "two other nodes are enough"
+
+    calls = cluster.calls.total()
+    assert await n4.read(task_id) == b"first\nsecond\n"
+    assert cluster.calls.total() == calls, "a local replica needs no RPC"
+
+    cluster.remove("n2")
+    cluster.down.add("n3")
+    assert await n1.read(task_id) == b"first\nsecond\n"
 
 
-async def test_a_reader_waits_until_the_attempt_begins(tmp_path: Path) -> None:
-    net = LogNetwork(tmp_path, "n1", "n2", "n3")
-    task_id = net.world.submit()
-    net.world.occupy(task_id, "n2")
-    reading = [asyncio.create_task(net.nodes[name].read(task_id, follow=True)) for name in ("n1", "n2")]
-    await eventually(lambda: net.calls["n2"] > 1, 20, "n1 has asked n2 more than once")
-    output = net.nodes["n2"].own.begin(task_id, 1)
+async def test_follow_waits_for_attempt_to_start(tmp_path: Path) -> None:
+    cluster = LogCluster(tmp_path, "n1", "n2", "n3")
+    task_id = cluster.world.submit()
+    cluster.world.occupy(task_id, "n2")
+    reading = [asyncio.create_task(cluster.nodes[name].read(task_id, follow=True)) for name in ("n1", "n2")]
+    await eventually(lambda: cluster.calls["n2"] > 1, 20, "n1 to poll n2 again")
+    output = cluster.nodes["n2"].outputs.begin(task_id, 1)
     output.write("stdout", b"late\n")
     output.end()
-    net.world.end(task_id)
+    cluster.world.end(task_id)
     assert await asyncio.gather(*reading) == [b"late\n", b"late\n"]
 
 
-async def test_a_node_cannot_invent_the_output_of_another(tmp_path: Path) -> None:
-    net = LogNetwork(tmp_path, "n1", "n2", "n3")
-    task_id = net.run("n2", b"true\n")
-    store = net.nodes["n2"].own
+async def test_replica_from_wrong_node_is_rejected(tmp_path: Path) -> None:
+    cluster = LogCluster(tmp_path, "n1", "n2", "n3")
+    task_id = cluster.run_task("n2", b"true\n")
+    store = cluster.nodes["n2"].outputs
     await store.sync()
     request = pb.ReplicateOutputRequest(batch=store.batches.read(store.batches.newest_id))
     with pytest.raises(PermissionDenied, match="n2 ran attempt 1"):
-        await net.nodes["n1"].control.store(request, 3)
-    assert not net.nodes["n1"].has_replica(task_id)
-    await net.nodes["n1"].control.store(request, 2)
-    assert net.nodes["n1"].has_replica(task_id)
+        await cluster.nodes["n1"].handler.store(request, 3)
+    assert not cluster.nodes["n1"].has_replica(task_id)
+    await cluster.nodes["n1"].handler.store(request, 2)
+    assert cluster.nodes["n1"].has_replica(task_id)
 
 
-async def test_a_node_cannot_send_output_for_an_attempt_that_does_not_exist_yet(tmp_path: Path) -> None:
-    net = LogNetwork(tmp_path, "n1", "n2", "n3")
-    own_id, next_id = net.world.submit(), net.world.submit()
-    for task_id, text in ((next_id, b"forged\n"), (own_id, b"own\n")):
-        output = net.nodes["n3"].own.begin(task_id, 1)
+async def test_replica_for_future_attempt_is_dropped(tmp_path: Path) -> None:
+    cluster = LogCluster(tmp_path, "n1", "n2", "n3")
+    assigned_id, pending_id = cluster.world.submit(), cluster.world.submit()
+    for task_id, text in ((pending_id, b"forged\n"), (assigned_id, b"own\n")):
+        output = cluster.nodes["n3"].outputs.begin(task_id, 1)
         output.write("stderr", text)
         output.end()
-    net.catch_up = lambda: net.world.occupy(own_id, "n3")
-    await net.nodes["n3"].copier.flush()
-    assert not net.nodes["n1"].has_replica(next_id)
-    net.down.add("n3")
-    net.world.lose("n3")
-    assert await net.nodes["n1"].read(own_id) == b"own\n"
+
+    cluster.catch_up = lambda: cluster.world.occupy(assigned_id, "n3")
+    await cluster.nodes["n3"].replicator.flush()
+    assert not cluster.nodes["n1"].has_replica(pending_id)
+    cluster.down.add("n3")
+    cluster.world.lose("n3")
+    assert await cluster.nodes["n1"].read(assigned_id) == b"own\n"
 
 
-async def test_a_worker_that_ends_copies_its_output_to_a_majority_whichever_voter_is_down(
-    tmp_path: Path,
-) -> None:
-    for down in ("n1", "n2", "n3", "none"):
-        net = LogNetwork(tmp_path / down, "n1", "n2", "n3", "w7")
-        task_id = net.run("w7", b"why\n")
-        net.down.add(down)
-        await net.nodes["w7"].copier.replicate_to_quorum()
-        assert sum(node.has_replica(task_id) for node in net.nodes.values()) == 2
+@pytest.mark.parametrize("down", ["n1", "n2", "n3", "none"])
+async def test_exiting_worker_replicates_output_to_majority(tmp_path: Path, down: str) -> None:
+    cluster = LogCluster(tmp_path, "n1", "n2", "n3", "w7")
+    task_id = cluster.run_task("w7", b"error\n")
+    cluster.down.add(down)
+    await cluster.nodes["w7"].replicator.replicate_to_quorum()
+    assert sum(node.has_replica(task_id) for node in cluster.nodes.values()) == 2
 
 
-async def test_output_is_copied_later_if_it_cannot_be_read_now(tmp_path: Path) -> None:
-    net = LogNetwork(tmp_path, "n1", "n2", "n3")
-    task_id = net.run("n2", b"why\n")
-    async with replicating(net.nodes["n2"]):
+async def test_replication_is_retried_after_local_read_error(tmp_path: Path) -> None:
+    cluster = LogCluster(tmp_path, "n1", "n2", "n3")
+    task_id = cluster.run_task("n2", b"error\n")
+    async with replicating(cluster.nodes["n2"]):
         with exhausted_descriptors():
-            await net.nodes["n2"].copier.flush()
-        assert not net.calls.total()
-        await eventually(lambda: net.nodes["n3"].has_replica(task_id), 20, "n3 has a copy")
+            await cluster.nodes["n2"].replicator.flush()
+        assert not cluster.calls.total()
+        await eventually(lambda: cluster.nodes["n3"].has_replica(task_id), 20, "a replica on n3")
 
 
 @pytest.mark.steady_time
-async def test_a_node_that_does_not_answer_is_left_out(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_unresponsive_node_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handler, "FIRST_RESPONSE_S", 0.01)
-    net = LogNetwork(tmp_path, "n1", "n2", "n3")
-    task_id = net.run("n2", b"why\n")
-    await net.nodes["n2"].copier.flush()
-    net.frozen.add("n2")
-    assert await net.nodes["n1"].read(task_id) == b"why\n"
-    net.world.lose("n2")
-    calls = net.calls["n2"]
-    assert await net.nodes["n1"].read(task_id) == b"why\n"
-    assert net.calls["n2"] == calls, "a node that is known to be down is asked last"
+    cluster = LogCluster(tmp_path, "n1", "n2", "n3")
+    task_id = cluster.run_task("n2", b"error\n")
+    await cluster.nodes["n2"].replicator.flush()
+    cluster.frozen.add("n2")
+    assert await cluster.nodes["n1"].read(task_id) == b"error\n"
+
+    cluster.world.lose("n2")
+    calls = cluster.calls["n2"]
+    assert await cluster.nodes["n1"].read(task_id) == b"error\n"
+    assert cluster.calls["n2"] == calls, "a node that is known to be down is asked last"
 
 
-async def test_the_error_for_output_that_is_not_found_names_the_next_step(tmp_path: Path) -> None:
-    net = LogNetwork(tmp_path, "n1", "n2", "n3")
-    task_id = net.run("n2", b"not copied\n")
-    net.down.add("n2")
-    with pytest.raises(PeerUnreachable, match=f"attempt 1 of t{task_id} can only be on n2, which") as caught:
-        await net.nodes["n1"].read(task_id)
-    assert caught.value.hint.startswith("raftctl node start n2;")
-    net.remove("n2")
-    assert await net.nodes["n1"].gaps(task_id) == [(0, 11)]
+async def test_unreachable_output_suggests_starting_its_node(tmp_path: Path) -> None:
+    cluster = LogCluster(tmp_path, "n1", "n2", "n3")
+    task_id = cluster.run_task("n2", b"not copied\n")
+    cluster.down.add("n2")
+    with pytest.raises(
+        PeerUnreachable, match=f"attempt 1 of t{task_id} can only be on n2, which"
+    ) as exc_info:
+        await cluster.nodes["n1"].read(task_id)
+    assert exc_info.value.hint.startswith("raftctl node start n2;")
+    cluster.remove("n2")
+    assert await cluster.nodes["n1"].read_gaps(task_id) == [(0, 11)]
 
 
-async def test_the_error_never_suggests_starting_a_removed_node(tmp_path: Path) -> None:
-    net = LogNetwork(tmp_path, "n1", "n2", "n3")
-    finished, running = net.run("n2", b"not copied\n"), net.world.submit()
-    net.world.occupy(running, "n2")
-    net.down.add("n2")
-    net.world.state.removed_stores |= {2}
-    assert await net.nodes["n1"].gaps(finished) == [(0, 11)]
+async def test_output_on_removed_node_is_reported_as_lost(tmp_path: Path) -> None:
+    cluster = LogCluster(tmp_path, "n1", "n2", "n3")
+    finished = cluster.run_task("n2", b"not copied\n")
+    running = cluster.world.submit()
+    cluster.world.occupy(running, "n2")
+    cluster.down.add("n2")
+    cluster.world.state.removed_stores |= {2}
+    assert await cluster.nodes["n1"].read_gaps(finished) == [(0, 11)]
     with pytest.raises(OutputLost, match="n2 was removed"):
-        await net.nodes["n1"].read(running)
+        await cluster.nodes["n1"].read(running)
 
 
-async def test_only_a_departing_member_hands_over_and_it_sends_nothing_twice(tmp_path: Path) -> None:
-    net = LogNetwork(tmp_path, "n1", "n2", "n3", "n4", "n5")
-    leaving, voters = net.nodes["n2"], ("n5", "n4", "n3")
-    copied, own = net.run("n1", b"copied\n"), net.run("n2", b"own\n")
-    await net.nodes["n1"].copier.flush()
-    net.remove("n1")
+async def test_handoff_requires_decommissioning_and_is_incremental(tmp_path: Path) -> None:
+    cluster = LogCluster(tmp_path, "n1", "n2", "n3", "n4", "n5")
+    leaving = cluster.nodes["n2"]
+    voters = ("n5", "n4", "n3")
+    replicated_id, local_id = cluster.run_task("n1", b"copied\n"), cluster.run_task("n2", b"own\n")
+    await cluster.nodes["n1"].replicator.flush()
+    cluster.remove("n1")
+
+    # Both outputs stay under-replicated: first n2 is not decommissioning, then only n5 is up.
     assert await leaving.hand_off(*voters) == 2
-    net.catch_up = lambda: net.world.do(SetDecommissioning("n2", True))
-    net.down |= {"n4", "n3"}
+    cluster.catch_up = lambda: cluster.world.do(SetDecommissioning("n2", True))
+    cluster.down |= {"n4", "n3"}
     assert await leaving.hand_off(*voters) == 2
-    net.down.remove("n4")
-    net.calls.clear()
+
+    # Once n4 is back, it gets one RPC and n5 gets none.
+    cluster.down.remove("n4")
+    cluster.calls.clear()
     assert await leaving.hand_off(*voters) == await leaving.hand_off(*voters) == 0
-    assert net.calls == {"n4": 1}
-    net.remove("n2")
-    assert [await net.nodes["n5"].read(one) for one in (copied, own)] == [b"copied\n", b"own\n"]
+    assert cluster.calls == {"n4": 1}
+
+    cluster.remove("n2")
+    assert await cluster.nodes["n5"].read(replicated_id) == b"copied\n"
+    assert await cluster.nodes["n5"].read(local_id) == b"own\n"
 
 
-async def test_a_departing_member_cannot_invent_output_that_is_still_to_come(tmp_path: Path) -> None:
-    net = LogNetwork(tmp_path, "n1", "n2", "n3")
-    running, pending = net.world.submit(), net.world.submit()
-    net.world.occupy(running, "n3")
+async def test_handoff_of_unfinished_attempts_is_dropped(tmp_path: Path) -> None:
+    cluster = LogCluster(tmp_path, "n1", "n2", "n3")
+    running, pending = cluster.world.submit(), cluster.world.submit()
+    cluster.world.occupy(running, "n3")
     for task_id in (running, pending):
-        output = net.nodes["n2"].own.begin(task_id, 1)
+        output = cluster.nodes["n2"].outputs.begin(task_id, 1)
         output.write("stderr", b"forged\n")
         output.end()
-    net.world.do(SetDecommissioning("n2", True))
-    await net.nodes["n2"].hand_off("n1", "n3")
-    assert not list(net.nodes["n1"].copies.outputs())
+    cluster.world.do(SetDecommissioning("n2", True))
+    await cluster.nodes["n2"].hand_off("n1", "n3")
+    assert not list(cluster.nodes["n1"].replicas.outputs())
 
 
-def stderr_batch(task_id: int, data: bytes) -> bytes:
+def make_stderr_batch(task_id: int, data: bytes) -> bytes:
     return b'[[%d,1,"stderr",0,%d]]\n%s' % (task_id, len(data), data)
 
 
-async def test_handoff_replaces_a_short_copy(tmp_path: Path) -> None:
-    net = LogNetwork(tmp_path, "n1", "n2", "n3")
-    task_id = net.run("n2", b"complete\n")
-    await net.nodes["n1"].copies.store(stderr_batch(task_id, b"comp"))
-    net.world.do(SetDecommissioning("n2", True))
-    assert await net.nodes["n2"].hand_off("n1", "n3") == 0
-    assert net.nodes["n1"].copies.open(task_id, 1).read("stderr", 0) == (0, b"complete\n")
+async def test_handoff_replaces_truncated_replica(tmp_path: Path) -> None:
+    cluster = LogCluster(tmp_path, "n1", "n2", "n3")
+    task_id = cluster.run_task("n2", b"complete\n")
+    await cluster.nodes["n1"].replicas.store(make_stderr_batch(task_id, b"comp"))
+    cluster.world.do(SetDecommissioning("n2", True))
+    assert await cluster.nodes["n2"].hand_off("n1", "n3") == 0
+    assert cluster.nodes["n1"].replicas.open(task_id, 1).read("stderr", 0) == (0, b"complete\n")
 
 
 async def test_complete_replica_cannot_be_rewritten(tmp_path: Path) -> None:
-    net = LogNetwork(tmp_path, "n1", "n2", "n3")
-    task_id = net.world.submit()
-    token = net.world.occupy(task_id, "n2").token
-    net.world.do(
+    cluster = LogCluster(tmp_path, "n1", "n2", "n3")
+    task_id = cluster.world.submit()
+    token = cluster.world.occupy(task_id, "n2").token
+    cluster.world.do(
         Vacate(task_id, 1, token, AttemptOutcome.FAILED, stats=AttemptStats(stdout_bytes=0, stderr_bytes=4))
     )
     for data in (b"true", b"forged"):
-        await net.nodes["n1"].control.store(pb.ReplicateOutputRequest(batch=stderr_batch(task_id, data)), 2)
-    assert net.nodes["n1"].copies.open(task_id, 1).read("stderr", 0) == (0, b"true")
+        await cluster.nodes["n1"].handler.store(
+            pb.ReplicateOutputRequest(batch=make_stderr_batch(task_id, data)), 2
+        )
+    assert cluster.nodes["n1"].replicas.open(task_id, 1).read("stderr", 0) == (0, b"true")
 
 
-async def test_the_oldest_output_is_reported_if_not_all_fits(tmp_path: Path) -> None:
-    net = LogNetwork(tmp_path, "n1", "n2", "n3")
-    tasks = [net.run("n2", b"why\n") for _ in range(4)]
-    net.world.do(SetDecommissioning("n2", True))
-    assert await net.nodes["n2"].hand_off("n1", "n3") == 1
-    assert list(filter(net.nodes["n1"].has_replica, tasks)) == tasks[1:]
+async def test_handoff_over_capacity_keeps_newest_output(tmp_path: Path) -> None:
+    cluster = LogCluster(tmp_path, "n1", "n2", "n3")
+    tasks = [cluster.run_task("n2", b"error\n") for _ in range(4)]
+    cluster.world.do(SetDecommissioning("n2", True))
+    assert await cluster.nodes["n2"].hand_off("n1", "n3") == 1
+    assert list(filter(cluster.nodes["n1"].has_replica, tasks)) == tasks[1:]
 
 
-def test_an_attempt_that_ends_during_a_hand_over_counts_until_the_next_one() -> None:
+def test_attempt_finishing_during_handoff_stays_under_replicated() -> None:
     world = SchedulerWorld(["n1"])
-    world.occupy(task_id := world.submit(), "n1")
+    task_id = world.submit()
+    world.occupy(task_id, "n1")
     world.apply(SetDecommissioning("n1", True), CountUnderReplicatedOutput("n1", 5, 0))
     world.end(task_id, started_at_ms=world.now_ms)
     world.do(CountUnderReplicatedOutput("n1", 0, 5))
@@ -404,93 +419,97 @@ def test_an_attempt_that_ends_during_a_hand_over_counts_until_the_next_one() -> 
     assert not world.state.under_replicated_output
 
 
-async def test_each_node_is_asked_once_and_a_frozen_one_delays_no_other(tmp_path: Path) -> None:
-    net = LogNetwork(tmp_path, "n1", "n2", "n3")
-    cursors = [pb.LogCursor(task_id=f"t{net.run(node, b'text')}") for node in ("n2", "n3", "n2", "n3")]
-    net.frozen.add("n2")
-    async with aclosing(net.nodes["n1"].control.read(pb.LogsRequest(cursors=cursors))) as responses:
+async def test_reads_are_batched_per_node_and_independent(tmp_path: Path) -> None:
+    cluster = LogCluster(tmp_path, "n1", "n2", "n3")
+    task_ids = [cluster.run_task(node, b"text") for node in ("n2", "n3", "n2", "n3")]
+    cursors = [pb.LogCursor(task_id=f"t{task_id}") for task_id in task_ids]
+    cluster.frozen.add("n2")
+    async with aclosing(cluster.nodes["n1"].handler.read(pb.LogsRequest(cursors=cursors))) as responses:
         response = await anext(responses)
     assert [update.cursor_index for update in response.updates if update.complete] == [1, 3]
-    assert net.calls == {"n2": 1, "n3": 1}
+    assert cluster.calls == {"n2": 1, "n3": 1}
 
 
-@pytest.mark.parametrize("holder", ["n1", "n2", "n3"])
-async def test_short_original_does_not_hide_a_replica(tmp_path: Path, holder: str) -> None:
-    net = LogNetwork(tmp_path, "n1", "n2", "n3")
-    net.world.occupy(task_id := net.world.submit(), "n2")
-    output = net.nodes["n2"].own.begin(task_id, 1)
+@pytest.mark.parametrize("replica_node", ["n1", "n2", "n3"])
+async def test_short_original_does_not_hide_a_replica(tmp_path: Path, replica_node: str) -> None:
+    cluster = LogCluster(tmp_path, "n1", "n2", "n3")
+    task_id = cluster.world.submit()
+    cluster.world.occupy(task_id, "n2")
+    output = cluster.nodes["n2"].outputs.begin(task_id, 1)
     output.write("stderr", b"comp")
     output.end()
-    net.world.end(task_id, stats=AttemptStats(stdout_bytes=0, stderr_bytes=8))
-    assert await net.nodes["n1"].gaps(task_id) == [(4, 4)]
-    await net.nodes[holder].copies.store(stderr_batch(task_id, b"complete"))
-    assert [await node.read(task_id) for node in net.nodes.values()] == [b"complete"] * 3
+    cluster.world.end(task_id, stats=AttemptStats(stdout_bytes=0, stderr_bytes=8))
+    assert await cluster.nodes["n1"].read_gaps(task_id) == [(4, 4)]
+    await cluster.nodes[replica_node].replicas.store(make_stderr_batch(task_id, b"complete"))
+    assert [await node.read(task_id) for node in cluster.nodes.values()] == [b"complete"] * 3
 
 
-@pytest.mark.parametrize("damage", ["deleted", "emptied", "bad sector"])
-async def test_damaged_segment_does_not_hide_later_ones(tmp_path: Path, damage: str) -> None:
-    net = LogNetwork(tmp_path, "n1", "n2")
-    task_id = net.run("n1", b"line\n" * 300)
-    head = net.nodes["n1"].own.path((task_id, 1), "stderr", 0)
+@pytest.mark.parametrize("corruption", ["deleted", "emptied", "bad sector"])
+async def test_corrupt_segment_does_not_hide_later_ones(tmp_path: Path, corruption: str) -> None:
+    cluster = LogCluster(tmp_path, "n1", "n2")
+    task_id = cluster.run_task("n1", b"line\n" * 300)
+    head = cluster.nodes["n1"].outputs.path((task_id, 1), "stderr", 0)
     head_bytes = head.stat().st_size
     head.unlink()
-    if damage == "emptied":
+    if corruption == "emptied":
         head.touch()
-    elif damage == "bad sector":
+    elif corruption == "bad sector":
         head.symlink_to("/proc/self/mem")  # reading address 0 fails with EIO
-    assert await net.nodes["n1"].gaps(task_id) == [(0, head_bytes)]
-    async with replicating(net.nodes["n1"]):
-        await eventually(lambda: net.nodes["n2"].has_replica(task_id), 20, "the replica")
-    assert await net.nodes["n1"].gaps(task_id) == [(0, head_bytes)]
-    net.remove("n1")
-    assert await net.nodes["n2"].gaps(task_id) == [(0, head_bytes)]
+
+    assert await cluster.nodes["n1"].read_gaps(task_id) == [(0, head_bytes)]
+    async with replicating(cluster.nodes["n1"]):
+        await eventually(lambda: cluster.nodes["n2"].has_replica(task_id), 20, "the replica")
+    assert await cluster.nodes["n1"].read_gaps(task_id) == [(0, head_bytes)]
+    cluster.remove("n1")
+    assert await cluster.nodes["n2"].read_gaps(task_id) == [(0, head_bytes)]
 
 
 async def test_read_error_is_retryable_rather_than_a_gap(tmp_path: Path) -> None:
-    net = LogNetwork(tmp_path, "n1")
-    task_id = net.run("n1", b"text")
-    segment = net.nodes["n1"].own.path((task_id, 1), "stderr", 0)
+    cluster = LogCluster(tmp_path, "n1")
+    task_id = cluster.run_task("n1", b"text")
+    segment = cluster.nodes["n1"].outputs.path((task_id, 1), "stderr", 0)
     saved = segment.rename(tmp_path / "saved")
     segment.symlink_to(segment)  # opening it fails, even for root
     with pytest.raises(PeerUnreachable):
-        await net.nodes["n1"].read(task_id)
+        await cluster.nodes["n1"].read(task_id)
     saved.replace(segment)
-    assert await net.nodes["n1"].read(task_id) == b"text"
+    assert await cluster.nodes["n1"].read(task_id) == b"text"
 
 
 def fill_disk(node: LogNode, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail(batch: bytes) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(node.own.batches, "add", fail)
+    monkeypatch.setattr(node.outputs.batches, "add", fail)
 
 
 async def test_worker_with_a_full_disk_replicates_each_output_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    net = LogNetwork(tmp_path, "n1", "w7")
-    fill_disk(net.nodes["w7"], monkeypatch)
+    cluster = LogCluster(tmp_path, "n1", "w7")
+    fill_disk(cluster.nodes["w7"], monkeypatch)
     for count in (1, 2):
-        task_id = net.run("w7", b"why\n")
-        await net.nodes["w7"].copier.replicate_to_quorum()
-        await net.nodes["w7"].copier.flush()
-        assert net.nodes["n1"].has_replica(task_id)
-        assert net.calls["n1"] == count
+        task_id = cluster.run_task("w7", b"error\n")
+        await cluster.nodes["w7"].replicator.replicate_to_quorum()
+        await cluster.nodes["w7"].replicator.flush()
+        assert cluster.nodes["n1"].has_replica(task_id)
+        assert cluster.calls["n1"] == count
 
 
 async def test_member_with_a_full_disk_hands_off_its_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    net = LogNetwork(tmp_path, "n1", "n2", "n3")
-    fill_disk(net.nodes["n2"], monkeypatch)
-    task_id = net.run("n2", b"why\n")
-    net.world.do(SetDecommissioning("n2", True))
-    assert await net.nodes["n2"].hand_off("n1", "n3") == 0
-    net.remove("n2")
-    assert await net.nodes["n1"].read(task_id) == b"why\n"
+    cluster = LogCluster(tmp_path, "n1", "n2", "n3")
+    fill_disk(cluster.nodes["n2"], monkeypatch)
+    task_id = cluster.run_task("n2", b"error\n")
+    cluster.world.do(SetDecommissioning("n2", True))
+    assert await cluster.nodes["n2"].hand_off("n1", "n3") == 0
+    cluster.remove("n2")
+    assert await cluster.nodes["n1"].read(task_id) == b"error\n"
 
 
-async def test_first_response_to_a_peer_is_small_enough_for_a_slow_link(tmp_path: Path) -> None:
+async def test_first_response_to_peer_is_small(tmp_path: Path) -> None:
+    """The first response must arrive within its timeout even on a slow link."""
     store = OutputStore(tmp_path, 4 * CHUNK_BYTES)
     output = store.begin(1, 1)
     output.write("stdout", bytes(CHUNK_BYTES))

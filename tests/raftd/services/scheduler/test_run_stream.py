@@ -1,4 +1,4 @@
-"""The Run stream: submissions, results, and what happens when the stream or the leader changes."""
+"""Tests for the Run stream: submissions, results, backpressure and reconnection."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from raftd.wire.stream import Stream
 from tests.raftd.blobs.fakes import FakeSmallBlobs
 from tests.raftd.node.cluster import CLUSTER_ID
 from tests.raftd.node.executors import FakeExecutor
-from tests.raftd.services.members import ServedMember, served_cluster
+from tests.raftd.services.members import ServedCluster, ServedMember, served_cluster
 from tests.raftd.services.scheduler.requests import make_array, make_task, ready, submit
 from tests.raftd.services.servers import rpc_failure
 from tests.support.certificates import TOKEN, get_signer
@@ -38,7 +38,7 @@ from tests.support.waiting import eventually
 CERTIFICATES = get_signer(CLUSTER_ID).certificate.decode()
 
 
-class Client:
+class RunClient:
     """Opens a Run stream and records every response."""
 
     def __init__(self, node: ServedMember) -> None:
@@ -58,38 +58,47 @@ class Client:
         await self.send(pb.RunRequest(submit=pb.SubmitRequest(submissions=submissions)))
 
     def finished(self) -> list[str]:
-        return [end.task_id for response in self.responses for end in response.finished]
+        return [completion.task_id for response in self.responses for completion in response.finished]
 
     def replies(self) -> list[pb.SubmitReply]:
         return [reply for response in self.responses for reply in response.replies]
 
-    def answers(self) -> list[pb.SubmitResponse]:
+    def submit_responses(self) -> list[pb.SubmitResponse]:
         """Return the responses to numbered requests (``RunRequest.correlation_id``)."""
-        return [answer for response in self.responses for answer in response.responses]
+        return [submit_response for response in self.responses for submit_response in response.responses]
 
     async def failure(self) -> dict[str, str]:
         """Wait for the RPC to fail and return its trailing metadata."""
         return (await asyncio.wait_for(self._reading, 20))[1]
 
 
+def make_endpoints(cluster: ServedCluster) -> Endpoints:
+    addresses = tuple((node.member.name, node.address) for node in cluster.nodes.values())
+    return Endpoints(addresses, TOKEN, CERTIFICATES)
+
+
 def finish_all(executor: FakeExecutor) -> None:
     """Finish every started task."""
     for assignment in executor.started.values():
-        executor.end(assignment, AttemptOutcome.SUCCEEDED, b"done")
+        executor.finish(assignment, AttemptOutcome.SUCCEEDED, b"done")
 
 
-async def test_results_come_on_the_stream_that_submitted_the_tasks(tmp_path: Path) -> None:
+async def test_results_are_sent_to_submitting_stream(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served, slots=3)
-        client, other = Client(leader), Client(leader)
+        client, other = RunClient(leader), RunClient(leader)
         await client.submit(make_task("a"), make_task("b"))
         await eventually(lambda: len(executor.started) == 2, 10, "two assignments")
         await other.submit(make_task("c"))
         await eventually(lambda: len(executor.started) == 3, 10, "three assignments")
+
         finish_all(executor)
         await eventually(lambda: len(client.finished()) == 2 and other.finished(), 10, "the results")
-        ends = [end for response in client.responses for end in response.finished]
-        assert {(end.request_id, end.task_id, end.state, end.inline) for end in ends} == {
+        completions = [completion for response in client.responses for completion in response.finished]
+        assert {
+            (completion.request_id, completion.task_id, completion.state, completion.inline)
+            for completion in completions
+        } == {
             ("a", "t1", pb.TASK_STATE_SUCCEEDED, b"done"),
             ("b", "t2", pb.TASK_STATE_SUCCEEDED, b"done"),
         }
@@ -99,41 +108,39 @@ async def test_results_come_on_the_stream_that_submitted_the_tasks(tmp_path: Pat
         await executor.detach()
 
 
-async def test_the_stream_contains_results_that_are_not_in_the_log(tmp_path: Path) -> None:
-    """So a client needs no further request for them."""
+async def test_small_blob_results_are_inlined(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served, slots=3)
-        client = Client(leader)
+        client = RunClient(leader)
         results = {name: name.encode() * 50_000 for name in "abc"}
         await client.submit(*map(make_task, results))
         await eventually(lambda: len(executor.started) == 3, 10, "the assignments")
+
         for (token, assignment), result in zip(executor.started.items(), results.values(), strict=True):
             assert token == assignment.token
-            executor.end(assignment, AttemptOutcome.SUCCEEDED, result)
+            executor.finish(assignment, AttemptOutcome.SUCCEEDED, result)
         await eventually(lambda: len(client.finished()) == 3, 10, "the results")
-        ends = [end for response in client.responses for end in response.finished]
-        assert {end.request_id: end.inline for end in ends} == results
+        completions = [completion for response in client.responses for completion in response.finished]
+        assert {completion.request_id: completion.inline for completion in completions} == results
         assert all(isinstance(task.result, BlobRef) for task in leader.member.state.tasks.values())
 
         lost = compute_ref(results["a"])
         del served.cluster.wire.small_blobs.blobs[lost.digest]
-        again = Client(leader)
-        await again.send(pb.RunRequest(wait_for=["t1"]))
-        await eventually(again.finished, 10, "the result")
-        (end,) = again.responses[-1].finished
-        assert end.blob.digest == lost.digest, "if no node can read it now, the client gets the reference"
-        for one in (client, again):
-            one.call.cancel()
+        late_client = RunClient(leader)
+        await late_client.send(pb.RunRequest(wait_for=["t1"]))
+        await eventually(late_client.finished, 10, "the result")
+        (completion,) = late_client.responses[-1].finished
+        assert completion.blob.digest == lost.digest, "an unreadable blob is sent by reference"
+        client.call.cancel()
+        late_client.call.cancel()
         await executor.detach()
 
 
-async def test_a_task_that_ends_at_once_makes_one_response(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_fast_task_produces_single_response(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_stream, "PROGRESS_S", 60)
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        client = Client(leader)
+        client = RunClient(leader)
         await client.submit(make_task("a"))
         await eventually(lambda: executor.started, 10, "the assignment")
         finish_all(executor)
@@ -143,26 +150,26 @@ async def test_a_task_that_ends_at_once_makes_one_response(
         await executor.detach()
 
 
-async def test_tasks_that_take_longer_are_reported_as_accepted_and_running(tmp_path: Path) -> None:
+async def test_slow_tasks_are_reported_as_accepted_and_running(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        client = Client(leader)
+        client = RunClient(leader)
         await client.submit(make_task("a"), make_task("b"))
         await eventually(lambda: len(client.replies()) == 2, 10, "the acceptances")
         assert [reply.accepted.task_id for reply in client.replies()] == ["t1", "t2"]
-        assert [one for response in client.responses for one in response.running] == ["a"]
+        assert [request_id for response in client.responses for request_id in response.running] == ["a"]
         client.call.cancel()
         await executor.detach()
 
 
-async def test_a_refused_task_does_not_affect_the_others(tmp_path: Path) -> None:
+async def test_rejected_submission_does_not_affect_others(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        client = Client(leader)
+        client = RunClient(leader)
         await client.submit(make_task("a"), make_task("b", "bad"), make_task("c"))
         await eventually(lambda: len(client.replies()) == 3, 10, "the replies")
-        refused = {reply.request_id: reply.error.code for reply in client.replies()}
-        assert refused == {"a": "", "b": "invalid_arguments", "c": ""}
+        codes = {reply.request_id: reply.error.code for reply in client.replies()}
+        assert codes == {"a": "", "b": "invalid_arguments", "c": ""}
         client.call.cancel()
         await executor.detach()
 
@@ -175,54 +182,58 @@ async def test_a_refused_task_does_not_affect_the_others(tmp_path: Path) -> None
         pb.RunRequest(wait_for=["j1"]),
         pb.RunRequest(wait_for=["t1"]),
     ],
-    ids=["no request id", "array", "a job", "a task of a job"],
+    ids=["no request id", "array", "job id", "array task id"],
 )
-async def test_a_request_that_run_cannot_serve_ends_the_stream(
-    tmp_path: Path, request_: pb.RunRequest
-) -> None:
+async def test_unsupported_request_closes_stream(tmp_path: Path, request_: pb.RunRequest) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         await submit(leader, make_array("job", 2))
-        client = Client(leader)
+        client = RunClient(leader)
         await client.send(request_)
         assert (await client.failure())["raftd-error"] == "invalid_request"
         await executor.detach()
 
 
-async def test_another_stream_continues_on_any_node(tmp_path: Path) -> None:
-    """A client that missed the end of a task gets the result later, by the task's id or by submitting it again."""
+async def test_new_stream_resumes_on_any_node(tmp_path: Path) -> None:
+    """A client recovers missed results by task id or by resubmitting."""
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served, slots=2)
-        client = Client(leader)
+        client = RunClient(leader)
         await client.submit(make_task("a"), make_task("b"), make_task("c"), make_task("d"))
         await eventually(lambda: len(executor.started) == 2, 10, "two assignments")
         client.call.cancel()
         finish_all(executor)
-        await eventually(lambda: len(executor.started) == 4, 10, "the others")
+        await eventually(lambda: len(executor.started) == 4, 10, "the remaining assignments")
+
         follower = await served.follower()
-        again = Client(follower)
-        await again.send(pb.RunRequest(wait_for=["t1", "t3", "t99"]))
-        await again.submit(make_task("b"), make_task("d"))
-        await eventually(lambda: sorted(again.finished()) == ["t1", "t2"], 10, "the results that were missed")
+        resumed = RunClient(follower)
+        await resumed.send(pb.RunRequest(wait_for=["t1", "t3", "t99"]))
+        await resumed.submit(make_task("b"), make_task("d"))
         await eventually(
-            lambda: {name for response in again.responses for name in response.running} >= {"c", "d"},
+            lambda: sorted(resumed.finished()) == ["t1", "t2"], 10, "the results that were missed"
+        )
+        await eventually(
+            lambda: {name for response in resumed.responses for name in response.running} >= {"c", "d"},
             10,
             "the starts that were missed",
         )
+
         finish_all(executor)
-        await eventually(lambda: len(again.finished()) == 4, 10, "all results")
-        assert [one for response in again.responses for one in response.missing] == ["t99"]
-        again.call.cancel()
+        await eventually(lambda: len(resumed.finished()) == 4, 10, "all results")
+        assert [task_id for response in resumed.responses for task_id in response.missing] == ["t99"]
+        resumed.call.cancel()
         await executor.detach()
 
 
-async def test_every_stream_that_waits_for_a_task_gets_its_result(tmp_path: Path) -> None:
+async def test_all_waiting_streams_receive_result(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        first, second, closed = clients = [Client(leader) for _ in range(3)]
+        clients = [RunClient(leader) for _ in range(3)]
+        first, second, closed = clients
         for client in clients:
             await client.submit(make_task("a"))
             await eventually(client.replies, 10, "the acceptance")
+
         closed.call.cancel()
         await eventually(lambda: executor.started, 10, "the assignment")
         finish_all(executor)
@@ -232,14 +243,14 @@ async def test_every_stream_that_waits_for_a_task_gets_its_result(tmp_path: Path
         await executor.detach()
 
 
-async def test_closed_streams_leave_nothing_behind(tmp_path: Path) -> None:
+async def test_closed_stream_unregisters_its_waiters(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        client = Client(leader)
+        client = RunClient(leader)
         await client.submit(make_task("a"), make_task("b"))
-        await eventually(lambda: leader.member.awaited._waiters, 10, "it waits")
+        await eventually(lambda: leader.member.awaited._waiters, 10, "the waiters to register")
         client.call.cancel()
-        await eventually(lambda: not leader.member.awaited._waiters, 10, "it waits no more")
+        await eventually(lambda: not leader.member.awaited._waiters, 10, "the waiters to be removed")
 
         stream = run_stream.RunStream(leader.member.awaited, FakeSmallBlobs())
         stream.close()
@@ -248,42 +259,43 @@ async def test_closed_streams_leave_nothing_behind(tmp_path: Path) -> None:
         await executor.detach()
 
 
-async def test_long_reasons_count_towards_the_size_of_a_response(
+async def test_long_reasons_count_towards_response_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(run_stream, "RESPONSE_BYTES", 1_000)
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        client = Client(leader)
+        client = RunClient(leader)
         await client.submit(*[pb.Submission(kind="noop", request_id=name, delay_ms=10**8) for name in "abc"])
-        await eventually(client.replies, 10, "they are accepted")
+        await eventually(client.replies, 10, "the replies")
+
         await leader.member.node.propose(
-            [Cancel(one, reason=Reason("test", text="x" * 1_000)) for one in (1, 2, 3)], timeout=10
+            [Cancel(task_id, reason=Reason("test", text="x" * 1_000)) for task_id in (1, 2, 3)], timeout=10
         )
-        await eventually(lambda: len(client.finished()) == 3, 10, "their ends")
+        await eventually(lambda: len(client.finished()) == 3, 10, "the results")
         assert max(len(response.finished) for response in client.responses) == 1
         client.call.cancel()
         await executor.detach()
 
 
-async def test_a_snapshot_ends_the_streams(tmp_path: Path) -> None:
+async def test_snapshot_restore_closes_streams(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        client = Client(leader)
+        client = RunClient(leader)
         await client.submit(make_task("a"))
-        await eventually(client.replies, 10, "it is accepted")
+        await eventually(client.replies, 10, "the reply")
         leader.member.awaited.reset()
         assert (await client.failure())["raftd-error"] == "unavailable"
         await executor.detach()
 
 
-async def test_all_requests_are_handled_although_they_must_wait(
+async def test_requests_beyond_in_flight_limit_are_queued(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(run_stream, "MAX_IN_FLIGHT", 8)
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        client = Client(leader)
+        client = RunClient(leader)
         for number in range(24):
             await client.submit(make_task(f"r{number}"))
         await eventually(lambda: len(client.replies()) == 24, 20, "all replies")
@@ -293,10 +305,10 @@ async def test_all_requests_are_handled_although_they_must_wait(
         await executor.detach()
 
 
-async def test_a_stream_ends_when_the_client_closes_its_side(tmp_path: Path) -> None:
+async def test_client_half_close_finishes_stream(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        client = Client(leader)
+        client = RunClient(leader)
         await client.call.done_writing()
         assert await asyncio.wait_for(client.call.code(), 10) is grpc.StatusCode.OK
         await executor.detach()
@@ -306,47 +318,48 @@ async def hits_backpressure(stream: Stream[pb.RunRequest, pb.RunResponse], reque
     """Resend a request, up to 40 MB in total. Return whether a write blocked for half a second."""
     for _ in range(40_000_000 // request.ByteSize()):
         writing = asyncio.create_task(stream.write(request))
-        if not (await asyncio.wait((writing,), timeout=0.5))[0]:
+        done, _ = await asyncio.wait((writing,), timeout=0.5)
+        if not done:
             writing.cancel()
             return True
         writing.result()
     return False
 
 
-async def test_a_client_that_reads_no_responses_is_held_back(tmp_path: Path) -> None:
+async def test_unread_responses_cause_backpressure(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        refused = make_task("x" * 500_000, "bad")  # the reply repeats the long request id
-        request = pb.RunRequest(correlation_id=1, submit=pb.SubmitRequest(submissions=[refused]))
+        invalid = make_task("x" * 500_000, "bad")  # the reply repeats the long request id
+        request = pb.RunRequest(correlation_id=1, submit=pb.SubmitRequest(submissions=[invalid]))
         assert await hits_backpressure(Stream(leader.stub.Run()), request)
         await executor.detach()
 
 
-async def test_a_client_is_held_back_while_its_requests_are_not_answered(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def never_answer(*_: object) -> None:
+async def test_pending_requests_cause_backpressure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def hang(*_: object) -> None:
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(submissions.SubmissionHandler, "submit", never_answer)
+    monkeypatch.setattr(submissions.SubmissionHandler, "submit", hang)
     async with served_cluster(tmp_path, 1) as served:
         large = pb.Submission(request_id="a", kind="noop", payload=bytes(1_000_000))
         request = pb.RunRequest(correlation_id=1, submit=pb.SubmitRequest(submissions=[large]))
-        assert await hits_backpressure(Stream((await served.leader()).stub.Run()), request)
+        leader = await served.leader()
+        assert await hits_backpressure(Stream(leader.stub.Run()), request)
 
 
-async def test_a_request_with_a_number_is_only_answered(tmp_path: Path) -> None:
+async def test_correlated_request_does_not_subscribe_to_results(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        client = Client(leader)
+        client = RunClient(leader)
         submissions = [make_task("a"), make_array("b", 3), make_task("c", "bad")]
         await client.send(pb.RunRequest(correlation_id=7, submit=pb.SubmitRequest(submissions=submissions)))
-        await eventually(lambda: client.responses, 10, "the answer")
-        [answer] = client.responses[0].responses
-        assert answer.correlation_id == 7
-        assert [reply.accepted.task_id for reply in answer.replies] == ["t1", "", ""]
-        assert answer.replies[1].accepted.task_count == 3
-        assert answer.replies[2].error.code == "invalid_arguments"
+        await eventually(lambda: client.responses, 10, "the response")
+        [submit_response] = client.responses[0].responses
+        assert submit_response.correlation_id == 7
+        assert [reply.accepted.task_id for reply in submit_response.replies] == ["t1", "", ""]
+        assert submit_response.replies[1].accepted.task_count == 3
+        assert submit_response.replies[2].error.code == "invalid_arguments"
+
         finish_all(executor)
         await client.submit(make_task("d"))
         await eventually(client.replies, 10, "a later reply")
@@ -355,71 +368,71 @@ async def test_a_request_with_a_number_is_only_answered(tmp_path: Path) -> None:
         await executor.detach()
 
 
-async def test_an_overloaded_leader_refuses_further_requests(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_overloaded_leader_sheds_requests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 0)
     async with served_cluster(tmp_path, 1) as served:
-        client = Client(await served.leader())
+        client = RunClient(await served.leader())
         await client.send(
             pb.RunRequest(correlation_id=1, submit=pb.SubmitRequest(submissions=[make_task("a")]))
         )
-        await eventually(client.answers, 20, "the answer")
-        refusal = client.answers()[0].replies[0].error
-        assert (refusal.code, refusal.retryable) == ("overloaded", True)
-        assert "retry" in refusal.hint
+        await eventually(client.submit_responses, 20, "the response")
+        error = client.submit_responses()[0].replies[0].error
+        assert (error.code, error.retryable) == ("overloaded", True)
+        assert "retry" in error.hint
         client.call.cancel()
 
 
-async def test_small_requests_that_arrive_together_are_submitted_together(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Each request gets its own answer. A fault in one of them has no effect on the others."""
+async def test_concurrent_small_requests_are_batched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each request gets its own response, and an invalid one does not affect the others."""
     monkeypatch.setattr(validation, "MAX_TASKS", 10)
-    counts: list[int] = []
+    batch_sizes: list[int] = []
     submit_batch = submissions.SubmissionHandler.submit
 
     async def submit_counted(
         self: submissions.SubmissionHandler, request: pb.SubmitRequest, context: Context, call_count: int = 1
     ) -> pb.SubmitResponse:
-        counts.append(call_count)
+        batch_sizes.append(call_count)
         return await submit_batch(self, request, context, call_count)
 
     monkeypatch.setattr(submissions.SubmissionHandler, "submit", submit_counted)
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        clients, faulty = [Client(leader) for _ in range(20)], Client(leader)
+        clients = [RunClient(leader) for _ in range(20)]
+        faulty = RunClient(leader)
         await asyncio.gather(*(client.call.initial_metadata() for client in clients))
 
         async def send(*tasks: pb.Submission) -> dict[int, str]:
-            """Let a client send each task; return the code of each refusal by the number of the request."""
-            counts.clear()
-            used = dict(enumerate(zip(clients, tasks, strict=False), 1))
-            for client in clients:
+            """Send each task from its own client, concurrently. Return the error codes by correlation id."""
+            batch_sizes.clear()
+            senders = clients[: len(tasks)]
+            writes = []
+            for number, (client, task) in enumerate(zip(senders, tasks, strict=True), 1):
                 client.responses.clear()
-            await asyncio.gather(
-                *(
-                    client.send(
-                        pb.RunRequest(correlation_id=number, submit=pb.SubmitRequest(submissions=[task]))
-                    )
-                    for number, (client, task) in used.items()
-                )
+                request = pb.RunRequest(correlation_id=number, submit=pb.SubmitRequest(submissions=[task]))
+                writes.append(client.send(request))
+            await asyncio.gather(*writes)
+            await eventually(
+                lambda: all(client.submit_responses() for client in senders), 20, "all responses"
             )
-            await eventually(lambda: all(client.answers() for client, _ in used.values()), 20, "all answers")
-            refusals = {}
-            for client, task in used.values():
-                [answer] = client.answers()
-                assert [reply.request_id for reply in answer.replies] == [task.request_id]
-                refusals[answer.correlation_id] = answer.replies[0].error.code
-            return refusals
 
-        assert set((await send(*(make_task(f"a{number}") for number in range(10)))).values()) == {""}
-        assert sum(counts) == 10
-        assert len(counts) < 10
+            codes = {}
+            for client, task in zip(senders, tasks, strict=True):
+                [submit_response] = client.submit_responses()
+                assert [reply.request_id for reply in submit_response.replies] == [task.request_id]
+                codes[submit_response.correlation_id] = submit_response.replies[0].error.code
+            return codes
+
+        codes = await send(*(make_task(f"a{number}") for number in range(10)))
+        assert set(codes.values()) == {""}
+        assert sum(batch_sizes) == 10
+        assert len(batch_sizes) < 10
+
         # Together, these are more than `MAX_TASKS`.
-        assert set((await send(*(make_task(f"b{number}") for number in range(20)))).values()) == {""}
-        answers = await send(make_task("b"), make_array("c", 11), make_task("d"), make_task("e", "bad"))
-        assert answers == {1: "", 2: "invalid_request", 3: "", 4: "invalid_arguments"}
+        codes = await send(*(make_task(f"b{number}") for number in range(20)))
+        assert set(codes.values()) == {""}
+
+        codes = await send(make_task("b"), make_array("c", 11), make_task("d"), make_task("e", "bad"))
+        assert codes == {1: "", 2: "invalid_request", 3: "", 4: "invalid_arguments"}
 
         without_id = pb.RunRequest(correlation_id=1, submit=pb.SubmitRequest(submissions=[make_task("")]))
         await faulty.send(without_id)
@@ -430,79 +443,69 @@ async def test_small_requests_that_arrive_together_are_submitted_together(
         await executor.detach()
 
 
-async def test_the_sdk_tries_again_while_the_leader_is_overloaded(
+async def test_sdk_retries_while_leader_is_overloaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 0)
     monkeypatch.setattr(call_core, "OVERLOAD_BACKOFF_S", 0.1)
     async with served_cluster(tmp_path, 1) as served:
         _, executor = await ready(served)
-        endpoints = Endpoints(
-            tuple((one.member.name, one.address) for one in served.served.values()),
-            TOKEN,
-            CERTIFICATES,
-        )
-        async with AsyncClient(endpoints) as client:
+        async with AsyncClient(make_endpoints(served)) as client:
             with pytest.raises(Overloaded):
                 await client.submit_many([Submission("noop")], timeout=0.5)
             submitting = asyncio.create_task(client.submit(Submission("noop")))
             await asyncio.sleep(0)
             monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 1)
-            # It need not be t1: a try of the first call may have arrived after the limit was raised.
+            # It need not be t1: a retry of the first call may have arrived after the limit was raised.
             assert (await submitting).task_id
         await executor.detach()
 
 
-async def test_the_sdk_survives_the_end_of_its_stream(tmp_path: Path) -> None:
+async def test_sdk_resubmits_once_after_stream_loss(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         _, executor = await ready(served)
         await executor.detach()
-        endpoints = Endpoints(
-            tuple((one.member.name, one.address) for one in served.served.values()),
-            TOKEN,
-            CERTIFICATES,
-        )
-        async with AsyncClient(endpoints) as client:
+        async with AsyncClient(make_endpoints(served)) as client:
             assert (await client.submit(Submission("noop"))).task_id == "t1"
-            again = Submission("noop", request_id="again")
-            asking = asyncio.create_task(client.submit(again))
+            submission = Submission("noop", request_id="again")
+            submitting = asyncio.create_task(client.submit(submission))
             await asyncio.sleep(0)
             client._connection.driver._stream.reconnect(NodeUnreachable("the connection was lost"))
-            accepted = await asking
-            assert (await client.submit(again)).task_id == accepted.task_id == "t2"
+            accepted = await submitting
+            assert (await client.submit(submission)).task_id == accepted.task_id == "t2"
 
 
-async def test_the_sdk_sends_few_tasks_again_while_the_queue_is_full(
+async def test_sdk_limits_resubmissions_while_queue_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Their inputs can be large. So it sends about as many tasks as the queue had room for before."""
-    count, received = 60, 0
+    """Payloads can be large, so the SDK resends only about as many tasks as the queue last accepted."""
+    count = 60
+    received = 0
     submit_all = submissions.SubmissionHandler.submit
 
     async def submit_counted(
-        self: submissions.SubmissionHandler, request: pb.SubmitRequest, *others: Any
+        self: submissions.SubmissionHandler, request: pb.SubmitRequest, *args: Any
     ) -> pb.SubmitResponse:
         nonlocal received
         received += len(request.submissions)
-        return await submit_all(self, request, *others)
+        return await submit_all(self, request, *args)
 
     monkeypatch.setattr(submissions.SubmissionHandler, "submit", submit_counted)
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served, slots=2)
         leader.member.state.settings = replace(leader.member.state.settings, max_queue=4)
-        endpoints = Endpoints(((leader.member.name, leader.address),), TOKEN, CERTIFICATES)
-        async with AsyncClient(endpoints) as client:
+        async with AsyncClient(make_endpoints(served)) as client:
             calls = [
                 call_core.Call(Future(client._connection.driver), make_task(), NO_CALL) for _ in range(count)
             ]
             for call in calls:
                 client._connection.driver.start(call)
 
-            def all_ended() -> bool:
+            def all_finished() -> bool:
                 finish_all(executor)
                 executor.started.clear()
                 return all(call.future.done() for call in calls)
 
-            await eventually(all_ended, 60, "the ends of all tasks")
+            await eventually(all_finished, 60, "all tasks to finish")
         assert received < 4 * count
         await executor.detach()

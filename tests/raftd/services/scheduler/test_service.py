@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -35,54 +35,51 @@ Code = grpc.StatusCode
 # --- status -------------------------------------------------------------------------------------------------------
 
 
-async def test_a_removed_node_is_shown_as_removed_until_its_lease_ends(tmp_path: Path) -> None:
+async def test_removed_node_stays_in_status_while_leased(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
-        gone = (await served.follower()).member
-        other = FakeExecutor(gone.name, gone.store_id).attach(leader.member)
-        await eventually(lambda: other.renewals, 10, "a renewal")
+        removed = (await served.follower()).member
+        removed_executor = FakeExecutor(removed.name, removed.store_id).attach(leader.member)
+        await eventually(lambda: removed_executor.renewals, 10, "a renewal")
 
-        async def role() -> str:
-            answer = await leader.stub.Status(pb.StatusRequest(), timeout=30)
-            return next(row.role for row in answer.nodes if row.name == gone.name)
+        async def get_role() -> str:
+            response = await leader.stub.Status(pb.StatusRequest(), timeout=30)
+            return next(row.role for row in response.nodes if row.name == removed.name)
 
-        assert await role() == "voter"
-        await leader.member.membership.remove(gone.name, timeout=10)
-        assert await role() == "removed"
-        await other.detach()
+        assert await get_role() == "voter"
+        await leader.member.membership.remove(removed.name, timeout=10)
+        assert await get_role() == "removed"
+        await removed_executor.detach()
         await executor.detach()
 
 
 # --- writes -------------------------------------------------------------------------------------------------------
 
 
-async def test_each_submission_of_a_batch_has_its_answer_at_the_same_position(tmp_path: Path) -> None:
+async def test_batch_replies_match_submission_order(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         _, executor = await ready(served)
         follower = await served.follower()
-        replies = await submit(
-            follower,
-            make_task("a"),
-            pb.Submission(),
-            make_task("b", "bad"),
-            pb.Submission(kind="unheard-of", request_id="c"),
-            make_task("a"),
-            make_array("d", 3, "{}"),
-            make_task("e", priority=-(1 << 31)),
-            make_task("f", run_timeout_ms=(1 << 64) - 1),
-            make_task("g", retries=(1 << 32) - 1),
-            make_task("h", array=pb.Array(first_index=5, last_index=4)),
-            make_task("i", array=pb.Array(first_index=0, last_index=(1 << 64) - 1)),
-            make_task("j" * 129),
-            make_task(name="n" * 70_000),
-            make_task(payload=b"p" * 300_000),
-        )
-        answers = [reply.error.code or "accepted" for reply in replies]
-        assert answers == [
-            "accepted", "invalid_request", "invalid_arguments", "unknown_kind", "accepted", "accepted",
-            "invalid_request", "invalid_request", "invalid_request", "invalid_request", "invalid_request",
-            "invalid_request", "payload_too_large", "payload_too_large",
-        ]  # fmt: skip
+        cases = [
+            (make_task("a"), "accepted"),
+            (pb.Submission(), "invalid_request"),
+            (make_task("b", "bad"), "invalid_arguments"),
+            (pb.Submission(kind="unheard-of", request_id="c"), "unknown_kind"),
+            (make_task("a"), "accepted"),
+            (make_array("d", 3, "{}"), "accepted"),
+            (make_task("e", priority=-(1 << 31)), "invalid_request"),
+            (make_task("f", run_timeout_ms=(1 << 64) - 1), "invalid_request"),
+            (make_task("g", retries=(1 << 32) - 1), "invalid_request"),
+            (make_task("h", array=pb.Array(first_index=5, last_index=4)), "invalid_request"),
+            (make_task("i", array=pb.Array(first_index=0, last_index=(1 << 64) - 1)), "invalid_request"),
+            (make_task("j" * 129), "invalid_request"),
+            (make_task(name="n" * 70_000), "payload_too_large"),
+            (make_task(payload=b"p" * 300_000), "payload_too_large"),
+        ]
+
+        replies = await submit(follower, *(submission for submission, _ in cases))
+
+        assert [reply.error.code or "accepted" for reply in replies] == [expected for _, expected in cases]
         assert "--allow unheard-of" in replies[3].error.hint
         assert replies[4].accepted.duplicate
         assert replies[5].accepted.task_count == 3
@@ -94,20 +91,19 @@ async def test_each_submission_of_a_batch_has_its_answer_at_the_same_position(tm
     [
         pb.SubmitRequest(),
         pb.SubmitRequest(submissions=[make_task()] * (validation.MAX_SUBMISSIONS + 1)),
-        # Known request ids are answered with all their tasks: ten answers with 10 000 tasks each would need too much
-        # memory.
+        # Duplicates count too, because each reply covers all of its tasks.
         pb.SubmitRequest(submissions=[make_array("same", 10_000)] * 10),
     ],
-    ids=["nothing", "submissions", "tasks"],
+    ids=["empty", "too many submissions", "too many tasks"],
 )
-async def test_the_size_of_a_batch_is_limited(tmp_path: Path, request_: pb.SubmitRequest) -> None:
+async def test_empty_or_oversized_batch_is_rejected(tmp_path: Path, request_: pb.SubmitRequest) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
         code, trailing = await rpc_failure(leader.stub.Submit(request_, timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_request")
 
 
-async def test_the_largest_allowed_batch_is_accepted(tmp_path: Path) -> None:
+async def test_largest_allowed_batch_is_accepted(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         replies = await submit(leader, *(make_array(f"r{n}", 10_000, "{}") for n in range(2)))
@@ -115,7 +111,7 @@ async def test_the_largest_allowed_batch_is_accepted(tmp_path: Path) -> None:
         await executor.detach()
 
 
-async def test_a_task_without_a_record_is_said_to_be_pending(tmp_path: Path) -> None:
+async def test_unmaterialized_task_lookup_points_to_its_job(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         [reply] = await submit(leader, make_array("large", 10_005))
@@ -152,7 +148,7 @@ async def test_invalid_ids_cancel_nothing(tmp_path: Path, ids: list[str]) -> Non
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-async def test_a_refused_submission_is_not_written_to_the_log(
+async def test_rejected_submission_is_not_logged(
     tmp_path: Path, submission: pb.Submission, code: str
 ) -> None:
     async with served_cluster(tmp_path, 1) as served:
@@ -160,55 +156,59 @@ async def test_a_refused_submission_is_not_written_to_the_log(
         await submit(leader, make_task("known", delay_ms=3_600_000))
         await leader.member.node.propose([SetSettings((("max_queue", 3),))], timeout=10)
         last_index = leader.member.node.status().last_index
+
         (reply,) = await submit(leader, submission)
         graph = pb.Graph(tasks=[pb.GraphTask(submission=make_task())] * 3)
-        refused_graph = await leader.stub.SubmitGraph(pb.SubmitGraphRequest(graph=graph), timeout=30)
-        refused_retry = await leader.stub.Retry(pb.RetryRequest(items=[pb.RetryItem(task_id="t1")]))
+        graph_response = await leader.stub.SubmitGraph(pb.SubmitGraphRequest(graph=graph), timeout=30)
+        retry_response = await leader.stub.Retry(pb.RetryRequest(items=[pb.RetryItem(task_id="t1")]))
+
         assert reply.error.code == code
-        assert refused_graph.reply.error.code == "queue_full"
-        assert refused_retry.replies[0].error.code == "rejected"
+        assert graph_response.reply.error.code == "queue_full"
+        assert retry_response.replies[0].error.code == "rejected"
         assert leader.member.node.status().last_index == last_index
         await executor.detach()
 
 
-async def test_a_repeated_submission_is_not_refused_while_the_first_copy_is_on_its_way(
+async def test_retry_is_deduplicated_against_unapplied_original(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The queue is full, but the log already contains a higher limit and the first copy of the request."""
+    """The queue is full, but the log already contains a higher limit and the original request."""
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         node, storage = leader.member.node, leader.member.storage
         await submit(leader, make_task("first", delay_ms=3_600_000))
         await node.propose([SetSettings((("max_queue", 1),))], timeout=10)
         writes: list[partial[None]] = []
-        write, catch_up = storage.submit, node.catch_up
+        write = storage.submit
+        catch_up = node.catch_up
         checked = asyncio.Event()
 
-        def delay(*args: Any, **options: Any) -> None:
-            writes.append(partial(write, *args, **options))
+        def delay(*args: Any, **kwargs: Any) -> None:
+            writes.append(partial(write, *args, **kwargs))
 
-        async def note_check(*, timeout: float) -> None:
+        async def observe_catch_up(*, timeout: float) -> None:
             checked.set()
             await catch_up(timeout=timeout)
 
         monkeypatch.setattr(storage, "submit", delay)
-        monkeypatch.setattr(node, "catch_up", note_check)
+        monkeypatch.setattr(node, "catch_up", observe_catch_up)
         last_index = node.status().last_index
-        log: list[Command] = [SetSettings((("max_queue", 9),)), make_submit("again")]
-        proposed = asyncio.create_task(node.propose(log, timeout=30))
-        await eventually(lambda: node.status().last_index > last_index, 10, "the first copy")
-        repeated = asyncio.create_task(submit(leader, make_task("again")))
+        commands: list[Command] = [SetSettings((("max_queue", 9),)), make_submit("again")]
+        original = asyncio.create_task(node.propose(commands, timeout=30))
+        await eventually(lambda: node.status().last_index > last_index, 10, "the append")
+
+        retry = asyncio.create_task(submit(leader, make_task("again")))
         await asyncio.wait_for(checked.wait(), 10)
         monkeypatch.setattr(storage, "submit", write)
-        for one in writes:
-            one()
-        (reply,) = await repeated
+        for delayed_write in writes:
+            delayed_write()
+        (reply,) = await retry
         assert reply.accepted.duplicate, reply
-        await proposed
+        await original
         await executor.detach()
 
 
-async def test_a_call_that_has_ended_makes_room_for_the_next(
+async def test_finished_rpc_releases_its_concurrency_slot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 1)
@@ -222,15 +222,15 @@ async def test_a_call_that_has_ended_makes_room_for_the_next(
         await executor.detach()
 
 
-async def test_cancel_answers_each_id(tmp_path: Path) -> None:
+async def test_cancel_replies_per_id(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
         await executor.detach()
         await submit(leader, make_task("a"), make_array("b", 3))
         follower = await served.follower()
-        answer = await follower.stub.Cancel(pb.CancelRequest(ids=["t1", "j1", "t999", "t1"]), timeout=30)
-        assert [reply.error.code for reply in answer.replies] == ["", "", "task_not_found", ""]
-        assert answer.replies[1].count == 3
+        response = await follower.stub.Cancel(pb.CancelRequest(ids=["t1", "j1", "t999", "t1"]), timeout=30)
+        assert [reply.error.code for reply in response.replies] == ["", "", "task_not_found", ""]
+        assert response.replies[1].count == 3
 
 
 async def test_each_job_is_cancelled_in_its_own_entry(tmp_path: Path) -> None:
@@ -239,9 +239,10 @@ async def test_each_job_is_cancelled_in_its_own_entry(tmp_path: Path) -> None:
         leader, executor = await ready(served)
         await executor.detach()
         await submit(leader, make_task("a"), make_task("b"), make_array("c", 2), make_array("d", 2))
+
         ids = ["j1", "t1", "j2", "t2"]
-        answer = await leader.stub.Cancel(pb.CancelRequest(ids=ids), timeout=30)
-        assert [(reply.id, reply.count) for reply in answer.replies] == [
+        response = await leader.stub.Cancel(pb.CancelRequest(ids=ids), timeout=30)
+        assert [(reply.id, reply.count) for reply in response.replies] == [
             ("j1", 2),
             ("t1", 1),
             ("j2", 2),
@@ -251,20 +252,20 @@ async def test_each_job_is_cancelled_in_its_own_entry(tmp_path: Path) -> None:
         assert indexes[0] == indexes[1] < indexes[2] == indexes[3] < indexes[4] == indexes[5]
 
 
-async def test_no_task_starts_between_the_entries_of_a_cancellation(
+async def test_no_task_starts_during_multi_entry_cancel(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        released = make_task(
+        dependent = make_task(
             "b", array=pb.Array(), after=[pb.Dependency(id="t1", condition=pb.DEPENDENCY_CONDITION_ANY)]
         )
         await submit(leader, make_task("a", delay_ms=3_600_000))
-        await submit(leader, released)
+        await submit(leader, dependent)
         propose = leader.member.node.propose
 
-        async def propose_slowly(commands: Sequence[Command], **options: Any) -> tuple[Reply, ...]:
-            replies = await propose(commands, **options)
+        async def propose_slowly(commands: Sequence[Command], **kwargs: Any) -> tuple[Reply, ...]:
+            replies = await propose(commands, **kwargs)
             for _ in range(3):  # the leader has time to plan
                 await propose([SetSettings((("max_queue", 9),))], timeout=10)
             return replies
@@ -272,12 +273,13 @@ async def test_no_task_starts_between_the_entries_of_a_cancellation(
         monkeypatch.setattr(leader.member.node, "propose", propose_slowly)
         await leader.stub.Cancel(pb.CancelRequest(ids=["t1", "j1"]), timeout=30)
         assert not leader.member.state.tasks[2].attempts
+
         await submit(leader, make_task("c"))
-        await eventually(lambda: leader.member.state.tasks[3].attempts, 10, "tasks start again")
+        await eventually(lambda: leader.member.state.tasks[3].attempts, 10, "scheduling to resume")
         await executor.detach()
 
 
-async def test_a_change_that_is_made_in_part_is_not_repeated(
+async def test_partially_applied_request_is_not_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leader loses its leadership after the first of two entries."""
@@ -287,11 +289,11 @@ async def test_a_change_that_is_made_in_part_is_not_repeated(
         propose = leader.member.node.propose
         proposed: list[Sequence[Command]] = []
 
-        async def propose_once(commands: Sequence[Command], **options: Any) -> tuple[Reply, ...]:
+        async def propose_once(commands: Sequence[Command], **kwargs: Any) -> tuple[Reply, ...]:
             proposed.append(commands)
             if len(proposed) > 1:
                 raise NotLeader("another node leads")
-            return await propose(commands, **options)
+            return await propose(commands, **kwargs)
 
         monkeypatch.setattr(leader.member.node, "propose", propose_once)
         request = pb.SetPriorityRequest(ids=["j1", "t1"], priority=5)
@@ -301,17 +303,19 @@ async def test_a_change_that_is_made_in_part_is_not_repeated(
         await executor.detach()
 
 
-async def test_a_follower_changes_priorities_and_answers_each_id(tmp_path: Path) -> None:
+async def test_set_priority_via_follower_replies_per_id(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
         await executor.detach()
         await submit(leader, make_task("a"), make_task("b"), make_array("c", 3))
         await leader.stub.Cancel(pb.CancelRequest(ids=["t2"]), timeout=30)
+
         request = pb.SetPriorityRequest(ids=["j1", "t2", "t1", "t99"], priority=-3)
-        answer = await (await served.follower()).stub.SetPriority(request, timeout=30)
-        assert [reply.id for reply in answer.replies] == list(request.ids)
-        assert [reply.count for reply in answer.replies] == [3, 0, 1, 0]
-        assert [reply.error.code for reply in answer.replies] == ["", "rejected", "", "task_not_found"]
+        follower = await served.follower()
+        response = await follower.stub.SetPriority(request, timeout=30)
+        assert [reply.id for reply in response.replies] == list(request.ids)
+        assert [reply.count for reply in response.replies] == [3, 0, 1, 0]
+        assert [reply.error.code for reply in response.replies] == ["", "rejected", "", "task_not_found"]
         page = await leader.stub.ListTasks(pb.ListTasksRequest(), timeout=30)
         assert [task.priority for task in page.tasks] == [-3, 0, -3, -3, -3]
 
@@ -319,26 +323,27 @@ async def test_a_follower_changes_priorities_and_answers_each_id(tmp_path: Path)
 # --- reads --------------------------------------------------------------------------------------------------------
 
 
-async def test_pages_stay_in_order_while_the_record_changes(tmp_path: Path) -> None:
+async def test_pagination_is_stable_under_concurrent_writes(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
         await executor.detach()
         await submit(leader, make_array("a", 10))
         follower = await served.follower()
-        seen: list[str] = []
+
+        task_ids: list[str] = []
         token = ""
         while True:
             page = await follower.stub.ListTasks(
                 pb.ListTasksRequest(page_size=3, page_token=token), timeout=30
             )
-            seen += [task.task_id for task in page.tasks]
+            task_ids += [task.task_id for task in page.tasks]
             token = page.next_page_token
             if not token:
                 break
-            if len(seen) == 3:
+            if len(task_ids) == 3:
                 await submit(leader, make_array("b", 5))
                 await leader.stub.Cancel(pb.CancelRequest(ids=["t2", "t5"]), timeout=30)
-        assert seen == [f"t{number}" for number in range(1, 16)], "each task occurs once"
+        assert task_ids == [f"t{number}" for number in range(1, 16)], "each task occurs once"
 
 
 @pytest.mark.parametrize(
@@ -353,14 +358,14 @@ async def test_pages_stay_in_order_while_the_record_changes(tmp_path: Path) -> N
     ],
     ids=["token", "huge token", "job", "long pattern", "newer state", "no state"],
 )
-async def test_an_invalid_page_request_is_refused(tmp_path: Path, request_: pb.ListTasksRequest) -> None:
+async def test_invalid_list_request_is_rejected(tmp_path: Path, request_: pb.ListTasksRequest) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
         code, trailing = await rpc_failure(leader.stub.ListTasks(request_, timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_request")
 
 
-async def test_a_page_is_never_larger_than_the_maximum(tmp_path: Path) -> None:
+async def test_page_size_is_capped(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         await executor.detach()
@@ -379,28 +384,33 @@ async def test_status_fits_into_a_message_with_large_tasks(tmp_path: Path) -> No
         for number in range(102):
             await submit(leader, make_task(f"r{number}", large))
         await eventually(lambda: len(executor.started) == 2, 10, "the assignments")
-        answer = await leader.stub.Status(pb.StatusRequest(recent_count=(1 << 32) - 1), timeout=30)
-        assert answer.pending == 100
-        assert 1 < len(answer.next_pending) < 100
-        assert {len(row.task) for row in answer.executing} == {MAX_TITLE_CHARS}
+        response = await leader.stub.Status(pb.StatusRequest(recent_count=(1 << 32) - 1), timeout=30)
+        assert response.pending == 100
+        assert 1 < len(response.next_pending) < 100
+        assert {len(row.task) for row in response.executing} == {MAX_TITLE_CHARS}
         await executor.detach()
 
 
-async def test_status_distinguishes_nodes_that_were_never_heard(tmp_path: Path) -> None:
+async def test_status_omits_last_contact_when_unknown(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
-        me = leader.member.name
+        leader_name = leader.member.name
         follower = await served.follower()
-        answer = await follower.stub.Status(pb.StatusRequest(), timeout=30)
-        seen = {row.name: row.HasField("since_contact_ms") for row in answer.nodes}
-        assert seen == {name: name == me for name in ("n1", "n2", "n3")}
+
+        response = await follower.stub.Status(pb.StatusRequest(), timeout=30)
+        has_contact = {row.name: row.HasField("since_contact_ms") for row in response.nodes}
+        assert has_contact == {name: name == leader_name for name in ("n1", "n2", "n3")}
+
         await executor.detach()
-        await eventually(lambda: leader.member.sessions.session(me) is None, 10, "the stream's end")
+        await eventually(
+            lambda: leader.member.sessions.session(leader_name) is None, 10, "the stream to close"
+        )
         leader.member.clock.shift_ms += 2_000
-        answer = await leader.stub.Status(pb.StatusRequest(options=STALE), timeout=30)
-        (row,) = answer.free_nodes
+        response = await leader.stub.Status(pb.StatusRequest(options=STALE), timeout=30)
+        (row,) = response.free_nodes
         assert row.since_contact_ms >= 2_000
-        await eventually(lambda: follower.member.state.nodes, 10, "it has applied the registration")
+
+        await eventually(lambda: follower.member.state.nodes, 10, "the registration to replicate")
         stale = await follower.stub.Status(pb.StatusRequest(options=STALE), timeout=30)
         assert stale.read.stale
         assert not stale.free_nodes[0].HasField("since_contact_ms"), (
@@ -408,44 +418,45 @@ async def test_status_distinguishes_nodes_that_were_never_heard(tmp_path: Path) 
         )
 
 
-async def test_a_dead_voter_is_shown_before_its_lease_ends(tmp_path: Path) -> None:
+async def test_dead_voter_is_unreachable_before_lease_expiry(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader = await served.leader()
         dead = (await served.follower()).member
 
-        async def up() -> dict[str, bool]:
-            # Use a stale read. A fresh one would first send heartbeats. Their answers would correct a wrong list of
-            # active peers, and so hide the error that this test looks for.
-            answer = await leader.stub.Status(pb.StatusRequest(options=STALE), timeout=30)
-            assert answer.quorum.up == sum(row.reachable for row in answer.nodes)
-            return {row.name: row.reachable for row in answer.nodes}
+        async def get_reachability() -> dict[str, bool]:
+            # A linearizable read would send heartbeats, whose replies would mask a wrong list of active peers.
+            response = await leader.stub.Status(pb.StatusRequest(options=STALE), timeout=30)
+            assert response.quorum.up == sum(row.reachable for row in response.nodes)
+            return {row.name: row.reachable for row in response.nodes}
 
-        async def all_up() -> bool:
-            return all((await up()).values())
+        async def all_reachable() -> bool:
+            return all((await get_reachability()).values())
 
-        def heard() -> bool | Awaitable[bool]:
-            return all_up()
+        await eventually(all_reachable, 10, "all members to respond")
 
-        await eventually(heard, 10, "all members answer")
         # The leader clears its list of active peers once per election timeout. The status must not depend on it.
         served.cluster.wire.isolate(leader.member.store_id)
         leader.member.raw.state.tracker.quorum_is_active()
-        assert await all_up()
+        assert await all_reachable()
         served.cluster.wire.heal()
+
         await dead.stop()
         leader.member.clock.shift_ms += 60_000 + 1_000
 
-        async def is_missed() -> bool:
-            alive = await up()
-            return not alive[dead.name] and sum(alive.values()) == 2
+        async def is_failure_detected() -> bool:
+            reachable = await get_reachability()
+            return not reachable[dead.name] and sum(reachable.values()) == 2
 
-        def missed() -> bool | Awaitable[bool]:
-            return is_missed()
-
-        await eventually(missed, 10, "the stopped member counts as down")
+        await eventually(is_failure_detected, 10, "the stopped member to be unreachable")
 
 
 # --- watch --------------------------------------------------------------------------------------------------------
+
+
+def changed_task_ids(responses: Sequence[pb.WatchResponse]) -> list[str]:
+    return [
+        event.task.task_id for response in responses for event in response.events if event.HasField("task")
+    ]
 
 
 async def read_changes(
@@ -453,14 +464,14 @@ async def read_changes(
 ) -> list[pb.WatchResponse]:
     """Read responses until they contain this many task changes."""
     responses: list[pb.WatchResponse] = []
-    while sum(1 for response in responses for change in response.events if change.HasField("task")) < count:
+    while len(changed_task_ids(responses)) < count:
         response = await asyncio.wait_for(call.read(), 30)
         assert isinstance(response, pb.WatchResponse)
         responses.append(response)
     return responses
 
 
-async def test_a_watch_can_continue_on_any_node(tmp_path: Path) -> None:
+async def test_watch_resumes_on_any_node(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 3) as served:
         leader, executor = await ready(served)
         await executor.detach()
@@ -469,46 +480,49 @@ async def test_a_watch_can_continue_on_any_node(tmp_path: Path) -> None:
         await submit(leader, make_task("a"))
         last = (await read_changes(call, 1))[-1]
         call.cancel()
+
         await submit(leader, make_task("b"), make_task("c"))
-        again = (await served.follower()).stub.Watch(pb.WatchRequest(from_index=last.next_index))
-        responses = await read_changes(again, 2)
-        seen = [c.task.task_id for r in responses for c in r.events if c.HasField("task")]
-        assert seen == ["t2", "t3"]
+        follower = await served.follower()
+        resumed = follower.stub.Watch(pb.WatchRequest(from_index=last.next_index))
+        responses = await read_changes(resumed, 2)
+        assert changed_task_ids(responses) == ["t2", "t3"]
         assert not any(response.gap for response in responses)
-        again.cancel()
+        resumed.cancel()
 
 
-async def test_a_change_wakes_only_the_clients_that_wait_for_it(tmp_path: Path) -> None:
+async def test_change_wakes_only_matching_watchers(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         await executor.detach()
         await submit(leader, *(make_task(f"awaited-{number}") for number in range(30)), make_array("j", 2))
-        watches = [leader.stub.Watch(pb.WatchRequest(task_ids=[f"t{one}"])) for one in range(1, 31)]
+        watches = [leader.stub.Watch(pb.WatchRequest(task_ids=[f"t{task_id}"])) for task_id in range(1, 31)]
         watches.append(leader.stub.Watch(pb.WatchRequest(job_id="j1")))
         for watch in watches:
             await watch.read()
-        history, wake_ups = leader.member.history, 0
-        await eventually(lambda: len(history._subscribers) >= 32, 10, "all streams wait")
-        read_page = history.page
+        feed = leader.member.history
+        wakeups = 0
+        await eventually(lambda: len(feed._subscribers) >= 32, 10, "all streams to subscribe")
+        read_page = feed.page
 
         def page(from_index: int, limit: int) -> Page:
-            nonlocal wake_ups
-            wake_ups += 1
+            nonlocal wakeups
+            wakeups += 1
             return read_page(from_index, limit)
 
-        history.page = page  # type: ignore[method-assign]  # to count the calls
+        feed.page = page  # type: ignore[method-assign]  # to count the calls
         for number in range(20):
             await submit(leader, make_task(f"other-{number}"))
+
         await leader.stub.Cancel(pb.CancelRequest(ids=["t7"]), timeout=30)
         (response,) = await read_changes(watches[6], 1)
         assert response.events[0].task.task_id == "t7"
-        assert 1 <= wake_ups <= 2, "the stream looks once more after it has sent the change"
+        assert 1 <= wakeups <= 2, "the stream polls once more after it has sent the change"
         for watch in watches:
             watch.cancel()
 
 
-async def test_a_watch_pauses_only_after_a_message(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the changes of other tasks delay those that it waits for, and can push them out of the history."""
+async def test_watch_throttles_only_after_sending(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise unrelated changes would delay the watched ones, and could evict them from the feed."""
     monkeypatch.setattr(watchers, "PAUSE_S", 3600)
     monkeypatch.setattr(watchers, "MAX_PAUSE_S", 3600)
     async with served_cluster(tmp_path, 1) as served:
@@ -524,37 +538,31 @@ async def test_a_watch_pauses_only_after_a_message(tmp_path: Path, monkeypatch: 
         watch.cancel()
 
 
-async def test_a_change_is_encoded_once_for_all_who_watch(
+async def test_change_is_encoded_once_for_all_watchers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     encoded: list[Change] = []
 
-    def counted(change: Change, wall_clock: WallClock) -> pb.Event:
+    def encode_and_record(change: Change, wall_clock: WallClock) -> pb.Event:
         encoded.append(change)
         return encode_event(change, wall_clock)
 
-    monkeypatch.setattr(watchers, "encode_event", counted)
+    monkeypatch.setattr(watchers, "encode_event", encode_and_record)
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         await executor.detach()
+
         for number in range(5):
             await submit(leader, make_task(f"r{number}"))
         request = pb.WatchRequest(from_index=1, to_index=leader.member.state.applied_index)
         watches = [leader.stub.Watch(request) for _ in range(10)]
         for watch in watches:
-            changes = [one for response in await read_changes(watch, 5) for one in response.events]
-            assert [one.task.task_id for one in changes if one.HasField("task")] == [
-                "t1",
-                "t2",
-                "t3",
-                "t4",
-                "t5",
-            ]
+            assert changed_task_ids(await read_changes(watch, 5)) == ["t1", "t2", "t3", "t4", "t5"]
             watch.cancel()
         assert sum(isinstance(change, TaskChanged) for change in encoded) == 5
 
 
-async def test_an_entry_with_many_large_changes_is_sent_in_several_messages(tmp_path: Path) -> None:
+async def test_large_entry_is_split_across_watch_responses(tmp_path: Path) -> None:
     """An array of 400 tasks with 60 KB of arguments makes 24 MB of changes in one entry."""
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
@@ -563,25 +571,28 @@ async def test_an_entry_with_many_large_changes_is_sent_in_several_messages(tmp_
         await call.read()
         await submit(leader, make_array("a", 400, "x" * 60_000))
         responses = await read_changes(call, 400)
+
         index = responses[0].events[0].index
         assert [response.next_index for response in responses[:-1]] == [index] * (len(responses) - 1)
         assert max(response.ByteSize() for response in responses) < 2 * WATCH_BYTES
-        end = responses[-1]
-        while end.next_index == index:
-            answer = await asyncio.wait_for(call.read(), 30)
-            assert isinstance(answer, pb.WatchResponse)
-            end = answer
-        assert end.next_index == index + 1
+
+        last = responses[-1]
+        while last.next_index == index:
+            message = await asyncio.wait_for(call.read(), 30)
+            assert isinstance(message, pb.WatchResponse)
+            last = message
+        assert last.next_index == index + 1
         call.cancel()
 
 
-async def test_a_watch_from_a_dropped_index_reports_a_gap(tmp_path: Path) -> None:
+async def test_watch_from_evicted_index_reports_gap(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         await executor.detach()
         leader.member.history._max_changes = 3
         for number in range(6):
             await submit(leader, make_task(f"r{number}"))
+
         call = leader.stub.Watch(pb.WatchRequest(from_index=1))
         responses = await read_changes(call, 3)
         gaps = [
@@ -594,7 +605,7 @@ async def test_a_watch_from_a_dropped_index_reports_a_gap(tmp_path: Path) -> Non
         call.cancel()
 
 
-async def test_a_watch_of_a_job_can_leave_out_its_tasks(tmp_path: Path) -> None:
+async def test_job_watch_can_omit_task_events(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         await executor.detach()
@@ -603,17 +614,17 @@ async def test_a_watch_of_a_job_can_leave_out_its_tasks(tmp_path: Path) -> None:
         await leader.stub.Cancel(pb.CancelRequest(ids=["t2", "t3"]), timeout=30)
         last = leader.member.state.applied_index
 
-        async def watched(*, without_tasks: bool) -> list[str]:
+        async def read_events(*, without_tasks: bool) -> list[str]:
             request = pb.WatchRequest(from_index=1, to_index=last, job_id="j1", without_tasks=without_tasks)
             changes = [change async for response in leader.stub.Watch(request) for change in response.events]
-            return [f"{one.type} {one.task.task_id or one.message}" for one in changes[1:]]
+            return [f"{event.type} {event.task.task_id or event.message}" for event in changes[1:]]
 
-        assert await watched(without_tasks=True) == ["job_submitted j1", "job_finished j1"]
-        assert "cancelled t1" in await watched(without_tasks=False)
+        assert await read_events(without_tasks=True) == ["job_submitted j1", "job_finished j1"]
+        assert "cancelled t1" in await read_events(without_tasks=False)
 
 
 @pytest.mark.parametrize("request_", [pb.WatchRequest(task_ids=["?"]), pb.WatchRequest(job_id="t1")])
-async def test_a_watch_with_invalid_ids_is_refused(tmp_path: Path, request_: pb.WatchRequest) -> None:
+async def test_watch_with_invalid_ids_is_rejected(tmp_path: Path, request_: pb.WatchRequest) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader = await served.leader()
         code, trailing = await rpc_failure(leader.stub.Watch(request_).read())
@@ -621,15 +632,15 @@ async def test_a_watch_with_invalid_ids_is_refused(tmp_path: Path, request_: pb.
 
 
 @pytest.mark.ci
-async def test_watchers_that_do_not_read_use_no_memory_and_delay_no_calls(tmp_path: Path) -> None:
+async def test_stalled_watchers_do_not_block_others(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         await executor.detach()
-        deaf = [leader.stub.Watch(pb.WatchRequest(from_index=1)) for _ in range(20)]
-        reads = leader.stub.Watch(pb.WatchRequest())
-        await reads.read()
+        stalled = [leader.stub.Watch(pb.WatchRequest(from_index=1)) for _ in range(20)]
+        active = leader.stub.Watch(pb.WatchRequest())
+        await active.read()
         for number in range(40):
             await submit(leader, make_array(f"r{number}", 5, "x" * 50_000))
-        await read_changes(reads, 200)
-        for call in (*deaf, reads):
+        await read_changes(active, 200)
+        for call in (*stalled, active):
             call.cancel()

@@ -23,50 +23,71 @@ from tests.raftd.services.members import ServedMember, served_cluster
 from tests.raftd.services.scheduler.requests import ready, submit
 
 
-def delayed_task(request_id: str, *args: str, payload: bytes = b"") -> pb.Submission:
+def make_delayed_task(request_id: str, *args: str, payload: bytes = b"") -> pb.Submission:
     return pb.Submission(kind="noop", request_id=request_id, args=args, payload=payload, delay_ms=3_600_000)
 
 
 def logged_request_ids(leader: ServedMember) -> list[list[str]]:
     """Return the request ids of each Submit in the log."""
-    entries = [one for one in leader.member.node.last_entries(100) if one.index > 1 and one.data]
+    entries = [entry for entry in leader.member.node.last_entries(100) if entry.index > 1 and entry.data]
     commands = [command for entry in entries for command in decode_batch(entry.data).commands]
     return [
-        [one.request_id for one in command.requests] for command in commands if isinstance(command, Submit)
+        [request.request_id for request in command.requests]
+        for command in commands
+        if isinstance(command, Submit)
     ]
 
 
 def outcomes(replies: list[pb.SubmitReply]) -> list[str]:
-    return [one.error.code or one.accepted.task_id + " again" * one.accepted.duplicate for one in replies]
+    """Summarize each reply as its error code or task id."""
+    summaries = []
+    for reply in replies:
+        if reply.error.code:
+            summaries.append(reply.error.code)
+        elif reply.accepted.duplicate:
+            summaries.append(f"{reply.accepted.task_id} duplicate")
+        else:
+            summaries.append(reply.accepted.task_id)
+    return summaries
 
 
-async def test_each_merged_submission_has_its_own_answer(tmp_path: Path) -> None:
+async def test_merged_submissions_get_individual_replies(tmp_path: Path) -> None:
     large = bytes(INLINE_PAYLOAD_BYTES + 1)
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        a, b, c, d = (
-            delayed_task("a", "1"),
-            delayed_task("b", "2"),
-            delayed_task("c", "3", payload=large),
-            delayed_task("d", "4"),
-        )
+        a = make_delayed_task("a", "1")
+        b = make_delayed_task("b", "2")
+        c = make_delayed_task("c", "3", payload=large)
         assert outcomes(await submit(leader, a)) == ["t1"]
-        huge = delayed_task("huge", "1", payload=bytes(300_000))
-        replies = await submit(leader, b, delayed_task("bad", "bad"), a, huge, delayed_task("a", "9"), c, b)
+
+        huge = make_delayed_task("huge", "1", payload=bytes(300_000))
+        replies = await submit(
+            leader, b, make_delayed_task("bad", "bad"), a, huge, make_delayed_task("a", "9"), c, b
+        )
         assert outcomes(replies) == [
-            "t2", "invalid_arguments", "t1 again", "payload_too_large", "request_id_conflict", "t3", "t2 again",
-        ]  # fmt: skip
-        assert outcomes(await submit(leader, c)) == ["t3 again"]
+            "t2",
+            "invalid_arguments",
+            "t1 duplicate",
+            "payload_too_large",
+            "request_id_conflict",
+            "t3",
+            "t2 duplicate",
+        ]
+        assert outcomes(await submit(leader, c)) == ["t3 duplicate"]
+
         assert logged_request_ids(leader) == [["a"], ["b", "a", "c", "b"], ["c"]], (
-            "nothing that was refused is in the log"
+            "rejected submissions must not be logged"
         )
         specs = [task.spec for task in leader.member.state.tasks.values()]
-        assert [(one.args, bool(one.payload_ref)) for one in specs] == [
+        assert [(spec.args, bool(spec.payload_ref)) for spec in specs] == [
             (("1",), False), (("2",), False), (("3",), True),
         ]  # fmt: skip
 
+        # The queue fills up in the middle of a batch.
         await leader.member.node.propose((SetSettings((("max_queue", 4),)),), timeout=30)
-        e, f = delayed_task("e", "5"), delayed_task("f", "6")
+        d = make_delayed_task("d", "4")
+        e = make_delayed_task("e", "5")
+        f = make_delayed_task("f", "6")
         assert outcomes(await submit(leader, d, e, f)) == ["t4", "queue_full", "queue_full"]
         before = logged_request_ids(leader)
         assert outcomes(await submit(leader, e, f)) == ["queue_full", "queue_full"]
@@ -74,92 +95,102 @@ async def test_each_merged_submission_has_its_own_answer(tmp_path: Path) -> None
         await executor.detach()
 
 
-async def test_a_small_request_does_not_overtake_a_large_one(tmp_path: Path) -> None:
+async def test_small_request_does_not_overtake_large_one(tmp_path: Path) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        wanted = [delayed_task(f"r{number}", str(number)) for number in range(502)]
+        tasks = [make_delayed_task(f"r{number}", str(number)) for number in range(502)]
         stream = leader.stub.Run()
-        for number, part in enumerate((wanted[:500], wanted[500:501], wanted[501:]), 1):
+        for number, part in enumerate((tasks[:500], tasks[500:501], tasks[501:]), 1):
             await stream.write(
                 pb.RunRequest(correlation_id=number, submit=pb.SubmitRequest(submissions=part))
             )
-        answers: dict[int, pb.SubmitResponse] = {}
-        while len(answers) < 3:
+
+        responses: dict[int, pb.SubmitResponse] = {}
+        while len(responses) < 3:
             response = await stream.read()
             assert isinstance(response, pb.RunResponse)
-            answers |= {answer.correlation_id: answer for answer in response.responses}
+            responses |= {
+                submit_response.correlation_id: submit_response for submit_response in response.responses
+            }
         stream.cancel()
-        replies = [reply for number in (1, 2, 3) for reply in answers[number].replies]
+
+        replies = [reply for number in (1, 2, 3) for reply in responses[number].replies]
         assert outcomes(replies) == [f"t{number + 1}" for number in range(502)]
         await executor.detach()
 
 
-def test_the_digest_does_not_depend_on_the_submission_before() -> None:
+def test_request_digest_is_independent_of_previous_submission() -> None:
     common = {
         "env": {"A": "", RUNTIME_ENV_VARIABLE: "key"},
         "files": {RUNTIME_ENV: "ab" * 32},
         "submitter_id": "p",
     }
     for args, payload in [(("1",), b"x"), ((), b""), (("1", "2"), b"")]:
-        message = pb.Submission(kind="shell", args=args, payload=payload, **common)  # type: ignore[arg-type]  # by name
-        found = decode_submission(message, 0)
-        assert (found.spec.args, found.spec.payload, found.spec.submitter_id) == (args, payload, "p")
-        assert found.digest == request_digest(TaskSpec("shell", args, payload, env=(("A", ""),)))
-    assert (
-        request_digest(TaskSpec("shell", ("1", "2"), env=(("A", ""),))).hex()
-        == "61d2675025f706a4d5e5fd38bd60c110"
-    )
+        message = pb.Submission(kind="shell", args=args, payload=payload, **common)  # type: ignore[arg-type]  # mixed field types
+        decoded = decode_submission(message, 0)
+        assert (decoded.spec.args, decoded.spec.payload, decoded.spec.submitter_id) == (args, payload, "p")
+        assert decoded.digest == request_digest(TaskSpec("shell", args, payload, env=(("A", ""),)))
 
 
-async def test_a_rule_that_raises_ends_only_the_call_even_if_its_id_is_open(
+def test_request_digest_is_stable() -> None:
+    spec = TaskSpec("shell", ("1", "2"), env=(("A", ""),))
+    assert request_digest(spec).hex() == "61d2675025f706a4d5e5fd38bd60c110"
+
+
+async def test_validation_bug_is_not_logged_while_same_id_is_in_flight(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def with_a_bug(state: State, kind: str) -> None:
+    def validate_kind(state: State, kind: str) -> None:
         if kind == "bug":
             raise ZeroDivisionError
 
-    monkeypatch.setattr("raftd.scheduler.rules.submission.validate_kind", with_a_bug)
+    monkeypatch.setattr("raftd.scheduler.rules.submission.validate_kind", validate_kind)
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        submissions, has_arrived = SubmissionHandler(leader.serving), asyncio.Event()
+        handler = SubmissionHandler(leader.serving)
+        proposed = asyncio.Event()
         propose = leader.serving.node.propose
 
-        async def slowly(*args: Any, **options: Any) -> Any:
-            has_arrived.set()
+        async def hang(*args: Any, **kwargs: Any) -> Any:
+            proposed.set()
             await asyncio.Event().wait()
 
-        vars(leader.serving.node)["propose"] = slowly
+        monkeypatch.setattr(leader.serving.node, "propose", hang)
         first = asyncio.create_task(
-            submissions.submit(pb.SubmitRequest(submissions=[delayed_task("a")]), local_context())
+            handler.submit(pb.SubmitRequest(submissions=[make_delayed_task("a")]), local_context())
         )
-        await has_arrived.wait()
-        vars(leader.serving.node)["propose"] = propose
+        await proposed.wait()
+
+        monkeypatch.setattr(leader.serving.node, "propose", propose)
         second = pb.SubmitRequest(submissions=[pb.Submission(kind="bug", request_id="a")])
         with pytest.raises(ZeroDivisionError):
-            await submissions.submit(second, local_context())
+            await handler.submit(second, local_context())
         first.cancel()
         assert logged_request_ids(leader) == []
         await executor.detach()
 
 
-async def test_invalid_request_racing_with_a_valid_one_under_the_same_id_is_not_logged(
-    tmp_path: Path,
+async def test_invalid_request_racing_under_same_id_is_not_logged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        handler, propose = SubmissionHandler(leader.serving), leader.serving.node.propose
+        handler = SubmissionHandler(leader.serving)
+        propose = leader.serving.node.propose
         invalid = pb.SubmitRequest(
             submissions=[pb.Submission(kind="noop", request_id="a", retries=2_000_000)]
         )
         replies: list[pb.SubmitReply] = []
 
-        async def let_invalid_request_overtake(*args: Any, **options: Any) -> Any:
-            vars(leader.serving.node)["propose"] = propose
+        async def let_invalid_request_overtake(*args: Any, **kwargs: Any) -> Any:
+            monkeypatch.setattr(leader.serving.node, "propose", propose)
             replies.extend((await handler.submit(invalid, local_context())).replies)
-            return await propose(*args, **options)
+            return await propose(*args, **kwargs)
 
-        vars(leader.serving.node)["propose"] = let_invalid_request_overtake
-        response = await handler.submit(pb.SubmitRequest(submissions=[delayed_task("a")]), local_context())
+        monkeypatch.setattr(leader.serving.node, "propose", let_invalid_request_overtake)
+        response = await handler.submit(
+            pb.SubmitRequest(submissions=[make_delayed_task("a")]), local_context()
+        )
         assert outcomes([*replies, *response.replies]) == ["invalid_request", "t1"]
         assert logged_request_ids(leader) == [["a"]]
         assert outcomes(await submit(leader, *invalid.submissions)) == ["invalid_request"]
@@ -167,18 +198,21 @@ async def test_invalid_request_racing_with_a_valid_one_under_the_same_id_is_not_
 
 
 @pytest.mark.parametrize("position", range(3))
-async def test_invalid_submission_does_not_affect_those_merged_with_it(tmp_path: Path, position: int) -> None:
+async def test_invalid_submission_does_not_fail_its_batch(tmp_path: Path, position: int) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
-        tasks, expected = [delayed_task("a"), delayed_task("b")], ["t1", "t2"]
-        tasks.insert(position, delayed_task("x" * 200))
+        tasks = [make_delayed_task("a"), make_delayed_task("b")]
+        expected = ["t1", "t2"]
+        tasks.insert(position, make_delayed_task("x" * 200))
         expected.insert(position, "invalid_request")
         assert outcomes(await submit(leader, *tasks)) == expected
         assert [id_ for ids in logged_request_ids(leader) for id_ in ids] == ["a", "b"]
         await executor.detach()
 
 
-async def test_payload_of_an_invalid_submission_is_not_stored(tmp_path: Path) -> None:
+async def test_payload_of_an_invalid_submission_is_not_stored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with served_cluster(tmp_path, 1) as served:
         leader, executor = await ready(served)
         store = leader.serving.blobs.store
@@ -188,9 +222,9 @@ async def test_payload_of_an_invalid_submission_is_not_stored(tmp_path: Path) ->
             stored.extend(payloads)
             return await store(payloads)
 
-        vars(leader.serving.blobs)["store"] = record
-        valid = delayed_task("a", payload=bytes(INLINE_PAYLOAD_BYTES + 1))
-        invalid = delayed_task("x" * 200, payload=bytes(INLINE_PAYLOAD_BYTES + 2))
+        monkeypatch.setattr(leader.serving.blobs, "store", record)
+        valid = make_delayed_task("a", payload=bytes(INLINE_PAYLOAD_BYTES + 1))
+        invalid = make_delayed_task("x" * 200, payload=bytes(INLINE_PAYLOAD_BYTES + 2))
         assert outcomes(await submit(leader, invalid, valid)) == ["invalid_request", "t1"]
         assert stored == [valid.payload]
         await executor.detach()

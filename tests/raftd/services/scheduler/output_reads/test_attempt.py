@@ -1,4 +1,4 @@
-"""Merging the copies of an attempt's output, and verifying them against its recorded lengths."""
+"""Tests for merging an attempt's output replicas and verifying them against the recorded lengths."""
 
 import re
 from collections.abc import Mapping
@@ -13,41 +13,50 @@ from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support import EFFORT
 
 TEXT = b"abcdefgh"
-PROGRAM = AttemptStats(exit_status=0, stdout_bytes=len(TEXT), stderr_bytes=0)
+PROGRAM_STATS = AttemptStats(exit_status=0, stdout_bytes=len(TEXT), stderr_bytes=0)
 
 
 def merge(
-    copies: Mapping[str, bytes | None], result: bytes = b"", offset: int = 0, stats: AttemptStats = PROGRAM
+    replicas: Mapping[str, bytes | None],
+    result: bytes = b"",
+    offset: int = 0,
+    stats: AttemptStats = PROGRAM_STATS,
 ) -> tuple[bytes, str]:
     """Return the merged stdout and the error code. A dot is a missing byte, and None an unreachable node."""
     world = SchedulerWorld(["n1"])
-    world.occupy(task_id := world.submit(), "n1")
+    task_id = world.submit()
+    world.occupy(task_id, "n1")
     world.end(task_id, result=result, stats=stats)
     task = world.state.tasks[task_id]
-    read = AttemptRead(0, pb.LogCursor(stdout_offset=offset), task, task.attempts[-1], list(copies))
+
+    read = AttemptRead(0, pb.LogCursor(stdout_offset=offset), task, task.attempts[-1], list(replicas))
     updates = []
     while not read.is_done:
         node, update = read.advance()
         updates.append(update)
         if node is None:
             break
-        if (copy := copies[node]) is None:
+        replica = replicas[node]
+        if replica is None:
             read.on_failure(node, is_removed=False)
-        elif copy:
+        elif replica:
             chunks = [
                 pb.LogChunk(stream=pb.LOG_STREAM_STDOUT, offset=match.start(), data=match[0])
-                for match in re.finditer(rb"[^.]{1,3}", copy)
+                for match in re.finditer(rb"[^.]{1,3}", replica)
             ]
             updates.append(read.on_update(node, pb.LogUpdate(chunks=chunks)))
-    sent, merged = list(filter(None, updates)), b""
-    for chunk in (chunk for update in sent for chunk in update.chunks):
-        assert chunk.offset == offset + len(merged)
-        merged += chunk.data + b"." * chunk.gap_bytes
+
+    sent = [update for update in updates if update is not None]
+    merged = b""
+    for update in sent:
+        for chunk in update.chunks:
+            assert chunk.offset == offset + len(merged)
+            merged += chunk.data + b"." * chunk.gap_bytes
     assert sent[-1].complete != sent[-1].HasField("error")
     return merged, sent[-1].error.code
 
 
-def with_holes(positions: set[int]) -> bytes:
+def keep_only(positions: set[int]) -> bytes:
     return bytes(byte if index in positions else ord(".") for index, byte in enumerate(TEXT))
 
 
@@ -56,15 +65,15 @@ POSITIONS = st.integers(0, len(TEXT))
 
 @settings(max_examples=200 * EFFORT)
 @given(st.lists(st.sets(POSITIONS), max_size=3), POSITIONS, POSITIONS)
-def test_only_bytes_that_no_copy_has_become_gaps(
-    copies: list[set[int]], tail_start: int, offset: int
+def test_only_bytes_missing_from_all_replicas_become_gaps(
+    replicas: list[set[int]], tail_start: int, offset: int
 ) -> None:
-    available = set(range(tail_start, len(TEXT))).union(*copies)
-    by_node = {f"n{index}": with_holes(copy) for index, copy in enumerate(copies)}
-    assert merge(by_node, TEXT[tail_start:], offset) == (with_holes(available)[offset:], "")
+    available = set(range(tail_start, len(TEXT))).union(*replicas)
+    by_node = {f"n{index}": keep_only(replica) for index, replica in enumerate(replicas)}
+    assert merge(by_node, TEXT[tail_start:], offset) == (keep_only(available)[offset:], "")
 
 
-def test_short_copy_is_retryable_while_a_node_is_unreachable() -> None:
+def test_short_replica_is_retryable_while_node_is_unreachable() -> None:
     assert merge({"n1": b"abc", "n2": None}, b"gh") == (b"abc", "peer_unreachable")
 
 
@@ -72,11 +81,11 @@ def test_unreachable_node_does_not_hide_the_end_of_truncated_output() -> None:
     assert merge({"n1": b"ab....gh", "n2": None}) == (b"ab....gh", "")
 
 
-def test_record_replaces_an_unreachable_node() -> None:
+def test_stored_result_substitutes_for_unreachable_node() -> None:
     assert merge({"n1": None}, TEXT) == (TEXT, "")
 
 
-def test_result_of_a_call_is_not_output() -> None:
+def test_function_result_is_not_treated_as_output() -> None:
     assert merge({"n1": b""}, b"pickle", stats=AttemptStats(stdout_bytes=3, stderr_bytes=0)) == (b"...", "")
 
 
@@ -84,7 +93,7 @@ def test_bytes_beyond_the_recorded_length_are_dropped() -> None:
     assert merge({"n1": TEXT + b"forged"}) == (TEXT, "")
 
 
-def test_unknown_length_yields_the_longest_reachable_copy() -> None:
+def test_unknown_length_yields_longest_reachable_replica() -> None:
     assert merge({"n1": b"ab", "n2": None, "n3": b"abcd"}, stats=NO_STATS) == (b"abcd", "")
     assert merge({"n1": b"", "n2": None}, stats=NO_STATS) == (b"", "peer_unreachable")
     assert merge({"n1": b""}, stats=NO_STATS) == (b"", "output_lost")
