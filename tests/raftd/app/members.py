@@ -24,7 +24,7 @@ class FatalError(Exception):
     """The node reported a fatal error."""
 
 
-def fatal(error: BaseException) -> None:
+def raise_fatal(error: BaseException) -> None:
     raise FatalError(str(error)) from error
 
 
@@ -48,7 +48,7 @@ def open_directory(config: NodeConfig) -> DataDirectory:
 @asynccontextmanager
 async def running(config: NodeConfig) -> AsyncIterator[tuple[MemberServer, SchedulerStub]]:
     """Run a member and yield its server and a client stub."""
-    server = MemberServer(config, open_directory(config), fatal)
+    server = MemberServer(config, open_directory(config), raise_fatal)
     await server.start()
     try:
         async with channel_to(config.listen) as channel:

@@ -42,7 +42,7 @@ from raftd.storage.errors import CopiedDirectory, StorageFailed, StoreTombstoned
 from raftd.storage.identity import Identity, read_identity
 from raftd.tasks import registry
 from raftd.transport.channels import RemoteNode, rpc_metadata
-from tests.raftd.app.members import SEGMENT_BYTES, bootstrap_config, fatal, open_directory, running
+from tests.raftd.app.members import SEGMENT_BYTES, bootstrap_config, open_directory, raise_fatal, running
 from tests.raftd.scheduler.world import INVITE_WORKERS
 from tests.raftd.services.servers import CLUSTER, node_channel, rpc_failure
 from tests.support.certificates import get_signer, issue_tls_config, worker_node, write_join_file
@@ -165,7 +165,7 @@ async def test_failed_startup_releases_resources(tmp_path: Path, monkeypatch: py
         raise Unavailable("the supervisor does not start")
 
     config = bootstrap_config(tmp_path, 1)
-    server = MemberServer(config, open_directory(config), fatal)
+    server = MemberServer(config, open_directory(config), raise_fatal)
     with monkeypatch.context() as patch:
         patch.setattr(Executor, "start", fail_to_start)
         with pytest.raises(Unavailable, match="the supervisor does not start"):
@@ -297,7 +297,7 @@ async def test_incarnation_write_error_is_retryable_only_for_full_disk(tmp_path:
     config = bootstrap_config(tmp_path, 1)
     disk = SimulatedDisk()
     init_directory("/n1", Identity(0xC1, 1, "n1"), HardState(1, 0, 0), [], fs=disk)
-    components = NodeComponents(config, DataDirectory.open("/n1", fs=disk), fatal)
+    components = NodeComponents(config, DataDirectory.open("/n1", fs=disk), raise_fatal)
 
     disk.fail_on = lambda operation, _: code if operation == "write" else 0
     with pytest.raises(StorageFailed if code == errno.EIO else DiskFull, match="writing the incarnation"):
@@ -371,7 +371,7 @@ async def test_unknown_allowed_kind_is_rejected_at_startup(tmp_path: Path) -> No
     directory = open_directory(config)
     try:
         with pytest.raises(ConfigError, match="allow render: not an opt-in task kind"):
-            MemberServer(config, directory, fatal)
+            MemberServer(config, directory, raise_fatal)
     finally:
         directory.close()
 

@@ -32,7 +32,7 @@ from raftd.storage.directory import WorkerDirectory
 from raftd.storage.identity import read_identity
 from raftd.transport.channels import NODE_KEY, RemoteNode
 from raftd.transport.peer_client import RpcFailed
-from tests.raftd.app.members import bootstrap_config, fatal, running
+from tests.raftd.app.members import bootstrap_config, raise_fatal, running
 from tests.raftd.services.servers import channel_to, rpc_failure
 from tests.support.certificates import TOKEN, write_join_file
 from tests.support.logs_rpc import logs_request, read_data
@@ -64,7 +64,7 @@ async def invite_worker(config: NodeConfig) -> JoinFile:
 
 
 @asynccontextmanager
-async def running_worker(config: NodeConfig, on_fatal: Any = fatal) -> AsyncIterator[WorkerServer]:
+async def running_worker(config: NodeConfig, on_fatal: Any = raise_fatal) -> AsyncIterator[WorkerServer]:
     await accept_invitation(str(config.data_dir), await invite_worker(config))
     worker = build_server(config, WorkerDirectory.open(str(config.data_dir)), on_fatal)
     assert isinstance(worker, WorkerServer)

@@ -49,7 +49,7 @@ async def test_task_is_assigned_and_its_result_recorded() -> None:
 async def test_large_result_is_stored_as_blob_before_task_finishes() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
-        store = cluster.wire.small_blobs
+        store = cluster.network.small_blobs
         executor = FakeExecutor("n2", 2, slots=2).attach(leader)
         await eventually(lambda: "n2" in leader.state.nodes, 10, "registration")
         large, small = await submit_task(leader, "a"), await submit_task(leader, "b")
@@ -83,14 +83,14 @@ async def test_no_placement_before_first_heartbeat() -> None:
         ready = FakeExecutor("n1", 1).attach(leader)
         await eventually(lambda: "n1" in leader.state.nodes, 10, "registration")
         await ready.detach()
-        silent = FakeExecutor("n1", 1).attach(leader, silent=True)
+        silent = FakeExecutor("n1", 1).attach(leader, hello_only=True)
         await eventually(lambda: silent.welcomed, 10, "the welcome")
 
         task_id = await submit_task(leader, "a")
         await leader.node.read_barrier(timeout=30)
         assert leader.state.tasks[task_id].state is TaskState.PENDING
 
-        silent.beat(1)
+        silent.heartbeat(1)
         await eventually(lambda: silent.started, 10, "assignment")
         await silent.detach()
 
@@ -100,8 +100,8 @@ async def test_lease_renewal_requires_quorum() -> None:
         leader = await cluster.leader()
         executor = FakeExecutor("n1", 1).attach(leader)
         await eventually(lambda: 1 in executor.renewals, 10, "a renewal")
-        cluster.wire.isolate(leader.store_id)
-        executor.beat(2)
+        cluster.network.isolate(leader.store_id)
+        executor.heartbeat(2)
         await eventually(lambda: leader.node.status().pending_reads, 10, "the quorum check")
         leader.time_out()
         await eventually(lambda: executor.error, 20, "the stream to close")
@@ -119,7 +119,7 @@ async def test_task_is_reassigned_after_lease_expires() -> None:
 
         await first.detach()
         second = FakeExecutor("w2", 102)
-        second.keeps_beating = True
+        second.auto_heartbeat = True
         second.attach(leader)
         leader.expire_lease("w1")
         await eventually(lambda: leader.state.nodes["w1"].health is Health.LOST, 20, "w1 to be lost")
@@ -136,7 +136,7 @@ async def test_task_is_reassigned_after_lease_expires() -> None:
         # After w1 restarts, its old incarnation and its old attempt are both fenced off.
         (assignment,) = first.started.values()
         restarted = FakeExecutor("w1", 101, incarnation=2)
-        restarted.keeps_beating = True
+        restarted.auto_heartbeat = True
         restarted.attach(leader)
         await eventually(lambda: leader.state.nodes["w1"].health is Health.UP, 10, "w1 to be up")
         stale = first.attach(leader)
@@ -153,7 +153,7 @@ def make_worker(store_id: int, incarnation: int = 1) -> FakeExecutor:
     """Return an executor named w1 that keeps renewing its lease."""
     worker = FakeExecutor("w1", store_id, incarnation=incarnation)
     worker.hello = replace(worker.hello, role="worker")
-    worker.keeps_beating = True
+    worker.auto_heartbeat = True
     return worker
 
 
@@ -214,7 +214,7 @@ async def test_worker_time_limit_is_updated_on_reattach() -> None:
         worker = make_worker(101)
         for remaining_ms in (7_200_000, 3_600_000):
             worker.hello = replace(worker.hello, remaining_ms=remaining_ms)
-            worker.keeps_beating = False
+            worker.auto_heartbeat = False
             worker.renewals.clear()
             worker.attach(leader)
             await eventually(lambda: worker.renewals, 10, "a renewal")
@@ -276,14 +276,14 @@ async def test_new_worker_can_reuse_name_only_after_lease_expires() -> None:
 async def test_registration_race_for_one_name_has_one_winner() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        second = make_worker(102).attach(leader, silent=True)
+        second = make_worker(102).attach(leader, hello_only=True)
         await eventually(lambda: second.welcomed, 10, "the welcome")
 
         # The first worker has sent its registration before, but it is applied only now.
         first = make_worker(101)
         await leader.node.propose([register_command(first.hello)], timeout=30)
         await submit_task(leader, "a")
-        second.beat(1)
+        second.heartbeat(1)
         await eventually(lambda: second.error or second.renewals, 10, "a response")
         assert isinstance(second.error, Unavailable)
 
@@ -306,7 +306,7 @@ async def test_long_attempt_survives_node_lease_expiry() -> None:
         leader.state.advance_clock(leader.state.cluster_time_ms + 10 * 60_000)
         short_id = await submit_task(leader, "short")
         await eventually(lambda: len(executor.started) == 2, 10, "another assignment")
-        executor.beat(2)
+        executor.heartbeat(2)
         await eventually(lambda: 2 in executor.renewals, 10, "a renewal")
         assert executor.leases == (AttemptLease(long.token, 60_000),)
 
@@ -322,7 +322,7 @@ async def test_long_attempt_survives_node_lease_expiry() -> None:
         assert remaining_ms > 30_000
 
         # With a renewal on its old stream, the node would continue the short attempt, which can start elsewhere.
-        executor.beat(3)
+        executor.heartbeat(3)
         await eventually(lambda: executor.error, 10, "the stream to close")
         assert isinstance(executor.error, Unavailable)
         assert 3 not in executor.renewals

@@ -213,7 +213,7 @@ class Member:
         self.directory = directory
         self.store_id = directory.identity.store_id
         self.name = directory.identity.name
-        self.fatal: list[BaseException] = []
+        self.fatal_errors: list[BaseException] = []
         recovered = directory.log.recovered()
         self.clock = clock = ShiftedClock()
         self.cluster_clock = cluster_clock = ClusterClock(clock)
@@ -234,7 +234,11 @@ class Member:
         view = LogStore(recovered.entries, base_index=recovered.base_index, base_term=recovered.base_term)
         self.view = view
         self.storage = StorageThread(
-            directory.log, self._on_durable, self.fatal.append, on_full=self._on_full, full_retry_s=0.01
+            directory.log,
+            self._on_durable,
+            self.fatal_errors.append,
+            on_full=self._on_full,
+            full_retry_s=0.01,
         )
         self.raw = RawNode(
             _core_config(self.store_id),
@@ -253,12 +257,12 @@ class Member:
             clock=clock,
             cluster_clock=cluster_clock,
             tick_ms=tick_ms,
-            on_fatal=self.fatal.append,
+            on_fatal=self.fatal_errors.append,
         )
         self.node = RaftNode(loop, DirectClient(network, self.store_id))
         self.disk_failover = self.node.loop.disk_failover = StallTolerantFailover(self.raw)
 
-        self.parts = MemberContext(
+        self.context = MemberContext(
             config=NodeConfig(Path(self.name), slots=1, tick_ms=1_000),  # so that no peer seems unreachable
             local=simulated_node(CLUSTER_ID, self.store_id, self.name),
             node=self.node,
@@ -269,10 +273,10 @@ class Member:
             clock=clock,
             cluster_clock=cluster_clock,
         )
-        self.leadership = Leadership(self.parts)
+        self.leadership = Leadership(self.context)
         self.sessions = self.leadership.sessions
-        self.history = ChangeFeed()
-        self.history.listen_to(self.applier)
+        self.change_feed = ChangeFeed()
+        self.change_feed.listen_to(self.applier)
         self.applier.on_effects(self._on_effects)
         self.awaited = TaskNotifier(self.applier)
         self.snapshots = SnapshotManager(
@@ -283,7 +287,7 @@ class Member:
             snapshot_config,
         )
         self.decommissioner = FakeDecommissioner()
-        self.membership = MembershipManager(self.parts, cast("Decommissioner", self.decommissioner))
+        self.membership = MembershipManager(self.context, cast("Decommissioner", self.decommissioner))
         self._promoting: asyncio.Task[None] | None = None
 
     def _on_effects(self, _index: int, effects: Sequence[Effect]) -> None:
@@ -343,7 +347,7 @@ class Member:
         await self.snapshots.close()
         await self.node.loop.stop()
         self.storage.close()
-        assert not self.fatal, self.fatal
+        assert not self.fatal_errors, self.fatal_errors
 
 
 class MemberCluster:

@@ -42,7 +42,7 @@ class FakeExecutor:
         self.recorded: set[FencingToken] = set()
         self.renewals: list[int] = []
         self.leases: tuple[AttemptLease, ...] = ()
-        self.keeps_beating = False
+        self.auto_heartbeat = False
         self.welcomed = False
         self.error: RaftdError | None = None
         self.on_message: Callable[[AttachDown], None] = lambda _: None
@@ -56,7 +56,7 @@ class FakeExecutor:
         self.welcomed = False
         self._outbox.put_nowait(AttachUp(hello=self.hello))
         if not hello_only:
-            self.beat(1)
+            self.heartbeat(1)
         self._task = asyncio.create_task(self._run(member))
         return self
 
@@ -70,7 +70,7 @@ class FakeExecutor:
         """Send an arbitrary message."""
         self._outbox.put_nowait(message)
 
-    def beat(self, sequence: int) -> None:
+    def heartbeat(self, sequence: int) -> None:
         """Send a heartbeat to request a lease renewal."""
         self._outbox.put_nowait(AttachUp(heartbeat=Heartbeat(sequence)))
 
@@ -98,8 +98,8 @@ class FakeExecutor:
         if message.renewal is not None:
             self.renewals.append(message.renewal.sequence)
             self.leases = message.renewal.attempts
-            if self.keeps_beating:
-                asyncio.get_running_loop().call_later(0.02, self.beat, message.renewal.sequence + 1)
+            if self.auto_heartbeat:
+                asyncio.get_running_loop().call_later(0.02, self.heartbeat, message.renewal.sequence + 1)
         self.started.update({assignment.token: assignment for assignment in message.start})
         self.stopped.extend(stop.token for stop in message.stop)
         self.recorded.update(message.recorded)

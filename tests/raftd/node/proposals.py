@@ -17,7 +17,7 @@ def make_submit(request_id: str, **fields: Any) -> Submit:
     return Submit(request_id, request_digest(spec, None), 0, spec)
 
 
-def register(name: str = "n1", store_id: int = 1, incarnation: int = 1) -> RegisterNode:
+def make_register(name: str = "n1", store_id: int = 1, incarnation: int = 1) -> RegisterNode:
     return RegisterNode(name, store_id, incarnation, NodeRole.VOTER, 1, (), ("noop",), "127.0.0.1:1")
 
 
@@ -31,7 +31,7 @@ async def propose_with_retry(cluster: MemberCluster, request_id: str) -> Reply:
     while True:
         leader = await cluster.leader()
         try:
-            (_, reply) = await leader.node.propose([register(), make_submit(request_id)], timeout=10)
+            (_, reply) = await leader.node.propose([make_register(), make_submit(request_id)], timeout=10)
         except Unavailable:
             continue
         return reply

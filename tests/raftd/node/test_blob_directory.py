@@ -19,14 +19,14 @@ async def test_lagging_follower_finds_unapplied_blob_record() -> None:
         leader = await cluster.leader()
         await cluster.converge()
         follower = next(member for member in cluster.members if member is not leader)
-        directory = AppliedDirectory(follower.machine, follower.parts.members, follower.node)
+        directory = AppliedDirectory(follower.machine, follower.context.members, follower.node)
 
-        cluster.wire.isolate(follower.store_id)
+        cluster.network.isolate(follower.store_id)
         await leader.node.propose([RecordBlob(REF, ("n1", "n2"))], timeout=10)
         assert directory.record(REF.digest) is None
         with pytest.raises(Unavailable):
             await directory.latest_record(REF.digest)
-        cluster.wire.heal()
+        cluster.network.heal()
 
         async def finds_record() -> bool:
             try:

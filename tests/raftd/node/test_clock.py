@@ -11,7 +11,7 @@ from raftd.errors import OutcomeUnknown
 from raftd.leader.leases import ClientLeases
 from raftd.node.clock import TIMESTAMP_INTERVAL_MS
 from tests.raftd.node.cluster import Member, MemberCluster
-from tests.raftd.node.proposals import make_submit, register
+from tests.raftd.node.proposals import make_register, make_submit
 from tests.support.waiting import eventually
 
 LATENCY_MS = 1_000
@@ -26,7 +26,7 @@ async def test_idle_cluster_time_survives_restart() -> None:
     """If the only node restarts after half an hour, a delay of one hour must not start again."""
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        await leader.node.propose([register(), make_submit("a", delay_ms=3_600_000)], timeout=10)
+        await leader.node.propose([make_register(), make_submit("a", delay_ms=3_600_000)], timeout=10)
 
         start_ms = leader.cluster_clock.now_ms()
         for interval in range(1, 11):
@@ -65,18 +65,18 @@ async def test_committing_old_leaders_entry_does_not_rewind_clock() -> None:
     """The old leader is partitioned with an entry that the next one commits seconds later."""
     async with MemberCluster(3) as cluster:
         old_leader = await cluster.leader()
-        await old_leader.node.propose([register()], timeout=10)
+        await old_leader.node.propose([make_register()], timeout=10)
         await cluster.converge()
 
         followers = [member for member in cluster.members if member is not old_leader]
-        cluster.wire.cut |= {(member.store_id, old_leader.store_id) for member in followers}
+        cluster.network.blocked_links |= {(member.store_id, old_leader.store_id) for member in followers}
         proposal = asyncio.create_task(old_leader.node.propose([make_submit("left over")], timeout=10))
         index = old_leader.node.status().last_index + 1
         await eventually(
             lambda: all(member.node.status().last_index >= index for member in followers), 10, "the entry"
         )
 
-        cluster.wire.isolate(old_leader.store_id)
+        cluster.network.isolate(old_leader.store_id)
         start_ms = old_leader.cluster_clock.now_ms()
         for member in cluster.members:
             member.clock.shift_ms += 3_000

@@ -434,14 +434,14 @@ async def test_leader_watch_reports_leader_change() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
-        local = structs.replace(follower.parts.local, address="elsewhere:1")
-        watch = MemberLeaderWatch(replace(follower.parts, local=local))
+        local = structs.replace(follower.context.local, address="elsewhere:1")
+        watch = MemberLeaderWatch(replace(follower.context, local=local))
         expected = (leader.name, f"127.0.0.1:{7000 + leader.store_id}")
         await eventually(lambda: watch.leader() == expected, 10, "the leader")
         assert await watch.changed(None) == expected
 
         waiting = asyncio.create_task(watch.changed(expected))
-        cluster.wire.isolate(leader.store_id)
+        cluster.network.isolate(leader.store_id)
         new_leader = await cluster.leader(exclude=leader.store_id)
         assert await asyncio.wait_for(waiting, 20) != expected
         await eventually(lambda: watch.leader() not in (None, expected), 10, "the new leader")

@@ -34,9 +34,11 @@ class CheckerGroup(dict[int, ConsistencyChecker]):
 
     def start(self, member: Member, interval_s: float = 0) -> None:
         """Start a member's checker."""
-        config = replace(member.parts.config, consistency_check_interval=Duration(1000 * interval_s))
-        checker = self[member.store_id] = ConsistencyChecker(dataclasses.replace(member.parts, config=config))
-        member.wire.checkers = self
+        config = replace(member.context.config, consistency_check_interval=Duration(1000 * interval_s))
+        checker = self[member.store_id] = ConsistencyChecker(
+            dataclasses.replace(member.context, config=config)
+        )
+        member.network.checkers = self
         self._running += [
             self._tasks.create_task(checker.run()),
             self._tasks.create_task(checker.propose_checks()),
@@ -98,12 +100,12 @@ async def test_minority_node_with_diverged_state_halts(on_leader: bool) -> None:
         diverge(diverged)
         await trigger_check(cluster)
 
-        await eventually(lambda: diverged.fatal, 20, "a fatal error")
-        assert isinstance(diverged.fatal.pop(), StateDiverged)
+        await eventually(lambda: diverged.fatal_errors, 20, "a fatal error")
+        assert isinstance(diverged.fatal_errors.pop(), StateDiverged)
         for member in cluster.members:
             if member is not diverged:
                 assert checkers[member.store_id].diverged == {diverged.store_id}
-                assert not member.fatal
+                assert not member.fatal_errors
 
 
 async def test_divergence_without_majority_is_reported_but_not_fatal() -> None:
@@ -121,7 +123,7 @@ async def test_divergence_without_majority_is_reported_but_not_fatal() -> None:
 
 async def test_restarted_node_runs_missed_check() -> None:
     async with checked_cluster(3, exclude=[3]) as (cluster, checkers):
-        await cluster.wire.members[3].stop()
+        await cluster.network.members[3].stop()
         await trigger_check(cluster)
         await eventually(lambda: checkers.digest(1) and checkers.digest(2), 20, "digests")
 
@@ -130,8 +132,8 @@ async def test_restarted_node_runs_missed_check() -> None:
             lambda _index, _effects: restarted.state.kinds.setdefault("another kind")
         )
         checkers.start(restarted)
-        await eventually(lambda: restarted.fatal, 20, "a fatal error")
-        assert isinstance(restarted.fatal.pop(), StateDiverged)
+        await eventually(lambda: restarted.fatal_errors, 20, "a fatal error")
+        assert isinstance(restarted.fatal_errors.pop(), StateDiverged)
 
 
 async def test_digests_from_other_versions_are_ignored() -> None:
@@ -145,8 +147,8 @@ async def test_digests_from_other_versions_are_ignored() -> None:
             assert checkers[1].diverged == expected
 
         (member,) = [member for member in cluster.members if member.store_id == 1]
-        await eventually(lambda: member.fatal, 20, "a fatal error")
-        member.fatal.clear()
+        await eventually(lambda: member.fatal_errors, 20, "a fatal error")
+        member.fatal_errors.clear()
 
 
 async def test_leader_triggers_checks_periodically() -> None:

@@ -27,7 +27,7 @@ from raftd.scheduler.state.model import Health
 from raftd.scheduler.state.replies import Accepted, Effect, Rejection
 from tests.raftd.node.cluster import Member, MemberCluster
 from tests.raftd.node.executors import FakeExecutor
-from tests.raftd.node.proposals import make_submit, register, submit
+from tests.raftd.node.proposals import make_register, make_submit, submit
 from tests.support.waiting import eventually
 
 
@@ -46,7 +46,7 @@ async def test_read_racing_with_step_down_is_rejected() -> None:
         leader.node.loop.deliver([make_higher_term_message(leader)])
         with pytest.raises(Unavailable):
             await leader.node.read_barrier(timeout=10)
-        assert not leader.fatal
+        assert not leader.fatal_errors
 
         new_leader = await cluster.leader()
         await new_leader.node.read_barrier(timeout=10)
@@ -70,7 +70,7 @@ async def test_stall_within_iteration_does_not_expire_leases() -> None:
         leader = await cluster.leader()
         leader.set_lease(30_000)
         executor = FakeExecutor("n1", 1)
-        executor.keeps_beating = True
+        executor.auto_heartbeat = True
         executor.attach(leader)
         await eventually(lambda: executor.renewals, 10, "a renewal")
 
@@ -90,16 +90,16 @@ async def test_paused_leader_steps_down_without_expiring_leases() -> None:
         old_leader = await cluster.leader()
         old_leader.set_lease(30_000)
         executor = FakeExecutor("w1", 101)
-        executor.keeps_beating = True
+        executor.auto_heartbeat = True
         executor.attach(old_leader)
         await eventually(lambda: executor.renewals, 10, "a renewal")
 
         # Simulate a paused process: it is partitioned, and its clock jumps.
-        cluster.wire.isolate(old_leader.store_id)
+        cluster.network.isolate(old_leader.store_id)
         new_leader = await cluster.leader(exclude=old_leader.store_id)
         last_index = old_leader.node.status().last_index
         old_leader.clock.shift_ms += 60_000
-        cluster.wire.heal()
+        cluster.network.heal()
 
         await eventually(lambda: not old_leader.node.is_leader, 10, "the old leader to step down")
         await eventually(
@@ -114,7 +114,7 @@ async def test_paused_leader_steps_down_without_expiring_leases() -> None:
 async def test_shutdown_fails_requests_waiting_for_quorum() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
-        cluster.wire.isolate(leader.store_id)
+        cluster.network.isolate(leader.store_id)
         requests = [
             asyncio.create_task(leader.node.propose([make_submit("a")], timeout=50)),
             asyncio.create_task(leader.node.read_barrier(timeout=50)),
@@ -133,7 +133,7 @@ async def test_shutdown_fails_requests_waiting_for_quorum() -> None:
 async def test_cancelled_proposal_does_not_affect_its_batch() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
-        await leader.node.propose([register()], timeout=10)
+        await leader.node.propose([make_register()], timeout=10)
         cancelled = asyncio.create_task(submit(leader, "cancelled"))
         surviving = asyncio.create_task(submit(leader, "surviving"))
         log_end = leader.node.status().last_index
@@ -158,7 +158,7 @@ async def test_proposal_expiring_before_append_has_no_effect() -> None:
 async def test_oversized_proposal_does_not_fail_its_batch() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        await leader.node.propose([register()], timeout=10)
+        await leader.node.propose([make_register()], timeout=10)
         # The size is wrong on purpose, so that both commands would be put into one entry.
         large = leader.node.propose(
             [Cancel(task_id=1, reason=Reason("test", text="x" * (5 << 20)))], timeout=10, size_bytes=1
@@ -171,7 +171,7 @@ async def test_oversized_proposal_does_not_fail_its_batch() -> None:
 async def test_pending_read_fails_on_step_down() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
-        cluster.wire.isolate(leader.store_id)
+        cluster.network.isolate(leader.store_id)
         reading = asyncio.create_task(leader.node.read_barrier(timeout=30))
         await eventually(lambda: leader.node.status().pending_reads, 10, "a pending read")
 
@@ -179,7 +179,7 @@ async def test_pending_read_fails_on_step_down() -> None:
         await eventually(lambda: not leader.node.is_leader, 20, "the leader to step down")
         (error,) = await asyncio.gather(reading, return_exceptions=True)
         assert isinstance(error, RaftdError)
-        cluster.wire.heal()
+        cluster.network.heal()
         await cluster.leader()
         await cluster.converge()
 
@@ -188,7 +188,7 @@ async def test_read_after_restart_waits_for_log_replay() -> None:
     """A sole voter elects itself immediately, before it has applied its log."""
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        await leader.node.propose([register()], timeout=10)
+        await leader.node.propose([make_register()], timeout=10)
         replies = [await submit(leader, f"r{number}") for number in range(50)]
         await leader.stop()
 
@@ -204,7 +204,7 @@ async def test_slow_applies_yield_to_event_loop() -> None:
     """A small entry can contain an array of 10,000 tasks. Applying twenty of them must not cause an election."""
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        await leader.node.propose([register()], timeout=10)
+        await leader.node.propose([make_register()], timeout=10)
         for number in range(10):
             await submit(leader, f"r{number}")
         await leader.stop()
@@ -317,11 +317,11 @@ async def test_node_with_lost_entries_notifies_leader_and_halts() -> None:
         def record(messages: Sequence[Message]) -> None:
             sent.extend(messages)
 
-        cluster.wire.send = record  # type: ignore[method-assign]  # the other members are stopped
+        cluster.network.send = record  # type: ignore[method-assign]  # the other members are stopped
         # According to this heartbeat, the node has acknowledged entry 7. But its log does not contain that entry.
         victim.node.loop.deliver([AppendEntries(2, 1, 99, 7, 5, (), 7, heartbeat=True)])
-        await eventually(lambda: victim.fatal, 10, "a fatal error")
-        assert isinstance(victim.fatal.pop(), LostEntries)
+        await eventually(lambda: victim.fatal_errors, 10, "a fatal error")
+        assert isinstance(victim.fatal_errors.pop(), LostEntries)
         [reply] = [message for message in sent if isinstance(message, AppendEntriesReply)]
         assert (reply.receiver, reply.lost_entries) == (2, True)
 
@@ -331,7 +331,7 @@ async def test_leader_sends_heartbeats_immediately_after_stall(monkeypatch: pyte
     async with MemberCluster(3, tick_ms=100) as cluster:
         leader = await cluster.leader()
         sent: list[Message] = []
-        send = cluster.wire.send
+        send = cluster.network.send
 
         def record(messages: Sequence[Message]) -> None:
             sent.extend(messages)
@@ -339,7 +339,7 @@ async def test_leader_sends_heartbeats_immediately_after_stall(monkeypatch: pyte
 
         leader.raw.state.heartbeat_elapsed = -1_000  # no heartbeat is due for a long time
         leader.clock.shift_ms += 10_000
-        monkeypatch.setattr(cluster.wire, "send", record)
+        monkeypatch.setattr(cluster.network, "send", record)
         leader.node.loop.wake()
         await asyncio.sleep(0)
         await asyncio.sleep(0)
@@ -353,7 +353,7 @@ async def test_ticks_slept_before_heartbeat_do_not_advance_election_timer() -> N
     async with MemberCluster(3, tick_ms=tick_ms) as cluster:
         leader = await cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
-        await leader.node.propose([register(), make_submit("a")], timeout=10)
+        await leader.node.propose([make_register(), make_submit("a")], timeout=10)
         status = leader.node.status()
         await eventually(lambda: follower.node.status().last_index >= status.last_index, 10, "the entry")
 

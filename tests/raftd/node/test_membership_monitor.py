@@ -36,11 +36,13 @@ class MonitorHarness:
     def __init__(self, state: State | None = None) -> None:
         self.state = state or State()
         self.connected_to: list[list[str]] = []
-        self.fatal: list[BaseException] = []
+        self.fatal_errors: list[BaseException] = []
         applier = Applier(StateMachine(self.state), ClusterClock(SystemClock()))
         member = SimpleNamespace(
             local=simulated_node(0xC1, 1, "n1"),
-            node=SimpleNamespace(loop=SimpleNamespace(halt=self.fatal.append), members_changed=lambda: None),
+            node=SimpleNamespace(
+                loop=SimpleNamespace(halt=self.fatal_errors.append), members_changed=lambda: None
+            ),
             applier=applier,
             state=self.state,
             members=MemberDirectory(applier.machine, 1),
@@ -120,7 +122,7 @@ def test_duplicate_or_stale_store_rejection_is_fatal() -> None:
     fatal = [DuplicateStore("duplicate"), StaleStore("stale")]
     for error in (NoLeader("no leader"), *fatal):
         harness.monitor.on_rejected(2, error)
-    assert harness.fatal == fatal
+    assert harness.fatal_errors == fatal
     assert not harness.monitor.is_removed
 
 
@@ -205,7 +207,7 @@ def test_later_registered_incarnation_reveals_stale_directory() -> None:
     harness = MonitorHarness()
     harness.register(1, 3)
     harness.register(7, 4)  # the incarnation of another store, which has the same name, does not matter
-    assert not harness.fatal
+    assert not harness.fatal_errors
     harness.register(1, 4)
-    (error,) = harness.fatal
+    (error,) = harness.fatal_errors
     assert "stale copy" in str(error)

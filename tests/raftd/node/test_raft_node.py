@@ -10,14 +10,14 @@ from raftd.errors import InvalidRequest, RaftdError, Unavailable
 from raftd.scheduler.state.commands import Expire
 from raftd.scheduler.state.replies import Accepted
 from tests.raftd.node.cluster import MemberCluster
-from tests.raftd.node.proposals import make_submit, propose_with_retry, register, submit
+from tests.raftd.node.proposals import make_register, make_submit, propose_with_retry, submit
 from tests.support.waiting import eventually
 
 
 async def test_single_node_accepts_task() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        await leader.node.propose([register()], timeout=10)
+        await leader.node.propose([make_register()], timeout=10)
         reply = await submit(leader, "a")
         assert isinstance(reply, Accepted)
         assert reply.first_task_id in leader.state.tasks
@@ -26,7 +26,7 @@ async def test_single_node_accepts_task() -> None:
 async def test_concurrent_proposals_are_batched() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
-        await leader.node.propose([register()], timeout=10)
+        await leader.node.propose([make_register()], timeout=10)
         last_index = leader.node.status().last_index
         replies = await asyncio.gather(*(submit(leader, f"r{i}") for i in range(500)))
         ids = [reply.first_task_id for reply in replies if isinstance(reply, Accepted)]
@@ -42,7 +42,7 @@ async def test_follower_rejects_proposals_and_serves_linearizable_reads() -> Non
         with pytest.raises(Unavailable):
             await submit(follower, "a")
 
-        await leader.node.propose([register()], timeout=10)
+        await leader.node.propose([make_register()], timeout=10)
         reply = await submit(leader, "b")
         assert isinstance(reply, Accepted)
         await follower.node.read_barrier(timeout=10)
@@ -50,7 +50,7 @@ async def test_follower_rejects_proposals_and_serves_linearizable_reads() -> Non
 
         with pytest.raises(Unavailable):
             await follower.node.read_index(timeout=1)
-        cluster.wire.isolate(follower.store_id)
+        cluster.network.isolate(follower.store_id)
         with pytest.raises(Unavailable):
             await follower.node.read_barrier(timeout=1)
 
@@ -89,7 +89,7 @@ async def test_retry_after_failover_is_deduplicated() -> None:
     async with MemberCluster(3) as cluster:
         first = await propose_with_retry(cluster, "same")
         leader = await cluster.leader()
-        cluster.wire.isolate(leader.store_id)
+        cluster.network.isolate(leader.store_id)
         new_leader = await cluster.leader(exclude=leader.store_id)
         (retry,) = await new_leader.node.propose([make_submit("same")], timeout=10)
         assert isinstance(first, Accepted)
@@ -102,7 +102,7 @@ async def test_isolated_leader_steps_down_and_fails_requests() -> None:
     async with MemberCluster(3) as cluster:
         await propose_with_retry(cluster, "before")
         old_leader = await cluster.leader()
-        cluster.wire.isolate(old_leader.store_id)
+        cluster.network.isolate(old_leader.store_id)
         pending = asyncio.gather(
             submit(old_leader, "lost"), old_leader.node.read_barrier(timeout=10), return_exceptions=True
         )
@@ -115,7 +115,7 @@ async def test_isolated_leader_steps_down_and_fails_requests() -> None:
         assert isinstance(read, RaftdError)
         await eventually(lambda: not old_leader.node.is_leader, 20, "the old leader to step down")
 
-        cluster.wire.heal()
+        cluster.network.heal()
         await cluster.converge()
         assert old_leader.state.requests.get("kept") is not None
         assert old_leader.state.requests.get("lost") is None
@@ -137,7 +137,7 @@ async def test_tasks_survive_full_cluster_restart() -> None:
 async def test_unencodable_command_does_not_fail_its_batch() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        await leader.node.propose([register()], timeout=10)
+        await leader.node.propose([make_register()], timeout=10)
         invalid = leader.node.propose([Expire(1 << 80)], timeout=10)
         error, reply = await asyncio.gather(invalid, submit(leader, "good"), return_exceptions=True)
         assert isinstance(error, InvalidRequest)
@@ -148,7 +148,7 @@ async def test_proposals_fail_without_quorum_and_recover_with_it() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         followers = [member for member in cluster.members if member is not leader]
-        await leader.node.propose([register()], timeout=10)
+        await leader.node.propose([make_register()], timeout=10)
         for member in followers:
             await member.stop()
         with pytest.raises(Unavailable):

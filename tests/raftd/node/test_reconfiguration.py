@@ -38,7 +38,7 @@ from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replies import Accepted
 from raftd.storage.errors import CorruptStore, StorageFull
 from tests.raftd.node.cluster import Member, MemberCluster
-from tests.raftd.node.proposals import make_submit, propose_with_retry, register
+from tests.raftd.node.proposals import make_register, make_submit, propose_with_retry
 from tests.raftd.node.snapshot_files import BytesReader
 from tests.raftd.scheduler import invariants
 from tests.support.waiting import eventually
@@ -98,7 +98,7 @@ async def test_node_restarts_from_snapshot_and_log_tail() -> None:
         await cluster.converge()
         assert has_tasks(restarted, ids)
         assert len(state_hashes(cluster)) == 1
-        assert restarted.history.page(1, 10).gap, "a watch from before the snapshot gets a gap"
+        assert restarted.change_feed.page(1, 10).gap, "a watch from before the snapshot gets a gap"
 
 
 @pytest.mark.parametrize("break_after", [None, 0])
@@ -111,15 +111,15 @@ async def test_lagging_follower_catches_up_by_snapshot(break_after: int | None) 
         leader = await cluster.leader()
         await eventually(lambda: leader.view.first_index > 10, 20, "a compacted log")
 
-        cluster.wire.snapshot_transport.break_after = break_after
+        cluster.network.snapshot_transport.break_after = break_after
         restarted = cluster.start(follower.store_id)
         if break_after is not None:
-            await eventually(lambda: len(cluster.wire.snapshot_transport.sent) >= 2, 20, "a retry")
-            cluster.wire.snapshot_transport.break_after = None
+            await eventually(lambda: len(cluster.network.snapshot_transport.sent) >= 2, 20, "a retry")
+            cluster.network.snapshot_transport.break_after = None
         later_ids = await submit_many(cluster, "t", 3)
         await cluster.converge()
 
-        assert cluster.wire.snapshot_transport.sent
+        assert cluster.network.snapshot_transport.sent
         assert has_tasks(restarted, ids + later_ids)
         assert len(state_hashes(cluster)) == 1
         assert restarted.files.newest is not None
@@ -144,11 +144,11 @@ async def test_corrupt_snapshot_halts_sender() -> None:
 
         leader.files.open = open_corrupt  # type: ignore[method-assign]  # the disk returns corrupt data from now on
         cluster.start(follower.store_id)
-        await eventually(lambda: bool(leader.fatal), 20, "a fatal error")
+        await eventually(lambda: bool(leader.fatal_errors), 20, "a fatal error")
         # Stop the retries, each of which would add another fatal error.
         await leader.snapshots.close()
-        assert isinstance(leader.fatal.pop(), CorruptStore)
-        leader.fatal.clear()
+        assert isinstance(leader.fatal_errors.pop(), CorruptStore)
+        leader.fatal_errors.clear()
 
 
 async def test_repeated_requests_return_the_same_snapshot() -> None:
@@ -187,8 +187,10 @@ async def test_snapshot_due_during_shutdown_is_taken_after_restart() -> None:
         member = await cluster.leader()
         await member.snapshots.close()
         submitting = asyncio.ensure_future(submit_many(cluster, "r", 25))
-        await eventually(lambda: submitting.done() or bool(member.fatal), 20, "completion or a fatal error")
-        assert not member.fatal
+        await eventually(
+            lambda: submitting.done() or bool(member.fatal_errors), 20, "completion or a fatal error"
+        )
+        assert not member.fatal_errors
         ids = await submitting
         assert member.files.newest is None
         with pytest.raises(ShuttingDown):
@@ -347,7 +349,7 @@ async def test_change_rejected_before_append_has_no_effect() -> None:
                 [MembershipChange(MembershipChangeKind.REMOVE, follower_id, replaces=2**64)], timeout=60
             )
 
-        cluster.wire.isolate(follower_id)
+        cluster.network.isolate(follower_id)
         leader.node.transfer_leadership(follower_id)
         with pytest.raises(NoLeader, match="transfer in progress"):
             await change([removal], timeout=60)
@@ -395,14 +397,14 @@ async def test_transfer_to_isolated_node_times_out() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         target = next(member for member in cluster.members if member is not leader)
-        cluster.wire.isolate(target.store_id)
+        cluster.network.isolate(target.store_id)
         transfer = asyncio.create_task(leader.membership.transfer(target.name, timeout=10))
         await eventually(lambda: leader.node.status().transfer_target, 10, "the transfer to start")
         leader.time_out_transfer()
         with pytest.raises(TransferFailed):
             await transfer
 
-        cluster.wire.heal()
+        cluster.network.heal()
         await submit_many(cluster, "r", 2)
         with pytest.raises(NodeNotFound):
             await leader.membership.transfer("n9", timeout=10)
@@ -471,9 +473,9 @@ async def test_leader_with_failing_writes_steps_down_and_recovers() -> None:
 async def test_proposals_are_rejected_during_transfer() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
-        await leader.node.propose([register()], timeout=10)
+        await leader.node.propose([make_register()], timeout=10)
         target = next(member for member in cluster.members if member is not leader)
-        cluster.wire.isolate(target.store_id)
+        cluster.network.isolate(target.store_id)
         leader.node.transfer_leadership(target.store_id)
         with pytest.raises(Unavailable):
             await leader.node.propose([make_submit("a")], timeout=10)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
 from pathlib import Path
 from typing import Any
 
@@ -14,19 +13,14 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.wire.stream import Stream
 from tests.raftd.services.admin.invitations import invite
-from tests.raftd.services.members import ServedMember, served_cluster
-from tests.raftd.services.scheduler.requests import ready
-from tests.raftd.services.servers import channel_to, rpc_failure
+from tests.raftd.services.members import GrpcMember, grpc_cluster
+from tests.raftd.services.scheduler.requests import attach_executor
+from tests.raftd.services.servers import channel_to, rpc_error_code
 from tests.support.waiting import eventually
 
 
-async def revoke_invitation(leader: ServedMember) -> None:
+async def revoke_invitation(leader: GrpcMember) -> None:
     await leader.admin.RevokeInvitation(admin_pb2.RevokeInvitationRequest(name="anna"))
-
-
-async def error_code(call: Awaitable[object]) -> str:
-    _, trailing = await rpc_failure(call)
-    return trailing["raftd-error"]
 
 
 async def read_all(call: Any) -> None:
@@ -40,20 +34,20 @@ def make_request(request_id: str) -> pb.SubmitRequest:
 
 
 async def test_request_body_sent_after_revocation_is_rejected(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader = await served.leader()
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
         async with channel_to(leader.address, await invite(leader, role="operator")) as channel:
             call: Any = channel.stream_unary("/raftd.v2.Admin/TakeSnapshot")()
             await SchedulerStub(channel).ListTasks(pb.ListTasksRequest())  # ensures that the RPC has started
             await revoke_invitation(leader)
             await call.write(b"")
             await call.done_writing()
-            assert await error_code(call) == "unauthenticated"
+            assert await rpc_error_code(call) == "unauthenticated"
 
 
 async def test_open_stream_cannot_submit_after_revocation(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, _ = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, _ = await attach_executor(cluster)
         async with channel_to(leader.address, await invite(leader, role="submitter")) as channel:
             stream = Stream(SchedulerStub(channel).Run())
             await stream.write(pb.RunRequest(correlation_id=1, submit=make_request("a")))
@@ -67,9 +61,9 @@ async def test_open_stream_cannot_submit_after_revocation(tmp_path: Path) -> Non
 
 
 async def test_follower_unaware_of_revocation_cannot_forward_writes(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, _ = await ready(served)
-        follower = await served.follower()
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader, _ = await attach_executor(cluster)
+        follower = await cluster.follower()
         token = await invite(leader, role="submitter")
         await eventually(lambda: follower.member.state.invitations, 20, "the invitation to replicate")
         async with channel_to(follower.address, token) as channel:
@@ -80,15 +74,15 @@ async def test_follower_unaware_of_revocation_cannot_forward_writes(tmp_path: Pa
             await stream.write(pb.RunRequest(correlation_id=1, submit=make_request("a")))
             await stream.read()
 
-            served.cluster.wire.isolate(follower.member.store_id)  # only Raft's messages are lost
+            cluster.network.isolate(follower.member.store_id)  # only Raft's messages are lost
             await revoke_invitation(leader)
             await stream.write(pb.RunRequest(correlation_id=2, submit=make_request("b")))
             assert (await stream.read()).responses[0].replies[0].error.code == "unauthenticated"
-            assert await error_code(stub.Cancel(pb.CancelRequest(ids=["t1"]))) == "unauthenticated"
+            assert await rpc_error_code(stub.Cancel(pb.CancelRequest(ids=["t1"]))) == "unauthenticated"
             assert follower.member.state.invitations
 
-            served.cluster.wire.heal()
-            assert await error_code(stub.GetTask(pb.GetTaskRequest(task_id="t1"))) == "unauthenticated"
-            assert await error_code(stream.read()) == "unauthenticated", "idle streams are closed too"
-            assert await error_code(read_all(watch)) == "unauthenticated"
+            cluster.network.heal()
+            assert await rpc_error_code(stub.GetTask(pb.GetTaskRequest(task_id="t1"))) == "unauthenticated"
+            assert await rpc_error_code(stream.read()) == "unauthenticated", "idle streams are closed too"
+            assert await rpc_error_code(read_all(watch)) == "unauthenticated"
         assert len(leader.member.state.tasks) == 1

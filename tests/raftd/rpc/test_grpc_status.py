@@ -18,7 +18,14 @@ from raftd.rpc.grpc_status import DEFAULT_DEADLINE_S, MAX_CHARS, status_code
 from raftd.storage.errors import StorageFull
 from raftd.transport.channels import RemoteNode
 from raftd.transport.peer_client import PeerClient, Purpose, RpcFailed, wrap_rpc_error
-from tests.raftd.services.servers import CLUSTER, Host, channel_to, make_host, rpc_failure, serving
+from tests.raftd.services.servers import (
+    CLUSTER,
+    Host,
+    channel_to,
+    make_host,
+    rpc_failure,
+    serving,
+)
 
 Code = grpc.StatusCode
 
@@ -70,7 +77,7 @@ def test_only_retryable_errors_map_to_unavailable() -> None:
 
 async def provoke_error(host: Host, error: Exception) -> tuple[grpc.aio.AioRpcError, dict[str, str]]:
     """Make a handler raise ``error``. Return the client's error and its trailing metadata."""
-    host.node.follow(1, leads=True)
+    host.node.set_leader(1, is_self=True)
     host.scheduler.fail = lambda: error
     async with channel_to(host.address) as channel:
         try:
@@ -139,7 +146,7 @@ async def test_server_shutdown_during_rpc_logs_no_error(
         handler_entered.set()
         return stopped
 
-    host.node.follow(1, leads=True)
+    host.node.set_leader(1, is_self=True)
     host.scheduler.fail = fail
     async with channel_to(host.address) as channel:
         async with serving(host):
@@ -176,7 +183,7 @@ async def test_stream_error_becomes_final_status(tmp_path: Path) -> None:
 
 async def test_handler_deadline_precedes_client_deadline(tmp_path: Path) -> None:
     host = make_host(tmp_path)
-    host.node.follow(1, leads=True)
+    host.node.set_leader(1, is_self=True)
     async with serving(host), channel_to(host.address) as channel:
         stub = SchedulerStub(channel)
         await stub.Submit(pb.SubmitRequest(), timeout=40)
@@ -191,34 +198,34 @@ async def test_rpc_to_stopped_node_raises_peer_unreachable(tmp_path: Path) -> No
     async with serving(stopped_host):
         remote = stopped_host.remote
     with pytest.raises(errors.PeerUnreachable, match="n2"):
-        await host.caller.unary(remote, "/raftd.v2.Admin/NodeInfo", b"", 10)
+        await host.peer_client.unary(remote, "/raftd.v2.Admin/NodeInfo", b"", 10)
     with pytest.raises(errors.PeerUnreachable, match="n2"):
-        async for _ in host.caller.stream(remote, "/raftd.v2.Scheduler/Watch", b"", Purpose.LOGS, 10):
+        async for _ in host.peer_client.stream(remote, "/raftd.v2.Scheduler/Watch", b"", Purpose.LOGS, 10):
             pass
-    await host.caller.close()
+    await host.peer_client.close()
 
 
 async def test_partition_in_either_direction_blocks_rpcs(tmp_path: Path) -> None:
     host, peer = make_host(tmp_path), make_host(tmp_path, 2)
     async with serving(host, peer):
         method = "/raftd.v2.Admin/NodeInfo"
-        await host.caller.unary(peer.remote, method, b"", 10)
+        await host.peer_client.unary(peer.remote, method, b"", 10)
         for link in (("n1", "n2"), ("n2", "n1")):
-            host.faults.change([link], [], heal=True)
+            host.faults.set_blocked([link])
             with pytest.raises(errors.PeerUnreachable, match="partitioned"):
-                await host.caller.unary(peer.remote, method, b"", 10)
-        host.faults.change([], [], heal=True)
-        await host.caller.unary(peer.remote, method, b"", 10)
+                await host.peer_client.unary(peer.remote, method, b"", 10)
+        host.faults.heal()
+        await host.peer_client.unary(peer.remote, method, b"", 10)
 
 
 async def test_partition_aborts_open_peer_stream(tmp_path: Path) -> None:
     host, peer = make_host(tmp_path), make_host(tmp_path, 2)
     async with serving(host, peer):
-        peer.scheduler.hold.clear()
-        responses = host.caller.stream(peer.remote, "/raftd.v2.Scheduler/Watch", b"", Purpose.LOGS, 10)
+        peer.scheduler.gate.clear()
+        responses = host.peer_client.stream(peer.remote, "/raftd.v2.Scheduler/Watch", b"", Purpose.LOGS, 10)
         await anext(responses)
-        peer.faults.change([("n2", "n1")], [], heal=True)
-        peer.scheduler.hold.set()
+        peer.faults.set_blocked([("n2", "n1")])
+        peer.scheduler.gate.set()
         with pytest.raises(RpcFailed) as exc_info:
             await anext(responses)
         assert isinstance(exc_info.value.error(), errors.PeerUnreachable)
@@ -245,8 +252,8 @@ def test_plain_grpc_status_maps_to_typed_error(code: Code, error_type: type[erro
 
 async def test_peer_metadata_identifies_sender_and_receiver(tmp_path: Path) -> None:
     host = make_host(tmp_path)
-    assert isinstance(host.caller, PeerClient)
-    metadata = dict(host.caller.metadata(RemoteNode("n2", 2, "h:1"), ("more", "x")))
+    assert isinstance(host.peer_client, PeerClient)
+    metadata = dict(host.peer_client.metadata(RemoteNode("n2", 2, "h:1"), ("more", "x")))
     assert metadata == {
         "raftd-cluster": f"{CLUSTER:016x}",
         "raftd-from": "n1",

@@ -20,7 +20,13 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.transport.channels import Metadata
 from raftd.transport.member_client import GrpcMemberClient
 from tests.raftd.rpc.callers import N2, peer_metadata
-from tests.raftd.services.servers import channel_to, make_host, node_channel, rpc_failure, serving
+from tests.raftd.services.servers import (
+    channel_to,
+    make_host,
+    node_channel,
+    rpc_failure,
+    serving,
+)
 
 Code = grpc.StatusCode
 METHODS: tuple[MethodDescriptor, ...] = tuple(
@@ -90,8 +96,8 @@ async def test_removed_node_returns_unavailable_to_clients(
     tmp_path: Path,
 ) -> None:
     n1, n2 = make_host(tmp_path, 1), make_host(tmp_path, 2)
-    n1.node.follow(1, leads=True)
-    n2.node.follow(1)
+    n1.node.set_leader(1, is_self=True)
+    n2.node.set_leader(1)
     n1.stores.removed.add(2)
 
     async with serving(n1, n2), channel_to(n2.address) as channel:
@@ -102,8 +108,8 @@ async def test_removed_node_returns_unavailable_to_clients(
         ):
             code, trailing = await rpc_failure(rpc)
             assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "unavailable")
-        assert n1.scheduler.answered == 0
+        assert n1.scheduler.response_count == 0
 
         with pytest.raises(Unavailable, match="n1 rejects RPCs from n2") as exc_info:
-            await GrpcMemberClient(n2.caller, n2.others.get).read_index(1, 20.0)
+            await GrpcMemberClient(n2.peer_client, n2.peers.get).read_index(1, 20.0)
         assert type(exc_info.value) is Unavailable

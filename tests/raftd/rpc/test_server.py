@@ -21,7 +21,15 @@ from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.rpc import anonymous_limits
 from tests.raftd.rpc.callers import N2, N3, peer_metadata
-from tests.raftd.services.servers import channel_to, make_host, node_channel, rpc_failure, serving
+from tests.raftd.services.servers import (
+    channel_to,
+    make_host,
+    node_channel,
+    rpc_error_code,
+    rpc_failure,
+    rpc_status,
+    serving,
+)
 from tests.support.certificates import TOKEN
 from tests.support.waiting import eventually
 
@@ -65,7 +73,7 @@ async def test_scheduler_health_requires_known_leader(tmp_path: Path) -> None:
             return bool(response.status == status)
 
         for leader in (0, 7, 0, 1):
-            host.node.follow(leader)
+            host.node.set_leader(leader)
             expected = SERVING if leader else NOT_SERVING
             for service in ("", "raftd.v2.Scheduler"):
                 await eventually(
@@ -98,14 +106,14 @@ async def test_rpc_without_valid_token_is_rejected(tmp_path: Path, header: str |
         assert code is grpc.StatusCode.UNAUTHENTICATED
         assert trailing["raftd-error"] == "unauthenticated"
         watch = SchedulerStub(channel).Watch(scheduler_pb2.WatchRequest(), metadata=metadata)
-        assert (await rpc_failure(watch.read()))[0] is grpc.StatusCode.UNAUTHENTICATED
+        assert await rpc_status(watch.read()) is grpc.StatusCode.UNAUTHENTICATED
 
 
 async def test_unauthenticated_rpc_is_rejected_before_request_body(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
         call: Any = channel.stream_unary("/raftd.v2.Scheduler/Submit")()  # sends only the method
-        assert (await rpc_failure(asyncio.wait_for(call, 20)))[0] is grpc.StatusCode.UNAUTHENTICATED
+        assert await rpc_status(asyncio.wait_for(call, 20)) is grpc.StatusCode.UNAUTHENTICATED
 
 
 async def test_anonymous_streams_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -119,7 +127,7 @@ async def test_anonymous_streams_are_limited(tmp_path: Path, monkeypatch: pytest
             return call
 
         first, _ = await watch(), await watch()
-        assert (await rpc_failure(watch()))[0] is grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert await rpc_status(watch()) is grpc.StatusCode.RESOURCE_EXHAUSTED
         await watch(("authorization", f"Bearer {TOKEN}"))
         first.cancel()
 
@@ -156,9 +164,9 @@ async def test_anonymous_request_has_size_and_time_limits(
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
         large = health_pb2.HealthCheckRequest(service="s" * anonymous_limits.MAX_REQUEST_BYTES)
-        assert (await rpc_failure(health_stub(channel).Check(large)))[1]["raftd-error"] == "payload_too_large"
+        assert await rpc_error_code(health_stub(channel).Check(large)) == "payload_too_large"
         stalled: Any = channel.stream_unary("/grpc.health.v1.Health/Check")()
-        assert (await rpc_failure(asyncio.wait_for(stalled, 20)))[0] is grpc.StatusCode.DEADLINE_EXCEEDED
+        assert await rpc_status(asyncio.wait_for(stalled, 20)) is grpc.StatusCode.DEADLINE_EXCEEDED
 
 
 async def test_valid_token_and_anonymous_health_check_are_accepted(tmp_path: Path) -> None:
@@ -193,43 +201,43 @@ async def test_partition_blocks_peer_but_not_clients(tmp_path: Path) -> None:
         await admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata())
 
         for link in (("n2", "n1"), ("n1", "n2")):
-            host.faults.change([link], [], heal=True)
+            host.faults.set_blocked([link])
             code, trailing = await rpc_failure(admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata()))
             assert (code, trailing["raftd-error"]) == (grpc.StatusCode.UNAVAILABLE, "peer_unreachable")
             await AdminStub(client_channel).NodeInfo(NodeInfoRequest())
             await AdminStub(n3_channel).NodeInfo(NodeInfoRequest(), metadata=peer_metadata("n3", 3))
 
-        host.faults.change([], [], heal=True)
+        host.faults.heal()
         await admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata())
 
 
 async def test_rpc_executes_if_only_response_path_is_blocked(tmp_path: Path) -> None:
     host = make_host(tmp_path)
-    host.node.follow(1, leads=True)
+    host.node.set_leader(1, is_self=True)
     async with serving(host), node_channel(N2, host.address) as channel:
         submit = SchedulerStub(channel).Submit
-        host.faults.change([("n2", "n1")], [], heal=True)
+        host.faults.set_blocked([("n2", "n1")])
         await rpc_failure(submit(scheduler_pb2.SubmitRequest(), metadata=peer_metadata()))
-        assert host.scheduler.answered == 0
+        assert host.scheduler.response_count == 0
 
-        host.faults.change([("n1", "n2")], [], heal=True)
+        host.faults.set_blocked([("n1", "n2")])
         await rpc_failure(submit(scheduler_pb2.SubmitRequest(), metadata=peer_metadata()))
-        assert host.scheduler.answered == 1
+        assert host.scheduler.response_count == 1
 
 
 async def test_partition_aborts_upload_and_download_streams(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with serving(host), node_channel(N2, host.address) as channel:
-        host.scheduler.hold.clear()
+        host.scheduler.gate.clear()
         watch = SchedulerStub(channel).Watch(scheduler_pb2.WatchRequest(), metadata=peer_metadata())
         assert isinstance(await watch.read(), scheduler_pb2.WatchResponse)
         put = BlobsStub(channel).Put(metadata=peer_metadata())
         await put.write(blobs_pb2.PutRequest())
         await eventually(lambda: host.blobs.frame_count, 10, "the first frame")
 
-        host.faults.change([("n1", "n2"), ("n2", "n1")], [], heal=True)
-        host.scheduler.hold.set()
-        assert (await rpc_failure(watch.read()))[1]["raftd-error"] == "peer_unreachable"
+        host.faults.set_blocked([("n1", "n2"), ("n2", "n1")])
+        host.scheduler.gate.set()
+        assert await rpc_error_code(watch.read()) == "peer_unreachable"
         await put.write(blobs_pb2.PutRequest())
-        assert (await rpc_failure(put.read()))[1]["raftd-error"] == "peer_unreachable"
+        assert await rpc_error_code(put.read()) == "peer_unreachable"
         assert host.blobs.frame_count == 1

@@ -13,7 +13,12 @@ from raftd.errors import IncompatibleVersion
 from raftd.pb.scheduler_pb2 import Submission, SubmitRequest
 from raftd.rpc.grpc_status import check_unknown_fields
 from raftd.transport.channels import VERSION_KEY, Metadata
-from tests.raftd.services.servers import channel_to, make_host, rpc_failure, serving
+from tests.raftd.services.servers import (
+    channel_to,
+    make_host,
+    rpc_failure,
+    serving,
+)
 
 NEWER_VERSION: Metadata = ((VERSION_KEY, "12.3.4"),)
 UNKNOWN_FIELD = b"\xc0\x3e\x01"  # field 1000 with the value 1

@@ -40,10 +40,11 @@ def read_invalid(path: Path, text: str) -> ConfigError:
 
 
 def test_members_share_credentials_but_have_distinct_identities() -> None:
-    first, second, third = prepare("prod", HOSTS)
-    assert [one.name for one in (first, second, third)] == ["m1", "m2", "m3"]
-    assert {one.token for one in (first, second, third)} == {first.token}
-    assert {one.members for one in (first, second, third)} == {first.members}
+    join_files = prepare("prod", HOSTS)
+    first = join_files[0]
+    assert [join_file.name for join_file in join_files] == ["m1", "m2", "m3"]
+    assert {join_file.token for join_file in join_files} == {first.token}
+    assert {join_file.members for join_file in join_files} == {first.members}
     assert len({member.partition("@")[0] for member in first.members}) == 3
     assert prepare("prod", HOSTS)[0].token != first.token
     signer = Signer(first.signing_key.encode(), first.signing_certificates.encode())

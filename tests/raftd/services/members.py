@@ -107,7 +107,7 @@ class ScriptedBackups:
 
 
 @dataclass
-class ServedMember:
+class GrpcMember:
     """A member and its server."""
 
     member: Member
@@ -136,20 +136,20 @@ def _registry() -> Registry:
     return Registry({"noop": noop, "unheard-of": replace(noop, opt_in=True)})
 
 
-class ServedCluster:
+class GrpcCluster:
     """A ``MemberCluster`` (``raft``) with a gRPC server for each member (``nodes``)."""
 
     def __init__(self, raft: MemberCluster, path: Path) -> None:
         self.raft = raft
-        self.network = raft.wire
-        self.nodes: dict[int, ServedMember] = {}
+        self.network = raft.network
+        self.nodes: dict[int, GrpcMember] = {}
         self._path = path
 
-    async def leader(self) -> ServedMember:
+    async def leader(self) -> GrpcMember:
         """Wait for a serving leader and return it."""
         return self.nodes[(await self.raft.leader()).store_id]
 
-    async def follower(self) -> ServedMember:
+    async def follower(self) -> GrpcMember:
         """Return a follower that knows the leader."""
         leader = await self.leader()
         return next(node for node in self.nodes.values() if node is not leader)
@@ -165,10 +165,10 @@ class ServedCluster:
         replicas.load()
         executor = RecordingExecutor(self._path / f"output-{member.name}")
         backups = ScriptedBackups()
-        members = member.parts.members
+        members = member.context.members
 
         serving = ServingMember(
-            **vars(replace(member.parts, local=local)),
+            **vars(replace(member.context, local=local)),
             executor=cast("Executor", executor),
             peer_client=peer_client,
             faults=faults,
@@ -183,14 +183,14 @@ class ServedCluster:
             forwarder=Forwarder(member.node, members, peer_client),
             leadership=member.leadership,
             membership=member.membership,
-            consistency=ConsistencyChecker(member.parts),
+            consistency=ConsistencyChecker(member.context),
             snapshots=member.snapshots,
             backups=cast("BackupCreator", backups),
             raft_events=RaftEventLog(members.name_of, is_first_start=False),
-            change_feed=member.history,
+            change_feed=member.change_feed,
             awaited=member.awaited,
             output_replicas=replicas,
-            signing_keys=SigningKeys(replace(member.parts, local=local), join_file),
+            signing_keys=SigningKeys(replace(member.context, local=local), join_file),
         )
         self.network.grpc_clients[member.store_id] = GrpcMemberClient(peer_client, members.remote)
 
@@ -209,7 +209,7 @@ class ServedCluster:
 
         channel = await stack.enter_async_context(channel_to(address))
         worker_stub = await stack.enter_async_context(node_channel(worker_node(CLUSTER_ID, 9, "w9"), address))
-        self.nodes[member.store_id] = ServedMember(
+        self.nodes[member.store_id] = GrpcMember(
             member,
             server,
             peer_client,
@@ -226,10 +226,10 @@ class ServedCluster:
 
 
 @asynccontextmanager
-async def served_cluster(path: Path, size: int) -> AsyncIterator[ServedCluster]:
+async def grpc_cluster(path: Path, size: int) -> AsyncIterator[GrpcCluster]:
     """Run a cluster with this many members."""
     async with MemberCluster(size) as raft, AsyncExitStack() as stack:
-        served = ServedCluster(raft, path)
+        cluster = GrpcCluster(raft, path)
         for member in raft.members:
-            await served.serve(member, stack)
-        yield served
+            await cluster.serve(member, stack)
+        yield cluster

@@ -37,7 +37,15 @@ from raftd.transport.peer_blobs import GrpcPeerBlobs
 from raftd.transport.peer_client import PeerClient
 from raftd.wire.stream import Stream
 from tests.raftd.blobs.fakes import local_blobs, store_replica
-from tests.raftd.services.servers import Host, channel_to, make_host, node_channel, rpc_failure, serving
+from tests.raftd.services.servers import (
+    Host,
+    channel_to,
+    make_host,
+    node_channel,
+    rpc_failure,
+    rpc_status,
+    serving,
+)
 from tests.support.waiting import eventually
 
 Code = grpc.StatusCode
@@ -164,9 +172,9 @@ async def blob_cluster(path: Path) -> AsyncIterator[tuple[BlobNode, BlobNode, Bl
     committed: dict[str, BlobRecord] = {}
     n1, n2, n3 = (make_blob_node(path, number, committed) for number in (1, 2, 3))
     async with serving(n1.host, n2.host, n3.host):
-        n1.host.node.follow(1, leads=True)
+        n1.host.node.set_leader(1, is_self=True)
         for follower in (n2, n3):
-            follower.host.node.follow(1)
+            follower.host.node.set_leader(1)
         yield n1, n2, n3
 
 
@@ -381,7 +389,7 @@ async def test_cancelled_put_leaves_no_files(tmp_path: Path) -> None:
 
 async def test_put_fails_without_majority(tmp_path: Path) -> None:
     async with blob_cluster(tmp_path) as (n1, _, _):
-        n1.host.faults.change([("n1", "n2"), ("n3", "n1")], [], heal=False)
+        n1.host.faults.set_blocked([("n1", "n2"), ("n3", "n1")])
         code, trailing = await rpc_failure(put(n1, make_put_requests()))
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "unavailable")
         assert not n1.log.committed
@@ -441,7 +449,7 @@ async def test_client_can_renew_blob_but_not_set_locations(tmp_path: Path) -> No
             pb.RecordBlobRequest(blob=stored.blob, locations=["n3"]),
             pb.RecordBlobRequest(blob=stored.blob, task_id=1),
         ):
-            assert (await rpc_failure(record(request)))[0] == Code.INVALID_ARGUMENT
+            assert await rpc_status(record(request)) == Code.INVALID_ARGUMENT
         response = await record(pb.RecordBlobRequest(blob=stored.blob))
         assert list(response.locations) == list(stored.locations)
 
@@ -460,18 +468,18 @@ async def test_partition_blocks_push_and_pull(tmp_path: Path) -> None:
         await n1.push("n2", DIGEST)
 
         for link in (("n1", "n2"), ("n2", "n1")):
-            n1.host.faults.change([link], [], heal=True)
+            n1.host.faults.set_blocked([link])
             with pytest.raises(errors.PeerUnreachable):
                 await n1.push("n2", DIGEST)
             with pytest.raises(errors.PeerUnreachable):
                 await anext(n1.peers.pull("n2", [DIGEST]))
 
         # The receiver enforces partitions too.
-        n1.host.faults.change([], [], heal=True)
-        n2.host.faults.change([("n2", "n1")], [], heal=True)
+        n1.host.faults.heal()
+        n2.host.faults.set_blocked([("n2", "n1")])
         with pytest.raises(errors.PeerUnreachable):
             await anext(n1.peers.pull("n2", [DIGEST]))
-        n2.host.faults.change([("n1", "n2")], [], heal=True)
+        n2.host.faults.set_blocked([("n1", "n2")])
         with pytest.raises(errors.PeerUnreachable):
             await n1.push("n2", DIGEST)
 

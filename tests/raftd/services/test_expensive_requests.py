@@ -21,135 +21,132 @@ from tests.raftd.services.servers import channel_to
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ThreadedCluster]:
-    with ThreadedCluster(1) as made:
-        made.submit(array=ArrayRange(0, 2))
-        made.propose(commands.Cancel(None, 1))
-        yield made
+    with ThreadedCluster(1) as cluster:
+        cluster.submit(array=ArrayRange(0, 2))
+        cluster.propose(commands.Cancel(None, 1))
+        yield cluster
 
 
-def call(cluster: ThreadedCluster, method: str, request: object) -> Any:
+def call_rpc(cluster: ThreadedCluster, method: str, request: object) -> Any:
     """Return an RPC's response, or a stream's first response."""
 
-    async def ask() -> Any:
+    async def invoke() -> Any:
         node = cluster.nodes["n1"]
         name = store_name(int(node.store_id, 16))
         async with channel_to(node.address, cluster.token, CLUSTER_ID, name) as channel:
-            asked = getattr(SchedulerStub(channel), method)(request)
-            return await (asked.read() if hasattr(asked, "read") else asked)
+            rpc = getattr(SchedulerStub(channel), method)(request)
+            return await (rpc.read() if hasattr(rpc, "read") else rpc)
 
-    return cluster.run(ask())
+    return cluster.run(invoke())
 
 
-def with_values(*values: str, **fields: Any) -> pb.Submission:
-    parameters = [pb.Parameter(name=f"p{place}", values=[one]) for place, one in enumerate(values)]
+def make_sweep(*values: str, **fields: Any) -> pb.Submission:
+    parameters = [pb.Parameter(name=f"p{index}", values=[value]) for index, value in enumerate(values)]
     return pb.Submission(kind="noop", array=pb.Array(parameters=parameters), **fields)
+
+
+def make_noop(**fields: Any) -> pb.Submission:
+    return pb.Submission(kind="noop", **fields)
 
 
 @pytest.mark.parametrize(
     ("submission", "reason"),
     [
-        (with_values("x" * 1000, name="{p0}" * 100), "expanded arguments"),
-        (with_values("\U0001f600" * 1000, args=["{p0}" * 20]), "expanded arguments"),
-        (
-            pb.Submission(kind="noop", args=["{}" * 30_000], array=pb.Array(last_index=999)),
-            "expanded arguments",
+        pytest.param(make_sweep("x" * 1000, name="{p0}" * 100), "expanded arguments", id="name"),
+        pytest.param(
+            make_sweep("\U0001f600" * 1000, args=["{p0}" * 20]), "expanded arguments", id="wide characters"
         ),
-        (pb.Submission(kind="noop", name="x" * 2_000), "1024 bytes"),
-        (pb.Submission(kind="noop", require={"a": "x" * 2_000}), "1024 bytes"),
-        (
-            pb.Submission(kind="noop", array=pb.Array(parameters=[pb.Parameter(zipped=True)])),
+        pytest.param(
+            make_noop(args=["{}" * 30_000], array=pb.Array(last_index=999)), "expanded arguments", id="index"
+        ),
+        pytest.param(make_noop(name="x" * 2_000), "1024 bytes", id="long name"),
+        pytest.param(make_noop(require={"a": "x" * 2_000}), "1024 bytes", id="long label"),
+        pytest.param(
+            make_noop(array=pb.Array(parameters=[pb.Parameter(zipped=True)])),
             "0 combinations",
+            id="empty column",
         ),
-        (with_values("x" * 1000, inputs=["t1:" + "{p0}" * 1000]), "expanded arguments"),
-        (with_values("x" * 100_000), "expanded arguments"),
-        (with_values(*[""] * 100), "parameters"),
-        (
-            pb.Submission(kind="noop", array=pb.Array(parameters=[pb.Parameter(name="p" * 1000)])),
+        pytest.param(
+            make_sweep("x" * 1000, inputs=["t1:" + "{p0}" * 1000]), "expanded arguments", id="input"
+        ),
+        pytest.param(make_sweep("x" * 100_000), "expanded arguments", id="unused value"),
+        pytest.param(make_sweep(*[""] * 100), "parameters", id="many parameters"),
+        pytest.param(
+            make_noop(array=pb.Array(parameters=[pb.Parameter(name="p" * 1000)])),
             "parameters",
+            id="long parameter",
         ),
-        (
-            pb.Submission(kind="noop", inputs=["t1:{}" + "*" * 999], array=pb.Array(last_index=9999)),
+        pytest.param(
+            make_noop(inputs=["t1:{}" + "*" * 999], array=pb.Array(last_index=9999)),
             "too long",
+            id="patterns",
         ),
-        (pb.Submission(kind="noop", inputs=["t1:a"] * 500, array=pb.Array(last_index=9999)), "2000 tasks"),
-        (pb.Submission(kind="noop", args=[""] * 20_000, array=pb.Array(last_index=9999)), "500 tasks"),
-    ],
-    ids=[
-        "name",
-        "wide characters",
-        "index",
-        "long name",
-        "long label",
-        "empty column",
-        "input",
-        "unused value",
-        "many parameters",
-        "long parameter",
-        "patterns",
-        "many inputs",
-        "many arguments",
+        pytest.param(
+            make_noop(inputs=["t1:a"] * 500, array=pb.Array(last_index=9999)), "2000 tasks", id="many inputs"
+        ),
+        pytest.param(
+            make_noop(args=[""] * 20_000, array=pb.Array(last_index=9999)), "500 tasks", id="many arguments"
+        ),
     ],
 )
-def test_values_cannot_make_a_task_large(
+def test_submission_that_expands_too_much_is_rejected(
     cluster: ThreadedCluster, submission: pb.Submission, reason: str
 ) -> None:
-    [reply] = call(cluster, "Submit", pb.SubmitRequest(submissions=[submission])).replies
+    [reply] = call_rpc(cluster, "Submit", pb.SubmitRequest(submissions=[submission])).replies
     assert reason in reply.error.message
 
 
-def test_requests_that_read_many_records_do_not_share_an_entry(
+def test_submissions_reading_many_tasks_get_separate_entries(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def entries_of(method: str, request: object) -> list[int]:
-        ids = [
-            reply.accepted.task_id or f"t{reply.accepted.first_task_id}"
-            for reply in call(cluster, method, request).replies
-        ]
-        return [call(cluster, "GetTask", pb.GetTaskRequest(task_id=one)).task.changed_index for one in ids]
-
     monkeypatch.setattr(submissions, "MAX_TASKS", 5)
     array = pb.Submission(kind="noop", delay_ms=10**9, array=pb.Array(last_index=2))
-    job = call(cluster, "Submit", pb.SubmitRequest(submissions=[array])).replies[0].accepted
-    call(cluster, "Cancel", pb.CancelRequest(ids=[job.job_id]))
+    job = call_rpc(cluster, "Submit", pb.SubmitRequest(submissions=[array])).replies[0].accepted
+    call_rpc(cluster, "Cancel", pb.CancelRequest(ids=[job.job_id]))
+
     reader = pb.Submission(kind="noop", inputs=[f"{job.job_id}:a"])
-    first, second = entries_of("Submit", pb.SubmitRequest(submissions=[reader, reader]))
-    assert first < second
+    replies = call_rpc(cluster, "Submit", pb.SubmitRequest(submissions=[reader, reader])).replies
+    requests = [pb.GetTaskRequest(task_id=reply.accepted.task_id) for reply in replies]
+    first, second = (call_rpc(cluster, "GetTask", request).task for request in requests)
+    assert first.changed_index < second.changed_index
 
 
-def test_a_purge_that_the_rule_refuses_has_a_typed_error(cluster: ThreadedCluster) -> None:
+def test_purge_of_running_state_is_rejected(cluster: ThreadedCluster) -> None:
     with pytest.raises(grpc.aio.AioRpcError, match="cannot purge"):
-        call(cluster, "Purge", pb.PurgeRequest(older_than_ms=1, states=[pb.TASK_STATE_RUNNING]))
+        call_rpc(cluster, "Purge", pb.PurgeRequest(older_than_ms=1, states=[pb.TASK_STATE_RUNNING]))
 
 
-MANY = 200_000
+ITEM_COUNT = 200_000
 
 
 @pytest.mark.parametrize("method", ["Watch", "Submit", "Run"])
-def test_a_very_long_list_is_refused(cluster: ThreadedCluster, method: str) -> None:
+def test_very_long_repeated_field_is_rejected(cluster: ThreadedCluster, method: str) -> None:
     request = {
-        "Watch": pb.WatchRequest(task_ids=["t1"] * MANY),
-        "Submit": pb.SubmitRequest(submissions=[pb.Submission(kind="noop", args=[""] * MANY)]),
-        "Run": iter([pb.RunRequest(wait_for=["t0"] * MANY)]),
+        "Watch": pb.WatchRequest(task_ids=["t1"] * ITEM_COUNT),
+        "Submit": pb.SubmitRequest(submissions=[pb.Submission(kind="noop", args=[""] * ITEM_COUNT)]),
+        "Run": iter([pb.RunRequest(wait_for=["t0"] * ITEM_COUNT)]),
     }[method]
-    with pytest.raises(grpc.aio.AioRpcError, match=f"{MANY} items"):
-        call(cluster, method, request)
+    with pytest.raises(grpc.aio.AioRpcError, match=f"{ITEM_COUNT} items"):
+        call_rpc(cluster, method, request)
 
 
-def test_commands_on_a_retried_large_array_are_spread_over_entries() -> None:
+def test_commands_on_large_retried_array_span_several_entries() -> None:
     with ThreadedCluster(1) as cluster:
         cluster.propose(commands.SetSettings((("array_window", 2),)))
         array = pb.Submission(kind="noop", delay_ms=10**9, array=pb.Array(last_index=5))
-        call(cluster, "Submit", pb.SubmitRequest(submissions=[array]))
+        call_rpc(cluster, "Submit", pb.SubmitRequest(submissions=[array]))
         for task_id in range(1, 7):
             cluster.propose(commands.Cancel(task_id))
-        call(cluster, "Retry", pb.RetryRequest(items=[pb.RetryItem(job_id="j1")]))
+        call_rpc(cluster, "Retry", pb.RetryRequest(items=[pb.RetryItem(job_id="j1")]))
+
         for method, request in (
             ("SetPaused", pb.SetPausedRequest(ids=["j1"], paused=True)),
             ("SetPriority", pb.SetPriorityRequest(ids=["j1"], priority=3)),
             ("Cancel", pb.CancelRequest(ids=["j1"])),
         ):
-            assert call(cluster, method, request).replies[0].count == 6
-            tasks = call(cluster, "ListTasks", pb.ListTasksRequest()).tasks
+            assert call_rpc(cluster, method, request).replies[0].count == 6
+            tasks = call_rpc(cluster, "ListTasks", pb.ListTasksRequest()).tasks
             assert list(Counter(task.changed_index for task in tasks).values()) == [2, 2, 2]
-        tasks = call(cluster, "ListTasks", pb.ListTasksRequest()).tasks
+
+        tasks = call_rpc(cluster, "ListTasks", pb.ListTasksRequest()).tasks
         assert {(task.priority, task.state) for task in tasks} == {(3, pb.TASK_STATE_CANCELLED)}

@@ -18,8 +18,8 @@ from raftd.transport.channels import RemoteNode, rpc_metadata
 from raftd.wire.stream import Stream
 from tests.raftd.node.cluster import CLUSTER_ID
 from tests.raftd.scheduler.world import INVITE_WORKERS
-from tests.raftd.services.members import ServedMember, served_cluster
-from tests.raftd.services.scheduler.requests import STALE, make_task, ready, submit
+from tests.raftd.services.members import GrpcMember, grpc_cluster
+from tests.raftd.services.scheduler.requests import STALE, attach_executor, make_task, submit
 from tests.raftd.services.servers import rpc_failure
 from tests.support.certificates import worker_node
 from tests.support.waiting import eventually
@@ -31,11 +31,11 @@ HELLO = pb.AttachUp(hello=pb.Hello(incarnation=1, role="worker", address="w9:1",
 
 
 @pytest.mark.parametrize(
-    ("messages", "code", "word"),
+    ("messages", "code", "error_code"),
     [
         ([pb.AttachUp()], Code.INVALID_ARGUMENT, "invalid_request"),
         ([pb.AttachUp(heartbeat=pb.Heartbeat(sequence=1))], Code.INVALID_ARGUMENT, "invalid_request"),
-        ([pb.AttachUp(hello=pb.Hello(incarnation=1, role="king"))], Code.INVALID_ARGUMENT, "invalid_request"),
+        ([pb.AttachUp(hello=pb.Hello(incarnation=1, role="none"))], Code.INVALID_ARGUMENT, "invalid_request"),
         (
             [HELLO, pb.AttachUp(finished=[pb.AttemptFinished(task_id="t1")])],
             Code.UNIMPLEMENTED,
@@ -49,18 +49,18 @@ HELLO = pb.AttachUp(hello=pb.Hello(incarnation=1, role="worker", address="w9:1",
     ],
     ids=["empty", "no-hello", "role", "unknown-outcome", "task"],
 )
-async def test_an_executor_with_invalid_messages_gets_an_error(
-    tmp_path: Path, messages: list[pb.AttachUp], code: grpc.StatusCode, word: str
+async def test_invalid_attach_message_closes_stream(
+    tmp_path: Path, messages: list[pb.AttachUp], code: grpc.StatusCode, error_code: str
 ) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader = await served.leader()
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
         stream = await attach(leader, *messages)
-        found, trailing = await asyncio.wait_for(rpc_failure(read_all(stream)), 30)
-        assert (found, trailing["raftd-error"]) == (code, word)
+        actual, trailing = await asyncio.wait_for(rpc_failure(read_all(stream)), 30)
+        assert (actual, trailing["raftd-error"]) == (code, error_code)
         assert leader.member.sessions.session("w9") is None
 
 
-async def attach(node: ServedMember, *messages: pb.AttachUp) -> Stream[pb.AttachUp, pb.AttachDown]:
+async def attach(node: GrpcMember, *messages: pb.AttachUp) -> Stream[pb.AttachUp, pb.AttachDown]:
     """Open an Attach stream as the worker w9, and send these messages."""
     node.member.state.invitations = (Invitation("workers", "worker", INVITE_WORKERS.token_digest),)
     worker = worker_node(CLUSTER_ID, 9, "w9")
@@ -75,52 +75,60 @@ async def read_all(stream: Stream[pb.AttachUp, pb.AttachDown]) -> None:
         await stream.read()
 
 
-async def test_an_executor_that_does_not_read_gets_the_error_when_it_reads(tmp_path: Path) -> None:
-    """The stream is full, so the leader cannot write any more. It must still end the call with an error."""
-    async with served_cluster(tmp_path, 1) as served:
-        leader = await served.leader()
+async def test_close_reason_is_delivered_on_congested_stream(tmp_path: Path) -> None:
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
         stream = await attach(leader, HELLO)
         sessions = leader.member.sessions
         await eventually(lambda: sessions.session("w9"), 10, "the session")
         session = sessions.session("w9")
         assert session is not None
+
+        # Queue more data than flow control lets the leader write.
         assignment = Assignment(1, 1, FencingToken(1, 1), 0, "noop", (), b"p" * (900 * 1024))
         for _ in range(40):
             session.push(AttachDown(start=(assignment,)))
         assert (await stream.read()).HasField("welcome")
+
         session.close(NoLeader("this node is no longer the leader"))
-        await eventually(lambda: sessions.session("w9") is None, 10, "the end of the session")
+        await eventually(lambda: sessions.session("w9") is None, 10, "the session to close")
         code, trailing = await asyncio.wait_for(rpc_failure(read_all(stream)), 30)
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
 
 
-async def test_a_follower_refuses_executors(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        stream = await attach(await served.follower(), HELLO)
+async def test_follower_rejects_attach(tmp_path: Path) -> None:
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        stream = await attach(await cluster.follower(), HELLO)
         code, trailing = await asyncio.wait_for(rpc_failure(read_all(stream)), 30)
         assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
 
 
-async def test_an_isolated_leader_gives_no_wrong_answers_and_later_forwards_calls(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        old, executor = await ready(served)
-        await submit(old, make_task("before"))
-        served.cluster.wire.isolate(old.member.store_id)
-        last_index = old.member.node.status().last_index
+async def test_isolated_leader_fails_requests_and_forwards_after_heal(tmp_path: Path) -> None:
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        old_leader, executor = await attach_executor(cluster)
+        await submit(old_leader, make_task("before"))
+
+        cluster.network.isolate(old_leader.member.store_id)
+        last_index = old_leader.member.node.status().last_index
         write = asyncio.ensure_future(
-            rpc_failure(old.stub.Submit(pb.SubmitRequest(submissions=[make_task("lost")]), timeout=20))
+            rpc_failure(old_leader.stub.Submit(pb.SubmitRequest(submissions=[make_task("lost")]), timeout=20))
         )
-        read = asyncio.ensure_future(rpc_failure(old.stub.Status(pb.StatusRequest(), timeout=1)))
-        await eventually(lambda: old.member.node.status().last_index > last_index, 10, "the entry")
-        new = served.served[(await served.cluster.leader(exclude=old.member.store_id)).store_id]
-        (reply,) = await submit(new, make_task("after"))
+        read = asyncio.ensure_future(rpc_failure(old_leader.stub.Status(pb.StatusRequest(), timeout=1)))
+        await eventually(lambda: old_leader.member.node.status().last_index > last_index, 10, "the entry")
+
+        elected = await cluster.raft.leader(exclude=old_leader.member.store_id)
+        new_leader = cluster.nodes[elected.store_id]
+        (reply,) = await submit(new_leader, make_task("after"))
         assert reply.accepted.task_id == "t2"
         assert (await write)[1]["raftd-error"] == "outcome_unknown"
         assert (await read)[0] in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
-        stale = await old.stub.Status(pb.StatusRequest(options=STALE), timeout=20)
-        assert (stale.read.stale, stale.quorum.ok, stale.pending + stale.running) == (True, False, 1)
-        served.cluster.wire.heal()
-        fresh = await old.stub.Status(pb.StatusRequest(), timeout=30)
-        assert fresh.read.served_by == new.member.name
-        assert fresh.pending + fresh.running == 2, "only what the majority has accepted"
+        stale = await old_leader.stub.Status(pb.StatusRequest(options=STALE), timeout=20)
+        assert stale.read.stale
+        assert not stale.quorum.ok
+        assert stale.pending + stale.running == 1
+
+        cluster.network.heal()
+        fresh = await old_leader.stub.Status(pb.StatusRequest(), timeout=30)
+        assert fresh.read.served_by == new_leader.member.name
+        assert fresh.pending + fresh.running == 2, "the uncommitted task is discarded"
         await executor.detach()

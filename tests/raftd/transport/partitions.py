@@ -14,8 +14,10 @@ class LocalFaultTable(FaultTable):
         super().__init__(local, file)
         self.file = file
 
-    def change(self, add: Iterable[BlockedLink], remove: Iterable[BlockedLink], heal: bool) -> None:
-        """Remove the given partitions (all if `heal`), add new ones, and notify listeners immediately."""
-        kept = set() if heal else set(self.blocked_links).difference(remove)
-        self.file.write_text(json.dumps([*kept, *add]))
+    def set_blocked(self, links: Iterable[BlockedLink]) -> None:
+        """Block exactly these (sender, receiver) links, and notify listeners immediately."""
+        self.file.write_text(json.dumps(list(links)))
         self.refresh()
+
+    def heal(self) -> None:
+        self.set_blocked([])

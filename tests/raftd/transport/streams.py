@@ -38,6 +38,7 @@ from tests.support.waiting import eventually
 from tests.verification.sim.disk import SimulatedDisk
 
 CLUSTER = 0xC1
+READ_INDEX = 77
 
 
 def vote(term: int, sender: int = 1, receiver: int = 2) -> RequestVote:
@@ -63,7 +64,7 @@ class CountingFaultTable(LocalFaultTable):
 class FakeIncomingSnapshot:
     """A fake ``raftd.node.snapshots.IncomingSnapshot`` that records its data and outcome.
 
-    `on_chunk` is called before each chunk is accepted. Clearing `may_continue` pauses the transfer.
+    `on_chunk` is called before each chunk is accepted. Clearing `gate` pauses the transfer.
     """
 
     def __init__(self, announcement: InstallSnapshot, on_chunk: Callable[[int], None]) -> None:
@@ -72,19 +73,19 @@ class FakeIncomingSnapshot:
         self.sizes: list[int] = []
         self.finished = self.aborted = False
         self.corruption: RaftdError | None = None
-        self.may_continue = asyncio.Event()
-        self.may_continue.set()
+        self.gate = asyncio.Event()
+        self.gate.set()
         self._on_chunk = on_chunk
 
     async def write(self, data: bytes) -> None:
         self._on_chunk(len(self.sizes))
-        await self.may_continue.wait()
+        await self.gate.wait()
         self.data += data
         self.sizes.append(len(data))
 
     async def finish(self) -> None:
         self._on_chunk(len(self.sizes))
-        await self.may_continue.wait()
+        await self.gate.wait()
         if self.corruption is not None:
             raise self.corruption
         self.finished = True
@@ -159,7 +160,7 @@ class TcpProxy:
                 writer.write(data)
                 await writer.drain()
                 free_at_s = time.monotonic() + len(data) / self._bytes_per_s
-                await eventually(partial(_is_past, free_at_s), 60, "the connection can send again")
+                await eventually(partial(_is_past, free_at_s), 60, "the bandwidth limit")
         writer.close()
 
 
@@ -177,18 +178,18 @@ class Receiver:
     ):
         path.mkdir(exist_ok=True)
         self.local = replace(member_node(CLUSTER, store_id, "n2"), cluster_id=cluster)
-        self.faults = CountingFaultTable("n2", path / "cuts-n2.json")
+        self.faults = CountingFaultTable("n2", path / "partitions-n2.json")
         self.stores = FakeStores(members, removed)
         self.disk = SimulatedDisk()
         self.starts = empty_start_history(self.disk)
         self.learned: list[RemoteNode] = []
-        self.intakes: list[FakeIncomingSnapshot] = []
+        self.snapshots: list[FakeIncomingSnapshot] = []
         self.on_chunk: Callable[[int], None] = lambda _: None
         self.begin_error: RaftdError | None = None
         self.batches: list[Sequence[Message]] = []
         self.busy = asyncio.Lock()  # hold this to stop the node from reading batches
         self._server: grpc.aio.Server | None = None
-        self.finished: list[int] = []
+        self.disconnected: list[int] = []
         self.port = free_port()
         self.advertised_port = 0  # overrides `port` in this node's address
         self.loop = self
@@ -201,17 +202,18 @@ class Receiver:
     def begin(self, announcement: InstallSnapshot) -> FakeIncomingSnapshot:
         if self.begin_error is not None:
             raise self.begin_error
-        self.intakes.append(FakeIncomingSnapshot(announcement, self._notify_chunk))
-        return self.intakes[-1]
+        self.snapshots.append(FakeIncomingSnapshot(announcement, self._notify_chunk))
+        return self.snapshots[-1]
 
     def _notify_chunk(self, number: int) -> None:
         self.on_chunk(number)  # a test may have replaced `on_chunk` since the last chunk
 
     async def read_index(self, *, timeout: float, reader: int) -> int:
+        """Return ``READ_INDEX``. Tests pass a timeout above 100 s to provoke ``NotLeader``."""
         assert reader == 1, "the calls come from n1"
         if timeout > 100:
-            raise NotLeader("n2 does not lead")
-        return 77
+            raise NotLeader("n2 is not the leader")
+        return READ_INDEX
 
     def compare(self, store_id: int, digest: StateDigest) -> StateDigest:
         """Return the digest for the next entry, of the same version."""
@@ -243,10 +245,10 @@ class Receiver:
             node=self,
             snapshots=self,
             consistency=SimpleNamespace(receive=self.compare),
-            network=SimpleNamespace(learn=self.learned.append, connection_lost=self.finished.append),
+            network=SimpleNamespace(learn=self.learned.append, connection_lost=self.disconnected.append),
         )
         service = ConsensusService(cast("Any", member))
-        vars(service)["Stream"] = partial(self._read_unless_busy, service.Stream)
+        service.Stream = partial(self._read_unless_busy, service.Stream)  # type: ignore[method-assign]  # adds the gate
         add_ConsensusServicer_to_server(service, self._server)
         credentials = self.local.tls.server_credentials(for_nodes=True)
         self._server.add_secure_port(f"127.0.0.1:{node_port(self.port)}", credentials)
@@ -255,13 +257,13 @@ class Receiver:
     async def _read_unless_busy(
         self, serve: Callable[..., Awaitable[None]], batches: AsyncIterator[pb.RaftBatch], context: object
     ) -> None:
-        async def held() -> AsyncIterator[pb.RaftBatch]:
+        async def gated_batches() -> AsyncIterator[pb.RaftBatch]:
             async for batch in batches:
                 async with self.busy:
                     pass
                 yield batch
 
-        await serve(held(), context)
+        await serve(gated_batches(), context)
 
     async def route_through(self, proxy: TcpProxy) -> None:
         """Start a proxy in front of this node and advertise its address in `remote`."""
@@ -290,10 +292,10 @@ class Sender:
         start: int = 11,
         earlier_starts: Collection[int] = (),
         linger_s: float = 60.0,
-        encryption: TlsConfig | None = None,
+        tls: TlsConfig | None = None,
     ) -> None:
         path.mkdir(exist_ok=True)
-        self.faults = LocalFaultTable(name, path / f"cuts-{name}.json")
+        self.faults = LocalFaultTable(name, path / f"partitions-{name}.json")
         self.local = replace(
             member_node(CLUSTER, store_id, name),
             cluster_id=cluster,
@@ -301,14 +303,23 @@ class Sender:
             start_id=start,
             start_history={start, *earlier_starts},
         )
-        if encryption is not None:
-            self.local = replace(self.local, tls=encryption)
+        if tls is not None:
+            self.local = replace(self.local, tls=tls)
         self.incarnation = incarnation
         self.network = Network(self.local, lambda: self.incarnation, self.faults, linger_s)
         self.unreachable: list[int] = []
         self.network.on_unreachable = self.unreachable.append
         self.rejections: list[RaftdError] = []
         self.network.on_rejected = lambda _, error: self.rejections.append(error)
+
+    async def resend_until(self, message: Message, condition: Callable[[], object], what: str) -> None:
+        """Send a message repeatedly, as Raft would, until the condition holds."""
+
+        def send_and_check() -> bool:
+            self.network.send([message])
+            return bool(condition())
+
+        await eventually(send_and_check, 45, what)
 
 
 @asynccontextmanager

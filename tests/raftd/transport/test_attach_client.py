@@ -1,4 +1,4 @@
-"""The executor's end of the Attach stream, against a real server."""
+"""Tests for the executor's side of the Attach stream, against a real server."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from tests.support.waiting import eventually
 Context = grpc.aio.ServicerContext[Any, Any]
 
 
-def beat(sequence: int) -> AttachUp:
+def make_heartbeat(sequence: int) -> AttachUp:
     return AttachUp(heartbeat=Heartbeat(sequence))
 
 
-class Leader(FakeScheduler):
+class FakeLeader(FakeScheduler):
     """A fake leader that renews the lease on every heartbeat, or raises ``error`` if set."""
 
     error: RaftdError | None = None
@@ -48,40 +48,41 @@ class Leader(FakeScheduler):
             self.finished_count += 1
 
 
-def hosts(path: Path) -> tuple[Host, Host, Leader]:
+def make_hosts(path: Path) -> tuple[Host, Host, FakeLeader]:
     """Return an executor's node, the leader's node, and the leader's service."""
-    executor, leader = make_host(path), make_host(path, 2, scheduler=Leader)
-    assert isinstance(leader.scheduler, Leader)
+    executor, leader = make_host(path), make_host(path, 2, scheduler=FakeLeader)
+    assert isinstance(leader.scheduler, FakeLeader)
     return executor, leader, leader.scheduler
 
 
 async def attach(executor: Host, leader: Host) -> GrpcAttachStream:
-    return await GrpcAttachTransport(executor.caller).connect("n2", leader.address)
+    return await GrpcAttachTransport(executor.peer_client).connect("n2", leader.address)
 
 
 async def assert_renews(stream: GrpcAttachStream, sequence: int) -> None:
-    await stream.send(beat(sequence))
+    await stream.send(make_heartbeat(sequence))
     assert (await stream.receive()).renewal == Renewal(sequence)
 
 
-async def test_messages_pass_in_both_directions_until_the_stream_is_closed(tmp_path: Path) -> None:
-    executor, leader, service = hosts(tmp_path)
+async def test_stream_exchanges_messages_until_closed(tmp_path: Path) -> None:
+    executor, leader, service = make_hosts(tmp_path)
     async with serving(executor, leader):
         stream = await attach(executor, leader)
         for sequence in range(3):
             await assert_renews(stream, sequence)
         assert not service.leaving
         await stream.send(AttachUp(leaving=True))
-        await eventually(lambda: service.leaving, 10, "the leader learns that the executor leaves")
+        await eventually(lambda: service.leaving, 10, "the leaving message")
+
         await stream.close()
-        await stream.close()
+        await stream.close()  # idempotent
         with pytest.raises(PeerUnreachable):
-            await stream.send(beat(4))
-        await eventually(lambda: service.finished_count, 10, "the leader sees the end")
+            await stream.send(make_heartbeat(4))
+        await eventually(lambda: service.finished_count, 10, "the handler to exit")
 
 
 async def test_cancelling_a_reader_raises_cancelled_error(tmp_path: Path) -> None:
-    executor, leader, _ = hosts(tmp_path)
+    executor, leader, _ = make_hosts(tmp_path)
     async with serving(executor, leader):
         stream = await attach(executor, leader)
         await assert_renews(stream, 1)
@@ -93,46 +94,46 @@ async def test_cancelling_a_reader_raises_cancelled_error(tmp_path: Path) -> Non
         await stream.close()
 
 
-async def test_the_leaders_refusal_keeps_its_type(tmp_path: Path) -> None:
-    executor, leader, service = hosts(tmp_path)
+async def test_leader_rejection_keeps_its_error_type(tmp_path: Path) -> None:
+    executor, leader, service = make_hosts(tmp_path)
     service.error = IncarnationLost("incarnation 4 of n1 was declared lost")
     async with serving(executor, leader):
         stream = await attach(executor, leader)
-        await stream.send(beat(1))
+        await stream.send(make_heartbeat(1))
         with pytest.raises(IncarnationLost, match="incarnation 4"):
             await stream.receive()
         await stream.close()
 
 
-async def test_a_leader_that_does_not_answer_raises_an_error(tmp_path: Path) -> None:
-    executor, _, _ = hosts(tmp_path)
+async def test_connect_to_closed_port_raises_peer_unreachable(tmp_path: Path) -> None:
+    executor, _, _ = make_hosts(tmp_path)
     async with serving(executor):
         with pytest.raises(PeerUnreachable):
-            await GrpcAttachTransport(executor.caller).connect("n2", f"127.0.0.1:{free_port()}")
+            await GrpcAttachTransport(executor.peer_client).connect("n2", f"127.0.0.1:{free_port()}")
 
 
-async def test_a_failed_write_does_not_hide_the_leaders_reason(tmp_path: Path) -> None:
-    """Whether a write or the status comes first is random, so the test tries it often."""
+async def test_failed_write_does_not_mask_rejection(tmp_path: Path) -> None:
+    """The write races with the final status, so the test repeats."""
 
-    async def write_until_refused(stream: GrpcAttachStream) -> None:
+    async def write_until_rejected(stream: GrpcAttachStream) -> None:
         while True:
-            await stream.send(beat(1))
+            await stream.send(make_heartbeat(1))
 
-    executor, leader, service = hosts(tmp_path)
+    executor, leader, service = make_hosts(tmp_path)
     service.error = IncarnationLost("incarnation 4 of n1 was declared lost")
     async with serving(executor, leader):
         for _ in range(30):
             stream = await attach(executor, leader)
             errors = await asyncio.gather(
-                stream.receive(), write_until_refused(stream), return_exceptions=True
+                stream.receive(), write_until_rejected(stream), return_exceptions=True
             )
             assert list(map(type, errors)) == [IncarnationLost, IncarnationLost]
             await stream.close()
 
 
-async def test_an_isolated_node_cannot_attach(tmp_path: Path) -> None:
-    executor, leader, _ = hosts(tmp_path)
-    leader.faults.change([("n1", "n2")], [], heal=False)
+async def test_partitioned_node_cannot_attach(tmp_path: Path) -> None:
+    executor, leader, _ = make_hosts(tmp_path)
+    leader.faults.set_blocked([("n1", "n2")])
     async with serving(executor, leader):
         stream = await attach(executor, leader)
         with pytest.raises(PeerUnreachable, match="partitioned"):

@@ -18,7 +18,7 @@ from tests.support.waiting import eventually
 
 
 @pytest.mark.parametrize(
-    ("second", "refused"),
+    ("options", "expected_error"),
     [
         ({"incarnation": 1}, None),
         ({"incarnation": 2}, None),
@@ -29,97 +29,84 @@ from tests.support.waiting import eventually
         ({"incarnation": 0, "start": 12}, StaleStore),
     ],
     ids=[
-        "redialled",
-        "lease has ended",
+        "reconnected",
+        "lease expired",
         "restarted",
-        "many starts were missed",
-        "one start old",
-        "old, and started more often than the original",
+        "many missed restarts",
+        "stale by one restart",
+        "stale with higher incarnation",
         "restored",
     ],
 )
-async def test_a_copy_of_a_data_directory_is_detected(
-    tmp_path: Path, second: dict[str, Any], refused: type[RaftdError] | None
+async def test_stale_directory_is_detected_by_start_history(
+    tmp_path: Path, options: dict[str, Any], expected_error: type[RaftdError] | None
 ) -> None:
     first, receiver = Sender(tmp_path / "a"), Receiver(tmp_path)
     async with connected(first, receiver):
         first.network.send([vote(1)])
-        await eventually(lambda: receiver.terms == [1], 10, "the first")
-        again = Sender(tmp_path / "b", **second)
-        await again.network.set_members([receiver.remote])
+        await eventually(lambda: receiver.terms == [1], 10, "the first message")
 
-        def settled() -> bool:
-            again.network.send([vote(2)])
-            return 2 in receiver.terms or bool(again.rejections)
+        second = Sender(tmp_path / "b", **options)
+        await second.network.set_members([receiver.remote])
+        await second.resend_until(
+            vote(2), lambda: 2 in receiver.terms or second.rejections, "delivery or rejection"
+        )
 
-        await eventually(settled, 20, "the message is accepted or refused")
-        assert (2 not in receiver.terms) is (refused is not None)
-        assert {type(error) for error in again.rejections} == ({refused} if refused else set())
         on_disk = StartHistory(receiver.disk, "/data", 0).latest(1)
-        assert on_disk == (Start(1, 11) if refused else Start(again.incarnation, again.local.start_id))
-        await again.network.close()
+        if expected_error is None:
+            assert 2 in receiver.terms
+            assert not second.rejections
+            assert on_disk == Start(second.incarnation, second.local.start_id)
+        else:
+            assert 2 not in receiver.terms
+            assert {type(error) for error in second.rejections} == {expected_error}
+            assert on_disk == Start(1, 11)
+        await second.network.close()
 
 
-async def test_a_sender_older_than_its_registration_is_refused_after_a_restart(tmp_path: Path) -> None:
-    """The replicated state contains the incarnation with which each node has registered. Older senders are refused.
-
-    Otherwise a node that has just started would count the vote of an old copy of a data directory. Such a vote could
-    undo committed entries.
-    """
-    copy, receiver = Sender(tmp_path, incarnation=2), Receiver(tmp_path)
+async def test_sender_older_than_registered_incarnation_is_rejected(tmp_path: Path) -> None:
+    """Otherwise a freshly started node would count a stale directory's vote, which could undo committed entries."""
+    sender, receiver = Sender(tmp_path, incarnation=2), Receiver(tmp_path)
     receiver.stores.incarnations[1] = 3
-    async with connected(copy, receiver):
-
-        def refused() -> bool:
-            copy.network.send([vote(1)])
-            return bool(copy.rejections)
-
-        await eventually(refused, 20, "the refusal")
-        assert isinstance(copy.rejections[0], StaleStore)
-        assert "(incarnation 3)" in copy.rejections[0].message
+    async with connected(sender, receiver):
+        await sender.resend_until(vote(1), lambda: sender.rejections, "the rejection")
+        assert isinstance(sender.rejections[0], StaleStore)
+        assert "(incarnation 3)" in sender.rejections[0].message
         assert receiver.terms == []
 
 
-async def test_the_original_is_refused_after_its_copy_was_heard(tmp_path: Path) -> None:
-    first, receiver = Sender(tmp_path / "a"), Receiver(tmp_path)
-    async with connected(first, receiver):
-        first.network.send([vote(1)])
-        await eventually(lambda: receiver.terms == [1], 10, "the first")
-        copy = Sender(tmp_path / "b", incarnation=2, start=12, earlier_starts=(11,), address="n1:9")
-        await copy.network.set_members([receiver.remote])
-        copy.network.send([vote(2)])
-        await eventually(lambda: receiver.terms == [1, 2], 10, "the copy")
+async def test_original_is_rejected_once_its_clone_connects(tmp_path: Path) -> None:
+    original, receiver = Sender(tmp_path / "a"), Receiver(tmp_path)
+    async with connected(original, receiver):
+        original.network.send([vote(1)])
+        await eventually(lambda: receiver.terms == [1], 10, "the first message")
 
-        def refused() -> bool:
-            first.network.send([vote(3)])
-            return bool(first.rejections)
+        clone = Sender(tmp_path / "b", incarnation=2, start=12, earlier_starts=(11,), address="n1:9")
+        await clone.network.set_members([receiver.remote])
+        clone.network.send([vote(2)])
+        await eventually(lambda: receiver.terms == [1, 2], 10, "the clone's message")
 
-        await eventually(refused, 20, "the refusal")
-        (error,) = {type(error): error for error in first.rejections}.values()
-        assert isinstance(error, StaleStore)
+        await original.resend_until(vote(3), lambda: original.rejections, "the rejection")
+        assert {type(error) for error in original.rejections} == {StaleStore}
+        error = original.rejections[-1]
         assert "at n1:1 is a stale copy" in error.message
         assert "stop every raftd that uses this data directory" in error.hint
         assert 3 not in receiver.terms
-        await copy.network.close()
+        await clone.network.close()
 
 
-async def test_an_open_stream_of_an_old_copy_ends(tmp_path: Path) -> None:
-    copy, receiver = Sender(tmp_path, incarnation=2), Receiver(tmp_path)
-    async with connected(copy, receiver):
-        copy.network.send([vote(1)])
-        await eventually(lambda: receiver.terms == [1], 10, "the first")
+async def test_open_stream_is_rejected_after_newer_registration(tmp_path: Path) -> None:
+    sender, receiver = Sender(tmp_path, incarnation=2), Receiver(tmp_path)
+    async with connected(sender, receiver):
+        sender.network.send([vote(1)])
+        await eventually(lambda: receiver.terms == [1], 10, "the first message")
+
         receiver.stores.incarnations[1] = 3
-
-        def refused() -> bool:
-            copy.network.send([vote(2)])
-            return bool(copy.rejections)
-
-        await eventually(refused, 20, "the refusal")
+        await sender.resend_until(vote(2), lambda: sender.rejections, "the rejection")
         assert receiver.terms == [1]
 
 
-async def test_a_late_batch_of_an_earlier_incarnation_has_no_consequences(tmp_path: Path) -> None:
-    """The sender was restarted after it had sent the message. The receiver drops the message without an error."""
+async def test_late_batch_from_previous_incarnation_is_dropped_without_error(tmp_path: Path) -> None:
     sender, receiver = Sender(tmp_path), Receiver(tmp_path)
     async with connected(sender, receiver), channel_between(sender, receiver) as channel:
         stream, _ = await open_stream(channel, sender, receiver)
@@ -129,9 +116,11 @@ async def test_a_late_batch_of_an_earlier_incarnation_has_no_consequences(tmp_pa
         assert receiver.terms == []
 
 
-@pytest.mark.parametrize("first", [12, 13])
-async def test_two_starts_that_connect_at_once_are_not_taken_for_copies(tmp_path: Path, first: int) -> None:
-    """Both have shown start 11. The header of start 12 was delayed, and arrives before or after that of start 13."""
+@pytest.mark.parametrize(("first", "second"), [(12, 13), (13, 12)])
+async def test_overlapping_restarts_are_not_mistaken_for_duplicates(
+    tmp_path: Path, first: int, second: int
+) -> None:
+    """Both echo start id 11. The header of start 12 was delayed, and arrives before or after that of start 13."""
     senders = {
         start: Sender(tmp_path, incarnation=start - 10, start=start, earlier_starts=range(11, start))
         for start in (12, 13)
@@ -139,15 +128,18 @@ async def test_two_starts_that_connect_at_once_are_not_taken_for_copies(tmp_path
     receiver = Receiver(tmp_path)
     receiver.starts.record(1, Start(1, 11))
     await receiver.start()
+
     async with channel_between(senders[12], receiver) as channel:
-        opened = {start: await open_stream(channel, one, receiver) for start, one in senders.items()}
-        for start in (first, 25 - first):
-            stream, known = opened[start]
-            header = peer_header(senders[start].local, start - 10, known)
+        streams = {start: await open_stream(channel, sender, receiver) for start, sender in senders.items()}
+        for start in (first, second):
+            stream, known_start_id = streams[start]
+            header = peer_header(senders[start].local, senders[start].incarnation, known_start_id)
             await stream.write(RaftBatch(header=header, messages=[encode_message(vote(start))]))
             await eventually(lambda: receiver.terms, 10, "the first message")
-        assert await opened[25 - first][0].call.code() is grpc.StatusCode.OK
+        second_stream, _ = streams[second]
+        assert await second_stream.call.code() is grpc.StatusCode.OK
         assert receiver.terms == [first]
+
     await senders[13].network.set_members([receiver.remote])
     await eventually(lambda: receiver.starts.latest(1) == Start(3, 13), 10, "the later start")
     assert not senders[13].rejections
@@ -155,25 +147,15 @@ async def test_two_starts_that_connect_at_once_are_not_taken_for_copies(tmp_path
     await receiver.stop()
 
 
-async def test_a_start_counts_only_after_it_was_recorded(tmp_path: Path) -> None:
-    """Without a record, this node could later confirm an old copy of the sender's directory."""
+async def test_messages_are_accepted_only_after_start_is_persisted(tmp_path: Path) -> None:
+    """Without a record, this node could later accept a stale copy of the sender's directory."""
     sender, receiver = Sender(tmp_path, incarnation=4), Receiver(tmp_path)
     receiver.disk.free_bytes = 0
     async with connected(sender, receiver):
-
-        def refused() -> list[RaftdError]:
-            sender.network.send([vote(1)])
-            return sender.rejections
-
-        def arrived() -> list[int]:
-            sender.network.send([vote(1)])
-            return receiver.terms
-
-        await eventually(refused, 20, "a refusal")
-        assert {type(error) for error in sender.rejections} == {PeerUnreachable}, (
-            "others would end the sender"
-        )
+        await sender.resend_until(vote(1), lambda: sender.rejections, "a rejection")
+        assert {type(error) for error in sender.rejections} == {PeerUnreachable}, "must not be fatal"
         assert receiver.terms == []
+
         receiver.disk.free_bytes = None
-        await eventually(arrived, 20, "the message to arrive")
+        await sender.resend_until(vote(1), lambda: receiver.terms, "delivery")
         assert StartHistory(receiver.disk, "/data", 0).latest(1) == Start(4, 11)

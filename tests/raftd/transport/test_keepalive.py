@@ -18,14 +18,9 @@ from tests.support.waiting import eventually
 FRAME = bytes(256 * 1024)
 
 
-async def test_a_silent_connection_is_replaced_soon(tmp_path: Path) -> None:
-    """Takes 15 s: gRPC sends a ping after 10 s and waits 5 s for the answer (by default a minute)."""
+async def test_blackholed_connection_is_replaced(tmp_path: Path) -> None:
+    """Takes 15 s: gRPC sends a ping after 10 s and waits 5 s for the reply (by default a minute)."""
     sender, receiver, proxy = Sender(tmp_path), Receiver(tmp_path), TcpProxy()
-
-    def heartbeat_arrives() -> bool:
-        sender.network.send([vote(2)])
-        return 2 in receiver.terms
-
     async with connected(sender, receiver):
         await receiver.route_through(proxy)
         try:
@@ -33,7 +28,7 @@ async def test_a_silent_connection_is_replaced_soon(tmp_path: Path) -> None:
             sender.network.send([vote(1)])
             await eventually(lambda: receiver.terms == [1], 10, "the first message")
             proxy.blackhole()
-            await eventually(heartbeat_arrives, 45, "a message on another connection")
+            await sender.resend_until(vote(2), lambda: 2 in receiver.terms, "delivery on a new connection")
         finally:
             await proxy.stop()
 
@@ -43,20 +38,20 @@ class EndlessHandler(grpc.GenericRpcHandler):
 
     def service(self, _: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[bytes, bytes]:
 
-        async def answer(_: bytes, __: object) -> AsyncIterator[bytes]:
+        async def stream_frames(_: bytes, __: object) -> AsyncIterator[bytes]:
             while True:
                 yield FRAME
 
-        return grpc.unary_stream_rpc_method_handler(answer)
+        return grpc.unary_stream_rpc_method_handler(stream_frames)
 
 
-async def test_a_slow_connection_is_not_replaced() -> None:
-    """Megabytes of data are sent before the answer to a ping, which therefore takes longer than the timeout of 5 s."""
+async def test_slow_connection_is_kept() -> None:
+    """Megabytes of data are sent before the reply to a ping, which therefore takes longer than the timeout of 5 s."""
 
     async def receive(address: str, bulk: bool) -> None:
         async with open_channel(address, client_tls_config(CLUSTER), bulk=bulk) as channel:
-            ask: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream("/test/Endless")
-            async for _ in ask(b""):
+            rpc: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream("/test/Endless")
+            async for _ in rpc(b""):
                 pass
 
     server = grpc.aio.server(options=server_options())
@@ -65,11 +60,13 @@ async def test_a_slow_connection_is_not_replaced() -> None:
     credentials = member_node(CLUSTER, 1, "n1").tls.server_credentials(for_nodes=False)
     await proxy.start(server.add_secure_port("127.0.0.1:0", credentials))
     await server.start()
+
     receiving = [asyncio.create_task(receive(f"127.0.0.1:{proxy.port}", bulk)) for bulk in (False, True)]
-    given_up, _ = await asyncio.wait(receiving, timeout=7, return_when=asyncio.FIRST_COMPLETED)
+    disconnected, _ = await asyncio.wait(receiving, timeout=7, return_when=asyncio.FIRST_COMPLETED)
+
     for task in receiving:
         task.cancel()
     await asyncio.gather(*receiving, return_exceptions=True)
     await proxy.stop()
     await server.stop(0)
-    assert not given_up
+    assert not disconnected

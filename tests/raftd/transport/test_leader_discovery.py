@@ -16,85 +16,91 @@ from raftd.transport.leader_discovery import LeaderDiscovery
 from raftd.transport.member_client import MemberReport
 from tests.support.waiting import eventually
 
-A, B, C = (Member(name, store, f"h:{store}") for store, name in enumerate(("a", "b", "c"), 1))
+A = Member("a", 1, "h:1")
+B = Member("b", 2, "h:2")
+C = Member("c", 3, "h:3")
 
 
-class FakeSources:
+class FakeMembers:
     """Members with scripted reports. Only those in `up` respond."""
 
     def __init__(self, *up: Member) -> None:
         self.up = {member.address: member for member in up}
-        self.reports_of: dict[str, asyncio.Queue[MemberReport | None]] = {}
+        self.queues: dict[str, asyncio.Queue[MemberReport | None]] = {}
         self.latest: dict[str, MemberReport] = {}
         """The last report of each member. Every stream begins with it, as on a real node."""
-        self.listened_to: list[str] = []
+        self.dialed: list[str] = []
 
     async def reports(self, remote: RemoteNode) -> AsyncGenerator[MemberReport, None]:
         address = remote.address
-        self.listened_to.append(address)
+        self.dialed.append(address)
         if address not in self.up:
-            raise PeerUnreachable(f"no node answers at {address}")
-        queue = self.reports_of[address] = asyncio.Queue()
+            raise PeerUnreachable(f"cannot connect to {address}")
+        queue = self.queues[address] = asyncio.Queue()
         try:
             if address in self.latest:
                 yield self.latest[address]
             while (report := await queue.get()) is not None:
                 yield report
         finally:
-            if self.reports_of.get(address) is queue:
-                del self.reports_of[address]
+            if self.queues.get(address) is queue:
+                del self.queues[address]
 
     @property
-    def now(self) -> list[str]:
+    def watched(self) -> list[str]:
         """The names of the members being watched."""
-        return [self.up[address].name for address in self.reports_of if address in self.up]
+        return [self.up[address].name for address in self.queues if address in self.up]
 
-    def report(self, member: Member, leader: Member | None, term: int = 0, *members: Member) -> None:
-        named = None if leader is None else (leader.name, leader.address)
-        report = MemberReport(member.name, named, term, members or (A, B, C), frozenset({9}))
+    def report(
+        self, member: Member, leader: Member | None, term: int = 0, members: tuple[Member, ...] = (A, B, C)
+    ) -> None:
+        leader_info = None if leader is None else (leader.name, leader.address)
+        report = MemberReport(member.name, leader_info, term, members, frozenset({9}))
         self.latest[member.address] = report
-        self.reports_of[member.address].put_nowait(report)
+        self.queues[member.address].put_nowait(report)
 
-    def die(self, member: Member) -> None:
+    def kill(self, member: Member) -> None:
         del self.up[member.address]
-        if member.address in self.reports_of:
-            self.reports_of[member.address].put_nowait(None)
+        if member.address in self.queues:
+            self.queues[member.address].put_nowait(None)
 
 
-class DiscoveryWorld:
+class DiscoveryHarness:
     """A worker's leader discovery with fake members."""
 
-    def __init__(self, sources: FakeSources, *join: str, known: Sequence[Member] = ()) -> None:
-        self.sources = sources
-        self.kept: list[tuple[Member, ...]] = []
-        self.found = LeaderDiscovery(
-            sources.reports, lambda: join, known, lambda members: self.kept.append(tuple(members))
+    def __init__(self, fake_members: FakeMembers, *seeds: str, stored: Sequence[Member] = ()) -> None:
+        self.members = fake_members
+        self.persisted: list[tuple[Member, ...]] = []
+        self.discovery = LeaderDiscovery(
+            fake_members.reports, lambda: seeds, stored, lambda members: self.persisted.append(tuple(members))
         )
 
-    async def listening(self, *to: Member, other_than: str = "") -> Member:
-        """Wait until the worker watches exactly one member, which must be in ``to``, and return it."""
-        names = [member.name for member in to]
+    async def wait_for_watch(self, *candidates: Member, other_than: str = "") -> Member:
+        """Wait until the worker watches exactly one member, which must be in ``candidates``, and return it."""
+        names = [member.name for member in candidates]
 
-        def heard() -> bool:
-            now = self.sources.now
-            return len(now) == 1 and now[0] in names and now[0] != other_than
+        def is_watching() -> bool:
+            watched = self.members.watched
+            return len(watched) == 1 and watched[0] in names and watched[0] != other_than
 
-        await eventually(heard, 20, f"the search listens to one of {names}")
-        return next(member for member in to if member.name == self.sources.now[0])
+        await eventually(is_watching, 20, f"a watch on one of {names}")
+        return next(member for member in candidates if member.name == self.members.watched[0])
 
-    async def leads(self, member: Member) -> None:
-        await eventually(lambda: self.found.leader() == (member.name, member.address), 20, f"{member} leads")
+    async def wait_for_leader(self, member: Member) -> None:
+        await eventually(
+            lambda: self.discovery.leader() == (member.name, member.address), 20, f"leader {member.name}"
+        )
 
 
 @asynccontextmanager
-async def running_discovery(world: DiscoveryWorld) -> AsyncIterator[DiscoveryWorld]:
+async def running_discovery(harness: DiscoveryHarness) -> AsyncIterator[DiscoveryHarness]:
     """Run leader discovery for the duration of the block."""
-    search = asyncio.create_task(world.found.run())
+    task = asyncio.create_task(harness.discovery.run())
     try:
-        yield world
+        yield harness
     finally:
-        search.cancel()
-        await asyncio.gather(search, return_exceptions=True)
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
 
 
 @pytest.fixture
@@ -103,116 +109,123 @@ def short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader_discovery, "NO_LEADER_TIMEOUT_S", 0.05)
 
 
-async def test_it_asks_the_configured_members_and_stores_the_ones_it_learns_about() -> None:
-    async with running_discovery(DiscoveryWorld(FakeSources(B), "h:9", "h:2")) as world:
-        await world.listening(B)
-        world.sources.report(B, A, 3)
-        await world.leads(A)
-        assert world.found.leader_known
-        assert (world.found.leader_name, world.found.term) == ("a", 3)
-        assert list(world.found.voters()) == ["a", "b", "c"]
-        assert world.found.name_of(3) == "c"
-        assert world.found.is_removed(9)
-        assert not world.found.is_removed(1)
-        assert world.kept == [(A, B, C)]
+async def test_members_discovered_from_seeds_are_persisted() -> None:
+    async with running_discovery(DiscoveryHarness(FakeMembers(B), "h:9", "h:2")) as harness:
+        await harness.wait_for_watch(B)
+        harness.members.report(B, leader=A, term=3)
+        await harness.wait_for_leader(A)
+        assert harness.discovery.leader_known
+        assert (harness.discovery.leader_name, harness.discovery.term) == ("a", 3)
+        assert list(harness.discovery.voters()) == ["a", "b", "c"]
+        assert harness.discovery.name_of(3) == "c"
+        assert harness.discovery.is_removed(9)
+        assert not harness.discovery.is_removed(1)
+        assert harness.persisted == [(A, B, C)]
+
         # Members that are already stored are not stored again.
-        world.sources.report(B, C, 4)
-        await world.leads(C)
-        assert len(world.kept) == 1
+        harness.members.report(B, leader=C, term=4)
+        await harness.wait_for_leader(C)
+        assert len(harness.persisted) == 1
 
 
-async def test_stored_members_are_asked_if_the_configured_ones_are_gone() -> None:
-    async with running_discovery(DiscoveryWorld(FakeSources(C), "h:1", known=(A, C))) as world:
-        await world.listening(C)
-        world.sources.report(C, B, 7)
-        await world.leads(B)
+async def test_stored_members_are_used_if_seeds_are_down() -> None:
+    async with running_discovery(DiscoveryHarness(FakeMembers(C), "h:1", stored=(A, C))) as harness:
+        await harness.wait_for_watch(C)
+        harness.members.report(C, leader=B, term=7)
+        await harness.wait_for_leader(B)
 
 
-async def test_a_member_reports_a_new_leader_without_a_new_request() -> None:
-    async with running_discovery(DiscoveryWorld(FakeSources(A, B, C), known=(A, B, C))) as world:
-        guide = await world.listening(A, B, C)
-        world.sources.report(guide, A, 3)
-        await world.leads(A)
-        seen = world.found.leader()
-        waiting = asyncio.create_task(world.found.changed(seen))
-        world.sources.report(guide, None, 0)
-        await eventually(lambda: not world.found.leader_known, 20, "an election")
-        assert world.found.leader() == seen, (
-            "a term without a leader changes nothing: the former leader may lead again"
-        )
-        world.sources.report(guide, B, 4)
+async def test_leader_change_arrives_on_existing_stream() -> None:
+    async with running_discovery(DiscoveryHarness(FakeMembers(A, B, C), stored=(A, B, C))) as harness:
+        source = await harness.wait_for_watch(A, B, C)
+        harness.members.report(source, leader=A, term=3)
+        await harness.wait_for_leader(A)
+
+        old_leader = harness.discovery.leader()
+        waiting = asyncio.create_task(harness.discovery.changed(old_leader))
+        harness.members.report(source, leader=None)
+        await eventually(lambda: not harness.discovery.leader_known, 20, "an election")
+        assert harness.discovery.leader() == old_leader, "the old leader may be reelected"
+
+        harness.members.report(source, leader=B, term=4)
         assert await asyncio.wait_for(waiting, 20) == ("b", B.address)
-        assert len(world.sources.listened_to) == 1
+        assert len(harness.members.dialed) == 1
 
 
 @pytest.mark.steady_time
-async def test_a_leader_of_an_older_term_is_ignored(short_timeout: None) -> None:
-    async with running_discovery(DiscoveryWorld(FakeSources(A, B, C), known=(A, B, C))) as world:
-        first = await world.listening(A, B, C)
-        world.sources.report(first, B, 5)
-        await world.leads(B)
-        world.sources.die(first)
-        second = await world.listening(A, B, C, other_than=first.name)
-        world.sources.report(second, C, 4)
-        # The second member reports an older leader, perhaps because it is cut off. So a third member is asked.
-        third = await world.listening(A, B, C, other_than=second.name)
-        assert world.found.leader() == ("b", B.address)
-        world.sources.report(third, C, 6)
-        await world.leads(C)
+async def test_leader_from_older_term_is_ignored(short_timeout: None) -> None:
+    async with running_discovery(DiscoveryHarness(FakeMembers(A, B, C), stored=(A, B, C))) as harness:
+        first = await harness.wait_for_watch(A, B, C)
+        harness.members.report(first, leader=B, term=5)
+        await harness.wait_for_leader(B)
+
+        harness.members.kill(first)
+        second = await harness.wait_for_watch(A, B, C, other_than=first.name)
+        harness.members.report(second, leader=C, term=4)
+        # The second member reports an older leader, perhaps because it is partitioned. So a third member is asked.
+        third = await harness.wait_for_watch(A, B, C, other_than=second.name)
+        assert harness.discovery.leader() == ("b", B.address)
+        harness.members.report(third, leader=C, term=6)
+        await harness.wait_for_leader(C)
 
 
 @pytest.mark.steady_time
-async def test_another_member_is_asked_if_the_reported_leader_does_not_work(short_timeout: None) -> None:
-    async with running_discovery(DiscoveryWorld(FakeSources(A, B), known=(A, B, C))) as world:
-        first = await world.listening(A, B)
-        world.sources.report(first, C, 5)
-        await world.leads(C)
-        world.found.report_failure(("c", C.address))
-        second = await world.listening(A, B, other_than=first.name)
-        world.sources.report(second, C, 5)
-        await eventually(lambda: world.found.leader_known, 20, "the second member reports the same leader")
+async def test_switches_member_if_reported_leader_fails(short_timeout: None) -> None:
+    async with running_discovery(DiscoveryHarness(FakeMembers(A, B), stored=(A, B, C))) as harness:
+        first = await harness.wait_for_watch(A, B)
+        harness.members.report(first, leader=C, term=5)
+        await harness.wait_for_leader(C)
+
+        harness.discovery.report_failure(("c", C.address))
+        second = await harness.wait_for_watch(A, B, other_than=first.name)
+        harness.members.report(second, leader=C, term=5)
+        await eventually(lambda: harness.discovery.leader_known, 20, "the second report")
+
         # C does not respond, but then it renews the worker's lease, so it still leads. The failure of A does not
         # matter: A is not the leader.
-        world.found.report_failure(("c", C.address))
-        world.found.report_success(("c", C.address))
-        world.found.report_failure(("a", A.address))
-        assert world.found.leader_known
+        harness.discovery.report_failure(("c", C.address))
+        harness.discovery.report_success(("c", C.address))
+        harness.discovery.report_failure(("a", A.address))
+        assert harness.discovery.leader_known
 
 
 @pytest.mark.steady_time
-async def test_another_member_is_asked_if_the_current_one_knows_no_leader(short_timeout: None) -> None:
-    async with running_discovery(DiscoveryWorld(FakeSources(A, B), known=(A, B, C))) as world:
-        first = await world.listening(A, B)
-        world.sources.report(first, None, 0)
-        second = await world.listening(A, B, other_than=first.name)
-        world.sources.report(second, C, 2)
-        await world.leads(C)
+async def test_switches_member_if_no_leader_is_reported(short_timeout: None) -> None:
+    async with running_discovery(DiscoveryHarness(FakeMembers(A, B), stored=(A, B, C))) as harness:
+        first = await harness.wait_for_watch(A, B)
+        harness.members.report(first, leader=None)
+        second = await harness.wait_for_watch(A, B, other_than=first.name)
+        harness.members.report(second, leader=C, term=2)
+        await harness.wait_for_leader(C)
 
 
-async def test_added_members_are_asked_and_removed_ones_are_not() -> None:
-    async with running_discovery(DiscoveryWorld(FakeSources(A), known=(A, B))) as world:
-        await world.listening(A)
-        world.sources.report(A, A, 3, A, C)
-        await world.leads(A)
-        assert list(world.found.voters()) == ["a", "c"]
-        world.sources.up[C.address] = C
-        world.sources.listened_to.clear()
-        world.sources.die(A)
-        await world.listening(C)
-        assert B.address not in world.sources.listened_to
+async def test_failover_follows_membership_changes() -> None:
+    async with running_discovery(DiscoveryHarness(FakeMembers(A), stored=(A, B))) as harness:
+        await harness.wait_for_watch(A)
+        harness.members.report(A, leader=A, term=3, members=(A, C))
+        await harness.wait_for_leader(A)
+        assert list(harness.discovery.voters()) == ["a", "c"]
+
+        harness.members.up[C.address] = C
+        harness.members.dialed.clear()
+        harness.members.kill(A)
+        await harness.wait_for_watch(C)
+        assert B.address not in harness.members.dialed
 
 
-async def test_members_are_known_even_if_they_cannot_be_stored() -> None:
-    class Full(DiscoveryWorld):
+async def test_persistence_failure_does_not_stop_discovery() -> None:
+    class FullDiskHarness(DiscoveryHarness):
         def __init__(self) -> None:
-            super().__init__(FakeSources(A))
-            self.found = LeaderDiscovery(self.sources.reports, lambda: [A.address], (), self._refuse)
+            super().__init__(FakeMembers(A))
+            self.discovery = LeaderDiscovery(
+                self.members.reports, lambda: [A.address], (), self._fail_to_persist
+            )
 
-        def _refuse(self, _: Sequence[Member]) -> None:
-            raise StorageError("no room")
+        def _fail_to_persist(self, _: Sequence[Member]) -> None:
+            raise StorageError("disk full")
 
-    async with running_discovery(Full()) as world:
-        await world.listening(A)
-        world.sources.report(A, A, 1)
-        await world.leads(A)
-        assert world.found.remote("b") is not None
+    async with running_discovery(FullDiskHarness()) as harness:
+        await harness.wait_for_watch(A)
+        harness.members.report(A, leader=A, term=1)
+        await harness.wait_for_leader(A)
+        assert harness.discovery.remote("b") is not None

@@ -12,18 +12,18 @@ from raftd.transport.member_client import GrpcMemberClient
 from tests.raftd.services.servers import make_host, serving
 from tests.support.ports import free_ports
 
-TRIES = 6
+FAILED_ATTEMPTS = 6
 
 
-async def test_a_node_that_has_just_started_is_reached_at_once(tmp_path: Path) -> None:
+async def test_identity_check_bypasses_reconnect_backoff(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     leader = make_host(tmp_path)
-    calls = GrpcMemberClient(leader.caller, lambda _: None)
-    for _ in range(TRIES):
+    client = GrpcMemberClient(leader.peer_client, lambda _: None)
+    for _ in range(FAILED_ATTEMPTS):
         # Fail several times. After each failure, gRPC waits longer before it tries this address again.
         with pytest.raises(PeerUnreachable):
-            await calls.check_identity(RemoteNode("n2", 2, f"127.0.0.1:{port}"), 5)
+            await client.check_identity(RemoteNode("n2", 2, f"127.0.0.1:{port}"), 5)
     async with serving(leader, make_host(tmp_path, 2, listen=f"127.0.0.1:{port}")):
-        # The fake node returns an empty identity: the test needs only an answer.
+        # The fake node returns an empty identity: any response proves that it was reached.
         with pytest.raises(WrongIdentity, match="not n2"):
-            await calls.check_identity(RemoteNode("n2", 2, f"127.0.0.1:{port}"), 5)
+            await client.check_identity(RemoteNode("n2", 2, f"127.0.0.1:{port}"), 5)

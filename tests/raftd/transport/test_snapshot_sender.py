@@ -35,21 +35,31 @@ from raftd.transport.peer_client import PeerClient
 from raftd.transport.raft_sender import peer_header
 from raftd.transport.snapshot_sender import CHUNK_BYTES, SnapshotSender
 from raftd.wire.stream import StatusTracker
-from tests.raftd.services.servers import rpc_failure
-from tests.raftd.transport.streams import Receiver, Sender, TcpProxy, channel_between, connected, vote
+from tests.raftd.services.servers import rpc_error_code
+from tests.raftd.transport.streams import (
+    READ_INDEX,
+    Receiver,
+    Sender,
+    TcpProxy,
+    channel_between,
+    connected,
+    vote,
+)
 from tests.support.waiting import eventually
 
-PIECES = [bytes([number]) * 70_000 for number in range(12)]
-WHOLE = b"".join(PIECES)
-SNAPSHOT = Snapshot(9, 3, Configuration((1, 2, 3), (4,), (1, 2)), len(WHOLE))
+BLOCKS = [bytes([number]) * 70_000 for number in range(12)]
+DATA = b"".join(BLOCKS)
+SNAPSHOT = Snapshot(9, 3, Configuration((1, 2, 3), (4,), (1, 2)), len(DATA))
 ANNOUNCEMENT = InstallSnapshot(1, 2, 5, SNAPSHOT)
 
 
-async def pieces(stop_at: int | None = None, then: Callable[[], None] = lambda: None) -> AsyncIterator[bytes]:
-    for number, piece in enumerate(PIECES):
-        if number == stop_at:
-            then()
-        yield piece
+async def stream_blocks(
+    hook_at: int | None = None, hook: Callable[[], None] = lambda: None
+) -> AsyncIterator[bytes]:
+    for number, block in enumerate(BLOCKS):
+        if number == hook_at:
+            hook()
+        yield block
 
 
 async def stream_chunks(parts: Sequence[bytes]) -> AsyncIterator[bytes]:
@@ -65,18 +75,18 @@ class SnapshotLink:
     """A snapshot sender and its receiver."""
 
     def __init__(
-        self, path: Path, sender: dict[str, Any], receiver: dict[str, Any], patience: dict[str, float]
+        self, path: Path, sender: dict[str, Any], receiver: dict[str, Any], timeouts: dict[str, float]
     ) -> None:
         self.sender = Sender(path, **sender)
         self.receiver = Receiver(path, **receiver)
-        self.caller = PeerClient(self.sender.local, self.sender.faults)
-        self.snapshots = SnapshotSender(self.caller, lambda: 1, self.remote, **patience)
-        self.calls = GrpcMemberClient(self.caller, self.remote)
+        self.peer_client = PeerClient(self.sender.local, self.sender.faults)
+        self.snapshots = SnapshotSender(self.peer_client, lambda: 1, self.remote, **timeouts)
+        self.member_client = GrpcMemberClient(self.peer_client, self.remote)
 
     def remote(self, store_id: int) -> RemoteNode | None:
         return self.receiver.remote if store_id == 2 else None
 
-    async def failure(self, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]) -> RaftdError:
+    async def send_and_fail(self, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]) -> RaftdError:
         try:
             await self.snapshots.send(announcement, chunks)
         except RaftdError as error:
@@ -90,238 +100,245 @@ async def snapshot_link(
     *,
     sender: dict[str, Any] | None = None,
     receiver: dict[str, Any] | None = None,
-    **patience: float,
+    **timeouts: float,
 ) -> AsyncIterator[SnapshotLink]:
-    ends = SnapshotLink(path, sender or {}, receiver or {}, patience)
-    async with connected(ends.sender, ends.receiver):
+    link = SnapshotLink(path, sender or {}, receiver or {}, timeouts)
+    async with connected(link.sender, link.receiver):
         try:
-            yield ends
+            yield link
         finally:
-            await ends.caller.close()
+            await link.peer_client.close()
 
 
-async def test_a_snapshot_arrives_completely_and_in_order(tmp_path: Path) -> None:
-    async with snapshot_link(tmp_path) as ends:
-        await ends.snapshots.send(ANNOUNCEMENT, pieces())
-        (intake,) = ends.receiver.intakes
-        assert intake.announcement == ANNOUNCEMENT
-        assert intake.data == WHOLE
-        assert intake.finished
+async def test_snapshot_arrives_intact(tmp_path: Path) -> None:
+    async with snapshot_link(tmp_path) as link:
+        await link.snapshots.send(ANNOUNCEMENT, stream_blocks())
+        (incoming,) = link.receiver.snapshots
+        assert incoming.announcement == ANNOUNCEMENT
+        assert incoming.data == DATA
+        assert incoming.finished
 
 
 class FaultInjector:
     """Faults that can interrupt a transfer: each is injected at a chunk, and undone before the next attempt."""
 
-    def __init__(self, ends: SnapshotLink) -> None:
-        self.ends = ends
+    def __init__(self, link: SnapshotLink) -> None:
+        self.link = link
         self.sending: asyncio.Task[None] | None = None
         self._stopped: asyncio.Task[None] | None = None
 
-    def cut(self) -> None:
-        self.ends.receiver.faults.change([("n1", "n2")], [], heal=False)
+    def block_requests(self) -> None:
+        self.link.receiver.faults.set_blocked([("n1", "n2")])
 
-    def answer_cut(self) -> None:
-        self.ends.receiver.faults.change([("n2", "n1")], [], heal=False)
+    def block_responses(self) -> None:
+        self.link.receiver.faults.set_blocked([("n2", "n1")])
 
-    def sender_gives_up(self) -> None:
+    def cancel_sender(self) -> None:
         assert self.sending is not None
         self.sending.cancel()
         # The receiver notices this a moment later. Block it until then, so that it cannot accept the whole snapshot.
-        self.ends.receiver.intakes[-1].may_continue.clear()
+        self.link.receiver.snapshots[-1].gate.clear()
 
-    def receiver_ends(self) -> None:
-        self._stopped = asyncio.ensure_future(self.ends.receiver.stop())
-        self.ends.receiver.intakes[-1].may_continue.clear()
+    def stop_receiver(self) -> None:
+        self._stopped = asyncio.ensure_future(self.link.receiver.stop())
+        self.link.receiver.snapshots[-1].gate.clear()
 
-    def disk_full(self) -> None:
-        raise StorageError("no room")
+    def fill_disk(self) -> None:
+        raise StorageError("disk full")
 
     async def undo(self) -> None:
-        self.ends.receiver.faults.change([], [], heal=True)
+        self.link.receiver.faults.heal()
         if self._stopped is not None:
             await self._stopped
-            await self.ends.receiver.start()
+            await self.link.receiver.start()
 
 
-FAILURES: dict[Callable[[FaultInjector], None], type[BaseException]] = {
-    FaultInjector.sender_gives_up: asyncio.CancelledError,
-    FaultInjector.disk_full: StorageError,
+EXPECTED_ERRORS: dict[Callable[[FaultInjector], None], type[BaseException]] = {
+    FaultInjector.cancel_sender: asyncio.CancelledError,
+    FaultInjector.fill_disk: StorageError,
 }
 
 
-@pytest.mark.parametrize("at", [0, 1, 6, len(PIECES) - 1, len(PIECES)])
+@pytest.mark.parametrize("fault_at", [0, 1, 6, len(BLOCKS) - 1, len(BLOCKS)])
 @pytest.mark.parametrize(
-    "how",
+    "inject",
     [
-        FaultInjector.cut,
-        FaultInjector.answer_cut,
-        FaultInjector.sender_gives_up,
-        FaultInjector.receiver_ends,
-        FaultInjector.disk_full,
+        FaultInjector.block_requests,
+        FaultInjector.block_responses,
+        FaultInjector.cancel_sender,
+        FaultInjector.stop_receiver,
+        FaultInjector.fill_disk,
     ],
 )
-async def test_a_snapshot_that_is_interrupted_at_any_chunk_can_be_sent_again(
-    tmp_path: Path, how: Callable[[FaultInjector], None], at: int
+async def test_transfer_can_be_retried_after_fault_at_any_chunk(
+    tmp_path: Path, inject: Callable[[FaultInjector], None], fault_at: int
 ) -> None:
-    """The last interruption comes after all bytes have arrived, so that only the answer is lost."""
-    async with snapshot_link(tmp_path) as ends:
-        interruptions = FaultInjector(ends)
-        ends.receiver.on_chunk = lambda number: how(interruptions) if number == at else None
-        interruptions.sending = asyncio.ensure_future(ends.snapshots.send(ANNOUNCEMENT, pieces()))
-        (failure,) = await asyncio.gather(interruptions.sending, return_exceptions=True)
-        (intake,) = ends.receiver.intakes
-        await eventually(
-            lambda: intake.aborted or intake.finished, 10, "the transfer was cancelled or is complete"
+    """The last interruption comes after all bytes have arrived, so that only the response is lost."""
+    async with snapshot_link(tmp_path) as link:
+        injector = FaultInjector(link)
+        link.receiver.on_chunk = lambda number: inject(injector) if number == fault_at else None
+
+        injector.sending = asyncio.ensure_future(link.snapshots.send(ANNOUNCEMENT, stream_blocks()))
+        (failure,) = await asyncio.gather(injector.sending, return_exceptions=True)
+        (incoming,) = link.receiver.snapshots
+        await eventually(lambda: incoming.aborted or incoming.finished, 10, "the transfer to stop")
+        link.receiver.on_chunk = lambda _: None
+
+        assert isinstance(failure, EXPECTED_ERRORS.get(inject, PeerUnreachable))
+        # If only the response was lost, the receiver has the whole snapshot. Sending it again changes nothing.
+        if incoming.finished:
+            assert incoming.data == DATA
+        else:
+            assert incoming.aborted
+        assert len(incoming.data) <= sum(map(len, BLOCKS[: fault_at + 1])), (
+            "nothing is accepted after the fault"
         )
-        ends.receiver.on_chunk = lambda _: None
-        assert isinstance(failure, FAILURES.get(how, PeerUnreachable))
-        # If only the answer was lost, the receiver has the whole snapshot. Sending it again changes nothing.
-        assert intake.data == WHOLE if intake.finished else intake.aborted
-        assert len(intake.data) <= sum(map(len, PIECES[: at + 1])), "nothing is accepted after it"
-        await interruptions.undo()
-        await ends.snapshots.send(ANNOUNCEMENT, pieces())
-        assert ends.receiver.intakes[-1].finished
-        assert ends.receiver.intakes[-1].data == WHOLE
+
+        await injector.undo()
+        await link.snapshots.send(ANNOUNCEMENT, stream_blocks())
+        assert link.receiver.snapshots[-1].finished
+        assert link.receiver.snapshots[-1].data == DATA
 
 
-@pytest.mark.parametrize("at", [0, len(PIECES) - 1])
+@pytest.mark.parametrize("fault_at", [0, len(BLOCKS) - 1])
 @pytest.mark.steady_time
-async def test_a_silent_connection_is_closed_and_the_next_try_uses_a_new_one(tmp_path: Path, at: int) -> None:
-    async with snapshot_link(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as ends:
+async def test_stalled_transfer_is_retried_on_new_connection(tmp_path: Path, fault_at: int) -> None:
+    async with snapshot_link(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as link:
         proxy = TcpProxy()
-        await ends.receiver.route_through(proxy)
+        await link.receiver.route_through(proxy)
         try:
-            ends.receiver.on_chunk = lambda number: proxy.blackhole() if number == at else None
-            many = [*PIECES, *[bytes(100_000)] * 200]
-            huge = make_announcement(sum(map(len, many)))
-            assert isinstance(await ends.failure(huge, stream_chunks(many)), PeerUnreachable)
-            ends.receiver.on_chunk = lambda _: None
-            await ends.snapshots.send(ANNOUNCEMENT, pieces())
-            assert ends.receiver.intakes[-1].finished
+            link.receiver.on_chunk = lambda number: proxy.blackhole() if number == fault_at else None
+            blocks = BLOCKS + [bytes(100_000)] * 200  # more than the connection can buffer
+            announcement = make_announcement(sum(map(len, blocks)))
+            assert isinstance(await link.send_and_fail(announcement, stream_chunks(blocks)), PeerUnreachable)
+
+            link.receiver.on_chunk = lambda _: None
+            await link.snapshots.send(ANNOUNCEMENT, stream_blocks())
+            assert link.receiver.snapshots[-1].finished
             assert proxy.connections_count == 2
         finally:
             await proxy.stop()
 
 
 @pytest.mark.steady_time
-async def test_a_receiver_that_never_answers_ends_the_transfer(tmp_path: Path) -> None:
-    async with snapshot_link(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as ends:
+async def test_sender_times_out_without_final_response(tmp_path: Path) -> None:
+    async with snapshot_link(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as link:
 
-        def hold(number: int) -> None:
-            if number == len(PIECES):
-                ends.receiver.intakes[0].may_continue.clear()
+        def block_at_finish(number: int) -> None:
+            if number == len(BLOCKS):
+                link.receiver.snapshots[0].gate.clear()
 
-        ends.receiver.on_chunk = hold
-        assert isinstance(await ends.failure(ANNOUNCEMENT, pieces()), PeerUnreachable)
-        await eventually(lambda: ends.receiver.intakes[0].aborted, 10, "the transfer is cancelled")
+        link.receiver.on_chunk = block_at_finish
+        assert isinstance(await link.send_and_fail(ANNOUNCEMENT, stream_blocks()), PeerUnreachable)
+        await eventually(lambda: link.receiver.snapshots[0].aborted, 10, "the transfer to abort")
 
 
 @pytest.mark.steady_time
-async def test_a_sender_that_stops_sending_ends_the_transfer(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with snapshot_link(tmp_path) as ends:
-        await ends.receiver.stop()
+async def test_receiver_times_out_idle_sender(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with snapshot_link(tmp_path) as link:
+        await link.receiver.stop()
         monkeypatch.setattr("raftd.services.consensus.IDLE_TIMEOUT_S", 0.3)
-        await ends.receiver.start()
-        remote = ends.receiver.remote
-        async with channel_between(ends.sender, ends.receiver) as channel:
+        await link.receiver.start()
+        remote = link.receiver.remote
+
+        async with channel_between(link.sender, link.receiver) as channel:
             for count in (0, 1, 2):
-                call = ConsensusStub(channel).InstallSnapshot(metadata=ends.caller.metadata(remote))
-                header = peer_header(ends.sender.local, 1)
+                call = ConsensusStub(channel).InstallSnapshot(metadata=link.peer_client.metadata(remote))
+                header = peer_header(link.sender.local, 1)
                 first = pb.SnapshotChunk(
                     header=header, announcement=codec.INSTALL_SNAPSHOT.to_message(ANNOUNCEMENT)
                 )
                 for chunk in [first, ALL_CHUNKS[0]][:count]:
                     await call.write(chunk)
-                assert (await rpc_failure(call))[1]["raftd-error"] == "deadline_exceeded"
-        assert len(ends.receiver.intakes) == 2
-        assert all(intake.aborted for intake in ends.receiver.intakes)
+                assert await rpc_error_code(call) == "deadline_exceeded"
+        assert len(link.receiver.snapshots) == 2
+        assert all(incoming.aborted for incoming in link.receiver.snapshots)
 
 
-@pytest.mark.parametrize("error", [ShuttingDown("it stops"), DiskFull("no room")])
-async def test_a_receiver_that_refuses_a_snapshot_gives_the_reason(tmp_path: Path, error: RaftdError) -> None:
-    async with snapshot_link(tmp_path) as ends:
-        ends.receiver.begin_error = error
-        failure = await ends.failure(ANNOUNCEMENT, pieces())
+@pytest.mark.parametrize("error", [ShuttingDown("shutting down"), DiskFull("disk full")])
+async def test_rejection_keeps_its_error_type(tmp_path: Path, error: RaftdError) -> None:
+    async with snapshot_link(tmp_path) as link:
+        link.receiver.begin_error = error
+        failure = await link.send_and_fail(ANNOUNCEMENT, stream_blocks())
         assert type(failure) is type(error)
-        assert not ends.receiver.intakes
+        assert not link.receiver.snapshots
 
 
-async def test_a_snapshot_that_is_invalid_at_its_end_is_refused(tmp_path: Path) -> None:
-    async with snapshot_link(tmp_path) as ends:
+async def test_snapshot_failing_final_validation_is_rejected(tmp_path: Path) -> None:
+    async with snapshot_link(tmp_path) as link:
 
-        def damage(_: int) -> None:
-            ends.receiver.intakes[0].corruption = StorageError("a block is damaged")
+        def corrupt(_: int) -> None:
+            link.receiver.snapshots[0].corruption = StorageError("a block is corrupt")
 
-        ends.receiver.on_chunk = damage
-        failure = await ends.failure(ANNOUNCEMENT, pieces())
+        link.receiver.on_chunk = corrupt
+        failure = await link.send_and_fail(ANNOUNCEMENT, stream_blocks())
         assert isinstance(failure, StorageError)
-        assert "a block is damaged" in failure.message
-        assert ends.receiver.intakes[0].aborted
+        assert "a block is corrupt" in failure.message
+        assert link.receiver.snapshots[0].aborted
 
 
-async def test_large_pieces_are_split_into_chunks(tmp_path: Path) -> None:
-    async with snapshot_link(tmp_path) as ends:
-        await ends.snapshots.send(ANNOUNCEMENT, stream_chunks([WHOLE]))
-        (intake,) = ends.receiver.intakes
-        assert intake.data == WHOLE
-        assert max(intake.sizes) == CHUNK_BYTES
+async def test_large_blocks_are_split_into_chunks(tmp_path: Path) -> None:
+    async with snapshot_link(tmp_path) as link:
+        await link.snapshots.send(ANNOUNCEMENT, stream_chunks([DATA]))
+        (incoming,) = link.receiver.snapshots
+        assert incoming.data == DATA
+        assert max(incoming.sizes) == CHUNK_BYTES
 
 
-async def test_an_error_of_the_source_ends_the_transfer(tmp_path: Path) -> None:
-    async with snapshot_link(tmp_path) as ends:
+async def test_source_error_aborts_transfer(tmp_path: Path) -> None:
+    async with snapshot_link(tmp_path) as link:
 
         def fail() -> None:
-            raise WrongIdentity("damaged")
+            raise WrongIdentity("corrupt")
 
-        assert isinstance(await ends.failure(ANNOUNCEMENT, pieces(5, fail)), WrongIdentity)
+        assert isinstance(await link.send_and_fail(ANNOUNCEMENT, stream_blocks(5, fail)), WrongIdentity)
         await eventually(
-            lambda: all(i.aborted for i in ends.receiver.intakes), 10, "the transfer is cancelled"
+            lambda: all(incoming.aborted for incoming in link.receiver.snapshots), 10, "the transfer to abort"
         )
 
 
-@pytest.mark.parametrize("cut", [("n1", "n2"), ("n2", "n1")])
-async def test_a_cut_ends_a_transfer(tmp_path: Path, cut: tuple[str, str]) -> None:
-    async with snapshot_link(tmp_path) as ends:
+@pytest.mark.parametrize("blocked_link", [("n1", "n2"), ("n2", "n1")])
+async def test_partition_aborts_transfer(tmp_path: Path, blocked_link: tuple[str, str]) -> None:
+    async with snapshot_link(tmp_path) as link:
 
-        async def endless() -> AsyncIterator[bytes]:
+        async def stream_forever() -> AsyncIterator[bytes]:
             while True:
                 yield bytes(100_000)
 
-        ends.receiver.on_chunk = lambda number: (
-            ends.receiver.faults.change([cut], [], heal=False) if number == 20 else None
+        link.receiver.on_chunk = lambda number: (
+            link.receiver.faults.set_blocked([blocked_link]) if number == 20 else None
         )
-        failure = await asyncio.wait_for(ends.failure(make_announcement(1 << 40), endless()), 20)
+        failure = await asyncio.wait_for(link.send_and_fail(make_announcement(1 << 40), stream_forever()), 20)
         assert isinstance(failure, PeerUnreachable)
-        await eventually(lambda: ends.receiver.intakes[0].aborted, 10, "the transfer is cancelled")
+        await eventually(lambda: link.receiver.snapshots[0].aborted, 10, "the transfer to abort")
 
 
 @pytest.mark.steady_time
-async def test_a_receiver_that_accepts_no_data_uses_no_memory_and_does_not_delay_raft(
+async def test_stalled_receiver_bounds_memory_and_does_not_block_raft(
     tmp_path: Path,
 ) -> None:
     sent_bytes = 0
 
-    async def endless() -> AsyncIterator[bytes]:
+    async def stream_forever() -> AsyncIterator[bytes]:
         nonlocal sent_bytes
         while True:
             sent_bytes += 250_000
             yield bytes(250_000)
 
-    async with snapshot_link(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as ends:
-        ends.receiver.on_chunk = lambda _: ends.receiver.intakes[0].may_continue.clear()
-        sending = asyncio.ensure_future(ends.failure(make_announcement(1 << 40), endless()))
+    async with snapshot_link(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as link:
+        link.receiver.on_chunk = lambda _: link.receiver.snapshots[0].gate.clear()
+        sending = asyncio.ensure_future(link.send_and_fail(make_announcement(1 << 40), stream_forever()))
         await eventually(
-            lambda: ends.receiver.intakes and not ends.receiver.intakes[0].may_continue.is_set(),
+            lambda: link.receiver.snapshots and not link.receiver.snapshots[0].gate.is_set(),
             10,
-            "the transfer is blocked",
+            "the transfer to block",
         )
-        ends.sender.network.send([vote(1)])
-        await eventually(lambda: ends.receiver.terms == [1], 10, "a message meanwhile")
+
+        link.sender.network.send([vote(1)])
+        await eventually(lambda: link.receiver.terms == [1], 10, "the Raft message")
         assert isinstance(await sending, PeerUnreachable)
         assert sent_bytes < 32 * 1024 * 1024, "the amount of data in transit is limited"
-        await eventually(lambda: ends.receiver.intakes[0].aborted, 10, "the transfer is cancelled")
+        await eventually(lambda: link.receiver.snapshots[0].aborted, 10, "the transfer to abort")
 
 
 @pytest.mark.parametrize(
@@ -332,28 +349,24 @@ async def test_a_receiver_that_accepts_no_data_uses_no_memory_and_does_not_delay
         ({"store_id": 2}, {"members": {"n1": 2}}, WrongIdentity),
         ({}, {"removed": (1,)}, StoreRemoved),
     ],
-    ids=["cluster", "name", "copy", "removed"],
+    ids=["cluster", "name", "same store", "removed"],
 )
-async def test_a_snapshot_for_another_store_is_refused(
+async def test_snapshot_with_wrong_identity_is_rejected(
     tmp_path: Path, sender: dict[str, Any], receiver: dict[str, Any], error: type[RaftdError]
 ) -> None:
-    async with snapshot_link(tmp_path, sender=sender, receiver=receiver) as ends:
-        assert isinstance(await ends.failure(ANNOUNCEMENT, pieces()), error)
-        assert not ends.receiver.intakes
+    async with snapshot_link(tmp_path, sender=sender, receiver=receiver) as link:
+        assert isinstance(await link.send_and_fail(ANNOUNCEMENT, stream_blocks()), error)
+        assert not link.receiver.snapshots
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("error", [WrongIdentity("another cluster"), StorageError("no room")], ids=repr)
-async def test_the_reason_of_a_refusal_is_never_lost(tmp_path: Path, error: RaftdError) -> None:
-    """The receiver refuses a snapshot while it is being sent. The sender must report the reason of the refusal.
-
-    It must not report that a write has failed, which happens at the same time. Which of the two comes first is random,
-    so the test tries it often.
-    """
-    async with snapshot_link(tmp_path) as ends:
-        ends.receiver.begin_error = error
+@pytest.mark.parametrize("error", [WrongIdentity("another cluster"), StorageError("disk full")], ids=repr)
+async def test_failed_write_does_not_mask_rejection(tmp_path: Path, error: RaftdError) -> None:
+    """The write races with the final status, so the test repeats."""
+    async with snapshot_link(tmp_path) as link:
+        link.receiver.begin_error = error
         for _ in range(100):
-            failure = await ends.failure(ANNOUNCEMENT, pieces())
+            failure = await link.send_and_fail(ANNOUNCEMENT, stream_blocks())
             assert (type(failure), failure.message) == (type(error), error.message)
 
 
@@ -362,52 +375,55 @@ def make_chunk(offset: int, data: bytes, checksum: int | None = None) -> pb.Snap
 
 
 ALL_CHUNKS = [
-    make_chunk(start, WHOLE[start : start + CHUNK_BYTES]) for start in range(0, len(WHOLE), CHUNK_BYTES)
+    make_chunk(start, DATA[start : start + CHUNK_BYTES]) for start in range(0, len(DATA), CHUNK_BYTES)
 ]
 
 
 @pytest.mark.parametrize(
     ("chunks", "reason"),
     [
-        ([make_chunk(0, WHOLE[:1000])], "truncated after 1000 of"),
+        ([make_chunk(0, DATA[:1000])], "truncated after 1000 of"),
         ([], "truncated after 0 of"),
-        ([make_chunk(1, WHOLE[:1000])], "has offset 1, expected 0"),
-        ([make_chunk(0, WHOLE[:1000]), make_chunk(0, WHOLE[:1000])], "expected 1000"),
-        ([make_chunk(0, WHOLE[:1000], 1)], "bad checksum"),
-        ([*ALL_CHUNKS, make_chunk(len(WHOLE), b"x")], "exceeds the announced"),
-        ([make_chunk(0, WHOLE[: CHUNK_BYTES + 1])], f"has {CHUNK_BYTES + 1} bytes"),
+        ([make_chunk(1, DATA[:1000])], "has offset 1, expected 0"),
+        ([make_chunk(0, DATA[:1000]), make_chunk(0, DATA[:1000])], "expected 1000"),
+        ([make_chunk(0, DATA[:1000], 1)], "bad checksum"),
+        ([*ALL_CHUNKS, make_chunk(len(DATA), b"x")], "exceeds the announced"),
+        ([make_chunk(0, DATA[: CHUNK_BYTES + 1])], f"has {CHUNK_BYTES + 1} bytes"),
         ([make_chunk(0, b"")], "has 0 bytes"),
     ],
 )
-async def test_an_incomplete_snapshot_is_refused(
+async def test_invalid_chunk_sequence_is_rejected(
     tmp_path: Path, chunks: list[pb.SnapshotChunk], reason: str
 ) -> None:
-    async with snapshot_link(tmp_path) as ends:
-        assert reason in await transfer_error(ends, codec.INSTALL_SNAPSHOT.to_message(ANNOUNCEMENT), chunks)
-        assert [intake.finished for intake in ends.receiver.intakes] == [False]
-        assert ends.receiver.intakes[0].aborted
+    async with snapshot_link(tmp_path) as link:
+        assert reason in await transfer_error(link, codec.INSTALL_SNAPSHOT.to_message(ANNOUNCEMENT), chunks)
+        assert [incoming.finished for incoming in link.receiver.snapshots] == [False]
+        assert link.receiver.snapshots[0].aborted
 
 
-async def test_a_stream_begins_with_its_announcement(tmp_path: Path) -> None:
-    async with snapshot_link(tmp_path) as ends:
-        assert "has no announcement" in await transfer_error(ends, None, [])
-        both = pb.Snapshot(configuration=pb.Configuration(voters=[1, 2], learners=[2]))
-        assert "both voter and learner" in await transfer_error(ends, pb.InstallSnapshot(snapshot=both), [])
+async def test_missing_or_invalid_announcement_is_rejected(tmp_path: Path) -> None:
+    async with snapshot_link(tmp_path) as link:
+        assert "has no announcement" in await transfer_error(link, None, [])
+        invalid = pb.Snapshot(configuration=pb.Configuration(voters=[1, 2], learners=[2]))
+        assert "both voter and learner" in await transfer_error(
+            link, pb.InstallSnapshot(snapshot=invalid), []
+        )
         foreign = replace(ANNOUNCEMENT, sender=9)
         assert "as store 0000000000000009" in await transfer_error(
-            ends, codec.INSTALL_SNAPSHOT.to_message(foreign), []
+            link, codec.INSTALL_SNAPSHOT.to_message(foreign), []
         )
-        assert not ends.receiver.intakes
+        assert not link.receiver.snapshots
 
 
 async def transfer_error(
-    ends: SnapshotLink, announcement: pb.InstallSnapshot | None, chunks: list[pb.SnapshotChunk]
+    link: SnapshotLink, announcement: pb.InstallSnapshot | None, chunks: list[pb.SnapshotChunk]
 ) -> str:
-    remote = ends.receiver.remote
-    async with channel_between(ends.sender, ends.receiver) as channel:
-        call = ConsensusStub(channel).InstallSnapshot(metadata=ends.caller.metadata(remote))
-        header = peer_header(ends.sender.local, 1)
-        ending = StatusTracker(call)
+    """Send raw chunks, and return the message of the resulting error."""
+    remote = link.receiver.remote
+    async with channel_between(link.sender, link.receiver) as channel:
+        call = ConsensusStub(channel).InstallSnapshot(metadata=link.peer_client.metadata(remote))
+        header = peer_header(link.sender.local, 1)
+        tracker = StatusTracker(call)
         try:
             await call.write(pb.SnapshotChunk(header=header, announcement=announcement))
             for chunk in chunks:
@@ -415,29 +431,28 @@ async def transfer_error(
             await call.done_writing()
             await call
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
-            return (await ending.status()).details() or ""
+            return (await tracker.status()).details() or ""
     raise AssertionError("the snapshot was installed")
 
 
-async def test_a_follower_asks_for_a_read_index(tmp_path: Path) -> None:
-    async with snapshot_link(tmp_path) as ends:
-        assert await ends.calls.read_index(2, 5.0) == 77
+async def test_read_index_rpc(tmp_path: Path) -> None:
+    async with snapshot_link(tmp_path) as link:
+        assert await link.member_client.read_index(2, 5.0) == READ_INDEX
         with pytest.raises(PeerUnreachable):
-            await ends.calls.read_index(3, 5.0)
+            await link.member_client.read_index(3, 5.0)
         with pytest.raises(NotLeader):
-            await ends.calls.read_index(2, 500.0)
-        ends.sender.faults.change([("n1", "n2")], [], heal=False)
+            await link.member_client.read_index(2, 500.0)  # see ``Receiver.read_index``
+        link.sender.faults.set_blocked([("n1", "n2")])
         with pytest.raises(PeerUnreachable):
-            await ends.calls.read_index(2, 5.0)
+            await link.member_client.read_index(2, 5.0)
 
 
-async def test_members_exchange_the_digests_of_their_states(tmp_path: Path) -> None:
-    async with snapshot_link(tmp_path) as ends:
-        assert await ends.calls.exchange_digest(2, StateDigest(7, "1", b"of n1"), 5.0) == StateDigest(
-            8, "1", b"of n2"
-        )
+async def test_exchange_digest_rpc(tmp_path: Path) -> None:
+    async with snapshot_link(tmp_path) as link:
+        digest = await link.member_client.exchange_digest(2, StateDigest(7, "1", b"of n1"), 5.0)
+        assert digest == StateDigest(8, "1", b"of n2")
         with pytest.raises(PeerUnreachable):
-            await ends.calls.exchange_digest(3, StateDigest(), 5.0)
-        ends.sender.faults.change([("n1", "n2")], [], heal=False)
+            await link.member_client.exchange_digest(3, StateDigest(), 5.0)
+        link.sender.faults.set_blocked([("n1", "n2")])
         with pytest.raises(PeerUnreachable):
-            await ends.calls.exchange_digest(2, StateDigest(), 5.0)
+            await link.member_client.exchange_digest(2, StateDigest(), 5.0)

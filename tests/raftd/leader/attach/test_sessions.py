@@ -145,8 +145,8 @@ async def test_impostor_does_not_displace_attached_executor() -> None:
         assert isinstance(await try_hello(leader, impostor), NameTaken)
 
         assert (member.error, worker.error) == (None, None)
-        member.beat(2)
-        worker.beat(2)
+        member.heartbeat(2)
+        worker.heartbeat(2)
         await eventually(lambda: 2 in member.renewals and 2 in worker.renewals, 10, "both renewals")
         await member.detach()
         await worker.detach()
@@ -160,7 +160,7 @@ async def test_executor_gets_no_tasks_before_its_first_heartbeat() -> None:
         leader = await cluster.leader()
         previous = await attach_executor(leader, "n1", 1)
         await previous.detach()
-        executor = FakeExecutor("n1", 1).attach(leader, silent=True)
+        executor = FakeExecutor("n1", 1).attach(leader, hello_only=True)
         await eventually(lambda: executor.welcomed, 10, "the welcome")
         worker = FakeExecutor("w1", 101, slots=0).attach(leader)
         await eventually(lambda: worker.renewals, 10, "a renewal")
@@ -168,11 +168,11 @@ async def test_executor_gets_no_tasks_before_its_first_heartbeat() -> None:
         (reply,) = await leader.node.propose([make_submit("a")], timeout=10)
         assert isinstance(reply, Accepted)
         # If the leader considered n1 attached, it would assign the task before it renews the lease of w1.
-        worker.beat(2)
+        worker.heartbeat(2)
         await eventually(lambda: 2 in worker.renewals, 10, "a renewal")
         assert leader.state.tasks[reply.first_task_id].state is TaskState.PENDING
 
-        executor.beat(1)
+        executor.heartbeat(1)
         await eventually(lambda: executor.started, 10, "the assignment")
         await executor.detach()
         await worker.detach()
@@ -190,7 +190,7 @@ async def test_leaving_executor_gets_no_tasks_but_can_report_outcomes() -> None:
         await eventually(lambda: assignment.token in leaving.recorded, 10, "the outcome to be recorded")
 
         # If the leader still gave tasks to this executor, it would assign the task before it renews the lease.
-        leaving.beat(2)
+        leaving.heartbeat(2)
         await eventually(lambda: 2 in leaving.renewals, 10, "a renewal")
         assert leader.state.tasks[assignment.task_id].state is TaskState.PENDING
 
@@ -223,7 +223,7 @@ async def test_last_contact_survives_detach_but_not_leadership_loss() -> None:
         assert since_contact_ms is not None
         assert since_contact_ms >= 3_000
 
-        cluster.wire.isolate(leader.store_id)
+        cluster.network.isolate(leader.store_id)
         leader.time_out()
         await eventually(lambda: not leader.node.is_leader, 20, "the leader to step down")
         assert leader.sessions.since_contact_ms("n1") is None, (
@@ -338,9 +338,9 @@ async def test_in_flight_messages_per_session_are_bounded() -> None:
         session = leader.sessions.session("w1")
         assert session is not None
 
-        cluster.wire.isolate(leader.store_id)
+        cluster.network.isolate(leader.store_id)
         for sequence in range(1000):
-            executor.beat(sequence + 2)
+            executor.heartbeat(sequence + 2)
         await eventually(lambda: len(session.handlers) >= MAX_HANDLERS, 10, "backpressure")
         for _ in range(1000):
             await asyncio.sleep(0)
@@ -368,7 +368,7 @@ async def test_unexpected_error_is_logged_and_closes_only_its_stream(
         with pytest.raises(Unavailable):
             await asyncio.wait_for(leader.sessions.serve(incoming(), ignore), 10)
         assert leader.sessions.session("n1") is None
-        assert not leader.fatal
+        assert not leader.fatal_errors
     assert str(error) in caplog.text
 
 

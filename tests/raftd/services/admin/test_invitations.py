@@ -15,11 +15,11 @@ from raftd.security.certificates import create_key, derive_store_id, public_key
 from raftd.security.tls import store_name
 from raftd.transport.peer_client import wrap_rpc_error
 from tests.raftd.services.admin.invitations import invite
-from tests.raftd.services.members import ServedMember, served_cluster
+from tests.raftd.services.members import GrpcMember, grpc_cluster
 from tests.raftd.services.servers import channel_to
 
 
-async def token_error(node: ServedMember, token: str) -> str:
+async def token_error(node: GrpcMember, token: str) -> str:
     """Return the error code with which a member rejects a token, or "" if it is accepted."""
     async with channel_to(node.address, token) as channel:
         try:
@@ -30,8 +30,8 @@ async def token_error(node: ServedMember, token: str) -> str:
 
 
 async def test_token_is_valid_until_revoked(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader = await served.leader()
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
         token = await invite(leader)
         assert await token_error(leader, token) == ""
 
@@ -53,9 +53,10 @@ async def test_token_is_valid_until_revoked(tmp_path: Path) -> None:
 async def test_lagging_follower_redirects_token_newer_than_its_log(
     tmp_path: Path,
 ) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, follower = await served.leader(), await served.follower()
-        served.cluster.wire.isolate(follower.member.store_id)
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader = await cluster.leader()
+        follower = await cluster.follower()
+        cluster.network.isolate(follower.member.store_id)
         token = await invite(leader)
         assert await token_error(follower, token) == "no_leader"
         old_token = InvitationToken.make_secret("viewer", "x") + "@0"  # claims to be from log index 0
@@ -63,8 +64,8 @@ async def test_lagging_follower_redirects_token_newer_than_its_log(
 
 
 async def test_invalid_role_or_name_is_rejected(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader = await served.leader()
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
         with pytest.raises(grpc.aio.AioRpcError, match="unknown role 'root'"):
             await invite(leader, role="root")
         with pytest.raises(grpc.aio.AioRpcError, match="is not a valid name"):
@@ -75,8 +76,8 @@ async def test_worker_certificate_is_issued_unless_store_is_removed(
     tmp_path: Path,
 ) -> None:
     worker_key = public_key(create_key())
-    async with served_cluster(tmp_path, 1) as served:
-        leader = await served.leader()
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
         async with channel_to(leader.address, await invite(leader, "w", "worker")) as channel:
             issue_certificate = AdminStub(channel).IssueCertificate
             response = await issue_certificate(pb.IssueCertificateRequest(public_key=worker_key))

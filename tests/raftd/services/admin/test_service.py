@@ -34,24 +34,25 @@ from raftd.spec.settings import Settings
 from raftd.transport.channels import USER_KEY
 from raftd.transport.peer_client import RpcFailed
 from tests.raftd.scheduler.world import registration
-from tests.raftd.services.members import STARTED_AT_MS, ServedMember, served_cluster
-from tests.raftd.services.scheduler.requests import make_task, ready, submit
-from tests.raftd.services.servers import rpc_failure
+from tests.raftd.services.members import STARTED_AT_MS, GrpcMember, grpc_cluster
+from tests.raftd.services.scheduler.requests import attach_executor, make_task, submit
+from tests.raftd.services.servers import rpc_error_code, rpc_failure, rpc_status
 from tests.support.waiting import eventually
 
 
-async def add_lost_worker(leader: ServedMember) -> None:
+async def add_lost_worker(leader: GrpcMember) -> None:
     """Register the worker w9 and mark it as lost."""
     worker = structs.replace(registration("n9"), name="w9", store_id=99, role=NodeRole.WORKER)
     await leader.member.node.propose([worker, NodeLost("w9", worker.incarnation)], timeout=20)
 
 
 async def test_node_info_contains_identity_and_raft_status(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, follower = await served.leader(), await served.follower()
-        await served.cluster.converge()
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader = await cluster.leader()
+        follower = await cluster.follower()
+        await cluster.raft.converge()
         name, store_id = follower.member.name, follower.member.store_id
-        follower.faults.change([("n9", name)], [], heal=False)
+        follower.faults.set_blocked([("n9", name)])
         snapshot = await follower.admin.TakeSnapshot(pb.TakeSnapshotRequest())
 
         start_ms = time.time_ns() // 1_000_000
@@ -75,8 +76,9 @@ async def test_node_info_contains_identity_and_raft_status(tmp_path: Path) -> No
 
 
 async def test_watch_members_reports_leader_and_membership_changes(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, follower = await served.leader(), await served.follower()
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader = await cluster.leader()
+        follower = await cluster.follower()
         watch = aiter(follower.admin.WatchMembers(pb.WatchMembersRequest()))
 
         async def wait_for_update(predicate: Callable[[pb.WatchMembersResponse], object]) -> Any:
@@ -95,15 +97,15 @@ async def test_watch_members_reports_leader_and_membership_changes(tmp_path: Pat
         )
         await wait_for_update(lambda update: len(update.members.members) == 4)
 
-        served.cluster.wire.isolate(follower.member.store_id)
+        cluster.network.isolate(follower.member.store_id)
         follower.member.time_out()
         leaderless = await wait_for_update(lambda update: not update.leader)
         assert leaderless.term == 0, "a term without a leader does not change the last known leader"
 
 
 async def test_watch_raft_sends_history_then_new_events(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader = await served.leader()
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
         events = leader.serving.raft_events
         events.on_new_term(7, 21)
         (history,) = [response async for response in leader.admin.WatchRaft(pb.WatchRaftRequest())]
@@ -130,8 +132,8 @@ async def test_watch_raft_sends_history_then_new_events(tmp_path: Path) -> None:
 
 
 async def test_read_raft_log_summarizes_last_entries(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        admin = (await served.leader()).admin
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        admin = (await cluster.leader()).admin
         log = await admin.ReadRaftLog(pb.ReadRaftLogRequest(entry_count=10))
         rows = [(entry.index, entry.term, entry.content) for entry in log.entries]
         assert rows[:2] == [(1, 1, "initial members"), (2, 2, "no-op")]
@@ -160,10 +162,11 @@ def test_occupy_summary_names_the_node() -> None:
 
 
 async def test_membership_changes_are_forwarded_to_leader(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, follower = await served.leader(), await served.follower()
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader = await cluster.leader()
+        follower = await cluster.follower()
         await add_lost_worker(leader)
-        served.cluster.join(6)
+        cluster.raft.join(6)
         stub = follower.admin
         request = pb.AddMemberRequest(name="n6", store_id="6", address="h:6", learner=True)
         added = await stub.AddMember(request, metadata=((USER_KEY, "anna"),))
@@ -193,12 +196,12 @@ async def test_membership_changes_are_forwarded_to_leader(tmp_path: Path) -> Non
         assert (code, trailing["raftd-error"]) == (grpc.StatusCode.NOT_FOUND, "node_not_found")
         for store_id, address in (("xyz", "h:7"), ("0", "h:7"), ("7", "h"), ("7", "h:0")):
             invalid = pb.AddMemberRequest(name="n7", store_id=store_id, address=address)
-            assert (await rpc_failure(stub.AddMember(invalid)))[0] is grpc.StatusCode.INVALID_ARGUMENT
+            assert await rpc_status(stub.AddMember(invalid)) is grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_backup_with_missing_blobs_requires_allow_missing(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        stub = (await served.leader()).admin
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        stub = (await cluster.leader()).admin
         chunks = [chunk.data async for chunk in stub.Backup(pb.BackupRequest(allow_missing=True))]
         assert chunks == [b"a backup", b" without two blobs"]
         call = stub.Backup(pb.BackupRequest())
@@ -211,8 +214,8 @@ async def test_backup_sends_keepalives_while_preparing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftd.services.admin.service.HEARTBEAT_S", 0.01)
-    async with served_cluster(tmp_path, 1) as served:
-        leader = await served.leader()
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
         backups = leader.backups
         backups.blobs_fetched.clear()
         chunks = aiter(leader.admin.Backup(pb.BackupRequest(allow_missing=True)))
@@ -229,8 +232,8 @@ async def test_backup_sends_keepalives_while_preparing(
 
 
 async def test_drain_label_and_delete_node(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         member, stub = leader.member, leader.admin
         await add_lost_worker(leader)
         await submit(leader, make_task("a"))
@@ -281,12 +284,12 @@ async def test_drain_label_and_delete_node(tmp_path: Path) -> None:
             (stub.SetLabels(pb.SetLabelsRequest(node="n1", set={"": "a"})), "invalid_request"),
             (stub.DeleteNode(pb.DeleteNodeRequest(node="n8")), "node_not_found"),
         ):
-            assert (await rpc_failure(call))[1]["raftd-error"] == expected
+            assert await rpc_error_code(call) == expected
 
 
 async def test_settings_are_listed_and_updated_atomically(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        stub = (await served.leader()).admin
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        stub = (await cluster.leader()).admin
         initial = {
             setting.name: setting for setting in (await stub.GetSettings(pb.GetSettingsRequest())).settings
         }
@@ -312,19 +315,21 @@ WRITE_METHODS = (
 
 
 async def test_follower_does_not_forward_writes_from_peers(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, follower = await served.leader(), await served.follower()
-        remote = served.cluster.wire.servers[follower.member.store_id]
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader = await cluster.leader()
+        follower = await cluster.follower()
+        remote = cluster.network.servers[follower.member.store_id]
         for method in WRITE_METHODS:
             with pytest.raises(RpcFailed) as exc_info:
-                await leader.caller.unary(remote, f"/raftd.v2.Admin/{method}", b"", 10)
+                await leader.peer_client.unary(remote, f"/raftd.v2.Admin/{method}", b"", 10)
             assert exc_info.value.error().code == "not_leader", method
 
 
 async def test_write_is_not_retried_after_lost_response(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, follower = await served.leader(), await served.follower()
-        leader.faults.change([(leader.member.name, follower.member.name)], [], heal=False)
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader = await cluster.leader()
+        follower = await cluster.follower()
+        leader.faults.set_blocked([(leader.member.name, follower.member.name)])
         call = follower.admin.SetSettings(pb.SetSettingsRequest(changes={"max_queue": 9}), timeout=20)
         code, trailing = await rpc_failure(call)
         assert (code, trailing["raftd-error"]) == (grpc.StatusCode.ABORTED, "outcome_unknown")

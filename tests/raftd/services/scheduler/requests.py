@@ -4,23 +4,23 @@ from __future__ import annotations
 
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftd.node.executors import FakeExecutor
-from tests.raftd.services.members import ServedCluster, ServedMember
+from tests.raftd.services.members import GrpcCluster, GrpcMember
 from tests.support.waiting import eventually
 
 STALE = pb.ReadOptions(stale=True)
 
 
-async def ready(served: ServedCluster, *, slots: int = 1) -> tuple[ServedMember, FakeExecutor]:
+async def attach_executor(cluster: GrpcCluster, *, slots: int = 1) -> tuple[GrpcMember, FakeExecutor]:
     """Attach a fake executor to the leader, wait for its lease, and return both."""
-    leader = await served.leader()
+    leader = await cluster.leader()
     executor = FakeExecutor(leader.member.name, leader.member.store_id, slots=slots)
-    executor.keeps_beating = True  # on a busy machine, a test can take longer than the lease
+    executor.auto_heartbeat = True  # on a busy machine, a test can take longer than the lease
     executor.attach(leader.member)
     await eventually(lambda: executor.renewals, 10, "a renewal")
     return leader, executor
 
 
-async def submit(node: ServedMember, *submissions: pb.Submission) -> list[pb.SubmitReply]:
+async def submit(node: GrpcMember, *submissions: pb.Submission) -> list[pb.SubmitReply]:
     return list((await node.stub.Submit(pb.SubmitRequest(submissions=submissions), timeout=30)).replies)
 
 

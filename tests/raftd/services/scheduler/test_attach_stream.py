@@ -16,7 +16,7 @@ from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import PeerClient
 from tests.raftd.node.cluster import CLUSTER_ID
 from tests.raftd.scheduler.world import INVITE_WORKERS
-from tests.raftd.services.members import ServedMember, served_cluster
+from tests.raftd.services.members import GrpcMember, grpc_cluster
 from tests.support.certificates import worker_node
 from tests.support.waiting import eventually
 
@@ -27,7 +27,7 @@ HELLO = Hello(
 
 
 @asynccontextmanager
-async def attach_worker(leader: ServedMember) -> AsyncIterator[GrpcAttachStream]:
+async def attach_worker(leader: GrpcMember) -> AsyncIterator[GrpcAttachStream]:
     """Attach an executor and wait for its Welcome."""
     await leader.member.node.propose((INVITE_WORKERS,), timeout=10)
     client = PeerClient(worker_node(CLUSTER_ID, 9, "w9"), FaultTable("w9", None))
@@ -49,8 +49,8 @@ async def receive_renewal(stream: GrpcAttachStream) -> AttachDown:
 
 
 async def test_executor_attaches_and_renews_lease(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader = await served.leader()
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
         async with attach_worker(leader) as stream:
             for sequence in (1, 2):
                 await stream.send(AttachUp(heartbeat=Heartbeat(sequence)))
@@ -61,8 +61,8 @@ async def test_executor_attaches_and_renews_lease(tmp_path: Path) -> None:
 
 
 async def test_session_close_reason_reaches_executor(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader = await served.leader()
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
         async with attach_worker(leader) as stream:
             session = leader.member.sessions.session("w9")
             assert session is not None
@@ -75,10 +75,10 @@ async def test_session_close_reason_reaches_executor(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("link", [("w9", "n1"), ("n1", "w9")])
 async def test_partition_in_either_direction_closes_stream(tmp_path: Path, link: tuple[str, str]) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader = await served.leader()
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
         async with attach_worker(leader) as stream:
-            leader.faults.change([link], [], heal=False)
+            leader.faults.set_blocked([link])
             await stream.send(AttachUp(heartbeat=Heartbeat(1)))
             with pytest.raises(Unavailable, match="partitioned"):
                 await asyncio.wait_for(receive_renewal(stream), 30)

@@ -14,17 +14,18 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub, add_SchedulerServicer_to_server
 from raftd.services.worker import WorkerService
 from tests.raftd.node.executors import FakeExecutor
-from tests.raftd.services.members import served_cluster
+from tests.raftd.services.members import grpc_cluster
 from tests.raftd.services.scheduler.requests import make_task, submit
-from tests.raftd.services.servers import rpc_failure
+from tests.raftd.services.servers import rpc_error_code
 from tests.support.certificates import worker_node
 from tests.support.logs_rpc import logs_request
 from tests.support.waiting import eventually
 
 
 async def test_signals_and_acks_are_proxied_to_executing_node(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, follower = await served.leader(), await served.follower()
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader = await cluster.leader()
+        follower = await cluster.follower()
         executor = FakeExecutor(follower.member.name, follower.member.store_id)
         executor.hello = replace(executor.hello, address=follower.address)
         executor.attach(leader.member)
@@ -48,7 +49,7 @@ async def test_signals_and_acks_are_proxied_to_executing_node(tmp_path: Path) ->
         (reply,) = await submit(leader, make_task("b"))  # the only slot is occupied
         for target, code in ((reply.accepted.task_id, "not_running"), ("t999", "task_not_found")):
             call = leader.stub.Signal(pb.SignalRequest(task_id=target, signal="INT"), timeout=30)
-            assert (await rpc_failure(call))[1]["raftd-error"] == code
+            assert await rpc_error_code(call) == code
         await executor.detach()
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from raftd.pb import scheduler_pb2 as pb
-from tests.raftd.services.members import served_cluster
-from tests.raftd.services.scheduler.requests import make_task, ready, submit
+from tests.raftd.services.members import grpc_cluster
+from tests.raftd.services.scheduler.requests import attach_executor, make_task, submit
 from tests.support.waiting import eventually
 
 HOUR_MS = 3_600_000
@@ -23,8 +23,8 @@ def make_graph_request(request_id: str, age_ms: int) -> pb.SubmitGraphRequest:
 
 @pytest.mark.parametrize("skew_ms", SKEWS_MS.values(), ids=SKEWS_MS)
 async def test_skewed_leader_clock_affects_no_timer_or_timestamp(tmp_path: Path, skew_ms: int) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader, executor = await attach_executor(cluster)
         wall_ms = leader.member.clock.wall_ms()
         await submit(
             leader, make_task("before", request_age_ms=0, queue_timeout_ms=HOUR_MS, delay_ms=HOUR_MS)
@@ -38,7 +38,7 @@ async def test_skewed_leader_clock_affects_no_timer_or_timestamp(tmp_path: Path,
 
         # Fail over to a node with a correct clock.
         await leader.member.stop()
-        new_leader, executor = await ready(served)
+        new_leader, executor = await attach_executor(cluster)
         (reply,) = await submit(new_leader, make_task("after", request_age_ms=0))
         assert reply.accepted.task_id, reply
 
@@ -51,11 +51,11 @@ async def test_skewed_leader_clock_affects_no_timer_or_timestamp(tmp_path: Path,
 
 
 async def test_old_request_id_is_rejected_unless_known(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader, executor = await attach_executor(cluster)
         await submit(leader, make_task("first", request_age_ms=0))
 
-        for node in (leader, await served.follower()):
+        for node in (leader, await cluster.follower()):
             codes = []
             for age_ms in (HOUR_MS // 4, HOUR_MS, (1 << 64) - 1):
                 name = f"{node.member.name}-{age_ms}"
@@ -81,9 +81,9 @@ async def test_node_freeze_counts_towards_request_age(tmp_path: Path) -> None:
     The client has probably retried at another node, and the record of the request id may already be deleted. So the
     node must reject the request.
     """
-    async with served_cluster(tmp_path, 3) as served:
-        _, executor = await ready(served)
-        follower = await served.follower()
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        _, executor = await attach_executor(cluster)
+        follower = await cluster.follower()
         now_s = asyncio.get_running_loop().time()
         follower.member.node.loop.ticker.lag.record(now_s - HOUR_MS / 1_000, now_s)
 

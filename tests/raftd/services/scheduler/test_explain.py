@@ -7,16 +7,16 @@ from pathlib import Path
 import grpc
 
 from raftd.pb import scheduler_pb2 as pb
-from tests.raftd.services.members import served_cluster
-from tests.raftd.services.scheduler.requests import STALE, make_task, ready, submit
+from tests.raftd.services.members import grpc_cluster
+from tests.raftd.services.scheduler.requests import STALE, attach_executor, make_task, submit
 from tests.raftd.services.servers import rpc_failure
 from tests.support.waiting import eventually
 
 
 async def test_explain_is_served_by_leader_unless_stale(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, executor = await ready(served)
-        follower = await served.follower()
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader, executor = await attach_executor(cluster)
+        follower = await cluster.follower()
         (reply,) = await submit(leader, make_task("first", require={"gpu": "a100"}))
         request = pb.ExplainRequest(task_id=reply.accepted.task_id)
 
@@ -49,8 +49,8 @@ async def test_explain_is_served_by_leader_unless_stale(tmp_path: Path) -> None:
 
 
 async def test_multi_slot_task_has_one_status_row_per_slot(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, _ = await ready(served, slots=3)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, _ = await attach_executor(cluster, slots=3)
         await submit(leader, make_task("first", slots=2))
         await eventually(lambda: leader.member.state.nodes["n1"].occupants, 10, "the placement")
         status = await leader.stub.Status(pb.StatusRequest(), timeout=30)

@@ -9,9 +9,9 @@ import grpc
 import pytest
 
 from raftd.pb import scheduler_pb2 as pb
-from tests.raftd.services.members import served_cluster
-from tests.raftd.services.scheduler.requests import STALE, make_array, make_task, ready, submit
-from tests.raftd.services.servers import rpc_failure
+from tests.raftd.services.members import grpc_cluster
+from tests.raftd.services.scheduler.requests import STALE, attach_executor, make_array, make_task, submit
+from tests.raftd.services.servers import rpc_error_code, rpc_failure
 from tests.support.logs_rpc import logs_request, read_error_code
 from tests.support.waiting import eventually
 
@@ -24,10 +24,10 @@ def generous_barrier_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_follower_serves_linearizable_reads_locally(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader, executor = await attach_executor(cluster)
         await executor.detach()
-        follower = await served.follower()
+        follower = await cluster.follower()
         follower_name = follower.member.name
 
         for number in range(40):
@@ -50,11 +50,11 @@ async def test_follower_serves_linearizable_reads_locally(tmp_path: Path) -> Non
 
 async def test_lagging_follower_blocks_read_until_caught_up(tmp_path: Path) -> None:
     """The follower must never report that an acknowledged task does not exist."""
-    async with served_cluster(tmp_path, 3) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader, executor = await attach_executor(cluster)
         await executor.detach()
-        follower = await served.follower()
-        network = served.cluster.wire
+        follower = await cluster.follower()
+        network = cluster.network
         network.blocked_links.add((leader.member.store_id, follower.member.store_id))
         (reply,) = await submit(leader, make_task("a"))
 
@@ -66,7 +66,7 @@ async def test_lagging_follower_blocks_read_until_caught_up(tmp_path: Path) -> N
         stale = follower.stub.GetTask(
             pb.GetTaskRequest(task_id=reply.accepted.task_id, options=STALE), timeout=30
         )
-        assert (await rpc_failure(stale))[1]["raftd-error"] == "task_not_found"
+        assert await rpc_error_code(stale) == "task_not_found"
 
         network.heal()
         response = await read
@@ -80,12 +80,12 @@ async def test_lagging_follower_blocks_read_until_caught_up(tmp_path: Path) -> N
 async def test_partitioned_follower_serves_only_stale_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, both_ways: bool
 ) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader, executor = await attach_executor(cluster)
         await executor.detach()
         (reply,) = await submit(leader, make_task("a"))
         task_id = reply.accepted.task_id
-        follower = await served.follower()
+        follower = await cluster.follower()
         await follower.stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=30)
 
         follower_name, leader_name = follower.member.name, leader.member.name
@@ -95,7 +95,7 @@ async def test_partitioned_follower_serves_only_stale_reads(
             else [(leader_name, follower_name)]
         )
         monkeypatch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.2)
-        follower.faults.change(blocked_links, [], heal=False)
+        follower.faults.set_blocked(blocked_links)
         code, trailing = await rpc_failure(
             follower.stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=30)
         )
@@ -103,23 +103,23 @@ async def test_partitioned_follower_serves_only_stale_reads(
         stale = await follower.stub.GetTask(pb.GetTaskRequest(task_id=task_id, options=STALE), timeout=30)
         assert stale.read.stale
 
-        follower.faults.change([], [], heal=True)
+        follower.faults.heal()
         monkeypatch.undo()
         await follower.stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=30)
 
 
 async def test_follower_reads_continue_after_failover(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        old_leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        old_leader, executor = await attach_executor(cluster)
         await executor.detach()
         (reply,) = await submit(old_leader, make_task("a"))
-        follower = await served.follower()
+        follower = await cluster.follower()
 
-        served.cluster.wire.isolate(old_leader.member.store_id)
-        new_leader = await served.cluster.leader(exclude=old_leader.member.store_id)
+        cluster.network.isolate(old_leader.member.store_id)
+        new_leader = await cluster.raft.leader(exclude=old_leader.member.store_id)
         third = next(
             node
-            for node in served.served.values()
+            for node in cluster.nodes.values()
             if node is not old_leader and node.member is not new_leader
         )
         response = await third.stub.GetTask(pb.GetTaskRequest(task_id=reply.accepted.task_id), timeout=30)
@@ -130,4 +130,4 @@ async def test_follower_reads_continue_after_failover(tmp_path: Path) -> None:
             old_leader.stub.GetTask(pb.GetTaskRequest(task_id=reply.accepted.task_id), timeout=0.5)
         )
         assert code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
-        assert follower.member in served.cluster.members
+        assert follower.member in cluster.raft.members

@@ -9,11 +9,11 @@ from typing import Any
 import grpc
 import pytest
 from msgspec.structs import replace
+from raftctl.client.context import NO_CALL
 
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls.futures import Future
-from raftctl.client.parts import NO_CALL
 from raftctl.client.submission import Submission
 from raftctl.discovery.endpoints import Endpoints
 from raftd.base.reasons import Reason
@@ -29,8 +29,8 @@ from raftd.wire.stream import Stream
 from tests.raftd.blobs.fakes import FakeSmallBlobs
 from tests.raftd.node.cluster import CLUSTER_ID
 from tests.raftd.node.executors import FakeExecutor
-from tests.raftd.services.members import ServedCluster, ServedMember, served_cluster
-from tests.raftd.services.scheduler.requests import make_array, make_task, ready, submit
+from tests.raftd.services.members import GrpcCluster, GrpcMember, grpc_cluster
+from tests.raftd.services.scheduler.requests import attach_executor, make_array, make_task, submit
 from tests.raftd.services.servers import rpc_failure
 from tests.support.certificates import TOKEN, get_signer
 from tests.support.waiting import eventually
@@ -41,7 +41,7 @@ CERTIFICATES = get_signer(CLUSTER_ID).certificate.decode()
 class RunClient:
     """Opens a Run stream and records every response."""
 
-    def __init__(self, node: ServedMember) -> None:
+    def __init__(self, node: GrpcMember) -> None:
         self.call = node.stub.Run()
         self.responses: list[pb.RunResponse] = []
         self._stream = Stream(self.call)
@@ -72,7 +72,7 @@ class RunClient:
         return (await asyncio.wait_for(self._reading, 20))[1]
 
 
-def make_endpoints(cluster: ServedCluster) -> Endpoints:
+def make_endpoints(cluster: GrpcCluster) -> Endpoints:
     addresses = tuple((node.member.name, node.address) for node in cluster.nodes.values())
     return Endpoints(addresses, TOKEN, CERTIFICATES)
 
@@ -84,8 +84,8 @@ def finish_all(executor: FakeExecutor) -> None:
 
 
 async def test_results_are_sent_to_submitting_stream(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served, slots=3)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster, slots=3)
         client, other = RunClient(leader), RunClient(leader)
         await client.submit(make_task("a"), make_task("b"))
         await eventually(lambda: len(executor.started) == 2, 10, "two assignments")
@@ -109,8 +109,8 @@ async def test_results_are_sent_to_submitting_stream(tmp_path: Path) -> None:
 
 
 async def test_small_blob_results_are_inlined(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served, slots=3)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster, slots=3)
         client = RunClient(leader)
         results = {name: name.encode() * 50_000 for name in "abc"}
         await client.submit(*map(make_task, results))
@@ -125,7 +125,7 @@ async def test_small_blob_results_are_inlined(tmp_path: Path) -> None:
         assert all(isinstance(task.result, BlobRef) for task in leader.member.state.tasks.values())
 
         lost = compute_ref(results["a"])
-        del served.cluster.wire.small_blobs.blobs[lost.digest]
+        del cluster.network.small_blobs.blobs[lost.digest]
         late_client = RunClient(leader)
         await late_client.send(pb.RunRequest(wait_for=["t1"]))
         await eventually(late_client.finished, 10, "the result")
@@ -138,8 +138,8 @@ async def test_small_blob_results_are_inlined(tmp_path: Path) -> None:
 
 async def test_fast_task_produces_single_response(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_stream, "PROGRESS_S", 60)
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         client = RunClient(leader)
         await client.submit(make_task("a"))
         await eventually(lambda: executor.started, 10, "the assignment")
@@ -151,8 +151,8 @@ async def test_fast_task_produces_single_response(tmp_path: Path, monkeypatch: p
 
 
 async def test_slow_tasks_are_reported_as_accepted_and_running(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         client = RunClient(leader)
         await client.submit(make_task("a"), make_task("b"))
         await eventually(lambda: len(client.replies()) == 2, 10, "the acceptances")
@@ -163,8 +163,8 @@ async def test_slow_tasks_are_reported_as_accepted_and_running(tmp_path: Path) -
 
 
 async def test_rejected_submission_does_not_affect_others(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         client = RunClient(leader)
         await client.submit(make_task("a"), make_task("b", "bad"), make_task("c"))
         await eventually(lambda: len(client.replies()) == 3, 10, "the replies")
@@ -185,8 +185,8 @@ async def test_rejected_submission_does_not_affect_others(tmp_path: Path) -> Non
     ids=["no request id", "array", "job id", "array task id"],
 )
 async def test_unsupported_request_closes_stream(tmp_path: Path, request_: pb.RunRequest) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         await submit(leader, make_array("job", 2))
         client = RunClient(leader)
         await client.send(request_)
@@ -196,8 +196,8 @@ async def test_unsupported_request_closes_stream(tmp_path: Path, request_: pb.Ru
 
 async def test_new_stream_resumes_on_any_node(tmp_path: Path) -> None:
     """A client recovers missed results by task id or by resubmitting."""
-    async with served_cluster(tmp_path, 3) as served:
-        leader, executor = await ready(served, slots=2)
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader, executor = await attach_executor(cluster, slots=2)
         client = RunClient(leader)
         await client.submit(make_task("a"), make_task("b"), make_task("c"), make_task("d"))
         await eventually(lambda: len(executor.started) == 2, 10, "two assignments")
@@ -205,7 +205,7 @@ async def test_new_stream_resumes_on_any_node(tmp_path: Path) -> None:
         finish_all(executor)
         await eventually(lambda: len(executor.started) == 4, 10, "the remaining assignments")
 
-        follower = await served.follower()
+        follower = await cluster.follower()
         resumed = RunClient(follower)
         await resumed.send(pb.RunRequest(wait_for=["t1", "t3", "t99"]))
         await resumed.submit(make_task("b"), make_task("d"))
@@ -226,8 +226,8 @@ async def test_new_stream_resumes_on_any_node(tmp_path: Path) -> None:
 
 
 async def test_all_waiting_streams_receive_result(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         clients = [RunClient(leader) for _ in range(3)]
         first, second, closed = clients
         for client in clients:
@@ -244,8 +244,8 @@ async def test_all_waiting_streams_receive_result(tmp_path: Path) -> None:
 
 
 async def test_closed_stream_unregisters_its_waiters(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         client = RunClient(leader)
         await client.submit(make_task("a"), make_task("b"))
         await eventually(lambda: leader.member.awaited._waiters, 10, "the waiters to register")
@@ -263,8 +263,8 @@ async def test_long_reasons_count_towards_response_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(run_stream, "RESPONSE_BYTES", 1_000)
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         client = RunClient(leader)
         await client.submit(*[pb.Submission(kind="noop", request_id=name, delay_ms=10**8) for name in "abc"])
         await eventually(client.replies, 10, "the replies")
@@ -279,8 +279,8 @@ async def test_long_reasons_count_towards_response_size(
 
 
 async def test_snapshot_restore_closes_streams(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         client = RunClient(leader)
         await client.submit(make_task("a"))
         await eventually(client.replies, 10, "the reply")
@@ -293,8 +293,8 @@ async def test_requests_beyond_in_flight_limit_are_queued(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(run_stream, "MAX_IN_FLIGHT", 8)
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         client = RunClient(leader)
         for number in range(24):
             await client.submit(make_task(f"r{number}"))
@@ -306,8 +306,8 @@ async def test_requests_beyond_in_flight_limit_are_queued(
 
 
 async def test_client_half_close_finishes_stream(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         client = RunClient(leader)
         await client.call.done_writing()
         assert await asyncio.wait_for(client.call.code(), 10) is grpc.StatusCode.OK
@@ -327,8 +327,8 @@ async def hits_backpressure(stream: Stream[pb.RunRequest, pb.RunResponse], reque
 
 
 async def test_unread_responses_cause_backpressure(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         invalid = make_task("x" * 500_000, "bad")  # the reply repeats the long request id
         request = pb.RunRequest(correlation_id=1, submit=pb.SubmitRequest(submissions=[invalid]))
         assert await hits_backpressure(Stream(leader.stub.Run()), request)
@@ -340,16 +340,16 @@ async def test_pending_requests_cause_backpressure(tmp_path: Path, monkeypatch: 
         await asyncio.Event().wait()
 
     monkeypatch.setattr(submissions.SubmissionHandler, "submit", hang)
-    async with served_cluster(tmp_path, 1) as served:
+    async with grpc_cluster(tmp_path, 1) as cluster:
         large = pb.Submission(request_id="a", kind="noop", payload=bytes(1_000_000))
         request = pb.RunRequest(correlation_id=1, submit=pb.SubmitRequest(submissions=[large]))
-        leader = await served.leader()
+        leader = await cluster.leader()
         assert await hits_backpressure(Stream(leader.stub.Run()), request)
 
 
 async def test_correlated_request_does_not_subscribe_to_results(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         client = RunClient(leader)
         submissions = [make_task("a"), make_array("b", 3), make_task("c", "bad")]
         await client.send(pb.RunRequest(correlation_id=7, submit=pb.SubmitRequest(submissions=submissions)))
@@ -370,8 +370,8 @@ async def test_correlated_request_does_not_subscribe_to_results(tmp_path: Path) 
 
 async def test_overloaded_leader_sheds_requests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 0)
-    async with served_cluster(tmp_path, 1) as served:
-        client = RunClient(await served.leader())
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        client = RunClient(await cluster.leader())
         await client.send(
             pb.RunRequest(correlation_id=1, submit=pb.SubmitRequest(submissions=[make_task("a")]))
         )
@@ -395,8 +395,8 @@ async def test_concurrent_small_requests_are_batched(tmp_path: Path, monkeypatch
         return await submit_batch(self, request, context, call_count)
 
     monkeypatch.setattr(submissions.SubmissionHandler, "submit", submit_counted)
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         clients = [RunClient(leader) for _ in range(20)]
         faulty = RunClient(leader)
         await asyncio.gather(*(client.call.initial_metadata() for client in clients))
@@ -448,9 +448,9 @@ async def test_sdk_retries_while_leader_is_overloaded(
 ) -> None:
     monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 0)
     monkeypatch.setattr(call_core, "OVERLOAD_BACKOFF_S", 0.1)
-    async with served_cluster(tmp_path, 1) as served:
-        _, executor = await ready(served)
-        async with AsyncClient(make_endpoints(served)) as client:
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        _, executor = await attach_executor(cluster)
+        async with AsyncClient(make_endpoints(cluster)) as client:
             with pytest.raises(Overloaded):
                 await client.submit_many([Submission("noop")], timeout=0.5)
             submitting = asyncio.create_task(client.submit(Submission("noop")))
@@ -462,10 +462,10 @@ async def test_sdk_retries_while_leader_is_overloaded(
 
 
 async def test_sdk_resubmits_once_after_stream_loss(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        _, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        _, executor = await attach_executor(cluster)
         await executor.detach()
-        async with AsyncClient(make_endpoints(served)) as client:
+        async with AsyncClient(make_endpoints(cluster)) as client:
             assert (await client.submit(Submission("noop"))).task_id == "t1"
             submission = Submission("noop", request_id="again")
             submitting = asyncio.create_task(client.submit(submission))
@@ -491,10 +491,10 @@ async def test_sdk_limits_resubmissions_while_queue_is_full(
         return await submit_all(self, request, *args)
 
     monkeypatch.setattr(submissions.SubmissionHandler, "submit", submit_counted)
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served, slots=2)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster, slots=2)
         leader.member.state.settings = replace(leader.member.state.settings, max_queue=4)
-        async with AsyncClient(make_endpoints(served)) as client:
+        async with AsyncClient(make_endpoints(cluster)) as client:
             calls = [
                 call_core.Call(Future(client._connection.driver), make_task(), NO_CALL) for _ in range(count)
             ]

@@ -24,8 +24,8 @@ from raftd.services.scheduler import watch as watchers
 from raftd.services.scheduler.watch import WATCH_BYTES
 from tests.raftd.node.executors import FakeExecutor
 from tests.raftd.node.proposals import make_submit
-from tests.raftd.services.members import served_cluster
-from tests.raftd.services.scheduler.requests import STALE, make_array, make_task, ready, submit
+from tests.raftd.services.members import grpc_cluster
+from tests.raftd.services.scheduler.requests import STALE, attach_executor, make_array, make_task, submit
 from tests.raftd.services.servers import rpc_failure
 from tests.support.waiting import eventually
 
@@ -36,9 +36,9 @@ Code = grpc.StatusCode
 
 
 async def test_removed_node_stays_in_status_while_leased(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, executor = await ready(served)
-        removed = (await served.follower()).member
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader, executor = await attach_executor(cluster)
+        removed = (await cluster.follower()).member
         removed_executor = FakeExecutor(removed.name, removed.store_id).attach(leader.member)
         await eventually(lambda: removed_executor.renewals, 10, "a renewal")
 
@@ -57,9 +57,9 @@ async def test_removed_node_stays_in_status_while_leased(tmp_path: Path) -> None
 
 
 async def test_batch_replies_match_submission_order(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        _, executor = await ready(served)
-        follower = await served.follower()
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        _, executor = await attach_executor(cluster)
+        follower = await cluster.follower()
         cases = [
             (make_task("a"), "accepted"),
             (pb.Submission(), "invalid_request"),
@@ -97,23 +97,23 @@ async def test_batch_replies_match_submission_order(tmp_path: Path) -> None:
     ids=["empty", "too many submissions", "too many tasks"],
 )
 async def test_empty_or_oversized_batch_is_rejected(tmp_path: Path, request_: pb.SubmitRequest) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader = await served.leader()
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
         code, trailing = await rpc_failure(leader.stub.Submit(request_, timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_request")
 
 
 async def test_largest_allowed_batch_is_accepted(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         replies = await submit(leader, *(make_array(f"r{n}", 10_000, "{}") for n in range(2)))
         assert [reply.accepted.task_count for reply in replies] == [10_000, 10_000]
         await executor.detach()
 
 
 async def test_unmaterialized_task_lookup_points_to_its_job(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         [reply] = await submit(leader, make_array("large", 10_005))
         assert reply.accepted.task_count == 10_005
         code, trailing = await rpc_failure(
@@ -127,8 +127,8 @@ async def test_unmaterialized_task_lookup_points_to_its_job(tmp_path: Path) -> N
     "ids", [[], ["x1"], ["t"], ["j"], ["t-1"], ["t1", ""], ["t" + "9" * 30], ["t1"] * 10_001]
 )
 async def test_invalid_ids_cancel_nothing(tmp_path: Path, ids: list[str]) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         await submit(leader, make_task("a"))
         code, trailing = await rpc_failure(leader.stub.Cancel(pb.CancelRequest(ids=ids), timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_request")
@@ -151,8 +151,8 @@ async def test_invalid_ids_cancel_nothing(tmp_path: Path, ids: list[str]) -> Non
 async def test_rejected_submission_is_not_logged(
     tmp_path: Path, submission: pb.Submission, code: str
 ) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         await submit(leader, make_task("known", delay_ms=3_600_000))
         await leader.member.node.propose([SetSettings((("max_queue", 3),))], timeout=10)
         last_index = leader.member.node.status().last_index
@@ -173,8 +173,8 @@ async def test_retry_is_deduplicated_against_unapplied_original(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The queue is full, but the log already contains a higher limit and the original request."""
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         node, storage = leader.member.node, leader.member.storage
         await submit(leader, make_task("first", delay_ms=3_600_000))
         await node.propose([SetSettings((("max_queue", 1),))], timeout=10)
@@ -212,8 +212,8 @@ async def test_finished_rpc_releases_its_concurrency_slot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 1)
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         for number in range(1, 4):
             code, _ = await rpc_failure(leader.stub.Submit(pb.SubmitRequest()))
             assert code is Code.INVALID_ARGUMENT
@@ -223,11 +223,11 @@ async def test_finished_rpc_releases_its_concurrency_slot(
 
 
 async def test_cancel_replies_per_id(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader, executor = await attach_executor(cluster)
         await executor.detach()
         await submit(leader, make_task("a"), make_array("b", 3))
-        follower = await served.follower()
+        follower = await cluster.follower()
         response = await follower.stub.Cancel(pb.CancelRequest(ids=["t1", "j1", "t999", "t1"]), timeout=30)
         assert [reply.error.code for reply in response.replies] == ["", "", "task_not_found", ""]
         assert response.replies[1].count == 3
@@ -235,8 +235,8 @@ async def test_cancel_replies_per_id(tmp_path: Path) -> None:
 
 async def test_each_job_is_cancelled_in_its_own_entry(tmp_path: Path) -> None:
     """A node does nothing else while it applies an entry, and a job can have thousands of tasks."""
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         await executor.detach()
         await submit(leader, make_task("a"), make_task("b"), make_array("c", 2), make_array("d", 2))
 
@@ -255,8 +255,8 @@ async def test_each_job_is_cancelled_in_its_own_entry(tmp_path: Path) -> None:
 async def test_no_task_starts_during_multi_entry_cancel(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         dependent = make_task(
             "b", array=pb.Array(), after=[pb.Dependency(id="t1", condition=pb.DEPENDENCY_CONDITION_ANY)]
         )
@@ -283,8 +283,8 @@ async def test_partially_applied_request_is_not_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leader loses its leadership after the first of two entries."""
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         await submit(leader, make_task(delay_ms=3_600_000), make_array("", 2))
         propose = leader.member.node.propose
         proposed: list[Sequence[Command]] = []
@@ -304,14 +304,14 @@ async def test_partially_applied_request_is_not_retried(
 
 
 async def test_set_priority_via_follower_replies_per_id(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader, executor = await attach_executor(cluster)
         await executor.detach()
         await submit(leader, make_task("a"), make_task("b"), make_array("c", 3))
         await leader.stub.Cancel(pb.CancelRequest(ids=["t2"]), timeout=30)
 
         request = pb.SetPriorityRequest(ids=["j1", "t2", "t1", "t99"], priority=-3)
-        follower = await served.follower()
+        follower = await cluster.follower()
         response = await follower.stub.SetPriority(request, timeout=30)
         assert [reply.id for reply in response.replies] == list(request.ids)
         assert [reply.count for reply in response.replies] == [3, 0, 1, 0]
@@ -324,11 +324,11 @@ async def test_set_priority_via_follower_replies_per_id(tmp_path: Path) -> None:
 
 
 async def test_pagination_is_stable_under_concurrent_writes(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader, executor = await attach_executor(cluster)
         await executor.detach()
         await submit(leader, make_array("a", 10))
-        follower = await served.follower()
+        follower = await cluster.follower()
 
         task_ids: list[str] = []
         token = ""
@@ -359,15 +359,15 @@ async def test_pagination_is_stable_under_concurrent_writes(tmp_path: Path) -> N
     ids=["token", "huge token", "job", "long pattern", "newer state", "no state"],
 )
 async def test_invalid_list_request_is_rejected(tmp_path: Path, request_: pb.ListTasksRequest) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader = await served.leader()
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
         code, trailing = await rpc_failure(leader.stub.ListTasks(request_, timeout=30))
         assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_request")
 
 
 async def test_page_size_is_capped(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         await executor.detach()
         await submit(leader, make_array("a", service.MAX_PAGE + 5))
         page = await leader.stub.ListTasks(pb.ListTasksRequest(page_size=(1 << 32) - 1), timeout=30)
@@ -378,8 +378,8 @@ async def test_page_size_is_capped(tmp_path: Path) -> None:
 
 
 async def test_status_fits_into_a_message_with_large_tasks(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served, slots=2)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster, slots=2)
         large = "x" * 60_000
         for number in range(102):
             await submit(leader, make_task(f"r{number}", large))
@@ -392,10 +392,10 @@ async def test_status_fits_into_a_message_with_large_tasks(tmp_path: Path) -> No
 
 
 async def test_status_omits_last_contact_when_unknown(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader, executor = await attach_executor(cluster)
         leader_name = leader.member.name
-        follower = await served.follower()
+        follower = await cluster.follower()
 
         response = await follower.stub.Status(pb.StatusRequest(), timeout=30)
         has_contact = {row.name: row.HasField("since_contact_ms") for row in response.nodes}
@@ -419,9 +419,9 @@ async def test_status_omits_last_contact_when_unknown(tmp_path: Path) -> None:
 
 
 async def test_dead_voter_is_unreachable_before_lease_expiry(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader = await served.leader()
-        dead = (await served.follower()).member
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader = await cluster.leader()
+        dead = (await cluster.follower()).member
 
         async def get_reachability() -> dict[str, bool]:
             # A linearizable read would send heartbeats, whose replies would mask a wrong list of active peers.
@@ -435,10 +435,10 @@ async def test_dead_voter_is_unreachable_before_lease_expiry(tmp_path: Path) -> 
         await eventually(all_reachable, 10, "all members to respond")
 
         # The leader clears its list of active peers once per election timeout. The status must not depend on it.
-        served.cluster.wire.isolate(leader.member.store_id)
+        cluster.network.isolate(leader.member.store_id)
         leader.member.raw.state.tracker.quorum_is_active()
         assert await all_reachable()
-        served.cluster.wire.heal()
+        cluster.network.heal()
 
         await dead.stop()
         leader.member.clock.shift_ms += 60_000 + 1_000
@@ -472,8 +472,8 @@ async def read_changes(
 
 
 async def test_watch_resumes_on_any_node(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 3) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 3) as cluster:
+        leader, executor = await attach_executor(cluster)
         await executor.detach()
         call = leader.stub.Watch(pb.WatchRequest())
         await call.read()
@@ -482,7 +482,7 @@ async def test_watch_resumes_on_any_node(tmp_path: Path) -> None:
         call.cancel()
 
         await submit(leader, make_task("b"), make_task("c"))
-        follower = await served.follower()
+        follower = await cluster.follower()
         resumed = follower.stub.Watch(pb.WatchRequest(from_index=last.next_index))
         responses = await read_changes(resumed, 2)
         assert changed_task_ids(responses) == ["t2", "t3"]
@@ -491,15 +491,15 @@ async def test_watch_resumes_on_any_node(tmp_path: Path) -> None:
 
 
 async def test_change_wakes_only_matching_watchers(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         await executor.detach()
         await submit(leader, *(make_task(f"awaited-{number}") for number in range(30)), make_array("j", 2))
         watches = [leader.stub.Watch(pb.WatchRequest(task_ids=[f"t{task_id}"])) for task_id in range(1, 31)]
         watches.append(leader.stub.Watch(pb.WatchRequest(job_id="j1")))
         for watch in watches:
             await watch.read()
-        feed = leader.member.history
+        feed = leader.member.change_feed
         wakeups = 0
         await eventually(lambda: len(feed._subscribers) >= 32, 10, "all streams to subscribe")
         read_page = feed.page
@@ -525,8 +525,8 @@ async def test_watch_throttles_only_after_sending(tmp_path: Path, monkeypatch: p
     """Otherwise unrelated changes would delay the watched ones, and could evict them from the feed."""
     monkeypatch.setattr(watchers, "PAUSE_S", 3600)
     monkeypatch.setattr(watchers, "MAX_PAUSE_S", 3600)
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         await executor.detach()
         await submit(leader, make_task("other"))
         request = pb.WatchRequest(task_ids=["t2"], from_index=1)
@@ -548,8 +548,8 @@ async def test_change_is_encoded_once_for_all_watchers(
         return encode_event(change, wall_clock)
 
     monkeypatch.setattr(watchers, "encode_event", encode_and_record)
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         await executor.detach()
 
         for number in range(5):
@@ -564,8 +564,8 @@ async def test_change_is_encoded_once_for_all_watchers(
 
 async def test_large_entry_is_split_across_watch_responses(tmp_path: Path) -> None:
     """An array of 400 tasks with 60 KB of arguments makes 24 MB of changes in one entry."""
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         await executor.detach()
         call = leader.stub.Watch(pb.WatchRequest())
         await call.read()
@@ -586,10 +586,10 @@ async def test_large_entry_is_split_across_watch_responses(tmp_path: Path) -> No
 
 
 async def test_watch_from_evicted_index_reports_gap(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         await executor.detach()
-        leader.member.history._max_changes = 3
+        leader.member.change_feed._max_changes = 3
         for number in range(6):
             await submit(leader, make_task(f"r{number}"))
 
@@ -606,8 +606,8 @@ async def test_watch_from_evicted_index_reports_gap(tmp_path: Path) -> None:
 
 
 async def test_job_watch_can_omit_task_events(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         await executor.detach()
         await submit(leader, make_array("a", 3))
         await leader.stub.Cancel(pb.CancelRequest(ids=["t1"]), timeout=30)
@@ -625,16 +625,16 @@ async def test_job_watch_can_omit_task_events(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("request_", [pb.WatchRequest(task_ids=["?"]), pb.WatchRequest(job_id="t1")])
 async def test_watch_with_invalid_ids_is_rejected(tmp_path: Path, request_: pb.WatchRequest) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader = await served.leader()
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
         code, trailing = await rpc_failure(leader.stub.Watch(request_).read())
         assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_request")
 
 
 @pytest.mark.ci
 async def test_stalled_watchers_do_not_block_others(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         await executor.detach()
         stalled = [leader.stub.Watch(pb.WatchRequest(from_index=1)) for _ in range(20)]
         active = leader.stub.Watch(pb.WatchRequest())

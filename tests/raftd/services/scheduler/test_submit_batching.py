@@ -19,15 +19,15 @@ from raftd.scheduler.state.replicated import State
 from raftd.services.scheduler.submissions import SubmissionHandler
 from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
-from tests.raftd.services.members import ServedMember, served_cluster
-from tests.raftd.services.scheduler.requests import ready, submit
+from tests.raftd.services.members import GrpcMember, grpc_cluster
+from tests.raftd.services.scheduler.requests import attach_executor, submit
 
 
 def make_delayed_task(request_id: str, *args: str, payload: bytes = b"") -> pb.Submission:
     return pb.Submission(kind="noop", request_id=request_id, args=args, payload=payload, delay_ms=3_600_000)
 
 
-def logged_request_ids(leader: ServedMember) -> list[list[str]]:
+def logged_request_ids(leader: GrpcMember) -> list[list[str]]:
     """Return the request ids of each Submit in the log."""
     entries = [entry for entry in leader.member.node.last_entries(100) if entry.index > 1 and entry.data]
     commands = [command for entry in entries for command in decode_batch(entry.data).commands]
@@ -53,8 +53,8 @@ def outcomes(replies: list[pb.SubmitReply]) -> list[str]:
 
 async def test_merged_submissions_get_individual_replies(tmp_path: Path) -> None:
     large = bytes(INLINE_PAYLOAD_BYTES + 1)
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         a = make_delayed_task("a", "1")
         b = make_delayed_task("b", "2")
         c = make_delayed_task("c", "3", payload=large)
@@ -96,8 +96,8 @@ async def test_merged_submissions_get_individual_replies(tmp_path: Path) -> None
 
 
 async def test_small_request_does_not_overtake_large_one(tmp_path: Path) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         tasks = [make_delayed_task(f"r{number}", str(number)) for number in range(502)]
         stream = leader.stub.Run()
         for number, part in enumerate((tasks[:500], tasks[500:501], tasks[501:]), 1):
@@ -145,8 +145,8 @@ async def test_validation_bug_is_not_logged_while_same_id_is_in_flight(
             raise ZeroDivisionError
 
     monkeypatch.setattr("raftd.scheduler.rules.submission.validate_kind", validate_kind)
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         handler = SubmissionHandler(leader.serving)
         proposed = asyncio.Event()
         propose = leader.serving.node.propose
@@ -173,8 +173,8 @@ async def test_validation_bug_is_not_logged_while_same_id_is_in_flight(
 async def test_invalid_request_racing_under_same_id_is_not_logged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         handler = SubmissionHandler(leader.serving)
         propose = leader.serving.node.propose
         invalid = pb.SubmitRequest(
@@ -199,8 +199,8 @@ async def test_invalid_request_racing_under_same_id_is_not_logged(
 
 @pytest.mark.parametrize("position", range(3))
 async def test_invalid_submission_does_not_fail_its_batch(tmp_path: Path, position: int) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         tasks = [make_delayed_task("a"), make_delayed_task("b")]
         expected = ["t1", "t2"]
         tasks.insert(position, make_delayed_task("x" * 200))
@@ -213,8 +213,8 @@ async def test_invalid_submission_does_not_fail_its_batch(tmp_path: Path, positi
 async def test_payload_of_an_invalid_submission_is_not_stored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with served_cluster(tmp_path, 1) as served:
-        leader, executor = await ready(served)
+    async with grpc_cluster(tmp_path, 1) as cluster:
+        leader, executor = await attach_executor(cluster)
         store = leader.serving.blobs.store
         stored: list[bytes] = []
 
