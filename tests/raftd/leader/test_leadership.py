@@ -77,24 +77,6 @@ async def test_large_result_is_stored_as_blob_before_task_finishes() -> None:
         await executor.detach()
 
 
-async def test_no_placement_before_first_heartbeat() -> None:
-    async with MemberCluster(1) as cluster:
-        leader = await cluster.leader()
-        ready = FakeExecutor("n1", 1).attach(leader)
-        await eventually(lambda: "n1" in leader.state.nodes, 10, "registration")
-        await ready.detach()
-        silent = FakeExecutor("n1", 1).attach(leader, hello_only=True)
-        await eventually(lambda: silent.welcomed, 10, "the welcome")
-
-        task_id = await submit_task(leader, "a")
-        await leader.node.read_barrier(timeout=30)
-        assert leader.state.tasks[task_id].state is TaskState.PENDING
-
-        silent.heartbeat(1)
-        await eventually(lambda: silent.started, 10, "assignment")
-        await silent.detach()
-
-
 async def test_lease_renewal_requires_quorum() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()

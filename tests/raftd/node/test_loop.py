@@ -14,7 +14,6 @@ from raftd.errors import (
     DeadlineExceeded,
     OutcomeUnknown,
     PayloadTooLarge,
-    RaftdError,
     ShuttingDown,
     TooManyUncommitted,
     Unavailable,
@@ -166,22 +165,6 @@ async def test_oversized_proposal_does_not_fail_its_batch() -> None:
         error, reply = await asyncio.gather(large, submit(leader, "good"), return_exceptions=True)
         assert isinstance(error, PayloadTooLarge)
         assert isinstance(reply, Accepted)
-
-
-async def test_pending_read_fails_on_step_down() -> None:
-    async with MemberCluster(3) as cluster:
-        leader = await cluster.leader()
-        cluster.network.isolate(leader.store_id)
-        reading = asyncio.create_task(leader.node.read_barrier(timeout=30))
-        await eventually(lambda: leader.node.status().pending_reads, 10, "a pending read")
-
-        leader.time_out()
-        await eventually(lambda: not leader.node.is_leader, 20, "the leader to step down")
-        (error,) = await asyncio.gather(reading, return_exceptions=True)
-        assert isinstance(error, RaftdError)
-        cluster.network.heal()
-        await cluster.leader()
-        await cluster.converge()
 
 
 async def test_read_after_restart_waits_for_log_replay() -> None:

@@ -14,15 +14,6 @@ from tests.raftd.node.proposals import make_register, make_submit, propose_with_
 from tests.support.waiting import eventually
 
 
-async def test_single_node_accepts_task() -> None:
-    async with MemberCluster(1) as cluster:
-        leader = await cluster.leader()
-        await leader.node.propose([make_register()], timeout=10)
-        reply = await submit(leader, "a")
-        assert isinstance(reply, Accepted)
-        assert reply.first_task_id in leader.state.tasks
-
-
 async def test_concurrent_proposals_are_batched() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()

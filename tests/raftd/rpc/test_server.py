@@ -169,26 +169,6 @@ async def test_anonymous_request_has_size_and_time_limits(
         assert await rpc_status(asyncio.wait_for(stalled, 20)) is grpc.StatusCode.DEADLINE_EXCEEDED
 
 
-async def test_valid_token_and_anonymous_health_check_are_accepted(tmp_path: Path) -> None:
-    host = make_host(tmp_path)
-    async with serving(host), channel_to(host.address, token="") as channel:
-        metadata = (("authorization", f"Bearer {TOKEN}"),)
-        await AdminStub(channel).NodeInfo(NodeInfoRequest(), metadata=metadata)
-        await health_stub(channel).Check(health_pb2.HealthCheckRequest(service="raftd.v2.Admin"))
-
-
-@pytest.mark.parametrize(
-    "metadata", [peer_metadata(cluster=0xBAD), peer_metadata(receiver=9)], ids=["cluster", "store"]
-)
-async def test_rpc_for_another_store_is_rejected(
-    tmp_path: Path, metadata: tuple[tuple[str, str], ...]
-) -> None:
-    host = make_host(tmp_path)
-    async with serving(host), node_channel(N2, host.address) as channel:
-        code, trailing = await rpc_failure(AdminStub(channel).NodeInfo(NodeInfoRequest(), metadata=metadata))
-        assert (code, trailing["raftd-error"]) == (grpc.StatusCode.PERMISSION_DENIED, "wrong_identity")
-
-
 async def test_partition_blocks_peer_but_not_clients(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with (

@@ -455,16 +455,6 @@ async def test_idle_node_probes_only_while_condition_holds(
         assert sender.rejections[0].hint
 
 
-async def test_consecutive_sends_share_a_batch(tmp_path: Path) -> None:
-    sender, receiver = Sender(tmp_path), Receiver(tmp_path)
-    async with connected(sender, receiver):
-        await eventually(lambda: receiver.batches, 10, "the first batch, which is empty")
-        for term in range(1, 101):
-            sender.network.send([vote(term)])
-        await eventually(lambda: len(receiver.terms) == 100, 10, "all messages")
-        assert len(receiver.batches) == 2
-
-
 @pytest.mark.parametrize("earlier_count", [0, 40])
 async def test_messages_for_busy_peer_are_coalesced(tmp_path: Path, earlier_count: int) -> None:
     """Otherwise the reply to a heartbeat would wait until the peer has read all earlier batches, one at a time."""

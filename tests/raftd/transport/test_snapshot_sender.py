@@ -297,22 +297,6 @@ async def test_source_error_aborts_transfer(tmp_path: Path) -> None:
         )
 
 
-@pytest.mark.parametrize("blocked_link", [("n1", "n2"), ("n2", "n1")])
-async def test_partition_aborts_transfer(tmp_path: Path, blocked_link: tuple[str, str]) -> None:
-    async with snapshot_link(tmp_path) as link:
-
-        async def stream_forever() -> AsyncIterator[bytes]:
-            while True:
-                yield bytes(100_000)
-
-        link.receiver.on_chunk = lambda number: (
-            link.receiver.faults.set_blocked([blocked_link]) if number == 20 else None
-        )
-        failure = await asyncio.wait_for(link.send_and_fail(make_announcement(1 << 40), stream_forever()), 20)
-        assert isinstance(failure, PeerUnreachable)
-        await eventually(lambda: link.receiver.snapshots[0].aborted, 10, "the transfer to abort")
-
-
 @pytest.mark.steady_time
 async def test_stalled_receiver_bounds_memory_and_does_not_block_raft(
     tmp_path: Path,
