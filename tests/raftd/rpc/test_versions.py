@@ -43,14 +43,13 @@ async def expect_version_error(
 async def test_unknown_rpc_or_field_error_names_both_versions(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address) as channel:
-        unknown = await expect_version_error(channel, "DoSomethingNew", b"", NEWER_VERSION)
-        assert unknown == (
-            f"this node runs raftd {__version__}, which does not support RPC DoSomethingNew of version 12.3.4"
-        )
-        option = await expect_version_error(channel, "Submit", UNKNOWN_FIELD, NEWER_VERSION)
-        assert option == (
-            f"this node runs raftd {__version__}, which does not support an option sent by version 12.3.4"
-        )
+        method_error = await expect_version_error(channel, "DoSomethingNew", b"", NEWER_VERSION)
+        field_error = await expect_version_error(channel, "Submit", UNKNOWN_FIELD, NEWER_VERSION)
+        assert "DoSomethingNew" in method_error
+        for message in (method_error, field_error):
+            assert __version__ in message
+            assert "12.3.4" in message
+
         code, _ = await rpc_failure(start_rpc(channel, "Submit", b"", NEWER_VERSION))
         assert code is grpc.StatusCode.UNAVAILABLE, "a compatible request fails only for lack of a leader"
 

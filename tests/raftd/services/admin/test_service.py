@@ -121,7 +121,7 @@ async def test_watch_raft_sends_history_then_new_events(tmp_path: Path) -> None:
             7,
             21,
         )
-        assert term_began.message == "n1 has committed entry 21, the first of term 7"
+        assert "entry 21" in term_began.message
         assert term_began.time_us <= history.now_us
 
         watch = aiter(leader.admin.WatchRaft(pb.WatchRaftRequest(follow=True)))

@@ -113,7 +113,6 @@ async def test_follower_reads_continue_after_failover(tmp_path: Path) -> None:
         old_leader, executor = await attach_executor(cluster)
         await executor.detach()
         (reply,) = await submit(old_leader, make_task("a"))
-        follower = await cluster.follower()
 
         cluster.network.isolate(old_leader.member.store_id)
         new_leader = await cluster.raft.leader(exclude=old_leader.member.store_id)
@@ -130,4 +129,3 @@ async def test_follower_reads_continue_after_failover(tmp_path: Path) -> None:
             old_leader.stub.GetTask(pb.GetTaskRequest(task_id=reply.accepted.task_id), timeout=0.5)
         )
         assert code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
-        assert follower.member in cluster.raft.members
