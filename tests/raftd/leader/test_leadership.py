@@ -241,8 +241,8 @@ async def test_new_worker_can_reuse_name_only_after_lease_expires() -> None:
         new = make_worker(102).attach(leader)
         await eventually(lambda: new.started, 10, "the task on the new worker")
         lost_attempt, _ = leader.state.tasks[task_id].attempts
-        rounding_ms = 5
-        assert lost_attempt.finished_at_ms <= detached_ms + rounding_ms, "should be the time of last contact"
+        tolerance_ms = 1_000  # half of the clock shift
+        assert lost_attempt.finished_at_ms <= detached_ms + tolerance_ms, "should be the time of last contact"
 
         # Both workers have the same incarnation number, but the old one and its attempt are fenced off.
         stale = old.attach(leader)

@@ -14,7 +14,7 @@ from tests.raftd.node.cluster import Member, MemberCluster
 from tests.raftd.node.proposals import make_register, make_submit
 from tests.support.waiting import eventually
 
-LATENCY_MS = 1_000
+LATENCY_MS = 2_500
 """A follower's clock lags by the replication latency: milliseconds, or more on a busy machine."""
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -460,6 +461,9 @@ async def test_leader_with_failing_writes_steps_down_and_recovers() -> None:
             raise StorageFull("/log")
 
         old_leader.directory.log.append = fail_append  # type: ignore[method-assign]  # the disk is full
+        # Force a write. The followers may or may not commit it before the transfer.
+        with suppress(Unavailable):
+            await old_leader.node.propose([make_submit("trigger")], timeout=10)
         new_leader = await cluster.leader(exclude=old_leader.store_id)
         assert old_leader.node.status().role is not Role.LEADER
         ids += await submit_many(cluster, "s", 2)

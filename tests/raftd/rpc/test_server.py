@@ -160,11 +160,12 @@ async def test_pending_anonymous_health_checks_are_limited(
 async def test_anonymous_request_has_size_and_time_limits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(anonymous_limits, "REQUEST_TIMEOUT_S", 0.05)
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
         large = health_pb2.HealthCheckRequest(service="s" * anonymous_limits.MAX_REQUEST_BYTES)
         assert await rpc_error_code(health_stub(channel).Check(large)) == "payload_too_large"
+
+        monkeypatch.setattr(anonymous_limits, "REQUEST_TIMEOUT_S", 0.05)
         stalled: Any = channel.stream_unary("/grpc.health.v1.Health/Check")()
         assert await rpc_status(asyncio.wait_for(stalled, 20)) is grpc.StatusCode.DEADLINE_EXCEEDED
 

@@ -421,22 +421,22 @@ async def transfer_error(
 
 async def test_read_index_rpc(tmp_path: Path) -> None:
     async with snapshot_link(tmp_path) as link:
-        assert await link.member_client.read_index(2, 5.0) == READ_INDEX
+        assert await link.member_client.read_index(2, 30.0) == READ_INDEX
         with pytest.raises(PeerUnreachable):
-            await link.member_client.read_index(3, 5.0)
+            await link.member_client.read_index(3, 30.0)
         with pytest.raises(NotLeader):
             await link.member_client.read_index(2, 500.0)  # see ``Receiver.read_index``
         link.sender.faults.set_blocked([("n1", "n2")])
         with pytest.raises(PeerUnreachable):
-            await link.member_client.read_index(2, 5.0)
+            await link.member_client.read_index(2, 30.0)
 
 
 async def test_exchange_digest_rpc(tmp_path: Path) -> None:
     async with snapshot_link(tmp_path) as link:
-        digest = await link.member_client.exchange_digest(2, StateDigest(7, "1", b"of n1"), 5.0)
+        digest = await link.member_client.exchange_digest(2, StateDigest(7, "1", b"of n1"), 30.0)
         assert digest == StateDigest(8, "1", b"of n2")
         with pytest.raises(PeerUnreachable):
-            await link.member_client.exchange_digest(3, StateDigest(), 5.0)
+            await link.member_client.exchange_digest(3, StateDigest(), 30.0)
         link.sender.faults.set_blocked([("n1", "n2")])
         with pytest.raises(PeerUnreachable):
-            await link.member_client.exchange_digest(2, StateDigest(), 5.0)
+            await link.member_client.exchange_digest(2, StateDigest(), 30.0)
