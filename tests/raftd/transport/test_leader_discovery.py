@@ -16,6 +16,8 @@ from raftd.transport.leader_discovery import LeaderDiscovery
 from raftd.transport.member_client import MemberReport
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.steady_time
+
 A = Member("a", 1, "h:1")
 B = Member("b", 2, "h:2")
 C = Member("c", 3, "h:3")
@@ -152,7 +154,6 @@ async def test_leader_change_arrives_on_existing_stream() -> None:
         assert len(harness.members.dialed) == 1
 
 
-@pytest.mark.steady_time
 async def test_leader_from_older_term_is_ignored(short_timeout: None) -> None:
     async with running_discovery(DiscoveryHarness(FakeMembers(A, B, C), stored=(A, B, C))) as harness:
         first = await harness.wait_for_watch(A, B, C)
@@ -169,7 +170,6 @@ async def test_leader_from_older_term_is_ignored(short_timeout: None) -> None:
         await harness.wait_for_leader(C)
 
 
-@pytest.mark.steady_time
 async def test_switches_member_if_reported_leader_fails(short_timeout: None) -> None:
     async with running_discovery(DiscoveryHarness(FakeMembers(A, B), stored=(A, B, C))) as harness:
         first = await harness.wait_for_watch(A, B)
@@ -189,7 +189,6 @@ async def test_switches_member_if_reported_leader_fails(short_timeout: None) -> 
         assert harness.discovery.leader_known
 
 
-@pytest.mark.steady_time
 async def test_switches_member_if_no_leader_is_reported(short_timeout: None) -> None:
     async with running_discovery(DiscoveryHarness(FakeMembers(A, B), stored=(A, B, C))) as harness:
         first = await harness.wait_for_watch(A, B)

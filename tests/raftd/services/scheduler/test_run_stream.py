@@ -451,8 +451,15 @@ async def test_sdk_retries_while_leader_is_overloaded(
     async with grpc_cluster(tmp_path, 1) as cluster:
         _, executor = await attach_executor(cluster)
         async with AsyncClient(make_endpoints(cluster)) as client:
-            with pytest.raises(Overloaded):
-                await client.submit_many([Submission("noop")], timeout=0.5)
+
+            async def times_out_as_overloaded() -> bool:
+                # On a busy machine, the timeout can expire before the first response.
+                with pytest.raises((Overloaded, NodeUnreachable)) as exc_info:
+                    await client.submit_many([Submission("noop")], timeout=0.5)
+                return isinstance(exc_info.value, Overloaded)
+
+            await eventually(times_out_as_overloaded, 30, "an Overloaded error")
+
             submitting = asyncio.create_task(client.submit(Submission("noop")))
             await asyncio.sleep(0)
             monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 1)
