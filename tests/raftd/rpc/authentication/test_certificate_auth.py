@@ -89,8 +89,11 @@ async def test_node_port_requires_client_certificate(tmp_path: Path) -> None:
     assert exc_info.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
-async def test_cached_channel_reconnects_with_renewed_certificate(tmp_path: Path) -> None:
+async def test_cached_channel_reconnects_with_renewed_certificate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """By itself, gRPC reconnects with the channel's original certificate, which may have expired."""
+    monkeypatch.setattr("raftd.transport.peer_client.DIAGNOSE_TIMEOUT_S", 10)
     new_signer = create_signer(CLUSTER)
     listen = f"127.0.0.1:{free_port()}"
     tls = TlsConfig(SIGNER.certificate + new_signer.certificate, MEMBER.identity)
