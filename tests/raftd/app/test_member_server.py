@@ -233,7 +233,8 @@ async def test_new_member_takes_over_and_removes_the_first(tmp_path: Path, by_sn
 
 
 async def test_learner_removed_while_down_exits_on_restart(tmp_path: Path) -> None:
-    n1_config, n2_config = bootstrap_config(tmp_path, 1), joiner_config(tmp_path, 2)
+    n1_config = bootstrap_config(tmp_path, 1)
+    n2_config = joiner_config(tmp_path, 2)
     async with running(n1_config) as (n1, _):
         await wait_for_leadership(n1)
         async with running(n2_config) as (n2, _):
@@ -309,7 +310,8 @@ async def test_incarnation_write_error_is_retryable_only_for_full_disk(tmp_path:
 
 
 async def test_add_member_verifies_reachability_and_identity(tmp_path: Path) -> None:
-    n1_config, n2_config = bootstrap_config(tmp_path, 1), joiner_config(tmp_path, 2)
+    n1_config = bootstrap_config(tmp_path, 1)
+    n2_config = joiner_config(tmp_path, 2)
     foreign_config = joiner_config(tmp_path, 3, cluster_id=0xC2)
     async with running(n1_config) as (n1, _), running(foreign_config):
         await wait_for_leadership(n1)
@@ -334,7 +336,8 @@ async def test_add_member_verifies_reachability_and_identity(tmp_path: Path) -> 
 @pytest.mark.ci
 async def test_directory_rolled_back_by_one_restart_is_tombstoned(tmp_path: Path) -> None:
     """The node was started once after the copy was made. A start from the copy would use the same incarnation again."""
-    n1_config, n2_config = bootstrap_config(tmp_path, 1), joiner_config(tmp_path, 2)
+    n1_config = bootstrap_config(tmp_path, 1)
+    n2_config = joiner_config(tmp_path, 2)
     async with running(n1_config) as (n1, _):
         await wait_for_leadership(n1)
         async with running(n2_config) as (n2, _):

@@ -52,7 +52,8 @@ async def test_large_result_is_stored_as_blob_before_task_finishes() -> None:
         store = cluster.network.small_blobs
         executor = FakeExecutor("n2", 2, slots=2).attach(leader)
         await eventually(lambda: "n2" in leader.state.nodes, 10, "registration")
-        large, small = await submit_task(leader, "a"), await submit_task(leader, "b")
+        large = await submit_task(leader, "a")
+        small = await submit_task(leader, "b")
         await eventually(lambda: len(executor.started) == 2, 10, "assignments")
         attempts = {assignment.task_id: assignment for assignment in executor.started.values()}
 

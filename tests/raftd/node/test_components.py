@@ -239,7 +239,9 @@ async def test_client_queue_is_bounded_in_bytes() -> None:
 
 async def test_expired_and_cancelled_proposals_are_skipped() -> None:
     tracker = ProposalTracker()
-    expired, cancelled, live = make_proposal(expires_at=1), make_proposal(), make_proposal()
+    expired = make_proposal(expires_at=1)
+    cancelled = make_proposal()
+    live = make_proposal()
     for proposal in (expired, cancelled, live):
         tracker.add(proposal)
     cancelled.done.cancel()
@@ -250,7 +252,9 @@ async def test_expired_and_cancelled_proposals_are_skipped() -> None:
 
 async def test_shared_entry_replies_are_split_among_callers() -> None:
     tracker = ProposalTracker()
-    first, cancelled, last = make_proposal(commands=2), make_proposal(), make_proposal()
+    first = make_proposal(commands=2)
+    cancelled = make_proposal()
+    last = make_proposal()
     tracker.appended(7, 3, [first, cancelled, last])
     cancelled.done.cancel()
     replies = tuple(Affected(number, None) for number in range(4))
@@ -293,7 +297,9 @@ def make_waiter() -> Waiter:
 
 async def test_queued_reads_share_a_round_and_wait_for_their_index() -> None:
     tracker = ReadTracker()
-    first, second, later = make_waiter(), make_waiter(), make_waiter()
+    first = make_waiter()
+    second = make_waiter()
+    later = make_waiter()
     tracker.add(first)
     tracker.add(second)
     first_round = tracker.start_round()

@@ -16,7 +16,7 @@ from raftd.base.config import Duration
 from raftd.codec.state_digest import StateDigest
 from raftd.errors import Unavailable
 from raftd.node.consistency_check import ConsistencyChecker, code_version
-from raftd.scheduler.state.commands import CheckConsistency, Command
+from raftd.scheduler.state.commands import CheckConsistency
 from raftd.storage.errors import StateDiverged
 from tests.raftd.node.cluster import Member, MemberCluster
 from tests.raftd.node.proposals import propose_with_retry
@@ -70,20 +70,15 @@ async def checked_cluster(
         checkers.stop()
 
 
-async def propose(cluster: MemberCluster, command: Command) -> None:
-    """Propose a command until a leader has applied it."""
+async def trigger_check(cluster: MemberCluster) -> None:
+    """Propose a consistency check until a leader has applied it."""
     while True:
         leader = await cluster.leader()
         try:
-            await leader.node.propose([command], timeout=10)
+            await leader.node.propose([CheckConsistency()], timeout=10)
         except Unavailable:
             continue
         return
-
-
-async def trigger_check(cluster: MemberCluster) -> None:
-    """Trigger a consistency check on all members."""
-    await propose(cluster, CheckConsistency())
 
 
 def diverge(member: Member) -> None:
@@ -146,7 +141,7 @@ async def test_digests_from_other_versions_are_ignored() -> None:
                 checkers[1].receive(store_id, StateDigest(digest.index, version, b"another digest"))
             assert checkers[1].diverged == expected
 
-        (member,) = [member for member in cluster.members if member.store_id == 1]
+        member = cluster.network.members[1]
         await eventually(lambda: member.fatal_errors, 20, "a fatal error")
         member.fatal_errors.clear()
 

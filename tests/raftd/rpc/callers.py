@@ -15,7 +15,8 @@ from raftd.wire.stream import WRITE_FAILED
 from tests.raftd.services.servers import CLUSTER
 from tests.support.certificates import member_node
 
-N2, N3 = member_node(CLUSTER, 2, "n2"), member_node(CLUSTER, 3, "n3")
+N2 = member_node(CLUSTER, 2, "n2")
+N3 = member_node(CLUSTER, 3, "n3")
 
 
 def peer_metadata(

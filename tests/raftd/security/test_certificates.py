@@ -88,14 +88,16 @@ def alt_names(certificate: Any) -> list[bytes]:
 
 def test_mutual_tls_identifies_both_nodes(tmp_path: Path) -> None:
     signer = create_signer(CLUSTER)
-    member, worker = Node(tmp_path / "m", signer, MEMBER), Node(tmp_path / "w", signer, WORKER)
+    member = Node(tmp_path / "m", signer, MEMBER)
+    worker = Node(tmp_path / "w", signer, WORKER)
     assert handshake(worker, member, MEMBER_NAME) == (WORKER, MEMBER)
     assert handshake(member, worker, WORKER_NAME) == (MEMBER, WORKER)
 
 
 def test_cluster_name_matches_members_but_not_workers(tmp_path: Path) -> None:
     signer = create_signer(CLUSTER)
-    member, worker = Node(tmp_path / "m", signer, MEMBER), Node(tmp_path / "w", signer, WORKER)
+    member = Node(tmp_path / "m", signer, MEMBER)
+    worker = Node(tmp_path / "w", signer, WORKER)
     assert handshake(worker, member, cluster_name(CLUSTER)) == (WORKER, MEMBER)
     for name in (cluster_name(CLUSTER), MEMBER_NAME):
         with pytest.raises(ssl.SSLCertVerificationError, match="Hostname mismatch"):
@@ -119,10 +121,8 @@ def test_certificate_not_signed_by_cluster_ca_is_rejected(tmp_path: Path) -> Non
 def test_old_and_new_signing_keys_interoperate_during_rotation(tmp_path: Path, new_first: bool) -> None:
     old, new = create_signer(CLUSTER), create_signer(CLUSTER)
     trusted = new.certificate + old.certificate if new_first else old.certificate + new.certificate
-    old_node, new_node = (
-        Node(tmp_path / "m", old, MEMBER, trusted),
-        Node(tmp_path / "w", new, WORKER, trusted),
-    )
+    old_node = Node(tmp_path / "m", old, MEMBER, trusted)
+    new_node = Node(tmp_path / "w", new, WORKER, trusted)
     assert handshake(old_node, new_node, WORKER_NAME) == (MEMBER, WORKER)
     assert handshake(new_node, old_node, MEMBER_NAME) == (WORKER, MEMBER)
 
@@ -178,7 +178,8 @@ def test_validity_period_allows_one_hour_of_clock_skew(tmp_path: Path) -> None:
 
 async def test_grpc_exposes_client_certificate_subject(tmp_path: Path) -> None:
     signer = create_signer(CLUSTER)
-    member, worker = Node(tmp_path / "m", signer, MEMBER), Node(tmp_path / "w", signer, WORKER)
+    member = Node(tmp_path / "m", signer, MEMBER)
+    worker = Node(tmp_path / "w", signer, WORKER)
 
     async def handle(_: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
         names = context.auth_context()["x509_subject_alternative_name"]

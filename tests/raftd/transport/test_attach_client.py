@@ -50,7 +50,8 @@ class FakeLeader(FakeScheduler):
 
 def make_hosts(path: Path) -> tuple[Host, Host, FakeLeader]:
     """Return an executor's node, the leader's node, and the leader's service."""
-    executor, leader = make_host(path), make_host(path, 2, scheduler=FakeLeader)
+    executor = make_host(path)
+    leader = make_host(path, 2, scheduler=FakeLeader)
     assert isinstance(leader.scheduler, FakeLeader)
     return executor, leader, leader.scheduler
 

@@ -66,7 +66,8 @@ async def test_stale_directory_is_detected_by_start_history(
 
 async def test_sender_older_than_registered_incarnation_is_rejected(tmp_path: Path) -> None:
     """Otherwise a freshly started node would count a stale directory's vote, which could undo committed entries."""
-    sender, receiver = Sender(tmp_path, incarnation=2), Receiver(tmp_path)
+    sender = Sender(tmp_path, incarnation=2)
+    receiver = Receiver(tmp_path)
     receiver.stores.incarnations[1] = 3
     async with connected(sender, receiver):
         await sender.resend_until(vote(1), lambda: sender.rejections, "the rejection")
@@ -96,7 +97,8 @@ async def test_original_is_rejected_once_its_clone_connects(tmp_path: Path) -> N
 
 
 async def test_open_stream_is_rejected_after_newer_registration(tmp_path: Path) -> None:
-    sender, receiver = Sender(tmp_path, incarnation=2), Receiver(tmp_path)
+    sender = Sender(tmp_path, incarnation=2)
+    receiver = Receiver(tmp_path)
     async with connected(sender, receiver):
         sender.network.send([vote(1)])
         await eventually(lambda: receiver.terms == [1], 10, "the first message")
@@ -149,7 +151,8 @@ async def test_overlapping_restarts_are_not_mistaken_for_duplicates(
 
 async def test_messages_are_accepted_only_after_start_is_persisted(tmp_path: Path) -> None:
     """Without a record, this node could later accept a stale copy of the sender's directory."""
-    sender, receiver = Sender(tmp_path, incarnation=4), Receiver(tmp_path)
+    sender = Sender(tmp_path, incarnation=4)
+    receiver = Receiver(tmp_path)
     receiver.disk.free_bytes = 0
     async with connected(sender, receiver):
         await sender.resend_until(vote(1), lambda: sender.rejections, "a rejection")

@@ -20,7 +20,9 @@ FRAME = bytes(256 * 1024)
 
 async def test_blackholed_connection_is_replaced(tmp_path: Path) -> None:
     """Takes 15 s: gRPC sends a ping after 10 s and waits 5 s for the reply (by default a minute)."""
-    sender, receiver, proxy = Sender(tmp_path), Receiver(tmp_path), TcpProxy()
+    sender = Sender(tmp_path)
+    receiver = Receiver(tmp_path)
+    proxy = TcpProxy()
     async with connected(sender, receiver):
         await receiver.route_through(proxy)
         try:

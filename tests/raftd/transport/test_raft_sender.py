@@ -168,7 +168,8 @@ async def test_identity_mismatch_is_rejected_and_logged_once(
     tmp_path: Path, receiver_options: dict[str, Any], reason: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
-    sender, receiver = Sender(tmp_path), Receiver(tmp_path, **receiver_options)
+    sender = Sender(tmp_path)
+    receiver = Receiver(tmp_path, **receiver_options)
     async with connected(sender, receiver):
         await sender.resend_until(vote(1), lambda: len(sender.unreachable) >= 3, "three rejections")
         assert receiver.terms == []
@@ -186,7 +187,9 @@ async def test_identity_mismatch_is_rejected_and_logged_once(
 
 
 async def test_address_change_redirects_messages(tmp_path: Path) -> None:
-    sender, old, new = Sender(tmp_path), Receiver(tmp_path / "a"), Receiver(tmp_path / "b")
+    sender = Sender(tmp_path)
+    old = Receiver(tmp_path / "a")
+    new = Receiver(tmp_path / "b")
     await new.start()
     async with connected(sender, old):
         sender.network.send([vote(1)])
@@ -213,7 +216,8 @@ def sender_tasks() -> list[asyncio.Task[Any]]:
 @pytest.mark.steady_time
 async def test_stream_to_removed_peer_drains_then_closes(tmp_path: Path) -> None:
     """A removed node learns of its removal from the messages that were queued for it (thesis, section 4.2.2)."""
-    sender, receiver = Sender(tmp_path, linger_s=0.5), Receiver(tmp_path)
+    sender = Sender(tmp_path, linger_s=0.5)
+    receiver = Receiver(tmp_path)
     async with connected(sender, receiver):
         sender.network.send([vote(1)])
         await sender.network.set_members([])
@@ -228,7 +232,9 @@ async def test_stream_to_removed_peer_drains_then_closes(tmp_path: Path) -> None
 @pytest.mark.parametrize("readded_as", ["member", "learned"])
 @pytest.mark.steady_time
 async def test_readded_peer_is_contacted_at_new_address(tmp_path: Path, readded_as: str) -> None:
-    sender, old, new = Sender(tmp_path, linger_s=0.5), Receiver(tmp_path / "a"), Receiver(tmp_path / "b")
+    sender = Sender(tmp_path, linger_s=0.5)
+    old = Receiver(tmp_path / "a")
+    new = Receiver(tmp_path / "b")
     await new.start()
     async with connected(sender, old):
         sender.network.send([vote(1)])
@@ -253,7 +259,9 @@ async def test_readded_peer_is_contacted_at_new_address(tmp_path: Path, readded_
 
 async def test_learned_address_overrides_recorded_address(tmp_path: Path) -> None:
     """Until the cluster has recorded a node's new address, replies must go to the address from which it last sent."""
-    sender, old, new = Sender(tmp_path), Receiver(tmp_path / "a"), Receiver(tmp_path / "b")
+    sender = Sender(tmp_path)
+    old = Receiver(tmp_path / "a")
+    new = Receiver(tmp_path / "b")
     await new.start()
     async with connected(sender, old):
         sender.network.send([vote(1)])
@@ -274,7 +282,9 @@ async def test_learned_address_overrides_recorded_address(tmp_path: Path) -> Non
 
 async def test_relocated_peers_are_probed(tmp_path: Path) -> None:
     """If all nodes have moved, none can find another at the recorded addresses."""
-    sender, old, new = Sender(tmp_path), Receiver(tmp_path / "a"), Receiver(tmp_path / "b")
+    sender = Sender(tmp_path)
+    old = Receiver(tmp_path / "a")
+    new = Receiver(tmp_path / "b")
     await new.start()
     async with connected(sender, old):
         probing = asyncio.create_task(sender.network.probe_relocated([new.remote], lambda: True))
@@ -338,7 +348,8 @@ async def test_unknown_sender_is_accepted_and_its_address_learned(tmp_path: Path
 
     A follower that lags does not know new members yet, and a new member knows no others.
     """
-    sender, receiver = Sender(tmp_path), Receiver(tmp_path, members={})
+    sender = Sender(tmp_path)
+    receiver = Receiver(tmp_path, members={})
     async with connected(sender, receiver):
         sender.network.send([vote(1)])
         await eventually(lambda: receiver.terms == [1], 10, "the message")
@@ -353,7 +364,8 @@ async def test_new_store_under_known_name_is_accepted_with_warning(
     Example: of three nodes, n1 has joined again with store 7, but n2 has not applied this yet. Then n3 crashes. n1 and
     n2 are a majority, but n2 learns of store 7 only if it accepts messages from n1.
     """
-    sender, receiver = Sender(tmp_path, store_id=7), Receiver(tmp_path)
+    sender = Sender(tmp_path, store_id=7)
+    receiver = Receiver(tmp_path)
     async with connected(sender, receiver):
         sender.network.send([vote(1, 7), vote(2, 7)])
         await eventually(lambda: receiver.terms == [1, 2], 10, "the messages")
@@ -433,7 +445,8 @@ async def test_probe_reveals_removal_on_open_stream(tmp_path: Path) -> None:
 async def test_idle_node_probes_only_while_condition_holds(
     tmp_path: Path, receiver_options: dict[str, Any], error_type: type[RaftdError]
 ) -> None:
-    sender, peer = Sender(tmp_path), Receiver(tmp_path, **receiver_options)
+    sender = Sender(tmp_path)
+    peer = Receiver(tmp_path, **receiver_options)
     checks: list[bool] = []
     condition = False
 
@@ -481,7 +494,9 @@ async def test_messages_for_busy_peer_are_coalesced(tmp_path: Path, earlier_coun
 
 async def test_stalled_peer_causes_backpressure(tmp_path: Path) -> None:
     """The messages stay in the queue, which is limited, and not in the buffers of gRPC."""
-    sender, receiver, proxy = Sender(tmp_path), Receiver(tmp_path), TcpProxy()
+    sender = Sender(tmp_path)
+    receiver = Receiver(tmp_path)
+    proxy = TcpProxy()
     await receiver.route_through(proxy)
     async with connected(sender, receiver):
         await eventually(lambda: receiver.batches, 10, "the stream")

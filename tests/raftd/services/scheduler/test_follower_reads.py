@@ -88,7 +88,8 @@ async def test_partitioned_follower_serves_only_stale_reads(
         follower = await cluster.follower()
         await follower.stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=30)
 
-        follower_name, leader_name = follower.member.name, leader.member.name
+        follower_name = follower.member.name
+        leader_name = leader.member.name
         blocked_links = (
             [(follower_name, leader_name), (leader_name, follower_name)]
             if both_ways

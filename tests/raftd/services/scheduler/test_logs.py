@@ -259,7 +259,8 @@ async def test_replica_from_wrong_node_is_rejected(tmp_path: Path) -> None:
 
 async def test_replica_for_future_attempt_is_dropped(tmp_path: Path) -> None:
     cluster = LogCluster(tmp_path, "n1", "n2", "n3")
-    assigned_id, pending_id = cluster.world.submit(), cluster.world.submit()
+    assigned_id = cluster.world.submit()
+    pending_id = cluster.world.submit()
     for task_id, text in ((pending_id, b"forged\n"), (assigned_id, b"own\n")):
         output = cluster.nodes["n3"].outputs.begin(task_id, 1)
         output.write("stderr", text)
@@ -336,7 +337,8 @@ async def test_handoff_requires_decommissioning_and_is_incremental(tmp_path: Pat
     cluster = LogCluster(tmp_path, "n1", "n2", "n3", "n4", "n5")
     leaving = cluster.nodes["n2"]
     voters = ("n5", "n4", "n3")
-    replicated_id, local_id = cluster.run_task("n1", b"copied\n"), cluster.run_task("n2", b"own\n")
+    replicated_id = cluster.run_task("n1", b"copied\n")
+    local_id = cluster.run_task("n2", b"own\n")
     await cluster.nodes["n1"].replicator.flush()
     cluster.remove("n1")
 
