@@ -25,7 +25,7 @@ from raftd.errors import InvalidRequest
         ("1-02:03", 93_780_000),
     ],
 )
-def test_durations_are_read(text: str, ms: int) -> None:
+def test_parse_duration(text: str, ms: int) -> None:
     assert parse_duration_ms(text) == ms
 
 
@@ -48,7 +48,7 @@ def test_durations_are_read(text: str, ms: int) -> None:
         "400-00:00:00",
     ],
 )
-def test_invalid_durations_are_refused(text: str) -> None:
+def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(InvalidRequest):
         parse_duration_ms(text)
 
@@ -66,5 +66,5 @@ def test_invalid_durations_are_refused(text: str) -> None:
         (442_800_000, "5d3h"),
     ],
 )
-def test_durations_are_formatted(ms: int, text: str) -> None:
+def test_format_duration(ms: int, text: str) -> None:
     assert format_duration(ms) == text

@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 from raftctl.base.text import sanitize, to_json
 from tests.support.terminal import is_control
 
-ANY_TEXT = st.text(st.characters(exclude_categories=()))  # with halves of surrogate pairs
+ANY_TEXT = st.text(st.characters(exclude_categories=()))  # includes lone surrogates
 
 
 @pytest.mark.parametrize(
-    ("text", "shown"),
+    ("text", "expected"),
     [
         ("render-tile 42", "render-tile 42"),
         ("Prüfung 検査 👩\u200d🚀", "Prüfung 検査 👩\u200d🚀"),
@@ -26,18 +26,18 @@ ANY_TEXT = st.text(st.characters(exclude_categories=()))  # with halves of surro
         ("\udce9", r"\udce9"),
     ],
 )
-def test_control_characters_are_shown_as_python_writes_them(text: str, shown: str) -> None:
-    assert sanitize(text) == shown
-    assert sanitize(shown) == shown
+def test_sanitize_uses_python_escapes(text: str, expected: str) -> None:
+    assert sanitize(text) == expected
+    assert sanitize(expected) == expected
 
 
 @given(ANY_TEXT)
-def test_no_control_character_remains(text: str) -> None:
+def test_sanitize_leaves_no_control_characters(text: str) -> None:
     assert not any(map(is_control, sanitize(text)))
 
 
 @given(st.dictionaries(ANY_TEXT, ANY_TEXT))
-def test_json_contains_no_control_characters_and_reads_back(value: dict[str, str]) -> None:
+def test_json_round_trips_without_control_characters(value: dict[str, str]) -> None:
     for text in (to_json(value), to_json(value, compact=True)):
         assert json.loads(text) == value
         assert not any(map(is_control, text))

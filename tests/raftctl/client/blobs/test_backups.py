@@ -33,9 +33,7 @@ async def take_backup(cluster: ThreadedCluster, path: Path, *, force: bool = Fal
 
 
 @pytest.mark.cluster(3)
-async def test_it_comes_from_a_follower_and_only_its_owner_can_read_it(
-    cluster: ThreadedCluster, tmp_path: Path
-) -> None:
+async def test_backup_comes_from_follower_and_is_private(cluster: ThreadedCluster, tmp_path: Path) -> None:
     await take_backup(cluster, tmp_path / "a.backup")
     assert is_valid_backup(tmp_path / "a.backup")
     assert (tmp_path / "a.backup").stat().st_mode & 0o777 == 0o600
@@ -43,7 +41,7 @@ async def test_it_comes_from_a_follower_and_only_its_owner_can_read_it(
 
 
 @pytest.mark.cluster(2)
-async def test_another_node_is_asked_if_one_breaks_off(cluster: ThreadedCluster, tmp_path: Path) -> None:
+async def test_interrupted_stream_fails_over(cluster: ThreadedCluster, tmp_path: Path) -> None:
     cluster.nodes["n2"].always["Backup"] = Failure("unavailable", after_messages=1)
     await take_backup(cluster, tmp_path / "a.backup")
     assert is_valid_backup(tmp_path / "a.backup")
@@ -59,6 +57,7 @@ async def test_node_error_fails_over_with_a_warning(
         cluster.nodes["n2"].override_response("Backup", data=VALID_ARCHIVE[:-1])
     else:
         cluster.nodes["n2"].always["Backup"] = Failure(code)
+
     await take_backup(cluster, tmp_path / "a.backup")
     assert is_valid_backup(tmp_path / "a.backup")
     [warning] = [record.message for record in caplog.records if record.name.startswith("raftctl")]
@@ -84,23 +83,24 @@ async def test_denied_permission_does_not_fail_over(cluster: ThreadedCluster, tm
     assert cluster.rpc_count("Backup") == 1
 
 
-@pytest.mark.parametrize("damaged", [False, True])
-async def test_an_earlier_backup_stays_if_the_new_one_is_not_complete(
-    cluster: ThreadedCluster, tmp_path: Path, damaged: bool
+@pytest.mark.parametrize("is_corrupt", [False, True])
+async def test_incomplete_backup_does_not_replace_existing_file(
+    cluster: ThreadedCluster, tmp_path: Path, is_corrupt: bool
 ) -> None:
-    if damaged:
+    if is_corrupt:
         cluster.nodes["n1"].override_response("Backup", data=VALID_ARCHIVE[:-1])
     else:
         cluster.fail_rpcs("Backup", Failure("unavailable", after_messages=1))
     (tmp_path / "a.backup").write_bytes(b"earlier")
-    with pytest.raises(StorageError if damaged else errors.Unavailable):
+
+    with pytest.raises(StorageError if is_corrupt else errors.Unavailable):
         await take_backup(cluster, tmp_path / "a.backup", force=True)
     assert [path.name for path in tmp_path.iterdir()] == ["a.backup"]
     assert (tmp_path / "a.backup").read_bytes() == b"earlier"
 
 
 @pytest.mark.parametrize(
-    "before",
+    "content",
     [
         b"",
         b"my thesis\n" * 100,
@@ -108,22 +108,24 @@ async def test_an_earlier_backup_stays_if_the_new_one_is_not_complete(
     ],
     ids=["empty", "text", "another cluster"],
 )
-async def test_without_force_only_a_backup_of_the_same_cluster_is_replaced(
-    cluster: ThreadedCluster, tmp_path: Path, before: bytes
+async def test_only_backup_of_same_cluster_is_replaced_without_force(
+    cluster: ThreadedCluster, tmp_path: Path, content: bytes
 ) -> None:
     path = tmp_path / "thesis.tex"
-    path.write_bytes(before)
+    path.write_bytes(content)
     with pytest.raises(errors.Rejected, match="already exists"):
         await take_backup(cluster, path)
-    assert path.read_bytes() == before
+    assert path.read_bytes() == content
+
     await take_backup(cluster, path, force=True)
     assert is_valid_backup(path)
+
     path.write_bytes(build_archive(encode_manifest(MANIFEST)))
     await take_backup(cluster, path)
     assert is_valid_backup(path)
 
 
-async def test_a_pipe_is_never_replaced(cluster: ThreadedCluster, tmp_path: Path) -> None:
+async def test_fifo_is_never_replaced(cluster: ThreadedCluster, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     for force in (False, True):
         with pytest.raises((errors.Rejected, OSError)):
@@ -137,36 +139,35 @@ def write_to_full_disk(endpoints: Endpoints, path: Path) -> None:
         soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
         resource.setrlimit(resource.RLIMIT_FSIZE, (100, hard))  # writes fail as on a full disk
         for write in (client.admin.backup, partial(client.blobs.download, digest)):
-            with pytest.raises(OSError, match="File too large") as failure:
+            with pytest.raises(OSError, match="File too large") as exc_info:
                 write(path)
-            assert failure.value.filename == str(path)
-        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))  # scripts/coverage writes a file at the exit
+            assert exc_info.value.filename == str(path)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))  # scripts/coverage writes a file on exit
 
 
 @pytest.mark.ci
-def test_a_failed_write_names_the_file(cluster: ThreadedCluster, tmp_path: Path) -> None:
-    run_in_new_process(
-        write_to_full_disk, cluster.endpoints, tmp_path / "file"
-    )  # the limit would also hit the node
+def test_write_error_includes_filename(cluster: ThreadedCluster, tmp_path: Path) -> None:
+    # The file size limit is per process and must not affect the node.
+    run_in_new_process(write_to_full_disk, cluster.endpoints, tmp_path / "file")
 
 
 def write_with_crashes(path: Path) -> None:
     def write() -> None:
         with create_backup(path) as file:
-            for at in range(0, len(VALID_ARCHIVE), 500):
-                file.write(VALID_ARCHIVE[at : at + 500])
+            for offset in range(0, len(VALID_ARCHIVE), 500):
+                file.write(VALID_ARCHIVE[offset : offset + 500])
                 file.flush()
             finish_backup(file)
 
     def is_complete() -> bool:
-        found = path.read_bytes()
-        assert found in (b"earlier", VALID_ARCHIVE)
-        return found == VALID_ARCHIVE
+        content = path.read_bytes()
+        assert content in (b"earlier", VALID_ARCHIVE)
+        return content == VALID_ARCHIVE
 
     kill_before_each_change(write, is_complete)
 
 
 @pytest.mark.ci
-def test_a_killed_command_leaves_the_earlier_backup_or_the_whole_new_one(tmp_path: Path) -> None:
+def test_backup_write_is_atomic_under_sigkill(tmp_path: Path) -> None:
     (tmp_path / "a.backup").write_bytes(b"earlier")
     run_in_new_process(write_with_crashes, tmp_path / "a.backup")

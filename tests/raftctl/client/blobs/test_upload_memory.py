@@ -19,13 +19,15 @@ async def test_uploaded_data_is_freed_without_the_garbage_collector(
 ) -> None:
     gc.disable()
     request.addfinalizer(gc.enable)
-    hashed, files = Hash(), weakref.WeakSet[io.BytesIO]()
-    hashed.update(bytes(size_bytes))
+    hasher = Hash()
+    hasher.update(bytes(size_bytes))
+    blob = BlobRef(hasher.digest(), size_bytes)
+    files = weakref.WeakSet[io.BytesIO]()
+
     async with make_client(cluster) as client:
-        for case in ("a new blob", "a blob that the cluster has"):
-            files.add(file := io.BytesIO(bytes(size_bytes)))
-            await client._connection.blobs._transfers.put(
-                BlobRef(hashed.digest(), size_bytes), file, TIMEOUT_S
-            )
+        for case in ("a new blob", "an existing blob"):
+            file = io.BytesIO(bytes(size_bytes))
+            files.add(file)
+            await client._connection.blobs._transfers.put(blob, file, TIMEOUT_S)
             del file
             await eventually(lambda: not files, TIMEOUT_S, f"the data of {case} is freed")

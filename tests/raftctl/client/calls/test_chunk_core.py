@@ -14,8 +14,8 @@ from raftctl.client.calls.chunk_core import MAX_CHUNK_SIZE, STRIPE_WIDTH, WINDOW
 from raftd.tasks.chunks import LIMIT_S, SLOW_CALL_S
 from tests.support import EFFORT
 
-QUICK_S = 0.00001
-TASK_S = 0.002  # what a task costs in addition to its calls
+FAST_CALL_S = 0.00001
+TASK_OVERHEAD_S = 0.002
 
 
 def make_core(count: int, max_in_flight: int = 10_000) -> ChunkCore[int]:
@@ -25,53 +25,67 @@ def make_core(count: int, max_in_flight: int = 10_000) -> ChunkCore[int]:
     return core
 
 
+def run_chunk(chunk: list[int], durations_s: Sequence[float]) -> tuple[float, list[int], list[int]]:
+    """Run a chunk as a slot would. Return the elapsed time, the executed calls and the remaining calls."""
+    elapsed_s = 0.0
+    executed = []
+    for call in chunk:
+        executed.append(call)
+        elapsed_s += durations_s[call]
+        if elapsed_s > LIMIT_S or durations_s[call] > SLOW_CALL_S:
+            break
+    return elapsed_s, executed, chunk[len(executed) :]
+
+
 def simulate(
-    calls_s: Sequence[float], slots: int, max_in_flight: int = 10_000
+    durations_s: Sequence[float], slots: int, max_in_flight: int = 10_000
 ) -> tuple[float, list[list[int]]]:
     """Simulate calls with these durations. Return the makespan and the calls that each task ran."""
-    core = make_core(len(calls_s), max_in_flight=max_in_flight)
+    core = make_core(len(durations_s), max_in_flight=max_in_flight)
     queue: deque[list[int]] = deque()
     running: list[tuple[float, float, list[int], list[int]]] = []
     tasks: list[list[int]] = []
     now_s = 0.0
+
     while True:
         queue += core.take_chunks(now_s, may_grow=True)
         while queue and len(running) < min(slots, max_in_flight):
-            rest, ran, took_s = queue.popleft(), list[int](), 0.0
-            while rest and took_s <= LIMIT_S and not (ran and calls_s[ran[-1]] > SLOW_CALL_S):
-                ran.append(rest.pop(0))
-                took_s += calls_s[ran[-1]]
-            tasks.append(ran)
-            heapq.heappush(running, (now_s + TASK_S + took_s, took_s, ran, rest))
+            elapsed_s, executed, remaining = run_chunk(queue.popleft(), durations_s)
+            tasks.append(executed)
+            heapq.heappush(running, (now_s + TASK_OVERHEAD_S + elapsed_s, elapsed_s, executed, remaining))
+
         if not running:
             return now_s, tasks
         if core.pending and core.due_s < running[0][0]:
             now_s = core.due_s
         else:
-            now_s, took_s, ran, rest = heapq.heappop(running)
-            core.on_finished(len(ran), took_s, rest)
+            now_s, elapsed_s, executed, remaining = heapq.heappop(running)
+            core.on_finished(len(executed), elapsed_s, remaining)
 
 
-def test_quick_calls_share_tasks() -> None:
-    assert len(simulate([QUICK_S] * 20_000, 3)[1]) <= 2 * STRIPE_WIDTH + 20_000 / MAX_CHUNK_SIZE
+def test_fast_calls_share_tasks() -> None:
+    _, tasks = simulate([FAST_CALL_S] * 20_000, slots=3)
+    assert len(tasks) <= 2 * STRIPE_WIDTH + 20_000 / MAX_CHUNK_SIZE
 
 
 @pytest.mark.parametrize("call_s", [0.001, 0.003, 0.01])
-def test_calls_of_some_milliseconds_need_few_tasks(call_s: float) -> None:
-    _, tasks = simulate([call_s] * round(10 / call_s), 3)
-    assert len(tasks) < 200, "each costs up to 10 ms, and the calls take 10 s"
+def test_millisecond_calls_need_few_tasks(call_s: float) -> None:
+    _, tasks = simulate([call_s] * round(10 / call_s), slots=3)
+    assert len(tasks) < 200  # at up to 10 ms per task, under 20% overhead on 10 s of work
 
 
-def test_slow_calls_stay_single() -> None:
-    assert len(simulate([0.021] * 1000, 3)[1]) == 1000
+def test_slow_calls_are_not_chunked() -> None:
+    _, tasks = simulate([0.021] * 1000, slots=3)
+    assert len(tasks) == 1000
 
 
 @pytest.mark.parametrize("slots", [3, 18])
 @pytest.mark.parametrize("before", [50, 200, 2000])
 @pytest.mark.parametrize("after", [0, 100])
-def test_slow_calls_among_quick_ones_spread_over_all_slots(slots: int, before: int, after: int) -> None:
-    took_s, _ = simulate([QUICK_S] * before + [0.3] * 18 + [QUICK_S] * after, slots)
-    assert took_s <= 1.2 * 18 * 0.3 / slots
+def test_slow_calls_among_fast_calls_use_all_slots(slots: int, before: int, after: int) -> None:
+    elapsed_s, _ = simulate([FAST_CALL_S] * before + [0.3] * 18 + [FAST_CALL_S] * after, slots)
+    optimum_s = 18 * 0.3 / slots
+    assert elapsed_s <= 1.2 * optimum_s
 
 
 @settings(max_examples=30 * EFFORT)
@@ -79,70 +93,77 @@ def test_slow_calls_among_quick_ones_spread_over_all_slots(slots: int, before: i
     st.lists(st.tuples(st.sampled_from([0.0, 0.001, 0.3]), st.integers(0, 200)), max_size=5),
     st.sampled_from([1, 2, 10_000]),
 )
-def test_each_call_runs_once(stretches: list[tuple[float, int]], max_in_flight: int) -> None:
-    calls_s = [call_s for call_s, count in stretches for _ in range(count)]
-    ran = [call for task in simulate(calls_s, 3, max_in_flight)[1] for call in task]
-    assert (ran if max_in_flight == 1 else sorted(ran)) == list(range(len(calls_s)))
+def test_each_call_runs_once(runs: list[tuple[float, int]], max_in_flight: int) -> None:
+    durations_s = [call_s for call_s, count in runs for _ in range(count)]
+    _, tasks = simulate(durations_s, slots=3, max_in_flight=max_in_flight)
+    executed = [call for task in tasks for call in task]
+    assert sorted(executed) == list(range(len(durations_s)))
+    if max_in_flight == 1:
+        assert executed == sorted(executed)
 
 
-def test_if_the_first_calls_do_not_end_the_rest_goes_out_singly() -> None:
+def test_calls_are_sent_individually_until_one_finishes() -> None:
     core = make_core(1000)
     sent = core.take_chunks(0.0, may_grow=True)
     assert len(sent) == STRIPE_WIDTH
     assert not core.take_chunks(0.99 * WINDOW_DOUBLING_S, may_grow=True)
-    assert not core.take_chunks(WINDOW_DOUBLING_S, may_grow=False), "they would wait in the client anyway"
+    assert not core.take_chunks(WINDOW_DOUBLING_S, may_grow=False)
+
     for _ in range(5):
         sent += core.take_chunks(core.due_s, may_grow=True)
     assert sent == [[call] for call in range(1000)]
 
 
-def test_the_first_chunks_find_all_slots_free_and_have_the_last_calls() -> None:
+def test_first_chunks_wait_for_probes_and_include_last_calls() -> None:
     core = make_core(218)
     for _ in core.take_chunks(0.0, may_grow=True):
         assert not core.take_chunks(0.0, may_grow=True)
-        core.on_finished(1, QUICK_S)
+        core.on_finished(1, FAST_CALL_S)
     assert {chunk[-1] for chunk in core.take_chunks(0.0, may_grow=True)[:18]} == set(range(200, 218))
 
 
-def test_quick_calls_stay_in_chunks_while_the_cluster_is_silent() -> None:
+def test_fast_calls_stay_chunked_while_cluster_is_unresponsive() -> None:
     core = make_core(100_000)
     core.take_chunks(0.0, may_grow=True)
-    core.on_finished(1, QUICK_S)
-    core.on_finished(1, 1.0)  # the machine was busy
+    core.on_finished(1, FAST_CALL_S)
+    core.on_finished(1, 1.0)  # an outlier caused by machine load
     sent = [chunk for _ in range(10) for chunk in core.take_chunks(core.due_s, may_grow=True)]
     assert min(map(len, sent)) > 1
 
 
-def test_calls_do_not_wait_long_for_an_input_that_comes_slowly() -> None:
+def test_slow_input_is_flushed_after_timeout() -> None:
     core = ChunkCore[int](10_000)
     core.pending.append(0)
     assert core.take_chunks(0.0, may_grow=True) == [[0]]
-    core.on_finished(1, QUICK_S)
+    core.on_finished(1, FAST_CALL_S)
+
     core.pending.append(1)
     assert not core.take_chunks(0.01, may_grow=True)
     assert core.take_chunks(WINDOW_DOUBLING_S, may_grow=True) == [[1]]
 
 
-def test_the_calls_of_a_chunk_that_has_crashed_go_out_singly() -> None:
+def test_crashed_chunk_is_retried_individually() -> None:
     core = make_core(1000)
     sent = core.take_chunks(0.0, may_grow=True)
-    core.on_finished(1, QUICK_S)
+    core.on_finished(1, FAST_CALL_S)
     chunk = (sent + core.take_chunks(WINDOW_DOUBLING_S, may_grow=True))[-1]
     assert len(chunk) > 1
+
     core.on_finished(0, 0.0, chunk)
     assert core.take_chunks(WINDOW_DOUBLING_S, may_grow=True) == [[call] for call in chunk]
 
 
-def test_calls_with_large_results_are_not_sent_again_and_again() -> None:
-    """A chunk stops when its results are large: here after it has run 4 of the calls below 5,000."""
+def test_large_results_cause_bounded_resubmission() -> None:
+    """Calls below 5,000 have large results, and a chunk stops after four of them."""
     core = make_core(20_000)
     sent: list[list[int]] = []
     while chunks := core.take_chunks(0.0, may_grow=True):
         for chunk in chunks:
             large = [position for position, call in enumerate(chunk) if call < 5000]
-            ran_count = large[3] + 1 if len(large) > 3 else len(chunk)
-            core.on_finished(ran_count, QUICK_S, chunk[ran_count:])
+            executed_count = large[3] + 1 if len(large) > 3 else len(chunk)
+            core.on_finished(executed_count, FAST_CALL_S, chunk[executed_count:])
         sent += chunks
+
     assert not core.pending
     assert sum(map(len, sent)) < 3 * 20_000
-    assert len(sent) < 2 * 5000 / 4, "chunks grow again"
+    assert len(sent) < 2 * 5000 / 4, "the chunk size should recover"
