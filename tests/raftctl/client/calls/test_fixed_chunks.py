@@ -13,7 +13,7 @@ from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import wait_until
 
-DEADLINE_S = 20
+TIMEOUT_S = 20
 
 pytestmark = pytest.mark.parametrize("name", ["", "sweep"])
 
@@ -30,7 +30,7 @@ async def test_results_are_in_input_order(cluster: ThreadedCluster, name: str) -
         futures = client.with_options(name=name).map(pow, range(5), [2] * 5, chunksize=2)
         with pytest.raises(RuntimeError, match="deadlock"):
             futures[0].result(0)
-        assert await client.gather(futures, timeout=DEADLINE_S) == [0, 1, 4, 9, 16]
+        assert await client.gather(futures, timeout=TIMEOUT_S) == [0, 1, 4, 9, 16]
         assert [future.task_id for future in futures] == ["t1", "t1", "t2", "t2", "t3"]
 
 
@@ -38,8 +38,8 @@ async def test_results_are_in_input_order(cluster: ThreadedCluster, name: str) -
 def test_exception_fails_only_its_item(client: Client, name: str) -> None:
     futures = client.with_options(name=name).map(bytes, [0, 1, 2, 3, -1, 300_000], chunksize=3)
     with pytest.raises(ValueError, match=r"item 4 .* t2 "):
-        futures.pop(4).result(DEADLINE_S)
-    assert [len(result) for result in client.gather(futures, timeout=DEADLINE_S)] == [0, 1, 2, 3, 300_000]
+        futures.pop(4).result(TIMEOUT_S)
+    assert [len(result) for result in client.gather(futures, timeout=TIMEOUT_S)] == [0, 1, 2, 3, 300_000]
     assert client.task("t2").state == "failed"
 
 
@@ -47,20 +47,20 @@ def test_chunk_without_all_results_fails_every_item(
     cluster: ThreadedCluster, client: Client, name: str
 ) -> None:
     futures = client.with_options(name=name).map(abs, range(4), chunksize=2)
-    wait_until(lambda: futures[-1].task_id, DEADLINE_S, "the chunks are accepted")
+    wait_until(lambda: futures[-1].task_id, TIMEOUT_S, "the chunks are accepted")
     cluster.end("t1", pb.TASK_STATE_FAILED)
     cluster.end("t2", inline=pickle.dumps([2]))
-    error_types = [type(future.exception(DEADLINE_S)) for future in futures]
+    error_types = [type(future.exception(TIMEOUT_S)) for future in futures]
     assert error_types == [errors.TaskFailed] * 2 + [errors.DeserializationError] * 2
 
 
 def test_cancelling_an_item_cancels_its_chunk(client: Client, name: str) -> None:
     futures = client.with_options(name=name).map(abs, range(3), chunksize=2)
-    wait_until(lambda: futures[0].task_id, DEADLINE_S, "the chunk is accepted")
+    wait_until(lambda: futures[0].task_id, TIMEOUT_S, "the chunk is accepted")
     assert futures[1].cancel()
-    assert not concurrent.futures.wait(futures[:2], DEADLINE_S).not_done
+    assert not concurrent.futures.wait(futures[:2], TIMEOUT_S).not_done
     assert [future.cancelled() for future in futures] == [True, True, False]
-    assert client.wait("t1", timeout=DEADLINE_S)[0].state == "cancelled"
+    assert client.wait("t1", timeout=TIMEOUT_S)[0].state == "cancelled"
 
 
 def test_chunksize_must_be_positive(client: Client, name: str) -> None:

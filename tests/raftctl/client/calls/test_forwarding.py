@@ -21,7 +21,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.support.waiting import wait_until
 
-DEADLINE_S = 20
+TIMEOUT_S = 20
 RESULT = pickle.dumps(7)
 
 Capture = pytest.CaptureFixture[str]
@@ -34,26 +34,28 @@ def client(cluster: ThreadedCluster) -> Iterator[Client]:
 
 
 def replace_stdout(monkeypatch: pytest.MonkeyPatch) -> io.StringIO:
-    """Unlike ``capsys``, the buffer can be polled while another thread writes."""
-    monkeypatch.setattr(sys, "stdout", stdout := io.StringIO())
+    """Redirect stdout to a buffer. Unlike ``capsys``, it can be polled while another thread writes."""
+    stdout = io.StringIO()
+    monkeypatch.setattr(sys, "stdout", stdout)
     return stdout
 
 
-def warning_count(caplog: pytest.LogCaptureFixture) -> int:
+def count_warnings(caplog: pytest.LogCaptureFixture) -> int:
     return sum(record.name == forwarding.log.name for record in caplog.records)
 
 
 @pytest.mark.parametrize("name", ["", "named"])
-def test_whole_lines_arrive_while_the_call_runs(
+def test_complete_lines_are_forwarded_while_call_runs(
     cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     stdout = replace_stdout(monkeypatch)
     (future,) = client.with_options(name=name).map(abs, [7])
     cluster.write("t1", b"first\ncaf\xc3")
-    assert wait_until(stdout.getvalue, DEADLINE_S, "the first line") == "first\n"
+    assert wait_until(stdout.getvalue, TIMEOUT_S, "the first line") == "first\n"
+
     cluster.write("t1", b"\xa9")
     cluster.end("t1", inline=RESULT)
-    assert future.result(DEADLINE_S) == 7
+    assert future.result(TIMEOUT_S) == 7
     assert stdout.getvalue() == "first\ncafé"
 
 
@@ -63,10 +65,10 @@ def test_progress_bar_shows_its_latest_state(
     stdout = replace_stdout(monkeypatch)
     client.call(abs, 7)
     cluster.write("t1", b"\r0%\r50%")
-    assert wait_until(stdout.getvalue, DEADLINE_S, "the bar") == "\r0%\r50%"
+    assert wait_until(stdout.getvalue, TIMEOUT_S, "the bar") == "\r0%\r50%"
 
 
-def test_failing_log_handler_is_reported_and_does_not_fail_the_call(
+def test_failing_log_handler_does_not_fail_call(
     cluster: ThreadedCluster, client: Client, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(logging.getLogger("app"), "handlers", [logging.Handler()])  # `emit` is abstract
@@ -74,7 +76,7 @@ def test_failing_log_handler_is_reported_and_does_not_fail_the_call(
     future = client.call(abs, 7)
     cluster.write("t1", stderr=b"".join(encode(record)))
     cluster.end("t1", inline=RESULT)
-    assert future.result(DEADLINE_S) == 7
+    assert future.result(TIMEOUT_S) == 7
     assert "NotImplementedError" in capsys.readouterr().err
 
 
@@ -83,21 +85,24 @@ def test_last_call_does_not_wait_for_a_batch(
 ) -> None:
     monkeypatch.setattr(output_follower, "POLL_INTERVAL_S", 0.02)
     monkeypatch.setattr(output_follower, "BATCH_INTERVAL_S", 600.0)
+
     futures = client.map(abs, [7, 7])
     cluster.write("t1", b"one\n")
     cluster.write("t2", b"two\n")
     wait_until(
-        lambda: any(len(request.cursors) == 2 for request in cluster.requests("Logs")), DEADLINE_S, "a batch"
+        lambda: any(len(request.cursors) == 2 for request in cluster.requests("Logs")), TIMEOUT_S, "a batch"
     )
+
     cluster.end("t1", inline=RESULT)
     cluster.end("t2", inline=RESULT)
-    assert client.gather(futures, timeout=DEADLINE_S) == [7, 7]
+    assert client.gather(futures, timeout=TIMEOUT_S) == [7, 7]
 
 
 def test_map_does_not_mistake_slow_output_for_slow_calls(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    take_chunks, later_chunks = ChunkCore.take_chunks, list[list[Any]]()
+    take_chunks = ChunkCore.take_chunks
+    later_chunks: list[list[Any]] = []
 
     def grow_only_while_reading(core: ChunkCore[Any], now_s: float, *, may_grow: bool) -> list[Any]:
         is_reading = bool(cluster.rpc_count("Logs"))
@@ -110,12 +115,13 @@ def test_map_does_not_mistake_slow_output_for_slow_calls(
     monkeypatch.setattr(output_follower, "POLL_INTERVAL_S", 600.0)
     monkeypatch.setattr(forwarding, "READ_TIMEOUT_S", 600.0)
     cluster.fail_rpcs("Logs", Failure("peer_unreachable"))
+
     with RaftExecutor(cluster=cluster.endpoints) as executor:
         executor.map(abs, range(8 * STRIPE_WIDTH))
-        wait_until(lambda: len(cluster.tasks) >= STRIPE_WIDTH, DEADLINE_S, "the first tasks")
+        wait_until(lambda: len(cluster.tasks) >= STRIPE_WIDTH, TIMEOUT_S, "the first tasks")
         cluster.write("t1", b"line\n")
         cluster.end("t1", inline=pickle.dumps((0, 0.001)))
-        wait_until(lambda: len(later_chunks) >= 3, DEADLINE_S, "the window's timer")
+        wait_until(lambda: len(later_chunks) >= 3, TIMEOUT_S, "the window's timer")
         has_grown = any(later_chunks)
         cluster.fail_rpcs("Logs", None)
         executor.shutdown(cancel_futures=True)
@@ -129,13 +135,13 @@ def test_records_reach_handlers_and_other_readers_see_text(
     future = client.call(abs, 7)
     cluster.write("t1", stderr=b"".join([b"printed\n", *encode(record), *encode(Diagnostic("traceback\n"))]))
     cluster.end("t1", blob=RESULT)
-    future.result(DEADLINE_S)
+    future.result(TIMEOUT_S)
     assert capsys.readouterr().err == "printed\n"
     assert caplog.record_tuples.count(("app", logging.ERROR, "logged")) == 1
     assert b"".join(chunk.data for chunk in client.logs("t1")) == b"printed\nERROR:app:logged\ntraceback\n"
 
 
-def test_rerun_is_announced_and_prints_from_its_start(
+def test_retry_is_announced_and_output_restarts(
     cluster: ThreadedCluster, client: Client, capsys: Capture
 ) -> None:
     future = client.with_options(retries=1, backoff=(0.001, 0.001)).call(abs, 7)
@@ -143,7 +149,8 @@ def test_rerun_is_announced_and_prints_from_its_start(
     cluster.end("t1", pb.TASK_STATE_FAILED)
     cluster.write("t1", stderr=b"start\n")
     cluster.end("t1", inline=RESULT)
-    future.result(DEADLINE_S)
+    future.result(TIMEOUT_S)
+
     lines = capsys.readouterr().err.splitlines()
     assert "t1" in lines.pop(2)
     assert lines == ["start", "torn", "start"]
@@ -164,7 +171,8 @@ def test_reattached_map_reads_only_output_that_it_prints(
         submitter.with_options(name="named", forward_output=forward_output).map(abs, [7])
     cluster.write("t1", output)
     cluster.end("t1", inline=RESULT)
-    assert client.gather(client.futures("named"), timeout=DEADLINE_S) == [7]
+
+    assert client.gather(client.futures("named"), timeout=TIMEOUT_S) == [7]
     assert capsys.readouterr().out == expected
     assert bool(cluster.rpc_count("Logs")) == bool(expected)
 
@@ -179,8 +187,8 @@ def test_unreadable_output_causes_one_warning(
         for task_id in "t1", "t2", "t3":
             cluster.write(task_id, b"lost\n")
             cluster.end(task_id, inline=RESULT)
-        assert client.gather(futures, timeout=DEADLINE_S) == [7] * 3
-    assert warning_count(caplog) == 1
+        assert client.gather(futures, timeout=TIMEOUT_S) == [7] * 3
+    assert count_warnings(caplog) == 1
 
 
 def test_close_releases_results_that_wait_for_output(
@@ -190,10 +198,10 @@ def test_close_releases_results_that_wait_for_output(
     future = client.call(abs, 7)
     cluster.write("t1", b"lost\n")
     cluster.end("t1", inline=RESULT)
-    wait_until(lambda: future.node, DEADLINE_S, "the result")
+    wait_until(lambda: future.node, TIMEOUT_S, "the result")
     client.close()
-    assert future.result(DEADLINE_S) == 7
-    assert warning_count(caplog) == 1
+    assert future.result(TIMEOUT_S) == 7
+    assert count_warnings(caplog) == 1
 
 
 def test_blocked_stdout_does_not_block_the_event_loop(
@@ -204,17 +212,19 @@ def test_blocked_stdout_does_not_block_the_event_loop(
     class BlockedStream(io.StringIO):
         def write(self, text: str) -> int:
             is_writing.set()
-            may_continue.wait(2 * DEADLINE_S)
+            may_continue.wait(2 * TIMEOUT_S)
             raise BrokenPipeError
 
     monkeypatch.setattr(sys, "stdout", BlockedStream())
     printing = client.call(abs, 7)
     cluster.write("t1", b"line\n")
     cluster.end("t1", inline=RESULT)
-    assert is_writing.wait(DEADLINE_S)
-    silent = client.call(abs, 7)
+    assert is_writing.wait(TIMEOUT_S)
+
+    quiet = client.call(abs, 7)
     cluster.end("t2", inline=RESULT)
-    assert silent.result(DEADLINE_S) == 7
+    assert quiet.result(TIMEOUT_S) == 7
     assert not printing.done()
+
     may_continue.set()
-    assert printing.result(DEADLINE_S) == 7
+    assert printing.result(TIMEOUT_S) == 7

@@ -18,7 +18,7 @@ from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import eventually, wait_until
 
-DEADLINE_S = 10
+TIMEOUT_S = 10
 
 
 class Value:
@@ -43,7 +43,7 @@ def client(cluster: ThreadedCluster) -> Iterator[Client]:
 
 
 def assert_released(reference: weakref.ref[Any]) -> None:
-    wait_until(lambda: reference() is None, DEADLINE_S, "the value is released")
+    wait_until(lambda: reference() is None, TIMEOUT_S, "the value is released")
 
 
 def test_health_check_does_not_retain_results(
@@ -52,9 +52,9 @@ def test_health_check_does_not_retain_results(
     monkeypatch.setattr("raftctl.client.calls.wait_monitor.STALL_S", 0.01)
     cluster.nodes["n1"].hangs.add("Explain")
     futures = client.map(id, range(2))
-    wait_until(lambda: cluster.rpc_count("Explain"), DEADLINE_S, "the health check")
+    wait_until(lambda: cluster.rpc_count("Explain"), TIMEOUT_S, "the health check")
     cluster.end("t1", inline=RESULT)
-    assert_released(weakref.ref(futures.pop(0).result(DEADLINE_S)))
+    assert_released(weakref.ref(futures.pop(0).result(TIMEOUT_S)))
 
 
 @pytest.mark.parametrize("name", ["", "sweep"])
@@ -69,21 +69,21 @@ def test_map_releases_finished_calls(
         argument = weakref.ref(values.pop(position))
         assert argument() is not None
         cluster.end(task_id, inline=RESULT, blob=blob)
-        assert_released(weakref.ref(futures.pop(position).result(DEADLINE_S)))
+        assert_released(weakref.ref(futures.pop(position).result(TIMEOUT_S)))
         assert_released(argument)
 
 
 @pytest.mark.usefixtures("slots")
 def test_item_does_not_retain_other_results_of_its_chunk(client: Client) -> None:
     futures = client.map(lambda _: Value(), range(2), chunksize=2)
-    assert_released(weakref.ref(futures.pop().result(DEADLINE_S)))
+    assert_released(weakref.ref(futures.pop().result(TIMEOUT_S)))
 
 
 def test_reattached_map_releases_results(cluster: ThreadedCluster, client: Client) -> None:
     client.with_options(name="sweep").map(id, range(2))
     futures = client.futures("sweep")
     cluster.end("t2", inline=RESULT)
-    assert_released(weakref.ref(futures.pop().result(DEADLINE_S)))
+    assert_released(weakref.ref(futures.pop().result(TIMEOUT_S)))
 
 
 @pytest.mark.usefixtures("slots")
@@ -101,7 +101,7 @@ def test_future_argument_does_not_retain_dependent_results(client: Client) -> No
     futures = [client.call(lambda _: Value(), upstream)]
     client.status()  # the event loop has now seen that the argument is pending
     upstream.set_result(1)
-    assert_released(weakref.ref(futures.pop().result(DEADLINE_S)))
+    assert_released(weakref.ref(futures.pop().result(TIMEOUT_S)))
 
 
 @pytest.mark.usefixtures("slots")
@@ -125,4 +125,4 @@ async def test_async_as_completed_releases_consumed_results(cluster: ThreadedClu
         aclosing(client.as_completed(client.map(lambda _: Value(), range(2)))) as completed,
     ):
         result = weakref.ref((await anext(completed)).result())
-        await eventually(lambda: result() is None, DEADLINE_S, "the result is released")
+        await eventually(lambda: result() is None, TIMEOUT_S, "the result is released")

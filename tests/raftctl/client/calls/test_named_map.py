@@ -1,4 +1,4 @@
-"""A ``map`` with a name is one job, and ``futures`` finds it again."""
+"""A named ``map`` is a single job that ``Client.futures`` can reattach to."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import FunctionRunner
 from tests.support.waiting import wait_until
 
-DEADLINE_S = 20
+TIMEOUT_S = 20
 
 
 @pytest.fixture
@@ -31,32 +31,34 @@ def client(cluster: ThreadedCluster) -> Iterator[Client]:
         yield client
 
 
-def results(client: Client) -> list[object]:
+def gather_results(client: Client) -> list[object]:
     """Return the results of the map "vec", with exception types in place of failures."""
-    found = client.gather(client.futures("vec"), return_exceptions=True, timeout=DEADLINE_S)
-    return [type(one) if isinstance(one, BaseException) else one for one in found]
+    outcomes = client.gather(client.futures("vec"), return_exceptions=True, timeout=TIMEOUT_S)
+    return [type(outcome) if isinstance(outcome, BaseException) else outcome for outcome in outcomes]
 
 
-def test_the_job_outlives_its_client(cluster: ThreadedCluster, client: Client) -> None:
-    with Client(cluster.endpoints) as first:
-        first.with_options(name="vec").map(abs, [7])
-        futures = first.with_options(name="vec").map(bytes, [1, -1, 300_000])
+def test_job_outlives_its_client(cluster: ThreadedCluster, client: Client) -> None:
+    with Client(cluster.endpoints) as submitter:
+        submitter.with_options(name="vec").map(abs, [7])
+        futures = submitter.with_options(name="vec").map(bytes, [1, -1, 300_000])
     assert [future.task_id for future in futures] == ["t2", "t3", "t4"]
     assert isinstance(futures[0].exception(), errors.ClientClosed)
+
     with FunctionRunner(cluster):
-        assert results(client) == [bytes(1), ValueError, bytes(300_000)]
+        assert gather_results(client) == [bytes(1), ValueError, bytes(300_000)]
+
     client.purge("t2", "t4")
-    assert results(client) == [errors.TaskNotFound, ValueError, errors.TaskNotFound]
+    assert gather_results(client) == [errors.TaskNotFound, ValueError, errors.TaskNotFound]
 
 
 @pytest.mark.usefixtures("slots")
-async def test_an_async_client_has_named_maps(cluster: ThreadedCluster) -> None:
+async def test_async_client_supports_named_maps(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         assert await client.gather(client.with_options(name="vec").map(abs, [-1, -2])) == [1, 2]
         assert await client.gather(await client.futures("vec")) == [1, 2]
 
 
-def test_only_own_maps_are_found(cluster: ThreadedCluster, client: Client) -> None:
+def test_maps_of_other_users_are_not_found(cluster: ThreadedCluster, client: Client) -> None:
     with Client(cluster.invite("anna", "submitter")) as anna:
         anna.with_options(name="vec").map(abs, [1])
         assert len(anna.futures("vec")) == 1
@@ -75,15 +77,16 @@ def test_reattached_futures_reflect_retries(
     cluster.end("t1", inline=pickle.dumps("first"))
     for number in range(2, 7):
         cluster.end(f"t{number}", pb.TASK_STATE_FAILED)
+
     client.retry("t2")
     client.retry("j1")
     futures = client.futures("vec")
     with FunctionRunner(cluster):
-        assert client.gather(futures, timeout=DEADLINE_S) == ["first", 1, 2, 3, 4, 5]
+        assert client.gather(futures, timeout=TIMEOUT_S) == ["first", 1, 2, 3, 4, 5]
 
 
 @pytest.mark.usefixtures("slots")
-def test_too_many_tasks_are_refused_and_chunks_help(cluster: ThreadedCluster, client: Client) -> None:
+def test_map_above_retention_limit_requires_chunks(cluster: ThreadedCluster, client: Client) -> None:
     client.admin.set_settings({"max_finished_tasks": 2})
     with Client(cluster.endpoints, max_in_flight=1) as submitter:
         caller = submitter.with_options(name="vec")
@@ -92,16 +95,17 @@ def test_too_many_tasks_are_refused_and_chunks_help(cluster: ThreadedCluster, cl
         with pytest.raises(TypeError, match="pickle"):
             caller.map(id, [1, threading.Lock()])
         assert not cluster.tasks
+
         caller.map(abs, range(3), chunksize=2)
     assert client.job("j1").max_running == 1
-    assert results(client) == [0, 1, 2]
+    assert gather_results(client) == [0, 1, 2]
 
 
 @pytest.mark.usefixtures("slots")
 def test_evicted_chunks_keep_their_positions(client: Client) -> None:
-    client.gather(client.with_options(name="vec").map(abs, range(5), chunksize=2), timeout=DEADLINE_S)
+    client.gather(client.with_options(name="vec").map(abs, range(5), chunksize=2), timeout=TIMEOUT_S)
     client.purge("t1", "t3")
-    assert results(client) == [errors.TaskNotFound, errors.TaskNotFound, 2, 3, errors.TaskNotFound]
+    assert gather_results(client) == [errors.TaskNotFound, errors.TaskNotFound, 2, 3, errors.TaskNotFound]
 
 
 @pytest.mark.usefixtures("slots")
@@ -109,11 +113,12 @@ def test_retry_reruns_only_chunks_with_failed_items(client: Client, tmp_path: Pa
     present, missing = tmp_path / "present", tmp_path / "missing"
     present.write_text("a")
     client.with_options(name="vec").map(Path.read_text, [missing, present, present], chunksize=2)
-    assert results(client) == [FileNotFoundError, "a", "a"]
+    assert gather_results(client) == [FileNotFoundError, "a", "a"]
+
     missing.write_text("b")
     present.write_text("c")
     client.retry("j1")
-    assert results(client) == ["b", "c", "a"]
+    assert gather_results(client) == ["b", "c", "a"]
 
 
 @pytest.mark.usefixtures("slots")
@@ -147,32 +152,35 @@ def test_executor_name_only_labels_tasks(cluster: ThreadedCluster, client: Clien
 
 
 @pytest.mark.usefixtures("slots")
-def test_the_input_has_few_blobs_and_a_shared_argument_once(
+def test_input_is_packed_into_few_deduplicated_blobs(
     cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(map_input, "PART_BYTES", 1)
     monkeypatch.setattr(map_input, "MAX_BLOBS", 4)
     texts = [str(number) * 20_000 for number in range(10)]
     client.with_options(name="vec").map(lambda a, b: (a[0], len(b)), texts, itertools.repeat(bytes(100_000)))
-    assert results(client) == [(text[0], 100_000) for text in texts]
+    assert gather_results(client) == [(text[0], 100_000) for text in texts]
+
     sizes = [len(data) for data in cluster.blobs.values() if any(text.encode() in data for text in texts)]
     assert 1 < len(sizes) <= 4
-    assert sum(sizes) < 310_000
+    assert sum(sizes) < 310_000  # the texts, plus the shared argument once
 
 
-def test_futures_wait_through_a_lost_connection_but_not_through_a_refusal(
+def test_futures_survive_disconnect_but_fail_on_auth_error(
     cluster: ThreadedCluster, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     cluster.fail_rpcs("Watch", Failure("unavailable"))
     [future] = client.with_options(name="vec").map(abs, [1])
-    wait_until(lambda: "job j1" in caplog.text, DEADLINE_S, "the warning")
+    wait_until(lambda: "job j1" in caplog.text, TIMEOUT_S, "the warning")
+
     cluster.end("t1", inline=pickle.dumps(1))
     cluster.reset_change_feeds()
     cluster.fail_rpcs("Watch", None)
-    assert future.result(DEADLINE_S) == 1
+    assert future.result(TIMEOUT_S) == 1
+
     cluster.fail_rpcs("Watch", Failure("unauthenticated", status=grpc.StatusCode.UNAUTHENTICATED))
     [future] = client.with_options(name="vec").map(abs, [1])
-    assert isinstance(future.exception(DEADLINE_S), errors.Unauthenticated)
+    assert isinstance(future.exception(TIMEOUT_S), errors.Unauthenticated)
 
 
 def test_interrupted_submission_cancels_the_job(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -185,16 +193,16 @@ def test_interrupted_submission_cancels_the_job(client: Client, monkeypatch: pyt
     monkeypatch.setattr(named_map, "_accepted", InterruptedWait())
     with pytest.raises(KeyboardInterrupt):
         named_map.submit()
-    assert client.wait_job("j1", timeout=DEADLINE_S).cancelled == 2
+    assert client.wait_job("j1", timeout=TIMEOUT_S).cancelled == 2
 
 
-def test_single_calls_can_be_cancelled_before_their_tasks_exist(
+def test_calls_can_be_cancelled_before_tasks_are_materialized(
     cluster: ThreadedCluster, client: Client
 ) -> None:
     client.admin.set_settings({"array_window": 2})
     futures = client.with_options(name="vec").map(abs, range(6))
     assert all(future.cancel() for future in futures[1:])
     cluster.end("t1", inline=pickle.dumps(0))
-    assert not concurrent.futures.wait(futures, DEADLINE_S).not_done
+    assert not concurrent.futures.wait(futures, TIMEOUT_S).not_done
     assert futures[0].result() == 0
-    assert client.wait_job("j1", timeout=DEADLINE_S).cancelled == 5
+    assert client.wait_job("j1", timeout=TIMEOUT_S).cancelled == 5

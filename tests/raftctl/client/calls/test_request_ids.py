@@ -11,41 +11,49 @@ from raftctl.client.calls.requests import is_generated_id, new_request_id, reque
 HOUR_MS = 3_600_000
 
 
-def test_ids_differ_and_are_new() -> None:
+def shift_timestamp(request_id: str, offset_ms: int) -> str:
+    timestamp, _, suffix = request_id.partition("-")
+    return f"{int(timestamp, 16) + offset_ms:012x}-{suffix}"
+
+
+def assert_recent(request_id: str) -> None:
+    age_ms = request_age_ms(request_id)
+    assert age_ms is not None
+    assert age_ms < HOUR_MS
+
+
+def test_new_ids_are_unique_and_recent() -> None:
     ids = [new_request_id() for _ in range(100)]
     assert len(set(ids)) == 100
     for request_id in ids:
-        age = request_age_ms(request_id)
-        assert age is not None
-        assert age < HOUR_MS
+        assert_recent(request_id)
 
 
-def test_a_clock_that_is_set_does_not_change_the_age(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wall_clock_jump_does_not_change_age(monkeypatch: pytest.MonkeyPatch) -> None:
     request_id = new_request_id()
-    for shown_ns in (0, time.time_ns() + 2 * HOUR_MS * 1_000_000):
-        monkeypatch.setattr(time, "time_ns", lambda shown_ns=shown_ns: shown_ns)
-        for one in (request_id, new_request_id()):
-            age = request_age_ms(one)
-            assert age is not None
-            assert age < HOUR_MS
+    for wall_ns in (0, time.time_ns() + 2 * HOUR_MS * 1_000_000):
+        monkeypatch.setattr(time, "time_ns", lambda wall_ns=wall_ns: wall_ns)
+        assert_recent(request_id)
+        assert_recent(new_request_id())
 
 
-def test_the_age_of_an_id_of_an_earlier_process_follows_the_clock() -> None:
-    made, _, random = new_request_id().partition("-")
-    earlier = f"{int(made, 16) - HOUR_MS:012x}-{random}"
+def test_id_from_earlier_process_ages_by_wall_clock() -> None:
+    earlier = shift_timestamp(new_request_id(), -HOUR_MS)
     for request_id in (earlier, f"{earlier}-17"):
         assert (request_age_ms(request_id) or 0) >= HOUR_MS
-    assert request_age_ms(f"{int(made, 16) + HOUR_MS:012x}-{random}") is None, "the clock was set back since"
 
 
-def test_other_ids_have_no_age() -> None:
+def test_id_with_future_timestamp_has_no_age() -> None:
+    assert request_age_ms(shift_timestamp(new_request_id(), HOUR_MS)) is None
+
+
+def test_custom_ids_have_no_age() -> None:
     for request_id in ("nightly", "202612180001-backup", "0191a2b3c4d5", "", "0191a2b3c4d5-xyz"):
         assert request_age_ms(request_id) is None
 
 
-def test_only_ids_of_this_process_are_new() -> None:
+def test_is_generated_id_matches_only_this_process() -> None:
     request_id = new_request_id()
     assert is_generated_id(request_id)
-    made, _, random = request_id.partition("-")
-    assert not is_generated_id(f"{int(made, 16) - HOUR_MS:012x}-{random}")
+    assert not is_generated_id(shift_timestamp(request_id, -HOUR_MS))
     assert not is_generated_id("nightly")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import multiprocessing
-from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 
 import pytest
@@ -19,12 +18,12 @@ from raftctl.client.calls.requests import (
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftctl.client.submission import Submission
 from raftd.errors import PayloadTooLarge
-from raftd.pb import scheduler_pb2 as pb
 
 ARRAY = Submission("noop", array=range(10_000))
 LARGE = "x" * 17_000
 
-TOO_MUCH = pytest.mark.parametrize(
+
+@pytest.mark.parametrize(
     ("submission", "count"),
     [
         (ARRAY, 3),
@@ -33,19 +32,14 @@ TOO_MUCH = pytest.mark.parametrize(
     ],
     ids=["array", "name", "require"],
 )
+def test_long_list_is_split_into_bounded_batches(submission: Submission, count: int) -> None:
+    batches = list(split_batches([submission] * count))
 
-
-def check_batches(batches: Sequence[Sequence[pb.Submission]], count: int) -> None:
     assert sum(map(len, batches)) == count
     for batch in batches:
-        assert sum(one.array.last_index + 1 for one in batch) <= 20_000
-        assert sum(one.ByteSize() for one in batch) <= MAX_BATCH_BYTES
-
-
-@TOO_MUCH
-def test_a_long_list_is_split_into_batches(submission: Submission, count: int) -> None:
-    found = [*split_batches([submission] * count)]
-    check_batches([[wire.encode_submission(one) for one in batch] for batch in found], count)
+        messages = [wire.encode_submission(item) for item in batch]
+        assert sum(message.array.last_index + 1 for message in messages) <= 20_000
+        assert sum(message.ByteSize() for message in messages) <= MAX_BATCH_BYTES
 
 
 def test_invalid_submissions_keep_their_position_in_a_batch() -> None:
@@ -54,31 +48,38 @@ def test_invalid_submissions_keep_their_position_in_a_batch() -> None:
         *[Submission("noop")] * 501,
         Submission("noop", cron="never"),
     ]
-    assert [one for batch in split_batches(submissions) for one in batch] == submissions
-    assert not [*split_batches([])]
+    assert [submission for batch in split_batches(submissions) for submission in batch] == submissions
+    assert not list(split_batches([]))
 
 
-def test_a_submission_that_fits_into_no_message_is_refused_alone() -> None:
-    """A node would close the connection, on which other submissions wait for answers."""
+def test_oversized_submission_is_rejected_individually() -> None:
+    """Sending it would make the node close the stream that other submissions share."""
     large = Submission("noop", stdin=bytes(MAX_SUBMISSION_BYTES))
     messages, invalid, _ = encode_submissions([Submission("noop"), large], RuntimeEnvPacker(None, ""))
-    assert [len(one.payload) for one in messages] == [0]
+    assert [len(message.payload) for message in messages] == [0]
     assert isinstance(invalid[1], PayloadTooLarge)
 
 
-def test_blobs_in_arguments_are_kept_until_the_task_has_ended() -> None:
+def test_blob_arguments_become_file_references() -> None:
     digest = "ab" * 32
     message = wire.encode_submission(Submission("render-tile", ("7", f"blob:{digest}", "blob:short")))
     assert dict(message.files) == {f"blob:{digest}": digest}
 
 
-def test_request_ids_differ_also_in_forks() -> None:
+def test_request_ids_are_unique_across_forks() -> None:
     ids = {new_request_id() for _ in range(100)}
     assert len(ids) == 100
+
     with ProcessPoolExecutor(2, multiprocessing.get_context("fork")) as pool:
-        others = {one.partition("-")[2] for one in pool.map(_new_request_id, range(20))}
-    assert len(others) == 20
-    assert others.isdisjoint({one.partition("-")[2] for one in ids | {new_request_id() for _ in range(100)}})
+        child_suffixes = {_suffix(request_id) for request_id in pool.map(_new_request_id, range(20))}
+    assert len(child_suffixes) == 20
+
+    ids.update(new_request_id() for _ in range(100))
+    assert child_suffixes.isdisjoint(map(_suffix, ids))
+
+
+def _suffix(request_id: str) -> str:
+    return request_id.partition("-")[2]
 
 
 def _new_request_id(_: int) -> str:

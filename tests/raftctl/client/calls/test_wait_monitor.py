@@ -9,7 +9,7 @@ from raftctl.client.calls import wait_monitor
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import wait_until
 
-DEADLINE_S = 20
+TIMEOUT_S = 20
 
 
 @pytest.fixture
@@ -20,7 +20,7 @@ def fast_polling(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> N
 
 def wait_for_polls(cluster: ThreadedCluster) -> None:
     target = cluster.rpc_count("Explain") + 6
-    wait_until(lambda: cluster.rpc_count("Explain") >= target, DEADLINE_S, "several polls")
+    wait_until(lambda: cluster.rpc_count("Explain") >= target, TIMEOUT_S, "several polls")
 
 
 @pytest.mark.usefixtures("fast_polling")
@@ -55,20 +55,22 @@ def test_busy_slots_are_reported_only_to_other_clients(
     with Client(cluster.endpoints) as client, Client(cluster.endpoints) as other:
         cluster.nodes["n1"].override_response("Explain", code="starting")
         slow, _ = client.map(abs, [1, 2])
-        wait_until(lambda: slow.task_id, DEADLINE_S, "the call is accepted")
+        wait_until(lambda: slow.task_id, TIMEOUT_S, "the call is accepted")
         cluster.start("t1")
-        wait_until(slow.running, DEADLINE_S, "the call runs")
+        wait_until(slow.running, TIMEOUT_S, "the call runs")
+
         cluster.nodes["n1"].override_response("Explain", code="resources")
         wait_for_polls(cluster)
         assert not caplog.messages
+
         other.with_options(delay=3600).call(abs, 3)
-        wait_until(lambda: "task explain t3" in caplog.text, DEADLINE_S, "the other client warns")
+        wait_until(lambda: "task explain t3" in caplog.text, TIMEOUT_S, "the other client warns")
 
 
-def test_fast_call_costs_no_explanation(cluster: ThreadedCluster) -> None:
+def test_fast_call_sends_no_explain_rpc(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client:
         future = client.call(abs, 1)
-        wait_until(lambda: future.task_id, DEADLINE_S, "the call is accepted")
+        wait_until(lambda: future.task_id, TIMEOUT_S, "the call is accepted")
         cluster.end("t1")
-        future.exception(DEADLINE_S)
+        future.exception(TIMEOUT_S)
     assert cluster.rpc_count("Explain") == 0

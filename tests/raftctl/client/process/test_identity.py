@@ -14,32 +14,33 @@ from raftd.tasks import runtime_env
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner
 
-DEADLINE_S = 20
+TIMEOUT_S = 20
 
 
-def test_every_submission_names_the_program(
+def test_every_submission_carries_submitter_id(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def submit() -> set[str]:
-        """Submit tasks in every way. Return the names of their programs."""
+        """Submit tasks through every API and return their submitter ids."""
         earlier = cluster.tasks.keys()
         client.submit(Submission("noop"))
         client.submit(Submission("sleep", ("1",), array=range(1, 3)))
         client.submit_many([Submission("noop"), Submission("shell", ("true",), env={"A": "1"})])
-        client.call(abs, -1).result(DEADLINE_S)
-        programs = [cluster.spec(task_id).submitter_id for task_id in cluster.tasks.keys() - earlier]
-        assert len(programs) == 6
-        return set(programs)
+        client.call(abs, -1).result(TIMEOUT_S)
+        submitter_ids = [cluster.spec(task_id).submitter_id for task_id in cluster.tasks.keys() - earlier]
+        assert len(submitter_ids) == 6
+        return set(submitter_ids)
 
     with FunctionRunner(cluster), Client(cluster.endpoints) as client:
         assert submit() == {current_submitter_id()}
-    # In a slot, functions belong to the program that has submitted the function which calls them.
+
+    # Nested calls inherit the submitter id of the enclosing call.
     monkeypatch.setattr(runtime_env._program, "name", "program.7")
     with FunctionRunner(cluster), Client(cluster.endpoints) as client:
         assert submit() == {"program.7"}
 
 
-FORK = """
+FORK_SCRIPT = """
 import os
 from raftctl.client.process.identity import current_submitter_id
 before = current_submitter_id()
@@ -49,12 +50,15 @@ print(os.getpid(), current_submitter_id(), current_submitter_id() == before, flu
 """
 
 
-def test_a_fork_is_another_program() -> None:
-    shown = subprocess.run([sys.executable, "-c", FORK], stdout=subprocess.PIPE, text=True, check=True).stdout
-    names = set()
-    for line, is_same in zip(shown.splitlines(), ("False", "True"), strict=True):
-        pid, name, *same = line.split()
-        assert same == [is_same]
-        assert name.endswith(f".{pid}"), "the nodes of a local cluster notice when the program has ended"
-        names.add(name.partition(".")[0])
-    assert len(names) == 2
+def test_forked_child_gets_new_submitter_id() -> None:
+    output = subprocess.check_output([sys.executable, "-c", FORK_SCRIPT], text=True)
+    child_line, parent_line = output.splitlines()
+    child_pid, child_id, child_id_unchanged = child_line.split()
+    parent_pid, parent_id, parent_id_unchanged = parent_line.split()
+
+    assert child_id_unchanged == "False"
+    assert parent_id_unchanged == "True"
+    assert child_id.partition(".")[0] != parent_id.partition(".")[0]
+    # Local nodes use the pid to detect that the submitter has exited.
+    assert child_id.endswith(f".{child_pid}")
+    assert parent_id.endswith(f".{parent_pid}")
