@@ -16,18 +16,19 @@ from raftctl.client.program.process_limits import process_limits
 
 @pytest.fixture(autouse=True)
 def restored_umask() -> Iterator[None]:
-    """Restore the umask after the test."""
     umask = os.umask(0o022)
     yield
     os.umask(umask)
 
 
-def test_changes_are_noticed() -> None:
+def test_umask_and_rlimit_changes_are_detected() -> None:
     first = process_limits()
     assert first.umask == 0o022
     assert process_limits() == first
+
     os.umask(0o027)
     assert process_limits().umask == 0o027
+
     soft, hard = resource.getrlimit(resource.RLIMIT_CORE)
     resource.setrlimit(resource.RLIMIT_CORE, (0, hard))
     try:
@@ -36,32 +37,37 @@ def test_changes_are_noticed() -> None:
         resource.setrlimit(resource.RLIMIT_CORE, (soft, hard))
 
 
-def test_the_umask_is_found_without_the_files_of_linux(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_umask_is_read_without_procfs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_STATUS", "/nowhere")
     monkeypatch.setattr(module, "_status_fds", {})
     os.umask(0o026)
     assert process_limits().umask == 0o026
 
 
-def test_the_umask_is_never_set_and_is_found_in_a_fork_and_after_files_were_closed() -> None:
+def test_umask_is_read_after_fork_and_closed_descriptors() -> None:
     program = """
 import os
 from raftctl.client.program.process_limits import process_limits
-set_umask, os.umask = os.umask, None  # other threads would create files with the wrong one
+
+set_umask = os.umask
+os.umask = None  # reading the umask by setting it would race with other threads
+
 def show(umask):
     set_umask(umask)
     print(oct(process_limits().umask), flush=True)
+
 show(0o021)
 if not os.fork():
     show(0o023)
     os._exit(0)
 os.wait()
+
 os.closerange(3, 100)
 show(0o024)
 os.closerange(3, 100)
-other = os.open(os.devnull, os.O_RDONLY)
+other = os.open(os.devnull, os.O_RDONLY)  # reuses the cached descriptor's number
 show(0o025)
 os.close(other)
 """
-    shown = subprocess.check_output([sys.executable, "-c", program], text=True)
-    assert shown.split() == ["0o21", "0o23", "0o24", "0o25"]
+    output = subprocess.check_output([sys.executable, "-c", program], text=True)
+    assert output.split() == ["0o21", "0o23", "0o24", "0o25"]

@@ -30,7 +30,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner
 from tests.raftd.tasks.runtime_env import decode_runtime_env
 
-DEADLINE_S = 20
+TIMEOUT_S = 20
 
 
 def attach_env(
@@ -53,111 +53,121 @@ def capture_env(kind: str = "shell", **fields: Any) -> RuntimeEnv | None:
     return decode_runtime_env(message.env[RUNTIME_ENV_VARIABLE], blob)
 
 
-def test_only_harmless_variables_are_sent_and_those_that_the_user_names(
+def test_only_allowlisted_and_requested_variables_are_sent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for name in list(os.environ):
         monkeypatch.delenv(name)
     assert capture_env() is None, "there is nothing to send"
+
     for name in ("PATH", "LC_TIME", "OMP_NUM_THREADS", "AWS_KEY", "AWS_ID", "SECRET", "RAFTCTL_TOKEN"):
         monkeypatch.setenv(name, "value")
-    found = capture_env()
-    assert found is not None
-    assert found.with_node_env
-    assert found.env.keys() == {b"LC_TIME", b"OMP_NUM_THREADS"}
-    found = capture_env(inherit_env=["AWS_*", "SECRET"], env={"SECRET": "other", "NEW": ""})
-    assert found is not None
-    assert found.env == {
+    runtime_env = capture_env()
+    assert runtime_env is not None
+    assert runtime_env.with_node_env
+    assert runtime_env.env.keys() == {b"LC_TIME", b"OMP_NUM_THREADS"}
+
+    runtime_env = capture_env(inherit_env=["AWS_*", "SECRET"], env={"SECRET": "other", "NEW": ""})
+    assert runtime_env is not None
+    assert runtime_env.env == {
         **dict.fromkeys((b"LC_TIME", b"OMP_NUM_THREADS", b"AWS_KEY", b"AWS_ID"), b"value"),
         b"SECRET": b"other",
         b"NEW": b"",
     }
+
     for name in ("SECRETS", "RAFTCTL_TOKEN"):
         with pytest.raises(InvalidRequest, match=f"no environment variable matches {name}"):
             capture_env(inherit_env=[name])
 
 
-def test_on_a_local_cluster_tasks_need_the_directory_of_their_submitter(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    state, options = tmp_path / "state", runtime_env_module._extract_options(Submission("shell", ("pwd",)))
+def test_local_tasks_require_submitter_cwd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    options = runtime_env_module._extract_options(Submission("shell", ("pwd",)))
+    state = tmp_path / "state"
     state.mkdir()
-    # A task may submit others from its private directory, which the node deletes when that task has ended.
+
+    # A task's private directory is not required, because it is deleted when that task finishes.
     for directory, is_required in ((tmp_path / "project", True), (state / "n1/work/slot-1", False)):
         directory.mkdir(parents=True)
         monkeypatch.chdir(directory)
         packer = RuntimeEnvPacker(state, "c", options)
-        stored = packer.pack()
-        found = decode_runtime_env(stored.env[RUNTIME_ENV_VARIABLE], stored.blobs[stored.files[RUNTIME_ENV]])
-        assert found.is_local
-        assert (found.cwd, found.cwd_inode) == (str(directory), directory.stat().st_ino)
-        assert found.cwd_required is is_required
+        packed = packer.pack()
+        runtime_env = decode_runtime_env(
+            packed.env[RUNTIME_ENV_VARIABLE], packed.blobs[packed.files[RUNTIME_ENV]]
+        )
+        assert runtime_env.is_local
+        assert (runtime_env.cwd, runtime_env.cwd_inode) == (str(directory), directory.stat().st_ino)
+        assert runtime_env.cwd_required is is_required
+
         directory.rmdir()
-        with pytest.raises(InvalidRequest, match=f"the current directory {directory} was deleted") as raised:
+        with pytest.raises(
+            InvalidRequest, match=f"the current directory {directory} was deleted"
+        ) as exc_info:
             packer.pack()
-        assert raised.value.parameter == "cwd"
-    assert RuntimeEnvPacker(None, "").pack().env, "other machines have other directories anyway"
+        assert exc_info.value.parameter == "cwd"
+
+    assert RuntimeEnvPacker(None, "").pack().env, "remote clusters do not need the directory"
 
 
 @pytest.mark.parametrize("is_local", [True, False])
-def test_tasks_of_other_kinds_get_only_the_variables_that_the_user_sets(
-    tmp_path: Path, is_local: bool
-) -> None:
+def test_other_task_kinds_get_only_explicit_variables(tmp_path: Path, is_local: bool) -> None:
     packer = RuntimeEnvPacker(tmp_path if is_local else None, "c")
     message = pb.Submission()
-    for kind in ("noop", "own"):
+    for kind in ("noop", "custom"):
         assert not attach_env(packer, message, Submission(kind))
         assert [field.name for field, _ in message.ListFields()] == ["submitter_id"]
-    blobs = attach_env(packer, message, Submission("own", env={"SECRET": "tiger"}))
-    assert message.env["SECRET"] == "", "the record of the task contains only the name"
-    found = decode_runtime_env(message.env[RUNTIME_ENV_VARIABLE], blobs[message.files[RUNTIME_ENV]])
-    assert found == RuntimeEnv(env={b"SECRET": b"tiger"}, with_node_env=True, version=__version__)
+
+    blobs = attach_env(packer, message, Submission("custom", env={"SECRET": "tiger"}))
+    assert message.env["SECRET"] == "", "the task record contains only the name"
+    runtime_env = decode_runtime_env(message.env[RUNTIME_ENV_VARIABLE], blobs[message.files[RUNTIME_ENV]])
+    assert runtime_env == RuntimeEnv(env={b"SECRET": b"tiger"}, with_node_env=True, version=__version__)
+
     for option in ({"cwd": "/"}, {"inherit_env": ("HOME",)}):
-        with pytest.raises(InvalidRequest, match="own tasks do not inherit"):
-            attach_env(packer, message, Submission("own", **option))
+        with pytest.raises(InvalidRequest, match="custom tasks do not inherit"):
+            attach_env(packer, message, Submission("custom", **option))
 
 
 @pytest.mark.parametrize(
     "env", [{"A": ["tiger"]}, {1: "A"}, {"": "x"}, {"A=B": "x"}, {"A": "tiger\0"}, {"\udc80": "x"}]
 )
-def test_impossible_variables_are_refused_without_showing_their_value(env: dict[Any, Any]) -> None:
-    with pytest.raises((InvalidRequest, TypeError), match="env") as raised:
+def test_invalid_variable_is_rejected_without_leaking_value(env: dict[Any, Any]) -> None:
+    with pytest.raises((InvalidRequest, TypeError), match="env") as exc_info:
         capture_env(env=env)
-    assert "tiger" not in str(raised.value)
+    assert "tiger" not in str(exc_info.value)
 
 
-def test_a_directory_is_sent_if_the_user_names_it_or_if_it_is_on_a_network_file_system(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    found = capture_env(cwd=str(tmp_path))
-    assert found is not None
-    assert (found.cwd, found.cwd_inode, found.cwd_required) == (str(tmp_path), 0, True)
+def test_explicit_cwd_is_sent_and_validated(tmp_path: Path) -> None:
+    runtime_env = capture_env(cwd=str(tmp_path))
+    assert runtime_env is not None
+    assert (runtime_env.cwd, runtime_env.cwd_inode, runtime_env.cwd_required) == (str(tmp_path), 0, True)
     with pytest.raises(InvalidRequest, match="nowhere"):
         capture_env(cwd=str(tmp_path / "nowhere"))
     with pytest.raises(InvalidRequest, match=r"runs in a private directory, not in /"):
         capture_env(cwd="/", files={"data": "0" * 64})
-    status = tmp_path.stat()
-    own = file_system_type(Path("/proc/self/mountinfo").read_text().splitlines(), status.st_dev)
+
+
+def test_implicit_cwd_is_sent_only_on_network_file_system(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stat = tmp_path.stat()
+    fs_type = file_system_type(Path("/proc/self/mountinfo").read_text().splitlines(), stat.st_dev)
     monkeypatch.chdir(tmp_path)
-    for shared, directory in (((), ""), ((own,), str(tmp_path))):
-        monkeypatch.setattr("raftctl.base.mounts._NETWORK_FILE_SYSTEMS", shared)
-        monkeypatch.setenv("TZ", "UTC")
-        found = capture_env()
-        assert found is not None
-        assert (found.cwd, found.cwd_inode, found.cwd_required) == (
-            directory,
-            status.st_ino if directory else 0,
-            False,
-        )
+    monkeypatch.setenv("TZ", "UTC")  # keeps the runtime environment non-empty
+
+    for network_types, cwd, inode in [((), "", 0), ((fs_type,), str(tmp_path), stat.st_ino)]:
+        monkeypatch.setattr("raftctl.base.mounts._NETWORK_FILE_SYSTEMS", network_types)
+        runtime_env = capture_env()
+        assert runtime_env is not None
+        assert (runtime_env.cwd, runtime_env.cwd_inode, runtime_env.cwd_required) == (cwd, inode, False)
+
+
+def test_file_system_type_parses_mountinfo() -> None:
     mounts = (
         "22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw",
         "95 22 0:52 /u /shared rw shared:9 master:1 - nfs4 nas:/home rw,vers=4.2",
     )
-    assert [file_system_type(mounts, os.makedev(*one)) for one in ((8, 1), (0, 52), (0, 1))] == [
-        "ext4",
-        "nfs4",
-        "",
-    ]
+    assert file_system_type(mounts, os.makedev(8, 1)) == "ext4"
+    assert file_system_type(mounts, os.makedev(0, 52)) == "nfs4"
+    assert file_system_type(mounts, os.makedev(0, 1)) == ""
 
 
 @pytest.fixture
@@ -169,7 +179,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
         path = tmp_path / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(f"# {name}")
-    # Use a new object, because the old one remembers the modules that earlier tests have sent.
+    # The global tracker has cached the modules of earlier tests.
     monkeypatch.setattr("raftctl.client.program.runtime_env.MODULE_TRACKER", ModuleTracker())
     monkeypatch.setattr(sys, "path", [str(tmp_path), *(path for path in sys.path if "site-packages" in path)])
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
@@ -179,75 +189,78 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
             del sys.modules[name]
 
 
-def contents(program: ModuleTracker) -> dict[str, str]:
+def shipped_files(tracker: ModuleTracker) -> dict[str, str]:
     """Return the shipped files, ignoring unrelated modules that other tests imported."""
-    program.refresh()
-    files = msgpack.decode(program.modules()[1], type=dict[bytes, bytes])
-    ours = {
-        os.fsencode(Path(place).name)
+    tracker.refresh()
+    files = msgpack.decode(tracker.modules()[1], type=dict[bytes, bytes])
+    unrelated = {
+        os.fsencode(Path(path).name)
         for name, module in list(sys.modules.items())
-        for place in own_places(module)
-        if "." not in name and not Path(place).is_relative_to(sys.path[0])
+        for path in own_places(module)
+        if "." not in name and not Path(path).is_relative_to(sys.path[0])
     }
     return {
-        os.fsdecode(name): data.decode() for name, data in files.items() if name.split(b"/")[0] not in ours
+        os.fsdecode(name): data.decode()
+        for name, data in files.items()
+        if name.split(b"/")[0] not in unrelated
     }
 
 
-def test_a_module_that_is_edited_before_its_import_is_sent_again(directory: Path) -> None:
-    program = ModuleTracker()
-    contents(program)
+def test_module_edited_before_import_is_resent(directory: Path) -> None:
+    tracker = ModuleTracker()
+    shipped_files(tracker)
     (directory / "helper.py").write_text("# changed")
     importlib.import_module("helper")
-    assert contents(program)["helper.py"] == "# changed"
-    assert program.reloads == 1
+    assert shipped_files(tracker)["helper.py"] == "# changed"
+    assert tracker.reloads == 1
+
     importlib.reload(sys.modules["helper"])
-    program.refresh()
-    assert program.reloads == 1, "the interpreters stay if the code is the same"
+    tracker.refresh()
+    assert tracker.reloads == 1, "unchanged code must not restart interpreters"
 
 
-def test_all_modules_are_sent_as_they_were_at_first(directory: Path) -> None:
-    program = ModuleTracker()
+def test_modules_are_snapshotted_until_reloaded(directory: Path) -> None:
+    tracker = ModuleTracker()
     names = {"helper.py", "later.py", "pack/__init__.py", "pack/data/a b.txt"}
-    assert contents(program) == {name: f"# {name}" for name in names}
+    assert shipped_files(tracker) == {name: f"# {name}" for name in names}
 
     importlib.import_module("helper")
     importlib.import_module("space.inner")
     (directory / "helper.py").write_text("# changed")
     (directory / "later.py").unlink()
     names.add("space/inner.py")
-    assert contents(program) == {name: f"# {name}" for name in names}
+    assert shipped_files(tracker) == {name: f"# {name}" for name in names}
 
-    version = program.refresh()
-    assert program.refresh() == version
+    version = tracker.refresh()
+    assert tracker.refresh() == version
     importlib.reload(sys.modules["helper"])
-    assert program.refresh() > version
-    assert contents(program)["helper.py"] == "# changed"
+    assert tracker.refresh() > version
+    assert shipped_files(tracker)["helper.py"] == "# changed"
 
 
-def test_a_program_can_come_from_the_standard_input(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_main_program_can_come_from_stdin(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     main = ModuleType("__main__")
     main.__file__ = "<stdin>"
     monkeypatch.setitem(sys.modules, "__main__", main)
-    assert "helper.py" in contents(ModuleTracker())
+    assert "helper.py" in shipped_files(ModuleTracker())
 
 
-def test_modules_that_are_too_large_are_refused(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_modules_are_rejected(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(program_module, "MAX_MODULES_BYTES", 10)
     packer = RuntimeEnvPacker(None, "")
     for _ in range(2):
-        with pytest.raises(InvalidRequest, match="local modules") as raised:
+        with pytest.raises(InvalidRequest, match="local modules") as exc_info:
             packer.pack()
-        assert raised.value.parameter == "project"
+        assert exc_info.value.parameter == "project"
     assert RUNTIME_ENV in packer.with_options(send_modules=False).pack().files
 
 
-def test_calls_share_the_blobs_with_their_runtime_env(
+def test_calls_share_runtime_env_blobs(
     cluster: ThreadedCluster, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TZ", "UTC")
     with FunctionRunner(cluster), Client(cluster.endpoints) as client:
-        client.gather(client.map(abs, range(20)), timeout=DEADLINE_S)
+        client.gather(client.map(abs, range(20)), timeout=TIMEOUT_S)
         [files] = {frozenset(task.files.items()) for task in cluster.tasks.values()}
         assert {digest for _, digest in files} == cluster.blobs.keys()
         assert len(files) == 2
@@ -255,11 +268,11 @@ def test_calls_share_the_blobs_with_their_runtime_env(
 
         monkeypatch.setenv("TZ", "CET")
         future = client.with_options(files={PROJECT: cluster.put_blob(b"a project")}).call(abs, 1)
-        assert future.result(DEADLINE_S) == 1
+        assert future.result(TIMEOUT_S) == 1
         task = cluster.tasks[future.task_id or ""]
-        assert task.files.keys() == {RUNTIME_ENV, PROJECT}, "the functions import the modules of the project"
-        found = cluster.runtime_env(task.task_id)
-        assert (found.env[b"TZ"], found.modules) == (b"CET", "")
+        assert task.files.keys() == {RUNTIME_ENV, PROJECT}, "the project replaces the local modules"
+        runtime_env = cluster.runtime_env(task.task_id)
+        assert (runtime_env.env[b"TZ"], runtime_env.modules) == (b"CET", "")
 
 
 def test_submissions_with_equal_runtime_env_share_one_blob(
@@ -267,16 +280,18 @@ def test_submissions_with_equal_runtime_env_share_one_blob(
 ) -> None:
     """The environment is encrypted with a new key only if it has changed."""
     monkeypatch.setenv("TZ", "UTC")
-    program = Submission("shell", ("true",), env={"SECRET": "tiger"})
+    submission = Submission("shell", ("true",), env={"SECRET": "tiger"})
     with Client(cluster.endpoints) as client:
-        client.submit_many([program, Submission("noop"), program])
-        client.submit(program)
+        client.submit_many([submission, Submission("noop"), submission])
+        client.submit(submission)
         client.submit(Submission("noop", env={"B": "lion"}))
         assert len(cluster.blobs) == 2
+
         monkeypatch.setenv("TZ", "CET")
-        client.submit(program)
+        client.submit(submission)
         monkeypatch.setenv("TZ", "UTC")
-        client.submit(program)
+        client.submit(submission)
+
     assert len(cluster.blobs) == 3
     assert [cluster.runtime_env(f"t{n}").env[b"TZ"] for n in (1, 3, 4, 6, 7)] == [
         b"UTC", b"UTC", b"UTC", b"CET", b"UTC",
@@ -286,13 +301,14 @@ def test_submissions_with_equal_runtime_env_share_one_blob(
         assert not {b"tiger", b"lion"} & {blob[i : i + 5] for i in range(len(blob))}
 
 
-def test_tasks_that_are_submitted_together_share_one_blob_for_all_their_variables(
+def test_batch_shares_one_blob_for_different_variables(
     cluster: ThreadedCluster,
 ) -> None:
     submissions = [Submission("shell", ("true",), env={"SEED": str(seed)}) for seed in (1, 2, 3, 2)]
     submissions += [Submission("noop", cwd="/"), Submission("shell", ("true",)), Submission("noop")]
     with Client(cluster.endpoints) as client:
         replies = client.submit_many(submissions)
+
     assert [type(reply) for reply in replies] == [Accepted] * 4 + [InvalidRequest] + [Accepted] * 2
     assert len(cluster.blobs) == 1
     seeds = [cluster.runtime_env(f"t{number}").env.get(b"SEED") for number in range(1, 6)]
@@ -311,7 +327,7 @@ def test_tasks_that_are_submitted_together_share_one_blob_for_all_their_variable
         (".", "gone", "v1"),
     ],
 )
-def test_an_explicit_cwd_follows_a_moved_symlink(
+def test_explicit_cwd_follows_retargeted_symlink(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cwd: str, pwd: str, expected: str
 ) -> None:
     for release in ("v1", "v2"):
@@ -320,8 +336,10 @@ def test_an_explicit_cwd_follows_a_moved_symlink(
     link.symlink_to("v1")
     monkeypatch.chdir(link)
     monkeypatch.setenv("PWD", str(tmp_path / pwd))
+
     options = runtime_env_module._extract_options(Submission("shell", cwd=cwd.format(tmp_path)))
     spec = RuntimeEnvPacker(tmp_path / "state", "c", options).capture()
+
     link.unlink()
     link.symlink_to("v2")
     assert Path(spec.directory() or "").resolve().name == expected

@@ -12,7 +12,7 @@ from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 
 
-async def test_a_single_node_that_is_down_is_an_error(cluster: ThreadedCluster) -> None:
+async def test_read_fails_when_only_node_is_down(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         reads = get_connection(client).follower
         assert await reads.newest_jobs(1) == ()

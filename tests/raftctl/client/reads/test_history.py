@@ -18,7 +18,7 @@ pytestmark = pytest.mark.cluster(2)
 
 
 @pytest.fixture
-def used_cluster(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> ThreadedCluster:
+def populated_cluster(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> ThreadedCluster:
     """Return a cluster with three attempts, whose task ids are far enough apart to need several messages."""
     monkeypatch.setattr(attempt_list, "ATTEMPTS_PER_MESSAGE", 1)
     cluster.start_worker("w1")
@@ -32,25 +32,27 @@ def used_cluster(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> T
     return cluster
 
 
-async def test_the_history_is_read_from_a_follower(used_cluster: ThreadedCluster) -> None:
-    async with make_client(used_cluster) as client:
-        found = await diagnostics.attempt_history(client)
-        lost, again, single = (found.row(number) for number in range(len(found)))
-        first, running = (await client.task("t1")).attempts[0], AttemptOutcome.RUNNING
-        times = lost.started_at_ms, first.finished_at_ms
+async def test_history_is_read_from_follower(populated_cluster: ThreadedCluster) -> None:
+    async with make_client(populated_cluster) as client:
+        history = await diagnostics.attempt_history(client)
+        lost, rerun, standalone = (history.row(number) for number in range(len(history)))
+        first_attempt = (await client.task("t1")).attempts[0]
+        times = lost.started_at_ms, first_attempt.finished_at_ms
+        running = AttemptOutcome.RUNNING
+
         assert lost == AttemptRow("t1", 1, "w1", 0, *times, AttemptOutcome.LOST, "j1", 7, "train")
-        assert again == AttemptRow("t1", 2, "n2", 0, again.started_at_ms, None, running, "j1", 7, "train")
-        assert single == AttemptRow(
-            "t1025", 1, "n2", 1, single.started_at_ms, None, running, None, None, "noop"
+        assert rerun == AttemptRow("t1", 2, "n2", 0, rerun.started_at_ms, None, running, "j1", 7, "train")
+        assert standalone == AttemptRow(
+            "t1025", 1, "n2", 1, standalone.started_at_ms, None, running, None, None, "noop"
         )
-        assert found.next_index == used_cluster.index + 1
-    assert used_cluster.nodes["n1"].calls["ListAttempts"] == 0, "n1 is the leader"
+        assert history.next_index == populated_cluster.index + 1
+    assert populated_cluster.nodes["n1"].calls["ListAttempts"] == 0, "n1 is the leader"
 
 
-async def test_another_node_sends_the_history_if_one_does_not_answer(used_cluster: ThreadedCluster) -> None:
-    used_cluster.stop("n2")
-    async with make_client(used_cluster) as client:
+async def test_history_read_fails_over(populated_cluster: ThreadedCluster) -> None:
+    populated_cluster.stop("n2")
+    async with make_client(populated_cluster) as client:
         assert len(await diagnostics.attempt_history(client)) == 3
-        used_cluster.stop("n1")
+        populated_cluster.stop("n1")
         with pytest.raises(errors.NodeUnreachable):
             await diagnostics.attempt_history(client, timeout=0.1)

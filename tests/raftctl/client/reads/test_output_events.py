@@ -12,19 +12,20 @@ UNREACHABLE = PeerUnreachable("n1 is down")
 FINAL: dict[str, Any] = {"outcome": AttemptOutcome.SUCCEEDED, "complete": True, "task_finished": True}
 
 
-def finished_reader() -> TaskReader:
+def make_finished_reader() -> TaskReader:
     return TaskReader(LogCursor("t1", 1), TIMEOUT_S, is_finished=True)
 
 
 def poll(reader: TaskReader, now_s: float = 0.0, node: str = "n1", **status: Any) -> list[type]:
+    """Feed the reader one update and return the types of the events that it emits."""
     if status.get("outcome") not in (None, AttemptOutcome.LOST):
         status |= {"stdout_bytes": 0, "stderr_bytes": 0}
     update = LogUpdate(reader.begin_poll(), node=node, **status)
     return [*map(type, reader.on_update(update, now_s)), *map(type, reader.end_poll(update.error, now_s))]
 
 
-def test_lagging_member_does_not_end_the_output() -> None:
-    reader = finished_reader()
+def test_lagging_member_does_not_truncate_output() -> None:
+    reader = make_finished_reader()
     assert poll(reader) == []
     assert poll(reader, outcome=AttemptOutcome.FAILED, complete=True) == []
     assert poll(reader, outcome=AttemptOutcome.FAILED, complete=True, next_attempt=2) == []
@@ -32,7 +33,7 @@ def test_lagging_member_does_not_end_the_output() -> None:
 
 
 def test_timeout_counts_from_the_first_failure() -> None:
-    reader = finished_reader()
+    reader = make_finished_reader()
     assert poll(reader, 1000.0, error=UNREACHABLE) == []
     assert poll(reader, 1000.0 + TIMEOUT_S, error=UNREACHABLE) == [Missing, Done]
 
@@ -45,23 +46,23 @@ def test_lost_attempt_is_reported_once_and_not_awaited() -> None:
 
 
 def test_unreachable_attempt_delays_its_rerun_only_briefly() -> None:
-    reader = finished_reader()
+    reader = make_finished_reader()
     assert poll(reader, error=UNREACHABLE, next_attempt=2) == []
     assert poll(reader, SUPERSEDED_TIMEOUT_S, error=UNREACHABLE, next_attempt=2) == [Missing]
     assert reader.cursor == LogCursor("t1", 2)
 
 
-def test_withdrawn_attempt_is_not_a_rerun() -> None:
-    reader = finished_reader()
+def test_retracted_attempt_is_not_a_rerun() -> None:
+    reader = make_finished_reader()
     assert poll(reader, outcome=AttemptOutcome.RETRACTED, complete=True, next_attempt=2) == []
     assert poll(reader, **FINAL) == [Done]
 
 
-def test_task_that_never_ran_misses_nothing() -> None:
-    assert poll(finished_reader(), node="", error=OutputLost("no attempt"), task_finished=True) == [Done]
+def test_unstarted_task_has_no_missing_output() -> None:
+    assert poll(make_finished_reader(), node="", error=OutputLost("no attempt"), task_finished=True) == [Done]
 
 
 def test_later_retry_is_not_followed() -> None:
-    reader = finished_reader()
+    reader = make_finished_reader()
     reader.last_attempt = 1
     assert poll(reader, outcome=AttemptOutcome.FAILED, complete=True, next_attempt=2) == [Done]

@@ -43,11 +43,12 @@ def _fast_polls(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @asynccontextmanager
-async def following(
+async def start_follower(
     cluster: ThreadedCluster, timeout_s: float = 600.0
 ) -> AsyncIterator[tuple[OutputFollower, Sink]]:
     async with make_client(cluster) as client:
-        follower = OutputFollower(get_connection(client).router, sink := Sink(), timeout_s)
+        sink = Sink()
+        follower = OutputFollower(get_connection(client).router, sink, timeout_s)
         async with background_task(follower.run()):
             yield follower, sink
 
@@ -61,7 +62,7 @@ def run_tasks(cluster: ThreadedCluster, count: int) -> list[str]:
 
 
 async def test_finished_tasks_share_one_rpc(cluster: ThreadedCluster) -> None:
-    async with following(cluster) as (follower, sink):
+    async with start_follower(cluster) as (follower, sink):
         for task_id in run_tasks(cluster, 5):
             follower.finish(task_id)
         await follower.join()
@@ -73,7 +74,8 @@ async def test_blocked_sink_bounds_reads_and_discard_takes_effect(
 ) -> None:
     monkeypatch.setattr(output_follower, "MAX_LOG_CURSORS", 1)
     task_ids = run_tasks(cluster, 2 * output_follower.READERS_PER_QUEUE)
-    async with following(cluster) as (follower, sink):
+
+    async with start_follower(cluster) as (follower, sink):
         sink.is_open.clear()
         for task_id in task_ids:
             follower.finish(task_id)
@@ -82,6 +84,7 @@ async def test_blocked_sink_bounds_reads_and_discard_takes_effect(
             30,
             "all readers are blocked",
         )
+
         for task_id in task_ids:
             follower.discard(task_id)
         sink.is_open.set()
@@ -96,9 +99,10 @@ async def test_reads_resume_on_another_member_when_one_freezes(cluster: Threaded
     cluster.submit()
     cluster.start("t1", on="n2")
     cluster.write("t1", b"one\n")
-    async with following(cluster) as (follower, sink):
+    async with start_follower(cluster) as (follower, sink):
         follower.follow("t1")
         await eventually(lambda: sink.data, 30, "the first line arrives")
+
         cluster.pause(cluster.leader)
         cluster.write("t1", b"two\n")
         await eventually(lambda: b"two" in sink.data, 30, "the second line arrives")
@@ -113,7 +117,8 @@ async def test_dead_node_does_not_block_other_tasks(cluster: ThreadedCluster) ->
     cluster.write("t2", b"x")
     cluster.end("t2")
     cluster.stop("n3")
-    async with following(cluster) as (follower, sink):
+
+    async with start_follower(cluster) as (follower, sink):
         follower.fetch("t1", 1)
         follower.finish("t2")
         await eventually(lambda: Done("t2") in sink.events, 30, "t2 is done")
@@ -123,7 +128,7 @@ async def test_dead_node_does_not_block_other_tasks(cluster: ThreadedCluster) ->
 async def test_outage_gives_up_only_on_finished_tasks(cluster: ThreadedCluster) -> None:
     run_tasks(cluster, 2)
     cluster.fail_rpcs("Logs", Failure("unavailable"))
-    async with following(cluster, timeout_s=0.0) as (follower, sink):
+    async with start_follower(cluster, timeout_s=0.0) as (follower, sink):
         follower.finish("t1")
         follower.follow("t2")
         await eventually(lambda: sink.events and cluster.rpc_count("Logs") > 2, 30, "both reads fail")
@@ -133,7 +138,7 @@ async def test_outage_gives_up_only_on_finished_tasks(cluster: ThreadedCluster) 
 
 
 async def test_evicted_task_is_not_retried(cluster: ThreadedCluster) -> None:
-    async with following(cluster) as (follower, sink):
+    async with start_follower(cluster) as (follower, sink):
         follower.finish("t9")
         await follower.join()
     assert sink.types("t9") == [Missing, Done]

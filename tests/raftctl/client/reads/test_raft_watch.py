@@ -22,16 +22,16 @@ from tests.support.waiting import eventually
 
 
 @pytest.mark.parametrize(
-    ("shown_ms", "shift_ms"),
+    ("node_ms", "correction_ms"),
     [(105, 0), (100, 0), (110, 0), (90, 10), (5_110, -5_000)],
-    ids=["between", "with the question", "with the answer", "slow clock", "fast clock"],
+    ids=["within round trip", "at request", "at response", "slow clock", "fast clock"],
 )
-def test_a_clock_is_moved_only_if_it_differs(shown_ms: float, shift_ms: float) -> None:
-    assert clock_correction_ms(100, shown_ms, 110) == shift_ms
+def test_clock_is_corrected_only_outside_round_trip(node_ms: float, correction_ms: float) -> None:
+    assert clock_correction_ms(100, node_ms, 110) == correction_ms
 
 
 @pytest.mark.cluster(3)
-async def test_the_events_of_all_nodes_are_sorted_by_time(cluster: ThreadedCluster) -> None:
+async def test_events_are_merged_in_time_order(cluster: ThreadedCluster) -> None:
     """The clock of n2 is an hour ahead. n3 is down."""
     now_us = time.time_ns() // 1000
     ahead_us = now_us + 3_600_000_000
@@ -41,6 +41,7 @@ async def test_the_events_of_all_nodes_are_sorted_by_time(cluster: ThreadedClust
     cluster.nodes["n1"].override_response("WatchRaft", events=[first, third])
     cluster.nodes["n2"].override_response("WatchRaft", events=[second], now_us=ahead_us, since_us=ahead_us)
     cluster.stop("n3")
+
     async with make_client(cluster) as client:
         async with aclosing(diagnostics.watch_raft(client, follow=False)) as updates:
             (update,) = [update async for update in updates]
@@ -50,50 +51,54 @@ async def test_the_events_of_all_nodes_are_sorted_by_time(cluster: ThreadedClust
             ("n1", "third"),
         ]
         assert update.unresponsive == {"n3": "n3 is unreachable"}
-        assert update.known_since_ms.keys() == {"n2"}, "the others have lost nothing"
+        assert update.known_since_ms.keys() == {"n2"}, "only n2 has dropped events"
 
 
 @pytest.mark.cluster(3)
-async def test_each_event_arrives_once_although_a_connection_begins_with_old_ones(
+async def test_events_are_deduplicated_after_reconnect(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(raft_watch, "RECONNECT_DELAY_S", 0.02)
     monkeypatch.setattr(raft_watch, "BATCH_WINDOW_S", 0.01)
-    seen: list[RaftEvent] = []
-    silent: list[str] = []
+    events: list[RaftEvent] = []
+    unresponsive: list[str] = []
 
-    def won() -> list[str]:
-        return [event.node for event in seen if event.event == "became_leader"]
+    def leaders() -> list[str]:
+        return [event.node for event in events if event.event == "became_leader"]
 
     async def follow(client: AsyncClient) -> None:
         async with aclosing(diagnostics.watch_raft(client)) as updates:
             async for update in updates:
-                seen.extend(update.events)
-                silent.extend(update.unresponsive)
+                events.extend(update.events)
+                unresponsive.extend(update.unresponsive)
 
     async with make_client(cluster) as client:
         cluster.nodes["n1"].failures["WatchRaft"] = [Failure("unavailable", after_messages=1)]
-        following = asyncio.create_task(follow(client))
-        await eventually(lambda: cluster.nodes["n1"].calls["WatchRaft"] == 2, 20, "n1 is asked again")
+        watch_task = asyncio.create_task(follow(client))
+        await eventually(
+            lambda: cluster.nodes["n1"].calls["WatchRaft"] == 2, 20, "the client reconnects to n1"
+        )
+
         cluster.stop("n2")
-        await eventually(lambda: "n2" in silent, 20, "n2 is reported as silent")
+        await eventually(lambda: "n2" in unresponsive, 20, "n2 is reported as unresponsive")
         cluster.lead("n3")
-        await eventually(lambda: len(won()) == 2, 20, "both elections")
-        following.cancel()
-        assert won() == ["n1", "n3"]
-        assert len(set(seen)) == len(seen)
-        assert silent.count("n2") == 1, "it is reported once, although the client tries again and again"
+        await eventually(lambda: len(leaders()) == 2, 20, "both elections")
+        watch_task.cancel()
+
+        assert leaders() == ["n1", "n3"]
+        assert len(set(events)) == len(events)
+        assert unresponsive.count("n2") == 1, "retries must not repeat the report"
 
 
 @pytest.mark.cluster(2)
-async def test_without_any_answer_the_reason_is_raised(cluster: ThreadedCluster) -> None:
+async def test_watch_fails_if_no_node_responds(cluster: ThreadedCluster) -> None:
     cluster.stop(*cluster.nodes)
     async with make_client(cluster) as client:
         with pytest.raises(errors.NodeUnreachable, match="no node is reachable"):
             await anext(diagnostics.watch_raft(client))
 
 
-async def test_bug_in_a_reader_fails_the_watch(
+async def test_reader_exception_fails_watch(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with (

@@ -28,34 +28,37 @@ async def poll(cluster: ThreadedCluster, client: AsyncClient, *cursors: LogCurso
     return [update async for updates in responses for update in updates]
 
 
-def data_of(updates: list[LogUpdate]) -> bytes:
+def join_data(updates: list[LogUpdate]) -> bytes:
     return b"".join(chunk.data for update in updates for chunk in update.chunks)
 
 
 @pytest.mark.cluster(2)
-async def test_poll_resumes_at_the_offsets(cluster: ThreadedCluster) -> None:
+async def test_poll_resumes_at_cursor_offsets(cluster: ThreadedCluster) -> None:
     cluster.submit(2)
     for task_id in ("t1", "t2"):
         cluster.start(task_id, on="n2")
         cluster.write(task_id, b"out", b"err")
     async with make_client(cluster) as client:
+        # The arguments are the task, the attempt (0 for the latest), and the stdout and stderr offsets.
         updates = await poll(cluster, client, LogCursor("t1", 1, 1, 3), LogCursor("t2", 0, 3, 2))
-    assert data_of(updates) == b"utr"
+    assert join_data(updates) == b"utr"
     assert {update.cursor for update in updates} == {LogCursor("t1", 1, 3, 3), LogCursor("t2", 1, 3, 3)}
     assert not any(update.complete or update.error for update in updates)
 
 
-async def test_each_cursor_is_authorized_and_fails_on_its_own(cluster: ThreadedCluster) -> None:
+async def test_cursors_are_authorized_and_fail_independently(cluster: ThreadedCluster) -> None:
     for owner in ("anna", "bob", "anna"):
         cluster.submit(owner=owner)
     for task_id in ("t1", "t2"):
         cluster.write(task_id, task_id.encode())
         cluster.end(task_id)
+
     async with AsyncClient(cluster.invite("anna", "submitter")) as client:
         updates = await poll(
             cluster, client, LogCursor("t1"), LogCursor("t2"), LogCursor("t3", 9), LogCursor("t4")
         )
-    assert data_of(updates) == b"t1"
+
+    assert join_data(updates) == b"t1"
     codes = {update.cursor.task_id: update.error.code for update in updates if update.error}
     assert codes == {"t2": "permission_denied", "t3": "output_lost", "t4": "task_not_found"}
     assert [update.stdout_bytes for update in updates if update.error] == [None] * 3
@@ -82,7 +85,7 @@ async def test_poll_detects_a_frozen_member(
 @pytest.mark.cluster(3)
 @pytest.mark.ci
 @pytest.mark.parametrize("consume", [False, True])
-async def test_followed_stream_leaves_a_frozen_member(
+async def test_followed_stream_fails_over_from_frozen_member(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, consume: bool
 ) -> None:
     monkeypatch.setattr(task_output, "ACK_TIMEOUT_S", 600.0)
@@ -90,18 +93,20 @@ async def test_followed_stream_leaves_a_frozen_member(
     cluster.submit()
     cluster.start("t1", on="n2")
     cluster.write("t1", b"one")
+
     async with (
         make_client(cluster) as client,
         aclosing(client.logs("t1", follow=True, consume=consume)) as chunks,
     ):
         assert (await anext(chunks)).data == b"one"
+
         cluster.pause("n1")
         cluster.write("t1", b"two")
         assert (await asyncio.wait_for(anext(chunks), 30)).data == b"two"
 
 
 @pytest.mark.parametrize("kind", ["python", "shell"])
-async def test_only_the_stderr_of_calls_is_decoded(cluster: ThreadedCluster, kind: str) -> None:
+async def test_stderr_is_decoded_only_for_python_tasks(cluster: ThreadedCluster, kind: str) -> None:
     [line] = call_output.encode(call_output.Diagnostic("warning\n"))
     cluster.submit(kind=kind)
     cluster.write("t1", stderr=line + b"\x1e")

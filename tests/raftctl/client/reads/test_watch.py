@@ -25,85 +25,86 @@ from tests.support.waiting import eventually, wait_until
 NOOP = Submission("noop")
 
 
-def titles(batches: list[EventBatch]) -> list[str]:
-    return [
-        f"{change.type} {change.task.task_id}" for batch in batches for change in batch.events if change.task
-    ]
+def describe_events(batches: list[EventBatch]) -> list[str]:
+    return [f"{event.type} {event.task.task_id}" for batch in batches for event in batch.events if event.task]
 
 
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
-async def test_a_watch_continues_on_another_node(
+async def test_watch_resumes_on_another_node(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # The client must notice that the connection is broken, before the timeout for silent connections has passed.
+    # The client must detect the broken connection without the idle timeout.
     monkeypatch.setattr(timeouts, "STREAM_IDLE_S", 60.0)
     async with make_client(cluster) as client:
-        seen: list[EventBatch] = []
-        take = seen.append
+        received: list[EventBatch] = []
 
         async def follow() -> None:
             async with aclosing(client.watch()) as batches:
                 async for batch in batches:
-                    take(batch)
+                    received.append(batch)
 
-        following = asyncio.create_task(follow())
+        watch_task = asyncio.create_task(follow())
         await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
         await client.submit(NOOP)
-        await eventually(lambda: titles(seen) == ["submitted t1"], 30, "the first change")
+        await eventually(lambda: describe_events(received) == ["submitted t1"], 30, "the first event")
+
         cluster.lead("n2")
         cluster.stop("n1")
         await client.submit(NOOP)
         cluster.end("t1")
-        await eventually(lambda: len(titles(seen)) >= 4, 30, "the later changes")
-        following.cancel()
-        assert titles(seen) == ["submitted t1", "submitted t2", "running t1", "succeeded t1"], "each once"
-        assert len([batch for batch in seen if batch.interruption is not None]) == 1
+        await eventually(lambda: len(describe_events(received)) >= 4, 30, "the later events")
+        watch_task.cancel()
+
+        assert describe_events(received) == ["submitted t1", "submitted t2", "running t1", "succeeded t1"]
+        assert len([batch for batch in received if batch.interruption is not None]) == 1
 
 
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(2)
-async def test_a_watch_leaves_a_silent_node(cluster: ThreadedCluster) -> None:
+async def test_watch_fails_over_from_unresponsive_node(cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].hangs.add("Watch")
     async with (
         make_client(cluster) as client,
         aclosing(client.watch(from_index=cluster.index + 1)) as batches,
     ):
-        first = asyncio.ensure_future(anext(batch async for batch in batches if titles([batch])))
+        first = asyncio.ensure_future(anext(batch async for batch in batches if describe_events([batch])))
         await eventually(lambda: cluster.nodes["n1"].open["Watch"] == 1, 30, "the watch is open at n1")
+
         cluster.lead("n2")
         await client.submit(NOOP)
-        assert titles([await first]) == ["submitted t1"]
+        assert describe_events([await first]) == ["submitted t1"]
         assert cluster.nodes["n2"].open["Watch"] == 1
 
 
-async def test_a_gap_is_reported(cluster: ThreadedCluster) -> None:
+async def test_watch_reports_gap(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         await client.submit(NOOP)
         cluster.reset_change_feeds()
         await client.submit(NOOP)
         async with aclosing(client.watch(from_index=2)) as batches:
             gap = await anext(batch async for batch in batches if batch.gap)
-            assert titles([gap]) == ["submitted t2"]
+            assert describe_events([gap]) == ["submitted t2"]
 
 
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
-async def test_a_wait_continues_after_the_leader_dies(cluster: ThreadedCluster) -> None:
+async def test_wait_survives_leader_failure(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         await client.submit_many([NOOP] * 3)
         cluster.end("t2")
         finished: list[str] = []
-        waiting = asyncio.create_task(
+        wait_task = asyncio.create_task(
             client.wait(["t1", "t2", "t3"], on_finished=lambda task: finished.append(task.task_id))
         )
         await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
         cluster.end("t1")
-        await eventually(lambda: finished == ["t2", "t1"], 30, "two have ended")
+        await eventually(lambda: finished == ["t2", "t1"], 30, "two tasks finish")
+
         cluster.lead("n3")
         cluster.stop("n1")
         cluster.end("t3", pb.TASK_STATE_FAILED, reason="boom")
-        tasks = await waiting
+        tasks = await wait_task
         assert [(task.task_id, str(task.state)) for task in tasks] == [
             ("t1", "succeeded"),
             ("t2", "succeeded"),
@@ -111,17 +112,17 @@ async def test_a_wait_continues_after_the_leader_dies(cluster: ThreadedCluster) 
         ]
 
 
-async def test_a_wait_reads_again_after_a_gap(cluster: ThreadedCluster) -> None:
-    """The change that ended t1 is missing: only reading the task again shows its end."""
+async def test_wait_rereads_task_after_gap(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         await client.submit(NOOP)
         cluster.fail_rpcs("Watch", Failure("unavailable"))
-        waiting = asyncio.create_task(client.wait(["t1"]))
-        await eventually(lambda: cluster.nodes["n1"].calls["Watch"] > 0, 30, "the first stream was refused")
+        wait_task = asyncio.create_task(client.wait(["t1"]))
+        await eventually(lambda: cluster.nodes["n1"].calls["Watch"] > 0, 30, "the first stream is rejected")
+
         cluster.end("t1")
         cluster.reset_change_feeds()
         cluster.fail_rpcs("Watch", None)
-        [task] = await waiting
+        [task] = await wait_task
         assert task.state == "succeeded"
 
 
@@ -143,94 +144,103 @@ async def test_list_and_watch_resumes_from_each_snapshot(
         async with aclosing(watcher.list_and_watch(read)) as updates:
             assert (await anext(updates)).interruption is not None
             assert (await anext(updates)).snapshot == []
+
             cluster.submit()
             cluster.reset_change_feeds()
             cluster.submit()
             assert await anext(update.snapshot async for update in updates if update.snapshot) == ["t1", "t2"]
+
             cluster.submit()
             assert (
                 await anext(task.task_id async for update in updates for task in update.changed_tasks) == "t3"
             )
 
 
-async def test_a_wait_that_takes_too_long_leaves_the_task_alone(cluster: ThreadedCluster) -> None:
+async def test_wait_timeout_does_not_cancel_task(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         await client.submit(NOOP)
-        with pytest.raises(errors.WaitTimedOut) as raised:
+        with pytest.raises(errors.WaitTimedOut) as exc_info:
             await client.wait(["t1"], timeout=0.2)
-        assert raised.value.exit_code is ExitCode.WAIT_TIMED_OUT
+        assert exc_info.value.exit_code is ExitCode.WAIT_TIMED_OUT
         assert cluster.tasks["t1"].state == pb.TASK_STATE_PENDING
         with pytest.raises(errors.TaskNotFound):
             await client.wait(["t1", "t7"], timeout=30)
 
 
-async def test_a_job_is_waited_for(cluster: ThreadedCluster) -> None:
+async def test_wait_job_returns_finished_job(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         accepted = await client.submit(Submission("sleep", args=("{}",), array=range(4)))
         assert accepted.task_ids == ("t1", "t2", "t3", "t4")
-        waiting = asyncio.create_task(client.wait_job(accepted.job_id))
+        wait_task = asyncio.create_task(client.wait_job(accepted.job_id))
         await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
+
         for task_id in accepted.task_ids:
             cluster.end(task_id)
-        job = await waiting
+        job = await wait_task
         assert (job.total, job.succeeded) == (4, 4)
         assert job.task_ids == accepted.task_ids
 
 
-async def test_an_id_may_be_a_bare_number(cluster: ThreadedCluster) -> None:
+async def test_wait_accepts_bare_numeric_ids(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         await client.submit(Submission("noop", array=range(2)))
-        tasks = asyncio.create_task(client.wait(["1", "t02"], timeout=30))
-        task = asyncio.create_task(client.wait(["2"], timeout=30))
-        job = asyncio.create_task(client.wait_job("1", timeout=30))
-        await eventually(lambda: cluster.watch_stream_count() == 3, 30, "all are watched")
+        wait_both = asyncio.create_task(client.wait(["1", "t02"], timeout=30))
+        wait_second = asyncio.create_task(client.wait(["2"], timeout=30))
+        wait_job = asyncio.create_task(client.wait_job("1", timeout=30))
+        await eventually(lambda: cluster.watch_stream_count() == 3, 30, "all watches are open")
+
         for task_id in ("t1", "t2"):
             cluster.end(task_id)
-        assert [one.task_id for one in [*await tasks, *await task]] == ["t1", "t2", "t2"]
-        assert (await job).succeeded == 2
+        assert [task.task_id for task in [*await wait_both, *await wait_second]] == ["t1", "t2", "t2"]
+        assert (await wait_job).succeeded == 2
 
 
 @pytest.mark.cluster(2)
-async def test_results_are_inline_or_checked_blobs(cluster: ThreadedCluster) -> None:
-    picture = bytes(range(256)) * 20
+async def test_result_returns_inline_data_or_verified_blob(cluster: ThreadedCluster) -> None:
+    image = bytes(range(256)) * 20
     async with make_client(cluster) as client:
         await client.submit_many([NOOP] * 3)
         cluster.end("t1", inline=b"hello")
-        cluster.end("t2", blob=picture)
+        cluster.end("t2", blob=image)
         cluster.end("t3", pb.TASK_STATE_FAILED, reason="boom")
+
         assert await client.result("t1") == b"hello"
-        cluster.nodes["n1"].override_response("BlobGet", data=picture[:-1] + b"?")
-        assert await client.result("t2") == picture, "n1 sends wrong bytes, n2 does not"
+        cluster.nodes["n1"].override_response("BlobGet", data=image[:-1] + b"?")
+        assert await client.result("t2") == image, "the corrupt download is retried on n2"
         assert cluster.nodes["n1"].calls["BlobGet"] == 1
+
         with pytest.raises(errors.TaskFailed, match="boom"):
             await client.result("t3")
         with pytest.raises(errors.BlobNotFound):
             await client.blobs.get("0" * 64)
+
         reference = await client.blobs.put(b"x" * 600_000)
         assert reference.size_bytes == 600_000
         assert await client.blobs.get(reference.digest) == b"x" * 600_000
 
 
 @pytest.mark.cluster(output_limit_bytes=1024)
-async def test_logs_continue_after_a_reconnect_without_repetition(cluster: ThreadedCluster) -> None:
-    long = bytes(range(250)) * 20
+async def test_logs_resume_after_reconnect_without_duplicates(cluster: ThreadedCluster) -> None:
+    stdout = bytes(range(250)) * 20
     cluster.submit()
-    cluster.write("t1", long, b"oops\n")
+    cluster.write("t1", stdout, b"oops\n")
     cluster.end("t1")
     cluster.nodes["n1"].failures["Logs"] = [Failure("unavailable", after_messages=3)]
+
     async with make_client(cluster) as client:
         chunks: list[LogChunk] = [chunk async for chunk in client.logs("t1", follow=True)]
         text = {
             stream: b"".join(chunk.data for chunk in chunks if chunk.stream is stream)
             for stream in OutputStream
         }
+
         [gap] = [chunk for chunk in chunks if chunk.gap_bytes]
-        kept = long[: gap.offset] + long[gap.offset + gap.gap_bytes :]
-        assert text == {OutputStream.STDOUT: kept, OutputStream.STDERR: b"oops\n"}
+        retained = stdout[: gap.offset] + stdout[gap.offset + gap.gap_bytes :]
+        assert text == {OutputStream.STDOUT: retained, OutputStream.STDERR: b"oops\n"}
     assert cluster.rpc_count("Logs") == 2
 
 
-async def test_a_program_confirms_complete_output_when_it_has_dealt_with_it(
+async def test_output_is_acknowledged_only_after_consumption(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_output, "ACK_BYTES", 4)
@@ -238,18 +248,21 @@ async def test_a_program_confirms_complete_output_when_it_has_dealt_with_it(
     async with make_client(cluster) as client:
         await client.submit(Submission("shell", ("true",), complete_output=True))
         cluster.write("t1", b"one\n", b"oops\n")
+
         chunks = client.logs("t1", attempt=1, follow=True, consume=True)
         data = [(await anext(chunks)).data]
-        assert not cluster.rpc_count("AckOutput"), "the program may still need the first piece"
+        assert not cluster.rpc_count("AckOutput"), "the caller may still be processing the first chunk"
+
         await client.signal("t1", "INT")
         assert cluster.nodes["n1"].slots.signals == [(1, signal.SIGINT)]
         cluster.write("t1", b"ab")
         cluster.end("t1")
         data += [chunk.data async for chunk in chunks]
         assert sorted(data) == [b"ab", b"one\n", b"oops\n"], "nothing is lost or repeated after a failure"
-        confirmed = [(one.stdout_bytes, one.stderr_bytes) for one in cluster.requests("AckOutput")]
-        assert confirmed[0] != (0, 0)
-        assert confirmed[-1] == (6, 5)
+
+        acks = [(ack.stdout_bytes, ack.stderr_bytes) for ack in cluster.requests("AckOutput")]
+        assert acks[0] != (0, 0)
+        assert acks[-1] == (6, 5)
 
 
 @pytest.mark.parametrize("consume", [True, False])
@@ -264,7 +277,7 @@ async def test_closing_logs_early_releases_consumed_output(cluster: ThreadedClus
     assert released == ({1} if consume else set())
 
 
-async def test_complete_output_is_read_although_the_last_confirmation_fails(cluster: ThreadedCluster) -> None:
+async def test_failed_final_ack_does_not_lose_output(cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.write("t1", b"one\n")
     cluster.end("t1")
@@ -274,52 +287,56 @@ async def test_complete_output_is_read_although_the_last_confirmation_fails(clus
             assert [chunk.data async for chunk in client.logs("t1", follow=True, consume=True)] == [b"one\n"]
 
 
-def test_the_blocking_client_has_the_same_methods(cluster: ThreadedCluster) -> None:
+def test_sync_client_reads_and_watches(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client:
         accepted = client.submit(NOOP)
         cluster.end(accepted.task_id, inline=b"done")
         assert client.result(accepted.task_id) == b"done"
         assert [task.task_id for task in client.tasks()] == ["t1"]
-        watching = client.watch(from_index=1)
-        assert next(filter(None, (titles([batch]) for batch in watching)))[0] == "submitted t1"
-        watching.close()  # type: ignore[attr-defined]  # it is a generator
+
+        batches = client.watch(from_index=1)
+        first_batch = next(batch for batch in batches if describe_events([batch]))
+        assert describe_events([first_batch])[0] == "submitted t1"
+        batches.close()  # type: ignore[attr-defined]  # it is a generator
+
         with pytest.raises(errors.TaskNotFound):
             client.task("t9")
-    wait_until(lambda: cluster.watch_stream_count() == 0, 30, "its streams are closed")
-    client.close()
+    wait_until(lambda: cluster.watch_stream_count() == 0, 30, "the streams are closed")
+    client.close()  # closing twice is allowed
 
 
-@pytest.mark.parametrize("ends_first", [True, False])
-async def test_a_wait_for_a_job_ends_although_some_tasks_never_had_a_record(
-    cluster: ThreadedCluster, ends_first: bool
+@pytest.mark.parametrize("cancel_first", [True, False])
+async def test_wait_skips_unmaterialized_tasks_of_cancelled_job(
+    cluster: ThreadedCluster, cancel_first: bool
 ) -> None:
-    """This happens when a large array is cancelled."""
     async with make_client(cluster) as client:
         await client.admin.set_settings({"array_window": 2})
         accepted = await client.submit(Submission("noop", array=range(3)))
-        if ends_first:
+        if cancel_first:
             await client.cancel("j1")
-        waiting = asyncio.create_task(
+        wait_task = asyncio.create_task(
             get_connection(client).watcher.wait_tasks(accepted.task_ids, job_id="j1")
         )
-        if not ends_first:
+        if not cancel_first:
             await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
             await client.cancel("j1")
-        assert [task.task_id for task in await waiting] == ["t1", "t2"]
+        assert [task.task_id for task in await wait_task] == ["t1", "t2"]
 
 
 @pytest.mark.cluster(3)
-async def test_output_comes_from_another_node_if_the_first_one_is_cut_off(
+async def test_logs_fail_over_from_partitioned_node(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node that is cut off still answers the client, but cannot reach the node that has the output."""
+    """A partitioned node responds to the client, but cannot reach the node that has the output."""
     monkeypatch.setattr(task_output, "BACKOFF_RANGE_S", (0.0, 0.0))
     cluster.submit()
     cluster.write("t1", b"one\n")
     cluster.nodes["n1"].always["Logs"] = Failure("peer_unreachable")
     cluster.stop("n2")
+
     async with make_client(cluster) as client:
         assert [chunk.data async for chunk in client.logs("t1")] == [b"one\n"]
+
         cluster.nodes["n3"].always["Logs"] = Failure("peer_unreachable")
         with pytest.raises(errors.PeerUnreachable):
             await anext(client.logs("t1"))

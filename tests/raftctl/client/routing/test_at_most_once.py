@@ -18,7 +18,7 @@ from tests.support.waiting import eventually
 
 DIGEST = "ab" * 32
 
-SENT_ONCE: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
+AT_MOST_ONCE: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
     "AddMember": lambda client: admin_steps.add_member(client, "n9", "ab", "127.0.0.1:1"),
     "PromoteMember": lambda client: admin_steps.promote_member(client, "n1"),
     "RemoveMember": lambda client: admin_steps.remove_member(client, "n1"),
@@ -41,38 +41,36 @@ SENT_ONCE: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
 }
 """Requests that are never retried, because a retry could undo another client's later change."""
 
-REPEATED = {
-    **dict.fromkeys(
-        ("Submit", "SubmitGraph", "Retry", "Run"),
-        "the cluster knows the request id and creates nothing twice",
-    ),
-    "Cancel": "an ended task never runs again, so there is nothing that a repetition could undo",
-    **dict.fromkeys(
-        (
-            *(
-                "KeepAlive",
-                "Put",
-                "PutReplicas",
-                "Record",
-                "ReplicateOutput",
-                "Verify",
-                "DeclareWaiting",
-                "Attach",
-            ),
-            *("AckOutput", "DropReplicas", "SetUnreadable"),
-        ),
-        "it reports a fact: that a program runs, where data is stored, or what a client has",
-    ),
-    **dict.fromkeys(
-        ("PinReplicas", "RenewReplicas", "Decommission"), "it only verifies, keeps and adds copies"
-    ),
-    "StopInterpreters": "an executor that was shut down needs no interpreter again",
-    "HandOffOutput": "output that arrives twice is stored once",
-    "IssueCertificate": "a worker that joins again gets the same answer",
-    "RecordBackup": "a repetition only shows the event twice",
-    "UpdateKeys": "a node never goes back to an earlier step",
+IDEMPOTENT = {
+    # Deduplicated by request id.
+    "Submit",
+    "SubmitGraph",
+    "Retry",
+    "Run",
+    # These report a fact: that a client is alive, where data is stored, or what was received.
+    "KeepAlive",
+    "Put",
+    "PutReplicas",
+    "Record",
+    "ReplicateOutput",
+    "Verify",
+    "DeclareWaiting",
+    "Attach",
+    "AckOutput",
+    "DropReplicas",
+    "SetUnreadable",
+    # These only verify, retain or add replicas.
+    "PinReplicas",
+    "RenewReplicas",
+    "Decommission",
+    "Cancel",  # has no effect on a finished task
+    "StopInterpreters",  # the executor has shut down for good
+    "HandOffOutput",  # duplicate output is stored once
+    "IssueCertificate",  # a rejoining worker gets the same response
+    "RecordBackup",  # at worst, the event is shown twice
+    "UpdateKeys",  # a node never reverts to an earlier step
 }
-"""Mutating requests that are safe to retry, with the reason."""
+"""Mutating requests that are safe to retry."""
 
 READS = (
     "Get GetTask GetJob ListJobs List ListTasks Status "
@@ -81,19 +79,21 @@ READS = (
 )
 
 
-def test_every_request_is_known_here() -> None:
-    """Decide for each new RPC whether a client may repeat it."""
-    modules = ((scheduler_pb2, "Scheduler"), (admin_pb2, "Admin"), (blobs_pb2, "Blobs"))
-    found = {
-        method.name for module, name in modules for method in module.DESCRIPTOR.services_by_name[name].methods
+def test_every_rpc_is_classified() -> None:
+    """Decide for each new RPC whether a client may retry it."""
+    services = ((scheduler_pb2, "Scheduler"), (admin_pb2, "Admin"), (blobs_pb2, "Blobs"))
+    methods = {
+        method.name
+        for module, name in services
+        for method in module.DESCRIPTOR.services_by_name[name].methods
     }
-    assert found == {*SENT_ONCE, *REPEATED, *READS.split()}
+    assert methods == {*AT_MOST_ONCE, *IDEMPOTENT, *READS.split()}
 
 
 @pytest.mark.cluster(2)
-async def test_a_change_is_not_sent_again_if_its_answer_is_lost(cluster: ThreadedCluster) -> None:
+async def test_mutation_is_not_retried_after_lost_response(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
-        for name, send in SENT_ONCE.items():
+        for name, send in AT_MOST_ONCE.items():
             method = f"Blob{name}" if name in ("Name", "Remove") else name
             cluster.fail_rpcs(method, Failure("", "connection reset"))
             with pytest.raises(errors.Unavailable):
@@ -102,15 +102,17 @@ async def test_a_change_is_not_sent_again_if_its_answer_is_lost(cluster: Threade
 
 
 @pytest.mark.cluster(3)
-async def test_a_change_goes_to_another_node_if_the_first_one_refuses_the_connection(
+async def test_mutation_fails_over_if_connection_is_refused(
     cluster: ThreadedCluster,
 ) -> None:
-    """The node has answered a moment ago, so the client does not check it first."""
+    """The node responded recently, so the client skips the liveness probe."""
     async with make_client(cluster) as client:
         await client.admin.settings()
         cluster.stop("n1")
         cluster.lead("n2")
         channel = client._sender.router.stubs(cluster.nodes["n1"].address)._control
-        await eventually(lambda: channel.get_state() is not ChannelConnectivity.READY, 30, "it is closed")
+        await eventually(
+            lambda: channel.get_state() is not ChannelConnectivity.READY, 30, "the channel closes"
+        )
         await client.admin.set_settings({"max_queue": 7})
         assert cluster.rpc_count("SetSettings") == 1

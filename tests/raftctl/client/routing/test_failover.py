@@ -17,67 +17,65 @@ ADDRESSES = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]
 @pytest.fixture
 def router() -> Router:
     """Return a router with three apparently healthy nodes."""
-    made = Router(Endpoints(tuple(("", address) for address in ADDRESSES), "", CERTIFICATES))
+    router = Router(Endpoints(tuple(("", address) for address in ADDRESSES), "", CERTIFICATES))
     for address in ADDRESSES:
-        made.nodes.record_success(address)
-    return made
+        router.nodes.record_success(address)
+    return router
 
 
 @pytest.fixture(autouse=True)
-def pauses_s(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+def delays_s(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """Skip all backoff delays, and return a list that records them."""
-    noted: list[float] = []
+    delays: list[float] = []
 
-    async def note_pause(pause_s: float) -> None:
-        noted.append(pause_s)
+    async def record_delay(delay_s: float) -> None:
+        delays.append(delay_s)
 
-    monkeypatch.setattr(asyncio, "sleep", note_pause)
-    return noted
+    monkeypatch.setattr(asyncio, "sleep", record_delay)
+    return delays
 
 
-async def fail(tries: Failover, *failures: errors.RaftdError) -> list[str]:
+async def fail_attempts(failover: Failover, *failures: errors.RaftdError) -> list[str]:
     """Fail one attempt with each error. Return the addresses that were tried."""
-    tried = []
+    addresses = []
     for failure in failures:
-        tried.append(await tries.next())
-        await tries.on_failure(failure)
-    return tried
+        addresses.append(await failover.next())
+        await failover.on_failure(failure)
+    return addresses
 
 
-async def test_pauses_and_time_limits_grow_with_each_round(router: Router, pauses_s: list[float]) -> None:
-    """The clients of a cluster that is down must not keep their machines busy, and slow nodes must get their time."""
-    tries = Failover(router)
-    assert await fail(tries, *[errors.NoLeader("no")] * 24) == ADDRESSES * 8
-    assert tries.probe_s == tries.rpc_s == timeouts.MAX_RPC_S
-    assert len(pauses_s) == 8
-    assert pauses_s[0] <= timeouts.INITIAL_BACKOFF_S
-    assert timeouts.MAX_BACKOFF_S / 2 <= pauses_s[-1] <= timeouts.MAX_BACKOFF_S
+async def test_backoff_and_timeouts_grow_each_round(router: Router, delays_s: list[float]) -> None:
+    failover = Failover(router)
+    assert await fail_attempts(failover, *[errors.NoLeader("no")] * 24) == ADDRESSES * 8
+    assert failover.probe_s == failover.rpc_s == timeouts.MAX_RPC_S
+    assert len(delays_s) == 8
+    assert delays_s[0] <= timeouts.INITIAL_BACKOFF_S
+    assert timeouts.MAX_BACKOFF_S / 2 <= delays_s[-1] <= timeouts.MAX_BACKOFF_S
 
 
-async def test_the_most_useful_error_is_raised_after_the_last_round(
-    router: Router, pauses_s: list[float]
+async def test_most_informative_error_is_raised_after_last_round(
+    router: Router, delays_s: list[float]
 ) -> None:
-    tries = Failover(router, rounds=1)
-    await fail(tries, errors.NodeUnreachable("a"), errors.NoQuorum("b"))
+    failover = Failover(router, rounds=1)
+    await fail_attempts(failover, errors.NodeUnreachable("a"), errors.NoQuorum("b"))
     with pytest.raises(errors.NoQuorum):
-        await fail(tries, errors.NoLeader("c"))
-    assert pauses_s == []
+        await fail_attempts(failover, errors.NoLeader("c"))
+    assert delays_s == []
 
 
-async def test_data_that_is_sent_again_is_not_progress(router: Router) -> None:
-    """Otherwise, a stream that always breaks at the same place would be opened again forever, without a pause."""
-    tries, broken = Failover(router, rounds=1), errors.NodeUnreachable("broken")
+async def test_repeated_data_does_not_count_as_progress(router: Router) -> None:
+    """A stream that always breaks at the same offset must not be reopened forever."""
+    failover = Failover(router, rounds=1)
+    error = errors.NodeUnreachable("broken")
     for position in (10, 20, 30, 40, 40):
-        tries.progress(position)
-        await fail(tries, broken)
-    tries.progress(35)
+        failover.progress(position)
+        await fail_attempts(failover, error)
+    failover.progress(35)
     with pytest.raises(errors.NodeUnreachable):
-        await fail(tries, broken)
+        await fail_attempts(failover, error)
 
 
-async def test_only_the_leader_is_asked_while_another_change_is_pending(
-    router: Router, pauses_s: list[float]
-) -> None:
-    """The other nodes would give the same answer, and a frozen one would delay the change."""
-    assert await fail(Failover(router), *[errors.ChangePending("wait")] * 2) == [ADDRESSES[0]] * 2
-    assert len(pauses_s) == 2
+async def test_change_pending_is_retried_on_same_node(router: Router, delays_s: list[float]) -> None:
+    """The other nodes would return the same error, and a frozen one would delay the change."""
+    assert await fail_attempts(Failover(router), *[errors.ChangePending("wait")] * 2) == [ADDRESSES[0]] * 2
+    assert len(delays_s) == 2

@@ -41,52 +41,54 @@ async def watch(client: AsyncClient) -> object:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("use", [submit, call, read, watch])
+@pytest.mark.parametrize("operation", [submit, call, read, watch])
 @pytest.mark.cluster(2)
-async def test_a_silent_leader_is_left_as_soon_as_another_node_leads(
-    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, use: Callable[[AsyncClient], Awaitable[object]]
+async def test_client_switches_from_frozen_leader_to_new_leader(
+    cluster: ThreadedCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    operation: Callable[[AsyncClient], Awaitable[object]],
 ) -> None:
-    # The test would time out if the client waited for the silent leader.
+    # The test would time out if the client waited for the frozen leader.
     monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 60.0)
     async with make_client(cluster, timeout_s=60.0) as client:
         await submit(client)
         await call(client)  # so that a stream for further calls is open
+
         cluster.pause("n1")
-        answer = asyncio.ensure_future(use(client))
-        await eventually(lambda: cluster.rpc_count("WatchMembers"), 30, "another node is asked")
+        response = asyncio.ensure_future(operation(client))
+        await eventually(lambda: cluster.rpc_count("WatchMembers"), 30, "the leader watch starts")
         cluster.lead("n2")
-        await asyncio.wait_for(answer, 30)
+        await asyncio.wait_for(response, 30)
 
 
 @pytest.mark.cluster(2)
-async def test_a_slow_leader_gets_each_request_only_once(
+async def test_request_to_slow_leader_is_not_resent(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 60.0)
     monkeypatch.setattr(timeouts, "ELECTION_S", 60.0)
     cluster.nodes["n1"].hangs.add("GetTask")
     async with make_client(cluster, timeout_s=60.0) as client:
-        reading = asyncio.ensure_future(read(client))
-        await eventually(lambda: cluster.rpc_count("WatchMembers"), 30, "another node is asked")
-        new = cluster.start_node("n3")
-        await admin_steps.add_member(client, "n3", new.store_id, new.address, learner=True)
-        await eventually(lambda: len(client._router.nodes.addresses) == 3, 30, "its answer has arrived")
+        read_task = asyncio.ensure_future(read(client))
+        await eventually(lambda: cluster.rpc_count("WatchMembers"), 30, "the leader watch starts")
+
+        learner = cluster.start_node("n3")
+        await admin_steps.add_member(client, "n3", learner.store_id, learner.address, learner=True)
+        await eventually(lambda: len(client._router.nodes.addresses) == 3, 30, "the client discovers n3")
         assert (cluster.rpc_count("GetTask"), cluster.rpc_count("WatchMembers")) == (1, 1)
-        reading.cancel()
+        read_task.cancel()
 
 
 @pytest.mark.cluster(2)
-async def test_clients_that_wait_send_nothing(
-    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(timeouts, "ELECTION_S", 60.0)  # on a busy machine, the first answer takes some time
+async def test_idle_waits_send_no_rpcs(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timeouts, "ELECTION_S", 60.0)  # the first response may be slow
     monkeypatch.setattr(timeouts, "STREAM_IDLE_S", 0.02)
-    silent_count = 0
+    idle_count = 0
 
     def check(self: WaitNotifier) -> None:
-        """Count how often a wait has noticed that no message has arrived."""
-        nonlocal silent_count
-        silent_count += 1
+        """Count the idle timeouts of all streams."""
+        nonlocal idle_count
+        idle_count += 1
 
     monkeypatch.setattr(WaitNotifier, "check", check)
     async with make_client(cluster) as client:
@@ -99,25 +101,24 @@ async def test_clients_that_wait_send_nothing(
         ]
         await eventually(lambda: cluster.watch_stream_count() == 3, 30, "the watches are open")
         follower = cluster.nodes["n2"]
-        await eventually(
-            lambda: follower.open["WatchMembers"] == 4, 30, "each stream has asked for the leader"
-        )
+        await eventually(lambda: follower.open["WatchMembers"] == 4, 30, "each stream has a leader watch")
+
         before = {name: node.calls.copy() for name, node in cluster.nodes.items()}
-        silent_count_before = silent_count
-        await eventually(
-            lambda: silent_count >= silent_count_before + 100, 30, "all have waited for some time"
-        )
+        idle_count_before = idle_count
+        await eventually(lambda: idle_count >= idle_count_before + 100, 30, "many idle timeouts")
         assert {name: node.calls for name, node in cluster.nodes.items()} == before
+
         for wait in waits:
             wait.cancel()
 
 
-async def test_a_cancellation_is_not_lost_while_a_stream_is_closed(cluster: ThreadedCluster) -> None:
-    """The search for a new leader would go on, and `close` of the client would wait for it forever."""
+async def test_cancellation_during_stream_close_is_propagated(cluster: ThreadedCluster) -> None:
+    """A swallowed cancellation would leave the leader watch running and make `close` hang."""
     async with make_client(cluster) as client:
         address = cluster.nodes["n1"].address
         stream = client._router.stream(address, lambda s: s.admin.WatchMembers, WatchMembersRequest(), 0.0)
-        assert await anext(stream) is None, "a read is under way"
+        assert await anext(stream) is None, "a read is in progress"
+
         closing = asyncio.ensure_future(stream.aclose())
         await asyncio.sleep(0)
         assert closing.cancel()
