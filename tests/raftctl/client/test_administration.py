@@ -10,7 +10,7 @@ import pytest
 from raftctl.client import admin_steps, diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads.health import diagnose, is_degraded
-from raftctl.client.routing import router as channel
+from raftctl.client.routing.router import Router
 from raftctl.discovery.endpoints import Endpoints
 from raftd import errors
 from raftd.pb.admin_pb2 import TransferLeadershipRequest
@@ -20,55 +20,54 @@ from tests.raftctl.harness.faults import Failure
 
 pytestmark = pytest.mark.cluster(3)
 
-NEW = ("n4", "00000000000000d4", "127.0.0.1:9")
+NEW_MEMBER = ("n4", "00000000000000d4", "127.0.0.1:9")
 
 
-async def test_members_come_from_the_leader(cluster: ThreadedCluster) -> None:
+async def test_membership_is_read_from_leader(cluster: ThreadedCluster) -> None:
     cluster.lead("n2")
     async with make_client(cluster) as client:
-        found = await client.admin.members()
-        assert (found.served_by, found.is_leader, found.joint) == ("n2", True, False)
-        assert [member.role for member in found.members] == ["voter"] * 3
+        membership = await client.admin.members()
+        assert (membership.served_by, membership.is_leader, membership.joint) == ("n2", True, False)
+        assert [member.role for member in membership.members] == ["voter"] * 3
 
 
 @pytest.mark.cluster(1)
-async def test_without_a_leader_the_node_that_has_applied_most_answers(cluster: ThreadedCluster) -> None:
+async def test_membership_is_readable_without_leader(cluster: ThreadedCluster) -> None:
     cluster.no_leader()
     async with make_client(cluster) as client:
         assert (await client.admin.members()).is_leader is False
 
 
-async def test_one_address_is_enough_to_find_the_leader(cluster: ThreadedCluster) -> None:
-    only = cluster.nodes["n3"]
-    async with AsyncClient(Endpoints((("", only.address),), cluster.token, CERTIFICATES)) as client:
-        found = await client.admin.members()
-        assert (found.served_by, found.is_leader) == ("n1", True)
+async def test_leader_is_discovered_from_single_address(cluster: ThreadedCluster) -> None:
+    follower = cluster.nodes["n3"]
+    async with AsyncClient(Endpoints((("", follower.address),), cluster.token, CERTIFICATES)) as client:
+        membership = await client.admin.members()
+        assert (membership.served_by, membership.is_leader) == ("n1", True)
 
 
-async def test_a_node_that_is_known_by_several_addresses_is_one_node(cluster: ThreadedCluster) -> None:
-    """The node was restarted at another port, and the client still knows the old address."""
-    before = (("n2", "127.0.0.1:1"), ("n2", "127.0.0.1:2"))
+async def test_node_with_stale_addresses_is_reported_once(cluster: ThreadedCluster) -> None:
+    stale = (("n2", "127.0.0.1:1"), ("n2", "127.0.0.1:2"))
 
-    async def silent() -> tuple[tuple[str, ...], ...]:
-        endpoints = replace(cluster.endpoints, addresses=(*before, *cluster.endpoints.addresses))
+    async def find_unresponsive() -> tuple[tuple[str, ...], ...]:
+        endpoints = replace(cluster.endpoints, addresses=(*stale, *cluster.endpoints.addresses))
         async with AsyncClient(endpoints) as client:
-            _, asked = await diagnostics.probe_nodes(client)
-            return asked, (await diagnostics.cluster_view(client)).unresponsive
+            _, failed_probes = await diagnostics.probe_nodes(client)
+            return failed_probes, (await diagnostics.cluster_view(client)).unresponsive
 
-    assert await silent() == ((), ())
+    assert await find_unresponsive() == ((), ())
     cluster.stop("n2")
-    assert await silent() == (("n2",), ("n2",))
+    assert await find_unresponsive() == (("n2",), ("n2",))
 
 
 @pytest.mark.cluster(1)
-async def test_a_replaced_member_in_an_old_join_file_is_not_missing(cluster: ThreadedCluster) -> None:
+async def test_replaced_member_in_stale_join_file_is_ignored(cluster: ThreadedCluster) -> None:
     endpoints = replace(cluster.endpoints, addresses=(("old", "127.0.0.1:1"), *cluster.endpoints.addresses))
     async with AsyncClient(endpoints) as client:
         view = await diagnostics.cluster_view(client)
         assert (view.unresponsive, is_degraded(diagnose(view))) == ((), False)
 
 
-async def test_a_change_is_repeated_only_if_it_had_no_effect(cluster: ThreadedCluster) -> None:
+async def test_change_is_retried_if_it_had_no_effect(cluster: ThreadedCluster) -> None:
     for node in cluster.nodes.values():
         node.failures["RemoveMember"] = [Failure("no_leader"), Failure("not_leader")]
     cluster.nodes["n1"].failures["RemoveMember"] += [Failure("change_pending")]
@@ -79,26 +78,27 @@ async def test_a_change_is_repeated_only_if_it_had_no_effect(cluster: ThreadedCl
 
 
 @pytest.mark.cluster(1)
-async def test_a_change_waits_for_the_one_before_until_its_timeout(cluster: ThreadedCluster) -> None:
+async def test_change_waits_for_pending_change_until_timeout(cluster: ThreadedCluster) -> None:
     for node in cluster.nodes.values():
         node.always["AddMember"] = Failure("change_pending", "n9 is being added")
     async with make_client(cluster) as client:
         with pytest.raises(errors.ChangePending, match="n9 is being added"):
-            await admin_steps.add_member(client, *NEW, timeout=0.5)
+            await admin_steps.add_member(client, *NEW_MEMBER, timeout=0.5)
+
         cluster.fail_rpcs("AddMember", None)
         cluster.nodes["n1"].failures["AddMember"] = [Failure("change_pending"), Failure("invalid_change")]
         with pytest.raises(errors.InvalidChange):
-            await admin_steps.add_member(client, *NEW)
+            await admin_steps.add_member(client, *NEW_MEMBER)
 
 
 @pytest.mark.parametrize("code", ["invalid_change", "name_taken", "store_removed", "transfer_failed"])
 @pytest.mark.cluster(2)
-async def test_a_final_error_of_a_change_is_raised_at_once(cluster: ThreadedCluster, code: str) -> None:
+async def test_non_retryable_error_is_raised_immediately(cluster: ThreadedCluster, code: str) -> None:
     cluster.nodes["n1"].always["TransferLeadership"] = Failure(code, "no")
     async with make_client(cluster) as client:
-        with pytest.raises(errors.RaftdError, match=r"^no$") as caught:
+        with pytest.raises(errors.RaftdError, match=r"^no$") as exc_info:
             await client.admin.transfer_leadership()
-        assert caught.value.code == code
+        assert exc_info.value.code == code
     assert sum(node.calls["TransferLeadership"] for node in cluster.nodes.values()) == 1
 
 
@@ -106,14 +106,12 @@ async def test_a_final_error_of_a_change_is_raised_at_once(cluster: ThreadedClus
     "failure", [Failure("outcome_unknown", after_applying=True), Failure("", after_applying=True)]
 )
 @pytest.mark.cluster(2)
-async def test_a_change_whose_answer_is_lost_is_not_repeated(
-    cluster: ThreadedCluster, failure: Failure
-) -> None:
+async def test_change_is_not_retried_after_lost_response(cluster: ThreadedCluster, failure: Failure) -> None:
     cluster.nodes["n1"].failures["RemoveMember"] = [failure]
     async with make_client(cluster) as client:
-        with pytest.raises(errors.OutcomeUnknown, match="outcome unknown") as caught:
+        with pytest.raises(errors.OutcomeUnknown, match="outcome unknown") as exc_info:
             await admin_steps.remove_member(client, "n2")
-        assert caught.value.hint == "raftctl raft status"
+        assert exc_info.value.hint == "raftctl raft status"
     assert sum(node.calls["RemoveMember"] for node in cluster.nodes.values()) == 1
 
 
@@ -126,21 +124,19 @@ async def test_a_change_whose_answer_is_lost_is_not_repeated(
     ],
 )
 @pytest.mark.cluster(1)
-async def test_an_unknown_outcome_suggests_the_command_that_shows_the_change(
+async def test_unknown_outcome_suggests_command_to_verify(
     cluster: ThreadedCluster, rpc: str, change: Any, hint: str
 ) -> None:
     cluster.nodes["n1"].failures[rpc] = [Failure("outcome_unknown")]
     async with make_client(cluster) as client:
-        with pytest.raises(errors.OutcomeUnknown) as caught:
+        with pytest.raises(errors.OutcomeUnknown) as exc_info:
             await change(client.admin)
-    assert caught.value.hint == hint
+    assert exc_info.value.hint == hint
 
 
 @pytest.mark.parametrize(("rpc", "method"), [("GetSettings", "settings"), ("ListInvitations", "invitations")])
 @pytest.mark.cluster(1)
-async def test_a_read_is_retried_when_its_response_is_lost(
-    cluster: ThreadedCluster, rpc: str, method: str
-) -> None:
+async def test_read_is_retried_after_lost_response(cluster: ThreadedCluster, rpc: str, method: str) -> None:
     cluster.nodes["n1"].failures[rpc] = [Failure("", after_applying=True)]
     async with make_client(cluster) as client:
         await getattr(client.admin, method)()
@@ -148,7 +144,7 @@ async def test_a_read_is_retried_when_its_response_is_lost(
 
 
 @pytest.mark.usefixtures("_short_timeouts")
-async def test_a_change_is_not_sent_to_a_node_that_hangs(cluster: ThreadedCluster) -> None:
+async def test_change_is_not_sent_to_hung_node(cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].hangs.add("NodeInfo")
     async with make_client(cluster) as client:
         await admin_steps.remove_member(client, "n3")
@@ -156,39 +152,39 @@ async def test_a_change_is_not_sent_to_a_node_that_hangs(cluster: ThreadedCluste
 
 
 @pytest.mark.usefixtures("_short_timeouts")
-async def test_a_change_without_a_quorum_raises_no_quorum(cluster: ThreadedCluster) -> None:
+async def test_change_without_quorum_raises_no_quorum(cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
     cluster.no_leader()
     async with make_client(cluster, timeout_s=0.5) as client:
         with pytest.raises(errors.NoQuorum, match="1 of 3 voters are up"):
-            await admin_steps.add_member(client, *NEW)
+            await admin_steps.add_member(client, *NEW_MEMBER)
 
 
-async def test_leadership_is_transferred_to_a_given_or_any_voter(cluster: ThreadedCluster) -> None:
+async def test_leadership_transfers_to_named_or_any_voter(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         assert (await client.admin.transfer_leadership("n3")).leader == "n3"
-        found = await client.admin.transfer_leadership()
-        assert found.leader in ("n1", "n2")
+        leadership = await client.admin.transfer_leadership()
+        assert leadership.leader in ("n1", "n2")
 
 
 @pytest.mark.cluster(1)
-async def test_the_last_try_of_a_change_has_time_for_its_answer(
+async def test_retry_near_deadline_gets_minimum_timeout(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """If a try timed out just because it began late, the error would say that the outcome is unknown."""
-    limits_s: list[float] = []
-    ask = channel.Router.call_node
+    """A retry that timed out only because it started late would report an unknown outcome."""
+    timeouts_s: list[float] = []
+    call_node = Router.call_node
 
-    async def noting(router: channel.Router, address: str, pick: Any, request: Any, timeout_s: float) -> Any:
-        if type(request).__name__ == "TransferLeadershipRequest":
-            limits_s.append(timeout_s)
-        return await ask(router, address, pick, request, 30.0)
+    async def record_timeout(router: Router, address: str, rpc: Any, request: Any, timeout_s: float) -> Any:
+        if isinstance(request, TransferLeadershipRequest):
+            timeouts_s.append(timeout_s)
+        return await call_node(router, address, rpc, request, 30.0)
 
-    monkeypatch.setattr(channel.Router, "call_node", noting)
+    monkeypatch.setattr(Router, "call_node", record_timeout)
     cluster.no_leader()
     async with make_client(cluster) as client:
         with pytest.raises(errors.NoLeader):
             await client._router.call_once(
-                lambda s: s.admin.TransferLeadership, TransferLeadershipRequest(), 0.5, "look"
+                lambda s: s.admin.TransferLeadership, TransferLeadershipRequest(), 0.5, "hint"
             )
-    assert all(limit_s >= 1.0 for limit_s in limits_s[1:])
+    assert all(retry_timeout_s >= 1.0 for retry_timeout_s in timeouts_s[1:])

@@ -27,16 +27,18 @@ def test_errors_and_values_do_not_load_grpc() -> None:
     subprocess.check_call([sys.executable, "-c", program])
 
 
-def test_a_submission_takes_plain_values() -> None:
-    made = Submission("shell", ["cat", Path("a")], array=range(3), after=["t1", "j2:any"], outputs="a.png")
-    assert assert_type(made.array, ArrayRange | None) == ArrayRange(0, 2)
-    assert (made.args, made.outputs) == (("cat", "a"), ("a.png",))
-    assert made.after == (Dependency("t1"), Dependency("j2", Condition.ANY))
+def test_submission_accepts_plain_values() -> None:
+    submission = Submission(
+        "shell", ["cat", Path("a")], array=range(3), after=["t1", "j2:any"], outputs="a.png"
+    )
+    assert assert_type(submission.array, ArrayRange | None) == ArrayRange(0, 2)
+    assert (submission.args, submission.outputs) == (("cat", "a"), ("a.png",))
+    assert submission.after == (Dependency("t1"), Dependency("j2", Condition.ANY))
     assert Submission("shell", (Path("a"),)).args == ("a",)
     assert Submission("noop", array=range(1, 6, 2)).array == ArrayRange.of([1, 3, 5])
 
 
-def test_a_text_is_never_split_into_letters() -> None:
+def test_string_is_not_split_into_characters() -> None:
     with pytest.raises(TypeError, match=re.escape('["sh", "-c", "echo hi"]')):
         Submission("shell", "echo hi")
     for values in ("a.png", {"lr": "0.1"}):
@@ -44,95 +46,118 @@ def test_a_text_is_never_split_into_letters() -> None:
             ArrayRange.each(values)
 
 
-def test_methods_take_one_item_for_a_list_and_a_word_for_a_state(cluster: ThreadedCluster) -> None:
+def test_methods_accept_single_items_and_state_names(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client:
         client.submit(Submission("noop", array=range(3)))
         client.submit(Graph({"a": Submission("noop", after="t1")}))
         assert client.task("t4").waiting_for == (Dependency("t1"),)
         cluster.end("t2", pb.TASK_STATE_FAILED)
-        for found in (client.wait("t2"), client.tasks(states="failed"), client.tasks(ids="t2")):
-            assert [task.task_id for task in found] == ["t2"]
+
+        for tasks in (client.wait("t2"), client.tasks(states="failed"), client.tasks(ids="t2")):
+            assert [task.task_id for task in tasks] == ["t2"]
         with pytest.raises(ValueError, match=r"'faild' is not a TaskState; try: .*failed"):
             list(client.tasks(states="faild"))
+
         untyped: Any = client
-        assert [one.id for one in untyped.cancel(["t3", "t4"])] == ["t3", "t4"]
+        assert [affected.id for affected in untyped.cancel(["t3", "t4"])] == ["t3", "t4"]
         assert client.purge(older_than=1000, states="failed").count == 0
 
 
-# --- wrong arguments, generated from the signatures -------------------------------------------------------------------
+# --- invalid arguments, generated from the signatures -----------------------------------------------------------------
 
-RIGHT: dict[str, object] = {
-    r"Mapping.*Submission": {"a": Submission("noop")}, "^bytes": b"",
-    "Callable": abs, "Mapping": {}, "Iterable|Sequence|tuple": (), "Submission": Submission("noop"), "str": "t1",
-    "Selector": "t1", "int": 1, "bool": True,
-}  # fmt: skip
+VALID_VALUES: dict[str, object] = {
+    r"Mapping.*Submission": {"a": Submission("noop")},
+    "^bytes": b"",
+    "Callable": abs,
+    "Mapping": {},
+    "Iterable|Sequence|tuple": (),
+    "Submission": Submission("noop"),
+    "str": "t1",
+    "Selector": "t1",
+    "int": 1,
+    "bool": True,
+}
 """Values for required arguments, chosen by the first pattern that matches the annotation."""
 
-WRONG: list[tuple[object, str]] = [
+# Sample values, each with a pattern of the annotations for which it may be valid.
+NON_SCALAR_SAMPLES: list[tuple[object, str]] = [
     (object(), "Any"),
     ([object()], "Any"),
     ({object(): object()}, "Any"),
     (None, "Any|None"),
+]
+SCALAR_SAMPLES: list[tuple[object, str]] = [
     (1.5, "Any|Duration|float"),
     (7, "Any|Duration|float|int|bool"),
     ("x", "Any|str|Selector|Condition|Dependency"),
 ]
-"""Sample values, each with the annotations for which it may be valid."""
 
 
 def invalid_calls(
-    function: Callable[..., Any], right: dict[str, object]
+    function: Callable[..., Any], valid_values: dict[str, object]
 ) -> Iterator[tuple[str, inspect.BoundArguments]]:
     """Yield argument sets with one invalid argument, together with its name."""
     signature = inspect.signature(function)
-    parameters = [one for one in signature.parameters.values() if one.kind is not one.VAR_KEYWORD]
+    parameters = [
+        parameter
+        for parameter in signature.parameters.values()
+        if parameter.kind is not parameter.VAR_KEYWORD
+    ]
     required = {
-        one.name: next(value for pattern, value in right.items() if re.search(pattern, str(one.annotation)))
-        for one in parameters
-        if one.default is one.empty and one.kind is not one.VAR_POSITIONAL
+        parameter.name: next(
+            value for pattern, value in valid_values.items() if re.search(pattern, str(parameter.annotation))
+        )
+        for parameter in parameters
+        if parameter.default is parameter.empty and parameter.kind is not parameter.VAR_POSITIONAL
     }
-    for one in parameters:
+
+    for parameter in parameters:
         # Task options also parse strings and numbers, which test_option_schema.py covers.
-        is_task_option = function in (Submission, Graph) and one.name != "tasks"
-        for value, fits in WRONG[:4] if is_task_option else WRONG:
-            if not re.search(rf"\b({fits}|P.args)\b", str(one.annotation).replace("Future[Any]", "Future")):
+        is_task_option = function in (Submission, Graph) and parameter.name != "tasks"
+        samples = NON_SCALAR_SAMPLES if is_task_option else NON_SCALAR_SAMPLES + SCALAR_SAMPLES
+        annotation = str(parameter.annotation).replace("Future[Any]", "Future")
+        for value, valid_for in samples:
+            if not re.search(rf"\b({valid_for}|P.args)\b", annotation):
                 bound = signature.bind_partial()
                 bound.arguments |= {
                     **required,
-                    one.name: (value,) if one.kind is one.VAR_POSITIONAL else value,
+                    parameter.name: (value,) if parameter.kind is parameter.VAR_POSITIONAL else value,
                 }
-                yield one.name, bound
+                yield parameter.name, bound
 
 
-def test_each_wrong_type_is_refused_with_the_name_of_the_argument(
-    cluster: ThreadedCluster, joined: str
-) -> None:
+def is_clear_rejection(function: Callable[..., Any], name: str, outcome: object) -> bool:
+    """Return whether the outcome of a call identifies its invalid argument `name`."""
+    if function.__name__ in ("map", "shutdown"):
+        # These validate as little as their counterparts in the standard library.
+        return not isinstance(outcome, AttributeError)
+    pattern = rf"\b{name}\b|submit requires|not callable"
+    return isinstance(outcome, TypeError) and re.search(pattern, str(outcome)) is not None
+
+
+def test_type_error_names_invalid_argument(cluster: ThreadedCluster, joined: str) -> None:
     functions: list[Any] = [Client, raftctl.AsyncClient, RaftExecutor, raftctl.LocalCluster]
     functions += [Submission, Dependency, Graph]
-    own_words = "submit requires|not callable"
     problems = []
     cluster.submit()
     with Client() as client, RaftExecutor() as executor:
-        right = RIGHT | {"Task": client.task("t1")}
+        valid_values = VALID_VALUES | {"Task": client.task("t1")}
         for owner in (client, client.admin, client.blobs, executor):
-            functions += [one for name, one in inspect.getmembers(owner, inspect.ismethod) if name[0] != "_"]
-        calls = [(one, *wrong) for one in functions for wrong in invalid_calls(one, right)]
-        for name, bound in invalid_calls(Submission, right):
+            methods = inspect.getmembers(owner, inspect.ismethod)
+            functions += [method for name, method in methods if not name.startswith("_")]
+
+        calls = [
+            (function, *case) for function in functions for case in invalid_calls(function, valid_values)
+        ]
+        for name, bound in invalid_calls(Submission, valid_values):
             option = inspect.signature(client.with_options).bind(**{name: bound.arguments[name]})
             calls.append((client.with_options, name, option))
+
         for function, name, bound in calls:
             try:
                 outcome = function(*bound.args, **bound.kwargs)
             except Exception as error:
                 outcome = error
-            is_right = isinstance(outcome, TypeError) and bool(
-                re.search(rf"\b{name}\b|{own_words}", str(outcome))
-            )
-            if function.__name__ in (
-                "map",
-                "shutdown",
-            ):  # they check as little as those of the standard library
-                is_right = not isinstance(outcome, AttributeError)
-            if not is_right:
+            if not is_clear_rejection(function, name, outcome):
                 problems.append(f"{function.__qualname__}({bound.arguments}): {outcome!r}")
     assert not problems, "\n".join(problems)

@@ -8,9 +8,10 @@ from raftctl.client.connection import get_connection
 from tests.raftctl.harness.cluster import ThreadedCluster
 
 
-async def test_a_connection_does_not_keep_its_client_alive(cluster: ThreadedCluster) -> None:
+async def test_connection_does_not_keep_client_alive(cluster: ThreadedCluster) -> None:
     client = AsyncClient(cluster.endpoints)
-    connection, reference = get_connection(client), weakref.ref(client)
+    connection = get_connection(client)
+    reference = weakref.ref(client)
     try:
         await client.submit(Submission("noop"))
         del client

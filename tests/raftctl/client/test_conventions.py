@@ -19,8 +19,8 @@ from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import wait_until
 
-DEADLINE_S = 20
-REQUIRED = {"priority": 1, "name": "INT", "directory": "unused", "ids": "t1"}
+TIMEOUT_S = 20
+REQUIRED_ARGUMENTS = {"priority": 1, "name": "INT", "directory": "unused", "ids": "t1"}
 
 
 def find_parameters(pattern: str) -> list[tuple[str, str]]:
@@ -29,7 +29,7 @@ def find_parameters(pattern: str) -> list[tuple[str, str]]:
         (method, name)
         for method, function in inspect.getmembers(Client, inspect.isfunction)
         for name, parameter in inspect.signature(function).parameters.items()
-        if method[0] != "_" and re.search(pattern, str(parameter))
+        if not method.startswith("_") and re.search(pattern, str(parameter))
     ]
 
 
@@ -37,10 +37,15 @@ SELECTORS = find_parameters("Selector")
 
 
 def invoke(client: Client, method: str, name: str, value: object) -> Any:
+    """Call a method with one given argument and placeholders for the other required ones."""
     function = getattr(client, method)
     parameters = inspect.signature(function).parameters
-    kwargs = {key: REQUIRED.get(key) for key, item in parameters.items() if item.default is item.empty}
-    kwargs |= {name: value} | ({"to_index": 1} if method == "watch" else {})
+    kwargs = {
+        key: REQUIRED_ARGUMENTS.get(key) for key, item in parameters.items() if item.default is item.empty
+    }
+    kwargs[name] = value
+    if method == "watch":
+        kwargs["to_index"] = 1  # otherwise the watch never returns
     args = [kwargs.pop(key) for key, item in parameters.items() if item.kind is item.VAR_POSITIONAL]
     result = function(*args, **kwargs)
     return list(result) if isinstance(result, Iterator) else result
@@ -89,13 +94,17 @@ def test_known_ids_are_processed_before_raising(client: Client) -> None:
     with pytest.raises(errors.TaskNotFound):
         client.cancel("t99", accepted)
     assert client.task(accepted).state is TaskState.CANCELLED
-    assert dict(find_parameters("missing_ok")).keys() >= dict(find_parameters(r"^\*.*Selector")).keys()
+
+
+def test_bulk_methods_accept_missing_ok() -> None:
+    bulk_methods = {method for method, _ in find_parameters(r"^\*.*Selector")}
+    assert bulk_methods <= {method for method, _ in find_parameters("missing_ok")}
 
 
 def test_one_request_id_cannot_retry_several_tasks(cluster: ThreadedCluster, client: Client) -> None:
-    with pytest.raises(errors.InvalidRequest) as caught:
+    with pytest.raises(errors.InvalidRequest) as exc_info:
         client.retry("t1", "t2", request_id="once")
-    assert caught.value.parameter == "request_id"
+    assert exc_info.value.parameter == "request_id"
     assert cluster.rpc_count("Retry") == 0
 
 
@@ -114,9 +123,9 @@ def test_blob_source_cannot_be_an_ambiguous_string(client: Client) -> None:
 
 @pytest.mark.parametrize(("name", "error_type"), [("nope", errors.NotFound), ("a/b", errors.InvalidRequest)])
 def test_discovery_raises_public_errors(name: str, error_type: type[errors.RaftdError]) -> None:
-    with pytest.raises(error_type) as caught:
+    with pytest.raises(error_type) as exc_info:
         Client(name)
-    assert type(pickle.loads(pickle.dumps(caught.value))) is error_type
+    assert type(pickle.loads(pickle.dumps(exc_info.value))) is error_type
 
 
 def test_dependencies_and_futures_are_selectors(client: Client) -> None:
@@ -135,11 +144,11 @@ async def test_async_calls_cannot_look_up_names(cluster: ThreadedCluster) -> Non
             client.with_options(after="x")
 
 
-def test_a_wait_timeout_is_a_picklable_timeout_error(client: Client) -> None:
-    with pytest.raises(TimeoutError) as caught:
+def test_wait_timeout_is_picklable_timeout_error(client: Client) -> None:
+    with pytest.raises(TimeoutError) as exc_info:
         client.wait(client.submit(Submission("noop")), timeout=0)
-    copy = pickle.loads(pickle.dumps(caught.value))
-    assert (type(copy), vars(copy)) == (errors.WaitTimedOut, vars(caught.value))
+    copy = pickle.loads(pickle.dumps(exc_info.value))
+    assert (type(copy), vars(copy)) == (errors.WaitTimedOut, vars(exc_info.value))
 
 
 @pytest.mark.parametrize(("method", "name"), find_parameters(r"^(?!fn:).*Callable"))
@@ -170,7 +179,7 @@ def test_blocking_in_a_callback_raises(cluster: ThreadedCluster, client: Client)
             client.wait("t1", on_finished=callback)
 
 
-def raiser(error: BaseException) -> Callable[[object], None]:
+def make_failing_callback(error: BaseException) -> Callable[[object], None]:
     def callback(_: object) -> None:
         raise error
 
@@ -180,30 +189,31 @@ def raiser(error: BaseException) -> Callable[[object], None]:
 async def test_callback_exceptions_are_unchanged(cluster: ThreadedCluster, client: Client) -> None:
     cluster.submit()
     cluster.end("t1")
-    ordinary = (TimeoutError(), errors.Unavailable("mine"))
-    for error in (*ordinary, SystemExit(), StopIteration()):
-        with pytest.raises(type(error)) as caught:
-            client.wait("t1", on_finished=raiser(error))
-        assert caught.value is error
+    ordinary_errors = (TimeoutError(), errors.Unavailable("mine"))
+    for error in (*ordinary_errors, SystemExit(), StopIteration()):
+        with pytest.raises(type(error)) as exc_info:
+            client.wait("t1", on_finished=make_failing_callback(error))
+        assert exc_info.value is error
+
     async with make_client(cluster) as async_client:
-        for error in ordinary:
-            with pytest.raises(type(error)) as caught:
-                await async_client.wait("t1", on_finished=raiser(error))
-            assert caught.value is error
+        for error in ordinary_errors:
+            with pytest.raises(type(error)) as exc_info:
+                await async_client.wait("t1", on_finished=make_failing_callback(error))
+            assert exc_info.value is error
 
 
 @pytest.mark.usefixtures("slots")
-def test_a_done_callback_may_wait_for_another_call(cluster: ThreadedCluster, client: Client) -> None:
+def test_done_callback_can_wait_for_another_call(cluster: ThreadedCluster, client: Client) -> None:
     results = queue.Queue[Fraction]()
     cluster.hold()
     client.call(Fraction, 1).add_done_callback(lambda _: results.put(client.call(Fraction, 2).result()))
     cluster.hold(held=False)
-    assert results.get(timeout=DEADLINE_S) == 2
+    assert results.get(timeout=TIMEOUT_S) == 2
 
 
 @pytest.mark.usefixtures("slots")
 @pytest.mark.parametrize(
-    ("keep", "use"),
+    ("get_handle", "use"),
     [
         (lambda client: client.admin, lambda admin: admin.members()),
         (lambda client: client.blobs, lambda blobs: blobs.list()),
@@ -213,26 +223,29 @@ def test_a_done_callback_may_wait_for_another_call(cluster: ThreadedCluster, cli
         (lambda client: client.with_options(name="x").map(abs, [1]), lambda futures: futures[0].result()),
     ],
 )
-def test_a_collected_client_closes_after_its_last_use(cluster: ThreadedCluster, keep: Any, use: Any) -> None:
+def test_unreferenced_client_closes_after_last_use(
+    cluster: ThreadedCluster, get_handle: Any, use: Any
+) -> None:
     def abandon() -> Any:
         cluster.hold()
         client = Client(cluster.endpoints)
-        loop, kept = client._thread.loop, keep(client)
+        loop = client._thread.loop
+        handle = get_handle(client)
         del client
         cluster.hold(held=False)
-        use(kept)
+        use(handle)
         return loop
 
     with pytest.warns(ResourceWarning, match="unclosed"):
-        wait_until(abandon().is_closed, DEADLINE_S, "the loop is closed")
+        wait_until(abandon().is_closed, TIMEOUT_S, "the loop is closed")
 
 
-def test_a_multiprocessing_lock_is_rejected_with_an_alternative() -> None:
+def test_multiprocessing_lock_error_suggests_manager() -> None:
     with pytest.raises(RuntimeError, match=r"RLock .*Manager"):
         pickling.dump_call(print, (multiprocessing.get_context("fork").RLock(),), {})
 
 
-def test_n_tasks_that_request_one_nth_share_a_gpu() -> None:
+def test_fractional_gpu_requests_round_down() -> None:
     for n in range(1, 1001):
         assert new_resources("", 1 / n, {}).milli_gpus == 1000 // n
         assert new_resources("", n / 1000, {}).milli_gpus == n

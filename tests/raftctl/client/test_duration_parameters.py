@@ -47,7 +47,7 @@ def test_backoff_accepts_two_durations() -> None:
     assert Submission("noop", backoff=(0.5, timedelta(minutes=1))).backoff == Backoff(500, 60_000)
 
 
-def test_a_timedelta_expires(cluster: ThreadedCluster) -> None:
+def test_timedelta_is_accepted_as_timeout(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints, timeout=timedelta(seconds=20)) as client:
         task_id = client.submit(Submission("noop")).task_id
         with pytest.raises(raftctl.WaitTimedOut):

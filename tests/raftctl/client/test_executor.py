@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import gc
+import math
 import os
 import pickle
 import subprocess
@@ -18,6 +19,7 @@ import raftctl
 from raftctl.client.executor import RaftExecutor
 from raftctl.client.sync_client import Client
 from raftd.errors.futures import ClusterLost
+from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.harness.clients import shorten_timeouts
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
@@ -25,15 +27,26 @@ from tests.raftctl.harness.functions import FunctionRunner
 from tests.support.terminal import on_terminal
 from tests.support.waiting import wait_until
 
-DEADLINE_S = 20
+TIMEOUT_S = 20
 ROOT = Path(__file__).parents[3]
+
+gate = threading.Event()
 
 
 def square(x: int) -> int:
     return x * x
 
 
-def test_a_program_for_a_process_pool_runs_unchanged(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+def wait_for_gate(x: int) -> int:
+    assert gate.wait(TIMEOUT_S)
+    return x
+
+
+def client_threads() -> list[threading.Thread]:
+    return [thread for thread in threading.enumerate() if thread.name.startswith("raftctl")]
+
+
+def test_executor_is_drop_in_for_process_pool(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     with RaftExecutor(4, cluster=cluster.endpoints) as executor:
         futures: dict[concurrent.futures.Future[int], int] = {
             executor.submit(square, n): n for n in range(10)
@@ -45,27 +58,29 @@ def test_a_program_for_a_process_pool_runs_unchanged(cluster: ThreadedCluster, s
         executor.submit(square, 2)
 
 
-def test_map_calls_submit_as_in_other_executors(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
-    class Counting(RaftExecutor):
+def test_map_uses_overridden_submit(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+    class CountingExecutor(RaftExecutor):
         count = 0
 
         def submit(self, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
             self.count += 1
             return super().submit(fn, *args, **kwargs)
 
-    with Counting(cluster=cluster.endpoints) as executor:
+    with CountingExecutor(cluster=cluster.endpoints) as executor:
         assert list(executor.map(square, range(3))) == [0, 1, 4]
         assert executor.count == 3
 
 
-@pytest.mark.parametrize("size", [1, 3, 10, 50])
-def test_map_in_chunks_returns_the_same(cluster: ThreadedCluster, slots: FunctionRunner, size: int) -> None:
+@pytest.mark.parametrize("chunksize", [1, 3, 10, 50])
+def test_chunksize_does_not_change_map_results(
+    cluster: ThreadedCluster, slots: FunctionRunner, chunksize: int
+) -> None:
     with RaftExecutor(cluster=cluster.endpoints) as executor:
-        assert list(executor.map(square, range(20), chunksize=size)) == [n * n for n in range(20)]
-        assert len(cluster.tasks) == -(-20 // size)
+        assert list(executor.map(square, range(20), chunksize=chunksize)) == [n * n for n in range(20)]
+        assert len(cluster.tasks) == math.ceil(20 / chunksize)
 
 
-def test_invalid_arguments_are_refused(cluster: ThreadedCluster) -> None:
+def test_invalid_arguments_are_rejected(cluster: ThreadedCluster) -> None:
     with pytest.raises(ValueError, match="max_workers must be greater than 0"):
         RaftExecutor(0, cluster=cluster.endpoints)
     with pytest.raises(TypeError, match="colour"):
@@ -76,17 +91,19 @@ def test_invalid_arguments_are_refused(cluster: ThreadedCluster) -> None:
         executor.map(square, [1], chunksize=0)
 
 
-def test_objects_describe_themselves(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+def test_repr_shows_state_and_hides_token(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     gate.clear()
     with RaftExecutor(cluster=cluster.endpoints) as executor, Client(cluster.endpoints) as client:
         futures = [executor.submit(wait_for_gate, n) for n in range(5)]
-        wait_until(lambda: sum(future.running() for future in futures) == 2, DEADLINE_S, "both slots work")
+        wait_until(lambda: sum(future.running() for future in futures) == 2, TIMEOUT_S, "both slots are busy")
         assert repr(executor) == "<RaftExecutor 'farm', 1 node: 2 running, 3 pending>"
         assert repr(client) == "<Client 'farm', 1 node: 0 calls in flight>"
+
         first = next(future for future in futures if future.running())
         gate.set()
-        assert first.result(DEADLINE_S) in range(5)
+        assert first.result(TIMEOUT_S) in range(5)
         assert repr(first) == f"<Future of {first.task_id} state=finished returned int>"
+
     assert repr(client) == "<Client 'farm', 1 node: closed>"
     assert repr(executor) == "<RaftExecutor 'farm', 1 node: 0 running, 0 pending, shut down>"
     assert cluster.token not in repr(client) + repr(executor)
@@ -100,7 +117,7 @@ def test_progress_is_shown_on_a_terminal(
     with on_terminal(monkeypatch) as terminal:
 
         def open_gate() -> None:
-            wait_until(lambda: "0/12, 2 running, 0 failed" in terminal.text(), DEADLINE_S, "it shows")
+            wait_until(lambda: "0/12, 2 running, 0 failed" in terminal.text(), TIMEOUT_S, "the progress line")
             gate.set()
 
         opener = threading.Thread(target=open_gate)
@@ -109,85 +126,71 @@ def test_progress_is_shown_on_a_terminal(
             opener.start()
             assert list(results) == list(range(12))
         opener.join()
+
         with Client(cluster.endpoints) as client:
             assert client.gather(client.map(square, range(3)), progress=True) == [0, 1, 4]
     assert not any(terminal.screen()), "the line is removed at the end"
 
 
-def test_tab_completion_offers_the_public_names() -> None:
+def test_dir_lists_only_public_names() -> None:
     assert dir(raftctl) == sorted(raftctl.__all__)
     assert all(getattr(raftctl, name) for name in dir(raftctl))
 
 
-def test_options_are_those_of_a_submission(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+def test_executor_options_apply_to_tasks(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     with RaftExecutor(cluster=cluster.endpoints, priority=7, retries=2) as executor:
-        executor.submit(square, 3).result(DEADLINE_S)
+        executor.submit(square, 3).result(TIMEOUT_S)
     assert (cluster.tasks["t1"].priority, cluster.tasks["t1"].retries) == (7, 2)
 
 
-def test_max_workers_bounds_what_is_in_the_cluster(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+def test_max_workers_limits_submitted_calls(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     cluster.hold()
     with RaftExecutor(cluster=cluster.endpoints, max_workers=2) as executor:
         futures = [executor.submit(square, n) for n in range(6)]
-        wait_until(lambda: len(cluster.tasks) == 2, DEADLINE_S, "two are sent")
+        wait_until(lambda: len(cluster.tasks) == 2, TIMEOUT_S, "two calls are sent")
         cluster.hold(held=False)
     assert [future.result() for future in futures] == [n * n for n in range(6)]
 
 
-def test_shutdown_can_cancel_calls_that_have_not_started(
-    cluster: ThreadedCluster, slots: FunctionRunner
-) -> None:
+def test_shutdown_cancels_pending_calls(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     cluster.hold()
     for node in cluster.nodes.values():
-        node.failures["Cancel"] = [Failure("no_leader")]  # only the first try fails
+        node.failures["Cancel"] = [Failure("no_leader")]  # only the first RPC fails
     executor = RaftExecutor(cluster=cluster.endpoints, max_workers=2)
     futures = [executor.submit(square, n) for n in range(6)]
-    wait_until(lambda: len(cluster.tasks) == 2, DEADLINE_S, "two are sent")
+    wait_until(lambda: len(cluster.tasks) == 2, TIMEOUT_S, "two calls are sent")
+
     executor.shutdown(cancel_futures=True)
     assert all(future.cancelled() for future in futures)
-    assert {str(task.state) for task in cluster.tasks.values()} == {"5"}, "the cluster knows"
-    assert not {thread.name for thread in threading.enumerate() if thread.name.startswith("raftctl")}
+    assert {task.state for task in cluster.tasks.values()} == {pb.TASK_STATE_CANCELLED}
+    assert not client_threads()
 
 
-def wait_for_gate(x: int) -> int:
-    assert gate.wait(DEADLINE_S)
-    return x
-
-
-gate = threading.Event()
-
-
-def test_shutdown_does_not_cancel_calls_that_have_started(
-    cluster: ThreadedCluster, slots: FunctionRunner
-) -> None:
+def test_shutdown_does_not_cancel_running_calls(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     gate.clear()
     executor = RaftExecutor(cluster=cluster.endpoints, max_workers=5)
     futures = [executor.submit(wait_for_gate, n) for n in range(50)]
-    wait_until(lambda: sum(future.running() for future in futures) == 2, DEADLINE_S, "both slots have begun")
+    wait_until(lambda: sum(future.running() for future in futures) == 2, TIMEOUT_S, "both slots are busy")
+
     executor.shutdown(wait=False, cancel_futures=True)
     assert sum(future.cancelled() for future in futures) == 48
+
     gate.set()
     executor.shutdown()
     assert [future.result() for future in futures if not future.cancelled()] == [0, 1]
 
 
-def test_shutdown_without_waiting_lets_everything_end(
-    cluster: ThreadedCluster, slots: FunctionRunner
-) -> None:
+def test_calls_finish_after_non_blocking_shutdown(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     cluster.hold()
     executor = RaftExecutor(cluster=cluster.endpoints)
     futures = [executor.submit(square, n) for n in range(6)]
     executor.shutdown(wait=False)
     cluster.hold(held=False)
-    assert [future.result(DEADLINE_S) for future in futures] == [n * n for n in range(6)]
-    wait_until(
-        lambda: not [one for one in threading.enumerate() if one.name.startswith("raftctl")],
-        DEADLINE_S,
-        "the client is closed",
-    )
+    assert [future.result(TIMEOUT_S) for future in futures] == [n * n for n in range(6)]
+    wait_until(lambda: not client_threads(), TIMEOUT_S, "the client is closed")
 
 
-def test_calls_end_after_their_executor_is_collected(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+def test_calls_finish_after_executor_is_collected(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     cluster.hold()
     executor = RaftExecutor(cluster=cluster.endpoints)
     results = executor.map(square, range(6))
@@ -195,19 +198,13 @@ def test_calls_end_after_their_executor_is_collected(cluster: ThreadedCluster, s
     gc.collect()
     cluster.hold(held=False)
     assert list(results) == [n * n for n in range(6)]
-    wait_until(
-        lambda: not [one for one in threading.enumerate() if one.name.startswith("raftctl")],
-        DEADLINE_S,
-        "the client is closed",
-    )
+    wait_until(lambda: not client_threads(), TIMEOUT_S, "the client is closed")
 
 
 @pytest.mark.usefixtures("_short_timeouts")
-def test_an_executor_is_broken_when_its_cluster_is_lost(
-    cluster: ThreadedCluster, slots: FunctionRunner
-) -> None:
+def test_executor_breaks_when_cluster_is_lost(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     with RaftExecutor(cluster=cluster.endpoints) as executor:
-        executor.submit(square, 2).result(DEADLINE_S)
+        executor.submit(square, 2).result(TIMEOUT_S)
         shorten_timeouts(executor._pool._client, unreachable_timeout_s=0.5)
         cluster.stop(*cluster.nodes)
         with pytest.raises(concurrent.futures.BrokenExecutor):
@@ -216,50 +213,58 @@ def test_an_executor_is_broken_when_its_cluster_is_lost(
             executor.submit(square, 2)
 
 
-# --- Ctrl-C ----------------------------------------------------------------------------------------------------------
+# --- keepalives ------------------------------------------------------------------------------------------------------
 
 
-def test_an_executor_that_cancels_on_disconnect_reports_that_it_runs(
-    cluster: ThreadedCluster, slots: FunctionRunner
-) -> None:
+def test_cancel_on_disconnect_sends_keepalives(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
     gate.clear()
     cluster.nodes["n1"].override_response("KeepAlive", timeout_ms=20)
-    reports = cluster.nodes["n1"].calls
+    rpc_counts = cluster.nodes["n1"].calls
     executor = RaftExecutor(cluster=cluster.endpoints, cancel_on_disconnect=True)
     futures = [executor.submit(wait_for_gate, n) for n in range(3)]
-    wait_until(lambda: sum(future.running() for future in futures) == 2, DEADLINE_S, "both slots work")
-    wait_until(lambda: reports["KeepAlive"] >= 3, DEADLINE_S, "it reports regularly")
+    wait_until(lambda: sum(future.running() for future in futures) == 2, TIMEOUT_S, "both slots are busy")
+    wait_until(lambda: rpc_counts["KeepAlive"] >= 3, TIMEOUT_S, "several keepalives")
     [client] = {task.client for task in cluster.tasks.values()}
     assert client
+
     with pytest.raises(KeyboardInterrupt), executor:
         raise KeyboardInterrupt
-    wait_until(lambda: reports["Cancel"] > 0, DEADLINE_S, "running calls are cancelled, too")
+    wait_until(lambda: rpc_counts["Cancel"] > 0, TIMEOUT_S, "running calls are cancelled, too")
     gate.set()
 
 
-def test_the_files_of_a_project_are_kept_while_the_executor_exists(
+def test_project_blobs_are_renewed_while_executor_is_open(
     cluster: ThreadedCluster, slots: FunctionRunner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_INTERVAL_S", 0.01)
     (tmp_path / "requirements.txt").write_text("")
     with RaftExecutor(cluster=cluster.endpoints, project=tmp_path) as executor:
-        assert executor.submit(square, 2).result(DEADLINE_S) == 4
+        assert executor.submit(square, 2).result(TIMEOUT_S) == 4
         [task] = cluster.tasks.values()
         assert cluster.blobs[task.files["project:/"]]
-
-        def kept() -> bool:
-            return cluster.rpc_count("BlobRecord") >= 3
-
-        wait_until(kept, DEADLINE_S, "the executor says regularly that it needs the files")
+        wait_until(lambda: cluster.rpc_count("BlobRecord") >= 3, TIMEOUT_S, "several renewals")
 
 
-# --- at the end of the interpreter -----------------------------------------------------------------------------------
+# --- interpreter exit and fork ---------------------------------------------------------------------------------------
 
-PROGRAM = """
+
+def run_program(cluster: ThreadedCluster, source: str, *, warnings: str) -> subprocess.CompletedProcess[str]:
+    """Run a program that takes the cluster's pickled endpoints as its argument."""
+    return subprocess.run(
+        [sys.executable, "-W", warnings, "-c", source, pickle.dumps(cluster.endpoints).hex()],
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=True,
+    )
+
+
+EXITING_PROGRAM = """
 import atexit, pickle, sys
 
 @atexit.register
-def last():
+def submit_at_exit():
     try:
         executor.submit(abs, -3)
     except RuntimeError as error:
@@ -270,34 +275,28 @@ from raftctl.client.executor import RaftExecutor
 endpoints = pickle.loads(bytes.fromhex(sys.argv[1]))
 executor = RaftExecutor(cluster=endpoints)
 for x in (-1, -2):
-    # Not with print: it writes the end of the line separately, and two threads can write at the same time.
+    # print() writes the newline separately, so the output of two threads could interleave.
     executor.submit(abs, x).add_done_callback(lambda future: sys.stdout.write(str(future.result()) + "\\n"))
-{then}
+{epilogue}
 """
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("then", ["", "executor.shutdown(wait=False)", "sys.exit(0)"])
-def test_the_interpreter_waits_for_submitted_calls(
-    cluster: ThreadedCluster, slots: FunctionRunner, then: str
+@pytest.mark.parametrize("epilogue", ["", "executor.shutdown(wait=False)", "sys.exit(0)"])
+def test_interpreter_exit_waits_for_submitted_calls(
+    cluster: ThreadedCluster, slots: FunctionRunner, epilogue: str
 ) -> None:
-    packed = pickle.dumps(cluster.endpoints).hex()
-    finished = subprocess.run(
-        [sys.executable, "-W", "error", "-c", PROGRAM.format(then=then), packed],
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=True,
-    )
-    assert finished.stderr == ""
-    assert sorted(finished.stdout.split("\n")[:2]) == ["1", "2"]
-    assert finished.stdout.split("\n")[2] == "cannot schedule new futures after interpreter shutdown"
+    result = run_program(cluster, EXITING_PROGRAM.format(epilogue=epilogue), warnings="error")
+
+    lines = result.stdout.splitlines()
+    assert result.stderr == ""
+    assert sorted(lines[:2]) == ["1", "2"]
+    assert lines[2] == "cannot schedule new futures after interpreter shutdown"
 
 
 FORKING_PROGRAM = """
 import atexit, os, pickle, signal, sys
-atexit.register(os._exit, 3)  # after all that others have registered: the rest would be gRPC's own end
+atexit.register(os._exit, 3)  # runs last, and skips gRPC's teardown
 from raftd.errors import RaftdError
 from raftctl.client.executor import RaftExecutor
 from raftctl.client.sync_client import Client
@@ -307,34 +306,26 @@ client, executor = Client(endpoints), RaftExecutor(cluster=endpoints)
 changes = client.watch(from_index=1)
 executor.submit(abs, -1)
 next(changes)
+
 if (child := os.fork()) != 0:
     _, status = os.waitpid(child, 0)
-    print("ended with", os.waitstatus_to_exitcode(status), flush=True)
+    print("exited with", os.waitstatus_to_exitcode(status), flush=True)
     os._exit(0)  # the call is still in flight
-signal.alarm(20)  # should it wait for ever
-for ask in (client.status, lambda: client.call(abs, -1), lambda: executor.submit(abs, -1)):
+
+signal.alarm(20)  # in case the child hangs
+for operation in (client.status, lambda: client.call(abs, -1), lambda: executor.submit(abs, -1)):
     try:
-        ask()
+        operation()
     except RaftdError as error:
-        print("refused", flush=True)
+        print("rejected", flush=True)
 del changes
 client.close()
 executor.shutdown()
 """
 
 
-def test_a_client_cannot_be_used_after_fork(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
-    """A forked child has none of the client's threads. So the client must raise an error there, and the child must be
-    able to exit.
-    """
+def test_client_is_unusable_after_fork(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+    """The child has none of the client's threads, so it must raise errors instead of hanging."""
     cluster.hold()
-    packed = pickle.dumps(cluster.endpoints).hex()
-    finished = subprocess.run(
-        [sys.executable, "-W", "ignore", "-c", FORKING_PROGRAM, packed],
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=True,
-    )
-    assert finished.stdout.split("\n") == ["refused"] * 3 + ["ended with 3", ""], finished.stderr
+    result = run_program(cluster, FORKING_PROGRAM, warnings="ignore")
+    assert result.stdout == "rejected\n" * 3 + "exited with 3\n", result.stderr

@@ -13,7 +13,7 @@ from raftd.errors.futures import TaskCancelled
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import eventually, wait_until
 
-DEADLINE_S = 20
+TIMEOUT_S = 20
 
 
 @pytest.fixture(autouse=True)
@@ -24,11 +24,11 @@ def default_sigint_handler() -> Iterator[None]:
 
 
 def cancelled_ids(cluster: ThreadedCluster) -> set[str]:
-    return {ident for request in cluster.requests("Cancel") for ident in request.ids}
+    return {task_id for request in cluster.requests("Cancel") for task_id in request.ids}
 
 
-def start(cluster: ThreadedCluster, task_id: str) -> None:
-    wait_until(lambda: task_id in cluster.tasks, DEADLINE_S, "the task is accepted")
+def start_task(cluster: ThreadedCluster, task_id: str) -> None:
+    wait_until(lambda: task_id in cluster.tasks, TIMEOUT_S, "the task is accepted")
     cluster.start(task_id)
 
 
@@ -38,8 +38,9 @@ def test_executor_block_cancels_running_calls_unless_named(
 ) -> None:
     executor = RaftExecutor(cluster=cluster.endpoints, name=name)
     future = executor.submit(abs, 1)
-    start(cluster, "t1")
-    wait_until(future.running, DEADLINE_S, "the call runs")
+    start_task(cluster, "t1")
+    wait_until(future.running, TIMEOUT_S, "the call runs")
+
     with pytest.raises(KeyboardInterrupt), executor:
         raise KeyboardInterrupt
     assert cancelled_ids(cluster) == expected
@@ -49,22 +50,23 @@ def test_executor_block_cancels_running_calls_unless_named(
 def test_client_block_cancels_only_unnamed_calls(cluster: ThreadedCluster) -> None:
     client = Client(cluster.endpoints)
     items = client.map(abs, [1, 2], chunksize=2)
-    start(cluster, "t1")
+    start_task(cluster, "t1")
     named = client.with_options(name="training").call(abs, 1)
     client.with_options(name="sweep").map(abs, [1])
     client.submit(Submission("shell", ("true",)))
-    wait_until(lambda: items[0].running() and named.task_id, DEADLINE_S, "the chunk runs")
+    wait_until(lambda: items[0].running() and named.task_id, TIMEOUT_S, "the chunk runs")
+
     with pytest.raises(KeyboardInterrupt), client:
         raise KeyboardInterrupt
     assert cancelled_ids(cluster) == {"t1"}
-    assert all(isinstance(item.exception(DEADLINE_S), TaskCancelled) for item in items)
+    assert all(isinstance(item.exception(TIMEOUT_S), TaskCancelled) for item in items)
 
 
-def test_exit_from_an_interrupt_handler_counts_as_an_interrupt(cluster: ThreadedCluster) -> None:
+def test_exit_from_interrupt_handler_cancels_calls(cluster: ThreadedCluster) -> None:
     def main() -> None:
         with Client(cluster.endpoints) as client:
             client.call(abs, 1)
-            start(cluster, "t1")
+            start_task(cluster, "t1")
             try:
                 raise KeyboardInterrupt
             except KeyboardInterrupt:
@@ -75,17 +77,17 @@ def test_exit_from_an_interrupt_handler_counts_as_an_interrupt(cluster: Threaded
     assert cancelled_ids(cluster) == {"t1"}
 
 
-def test_client_opened_in_an_interrupt_handler_keeps_its_calls(cluster: ThreadedCluster) -> None:
+def test_client_opened_in_interrupt_handler_keeps_calls(cluster: ThreadedCluster) -> None:
     try:
         raise KeyboardInterrupt
     except KeyboardInterrupt:
         with Client(cluster.endpoints) as client:
             client.call(abs, 1)
-            start(cluster, "t1")
+            start_task(cluster, "t1")
     assert not cancelled_ids(cluster)
 
 
-def test_error_in_a_map_inside_an_interrupt_handler_is_not_an_interrupt() -> None:
+def test_error_inside_interrupt_handler_does_not_cancel_map() -> None:
     try:
         raise KeyboardInterrupt
     except KeyboardInterrupt:
@@ -93,10 +95,10 @@ def test_error_in_a_map_inside_an_interrupt_handler_is_not_an_interrupt() -> Non
             list(iter_interruptible(map(int, "1x"), lambda: pytest.fail("the map was cancelled")))
 
 
-def test_interrupted_client_map_cancels_the_calls_submitted_so_far(cluster: ThreadedCluster) -> None:
+def test_interrupted_map_cancels_submitted_calls(cluster: ThreadedCluster) -> None:
     def read_items() -> Iterator[int]:
         yield 1
-        start(cluster, "t1")
+        start_task(cluster, "t1")
         yield from range(50)  # some of these have no task id yet
         raise KeyboardInterrupt
 
@@ -119,7 +121,9 @@ async def test_cancelled_async_block_cancels_only_unnamed_calls(cluster: Threade
             await asyncio.gather(*named)
 
     task = asyncio.create_task(main())
-    await eventually(lambda: all(f.task_id for f in (unnamed, *named)), DEADLINE_S, "all are accepted")
+    await eventually(
+        lambda: all(future.task_id for future in (unnamed, *named)), TIMEOUT_S, "all are accepted"
+    )
     task.cancel()  # this is how `asyncio.run` delivers Ctrl-C
     await asyncio.wait([task])
     assert cancelled_ids(cluster) == {unnamed.task_id}
@@ -132,7 +136,8 @@ def test_unconfirmed_cancellation_is_reported_with_its_command(
     cluster.nodes["n1"].hangs.add("Cancel")
     client = Client(cluster.endpoints)
     future = client.call(abs, 1)
-    wait_until(lambda: future.task_id, DEADLINE_S, "the call is accepted")
+    wait_until(lambda: future.task_id, TIMEOUT_S, "the call is accepted")
+
     with pytest.raises(KeyboardInterrupt), client:
         raise KeyboardInterrupt
     [message] = caplog.messages

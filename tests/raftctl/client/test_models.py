@@ -11,7 +11,7 @@ from raftctl.client.submission import Graph, Submission
 JOB = Job("j1", "nap", "sleep", 1, None, 3, 1, 1, 1, 0, 0, 0, 1, 7)
 
 
-def test_two_answers_about_an_unchanged_job_are_equal() -> None:
+def test_job_equality_ignores_read_info() -> None:
     earlier = replace(JOB, read=ReadInfo(stale=False, applied_index=7, served_by="n1", leader="n1", term=2))
     later = replace(JOB, read=ReadInfo(stale=True, applied_index=9, served_by="n2", leader="n1", term=2))
     assert earlier == later
@@ -20,7 +20,7 @@ def test_two_answers_about_an_unchanged_job_are_equal() -> None:
     assert earlier != JOB.job_id
 
 
-def test_the_functions_of_dataclasses_work() -> None:
+def test_models_support_dataclass_functions() -> None:
     submission = Submission("shell", ("true",), retries=1)
     assert replace(submission, retries=3) == Submission("shell", ("true",), retries=3)
     assert asdict(Graph({"a": submission}))["tasks"]["a"]["args"] == ("true",)

@@ -34,7 +34,7 @@ from tests.support.waiting import eventually
 NOOP = Submission("noop")
 
 
-async def request(client: AsyncClient) -> None:
+async def send_request(client: AsyncClient) -> None:
     """Send an idempotent request."""
     await client.cancel("t1", missing_ok=True)
 
@@ -47,84 +47,84 @@ def rpc_counts(cluster: ThreadedCluster, method: str) -> dict[str, int]:
     return {name: node.calls[method] for name, node in cluster.nodes.items()}
 
 
+def single_endpoint(cluster: ThreadedCluster, name: str) -> Endpoints:
+    return Endpoints(((name, cluster.nodes[name].address),), cluster.token, CERTIFICATES)
+
+
 @pytest.mark.cluster(3)
-async def test_a_hint_leads_to_the_leader_and_is_remembered(cluster: ThreadedCluster) -> None:
+async def test_leader_hint_is_followed_and_cached(cluster: ThreadedCluster) -> None:
     cluster.lead("n3")
     for name in ("n1", "n2"):
         cluster.nodes[name].always["Cancel"] = not_leader(cluster)
     async with make_client(cluster) as client:
-        await request(client)
+        await send_request(client)
         assert rpc_counts(cluster, "Cancel") == {"n1": 1, "n2": 0, "n3": 1}
-        await request(client)
+        await send_request(client)
         assert rpc_counts(cluster, "Cancel") == {"n1": 1, "n2": 0, "n3": 2}
 
 
-async def test_a_slow_connection_succeeds_at_the_first_try(cluster: ThreadedCluster) -> None:
+async def test_slow_handshake_succeeds_on_first_attempt(cluster: ThreadedCluster) -> None:
     host, _, port = cluster.nodes["n1"].address.rpartition(":")
 
-    async def carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, hold_s: float) -> None:
-        """Forward bytes, but wait for `hold_s` seconds before the first ones."""
-        held = asyncio.get_running_loop().create_future()
-        asyncio.get_running_loop().call_later(hold_s, held.set_result, None)
+    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, delay_s: float) -> None:
+        """Forward bytes after an initial delay."""
+        delay_elapsed = asyncio.get_running_loop().create_future()
+        asyncio.get_running_loop().call_later(delay_s, delay_elapsed.set_result, None)
         try:
             while data := await reader.read(65_536):
-                await held
+                await delay_elapsed
                 writer.write(data)
         finally:
             writer.close()
 
-    async def meet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        inner, outer = await asyncio.open_connection(host, int(port))
-        await asyncio.gather(carry(reader, outer, 0.0), carry(inner, writer, 0.3), return_exceptions=True)
+    async def handle_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        node_reader, node_writer = await asyncio.open_connection(host, int(port))
+        await asyncio.gather(
+            forward(reader, node_writer, 0.0), forward(node_reader, writer, 0.3), return_exceptions=True
+        )
 
-    async with await asyncio.start_server(meet, "127.0.0.1", 0) as slow:
-        address = f"127.0.0.1:{slow.sockets[0].getsockname()[1]}"
+    async with await asyncio.start_server(handle_connection, "127.0.0.1", 0) as proxy:
+        address = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
         async with AsyncClient(Endpoints((("n1", address),), cluster.token, CERTIFICATES)) as client:
             assert (await diagnostics.node_info(client, "n1", timeout=20.0)).name == "n1"
 
 
 @pytest.mark.cluster(3)
-async def test_an_unknown_leader_is_asked_for_the_members(cluster: ThreadedCluster) -> None:
-    """If a node names a leader that the client does not know, the cluster has new members.
-
-    The client must ask for the list of all members, because the nodes that it knows may be removed soon.
-    """
+async def test_unknown_leader_triggers_membership_refresh(cluster: ThreadedCluster) -> None:
+    """An unknown leader implies new members, so the known ones may be removed soon."""
     cluster.nodes["n2"].failures["Cancel"] = [not_leader(cluster)]
-    first = Endpoints((("n2", cluster.nodes["n2"].address),), cluster.token, CERTIFICATES)
-    async with AsyncClient(first) as client:
-        await request(client)
+    async with AsyncClient(single_endpoint(cluster, "n2")) as client:
+        await send_request(client)
         assert len(client._router.nodes.addresses) == 3
         assert cluster.rpc_count("Members") == 1
 
 
 @pytest.mark.cluster(3)
-async def test_a_long_lived_client_learns_new_members(
+async def test_long_lived_client_discovers_new_members(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The client knows only the first node of the cluster, which leads until it is removed."""
-    first = Endpoints((("n1", cluster.nodes["n1"].address),), cluster.token, CERTIFICATES)
-    async with AsyncClient(first) as client:
-        await request(client)
-        assert sum(rpc_counts(cluster, "Members").values()) == 0, (
-            "a client with one request does not ask for the members"
-        )
+    async with AsyncClient(single_endpoint(cluster, "n1")) as client:
+        await send_request(client)
+        assert cluster.rpc_count("Members") == 0
+
         monkeypatch.setattr(timeouts, "REFRESH_INTERVAL_S", 0.0)
-        await request(client)
+        await send_request(client)
         monkeypatch.undo()
-        await request(client)
-        assert sum(rpc_counts(cluster, "Members").values()) == 1
+        await send_request(client)
+        assert cluster.rpc_count("Members") == 1
+
         cluster.stop("n1")
         cluster.lead("n3")
-        await request(client)
+        await send_request(client)
 
 
 @pytest.mark.cluster(2)
-async def test_a_node_is_found_at_its_new_address(cluster: ThreadedCluster) -> None:
-    """A local node gets another port if a program has taken its own while it was stopped."""
-    known = Endpoints(
+async def test_node_is_reached_at_new_address(cluster: ThreadedCluster) -> None:
+    """A local node changes its port if another process took it while the node was stopped."""
+    stale_endpoints = Endpoints(
         (("n1", f"127.0.0.1:{free_port()}"), ("n2", cluster.nodes["n2"].address)), cluster.token, CERTIFICATES
     )
-    async with AsyncClient(known) as client:
+    async with AsyncClient(stale_endpoints) as client:
         client._router.nodes.learn("n1", cluster.nodes["n1"].address)
         with pytest.raises(errors.NodeUnreachable):
             await diagnostics.node_info(client, "n1", timeout=1.0)
@@ -133,49 +133,54 @@ async def test_a_node_is_found_at_its_new_address(cluster: ThreadedCluster) -> N
 
 @pytest.mark.ci
 @pytest.mark.cluster(3)
-async def test_a_client_that_only_makes_calls_learns_new_members(
+async def test_call_only_client_discovers_new_members(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All calls use one stream to one node. The client must learn the members before that node is removed."""
     monkeypatch.setattr(timeouts, "LEADER_WATCH_DELAY_S", 0.0)
-    first = Endpoints((("n1", cluster.nodes["n1"].address),), cluster.token, CERTIFICATES)
-    async with AsyncClient(first) as client:
+    async with AsyncClient(single_endpoint(cluster, "n1")) as client:
         first_call = client.call(len, "abc")
         await eventually(lambda: first_call.task_id is not None, 20, "n1 accepts the first call")
         cluster.end("t1")
         await eventually(lambda: len(client._router.nodes.addresses) == 3, 20, "the members are known")
+
         cluster.stop("n1")
         cluster.lead("n3")
-        second = client.call(len, "abcd")
-        await eventually(lambda: second.task_id is not None, 20, "n3 accepts the second call")
+        second_call = client.call(len, "abcd")
+        await eventually(lambda: second_call.task_id is not None, 20, "n3 accepts the second call")
 
 
 @pytest.mark.cluster(3)
-async def test_a_removed_node_does_not_hide_that_a_blob_is_missing(cluster: ThreadedCluster) -> None:
+async def test_removed_node_does_not_mask_missing_blob(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         with pytest.raises(errors.BlobNotFound):
             await client.blobs.get("0" * 64, timeout=5.0)
+
         cluster.stop("n3")
         with pytest.raises(errors.NodeUnreachable):
             await client.blobs.get("0" * 64, timeout=0.5)  # n3 may have it, but is down
+
         cluster.remove("n3")
         with pytest.raises(errors.BlobNotFound):
             await client.blobs.get("0" * 64, timeout=5.0)
 
 
 @pytest.mark.cluster(3)
-async def test_a_removed_node_is_forgotten(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_removed_node_is_no_longer_probed(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(timeouts, "REFRESH_INTERVAL_S", 0.0)
     async with make_client(cluster) as client:
         cluster.stop("n3")
         assert (await diagnostics.cluster_view(client)).unresponsive == ("n3",)
-        assert (await diagnostics.cluster_view(client)).unresponsive == ("n3",), "it is a member, but down"
+        assert (await diagnostics.cluster_view(client)).unresponsive == ("n3",), "n3 is still a member"
+
         cluster.remove("n3")
         await client.status()
         assert not is_degraded(diagnose(await diagnostics.cluster_view(client)))
 
 
-async def test_an_unknown_outcome_is_asked_again_under_the_same_id(cluster: ThreadedCluster) -> None:
+async def test_unknown_outcome_is_retried_with_same_request_id(cluster: ThreadedCluster) -> None:
     lost = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
     cluster.nodes["n1"].failures["Submit"] = [lost]
     async with make_client(cluster) as client:
@@ -185,37 +190,34 @@ async def test_an_unknown_outcome_is_asked_again_under_the_same_id(cluster: Thre
 
 
 @pytest.mark.cluster(2)
-async def test_a_node_that_hangs_uses_only_part_of_the_timeout(
+async def test_hung_node_uses_only_part_of_timeout(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 0.2)
     async with make_client(cluster) as client:
-        await request(client)
+        await send_request(client)
         assert rpc_counts(cluster, "Cancel") == {"n1": 1, "n2": 0}
         cluster.nodes["n1"].hangs.add("Cancel")
-        await request(client)
+        await send_request(client)
         cluster.nodes["n1"].hangs.clear()
-        await request(client)
+        await send_request(client)
         # Count on n2: on a busy machine, the RPC to n1 may expire before it arrives.
         assert cluster.nodes["n2"].calls["Cancel"] == 2, "an unresponsive node is tried last"
 
 
 @pytest.mark.ci
 @pytest.mark.usefixtures("_default_timeouts")
-@pytest.mark.parametrize("was_heard", [False, True])
+@pytest.mark.parametrize("was_contacted", [False, True])
 @pytest.mark.cluster(3)
-async def test_a_paused_node_is_not_waited_for(cluster: ThreadedCluster, was_heard: bool) -> None:
-    """The client must test whether a node answers before it sends a request.
-
-    The frozen node is the first in the list, and still accepts connections. It would use up the timeout, and could
-    execute the request when it resumes.
-    """
+async def test_frozen_node_is_probed_and_skipped(cluster: ThreadedCluster, was_contacted: bool) -> None:
+    """A frozen node accepts connections. It would use up the timeout, and might run the request later."""
     cluster.lead("n2")
-    # If the node has answered before, the client tries it once more, because it may only be slow.
-    async with make_client(cluster, timeout_s=timeouts.INITIAL_RPC_S * (2 if was_heard else 1)) as client:
-        if was_heard:
+    # A node that has responded before gets one more attempt, because it may only be slow.
+    async with make_client(cluster, timeout_s=timeouts.INITIAL_RPC_S * (2 if was_contacted else 1)) as client:
+        if was_contacted:
             assert (await diagnostics.node_info(client, "n1")).name == "n1"
         cluster.pause("n1")
+
         assert not (await diagnostics.cluster_view(client)).stale
         assert (await client.submit(NOOP)).task_id == "t1"
         assert (await client.admin.transfer_leadership("n3")).leader == "n3"
@@ -225,7 +227,7 @@ async def test_a_paused_node_is_not_waited_for(cluster: ThreadedCluster, was_hea
 
 @pytest.mark.usefixtures("_default_timeouts")
 @pytest.mark.cluster(2)
-async def test_blobs_are_transferred_while_a_node_is_paused(cluster: ThreadedCluster) -> None:
+async def test_transfers_succeed_while_node_is_frozen(cluster: ThreadedCluster) -> None:
     cluster.lead("n2")
     cluster.pause("n1")
 
@@ -241,37 +243,37 @@ async def test_blobs_are_transferred_while_a_node_is_paused(cluster: ThreadedClu
         cluster.write("t1", b"a line\n")
         assert [chunk.data async for chunk in client.logs("t1")] == [b"a line\n"]
 
-    for use in (put, get, logs):  # each with a new client
+    for operation in (put, get, logs):  # each with a new client
         async with make_client(cluster) as client:
-            await use(client)
+            await operation(client)
 
 
 @pytest.mark.steady_time
-async def test_a_blob_that_makes_progress_does_not_time_out(cluster: ThreadedCluster) -> None:
+async def test_progressing_transfer_does_not_time_out(cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].delays_s.update(BlobPut=0.1, BlobGet=0.1)
     data = b"x" * 18 * FRAME_BYTES
     async with make_client(cluster, timeout_s=1.5) as client:
-        stored = await client.blobs.put(data)
-        assert await client.blobs.get(stored.digest) == data
+        blob = await client.blobs.put(data)
+        assert await client.blobs.get(blob.digest) == data
 
 
 @pytest.mark.parametrize("status", [grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN])
-async def test_transfers_are_repeated_after_a_failure_of_grpc_itself(
+async def test_transfer_is_retried_after_grpc_internal_error(
     cluster: ThreadedCluster, status: grpc.StatusCode
 ) -> None:
-    broken = Failure("", "Internal error from Core", status)
+    failure = Failure("", "Internal error from Core", status)
     for node in cluster.nodes.values():
-        node.failures.update(BlobPut=[broken], BlobGet=[broken, replace(broken, after_applying=True)])
+        node.failures.update(BlobPut=[failure], BlobGet=[failure, replace(failure, after_applying=True)])
     async with make_client(cluster) as client:
-        stored = await client.blobs.put(b"x" * 600_000)
-        assert await client.blobs.get(stored.digest) == b"x" * 600_000
+        blob = await client.blobs.put(b"x" * 600_000)
+        assert await client.blobs.get(blob.digest) == b"x" * 600_000
 
 
 async def upload(client: AsyncClient) -> None:
     await client.blobs.put(b"x" * 600_000)
 
 
-async def test_a_bug_in_a_node_does_not_count_as_a_broken_connection(cluster: ThreadedCluster) -> None:
+async def test_node_internal_error_is_not_retried(cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].failures["BlobPut"] = [Failure(INTERNAL_CODE, "a bug", grpc.StatusCode.INTERNAL)]
     with pytest.raises(errors.RaftdError, match="a bug"):
         async with make_client(cluster) as client:
@@ -279,10 +281,10 @@ async def test_a_bug_in_a_node_does_not_count_as_a_broken_connection(cluster: Th
 
 
 @pytest.mark.cluster(3)
-async def test_an_upload_is_repeated_if_its_last_step_fails(
+async def test_upload_is_retried_if_half_close_fails(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # A test cannot break the connection at exactly this moment, so it raises the error that gRPC raises then.
+    # Simulate gRPC's error for a connection that breaks at exactly this point.
     async def fail_once(_: object) -> None:
         monkeypatch.undo()
         cluster.lead("n3")
@@ -296,7 +298,7 @@ async def test_an_upload_is_repeated_if_its_last_step_fails(
     assert list(cluster.blobs.values()) == [b"x" * 600_000]
 
 
-async def test_a_late_election_is_waited_for(cluster: ThreadedCluster) -> None:
+async def test_submit_is_retried_until_leader_is_elected(cluster: ThreadedCluster) -> None:
     for node in cluster.nodes.values():
         node.failures["Submit"] = [Failure("no_leader")] * 3
     async with make_client(cluster) as client:
@@ -304,21 +306,21 @@ async def test_a_late_election_is_waited_for(cluster: ThreadedCluster) -> None:
 
 
 @pytest.mark.cluster(2)
-async def test_a_final_error_is_raised_at_once(cluster: ThreadedCluster) -> None:
+async def test_non_retryable_error_is_raised_immediately(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
-        with pytest.raises(errors.UnknownKind) as raised:
+        with pytest.raises(errors.UnknownKind) as exc_info:
             await client.submit(Submission("no-such-kind"))
-        assert raised.value.exit_code is ExitCode.USAGE
+        assert exc_info.value.exit_code is ExitCode.USAGE
         with pytest.raises(errors.TaskNotFound):
             await client.task("t99")
-    assert sum(rpc_counts(cluster, "Submit").values()) == 1
-    assert sum(rpc_counts(cluster, "GetTask").values()) == 1
+    assert cluster.rpc_count("Submit") == 1
+    assert cluster.rpc_count("GetTask") == 1
 
 
 @pytest.mark.cluster(2)
-async def test_after_a_wrong_token_no_other_node_is_tried(cluster: ThreadedCluster) -> None:
-    stranger = Endpoints(cluster.endpoints.addresses, "not-the-token", CERTIFICATES)
-    async with AsyncClient(stranger) as client:
+async def test_invalid_token_does_not_fail_over(cluster: ThreadedCluster) -> None:
+    endpoints = Endpoints(cluster.endpoints.addresses, "not-the-token", CERTIFICATES)
+    async with AsyncClient(endpoints) as client:
         with pytest.raises(errors.Unauthenticated):
             await client.submit(NOOP)
     assert sum(node.calls.total() for node in cluster.nodes.values()) == 1
@@ -326,7 +328,7 @@ async def test_after_a_wrong_token_no_other_node_is_tried(cluster: ThreadedClust
 
 
 @pytest.mark.cluster(2)
-async def test_if_all_disks_are_full_a_blob_is_refused_at_once(cluster: ThreadedCluster) -> None:
+async def test_upload_fails_fast_if_all_disks_are_full(cluster: ThreadedCluster) -> None:
     for node in cluster.nodes.values():
         node.always["BlobPut"] = Failure("disk_full", "no space", grpc.StatusCode.UNAVAILABLE)
     async with make_client(cluster, timeout_s=600) as client:
@@ -343,74 +345,74 @@ async def test_if_all_disks_are_full_a_blob_is_refused_at_once(cluster: Threaded
     ],
 )
 @pytest.mark.cluster(3)
-async def test_if_disks_are_full_the_error_names_the_nodes(
+async def test_disk_full_is_reported_only_if_it_prevents_quorum(
     cluster: ThreadedCluster, full: tuple[str, ...], message: str
 ) -> None:
     cluster.no_leader()
     for name in full:
         cluster.nodes[name].override_response("NodeInfo", disk_full=True)
     async with make_client(cluster, timeout_s=0.5) as client:
-        with pytest.raises(errors.Unavailable) as raised:
+        with pytest.raises(errors.Unavailable) as exc_info:
             await client.submit(NOOP)
-        assert raised.value.message == message
-        assert isinstance(raised.value, errors.DiskFull) is (len(full) > 1)
+        assert exc_info.value.message == message
+        assert isinstance(exc_info.value, errors.DiskFull) is (len(full) > 1)
 
 
-async def test_if_faults_prevent_a_leader_the_error_suggests_heal(cluster: ThreadedCluster) -> None:
+async def test_partition_error_suggests_heal(cluster: ThreadedCluster) -> None:
     cluster.no_leader()
     cluster.nodes["n1"].override_response(
         "NodeInfo", blocked_links=[BlockedLink(from_node="n1", to_node="n2")]
     )
     async with make_client(cluster, timeout_s=0.5) as client:
-        with pytest.raises(errors.NoLeader) as raised:
+        with pytest.raises(errors.NoLeader) as exc_info:
             await client.submit(NOOP)
-        assert "1 of 1 voters are up" in raised.value.message
-        assert raised.value.hint == "raftctl heal"
+        assert "1 of 1 voters are up" in exc_info.value.message
+        assert exc_info.value.hint == "raftctl heal"
 
 
 @pytest.mark.cluster(2)
-async def test_if_all_nodes_are_down_the_error_suggests_to_start_them(cluster: ThreadedCluster) -> None:
+async def test_unreachable_cluster_error_suggests_start(cluster: ThreadedCluster) -> None:
     cluster.stop(*cluster.nodes)
     async with make_client(cluster, timeout_s=0.3) as client:
-        with pytest.raises(errors.NodeUnreachable) as raised:
+        with pytest.raises(errors.NodeUnreachable) as exc_info:
             await client.submit(NOOP)
-        assert raised.value.message == "no node is reachable (tried 2)"
-        assert raised.value.hint == "raftctl cluster start"
+        assert exc_info.value.message == "no node is reachable (tried 2)"
+        assert exc_info.value.hint == "raftctl cluster start"
 
 
-async def test_submissions_that_come_together_travel_together(cluster: ThreadedCluster) -> None:
+async def test_concurrent_submissions_are_batched(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
-        answers = await asyncio.gather(*(client.submit(NOOP) for _ in range(200)))
-        assert len({accepted.task_id for accepted in answers}) == 200
+        replies = await asyncio.gather(*(client.submit(NOOP) for _ in range(200)))
+        assert len({accepted.task_id for accepted in replies}) == 200
         assert sum(cluster.batches) == 200
         assert len(cluster.batches) <= 3
 
 
-async def test_callers_that_submit_again_after_each_answer_share_their_requests(
+async def test_closed_loop_submitters_stay_batched(
     cluster: ThreadedCluster,
 ) -> None:
     async with make_client(cluster) as client:
 
-        async def submit_often() -> None:
+        async def submit_repeatedly() -> None:
             for _ in range(5):
                 await client.submit(NOOP)
 
-        await asyncio.gather(*(submit_often() for _ in range(20)))
-    # One answer wakes all callers. The first one must not send its next request alone, and let the others wait.
+        await asyncio.gather(*(submit_repeatedly() for _ in range(20)))
+    # One response wakes all callers. The first to wake must not send a batch of one.
     assert cluster.batches == [20] * 5
 
 
-async def test_a_refusal_in_a_batch_concerns_only_one_submission(cluster: ThreadedCluster) -> None:
+async def test_rejection_affects_only_its_own_submission(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         batch = [NOOP, Submission("nonsense"), Submission("noop", name="t1"), NOOP]
-        good, bad, unfit, fine = await client.submit_many(batch)
-        assert isinstance(bad, errors.UnknownKind)
-        assert isinstance(unfit, errors.InvalidRequest)
-        assert not isinstance(good, Exception)
-        assert not isinstance(fine, Exception)
+        first, unknown_kind, invalid_name, last = await client.submit_many(batch)
+        assert isinstance(unknown_kind, errors.UnknownKind)
+        assert isinstance(invalid_name, errors.InvalidRequest)
+        assert not isinstance(first, Exception)
+        assert not isinstance(last, Exception)
 
 
-async def test_a_priority_is_changed_for_each_id_or_refused(cluster: ThreadedCluster) -> None:
+async def test_set_priority_reports_outcome_per_task(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         await client.submit_many([NOOP] * 2)
         cluster.end("t2")
@@ -422,145 +424,153 @@ async def test_a_priority_is_changed_for_each_id_or_refused(cluster: ThreadedClu
             await client.set_priority("t1", priority=1 << 40)
 
 
-async def test_lists_come_page_by_page(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_task_list_is_paginated(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftctl.client.reads.pagination.PAGE_SIZE", 10)
     async with make_client(cluster) as client:
         await client.submit_many([NOOP] * 25)
         assert [task.task_id async for task in client.tasks()] == [f"t{n}" for n in range(1, 26)]
-        assert sum(rpc_counts(cluster, "ListTasks").values()) == 3
+        assert cluster.rpc_count("ListTasks") == 3
         assert [task.task_id async for task in client.tasks(limit=12)] == [f"t{n}" for n in range(1, 13)]
 
 
-async def test_tasks_are_listed_by_their_ids_in_one_call(
+async def test_tasks_are_listed_by_id_in_one_rpc(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.client.reads.pagination.PAGE_SIZE", 2)
     async with make_client(cluster) as client:
 
-        async def listed(*ids: str) -> list[str]:
+        async def list_ids(*ids: str) -> list[str]:
             return [task.task_id async for task in client.tasks(ids=ids)]
 
         await client.submit_many([NOOP] * 9)
-        assert await listed("t7", "t2", "t7", "t99") == ["t2", "t7"]
-        assert await listed() == []
-        assert sum(rpc_counts(cluster, "ListTasks").values()) == 1
-        assert await listed("t9", "t1", "t5") == ["t1", "t5", "t9"]
+        assert await list_ids("t7", "t2", "t7", "t99") == ["t2", "t7"]
+        assert await list_ids() == []
+        assert cluster.rpc_count("ListTasks") == 1
+        assert await list_ids("t9", "t1", "t5") == ["t1", "t5", "t9"]
 
 
-def test_each_error_code_keeps_its_exit_code() -> None:
-    exits = {
+def test_remote_errors_keep_their_exit_codes() -> None:
+    exit_codes = {
         raftd.errors.InvalidRequest: ExitCode.USAGE,
         raftd.errors.NotFound: ExitCode.NOT_FOUND,
         raftd.errors.Unavailable: ExitCode.UNAVAILABLE,
         raftd.errors.Rejected: ExitCode.REJECTED,
     }
-    at_start = {
-        "config",
-        "storage",
-        "incompatible_version",
-    }  # errors of `raftd` at startup, which clients never get
-    for kind in errors._REMOTE_ERRORS.values():
-        made = errors.from_code(kind.code, "message", "hint")
-        assert (made.message, made.hint) == ("message", "hint")
-        expected = next((exits[parent] for parent in kind.__mro__ if parent in exits), ExitCode.ERROR)
-        if kind.code not in at_start:
-            assert made.exit_code is expected, kind
-        if issubclass(kind, raftd.errors.Unavailable):
-            assert made.retryable
+    startup_codes = {"config", "storage", "incompatible_version"}  # never sent to clients
+
+    for error_type in errors._REMOTE_ERRORS.values():
+        error = errors.from_code(error_type.code, "message", "hint")
+        assert (error.message, error.hint) == ("message", "hint")
+        expected = next(
+            (exit_codes[parent] for parent in error_type.__mro__ if parent in exit_codes), ExitCode.ERROR
+        )
+        if error_type.code not in startup_codes:
+            assert error.exit_code is expected, error_type
+        if issubclass(error_type, raftd.errors.Unavailable):
+            assert error.retryable
 
 
-def test_the_most_useful_failure_is_reported() -> None:
-    silent, leaderless, torn = errors.NodeUnreachable("a"), errors.NoLeader("b"), errors.NoQuorum("c")
-    assert select_error(silent, leaderless) is leaderless
-    assert select_error(leaderless, silent) is leaderless
-    assert select_error(leaderless, torn) is torn
-    assert select_error(torn, leaderless) is torn
+def test_select_error_prefers_most_informative() -> None:
+    unreachable = errors.NodeUnreachable("a")
+    no_leader = errors.NoLeader("b")
+    no_quorum = errors.NoQuorum("c")
+    assert select_error(unreachable, no_leader) is no_leader
+    assert select_error(no_leader, unreachable) is no_leader
+    assert select_error(no_leader, no_quorum) is no_quorum
+    assert select_error(no_quorum, no_leader) is no_quorum
 
 
-async def test_every_try_says_how_old_the_request_id_is_by_then(
+async def test_request_age_is_updated_on_each_retry(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lost = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
     cluster.nodes["n1"].failures["Submit"] = [lost]
     elapsed = iter(range(1_000_000, 9_000_000, 60_000))
     monkeypatch.setattr(requests, "_elapsed_ms", lambda: next(elapsed))
+
     async with make_client(cluster) as client:
         await client.submit(NOOP)
         await client.submit(Submission("noop", request_id="nightly"))
-    sent = [request.submissions[0] for request in cluster.requests("Submit")]
-    assert [one.request_age_ms for one in sent[:2]] == [60_000, 120_000]
-    assert [one.HasField("request_age_ms") for one in sent[2:]] == [False]
+
+    sent = [message.submissions[0] for message in cluster.requests("Submit")]
+    assert [submission.request_age_ms for submission in sent[:2]] == [60_000, 120_000]
+    assert [submission.HasField("request_age_ms") for submission in sent[2:]] == [False]
 
 
 @pytest.mark.cluster(3)
-async def test_without_a_quorum_no_lost_node_is_suggested(cluster: ThreadedCluster) -> None:
+async def test_no_quorum_hint_skips_nodes_without_data(cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
     cluster.no_leader()
 
-    async def problem(**process_states: str) -> errors.RaftdError:
+    async def diagnose_with(**process_states: str) -> errors.RaftdError:
         async with AsyncClient(replace(cluster.endpoints, process_states=lambda: process_states)) as client:
             return await diagnostics.diagnose(client)
 
-    assert (await problem(n2=NO_FILES, n3="down")).hint == "raftctl node start n3"
-    lost = await problem(n2=NO_FILES, n3=NO_FILES)
-    assert "data lost on n2, n3, and a lost majority cannot be replaced" in lost.message
-    assert "raftctl cluster recover farm --into FILE" in lost.hint
+    assert (await diagnose_with(n2=NO_FILES, n3="down")).hint == "raftctl node start n3"
+    error = await diagnose_with(n2=NO_FILES, n3=NO_FILES)
+    assert "data lost on n2, n3, and a lost majority cannot be replaced" in error.message
+    assert "raftctl cluster recover farm --into FILE" in error.hint
 
 
 @pytest.mark.cluster(3)
-async def test_an_unknown_outcome_also_names_what_is_missing(cluster: ThreadedCluster) -> None:
+async def test_unknown_outcome_error_includes_diagnosis(cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
     cluster.no_leader()
     async with make_client(cluster) as client:
-        found = await diagnosis.explain(client._router, errors.OutcomeUnknown("leadership was lost"))
-        assert isinstance(found, errors.OutcomeUnknown)
-        assert found.message == ("no quorum: 1 of 3 voters are up; the request may have been accepted")
-        assert found.hint == "raftctl node start n2"
+        error = await diagnosis.explain(client._router, errors.OutcomeUnknown("leadership was lost"))
+        assert isinstance(error, errors.OutcomeUnknown)
+        assert error.message == ("no quorum: 1 of 3 voters are up; the request may have been accepted")
+        assert error.hint == "raftctl node start n2"
 
 
-async def test_a_task_on_a_worker_stores_and_reads_blobs(
+async def test_task_on_worker_transfers_blobs_via_member(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The task knows only the worker's address, but only members store blobs. So its client must find one."""
+    """The task knows only the worker's address, but only members store blobs."""
     worker = cluster.start_worker("w1")
     cluster.submit()
     for name, value in cluster.start("t1", on="w1").credentials.items():
         monkeypatch.setenv(name, value)
+
     for data in (b"small", b"x" * FRAME_BYTES):
         async with AsyncClient() as client:
             digest = (await client.blobs.put(data)).digest
         async with AsyncClient() as client:
             assert await client.blobs.get(digest) == data
+
     assert worker.calls["NodeInfo"]
     assert worker.calls["BlobPut"] == worker.calls["BlobGet"] == 0
 
 
-def test_grpc_prints_nothing_between_the_output_of_programs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without this, it prints a line such as "Got goaway" when a node stops, but not every time."""
+def test_grpc_logging_is_silenced_without_changing_environ(monkeypatch: pytest.MonkeyPatch) -> None:
+    """By default, gRPC sometimes prints "Got goaway" when a node stops."""
     monkeypatch.delenv("GRPC_VERBOSITY", raising=False)
 
-    def look() -> tuple[str, str | None]:
+    def get_verbosity() -> tuple[str, str | None]:
         """Return the variable as gRPC and child processes see it, and as Python does."""
-        seen = subprocess.check_output(["sh", "-c", "echo $GRPC_VERBOSITY"], text=True)
-        return seen.strip(), os.environ.get("GRPC_VERBOSITY")
+        output = subprocess.check_output(["sh", "-c", "echo $GRPC_VERBOSITY"], text=True)
+        return output.strip(), os.environ.get("GRPC_VERBOSITY")
 
-    during = []
+    observed = []
 
-    def create(_: str) -> io.BytesIO:
-        during.append(look())
+    def create_channel(_: str) -> io.BytesIO:
+        observed.append(get_verbosity())
         return io.BytesIO()
 
-    monkeypatch.setattr(grpc, "insecure_channel", create)
+    monkeypatch.setattr(grpc, "insecure_channel", create_channel)
     tls._silence_handshakes.__wrapped__()
-    assert during == [("NONE", None)], "another thread may be reading os.environ for a task"
-    assert look() == ("", None)
+    assert observed == [("NONE", None)], "another thread may be reading os.environ for a task"
+    assert get_verbosity() == ("", None)
 
 
-async def test_an_accepted_task_is_returned_even_if_the_client_is_closed_at_that_moment(
-    cluster: ThreadedCluster,
+async def test_submit_returns_task_if_client_closes_after_response(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After the answer, the client begins to connect for the output. The caller must still learn the id of its task."""
-
+    """Failing to pre-connect for the task's output must not hide the task id from the caller."""
     async with AsyncClient(cluster.endpoints) as client:
-        vars(client._connection)["record_last"] = lambda _: setattr(client._router, "_closed", True)
+
+        def close_router(_: object) -> None:
+            client._router._closed = True
+
+        monkeypatch.setattr(client._connection, "record_last", close_router)
         assert (await client.submit(Submission("noop", complete_output=True))).task_id == "t1"

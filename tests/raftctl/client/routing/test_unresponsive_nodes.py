@@ -13,20 +13,22 @@ from tests.raftd.transport.streams import TcpProxy
 
 
 @pytest.mark.ci
-async def test_output_is_followed_on_a_new_connection_after_silence(cluster: ThreadedCluster) -> None:
-    """Takes 13 s: gRPC sends a ping after 10 s, and closes the connection if there is no answer for 3 s."""
+async def test_log_stream_reconnects_after_blackhole(cluster: ThreadedCluster) -> None:
+    """Takes 13 s: gRPC sends a ping after 10 s, and closes the connection if there is no response for 3 s."""
     node = cluster.nodes["n1"]
     cluster.submit()
     cluster.write("t1", b"one\n")
-    detour = TcpProxy()
-    await detour.start(int(node.address.rpartition(":")[2]))
+    proxy = TcpProxy()
+    await proxy.start(int(node.address.rpartition(":")[2]))
+
     try:
-        endpoints = Endpoints((("n1", f"127.0.0.1:{detour.port}"),), cluster.token, CERTIFICATES)
+        endpoints = Endpoints((("n1", f"127.0.0.1:{proxy.port}"),), cluster.token, CERTIFICATES)
         async with AsyncClient(endpoints) as client, asyncio.timeout(45):
-            lines = client.logs("t1", follow=True)
-            assert (await anext(lines)).data == b"one\n"
-            detour.blackhole()
+            chunks = client.logs("t1", follow=True)
+            assert (await anext(chunks)).data == b"one\n"
+
+            proxy.blackhole()
             cluster.write("t1", b"two\n")
-            assert (await anext(lines)).data == b"two\n"
+            assert (await anext(chunks)).data == b"two\n"
     finally:
-        await detour.stop()
+        await proxy.stop()

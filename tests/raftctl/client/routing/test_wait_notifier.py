@@ -16,6 +16,8 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.support.waiting import eventually, wait_until
 
+TIMEOUT_S = 20
+
 
 def enter_task(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, priority: int) -> None:
     """Give this process the environment variables of a new task that runs on n1."""
@@ -37,83 +39,86 @@ def waiting_count(cluster: ThreadedCluster) -> int:
     return len(cluster.call(cluster.nodes["n1"].slots.core.waiting))
 
 
-def test_a_task_waits_while_it_has_calls(parent_cluster: ThreadedCluster) -> None:
+def test_parent_is_waiting_while_calls_are_pending(parent_cluster: ThreadedCluster) -> None:
     with Client() as client:
         future = client.with_options(priority=2).call(abs, -1)
-        wait_until(lambda: waiting_count(parent_cluster) == 1, 20, "the task waits")
-        task_id = wait_until(lambda: future.task_id or "", 20, "the call is accepted")
-        assert parent_cluster.tasks[task_id].priority == 5 + 1 + 2, (
-            "it goes before tasks for which nothing waits"
-        )
+        wait_until(lambda: waiting_count(parent_cluster) == 1, TIMEOUT_S, "the task waits")
+        task_id = wait_until(lambda: future.task_id or "", TIMEOUT_S, "the call is accepted")
+        # A child's priority is its parent's, plus one, plus its own.
+        assert parent_cluster.tasks[task_id].priority == 5 + 1 + 2
+
         parent_cluster.end(task_id, inline=None)
-        assert future.exception(20) is not None
-        wait_until(lambda: waiting_count(parent_cluster) == 0, 20, "the task goes on")
+        assert future.exception(TIMEOUT_S) is not None
+        wait_until(lambda: waiting_count(parent_cluster) == 0, TIMEOUT_S, "the task resumes")
 
 
-async def test_a_task_waits_while_it_watches_a_task(parent_cluster: ThreadedCluster) -> None:
+async def test_parent_is_waiting_during_wait(parent_cluster: ThreadedCluster) -> None:
     async with AsyncClient() as client:
         accepted = await client.submit(Submission("noop"))
         waiting = asyncio.create_task(client.wait([accepted.task_id]))
-        await eventually(lambda: waiting_count(parent_cluster) == 1, 20, "the task waits")
+        await eventually(lambda: waiting_count(parent_cluster) == 1, TIMEOUT_S, "the task waits")
         parent_cluster.end(accepted.task_id)
         await waiting
-        await eventually(lambda: waiting_count(parent_cluster) == 0, 20, "the task goes on")
+        await eventually(lambda: waiting_count(parent_cluster) == 0, TIMEOUT_S, "the task resumes")
 
 
-def test_a_client_that_is_kept_acts_for_the_running_attempt(
+def test_reused_client_acts_for_current_attempt(
     parent_cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with Client() as client:
         client.call(abs, -1)
-        wait_until(lambda: waiting_count(parent_cluster) == 1, 20, "the first attempt waits")
+        wait_until(lambda: waiting_count(parent_cluster) == 1, TIMEOUT_S, "the first attempt waits")
+
         enter_task(parent_cluster, monkeypatch, priority=8)
         wait_until(
             lambda: (parent_cluster.rpc_count("DeclareWaiting"), waiting_count(parent_cluster)) == (2, 1),
-            20,
+            TIMEOUT_S,
             "the second attempt waits",
         )
+
         future = client.call(abs, -2)
-        task_id = wait_until(lambda: future.task_id, 20, "the call is accepted")
+        task_id = wait_until(lambda: future.task_id, TIMEOUT_S, "the call is accepted")
         assert client.task(str(task_id)).priority == 8 + 1
-        assert parent_cluster.rpc_count("Run") == 2, "the stream of the first attempt is not used any more"
+        assert parent_cluster.rpc_count("Run") == 2, "each attempt opens its own stream"
 
 
-def test_the_calls_of_a_function_outlive_its_attempt(
+def test_nested_calls_of_python_task_outlive_attempt(
     parent_cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftd.tasks.context._current", [object()])
     with Client() as client:
         future = client.call(abs, -1)
-        task_id = wait_until(lambda: future.task_id or "", 20, "the call is accepted")
+        task_id = wait_until(lambda: future.task_id or "", TIMEOUT_S, "the call is accepted")
+
         parent_cluster.end("t1")
-        wait_until(lambda: parent_cluster.rpc_count("Run") > 1, 20, "the stream has ended with the attempt")
+        wait_until(lambda: parent_cluster.rpc_count("Run") > 1, TIMEOUT_S, "the client reconnects")
         parent_cluster.end(task_id, inline=pickle.dumps(1))
         enter_task(parent_cluster, monkeypatch, priority=0)
-        assert future.result(20) == 1
+        assert future.result(TIMEOUT_S) == 1
 
 
-def test_the_calls_of_a_program_fail_when_its_attempt_has_ended(parent_cluster: ThreadedCluster) -> None:
+def test_nested_calls_of_shell_task_fail_after_attempt(parent_cluster: ThreadedCluster) -> None:
     with Client() as client:
         future = client.call(abs, -1)
-        wait_until(lambda: future.task_id, 20, "the call is accepted")
+        wait_until(lambda: future.task_id, TIMEOUT_S, "the call is accepted")
         parent_cluster.end("t1")
-        assert isinstance(future.exception(20), errors.Unauthenticated)
+        assert isinstance(future.exception(TIMEOUT_S), errors.Unauthenticated)
 
 
 def test_calls_fail_if_too_many_tasks_wait(parent_cluster: ThreadedCluster) -> None:
-    refusal = Failure("too_many_waiting", "the limit is 64", grpc.StatusCode.FAILED_PRECONDITION)
-    parent_cluster.fail_rpcs("DeclareWaiting", refusal)
+    failure = Failure("too_many_waiting", "the limit is 64", grpc.StatusCode.FAILED_PRECONDITION)
+    parent_cluster.fail_rpcs("DeclareWaiting", failure)
     with Client() as client:
         with pytest.raises(errors.TooManyWaiting, match="64"):
-            client.call(abs, -1).result(20)
+            client.call(abs, -1).result(TIMEOUT_S)
         accepted = client.submit(Submission("noop"))
         with pytest.raises(errors.TooManyWaiting, match="64"):
-            client.wait([accepted.task_id], timeout=20)
+            client.wait([accepted.task_id], timeout=TIMEOUT_S)
 
 
-def test_a_program_outside_of_a_task_does_not_wait(cluster: ThreadedCluster) -> None:
+def test_client_outside_task_does_not_declare_waiting(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client:
         future = client.call(abs, -1)
-        wait_until(lambda: future.task_id is not None, 20, "the call is accepted")
+        wait_until(lambda: future.task_id is not None, TIMEOUT_S, "the call is accepted")
         assert cluster.tasks["t1"].priority == 0
     assert not cluster.rpc_count("DeclareWaiting")
