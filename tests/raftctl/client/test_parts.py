@@ -26,7 +26,7 @@ from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import FunctionRunner
 from tests.support.waiting import wait_until
 
-DEADLINE_S = 20
+TIMEOUT_S = 20
 
 TABLE = array("q", range(250_000))
 TABLE_BYTES = 2_000_000
@@ -42,23 +42,23 @@ class Model:
         return len(self.words[number])
 
 
-def pick(table: array[int], number: int) -> int:
+def lookup(table: array[int], number: int) -> int:
     return table[number]
 
 
-def global_table() -> Callable[[int], object]:
+def make_global_lookup() -> Callable[[int], object]:
     return lambda number: TABLE[number]
 
 
-def bound_method() -> Callable[[int], object]:
+def make_bound_method() -> Callable[[int], object]:
     return Model().length
 
 
-def partial_function() -> Callable[[int], object]:
-    return partial(pick, TABLE)
+def make_partial() -> Callable[[int], object]:
+    return partial(lookup, TABLE)
 
 
-def closure() -> Callable[[int], object]:
+def make_closure() -> Callable[[int], object]:
     table = {n: float(n) for n in range(200_000)}
     return lambda number: table[number]
 
@@ -66,12 +66,12 @@ def closure() -> Callable[[int], object]:
 @pytest.fixture
 def client(cluster: ThreadedCluster, slots: FunctionRunner) -> Iterator[Client]:
     with Client(cluster.endpoints) as client:
-        client.call(len, b"").result(DEADLINE_S)  # stores the modules of this program
+        client.call(len, b"").result(TIMEOUT_S)  # uploads the local modules
         yield client
 
 
 def stored_bytes(cluster: ThreadedCluster) -> int:
-    """Return the size of all payloads and blobs, except the modules of this program."""
+    """Return the size of all payloads and blobs, except the local modules."""
     modules = set(cluster.tasks["t1"].files.values())
     blobs = (data for digest, data in cluster.blobs.items() if digest not in modules)
     payloads = (cluster.spec(task_id).payload for task_id in cluster.tasks)
@@ -79,34 +79,35 @@ def stored_bytes(cluster: ThreadedCluster) -> int:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("make", [global_table, bound_method, partial_function, closure])
-def test_equal_parts_of_calls_are_stored_once(
-    cluster: ThreadedCluster, client: Client, make: Callable[[], Callable[[int], object]]
+@pytest.mark.parametrize("make_function", [make_global_lookup, make_bound_method, make_partial, make_closure])
+def test_large_function_is_stored_once(
+    cluster: ThreadedCluster, client: Client, make_function: Callable[[], Callable[[int], object]]
 ) -> None:
-    function = make()
+    function = make_function()
     numbers = [0, 5, 199_999, 1_000, 77_777]
-    assert client.call(function, numbers[0]).result(DEADLINE_S) == function(numbers[0])
+    assert client.call(function, numbers[0]).result(TIMEOUT_S) == function(numbers[0])
     first_bytes = stored_bytes(cluster)
     assert first_bytes > TABLE_BYTES
-    found = client.gather(client.map(function, numbers), timeout=DEADLINE_S)
-    assert found == [function(number) for number in numbers]
+
+    results = client.gather(client.map(function, numbers), timeout=TIMEOUT_S)
+    assert results == [function(number) for number in numbers]
     assert stored_bytes(cluster) - first_bytes < TABLE_BYTES // 4
 
 
-def test_an_argument_of_many_calls_is_stored_once(cluster: ThreadedCluster, client: Client) -> None:
-    found = client.gather(client.map(pick, [TABLE] * 10, range(10)), timeout=DEADLINE_S)
-    assert found == list(range(10))
+def test_shared_argument_is_stored_once(cluster: ThreadedCluster, client: Client) -> None:
+    results = client.gather(client.map(lookup, [TABLE] * 10, range(10)), timeout=TIMEOUT_S)
+    assert results == list(range(10))
     assert TABLE_BYTES < stored_bytes(cluster) < 1.5 * TABLE_BYTES
 
 
-def test_a_large_result_that_many_calls_get_is_stored_once(cluster: ThreadedCluster, client: Client) -> None:
+def test_shared_future_result_is_stored_once(cluster: ThreadedCluster, client: Client) -> None:
     def add(table: bytes, number: int) -> int:
         return len(table) + TABLE[number]
 
     call: Callable[..., int] = add  # with this type, mypy also accepts futures as arguments
     table = client.call(bytes, TABLE_BYTES)
     futures = [client.call(call, table, number) for number in range(10)]
-    assert client.gather(futures, timeout=DEADLINE_S) == list(range(TABLE_BYTES, TABLE_BYTES + 10))
+    assert client.gather(futures, timeout=TIMEOUT_S) == list(range(TABLE_BYTES, TABLE_BYTES + 10))
     # The result, the same bytes as an argument, and the global variable.
     assert stored_bytes(cluster) < 3.5 * TABLE_BYTES
 
@@ -117,26 +118,26 @@ def test_each_call_gets_its_own_copy(client: Client) -> None:
         TABLE.append(0)
         return len(table) + len(TABLE)
 
-    found = client.gather(client.map(grow, [TABLE] * 5), timeout=DEADLINE_S)
-    assert len(set(found)) == 1
+    results = client.gather(client.map(grow, [TABLE] * 5), timeout=TIMEOUT_S)
+    assert len(set(results)) == 1
 
 
-def test_a_changed_table_stores_them_again(client: Client) -> None:
+def test_mutated_closure_is_uploaded_again(client: Client) -> None:
     table = bytearray(TABLE_BYTES)
 
     def first() -> int:
         return table[0]
 
-    assert client.call(first).result(DEADLINE_S) == 0
+    assert client.call(first).result(TIMEOUT_S) == 0
     table[0] = 7
-    assert client.call(first).result(DEADLINE_S) == 7
+    assert client.call(first).result(TIMEOUT_S) == 7
 
 
-def test_equal_parts_are_in_memory_once() -> None:
-    one, other = (pickle_call(pick, (TABLE, number), {}) for number in range(2))
-    shared = one.parts.keys() & other.parts.keys()
-    assert sum(len(one.parts[digest].data) for digest in shared) >= TABLE_BYTES
-    assert all(one.parts[digest] is other.parts[digest] for digest in shared)
+def test_equal_parts_share_memory() -> None:
+    first, second = (pickle_call(lookup, (TABLE, number), {}) for number in range(2))
+    shared = first.parts.keys() & second.parts.keys()
+    assert sum(len(first.parts[digest].data) for digest in shared) >= TABLE_BYTES
+    assert all(first.parts[digest] is second.parts[digest] for digest in shared)
 
 
 def unpickle(call: PickledCall) -> Any:
@@ -150,43 +151,47 @@ def hashed_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Record the sizes of large values hashed in one piece. Nodes hash frame by frame."""
     sizes: list[int] = []
 
-    def counting(data: bytes = b"") -> blake3:
+    def recording_blake3(data: bytes = b"") -> blake3:
         if len(data) >= TABLE_BYTES:
             sizes.append(len(data))
         return blake3(data)
 
-    monkeypatch.setattr("raftd.base.digests.blake3", counting)
+    monkeypatch.setattr("raftd.base.digests.blake3", recording_blake3)
     return sizes
 
 
-def test_shared_arrays_are_hashed_once_also_if_they_have_the_same_size(hashed_sizes: list[int]) -> None:
+def test_shared_arrays_of_equal_size_are_hashed_once(hashed_sizes: list[int]) -> None:
     arrays = np.arange(600_000), -np.arange(600_000)
     calls = [pickle_call(len, arrays, {}) for _ in range(3)]
     stamp(arrays)
-    assert hashed_sizes == [one.nbytes for one in arrays]
+    assert hashed_sizes == [values.nbytes for values in arrays]
     assert calls[0].steps == calls[2].steps
 
 
-def test_a_part_is_not_hashed_again_when_it_is_stored(client: Client, hashed_sizes: list[int]) -> None:
-    assert client.call(len, b"p" * TABLE_BYTES).result(DEADLINE_S) == TABLE_BYTES
+def test_part_is_not_rehashed_on_upload(client: Client, hashed_sizes: list[int]) -> None:
+    assert client.call(len, b"p" * TABLE_BYTES).result(TIMEOUT_S) == TABLE_BYTES
     assert hashed_sizes == [TABLE_BYTES]
 
 
-def test_a_megabyte_result_needs_no_download(cluster: ThreadedCluster, client: Client) -> None:
-    assert client.call(bytes, 1_000_000).result(DEADLINE_S) == bytes(1_000_000)
+def test_one_megabyte_result_needs_no_download(cluster: ThreadedCluster, client: Client) -> None:
+    assert client.call(bytes, 1_000_000).result(TIMEOUT_S) == bytes(1_000_000)
     assert cluster.rpc_count("BlobGet") == 0
 
 
 @pytest.mark.parametrize("order", ["C", "F"])
 @pytest.mark.parametrize("position", [(0, 0), (700, 1), (-1, -1)])
-def test_one_changed_byte_of_a_shared_array_is_noticed(order: Any, position: tuple[int, int]) -> None:
+def test_single_byte_change_in_shared_array_is_detected(order: Any, position: tuple[int, int]) -> None:
     table = np.zeros((2000, 1000), np.uint8, order)
-    first_stamp, first = stamp(table), pickle_call(len, (table,), {})
+    first_stamp = stamp(table)
+    first_call = pickle_call(len, (table,), {})
     assert stamp(table) == first_stamp
+
     table[position] = 1
     assert stamp(table) != first_stamp
-    assert np.array_equal(unpickle(pickle_call(len, (table,), {}))[1][0], table)
-    assert not unpickle(first)[1][0].any()
+    _, (after,), _ = unpickle(pickle_call(len, (table,), {}))
+    _, (before,), _ = unpickle(first_call)
+    assert np.array_equal(after, table)
+    assert not before.any()
 
 
 @pytest.mark.parametrize(
@@ -198,47 +203,44 @@ def test_one_changed_byte_of_a_shared_array_is_noticed(order: Any, position: tup
     ],
     ids=["arrays", "large-and-small", "words"],
 )
-def test_the_task_of_a_large_call_is_small(argument: list[object]) -> None:
+def test_large_call_fits_task_limits(argument: list[object]) -> None:
     call = pickle_call(len, (argument,), {})
-    assert len(call.parts) < MAX_FILES // 2 - 20, "with the values of futures, a call has two lists of parts"
+    assert len(call.parts) < MAX_FILES // 2 - 20, "future arguments need a second list of parts"
     assert len(call.payload()) <= MAX_PAYLOAD_BYTES
     assert unpickle(call) == (len, (argument,), {})
 
 
-def test_a_call_whose_blobs_were_deleted_while_it_waited_is_sent_again(
-    cluster: ThreadedCluster, client: Client
-) -> None:
+def test_blobs_deleted_during_backoff_are_uploaded_again(cluster: ThreadedCluster, client: Client) -> None:
     node = cluster.nodes["n1"]
     node.always["Submit"] = Failure("queue_full")
-    earlier = node.calls["Submit"]
-    future = client.call(pick, TABLE, 3)
-    wait_until(lambda: node.calls["Submit"] > earlier, DEADLINE_S, "the call waits for room in the queue")
+    submit_count = node.calls["Submit"]
+    future = client.call(lookup, TABLE, 3)
+    wait_until(lambda: node.calls["Submit"] > submit_count, TIMEOUT_S, "the first rejection")
+
     cluster.propose(DeleteBlobs(tuple(cluster.blobs), immediate=True))
-    client._connection.blobs._stored_at_s.clear()  # as if much time had passed
+    client._connection.blobs._stored_at_s.clear()  # expire the upload cache
     del node.always["Submit"]
-    assert future.result(DEADLINE_S) == 3
+    assert future.result(TIMEOUT_S) == 3
 
 
-def test_a_call_whose_blobs_were_deleted_on_its_way_is_sent_again_but_only_once(
-    cluster: ThreadedCluster, client: Client
-) -> None:
+def test_blob_not_found_is_retried_once(cluster: ThreadedCluster, client: Client) -> None:
     node = cluster.nodes["n1"]
     node.failures["Submit"].append(Failure("blob_not_found"))
-    assert client.call(pick, TABLE, 3).result(DEADLINE_S) == 3
+    assert client.call(lookup, TABLE, 3).result(TIMEOUT_S) == 3
+
     node.always["Submit"] = Failure("blob_not_found")
-    assert isinstance(client.call(pick, TABLE, 4).exception(DEADLINE_S), BlobNotFound)
+    assert isinstance(client.call(lookup, TABLE, 4).exception(TIMEOUT_S), BlobNotFound)
 
 
-def test_a_warning_names_the_function_with_large_calls(
-    client: Client, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_large_call_warning_names_function(client: Client, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING, "raftctl"):
-        client.gather(client.map(pick, [TABLE] * 3, range(3)), timeout=DEADLINE_S)
-        client.call(len, bytes(900_000)).result(DEADLINE_S)
+        client.gather(client.map(lookup, [TABLE] * 3, range(3)), timeout=TIMEOUT_S)
+        client.call(len, bytes(900_000)).result(TIMEOUT_S)
     (message,) = caplog.messages
-    assert "a call to pick is 2.0 MB" in message
+    assert "a call to lookup is 2.0 MB" in message
 
 
-def test_a_task_needs_no_blake3_because_the_environment_of_its_project_may_lack_it() -> None:
+def test_task_side_does_not_require_blake3() -> None:
+    """A project's environment may not have it installed."""
     code = "import sys; sys.modules['blake3'] = None; import raftd.tasks.call_parts, raftd.tasks.pickles"
     subprocess.run((sys.executable, "-c", code), check=True)

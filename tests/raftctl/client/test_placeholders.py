@@ -1,4 +1,4 @@
-"""Which braces a job array rejects, and which it passes to its tasks."""
+"""Placeholder validation in job arrays, which must tolerate the braces of other languages."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftd.spec.arrays import ArrayRange
 
 ARRAY = ArrayRange.each({"": ["a.txt"], "f": ["a_R1.fq"], "depth": [3], "lr": [1], "n": [2]})
 
-UNKNOWN_WORDS = r"""
+UNKNOWN_PLACEHOLDERS = r"""
 {#} {%} {##} {0#} {0%} {1} out{1}.txt out{2}.txt out.{2} R{2}.fq x_{2} {f}{2} {f}.{2} {2} {2.} {1/.} {-1} {..} {/..}
 {+/} {+.} {%.txt} {/a/b} {:-x} {:2:3} {#a} {^^a} {,,} {,} {,,a} {/,/_} {/;/_} {=s/a/b/;=} {1=$_++=} {choose_k}
 {f%_R1.fq}.fastq {f%%.*} {f#*/} {f##*/} {f/a/b} {f//a/b} {f/,/_} {f/a,b/c} {f/;/_} {f/=/_} {f:0:3} {f:1} {f^^} {f,,}
@@ -28,7 +28,7 @@ UNKNOWN_WORDS = r"""
 {f:.fq=.fa} {f=a.txt} {s/a/b/} out/{next}.txt {name:.fq}.fa {split(f)}.fa ${f%.fq}.fastq ${f/a/b} ${f##*/}
 """
 
-UNKNOWN_COMMANDS = r"""
+COMMANDS_WITH_UNKNOWN_PLACEHOLDERS = r"""
 echo {= s/a{2}/b/ =}
 echo {= $_ = uc; s/a/b/ =}
 echo {=1 s/a/b/; =}
@@ -59,7 +59,7 @@ python -c 'print(f"{name}")'
 pdflatex '\input{{file}}'
 """.strip().splitlines()
 
-OTHER_SYNTAX = r"""
+COMMANDS_WITH_OTHER_BRACES = r"""
 awk '{print $1}' '{print}' '{ print }' '{n++}' '{++n}' '/a/{next}' 'NR>9{exit}' '{exit 1}' '{print NF}' '{print x}'
 awk '{s+=$1} END {print s/NR}' 'BEGIN{FS=OFS=","}' '{a[$1]++}' '{$1=""}1' '/x/{f=1}' '{gsub(/a/,"b")}1' '{n=NF}'
 awk '{for(i=1;i<=NF;i++){c[$i]=1}}' '{if ($1>{n}) {print} else {next}}' 'NR==FNR{a[$1];next}' '{printf "%s\n",$2}'
@@ -101,7 +101,9 @@ def command_forms(command: str) -> list[list[str]]:
     return [shlex.split(command), ["sh", "-c", command]]
 
 
-@pytest.mark.parametrize("command", [*map(shlex.quote, UNKNOWN_WORDS.split()), *UNKNOWN_COMMANDS])
+@pytest.mark.parametrize(
+    "command", [*map(shlex.quote, UNKNOWN_PLACEHOLDERS.split()), *COMMANDS_WITH_UNKNOWN_PLACEHOLDERS]
+)
 def test_unknown_placeholders_are_rejected_unless_braces_are_literal(command: str) -> None:
     for args in command_forms(command):
         with pytest.raises(InvalidRequest):
@@ -110,8 +112,8 @@ def test_unknown_placeholders_are_rejected_unless_braces_are_literal(command: st
         assert encode_submission(Submission("shell", args)).args == args, "only arrays have placeholders"
 
 
-@pytest.mark.parametrize("command", OTHER_SYNTAX)
-def test_other_syntax_passes_but_does_not_hide_an_unknown_placeholder(command: str) -> None:
+@pytest.mark.parametrize("command", COMMANDS_WITH_OTHER_BRACES)
+def test_other_braces_pass_without_masking_unknown_placeholder(command: str) -> None:
     for args in command_forms(command):
         assert encode_submission(Submission("shell", args, array=ARRAY)).args == args
         with pytest.raises(InvalidRequest, match=r"\{sample\}"):
@@ -121,25 +123,26 @@ def test_other_syntax_passes_but_does_not_hide_an_unknown_placeholder(command: s
 @pytest.mark.parametrize("field", ["outputs", "inputs", "stdout", "stderr", "name"])
 def test_every_field_with_placeholders_is_validated(field: str) -> None:
     fields: dict[str, Any] = {field: "t1:{sample}"}
-    with pytest.raises(InvalidRequest) as raised:
+    with pytest.raises(InvalidRequest) as exc_info:
         encode_submission(Submission("shell", ["true"], array=ARRAY, **fields))
-    assert "{depth}" in raised.value.hint
-    assert raised.value.parameter == "literal_braces"
+    assert "{depth}" in exc_info.value.hint
+    assert exc_info.value.parameter == "literal_braces"
 
 
-def test_a_part_needs_a_value() -> None:
-    named = ArrayRange.each({"file": ["a.txt"]})
-    assert encode_submission(Submission("shell", ("{file.}",), array=named)).args == ["{file.}"]
+def test_modifier_requires_defined_parameter() -> None:
+    array = ArrayRange.each({"file": ["a.txt"]})
+    assert encode_submission(Submission("shell", ("{file.}",), array=array)).args == ["{file.}"]
     with pytest.raises(InvalidRequest):
-        encode_submission(Submission("shell", ("{file}", "{.}"), array=named))
+        encode_submission(Submission("shell", ("{file}", "{.}"), array=array))
 
 
 @pytest.mark.parametrize("separator", [":::", "::::", ":::+", "::::+"])
-def test_separators_of_gnu_parallel_need_parallel(separator: str) -> None:
+def test_gnu_parallel_separator_is_rejected_without_parallel(separator: str) -> None:
     for args in command_forms(f"./parallel.sh --parallel {separator} parallel b"):
         with pytest.raises(InvalidRequest, match=":::"):
             encode_submission(Submission("shell", args))
         encode_submission(Submission("shell", args, literal_braces=True))
+
     for command in ("parallel gzip %s a", "nice /bin/parallel gzip %s a", "echo 'a %s b'"):
         for args in command_forms(command % separator):
             encode_submission(Submission("shell", args))

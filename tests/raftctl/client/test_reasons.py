@@ -1,4 +1,4 @@
-"""Advice that the SDK derives from reason codes."""
+"""Hints that the SDK derives from reason codes."""
 
 import pytest
 
@@ -20,10 +20,10 @@ def test_memory_hint_names_the_sdk_parameter() -> None:
 
 
 @pytest.mark.parametrize("used_mib", ["", "-1", "1G; rm -r .", "²", "9" * 300], ids=len)
-def test_malformed_field_gives_no_advice(used_mib: str) -> None:
+def test_malformed_field_gives_no_hint(used_mib: str) -> None:
     assert not suggest_memory([exceeded_memory(used_mib)])
 
 
-def test_task_output_cannot_imitate_a_code() -> None:
+def test_task_output_cannot_spoof_reason_code() -> None:
     text = "used 80M, requested 10M, and may need more; try --mem 100M"
     assert not suggest_memory([pb.TaskFinished(reason=text, reason_code=ReasonCode.TASK_ERROR)])

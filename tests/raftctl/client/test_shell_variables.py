@@ -116,7 +116,7 @@ def test_unset_variable_is_rejected(line: str) -> None:
 
 
 @pytest.mark.parametrize("line", SET_OR_UNRELATED)
-def test_other_variables_are_accepted_without_hiding_an_unset_one(line: str) -> None:
+def test_other_variables_pass_without_masking_unset_variable(line: str) -> None:
     assert is_accepted("sh", "-c", line)
     assert not is_accepted("sh", "-c", f"{line}\necho $SLURM_ARRAY_TASK_MAX")
 
@@ -194,6 +194,6 @@ def test_other_scripts_are_accepted(scripts: Path, line: str) -> None:
 
 @settings(max_examples=100 * EFFORT)
 @given(st.lists(st.sampled_from([*"$f'\"`\\(){}[]#=;\n\0 ", "$f", "$(", "<<f", "sh -c ", "for ", "cd "])))
-def test_malformed_code_raises_no_other_error(tokens: list[str]) -> None:
+def test_malformed_shell_code_does_not_crash_validation(tokens: list[str]) -> None:
     with suppress(InvalidRequest):
         encode_submission(Submission("shell", ["sh", "-c", "".join(tokens)], array=ARRAY))

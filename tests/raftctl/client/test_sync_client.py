@@ -27,27 +27,27 @@ from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
 from tests.support.waiting import eventually, wait_until
 
-DEADLINE_S = 20
+TIMEOUT_S = 20
 
 
-def test_nothing_is_left_on_its_loop_when_it_is_closed() -> None:
-    """gRPC can leave tasks on the event loop. Then asyncio would print "Task was destroyed" on the user's terminal."""
+def test_close_cancels_remaining_loop_tasks() -> None:
+    """gRPC can leave tasks on the loop, for which asyncio would print "Task was destroyed"."""
     client = Client(Endpoints((("", "127.0.0.1:1"),), "", CERTIFICATES))
-    left: list[asyncio.Task[None]] = []
+    tasks: list[asyncio.Task[None]] = []
 
-    async def forever() -> None:
+    async def wait_forever() -> None:
         await asyncio.Event().wait()
 
-    async def leave() -> None:
-        left.append(asyncio.create_task(forever()))
+    async def start_task() -> None:
+        tasks.append(asyncio.create_task(wait_forever()))
 
-    client._thread.run(leave())
+    client._thread.run(start_task())
     client.close()
     client.close()
-    assert [task.cancelled() for task in left] == [True]
+    assert [task.cancelled() for task in tasks] == [True]
 
 
-def test_a_closed_client_raises_client_closed(cluster: ThreadedCluster) -> None:
+def test_closed_client_raises_client_closed(cluster: ThreadedCluster) -> None:
     client = Client(cluster.endpoints)
     client.close()
     with pytest.raises(errors.ClientClosed):
@@ -55,7 +55,7 @@ def test_a_closed_client_raises_client_closed(cluster: ThreadedCluster) -> None:
     with pytest.raises(errors.ClientClosed):
         next(client.watch())
     with pytest.raises(errors.ClientClosed):
-        client.call(len, "abc").result(DEADLINE_S)
+        client.call(len, "abc").result(TIMEOUT_S)
 
 
 class PollerCompletionQueue:
@@ -68,70 +68,72 @@ class PollerCompletionQueue:
         raise self.error
 
 
-async def test_harmless_errors_of_grpc_in_an_event_loop_are_not_printed(
+async def test_harmless_grpc_poller_errors_are_not_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """gRPC may notify an event loop of calls that belong to a closed loop. The errors that this causes are harmless."""
+    """gRPC may notify an event loop of RPCs that belong to a closed loop."""
     loop = asyncio.get_running_loop()
     for error in (RuntimeError("Event loop is closed"), BlockingIOError(), ValueError("a real error")):
         loop.call_soon(PollerCompletionQueue(error)._handle_events)
     loop.call_soon(int, "seven")
     await asyncio.sleep(0)
-    assert [str(one.exc_info[1]) for one in caplog.records if one.exc_info] == [
+    assert [str(record.exc_info[1]) for record in caplog.records if record.exc_info] == [
         "a real error",
         "invalid literal for int() with base 10: 'seven'",
     ]
 
 
-ASKS: dict[str, Callable[[Client], Any]] = {
+OPERATIONS: dict[str, Callable[[Client], Any]] = {
     "Status": lambda client: client.status(),
     "Watch": lambda client: list(client.watch()),
     "BlobPut": lambda client: client.blobs.put(b"data"),
 }
 
 
-@pytest.mark.parametrize("method", ASKS)
-def test_closing_ends_the_requests_of_other_threads(cluster: ThreadedCluster, method: str) -> None:
+@pytest.mark.parametrize("method", OPERATIONS)
+def test_close_fails_requests_of_other_threads(cluster: ThreadedCluster, method: str) -> None:
     for node in cluster.nodes.values():
         node.hangs.add(method)
     client = Client(cluster.endpoints)
-    with concurrent.futures.ThreadPoolExecutor(1) as other:
-        asking = other.submit(ASKS[method], client)
-        wait_until(lambda: cluster.rpc_count(method), DEADLINE_S, "it is asked")
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        pending = pool.submit(OPERATIONS[method], client)
+        wait_until(lambda: cluster.rpc_count(method), TIMEOUT_S, "the RPC arrives")
+
         client.close()
         with pytest.raises(errors.ClientClosed):
-            asking.result(DEADLINE_S)
+            pending.result(TIMEOUT_S)
 
 
-async def test_closing_ends_the_requests_of_other_tasks(cluster: ThreadedCluster) -> None:
+async def test_close_fails_requests_of_other_tasks(cluster: ThreadedCluster) -> None:
     for node in cluster.nodes.values():
         node.hangs |= {"Status", "Watch", "BlobPut"}
     async with make_client(cluster) as client:
         watch = client.watch(from_index=1_000)
-        asking = [asyncio.create_task(client.status()), asyncio.create_task(client.blobs.put(b"data"))]
-        asking.append(asyncio.ensure_future(anext(watch)))
+        pending = [asyncio.create_task(client.status()), asyncio.create_task(client.blobs.put(b"data"))]
+        pending.append(asyncio.ensure_future(anext(watch)))
         for method in ("Status", "Watch", "BlobPut"):
-            await eventually(partial(cluster.rpc_count, method), DEADLINE_S, "it is asked")
+            await eventually(partial(cluster.rpc_count, method), TIMEOUT_S, "the RPC arrives")
+
         await client.close()
-        async with asyncio.timeout(DEADLINE_S):
-            outcomes = await asyncio.gather(*asking, return_exceptions=True)
+        async with asyncio.timeout(TIMEOUT_S):
+            outcomes = await asyncio.gather(*pending, return_exceptions=True)
             assert [type(outcome) for outcome in outcomes] == [errors.ClientClosed] * 3
             with pytest.raises(errors.ClientClosed):
                 await client.call(len, "abc")
 
 
-def test_an_iterator_collected_on_the_clients_thread_is_closed(cluster: ThreadedCluster) -> None:
+def test_iterator_collected_on_loop_thread_is_closed(cluster: ThreadedCluster) -> None:
     """The garbage collector can run on any thread."""
     client = Client(cluster.endpoints)
     client.submit(Submission("noop"))
-    held = [client.watch(from_index=1)]
-    next(held[0])
+    iterators = [client.watch(from_index=1)]
+    next(iterators[0])
 
-    async def let_go() -> None:
-        held.clear()
+    async def drop_iterator() -> None:
+        iterators.clear()
 
-    asyncio.run_coroutine_threadsafe(let_go(), client._thread.loop).result(DEADLINE_S)
-    wait_until(lambda: not cluster.watch_stream_count(), DEADLINE_S, "there is no watch any more")
+    asyncio.run_coroutine_threadsafe(drop_iterator(), client._thread.loop).result(TIMEOUT_S)
+    wait_until(lambda: not cluster.watch_stream_count(), TIMEOUT_S, "the watch is closed")
     client.close()
 
 
@@ -139,62 +141,64 @@ def test_an_iterator_collected_on_the_clients_thread_is_closed(cluster: Threaded
 def ctrl_c_when(condition: Callable[[], object]) -> Iterator[None]:
     """Interrupt this thread as soon as the condition holds."""
 
-    def press() -> None:
-        wait_until(condition, DEADLINE_S, "it is time for Ctrl-C")
+    def send_sigint() -> None:
+        wait_until(condition, TIMEOUT_S, "the interrupt condition")
         os.kill(os.getpid(), signal.SIGINT)
 
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
-        with concurrent.futures.ThreadPoolExecutor(1) as other:
-            other.submit(press)
+        with concurrent.futures.ThreadPoolExecutor(1) as pool:
+            pool.submit(send_sigint)
             yield
     finally:
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, previous_handler)
 
 
-def test_ctrl_c_ends_an_iterator_that_waits(cluster: ThreadedCluster) -> None:
+def test_ctrl_c_closes_blocked_iterator(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client:
         with ctrl_c_when(cluster.watch_stream_count), pytest.raises(KeyboardInterrupt):
             list(client.watch())
-        wait_until(lambda: not cluster.watch_stream_count(), DEADLINE_S, "there is no watch any more")
+        wait_until(lambda: not cluster.watch_stream_count(), TIMEOUT_S, "the watch is closed")
 
 
-def test_ctrl_c_while_a_client_is_closed_leaves_no_future_behind(cluster: ThreadedCluster) -> None:
+def test_ctrl_c_during_close_still_fails_pending_futures(cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].hangs.add("Cancel")
     client = Client(cluster.endpoints)
-    cancelled, left = client.map(len, ["a", "b"])
-    wait_until(lambda: cancelled.task_id and left.task_id, DEADLINE_S, "both are accepted")
+    cancelled, remaining = client.map(len, ["a", "b"])
+    wait_until(lambda: cancelled.task_id and remaining.task_id, TIMEOUT_S, "both are accepted")
     assert cancelled.cancel()
-    wait_until(lambda: cluster.rpc_count("Cancel"), DEADLINE_S, "the task is being cancelled")
+    wait_until(lambda: cluster.rpc_count("Cancel"), TIMEOUT_S, "the task is being cancelled")
+
     with ctrl_c_when(lambda: client._connection.driver._closed), pytest.raises(KeyboardInterrupt):
         client.close()
     with pytest.raises(errors.ClientClosed):
-        left.result(DEADLINE_S)
+        remaining.result(TIMEOUT_S)
 
 
-# --- the methods that it gets from AsyncClient ------------------------------------------------------------------------
+# --- methods derived from AsyncClient ---------------------------------------------------------------------------------
 
 
 def public_methods(cls: type) -> dict[str, Callable[..., Any]]:
-    return {name: one for name, one in inspect.getmembers(cls, inspect.isfunction) if name[0] != "_"}
+    methods = inspect.getmembers(cls, inspect.isfunction)
+    return {name: method for name, method in methods if not name.startswith("_")}
 
 
 @pytest.mark.parametrize(
     ("blocking", "original"),
     [(Client, AsyncClient), (BlockingAdministration, Administration), (BlockingBlobs, Blobs)],
 )
-def test_it_has_every_method_with_its_arguments_and_docstring(blocking: type, original: type) -> None:
-    found, expected = public_methods(blocking), public_methods(original)
-    assert found.keys() == expected.keys()
-    for name in found.keys() - {"close", "gather"}:  # `Client` has its own versions of these
-        assert not inspect.iscoroutinefunction(found[name]), name
-        signature = inspect.signature(found[name])
+def test_sync_api_mirrors_async_signatures_and_docstrings(blocking: type, original: type) -> None:
+    actual, expected = public_methods(blocking), public_methods(original)
+    assert actual.keys() == expected.keys()
+    for name in actual.keys() - {"close", "gather"}:  # `Client` has its own versions of these
+        assert not inspect.iscoroutinefunction(actual[name]), name
+        signature = inspect.signature(actual[name])
         assert signature.parameters == inspect.signature(expected[name]).parameters, name
         assert "Async" not in signature.return_annotation, name
-        assert found[name].__doc__ == expected[name].__doc__, name
+        assert actual[name].__doc__ == expected[name].__doc__, name
 
 
-def test_its_methods_have_types(cluster: ThreadedCluster) -> None:
+def test_sync_methods_are_typed(cluster: ThreadedCluster) -> None:
     """mypy checks this test: it also reports an ``ignore`` on a line that has no error."""
     with Client(cluster.endpoints) as client:
         accepted = assert_type(client.submit(Submission("noop")), Accepted)
@@ -218,5 +222,5 @@ print("typer" in sys.modules, "rich" in sys.modules)
 """
 
 
-def test_functions_do_not_need_grpc_and_the_sdk_does_not_need_the_command_line() -> None:
+def test_sdk_imports_grpc_lazily_and_no_cli_libraries() -> None:
     assert subprocess.check_output([sys.executable, "-c", IMPORTS], text=True) == "False\nFalse False\n"

@@ -35,7 +35,7 @@ from tests.support.crash_points import run_in_new_process
 from tests.support.threads import BLOCKED_S, races
 from tests.support.waiting import wait_until
 
-DEADLINE_S = 20
+TIMEOUT_S = 20
 
 
 def capture(state_dir: Path) -> PackedEnv:
@@ -43,19 +43,19 @@ def capture(state_dir: Path) -> PackedEnv:
     return RuntimeEnvPacker(state_dir, "").pack()
 
 
-def decode(sent: PackedEnv) -> RuntimeEnv:
-    return decode_runtime_env(sent.env[RUNTIME_ENV_VARIABLE], sent.blobs[sent.files[RUNTIME_ENV]])
+def decode(packed: PackedEnv) -> RuntimeEnv:
+    return decode_runtime_env(packed.env[RUNTIME_ENV_VARIABLE], packed.blobs[packed.files[RUNTIME_ENV]])
 
 
 async def test_gather_wakes_up_when_two_threads_complete_futures() -> None:
     for race in races(iter_completed):
         first, second = Future[int](), Future[int]()
-        gathering = asyncio.create_task(
-            wait_all([first, second], return_exceptions=False, timeout_s=DEADLINE_S)
+        gather_task = asyncio.create_task(
+            wait_all([first, second], return_exceptions=False, timeout_s=TIMEOUT_S)
         )
         await asyncio.sleep(0)
         race.run(partial(first.set_result, 1), partial(second.set_result, 2))
-        assert await gathering == [first, second]
+        assert await gather_task == [first, second]
 
 
 @pytest.mark.ci
@@ -67,8 +67,8 @@ def test_concurrent_first_calls_both_send_the_main_program(
     monkeypatch.setitem(sys.modules, "__main__", main)
     for race in races(MainTracker.refresh):
         monkeypatch.setattr(runtime_env, "MAIN_TRACKER", MainTracker())
-        for sent in race.run(partial(capture, tmp_path), partial(capture, tmp_path)):
-            program = decode(sent).main
+        for packed in race.run(partial(capture, tmp_path), partial(capture, tmp_path)):
+            program = decode(packed).main
             assert program is not None
             assert "work" in program.definitions
 
@@ -79,8 +79,8 @@ def test_concurrent_first_calls_both_send_the_modules(
 ) -> None:
     for race in races(ModuleTracker.refresh):
         monkeypatch.setattr(runtime_env, "MODULE_TRACKER", ModuleTracker())
-        for sent in race.run(partial(capture, tmp_path), partial(capture, tmp_path)):
-            assert __file__ in decode(sent).sources
+        for packed in race.run(partial(capture, tmp_path), partial(capture, tmp_path)):
+            assert __file__ in decode(packed).sources
 
 
 def fork_during_capture(state_dir: Path) -> None:
@@ -95,31 +95,31 @@ def fork_during_capture(state_dir: Path) -> None:
 
     vars(sys.modules["__main__"])["value"] = SlowToPickle()
     with ThreadPoolExecutor(1) as pool:
-        capturing = pool.submit(capture, state_dir)
-        assert pickling.wait(DEADLINE_S)
+        capture_future = pool.submit(capture, state_dir)
+        assert pickling.wait(TIMEOUT_S)
         child = multiprocessing.get_context("fork").Process(target=capture, args=(state_dir,), daemon=True)
         child.start()
         forked.set()
-        child.join(DEADLINE_S)
-        capturing.result()
+        child.join(TIMEOUT_S)
+        capture_future.result()
     assert child.exitcode == 0
 
 
 @pytest.mark.ci
-def test_a_child_can_submit_if_it_was_forked_while_another_thread_submitted(tmp_path: Path) -> None:
+def test_fork_during_capture_does_not_deadlock_child(tmp_path: Path) -> None:
     run_in_new_process(fork_during_capture, tmp_path)
 
 
-def test_concurrent_first_calls_have_the_same_program_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_first_calls_share_submitter_id(monkeypatch: pytest.MonkeyPatch) -> None:
     for number, race in enumerate(races(identity.new_submitter_id), 1):
         with monkeypatch.context() as patch:
-            patch.setattr(os, "getpid", partial(int, -number))  # a process that has no name yet
+            patch.setattr(os, "getpid", partial(int, -number))  # simulate a new process
             first, second = race.run(identity.current_submitter_id, identity.current_submitter_id)
         assert first == second
 
 
 @pytest.mark.ci
-def test_a_concurrent_call_does_not_cache_a_stale_environment(
+def test_concurrent_call_does_not_cache_stale_environment(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def call_with(caller: Caller, language: str) -> Future[int]:
@@ -131,20 +131,20 @@ def test_a_concurrent_call_does_not_cache_a_stale_environment(
             caller = client.with_options()
             race.run(partial(call_with, caller, "old"), partial(call_with, caller, "new"))
             future = caller.call(int)
-            task_id = wait_until(partial(getattr, future, "task_id"), DEADLINE_S, "the call is accepted")
+            task_id = wait_until(partial(getattr, future, "task_id"), TIMEOUT_S, "the call is accepted")
             assert cluster.runtime_env(task_id).env[b"LANGUAGE"] == b"new"
 
 
 @pytest.mark.ci
-def test_a_named_map_does_not_hang_if_another_thread_closes_the_client(cluster: ThreadedCluster) -> None:
+def test_named_map_does_not_hang_on_concurrent_close(cluster: ThreadedCluster) -> None:
     for number, race in enumerate(races(NamedMap.submit)):
         with Client(cluster.endpoints) as client, suppress(ClientClosed):
             caller = client.with_options(name=f"map-{number}")
             [future], _ = race.run(partial(caller.map, abs, [-1]), client.close)
-            assert isinstance(future.exception(DEADLINE_S), ClientClosed)
+            assert isinstance(future.exception(TIMEOUT_S), ClientClosed)
 
 
-async def test_a_call_during_close_does_not_move_callbacks_to_the_event_loop(
+async def test_call_during_close_keeps_callbacks_off_event_loop(
     cluster: ThreadedCluster,
 ) -> None:
     callback_threads = SimpleQueue[int]()
@@ -156,4 +156,4 @@ async def test_a_call_during_close_does_not_move_callbacks_to_the_event_loop(
             driver._closed = True  # the first step of `close`, which then fails the futures
             race.run(partial(driver.fail, future, ClientClosed("closed")), partial(client.call, int))
             driver._closed = False
-        assert callback_threads.get(timeout=DEADLINE_S) != threading.get_ident()
+        assert callback_threads.get(timeout=TIMEOUT_S) != threading.get_ident()

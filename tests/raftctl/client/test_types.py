@@ -39,13 +39,14 @@ future.taskid  # type: ignore[attr-defined]  # wrong on purpose
 
 @pytest.mark.ci
 @pytest.mark.timeout(600)
-def test_mypy_accepts_right_lines_and_refuses_wrong_ones(tmp_path: Path) -> None:
-    (program := tmp_path / "program.py").write_text(PROGRAM)
-    finished = subprocess.run(
+def test_mypy_accepts_valid_and_rejects_invalid_usage(tmp_path: Path) -> None:
+    program = tmp_path / "program.py"
+    program.write_text(PROGRAM)
+    result = subprocess.run(
         [sys.executable, "-m", "mypy", program],
         cwd=Path(__file__).parents[3],  # for the settings and the cache of scripts/check
         capture_output=True,
         text=True,
         check=False,
     )
-    assert finished.returncode == 0, finished.stdout + finished.stderr
+    assert result.returncode == 0, result.stdout + result.stderr

@@ -31,25 +31,25 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 
 
-def interrupt(line: str, number: int, when: Callable[[], object]) -> str:
+def interrupt(line: str, signum: int, when: Callable[[], object]) -> str:
     """Run a command in a subprocess, signal it once a condition holds, and return its stderr."""
-    words = [sys.executable, "-m", "raftctl", *line.split()]
-    with subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as command:
+    argv = [sys.executable, "-m", "raftctl", *line.split()]
+    with subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
         try:
             wait_until(when, 60, f"the moment to interrupt {line}")
         finally:
-            command.send_signal(number)
-        return command.communicate()[1]
+            process.send_signal(signum)
+        return process.communicate()[1]
 
 
 @pytest.mark.ci
-def test_up_and_start_continue_after_they_were_killed(raftctl: Raftctl, directory: ClusterDirectory) -> None:
+def test_up_and_start_resume_after_sigkill(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     interrupt("cluster up -n 1", signal.SIGKILL, lambda: directory.live_process("n1"))
     first = directory.processes()["n1"]
     raftctl("cluster start", ExitCode.NOT_FOUND)
-    ran = raftctl("cluster up -n 1")
-    assert re.fullmatch(r"c: 1 node up in \S+ s with \d+ slots?, n1 is the leader\n", ran.out)
-    assert ran.err.startswith("try: raftctl submit render-tile 42\n")
+    result = raftctl("cluster up -n 1")
+    assert re.fullmatch(r"c: 1 node up in \S+ s with \d+ slots?, n1 is the leader\n", result.out)
+    assert result.err.startswith("try: raftctl submit render-tile 42\n")
     assert not is_alive(first)
 
     second = directory.live_process("n1")
@@ -71,47 +71,48 @@ def test_up_and_start_continue_after_they_were_killed(raftctl: Raftctl, director
     assert not is_alive(third)
 
 
-def test_nothing_is_left_of_a_new_cluster_after_ctrl_c_or_a_timeout(
-    raftctl: Raftctl, directory: ClusterDirectory
-) -> None:
-    said = interrupt("cluster up -n 1", signal.SIGINT, lambda: directory.live_process("n1"))
-    assert said == "interrupted; to continue: raftctl cluster up -n 1\n"
+def test_interrupted_or_timed_out_up_leaves_no_files(raftctl: Raftctl, directory: ClusterDirectory) -> None:
+    stderr = interrupt("cluster up -n 1", signal.SIGINT, lambda: directory.live_process("n1"))
+    assert stderr == "interrupted; to continue: raftctl cluster up -n 1\n"
     assert not directory.has_files()
-    said = raftctl("cluster up -n 1 --timeout 1ms", ExitCode.WAIT_TIMED_OUT).err
-    assert said.endswith("n1 is not responding\ntry: run the same command again, with a longer --timeout\n")
+
+    stderr = raftctl("cluster up -n 1 --timeout 1ms", ExitCode.WAIT_TIMED_OUT).err
+    assert stderr.endswith("n1 is not responding\ntry: run the same command again, with a longer --timeout\n")
     assert not directory.has_files()
 
 
 @pytest.mark.ci
-def test_nodes_get_new_ports_and_run_although_another_one_fails(
+def test_start_handles_port_conflicts_and_failed_worker(
     raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    taken, *free = ports.find_free_ports(3)
-    choices = [(taken, free[0]), tuple(free)]
-    with socket.create_server((HOST, taken)), monkeypatch.context() as patch:
+    busy_port, *free_ports = ports.find_free_ports(3)
+    choices = [(busy_port, free_ports[0]), tuple(free_ports)]
+    with socket.create_server((HOST, busy_port)), monkeypatch.context() as patch:
         patch.setattr(ports, "find_free_ports", lambda *_: choices.pop(0))
         assert raftctl("cluster up -n 1 --workers 1").out.startswith("c: 1 node and 1 worker up in ")
+
+    # Restart with n1's port taken and w1's data corrupt.
     assert raftctl("kill n1 w1").out == "killed n1, w1\n"
-    (directory.data("w1") / "identity.json").write_text("damaged")
-    with socket.create_server((HOST, free[0])):
-        ran = raftctl("cluster restart --rolling --slots 2", ExitCode.DEGRADED)
-    assert re.fullmatch(r"c: started n1 in \S+ s, n1 is the leader\n", ran.out)
-    assert ran.err.startswith(f"note: port {free[0]} is in use; n1 now uses port ")
-    assert "\nlast log lines of w1:\n" in ran.err
-    assert "\nerror: c is degraded: w1 exited during startup (exit code 3)" in ran.err
+    (directory.data("w1") / "identity.json").write_text("corrupt")
+    with socket.create_server((HOST, free_ports[0])):
+        result = raftctl("cluster restart --rolling --slots 2", ExitCode.DEGRADED)
+    assert re.fullmatch(r"c: started n1 in \S+ s, n1 is the leader\n", result.out)
+    assert result.err.startswith(f"note: port {free_ports[0]} is in use; n1 now uses port ")
+    assert "\nlast log lines of w1:\n" in result.err
+    assert "\nerror: c is degraded: w1 exited during startup (exit code 3)" in result.err
     assert raftctl("node info n1 -o json").value["slots"] == 2
 
-    def full(path: Path, _: str) -> None:
+    def raise_disk_full(path: Path, _: str) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
 
-    monkeypatch.setattr(cluster_files, "replace_file", full)
-    said = raftctl("node start w1", ExitCode.ERROR).err
-    assert said.endswith("No space left on device\ntry: free some disk space, then raftctl node start w1\n")
+    monkeypatch.setattr(cluster_files, "replace_file", raise_disk_full)
+    stderr = raftctl("node start w1", ExitCode.ERROR).err
+    assert stderr.endswith("No space left on device\ntry: free some disk space, then raftctl node start w1\n")
     assert find_by_marker(MARKER_VARIABLE, [directory.marker(directory.require(), "w1")]) == ()
 
 
 @pytest.mark.ci
-def test_a_rolling_restart_ends_with_the_leader_and_stops_at_a_failure(
+def test_rolling_restart_does_leader_last_and_stops_on_failure(
     raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("NO_COLOR", "1")
@@ -121,19 +122,21 @@ def test_a_rolling_restart_ends_with_the_leader_and_stops_at_a_failure(
         raftctl("cluster up -n 1 --workers 1")
     assert re.fullmatch(
         r"c: 1 node and 1 worker up in \S+ s with 3 slots, n1 is the leader", terminal.screen()[0]
-    ), "no progress is left"
+    ), "the progress line is erased"
+
     raftctl("node freeze w1")  # if it were only resumed, it would keep its old version and options
     before = directory.processes()
     assert raftctl("cluster restart --rolling -o json").value["started"] == ["w1", "n1"]
     assert not any(map(is_alive, before.values()))
     assert [row["labels"]["gpus"] for row in raftctl("node list -o json").value] == ["4,6", "5"]
+
     leader = directory.live_process("n1")
-    (directory.data("w1") / "identity.json").write_text("damaged")
+    (directory.data("w1") / "identity.json").write_text("corrupt")
     raftctl("cluster restart --rolling", ExitCode.DEGRADED)
     assert directory.live_process("n1") == leader
 
 
-async def test_a_local_cluster_works_where_an_event_loop_runs(directory: ClusterDirectory) -> None:
+async def test_local_cluster_works_inside_running_event_loop(directory: ClusterDirectory) -> None:
     with pytest.raises(RaftdError, match=r"^not ready in time: n1 is not responding$"):
         LocalCluster(1, timeout=0.001)
     with LocalCluster(1) as cluster, cluster.client() as client:
@@ -142,9 +145,7 @@ async def test_a_local_cluster_works_where_an_event_loop_runs(directory: Cluster
     assert find_by_marker("XDG_STATE_HOME", [str(directory.path.parent)]) == ()
 
 
-def test_a_killed_rolling_restart_leaves_no_node_drained(
-    raftctl: Raftctl, directory: ClusterDirectory
-) -> None:
+def test_killed_rolling_restart_leaves_no_node_drained(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     def eligibilities() -> list[str]:
         return [row["eligibility"] for row in raftctl("node list -o json").value]
 
@@ -152,50 +153,58 @@ def test_a_killed_rolling_restart_leaves_no_node_drained(
     raftctl("node cordon n1")
     raftctl("submit sleep 600")
     wait_until(lambda: raftctl("task info t1 -o json").value["state"] == "running", 60, "t1 to run")
+
     interrupt("cluster restart --rolling --drain", signal.SIGKILL, lambda: "draining" in eligibilities())
     raftctl("task cancel t1")
     raftctl("cluster restart --rolling --drain")
     assert eligibilities() == ["cordoned", "ready"]
 
 
-def test_a_start_goes_on_without_nodes_that_are_cut_off_silent_or_removed(
+def test_start_tolerates_partitioned_hung_and_removed_nodes(
     raftctl: Raftctl, directory: ClusterDirectory
 ) -> None:
     raftctl("cluster up -n 3")
     raftctl("partition --add n3")
     assert "warning: n3 does not follow" in raftctl("cluster restart").err
     raftctl("heal")
+
+    # Replace n3 with a process that never responds.
     raftctl("node stop n3")
-    with subprocess.Popen(["sleep", "600"]) as silent:
-        identity = identify(silent.pid)
+    with subprocess.Popen(["sleep", "600"]) as unresponsive:
+        identity = identify(unresponsive.pid)
         assert identity is not None
         directory.write_process("n3", identity)
-        said = raftctl("cluster start --timeout 10s", ExitCode.DEGRADED).err
-        assert said.endswith("n3 is not ready in time: it is not responding\ntry: raftctl node restart n3\n")
+        stderr = raftctl("cluster start --timeout 10s", ExitCode.DEGRADED).err
+        assert stderr.endswith(
+            "n3 is not ready in time: it is not responding\ntry: raftctl node restart n3\n"
+        )
         raftctl("node restart n3")
+
     with Client("c") as client:
         run_on(client, admin_steps.remove_member(client, "n3"))  # as an interrupted `node remove n3` does
-    wait_until(lambda: directory.live_process("n3") is None, 60, "the removed node to end")
+    wait_until(lambda: directory.live_process("n3") is None, 60, "the removed node to exit")
     assert "raftctl node remove n3" in raftctl("cluster start").err
     raftctl("node remove n3")
+
+    # Only the loss of the quorum is fatal.
     raftctl("cluster stop")
-    (directory.data("n2") / "identity.json").write_text("damaged")
+    (directory.data("n2") / "identity.json").write_text("corrupt")
     assert "error: no quorum: 1 of 2 members run" in raftctl("cluster start", ExitCode.UNAVAILABLE).err
     assert directory.live_process("n1") is not None
 
 
-def test_a_node_of_an_interrupted_addition_is_started_and_named(
-    raftctl: Raftctl, directory: ClusterDirectory
-) -> None:
-    async def interrupted() -> None:
+def test_restart_reports_interrupted_replacement(raftctl: Raftctl, directory: ClusterDirectory) -> None:
+    async def add_and_fail() -> None:
         async with Launcher(directory).add(old="n1"):
             raise LookupError
 
     assert "warning: 2 nodes survive the loss of 0" in raftctl("cluster up -n 2").err
     with pytest.raises(LookupError):
-        asyncio.run(interrupted())
-    ran = raftctl("cluster restart")
-    assert ran.out.startswith("c: started n1, n2, n3 in ")
-    assert ran.err.startswith("warning: n3 has not joined yet; to continue: raftctl node replace n1 n3; ")
+        asyncio.run(add_and_fail())
+
+    result = raftctl("cluster restart")
+    assert result.out.startswith("c: started n1, n2, n3 in ")
+    assert result.err.startswith("warning: n3 has not joined yet; to continue: raftctl node replace n1 n3; ")
+
     raftctl("node replace n1 n3")
     assert raftctl("cluster start").err == ""

@@ -15,12 +15,12 @@ pytestmark = pytest.mark.ci
 def test_unrestorable_backup_with_valid_checksum_is_rejected(tmp_path: Path) -> None:
     backup = tmp_path / "empty.backup"
     backup.write_bytes(build_archive(encode_manifest(MANIFEST)))
-    with pytest.raises(RaftdError, match="the tasks are missing") as caught:
+    with pytest.raises(RaftdError, match="the tasks are missing") as exc_info:
         validate_backup(backup)
-    assert caught.value.hint
+    assert exc_info.value.hint
 
 
-def test_user_files_are_not_taken_for_options_or_modules(
+def test_user_files_are_not_mistaken_for_options_or_modules(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -23,14 +23,16 @@ def test_new_cluster_is_durable(
     assert [path for path in syncs.unsynced() if ".locks" not in path.parts] == []
 
 
-@pytest.mark.usefixtures("stopped")
+@pytest.mark.usefixtures("stopped_cluster")
 def test_deletion_durably_removes_the_record_first(
     directory: ClusterDirectory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    syncs, files = SyncRecorder(tmp_path, monkeypatch), set(directory.path.rglob("*"))
+    syncs = SyncRecorder(tmp_path, monkeypatch)
+    files = set(directory.path.rglob("*"))
     directory.remove()
     assert syncs.unsynced() == []
-    assert files - set(syncs.calls[0][1]) == {directory.path / "cluster.json"}
+    files_at_first_sync = set(syncs.calls[0][1])
+    assert files - files_at_first_sync == {directory.path / "cluster.json"}
 
 
 @pytest.mark.ci
@@ -52,9 +54,11 @@ def test_cluster_starts_after_interrupted_removal(
     if is_deleted:
         directory.remove("n1")
         raftctl("cluster start --no-wait")
+
     result = raftctl("cluster start -o json")
     assert (result.value["leader"], result.value["failed"]) == ("n2", [])
     assert f"raftctl {command}" in result.err
+
     raftctl(command)
     assert directory.require().names == ("n2",)
 

@@ -42,7 +42,7 @@ async def test_watch_resumes_on_another_node(
         async def follow() -> None:
             async with aclosing(client.watch()) as batches:
                 async for batch in batches:
-                    received.append(batch)
+                    received.append(batch)  # noqa: PERF401  # the test reads the list while it grows
 
         watch_task = asyncio.create_task(follow())
         await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
