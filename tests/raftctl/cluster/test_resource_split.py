@@ -20,21 +20,24 @@ from raftctl.discovery.process import identify
 from raftd.base import capacity
 from raftd.errors import CorruptState, InvalidRequest
 
-WHOLE = Share(9000, ("0", "1", "2", "3"))
+MACHINE = Share(9000, ("0", "1", "2", "3"))
 NAMES = ("n1", "n2", "n3")
-THREE = ClusterRecord("c", "c", "now", ClusterOptions(), tuple(NodeRecord(one, "", 1) for one in NAMES), True)
-FIRST = split_resources(ResourceSplit(WHOLE, {}), THREE, NAMES, NAMES)
+RECORD = ClusterRecord(
+    "c", "c", "now", ClusterOptions(), tuple(NodeRecord(name, "", 1) for name in NAMES), True
+)
+INITIAL_SPLIT = split_resources(ResourceSplit(MACHINE, {}), RECORD, NAMES, NAMES)
 
 
 def test_nodes_with_slots_get_equal_shares() -> None:
-    assert FIRST.nodes == {
+    assert INITIAL_SPLIT.nodes == {
         "n1": Share(3000, ("0", "3")),
         "n2": Share(3000, ("1",)),
         "n3": Share(3000, ("2",)),
     }
-    record = replace(THREE, options=ClusterOptions(slots=0)).with_node(NodeRecord("w1", "", 1, worker=True))
-    shares = split_resources(ResourceSplit(WHOLE, {}), record, record.names, record.names)
-    assert shares.nodes == dict.fromkeys(NAMES, Share()) | {"w1": WHOLE}
+
+    record = replace(RECORD, options=ClusterOptions(slots=0)).with_node(NodeRecord("w1", "", 1, worker=True))
+    split = split_resources(ResourceSplit(MACHINE, {}), record, record.names, record.names)
+    assert split.nodes == dict.fromkeys(NAMES, Share()) | {"w1": MACHINE}
 
 
 @pytest.mark.parametrize(
@@ -49,7 +52,7 @@ def test_nodes_with_slots_get_equal_shares() -> None:
 )
 def test_members_and_workers_divide_cores_unless_slots_are_given(
     directory: ClusterDirectory,
-    stopped: ClusterRecord,
+    stopped_cluster: ClusterRecord,
     monkeypatch: pytest.MonkeyPatch,
     cores: int,
     slots: int | None,
@@ -57,13 +60,13 @@ def test_members_and_workers_divide_cores_unless_slots_are_given(
 ) -> None:
     monkeypatch.setattr(capacity, "cores", lambda: cores)
     monkeypatch.setattr(capacity, "memory_mib", lambda: 8000)
-    record = replace(stopped, options=ClusterOptions(slots))
+    record = replace(stopped_cluster, options=ClusterOptions(slots))
     assert [node.slots for node in assign_resources(directory, record, record.names).values()] == expected
     assert count_slots(directory, record) == sum(expected)
 
 
 def test_restarts_keep_slots_and_claim_those_of_removed_nodes() -> None:
-    record = replace(THREE, options=ClusterOptions(slots=None))
+    record = replace(RECORD, options=ClusterOptions(slots=None))
     split = split_resources(ResourceSplit(Share(slots=16), {}), record, NAMES, NAMES)
     record = record.with_node(NodeRecord("n4", "", 1))
     for starting in (["n4"], ["n1"], ["n2", "n4"]):
@@ -74,7 +77,7 @@ def test_restarts_keep_slots_and_claim_those_of_removed_nodes() -> None:
 
 @pytest.mark.parametrize("down", [{"n4"}, {"n1", "n4"}])
 def test_replacement_inherits_slots(down: set[str]) -> None:
-    record = replace(THREE, options=ClusterOptions(slots=None))
+    record = replace(RECORD, options=ClusterOptions(slots=None))
     split = split_resources(ResourceSplit(Share(slots=16), {}), record, NAMES, NAMES)
     record = record.with_node(NodeRecord("n4", "", 1, replaces="n1"))
     split = split_resources(split, record, down, ["n4"])
@@ -82,27 +85,36 @@ def test_replacement_inherits_slots(down: set[str]) -> None:
     assert {name: share.slots for name, share in split.nodes.items()} == {"n2": 5, "n3": 5, "n4": 6}
 
 
-def test_a_node_that_starts_gets_what_no_other_node_has() -> None:
-    new = NodeRecord("n4", "", 1)
-    assert split_resources(FIRST, THREE.with_node(new), {"n2", "n4"}, ["n4"]).nodes["n4"] == Share()
-    assert split_resources(FIRST, THREE.without_node("n2"), {"n3"}, ["n3"]).nodes["n3"] == Share(
-        6000, ("1", "2")
+def test_starting_node_gets_only_unclaimed_resources() -> None:
+    new_node = NodeRecord("n4", "", 1)
+    assert (
+        split_resources(INITIAL_SPLIT, RECORD.with_node(new_node), {"n2", "n4"}, ["n4"]).nodes["n4"]
+        == Share()
     )
-    replacing = THREE.with_node(replace(new, replaces="n2"))
-    assert split_resources(FIRST, replacing, {"n4"}, ["n4"]).nodes["n4"] == Share()
-    assert split_resources(FIRST, replacing, {"n2", "n4"}, ["n4"]).nodes["n4"] == FIRST.nodes["n2"]
+
+    shrunk = RECORD.without_node("n2")
+    assert split_resources(INITIAL_SPLIT, shrunk, {"n3"}, ["n3"]).nodes["n3"] == Share(6000, ("1", "2"))
+
+    replacing = RECORD.with_node(replace(new_node, replaces="n2"))
+    assert split_resources(INITIAL_SPLIT, replacing, {"n4"}, ["n4"]).nodes["n4"] == Share()
+    assert (
+        split_resources(INITIAL_SPLIT, replacing, {"n2", "n4"}, ["n4"]).nodes["n4"]
+        == INITIAL_SPLIT.nodes["n2"]
+    )
 
 
-def test_a_rolling_restart_of_nodes_without_shares_divides_equally() -> None:
-    shares = ResourceSplit(WHOLE, {})
+def test_rolling_restart_without_prior_shares_splits_equally() -> None:
+    split = ResourceSplit(MACHINE, {})
     for name in reversed(NAMES):
-        shares = split_resources(shares, THREE, {name}, NAMES)
-    assert shares == FIRST
+        split = split_resources(split, RECORD, {name}, NAMES)
+    assert split == INITIAL_SPLIT
 
 
 @given(st.lists(st.tuples(st.sampled_from(["start", "stop", "remove", "replace"]), st.integers(1, 5))))
-def test_running_nodes_keep_their_shares_and_nothing_is_given_twice(steps: list[tuple[str, int]]) -> None:
-    record, shares, running = THREE, FIRST, dict(FIRST.nodes)
+def test_shares_are_stable_and_never_overlap(steps: list[tuple[str, int]]) -> None:
+    record = RECORD
+    split = INITIAL_SPLIT
+    running = dict(INITIAL_SPLIT.nodes)
     for step, number in steps:
         name = f"n{number}"
         if step in ("stop", "remove"):
@@ -110,45 +122,53 @@ def test_running_nodes_keep_their_shares_and_nothing_is_given_twice(steps: list[
             record = record.without_node(name) if step == "remove" else record
             continue
         if name not in record.names:
-            record = record.with_node(NodeRecord(name, "", 1, replaces="n1" * (step == "replace")))
-        shares = split_resources(shares, record, {*record.names} - running.keys(), [name])
-        running.setdefault(name, shares.nodes[name])
-        assert running.items() <= shares.nodes.items()
-        gpus = [gpu for share in shares.nodes.values() for gpu in share.gpus]
+            record = record.with_node(NodeRecord(name, "", 1, replaces="n1" if step == "replace" else ""))
+        split = split_resources(split, record, {*record.names} - running.keys(), [name])
+        running.setdefault(name, split.nodes[name])
+
+        assert running.items() <= split.nodes.items()
+        gpus = [gpu for share in split.nodes.values() for gpu in share.gpus]
         assert len(gpus) == len(set(gpus))
-        assert sum(share.memory_mib for share in shares.nodes.values()) <= WHOLE.memory_mib
+        assert sum(share.memory_mib for share in split.nodes.values()) <= MACHINE.memory_mib
 
 
-def test_the_machine_is_looked_at_again_only_if_no_node_runs(
-    directory: ClusterDirectory, stopped: ClusterRecord, monkeypatch: pytest.MonkeyPatch
+def test_resources_are_redetected_only_when_no_node_runs(
+    directory: ClusterDirectory, stopped_cluster: ClusterRecord, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def gpus() -> list[str]:
-        return [node.labels["gpus"] for node in assign_resources(directory, stopped, stopped.names).values()]
+        return [
+            node.labels["gpus"]
+            for node in assign_resources(directory, stopped_cluster, stopped_cluster.names).values()
+        ]
 
     monkeypatch.setattr(capacity, "gpus", lambda: ("0", "1"))
     assert gpus() == ["0", "1", "", ""]
+
     monkeypatch.setattr(capacity, "gpus", lambda: ("GPU-a", "GPU-b"))
     process = identify(os.getpid())
     assert process is not None
     directory.write_process("n1", process)
     assert gpus() == ["0", "1", "", ""]
-    directory.resource_split_file.write_text("damaged")
+
+    directory.resource_split_file.write_text("corrupt")
     with pytest.raises(CorruptState):
         gpus()
+
     directory.remove_pid_file("n1")
     assert gpus() == ["GPU-a", "GPU-b", "", ""]
 
 
-def test_the_labels_of_the_settings_file_are_kept_or_divided(
-    directory: ClusterDirectory, stopped: ClusterRecord
+def test_config_file_labels_are_copied_or_split(
+    directory: ClusterDirectory, stopped_cluster: ClusterRecord
 ) -> None:
     directory.config_file.write_text('labels = { zone = "a", mem = "8G", gpus = "5,6" }')
-    record = replace(stopped, options=ClusterOptions(config="digest"))
+    record = replace(stopped_cluster, options=ClusterOptions(config="digest"))
     assert assign_resources(directory, record, record.names)["n2"].labels == {
         "zone": "a",
         "mem": "2048M",
         "gpus": "6",
     }
+
     directory.config_file.write_text('labels = { mem = "high" }')
     with pytest.raises(InvalidRequest, match=directory.config_file.name):
         assign_resources(directory, record, record.names)

@@ -19,11 +19,11 @@ from tests.raftctl.views import samples
 
 LEADER = replace(samples.node_info("n1", "leader"), leader="n1", term=4, last_applied=9, slots_ready=True)
 FOLLOWER = replace(LEADER, name="n2", raft_role="follower")
-LOST = NotInitialised("data", "it is empty")
+EMPTY_DIRECTORY_ERROR = NotInitialised("data", "it is empty")
 
 
 @pytest.mark.parametrize(
-    ("info", "leader", "lack"),
+    ("info", "leader", "reason"),
     [
         (FOLLOWER, LEADER, ""),
         (replace(FOLLOWER, raft_role="worker", last_applied=0), LEADER, ""),
@@ -36,75 +36,79 @@ LOST = NotInitialised("data", "it is empty")
         (replace(FOLLOWER, slots_ready=False), LEADER, "is still starting slots"),
     ],
 )
-def test_what_a_node_may_lack(info: NodeInfo | None, leader: NodeInfo | None, lack: str) -> None:
-    assert explain_unready(info, leader, 9) == lack
+def test_explain_unready(info: NodeInfo | None, leader: NodeInfo | None, reason: str) -> None:
+    assert explain_unready(info, leader, 9) == reason
 
 
 def make_start_error(directory: ClusterDirectory, name: str, error: RaftdError) -> StartFailed:
     """Return the startup error of a node that rejected its data directory."""
-    directory.stderr(name).write_text(f"error: refused\ntry: {error.hint}\n")
+    directory.stderr(name).write_text(f"error: rejected\ntry: {error.hint}\n")
     last_error.write(directory.error_file(name), error)
     return early_exit_error(directory, name, 3)
 
 
-@pytest.mark.usefixtures("stopped")
-def test_the_words_of_an_error_do_not_choose_the_advice(directory: ClusterDirectory) -> None:
-    """A path, for example, can contain any words."""
-    words = "/unable to apply entry 1/was removed from/node replace/\udcff"
-    failure = make_start_error(directory, "n3", AlreadyInitialised(words, "it is not empty"))
+@pytest.mark.usefixtures("stopped_cluster")
+def test_hint_does_not_depend_on_error_text(directory: ClusterDirectory) -> None:
+    """A path in the message may resemble another error."""
+    path = "/unable to apply entry 1/was removed from/node replace/\udcff"
+    failure = make_start_error(directory, "n3", AlreadyInitialised(path, "it is not empty"))
     assert failure.hint == "choose an empty or a new directory: raftctl node start n3"
     assert (directory.unavailable_nodes()["n3"], directory.failed_entries()) == ("down", {})
 
 
-def test_a_lost_node_is_replaced_while_the_others_are_a_quorum(
-    directory: ClusterDirectory, stopped: ClusterRecord
+def test_lost_data_suggests_replace_or_recover_by_quorum(
+    directory: ClusterDirectory, stopped_cluster: ClusterRecord
 ) -> None:
-    failure = make_start_error(directory, "n3", LOST)
-    assert failure.message == f"n3 exited during startup (exit code 3): {LOST.message}"
-    assert (failure.log_lines, failure.hint) == (("error: refused",), "raftctl node replace n3")
+    failure = make_start_error(directory, "n3", EMPTY_DIRECTORY_ERROR)
+    assert failure.message == f"n3 exited during startup (exit code 3): {EMPTY_DIRECTORY_ERROR.message}"
+    assert (failure.log_lines, failure.hint) == (("error: rejected",), "raftctl node replace n3")
     assert directory.recovery_hint("n3") == "raftctl node replace n3"
     assert directory.recovery_hint("n2") == "raftctl node start n2"
-    assert Degraded(stopped, [failure]).exit_code is ExitCode.DEGRADED
+    assert Degraded(stopped_cluster, [failure]).exit_code is ExitCode.DEGRADED
+
     assert (
-        make_start_error(directory, "w1", LOST).hint
+        make_start_error(directory, "w1", EMPTY_DIRECTORY_ERROR).hint
         == "raftctl node remove w1, then raftctl node add --worker"
     )
+
     for name in ("n2", "n3"):
         shutil.rmtree(directory.data(name))
-    second = lost_store_error(directory, stopped, "n2")
+    second = lost_store_error(directory, stopped_cluster, "n2")
     assert second.hint.endswith("raftctl cluster recover c --into FILE")
-    without_quorum = Degraded(stopped, [second, failure])
+    without_quorum = Degraded(stopped_cluster, [second, failure])
     assert without_quorum.message.startswith("no quorum: 1 of 3 members running; n2 cannot be started")
     assert (without_quorum.exit_code, without_quorum.hint) == (ExitCode.UNAVAILABLE, second.hint)
 
 
-def test_members_that_cannot_apply_an_entry_are_recovered_unless_the_others_are_a_quorum(
-    directory: ClusterDirectory, stopped: ClusterRecord, raftctl: Raftctl
+def test_failed_entry_suggests_replace_or_recover_by_quorum(
+    directory: ClusterDirectory, stopped_cluster: ClusterRecord, raftctl: Raftctl
 ) -> None:
     error = EntryFailed(17, ZeroDivisionError("a bug"))
     directory.remote_status |= dict.fromkeys(("n2", "n3"), NodeStatus(ProcessState.RUNNING, "running"))
     first = make_start_error(directory, "n1", error)
     del directory.remote_status["n2"]
     assert first.hint == "raftctl node replace n1"
+
     second = make_start_error(directory, "n2", error)
     assert second.hint.endswith("--accept-loss")
-    assert Degraded(stopped, [first, second]).hint == second.hint
-    said = raftctl("status --timeout 0.1s", ExitCode.UNAVAILABLE).err
-    assert error.message in said
-    assert second.hint in said
+    assert Degraded(stopped_cluster, [first, second]).hint == second.hint
+
+    stderr = raftctl("status --timeout 0.1s", ExitCode.UNAVAILABLE).err
+    assert error.message in stderr
+    assert second.hint in stderr
 
 
-def test_copied_members_are_replaced_or_without_a_quorum_recovered(
-    directory: ClusterDirectory, stopped: ClusterRecord
+def test_copied_directory_suggests_replace_or_recover_by_quorum(
+    directory: ClusterDirectory, stopped_cluster: ClusterRecord
 ) -> None:
     first = make_start_error(directory, "n1", CopiedDirectory("data", "n1", 1))
-    assert Degraded(stopped, [first]).hint == "raftctl node replace n1"
+    assert Degraded(stopped_cluster, [first]).hint == "raftctl node replace n1"
     second = make_start_error(directory, "n2", CopiedDirectory("data", "n2", 2))
-    assert "cluster recover" in Degraded(stopped, [first, second]).hint
+    assert "cluster recover" in Degraded(stopped_cluster, [first, second]).hint
 
 
-@pytest.mark.usefixtures("stopped")
-def test_a_node_on_a_full_disk_cannot_write_why_it_has_ended(
+@pytest.mark.usefixtures("stopped_cluster")
+def test_full_disk_is_diagnosed_without_error_file(
     directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory.log("n2").write_text("a line of an earlier start\n")
@@ -114,13 +118,13 @@ def test_a_node_on_a_full_disk_cannot_write_why_it_has_ended(
     assert (failure.log_lines, failure.hint) == ((), "free some disk space, then raftctl node start n2")
 
 
-@pytest.mark.usefixtures("stopped")
-def test_late_nodes_are_named_with_those_that_have_ended(directory: ClusterDirectory) -> None:
-    missing = {"n1": "is not responding", "n2": "is not responding", "w1": "knows no leader"}
-    late = NotReady(directory, missing, [early_exit_error(directory, "n3", -9)])
-    assert late.message == (
+@pytest.mark.usefixtures("stopped_cluster")
+def test_not_ready_error_lists_slow_and_exited_nodes(directory: ClusterDirectory) -> None:
+    reasons = {"n1": "is not responding", "n2": "is not responding", "w1": "knows no leader"}
+    error = NotReady(directory, reasons, [early_exit_error(directory, "n3", -9)])
+    assert error.message == (
         "not ready in time: each of n1, n2 is not responding; w1 knows no leader; "
         "n3 exited during startup (signal 9)"
     )
-    assert late.hint == "run the same command again, with a longer --timeout, or raftctl node restart n1 n2"
-    assert late.exit_code is ExitCode.WAIT_TIMED_OUT
+    assert error.hint == "run the same command again, with a longer --timeout, or raftctl node restart n1 n2"
+    assert error.exit_code is ExitCode.WAIT_TIMED_OUT

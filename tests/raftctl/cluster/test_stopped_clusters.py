@@ -5,7 +5,6 @@ import fcntl
 import json
 import os
 import shutil
-import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -27,18 +26,25 @@ from tests.raftctl.harness.shell import Raftctl
 from tests.support.old_versions import fingerprint_tree
 from tests.support.read_errors import fail_stat
 
-Start = Callable[..., ProcessIdentity]
+StartProcess = Callable[..., ProcessIdentity]
+
+IDLE_PROGRAM = """
+import signal
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+signal.signal(signal.SIGQUIT, signal.SIG_IGN)
+print(flush=True)
+signal.pause()
+"""
 
 
 @pytest.fixture
-def start() -> Iterator[Start]:
+def start_process() -> Iterator[StartProcess]:
     """Yield a function that starts an idle process with the given variables. It ignores SIGTERM and SIGQUIT."""
-    program = f"import signal as s; s.signal({signal.SIGTERM:d}, s.SIG_IGN); s.signal({signal.SIGQUIT:d}, s.SIG_IGN)"
     with ExitStack() as stack:
 
-        def start_one(**variables: str) -> ProcessIdentity:
-            words = [sys.executable, "-S", "-c", f"{program}; print(flush=True); s.pause()"]
-            process = stack.enter_context(subprocess.Popen(words, stdout=subprocess.PIPE, env=variables))
+        def spawn(**variables: str) -> ProcessIdentity:
+            argv = [sys.executable, "-S", "-c", IDLE_PROGRAM]
+            process = stack.enter_context(subprocess.Popen(argv, stdout=subprocess.PIPE, env=variables))
             stack.callback(process.kill)
             assert process.stdout is not None
             process.stdout.readline()
@@ -46,15 +52,15 @@ def start() -> Iterator[Start]:
             assert identity is not None
             return identity
 
-        yield start_one
+        yield spawn
 
 
-def states(raftctl: Raftctl) -> list[str]:
+def cluster_states(raftctl: Raftctl) -> list[str]:
     return [row["state"] for row in raftctl("cluster list -o json").value]
 
 
-def test_wrong_arguments_are_refused(raftctl: Raftctl, directory: ClusterDirectory) -> None:
-    for words in (
+def test_invalid_arguments_are_rejected(raftctl: Raftctl, directory: ClusterDirectory) -> None:
+    for arguments in (
         "-n 0",
         "--slots -1",
         "Not_A_Name",
@@ -62,115 +68,132 @@ def test_wrong_arguments_are_refused(raftctl: Raftctl, directory: ClusterDirecto
         "--config /no/such/file",
         "--log-format x",
     ):
-        assert raftctl(f"cluster up {words}", ExitCode.USAGE).err.startswith("error: ")
-    for words in ("down c --all", "wait --for rain", "restart --drain", "stop --address 127.0.0.1:1"):
-        assert raftctl(f"cluster {words}", ExitCode.USAGE).err.startswith("error: ")
-    for words in ("stop", "start", "restart", "info", "wait", "use d"):
-        assert "local cluster" in raftctl(f"cluster {words}", ExitCode.NOT_FOUND).err
-    said = raftctl("cluster up 5", ExitCode.USAGE).err
-    assert said == "error: 5 would be the name of the new cluster\ntry: raftctl cluster up -n 5\n"
+        assert raftctl(f"cluster up {arguments}", ExitCode.USAGE).err.startswith("error: ")
+    for arguments in ("down c --all", "wait --for rain", "restart --drain", "stop --address 127.0.0.1:1"):
+        assert raftctl(f"cluster {arguments}", ExitCode.USAGE).err.startswith("error: ")
+    for arguments in ("stop", "start", "restart", "info", "wait", "use d"):
+        assert "local cluster" in raftctl(f"cluster {arguments}", ExitCode.NOT_FOUND).err
+
+    output = raftctl("cluster up 5", ExitCode.USAGE).err
+    assert output == "error: 5 would be the name of the new cluster\ntry: raftctl cluster up -n 5\n"
     assert raftctl("cluster down --all -o json").value == {"deleted": []}
     assert not directory.has_files()
 
 
-@pytest.mark.usefixtures("stopped")
-def test_a_name_and_use_choose_the_cluster(raftctl: Raftctl, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.usefixtures("stopped_cluster")
+def test_cluster_is_selected_by_argument_variable_or_use(
+    raftctl: Raftctl, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("RAFTCTL_CLUSTER", "d")
     assert raftctl("cluster info c").out.startswith("c  stopped  leader none")
-    said = raftctl("cluster use c").out
-    assert said == "selected c, but this shell still uses d because RAFTCTL_CLUSTER is set\n"
+    output = raftctl("cluster use c").out
+    assert output == "selected c, but this shell still uses d because RAFTCTL_CLUSTER is set\n"
     monkeypatch.delenv("RAFTCTL_CLUSTER")
     assert raftctl("cluster info -o json").value["cluster"] == "c"
 
 
-def test_processes_that_ignore_signals_and_those_of_ended_nodes_are_killed(
+def test_stop_kills_hung_nodes_and_orphans(
     raftctl: Raftctl,
     directory: ClusterDirectory,
-    stopped: ClusterRecord,
-    start: Start,
+    stopped_cluster: ClusterRecord,
+    start_process: StartProcess,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(backend, "STOP_GRACE_S", 0.1)
     monkeypatch.setattr(backend, "ORPHAN_GRACE_S", 0.1)
-    deaf, left, bystander = start(), start(**{MARKER_VARIABLE: directory.marker(stopped, "n2")}), start()
-    directory.write_process("n1", deaf)
-    directory.write_process("n3", replace(bystander, started="0"))  # n3 had this pid before
-    assert states(raftctl) == ["degraded"]
+    hung_node = start_process()
+    orphan = start_process(**{MARKER_VARIABLE: directory.marker(stopped_cluster, "n2")})
+    bystander = start_process()
+    directory.write_process("n1", hung_node)
+    directory.write_process("n3", replace(bystander, started="0"))  # a reused pid
+    assert cluster_states(raftctl) == ["degraded"]
     assert raftctl("kill n3").out == "n3: already down\n"
+
     assert raftctl("cluster stop").out == "c: stopped n1\n"
-    assert (is_alive(deaf), is_alive(left), is_alive(bystander)) == (False, not LINUX, True)
+    assert not is_alive(hung_node)
+    assert is_alive(orphan) == (not LINUX)  # finding orphans requires /proc
+    assert is_alive(bystander)
 
 
-def test_a_cluster_of_the_old_version_can_only_be_listed_stopped_and_deleted(
+def test_legacy_cluster_supports_only_list_stop_and_down(
     raftctl: Raftctl,
     directory: ClusterDirectory,
-    stopped: ClusterRecord,
-    start: Start,
+    stopped_cluster: ClusterRecord,
+    start_process: StartProcess,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(backend, "STOP_GRACE_S", 0.1)
-    directory.write(replace(stopped, format=LEGACY_FORMAT))
+    directory.write(replace(stopped_cluster, format=LEGACY_FORMAT))
     for path in directory.path.glob("*.join"):
         path.write_text("join_file = 1")
-    node = start()
+    node = start_process()
     directory.write_process("n1", node)
     before = fingerprint_tree(directory.path)
-    for words in ("up", "start", "restart", "info", "recover --force --into old.backup"):
-        assert "0.5.0" in raftctl(f"cluster {words}", ExitCode.ERROR).err
-    for words in ("status", "node start n2", "node add", "kill n1"):
-        assert "0.5.0" in raftctl(words, ExitCode.ERROR).err
+
+    for arguments in ("up", "start", "restart", "info", "recover --force --into old.backup"):
+        assert "0.5.0" in raftctl(f"cluster {arguments}", ExitCode.ERROR).err
+    for arguments in ("status", "node start n2", "node add", "kill n1"):
+        assert "0.5.0" in raftctl(arguments, ExitCode.ERROR).err
     assert [row["old_version"] for row in raftctl("cluster list -o json").value] == [True]
-    assert (fingerprint_tree(directory.path), is_alive(node)) == (before, True)
+    assert fingerprint_tree(directory.path) == before
+    assert is_alive(node)
+
     raftctl("cluster stop")
     assert not is_alive(node)
     raftctl("cluster down")
     assert not directory.has_files()
 
 
-def test_a_copy_of_a_cluster_does_not_control_the_original(
-    raftctl: Raftctl, directory: ClusterDirectory, stopped: ClusterRecord, start: Start
+def test_copied_cluster_does_not_control_original(
+    raftctl: Raftctl, directory: ClusterDirectory, stopped_cluster: ClusterRecord, start_process: StartProcess
 ) -> None:
-    node = start(**{MARKER_VARIABLE: directory.marker(stopped, "n1")})
+    node = start_process(**{MARKER_VARIABLE: directory.marker(stopped_cluster, "n1")})
     directory.write_process("n1", node)
     shutil.copytree(directory.path, directory.path.with_name("copy"))
     assert raftctl("cluster down copy").out == "deleted copy\n"
     assert is_alive(node)
+
     directory.path.rename(directory.path.with_name("renamed"))
     assert raftctl("kill n1 -c renamed").out == "killed n1\n"
 
 
-@pytest.mark.usefixtures("stopped")
-def test_a_damaged_cluster_is_deleted_only_with_purge(
-    raftctl: Raftctl, directory: ClusterDirectory, start: Start, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.usefixtures("stopped_cluster")
+def test_corrupt_cluster_is_deleted_only_with_purge(
+    raftctl: Raftctl,
+    directory: ClusterDirectory,
+    start_process: StartProcess,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(backend, "STOP_GRACE_S", 0.1)
-    directory.write_process("n1", node := start())
+    node = start_process()
+    directory.write_process("n1", node)
     (directory.path / "cluster.json").write_text("{")
-    assert states(raftctl) == ["broken"]
+
+    assert cluster_states(raftctl) == ["broken"]
     for verb in ("up", "down"):
         assert "raftctl cluster down c --purge" in raftctl(f"cluster {verb}", ExitCode.ERROR).err
     assert is_alive(node)
+
     assert raftctl("cluster down --purge").out == "deleted c\n"
     assert not is_alive(node)
 
 
-def started_on(directory: ClusterDirectory, host: str, started: str) -> None:
+def write_pid_file(directory: ClusterDirectory, host: str, started: str) -> None:
     """Record a process for n1 that is not visible from here."""
-    found = {"pid": os.getpid(), "started": started, "started_at": "", "host": host}
-    (directory.node("n1") / "pid.json").write_text(json.dumps(found))
+    record = {"pid": os.getpid(), "started": started, "started_at": "", "host": host}
+    (directory.node("n1") / "pid.json").write_text(json.dumps(record))
 
 
-@pytest.mark.usefixtures("stopped")
-def test_a_cluster_that_runs_elsewhere_is_named_and_not_changed(
-    raftctl: Raftctl, directory: ClusterDirectory
-) -> None:
+@pytest.mark.usefixtures("stopped_cluster")
+def test_cluster_running_on_another_host_is_read_only(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     def files() -> dict[Path, bytes]:
         return {path: path.read_bytes() for path in directory.path.rglob("*") if path.is_file()}
 
-    started_on(directory, "login1", "another boot")
+    write_pid_file(directory, "login1", "another boot")
     before = files()
-    assert states(raftctl) == ["running on login1"]
+    assert cluster_states(raftctl) == ["running on login1"]
     assert "running on login1" in raftctl("cluster info").out
+
     verbs = ("up", "start", "stop", "restart --slots 2", "down --purge", "down --all", "recover --into b")
     node_verbs = ("start", "stop", "freeze", "thaw", "kill", "remove", "replace")
     for line in (
@@ -180,29 +203,26 @@ def test_a_cluster_that_runs_elsewhere_is_named_and_not_changed(
     ):
         assert "running on login1" in raftctl(line, ExitCode.REJECTED).err, line
     assert files() == before
-    subprocess.run(
-        ["sh", "-c", raftctl("cluster start", ExitCode.REJECTED).err.rpartition(": ")[2]], check=True
-    )
-    assert states(raftctl) == ["stopped"]
+
+    # The hint ends with a shell command that clears the stale state.
+    command = raftctl("cluster start", ExitCode.REJECTED).err.rpartition(": ")[2]
+    subprocess.run(["sh", "-c", command], check=True)
+    assert cluster_states(raftctl) == ["stopped"]
 
 
-@pytest.mark.usefixtures("stopped")
-def test_a_free_lock_proves_the_end_of_nodes_of_this_machine(
-    raftctl: Raftctl, directory: ClusterDirectory
-) -> None:
-    own = identify(os.getpid())
-    assert own is not None
-    started_on(directory, os.uname().nodename, "before a reboot")
-    assert states(raftctl) == ["stopped"]
+@pytest.mark.usefixtures("stopped_cluster")
+def test_local_node_with_released_lock_is_stopped(raftctl: Raftctl, directory: ClusterDirectory) -> None:
+    identity = identify(os.getpid())
+    assert identity is not None
+    write_pid_file(directory, os.uname().nodename, "before a reboot")
+    assert cluster_states(raftctl) == ["stopped"]
     if LINUX:
-        started_on(directory, "container", own.started + "0")
-        assert states(raftctl) == ["stopped"]
+        write_pid_file(directory, "container", identity.started + "0")
+        assert cluster_states(raftctl) == ["stopped"]
 
 
-@pytest.mark.usefixtures("stopped")
-def test_a_data_directory_whose_lock_is_held_is_neither_used_nor_deleted(
-    raftctl: Raftctl, directory: ClusterDirectory
-) -> None:
+@pytest.mark.usefixtures("stopped_cluster")
+def test_locked_data_directory_is_not_used_or_deleted(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     with open(directory.data("n2") / "lock", "w") as lock:
         before = sorted(directory.path.rglob("*"))
         fcntl.flock(lock, fcntl.LOCK_SH)  # as `raftd recover` does
@@ -212,42 +232,38 @@ def test_a_data_directory_whose_lock_is_held_is_neither_used_nor_deleted(
         assert sorted(directory.path.rglob("*")) == before
 
 
-def test_a_look_at_the_lock_does_not_make_a_starting_node_fail(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_lock_probe_does_not_fail_starting_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "lock").touch()
-    with ExitStack() as looking:
-        assert looking.enter_context(try_lock(tmp_path / "lock", fcntl.LOCK_SH))
-        monkeypatch.setattr("time.sleep", lambda _: looking.close())
+    with ExitStack() as probe:
+        assert probe.enter_context(try_lock(tmp_path / "lock", fcntl.LOCK_SH))
+        monkeypatch.setattr("time.sleep", lambda _: probe.close())
         RealFileSystem().lock(str(tmp_path / "lock")).release()
 
 
-@pytest.mark.usefixtures("stopped")
-def test_a_second_change_names_the_process_of_the_first(raftctl: Raftctl) -> None:
+@pytest.mark.usefixtures("stopped_cluster")
+def test_lock_timeout_reports_holder_pid(raftctl: Raftctl) -> None:
     with lock_cluster("c", 1):
-        said = raftctl("cluster stop --timeout 100ms", ExitCode.REJECTED).err
-    assert f"cluster 'c' is locked by pid {os.getpid()}" in said
+        output = raftctl("cluster stop --timeout 100ms", ExitCode.REJECTED).err
+    assert f"cluster 'c' is locked by pid {os.getpid()}" in output
 
 
-@pytest.mark.usefixtures("stopped")
-def test_a_member_without_a_data_directory_is_not_started(
-    raftctl: Raftctl, directory: ClusterDirectory
-) -> None:
+@pytest.mark.usefixtures("stopped_cluster")
+def test_member_without_data_directory_is_not_started(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     shutil.rmtree(directory.data("n1"))
     assert raftctl("node start n1", ExitCode.ERROR).err.endswith("\ntry: raftctl node replace n1\n")
     assert not directory.data("n1").exists()
 
 
-@pytest.mark.usefixtures("stopped")
-def test_an_interrupted_deletion_continues(
+@pytest.mark.usefixtures("stopped_cluster")
+def test_interrupted_deletion_can_be_resumed(
     raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def interrupted(path: Path, _: object) -> None:
+    def remove_partially(path: Path, _: object) -> None:
         shutil.rmtree(path / "n1")
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr("raftctl.discovery.cluster_files.remove_tree", interrupted)
+        patch.setattr("raftctl.discovery.cluster_files.remove_tree", remove_partially)
         assert (
             raftctl("cluster down", ExitCode.INTERRUPTED).err
             == "interrupted; to continue: raftctl cluster down\n"
@@ -256,37 +272,38 @@ def test_an_interrupted_deletion_continues(
     assert not directory.path.exists()
 
 
-def test_new_ports_are_neither_those_of_stopped_clusters_nor_those_for_outgoing_connections(
-    stopped: ClusterRecord, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+def test_port_allocation_avoids_ephemeral_and_reserved_ports(
+    stopped_cluster: ClusterRecord, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(ports, "EPHEMERAL_RANGE_FILE", tmp_path / "range")
     (tmp_path / "range").write_text("10500\t65535\n")
     assert all(10_000 <= port < 10_500 for port in ports.find_free_ports(9))
+
     (tmp_path / "range").write_text("1\t2\n")
-    monkeypatch.setattr(ports, "PORTS", [node.port for node in stopped.nodes])
+    monkeypatch.setattr(ports, "PORTS", [node.port for node in stopped_cluster.nodes])
     with ports.reserve_ports(1, 1.0) as (port,):
         assert port not in ports.PORTS
 
 
-@pytest.mark.usefixtures("stopped")
-def test_the_list_has_a_row_for_each_cluster_or_says_how_to_create_one(raftctl: Raftctl) -> None:
+@pytest.mark.usefixtures("stopped_cluster")
+def test_list_shows_clusters_or_creation_hint(raftctl: Raftctl) -> None:
     rows = [line.split() for line in raftctl("cluster list").out.splitlines()]
     assert ["c", "stopped", "4", "0", "now", "in", "use"] in rows
     raftctl("cluster down --purge")
     assert "no local clusters; to create one" in raftctl("cluster list").out
 
 
-async def test_an_emptied_member_keeps_only_its_name_and_address(
-    directory: ClusterDirectory, stopped: ClusterRecord
+async def test_wiped_member_keeps_only_name_and_address(
+    directory: ClusterDirectory, stopped_cluster: ClusterRecord
 ) -> None:
     await Launcher(directory).wipe("n2")
     node = directory.require().node("n2")
-    assert node == replace(stopped.node("n2"), store_id="", joined=False)
+    assert node == replace(stopped_cluster.node("n2"), store_id="", joined=False)
     assert directory.join_file(node).exists()
-    assert {name for name in stopped.names if not directory.data(name).exists()} == {"n2"}
+    assert {name for name in stopped_cluster.names if not directory.data(name).exists()} == {"n2"}
 
 
-@pytest.mark.usefixtures("stopped")
+@pytest.mark.usefixtures("stopped_cluster")
 @pytest.mark.parametrize(
     ("old_id", "new_id", "is_shared", "expected"),
     [
@@ -297,7 +314,7 @@ async def test_an_emptied_member_keeps_only_its_name_and_address(
         ("uninitialized", "uninitialized", False, "running on old-name"),
     ],
 )
-def test_a_renamed_host_is_recognized_by_its_machine_id(
+def test_renamed_host_is_recognized_by_machine_id(
     raftctl: Raftctl,
     directory: ClusterDirectory,
     monkeypatch: pytest.MonkeyPatch,
@@ -307,22 +324,24 @@ def test_a_renamed_host_is_recognized_by_its_machine_id(
     is_shared: bool,
     expected: str,
 ) -> None:
-    id_file, pid_file = tmp_path / "machine-id", directory.node("n1") / "pid.json"
+    id_file = tmp_path / "machine-id"
+    pid_file = directory.node("n1") / "pid.json"
     monkeypatch.setattr("raftctl.discovery.process._MACHINE_ID_FILE", id_file)
     monkeypatch.setattr("raftctl.discovery.cluster_files.is_network_device", lambda _: is_shared)
     id_file.write_text(old_id)
     directory.write_process("n1", ProcessIdentity(os.getpid(), "before a reboot"))
     pid_file.write_text(json.dumps(json.loads(pid_file.read_text()) | {"host": "old-name"}))
+
     id_file.write_text(new_id)
-    assert states(raftctl) == [expected]
+    assert cluster_states(raftctl) == [expected]
     pid_file.unlink()  # lets the fixture delete the cluster
 
 
-@pytest.mark.usefixtures("stopped")
+@pytest.mark.usefixtures("stopped_cluster")
 def test_another_users_cluster_is_ignored(
     raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shutil.copytree(directory.path, directory.path.with_name("other"))
-    with monkeypatch.context() as fault:
-        fail_stat(fault, "other/cluster.json", errno.EACCES)
-        assert states(raftctl) == ["stopped"]
+    with monkeypatch.context() as patch:
+        fail_stat(patch, "other/cluster.json", errno.EACCES)
+        assert cluster_states(raftctl) == ["stopped"]

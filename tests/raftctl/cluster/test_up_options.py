@@ -13,18 +13,19 @@ from raftd.errors import ExitCode, InvalidRequest, RaftdError
 RECORD = ClusterRecord("c", "c" * 16, "now", ClusterOptions(), (NodeRecord("n1", "1" * 16, 4001),), True)
 
 
-def test_programs_and_functions_are_allowed_unless_the_user_says_otherwise() -> None:
+def test_python_and_shell_are_allowed_by_default() -> None:
     assert UpOptions().resolve() == ClusterOptions(None, ("python", "shell"))
     assert UpOptions(allow=("shell",)).resolve().allow == ("shell",)
     assert UpOptions(allow=("none",)).resolve().allow == ()
 
 
-def test_a_settings_file_has_the_defaults_of_options_and_must_stay_the_same(tmp_path: Path) -> None:
+def test_config_file_provides_defaults_and_must_not_change(tmp_path: Path) -> None:
     file = tmp_path / "raftd.toml"
     file.write_text('slots = 2\nallow = "shell"\ntick_ms = 40\n')
     options = UpOptions(config=file).resolve()
     assert (options.slots, options.allow) == (2, ("shell",))
     assert UpOptions(slots=3, allow=("none",), config=file).resolve() == replace(options, slots=3, allow=())
+
     UpOptions(config=file).check_matches(replace(RECORD, options=options))
     file.write_text("tick_ms = 60\n")
     with pytest.raises(RaftdError, match="different config file"):
@@ -32,13 +33,13 @@ def test_a_settings_file_has_the_defaults_of_options_and_must_stay_the_same(tmp_
 
 
 @pytest.mark.parametrize(("text", "problem"), [("allow = [", "Invalid value"), ("slots = []", "slots")])
-def test_a_wrong_settings_file_is_refused(tmp_path: Path, text: str, problem: str) -> None:
+def test_invalid_config_file_is_rejected(tmp_path: Path, text: str, problem: str) -> None:
     (tmp_path / "raftd.toml").write_text(text)
     with pytest.raises(InvalidRequest, match=rf"raftd\.toml: .*{problem}"):
         UpOptions(config=tmp_path / "raftd.toml").resolve()
 
 
-def test_a_restart_changes_only_the_options_that_it_names() -> None:
+def test_restart_changes_only_specified_options() -> None:
     before = ClusterOptions(2, ("python",), fault_injection=False, metrics=True)
     assert UpOptions().apply_to(before) == before
     assert UpOptions(allow=("shell",)).apply_to(before) == replace(before, allow=("python", "shell"))
@@ -47,13 +48,13 @@ def test_a_restart_changes_only_the_options_that_it_names() -> None:
     )
 
 
-def test_up_accepts_a_cluster_that_has_what_it_asks_for() -> None:
+def test_up_accepts_matching_cluster() -> None:
     UpOptions().check_matches(RECORD)
     UpOptions(size=1, workers=0, slots=1, allow=("shell",), metrics=False).check_matches(RECORD)
 
 
 @pytest.mark.parametrize(
-    ("request_", "difference", "hint"),
+    ("options", "difference", "hint"),
     [
         (UpOptions(size=5), "1 node, not 5", "raftctl node add"),
         (UpOptions(workers=2), "0 workers, not 2", "raftctl node add"),
@@ -65,8 +66,8 @@ def test_up_accepts_a_cluster_that_has_what_it_asks_for() -> None:
         (UpOptions(backup=Backup(Path("a.backup"), "")), "--from", "another NAME"),
     ],
 )
-def test_up_refuses_a_cluster_that_differs(request_: UpOptions, difference: str, hint: str) -> None:
-    with pytest.raises(RaftdError, match=f"already exists, .*{difference}") as caught:
-        request_.check_matches(RECORD)
-    assert caught.value.exit_code is ExitCode.REJECTED
-    assert hint in caught.value.hint
+def test_up_rejects_mismatched_cluster(options: UpOptions, difference: str, hint: str) -> None:
+    with pytest.raises(RaftdError, match=f"already exists, .*{difference}") as exc_info:
+        options.check_matches(RECORD)
+    assert exc_info.value.exit_code is ExitCode.REJECTED
+    assert hint in exc_info.value.hint

@@ -68,9 +68,14 @@ class Browser:
 
         path, _, query = path.partition("?")
         scope = {
-            "type": "http", "method": method, "path": path, "query_string": query.encode(), "root_path": "",
+            "type": "http",
+            "method": method,
+            "path": path,
+            "query_string": query.encode(),
+            "root_path": "",
             "headers": [(name.encode(), value.encode()) for name, value in headers.items()],
-        }  # fmt: skip
+        }
+
         await self._app(scope, receive, send)
         response_headers = {name.decode(): value.decode() for name, value in sent[0]["headers"]}
         return Response(

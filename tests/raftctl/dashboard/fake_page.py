@@ -1,4 +1,4 @@
-"""A fake dashboard page that consumes the feed."""
+"""A fake subscriber to the dashboard's feed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 TIMEOUT_S = 30.0
 
 
-class FakePage:
+class FakeSubscriber:
     """Applies feed messages as the real dashboard does.
 
     Attributes:
@@ -26,11 +26,11 @@ class FakePage:
 
     def __init__(self, messages: AsyncGenerator[bytes, None]) -> None:
         self._messages = messages
-        self.starts = 0
+        self.snapshot_count = 0
         self.finished: dict[int, int] = {}
         self.names: dict[int, str] = {}
-        self._texts: list[str] = []
-        self.raft: list[str] = []
+        self._strings: list[str] = []
+        self.raft_messages: list[str] = []
         self.leaders: list[str] = []
         self.logs: dict[str, dict[str, Any]] = {}
         self.failed: dict[int, str] = {}
@@ -39,7 +39,7 @@ class FakePage:
         self.problem = ""
 
     async def close(self) -> None:
-        """Close the page."""
+        """Unsubscribe from the feed."""
         await self._messages.aclose()
 
     async def read_until(self, condition: Callable[[], bool], what: str) -> None:
@@ -53,40 +53,41 @@ class FakePage:
 
     async def wait_for_finished(self, count: int) -> None:
         """Consume messages until this many tasks have finished."""
-        await self.read_until(lambda: len(self.finished) >= count, f"the end of {count} tasks")
+        await self.read_until(lambda: len(self.finished) >= count, f"{count} finished tasks")
 
     async def wait_for_snapshots(self, count: int) -> None:
         """Consume messages until this many full snapshots have arrived.
 
         The first may be sent before the feed has loaded the cluster's history.
         """
-        await self.read_until(lambda: self.starts >= count, f"everything, {count} times")
+        await self.read_until(lambda: self.snapshot_count >= count, f"{count} snapshots")
 
     def _apply(self, message: dict[str, Any]) -> None:
         match message["type"]:
             case "everything":
-                self.starts += 1
+                self.snapshot_count += 1
                 columns = message["attempts"]
-                self.finished, self.names, self.raft, self.failed = {}, {}, [], {}
-                self._texts = message["strings"]
+                self.finished, self.names, self.raft_messages, self.failed = {}, {}, [], {}
+                self._strings = message["strings"]
                 self._apply_rows(zip(columns["task"], columns["finished"], columns["name"], strict=True))
                 self.state, self.problem = message["state"], message["problem"]
             case "attempts":
-                self._texts += message["strings"]
-                self._apply_rows((row[0], row[5], row[9]) for row in message["rows"])
+                self._strings += message["strings"]
+                self._apply_rows((row[0], row[5], row[9]) for row in message["rows"])  # task, finished, name
             case "state":
                 self.state = message["state"]
             case "problem":
                 self.problem = message["problem"]
+
         self.logs = {log["node"]: log for log in message.get("logs", self.logs.values())}
         self.leaders = [election["leader"] for election in message.get("elections", ())] or self.leaders
-        self.raft += [event["message"] for event in message.get("raft", message.get("events", ()))]
+        self.raft_messages += [event["message"] for event in message.get("raft", message.get("events", ()))]
         self.failed |= {int(task): reason for task, reason in message.get("reasons", {}).items()}
         self.titles |= {int(task): title for task, title in message.get("titles", {}).items()}
 
     def _apply_rows(self, rows: Any) -> None:
         for task, finished, name in rows:
-            self.names[task] = self._texts[name]
+            self.names[task] = self._strings[name]
             if finished:
                 self.finished[task] = self.finished.get(task, 0) + 1
 
@@ -99,14 +100,14 @@ def submit(cluster: ThreadedCluster, count: int) -> list[str]:
 
 
 @asynccontextmanager
-async def open_feed(cluster: ThreadedCluster) -> AsyncIterator[tuple[Feed, Callable[[], FakePage]]]:
-    """Yield a feed of the cluster, and a function that opens a page."""
+async def open_feed(cluster: ThreadedCluster) -> AsyncIterator[tuple[Feed, Callable[[], FakeSubscriber]]]:
+    """Yield a feed of the cluster, and a function that adds a subscriber."""
     async with make_client(cluster) as client, AsyncExitStack() as stack:
         feed = Feed(client, "farm")
 
-        def open_page() -> FakePage:
+        def subscribe() -> FakeSubscriber:
             messages = feed.messages()
             stack.push_async_callback(messages.aclose)
-            return FakePage(messages)
+            return FakeSubscriber(messages)
 
-        yield feed, open_page
+        yield feed, subscribe

@@ -11,7 +11,7 @@ from raftctl.client.nodes import RaftEvent
 from raftctl.dashboard.elections import MAX_STEPS, RULES, find_elections
 from raftd.monitoring.raft_events import RaftEventKind
 
-SENTENCES = {
+EXPECTED_STEPS = {
     "killed_leader": """
         n2, n3, n4 and n5 detect that n1 has exited.
         n5 requests pre-votes for term 3.
@@ -22,7 +22,7 @@ SENTENCES = {
         n2, n3 and n4 follow n5.
         n5 commits the first entry of term 3.
     """,
-    "cut_off_leader": """
+    "partitioned_leader": """
         n5 is partitioned from n1, n2, n3 and n4.
         n1 no longer hears from leader n5.
         n1 requests pre-votes for term 4.
@@ -60,7 +60,7 @@ SENTENCES = {
         n1 and n2 follow n3.
         n3 commits the first entry of term 3.
     """,
-    "later_term": """
+    "higher_term": """
         n1 requests pre-votes for term 5.
         n3 reconnects to n1.
         n1 requests pre-votes for term 5.
@@ -87,45 +87,45 @@ SENTENCES = {
 def load_events(name: str) -> list[RaftEvent]:
     """Return the events of a recording."""
     lines = (Path(__file__).parent / "elections" / f"{name}.jsonl").read_text(encoding="utf-8").splitlines()
-    known = {"started_at_ms": 0, "message": ""}
+    defaults = {"started_at_ms": 0, "message": ""}
     return [
-        msgspec.convert(msgspec.json.decode(line) | known | {"number": number}, RaftEvent)
+        msgspec.convert(msgspec.json.decode(line) | defaults | {"number": number}, RaftEvent)
         for number, line in enumerate(lines, 1)
     ]
 
 
-@pytest.mark.parametrize("name", SENTENCES)
-def test_an_election_is_told_step_by_step(name: str) -> None:
+@pytest.mark.parametrize("name", EXPECTED_STEPS)
+def test_election_is_explained_step_by_step(name: str) -> None:
     *earlier, last = find_elections(load_events(name))
     assert [step.sentence for step in last.steps] == [
-        line.strip() for line in SENTENCES[name].strip().splitlines()
+        line.strip() for line in EXPECTED_STEPS[name].strip().splitlines()
     ]
     assert [step.at_ms for step in last.steps] == sorted(step.at_ms for step in last.steps)
     assert last.steps[-1].nodes == (last.leader,) or last.leader in last.steps[-1].peers
-    assert len(earlier) == 1, "the recording begins with the election of the leader that is replaced"
+    assert len(earlier) == 1, "the recording begins with the previous leader's election"
 
 
-def test_an_election_can_be_read_while_it_goes_on() -> None:
+def test_unfinished_election_is_explained() -> None:
     events = load_events("killed_leader")
-    won = next(position for position, event in enumerate(events) if event.event == "became_leader")
-    last = find_elections(events[:won])[-1]
+    won_at = next(position for position, event in enumerate(events) if event.event == "became_leader")
+    last = find_elections(events[:won_at])[-1]
     assert (last.leader, last.term) == (None, 3)
     assert last.steps[-1].sentence == "n2, n3 and n4 vote for n5."
 
 
-def test_a_node_that_is_cut_off_begins_no_election() -> None:
-    events = load_events("later_term")
-    healed = next(position for position, event in enumerate(events) if event.event == "healed")
-    assert events[healed - 1].event == "requested_pre_votes"
-    assert [one.leader for one in find_elections(events[:healed])] == ["n3"]
+def test_partitioned_pre_vote_is_not_an_election() -> None:
+    events = load_events("higher_term")
+    healed_at = next(position for position, event in enumerate(events) if event.event == "healed")
+    assert events[healed_at - 1].event == "requested_pre_votes"
+    assert [election.leader for election in find_elections(events[:healed_at])] == ["n3"]
 
 
-def test_each_rule_is_about_an_event_that_nodes_record() -> None:
+def test_rules_refer_to_known_event_kinds() -> None:
     assert set(RaftEventKind) >= RULES.keys()
 
 
-def test_an_election_that_goes_on_for_hours_has_few_steps() -> None:
-    """The last node of a cluster without a majority is started again and again."""
+def test_step_count_is_bounded_for_long_election() -> None:
+    """The only surviving node restarts repeatedly without reaching a quorum."""
     events = [
         RaftEvent("n1", 1, 1, 0, 5, "became_leader", (), 0, ""),
         RaftEvent("n2", 1, 1, 1, 5, "peer_exited", ("n1",), 0, ""),

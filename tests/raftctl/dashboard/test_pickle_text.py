@@ -17,11 +17,11 @@ SHARED = [1]
 @pytest.mark.parametrize(
     "value", [None, True, -(2**70), "größe", {"acc": 0.93, "more": [(1, 2), {3}]}, [SHARED, SHARED]], ids=repr
 )
-def test_plain_values_look_as_in_python(value: object) -> None:
+def test_plain_values_match_repr(value: object) -> None:
     assert describe(pickle.dumps(value)) == repr(value)
 
 
-def test_objects_are_named_and_not_created(tmp_path: Path) -> None:
+def test_objects_are_described_without_being_constructed(tmp_path: Path) -> None:
     class Attack:
         def __reduce__(self) -> tuple[object, ...]:
             return Path.touch, (tmp_path / "touched",)
@@ -31,21 +31,21 @@ def test_objects_are_named_and_not_created(tmp_path: Path) -> None:
     assert describe(pickle.dumps([Decimal("0.1"), bytes(5)])) == "[decimal.Decimal('0.1'), <5 bytes>]"
 
 
-def test_numbers_of_numpy_are_shown() -> None:
+def test_numpy_scalars_are_shown_as_numbers() -> None:
     value = {"acc": numpy.float64(0.93), "more": [numpy.float32(0.5), numpy.int64(-3), numpy.True_]}
     assert describe(pickle.dumps(value)) == "{'acc': 0.93, 'more': [0.5, -3, True]}"
 
 
-def test_large_and_endless_values_are_shortened() -> None:
-    endless: list[object] = []
-    endless += [endless] * 10
-    for value in (endless, list(range(60_000)), "x" * 100_000):
+def test_large_and_recursive_values_are_truncated() -> None:
+    recursive: list[object] = []
+    recursive += [recursive] * 10
+    for value in (recursive, list(range(60_000)), "x" * 100_000):
         text = describe(pickle.dumps(value))
         assert "…" in text
         assert len(text) < 10_000
 
 
 @given(st.integers(0, 160), st.binary(max_size=3))
-def test_a_damaged_pickle_is_not_an_error(place: int, damage: bytes) -> None:
+def test_corrupt_pickle_does_not_raise(offset: int, replacement: bytes) -> None:
     data = pickle.dumps({"a": [1, (2.0, Decimal(3)), numpy.int32(4)]})
-    assert describe(data[:place] + damage + data[place + 1 :])
+    assert describe(data[:offset] + replacement + data[offset + 1 :])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import pickle
 
 import grpc
@@ -36,31 +35,34 @@ from tests.raftctl.harness.faults import Failure
     ],
     ids=str,
 )
-async def test_requests_of_others_get_403(cluster: ThreadedCluster, headers: dict[str, str]) -> None:
+async def test_bad_host_origin_or_token_is_forbidden(
+    cluster: ThreadedCluster, headers: dict[str, str]
+) -> None:
     async with open_browser(cluster) as (browser, killed):
-        for answer in (
+        for response in (
             await browser.get("/messages", SAME_ORIGIN_HEADERS | headers),
             await browser.get("/tasks/t1", SAME_ORIGIN_HEADERS | headers),
             await browser.get("/tasks", SAME_ORIGIN_HEADERS | headers),
             await browser.post("/nodes/n1/kill", headers=SAME_ORIGIN_HEADERS | headers),
         ):
-            assert answer.status == 403
+            assert response.status == 403
         assert killed == []
+
         assert (await browser.post("/nodes/n1/kill")).status == 200
         assert killed == ["n1"]
 
 
-async def test_the_files_of_the_page_need_no_token_but_the_right_host(cluster: ThreadedCluster) -> None:
+async def test_static_files_require_valid_host_but_no_token(cluster: ThreadedCluster) -> None:
     async with open_browser(cluster) as (browser, _):
         for path in ("/", *(f"/page/{file.name}" for file in STATIC_DIR.iterdir())):
-            answer = await browser.get(path, {"host": HOST})
-            assert answer.status == 200
-            assert "default-src 'none'" in answer.headers["content-security-policy"]
-            assert answer.headers["cache-control"] == "no-cache", "an upgrade would mix old and new scripts"
+            response = await browser.get(path, {"host": HOST})
+            assert response.status == 200
+            assert "default-src 'none'" in response.headers["content-security-policy"]
+            assert response.headers["cache-control"] == "no-cache", "an upgrade would mix old and new scripts"
             assert (await browser.get(path, {"host": "evil.example"})).status == 403
 
 
-async def test_with_a_url_only_its_host_and_origin_are_accepted_too(cluster: ThreadedCluster) -> None:
+async def test_public_url_allows_its_host_and_origin(cluster: ThreadedCluster) -> None:
     hub = {"host": "hub.example", "origin": "https://hub.example"}
     forwarded = {"x-forwarded-host": "hub.example", "forwarded": "host=hub.example;proto=https"}
     async with open_browser(cluster, "https://hub.example/user/anna") as (browser, _):
@@ -76,20 +78,22 @@ async def test_with_a_url_only_its_host_and_origin_are_accepted_too(cluster: Thr
             ("/tasks", {"origin": "https://evil.example", "x-forwarded-host": "evil.example"}, 403),
         ):
             assert (await browser.get(path, SAME_ORIGIN_HEADERS | headers)).status == status, (path, headers)
+
         for path in ("/user/anna/", "/user/anna/page/main.js"):
             assert (await browser.get(path, hub)).status == 200
-        for path in ("/", "/user/anna"):  # the address in the browser lacks its last slash
+        for path in ("/", "/user/anna"):  # the URL has no trailing slash
             assert b'<base href="/user/anna/">' in (await browser.get(path, hub)).body
 
 
-async def test_the_list_has_all_tasks_and_groups_their_failures(cluster: ThreadedCluster) -> None:
+async def test_tasks_are_filtered_and_failures_grouped(cluster: ThreadedCluster) -> None:
     cluster.submit(array=ArrayRange.each({"lr": [1, 2, 3, 4]}), owner="anna")
     cluster.submit(name="merge", owner="bob")
     for task_id in ("t2", "t3"):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason=f"cannot read {task_id}.csv")
     cluster.start("t1")
+
     async with open_browser(cluster) as (browser, _), make_client(cluster) as client:
-        for query, expected, more in (
+        for query, expected, has_more in (
             ("", [1, 5, 4, 3, 2], False),
             ("limit=2", [1, 5], True),
             ("state=pending", [5, 4], False),
@@ -98,8 +102,9 @@ async def test_the_list_has_all_tasks_and_groups_their_failures(cluster: Threade
             ("ids=t3", [3], False),
             ("search=read+t2", [2], False),
         ):
-            found = (await browser.get(f"/tasks?{query}")).value
-            assert ([row["number"] for row in found["tasks"]], found["more"]) == (expected, more), query
+            body = (await browser.get(f"/tasks?{query}")).value
+            assert ([row["number"] for row in body["tasks"]], body["more"]) == (expected, has_more), query
+
         assert (await browser.get("/failures")).value["groups"] == [
             {
                 "reason": "cannot read …",
@@ -112,7 +117,7 @@ async def test_the_list_has_all_tasks_and_groups_their_failures(cluster: Threade
         ]
 
 
-async def test_a_task_that_was_retried_elsewhere_is_not_retried_with_all_others(
+async def test_failed_selection_excludes_retried_task(
     cluster: ThreadedCluster,
 ) -> None:
     cluster.submit(array=ArrayRange(1, 2))
@@ -120,79 +125,83 @@ async def test_a_task_that_was_retried_elsewhere_is_not_retried_with_all_others(
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
     async with make_client(cluster) as client:
         await client.retry("t1")
+
     async with open_browser(cluster) as (browser, _):
         assert (await browser.get("/selection?state=failed")).value["ids"] == ["t2"]
         assert (await browser.get("/tasks/t1")).value["state"] == "pending"
         assert (await browser.get("/jobs/j1")).value["failed"] == 1
 
 
-async def test_a_retry_says_what_has_come_back_and_what_has_not(cluster: ThreadedCluster) -> None:
+async def test_retry_reports_requeued_and_blocked_tasks(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         for after in ((), (), ("t1",), ("t1", "t2")):
             await client.submit(Submission("noop", after=tuple(map(Dependency, after))))
     for task_id in ("t1", "t2"):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
+
     async with open_browser(cluster) as (browser, _):
         [reply] = (await browser.post("/retry", ["t1"])).value
         assert (reply["task_ids"], reply["blocked_count"]) == (["t1", "t3"], 1)
 
 
-async def test_waiting_tasks_without_records_are_counted_with_their_job(cluster: ThreadedCluster) -> None:
+async def test_selection_counts_unmaterialized_tasks(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         await client.admin.set_settings({"array_window": 3})
     cluster.submit(array=ArrayRange(1, 10))
     cluster.submit()
     async with open_browser(cluster) as (browser, _):
-        found = (await browser.get("/selection?state=pending")).value
-        assert found == {"ids": ["t11"], "jobs": ["j1"], "count": 11}
-        assert (await browser.post("/cancel", found["jobs"] + found["ids"])).value == {"count": 11}
+        body = (await browser.get("/selection?state=pending")).value
+        assert body == {"ids": ["t11"], "jobs": ["j1"], "count": 11}
+        assert (await browser.post("/cancel", body["jobs"] + body["ids"])).value == {"count": 11}
 
 
-async def test_the_result_of_a_function_is_described(cluster: ThreadedCluster) -> None:
+async def test_function_result_is_described(cluster: ThreadedCluster) -> None:
     cluster.propose(Submit("call", bytes(16), 0, TaskSpec("python", (PYTHON_VERSION,)), None))
     cluster.end("t1", inline=pickle.dumps({"acc": 0.93}))
     async with open_browser(cluster) as (browser, _):
         assert (await browser.get("/tasks/t1/result")).body == b"{'acc': 0.93}"
 
 
-async def test_pages_cancel_and_retry_work(cluster: ThreadedCluster) -> None:
+async def test_cancel_and_retry(cluster: ThreadedCluster) -> None:
     cluster.submit(count=3)
     cluster.end("t3", pb.TASK_STATE_FAILED, reason="exit code 3")
     async with open_browser(cluster) as (browser, _):
-        answer = await browser.post("/cancel", ["t1", "t2"])
-        assert json.loads(answer.body) == {"count": 2}
+        response = await browser.post("/cancel", ["t1", "t2"])
+        assert response.value == {"count": 2}
         assert cluster.tasks["t2"].state == pb.TASK_STATE_CANCELLED
-        shown = json.loads((await browser.get("/tasks/t3")).body)
-        assert (shown["state"], shown["reason"]) == ("failed", "exit code 3")
+
+        task = (await browser.get("/tasks/t3")).value
+        assert (task["state"], task["reason"]) == ("failed", "exit code 3")
         assert (await browser.post("/retry", ["t3"])).status == 200
         assert cluster.tasks["t3"].state == pb.TASK_STATE_PENDING
 
 
-async def test_a_refused_retry_does_not_stop_the_others(cluster: ThreadedCluster) -> None:
+async def test_rejected_retry_does_not_block_others(cluster: ThreadedCluster) -> None:
     cluster.submit(count=3)
     for task_id in ("t1", "t3"):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
     async with open_browser(cluster) as (browser, _):
-        answer = await browser.post("/retry", ["t1", "t2", "t99", "t3"])
-        assert (answer.status, "t2 " in json.loads(answer.body)["message"]) == (400, True)
+        response = await browser.post("/retry", ["t1", "t2", "t99", "t3"])
+        assert response.status == 400
+        assert "t2 " in response.value["message"]
         assert {task.state for task in cluster.tasks.values()} == {pb.TASK_STATE_PENDING}
 
 
-async def test_output_that_cannot_be_read_ends_with_the_reason(cluster: ThreadedCluster) -> None:
+async def test_output_read_error_is_appended_to_response(cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.write("t1", b"epoch 1")
     cluster.fail_rpcs(
         "Logs", Failure("not_found", "n2 has lost it", grpc.StatusCode.NOT_FOUND, after_messages=1)
     )
     async with open_browser(cluster) as (browser, _):
-        answer = await browser.get("/tasks/t1/output")
-        assert answer.status == 200
-        assert answer.body == b"epoch 1\n[cannot read the remaining output: n2 has lost it]\n"
+        response = await browser.get("/tasks/t1/output")
+        assert response.status == 200
+        assert response.body == b"epoch 1\n[cannot read the remaining output: n2 has lost it]\n"
 
 
-async def test_pages_show_why_a_request_has_failed(cluster: ThreadedCluster) -> None:
+async def test_bad_request_returns_400_with_reason(cluster: ThreadedCluster) -> None:
     async with open_browser(cluster) as (browser, _):
-        for answer, words in (
+        for response, expected in (
             (await browser.get("/tasks/t99"), "t99"),
             (await browser.post("/cancel", ["t99"]), "t99"),
             (await browser.post("/cancel", {"all": True}), "list of ids"),
@@ -201,5 +210,5 @@ async def test_pages_show_why_a_request_has_failed(cluster: ThreadedCluster) -> 
             (await browser.get("/tasks?state=unknown"), "state"),
             (await browser.get("/tasks?job=x"), "x"),
         ):
-            assert answer.status == 400
-            assert words in json.loads(answer.body)["message"]
+            assert response.status == 400
+            assert expected in response.value["message"]

@@ -27,7 +27,7 @@ from tests.support.read_errors import fail_stat
 COMPLETE = replace(RECORD, complete=True)
 
 
-def test_a_cluster_reads_back_as_it_was_written(directory: ClusterDirectory) -> None:
+def test_cluster_record_round_trips(directory: ClusterDirectory) -> None:
     assert directory.read() is None
     directory.create(RECORD)
     assert directory.read() == RECORD
@@ -44,16 +44,14 @@ def test_unreadable_store_is_not_reported_as_lost(
         directory.recovery_hint("n1")  # must not suggest replacing the node
 
 
-def test_a_record_with_wrong_keys_or_values_is_refused(directory: ClusterDirectory) -> None:
+def test_record_with_invalid_key_or_value_is_rejected(directory: ClusterDirectory) -> None:
     directory.create(COMPLETE)
     file = directory.path / "cluster.json"
     text = file.read_text()
-    for right, wrong in (
-        ('"complete"', '"compl3te"'),
-        ("4001", '"port"'),
-    ):  # `up` deletes an incomplete cluster
-        file.write_text(text.replace(right, wrong))
-        with pytest.raises(CorruptState, match=f"{wrong[1:-1]}"):
+    # A misspelled "complete" must not default to false, because `up` deletes incomplete clusters.
+    for original, replacement in (('"complete"', '"compl3te"'), ("4001", '"port"')):
+        file.write_text(text.replace(original, replacement))
+        with pytest.raises(CorruptState, match=replacement.strip('"')):
             directory.read()
 
 
@@ -63,71 +61,76 @@ def bootstrap(directory: ClusterDirectory) -> Sequence[join_file.JoinFile]:
     return list(join_files.prepare(directory.path, "c", ["127.0.0.1:4001", "127.0.0.1:4005"], None).values())
 
 
-def test_only_the_owner_can_read_the_files(directory: ClusterDirectory) -> None:
+def test_cluster_files_are_private(directory: ClusterDirectory) -> None:
     bootstrap(directory)
     assert stat.S_IMODE(directory.path.stat().st_mode) == 0o700
     assert {stat.S_IMODE(directory.join_file(node).stat().st_mode) for node in RECORD.nodes} == {0o600}
 
 
-def test_endpoints_name_every_node_and_hide_the_token(directory: ClusterDirectory) -> None:
-    founders = bootstrap(directory)
+def test_endpoints_list_all_nodes_and_hide_token(directory: ClusterDirectory) -> None:
+    member_files = bootstrap(directory)
     endpoints = cluster_files.load_endpoints("c")
     assert endpoints.addresses == (("n1", "127.0.0.1:4001"), ("n2", "127.0.0.1:4002"))
-    assert endpoints.token == founders[0].token
+    assert endpoints.token == member_files[0].token
     assert endpoints.token not in repr(endpoints)
 
 
-def test_clients_and_workers_get_a_new_signing_key_that_one_member_has_missed(
+def test_newest_join_file_provides_signing_certificates(
     directory: ClusterDirectory,
 ) -> None:
     _, second = bootstrap(directory)
     join_file.write(
         directory.invitation_file, second.for_invitation("w", "worker", "invited", second.members)
     )
+
+    # n1 misses a key rotation.
     os.utime(directory.join_file(RECORD.nodes[0]), (1, 1))
-    new = create_signer(1)
-    renewed = replace(second, signing_key=new.key.decode(), signing_certificates=new.certificate.decode())
-    join_file.write(directory.join_file(RECORD.nodes[1]), renewed, replace=True)
-    assert cluster_files.load_endpoints("c").certificates == renewed.signing_certificates
+    signer = create_signer(1)
+    rotated = replace(
+        second, signing_key=signer.key.decode(), signing_certificates=signer.certificate.decode()
+    )
+    join_file.write(directory.join_file(RECORD.nodes[1]), rotated, replace=True)
+
+    assert cluster_files.load_endpoints("c").certificates == rotated.signing_certificates
     join_files.refresh_invitation(directory, RECORD)
-    invited = join_file.read(directory.invitation_file)
-    assert (invited.token, invited.signing_key) == ("invited", "")
-    assert invited.signing_certificates == renewed.signing_certificates
+    invitation = join_file.read(directory.invitation_file)
+    assert (invitation.token, invitation.signing_key) == ("invited", "")
+    assert invitation.signing_certificates == rotated.signing_certificates
 
 
-def test_a_disk_without_file_locks_is_refused(
+def test_file_system_without_locks_is_rejected(
     directory: ClusterDirectory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(_descriptor: int, _operation: int) -> None:
+    def fail_flock(_descriptor: int, _operation: int) -> None:
         raise OSError(errno.ENOLCK, "No locks available")
 
-    monkeypatch.setattr(fcntl, "flock", refuse)
+    monkeypatch.setattr(fcntl, "flock", fail_flock)
     with (
-        pytest.raises(RaftdError, match=f"{tmp_path}.* file locks are unsupported") as caught,
+        pytest.raises(RaftdError, match=f"{tmp_path}.* file locks are unsupported") as exc_info,
         locks.lock_cluster("c", 1),
     ):
         pass
-    assert "XDG_STATE_HOME" in caught.value.hint
+    assert "XDG_STATE_HOME" in exc_info.value.hint
 
 
-def test_a_cluster_that_is_not_there_is_not_found(directory: ClusterDirectory) -> None:
-    with pytest.raises(RaftdError) as caught:
+def test_missing_cluster_is_not_found(directory: ClusterDirectory) -> None:
+    with pytest.raises(RaftdError) as exc_info:
         cluster_files.load_endpoints("c")
-    assert caught.value.exit_code is ExitCode.NOT_FOUND
+    assert exc_info.value.exit_code is ExitCode.NOT_FOUND
 
 
-def test_an_incomplete_cluster_is_not_found(directory: ClusterDirectory) -> None:
+def test_incomplete_cluster_is_not_found(directory: ClusterDirectory) -> None:
     directory.create(RECORD)
-    with pytest.raises(RaftdError) as caught:
+    with pytest.raises(RaftdError) as exc_info:
         directory.require()
-    assert caught.value.exit_code is ExitCode.NOT_FOUND
+    assert exc_info.value.exit_code is ExitCode.NOT_FOUND
 
 
-def test_an_unknown_node_is_refused_with_the_known_names() -> None:
-    with pytest.raises(RaftdError) as caught:
+def test_unknown_node_error_lists_known_nodes() -> None:
+    with pytest.raises(RaftdError) as exc_info:
         RECORD.node("n9")
-    assert caught.value.exit_code is ExitCode.NOT_FOUND
-    assert "n1, n2" in caught.value.hint
+    assert exc_info.value.exit_code is ExitCode.NOT_FOUND
+    assert "n1, n2" in exc_info.value.hint
 
 
 @pytest.mark.parametrize(
@@ -143,29 +146,31 @@ def test_an_unknown_node_is_refused_with_the_known_names() -> None:
         json.dumps({"format": BASE_FORMAT, "nodes": []}),
     ],
 )
-def test_the_error_for_a_damaged_record_suggests_purge(directory: ClusterDirectory, text: str) -> None:
+def test_corrupt_record_error_suggests_purge(directory: ClusterDirectory, text: str) -> None:
     directory.create(RECORD)
     (directory.path / "cluster.json").write_text(text, encoding="latin-1")
-    with pytest.raises(CorruptState) as caught:
+    with pytest.raises(CorruptState) as exc_info:
         directory.read()
-    assert "--purge" in caught.value.hint
+    assert "--purge" in exc_info.value.hint
 
 
-def test_a_process_reads_back_and_is_forgotten(directory: ClusterDirectory) -> None:
+def test_pid_file_write_read_and_remove(directory: ClusterDirectory) -> None:
     directory.create(RECORD)
     assert directory.process("n1") is None
+
     directory.write_process("n1", ProcessIdentity(77, "then"))
-    found = directory.process("n1")
-    assert found is not None
-    assert found.identity == ProcessIdentity(77, "then")
-    assert directory.processes() == {"n1": found.identity}
+    process = directory.process("n1")
+    assert process is not None
+    assert process.identity == ProcessIdentity(77, "then")
+    assert directory.processes() == {"n1": process.identity}
+
     directory.remove_pid_file("n1")
-    directory.remove_pid_file("n1")
+    directory.remove_pid_file("n1")  # idempotent
     assert directory.processes() == {}
 
 
 @pytest.mark.parametrize("text", ["", "77", '{"pid": 77}', '{"pid": "x", "started": "", "started_at": ""}'])
-def test_an_unreadable_pid_file_names_no_process(directory: ClusterDirectory, text: str) -> None:
+def test_malformed_pid_file_is_ignored(directory: ClusterDirectory, text: str) -> None:
     directory.create(RECORD)
     (directory.node("n1") / "pid.json").write_text(text)
     assert directory.process("n1") is None
@@ -179,30 +184,31 @@ def test_only_clusters_are_listed(directory: ClusterDirectory) -> None:
     assert cluster_files.cluster_names() == ("c",)
 
 
-def test_a_mount_point_is_emptied_but_not_deleted(
+def test_mount_point_is_emptied_but_not_deleted(
     directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory.create(RECORD)
     mounted = directory.data("n1")
     mounted.mkdir()
     (mounted / "log").write_text("1")
-    remove = os.rmdir
+    real_rmdir = os.rmdir
 
     def rmdir(path: Path, **options: int) -> None:
         if Path(path) == mounted:
             raise OSError(errno.EBUSY, "Device or resource busy", str(path))
-        remove(path, **options)
+        real_rmdir(path, **options)
 
     monkeypatch.setattr(os, "rmdir", rmdir)
     assert directory.remove() == (mounted,)
     assert list(directory.path.rglob("*")) == [directory.node("n1"), mounted]
     assert not directory.has_files()
     assert cluster_files.cluster_names() == ()
+
     directory.create(RECORD)
     assert directory.read() == RECORD
 
 
-def test_a_full_disk_is_reported_with_the_file(
+def test_disk_full_error_includes_filename(
     directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory.create(RECORD)
@@ -211,32 +217,35 @@ def test_a_full_disk_is_reported_with_the_file(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", fsync)
-    with pytest.raises(OSError, match="No space left") as caught:
+    with pytest.raises(OSError, match="No space left") as exc_info:
         directory.write(COMPLETE)
-    assert caught.value.filename == str(directory.path / "cluster.json")
+    assert exc_info.value.filename == str(directory.path / "cluster.json")
     assert directory.read() == RECORD
     assert not list(directory.path.glob(".cluster.json.*"))
 
 
-def test_a_node_that_has_not_joined_is_not_counted_but_clients_ask_it(
+def test_joining_node_is_endpoint_but_not_member(
     directory: ClusterDirectory,
 ) -> None:
     joining = NodeRecord("n7", "0000000000000007", 4007, joined=False)
     grown = COMPLETE.with_node(joining)
     assert (grown.names, grown.numbers_given) == (("n1", "n2", "n7"), 7)
+
     bootstrap(directory)
     directory.write(grown)
     assert directory.read() == grown
     assert [name for name, _ in cluster_files.load_endpoints("c").addresses] == ["n1", "n2", "n7"]
     assert [node.name for node in grown.members] == ["n1", "n2"]
-    settled = grown.with_node(replace(joining, joined=True))
-    assert [node.name for node in settled.members] == ["n1", "n2", "n7"]
-    left = settled.without_node("n7").with_node(NodeRecord("blue", "0000000000000008", 4008))
-    assert (left.names, left.numbers_given) == (("n1", "n2", "blue"), 7)
+
+    joined = grown.with_node(replace(joining, joined=True))
+    assert [node.name for node in joined.members] == ["n1", "n2", "n7"]
+
+    replaced = joined.without_node("n7").with_node(NodeRecord("blue", "0000000000000008", 4008))
+    assert (replaced.names, replaced.numbers_given) == (("n1", "n2", "blue"), 7)
 
 
-def test_without_the_loopback_address_no_command_waits_for_a_port(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A machine may have only IPv6. Then every port fails, and always will."""
+def test_port_search_fails_without_loopback_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On an IPv6-only machine, no port will ever become available."""
     monkeypatch.setattr(ports, "HOST", "192.0.2.1")  # reserved for documentation, so no machine has it
     with pytest.raises(RaftdError, match=r"cannot bind 192\.0\.2\.1"):
         ports.find_free_ports(1)
@@ -244,20 +253,18 @@ def test_without_the_loopback_address_no_command_waits_for_a_port(monkeypatch: p
         ports.find_port_conflict(21_000)
 
 
-@pytest.mark.parametrize("other", [1, 2], ids=["metrics", "connections"])
-def test_a_node_gets_a_port_only_if_its_other_ports_are_free(
-    monkeypatch: pytest.MonkeyPatch, other: int
-) -> None:
+@pytest.mark.parametrize("port_index", [1, 2], ids=["metrics", "connections"])
+def test_port_is_skipped_if_derived_port_is_taken(monkeypatch: pytest.MonkeyPatch, port_index: int) -> None:
     first, second, third = ports.find_free_ports(3)
-    taken = ports.node_ports(first)[other]
-    with socket.create_server(("127.0.0.1", taken)):
-        assert ports.find_port_conflict(first) == taken
+    busy_port = ports.node_ports(first)[port_index]
+    with socket.create_server(("127.0.0.1", busy_port)):
+        assert ports.find_port_conflict(first) == busy_port
         assert ports.find_port_conflict(second) is None
         monkeypatch.setattr(ports, "_candidates", lambda: iter([first, second, third]))
-        assert ports.find_free_ports(1, reserved={ports.node_ports(second)[other]}) == (third,)
+        assert ports.find_free_ports(1, reserved={ports.node_ports(second)[port_index]}) == (third,)
 
 
-def test_the_search_for_a_free_port_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_port_search_fails_when_range_is_exhausted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ports, "EPHEMERAL_RANGE_FILE", Path(os.devnull, "none"))
     monkeypatch.setattr(ports, "PORTS", range(21_000, 21_040))
     monkeypatch.setattr(ports, "FALLBACK_ATTEMPTS", 0)
