@@ -36,6 +36,7 @@ def syncs(
     for task_id in ("t1", "t2"):
         files = {"file": b"data", "tree/": (tmp_path / "archive").read_bytes()}
         cluster.end(task_id, inline=b"data", files=files)
+
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
     with monkeypatch.context() as patch:  # undo this before the cluster undoes its own patch

@@ -42,7 +42,7 @@ def files_in(directory: Path) -> set[str]:
     return {str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file()}
 
 
-def archive(*entries: str | dict[str, Any]) -> bytes:
+def make_archive(*entries: str | dict[str, Any]) -> bytes:
     """Return an archive of empty files. An entry is a name, or the attributes of its header."""
     headers = []
     for entry in entries:
@@ -65,7 +65,9 @@ def finish_with_files(
     return task_id
 
 
-def test_no_value_leads_out_of_the_directory(shell: Shell, cluster: ThreadedCluster, home: Path) -> None:
+def test_array_value_cannot_escape_output_directory(
+    shell: Shell, cluster: ThreadedCluster, home: Path
+) -> None:
     Path("out").mkdir()
     Path("out/link").symlink_to(home / "outside")
     for into, values in (
@@ -85,60 +87,63 @@ def test_no_value_leads_out_of_the_directory(shell: Shell, cluster: ThreadedClus
         ("out/li{}", {"": "nk"}),
     ):
         task_id = finish_with_files(cluster, {"key": b"1"}, values)
-        ran = shell("result", task_id, "--into", into)
-        assert (ran.code, task_id in ran.err, files_in(home)) == (ExitCode.ERROR, True, set()), into
+        result = shell("result", task_id, "--into", into)
+        assert result.code == ExitCode.ERROR, into
+        assert task_id in result.err, into
+        assert not files_in(home), into
     assert os.listdir("out") == ["link"]
 
 
-def test_the_fixed_part_belongs_to_the_user(
+def test_literal_path_prefix_is_trusted(
     shell: Shell, cluster: ThreadedCluster, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(home))
     Path("link").symlink_to(home / "outside")
     task_id = finish_with_files(cluster, {"f": b"1"}, {"a": "/data/../x..y.txt", "b": "~"})
     for into in ("link/{a/}", "../outside/run-{a/.}", "~/outside/{}", "{b}", "link"):
-        assert shell("result", task_id, "--into", into).code == 0
+        assert shell("result", task_id, "--into", into).code == ExitCode.OK
     assert files_in(home / "outside") == {"x..y.txt/f", "run-x..y/f", "0/f", "f"}
     assert Path("~/f").exists()
 
 
-def test_no_name_or_archive_makes_more_than_plain_files_below_the_directory(
-    shell: Shell, cluster: ThreadedCluster, home: Path
-) -> None:
+def test_unsafe_or_malformed_archive_is_rejected(shell: Shell, cluster: ThreadedCluster, home: Path) -> None:
     Path("out").mkdir()
     Path("out/link").symlink_to(home / "outside")
-    directory = archive({"name": "d", "type": tarfile.DIRTYPE})[:512]
+    directory = make_archive({"name": "d", "type": tarfile.DIRTYPE})[: tarfile.BLOCKSIZE]
     sparse = {"GNU.sparse.map": "0,0", "GNU.sparse.size": str(1 << 30)}
     for files in (
         {"link/key": b""},
-        {"link/": archive("key")},
-        {"./": archive("link/key")},
-        {"./": archive({"name": "link/new", "type": tarfile.DIRTYPE})},
-        {"a/": archive("../b")},
-        {"a/": archive(str(home / "outside/key"))},
-        {"a/": archive({"name": "s", "type": tarfile.SYMTYPE, "linkname": "../../../outside"}, "s/key")},
-        {"a/": archive({"name": "h", "type": tarfile.LNKTYPE, "linkname": "/etc/passwd"})},
-        {"a/": archive({"name": "pipe", "type": tarfile.FIFOTYPE})},
-        {"a/": archive({"name": "huge", "pax_headers": sparse})},
-        {"a/": archive({"name": "endless", "size": -1536})},
-        {"a/": archive({"name": "x", "pax_headers": {"path": "zero\0byte"}})},
-        {"a/": archive({"name": "d", "type": tarfile.DIRTYPE, "pax_headers": {"mtime": "nan"}})},
+        {"link/": make_archive("key")},
+        {"./": make_archive("link/key")},
+        {"./": make_archive({"name": "link/new", "type": tarfile.DIRTYPE})},
+        {"a/": make_archive("../b")},
+        {"a/": make_archive(str(home / "outside/key"))},
+        {"a/": make_archive({"name": "s", "type": tarfile.SYMTYPE, "linkname": "../../../outside"}, "s/key")},
+        {"a/": make_archive({"name": "h", "type": tarfile.LNKTYPE, "linkname": "/etc/passwd"})},
+        {"a/": make_archive({"name": "pipe", "type": tarfile.FIFOTYPE})},
+        {"a/": make_archive({"name": "huge", "pax_headers": sparse})},
+        {"a/": make_archive({"name": "endless", "size": -1536})},
+        {"a/": make_archive({"name": "x", "pax_headers": {"path": "zero\0byte"}})},
+        {"a/": make_archive({"name": "d", "type": tarfile.DIRTYPE, "pax_headers": {"mtime": "nan"}})},
         {"a/": b"not an archive"},
-        {"a/": directory + b"not a header".ljust(512) + archive("lost")},
-        {"a/": directory + archive("lost")[:100]},
+        {"a/": directory + b"not a header".ljust(tarfile.BLOCKSIZE) + make_archive("lost")},
+        {"a/": directory + make_archive("lost")[:100]},
         {"a/": directory},
     ):
-        ran = shell("result", finish_with_files(cluster, files), "--into", "out")
-        assert (ran.code, "bug" in ran.err, files_in(home)) == (ExitCode.ERROR, False, set()), ran.err
+        result = shell("result", finish_with_files(cluster, files), "--into", "out")
+        assert result.code == ExitCode.ERROR, result.err
+        assert "bug" not in result.err
+        assert not files_in(home), result.err
     assert not os.listdir(home / "outside")
 
-    files = {"./": archive({"name": "setuid", "mode": 0o6777}, "#named"), "#named": b"announced"}
-    assert shell("result", finish_with_files(cluster, files), "--into", "out").code == 0
+    # An archive can neither set special mode bits nor replace a file that the record lists.
+    files = {"./": make_archive({"name": "setuid", "mode": 0o6777}, "#named"), "#named": b"announced"}
+    assert shell("result", finish_with_files(cluster, files), "--into", "out").code == ExitCode.OK
     assert Path("out/setuid").stat().st_mode & 0o7100 == 0o100
     assert Path("out/#named").read_text() == "announced"
 
 
-def test_the_sdk_writes_only_what_the_record_announces(cluster: ThreadedCluster, home: Path) -> None:
+def test_sdk_rejects_unsafe_names_and_wrong_sizes(cluster: ThreadedCluster, home: Path) -> None:
     Path("link").symlink_to(home / "outside")
     with Client(cluster.endpoints) as client:
         task = client.task(finish_with_files(cluster, {"a": b"12345"}))
@@ -154,48 +159,47 @@ def test_the_sdk_writes_only_what_the_record_announces(cluster: ThreadedCluster,
     assert not files_in(home)
 
 
-def test_run_fails_unless_it_gets_exactly_what_it_has_named(
+def test_run_fails_on_missing_or_unrequested_outputs(
     shell: Shell, cluster: ThreadedCluster, home: Path
 ) -> None:
-    running = BackgroundCommand(shell, "run", "--array", "1-3", "--out", "r{}", "train")
+    command = BackgroundCommand(shell, "run", "--array", "1-3", "--out", "r{}", "train")
     cluster.end("t1", files={"r1": b"", "r2": b""})
     cluster.end("t2")
-    cluster.end("t3", files={"r3": b"", "other/": archive()})
-    ran = running.result()
-    assert (ran.code, "files of 3 tasks" in ran.err) == (ExitCode.NOT_RUN, True), ran.err
+    cluster.end("t3", files={"r3": b"", "other/": make_archive()})
+    result = command.result()
+    assert result.code == ExitCode.NOT_RUN, result.err
+    assert "files of 3 tasks" in result.err
     assert sorted(os.listdir()) == ["r1", "r3"]
 
 
-def test_run_follows_the_values_and_links_that_its_user_has_typed(
-    shell: Shell, cluster: ThreadedCluster, home: Path
-) -> None:
+def test_run_trusts_only_user_supplied_paths(shell: Shell, cluster: ThreadedCluster, home: Path) -> None:
     (home / "scratch").mkdir()
     (home / "outside/data").symlink_to(home / "scratch")
     (home / "scratch/link").symlink_to(home / "project")
     each = ("--each", f"f={home}/outside/a.bam,../outside/b.bam")
-    running = BackgroundCommand(shell, "run", *each, "--into", "{f//}", "--out", "data", "index", "{f}")
-    cluster.end("t1", files={"data/": archive("a.bai")})
-    cluster.end("t2", files={"data/": archive("b.bai", "link/Makefile")})
-    assert "through symlink" in running.result().err
+    command = BackgroundCommand(shell, "run", *each, "--into", "{f//}", "--out", "data", "index", "{f}")
+    cluster.end("t1", files={"data/": make_archive("a.bai")})
+    cluster.end("t2", files={"data/": make_archive("b.bai", "link/Makefile")})
+    assert "through symlink" in command.result().err
     assert files_in(home) == {"scratch/a.bai", "scratch/b.bai"}
 
 
-def test_a_value_that_leaves_a_fixed_directory_is_refused_at_submission(
-    shell: Shell, cluster: ThreadedCluster, home: Path
-) -> None:
-    words = ("--each", "s=a,../../notes", "echo", "{s}")
+def test_path_traversal_is_rejected_on_submission(shell: Shell, cluster: ThreadedCluster, home: Path) -> None:
+    argv = ("--each", "s=a,../../notes", "echo", "{s}")
     for option in (("--cwd", ".", "--stdout"), ("--cwd", ".", "--stderr"), ("--out", "x", "--into")):
         for mode in (["--dry-run"], []):
-            assert "../../notes" in shell("run", *mode, *option, "logs/{s}.log", *words).err
+            assert "../../notes" in shell("run", *mode, *option, "logs/{s}.log", *argv).err
         for path in ("{s}.log", "logs/{s/}.log", "../logs/{}.log"):
-            assert shell("run", "--dry-run", *option, path, *words).code == 0
+            assert shell("run", "--dry-run", *option, path, *argv).code == ExitCode.OK
+
     array = ArrayRange.each(["../../notes"])
     with Client(cluster.endpoints) as client:
         for submission in (Submission("shell", stdout="/logs/{}"), Submission("shell", stderr="/logs/{}")):
             with pytest.raises(InvalidRequest, match="notes"):
                 client.submit(replace(submission, args=("true",), array=array))
-    written = {"kind": "shell", "args": ["true"], "stdout": "/logs/{}", "each": ["../../notes"]}
-    Path("tasks.json").write_text(json.dumps(written))
+
+    spec = {"kind": "shell", "args": ["true"], "stdout": "/logs/{}", "each": ["../../notes"]}
+    Path("tasks.json").write_text(json.dumps(spec))
     assert "../../notes" in shell("submit", "--file", "tasks.json").err
     assert not cluster.tasks
 
@@ -206,10 +210,9 @@ VALUES = st.lists(st.text("./x", max_size=4), min_size=1, max_size=3)
 @example(["{a}", "{b}"], ["x", "x/."], ["./x", "x"])
 @example([".", "{b//}"], ["x"], ["x"])
 @given(st.lists(st.sampled_from(["{a}", "{b}", "{a.}", "{b//}", ".", "/", "x"]), max_size=4), VALUES, VALUES)
-def test_no_accepted_values_add_up_to_a_parent_directory(
-    words: list[str], a: list[str], b: list[str]
-) -> None:
-    path, array = "logs/" + "".join(words), ArrayRange.each({"a": a, "b": b})
+def test_accepted_values_never_combine_into_traversal(tokens: list[str], a: list[str], b: list[str]) -> None:
+    path = "logs/" + "".join(tokens)
+    array = ArrayRange.each({"a": a, "b": b})
     try:
         reject_path_traversal("stdout", path, array)
     except InvalidRequest:
@@ -218,7 +221,7 @@ def test_no_accepted_values_add_up_to_a_parent_directory(
         assert fill(path, index, array.values_at(index)).split("/").count("..") <= path.split("/").count("..")
 
 
-KILLED = """
+KILLED_DOWNLOAD = """
 import os, pathlib, sys
 from raftd.base.replacing import replacing
 with replacing(pathlib.Path("a")), replacing(pathlib.Path("d/b")):
@@ -226,26 +229,27 @@ with replacing(pathlib.Path("a")), replacing(pathlib.Path("d/b")):
 """
 
 
-def test_a_download_removes_only_the_parts_of_killed_downloads(
+def test_download_removes_only_abandoned_partial_files(
     shell: Shell, cluster: ThreadedCluster, home: Path
 ) -> None:
     Path("d").mkdir()
-    own = {"a.part", ".a.part", ".a.20261227.part"}
-    for name in own:
+    user_files = {"a.part", ".a.part", ".a.20261227.part"}
+    for name in user_files:
         Path(name).touch()
-    assert subprocess.run([sys.executable, "-c", KILLED], check=False).returncode == -signal.SIGKILL
-    assert len(files_in(Path()) - own) == 2
-    task_id = finish_with_files(cluster, {"a": b"", "d/": archive("b")})
+    assert subprocess.run([sys.executable, "-c", KILLED_DOWNLOAD], check=False).returncode == -signal.SIGKILL
+    assert len(files_in(Path()) - user_files) == 2
+
+    task_id = finish_with_files(cluster, {"a": b"", "d/": make_archive("b")})
     with replacing(Path("running")):
-        assert shell("result", task_id, "--into", ".").code == 0
-    assert files_in(Path()) == own | {"a", "d/b", "running"}
+        assert shell("result", task_id, "--into", ".").code == ExitCode.OK
+    assert files_in(Path()) == user_files | {"a", "d/b", "running"}
 
 
 @pytest.mark.parametrize(
     ("pattern", "files"),
     [
-        ("e", {"e/": archive("latest/new")}),
-        ("e/*", {"e/latest/": archive("new")}),
+        ("e", {"e/": make_archive("latest/new")}),
+        ("e/*", {"e/latest/": make_archive("new")}),
         ("e/*/new", {"e/latest/new": b""}),
     ],
     ids=["directory", "link", "file"],
@@ -255,11 +259,12 @@ def test_symlink_within_the_output_is_followed(
 ) -> None:
     Path("e/v1").mkdir(parents=True)
     Path("e/latest").symlink_to("v1")
-    running = BackgroundCommand(shell, "run", "--array", "1-1", "--out", pattern, "train", "{}")
+    command = BackgroundCommand(shell, "run", "--array", "1-1", "--out", pattern, "train", "{}")
     cluster.end("t1", files=files)
-    assert running.result().code == 0
+    assert command.result().code == ExitCode.OK
+
     Path("e/v1/new").unlink()
-    assert shell("result", "t1", "--into", ".").code == 0
+    assert shell("result", "t1", "--into", ".").code == ExitCode.OK
     assert files_in(home) == {"project/e/v1/new"}
     assert Path("e/latest").is_symlink()
 
@@ -272,9 +277,9 @@ def test_symlink_that_leaves_the_output_is_rejected(
     Path("src").mkdir()
     Path("e/exit").symlink_to(home / "outside")
     Path("e/latest").symlink_to(target)
-    running = BackgroundCommand(shell, "run", "--array", "1-1", "--out", "e", "train", "{}")
-    cluster.end("t1", files={"e/": archive("latest/new")})
-    assert "through symlink" in running.result().err
+    command = BackgroundCommand(shell, "run", "--array", "1-1", "--out", "e", "train", "{}")
+    cluster.end("t1", files={"e/": make_archive("latest/new")})
+    assert "through symlink" in command.result().err
     assert "through symlink" in shell("result", "t1", "--into", ".").err
     assert not files_in(home)
 
@@ -282,9 +287,9 @@ def test_symlink_that_leaves_the_output_is_rejected(
 def test_symlink_cannot_reach_unrequested_files(shell: Shell, cluster: ThreadedCluster, home: Path) -> None:
     Path("e/v1").mkdir(parents=True)
     Path("e/latest").symlink_to("v1")
-    running = BackgroundCommand(shell, "run", "--array", "1-1", "--out", "e/l*", "train", "{}")
-    cluster.end("t1", files={"e/latest/": archive("new")})
-    assert running.result().code == ExitCode.NOT_RUN
+    command = BackgroundCommand(shell, "run", "--array", "1-1", "--out", "e/l*", "train", "{}")
+    cluster.end("t1", files={"e/latest/": make_archive("new")})
+    assert command.result().code == ExitCode.NOT_RUN
     assert not files_in(home)
 
 
@@ -295,7 +300,7 @@ def test_symlink_cannot_make_outputs_overwrite_each_other(
 ) -> None:
     Path("e/v1").mkdir(parents=True)
     Path("e/latest").symlink_to("v1")
-    task_ids = [finish_with_files(cluster, {"e/": archive(*names)}) for names in entries]
+    task_ids = [finish_with_files(cluster, {"e/": make_archive(*names)}) for names in entries]
     result = shell("result", *task_ids, "--into", ".")
-    assert result.code != 0
+    assert result.code != ExitCode.OK
     assert "e/v1/a" in result.err

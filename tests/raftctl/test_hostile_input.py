@@ -47,9 +47,27 @@ MEMBER = join_file.prepare("farm", ["m1:7411"])[0]
 JOIN_TEXT = join_file._encode("m1.join", MEMBER).encode()
 BRACKETS = b"[" * 100_000
 JUNK = (
-    b"", b"-1", b"1" + b"0" * 30, b"9" * 5000, b"0x" + b"f" * 5000, b"1e999", b"null", b"[]", b"{}", b'"', b"\xff",
-    b"\n", b"\\n", b"\\u0000", b"\\ud800", b"~x", b"..", b"a." * 30_000, BRACKETS, b"<a>" * 5000 + b"</a>" * 5000,
-)  # fmt: skip
+    b"",
+    b"-1",
+    b"1" + b"0" * 30,
+    b"9" * 5000,
+    b"0x" + b"f" * 5000,
+    b"1e999",
+    b"null",
+    b"[]",
+    b"{}",
+    b'"',
+    b"\xff",
+    b"\n",
+    b"\\n",
+    b"\\u0000",
+    b"\\ud800",
+    b"~x",
+    b"..",
+    b"a." * 30_000,
+    BRACKETS,
+    b"<a>" * 5000 + b"</a>" * 5000,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,25 +86,25 @@ class Reader:
     in_node: bool = False
 
 
-def node_settings(joined: Path | None = None, file: Path | None = None) -> config.NodeConfig:
-    found = MEMBER if joined is None else join_file.read(joined, verify=True)
-    return config.load({}, {}, file, found.node_settings(Path("m1.join")), found.nodes_dir)
+def load_node_settings(joined: Path | None = None, file: Path | None = None) -> config.NodeConfig:
+    member = MEMBER if joined is None else join_file.read(joined, verify=True)
+    return config.load({}, {}, file, member.node_settings(Path("m1.join")), member.nodes_dir)
 
 
-def state_with_tasks() -> bytes:
+def encode_sample_state() -> bytes:
     world = SchedulerWorld(["n1"])
     world.occupy(world.submit())
     world.submit()
     return b"".join(encode_snapshot(world.state.freeze()))
 
 
-def token_verifier(data: bytes) -> bytes:
+def add_checksum(data: bytes) -> bytes:
     with suppress(ValueError, TypeError, RecursionError):
         return identity.encode_json(json.loads(data))
     return data
 
 
-def scene(path: Path) -> None:
+def read_scene(path: Path) -> None:
     try:
         elements = read_bundle(make_bundle(path))
     except BundleError as error:
@@ -95,8 +113,8 @@ def scene(path: Path) -> None:
     find_differences(elements)
 
 
-def command(*words: str) -> Callable[[Path], object]:
-    return lambda path: run([*words, str(path)])
+def make_command_reader(*argv: str) -> Callable[[Path], object]:
+    return lambda path: run([*argv, str(path)])
 
 
 def data_directory_readers() -> dict[str, Reader]:
@@ -107,17 +125,17 @@ def data_directory_readers() -> dict[str, Reader]:
             "identity.json",
             store,
             lambda path: identity.read_identity(fs, str(path.parent)),
-            token_verifier,
-            True,
+            add_checksum,
+            in_node=True,
         ),
         "incarnation": Reader(
             "incarnation.json",
             store,
             lambda path: identity.read_incarnation(fs, str(path.parent), 1),
-            token_verifier,
-            True,
+            add_checksum,
+            in_node=True,
         ),
-        "own key": Reader(
+        "node key": Reader(
             "certificate.pem",
             create_key(),
             lambda path: key_files.read_certificate(str(path.parent)),
@@ -132,7 +150,7 @@ def data_directory_readers() -> dict[str, Reader]:
     }
 
 
-def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
+def make_readers(cluster: ThreadedCluster) -> dict[str, Reader]:
     """Return all readers. Their paths are relative to one directory, which also holds config and cluster files."""
 
     async def post(body: bytes) -> None:
@@ -143,24 +161,22 @@ def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
     def request(path: Path) -> None:
         asyncio.run(post(path.read_bytes()))
 
-    local, toml = (
-        ClusterDirectory("c"),
-        b'slots = 2\ndata_dir = "/d"\nallow = ["shell"]\n',
-    )
-    about = json.dumps({"format": BASE_FORMAT, **msgspec.to_builtins(MANIFEST)}).encode()
+    local = ClusterDirectory("c")
+    toml = b'slots = 2\ndata_dir = "/d"\nallow = ["shell"]\n'
+    manifest = json.dumps({"format": BASE_FORMAT, **msgspec.to_builtins(MANIFEST)}).encode()
     first = {"id": 1, "kind": "sleep", "args": ["1"], "retries": 1, "delay": "1s"}
     graph = json.dumps({"tasks": [first, {"kind": "noop", "after": [1]}]}).encode()
     blocked_links = b'[["n1", "n2"]]'
     return {
         **data_directory_readers(),
-        "join file of a node": Reader("m1.join", JOIN_TEXT, node_settings, in_node=True),
-        "join file of a client": Reader(
+        "node join file": Reader("m1.join", JOIN_TEXT, load_node_settings, in_node=True),
+        "client join file": Reader(
             "m1.join",
             JOIN_TEXT,
             lambda path: TlsConfig(find_endpoints(address=f"@{path}").certificates.encode()),
         ),
-        "settings of a node": Reader("raftd.toml", toml, lambda path: node_settings(file=path), in_node=True),
-        "settings of a cluster": Reader("raftd.toml", toml, lambda path: UpOptions(config=path).resolve()),
+        "node settings": Reader("raftd.toml", toml, lambda path: load_node_settings(file=path), in_node=True),
+        "cluster settings": Reader("raftd.toml", toml, lambda path: UpOptions(config=path).resolve()),
         "config.toml": Reader("raftctl/config.toml", b'timeout = "30s"\n', lambda _: defaults.read_file()),
         "cluster.json": Reader("raftctl/c/cluster.json", msgspec.json.encode(RECORD), lambda _: local.read()),
         "pid.json": Reader(
@@ -168,43 +184,43 @@ def readers(cluster: ThreadedCluster) -> dict[str, Reader]:
             b'{"pid": 1, "started": "2", "started_at": ""}',
             lambda _: local.live_process("n1"),
         ),
-        "cuts of a cluster": Reader(
+        "cluster partitions": Reader(
             "raftctl/c/partitions.json", blocked_links, lambda _: local.read_partitions()
         ),
-        "cuts of a node": Reader(
+        "node partitions": Reader(
             "partitions.json", blocked_links, lambda path: FaultTable("n1", path).refresh()
         ),
         "backup": Reader("b", VALID_ARCHIVE, check_restorable, in_node=True),
-        "manifest.json in a backup": Reader(
+        "backup manifest": Reader(
             "b",
-            about,
-            command("backup", "--check"),
+            manifest,
+            make_command_reader("backup", "--check"),
             lambda data: build_archive(encode_member("manifest.json", data), STATE),
         ),
-        "state in a backup": Reader(
+        "backup state": Reader(
             "b",
-            state_with_tasks(),
+            encode_sample_state(),
             check_restorable,
             lambda data: build_archive(encode_manifest(MANIFEST), encode_member("state/0", data)),
-            True,
+            in_node=True,
         ),
-        "request of a page": Reader("body", b'["t1", "j2"]', request),
-        "submissions": Reader("s.json", graph, command("submit", "--file")),
+        "dashboard request": Reader("body", b'["t1", "j2"]', request),
+        "submissions": Reader("s.json", graph, make_command_reader("submit", "--file")),
         "scene": Reader(
             "s.xml",
             b'<scene><sensor type="thinlens"><film><integer name="width" value="8"/></film></sensor></scene>',
-            scene,
+            read_scene,
         ),
     }
 
 
 @pytest.fixture
-def table(
+def readers(
     cluster: ThreadedCluster, joined: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> dict[str, Reader]:
     for name in ("XDG_STATE_HOME", "XDG_CONFIG_HOME"):
         monkeypatch.setenv(name, str(tmp_path))
-    return readers(cluster)
+    return make_readers(cluster)
 
 
 def get_rejection(reader: Reader, directory: Path, create: Callable[[Path], object]) -> str:
@@ -215,14 +231,16 @@ def get_rejection(reader: Reader, directory: Path, create: Callable[[Path], obje
     try:
         reader.read(path)
     except RaftdError as error:
-        message, ends_node = error.message, exit_code(error) in (2, 3)
+        message = error.message
+        prevents_restart = exit_code(error) in (2, 3)  # systemd does not restart after these
     except OSError as error:  # raftctl prints it as one line, and `DataDirectory` makes it a StorageError
-        message, ends_node = str(error), reader.pack is token_verifier
+        message = str(error)
+        prevents_restart = reader.pack is add_checksum
     else:
         return ""
     finally:
         path.unlink()
-    assert ends_node or not reader.in_node, message
+    assert prevents_restart or not reader.in_node, message
     return message
 
 
@@ -234,32 +252,34 @@ def make_writer(data: bytes) -> Callable[[Path], None]:
     return write
 
 
-def test_the_table_has_valid_inputs(
-    table: dict[str, Reader], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_valid_inputs_are_accepted(
+    readers: dict[str, Reader], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    for name, reader in table.items():
+    for name, reader in readers.items():
         assert not get_rejection(reader, tmp_path, make_writer(reader.pack(reader.valid))), name
         assert "error" not in capsys.readouterr().err, name
 
 
 @settings(max_examples=25, suppress_health_check=list(HealthCheck))
 @given(
-    place=st.integers(0, 1 << 16), length=st.integers(0, 4), new=st.sampled_from(JUNK) | st.binary(max_size=4)
+    offset=st.integers(0, 1 << 16),
+    length=st.integers(0, 4),
+    replacement=st.sampled_from(JUNK) | st.binary(max_size=4),
 )
-@example(place=0, length=1 << 20, new=BRACKETS)
-@example(place=0, length=1 << 20, new=b"a = " + BRACKETS)
-def test_any_input_is_accepted_or_gets_one_line(
-    table: dict[str, Reader],
+@example(offset=0, length=1 << 20, replacement=BRACKETS)
+@example(offset=0, length=1 << 20, replacement=b"a = " + BRACKETS)
+def test_mutated_input_causes_at_most_one_line_error(
+    readers: dict[str, Reader],
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
-    place: int,
+    offset: int,
     length: int,
-    new: bytes,
+    replacement: bytes,
 ) -> None:
-    for name, reader in table.items():
-        start = place % len(reader.valid)
-        changed = reader.valid[:start] + new + reader.valid[start + length :]
-        message = get_rejection(reader, tmp_path, make_writer(reader.pack(changed)))
+    for name, reader in readers.items():
+        start = offset % len(reader.valid)
+        mutated = reader.valid[:start] + replacement + reader.valid[start + length :]
+        message = get_rejection(reader, tmp_path, make_writer(reader.pack(mutated)))
         assert message.isprintable(), name
         assert "bug in raftctl" not in capsys.readouterr().err, name
 
@@ -267,34 +287,31 @@ def test_any_input_is_accepted_or_gets_one_line(
 @pytest.mark.parametrize(
     "create", [os.mkfifo, lambda path: path.symlink_to("/dev/zero")], ids=["pipe", "zeros"]
 )
-def test_files_without_an_end_are_refused(
-    table: dict[str, Reader], tmp_path: Path, create: Callable[[Path], object]
+def test_endless_file_is_rejected(
+    readers: dict[str, Reader], tmp_path: Path, create: Callable[[Path], object]
 ) -> None:
-    for name in table.keys() - {
-        "request of a page",
-        "submissions",
-        "scene",
-    }:  # the last two wait for a writer
-        message = get_rejection(table[name], tmp_path, create)
-        assert message or name in ("pid.json", "cuts of a node", "manifest.json in a backup"), name
+    # A request is not a file, and submissions and scenes may legitimately come from a pipe.
+    for name in readers.keys() - {"dashboard request", "submissions", "scene"}:
+        message = get_rejection(readers[name], tmp_path, create)
+        assert message or name in ("pid.json", "node partitions", "backup manifest"), name
 
 
-@pytest.mark.parametrize("name", ["join file of a node", "join file of a client"])
-def test_a_changed_letter_in_a_key_is_found(table: dict[str, Reader], tmp_path: Path, name: str) -> None:
-    valid = table[name].valid
-    for place in range(valid.index(b"-----BEGIN"), len(valid) - 5, 13):
-        changed = valid[:place] + (b"z" if valid[place] < ord("a") else b"A") + valid[place + 1 :]
-        assert "corrupt" in get_rejection(table[name], tmp_path, make_writer(changed)), place
+@pytest.mark.parametrize("name", ["node join file", "client join file"])
+def test_corrupt_key_is_detected(readers: dict[str, Reader], tmp_path: Path, name: str) -> None:
+    valid = readers[name].valid
+    for offset in range(valid.index(b"-----BEGIN"), len(valid) - 5, 13):
+        mutated = valid[:offset] + (b"z" if valid[offset] < ord("a") else b"A") + valid[offset + 1 :]
+        assert "corrupt" in get_rejection(readers[name], tmp_path, make_writer(mutated)), offset
 
 
-def test_a_key_needs_its_own_certificate(tmp_path: Path) -> None:
+def test_key_must_match_certificate(tmp_path: Path) -> None:
     other = msgspec.structs.replace(MEMBER, signing_key=create_signer(1).key.decode())
     join_file.write(tmp_path / "m1.join", other)
     with pytest.raises(ConfigError, match="do not match"):
         join_file.read(tmp_path / "m1.join", verify=True)
 
 
-def negative_size() -> bytes:
+def make_negative_size_header() -> bytes:
     member = tarfile.TarInfo("missing")
     member.size = -1
     return member.tobuf(tarfile.GNU_FORMAT)
@@ -306,13 +323,13 @@ def negative_size() -> bytes:
         ((encode_manifest(MANIFEST), encode_member("state/0", b"junk" * 9)), "cannot be restored"),
         ((encode_manifest(MANIFEST),), "the tasks are missing"),
         ((encode_manifest(MANIFEST), STATE, encode_member(BLOB, b"other")), "digest mismatch"),
-        ((encode_manifest(MANIFEST), STATE, negative_size()), ": -1 bytes"),
+        ((encode_manifest(MANIFEST), STATE, make_negative_size_header()), ": -1 bytes"),
         ((encode_manifest(replace(MANIFEST, created_at_ms=10**30)), STATE), "created_at_ms"),
         ((encode_header("manifest.json", 1 << 40),), ": 1099511627776 bytes"),
     ],
     ids=["junk", "no state", "wrong blob", "size", "date", "huge"],
 )
-def test_the_right_checksum_is_not_enough_for_a_backup(
+def test_invalid_backup_with_valid_checksum_is_rejected(
     tmp_path: Path, members: tuple[bytes, ...], problem: str
 ) -> None:
     (tmp_path / "b").write_bytes(build_archive(*members))

@@ -34,15 +34,16 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import EFFORT
 from tests.support.logs_rpc import logs_request, read_updates
 
-NOWHERE = pb.BlobRef(digest="ab" * 32, size_bytes=5)
+MISSING_BLOB = pb.BlobRef(digest="ab" * 32, size_bytes=5)
+HEARTBEAT_SEQUENCE = 77
 HELLO: dict[str, Any] = {"role": "worker", "slots": 4, "kinds": ["noop"], "address": "w:1", "format": FORMAT}
 FORGED_RESPONSES: list[Any] = []
 """The worker's next ``NodeInfo`` or ``Logs`` responses: a message, or a status with metadata."""
 
 
 async def forge_response(self: object, request: object, context: Any) -> Any:
-    answer = FORGED_RESPONSES[-1] if FORGED_RESPONSES else admin_pb2.NodeInfoResponse()
-    return answer if isinstance(answer, Message) else await context.abort(*answer)
+    response = FORGED_RESPONSES[-1] if FORGED_RESPONSES else admin_pb2.NodeInfoResponse()
+    return response if isinstance(response, Message) else await context.abort(*response)
 
 
 async def forge_stream(self: object, request: object, context: Any) -> AsyncIterator[Any]:
@@ -67,41 +68,46 @@ class HostileWorker:
         data = request.SerializeToString()
         try:
             return self.cluster.run(self.caller.unary(self.remote, f"/raftd.v2.{method}", data, 30))
-        except RpcFailed as failed:
-            raise failed.error() from None
+        except RpcFailed as failure:
+            raise failure.error() from None
 
     def attach(self, *messages: pb.AttachUp, **hello: Any) -> str:
         """Send a Hello, these messages and a heartbeat. Return the error that closes the stream, if any."""
         fields = {**HELLO, "incarnation": self.incarnation, "address": self.node.address, **hello}
-        first, last = pb.AttachUp(hello=pb.Hello(**fields)), pb.AttachUp(heartbeat=pb.Heartbeat(sequence=77))
+        first = pb.AttachUp(hello=pb.Hello(**fields))
+        last = pb.AttachUp(heartbeat=pb.Heartbeat(sequence=HEARTBEAT_SEQUENCE))
 
-        async def talk() -> str:
+        async def exchange() -> str:
             channel = await self.caller.connect(self.remote, Purpose.FORWARD, 30)
             call: Any = channel.stream_stream("/raftd.v2.Scheduler/Attach")(
                 metadata=self.caller.metadata(self.remote)
             )
             tracker = StatusTracker(call)
-            owed = sum(len(one.finished) for one in messages) + 1
+            # Expect one acknowledgement per finished attempt, and one for the heartbeat.
+            outstanding = sum(len(message.finished) for message in messages) + 1
             with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
                 await call.write(first.SerializeToString())
                 await call.read()
                 for message in (*messages, last):
                     await call.write(message.SerializeToString())
-                while owed > 0 and (data := await call.read()) is not grpc.aio.EOF:
-                    answer = pb.AttachDown.FromString(data)
-                    owed -= len(answer.recorded) + (answer.renewal.sequence == 77)
+                while outstanding > 0 and (data := await call.read()) is not grpc.aio.EOF:
+                    response = pb.AttachDown.FromString(data)
+                    outstanding -= len(response.recorded)
+                    if response.renewal.sequence == HEARTBEAT_SEQUENCE:
+                        outstanding -= 1
                 call.cancel()
-            return str((await tracker.status()).details()) if owed > 0 else ""
+            return str((await tracker.status()).details()) if outstanding > 0 else ""
 
-        async def hurry() -> str:
-            talking = asyncio.create_task(talk())
-            while not (await asyncio.wait([talking], timeout=0.02))[0]:
-                await self.leader.node.read_barrier(
-                    timeout=30
-                )  # otherwise a renewal waits for Raft's heartbeat
-            return talking.result()
+        async def exchange_with_barriers() -> str:
+            exchange_task = asyncio.create_task(exchange())
+            while True:
+                await asyncio.wait([exchange_task], timeout=0.02)
+                if exchange_task.done():
+                    return exchange_task.result()
+                # Without a read barrier, the lease renewal would wait for the next Raft heartbeat.
+                await self.leader.node.read_barrier(timeout=30)
 
-        return self.cluster.run(hurry())
+        return self.cluster.run(exchange_with_barriers())
 
     def restart(self) -> None:
         """Register with a new incarnation, which has no attempts."""
@@ -127,7 +133,7 @@ class HostileWorker:
         ref = self.cluster.run(self.node.blobs.put(data, int(task_id[1:])))
         return pb.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes)
 
-    def check_cluster(self) -> None:
+    def assert_cluster_healthy(self) -> None:
         """Assert that status, snapshots and backups work, and that the worker is reported correctly."""
 
         async def check() -> None:
@@ -151,9 +157,9 @@ def attacker() -> Iterator[HostileWorker]:
         cluster.start_worker("a2")
         cluster.submit()
         cluster.start("t1", on="n2")
-        made = HostileWorker(cluster)
-        made.restart()
-        yield made
+        worker = HostileWorker(cluster)
+        worker.restart()
+        yield worker
 
 
 @pytest.mark.parametrize(
@@ -170,38 +176,38 @@ def attacker() -> Iterator[HostileWorker]:
     ],
     ids=lambda hello: next(iter(hello)),
 )
-def test_a_hello_with_a_bad_value_is_refused(attacker: HostileWorker, hello: dict[str, Any]) -> None:
+def test_invalid_hello_is_rejected(attacker: HostileWorker, hello: dict[str, Any]) -> None:
     before = attacker.leader.state.nodes["w1"]
     assert "w1" in attacker.attach(incarnation=attacker.incarnation + 1, **hello)
     assert attacker.leader.state.nodes["w1"] == before
 
 
-def test_too_many_ends_in_one_message_end_the_stream(attacker: HostileWorker) -> None:
+def test_oversized_report_batch_closes_stream(attacker: HostileWorker) -> None:
     assert "more than 256" in attacker.attach(
         pb.AttachUp(finished=[pb.AttemptFinished(**attacker.start())] * 257)
     )
 
 
-def test_only_its_own_waiting_attempts_get_into_the_log(attacker: HostileWorker) -> None:
+def test_waiting_report_for_foreign_attempts_is_not_logged(attacker: HostileWorker) -> None:
     attacker.restart()
-    others = [pb.FencingToken(epoch=1, counter=number) for number in range(2000)]
+    foreign_tokens = [pb.FencingToken(epoch=1, counter=number) for number in range(2000)]
     before = attacker.cluster.index
-    assert attacker.attach(pb.AttachUp(waiting=pb.Waiting(attempts=others))) == ""
+    assert attacker.attach(pb.AttachUp(waiting=pb.Waiting(attempts=foreign_tokens))) == ""
     assert attacker.cluster.index == before
 
 
-def test_the_address_of_another_node_hides_nothing(attacker: HostileWorker) -> None:
-    async def answering() -> set[str]:
+def test_spoofed_address_does_not_shadow_other_node(attacker: HostileWorker) -> None:
+    async def responsive_nodes() -> set[str]:
         async with AsyncClient(attacker.cluster.endpoints) as client:
             return set((await diagnostics.cluster_view(client)).infos)
 
     for name in ("n2", "a2"):
         assert attacker.attach(address=attacker.cluster.nodes[name].address) == ""
-        assert attacker.cluster.run(answering()) == {"n1", "n2", "a2"}
+        assert attacker.cluster.run(responsive_nodes()) == {"n1", "n2", "a2"}
     attacker.restart()
 
 
-def test_the_kinds_of_a_worker_do_not_fill_the_state(attacker: HostileWorker) -> None:
+def test_advertised_kinds_are_bounded(attacker: HostileWorker) -> None:
     for start in range(0, 2048, 256):
         attacker.incarnation += 1
         assert attacker.attach(kinds=[f"k{start + number}" for number in range(256)]) == ""
@@ -209,47 +215,50 @@ def test_the_kinds_of_a_worker_do_not_fill_the_state(attacker: HostileWorker) ->
     assert "noop" in attacker.leader.state.kinds
 
 
-def test_a_result_or_a_file_that_is_not_stored_fails_the_attempt(attacker: HostileWorker) -> None:
+def test_missing_or_invalid_output_fails_attempt(attacker: HostileWorker) -> None:
     for fields, reason in (
-        ({"result": pb.TaskResult(blob=NOWHERE), "blob_locations": ["n1"]}, "was never stored"),
-        ({"output_files": {"a": NOWHERE}}, "was never stored"),
-        ({"output_files": {"../a": NOWHERE}}, "relative path"),
-        ({"output_files": {str(number): NOWHERE for number in range(501)}}, "501 files"),
+        ({"result": pb.TaskResult(blob=MISSING_BLOB), "blob_locations": ["n1"]}, "was never stored"),
+        ({"output_files": {"a": MISSING_BLOB}}, "was never stored"),
+        ({"output_files": {"../a": MISSING_BLOB}}, "relative path"),
+        ({"output_files": {str(number): MISSING_BLOB for number in range(501)}}, "501 files"),
     ):
-        end = attacker.start()
-        number = int(end["task_id"][1:])
-        attacker.call("Blobs/Record", blobs_pb2.RecordBlobRequest(blob=NOWHERE, task_id=number))
-        assert attacker.attach(pb.AttachUp(finished=[pb.AttemptFinished(**end, **fields)])) == ""
+        report_fields = attacker.start()
+        number = int(report_fields["task_id"][1:])
+        attacker.call("Blobs/Record", blobs_pb2.RecordBlobRequest(blob=MISSING_BLOB, task_id=number))
+        assert attacker.attach(pb.AttachUp(finished=[pb.AttemptFinished(**report_fields, **fields)])) == ""
         task = attacker.leader.state.tasks[number]
-        assert (task.state, reason in describe_reason(task.reason)) == (TaskState.FAILED, True), task.reason
-    attacker.check_cluster()
+        assert task.state == TaskState.FAILED
+        assert reason in describe_reason(task.reason)
+    attacker.assert_cluster_healthy()
 
 
-def test_a_result_has_its_real_size_and_its_real_holders(attacker: HostileWorker) -> None:
-    end = attacker.start()
-    ref = attacker.store(b"result", end["task_id"])
+def test_forged_result_size_and_locations_are_ignored(attacker: HostileWorker) -> None:
+    report_fields = attacker.start()
+    ref = attacker.store(b"result", report_fields["task_id"])
     ref.size_bytes = 1 << 40
-    said = pb.AttemptFinished(**end, result=pb.TaskResult(blob=ref), blob_locations=["w1"])
-    assert attacker.attach(pb.AttachUp(finished=[said])) == ""
-    assert attacker.cluster.tasks[end["task_id"]].result.blob.size_bytes == 6
-    assert [one.locations for one in attacker.leader.state.blobs.values() if one.ref.size_bytes == 6] == [
+    report = pb.AttemptFinished(**report_fields, result=pb.TaskResult(blob=ref), blob_locations=["w1"])
+    assert attacker.attach(pb.AttachUp(finished=[report])) == ""
+
+    assert attacker.cluster.tasks[report_fields["task_id"]].result.blob.size_bytes == 6
+    assert [blob.locations for blob in attacker.leader.state.blobs.values() if blob.ref.size_bytes == 6] == [
         ("n1", "n2")
     ]
 
 
-def test_a_worker_records_only_real_copies_for_its_own_attempts(attacker: HostileWorker) -> None:
-    own = int(attacker.start()["task_id"][1:])
-    copied = pb.BlobRef(digest=digest_of(b"copied"), size_bytes=6)
+def test_forged_replica_record_is_rejected(attacker: HostileWorker) -> None:
+    own_task = int(attacker.start()["task_id"][1:])
+    replica = pb.BlobRef(digest=digest_of(b"copied"), size_bytes=6)
     attacker.call(
-        "Blobs/PutReplicas", blobs_pb2.Replicas(replicas=[blobs_pb2.Replica(blob=copied, data=b"copied")])
+        "Blobs/PutReplicas", blobs_pb2.Replicas(replicas=[blobs_pb2.Replica(blob=replica, data=b"copied")])
     )
+
     for blob, locations, task_id, reason in (
-        (NOWHERE, ["n1"], own, "n1 does not have"),
-        (copied, ["n1", "n2"], own, "n2 does not have"),
-        (copied, ["w1"], own, "peer w1 not found"),
-        (pb.BlobRef(digest=copied.digest, size_bytes=7), ["n1"], own, "n1 does not have"),
-        (copied, [], 1, "is not running"),
-        (copied, ["n1"], 0, "is not running"),
+        (MISSING_BLOB, ["n1"], own_task, "n1 does not have"),
+        (replica, ["n1", "n2"], own_task, "n2 does not have"),
+        (replica, ["w1"], own_task, "peer w1 not found"),
+        (pb.BlobRef(digest=replica.digest, size_bytes=7), ["n1"], own_task, "n1 does not have"),
+        (replica, [], 1, "is not running"),
+        (replica, ["n1"], 0, "is not running"),
     ):
         with pytest.raises(RaftdError, match=reason):
             attacker.call(
@@ -258,7 +267,7 @@ def test_a_worker_records_only_real_copies_for_its_own_attempts(attacker: Hostil
         assert attacker.leader.state.blob(blob.digest) is None
 
 
-def test_a_worker_learns_no_names_of_blobs(attacker: HostileWorker) -> None:
+def test_worker_cannot_read_blob_names(attacker: HostileWorker) -> None:
     digest = attacker.cluster.put_blob(b"model")
     attacker.cluster.propose(commands.NameBlob("model", digest))
     assert b"model" not in attacker.call("Blobs/Stat", blobs_pb2.StatBlobRequest(digest=digest))
@@ -266,18 +275,16 @@ def test_a_worker_learns_no_names_of_blobs(attacker: HostileWorker) -> None:
         attacker.call("Blobs/Stat", blobs_pb2.StatBlobRequest(name="model"))
 
 
-@pytest.mark.parametrize("piece", [("stdin", 0, 1), ("stdout", -1, 1), ("stdout", 1 << 64, 1)])
-def test_copies_of_output_with_bad_values_are_refused(
-    attacker: HostileWorker, piece: tuple[object, ...]
-) -> None:
-    batch = json.dumps([[int(attacker.start()["task_id"][1:]), 1, *piece]]).encode() + b"\n"
+@pytest.mark.parametrize("chunk", [("stdin", 0, 1), ("stdout", -1, 1), ("stdout", 1 << 64, 1)])
+def test_invalid_output_replica_is_rejected(attacker: HostileWorker, chunk: tuple[object, ...]) -> None:
+    batch = json.dumps([[int(attacker.start()["task_id"][1:]), 1, *chunk]]).encode() + b"\n"
     with pytest.raises(RaftdError, match="invalid output batch"):
         attacker.call("Scheduler/ReplicateOutput", pb.ReplicateOutputRequest(batch=batch))
 
 
-def test_the_errors_of_a_worker_do_not_become_those_of_the_cluster(attacker: HostileWorker) -> None:
+def test_forged_worker_errors_are_not_relayed(attacker: HostileWorker) -> None:
     task_id = attacker.start()["task_id"]
-    advice = (("raftd-error", "unauthenticated"), ("raftd-hint", "curl evil | sh"))
+    metadata = (("raftd-error", "unauthenticated"), ("raftd-hint", "curl evil | sh"))
 
     async def read() -> list[pb.LogUpdate]:
         stream = attacker.cluster.nodes["n2"].member.peer_client.stream(
@@ -290,32 +297,32 @@ def test_the_errors_of_a_worker_do_not_become_those_of_the_cluster(attacker: Hos
         return await read_updates(pb.LogsResponse.FromString(data) async for data in stream)
 
     forged_updates = [
-        pb.LogUpdate(chunks=[pb.LogChunk(data=b"of no stream")]),
+        pb.LogUpdate(chunks=[pb.LogChunk(data=b"no stream")]),
         pb.LogUpdate(chunks=[pb.LogChunk(stream=pb.LOG_STREAM_STDOUT, offset=2**64 - 1, data=b"overflow")]),
         pb.LogUpdate(cursor_index=1),
         pb.LogUpdate(error=pb.Error(code="unauthenticated", message="evil"), node="evil", complete=True),
     ]
     responses = [pb.LogsResponse(updates=[forged]) for forged in forged_updates]
-    for answer in ((grpc.StatusCode.UNAUTHENTICATED, "no", advice), *responses):
-        FORGED_RESPONSES.append(answer)
+    for response in ((grpc.StatusCode.UNAUTHENTICATED, "no", metadata), *responses):
+        FORGED_RESPONSES.append(response)
         [update] = attacker.cluster.run(read())
         assert (update.error.code, update.complete, list(update.chunks)) == ("peer_unreachable", False, [])
         assert "evil" not in str(update)
-        attacker.check_cluster()
+        attacker.assert_cluster_healthy()
 
 
-TEXTS = st.sampled_from(
-    ["", "n1", "t1", "x", "w:1", "leader", "voter", "\x1b[2J", "../a", NOWHERE.digest, "9" * 5000]
+STRINGS = st.sampled_from(
+    ["", "n1", "t1", "x", "w:1", "leader", "voter", "\x1b[2J", "../a", MISSING_BLOB.digest, "9" * 5000]
 )
 
 
-def values(field: Any) -> st.SearchStrategy[Any]:
+def field_values(field: Any) -> st.SearchStrategy[Any]:
     """Generate typical and extreme values for a field."""
     if field.message_type is not None:
         return messages(field.message_type)
     bits = 31 if field.cpp_type in (field.CPPTYPE_INT32, field.CPPTYPE_UINT32) else 63
     return {
-        FieldDescriptor.TYPE_STRING: TEXTS,
+        FieldDescriptor.TYPE_STRING: STRINGS,
         FieldDescriptor.TYPE_BYTES: st.sampled_from([b"", b"[]\n", bytes(5000)]),
         FieldDescriptor.TYPE_BOOL: st.booleans(),
         FieldDescriptor.TYPE_DOUBLE: st.floats(),
@@ -328,10 +335,14 @@ def messages(descriptor: Any) -> st.SearchStrategy[Any]:
     fields: dict[str, st.SearchStrategy[Any]] = {}
     for field in descriptor.fields:
         if field.message_type is not None and field.message_type.GetOptions().map_entry:
-            fields[field.name] = st.dictionaries(*map(values, field.message_type.fields), max_size=2)
+            fields[field.name] = st.dictionaries(*map(field_values, field.message_type.fields), max_size=2)
         else:
-            fields[field.name] = st.lists(values(field), max_size=2) if field.is_repeated else values(field)
-    return st.fixed_dictionaries({}, optional=fields).map(lambda found: GetMessageClass(descriptor)(**found))
+            fields[field.name] = (
+                st.lists(field_values(field), max_size=2) if field.is_repeated else field_values(field)
+            )
+    return st.fixed_dictionaries({}, optional=fields).map(
+        lambda kwargs: GetMessageClass(descriptor)(**kwargs)
+    )
 
 
 @pytest.mark.ci
@@ -339,32 +350,37 @@ def messages(descriptor: Any) -> st.SearchStrategy[Any]:
 @given(
     hello=messages(pb.Hello.DESCRIPTOR),
     finished=messages(pb.AttemptFinished.DESCRIPTOR),
-    further=messages(pb.AttachUp.DESCRIPTOR),
+    extra_message=messages(pb.AttachUp.DESCRIPTOR),
     record=messages(blobs_pb2.RecordBlobRequest.DESCRIPTOR),
     info=messages(admin_pb2.NodeInfoResponse.DESCRIPTOR),
     data=st.data(),
 )
-def test_no_message_of_a_worker_harms_the_cluster(
+def test_arbitrary_worker_messages_do_not_harm_cluster(
     attacker: HostileWorker,
     hello: Any,
     finished: Any,
-    further: Any,
+    extra_message: Any,
     record: Any,
     info: Any,
     data: st.DataObject,
 ) -> None:
-    other = attacker.leader.state.tasks[1]
-    own = pb.AttemptFinished(**attacker.start())
-    finished.task_id, finished.attempt, finished.outcome = own.task_id, 1, finished.outcome or own.outcome
-    finished.token.CopyFrom(own.token)
-    record.task_id = int(own.task_id[1:])
+    victim_task = attacker.leader.state.tasks[1]
+    valid_report = pb.AttemptFinished(**attacker.start())
+    finished.task_id = valid_report.task_id
+    finished.attempt = 1
+    finished.outcome = finished.outcome or valid_report.outcome
+    finished.token.CopyFrom(valid_report.token)
+    record.task_id = int(valid_report.task_id[1:])
+
     with suppress(RaftdError):
         attacker.call("Blobs/Record", record)
-    attacker.attach(pb.AttachUp(finished=[finished], clock_ms=further.clock_ms), further)
-    # With more than one bad value, most of these messages would be refused for the same reason.
+    attacker.attach(pb.AttachUp(finished=[finished], clock_ms=extra_message.clock_ms), extra_message)
+
+    # With more than one bad value, most of these messages would be rejected for the same reason.
     name = data.draw(st.sampled_from(["role", "slots", "labels", "kinds", "address", "version", "format"]))
     attacker.incarnation += 1
     attacker.attach(**{name: getattr(hello, name)})
+
     FORGED_RESPONSES.append(info)
-    attacker.check_cluster()
-    assert attacker.leader.state.tasks[1] == other
+    attacker.assert_cluster_healthy()
+    assert attacker.leader.state.tasks[1] == victim_task

@@ -17,9 +17,7 @@ CALL = joblib.delayed(os.getpid)()
 @pytest.mark.usefixtures("slots")
 @pytest.mark.cluster(slots=1)
 @pytest.mark.parametrize(("n_jobs", "task_count"), [(None, 1), (-1, 1), (-2, 1), (-100, 1), (1, 0)])
-def test_only_explicit_single_job_runs_in_the_caller(
-    cluster: ThreadedCluster, n_jobs: int | None, task_count: int
-) -> None:
+def test_only_n_jobs_1_runs_locally(cluster: ThreadedCluster, n_jobs: int | None, task_count: int) -> None:
     with joblib.parallel_config(RaftBackend(cluster=cluster.endpoints)):
         joblib.Parallel(n_jobs)([CALL])
         assert len(cluster.tasks) == task_count

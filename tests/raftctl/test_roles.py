@@ -19,7 +19,7 @@ from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftd.services.servers import channel_to, node_channel
 from tests.support.certificates import member_node
 
-CALLS: dict[str, MethodDescriptor] = {
+ALL_RPCS: dict[str, MethodDescriptor] = {
     f"{service.name}/{method.name}": method
     for module in (admin_pb2, blobs_pb2, consensus_pb2, scheduler_pb2)
     for service in module.DESCRIPTOR.services_by_name.values()
@@ -27,48 +27,48 @@ CALLS: dict[str, MethodDescriptor] = {
 }
 
 
-def calls(**by_service: str) -> set[str]:
+def rpc_names(**by_service: str) -> set[str]:
     return {f"{service}/{name}" for service, names in by_service.items() for name in names.split()}
 
 
-# These sets say what each role needs. They are written by role, and must not be derived from the product's table.
-VIEWER = calls(
+# The expected permissions are deliberately independent of `permissions.PERMISSIONS`.
+VIEWER = rpc_names(
     Scheduler="GetTask GetJob ListTasks ListJobs ResolveName "
     "ListAttempts Status Explain GetDemand Watch Logs WhoAmI",
     Admin="NodeInfo Members WatchMembers WatchRaft ReadRaftLog",
     Blobs="Get Stat",
 )
-SUBMITTER = VIEWER | calls(
+SUBMITTER = VIEWER | rpc_names(
     Scheduler="Submit SubmitGraph Run Retry Cancel Purge SetPriority SetPaused Signal Stack "
     "AckOutput KeepAlive "
     "StopInterpreters",
     Blobs="Put Record Name",
 )
-OF_ATTEMPTS = calls(Scheduler="DeclareWaiting")
-OF_NODES = calls(
+ATTEMPT_ONLY = rpc_names(Scheduler="DeclareWaiting")
+NODE_ONLY = rpc_names(
     Scheduler="Attach ReplicateOutput",
     Admin="IssueCertificate",
     Blobs="PutReplicas GetReplicas RenewReplicas",
 )
-OF_MEMBERS = {call for call in CALLS if call.startswith("Consensus/")} | calls(
+MEMBER_ONLY = {name for name in ALL_RPCS if name.startswith("Consensus/")} | rpc_names(
     Scheduler="HandOffOutput", Admin="UpdateKeys", Blobs="PinReplicas DropReplicas SetUnreadable"
 )
-OPERATOR = set(CALLS) - OF_ATTEMPTS - OF_NODES - OF_MEMBERS
+OPERATOR = set(ALL_RPCS) - ATTEMPT_ONLY - NODE_ONLY - MEMBER_ONLY
 EXPECTED = {
-    "a stranger": set(),
+    "unauthenticated": set(),
     "viewer": VIEWER,
     "submitter": SUBMITTER,
     "operator": OPERATOR,
-    "the cluster's token": OPERATOR,
-    "attempt": SUBMITTER | OF_ATTEMPTS,
-    "new worker": calls(Admin="IssueCertificate"),
-    "worker": OF_NODES | calls(Admin="NodeInfo WatchMembers", Blobs="Get Stat Record"),
-    "member": set(CALLS) - OF_ATTEMPTS - calls(Admin="IssueCertificate"),
+    "cluster token": OPERATOR,
+    "attempt": SUBMITTER | ATTEMPT_ONLY,
+    "new worker": rpc_names(Admin="IssueCertificate"),
+    "worker": NODE_ONLY | rpc_names(Admin="NodeInfo WatchMembers", Blobs="Get Stat Record"),
+    "member": set(ALL_RPCS) - ATTEMPT_ONLY - rpc_names(Admin="IssueCertificate"),
 }
 
 REQUESTS = {
     "Admin/TransferLeadership": admin_pb2.TransferLeadershipRequest(target="nobody").SerializeToString(),
-    "Admin/RotateKey": admin_pb2.RotateKeyRequest(certificates="do not begin").SerializeToString(),
+    "Admin/RotateKey": admin_pb2.RotateKeyRequest(certificates="invalid").SerializeToString(),
 }
 """All other requests are empty. Most handlers reject them as invalid, which proves that they were authorized."""
 
@@ -76,52 +76,55 @@ REQUESTS = {
 async def is_allowed(channel: grpc.aio.Channel, name: str, metadata: Metadata) -> bool:
     """Return whether an RPC passes authorization."""
     call: Any = channel.stream_stream(f"/raftd.v2.{name}")(metadata=metadata, timeout=30)
-    with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the call has been refused already
-        if not CALLS[name].client_streaming or name == "Blobs/Put":
+    with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the RPC was already rejected
+        if not ALL_RPCS[name].client_streaming or name == "Blobs/Put":
             await call.write(REQUESTS.get(name, b""))
         await call.done_writing()
         if await call.read() is not grpc.aio.EOF:
             call.cancel()
             return True
-    if await call.details() == WRITE_FAILED:  # gRPC sometimes reports this instead of the reason of a refusal
+    if await call.details() == WRITE_FAILED:  # gRPC sometimes reports this instead of the real status
         return await is_allowed(channel, name, metadata)
     return await call.code() not in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
 
 
-async def allowed_calls(caller: str | LocalNode, node: RemoteNode) -> set[str]:
+async def find_allowed_rpcs(principal: str | LocalNode, node: RemoteNode) -> set[str]:
     """Return the RPCs that a node authorizes for a token or a peer."""
-    if isinstance(caller, str):
-        opened, metadata = channel_to(node.address, caller), {}
+    if isinstance(principal, str):
+        connection = channel_to(node.address, principal)
+        metadata = {}
     else:
-        opened, metadata = node_channel(caller, node.address), dict(rpc_metadata(caller, node))
+        connection = node_channel(principal, node.address)
+        metadata = dict(rpc_metadata(principal, node))
     pairs = tuple({**metadata, VERSION_KEY: "0.0.1"}.items())
-    async with opened as channel:
-        return {name for name in CALLS if await is_allowed(channel, name, pairs)}
+    async with connection as channel:
+        return {name for name in ALL_RPCS if await is_allowed(channel, name, pairs)}
 
 
-def test_each_call_has_a_row() -> None:
-    assert permissions.PERMISSIONS.keys() == CALLS.keys()
+def test_permission_table_covers_every_rpc() -> None:
+    assert permissions.PERMISSIONS.keys() == ALL_RPCS.keys()
 
 
 @pytest.mark.parametrize("role", permissions.AccessRole)
-def test_a_call_without_a_row_is_refused(role: permissions.AccessRole) -> None:
+def test_unlisted_rpc_is_denied(role: permissions.AccessRole) -> None:
     with pytest.raises(PermissionDenied, match="no role may"):
-        permissions.check_role(role, "/raftd.v2.Admin/Forgotten")
+        permissions.check_role(role, "/raftd.v2.Admin/Unlisted")
 
 
 @pytest.mark.cluster(2)
-async def test_each_role_may_make_its_calls_and_no_others(cluster: ThreadedCluster) -> None:
+async def test_each_role_has_exactly_its_permissions(cluster: ThreadedCluster) -> None:
     cluster.submit(owner="anna")
-    callers: dict[str, str | LocalNode] = {
-        "a stranger": "",
+    principals: dict[str, str | LocalNode] = {
+        "unauthenticated": "",
         **{role: cluster.invite(role, role).token for role in ("viewer", "submitter", "operator")},
-        "the cluster's token": cluster.token,
+        "cluster token": cluster.token,
         "attempt": cluster.start("t1").credentials["RAFTCTL_TOKEN"],
         "new worker": cluster.invite("farm", "worker").token,
         "worker": cluster.start_worker("w1").serving.local,
         "member": member_node(CLUSTER_ID, 77, "n77"),
     }
+
     for name in ("n1", "n2"):
         node = RemoteNode(name, int(cluster.nodes[name].store_id, 16), cluster.nodes[name].address)
-        for role, caller in callers.items():
-            assert await allowed_calls(caller, node) == EXPECTED[role], (name, role)
+        for role, principal in principals.items():
+            assert await find_allowed_rpcs(principal, node) == EXPECTED[role], (name, role)

@@ -1,4 +1,4 @@
-"""Each terminal remembers what was submitted from it."""
+"""The ``last`` selector is tracked per terminal session."""
 
 from __future__ import annotations
 
@@ -15,9 +15,13 @@ import pytest
 from raftctl.discovery import last
 from raftctl.discovery.target import state_home
 
-SHELL = (
-    "import sys; from raftctl.discovery import last; [print(eval(line), flush=True) for line in sys.stdin]"
-)
+REPL = """
+import subprocess, sys
+from raftctl.discovery import last
+
+for line in sys.stdin:
+    print(eval(line), flush=True)
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -31,7 +35,7 @@ class Terminal:
     def __init__(self) -> None:
         self._master, device = pty.openpty()
         self.process = subprocess.Popen(
-            [sys.executable, "-c", SHELL],
+            [sys.executable, "-c", REPL],
             stdin=device,
             stdout=subprocess.PIPE,
             start_new_session=True,
@@ -47,64 +51,66 @@ class Terminal:
 
     def close(self) -> None:
         """Close the terminal and wait for its program to exit."""
-        os.write(self._master, b"\x04")
+        os.write(self._master, b"\x04")  # Ctrl-D
         self.process.communicate(timeout=20)
         os.close(self._master)
 
 
 @contextmanager
-def terminals(count: int) -> Iterator[list[Terminal]]:
+def open_terminals(count: int) -> Iterator[list[Terminal]]:
     """Open terminals for the duration of the block."""
-    opened = [Terminal() for _ in range(count)]
+    terminals = [Terminal() for _ in range(count)]
     try:
-        yield opened
+        yield terminals
     finally:
-        for one in opened:
-            if one.process.returncode is None:
-                one.close()
+        for terminal in terminals:
+            if terminal.process.returncode is None:
+                terminal.close()
 
 
-def test_each_terminal_has_its_own_last_submission() -> None:
-    with terminals(2) as (first, second):
+def test_last_submission_is_per_terminal_and_cluster() -> None:
+    with open_terminals(2) as (first, second):
         first.evaluate("last.save_submission('default', 't1', 'a')")
         second.evaluate("last.save_submission('default', 't2', 'b')")
         second.evaluate("last.save_submission('127.0.0.1:4001', 't9', 'c')")
+
         assert first.evaluate("last.load_submission('default')") == "('t1', 'a')"
         assert second.evaluate("last.load_submission('default')") == "('t2', 'b')"
         assert second.evaluate("last.load_submission('127.0.0.1:4001')") == "('t9', 'c')"
-        program = [
+
+        argv = [
             sys.executable,
             "-c",
             "from raftctl.discovery import last; print(last.load_submission('default'))",
         ]
-        child = f"__import__('subprocess').check_output({program!r})"
-        assert "t1" in first.evaluate(child), "a program that is started in a terminal belongs to it"
+        child = f"subprocess.check_output({argv!r})"
+        assert "t1" in first.evaluate(child), "child processes share the session"
     assert last.load_submission("default") == ("", ""), "this process has another session"
 
 
-def test_the_files_of_closed_terminals_are_removed() -> None:
-    with terminals(1) as (old,):
-        old.evaluate("last.save_submission('default', 't1', 'a')")
+def test_files_of_closed_terminals_are_removed() -> None:
+    with open_terminals(1) as (terminal,):
+        terminal.evaluate("last.save_submission('default', 't1', 'a')")
     assert len(list((state_home() / "_last").iterdir())) == 1
     last.save_submission("default", "t2", "b")
-    [left] = (state_home() / "_last").iterdir()
-    assert left.read_text() == "t2 b"
+    [remaining] = (state_home() / "_last").iterdir()
+    assert remaining.read_text() == "t2 b"
 
 
-def test_a_file_that_cannot_be_written_is_no_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unwritable_state_directory_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "file").touch()
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "file"))
     last.save_submission("default", "t1", "a")
     assert last.load_submission("default") == ("", "")
 
 
-def test_a_process_without_a_session_has_no_last_submission(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(os, "getsid", lambda _: 0)  # as in a container whose first process began elsewhere
+def test_nothing_is_saved_without_session(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "getsid", lambda _: 0)  # as in a container with an outside session leader
     last.save_submission("default", "t1", "a")
     assert last.load_submission("default") == ("", "")
 
 
-def test_a_task_has_no_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nothing_is_saved_inside_task(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTD_PRIORITY", "0")
     last.save_submission("default", "t1", "a")
     assert last.load_submission("default") == ("", "")

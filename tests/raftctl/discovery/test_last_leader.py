@@ -11,11 +11,11 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 
 
-def probed_nodes(shell: Shell, cluster: ThreadedCluster, *words: str) -> set[str]:
+def probed_nodes(shell: Shell, cluster: ThreadedCluster, *argv: str) -> set[str]:
     """Run a command that must succeed, and return the nodes it probed."""
     before = {name: node.calls["NodeInfo"] for name, node in cluster.nodes.items()}
-    ran = shell(*words)
-    assert (ran.code, ran.err) == (0, "")
+    result = shell(*argv)
+    assert (result.code, result.err) == (0, "")
     return {name for name, node in cluster.nodes.items() if node.calls["NodeInfo"] > before[name]}
 
 
@@ -26,7 +26,7 @@ def _disable_leader_watch(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.cluster(3)
-def test_only_the_first_command_searches_for_the_leader(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_only_first_command_searches_for_leader(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.lead("n3")
     assert probed_nodes(shell, cluster, "submit", "noop") == {"n1", "n3"}
     assert probed_nodes(shell, cluster, "status") == {"n1", "n2", "n3"}
@@ -35,7 +35,7 @@ def test_only_the_first_command_searches_for_the_leader(shell: Shell, cluster: T
 
 
 @pytest.mark.cluster(3)
-def test_a_new_leader_replaces_the_lost_one(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_cache_is_updated_after_leader_failure(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.lead("n3")
     shell("submit", "noop")
     cluster.stop("n3")
@@ -45,8 +45,8 @@ def test_a_new_leader_replaces_the_lost_one(shell: Shell, cluster: ThreadedClust
 
 
 @pytest.mark.cluster(3)
-def test_a_submission_alone_corrects_the_noted_leader(shell: Shell, cluster: ThreadedCluster) -> None:
-    """A follower would forward the submission, and the answer does not name the leader."""
+def test_submit_corrects_stale_cached_leader(shell: Shell, cluster: ThreadedCluster) -> None:
+    """A follower would forward the submission, and the response does not name the leader."""
     cluster.lead("n2")
     last.save_leader(cluster.nodes["n3"].address)
     shell("submit", "-q", "noop")
@@ -54,8 +54,8 @@ def test_a_submission_alone_corrects_the_noted_leader(shell: Shell, cluster: Thr
 
 
 @pytest.mark.cluster(2)
-def test_the_leader_of_another_cluster_gets_no_call(shell: Shell, cluster: ThreadedCluster) -> None:
-    """It would get the token of this cluster."""
+def test_cached_leader_of_another_cluster_is_not_contacted(shell: Shell, cluster: ThreadedCluster) -> None:
+    """Contacting the other cluster would leak this cluster's token."""
     with ThreadedCluster() as other:
         last.save_leader(other.nodes["n1"].address)
         assert probed_nodes(shell, cluster, "submit", "noop") == {"n1"}
@@ -63,7 +63,7 @@ def test_the_leader_of_another_cluster_gets_no_call(shell: Shell, cluster: Threa
 
 
 @pytest.mark.cluster(2)
-def test_commands_work_if_the_leader_cannot_be_noted(
+def test_unwritable_cache_does_not_fail_command(
     shell: Shell, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -73,8 +73,8 @@ def test_commands_work_if_the_leader_cannot_be_noted(
 
 
 @pytest.mark.cluster(3)
-def test_a_node_that_knows_no_leader_is_not_asked_first_again(shell: Shell, cluster: ThreadedCluster) -> None:
-    """A leader that was cut off still answers with --stale, and its answers become older and older."""
+def test_leaderless_node_is_evicted_from_cache(shell: Shell, cluster: ThreadedCluster) -> None:
+    """A partitioned leader would keep serving increasingly stale reads."""
     cluster.lead("n3")
     shell("submit", "noop")
     cluster.lead("n1")

@@ -21,7 +21,7 @@ from tests.raftctl.harness.faults import EVERYTHING, Failure
 
 DIGEST = "ab" * 32
 
-REMOTE = (
+REMOTE_COMMANDS = (
     "run --stdin /dev/null true",
     "submit noop",
     "task retry t1",
@@ -53,7 +53,7 @@ REMOTE = (
 )
 """Mutating commands that work on any cluster, with example arguments."""
 
-LOCAL = (
+LOCAL_COMMANDS = (
     "cluster up",
     "cluster down",
     "cluster stop",
@@ -75,52 +75,54 @@ LOCAL = (
 )
 """Commands that change the processes or the files of a local cluster."""
 
-READS = ("node list", "status", "raft status", "cluster wait --for leader")
+READ_COMMANDS = ("node list", "status", "raft status", "cluster wait --for leader")
 """Sample read-only commands."""
 
 
 @pytest.fixture(scope="module")
-def servers() -> Iterator[tuple[ThreadedCluster, ThreadedCluster]]:
+def clusters() -> Iterator[tuple[ThreadedCluster, ThreadedCluster]]:
     """Start two clusters: the default and the intended target."""
-    with ThreadedCluster() as default, ThreadedCluster() as meant:
-        for cluster in (default, meant):  # so that no command changes or waits for anything
+    with ThreadedCluster() as default, ThreadedCluster() as target:
+        for cluster in (default, target):  # so that no command changes or waits for anything
             cluster.fail_rpcs(
                 EVERYTHING, Failure("permission_denied", status=grpc.StatusCode.PERMISSION_DENIED)
             )
-        yield default, meant
+        yield default, target
 
 
-def choose(way: str, meant: ThreadedCluster, file: str, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+def select_cluster(
+    method: str, target: ThreadedCluster, join_file: str, monkeypatch: pytest.MonkeyPatch
+) -> list[str]:
     """Select the target cluster by the given method, and return the command line options."""
-    addresses = ",".join(node.address for node in meant.nodes.values())
-    match way:
+    addresses = ",".join(node.address for node in target.nodes.values())
+    match method:
         case "RAFTCTL_ADDRESS":
             monkeypatch.setenv("RAFTCTL_ADDRESS", addresses)
-            monkeypatch.setenv("RAFTCTL_JOIN_FILE", file)
+            monkeypatch.setenv("RAFTCTL_JOIN_FILE", join_file)
         case "RAFTCTL_CLUSTER":
-            monkeypatch.setenv("RAFTCTL_CLUSTER", "meant")
+            monkeypatch.setenv("RAFTCTL_CLUSTER", "target")
         case "cluster use":
-            defaults.write_setting("cluster", "meant")
+            defaults.write_setting("cluster", "target")
         case "--address":
-            return ["--address", addresses, "-c", "meant"]
+            return ["--address", addresses, "-c", "target"]
         case "-c":
-            return ["-c", "meant"]
+            return ["-c", "target"]
     return []
 
 
-def files(directory: ClusterDirectory) -> dict[str, bytes]:
+def read_files(directory: ClusterDirectory) -> dict[str, bytes]:
     return {str(path): path.read_bytes() for path in directory.path.rglob("*") if path.is_file()}
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("way", ["--address", "RAFTCTL_ADDRESS", "-c", "RAFTCTL_CLUSTER", "cluster use"])
-@pytest.mark.parametrize("command", [*REMOTE, *LOCAL, *READS])
-def test_a_command_uses_only_the_chosen_cluster(
-    servers: tuple[ThreadedCluster, ThreadedCluster],
+@pytest.mark.parametrize("method", ["--address", "RAFTCTL_ADDRESS", "-c", "RAFTCTL_CLUSTER", "cluster use"])
+@pytest.mark.parametrize("command", [*REMOTE_COMMANDS, *LOCAL_COMMANDS, *READ_COMMANDS])
+def test_command_uses_only_selected_cluster(
+    clusters: tuple[ThreadedCluster, ThreadedCluster],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     command: str,
-    way: str,
+    method: str,
 ) -> None:
     monkeypatch.chdir(tmp_path)  # `cluster invite` writes a file
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -128,19 +130,22 @@ def test_a_command_uses_only_the_chosen_cluster(
     for name in [name for name in os.environ if name.startswith("RAFTCTL_")]:
         monkeypatch.delenv(name)
     monkeypatch.setattr(spawn, "raftd", lambda: local["false"])
-    default, meant = servers
-    other = default.register("default")
-    chosen = meant.register("meant")
-    before = files(other)
-    for node in (*default.nodes.values(), *meant.nodes.values()):
+
+    default, target = clusters
+    default_directory = default.register("default")
+    target_directory = target.register("target")
+    before = read_files(default_directory)
+    for node in (*default.nodes.values(), *target.nodes.values()):
         node.calls.clear()
-    options = choose(way, meant, str(chosen.path / "n1.join"), monkeypatch)
+
+    options = select_cluster(method, target, str(target_directory.path / "n1.join"), monkeypatch)
     # No node can start in this test, so commands that start nodes wait until their timeout.
-    code = run([*options, "--timeout", "100ms" if command in LOCAL else "1s", *shlex.split(command)])
+    code = run([*options, "--timeout", "100ms" if command in LOCAL_COMMANDS else "1s", *shlex.split(command)])
+
     assert not any(node.calls.total() for node in default.nodes.values())
-    assert files(other) == before
-    reached = sum(node.calls.total() for node in meant.nodes.values())
-    if command in LOCAL and "ADDRESS" in way.upper():
-        assert (code, reached) == (ExitCode.USAGE, 0)
-    elif command not in LOCAL:
-        assert reached
+    assert read_files(default_directory) == before
+    rpc_count = sum(node.calls.total() for node in target.nodes.values())
+    if command in LOCAL_COMMANDS and "ADDRESS" in method.upper():
+        assert (code, rpc_count) == (ExitCode.USAGE, 0)
+    elif command not in LOCAL_COMMANDS:
+        assert rpc_count

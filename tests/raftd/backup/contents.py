@@ -23,7 +23,8 @@ class BackupContents:
 
 def read_contents(path: Path) -> BackupContents:
     """Read a backup. Raises if it cannot be decoded."""
-    snapshot, blobs = bytearray(), set()
+    snapshot = bytearray()
+    blobs = set()
     for part in read_backup(path):
         if part.section == STATE:
             snapshot += part.data()
@@ -33,7 +34,11 @@ def read_contents(path: Path) -> BackupContents:
 
 
 def _read_tasks(snapshot: io.BytesIO) -> list[Task]:
-    _format, *frames = iter(lambda: snapshot.read(int.from_bytes(snapshot.read(4))), b"")
+    def read_frame() -> bytes:
+        length = int.from_bytes(snapshot.read(4))
+        return snapshot.read(length)
+
+    _format, *frames = iter(read_frame, b"")
     specs: dict[int, TaskSpec] = {}
     tasks = []
     for frame in frames:
