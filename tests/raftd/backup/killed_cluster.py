@@ -26,7 +26,8 @@ from tests.raftd.scheduler.world import START_MS, registration, submission
 MEMBERS = tuple(f"n{number}={number}@127.0.0.1:{7000 + number}" for number in (1, 2, 3))
 SEGMENT_BYTES = 16 * 1024
 DATE_MS = 1_800_000_000_000
-SMALL, LARGE = b"small", b"large" * PACKED_BLOB_BYTES
+SMALL = b"small"
+LARGE = b"large" * PACKED_BLOB_BYTES
 SUBMITTED = 8
 
 
@@ -50,6 +51,7 @@ class KilledCluster:
             )
             for index, command in enumerate(commands, 2)
         ]
+
         for number, store in enumerate(self.stores, 1):
             bootstrap.create_bootstrap_dir(store, f"n{number}", cluster_id, members, SEGMENT_BYTES)
             directory = DataDirectory.open(str(store), segment_bytes=SEGMENT_BYTES)
@@ -58,6 +60,8 @@ class KilledCluster:
                 directory.log.acknowledge()
             directory.log.close()
             directory.close()
+
+        # Only n1 and n2 have replicas of the blobs.
         for store in self.stores[:2]:
             packs = PackStore(RealFileSystem(), str(self._blobs(store) / "packs"))
             packs.put({compute_ref(SMALL).digest: SMALL})
@@ -72,14 +76,14 @@ class KilledCluster:
 
     def recover(self, *numbers: int, accept_loss: bool = False) -> Recovery:
         """Recover from these directories and assert that they are left unchanged."""
-        before = self.content()
-        found = recover(
+        before = self.hash_files()
+        recovery = recover(
             [self.stores[number - 1] for number in numbers], self.path / "a.backup", accept_loss=accept_loss
         )
-        assert self.content() == before
-        return found
+        assert self.hash_files() == before
+        return recovery
 
-    def content(self) -> dict[Path, bytes]:
+    def hash_files(self) -> dict[Path, bytes]:
         files = (path for store in self.stores for path in store.rglob("*") if path.is_file())
         return {path: hashlib.sha256(path.read_bytes()).digest() for path in files}
 
@@ -87,8 +91,8 @@ class KilledCluster:
         """Overwrite the log sector that holds a task's record."""
         for path in (self.stores[number - 1] / "log").iterdir():
             raw = path.read_bytes()
-            if (found := raw.find(b"<%d>" % task)) >= 0:
-                start = found // 512 * 512
+            if (offset := raw.find(b"<%d>" % task)) >= 0:
+                start = offset // 512 * 512
                 path.write_bytes(raw[:start] + b"?" * 512 + raw[start + 512 :])
                 return
         raise AssertionError(f"there is no task {task}")
@@ -105,8 +109,9 @@ class KilledCluster:
     def change_members(self, number: int, change: MembershipChange, *, committed: bool) -> None:
         """Append a membership change to a member's log."""
         entry = Entry(1, self.entries[-1].index + 1, EntryType.CONF_CHANGE, encode_conf_change([change]))
+        commit_index = entry.index if committed else entry.index - 1
         with self.running(number) as directory:
-            directory.log.append(HardState(1, 0, entry.index - (not committed)), [entry], sync=True)
+            directory.log.append(HardState(1, 0, commit_index), [entry], sync=True)
 
     def move(self, number: int) -> Path:
         """Stop a node cleanly and return a copy of its directory."""
@@ -127,6 +132,7 @@ class KilledCluster:
             machine.apply(entry.index, decode_batch(entry.data))
         if missing:
             machine.state.tasks.remove(missing)
+
         writer = directory.snapshots.begin(index, 1, Configuration((1, 2, 3)), received=True)
         for chunk in encode_snapshot(machine.state.freeze()):
             writer.write(chunk)

@@ -17,7 +17,7 @@ from tests.support.old_versions import fingerprint_tree
 
 
 @pytest.mark.parametrize(
-    "use",
+    "open_directory",
     [
         pytest.param(lambda path: DataDirectory.open(str(path)), id="member"),
         pytest.param(lambda path: WorkerDirectory.open(str(path)), id="worker"),
@@ -26,13 +26,16 @@ from tests.support.old_versions import fingerprint_tree
         ),
     ],
 )
-def test_an_old_directory_is_refused(use: Callable[[Path], object], tmp_path: Path) -> None:
+def test_old_directory_is_rejected_unchanged(
+    open_directory: Callable[[Path], object], tmp_path: Path
+) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raftd.storage.identity.BASE_FORMAT", BASE_FORMAT - 1)
         patch.setattr("raftd.storage.identity.__version__", "0.4.0")
         write_identity(RealFileSystem(), str(tmp_path), Identity(1, 1, "n1"))
     (tmp_path / LOCK_FILE).write_text("1")
+
     before = fingerprint_tree(tmp_path)
     with pytest.raises(IncompatibleVersion, match=r"raftd 0\.5\.0"):
-        use(tmp_path)
+        open_directory(tmp_path)
     assert fingerprint_tree(tmp_path) == before

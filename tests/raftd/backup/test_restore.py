@@ -30,28 +30,28 @@ BLOBS = (b"small", b"large" * PACKED_BLOB_BYTES)
 def backup(tmp_path: Path) -> Path:
     """A backup with a running task and two blobs."""
 
-    async def make() -> None:
+    async def write_backup() -> None:
         source = BackupSource(tmp_path)
         source.world.occupy(source.world.submit())
         for data in BLOBS:
             await source.store(data, ("n1", "n2"))
         await source.write(tmp_path / "a.backup")
 
-    asyncio.run(make())
+    asyncio.run(write_backup())
     return tmp_path / "a.backup"
 
 
 def restore_member(backup: Path, name: str, *, epoch: int = EPOCH, checksum: str = "") -> Path:
     """Create a member's store from a backup and return its directory."""
-    data = backup.parent / "new" / name / "data"
+    data_dir = backup.parent / "new" / name / "data"
     source = RestoreSource(epoch, checksum or read_checksum(backup), backup)
-    bootstrap.create_bootstrap_dir(data, name, "c2", MEMBERS, SEGMENT_BYTES, source)
-    return data
+    bootstrap.create_bootstrap_dir(data_dir, name, "c2", MEMBERS, SEGMENT_BYTES, source)
+    return data_dir
 
 
-def start(data: Path) -> InitialState:
+def load_state(data_dir: Path) -> InitialState:
     """Load a node's initial state."""
-    directory = DataDirectory.open(str(data), segment_bytes=SEGMENT_BYTES)
+    directory = DataDirectory.open(str(data_dir), segment_bytes=SEGMENT_BYTES)
     try:
         return load_initial_state(directory)
     finally:
@@ -59,66 +59,70 @@ def start(data: Path) -> InitialState:
         directory.close()
 
 
-def read_blobs(data: Path, begun: InitialState) -> list[bytes]:
+def read_blobs(data_dir: Path, initial: InitialState) -> list[bytes]:
     """Read every recorded blob from this member's store."""
 
     async def read() -> list[bytes]:
-        blobs = local_blobs(data / BLOBS_DIRECTORY)
-        found = await blobs.load(record.ref.digest for record in begun.state.blobs.values())
-        return sorted([b"".join([frame async for frame in await blobs.open(blob)]) for blob in found])
+        blobs = local_blobs(data_dir / BLOBS_DIRECTORY)
+        refs = await blobs.load(record.ref.digest for record in initial.state.blobs.values())
+        return sorted([b"".join([frame async for frame in await blobs.open(blob)]) for blob in refs])
 
     return asyncio.run(read())
 
 
-def test_all_members_begin_with_the_same_state_and_have_all_blobs(backup: Path) -> None:
+def test_members_restore_identical_state_and_all_blobs(backup: Path) -> None:
     directories = [restore_member(backup, name) for name in ("n1", "n2")]
-    first, second = map(start, directories)
+    first, second = map(load_state, directories)
     assert b"".join(encode_snapshot(first.state.freeze())) == b"".join(encode_snapshot(second.state.freeze()))
     assert first.applied == second.applied == (first.state.applied_index, bootstrap.BOOTSTRAP_TERM)
     assert first.configuration.voters == (0xB1, 0xB2)
     assert (first.state.cluster_id, first.state.epoch) == (0xC2, EPOCH)
     assert [task.state for task in first.state.tasks.values()] == [TaskState.PENDING]
 
-    for data in directories:
-        assert read_blobs(data, first) == sorted(BLOBS)
+    for data_dir in directories:
+        assert read_blobs(data_dir, first) == sorted(BLOBS)
 
 
-def test_the_epoch_is_higher_than_in_the_backup_even_if_the_clock_is_wrong(backup: Path) -> None:
-    assert start(restore_member(backup, "n1", epoch=0)).state.epoch == 2
+def test_epoch_increases_even_if_clock_is_behind(backup: Path) -> None:
+    assert load_state(restore_member(backup, "n1", epoch=0)).state.epoch == 2
 
 
-def test_members_refuse_a_file_that_has_changed(backup: Path) -> None:
+def test_modified_backup_is_rejected(backup: Path) -> None:
     with pytest.raises(StorageError, match="is not this cluster's initial backup"):
         restore_member(backup, "n1", checksum="ab" * 32)
-    damaged = bytearray(backup.read_bytes())
-    damaged[len(damaged) // 2] ^= 1
-    backup.write_bytes(damaged)
+
+    corrupt = bytearray(backup.read_bytes())
+    corrupt[len(corrupt) // 2] ^= 1
+    backup.write_bytes(corrupt)
     with pytest.raises(ContentMismatch):
         restore_member(backup, "n1")
     with pytest.raises(NotInitialised):
-        start(backup.parent / "new" / "n1" / "data")
+        load_state(backup.parent / "new" / "n1" / "data")
+
+
+def test_malformed_restore_source_is_rejected() -> None:
     with pytest.raises(ConfigError, match="EPOCH:CHECKSUM:FILE"):
         RestoreSource.parse("a.backup", Path())
 
 
 def restore_with_crashes(backup: Path) -> None:
-    data = backup.parent / "new" / "n1" / "data"
+    data_dir = backup.parent / "new" / "n1" / "data"
 
     def restore() -> None:
         restore_member(backup, "n1")
 
     def is_complete() -> bool:
         try:
-            begun = start(data)
+            initial = load_state(data_dir)
         except NotInitialised:
             return False
-        assert begun.state.tasks, "a store that can be started has the backup"
-        assert read_blobs(data, begun) == sorted(BLOBS)
+        assert initial.state.tasks, "the store is initialized but empty"
+        assert read_blobs(data_dir, initial) == sorted(BLOBS)
         return True
 
     kill_before_each_change(restore, is_complete)
 
 
 @pytest.mark.ci
-def test_a_killed_member_never_starts_without_the_backup_and_can_try_again(backup: Path) -> None:
+def test_restore_is_atomic_and_retryable_after_sigkill(backup: Path) -> None:
     run_in_new_process(restore_with_crashes, backup)

@@ -34,8 +34,8 @@ class Node:
         self.wal: Wal = reopen(self.disk, store_id=self.store_id)[0]
         self.log = [BOOTSTRAP]
         self.term, self.commit = 1, 1
-        self.matching: dict[int, int] = {}
-        """If this node leads: up to which index other nodes have its log."""
+        self.match_index: dict[int, int] = {}
+        """A leader's highest replicated index, by store id."""
 
     @property
     def last(self) -> tuple[int, int]:
@@ -49,7 +49,8 @@ class Node:
         self.wal.acknowledge()
 
     def lead(self, term: int) -> None:
-        self.term, self.matching = term, {}
+        self.term = term
+        self.match_index = {}
         self.write(large_entry(len(self.log) + 1, term))
 
     def salvage(self) -> SalvagedLog:
@@ -60,25 +61,25 @@ class Node:
     def segments(self) -> list[str]:
         return [f"/log/{name}" for name in self.disk.listdir("/log") if name.endswith(".wal")]
 
-    def flip(self, chance: random.Random) -> None:
+    def flip_bit(self, rng: random.Random) -> None:
         """Flip one bit of the log."""
-        path = chance.choice(self.segments())
-        self.disk.flip_bit(path, chance.randrange(8 * len(self.disk.read(path))))
+        path = rng.choice(self.segments())
+        self.disk.flip_bit(path, rng.randrange(8 * len(self.disk.read(path))))
 
     def corrupt(self, index: int) -> bool:
         """Overwrite a sector of an entry's data. Return False if it is already corrupt."""
         data = b"".join(self.log[index - 1].data.partition(b">")[:2])
-        places = [(path, self.disk.read(path).find(data)) for path in self.segments()]
-        path, offset = max(places, key=lambda place: place[1])
+        matches = [(path, self.disk.read(path).find(data)) for path in self.segments()]
+        path, offset = max(matches, key=lambda match: match[1])
         if offset > 0:
             self.disk.overwrite(path, b"?" * SECTOR_BYTES, offset // SECTOR_BYTES * SECTOR_BYTES)
         return offset > 0
 
-    def lose_last_sector(self, instead: bytes = b"\0") -> None:
+    def lose_last_sector(self, fill: bytes = b"\0") -> None:
         """Fill the log's last sector with this byte. Zeros make it look unwritten."""
         path = self.segments()[-1]
         end = len(self.disk.read(path).rstrip(b"\0"))
-        self.disk.overwrite(path, instead * SECTOR_BYTES, (end - 1) // SECTOR_BYTES * SECTOR_BYTES)
+        self.disk.overwrite(path, fill * SECTOR_BYTES, (end - 1) // SECTOR_BYTES * SECTOR_BYTES)
 
 
 def lossless_merge(log: Sequence[Entry], base: EntryId = START) -> MergedLog:
@@ -86,8 +87,8 @@ def lossless_merge(log: Sequence[Entry], base: EntryId = START) -> MergedLog:
     return MergedLog(base, tuple(log), 0, log[-1].index)
 
 
-def ids(log: Sequence[Entry]) -> list[tuple[int, int]]:
-    return [(one.term, one.index) for one in log]
+def entry_ids(log: Sequence[Entry]) -> list[tuple[int, int]]:
+    return [(item.term, item.index) for item in log]
 
 
 def merge_nodes(*nodes: Node, snapshots: Sequence[EntryId] = ()) -> MergedLog:
@@ -105,75 +106,84 @@ def pair() -> tuple[Node, Node]:
     return nodes
 
 
-def test_a_leader_that_was_cut_off_does_not_win_although_its_log_is_longer() -> None:
-    old, new = Node(0), Node(1)
-    for node in (old, new):
+def test_longer_log_of_stale_leader_loses() -> None:
+    old_leader, new_leader = Node(0), Node(1)
+    for node in (old_leader, new_leader):
         node.write(entry(2))
-    old.write(*(entry(index, 1, b"old") for index in range(3, 20)))
-    new.lead(2)
-    assert ids(merge_nodes(old, new).entries) == [(1, 1), (1, 2), (2, 3)]
+    old_leader.write(*(entry(index, 1, b"old") for index in range(3, 20)))
+    new_leader.lead(2)
+    assert entry_ids(merge_nodes(old_leader, new_leader).entries) == [(1, 1), (1, 2), (2, 3)]
 
 
-def figure_8(commit_index: int) -> tuple[Node, Node]:
-    """Return a node with 22 entries of term 1, and one whose entry 3 of term 2 was never replicated."""
-    follower, loser = Node(0), Node(1)
-    for node in (follower, loser):
+def make_figure_8(commit_index: int) -> tuple[Node, Node]:
+    """Build the situation of Figure 8 in the Raft paper.
+
+    Return a node with 22 entries of term 1, and one whose entry 3 of term 2 was never replicated.
+    """
+    follower, stale_leader = Node(0), Node(1)
+    for node in (follower, stale_leader):
         node.write(large_entry(2, 1))
-    loser.lead(2)
+    stale_leader.lead(2)
     follower.term, follower.commit = 3, commit_index
     follower.write(*(large_entry(index, 1) for index in range(3, 23)))
-    return follower, loser
+    return follower, stale_leader
 
 
-def test_a_higher_term_does_not_win_against_a_commit_index_or_a_snapshot() -> None:
-    follower, loser = figure_8(22)
-    assert merge_nodes(follower, loser) == merge_nodes(loser, follower) == lossless_merge(follower.log)
-    follower, loser = figure_8(2)
-    assert merge_nodes(follower, loser) == lossless_merge(loser.log)
-    assert merge_nodes(follower, loser, snapshots=[EntryId(1, 10)]) == lossless_merge(
+def test_commit_index_and_snapshot_outrank_higher_term() -> None:
+    follower, stale_leader = make_figure_8(22)
+    assert (
+        merge_nodes(follower, stale_leader)
+        == merge_nodes(stale_leader, follower)
+        == lossless_merge(follower.log)
+    )
+
+    follower, stale_leader = make_figure_8(2)
+    assert merge_nodes(follower, stale_leader) == lossless_merge(stale_leader.log)
+    assert merge_nodes(follower, stale_leader, snapshots=[EntryId(1, 10)]) == lossless_merge(
         follower.log[10:], EntryId(1, 10)
     )
 
 
-@pytest.mark.parametrize("is_damaged", [False, True])
-def test_entries_after_one_that_contradicts_a_commit_index_are_left_out(is_damaged: bool) -> None:
-    follower, loser = figure_8(4)
+@pytest.mark.parametrize("is_corrupt", [False, True])
+def test_entries_after_conflict_with_commit_index_are_dropped(is_corrupt: bool) -> None:
+    follower, stale_leader = make_figure_8(4)
     for index in range(4, 30):
-        loser.write(large_entry(index, 2))
-    if is_damaged:
-        assert loser.corrupt(10)
+        stale_leader.write(large_entry(index, 2))
+    if is_corrupt:
+        assert stale_leader.corrupt(10)
     else:
-        loser.lead(4)
-    assert merge_nodes(follower, loser) == lossless_merge(follower.log)
+        stale_leader.lead(4)
+    assert merge_nodes(follower, stale_leader) == lossless_merge(follower.log)
 
 
-def test_a_commit_index_counts_even_if_its_entry_is_damaged() -> None:
-    follower, loser = figure_8(2)
+def test_commit_index_counts_even_if_its_entry_is_corrupt() -> None:
+    follower, stale_leader = make_figure_8(2)
     follower.commit = 10
     follower.write(large_entry(23, 1))
     assert follower.corrupt(10)
-    assert merge_nodes(follower, loser) == merge_nodes(follower)
+    assert merge_nodes(follower, stale_leader) == merge_nodes(follower)
 
 
-def test_the_earlier_entries_of_a_log_that_contradicts_a_commit_index_still_count() -> None:
-    follower, loser = figure_8(22)
+def test_prefix_of_conflicting_log_is_still_used() -> None:
+    follower, stale_leader = make_figure_8(22)
     assert follower.corrupt(2)
-    assert merge_nodes(follower, loser) == lossless_merge(follower.log)
+    assert merge_nodes(follower, stale_leader) == lossless_merge(follower.log)
 
 
-def test_a_damaged_entry_is_never_taken_from_a_leader_that_was_cut_off() -> None:
-    old, new = Node(0), Node(1)
-    old.write(*(large_entry(index, 1) for index in range(2, 9)))
-    new.write(large_entry(2, 1))
-    new.term = 2
+def test_corrupt_entry_is_not_filled_from_stale_leader() -> None:
+    old_leader, new_leader = Node(0), Node(1)
+    old_leader.write(*(large_entry(index, 1) for index in range(2, 9)))
+    new_leader.write(large_entry(2, 1))
+    new_leader.term = 2
     for index in range(3, 9):
-        new.write(large_entry(index, 2))
-    assert new.corrupt(5)
-    chosen = merge_nodes(old, new)
-    assert (chosen.lost_index, ids(chosen.entries)) == (5, [(1, 1), (1, 2), (2, 3), (2, 4)])
+        new_leader.write(large_entry(index, 2))
+    assert new_leader.corrupt(5)
+
+    merged = merge_nodes(old_leader, new_leader)
+    assert (merged.lost_index, entry_ids(merged.entries)) == (5, [(1, 1), (1, 2), (2, 3), (2, 4)])
 
 
-def test_a_replaced_entry_does_not_hide_committed_ones_with_a_lower_term() -> None:
+def test_overwritten_entry_does_not_hide_lower_term_entries() -> None:
     node = Node(0)
     node.write(large_entry(2, 1))
     node.lead(3)
@@ -182,24 +192,26 @@ def test_a_replaced_entry_does_not_hide_committed_ones_with_a_lower_term() -> No
     node.write(large_entry(6, 4))
     node.write(large_entry(7, 4))
     assert node.corrupt(6)
-    chosen = merge_nodes(node)
-    assert (chosen.lost_index, ids(chosen.entries)) == (6, [(1, 1), (1, 2), (2, 3), (2, 4), (2, 5)])
+
+    merged = merge_nodes(node)
+    assert (merged.lost_index, entry_ids(merged.entries)) == (6, [(1, 1), (1, 2), (2, 3), (2, 4), (2, 5)])
 
 
-def test_replaced_entries_do_not_come_back_instead_of_lost_ones() -> None:
-    old, new = Node(0), Node(1)
-    for node in (old, new):
+def test_overwritten_entries_do_not_replace_lost_entries() -> None:
+    old_leader, new_leader = Node(0), Node(1)
+    for node in (old_leader, new_leader):
         node.write(large_entry(2, 1))
-    old.lead(2)
-    old.write(*(large_entry(index, 2) for index in range(4, 9)))
-    new.lead(3)
-    new.write(large_entry(4, 3))
-    assert new.corrupt(3)
-    chosen = merge_nodes(old, new)
-    assert (chosen.lost_index, ids(chosen.entries)) == (3, [(1, 1), (1, 2)])
+    old_leader.lead(2)
+    old_leader.write(*(large_entry(index, 2) for index in range(4, 9)))
+    new_leader.lead(3)
+    new_leader.write(large_entry(4, 3))
+    assert new_leader.corrupt(3)
+
+    merged = merge_nodes(old_leader, new_leader)
+    assert (merged.lost_index, entry_ids(merged.entries)) == (3, [(1, 1), (1, 2)])
 
 
-def test_damage_in_two_logs_loses_nothing_if_each_entry_is_whole_in_one(pair: tuple[Node, Node]) -> None:
+def test_disjoint_corruption_loses_nothing(pair: tuple[Node, Node]) -> None:
     for index in (3, 5, 8):
         assert pair[0].corrupt(index)
     for index in (2, 4, 10):
@@ -207,42 +219,42 @@ def test_damage_in_two_logs_loses_nothing_if_each_entry_is_whole_in_one(pair: tu
     assert merge_nodes(*pair) == lossless_merge(pair[0].log)
 
 
-def test_an_entry_that_is_whole_nowhere_ends_the_log(pair: tuple[Node, Node]) -> None:
+def test_entry_corrupt_in_all_logs_truncates_merge(pair: tuple[Node, Node]) -> None:
     for node in pair:
         assert node.corrupt(7)
     assert merge_nodes(*pair) == MergedLog(START, tuple(pair[0].log[:6]), 7, 11)
-    # A snapshot after the damage needs none of the entries before it.
+    # A snapshot after the corruption needs none of the entries before it.
     assert merge_nodes(*pair, snapshots=[EntryId(2, 9)]) == lossless_merge(pair[0].log[9:], EntryId(2, 9))
 
 
-def test_a_damaged_end_is_noticed(pair: tuple[Node, Node]) -> None:
+def test_corrupt_tail_is_detected(pair: tuple[Node, Node]) -> None:
     assert pair[0].corrupt(11)
-    remains = pair[0].salvage()
-    assert (remains.last, remains.is_truncated) == (EntryId(2, 10), True)
+    salvaged = pair[0].salvage()
+    assert (salvaged.last, salvaged.is_truncated) == (EntryId(2, 10), True)
     assert not pair[1].salvage().is_truncated
 
 
-def test_a_write_that_a_crash_interrupted_is_not_damage(pair: tuple[Node, Node]) -> None:
+def test_torn_write_is_not_corruption(pair: tuple[Node, Node]) -> None:
     node = pair[0]
     node.wal.append(None, [large_entry(12, 2)], sync=True)  # not acknowledged
     node.lose_last_sector()
-    remains = node.salvage()
-    assert (remains.last, remains.corruption, remains.is_truncated) == (EntryId(2, 11), "", False)
+    salvaged = node.salvage()
+    assert (salvaged.last, salvaged.corruption, salvaged.is_truncated) == (EntryId(2, 11), "", False)
 
 
-def test_an_acknowledged_entry_that_has_disappeared_is_noticed(pair: tuple[Node, Node]) -> None:
+def test_lost_acknowledged_entry_is_detected(pair: tuple[Node, Node]) -> None:
     pair[0].lose_last_sector()
     assert pair[0].salvage().is_truncated
 
 
-def test_a_missing_segment_is_taken_from_another_log(pair: tuple[Node, Node]) -> None:
+def test_missing_segment_is_filled_from_other_log(pair: tuple[Node, Node]) -> None:
     pair[0].disk.remove(pair[0].segments()[1])
     assert pair[0].salvage().corruption
     assert merge_nodes(*pair) == lossless_merge(pair[0].log)
     assert merge_nodes(pair[0]).lost_index
 
 
-def test_a_missing_segment_may_have_replaced_the_entries_before_it() -> None:
+def test_entries_possibly_overwritten_by_missing_segment_are_dropped() -> None:
     node = Node(0)
     for term, first, last in ((1, 2, 6), (2, 3, 9), (3, 4, 4)):
         node.term = term
@@ -250,11 +262,12 @@ def test_a_missing_segment_may_have_replaced_the_entries_before_it() -> None:
             node.write(large_entry(index, term))
     _, second, _ = node.segments()
     node.disk.remove(second)  # with entry 3 of term 2
-    chosen = merge_nodes(node)
-    assert (chosen.lost_index, ids(chosen.entries)) == (3, [(1, 1), (1, 2)])
+
+    merged = merge_nodes(node)
+    assert (merged.lost_index, entry_ids(merged.entries)) == (3, [(1, 1), (1, 2)])
 
 
-def test_a_damaged_vote_loses_nothing_if_the_entries_before_it_were_committed() -> None:
+def test_corrupt_vote_after_committed_entries_loses_nothing() -> None:
     node = Node(0)
     node.write(large_entry(2, 1))
     node.commit = 2
@@ -266,7 +279,7 @@ def test_a_damaged_vote_loses_nothing_if_the_entries_before_it_were_committed() 
     assert merge_nodes(node) == lossless_merge(node.log)
 
 
-def test_a_log_can_begin_after_a_snapshot(pair: tuple[Node, Node]) -> None:
+def test_log_can_start_after_snapshot(pair: tuple[Node, Node]) -> None:
     node = pair[0]
     node.wal.install(Snapshot(20, 3, Configuration((1,))), HardState(3, 0, 20), [entry(21, 3)])
     assert merge_nodes(*pair, snapshots=[EntryId(3, 20)]) == lossless_merge([entry(21, 3)], EntryId(3, 20))
@@ -274,17 +287,17 @@ def test_a_log_can_begin_after_a_snapshot(pair: tuple[Node, Node]) -> None:
     assert merge_nodes(*pair) == MergedLog(START, tuple(pair[1].log), 20, 21)
 
 
-def test_a_flipped_bit_anywhere_in_the_only_log_loses_nothing(pair: tuple[Node, Node]) -> None:
+def test_single_bit_flip_is_repaired(pair: tuple[Node, Node]) -> None:
     node = pair[0]
-    chance = random.Random(1)
+    rng = random.Random(1)
     for _ in range(25 * EFFORT):
-        path = chance.choice(node.segments())
-        bit = chance.randrange(8 * len(node.disk.read(path)))
+        path = rng.choice(node.segments())
+        bit = rng.randrange(8 * len(node.disk.read(path)))
         node.disk.flip_bit(path, bit)
-        remains = node.salvage()
-        assert remains.corruption
-        assert not remains.is_truncated
-        assert merge_logs([remains], ()) == lossless_merge(node.log), (path, bit)
+        salvaged = node.salvage()
+        assert salvaged.corruption
+        assert not salvaged.is_truncated
+        assert merge_logs([salvaged], ()) == lossless_merge(node.log), (path, bit)
         node.disk.flip_bit(path, bit)
 
 
@@ -296,19 +309,22 @@ class History:
         logs: for each entry, the log up to this entry.
     """
 
-    def __init__(self, chance: random.Random) -> None:
-        self.chance = chance
+    def __init__(self, rng: random.Random) -> None:
+        self.rng = rng
         self.nodes = [Node(number) for number in range(5)]
         self.committed = [BOOTSTRAP]
         self.logs: dict[EntryId, tuple[Entry, ...]] = {EntryId(1, 1): (BOOTSTRAP,)}
         self.leaders: list[tuple[int, Node]] = []
         for _ in range(60):
-            self.elect() if chance.random() < 0.2 else self.lead()
+            if rng.random() < 0.2:
+                self.elect()
+            else:
+                self.lead()
             for node in self.nodes:
                 self.logs[EntryId(*node.last)] = tuple(node.log)
 
     def elect(self) -> None:
-        candidate, *others = self.chance.sample(self.nodes, 3)
+        candidate, *others = self.rng.sample(self.nodes, 3)
         if all(node.last <= candidate.last for node in others):
             term = max(node.term for node in self.nodes) + 1
             for node in others:
@@ -322,73 +338,87 @@ class History:
         leaders = [node for term, node in self.leaders if node.term == term]
         if not leaders:
             return
-        leader, other = self.chance.choice(leaders), self.chance.choice(self.nodes)
+        leader, other = self.rng.choice(leaders), self.rng.choice(self.nodes)
         if other is leader:
             leader.write(large_entry(len(leader.log) + 1, leader.term))
         elif other.term <= leader.term:
-            self.copy(leader, other)
+            self.replicate(leader, other)
 
-    def copy(self, leader: Node, other: Node) -> None:
-        equal = 0
-        while equal < min(len(leader.log), len(other.log)) and leader.log[equal] == other.log[equal]:
-            equal += 1
-        end = self.chance.randint(equal, len(leader.log))
+    def replicate(self, leader: Node, other: Node) -> None:
+        common_length = 0
+        while (
+            common_length < min(len(leader.log), len(other.log))
+            and leader.log[common_length] == other.log[common_length]
+        ):
+            common_length += 1
+        end = self.rng.randint(common_length, len(leader.log))
         other.term = leader.term
         other.commit = max(other.commit, min(leader.commit, end))
-        other.write(*leader.log[equal:end])
-        leader.matching[other.store_id] = end
-        agreed = sorted([len(leader.log), *leader.matching.values(), 0, 0, 0, 0], reverse=True)[2]
-        if agreed > leader.commit and leader.log[agreed - 1].term == leader.term:
-            leader.commit = agreed
-            self.committed = max(self.committed, leader.log[:agreed], key=len)
+        other.write(*leader.log[common_length:end])
+
+        leader.match_index[other.store_id] = end
+        # The third-highest match index is on a majority of the five nodes.
+        quorum_index = sorted([len(leader.log), *leader.match_index.values(), 0, 0, 0, 0], reverse=True)[2]
+        if quorum_index > leader.commit and leader.log[quorum_index - 1].term == leader.term:
+            leader.commit = quorum_index
+            self.committed = max(self.committed, leader.log[:quorum_index], key=len)
 
 
 @settings(max_examples=100 * EFFORT, deadline=None)
 @given(st.integers(0, 1 << 32))
-def test_a_further_disk_never_loses_an_entry_that_is_known_to_be_committed(seed: int) -> None:
-    """Each leader continues any part of any log. That includes all logs of Raft, and figure 8 is frequent."""
-    chance = random.Random(seed)
+def test_additional_log_never_loses_committed_entries(seed: int) -> None:
+    """Each leader extends a random prefix of a random log, which often produces Figure 8."""
+    rng = random.Random(seed)
     logs = [[BOOTSTRAP]]
     for term in range(2, 6):
-        log = chance.choice(logs)
-        log = log[: chance.randint(1, len(log))]
-        logs.append([*log, *(large_entry(len(log) + at, term) for at in range(1, chance.randint(2, 6)))])
-    committed = chance.choice(logs)
+        log = rng.choice(logs)
+        log = log[: rng.randint(1, len(log))]
+        new_entries = [large_entry(len(log) + offset, term) for offset in range(1, rng.randint(2, 6))]
+        logs.append(log + new_entries)
+
+    committed = rng.choice(logs)
     nodes = [Node(number) for number in range(3)]
     for node in nodes:
         node.term = 6
-        log = chance.choice([committed, *logs])
-        for one in log[1 : chance.randint(1, len(log) + 2)]:
-            if one in committed and chance.random() < 0.5:
-                node.commit = one.index
-            node.write(one)
-        if chance.random() < 0.3:
-            node.corrupt(chance.randint(1, len(node.log)))
-    remains = [node.salvage() for node in nodes]
-    together = merge_logs(remains, ()).entries
-    for left in remains:
-        alone = merge_logs([left], ())
-        known = alone.entries[: max(one.index for one in alone.ids() & {START, *left.committed.values()})]
-        assert together[: len(known)] == known
+        log = rng.choice([committed, *logs])
+        for item in log[1 : rng.randint(1, len(log) + 2)]:
+            if item in committed and rng.random() < 0.5:
+                node.commit = item.index
+            node.write(item)
+        if rng.random() < 0.3:
+            node.corrupt(rng.randint(1, len(node.log)))
+
+    salvaged = [node.salvage() for node in nodes]
+    merged = merge_logs(salvaged, ()).entries
+    for node_log in salvaged:
+        alone = merge_logs([node_log], ())
+        commit_index = max(item.index for item in alone.ids() & {START, *node_log.committed.values()})
+        committed_prefix = alone.entries[:commit_index]
+        assert merged[: len(committed_prefix)] == committed_prefix
 
 
 @settings(max_examples=15 * EFFORT, deadline=None)
 @given(st.integers(0, 1 << 32))
-def test_what_a_minority_has_is_found(seed: int) -> None:
+def test_merge_recovers_best_log_of_any_minority(seed: int) -> None:
     history = History(random.Random(seed))
-    left = history.chance.sample(history.nodes, 2)
-    known = max((node.log[: node.commit] for node in left), key=len)
-    winner = max((node for node in left if node.log[: len(known)] == known), key=lambda node: node.last)
-    assert merge_nodes(*left) == lossless_merge(winner.log)
-    for node in left:
-        node.flip(history.chance)
-    assert merge_nodes(*left) == lossless_merge(winner.log)
-    for _ in range(history.chance.randint(1, 4)):
-        node = history.chance.choice(left)
-        node.corrupt(history.chance.randint(1, len(node.log)))
-    remains = [node.salvage() for node in left]
-    chosen = merge_logs(remains, ())
-    if not chosen.lost_index and not any(log.is_truncated for log in remains):
-        assert chosen == lossless_merge(winner.log)
-    # Whatever is damaged: some node had exactly these entries at some time.
-    assert chosen.entries == history.logs.get(chosen.last, ())
+    survivors = history.rng.sample(history.nodes, 2)
+    committed_prefix = max((node.log[: node.commit] for node in survivors), key=len)
+    winner = max(
+        (node for node in survivors if node.log[: len(committed_prefix)] == committed_prefix),
+        key=lambda node: node.last,
+    )
+    assert merge_nodes(*survivors) == lossless_merge(winner.log)
+
+    for node in survivors:
+        node.flip_bit(history.rng)
+    assert merge_nodes(*survivors) == lossless_merge(winner.log)
+
+    for _ in range(history.rng.randint(1, 4)):
+        node = history.rng.choice(survivors)
+        node.corrupt(history.rng.randint(1, len(node.log)))
+    salvaged = [node.salvage() for node in survivors]
+    merged = merge_logs(salvaged, ())
+    if not merged.lost_index and not any(log.is_truncated for log in salvaged):
+        assert merged == lossless_merge(winner.log)
+    # Despite any corruption, the result is a log that some node once had.
+    assert merged.entries == history.logs.get(merged.last, ())

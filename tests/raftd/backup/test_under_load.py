@@ -23,14 +23,14 @@ CONCURRENT_BACKUPS = 3
 BLOB_SIZES_BYTES = (100, 20_000, 1_500_000)
 
 
-class Load:
+class Workload:
     """Submits work, and records what the cluster has acknowledged."""
 
     def __init__(self, cluster: ThreadedCluster, client: AsyncClient, directory: Path) -> None:
         self._cluster = cluster
         self._client = client
         self._directory = directory
-        self._random = Random(0)
+        self._rng = Random(0)
         self._task_count = 0
         self._digests: set[str] = set()
 
@@ -53,7 +53,7 @@ class Load:
             self._task_count += BATCH_TASKS
 
     async def _transfer_blobs(self) -> None:
-        for data in map(self._random.randbytes, BLOB_SIZES_BYTES):
+        for data in map(self._rng.randbytes, BLOB_SIZES_BYTES):
             digest = (await self._client.blobs.put(data)).digest
             self._digests.add(digest)
             assert await self._client.blobs.get(digest) == data
@@ -88,14 +88,14 @@ async def assert_replicas_are_equal(cluster: ThreadedCluster) -> None:
 async def test_backups_snapshots_and_blobs_under_load(tmp_path: Path) -> None:
     with ThreadedCluster(3, snapshot_entries=4, snapshot_catchup_entries=0) as cluster:
         async with make_client(cluster, TIMEOUT_S) as client:
-            load = Load(cluster, client, tmp_path)
-            load.add_finished_tasks()
+            workload = Workload(cluster, client, tmp_path)
+            workload.add_finished_tasks()
             with frequent_thread_switches():
-                await load.run_round()
+                await workload.run_round()
                 cluster.stop("n3")
-                await load.run_round()
+                await workload.run_round()
                 # The log was compacted, so n3 decodes the leader's snapshot on a worker thread during this round.
-                await asyncio.gather(asyncio.to_thread(cluster.start_node, "n3"), load.run_round())
+                await asyncio.gather(asyncio.to_thread(cluster.start_node, "n3"), workload.run_round())
             await assert_replicas_are_equal(cluster)
 
             cluster.stop(*cluster.nodes)
@@ -103,4 +103,4 @@ async def test_backups_snapshots_and_blobs_under_load(tmp_path: Path) -> None:
                 assert cluster.start_node(name).member.snapshots.newest is not None
             cluster.lead("n3")
             await assert_replicas_are_equal(cluster)
-            await load.verify_backup(tmp_path / "restarted.backup")
+            await workload.verify_backup(tmp_path / "restarted.backup")

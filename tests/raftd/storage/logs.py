@@ -29,8 +29,9 @@ class Content:
     entries: tuple[Entry, ...]
 
     def after(self, hard_state: HardState | None, entries: Sequence[Entry]) -> Content:
-        kept = self.entries[: entries[0].index - 1] if entries else self.entries
-        return replace(self, hard_state=hard_state or self.hard_state, entries=(*kept, *entries))
+        """Return the content after an append, which overwrites any conflicting suffix."""
+        prefix = self.entries[: entries[0].index - 1] if entries else self.entries
+        return replace(self, hard_state=hard_state or self.hard_state, entries=(*prefix, *entries))
 
 
 BOOTSTRAP_CONTENT = Content(FIRST, (BOOTSTRAP,))
@@ -74,10 +75,8 @@ Step = tuple[HardState | None, tuple[Entry, ...]]
 WORKLOAD: tuple[Step, ...] = (
     (HardState(2, 7, 1), ()),
     (None, (entry(2, 2), entry(3, 2), entry(4, 2))),
-    (
-        HardState(3, 0, 2),
-        (entry(4, 3, bytes(1200)), entry(5, 3, b"x" * 700)),
-    ),  # overwrites entry 4 with whole sectors of zeros, which look like unused space
+    # Overwrites entry 4 with whole sectors of zeros, which look like unused space.
+    (HardState(3, 0, 2), (entry(4, 3, bytes(1200)), entry(5, 3, b"x" * 700))),
     (HardState(3, 9, 3), (entry(6, 3),)),
     (None, (entry(7, 3, b"y" * 2000),)),  # does not fit, so the log rolls over to a new segment
     (HardState(4, 0, 5), (entry(6, 4), entry(7, 4))),

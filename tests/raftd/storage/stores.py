@@ -28,25 +28,26 @@ class Model:
     snapshot: int = 0
 
     def after(self, hard_state: HardState | None, entries: Sequence[Entry]) -> Model:
-        kept = [(index, item) for index, item in self.entries if not entries or index < entries[0].index]
-        kept += [(item.index, item) for item in entries]
+        """Return the model after an append, which overwrites any conflicting suffix."""
+        indexed = [(index, item) for index, item in self.entries if not entries or index < entries[0].index]
+        indexed += [(item.index, item) for item in entries]
         last = (entries[-1].index, entries[-1].term) if entries else self.last
-        return replace(self, hard_state=hard_state or self.hard_state, entries=tuple(kept), last=last)
+        return replace(self, hard_state=hard_state or self.hard_state, entries=tuple(indexed), last=last)
 
-    def replaced(self, snapshot: Snapshot, hard_state: HardState, entries: Sequence[Entry]) -> Model:
+    def after_install(self, snapshot: Snapshot, hard_state: HardState, entries: Sequence[Entry]) -> Model:
         base = Model(hard_state, (), (snapshot.index, snapshot.term), snapshot.index)
         return base.after(None, entries)
 
     def matches(self, directory: DataDirectory) -> bool:
         recovered = directory.recovered
         newest = directory.snapshots.newest
-        covered = 0 if newest is None else newest.index
+        snapshot_index = 0 if newest is None else newest.index
         expected = [item for index, item in self.entries if index > recovered.base_index]
         return (
             recovered.hard_state == self.hard_state
             and (recovered.last_index, recovered.term(recovered.last_index)) == self.last
-            and recovered.base_index <= covered
-            and covered >= self.snapshot
+            and recovered.base_index <= snapshot_index
+            and snapshot_index >= self.snapshot
             and recovered.entries == expected
         )
 
@@ -66,25 +67,29 @@ class Store:
     def append(self, hard_state: HardState | None, *entries: Entry) -> None:
         self.next = self.acknowledged.after(hard_state, entries)
         self.directory.log.append(hard_state, entries, sync=True)
-        self._done()
+        self._acknowledge()
         self.directory.log.preallocate_step()
 
-    def take(self, index: int, term: int, keep: int = 1) -> None:
+    def take_snapshot(self, index: int, term: int, keep: int = 1) -> None:
+        """Publish a snapshot and compact the log, keeping `keep` of the entries that it covers."""
         writer = write_snapshot(self.directory, index, term)
         self.next = replace(self.acknowledged, snapshot=index)
         self.directory.snapshots.publish(writer)
-        self._done()
+        self._acknowledge()
         self.directory.log.compact(index - keep)
 
-    def receive(
+    def receive_snapshot(
         self, index: int, term: int, hard_state: HardState, *entries: Entry, full: bool = False
     ) -> None:
         """Replace the log by a received snapshot. If ``full``, the disk is full until the old log is removed."""
         writer = write_snapshot(self.directory, index, term, received=True)
-        self.next = self.acknowledged.replaced(writer.snapshot, hard_state, entries)
+        self.next = self.acknowledged.after_install(writer.snapshot, hard_state, entries)
         old = self.acknowledged.hard_state
-        at_least = HardState(max(old.term, term), old.vote if old.term >= term else 0, max(old.commit, index))
-        self.halfway = self.acknowledged.replaced(writer.snapshot, at_least, ())
+        implied_state = HardState(
+            max(old.term, term), old.vote if old.term >= term else 0, max(old.commit, index)
+        )
+        self.halfway = self.acknowledged.after_install(writer.snapshot, implied_state, ())
+
         snapshot = writer.publish()
         if full:
             self.disk.free_bytes = 0
@@ -94,16 +99,18 @@ class Store:
             self.disk.free_bytes = None
             self.directory.log.install(snapshot, hard_state, entries)
         self.disk.free_bytes = None
-        self._done()
+        self._acknowledge()
 
     def matching_model(self, directory: DataDirectory) -> Model | None:
         """Return the allowed model that the directory matches after a crash, or None."""
         allowed = (self.acknowledged, self.next, self.halfway)
         return next((model for model in allowed if model is not None and model.matches(directory)), None)
 
-    def _done(self) -> None:
+    def _acknowledge(self) -> None:
         assert self.next is not None
-        self.acknowledged, self.next, self.halfway = self.next, None, None
+        self.acknowledged = self.next
+        self.next = None
+        self.halfway = None
 
 
 def write_snapshot(
