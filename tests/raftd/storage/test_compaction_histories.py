@@ -22,10 +22,10 @@ from tests.verification.sim.disk import SimulatedCrash
 
 
 @dataclass(frozen=True)
-class Move:
+class Step:
     """One step of a history. ``depth`` and ``keep`` are reduced to fit the current log."""
 
-    what: str
+    action: str
     depth: int
     sizes: tuple[int, ...]
     keep: int
@@ -35,9 +35,20 @@ class Move:
     """Seed for choosing the unsynced sectors that survive the crash."""
 
 
-MOVES = st.builds(
-    Move,
-    what=st.sampled_from(["append", "append", "replace", "vote", "take", "take", "receive", "restart"]),
+STEPS = st.builds(
+    Step,
+    action=st.sampled_from(
+        [
+            "append",
+            "append",
+            "replace",
+            "vote",
+            "take_snapshot",
+            "take_snapshot",
+            "receive_snapshot",
+            "restart",
+        ]
+    ),
     depth=st.integers(0, 9),
     sizes=st.lists(st.sampled_from([0, 10, 600, 1500, 2600, 5000]), max_size=4).map(tuple),
     keep=st.integers(0, 4),
@@ -53,117 +64,119 @@ class History:
         self.disk = new_disk()
         self.store = Store(self.disk)
         self.crashes = 0
-        self.purged = False
+        self.was_compacted = False
 
     @property
     def model(self) -> Model:
         return self.store.acknowledged
 
-    def make(self, move: Move) -> None:
-        self.disk.crash_at = None if move.crash is None else self.disk.step_count + move.crash
+    def apply(self, step: Step) -> None:
+        self.disk.crash_at = None if step.crash is None else self.disk.step_count + step.crash
         try:
-            getattr(self, move.what)(move)
+            getattr(self, step.action)(step)
         except SimulatedCrash:
-            event(f"crash in {move.what}")
-            self.crash(move.crash_seed)
+            event(f"crash in {step.action}")
+            self.crash(step.crash_seed)
         self.disk.crash_at = None
-        self.purged |= self.store.directory.recovered.base_index > 0
+        self.was_compacted |= self.store.directory.recovered.base_index > 0
 
     def crash(self, crash_seed: int) -> None:
         """Crash the machine, and restart it until startup succeeds."""
         self.crashes += 1
-        source = random.Random(crash_seed)
+        rng = random.Random(crash_seed)
         before = self.store
         while True:
-            self.power_off(source)
-            if source.random() < 0.3:
-                self.disk.crash_at = self.disk.step_count + source.randint(0, 12)
+            self.power_off(rng)
+            if rng.random() < 0.3:
+                self.disk.crash_at = self.disk.step_count + rng.randint(0, 12)
             try:
-                self.store = Store(self.disk, snapshot_catchup_entries=source.choice((None, 0, 3)))
+                self.store = Store(self.disk, snapshot_catchup_entries=rng.choice((None, 0, 3)))
                 break
             except SimulatedCrash:
-                event("crash in a start")
+                event("crash during startup")
             except StorageFailed:
-                assert self.disk.free_bytes is not None, "only a full disk may prevent a start"
-                event("no room for a start")
+                assert self.disk.free_bytes is not None, "only a full disk may prevent startup"
+                event("disk full during startup")
                 self.disk.free_bytes = None
+
         self.disk.free_bytes = None
         self.disk.crash_at = None
-        found = before.matching_model(self.store.directory)
-        assert found is not None, (before.acknowledged, before.next, self.store.directory.recovered)
-        self.store.acknowledged = found
+        model = before.matching_model(self.store.directory)
+        assert model is not None, (before.acknowledged, before.next, self.store.directory.recovered)
+        self.store.acknowledged = model
 
-    def power_off(self, source: random.Random) -> None:
-        share = source.random()
-        self.disk.power_off(lambda _: source.random() < share, lambda count: source.randint(0, count))
+    def power_off(self, rng: random.Random) -> None:
+        survival_rate = rng.random()
+        self.disk.power_off(lambda _: rng.random() < survival_rate, lambda count: rng.randint(0, count))
 
-    # The steps.
+    # One method per `Step.action`.
 
-    def append(self, move: Move) -> None:
+    def append(self, step: Step) -> None:
         """Append a leader's entries, and commit some of the earlier ones."""
         last = self.model.last[0]
-        old = self.model.hard_state
-        entries = self.entries(last + 1, old.term, move)
+        current = self.model.hard_state
+        entries = self.entries(last + 1, current.term, step)
         end = last + len(entries)
-        commit = max(old.commit, end - move.depth)
-        self.store.append(HardState(old.term, old.vote, commit), *entries)
+        commit = max(current.commit, end - step.depth)
+        self.store.append(HardState(current.term, current.vote, commit), *entries)
 
-    def replace(self, move: Move) -> None:
+    def replace(self, step: Step) -> None:
         """Replace an uncommitted tail by the entries of a new leader."""
-        old = self.model.hard_state
-        first = max(old.commit, self.model.last[0] - move.depth) + 1
-        term = old.term + 1
-        self.store.append(HardState(term, 0, old.commit), *self.entries(first, term, move))
+        current = self.model.hard_state
+        first = max(current.commit, self.model.last[0] - step.depth) + 1
+        term = current.term + 1
+        self.store.append(HardState(term, 0, current.commit), *self.entries(first, term, step))
 
-    def vote(self, move: Move) -> None:
-        old = self.model.hard_state
-        self.store.append(HardState(old.term + 1, move.depth + 1, old.commit))
+    def vote(self, step: Step) -> None:
+        current = self.model.hard_state
+        self.store.append(HardState(current.term + 1, step.depth + 1, current.commit))
 
-    def take(self, move: Move) -> None:
+    def take_snapshot(self, step: Step) -> None:
         """Take a snapshot of committed entries, and compact the log up to it or to an earlier entry."""
         commit = self.model.hard_state.commit
         newest = self.store.directory.snapshots.newest
-        index = max(newest.index if newest is not None else 1, commit - move.depth // 2)
-        found = [item.term for at, item in self.model.entries if at == index]
-        if found and (newest is None or index > newest.index):
-            self.store.take(index, found[0], move.keep)
+        index = max(newest.index if newest is not None else 1, commit - step.depth // 2)
+        terms = [item.term for entry_index, item in self.model.entries if entry_index == index]
+        if terms and (newest is None or index > newest.index):
+            self.store.take_snapshot(index, terms[0], step.keep)
 
-    def receive(self, move: Move) -> None:
+    def receive_snapshot(self, step: Step) -> None:
         """Install a snapshot from a leader of a later term.
 
         The log ends before the snapshot does, or has uncommitted entries that the snapshot replaces.
         """
-        old = self.model.hard_state
-        index = old.commit + 1 + move.depth
-        term = old.term + 1
-        entries = self.entries(index + 1, term, move)
-        hard_state = HardState(term, 0, index + move.keep % (len(entries) + 1))
-        self.store.receive(index, term, hard_state, *entries, full=move.crash_seed % 2 == 0)
+        current = self.model.hard_state
+        index = current.commit + 1 + step.depth
+        term = current.term + 1
+        entries = self.entries(index + 1, term, step)
+        hard_state = HardState(term, 0, index + step.keep % (len(entries) + 1))
+        self.store.receive_snapshot(index, term, hard_state, *entries, full=step.crash_seed % 2 == 0)
 
-    def restart(self, move: Move) -> None:
-        if move.depth % 2:
+    def restart(self, step: Step) -> None:
+        if step.depth % 2:
             self.store.directory.log.close()
             self.disk.kill_process()
-            found = Store(self.disk)
-            assert self.model.matches(found.directory)
-            found.acknowledged = self.model
-            self.store = found
+            store = Store(self.disk)
+            assert self.model.matches(store.directory)
+            store.acknowledged = self.model
+            self.store = store
         else:
-            self.crash(move.crash_seed)
+            self.crash(step.crash_seed)
 
     @staticmethod
-    def entries(first: int, term: int, move: Move) -> list[Entry]:
-        return [entry(first + number, term, b"d" * size) for number, size in enumerate(move.sizes)]
+    def entries(first: int, term: int, step: Step) -> list[Entry]:
+        return [entry(first + number, term, b"d" * size) for number, size in enumerate(step.sizes)]
 
 
 @pytest.mark.ci
 @settings(max_examples=150 * EFFORT)
-@given(st.lists(MOVES, min_size=4, max_size=24))
-def test_no_history_loses_anything_acknowledged(moves: list[Move]) -> None:
+@given(st.lists(STEPS, min_size=4, max_size=24))
+def test_random_history_preserves_acknowledged_data(steps: list[Step]) -> None:
     history = History()
-    for move in moves:
-        history.make(move)
-    event(f"purged: {history.purged}")
+    for step in steps:
+        history.apply(step)
+
+    event(f"compacted: {history.was_compacted}")
     event(f"crashes: {min(history.crashes, 3)}")
     history.disk.power_off()
     assert history.model.matches(open_store(history.disk))

@@ -58,21 +58,23 @@ def open_directory(path: Path | str, fs: SimulatedDisk | None = None) -> DataDir
     return DataDirectory.open(str(path), fs=fs, segment_bytes=SEGMENT_BYTES)
 
 
-def test_a_store_keeps_its_content_when_it_is_reopened(tmp_path: Path) -> None:
+def test_store_content_survives_reopen(tmp_path: Path) -> None:
     path = tmp_path / "a" / "n1"
     init(path)
     first = DataDirectory.open(str(path), name="n1", cluster_id=CLUSTER, segment_bytes=SEGMENT_BYTES)
     assert (first.identity, first.incarnation) == (IDENTITY, 1)
     assert content(first.recovered) == BOOTSTRAP_CONTENT
+
     for index in range(2, 40):
         first.log.append(HardState(1, 0, index), [entry(index, 1, b"d" * 300)], sync=True)
         first.log.preallocate_step()
     assert first.next_incarnation() == 2
     first.log.close()
     first.close()
+
     second = open_directory(path)
     assert second.incarnation == 3
-    assert [one.index for one in second.recovered.entries] == list(range(1, 40))
+    assert [item.index for item in second.recovered.entries] == list(range(1, 40))
     assert second.recovered.hard_state.commit == 39
     assert second.log.segment_sequence > 3
     second.log.close()
@@ -88,7 +90,7 @@ def test_segments_are_private_and_not_sparse(tmp_path: Path) -> None:
     assert stat.st_mode & 0o077 == 0
 
 
-def test_a_second_process_gets_an_error_with_the_pid_of_the_first(tmp_path: Path) -> None:
+def test_lock_error_reports_holder_pid(tmp_path: Path) -> None:
     path = tmp_path / "n1"
     init(path)
     program = (
@@ -103,25 +105,27 @@ def test_a_second_process_gets_an_error_with_the_pid_of_the_first(tmp_path: Path
         text=True,
         cwd=Path(__file__).parents[3],
     )
+
     try:
         assert holder.stdout is not None
         assert holder.stdout.readline() == "open\n"
-        with pytest.raises(DataDirectoryLocked) as raised:
+        with pytest.raises(DataDirectoryLocked) as exc_info:
             open_directory(path)
-        assert raised.value.pid == holder.pid
-        assert str(holder.pid) in raised.value.message
+        assert exc_info.value.pid == holder.pid
+        assert str(holder.pid) in exc_info.value.message
         with pytest.raises(AlreadyInitialised):
             init(path)
     finally:
         holder.kill()
         holder.communicate()
-    opened = open_directory(path)
-    assert opened.incarnation == 2, "the killed process has used an incarnation but holds no lock"
-    opened.log.close()
-    opened.close()
+
+    directory = open_directory(path)
+    assert directory.incarnation == 2, "the killed process has used an incarnation but holds no lock"
+    directory.log.close()
+    directory.close()
 
 
-def test_the_same_process_cannot_open_a_directory_twice(tmp_path: Path) -> None:
+def test_directory_cannot_be_opened_twice_in_one_process(tmp_path: Path) -> None:
     init(tmp_path / "n1")
     first = open_directory(tmp_path / "n1")
     with pytest.raises(DataDirectoryLocked):
@@ -130,26 +134,26 @@ def test_the_same_process_cannot_open_a_directory_twice(tmp_path: Path) -> None:
     first.close()
 
 
-def test_a_disk_without_file_locks_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_system_without_locks_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Some network disks have no file locks. Without a lock, two processes could open one directory."""
 
-    def refuse(_descriptor: int, _operation: int) -> None:
+    def fail_flock(_descriptor: int, _operation: int) -> None:
         raise OSError(errno.ENOLCK, "No locks available")
 
-    monkeypatch.setattr(fcntl, "flock", refuse)
-    with pytest.raises(NoFileLocks) as raised:
+    monkeypatch.setattr(fcntl, "flock", fail_flock)
+    with pytest.raises(NoFileLocks) as exc_info:
         init(tmp_path / "n1")
-    assert raised.value.message == f"{tmp_path / 'n1'} does not support file locks (No locks available)"
-    assert "--data-dir" in raised.value.hint
+    assert exc_info.value.message == f"{tmp_path / 'n1'} does not support file locks (No locks available)"
+    assert "--data-dir" in exc_info.value.hint
 
 
-@pytest.mark.parametrize("there", [False, True])
-def test_a_directory_without_a_store_is_refused(tmp_path: Path, there: bool) -> None:
-    if there:
+@pytest.mark.parametrize("exists", [False, True])
+def test_uninitialised_directory_is_rejected(tmp_path: Path, exists: bool) -> None:
+    if exists:
         (tmp_path / "n1").mkdir()
-    with pytest.raises(NotInitialised) as raised:
+    with pytest.raises(NotInitialised) as exc_info:
         open_directory(tmp_path / "n1")
-    assert "raftctl node replace" in raised.value.hint
+    assert "raftctl node replace" in exc_info.value.hint
 
 
 def test_init_never_overwrites_files(tmp_path: Path) -> None:
@@ -164,7 +168,7 @@ def test_init_never_overwrites_files(tmp_path: Path) -> None:
         init(tmp_path / "n1" / "thesis.tex")
 
 
-def test_a_store_without_its_identity_file_is_neither_opened_nor_overwritten(tmp_path: Path) -> None:
+def test_store_without_identity_is_not_opened_or_overwritten(tmp_path: Path) -> None:
     init(tmp_path / "n1")
     (tmp_path / "n1" / "identity.json").unlink()
     with pytest.raises(NotInitialised, match=r"no identity\.json"):
@@ -174,91 +178,94 @@ def test_a_store_without_its_identity_file_is_neither_opened_nor_overwritten(tmp
 
 
 @pytest.mark.parametrize(("name", "cluster_id"), [("n2", None), (None, 0xBAD), ("n2", CLUSTER)])
-def test_the_directory_of_another_node_or_cluster_is_refused(
+def test_directory_of_other_node_or_cluster_is_rejected(
     tmp_path: Path, name: str | None, cluster_id: int | None
 ) -> None:
     init(tmp_path / "n1")
-    with pytest.raises(WrongIdentity) as raised:
+    with pytest.raises(WrongIdentity) as exc_info:
         DataDirectory.open(str(tmp_path / "n1"), name=name, cluster_id=cluster_id)
-    assert "n1" in raised.value.message
+    assert "n1" in exc_info.value.message
     open_directory(tmp_path / "n1").close()
 
 
-def copied(path: Path) -> Path:
+def copy_tree(path: Path) -> Path:
     """Copy the directory to another path."""
     shutil.copytree(path, path.with_name("copy"))
     return path.with_name("copy")
 
 
-def linked(path: Path) -> Path:
+def copy_with_hard_links(path: Path) -> Path:
     """Copy the directory with hard links, like some backups."""
     shutil.copytree(path, path.with_name("copy"), copy_function=os.link)
     return path.with_name("copy")
 
 
-def restored(path: Path) -> Path:
+def replace_with_copy(path: Path) -> Path:
     """Replace the original with a copy, which may reuse its inode numbers."""
-    copied(path)
+    copy_tree(path)
     shutil.rmtree(path)
     shutil.copytree(path.with_name("copy"), path)
     return path
 
 
-@pytest.mark.parametrize("copy", [copied, linked, restored])
+@pytest.mark.parametrize("copy", [copy_tree, copy_with_hard_links, replace_with_copy])
 @pytest.mark.parametrize("stopped", [True, False])
 def test_copied_directory_is_rejected(tmp_path: Path, copy: Callable[[Path], Path], stopped: bool) -> None:
     init(tmp_path / "n1")
-    opened = open_directory(tmp_path / "n1")
-    opened.log.close()
+    directory = open_directory(tmp_path / "n1")
+    directory.log.close()
     if stopped:
-        opened.mark_stopped()
-    opened.close()
+        directory.mark_stopped()
+    directory.close()
+
     path = copy(tmp_path / "n1")
-    with pytest.raises(CopiedDirectory, match="is a copy of the data directory of node n1") as raised:
+    with pytest.raises(CopiedDirectory, match="is a copy of the data directory of node n1") as exc_info:
         open_directory(path)
-    assert "raftctl node replace" in raised.value.hint
+    assert "raftctl node replace" in exc_info.value.hint
 
 
 @pytest.mark.parametrize("stopped", [True, False])
-def test_a_copy_that_is_written_over_the_original_is_noticed(tmp_path: Path, stopped: bool) -> None:
+def test_copy_restored_in_place_is_detected(tmp_path: Path, stopped: bool) -> None:
     """As with ``cp -a copy/. n1``. The directory and its identity file keep their inodes."""
     path = tmp_path / "n1"
     init(path)
-    opened = open_directory(path)
-    opened.log.close()
+    directory = open_directory(path)
+    directory.log.close()
     if stopped:
-        opened.mark_stopped()
-    copy = copied(path)
-    # Keep the file, so that a file system without versions of inodes cannot use its number again.
-    (tmp_path / "kept").hardlink_to(path / "incarnation.json")
-    opened.close()
+        directory.mark_stopped()
+    copy = copy_tree(path)
+    # Pin the inode, so that a file system without inode generations cannot reuse its number.
+    (tmp_path / "pinned").hardlink_to(path / "incarnation.json")
+    directory.close()
+
     later = open_directory(path)
     later.log.close()
     later.close()
+
     shutil.copytree(copy, path, dirs_exist_ok=True)
     with pytest.raises(CopiedDirectory):
         open_directory(path)
 
 
-def test_a_file_system_that_computes_inodes_from_paths_has_no_copies() -> None:
-    class ByPath(SimulatedDisk):
+def test_path_derived_inodes_are_not_mistaken_for_copy() -> None:
+    class PathInodeDisk(SimulatedDisk):
         def inode(self, path: str) -> Inode:
             return Inode(crc32(path.encode()), 0)
 
-    disk = ByPath()
+    disk = PathInodeDisk()
     init("/n1", disk)
     open_directory("/n1", disk).close()
     assert open_directory("/n1", disk).incarnation == 2
 
 
-def test_a_renamed_directory_is_not_a_copy(tmp_path: Path) -> None:
+def test_renamed_directory_is_accepted(tmp_path: Path) -> None:
     init(tmp_path / "n1")
     open_directory(tmp_path / "n1").close()
     open_directory((tmp_path / "n1").rename(tmp_path / "n2")).close()
 
 
 @pytest.mark.parametrize("file", ["identity.json", "incarnation.json", "starts.json", "own-starts.json"])
-def test_every_flipped_bit_of_the_small_files_is_noticed(file: str) -> None:
+def test_bit_flip_in_metadata_file_is_detected(file: str) -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
     open_directory("/n1", disk).starts.record(2, Start(5, 77))
@@ -272,7 +279,7 @@ def test_every_flipped_bit_of_the_small_files_is_noticed(file: str) -> None:
         disk.flip_bit(f"/n1/{file}", bit)
 
 
-def test_a_missing_or_wrong_incarnation_file_is_damage(tmp_path: Path) -> None:
+def test_missing_or_foreign_incarnation_file_is_corrupt(tmp_path: Path) -> None:
     init(tmp_path / "n1")
     init(tmp_path / "n2", identity=Identity(CLUSTER, 0x99, "n2"))
     counter = tmp_path / "n1" / "incarnation.json"
@@ -284,7 +291,7 @@ def test_a_missing_or_wrong_incarnation_file_is_damage(tmp_path: Path) -> None:
         open_directory(tmp_path / "n1")
 
 
-def test_an_unknown_format_is_refused(tmp_path: Path) -> None:
+def test_unknown_format_is_rejected(tmp_path: Path) -> None:
     init(tmp_path / "n1")
     path = tmp_path / "n1" / "identity.json"
     fields = json.loads(path.read_text())
@@ -297,7 +304,7 @@ def test_an_unknown_format_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("survivors", ["none", "half", "all"])
-def test_a_crash_during_init_leaves_no_store_or_a_complete_one(survivors: str) -> None:
+def test_init_is_atomic_across_crashes(survivors: str) -> None:
     outcomes = set()
     finished = False
     step = 0
@@ -311,8 +318,9 @@ def test_a_crash_during_init_leaves_no_store_or_a_complete_one(survivors: str) -
             pass
         names = {"none": lambda n: 0, "half": lambda n: n // 2, "all": lambda n: n}[survivors]
         disk.power_off(lambda n: n % 2 == 0, names)
+
         try:
-            opened = open_directory("/data/n1", disk)
+            directory = open_directory("/data/n1", disk)
         except NotInitialised:
             outcomes.add("none")
             assert not finished
@@ -320,55 +328,57 @@ def test_a_crash_during_init_leaves_no_store_or_a_complete_one(survivors: str) -
             disk.power_off()
             assert open_directory("/data/n1", disk).identity.store_id == STORE + 1
         else:
-            outcomes.add("whole")
-            assert (opened.identity, content(opened.recovered)) == (IDENTITY, BOOTSTRAP_CONTENT)
-            opened.close()
+            outcomes.add("complete")
+            assert (directory.identity, content(directory.recovered)) == (IDENTITY, BOOTSTRAP_CONTENT)
+            directory.close()
             with pytest.raises(AlreadyInitialised):
                 init("/data/n1", disk)
         step += 1
-    assert outcomes == {"none", "whole"}
+
+    assert outcomes == {"none", "complete"}
     assert step > 15
 
 
-def test_no_crash_repeats_an_incarnation() -> None:
+def test_incarnation_never_repeats_after_crash() -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
-    given: list[int] = []
+    incarnations: list[int] = []
     for steps in range(90):
         disk.crash_at = disk.step_count + steps % 30
         try:
-            opened = open_directory("/n1", disk)
-            given.append(opened.incarnation)
-            given.append(opened.next_incarnation())
+            directory = open_directory("/n1", disk)
+            incarnations.append(directory.incarnation)
+            incarnations.append(directory.next_incarnation())
         except SimulatedCrash:
             pass
         disk.power_off(lambda n: n % 2 == 0, (lambda count: count) if steps % 2 else (lambda _: 0))
-    assert len(given) > 20
-    assert given == sorted(set(given))
+    assert len(incarnations) > 20
+    assert incarnations == sorted(set(incarnations))
 
 
-@pytest.mark.parametrize("kept", [0, 1, 99], ids=lambda kept: f"{kept} unsynced names survive")
-def test_a_crash_at_any_step_of_a_start_loses_no_start_that_was_sent(kept: int) -> None:
+@pytest.mark.parametrize("surviving_names", [0, 1, 99])
+def test_announced_start_ids_survive_crash_during_startup(surviving_names: int) -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
     sent: list[Start] = []
     for steps in itertools.count():
         disk.crash_at = disk.step_count + steps
         with suppress(SimulatedCrash):
-            opened = open_directory("/n1", disk)
-            sent.append(Start(opened.incarnation, opened.start_id))
-            opened.mark_stopped()
+            directory = open_directory("/n1", disk)
+            sent.append(Start(directory.incarnation, directory.start_id))
+            directory.mark_stopped()
             break
-        disk.power_off(lambda n: n % 2 == 0, lambda count: min(count, kept))
-        again = open_directory("/n1", disk)
-        assert all(one.start_id in again.starts.own_start_ids for one in sent)
-        sent.append(Start(again.incarnation, again.start_id))
+        disk.power_off(lambda n: n % 2 == 0, lambda count: min(count, surviving_names))
+
+        reopened = open_directory("/n1", disk)
+        assert all(start.start_id in reopened.starts.own_start_ids for start in sent)
+        sent.append(Start(reopened.incarnation, reopened.start_id))
         disk.power_off()
     assert steps > 15
 
 
-def test_starts_that_are_newer_than_the_other_files_do_not_count() -> None:
-    """``cp`` leaves the file with the starts in place if the copy is from a version without it."""
+def test_start_history_newer_than_incarnation_is_ignored() -> None:
+    """Restoring a copy that has no start history leaves the newer file in place."""
     disk = SimulatedDisk()
     init("/n1", disk)
     later = open_directory("/n1", disk)
@@ -376,62 +386,66 @@ def test_starts_that_are_newer_than_the_other_files_do_not_count() -> None:
     assert StartHistory(disk, "/n1", 0).predates(Start(0, later.start_id))
 
 
-def test_a_store_condemned_on_a_full_disk_stays_refused() -> None:
+def test_tombstone_persists_on_full_disk() -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
-    copy = open_directory("/n1", disk)
+    directory = open_directory("/n1", disk)
     disk.free_bytes = 0
-    copy.tombstone("two processes use this store")
+    directory.tombstone("two processes use this store")
     disk.free_bytes = 0  # the first call has deleted a file, and another program has used that space
-    copy.tombstone("another peer reports the same")
+    directory.tombstone("another peer reports the same")
     disk.free_bytes = None
-    # An executor may have waited for free space until now. Its request for a new incarnation must be refused.
+
+    # An executor may have waited for free space until now. Its request for a new incarnation must be rejected.
     with pytest.raises(StoreTombstoned, match="two processes use this store"):
-        copy.next_incarnation()
-    for end in (disk.kill_process, disk.power_off):
-        end()
-        with pytest.raises(CorruptStore, match="to ban a rejected store") as refused:
+        directory.next_incarnation()
+
+    for crash in (disk.kill_process, disk.power_off):
+        crash()
+        with pytest.raises(CorruptStore, match="to ban a rejected store") as exc_info:
             open_directory("/n1", disk)
-        assert "with an empty data directory" in refused.value.hint
+        assert "with an empty data directory" in exc_info.value.hint
 
 
-def test_writing_an_incarnation_does_not_undo_a_concurrent_condemnation() -> None:
+def test_incarnation_write_does_not_undo_concurrent_tombstone() -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
-    copy = open_directory("/n1", disk)
-    condemning = threading.Thread(target=copy.tombstone, args=("two processes use this store",))
+    directory = open_directory("/n1", disk)
+    tombstone_thread = threading.Thread(target=directory.tombstone, args=("two processes use this store",))
 
-    def meanwhile(what: str, path: str) -> int:
-        if (what, path) == ("rename", "/n1/incarnation.json"):
-            condemning.start()
-            condemning.join(0.2)  # times out, because `tombstone` waits for the lock of `next_incarnation`
+    def on_disk_operation(operation: str, path: str) -> int:
+        if (operation, path) == ("rename", "/n1/incarnation.json"):
+            tombstone_thread.start()
+            tombstone_thread.join(
+                0.2
+            )  # times out, because `tombstone` waits for the lock of `next_incarnation`
         return errno.ENOSPC if "tombstone" in path else 0
 
-    disk.fail_on = meanwhile
-    assert copy.next_incarnation() == 2
-    condemning.join()
+    disk.fail_on = on_disk_operation
+    assert directory.next_incarnation() == 2
+    tombstone_thread.join()
     disk.kill_process()
     with pytest.raises(CorruptStore, match="missing"):
         open_directory("/n1", disk)
 
 
-def test_the_lock_is_held_while_an_incarnation_is_being_written() -> None:
+def test_lock_is_held_during_incarnation_write() -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
     old = open_directory("/n1", disk)
 
-    def meanwhile(what: str, path: str) -> int:
-        if (what, path) == ("rename", "/n1/incarnation.json"):
+    def on_disk_operation(operation: str, path: str) -> int:
+        if (operation, path) == ("rename", "/n1/incarnation.json"):
             old.close()
             with pytest.raises(DataDirectoryLocked):
                 open_directory("/n1", disk)
         return 0
 
-    disk.fail_on = meanwhile
+    disk.fail_on = on_disk_operation
     assert old.next_incarnation() == 2
 
 
-def test_a_closed_directory_has_no_next_incarnation() -> None:
+def test_next_incarnation_fails_after_close() -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
     old = open_directory("/n1", disk)
@@ -441,32 +455,38 @@ def test_a_closed_directory_has_no_next_incarnation() -> None:
         old.next_incarnation()
 
 
-def test_the_in_memory_directory_has_the_same_interface() -> None:
-    twin = MemoryDirectory(IDENTITY, FIRST, [BOOTSTRAP])
-    assert (twin.identity, twin.incarnation, content(twin.recovered)) == (IDENTITY, 1, BOOTSTRAP_CONTENT)
-    twin.log.append(HardState(2, 0, 1), [entry(2, 2)], sync=True)
-    twin.log.append(None, [entry(2, 3), entry(3, 3)], sync=True)
-    assert content(twin.log.recovered()) == BOOTSTRAP_CONTENT.after(
+def test_memory_directory_matches_real_interface() -> None:
+    directory = MemoryDirectory(IDENTITY, FIRST, [BOOTSTRAP])
+    assert (directory.identity, directory.incarnation, content(directory.recovered)) == (
+        IDENTITY,
+        1,
+        BOOTSTRAP_CONTENT,
+    )
+    directory.log.append(HardState(2, 0, 1), [entry(2, 2)], sync=True)
+    directory.log.append(None, [entry(2, 3), entry(3, 3)], sync=True)
+    assert content(directory.log.recovered()) == BOOTSTRAP_CONTENT.after(
         HardState(2, 0, 1), [entry(2, 3), entry(3, 3)]
     )
-    assert twin.next_incarnation() == 2
-    twin.log.close()
-    twin.close()
+    assert directory.next_incarnation() == 2
+    directory.log.close()
+    directory.close()
 
 
-def test_the_latest_start_of_each_store_is_on_disk() -> None:
+def test_latest_start_of_each_peer_is_durable() -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
     starts = StartHistory(disk, "/n1", 0)
     starts.record(2, Start(5, 77))
+
     disk.free_bytes = 0
     with pytest.raises(StorageFailed):
         starts.record(3, Start(1, 88))
     disk.free_bytes = None
     starts.record(3, Start(1, 88))
+
     disk.power_off()
-    again = StartHistory(disk, "/n1", 0)
-    assert [again.latest(store) for store in (2, 3, 4)] == [Start(5, 77), Start(1, 88), Start()]
+    reopened = StartHistory(disk, "/n1", 0)
+    assert [reopened.latest(store) for store in (2, 3, 4)] == [Start(5, 77), Start(1, 88), Start()]
 
 
 def test_root_of_a_fresh_volume_counts_as_empty(tmp_path: Path) -> None:

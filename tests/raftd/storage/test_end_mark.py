@@ -5,6 +5,8 @@ Startup rejects a log that has lost acknowledged data, and accepts all others.
 
 from __future__ import annotations
 
+import math
+
 import pytest
 
 from raftd.raft.types import HardState, LostEntries
@@ -24,10 +26,10 @@ from tests.raftd.storage.logs import (
 from tests.verification.sim.disk import SimulatedCrash, SimulatedDisk
 
 SECTOR_BYTES = 512
-MARK = "/log-end"
+MARK_PATH = "/log-end"
 
 
-def log_with(*indices: int) -> tuple[SimulatedDisk, Wal]:
+def make_log_with(*indices: int) -> tuple[SimulatedDisk, Wal]:
     """Create a log with entry 1, and append each of these entries in its own record, without acknowledging it."""
     disk = SimulatedDisk()
     make_log(disk)
@@ -40,25 +42,25 @@ def log_with(*indices: int) -> tuple[SimulatedDisk, Wal]:
 def lose_sectors(disk: SimulatedDisk, count: int) -> None:
     """Overwrite the last written sectors of the last segment with zeros."""
     path = f"/log/{disk.listdir('/log')[-1]}"
-    used = -(-len(disk.read(path).rstrip(b"\0")) // SECTOR_BYTES)
+    used = math.ceil(len(disk.read(path).rstrip(b"\0")) / SECTOR_BYTES)
     disk.overwrite(path, bytes(count * SECTOR_BYTES), (used - count) * SECTOR_BYTES)
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_log_that_lost_acknowledged_records_is_refused_at_every_start(count: int) -> None:
-    disk, wal = log_with(2, 3, 4, 5)
+def test_lost_acknowledged_records_fail_every_startup(count: int) -> None:
+    disk, wal = make_log_with(2, 3, 4, 5)
     wal.acknowledge()
     disk.kill_process()
     lose_sectors(disk, count)
     for _ in range(2):
-        with pytest.raises(LostEntries) as refused:
+        with pytest.raises(LostEntries) as exc_info:
             reopen(disk)
-        assert f"it ended at entry 5, and now ends at entry {5 - count}" in refused.value.message
-        assert "raftctl node replace" in refused.value.hint
+        assert f"it ended at entry 5, and now ends at entry {5 - count}" in exc_info.value.message
+        assert "raftctl node replace" in exc_info.value.hint
 
 
-def test_a_lost_vote_is_detected() -> None:
-    disk, wal = log_with(2)
+def test_lost_vote_is_detected() -> None:
+    disk, wal = make_log_with(2)
     wal.append(HardState(7, 3, 0), (), sync=True)
     wal.acknowledge()
     disk.kill_process()
@@ -67,38 +69,40 @@ def test_a_lost_vote_is_detected() -> None:
         reopen(disk)
 
 
-def test_a_leaders_own_entries_move_the_mark_when_they_are_committed() -> None:
-    disk, wal = log_with(2, 3, 4, 5)
+def test_commit_advances_mark() -> None:
+    disk, wal = make_log_with(2, 3, 4, 5)
     wal.append(HardState(1, 0, 4), (), sync=False)
     disk.kill_process()
     lose_sectors(disk, 1)
     _, recovered = reopen(disk)
     assert recovered.last_index == 4, "entry 5 was neither committed nor acknowledged"
+
     lose_sectors(disk, 1)
     with pytest.raises(LostEntries):
         reopen(disk)
 
 
-def test_a_log_with_a_shorter_tail_after_replacement_is_accepted() -> None:
-    disk, wal = log_with(2, 3, 4, 5)
+def test_log_shortened_by_overwrite_is_accepted() -> None:
+    disk, wal = make_log_with(2, 3, 4, 5)
     wal.acknowledge()
     wal.append(HardState(3, 0, 1), [entry(2, 3)], sync=True)
     disk.kill_process()  # the new entry 2 is not acknowledged yet
     assert reopen(disk)[1].last_index == 2
 
 
-@pytest.mark.parametrize("damage", ["missing", "torn", "empty"])
-def test_a_log_without_a_valid_mark_is_accepted(damage: str) -> None:
-    disk, wal = log_with(2, 3)
+@pytest.mark.parametrize("defect", ["missing", "torn", "empty"])
+def test_invalid_mark_is_ignored_and_rewritten(defect: str) -> None:
+    disk, wal = make_log_with(2, 3)
     wal.acknowledge()
     disk.kill_process()
-    if damage == "missing":
-        disk.remove(MARK)
+    if defect == "missing":
+        disk.remove(MARK_PATH)
     else:
-        disk.put(MARK, b"" if damage == "empty" else disk.read(MARK)[:20] + bytes(16))
+        disk.put(MARK_PATH, b"" if defect == "empty" else disk.read(MARK_PATH)[:20] + bytes(16))
     lose_sectors(disk, 1)
     wal, recovered = reopen(disk)
     assert recovered.last_index == 2
+
     wal.append(None, [entry(3)], sync=True)
     wal.acknowledge()
     disk.kill_process()
@@ -107,33 +111,32 @@ def test_a_log_without_a_valid_mark_is_accepted(damage: str) -> None:
         reopen(disk)
 
 
-def test_the_loss_of_any_record_is_detected() -> None:
-    """Write the first record of WORKLOAD, then the first two, and so on. Each time, delete the last one."""
+def test_lost_last_record_is_detected_at_every_workload_step() -> None:
     for steps in range(1, len(WORKLOAD) + 1):
         disk = SimulatedDisk()
         make_log(disk)
         wal, _ = reopen(disk)
         run_workload(wal, [BOOTSTRAP_CONTENT], WORKLOAD[:steps])
         disk.kill_process()
+
         tail = scan_log(disk, "/log", cluster_id=CLUSTER, store_id=STORE).tail
         disk.overwrite(tail.file, bytes(len(tail.last_record)), tail.offset - len(tail.last_record))
         with pytest.raises(LostEntries):
             reopen(disk)
 
 
-def test_after_a_power_failure_the_mark_is_never_past_the_end_of_the_log() -> None:
-    """First the log is written, then the mark (the recorded end of the log). Crash between these two writes."""
-    disk, wal = log_with(2)
+def test_crash_between_log_and_mark_writes_is_safe() -> None:
+    disk, wal = make_log_with(2)
     wal.append(None, [entry(3)], sync=True)
     disk.crash_at = disk.step_count
     with pytest.raises(SimulatedCrash):
         wal.acknowledge()
     disk.power_off(lambda _: True, lambda count: count)
-    assert [one.index for one in content(reopen(disk)[1]).entries] == [1, 2, 3]
+    assert [item.index for item in content(reopen(disk)[1]).entries] == [1, 2, 3]
 
 
-def test_a_full_disk_does_not_prevent_an_acknowledgement_after_a_power_failure() -> None:
-    disk, _ = log_with(2)
+def test_preallocated_mark_is_writable_on_full_disk() -> None:
+    disk, _ = make_log_with(2)
     disk.power_off(lambda _: False, lambda count: count)  # the mark's file survives without its contents
     wal, _ = reopen(disk)
     wal.allocate_mark()

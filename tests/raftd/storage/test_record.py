@@ -25,7 +25,7 @@ from raftd.storage.segment import (
 from tests.raftd.storage.logs import entry
 
 U64 = st.integers(0, 2**63 - 1)
-entries_of_any_kind = st.lists(
+entry_lists = st.lists(
     st.builds(Entry, U64, U64, st.sampled_from(EntryType), st.binary(max_size=1500)), max_size=6
 )
 hard_states = st.none() | st.builds(HardState, U64, st.integers(0, 2**64 - 1), U64)
@@ -44,8 +44,8 @@ def scan(record: bytes, after: bytes = bytes(2048)) -> WalRecord | EndOfLog | To
     return scan_record(bytes(OFFSET) + record + after, OFFSET, number=1, chain=CHAIN)
 
 
-@given(hard_states, entries_of_any_kind, bases, st.integers(0, 2**32 - 1), st.integers(0, 2000))
-def test_a_record_can_be_read_back(
+@given(hard_states, entry_lists, bases, st.integers(0, 2**32 - 1), st.integers(0, 2000))
+def test_record_round_trips(
     hard_state: HardState | None, entries: list[Entry], base: Base | None, chain: int, sector: int
 ) -> None:
     body, count = encode_items(hard_state, entries, base)
@@ -53,8 +53,8 @@ def test_a_record_can_be_read_back(
     record, new_chain = encode_record(
         RecordKind.ITEMS, body, count, number=sector + 1, offset=offset, chain=chain
     )
-    found = scan_record(bytes(offset) + record + bytes(512), offset, number=sector + 1, chain=chain)
-    assert found == WalRecord(RecordKind.ITEMS, hard_state, entries, base, offset + len(record), new_chain)
+    result = scan_record(bytes(offset) + record + bytes(SECTOR_BYTES), offset, number=sector + 1, chain=chain)
+    assert result == WalRecord(RecordKind.ITEMS, hard_state, entries, base, offset + len(record), new_chain)
 
 
 @given(st.binary(max_size=200), st.integers(0, 10))
@@ -66,39 +66,41 @@ def test_invalid_items_raise_value_error(body: bytes, count: int) -> None:
     assert len(encode_items(hard_state, entries, base)[0]) <= len(body)
 
 
-@given(entries_of_any_kind.filter(bool))
-def test_no_sector_of_a_record_is_ever_zero(entries: list[Entry]) -> None:
+@given(entry_lists.filter(bool))
+def test_record_has_no_all_zero_sector(entries: list[Entry]) -> None:
     record = make_record(*entries)
     sectors = [record[start : start + SECTOR_BYTES] for start in range(0, len(record), SECTOR_BYTES)]
     assert all(any(sector) for sector in sectors)
 
 
-def test_a_record_of_zeros_is_torn_only_if_a_sector_is_missing() -> None:
+def test_zero_filled_entry_is_torn_only_if_sector_is_missing() -> None:
     record = make_record(entry(2, 1, bytes(2000)))
     sectors = [record[start : start + SECTOR_BYTES] for start in range(0, len(record), SECTOR_BYTES)]
     assert len(sectors) == 5
+
     for written in product((True, False), repeat=len(sectors)):
         raw = b"".join(
-            sector if kept else bytes(SECTOR_BYTES) for sector, kept in zip(sectors, written, strict=True)
+            sector if is_written else bytes(SECTOR_BYTES)
+            for sector, is_written in zip(sectors, written, strict=True)
         )
-        found = scan(raw)
+        result = scan(raw)
         if all(written):
-            assert isinstance(found, WalRecord)
+            assert isinstance(result, WalRecord)
         elif any(written):
-            last = max(number for number, kept in enumerate(written, 1) if kept)
-            assert found == TornWrite(OFFSET + last * SECTOR_BYTES)
+            last = max(number for number, is_written in enumerate(written, 1) if is_written)
+            assert result == TornWrite(OFFSET + last * SECTOR_BYTES)
         else:
-            assert found == EndOfLog()
+            assert result == EndOfLog()
 
 
-def test_a_missing_sector_before_later_data_is_damage() -> None:
+def test_missing_sector_before_later_data_is_corrupt() -> None:
     record = bytearray(make_record(entry(2, 1, b"d" * 2000)))
-    record[512:1024] = bytes(512)
+    record[SECTOR_BYTES : 2 * SECTOR_BYTES] = bytes(SECTOR_BYTES)
     assert isinstance(scan(bytes(record)), TornWrite)
     assert isinstance(scan(bytes(record), bytes(1024) + b"\1" + bytes(1023)), Corruption)
 
 
-def test_a_missing_first_sector_before_a_later_record_is_damage() -> None:
+def test_missing_first_sector_before_later_record_is_corrupt() -> None:
     record = make_record(entry(2, 1, b"d" * 600))
     later, _ = encode_record(
         RecordKind.ITEMS,
@@ -107,17 +109,15 @@ def test_a_missing_first_sector_before_a_later_record_is_damage() -> None:
         offset=OFFSET + len(record),
         chain=CHAIN + 1,
     )
-    assert isinstance(scan(bytes(512) + record[512:]), TornWrite)
-    assert isinstance(scan(bytes(512) + record[512:], later + bytes(512)), Corruption)
-    assert isinstance(scan(bytes(len(record)), later + bytes(512)), Corruption)
+    assert isinstance(scan(bytes(SECTOR_BYTES) + record[SECTOR_BYTES:]), TornWrite)
+    assert isinstance(
+        scan(bytes(SECTOR_BYTES) + record[SECTOR_BYTES:], later + bytes(SECTOR_BYTES)), Corruption
+    )
+    assert isinstance(scan(bytes(len(record)), later + bytes(SECTOR_BYTES)), Corruption)
 
 
-def test_a_flipped_bit_is_damage_and_never_a_torn_record() -> None:
-    """This must also hold for a bit of the record's length.
-
-    If the record seemed longer, it would include some of the zeros after it. Then it would look like a torn record, in
-    which some sectors are still zero.
-    """
+def test_bit_flip_is_never_mistaken_for_torn_write() -> None:
+    """A flip in the length could extend the record into trailing zeros, which resemble unwritten sectors."""
     record = make_record(entry(2, 1, bytes(600)))
     for bit in range(len(record) * 8):
         flipped = bytearray(record)
@@ -126,18 +126,20 @@ def test_a_flipped_bit_is_damage_and_never_a_torn_record() -> None:
 
 
 @pytest.mark.parametrize("shift", [-512, 512, 1024])
-def test_a_record_in_another_place_is_damage(shift: int) -> None:
+def test_record_at_wrong_offset_is_corrupt(shift: int) -> None:
     record = make_record(entry(2, 1, b"d" * 600))
     raw = bytes(OFFSET + shift) + record + bytes(2048)
     assert isinstance(scan_record(raw, OFFSET + min(shift, 0), number=1, chain=CHAIN), Corruption)
 
 
-def test_a_record_with_another_chain_is_damage() -> None:
+def test_record_with_wrong_chain_or_number_is_corrupt() -> None:
     raw = bytes(OFFSET) + make_record(entry(2))
     assert isinstance(scan_record(raw, OFFSET, number=1, chain=CHAIN + 1), Corruption)
     assert isinstance(scan_record(raw, OFFSET, number=2, chain=CHAIN), Corruption)
 
 
-def test_a_record_that_does_not_fit_its_segment_is_damage() -> None:
+def test_record_exceeding_segment_is_corrupt() -> None:
     record = make_record(entry(2, 1, b"d" * 600))
-    assert isinstance(scan_record(bytes(OFFSET) + record[:512], OFFSET, number=1, chain=CHAIN), Corruption)
+    assert isinstance(
+        scan_record(bytes(OFFSET) + record[:SECTOR_BYTES], OFFSET, number=1, chain=CHAIN), Corruption
+    )

@@ -28,7 +28,7 @@ BIT_STEP = max(1, 29 // EFFORT)
 """Which bits to flip: every 29th, or each one in ``scripts/nightly``."""
 
 
-def finished_log(store_id: int = STORE) -> tuple[SimulatedDisk, Content]:
+def make_finished_log(store_id: int = STORE) -> tuple[SimulatedDisk, Content]:
     """Return a log after the whole workload: four segments or more, the last one with records."""
     disk = SimulatedDisk()
     make_log(disk, store_id=store_id)
@@ -44,41 +44,42 @@ def segments(disk: SimulatedDisk) -> list[str]:
     return [f"/log/{name}" for name in disk.listdir("/log") if name.endswith(".wal")]
 
 
-def corruption_error(disk: SimulatedDisk) -> CorruptStore:
-    with pytest.raises(CorruptStore) as raised:
+def assert_corrupt(disk: SimulatedDisk) -> CorruptStore:
+    with pytest.raises(CorruptStore) as exc_info:
         reopen(disk)
-    return raised.value
+    return exc_info.value
 
 
-def test_the_workload_makes_several_segments() -> None:
-    disk, expected = finished_log()
+def test_workload_spans_several_segments() -> None:
+    disk, expected = make_finished_log()
     assert len(segments(disk)) >= 4
     assert content(reopen(disk)[1]) == expected
 
 
 @pytest.mark.ci
-def test_a_flipped_bit_anywhere_is_damage_or_changes_nothing() -> None:
-    disk, expected = finished_log()
-    tried = noticed = 0
+def test_bit_flip_anywhere_is_detected() -> None:
+    disk, expected = make_finished_log()
+    flip_count = detected_count = 0
     for path in segments(disk):
         for bit in range(0, len(disk.read(path)) * 8, BIT_STEP):
             disk.flip_bit(path, bit)
-            tried += 1
+            flip_count += 1
             try:
-                found = content(reopen(disk)[1])
+                actual = content(reopen(disk)[1])
             except CorruptStore:
-                noticed += 1
+                detected_count += 1
             else:
-                assert found == expected, (path, bit)
+                assert actual == expected, (path, bit)
             disk.flip_bit(path, bit)
-    assert noticed == tried, "the zeros after the end of the log must be checked too"
+    assert detected_count == flip_count, "the zeros after the end of the log must be checked too"
 
 
-def test_a_zeroed_sector_is_damage_except_in_the_last_record_where_it_is_torn() -> None:
-    disk, expected = finished_log()
+def test_zeroed_sector_is_corrupt_unless_in_last_record() -> None:
+    disk, expected = make_finished_log()
     last = segments(disk)[-1]
     last_record_at = last_record_offset(disk, last)
-    torn = 0
+    torn_count = 0
+
     for path in segments(disk):
         raw = disk.read(path)
         for start in range(0, len(raw), SECTOR_BYTES):
@@ -89,17 +90,18 @@ def test_a_zeroed_sector_is_damage_except_in_the_last_record_where_it_is_torn() 
             if path == last and start >= last_record_at:
                 recovered = reopen(disk)[1]
                 assert recovered.torn_tail is not None or start == last_record_at
-                assert content(recovered) == without_last_step()
-                torn += 1
+                assert content(recovered) == content_before_last_step()
+                torn_count += 1
                 disk.overwrite(path, raw, 0)
             else:
-                corruption_error(disk)
+                assert_corrupt(disk)
                 disk.overwrite(path, sector, start)
-    assert torn >= 1
+
+    assert torn_count >= 1
     assert content(reopen(disk)[1]) == expected
 
 
-def without_last_step() -> Content:
+def content_before_last_step() -> Content:
     result = BOOTSTRAP_CONTENT
     for hard_state, entries in WORKLOAD[:-1]:
         result = result.after(hard_state, entries)
@@ -111,133 +113,133 @@ def last_record_offset(disk: SimulatedDisk, path: str) -> int:
     return (len(disk.read(path).rstrip(b"\0")) - 1) // SECTOR_BYTES * SECTOR_BYTES
 
 
-def test_a_torn_record_in_a_segment_that_is_not_the_last_is_damage() -> None:
-    disk, _ = finished_log()
+def test_torn_record_in_earlier_segment_is_corrupt() -> None:
+    disk, _ = make_finished_log()
     second = segments(disk)[1]
     length = len(disk.read(second))
     disk.overwrite(second, bytes(length - 2 * SECTOR_BYTES), 2 * SECTOR_BYTES)
-    found = corruption_error(disk)
-    assert (found.file, found.offset) == (second, SECTOR_BYTES)
-    assert "incomplete record" in found.detail
+    error = assert_corrupt(disk)
+    assert (error.file, error.offset) == (second, SECTOR_BYTES)
+    assert "incomplete record" in error.detail
 
 
-def test_any_missing_segment_is_damage() -> None:
-    for number in range(1, len(segments(finished_log()[0]))):
-        disk, _ = finished_log()
+def test_missing_segment_is_detected() -> None:
+    for number in range(1, len(segments(make_finished_log()[0]))):
+        disk, _ = make_finished_log()
         disk.remove(segments(disk)[number])
-        corruption_error(disk)
+        assert_corrupt(disk)
 
 
-def test_a_log_without_its_first_segment_reports_its_base() -> None:
-    disk, expected = finished_log()
+def test_missing_first_segment_looks_like_compaction() -> None:
+    disk, expected = make_finished_log()
     disk.remove(segments(disk)[0])
     _, recovered = reopen(disk)
-    assert recovered.base_index > 0, (
-        "the log alone is valid, but a data directory without that snapshot refuses it (see test_compaction)"
-    )
+    # `DataDirectory` checks that a snapshot covers the base; see test_compaction.py.
+    assert recovered.base_index > 0
     assert tuple(recovered.entries) == expected.entries[recovered.base_index :]
     assert recovered.base_term == expected.entries[recovered.base_index - 1].term
     assert recovered.hard_state == expected.hard_state
 
 
-def test_no_segment_at_all_is_damage() -> None:
-    disk, _ = finished_log()
+def test_log_without_segments_is_corrupt() -> None:
+    disk, _ = make_finished_log()
     for path in segments(disk):
         disk.remove(path)
-    assert "no segment" in corruption_error(disk).detail
+    assert "no segment" in assert_corrupt(disk).detail
 
 
-def test_swapped_segments_are_damage() -> None:
-    disk, _ = finished_log()
-    one, two = segments(disk)[:2]
-    one_raw, two_raw = disk.read(one), disk.read(two)
-    disk.put(one, two_raw)
-    disk.put(two, one_raw)
-    assert "wrong file name" in corruption_error(disk).detail
+def test_swapped_segments_are_detected() -> None:
+    disk, _ = make_finished_log()
+    first, second = segments(disk)[:2]
+    first_data, second_data = disk.read(first), disk.read(second)
+    disk.put(first, second_data)
+    disk.put(second, first_data)
+    assert "wrong file name" in assert_corrupt(disk).detail
 
 
-def test_a_duplicated_segment_is_damage() -> None:
-    disk, _ = finished_log()
-    one = segments(disk)[1]
-    disk.put(one.replace("-0", "-1", 1), disk.read(one))
-    assert "duplicate" in corruption_error(disk).detail
+def test_duplicate_segment_is_detected() -> None:
+    disk, _ = make_finished_log()
+    path = segments(disk)[1]
+    disk.put(path.replace("-0", "-1", 1), disk.read(path))
+    assert "duplicate" in assert_corrupt(disk).detail
 
 
-def test_a_copy_of_a_segment_at_the_end_is_damage() -> None:
-    disk, _ = finished_log()
+def test_appended_segment_copy_is_detected() -> None:
+    disk, _ = make_finished_log()
     paths = segments(disk)
     disk.put(f"/log/{len(paths) + 1:016x}-{12:016x}.wal", disk.read(paths[-1]))
-    assert "wrong file name" in corruption_error(disk).detail
+    assert "wrong file name" in assert_corrupt(disk).detail
 
 
-def test_the_error_for_another_stores_segment_names_both_stores() -> None:
-    disk, _ = finished_log()
-    other, _ = finished_log(store_id=0x99)
+def test_foreign_segment_error_names_both_stores() -> None:
+    disk, _ = make_finished_log()
+    other, _ = make_finished_log(store_id=0x99)
     path = segments(disk)[1]
     disk.put(path, other.read(path))
-    found = corruption_error(disk)
-    assert f"{0x99:016x}" in found.detail
-    assert f"{STORE:016x}" in found.detail
+    error = assert_corrupt(disk)
+    assert f"{0x99:016x}" in error.detail
+    assert f"{STORE:016x}" in error.detail
 
 
-def test_a_segment_with_another_history_is_damage() -> None:
+def test_segment_from_divergent_history_is_detected() -> None:
     """The segment comes from another log with the same store, number and first index.
 
     Its header contains the last checksum of the previous segment. That checksum is wrong in this log.
     """
-    disk, _ = finished_log()
+    disk, _ = make_finished_log()
     other = SimulatedDisk()
     make_log(other)
     wal, _ = reopen(other)
     changed = ((HardState(2, 8, 1), ()), *WORKLOAD[1:])
     run_workload(wal, [BOOTSTRAP_CONTENT], changed)
     assert segments(other) == segments(disk)
+
     path = segments(disk)[1]
     disk.put(path, other.read(path))
-    assert "does not continue the previous one" in corruption_error(disk).detail
+    assert "does not continue the previous one" in assert_corrupt(disk).detail
 
 
-def test_a_shortened_segment_is_damage() -> None:
-    disk, _ = finished_log()
+def test_truncated_segment_is_detected() -> None:
+    disk, _ = make_finished_log()
     for path in segments(disk):
         raw = disk.read(path)
         disk.put(path, raw[:-SECTOR_BYTES])
-        corruption_error(disk)
+        assert_corrupt(disk)
         disk.put(path, raw)
 
 
-@pytest.mark.parametrize("target", ["elsewhere in the log", "in the zeros after it"])
-def test_a_misdirected_write_is_damage(target: str) -> None:
-    disk, _ = finished_log()
+@pytest.mark.parametrize("target", ["elsewhere in the log", "past the end"])
+def test_misdirected_write_is_detected(target: str) -> None:
+    disk, _ = make_finished_log()
     last = segments(disk)[-1]
     raw = disk.read(last)
     end = last_record_offset(disk, last) + SECTOR_BYTES
     record = raw[end - SECTOR_BYTES : end]
     disk.overwrite(last, bytes(SECTOR_BYTES), end - SECTOR_BYTES)
     disk.overwrite(last, record, SECTOR_BYTES if target == "elsewhere in the log" else end + SECTOR_BYTES)
-    assert corruption_error(disk).file == last
+    assert assert_corrupt(disk).file == last
 
 
 def test_other_files_are_ignored() -> None:
-    disk, expected = finished_log()
+    disk, expected = make_finished_log()
     disk.put("/log/notes.txt", b"hello")
     assert content(reopen(disk)[1]) == expected
     assert disk.read("/log/notes.txt") == b"hello"
 
 
-def test_the_error_names_the_place_and_the_next_step() -> None:
-    disk, _ = finished_log()
+def test_error_reports_file_offset_and_hint() -> None:
+    disk, _ = make_finished_log()
     path = segments(disk)[0]
     disk.flip_bit(path, SECTOR_BYTES * 8 + 100)
-    found = corruption_error(disk)
-    assert (found.file, found.offset) == (path, SECTOR_BYTES)
-    assert path in found.message
-    assert str(SECTOR_BYTES) in found.message
-    assert "do not reuse this directory" in found.hint
+    error = assert_corrupt(disk)
+    assert (error.file, error.offset) == (path, SECTOR_BYTES)
+    assert path in error.message
+    assert str(SECTOR_BYTES) in error.message
+    assert "do not reuse this directory" in error.hint
 
 
 def forge_log(*steps: tuple[HardState | None, tuple[Entry, ...]]) -> SimulatedDisk:
-    """Create a log whose records are valid but whose history breaks a rule of Raft."""
+    """Create a log whose records are valid but whose history may violate Raft's invariants."""
     disk = SimulatedDisk()
     make_log(disk)
     wal, _ = reopen(disk)
@@ -247,7 +249,7 @@ def forge_log(*steps: tuple[HardState | None, tuple[Entry, ...]]) -> SimulatedDi
 
 
 @pytest.mark.parametrize(
-    ("steps", "found"),
+    ("steps", "detail"),
     [
         ([(HardState(2, 7, 1), ()), (HardState(2, 8, 1), ())], "second vote"),
         ([(HardState(3, 7, 1), ()), (HardState(2, 7, 1), ())], "term or commit decreased"),
@@ -256,39 +258,40 @@ def forge_log(*steps: tuple[HardState | None, tuple[Entry, ...]]) -> SimulatedDi
         ([(HardState(2, 0, 2), (entry(2, 1),)), (None, (entry(2, 2),))], "replaces a committed one"),
     ],
 )
-def test_a_history_that_breaks_a_rule_of_raft_is_damage(
-    steps: list[tuple[HardState | None, tuple[Entry, ...]]], found: str
+def test_raft_invariant_violation_is_corrupt(
+    steps: list[tuple[HardState | None, tuple[Entry, ...]]], detail: str
 ) -> None:
-    assert found in corruption_error(forge_log(*steps)).detail
+    assert detail in assert_corrupt(forge_log(*steps)).detail
 
 
-def test_an_entry_of_a_lower_term_may_replace_an_uncommitted_one() -> None:
+def test_lower_term_entry_may_overwrite_uncommitted_entry() -> None:
     """Figure 7 of the paper: a new leader's entries can replace a follower's entries of a later term."""
     disk = forge_log((HardState(3, 0, 1), (entry(2, 3),)), (HardState(4, 0, 1), (entry(2, 2), entry(3, 4))))
-    assert [one.term for one in reopen(disk)[1].entries] == [1, 2, 4]
+    assert [item.term for item in reopen(disk)[1].entries] == [1, 2, 4]
 
 
-REFUSALS: list[tuple[str, int]] = [("write", errno.EIO), ("sync", errno.EIO), ("write", errno.ENOSPC)]
+DISK_ERRORS: list[tuple[str, int]] = [("write", errno.EIO), ("sync", errno.EIO), ("write", errno.ENOSPC)]
 
 
-@pytest.mark.parametrize(("what", "code"), REFUSALS)
-def test_after_a_disk_error_nothing_is_written_or_synced_again(what: str, code: int) -> None:
+@pytest.mark.parametrize(("operation", "code"), DISK_ERRORS)
+def test_disk_error_stops_all_further_writes(operation: str, code: int) -> None:
     disk = SimulatedDisk()
     make_log(disk)
     wal, _ = reopen(disk)
-    disk.fail_on = lambda step, _: code if step == what else 0
-    with pytest.raises(StorageFailed) as raised:
+    disk.fail_on = lambda step, _: code if step == operation else 0
+    with pytest.raises(StorageFailed) as exc_info:
         wal.append(None, [entry(2)], sync=True)
-    assert raised.value.errno == code
+    assert exc_info.value.errno == code
+
     steps = disk.step_count
-    for again in (lambda: wal.append(None, [entry(3)], sync=True), wal.preallocate_step):
+    for retry in (lambda: wal.append(None, [entry(3)], sync=True), wal.preallocate_step):
         with pytest.raises(StorageFailed):
-            again()
+            retry()
     wal.close()
     assert disk.step_count == steps
 
 
-def test_a_record_whose_fsync_failed_is_written_again_at_startup() -> None:
+def test_record_is_rewritten_on_startup_after_failed_fsync() -> None:
     """After a failed fsync, the kernel treats the pages as written. They can be read, but a crash loses them."""
     disk = SimulatedDisk()
     make_log(disk)
@@ -296,6 +299,7 @@ def test_a_record_whose_fsync_failed_is_written_again_at_startup() -> None:
     disk.fail_on = lambda step, _: errno.EIO if step == "sync" else 0
     with pytest.raises(StorageFailed):
         wal.append(None, [entry(2)], sync=True)
+
     disk.kill_process()
     _, recovered = reopen(disk)
     assert recovered.entries[-1] == entry(2)
@@ -303,19 +307,19 @@ def test_a_record_whose_fsync_failed_is_written_again_at_startup() -> None:
     assert reopen(disk)[1].entries[-1] == entry(2)
 
 
-def test_a_full_disk_at_preallocation_is_reported() -> None:
+def test_full_disk_during_preallocation_is_reported() -> None:
     disk = SimulatedDisk()
     make_log(disk)
     wal, _ = reopen(disk)
     disk.free_bytes = 1000
     acknowledged = [BOOTSTRAP_CONTENT]
-    with pytest.raises(StorageFull) as raised:
+    with pytest.raises(StorageFull) as exc_info:
         run_workload(wal, acknowledged)
-    assert "space" in raised.value.hint
+    assert "space" in exc_info.value.hint
     assert content(reopen(disk)[1]) == acknowledged[-1], "the log must not have changed"
 
 
-def test_the_next_segment_needs_no_new_file_descriptor() -> None:
+def test_rollover_needs_no_new_file_descriptor() -> None:
     disk = SimulatedDisk()
     make_log(disk)
     wal, _ = reopen(disk)
@@ -327,13 +331,13 @@ def test_the_next_segment_needs_no_new_file_descriptor() -> None:
     assert len(reopen(disk)[1].entries) == 3
 
 
-def fail_operation(what: str) -> Callable[[str, str], int]:
-    return lambda step, _: errno.EIO if step == what else 0
+def fail_operation(operation: str) -> Callable[[str, str], int]:
+    return lambda step, _: errno.EIO if step == operation else 0
 
 
-@pytest.mark.parametrize("what", ["write", "sync", "fsync_dir"])
-def test_a_disk_error_at_startup_is_not_reported_as_damage(what: str) -> None:
-    disk, _ = finished_log()
-    disk.fail_on = fail_operation(what)
+@pytest.mark.parametrize("operation", ["write", "sync", "fsync_dir"])
+def test_io_error_on_startup_is_not_corruption(operation: str) -> None:
+    disk, _ = make_finished_log()
+    disk.fail_on = fail_operation(operation)
     with pytest.raises(StorageFailed):
         reopen(disk)

@@ -21,7 +21,7 @@ from tests.raftd.storage.logs import (
 from tests.verification.sim.disk import SimulatedCrash, SimulatedDisk
 
 
-def crashed_disk(step: int | None) -> tuple[SimulatedDisk, list[Content], int]:
+def run_until_crash(step: int | None) -> tuple[SimulatedDisk, list[Content], int]:
     """Run the workload and crash before disk operation ``step``.
 
     Return the disk, the acknowledged contents and the number of the workload's first disk operation.
@@ -29,7 +29,7 @@ def crashed_disk(step: int | None) -> tuple[SimulatedDisk, list[Content], int]:
     disk = SimulatedDisk()
     make_log(disk)
     acknowledged = [BOOTSTRAP_CONTENT]
-    first = disk.step_count
+    first_step = disk.step_count
     disk.crash_at = step
     try:
         wal, recovered = reopen(disk)
@@ -37,10 +37,10 @@ def crashed_disk(step: int | None) -> tuple[SimulatedDisk, list[Content], int]:
         run_workload(wal, acknowledged)
     except SimulatedCrash:
         assert step is not None
-    return disk, acknowledged, first
+    return disk, acknowledged, first_step
 
 
-def outcomes(acknowledged: list[Content]) -> list[Content]:
+def allowed_contents(acknowledged: list[Content]) -> list[Content]:
     """Return the allowed contents: everything acknowledged, with or without the unfinished append."""
     allowed = [acknowledged[-1]]
     if len(acknowledged) <= len(WORKLOAD):
@@ -49,56 +49,59 @@ def outcomes(acknowledged: list[Content]) -> list[Content]:
 
 
 def all_steps() -> range:
-    disk, _, first = crashed_disk(None)
-    return range(first, disk.step_count + 1)
+    disk, _, first_step = run_until_crash(None)
+    return range(first_step, disk.step_count + 1)
 
 
-@pytest.mark.parametrize("names", ["none", "all"])
-def test_nothing_acknowledged_is_missing_after_a_crash_at_any_step(names: str) -> None:
-    torn = 0
+@pytest.mark.parametrize("surviving_names", ["none", "all"])
+def test_crash_at_any_step_preserves_acknowledged_records(surviving_names: str) -> None:
+    torn_count = 0
     for step in all_steps():
-        pending = crashed_disk(step)[0].pending_sectors()
-        for choose in surviving_sectors(pending, step):
-            disk, acknowledged, _ = crashed_disk(step)
-            disk.power_off(choose, lambda count: count if names == "all" else 0)
+        pending = run_until_crash(step)[0].pending_sectors()
+        for keep_sector in surviving_sectors(pending, step):
+            disk, acknowledged, _ = run_until_crash(step)
+            disk.power_off(keep_sector, lambda count: count if surviving_names == "all" else 0)
             _, recovered = reopen(disk)
-            assert content(recovered) in outcomes(acknowledged), disk.trace[-3:]
-            torn += recovered.torn_tail is not None
-    assert torn > 20, "too few crashes left a torn record"
+            assert content(recovered) in allowed_contents(acknowledged), disk.trace[-3:]
+            if recovered.torn_tail is not None:
+                torn_count += 1
+    assert torn_count > 20, "too few crashes left a torn record"
 
 
-def test_a_recovered_log_can_append_and_crash_again() -> None:
+def test_recovered_log_accepts_durable_appends() -> None:
     for step in all_steps():
-        pending = crashed_disk(step)[0].pending_sectors()
-        for choose in list(surviving_sectors(pending, step))[:12]:
-            disk, _, _ = crashed_disk(step)
-            disk.power_off(choose, lambda count: count)
+        pending = run_until_crash(step)[0].pending_sectors()
+        for keep_sector in list(surviving_sectors(pending, step))[:12]:
+            disk, _, _ = run_until_crash(step)
+            disk.power_off(keep_sector, lambda count: count)
             wal, recovered = reopen(disk)
             before = content(recovered)
+
             index = len(before.entries) + 1
-            more = (entry(index, 9, b"m" * 900), entry(index + 1, 9))
+            new_entries = (entry(index, 9, b"m" * 900), entry(index + 1, 9))
             hard_state = HardState(9, 1, before.hard_state.commit)
-            wal.append(hard_state, more, sync=True)
+            wal.append(hard_state, new_entries, sync=True)
             disk.power_off()
-            assert content(reopen(disk)[1]) == before.after(hard_state, more)
+            assert content(reopen(disk)[1]) == before.after(hard_state, new_entries)
 
 
-def test_recovered_records_survive_a_second_crash() -> None:
+def test_recovered_records_survive_second_crash() -> None:
     """A killed process leaves records only in the page cache. The next start must make them durable."""
     for step in all_steps():
-        disk, acknowledged, _ = crashed_disk(step)
+        disk, acknowledged, _ = run_until_crash(step)
         disk.kill_process()
         _, recovered = reopen(disk)
-        found = content(recovered)
-        assert found in outcomes(acknowledged)
+        after_restart = content(recovered)
+        assert after_restart in allowed_contents(acknowledged)
         disk.power_off()
-        assert content(reopen(disk)[1]) == found, disk.trace[-3:]
+        assert content(reopen(disk)[1]) == after_restart, disk.trace[-3:]
 
 
-def test_a_crash_during_recovery_loses_nothing() -> None:
+def test_crash_during_recovery_loses_nothing() -> None:
     for step in all_steps():
-        disk, acknowledged, _ = crashed_disk(step)
+        disk, acknowledged, _ = run_until_crash(step)
         disk.power_off(lambda n: n % 2 == 0, lambda count: count)
+
         recovered = None
         for steps in range(20):
             disk.crash_at = disk.step_count + steps
@@ -108,10 +111,10 @@ def test_a_crash_during_recovery_loses_nothing() -> None:
             except SimulatedCrash:
                 disk.power_off(lambda n: n % 2 == 1, lambda count: count)
         assert recovered is not None
-        assert content(recovered) in outcomes(acknowledged)
+        assert content(recovered) in allowed_contents(acknowledged)
 
 
-def test_a_torn_tail_is_cut_and_reported() -> None:
+def test_torn_tail_is_truncated_and_reported() -> None:
     disk = SimulatedDisk()
     make_log(disk)
     wal, _ = reopen(disk)
@@ -119,50 +122,53 @@ def test_a_torn_tail_is_cut_and_reported() -> None:
     with pytest.raises(SimulatedCrash):
         wal.append(None, [entry(2, 1, b"d" * 1200)], sync=True)
     disk.power_off(lambda n: n == 1)
+
     _, recovered = reopen(disk)
     assert content(recovered) == BOOTSTRAP_CONTENT
     assert recovered.torn_tail is not None
     assert (recovered.torn_tail.offset, recovered.torn_tail.end) == (1024, 2048)
+
     disk.power_off()
     assert reopen(disk)[1].torn_tail is None, "the removal of the torn tail must be durable"
 
 
-def test_a_crash_during_creation_leaves_a_temporary_file_or_the_complete_log() -> None:
-    made = False
+def test_log_creation_is_atomic() -> None:
+    is_created = False
     for step in range(2, 40):
         disk = SimulatedDisk()
         disk.crash_at = step
         with suppress(SimulatedCrash):
             make_log(disk)
-            made = True
+            is_created = True
         disk.power_off(lambda n: n % 2 == 0, lambda count: count)
+
         names = disk.listdir("/log") if disk.exists("/log") else []
-        if [name for name in names if name.endswith(".wal")]:
+        if any(name.endswith(".wal") for name in names):
             assert content(reopen(disk)[1]) == BOOTSTRAP_CONTENT
         else:
-            assert not made
-    assert made
+            assert not is_created
+    assert is_created
 
 
-def test_a_commit_index_is_held_back_until_the_next_record() -> None:
+def test_commit_index_write_is_deferred_to_next_record() -> None:
     disk = SimulatedDisk()
     make_log(disk)
     wal, _ = reopen(disk)
     wal.append(None, [entry(2)], sync=True)
 
-    def steps() -> int:
+    def count_log_operations() -> int:
         return sum(path.startswith("/log/") for _, path in disk.trace)
 
-    before = steps()
+    before = count_log_operations()
     wal.append(HardState(1, 0, 2), (), sync=False)
-    assert steps() == before
+    assert count_log_operations() == before
     wal.append(None, [entry(3)], sync=True)
-    assert steps() == before + 2
+    assert count_log_operations() == before + 2  # one write and one sync
     disk.power_off()
     assert reopen(disk)[1].hard_state == HardState(1, 0, 2)
 
 
-def test_closing_writes_a_held_back_commit() -> None:
+def test_close_writes_deferred_commit_index() -> None:
     disk = SimulatedDisk()
     make_log(disk)
     wal, _ = reopen(disk)
@@ -173,24 +179,25 @@ def test_closing_writes_a_held_back_commit() -> None:
     assert reopen(disk)[1].hard_state == HardState(1, 0, 2)
 
 
-def test_a_prepared_segment_only_needs_to_be_renamed() -> None:
+def test_rollover_uses_preallocated_segment() -> None:
     disk = SimulatedDisk()
     make_log(disk)
     wal, _ = reopen(disk)
+
     index = 2
     creates = 0
     while wal.segment_sequence == 1:
         while wal.preallocate_step():
             pass
-        creates = sum(what == "create" for what, _ in disk.trace)
+        creates = sum(operation == "create" for operation, _ in disk.trace)
         wal.append(None, [entry(index)], sync=True)
         index += 1
-    assert sum(what == "create" for what, _ in disk.trace) == creates, (
+    assert sum(operation == "create" for operation, _ in disk.trace) == creates, (
         "the next segment must be prepared before it is needed"
     )
 
 
-def test_entries_after_a_gap_are_refused() -> None:
+def test_append_after_gap_is_rejected() -> None:
     disk = SimulatedDisk()
     make_log(disk)
     wal, _ = reopen(disk)

@@ -30,59 +30,66 @@ from raftd.storage.identity import TOMBSTONE_FILE, Identity, replace_file
 from tests.support.read_errors import fail_stat
 from tests.support.threads import races
 
-W1 = Identity(0xC1, 0xAB, "w1", worker=True)
+IDENTITY = Identity(0xC1, 0xAB, "w1", worker=True)
 MEMBERS = (Member("n1", 1, "127.0.0.1:1"), Member("n2", 2**64 - 1, "[::1]:2", voter=False))
 
 
-def test_a_restart_increases_the_incarnation_and_keeps_the_members(tmp_path: Path) -> None:
+def test_reopen_increments_incarnation_and_keeps_members(tmp_path: Path) -> None:
     path = str(tmp_path / "a" / "w1")
     assert not has_store(path)
-    init_worker(path, W1, b"key")
+    init_worker(path, IDENTITY, b"key")
     assert has_store(path)
+
     first = WorkerDirectory.open(path, name="w1", cluster_id=0xC1)
-    assert (first.identity, first.incarnation, first.nodes()) == (W1, 1, ())
+    assert (first.identity, first.incarnation, first.nodes()) == (IDENTITY, 1, ())
     first.save_nodes(MEMBERS)
     assert first.next_incarnation() == 2
     with pytest.raises(DataDirectoryLocked):
         WorkerDirectory.open(path)
     first.close()
+
     second = WorkerDirectory.open(path)
     assert (second.incarnation, second.nodes()) == (3, MEMBERS)
+
     second.tombstone("it was copied")
     second.close()
     with pytest.raises(StoreTombstoned):
         WorkerDirectory.open(path)
 
 
-def test_a_condemned_directory_is_refused_even_if_the_reason_cannot_be_written(tmp_path: Path) -> None:
-    init_worker(str(tmp_path / "w1"), W1, b"key")
-    copy = WorkerDirectory.open(str(tmp_path / "w1"))
+def test_tombstone_holds_even_if_reason_cannot_be_written(tmp_path: Path) -> None:
+    init_worker(str(tmp_path / "w1"), IDENTITY, b"key")
+    directory = WorkerDirectory.open(str(tmp_path / "w1"))
     (tmp_path / "w1" / "tombstone.json.tmp").mkdir()
-    copy.tombstone("it was copied")
-    copy.close()
+    directory.tombstone("it was copied")
+    directory.close()
     with pytest.raises(CorruptStore, match="missing"):
         WorkerDirectory.open(str(tmp_path / "w1"))
 
 
-def test_a_worker_store_is_created_once_in_an_empty_directory(tmp_path: Path) -> None:
+def test_init_requires_empty_directory(tmp_path: Path) -> None:
     with pytest.raises(NotInitialised):
         WorkerDirectory.open(str(tmp_path / "none"))
+
     (tmp_path / "other").mkdir()
     (tmp_path / "other" / "file").touch()
     with pytest.raises(AlreadyInitialised):
-        init_worker(str(tmp_path / "other"), W1, b"key")
-    init_worker(str(tmp_path / "w1"), W1, b"key")
+        init_worker(str(tmp_path / "other"), IDENTITY, b"key")
+
+    init_worker(str(tmp_path / "w1"), IDENTITY, b"key")
     with pytest.raises(AlreadyInitialised):
-        init_worker(str(tmp_path / "w1"), W1, b"key")
+        init_worker(str(tmp_path / "w1"), IDENTITY, b"key")
 
 
-def test_a_worker_cannot_use_a_members_directory_or_the_reverse(tmp_path: Path) -> None:
-    init_worker(str(tmp_path / "w1"), W1, b"key")
+def test_wrong_role_name_or_cluster_is_rejected(tmp_path: Path) -> None:
+    init_worker(str(tmp_path / "w1"), IDENTITY, b"key")
     with pytest.raises(WrongIdentity, match="which is a worker"):
         DataDirectory.open(str(tmp_path / "w1"))
+
     init_directory(str(tmp_path / "n1"), Identity(0xC1, 1, "n1"), HardState(0, 0, 0), (), segment_bytes=65536)
     with pytest.raises(WrongIdentity, match="is not a worker"):
         WorkerDirectory.open(str(tmp_path / "n1"))
+
     with pytest.raises(WrongIdentity, match="not to node w2"):
         WorkerDirectory.open(str(tmp_path / "w1"), name="w2")
     with pytest.raises(WrongIdentity, match="not to cluster"):
@@ -90,32 +97,31 @@ def test_a_worker_cannot_use_a_members_directory_or_the_reverse(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("text", ["", "{}", '{"format": 2, "nodes": []}', '{"format": 1, "nodes": [{}]}'])
-def test_the_error_for_an_unreadable_members_file_names_the_next_step(tmp_path: Path, text: str) -> None:
-    init_worker(str(tmp_path / "w1"), W1, b"key")
+def test_malformed_members_file_error_has_hint(tmp_path: Path, text: str) -> None:
+    init_worker(str(tmp_path / "w1"), IDENTITY, b"key")
     (tmp_path / "w1" / NODES_FILE).write_text(text)
-    opened = WorkerDirectory.open(str(tmp_path / "w1"))
-    with pytest.raises(StorageError, match="cannot read") as refused:
-        opened.nodes()
-    assert "join file" in refused.value.hint
-    opened.close()
+    directory = WorkerDirectory.open(str(tmp_path / "w1"))
+    with pytest.raises(StorageError, match="cannot read") as exc_info:
+        directory.nodes()
+    assert "join file" in exc_info.value.hint
+    directory.close()
 
 
-def test_overlapping_writes_of_the_members_do_not_collide(tmp_path: Path) -> None:
+def test_concurrent_member_list_writes_do_not_collide(tmp_path: Path) -> None:
     """The thread of a cancelled write keeps running while the next write starts."""
-    init_worker(str(tmp_path / "w1"), W1, b"key")
+    init_worker(str(tmp_path / "w1"), IDENTITY, b"key")
     with closing(WorkerDirectory.open(str(tmp_path / "w1"))) as directory:
         for race in races(replace_file):
             race.run(lambda: directory.save_nodes(MEMBERS[:1]), lambda: directory.save_nodes(MEMBERS))
             assert directory.nodes() == MEMBERS
 
 
-def test_a_read_error_does_not_hide_that_a_store_is_banned(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    init_worker(str(tmp_path), W1, b"key")
+def test_read_error_does_not_hide_tombstone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    init_worker(str(tmp_path), IDENTITY, b"key")
     directory = WorkerDirectory.open(str(tmp_path))
     directory.tombstone("two processes use this store")
     directory.close()
+
     fail_stat(monkeypatch, TOMBSTONE_FILE)
     with pytest.raises(StorageFailed):
         WorkerDirectory.open(str(tmp_path))

@@ -19,6 +19,10 @@ from tests.raftd.storage.memory import MemoryLog
 from tests.support.waiting import wait_until
 from tests.verification.sim.disk import SimulatedDisk
 
+TIMEOUT_S = 10
+SNAPSHOT_MARKER = -1
+"""Stands for a published snapshot among the entry indexes in `GatedLog.writes`."""
+
 
 class GatedLog(MemoryLog):
     """A log whose writes block until the test releases them."""
@@ -31,12 +35,12 @@ class GatedLog(MemoryLog):
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry], *, sync: bool) -> None:
         self.writing.release()
-        assert self.permits.acquire(timeout=10)
-        self.writes.append((hard_state, [one.index for one in entries], sync))
+        assert self.permits.acquire(timeout=TIMEOUT_S)
+        self.writes.append((hard_state, [item.index for item in entries], sync))
         super().append(hard_state, entries, sync=sync)
 
 
-class Host:
+class Callbacks:
     """Records what the storage thread reports."""
 
     def __init__(self) -> None:
@@ -46,102 +50,111 @@ class Host:
 
 
 @contextmanager
-def running(log: DurableLog) -> Iterator[tuple[StorageThread, Host]]:
-    host = Host()
+def start_thread(log: DurableLog) -> Iterator[tuple[StorageThread, Callbacks]]:
+    callbacks = Callbacks()
     thread = StorageThread(
-        log, host.done.append, host.failures.append, on_full=host.full.append, full_retry_s=0.01
+        log,
+        callbacks.done.append,
+        callbacks.failures.append,
+        on_full=callbacks.full.append,
+        full_retry_s=0.01,
     )
     thread.start()
     try:
-        yield thread, host
+        yield thread, callbacks
     finally:
         if isinstance(log, GatedLog):
             log.permits.release(1000)
         thread.close()
 
 
-def test_submissions_queued_during_a_write_are_written_together() -> None:
+def test_queued_submissions_are_group_committed() -> None:
     log = GatedLog()
-    with running(log) as (thread, host):
+    with start_thread(log) as (thread, callbacks):
         thread.submit(1, None, [entry(2)], True)
-        assert log.writing.acquire(timeout=10)
+        assert log.writing.acquire(timeout=TIMEOUT_S)
+
         thread.submit(2, HardState(2, 0, 1), [entry(3)], True)
         thread.submit(3, None, (), False)
         thread.submit(4, HardState(2, 0, 2), [entry(3, 2), entry(4, 2)], True)
         assert thread.queue_depth == 4
+
         log.permits.release(2)
-        wait_until(lambda: len(host.done) == 2, 10, "two groups")
-        assert host.done == [1, 4]
+        wait_until(lambda: len(callbacks.done) == 2, TIMEOUT_S, "two groups")
+        assert callbacks.done == [1, 4]
         assert log.writes == [(None, [2], True), (HardState(2, 0, 2), [3, 3, 4], True)]
         assert (thread.queue_depth, sum(thread.fsyncs_s.counts)) == (0, 2)
         assert thread.fsync_max_s >= thread.fsync_last_s > 0
 
 
-def test_a_group_is_synced_only_if_a_submission_in_it_requires_it() -> None:
+def test_group_is_synced_only_when_required() -> None:
     log = GatedLog()
-    with running(log) as (thread, host):
+    with start_thread(log) as (thread, callbacks):
         log.permits.release(2)
         thread.submit(1, HardState(1, 0, 1), (), False)
-        wait_until(lambda: host.done == [1], 10, "the first")
+        wait_until(lambda: callbacks.done == [1], TIMEOUT_S, "the first write")
         thread.submit(2, None, [entry(2)], False)
-        wait_until(lambda: host.done == [1, 2], 10, "the second")
+        wait_until(lambda: callbacks.done == [1, 2], TIMEOUT_S, "the second write")
         assert [sync for _, _, sync in log.writes] == [False, True], "entries must always be synced"
 
 
-def test_closing_writes_and_reports_everything_submitted() -> None:
+def test_close_drains_queue() -> None:
     disk = SimulatedDisk()
     make_log(disk)
     wal, _ = reopen(disk)
-    with running(wal) as (thread, host):
+    with start_thread(wal) as (thread, callbacks):
         for number in range(1, 101):
             thread.submit(number, None, [entry(number + 1)], True)
         thread.submit(101, HardState(1, 0, 50), (), False)
-    assert host.done[-1] == 101
-    assert host.done == sorted(set(host.done))
+    assert callbacks.done[-1] == 101
+    assert callbacks.done == sorted(set(callbacks.done))
+
     disk.power_off()
-    found = content(reopen(disk)[1])
-    assert len(found.entries) == 101
-    assert found.hard_state.commit == 50
+    recovered = content(reopen(disk)[1])
+    assert len(recovered.entries) == 101
+    assert recovered.hard_state.commit == 50
     with pytest.raises(RuntimeError):
         thread.submit(102, None, (), False)
 
 
-@pytest.mark.parametrize("what", ["write", "sync"])
-def test_a_failed_write_is_never_reported_as_done(what: str) -> None:
+@pytest.mark.parametrize("operation", ["write", "sync"])
+def test_failed_write_is_never_reported_as_done(operation: str) -> None:
     disk = SimulatedDisk()
     make_log(disk)
     wal, _ = reopen(disk)
-    with running(wal) as (thread, host):
+    with start_thread(wal) as (thread, callbacks):
         thread.submit(1, None, [entry(2)], True)
-        wait_until(lambda: host.done == [1], 10, "the first write")
-        disk.fail_on = lambda step, _: errno.EIO if step == what else 0
+        wait_until(lambda: callbacks.done == [1], TIMEOUT_S, "the first write")
+
+        disk.fail_on = lambda step, _: errno.EIO if step == operation else 0
         thread.submit(2, None, [entry(3)], True)
-        wait_until(lambda: host.failures, 10, "the failure")
+        wait_until(lambda: callbacks.failures, TIMEOUT_S, "the failure")
         disk.fail_on = None
         thread.submit(3, None, [entry(4)], True)
-    assert host.done == [1]
-    assert [type(failure) for failure in host.failures] == [StorageFailed]
+
+    assert callbacks.done == [1]
+    assert [type(failure) for failure in callbacks.failures] == [StorageFailed]
 
 
-def test_a_held_back_commit_is_written_when_the_log_is_idle() -> None:
+def test_deferred_commit_index_is_flushed_when_idle() -> None:
     disk = SimulatedDisk()
     make_log(disk)
     wal, _ = reopen(disk)
-    with running(wal) as (thread, host):
+    with start_thread(wal) as (thread, callbacks):
         thread.submit(1, None, [entry(2)], True)
         thread.submit(2, HardState(1, 0, 2), (), False)
-        wait_until(lambda: host.done[-1:] == [2], 10, "both")
-        wait_until(lambda: not wal.needs_flush, 10, "the flush")
+        wait_until(lambda: callbacks.done[-1:] == [2], TIMEOUT_S, "both submissions")
+        wait_until(lambda: not wal.needs_flush, TIMEOUT_S, "the flush")
         disk.power_off()
         assert reopen(disk)[1].hard_state.commit == 2
 
 
-def test_a_broken_invariant_is_reported_as_a_failure() -> None:
-    with running(MemoryLog(FIRST, [BOOTSTRAP])) as (thread, host):
+def test_invariant_violation_is_reported_as_failure() -> None:
+    with start_thread(MemoryLog(FIRST, [BOOTSTRAP])) as (thread, callbacks):
         thread.submit(1, None, [entry(5)], True)
-        wait_until(lambda: host.failures, 10, "the failure")
-    assert host.done == []
-    assert isinstance(host.failures[0], ValueError)
+        wait_until(lambda: callbacks.failures, TIMEOUT_S, "the failure")
+    assert callbacks.done == []
+    assert isinstance(callbacks.failures[0], ValueError)
 
 
 class FullLog(MemoryLog):
@@ -150,7 +163,7 @@ class FullLog(MemoryLog):
     def __init__(self) -> None:
         super().__init__(FIRST, [BOOTSTRAP])
         self.full = True
-        self.tries = 0
+        self.attempts = 0
         self.closed = False
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry], *, sync: bool) -> None:
@@ -158,7 +171,7 @@ class FullLog(MemoryLog):
         super().append(hard_state, entries, sync=sync)
 
     def preallocate(self) -> None:
-        self.tries += 1
+        self.attempts += 1
         if self.full:
             raise StorageFull("/log")
 
@@ -166,31 +179,32 @@ class FullLog(MemoryLog):
         self.closed = True
 
 
-def test_on_a_full_disk_submissions_wait_in_order() -> None:
+def test_submissions_wait_in_order_while_disk_is_full() -> None:
     log = FullLog()
-    with running(log) as (thread, host):
+    with start_thread(log) as (thread, callbacks):
         thread.submit(1, None, [entry(2)], True)
         thread.submit(2, None, [entry(3)], True)
-        wait_until(lambda: log.tries > 3, 10, "it tries again")
-        assert (host.done, host.full, host.failures) == ([], [True], [])
+        wait_until(lambda: log.attempts > 3, TIMEOUT_S, "several retries")
+        assert (callbacks.done, callbacks.full, callbacks.failures) == ([], [True], [])
+
         log.full = False
-        wait_until(lambda: host.done and host.done[-1] == 2, 10, "both are written")
-        wait_until(lambda: host.full == [True, False], 10, "there is room again")
+        wait_until(lambda: callbacks.done and callbacks.done[-1] == 2, TIMEOUT_S, "both are written")
+        wait_until(lambda: callbacks.full == [True, False], TIMEOUT_S, "space is available")
     assert content(log.recovered()).entries == (BOOTSTRAP, entry(2), entry(3))
-    assert not host.failures
+    assert not callbacks.failures
 
 
-def test_the_thread_can_be_closed_while_the_disk_is_full() -> None:
+def test_close_succeeds_while_disk_is_full() -> None:
     log = FullLog()
-    with running(log) as (thread, host):
+    with start_thread(log) as (thread, callbacks):
         thread.submit(1, None, [entry(2)], True)
-        wait_until(lambda: host.full == [True], 10, "the disk is full")
-        assert thread.close(timeout_s=10)
-    assert (host.done, host.failures) == ([], [])
+        wait_until(lambda: callbacks.full == [True], TIMEOUT_S, "the disk is full")
+        assert thread.close(timeout_s=TIMEOUT_S)
+    assert (callbacks.done, callbacks.failures) == ([], [])
     assert log.closed
 
 
-class FullFlush(FullLog):
+class FullLogWithPendingFlush(FullLog):
     """A log on a full disk, with only a commit index left to ``flush``."""
 
     @property
@@ -201,92 +215,103 @@ class FullFlush(FullLog):
         self.preallocate()
 
 
-def test_a_full_disk_is_checked_again_even_if_nothing_is_queued() -> None:
-    log = FullFlush()
-    with running(log) as (_, host):
-        wait_until(lambda: host.full == [True], 10, "the disk is full")
+def test_full_disk_is_rechecked_with_empty_queue() -> None:
+    log = FullLogWithPendingFlush()
+    with start_thread(log) as (_, callbacks):
+        wait_until(lambda: callbacks.full == [True], TIMEOUT_S, "the disk is full")
         log.full = False
-        wait_until(lambda: host.full == [True, False], 10, "there is room again")
+        wait_until(lambda: callbacks.full == [True, False], TIMEOUT_S, "space is available")
 
 
-def test_submissions_that_fit_on_a_full_disk_are_written_in_order() -> None:
+def test_full_disk_writes_prefix_that_fits() -> None:
     disk = SimulatedDisk()
     make_log(disk)
     wal, _ = reopen(disk)
     disk.free_bytes = 0
-    host = Host()
-    thread = StorageThread(wal, host.done.append, host.failures.append, on_full=host.full.append)
+    callbacks = Callbacks()
+    thread = StorageThread(
+        wal, callbacks.done.append, callbacks.failures.append, on_full=callbacks.full.append
+    )
     for number, size in enumerate((900, 900, 2000, 10), 1):
         thread.submit(number, None, [entry(number + 1, 1, bytes(size))], True)
+
     thread.start()
-    wait_until(lambda: host.done == [1, 2], 10, "the first two, which fit")
-    assert thread.close(timeout_s=10)
-    assert (host.done, host.full, host.failures) == ([1, 2], [True], [])
+    wait_until(lambda: callbacks.done == [1, 2], TIMEOUT_S, "the first two, which fit")
+    assert thread.close(timeout_s=TIMEOUT_S)
+    assert (callbacks.done, callbacks.full, callbacks.failures) == ([1, 2], [True], [])
     disk.power_off()
     assert reopen(disk)[1].last_index == 3
 
 
-def test_a_compaction_runs_before_a_write_that_waits_for_room() -> None:
+def test_compaction_overtakes_write_blocked_on_full_disk() -> None:
     disk = SimulatedDisk()
     make_log(disk)
     disk.free_bytes = 5 * SEGMENT_BYTES
     wal, _ = reopen(disk)
-    with running(wal) as (thread, host):
+    with start_thread(wal) as (thread, callbacks):
         for number in range(1, 17):
             thread.submit(number, None, [entry(number + 1, 1, bytes(1400))], True)
         wait_until(
-            lambda: host.full == [True] and host.done, 10, "the disk is full, and what fits is written"
+            lambda: callbacks.full == [True] and callbacks.done,
+            TIMEOUT_S,
+            "the disk is full, and what fits is written",
         )
         thread.submit(17, None, [entry(18)], True)
 
         def all_written() -> bool:
-            thread.compact(host.done[-1])
-            return host.done[-1] == 17
+            thread.compact(callbacks.done[-1])
+            return callbacks.done[-1] == 17
 
-        wait_until(all_written, 10, "the rest is written")
-    assert not host.failures
+        wait_until(all_written, TIMEOUT_S, "the rest is written")
+
+    assert not callbacks.failures
     disk.power_off()
-    found = reopen(disk)[1]
-    assert found.base_index > 0
-    assert found.last_index == 18
+    recovered = reopen(disk)[1]
+    assert recovered.base_index > 0
+    assert recovered.last_index == 18
 
 
-class InstallableFile:
+class FakeSnapshotWriter:
     """A snapshot file that records when it is published."""
 
     def __init__(self, log: GatedLog) -> None:
         self._log = log
 
     def publish(self) -> Snapshot:
-        self._log.writes.append((None, [-1], True))
+        self._log.writes.append((None, [SNAPSHOT_MARKER], True))
         return Snapshot(9, 2, Configuration((1,)))
 
 
-def test_a_snapshot_is_installed_in_order_and_in_its_own_group() -> None:
+def test_snapshot_is_installed_in_order_in_separate_group() -> None:
     log = GatedLog()
-    with running(log) as (thread, host):
+    with start_thread(log) as (thread, callbacks):
         thread.submit(1, None, [entry(2)], True)
-        assert log.writing.acquire(timeout=10)
+        assert log.writing.acquire(timeout=TIMEOUT_S)
         thread.submit(2, None, [entry(3)], True)
         thread.submit(
-            3, HardState(2, 0, 9), [entry(10, 2)], True, install=cast("SnapshotWriter", InstallableFile(log))
+            3,
+            HardState(2, 0, 9),
+            [entry(10, 2)],
+            True,
+            install=cast("SnapshotWriter", FakeSnapshotWriter(log)),
         )
         thread.submit(4, None, [entry(11, 2)], True)
         thread.submit(5, None, [entry(12, 2)], True)
         thread.compact(10)
+
         log.permits.release(1000)
-        wait_until(lambda: host.done and host.done[-1] == 5, 10, "all is written")
-    assert [indices for _, indices, _ in log.writes] == [[2], [3], [-1], [10], [11, 12]]
-    found = log.recovered()
-    assert (found.base_index, found.base_term) == (10, 2)
-    assert found.entries == [entry(11, 2), entry(12, 2)]
+        wait_until(lambda: callbacks.done and callbacks.done[-1] == 5, TIMEOUT_S, "the last write")
+    assert [indices for _, indices, _ in log.writes] == [[2], [3], [SNAPSHOT_MARKER], [10], [11, 12]]
+    recovered = log.recovered()
+    assert (recovered.base_index, recovered.base_term) == (10, 2)
+    assert recovered.entries == [entry(11, 2), entry(12, 2)]
 
 
-def test_closing_does_not_wait_forever_for_a_hanging_disk() -> None:
+def test_close_times_out_on_hung_disk() -> None:
     log = GatedLog()
-    with running(log) as (thread, _):
+    with start_thread(log) as (thread, _):
         thread.submit(1, None, [entry(2)], True)
-        assert log.writing.acquire(timeout=10)
+        assert log.writing.acquire(timeout=TIMEOUT_S)
         assert not thread.close(timeout_s=0.05)
         log.permits.release(1000)
-        assert thread.close(timeout_s=10)
+        assert thread.close(timeout_s=TIMEOUT_S)
