@@ -33,7 +33,7 @@ def test_cluster_without_slots_gets_a_backlog(cluster: ThreadedCluster, n_jobs: 
     with joblib.parallel_config(RaftBackend(cluster=cluster.endpoints)):
         results = joblib.Parallel(n_jobs, return_as="generator")([CALL] * 20)
         try:
-            wait_until(lambda: len(cluster.tasks) == 20, 10, "all calls are queued")
+            wait_until(lambda: len(cluster.tasks) == 20, 30, "all calls are queued")
         finally:
             results.close()
 

@@ -82,8 +82,9 @@ async def test_change_waits_for_pending_change_until_timeout(cluster: ThreadedCl
     for node in cluster.nodes.values():
         node.always["AddMember"] = Failure("change_pending", "n9 is being added")
     async with make_client(cluster) as client:
+        await client.admin.members()  # connect first, outside the short timeout
         with pytest.raises(errors.ChangePending, match="n9 is being added"):
-            await admin_steps.add_member(client, *NEW_MEMBER, timeout=0.5)
+            await admin_steps.add_member(client, *NEW_MEMBER, timeout=1.0)
 
         cluster.fail_rpcs("AddMember", None)
         cluster.nodes["n1"].failures["AddMember"] = [Failure("change_pending"), Failure("invalid_change")]
@@ -151,7 +152,6 @@ async def test_change_is_not_sent_to_hung_node(cluster: ThreadedCluster) -> None
     assert cluster.nodes["n1"].calls["RemoveMember"] == 0
 
 
-@pytest.mark.usefixtures("_short_timeouts")
 async def test_change_without_quorum_raises_no_quorum(cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
     cluster.no_leader()

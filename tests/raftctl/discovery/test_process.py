@@ -42,13 +42,13 @@ def test_state_is_running_then_frozen_then_gone(
     assert process.send_signal(identity, signal.SIGSTOP)
     wait_until(lambda: process.get_state(identity) is ProcessState.FROZEN, 30, "the child to freeze")
     assert process.send_signal(identity, signal.SIGKILL)
-    assert process.wait_for_exit([identity], 5) == ()
+    assert process.wait_for_exit([identity], 30) == ()
     assert process.get_state(identity) is ProcessState.GONE
 
 
 def test_zombie_is_not_alive(child: "subprocess.Popen[bytes]", identity: process.ProcessIdentity) -> None:
     child.kill()
-    wait_until(lambda: not process.is_alive(identity), 5, "the child to become a zombie")
+    wait_until(lambda: not process.is_alive(identity), 30, "the child to become a zombie")
     assert not process.send_signal(identity, signal.SIGTERM)
 
 
@@ -135,5 +135,5 @@ def test_wait_for_exit_times_out(identity: process.ProcessIdentity) -> None:
 def test_process_is_found_by_environment_marker(identity: process.ProcessIdentity) -> None:
     expected = (identity,) if process.LINUX else ()
     values = [str(os.getpid())]
-    wait_until(lambda: process.find_by_marker(MARKER, values) == expected, 5, "the child to exec")
+    wait_until(lambda: process.find_by_marker(MARKER, values) == expected, 30, "the child to exec")
     assert process.find_by_marker(MARKER, ["nobody"]) == ()

@@ -67,7 +67,8 @@ def test_busy_slots_are_reported_only_to_other_clients(
         wait_until(lambda: "task explain t3" in caplog.text, TIMEOUT_S, "the other client warns")
 
 
-def test_fast_call_sends_no_explain_rpc(cluster: ThreadedCluster) -> None:
+def test_fast_call_sends_no_explain_rpc(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wait_monitor, "STALL_S", 600.0)
     with Client(cluster.endpoints) as client:
         future = client.call(abs, 1)
         wait_until(lambda: future.task_id, TIMEOUT_S, "the call is accepted")

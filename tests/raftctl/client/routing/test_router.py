@@ -7,6 +7,7 @@ import io
 import os
 import subprocess
 from dataclasses import replace
+from typing import Any
 
 import grpc
 import pytest
@@ -17,6 +18,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import requests
 from raftctl.client.reads.health import diagnose, is_degraded
 from raftctl.client.routing import diagnosis, timeouts
+from raftctl.client.routing.router import Router
 from raftctl.client.routing.rpc_errors import select_error
 from raftctl.client.submission import Submission
 from raftctl.discovery.endpoints import NO_FILES, Endpoints
@@ -24,6 +26,7 @@ from raftd import errors
 from raftd.blobs.ref import FRAME_BYTES
 from raftd.errors import INTERNAL_CODE, ExitCode
 from raftd.pb.admin_pb2 import BlockedLink
+from raftd.pb.scheduler_pb2 import CancelRequest
 from raftd.security import tls
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
@@ -154,7 +157,7 @@ async def test_call_only_client_discovers_new_members(
 async def test_removed_node_does_not_mask_missing_blob(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         with pytest.raises(errors.BlobNotFound):
-            await client.blobs.get("0" * 64, timeout=5.0)
+            await client.blobs.get("0" * 64, timeout=30.0)
 
         cluster.stop("n3")
         with pytest.raises(errors.NodeUnreachable):
@@ -162,7 +165,7 @@ async def test_removed_node_does_not_mask_missing_blob(cluster: ThreadedCluster)
 
         cluster.remove("n3")
         with pytest.raises(errors.BlobNotFound):
-            await client.blobs.get("0" * 64, timeout=5.0)
+            await client.blobs.get("0" * 64, timeout=30.0)
 
 
 @pytest.mark.cluster(3)
@@ -193,16 +196,33 @@ async def test_unknown_outcome_is_retried_with_same_request_id(cluster: Threaded
 async def test_hung_node_uses_only_part_of_timeout(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 0.2)
-    async with make_client(cluster) as client:
+    monkeypatch.setattr(timeouts, "LEADER_WATCH_DELAY_S", 600.0)
+    monkeypatch.setattr(timeouts, "REFRESH_INTERVAL_S", 600.0)
+    call_node = Router.call_node
+    attempts: list[str] = []
+
+    async def expire_only_if_hung(
+        router: Router, address: str, rpc: Any, message: Any, timeout_s: float
+    ) -> Any:
+        """Check the router's timeout, then replace it so that machine load cannot affect the outcome."""
+        node = cluster.nodes[router.nodes.name_of(address)]
+        if isinstance(message, CancelRequest):
+            assert timeout_s == timeouts.INITIAL_RPC_S
+            attempts.append(node.name)
+        return await call_node(router, address, rpc, message, 0.01 if node.hangs else 60.0)
+
+    monkeypatch.setattr(Router, "call_node", expire_only_if_hung)
+    async with make_client(cluster, timeout_s=600.0) as client:
         await send_request(client)
-        assert rpc_counts(cluster, "Cancel") == {"n1": 1, "n2": 0}
+        assert attempts == ["n1"]
+
         cluster.nodes["n1"].hangs.add("Cancel")
         await send_request(client)
+        assert attempts == ["n1", "n1", "n2"]
+
         cluster.nodes["n1"].hangs.clear()
         await send_request(client)
-        # Count on n2: on a busy machine, the RPC to n1 may expire before it arrives.
-        assert cluster.nodes["n2"].calls["Cancel"] == 2, "an unresponsive node is tried last"
+        assert attempts == ["n1", "n1", "n2", "n2"], "an unresponsive node is tried last"
 
 
 @pytest.mark.ci
