@@ -298,7 +298,8 @@ def test_submissions_with_equal_runtime_env_share_one_blob(
     ]  # fmt: skip
     assert cluster.runtime_env("t5").env == {b"B": b"lion"}
     for blob in cluster.blobs.values():
-        assert not {b"tiger", b"lion"} & {blob[i : i + 5] for i in range(len(blob))}
+        assert b"tiger" not in blob
+        assert b"lion" not in blob
 
 
 def test_batch_shares_one_blob_for_different_variables(
