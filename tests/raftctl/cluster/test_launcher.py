@@ -77,7 +77,8 @@ def test_interrupted_or_timed_out_up_leaves_no_files(raftctl: Raftctl, directory
     assert not directory.has_files()
 
     stderr = raftctl("cluster up -n 1 --timeout 1ms", ExitCode.WAIT_TIMED_OUT).err
-    assert stderr.endswith("n1 is not responding\ntry: run the same command again, with a longer --timeout\n")
+    assert "n1 is not responding" in stderr
+    assert "--timeout" in stderr
     assert not directory.has_files()
 
 

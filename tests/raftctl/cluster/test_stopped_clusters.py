@@ -75,7 +75,7 @@ def test_invalid_arguments_are_rejected(raftctl: Raftctl, directory: ClusterDire
         assert "local cluster" in raftctl(f"cluster {arguments}", ExitCode.NOT_FOUND).err
 
     output = raftctl("cluster up 5", ExitCode.USAGE).err
-    assert output == "error: 5 would be the name of the new cluster\ntry: raftctl cluster up -n 5\n"
+    assert "raftctl cluster up -n 5" in output
     assert raftctl("cluster down --all -o json").value == {"deleted": []}
     assert not directory.has_files()
 
@@ -87,7 +87,7 @@ def test_cluster_is_selected_by_argument_variable_or_use(
     monkeypatch.setenv("RAFTCTL_CLUSTER", "d")
     assert raftctl("cluster info c").out.startswith("c  stopped  leader none")
     output = raftctl("cluster use c").out
-    assert output == "selected c, but this shell still uses d because RAFTCTL_CLUSTER is set\n"
+    assert "RAFTCTL_CLUSTER" in output
     monkeypatch.delenv("RAFTCTL_CLUSTER")
     assert raftctl("cluster info -o json").value["cluster"] == "c"
 

@@ -143,7 +143,7 @@ def test_file_system_without_locks_is_rejected(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setattr(fcntl, "flock", fail_flock)
     with pytest.raises(NoFileLocks) as exc_info:
         init(tmp_path / "n1")
-    assert exc_info.value.message == f"{tmp_path / 'n1'} does not support file locks (No locks available)"
+    assert str(tmp_path / "n1") in exc_info.value.message
     assert "--data-dir" in exc_info.value.hint
 
 

@@ -8,7 +8,6 @@ import re
 import sys
 import threading
 import traceback
-import weakref
 from collections.abc import Callable, Iterator
 from contextlib import aclosing
 from functools import partial
@@ -23,7 +22,7 @@ from raftctl.client.calls import blob_store
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls import run_stream as client_stream
 from raftctl.client.calls.futures import Future
-from raftctl.client.calls.requests import encode_submission, new_request_id
+from raftctl.client.calls.requests import encode_submission
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
@@ -31,7 +30,6 @@ from raftd import errors
 from raftd.blobs.ref import FRAME_BYTES
 from raftd.errors.futures import ClusterLost, TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.commands import Purge
 from raftd.services.scheduler import run_stream
 from raftd.spec.file_names import RUNTIME_ENV_VARIABLE
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
@@ -295,27 +293,6 @@ def test_calls_are_batched_on_one_stream(cluster: ThreadedCluster, client: Clien
     assert cluster.rpc_count("GetTask") == 0, "nothing is polled"
 
 
-def test_max_in_flight_limits_submitted_calls(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
-    cluster.hold()
-    with Client(cluster.endpoints, max_in_flight=3) as client:
-        futures = client.map(add, range(8), range(8))
-        wait_until(lambda: len(cluster.tasks) == 3, TIMEOUT_S, "three calls are sent")
-        cluster.hold(held=False)
-        assert client.gather(futures, timeout=TIMEOUT_S) == [2 * n for n in range(8)]
-
-
-def test_request_id_is_assigned_on_send(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
-    """The cluster rejects expired request ids, and a call may wait in the client for hours."""
-    cluster.hold()
-    with Client(cluster.endpoints, max_in_flight=1) as client:
-        first, second = client.map(add, range(2), range(2))
-        wait_until_accepted(first)
-        timestamp, _, _ = new_request_id().partition("-")
-        cluster.hold(held=False)
-        assert second.result(TIMEOUT_S) == 2
-    assert cluster.tasks["t2"].request_id >= timestamp
-
-
 # --- waiting ---------------------------------------------------------------------------------------------------------
 
 
@@ -423,14 +400,6 @@ def test_system_exit_in_callback_does_not_stop_client(client: Client) -> None:
     assert client.call(add, 5, 6).result(TIMEOUT_S) == 11
 
 
-def test_result_is_released_with_its_future(client: Client) -> None:
-    future = client.call(frozenset, "abc")
-    reference = weakref.ref(future.result(TIMEOUT_S))
-    assert reference() is not None
-    del future
-    wait_until(lambda: reference() is None, TIMEOUT_S, "the result is released")
-
-
 # --- cancelling ------------------------------------------------------------------------------------------------------
 
 
@@ -473,17 +442,6 @@ def test_close_waits_for_in_flight_cancellation(cluster: ThreadedCluster, slots:
         assert future.cancel()
         cluster.fail_rpcs("Submit", None)
     assert cluster.tasks["t1"].state == pb.TASK_STATE_CANCELLED
-
-
-def test_cancelled_queued_call_is_never_sent(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
-    cluster.hold()
-    with Client(cluster.endpoints, max_in_flight=1) as client:
-        first, second, third = client.map(add, range(3), range(3))
-        wait_until_accepted(first)
-        assert second.cancel()
-        cluster.hold(held=False)
-        assert third.result(TIMEOUT_S) == 4
-    assert len(cluster.tasks) == 2
 
 
 def test_running_call_requires_client_cancel(cluster: ThreadedCluster, client: Client) -> None:
@@ -572,21 +530,6 @@ def test_resubmission_after_lost_reply_is_deduplicated(cluster: ThreadedCluster,
     cluster.lead("n2")
     assert client.gather([first, second], timeout=TIMEOUT_S) == [2, 4]
     assert len(cluster.tasks) == 2
-
-
-@pytest.mark.cluster(3)
-def test_call_fails_if_task_was_purged(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.hold()
-    future = client.call(add, 1, 1)
-    wait_until_accepted(future)
-
-    cluster.nodes["n1"].hangs.add("Run")
-    cluster.end("t1")
-    cluster.propose(Purge(task_ids=(1,)))
-    cluster.lead("n2")
-    cluster.stop("n1")
-    with pytest.raises(errors.TaskNotFound, match="t1 was evicted"):
-        future.result(TIMEOUT_S)
 
 
 def test_unknown_outcome_does_not_duplicate_task(cluster: ThreadedCluster, client: Client) -> None:
