@@ -68,9 +68,7 @@ class PollerCompletionQueue:
         raise self.error
 
 
-async def test_harmless_grpc_poller_errors_are_not_logged(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+async def test_harmless_grpc_poller_errors_are_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     """gRPC may notify an event loop of RPCs that belong to a closed loop."""
     loop = asyncio.get_running_loop()
     for error in (RuntimeError("Event loop is closed"), BlockingIOError(), ValueError("a real error")):

@@ -13,7 +13,7 @@ from raftctl.dashboard import feed as feed_module
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Purge
 from raftd.spec.arrays import ArrayRange
-from tests.raftctl.dashboard.fake_page import TIMEOUT_S, open_feed, submit
+from tests.raftctl.dashboard.fake_subscriber import TIMEOUT_S, open_feed, submit
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import eventually
 
@@ -42,9 +42,7 @@ async def test_idle_feed_sends_keepalives(cluster: ThreadedCluster, monkeypatch:
             continue
 
 
-async def test_late_subscribers_see_each_event_exactly_once(
-    cluster: ThreadedCluster,
-) -> None:
+async def test_late_subscribers_see_each_event_exactly_once(cluster: ThreadedCluster) -> None:
     async with open_feed(cluster) as (_, subscribe):
         ids = submit(cluster, 40)
         first = subscribe()

@@ -117,9 +117,7 @@ async def test_tasks_are_filtered_and_failures_grouped(cluster: ThreadedCluster)
         ]
 
 
-async def test_failed_selection_excludes_retried_task(
-    cluster: ThreadedCluster,
-) -> None:
+async def test_failed_selection_excludes_retried_task(cluster: ThreadedCluster) -> None:
     cluster.submit(array=ArrayRange(1, 2))
     for task_id in ("t1", "t2"):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")

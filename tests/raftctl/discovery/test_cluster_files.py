@@ -75,9 +75,7 @@ def test_endpoints_list_all_nodes_and_hide_token(directory: ClusterDirectory) ->
     assert endpoints.token not in repr(endpoints)
 
 
-def test_newest_join_file_provides_signing_certificates(
-    directory: ClusterDirectory,
-) -> None:
+def test_newest_join_file_provides_signing_certificates(directory: ClusterDirectory) -> None:
     _, second = bootstrap(directory)
     join_file.write(
         directory.invitation_file, second.for_invitation("w", "worker", "invited", second.members)
@@ -224,9 +222,7 @@ def test_disk_full_error_includes_filename(
     assert not list(directory.path.glob(".cluster.json.*"))
 
 
-def test_joining_node_is_endpoint_but_not_member(
-    directory: ClusterDirectory,
-) -> None:
+def test_joining_node_is_endpoint_but_not_member(directory: ClusterDirectory) -> None:
     joining = NodeRecord("n7", "0000000000000007", 4007, joined=False)
     grown = COMPLETE.with_node(joining)
     assert (grown.names, grown.numbers_given) == (("n1", "n2", "n7"), 7)

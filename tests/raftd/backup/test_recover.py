@@ -199,9 +199,7 @@ def test_corrupt_snapshot_falls_back_to_other_log(cluster: KilledCluster) -> Non
     assert cluster.recover(1, 2, accept_loss=True).counts == intact.counts
 
 
-def test_diverged_snapshot_is_last_resort(
-    cluster: KilledCluster,
-) -> None:
+def test_diverged_snapshot_is_last_resort(cluster: KilledCluster) -> None:
     cluster.take_snapshot(1, index=7, missing=1)
     directory = DataDirectory.open(str(cluster.stores[0]), segment_bytes=SEGMENT_BYTES)
     directory.log.close()

@@ -14,7 +14,7 @@ from raftd.backup.salvage_log import START, EntryId, SalvagedLog, salvage_log
 from raftd.raft.types import Configuration, Entry, HardState, Snapshot
 from raftd.storage.segment import SECTOR_BYTES
 from raftd.storage.wal import Wal
-from tests.raftd.storage.logs import BOOTSTRAP, CLUSTER, STORE, entry, make_log, reopen
+from tests.raftd.storage.logs import BOOTSTRAP, CLUSTER_ID, STORE_ID, entry, make_log, reopen
 from tests.support import EFFORT
 from tests.verification.sim.disk import SimulatedDisk
 
@@ -29,7 +29,7 @@ class Node:
 
     def __init__(self, number: int) -> None:
         self.disk = SimulatedDisk()
-        self.store_id = STORE + number
+        self.store_id = STORE_ID + number
         make_log(self.disk, store_id=self.store_id)
         self.wal: Wal = reopen(self.disk, store_id=self.store_id)[0]
         self.log = [BOOTSTRAP]
@@ -55,7 +55,7 @@ class Node:
 
     def salvage(self) -> SalvagedLog:
         return salvage_log(
-            self.disk, "/log", cluster_id=CLUSTER, store_id=self.store_id, mark_path="/log-end"
+            self.disk, "/log", cluster_id=CLUSTER_ID, store_id=self.store_id, mark_path="/log-end"
         )
 
     def segments(self) -> list[str]:

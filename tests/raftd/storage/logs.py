@@ -10,10 +10,11 @@ from raftd.storage.replay import RecoveredLog
 from raftd.storage.wal import Wal, create_log, open_log
 from tests.verification.sim.disk import SimulatedDisk
 
-CLUSTER, STORE = 0xC1, 0x51
+CLUSTER_ID = 0xC1
+STORE_ID = 0x51
 SEGMENT_BYTES = 4096
 BOOTSTRAP = Entry(1, 1, EntryType.CONFIGURATION, b"bootstrap")
-FIRST = HardState(1, 0, 1)
+BOOTSTRAP_HARD_STATE = HardState(1, 0, 1)
 
 
 def entry(index: int, term: int = 1, data: bytes | None = None) -> Entry:
@@ -22,26 +23,26 @@ def entry(index: int, term: int = 1, data: bytes | None = None) -> Entry:
 
 
 @dataclass(frozen=True, slots=True)
-class Content:
+class LogContent:
     """The expected content of a log, as ``RecoveredLog`` reports it."""
 
     hard_state: HardState
     entries: tuple[Entry, ...]
 
-    def after(self, hard_state: HardState | None, entries: Sequence[Entry]) -> Content:
+    def after(self, hard_state: HardState | None, entries: Sequence[Entry]) -> LogContent:
         """Return the content after an append, which overwrites any conflicting suffix."""
         prefix = self.entries[: entries[0].index - 1] if entries else self.entries
         return replace(self, hard_state=hard_state or self.hard_state, entries=(*prefix, *entries))
 
 
-BOOTSTRAP_CONTENT = Content(FIRST, (BOOTSTRAP,))
+BOOTSTRAP_CONTENT = LogContent(BOOTSTRAP_HARD_STATE, (BOOTSTRAP,))
 
 
-def content(recovered: RecoveredLog) -> Content:
-    return Content(recovered.hard_state, tuple(recovered.entries))
+def content(recovered: RecoveredLog) -> LogContent:
+    return LogContent(recovered.hard_state, tuple(recovered.entries))
 
 
-def make_log(disk: SimulatedDisk, *, store_id: int = STORE, segment_bytes: int = SEGMENT_BYTES) -> None:
+def make_log(disk: SimulatedDisk, *, store_id: int = STORE_ID, segment_bytes: int = SEGMENT_BYTES) -> None:
     """Create a log in /log that contains the bootstrap entry."""
     if not disk.exists("/log"):
         disk.mkdir("/log")
@@ -49,21 +50,21 @@ def make_log(disk: SimulatedDisk, *, store_id: int = STORE, segment_bytes: int =
     create_log(
         disk,
         "/log",
-        cluster_id=CLUSTER,
+        cluster_id=CLUSTER_ID,
         store_id=store_id,
-        hard_state=FIRST,
+        hard_state=BOOTSTRAP_HARD_STATE,
         entries=[BOOTSTRAP],
         segment_bytes=segment_bytes,
     )
 
 
 def reopen(
-    disk: SimulatedDisk, *, store_id: int = STORE, segment_bytes: int = SEGMENT_BYTES
+    disk: SimulatedDisk, *, store_id: int = STORE_ID, segment_bytes: int = SEGMENT_BYTES
 ) -> tuple[Wal, RecoveredLog]:
     return open_log(
         disk,
         "/log",
-        cluster_id=CLUSTER,
+        cluster_id=CLUSTER_ID,
         store_id=store_id,
         segment_bytes=segment_bytes,
         mark_path="/log-end",
@@ -88,7 +89,7 @@ WORKLOAD: tuple[Step, ...] = (
 """Writes for crash tests: votes, replaced entries, new segments, a very large entry, and sectors of zeros."""
 
 
-def run_workload(wal: Wal, acknowledged: list[Content], steps: Sequence[Step] = WORKLOAD) -> None:
+def run_workload(wal: Wal, acknowledged: list[LogContent], steps: Sequence[Step] = WORKLOAD) -> None:
     """Append every step. Add the expected content to ``acknowledged`` after each one."""
     for hard_state, entries in steps:
         wal.append(hard_state, entries, sync=True)

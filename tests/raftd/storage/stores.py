@@ -10,7 +10,7 @@ from raftd.storage.directory import DataDirectory, init_directory
 from raftd.storage.errors import StorageFull
 from raftd.storage.identity import Identity
 from raftd.storage.snapshot_files import SnapshotWriter
-from tests.raftd.storage.logs import BOOTSTRAP, CLUSTER, FIRST, STORE
+from tests.raftd.storage.logs import BOOTSTRAP, BOOTSTRAP_HARD_STATE, CLUSTER_ID, STORE_ID
 from tests.verification.sim.disk import SimulatedDisk
 
 SEGMENT_BYTES = 4096
@@ -22,7 +22,7 @@ BODY = bytes(range(256)) * 40
 class Model:
     """The expected content: the hard state, and every entry after the newest snapshot. Older entries may be missing."""
 
-    hard_state: HardState = FIRST
+    hard_state: HardState = BOOTSTRAP_HARD_STATE
     entries: tuple[tuple[int, Entry], ...] = ((1, BOOTSTRAP),)
     last: tuple[int, int] = (1, 1)
     snapshot: int = 0
@@ -61,7 +61,7 @@ class Store:
         self.next: Model | None = None
         """The expected content after the current step."""
         self.halfway: Model | None = None
-        """The expected content if ``receive`` crashes after storing the snapshot but before replacing the log."""
+        """The content if ``receive_snapshot`` crashes between storing the snapshot and replacing the log."""
         self.directory = open_store(disk, snapshot_catchup_entries)
 
     def append(self, hard_state: HardState | None, *entries: Entry) -> None:
@@ -132,7 +132,12 @@ def open_store(disk: SimulatedDisk, snapshot_catchup_entries: int | None = None)
 def new_disk() -> SimulatedDisk:
     disk = SimulatedDisk()
     init_directory(
-        "/data", Identity(CLUSTER, STORE, "n1"), FIRST, [BOOTSTRAP], fs=disk, segment_bytes=SEGMENT_BYTES
+        "/data",
+        Identity(CLUSTER_ID, STORE_ID, "n1"),
+        BOOTSTRAP_HARD_STATE,
+        [BOOTSTRAP],
+        fs=disk,
+        segment_bytes=SEGMENT_BYTES,
     )
     return disk
 

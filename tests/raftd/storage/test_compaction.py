@@ -15,7 +15,7 @@ from raftd.storage.errors import CorruptStore, SnapshotGone, StorageFailed, Stor
 from raftd.storage.identity import Identity
 from raftd.storage.writer_thread import LogStore
 from tests.raftd.storage.crashes import surviving_sectors
-from tests.raftd.storage.logs import BOOTSTRAP, CLUSTER, entry
+from tests.raftd.storage.logs import BOOTSTRAP, CLUSTER_ID, entry
 from tests.raftd.storage.stores import BODY, VOTERS, Store, new_disk, open_store, reopen_store, write_snapshot
 from tests.support import EFFORT
 from tests.verification.sim.disk import Choose, SimulatedCrash, SimulatedDisk
@@ -248,7 +248,7 @@ def test_received_snapshot_replaces_conflicting_log() -> None:
 
 def test_joining_store_starts_with_empty_log() -> None:
     disk = SimulatedDisk()
-    init_directory("/data", Identity(CLUSTER, 6, "n6"), HardState(0, 0, 0), (), fs=disk)
+    init_directory("/data", Identity(CLUSTER_ID, 6, "n6"), HardState(0, 0, 0), (), fs=disk)
     directory = open_store(disk)
     assert directory.recovered.entries == []
     assert directory.recovered.last_index == 0

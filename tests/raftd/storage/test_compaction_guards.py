@@ -20,7 +20,16 @@ from raftd.storage.replay import Replay
 from raftd.storage.segment import RecordKind, WalRecord
 from raftd.storage.snapshot_files import SnapshotStore, open_snapshots
 from raftd.storage.wal import Wal, open_log
-from tests.raftd.storage.logs import BOOTSTRAP, CLUSTER, FIRST, SEGMENT_BYTES, STORE, entry, make_log, reopen
+from tests.raftd.storage.logs import (
+    BOOTSTRAP,
+    BOOTSTRAP_HARD_STATE,
+    CLUSTER_ID,
+    SEGMENT_BYTES,
+    STORE_ID,
+    entry,
+    make_log,
+    reopen,
+)
 from tests.raftd.storage.stores import BODY, VOTERS, Store, new_disk, open_store, reopen_store, write_snapshot
 from tests.verification.sim.disk import SimulatedCrash, SimulatedDisk
 
@@ -142,7 +151,7 @@ def test_snapshot_conflicting_with_committed_entry_is_corrupt(received: bool) ->
         disk.power_off()
 
     _, untouched = open_log(
-        disk, "/data/log", cluster_id=CLUSTER, store_id=STORE, segment_bytes=SEGMENT_BYTES
+        disk, "/data/log", cluster_id=CLUSTER_ID, store_id=STORE_ID, segment_bytes=SEGMENT_BYTES
     )
     assert untouched.entries == [BOOTSTRAP, entry(2, 2), entry(3, 2), entry(4, 2)]
 
@@ -250,10 +259,10 @@ def test_snapshot_with_wrong_cluster_or_filename_is_corrupt() -> None:
     (name,) = disk.listdir("/data/snapshots")
     path = f"/data/snapshots/{name}"
     with pytest.raises(CorruptStore, match="of cluster"):
-        open_snapshots(disk, "/data/snapshots", CLUSTER + 1)
+        open_snapshots(disk, "/data/snapshots", CLUSTER_ID + 1)
 
     original = disk.read(path)
-    other = SnapshotStore(disk, "/data/snapshots", CLUSTER).path_for(Snapshot(7, 1, VOTERS))
+    other = SnapshotStore(disk, "/data/snapshots", CLUSTER_ID).path_for(Snapshot(7, 1, VOTERS))
     disk.kill_process()
     disk.put(other, original)
     with pytest.raises(CorruptStore, match="wrong file name") as exc_info:
@@ -357,7 +366,13 @@ def test_unknown_file_system_size_counts_as_unlimited(
 
 def test_failed_startup_closes_all_files(tmp_path: Path) -> None:
     path = str(tmp_path / "n1")
-    init_directory(path, Identity(CLUSTER, STORE, "n1"), FIRST, [BOOTSTRAP], segment_bytes=SEGMENT_BYTES)
+    init_directory(
+        path,
+        Identity(CLUSTER_ID, STORE_ID, "n1"),
+        BOOTSTRAP_HARD_STATE,
+        [BOOTSTRAP],
+        segment_bytes=SEGMENT_BYTES,
+    )
     directory = DataDirectory.open(path, segment_bytes=SEGMENT_BYTES)
     directory.snapshots.publish(write_snapshot(directory, 9, 2))
     directory.log.close()
@@ -371,7 +386,13 @@ def test_failed_startup_closes_all_files(tmp_path: Path) -> None:
 
 def test_compaction_and_install_on_real_file_system(tmp_path: Path) -> None:
     path = str(tmp_path / "n1")
-    init_directory(path, Identity(CLUSTER, STORE, "n1"), FIRST, [BOOTSTRAP], segment_bytes=SEGMENT_BYTES)
+    init_directory(
+        path,
+        Identity(CLUSTER_ID, STORE_ID, "n1"),
+        BOOTSTRAP_HARD_STATE,
+        [BOOTSTRAP],
+        segment_bytes=SEGMENT_BYTES,
+    )
     directory = DataDirectory.open(path, segment_bytes=SEGMENT_BYTES)
     for index in range(2, 30):
         directory.log.append(HardState(2, 7, index), [entry(index, 2, b"d" * 700)], sync=True)

@@ -37,21 +37,21 @@ from raftd.storage.start_history import Start, StartHistory
 from tests.raftd.storage.logs import (
     BOOTSTRAP,
     BOOTSTRAP_CONTENT,
-    CLUSTER,
-    FIRST,
+    BOOTSTRAP_HARD_STATE,
+    CLUSTER_ID,
     SEGMENT_BYTES,
-    STORE,
+    STORE_ID,
     content,
     entry,
 )
 from tests.raftd.storage.memory import MemoryDirectory
 from tests.verification.sim.disk import SimulatedCrash, SimulatedDisk
 
-IDENTITY = Identity(CLUSTER, STORE, "n1")
+IDENTITY = Identity(CLUSTER_ID, STORE_ID, "n1")
 
 
 def init(path: Path | str, fs: SimulatedDisk | None = None, identity: Identity = IDENTITY) -> None:
-    init_directory(str(path), identity, FIRST, [BOOTSTRAP], fs=fs, segment_bytes=SEGMENT_BYTES)
+    init_directory(str(path), identity, BOOTSTRAP_HARD_STATE, [BOOTSTRAP], fs=fs, segment_bytes=SEGMENT_BYTES)
 
 
 def open_directory(path: Path | str, fs: SimulatedDisk | None = None) -> DataDirectory:
@@ -61,7 +61,7 @@ def open_directory(path: Path | str, fs: SimulatedDisk | None = None) -> DataDir
 def test_store_content_survives_reopen(tmp_path: Path) -> None:
     path = tmp_path / "a" / "n1"
     init(path)
-    first = DataDirectory.open(str(path), name="n1", cluster_id=CLUSTER, segment_bytes=SEGMENT_BYTES)
+    first = DataDirectory.open(str(path), name="n1", cluster_id=CLUSTER_ID, segment_bytes=SEGMENT_BYTES)
     assert (first.identity, first.incarnation) == (IDENTITY, 1)
     assert content(first.recovered) == BOOTSTRAP_CONTENT
 
@@ -177,7 +177,7 @@ def test_store_without_identity_is_not_opened_or_overwritten(tmp_path: Path) -> 
         init(tmp_path / "n1")
 
 
-@pytest.mark.parametrize(("name", "cluster_id"), [("n2", None), (None, 0xBAD), ("n2", CLUSTER)])
+@pytest.mark.parametrize(("name", "cluster_id"), [("n2", None), (None, 0xBAD), ("n2", CLUSTER_ID)])
 def test_directory_of_other_node_or_cluster_is_rejected(
     tmp_path: Path, name: str | None, cluster_id: int | None
 ) -> None:
@@ -281,7 +281,7 @@ def test_bit_flip_in_metadata_file_is_detected(file: str) -> None:
 
 def test_missing_or_foreign_incarnation_file_is_corrupt(tmp_path: Path) -> None:
     init(tmp_path / "n1")
-    init(tmp_path / "n2", identity=Identity(CLUSTER, 0x99, "n2"))
+    init(tmp_path / "n2", identity=Identity(CLUSTER_ID, 0x99, "n2"))
     counter = tmp_path / "n1" / "incarnation.json"
     counter.write_bytes((tmp_path / "n2" / "incarnation.json").read_bytes())
     with pytest.raises(CorruptStore, match="belongs to another store"):
@@ -324,9 +324,9 @@ def test_init_is_atomic_across_crashes(survivors: str) -> None:
         except NotInitialised:
             outcomes.add("none")
             assert not finished
-            init("/data/n1", disk, Identity(CLUSTER, STORE + 1, "n1"))
+            init("/data/n1", disk, Identity(CLUSTER_ID, STORE_ID + 1, "n1"))
             disk.power_off()
-            assert open_directory("/data/n1", disk).identity.store_id == STORE + 1
+            assert open_directory("/data/n1", disk).identity.store_id == STORE_ID + 1
         else:
             outcomes.add("complete")
             assert (directory.identity, content(directory.recovered)) == (IDENTITY, BOOTSTRAP_CONTENT)
@@ -456,7 +456,7 @@ def test_next_incarnation_fails_after_close() -> None:
 
 
 def test_memory_directory_matches_real_interface() -> None:
-    directory = MemoryDirectory(IDENTITY, FIRST, [BOOTSTRAP])
+    directory = MemoryDirectory(IDENTITY, BOOTSTRAP_HARD_STATE, [BOOTSTRAP])
     assert (directory.identity, directory.incarnation, content(directory.recovered)) == (
         IDENTITY,
         1,

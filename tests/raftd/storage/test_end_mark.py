@@ -14,8 +14,8 @@ from raftd.storage.replay import scan_log
 from raftd.storage.wal import Wal
 from tests.raftd.storage.logs import (
     BOOTSTRAP_CONTENT,
-    CLUSTER,
-    STORE,
+    CLUSTER_ID,
+    STORE_ID,
     WORKLOAD,
     content,
     entry,
@@ -119,7 +119,7 @@ def test_lost_last_record_is_detected_at_every_workload_step() -> None:
         run_workload(wal, [BOOTSTRAP_CONTENT], WORKLOAD[:steps])
         disk.kill_process()
 
-        tail = scan_log(disk, "/log", cluster_id=CLUSTER, store_id=STORE).tail
+        tail = scan_log(disk, "/log", cluster_id=CLUSTER_ID, store_id=STORE_ID).tail
         disk.overwrite(tail.file, bytes(len(tail.last_record)), tail.offset - len(tail.last_record))
         with pytest.raises(LostEntries):
             reopen(disk)

@@ -12,9 +12,9 @@ from raftd.storage.errors import CorruptStore, StorageFailed, StorageFull
 from raftd.storage.segment import SECTOR_BYTES
 from tests.raftd.storage.logs import (
     BOOTSTRAP_CONTENT,
-    STORE,
+    STORE_ID,
     WORKLOAD,
-    Content,
+    LogContent,
     content,
     entry,
     make_log,
@@ -28,7 +28,7 @@ BIT_STEP = max(1, 29 // EFFORT)
 """Which bits to flip: every 29th, or each one in ``scripts/nightly``."""
 
 
-def make_finished_log(store_id: int = STORE) -> tuple[SimulatedDisk, Content]:
+def make_finished_log(store_id: int = STORE_ID) -> tuple[SimulatedDisk, LogContent]:
     """Return a log after the whole workload: four segments or more, the last one with records."""
     disk = SimulatedDisk()
     make_log(disk, store_id=store_id)
@@ -101,7 +101,7 @@ def test_zeroed_sector_is_corrupt_unless_in_last_record() -> None:
     assert content(reopen(disk)[1]) == expected
 
 
-def content_before_last_step() -> Content:
+def content_before_last_step() -> LogContent:
     result = BOOTSTRAP_CONTENT
     for hard_state, entries in WORKLOAD[:-1]:
         result = result.after(hard_state, entries)
@@ -178,7 +178,7 @@ def test_foreign_segment_error_names_both_stores() -> None:
     disk.put(path, other.read(path))
     error = assert_corrupt(disk)
     assert f"{0x99:016x}" in error.detail
-    assert f"{STORE:016x}" in error.detail
+    assert f"{STORE_ID:016x}" in error.detail
 
 
 def test_segment_from_divergent_history_is_detected() -> None:

@@ -11,7 +11,7 @@ from tests.raftd.storage.crashes import surviving_sectors
 from tests.raftd.storage.logs import (
     BOOTSTRAP_CONTENT,
     WORKLOAD,
-    Content,
+    LogContent,
     content,
     entry,
     make_log,
@@ -21,7 +21,7 @@ from tests.raftd.storage.logs import (
 from tests.verification.sim.disk import SimulatedCrash, SimulatedDisk
 
 
-def run_until_crash(step: int | None) -> tuple[SimulatedDisk, list[Content], int]:
+def run_until_crash(step: int | None) -> tuple[SimulatedDisk, list[LogContent], int]:
     """Run the workload and crash before disk operation ``step``.
 
     Return the disk, the acknowledged contents and the number of the workload's first disk operation.
@@ -40,7 +40,7 @@ def run_until_crash(step: int | None) -> tuple[SimulatedDisk, list[Content], int
     return disk, acknowledged, first_step
 
 
-def allowed_contents(acknowledged: list[Content]) -> list[Content]:
+def allowed_contents(acknowledged: list[LogContent]) -> list[LogContent]:
     """Return the allowed contents: everything acknowledged, with or without the unfinished append."""
     allowed = [acknowledged[-1]]
     if len(acknowledged) <= len(WORKLOAD):

@@ -14,7 +14,15 @@ from raftd.raft.types import Configuration, Entry, HardState, Snapshot
 from raftd.storage.errors import StorageFailed, StorageFull
 from raftd.storage.snapshot_files import SnapshotWriter
 from raftd.storage.writer_thread import DurableLog, StorageThread
-from tests.raftd.storage.logs import BOOTSTRAP, FIRST, SEGMENT_BYTES, content, entry, make_log, reopen
+from tests.raftd.storage.logs import (
+    BOOTSTRAP,
+    BOOTSTRAP_HARD_STATE,
+    SEGMENT_BYTES,
+    content,
+    entry,
+    make_log,
+    reopen,
+)
 from tests.raftd.storage.memory import MemoryLog
 from tests.support.waiting import wait_until
 from tests.verification.sim.disk import SimulatedDisk
@@ -28,7 +36,7 @@ class GatedLog(MemoryLog):
     """A log whose writes block until the test releases them."""
 
     def __init__(self) -> None:
-        super().__init__(FIRST, [BOOTSTRAP])
+        super().__init__(BOOTSTRAP_HARD_STATE, [BOOTSTRAP])
         self.writing = threading.Semaphore(0)
         self.permits = threading.Semaphore(0)
         self.writes: list[tuple[HardState | None, list[int], bool]] = []
@@ -71,12 +79,12 @@ def start_thread(log: DurableLog) -> Iterator[tuple[StorageThread, Callbacks]]:
 def test_queued_submissions_are_group_committed() -> None:
     log = GatedLog()
     with start_thread(log) as (thread, callbacks):
-        thread.submit(1, None, [entry(2)], True)
+        thread.submit(1, None, [entry(2)], must_sync=True)
         assert log.writing.acquire(timeout=TIMEOUT_S)
 
-        thread.submit(2, HardState(2, 0, 1), [entry(3)], True)
-        thread.submit(3, None, (), False)
-        thread.submit(4, HardState(2, 0, 2), [entry(3, 2), entry(4, 2)], True)
+        thread.submit(2, HardState(2, 0, 1), [entry(3)], must_sync=True)
+        thread.submit(3, None, (), must_sync=False)
+        thread.submit(4, HardState(2, 0, 2), [entry(3, 2), entry(4, 2)], must_sync=True)
         assert thread.queue_depth == 4
 
         log.permits.release(2)
@@ -91,9 +99,9 @@ def test_group_is_synced_only_when_required() -> None:
     log = GatedLog()
     with start_thread(log) as (thread, callbacks):
         log.permits.release(2)
-        thread.submit(1, HardState(1, 0, 1), (), False)
+        thread.submit(1, HardState(1, 0, 1), (), must_sync=False)
         wait_until(lambda: callbacks.done == [1], TIMEOUT_S, "the first write")
-        thread.submit(2, None, [entry(2)], False)
+        thread.submit(2, None, [entry(2)], must_sync=False)
         wait_until(lambda: callbacks.done == [1, 2], TIMEOUT_S, "the second write")
         assert [sync for _, _, sync in log.writes] == [False, True], "entries must always be synced"
 
@@ -104,8 +112,8 @@ def test_close_drains_queue() -> None:
     wal, _ = reopen(disk)
     with start_thread(wal) as (thread, callbacks):
         for number in range(1, 101):
-            thread.submit(number, None, [entry(number + 1)], True)
-        thread.submit(101, HardState(1, 0, 50), (), False)
+            thread.submit(number, None, [entry(number + 1)], must_sync=True)
+        thread.submit(101, HardState(1, 0, 50), (), must_sync=False)
     assert callbacks.done[-1] == 101
     assert callbacks.done == sorted(set(callbacks.done))
 
@@ -114,7 +122,7 @@ def test_close_drains_queue() -> None:
     assert len(recovered.entries) == 101
     assert recovered.hard_state.commit == 50
     with pytest.raises(RuntimeError):
-        thread.submit(102, None, (), False)
+        thread.submit(102, None, (), must_sync=False)
 
 
 @pytest.mark.parametrize("operation", ["write", "sync"])
@@ -123,14 +131,14 @@ def test_failed_write_is_never_reported_as_done(operation: str) -> None:
     make_log(disk)
     wal, _ = reopen(disk)
     with start_thread(wal) as (thread, callbacks):
-        thread.submit(1, None, [entry(2)], True)
+        thread.submit(1, None, [entry(2)], must_sync=True)
         wait_until(lambda: callbacks.done == [1], TIMEOUT_S, "the first write")
 
         disk.fail_on = lambda step, _: errno.EIO if step == operation else 0
-        thread.submit(2, None, [entry(3)], True)
+        thread.submit(2, None, [entry(3)], must_sync=True)
         wait_until(lambda: callbacks.failures, TIMEOUT_S, "the failure")
         disk.fail_on = None
-        thread.submit(3, None, [entry(4)], True)
+        thread.submit(3, None, [entry(4)], must_sync=True)
 
     assert callbacks.done == [1]
     assert [type(failure) for failure in callbacks.failures] == [StorageFailed]
@@ -141,8 +149,8 @@ def test_deferred_commit_index_is_flushed_when_idle() -> None:
     make_log(disk)
     wal, _ = reopen(disk)
     with start_thread(wal) as (thread, callbacks):
-        thread.submit(1, None, [entry(2)], True)
-        thread.submit(2, HardState(1, 0, 2), (), False)
+        thread.submit(1, None, [entry(2)], must_sync=True)
+        thread.submit(2, HardState(1, 0, 2), (), must_sync=False)
         wait_until(lambda: callbacks.done[-1:] == [2], TIMEOUT_S, "both submissions")
         wait_until(lambda: not wal.needs_flush, TIMEOUT_S, "the flush")
         disk.power_off()
@@ -150,8 +158,8 @@ def test_deferred_commit_index_is_flushed_when_idle() -> None:
 
 
 def test_invariant_violation_is_reported_as_failure() -> None:
-    with start_thread(MemoryLog(FIRST, [BOOTSTRAP])) as (thread, callbacks):
-        thread.submit(1, None, [entry(5)], True)
+    with start_thread(MemoryLog(BOOTSTRAP_HARD_STATE, [BOOTSTRAP])) as (thread, callbacks):
+        thread.submit(1, None, [entry(5)], must_sync=True)
         wait_until(lambda: callbacks.failures, TIMEOUT_S, "the failure")
     assert callbacks.done == []
     assert isinstance(callbacks.failures[0], ValueError)
@@ -161,7 +169,7 @@ class FullLog(MemoryLog):
     """A log whose disk is full until the test clears ``full``."""
 
     def __init__(self) -> None:
-        super().__init__(FIRST, [BOOTSTRAP])
+        super().__init__(BOOTSTRAP_HARD_STATE, [BOOTSTRAP])
         self.full = True
         self.attempts = 0
         self.closed = False
@@ -182,8 +190,8 @@ class FullLog(MemoryLog):
 def test_submissions_wait_in_order_while_disk_is_full() -> None:
     log = FullLog()
     with start_thread(log) as (thread, callbacks):
-        thread.submit(1, None, [entry(2)], True)
-        thread.submit(2, None, [entry(3)], True)
+        thread.submit(1, None, [entry(2)], must_sync=True)
+        thread.submit(2, None, [entry(3)], must_sync=True)
         wait_until(lambda: log.attempts > 3, TIMEOUT_S, "several retries")
         assert (callbacks.done, callbacks.full, callbacks.failures) == ([], [True], [])
 
@@ -197,7 +205,7 @@ def test_submissions_wait_in_order_while_disk_is_full() -> None:
 def test_close_succeeds_while_disk_is_full() -> None:
     log = FullLog()
     with start_thread(log) as (thread, callbacks):
-        thread.submit(1, None, [entry(2)], True)
+        thread.submit(1, None, [entry(2)], must_sync=True)
         wait_until(lambda: callbacks.full == [True], TIMEOUT_S, "the disk is full")
         assert thread.close(timeout_s=TIMEOUT_S)
     assert (callbacks.done, callbacks.failures) == ([], [])
@@ -233,7 +241,7 @@ def test_full_disk_writes_prefix_that_fits() -> None:
         wal, callbacks.done.append, callbacks.failures.append, on_full=callbacks.full.append
     )
     for number, size in enumerate((900, 900, 2000, 10), 1):
-        thread.submit(number, None, [entry(number + 1, 1, bytes(size))], True)
+        thread.submit(number, None, [entry(number + 1, 1, bytes(size))], must_sync=True)
 
     thread.start()
     wait_until(lambda: callbacks.done == [1, 2], TIMEOUT_S, "the first two, which fit")
@@ -250,13 +258,13 @@ def test_compaction_overtakes_write_blocked_on_full_disk() -> None:
     wal, _ = reopen(disk)
     with start_thread(wal) as (thread, callbacks):
         for number in range(1, 17):
-            thread.submit(number, None, [entry(number + 1, 1, bytes(1400))], True)
+            thread.submit(number, None, [entry(number + 1, 1, bytes(1400))], must_sync=True)
         wait_until(
             lambda: callbacks.full == [True] and callbacks.done,
             TIMEOUT_S,
             "the disk is full, and what fits is written",
         )
-        thread.submit(17, None, [entry(18)], True)
+        thread.submit(17, None, [entry(18)], must_sync=True)
 
         def all_written() -> bool:
             thread.compact(callbacks.done[-1])
@@ -285,9 +293,9 @@ class FakeSnapshotWriter:
 def test_snapshot_is_installed_in_order_in_separate_group() -> None:
     log = GatedLog()
     with start_thread(log) as (thread, callbacks):
-        thread.submit(1, None, [entry(2)], True)
+        thread.submit(1, None, [entry(2)], must_sync=True)
         assert log.writing.acquire(timeout=TIMEOUT_S)
-        thread.submit(2, None, [entry(3)], True)
+        thread.submit(2, None, [entry(3)], must_sync=True)
         thread.submit(
             3,
             HardState(2, 0, 9),
@@ -295,8 +303,8 @@ def test_snapshot_is_installed_in_order_in_separate_group() -> None:
             True,
             install=cast("SnapshotWriter", FakeSnapshotWriter(log)),
         )
-        thread.submit(4, None, [entry(11, 2)], True)
-        thread.submit(5, None, [entry(12, 2)], True)
+        thread.submit(4, None, [entry(11, 2)], must_sync=True)
+        thread.submit(5, None, [entry(12, 2)], must_sync=True)
         thread.compact(10)
 
         log.permits.release(1000)
@@ -310,7 +318,7 @@ def test_snapshot_is_installed_in_order_in_separate_group() -> None:
 def test_close_times_out_on_hung_disk() -> None:
     log = GatedLog()
     with start_thread(log) as (thread, _):
-        thread.submit(1, None, [entry(2)], True)
+        thread.submit(1, None, [entry(2)], must_sync=True)
         assert log.writing.acquire(timeout=TIMEOUT_S)
         assert not thread.close(timeout_s=0.05)
         log.permits.release(1000)

@@ -208,9 +208,7 @@ def test_chunk_stops_after_call_changes_runtime_env(
 
 
 @pytest.mark.usefixtures("slots")
-def test_forked_child_does_not_continue_chunk(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_forked_child_does_not_continue_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
     def return_as_child(error: Exception | None) -> None:
         child_pid = os.getpid() + 1
         monkeypatch.setattr(chunks, "os", SimpleNamespace(**vars(os) | {"getpid": lambda: child_pid}))

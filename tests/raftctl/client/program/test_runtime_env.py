@@ -53,9 +53,7 @@ def capture_env(kind: str = "shell", **fields: Any) -> RuntimeEnv | None:
     return decode_runtime_env(message.env[RUNTIME_ENV_VARIABLE], blob)
 
 
-def test_only_allowlisted_and_requested_variables_are_sent(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_only_allowlisted_and_requested_variables_are_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in list(os.environ):
         monkeypatch.delenv(name)
     assert capture_env() is None, "there is nothing to send"
@@ -302,9 +300,7 @@ def test_submissions_with_equal_runtime_env_share_one_blob(
         assert b"lion" not in blob
 
 
-def test_batch_shares_one_blob_for_different_variables(
-    cluster: ThreadedCluster,
-) -> None:
+def test_batch_shares_one_blob_for_different_variables(cluster: ThreadedCluster) -> None:
     submissions = [Submission("shell", ("true",), env={"SEED": str(seed)}) for seed in (1, 2, 3, 2)]
     submissions += [Submission("noop", cwd="/"), Submission("shell", ("true",)), Submission("noop")]
     with Client(cluster.endpoints) as client:

@@ -408,9 +408,7 @@ async def test_concurrent_submissions_are_batched(cluster: ThreadedCluster) -> N
         assert len(cluster.batches) <= 3
 
 
-async def test_closed_loop_submitters_stay_batched(
-    cluster: ThreadedCluster,
-) -> None:
+async def test_closed_loop_submitters_stay_batched(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
 
         async def submit_repeatedly() -> None:
