@@ -27,7 +27,7 @@ if [ -e "$HOSTS/$HOST.error" ]; then echo Notice >&2; cat "$HOSTS/$HOST.error" >
 printf 'Welcome!'
 exec sh -c "$*"
 """
-"""All hosts share one home directory. The file HOST.error makes ssh fail."""
+"""Hosts share one home directory, and resolve by their first letter. The file HOST.error makes ssh fail."""
 
 IDLE_RAFTD = f"""#!/bin/sh
 if [ "$1" = version ]; then
@@ -94,14 +94,14 @@ def test_remote_node_lifecycle(hosts: Path, raftctl: Raftctl) -> None:
 def test_preflight_reports_each_failed_host_and_starts_nothing(
     hosts: Path, raftctl: Raftctl, directory: ClusterDirectory
 ) -> None:
-    (hosts / "offline.error").write_text("ssh: Connection timed out")
+    (hosts / "down.error").write_text("ssh: Connection timed out")
     (hosts / "password.error").write_text("Permission denied (password).")
     result = raftctl(
-        "cluster up --hosts a,offline,password,old --worker-hosts none --raftd ./idle", ExitCode.ERROR
+        "cluster up --hosts a,down,password,old --worker-hosts none --raftd ./idle", ExitCode.ERROR
     )
 
     assert re.findall(r"^  (\w+): .*; try: (\S+)", result.err, re.MULTILINE) == [
-        ("offline", "ssh"),
+        ("down", "ssh"),
         ("password", "ssh-copy-id"),
         ("old", "--raftd"),
         ("none", "--raftd"),
