@@ -43,7 +43,7 @@ def joined(
 
 
 @pytest.fixture(autouse=True)
-def _session(monkeypatch: pytest.MonkeyPatch) -> None:
+def _fake_session_id(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fake a session id. A container may have none, which would change the meaning of ``last``."""
     monkeypatch.setattr(os, "getsid", lambda _: os.getpid())
 

@@ -3,7 +3,7 @@
 - ``cluster``: controls nodes, leadership and the task lifecycle.
 - ``node``: a real member or worker whose timeouts cannot expire on a busy machine.
 - ``faults``: records client RPCs and injects hangs, errors and altered responses.
-- ``slots``: fake slots in which the test plays the task.
+- ``slots``: fake slots whose tasks the test controls.
 - ``functions``: runs Python functions in those slots.
 - ``clients``: creates SDK clients.
 - ``shell``, ``command_process``: run commands in-process or in a subprocess.

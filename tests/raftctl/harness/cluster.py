@@ -51,6 +51,7 @@ T = TypeVar("T")
 CLUSTER_ID = 0xC1
 CERTIFICATES = get_signer(CLUSTER_ID).certificate.decode()
 SEGMENT_BYTES = 64 * 1024
+OUTPUT_MTIME_NS = 10**18
 TIMEOUT_S = 60.0
 
 
@@ -73,7 +74,7 @@ class ThreadedCluster:
         ]
         self._settings = {"slots": 2, "allow": (ALLOW_ALL,), **settings}
         self.is_held = True
-        self._fatal: list[BaseException] = []
+        self._fatal_errors: list[BaseException] = []
         self._loop = asyncio.new_event_loop()
         self._loop.set_exception_handler(_log_unless_harmless)
 
@@ -92,8 +93,8 @@ class ThreadedCluster:
 
     def __exit__(self, *_: object) -> None:
         self._stack.close()
-        if self._fatal:
-            raise AssertionError("a node has failed") from self._fatal[0]
+        if self._fatal_errors:
+            raise AssertionError("a node has failed") from self._fatal_errors[0]
 
     def _serve(self, closing: asyncio.Event) -> None:
         async def main() -> None:
@@ -103,17 +104,17 @@ class ThreadedCluster:
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
             runner.run(main())
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the nodes' event loop and return its result."""
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(2 * TIMEOUT_S)
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(2 * TIMEOUT_S)
 
     def call(self, function: Callable[[], T]) -> T:
         """Call a function on the nodes' event loop, where it can safely access their internals."""
 
-        async def work() -> T:
+        async def wrapper() -> T:
             return function()
 
-        return self.run(work())
+        return self.run(wrapper())
 
     # --- discovery --------------------------------------------------------------------------------------------------
 
@@ -194,10 +195,10 @@ class ThreadedCluster:
 
     def wait_for_fatal_error(self, name: str) -> BaseException:
         """Wait for a worker's fatal error, stop the worker and return the error."""
-        self.run(_until(lambda: self._fatal, f"{name} ends"))
+        self.run(_wait_until(lambda: self._fatal_errors, f"{name} fails"))
         self.run(self.nodes[name].stop())
-        error = self._fatal[0]
-        self._fatal.clear()
+        error = self._fatal_errors[0]
+        self._fatal_errors.clear()
         return error
 
     def start_worker(self, name: str, token: str = "") -> Node:
@@ -233,11 +234,11 @@ class ThreadedCluster:
             self.nodes[name] = Node(config, store_id)
         # Start n1 last, or it would find its peers' ports closed and back off.
         for node in reversed(self.nodes.values()):
-            await node.start(self._fatal.append, self._is_up)
+            await node.start(self._fatal_errors.append, self._is_up)
         await self._elect(self.nodes["n1"])
 
     async def _start_node(self, node: Node) -> None:
-        await node.start(self._fatal.append, self._is_up)
+        await node.start(self._fatal_errors.append, self._is_up)
         if not node.is_worker:
             node.leadership.hold(held=self.is_held)
         if self.leader:
@@ -257,19 +258,19 @@ class ThreadedCluster:
             await self._catch_up()  # so that each member can win the next election
         term = 1 + max(node.member.node.status().term for node in self._members())
         await asyncio.gather(*(node.forget_leader(term) for node in self._members()))
-        await _until(lambda: not self.leader, "the leader steps down")
+        await _wait_until(lambda: not self.leader, "the leader steps down")
 
     async def _elect(self, node: Node) -> None:
         for _ in range(int(TIMEOUT_S)):  # pre-votes get lost while a connection is being opened
             node.campaign()
             with suppress(AssertionError):
-                await _until(lambda: node.member.node.leader, "an election", timeout_s=1.0)
+                await _wait_until(lambda: node.member.node.leader, "a leader is elected", timeout_s=1.0)
                 break
         await self._settle()
 
     async def _settle(self) -> None:
         """Wait until a leader is serving and every running executor can accept tasks."""
-        await _until(lambda: self.leader, "a leader")
+        await _wait_until(lambda: self.leader, "a leader is elected")
         leader = self._leader_node.member
         members = {member.name for member in leader.state.members}
         nodes = [
@@ -284,18 +285,21 @@ class ThreadedCluster:
             attached = leader.leadership.sessions.attached
             return all(node.name in attached and node.serving.executor.attach.lease_valid for node in nodes)
 
-        await _until(are_ready, "all executors are attached")
+        await _wait_until(are_ready, "all executors are attached")
         await self._catch_up()
 
     async def _catch_up(self) -> None:
         """Wait until all running members reach the leader's applied index."""
         leader = self._leader_node.member
-        index, members = leader.state.applied_index, {member.name for member in leader.state.members}
+        index = leader.state.applied_index
+        members = {member.name for member in leader.state.members}
         followers = [node.member for node in self._members() if node.name in members]
         for follower in followers:
             leader.node.loop.raw.want_commit(follower.local.store_id, index)
         leader.node.loop.wake()
-        await _until(lambda: all(one.state.applied_index >= index for one in followers), "the followers")
+        await _wait_until(
+            lambda: all(one.state.applied_index >= index for one in followers), "the followers catch up"
+        )
 
     def _is_up(self, store_id: int) -> bool:
         return any(int(node.store_id, 16) == store_id for node in self._members())
@@ -305,7 +309,7 @@ class ThreadedCluster:
 
     @property
     def _leader_node(self) -> Node:
-        assert self.leader, "no node leads: call lead() first"
+        assert self.leader, "there is no leader: call lead() first"
         return self.nodes[self.leader]
 
     # --- client RPCs ------------------------------------------------------------------------------------------------
@@ -427,11 +431,16 @@ class ThreadedCluster:
         return self.run(self._start(parse_id(task_id, "t"), on))[1]
 
     async def _start(self, task_id: int, on: str = "") -> tuple[Node, RunRequest]:
-        await _until(lambda: task_id in self._state.tasks, f"t{task_id} is submitted")
+        await _wait_until(lambda: task_id in self._state.tasks, f"t{task_id} is submitted")
         if self._state.tasks[task_id].current is None:
             names = [on] if on else [node.name for node in self.nodes.values() if node.is_running]
             records = [self._state.nodes[name] for name in names if name in self._state.nodes]
-            free = [(one, slot) for one in records for slot, task in enumerate(one.executing) if task is None]
+            free = [
+                (record, slot)
+                for record in records
+                for slot, task in enumerate(record.executing)
+                if task is None
+            ]
             assert free, f"no slot is free for t{task_id}"
             record, slot = free[0]
             token_verifier = self._leader_node.leadership.sessions.new_token_verifier(record.name)
@@ -439,7 +448,7 @@ class ThreadedCluster:
                 commands.Occupy(task_id, record.name, record.incarnation, slot, token_verifier=token_verifier)
             )
         node = self.nodes[self._state.tasks[task_id].attempts[-1].node]
-        await _until(lambda: task_id in node.slots.running, f"t{task_id} begins")
+        await _wait_until(lambda: task_id in node.slots.running, f"t{task_id} starts")
         return node, node.slots.request(task_id)
 
     def write(self, task_id: str, stdout: bytes = b"", stderr: bytes = b"") -> None:
@@ -482,16 +491,17 @@ class ThreadedCluster:
             add_failure_result(report, blob or inline or b"", request, self.path)
         for name, data in files.items():
             digest = self.run(node.blobs.put(data, request.task_id)).digest
-            report.output_files[name] = digest, len(data), 0o755 if data.startswith(b"#!") else 0o644, 10**18
-        self.run(self._end(node, request.task_id, report))
+            file_mode = 0o755 if data.startswith(b"#!") else 0o644
+            report.output_files[name] = digest, len(data), file_mode, OUTPUT_MTIME_NS
+        self.run(self._finish(node, request.task_id, report))
 
-    async def _end(self, node: Node, task_id: int, report: AttemptReport) -> None:
+    async def _finish(self, node: Node, task_id: int, report: AttemptReport) -> None:
         def is_recorded() -> bool:
             task = self._state.tasks.get(task_id)
             return task is None or task.current is None or str(task.current.token) != report.token
 
         node.slots.end(task_id, report)
-        await _until(is_recorded, f"the end of t{task_id} is recorded")
+        await _wait_until(is_recorded, f"the outcome of t{task_id} is recorded")
         await self._catch_up()
 
 
@@ -501,5 +511,7 @@ def _log_unless_harmless(loop: asyncio.AbstractEventLoop, context: dict[str, Any
         loop.default_exception_handler(context)
 
 
-async def _until(condition: Callable[[], object], what: str, timeout_s: float = TIMEOUT_S) -> None:
-    await eventually(condition, timeout_s, what, poll_s=0.001)
+async def _wait_until(
+    condition: Callable[[], object], description: str, timeout_s: float = TIMEOUT_S
+) -> None:
+    await eventually(condition, timeout_s, description, poll_s=0.001)

@@ -18,7 +18,8 @@ from itertools import islice
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import strip_target
 
-CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
+TIMEOUT_S = 20
+CONTROL_SEQUENCE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 """Control sequences that move the cursor or set styles."""
 
 
@@ -40,25 +41,27 @@ class CommandProcess:
             reads: close stdout after this many lines; None reads everything.
         """
         addresses = ",".join(node.address for node in cluster.nodes.values())
-        out, err = os.openpty() if terminal is not None else os.pipe(), os.pipe()
+        stdout_reader, stdout_writer = os.pipe() if terminal is None else os.openpty()
+        stderr_reader, stderr_writer = os.pipe()
         if terminal is not None:
-            termios.tcsetwinsize(out[1], terminal)
+            termios.tcsetwinsize(stdout_writer, terminal)
         self.process = subprocess.Popen(
             [sys.executable, "-m", "raftctl", "--address", addresses, *args],
             stdin=stdin,
-            stdout=out[1],
-            stderr=err[1],
+            stdout=stdout_writer,
+            stderr=stderr_writer,
             env={**os.environ, "NO_COLOR": "1", "TERM": "xterm"},
         )
+
         self._addresses = addresses
         self.out: list[str] = []
         self.err: list[str] = []
         self._unread: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._readers = [
-            threading.Thread(target=self._read, args=reader_args)
-            for reader_args in ((out[0], self.out, reads), (err[0], self.err, None))
+            threading.Thread(target=self._read, args=(stdout_reader, self.out, reads)),
+            threading.Thread(target=self._read, args=(stderr_reader, self.err, None)),
         ]
-        for descriptor in (out[1], err[1]):
+        for descriptor in (stdout_writer, stderr_writer):
             os.close(descriptor)
         for reader in self._readers:
             reader.start()
@@ -67,16 +70,17 @@ class CommandProcess:
         # Reading from a pseudo-terminal raises once the program has exited.
         with open(descriptor) as stream, suppress(OSError):
             for line in islice(stream, limit):
-                lines.append(strip_target(CONTROL.sub("", line), self._addresses))
+                lines.append(strip_target(CONTROL_SEQUENCE.sub("", line), self._addresses))
                 if lines is self.out:
                     self._unread.put(lines[-1])
 
     def line(self, containing: str) -> str:
         """Return the next line of stdout that contains this text."""
-        deadline = time.monotonic() + 20
-        while containing not in (line := self._unread.get(timeout=max(deadline - time.monotonic(), 0))):
-            pass
-        return line
+        deadline = time.monotonic() + TIMEOUT_S
+        while True:
+            line = self._unread.get(timeout=max(deadline - time.monotonic(), 0))
+            if containing in line:
+                return line
 
     def interrupt(self) -> int:
         """Press Ctrl-C, and return the exit code."""
@@ -84,7 +88,8 @@ class CommandProcess:
         return self.end()
 
     def end(self) -> int:
-        code = self.process.wait(20)
+        """Wait for the command to exit, and return the exit code."""
+        code = self.process.wait(TIMEOUT_S)
         for reader in self._readers:
             reader.join()
         return code
@@ -98,6 +103,7 @@ def spawn_command(
     reads: int | None = None,
     stdin: int = subprocess.DEVNULL,
 ) -> Iterator[CommandProcess]:
+    """Start a `CommandProcess`, and kill it if it outlives the block."""
     command = CommandProcess(cluster, *args, terminal=terminal, reads=reads, stdin=stdin)
     try:
         yield command

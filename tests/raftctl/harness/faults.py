@@ -94,13 +94,13 @@ class Faults:
         self.calls[method] += 1
         always = self.always.get(method, self.always.get(EVERYTHING))
         failure = self.failures[method].pop(0) if self.failures[method] else always
-        call = FaultyRpc(self, method, failure)
+        rpc = FaultyRpc(self, method, failure)
         self.open[method] += 1
         try:
-            await call.maybe_hang()
+            await rpc.maybe_hang()
             if failure is not None and not failure.after_applying and not failure.after_messages:
                 raise failure.error()
-            response = await handle(call)
+            response = await handle(rpc)
             if failure is not None:
                 raise failure.error()
             return response
@@ -146,9 +146,9 @@ class FaultyRpc:
 
     async def _delay(self) -> None:
         if delay_s := self._faults.delays_s.get(self._method):
-            passed = asyncio.Event()
-            asyncio.get_running_loop().call_later(delay_s, passed.set)
-            await passed.wait()
+            elapsed = asyncio.Event()
+            asyncio.get_running_loop().call_later(delay_s, elapsed.set)
+            await elapsed.wait()
 
 
 class FaultyInterceptor(ClientInterceptor):
@@ -167,14 +167,14 @@ class FaultyInterceptor(ClientInterceptor):
         if method == "Submit" and not handler.request_streaming:
             return handler  # see FaultySubmissions; the handler that rejects an invalid token is streaming
 
-        async def answer(request: Any, context: Context) -> Any:
-            async def handle(call: FaultyRpc) -> Any:
-                requests = call.intercept_requests(request) if handler.request_streaming else request
-                faulty = _FaultyContext(context, call)
+        async def serve(request: Any, context: Context) -> Any:
+            async def handle(rpc: FaultyRpc) -> Any:
+                requests = rpc.intercept_requests(request) if handler.request_streaming else request
+                faulty = _FaultyContext(context, rpc)
                 responses = get_behaviour(handler)(requests, faulty)
                 if handler.response_streaming:
                     return await write_responses(responses, faulty.write)
-                return await call.intercept_response(await responses)
+                return await rpc.intercept_response(await responses)
 
             if not handler.request_streaming:
                 self._faults.requests[method].append(copy(request))
@@ -186,7 +186,7 @@ class FaultyInterceptor(ClientInterceptor):
             except RpcFailed as error:
                 await context.abort(error.code, error.details, error.trailing)
 
-        return with_behaviour(handler, answer)
+        return with_behaviour(handler, serve)
 
 
 async def _prepend(first: Any, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:
@@ -198,15 +198,15 @@ async def _prepend(first: Any, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:
 class _FaultyContext:
     """Wraps an RPC context to intercept handlers that call ``write`` instead of yielding."""
 
-    def __init__(self, context: Context, call: FaultyRpc) -> None:
+    def __init__(self, context: Context, rpc: FaultyRpc) -> None:
         self._context = context
-        self._call = call
+        self._rpc = rpc
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._context, name)
 
     async def write(self, response: Any) -> None:
-        await self._call.write(self._context, response)
+        await self._rpc.write(self._context, response)
 
 
 class FaultySubmissions(SubmissionHandler):
@@ -223,8 +223,8 @@ class FaultySubmissions(SubmissionHandler):
         if was_forwarded(context):
             return await submit(request, context, call_count)
 
-        async def handle(call: FaultyRpc) -> pb.SubmitResponse:
-            return await call.intercept_response(await submit(request, context, call_count))
+        async def handle(rpc: FaultyRpc) -> pb.SubmitResponse:
+            return await rpc.intercept_response(await submit(request, context, call_count))
 
         self._faults.requests["Submit"].append(copy(request))
         try:

@@ -60,7 +60,7 @@ class FunctionRunner:
     def __enter__(self) -> Self:
         set_current_context(cast("TaskContext", _Context(self._cluster)))
         for node in self._cluster.nodes.values():
-            node.slots.on_begin = partial(self._begin, node)
+            node.slots.on_begin = partial(self._on_start, node)
         self._cluster.hold(held=False)
         return self
 
@@ -71,7 +71,7 @@ class FunctionRunner:
         for run in self._runs:
             run.result()
 
-    def _begin(self, node: Node, request: RunRequest) -> None:
+    def _on_start(self, node: Node, request: RunRequest) -> None:
         if not self._cluster.is_held:
             self._runs.append(self._threads.submit(self._run, node, request))
 

@@ -28,7 +28,7 @@ class FakeSlotPool(SlotPool):
         self.running: dict[int, AttemptState] = {}
         self.signals: list[tuple[int, int]] = []
         self.on_begin: Callable[[RunRequest], object] = lambda _: None
-        self._soon = asyncio.get_running_loop().call_soon  # the core is not reentrant
+        self._call_soon = asyncio.get_running_loop().call_soon  # the core is not reentrant
 
     def request(self, task_id: int) -> RunRequest:
         """Return a running task's run request."""
@@ -53,14 +53,14 @@ class FakeSlotPool(SlotPool):
         if self.core.sent_count(attempt.assignment.slot):
             return False  # no prefetching, so there is never anything to retract
         self.running[attempt.assignment.task_id] = attempt
-        self._soon(self.on_begin, self._build_request(attempt, deadline_ms))
+        self._call_soon(self.on_begin, self._build_request(attempt, deadline_ms))
         return True
 
     def drain_queue(self, slot: int) -> Collection[str]:
         return ()
 
     def stop(self, attempt: AttemptState) -> None:
-        self._soon(self.end, attempt.assignment.task_id, AttemptReport(attempt.token_str, "stopped"))
+        self._call_soon(self.end, attempt.assignment.task_id, AttemptReport(attempt.token_str, "stopped"))
 
     def signal(self, attempt: AttemptState, number: int) -> None:
         self.signals.append((attempt.assignment.task_id, number))
@@ -77,9 +77,9 @@ class FakeSlotPool(SlotPool):
 
     def set_added(self, slot: int, enabled: bool) -> None:
         if enabled:
-            self._soon(self.core.on_slot_ready, slot)
+            self._call_soon(self.core.on_slot_ready, slot)
         else:
-            self._soon(
+            self._call_soon(
                 self.core.on_slot_exited, slot, AttemptOutcome.CRASHED, Reason.of(ReasonCode.PROCESS_DIED)
             )
 
