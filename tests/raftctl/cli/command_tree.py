@@ -9,14 +9,14 @@ from raftctl.cli import root
 EXAMPLE = re.compile(r"^ +(?:eval \"\$\()?(raftctl .*?)(?:\)\")?(?: {2,}.*| \| .*)?$", re.MULTILINE)
 
 
-def commands(path: str, command: Any) -> Iterator[tuple[str, Any]]:
-    below = getattr(command, "commands", None)
-    if below is None:
+def _iter_leaves(path: str, command: Any) -> Iterator[tuple[str, Any]]:
+    subcommands = getattr(command, "commands", None)
+    if subcommands is None:
         yield path, command
-    for name, one in (below or {}).items():
-        yield from commands(f"{path} {name}", one)
+    for name, subcommand in (subcommands or {}).items():
+        yield from _iter_leaves(f"{path} {name}", subcommand)
 
 
 def every_command() -> Iterator[tuple[str, Any]]:
     for name in root.COMMANDS:
-        yield from commands(name, root.get_root().get_command(None, name))
+        yield from _iter_leaves(name, root.get_root().get_command(None, name))

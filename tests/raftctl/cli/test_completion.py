@@ -20,11 +20,13 @@ DEADLINE_S = 60
 
 
 @pytest.fixture
-def local(cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ThreadedCluster:
-    """Create the files of a local cluster `lab` with the node n1."""
+def local_cluster(
+    cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> ThreadedCluster:
+    """Create the files of a local cluster `staging` with the node n1."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setenv("RAFTCTL_CLUSTER", "lab")
-    cluster.register("lab", 1)
+    monkeypatch.setenv("RAFTCTL_CLUSTER", "staging")
+    cluster.register("staging", 1)
     monkeypatch.setattr(ClusterDirectory, "unavailable_nodes", lambda _: {})
     return cluster
 
@@ -56,14 +58,14 @@ def get_candidates(line: str) -> list[str]:
         ("raftctl completion f", ["fish"]),
     ],
 )
-def test_candidates_without_a_cluster(line: str, expected: list[str]) -> None:
+def test_static_candidates_need_no_cluster(line: str, expected: list[str]) -> None:
     assert get_candidates(line) == expected
 
 
-def test_candidates_are_live(local: ThreadedCluster) -> None:
-    with Client(local.endpoints) as client:
+def test_candidates_include_live_nodes_and_tasks(local_cluster: ThreadedCluster) -> None:
+    with Client(local_cluster.endpoints) as client:
         client.submit(Submission("noop", array=range(1, 4)))
-    assert get_candidates("raftctl cluster down ") == get_candidates("raftctl -c ") == ["lab"]
+    assert get_candidates("raftctl cluster down ") == get_candidates("raftctl -c ") == ["staging"]
     assert get_candidates("raftctl node drain ") == ["n1", "leader"]
     assert get_candidates("raftctl logs ") == ["last", "j1", "t3", "t2", "t1"]
     assert get_candidates("raftctl job wait j") == ["j1"]
@@ -86,20 +88,20 @@ def test_candidates_are_live(local: ThreadedCluster) -> None:
         "cluster use ./a",
     ],
 )
-def test_the_shell_completes_names_of_files(line: str) -> None:
+def test_path_arguments_use_shell_file_completion(line: str) -> None:
     with pytest.raises(CompleteFiles):
         get_candidates(f"raftctl {line}")
 
 
-def test_every_source_belongs_to_a_parameter() -> None:
+def test_every_completer_matches_a_parameter() -> None:
     """Without this test, a renamed parameter could silently lose its completions."""
     names: set[str] = set()
 
     def collect(path: str, command: object) -> None:
         for parameter in getattr(command, "params", ()):
             names.update((parameter.name, parameter.metavar, f"{path} {parameter.name}"))
-        for name, below in getattr(command, "commands", {}).items():
-            collect(f"{path} {name}", below)
+        for name, subcommand in getattr(command, "commands", {}).items():
+            collect(f"{path} {name}", subcommand)
 
     for name in root.COMMANDS:
         collect(name, root.get_root().get_command(None, name))
@@ -108,36 +110,37 @@ def test_every_source_belongs_to_a_parameter() -> None:
 
 def complete(*arguments: str) -> tuple[int, str, str]:
     """Request completions as a shell does."""
-    ran = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "raftctl", "__complete", *arguments],
         capture_output=True,
         text=True,
         check=False,
     )
-    return ran.returncode, ran.stdout, ran.stderr
+    return result.returncode, result.stdout, result.stderr
 
 
 def complete_with_retry(*arguments: str) -> tuple[int, str, str]:
     """Retry until there are completions. On a busy machine, the command may time out and print nothing."""
-    nothing = (0, "", "")
-    return (
-        wait_until(
-            lambda: found if (found := complete(*arguments)) != nothing else None, DEADLINE_S, "an answer"
-        )
-        or nothing
-    )
+
+    def try_complete() -> tuple[int, str, str] | None:
+        result = complete(*arguments)
+        return None if result == (0, "", "") else result
+
+    result = wait_until(try_complete, DEADLINE_S, "completions are printed")
+    assert result is not None
+    return result
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "line", ["raftctl task info ", "raftctl node start ", "raftctl no such command ", ""]
 )
-def test_without_a_cluster_there_is_no_error(line: str) -> None:
+def test_missing_cluster_prints_no_error(line: str) -> None:
     code, _, err = complete("fish", "", line)
     assert (code, err) == (0, "")
 
 
-def test_a_shell_gets_only_the_part_that_it_replaces() -> None:
+def test_output_format_matches_each_shell() -> None:
     assert complete_with_retry("bash", "f", "raftctl task list --state=f") == (0, "failed\n", "")
     assert complete_with_retry("fish", "", "raftctl sta") == (
         0,
@@ -147,27 +150,27 @@ def test_a_shell_gets_only_the_part_that_it_replaces() -> None:
     assert complete_with_retry("zsh", "", "raftctl render ")[0] == completion.FILES_EXIT_CODE
 
 
-def test_the_script_of_bash_works(tmp_path: Path) -> None:
+def test_bash_script_completes_option_value(tmp_path: Path) -> None:
     (tmp_path / "raftctl").write_text(f'#!/bin/sh\nexec "{sys.executable}" -m raftctl "$@"\n')
     (tmp_path / "raftctl").chmod(0o755)
-    typed = "raftctl task list --state=fa"
+    line = "raftctl task list --state=fa"
     program = f"""
 PATH="{tmp_path}:$PATH"
 eval "$(raftctl completion bash)"
-COMP_LINE="{typed}" COMP_POINT={len(typed)}
+COMP_LINE="{line}" COMP_POINT={len(line)}
 _raftctl raftctl fa = 2>&1
 printf '%s\\n' "${{COMPREPLY[@]}}"
 """
 
-    def completed() -> bool:
-        ran = subprocess.run(["bash", "-c", program], capture_output=True, text=True, check=False)
-        return (ran.stdout, ran.stderr) == ("failed\n", "")
+    def completes() -> bool:
+        result = subprocess.run(["bash", "-c", program], capture_output=True, text=True, check=False)
+        return (result.stdout, result.stderr) == ("failed\n", "")
 
-    wait_until(completed, DEADLINE_S, "the script completes the word")
+    wait_until(completes, DEADLINE_S, "the script completes the word")
 
 
-def test_descriptions_cannot_control_the_terminal(local: ThreadedCluster) -> None:
-    with Client(local.endpoints) as client:
+def test_descriptions_escape_control_characters(local_cluster: ThreadedCluster) -> None:
+    with Client(local_cluster.endpoints) as client:
         client.submit(Submission("noop", name="\x1b[2J\nt9\t"))
         client.submit(Submission("noop", name="\x1b[2J\u202e", array=range(1, 3)))
     candidates = completion.complete(["logs", ""])

@@ -18,15 +18,15 @@ from tests.raftctl.harness.shell import Shell
         pytest.param({"limits": {"db": 3}}, "--limit db=3", "limits=", "--limit", id="state machine"),
     ],
 )
-def test_error_uses_the_spelling_of_its_caller(
+def test_error_names_sdk_parameter_or_cli_option(
     shell: Shell, cluster: ThreadedCluster, fields: dict[str, Any], args: str, parameter: str, option: str
 ) -> None:
     with Client(cluster.endpoints) as client:
         client.submit(Submission("noop", limits={"db": 2}, delay=3600))
-        with pytest.raises(RaftdError) as raised:
+        with pytest.raises(RaftdError) as exc_info:
             client.submit(Submission("noop", **fields))
-    assert parameter in str(raised.value)
-    assert "--" not in "".join(traceback.format_exception_only(raised.value))
+    assert parameter in str(exc_info.value)
+    assert "--" not in "".join(traceback.format_exception_only(exc_info.value))
 
     stderr = shell("submit", "noop", *args.split()).err
     assert option in stderr

@@ -17,10 +17,10 @@ from tests.support import repository_files
 
 ROOT = Path(__file__).parents[3]
 
-NOT_SUGGESTED = {"and", "has", "looks", "reads", "uses", "VERSION", "__complete", "-f"}
+NOT_COMMANDS = {"and", "has", "looks", "reads", "uses", "VERSION", "__complete", "-f"}
 """Words that follow ``raftctl`` in prose or completion scripts and are not commands."""
 
-BUILT = {
+DYNAMIC_MODULES = {
     "raftctl/commands/node/members.py",
     "raftctl/commands/status/interaction.py",
     "raftctl/commands/waiting/messages.py",
@@ -54,22 +54,22 @@ def extract_commands(text: str) -> Iterator[list[str]]:
         yield shlex.split(" ".join(argv))
 
 
-def texts(node: ast.expr) -> list[str]:
+def expand_literal(node: ast.expr) -> list[str]:
     """Return an expression's possible values, substituting 1 for parts known only at runtime."""
     if isinstance(node, ast.Constant) and isinstance(node.value, str):
         return [node.value]
     if isinstance(node, ast.FormattedValue):
-        return texts(node.value)
+        return expand_literal(node.value)
     if isinstance(node, ast.JoinedStr):
-        return ["".join(parts) for parts in itertools.product(*map(texts, node.values))]
+        return ["".join(parts) for parts in itertools.product(*map(expand_literal, node.values))]
     if isinstance(node, ast.IfExp):
-        return texts(node.body) + texts(node.orelse)
+        return expand_literal(node.body) + expand_literal(node.orelse)
     if isinstance(node, ast.Attribute) and node.attr == "__version__":
         return ["VERSION"]
     return ["raftctl" if ast.unparse(node) == "prog()" else "1"]
 
 
-def strings(tree: ast.Module) -> Iterator[tuple[int, str]]:
+def iter_strings(tree: ast.Module) -> Iterator[tuple[int, str]]:
     """Yield a module's string literals with their line numbers, skipping docstrings."""
     skipped: set[int] = set()
     for node in ast.walk(tree):
@@ -82,12 +82,14 @@ def strings(tree: ast.Module) -> Iterator[tuple[int, str]]:
             and getattr(node.func, "attr", getattr(node.func, "id", "")) == "command"
         ):
             for argument in node.args:
-                yield from ((node.lineno, f"raftctl {text}") for text in texts(argument) if " " in text)
+                yield from (
+                    (node.lineno, f"raftctl {text}") for text in expand_literal(argument) if " " in text
+                )
         if isinstance(node, ast.Constant | ast.JoinedStr) and id(node) not in skipped:
-            yield from ((node.lineno, text) for text in texts(node))
+            yield from ((node.lineno, text) for text in expand_literal(node))
 
 
-def suggestions() -> Iterator[tuple[str, list[str]]]:
+def iter_hints() -> Iterator[tuple[str, list[str]]]:
     yield from (("other_tools", shlex.split(example)) for example in _EQUIVALENTS.values())
     for path in repository_files("raftctl/**/*.py", "raftd/**/*.py"):
         name = path.relative_to(ROOT).as_posix()
@@ -96,20 +98,22 @@ def suggestions() -> Iterator[tuple[str, list[str]]]:
             "raftctl/cli/suggestions.py",
         ):
             continue
-        for line, text in strings(ast.parse(path.read_text(encoding="utf-8"))):
-            for words in extract_commands(text):
-                is_built = words[0] == "1" and name in BUILT
-                if words[0] not in NOT_SUGGESTED and not is_built:
-                    yield f"{name}:{line}", words
+        for line, text in iter_strings(ast.parse(path.read_text(encoding="utf-8"))):
+            for argv in extract_commands(text):
+                is_dynamic = argv[0] == "1" and name in DYNAMIC_MODULES
+                if argv[0] not in NOT_COMMANDS and not is_dynamic:
+                    yield f"{name}:{line}", argv
 
 
-def test_every_command_in_a_message_is_valid() -> None:
-    found = list(suggestions())
-    assert len(found) > 150
-    wrong = [
-        f"{where}: raftctl {' '.join(words)}" for where, words in found if not hint_validation.is_valid(words)
+def test_every_suggested_command_is_valid() -> None:
+    hints = list(iter_hints())
+    assert len(hints) > 150
+    invalid = [
+        f"{location}: raftctl {' '.join(argv)}"
+        for location, argv in hints
+        if not hint_validation.is_valid(argv)
     ]
-    assert not wrong, "\n".join(("write a command as it can be typed, and end it with punctuation:", *wrong))
+    assert not invalid, "\n".join(("suggested commands must be runnable and end with punctuation:", *invalid))
 
 
 @pytest.mark.parametrize(
@@ -117,14 +121,16 @@ def test_every_command_in_a_message_is_valid() -> None:
     [
         ("wait, or raftctl node start n1, then raftctl heal", [["node", "start", "n1"], ["heal"]]),
         ("to see why (raftctl task info t3): look", [["task", "info", "t3"]]),
-        ("raftctl submit shell -- sh -c 'a; b, c' && raftctl status | head", None),
+        (
+            "raftctl submit shell -- sh -c 'a; b, c' && raftctl status | head",
+            [["submit", "shell", "--", "sh", "-c", "a; b, c"], ["status"]],
+        ),
         ("the version of raftctl", []),
         ("/usr/bin/raftctl status", []),
     ],
 )
-def test_commands_are_found_in_a_message(text: str, commands: list[list[str]] | None) -> None:
-    expected = commands or [["submit", "shell", "--", "sh", "-c", "a; b, c"], ["status"]]
-    assert list(extract_commands(text)) == (expected if commands is None else commands)
+def test_commands_are_extracted_from_prose(text: str, commands: list[list[str]]) -> None:
+    assert list(extract_commands(text)) == commands
 
 
 @pytest.mark.parametrize(
@@ -141,7 +147,7 @@ def test_commands_are_found_in_a_message(text: str, commands: list[list[str]] | 
         ("status --timeout soon", False),
     ],
 )
-def test_a_command_line_is_parsed_without_running_it(
+def test_validation_does_not_run_the_command(
     line: str, valid: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert hint_validation.format_command(line.split()) == (f"raftctl {line}" if valid else "")
@@ -153,7 +159,7 @@ def test_no_message_refers_to_repository_docs() -> None:
     references = [
         f"{path.relative_to(ROOT)}:{line}: {text}"
         for path in repository_files("raftctl/**/*.py", "raftd/**/*.py")
-        for line, text in strings(ast.parse(path.read_text(encoding="utf-8")))
+        for line, text in iter_strings(ast.parse(path.read_text(encoding="utf-8")))
         if re.search(r"\bdocs/|\w\.md\b", text)
     ]
     assert not references

@@ -11,8 +11,8 @@ from raftctl.cli.dispatch import run
 from raftctl.discovery.target import Target
 
 
-@pytest.mark.parametrize("name", ["my lab.join", r"a\1\g.join", "anna's, raftctl status.join"])
-def test_a_pasted_hint_uses_the_same_join_file(
+@pytest.mark.parametrize("name", ["my staging.join", r"a\1\g.join", "anna's, raftctl status.join"])
+def test_hint_includes_quoted_join_file(
     name: str,
     joined: str,
     tmp_path: Path,
@@ -27,22 +27,22 @@ def test_a_pasted_hint_uses_the_same_join_file(
     assert run(argv) == 0
 
 
-def test_node_hint_gets_a_note_only_if_flags_select_the_cluster(
-    joined: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_server_hint_mentions_explicit_cluster_flags(joined: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["task", "info", "t99"]) != 0
-    plain = capsys.readouterr().err.rstrip()
-    assert plain.endswith("raftctl task list")
+    plain_error = capsys.readouterr().err.rstrip()
+    assert plain_error.endswith("raftctl task list")
     assert run(["--join-file", joined, "task", "info", "t99"]) != 0
-    noted = capsys.readouterr().err
-    assert noted.startswith(plain)
-    assert f"raftctl --join-file {shlex.quote(joined)}" in noted
+    qualified_error = capsys.readouterr().err
+    assert qualified_error.startswith(plain_error)
+    assert f"raftctl --join-file {shlex.quote(joined)}" in qualified_error
 
 
-@pytest.mark.parametrize("line", ["-c lab cancle t1", "cancle t1 -c lab", "-c lab qdel 1", "-c lab cancel"])
+@pytest.mark.parametrize(
+    "line", ["-c staging cancle t1", "cancle t1 -c staging", "-c staging qdel 1", "-c staging cancel"]
+)
 def test_usage_hint_names_the_cluster_once(line: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(line.split()) != 0
-    assert capsys.readouterr().err.partition("try: ")[2].count("-c lab") == 1
+    assert capsys.readouterr().err.partition("try: ")[2].count("-c staging") == 1
 
 
 def test_tables_and_json_qualify_hints_but_not_user_data(
@@ -65,9 +65,9 @@ def test_tables_and_json_qualify_hints_but_not_user_data(
 
 @pytest.mark.parametrize("hint", ["cluster restart", "cluster down", "cluster down --purge", "node start n1"])
 @pytest.mark.parametrize(
-    "target", [Target(join_file="a.join"), Target(addresses="m1:7"), Target("lab", join_file="a.join")]
+    "target", [Target(join_file="a.join"), Target(addresses="m1:7"), Target("staging", join_file="a.join")]
 )
-def test_a_local_hint_for_a_remote_cluster_is_rejected_when_pasted(
+def test_local_only_hint_is_rejected_for_remote_cluster(
     hint: str, target: Target, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(shlex.split(f"{target.command_prefix} {hint}")[1:]) != 0

@@ -13,34 +13,34 @@ from raftctl.cli import input_files
 from raftctl.errors import CliError
 
 
-def test_a_non_blocking_pipe_is_read_to_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_blocking_pipe_is_read_until_eof(monkeypatch: pytest.MonkeyPatch) -> None:
     """Another program that shares the pipe can make it non-blocking, as Node.js and ssh do."""
-    source, target = os.pipe()
-    os.set_blocking(source, False)
-    later = [b"abc", b"12345"]
+    read_fd, write_fd = os.pipe()
+    os.set_blocking(read_fd, False)
+    chunks = [b"abc", b"12345"]
 
-    def write_while_it_waits(*_: Any) -> None:
-        if later:
-            os.write(target, later.pop(0))
+    def write_next_chunk(*_: Any) -> None:
+        if chunks:
+            os.write(write_fd, chunks.pop(0))
         else:
-            os.close(target)
+            os.close(write_fd)
 
-    monkeypatch.setattr(select, "select", write_while_it_waits)
-    with open(source, "rb") as stream:
+    monkeypatch.setattr(select, "select", write_next_chunk)
+    with open(read_fd, "rb") as stream:
         assert b"".join(input_files.iter_chunks(stream)) == b"abc12345"
 
 
-def test_the_first_ctrl_d_ends_the_input_of_a_terminal() -> None:
+def test_first_ctrl_d_closes_terminal_input() -> None:
     keyboard, terminal = pty.openpty()
     with open(keyboard, "wb", buffering=0) as keys, open(terminal, "rb") as stream:
         keys.write(b"one\ntwo\n\x04for the shell\n")
         assert b"".join(input_files.iter_chunks(stream)) == b"one\ntwo\n"
 
 
-def test_a_timeout_ends_the_wait_for_a_pipe_that_stays_open() -> None:
-    source, target = os.pipe()
-    with open(source, "rb") as stream:
-        with open(target, "wb", buffering=0) as writer:
+def test_read_from_open_pipe_times_out() -> None:
+    read_fd, write_fd = os.pipe()
+    with open(read_fd, "rb") as stream:
+        with open(write_fd, "wb", buffering=0) as writer:
             writer.write(b"abc")
             with pytest.raises(CliError, match="timed out"):
                 list(input_files.iter_chunks(stream, 0.01))

@@ -1,4 +1,4 @@
-"""Ctrl-C at awkward moments. Each case runs in a subprocess, because it replaces the signal handler."""
+"""Ctrl-C during imports and cleanup. Each case replaces the signal handler, so it runs in a subprocess."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from raftctl.cli.runner import capture_signals, run
 now_s = 0.0
 time.monotonic = lambda: now_s  # a busy machine must not change the time between two signals
 
-def press(after_s=1.0):
+def ctrl_c(after_s=1.0):
     global now_s
     now_s += after_s
     signal.raise_signal(signal.SIGINT)
 
-def command(arguments, asked):
+def command(arguments, options):
 {body}
     return 0
 
@@ -34,10 +34,10 @@ app.main()
 """
 
 
-def run_command(directory: Path, body: str, before: str = "") -> tuple[int, list[str]]:
+def run_command(directory: Path, body: str, prelude: str = "") -> tuple[int, list[str]]:
     """Run a command implemented by `body`. Return its exit code and its output split into words."""
-    program = before + PROGRAM.format(body=indent(dedent(body), "    "))
-    ran = subprocess.run(
+    program = prelude + PROGRAM.format(body=indent(dedent(body), "    "))
+    result = subprocess.run(
         [sys.executable, "-c", program],
         cwd=directory,
         capture_output=True,
@@ -45,38 +45,38 @@ def run_command(directory: Path, body: str, before: str = "") -> tuple[int, list
         check=False,
         timeout=60,
     )
-    assert not ran.stderr
-    return ran.returncode, ran.stdout.split()
+    assert not result.stderr
+    return result.returncode, result.stdout.split()
 
 
-def test_an_import_is_completed_before_the_command_ends(tmp_path: Path) -> None:
-    """The C code of protobuf crashes if KeyboardInterrupt is raised while it creates the class of a message."""
+def test_interrupt_is_deferred_until_import_completes(tmp_path: Path) -> None:
+    """The protobuf C extension crashes if KeyboardInterrupt is raised while it creates a message class."""
     (tmp_path / "outer.py").write_text("import inner; print('outer')")
-    (tmp_path / "inner.py").write_text("from __main__ import press; press(); print('inner')")
-    assert run_command(tmp_path, "import outer; print('too-far')") == (
+    (tmp_path / "inner.py").write_text("from __main__ import ctrl_c; ctrl_c(); print('inner')")
+    assert run_command(tmp_path, "import outer; print('unreachable')") == (
         ExitCode.INTERRUPTED,
         ["inner", "outer"],
     )
 
 
-def test_ctrl_c_right_before_the_command_begins_prints_no_traceback(tmp_path: Path) -> None:
-    before = "from raftctl.cli import dispatch; dispatch.GlobalOptions = lambda arguments: press()"
-    assert run_command(tmp_path, "print('too-far')", before) == (ExitCode.INTERRUPTED, [])
+def test_interrupt_before_dispatch_prints_no_traceback(tmp_path: Path) -> None:
+    prelude = "from raftctl.cli import dispatch; dispatch.GlobalOptions = lambda arguments: ctrl_c()"
+    assert run_command(tmp_path, "print('unreachable')", prelude) == (ExitCode.INTERRUPTED, [])
 
 
-def test_ctrl_c_is_not_lost_if_the_import_fails(tmp_path: Path) -> None:
-    (tmp_path / "optional.py").write_text("from __main__ import press; press(); raise ImportError")
+def test_interrupt_survives_failed_import(tmp_path: Path) -> None:
+    (tmp_path / "optional.py").write_text("from __main__ import ctrl_c; ctrl_c(); raise ImportError")
     body = """
         try:
             import optional
         except ImportError:
-            print("too-far")
+            print("unreachable")
     """
     assert run_command(tmp_path, body) == (ExitCode.INTERRUPTED, [])
 
 
-def test_a_second_ctrl_c_ends_an_import_that_hangs(tmp_path: Path) -> None:
-    (tmp_path / "slow.py").write_text("from __main__ import press; press(); press(); print('too-far')")
+def test_second_interrupt_aborts_hanging_import(tmp_path: Path) -> None:
+    (tmp_path / "slow.py").write_text("from __main__ import ctrl_c; ctrl_c(); ctrl_c(); print('unreachable')")
     body = """
         try:
             import slow
@@ -87,72 +87,70 @@ def test_a_second_ctrl_c_ends_an_import_that_hangs(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("after_s", "printed"), [(0.001, ["cancelled", "coroutine", "command"]), (1.0, ["cancelled"])]
+    ("after_s", "expected"), [(0.001, ["cancelled", "coroutine", "command"]), (1.0, ["cancelled"])]
 )
-def test_only_a_later_signal_interrupts_the_cleanup(
-    after_s: float, printed: list[str], tmp_path: Path
+def test_repeated_signal_is_debounced_during_cleanup(
+    after_s: float, expected: list[str], tmp_path: Path
 ) -> None:
-    """An early one is a copy: the terminal also sends the signal to a wrapper script, which may pass it on."""
+    """The terminal also signals a wrapper script, which may forward a duplicate immediately."""
     body = f"""
         async def wait():
             try:
-                press()
+                ctrl_c()
                 await asyncio.Event().wait()
             finally:
                 print("cancelled")
-                press({after_s})
+                ctrl_c({after_s})
                 print("coroutine")
         try:
             run(wait())
         finally:
-            press({after_s})
+            ctrl_c({after_s})
             print("command")
     """
-    assert run_command(tmp_path, body) == (ExitCode.INTERRUPTED, printed)
+    assert run_command(tmp_path, body) == (ExitCode.INTERRUPTED, expected)
 
 
-def test_the_event_loop_is_closed_before_the_command_ends(tmp_path: Path) -> None:
+def test_interrupt_is_deferred_until_event_loop_closes(tmp_path: Path) -> None:
     body = """
         async def remaining():
             try:
                 await asyncio.Event().wait()
             finally:
-                press()
+                ctrl_c()
                 print("closed")
         async def start():
             task = asyncio.create_task(remaining())
             await asyncio.sleep(0)
             return task
         run(start())
-        print("too-far")
+        print("unreachable")
     """
     assert run_command(tmp_path, body) == (ExitCode.INTERRUPTED, ["closed"])
 
 
-def test_ctrl_c_cancels_a_coroutine_that_has_stopped_collecting_signals(tmp_path: Path) -> None:
+def test_interrupt_cancels_coroutine_after_signal_capture(tmp_path: Path) -> None:
     body = """
         async def wait():
             with capture_signals() as signals:
-                press()
+                ctrl_c()
                 print(int(await signals.get()))
-            press()
-            print("not-inside-a-step")
+            ctrl_c()
+            print("step-completed")
             await asyncio.Event().wait()
         run(wait())
     """
-    assert run_command(tmp_path, body) == (ExitCode.INTERRUPTED, [f"{signal.SIGINT:d}", "not-inside-a-step"])
+    assert run_command(tmp_path, body) == (ExitCode.INTERRUPTED, [f"{signal.SIGINT:d}", "step-completed"])
 
 
-def test_an_ignored_signal_stays_ignored(tmp_path: Path) -> None:
-    """A shell ignores it for the commands that a script starts with &."""
+def test_ignored_sigint_stays_ignored(tmp_path: Path) -> None:
+    """A shell script's background commands inherit an ignored SIGINT."""
     body = """
         async def wait():
-            press()
+            ctrl_c()
             await asyncio.sleep(0)
         run(wait())
-        press()
+        ctrl_c()
     """
-    assert run_command(tmp_path, body, "import signal; signal.signal(signal.SIGINT, signal.SIG_IGN)") == (
-        0,
-        [],
-    )
+    prelude = "import signal; signal.signal(signal.SIGINT, signal.SIG_IGN)"
+    assert run_command(tmp_path, body, prelude) == (0, [])

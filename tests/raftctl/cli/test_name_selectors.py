@@ -1,4 +1,4 @@
-"""What a name selects in each command and SDK method."""
+"""Resolution of task and job names in the CLI and the SDK."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -14,20 +14,22 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 
 
-def submit(shell: Shell, *options: str) -> None:
-    for words in options:
-        assert shell("submit", "noop", "--name", "x", *words.split()).code == 0
+def submit_named(shell: Shell, *options: str) -> None:
+    """Submit one task or job named `x` for each string of extra options."""
+    for option_string in options:
+        assert shell("submit", "noop", "--name", "x", *option_string.split()).code == 0
 
 
-def dependencies(shell: Shell, word: str) -> dict[str, str]:
-    shell("submit", "noop", "--after", word)
-    return {one["id"]: one["condition"] for one in shell("task", "info", "last", "-o", "json").value["after"]}
+def resolve_dependencies(shell: Shell, selector: str) -> dict[str, str]:
+    shell("submit", "noop", "--after", selector)
+    return {
+        dependency["id"]: dependency["condition"]
+        for dependency in shell("task", "info", "last", "-o", "json").value["after"]
+    }
 
 
-def test_waits_and_dependencies_reject_a_name_with_older_unfinished_work(
-    shell: Shell, cluster: ThreadedCluster
-) -> None:
-    submit(shell, "--array 1-2", "", "")
+def test_wait_and_after_reject_ambiguous_name(shell: Shell, cluster: ThreadedCluster) -> None:
+    submit_named(shell, "--array 1-2", "", "")
     cluster.end("t4", inline=b"new")
     for command in (
         "wait x",
@@ -37,30 +39,30 @@ def test_waits_and_dependencies_reject_a_name_with_older_unfinished_work(
         "submit noop --array 1-2 --after x:each",
         "run -d --in x:file true",
     ):
-        ran = shell(*command.split())
-        assert (ran.code, "j1,t3,t4" in ran.err) == (ExitCode.REJECTED, True), command
-    ran = shell("result", "x")
-    assert (ran.out, "j1 t3" in ran.err) == ("new", True)
+        result = shell(*command.split())
+        assert (result.code, "j1,t3,t4" in result.err) == (ExitCode.REJECTED, True), command
+    result = shell("result", "x")
+    assert (result.out, "j1 t3" in result.err) == ("new", True)
     shell("cancel", "x")
     assert shell("wait", "x").code == 0
 
 
-def test_hint_lists_a_batch_that_is_too_long_for_the_error(shell: Shell) -> None:
-    submit(shell, *[""] * 7)
+def test_ambiguous_name_hint_lists_all_matches(shell: Shell) -> None:
+    submit_named(shell, *[""] * 7)
     command = shell("wait", "x").err.rpartition("raftctl ")[2]
     assert len(shell(*command.split()).out.split()) == 7
 
 
 @pytest.mark.parametrize("page_size", [1, 100])
-def test_changes_apply_to_all_unfinished_work(
+def test_mutating_commands_apply_to_all_unfinished_matches(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, page_size: int
 ) -> None:
     monkeypatch.setattr(queries, "MAX_SCANNED", page_size)
-    submit(shell, "--array 1-2", "", "")
+    submit_named(shell, "--array 1-2", "", "")
     cluster.end("t4")
     for command in ("task priority x 3", "pause x", "resume x", "cancel x"):
-        ran = shell(*command.split(), "-q")
-        assert (ran.code, ran.out) == (0, "j1\nt3\n"), command
+        result = shell(*command.split(), "-q")
+        assert (result.code, result.out) == (0, "j1\nt3\n"), command
     assert shell("cancel", "x", "-q").out == "t4\n"
 
 
@@ -81,64 +83,66 @@ async def test_cancel_sends_dependents_first_and_running_work_last(cluster: Thre
 
 
 @pytest.mark.parametrize(("options", "older"), [("", "t1"), ("--array 1-2", "j1")])
-def test_retry_makes_an_older_submission_unfinished_again(shell: Shell, options: str, older: str) -> None:
-    submit(shell, options, "")
+def test_retrying_older_submission_makes_name_ambiguous(shell: Shell, options: str, older: str) -> None:
+    submit_named(shell, options, "")
     shell("cancel", "x")
     shell("retry", older)
     assert shell("wait", "x").code == ExitCode.REJECTED
     assert shell("cancel", "x", "-q").out.split() == [older]
 
 
-def test_schedule_and_its_run_count_as_one(shell: Shell) -> None:
-    submit(shell, "--cron @yearly")
+def test_schedule_and_its_run_are_not_ambiguous(shell: Shell) -> None:
+    submit_named(shell, "--cron @yearly")
     shell("retry", "x")
-    submit(shell, "--cron @yearly --replace")
+    submit_named(shell, "--cron @yearly --replace")
     assert shell("wait", "x", "--timeout", "10ms").code == ExitCode.WAIT_TIMED_OUT
     assert shell("cancel", "x", "-q").out == "t2\nt3\n"
     assert shell("wait", "x", "-o", "name").out == "t2\n"
 
 
-def test_only_commands_that_change_nothing_take_the_name_of_another(
-    shell: Shell, cluster: ThreadedCluster
-) -> None:
+def test_only_read_commands_resolve_other_owners_names(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.submit(name="x", owner="sam")
     assert shell("task", "info", "x", "-q").out == "t1\n"
     for command in ("cancel x", "job cancel x", "retry x", "pause x", "task priority x 1", "task purge x"):
-        ran = shell(*command.split())
-        assert (ran.code, "t1 belongs to another owner" in ran.err) == (3, True), command
+        result = shell(*command.split())
+        assert (result.code, "t1 belongs to another owner" in result.err) == (3, True), command
 
 
 def test_resubmitted_name_is_usable_while_the_cancelled_task_stops(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    submit(shell, "")
+    submit_named(shell, "")
     cluster.start("t1")
     monkeypatch.setattr(cluster.nodes["n1"].slots, "stop", lambda *_, **__: None)
     shell("cancel", "x")
-    submit(shell, "")
-    assert dependencies(shell, "x") == {"t2": "ok"}
+    submit_named(shell, "")
+    assert resolve_dependencies(shell, "x") == {"t2": "ok"}
     assert shell("task", "list", "--state", "running", "-q").out == "t1\n"
 
 
-def test_a_wait_notes_an_older_failure_and_a_high_age(
+def test_wait_warns_about_older_failure_and_stale_match(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(selectors, "AGE_WARNING_MS", -60_000)
-    submit(shell, "", "")
+    submit_named(shell, "", "")
     cluster.end("t1", pb.TASK_STATE_FAILED)
     cluster.end("t2")
-    ran = shell("wait", "x")
-    assert (ran.code, "ignoring t1" in ran.err, "x is t2, which finished" in ran.err) == (0, True, True)
+    result = shell("wait", "x")
+    assert (result.code, "ignoring t1" in result.err, "x is t2, which finished" in result.err) == (
+        0,
+        True,
+        True,
+    )
 
 
-def attempt_client(cluster: ThreadedCluster, task_id: str) -> Client:
+def make_attempt_client(cluster: ThreadedCluster, task_id: str) -> Client:
     return Client(replace(cluster.endpoints, token=cluster.start(task_id).credentials["RAFTCTL_TOKEN"]))
 
 
 @pytest.mark.parametrize("options", ["", "--array 1-2"])
 def test_task_cannot_wait_for_itself(shell: Shell, cluster: ThreadedCluster, options: str) -> None:
-    submit(shell, options)
-    with attempt_client(cluster, "t1") as client:
+    submit_named(shell, options)
+    with make_attempt_client(cluster, "t1") as client:
         for wait in (client.wait, client.wait_job, client.result):
             with pytest.raises(InvalidRequest, match="itself"):
                 wait("x")
@@ -146,15 +150,15 @@ def test_task_cannot_wait_for_itself(shell: Shell, cluster: ThreadedCluster, opt
 
 
 def test_task_can_wait_for_a_child_with_its_own_name(shell: Shell, cluster: ThreadedCluster) -> None:
-    submit(shell, "")
-    with attempt_client(cluster, "t1") as client:
+    submit_named(shell, "")
+    with make_attempt_client(cluster, "t1") as client:
         client.submit(Submission("noop", name="x"))
         cluster.end("t2")
         assert [task.task_id for task in client.wait("x")] == ["t2"]
 
 
 def test_sdk_resolves_names_like_the_cli(shell: Shell, cluster: ThreadedCluster) -> None:
-    submit(shell, "--array 1-2", "")
+    submit_named(shell, "--array 1-2", "")
     cluster.end("t3", inline=b"new")
     with Client(cluster.endpoints) as client:
         with pytest.warns(UserWarning, match="only t3"):

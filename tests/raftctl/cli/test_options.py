@@ -20,16 +20,14 @@ def _isolate_config(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
 
 
-def write(text: str) -> None:
+def write_config(text: str) -> None:
     defaults.config_file().parent.mkdir()
     defaults.config_file().write_text(text)
 
 
-def test_an_option_overrides_a_variable_which_overrides_the_file(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_option_overrides_environment_and_config_file(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     shell("submit", "noop")
-    write('output = "json"\ntimeout = "30s"\ncluster = "test"\n')
+    write_config('output = "json"\ntimeout = "30s"\ncluster = "test"\n')
     assert shell("task", "info", "t1").value["task_id"] == "t1"
     monkeypatch.setenv("RAFTCTL_OUTPUT", "name")
     assert shell("task", "info", "t1").out == "t1\n"
@@ -40,8 +38,8 @@ def test_an_option_overrides_a_variable_which_overrides_the_file(
     assert GlobalOptions().cluster_name() == "test"
 
 
-def test_a_change_keeps_the_rest_of_the_file() -> None:
-    write('# my defaults\ncluster = "a"\noutput = "wide"\n')
+def test_write_setting_preserves_other_lines() -> None:
+    write_config('# my defaults\ncluster = "a"\noutput = "wide"\n')
     defaults.write_setting("cluster", "b")
     assert defaults.config_file().read_text() == '# my defaults\noutput = "wide"\ncluster = "b"\n'
 
@@ -58,15 +56,15 @@ def test_a_change_keeps_the_rest_of_the_file() -> None:
         "[a]\nmem = 1",
     ],
 )
-def test_an_invalid_file_is_named(shell: Shell, text: str) -> None:
-    write(text)
-    ran = shell("task", "list")
-    assert ran.code == ExitCode.USAGE
-    assert "config.toml" in ran.err
+def test_invalid_config_error_names_the_file(shell: Shell, text: str) -> None:
+    write_config(text)
+    result = shell("task", "list")
+    assert result.code == ExitCode.USAGE
+    assert "config.toml" in result.err
     assert shell("--help").code == 0
 
 
-def test_use_names_the_variable_that_overrides_its_choice(
+def test_cluster_use_warns_about_overriding_variable(
     joined: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -76,10 +74,10 @@ def test_use_names_the_variable_that_overrides_its_choice(
     assert "unset RAFTCTL_JOIN_FILE" in capsys.readouterr().err
 
 
-def test_use_takes_a_join_file(shell: Shell, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_cluster_use_accepts_join_file(shell: Shell, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     file = Path(os.environ["RAFTCTL_JOIN_FILE"])
     monkeypatch.delenv("RAFTCTL_JOIN_FILE")
-    write('[other]\ncwd = "."\n')
+    write_config('[other]\ncwd = "."\n')
     monkeypatch.chdir(file.parent)
     assert dispatch.run(["cluster", "use", file.name]) == 0
     assert dispatch.run(["cluster", "use", "missing.join"]) != 0
@@ -90,34 +88,36 @@ def test_use_takes_a_join_file(shell: Shell, monkeypatch: pytest.MonkeyPatch, tm
     assert GlobalOptions().cluster_name() == "other"
 
 
-def test_defaults_hold_for_one_cluster_and_for_tasks_that_accept_them(
+def test_task_defaults_apply_per_cluster_and_kind(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    def sent(line: str) -> tuple[str, bool]:
-        ran = shell("-q", *line.split())
-        assert ran.code == 0, ran.err
-        found = cluster.runtime_env(ran.out.strip())
-        return found.cwd, b"RATE" in found.env
+    def submit(line: str) -> tuple[str, bool]:
+        """Return the submitted task's working directory, and whether it inherits RATE."""
+        result = shell("-q", *line.split())
+        assert result.code == 0, result.err
+        runtime_env = cluster.runtime_env(result.out.strip())
+        return runtime_env.cwd, b"RATE" in runtime_env.env
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RATE", "1")
     Path("task.json").write_text('{"kind": "shell", "args": ["true"]}')
     table = 'cwd = "."\ninherit_env = ["NOT_SET", "RATE"]\n'
-    write(f'["~/other.join"]\n{table}[default]\n{table}')
-    assert sent("submit shell true") == ("", False)
+    write_config(f'["~/other.join"]\n{table}[default]\n{table}')
+    assert submit("submit shell true") == ("", False)
     defaults.config_file().write_text(f'["{os.environ["RAFTCTL_JOIN_FILE"]}"]\n{table}')
-    assert sent("submit shell true") == sent("submit --file task.json") == (str(tmp_path), True)
+    assert submit("submit shell true") == submit("submit --file task.json") == (str(tmp_path), True)
     for option in ("--cwd private", "--in task.json", "--out result"):
-        assert sent(f"submit {option} shell true") == ("", True)
+        assert submit(f"submit {option} shell true") == ("", True)
     assert shell("submit", "noop").code == 0
 
 
-def test_a_setting_is_written_through_a_symlink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_setting_follows_symlink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    link, dotfile = defaults.config_file(), tmp_path / "dotfile.toml"
+    link = defaults.config_file()
+    dotfile = tmp_path / "dotfile.toml"
     dotfile.write_text("# mine\n")
     link.parent.mkdir(exist_ok=True)
     link.symlink_to(dotfile)
-    defaults.write_setting("cluster", "lab")
+    defaults.write_setting("cluster", "staging")
     assert link.is_symlink()
-    assert dotfile.read_text() == '# mine\ncluster = "lab"\n'
+    assert dotfile.read_text() == '# mine\ncluster = "staging"\n'

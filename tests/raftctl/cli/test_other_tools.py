@@ -56,7 +56,7 @@ CORRECTIONS = {
 }
 """The suggestion is an exact equivalent."""
 
-NOTHING = {
+NO_EQUIVALENT = {
     "run -N 2 ./prog": "run --help",
     "fill n1": "--help",
 }
@@ -64,7 +64,7 @@ NOTHING = {
 
 
 @pytest.fixture(autouse=True)
-def _programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _fake_programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make these the only installed programs."""
     (tmp_path / "bin").mkdir()
     for name in ("prog", "bin/python", "bin/make", "bin/cron"):
@@ -74,14 +74,16 @@ def _programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.parametrize(("typed", "suggested"), {**EXAMPLES, **CORRECTIONS, **NOTHING}.items())
-def test_suggestion(typed: str, suggested: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert dispatch.run(shlex.split(typed)) != 0
-    assert capsys.readouterr().err.endswith(f"\ntry: raftctl {suggested}\n")
+@pytest.mark.parametrize(("line", "suggestion"), {**EXAMPLES, **CORRECTIONS, **NO_EQUIVALENT}.items())
+def test_unknown_command_suggests_equivalent(
+    line: str, suggestion: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert dispatch.run(shlex.split(line)) != 0
+    assert capsys.readouterr().err.endswith(f"\ntry: raftctl {suggestion}\n")
 
 
 @pytest.mark.parametrize(
-    ("typed", "expected"),
+    ("line", "expected"),
     [
         ("run --colsep , wc", "--each-row"),
         ("run --joblog log wc", "--name"),
@@ -96,11 +98,11 @@ def test_suggestion(typed: str, suggested: str, capsys: pytest.CaptureFixture[st
     ],
 )
 def test_unknown_option_gets_only_a_relevant_hint(
-    typed: str, expected: str, capsys: pytest.CaptureFixture[str]
+    line: str, expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert dispatch.run(shlex.split(typed)) != 0
+    assert dispatch.run(shlex.split(line)) != 0
     error, hint = capsys.readouterr().err.splitlines()
-    assert error.split()[-1] in typed
+    assert error.split()[-1] in line
     assert expected in hint
 
 

@@ -24,12 +24,12 @@ from tests.support.waiting import wait_until
 HOSTILE = "\x1b[2J\x9b31m\r\n\t\u202e[red]"
 
 
-def test_the_name_of_a_task_cannot_control_the_terminal(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_task_fields_are_escaped_in_all_output(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "shell", "echo", HOSTILE)
     shell("submit", "noop", "--name", HOSTILE)
     shell("submit", "shell", "echo", HOSTILE, "--array", "0-1", "--name", HOSTILE)
     cluster.end("t1", pb.TASK_STATE_FAILED, reason=HOSTILE)
-    for words in (
+    for argv in (
         ("status",),
         ("task", "list"),
         ("task", "list", "--state", "failed"),
@@ -47,22 +47,22 @@ def test_the_name_of_a_task_cannot_control_the_terminal(shell: Shell, cluster: T
         (HOSTILE,),
         ("status", "--" + HOSTILE),
     ):
-        ran = shell(*words)
-        text = ran.out + ran.err
+        result = shell(*argv)
+        text = result.out + result.err
         assert text
-        assert not [character for character in text.replace("\n", "") if is_control(character)], words
+        assert not [character for character in text.replace("\n", "") if is_control(character)], argv
     value = shell("task", "info", "t1", "-o", "json").value
     assert (value["args"], value["reason"]) == (["echo", HOSTILE], HOSTILE)
     assert shell("-o", "json", "task", "list").value[1]["name"] == HOSTILE
 
 
-def test_an_error_cannot_control_the_terminal(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def refused(*_: object, **__: object) -> None:
+def test_error_messages_are_escaped(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(*_: object, **__: object) -> None:
         raise TaskNotFound(f"no task {HOSTILE}", f"raftctl task list --state {HOSTILE}")
 
-    monkeypatch.setattr(AsyncClient, "task", refused)
-    for words in (("task", "info", "t1"), ("task", "info", "t1", "-v")):
-        err = shell(*words).err
+    monkeypatch.setattr(AsyncClient, "task", fail)
+    for argv in (("task", "info", "t1"), ("task", "info", "t1", "-v")):
+        err = shell(*argv).err
         assert r"no task \x1b[2J\x9b31m" in err
         assert not [character for character in err.replace("\n", "") if is_control(character)]
 
@@ -70,12 +70,12 @@ def test_an_error_cannot_control_the_terminal(shell: Shell, monkeypatch: pytest.
 # --- full disks and closed pipes --------------------------------------------------------------------------------------
 
 
-def full_disk() -> TextIO:
+def open_full_disk() -> TextIO:
     """Return a stream on a full disk, as stdout in ``> /dev/full``."""
     return open("/dev/full", "w", encoding="utf-8")
 
 
-def closed_pipe() -> TextIO:
+def open_closed_pipe() -> TextIO:
     """Return a pipe whose reader has exited, like stdout in ``| true``."""
     reader, writer = os.pipe()
     os.close(reader)
@@ -83,10 +83,11 @@ def closed_pipe() -> TextIO:
 
 
 @pytest.mark.parametrize(
-    ("stream", "why"), [(full_disk, "No space left on device"), (closed_pipe, "Broken pipe")]
+    ("open_stream", "os_error"),
+    [(open_full_disk, "No space left on device"), (open_closed_pipe, "Broken pipe")],
 )
 @pytest.mark.parametrize(
-    ("words", "done"),
+    ("argv", "summary"),
     [
         (("submit", "noop"), "submitted t1"),
         (("submit", "noop", "-q"), "submitted t1"),
@@ -96,65 +97,65 @@ def closed_pipe() -> TextIO:
         (("submit", "--file", "many.json"), "submitted 2: t1 t2"),
     ],
 )
-def test_an_id_that_cannot_be_printed_is_in_the_error(
+def test_stdout_write_error_includes_submitted_id(
     shell: Shell,
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
-    words: tuple[str, ...],
-    done: str,
-    stream: Callable[[], TextIO],
-    why: str,
+    argv: tuple[str, ...],
+    summary: str,
+    open_stream: Callable[[], TextIO],
+    os_error: str,
 ) -> None:
     """Without the id, the user would submit the task a second time."""
     monkeypatch.chdir(tmp_path)
     Path("many.json").write_text('[{"kind": "noop"}, {"kind": "noop"}]')
-    with monkeypatch.context() as patched, stream() as out:
-        patched.setattr(sys, "stdout", out)
-        ran = shell(*words)
-    assert ran.code == ExitCode.ERROR
-    assert ran.err.startswith(f"error: {done}, but writing to standard output failed: {why}\n")
-    assert "again" not in ran.err
+    with monkeypatch.context() as patch, open_stream() as out:
+        patch.setattr(sys, "stdout", out)
+        result = shell(*argv)
+    assert result.code == ExitCode.ERROR
+    assert result.err.startswith(f"error: {summary}, but writing to standard output failed: {os_error}\n")
+    assert "again" not in result.err
 
 
-def test_an_error_during_the_wait_names_the_task(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def refused(*_: object, **__: object) -> None:
+def test_wait_error_includes_submitted_id(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(*_: object, **__: object) -> None:
         raise Unauthenticated("a token is needed")
 
-    monkeypatch.setattr(AsyncClient, "wait", refused)
-    ran = shell("submit", "noop", "--wait")
+    monkeypatch.setattr(AsyncClient, "wait", fail)
+    result = shell("submit", "noop", "--wait")
     assert (
-        ran.err
+        result.err
         == "error: t1 was submitted, but waiting for it failed: a token is needed\ntry: raftctl wait t1\n"
     )
 
 
-@pytest.mark.parametrize("words", [("status",), ("task", "list"), ("status", "-o", "json"), ("--help",)])
-def test_a_full_stdout_is_reported_as_an_error(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
+@pytest.mark.parametrize("argv", [("status",), ("task", "list"), ("status", "-o", "json"), ("--help",)])
+def test_stdout_write_failure_exits_with_error(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch, argv: tuple[str, ...]
 ) -> None:
     shell("submit", "noop")
-    with monkeypatch.context() as patched, full_disk() as out:
-        patched.setattr(sys, "stdout", out)
-        ran = shell(*words)
-    assert (ran.code, ran.err.splitlines()[0]) == (1, "error: standard output: No space left on device")
-    with monkeypatch.context() as patched, closed_pipe() as out:
-        patched.setattr(sys, "stdout", out)
-        assert shell(*words) == CommandResult(1, "", ""), "the reader has seen enough"
+    with monkeypatch.context() as patch, open_full_disk() as out:
+        patch.setattr(sys, "stdout", out)
+        result = shell(*argv)
+    assert (result.code, result.err.splitlines()[0]) == (1, "error: standard output: No space left on device")
+    with monkeypatch.context() as patch, open_closed_pipe() as out:
+        patch.setattr(sys, "stdout", out)
+        assert shell(*argv) == CommandResult(1, "", ""), "a closed pipe needs no error message"
 
 
-def test_a_command_works_with_a_full_stderr(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patched, full_disk() as err:
-        patched.setattr(sys, "stderr", err)
+def test_full_stderr_does_not_fail_command(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch, open_full_disk() as err:
+        patch.setattr(sys, "stderr", err)
         assert shell("submit", "juggle").code == ExitCode.USAGE
         assert shell("submit", "noop", "-v").out == "submitted t1\n"
 
 
-def test_an_invalid_width_is_ignored(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_terminal_size_is_ignored(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     for columns in ("abc", "-1", "0", "1e3", "99999999999", " "):
         monkeypatch.setenv("COLUMNS", columns)
         monkeypatch.setenv("LINES", columns)
-        for words in (("status",), ("task", "list")):
-            assert shell(*words).code == 0, columns
+        for argv in (("status",), ("task", "list")):
+            assert shell(*argv).code == 0, columns
 
 
 async def test_screen_rewrites_only_changed_lines(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,7 @@ from raftctl.discovery import defaults
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode, InvalidRequest
 
-GLOBALS = (
+GLOBAL_OPTIONS = (
     "--cluster",
     "--address",
     "--join-file",
@@ -29,8 +29,8 @@ GLOBALS = (
 )
 
 
-def invoke(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
-    code = dispatch.run(words)
+def invoke(capsys: pytest.CaptureFixture[str], *argv: str) -> tuple[int, str, str]:
+    code = dispatch.run(argv)
     captured = capsys.readouterr()
     return code, captured.out, captured.err
 
@@ -41,27 +41,27 @@ def test_help_describes_every_command_with_common_ones_first(
     monkeypatch.setenv("COLUMNS", "80")
     _, out, _ = invoke(capsys, "--help")
     assert len(out.splitlines()) <= 50
-    described = re.findall(r"^  (\w+)  ", out, re.MULTILINE)
-    assert described[:6] == ["run", "status", "logs", "wait", "cancel", "retry"]
-    assert described == list(root.COMMANDS)
-    assert set(GLOBALS) <= {*re.findall(r"[\w-]+", out)}
+    commands = re.findall(r"^  (\w+)  ", out, re.MULTILINE)
+    assert commands[:6] == ["run", "status", "logs", "wait", "cancel", "retry"]
+    assert commands == list(root.COMMANDS)
+    assert set(GLOBAL_OPTIONS) <= {*re.findall(r"[\w-]+", out)}
 
 
 def test_every_command_has_a_help_text(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
-    for word in root.COMMANDS:
-        code, out, err = invoke(capsys, word, "--help")
-        assert (code, err) == (0, ""), word
-        assert out.startswith(f"Usage: raftctl {word}")
-        assert "raftctl --help" in out, "it says where the global options are"
+    for command in root.COMMANDS:
+        code, out, err = invoke(capsys, command, "--help")
+        assert (code, err) == (0, ""), command
+        assert out.startswith(f"Usage: raftctl {command}")
+        assert "raftctl --help" in out, "help must point to the global options"
         truncated = [line for line in out.partition("Commands:")[2].splitlines() if line.endswith("...")]
-        assert not truncated, "the first sentence of a command fits into one line of its group's help"
+        assert not truncated, "command summaries must fit on one line"
 
 
 @pytest.mark.parametrize(
-    "words",
+    "argv",
     [
         ["-o", "json", "version"],
         ["version", "-o", "json"],
@@ -70,10 +70,10 @@ def test_every_command_has_a_help_text(
     ],
 )
 def test_global_options_are_accepted_everywhere(
-    words: list[str], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    argv: list[str], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("NO_COLOR", raising=False)
-    code, out, _ = invoke(capsys, *words)
+    code, out, _ = invoke(capsys, *argv)
     assert code == 0
     assert out.startswith("{")
 
@@ -84,7 +84,7 @@ def test_global_options_are_accepted_between_group_and_command(capsys: pytest.Ca
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("argv", "message"),
     [
         (["versoin"], "try: raftctl version"),
         (["drain", "n1"], "try: raftctl node drain n1"),
@@ -110,9 +110,9 @@ def test_global_options_are_accepted_between_group_and_command(capsys: pytest.Ca
     ],
 )
 def test_usage_errors_have_at_most_three_lines(
-    words: list[str], message: str, capsys: pytest.CaptureFixture[str]
+    argv: list[str], message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    code, out, err = invoke(capsys, *words)
+    code, out, err = invoke(capsys, *argv)
     assert code == ExitCode.USAGE
     assert out == ""
     assert message.lower() in err.lower()
@@ -121,19 +121,19 @@ def test_usage_errors_have_at_most_three_lines(
     assert "Traceback" not in err
 
 
-def test_a_cluster_that_does_not_exist_is_not_found(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_cluster_exits_with_not_found(capsys: pytest.CaptureFixture[str]) -> None:
     code, out, err = invoke(capsys, "status", "-c", "nobody")
     assert (code, out) == (ExitCode.NOT_FOUND, "")
     assert "'nobody'" in err
 
 
-def test_a_traceback_is_shown_only_when_it_is_asked_for(
+def test_traceback_requires_verbose(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def broken(*_: object) -> None:
+    def fail(*_: object) -> None:
         raise ZeroDivisionError("oops")
 
-    monkeypatch.setattr("raftctl.discovery.find.load_endpoints", broken)
+    monkeypatch.setattr("raftctl.discovery.find.load_endpoints", fail)
     code, _, err = invoke(capsys, "status")
     assert code == ExitCode.ERROR
     assert "ZeroDivisionError: oops" in err
@@ -142,33 +142,32 @@ def test_a_traceback_is_shown_only_when_it_is_asked_for(
     assert "Traceback" in err
 
 
-def test_a_deleted_current_directory_is_not_called_a_bug(
+def test_deleted_working_directory_is_reported(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """``raftctl render`` writes a picture to the current directory. If that is gone, it must fail before rendering."""
+    """``raftctl render`` writes an image to the current directory. If that is gone, it must fail before rendering."""
     monkeypatch.chdir(tmp_path)
     tmp_path.rmdir()
     assert invoke(capsys, "render")[2] == "error: the current directory no longer exists\n"
 
 
-def test_an_interrupted_command_exits_with_130(
+def test_interrupted_command_exits_with_130(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def interrupted(*_: object) -> None:
+    def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("raftctl.discovery.find.load_endpoints", interrupted)
-    monkeypatch.setattr(
-        "raftctl.cli.suggestions.suggest_correction", interrupted
-    )  # while an error is reported
-    for word in ("status", "stauts"):
-        code, _, err = invoke(capsys, word)
+    monkeypatch.setattr("raftctl.discovery.find.load_endpoints", interrupt)
+    # A misspelled command is interrupted while its error is being reported.
+    monkeypatch.setattr("raftctl.cli.suggestions.suggest_correction", interrupt)
+    for command in ("status", "stauts"):
+        code, _, err = invoke(capsys, command)
         assert code == ExitCode.INTERRUPTED
         assert "Traceback" not in err
 
 
 @pytest.mark.parametrize(
-    ("typed", "instead"),
+    ("line", "suggestion"),
     [
         ("submit render-tile 42 --samples 16", "submit render-tile -- 42 --samples 16"),
         ("submit sleep -5", "submit sleep -- -5"),
@@ -200,58 +199,56 @@ def test_an_interrupted_command_exits_with_130(
         ("wait --timeout 10", "wait --timeout 10 last"),
     ],
 )
-def test_arguments_that_look_like_options_of_submit(
-    typed: str, instead: str, capsys: pytest.CaptureFixture[str]
+def test_usage_error_suggests_corrected_command(
+    line: str, suggestion: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    code, _, err = invoke(capsys, *shlex.split(typed))
+    code, _, err = invoke(capsys, *shlex.split(line))
     assert code == ExitCode.USAGE
-    assert err.endswith(f"\ntry: raftctl {instead}\n")
+    assert err.endswith(f"\ntry: raftctl {suggestion}\n")
 
 
-def test_a_file_after_the_output_option_gets_a_hint(capsys: pytest.CaptureFixture[str]) -> None:
+def test_file_as_output_format_suggests_stdout_option(capsys: pytest.CaptureFixture[str]) -> None:
     _, _, err = invoke(capsys, "run", "-o", "out.txt", "ls")
     assert "\ntry: raftctl run --stdout FILE PROGRAM, " in err
 
 
-def test_the_cluster_is_chosen_in_the_documented_order(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_cluster_selection_precedence(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.delenv("RAFTCTL_CLUSTER", raising=False)
-    asked = options.GlobalOptions()
-    assert asked.cluster_name() == "default"
+    global_options = options.GlobalOptions()
+    assert global_options.cluster_name() == "default"
     defaults.write_setting("cluster", "in-use")
-    assert asked.cluster_name() == "in-use"
-    monkeypatch.setenv("RAFTCTL_CLUSTER", "of-env")
-    assert asked.cluster_name() == "of-env"
-    asked.set_option("cluster", "of-option")
-    assert asked.cluster_name() == "of-option"
+    assert global_options.cluster_name() == "in-use"
+    monkeypatch.setenv("RAFTCTL_CLUSTER", "from-env")
+    assert global_options.cluster_name() == "from-env"
+    global_options.set_option("cluster", "from-option")
+    assert global_options.cluster_name() == "from-option"
     monkeypatch.setenv("RAFTCTL_ADDRESS", "127.0.0.1:1")
-    assert asked.cluster_name() == "of-option"
-    asked.set_option("cluster", None)
+    assert global_options.cluster_name() == "from-option"
+    global_options.set_option("cluster", None)
     with pytest.raises(UsageError, match="RAFTCTL_ADDRESS selects"):
-        asked.cluster_name()
-    asked.set_option("cluster", "../etc")
+        global_options.cluster_name()
+    global_options.set_option("cluster", "../etc")
     with pytest.raises(InvalidRequest, match="invalid cluster name"):
-        asked.cluster_name()
+        global_options.cluster_name()
 
 
-def test_a_command_works_with_closed_streams(tmp_path: Path) -> None:
+def test_command_runs_with_closed_standard_streams(tmp_path: Path) -> None:
     command = f'exec "{sys.executable}" -m raftctl cluster stop nowhere 0<&- 1>&- 2>&-'
-    finished = subprocess.run(
+    result = subprocess.run(
         ["sh", "-c", command], check=False, env={**os.environ, "XDG_STATE_HOME": str(tmp_path)}
     )
-    assert finished.returncode == ExitCode.NOT_FOUND
+    assert result.returncode == ExitCode.NOT_FOUND
 
 
-def test_an_output_file_is_accepted_before_the_command(capsys: pytest.CaptureFixture[str]) -> None:
+def test_only_render_accepts_output_file_before_command(capsys: pytest.CaptureFixture[str]) -> None:
     assert dispatch.run(["-o", "out.png", "render", "--help"]) == 0
     assert dispatch.run(["-o", "out.png", "cluster", "list"]) == ExitCode.USAGE
     assert "invalid output format 'out.png'" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("module", "code"), [("typer", -signal.SIGINT), ("grpc", ExitCode.INTERRUPTED)])
-def test_an_interrupt_while_modules_are_loaded_ends_it_without_a_traceback(
+def test_interrupt_during_startup_prints_no_traceback(
     module: str, code: int, tmp_path: Path, joined: str
 ) -> None:
     """Loading takes long enough for a user to press Ctrl-C."""
@@ -267,14 +264,14 @@ from raftctl.cli.app import main
 main()
 """
     environment = {**os.environ, "XDG_STATE_HOME": str(tmp_path)}
-    ran = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, env=environment, check=False
     )
-    assert (ran.returncode, ran.stdout, ran.stderr) == (code, "", "")
+    assert (result.returncode, result.stdout, result.stderr) == (code, "", "")
 
 
 @pytest.mark.parametrize(
-    ("file", "content", "words", "message"),
+    ("file", "content", "argv", "message"),
     [
         (
             "tasks.json",
@@ -292,10 +289,10 @@ main()
         ("raftctl/config.toml", b"\xff\xfe", ("status",), "config.toml is not valid TOML"),
     ],
 )
-def test_an_unreadable_file_is_not_reported_as_a_bug(
+def test_malformed_file_is_a_usage_error(
     file: str,
     content: bytes,
-    words: tuple[str, ...],
+    argv: tuple[str, ...],
     message: str,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -305,25 +302,25 @@ def test_an_unreadable_file_is_not_reported_as_a_bug(
     monkeypatch.chdir(tmp_path)
     Path(file).parent.mkdir(exist_ok=True)
     Path(file).write_bytes(content)
-    code, out, err = invoke(capsys, *words)
+    code, out, err = invoke(capsys, *argv)
     assert (code, out) == (ExitCode.USAGE, "")
     assert message in err
 
 
-def test_without_a_home_directory_the_error_names_the_variable(
+def test_missing_home_directory_suggests_xdg_variable(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def homeless() -> Path:
+    def fail() -> Path:
         raise RuntimeError("Could not determine home directory.")
 
     monkeypatch.delenv("XDG_STATE_HOME")
-    monkeypatch.setattr(Path, "home", homeless)
+    monkeypatch.setattr(Path, "home", fail)
     code, _, err = invoke(capsys, "status")
     assert (code, err.splitlines()[1]) == (ExitCode.ERROR, "try: set XDG_STATE_HOME")
 
 
 @pytest.mark.parametrize(
-    "words",
+    "argv",
     [
         ("submit", "noop", "--request-id", ""),
         ("submit", "noop", "--name="),
@@ -335,26 +332,24 @@ def test_without_a_home_directory_the_error_names_the_variable(
         ("status", "-o", ""),
     ],
 )
-def test_an_empty_option_is_refused(words: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
+def test_empty_option_is_rejected(argv: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
     """An empty option usually comes from a shell variable that is not set. It must not select everything."""
-    code, out, err = invoke(capsys, *words)
+    code, out, err = invoke(capsys, *argv)
     assert (code, out) == (ExitCode.USAGE, "")
     assert " is empty\ntry: omit --" in err
 
 
 @pytest.mark.parametrize(
-    "words",
+    "argv",
     [("render", "/dev/zero"), ("submit", "noop", "--stdin", "/dev/zero"), ("submit", "--file", "/dev/zero")],
 )
-def test_an_endless_device_does_not_fill_the_memory(
-    words: tuple[str, ...], capsys: pytest.CaptureFixture[str]
-) -> None:
-    code, _, err = invoke(capsys, *words)
+def test_endless_input_hits_size_limit(argv: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
+    code, _, err = invoke(capsys, *argv)
     assert code == ExitCode.USAGE
     assert re.search("error: /dev/zero .* 64 MiB", err)
 
 
-def test_an_endless_input_does_not_fill_the_disk(
+def test_endless_input_stops_before_disk_is_full(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.commands.submit.files.MIN_FREE_BYTES", 2**63)
@@ -363,10 +358,10 @@ def test_an_endless_input_does_not_fill_the_disk(
     assert "error: the disk is nearly full after 1 MiB of /dev/zero\n" in err
 
 
-@pytest.mark.parametrize("words", [("run", "python\N{NO-BREAK SPACE}train.py", "a"), ("submit", "-0x")])
-def test_a_strange_command_line_is_not_a_bug(
-    capsys: pytest.CaptureFixture[str], words: tuple[str, ...]
+@pytest.mark.parametrize("argv", [("run", "python\N{NO-BREAK SPACE}train.py", "a"), ("submit", "-0x")])
+def test_malformed_argv_causes_no_internal_error(
+    capsys: pytest.CaptureFixture[str], argv: tuple[str, ...]
 ) -> None:
-    code, _, err = invoke(capsys, *words)
+    code, _, err = invoke(capsys, *argv)
     assert code != 0
     assert "bug" not in err

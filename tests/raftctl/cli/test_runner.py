@@ -11,7 +11,7 @@ from raftctl.cli import interrupts, runner
 from raftctl.cli.runner import run
 
 
-def test_a_second_interrupt_ends_a_command_whose_tasks_hang(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_second_interrupt_aborts_hanging_cleanup(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runner, "CLEANUP_TIMEOUT_S", 0.01)
     has_cleaned_up = []
 
@@ -28,7 +28,7 @@ def test_a_second_interrupt_ends_a_command_whose_tasks_hang(monkeypatch: pytest.
     assert not has_cleaned_up
 
 
-def test_an_interrupt_does_not_cancel_a_future_in_the_middle_of_a_callback(
+def test_interrupt_does_not_cancel_future_during_callback(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Callbacks, including those of asyncio, assume that a future stays pending after they have checked it."""
