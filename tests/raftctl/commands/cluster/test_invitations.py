@@ -31,20 +31,19 @@ def _fast_revalidation(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("role", ["viewer", "submitter"])
-def test_the_commands_that_show_the_cluster_work(
+def test_non_operators_can_inspect_but_not_modify_cluster(
     cluster: ThreadedCluster, shell: Shell, joined: str, role: str
 ) -> None:
     cluster.start_worker("w1")
     use_invitation(cluster, joined, "anna", role)
     for command in ("status", "events", "raft status", "raft log", "node list", "task list"):
-        ran = shell(*command.split())
-        assert ran.code == 0, (command, ran.err)
+        result = shell(*command.split())
+        assert result.code == 0, (command, result.err)
     assert "role" not in shell("doctor").err
-    refused = shell("node", "cordon", "n1")
-    assert f"requires the role operator, not {role}" in refused.err
+    assert f"requires the role operator, not {role}" in shell("node", "cordon", "n1").err
 
 
-def test_a_viewer_reads_output_but_cannot_make_a_task_wait_for_it(cluster: ThreadedCluster) -> None:
+def test_viewer_can_read_but_not_consume_output(cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.write("t1", b"hello")
     with Client(cluster.invite("anna", "viewer")) as client:
@@ -56,7 +55,7 @@ def test_a_viewer_reads_output_but_cannot_make_a_task_wait_for_it(cluster: Threa
 @pytest.mark.parametrize(
     "command", ["status --watch", "events -f", "events --raft -f", "logs -f t1", "wait t1"]
 )
-def test_a_command_that_follows_ends_with_its_invitation(
+def test_revocation_terminates_streaming_command(
     cluster: ThreadedCluster, shell: Shell, joined: str, command: str
 ) -> None:
     cluster.submit()
@@ -65,14 +64,18 @@ def test_a_command_that_follows_ends_with_its_invitation(
     node = cluster.nodes["n1"]
 
     def revoke() -> None:
-        wait_until(lambda: any(node.open[one] for one in ("Watch", "WatchRaft", "Logs")), 20, "a stream")
+        wait_until(
+            lambda: any(node.open[method] for method in ("Watch", "WatchRaft", "Logs")),
+            20,
+            "a stream is open",
+        )
         cluster.propose(RevokeInvitation("anna"))
 
     with ThreadPoolExecutor() as pool:
         pool.submit(revoke)
-        ran = shell(*command.split())
-    assert ran.code
-    assert "invitation anna expired or was revoked" in ran.err
+        result = shell(*command.split())
+    assert result.code != 0
+    assert "invitation anna expired or was revoked" in result.err
 
 
 def test_futures_fail_when_the_invitation_expires(
@@ -88,7 +91,7 @@ def test_futures_fail_when_the_invitation_expires(
 
 
 @pytest.mark.cluster(2)
-def test_the_events_say_who_has_changed_the_cluster(cluster: ThreadedCluster, shell: Shell) -> None:
+def test_events_record_the_acting_principal(cluster: ThreadedCluster, shell: Shell) -> None:
     endpoints = cluster.invite("anna", "operator")
     with Client(endpoints) as client:
         client.admin.invite("ben", "viewer")
@@ -100,7 +103,8 @@ def test_the_events_say_who_has_changed_the_cluster(cluster: ThreadedCluster, sh
             await AdminStub(channel).Backup(BackupRequest()).read()
 
     asyncio.run(back_up())
-    assert [" ".join(line.split()[2:]) for line in shell("events").out.splitlines() if "by anna" in line] == [
+    events = [" ".join(line.split()[2:]) for line in shell("events").out.splitlines() if "by anna" in line]
+    assert events == [
         "invited ben as viewer; by anna",
         "invitation revoked ben; by anna",
         "settings max_queue=7; by anna",
@@ -108,46 +112,45 @@ def test_the_events_say_who_has_changed_the_cluster(cluster: ThreadedCluster, sh
     ]
 
 
-def test_the_tasks_of_a_withdrawn_person_cannot_call_the_cluster(
-    cluster: ThreadedCluster, shell: Shell
-) -> None:
-    anna = cluster.invite("anna", "submitter")
+def test_revoking_owner_invalidates_attempt_tokens(cluster: ThreadedCluster, shell: Shell) -> None:
+    endpoints = cluster.invite("anna", "submitter")
     cluster.submit(owner="anna")
     token = cluster.start("t1").credentials["RAFTCTL_TOKEN"]
-    ran = shell("cluster", "revoke", "anna")
-    with Client(replace(anna, token=token)) as attempt:
+    result = shell("cluster", "revoke", "anna")
+    with Client(replace(endpoints, token=token)) as client:
         with pytest.raises(errors.Unauthenticated, match="invitation of its owner anna was revoked"):
-            attempt.whoami()
-        assert "task list --owner anna" in ran.err
+            client.whoami()
+        assert "task list --owner anna" in result.err
+        # Only a new invitation that may submit tasks makes the token valid again.
         cluster.invite("anna", "viewer")
         with pytest.raises(errors.Unauthenticated):
-            attempt.whoami()
+            client.whoami()
         cluster.propose(RevokeInvitation("anna"))
         cluster.invite("anna", "submitter")
-        assert attempt.whoami().owner == "anna"
+        assert client.whoami().owner == "anna"
 
 
-def test_a_withdrawn_token_is_not_valid_again_while_a_member_reads_its_log(
+def test_revoked_token_stays_invalid_during_log_replay(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     token = InvitationToken.parse(cluster.invite("anna", "viewer").token.encode())
     cluster.propose(RevokeInvitation("anna"))
-    cluster.submit()  # this also writes to the disk that the withdrawal is committed
+    cluster.submit()  # persists a commit index that covers the revocation
     cluster.stop("n1")
-    allowed: list[int] = []
+    accepted_indexes: list[int] = []
 
-    def callers_of(member: ServingMember) -> MemberVerifier:
-        def call(index: int, _: object) -> None:
+    def make_verifier(member: ServingMember) -> MemberVerifier:
+        def try_token(index: int, _: object) -> None:
             assert token is not None
             with suppress(RaftdError):
-                callers.check(callers.authenticate_invitation(token))
-                allowed.append(index)
+                verifier.check(verifier.authenticate_invitation(token))
+                accepted_indexes.append(index)
 
-        callers = MemberVerifier(member)
-        member.applier.on_effects(call)
-        return callers
+        verifier = MemberVerifier(member)
+        member.applier.on_effects(try_token)
+        return verifier
 
-    monkeypatch.setattr("raftd.app.member_server.MemberVerifier", callers_of)
+    monkeypatch.setattr("raftd.app.member_server.MemberVerifier", make_verifier)
     cluster.start_node("n1")
     cluster.lead("n1")
-    assert not allowed
+    assert not accepted_indexes

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from pathlib import Path
 from typing import cast
 
@@ -38,14 +37,12 @@ from raftd.transport.peer_client import PeerClient, RpcFailed
 from raftd.transport.raft_sender import RaftSender
 from raftd.wire.stream import Stream
 from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, ThreadedCluster
-from tests.raftctl.harness.shell import CommandResult
+from tests.raftctl.harness.shell import CommandResult, Raftctl
 from tests.support.blocking import run_on
 from tests.support.certificates import TOKEN, get_signer, issue_tls_config
 from tests.support.waiting import eventually, wait_until
 
-OLD = get_signer(CLUSTER_ID)
-
-Raftctl = Callable[..., CommandResult]
+OLD_SIGNER = get_signer(CLUSTER_ID)
 
 
 @pytest.fixture
@@ -55,8 +52,8 @@ def raftctl(
     """Run commands in the join file directory. The first argument names the join file to use."""
     monkeypatch.chdir(cluster.path)
 
-    def command(name: str, *words: str) -> CommandResult:
-        return CommandResult(run(["--join-file", f"{name}.join", *words]), *capsys.readouterr())
+    def command(name: str, *argv: str) -> CommandResult:
+        return CommandResult(run(["--join-file", f"{name}.join", *argv]), *capsys.readouterr())
 
     return command
 
@@ -65,104 +62,110 @@ def read_join_file(name: str) -> join_file.JoinFile:
     return join_file.read(Path(f"{name}.join"))
 
 
-def step(name: str = "n1") -> KeyRotation:
+def advance_rotation(name: str = "n1") -> KeyRotation:
     """Advance the current key rotation by one step."""
     with Client(address=f"@{name}.join") as client:
         return run_on(client, admin_steps.rotate_key(client, read_join_file(name).signing_certificates))
 
 
-def begin() -> KeyRotation:
+def start_rotation() -> KeyRotation:
     with Client(address="@n1.join") as client:
         return run_on(client, admin_steps.rotate_key(client))
 
 
-def renew(raftctl: Raftctl, name: str = "n1") -> CommandResult:
-    ran = raftctl(name, "cluster", "rotate-key")
-    assert ran.code == ExitCode.OK, ran
-    return ran
+def rotate_key(raftctl: Raftctl, name: str = "n1") -> CommandResult:
+    result = raftctl(name, "cluster", "rotate-key")
+    assert result.code == ExitCode.OK, result
+    return result
 
 
-def impostor(owner: CertificateSubject) -> PeerClient:
+def make_impostor(subject: CertificateSubject) -> PeerClient:
     """Return a peer client whose certificate is signed by the old key. It trusts all cluster certificates."""
-    own = issue_tls_config(owner, OLD).identity
-    encryption = TlsConfig(OLD.certificate + read_join_file("n1").signer.certificate, own)
-    return PeerClient(LocalNode(CLUSTER_ID, owner.store_id, "evil", encryption), FaultTable("evil", None))
+    identity = issue_tls_config(subject, OLD_SIGNER).identity
+    tls = TlsConfig(OLD_SIGNER.certificate + read_join_file("n1").signer.certificate, identity)
+    return PeerClient(LocalNode(CLUSTER_ID, subject.store_id, "evil", tls), FaultTable("evil", None))
 
 
-def remote(cluster: ThreadedCluster, name: str = "n1") -> RemoteNode:
+def get_remote_node(cluster: ThreadedCluster, name: str = "n1") -> RemoteNode:
     node = cluster.nodes[name]
     return RemoteNode(name, int(node.store_id, 16), node.address)
 
 
 @pytest.mark.cluster(3)
-def test_all_secrets_are_replaced_while_tasks_run(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
+def test_rotation_replaces_all_secrets_while_tasks_run(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     cluster.start_worker("w1")
     cluster.submit()
     cluster.start("t1", on="w1")
     raftctl("n1", "cluster", "invite", "anna", "--role", "operator")
-    ran = renew(raftctl, "anna")
-    assert "member n3 at" in ran.out
-    assert "invitation for-w1 (worker)" in ran.out
-    assert "cluster update-join-file" in ran.err
-    (secrets,) = {(one.token, one.signer) for one in map(read_join_file, ("n1", "n2", "n3"))}
-    assert secrets[0] != TOKEN
-    assert secrets[1].keys.keys().isdisjoint(OLD.keys)
-    assert read_join_file("anna").signing_certificates.encode() == secrets[1].certificate
-    assert cluster.nodes["w1"].serving.local.tls.trusted == secrets[1].certificate
-    logs = b"".join(path.read_bytes() for path in Path("n1").rglob("*") if path.is_file())
-    assert secrets[0].encode() not in logs
-    assert secrets[1].key not in logs
+
+    result = rotate_key(raftctl, "anna")
+    assert "member n3 at" in result.out
+    assert "invitation for-w1 (worker)" in result.out
+    assert "cluster update-join-file" in result.err
+
+    member_files = [read_join_file(name) for name in ("n1", "n2", "n3")]
+    [(token, signer)] = {(file.token, file.signer) for file in member_files}
+    assert token != TOKEN
+    assert signer.keys.keys().isdisjoint(OLD_SIGNER.keys)
+    assert read_join_file("anna").signing_certificates.encode() == signer.certificate
+    assert cluster.nodes["w1"].serving.local.tls.trusted == signer.certificate
+
+    stored_data = b"".join(path.read_bytes() for path in Path("n1").rglob("*") if path.is_file())
+    assert token.encode() not in stored_data
+    assert signer.key not in stored_data
+
     cluster.end("t1")
     assert len(cluster.tasks["t1"].attempts) == 1
-    # The worker starts again although its file has only the old key.
+
+    # The worker can restart although its join file has only the old key.
     cluster.stop("w1")
     cluster.start_node("w1")
 
 
-def test_a_key_that_the_log_does_not_name_is_refused(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
-    planted = create_signer(CLUSTER_ID, OLD.certificate)
-    request = admin_pb2.UpdateKeysRequest(keys=planted.key, certificates=planted.certificate)
+def test_key_missing_from_log_is_rejected(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
+    forged_signer = create_signer(CLUSTER_ID, OLD_SIGNER.certificate)
+    request = admin_pb2.UpdateKeysRequest(keys=forged_signer.key, certificates=forged_signer.certificate)
 
-    async def plant() -> None:
-        caller = impostor(CertificateSubject(99, CLUSTER_ID))
+    async def send_forged_key() -> None:
+        peer = make_impostor(CertificateSubject(99, CLUSTER_ID))
         with pytest.raises(RpcFailed, match="not in the log"):
-            await caller.unary(remote(cluster), UPDATE_KEYS, request.SerializeToString(), 20)
-        await caller.close()
+            await peer.unary(get_remote_node(cluster), UPDATE_KEYS, request.SerializeToString(), 20)
+        await peer.close()
 
-    for take in (begin, step, step):
-        cluster.run(plant())
-        assert planted.certificate not in cluster.nodes["n1"].serving.local.tls.trusted
-        take()
+    for next_step in (start_rotation, advance_rotation, advance_rotation):
+        cluster.run(send_forged_key())
+        assert forged_signer.certificate not in cluster.nodes["n1"].serving.local.tls.trusted
+        next_step()
 
 
-def test_old_and_new_connections_of_the_old_key_and_the_old_token_are_dead(
+def test_rotation_rejects_old_credentials_on_open_and_new_connections(
     cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
-    begin()
-    n1, caller = remote(cluster), impostor(CertificateSubject(99, CLUSTER_ID))
+    start_rotation()
+    n1, peer = get_remote_node(cluster), make_impostor(CertificateSubject(99, CLUSTER_ID))
 
     async def attack() -> None:
         token = (("authorization", f"Bearer {TOKEN}"),)
         async with (
-            caller.open(n1) as as_node,
-            open_channel(n1.address, (), TlsConfig(caller.local.tls.trusted)) as as_client,
+            peer.open(n1) as node_channel,
+            open_channel(n1.address, (), TlsConfig(peer.local.tls.trusted)) as client_channel,
         ):
-            raft = Stream(ConsensusStub(as_node).Stream(metadata=caller.metadata(n1)))
+            raft = Stream(ConsensusStub(node_channel).Stream(metadata=peer.metadata(n1)))
             await raft.read()
-            watch = SchedulerStub(as_client).Watch(scheduler_pb2.WatchRequest(), metadata=token)
+            watch = SchedulerStub(client_channel).Watch(scheduler_pb2.WatchRequest(), metadata=token)
             await watch.read()
-            await asyncio.to_thread(renew, raftctl)
+            await asyncio.to_thread(rotate_key, raftctl)
 
             with pytest.raises(grpc.aio.AioRpcError, match="predates a key rotation"):
                 await raft.read()
             with pytest.raises(grpc.aio.AioRpcError, match="predates a key rotation"):
-                await Stream(ConsensusStub(as_node).Stream(metadata=caller.metadata(n1))).read()
+                await Stream(ConsensusStub(node_channel).Stream(metadata=peer.metadata(n1))).read()
             with pytest.raises(grpc.aio.AioRpcError, match="predates a key rotation"):
                 await _read_all(watch)
             with pytest.raises(grpc.aio.AioRpcError, match="a wrong token"):
-                await SchedulerStub(as_client).Status(scheduler_pb2.StatusRequest(), metadata=token)
+                await SchedulerStub(client_channel).Status(scheduler_pb2.StatusRequest(), metadata=token)
         with pytest.raises(PeerUnreachable):
-            await caller.unary_on_new_connection(n1, NODE_INFO, b"", 20)
+            await peer.unary_on_new_connection(n1, NODE_INFO, b"", 20)
 
     cluster.run(attack())
 
@@ -174,38 +177,34 @@ async def _read_all(
         pass
 
 
-def test_connections_to_the_removed_machine_are_not_used_any_more(
-    cluster: ThreadedCluster, raftctl: Raftctl
-) -> None:
-    # The removed machine can answer as any store. This node is not a member, so it keeps the old key.
-    n1, evil = cluster.nodes["n1"].serving, cluster.start_node("n2")
+def test_rotation_closes_outgoing_connections_to_old_key(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
+    # A removed host can impersonate any store. n2 is not a member, so it keeps the old key.
+    n1, attacker = cluster.nodes["n1"].serving, cluster.start_node("n2")
 
-    async def renew_while_connected() -> None:
-        to_evil, finished = remote(cluster, "n2"), asyncio.Event()
-        await n1.peer_client.unary(to_evil, NODE_INFO, b"", 20)
-        attach = await GrpcAttachTransport(n1.peer_client).connect("n2", evil.address)
+    async def rotate_while_connected() -> None:
+        attacker_node, finished = get_remote_node(cluster, "n2"), asyncio.Event()
+        await n1.peer_client.unary(attacker_node, NODE_INFO, b"", 20)
+        attach = await GrpcAttachTransport(n1.peer_client).connect("n2", attacker.address)
         sender = RaftSender(
-            n1.local, lambda: 1, to_evil, n1.faults, lambda _: finished.set(), lambda *_: None
+            n1.local, lambda: 1, attacker_node, n1.faults, lambda _: finished.set(), lambda *_: None
         )
         sender.probe()
-        await eventually(lambda: sender.connected, 30, "the stream of Raft is open")
-        await asyncio.to_thread(renew, raftctl)
+        await eventually(lambda: sender.connected, 30, "the Raft stream is open")
+        await asyncio.to_thread(rotate_key, raftctl)
 
         sender.probe()
         await finished.wait()
         with pytest.raises(PeerUnreachable, match="predates a key rotation"):
             await attach.send(cast("AttachUp", None))
         with pytest.raises(PeerUnreachable, match="signing key was rotated"):
-            await n1.peer_client.unary(to_evil, NODE_INFO, b"", 20)
+            await n1.peer_client.unary(attacker_node, NODE_INFO, b"", 20)
         await asyncio.gather(sender.close(), attach.close())
 
-    cluster.run(renew_while_connected())
+    cluster.run(rotate_while_connected())
 
 
-def test_the_old_token_is_refused_even_if_it_stays_in_a_members_file(
-    cluster: ThreadedCluster, raftctl: Raftctl
-) -> None:
-    renew(raftctl)
+def test_old_token_in_member_join_file_is_rejected(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
+    rotate_key(raftctl)
     cluster.stop("n1")
     join_file.write(Path("n1.join"), replace(read_join_file("n1"), token=TOKEN), replace=True)
     cluster.start_node("n1")
@@ -213,215 +212,207 @@ def test_the_old_token_is_refused_even_if_it_stays_in_a_members_file(
     assert "a wrong token" in raftctl("n1", "status").err
 
 
-@pytest.mark.parametrize("passed_on", [None, AccessRole.NEW_WORKER, AccessRole.WORKER])
-def test_the_old_key_gets_no_certificate_of_the_new_one(
-    cluster: ThreadedCluster, raftctl: Raftctl, passed_on: AccessRole | None
+@pytest.mark.parametrize("forwarded_role", [None, AccessRole.NEW_WORKER, AccessRole.WORKER])
+def test_old_key_cannot_obtain_new_certificate(
+    cluster: ThreadedCluster, raftctl: Raftctl, forwarded_role: AccessRole | None
 ) -> None:
     cluster.start_worker("w1")
-    begin()
-    step()
+    start_rotation()
+    advance_rotation()
     public = public_key(create_key())
     worker = cluster.nodes["w1"].serving.local
     invitation = cluster.nodes["n1"].member.state.invitations[0].id
-    claimed = Principal(
-        passed_on or AccessRole.WORKER,
+    principal = Principal(
+        forwarded_role or AccessRole.WORKER,
         invitation=invitation,
         store_id=derive_store_id(public),
         key=worker.tls.keys[0],
     )
-    caller = impostor(
+    peer = make_impostor(
         CertificateSubject(derive_store_id(public), CLUSTER_ID)
-        if passed_on
+        if forwarded_role
         else CertificateSubject(derive_store_id(public), None, invitation)
     )
-    other = cluster.invite("other", "worker").token
-    request = admin_pb2.IssueCertificateRequest(public_key=public, token=other).SerializeToString()
+    other_token = cluster.invite("other", "worker").token
+    request = admin_pb2.IssueCertificateRequest(public_key=public, token=other_token).SerializeToString()
     with pytest.raises(RpcFailed, match="requires its invitation token"):
-        cluster.run(caller.unary(remote(cluster), ISSUE_CERTIFICATE, request, 20, caller=claimed.to_header()))
-    cluster.run(caller.close())
+        cluster.run(
+            peer.unary(get_remote_node(cluster), ISSUE_CERTIFICATE, request, 20, caller=principal.to_header())
+        )
+    cluster.run(peer.close())
 
 
-def test_a_node_that_the_old_key_has_registered_cannot_become_a_worker(
+def test_node_registered_with_old_key_cannot_join_as_worker(
     cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
-    # With a member's certificate, a node registers without an invitation. An expired one is in no list.
+    # A member certificate can register a node without an invitation, and expired invitations are not listed.
     public = public_key(create_key())
     register = RegisterNode("evil", derive_store_id(public), 1, NodeRole.WORKER, 1, (), (), "evil:1")
     cluster.propose(register, NodeLost("evil", 1))
     token = cluster.invite("hidden", "worker", duration_ms=1).token
-    assert "hidden" not in renew(raftctl).out
-    encryption = TlsConfig(read_join_file("n1").signer.certificate)
+    assert "hidden" not in rotate_key(raftctl).out
+    tls = TlsConfig(read_join_file("n1").signer.certificate)
     with pytest.raises(Unauthenticated, match="admits no new workers"):
-        cluster.run(join_cluster(cluster.nodes["n1"].address, encryption, token, public))
+        cluster.run(join_cluster(cluster.nodes["n1"].address, tls, token, public))
 
 
-def test_an_invitation_cannot_hide_behind_another_one_with_its_name(
-    cluster: ThreadedCluster, raftctl: Raftctl
-) -> None:
+def test_rotation_lists_invitations_with_duplicate_names(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     cluster.start_worker("w1")
     state = cluster.nodes["n1"].member.state
-    state.invitations = tuple(replace(one, expires_at_ms=1) for one in state.invitations)
+    state.invitations = tuple(replace(invitation, expires_at_ms=1) for invitation in state.invitations)
     cluster.invite("for-w1", "worker")
-    assert renew(raftctl).out.splitlines()[-2:] == [
+    assert rotate_key(raftctl).out.splitlines()[-2:] == [
         "  invitation for-w1 (worker), expired",
         "  invitation for-w1 (worker), valid",
     ]
 
 
-def test_a_worker_whose_invitation_has_ended_gets_the_new_key(
-    cluster: ThreadedCluster, raftctl: Raftctl
-) -> None:
+def test_worker_with_expired_invitation_receives_new_key(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     cluster.start_worker("w1")
     state = cluster.nodes["n1"].member.state
-    state.invitations = tuple(replace(one, expires_at_ms=1) for one in state.invitations)
-    cluster.invite("later", "viewer")  # this deletes the invitations that have ended and have no workers
-    renew(raftctl)
+    state.invitations = tuple(replace(invitation, expires_at_ms=1) for invitation in state.invitations)
+    cluster.invite("later", "viewer")  # deletes expired invitations that have no workers
+    rotate_key(raftctl)
     assert cluster.nodes["w1"].serving.local.tls.trusted == read_join_file("n1").signer.certificate
 
 
-def test_a_renewal_includes_a_worker_that_leaves_but_not_one_that_is_locked_out(
+def test_rotation_includes_draining_worker_but_not_removed_one(
     cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
-    leaving = cluster.start_worker("w1").serving.local
+    draining_worker = cluster.start_worker("w1").serving.local
     cluster.start_worker("w2")
     cluster.submit()
     cluster.start("t1", on="w1")
     raftctl("n1", "cluster", "revoke", "for-w1")
     cluster.stop("w2")
-    assert begin().missing.keys() == {"w2"}
+    assert start_rotation().missing.keys() == {"w2"}
     raftctl("n1", "node", "remove", "w2", "--force")
-    renew(raftctl)
-    assert leaving.tls.trusted == read_join_file("n1").signer.certificate
+    rotate_key(raftctl)
+    assert draining_worker.tls.trusted == read_join_file("n1").signer.certificate
     cluster.end("t1")
 
 
-def test_a_worker_gets_the_new_key_although_its_file_has_another_invitation_now(
-    cluster: ThreadedCluster, raftctl: Raftctl
-) -> None:
+def test_worker_with_replaced_invitation_receives_new_key(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     cluster.start_worker("w1")
-    later = replace(read_join_file("w1"), token=cluster.invite("later", "worker").token)
-    join_file.write(Path("w1.join"), later, replace=True)
-    begin()
-    assert not step().missing
+    new_file = replace(read_join_file("w1"), token=cluster.invite("later", "worker").token)
+    join_file.write(Path("w1.join"), new_file, replace=True)
+    start_rotation()
+    assert not advance_rotation().missing
 
 
-def test_a_worker_that_has_the_keys_from_its_file_still_gets_a_new_certificate(
+def test_worker_with_updated_join_file_receives_new_certificate(
     cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
     worker = cluster.start_worker("w1")
-    begin()
+    start_rotation()
     cluster.stop("w1")
-    assert step().missing.keys() == {"w1"}
+    assert advance_rotation().missing.keys() == {"w1"}
     raftctl("n1", "cluster", "update-join-file", "w1.join")
     cluster.run(accept_invitation(str(worker.config.data_dir), read_join_file("w1")))
     cluster.start_node("w1")
-    assert not step().missing
+    assert not advance_rotation().missing
 
 
 @pytest.mark.cluster(3)
 @pytest.mark.parametrize("steps", [0, 1, 2])
 @pytest.mark.ci  # tests/e2e/test_join_files.py also has a member that is down
-def test_a_renewal_waits_for_a_leader_that_has_stopped(
+def test_rotation_waits_for_stopped_former_leader(
     cluster: ThreadedCluster, raftctl: Raftctl, steps: int
 ) -> None:
-    begin()
+    start_rotation()
     for _ in range(steps):
-        step()
+        advance_rotation()
     cluster.stop("n1")
     cluster.lead("n2")
-    ran = raftctl("n2", "cluster", "rotate-key", "--timeout", "0.3s")
-    assert ran.code == ExitCode.WAIT_TIMED_OUT
-    assert "node remove n1" in ran.err
-    assert "--join-file n2.join" in ran.err
+    result = raftctl("n2", "cluster", "rotate-key", "--timeout", "0.3s")
+    assert result.code == ExitCode.WAIT_TIMED_OUT
+    assert "node remove n1" in result.err
+    assert "--join-file n2.join" in result.err
     cluster.start_node("n1")
-    renew(raftctl, "n2")
-    (keys,) = {read_join_file(name).signer for name in cluster.nodes}
-    assert len(keys.keys) == 1
-    assert keys != OLD
+    rotate_key(raftctl, "n2")
+    (signer,) = {read_join_file(name).signer for name in cluster.nodes}
+    assert len(signer.keys) == 1
+    assert signer != OLD_SIGNER
 
 
 @pytest.mark.cluster(3)
-@pytest.mark.ci  # it takes three renewals
-def test_a_new_key_is_replaced_if_the_next_leader_lacks_it_or_a_member_is_removed(
+@pytest.mark.ci  # three rotations
+def test_rotation_restarts_if_key_is_lost_or_member_is_removed(
     cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
     cluster.stop("n2")
-    assert begin().missing.keys() == {"n2"}
-    first = read_join_file("n1").signer
+    assert start_rotation().missing.keys() == {"n2"}
+    first_signer = read_join_file("n1").signer
     cluster.start_node("n2")
     cluster.lead("n2")
-    assert not step("n2").missing
-    second = read_join_file("n3").signer
-    assert second != first
+    assert not advance_rotation("n2").missing
+    second_signer = read_join_file("n3").signer
+    assert second_signer != first_signer
     cluster.remove("n3")
-    renew(raftctl)
-    assert read_join_file("n1").signer.keys.keys().isdisjoint({*first.keys, *second.keys})
+    rotate_key(raftctl)
+    assert read_join_file("n1").signer.keys.keys().isdisjoint({*first_signer.keys, *second_signer.keys})
 
 
-def test_a_copy_of_a_members_file_is_not_cut_off_by_its_own_command(
-    cluster: ThreadedCluster, raftctl: Raftctl
-) -> None:
+def test_rotation_does_not_lock_out_copied_member_file(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     cluster.write_join_file(Path("copy.join"))
-    ran = raftctl("copy", "cluster", "rotate-key")
-    assert ran.code == ExitCode.ERROR
-    assert "is a copy of a member's file" in ran.err
+    result = raftctl("copy", "cluster", "rotate-key")
+    assert result.code == ExitCode.ERROR
+    assert "is a copy of a member's file" in result.err
     assert "key rotation is incomplete" in raftctl("copy", "doctor").out
     assert raftctl("copy", "cluster", "invite", "me", "--role", "operator").code == ExitCode.OK
     assert (
         read_join_file("me").signing_certificates == read_join_file("n1").signing_certificates != CERTIFICATES
     )
-    renew(raftctl, "me")
+    rotate_key(raftctl, "me")
     assert raftctl("me", "status").code == ExitCode.OK
 
 
 @pytest.mark.cluster(2)
-def test_a_member_that_cannot_store_the_key_is_named(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
-    own = read_join_file("n2")
+def test_rotation_reports_member_that_cannot_store_key(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
+    original_file = read_join_file("n2")
     join_file.write(Path("n2.join"), read_join_file("n1"), replace=True)
-    assert "it now belongs to member n1" in begin().missing["n2"]
-    assert step().missing
-    assert read_join_file("n2").signer == OLD
-    join_file.write(Path("n2.join"), own, replace=True)
-    renew(raftctl)
+    assert "it now belongs to member n1" in start_rotation().missing["n2"]
+    assert advance_rotation().missing
+    assert read_join_file("n2").signer == OLD_SIGNER
+    join_file.write(Path("n2.join"), original_file, replace=True)
+    rotate_key(raftctl)
 
 
-def test_running_programs_and_workers_read_their_files_again(
-    cluster: ThreadedCluster, raftctl: Raftctl
-) -> None:
+def test_clients_and_workers_reload_join_files(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     raftctl("n1", "cluster", "invite", "anna", "--role", "viewer")
     worker = cluster.start_worker("w1")
     cluster.lose("w1")
-    with Client(address="@n1.join") as of_member, Client(address="@anna.join") as of_anna:
-        of_member.status()
-        renew(raftctl)
-        of_member.admin.set_settings({"max_queue": 7})
+    with Client(address="@n1.join") as member_client, Client(address="@anna.join") as viewer_client:
+        member_client.status()
+        rotate_key(raftctl)
+        member_client.admin.set_settings({"max_queue": 7})
         with pytest.raises(errors.Unavailable, match="signing key was rotated"):
-            of_anna.admin.settings(timeout=0.3)
+            viewer_client.admin.settings(timeout=0.3)
         cluster.run(worker.start(lambda error: pytest.fail(str(error)), lambda _: True))
         assert raftctl("n1", "cluster", "update-join-file", "anna.join", "w1.join").code == ExitCode.OK
-        of_anna.status()
-    wait_until(lambda: worker.serving.executor.attach.attached_to, 60, "the worker is back")
+        viewer_client.status()
+    wait_until(lambda: worker.serving.executor.attach.attached_to, 60, "the worker reattaches")
     assert raftctl("n1", "cluster", "update-join-file", "n1.join").code == ExitCode.USAGE
 
 
-@pytest.mark.ci  # tests/raftd/security/test_certificates.py has the rule
+@pytest.mark.ci  # tests/raftd/security/test_certificates.py has the unit test
 @pytest.mark.parametrize("from_snapshot", [False, True])
-def test_a_member_that_is_added_later_keeps_its_key_while_it_applies_old_entries(
+def test_new_member_keeps_key_while_replaying_old_rotations(
     cluster: ThreadedCluster, raftctl: Raftctl, from_snapshot: bool
 ) -> None:
-    renew(raftctl)
+    rotate_key(raftctl)
     if from_snapshot:
         raftctl("n1", "raft", "snapshot", "n1")
-    renew(raftctl)
-    new = cluster.start_node("n2")
+    rotate_key(raftctl)
+    node = cluster.start_node("n2")
     cluster.stop("n2")
     join_file.write(
         Path("n2.join"),
-        read_join_file("n1").for_new_member("n2", new.address, read_join_file("n1").members),
+        read_join_file("n1").for_new_member("n2", node.address, read_join_file("n1").members),
         replace=True,
     )
     cluster.start_node("n2")
-    ran = raftctl("n1", "node", "add", "n2", "--advertise", new.address)
-    assert ran.code == ExitCode.OK, ran
+    result = raftctl("n1", "node", "add", "n2", "--advertise", node.address)
+    assert result.code == ExitCode.OK, result
     assert read_join_file("n2").signer == read_join_file("n1").signer
-    renew(raftctl, "n2")
+    rotate_key(raftctl, "n2")

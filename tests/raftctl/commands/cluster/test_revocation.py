@@ -39,69 +39,66 @@ def _fast_revalidation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(authorization, "REVALIDATION_INTERVAL_S", 0.02)
 
 
-def call_as_worker(cluster: ThreadedCluster, worker: LocalNode, renewed: bytes = b"", at: str = "n1") -> str:
+def call_as_worker(
+    cluster: ThreadedCluster, worker: LocalNode, renew_key: bytes = b"", target: str = "n1"
+) -> str:
     """Send an RPC as a worker (``IssueCertificate`` if it has a key to renew). Return the error, or "" on success."""
-    caller, node = PeerClient(worker, FaultTable(worker.name, None)), cluster.nodes[at]
-    request = (
-        admin_pb2.IssueCertificateRequest(public_key=public_key(renewed)).SerializeToString()
-        if renewed
-        else b""
-    )
+    peer, node = PeerClient(worker, FaultTable(worker.name, None)), cluster.nodes[target]
+    if renew_key:
+        method = ISSUE_CERTIFICATE
+        request = admin_pb2.IssueCertificateRequest(public_key=public_key(renew_key)).SerializeToString()
+    else:
+        method = NODE_INFO
+        request = b""
     try:
-        cluster.run(
-            caller.unary(
-                RemoteNode(at, 0, node.address), ISSUE_CERTIFICATE if renewed else NODE_INFO, request, 20
-            )
-        )
-    except RpcFailed as failed:
-        return failed.error().message
+        cluster.run(peer.unary(RemoteNode(target, 0, node.address), method, request, 20))
+    except RpcFailed as failure:
+        return failure.error().message
     finally:
-        cluster.run(caller.close())
+        cluster.run(peer.close())
     return ""
 
 
-def unregistered_worker(cluster: ThreadedCluster, token: str, key: bytes) -> LocalNode:
+def make_unregistered_worker(cluster: ThreadedCluster, token: str, key: bytes) -> LocalNode:
     """Return a worker that obtained a certificate but never registered."""
-    got = cluster.run(
+    response = cluster.run(
         join_cluster(cluster.nodes["n1"].address, client_tls_config(CLUSTER_ID), token, public_key(key))
     )
     return LocalNode(
-        CLUSTER_ID, derive_store_id(public_key(key)), "spare", TlsConfig(TRUSTED, key + got.certificate)
+        CLUSTER_ID, derive_store_id(public_key(key)), "spare", TlsConfig(TRUSTED, key + response.certificate)
     )
 
 
-def expire(cluster: ThreadedCluster) -> None:
+def expire_invitations(cluster: ThreadedCluster) -> None:
     state = cluster.nodes["n1"].member.state
-    state.invitations = tuple(replace(one, expires_at_ms=1) for one in state.invitations)
+    state.invitations = tuple(replace(invitation, expires_at_ms=1) for invitation in state.invitations)
 
 
-def test_a_worker_gets_no_certificate_for_another_store(cluster: ThreadedCluster) -> None:
+def test_worker_cannot_obtain_certificate_for_another_store(cluster: ThreadedCluster) -> None:
     worker = cluster.start_worker("w1").serving.local
     assert call_as_worker(cluster, worker, worker.tls.identity) == ""
     assert "only its own certificate" in call_as_worker(cluster, worker, create_key())
 
 
-def test_an_expired_invitation_keeps_only_its_registered_workers(
-    cluster: ThreadedCluster, shell: Shell
-) -> None:
+def test_expired_invitation_admits_only_registered_workers(cluster: ThreadedCluster, shell: Shell) -> None:
     token = cluster.invite("farm", "worker").token
     worker, spare = (
         cluster.start_worker("w1", token).serving.local,
-        unregistered_worker(cluster, token, create_key()),
+        make_unregistered_worker(cluster, token, create_key()),
     )
     assert call_as_worker(cluster, spare) == ""
-    expire(cluster)
+    expire_invitations(cluster)
     assert "its invitation expired" in call_as_worker(cluster, spare)
     with pytest.raises(Unauthenticated, match="admits no new workers"):
-        unregistered_worker(cluster, token, create_key())
-    unregistered_worker(cluster, token, private_key(worker.tls.identity))
+        make_unregistered_worker(cluster, token, create_key())
+    make_unregistered_worker(cluster, token, private_key(worker.tls.identity))
     assert call_as_worker(cluster, worker, worker.tls.identity) == ""
     assert shell("cluster", "invitations").out.split()[-4:] == ["farm", "worker", "expired", "w1"]
     assert "locked out: w1" in shell("cluster", "revoke", "farm", "--now").out
     assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
 
 
-def test_a_worker_finishes_its_task_after_uninvite(cluster: ThreadedCluster, shell: Shell) -> None:
+def test_graceful_revocation_lets_running_task_finish(cluster: ThreadedCluster, shell: Shell) -> None:
     worker = cluster.start_worker("w1").serving.local
     cluster.submit()
     cluster.start("t1", on="w1")
@@ -109,7 +106,7 @@ def test_a_worker_finishes_its_task_after_uninvite(cluster: ThreadedCluster, she
     assert "was revoked" in shell("node", "uncordon", "w1").err
     assert shell("node", "uncordon", "--all").code == 0
     assert call_as_worker(cluster, worker, worker.tls.identity) == ""
-    cluster.write("t1", b"last words")
+    cluster.write("t1", b"final output")
     cluster.end("t1")
     member = cluster.nodes["n1"].member
     wait_until(lambda: cluster.call(lambda: member.output_replicas.get((1, 1))), 30, "the output replica")
@@ -117,59 +114,60 @@ def test_a_worker_finishes_its_task_after_uninvite(cluster: ThreadedCluster, she
     cluster.propose(NodeLost("w1", 1))
     assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
     assert "was revoked" in call_as_worker(cluster, worker)
-    assert shell("task", "logs", "t1").out.strip() == "last words"
+    assert shell("task", "logs", "t1").out.strip() == "final output"
 
 
 @pytest.mark.cluster(3)
-@pytest.mark.parametrize("words", ["cluster revoke for-w1 --now", "node remove w1 --force"])
-def test_a_worker_is_locked_out_at_once_but_its_task_waits_for_its_lease(
-    cluster: ThreadedCluster, shell: Shell, words: str
+@pytest.mark.parametrize("command", ["cluster revoke for-w1 --now", "node remove w1 --force"])
+def test_immediate_revocation_requeues_task_only_after_lease_expiry(
+    cluster: ThreadedCluster, shell: Shell, command: str
 ) -> None:
     worker = cluster.start_worker("w1").serving.local
     cluster.submit()
     cluster.start("t1", on="w1")
     (attempt,) = cluster.nodes["w1"].serving.executor.slots._attempts.values()
     token = attempt.assignment.access_token
-    ran = shell(*words.split())
-    assert ran.code == 0
-    assert "--force" not in words or "cluster revoke for-w1" in ran.err
+    result = shell(*command.split())
+    assert result.code == 0
+    if "--force" in command:
+        assert "cluster revoke for-w1" in result.err
     assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
     cluster.lead("n2")
     for name in ("n1", "n2", "n3"):
-        assert call_as_worker(cluster, worker, at=name)
-        assert call_as_worker(cluster, worker, worker.tls.identity, at=name)
+        assert call_as_worker(cluster, worker, target=name)
+        assert call_as_worker(cluster, worker, worker.tls.identity, target=name)
     with (
         Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "farm")) as client,
         pytest.raises(Unauthenticated),
     ):
         client.submit(Submission("noop"))
-    assert cluster.nodes["n2"].member.members.node("w1") is None, "members do not call it any more"
+    assert cluster.nodes["n2"].member.members.node("w1") is None, "members must stop contacting w1"
     assert cluster.tasks["t1"].state == pb.TASK_STATE_RUNNING
     cluster.propose(NodeLost("w1", 1))
     assert cluster.tasks["t1"].state == pb.TASK_STATE_PENDING
 
 
 @pytest.mark.cluster(3)
-def test_a_member_with_an_old_log_does_not_end_a_new_worker(cluster: ThreadedCluster) -> None:
+def test_lagging_member_does_not_treat_new_worker_as_revoked(cluster: ThreadedCluster) -> None:
     key = create_key()
-    owner = CertificateSubject(derive_store_id(public_key(key)), None, "a" * 32, cluster.index + 100)
-    own = key + issue(get_signer(CLUSTER_ID), public_key(key), owner, datetime.now(UTC))
+    subject = CertificateSubject(derive_store_id(public_key(key)), None, "a" * 32, cluster.index + 100)
+    identity = key + issue(get_signer(CLUSTER_ID), public_key(key), subject, datetime.now(UTC))
     assert "does not know" in call_as_worker(
-        cluster, LocalNode(CLUSTER_ID, owner.store_id, "w1", TlsConfig(TRUSTED, own))
+        cluster, LocalNode(CLUSTER_ID, subject.store_id, "w1", TlsConfig(TRUSTED, identity))
     )
 
 
-def test_a_certificate_without_an_invitation_is_refused(cluster: ThreadedCluster) -> None:
+def test_certificate_without_invitation_is_rejected(cluster: ThreadedCluster) -> None:
     node = cluster.start_worker("w1")
     key, store_id = private_key(read_certificate(str(node.config.data_dir))), int(node.store_id, 16)
-    own = key + issue(
+    identity = key + issue(
         get_signer(CLUSTER_ID), public_key(key), CertificateSubject(store_id), datetime.now(UTC)
     )
-    worker = LocalNode(CLUSTER_ID, store_id, "w1", TlsConfig(TRUSTED, own))
+    worker = LocalNode(CLUSTER_ID, store_id, "w1", TlsConfig(TRUSTED, identity))
     assert "has no invitation" in call_as_worker(cluster, worker, key)
 
 
-def test_a_worker_cannot_have_the_name_that_commands_use_for_the_leader(cluster: ThreadedCluster) -> None:
+def test_worker_name_leader_is_reserved(cluster: ThreadedCluster) -> None:
     # Otherwise ``node remove leader --force`` would remove a member instead of this worker.
     worker = replace(cluster.start_worker("w1").serving.local, name="leader")
     cluster.lose("w1")
@@ -177,20 +175,20 @@ def test_a_worker_cannot_have_the_name_that_commands_use_for_the_leader(cluster:
     hello = pb.Hello(role="worker", slots=1, address="w:1", format=FORMAT, incarnation=2)
 
     async def attach() -> None:
-        caller, leader = (
+        peer, leader = (
             PeerClient(worker, FaultTable("leader", None)),
             RemoteNode("n1", 0, cluster.nodes["n1"].address),
         )
-        async with caller.open(leader) as channel:
+        async with peer.open(leader) as channel:
             messages = iter([pb.AttachUp(hello=hello)])
-            await SchedulerStub(channel).Attach(messages, metadata=caller.metadata(leader)).read()
+            await SchedulerStub(channel).Attach(messages, metadata=peer.metadata(leader)).read()
 
     with pytest.raises(grpc.aio.AioRpcError, match="name is reserved"):
         cluster.run(attach())
 
 
-def test_a_worker_cannot_be_added_as_a_member(cluster: ThreadedCluster) -> None:
-    # It would get the log, and the next signing key.
+def test_worker_cannot_be_added_as_member(cluster: ThreadedCluster) -> None:
+    """A member receives the log and the next signing key."""
     worker = cluster.start_worker("w1")
     with Client(cluster.endpoints) as client:
         with pytest.raises(RaftdError, match="is a worker"):
@@ -203,19 +201,19 @@ def test_a_worker_cannot_be_added_as_a_member(cluster: ThreadedCluster) -> None:
         assert client.admin.members().member("w1") is None
 
 
-@pytest.mark.parametrize("words", ["node remove w1 --force", "cluster revoke for-w1 --now"])
-def test_the_schedules_from_a_locked_out_worker_are_listed(
-    shell: Shell, cluster: ThreadedCluster, words: str
+@pytest.mark.parametrize("command", ["node remove w1 --force", "cluster revoke for-w1 --now"])
+def test_revocation_lists_schedules_created_on_worker(
+    shell: Shell, cluster: ThreadedCluster, command: str
 ) -> None:
     cluster.start_worker("w1")
     cluster.submit(2)
     for task_id, node in (("t1", "n1"), ("t2", "w1")):
         token = cluster.start(task_id, on=node).credentials["RAFTCTL_TOKEN"]
-        with Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "farm")) as task:
-            task.submit(Submission("noop", cron="0 0 29 2 *"))
+        with Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "farm")) as client:
+            client.submit(Submission("noop", cron="0 0 29 2 *"))
         cluster.end(task_id)
     assert shell("task", "purge", "t2").code == 0
     assert "by t2 on w1" in shell("events", "--task", "t4").out
-    ran = shell(*words.split())
-    assert (ran.code, "raftctl cancel t4\n" in ran.err, "t3" in ran.err) == (0, True, False)
+    result = shell(*command.split())
+    assert (result.code, "raftctl cancel t4\n" in result.err, "t3" in result.err) == (0, True, False)
     assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)

@@ -5,7 +5,7 @@ In-process nodes serve the requests. Their ``pid.json`` files point at ``sleep``
 
 import asyncio
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -19,12 +19,10 @@ from raftctl.discovery.cluster_record import ClusterOptions
 from raftctl.discovery.process import identify
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import CommandResult
+from tests.raftctl.harness.shell import CommandResult, Raftctl
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.cluster(3)
-
-Raftctl = Callable[..., CommandResult]
 
 
 @pytest.fixture
@@ -34,34 +32,31 @@ def directory(
     """Return the directory of the selected local cluster, `c`."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv("RAFTCTL_CLUSTER", "c")
-    made = cluster.register("c")
+    cluster_dir = cluster.register("c")
     with ExitStack() as stack:
         for name in cluster.nodes:
             process = stack.enter_context(subprocess.Popen(["sleep", "600"]))
             stack.callback(process.kill)
             identity = identify(process.pid)
             assert identity is not None
-            made.write_process(name, identity)
-        yield made
+            cluster_dir.write_process(name, identity)
+        yield cluster_dir
 
 
 @pytest.fixture
 def raftctl(directory: ClusterDirectory, capsys: pytest.CaptureFixture[str]) -> Raftctl:
     """Return a function that runs a command line."""
-    return lambda *words: CommandResult(run(words), *capsys.readouterr())
+    return lambda *argv: CommandResult(run(argv), *capsys.readouterr())
 
 
-def test_nodes_are_paused_resumed_and_killed(raftctl: Raftctl) -> None:
+def test_freeze_thaw_and_kill(raftctl: Raftctl) -> None:
     assert raftctl("node", "freeze", "n2,n3").out == "froze n2, n3\n"
     assert raftctl("node", "thaw", "n2", "n3").out == "thawed n2, n3\n"
     assert raftctl("node", "thaw", "n2").out == "n2: not frozen\n"
     assert raftctl("kill", "leader").out == "killed n1\n"
     assert raftctl("node", "kill", "n1", "n2") == CommandResult(0, "killed n2\n", "n1: already down\n")
-    assert [row["process"] for row in raftctl("node", "list", "-o", "json").value] == [
-        "down",
-        "down",
-        "running",
-    ]
+    rows = raftctl("node", "list", "-o", "json").value
+    assert [row["process"] for row in rows] == ["down", "down", "running"]
 
 
 def test_kill_leader_does_not_wait_for_an_election(raftctl: Raftctl, cluster: ThreadedCluster) -> None:
@@ -70,34 +65,32 @@ def test_kill_leader_does_not_wait_for_an_election(raftctl: Raftctl, cluster: Th
     assert raftctl("kill", "n2").out == "killed n2\n"
 
 
-def test_a_leader_that_was_replaced_and_does_not_know_it_is_not_meant(
-    raftctl: Raftctl, cluster: ThreadedCluster
-) -> None:
+def test_kill_leader_ignores_stale_leader(raftctl: Raftctl, cluster: ThreadedCluster) -> None:
     cluster.lead("n2")
     cluster.nodes["n1"].override_response("NodeInfo", raft_role="leader", term=1)
     assert raftctl("kill", "leader").out == "killed n2\n"
 
 
 @pytest.mark.parametrize(
-    ("do", "undo"), [("node freeze", "node thaw"), ("kill", "node start"), ("partition --add", "heal")]
+    ("inject", "undo"), [("node freeze", "node thaw"), ("kill", "node start"), ("partition --add", "heal")]
 )
-def test_undoing_a_fault_of_the_former_leader_needs_its_name(
-    raftctl: Raftctl, cluster: ThreadedCluster, do: str, undo: str
+def test_undoing_fault_on_former_leader_requires_its_name(
+    raftctl: Raftctl, cluster: ThreadedCluster, inject: str, undo: str
 ) -> None:
     """After the fault, `leader` means the new leader, and there is nothing to undo for that node."""
-    raftctl(*do.split(), "leader")
+    raftctl(*inject.split(), "leader")
     cluster.lead("n2")
-    ran = raftctl(*undo.split(), "leader")
-    assert ran.code == ExitCode.USAGE
-    assert ran.err.startswith("error: the leader is not ")
-    assert ran.err.endswith(f", but n1 is\ntry: raftctl {undo} n1\n")
+    result = raftctl(*undo.split(), "leader")
+    assert result.code == ExitCode.USAGE
+    assert result.err.startswith("error: the leader is not ")
+    assert result.err.endswith(f", but n1 is\ntry: raftctl {undo} n1\n")
 
 
-def test_cuts_are_made_shown_and_healed(raftctl: Raftctl) -> None:
+def test_partition_and_heal(raftctl: Raftctl) -> None:
     assert raftctl("partition", "n1", "n2,n3") == CommandResult(0, "partitioned: n1 | n2 n3\n", "")
-    ran = raftctl("partition", "--add", "n2", "-o", "json")
-    assert (ran.value["groups"], len(ran.value["blocked_links"])) == ([["n1"], ["n2"], ["n3"]], 6)
-    assert ran.err.startswith("note: no group has a majority of the 3 members")
+    result = raftctl("partition", "--add", "n2", "-o", "json")
+    assert (result.value["groups"], len(result.value["blocked_links"])) == ([["n1"], ["n2"], ["n3"]], 6)
+    assert result.err.startswith("note: no group has a majority of the 3 members")
     assert raftctl("heal", "n2").out == "healed; cut: n1 <-> n3\n"
     assert raftctl("partition", "n3").out == "partitioned: n1 n2 | n3\n"
     assert raftctl("heal").out == "healed; no partitions\n"
@@ -106,11 +99,11 @@ def test_cuts_are_made_shown_and_healed(raftctl: Raftctl) -> None:
     assert raftctl("partition", "--one-way", "leader", "n3").out == "cut: n1 -> n3  (unreachable: n2)\n"
 
 
-def test_wrong_names_change_nothing(raftctl: Raftctl, directory: ClusterDirectory) -> None:
+def test_invalid_node_names_have_no_effect(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     """An empty name usually comes from a shell variable that is not set. It must not select all nodes."""
     raftctl("partition", "--add", "n3")
     before = directory.read_partitions()
-    for words in (
+    for argv in (
         ("heal", ""),
         ("kill", "n1", ""),
         ("kill", "n1", "--address", "127.0.0.1:1"),
@@ -121,40 +114,38 @@ def test_wrong_names_change_nothing(raftctl: Raftctl, directory: ClusterDirector
         ("partition", "--one-way", "n1"),
         ("partition", "n1,n2,n3"),
     ):
-        assert raftctl(*words).code == ExitCode.USAGE, words
+        assert raftctl(*argv).code == ExitCode.USAGE, argv
     assert raftctl("partition", "n1", "n9").code == ExitCode.NOT_FOUND
     assert "try: one of: n1, n2, n3, leader\n" in raftctl("kill", "n1", "n4").err
     assert "try: raftctl cancel t1, " in raftctl("kill", "t1").err
     assert (directory.read_partitions(), directory.unavailable_nodes()) == (before, {})
 
 
-def test_heal_replaces_a_damaged_file_of_cuts(raftctl: Raftctl, directory: ClusterDirectory) -> None:
+def test_heal_removes_corrupt_partitions_file(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     directory.partitions_file.write_text("[[")
     assert "raftctl -c c heal" in raftctl("partition", "--add", "n1").err
     assert raftctl("heal").out == "no partitions\n"
     assert not directory.partitions_file.exists()
 
 
-def test_cuts_need_fault_injection(raftctl: Raftctl, directory: ClusterDirectory) -> None:
+def test_partition_requires_fault_injection(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     directory.write(replace(directory.require(), options=ClusterOptions(fault_injection=False)))
     assert "was started without fault injection" in raftctl("partition", "--add", "n1").err
     assert raftctl("heal").out == "no partitions\n"
 
 
-def test_logs_are_printed(raftctl: Raftctl, directory: ClusterDirectory) -> None:
+def test_node_logs_prints_whole_file_or_tail(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     directory.log("n1").write_text("one\ntwo\nthree\n")
     assert raftctl("node", "logs", "n1").out == "one\ntwo\nthree\n"
     assert raftctl("node", "logs", "leader", "-n", "1").out == "three\n"
 
 
-async def test_a_log_is_followed_across_a_rotation(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_follow_log_survives_rotation(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "raftd.log"
     path.write_text("one\ntwo\n")
-    following = asyncio.create_task(follow_log(path, len("one\n")))
+    follower = asyncio.create_task(follow_log(path, len("one\n")))
     assert await eventually(lambda: capsys.readouterr().out, 30, "the rest of the file") == "two\n"
     path.rename(tmp_path / "raftd.log.1")
     path.write_text("three\n")
     assert await eventually(lambda: capsys.readouterr().out, 30, "the new file") == "three\n"
-    following.cancel()
+    follower.cancel()

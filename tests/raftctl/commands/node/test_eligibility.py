@@ -8,7 +8,7 @@ from tests.raftctl.harness.shell import Shell
 
 
 @pytest.mark.cluster(2)
-def test_nodes_are_cordoned_and_uncordoned(shell: Shell) -> None:
+def test_cordon_and_uncordon(shell: Shell) -> None:
     assert (
         shell("node", "cordon", "leader,n2", "n1").out == "n1 accepts no new tasks\nn2 accepts no new tasks\n"
     )
@@ -20,20 +20,20 @@ def test_nodes_are_cordoned_and_uncordoned(shell: Shell) -> None:
     assert shell("node", "uncordon").code == ExitCode.USAGE
 
 
-def test_a_drain_waits_for_the_running_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_drain_waits_for_running_tasks_until_deadline(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.start("t1")
     assert shell("node", "drain", "n1", "--no-wait").out == "n1 is draining: 1 task left\n"
     assert shell("node", "drain", "n1", "--deadline", "1ms").out == "n1 is drained\n"
 
 
-def test_a_drain_continues_after_a_timeout(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_drain_continues_after_command_timeout(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.start("t1")
-    ran = shell("node", "drain", "leader", "--timeout", "1s")
-    assert ran.code == ExitCode.WAIT_TIMED_OUT
-    assert ran.err.count("t1") == 1, "the task is named although the count never changes"
-    assert ran.err.endswith("still draining n1\ntry: raftctl node drain n1\n")
+    result = shell("node", "drain", "leader", "--timeout", "1s")
+    assert result.code == ExitCode.WAIT_TIMED_OUT
+    assert result.err.count("t1") == 1, "the running task must be listed once"
+    assert result.err.endswith("still draining n1\ntry: raftctl node drain n1\n")
 
 
 def test_labels_are_set_and_removed(shell: Shell) -> None:

@@ -51,7 +51,7 @@ def inject_admin_error(
         yield
 
 
-def nodes() -> list[str]:
+def list_nodes() -> list[str]:
     """Return the nodes in the cluster record, and assert that exactly these have files."""
     directory = ClusterDirectory("c")
     names = sorted(directory.require().names)
@@ -60,37 +60,37 @@ def nodes() -> list[str]:
 
 
 @pytest.mark.ci
-def test_a_new_node_is_deleted_only_if_the_cluster_has_certainly_not_added_it(raftctl: Raftctl) -> None:
+def test_failed_add_deletes_node_only_if_outcome_is_known(raftctl: Raftctl) -> None:
     with inject_admin_error(admin_steps.add_member, errors.InvalidChange("no"), has_effect=False):
         assert raftctl("node add").code == ExitCode.REJECTED
-    assert nodes() == ["n1"]
+    assert list_nodes() == ["n1"]
     with inject_admin_error(admin_steps.add_member, errors.OutcomeUnknown("n1 was lost"), has_effect=False):
         assert raftctl("node add --learner").err.endswith("try: raftctl node add --learner\n")
-    assert nodes() == ["n1", "n2"]
-    with inject_admin_error(admin_steps.add_member, errors.NoLeader("no node leads"), has_effect=False):
+    assert list_nodes() == ["n1", "n2"]
+    with inject_admin_error(admin_steps.add_member, errors.NoLeader("no leader"), has_effect=False):
         assert raftctl("node add n2").code == ExitCode.UNAVAILABLE
-    assert nodes() == ["n1", "n2"], "the request of the earlier command may still arrive"
+    assert list_nodes() == ["n1", "n2"], "the earlier request may still arrive"
     with inject_admin_error(diagnostics.probe_nodes, errors.PermissionDenied("no"), has_effect=False):
         assert raftctl("node add n3 --learner").code != ExitCode.OK
-    assert nodes() == ["n1", "n2", "n3"], "it is a member"
+    assert list_nodes() == ["n1", "n2", "n3"], "n3 was added before the error"
     assert raftctl("node remove n2").out == "removed n2; voter: n1\n"
-    assert nodes() == ["n1", "n3"]
+    assert list_nodes() == ["n1", "n3"]
 
 
 @pytest.mark.ci
-def test_a_replacement_and_a_removal_continue_after_their_answers_were_lost(raftctl: Raftctl) -> None:
+def test_replace_and_remove_resume_after_lost_response(raftctl: Raftctl) -> None:
     with inject_admin_error(admin_steps.add_member, errors.OutcomeUnknown("n1 was lost"), has_effect=True):
         assert raftctl("node replace leader").err.endswith("try: raftctl node replace n1\n")
     assert raftctl("node replace leader").out.startswith("added n2 in place of n1 as a voter in ")
-    assert nodes() == ["n2"]
+    assert list_nodes() == ["n2"]
     assert raftctl("node add n3 --learner").code == ExitCode.OK
     with inject_admin_error(admin_steps.remove_member, KeyboardInterrupt(), has_effect=True):
-        ran = raftctl("node remove n3 --keep-data")
-    assert ran.code == ExitCode.INTERRUPTED
-    assert ran.err.endswith("to continue: raftctl node remove n3 --keep-data\n")
-    assert nodes() == ["n2", "n3"]
-    kept = raftctl("node remove n3 --keep-data -o json").value["data_dir"]
-    assert (Path(kept) / "data").exists()
+        result = raftctl("node remove n3 --keep-data")
+    assert result.code == ExitCode.INTERRUPTED
+    assert result.err.endswith("to continue: raftctl node remove n3 --keep-data\n")
+    assert list_nodes() == ["n2", "n3"]
+    data_dir = raftctl("node remove n3 --keep-data -o json").value["data_dir"]
+    assert (Path(data_dir) / "data").exists()
     for line, code in (
         ("add n2", ExitCode.REJECTED),
         ("add n3", ExitCode.REJECTED),
