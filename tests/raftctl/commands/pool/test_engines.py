@@ -16,6 +16,6 @@ from raftctl.commands.pool.engines import SLURM, EngineClient, WorkerSpec
         ("created cpu-xkqzb", "cpu-xkqzb"),
     ],
 )
-async def test_the_allocation_id_is_found_among_site_notices(stdout: str, expected: str) -> None:
+async def test_allocation_id_is_parsed_despite_site_notices(stdout: str, expected: str) -> None:
     client = EngineClient(replace(SLURM, submit="echo {options}"), "cpu", [stdout])
     assert await client.submit(WorkerSpec("cpu", "workers.join", 1, 0, 0, {}, 0, 0)) == expected

@@ -22,21 +22,21 @@ SCENE = '<scene version="3.0.0"><integrator type="path"/><sensor type="perspecti
 
 
 @pytest.fixture(autouse=True)
-def environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def _environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("NO_COLOR", raising=False)
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setattr("locale.getencoding", lambda: "UTF-8")
 
 
-def finish(cluster: ThreadedCluster, *numbers: int) -> None:
+def finish_tiles(cluster: ThreadedCluster, *numbers: int) -> None:
     for number in numbers:
         cluster.end(f"t{number + 1}", blob=tile_bytes(FRAME, number))
 
 
 def test_detach_hint_writes_the_same_image_as_render(shell: Shell, cluster: ThreadedCluster) -> None:
     hint = shell(*RENDER, "-d", "-o", "it's a.png").err
-    finish(cluster, 1, 0)
+    finish_tiles(cluster, 1, 0)
     for command in hint[hint.index("raftctl wait") :].split("&&"):
         assert shell(*shlex.split(command)[1:]).code == 0
     assert shell(*RENDER).code == 0
@@ -51,7 +51,7 @@ def test_result_writes_nothing_while_tiles_are_missing(shell: Shell, cluster: Th
         assert text in result.err
 
     shell(*RENDER, "-d")
-    finish(cluster, 0)
+    finish_tiles(cluster, 0)
     assert_missing(ExitCode.ERROR, "raftctl wait j1")
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="no light")
     assert_missing(ExitCode.TASK_FAILED, "raftctl retry j1")
@@ -62,9 +62,9 @@ def test_result_writes_nothing_while_tiles_are_missing(shell: Shell, cluster: Th
     assert_missing(ExitCode.ERROR, "deleted")
 
 
-def test_a_tile_rejects_only_unsupported_image_suffixes(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_tile_result_rejects_unsupported_image_suffix(shell: Shell, cluster: ThreadedCluster) -> None:
     shell(*RENDER, "-d")
-    finish(cluster, 0)
+    finish_tiles(cluster, 0)
     assert shell("result", "t1", "-o", "a.JPG").code == ExitCode.USAGE
     assert not Path("a.JPG").exists()
     shell("result", "t1", "-o", "a.bin")
@@ -72,11 +72,11 @@ def test_a_tile_rejects_only_unsupported_image_suffixes(shell: Shell, cluster: T
 
 
 @pytest.mark.parametrize("flags", [(), ("-o", "json")])
-def test_a_tile_is_written_as_an_image(
+def test_tile_result_is_written_as_image(
     shell: Shell, cluster: ThreadedCluster, flags: tuple[str, ...]
 ) -> None:
     shell(*RENDER, "-d")
-    finish(cluster, 0)
+    finish_tiles(cluster, 0)
     assert shell("result", "t1", "-o", "a.PNG", *flags).code == 0
     assert Path("a.PNG").read_bytes().startswith(b"\x89PNG")
 
@@ -93,9 +93,9 @@ def test_other_results_are_not_mistaken_for_tiles(
     assert "is the magic" in terminal.text()
 
 
-def test_a_job_with_one_of_two_tiles_is_no_image(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_partial_frame_is_not_written(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "--array", "0-0", "render-tile", "--", "{}", *ARGS)
-    finish(cluster, 0)
+    finish_tiles(cluster, 0)
     assert "1 of 2 tiles" in shell("result", "last", "-o", "a.png").err
     assert not Path("a.png").exists()
 
@@ -104,7 +104,7 @@ def test_a_job_with_one_of_two_tiles_is_no_image(shell: Shell, cluster: Threaded
     ("args", "text"),
     [(("a.xml", "--tiles", "8"), "8x8"), (("-o", "dir.png"), "directory"), (("B.XML",), "gone.xml")],
 )
-def test_mistakes_are_explained_before_submitting(
+def test_invalid_arguments_are_rejected_before_submission(
     shell: Shell, cluster: ThreadedCluster, args: tuple[str, ...], text: str
 ) -> None:
     Path("a.xml").write_text(SCENE)
@@ -122,20 +122,18 @@ def test_job_is_named_after_the_scene(shell: Shell, tmp_path: Path, file: str, n
     Path(file).write_text(SCENE)
     shell("render", str(tmp_path / file), *ARGS, "-d")
     shell("render", file, *ARGS, "-d", "--name", "other")
-    assert [shell("job", "info", job, "-o", "json").value["job_id"] for job in (name, "other")] == [
-        "j1",
-        "j2",
-    ]
+    assert shell("job", "info", name, "-o", "json").value["job_id"] == "j1"
+    assert shell("job", "info", "other", "-o", "json").value["job_id"] == "j2"
 
 
-def test_a_detached_job_references_its_scene(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_detached_job_references_scene_blob(shell: Shell, cluster: ThreadedCluster) -> None:
     Path("a.xml").write_text(SCENE)
     shell(*RENDER, "a.xml", "-d")
     assert len(cluster.blobs) == 1
     assert shell("blob", "list", "--unused", "-o", "json").value == []
 
 
-def test_preview_labels_follow_a_takeover(
+def test_preview_labels_show_task_failover(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def wait_for_label(label: str) -> None:
@@ -148,7 +146,7 @@ def test_preview_labels_follow_a_takeover(
         wait_for_label("w1")
         cluster.lose("w1")
         wait_for_label("w1→?")
-        finish(cluster, 0, 1)
+        finish_tiles(cluster, 0, 1)
         assert command.result().code == 0
     assert [line.strip("▀") for line in terminal.screen() if "▀" in line] == ["", "", "w1→n1", "", ""]
 
@@ -166,7 +164,7 @@ def test_images_need_colour_and_unicode(
         return "▀" in terminal.text()
 
     shell(*RENDER, "-d")
-    finish(cluster, 0, 1)
+    finish_tiles(cluster, 0, 1)
     assert draws()
     assert not draws(NO_COLOR="1")
     assert not draws(TERM="dumb")
@@ -178,7 +176,7 @@ def test_single_tile_has_a_caption(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shell(*RENDER, "-d")
-    finish(cluster, 0, 1)
+    finish_tiles(cluster, 0, 1)
     with on_terminal(monkeypatch) as terminal:
         shell("result", "t2")
     assert "tile 1 of 2" in terminal.text()
@@ -188,6 +186,6 @@ def test_single_tile_has_a_caption(
 def test_status_shows_a_finished_job_as_one_row(shell: Shell, cluster: ThreadedCluster) -> None:
     shell(*RENDER, "-d")
     cluster.end("t1", pb.TASK_STATE_FAILED, reason="no light")
-    finish(cluster, 1)
+    finish_tiles(cluster, 1)
     [row] = shell("status").out.partition("Recent")[2].splitlines()[3:]
     assert row.split()[:3] == ["j1", "failed", "2"]

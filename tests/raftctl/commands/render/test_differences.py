@@ -33,12 +33,12 @@ def write_scene(directory: Path, old: str = "", new: str = "") -> Path:
     return scene
 
 
-def test_nothing_is_said_about_a_scene_that_is_rendered_as_it_is(tmp_path: Path) -> None:
+def test_fully_supported_scene_has_no_differences(tmp_path: Path) -> None:
     assert find_differences(read_bundle(make_bundle(write_scene(tmp_path)))) == []
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "named"),
+    ("old", "new", "expected"),
     [
         ('"diffuse"', '"retarder"', "polarization"),
         ('"0.5"', '"400:1, 700:0"', "spectra"),
@@ -53,12 +53,12 @@ def test_nothing_is_said_about_a_scene_that_is_rendered_as_it_is(tmp_path: Path)
         ("</integrator>", '<float name="timeout" value="1"/></integrator>', "timeout"),
     ],
 )
-def test_each_change_of_a_scene_is_named(tmp_path: Path, old: str, new: str, named: str) -> None:
+def test_unsupported_feature_is_reported(tmp_path: Path, old: str, new: str, expected: str) -> None:
     [difference] = find_differences(read_bundle(make_bundle(write_scene(tmp_path, old, new))))
-    assert named in difference.message
+    assert expected in difference.message
 
 
-def test_an_included_file_names_files_relative_to_the_scene_as_in_mitsuba(tmp_path: Path) -> None:
+def test_included_paths_resolve_relative_to_main_scene(tmp_path: Path) -> None:
     (tmp_path / "parts").mkdir()
     (tmp_path / "parts/light.xml").write_text('<scene><spectrum filename="a.spd"/></scene>')
     (tmp_path / "parts/a.spd").write_text("beside the included file")
@@ -67,31 +67,22 @@ def test_an_included_file_names_files_relative_to_the_scene_as_in_mitsuba(tmp_pa
     assert b"beside the scene" in make_bundle(scene)
 
 
-def test_the_command_prints_the_changes_and_the_other_way(
+def test_render_prints_differences_and_mitsuba_command(
     shell: Shell, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
     scene = write_scene(tmp_path, '<integer name="height" value="8"/>', "")
-    words = (
-        "render",
-        str(scene),
-        "-D",
-        "material=polarizer",
-        "--tiles",
-        "2x1",
-        "-o",
-        str(tmp_path / "a.png"),
-    )
-    rendering = BackgroundCommand(shell, *words)
+    options = ("-D", "material=polarizer", "--tiles", "2x1", "-o", str(tmp_path / "a.png"))
+    command = BackgroundCommand(shell, "render", str(scene), *options)
     wait_until(cluster.watch_stream_count, 10, "the watch is open")
     cluster.end("t1", pb.TASK_STATE_FAILED, reason="not implemented")
-    notes, _, error = rendering.result().err.partition("error:")
-    other_way = f" -m scalar_spectral_polarized -Dmaterial=polarizer '{scene}'"
-    assert all(word in notes for word in ("polarization", "height", other_way))
-    assert other_way in error
+    notes, _, error = command.result().err.partition("error:")
+    mitsuba_args = f" -m scalar_spectral_polarized -Dmaterial=polarizer '{scene}'"
+    assert all(word in notes for word in ("polarization", "height", mitsuba_args))
+    assert mitsuba_args in error
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "named"),
+    ("old", "new", "expected"),
     [
         ('"path"', '"aov"', "'aov'"),
         ('"path"', '"stokes"', " -m scalar_spectral_polarized"),
@@ -102,21 +93,21 @@ def test_the_command_prints_the_changes_and_the_other_way(
         ("</scene>", '<path value="gone"/></scene>', "not found: gone"),
     ],
 )
-def test_a_refused_scene_is_not_submitted_and_the_other_way_is_named(
-    shell: Shell, cluster: ThreadedCluster, tmp_path: Path, old: str, new: str, named: str
+def test_unsupported_scene_is_rejected_with_mitsuba_hint(
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path, old: str, new: str, expected: str
 ) -> None:
     with (tmp_path / "big.ply").open("wb") as sparse:
         sparse.truncate(MAX_UNPACKED_BYTES + 1)
-    ran = shell("render", str(write_scene(tmp_path, old, new)), "-o", str(tmp_path / "a.png"))
-    assert ran.code == ExitCode.USAGE
-    assert named in ran.err
-    assert " -m scalar_" in ran.err
+    result = shell("render", str(write_scene(tmp_path, old, new)), "-o", str(tmp_path / "a.png"))
+    assert result.code == ExitCode.USAGE
+    assert expected in result.err
+    assert " -m scalar_" in result.err
     assert not cluster.tasks
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("integrator", ["", '<integrator type="path"/>'])
-def test_the_suggested_command_renders_the_scene(
+def test_suggested_command_renders_scene(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, integrator: str
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))

@@ -14,13 +14,14 @@ MESH = '<shape type="obj"><string name="filename" value="a.obj"/></shape>'
 SPECTRUM = '<emitter type="constant"><spectrum name="radiance" filename="a.spd"/></emitter>'
 INCLUDE = '<include filename="a.xml"/>'
 PART = '<include filename="parts/part.xml"/>'
-A, B = '<path value="a"/>', '<path value="b"/>'
+PATH_A = '<path value="a"/>'
+PATH_B = '<path value="b"/>'
 
 FILM = '<film type="hdrfilm" id="f"><integer name="width" value="6"/><rfilter type="box"/></film>'
 SAMPLER = '<sampler type="independent" id="s"><integer name="sample_count" value="3"/></sampler>'
 SENSOR = f'<sensor type="perspective">{FILM}{SAMPLER}</sensor>'
 REFERRING_SENSOR = '<sensor type="perspective"><ref id="f"/><ref name="sampler" id="s"/></sensor>'
-HIDDEN = '<integrator type="path" name="image"><boolean name="hide_emitters" value="true"/></integrator>'
+INTEGRATOR = '<integrator type="path" name="image"><boolean name="hide_emitters" value="true"/></integrator>'
 
 
 def write_scene(directory: Path, body: str, part: str = "") -> Path:
@@ -33,18 +34,18 @@ def write_scene(directory: Path, body: str, part: str = "") -> Path:
 @pytest.mark.parametrize(
     ("body", "part", "expected"),
     [
-        (A + B + MESH, "", "scene/b"),
-        (A + MESH + B, "", "scene/b"),
-        (A + SPECTRUM + B, "", "scene/a"),
-        (A + '<path value="c"/>' + MESH, "", "scene/a/c"),
+        (PATH_A + PATH_B + MESH, "", "scene/b"),
+        (PATH_A + MESH + PATH_B, "", "scene/b"),
+        (PATH_A + SPECTRUM + PATH_B, "", "scene/a"),
+        (PATH_A + '<path value="c"/>' + MESH, "", "scene/a/c"),
         ('<path value="../common"/>' + MESH, "", "common"),
         ('<path value="common"/>' + MESH, "", "common"),
-        (A + PART, SPECTRUM, "scene"),
-        (A + INCLUDE, "", "scene"),
-        (A + PART, INCLUDE, "scene/parts"),
+        (PATH_A + PART, SPECTRUM, "scene"),
+        (PATH_A + INCLUDE, "", "scene"),
+        (PATH_A + PART, INCLUDE, "scene/parts"),
         (PART, INCLUDE, "scene/parts"),
-        (PART + A, MESH, "scene/a"),
-        (PART + MESH, A, "scene"),
+        (PART + PATH_A, MESH, "scene/a"),
+        (PART + MESH, PATH_A, "scene"),
         (PART + '<path value="$dir"/>' + MESH, '<default name="dir" value="b"/>', "scene/b"),
         ('<default name="dir" value="b"/>' + MESH.replace("a.obj", "$dir/a.obj"), "", "scene/b"),
     ],
@@ -65,17 +66,21 @@ def test_search_path_precedence(
 @pytest.mark.parametrize(
     ("body", "part", "notes"),
     [
-        (SENSOR + PART, f'<integrator type="moment">{HIDDEN}</integrator>', ["moment"]),
+        (SENSOR + PART, f'<integrator type="moment">{INTEGRATOR}</integrator>', ["moment"]),
         (
             SENSOR + '<default name="outer" value="aov"/>' + PART,
-            f'<integrator type="$outer"><integrator type="moment">{HIDDEN}</integrator></integrator>',
+            f'<integrator type="$outer"><integrator type="moment">{INTEGRATOR}</integrator></integrator>',
             ["moment", "aov"],
         ),
-        (HIDDEN + FILM + PART + SAMPLER, REFERRING_SENSOR, []),
-        (HIDDEN + SENSOR + REFERRING_SENSOR, "", ["2 sensors"]),
-        (HIDDEN + FILM + SAMPLER + '<alias id="s" as="t"/>' + REFERRING_SENSOR.replace('"s"', '"t"'), "", []),
+        (INTEGRATOR + FILM + PART + SAMPLER, REFERRING_SENSOR, []),
+        (INTEGRATOR + SENSOR + REFERRING_SENSOR, "", ["2 sensors"]),
         (
-            HIDDEN + '<rfilter type="tent" id="r"/>' + PART,
+            INTEGRATOR + FILM + SAMPLER + '<alias id="s" as="t"/>' + REFERRING_SENSOR.replace('"s"', '"t"'),
+            "",
+            [],
+        ),
+        (
+            INTEGRATOR + '<rfilter type="tent" id="r"/>' + PART,
             SENSOR.replace('<rfilter type="box"/>', '<ref id="r"/>'),
             ["tent"],
         ),
@@ -92,7 +97,7 @@ def test_wrapped_and_referenced_objects_keep_their_settings(
     assert not any(scene.render(TileRect(0, 0, 2, 2), 1, 0)), "the integrator hides the emitter"
 
 
-@pytest.mark.parametrize(("kind", "inner"), [("aov", ""), ("moment", HIDDEN * 2), ("stokes", HIDDEN)])
+@pytest.mark.parametrize(("kind", "inner"), [("aov", ""), ("moment", INTEGRATOR * 2), ("stokes", INTEGRATOR)])
 def test_wrappers_without_exactly_one_rgb_image_are_rejected(tmp_path: Path, kind: str, inner: str) -> None:
     scene = write_scene(tmp_path, f'{SENSOR}<integrator type="{kind}">{inner}</integrator>')
     with pytest.raises(BundleError, match=kind):
@@ -111,7 +116,7 @@ def test_includes_with_exponentially_many_search_paths_are_rejected(
         make_bundle(tmp_path / "0.xml")
 
 
-def test_the_search_path_is_bounded(tmp_path: Path) -> None:
+def test_search_path_length_is_bounded(tmp_path: Path) -> None:
     """Every file is looked up in every directory, so the work would be quadratic."""
     with pytest.raises(BundleError, match="search paths"):
         make_bundle(write_scene(tmp_path, '<path value="parts"/>' * 1000))

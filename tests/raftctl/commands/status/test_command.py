@@ -20,9 +20,21 @@ from raftd.pb.scheduler_pb2 import ReadInfo
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 
-KEYS = {
-    *("cluster", "leader", "term", "commit_index", "quorum", "stale", "executing", "free_nodes", "nodes"),
-    *("pending", "running", "succeeded", "failed", "cancelled"),
+DOCUMENTED_KEYS = {
+    "cluster",
+    "leader",
+    "term",
+    "commit_index",
+    "quorum",
+    "stale",
+    "executing",
+    "free_nodes",
+    "nodes",
+    "pending",
+    "running",
+    "succeeded",
+    "failed",
+    "cancelled",
 }
 
 
@@ -30,20 +42,20 @@ KEYS = {
 def test_status_has_the_documented_keys(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop", "--array", "0-2")
     cluster.end("t1")
-    value = shell("status", "-o", "json").value
-    assert value.keys() >= KEYS
-    assert (value["leader"], value["stale"], value["pending"], value["succeeded"]) == ("n1", False, 2, 1)
-    assert value["quorum"] == {"voters": 3, "up": 3, "ok": True}
-    assert [node["id"] for node in value["nodes"]] == ["n1", "n2", "n3"]
-    assert [node["raft_role"] for node in value["nodes"]] == ["leader", "follower", "follower"]
-    assert [node["pid"] for node in value["nodes"]] == [os.getpid()] * 3
-    assert value["nodes"][0]["address"] == cluster.nodes["n1"].address
-    assert value["free_nodes"][0].keys() >= {"node", "role", "slots_free", "slots"}
+    status = shell("status", "-o", "json").value
+    assert status.keys() >= DOCUMENTED_KEYS
+    assert (status["leader"], status["stale"], status["pending"], status["succeeded"]) == ("n1", False, 2, 1)
+    assert status["quorum"] == {"voters": 3, "up": 3, "ok": True}
+    assert [node["id"] for node in status["nodes"]] == ["n1", "n2", "n3"]
+    assert [node["raft_role"] for node in status["nodes"]] == ["leader", "follower", "follower"]
+    assert [node["pid"] for node in status["nodes"]] == [os.getpid()] * 3
+    assert status["nodes"][0]["address"] == cluster.nodes["n1"].address
+    assert status["free_nodes"][0].keys() >= {"node", "role", "slots_free", "slots"}
     assert shell("status", "--check").code == 0
 
 
 @pytest.mark.cluster(3)
-def test_a_removed_node_does_not_degrade_the_cluster(
+def test_removed_node_does_not_degrade_cluster(
     shell: Shell, cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The replicated state contains a removed node until its lease has expired. The join file still names it, too."""
@@ -55,69 +67,65 @@ def test_a_removed_node_does_not_degrade_the_cluster(
 
 
 @pytest.mark.cluster(3)
-def test_a_node_whose_log_lost_entries_is_named_with_what_to_do(
-    shell: Shell, cluster: ThreadedCluster
-) -> None:
+def test_lost_log_entries_suggest_node_replacement(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].override_response("NodeInfo", peers=[PeerProgress(name="n3", progress="lost")])
-    advice = "n3 lost acknowledged log entries; try: raftctl node replace n3"
-    ran = shell("status", "--check")
-    assert (ran.code, advice in ran.out) == (ExitCode.DEGRADED, True)
-    assert advice in shell("raft", "status").out
+    hint = "n3 lost acknowledged log entries; try: raftctl node replace n3"
+    result = shell("status", "--check")
+    assert (result.code, hint in result.out) == (ExitCode.DEGRADED, True)
+    assert hint in shell("raft", "status").out
 
 
 @pytest.mark.cluster(3)
-def test_nodes_with_different_states_are_named_with_what_to_do(
-    shell: Shell, cluster: ThreadedCluster
-) -> None:
+def test_diverged_member_is_reported_with_hint(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].override_response("NodeInfo", diverged_members=["n3"])
-    advice = "n3 has diverged from the leader, and neither state has a majority; try: compare"
-    ran = shell("status", "--check")
-    assert (ran.code, advice in ran.out) == (ExitCode.DEGRADED, True)
+    hint = "n3 has diverged from the leader, and neither state has a majority; try: compare"
+    result = shell("status", "--check")
+    assert (result.code, hint in result.out) == (ExitCode.DEGRADED, True)
     cluster.stop("n3")
-    advice = "n3 exited because its state diverged from the majority; try: raftctl node replace n3"
-    assert advice in shell("status").out
+    hint = "n3 exited because its state diverged from the majority; try: raftctl node replace n3"
+    assert hint in shell("status").out
 
 
-def test_status_has_a_summary_below_its_sentence(shell: Shell) -> None:
-    first = shell("status").out.splitlines()[1]
+def test_status_prints_summary_line(shell: Shell) -> None:
+    summary = shell("status").out.splitlines()[1]
     for part in ("leader n1", "term 2", "quorum 1/1", "commit ", "queue 0 pending 0 running"):
-        assert part in first
+        assert part in summary
 
 
-def test_output_to_a_pipe_is_not_cut(
+def test_piped_output_is_not_truncated(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wide = shell("node", "list", "-o", "wide").out
     for node in cluster.nodes.values():
         assert f"{node.address} {os.getpid()} " in " ".join(wide.split())
     assert max(map(len, shell("status").out.splitlines())) < 120
-    long = "x" * 200
-    shell("submit", "shell", long)
-    assert long in shell("task", "list").out
-    assert long in shell("status").out
+    long_argument = "x" * 200
+    shell("submit", "shell", long_argument)
+    assert long_argument in shell("task", "list").out
+    assert long_argument in shell("status").out
     monkeypatch.setenv("COLUMNS", "80")
     assert max(map(len, shell("status").out.splitlines())) <= 80
 
 
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
-def test_without_a_quorum_status_is_stale_and_says_so(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_status_is_marked_stale_without_quorum(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
     cluster.no_leader()
-    ran = shell("status", "-o", "json", "--timeout", "500ms")
-    assert ran.code == 0
-    assert (ran.value["stale"], ran.value["leader"]) == (True, None)
-    assert ran.value["quorum"] == {"voters": 3, "up": 1, "ok": False}
-    assert [node["pid"] for node in ran.value["nodes"]] == [os.getpid(), None, None]
+    result = shell("status", "-o", "json", "--timeout", "500ms")
+    assert result.code == 0
+    assert (result.value["stale"], result.value["leader"]) == (True, None)
+    assert result.value["quorum"] == {"voters": 3, "up": 1, "ok": False}
+    assert [node["pid"] for node in result.value["nodes"]] == [os.getpid(), None, None]
     assert shell("status", "--check", "--timeout", "500ms").code == ExitCode.DEGRADED
-    for words in (("--timeout", "500ms"), ("--stale",)):
-        assert "STALE" in shell("status", *words).out
+    for argv in (("--timeout", "500ms"), ("--stale",)):
+        assert "STALE" in shell("status", *argv).out
 
 
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
-def test_the_view_of_an_isolated_node_never_wins(shell: Shell, cluster: ThreadedCluster) -> None:
-    """n3 is isolated: it has the highest term and the longest log, but the answer of the others counts."""
+def test_stale_status_ignores_isolated_node(shell: Shell, cluster: ThreadedCluster) -> None:
+    """The majority's view wins although n3 has the highest term and the longest log."""
     cluster.no_leader()
     for name, applied_index in (("n1", 600), ("n2", 700)):
         read = ReadInfo(stale=True, served_by=name, applied_index=applied_index, term=3)
@@ -125,37 +133,37 @@ def test_the_view_of_an_isolated_node_never_wins(shell: Shell, cluster: Threaded
     read = ReadInfo(stale=True, served_by="n3", applied_index=10_000, term=9, leader="n3")
     cluster.nodes["n3"].override_response("Status", read=read, leader="n3", term=9)
     cluster.nodes["n3"].override_response("NodeInfo", leader="n3", term=9)
-    value = shell("status", "--stale", "-o", "json").value
-    assert (value["served_by"], value["applied_index"], value["term"]) == ("n2", 700, 3)
+    status = shell("status", "--stale", "-o", "json").value
+    assert (status["served_by"], status["applied_index"], status["term"]) == ("n2", 700, 3)
 
 
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(2)
-def test_a_stopped_leader_is_not_shown(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_stopped_leader_is_not_reported_as_leader(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.stop("n1")
-    value = shell("status", "--stale", "-o", "json").value
-    assert (value["leader"], value["stale"]) == (None, True)
+    status = shell("status", "--stale", "-o", "json").value
+    assert (status["leader"], status["stale"]) == (None, True)
 
 
-def test_a_cluster_that_is_down_is_unreachable(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_stopped_cluster_is_unavailable(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.stop(*cluster.nodes)
-    ran = shell("status", "--timeout", "300ms")
-    assert (ran.code, ran.out) == (ExitCode.UNAVAILABLE, "")
-    assert ran.err.splitlines()[1] == "try: check the address and that raftd is running"
+    result = shell("status", "--timeout", "300ms")
+    assert (result.code, result.out) == (ExitCode.UNAVAILABLE, "")
+    assert result.err.splitlines()[1] == "try: check the address and that raftd is running"
 
 
 @pytest.fixture
-def endless(monkeypatch: pytest.MonkeyPatch) -> None:
+def _no_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable the default timeouts, so that a test hangs if a command relies on them."""
     monkeypatch.setattr("raftctl.discovery.endpoints.DEFAULT_TIMEOUT_S", 3_600.0)
     monkeypatch.setattr(timeouts, "CLUSTER_PROBE_S", 3_600.0)
 
 
-@pytest.mark.usefixtures("endless")
+@pytest.mark.usefixtures("_no_timeouts")
 def test_status_does_not_wait_for_a_leader(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.no_leader()
-    ran = shell("status")
-    assert (ran.code, ran.out.splitlines()[2]) == (
+    result = shell("status")
+    assert (result.code, result.out.splitlines()[2]) == (
         0,
         f"STALE: no leader; according to n1, index {cluster.index}",
     )
@@ -163,14 +171,14 @@ def test_status_does_not_wait_for_a_leader(shell: Shell, cluster: ThreadedCluste
     assert shell("status").code == ExitCode.UNAVAILABLE
 
 
-@pytest.mark.usefixtures("endless")
+@pytest.mark.usefixtures("_no_timeouts")
 @pytest.mark.cluster(3)
-async def test_status_asks_no_node_whose_process_is_paused(cluster: ThreadedCluster) -> None:
-    """The kernel accepts connections for a paused process, but the process never answers."""
+async def test_status_skips_frozen_node(cluster: ThreadedCluster) -> None:
+    """The kernel accepts connections for a frozen process, which never responds."""
     cluster.pause("n3")
     cluster.nodes["n2"].hangs.add("Status")  # the client must ask the leader, n1
-    local = replace(cluster.endpoints, process_states=lambda: {"n3": "frozen"})
-    async with AsyncClient(local) as client:
+    endpoints = replace(cluster.endpoints, process_states=lambda: {"n3": "frozen"})
+    async with AsyncClient(endpoints) as client:
         view = await diagnostics.cluster_view(client)
     assert (view.unresponsive, view.process_states, view.stale) == (("n3",), {"n3": "frozen"}, False)
     assert view.status.quorum == Quorum(voters=3, up=2, ok=True)
@@ -178,61 +186,62 @@ async def test_status_asks_no_node_whose_process_is_paused(cluster: ThreadedClus
 
 
 @pytest.mark.cluster(2)
-async def test_a_leader_that_resumes_is_asked(cluster: ThreadedCluster) -> None:
+async def test_status_queries_leader_after_thaw(cluster: ThreadedCluster) -> None:
     states = iter([{"n1": "frozen"}])
-    local = replace(cluster.endpoints, process_states=lambda: next(states, {}))
-    async with AsyncClient(local) as client:
+    endpoints = replace(cluster.endpoints, process_states=lambda: next(states, {}))
+    async with AsyncClient(endpoints) as client:
         assert not (await diagnostics.cluster_view(client, leader_timeout=60)).stale
 
 
 @pytest.mark.cluster(3)
-def test_status_says_which_nodes_cannot_reach_each_other(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_status_reports_partitions(shell: Shell, cluster: ThreadedCluster) -> None:
     blocked_links = [
         BlockedLink(from_node=a, to_node=b) for a, b in permutations(cluster.nodes, 2) if "n2" in (a, b)
     ]
     cluster.nodes["n1"].override_response("NodeInfo", blocked_links=blocked_links[:1])
     cluster.nodes["n2"].override_response("NodeInfo", blocked_links=blocked_links)
-    ran = shell("status")
-    assert "partition: n1 n3 | n2" in ran.out
-    shown = shell("status", "-o", "json").value["blocked_links"]
-    assert len(shown) == 4
-    assert {"from": "n2", "to": "n3"} in shown
+    result = shell("status")
+    assert "partition: n1 n3 | n2" in result.out
+    reported_links = shell("status", "-o", "json").value["blocked_links"]
+    assert len(reported_links) == 4
+    assert {"from": "n2", "to": "n3"} in reported_links
 
 
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
-def test_raft_status_asks_each_node(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_raft_status_queries_every_node(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.stop("n3")
-    value = shell("raft", "status", "-o", "json").value
-    assert (value["leader"], value["term"]) == ("n1", 2)
-    assert [node["id"] for node in value["nodes"]] == ["n1", "n2"]
-    assert value["nodes"][0]["peers"][0].keys() >= {"id", "match_index", "next_index", "progress"}
-    assert value["unresponsive"] == ["n3"]
+    status = shell("raft", "status", "-o", "json").value
+    assert (status["leader"], status["term"]) == ("n1", 2)
+    assert [node["id"] for node in status["nodes"]] == ["n1", "n2"]
+    assert status["nodes"][0]["peers"][0].keys() >= {"id", "match_index", "next_index", "progress"}
+    assert status["unresponsive"] == ["n3"]
     text = shell("raft", "status").out
     assert "Replication" in text
     assert "unreachable" in text
 
 
 @pytest.mark.cluster(3)
-def test_one_address_is_enough_to_learn_the_others(
+def test_all_nodes_are_discovered_from_one_address(
     cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str], joined: str
 ) -> None:
     assert run(["status", "-o", "json", "--address", cluster.nodes["n2"].address]) == 0
-    value = json.loads(capsys.readouterr().out)
-    assert [node["pid"] for node in value["nodes"]] == [os.getpid()] * 3
+    status = json.loads(capsys.readouterr().out)
+    assert [node["pid"] for node in status["nodes"]] == [os.getpid()] * 3
 
 
-@pytest.mark.parametrize("words", [("list",), ("info", "t1")])
-def test_a_stale_answer_about_tasks_says_so(shell: Shell, words: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("argv", [("list",), ("info", "t1")])
+def test_stale_task_reads_are_marked(shell: Shell, argv: tuple[str, ...]) -> None:
     shell("submit", "noop")
-    assert "STALE" not in shell("task", *words).out
-    assert shell("task", *words, "--stale").out.startswith("STALE: according to n")
-    for stale in ((), ("--stale",)):
-        value = shell("task", *words, *stale, "-o", "json").value
-        assert (value if isinstance(value, dict) else value[0])["stale"] == bool(stale)
+    assert "STALE" not in shell("task", *argv).out
+    assert shell("task", *argv, "--stale").out.startswith("STALE: according to n")
+    for flags, is_stale in (((), False), (("--stale",), True)):
+        document = shell("task", *argv, *flags, "-o", "json").value
+        task = document if isinstance(document, dict) else document[0]
+        assert task["stale"] == is_stale
 
 
-def test_a_stale_answer_without_tasks_says_so(shell: Shell) -> None:
+def test_empty_stale_task_list_is_marked(shell: Shell) -> None:
     assert shell("task", "list").err == "no tasks\n"
     assert shell("task", "list", "--stale").err == "no tasks (STALE: this node may be out of date)\n"
 
@@ -241,13 +250,13 @@ def test_a_stale_answer_without_tasks_says_so(shell: Shell) -> None:
 def test_tasks_in_a_stale_status_are_stale(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop")
     cluster.no_leader()
-    value = shell("status", "--stale", "-o", "json").value
-    assert (value["stale"], value["next_pending"][0]["stale"]) == (True, True)
+    status = shell("status", "--stale", "-o", "json").value
+    assert (status["stale"], status["next_pending"][0]["stale"]) == (True, True)
 
 
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
-def test_the_nodes_without_a_leader_are_labelled_stale_and_the_silent_ones_are_not_up(
+def test_leaderless_node_list_marks_stale_and_unresponsive_nodes(
     shell: Shell, cluster: ThreadedCluster
 ) -> None:
     assert "STALE" not in shell("node", "list").out
@@ -255,11 +264,11 @@ def test_the_nodes_without_a_leader_are_labelled_stale_and_the_silent_ones_are_n
     cluster.stop("n1")
     cluster.pause("n2")
     cluster.no_leader()
-    words = ("--timeout", "500ms")
-    assert shell("node", "list", *words).out.startswith(
+    timeout = ("--timeout", "500ms")
+    assert shell("node", "list", *timeout).out.startswith(
         "STALE: no quorum: 1 of 3 voters are up; according to n"
     )
-    rows = shell("node", "list", "-o", "json", *words).value
+    rows = shell("node", "list", "-o", "json", *timeout).value
     assert [(row["health"], row["stale"]) for row in rows] == [
         ("unresponsive", True),
         ("unresponsive", True),
@@ -267,9 +276,7 @@ def test_the_nodes_without_a_leader_are_labelled_stale_and_the_silent_ones_are_n
     ]
 
 
-def test_a_lost_worker_degrades_the_cluster_unless_a_pool_has_started_it(
-    shell: Shell, cluster: ThreadedCluster
-) -> None:
+def test_lost_worker_degrades_cluster_unless_pool_managed(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.start_worker("w1")
     shell("node", "label", "w1", "pool=cpu", "ticket=1a")
     cluster.stop("w1")
@@ -283,7 +290,7 @@ def test_a_lost_worker_degrades_the_cluster_unless_a_pool_has_started_it(
     assert shell("status", "--check").code == ExitCode.DEGRADED
 
 
-def test_status_says_why_work_does_not_move(shell: Shell) -> None:
+def test_status_explains_why_jobs_are_pending(shell: Shell) -> None:
     shell("node", "cordon", "n1")
     for options in ("", "--require a=b", "--delay 5h", "--after j2", ""):
         shell("submit", "noop", "--array", "1-12", *options.split())

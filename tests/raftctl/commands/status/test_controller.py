@@ -48,7 +48,7 @@ class Driver:
         ("Down s Esc", TASKS[0]),
     ],
 )
-def test_navigation(keys: str, row: Row | None) -> None:
+def test_navigation_keys_move_selection(keys: str, row: Row | None) -> None:
     driver = Driver()
     driver.press(keys)
     assert driver.state.selected == row
@@ -62,7 +62,7 @@ def test_selection_follows_its_row() -> None:
 
 
 @pytest.mark.parametrize(("before", "after"), [("", "c y"), ("c", "y")])
-def test_key_never_hits_the_row_that_replaced_the_selection(before: str, after: str) -> None:
+def test_action_targets_selected_row_after_it_disappears(before: str, after: str) -> None:
     driver = Driver()
     driver.press(f"Down Down {before}")
     driver.rows.remove(TASKS[1])
@@ -75,8 +75,8 @@ def test_only_y_confirms_a_destructive_key(keys: str) -> None:
     *navigation, key = keys.split()
     driver = Driver()
     driver.press(" ".join(navigation))
-    for answer in ("n", "Enter", "Esc", "Down", key):
-        assert driver.press(f"{key} {answer} y") == []
+    for response in ("n", "Enter", "Esc", "Down", key):
+        assert driver.press(f"{key} {response} y") == []
     assert len(driver.press(f"{key} y y")) == 1
 
 
@@ -96,6 +96,7 @@ def test_arrows_scroll_an_open_pane_and_keep_its_task() -> None:
     ],
 )
 def test_keys_depend_on_role_owner_and_cluster(access: Access, expected: list[str]) -> None:
+    # `expected` holds the enabled keys for a node, a task and a job.
     for row, keys in zip((NODE, TASKS[0], JOB), expected, strict=True):
         assert [key for key in "lsckrph" if Driver(UiState(row), access).press(f"{key} y")] == list(keys)
 

@@ -1,4 +1,4 @@
-"""The commands that keys start in ``status --watch``."""
+"""Commands triggered by key presses in ``status --watch``."""
 
 import asyncio
 

@@ -48,6 +48,6 @@ def test_unbracketed_paste_is_ignored(text: bytes) -> None:
         (b"\x1b]", b"q", ["q"]),  # Alt-] must not swallow all later keys
     ],
 )
-def test_pause_in_the_input(before: bytes, after: bytes, keys: list[str]) -> None:
+def test_escape_sequence_split_by_input_pause(before: bytes, after: bytes, keys: list[str]) -> None:
     decoder = KeyDecoder()
     assert decoder.feed(before) + decoder.flush() + decoder.feed(after) == keys

@@ -9,42 +9,48 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 from tests.raftctl.views.samples import view
 
-OFFERS = {"mem": "8G", "gpus": "2,3"}
+CAPACITY = {"mem": "8G", "gpus": "2,3"}
 
 
-@pytest.mark.cluster(labels=OFFERS)
-def test_memory_and_gpus_are_shown_only_if_tasks_ask_for_them(shell: Shell, cluster: ThreadedCluster) -> None:
-    def free() -> list[str]:
+@pytest.mark.cluster(labels=CAPACITY)
+def test_memory_and_gpus_are_shown_only_when_requested(shell: Shell, cluster: ThreadedCluster) -> None:
+    def get_free_row() -> list[str]:
         return next(line for line in reversed(shell("status").out.splitlines()) if "n1" in line).split()
 
     assert "mem" not in shell("node", "label", "n1", "zone=a").out
     assert "8G" not in shell("status").out
     shell("submit", "noop", "--mem", "2G", "--gpus", "0.5", "--limit", "db=2", "--grace", "2m")
     cluster.start("t1")
-    assert free() == ["n1", "1", "6G/8G", "1.5/2"]
+    assert get_free_row() == ["n1", "1", "6G/8G", "1.5/2"]
     node = shell("node", "info", "n1", "-o", "json").value
     assert node.items() >= {"memory_mib": 8192, "memory_free_mib": 6144, "gpus": 2, "gpus_free": 1.5}.items()
-    lines = [line.split(None, 1) for line in shell("task", "info", "t1").out.splitlines()]
-    for line in (["resources", "--mem 2G --gpus 0.5 --limit db=2"], ["gpus", "2"], ["grace", "2m00s"]):
-        assert line in [[word.strip() for word in one] for one in lines]
+
+    lines = [line.strip().split(None, 1) for line in shell("task", "info", "t1").out.splitlines()]
+    assert ["resources", "--mem 2G --gpus 0.5 --limit db=2"] in lines
+    assert ["gpus", "2"] in lines
+    assert ["grace", "2m00s"] in lines
     with Client() as client:
-        page = dump_state(replace(view(), status=client.status()), (), client.whoami())
-    assert page["free"] == page["nodes"][0]["free"] == [("memory", "6G/8G"), ("GPUs", "1.5/2")]
+        dashboard_state = dump_state(replace(view(), status=client.status()), (), client.whoami())
+    assert (
+        dashboard_state["free"]
+        == dashboard_state["nodes"][0]["free"]
+        == [("memory", "6G/8G"), ("GPUs", "1.5/2")]
+    )
     shell("node", "label", "n1", "mem=1G", "gpus=")
-    assert free() == ["n1", "1", "0M/1G", "0/0"]
+    assert get_free_row() == ["n1", "1", "0M/1G", "0/0"]
 
 
-@pytest.mark.cluster(3, labels=OFFERS)
-def test_the_note_for_a_task_that_is_too_large_names_the_largest_node(shell: Shell) -> None:
+@pytest.mark.cluster(3, labels=CAPACITY)
+def test_oversized_task_warning_names_largest_node(shell: Shell) -> None:
     shell("node", "label", "n2", "mem=16G")
     assert "1 GPU" in shell("node", "label", "n3", "gpus=3").out
     shell("node", "label", "n3", "gpus=0,1,2")
-    said = shell("submit", "noop", "--mem", "32G").err
-    assert "it requests 32G of memory; the largest node, n2, has 16G" in said
-    assert "raftctl cluster up -n 1" in said
+    stderr = shell("submit", "noop", "--mem", "32G").err
+    assert "it requests 32G of memory; the largest node, n2, has 16G" in stderr
+    assert "raftctl cluster up -n 1" in stderr
     assert "n3, has 3 GPUs" in shell("submit", "noop", "--gpus", "4").err
     assert "n2, has 16G of memory and 2 GPUs" in shell("submit", "noop", "--mem", "16G", "--gpus", "3").err
-    said = shell("submit", "noop", "--mem", "16G", "--require", "zone=a").err
-    assert "zone=a is missing" in said
-    assert "largest" not in said
-    assert "-n 1" not in said
+    stderr = shell("submit", "noop", "--mem", "16G", "--require", "zone=a").err
+    assert "zone=a is missing" in stderr
+    assert "largest" not in stderr
+    assert "-n 1" not in stderr

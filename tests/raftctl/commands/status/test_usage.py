@@ -1,4 +1,4 @@
-"""Usage samples on their way from a node to the commands that display them."""
+"""Reporting of live CPU and memory usage."""
 
 import pytest
 
@@ -65,9 +65,9 @@ def test_usage_of_unresponsive_node_is_unknown(cluster: ThreadedCluster) -> None
     session = cluster.nodes["n1"].member.leadership.sessions.session("n1")
     assert session is not None
 
-    def is_unknown_after_silence() -> bool:
+    def is_unknown_without_heartbeats() -> bool:
         session.last_contact_ms -= LONG_MS  # repeated, because a heartbeat may arrive at any time
         return read_usage(client) == UNKNOWN
 
     with Client(cluster.endpoints) as client:
-        wait_until(is_unknown_after_silence, WAIT_S, "the sample to be hidden")
+        wait_until(is_unknown_without_heartbeats, WAIT_S, "the sample to be hidden")
