@@ -24,35 +24,35 @@ from tests.support.waiting import wait_until
 
 
 @pytest.fixture(autouse=True)
-def _programs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def _isolate(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
 
 
-def start_command(shell: Shell, cluster: ThreadedCluster, *words: str) -> BackgroundCommand:
-    running = BackgroundCommand(shell, *words)
+def start_command(shell: Shell, cluster: ThreadedCluster, *argv: str) -> BackgroundCommand:
+    command = BackgroundCommand(shell, *argv)
     wait_until(cluster.watch_stream_count, 30, "the watch is open")
-    return running
+    return command
 
 
 @pytest.mark.cluster(output_limit_bytes=1024)
-def test_run_fails_if_a_part_of_either_stream_is_missing(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_run_fails_if_stdout_or_stderr_is_truncated(shell: Shell, cluster: ThreadedCluster) -> None:
     """A detached array does not buffer its output, even if a foreground command later attaches to it."""
     args = ("--request-id", "r", "--array", "1-2", "cat", "{}")
     shell("run", "-d", *args)
-    running = start_command(shell, cluster, "run", "-q", *args)
+    command = start_command(shell, cluster, "run", "-q", *args)
     cluster.write("t1", b"one\n", b"x" * 5_000)
     cluster.write("t2", b"begin\n" + b"x" * 5_000 + b"end\n")
     cluster.end("t1")
     cluster.end("t2")
-    ran = running.result()
-    assert (ran.code, ran.out.replace("x", "")) == (ExitCode.NOT_RUN, "one\nbegin\nend\n")
-    assert "error: the output of t1, t2 is incomplete\n" in ran.err
+    result = command.result()
+    assert (result.code, result.out.replace("x", "")) == (ExitCode.NOT_RUN, "one\nbegin\nend\n")
+    assert "error: the output of t1, t2 is incomplete\n" in result.err
 
 
 @pytest.mark.cluster(size=3)
 @pytest.mark.parametrize("size", [STDOUT_RESULT_BYTES, STDOUT_RESULT_BYTES + 1])
-def test_a_short_stdout_survives_the_loss_of_its_node(
+def test_short_stdout_survives_node_loss(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
     """A program's result is the tail of its stdout."""
@@ -64,22 +64,21 @@ def test_a_short_stdout_survives_the_loss_of_its_node(
     cluster.write("t1", b"x" * size)
     cluster.end("t1", inline=b"x" * STDOUT_RESULT_BYTES, exit_status=0)
     cluster.stop("n3")
-    ran = shell("run", *args)
-    assert ran.code == (0 if ran.out == "x" * size else ExitCode.NOT_RUN)
-    assert (
-        ran.code == 0 or size > STDOUT_RESULT_BYTES
-    )  # the longer one survives only if it was replicated in time
+    result = shell("run", *args)
+    assert result.code == (0 if result.out == "x" * size else ExitCode.NOT_RUN)
+    if size <= STDOUT_RESULT_BYTES:  # longer output survives only if it was replicated in time
+        assert result.code == 0
 
 
 @pytest.mark.cluster(output_limit_bytes=1024)
 def test_array_with_redirected_stdout_prints_all_of_stderr(shell: Shell, cluster: ThreadedCluster) -> None:
-    running = start_command(shell, cluster, "run", "--array", "1-1", "--stdout", "/logs/{}", "cat", "{}")
+    command = start_command(shell, cluster, "run", "--array", "1-1", "--stdout", "/logs/{}", "cat", "{}")
     cluster.write("t1", b"o" * 5_000, b"e" * 5_000)
     cluster.end("t1")
-    ran = running.result()
-    assert (ran.code, ran.out) == (0, "")
-    assert "e" * 5_000 in ran.err
-    assert not any(sent.stdout_bytes for sent in cluster.requests("AckOutput")), "stdout was downloaded"
+    result = command.result()
+    assert (result.code, result.out) == (0, "")
+    assert "e" * 5_000 in result.err
+    assert not any(request.stdout_bytes for request in cluster.requests("AckOutput")), "stdout was downloaded"
 
 
 def test_run_fails_if_no_node_serves_the_output(
@@ -87,172 +86,171 @@ def test_run_fails_if_no_node_serves_the_output(
 ) -> None:
     monkeypatch.setattr(follow, "LOST_NODE_TIMEOUT_S", 0.0)
     cluster.fail_rpcs("Logs", Failure("peer_unreachable"))
-    running = start_command(shell, cluster, "run", "--array", "1-1", "cat", "{}")
+    command = start_command(shell, cluster, "run", "--array", "1-1", "cat", "{}")
     cluster.write("t1", b"x")
     cluster.end("t1")
-    assert running.result().code == ExitCode.NOT_RUN
+    assert command.result().code == ExitCode.NOT_RUN
 
 
 def test_tasks_that_never_ran_share_one_line(shell: Shell, cluster: ThreadedCluster) -> None:
-    running = start_command(shell, cluster, "run", "--array", "1-50", "false", "{}")
+    command = start_command(shell, cluster, "run", "--array", "1-50", "false", "{}")
     cluster.propose(Cancel(None, 1))
-    lines = running.result().err.splitlines()
+    lines = command.result().err.splitlines()
     assert lines[1:] == ["t1 cancelled: cancelled", "j1 finished: 50 cancelled"]
 
 
-def test_a_terminal_shows_no_headings_if_the_output_goes_to_a_file(
+def test_redirected_stdout_prints_headings_only_for_failures(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("TERM", "dumb")  # no line of progress
+    monkeypatch.setenv("TERM", "dumb")  # no progress bar
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    running = start_command(shell, cluster, "run", "--array", "1-2", "cat", "{}")
+    command = start_command(shell, cluster, "run", "--array", "1-2", "cat", "{}")
     cluster.write("t1", b"out\n")
     cluster.write("t2", b"out\n")
     cluster.end("t1")
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="exit status 1")
-    assert [line.split()[1] for line in running.result().err.splitlines() if "==>" in line] == ["t2"]
+    assert [line.split()[1] for line in command.result().err.splitlines() if "==>" in line] == ["t2"]
 
 
-def test_submit_waits_for_all_tasks_of_a_file(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_submit_file_waits_for_all_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
     Path("tasks.json").write_text('[{"kind": "noop"}, {"kind": "noop"}]')
-    waiting = start_command(shell, cluster, "submit", "--file", "tasks.json", "--wait")
+    command = start_command(shell, cluster, "submit", "--file", "tasks.json", "--wait")
     cluster.end("t1")
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="boom")
-    ran = waiting.result()
-    assert ran.code == ExitCode.TASK_FAILED
-    assert ran.out == "submitted 2: t1 t2\nt1 succeeded on n1 in 0ms\nt2 failed on n1 in 0ms: boom\n"
+    result = command.result()
+    assert result.code == ExitCode.TASK_FAILED
+    assert result.out == "submitted 2: t1 t2\nt1 succeeded on n1 in 0ms\nt2 failed on n1 in 0ms: boom\n"
 
-    waiting = BackgroundCommand(shell, "submit", "--file", "tasks.json", "--wait", "-o", "json")
+    command = BackgroundCommand(shell, "submit", "--file", "tasks.json", "--wait", "-o", "json")
     wait_until(lambda: "t4" in cluster.tasks, 30, "the tasks are accepted")
     cluster.end("t3")
     cluster.end("t4", pb.TASK_STATE_FAILED, reason="boom")
-    assert [task["state"] for task in waiting.result().value] == ["succeeded", "failed"]
+    assert [task["state"] for task in command.result().value] == ["succeeded", "failed"]
 
 
-def test_logs_means_the_last_task_and_cancel_all_every_task(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_logs_defaults_to_last_task(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop")
     shell("submit", "noop")
     cluster.write("t2", b"one\ntwo\n")
     assert shell("logs", "--tail", "1").out == "two\n"
+
+
+def test_cancel_all_cancels_pending_and_running_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
+    shell("submit", "noop")
+    shell("submit", "noop")
+    cluster.start("t2")
     assert shell("cancel", "--all").code == 0
     shell("wait", "t2")
     assert {task.state for task in cluster.tasks.values()} == {pb.TASK_STATE_CANCELLED}
 
 
-def test_the_tasks_of_a_file_are_named_if_the_wait_fails(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_failed_wait_reports_submitted_ids(shell: Shell, cluster: ThreadedCluster) -> None:
     """Otherwise, the user would not know their ids, and might submit them again."""
     Path("tasks.json").write_text('[{"kind": "noop"}, {"kind": "noop"}]')
     cluster.fail_rpcs("Watch", Failure("permission_denied"))
-    ran = shell("submit", "--file", "tasks.json", "--wait", "-o", "json")
-    assert ran.code != 0
-    assert "t1 t2 continue in the cluster" in ran.err
+    result = shell("submit", "--file", "tasks.json", "--wait", "-o", "json")
+    assert result.code != 0
+    assert "t1 t2 continue in the cluster" in result.err
 
 
-@pytest.mark.parametrize("words", ["run cat", "run --each-line - cat {}", "submit --file -"])
-def test_the_timeout_ends_the_wait_for_stdin(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, words: str
+@pytest.mark.parametrize("line", ["run cat", "run --each-line - cat {}", "submit --file -"])
+def test_timeout_applies_to_reading_stdin(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, line: str
 ) -> None:
-    source, target = os.pipe()
-    with open(source) as stdin, open(target, "wb"):
+    read_fd, write_fd = os.pipe()
+    with open(read_fd) as stdin, open(write_fd, "wb"):
         monkeypatch.setattr(sys, "stdin", stdin)
-        assert "timed out" in shell("--timeout", "10ms", *words.split()).err
+        assert "timed out" in shell("--timeout", "10ms", *line.split()).err
     assert not cluster.tasks
 
 
-def test_a_note_says_that_the_braces_of_find_become_the_index(shell: Shell) -> None:
+def test_find_exec_braces_trigger_placeholder_warning(shell: Shell) -> None:
     find = ("shell", "--", "find", "{dir}", "-exec", "rm")
     assert "index" in shell("submit", "--each", "dir=a,b", *find, "{}", "+").err
     assert "index" not in shell("submit", "--each", "dir=a,b", "--each", "text={}", *find, "{text}", "+").err
 
 
-def test_cancel_all_cancels_what_runs_last(
+def test_cancel_all_cancels_running_tasks_last(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Among the others, the newest is first: it may wait for the end of an older one."""
+    """Pending tasks are cancelled newest first, because they may depend on older ones."""
     monkeypatch.setattr(bulk, "_CANCEL_BATCH_SIZE", 1)
-    for words in (["--array", "1-1"], [], ["--array", "1-1"], []):
-        shell("submit", "noop", *words)
+    for argv in (["--array", "1-1"], [], ["--array", "1-1"], []):
+        shell("submit", "noop", *argv)
     cluster.start("t1")
     assert shell("cancel", "all").code == 0
     assert [list(request.ids) for request in cluster.requests("Cancel")] == [["t4"], ["j2"], ["t2"], ["j1"]]
 
 
 @pytest.mark.cluster(output_limit_bytes=1024)
-def test_running_tasks_are_drained_and_only_the_final_attempt_is_printed(
+def test_output_is_spooled_and_only_final_attempt_printed(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(output_follower, "POLL_INTERVAL_S", 0.01)
-    running = start_command(
-        shell,
-        cluster,
-        "run",
-        "-k",
-        "--tag",
-        "--retries",
-        "1",
-        "--backoff",
-        "1ms..1ms",
-        "--array",
-        "7-8",
-        "cat",
-        "{}",
-    )
+    options = ("-k", "--tag", "--retries", "1", "--backoff", "1ms..1ms", "--array", "7-8")
+    command = start_command(shell, cluster, "run", *options, "cat", "{}")
     cluster.write("t1", b"discarded\n")
     cluster.write("t2", b"line\n" * 2000 + b"par")
     wait_until(
-        lambda: any(sent.task_id == "t2" for sent in cluster.requests("AckOutput")), 30, "t2 is drained"
+        lambda: any(request.task_id == "t2" for request in cluster.requests("AckOutput")), 30, "t2 is drained"
     )
+
     cluster.write("t2", b"tial\n")
     cluster.end("t2")
     cluster.end("t1", pb.TASK_STATE_FAILED)
     cluster.write("t1", b"final\n")
     cluster.end("t1")
-    ran = running.result()
-    assert (ran.code, ran.out) == (0, "7\tfinal\n" + "8\tline\n" * 2000 + "8\tpartial\n")
+
+    result = command.result()
+    assert (result.code, result.out) == (0, "7\tfinal\n" + "8\tline\n" * 2000 + "8\tpartial\n")
 
 
-def test_a_full_spool_names_the_incomplete_tasks(
+def test_full_spool_reports_incomplete_tasks(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(spool, "shutil", SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=2000)))
-    running = start_command(shell, cluster, "run", "--array", "1-3", "cat", "{}")
+    command = start_command(shell, cluster, "run", "--array", "1-3", "cat", "{}")
     for task_id, stdout in (("t1", b"x" * 5000), ("t2", b"fits\n"), ("t3", b"x" * 5000)):
         cluster.write(task_id, stdout)
         cluster.end(task_id, inline=stdout[-STDOUT_RESULT_BYTES:])
-    ran = running.result()
-    assert (ran.code, ran.out) == (ExitCode.NOT_RUN, "fits\n")
-    assert "TMPDIR" in ran.err
-    assert "t1, t3 is incomplete" in ran.err
+    result = command.result()
+    assert (result.code, result.out) == (ExitCode.NOT_RUN, "fits\n")
+    assert "TMPDIR" in result.err
+    assert "t1, t3 is incomplete" in result.err
 
 
-def test_the_spool_file_reuses_freed_blocks(tmp_path: Path) -> None:
+def test_spool_file_reuses_freed_blocks(tmp_path: Path) -> None:
     with (tmp_path / "spool").open("w+b") as file:
         blocks = spool.SpoolFile(file)
-        held = blocks.put(b"held")
+        live_block = blocks.put(b"held")
         for size in range(1000):
             data = os.urandom(size)
             assert blocks.pop(blocks.put(data), size) == data
-        assert blocks.pop(held, 4) == b"held"
+        assert blocks.pop(live_block, 4) == b"held"
     assert (tmp_path / "spool").stat().st_size < 4000
 
 
-def test_short_silent_tasks_cost_no_output_rpcs(
+def test_short_tasks_without_output_need_no_output_rpcs(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(output_follower, "POLL_INTERVAL_S", 600.0)
     args = ("--request-id", "r", "--array", "1-2", "true", "{}")
-    running = start_command(shell, cluster, "run", *args)
+    command = start_command(shell, cluster, "run", *args)
     cluster.end("t1")
     cluster.end("t2")
-    assert running.result().code == 0
+    assert command.result().code == 0
     assert cluster.rpc_count("Logs") == cluster.rpc_count("AckOutput") == 0
     assert shell("run", "-d", "-q", *args).out == "j1\n"
     assert shell("run", "-d", *args, "different").code != 0
 
 
-@pytest.mark.parametrize("args", ["-k true", "--tag -d --array 1-2 echo {}"])
-def test_output_options_require_a_foreground_array(shell: Shell, cluster: ThreadedCluster, args: str) -> None:
-    assert ("-d" if " -d " in args else "job array") in shell("run", *args.split()).err
+@pytest.mark.parametrize(
+    ("args", "message"), [("-k true", "job array"), ("--tag -d --array 1-2 echo {}", "-d")]
+)
+def test_output_options_require_a_foreground_array(
+    shell: Shell, cluster: ThreadedCluster, args: str, message: str
+) -> None:
+    assert message in shell("run", *args.split()).err
     assert not cluster.tasks
 
 
@@ -260,9 +258,9 @@ def test_files_can_be_fetched_while_the_job_runs(shell: Shell, cluster: Threaded
     shell("run", "-d", "--array", "1-3", "--out", "f{}", "touch", "f{}")
     cluster.end("t1", pb.TASK_STATE_FAILED)
     cluster.end("t2", files={"f2": b"2"})
-    ran = shell("result", "j1", "--into", "out")
-    assert (ran.code, os.listdir("out")) == (ExitCode.ERROR, ["f2"])
-    assert "t3 has not finished yet; t1 has failed" in ran.err
+    result = shell("result", "j1", "--into", "out")
+    assert (result.code, os.listdir("out")) == (ExitCode.ERROR, ["f2"])
+    assert "t3 has not finished yet; t1 has failed" in result.err
     cluster.end("t3", files={"f3": b"3"})
     assert "raftctl result j1 --into" in shell("wait", "j1").err
     assert "--into" not in shell("wait", "t1").err
@@ -274,20 +272,20 @@ def test_task_failure_takes_precedence_over_its_lost_output(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(spool, "shutil", SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=2000)))
-    running = start_command(shell, cluster, "run", "--array", "1-2", "cat", "{}")
+    command = start_command(shell, cluster, "run", "--array", "1-2", "cat", "{}")
     cluster.write("t1", b"x" * 5000)
     cluster.end("t1", pb.TASK_STATE_FAILED)
     cluster.end("t2")
-    result = running.result()
+    result = command.result()
     assert result.code == ExitCode.TASK_FAILED
     assert "TMPDIR" in result.err
 
 
-def test_one_line_output_has_no_heading_unless_it_follows_one(shell: Shell, cluster: ThreadedCluster) -> None:
-    running = start_command(shell, cluster, "run", "--array", "1-4", "--keep-order", "cat", "{}")
+def test_headings_start_with_first_multiline_output(shell: Shell, cluster: ThreadedCluster) -> None:
+    command = start_command(shell, cluster, "run", "--array", "1-4", "--keep-order", "cat", "{}")
     for task_id, data in {"t1": b"a\n", "t2": b"b\n", "t3": b"c\nd\n", "t4": b"e\n"}.items():
         cluster.write(task_id, data)
         cluster.end(task_id)
-    result = running.result()
+    result = command.result()
     assert result.out == "a\nb\nc\nd\ne\n"
     assert [line.split()[1] for line in result.err.splitlines() if "==>" in line] == ["t3", "t4"]

@@ -25,12 +25,12 @@ from tests.raftctl.harness.shell import Shell
         ("filter=a=b", ["a=b"]),
     ],
 )
-def test_the_values_of_a_name(text: str, values: list[str]) -> None:
+def test_parse_each_expands_lists_and_ranges(text: str, values: list[str]) -> None:
     assert parse_each(text) == (text.partition("=")[0], values)
 
 
 @pytest.mark.parametrize("text", ["lr", "=1", "lr=", "a b=1", "{lr}=1", "n=3..1", "n=1..9999999", 't="a,b'])
-def test_other_text_is_refused_as_values(text: str) -> None:
+def test_parse_each_rejects_invalid_syntax(text: str) -> None:
     with pytest.raises(InvalidRequest):
         parse_each(text)
 
@@ -46,32 +46,24 @@ def test_other_text_is_refused_as_values(text: str) -> None:
         (b"", False, [], 0),
     ],
 )
-def test_the_lines_of_a_file(data: bytes, null: bool, lines: list[str], empty_count: int) -> None:
+def test_split_lines_handles_separators_and_encodings(
+    data: bytes, null: bool, lines: list[str], empty_count: int
+) -> None:
     assert split_lines(data, null=null) == (lines, empty_count)
 
 
 @given(st.binary().map(lambda data: data.replace(b"\0", b"").decode(errors="surrogateescape")))
-def test_names_that_are_not_utf8_return_unchanged(name: str) -> None:
+def test_non_utf8_names_round_trip(name: str) -> None:
     assert from_utf8(to_utf8(name).encode().decode()) == name
 
 
-def test_one_task_for_each_line(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
+def test_each_line_creates_one_task_per_line(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
     names = tmp_path / "names"
     names.write_bytes(b"a b.png\n\n{}.png\ncaf\xe9\n")
-    ran = shell(
-        "submit",
-        "--each-line",
-        str(names),
-        "--max-running",
-        "2",
-        "shell",
-        "echo",
-        "{}",
-        "small/{}",
-        "{print $1}",
-    )
-    assert ran.code == 0
-    assert "skipped 1 empty line" in ran.err
+    options = ("--each-line", str(names), "--max-running", "2")
+    result = shell("submit", *options, "shell", "echo", "{}", "small/{}", "{print $1}")
+    assert result.code == 0
+    assert "skipped 1 empty line" in result.err
     assert [task.args[1:] for task in cluster.tasks.values()] == [
         ["a b.png", "small/a b.png", "{print $1}"],
         ["{}.png", "small/{}.png", "{print $1}"],
@@ -79,17 +71,19 @@ def test_one_task_for_each_line(shell: Shell, cluster: ThreadedCluster, tmp_path
     ]
 
 
-def test_a_part_of_the_line_is_enough(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
+def test_placeholder_with_modifier_counts_as_used(
+    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
+) -> None:
     (tmp_path / "names").write_text("in/a.txt\n")
-    given = ("--each-line", str(tmp_path / "names"), "--each", "text={1}")
-    assert shell("submit", *given, "shell", "{/.}.old", "{text}").code == 0
+    options = ("--each-line", str(tmp_path / "names"), "--each", "text={1}")
+    assert shell("submit", *options, "shell", "{/.}.old", "{text}").code == 0
     assert list(cluster.tasks["t1"].args) == ["a.old", "{1}"]
 
 
-def test_one_task_for_each_combination(shell: Shell, cluster: ThreadedCluster) -> None:
-    given = ("--each", "lr=0.1,0.2", "--each", "depth=3,5", "--max-failures", "1")
-    ran = shell("submit", *given, "shell", "--", "x", "--lr={lr}", "{depth}", "{}")
-    assert ran.code == 0
+def test_each_creates_one_task_per_combination(shell: Shell, cluster: ThreadedCluster) -> None:
+    options = ("--each", "lr=0.1,0.2", "--each", "depth=3,5", "--max-failures", "1")
+    result = shell("submit", *options, "shell", "--", "x", "--lr={lr}", "{depth}", "{}")
+    assert result.code == 0
     assert [" ".join(task.args) for task in cluster.tasks.values()] == [
         "x --lr=0.1 3 0",
         "x --lr=0.1 5 1",
@@ -99,7 +93,7 @@ def test_one_task_for_each_combination(shell: Shell, cluster: ThreadedCluster) -
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("line", "message"),
     [
         ("--each lr=1,2 noop x", "{lr} is unused"),
         ("--each lr=1,2 --env A={lr} noop x", "--env"),
@@ -120,19 +114,19 @@ def test_one_task_for_each_combination(shell: Shell, cluster: ThreadedCluster) -
         ("--max-running 2 --array 1-9%3 noop", "%3"),
     ],
 )
-def test_options_that_cannot_mean_anything_are_refused(
-    shell: Shell, cluster: ThreadedCluster, words: str, message: str
+def test_invalid_array_options_are_rejected(
+    shell: Shell, cluster: ThreadedCluster, line: str, message: str
 ) -> None:
-    ran = shell("submit", *words.split())
-    assert ran.code == ExitCode.USAGE
-    assert message in ran.err
+    result = shell("submit", *line.split())
+    assert result.code == ExitCode.USAGE
+    assert message in result.err
     assert not cluster.tasks
 
 
-def test_an_array_with_a_single_index_says_how_to_get_several(shell: Shell, cluster: ThreadedCluster) -> None:
-    ran = shell("submit", "--array", "3", "noop")
+def test_single_index_array_suggests_range(shell: Shell, cluster: ThreadedCluster) -> None:
+    result = shell("submit", "--array", "3", "noop")
     assert [task.array_index for task in cluster.tasks.values()] == [3]
-    assert "for 3 tasks: --array 0-2" in ran.err
+    assert "for 3 tasks: --array 0-2" in result.err
 
 
 def test_literal_braces_keep_known_placeholders(
@@ -150,9 +144,9 @@ def test_csv_column_is_not_a_shell_variable(shell: Shell, tmp_path: Path, comman
     table = tmp_path / "wide.csv"  # tasks do not store the unused columns of a wide table
     table.write_text(2 * (",".join(f"c{number}" for number in range(20)) + "\n"))
     args = "--each-row", str(table), "--", "sh", "-c", "mv {c0} $c19"
-    rejected = shell(*command, *args)
-    assert rejected.code != 0
-    assert "{c19}" in rejected.err
+    result = shell(*command, *args)
+    assert result.code != 0
+    assert "{c19}" in result.err
     assert shell(*command, "--env", "c19=x", *args).code == 0
     assert shell(*command, "--literal-braces", *args).code == 0
 

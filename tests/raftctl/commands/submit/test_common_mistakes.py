@@ -17,7 +17,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 
 
-def test_an_option_after_the_program_belongs_to_the_program(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_raftctl_option_after_program_triggers_warning(shell: Shell, cluster: ThreadedCluster) -> None:
     assert shell("submit", "shell", "--", "ls", "--wait").err.startswith(
         "note: --wait is passed to the program"
     )
@@ -25,50 +25,44 @@ def test_an_option_after_the_program_belongs_to_the_program(shell: Shell, cluste
 
 
 @pytest.mark.parametrize(
-    ("program", "instead"),
+    ("program", "suggestion"),
     [
         ("echo {}", "run --each-line FILE --max-running 4 PROGRAM {}"),
         ("find . -exec echo {} +", ""),
         ("python train.py {x}", ""),
     ],
 )
-def test_a_place_for_values_without_values_is_explained(
-    program: str, instead: str, shell: Shell, cluster: ThreadedCluster
+def test_placeholder_without_array_suggests_each_line(
+    program: str, suggestion: str, shell: Shell, cluster: ThreadedCluster
 ) -> None:
-    said = shell("submit", "shell", "--", *program.split()).err
-    assert said.endswith(f"to run it for each value: raftctl {instead}\n") if instead else said == ""
+    stderr = shell("submit", "shell", "--", *program.split()).err
+    if suggestion:
+        assert stderr.endswith(f"raftctl {suggestion}\n")
+    else:
+        assert stderr == ""
 
 
 def test_a_variable_before_the_program_is_an_option(shell: Shell) -> None:
-    said = shell("run", "SEED=1", "python", "train.py").err
-    assert said.startswith("error: SEED=1 is a variable assignment")
-    assert said.endswith(" run --env SEED=1 python train.py\n")
+    stderr = shell("run", "SEED=1", "python", "train.py").err
+    assert stderr.startswith("error: SEED=1 is a variable assignment")
+    assert stderr.endswith(" run --env SEED=1 python train.py\n")
 
 
-def test_a_program_that_needs_a_terminal_is_explained(capsys: pytest.CaptureFixture[str]) -> None:
-    asked = GlobalOptions(("run", "bash"))
-    warn_interactive(asked, ["bash", "build.sh"])
+def test_interactive_program_triggers_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    options = GlobalOptions(("run", "bash"))
+    warn_interactive(options, ["bash", "build.sh"])
     assert capsys.readouterr().err == ""
-    warn_interactive(asked, ["bash"])
+    warn_interactive(options, ["bash"])
     assert capsys.readouterr().err == "note: bash gets no input, because tasks have no terminal\n"
 
 
-def test_a_file_that_gets_only_the_id_is_explained(
+def test_redirected_submit_suggests_logs_command(
     cluster: ThreadedCluster, joined: str, tmp_path: Path
 ) -> None:
-    command = (
-        sys.executable,
-        "-m",
-        "raftctl",
-        "--address",
-        cluster.nodes["n1"].address,
-        "submit",
-        "shell",
-        "--",
-        "ls",
-    )
+    address = cluster.nodes["n1"].address
+    command = (sys.executable, "-m", "raftctl", "--address", address, "submit", "shell", "--", "ls")
     with (tmp_path / "out.txt").open("w") as file:
-        finished = subprocess.run(
+        result = subprocess.run(
             command,
             stdout=file,
             stderr=subprocess.PIPE,
@@ -76,18 +70,18 @@ def test_a_file_that_gets_only_the_id_is_explained(
             check=True,
             env={"RAFTCTL_JOIN_FILE": joined, "XDG_STATE_HOME": str(tmp_path)},
         )
-    assert finished.stderr.startswith("note: only the id is printed; for the task's output: raftctl ")
-    assert finished.stderr.endswith(" logs -f t1\n")
+    assert result.stderr.startswith("note: only the id is printed; for the task's output: raftctl ")
+    assert result.stderr.endswith(" logs -f t1\n")
 
 
-def test_a_directory_is_an_option_and_not_a_program() -> None:
-    with pytest.raises(Exception, match="cd is a shell builtin") as refused:
+def test_cd_as_program_suggests_cwd_option() -> None:
+    with pytest.raises(Exception, match="cd is a shell builtin") as exc_info:
         KINDS["shell"].check(["cd", "/tmp"])
-    assert getattr(refused.value, "hint", "") == "raftctl run --cwd /tmp PROGRAM"
+    assert getattr(exc_info.value, "hint", "") == "raftctl run --cwd /tmp PROGRAM"
 
 
 @pytest.mark.parametrize("name", ["tcp://127.0.0.1:8786", "127.0.0.1:8786"])
-def test_an_address_is_not_taken_for_the_name_of_a_cluster(name: str) -> None:
-    with pytest.raises(InvalidRequest, match="is an address") as refused:
+def test_address_is_rejected_as_cluster_name(name: str) -> None:
+    with pytest.raises(InvalidRequest, match="is an address") as exc_info:
         validate_cluster_name(name)
-    assert refused.value.parameter == "address"
+    assert exc_info.value.parameter == "address"

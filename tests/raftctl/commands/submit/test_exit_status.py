@@ -12,45 +12,39 @@ from tests.raftctl.views.samples import attempt, task
 SUCCEEDED, FAILED, CANCELLED = TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED
 
 
-def finished_task(
+def make_finished_task(
     state: TaskState, status: int | None, outcome: AttemptOutcome = AttemptOutcome.FAILED
 ) -> Task:
     return task(1, state, replace(attempt(outcome=outcome), exit_status=status))
 
 
 @pytest.mark.parametrize(
-    ("found", "interrupts", "status", "is_printed"),
+    ("final_task", "interrupts", "status", "is_printed"),
     [
-        (finished_task(SUCCEEDED, 0, AttemptOutcome.SUCCEEDED), 0, 0, False),
-        (finished_task(SUCCEEDED, 0, AttemptOutcome.SUCCEEDED), 1, 0, False),  # it has handled the signal
-        (finished_task(FAILED, 3), 0, 3, False),
-        (finished_task(FAILED, 3), 1, 3, False),
-        (finished_task(FAILED, 127), 0, 127, True),
-        (finished_task(FAILED, 130), 1, 130, False),
-        (finished_task(FAILED, 130), 0, 130, True),  # another user has interrupted it
-        (finished_task(FAILED, 137), 0, 137, True),
-        (
-            finished_task(FAILED, 0, AttemptOutcome.TIMED_OUT),
-            0,
-            125,
-            True,
-        ),  # it has ended itself after SIGTERM
-        (finished_task(FAILED, 143, AttemptOutcome.TIMED_OUT), 0, 143, True),
-        (finished_task(FAILED, None), 0, 125, True),
-        (finished_task(FAILED, 0), 0, 125, True),  # a process that it had left has exceeded a limit
-        (finished_task(FAILED, 0), 1, 130, False),  # Ctrl-C has ended the wait for such a process
-        (finished_task(CANCELLED, 143, AttemptOutcome.CANCELLED), 2, 130, False),
-        (
-            finished_task(CANCELLED, 143, AttemptOutcome.CANCELLED),
-            0,
-            143,
-            True,
-        ),  # another user has cancelled it
-        (task(1, CANCELLED), 1, 130, False),  # it was still in the queue
+        (make_finished_task(SUCCEEDED, 0, AttemptOutcome.SUCCEEDED), 0, 0, False),
+        # The program handled Ctrl-C.
+        (make_finished_task(SUCCEEDED, 0, AttemptOutcome.SUCCEEDED), 1, 0, False),
+        (make_finished_task(FAILED, 3), 0, 3, False),
+        (make_finished_task(FAILED, 3), 1, 3, False),
+        (make_finished_task(FAILED, 127), 0, 127, True),
+        (make_finished_task(FAILED, 130), 1, 130, False),
+        (make_finished_task(FAILED, 130), 0, 130, True),  # interrupted by another user
+        (make_finished_task(FAILED, 137), 0, 137, True),
+        # The program exited cleanly on SIGTERM.
+        (make_finished_task(FAILED, 0, AttemptOutcome.TIMED_OUT), 0, 125, True),
+        (make_finished_task(FAILED, 143, AttemptOutcome.TIMED_OUT), 0, 143, True),
+        (make_finished_task(FAILED, None), 0, 125, True),
+        (make_finished_task(FAILED, 0), 0, 125, True),  # a background process exceeded a limit
+        (make_finished_task(FAILED, 0), 1, 130, False),  # Ctrl-C while waiting for a background process
+        (make_finished_task(CANCELLED, 143, AttemptOutcome.CANCELLED), 2, 130, False),
+        # Another user cancelled the task.
+        (make_finished_task(CANCELLED, 143, AttemptOutcome.CANCELLED), 0, 143, True),
+        (task(1, CANCELLED), 1, 130, False),  # still queued
         (task(1, CANCELLED), 0, 125, True),
     ],
 )
-def test_the_exit_status_is_that_of_the_program(
-    found: Task, interrupts: int, status: int, is_printed: bool
+def test_exit_status_reflects_program_outcome(
+    final_task: Task, interrupts: int, status: int, is_printed: bool
 ) -> None:
-    assert exit_status(found, was_interrupted=interrupts > 0) == (status, is_printed)
+    """As in a shell, 128 + N means signal N. 125 means that the program's own status does not show the failure."""
+    assert exit_status(final_task, was_interrupted=interrupts > 0) == (status, is_printed)

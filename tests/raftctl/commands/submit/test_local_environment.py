@@ -1,4 +1,4 @@
-"""Problems with the submitter's temporary directory or shell setup come with a next step."""
+"""Hints for problems with the submitter's temporary directory or shell setup."""
 
 import errno
 import os
@@ -13,7 +13,7 @@ from tests.raftctl.harness.shell import Shell
 @pytest.mark.parametrize(
     ("code", "is_full"), [(errno.ENOSPC, True), (errno.EDQUOT, True), (errno.EACCES, False)]
 )
-def test_full_temporary_directory_is_named(
+def test_full_temporary_directory_suggests_tmpdir(
     shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, is_full: bool
 ) -> None:
     def fail(*_: object) -> None:
@@ -37,7 +37,7 @@ def test_full_temporary_directory_is_named(
         ("echo conda activate x", ""),
     ],
 )
-def test_activation_without_shell_setup_gets_a_note(shell: Shell, line: str, hint: str) -> None:
+def test_conda_activate_without_shell_setup_triggers_warning(shell: Shell, line: str, hint: str) -> None:
     stderr = shell("run", "--dry-run", line).err
     assert hint in stderr
     assert bool(stderr) == bool(hint)

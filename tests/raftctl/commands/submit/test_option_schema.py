@@ -97,7 +97,7 @@ class FrontEnds:
 
     def assert_same_request(self, *names: str) -> pb.Submission | None:
         """Return the request for these options' examples, or None if all front ends reject them locally."""
-        args = ["echo"] + [arg for name, arg in (("each", "{v}"), ("literal_braces", ":::")) if name in names]
+        args = make_args(names)
         requests = []
         for spelling in ("text", "native"):
             fields = {"kind": "shell", "args": args} | {
@@ -127,6 +127,16 @@ class FrontEnds:
                 message.ClearField("request_age_ms")
             return message
         return None
+
+
+def make_args(names: tuple[str, ...]) -> list[str]:
+    """Return a program's arguments that make use of these options."""
+    args = ["echo"]
+    if "each" in names:
+        args.append("{v}")
+    if "literal_braces" in names:
+        args.append(":::")
+    return args
 
 
 def has_flag(name: str) -> bool:
@@ -203,7 +213,7 @@ def test_invalid_values_name_the_option_as_typed(shell: Shell, client: Client) -
     assert not list(client.tasks())
 
 
-def test_parsed_values_are_accepted_again() -> None:
+def test_option_parsing_is_idempotent() -> None:
     for omitted in ("array", "each"):
         submission = Submission("noop", **{name: EXAMPLES[name].text for name in KEYWORDS if name != omitted})
         assert replace(submission) == submission
@@ -249,7 +259,7 @@ def test_unknown_name_suggests_the_option(
         RaftExecutor(cluster=cluster.endpoints, **options)
 
 
-def test_sweep_mistakes_are_rejected_in_the_sdk_too(client: Client) -> None:
+def test_sdk_rejects_invalid_sweeps(client: Client) -> None:
     with pytest.raises(InvalidRequest, match="seed"):
         client.submit(Submission("noop", ["{lr}"], each={"lr": [1], "seed": [1, 2]}))
     with pytest.raises(InvalidRequest, match="env="):

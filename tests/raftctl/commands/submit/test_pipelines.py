@@ -23,65 +23,66 @@ from tests.support.waiting import wait_until
 
 
 @pytest.fixture(autouse=True)
-def _programs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def _isolate(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "my work").mkdir()
     monkeypatch.chdir(tmp_path / "my work")
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
 
 
-def commands(cluster: ThreadedCluster) -> list[str]:
-    return [" ".join(task.args) for task in cluster.tasks.values()]
-
-
-def test_the_files_of_each_task_arrive_when_it_has_succeeded(shell: Shell, cluster: ThreadedCluster) -> None:
-    running = BackgroundCommand(shell, "run", "--array", "1-4", "--out", "*.o", "--into", "built", "cc")
+def test_outputs_are_downloaded_as_tasks_finish(shell: Shell, cluster: ThreadedCluster) -> None:
+    command = BackgroundCommand(shell, "run", "--array", "1-4", "--out", "*.o", "--into", "built", "cc")
     cluster.end("t1", files={"a.o": b"first"})
-    wait_until(Path("built/a.o").exists, 30, "the file has arrived while other tasks run")
+    wait_until(Path("built/a.o").exists, 30, "the first file is downloaded")
+
     Path("inner").write_text("second")
     pack({"b.o": Path("inner"), "a.o": Path("inner")}, Path("archive"))
     cluster.end("t2", files={"./": Path("archive").read_bytes()})
     cluster.end("t3", files={".profile": b"from a hostile node"})
     cluster.end("t4", files={"c.o": b"last"})
-    ran = running.result()
-    assert ran.code == ExitCode.NOT_RUN
-    assert "error: files of 2 tasks were not written: t1 and t2 both returned a.o" in ran.err
+
+    result = command.result()
+    assert result.code == ExitCode.NOT_RUN
+    assert "error: files of 2 tasks were not written: t1 and t2 both returned a.o" in result.err
     assert {path.name: path.read_text() for path in Path("built").iterdir()} == {
         "a.o": "first",
         "c.o": "last",
     }
 
+
+def test_downloaded_files_get_correct_modes(shell: Shell, cluster: ThreadedCluster) -> None:
     Path("main.o").touch(0o600)
-    with ThreadPoolExecutor(1) as node:  # a single program needs the main thread, for signals
-        node.submit(cluster.end, "t5", files={"main.o": b"code", "a.out": b"#!"})
+    with ThreadPoolExecutor(1) as pool:  # a single program needs the main thread, for signals
+        pool.submit(cluster.end, "t1", files={"main.o": b"code", "a.out": b"#!"})
         assert (shell("run", "--out", "*.o*", "cc").code, Path("main.o").read_text()) == (0, "code")
-    assert Path("main.o").stat().st_mode & 0o777 == 0o600, (
-        "a private file stays private, and is not a program"
-    )
+    assert Path("main.o").stat().st_mode & 0o777 == 0o600, "an existing file must keep its mode"
     assert Path("a.out").stat().st_mode & 0o100
 
 
-def test_only_names_that_a_pattern_covers_are_output_files() -> None:
-    for pattern, covered, others in (
-        ("*.png", ("a.png", "b.png/in"), (".a.png", "d/a.png", "a.sh")),
-        ("./plots/", ("plots/a", "plots/.b"), ("plots2/a",)),
-        ("**/*.c", ("a.c", "d/e/a.c"), (".git/a.c", "d/a.h")),
-        ("**", ("a", "d/a"), (".profile",)),
-        ("a[1]", ("a[1]", "a1"), ("a2",)),
-    ):
-        assert [name for name in (*covered, *others) if is_output(name, [pattern])] == list(covered)
+@pytest.mark.parametrize(
+    ("pattern", "matching", "non_matching"),
+    [
+        ("*.png", ["a.png", "b.png/in"], [".a.png", "d/a.png", "a.sh"]),
+        ("./plots/", ["plots/a", "plots/.b"], ["plots2/a"]),
+        ("**/*.c", ["a.c", "d/e/a.c"], [".git/a.c", "d/a.h"]),
+        ("**", ["a", "d/a"], [".profile"]),
+        ("a[1]", ["a[1]", "a1"], ["a2"]),
+    ],
+)
+def test_output_pattern_matching(pattern: str, matching: list[str], non_matching: list[str]) -> None:
+    assert [name for name in matching + non_matching if is_output(name, [pattern])] == matching
 
 
-def test_each_row_is_a_task_and_its_cells_are_not_code(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_each_row_creates_tasks_with_quoted_values(shell: Shell, cluster: ThreadedCluster) -> None:
     Path("s.csv").write_text('\ufeffsample,r1,state\r\na,a.fq,\r\n\r\n"b, $(id)",b.fq,old\r\n')
-    words = ("--each-row", "s.csv", "--each", "k=1,2", "bwa -k {k} {r1} > {sample}.sam")
-    assert shell("run", "--dry-run", *words).out.splitlines() == [
+    argv = ("--each-row", "s.csv", "--each", "k=1,2", "bwa -k {k} {r1} > {sample}.sam")
+    assert shell("run", "--dry-run", *argv).out.splitlines() == [
         "bwa -k 1 a.fq > a.sam",
         "bwa -k 2 a.fq > a.sam",
         "bwa -k 1 b.fq > 'b, $(id)'.sam",
         "bwa -k 2 b.fq > 'b, $(id)'.sam",
     ]
     assert not cluster.tasks
-    assert shell("run", "-d", *words).code == 0
+    assert shell("run", "-d", *argv).code == 0
     assert "$(id)" not in cluster.tasks["t4"].args[-1]
 
     cluster.end("t1", pb.TASK_STATE_FAILED, reason="no, never", exit_status=3)
@@ -94,22 +95,25 @@ def test_each_row_is_a_task_and_its_cells_are_not_code(shell: Shell, cluster: Th
     ]
     assert shell("job", "list", "-o", "csv").code == ExitCode.USAGE
 
+
+def test_tsv_rows_and_globs_are_expanded(shell: Shell) -> None:
+    Path("s.csv").touch()
     Path("s.tsv").write_text("x\ty\n1,2\t3\n")
     assert shell("run", "--dry-run", "--each-row", "s.tsv", "echo", "{x}", "{y}").out == "echo 1,2 3\n"
-    ran = shell("run", "--dry-run", "--each", 'f=s.*,"*",a?b', "wc", "{f}")
-    assert ran.out.splitlines() == ["wc s.csv", "wc s.tsv", "wc '*'", "wc 'a?b'"]
+    result = shell("run", "--dry-run", "--each", 'f=s.*,"*",a?b', "wc", "{f}")
+    assert result.out.splitlines() == ["wc s.csv", "wc s.tsv", "wc '*'", "wc 'a?b'"]
     Path("-rf").touch()
     assert shell("run", "--dry-run", "--each", "f=*rf", "rm", "{f}").out == "rm ./-rf\n"
 
 
 @pytest.mark.parametrize("unused_count", [0, 20])
-def test_the_first_column_names_the_task_of_a_row(
-    shell: Shell, cluster: ThreadedCluster, unused_count: int
-) -> None:
+def test_first_column_becomes_task_title(shell: Shell, cluster: ThreadedCluster, unused_count: int) -> None:
     unused = "".join(f",c{number}" for number in range(unused_count))
     Path("s.csv").write_text(f"Sample ID,reads{unused}\nliver,l7.fq{unused}\n")
-    for options in (("--name", "map"), ("--name", "map", "--each", "k=3"), ()):
-        shell("run", "-d", *options, "--each-row", "s.csv", "echo", "{reads}", *["{k}"] * ("k=3" in options))
+    argv = ("--each-row", "s.csv", "echo", "{reads}")
+    shell("run", "-d", "--name", "map", *argv)
+    shell("run", "-d", "--name", "map", "--each", "k=3", *argv, "{k}")
+    shell("run", "-d", *argv)
     titles = [task["title"] for task in shell("task", "list", "-o", "json").value]
     assert titles == ["map liver", "map liver k=3", "liver: echo l7.fq"]
     cluster.end("t1", pb.TASK_STATE_FAILED, reason="no l7.fq")
@@ -119,7 +123,7 @@ def test_the_first_column_names_the_task_of_a_row(
     assert shell("task", "list", "j4", "-o", "json").value[0]["title"] == "rest liver"
 
 
-def test_a_table_of_a_spreadsheet_comes_back_as_csv(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_spreadsheet_values_are_escaped_in_csv_output(shell: Shell, cluster: ThreadedCluster) -> None:
     Path("s.csv").write_bytes(b'x;gr\xf6\xdfe;%s\n"1\n\t2\x1b";3;4\n\xe9;5;6\n' % (b"long" * 20))
     assert shell("run", "-d", "--each-row", "s.csv", "--stdout", "~/{}.log", "echo", "{x}").code == 0
     assert cluster.start("t1").stdout == str(Path.home() / "0.log")
@@ -127,30 +131,28 @@ def test_a_table_of_a_spreadsheet_comes_back_as_csv(shell: Shell, cluster: Threa
     assert [row["x"] for row in rows] == ["1\n\t2\\x1b", "\\udce9"]
 
 
-def test_a_file_that_cannot_be_written_is_named_with_the_way_to_get_it(
-    shell: Shell, cluster: ThreadedCluster
-) -> None:
+def test_unwritable_output_suggests_result_command(shell: Shell, cluster: ThreadedCluster) -> None:
     Path("taken").mkdir()
     Path("inner").touch()
     pack({"a": Path("inner"), "b": Path("inner")}, Path("archive"))
-    running = BackgroundCommand(shell, "run", "--array", "1-2", "--out", "*", "cc")
+    command = BackgroundCommand(shell, "run", "--array", "1-2", "--out", "*", "cc")
     cluster.end("t1", files={"taken": b""})
     cluster.end("t2", files={"./": Path("archive").read_bytes()})
-    err = running.result().err
+    err = command.result().err
     for text in ("taken: Is a directory", "try: raftctl result j1 --into", "wrote 2 files"):
         assert text in err
 
 
-def test_an_interrupted_download_says_how_to_get_the_files(
+def test_interrupted_download_suggests_result_command(
     shell: Shell, cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def interrupt() -> None:
         async with AsyncClient(cluster.endpoints) as client:
-            fetching = asyncio.create_task(
+            download = asyncio.create_task(
                 Downloader(GlobalOptions(), client, ".", None).fetch(await client.task("t1"))
             )
-            asyncio.get_running_loop().call_soon(fetching.cancel)
-            await asyncio.wait([fetching])
+            asyncio.get_running_loop().call_soon(download.cancel)
+            await asyncio.wait([download])
 
     shell("run", "-d", "--out", "a", "cc")
     cluster.end("t1", files={"a": b""})
@@ -160,17 +162,16 @@ def test_an_interrupted_download_says_how_to_get_the_files(
     assert not list(Path().iterdir())
 
 
-def test_bad_input_is_refused_with_its_line_or_name(
+def test_invalid_input_error_names_line_or_path(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert shell("run", "--dry-run", "--stdout", "/proc/x/log", "true").code == 0, (
-        "other machines have other disks"
-    )
+    # Paths are validated only for a local cluster.
+    assert shell("run", "--dry-run", "--stdout", "/proc/x/log", "true").code == 0
     monkeypatch.setenv("XDG_STATE_HOME", str(Path("state").absolute()))
     cluster.register("default")
     monkeypatch.delenv("RAFTCTL_JOIN_FILE")
     rows = ("--each-row", "t.csv", "echo", "{a}", "{b}")
-    for table, words, named in (
+    for table, argv, message in (
         ("1,2\n3,4\n", rows, "line 1"),
         ("a,c\n1,2\n", rows, "{b}"),
         ("a,b\n1,2\n\n3\n", rows, "line 4"),
@@ -197,14 +198,14 @@ def test_bad_input_is_refused_with_its_line_or_name(
     ):
         Path("t.csv").write_text(table)
         for mode in (["--dry-run"], []):
-            ran = shell("run", *mode, *words)
-            assert (ran.code, named in ran.err) == (ExitCode.NOT_RUN, True), (words, ran.err)
+            result = shell("run", *mode, *argv)
+            assert (result.code, message in result.err) == (ExitCode.NOT_RUN, True), (argv, result.err)
     assert "--stdout" in shell("submit", "--stdout", "/log", "noop").err
     assert not cluster.tasks
 
 
-def test_run_does_not_print_what_goes_to_a_file(shell: Shell, cluster: ThreadedCluster) -> None:
-    def play(task_id: str) -> str:
+def test_redirected_stdout_is_not_printed(shell: Shell, cluster: ThreadedCluster) -> None:
+    def run_task(task_id: str) -> str:
         file = cluster.start(task_id).stdout
         cluster.write(task_id, b"out\n", b"err\n")
         cluster.end(task_id)
@@ -214,20 +215,26 @@ def test_run_does_not_print_what_goes_to_a_file(shell: Shell, cluster: ThreadedC
         ("t1", ("--each", "s=a.fq"), "logs/a.log"),
         ("t2", ("--literal-braces",), "logs/{s.}.log"),
     ):
-        with ThreadPoolExecutor(1) as node:
-            played = node.submit(play, task_id)
-            ran = shell("run", "-q", "--cwd", ".", "--stdout", "logs/{s.}.log", *array, "true")
-        assert played.result() == file
-        assert (ran.code, ran.out, ran.err) == (0, "", "err\n")
+        with ThreadPoolExecutor(1) as pool:
+            stdout_path = pool.submit(run_task, task_id)
+            result = shell("run", "-q", "--cwd", ".", "--stdout", "logs/{s.}.log", *array, "true")
+        assert stdout_path.result() == file
+        assert (result.code, result.out, result.err) == (0, "", "err\n")
         assert shell("logs", task_id).out == "out\n"
 
 
-def test_rows_that_overwrite_one_file_get_a_note(shell: Shell) -> None:
+def test_rows_writing_same_file_trigger_warning(shell: Shell) -> None:
     Path("s.csv").write_text("the id,r\na,L1\na,L2\n")
-    words = ("run", "--dry-run", "--each-row", "s.csv", "--cwd")
-    for end in ("> {the id}.sam", '2>"my dir/{the id}"', "&>{the id};true", ">| $HOME/{the id}", ">{r//}/x"):
-        assert "several tasks overwrite" in shell(*words, ".", "cat {r} " + end).err, end
-    for end in (
+    argv = ("run", "--dry-run", "--each-row", "s.csv", "--cwd")
+    for redirection in (
+        "> {the id}.sam",
+        '2>"my dir/{the id}"',
+        "&>{the id};true",
+        ">| $HOME/{the id}",
+        ">{r//}/x",
+    ):
+        assert "several tasks overwrite" in shell(*argv, ".", "cat {r} " + redirection).err, redirection
+    for redirection in (
         ">> {the id}",
         ">{the id}.{r}",
         "'>{the id}'",
@@ -235,23 +242,23 @@ def test_rows_that_overwrite_one_file_get_a_note(shell: Shell) -> None:
         "; cd {r}; ls >{the id}",
         ">x",
     ):
-        assert shell(*words, ".", "cat {r} " + end).err == "", end
-    assert "write a with >" in shell(*words, ".", "bash", "-ec", "cat {r} >{the id}").err
-    assert shell(*words, "private", "cat {r} >{the id}").err == ""
+        assert shell(*argv, ".", "cat {r} " + redirection).err == "", redirection
+    assert "write a with >" in shell(*argv, ".", "bash", "-ec", "cat {r} >{the id}").err
+    assert shell(*argv, "private", "cat {r} >{the id}").err == ""
 
 
-@pytest.mark.parametrize("more", [0, 20])
-def test_a_placeholder_that_is_nearly_a_column_is_refused(shell: Shell, more: int) -> None:
-    header = "r,Sample ID,read_group,mass (kg)" + "".join(f",c{at}" for at in range(more))
-    Path("s.csv").write_text(f"{header}\n1,2,3,4{',5' * more}\n")
-    words = ("run", "--dry-run", "--each-row", "s.csv", "echo", "{r}")
+@pytest.mark.parametrize("extra_columns", [0, 20])
+def test_misspelled_column_placeholder_is_rejected(shell: Shell, extra_columns: int) -> None:
+    header = "r,Sample ID,read_group,mass (kg)" + "".join(f",c{number}" for number in range(extra_columns))
+    Path("s.csv").write_text(f"{header}\n1,2,3,4{',5' * extra_columns}\n")
+    argv = ("run", "--dry-run", "--each-row", "s.csv", "echo", "{r}")
     for text in ("{Sample Id}", "{ Sample ID }", "{sample  id/.}", "{read group}", "{Mass (kg)}"):
-        ran = shell(*words, text)
-        assert (ran.code, "{Sample ID}" in ran.err) == (ExitCode.NOT_RUN, True), text
-    assert shell(*words, "{Sample ID.}", "{print read_group}", "{r++}", '{"r": 1}').code == 0
+        result = shell(*argv, text)
+        assert (result.code, "{Sample ID}" in result.err) == (ExitCode.NOT_RUN, True), text
+    assert shell(*argv, "{Sample ID.}", "{print read_group}", "{r++}", '{"r": 1}').code == 0
 
 
-def test_the_separator_of_a_table_is_found(shell: Shell) -> None:
+def test_csv_delimiter_is_detected(shell: Shell) -> None:
     for table in (
         "\ufeffsep=;\r\na;b\r\n1;2\r\n",
         '"sep=|"\na|b\n1|2\n',
@@ -267,7 +274,7 @@ def test_the_separator_of_a_table_is_found(shell: Shell) -> None:
     assert "line 3" in shell("run", "--each-row", "s.csv", "echo {a}").err
 
 
-def test_a_list_of_tasks_is_a_table_with_their_values(shell: Shell) -> None:
+def test_task_list_csv_is_valid_each_row_input(shell: Shell) -> None:
     Path("lines").write_text("a\n")
     command = ("echo", "{}", "{name}", "{kind/}", "{file}")
     values = ("--each-line", "lines", "--each", "name=b", "--each", "kind=x/c", "--each", "file=d")
@@ -278,8 +285,8 @@ def test_a_list_of_tasks_is_a_table_with_their_values(shell: Shell) -> None:
     assert "echo a," in shell("task", "list", "rest", "-o", "csv").out
 
 
-def test_a_long_command_line_names_the_setting_that_allows_it(shell: Shell) -> None:
-    words = ("run", "-d", "echo", *["x" * 1000] * 229)
-    assert "raftctl settings max_args_bytes=" in shell(*words).err
+def test_oversized_command_suggests_max_args_bytes(shell: Shell) -> None:
+    argv = ("run", "-d", "echo", *["x" * 1000] * 229)
+    assert "raftctl settings max_args_bytes=" in shell(*argv).err
     shell("settings", "max_args_bytes=300000")
-    assert shell(*words).code == 0
+    assert shell(*argv).code == 0

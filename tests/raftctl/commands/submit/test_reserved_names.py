@@ -1,4 +1,4 @@
-"""New work cannot have a name that commands would parse as a selector."""
+"""Task and job names that would parse as selectors are rejected."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_similar_names_select_their_own_task(shell: Shell, name: str) -> None:
     assert shell("task", "info", name, "-o", "name").out.split() == ["t2"]
 
 
-def test_a_function_can_have_any_name_but_a_map_cannot(cluster: ThreadedCluster, joined: str) -> None:
+def test_function_names_are_exempt_but_explicit_names_are_not(cluster: ThreadedCluster, joined: str) -> None:
     with Client(address=f"@{joined}") as client:
         with pytest.raises(InvalidRequest):
             client.with_options(name="all")

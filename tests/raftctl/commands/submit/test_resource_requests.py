@@ -17,45 +17,47 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 
 OPTIONS = ("--cpus", "2", "--mem", "8.1G", "--gpus", "0.5", "--limit", "db=2", "--grace", "2m")
-KEYS = {"kind": "noop", "cpus": 2, "mem": "8.1G", "gpus": 0.5, "limits": {"db": 2}, "grace": "2m"}
-NEEDS = {"memory_mib": 8295, "milli_gpus": 500, "limits": {"db": 2}}
+JSON_TASK = {"kind": "noop", "cpus": 2, "mem": "8.1G", "gpus": 0.5, "limits": {"db": 2}, "grace": "2m"}
+RESOURCES = {"memory_mib": 8295, "milli_gpus": 500, "limits": {"db": 2}}
 
 
-def test_options_and_files_say_the_same(shell: Shell, tmp_path: Path) -> None:
-    (tmp_path / "task").write_text(json.dumps(KEYS))
-    (tmp_path / "graph").write_text(json.dumps({"tasks": [KEYS]}))
+def test_flags_and_json_request_same_resources(shell: Shell, tmp_path: Path) -> None:
+    (tmp_path / "task").write_text(json.dumps(JSON_TASK))
+    (tmp_path / "graph").write_text(json.dumps({"tasks": [JSON_TASK]}))
     shell("submit", *OPTIONS, "noop")
     shell("submit", "--file", str(tmp_path / "task"))
     shell("submit", "--file", str(tmp_path / "graph"))
     tasks = shell("task", "list", "-o", "json").value
-    assert [(one["slots"], one["resources"], one["grace_ms"]) for one in tasks] == [(2, NEEDS, 120_000)] * 3
+    assert [(task["slots"], task["resources"], task["grace_ms"]) for task in tasks] == [
+        (2, RESOURCES, 120_000)
+    ] * 3
 
 
 @pytest.mark.parametrize(
-    "typed",
+    "options",
     [
         "--mem 8", "--mem 8X", "--mem 0G", "--mem 9999T", "--gpus 1.5", "--gpus -1", "--gpus nan", "--gpus 0.0001",
         "--limit db", "--limit db=0", "--limit =1", "--limit db=1 --limit db=2", "--grace 11m",
     ],
 )  # fmt: skip
-def test_a_wrong_value_is_refused_with_an_example(shell: Shell, typed: str) -> None:
-    answer = shell("submit", *typed.split(), "noop")
-    assert answer.code == 2
-    assert "\ntry: " in answer.err
+def test_invalid_resource_request_is_rejected_with_hint(shell: Shell, options: str) -> None:
+    result = shell("submit", *options.split(), "noop")
+    assert result.code == 2
+    assert "\ntry: " in result.err
     assert shell("task", "list", "-o", "json").value == []
 
 
-def test_info_shows_what_tasks_have_used(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_info_shows_resource_usage(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop", "--array", "1-4")
     cluster.end("t1", pb.TASK_STATE_FAILED, usage=(3 << 30, 1_500))
     cluster.end("t2", usage=(500 << 20, 2_000))
     cluster.end("t3", usage=(0, 0))
     cluster.end("t4")
-    found = [task["attempts"][0]["usage"] for task in shell("task", "info", "t1-t4", "-o", "json").value]
-    assert [one and tuple(one.values()) for one in found] == [
-        (3 << 30, 1_500),
-        (500 << 20, 2_000),
-        (0, 0),
+    usages = [task["attempts"][0]["usage"] for task in shell("task", "info", "t1-t4", "-o", "json").value]
+    assert usages == [
+        {"peak_memory_bytes": 3 << 30, "cpu_ms": 1_500},
+        {"peak_memory_bytes": 500 << 20, "cpu_ms": 2_000},
+        {"peak_memory_bytes": 0, "cpu_ms": 0},
         None,
     ]
     assert shell("job", "info", "j1", "-o", "json").value["usage"] == {
@@ -68,24 +70,25 @@ def test_info_shows_what_tasks_have_used(shell: Shell, cluster: ThreadedCluster)
 
 @pytest.fixture
 def client(cluster: ThreadedCluster) -> Iterator[Client]:
-    with Client(cluster.endpoints) as made:
-        yield made
+    with Client(cluster.endpoints) as client:
+        yield client
 
 
-def test_the_sdk_has_the_same_options(client: Client) -> None:
+def test_sdk_requests_resources_for_tasks_and_graphs(client: Client) -> None:
     submission = Submission("noop", cpus=2, mem="1G", gpus=2, limits={"db": 1})
-    accepted = client.submit(submission), client.submit(Graph({"a": submission}))
-    for task in map(client.task, (accepted[0].task_id, *accepted[1].task_ids)):
+    single = client.submit(submission)
+    graph = client.submit(Graph({"a": submission}))
+    for task in map(client.task, (single.task_id, *graph.task_ids)):
         assert (task.slots, task.resources) == (2, Resources(1024, 2000, {"db": 1}))
 
 
-@pytest.mark.parametrize("wrong", [{"mem": 8}, {"limits": {"db": 0.5}}, {"cpus": True}])
-def test_the_sdk_refuses_wrong_values(client: Client, wrong: dict[str, Any]) -> None:
+@pytest.mark.parametrize("options", [{"mem": 8}, {"limits": {"db": 0.5}}, {"cpus": True}])
+def test_sdk_rejects_invalid_resource_requests(client: Client, options: dict[str, Any]) -> None:
     with pytest.raises((InvalidRequest, TypeError)):
-        client.submit(Submission("noop", **wrong))
+        client.submit(Submission("noop", **options))
 
 
-def test_a_second_cancel_during_the_grace_says_the_same(
+def test_cancel_is_idempotent_during_grace_period(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tests.raftctl.harness.slots.FakeSlotPool.stop", lambda *_: None)
@@ -95,7 +98,7 @@ def test_a_second_cancel_during_the_grace_says_the_same(
 
 
 @pytest.mark.parametrize("array_window", [2, 10], ids=["large", "small"])
-def test_the_advice_after_too_much_memory_raises_the_limit(
+def test_out_of_memory_hint_retries_with_larger_request(
     shell: Shell, cluster: ThreadedCluster, array_window: int
 ) -> None:
     assert shell("settings", f"array_window={array_window}").code == 0
@@ -103,17 +106,17 @@ def test_the_advice_after_too_much_memory_raises_the_limit(
     for task_id, used_mib in (("t1", 121), ("t2", 800), ("t3", 500)):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason=memory_request_reason(used_mib << 20, 104 << 20))
     assert "may need more; try: raftctl retry t1 --mem 160M" in shell("wait", "t1").out
-    advice = shell("wait", "j1").err.rpartition("raftctl ")[2]
-    assert advice == "retry j1 --mem 1G\n"
-    assert shell(*advice.split()).code == 0
+    hint = shell("wait", "j1").err.rpartition("raftctl ")[2]
+    assert hint == "retry j1 --mem 1G\n"
+    assert shell(*hint.split()).code == 0
     assert cluster.tasks["t1"].resources == pb.Resources(memory_mib=1024, limits={"db": 3})
     assert "and a unit" in shell("retry", "t1", "--mem", "8").err
     shell("submit", "--name", "yearly", "--cron", "0 0 1 1 *", "noop")
     assert "replace" in shell("retry", "yearly", "--mem", "1G").err
 
 
-def test_a_dropped_variable_for_gpus_gets_a_note(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overridden_cuda_variables_trigger_warning(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_DEVICE_ORDER", "FASTEST_FIRST")
-    words = ("--env", "CUDA_VISIBLE_DEVICES=7", "true")
-    assert shell("run", "--dry-run", *words).err == ""
-    assert shell("run", "--dry-run", "--gpus", "1", *words).err.count("note: CUDA_") == 2
+    argv = ("--env", "CUDA_VISIBLE_DEVICES=7", "true")
+    assert shell("run", "--dry-run", *argv).err == ""
+    assert shell("run", "--dry-run", "--gpus", "1", *argv).err.count("note: CUDA_") == 2

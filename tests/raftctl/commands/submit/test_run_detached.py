@@ -15,75 +15,80 @@ from tests.raftctl.harness.shell import CommandResult, Shell
 
 
 @pytest.fixture(autouse=True)
-def sent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Submission]:
+def submissions(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Submission]:
     """Record the submissions that commands send. Commands run in an empty directory with empty stdin."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
-    submissions: list[Submission] = []
+    recorded: list[Submission] = []
     submit_many = AsyncClient._submit_many
 
-    async def recording(client: AsyncClient, batch: list[Submission], timeout_s: float | None) -> object:
-        submissions.extend(batch)
+    async def record(client: AsyncClient, batch: list[Submission], timeout_s: float | None) -> object:
+        recorded.extend(batch)
         return await submit_many(client, batch, timeout_s)
 
-    monkeypatch.setattr(AsyncClient, "_submit_many", recording)
-    return submissions
+    monkeypatch.setattr(AsyncClient, "_submit_many", record)
+    return recorded
 
 
-def test_a_detached_program_gets_an_id_and_does_not_depend_on_its_command(
-    shell: Shell, sent: list[Submission]
+def test_detached_run_prints_id_and_does_not_buffer_output(
+    shell: Shell, submissions: list[Submission]
 ) -> None:
     assert shell("run", "-d", "ls", "-d") == CommandResult(0, "submitted t1\n", "")
     assert shell("run", "-qd", "--", "sort a | uniq") == CommandResult(0, "t2\n", "")
     job = shell("run", "--detach", "-o", "json", "--each", "n=1,2", "echo", "{n}").value
     assert (job["job_id"], job["task_ids"]) == ("j1", ["t3", "t4"])
-    assert [one.args for one in sent] == [("ls", "-d"), ("sh", "-c", "sort a | uniq"), ("echo", "{n}")]
-    assert not any(one.complete_output for one in sent)
+    assert [submission.args for submission in submissions] == [
+        ("ls", "-d"),
+        ("sh", "-c", "sort a | uniq"),
+        ("echo", "{n}"),
+    ]
+    assert not any(submission.complete_output for submission in submissions)
 
 
-def test_notes_say_what_a_detached_program_gets_and_returns(
-    shell: Shell, sent: list[Submission], monkeypatch: pytest.MonkeyPatch
+def test_detached_run_prints_stdin_and_download_hints(
+    shell: Shell, submissions: list[Submission], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"b\na\n")))
     assert shell("run", "-d", "--out", "sorted", "sort", "-o", "sorted").err.splitlines() == [
         "note: t1 consumed all of standard input; if it needs none: </dev/null",
         "to download its files when it finishes: raftctl result t1 --into DIR",
     ]
-    assert sent[0].stdin == b"b\na\n"
+    assert submissions[0].stdin == b"b\na\n"
 
 
-def test_only_an_attached_program_needs_its_own_exit_code_for_failures_of_raftctl(
-    shell: Shell, sent: list[Submission]
-) -> None:
-    for words in ("--cpus 0 true", "--nope true", "-o yaml true"):
-        assert shell("run", "-d", *words.split()).code == ExitCode.USAGE
-        assert shell("run", *words.split(), "-d").code == ExitCode.NOT_RUN
+def test_usage_error_exit_code_depends_on_detach(shell: Shell, submissions: list[Submission]) -> None:
+    for argv in ("--cpus 0 true", "--nope true", "-o yaml true"):
+        assert shell("run", "-d", *argv.split()).code == ExitCode.USAGE
+        assert shell("run", *argv.split(), "-d").code == ExitCode.NOT_RUN
     assert shell("run", "-d", "--wait", "true").code == ExitCode.USAGE
-    assert not sent
+    assert not submissions
     assert "-d, --detach" in shell("run", "-h").out
 
 
-def test_after_and_in_take_every_way_to_name_work(shell: Shell, sent: list[Submission]) -> None:
+def test_after_and_in_accept_all_selectors(shell: Shell, submissions: list[Submission]) -> None:
     shell("run", "-d", "--name", "map", "--out", "*", "--array", "1-2", "echo", "{}")
     shell("run", "-d", "--name", "a:b", "--out", "*", "true")
     after = ("map", "t1,t2:any", "a:b:any,last")
     inputs = ("map:*.csv", "a:b:c", "t1,last")
-    ran = shell("run", "-d", *(f"--after={one}" for one in after), *(f"--in={one}" for one in inputs), "true")
-    assert ran.code == 0, ran.err
-    assert [f"{one.id}:{one.condition}" for one in sent[-1].after] == [
-        *("j1:ok", "t1:any", "t2:any", "t3:any", "t3:ok")
-    ]
-    assert sent[-1].inputs == ("j1:*.csv", "t3:c", "t1", "t3")
+    options = [f"--after={selector}" for selector in after] + [f"--in={selector}" for selector in inputs]
+    result = shell("run", "-d", *options, "true")
+    assert result.code == 0, result.err
+    dependencies = [f"{dependency.id}:{dependency.condition}" for dependency in submissions[-1].after]
+    assert dependencies == ["j1:ok", "t1:any", "t2:any", "t3:any", "t3:ok"]
+    assert submissions[-1].inputs == ("j1:*.csv", "t3:c", "t1", "t3")
     for option in ("--after=mpa", "--in=mpa:*.csv"):
-        ran = shell("run", "-d", option, "true")
-        assert (ran.code, ran.err.splitlines()[0]) == (3, "error: task or job 'mpa' not found")
+        result = shell("run", "-d", option, "true")
+        assert (result.code, result.err.splitlines()[0]) == (3, "error: task or job 'mpa' not found")
 
 
-def test_a_file_can_name_earlier_work(shell: Shell, sent: list[Submission]) -> None:
+def test_submission_file_accepts_selectors(shell: Shell, submissions: list[Submission]) -> None:
     shell("run", "-d", "--name", "map", "--out", "*", "true")
     Path("one.json").write_text('{"kind": "noop", "after": ["last:any"], "inputs": ["map:out"]}')
     assert shell("submit", "--file", "one.json").code == 0
-    assert (sent[-1].after, sent[-1].inputs) == ((Dependency("t1", Condition.ANY),), ("t1:out",))
+    assert (submissions[-1].after, submissions[-1].inputs) == (
+        (Dependency("t1", Condition.ANY),),
+        ("t1:out",),
+    )
     tasks = [
         {"id": "first", "kind": "noop", "after": ["map"]},
         {"id": "second", "kind": "noop", "after": ["frist"]},
