@@ -32,33 +32,33 @@ from tests.support.waiting import wait_until
 HOUR_S = 3_600
 
 
-def test_a_renderer_that_loads_slowly_is_a_finding(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renderer_import_timeout_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "PACKAGE", "json")
     monkeypatch.setattr(doctor, "IMPORT_TIMEOUT_S", 0.0)
     assert "timed out" in doctor._check_renderer().message
 
 
 @pytest.mark.cluster(3)
-def test_a_healthy_cluster_has_no_errors(shell: Shell) -> None:
-    ran = shell("doctor")
-    assert ran.code == 0
-    assert ran.out.splitlines() == [
+def test_healthy_cluster_passes(shell: Shell) -> None:
+    result = shell("doctor")
+    assert result.code == 0
+    assert result.out.splitlines() == [
         "ok       n1 is the leader, 3 of 3 voters are up",
         f"ok       all nodes have version {__version__}",
     ]
 
 
 @pytest.mark.cluster(3)
-def test_faults_of_nodes_are_errors_with_a_next_step(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_node_faults_are_errors_with_hints(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.nodes["n2"].override_response("NodeInfo", disk_full=True)
     cluster.stop("n3")
-    ran = shell("doctor")
-    assert ran.code == ExitCode.ERROR
+    result = shell("doctor")
+    assert result.code == ExitCode.ERROR
     assert (
         "error    n3 is unreachable\n         try: start n3 on its machine, or raftctl node replace n3"
-        in ran.out
+        in result.out
     )
-    assert "error    n2's disk is full\n         try: free some disk space" in ran.out
+    assert "error    n2's disk is full\n         try: free some disk space" in result.out
 
 
 def cordon_all(cluster: ThreadedCluster) -> None:
@@ -90,9 +90,7 @@ FAULTS: dict[str, Callable[[ThreadedCluster], object]] = {
 @pytest.mark.ci
 @pytest.mark.parametrize("situation", FAULTS)
 @pytest.mark.cluster(3)
-def test_a_situation_is_named_with_the_words_of_the_page(
-    shell: Shell, cluster: ThreadedCluster, situation: str
-) -> None:
+def test_findings_match_runbook_messages(shell: Shell, cluster: ThreadedCluster, situation: str) -> None:
     FAULTS[situation](cluster)
     messages = {mask_numbers(finding["message"]) for finding in shell("doctor", "-o", "json").value}
     assert messages & set(rows()[situation].messages)
@@ -100,27 +98,27 @@ def test_a_situation_is_named_with_the_words_of_the_page(
 
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
-def test_a_lost_majority_is_named(
+def test_lost_majority_is_reported(
     cluster: ThreadedCluster,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
 ) -> None:
-    """These nodes have no files in the directory of the cluster, so the nodes that do not answer are lost."""
+    """The stopped nodes count as lost, because the cluster directory has no data for them."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(doctor, "check_machine", lambda: iter(()))
     cluster.register("default")
     cluster.no_leader()
     cluster.stop("n2", "n3")
     assert run(["doctor", "-o", "json"]) == ExitCode.ERROR
-    found = json.loads(capsys.readouterr().out)
-    [message] = [finding["message"] for finding in found if finding["code"] == "no_quorum"]
+    findings = json.loads(capsys.readouterr().out)
+    [message] = [finding["message"] for finding in findings if finding["code"] == "no_quorum"]
     assert rows()["two-disks-lost"].messages[0] in mask_numbers(message)
 
 
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
-def test_an_entry_that_has_ended_a_majority_is_named(
+def test_entry_that_crashed_majority_is_reported(
     cluster: ThreadedCluster,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -137,7 +135,7 @@ def test_an_entry_that_has_ended_a_majority_is_named(
         directory.identity_file(name).write_text("{}")
         last_error.write(directory.error_file(name), error)
     assert run(["doctor", "-o", "json"]) == ExitCode.ERROR
-    errors = [one for one in json.loads(capsys.readouterr().out) if one["severity"] == "error"]
+    errors = [finding for finding in json.loads(capsys.readouterr().out) if finding["severity"] == "error"]
     assert [finding["node"] for finding in errors if finding["code"] == "entry_failed"] == ["n2", "n3"]
     [(message, hint)] = [(finding["message"], finding["hint"]) for finding in errors if finding["hint"]]
     assert hint.endswith("--accept-loss")
@@ -145,14 +143,14 @@ def test_an_entry_that_has_ended_a_majority_is_named(
 
 
 @pytest.mark.cluster(3)
-def test_nodes_with_different_states_are_errors(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_diverged_nodes_are_errors(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].override_response("NodeInfo", diverged_members=["n2", "n3"])
     cluster.stop("n3")
-    ran = shell("doctor")
-    assert ran.code == ExitCode.ERROR
-    assert "error    n2 has diverged from the leader" in ran.out
-    assert "error    n3 exited because its state diverged from the majority" in ran.out
-    assert "start n3" not in ran.out
+    result = shell("doctor")
+    assert result.code == ExitCode.ERROR
+    assert "error    n2 has diverged from the leader" in result.out
+    assert "error    n3 exited because its state diverged from the majority" in result.out
+    assert "start n3" not in result.out
 
 
 def test_client_version_is_compared_with_the_nodes(shell: Shell, cluster: ThreadedCluster) -> None:
@@ -161,7 +159,9 @@ def test_client_version_is_compared_with_the_nodes(shell: Shell, cluster: Thread
 
 
 @pytest.fixture
-def local(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ClusterDirectory:
+def local_cluster(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> ClusterDirectory:
     """The files of a cluster whose only node has never run."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(doctor, "_check_renderer", lambda: doctor._passed("the renderer is here"))
@@ -172,63 +172,69 @@ def local(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: P
 def run_doctor(capsys: pytest.CaptureFixture[str]) -> dict[str, tuple[str, str | None]]:
     """Run ``raftctl doctor``. Map each message to its severity (such as ``error``) and hint."""
     run(["doctor", "-o", "json"])
-    return {one["message"]: (one["severity"], one["hint"]) for one in json.loads(capsys.readouterr().out)}
+    return {
+        finding["message"]: (finding["severity"], finding["hint"])
+        for finding in json.loads(capsys.readouterr().out)
+    }
 
 
-def test_a_token_that_others_can_read_is_an_error(
-    local: ClusterDirectory, capsys: pytest.CaptureFixture[str]
+def test_world_readable_token_is_an_error(
+    local_cluster: ClusterDirectory, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    found = run_doctor(capsys)
-    assert found.get("only you can read the cluster token") == ("ok", None), found
-    file = local.path / "n1.join"
+    findings = run_doctor(capsys)
+    assert findings.get("only you can read the cluster token") == ("ok", None), findings
+    file = local_cluster.path / "n1.join"
     file.chmod(0o644)
-    [(level, hint)] = [how for what, how in run_doctor(capsys).items() if "use the token" in what]
-    assert (level, hint) == ("error", f"chmod go= {file}")
+    [(severity, hint)] = [
+        verdict for message, verdict in run_doctor(capsys).items() if "use the token" in message
+    ]
+    assert (severity, hint) == ("error", f"chmod go= {file}")
 
 
-def test_processes_of_a_deleted_cluster_are_named(
-    local: ClusterDirectory, capsys: pytest.CaptureFixture[str]
+def test_orphaned_processes_are_reported(
+    local_cluster: ClusterDirectory, capsys: pytest.CaptureFixture[str]
 ) -> None:
     program = [sys.executable, "-c", "import signal; print(flush=True); signal.pause()"]
     with subprocess.Popen(
         program, env={**os.environ, MARKER_VARIABLE: "deleted/n1/7"}, stdout=subprocess.PIPE
-    ) as left:
-        assert left.stdout is not None
-        left.stdout.readline()
-        assert run_doctor(capsys)["orphaned processes: 1"] == (
-            "warning",
-            f"kill {left.pid}",
-        )
-        left.kill()
+    ) as orphan:
+        assert orphan.stdout is not None
+        orphan.stdout.readline()
+        assert run_doctor(capsys)["orphaned processes: 1"] == ("warning", f"kill {orphan.pid}")
+        orphan.kill()
 
 
-def test_the_processes_of_a_paused_node_are_not_left_over(
-    local: ClusterDirectory, capsys: pytest.CaptureFixture[str]
+def test_frozen_node_is_not_reported_as_orphan(
+    local_cluster: ClusterDirectory, capsys: pytest.CaptureFixture[str]
 ) -> None:
     program = [
         sys.executable,
         "-c",
         "import os, signal; print(flush=True); os.kill(os.getpid(), signal.SIGSTOP)",
     ]
-    mark = local.marker(local.require(), "n1")
-    with subprocess.Popen(program, env={**os.environ, MARKER_VARIABLE: mark}, stdout=subprocess.PIPE) as node:
+    marker = local_cluster.marker(local_cluster.require(), "n1")
+    with subprocess.Popen(
+        program, env={**os.environ, MARKER_VARIABLE: marker}, stdout=subprocess.PIPE
+    ) as node:
         try:
             identity = identify(node.pid)
             assert identity is not None
-            local.write_process("n1", identity)
-            wait_until(lambda: local.unavailable_nodes() == {"n1": "frozen"}, 10, "the pause")
-            found = run_doctor(capsys)
+            local_cluster.write_process("n1", identity)
+            wait_until(lambda: local_cluster.unavailable_nodes() == {"n1": "frozen"}, 10, "n1 is frozen")
+            findings = run_doctor(capsys)
         finally:
-            node.kill()  # a paused process never ends by itself
-    assert "no orphaned processes" in found
+            node.kill()  # a frozen process never exits
+    assert "no orphaned processes" in findings
 
 
-def test_too_little_disk_space_is_an_error(
-    local: ClusterDirectory, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+def test_low_disk_space_is_an_error(
+    local_cluster: ClusterDirectory, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(doctor, "MIN_FREE_BYTES", 1 << 60)
-    [(level, _)] = [how for what, how in run_doctor(capsys).items() if "free for clusters" in what]
-    assert level == "error"
+    [(severity, _)] = [
+        verdict for message, verdict in run_doctor(capsys).items() if "free for clusters" in message
+    ]
+    assert severity == "error"
 
 
 @pytest.mark.parametrize("command", ["doctor", "kinds", "version"])
@@ -262,6 +268,6 @@ def test_hint_names_the_running_cluster(
     cluster.register("default" if default_exists else "archive", 1)
     identity = identify(os.getpid())
     assert identity is not None
-    cluster.register("lab", 1).write_process("n1", identity)
+    cluster.register("staging", 1).write_process("n1", identity)
     assert run(["status"]) != ExitCode.OK
-    assert "raftctl cluster use lab" in capsys.readouterr().err
+    assert "raftctl cluster use staging" in capsys.readouterr().err

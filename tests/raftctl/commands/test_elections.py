@@ -19,41 +19,43 @@ ELECTED_US = 1_700_000_000_000_000
 @pytest.fixture
 def election(cluster: ThreadedCluster) -> ThreadedCluster:
     """Return a cluster in which n3 is down and n2 restarted during the election."""
-    asks = pb.RaftEvent(
-        time_us=ELECTED_US - 2_000, event="requested_votes", message="n1 requests votes in term 2"
+    campaign = pb.RaftEvent(
+        number=1, time_us=ELECTED_US - 2_000, event="requested_votes", message="n1 requests votes in term 2"
     )
-    votes = pb.RaftEvent(time_us=ELECTED_US - 1_500, event="voted", message="n2 votes for n1 in term 2")
-    leads = pb.RaftEvent(
-        time_us=ELECTED_US + 2_000, event="became_leader", message="n1 is the leader in term 2"
+    vote = pb.RaftEvent(
+        number=1, time_us=ELECTED_US - 1_500, event="voted", message="n2 votes for n1 in term 2"
     )
-    asks.number, votes.number, leads.number, leads.term = 1, 1, 2, 2
-    cluster.nodes["n1"].override_response("WatchRaft", events=[asks, leads])
-    cluster.nodes["n2"].override_response("WatchRaft", events=[votes], since_us=votes.time_us)
+    victory = pb.RaftEvent(
+        number=2,
+        term=2,
+        time_us=ELECTED_US + 2_000,
+        event="became_leader",
+        message="n1 is the leader in term 2",
+    )
+    cluster.nodes["n1"].override_response("WatchRaft", events=[campaign, victory])
+    cluster.nodes["n2"].override_response("WatchRaft", events=[vote], since_us=vote.time_us)
     cluster.stop("n3")
     return cluster
 
 
 @pytest.mark.cluster(3)
-def test_the_timeline_shows_the_events_of_all_nodes_and_what_is_missing(
-    shell: Shell, election: ThreadedCluster
-) -> None:
-    ran = shell("events", "--raft")
-    assert [line[14:] for line in ran.out.splitlines()] == [
+def test_raft_events_merge_all_nodes_and_report_gaps(shell: Shell, election: ThreadedCluster) -> None:
+    result = shell("events", "--raft")
+    assert [line.split(maxsplit=1)[1] for line in result.out.splitlines()] == [
         "n1 requests votes in term 2",
         "n2 votes for n1 in term 2",
         "n1 is the leader in term 2",
     ]
-    silent, known = ran.err.splitlines()
-    assert silent == "note: n3 is unreachable"
-    assert known.startswith("note: n2 has no event history before ")
+    unreachable_note, history_note = result.err.splitlines()
+    assert unreachable_note == "note: n3 is unreachable"
+    assert history_note.startswith("note: n2 has no event history before ")
 
-    last = json.loads(shell("events", "--raft", "-n", "1", "-o", "json").out)
-    assert last["at"] == "2023-11-14T22:13:20.002000Z"
-    assert last | {"at": ""} == {
+    event = json.loads(shell("events", "--raft", "-n", "1", "-o", "json").out)
+    assert event == {
         "index": None,
-        "at": "",
+        "at": "2023-11-14T22:13:20.002000Z",
         "node": "n1",
-        "started_at": last["started_at"],
+        "started_at": event["started_at"],
         "number": 2,
         "term": 2,
         "type": "became_leader",
@@ -64,17 +66,19 @@ def test_the_timeline_shows_the_events_of_all_nodes_and_what_is_missing(
 
 
 @pytest.mark.cluster(2)
-def test_events_contain_the_elections_in_the_order_of_time(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_elections_and_log_events_are_ordered_by_time(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.submit()
     index = cluster.index
     cluster.no_leader()
     cluster.lead("n2")
-    shown = [json.loads(line) for line in shell("events", "-o", "json").out.splitlines()]
-    found = [(one["type"], one["index"]) for one in shown if one["type"] in ("became_leader", "submitted")]
-    assert found == [("became_leader", None), ("submitted", index), ("became_leader", None)]
-    submitted = shell("events", "--from-index", "1").out
-    assert "t1     submitted" in submitted
-    assert "votes" not in submitted, "an index selects changes in the log"
+    events = [json.loads(line) for line in shell("events", "-o", "json").out.splitlines()]
+    sequence = [
+        (event["type"], event["index"]) for event in events if event["type"] in ("became_leader", "submitted")
+    ]
+    assert sequence == [("became_leader", None), ("submitted", index), ("became_leader", None)]
+    stdout = shell("events", "--from-index", "1").out
+    assert "t1     submitted" in stdout
+    assert "votes" not in stdout, "--from-index must select only log events"
 
 
 @pytest.mark.cluster(2)
@@ -87,27 +91,27 @@ def test_raft_events_need_no_leader(shell: Shell, cluster: ThreadedCluster) -> N
     assert shell("events", "--raft", "--task", "t1").code == ExitCode.USAGE
 
 
-@pytest.mark.parametrize("words", [("events", "--follow"), ("events", "--raft", "--follow")])
+@pytest.mark.parametrize("argv", [("events", "--follow"), ("events", "--raft", "--follow")])
 @pytest.mark.usefixtures("joined")
 @pytest.mark.cluster(2)
-def test_new_events_are_printed_until_ctrl_c(cluster: ThreadedCluster, words: tuple[str, ...]) -> None:
-    with spawn_command(cluster, *words) as following:
-        following.line("n1 is the leader in term 2")
-        if "--raft" not in words:
+def test_follow_prints_new_events_until_interrupted(cluster: ThreadedCluster, argv: tuple[str, ...]) -> None:
+    with spawn_command(cluster, *argv) as command:
+        command.line("n1 is the leader in term 2")
+        if "--raft" not in argv:
             wait_until(cluster.watch_stream_count, 20, "the watch is open")
             cluster.submit()
-            following.line("t1     submitted")
+            command.line("t1     submitted")
         cluster.lead("n2")
-        following.line("n2 requests votes in term 3")
-        assert following.interrupt() == ExitCode.INTERRUPTED
-        assert len([line for line in following.out if "n1 is the leader" in line]) == 1, (
+        command.line("n2 requests votes in term 3")
+        assert command.interrupt() == ExitCode.INTERRUPTED
+        assert len([line for line in command.out if "n1 is the leader" in line]) == 1, (
             "each event is printed once"
         )
 
 
 @pytest.mark.cluster(3)
-def test_the_logs_of_all_nodes_are_side_by_side(shell: Shell, cluster: ThreadedCluster) -> None:
-    """n1 was cut off and has an entry that the others do not have. n3 lacks the last entry."""
+def test_raft_log_compares_nodes_side_by_side(shell: Shell, cluster: ThreadedCluster) -> None:
+    """n1 has a conflicting entry from a partition, and n3 is missing the last entry."""
     for name, terms, commit_index in (("n1", (1, 2, 2), 2), ("n2", (1, 2, 3, 3), 4), ("n3", (1, 2, 3), 2)):
         cluster.nodes[name].override_response(
             "ReadRaftLog",
@@ -128,10 +132,10 @@ def test_the_logs_of_all_nodes_are_side_by_side(shell: Shell, cluster: ThreadedC
         ["3", "2?", "3", "3?", "n1:", "submit;", "n2,", "n3:", "no-op"],
         ["4", "-", "3", "-", "no-op"],
     ]
-    one = shell("raft", "log", "n1", "-o", "json").value
-    assert one["unresponsive"] == []
-    assert one["logs"][0]["node"] == "n1"
-    assert one["logs"][0]["entries"][2] == {"index": 3, "term": 2, "content": "submit"}
-    assert one["logs"][0]["commit_index"] == 2
+    document = shell("raft", "log", "n1", "-o", "json").value
+    assert document["unresponsive"] == []
+    assert document["logs"][0]["node"] == "n1"
+    assert document["logs"][0]["entries"][2] == {"index": 3, "term": 2, "content": "submit"}
+    assert document["logs"][0]["commit_index"] == 2
     cluster.stop("n1")
     assert shell("raft", "log").out.endswith("unreachable: n1\n")

@@ -18,23 +18,23 @@ DEADLINE_S = 20
 
 @pytest.fixture
 def job(shell: Shell, cluster: ThreadedCluster) -> None:
-    """Submit j1 with three tasks and finish two. The end of t3 evicts t1."""
+    """Submit j1 with three tasks and finish two. Finishing t3 evicts t1."""
     shell("settings", "max_finished_tasks=2")
     shell("submit", "shell", "--array", "1-3", "--out", "*.txt", "--", "echo", "{}")
     for task_id in ("t1", "t2"):
         cluster.end(task_id, files={f"{task_id}.txt": b""})
 
 
-@pytest.mark.parametrize("command", ["submit noop", "run -d -q"])
+@pytest.mark.parametrize(("command", "program"), [("submit noop", ""), ("run -d -q", "echo {}")])
 @pytest.mark.parametrize("count", [2, 3])
-def test_a_detached_job_above_the_count_limit_gets_a_warning(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch, command: str, count: int
+def test_detached_job_above_retention_limit_triggers_warning(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch, command: str, program: str, count: int
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
     shell("settings", "max_finished_tasks=2")
-    ran = shell(*command.split(), "--array", f"1-{count}", *(["echo", "{}"] if "run" in command else []))
-    assert ran.code == 0
-    assert ("max_finished_tasks" in ran.err) == (count > 2)
+    result = shell(*command.split(), "--array", f"1-{count}", *program.split())
+    assert result.code == 0
+    assert ("max_finished_tasks" in result.err) == (count > 2)
 
 
 @pytest.mark.usefixtures("job")
@@ -52,30 +52,30 @@ def test_a_detached_job_above_the_count_limit_gets_a_warning(
 )
 def test_commands_name_the_setting(shell: Shell, cluster: ThreadedCluster, command: str, code: int) -> None:
     cluster.end("t3")
-    ran = shell(*command.split())
-    assert ran.code == code
-    assert "max_finished_tasks" in ran.out + ran.err
+    result = shell(*command.split())
+    assert result.code == code
+    assert "max_finished_tasks" in result.out + result.err
 
 
 @pytest.mark.usefixtures("job")
-def test_a_failure_does_not_hide_evicted_results(
-    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
-) -> None:
+def test_task_failure_does_not_hide_eviction(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
     cluster.end("t3", pb.TASK_STATE_FAILED)
-    ran = shell("result", "j1", "--into", str(tmp_path / "out"))
-    assert ran.code == ExitCode.TASK_FAILED
-    assert "max_finished_tasks" in ran.err
+    result = shell("result", "j1", "--into", str(tmp_path / "out"))
+    assert result.code == ExitCode.TASK_FAILED
+    assert "max_finished_tasks" in result.err
     assert [path.name for path in (tmp_path / "out").iterdir()] == ["t2.txt"]
 
 
-def test_the_sdk_names_the_setting(cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_sdk_errors_name_retention_setting(
+    cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
     with Client(cluster.endpoints) as client:
         client.with_options(name="vec").map(abs, [1, 2])
         client.admin.set_settings({"max_finished_tasks": 1})
         for task_id in ("t1", "t2"):
             cluster.end(task_id, inline=pickle.dumps(task_id))
-        evicted, kept = client.futures("vec")
-        assert kept.result(DEADLINE_S) == "t2"
+        evicted, retained = client.futures("vec")
+        assert retained.result(DEADLINE_S) == "t2"
         with pytest.raises(TaskNotFound, match="max_finished_tasks"):
             evicted.result(DEADLINE_S)
         with pytest.raises(TaskNotFound, match="max_finished_tasks"):

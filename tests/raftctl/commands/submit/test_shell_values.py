@@ -23,15 +23,15 @@ VALUE = """it's  "$(echo executed)" `echo too` * \\ {}"""
 
 def run_in_shell(shell: str, line: str, value: str) -> str:
     """Return what a command line prints on a node."""
-    words: Sequence[str] = build_shell_argv(line, ArrayRange.each({"n": [7], "": [value]}))
-    words = [fill(word, 0, [Value("n", "7"), Value("", value)]) for word in words]
-    words = with_shell(words, shell, os.environ["PATH"])
-    return subprocess.run(words, capture_output=True, text=True, check=True).stdout
+    argv: Sequence[str] = build_shell_argv(line, ArrayRange.each({"n": [7], "": [value]}))
+    argv = [fill(arg, 0, [Value("n", "7"), Value("", value)]) for arg in argv]
+    argv = with_shell(argv, shell, os.environ["PATH"])
+    return subprocess.run(argv, capture_output=True, text=True, check=True).stdout
 
 
 @pytest.mark.parametrize("shell", SHELLS)
 @pytest.mark.parametrize(
-    ("line", "printed"),
+    ("line", "expected"),
     [
         ("printf '<%s>' {} | cat", f"<{VALUE}>"),
         ("printf '<%s>' small/{}.png {n}", f"<small/{VALUE}.png><7>"),
@@ -45,24 +45,24 @@ def run_in_shell(shell: str, line: str, value: str) -> str:
         ("# don't {}\nprintf '<%s>' a#{} '#' \"#'{}\" '`<<'", f"<a#{VALUE}><#><#'{VALUE}><`<<>"),
     ],
 )
-def test_the_shell_does_not_read_a_value_as_code(shell: str, line: str, printed: str) -> None:
-    assert run_in_shell(shell, line, VALUE) == printed
+def test_value_is_not_interpreted_by_shell(shell: str, line: str, expected: str) -> None:
+    assert run_in_shell(shell, line, VALUE) == expected
 
 
 @pytest.mark.parametrize("value", ["7", "a b"])
-def test_a_variable_of_the_shell_can_have_the_name_of_a_value(value: str) -> None:
-    words = build_shell_argv("""n={n}; echo "${n}" '${n}'""", ArrayRange.each({"n": [value]}))
-    words = tuple(fill(word, 0, [Value("n", value)]) for word in words)
-    assert subprocess.check_output(words, text=True) == value + " ${n}\n"
+def test_shell_variable_may_share_placeholder_name(value: str) -> None:
+    argv = build_shell_argv("""n={n}; echo "${n}" '${n}'""", ArrayRange.each({"n": [value]}))
+    argv = tuple(fill(arg, 0, [Value("n", value)]) for arg in argv)
+    assert subprocess.check_output(argv, text=True) == value + " ${n}\n"
 
 
 @pytest.mark.requires("zsh")
-def test_values_work_with_the_syntax_of_bash_and_zsh() -> None:
+def test_values_work_with_bash_and_zsh_extensions() -> None:
     assert run_in_shell("bash", "printf $'\\t'; cat <(cat <<< {})", VALUE) == f"\t{VALUE}\n"
     assert run_in_shell("zsh", "echo {}", "=ls") == "=ls\n"
 
 
-LINES = [
+RISKY_LINES = [
     "echo $(( {v} * 2 ))",
     "(( {v}{w} ))",
     "echo $[{v}]",
@@ -95,6 +95,7 @@ LINES = [
     "[ {v} -gt 1 ] || case {v} in {w}) ;; esac",
     "export X={v}; printf '%s' {v} \"${X}\" | read -r x || exit 1",
 ]
+# Values for {v} and {w} that create the file `ran` if the shell evaluates them.
 ATTACKS = [
     ("path[$(>ran)]", "-v"),
     ("DIRSTACK[`>ran`]=1", "RAFTCTL_VALUE_1"),
@@ -110,12 +111,12 @@ ATTACKS = [
 
 @pytest.mark.ci
 @pytest.mark.parametrize("shell", SHELLS)
-def test_a_value_is_refused_or_does_not_run(shell: str, tmp_path: Path) -> None:
-    for line, (v, w) in itertools.product(LINES, ATTACKS):
+def test_injection_is_rejected_or_inert(shell: str, tmp_path: Path) -> None:
+    for line, (v, w) in itertools.product(RISKY_LINES, ATTACKS):
         with suppress(UsageError):
-            words = build_shell_argv(line, ArrayRange.each({"v": [v], "w": [w]}))
-            filled = [fill(word, 0, [Value("v", v), Value("w", w)]) for word in words]
-            command = with_shell(filled, shell, os.environ["PATH"])
+            argv = build_shell_argv(line, ArrayRange.each({"v": [v], "w": [w]}))
+            expanded_argv = [fill(arg, 0, [Value("v", v), Value("w", w)]) for arg in argv]
+            command = with_shell(expanded_argv, shell, os.environ["PATH"])
             subprocess.run(command, cwd=tmp_path, capture_output=True, check=False)
             assert not (tmp_path / "ran").exists(), (line, v, w)
 
@@ -129,25 +130,25 @@ def test_a_value_is_refused_or_does_not_run(shell: str, tmp_path: Path) -> None:
         ("[[ -f {} ]] && echo $((1 + 2))", "it's a[1] (copy).txt"),
     ],
 )
-def test_a_value_is_refused_only_if_both_it_and_the_command_line_are_risky(line: str, value: str) -> None:
+def test_value_is_accepted_unless_line_is_also_risky(line: str, value: str) -> None:
     assert build_shell_argv(line, ArrayRange.each({"": [value], "unused": ["a[$(id)]"]}))[0] == "env"
 
 
-def test_a_refusal_names_the_value_and_the_syntax() -> None:
+def test_rejection_names_value_and_syntax() -> None:
     with pytest.raises(UsageError, match=r"'\(id\)' of \{/\}.*'declare'"):
         build_shell_argv("declare -a x={/}", ArrayRange.each(["1", "a/(id)"]))
 
 
-def test_the_name_of_a_column_cannot_put_a_value_into_the_command_line() -> None:
+def test_injection_through_column_name_is_rejected() -> None:
     with pytest.raises(UsageError):
         build_shell_argv("echo {a,{v}}", ArrayRange.each({"v": ["a b"], 'a,"${RAFTCTL_VALUE_1}"': ["$(id)"]}))
 
 
-def test_a_harmless_value_does_not_join_the_syntax_beside_it() -> None:
+def test_plain_value_does_not_merge_with_adjacent_syntax() -> None:
     assert run_in_shell("sh", "x=a; echo $x{}; echo {n}>&1", "b") == "ab\n7\n"
 
 
-def test_a_number_sign_in_an_expansion_begins_no_comment() -> None:
+def test_hash_in_parameter_expansion_is_not_a_comment() -> None:
     assert run_in_shell("sh", "x='a #b'; echo ${x%% #*} '{}'", "b  c") == "a b  c\n"
 
 
@@ -164,21 +165,21 @@ def test_a_number_sign_in_an_expansion_begins_no_comment() -> None:
         "(true)# don't\necho {}",
     ],
 )
-def test_a_syntax_with_other_rules_for_quotes_is_refused(line: str) -> None:
+def test_unsupported_quoting_context_is_rejected(line: str) -> None:
     with pytest.raises(UsageError, match="cannot safely quote"):
         build_shell_argv(line, ArrayRange.each([VALUE]))
 
 
-def test_harmless_values_stay_in_the_command_line() -> None:
+def test_plain_values_are_substituted_inline() -> None:
     for array in (ArrayRange(1, 3), ArrayRange.each(["a.png", "old/b-2.png"])):
         assert build_shell_argv("sort {} | uniq", array) == ("sh", "-c", "set -u; sort {} | uniq")
 
 
-@pytest.mark.parametrize(("value", "printed"), [("$(id) x/a'.b", "<$(id) x><a'>"), (".bashrc", "<.><>")])
-def test_each_part_of_a_value_is_one_word(value: str, printed: str) -> None:
-    words = build_shell_argv("printf '<%s>' {//} {/.}", ArrayRange.each([value]))
-    filled = [fill(word, 0, [Value("", value)]) for word in words]
-    assert subprocess.run(filled, capture_output=True, text=True, check=True).stdout == printed
+@pytest.mark.parametrize(("value", "expected"), [("$(id) x/a'.b", "<$(id) x><a'>"), (".bashrc", "<.><>")])
+def test_modified_placeholder_expands_to_one_argument(value: str, expected: str) -> None:
+    argv = build_shell_argv("printf '<%s>' {//} {/.}", ArrayRange.each([value]))
+    expanded_argv = [fill(arg, 0, [Value("", value)]) for arg in argv]
+    assert subprocess.run(expanded_argv, capture_output=True, text=True, check=True).stdout == expected
 
 
 @pytest.mark.parametrize("shell", SHELLS)

@@ -21,24 +21,23 @@ def _empty_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
 
 
-def stage(shell: Shell, name: str, *options: str) -> None:
-    ran = shell("run", "-d", "--name", name, "--each", "s=a,b,c", "--out", "*", *options, "tool", "{s}")
-    assert ran.code == 0, ran.err
+def submit_stage(shell: Shell, name: str, *options: str) -> None:
+    result = shell("run", "-d", "--name", name, "--each", "s=a,b,c", "--out", "*", *options, "tool", "{s}")
+    assert result.code == 0, result.err
 
 
-def test_one_retry_completes_the_sample_that_failed_in_the_first_stage(
-    shell: Shell, cluster: ThreadedCluster
-) -> None:
-    sheet, *commands = recipe("Sample sheet pipeline")
-    assert isinstance(sheet, File)
-    Path(sheet.name).write_text(sheet.content)
-    # Let the stages also pass files on, as they must on machines without a shared disk.
+def test_retry_requeues_failed_sample_in_all_stages(shell: Shell, cluster: ThreadedCluster) -> None:
+    csv_file, *commands = recipe("Sample sheet pipeline")
+    assert isinstance(csv_file, File)
+    Path(csv_file.name).write_text(csv_file.content)
+    # Also pass files between stages, as hosts without a shared disk must.
     files = ("--out *", "--out * --in map:{sample}.out", "--out * --in sort", "")
     for command, options in zip(commands, files, strict=False):
         assert isinstance(command, Command)
-        words = shlex.split(command.line.replace("logs/", f"{Path.cwd()}/logs/"))
-        ran = shell("run", *options.split(), *words[2:])
-        assert ran.code == 0, ran.err
+        argv = shlex.split(command.line.replace("logs/", f"{Path.cwd()}/logs/"))
+        result = shell("run", *options.split(), *argv[2:])
+        assert result.code == 0, result.err
+    # Sample b (t2, t5, t8) fails in the first stage, while a and c complete all three.
     cluster.end("t2", pb.TASK_STATE_FAILED)
     for number, sample in zip((1, 4, 7, 3, 6, 9), "aaaccc", strict=True):
         cluster.end(f"t{number}", files={f"{sample}.out": b"x"})
@@ -51,20 +50,18 @@ def test_one_retry_completes_the_sample_that_failed_in_the_first_stage(
     assert [task["task_id"] for task in shell("wait", "count", "-o", "json").value] == ["t7", "t8", "t9"]
     assert shell("wait", "map", "sort", "count").code == 0
 
-    stage(shell, "later", "--after", "count:each", "--in", "count:{s}.out")
+    submit_stage(shell, "later", "--after", "count:each", "--in", "count:{s}.out")
     assert [list(cluster.tasks[f"t{number}"].inputs) for number in (11, 12)] == [["t7:a.out"], ["t8:b.out"]]
 
 
-def test_a_file_has_the_same_dependencies_and_retry_names_what_comes_back(
-    shell: Shell, cluster: ThreadedCluster
-) -> None:
-    stage(shell, "map")
+def test_file_submission_supports_per_element_dependencies(shell: Shell, cluster: ThreadedCluster) -> None:
+    submit_stage(shell, "map")
     Path("next.json").write_text(
         json.dumps({"kind": "shell", "args": ["echo", "{s}"], "each": {"s": ["a", "b"]}, "after": "map:each"})
     )
-    ran = shell("submit", "--file", "next.json")
-    assert (ran.code, len(cluster.tasks)) == (ExitCode.USAGE, 3)
-    assert "j1 has 3 tasks" in ran.err
+    result = shell("submit", "--file", "next.json")
+    assert (result.code, len(cluster.tasks)) == (ExitCode.USAGE, 3)
+    assert "j1 has 3 tasks" in result.err
     Path("next.json").write_text(json.dumps({"kind": "noop", "array": "0-2", "after": "map:each"}))
     assert shell("submit", "--file", "next.json").code == 0
     for task_id in ("t1", "t2"):

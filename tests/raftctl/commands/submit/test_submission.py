@@ -21,7 +21,7 @@ from raftd.spec.arrays import ArrayRange
 NO_CLIENT: Any = None
 
 
-async def from_file(path: str) -> list[Submission] | Graph:
+async def load_file(path: str) -> list[Submission] | Graph:
     """Parse a file that refers to earlier work only by id, so that no client is needed."""
     return await submission_file.load_submissions(path, DependencyResolver(NO_CLIENT), None)
 
@@ -37,7 +37,7 @@ async def test_json_values_keep_their_spelling(tmp_path: Path) -> None:
     text = f"""{{"kind": "noop", "args": {values}, "env": {{"B": true}}, "delay": 1e1}}
                {{"kind": "noop", "args": ["{{}}"], "each": {values}}}"""
     expected = ["false", "1.10", "1e-3"]
-    assert await from_file(write_file(tmp_path, text)) == [
+    assert await load_file(write_file(tmp_path, text)) == [
         Submission("noop", expected, env={"B": "true"}, delay=10),
         Submission("noop", ["{}"], each=expected),
     ]
@@ -50,9 +50,9 @@ async def test_json_values_keep_their_spelling(tmp_path: Path) -> None:
         '{"kind": "noop"}\n\n{"kind": "sleep", "args": ["1"]}\n',
     ],
 )
-async def test_a_list_and_lines_give_the_same_submissions(tmp_path: Path, text: str) -> None:
-    found = await from_file(write_file(tmp_path, text))
-    assert found == [Submission(kind="noop"), Submission(kind="sleep", args=("1",))]
+async def test_json_array_and_json_lines_are_equivalent(tmp_path: Path, text: str) -> None:
+    submissions = await load_file(write_file(tmp_path, text))
+    assert submissions == [Submission(kind="noop"), Submission(kind="sleep", args=("1",))]
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ async def test_a_list_and_lines_give_the_same_submissions(tmp_path: Path, text: 
 async def test_graph_file_equals_the_python_graph(tmp_path: Path, tasks: object) -> None:
     text = json.dumps({"name": "pair", "max_failures": 2, "tasks": tasks})
     expected = Graph({"a": Submission("noop"), "b": Submission("noop", after="a")}, "pair", 2)
-    assert await from_file(write_file(tmp_path, text)) == expected
+    assert await load_file(write_file(tmp_path, text)) == expected
 
 
 async def test_graph_keys_resolve_to_positions() -> None:
@@ -103,9 +103,9 @@ async def test_graph_keys_resolve_to_positions() -> None:
         ('{"tasks": [{"kind": "noop", "id": "a"}, {"kind": "noop", "id": "a"}]}', "duplicate task id"),
     ],
 )
-async def test_errors_name_the_wrong_part_of_a_file(tmp_path: Path, text: str, message: str) -> None:
+async def test_file_errors_include_location(tmp_path: Path, text: str, message: str) -> None:
     with pytest.raises(CliError, match=message):
-        await from_file(write_file(tmp_path, text))
+        await load_file(write_file(tmp_path, text))
 
 
 @pytest.mark.parametrize(
@@ -120,14 +120,14 @@ async def test_errors_name_the_wrong_part_of_a_file(tmp_path: Path, text: str, m
         ("0-99999999999", ArrayRange(0, 99_999_999_999)),
     ],
 )
-def test_the_indexes_of_an_array(text: str, expected: ArrayRange) -> None:
+def test_parse_array_accepts_ranges_lists_and_limits(text: str, expected: ArrayRange) -> None:
     assert parse_array(text) == expected
 
 
 @pytest.mark.parametrize(
     "text", ["", "a", "3-1", "1,,2", "1-9:0", "1-", "0-9%", "0-9%0", "0-9%x", "0-99999999999,5", "-1", "1.5"]
 )
-def test_other_text_is_refused_as_an_array(text: str) -> None:
+def test_parse_array_rejects_invalid_syntax(text: str) -> None:
     with pytest.raises(InvalidRequest):
         parse_array(text)
 
@@ -141,13 +141,13 @@ def test_other_text_is_refused_as_an_array(text: str) -> None:
         ('v="1..2",1..2,"a,""b"', ["1..2", "1", "2", 'a,"b']),
     ],
 )
-def test_sweep_values(each: Any, expected: list[str]) -> None:
+def test_each_accepts_dicts_rows_lists_and_strings(each: Any, expected: list[str]) -> None:
     sweep = Submission("noop", each=each).each
     assert sweep is not None
     assert ["".join(value.text for value in sweep.values_at(index)) for index in sweep.indexes] == expected
 
 
 @pytest.mark.parametrize("each", ['"a"', "[]", '{"lr": 1}', '[{"a": 1}, {"b": 1}]', '"f=*.bam"'])
-async def test_other_values_of_an_array_are_refused(tmp_path: Path, each: str) -> None:
+async def test_invalid_each_value_is_rejected(tmp_path: Path, each: str) -> None:
     with pytest.raises(CliError, match="each"):
-        await from_file(write_file(tmp_path, f'{{"kind": "noop", "each": {each}}}'))
+        await load_file(write_file(tmp_path, f'{{"kind": "noop", "each": {each}}}'))

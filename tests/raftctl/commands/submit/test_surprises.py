@@ -37,7 +37,9 @@ def _isolate(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         ("task purge t1 --state failed", "--state requires --older-than"),
     ],
 )
-def test_usage_errors(shell: Shell, cluster: ThreadedCluster, line: str, expected: str) -> None:
+def test_misleading_options_are_rejected(
+    shell: Shell, cluster: ThreadedCluster, line: str, expected: str
+) -> None:
     result = shell(*line.split())
     assert (result.code, len(cluster.tasks)) == (ExitCode.USAGE, 0)
     assert expected in result.err
@@ -57,8 +59,11 @@ def test_usage_errors(shell: Shell, cluster: ThreadedCluster, line: str, expecte
         ("", "--literal-braces --stdout {file}%j true", ""),
     ],
 )
-def test_warnings(shell: Shell, tmp_path: Path, content: str, args: str, expected: str) -> None:
-    (file := tmp_path / "input").write_text(content)
+def test_suspicious_file_content_triggers_warning(
+    shell: Shell, tmp_path: Path, content: str, args: str, expected: str
+) -> None:
+    file = tmp_path / "input"
+    file.write_text(content)
     result = shell("run", "--dry-run", *(arg.replace("{file}", str(file)) for arg in args.split()))
     assert (result.code, bool(result.err)) == (0, bool(expected))
     assert expected in result.err
@@ -69,18 +74,23 @@ def test_backoff_accepts_fractions() -> None:
 
 
 @pytest.mark.cluster(output_limit_bytes=20_000)
-@pytest.mark.parametrize(("size", "is_kept"), [(STDOUT_RESULT_BYTES, True), (9_000, True), (90_000, False)])
+@pytest.mark.parametrize(
+    ("size", "is_complete"), [(STDOUT_RESULT_BYTES, True), (9_000, True), (90_000, False)]
+)
 def test_result_is_complete_or_fails(
-    shell: Shell, cluster: ThreadedCluster, size: int, is_kept: bool
+    shell: Shell, cluster: ThreadedCluster, size: int, is_complete: bool
 ) -> None:
     shell("run", "-d", "cat")
     cluster.write("t1", b"x" * size, b"stderr")
     cluster.end("t1", inline=b"x" * STDOUT_RESULT_BYTES, exit_status=0)
     result = shell("result", "t1")
-    assert (result.code, result.out) == ((0, "x" * size) if is_kept else (ExitCode.NOT_FOUND, ""))
-    assert ("tail" in shell("task", "info", "t1", "-o", "json").value["result"]) == (
-        size > STDOUT_RESULT_BYTES
-    )
+    if is_complete:
+        assert (result.code, result.out) == (0, "x" * size)
+    else:
+        assert (result.code, result.out) == (ExitCode.NOT_FOUND, "")
+
+    stored_result = shell("task", "info", "t1", "-o", "json").value["result"]
+    assert ("tail" in stored_result) == (size > STDOUT_RESULT_BYTES)
 
 
 @pytest.mark.parametrize(("login", "expected"), [("/bin/bash", "bash --norc"), ("/bin/fish", "sh")])
@@ -88,12 +98,13 @@ def test_info_shows_the_shell(
     shell: Shell, monkeypatch: pytest.MonkeyPatch, login: str, expected: str
 ) -> None:
     monkeypatch.setenv("SHELL", login)
-    shell("run", "-d", "--array", "1-1", line := "cat <(date)")
+    line = "cat <(date)"
+    shell("run", "-d", "--array", "1-1", line)
     for noun, ident in (("task", "t1"), ("job", "j1")):
         assert f" {expected} -c {shlex.quote('set -u; ' + line)}\n" in shell(noun, "info", ident).out
 
 
-def test_the_shell_does_not_affect_deduplication(
+def test_login_shell_does_not_affect_deduplication(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for login in ("/bin/sh", "/bin/bash", "/bin/zsh"):
@@ -105,7 +116,7 @@ def test_the_shell_does_not_affect_deduplication(
 @pytest.mark.parametrize(
     ("error", "cancel_count"), [(TimeoutError(), 0), (CliError("disk full"), 0), (BrokenPipeError(), 1)]
 )
-def test_the_only_error_that_cancels_the_job_is_a_broken_pipe(
+def test_only_broken_pipe_cancels_job(
     shell: Shell,
     cluster: ThreadedCluster,
     monkeypatch: pytest.MonkeyPatch,
@@ -116,6 +127,6 @@ def test_the_only_error_that_cancels_the_job_is_a_broken_pipe(
         raise error
 
     monkeypatch.setattr("raftctl.commands.waiting.array_printer.ArrayPrinter.run", fail)
-    assert shell("run", "--timeout=60s", "--array", "1-2", "echo", "{}").code
+    assert shell("run", "--timeout=60s", "--array", "1-2", "echo", "{}").code != 0
     assert "t2" in cluster.tasks
     assert cluster.rpc_count("Cancel") == cancel_count

@@ -17,7 +17,7 @@ FAILED = pb.TASK_STATE_FAILED
 
 
 @pytest.fixture
-def prices(shell: Shell, cluster: ThreadedCluster) -> None:
+def _failed_job(shell: Shell, cluster: ThreadedCluster) -> None:
     """Run an array of four tasks; two of them fail for the same reason, and one for another."""
     shell("submit", "noop", "--array", "0-3", "--name", "prices")
     for number, reason in ((1, "ValueError: price -1"), (2, "exit status 3"), (4, "ValueError: price -4")):
@@ -27,7 +27,7 @@ def prices(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.end("t3")
 
 
-@pytest.mark.usefixtures("prices")
+@pytest.mark.usefixtures("_failed_job")
 def test_failed_tasks_are_listed_with_their_reasons(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     lines = shell("task", "list", "--state", "failed").out.splitlines()
@@ -37,13 +37,13 @@ def test_failed_tasks_are_listed_with_their_reasons(shell: Shell, monkeypatch: p
     assert "fail" not in lines[1], "the state is the same in every row"
 
 
-@pytest.mark.usefixtures("prices")
-def test_a_job_groups_its_failures(shell: Shell) -> None:
-    said = shell("job", "info", "last").out
-    assert "2 x e.g. ValueError: price -1 (0, 3)" in said
-    assert "1 x exit status 3 (1)" in said
-    first, _ = shell("job", "info", "last", "-o", "json").value["failures"]
-    assert first == {
+@pytest.mark.usefixtures("_failed_job")
+def test_job_info_groups_similar_failures(shell: Shell) -> None:
+    stdout = shell("job", "info", "last").out
+    assert "2 x e.g. ValueError: price -1 (0, 3)" in stdout
+    assert "1 x exit status 3 (1)" in stdout
+    largest_group, _ = shell("job", "info", "last", "-o", "json").value["failures"]
+    assert largest_group == {
         "reason": "ValueError: price …",
         "reason_code": "task_error",
         "count": 2,
@@ -52,17 +52,17 @@ def test_a_job_groups_its_failures(shell: Shell) -> None:
     }
 
 
-@pytest.mark.usefixtures("prices")
-def test_the_output_of_failed_tasks(shell: Shell) -> None:
-    ran = shell("logs", "j1", "--failed", "--tail", "3")
-    assert ran.out == "two\n" * 3
-    first = ["==> t1 prices[0] <==", "Traceback", "1", "t1 failed on n1 in 0ms: ValueError: price -1"]
-    assert ran.err.splitlines()[:4] == first
+@pytest.mark.usefixtures("_failed_job")
+def test_logs_failed_prints_only_failed_tasks(shell: Shell) -> None:
+    result = shell("logs", "j1", "--failed", "--tail", "3")
+    assert result.out == "two\n" * 3
+    expected = ["==> t1 prices[0] <==", "Traceback", "1", "t1 failed on n1 in 0ms: ValueError: price -1"]
+    assert result.err.splitlines()[:4] == expected
     assert shell("logs", "t3", "--failed").err == "no failed tasks\n"
     assert shell("logs", "j1").out == "one\ntwo\n" * 2 + "fine\n" + "one\ntwo\n"
 
 
-def test_logs_counts_the_tasks_that_it_leaves_out(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_logs_summarizes_tasks_that_never_ran(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop", "--array", "0-3")
     cluster.propose(Cancel(2, None), Cancel(3, None))
     assert shell("logs", "j1").err.splitlines() == [
@@ -77,9 +77,7 @@ def test_logs_counts_the_tasks_that_it_leaves_out(shell: Shell, cluster: Threade
     ]
 
 
-def test_a_task_that_was_cancelled_before_it_started_has_no_missing_output(
-    shell: Shell, cluster: ThreadedCluster
-) -> None:
+def test_task_cancelled_before_start_reports_no_lost_output(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop", "--array", "0-0")
     cluster.call(lambda: cluster.nodes["n1"].slots.set_added(0, False))  # no attempt can begin in this slot
     cluster.propose(Occupy(1, "n1", 1, 0))
@@ -88,10 +86,8 @@ def test_a_task_that_was_cancelled_before_it_started_has_no_missing_output(
     assert shell("logs", "j1").err == f"t1 cancelled on n1: cancelled by {current_user()}\n"
 
 
-@pytest.mark.usefixtures("prices")
-def test_a_name_means_the_newest_task_or_job_with_it(
-    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
-) -> None:
+@pytest.mark.usefixtures("_failed_job")
+def test_name_selects_newest_task_or_job(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
     assert shell("job", "info", "prices", "-q").out == "j1\n"
     shell("submit", "noop", "--name", "exp1")
     shell("submit", "noop", "--name", "exp1")
@@ -102,14 +98,14 @@ def test_a_name_means_the_newest_task_or_job_with_it(
     cluster.write("t6", b"six\n")
     assert shell("logs", "exp1").out == "six\n"
     assert shell("cancel", "exp1", "-q").out == "t6\n"
-    ran = shell("logs", "exp2")
-    assert (ran.code, ran.err.splitlines()[0]) == (
+    result = shell("logs", "exp2")
+    assert (result.code, result.err.splitlines()[0]) == (
         ExitCode.NOT_FOUND,
         "error: task or job 'exp2' not found",
     )
 
 
-def test_last_is_what_this_terminal_has_submitted(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_last_prefers_submission_from_same_terminal(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop")
     cluster.submit(owner=current_user())  # from another terminal
     assert shell("task", "info", "last", "-q").out == "t1\n"
@@ -117,7 +113,10 @@ def test_last_is_what_this_terminal_has_submitted(shell: Shell, cluster: Threade
     cluster.submit(owner=current_user())
     assert shell("task", "info", "last", "-q").out == "t3\nt4\n"
     assert shell("job", "info", "last", "-q").out == "j1\n"
-    cluster.nodes["n1"].response_hooks["GetTask"] = lambda got: setattr(
-        got.task, "request_id", "of a new cluster"
-    )
-    assert shell("task", "info", "last", "-q").out == "t5\n", "the last task of this user"
+
+    def change_request_id(response: pb.GetTaskResponse) -> None:
+        response.task.request_id = "from-another-cluster"
+
+    # If the saved id belongs to another cluster, `last` falls back to the user's newest task.
+    cluster.nodes["n1"].response_hooks["GetTask"] = change_request_id
+    assert shell("task", "info", "last", "-q").out == "t5\n"

@@ -7,7 +7,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
 
 
-def test_tasks_are_found_by_name_text_and_age(cluster: ThreadedCluster, shell: Shell) -> None:
+def test_list_filters_by_name_text_and_age(cluster: ThreadedCluster, shell: Shell) -> None:
     for name in ("exp1", "exp[2]", "my-exp"):
         cluster.submit(name=name)
     cluster.submit(array=ArrayRange.each({"lr": [0.1, 0.5]}), args=("--rate", "{lr}"))

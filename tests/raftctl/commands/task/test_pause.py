@@ -28,14 +28,16 @@ def test_commands_apply_to_a_retried_job(shell: Shell, cluster: ThreadedCluster)
     assert f"({count - 1} paused)" in shell("status").out
     for line in ("resume j1", "task priority j1 5", "cancel j1"):
         assert shell(*line.split()).out.startswith(f"j1: {count - 1} tasks"), line
-    ran = shell("wait", "j1")
-    assert ran.code == ExitCode.TASK_FAILED
-    assert f"j1 finished: 1 failed, {count - 1} cancelled" in ran.out
-    assert ("new reason" in ran.out, "old reason" in ran.out) == (True, False)
+    result = shell("wait", "j1")
+    assert result.code == ExitCode.TASK_FAILED
+    assert f"j1 finished: 1 failed, {count - 1} cancelled" in result.out
+    assert ("new reason" in result.out, "old reason" in result.out) == (True, False)
 
 
 @pytest.mark.parametrize("options", [(), ("--array", "1-2"), ("--cron", "@yearly")])
-def test_a_pause_is_shown(shell: Shell, cluster: ThreadedCluster, options: tuple[str, ...]) -> None:
+def test_paused_state_is_shown_until_resume(
+    shell: Shell, cluster: ThreadedCluster, options: tuple[str, ...]
+) -> None:
     cluster.hold()
     shell("submit", "--name", "conv", *options, "noop")
     for verb in ("pause", "resume"):
@@ -44,24 +46,24 @@ def test_a_pause_is_shown(shell: Shell, cluster: ThreadedCluster, options: tuple
             assert ("paused" in shell(*line.split()).out) == (verb == "pause"), line
 
 
-@pytest.mark.parametrize("ident", ["j1", "t1"])
-def test_wait_says_that_the_work_is_paused(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, ident: str
+@pytest.mark.parametrize("selector", ["j1", "t1"])
+def test_waiting_for_paused_work_suggests_resume(
+    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, selector: str
 ) -> None:
-    said: list[str] = []
-    monkeypatch.setattr(output, "notify", lambda _, text: said.append(text))
+    notices: list[str] = []
+    monkeypatch.setattr(output, "notify", lambda _, text: notices.append(text))
     cluster.hold()
     cluster.submit(array=ArrayRange(1, 1))
-    shell("pause", ident)
-    waiting = BackgroundCommand(shell, "wait", ident)
-    wait_until(lambda: said, 30, "a note")
+    shell("pause", selector)
+    command = BackgroundCommand(shell, "wait", selector)
+    wait_until(lambda: notices, 30, "a notice is printed")
     cluster.propose(Cancel(job_id=1))
-    waiting.result()
-    assert said[0].endswith(f" resume {ident}")
+    command.result()
+    assert notices[0].endswith(f" resume {selector}")
 
 
-def test_the_bar_has_no_time_left_during_a_pause() -> None:
-    line = TaskProgress("j1", 9)
-    line.update(finished=1, running=1, failed=0)
-    line.update(finished=2, running=0, failed=0, paused=True)
-    assert line.__rich__().plain.endswith("0 failed, paused")
+def test_paused_progress_bar_omits_eta() -> None:
+    progress = TaskProgress("j1", 9)
+    progress.update(finished=1, running=1, failed=0)
+    progress.update(finished=2, running=0, failed=0, paused=True)
+    assert progress.__rich__().plain.endswith("0 failed, paused")

@@ -31,7 +31,7 @@ def _isolate(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
 
 
-def retry_command(task_id: int) -> Retry:
+def make_retry(task_id: int) -> Retry:
     return Retry(request_id=f"retry-{task_id}", digest=bytes(16), created_ms=0, task_id=task_id)
 
 
@@ -67,7 +67,7 @@ def test_rejected_target_does_not_stop_the_others(shell: Shell, cluster: Threade
     assert (result.code, result.out) == (ExitCode.REJECTED, "t2\n")
 
 
-def test_reports_blocked_and_paused_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_retry_reports_blocked_and_paused_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop")
     shell("submit", "noop")
     shell("submit", "noop", "--after", "t1,t2")
@@ -99,16 +99,16 @@ async def test_lost_response_returns_the_original_totals(cluster: ThreadedCluste
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize(("options", "ident"), [((), "t1"), (("--array", "1-1"), "j1")])
-def test_hints_of_a_failed_run_download_its_files(
-    shell: Shell, cluster: ThreadedCluster, options: tuple[str, ...], ident: str
+@pytest.mark.parametrize(("options", "selector"), [((), "t1"), (("--array", "1-1"), "j1")])
+def test_failed_run_suggests_working_retry_and_download(
+    shell: Shell, cluster: ThreadedCluster, options: tuple[str, ...], selector: str
 ) -> None:
     with spawn_command(cluster, "run", *options, "--out", "a", "--into", "my dir/{}", "true") as command:
         cluster.end("t1", pb.TASK_STATE_FAILED, exit_status=1)
         assert command.end() != 0
     stderr = "".join(command.err)
-    assert f"raftctl retry {ident}\n" in stderr
-    shell("retry", ident)
+    assert f"raftctl retry {selector}\n" in stderr
+    shell("retry", selector)
     cluster.end("t1", files={"a": b"done"})
     run_download_hint(shell, stderr)
     assert [path.read_text() for path in Path("my dir").glob("*/a")] == ["done"]
@@ -139,7 +139,7 @@ def test_run_fails_if_it_missed_the_output_of_a_retry(shell: Shell, cluster: Thr
     command = BackgroundCommand(shell, "run", "--array", "1-2", "--out", "{}.txt", "true")
     wait_until(cluster.watch_stream_count, DEADLINE_S, "the watch")
     cluster.end("t1", pb.TASK_STATE_FAILED)
-    cluster.propose(retry_command(1))
+    cluster.propose(make_retry(1))
     cluster.end("t1", files={"1.txt": b""})
     cluster.end("t2", files={"2.txt": b""})
     result = command.result()
@@ -156,14 +156,14 @@ def test_run_fails_if_it_missed_the_output_of_a_retry(shell: Shell, cluster: Thr
         ("submit noop --follow", ExitCode.TASK_FAILED),
     ],
 )
-def test_task_watch_ends_at_a_failure_that_is_retried_immediately(
+def test_task_watch_reports_failure_despite_immediate_retry(
     shell: Shell, cluster: ThreadedCluster, line: str, code: ExitCode
 ) -> None:
     if "t1" in line:
         cluster.submit()
     command = BackgroundCommand(shell, *line.split())
     wait_until(cluster.watch_stream_count, DEADLINE_S, "the watch")
-    cluster.propose(Cancel(task_id=1), retry_command(1))
+    cluster.propose(Cancel(task_id=1), make_retry(1))
     assert command.result().code == code
 
 
@@ -171,15 +171,15 @@ async def test_job_wait_continues_if_the_job_is_reopened(cluster: ThreadedCluste
     cluster.submit(array=ArrayRange(1, 1))
     async with make_client(cluster) as client:
         cluster.fail_rpcs("Watch", Failure("unavailable"))
-        waiting = asyncio.create_task(client.wait("j1"))
+        waiter = asyncio.create_task(client.wait("j1"))
         await eventually(lambda: cluster.rpc_count("Watch"), DEADLINE_S, "the first watch")
         cluster.end("t1", pb.TASK_STATE_FAILED)
-        cluster.propose(retry_command(1))
+        cluster.propose(make_retry(1))
         read_count = cluster.rpc_count("GetJob")
         cluster.fail_rpcs("Watch", None)
         await eventually(lambda: cluster.rpc_count("GetJob") > read_count, DEADLINE_S, "another read")
         cluster.end("t1")
-        assert [task.state for task in await waiting] == [TaskState.SUCCEEDED]
+        assert [task.state for task in await waiter] == [TaskState.SUCCEEDED]
 
 
 async def test_wait_does_not_omit_a_task_whose_failure_it_missed(cluster: ThreadedCluster) -> None:
@@ -187,7 +187,7 @@ async def test_wait_does_not_omit_a_task_whose_failure_it_missed(cluster: Thread
     async with make_client(cluster) as client:
         finished = asyncio.Event()
         cluster.fail_rpcs("Watch", Failure("unavailable"))
-        waiting = asyncio.create_task(
+        waiter = asyncio.create_task(
             get_connection(client).watcher.wait_tasks(
                 ["t1", "t2"], job_id="j1", on_finished=lambda _: finished.set()
             )
@@ -195,9 +195,9 @@ async def test_wait_does_not_omit_a_task_whose_failure_it_missed(cluster: Thread
         await eventually(lambda: cluster.rpc_count("Watch"), DEADLINE_S, "the first watch")
         cluster.end("t1", pb.TASK_STATE_FAILED)
         cluster.reset_change_feeds()
-        cluster.end("t2")  # the watch replays the end of the job, but not the failure
-        cluster.propose(retry_command(1))
+        cluster.end("t2")  # the watch replays the job's completion, but not the failure
+        cluster.propose(make_retry(1))
         cluster.fail_rpcs("Watch", None)
         await finished.wait()
         cluster.end("t1")
-        assert [task.task_id for task in await waiting] == ["t1", "t2"]
+        assert [task.task_id for task in await waiter] == ["t1", "t2"]
