@@ -124,9 +124,8 @@ def test_presenters_agree(
     assert status.value["degraded"] == is_error
     expected = [(item.code, item.severity, item.node) for item in diagnose(view)]
     for rows in (status.value["findings"], doctor.value):
-        assert [
-            (row["code"], row["severity"], row["node"]) for row in rows if row["severity"] != "ok"
-        ] == expected
+        actual = [(row["code"], row["severity"], row["node"]) for row in rows if row["severity"] != "ok"]
+        assert actual == expected
 
     wait = shell("cluster", "wait", "--timeout", "1ms")
     if is_error or code is Code.NOT_READY:
@@ -141,7 +140,8 @@ def test_presenters_agree(
     screen = render_screen(Frame(view, Details(), History(), "", now=0), (200, 24))
     for text in (shell("status").out, "\n".join(line.plain for line in screen)):
         assert text.startswith(dashboard["headline"])
-        assert code.is_leaderless or (finding.message in text) == is_shown
+        if not code.is_leaderless:
+            assert (finding.message in text) == is_shown
     if finding.node:
         assert (code.label in shell("node", "list").out) == is_shown
 

@@ -31,7 +31,7 @@ DEADLINE_S = 30.0
 
 
 @pytest.fixture(autouse=True)
-def _with_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _data_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
     Path("data.bin").write_bytes(DATA)
@@ -52,15 +52,15 @@ def lose_blob(cluster: ThreadedCluster) -> None:
     assert cluster.run(blobs.pin_replicas([record]))
 
 
-def test_a_lost_input_is_reported_until_it_is_stored_again(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_lost_input_is_reported_until_uploaded_again(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("blob", "put", "data.bin", "--name", "data")
     shell("run", "-d", "--in", "data.bin", "false")
     cluster.end("t1", pb.TASK_STATE_FAILED)
     lose_blob(cluster)
-    status, found = shell("status", "--check"), shell("doctor")
-    assert (status.code, found.code) == (ExitCode.DEGRADED, ExitCode.ERROR)
+    status, diagnosis = shell("status", "--check"), shell("doctor")
+    assert (status.code, diagnosis.code) == (ExitCode.DEGRADED, ExitCode.ERROR)
     assert "1 blob lost; try: " in status.out
-    assert f"blob {DIGEST[:12]} (1.0 MiB) is lost; used by 'data', t1" in found.out
+    assert f"blob {DIGEST[:12]} (1.0 MiB) is lost; used by 'data', t1" in diagnosis.out
     assert shell("status", "-o", "json").value["lost_blobs"] == 1
     assert "lost" in shell("blob", "list", "data").out
     assert "raftctl blob put" in shell("retry", "t1").err
@@ -70,13 +70,11 @@ def test_a_lost_input_is_reported_until_it_is_stored_again(shell: Shell, cluster
     assert (shell("doctor").code, shell("retry", "t1").code) == (0, 0)
 
 
-def test_unreadable_input_is_reported_as_a_wait_and_not_as_a_loss(
-    shell: Shell, cluster: ThreadedCluster
-) -> None:
+def test_unreadable_input_is_not_reported_as_lost(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("blob", "put", "data.bin")
     path, blobs = cluster.blob_path(DIGEST), cluster.nodes["n1"].member.blobs
     shell("run", "-d", "--delay", "1h", "--in", "data.bin", "true")
-    moved = path.rename("moved")
+    backup_path = path.rename("moved")
     path.symlink_to(path)  # opening it fails with ELOOP
     assert "unreadable" in shell("blob", "verify", DIGEST).err
     status = shell("status", "-o", "json").value
@@ -84,44 +82,43 @@ def test_unreadable_input_is_reported_as_a_wait_and_not_as_a_loss(
     assert shell("status", "--check").code == ExitCode.DEGRADED
     assert "unreadable on n1; used by t1" in shell("doctor").out
     assert shell("task", "explain", "t1", "-o", "json").value["unreadable_on"] == ["n1"]
-    for failed in (shell("backup", "a.backup"), shell("blob", "get", DIGEST, "--timeout", "2s")):
-        assert (failed.code, "unreadable" in failed.err) == (ExitCode.UNAVAILABLE, True)
-    moved.replace(path)
+    for result in (shell("backup", "a.backup"), shell("blob", "get", DIGEST, "--timeout", "2s")):
+        assert (result.code, "unreadable" in result.err) == (ExitCode.UNAVAILABLE, True)
+    backup_path.replace(path)
     cluster.run(blobs.reinstate([BlobRecord(BlobRef(DIGEST, len(DATA)), ("n1",))]))
     assert shell("status", "--check").code == 0
 
 
-async def test_only_operators_learn_which_blobs_are_lost(cluster: ThreadedCluster) -> None:
+async def test_only_operators_see_lost_blob_digests(cluster: ThreadedCluster) -> None:
     cluster.put_blob(DATA)
     lose_blob(cluster)
     async with AsyncClient(cluster.invite("ann", "submitter")) as client:
-        found = await doctor._list_unavailable_blobs(client, await diagnostics.cluster_view(client))
-    assert [finding.code for finding in found] == ["check_failed"]
-    assert DIGEST[:12] not in repr(found)
+        findings = await doctor._list_unavailable_blobs(client, await diagnostics.cluster_view(client))
+    assert [finding.code for finding in findings] == ["check_failed"]
+    assert DIGEST[:12] not in repr(findings)
 
 
 @pytest.mark.usefixtures("_no_repairs")
 @pytest.mark.cluster(3)
-def test_too_few_copies_are_an_error(
+def test_under_replicated_blob_is_an_error(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", 0.0)
-    cluster.put_blob(b"enough copies")
+    cluster.put_blob(b"fully replicated")
     cluster.propose(DropReplicas("n1", (cluster.put_blob(DATA),)))
     assert "error    1 under-replicated blob" in shell("doctor").out
     assert shell("blob", "list", "--under-replicated", "-q").out.split() == [DIGEST]
 
 
 @pytest.mark.cluster(3)
-async def test_a_check_waits_for_a_short_repair(
+async def test_health_check_waits_for_ongoing_repair(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", DEADLINE_S)
     cluster.propose(DropReplicas("n1", (cluster.put_blob(DATA),)))
     async with AsyncClient(cluster.endpoints) as client:
-        assert not (
-            await wait_for_repairs(lambda: diagnostics.cluster_view(client))
-        ).status.under_replicated_blobs
+        view = await wait_for_repairs(lambda: diagnostics.cluster_view(client))
+    assert view.status.under_replicated_blobs == 0
 
 
 @pytest.mark.parametrize("is_file", [False, True])
@@ -129,16 +126,16 @@ def test_lost_result_is_reported_until_purged(shell: Shell, cluster: ThreadedClu
     shell("run", "-d", "--out", "out", "true")
     cluster.end("t1", blob=None if is_file else DATA, files={"out": DATA if is_file else b"intact"})
     lose_blob(cluster)
-    refused = shell("run", "-d", "--in", "t1:out", "true") if is_file else shell("result", "t1")
-    assert "is lost" in refused.err
-    assert "resubmit" in refused.err
+    result = shell("run", "-d", "--in", "t1:out", "true") if is_file else shell("result", "t1")
+    assert "is lost" in result.err
+    assert "resubmit" in result.err
     shell("task", "purge", "t1")
     shell("blob", "remove", DIGEST)
     assert shell("doctor").code == 0
 
 
 @pytest.mark.usefixtures("_no_repairs")
-def test_a_task_with_a_lost_payload_is_not_retried(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_task_with_lost_payload_cannot_be_retried(shell: Shell, cluster: ThreadedCluster) -> None:
     Path("input").write_bytes(DATA[:20_000])
     shell("run", "-d", "--stdin", "input", "false")
     cluster.end("t1", pb.TASK_STATE_FAILED)
@@ -147,7 +144,7 @@ def test_a_task_with_a_lost_payload_is_not_retried(shell: Shell, cluster: Thread
 
 
 @pytest.mark.usefixtures("_no_repairs")
-async def test_a_lost_environment_is_sent_again(cluster: ThreadedCluster) -> None:
+async def test_lost_runtime_env_is_uploaded_again(cluster: ThreadedCluster) -> None:
     cluster.register("farm")
     async with AsyncClient("farm") as client:
         for _ in range(2):
@@ -167,45 +164,46 @@ async def test_uploads_are_renewed_until_they_are_submitted(
         await eventually(lambda: cluster.rpc_count("BlobRecord") >= 3, DEADLINE_S, "renewals")
         await client.submit(Submission("noop", files=files))
         assert client._connection.keepalive._renewal_task is not None
-        await eventually(client._connection.keepalive._renewal_task.done, DEADLINE_S, "the renewals end")
+        await eventually(client._connection.keepalive._renewal_task.done, DEADLINE_S, "the renewals stop")
 
 
-async def test_a_part_of_a_call_is_renewed_while_the_next_is_sent(
+async def test_stored_blob_is_renewed_during_slow_upload(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_INTERVAL_S", 0.01)
 
     def is_renewed() -> bool:
-        return any(one.blob.digest == DIGEST for one in cluster.requests("BlobRecord"))
+        return any(request.blob.digest == DIGEST for request in cluster.requests("BlobRecord"))
 
     async with AsyncClient(cluster.endpoints) as client:
-        shared = client._connection.blobs
-        await shared.store({DIGEST: DATA})
+        uploader = client._connection.blobs
+        await uploader.store({DIGEST: DATA})
         cluster.nodes["n1"].requests["BlobRecord"].clear()
-        monkeypatch.setattr(shared, "_put_hashed", lambda *_: eventually(is_renewed, DEADLINE_S, "a renewal"))
-        await shared.store({DIGEST: DATA, digest_of(b"slow"): b"slow"})
+        monkeypatch.setattr(
+            uploader, "_put_hashed", lambda *_: eventually(is_renewed, DEADLINE_S, "a renewal")
+        )
+        await uploader.store({DIGEST: DATA, digest_of(b"slow"): b"slow"})
 
 
-def test_explain_says_how_much_of_a_result_was_sent(
+def test_explain_shows_result_upload_progress(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftd.blobs.cluster.ClusterBlobs.upload_progress", lambda *_: (50, 200))
     cluster.start_worker("w1")
     cluster.submit()
     cluster.start("t1", on="w1")
-    cluster.call(
-        cluster.nodes["w1"].serving.executor.attach.on_progress
-    )  # these nodes rarely send heartbeats
+    # Force a heartbeat, because these nodes rarely send one.
+    cluster.call(cluster.nodes["w1"].serving.executor.attach.on_progress)
     wait_until(
         lambda: "storing a result: 25% sent" in shell("task", "explain", "t1").out, DEADLINE_S, "a heartbeat"
     )
 
 
-async def test_a_backup_begins_with_small_messages(cluster: ThreadedCluster) -> None:
+async def test_backup_stream_starts_with_small_frames(cluster: ThreadedCluster) -> None:
     cluster.put_blob(DATA)
     async with AsyncClient(cluster.endpoints) as client:
-        pieces = client._router.download(
+        responses = client._router.download(
             cluster.nodes["n1"].address, lambda s: s.backups.Backup, admin_pb2.BackupRequest(), DEADLINE_S
         )
-        sizes = [len(piece.data) async for piece in pieces if piece.data]
+        sizes = [len(response.data) async for response in responses if response.data]
     assert sizes[0] == MIN_FRAME_BYTES

@@ -1,4 +1,4 @@
-"""The commands in a cluster with several owners."""
+"""Task ownership in the CLI and the SDK."""
 
 from __future__ import annotations
 
@@ -7,29 +7,33 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
-from raftd.errors import PermissionDenied
+from raftd.errors import ExitCode, PermissionDenied
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell, use_invitation
 
 
-def test_lists_show_owners_and_words_mean_ones_own(
+def test_listings_and_selectors_respect_ownership(
     shell: Shell, cluster: ThreadedCluster, joined: str
 ) -> None:
     use_invitation(cluster, joined, "bob", "submitter")
     cluster.submit(array=ArrayRange(0, 1), owner="bob", name="map")
-    lists = (("task", "list"), ("job", "list"), ("status",))
-    assert not any("OWNER" in shell(*words).out for words in lists)
+    list_commands = (("task", "list"), ("job", "list"), ("status",))
+    assert not any("OWNER" in shell(*argv).out for argv in list_commands)
     cluster.submit(array=ArrayRange(0, 0), owner="anna", name="map")
     cluster.submit(owner="anna", name="other")
-    assert all("OWNER" in (out := shell(*words).out) and "anna" in out for words in lists)
+    for argv in list_commands:
+        stdout = shell(*argv).out
+        assert "OWNER" in stdout
+        assert "anna" in stdout
+
     assert shell("task", "list", "--mine", "-q").out == "t1\nt2\n"
     assert shell("task", "list", "t1", "t4", "--owner", "anna", "-q").out == "t4\n"
     assert shell("job", "list", "--owner", "anna", "-q").out == "j2\n"
-    for word in ("last", "map"):
-        assert shell("job", "info", word, "-q").out == "j1\n"
-        assert shell("task", "info", word, "-q").out == "t1\nt2\n"
+    for selector in ("last", "map"):
+        assert shell("job", "info", selector, "-q").out == "j1\n"
+        assert shell("task", "info", selector, "-q").out == "t1\nt2\n"
     assert shell("task", "info", "other", "-q").out == "t4\n"
 
     assert "requires the operator role" in shell("cancel", "--all-owners").err
@@ -39,24 +43,24 @@ def test_lists_show_owners_and_words_mean_ones_own(
     assert sorted(shell("cancel", "all", "--all-owners", "-q").out.split()) == ["j2", "t4"]
 
 
-def test_what_others_produce_is_refused_and_never_empty(
+def test_cli_denies_access_to_other_owners_tasks(
     shell: Shell, cluster: ThreadedCluster, joined: str, tmp_path: Path
 ) -> None:
     use_invitation(cluster, joined, "bob", "submitter")
     cluster.submit(array=ArrayRange(0, 2), owner="anna")
     cluster.end("t1", inline=b"secret", files={"file": b"secret"})
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="secret")
-    for words in (
+    for command in (
         "result t1", "result t3", f"result t1 --into {tmp_path}", "logs t1", "logs j1", "logs -f t3",
         "logs j1 --failed", "retry t1", "cancel t3",
     ):  # fmt: skip
-        ran = shell(*words.split())
-        assert (ran.code, ran.out.strip()) == (1, ""), words
-        assert "belongs to anna" in ran.err
-    assert [shell("wait", name).code for name in ("t1", "t2")] == [0, 5]
+        result = shell(*command.split())
+        assert (result.code, result.out.strip()) == (1, ""), command
+        assert "belongs to anna" in result.err
+    assert [shell("wait", name).code for name in ("t1", "t2")] == [0, ExitCode.TASK_FAILED]
 
 
-def test_the_sdk_refuses_results_and_files_of_others(cluster: ThreadedCluster, tmp_path: Path) -> None:
+def test_sdk_denies_access_to_other_owners_results(cluster: ThreadedCluster, tmp_path: Path) -> None:
     cluster.submit(owner="anna")
     cluster.end("t1", inline=b"secret", files={"file": b"secret"})
     with Client(cluster.invite("bob", "submitter")) as client:
@@ -67,7 +71,7 @@ def test_the_sdk_refuses_results_and_files_of_others(cluster: ThreadedCluster, t
 
 
 @pytest.mark.cluster(3)
-def test_names_are_found_without_a_leader(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_stale_read_resolves_names_without_leader(shell: Shell, cluster: ThreadedCluster) -> None:
     cluster.submit(name="map")
     cluster.no_leader()
     assert shell("task", "info", "map", "--stale", "-q").out == "t1\n"

@@ -4,22 +4,22 @@ from raftd.errors import ExitCode
 from tests.raftctl.harness.shell import Shell
 
 
-def test_a_value_is_a_number_a_duration_or_a_placement(shell: Shell) -> None:
-    ran = shell("settings", "max_queue=77", "task_retention_ms=2m", "placement=binpack", "-o", "json")
-    values = {one["name"]: one["value"] for one in ran.value}
+def test_settings_accept_numbers_durations_and_enums(shell: Shell) -> None:
+    result = shell("settings", "max_queue=77", "task_retention_ms=2m", "placement=binpack", "-o", "json")
+    values = {row["name"]: row["value"] for row in result.value}
     assert values.items() >= {"max_queue": 77, "task_retention_ms": 120_000, "placement": 2}.items()
 
 
-def test_a_wrong_argument_changes_no_setting(shell: Shell) -> None:
+def test_invalid_argument_changes_no_setting(shell: Shell) -> None:
     before = shell("settings").out
-    for word, reason in (
+    for argument, reason in (
         ("max_queue", "expected NAME=VALUE"),
         ("max_queue=2m", "integer"),
         ("placement=random", "expected spread or binpack"),
     ):
-        ran = shell("settings", "max_finished_tasks=5", word)
-        assert ran.code == ExitCode.USAGE
-        assert reason in ran.err
+        result = shell("settings", "max_finished_tasks=5", argument)
+        assert result.code == ExitCode.USAGE
+        assert reason in result.err
     assert shell("settings").out == before
 
 

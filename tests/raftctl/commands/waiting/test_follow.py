@@ -17,7 +17,7 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, OutputStream, Task, TaskState
 from raftctl.client.reads.task_output import LogCursor, LogUpdate
-from raftctl.commands.waiting import follow as _following
+from raftctl.commands.waiting import follow
 from raftctl.commands.waiting.follow import Printer, TaskWatch, follow_task, open_transcript
 from raftctl.commands.waiting.transcript import OutputMismatch, Transcript
 from raftd import errors
@@ -34,9 +34,9 @@ class ScriptedClient:
     arrives. An output of None never arrives, as if the node were lost.
     """
 
-    def __init__(self, *answers: tuple[bytes | Exception | None, Task]) -> None:
-        self.watch = TaskWatch(running_task())
-        self.responses = list(answers)
+    def __init__(self, *responses: tuple[bytes | Exception | None, Task]) -> None:
+        self.watch = TaskWatch(make_running_task())
+        self.responses = list(responses)
         self.released: list[int] = []
 
     async def release_output(self, task_id: str, attempt: int) -> None:
@@ -61,7 +61,7 @@ class ScriptedReader:
                 raise data
             while data is None:
                 if record.state.terminal:
-                    on_interruption("no answer")
+                    on_interruption("no response")
                 await asyncio.sleep(0)
             chunk = LogChunk(OutputStream.STDOUT, data, "n1", number, self.status.cursor.stdout_offset)
             self.status = LogUpdate(self.status.cursor.after(chunk))
@@ -71,115 +71,119 @@ class ScriptedReader:
 
 
 @pytest.fixture(autouse=True)
-def scripted_reader(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_following, "open_reader", ScriptedReader)
-    monkeypatch.setattr(_following, "get_connection", lambda client: SimpleNamespace(router=client))
-    monkeypatch.setattr(_following, "release_output", ScriptedClient.release_output)
+def _scripted_reader(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(follow, "open_reader", ScriptedReader)
+    monkeypatch.setattr(follow, "get_connection", lambda client: SimpleNamespace(router=client))
+    monkeypatch.setattr(follow, "release_output", ScriptedClient.release_output)
 
 
-def running_task(*earlier: Attempt) -> Task:
-    return task(1, TaskState.RUNNING, *earlier, attempt(len(earlier) + 1, "n3", RUNNING))
+def make_running_task(*earlier_attempts: Attempt) -> Task:
+    return task(1, TaskState.RUNNING, *earlier_attempts, attempt(len(earlier_attempts) + 1, "n3", RUNNING))
 
 
-def finished_task(*earlier: Attempt) -> Task:
+def make_finished_task(*earlier_attempts: Attempt) -> Task:
     return task(
         1,
         TaskState.SUCCEEDED,
-        *earlier,
-        replace(attempt(len(earlier) + 1, "n3"), stdout_bytes=4, stderr_bytes=0),
+        *earlier_attempts,
+        replace(attempt(len(earlier_attempts) + 1, "n3"), stdout_bytes=4, stderr_bytes=0),
     )
 
 
-async def follow(client: Any) -> Task:
+async def follow_output(client: Any) -> Task:
     """Print the task's output and return its final record."""
     with open_transcript(GlobalOptions(), "t1") as transcript:
-        last = await follow_task(GlobalOptions(), client, client.watch, transcript=transcript)
-        transcript.check_complete(last)
-        return last
+        final_task = await follow_task(GlobalOptions(), client, client.watch, transcript=transcript)
+        transcript.check_complete(final_task)
+        return final_task
 
 
-async def test_output_is_requested_again_if_the_program_ended_after_a_request_that_was_too_early(
+async def test_premature_read_is_retried_after_task_finishes(
     capfdbinary: pytest.CaptureFixture[bytes],
 ) -> None:
-    too_early = errors.OutputLost("attempt 1 of t1 has not started")
-    assert (
-        await follow(ScriptedClient((too_early, finished_task()), (b"done", finished_task())))
-        == finished_task()
-    )
+    not_started = errors.OutputLost("attempt 1 of t1 has not started")
+    client = ScriptedClient((not_started, make_finished_task()), (b"done", make_finished_task()))
+    assert await follow_output(client) == make_finished_task()
     assert capfdbinary.readouterr() == (b"done", b"")
 
 
-async def test_a_command_that_ends_early_lets_the_program_go_on() -> None:
-    client = ScriptedClient((BrokenPipeError(), running_task()))
+async def test_early_exit_releases_task_output() -> None:
+    client = ScriptedClient((BrokenPipeError(), make_running_task()))
     with pytest.raises(BrokenPipeError):
-        await follow(client)
+        await follow_output(client)
     assert client.released == [1]
 
 
-async def test_a_different_output_is_an_error_only_when_the_task_has_ended(
+async def test_output_mismatch_is_raised_after_task_finishes(
     capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    lost = attempt(1, "n2", LOST)
-    answers = [
-        (b"one", running_task()),
-        (None, running_task(lost)),
-        (b"two", running_task(lost)),
-        (b"!", finished_task(lost)),
+    lost_attempt = attempt(1, "n2", LOST)
+    responses = [
+        (b"one", make_running_task()),
+        (None, make_running_task(lost_attempt)),
+        (b"two", make_running_task(lost_attempt)),
+        (b"!", make_finished_task(lost_attempt)),
     ]
     with pytest.raises(OutputMismatch, match="t1 succeeded"):
-        await follow(ScriptedClient(*answers))
+        await follow_output(ScriptedClient(*responses))
     assert capfdbinary.readouterr().out == b"one"
 
 
-async def test_the_wait_for_the_node_of_an_ended_task_is_announced_once_and_ends(
+async def test_wait_for_unreachable_node_is_announced_and_times_out(
     capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_following, "LOST_NODE_TIMEOUT_S", 0.02)
+    monkeypatch.setattr(follow, "LOST_NODE_TIMEOUT_S", 0.02)
     with pytest.raises(OutputMismatch, match=r"t1 succeeded.*n3 has the rest"):
-        await follow(ScriptedClient((None, finished_task()), (None, finished_task())))
+        await follow_output(ScriptedClient((None, make_finished_task()), (None, make_finished_task())))
     assert capfdbinary.readouterr().err.count(b"waiting for n3") == 1
 
 
-async def test_a_lost_node_is_not_waited_for(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
-    lost = attempt(1, "n2", LOST)
-    await follow(ScriptedClient((None, running_task(lost)), (b"done", finished_task(lost))))
+async def test_follow_switches_to_next_attempt_after_node_loss(
+    capfdbinary: pytest.CaptureFixture[bytes],
+) -> None:
+    lost_attempt = attempt(1, "n2", LOST)
+    await follow_output(
+        ScriptedClient((None, make_running_task(lost_attempt)), (b"done", make_finished_task(lost_attempt)))
+    )
     assert capfdbinary.readouterr() == (
         b"done",
         b"t1: lost the connection to n2; restarting on n3\n",
     )
 
 
-async def test_the_output_of_two_attempts_is_not_mixed_if_the_reader_is_slow(
+async def test_slow_reader_does_not_interleave_attempts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The first attempt is lost while the thread that prints its output waits for the reader."""
-    begun, room, written = threading.Event(), threading.Event(), []
+    write_started, reader_ready, written = threading.Event(), threading.Event(), []
 
     def write_output(data: bytes, **_: bool) -> None:
-        begun.set()
-        assert room.wait(20)
+        write_started.set()
+        assert reader_ready.wait(20)
         written.append(data)
 
     monkeypatch.setattr(output, "write_output", write_output)
-    pieces = [LogChunk(OutputStream.STDOUT, data, "n1", 1, 0) for data in (b"one", b"two")]
-    first, second = (Printer(None).write(piece) for piece in pieces)
-    blocked = asyncio.create_task(first)
-    await asyncio.to_thread(begun.wait, 20)
-    blocked.cancel()
-    begun.clear()
-    following = asyncio.create_task(second)
-    assert not await asyncio.to_thread(begun.wait, 0.2), "the first one still writes"
-    room.set()
-    await following
+    chunks = [LogChunk(OutputStream.STDOUT, data, "n1", 1, 0) for data in (b"one", b"two")]
+    first, second = (Printer(None).write(chunk) for chunk in chunks)
+    first_write = asyncio.create_task(first)
+    await asyncio.to_thread(write_started.wait, 20)
+    first_write.cancel()
+    write_started.clear()
+    second_write = asyncio.create_task(second)
+    assert not await asyncio.to_thread(write_started.wait, 0.2), "the first write is still blocked"
+    reader_ready.set()
+    await second_write
     assert written == [b"one", b"two"]
 
 
-async def test_a_late_chunk_of_a_lost_attempt_does_not_count_for_the_next_attempt(
+async def test_late_chunk_is_not_attributed_to_next_attempt(
     capfdbinary: pytest.CaptureFixture[bytes],
 ) -> None:
-    loop, lost, restarted = asyncio.get_running_loop(), attempt(1, "n2", LOST), threading.Event()
-    client: Any = ScriptedClient((b"one", running_task()), (b"one two", finished_task(lost)))
+    loop, lost_attempt, restarted = asyncio.get_running_loop(), attempt(1, "n2", LOST), threading.Event()
+    client: Any = ScriptedClient(
+        (b"one", make_running_task()), (b"one two", make_finished_task(lost_attempt))
+    )
 
     class SlowTranscript(Transcript):
         def begin_attempt(self) -> None:
@@ -189,7 +193,7 @@ async def test_a_late_chunk_of_a_lost_attempt_does_not_count_for_the_next_attemp
         def feed(self, chunk: LogChunk) -> LogChunk | None:
             if chunk.attempt == 1:
                 restarted.clear()
-                loop.call_soon_threadsafe(client.watch.update, running_task(lost))
+                loop.call_soon_threadsafe(client.watch.update, make_running_task(lost_attempt))
                 restarted.wait(4 * BLOCKED_S)
             return super().feed(chunk)
 
@@ -198,22 +202,25 @@ async def test_a_late_chunk_of_a_lost_attempt_does_not_count_for_the_next_attemp
     assert capfdbinary.readouterr().out == b"one two"
 
 
-async def test_output_that_no_node_has_is_an_error_if_the_program_has_run() -> None:
-    gone = errors.OutputLost("no node has the output")
+async def test_lost_output_is_an_error_only_if_attempt_started() -> None:
+    error = errors.OutputLost("no node has the output")
     with pytest.raises(OutputMismatch, match=r"t1 succeeded.*no node has the output"):
-        await follow(ScriptedClient((gone, finished_task()), (gone, finished_task())))
+        await follow_output(ScriptedClient((error, make_finished_task()), (error, make_finished_task())))
     never_started = replace(attempt(), started_at_ms=None, outcome=AttemptOutcome.NOT_STARTED)
     retracted = task(1, TaskState.CANCELLED, never_started)
-    assert await follow(ScriptedClient((gone, retracted), (gone, retracted))) == retracted
+    assert await follow_output(ScriptedClient((error, retracted), (error, retracted))) == retracted
 
 
 async def test_read_error_after_the_last_byte_is_harmless() -> None:
-    gone = errors.OutputLost("no node has the output"), finished_task()
-    assert await follow(ScriptedClient((b"done", running_task()), gone, gone)) == finished_task()
+    error_response = errors.OutputLost("no node has the output"), make_finished_task()
+    assert (
+        await follow_output(ScriptedClient((b"done", make_running_task()), error_response, error_response))
+        == make_finished_task()
+    )
 
 
 async def test_unread_stderr_of_a_failed_program_is_an_error() -> None:
     failed = replace(attempt(), outcome=AttemptOutcome.FAILED, stdout_bytes=0, stderr_bytes=4)
-    gone = errors.OutputLost("no node has the output"), task(1, TaskState.FAILED, failed)
+    error_response = errors.OutputLost("no node has the output"), task(1, TaskState.FAILED, failed)
     with pytest.raises(OutputMismatch, match="stderr"):
-        await follow(ScriptedClient(gone, gone))
+        await follow_output(ScriptedClient(error_response, error_response))

@@ -34,8 +34,8 @@ def test_follow_interleaves_whole_tagged_lines(shell: Shell, cluster: ThreadedCl
     cluster.write("t1", b"tial\nlast")
     cluster.end("t1")
     cluster.end("t2")
-    ran = command.result()
-    assert (ran.code, ran.out, ran.err) == (0, "t2\tlive\nt1\tpartial\nt1\tlast\n", "t2\twarning\n")
+    result = command.result()
+    assert (result.code, result.out, result.err) == (0, "t2\tlive\nt1\tpartial\nt1\tlast\n", "t2\twarning\n")
 
 
 def test_follow_continues_after_the_tail(shell: Shell, cluster: ThreadedCluster) -> None:
@@ -56,10 +56,10 @@ def test_follow_announces_reruns_unless_one_attempt_is_selected(
     cluster.end("t1", pb.TASK_STATE_FAILED)
     cluster.write("t1", b"second\n")
     cluster.end("t1")
-    ran = shell("logs", "-f", "j1")
-    assert (ran.out, ran.err.count("restarting")) == ("t1\tfirst\nt1\tsecond\n", 1)
-    ran = shell("logs", "-f", "--attempt", "1", "j1")
-    assert (ran.out, ran.err) == ("t1\tfirst\n", "")
+    result = shell("logs", "-f", "j1")
+    assert (result.out, result.err.count("restarting")) == ("t1\tfirst\nt1\tsecond\n", 1)
+    result = shell("logs", "-f", "--attempt", "1", "j1")
+    assert (result.out, result.err) == ("t1\tfirst\n", "")
 
 
 @pytest.mark.cluster(output_limit_bytes=1024)
@@ -67,9 +67,9 @@ def test_follow_names_the_task_with_a_gap(shell: Shell, cluster: ThreadedCluster
     shell("submit", "noop", "--array", "1-1")
     cluster.write("t1", b"x" * 5000)
     cluster.end("t1")
-    ran = shell("logs", "-qf", "j1")
-    assert ran.out.replace("x", "") == "t1\t\nt1\t\n"
-    assert ran.err.startswith("t1: ")
+    result = shell("logs", "-qf", "j1")
+    assert result.out.replace("x", "") == "t1\t\nt1\t\n"
+    assert result.err.startswith("t1: ")
 
 
 def test_job_is_read_in_one_rpc_and_printed_in_order(shell: Shell, cluster: ThreadedCluster) -> None:

@@ -8,36 +8,39 @@ import pytest
 from raftctl.cli.options import GlobalOptions
 from raftctl.commands.waiting import follow, progress
 from raftd import errors
+from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import TIMEOUT_S, ThreadedCluster
 from tests.support.waiting import eventually
 
 
-async def test_the_line_of_a_running_task_has_its_node_and_its_progress(cluster: ThreadedCluster) -> None:
+async def test_progress_line_shows_node_and_percentage(cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.start("t1")
     async with make_client(cluster, TIMEOUT_S) as client:
         assert str(await progress._poll_task(client, "t1")).startswith("t1 running on n1, ")
-        cluster.nodes["n1"].response_hooks["Status"] = lambda status: setattr(
-            status.executing[0], "progress", 0.5
-        )
+
+        def set_progress(status: pb.StatusResponse) -> None:
+            status.executing[0].progress = 0.5
+
+        cluster.nodes["n1"].response_hooks["Status"] = set_progress
         assert re.match("t1 .* 50%, n1, ", str(await progress._poll_task(client, "t1")))
 
 
-async def test_the_line_reports_an_outage_and_ends_at_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_refresh_reports_outage_and_stops_on_permanent_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(progress, "POLL_INTERVAL_S", 0)
-    failures = [errors.NoLeader("no node leads"), errors.TaskNotFound("t1 was deleted")]
-    shown: list[object] = []
+    failures = [errors.NoLeader("no leader"), errors.TaskNotFound("t1 was deleted")]
+    lines: list[object] = []
 
-    async def look() -> str:
+    async def poll() -> str:
         raise failures.pop(0)
 
-    await progress._refresh_loop(look, shown.append)
-    (line,) = shown
-    assert re.fullmatch("no response for .*: no node leads", str(line))
+    await progress._refresh_loop(poll, lines.append)
+    (line,) = lines
+    assert re.fullmatch("no response for .*: no leader", str(line))
 
 
-async def test_a_task_that_does_not_begin_is_explained_and_still_awaited(
+async def test_pending_task_is_explained_while_wait_continues(
     cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster.submit()
@@ -45,8 +48,8 @@ async def test_a_task_that_does_not_begin_is_explained_and_still_awaited(
         patch.setattr(follow, "_PENDING_NOTICE_DELAY_S", 0)
         async with make_client(cluster, TIMEOUT_S) as client:
             watch = follow.TaskWatch(await client.task("t1"))
-            waiting = asyncio.create_task(follow._wait_for_attempt(GlobalOptions(), client, watch, 0))
+            waiter = asyncio.create_task(follow._wait_for_attempt(GlobalOptions(), client, watch, 0))
             await eventually(lambda: "task explain t1" in capsys.readouterr().err, TIMEOUT_S, "the reason")
             cluster.start("t1")
             watch.update(await client.task("t1"))
-            assert (await waiting).last_attempt is not None
+            assert (await waiter).last_attempt is not None

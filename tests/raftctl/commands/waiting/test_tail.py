@@ -11,7 +11,7 @@ from tests.raftctl.harness.shell import Shell
 
 
 @pytest.mark.parametrize(
-    ("pieces", "count", "left"),
+    ("payloads", "count", "expected"),
     [
         ([b"a\nb\nc\n"], 2, b"b\nc\n"),
         ([b"a\nb\nc"], 2, b"b\nc"),
@@ -22,25 +22,25 @@ from tests.raftctl.harness.shell import Shell
         ([], 3, b""),
     ],
 )
-def test_the_last_lines_of_an_output(pieces: list[bytes], count: int | None, left: bytes) -> None:
-    chunks = [LogChunk(OutputStream.STDOUT, data, "n1", 1, 0) for data in pieces]
-    assert b"".join(chunk.data for chunk in last_lines(chunks, count)) == left
+def test_last_lines_spans_chunk_boundaries(payloads: list[bytes], count: int | None, expected: bytes) -> None:
+    chunks = [LogChunk(OutputStream.STDOUT, data, "n1", 1, 0) for data in payloads]
+    assert b"".join(chunk.data for chunk in last_lines(chunks, count)) == expected
 
 
-@pytest.mark.parametrize("words", [(), ("-f",)])
-def test_logs_and_events_begin_near_the_end(
-    words: tuple[str, ...], shell: Shell, cluster: ThreadedCluster
+@pytest.mark.parametrize("flags", [(), ("-f",)])
+def test_logs_tail_counts_lines_of_both_streams(
+    flags: tuple[str, ...], shell: Shell, cluster: ThreadedCluster
 ) -> None:
     cluster.submit()
     cluster.write("t1", b"one\ntwo\n", b"three\n")
     cluster.end("t1")
-    ran = shell("logs", *words, "--tail", "2", "t1")
-    assert (ran.code, ran.out, ran.err) == (0, "two\n", "three\n")
+    result = shell("logs", *flags, "--tail", "2", "t1")
+    assert (result.code, result.out, result.err) == (0, "two\n", "three\n")
 
 
-def test_the_last_changes(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_events_tail_prints_latest_events(shell: Shell, cluster: ThreadedCluster) -> None:
     for _ in range(3):
         shell("submit", "noop")
-    everything = shell("events").out.splitlines()
-    assert len(everything) >= 3
-    assert shell("events", "--tail", "2").out.splitlines() == everything[-2:]
+    all_events = shell("events").out.splitlines()
+    assert len(all_events) >= 3
+    assert shell("events", "--tail", "2").out.splitlines() == all_events[-2:]
