@@ -132,7 +132,7 @@ def view(*, stale: bool = False) -> ClusterView:
             slot=0,
             task_id=f"t{number}",
             task=f"render-tile {number} --tiles 8x8 --width 400 --height 225 --samples 256",
-            attempt=1 + (number == 18),
+            attempt=2 if number == 18 else 1,
             fencing_token=m.FencingToken(1, 40 + number),
             elapsed_ms=4_200,
             progress=0.62 if number == 17 else None,

@@ -30,7 +30,8 @@ def cell(top: str, bottom: str) -> str:
 
 
 def test_pixels_keep_their_position_and_are_clamped_to_srgb() -> None:
-    canvas = Canvas(rect := TileRect(7, 5, 2, 2))
+    rect = TileRect(7, 5, 2, 2)
+    canvas = Canvas(rect)
     canvas.tiles[rect] = struct.pack("<12f", 1, 0, 0, 0, 0.5, 0, 0, 0, 9, math.nan, math.inf, -1)
     assert draw(canvas, 2, 24) == [cell("255;0;0", "0;0;255") + cell("0;188;0", "0;255;0")]
 

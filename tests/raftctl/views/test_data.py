@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ from raftctl.views import data
 from raftd.errors import TaskNotFound
 from tests.raftctl.views.samples import NOW, attempt, node_info, task, view
 
-PROMISED = Path(__file__).with_name("promised.json")
+GOLDEN_FILE = Path(__file__).with_name("promised.json")
 """The sample output as of December 2026. Add new keys by hand, and only if programs may rely on them."""
 
 TASK = replace(
@@ -37,11 +38,11 @@ TASK = replace(
 JOB = m.Job("j3", "", "noop", NOW, None, 3, 1, 1, 1, 0, 0, 0, 8, 99)
 JOINING = n.Member("n4", "00000000000000dd", "127.0.0.1:4004", voter=False, promote=True, replaces="n2")
 VOTER = n.Member("n1", "00000000000000aa", "127.0.0.1:4001", voter=True, leaving=True)
-CHANGE = m.Event(12, NOW, "running", TASK, "", "")
+EVENT = m.Event(12, NOW, "running", TASK, "", "")
 INFOS = {"n3": node_info("n3", "leader", loop_lag_ms=1.25), "n1": node_info("n1", started_at_ms=None)}
 
 
-def sample_output() -> dict[str, Any]:
+def make_sample_output() -> dict[str, Any]:
     """Return a sample of every kind of value that commands print."""
     values = {
         "status": data.dump_status(view(), "default"),
@@ -60,7 +61,7 @@ def sample_output() -> dict[str, Any]:
         "not cancelled": data.dump_affected(
             m.Affected("t1", m.TaskState.UNKNOWN, 0, TaskNotFound("no t1")), "cancelled_count"
         ),
-        "type": data.dump_event(CHANGE),
+        "type": data.dump_event(EVENT),
         "node change": data.dump_event(m.Event(13, None, "node_lost", None, "n5", "unresponsive")),
         "explanation": data.dump_explanation(
             m.Explanation(
@@ -77,26 +78,25 @@ def sample_output() -> dict[str, Any]:
         "members": data.dump_membership(n.Membership((VOTER, JOINING), True, ("0a",), "n1", False)),
         "snapshot": data.dump_snapshot(n.SnapshotTaken("n1", 90, 4, 1024, 80), "default"),
     }
-    found: dict[str, Any] = json.loads(json.dumps(values))
-    return found
+    output: dict[str, Any] = json.loads(json.dumps(values))
+    return output
 
 
-def test_promised_keys_keep_their_values() -> None:
-    promised = json.loads(PROMISED.read_text(encoding="utf-8"))
-    assert differences("", promised, sample_output()) == []
+def test_json_output_is_backward_compatible() -> None:
+    expected = json.loads(GOLDEN_FILE.read_text(encoding="utf-8"))
+    assert list(find_differences("", expected, make_sample_output())) == []
 
 
-def differences(path: str, promised: Any, found: Any) -> list[str]:
-    """Return the paths at which a promised key is missing or has a different value."""
-    if isinstance(promised, dict) and isinstance(found, dict):
-        missing = [f"{path}.{key} is missing" for key in promised if key not in found]
-        return missing + [
-            line
-            for key in promised
-            if key in found
-            for line in differences(f"{path}.{key}", promised[key], found[key])
-        ]
-    if isinstance(promised, list) and isinstance(found, list) and len(promised) == len(found):
-        pairs = enumerate(zip(promised, found, strict=True))
-        return [line for place, (old, new) in pairs for line in differences(f"{path}[{place}]", old, new)]
-    return [] if promised == found else [f"{path} was {promised!r} and is {found!r}"]
+def find_differences(path: str, expected: Any, actual: Any) -> Iterator[str]:
+    """Yield a message for each expected key that is missing or has a different value."""
+    if isinstance(expected, dict) and isinstance(actual, dict):
+        for key in expected:
+            if key in actual:
+                yield from find_differences(f"{path}.{key}", expected[key], actual[key])
+            else:
+                yield f"{path}.{key} is missing"
+    elif isinstance(expected, list) and isinstance(actual, list) and len(expected) == len(actual):
+        for index, item in enumerate(expected):
+            yield from find_differences(f"{path}[{index}]", item, actual[index])
+    elif expected != actual:
+        yield f"{path}: expected {expected!r}, got {actual!r}"

@@ -13,27 +13,23 @@ from tests.support.reasons import exit_status_reason
 
 def summarize_groups(*texts: str) -> list[tuple[int, str]]:
     """Return the size and the text of each group."""
-    failed = [task(number, TaskState.FAILED, reason=text) for number, text in enumerate(texts, start=1)]
-    return [(len(one.tasks), one.reason) for one in failure_groups.group_failures(failed)]
+    tasks = [task(number, TaskState.FAILED, reason=text) for number, text in enumerate(texts, start=1)]
+    return [(len(group.tasks), group.reason) for group in failure_groups.group_failures(tasks)]
 
 
-def test_the_largest_group_is_first_and_has_its_tasks() -> None:
-    failed = [
-        task(
-            number, TaskState.FAILED, reason="KeyError: 'b'" if number == 2 else "ValueError: negative price"
-        )
-        for number in (1, 2, 3)
-    ]
-    first, second = failure_groups.group_failures(failed)
-    assert (first.reason, [one.task_id for one in first.tasks]) == (
+def test_largest_group_comes_first() -> None:
+    reasons = ["ValueError: negative price", "KeyError: 'b'", "ValueError: negative price"]
+    tasks = [task(number, TaskState.FAILED, reason=reason) for number, reason in enumerate(reasons, 1)]
+    first, second = failure_groups.group_failures(tasks)
+    assert (first.reason, [member.task_id for member in first.tasks]) == (
         "ValueError: negative price",
         ["t1", "t3"],
     )
-    assert (second.reason, [one.task_id for one in second.tasks]) == ("KeyError: 'b'", ["t2"])
+    assert (second.reason, [member.task_id for member in second.tasks]) == ("KeyError: 'b'", ["t2"])
 
 
 @pytest.mark.parametrize(
-    ("first", "second", "shown"),
+    ("first", "second", "expected"),
     [
         (
             "ValueError: price -3.5 in row 12",
@@ -46,8 +42,8 @@ def test_the_largest_group_is_first_and_has_its_tasks() -> None:
         ("at 0x7f3a, node n3", "at 0x7f3b, node n4", "at …, node …"),
     ],
 )
-def test_reasons_that_differ_only_in_data_are_one_group(first: str, second: str, shown: str) -> None:
-    assert summarize_groups(first, second) == [(2, shown)]
+def test_reasons_differing_only_in_values_are_grouped(first: str, second: str, expected: str) -> None:
+    assert summarize_groups(first, second) == [(2, expected)]
 
 
 @pytest.mark.parametrize(
@@ -59,19 +55,19 @@ def test_reasons_that_differ_only_in_data_are_one_group(first: str, second: str,
         ("killed by signal 9 (SIGKILL)", "killed by signal 11 (SIGSEGV)"),
     ],
 )
-def test_other_reasons_stay_apart(first: str, second: str) -> None:
+def test_distinct_reasons_are_not_grouped(first: str, second: str) -> None:
     assert summarize_groups(first, second) == [(1, first), (1, second)]
 
 
-def test_only_the_first_line_of_a_reason_counts() -> None:
+def test_grouping_uses_only_first_line() -> None:
     assert summarize_groups("ValidationError: 1 error\nprice", "ValidationError: 1 error\nname") == [
         (2, "ValidationError: 1 error")
     ]
 
 
-def test_exit_statuses_are_separate_groups_and_status_one_is_omitted() -> None:
+def test_tasks_are_grouped_by_exit_status() -> None:
     reasons = [exit_status_reason(status, f"boom at {row}") for row, status in enumerate((1, 1, 2, 3))]
-    failed = [
+    tasks = [
         replace(
             task(1, TaskState.FAILED),
             reason=reason.text,
@@ -80,5 +76,5 @@ def test_exit_statuses_are_separate_groups_and_status_one_is_omitted() -> None:
         )
         for reason in reasons
     ]
-    shown = [group.reason for group in failure_groups.group_failures(failed)]
-    assert shown == ["boom at …", "exit status 2: boom at 2", "exit status 3: boom at 3"]
+    summaries = [group.reason for group in failure_groups.group_failures(tasks)]
+    assert summaries == ["boom at …", "exit status 2: boom at 2", "exit status 3: boom at 3"]

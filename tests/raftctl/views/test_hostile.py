@@ -23,18 +23,18 @@ from tests.support.terminal import is_control
 HOSTILE = "\x1b[2J\x1b]0;title\x07\x9b31m\r\n\t\u202e\udce9[red][link=file:///]:smile:"
 
 
-def hostile(value: Any) -> Any:
+def taint(value: Any) -> Any:
     """Append hostile text to every string in the value, except state names such as ``up``."""
     if isinstance(value, Enum):
         return value
     if isinstance(value, str):
         return value if value in {"up", "voter", "ready", "lost"} else value + HOSTILE
     if isinstance(value, tuple):
-        return tuple(map(hostile, value))
+        return tuple(map(taint, value))
     if isinstance(value, Mapping):
-        return {hostile(key): hostile(item) for key, item in value.items()}
+        return {taint(key): taint(item) for key, item in value.items()}
     if isinstance(value, Struct):
-        return replace(value, **{name: hostile(getattr(value, name)) for name in value.__struct_fields__})
+        return replace(value, **{name: taint(getattr(value, name)) for name in value.__struct_fields__})
     return value
 
 
@@ -43,9 +43,9 @@ TASK = replace(
     name="nap",
     env_names=("A",),
     require={"gpu": "yes"},
-    result=m.TaskResult(b"said " + HOSTILE.encode("utf-8", "surrogateescape"), None),
+    result=m.TaskResult(b"text " + HOSTILE.encode("utf-8", "surrogateescape"), None),
 )
-CHANGE = m.Event(7, NOW, "failed", TASK, "n1", "boom")
+EVENT = m.Event(7, NOW, "failed", TASK, "n1", "boom")
 JOB = m.Job("j1", "nap", "sleep", NOW, None, 3, 1, 1, 1, 0, 0, 0, 1, 7)
 READ = m.ReadInfo(True, 7, "n1", "n1", 2)
 MEMBERS = n.Membership((n.Member("n1", "aa", "127.0.0.1:4001", voter=True),), removed_stores=("bb",))
@@ -54,23 +54,23 @@ EXPLANATION = Explanation(
 )
 
 VIEWS: dict[str, Callable[[], RenderableType]] = {
-    "status": lambda: status.render_status(hostile(view(stale=True)), hostile("default"), NOW),
-    "task": lambda: tasks.render_task(hostile(TASK), NOW),
-    "task line": lambda: tasks.render_row(hostile(TASK), NOW, 200),
-    "jobs": lambda: tasks.render_jobs([hostile(JOB)], NOW),
-    "job": lambda: tasks.render_job(hostile(JOB), NOW),
-    "explain": lambda: tasks.render_explanation(hostile(EXPLANATION)),
+    "status": lambda: status.render_status(taint(view(stale=True)), taint("default"), NOW),
+    "task": lambda: tasks.render_task(taint(TASK), NOW),
+    "task line": lambda: tasks.render_row(taint(TASK), NOW, 200),
+    "jobs": lambda: tasks.render_jobs([taint(JOB)], NOW),
+    "job": lambda: tasks.render_job(taint(JOB), NOW),
+    "explain": lambda: tasks.render_explanation(taint(EXPLANATION)),
     "raft": lambda: raft.render_status(
-        {"n1": hostile(node_info("n1", "leader"))}, [hostile("n2")], "default", wide=True
+        {"n1": taint(node_info("n1", "leader"))}, [taint("n2")], "default", wide=True
     ),
-    "members": lambda: raft.render_members(hostile(MEMBERS)),
-    "type": lambda: status.render_event(hostile(CHANGE)),
+    "members": lambda: raft.render_members(taint(MEMBERS)),
+    "event": lambda: status.render_event(taint(EVENT)),
 }
 
 
 @pytest.mark.parametrize("width", [80, 2_000])
 @pytest.mark.parametrize("name", VIEWS)
-def test_no_view_lets_text_control_the_terminal(name: str, width: int) -> None:
+def test_view_escapes_control_characters(name: str, width: int) -> None:
     out = StringIO()
     SafeConsole(file=out, width=width, color_system=None).print(VIEWS[name]())
     text = out.getvalue()
@@ -78,7 +78,6 @@ def test_no_view_lets_text_control_the_terminal(name: str, width: int) -> None:
     assert text.count("\n") < 60
     if width > 80:
         assert r"\x1b[2J\x1b]0;title\x07\x9b31m\r\n\t\u202e" in text
-        assert "[red]" in text, "it is not markup"
-        assert not [line for line in text.splitlines() if line.lstrip().startswith((r"\t", "[red]"))], (
-            "a forged line"
-        )
+        assert "[red]" in text, "markup must not be interpreted"
+        forged_lines = [line for line in text.splitlines() if line.lstrip().startswith((r"\t", "[red]"))]
+        assert not forged_lines

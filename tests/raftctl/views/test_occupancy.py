@@ -13,21 +13,21 @@ from raftctl.views import data, status
 from raftctl.views.occupancy import classify_nodes
 from tests.raftctl.views.samples import NOW, node_info, node_row, render_text, view
 
-TROUBLE = ("none", "lost", "unresponsive", "down", "partitioned", "cordoned", "disk full", "no slots")
-WORK = ("executing", "free", "neither")
+PROBLEMS = ("none", "lost", "unresponsive", "down", "partitioned", "cordoned", "disk full", "no slots")
+ACTIVITIES = ("executing", "free", "neither")
 
 
-def unhealthy_view(trouble: str, work: str) -> ClusterView:
+def make_unhealthy_view(problem: str, activity: str) -> ClusterView:
     """Return a cluster led by n1 in which n2 has this problem."""
     rows = {name: node_row(name) for name in ("n1", "n2")}
     infos = {name: node_info(name) for name in ("n1", "n2")}
     process_states = {}
-    match trouble:
+    match problem:
         case "lost":
             rows["n2"] = replace(rows["n2"], health="lost")
         case "unresponsive" | "down":
             del infos["n2"]
-            process_states = {"n2": "down"} if trouble == "down" else {}
+            process_states = {"n2": "down"} if problem == "down" else {}
         case "partitioned":
             rows["n2"] = replace(rows["n2"], reachable=False)
         case "cordoned":
@@ -37,49 +37,52 @@ def unhealthy_view(trouble: str, work: str) -> ClusterView:
         case "no slots":
             rows["n2"] = replace(rows["n2"], slots=0)
     rows["n2"] = replace(rows["n2"], lease_remaining_ms=4_000)
-    seen = view()
-    executing = (replace(seen.status.executing[0], node="n2", task_id="t9"),) if work == "executing" else ()
-    free = (m.FreeNodeRow("n2", "voter", 1, 1, 90),) if work == "free" else ()
-    found = replace(
-        seen.status, leader="n1", nodes=tuple(rows.values()), executing=executing, free_nodes=free
+    cluster = view()
+    executing = (
+        (replace(cluster.status.executing[0], node="n2", task_id="t9"),) if activity == "executing" else ()
     )
-    return replace(seen, status=found, infos=infos, unresponsive=(), process_states=process_states)
-
-
-@pytest.mark.parametrize(("trouble", "work"), list(product(TROUBLE, WORK)))
-def test_a_node_that_is_away_is_only_in_the_table_of_nodes(trouble: str, work: str) -> None:
-    seen = unhealthy_view(trouble, work)
-    page = render_text(status.render_status(seen, "default", NOW), 120)
-    found = classify_nodes(seen)
-    unavailable = [row.node.name for row in found.unavailable]
-    gone = trouble in ("lost", "unresponsive", "down", "partitioned")
-    assert ("n2" in unavailable) == (gone or work == "neither")
-    assert sum(line.startswith("n2  ") for line in page.splitlines()) == (1 if "n2" in unavailable else 2), (
-        page
+    free = (m.FreeNodeRow("n2", "voter", 1, 1, 90),) if activity == "free" else ()
+    cluster_status = replace(
+        cluster.status, leader="n1", nodes=tuple(rows.values()), executing=executing, free_nodes=free
     )
-    said = data.dump_status(seen, "default")
-    assert [row["node"] for row in said["unavailable"]] == unavailable
-    assert [row["node"] for row in said["free_nodes"]] == [row.node for row in found.free]
-    assert [row["unavailable"] for row in said["executing"]] == [gone] * len(said["executing"])
+    return replace(
+        cluster, status=cluster_status, infos=infos, unresponsive=(), process_states=process_states
+    )
 
 
-def test_a_silent_node_is_shown_with_its_tasks_and_when_they_are_placed_again() -> None:
-    seen = unhealthy_view("partitioned", "executing")
-    text = render_text(status.render_nodes(seen, seen.status.nodes, age_ms=1_000), 80)
+@pytest.mark.parametrize(("problem", "activity"), list(product(PROBLEMS, ACTIVITIES)))
+def test_unavailable_node_appears_only_in_nodes_table(problem: str, activity: str) -> None:
+    cluster = make_unhealthy_view(problem, activity)
+    text = render_text(status.render_status(cluster, "default", NOW), 120)
+    occupancy = classify_nodes(cluster)
+    unavailable = [row.node.name for row in occupancy.unavailable]
+    is_absent = problem in ("lost", "unresponsive", "down", "partitioned")
+    assert ("n2" in unavailable) == (is_absent or activity == "neither")
+    row_count = sum(line.startswith("n2  ") for line in text.splitlines())
+    assert row_count == (1 if "n2" in unavailable else 2), text
+    document = data.dump_status(cluster, "default")
+    assert [row["node"] for row in document["unavailable"]] == unavailable
+    assert [row["node"] for row in document["free_nodes"]] == [row.node for row in occupancy.free]
+    assert [row["unavailable"] for row in document["executing"]] == [is_absent] * len(document["executing"])
+
+
+def test_unreachable_node_shows_task_restart_countdown() -> None:
+    cluster = make_unhealthy_view("partitioned", "executing")
+    text = render_text(status.render_nodes(cluster, cluster.status.nodes, age_ms=1_000), 80)
     assert "n2    partitioned     -  t9 restarts in 3 s" in text
-    assert "down" in render_text(status.render_status(unhealthy_view("down", "free"), "default", NOW))
+    assert "down" in render_text(status.render_status(make_unhealthy_view("down", "free"), "default", NOW))
 
 
-def test_limits_of_a_working_node_are_shown() -> None:
-    assert "0/1  cordoned" in render_text(
-        status.render_status(unhealthy_view("cordoned", "executing"), "default", NOW), 120
-    )
-    free = render_text(status.render_status(unhealthy_view("disk full", "free"), "default", NOW))
-    assert "0/1  disk full" in free
+def test_cordoned_and_full_disk_nodes_are_annotated() -> None:
+    for problem, activity, width in (("cordoned", "executing", 120), ("disk full", "free", 80)):
+        text = render_text(
+            status.render_status(make_unhealthy_view(problem, activity), "default", NOW), width
+        )
+        assert f"0/1  {problem}" in text
 
 
 @pytest.mark.parametrize(
-    ("blocked_links", "said"),
+    ("blocked_links", "expected"),
     [
         ((), None),
         ([(a, b) for a, b in product(("n1", "n2"), ("n3", "n4", "n5"))], "partition: n1 n2 | n3 n4 n5"),
@@ -87,13 +90,13 @@ def test_limits_of_a_working_node_are_shown() -> None:
         ([("n1", name) for name in ("n2", "n3", "n4", "n5")], "partition: n1 | n2 n3 n4 n5"),
     ],
 )
-def test_a_partition_is_at_the_top(blocked_links: list[tuple[str, str]], said: str | None) -> None:
+def test_partition_is_shown_in_header(blocked_links: list[tuple[str, str]], expected: str | None) -> None:
     one_way = blocked_links == [("n1", "n2")]
-    both = tuple(blocked_links) if one_way else (*blocked_links, *((b, a) for a, b in blocked_links))
+    links = tuple(blocked_links) if one_way else (*blocked_links, *((b, a) for a, b in blocked_links))
     lines = render_text(
-        status.render_status(replace(view(), blocked_links=both), "default", NOW)
+        status.render_status(replace(view(), blocked_links=links), "default", NOW)
     ).splitlines()
     partitions = [
         line.partition(";")[0] for line in lines[: lines.index("")] if line.startswith("partition:")
     ]
-    assert partitions == ([said] if said else [])
+    assert partitions == ([expected] if expected else [])

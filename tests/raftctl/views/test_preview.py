@@ -34,7 +34,7 @@ def preview() -> Preview:
     ],
     ids=["down", "partitioned"],
 )
-def test_failed_nodes_tile_is_marked_and_not_counted(preview: Preview, degraded: ClusterView) -> None:
+def test_tile_on_failed_node_is_marked_and_not_counted(preview: Preview, degraded: ClusterView) -> None:
     for cluster, labels, count in ((degraded, ["n1✗", "n2"], 1), (view(), ["n1", "n2"], 2)):
         preview.record_view(cluster, 0)
         *_, headline, progress = render_text(preview.render_live()).splitlines()

@@ -24,155 +24,173 @@ from raftd.base.reasons import ReasonCode
 from raftd.errors import NoLeader
 from tests.raftctl.views.samples import NOW, attempt, node_info, node_row, task, view
 
-MINE = Details(user="me")
+DETAILS = Details(user="me")
 
 
 def render_lines(
-    seen: ClusterView,
+    cluster: ClusterView,
     size: tuple[int, int] = (80, 24),
-    details: Details = MINE,
+    details: Details = DETAILS,
     history: History | None = None,
 ) -> list[str]:
     return [
-        line.plain for line in render_screen(Frame(seen, details, history or History(), "default", NOW), size)
+        line.plain
+        for line in render_screen(Frame(cluster, details, history or History(), "default", NOW), size)
     ]
 
 
-def make_view(**changes: object) -> ClusterView:
+def view_with(**changes: object) -> ClusterView:
     return replace(view(), status=replace(view().status, **changes))
 
 
-def change(index: int, what: str, reason: str = "") -> m.Event:
-    one = task(index, m.TaskState(what), attempt(outcome=m.AttemptOutcome(what), reason=reason))
-    return m.Event(index, NOW, what, one, "n2", reason)
+def make_event(index: int, state: str, reason: str = "") -> m.Event:
+    event_task = task(index, m.TaskState(state), attempt(outcome=m.AttemptOutcome(state), reason=reason))
+    return m.Event(index, NOW, state, event_task, "n2", reason)
 
 
-def test_the_parts_fill_the_terminal_and_further_rows_move_only_the_log() -> None:
+def test_panels_fill_terminal_and_extra_rows_shrink_log() -> None:
     for lines, nodes, jobs in product(range(MIN_LINES, 60), (1, 5, 65), (0, 2, 10)):
-        plain, more = (
-            allocate_rows(lines, members=min(nodes, 5), nodes=nodes, slots=2 * nodes, jobs=jobs, extra=others)
-            for others in (0, 3)
+        baseline, with_extra = (
+            allocate_rows(lines, members=min(nodes, 5), nodes=nodes, slots=2 * nodes, jobs=jobs, extra=extra)
+            for extra in (0, 3)
         )
-        for rows in (plain, more):
+        for rows in (baseline, with_extra):
+            # The screen and each visible panel have two lines of decoration.
             assert 2 + sum(count + 2 for count in rows.values() if count) == lines
-        assert plain["Nodes"] == more["Nodes"] > 0
-        assert plain["Executing"] == more["Executing"] > 0
+        assert baseline["Nodes"] == with_extra["Nodes"] > 0
+        assert baseline["Executing"] == with_extra["Executing"] > 0
 
 
 @pytest.mark.parametrize("size", [(1, 1), (20, 2), (50, 8), (50, 14), (80, 24), (120, 40), (200, 50)])
 def test_every_line_is_as_wide_as_the_terminal(size: tuple[int, int]) -> None:
-    odd, found, history = "漢字\x1b[2J\n\t" * 20, view().status, History()
-    history.record_event(change(1, "failed", odd), NOW)
-    seen = make_view(
-        executing=(replace(found.executing[0], task=odd, owner=odd, message=odd, progress=None),),
-        jobs=(replace(found.jobs[0], task=odd, owner=odd),),
-        nodes=(*found.nodes, replace(node_row("w1"), name="w" * 63)),
+    hostile_text, status, history = "漢字\x1b[2J\n\t" * 20, view().status, History()
+    history.record_event(make_event(1, "failed", hostile_text), NOW)
+    cluster = view_with(
+        executing=(
+            replace(
+                status.executing[0],
+                task=hostile_text,
+                owner=hostile_text,
+                message=hostile_text,
+                progress=None,
+            ),
+        ),
+        jobs=(replace(status.jobs[0], task=hostile_text, owner=hostile_text),),
+        nodes=(*status.nodes, replace(node_row("w1"), name="w" * 63)),
         gpus_requested=True,
         memory_requested=True,
     )
-    lines = render_lines(seen, size, history=history)
-    assert (
-        [cell_len(line) for line in lines] == [len(to_ascii(line)) for line in lines] == [size[0]] * size[1]
-    )
+    lines = render_lines(cluster, size, history=history)
+    width, height = size
+    assert [cell_len(line) for line in lines] == [width] * height
+    assert [len(to_ascii(line)) for line in lines] == [width] * height
     assert all(line.isprintable() and to_ascii(line).isascii() for line in lines)
-    assert size[0] < 80 or any("n5" in line and "lost" in line for line in lines[1:])
+    if width >= 80:
+        assert any("n5" in line and "lost" in line for line in lines[1:])
 
 
 @pytest.mark.parametrize(
-    ("lost", "counted"), [(1, "and 58 more: 58 idle"), (9, "and 58 more: 7 lost, 51 idle")]
+    ("lost_count", "summary"), [(1, "and 58 more: 58 idle"), (9, "and 58 more: 7 lost, 51 idle")]
 )
-def test_members_and_nodes_in_trouble_come_first(lost: int, counted: str) -> None:
+def test_members_and_unhealthy_nodes_come_first(lost_count: int, summary: str) -> None:
     workers = [
-        node_row(f"a{at}", role="worker", health="up" if at < 60 - lost else "lost") for at in range(60)
+        node_row(f"a{number}", role="worker", health="up" if number < 60 - lost_count else "lost")
+        for number in range(60)
     ]
-    seen = make_view(nodes=(*workers, *view().status.nodes))
-    seen = replace(seen, infos={**seen.infos, **{one.name: node_info(one.name) for one in workers}})
-    lines = render_lines(seen)
+    cluster = view_with(nodes=(*workers, *view().status.nodes))
+    cluster = replace(
+        cluster, infos={**cluster.infos, **{worker.name: node_info(worker.name) for worker in workers}}
+    )
+    lines = render_lines(cluster)
     names = [line.split()[1] for line in lines[2:9]]
     assert names[:5] == ["n1", "n2", "n3", "n4", "n5"]
-    assert f"a{60 - lost}" in names
-    assert counted in lines[9]
+    assert f"a{60 - lost_count}" in names
+    assert summary in lines[9]
 
 
-def test_rows_and_parts_that_do_not_fit_are_mentioned() -> None:
-    running = tuple(replace(view().status.executing[0], task_id=f"t{at}") for at in range(17))
-    text = "".join(render_lines(make_view(executing=running)))
+def test_hidden_rows_and_panels_are_counted() -> None:
+    running = tuple(replace(view().status.executing[0], task_id=f"t{number}") for number in range(17))
+    text = "".join(render_lines(view_with(executing=running)))
     assert "and 12 more" in text
     assert "and 5 more" in text, "the status has only two of seven jobs"
     assert "more; Log hidden" in "".join(render_lines(view(), (80, 18)))
     assert "Jobs and Log hidden" in render_lines(view(), (80, 10))[1]
 
 
-def test_the_only_owner_is_shown_to_others_and_the_columns_stay() -> None:
-    seen, history = (
-        make_view(executing=(replace(view().status.executing[0], owner="ada"),), gpus_requested=True),
+def test_owner_column_is_sticky_and_hidden_from_sole_owner() -> None:
+    cluster, history = (
+        view_with(executing=(replace(view().status.executing[0], owner="ada"),), gpus_requested=True),
         History(),
     )
     lines = render_lines(
-        seen, details=Details("me", resources={"t17": m.Resources(milli_gpus=2_000)}), history=history
+        cluster, details=Details("me", resources={"t17": m.Resources(milli_gpus=2_000)}), history=history
     )
     assert lines[10].split()[1:7] == ["n1", "t17", "4", "s", "ada", "2"]
-    assert render_lines(make_view(executing=()), history=history)[9] == lines[9]
-    assert "OWNER" not in render_lines(seen, details=Details("ada"))[9]
+    assert render_lines(view_with(executing=()), history=history)[9] == lines[9]
+    assert "OWNER" not in render_lines(cluster, details=Details("ada"))[9]
 
 
-def test_the_sentence_names_the_trouble() -> None:
+def test_headline_describes_outage() -> None:
     assert render_lines(replace(view(), process_states={"n5": "down"}))[0].startswith(
         "n5 is down. n3 is the leader; tasks keep running."
     )
-    side = {"n1": 0, "n2": 0, "n3": 1, "n4": 1, "n5": 2}
-    old = replace(view(stale=True), infos={name: node_info(name) for name in side}, problem=NoLeader("none"))
-    old = replace(old, status=replace(old.status, nodes=tuple(map(node_row, side))))
-    assert build_headline(old)[1] == "Electing a new leader. Data is stale."
-    assert "cannot elect a leader" in build_headline(old, leaderless_ms=60_000)[0]
-    cut = replace(old, blocked_links=tuple((a, b) for a, b in permutations(side, 2) if side[a] != side[b]))
+    group_of = {"n1": 0, "n2": 0, "n3": 1, "n4": 1, "n5": 2}
+    stale = replace(
+        view(stale=True), infos={name: node_info(name) for name in group_of}, problem=NoLeader("none")
+    )
+    stale = replace(stale, status=replace(stale.status, nodes=tuple(map(node_row, group_of))))
+    assert build_headline(stale)[1] == "Electing a new leader. Data is stale."
+    assert "cannot elect a leader" in build_headline(stale, leaderless_ms=60_000)[0]
+    partitioned = replace(
+        stale, blocked_links=tuple((a, b) for a, b in permutations(group_of, 2) if group_of[a] != group_of[b])
+    )
     assert (
-        render_lines(cut)[0].strip()
+        render_lines(partitioned)[0].strip()
         == "No quorum: n1+n2, n3+n4 and n5 cannot reach each other. Data is stale."
     )
-    assert render_lines(cut, (50, 24))[0].endswith("Data is stale.")
-    three = {name: node_info(name) for name in ("n1", "n2", "n3")}
-    one_way = replace(old, infos=three, blocked_links=(("n1", "n2"), ("n1", "n3")))
+    assert render_lines(partitioned, (50, 24))[0].endswith("Data is stale.")
+    infos = {name: node_info(name) for name in ("n1", "n2", "n3")}
+    one_way = replace(stale, infos=infos, blocked_links=(("n1", "n2"), ("n1", "n3")))
     assert (
         build_headline(one_way)[0].plain == "No quorum: n1 cannot reach n2 and n3; n4 and n5 are unreachable."
     )
 
 
-def test_old_tables_name_no_leader_and_no_time_left() -> None:
+def test_stale_view_hides_leader_and_time_estimates() -> None:
     assert " left" in "".join(render_lines(view()))
     assert " left" not in "".join(render_lines(replace(view(stale=True), problem=NoLeader("none"))))
-    lines = render_screen(Frame(view(), MINE, History(), "", NOW, problem="no node answers"), (80, 24))
+    lines = render_screen(Frame(view(), DETAILS, History(), "", NOW, problem="no node responds"), (80, 24))
     assert [line.plain.split()[2] for line in lines[2:7]] == ["unreachable"] * 4 + ["lost"]
     assert not any(" left" in line or re.search("restarts? in ", line.plain) for line in lines)
 
 
-def test_times_advance_only_while_the_cluster_answers() -> None:
-    for problem, time in ((None, " 7 s "), ("no node answers", " 4 s ")):
+def test_elapsed_time_freezes_while_cluster_is_unreachable() -> None:
+    for problem, time in ((None, " 7 s "), ("no node responds", " 4 s ")):
         lines = render_screen(
-            Frame(view(), MINE, History(), "", NOW, age_ms=3_000, problem=problem), (80, 24)
+            Frame(view(), DETAILS, History(), "", NOW, age_ms=3_000, problem=problem), (80, 24)
         )
         assert time in lines[10]
         assert ("unreachable" if problem else "leader") in lines[4]
         assert ("unreachable for 3 s" in lines[0]) == bool(problem)
 
 
-def test_a_lane_shows_work_failures_and_trouble() -> None:
+def test_sparkline_shows_load_failures_and_outages() -> None:
     history = History()
     history.record_view(view(), NOW)
-    history.record_event(change(1, "succeeded"), NOW + 1_000)  # it ran between two statuses
-    history.record_event(change(2, "failed"), NOW + 2_000)
-    history.record_view(make_view(nodes=(node_row("n2", slots=2, slots_free=0),)), NOW + 3_000)
+    history.record_event(make_event(1, "succeeded"), NOW + 1_000)  # ran between two polls
+    history.record_event(make_event(2, "failed"), NOW + 2_000)
+    history.record_view(view_with(nodes=(node_row("n2", slots=2, slots_free=0),)), NOW + 3_000)
     history.record_view(replace(view(), infos={}), NOW + 4_000)
     assert history.render_sparkline("n2", 2, 10, NOW + 8_000).plain == " ▁▄█▆···· "
 
 
-def test_failures_and_elections_stay_in_the_log_for_a_while() -> None:
+def test_failures_and_elections_are_pinned_in_log() -> None:
     history = History()
-    history.record_view(make_view(term=3), NOW)
+    history.record_view(view_with(term=3), NOW)
     history.record_view(view(), NOW)
-    history.record_event(change(1, "failed", "boom"), NOW)
+    history.record_event(make_event(1, "failed", "boom"), NOW)
     for index in range(2, 500):
-        history.record_event(change(index, "succeeded" if index < 490 else "running"), NOW)
+        history.record_event(make_event(index, "succeeded" if index < 490 else "running"), NOW)
     assert [(line.log_index, line.label, line.text) for line in history.select_lines(4, NOW + 1_000)[0]] == [
         ("499", "Occupy", "t499 on n2"),
         ("489", "Vacate", "t489 on n2: succeeded"),
@@ -189,8 +207,8 @@ def test_finished_tasks_fill_only_the_spare_job_rows() -> None:
 
     def list_finished(job_count: int) -> list[str]:
         jobs = view().status.jobs[:job_count]
-        seen = make_view(jobs=jobs, job_count=job_count, pending=0, failures=(), schedules=())
-        return re.findall(r"(t10\d) .* cancelled", "\n".join(render_lines(seen, history=history)))
+        cluster = view_with(jobs=jobs, job_count=job_count, pending=0, failures=(), schedules=())
+        return re.findall(r"(t10\d) .* cancelled", "\n".join(render_lines(cluster, history=history)))
 
     assert [list_finished(count) for count in (0, 1, 7)] == [["t103", "t102"], ["t103"], []]
 
@@ -200,7 +218,7 @@ def test_unhealthy_nodes_share_one_warning() -> None:
         replace(node_row(f"w{number}"), health_error=f"disk {number} hangs") for number in range(60)
     )
     infos = {node.name: node_info(node.name) for node in nodes}
-    [warning] = render_warnings(replace(make_view(nodes=nodes), infos=infos, unresponsive=()))
+    [warning] = render_warnings(replace(view_with(nodes=nodes), infos=infos, unresponsive=()))
     assert "w1, w2 and 57 more" in warning
     assert "disk 0 hangs" in warning
 
@@ -238,7 +256,7 @@ def test_pale_colours_are_not_bold_with_16_colours(name: str, is_bold: bool) -> 
 @pytest.mark.parametrize("size", [(80, 24), (120, 40)])
 def test_selected_row_scrolls_into_view(size: tuple[int, int]) -> None:
     status = view().status
-    crowded = make_view(
+    crowded = view_with(
         executing=tuple(
             replace(status.executing[0], task_id=f"t{n // 2}", elapsed_ms=n // 2) for n in range(600)
         ),
@@ -246,7 +264,7 @@ def test_selected_row_scrolls_into_view(size: tuple[int, int]) -> None:
         job_count=40,
         nodes=(*status.nodes, *(node_row(f"w{n}", role="worker") for n in range(40))),
     )
-    frame = Frame(crowded, MINE, History(), "", NOW)
+    frame = Frame(crowded, DETAILS, History(), "", NOW)
     tasks = [row for row in frame.rows if row.kind is Kind.TASK]
     assert tasks[0].id == "t299", "the longest-running task comes first"
     for row in (frame.rows[44], tasks[-1], tasks[150], frame.rows[-1]):
@@ -257,7 +275,7 @@ def test_selected_row_scrolls_into_view(size: tuple[int, int]) -> None:
 
 @pytest.mark.parametrize("size", [(50, 8), (80, 24), (120, 40)])
 @pytest.mark.parametrize("pane", Pane)
-def test_panes_and_questions_fit_and_escape_their_text(size: tuple[int, int], pane: Pane) -> None:
+def test_panes_and_prompts_fit_and_are_escaped(size: tuple[int, int], pane: Pane) -> None:
     hostile = "漢\x1b[2J\x1b]0;title\x07\x9b2J\u202e\x08\x00\t" * 9
     row, pager = Row(Kind.TASK, "t17", f"\r\n{hostile}"), Pager()
     pager.write(f"{hostile}\r\n" * 30)
@@ -265,7 +283,7 @@ def test_panes_and_questions_fit_and_escape_their_text(size: tuple[int, int], pa
     state = UiState(row, pane=pane, unconfirmed=Command(cancel, row))
     lines = [
         line.plain
-        for line in render_screen(Frame(view(), MINE, History(), "", NOW), size, state, pager=pager)
+        for line in render_screen(Frame(view(), DETAILS, History(), "", NOW), size, state, pager=pager)
     ]
     assert [cell_len(line) for line in lines] == [size[0]] * size[1]
     assert all(line.isprintable() for line in lines)

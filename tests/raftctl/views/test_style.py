@@ -14,19 +14,19 @@ from raftctl.views import style
 TEXTS = st.text("ab 界\x1b\n", max_size=20)
 
 
-def lines(rows: list[tuple[str, str]], width: int) -> list[str]:
+def render_table(rows: list[tuple[str, str]], width: int) -> list[str]:
     table = style.make_table("T", "ID", "TASK", ">N")
-    for ident, task in rows:
-        table.add_row(ident, Text(task), "end")
+    for task_id, task in rows:
+        table.add_row(task_id, Text(task), "end")
     file = io.StringIO()
     style.SafeConsole(file=file, width=width).print(table)
     return file.getvalue().splitlines()
 
 
 @given(st.lists(st.tuples(st.text("t1", max_size=8), TEXTS), min_size=1, max_size=4), st.integers(-3, 3))
-def test_only_the_long_column_gives_way(rows: list[tuple[str, str]], more: int) -> None:
+def test_only_long_column_is_truncated(rows: list[tuple[str, str]], spare_columns: int) -> None:
     rows = [*rows, ("t1", "a long name of a task")]
-    whole = lines(rows, 1_000)
-    shown = lines(rows, max(map(cell_len, whole)) + more)
-    assert (shown == whole) == (more >= 0)
-    assert all(line.endswith("end") for line in shown[3:])
+    full_lines = render_table(rows, 1_000)
+    fitted_lines = render_table(rows, max(map(cell_len, full_lines)) + spare_columns)
+    assert (fitted_lines == full_lines) == (spare_columns >= 0)
+    assert all(line.endswith("end") for line in fitted_lines[3:])

@@ -14,8 +14,8 @@ from raftctl.views import nodes as node_views
 from raftd.errors import NoQuorum
 from tests.raftctl.views.samples import NOW, attempt, node_info, node_row, render_text, task, view
 
-ENDED = format_time(NOW - 58_000)
-PAGE = f"""\
+FINISHED_AT = format_time(NOW - 58_000)
+EXPECTED_STATUS = f"""\
 n5 is lost. n3 is the leader; tasks keep running.
 default  leader n3  term 4  quorum 4/5  queue 14 pending 2 running  commit 1204
 n5 is lost; try: start n5 on its machine, or raftctl node replace n5
@@ -50,7 +50,7 @@ j4      shell convert {{}}  ────────       0/9
 Failed
 ID      NODE  AT        FAILED TASK     REASON
 ────────────────────────────────────────────────
-t15     n2    {ENDED}  render-tile 42  boom
+t15     n2    {FINISHED_AT}  render-tile 42  boom
 
 Pending  and 12 more
 ID      WAITING  TASK
@@ -61,16 +61,16 @@ t20       1m01s  render-tile 42
 Recent  43 succeeded, 1 failed, 0 cancelled
 ID      NODE  TOOK  AT        TASK
 ────────────────────────────────────────────
-t16     n4    1.5s  {ENDED}  render-tile 42"""
+t16     n4    1.5s  {FINISHED_AT}  render-tile 42"""
 
 
-def test_the_status_page() -> None:
-    assert render_text(status.render_status(view(), "default", NOW)) == PAGE
+def test_status_matches_golden_output() -> None:
+    assert render_text(status.render_status(view(), "default", NOW)) == EXPECTED_STATUS
 
 
 @pytest.mark.parametrize("width", [60, 80, 120, 200])
-def test_no_width_breaks_a_row(width: int) -> None:
-    """Only the text of the task is cut; ids, nodes and numbers stay complete."""
+def test_rows_never_wrap(width: int) -> None:
+    """Only the task title is truncated; ids, nodes and numbers stay complete."""
     text = render_text(status.render_status(view(), "default", NOW), width)
     lines = text.splitlines()
     assert max(map(len, lines)) <= width
@@ -79,56 +79,66 @@ def test_no_width_breaks_a_row(width: int) -> None:
     assert sum(line.startswith(("n1 ", "n2 ")) for line in lines) == 4
 
 
-def test_a_stale_page_shows_the_reason_and_the_index() -> None:
+def test_stale_status_shows_reason_and_index() -> None:
     stale = replace(view(stale=True), problem=NoQuorum("no quorum: 2 of 5 voters are up"))
     lines = render_text(status.render_status(stale, "default", NOW), 120).splitlines()
     assert "leader none" in lines[1]
     assert lines[2] == "STALE: no quorum: 2 of 5 voters are up; according to n3, index 1204"
 
 
-def test_a_delayed_task_starts_and_a_failed_one_is_retried() -> None:
-    late = replace(task(19, m.TaskState.PENDING), not_before_ms=NOW + 60_000)
-    failed = replace(late, attempts=(attempt(outcome=m.AttemptOutcome.FAILED),))
-    seen = view()
+def test_pending_table_distinguishes_delay_from_backoff() -> None:
+    delayed = replace(task(19, m.TaskState.PENDING), not_before_ms=NOW + 60_000)
+    failed = replace(delayed, attempts=(attempt(outcome=m.AttemptOutcome.FAILED),))
+    cluster = view()
     text = render_text(
         status.render_status(
-            replace(seen, status=replace(seen.status, next_pending=(late, failed))), "default", NOW
+            replace(cluster, status=replace(cluster.status, next_pending=(delayed, failed))), "default", NOW
         )
     )
     assert ["starts in 1m00s" in text, "retry in 1m00s" in text] == [True, True]
 
 
-def test_an_estimate_is_rough() -> None:
-    said = [status.format_eta(seconds * 1000) for seconds in (3, 12, 44, 58, 61, 260, 7_000)]
-    assert said == [
-        *("a few seconds", "about 10 s", "about 40 s", "about 50 s"),
-        *("about 1 min", "about 4 min", "about 2 h"),
-    ]
+@pytest.mark.parametrize(
+    ("seconds", "expected"),
+    [
+        (3, "a few seconds"),
+        (12, "about 10 s"),
+        (44, "about 40 s"),
+        (58, "about 50 s"),
+        (61, "about 1 min"),
+        (260, "about 4 min"),
+        (7_000, "about 2 h"),
+    ],
+)
+def test_eta_is_rounded(seconds: int, expected: str) -> None:
+    assert status.format_eta(seconds * 1000) == expected
 
 
-def test_the_first_line_fits_its_terminal() -> None:
+def test_summary_line_fits_terminal_width() -> None:
     stale = view(stale=True)
     stale = replace(stale, status=replace(stale.status, pending=14_000, commit_index=1_204_877))
-    first = status.render_summary(stale, "default", 80).plain
-    assert first == "default  leader none  term 4  no quorum, up 2/5  queue 14000 pending 2 running"
+    summary = status.render_summary(stale, "default", 80).plain
+    assert summary == "default  leader none  term 4  no quorum, up 2/5  queue 14000 pending 2 running"
     assert "commit 1204877" in status.render_summary(stale, "default", 100).plain
     assert len(status.render_summary(stale, "a-cluster-with-a-long-name", 80).plain) == 80
 
 
-def test_a_free_node_with_a_full_disk_is_listed_once() -> None:
-    seen = view()
-    (free, *_) = seen.status.free_nodes
-    full = {free.node: replace(seen.infos[free.node], disk_full=True)}
-    text = render_text(status.render_status(replace(seen, infos={**seen.infos, **full}), "default", NOW))
+def test_free_node_with_full_disk_is_listed_once() -> None:
+    cluster = view()
+    free = cluster.status.free_nodes[0]
+    full = {free.node: replace(cluster.infos[free.node], disk_full=True)}
+    text = render_text(
+        status.render_status(replace(cluster, infos={**cluster.infos, **full}), "default", NOW)
+    )
     (line,) = (line for line in text.splitlines() if "disk full" in line)
     assert line.startswith(free.node)
 
 
-def test_an_empty_cluster_still_has_the_main_tables() -> None:
-    bare = view()
+def test_empty_cluster_shows_main_tables() -> None:
+    cluster = view()
     empty = replace(
-        bare,
-        status=replace(bare.status, executing=(), free_nodes=(), nodes=(), next_pending=(), recent=()),
+        cluster,
+        status=replace(cluster.status, executing=(), free_nodes=(), nodes=(), next_pending=(), recent=()),
     )
     text = render_text(status.render_status(empty, "default", NOW))
     assert "Executing  nothing" in text
@@ -157,7 +167,7 @@ def test_node_list_shows_busy_slots() -> None:
     assert render_text(table).count(" 0/1 ") == 5
 
 
-def test_a_task_with_its_attempts() -> None:
+def test_task_view_lists_attempts() -> None:
     lost = attempt(1, "n1", m.AttemptOutcome.LOST, "n1 was lost")
     running = task(17, m.TaskState.RUNNING, lost, attempt(2, "n2", m.AttemptOutcome.RUNNING))
     text = render_text(tasks.render_task(running, NOW, wide=True))
@@ -167,7 +177,7 @@ def test_a_task_with_its_attempts() -> None:
     assert len(tasks.render_row(running, NOW, 60).plain) <= 60
 
 
-def test_a_task_that_has_succeeded_shows_all_killed_processes() -> None:
+def test_succeeded_task_lists_all_killed_processes() -> None:
     killed = ", ".join(f"gzip (pid {pid})" for pid in range(1001, 1021))
     assert "1020" in render_text(
         tasks.render_task(task(17, m.TaskState.SUCCEEDED, attempt(reason=killed)), NOW)
@@ -186,7 +196,7 @@ def test_requeue_event_omits_the_previous_attempt() -> None:
     assert "n2" not in status.render_event(m.Event(12, NOW, "requeued", requeued, "", "")).plain
 
 
-def test_a_change_is_one_line() -> None:
+def test_event_renders_as_one_line() -> None:
     running = task(17, m.TaskState.RUNNING, attempt(2, "n2", m.AttemptOutcome.RUNNING))
     line = status.render_event(m.Event(12, NOW, "running", running, "", "")).plain
     assert line[8:] == "  t17    running     render-tile 42; on n2, attempt 2, token 1.58"
@@ -196,21 +206,26 @@ def test_a_change_is_one_line() -> None:
     assert leader[8:] == "  n2     leader      term 5"
 
 
-def test_the_table_of_raft_status() -> None:
-    seen = view()
-    text = render_text(raft.render_status(seen.infos, ["n5"], "default"))
+def test_raft_status_lists_nodes_and_replication() -> None:
+    cluster = view()
+    text = render_text(raft.render_status(cluster.infos, ["n5"], "default"))
     assert "n3    leader          4  n3        1204     1204  1-1204         -" in text
     assert "n5    unreachable" in text
     assert "Replication  according to n3" in text
 
 
-def test_raft_status_of_a_cluster_with_problems_fits_into_80_columns() -> None:
-    late = {"commit_index": 1204877, "last_applied": 1204877, "first_index": 1190001, "last_index": 1204878}
-    late |= {"snapshot_index": 1195000, "snapshot_bytes": 63 << 20}
+def test_degraded_raft_status_fits_80_columns() -> None:
+    large_log = {
+        "commit_index": 1204877,
+        "last_applied": 1204877,
+        "first_index": 1190001,
+        "last_index": 1204878,
+    }
+    large_log |= {"snapshot_index": 1195000, "snapshot_bytes": 63 << 20}
     peers = (nodes.PeerProgress("n4", 0, 1, "snapshot", 0, True, learner=True, pending_snapshot=1195000),)
     infos = {
-        "n1": node_info("n1", "pre_candidate", **late, disk_full=True),
-        "n3": node_info("n3", "leader", **late, membership="leaving", peers=peers, transfer_target="n1"),
+        "n1": node_info("n1", "pre_candidate", **large_log, disk_full=True),
+        "n3": node_info("n3", "leader", **large_log, membership="leaving", peers=peers, transfer_target="n1"),
         "n4": node_info("n4", membership="learner", first_index=1, last_index=0, leader=None),
     }
     text = render_text(raft.render_status(infos, (), "default"))
@@ -224,43 +239,47 @@ def test_raft_status_of_a_cluster_with_problems_fits_into_80_columns() -> None:
     assert "63 MiB" in render_text(raft.render_status(infos, (), "default", wide=True), 140)
 
 
-def test_a_full_disk_stops_submissions_only_if_a_majority_or_the_leader_is_affected() -> None:
-    def said(*full: str) -> str:
+def test_full_disk_warning_depends_on_leader_and_majority() -> None:
+    def render_with_full_disks(*names: str) -> str:
         roles = {"n1": "leader", "n2": "follower", "n3": "follower"}
         infos = {
-            name: replace(node_info(name, role), membership="voter", disk_full=name in full)
+            name: replace(node_info(name, role), membership="voter", disk_full=name in names)
             for name, role in roles.items()
         }
         return render_text(raft.render_status(infos, (), "default"))
 
-    assert "disk full: n3; the other nodes still accept submissions" in said("n3")
-    assert "disk full: n1; submissions are rejected until space is freed" in said("n1")
-    assert "disk full: n2, n3; submissions are rejected until space is freed" in said("n2", "n3")
+    assert "disk full: n3; the other nodes still accept submissions" in render_with_full_disks("n3")
+    assert "disk full: n1; submissions are rejected until space is freed" in render_with_full_disks("n1")
+    assert "disk full: n2, n3; submissions are rejected until space is freed" in render_with_full_disks(
+        "n2", "n3"
+    )
 
 
-def test_the_table_of_members() -> None:
-    a, b = "00000000000000a1", "127.0.0.1:40001"
-    found = nodes.Membership(
+def test_members_table_shows_roles_and_pending_changes() -> None:
+    store_id, address = "00000000000000a1", "127.0.0.1:40001"
+    membership = nodes.Membership(
         (
-            nodes.Member("n1", a, b, True),
-            nodes.Member("n2", a, b, True, leaving=True),
-            nodes.Member("n4", a, b, False, promote=True),
-            nodes.Member("n5", a, b, False, promote=True, replaces="n1"),
-            nodes.Member("n6", a, b, False),
+            nodes.Member("n1", store_id, address, True),
+            nodes.Member("n2", store_id, address, True, leaving=True),
+            nodes.Member("n4", store_id, address, False, promote=True),
+            nodes.Member("n5", store_id, address, False, promote=True, replaces="n1"),
+            nodes.Member("n6", store_id, address, False),
         ),
         joint=True,
         removed_stores=("00000000000000b1",),
         served_by="n1",
         is_leader=True,
     )
-    text = render_text(raft.render_members(found))
+    text = render_text(raft.render_members(membership))
     assert "joint configuration: membership change in progress" in text
     assert "Members  1 voter, 3 learners" in text
     assert "n2    leaving  127.0.0.1:40001  00000000000000a1  being removed" in text
     assert "n4    learner  127.0.0.1:40001  00000000000000a1  promoted when caught up" in text
     assert "n5    learner  127.0.0.1:40001  00000000000000a1  replaces n1 when caught up" in text
     assert "removed stores: 00000000000000b1" in text
-    stale = render_text(raft.render_members(replace(found, is_leader=False, joint=False, removed_stores=())))
+    stale = render_text(
+        raft.render_members(replace(membership, is_leader=False, joint=False, removed_stores=()))
+    )
     assert "STALE: according to n1" in stale
 
 
@@ -272,33 +291,24 @@ def test_sizes_are_shown_with_units() -> None:
 
 
 def test_unknown_times_are_dashes() -> None:
-    waiting = task(19, m.TaskState.PENDING)
-    assert tasks.render_row(waiting, NOW, 80).plain.split() == [
-        "t19",
-        "pending",
-        "-",
-        "-",
-        "-",
-        "1m01s",
-        "ago",
-        "render-tile",
-        "42",
-    ]
-    assert "none yet" in render_text(tasks.render_task(waiting, NOW))
+    pending = task(19, m.TaskState.PENDING)
+    cells = tasks.render_row(pending, NOW, 80).plain.split()
+    assert cells == ["t19", "pending", "-", "-", "-", "1m01s", "ago", "render-tile", "42"]
+    assert "none yet" in render_text(tasks.render_task(pending, NOW))
 
 
-def test_only_an_unusual_silence_of_a_node_is_shown() -> None:
+def test_last_seen_is_shown_only_when_overdue() -> None:
     rows = [node_row("n1", since_contact_ms=ms) for ms in (None, 100, 10**10)]
     assert ["last seen" in row[-1] for row in status.render_nodes(view(), rows).rows] == [False, False, True]
 
 
-def test_a_short_title_keeps_the_value() -> None:
-    long = replace(
+def test_truncated_title_keeps_array_values() -> None:
+    array_task = replace(
         task(7, m.TaskState.FAILED, args=("--script", "very-long")),
         array_index=3,
         values=(m.Value("lr", "0.1"), m.Value("depth", "5")),
     )
-    assert failures.truncate_title(long, 24) == "render-t… lr=0.1 depth=5"
-    assert failures.truncate_title(replace(long, values=()), 12) == "render-ti… 3"
-    assert failures.truncate_title(long, 60) == "render-tile --script very-long"
+    assert failures.truncate_title(array_task, 24) == "render-t… lr=0.1 depth=5"
+    assert failures.truncate_title(replace(array_task, values=()), 12) == "render-ti… 3"
+    assert failures.truncate_title(array_task, 60) == "render-tile --script very-long"
     assert failures.truncate_title(task(7, m.TaskState.FAILED), 8) == "render-…"
