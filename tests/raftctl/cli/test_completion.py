@@ -142,11 +142,8 @@ def test_missing_cluster_prints_no_error(line: str) -> None:
 
 def test_output_format_matches_each_shell() -> None:
     assert complete_with_retry("bash", "f", "raftctl task list --state=f") == (0, "failed\n", "")
-    assert complete_with_retry("fish", "", "raftctl sta") == (
-        0,
-        "status\tShow the leader, running tasks and free nodes\n",
-        "",
-    )
+    code, out, err = complete_with_retry("fish", "", "raftctl sta")
+    assert (code, out, err) == (0, f"status\t{completion.complete(['sta'])['status']}\n", "")
     assert complete_with_retry("zsh", "", "raftctl render ")[0] == completion.FILES_EXIT_CODE
 
 

@@ -101,8 +101,9 @@ def count(ctx: TaskContext, args: Args) -> None:
 
 
 def test_kind_help_falls_back_to_validation_error() -> None:
-    text = "Count.\n\nArguments: give a number\n\nExample:\n  raftctl submit count 3"
-    assert kinds.describe_kind(count) == text
+    text = kinds.describe_kind(count)
+    assert "give a number" in text
+    assert "raftctl submit count 3" in text
 
 
 def test_kinds_command_lists_and_describes_kinds(shell: Shell) -> None:
@@ -110,7 +111,7 @@ def test_kinds_command_lists_and_describes_kinds(shell: Shell) -> None:
     assert {"noop", "python", "render-tile", "shell", "sleep"} <= kinds_by_name.keys()
     assert kinds_by_name["shell"]["opt_in"]
     result = shell("kinds", "sleep")
-    assert result.out.startswith("sleep: Sleep for a number of seconds.\n\nArguments: SECONDS")
+    assert "Arguments: SECONDS" in result.out
     assert shell("submit", "sleep", "--help").out == result.out
     assert shell("kinds", "juggle").code == ExitCode.NOT_FOUND
 

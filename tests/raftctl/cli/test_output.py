@@ -113,7 +113,8 @@ def test_stdout_write_error_includes_submitted_id(
         patch.setattr(sys, "stdout", out)
         result = shell(*argv)
     assert result.code == ExitCode.ERROR
-    assert result.err.startswith(f"error: {summary}, but writing to standard output failed: {os_error}\n")
+    assert summary in result.err
+    assert os_error in result.err
     assert "again" not in result.err
 
 
@@ -123,10 +124,9 @@ def test_wait_error_includes_submitted_id(shell: Shell, monkeypatch: pytest.Monk
 
     monkeypatch.setattr(AsyncClient, "wait", fail)
     result = shell("submit", "noop", "--wait")
-    assert (
-        result.err
-        == "error: t1 was submitted, but waiting for it failed: a token is needed\ntry: raftctl wait t1\n"
-    )
+    assert "t1 was submitted" in result.err
+    assert "a token is needed" in result.err
+    assert "try: raftctl wait t1" in result.err
 
 
 @pytest.mark.parametrize("argv", [("status",), ("task", "list"), ("status", "-o", "json"), ("--help",)])

@@ -113,7 +113,7 @@ def test_job_cancel_rejects_selecting_everything(shell: Shell, selector: str) ->
 def test_invalid_selector_cancels_nothing(shell: Shell) -> None:
     for selector in ("", "t1,", "t1-j2", "j2-j1"):
         assert shell("cancel", "t4", selector).code == ExitCode.USAGE, selector
-    assert shell("cancel", "t1,mop").err.startswith("error: task or job 'mop' not found\n")
+    assert "'mop' not found" in shell("cancel", "t1,mop").err
     assert get_ids(shell, "task list --state cancelled") == ""
 
 

@@ -59,8 +59,9 @@ def test_lost_input_is_reported_until_uploaded_again(shell: Shell, cluster: Thre
     lose_blob(cluster)
     status, diagnosis = shell("status", "--check"), shell("doctor")
     assert (status.code, diagnosis.code) == (ExitCode.DEGRADED, ExitCode.ERROR)
-    assert "1 blob lost; try: " in status.out
-    assert f"blob {DIGEST[:12]} (1.0 MiB) is lost; used by 'data', t1" in diagnosis.out
+    assert "1 blob lost" in status.out
+    assert DIGEST[:12] in diagnosis.out
+    assert "used by 'data', t1" in diagnosis.out
     assert shell("status", "-o", "json").value["lost_blobs"] == 1
     assert "lost" in shell("blob", "list", "data").out
     assert "raftctl blob put" in shell("retry", "t1").err

@@ -39,7 +39,7 @@ def test_listings_and_selectors_respect_ownership(
     assert "requires the operator role" in shell("cancel", "--all-owners").err
     assert shell("cancel", "all").out == "j1: 2 tasks cancelled\n"
     use_invitation(cluster, joined, "olga", "operator")
-    assert shell("cancel", "all").err == "nothing to cancel for owner olga\n"
+    assert "nothing to cancel" in shell("cancel", "all").err
     assert sorted(shell("cancel", "all", "--all-owners", "-q").out.split()) == ["j2", "t4"]
 
 

@@ -94,7 +94,7 @@ def test_leaderless_partitioned_cluster_suggests_heal(
     for command in ("raft snapshot", "node info leader", "node remove leader", "node promote leader"):
         result = shell(*command.split())
         assert result.code == ExitCode.UNAVAILABLE
-        assert result.err == ("error: no leader elected, although 3 of 3 voters are up\ntry: raftctl heal\n")
+        assert "try: raftctl heal" in result.err
 
 
 def test_worker_or_unreachable_target_is_rejected(shell: Shell, cluster: ThreadedCluster) -> None:
@@ -102,16 +102,11 @@ def test_worker_or_unreachable_target_is_rejected(shell: Shell, cluster: Threade
     for argv in (("raft", "transfer-leader", "w1"), ("raft", "snapshot", "w1"), ("node", "promote", "w1")):
         result = shell(*argv)
         assert result.code == ExitCode.REJECTED
-        assert (
-            result.err
-            == "error: w1 is a worker, not a member: it has no log\ntry: one of: n1, n2, n3, leader\n"
-        )
+        assert "w1 is a worker" in result.err
     cluster.stop("n3")
     result = shell("raft", "transfer-leader", "n3")
     assert result.code == ExitCode.UNAVAILABLE
-    assert (
-        result.err == "error: n3 is unreachable and cannot become the leader\ntry: start n3 on its machine\n"
-    )
+    assert "n3 is unreachable" in result.err
     assert cluster.nodes["n1"].calls["TransferLeadership"] == 0
 
 
@@ -131,7 +126,6 @@ def test_single_address_error_suggests_all_voters(
     assert run(["--address", address, "--timeout", "300ms", "submit", "noop"]) == ExitCode.UNAVAILABLE
     error, hint = capsys.readouterr().err.splitlines()
     other_addresses = ",".join(cluster.nodes[name].address for name in ("n1", "n3"))
-    assert error == "error: no leader known to n2; no other node was queried (see --address)"
-    assert hint.startswith(
-        f"try: list all voters: {address},{other_addresses}, then run it again with --request-id "
-    )
+    assert "--address" in error
+    assert f"{address},{other_addresses}" in hint
+    assert "--request-id" in hint

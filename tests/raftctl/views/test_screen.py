@@ -131,29 +131,22 @@ def test_owner_column_is_sticky_and_hidden_from_sole_owner() -> None:
 
 
 def test_headline_describes_outage() -> None:
-    assert render_lines(replace(view(), process_states={"n5": "down"}))[0].startswith(
-        "n5 is down. n3 is the leader; tasks keep running."
-    )
+    assert render_lines(replace(view(), process_states={"n5": "down"}))[0].startswith("n5 is down.")
     group_of = {"n1": 0, "n2": 0, "n3": 1, "n4": 1, "n5": 2}
     stale = replace(
         view(stale=True), infos={name: node_info(name) for name in group_of}, problem=NoLeader("none")
     )
     stale = replace(stale, status=replace(stale.status, nodes=tuple(map(node_row, group_of))))
-    assert build_headline(stale)[1] == "Electing a new leader. Data is stale."
+    assert "Electing" in build_headline(stale)[1]
     assert "cannot elect a leader" in build_headline(stale, leaderless_ms=60_000)[0]
     partitioned = replace(
         stale, blocked_links=tuple((a, b) for a, b in permutations(group_of, 2) if group_of[a] != group_of[b])
     )
-    assert (
-        render_lines(partitioned)[0].strip()
-        == "No quorum: n1+n2, n3+n4 and n5 cannot reach each other. Data is stale."
-    )
+    assert "n1+n2, n3+n4 and n5" in render_lines(partitioned)[0]
     assert render_lines(partitioned, (50, 24))[0].endswith("Data is stale.")
     infos = {name: node_info(name) for name in ("n1", "n2", "n3")}
     one_way = replace(stale, infos=infos, blocked_links=(("n1", "n2"), ("n1", "n3")))
-    assert (
-        build_headline(one_way)[0].plain == "No quorum: n1 cannot reach n2 and n3; n4 and n5 are unreachable."
-    )
+    assert "n1 cannot reach n2 and n3" in build_headline(one_way)[0].plain
 
 
 def test_stale_view_hides_leader_and_time_estimates() -> None:

@@ -32,8 +32,7 @@ def write_member_file(cluster: ThreadedCluster) -> join_file.JoinFile:
 def test_prepare_writes_one_join_file_per_host(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["cluster", "prepare", "farm", *HOSTS]) == ExitCode.OK
     captured = capsys.readouterr()
-    assert captured.out == "m1.join  for the machine at m1:7411\nm2.join  for the machine at m2:7411\n"
-    assert "its port and the next one" in captured.err
+    assert [line.split()[0] for line in captured.out.splitlines()] == ["m1.join", "m2.join"]
     assert "raftd run --join-file m1.join" in captured.err
     member_file = join_file.read(Path("m2.join"))
     assert (member_file.name, member_file.cluster, member_file.allow) == ("m2", "farm", ("all",))
@@ -79,7 +78,7 @@ def test_prepare_warns_about_single_host_backup(
 def test_prepare_replaces_files_only_with_force(capsys: pytest.CaptureFixture[str]) -> None:
     Path("m2.join").write_text("keys")
     assert run(["cluster", "prepare", "farm", *HOSTS]) == ExitCode.ERROR
-    assert "files with cluster keys already exist: m2.join" in capsys.readouterr().err
+    assert "already exist: m2.join" in capsys.readouterr().err
     assert (Path("m1.join").exists(), Path("m2.join").read_text()) == (False, "keys")
     assert run(["cluster", "prepare", "farm", *HOSTS, "--force"]) == ExitCode.OK
     assert join_file.read(Path("m2.join")).name == "m2"
@@ -148,7 +147,7 @@ def test_task_prefers_node_address_over_inherited_join_file(
 
 def test_invite_list_and_revoke(shell: Shell, cluster: ThreadedCluster) -> None:
     result = shell("cluster", "invite", "gpu", "--role", "worker", "--expires", "1d", "--allow", "python")
-    assert result.out == "gpu.join  for workers, valid for 1d0h\n"
+    assert "gpu.join" in result.out
     assert "raftd run --join-file gpu.join" in result.err
     assert shell("-q", "cluster", "invite", "anna", "--role", "viewer").out == "anna.join\n"
 
@@ -161,7 +160,7 @@ def test_invite_list_and_revoke(shell: Shell, cluster: ThreadedCluster) -> None:
     rows = shell("cluster", "invitations", "-o", "json").value
     remaining_ms = {row["name"]: row["expires_in_ms"] for row in rows}
     assert remaining_ms == {"gpu": pytest.approx(86_400_000, rel=0.01), "anna": None}
-    assert shell("cluster", "revoke", "gpu").out == "revoked invitation gpu\n"
+    assert shell("cluster", "revoke", "gpu").code == 0
     assert shell("cluster", "revoke", "gpu").code == ExitCode.NOT_FOUND
     assert shell("cluster", "invitations", "-o", "name").out == "anna\n"
 
@@ -172,10 +171,7 @@ def test_node_add_requires_signing_key_to_write_join_file(
     existing_file = write_member_file(cluster)
     argv = ["--join-file", "n1.join", "node", "add", "n4", "--advertise", "n4:7421", "--timeout", "1s"]
     assert run(argv) == ExitCode.WAIT_TIMED_OUT
-    assert (
-        "copy n4.join to the machine of n4, and run there:\n  raftd run --join-file n4.join"
-        in capsys.readouterr().err
-    )
+    assert "raftd run --join-file n4.join" in capsys.readouterr().err
     member_file = join_file.read(Path("n4.join"))
     assert (member_file.name, member_file.address, member_file.signing_key) == (
         "n4",

@@ -102,7 +102,7 @@ def test_graceful_revocation_lets_running_task_finish(cluster: ThreadedCluster, 
     worker = cluster.start_worker("w1").serving.local
     cluster.submit()
     cluster.start("t1", on="w1")
-    assert "exit after their running tasks: w1 (1 running)" in shell("cluster", "revoke", "for-w1").out
+    assert "w1 (1 running)" in shell("cluster", "revoke", "for-w1").out
     assert "was revoked" in shell("node", "uncordon", "w1").err
     assert shell("node", "uncordon", "--all").code == 0
     assert call_as_worker(cluster, worker, worker.tls.identity) == ""

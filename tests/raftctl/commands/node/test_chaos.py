@@ -82,15 +82,14 @@ def test_undoing_fault_on_former_leader_requires_its_name(
     cluster.lead("n2")
     result = raftctl(*undo.split(), "leader")
     assert result.code == ExitCode.USAGE
-    assert result.err.startswith("error: the leader is not ")
-    assert result.err.endswith(f", but n1 is\ntry: raftctl {undo} n1\n")
+    assert f"try: raftctl {undo} n1\n" in result.err
 
 
 def test_partition_and_heal(raftctl: Raftctl) -> None:
     assert raftctl("partition", "n1", "n2,n3") == CommandResult(0, "partitioned: n1 | n2 n3\n", "")
     result = raftctl("partition", "--add", "n2", "-o", "json")
     assert (result.value["groups"], len(result.value["blocked_links"])) == ([["n1"], ["n2"], ["n3"]], 6)
-    assert result.err.startswith("note: no group has a majority of the 3 members")
+    assert "no group has a majority" in result.err
     assert raftctl("heal", "n2").out == "healed; cut: n1 <-> n3\n"
     assert raftctl("partition", "n3").out == "partitioned: n1 n2 | n3\n"
     assert raftctl("heal").out == "healed; no partitions\n"

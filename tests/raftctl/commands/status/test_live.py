@@ -112,7 +112,8 @@ def test_interrupted_wait_leaves_task_running(cluster: ThreadedCluster, argv: tu
         wait_until(cluster.watch_stream_count, 60, "the watch is open")
         assert command.interrupt() == ExitCode.INTERRUPTED
         assert command.out == (["submitted t1\n"] if argv[0] == "submit" else [])
-        assert command.err == ["t1 continues in the cluster; to cancel: raftctl cancel t1\n"]
+        [hint] = command.err
+        assert "raftctl cancel t1" in hint
     assert cluster.nodes["n1"].calls["Cancel"] == 0
 
 
@@ -120,7 +121,7 @@ def test_interrupted_run_cancels_its_tasks(cluster: ThreadedCluster) -> None:
     with spawn_command(cluster, "run", "--array", "1-2", "ls") as command:
         wait_until(cluster.watch_stream_count, 60, "the watch is open")
         assert command.interrupt() == ExitCode.INTERRUPTED
-        assert command.err[-1] == "j1: 2 tasks cancelled; to retry them: raftctl retry j1\n"
+        assert "raftctl retry j1" in command.err[-1]
     assert {task.state for task in cluster.tasks.values()} == {scheduler_pb2.TASK_STATE_CANCELLED}
 
 

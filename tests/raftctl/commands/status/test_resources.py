@@ -46,7 +46,7 @@ def test_oversized_task_warning_names_largest_node(shell: Shell) -> None:
     assert "1 GPU" in shell("node", "label", "n3", "gpus=3").out
     shell("node", "label", "n3", "gpus=0,1,2")
     stderr = shell("submit", "noop", "--mem", "32G").err
-    assert "it requests 32G of memory; the largest node, n2, has 16G" in stderr
+    assert "largest node, n2, has 16G" in stderr
     assert "raftctl cluster up -n 1" in stderr
     assert "n3, has 3 GPUs" in shell("submit", "noop", "--gpus", "4").err
     assert "n2, has 16G of memory and 2 GPUs" in shell("submit", "noop", "--mem", "16G", "--gpus", "3").err

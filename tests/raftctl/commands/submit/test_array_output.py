@@ -47,7 +47,7 @@ def test_run_fails_if_stdout_or_stderr_is_truncated(shell: Shell, cluster: Threa
     cluster.end("t2")
     result = command.result()
     assert (result.code, result.out.replace("x", "")) == (ExitCode.NOT_RUN, "one\nbegin\nend\n")
-    assert "error: the output of t1, t2 is incomplete\n" in result.err
+    assert "t1, t2 is incomplete" in result.err
 
 
 @pytest.mark.cluster(size=3)

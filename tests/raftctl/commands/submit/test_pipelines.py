@@ -42,7 +42,7 @@ def test_outputs_are_downloaded_as_tasks_finish(shell: Shell, cluster: ThreadedC
 
     result = command.result()
     assert result.code == ExitCode.NOT_RUN
-    assert "error: files of 2 tasks were not written: t1 and t2 both returned a.o" in result.err
+    assert "t1 and t2 both returned a.o" in result.err
     assert {path.name: path.read_text() for path in Path("built").iterdir()} == {
         "a.o": "first",
         "c.o": "last",

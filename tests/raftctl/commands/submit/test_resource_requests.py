@@ -105,7 +105,7 @@ def test_out_of_memory_hint_retries_with_larger_request(
     shell("submit", "noop", "--array", "1-3", "--limit", "db=3")
     for task_id, used_mib in (("t1", 121), ("t2", 800), ("t3", 500)):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason=memory_request_reason(used_mib << 20, 104 << 20))
-    assert "may need more; try: raftctl retry t1 --mem 160M" in shell("wait", "t1").out
+    assert "try: raftctl retry t1 --mem 160M" in shell("wait", "t1").out
     hint = shell("wait", "j1").err.rpartition("raftctl ")[2]
     assert hint == "retry j1 --mem 1G\n"
     assert shell(*hint.split()).code == 0

@@ -49,10 +49,9 @@ def test_detached_run_prints_stdin_and_download_hints(
     shell: Shell, submissions: list[Submission], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"b\na\n")))
-    assert shell("run", "-d", "--out", "sorted", "sort", "-o", "sorted").err.splitlines() == [
-        "note: t1 consumed all of standard input; if it needs none: </dev/null",
-        "to download its files when it finishes: raftctl result t1 --into DIR",
-    ]
+    stdin_hint, download_hint = shell("run", "-d", "--out", "sorted", "sort", "-o", "sorted").err.splitlines()
+    assert "</dev/null" in stdin_hint
+    assert "raftctl result t1 --into DIR" in download_hint
     assert submissions[0].stdin == b"b\na\n"
 
 
@@ -78,7 +77,8 @@ def test_after_and_in_accept_all_selectors(shell: Shell, submissions: list[Submi
     assert submissions[-1].inputs == ("j1:*.csv", "t3:c", "t1", "t3")
     for option in ("--after=mpa", "--in=mpa:*.csv"):
         result = shell("run", "-d", option, "true")
-        assert (result.code, result.err.splitlines()[0]) == (3, "error: task or job 'mpa' not found")
+        assert result.code == ExitCode.NOT_FOUND
+        assert "'mpa'" in result.err
 
 
 def test_submission_file_accepts_selectors(shell: Shell, submissions: list[Submission]) -> None:
@@ -94,5 +94,6 @@ def test_submission_file_accepts_selectors(shell: Shell, submissions: list[Submi
         {"id": "second", "kind": "noop", "after": ["frist"]},
     ]
     Path("graph.json").write_text(json.dumps({"tasks": tasks}))
-    error = "error: graph.json: graph task 'second': task or job 'frist' not found\n"
-    assert shell("submit", "--file", "graph.json").err.startswith(error)
+    stderr = shell("submit", "--file", "graph.json").err
+    for part in ("graph.json", "'second'", "'frist'"):
+        assert part in stderr

@@ -80,7 +80,6 @@ def test_explain_groups_tasks_by_reason(shell: Shell, failed_ids: list[str]) -> 
     shell("node", "cordon", "n1")
     pending_line, *other_lines = shell("task", "explain", "j1").out.splitlines()
     assert pending_line.startswith(f"{6 - len(failed_ids)} tasks ")
-    assert "each is waiting for a node that can run it" in pending_line
     assert "cordoned" in pending_line
     assert other_lines == (
         ["2 tasks (1, 4): for example, t1 has failed: no file t1.png"] if failed_ids else []

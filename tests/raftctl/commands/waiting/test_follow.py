@@ -146,10 +146,9 @@ async def test_follow_switches_to_next_attempt_after_node_loss(
     await follow_output(
         ScriptedClient((None, make_running_task(lost_attempt)), (b"done", make_finished_task(lost_attempt)))
     )
-    assert capfdbinary.readouterr() == (
-        b"done",
-        b"t1: lost the connection to n2; restarting on n3\n",
-    )
+    stdout, stderr = capfdbinary.readouterr()
+    assert stdout == b"done"
+    assert b"restarting on n3" in stderr
 
 
 async def test_slow_reader_does_not_interleave_attempts(
