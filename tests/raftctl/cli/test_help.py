@@ -63,6 +63,7 @@ def test_documented_commands_are_valid(tmp_path: Path, monkeypatch: pytest.Monke
         r"^(?:\$ |\w+=\$\()?(raftctl (?!-)(?:'[^'\n]*'|[^'\n])*?)\)?(?: +#.*| {2,}.*| \| .*|; .*)?$",
         re.MULTILINE,
     )
+
     commands = [
         parse_example(line)
         for page in repository_files("README.md", "docs/**/*.md")
@@ -124,7 +125,8 @@ def test_each_command_is_listed_once() -> None:
 
 @pytest.mark.parametrize("name", ALIASES)
 def test_alias_shares_help_and_completion_with_its_command(shell: Shell, name: str) -> None:
-    alias, expansion = name.split(), ALIASES[name].expansion.split()
+    alias = name.split()
+    expansion = ALIASES[name].expansion.split()
     _usage, description = shell(*expansion, "--help").out.split("\n", 1)
     assert shell(alias[0], "-v", *alias[1:], "--help").out.endswith(description)
     assert alias[-1] in complete(alias)

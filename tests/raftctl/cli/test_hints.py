@@ -55,10 +55,12 @@ def test_tables_and_json_qualify_hints_but_not_user_data(
     invoke("submit noop --array 1-2 --delay 1h --name 'raftctl status'")
     invoke("pause j1")
     hint = f"`raftctl --join-file {shlex.quote(joined)} resume j1`"
+
     table = invoke("job info j1")
     assert hint in table
     assert "raftctl status" in table
     assert hint.strip("`") in invoke("task explain t1")
+
     explanation = json.loads(invoke("task explain t1 -o json"))
     assert (explanation["code"], explanation["paused_id"]) == ("paused", "j1")
 

@@ -40,9 +40,13 @@ def test_wait_and_after_reject_ambiguous_name(shell: Shell, cluster: ThreadedClu
         "run -d --in x:file true",
     ):
         result = shell(*command.split())
-        assert (result.code, "j1,t3,t4" in result.err) == (ExitCode.REJECTED, True), command
+        assert result.code == ExitCode.REJECTED, command
+        assert "j1,t3,t4" in result.err, command
+
     result = shell("result", "x")
-    assert (result.out, "j1 t3" in result.err) == ("new", True)
+    assert result.out == "new"
+    assert "j1 t3" in result.err
+
     shell("cancel", "x")
     assert shell("wait", "x").code == 0
 
@@ -105,7 +109,8 @@ def test_only_read_commands_resolve_other_owners_names(shell: Shell, cluster: Th
     assert shell("task", "info", "x", "-q").out == "t1\n"
     for command in ("cancel x", "job cancel x", "retry x", "pause x", "task priority x 1", "task purge x"):
         result = shell(*command.split())
-        assert (result.code, "t1 belongs to another owner" in result.err) == (3, True), command
+        assert result.code == ExitCode.NOT_FOUND, command
+        assert "t1 belongs to another owner" in result.err, command
 
 
 def test_resubmitted_name_is_usable_while_the_cancelled_task_stops(
@@ -128,11 +133,9 @@ def test_wait_warns_about_older_failure_and_stale_match(
     cluster.end("t1", pb.TASK_STATE_FAILED)
     cluster.end("t2")
     result = shell("wait", "x")
-    assert (result.code, "ignoring t1" in result.err, "x is t2, which finished" in result.err) == (
-        0,
-        True,
-        True,
-    )
+    assert result.code == 0
+    assert "ignoring t1" in result.err
+    assert "x is t2, which finished" in result.err
 
 
 def make_attempt_client(cluster: ThreadedCluster, task_id: str) -> Client:

@@ -29,11 +29,14 @@ def test_option_overrides_environment_and_config_file(shell: Shell, monkeypatch:
     shell("submit", "noop")
     write_config('output = "json"\ntimeout = "30s"\ncluster = "test"\n')
     assert shell("task", "info", "t1").value["task_id"] == "t1"
+
     monkeypatch.setenv("RAFTCTL_OUTPUT", "name")
     assert shell("task", "info", "t1").out == "t1\n"
     assert shell("task", "info", "t1", "-o", "json").value["task_id"] == "t1"
-    assert (GlobalOptions().timeout_s(), GlobalOptions().timeout_s(60.0)) == (30.0, 60.0)
+    assert GlobalOptions().timeout_s() == 30.0
+    assert GlobalOptions().timeout_s(60.0) == 60.0
     assert GlobalOptions(explicit_timeout_s=0.5).timeout_s() == 0.5
+
     monkeypatch.delenv("RAFTCTL_JOIN_FILE")
     assert GlobalOptions().cluster_name() == "test"
 
@@ -79,11 +82,14 @@ def test_cluster_use_accepts_join_file(shell: Shell, monkeypatch: pytest.MonkeyP
     monkeypatch.delenv("RAFTCTL_JOIN_FILE")
     write_config('[other]\ncwd = "."\n')
     monkeypatch.chdir(file.parent)
+
     assert dispatch.run(["cluster", "use", file.name]) == 0
     assert dispatch.run(["cluster", "use", "missing.join"]) != 0
+
     monkeypatch.chdir(tmp_path)
     assert dispatch.run(["submit", "noop"]) == 0
     assert dispatch.run(["cluster", "down"]) == ExitCode.USAGE
+
     monkeypatch.setenv("RAFTCTL_CLUSTER", "other")
     assert GlobalOptions().cluster_name() == "other"
 
@@ -103,6 +109,7 @@ def test_task_defaults_apply_per_cluster_and_kind(
     Path("task.json").write_text('{"kind": "shell", "args": ["true"]}')
     table = 'cwd = "."\ninherit_env = ["NOT_SET", "RATE"]\n'
     write_config(f'["~/other.join"]\n{table}[default]\n{table}')
+
     assert submit("submit shell true") == ("", False)
     defaults.config_file().write_text(f'["{os.environ["RAFTCTL_JOIN_FILE"]}"]\n{table}')
     assert submit("submit shell true") == submit("submit --file task.json") == (str(tmp_path), True)

@@ -29,6 +29,7 @@ def test_task_fields_are_escaped_in_all_output(shell: Shell, cluster: ThreadedCl
     shell("submit", "noop", "--name", HOSTILE)
     shell("submit", "shell", "echo", HOSTILE, "--array", "0-1", "--name", HOSTILE)
     cluster.end("t1", pb.TASK_STATE_FAILED, reason=HOSTILE)
+
     for argv in (
         ("status",),
         ("task", "list"),
@@ -51,6 +52,7 @@ def test_task_fields_are_escaped_in_all_output(shell: Shell, cluster: ThreadedCl
         text = result.out + result.err
         assert text
         assert not [character for character in text.replace("\n", "") if is_control(character)], argv
+
     value = shell("task", "info", "t1", "-o", "json").value
     assert (value["args"], value["reason"]) == (["echo", HOSTILE], HOSTILE)
     assert shell("-o", "json", "task", "list").value[1]["name"] == HOSTILE
@@ -112,6 +114,7 @@ def test_stdout_write_error_includes_submitted_id(
     with monkeypatch.context() as patch, open_stream() as out:
         patch.setattr(sys, "stdout", out)
         result = shell(*argv)
+
     assert result.code == ExitCode.ERROR
     assert summary in result.err
     assert os_error in result.err
@@ -137,7 +140,12 @@ def test_stdout_write_failure_exits_with_error(
     with monkeypatch.context() as patch, open_full_disk() as out:
         patch.setattr(sys, "stdout", out)
         result = shell(*argv)
-    assert (result.code, result.err.splitlines()[0]) == (1, "error: standard output: No space left on device")
+
+    assert (result.code, result.err.splitlines()[0]) == (
+        ExitCode.ERROR,
+        "error: standard output: No space left on device",
+    )
+
     with monkeypatch.context() as patch, open_closed_pipe() as out:
         patch.setattr(sys, "stdout", out)
         assert shell(*argv) == CommandResult(1, "", ""), "a closed pipe needs no error message"

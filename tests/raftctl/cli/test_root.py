@@ -138,6 +138,7 @@ def test_traceback_requires_verbose(
     assert code == ExitCode.ERROR
     assert "ZeroDivisionError: oops" in err
     assert "Traceback" not in err
+
     _, _, err = invoke(capsys, "status", "-v")
     assert "Traceback" in err
 
@@ -162,6 +163,7 @@ def test_interrupted_command_exits_with_130(
     monkeypatch.setattr("raftctl.discovery.find.load_endpoints", interrupt)
     # A misspelled command is interrupted while its error is being reported.
     monkeypatch.setattr("raftctl.cli.suggestions.suggest_correction", interrupt)
+
     for command in ("status", "stauts"):
         code, _, err = invoke(capsys, command)
         assert code == ExitCode.INTERRUPTED
@@ -217,17 +219,23 @@ def test_cluster_selection_precedence(monkeypatch: pytest.MonkeyPatch, tmp_path:
     monkeypatch.delenv("RAFTCTL_CLUSTER", raising=False)
     global_options = options.GlobalOptions()
     assert global_options.cluster_name() == "default"
+
     defaults.write_setting("cluster", "in-use")
     assert global_options.cluster_name() == "in-use"
+
     monkeypatch.setenv("RAFTCTL_CLUSTER", "from-env")
     assert global_options.cluster_name() == "from-env"
+
     global_options.set_option("cluster", "from-option")
     assert global_options.cluster_name() == "from-option"
+
     monkeypatch.setenv("RAFTCTL_ADDRESS", "127.0.0.1:1")
     assert global_options.cluster_name() == "from-option"
+
     global_options.set_option("cluster", None)
     with pytest.raises(UsageError, match="RAFTCTL_ADDRESS selects"):
         global_options.cluster_name()
+
     global_options.set_option("cluster", "../etc")
     with pytest.raises(InvalidRequest, match="invalid cluster name"):
         global_options.cluster_name()
@@ -264,6 +272,7 @@ from raftctl.cli.app import main
 main()
 """
     environment = {**os.environ, "XDG_STATE_HOME": str(tmp_path)}
+
     result = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, env=environment, check=False
     )

@@ -60,6 +60,7 @@ def get_event_task_ids(shell: Shell, line: str) -> str:
 def test_selectors_resolve_consistently_across_commands(shell: Shell) -> None:
     for selector, expected in RESOLUTIONS.items():
         assert get_ids(shell, f"task priority {selector} 5") == expected.both, selector
+
     shell("cancel", "all")
     for selector, expected in RESOLUTIONS.items():
         for command in ("task info", "task list", "wait"):
@@ -132,6 +133,7 @@ def test_wait_prints_one_summary_per_selector(shell: Shell) -> None:
         "j1 finished",
         "t1 cancelled",
     ]
+
     timed_out = shell("wait", "t4", "j2", "--timeout", "10ms")
     assert timed_out.code == ExitCode.WAIT_TIMED_OUT
     assert "t4 and 1 more are still in the cluster" in timed_out.err

@@ -103,6 +103,7 @@ def test_lost_majority_is_reported(
     cluster.register("default")
     cluster.no_leader()
     cluster.stop("n2", "n3")
+
     assert run(["doctor", "-o", "json"]) == ExitCode.ERROR
     findings = json.loads(capsys.readouterr().out)
     [message] = [finding["message"] for finding in findings if finding["code"] == "no_quorum"]
@@ -122,14 +123,17 @@ def test_entry_that_crashed_majority_is_reported(
     cluster.register("default")
     cluster.no_leader()
     cluster.stop("n2", "n3")
-    directory, error = ClusterDirectory("default"), EntryFailed(17, ZeroDivisionError("a bug"))
+    directory = ClusterDirectory("default")
+    error = EntryFailed(17, ZeroDivisionError("a bug"))
     for name in ("n2", "n3"):
         directory.data(name).mkdir(parents=True, exist_ok=True)
         directory.identity_file(name).write_text("{}")
         last_error.write(directory.error_file(name), error)
+
     assert run(["doctor", "-o", "json"]) == ExitCode.ERROR
     errors = [finding for finding in json.loads(capsys.readouterr().out) if finding["severity"] == "error"]
     assert [finding["node"] for finding in errors if finding["code"] == "entry_failed"] == ["n2", "n3"]
+
     [(message, hint)] = [(finding["message"], finding["hint"]) for finding in errors if finding["hint"]]
     assert hint.endswith("--accept-loss")
     assert rows()["failed-entry"].messages[0] in mask_numbers(message)

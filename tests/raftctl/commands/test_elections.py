@@ -46,6 +46,7 @@ def test_raft_events_merge_all_nodes_and_report_gaps(shell: Shell, election: Thr
         "n2 votes for n1 in term 2",
         "n1 is the leader in term 2",
     ]
+
     unreachable_note, history_note = result.err.splitlines()
     assert unreachable_note == "note: n3 is unreachable"
     assert history_note.startswith("note: n2 has no event history before ")
@@ -72,10 +73,12 @@ def test_elections_and_log_events_are_ordered_by_time(shell: Shell, cluster: Thr
     cluster.no_leader()
     cluster.lead("n2")
     events = [json.loads(line) for line in shell("events", "-o", "json").out.splitlines()]
+
     sequence = [
         (event["type"], event["index"]) for event in events if event["type"] in ("became_leader", "submitted")
     ]
     assert sequence == [("became_leader", None), ("submitted", index), ("became_leader", None)]
+
     stdout = shell("events", "--from-index", "1").out
     assert "t1     submitted" in stdout
     assert "votes" not in stdout, "--from-index must select only log events"
@@ -103,6 +106,7 @@ def test_follow_prints_new_events_until_interrupted(cluster: ThreadedCluster, ar
             command.line("t1     submitted")
         cluster.lead("n2")
         command.line("n2 requests votes in term 3")
+
         assert command.interrupt() == ExitCode.INTERRUPTED
         assert len([line for line in command.out if "n1 is the leader" in line]) == 1, (
             "each event is printed once"
@@ -122,6 +126,7 @@ def test_raft_log_compares_nodes_side_by_side(shell: Shell, cluster: ThreadedClu
             commit_index=commit_index,
             last_index=len(terms),
         )
+
     rows = [
         line.split()
         for line in shell("raft", "log", "-n", "3").out.splitlines()
@@ -132,10 +137,12 @@ def test_raft_log_compares_nodes_side_by_side(shell: Shell, cluster: ThreadedClu
         ["3", "2?", "3", "3?", "n1:", "submit;", "n2,", "n3:", "no-op"],
         ["4", "-", "3", "-", "no-op"],
     ]
+
     document = shell("raft", "log", "n1", "-o", "json").value
     assert document["unresponsive"] == []
     assert document["logs"][0]["node"] == "n1"
     assert document["logs"][0]["entries"][2] == {"index": 3, "term": 2, "content": "submit"}
     assert document["logs"][0]["commit_index"] == 2
+
     cluster.stop("n1")
     assert shell("raft", "log").out.endswith("unreachable: n1\n")

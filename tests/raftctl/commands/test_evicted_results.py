@@ -74,11 +74,13 @@ def test_sdk_errors_name_retention_setting(
         client.admin.set_settings({"max_finished_tasks": 1})
         for task_id in ("t1", "t2"):
             cluster.end(task_id, inline=pickle.dumps(task_id))
+
         evicted, retained = client.futures("vec")
         assert retained.result(DEADLINE_S) == "t2"
         with pytest.raises(TaskNotFound, match="max_finished_tasks"):
             evicted.result(DEADLINE_S)
         with pytest.raises(TaskNotFound, match="max_finished_tasks"):
             client.wait("j1")
+
         client.submit(Submission("noop", array=range(1, 3)))
         assert "max_finished_tasks" in caplog.text

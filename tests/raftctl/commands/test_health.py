@@ -108,10 +108,13 @@ def test_healthy_cluster_has_no_findings() -> None:
 def test_presenters_agree(
     shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, code: Code
 ) -> None:
-    view, severity = VIEWS[code], CLUSTER_SEVERITIES[code]
+    view = VIEWS[code]
+    severity = CLUSTER_SEVERITIES[code]
     finding = diagnose(view)[0]
     assert (finding.code, finding.severity) == (code, severity)
-    is_error, is_shown = severity == "error", severity != "info"
+
+    is_error = severity == "error"
+    is_shown = severity != "info"
 
     async def fetch_view(*_: object, **__: object) -> ClusterView:
         return view
@@ -119,9 +122,11 @@ def test_presenters_agree(
     monkeypatch.setattr(diagnostics, "cluster_view", fetch_view)
     monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", 0.0)
 
-    status, doctor = shell("status", "--check", "-o", "json"), shell("doctor", "-o", "json")
+    status = shell("status", "--check", "-o", "json")
+    doctor = shell("doctor", "-o", "json")
     assert (status.code, doctor.code) == ((ExitCode.DEGRADED, ExitCode.ERROR) if is_error else (0, 0))
     assert status.value["degraded"] == is_error
+
     expected = [(item.code, item.severity, item.node) for item in diagnose(view)]
     for rows in (status.value["findings"], doctor.value):
         actual = [(row["code"], row["severity"], row["node"]) for row in rows if row["severity"] != "ok"]
@@ -129,7 +134,8 @@ def test_presenters_agree(
 
     wait = shell("cluster", "wait", "--timeout", "1ms")
     if is_error or code is Code.NOT_READY:
-        assert (wait.code, finding.message in wait.err) == (ExitCode.WAIT_TIMED_OUT, True)
+        assert wait.code == ExitCode.WAIT_TIMED_OUT
+        assert finding.message in wait.err
     else:
         assert wait.code == 0
 
@@ -137,6 +143,7 @@ def test_presenters_agree(
         dashboard = dump_state(view, (), client.whoami())
     assert (status.value["findings"][0] in dashboard["findings"]) == is_shown
     assert dashboard["headline"].startswith("All 3 nodes are up") != is_error
+
     screen = render_screen(Frame(view, Details(), History(), "", now=0), (200, 24))
     for text in (shell("status").out, "\n".join(line.plain for line in screen)):
         assert text.startswith(dashboard["headline"])

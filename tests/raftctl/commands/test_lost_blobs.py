@@ -44,7 +44,8 @@ def _no_repairs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def lose_blob(cluster: ThreadedCluster) -> None:
     """Corrupt the only replica of `DATA` and make its node detect it."""
-    path, blobs = cluster.blob_path(DIGEST), cluster.nodes["n1"].member.blobs
+    path = cluster.blob_path(DIGEST)
+    blobs = cluster.nodes["n1"].member.blobs
     path.chmod(0o600)
     path.write_bytes(b"x" + DATA[1:])
     record = blobs.directory.record(DIGEST)
@@ -57,7 +58,9 @@ def test_lost_input_is_reported_until_uploaded_again(shell: Shell, cluster: Thre
     shell("run", "-d", "--in", "data.bin", "false")
     cluster.end("t1", pb.TASK_STATE_FAILED)
     lose_blob(cluster)
-    status, diagnosis = shell("status", "--check"), shell("doctor")
+    status = shell("status", "--check")
+
+    diagnosis = shell("doctor")
     assert (status.code, diagnosis.code) == (ExitCode.DEGRADED, ExitCode.ERROR)
     assert "1 blob lost" in status.out
     assert DIGEST[:12] in diagnosis.out
@@ -67,16 +70,19 @@ def test_lost_input_is_reported_until_uploaded_again(shell: Shell, cluster: Thre
     assert "raftctl blob put" in shell("retry", "t1").err
     assert "(1 lost) (see --allow-missing)" in shell("backup", "a.backup").err
     assert shell("backup", "a.backup", "--allow-missing").code == 0
+
     shell("blob", "put", "data.bin")
     assert (shell("doctor").code, shell("retry", "t1").code) == (0, 0)
 
 
 def test_unreadable_input_is_not_reported_as_lost(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("blob", "put", "data.bin")
-    path, blobs = cluster.blob_path(DIGEST), cluster.nodes["n1"].member.blobs
+    path = cluster.blob_path(DIGEST)
+    blobs = cluster.nodes["n1"].member.blobs
     shell("run", "-d", "--delay", "1h", "--in", "data.bin", "true")
     backup_path = path.rename("moved")
     path.symlink_to(path)  # opening it fails with ELOOP
+
     assert "unreadable" in shell("blob", "verify", DIGEST).err
     status = shell("status", "-o", "json").value
     assert (status["unreadable_blobs"], status["lost_blobs"]) == (1, 0)
@@ -84,7 +90,9 @@ def test_unreadable_input_is_not_reported_as_lost(shell: Shell, cluster: Threade
     assert "unreadable on n1; used by t1" in shell("doctor").out
     assert shell("task", "explain", "t1", "-o", "json").value["unreadable_on"] == ["n1"]
     for result in (shell("backup", "a.backup"), shell("blob", "get", DIGEST, "--timeout", "2s")):
-        assert (result.code, "unreadable" in result.err) == (ExitCode.UNAVAILABLE, True)
+        assert result.code == ExitCode.UNAVAILABLE
+        assert "unreadable" in result.err
+
     backup_path.replace(path)
     cluster.run(blobs.reinstate([BlobRecord(BlobRef(DIGEST, len(DATA)), ("n1",))]))
     assert shell("status", "--check").code == 0
@@ -127,9 +135,11 @@ def test_lost_result_is_reported_until_purged(shell: Shell, cluster: ThreadedClu
     shell("run", "-d", "--out", "out", "true")
     cluster.end("t1", blob=None if is_file else DATA, files={"out": DATA if is_file else b"intact"})
     lose_blob(cluster)
+
     result = shell("run", "-d", "--in", "t1:out", "true") if is_file else shell("result", "t1")
     assert "is lost" in result.err
     assert "resubmit" in result.err
+
     shell("task", "purge", "t1")
     shell("blob", "remove", DIGEST)
     assert shell("doctor").code == 0

@@ -21,6 +21,7 @@ def test_listings_and_selectors_respect_ownership(
     cluster.submit(array=ArrayRange(0, 1), owner="bob", name="map")
     list_commands = (("task", "list"), ("job", "list"), ("status",))
     assert not any("OWNER" in shell(*argv).out for argv in list_commands)
+
     cluster.submit(array=ArrayRange(0, 0), owner="anna", name="map")
     cluster.submit(owner="anna", name="other")
     for argv in list_commands:
@@ -38,6 +39,7 @@ def test_listings_and_selectors_respect_ownership(
 
     assert "requires the operator role" in shell("cancel", "--all-owners").err
     assert shell("cancel", "all").out == "j1: 2 tasks cancelled\n"
+
     use_invitation(cluster, joined, "olga", "operator")
     assert "nothing to cancel" in shell("cancel", "all").err
     assert sorted(shell("cancel", "all", "--all-owners", "-q").out.split()) == ["j2", "t4"]
@@ -50,12 +52,14 @@ def test_cli_denies_access_to_other_owners_tasks(
     cluster.submit(array=ArrayRange(0, 2), owner="anna")
     cluster.end("t1", inline=b"secret", files={"file": b"secret"})
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="secret")
+
     for command in (
         "result t1", "result t3", f"result t1 --into {tmp_path}", "logs t1", "logs j1", "logs -f t3",
         "logs j1 --failed", "retry t1", "cancel t3",
     ):  # fmt: skip
         result = shell(*command.split())
-        assert (result.code, result.out.strip()) == (1, ""), command
+        assert result.code == ExitCode.ERROR, command
+        assert result.out.strip() == "", command
         assert "belongs to anna" in result.err
     assert [shell("wait", name).code for name in ("t1", "t2")] == [0, ExitCode.TASK_FAILED]
 

@@ -78,6 +78,7 @@ def test_transfer_leader_reports_outcome(shell: Shell, cluster: ThreadedCluster)
     assert (report["leader"], report["previous"]) == ("n1", "n2")
     assert shell("raft", "transfer-leader", "leader").out == "n1 is already the leader\n"
     assert shell("raft", "transfer-leader", "n9").code == ExitCode.NOT_FOUND
+
     cluster.nodes["n1"].always["TransferLeadership"] = Failure("transfer_failed", "n2 did not take over")
     assert shell("raft", "transfer-leader", "n2").code == ExitCode.UNAVAILABLE
 
@@ -91,6 +92,7 @@ def test_leaderless_partitioned_cluster_suggests_heal(
     monkeypatch.setattr(timeouts, "LEADER_WATCH_DELAY_S", 20.0)
     cluster.no_leader()
     cluster.nodes["n2"].override_response("NodeInfo", blocked_links=[{"from_node": "n1", "to_node": "n2"}])
+
     for command in ("raft snapshot", "node info leader", "node remove leader", "node promote leader"):
         result = shell(*command.split())
         assert result.code == ExitCode.UNAVAILABLE
@@ -103,6 +105,7 @@ def test_worker_or_unreachable_target_is_rejected(shell: Shell, cluster: Threade
         result = shell(*argv)
         assert result.code == ExitCode.REJECTED
         assert "w1 is a worker" in result.err
+
     cluster.stop("n3")
     result = shell("raft", "transfer-leader", "n3")
     assert result.code == ExitCode.UNAVAILABLE
@@ -122,8 +125,10 @@ def test_single_address_error_suggests_all_voters(
     monkeypatch.setattr(timeouts, "LEADER_WATCH_DELAY_S", 20.0)
     monkeypatch.setenv("RAFTCTL_JOIN_FILE", cluster.write_join_file(tmp_path / "n1.join"))
     cluster.no_leader()
+
     address = cluster.nodes["n2"].address
     assert run(["--address", address, "--timeout", "300ms", "submit", "noop"]) == ExitCode.UNAVAILABLE
+
     error, hint = capsys.readouterr().err.splitlines()
     other_addresses = ",".join(cluster.nodes[name].address for name in ("n1", "n3"))
     assert "--address" in error

@@ -51,6 +51,7 @@ def test_submit_accepts_options_between_arguments(
         *line.split(), "--stdin", str(tmp_path / "input"), "--backoff", "1s..60s", "--", "--not-an-option"
     )
     assert result.code == 0, result.err
+
     task = cluster.tasks["t1"]
     assert list(task.args) == ["1", "--not-an-option"]
     assert cluster.runtime_env("t1").env.items() >= {b"A": b"1=2", b"B": b""}.items()
@@ -121,11 +122,9 @@ def test_submit_waits_and_prints_the_outcome(shell: Shell, cluster: ThreadedClus
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="boom")
     result = command.result()
     assert result.code == ExitCode.TASK_FAILED
-    assert (result.value["task_id"], result.value["state"], result.value["reason"]) == (
-        "t2",
-        "failed",
-        "boom",
-    )
+    assert result.value["task_id"] == "t2"
+    assert result.value["state"] == "failed"
+    assert result.value["reason"] == "boom"
 
 
 def test_timed_out_wait_still_prints_id(shell: Shell, cluster: ThreadedCluster) -> None:
@@ -142,12 +141,11 @@ def test_task_info_has_the_documented_keys(shell: Shell, cluster: ThreadedCluste
     shell("submit", "sleep", "1")
     cluster.end("t1", inline=b"slept")
     document = shell("task", "info", "t1", "-o", "json").value
-    assert (document["task_id"], document["kind"], document["args"], document["state"]) == (
-        "t1",
-        "sleep",
-        ["1"],
-        "succeeded",
-    )
+    assert document["task_id"] == "t1"
+    assert document["kind"] == "sleep"
+    assert document["args"] == ["1"]
+    assert document["state"] == "succeeded"
+
     [attempt] = document["attempts"]
     assert (attempt["number"], attempt["node"], attempt["outcome"]) == (1, "n1", "succeeded")
     assert re.fullmatch(r"1\.\d+", attempt["fencing_token"])
@@ -155,6 +153,7 @@ def test_task_info_has_the_documented_keys(shell: Shell, cluster: ThreadedCluste
     assert TIMESTAMP.fullmatch(attempt["finished_at"])
     assert document["result"] == {"text": "slept", "size_bytes": 5}
     assert "succeeded" in shell("task", "info", "t1").out
+
     result = shell("task", "info", "t99")
     assert (result.code, result.out) == (ExitCode.NOT_FOUND, "")
     assert result.err.endswith("try: raftctl task list\n")
@@ -176,12 +175,14 @@ def test_relative_times_use_cluster_clock(shell: Shell, cluster: ThreadedCluster
 def test_task_list_formats_and_filters(shell: Shell, cluster: ThreadedCluster) -> None:
     assert shell("task", "list", "-o", "json").value == []
     assert shell("task", "list").out == ""
+
     shell("submit", "noop", "--array", "0-4")
     cluster.end("t2")
     tasks = shell("task", "list", "-o", "json").value
     assert [task["task_id"] for task in tasks] == ["t1", "t2", "t3", "t4", "t5"]
     assert shell("task", "list", "--state", "succeeded", "-o", "name").out == "t2\n"
     assert len(shell("task", "list", "--limit", "2", "-o", "json").value) == 2
+
     lines = shell("task", "list", "j1").out.splitlines()
     assert lines[0].split()[:2] == ["ID", "STATE"]
     assert [line.split()[0] for line in lines[1:]] == ["t1", "t2", "t3", "t4", "t5"]
@@ -223,6 +224,7 @@ def test_priority_applies_to_unfinished_tasks_and_jobs(shell: Shell, cluster: Th
         "error": None,
     }
     assert [cluster.tasks[f"t{number}"].priority for number in range(1, 5)] == [-10, 10, 10, 10]
+
     cluster.end("t1")
     result = shell("task", "priority", "t1", "t2", "3")
     assert (result.code, result.out) == (ExitCode.REJECTED, "t2 has priority 3\n")
@@ -249,7 +251,7 @@ def test_file_submission_rejects_inapplicable_options(
     file = tmp_path / "work.json"
     file.write_text('{"kind": "noop"}', encoding="utf-8")
     result = shell("submit", "--file", str(file), *argv)
-    assert result.code == 2
+    assert result.code == ExitCode.USAGE
     assert message in result.err
     assert not cluster.tasks
     assert shell("submit", "-q", "--file", str(file)).out.strip() == "t1"
@@ -318,6 +320,7 @@ def test_failed_tile_aborts_render(shell: Shell, cluster: ThreadedCluster, tmp_p
     command = BackgroundCommand(shell, "render", "--tiles", "2x1", "-o", str(file))
     wait_until(cluster.watch_stream_count, 10, "the watch is open")
     cluster.end("t1", pb.TASK_STATE_FAILED, reason="no light")
+
     result = command.result()
     assert result.code == ExitCode.TASK_FAILED
     assert "error: tile 0 (t1) failed: no light" in result.err
@@ -332,7 +335,8 @@ def test_accepted_tasks_are_printed_if_the_cluster_is_lost(
     monkeypatch.setattr(requests, "MAX_BATCH_SIZE", 2)
     file = tmp_path / "tasks"
     file.write_text(json.dumps([{"kind": "noop"}] * 5))
-    submit_many, calls = AsyncClient.submit_many, itertools.count(1)
+    submit_many = AsyncClient.submit_many
+    calls = itertools.count(1)
 
     async def fail_second_batch(client: AsyncClient, batch: Sequence[Submission]) -> Any:
         if next(calls) == 2:
@@ -342,8 +346,10 @@ def test_accepted_tasks_are_printed_if_the_cluster_is_lost(
     with monkeypatch.context() as patch:
         patch.setattr(AsyncClient, "submit_many", fail_second_batch)
         result = shell("submit", "--file", str(file))
+
     assert (result.code, result.out) == (ExitCode.UNAVAILABLE, "submitted 2: t1 t2\n")
     assert "3 submissions may or may not have been accepted" in result.err
+
     match = re.search(r"--request-id ([^\s,]+)", result.err)
     assert match
     assert shell("submit", "--file", str(file), "--request-id", match[1]).code == 0
@@ -364,7 +370,9 @@ def test_invalid_option_values_are_rejected(
     shell: Shell, cluster: ThreadedCluster, argv: tuple[str, ...]
 ) -> None:
     result = shell(*argv)
-    assert (result.code, result.out, len(cluster.tasks)) == (ExitCode.USAGE, "", 0)
+    assert result.code == ExitCode.USAGE
+    assert result.out == ""
+    assert len(cluster.tasks) == 0
     assert "bug" not in result.err
 
 
@@ -398,14 +406,17 @@ def test_unschedulable_task_is_accepted_with_warning(
     assert "gpu=yes" in result.err
     assert "raftctl task explain t1" in result.err
     assert "t2 now" in shell(*submit_gpu_task, "--array", "0-3", "-o", "json").err
+
     (tmp_path / "many").write_text(
         '[{"kind": "noop"}, {"kind": "noop", "cpus": 9}, {"kind": "noop", "cpus": 9}]'
     )
     notes = shell("submit", "--file", str(tmp_path / "many")).err.splitlines()
     assert [note.partition(" now ")[0] for note in notes] == ["note: no node can run t7"]
     assert shell(*submit_gpu_task, "-q").err == ""
+
     injection_result = shell("submit", "noop", "--require", "gpu=\nerror: no")
     assert len(injection_result.err.splitlines()) == 1, "a value cannot forge a line"
+
     shell("node", "label", "n1", "gpu=yes")
     assert shell(*submit_gpu_task).err == ""
 
@@ -430,15 +441,18 @@ def test_waiting_shows_one_live_line_on_a_terminal(
     monkeypatch.setenv("NO_COLOR", "1")
     progress_bar = f"{'─' * 20} 0/2, 0 running, 0 failed"
     summary = "j1 finished: 2 succeeded"
+
     screen = capture_screen(
         "submit", "noop", "--array", "0-1", "--wait", expected=f"j1 {progress_bar}", task_ids=("t1", "t2")
     )
     assert screen == ["submitted j1: 2 tasks, t1 to t2", summary, ""], "the progress line is removed"
+
     shell("submit", "noop", "--array", "0-1")
     screen = capture_screen(
         "task", "wait", "t3", "t4", expected=f"2 tasks {progress_bar}", task_ids=("t3", "t4")
     )
     assert screen == ["t3 succeeded on n1 in 0ms", "t4 succeeded on n1 in 0ms", ""]
+
     shell("submit", "noop")
     screen = capture_screen("task", "wait", "t5", expected="t5 is about to start", task_ids=("t5",))
     assert screen[0].startswith("t5 succeeded")
@@ -452,6 +466,7 @@ def test_follow_prints_output_of_every_array_task(shell: Shell, cluster: Threade
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="exit status 1")
     cluster.end("t1")
     cluster.end("t3")
+
     result = command.result()
     assert result.code == ExitCode.TASK_FAILED
     assert result.out == "one\n", "stdout must contain only task output"
@@ -488,6 +503,7 @@ def test_commands_accept_last_and_ranges(shell: Shell, cluster: ThreadedCluster)
     assert get_ids("task", "info", "t2-t4", "3") == ["t2", "t3", "t4"]
     assert get_ids("task", "info", "1-2", "j1") == ["t1", "t2", "t3", "t4"]
     assert get_ids("job", "info", "last") == ["j1"]
+
     cluster.write("t5", b"out\n")
     cluster.end("t5", inline=b"five")
     cluster.end("t4", inline=b"four")
@@ -495,9 +511,11 @@ def test_commands_accept_last_and_ranges(shell: Shell, cluster: ThreadedCluster)
     assert shell("task", "result", "t4-5").out == "fourfive"
     assert shell("task", "explain", "t1", "t2").out.count(" pending ") == 2
     assert shell("task", "cancel", "t1-t2").out == "t1 cancelled\nt2 cancelled\n"
+
     shell("submit", "noop")
     assert shell("task", "priority", "last", "7").out == "t6 has priority 7\n"
     assert shell("job", "cancel", "last").out == "j1: 1 task cancelled\n"
+
     result = shell("task", "cancel", "t9-t3")
     assert (result.code, result.err.splitlines()[-1]) == (ExitCode.USAGE, "try: t3-t9")
     assert shell("task", "result", "t4-t5", "-o", "results.bin").code == ExitCode.USAGE
@@ -528,9 +546,11 @@ def test_cancel_all_respects_owner_scope(
     shell("submit", "noop", "--array", "0-1")
     cluster.submit(array=ArrayRange(0, 1), owner="somebody else")
     cluster.submit(owner="somebody else")
+
     result = shell("cancel", *argv)
     assert result.code == 0, result.err
     assert {"j1: 2 tasks cancelled", "t1 cancelled"} <= set(result.out.splitlines())
+
     pending = {task.task_id for task in cluster.tasks.values() if task.state == pb.TASK_STATE_PENDING}
     assert pending == expected_pending
     assert shell("cancel", *argv).err.startswith("nothing to cancel")
@@ -555,6 +575,7 @@ def test_wait_summarizes_array_failures(shell: Shell, cluster: ThreadedCluster) 
     cluster.end("t1")
     cluster.end("t2", pb.TASK_STATE_FAILED, reason=exit_status_reason(1, "no light"))
     cluster.end("t3", pb.TASK_STATE_FAILED, reason=exit_status_reason(1, "no camera"))
+
     result = command.result()
     for outcome in (result, shell("wait", "j1"), shell("job", "wait", "j1")):
         assert outcome.code == ExitCode.TASK_FAILED
@@ -571,6 +592,7 @@ def test_result_displays_only_plain_pickles_on_terminal(
     shell("submit", "noop")
     cluster.end("t1", inline=pickle.dumps({"slope": 1.5}))
     cluster.end("t2", inline=pickle.dumps(Path("model")))
+
     with on_terminal(monkeypatch) as terminal:
         assert shell("task", "result", "t1").code == 0
         assert shell("task", "result", "t2").code == ExitCode.ERROR
@@ -582,10 +604,12 @@ def test_listings_show_newest_entries_in_ascending_order(shell: Shell, cluster: 
     shell("submit", "noop", "--array", "1-3")
     shell("submit", "noop", "--array", "1-3")
     cluster.end("t6")
+
     result = shell("task", "list", "--limit", "2")
     assert [line.split()[0] for line in result.out.splitlines()] == ["ID", "t5", "t6"]
     assert "--limit 20" in result.err
     assert shell("task", "list", "--limit", "2", "-q").out == "t5\nt6\n"
+
     for task_id in ("t4", "t5"):
         cluster.end(task_id)
     assert shell("job", "list", "-q").out == "j1\nj2\n", "finished jobs are listed too"

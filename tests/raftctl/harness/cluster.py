@@ -298,7 +298,7 @@ class ThreadedCluster:
             leader.node.loop.raw.want_commit(follower.local.store_id, index)
         leader.node.loop.wake()
         await _wait_until(
-            lambda: all(one.state.applied_index >= index for one in followers), "the followers catch up"
+            lambda: all(peer.state.applied_index >= index for peer in followers), "the followers catch up"
         )
 
     def _is_up(self, store_id: int) -> bool:

@@ -44,7 +44,9 @@ def test_tiles_fit_any_terminal_without_gaps(width: int, height: int, columns: i
     for rect in map(frame.tile_rect, range(frame.tile_count)):
         canvas.tiles[rect] = bytes(12 * rect.width * rect.height)
         draw(canvas, 9, 9)
-    incremental, resized = draw(canvas, 9, 9), draw(canvas, columns, rows)
+    incremental = draw(canvas, 9, 9)
+
+    resized = draw(canvas, columns, rows)
     assert not "".join(incremental + resized).replace(cell("0;0;0", "0;0;0"), "")
     assert 0 < len(resized) <= rows
     assert 0 < resized[0].count("▀") <= columns

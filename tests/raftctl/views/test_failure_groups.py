@@ -21,10 +21,8 @@ def test_largest_group_comes_first() -> None:
     reasons = ["ValueError: negative price", "KeyError: 'b'", "ValueError: negative price"]
     tasks = [task(number, TaskState.FAILED, reason=reason) for number, reason in enumerate(reasons, 1)]
     first, second = failure_groups.group_failures(tasks)
-    assert (first.reason, [member.task_id for member in first.tasks]) == (
-        "ValueError: negative price",
-        ["t1", "t3"],
-    )
+    assert first.reason == "ValueError: negative price"
+    assert [member.task_id for member in first.tasks] == ["t1", "t3"]
     assert (second.reason, [member.task_id for member in second.tasks]) == ("KeyError: 'b'", ["t2"])
 
 

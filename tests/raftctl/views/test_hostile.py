@@ -76,6 +76,7 @@ def test_view_escapes_control_characters(name: str, width: int) -> None:
     text = out.getvalue()
     assert not [character for character in text.replace("\n", "") if is_control(character)]
     assert text.count("\n") < 60
+
     if width > 80:
         assert r"\x1b[2J\x1b]0;title\x07\x9b31m\r\n\t\u202e" in text
         assert "[red]" in text, "markup must not be interpreted"

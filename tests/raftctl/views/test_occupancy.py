@@ -56,10 +56,13 @@ def test_unavailable_node_appears_only_in_nodes_table(problem: str, activity: st
     text = render_text(status.render_status(cluster, "default", NOW), 120)
     occupancy = classify_nodes(cluster)
     unavailable = [row.node.name for row in occupancy.unavailable]
+
     is_absent = problem in ("lost", "unresponsive", "down", "partitioned")
     assert ("n2" in unavailable) == (is_absent or activity == "neither")
+
     row_count = sum(line.startswith("n2  ") for line in text.splitlines())
     assert row_count == (1 if "n2" in unavailable else 2), text
+
     document = data.dump_status(cluster, "default")
     assert [row["node"] for row in document["unavailable"]] == unavailable
     assert [row["node"] for row in document["free_nodes"]] == [row.node for row in occupancy.free]
@@ -96,6 +99,7 @@ def test_partition_is_shown_in_header(blocked_links: list[tuple[str, str]], expe
     lines = render_text(
         status.render_status(replace(view(), blocked_links=links), "default", NOW)
     ).splitlines()
+
     partitions = [
         line.partition(";")[0] for line in lines[: lines.index("")] if line.startswith("partition:")
     ]

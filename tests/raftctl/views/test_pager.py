@@ -28,9 +28,11 @@ def test_scrolling_up_pauses_following() -> None:
     pager = Pager(follow=True)
     pager.write("a\nb c d\n")
     assert pager.render(2, 2)[0] == ["c", "d"]
+
     pager.scroll(-1)
     pager.write("e\n")
     assert pager.render(2, 2)[0] == ["b", "c"]
+
     pager.scroll(2)
     pager.write("f\n")
     assert pager.render(2, 2)[0] == ["e", "f"]

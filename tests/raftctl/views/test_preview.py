@@ -64,6 +64,7 @@ def test_outage_log_keeps_a_failover_and_drops_a_brief_outage() -> None:
     outages.record_view(view_without("n3", leader=None), 9_000)
     outages.record_view(view_without("n3", leader="n1"), 10_000)
     outages.record_view(view_without("n2", leader="n1"), 29_000)
+
     assert len(outages.render(3)) == 2
     outages.record_view(view(), 30_000)
     assert [line.plain for line in outages.render(3)] == [

@@ -63,7 +63,9 @@ def test_panels_fill_terminal_and_extra_rows_shrink_log() -> None:
 
 @pytest.mark.parametrize("size", [(1, 1), (20, 2), (50, 8), (50, 14), (80, 24), (120, 40), (200, 50)])
 def test_every_line_is_as_wide_as_the_terminal(size: tuple[int, int]) -> None:
-    hostile_text, status, history = "漢字\x1b[2J\n\t" * 20, view().status, History()
+    hostile_text = "漢字\x1b[2J\n\t" * 20
+    status = view().status
+    history = History()
     history.record_event(make_event(1, "failed", hostile_text), NOW)
     cluster = view_with(
         executing=(
@@ -81,6 +83,7 @@ def test_every_line_is_as_wide_as_the_terminal(size: tuple[int, int]) -> None:
         memory_requested=True,
     )
     lines = render_lines(cluster, size, history=history)
+
     width, height = size
     assert [cell_len(line) for line in lines] == [width] * height
     assert [len(to_ascii(line)) for line in lines] == [width] * height
@@ -102,6 +105,7 @@ def test_members_and_unhealthy_nodes_come_first(lost_count: int, summary: str) -
         cluster, infos={**cluster.infos, **{worker.name: node_info(worker.name) for worker in workers}}
     )
     lines = render_lines(cluster)
+
     names = [line.split()[1] for line in lines[2:9]]
     assert names[:5] == ["n1", "n2", "n3", "n4", "n5"]
     assert f"a{60 - lost_count}" in names
@@ -118,10 +122,8 @@ def test_hidden_rows_and_panels_are_counted() -> None:
 
 
 def test_owner_column_is_sticky_and_hidden_from_sole_owner() -> None:
-    cluster, history = (
-        view_with(executing=(replace(view().status.executing[0], owner="ada"),), gpus_requested=True),
-        History(),
-    )
+    cluster = view_with(executing=(replace(view().status.executing[0], owner="ada"),), gpus_requested=True)
+    history = History()
     lines = render_lines(
         cluster, details=Details("me", resources={"t17": m.Resources(milli_gpus=2_000)}), history=history
     )
@@ -139,11 +141,13 @@ def test_headline_describes_outage() -> None:
     stale = replace(stale, status=replace(stale.status, nodes=tuple(map(node_row, group_of))))
     assert "Electing" in build_headline(stale)[1]
     assert "cannot elect a leader" in build_headline(stale, leaderless_ms=60_000)[0]
+
     partitioned = replace(
         stale, blocked_links=tuple((a, b) for a, b in permutations(group_of, 2) if group_of[a] != group_of[b])
     )
     assert "n1+n2, n3+n4 and n5" in render_lines(partitioned)[0]
     assert render_lines(partitioned, (50, 24))[0].endswith("Data is stale.")
+
     infos = {name: node_info(name) for name in ("n1", "n2", "n3")}
     one_way = replace(stale, infos=infos, blocked_links=(("n1", "n2"), ("n1", "n3")))
     assert "n1 cannot reach n2 and n3" in build_headline(one_way)[0].plain
@@ -184,6 +188,7 @@ def test_failures_and_elections_are_pinned_in_log() -> None:
     history.record_event(make_event(1, "failed", "boom"), NOW)
     for index in range(2, 500):
         history.record_event(make_event(index, "succeeded" if index < 490 else "running"), NOW)
+
     assert [(line.log_index, line.label, line.text) for line in history.select_lines(4, NOW + 1_000)[0]] == [
         ("499", "Occupy", "t499 on n2"),
         ("489", "Vacate", "t489 on n2: succeeded"),
@@ -258,8 +263,10 @@ def test_selected_row_scrolls_into_view(size: tuple[int, int]) -> None:
         nodes=(*status.nodes, *(node_row(f"w{n}", role="worker") for n in range(40))),
     )
     frame = Frame(crowded, DETAILS, History(), "", NOW)
+
     tasks = [row for row in frame.rows if row.kind is Kind.TASK]
     assert tasks[0].id == "t299", "the longest-running task comes first"
+
     for row in (frame.rows[44], tasks[-1], tasks[150], frame.rows[-1]):
         lines = [line.plain for line in render_screen(frame, size, UiState(row))]
         [selected] = [line for line in lines if line.startswith("│>")]
@@ -270,10 +277,12 @@ def test_selected_row_scrolls_into_view(size: tuple[int, int]) -> None:
 @pytest.mark.parametrize("pane", Pane)
 def test_panes_and_prompts_fit_and_are_escaped(size: tuple[int, int], pane: Pane) -> None:
     hostile = "漢\x1b[2J\x1b]0;title\x07\x9b2J\u202e\x08\x00\t" * 9
-    row, pager = Row(Kind.TASK, "t17", f"\r\n{hostile}"), Pager()
+    row = Row(Kind.TASK, "t17", f"\r\n{hostile}")
+    pager = Pager()
     pager.write(f"{hostile}\r\n" * 30)
     cancel = next(binding for binding in BINDINGS if binding.is_destructive)
     state = UiState(row, pane=pane, unconfirmed=Command(cancel, row))
+
     lines = [
         line.plain
         for line in render_screen(Frame(view(), DETAILS, History(), "", NOW), size, state, pager=pager)

@@ -91,12 +91,14 @@ def test_pending_table_distinguishes_delay_from_backoff() -> None:
     delayed = replace(task(19, m.TaskState.PENDING), not_before_ms=NOW + 60_000)
     failed = replace(delayed, attempts=(attempt(outcome=m.AttemptOutcome.FAILED),))
     cluster = view()
+
     text = render_text(
         status.render_status(
             replace(cluster, status=replace(cluster.status, next_pending=(delayed, failed))), "default", NOW
         )
     )
-    assert ["starts in 1m00s" in text, "retry in 1m00s" in text] == [True, True]
+    assert "starts in 1m00s" in text
+    assert "retry in 1m00s" in text
 
 
 @pytest.mark.parametrize(
@@ -229,6 +231,7 @@ def test_degraded_raft_status_fits_80_columns() -> None:
         "n3": node_info("n3", "leader", **large_log, membership="leaving", peers=peers, transfer_target="n1"),
         "n4": node_info("n4", membership="learner", first_index=1, last_index=0, leader=None),
     }
+
     text = render_text(raft.render_status(infos, (), "default"))
     assert text.splitlines()[0] == "default  leader n3  term 4  transferring to n1"
     assert "n1    pre_candidate       4  n3      1204877  1204877  1190001-1204878   1195000" in text
@@ -255,7 +258,8 @@ def test_full_disk_warning_depends_on_leader_and_majority() -> None:
 
 
 def test_members_table_shows_roles_and_pending_changes() -> None:
-    store_id, address = "00000000000000a1", "127.0.0.1:40001"
+    store_id = "00000000000000a1"
+    address = "127.0.0.1:40001"
     membership = nodes.Membership(
         (
             nodes.Member("n1", store_id, address, True),
@@ -269,6 +273,7 @@ def test_members_table_shows_roles_and_pending_changes() -> None:
         served_by="n1",
         is_leader=True,
     )
+
     text = render_text(raft.render_members(membership))
     assert "joint configuration" in text
     assert "Members  1 voter, 3 learners" in text
@@ -276,6 +281,7 @@ def test_members_table_shows_roles_and_pending_changes() -> None:
     assert "n4    learner  127.0.0.1:40001  00000000000000a1  promoted when caught up" in text
     assert "n5    learner  127.0.0.1:40001  00000000000000a1  replaces n1 when caught up" in text
     assert "removed stores: 00000000000000b1" in text
+
     stale = render_text(
         raft.render_members(replace(membership, is_leader=False, joint=False, removed_stores=()))
     )

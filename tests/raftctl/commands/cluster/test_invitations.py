@@ -121,10 +121,12 @@ def test_revoking_owner_invalidates_attempt_tokens(cluster: ThreadedCluster, she
         with pytest.raises(errors.Unauthenticated, match="invitation of its owner anna was revoked"):
             client.whoami()
         assert "task list --owner anna" in result.err
+
         # Only a new invitation that may submit tasks makes the token valid again.
         cluster.invite("anna", "viewer")
         with pytest.raises(errors.Unauthenticated):
             client.whoami()
+
         cluster.propose(RevokeInvitation("anna"))
         cluster.invite("anna", "submitter")
         assert client.whoami().owner == "anna"

@@ -53,16 +53,17 @@ def test_prepare_validates_and_records_backup(capsys: pytest.CaptureFixture[str]
     assert run(argv) == ExitCode.ERROR
     assert "is not a complete backup" in capsys.readouterr().err
     assert not list(Path().glob("*.join"))
+
     Path("old/monday.backup").write_bytes(VALID_ARCHIVE)
     assert run(argv) == ExitCode.OK
     assert "old/monday.backup into the same directory" in capsys.readouterr().err
+
     first, second = (join_file.read(Path(f"{name}.join")).backup for name in ("m1", "m2"))
     assert first == second
+
     source = RestoreSource.parse(first, Path("here"))
-    assert (source.checksum, source.path) == (
-        read_checksum(Path("old/monday.backup")),
-        Path("here/monday.backup"),
-    )
+    assert source.checksum == read_checksum(Path("old/monday.backup"))
+    assert source.path == Path("here/monday.backup")
 
 
 def test_prepare_warns_about_single_host_backup(
@@ -79,7 +80,8 @@ def test_prepare_replaces_files_only_with_force(capsys: pytest.CaptureFixture[st
     Path("m2.join").write_text("keys")
     assert run(["cluster", "prepare", "farm", *HOSTS]) == ExitCode.ERROR
     assert "already exist: m2.join" in capsys.readouterr().err
-    assert (Path("m1.join").exists(), Path("m2.join").read_text()) == (False, "keys")
+    assert not Path("m1.join").exists()
+    assert Path("m2.join").read_text() == "keys"
     assert run(["cluster", "prepare", "farm", *HOSTS, "--force"]) == ExitCode.OK
     assert join_file.read(Path("m2.join")).name == "m2"
 
@@ -97,8 +99,10 @@ def test_join_file_overrides_address_and_token_variables(
         monkeypatch.setenv(source, "n1.join")
         argv = []
     cluster.submit()
+
     assert run([*argv, "task", "list", "-o", "name"]) == ExitCode.OK
     assert capsys.readouterr().out == "t1\n"
+
     monkeypatch.setattr(completion, "RPC_TIMEOUT_S", 10)
     assert completion.complete([*argv, "logs", "t"]) == {"t1": "noop (pending)"}
     assert run([*argv, "cluster", "stop"]) == ExitCode.USAGE
@@ -116,6 +120,7 @@ def test_address_requires_cluster_name_or_join_file(
     monkeypatch.setenv("RAFTCTL_TOKEN", cluster.token)
     write_member_file(cluster)
     cluster.register("staging")
+
     address_option = ["--address", cluster.nodes["n2"].address]
     assert run([*address_option, "task", "list"]) == ExitCode.USAGE
     assert "HOST:PORT@FILE" in capsys.readouterr().err
@@ -126,6 +131,7 @@ def test_address_requires_cluster_name_or_join_file(
         ["-c", "staging", *address_option],
     ):
         assert run([*argv, "task", "list"]) == ExitCode.OK
+
     monkeypatch.setenv("RAFTCTL_CLUSTER", "staging")
     assert run([*address_option, "task", "list"]) == ExitCode.OK
     assert [node.calls["ListTasks"] for node in cluster.nodes.values()] == [0, 4, 0]
@@ -140,6 +146,7 @@ def test_task_prefers_node_address_over_inherited_join_file(
     monkeypatch.setenv("RAFTCTL_ADDRESS", cluster.nodes["n1"].address)
     monkeypatch.setenv("RAFTCTL_TOKEN", cluster.token)
     monkeypatch.setenv("RAFTCTL_OWN_NODE", f"1 {cluster.nodes['n1'].address} trusted.pem")
+
     assert run(["submit", "noop"]) == ExitCode.OK
     monkeypatch.delenv("RAFTCTL_ADDRESS")
     assert run(["submit", "noop"]) == ExitCode.USAGE
@@ -172,19 +179,17 @@ def test_node_add_requires_signing_key_to_write_join_file(
     argv = ["--join-file", "n1.join", "node", "add", "n4", "--advertise", "n4:7421", "--timeout", "1s"]
     assert run(argv) == ExitCode.WAIT_TIMED_OUT
     assert "raftd run --join-file n4.join" in capsys.readouterr().err
+
     member_file = join_file.read(Path("n4.join"))
-    assert (member_file.name, member_file.address, member_file.signing_key) == (
-        "n4",
-        "n4:7421",
-        existing_file.signing_key,
-    )
+    assert member_file.name == "n4"
+    assert member_file.address == "n4:7421"
+    assert member_file.signing_key == existing_file.signing_key
+
     # The new member chooses its own store id, so it never reuses that of a lost store.
     settings = member_file.node_settings(Path("n4.join"))
-    assert (settings["advertise"], settings["listen"], "store_id" in settings) == (
-        "n4:7421",
-        "0.0.0.0:7421",
-        False,
-    )
+    assert settings["advertise"] == "n4:7421"
+    assert settings["listen"] == "0.0.0.0:7421"
+    assert "store_id" not in settings
 
     operator_file = msgspec.structs.replace(existing_file, role="operator", name="anna", signing_key="")
     join_file.write(Path("n1.join"), operator_file, replace=True)
@@ -198,10 +203,8 @@ def test_invitation_has_certificates_but_no_signing_key(
     existing_file = write_member_file(cluster)
     assert run(["--join-file", "n1.join", "cluster", "invite", "anna", "--role", "viewer"]) == ExitCode.OK
     invitation = join_file.read(Path("anna.join"))
-    assert (invitation.cluster, invitation.signing_certificates) == (
-        "farm",
-        existing_file.signing_certificates,
-    )
+    assert invitation.cluster == "farm"
+    assert invitation.signing_certificates == existing_file.signing_certificates
     assert existing_file.signing_key not in Path("anna.join").read_text()
 
 
@@ -218,6 +221,7 @@ def test_invalid_invite_options_are_rejected_locally(
     shell: Shell, cluster: ThreadedCluster, argv: tuple[str, ...], message: str
 ) -> None:
     result = shell("cluster", "invite", "anna", *argv)
-    assert (result.code, message in result.err) == (ExitCode.USAGE, True), result
+    assert result.code == ExitCode.USAGE, result
+    assert message in result.err, result
     assert not Path("anna.join").exists()
     assert not cluster.rpc_count("Invite")

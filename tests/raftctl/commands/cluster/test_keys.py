@@ -142,7 +142,8 @@ def test_rotation_rejects_old_credentials_on_open_and_new_connections(
     cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
     start_rotation()
-    n1, peer = get_remote_node(cluster), make_impostor(CertificateSubject(99, CLUSTER_ID))
+    n1 = get_remote_node(cluster)
+    peer = make_impostor(CertificateSubject(99, CLUSTER_ID))
 
     async def attack() -> None:
         token = (("authorization", f"Bearer {TOKEN}"),)
@@ -179,10 +180,12 @@ async def _read_all(
 
 def test_rotation_closes_outgoing_connections_to_old_key(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     # A removed host can impersonate any store. n2 is not a member, so it keeps the old key.
-    n1, attacker = cluster.nodes["n1"].serving, cluster.start_node("n2")
+    n1 = cluster.nodes["n1"].serving
+    attacker = cluster.start_node("n2")
 
     async def rotate_while_connected() -> None:
-        attacker_node, finished = get_remote_node(cluster, "n2"), asyncio.Event()
+        attacker_node = get_remote_node(cluster, "n2")
+        finished = asyncio.Event()
         await n1.peer_client.unary(attacker_node, NODE_INFO, b"", 20)
         attach = await GrpcAttachTransport(n1.peer_client).connect("n2", attacker.address)
         sender = RaftSender(
@@ -234,6 +237,7 @@ def test_old_key_cannot_obtain_new_certificate(
         else CertificateSubject(derive_store_id(public), None, invitation)
     )
     other_token = cluster.invite("other", "worker").token
+
     request = admin_pb2.IssueCertificateRequest(public_key=public, token=other_token).SerializeToString()
     with pytest.raises(RpcFailed, match="requires its invitation token"):
         cluster.run(
@@ -285,6 +289,7 @@ def test_rotation_includes_draining_worker_but_not_removed_one(
     cluster.start("t1", on="w1")
     raftctl("n1", "cluster", "revoke", "for-w1")
     cluster.stop("w2")
+
     assert start_rotation().missing.keys() == {"w2"}
     raftctl("n1", "node", "remove", "w2", "--force")
     rotate_key(raftctl)
@@ -324,10 +329,12 @@ def test_rotation_waits_for_stopped_former_leader(
         advance_rotation()
     cluster.stop("n1")
     cluster.lead("n2")
+
     result = raftctl("n2", "cluster", "rotate-key", "--timeout", "0.3s")
     assert result.code == ExitCode.WAIT_TIMED_OUT
     assert "node remove n1" in result.err
     assert "--join-file n2.join" in result.err
+
     cluster.start_node("n1")
     rotate_key(raftctl, "n2")
     (signer,) = {read_join_file(name).signer for name in cluster.nodes}
@@ -342,12 +349,15 @@ def test_rotation_restarts_if_key_is_lost_or_member_is_removed(
 ) -> None:
     cluster.stop("n2")
     assert start_rotation().missing.keys() == {"n2"}
+
     first_signer = read_join_file("n1").signer
     cluster.start_node("n2")
     cluster.lead("n2")
     assert not advance_rotation("n2").missing
+
     second_signer = read_join_file("n3").signer
     assert second_signer != first_signer
+
     cluster.remove("n3")
     rotate_key(raftctl)
     assert read_join_file("n1").signer.keys.keys().isdisjoint({*first_signer.keys, *second_signer.keys})
@@ -363,6 +373,7 @@ def test_rotation_does_not_lock_out_copied_member_file(cluster: ThreadedCluster,
     assert (
         read_join_file("me").signing_certificates == read_join_file("n1").signing_certificates != CERTIFICATES
     )
+
     rotate_key(raftctl, "me")
     assert raftctl("me", "status").code == ExitCode.OK
 
@@ -386,8 +397,10 @@ def test_clients_and_workers_reload_join_files(cluster: ThreadedCluster, raftctl
         member_client.status()
         rotate_key(raftctl)
         member_client.admin.set_settings({"max_queue": 7})
+
         with pytest.raises(errors.Unavailable, match="signing key was rotated"):
             viewer_client.admin.settings(timeout=0.3)
+
         cluster.run(worker.start(lambda error: pytest.fail(str(error)), lambda _: True))
         assert raftctl("n1", "cluster", "update-join-file", "anna.join", "w1.join").code == ExitCode.OK
         viewer_client.status()
@@ -412,6 +425,7 @@ def test_new_member_keeps_key_while_replaying_old_rotations(
         replace=True,
     )
     cluster.start_node("n2")
+
     result = raftctl("n1", "node", "add", "n2", "--advertise", node.address)
     assert result.code == ExitCode.OK, result
     assert read_join_file("n2").signer == read_join_file("n1").signer

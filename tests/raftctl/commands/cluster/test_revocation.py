@@ -43,7 +43,8 @@ def call_as_worker(
     cluster: ThreadedCluster, worker: LocalNode, renew_key: bytes = b"", target: str = "n1"
 ) -> str:
     """Send an RPC as a worker (``IssueCertificate`` if it has a key to renew). Return the error, or "" on success."""
-    peer, node = PeerClient(worker, FaultTable(worker.name, None)), cluster.nodes[target]
+    peer = PeerClient(worker, FaultTable(worker.name, None))
+    node = cluster.nodes[target]
     if renew_key:
         method = ISSUE_CERTIFICATE
         request = admin_pb2.IssueCertificateRequest(public_key=public_key(renew_key)).SerializeToString()
@@ -82,15 +83,15 @@ def test_worker_cannot_obtain_certificate_for_another_store(cluster: ThreadedClu
 
 def test_expired_invitation_admits_only_registered_workers(cluster: ThreadedCluster, shell: Shell) -> None:
     token = cluster.invite("farm", "worker").token
-    worker, spare = (
-        cluster.start_worker("w1", token).serving.local,
-        make_unregistered_worker(cluster, token, create_key()),
-    )
+    worker = cluster.start_worker("w1", token).serving.local
+    spare = make_unregistered_worker(cluster, token, create_key())
     assert call_as_worker(cluster, spare) == ""
+
     expire_invitations(cluster)
     assert "its invitation expired" in call_as_worker(cluster, spare)
     with pytest.raises(Unauthenticated, match="admits no new workers"):
         make_unregistered_worker(cluster, token, create_key())
+
     make_unregistered_worker(cluster, token, private_key(worker.tls.identity))
     assert call_as_worker(cluster, worker, worker.tls.identity) == ""
     assert shell("cluster", "invitations").out.split()[-4:] == ["farm", "worker", "expired", "w1"]
@@ -102,10 +103,12 @@ def test_graceful_revocation_lets_running_task_finish(cluster: ThreadedCluster, 
     worker = cluster.start_worker("w1").serving.local
     cluster.submit()
     cluster.start("t1", on="w1")
+
     assert "w1 (1 running)" in shell("cluster", "revoke", "for-w1").out
     assert "was revoked" in shell("node", "uncordon", "w1").err
     assert shell("node", "uncordon", "--all").code == 0
     assert call_as_worker(cluster, worker, worker.tls.identity) == ""
+
     cluster.write("t1", b"final output")
     cluster.end("t1")
     member = cluster.nodes["n1"].member
@@ -127,15 +130,18 @@ def test_immediate_revocation_requeues_task_only_after_lease_expiry(
     cluster.start("t1", on="w1")
     (attempt,) = cluster.nodes["w1"].serving.executor.slots._attempts.values()
     token = attempt.assignment.access_token
+
     result = shell(*command.split())
     assert result.code == 0
     if "--force" in command:
         assert "cluster revoke for-w1" in result.err
     assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
+
     cluster.lead("n2")
     for name in ("n1", "n2", "n3"):
         assert call_as_worker(cluster, worker, target=name)
         assert call_as_worker(cluster, worker, worker.tls.identity, target=name)
+
     with (
         Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "farm")) as client,
         pytest.raises(Unauthenticated),
@@ -143,6 +149,7 @@ def test_immediate_revocation_requeues_task_only_after_lease_expiry(
         client.submit(Submission("noop"))
     assert cluster.nodes["n2"].member.members.node("w1") is None, "members must stop contacting w1"
     assert cluster.tasks["t1"].state == pb.TASK_STATE_RUNNING
+
     cluster.propose(NodeLost("w1", 1))
     assert cluster.tasks["t1"].state == pb.TASK_STATE_PENDING
 
@@ -159,7 +166,8 @@ def test_lagging_member_does_not_treat_new_worker_as_revoked(cluster: ThreadedCl
 
 def test_certificate_without_invitation_is_rejected(cluster: ThreadedCluster) -> None:
     node = cluster.start_worker("w1")
-    key, store_id = private_key(read_certificate(str(node.config.data_dir))), int(node.store_id, 16)
+    key = private_key(read_certificate(str(node.config.data_dir)))
+    store_id = int(node.store_id, 16)
     identity = key + issue(
         get_signer(CLUSTER_ID), public_key(key), CertificateSubject(store_id), datetime.now(UTC)
     )
@@ -175,10 +183,8 @@ def test_worker_name_leader_is_reserved(cluster: ThreadedCluster) -> None:
     hello = pb.Hello(role="worker", slots=1, address="w:1", format=FORMAT, incarnation=2)
 
     async def attach() -> None:
-        peer, leader = (
-            PeerClient(worker, FaultTable("leader", None)),
-            RemoteNode("n1", 0, cluster.nodes["n1"].address),
-        )
+        peer = PeerClient(worker, FaultTable("leader", None))
+        leader = RemoteNode("n1", 0, cluster.nodes["n1"].address)
         async with peer.open(leader) as channel:
             messages = iter([pb.AttachUp(hello=hello)])
             await SchedulerStub(channel).Attach(messages, metadata=peer.metadata(leader)).read()
@@ -212,8 +218,12 @@ def test_revocation_lists_schedules_created_on_worker(
         with Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "farm")) as client:
             client.submit(Submission("noop", cron="0 0 29 2 *"))
         cluster.end(task_id)
+
     assert shell("task", "purge", "t2").code == 0
     assert "by t2 on w1" in shell("events", "--task", "t4").out
+
     result = shell(*command.split())
-    assert (result.code, "raftctl cancel t4\n" in result.err, "t3" in result.err) == (0, True, False)
+    assert result.code == 0
+    assert "raftctl cancel t4\n" in result.err
+    assert "t3" not in result.err
     assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)

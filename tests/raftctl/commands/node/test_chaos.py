@@ -88,12 +88,14 @@ def test_undoing_fault_on_former_leader_requires_its_name(
 def test_partition_and_heal(raftctl: Raftctl) -> None:
     assert raftctl("partition", "n1", "n2,n3") == CommandResult(0, "partitioned: n1 | n2 n3\n", "")
     result = raftctl("partition", "--add", "n2", "-o", "json")
-    assert (result.value["groups"], len(result.value["blocked_links"])) == ([["n1"], ["n2"], ["n3"]], 6)
+    assert result.value["groups"] == [["n1"], ["n2"], ["n3"]]
+    assert len(result.value["blocked_links"]) == 6
     assert "no group has a majority" in result.err
     assert raftctl("heal", "n2").out == "healed; cut: n1 <-> n3\n"
     assert raftctl("partition", "n3").out == "partitioned: n1 n2 | n3\n"
     assert raftctl("heal").out == "healed; no partitions\n"
     assert raftctl("heal").out == "no partitions\n"
+
     raftctl("kill", "n2")
     assert raftctl("partition", "--one-way", "leader", "n3").out == "cut: n1 -> n3  (unreachable: n2)\n"
 
@@ -117,7 +119,8 @@ def test_invalid_node_names_have_no_effect(raftctl: Raftctl, directory: ClusterD
     assert raftctl("partition", "n1", "n9").code == ExitCode.NOT_FOUND
     assert "try: one of: n1, n2, n3, leader\n" in raftctl("kill", "n1", "n4").err
     assert "try: raftctl cancel t1, " in raftctl("kill", "t1").err
-    assert (directory.read_partitions(), directory.unavailable_nodes()) == (before, {})
+    assert directory.read_partitions() == before
+    assert directory.unavailable_nodes() == {}
 
 
 def test_heal_removes_corrupt_partitions_file(raftctl: Raftctl, directory: ClusterDirectory) -> None:

@@ -64,12 +64,15 @@ def test_failed_add_deletes_node_only_if_outcome_is_known(raftctl: Raftctl) -> N
     with inject_admin_error(admin_steps.add_member, errors.InvalidChange("no"), has_effect=False):
         assert raftctl("node add").code == ExitCode.REJECTED
     assert list_nodes() == ["n1"]
+
     with inject_admin_error(admin_steps.add_member, errors.OutcomeUnknown("n1 was lost"), has_effect=False):
         assert raftctl("node add --learner").err.endswith("try: raftctl node add --learner\n")
     assert list_nodes() == ["n1", "n2"]
+
     with inject_admin_error(admin_steps.add_member, errors.NoLeader("no leader"), has_effect=False):
         assert raftctl("node add n2").code == ExitCode.UNAVAILABLE
     assert list_nodes() == ["n1", "n2"], "the earlier request may still arrive"
+
     with inject_admin_error(diagnostics.probe_nodes, errors.PermissionDenied("no"), has_effect=False):
         assert raftctl("node add n3 --learner").code != ExitCode.OK
     assert list_nodes() == ["n1", "n2", "n3"], "n3 was added before the error"
@@ -84,11 +87,13 @@ def test_replace_and_remove_resume_after_lost_response(raftctl: Raftctl) -> None
     assert raftctl("node replace leader").out.startswith("added n2 in place of n1 as a voter in ")
     assert list_nodes() == ["n2"]
     assert raftctl("node add n3 --learner").code == ExitCode.OK
+
     with inject_admin_error(admin_steps.remove_member, KeyboardInterrupt(), has_effect=True):
         result = raftctl("node remove n3 --keep-data")
     assert result.code == ExitCode.INTERRUPTED
     assert result.err.endswith("to continue: raftctl node remove n3 --keep-data\n")
     assert list_nodes() == ["n2", "n3"]
+
     data_dir = raftctl("node remove n3 --keep-data -o json").value["data_dir"]
     assert (Path(data_dir) / "data").exists()
     for line, code in (

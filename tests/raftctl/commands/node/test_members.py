@@ -27,6 +27,7 @@ def test_add_prints_start_command_and_waits_for_node(shell: Shell, cluster: Thre
     assert "n4 has not started: " in result.err
     assert f"try: raftctl node add n4 --advertise {address}" in result.err
     assert cluster.rpc_count("AddMember") == 0
+
     result = shell("node", "add", "w1", "--worker", "--timeout", "1s")
     assert result.code == ExitCode.WAIT_TIMED_OUT
     assert "\n  raftd run --join-file workers.join --name w1\n" in result.err
@@ -39,6 +40,7 @@ def test_add_is_idempotent_after_lost_response(shell: Shell, cluster: ThreadedCl
     assert result.code == ExitCode.UNAVAILABLE
     assert "raftd run" not in result.err, "the node is already running"
     assert f"try: raftctl node add n2 --advertise {node.address}\n" in result.err
+
     report = shell("node", "add", "n2", "--advertise", node.address, "-o", "json").value
     assert (report["store_id"], report["index"], report["voters"]) == (node.store_id, None, ["n1", "n2"])
     assert cluster.rpc_count("AddMember") == 1
@@ -66,7 +68,8 @@ def test_replacing_only_member_is_idempotent(shell: Shell, cluster: ThreadedClus
 @pytest.mark.cluster(2)
 def test_replacement_by_existing_member_is_rejected(shell: Shell) -> None:
     result = shell("node", "replace", "n1", "n2")
-    assert (result.code, "raftctl node remove n1" in result.err) == (ExitCode.REJECTED, True)
+    assert result.code == ExitCode.REJECTED
+    assert "raftctl node remove n1" in result.err
 
 
 @pytest.mark.cluster(3)
@@ -123,7 +126,8 @@ def test_invalid_name_or_address_is_rejected(shell: Shell, cluster: ThreadedClus
         ("remove n1,n2", ExitCode.NOT_FOUND, "'n1,n2'"),
     ):
         result = shell("node", *command.split())
-        assert (result.code, message in result.err) == (code, True), result
+        assert result.code == code, result
+        assert message in result.err, result
 
 
 @pytest.mark.cluster(3)
@@ -146,4 +150,5 @@ def test_removing_leader_reports_failed_output_handover(shell: Shell, cluster: T
     cluster.write("t1", b"printed\n")
     cluster.end("t1")
     result = shell("node", "remove", "n1")
-    assert (result.code, "n1 could not hand over the output of up to 1 " in result.err) == (0, True)
+    assert result.code == 0
+    assert "n1 could not hand over the output of up to 1 " in result.err

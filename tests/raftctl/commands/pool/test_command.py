@@ -76,6 +76,7 @@ def test_pool_aborts_after_three_consecutive_failed_allocations() -> None:
         if allocation == "3":
             pool.observe_nodes([replace(make_worker("ticket-3"), health="lost")], 10)
         assert pool.plan({}, 1) == Plan(1)
+
     pool.record_submitted("6", "ticket-6")
     assert pool.plan({"7": PENDING}, 5) == Plan(cancel=("7",))
     assert (pool.should_abort, [*pool.failed]) == (True, ["4", "5", "6"])
@@ -132,14 +133,16 @@ class FakeEngine:
     )
 
     def __init__(self, shell: Shell, cluster: ThreadedCluster) -> None:
-        self._shell, self._cluster = shell, cluster
+        self._shell = shell
+        self._cluster = cluster
         Path("queue").touch()
 
     def run(
         self, *argv: str, rounds: int = 3, submit: str = SUBMIT, list_command: str = "cat queue"
     ) -> CommandResult:
         """Run the pool for this many rounds, then stop it by rejecting its requests."""
-        node, last_round = self._cluster.nodes["n1"], self._cluster.rpc_count("GetDemand") + rounds
+        node = self._cluster.nodes["n1"]
+        last_round = self._cluster.rpc_count("GetDemand") + rounds
 
         def stop_after_last_round(_: object) -> None:
             if self._cluster.rpc_count("GetDemand") == last_round:
@@ -189,7 +192,8 @@ def test_worker_script_has_options_but_no_pool_variables(
     engine: FakeEngine, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.submit()
-    assert engine.run("--worker-file", cluster.write_join_file(Path("n1.join"))).code == 2
+    assert engine.run("--worker-file", cluster.write_join_file(Path("n1.join"))).code == ExitCode.USAGE
+
     pool_variables = [
         "RAFTD_TASK_ID",
         "OMP_NUM_THREADS",
@@ -213,6 +217,7 @@ def test_worker_script_has_options_but_no_pool_variables(
     ):
         assert part in script
     assert f"'{Path('workers.join').absolute()}'" in script
+
     inherited_names = {line.partition("=")[0] for line in Path("env").read_text().splitlines()}
     assert "SLURM_CONF" in inherited_names
     assert not [name for name in inherited_names if name in pool_variables or name.startswith("RAFT")]
@@ -277,9 +282,11 @@ def test_engine_failures_back_off_exponentially(engine: FakeEngine, cluster: Thr
     flaky_list = (
         "{ echo >>tries; [ $(wc -l <tries) -gt 3 ] || { echo no response >&2; exit 1; }; cat queue; } | cat"
     )
+
     result = engine.run(list_command=flaky_list)
     assert re.findall(r": no response; .* in (\d+)ms", result.err) == ["2", "4", "8"]
     assert engine.submit_count == 0, "a failed listing must not count as empty"
+
     Path("queue").write_text("")
     assert re.findall(r": full; .* in (\d+)ms", engine.run(submit="echo full; false").err) == ["2", "4", "8"]
 
@@ -293,7 +300,7 @@ def test_pool_reports_error_of_workers_that_never_join(engine: FakeEngine, clust
     cluster.submit()
     Path("raft-cpu-3.out").write_text("error: the invitation has expired\n")
     result = engine.run(list_command="true", rounds=9)
-    assert (result.code, engine.submit_count) == (1, 3)
+    assert (result.code, engine.submit_count) == (ExitCode.ERROR, 3)
     assert "the invitation has expired" in result.err
     assert "cpu-3.out" in result.err
 
@@ -316,11 +323,14 @@ def test_engine_validates_options_before_submitting(
     Path("kubectl").chmod(0o755)
     monkeypatch.setenv("PATH", f"{Path.cwd()}:{os.environ['PATH']}")
     argv = ("pool", "kubernetes", "cpu", "--max", "5", "--image", "raft")
+
     plan = shell(*argv, "--dry-run", "-o", "json", "--", "-n", "a").value
     assert plan["submit"] == 2
     assert json.loads(plan["input"])["spec"]["template"]["spec"]["securityContext"]["runAsNonRoot"]
+
     result = shell(*argv, "--", "-n", "b")
-    assert (result.code, "no namespace" in result.err) == (2, True)
+    assert result.code == ExitCode.USAGE
+    assert "no namespace" in result.err
 
 
 @pytest.mark.parametrize(

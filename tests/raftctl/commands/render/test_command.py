@@ -46,7 +46,8 @@ def test_detach_hint_writes_the_same_image_as_render(shell: Shell, cluster: Thre
 def test_result_writes_nothing_while_tiles_are_missing(shell: Shell, cluster: ThreadedCluster) -> None:
     def assert_missing(code: ExitCode, text: str) -> None:
         result = shell("result", "j1", "-o", "a.png")
-        assert (result.code, Path("a.png").exists()) == (code, False)
+        assert result.code == code
+        assert not Path("a.png").exists()
         assert "1 of 2 tiles" in result.err
         assert text in result.err
 
@@ -57,6 +58,7 @@ def test_result_writes_nothing_while_tiles_are_missing(shell: Shell, cluster: Th
     assert_missing(ExitCode.TASK_FAILED, "raftctl retry j1")
     shell("retry", "j1")
     cluster.end("t2", blob=tile_bytes(FRAME, 1))
+
     assert shell("result", "j1", "-o", "b.png").code == 0
     assert shell("task", "purge", "t1").code == 0
     assert_missing(ExitCode.ERROR, "deleted")

@@ -76,6 +76,7 @@ def test_render_prints_differences_and_mitsuba_command(
     wait_until(cluster.watch_stream_count, 10, "the watch is open")
     cluster.end("t1", pb.TASK_STATE_FAILED, reason="not implemented")
     notes, _, error = command.result().err.partition("error:")
+
     mitsuba_args = f" -m scalar_spectral_polarized -Dmaterial=polarizer '{scene}'"
     assert all(word in notes for word in ("polarization", "height", mitsuba_args))
     assert mitsuba_args in error

@@ -59,6 +59,7 @@ def test_corrupt_tiles_are_rejected() -> None:
     bad_position = bytearray(valid)
     bad_position[28] = 99
     bad_size = bytearray(valid)
+
     bad_size[36:44] = b"\xff" * 8
     for data, message in (
         (b"", "incomplete tile header: 0 of"),
@@ -112,7 +113,8 @@ def decode_png(data: bytes) -> tuple[int, int, bytes]:
         if kind == b"IDAT":
             packed += data[offset + 8 : offset + 8 + length]
         offset += 12 + length
-    raw, stride = zlib.decompress(packed), 3 * width
+    raw = zlib.decompress(packed)
+    stride = 3 * width
     rows: list[bytearray] = [bytearray(stride)]
     for row in range(height):
         line = raw[row * (stride + 1) : (row + 1) * (stride + 1)]
@@ -124,7 +126,8 @@ def _unfilter(kind: int, line: bytes, above: bytearray) -> bytearray:
     """Reverse a PNG row filter: None, Sub, Up, Average or Paeth."""
     row = bytearray()
     for index, value in enumerate(line):
-        left, up = (row[index - 3] if index >= 3 else 0), above[index]
+        left = row[index - 3] if index >= 3 else 0
+        up = above[index]
         corner = above[index - 3] if index >= 3 else 0
         estimate = left + up - corner
         nearest = min((left, up, corner), key=lambda neighbour: abs(estimate - neighbour))
@@ -166,8 +169,10 @@ def test_image_is_written_atomically(tmp_path: Path) -> None:
     with pytest.raises(TileError, match="cannot have 3 bytes"):
         write_image(Image(9, 5, b"abc"), path)
     assert path.read_bytes() == b"older"
+
     write_image(make_image(), path)
     assert path.read_bytes() == encode_png(make_image())
+
     write_image(make_image(), tmp_path / "OUT.EXR")
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["OUT.EXR", "out.png"]
 

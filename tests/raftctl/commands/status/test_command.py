@@ -60,9 +60,11 @@ def test_removed_node_does_not_degrade_cluster(
 ) -> None:
     """The replicated state contains a removed node until its lease has expired. The join file still names it, too."""
     cluster.stop("n3")
-    assert (run(["status", "--check"]), "n3" in capsys.readouterr().out) == (ExitCode.DEGRADED, True)
+    assert run(["status", "--check"]) == ExitCode.DEGRADED
+    assert "n3" in capsys.readouterr().out
     cluster.remove("n3")
-    assert (run(["status", "--check"]), "n3" in capsys.readouterr().out) == (0, False)
+    assert run(["status", "--check"]) == 0
+    assert "n3" not in capsys.readouterr().out
     assert "removed" in shell("node", "list").out
 
 
@@ -71,7 +73,8 @@ def test_lost_log_entries_suggest_node_replacement(shell: Shell, cluster: Thread
     cluster.nodes["n1"].override_response("NodeInfo", peers=[PeerProgress(name="n3", progress="lost")])
     hint = "try: raftctl node replace n3"
     result = shell("status", "--check")
-    assert (result.code, hint in result.out) == (ExitCode.DEGRADED, True)
+    assert result.code == ExitCode.DEGRADED
+    assert hint in result.out
     assert hint in shell("raft", "status").out
 
 
@@ -80,7 +83,8 @@ def test_diverged_member_is_reported_with_hint(shell: Shell, cluster: ThreadedCl
     cluster.nodes["n1"].override_response("NodeInfo", diverged_members=["n3"])
     hint = "n3 has diverged"
     result = shell("status", "--check")
-    assert (result.code, hint in result.out) == (ExitCode.DEGRADED, True)
+    assert result.code == ExitCode.DEGRADED
+    assert hint in result.out
     cluster.stop("n3")
     assert "try: raftctl node replace n3" in shell("status").out
 
@@ -92,10 +96,12 @@ def test_piped_output_is_not_truncated(
     for node in cluster.nodes.values():
         assert f"{node.address} {os.getpid()} " in " ".join(wide.split())
     assert max(map(len, shell("status").out.splitlines())) < 120
+
     long_argument = "x" * 200
     shell("submit", "shell", long_argument)
     assert long_argument in shell("task", "list").out
     assert long_argument in shell("status").out
+
     monkeypatch.setenv("COLUMNS", "80")
     assert max(map(len, shell("status").out.splitlines())) <= 80
 
@@ -171,6 +177,7 @@ async def test_status_skips_frozen_node(cluster: ThreadedCluster) -> None:
     endpoints = replace(cluster.endpoints, process_states=lambda: {"n3": "frozen"})
     async with AsyncClient(endpoints) as client:
         view = await diagnostics.cluster_view(client)
+
     assert (view.unresponsive, view.process_states, view.stale) == (("n3",), {"n3": "frozen"}, False)
     assert view.status.quorum == Quorum(voters=3, up=2, ok=True)
     assert cluster.nodes["n3"].calls["NodeInfo"] == 0
@@ -191,8 +198,10 @@ def test_status_reports_partitions(shell: Shell, cluster: ThreadedCluster) -> No
     ]
     cluster.nodes["n1"].override_response("NodeInfo", blocked_links=blocked_links[:1])
     cluster.nodes["n2"].override_response("NodeInfo", blocked_links=blocked_links)
+
     result = shell("status")
     assert "partition: n1 n3 | n2" in result.out
+
     reported_links = shell("status", "-o", "json").value["blocked_links"]
     assert len(reported_links) == 4
     assert {"from": "n2", "to": "n3"} in reported_links
@@ -207,6 +216,7 @@ def test_raft_status_queries_every_node(shell: Shell, cluster: ThreadedCluster) 
     assert [node["id"] for node in status["nodes"]] == ["n1", "n2"]
     assert status["nodes"][0]["peers"][0].keys() >= {"id", "match_index", "next_index", "progress"}
     assert status["unresponsive"] == ["n3"]
+
     text = shell("raft", "status").out
     assert "Replication" in text
     assert "unreachable" in text
@@ -252,11 +262,13 @@ def test_leaderless_node_list_marks_stale_and_unresponsive_nodes(
 ) -> None:
     assert "STALE" not in shell("node", "list").out
     assert [row["stale"] for row in shell("node", "list", "-o", "json").value] == [False] * 3
+
     cluster.stop("n1")
     cluster.pause("n2")
     cluster.no_leader()
     timeout = ("--timeout", "500ms")
     assert shell("node", "list", *timeout).out.startswith("STALE: no quorum")
+
     rows = shell("node", "list", "-o", "json", *timeout).value
     assert [(row["health"], row["stale"]) for row in rows] == [
         ("unresponsive", True),
@@ -269,10 +281,12 @@ def test_lost_worker_degrades_cluster_unless_pool_managed(shell: Shell, cluster:
     cluster.start_worker("w1")
     shell("node", "label", "w1", "pool=cpu", "ticket=1a")
     cluster.stop("w1")
+
     assert shell("status", "--check").code == 0
     cluster.lose("w1")
     assert shell("status", "--check").code == shell("cluster", "wait").code == 0
     assert shell("doctor").code == 0
+
     cluster.start_worker("w2")
     shell("node", "label", "w2", "pool=cpu")
     cluster.lose("w2")
@@ -286,6 +300,7 @@ def test_status_explains_why_jobs_are_pending(shell: Shell) -> None:
     shell("pause", "j5")
     shell("submit", "noop", "--after", "j3")
     lines = shell("status").out.splitlines()
+
     reasons = [line.split("0/12")[1].strip() for line in lines if "0/12" in line]
     assert reasons == ["nodes are cordoned", "no node fits", "delayed for 5 h", "after j2", "paused"]
     assert "1 standalone task pending: after j3" in lines

@@ -9,7 +9,8 @@ from raftctl.views.bindings import BINDINGS, Access, Kind, Row, format_help
 from raftctl.views.ui_state import Command, UiState
 from tests.support import ROOT
 
-NODE, JOB = Row(Kind.NODE, "n1"), Row(Kind.JOB, "j1", owner="ada")
+NODE = Row(Kind.NODE, "n1")
+JOB = Row(Kind.JOB, "j1", owner="ada")
 TASKS = [Row(Kind.TASK, f"t{number}", owner="ada") for number in range(1, 301)]
 LOCAL = Access("operator", "ada", frozenset({"n1"}), fault_injection=True)
 

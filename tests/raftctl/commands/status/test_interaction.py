@@ -32,6 +32,7 @@ async def test_command_reports_errors_from_the_watched_cluster(
             interaction.press(key, frame)
         assert await interaction.finish() == ExitCode.ERROR
     assert interaction.state.pane is Pane.COMMANDS
+
     rows, _ = interaction.pager.render(80, 10)
     assert any(row.startswith("error:") and "t17" in row for row in rows)
 

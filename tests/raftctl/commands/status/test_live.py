@@ -25,6 +25,7 @@ def test_piped_watch_prints_events_across_failover(cluster: ThreadedCluster) -> 
         command.line("leader n1")
         wait_until(cluster.watch_stream_count, 60, "the watch is open")
         cluster.submit()
+
         assert "t1     submitted" in command.line("t1 ")
         cluster.lead("n2")
         cluster.stop("n1")
@@ -66,9 +67,11 @@ def test_terminal_is_restored_on_suspend_and_exit(
     ):
         command.line("Free Nodes")
         assert termios.tcgetattr(slave_fd) != original_mode
+
         command.process.send_signal(signal.SIGTSTP)
         os.waitpid(command.process.pid, os.WUNTRACED)
         assert termios.tcgetattr(slave_fd) == original_mode
+
         command.process.send_signal(signal.SIGCONT)
         wait_until(lambda: termios.tcgetattr(slave_fd) != original_mode, 60, "the watch resumes")
         if trigger == "q":
@@ -141,13 +144,15 @@ def test_streaming_command_exits_when_pipe_closes(cluster: ThreadedCluster, argv
     cluster.write("t1", b"first line\n")
     with spawn_command(cluster, *argv, reads=1) as command:
         assert command.end() == ExitCode.ERROR
-        assert (len(command.out), command.err) == (1, [])
+        assert len(command.out) == 1
+        assert command.err == []
 
 
 def test_finished_tasks_are_listed_after_change_feed_reset(cluster: ThreadedCluster) -> None:
     cluster.submit(name="earlier")
     cluster.end("t1")
     cluster.reset_change_feeds()
+
     with spawn_command(cluster, "status", "--watch", terminal=(40, 120)) as command:
         assert "succeeded" in command.line("earlier")
         cluster.submit()

@@ -19,9 +19,11 @@ def test_memory_and_gpus_are_shown_only_when_requested(shell: Shell, cluster: Th
 
     assert "mem" not in shell("node", "label", "n1", "zone=a").out
     assert "8G" not in shell("status").out
+
     shell("submit", "noop", "--mem", "2G", "--gpus", "0.5", "--limit", "db=2", "--grace", "2m")
     cluster.start("t1")
     assert get_free_row() == ["n1", "1", "6G/8G", "1.5/2"]
+
     node = shell("node", "info", "n1", "-o", "json").value
     assert node.items() >= {"memory_mib": 8192, "memory_free_mib": 6144, "gpus": 2, "gpus_free": 1.5}.items()
 
@@ -29,6 +31,7 @@ def test_memory_and_gpus_are_shown_only_when_requested(shell: Shell, cluster: Th
     assert ["resources", "--mem 2G --gpus 0.5 --limit db=2"] in lines
     assert ["gpus", "2"] in lines
     assert ["grace", "2m00s"] in lines
+
     with Client() as client:
         dashboard_state = dump_state(replace(view(), status=client.status()), (), client.whoami())
     assert (
@@ -36,6 +39,7 @@ def test_memory_and_gpus_are_shown_only_when_requested(shell: Shell, cluster: Th
         == dashboard_state["nodes"][0]["free"]
         == [("memory", "6G/8G"), ("GPUs", "1.5/2")]
     )
+
     shell("node", "label", "n1", "mem=1G", "gpus=")
     assert get_free_row() == ["n1", "1", "0M/1G", "0/0"]
 
@@ -44,12 +48,14 @@ def test_memory_and_gpus_are_shown_only_when_requested(shell: Shell, cluster: Th
 def test_oversized_task_warning_names_largest_node(shell: Shell) -> None:
     shell("node", "label", "n2", "mem=16G")
     assert "1 GPU" in shell("node", "label", "n3", "gpus=3").out
+
     shell("node", "label", "n3", "gpus=0,1,2")
     stderr = shell("submit", "noop", "--mem", "32G").err
     assert "largest node, n2, has 16G" in stderr
     assert "raftctl cluster up -n 1" in stderr
     assert "n3, has 3 GPUs" in shell("submit", "noop", "--gpus", "4").err
     assert "n2, has 16G of memory and 2 GPUs" in shell("submit", "noop", "--mem", "16G", "--gpus", "3").err
+
     stderr = shell("submit", "noop", "--mem", "16G", "--require", "zone=a").err
     assert "zone=a is missing" in stderr
     assert "largest" not in stderr

@@ -20,7 +20,8 @@ def report_usage(cluster: ThreadedCluster, age_ms: int = -3_600_000) -> None:
     """Send a heartbeat with a sample for the only attempt. By default, the sample stays fresh for an hour."""
     pool = cluster.nodes["n1"].slots
     [attempt] = cluster.call(pool.core.running)
-    attempt.usage, attempt.sampled_at_ms = UsageSample(1500, 120 * MIB), pool.now_ms() - age_ms
+    attempt.usage = UsageSample(1500, 120 * MIB)
+    attempt.sampled_at_ms = pool.now_ms() - age_ms
     cluster.call(pool.attach.on_progress)
 
 

@@ -45,8 +45,10 @@ def test_run_fails_if_stdout_or_stderr_is_truncated(shell: Shell, cluster: Threa
     cluster.write("t2", b"begin\n" + b"x" * 5_000 + b"end\n")
     cluster.end("t1")
     cluster.end("t2")
+
     result = command.result()
-    assert (result.code, result.out.replace("x", "")) == (ExitCode.NOT_RUN, "one\nbegin\nend\n")
+    assert result.code == ExitCode.NOT_RUN
+    assert result.out.replace("x", "") == "one\nbegin\nend\n"
     assert "t1, t2 is incomplete" in result.err
 
 
@@ -64,6 +66,7 @@ def test_short_stdout_survives_node_loss(
     cluster.write("t1", b"x" * size)
     cluster.end("t1", inline=b"x" * STDOUT_RESULT_BYTES, exit_status=0)
     cluster.stop("n3")
+
     result = shell("run", *args)
     assert result.code == (0 if result.out == "x" * size else ExitCode.NOT_RUN)
     if size <= STDOUT_RESULT_BYTES:  # longer output survives only if it was replicated in time
@@ -117,6 +120,7 @@ def test_submit_file_waits_for_all_tasks(shell: Shell, cluster: ThreadedCluster)
     command = start_command(shell, cluster, "submit", "--file", "tasks.json", "--wait")
     cluster.end("t1")
     cluster.end("t2", pb.TASK_STATE_FAILED, reason="boom")
+
     result = command.result()
     assert result.code == ExitCode.TASK_FAILED
     assert result.out == "submitted 2: t1 t2\nt1 succeeded on n1 in 0ms\nt2 failed on n1 in 0ms: boom\n"
@@ -213,6 +217,7 @@ def test_full_spool_reports_incomplete_tasks(
     for task_id, stdout in (("t1", b"x" * 5000), ("t2", b"fits\n"), ("t3", b"x" * 5000)):
         cluster.write(task_id, stdout)
         cluster.end(task_id, inline=stdout[-STDOUT_RESULT_BYTES:])
+
     result = command.result()
     assert (result.code, result.out) == (ExitCode.NOT_RUN, "fits\n")
     assert "TMPDIR" in result.err
@@ -238,6 +243,7 @@ def test_short_tasks_without_output_need_no_output_rpcs(
     command = start_command(shell, cluster, "run", *args)
     cluster.end("t1")
     cluster.end("t2")
+
     assert command.result().code == 0
     assert cluster.rpc_count("Logs") == cluster.rpc_count("AckOutput") == 0
     assert shell("run", "-d", "-q", *args).out == "j1\n"
@@ -258,9 +264,12 @@ def test_files_can_be_fetched_while_the_job_runs(shell: Shell, cluster: Threaded
     shell("run", "-d", "--array", "1-3", "--out", "f{}", "touch", "f{}")
     cluster.end("t1", pb.TASK_STATE_FAILED)
     cluster.end("t2", files={"f2": b"2"})
+
     result = shell("result", "j1", "--into", "out")
-    assert (result.code, os.listdir("out")) == (ExitCode.ERROR, ["f2"])
+    assert result.code == ExitCode.ERROR
+    assert os.listdir("out") == ["f2"]
     assert "t3 has not finished yet; t1 has failed" in result.err
+
     cluster.end("t3", files={"f3": b"3"})
     assert "raftctl result j1 --into" in shell("wait", "j1").err
     assert "--into" not in shell("wait", "t1").err

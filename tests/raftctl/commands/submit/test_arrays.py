@@ -61,6 +61,7 @@ def test_each_line_creates_one_task_per_line(shell: Shell, cluster: ThreadedClus
     names = tmp_path / "names"
     names.write_bytes(b"a b.png\n\n{}.png\ncaf\xe9\n")
     options = ("--each-line", str(names), "--max-running", "2")
+
     result = shell("submit", *options, "shell", "echo", "{}", "small/{}", "{print $1}")
     assert result.code == 0
     assert "skipped 1 empty line" in result.err

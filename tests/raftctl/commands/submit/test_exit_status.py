@@ -9,7 +9,9 @@ from raftctl.client.models import AttemptOutcome, Task, TaskState
 from raftctl.commands.submit.run_program import exit_status
 from tests.raftctl.views.samples import attempt, task
 
-SUCCEEDED, FAILED, CANCELLED = TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED
+SUCCEEDED = TaskState.SUCCEEDED
+FAILED = TaskState.FAILED
+CANCELLED = TaskState.CANCELLED
 
 
 def make_finished_task(

@@ -50,9 +50,11 @@ def test_input_files_keep_their_relative_names(
     inputs = ("./train.py", "*.csv", "data", "../other", str(workdir / "b.csv"))
     options = [f"--in={name}" for name in inputs]
     assert shell("submit", *options, "--out", "*.png", "noop").out == "submitted t1\n"
+
     files = read_inputs(cluster, "t1")
     archive = files.pop("data/")
     assert files == {"train.py": b"train.py", "a 1.csv": b"a 1.csv", "b.csv": b"b.csv", "other": b"other"}
+
     (tmp_path / "archive").write_bytes(archive)
     unpack(tmp_path / "archive", tmp_path / "copy")
     assert list(list_files(tmp_path / "copy")) == ["deep/x"]
@@ -65,6 +67,7 @@ def test_inputs_can_reference_upstream_outputs(shell: Shell, cluster: ThreadedCl
     shell("submit", "--array", "1-1", "--out", "*", "noop")
     shell("submit", "--out", "*", "noop")
     inputs = ("t1:b-*.csv", "j1", "last:c", "t1-t2:d", "t1:local", "b.csv")
+
     result = shell("submit", *[f"--in={name}" for name in inputs], "noop")
     assert result.out == "submitted t4\n", result.err
     assert list(cluster.tasks["t4"].inputs) == ["t1:b-*.csv", "j1", "t3:c", "t1:d", "t2:d"]
@@ -133,9 +136,11 @@ def test_special_files_in_directory_are_skipped(shell: Shell, workdir: Path) -> 
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind("data/deep/socket")
         result = shell("submit", "--in", "data", "noop")
+
     assert result.code == 0
     skipped_paths = re.findall(r"(\S+) was skipped", result.err)
     assert sorted(skipped_paths) == ["data/deep/socket", "data/link", "data/pipe"]
+
     for number in range(4):
         os.mkfifo(f"data/pipe {number}")
     assert "2 more" in shell("submit", "--in", "data", "noop").err
@@ -162,12 +167,12 @@ def test_large_stdin_is_uploaded_as_blob(
     with (workdir / "large").open("rb") as stdin:
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(stdin))
         shell("submit", "noop", "--stdin", "-")
-    assert (len(read_payload(cluster, "t1")), read_inputs(cluster, "t1")) == (MAX_PAYLOAD_BYTES, {})
+
+    assert len(read_payload(cluster, "t1")) == MAX_PAYLOAD_BYTES
+    assert read_inputs(cluster, "t1") == {}
     for task_id in ("t2", "t3"):
-        assert (read_payload(cluster, task_id), read_inputs(cluster, task_id)) == (
-            b"",
-            {"-": b"l" * (MAX_PAYLOAD_BYTES + 1)},
-        )
+        assert read_payload(cluster, task_id) == b""
+        assert read_inputs(cluster, task_id) == {"-": b"l" * (MAX_PAYLOAD_BYTES + 1)}
 
 
 def test_small_stdin_needs_no_temporary_space(
@@ -191,13 +196,12 @@ def test_environment_is_sent_but_not_displayed(
             "submit", "-v", *argv, "--inherit-env", "SECRET", "--env", "A=1", "shell", "--", "true"
         )
         assert result.code == 0, result.err
+
     for task_id, directory, names in (("t1", "", {"b.csv"}), ("t2", str(workdir), set())):
         runtime_env = cluster.runtime_env(task_id)
-        assert (runtime_env.env[b"SECRET"], runtime_env.env[b"A"], runtime_env.cwd) == (
-            b"tiger",
-            b"1",
-            directory,
-        )
+        assert runtime_env.env[b"SECRET"] == b"tiger"
+        assert runtime_env.env[b"A"] == b"1"
+        assert runtime_env.cwd == directory
         assert cluster.tasks[task_id].files.keys() == {RUNTIME_ENV, *names}
         assert list(cluster.tasks[task_id].env_names) == ["A"]
         info = shell("task", "info", task_id).out + shell("task", "info", task_id, "-o", "json").out
@@ -219,6 +223,7 @@ def test_output_files_are_written_to_a_directory(
 ) -> None:
     shell("submit", "noop", "--array", "3-4")
     assert shell("task", "result", "j1", "--into", "out").code == ExitCode.ERROR
+
     pack(list_files(workdir / "data"), tmp_path / "archive")
     archive = (tmp_path / "archive").read_bytes()
     cluster.end("t1", files={"a b/frame_3": b"3", "log": b"one", "plots/": archive})
@@ -230,10 +235,12 @@ def test_output_files_are_written_to_a_directory(
 
     result = shell("task", "result", "j1", "--into", "out/{}")
     assert "5 files" in result.out
+
     contents = {name: path.read_text() for name, path in list_files(workdir / "out").items()}
     assert contents == {
         "3/a b/frame_3": "3", "3/log": "one", "3/plots/deep/x": "data/deep/x", "4/frame_4": "4", "4/log": "two",
     }  # fmt: skip
+
     result = shell("task", "result", "t2", "--into", "here", "-o", "json")
     assert result.value == {"task_id": "t2", "files": ["here/frame_4", "here/log"]}
     assert "output files  frame_4  1 B" in shell("task", "info", "t2").out
@@ -250,6 +257,7 @@ def test_job_outputs_are_downloaded_despite_failed_task(
     cluster.end("t1", pb.TASK_STATE_FAILED)
     cluster.end("t2", files={"frame_2": b"2"})
     cluster.end("t3", files={"frame_3": b"3"})
+
     result = shell("task", "result", "j1", "--into", "out")
     assert result.code == ExitCode.TASK_FAILED
     assert result.err.startswith("error: t1 has no output files")
@@ -265,6 +273,7 @@ def test_project_upload_respects_gitignore(
 ) -> None:
     argv = ("submit", "--project", ".", "shell", "--", "python", "train.py")
     assert shell(*argv).err.startswith("error: project . has neither uv.lock nor requirements.txt")
+
     for name in ("requirements.txt", ".venv/lib/x.py", "build/x"):
         (workdir / name).parent.mkdir(parents=True, exist_ok=True)
         (workdir / name).write_text(name)
@@ -278,6 +287,7 @@ def test_project_upload_respects_gitignore(
     files = {"a 1.csv", "b.csv", "data/deep/x", "requirements.txt", "train.py"}
     assert shell(*argv).out == "submitted t1\n"
     assert list_uploaded_files("t1") == files | {"build/x"}
+
     subprocess.run(["git", "init", "-q"], check=True)
     (workdir / ".gitignore").write_text("build\n.venv\n")
     assert shell(*argv).out == "submitted t2\n"

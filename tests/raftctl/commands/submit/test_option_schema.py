@@ -93,7 +93,9 @@ class FrontEnds:
     """Submits the same program through each front end."""
 
     def __init__(self, cluster: ThreadedCluster, shell: Shell, client: Client) -> None:
-        self._cluster, self._shell, self._client = cluster, shell, client
+        self._cluster = cluster
+        self._shell = shell
+        self._client = client
 
     def assert_same_request(self, *names: str) -> pb.Submission | None:
         """Return the request for these options' examples, or None if all front ends reject them locally."""
@@ -172,7 +174,8 @@ def test_every_option_has_an_example() -> None:
 
 @pytest.mark.ci
 def test_each_option_changes_the_request_identically(front_ends: FrontEnds) -> None:
-    plain, array = front_ends.assert_same_request(), front_ends.assert_same_request("array")
+    plain = front_ends.assert_same_request()
+    array = front_ends.assert_same_request("array")
     for name in KEYWORDS:
         if name in ("max_running", "max_failures"):
             assert front_ends.assert_same_request("array", name) not in (None, array), name
@@ -209,7 +212,8 @@ def test_invalid_values_name_the_option_as_typed(shell: Shell, client: Client) -
                 (f"key {name}", shell("submit", "--file", "task.json")),
                 (option_name(name), shell("submit", option_name(name), text, "shell", "true")),
             ):
-                assert (result.code, label in result.err) == (ExitCode.USAGE, True), result
+                assert result.code == ExitCode.USAGE, result
+                assert label in result.err, result
     assert not list(client.tasks())
 
 
@@ -227,6 +231,7 @@ def test_python_values_equal_their_strings() -> None:
 def test_executor_options_match_the_schema(client: Client) -> None:
     call_options = {name for name, option in OPTIONS.items() if option.for_calls}
     assert ExecutorOptions.__optional_keys__ == call_options | {"project", "send_modules", "forward_output"}
+
     client.submit(Submission("noop", name="train:v2"))
     for name, example in EXAMPLES.items():
         options: dict[str, Any] = {name: example.text}

@@ -53,7 +53,8 @@ def test_downloaded_files_get_correct_modes(shell: Shell, cluster: ThreadedClust
     Path("main.o").touch(0o600)
     with ThreadPoolExecutor(1) as pool:  # a single program needs the main thread, for signals
         pool.submit(cluster.end, "t1", files={"main.o": b"code", "a.out": b"#!"})
-        assert (shell("run", "--out", "*.o*", "cc").code, Path("main.o").read_text()) == (0, "code")
+        assert shell("run", "--out", "*.o*", "cc").code == 0
+        assert Path("main.o").read_text() == "code"
     assert Path("main.o").stat().st_mode & 0o777 == 0o600, "an existing file must keep its mode"
     assert Path("a.out").stat().st_mode & 0o100
 
@@ -114,10 +115,13 @@ def test_first_column_becomes_task_title(shell: Shell, cluster: ThreadedCluster,
     shell("run", "-d", "--name", "map", *argv)
     shell("run", "-d", "--name", "map", "--each", "k=3", *argv, "{k}")
     shell("run", "-d", *argv)
+
     titles = [task["title"] for task in shell("task", "list", "-o", "json").value]
     assert titles == ["map liver", "map liver k=3", "liver: echo l7.fq"]
+
     cluster.end("t1", pb.TASK_STATE_FAILED, reason="no l7.fq")
     assert "1 x no l7.fq (liver)" in shell("job", "info", "j1").out
+
     Path("rest.csv").write_text(shell("task", "list", "j1", "-o", "csv").out)
     shell("run", "-d", "--name", "rest", "--each-row", "rest.csv", "cat", "{reads}")
     assert shell("task", "list", "j4", "-o", "json").value[0]["title"] == "rest liver"
@@ -138,6 +142,7 @@ def test_unwritable_output_suggests_result_command(shell: Shell, cluster: Thread
     command = BackgroundCommand(shell, "run", "--array", "1-2", "--out", "*", "cc")
     cluster.end("t1", files={"taken": b""})
     cluster.end("t2", files={"./": Path("archive").read_bytes()})
+
     err = command.result().err
     for text in ("taken: Is a directory", "try: raftctl result j1 --into", "wrote 2 files"):
         assert text in err
@@ -199,7 +204,8 @@ def test_invalid_input_error_names_line_or_path(
         Path("t.csv").write_text(table)
         for mode in (["--dry-run"], []):
             result = shell("run", *mode, *argv)
-            assert (result.code, message in result.err) == (ExitCode.NOT_RUN, True), (argv, result.err)
+            assert result.code == ExitCode.NOT_RUN, (argv, result.err)
+            assert message in result.err, (argv, result.err)
     assert "--stdout" in shell("submit", "--stdout", "/log", "noop").err
     assert not cluster.tasks
 
@@ -254,7 +260,8 @@ def test_misspelled_column_placeholder_is_rejected(shell: Shell, extra_columns: 
     argv = ("run", "--dry-run", "--each-row", "s.csv", "echo", "{r}")
     for text in ("{Sample Id}", "{ Sample ID }", "{sample  id/.}", "{read group}", "{Mass (kg)}"):
         result = shell(*argv, text)
-        assert (result.code, "{Sample ID}" in result.err) == (ExitCode.NOT_RUN, True), text
+        assert result.code == ExitCode.NOT_RUN, text
+        assert "{Sample ID}" in result.err, text
     assert shell(*argv, "{Sample ID.}", "{print read_group}", "{r++}", '{"r": 1}').code == 0
 
 
@@ -270,6 +277,7 @@ def test_csv_delimiter_is_detected(shell: Shell) -> None:
     ):
         Path("s.csv").write_text(table)
         assert shell("run", "--dry-run", "--each-row", "s.csv", "echo {a} {b}").out == "echo 1 2\n", table
+
     Path("s.csv").write_text("sep=;\na;b\n1\n")
     assert "line 3" in shell("run", "--each-row", "s.csv", "echo {a}").err
 

@@ -20,7 +20,9 @@ def test_selectors_are_rejected(shell: Shell, cluster: ThreadedCluster, tmp_path
         assert (
             shell("run", "-d", "--stdin=/dev/null", "--name", name, *options, "true").code == ExitCode.USAGE
         )
-    plain, named = {"kind": "noop"}, {"kind": "noop", "name": name}
+
+    plain = {"kind": "noop"}
+    named = {"kind": "noop", "name": name}
     for document in ([plain, named], {"tasks": [named]}, {"tasks": [plain], "name": name}):
         (tmp_path / "tasks").write_text(json.dumps(document))
         assert shell("submit", "--file", str(tmp_path / "tasks")).code == ExitCode.USAGE

@@ -10,7 +10,7 @@ import pytest
 from raftctl import Client, Submission
 from raftctl.client.models import Resources
 from raftctl.client.submission import Graph
-from raftd.errors import InvalidRequest
+from raftd.errors import ExitCode, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.slot.resource_limits import memory_request_reason
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -27,6 +27,7 @@ def test_flags_and_json_request_same_resources(shell: Shell, tmp_path: Path) -> 
     shell("submit", *OPTIONS, "noop")
     shell("submit", "--file", str(tmp_path / "task"))
     shell("submit", "--file", str(tmp_path / "graph"))
+
     tasks = shell("task", "list", "-o", "json").value
     assert [(task["slots"], task["resources"], task["grace_ms"]) for task in tasks] == [
         (2, RESOURCES, 120_000)
@@ -42,7 +43,7 @@ def test_flags_and_json_request_same_resources(shell: Shell, tmp_path: Path) -> 
 )  # fmt: skip
 def test_invalid_resource_request_is_rejected_with_hint(shell: Shell, options: str) -> None:
     result = shell("submit", *options.split(), "noop")
-    assert result.code == 2
+    assert result.code == ExitCode.USAGE
     assert "\ntry: " in result.err
     assert shell("task", "list", "-o", "json").value == []
 
@@ -53,6 +54,7 @@ def test_info_shows_resource_usage(shell: Shell, cluster: ThreadedCluster) -> No
     cluster.end("t2", usage=(500 << 20, 2_000))
     cluster.end("t3", usage=(0, 0))
     cluster.end("t4")
+
     usages = [task["attempts"][0]["usage"] for task in shell("task", "info", "t1-t4", "-o", "json").value]
     assert usages == [
         {"peak_memory_bytes": 3 << 30, "cpu_ms": 1_500},
@@ -106,11 +108,13 @@ def test_out_of_memory_hint_retries_with_larger_request(
     for task_id, used_mib in (("t1", 121), ("t2", 800), ("t3", 500)):
         cluster.end(task_id, pb.TASK_STATE_FAILED, reason=memory_request_reason(used_mib << 20, 104 << 20))
     assert "try: raftctl retry t1 --mem 160M" in shell("wait", "t1").out
+
     hint = shell("wait", "j1").err.rpartition("raftctl ")[2]
     assert hint == "retry j1 --mem 1G\n"
     assert shell(*hint.split()).code == 0
     assert cluster.tasks["t1"].resources == pb.Resources(memory_mib=1024, limits={"db": 3})
     assert "and a unit" in shell("retry", "t1", "--mem", "8").err
+
     shell("submit", "--name", "yearly", "--cron", "0 0 1 1 *", "noop")
     assert "replace" in shell("retry", "yearly", "--mem", "1G").err
 

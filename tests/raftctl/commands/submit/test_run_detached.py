@@ -35,6 +35,7 @@ def test_detached_run_prints_id_and_does_not_buffer_output(
 ) -> None:
     assert shell("run", "-d", "ls", "-d") == CommandResult(0, "submitted t1\n", "")
     assert shell("run", "-qd", "--", "sort a | uniq") == CommandResult(0, "t2\n", "")
+
     job = shell("run", "--detach", "-o", "json", "--each", "n=1,2", "echo", "{n}").value
     assert (job["job_id"], job["task_ids"]) == ("j1", ["t3", "t4"])
     assert [submission.args for submission in submissions] == [
@@ -70,11 +71,14 @@ def test_after_and_in_accept_all_selectors(shell: Shell, submissions: list[Submi
     after = ("map", "t1,t2:any", "a:b:any,last")
     inputs = ("map:*.csv", "a:b:c", "t1,last")
     options = [f"--after={selector}" for selector in after] + [f"--in={selector}" for selector in inputs]
+
     result = shell("run", "-d", *options, "true")
     assert result.code == 0, result.err
+
     dependencies = [f"{dependency.id}:{dependency.condition}" for dependency in submissions[-1].after]
     assert dependencies == ["j1:ok", "t1:any", "t2:any", "t3:any", "t3:ok"]
     assert submissions[-1].inputs == ("j1:*.csv", "t3:c", "t1", "t3")
+
     for option in ("--after=mpa", "--in=mpa:*.csv"):
         result = shell("run", "-d", option, "true")
         assert result.code == ExitCode.NOT_FOUND
@@ -85,10 +89,9 @@ def test_submission_file_accepts_selectors(shell: Shell, submissions: list[Submi
     shell("run", "-d", "--name", "map", "--out", "*", "true")
     Path("one.json").write_text('{"kind": "noop", "after": ["last:any"], "inputs": ["map:out"]}')
     assert shell("submit", "--file", "one.json").code == 0
-    assert (submissions[-1].after, submissions[-1].inputs) == (
-        (Dependency("t1", Condition.ANY),),
-        ("t1:out",),
-    )
+    assert submissions[-1].after == (Dependency("t1", Condition.ANY),)
+    assert submissions[-1].inputs == ("t1:out",)
+
     tasks = [
         {"id": "first", "kind": "noop", "after": ["map"]},
         {"id": "second", "kind": "noop", "after": ["frist"]},

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client, Submission
-from raftd.errors import InvalidRequest, PermissionDenied
+from raftd.errors import ExitCode, InvalidRequest, PermissionDenied
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Fire
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -31,14 +31,17 @@ def test_schedule_shows_fire_times_and_is_not_pending(
     stderr = shell("run", "-d", "--cron", RARE_CRON, "--stdin", "/dev/null", "true").err
     assert "Asia/Tokyo" in stderr
     assert stderr.count("-02-29 00:00 JST") == 3
+
     status = shell("status", "-o", "json").value
     assert (status["pending"], status["scheduled"]) == (0, 1)
     assert shell("task", "list", "--state", "pending", "-q").out == ""
+
     fire(cluster)
     for command in ("task list --state scheduled", "task info t1", "status"):
         stdout = shell(*command.split()).out
         assert "2044-02-29 00:00 JST" in stdout
         assert "t2" in stdout
+
     schedule, run = shell("task", "list", "-o", "json").value
     assert (schedule["state"], schedule["schedule"]["next_at"][:16]) == ("scheduled", "2044-02-28T15:00")
     assert (run["schedule_id"], run["scheduled_at"]) == ("t1", schedule["schedule"]["last_run_at"])
@@ -47,21 +50,26 @@ def test_schedule_shows_fire_times_and_is_not_pending(
 
 def test_name_resolves_to_schedule_or_latest_run(shell: Shell, cluster: ThreadedCluster) -> None:
     shell("submit", "noop", "--name", "backup", "--cron", RARE_CRON)
-    assert shell("logs", "backup").code == 3
+    assert shell("logs", "backup").code == ExitCode.NOT_FOUND
+
     for run in ("t2", "t3"):
         fire(cluster)
         cluster.write(run, f"from {run}\n".encode())
         cluster.end(run, inline=run.encode())
     assert shell("logs", "backup").out == shell("logs", "-f", "t1").out == "from t3\n"
+
     for command in ("wait", "result"):
         assert shell(command, "backup").out.startswith("t3")
         result = shell(command, "t1")
-        assert (result.code, "t3" in result.err) == (2, True)
+        assert result.code == ExitCode.USAGE
+        assert "t3" in result.err
+
     fire(cluster)
     assert "raftctl cancel t1" in shell("cancel", "all").err
     assert shell("task", "list", "--state", "cancelled", "-q").out == "t4\n"
+
     fire(cluster)
-    assert shell("submit", "noop", "--after", "backup").code == 2
+    assert shell("submit", "noop", "--after", "backup").code == ExitCode.USAGE
     assert shell("cancel", "backup").out == "t1 cancelled\nt5 cancelled\n"
 
 
@@ -69,13 +77,15 @@ def test_schedule_can_be_triggered_and_replaced_by_name(shell: Shell, cluster: T
     argv = ("submit", "noop", "--name", "backup", "--cron", RARE_CRON)
     shell(*argv)
     assert "--replace" in shell(*argv).err
+
     shell("submit", "noop", "--name", "backup")
     assert shell("retry", "backup", "-q").out == "t3\n"
     assert shell(*argv, "--replace", "-q").out == "t4\n"
     assert "t3 has not finished" in shell("retry", "backup").err
+
     cluster.end("t2")
     cluster.end("t3", pb.TASK_STATE_FAILED)
-    assert shell("wait", "backup").code == 5
+    assert shell("wait", "backup").code == ExitCode.TASK_FAILED
     for command in ("task list --state scheduled", "task info backup", "status"):
         assert "t3 failed" in shell(*command.split()).out, command
 
@@ -105,6 +115,7 @@ def test_invalid_schedule_is_rejected_with_hint(
     file.write_text(
         json.dumps([{"kind": "noop", "cron": RARE_CRON, "timezone": "Europe/Berlin"}, {"kind": "noop"}])
     )
+
     assert "Europe/Berlin" in shell("submit", "--file", str(file)).err
     for argv in (
         ("noop", "--cron", "61 * * * *"),
@@ -117,7 +128,8 @@ def test_invalid_schedule_is_rejected_with_hint(
         ("--file", str(file), "--wait"),
     ):
         result = shell("submit", *argv)
-        assert (result.code, "\ntry: " in result.err) == (2, True), argv
+        assert result.code == ExitCode.USAGE, argv
+        assert "\ntry: " in result.err, argv
     assert "run -d" in shell("run", "--cron", RARE_CRON, "--stdin", "/dev/null", "true").err
     assert list(cluster.tasks) == ["t1", "t2"]
 
@@ -144,6 +156,7 @@ def test_revocation_cancels_direct_and_nested_schedules(shell: Shell, cluster: T
         replace(cluster.endpoints, token=cluster.start("t2").credentials["RAFTCTL_TOKEN"])
     ) as task_client:
         task_client.submit(Submission("noop", cron=RARE_CRON))
+
     state = cluster.nodes["n1"].member.state
     assert [schedule.invitation for _, schedule in state.schedules()] == [state.invitations[0].id] * 2
     assert "t1 t3" in shell("cluster", "revoke", "anna").err

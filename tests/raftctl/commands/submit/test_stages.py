@@ -29,6 +29,7 @@ def submit_stage(shell: Shell, name: str, *options: str) -> None:
 def test_retry_requeues_failed_sample_in_all_stages(shell: Shell, cluster: ThreadedCluster) -> None:
     csv_file, *commands = recipe("Sample sheet pipeline")
     assert isinstance(csv_file, File)
+
     Path(csv_file.name).write_text(csv_file.content)
     # Also pass files between stages, as hosts without a shared disk must.
     files = ("--out *", "--out * --in map:{sample}.out", "--out * --in sort", "")
@@ -37,6 +38,7 @@ def test_retry_requeues_failed_sample_in_all_stages(shell: Shell, cluster: Threa
         argv = shlex.split(command.line.replace("logs/", f"{Path.cwd()}/logs/"))
         result = shell("run", *options.split(), *argv[2:])
         assert result.code == 0, result.err
+
     # Sample b (t2, t5, t8) fails in the first stage, while a and c complete all three.
     cluster.end("t2", pb.TASK_STATE_FAILED)
     for number, sample in zip((1, 4, 7, 3, 6, 9), "aaaccc", strict=True):
@@ -59,11 +61,15 @@ def test_file_submission_supports_per_element_dependencies(shell: Shell, cluster
     Path("next.json").write_text(
         json.dumps({"kind": "shell", "args": ["echo", "{s}"], "each": {"s": ["a", "b"]}, "after": "map:each"})
     )
+
     result = shell("submit", "--file", "next.json")
-    assert (result.code, len(cluster.tasks)) == (ExitCode.USAGE, 3)
+    assert result.code == ExitCode.USAGE
+    assert len(cluster.tasks) == 3
     assert "j1 has 3 tasks" in result.err
+
     Path("next.json").write_text(json.dumps({"kind": "noop", "array": "0-2", "after": "map:each"}))
     assert shell("submit", "--file", "next.json").code == 0
+
     for task_id in ("t1", "t2"):
         cluster.end(task_id, pb.TASK_STATE_FAILED)
     assert "4 tasks queued (j1 j2)" in shell("retry", "map").out

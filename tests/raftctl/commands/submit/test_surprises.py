@@ -41,7 +41,8 @@ def test_misleading_options_are_rejected(
     shell: Shell, cluster: ThreadedCluster, line: str, expected: str
 ) -> None:
     result = shell(*line.split())
-    assert (result.code, len(cluster.tasks)) == (ExitCode.USAGE, 0)
+    assert result.code == ExitCode.USAGE
+    assert len(cluster.tasks) == 0
     assert expected in result.err
 
 
@@ -65,7 +66,8 @@ def test_suspicious_file_content_triggers_warning(
     file = tmp_path / "input"
     file.write_text(content)
     result = shell("run", "--dry-run", *(arg.replace("{file}", str(file)) for arg in args.split()))
-    assert (result.code, bool(result.err)) == (0, bool(expected))
+    assert result.code == 0
+    assert bool(result.err) == bool(expected)
     assert expected in result.err
 
 
@@ -83,6 +85,7 @@ def test_result_is_complete_or_fails(
     shell("run", "-d", "cat")
     cluster.write("t1", b"x" * size, b"stderr")
     cluster.end("t1", inline=b"x" * STDOUT_RESULT_BYTES, exit_status=0)
+
     result = shell("result", "t1")
     if is_complete:
         assert (result.code, result.out) == (0, "x" * size)

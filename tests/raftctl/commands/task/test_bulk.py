@@ -55,16 +55,16 @@ def test_result_returns_all_available_results(
     assert (result.code, result.out) == (ExitCode.TASK_FAILED if failed_ids else 0, "".join(succeeded_ids))
     assert ("t1 and 1 other task have no result" in result.err) == bool(failed_ids)
     assert cluster.rpc_count("GetTask") == 0
+
     rows = shell("result", "j1", "-o", "json").value
     assert [row["task_id"] for row in rows if not row["result"]] == failed_ids
     assert shell("result", "j1", "--into", str(tmp_path / "out")).code == result.code
     assert sorted(path.stem for path in (tmp_path / "out").iterdir()) == succeeded_ids
+
     shell("task", "purge", "t6")
     result = shell("result", "j1")
-    assert (result.code, result.out) == (
-        ExitCode.TASK_FAILED if failed_ids else ExitCode.NOT_FOUND,
-        "".join(succeeded_ids[:-1]),
-    )
+    assert result.code == ExitCode.TASK_FAILED if failed_ids else ExitCode.NOT_FOUND
+    assert result.out == "".join(succeeded_ids[:-1])
 
 
 @pytest.mark.usefixtures("succeeded_ids")
@@ -73,7 +73,7 @@ def test_purge_deletes_all_records(shell: Shell, cluster: ThreadedCluster, selec
     assert PURGE_BATCH_SIZE == MAX_PURGED
     result = shell("task", "purge", *selection.split())
     assert (result.code, result.out, cluster.tasks) == (0, "deleted 6 records\n", {})
-    assert shell("task", "purge", "j1").code == 3
+    assert shell("task", "purge", "j1").code == ExitCode.NOT_FOUND
 
 
 def test_explain_groups_tasks_by_reason(shell: Shell, failed_ids: list[str]) -> None:

@@ -42,6 +42,7 @@ def test_job_info_groups_similar_failures(shell: Shell) -> None:
     stdout = shell("job", "info", "last").out
     assert "2 x e.g. ValueError: price -1 (0, 3)" in stdout
     assert "1 x exit status 3 (1)" in stdout
+
     largest_group, _ = shell("job", "info", "last", "-o", "json").value["failures"]
     assert largest_group == {
         "reason": "ValueError: price …",
@@ -68,6 +69,7 @@ def test_logs_summarizes_tasks_that_never_ran(shell: Shell, cluster: ThreadedClu
     example, summary = shell("logs", "j1").err.splitlines()
     assert example.startswith("t2 cancelled")
     assert summary.startswith("1 more task"), "pending tasks must not be counted"
+
     shell("submit", "noop", "--array", "0-1", "--queue-timeout", "1ms")
     shell("wait", "j2")
     example, summary = shell("logs", "j2", "--failed").err.splitlines()
@@ -93,9 +95,11 @@ def test_name_selects_newest_task_or_job(shell: Shell, cluster: ThreadedCluster,
     cluster.end("t5")
     assert shell("task", "info", "exp1", "-q").out == "t6\n"
     assert shell("task", "list", "--name", "exp1", "-q").out == "t5\nt6\n"
+
     cluster.write("t6", b"six\n")
     assert shell("logs", "exp1").out == "six\n"
     assert shell("cancel", "exp1", "-q").out == "t6\n"
+
     result = shell("logs", "exp2")
     assert result.code == ExitCode.NOT_FOUND
     assert "'exp2'" in result.err
@@ -105,6 +109,7 @@ def test_last_prefers_submission_from_same_terminal(shell: Shell, cluster: Threa
     shell("submit", "noop")
     cluster.submit(owner=current_user())  # from another terminal
     assert shell("task", "info", "last", "-q").out == "t1\n"
+
     shell("submit", "noop", "--array", "0-1")
     cluster.submit(owner=current_user())
     assert shell("task", "info", "last", "-q").out == "t3\nt4\n"

@@ -12,6 +12,7 @@ def test_list_filters_by_name_text_and_age(cluster: ThreadedCluster, shell: Shel
         cluster.submit(name=name)
     cluster.submit(array=ArrayRange.each({"lr": [0.1, 0.5]}), args=("--rate", "{lr}"))
     cluster.end("t3", pb.TASK_STATE_FAILED, reason="OSError: disk /data is full")
+
     for options, expected in (
         (("--name", "exp*"), "t1 t2"),
         (("--name", "exp?"), "t1"),

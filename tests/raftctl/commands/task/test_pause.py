@@ -21,6 +21,7 @@ def test_commands_apply_to_a_retried_job(shell: Shell, cluster: ThreadedCluster)
     cluster.submit(array=ArrayRange(1, count))
     cluster.end("t1", pb.TASK_STATE_FAILED, reason="old reason")
     shell("cancel", "j1")
+
     assert shell("pause", "j1").out == "j1 has already finished\n"
     shell("retry", "j1")
     cluster.end("t1", pb.TASK_STATE_FAILED, reason="new reason")
@@ -28,10 +29,12 @@ def test_commands_apply_to_a_retried_job(shell: Shell, cluster: ThreadedCluster)
     assert f"({count - 1} paused)" in shell("status").out
     for line in ("resume j1", "task priority j1 5", "cancel j1"):
         assert shell(*line.split()).out.startswith(f"j1: {count - 1} tasks"), line
+
     result = shell("wait", "j1")
     assert result.code == ExitCode.TASK_FAILED
     assert f"j1 finished: 1 failed, {count - 1} cancelled" in result.out
-    assert ("new reason" in result.out, "old reason" in result.out) == (True, False)
+    assert "new reason" in result.out
+    assert "old reason" not in result.out
 
 
 @pytest.mark.parametrize("options", [(), ("--array", "1-2"), ("--cron", "@yearly")])

@@ -51,8 +51,10 @@ def test_last_selects_all_requeued_work(shell: Shell, cluster: ThreadedCluster, 
     cluster.end("t1", pb.TASK_STATE_FAILED)
     for task_id in ("t2", "t4", "t6"):
         cluster.end(task_id)
+
     result = shell("retry", "-q", *targets.split())
     assert (result.code, set(result.out.split()) - {"t3"}) == (0, {"j1", "j2", "t5"})
+
     cluster.end("t1")
     cluster.end("t3")
     cluster.end("t5", pb.TASK_STATE_FAILED)
@@ -74,6 +76,7 @@ def test_retry_reports_blocked_and_paused_tasks(shell: Shell, cluster: ThreadedC
     shell("submit", "noop", "--after", "t1")
     shell("pause", "t4")
     shell("cancel", "t1", "t2")
+
     result = shell("retry", "t1", "-o", "json")
     assert (result.code, result.value["blocked_count"], result.value["paused_count"]) == (0, 1, 1)
     assert "raftctl resume t1 t4" in result.err
@@ -106,8 +109,10 @@ def test_failed_run_suggests_working_retry_and_download(
     with spawn_command(cluster, "run", *options, "--out", "a", "--into", "my dir/{}", "true") as command:
         cluster.end("t1", pb.TASK_STATE_FAILED, exit_status=1)
         assert command.end() != 0
+
     stderr = "".join(command.err)
     assert f"raftctl retry {selector}\n" in stderr
+
     shell("retry", selector)
     cluster.end("t1", files={"a": b"done"})
     run_download_hint(shell, stderr)
@@ -142,8 +147,10 @@ def test_run_fails_if_it_missed_the_output_of_a_retry(shell: Shell, cluster: Thr
     cluster.propose(make_retry(1))
     cluster.end("t1", files={"1.txt": b""})
     cluster.end("t2", files={"2.txt": b""})
+
     result = command.result()
     assert result.code != 0
+
     run_download_hint(shell, result.err)
     assert Path("1.txt").exists()
 

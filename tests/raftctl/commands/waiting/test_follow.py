@@ -24,7 +24,9 @@ from raftd import errors
 from tests.raftctl.views.samples import attempt, task
 from tests.support.threads import BLOCKED_S
 
-RUNNING, SUCCEEDED, LOST = AttemptOutcome.RUNNING, AttemptOutcome.SUCCEEDED, AttemptOutcome.LOST
+RUNNING = AttemptOutcome.RUNNING
+SUCCEEDED = AttemptOutcome.SUCCEEDED
+LOST = AttemptOutcome.LOST
 
 
 class ScriptedClient:
@@ -53,7 +55,8 @@ class ScriptedReader:
     async def read(
         self, *, on_interruption: Callable[[str], None], **_: bool
     ) -> AsyncGenerator[LogChunk, None]:
-        watch, number = self._client.watch, self.status.cursor.attempt
+        watch = self._client.watch
+        number = self.status.cursor.attempt
         while True:
             data, record = self._client.responses.pop(0)
             watch.update(record)
@@ -155,7 +158,9 @@ async def test_slow_reader_does_not_interleave_attempts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The first attempt is lost while the thread that prints its output waits for the reader."""
-    write_started, reader_ready, written = threading.Event(), threading.Event(), []
+    write_started = threading.Event()
+    reader_ready = threading.Event()
+    written = []
 
     def write_output(data: bytes, **_: bool) -> None:
         write_started.set()
@@ -169,8 +174,10 @@ async def test_slow_reader_does_not_interleave_attempts(
     await asyncio.to_thread(write_started.wait, 20)
     first_write.cancel()
     write_started.clear()
+
     second_write = asyncio.create_task(second)
     assert not await asyncio.to_thread(write_started.wait, 0.2), "the first write is still blocked"
+
     reader_ready.set()
     await second_write
     assert written == [b"one", b"two"]
@@ -179,7 +186,9 @@ async def test_slow_reader_does_not_interleave_attempts(
 async def test_late_chunk_is_not_attributed_to_next_attempt(
     capfdbinary: pytest.CaptureFixture[bytes],
 ) -> None:
-    loop, lost_attempt, restarted = asyncio.get_running_loop(), attempt(1, "n2", LOST), threading.Event()
+    loop = asyncio.get_running_loop()
+    lost_attempt = attempt(1, "n2", LOST)
+    restarted = threading.Event()
     client: Any = ScriptedClient(
         (b"one", make_running_task()), (b"one two", make_finished_task(lost_attempt))
     )

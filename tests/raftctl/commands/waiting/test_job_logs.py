@@ -56,8 +56,11 @@ def test_follow_announces_reruns_unless_one_attempt_is_selected(
     cluster.end("t1", pb.TASK_STATE_FAILED)
     cluster.write("t1", b"second\n")
     cluster.end("t1")
+
     result = shell("logs", "-f", "j1")
-    assert (result.out, result.err.count("restarting")) == ("t1\tfirst\nt1\tsecond\n", 1)
+    assert result.out == "t1\tfirst\nt1\tsecond\n"
+    assert result.err.count("restarting") == 1
+
     result = shell("logs", "-f", "--attempt", "1", "j1")
     assert (result.out, result.err) == ("t1\tfirst\n", "")
 
@@ -77,7 +80,8 @@ def test_job_is_read_in_one_rpc_and_printed_in_order(shell: Shell, cluster: Thre
     cluster.write("t2", b"finished\n")
     cluster.end("t2")
     cluster.write("t1", b"running\n")
-    assert (shell("logs", "j1").out, cluster.rpc_count("Logs")) == ("running\nfinished\n", 1)
+    assert shell("logs", "j1").out == "running\nfinished\n"
+    assert cluster.rpc_count("Logs") == 1
 
 
 @pytest.mark.parametrize("flags", ["-q", "-f", "-f -n 1"])
@@ -88,4 +92,5 @@ def test_only_calls_are_decoded(shell: Shell, cluster: ThreadedCluster, flags: s
         cluster.write(task_id, stderr=line)
         cluster.end(task_id)
     stderr = shell("logs", "t1", "t2", *flags.split()).err
-    assert (stderr.count("Traceback\n"), stderr.count(line.decode())) == (1, 1)
+    assert stderr.count("Traceback\n") == 1
+    assert stderr.count(line.decode()) == 1

@@ -18,7 +18,8 @@ from raftctl.commands.waiting.transcript import OutputMismatch, Transcript
 from tests.raftctl.views.samples import task
 from tests.support import EFFORT
 
-STDOUT, STDERR = OutputStream.STDOUT, OutputStream.STDERR
+STDOUT = OutputStream.STDOUT
+STDERR = OutputStream.STDERR
 SUCCEEDED = task(1, TaskState.SUCCEEDED)
 FAILED = task(1, TaskState.FAILED)
 
@@ -105,6 +106,7 @@ def test_gaps_are_errors_but_only_stdout_gap_stops_printing() -> None:
     assert transcript.feed(make_chunk(b"start")) == make_chunk(b"start")
     with pytest.raises(OutputMismatch, match="stderr"):
         transcript.check_complete(SUCCEEDED)
+
     transcript.feed(make_chunk(b"", gap_bytes=9))
     assert transcript.feed(make_chunk(b"end")) is None
     with pytest.raises(OutputMismatch, match=r"t1 failed.*discarded"):
