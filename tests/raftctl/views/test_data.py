@@ -15,7 +15,7 @@ from raftctl.views import data
 from raftd.errors import TaskNotFound
 from tests.raftctl.views.samples import NOW, attempt, node_info, task, view
 
-GOLDEN_FILE = Path(__file__).with_name("promised.json")
+GOLDEN_FILE = Path(__file__).with_name("golden.json")
 """The sample output as of December 2026. Add new keys by hand, and only if programs may rely on them."""
 
 TASK = replace(
