@@ -1,4 +1,4 @@
-"""The command line, ``submit --file`` and the SDK send the same request for the same options."""
+"""Task options behave the same in the CLI, ``submit --file`` and the SDK, alone and in pairs."""
 
 import json
 import shlex
@@ -22,6 +22,7 @@ from raftctl import (
     RaftdError,
     RaftExecutor,
     Submission,
+    TaskState,
 )
 from raftctl.client.submission import OPTIONS
 from raftctl.errors import option_name
@@ -199,6 +200,54 @@ def test_combined_options_send_the_same_request(
 def test_option_pairs_send_the_same_request(front_ends: FrontEnds, first: str) -> None:
     for second in KEYWORDS[KEYWORDS.index(first) + 1 :]:
         front_ends.assert_same_request(first, second)
+
+
+@pytest.fixture(
+    params=[
+        pytest.param(count, marks=pytest.mark.cluster(slots=count), id=f"slots={count}") for count in (0, 1)
+    ]
+)
+def _small_cluster(request: pytest.FixtureRequest, cluster: ThreadedCluster, front_ends: FrontEnds) -> None:
+    """Enable scheduling with zero slots or one. The examples' upstream task must not occupy that slot."""
+    assert cluster.nodes["n1"].config.slots == request.param
+    if request.param > 0:
+        cluster.end("t1", files={"model.bin": b""})
+    cluster.hold(held=False)
+
+
+def check_lifecycle(shell: Shell, client: Client, *names: str) -> bool:
+    """Submit, display and cancel a task with these options. Return False if they are rejected as invalid."""
+    options = {name: EXAMPLES[name].text for name in names}
+    if "request_id" in options:
+        options["request_id"] = "-".join(names)  # unique, so that it cannot conflict
+    try:
+        accepted = client.submit(Submission("shell", make_args(names), **options))
+    except InvalidRequest:
+        return False
+
+    selector = accepted.job_id or accepted.task_id
+    for command in ("status", f"task info {selector}", f"task list {selector}", f"cancel {selector}"):
+        result = shell(*command.split())
+        assert result.code == 0, (names, command, result.err)
+    assert {task.state for task in client.wait(selector)} == {TaskState.CANCELLED}, names
+    return True
+
+
+@pytest.mark.ci
+@pytest.mark.usefixtures("_small_cluster")
+def test_each_option_is_rejected_or_usable_on_small_cluster(shell: Shell, client: Client) -> None:
+    rejected = {name for name in KEYWORDS if not check_lifecycle(shell, client, name)}
+    assert rejected == {"max_running", "max_failures", "timezone", "replace"}  # each requires another option
+
+
+@pytest.mark.nightly
+@pytest.mark.usefixtures("_small_cluster")
+@pytest.mark.parametrize("first", KEYWORDS[:-1])
+def test_option_pairs_are_rejected_or_usable_on_small_cluster(
+    shell: Shell, client: Client, first: str
+) -> None:
+    for second in KEYWORDS[KEYWORDS.index(first) + 1 :]:
+        check_lifecycle(shell, client, first, second)
 
 
 def test_invalid_values_name_the_option_as_typed(shell: Shell, client: Client) -> None:
