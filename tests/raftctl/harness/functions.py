@@ -49,7 +49,7 @@ class _Context(threading.local):
 class FunctionRunner:
     """Runs every task that the leader schedules. Use as a context manager.
 
-    While scheduling is suspended (`ThreadedCluster.hold`), tasks that the test starts stay under its control.
+    After `ThreadedCluster.hold`, tasks that the test starts stay under its control.
     """
 
     def __init__(self, cluster: ThreadedCluster) -> None:
