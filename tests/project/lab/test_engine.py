@@ -208,8 +208,9 @@ def test_leader_learns_commit_from_delayed_vote_request() -> None:
 def test_repeated_steps_are_compressed_and_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "MAX_STEPS", 50)
     lab = Lab()
-    for _ in range(51):
-        view = call(lab, "next")
+    for _ in range(50):
+        call(lab, "next")
+    view = call(lab, "next")
     assert view.fragment == "steps=step*50&at=50"
     assert "at most 50 steps" in view.error
 
