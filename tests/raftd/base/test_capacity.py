@@ -22,7 +22,7 @@ def _large_machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     os.environ["PATH"] = str(tmp_path)
 
 
-def install(path: Path, script: str) -> None:
+def write_script(path: Path, script: str) -> None:
     path.write_text(f"#!/bin/sh\n{script}\n")
     path.chmod(0o755)
 
@@ -48,13 +48,16 @@ def install(path: Path, script: str) -> None:
         ),
     ],
 )
-def test_the_lowest_limit_of_all_cgroups_counts(
+def test_lowest_cgroup_limit_applies(
     tmp_path: Path, cgroups: str | None, files: dict[str, object], cores: int, gib: int
 ) -> None:
     contents = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
-    for name, text in (contents | {"proc/self/cgroup": cgroups} if cgroups else {}).items():
+    if cgroups:
+        contents["proc/self/cgroup"] = cgroups
+    for name, text in contents.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
+
     assert (capacity.cores(tmp_path), capacity.memory_mib(tmp_path)) == (cores, gib * 1024)
 
 
@@ -75,7 +78,7 @@ def test_slurm_limits_cores_and_memory(
 
 
 @pytest.mark.parametrize(
-    ("variables", "names"),
+    ("variables", "expected"),
     [
         ({}, "0,1,2"),
         ({NVIDIA: "2, 0,2"}, "2,0"),
@@ -83,68 +86,68 @@ def test_slurm_limits_cores_and_memory(
         ({NVIDIA: "-1"}, None),
         ({NVIDIA: "1,-1,0"}, "1"),
         ({NVIDIA: UUIDS[0]}, UUIDS[0]),
-        ({NVIDIA: ",".join(UUIDS[:8])}, ",".join(one[:12] for one in UUIDS[:8])),
+        ({NVIDIA: ",".join(UUIDS[:8])}, ",".join(uuid[:12] for uuid in UUIDS[:8])),
         ({AMD: "3"}, "3"),
         ({"SLURM_JOB_ID": "7"}, None),
         ({"SLURM_JOB_ID": "7", NVIDIA: "NoDevFiles"}, None),
         ({"SLURM_JOB_ID": "7", NVIDIA: "1", AMD: "1"}, "1"),
     ],
 )
-def test_variables_come_before_the_driver(
-    tmp_path: Path, variables: dict[str, str], names: str | None
+def test_gpu_variables_take_precedence_over_driver(
+    tmp_path: Path, variables: dict[str, str], expected: str | None
 ) -> None:
-    install(tmp_path / "nvidia-smi", r"printf '0\n1\n2\n'")
+    write_script(tmp_path / "nvidia-smi", r"printf '0\n1\n2\n'")
     os.environ.update(variables)
-    assert capacity.with_resource_labels({}).get("gpus") == names
+    assert capacity.with_resource_labels({}).get("gpus") == expected
 
 
-def test_given_labels_come_before_the_machine() -> None:
+def test_explicit_labels_override_detected_resources() -> None:
     os.environ[NVIDIA] = "0"
-    given = {"mem": "1G", "gpus": "", "zone": "a"}
-    assert capacity.with_resource_labels(given, 100) == given
+    labels = {"mem": "1G", "gpus": "", "zone": "a"}
+    assert capacity.with_resource_labels(labels, 100) == labels
 
 
-def test_a_node_does_not_offer_the_memory_that_it_needs() -> None:
+def test_memory_label_excludes_node_overhead() -> None:
     os.environ["SLURM_MEM_PER_NODE"] = "400"
     assert capacity.with_resource_labels({}, capacity.overhead_mib(2, is_worker=False))["mem"] == "278M"
     assert capacity.with_resource_labels({}, 500)["mem"] == "0M"
 
 
-def test_gpus_that_do_not_fit_into_a_label_are_left_out_with_a_warning(
+def test_oversized_gpu_label_is_truncated_with_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     os.environ[NVIDIA] = ",".join(UUIDS)
     label = capacity.with_resource_labels({})["gpus"]
     assert len(label) <= MAX_TEXT_CHARS
-    assert label.split(",") == [one[:12] for one in UUIDS[:19]]
+    assert label.split(",") == [uuid[:12] for uuid in UUIDS[:19]]
     assert "30 GPUs" in caplog.text
 
 
-def test_the_driver_tells_the_vendor_if_the_variables_do_not(tmp_path: Path) -> None:
+def test_gpu_vendor_is_detected_from_driver(tmp_path: Path) -> None:
     assert (capacity.gpu_variable(), capacity.gpus()) == (NVIDIA, ())
-    install(tmp_path / "rocm-smi", r"printf 'device,GPU ID\ncard0,0x738c\ncard1,0x738c\n'")
+    write_script(tmp_path / "rocm-smi", r"printf 'device,GPU ID\ncard0,0x738c\ncard1,0x738c\n'")
     assert (capacity.gpu_variable(), capacity.gpus()) == (AMD, ("0", "1"))
     os.environ.update({NVIDIA: "1", AMD: "1"})
     assert (capacity.gpu_variable(), capacity.gpus()) == (AMD, ("1",))
 
 
 @pytest.mark.parametrize(
-    ("script", "timeout_s", "logged"),
+    ("script", "timeout_s", "message"),
     [
         ("echo 0; echo version mismatch >&2; exit 18", 60, "version mismatch"),
         ("echo No devices were found", 60, "No devices"),
         ("exec /bin/sleep 60", 0.01, "timed out"),
     ],
 )
-def test_a_driver_that_fails_is_logged(
+def test_driver_failure_is_logged(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
     script: str,
     timeout_s: float,
-    logged: str,
+    message: str,
 ) -> None:
-    install(tmp_path / "nvidia-smi", script)
+    write_script(tmp_path / "nvidia-smi", script)
     monkeypatch.setattr(capacity, "DRIVER_TIMEOUT_S", timeout_s)
     assert capacity.gpus() == ()
-    assert logged in caplog.text
+    assert message in caplog.text

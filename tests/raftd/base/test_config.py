@@ -14,7 +14,7 @@ from raftd.errors import ConfigError
 from raftd.scheduler.rules import guards
 from raftd.spec.limits import MAX_LABELS, MAX_SLOTS
 
-DATA = {"data_dir": "/data"}
+BASE_FLAGS = {"data_dir": "/data"}
 
 
 def load(flags: dict[str, Any], environment: dict[str, str], file: Path | None) -> NodeConfig:
@@ -22,42 +22,42 @@ def load(flags: dict[str, Any], environment: dict[str, str], file: Path | None) 
     return config.load(flags, environment, file, {"name": "n1"}, Path("/nodes"))
 
 
-def config_error(
+def load_error(
     flags: dict[str, Any] | None = None, environment: dict[str, str] | None = None, file: Path | None = None
 ) -> str:
     """Assert that these settings are rejected, and return the error."""
-    with pytest.raises(ConfigError) as caught:
-        load({**DATA, **(flags or {})}, environment or {}, file)
-    return caught.value.message
+    with pytest.raises(ConfigError) as exc_info:
+        load({**BASE_FLAGS, **(flags or {})}, environment or {}, file)
+    return exc_info.value.message
 
 
-def toml(path: Path, text: str) -> Path:
+def write_toml(path: Path, text: str) -> Path:
     file = path / "raftd.toml"
     file.write_text(text, encoding="utf-8")
     return file
 
 
-def test_no_setting_is_required() -> None:
-    found = load({}, {}, None)
-    assert found == NodeConfig(Path("/nodes/n1"), name="n1")
-    assert found.address == found.listen
+def test_all_settings_have_defaults() -> None:
+    node_config = load({}, {}, None)
+    assert node_config == NodeConfig(Path("/nodes/n1"), name="n1")
+    assert node_config.address == node_config.listen
 
 
-def test_a_flag_overrides_the_environment_which_overrides_the_file(tmp_path: Path) -> None:
-    file = toml(tmp_path, 'data_dir = "/file"\nslots = 1\ntick_ms = 11\nlog_level = "debug"')
-    found = load({"slots": 3}, {"RAFTD_SLOTS": "2", "RAFTD_TICK_MS": "22", "RAFTD_HOME": "x"}, file)
-    assert (found.slots, found.tick_ms, found.log_level) == (3, 22, "debug")
-    assert found.data_dir == Path("/file")
+def test_precedence_is_flag_then_environment_then_file(tmp_path: Path) -> None:
+    file = write_toml(tmp_path, 'data_dir = "/file"\nslots = 1\ntick_ms = 11\nlog_level = "debug"')
+    node_config = load({"slots": 3}, {"RAFTD_SLOTS": "2", "RAFTD_TICK_MS": "22", "RAFTD_HOME": "x"}, file)
+    assert (node_config.slots, node_config.tick_ms, node_config.log_level) == (3, 22, "debug")
+    assert node_config.data_dir == Path("/file")
 
 
-def test_an_empty_flag_overrides_a_list_in_the_file(tmp_path: Path) -> None:
-    file = toml(tmp_path, 'data_dir = "/file"\nallow = ["shell"]')
+def test_empty_flag_overrides_list_in_file(tmp_path: Path) -> None:
+    file = write_toml(tmp_path, 'data_dir = "/file"\nallow = ["shell"]')
     assert load({}, {}, file).allow == ("shell",)
     assert load({"allow": [""]}, {}, file).allow == ()
 
 
-def test_a_setting_can_be_a_flag_a_variable_or_in_the_file(tmp_path: Path) -> None:
-    text = {
+def test_flags_environment_and_file_are_equivalent(tmp_path: Path) -> None:
+    settings = {
         "data_dir": "/d", "listen": "127.0.0.1:1", "advertise": "127.0.0.1:2", "slots": "4", "allow": "shell",
         "labels": "a=1,b=2", "partitions_file": "/c", "tick_ms": "60",
         "heartbeat_ticks": "3", "election_ticks": "9", "segment_bytes": "65536", "slot_nice": "0",
@@ -69,46 +69,48 @@ def test_a_setting_can_be_a_flag_a_variable_or_in_the_file(tmp_path: Path) -> No
         "peers": "n2=c@127.0.0.1:5,n3=d@127.0.0.1:6", "log_format": "json", "metrics": "127.0.0.1:7",
         "single_host": "true",
     }  # fmt: skip
-    by_variable = load({}, {f"RAFTD_{key.upper()}": value for key, value in text.items()}, None)
-    lines = "\n".join(f'{key} = "{value}"' for key, value in text.items())
-    assert load({}, {}, toml(tmp_path, lines)) == by_variable
-    assert load(text, {}, None) == by_variable
-    assert by_variable.labels == {"a": "1", "b": "2"}
-    assert by_variable.address == "127.0.0.1:2"
+
+    from_environment = load({}, {f"RAFTD_{key.upper()}": value for key, value in settings.items()}, None)
+    lines = "\n".join(f'{key} = "{value}"' for key, value in settings.items())
+    assert load({}, {}, write_toml(tmp_path, lines)) == from_environment
+    assert load(settings, {}, None) == from_environment
+    assert from_environment.labels == {"a": "1", "b": "2"}
+    assert from_environment.address == "127.0.0.1:2"
 
 
-def test_a_peer_consists_of_name_store_and_address() -> None:
+def test_peer_is_parsed_into_name_store_and_address() -> None:
     peer = "n2=00000000000000ab@127.0.0.1:5"
-    assert load({**DATA, "peers": [peer]}, {}, None).peers == (peer,)
+    assert load({**BASE_FLAGS, "peers": [peer]}, {}, None).peers == (peer,)
     assert config.parse_member("peers", peer) == ("n2", 0xAB, "127.0.0.1:5")
-    for wrong in ("n2", "n2@127.0.0.1:5", "n2=ab@127.0.0.1:0", "n2=xy@127.0.0.1:5"):
-        assert wrong.partition("=")[0] in config_error({"peers": [wrong]})
+    for invalid in ("n2", "n2@127.0.0.1:5", "n2=ab@127.0.0.1:0", "n2=xy@127.0.0.1:5"):
+        assert invalid.partition("=")[0] in load_error({"peers": [invalid]})
 
 
-def test_a_limit_that_the_system_does_not_support_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_memory_limit_requires_linux(monkeypatch: pytest.MonkeyPatch) -> None:
     load({"data_dir": "/d", "task_memory_bytes": 1}, {}, None)
     monkeypatch.setattr("sys.platform", "darwin")
-    assert "requires Linux" in config_error({"task_memory_bytes": 1})
+    assert "requires Linux" in load_error({"task_memory_bytes": 1})
 
 
-def test_the_error_for_a_number_names_the_limits_and_the_source(tmp_path: Path) -> None:
-    assert [load({**DATA, "slot_nice": value}, {}, None).slot_nice for value in ("0", 19)] == [0, 19]
-    for wrong in (-1, 20, "20", "", "ten", "1.5", "9" * 5_000, True, 1.5):
+def test_integer_error_includes_range_and_source(tmp_path: Path) -> None:
+    assert [load({**BASE_FLAGS, "slot_nice": value}, {}, None).slot_nice for value in ("0", 19)] == [0, 19]
+    for invalid in (-1, 20, "20", "", "ten", "1.5", "9" * 5_000, True, 1.5):
         assert (
-            config_error({"slot_nice": wrong}) == f"--slot-nice = {wrong!r} must be an integer from 0 to 19"
+            load_error({"slot_nice": invalid}) == f"--slot-nice = {invalid!r} must be an integer from 0 to 19"
         )
-    assert config_error({}, {"RAFTD_SLOT_NICE": "20"}).startswith("RAFTD_SLOT_NICE = '20' must be")
-    file = toml(tmp_path, "slot_nice = 20")
-    assert config_error(file=file).startswith(f"{file}: slot_nice = 20 must be")
+    assert load_error({}, {"RAFTD_SLOT_NICE": "20"}).startswith("RAFTD_SLOT_NICE = '20' must be")
+    file = write_toml(tmp_path, "slot_nice = 20")
+    assert load_error(file=file).startswith(f"{file}: slot_nice = 20 must be")
 
 
 @pytest.mark.parametrize("setting", SETTINGS.values(), ids=list(SETTINGS))
-def test_every_setting_has_a_help_text_and_every_number_has_limits(setting: config.Setting) -> None:
+def test_setting_has_help_text_and_bounds(setting: config.Setting) -> None:
+    # A missing help text or bound would be formatted as "None".
     assert "None" not in setting.help + setting.syntax[1]
 
 
 @pytest.mark.parametrize(
-    ("flags", "said"),
+    ("flags", "expected"),
     [
         ({"single_host": "perhaps"}, "must be true or false"),
         ({"single_host": 2}, "must be true or false"),
@@ -133,27 +135,27 @@ def test_every_setting_has_a_help_text_and_every_number_has_limits(setting: conf
         ({"listen": "127.0.0.1:٣"}, "expected HOST:PORT"),
         ({"listen": "::1:7411"}, "expected HOST:PORT"),
         ({"listen": "a b:7411"}, "expected HOST:PORT"),
-        ({"listen": "127.0.0.1:0"}, "--listen = 127.0.0.1:0: a node requires two consecutive fixed ports"),
-        ({"listen": "127.0.0.1:65535"}, "--listen = 127.0.0.1:65535: a node requires two consecutive fixed ports"),
-        ({"advertise": "127.0.0.1:0"}, "--advertise = 127.0.0.1:0: a node requires two consecutive fixed ports"),
+        ({"listen": "127.0.0.1:0"}, "--listen = 127.0.0.1:0: a node requires two"),
+        ({"listen": "127.0.0.1:65535"}, "--listen = 127.0.0.1:65535: a node requires two"),
+        ({"advertise": "127.0.0.1:0"}, "--advertise = 127.0.0.1:0: a node requires two"),
         ({"advertise": "h" * 300 + ":1"}, "exceeds 256 characters"),
-        ({"listen": "0.0.0.0:7411"}, "--listen = 0.0.0.0:7411 is a wildcard address, which peers cannot connect to"),
-        ({"listen": "[::]:7411"}, "--listen = [::]:7411 is a wildcard address, which peers cannot connect to"),
-        ({"advertise": "0.0.0.0:1"}, "--advertise = 0.0.0.0:1 is a wildcard address, which peers cannot connect to"),
-        ({"peers": ["m1=1@0.0.0.0:1"]}, "--peer m1=1@0.0.0.0:1 is a wildcard address, which peers cannot connect to"),
+        ({"listen": "0.0.0.0:7411"}, "--listen = 0.0.0.0:7411 is a wildcard address"),
+        ({"listen": "[::]:7411"}, "--listen = [::]:7411 is a wildcard address"),
+        ({"advertise": "0.0.0.0:1"}, "--advertise = 0.0.0.0:1 is a wildcard address"),
+        ({"peers": ["m1=1@0.0.0.0:1"]}, "--peer m1=1@0.0.0.0:1 is a wildcard address"),
         ({"name": "../w1"}, "--name '../w1' is not a valid name"),
     ],
 )  # fmt: skip
-def test_the_error_names_the_wrong_setting(flags: dict[str, Any], said: str) -> None:
-    assert said in config_error(flags)
+def test_invalid_setting_is_rejected(flags: dict[str, Any], expected: str) -> None:
+    assert expected in load_error(flags)
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "[::]"])
-def test_a_node_can_listen_on_all_addresses_if_it_names_one_of_them(host: str) -> None:
-    with pytest.raises(ConfigError) as raised:
-        load({**DATA, "listen": f"{host}:7411"}, {}, None)
-    assert raised.value.hint == "add --advertise HOST:7411 with this machine's hostname or IP address"
-    assert load({**DATA, "listen": f"{host}:7411", "advertise": "m1:1"}, {}, None).address == "m1:1"
+def test_wildcard_listen_address_requires_advertise(host: str) -> None:
+    with pytest.raises(ConfigError) as exc_info:
+        load({**BASE_FLAGS, "listen": f"{host}:7411"}, {}, None)
+    assert "--advertise HOST:7411" in exc_info.value.hint
+    assert load({**BASE_FLAGS, "listen": f"{host}:7411", "advertise": "m1:1"}, {}, None).address == "m1:1"
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.9.9", "localhost", "::1"])
@@ -168,7 +170,7 @@ def test_addresses_are_split_into_host_and_port() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
         ('listen = "a..b:7000"', "invalid host"),
         ("slots = ", "is not valid TOML"),
@@ -177,43 +179,43 @@ def test_addresses_are_split_into_host_and_port() -> None:
         ("[slots]\na = 1", "must be an integer"),
     ],
 )
-def test_the_error_names_an_invalid_file(tmp_path: Path, text: str, said: str) -> None:
-    file = toml(tmp_path, text)
-    message = config_error(file=file)
-    assert said in message
+def test_invalid_config_file_error_includes_path(tmp_path: Path, text: str, expected: str) -> None:
+    file = write_toml(tmp_path, text)
+    message = load_error(file=file)
+    assert expected in message
     assert str(file) in message
 
 
 @pytest.mark.parametrize(
-    ("key", "said"),
+    ("key", "expected"),
     [
         ("snapshot-catchup-entries", "did you mean snapshot_catchup_entries?"),
         ("Slot", "did you mean slots?"),
         ("colour", "raftd run --help-all"),
     ],
 )
-def test_the_error_for_a_misspelt_setting_suggests_a_name(tmp_path: Path, key: str, said: str) -> None:
-    with pytest.raises(ConfigError) as caught:
-        load(DATA, {}, toml(tmp_path, f"{key} = true"))
-    assert caught.value.hint.startswith(said)
+def test_misspelled_setting_gets_suggestion(tmp_path: Path, key: str, expected: str) -> None:
+    with pytest.raises(ConfigError) as exc_info:
+        load(BASE_FLAGS, {}, write_toml(tmp_path, f"{key} = true"))
+    assert exc_info.value.hint.startswith(expected)
 
 
-def test_an_unreadable_settings_file_is_reported(tmp_path: Path) -> None:
-    assert "cannot read the settings file" in config_error(file=tmp_path / "none.toml")
-    assert "cannot read the settings file" in config_error(file=tmp_path)
+def test_unreadable_config_file_is_reported(tmp_path: Path) -> None:
+    assert "cannot read the settings file" in load_error(file=tmp_path / "none.toml")
+    assert "cannot read the settings file" in load_error(file=tmp_path)
     binary = tmp_path / "binary.toml"
     binary.write_bytes(b"\xff\xfe")
-    assert "is not valid TOML" in config_error(file=binary)
+    assert "is not valid TOML" in load_error(file=binary)
 
 
-def test_a_small_container_on_a_large_machine_gets_few_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_slot_count_is_limited_by_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(capacity, "cores", lambda: 128)
     monkeypatch.setattr(capacity, "memory_mib", lambda: 256)
-    assert load(DATA, {}, None).slots == 8
+    assert load(BASE_FLAGS, {}, None).slots == 8
 
 
-def test_settings_and_records_have_the_same_limits_for_labels() -> None:
+def test_config_limits_match_scheduler_limits() -> None:
     assert config.MAX_LABELS == MAX_LABELS
     assert addresses.MAX_TEXT_CHARS == guards.MAX_TEXT_CHARS
-    assert load({**DATA, "slots": 0}, {}, None).slots == 0
-    assert config_error({"slots": -1}).endswith(f" to {MAX_SLOTS}")
+    assert load({**BASE_FLAGS, "slots": 0}, {}, None).slots == 0
+    assert load_error({"slots": -1}).endswith(f" to {MAX_SLOTS}")

@@ -11,7 +11,7 @@ from tests.raftd.base.dates import AUTUMN, BERLIN, SPRING, ms
 
 
 @pytest.mark.parametrize(
-    ("night", "cron", "in_utc"),
+    ("date", "cron", "utc_times"),
     [
         (SPRING, "30 2 * * *", "01:00"),
         (SPRING, "0,30 2,3 * * *", "01:00 01:30"),
@@ -21,14 +21,14 @@ from tests.raftd.base.dates import AUTUMN, BERLIN, SPRING, ms
         (AUTUMN, "15 * * * *", "00:15 01:15 02:15"),
     ],
 )
-def test_the_dates_are_the_same_from_each_minute_of_a_night_on_which_clocks_change(
-    night: str, cron: str, in_utc: str
-) -> None:
-    expected = [ms(f"{night}T{time}Z") for time in in_utc.split()]
-    end_ms = ms(f"{night}T03:00Z")
-    for now_ms in range(ms(f"{night}T00:00Z") - 1_800_000, end_ms, 60_000):
-        found = takewhile(lambda wall_ms: wall_ms < end_ms, fire_times(cron, BERLIN, now_ms))
-        assert list(found) == [wall_ms for wall_ms in expected if wall_ms > now_ms]
+def test_fire_times_are_consistent_across_dst_transitions(date: str, cron: str, utc_times: str) -> None:
+    expected = [ms(f"{date}T{time}Z") for time in utc_times.split()]
+    end_ms = ms(f"{date}T03:00Z")
+
+    # Start from every minute of the night, beginning half an hour before midnight.
+    for now_ms in range(ms(f"{date}T00:00Z") - 30 * 60_000, end_ms, 60_000):
+        actual = takewhile(lambda wall_ms: wall_ms < end_ms, fire_times(cron, BERLIN, now_ms))
+        assert list(actual) == [wall_ms for wall_ms in expected if wall_ms > now_ms]
 
 
 @pytest.mark.parametrize(
@@ -45,29 +45,27 @@ def test_the_dates_are_the_same_from_each_minute_of_a_night_on_which_clocks_chan
         ],
     ],
 )
-def test_bad_input_is_refused_with_an_example(cron: str, timezone: str) -> None:
-    with pytest.raises(InvalidRequest) as caught:
+def test_invalid_expression_or_timezone_is_rejected(cron: str, timezone: str) -> None:
+    with pytest.raises(InvalidRequest) as exc_info:
         next(fire_times(cron, timezone, ms("2027-01-01T00:00Z")))
-    assert caught.value.parameter == ("cron" if timezone == "UTC" else "timezone")
+    assert exc_info.value.parameter == ("cron" if timezone == "UTC" else "timezone")
 
 
-def test_the_short_forms_of_crontab_work() -> None:
+def test_crontab_aliases() -> None:
     now_ms = ms("2027-02-02T10:10Z")
     dates_ms = [
-        next(fire_times(f"@{word}", "UTC", now_ms)) for word in ("hourly", "daily", "weekly", "monthly")
+        next(fire_times(f"@{alias}", "UTC", now_ms)) for alias in ("hourly", "daily", "weekly", "monthly")
     ]
     assert dates_ms == [ms(f"2027-{date}:00Z") for date in ("02-02T11", "02-03T00", "02-07T00", "03-01T00")]
 
 
-def test_a_date_is_shown_in_its_zone_if_this_machine_knows_it() -> None:
+def test_format_timestamp_falls_back_to_utc_for_unknown_timezone() -> None:
     assert format_timestamp(ms("2027-07-01T00:30Z"), BERLIN) == "2027-07-01 02:30 CEST"
     assert format_timestamp(ms("2027-07-01T00:30:02Z"), "Mars/Olympus") == "2027-07-01 00:30:02 UTC"
 
 
-def test_the_local_zone_is_a_name_or_a_link_to_a_zone(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_local_timezone_accepts_name_or_symlink(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "localtime").symlink_to(tmp_path / "zoneinfo/Asia/Tokyo")
-    for given, timezone in ((BERLIN, BERLIN), ("", "UTC"), (f":{tmp_path}/localtime", "Asia/Tokyo")):
-        monkeypatch.setenv("TZ", given)
+    for value, timezone in ((BERLIN, BERLIN), ("", "UTC"), (f":{tmp_path}/localtime", "Asia/Tokyo")):
+        monkeypatch.setenv("TZ", value)
         assert local_timezone() == timezone

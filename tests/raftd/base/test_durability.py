@@ -13,7 +13,8 @@ from tests.support.syncs import SyncRecorder
 
 
 def test_replacing_syncs_contents_before_the_rename(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    syncs, path = SyncRecorder(tmp_path, monkeypatch), tmp_path / "file"
+    syncs = SyncRecorder(tmp_path, monkeypatch)
+    path = tmp_path / "file"
     with replacing(path) as file:
         file.write(b"new")
     assert [path in tree for _, tree in syncs.calls] == [False, True]

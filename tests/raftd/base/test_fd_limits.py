@@ -17,40 +17,40 @@ from tests.support.waiting import wait_until
 DEADLINE_S = 30
 
 
-def test_storage_waits_for_a_descriptor(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_storage_waits_for_free_descriptor(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     fs = RealFileSystem()
     (tmp_path / "old").write_bytes(b"data")
 
-    def work() -> tuple[bytes, list[str]]:
+    def use_storage() -> tuple[bytes, list[str]]:
         file = fs.create(f"{tmp_path}/new")
         file.pwrite(b"1", 0)
         file.close()
         fs.fsync_dir(str(tmp_path))
         return fs.read(f"{tmp_path}/old"), fs.listdir(str(tmp_path))
 
-    with ThreadPoolExecutor(1) as thread:
+    with ThreadPoolExecutor(1) as pool:
         with exhausted_descriptors():
-            working = thread.submit(work)
-            wait_until(lambda: "waiting for a free file descriptor" in caplog.text, DEADLINE_S, "the log")
-            assert not working.done()
-        assert working.result(DEADLINE_S) == (b"data", ["new", "old"])
+            future = pool.submit(use_storage)
+            wait_until(lambda: "waiting for a free file descriptor" in caplog.text, DEADLINE_S, "the warning")
+            assert not future.done()
+        assert future.result(DEADLINE_S) == (b"data", ["new", "old"])
     assert "free again" in caplog.text
 
 
-def test_other_errors_are_raised_at_once() -> None:
-    def refuse() -> None:
+def test_other_errors_are_raised_immediately() -> None:
+    def fail() -> None:
         raise OSError(errno.EIO, "broken")
 
     with pytest.raises(OSError, match="broken"):
-        fd_limits.wait_for_descriptor(refuse)
+        fd_limits.wait_for_descriptor(fail)
 
 
-def test_connections_get_half_of_the_descriptors_of_a_raised_limit() -> None:
-    before = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (200, before[1]))
+def test_connections_may_use_half_of_descriptor_limit() -> None:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (200, hard))
     try:
         assert fd_limits.max_connections() == 100
         fd_limits.raise_limit()
-        assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] >= before[0]
+        assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] >= soft
     finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, before)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))

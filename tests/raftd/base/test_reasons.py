@@ -22,12 +22,12 @@ def test_reference_lists_every_code() -> None:
     assert sorted(documented) == sorted(ReasonCode)
 
 
-def test_unknown_code_shows_the_text() -> None:
+def test_unknown_code_falls_back_to_text() -> None:
     assert describe_reason(Reason("gpu_fault", (("gpu", "0"),), "GPU 0 failed")) == "GPU 0 failed"
     assert describe_reason(Reason("gpu_fault")) == "gpu fault"
 
 
-def test_wrapped_reason_includes_the_message_of_its_cause() -> None:
+def test_wrapped_reason_includes_its_cause() -> None:
     cause = Reason.of(ReasonCode.NODE_LOST, "details", node="n1", item=0)
     message = describe_reason(cause.wrapped(ReasonCode.CRASH_LIMIT, count=5))
     assert message.endswith(f"5 times: {describe_reason(cause)}")

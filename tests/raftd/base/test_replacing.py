@@ -12,7 +12,7 @@ from raftd.base.replacing import replacing
 
 
 @pytest.mark.parametrize("durable", [False, True])
-def test_the_old_content_stays_until_the_new_one_is_complete(tmp_path: Path, durable: bool) -> None:
+def test_old_content_is_visible_until_write_completes(tmp_path: Path, durable: bool) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"old")
     with replacing(path, mode=0o600, durable=durable) as file:
@@ -24,19 +24,19 @@ def test_the_old_content_stays_until_the_new_one_is_complete(tmp_path: Path, dur
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_an_error_names_the_file_and_changes_nothing(tmp_path: Path) -> None:
+def test_write_error_reports_path_and_keeps_old_content(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"old")
-    with pytest.raises(OSError, match="no space") as raised, replacing(path):
+    with pytest.raises(OSError, match="no space") as exc_info, replacing(path):
         raise OSError(errno.ENOSPC, "no space")
-    assert raised.value.filename == str(path)
+    assert exc_info.value.filename == str(path)
     assert path.read_bytes() == b"old"
     assert list(tmp_path.iterdir()) == [path]
 
 
 @pytest.mark.parametrize("name", ["missing/file", "plain/file"])
-def test_an_error_names_the_file_if_it_cannot_be_created(tmp_path: Path, name: str) -> None:
+def test_create_error_reports_target_path(tmp_path: Path, name: str) -> None:
     (tmp_path / "plain").touch()
-    with pytest.raises((FileNotFoundError, NotADirectoryError)) as raised, replacing(tmp_path / name):
+    with pytest.raises((FileNotFoundError, NotADirectoryError)) as exc_info, replacing(tmp_path / name):
         pass
-    assert raised.value.filename == str(tmp_path / name)
+    assert exc_info.value.filename == str(tmp_path / name)

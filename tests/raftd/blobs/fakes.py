@@ -167,7 +167,8 @@ class FakePeers:
         self._network.pulls.append(node)
         await self._network.pull_gate.wait()
         await self._reach(node)
-        peer, corrupts = self._network.nodes[node], node in self._network.corrupting
+        peer = self._network.nodes[node]
+        corrupts = node in self._network.corrupting
         async with aclosing(peer.send(await peer.load_for_peer(digests), "")) as chunks:
             async for chunk in chunks:
                 await self._network.before_chunk(node)
@@ -219,7 +220,7 @@ class FakeDirectory:
         await self.propose([report])
 
     def set_locations(self, ref: BlobRef, *locations: str) -> None:
-        """Record exactly these nodes as a blob's holders."""
+        """Replace a blob's recorded locations."""
         state = self.world.state
         state.put_blob(BlobRecord(ref, locations, state.cluster_time_ms))
 

@@ -19,7 +19,7 @@ from tests.support.waiting import eventually
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 BLOBS = [b"%d" % number * 1000 for number in range(50)]
 
-any_size = pytest.mark.parametrize(
+all_sizes = pytest.mark.parametrize(
     "data",
     [b"data" + bytes(size) for size in (0, SMALL_BLOB_BYTES, PACKED_BLOB_BYTES)],
     ids=["small", "medium", "large"],
@@ -37,31 +37,32 @@ class BlobCluster:
             for name in self.network.nodes
         }
 
-    async def store(self, *blobs: bytes, by: str = "n1") -> tuple[str, ...]:
-        """Store blobs through one node, and record their holders, as the log does."""
-        refs, locations = await self.blobs[by].store(blobs)
+    async def store(self, *blobs: bytes, via: str = "n1") -> tuple[str, ...]:
+        """Store blobs through one node, and record their locations, as the log does."""
+        refs, locations = await self.blobs[via].store(blobs)
         assert refs == [compute_ref(blob) for blob in blobs]
         for ref in refs:
             self.directory.set_locations(ref, *locations)
         return locations
 
 
-@any_size
-async def test_the_loss_of_any_minority_loses_no_stored_blob(tmp_path: Path, data: bytes) -> None:
+@all_sizes
+async def test_blob_survives_loss_of_any_minority(tmp_path: Path, data: bytes) -> None:
     cluster = BlobCluster(tmp_path)
-    for lost in combinations(NAMES, 2):
+    for failed_nodes in combinations(NAMES, 2):
         cluster.network.cut = set()
-        blob = data + "".join(lost).encode()
-        locations = await cluster.store(blob, by=lost[0])
+        blob = data + "".join(failed_nodes).encode()
+        locations = await cluster.store(blob, via=failed_nodes[0])
         assert len(locations) == 3
-        assert lost[0] in locations
+        assert failed_nodes[0] in locations
         assert set(locations) == cluster.network.locations(blob)
-        cluster.network.cut = set(lost)
+
+        cluster.network.cut = set(failed_nodes)
         assert (await cluster.blobs["w1"].fetch(compute_ref(blob).digest)).read_bytes() == blob
 
 
-@any_size
-async def test_the_copy_on_a_worker_does_not_count_and_can_be_evicted(tmp_path: Path, data: bytes) -> None:
+@all_sizes
+async def test_worker_copy_does_not_count_as_replica(tmp_path: Path, data: bytes) -> None:
     cluster = BlobCluster(tmp_path)
     ref = await cluster.blobs["w1"].put(data, 1)
     record = cluster.directory.record(ref.digest)
@@ -78,7 +79,7 @@ async def test_small_and_large_blobs_can_be_stored_together(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(("voter_count", "majority"), [(2, 2), (4, 3)])
-async def test_half_of_the_voters_are_not_enough(tmp_path: Path, voter_count: int, majority: int) -> None:
+async def test_store_requires_strict_majority(tmp_path: Path, voter_count: int, majority: int) -> None:
     cluster = BlobCluster(tmp_path)
     cluster.directory.elect(*NAMES[:voter_count])
     assert len(await cluster.store(b"one")) == majority
@@ -87,7 +88,7 @@ async def test_half_of_the_voters_are_not_enough(tmp_path: Path, voter_count: in
         await cluster.store(b"two")
 
 
-async def test_blobs_that_arrive_together_share_a_call_and_an_fsync(
+async def test_concurrent_small_blobs_share_rpc_and_fsync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced: list[RealFile] = []
@@ -97,49 +98,51 @@ async def test_blobs_that_arrive_together_share_a_call_and_an_fsync(
 
     monkeypatch.setattr(RealFile, "sync", sync)
     cluster = BlobCluster(tmp_path)
+
     await asyncio.gather(*(cluster.store(blob) for blob in BLOBS))
-    assert len(cluster.network.pushes) == 2, "one call to each of two other nodes"
-    assert len(synced) == 3, "one fsync on each holder"
+    assert len(cluster.network.pushes) == 2, "expected one RPC to each of two peers"
+    assert len(synced) == 3, "expected one fsync per replica"
     assert all(len(cluster.network.locations(blob)) == 3 for blob in BLOBS)
-    found = await cluster.blobs["w1"].read([compute_ref(blob).digest for blob in BLOBS])
-    assert sorted(found.values()) == sorted(BLOBS)
+
+    contents = await cluster.blobs["w1"].read([compute_ref(blob).digest for blob in BLOBS])
+    assert sorted(contents.values()) == sorted(BLOBS)
     assert len(cluster.network.pulls) == 1
 
 
 async def test_large_blobs_do_not_delay_small_ones(tmp_path: Path) -> None:
     cluster = BlobCluster(tmp_path)
     cluster.network.paused = set(NAMES[1:])
-    large = [asyncio.create_task(cluster.store(bytes(SMALL_BLOB_BYTES + more))) for more in (1, 2, 3)]
-    await eventually(lambda: len(cluster.network.pushes) == 6, 20, "the transfers")
+    large = [asyncio.create_task(cluster.store(bytes(SMALL_BLOB_BYTES + extra))) for extra in (1, 2, 3)]
+    await eventually(lambda: len(cluster.network.pushes) == 6, 20, "two pushes per blob")
     cluster.network.paused = set()
     assert len(await cluster.store(b"small")) == 3
-    for one in large:
-        one.cancel()
+    for task in large:
+        task.cancel()
 
 
-async def test_blobs_collect_while_others_are_stored(tmp_path: Path) -> None:
+async def test_blobs_are_batched_while_pushes_are_in_flight(tmp_path: Path) -> None:
     cluster = BlobCluster(tmp_path)
     cluster.network.paused = set(NAMES[1:])
-    storing = []
+    tasks = []
     for blob in BLOBS:
-        storing.append(asyncio.create_task(cluster.store(blob)))
+        tasks.append(asyncio.create_task(cluster.store(blob)))
         for _ in range(5):
             await asyncio.sleep(0)
-    assert len(cluster.network.pushes) == 4, "two groups are on their way, each to two other nodes"
-    for one in storing:
-        one.cancel()
+    assert len(cluster.network.pushes) == 4, "expected two groups in flight, each to two peers"
+    for task in tasks:
+        task.cancel()
 
 
-async def test_a_large_group_is_split(tmp_path: Path) -> None:
+async def test_oversized_group_is_split(tmp_path: Path) -> None:
     cluster = BlobCluster(tmp_path)
     blobs = [bytes([number]) * (GROUP_BYTES // 4) for number in range(12)]
     await asyncio.gather(*(cluster.store(blob) for blob in blobs))
-    assert len(cluster.network.pushes) == 6
+    assert len(cluster.network.pushes) == 6  # three groups, each to two peers
 
 
-@any_size
+@all_sizes
 @pytest.mark.steady_time
-async def test_a_node_that_does_not_answer_is_replaced_and_avoided(tmp_path: Path, data: bytes) -> None:
+async def test_unresponsive_peer_is_skipped_and_then_avoided(tmp_path: Path, data: bytes) -> None:
     cluster = BlobCluster(tmp_path, hedge_delay_s=0.2, stall_s=0.2)
     cluster.network.paused = {"n2", "n3"}
     for number in range(10):
@@ -147,8 +150,8 @@ async def test_a_node_that_does_not_answer_is_replaced_and_avoided(tmp_path: Pat
     assert cluster.network.pushes.count("n2") + cluster.network.pushes.count("n3") <= 4
 
 
-@any_size
-async def test_nodes_that_are_up_are_tried_first_and_share_the_blobs(tmp_path: Path, data: bytes) -> None:
+@all_sizes
+async def test_replicas_are_spread_over_live_nodes(tmp_path: Path, data: bytes) -> None:
     cluster = BlobCluster(tmp_path)
     cluster.directory.down = {"n2"}
     for number in range(5):
@@ -156,8 +159,8 @@ async def test_nodes_that_are_up_are_tried_first_and_share_the_blobs(tmp_path: P
     assert set(cluster.network.pushes) == {"n3", "n4", "n5"}
 
 
-@any_size
-async def test_other_nodes_store_what_a_full_disk_cannot(tmp_path: Path, data: bytes) -> None:
+@all_sizes
+async def test_peers_with_full_disks_are_skipped(tmp_path: Path, data: bytes) -> None:
     cluster = BlobCluster(tmp_path)
     cluster.network.full = {"n2", "n3"}
     assert await cluster.store(data) == ("n1", "n4", "n5")
@@ -166,34 +169,34 @@ async def test_other_nodes_store_what_a_full_disk_cannot(tmp_path: Path, data: b
         await cluster.store(data + b"more")
 
 
-async def test_a_node_with_a_full_disk_can_store_small_blobs_elsewhere(tmp_path: Path) -> None:
+async def test_node_with_full_disk_stores_small_blobs_on_peers(tmp_path: Path) -> None:
     cluster = BlobCluster(tmp_path)
     cluster.network.full = {"n1", "n2"}
     assert await cluster.store(b"data") == ("n3", "n4", "n5")
 
 
-@any_size
-async def test_without_a_majority_the_error_names_each_failure(tmp_path: Path, data: bytes) -> None:
+@all_sizes
+async def test_quorum_error_lists_each_failed_node(tmp_path: Path, data: bytes) -> None:
     cluster = BlobCluster(tmp_path)
     cluster.network.cut = {"n2", "n3", "n4"}
-    with pytest.raises(NotEnoughReplicas, match="n2: n2 cannot be reached") as raised:
+    with pytest.raises(NotEnoughReplicas, match="n2: n2 cannot be reached") as exc_info:
         await cluster.store(data)
-    assert raised.value.locations == ("n1", "n5")
-    assert set(raised.value.failures) == {"n2", "n3", "n4"}
-    assert raised.value.retryable
+    assert exc_info.value.locations == ("n1", "n5")
+    assert set(exc_info.value.failures) == {"n2", "n3", "n4"}
+    assert exc_info.value.retryable
 
 
-@any_size
-async def test_a_timeout_cancels_all_transfers(tmp_path: Path, data: bytes) -> None:
+@all_sizes
+async def test_timeout_cancels_all_transfers(tmp_path: Path, data: bytes) -> None:
     cluster = BlobCluster(tmp_path, timeout_s=0.1)
     cluster.network.paused = {"n2", "n3", "n4"}
     with pytest.raises(NotEnoughReplicas, match="no progress for"):
         await cluster.store(data)
-    assert len(asyncio.all_tasks()) == 1, "only this test may still run"
+    assert len(asyncio.all_tasks()) == 1, "a transfer task leaked"
 
 
-@any_size
-async def test_a_store_does_not_need_the_next_voters(tmp_path: Path, data: bytes) -> None:
+@all_sizes
+async def test_store_does_not_require_quorum_of_next_voters(tmp_path: Path, data: bytes) -> None:
     cluster = BlobCluster(tmp_path)
     cluster.directory.elect("n1", "n2", "n3", n6="n1")
     await cluster.directory.propose([SetDecommissioning("n1", True)])
@@ -201,46 +204,48 @@ async def test_a_store_does_not_need_the_next_voters(tmp_path: Path, data: bytes
     assert await cluster.store(data) == ("n1", "n2")
 
 
-@any_size
-async def test_an_upload_is_skipped_only_if_a_majority_has_verified_the_blob(
-    tmp_path: Path, data: bytes
-) -> None:
-    cluster, ref = BlobCluster(tmp_path), compute_ref(data)
+@all_sizes
+async def test_replicate_existing_verifies_and_repairs_replicas(tmp_path: Path, data: bytes) -> None:
+    cluster = BlobCluster(tmp_path)
+    ref = compute_ref(data)
     assert await cluster.blobs["n1"].replicate_existing(ref) == ()
+
     locations = await cluster.store(data)
     cluster.network.corrupt(locations[0], data)
     assert await cluster.blobs["n1"].replicate_existing(ref) == locations
     assert await cluster.network.nodes[locations[0]].is_intact(ref.digest)
+
     for name in locations:
         cluster.network.corrupt(name, data)
     assert await cluster.blobs["n1"].replicate_existing(ref) == ()
 
 
-async def test_a_damaged_file_does_not_count(tmp_path: Path) -> None:
+async def test_corrupt_file_does_not_count_as_replica(tmp_path: Path) -> None:
     cluster = BlobCluster(tmp_path)
     blobs = cluster.blobs["n1"]
     blob = await blobs.local.ingest(bytes(PACKED_BLOB_BYTES + 1))
     (await blobs.local.path(blob.ref.digest)).write_bytes(b"rot")
-    with pytest.raises(NotEnoughReplicas) as raised:
+    with pytest.raises(NotEnoughReplicas) as exc_info:
         await blobs.replicate([blob])
-    assert raised.value.locations == ()
+    assert exc_info.value.locations == ()
 
 
-async def test_a_node_that_sends_wrong_bytes_is_replaced_by_another_one(tmp_path: Path) -> None:
+async def test_read_fails_over_when_peer_sends_corrupt_data(tmp_path: Path) -> None:
     cluster = BlobCluster(tmp_path)
-    locations = await cluster.store(b"data", by="n2")
+    locations = await cluster.store(b"data", via="n2")
     reader = next(name for name in NAMES if name not in locations)
-    for liar in locations:
-        cluster.network.corrupting = {liar}
-        assert await cluster.blobs[reader].read([compute_ref(b"data").digest]) == {
-            compute_ref(b"data").digest: b"data"
-        }
+    digest = compute_ref(b"data").digest
+
+    for faulty_node in locations:
+        cluster.network.corrupting = {faulty_node}
+        assert await cluster.blobs[reader].read([digest]) == {digest: b"data"}
+
     cluster.network.corrupting = set(locations)
-    assert await cluster.blobs[reader].read([compute_ref(b"data").digest]) == {}
+    assert await cluster.blobs[reader].read([digest]) == {}
 
 
-async def test_a_small_blob_can_be_read_from_a_file(tmp_path: Path) -> None:
-    """A node keeps a cached copy in a file."""
+async def test_small_blob_is_readable_from_unpacked_file(tmp_path: Path) -> None:
+    """Cached blobs are stored as files, even if they are small enough for a pack."""
     cluster = BlobCluster(tmp_path)
     ref = cluster.network.nodes["n2"].disk.put(b"old")
     cluster.directory.set_locations(ref, "n2")
@@ -251,9 +256,9 @@ async def test_a_small_blob_can_be_read_from_a_file(tmp_path: Path) -> None:
 async def test_medium_blobs_are_packed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[RealFile] = []
     monkeypatch.setattr(RealFile, "sync", lambda file: synced.append(file))  # noqa: PLW0108  # binds `file`
-    cluster, data = BlobCluster(tmp_path), bytes(PACKED_BLOB_BYTES)
     locations = await cluster.store(data)
     assert (len(cluster.network.pushes), len(synced)) == (2, 3)
+
     for name in locations:
         cluster.network.start(name)
         local = cluster.network.nodes[name]
@@ -262,8 +267,9 @@ async def test_medium_blobs_are_packed(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 async def test_medium_blobs_are_sent_in_frames(tmp_path: Path) -> None:
-    """A slow link must show progress."""
-    cluster, data = BlobCluster(tmp_path), bytes(SMALL_BLOB_BYTES + 1)
+    """Framing makes progress visible on a slow link."""
+    cluster = BlobCluster(tmp_path)
+    data = bytes(SMALL_BLOB_BYTES + 1)
     local = cluster.network.nodes["n1"]
     assert len([chunk async for chunk in local.send([await local.ingest(data)], "n2")]) > 1
     await cluster.store(data, b"small")
@@ -271,7 +277,8 @@ async def test_medium_blobs_are_sent_in_frames(tmp_path: Path) -> None:
 
 
 async def test_bulk_reads_skip_remote_medium_blobs(tmp_path: Path) -> None:
-    cluster, data = BlobCluster(tmp_path), bytes(PACKED_BLOB_BYTES)
+    cluster = BlobCluster(tmp_path)
+    data = bytes(PACKED_BLOB_BYTES)
     digest = compute_ref(data).digest
     await cluster.store(data)
     assert await cluster.blobs["n1"].read([digest]) == {digest: data}

@@ -20,29 +20,36 @@ from raftd.errors import BlobNotFound
 from tests.raftd.blobs.fakes import FaultyFileSystem, local_blobs, stream
 from tests.support.waiting import eventually
 
-BIG = bytes(range(256)) * (PACKED_BLOB_BYTES // 200)
+LARGE_DATA = bytes(range(256)) * (PACKED_BLOB_BYTES // 200)
 
 
-async def test_frames_can_be_stored_and_read(tmp_path: Path) -> None:
+async def test_large_blob_lifecycle(tmp_path: Path) -> None:
     local = local_blobs(tmp_path / "blobs")
-    blob = await local.receive(stream([BIG, b"", BIG]), compute_ref(BIG + BIG).digest, 2 * len(BIG))
+    blob = await local.receive(
+        stream([LARGE_DATA, b"", LARGE_DATA]),
+        compute_ref(LARGE_DATA + LARGE_DATA).digest,
+        2 * len(LARGE_DATA),
+    )
     ref = blob.ref
     assert blob.data is None, "a large blob is never in memory"
+
     async with aclosing(await local.open(blob)) as frames:
-        got = [frame async for frame in frames]
-    assert b"".join(got) == BIG + BIG
-    assert max(map(len, got)) == FRAME_BYTES
-    assert (await local.path(ref.digest)).read_bytes() == BIG + BIG
+        received = [frame async for frame in frames]
+    assert b"".join(received) == LARGE_DATA + LARGE_DATA
+    assert max(map(len, received)) == FRAME_BYTES
+    assert (await local.path(ref.digest)).read_bytes() == LARGE_DATA + LARGE_DATA
+
     await local.unpin(blob)
     assert [stat.pinned for stat in local.disk.list()] == [False]
     await local.pin([blob])
     assert [stat.pinned for stat in local.disk.list()] == [True]
+
     assert local.disk.delete(ref.digest)
     with pytest.raises(BlobNotFound):
         await local.open(blob)
 
 
-async def test_a_blob_of_one_frame_needs_one_call_in_a_thread(tmp_path: Path) -> None:
+async def test_single_frame_blob_needs_one_thread_handoff(tmp_path: Path) -> None:
     """Passing work to a thread takes more CPU time than the work on a small blob."""
 
     class CountingExecutor(ThreadPoolExecutor):
@@ -55,6 +62,7 @@ async def test_a_blob_of_one_frame_needs_one_call_in_a_thread(tmp_path: Path) ->
     executor = CountingExecutor()
     asyncio.get_running_loop().set_default_executor(executor)
     local = local_blobs(tmp_path / "blobs")
+
     for data in (b"", b"tile", bytes(FRAME_BYTES)):
         ref = compute_ref(data)
         executor.calls = 0
@@ -62,44 +70,46 @@ async def test_a_blob_of_one_frame_needs_one_call_in_a_thread(tmp_path: Path) ->
         assert executor.calls == 1
         assert await local.load([ref.digest]) == [(ref, data)]
         assert executor.calls == 2
-    for wrong in (b"til", b"tiles", BIG):
+
+    for wrong_size in (b"til", b"tiles", LARGE_DATA):
         with pytest.raises(ContentMismatch):
-            await local.receive(stream([wrong]), None, 4)
+            await local.receive(stream([wrong_size]), None, 4)
     assert len(local.packs.entries()) == 3
 
 
-@pytest.mark.parametrize("size_bytes", [0, PACKED_BLOB_BYTES, PACKED_BLOB_BYTES + 1, len(BIG)])
-async def test_the_size_of_a_blob_need_not_be_announced(tmp_path: Path, size_bytes: int) -> None:
-    local, data = local_blobs(tmp_path / "blobs"), BIG[:size_bytes]
+@pytest.mark.parametrize("size_bytes", [0, PACKED_BLOB_BYTES, PACKED_BLOB_BYTES + 1, len(LARGE_DATA)])
+async def test_receive_accepts_unknown_size(tmp_path: Path, size_bytes: int) -> None:
+    local = local_blobs(tmp_path / "blobs")
+    data = LARGE_DATA[:size_bytes]
     blob = await local.receive(stream(split_frames(data)), compute_ref(data).digest, None)
     assert blob == (compute_ref(data), data if size_bytes <= PACKED_BLOB_BYTES else None)
 
 
-async def test_a_broken_or_wrong_stream_leaves_no_files(tmp_path: Path) -> None:
-    async def broken() -> AsyncIterator[bytes]:
-        yield BIG
+async def test_broken_or_mismatched_stream_leaves_no_files(tmp_path: Path) -> None:
+    async def broken_stream() -> AsyncIterator[bytes]:
+        yield LARGE_DATA
         raise ConnectionResetError
 
     local = local_blobs(tmp_path / "blobs")
     with pytest.raises(ConnectionResetError):
-        await local.receive(broken(), None, None)
+        await local.receive(broken_stream(), None, None)
     with pytest.raises(ContentMismatch):
-        await local.receive(stream([BIG]), compute_ref(b"right").digest, None)
+        await local.receive(stream([LARGE_DATA]), compute_ref(b"right").digest, None)
     assert local.disk.list() == []
     assert not list((tmp_path / "blobs" / "temp").iterdir())
 
 
-async def test_a_cancelled_put_leaves_no_files(tmp_path: Path) -> None:
+async def test_cancelled_put_leaves_no_files(tmp_path: Path) -> None:
     local = local_blobs(tmp_path / "blobs")
-    begun = asyncio.Event()
+    started = asyncio.Event()
 
-    async def endless() -> AsyncIterator[bytes]:
-        yield BIG
-        begun.set()
+    async def stalled_stream() -> AsyncIterator[bytes]:
+        yield LARGE_DATA
+        started.set()
         await asyncio.Event().wait()
 
-    put = asyncio.create_task(local.receive(endless(), None, None))
-    await begun.wait()
+    put = asyncio.create_task(local.receive(stalled_stream(), None, None))
+    await started.wait()
     put.cancel()
     with suppress(asyncio.CancelledError):
         await put
@@ -107,7 +117,7 @@ async def test_a_cancelled_put_leaves_no_files(tmp_path: Path) -> None:
     assert local.disk.list() == []
 
 
-async def test_a_put_cancelled_while_the_upload_is_created_leaves_no_files(tmp_path: Path) -> None:
+async def test_put_cancelled_during_upload_creation_leaves_no_files(tmp_path: Path) -> None:
     """The thread that creates the upload continues after the cancellation."""
 
     class SlowDisk(DiskBlobs):
@@ -120,8 +130,9 @@ async def test_a_put_cancelled_while_the_upload_is_created_leaves_no_files(tmp_p
 
     temp = tmp_path / "blobs" / "temp"
     local = LocalBlobs(SlowDisk(tmp_path / "blobs"), PackStore(FaultyFileSystem(), f"{tmp_path}/blobs/packs"))
-    put = asyncio.create_task(local.receive(stream([BIG]), None, None))
+    put = asyncio.create_task(local.receive(stream([LARGE_DATA]), None, None))
     await eventually(lambda: list(temp.iterdir()), 30, "the temporary file")
+
     put.cancel()
     with suppress(asyncio.CancelledError):
         await put
