@@ -256,6 +256,8 @@ async def test_small_blob_is_readable_from_unpacked_file(tmp_path: Path) -> None
 async def test_medium_blobs_are_packed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[RealFile] = []
     monkeypatch.setattr(RealFile, "sync", lambda file: synced.append(file))  # noqa: PLW0108  # binds `file`
+    cluster = BlobCluster(tmp_path)
+    data = bytes(PACKED_BLOB_BYTES)
     locations = await cluster.store(data)
     assert (len(cluster.network.pushes), len(synced)) == (2, 3)
 

@@ -22,7 +22,7 @@ from tests.support.read_errors import fail_stat
 NAMES = ("n1", "n2", "n3")
 LARGE = b"tile" + bytes(PACKED_BLOB_BYTES)
 
-any_size = pytest.mark.parametrize("data", [b"tile", LARGE], ids=["small", "large"])
+all_sizes = pytest.mark.parametrize("data", [b"tile", LARGE], ids=["small", "large"])
 
 
 class Cluster:
@@ -48,92 +48,98 @@ class Cluster:
             await store_replica(self.network.nodes[name], self.data)
         self.directory.set_locations(compute_ref(self.data), *locations)
 
-    async def clean(self) -> None:
+    async def collect_garbage(self) -> None:
         """Scrub and collect garbage on all nodes, without any grace period."""
 
         async def barrier() -> None:
             pass
 
         for name in NAMES:
-            cleanup = BlobGarbageCollector(
+            collector = BlobGarbageCollector(
                 self.member(name).as_member(), barrier, grace_s=0, unrecorded_ms=0, idle_ms=0
             )
             for _ in range(3):
-                await cleanup.collect()
-                await cleanup.delete_files()
-                await cleanup.restore_missing()
-                await cleanup.retry_unreadable()
+                await collector.collect()
+                await collector.delete_files()
+                await collector.restore_missing()
+                await collector.retry_unreadable()
 
     async def repair(self) -> None:
         leader = self.member("n1").as_member()
         await RepairPass(leader, NAMES, 2, {}).run(leader.state.blobs.values())
 
 
-def files(path: Path) -> list[Path]:
+def list_files(path: Path) -> list[Path]:
     return [file for file in path.rglob("*") if file.is_file()]
 
 
-@any_size
+@all_sizes
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_blob_is_not_lost_while_all_replicas_are_unreadable(
     tmp_path: Path, data: bytes, restarts: bool
 ) -> None:
     cluster = Cluster(tmp_path, data)
     await cluster.store("n2", "n3")
+
     cluster.network.unreadable = {"n2", "n3"}
-    await cluster.clean()
+    await cluster.collect_garbage()
     if restarts:
         for name in NAMES:
             cluster.network.start(name)
-        await cluster.clean()
+        await cluster.collect_garbage()
     await cluster.repair()
     assert not is_lost(cluster.directory.world.state, cluster.digest)
     assert blob_health(cluster.directory.world.state, 0).unreadable_count == 1
     for name in NAMES:
         with pytest.raises(BlobUnreadable):
             await cluster.member(name).blobs.fetch(cluster.digest)
+
     cluster.network.unreadable.clear()
-    await cluster.clean()
+    await cluster.collect_garbage()
     assert cluster.record.replicas.readable == ("n2", "n3")
     assert (await cluster.member("n1").blobs.fetch(cluster.digest)).read_bytes() == data
 
 
-@any_size
+@all_sizes
 async def test_unreadable_replica_is_replaced_but_kept(tmp_path: Path, data: bytes) -> None:
     cluster = Cluster(tmp_path, data)
     await cluster.store("n2", "n3")
+
     cluster.network.unreadable = {"n3"}
-    await cluster.clean()
-    assert files(tmp_path / "n3")
+    await cluster.collect_garbage()
+    assert list_files(tmp_path / "n3")
+
     await cluster.repair()
     assert cluster.record.replicas.readable == ("n1", "n2")
+
     cluster.network.pulls.clear()
-    await cluster.clean()
+    await cluster.collect_garbage()
     assert not cluster.network.pulls, "a failing disk must not refetch its replicas forever"
+
     cluster.network.unreadable.clear()
-    await cluster.clean()
+    await cluster.collect_garbage()
     assert set(cluster.record.replicas.readable) == set(NAMES)
 
 
-@any_size
-async def test_blob_is_lost_once_its_last_unreadable_replica_proves_corrupt(
-    tmp_path: Path, data: bytes
-) -> None:
+@all_sizes
+async def test_blob_is_lost_if_last_unreadable_replica_is_corrupt(tmp_path: Path, data: bytes) -> None:
     cluster = Cluster(tmp_path, data)
     await cluster.store("n2", "n3")
     cluster.network.corrupt("n2", data)
     cluster.network.corrupt("n3", data)
+
     cluster.network.unreadable = {"n3"}
-    await cluster.clean()
+    await cluster.collect_garbage()
     assert cluster.record.locations == ("n3",)
+
     cluster.network.unreadable.clear()
-    await cluster.clean()
+    await cluster.collect_garbage()
     assert blob_health(cluster.directory.world.state, 0).lost_count == 1
     with pytest.raises(BlobNotFound):
         await cluster.member("n1").blobs.fetch(cluster.digest)
 
 
-@any_size
+@all_sizes
 @pytest.mark.parametrize("reader", ["n1", "n3"])
 async def test_fetch_is_retryable_if_only_the_local_disk_fails(
     tmp_path: Path, data: bytes, reader: str
@@ -145,7 +151,7 @@ async def test_fetch_is_retryable_if_only_the_local_disk_fails(
         await cluster.member(reader).blobs.fetch(cluster.digest)
 
 
-@any_size
+@all_sizes
 async def test_unrecorded_unreadable_replica_blocks_decommissioning(tmp_path: Path, data: bytes) -> None:
     cluster = Cluster(tmp_path, data)
     await cluster.store("n3")
@@ -156,35 +162,37 @@ async def test_unrecorded_unreadable_replica_blocks_decommissioning(tmp_path: Pa
     assert not is_lost(cluster.directory.world.state, cluster.digest)
 
 
-@any_size
-async def test_an_unreadable_replica_of_a_removed_blob_is_deleted(tmp_path: Path, data: bytes) -> None:
+@all_sizes
+async def test_unreadable_replica_of_deleted_blob_is_collected(tmp_path: Path, data: bytes) -> None:
     cluster = Cluster(tmp_path, data)
     await cluster.store("n3")
     cluster.network.unreadable = {"n3"}
-    await cluster.clean()
+    await cluster.collect_garbage()
     await cluster.directory.propose([DeleteBlobs((cluster.digest,), immediate=True)])
-    await cluster.clean()
-    assert not files(tmp_path)
+    await cluster.collect_garbage()
+    assert not list_files(tmp_path)
 
 
-@any_size
+@all_sizes
 @pytest.mark.parametrize("reader", ["n1", "n3"])
-async def test_the_next_read_retries_an_unreadable_replica(tmp_path: Path, data: bytes, reader: str) -> None:
+async def test_next_read_retries_unreadable_replica(tmp_path: Path, data: bytes, reader: str) -> None:
     cluster = Cluster(tmp_path, data)
     await cluster.store("n3")
     blobs = cluster.member(reader).blobs
+
     cluster.network.unreadable = {"n3"}
     with pytest.raises(BlobUnreadable):
         await blobs.fetch(cluster.digest)
     with pytest.raises(BlobNotFound):
         await blobs.renew_on("n3", [compute_ref(data)])
+
     cluster.network.unreadable.clear()
     assert (await blobs.fetch(cluster.digest)).read_bytes() == data
 
 
-@any_size
+@all_sizes
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_a_member_cannot_leave_while_the_last_replica_is_unreadable_on_it(
+async def test_unreadable_last_replica_blocks_decommissioning(
     tmp_path: Path, data: bytes, restarts: bool
 ) -> None:
     cluster = Cluster(tmp_path, data)
@@ -192,19 +200,22 @@ async def test_a_member_cannot_leave_while_the_last_replica_is_unreadable_on_it(
     cluster.network.unreadable = {"n3"}
     if restarts:
         cluster.network.start("n3")
-    departures = Decommissioner(cluster.member("n1").as_member(), interval_s=0)
+
+    decommissioner = Decommissioner(cluster.member("n1").as_member(), interval_s=0)
     with pytest.raises(InvalidChange, match=cluster.digest[:12]):
-        await departures.check("n3", "", None)
+        await decommissioner.check("n3", "", None)
+
     cluster.network.unreadable.clear()
-    await cluster.clean()
-    assert await departures.check("n3", "", None) == DecommissionProgress(True, 0)
+    await cluster.collect_garbage()
+    assert await decommissioner.check("n3", "", None) == DecommissionProgress(True, 0)
     assert cluster.network.locations(data) == set(NAMES)
 
 
-def test_a_full_disk_keeps_a_replica_that_failed_during_a_download(tmp_path: Path) -> None:
+def test_full_disk_does_not_evict_unreadable_replica(tmp_path: Path) -> None:
     fails = False
     disk = local_blobs(tmp_path, is_unreadable=lambda: fails, free_bytes=lambda _: 0 if fails else 2**40).disk
     digest = disk.put(LARGE).digest
+
     with disk.open(digest) as download:
         fails = True
         with pytest.raises(BlobUnreadable):
@@ -212,26 +223,29 @@ def test_a_full_disk_keeps_a_replica_that_failed_during_a_download(tmp_path: Pat
     assert disk.stat(digest) is None
     with pytest.raises(DiskFull):
         disk.put(b"more")
+
     fails = False
     assert disk.path(digest).read_bytes() == LARGE
 
 
-@any_size
-async def test_a_replica_that_cannot_be_opened_is_unreadable(tmp_path: Path, data: bytes) -> None:
+@all_sizes
+async def test_open_error_marks_replica_unreadable(tmp_path: Path, data: bytes) -> None:
     local = local_blobs(tmp_path)
     digest = (await store_replica(local, data)).digest
-    [file] = files(tmp_path)
+    [file] = list_files(tmp_path)
     moved = file.rename(tmp_path / "moved")
-    file.symlink_to(file)
+    file.symlink_to(file)  # a symlink loop makes open() fail, even for root
+
     await local.scrub_next()
     await local.delete([])
     assert local.stat(digest) is None
+
     moved.replace(file)
     await local.scrub_next()
     assert local.stat(digest) is not None
 
 
-def test_a_failed_stat_at_startup_deletes_nothing(tmp_path: Path) -> None:
+def test_stat_error_at_startup_deletes_nothing(tmp_path: Path) -> None:
     digest = DiskBlobs(tmp_path).put(LARGE).digest
     with pytest.MonkeyPatch.context() as monkeypatch:
         fail_stat(monkeypatch, digest)
@@ -252,6 +266,8 @@ async def test_scrubbing_large_blobs_respects_the_byte_rate(
         path = local.disk.path(ref.digest)
         path.chmod(0o600)
         path.write_bytes(bytes(ref.size_bytes))
+
+    # Each blob uses up the budget of three rounds.
     detected = []
     for _ in range(7):
         await local.scrub_next()

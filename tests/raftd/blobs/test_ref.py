@@ -19,7 +19,7 @@ from raftd.blobs.ref import (
 from raftd.errors import InvalidArguments, PayloadTooLarge
 
 
-def test_a_digest_is_64_lower_case_hex_digits() -> None:
+def test_computed_ref_has_valid_digest_and_size() -> None:
     ref = compute_ref(b"abc")
     assert ref.digest.startswith("6437b3ac")
     assert ref.size_bytes == 3
@@ -41,10 +41,10 @@ def test_a_digest_is_64_lower_case_hex_digits() -> None:
         "x" * 10_000,
     ],
 )
-def test_an_invalid_digest_is_refused_and_shown_shortened(digest: str) -> None:
-    with pytest.raises(BadDigest) as raised:
+def test_invalid_digest_is_rejected_with_short_message(digest: str) -> None:
+    with pytest.raises(BadDigest) as exc_info:
         check_digest(digest)
-    assert len(raised.value.message) < 200
+    assert len(exc_info.value.message) < 200
 
 
 @pytest.mark.parametrize("name", ["scene.xml", "scenes/bunny/v1.zip", "Übung 1", "a" * 255])
@@ -70,7 +70,7 @@ def test_valid_names_are_accepted(name: str) -> None:
         "\udc80",
     ],
 )
-def test_invalid_names_are_refused(name: str) -> None:
+def test_invalid_names_are_rejected(name: str) -> None:
     with pytest.raises(BadBlobName):
         check_blob_name(name)
 

@@ -23,6 +23,7 @@ from tests.verification.sim.loop import SimulatedLoop, sleep
 VOTERS = ("n1", "n2", "n3")
 DATA = bytes(50 * MIN_FRAME_BYTES)
 REF = compute_ref(DATA)
+TASK_ID = 17
 
 
 class SlowCluster:
@@ -32,7 +33,7 @@ class SlowCluster:
         self.now_s = asyncio.get_running_loop().time
         self.slow = set(VOTERS)
         self.network = FakeNetwork(path, (*VOTERS, "w1"), clock_ms=lambda: round(1000 * self.now_s()))
-        self.network.before_chunk = lambda name: sleep(4 * (name in self.slow))
+        self.network.before_chunk = lambda name: sleep(4 if name in self.slow else 0)
         self.directory = FakeDirectory(VOTERS)
         self.blobs = {
             name: self.network.blobs(name, self.directory, is_worker=name == "w1", **asdict(DEFAULT_TIMEOUTS))
@@ -41,111 +42,125 @@ class SlowCluster:
 
 
 def simulated(test: Callable[[SlowCluster], Coroutine[None, None, None]]) -> Callable[[Path], None]:
+    """Run an async test against a ``SlowCluster`` in simulated time."""
+
     def run_test(tmp_path: Path) -> None:
-        async def with_scene() -> None:
+        async def main() -> None:
             await test(SlowCluster(tmp_path))
 
         with asyncio.Runner(loop_factory=SimulatedLoop) as runner:
-            runner.run(with_scene())
+            runner.run(main())
 
     return run_test
 
 
 @simulated
-async def test_a_slow_store_ends_without_a_further_copy_and_says_how_far_it_is(cluster: SlowCluster) -> None:
-    storing = asyncio.create_task(cluster.blobs["w1"].put(DATA, 17))
+async def test_slow_upload_reports_progress_and_is_not_hedged(cluster: SlowCluster) -> None:
+    upload = asyncio.create_task(cluster.blobs["w1"].put(DATA, TASK_ID))
     await sleep(102)
-    assert cluster.blobs["w1"].upload_progress(17) == (len(DATA) // 2, len(DATA))
-    assert await storing == REF
+    assert cluster.blobs["w1"].upload_progress(TASK_ID) == (len(DATA) // 2, len(DATA))
+    assert await upload == REF
     assert len(cluster.network.pushes) == 2
-    assert cluster.blobs["w1"].upload_progress(17) == (0, 0)
+    assert cluster.blobs["w1"].upload_progress(TASK_ID) == (0, 0)
 
 
 @simulated
-async def test_a_transfer_that_stalls_gets_one_further_copy(cluster: SlowCluster) -> None:
-    storing = asyncio.create_task(cluster.blobs["w1"].store([DATA]))
+async def test_stalled_transfer_is_hedged_once(cluster: SlowCluster) -> None:
+    upload = asyncio.create_task(cluster.blobs["w1"].store([DATA]))
     await sleep(100)
     stalled = cluster.network.pushes[0]
     cluster.network.before_chunk = lambda name: sleep(1e6 if name == stalled else 4)
-    assert set((await storing)[1]) == set(VOTERS) - {stalled}
+    _, locations = await upload
+    assert set(locations) == set(VOTERS) - {stalled}
     assert len(cluster.network.pushes) == 3
 
 
 @simulated
-async def test_the_further_copy_is_stopped_if_the_stalled_transfer_moves_again(cluster: SlowCluster) -> None:
-    storing = asyncio.create_task(cluster.blobs["w1"].store([DATA]))
+async def test_hedge_is_cancelled_when_stalled_transfer_resumes(cluster: SlowCluster) -> None:
+    upload = asyncio.create_task(cluster.blobs["w1"].store([DATA]))
     await sleep(50)
-    first, pieces = cluster.network.pushes[0], Counter[str]()
+    first = cluster.network.pushes[0]
+    chunk_counts = Counter[str]()
 
     async def stall_once(name: str) -> None:
-        pieces[name] += 1
-        await sleep(12 if name == first and pieces[name] == 1 else 4)
+        chunk_counts[name] += 1
+        await sleep(12 if name == first and chunk_counts[name] == 1 else 4)
 
     cluster.network.before_chunk = stall_once
-    assert first in (await storing)[1]
-    assert pieces[cluster.network.pushes[2]] <= 3
+    _, locations = await upload
+    assert first in locations
+    assert chunk_counts[cluster.network.pushes[2]] <= 3
 
 
 @simulated
-async def test_no_copy_is_deleted_while_another_one_is_on_its_way(cluster: SlowCluster) -> None:
-    cluster.directory.down, cluster.slow = {"n3"}, {"n2"}
-    cleanups = []
+async def test_replicas_are_not_collected_while_transfer_is_in_flight(cluster: SlowCluster) -> None:
+    cluster.directory.down = {"n3"}
+    cluster.slow = {"n2"}
+    collectors = []
     for name in ("w1", "n1"):
         member = FakeMember(name, cluster.network, cluster.directory, is_leader=False)
-        cleanups.append(asyncio.create_task(BlobGarbageCollector(member.as_member(), lambda: sleep(0)).run()))
-    assert (await cluster.blobs["w1"].store([DATA]))[1] == ("n1", "n2")
+        collectors.append(
+            asyncio.create_task(BlobGarbageCollector(member.as_member(), lambda: sleep(0)).run())
+        )
+
+    _, locations = await cluster.blobs["w1"].store([DATA])
+    assert locations == ("n1", "n2")
     assert cluster.network.locations(DATA) == {"w1", "n1", "n2"}
+
+    # The blob was never recorded, so the collectors delete it once the transfer is over.
     await sleep(40)
-    assert cluster.network.locations(DATA) == {"n2"}, "the cleanups do run, and the blob was never recorded"
+    assert cluster.network.locations(DATA) == {"n2"}
 
 
 @simulated
-async def test_a_copy_that_cannot_be_renewed_does_not_count(cluster: SlowCluster) -> None:
-    cluster.network.cut, cluster.slow = {"n3"}, {"n2"}
-    storing = asyncio.create_task(cluster.blobs["w1"].store([DATA]))
+async def test_replica_that_cannot_be_renewed_does_not_count(cluster: SlowCluster) -> None:
+    cluster.network.cut = {"n3"}
+    cluster.slow = {"n2"}
+    upload = asyncio.create_task(cluster.blobs["w1"].store([DATA]))
     await sleep(100)
     cluster.network.cut.add("n1")
-    with pytest.raises(NotEnoughReplicas) as raised:
-        await storing
-    assert raised.value.locations == ("n2",)
+    with pytest.raises(NotEnoughReplicas) as exc_info:
+        await upload
+    assert exc_info.value.locations == ("n2",)
 
 
 @simulated
-async def test_a_hold_may_take_long_but_must_not_stall(cluster: SlowCluster) -> None:
+async def test_pinning_times_out_only_when_stalled(cluster: SlowCluster) -> None:
     await store_replica(cluster.network.nodes["n2"], DATA)
     cluster.directory.set_locations(REF, "n2")
-    reading = asyncio.create_task(cluster.blobs["n1"].fetch(REF.digest))
+    download = asyncio.create_task(cluster.blobs["n1"].fetch(REF.digest))
     await sleep(10)
     assert await cluster.blobs["n1"].hold_on("n1", [BlobRecord(REF, ("n2",))]) == {}
-    assert (await reading).read_bytes() == DATA
+    assert (await download).read_bytes() == DATA
     assert (cluster.network.pulls, cluster.network.locations(DATA)) == (["n2"], {"n1", "n2"})
+
     cluster.network.paused = {"n3"}
     with pytest.raises(PeerUnreachable):
         await cluster.blobs["n1"].hold_on("n3", [BlobRecord(REF, ("n2",))])
 
 
 @simulated
-async def test_a_caller_gets_reports_only_while_there_is_progress(cluster: SlowCluster) -> None:
-    async def answers() -> AsyncGenerator[str, None]:
+async def test_keepalives_are_sent_only_after_progress(cluster: SlowCluster) -> None:
+    async def responses() -> AsyncGenerator[str, None]:
         for _ in range(3):
             await asyncio.to_thread(record_progress)
             await sleep(10)
         yield "done"
 
-    assert [answer async for answer in with_keepalives(answers(), "")] == ["", "", "", "done"]
+    assert [response async for response in with_keepalives(responses(), "")] == ["", "", "", "done"]
 
 
 @simulated
-async def test_a_transfer_that_waits_for_others_on_its_connection_has_not_stalled(
+async def test_progress_on_shared_connection_prevents_stall_timeout(
     cluster: SlowCluster,
 ) -> None:
     connection = SharedProgress()
 
     async def transfer(*frames_s: float) -> None:
-        with connection.join() as note:
+        with connection.join() as report_progress:
             for frame_s in frames_s:
                 await sleep(frame_s)
-                note()
+                report_progress()
 
     await asyncio.gather(with_stall_timeout(transfer(14), 5), transfer(4, 4, 4))
     with pytest.raises(TimeoutError):
@@ -153,14 +168,15 @@ async def test_a_transfer_that_waits_for_others_on_its_connection_has_not_stalle
 
 
 @pytest.mark.parametrize(("bytes_per_s", "frame_bytes"), [(250e3, MIN_FRAME_BYTES), (100e6, MAX_FRAME_BYTES)])
-def test_frames_begin_small_and_grow_only_on_a_fast_connection(bytes_per_s: float, frame_bytes: int) -> None:
-    pace, now_s, sizes = AdaptiveFrameSize(), 0.0, []
+def test_frame_size_grows_only_on_fast_connection(bytes_per_s: float, frame_bytes: int) -> None:
+    sizer = AdaptiveFrameSize()
+    now_s = 0.0
+    sizes = []
     for _ in range(60):
-        sizes.append(pace.frame_bytes(now_s))
+        sizes.append(sizer.frame_bytes(now_s))
         now_s += sizes[-1] / bytes_per_s
-        pace.record(sizes[-1], now_s)
-    assert (sizes[0], max(sizes), pace.frame_bytes(now_s + 10)) == (
-        MIN_FRAME_BYTES,
-        frame_bytes,
-        MIN_FRAME_BYTES,
-    )
+        sizer.record(sizes[-1], now_s)
+
+    assert sizes[0] == MIN_FRAME_BYTES
+    assert max(sizes) == frame_bytes
+    assert sizer.frame_bytes(now_s + 10) == MIN_FRAME_BYTES  # resets when idle

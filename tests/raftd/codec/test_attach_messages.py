@@ -27,9 +27,9 @@ from raftd.spec.records import BlobRef, FencingToken
 from tests.support.reasons import task_error
 
 TOKEN = FencingToken(3, 17)
-ENDED = AttemptFinished(17, 2, TOKEN, AttemptOutcome.FAILED, task_error("boom"), None, ("n1",), 5, 2**63)
+FINISHED = AttemptFinished(17, 2, TOKEN, AttemptOutcome.FAILED, task_error("boom"), None, ("n1",), 5, 2**63)
 HELLO = Hello(9, "w9", 1, "worker", 2, {"gpu": "yes"}, ("noop",), "w9:1", (TOKEN,), 7, 2**64 - 1, "1.0", 9)
-PLAIN = Assignment(17, 1, TOKEN, 0, "noop", ())
+ASSIGNMENT = Assignment(17, 1, TOKEN, 0, "noop", ())
 
 
 @pytest.mark.parametrize(
@@ -41,26 +41,30 @@ PLAIN = Assignment(17, 1, TOKEN, 0, "noop", ())
         AttachUp(heartbeat=Heartbeat(1, (AttemptProgress(TOKEN, -1.0, "", usage=UsageSample(0, 0)),))),
         AttachUp(waiting=Waiting(()), leaving=True),
         AttachUp(
-            finished=tuple(replace(ENDED, result=one) for one in (b"seven", b"", BlobRef("ab", 7), None))
+            finished=tuple(
+                replace(FINISHED, result=result) for result in (b"seven", b"", BlobRef("ab", 7), None)
+            )
         ),
         AttachUp(
             finished=(
-                replace(ENDED, stats=AttemptStats(exit_status=0), output_files=(("a", BlobRef("ab", 0)),)),
+                replace(FINISHED, stats=AttemptStats(exit_status=0), output_files=(("a", BlobRef("ab", 0)),)),
             ),
             clock_ms=9,
         ),
     ],
 )
-def test_messages_of_an_executor_arrive_unchanged(message: AttachUp) -> None:
+def test_executor_messages_round_trip(message: AttachUp) -> None:
     assert decode_up(pb.AttachUp.FromString(UP.to_message(message).SerializeToString()), "w9", 9) == message
 
 
-def test_messages_of_the_leader_arrive_unchanged() -> None:
-    full = replace(PLAIN, array_index=0, job_id=3, stop=StopReason.DRAINED, priority=-5, env={"A": ""})
+def test_leader_messages_round_trip() -> None:
+    full_assignment = replace(
+        ASSIGNMENT, array_index=0, job_id=3, stop=StopReason.DRAINED, priority=-5, env={"A": ""}
+    )
     message = AttachDown(
-        Welcome(6_000, 2_000, (full,), "n1"),
+        Welcome(6_000, 2_000, (full_assignment,), "n1"),
         Renewal(1, (AttemptLease(TOKEN, 9_000),)),
-        (PLAIN,),
+        (ASSIGNMENT,),
         (Stop(TOKEN, StopReason.CANCELLED),),
         (TOKEN,),
     )
@@ -69,11 +73,11 @@ def test_messages_of_the_leader_arrive_unchanged() -> None:
     )
 
 
-def test_an_executor_cannot_attach_in_the_name_of_another_node() -> None:
+def test_hello_identity_is_taken_from_authenticated_peer() -> None:
     hello = decode_up(UP.to_message(AttachUp(hello=HELLO)), "w8", 8).hello
     assert hello == replace(HELLO, name="w8", store_id=8)
 
 
-def test_an_unknown_value_of_an_enum_raises_an_error() -> None:
+def test_unknown_enum_value_is_rejected() -> None:
     with pytest.raises(IncompatibleVersion):
         DOWN.from_message(pb.AttachDown(stop=[pb.Stop(reason=pb.StopReason.ValueType(99))]))

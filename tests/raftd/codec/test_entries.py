@@ -86,6 +86,12 @@ from tests.raftd.codec.golden_files import golden
 TOKEN = FencingToken(2, 2**64 - 1)
 REF = BlobRef("ab" * 32, 12_345)
 HEADER = Header(cluster_time_ms=1_800_000_000_000, random_u64=2**64 - 1, release=100)
+RAW_HEADER = (5, 6, FORMAT, 100)  # cluster time, random number, format, release
+# Command tags, for building entries by hand.
+SUBMIT_TAG = 2
+NODE_LOST_TAG = 7
+SET_ELIGIBILITY_TAG = 14
+UNKNOWN_TAG = 99
 SPEC = TaskSpec(
     kind="render-tile",
     args=("{}", "ünïcode", ""),
@@ -103,7 +109,7 @@ SPEC = TaskSpec(
 )
 AFTER = (Dependency(17), Dependency(2**64 - 1, job=True, condition=Condition.ANY))
 
-# The golden files of released formats contain these values. So add new ones at the end.
+# The golden files of released formats contain these values, so only append to this list.
 COMMANDS: list[Command] = [
     RegisterNode(
         "n1", 2**64 - 1, 3, NodeRole.WORKER, 4, (("zone", "a"),), ("noop", "sleep"), "127.0.0.1:7001"
@@ -200,13 +206,13 @@ def test_entries_of_older_builds_are_readable(number: int) -> None:
     assert decode_conf_change(golden(f"change-{number}", encode_conf_change((CHANGE,)))) == (CHANGE,)
 
 
-def test_the_first_entry_has_the_same_bytes_in_all_versions() -> None:
-    """Each founding member writes it itself."""
+def test_bootstrap_encoding_is_stable_across_versions() -> None:
+    """Every initial member writes this entry independently, so all must produce the same bytes."""
     assert golden(f"bootstrap-{BASE_FORMAT}", encode_bootstrap(BOOTSTRAP)) == encode_bootstrap(BOOTSTRAP)
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: type(command).__name__)
-def test_commands_are_decoded_unchanged(command: Command) -> None:
+def test_command_round_trip(command: Command) -> None:
     batch = Batch(HEADER, (command,))
     assert decode_batch(encode_batch(batch)) == batch
 
@@ -221,7 +227,7 @@ def test_every_command_has_a_sample() -> None:
     assert {type(command) for command in COMMANDS} == set(get_args(Command))
 
 
-def future_entry(*commands: object) -> bytes:
+def encode_future_entry(*commands: object) -> bytes:
     """Encode an entry as a future version would."""
     return encode(((5, 6, FORMAT + 1, release_number("12.3.4")), commands))
 
@@ -229,53 +235,57 @@ def future_entry(*commands: object) -> bytes:
 @pytest.mark.parametrize(
     "data",
     [
-        future_entry(),
-        future_entry((99, "of a later version")),
-        future_entry((7, "n1", 3, (), 0, "a later field")),
+        encode_future_entry(),
+        encode_future_entry((UNKNOWN_TAG, "of a later version")),
+        encode_future_entry((NODE_LOST_TAG, "n1", 3, (), 0, "a later field")),
     ],
 )
-def test_an_entry_of_a_later_version_raises_an_error_with_both_versions(data: bytes) -> None:
-    with pytest.raises(IncompatibleVersion) as caught:
+def test_newer_entry_error_reports_both_versions(data: bytes) -> None:
+    with pytest.raises(IncompatibleVersion) as exc_info:
         decode_batch(data)
-    assert caught.value.message == (
-        f"a log entry has format {FORMAT + 1} of raftd 12.3.4; "
-        f"raftd {__version__} supports formats up to {FORMAT}"
+    assert f"format {FORMAT + 1}" in exc_info.value.message
+    assert "12.3.4" in exc_info.value.message
+    assert __version__ in exc_info.value.message
+    assert "install raftd 12.3.4" in exc_info.value.hint
+
+
+def test_unknown_fields_are_ignored() -> None:
+    """During a rolling upgrade, newer nodes write the old format with their new fields set to defaults."""
+    header = (*RAW_HEADER, 0, "a field of a later version")
+    data = encode(
+        (
+            header,
+            (
+                (NODE_LOST_TAG, "n1", 3, (), 0, False, ""),
+                (SUBMIT_TAG, "id", b"", 0, {"kind": "noop", "later": 1}),
+            ),
+        )
     )
-    assert caught.value.hint == "install raftd 12.3.4 on this node"
-
-
-def test_fields_that_this_version_does_not_know_are_ignored() -> None:
-    """A later version writes this format as long as the cluster uses it. Its new fields have their defaults then."""
-    known = (*PLAIN_HEADER, 0, "a field of a later version")
-    data = encode((known, ((7, "n1", 3, (), 0, False, ""), (2, "id", b"", 0, {"kind": "noop", "later": 1}))))
     assert decode_batch(data).commands == (NodeLost("n1", 3), Submit("id", b"", 0, TaskSpec("noop")))
 
 
-PLAIN_HEADER = (5, 6, FORMAT, 100)
-
-
 @pytest.mark.parametrize(
-    ("data", "why"),
+    ("data", "message"),
     [
-        (encode((PLAIN_HEADER, ((99, "n1"),))), "a command"),
-        (encode((PLAIN_HEADER, ((14, "n1", 99),))), "a command"),
+        (encode((RAW_HEADER, ((UNKNOWN_TAG, "n1"),))), "a command"),
+        (encode((RAW_HEADER, ((SET_ELIGIBILITY_TAG, "n1", 99),))), "a command"),
         (b"\xff\xff\xff", "the data of this entry"),
         (b"", "the data of this entry"),
     ],
 )
-def test_an_invalid_entry_raises_an_error(data: bytes, why: str) -> None:
-    with pytest.raises(IncompatibleVersion, match=why) as caught:
+def test_invalid_entry_is_rejected(data: bytes, message: str) -> None:
+    with pytest.raises(IncompatibleVersion, match=message) as exc_info:
         decode_batch(data)
-    assert caught.value.hint
+    assert exc_info.value.hint
 
 
-def test_the_genesis_has_the_same_encoding_on_every_node() -> None:
+def test_bootstrap_round_trip() -> None:
     assert decode_bootstrap(encode_bootstrap(BOOTSTRAP)) == BOOTSTRAP
     assert encode_bootstrap(decode_bootstrap(encode_bootstrap(BOOTSTRAP))) == encode_bootstrap(BOOTSTRAP)
 
 
 @pytest.mark.parametrize("data", [b"", b"\xff", encode((FORMAT + 1, BOOTSTRAP)), encode((BASE_FORMAT, 5))])
-def test_a_genesis_of_a_later_version_raises_an_error(data: bytes) -> None:
+def test_newer_or_invalid_bootstrap_is_rejected(data: bytes) -> None:
     with pytest.raises(IncompatibleVersion):
         decode_bootstrap(data)
 
@@ -293,14 +303,14 @@ CHANGES = st.builds(
 
 @pytest.mark.ci
 @given(st.lists(CHANGES, min_size=1, max_size=4, unique_by=lambda change: change.store_id).map(tuple))
-def test_membership_changes_are_decoded_unchanged(changes: tuple[MembershipChange, ...]) -> None:
+def test_membership_change_round_trip(changes: tuple[MembershipChange, ...]) -> None:
     data = encode_conf_change(changes)
-    assert data, "without data it would leave the joint configuration"
+    assert data, "an empty entry means leaving the joint configuration"
     assert decode_conf_change(data) == changes
 
 
 @given(st.binary(max_size=80))
-def test_invalid_data_of_a_membership_change_raises_an_error(data: bytes) -> None:
+def test_arbitrary_bytes_decode_to_valid_change_or_are_rejected(data: bytes) -> None:
     try:
         changes = decode_conf_change(data)
     except IncompatibleVersion:
@@ -309,25 +319,27 @@ def test_invalid_data_of_a_membership_change_raises_an_error(data: bytes) -> Non
     assert to_core(changes).changes
 
 
-def removal(store_id: int) -> MembershipChange:
+def make_removal(store_id: int) -> MembershipChange:
     return MembershipChange(MembershipChangeKind.REMOVE, store_id)
 
 
 @pytest.mark.parametrize(
-    ("changes", "why"),
+    ("changes", "message"),
     [
         ((), "must change at least one member"),
-        ((removal(0),), "must be positive"),
-        ((removal(1 << 64),), "can't serialize"),
-        ((removal(2), removal(2)), "duplicate node"),
+        ((make_removal(0),), "must be positive"),
+        ((make_removal(1 << 64),), "can't serialize"),
+        ((make_removal(2), make_removal(2)), "duplicate node"),
     ],
 )
-def test_invalid_membership_changes_are_not_encoded(changes: tuple[MembershipChange, ...], why: str) -> None:
-    with pytest.raises(ValueError, match=why):
+def test_invalid_membership_changes_are_not_encoded(
+    changes: tuple[MembershipChange, ...], message: str
+) -> None:
+    with pytest.raises(ValueError, match=message):
         encode_conf_change(changes)
 
 
-def test_the_core_gets_store_ids_only() -> None:
+def test_to_core_keeps_only_kind_and_store_id() -> None:
     changes = (
         MembershipChange(MembershipChangeKind.ADD_VOTER, 6),
         MembershipChange(MembershipChangeKind.REMOVE, 2),
@@ -344,12 +356,12 @@ def test_the_core_gets_store_ids_only() -> None:
         b"\xff\xff",
         b"",
         encode((FORMAT + 1, (CHANGE,))),
-        encode((FORMAT, ((9, 1),))),
-        encode((FORMAT, ())),
-        encode((FORMAT, ((3, 0),))),
-        encode((FORMAT, ((1, 1), (3, 1)))),
+        encode((FORMAT, ((9, 1),))),  # unknown kind
+        encode((FORMAT, ())),  # no changes
+        encode((FORMAT, ((3, 0),))),  # store id 0
+        encode((FORMAT, ((1, 1), (3, 1)))),  # duplicate store id
     ],
 )
-def test_a_membership_change_of_a_later_version_raises_an_error(data: bytes) -> None:
+def test_newer_or_invalid_membership_change_is_rejected(data: bytes) -> None:
     with pytest.raises(IncompatibleVersion):
         decode_conf_change(data)

@@ -23,24 +23,24 @@ from raftd.raft.types import MAX_TERM, Configuration, Entry, EntryType, Snapshot
 
 NUMBER = st.integers(0, MAX_TERM)
 BOOL = st.booleans()
-STORE = st.integers(1, 2**64 - 1)
+STORE_ID = st.integers(1, 2**64 - 1)
 ENTRIES = st.builds(Entry, NUMBER, NUMBER, st.sampled_from(EntryType), st.binary(max_size=30))
-ENDS = (st.just(7), st.just(9))
+ENDPOINTS = (st.just(7), st.just(9))  # sender and recipient
 CONFIGURATIONS = st.builds(
     lambda voters, learners, outgoing: Configuration(
         tuple(voters), tuple(learners - voters), tuple(outgoing)
     ),
-    st.sets(STORE, max_size=5),
-    st.sets(STORE, max_size=3),
-    st.sets(STORE, max_size=5),
+    st.sets(STORE_ID, max_size=5),
+    st.sets(STORE_ID, max_size=3),
+    st.sets(STORE_ID, max_size=5),
 )
 SNAPSHOTS = st.builds(Snapshot, NUMBER, NUMBER, CONFIGURATIONS, NUMBER)
 MESSAGES: st.SearchStrategy[Message] = st.one_of(
-    st.builds(RequestVote, *ENDS, NUMBER, NUMBER, NUMBER, BOOL, BOOL, NUMBER, NUMBER),
-    st.builds(RequestVoteReply, *ENDS, NUMBER, BOOL, BOOL, NUMBER, NUMBER),
+    st.builds(RequestVote, *ENDPOINTS, NUMBER, NUMBER, NUMBER, BOOL, BOOL, NUMBER, NUMBER),
+    st.builds(RequestVoteReply, *ENDPOINTS, NUMBER, BOOL, BOOL, NUMBER, NUMBER),
     st.builds(
         AppendEntries,
-        *ENDS,
+        *ENDPOINTS,
         NUMBER,
         NUMBER,
         NUMBER,
@@ -49,10 +49,10 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
         NUMBER,
         BOOL,
     ),
-    st.builds(InstallSnapshotReply, *ENDS, NUMBER, BOOL, NUMBER),
-    st.builds(TimeoutNow, *ENDS, NUMBER),
+    st.builds(InstallSnapshotReply, *ENDPOINTS, NUMBER, BOOL, NUMBER),
+    st.builds(TimeoutNow, *ENDPOINTS, NUMBER),
     st.builds(
-        AppendEntriesReply, *ENDS, NUMBER, BOOL, NUMBER, NUMBER, NUMBER, NUMBER, NUMBER, BOOL, BOOL, BOOL
+        AppendEntriesReply, *ENDPOINTS, NUMBER, BOOL, NUMBER, NUMBER, NUMBER, NUMBER, NUMBER, BOOL, BOOL, BOOL
     ),
 )
 NEWER_FIELD = b"\xa2\x06\x00"
@@ -60,26 +60,26 @@ NEWER_FIELD = b"\xa2\x06\x00"
 
 
 @given(MESSAGES)
-def test_messages_are_decoded_unchanged(message: Message) -> None:
+def test_message_round_trip(message: Message) -> None:
     assert decode_message(pb.RaftMessage.FromString(encode_message(message).SerializeToString())) == message
 
 
-@given(st.builds(InstallSnapshot, *ENDS, NUMBER, SNAPSHOTS))
-def test_announcements_of_snapshots_are_decoded_unchanged(message: InstallSnapshot) -> None:
+@given(st.builds(InstallSnapshot, *ENDPOINTS, NUMBER, SNAPSHOTS))
+def test_install_snapshot_round_trip(message: InstallSnapshot) -> None:
     assert INSTALL_SNAPSHOT.from_message(INSTALL_SNAPSHOT.to_message(message)) == message
 
 
-def test_every_message_of_the_core_can_be_sent() -> None:
+def test_every_core_message_has_wire_type() -> None:
     on_stream = {field.message_type.name for field in pb.RaftMessage.DESCRIPTOR.fields if field.message_type}
     assert {kind.__name__ for kind in get_args(Message)} == {*on_stream, "InstallSnapshot"}
 
 
-def test_fields_of_a_newer_version_are_ignored() -> None:
+def test_unknown_fields_are_ignored() -> None:
     newer = pb.TimeoutNow.FromString(pb.TimeoutNow(term=3).SerializeToString() + NEWER_FIELD)
     assert decode_message(pb.RaftMessage(timeout_now=newer)) == TimeoutNow(0, 0, 3)
 
 
-def test_unknown_types_of_messages_and_entries_raise_an_error() -> None:
+def test_unknown_message_and_entry_types_are_rejected() -> None:
     with pytest.raises(IncompatibleVersion, match="message type"):
         decode_message(pb.RaftMessage.FromString(NEWER_FIELD))
     append = pb.AppendEntries(entries=[pb.Entry(type=pb.EntryType.ValueType(9))])

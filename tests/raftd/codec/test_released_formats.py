@@ -22,51 +22,58 @@ from tests.raftd.codec.formats import describe, previous_format
 from tests.raftd.scheduler.histories import SMALL, Historian, lengths, play, seeds
 from tests.raftd.scheduler.world import BOOTSTRAP
 
-OLD = FORMAT - 1
+OLD_FORMAT = FORMAT - 1
 
 
 @previous_format()
-def test_what_is_newer_than_a_format_is_found() -> None:
+def test_newer_features_detects_records_fields_and_enum_values() -> None:
     class Condition(IntEnum):
         OK = 1
         LATER = 9
 
-    assert list(newer_features((Cancel(1), Condition.OK), OLD)) == []
-    later = (UseFormat(FORMAT), Cancel(1, by="ada"), Condition.LATER)
-    assert list(newer_features(later, OLD)) == ["UseFormat", "Cancel.by", "Condition.LATER"]
+    assert list(newer_features((Cancel(1), Condition.OK), OLD_FORMAT)) == []
+    newer = (UseFormat(FORMAT), Cancel(1, by="ada"), Condition.LATER)
+    assert list(newer_features(newer, OLD_FORMAT)) == ["UseFormat", "Cancel.by", "Condition.LATER"]
 
 
 @previous_format()
-def test_new_settings_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newer_features_detects_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftd.codec.released_formats._SETTING_NAMES", ("max_queue", "later"))
-    changes = SetSettings((("max_queue", 5), ("later", 1), ("of no version", 1)))
-    assert list(newer_features(changes, OLD)) == ["the setting later"]
+    changes = SetSettings((("max_queue", 5), ("later", 1), ("unknown", 1)))
+    assert list(newer_features(changes, OLD_FORMAT)) == ["the setting later"]
 
 
 @previous_format()
-def test_commands_that_old_nodes_do_not_know_are_not_written() -> None:
-    header = Header(1, 1, format=OLD)
+def test_newer_command_is_not_encoded_in_old_format() -> None:
+    header = Header(1, 1, format=OLD_FORMAT)
     assert encode_batch(Batch(header, (Cancel(1),)))
-    with pytest.raises(ValueError, match=f"UseFormat is newer than format {OLD}"):
+    with pytest.raises(ValueError, match=f"UseFormat is newer than format {OLD_FORMAT}"):
         encode_batch(Batch(header, (Cancel(1), UseFormat(FORMAT))))
 
 
 @given(seeds, lengths)
-def test_the_state_contains_nothing_that_old_nodes_do_not_know(seed: int, length: int) -> None:
-    """A node with an old version would lose it, and then have another state than the others.
+def test_state_uses_only_features_of_active_format(seed: int, length: int) -> None:
+    """An older node would drop a newer field, and its state would diverge.
 
-    If this fails, a new rule must begin with a new format: look at ``State.format``.
+    If this test fails, gate the new rule on ``State.format``.
     """
     for number in range(BASE_FORMAT, FORMAT):
-        machine, historian = StateMachine(State(SMALL)), Historian(seed)
+        machine = StateMachine(State(SMALL))
+        historian = Historian(seed)
         machine.apply_bootstrap(1, BOOTSTRAP)
         machine.state.format = number
         for index in range(2, length + 2):
             entry = historian.entry(machine.state)
             if isinstance(entry, Batch):
-                known = tuple(one for one in entry.commands if not any(newer_features(one, number)))
-                entry = Batch(entry.header, tuple(one for one in known if not isinstance(one, UseFormat)))
+                supported = tuple(
+                    command for command in entry.commands if not any(newer_features(command, number))
+                )
+                entry = Batch(
+                    entry.header,
+                    tuple(command for command in supported if not isinstance(command, UseFormat)),
+                )
             play(machine, index, entry)
+
         frozen = machine.state.freeze()
         tasks = tuple(as_task(task) for chunk in frozen.tasks for task in chunk.values())
         jobs = tuple(job for chunk in frozen.jobs for job in chunk.values())
@@ -75,31 +82,30 @@ def test_the_state_contains_nothing_that_old_nodes_do_not_know(seed: int, length
         assert list(newer_features(state, number)) == []
 
 
-def breaking_changes(before: dict[str, list[str]], now: dict[str, list[str]]) -> list[str]:
+def breaking_changes(released: dict[str, list[str]], current: dict[str, list[str]]) -> list[str]:
     """Return the breaking changes: anything but new records and appended fields or enum values."""
     return [
         f"{name}: {text}"
-        for name, parts in before.items()
+        for name, parts in released.items()
         for position, text in enumerate(parts)
-        if position >= len(now.get(name, ())) or not is_compatible(text, now[name][position])
+        if position >= len(current.get(name, ())) or not is_compatible(text, current[name][position])
     ]
 
 
-def is_compatible(before: str, now: str) -> bool:
+def is_compatible(released: str, current: str) -> bool:
     """Return whether a field keeps its name and default, and still accepts all its types."""
-    (kind, _, default), (kind_now, _, default_now) = before.partition(" = "), now.partition(" = ")
-    has_types = set(re.findall(r"\w+", kind)) <= set(re.findall(r"\w+", kind_now))
-    return kind.split()[0] == kind_now.split()[0] and default == default_now and has_types
+    old_field, _, old_default = released.partition(" = ")
+    new_field, _, new_default = current.partition(" = ")
+    keeps_name = old_field.split()[0] == new_field.split()[0]
+    keeps_types = set(re.findall(r"\w+", old_field)) <= set(re.findall(r"\w+", new_field))
+    return keeps_name and keeps_types and old_default == new_default
 
 
-def test_changes_of_released_fields_are_found() -> None:
-    before = {"A": ["one int", "two B | C = ''"], "tag of A": ["1"]}
-    assert (
-        breaking_changes(
-            before, {"A": ["one int", "two B | D | C = ''", "three int = 0"], "tag of A": ["1"], "D": []}
-        )
-        == []
-    )
+def test_breaking_schema_changes_are_detected() -> None:
+    released = {"A": ["one int", "two B | C = ''"], "tag of A": ["1"]}
+    extended = {"A": ["one int", "two B | D | C = ''", "three int = 0"], "tag of A": ["1"], "D": []}
+    assert breaking_changes(released, extended) == []
+
     for broken in (
         {"A": ["one int"]},
         {"A": ["two B | C = ''", "one int"]},
@@ -108,11 +114,11 @@ def test_changes_of_released_fields_are_found() -> None:
         {"A": ["one int", "two B = ''"]},
         {"tag of A": ["2"]},
     ):
-        assert breaking_changes(before, before | broken)
+        assert breaking_changes(released, released | broken)
 
 
 @pytest.mark.parametrize("number", range(BASE_FORMAT, FORMAT + 1))
-def test_later_versions_still_read_every_released_format(number: int) -> None:
+def test_schema_is_compatible_with_released_formats(number: int) -> None:
     file = SCHEMA_DIR / f"{number}.json"
     if "UPDATE_GOLDEN" in os.environ and not file.exists():
         SCHEMA_DIR.mkdir(exist_ok=True)
@@ -120,11 +126,13 @@ def test_later_versions_still_read_every_released_format(number: int) -> None:
     if number == FORMAT and not file.exists():
         assert "dev" in __version__, "before a release: UPDATE_GOLDEN=1 scripts/test tests/raftd/codec"
         return
-    before, now = json.loads(file.read_text(encoding="utf-8")), describe()
-    assert breaking_changes(before, now) == [], (
-        "never change or remove a released field; docs/internals/formats.md says what to do"
+
+    released = json.loads(file.read_text(encoding="utf-8"))
+    current = describe()
+    assert breaking_changes(released, current) == [], (
+        "never change or remove a released field; see docs/internals/formats.md"
     )
     if number == FORMAT:
-        assert now == before, (
+        assert current == released, (
             "this format was released: raise FORMAT in raftd/base/formats.py (docs/internals/formats.md)"
         )

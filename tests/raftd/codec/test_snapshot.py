@@ -25,6 +25,7 @@ from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.world import BOOTSTRAP, SchedulerWorld, submission
 from tests.support.reasons import task_error
 
+LENGTH_PREFIX_BYTES = 4
 CRASHED = Attempt(
     1,
     "n1",
@@ -37,7 +38,8 @@ CRASHED = Attempt(
 )
 
 
-def busy_world() -> SchedulerWorld:
+def make_busy_world() -> SchedulerWorld:
+    """Return a cluster with tasks in many states. The golden snapshots depend on this exact history."""
     world = SchedulerWorld(["n1", "n2", "n3"], slots=2, settings=Settings(max_queue=12_345, crash_limit=4))
     job = world.submit_array(6, max_failures=3, retries=1)
     world.run(job.task_ids[0])
@@ -55,8 +57,8 @@ def busy_world() -> SchedulerWorld:
     return world
 
 
-def test_a_state_is_decoded_unchanged() -> None:
-    world = busy_world()
+def test_state_round_trip() -> None:
+    world = make_busy_world()
     state = decode_snapshot(encode_snapshot(world.state.freeze()))
     invariants.check(state)
     assert invariants.state_hash(state) == invariants.state_hash(world.state)
@@ -66,7 +68,7 @@ def test_a_state_is_decoded_unchanged() -> None:
     assert state.requests.get("request-1") == world.state.requests.get("request-1")
 
 
-def test_an_empty_state_is_decoded_unchanged() -> None:
+def test_empty_state_round_trip() -> None:
     assert decode_snapshot(encode_snapshot(State().freeze())).freeze() == State().freeze()
 
 
@@ -82,37 +84,36 @@ MEMBERS = st.builds(
 
 
 @given(st.lists(MEMBERS, max_size=9), st.frozensets(st.integers(1, (1 << 64) - 1), max_size=9))
-def test_members_and_removed_stores_are_decoded_in_order(
-    members: list[MemberRecord], removed: frozenset[int]
-) -> None:
+def test_membership_round_trip_preserves_order(members: list[MemberRecord], removed: frozenset[int]) -> None:
     state = State()
-    state.members, state.removed_stores = tuple(members), removed
-    written = list(encode_snapshot(state.freeze()))
-    again = decode_snapshot(written)
-    assert (again.members, again.removed_stores) == (tuple(members), removed)
-    assert invariants.state_hash(again) == invariants.state_hash(state)
-    assert list(encode_snapshot(again.freeze())) == written
+    state.members = tuple(members)
+    state.removed_stores = removed
+    encoded = list(encode_snapshot(state.freeze()))
+    decoded = decode_snapshot(encoded)
+    assert (decoded.members, decoded.removed_stores) == (tuple(members), removed)
+    assert invariants.state_hash(decoded) == invariants.state_hash(state)
+    assert list(encode_snapshot(decoded.freeze())) == encoded
 
 
-def frame(value: object) -> bytes:
+def encode_frame(value: object) -> bytes:
     data = encode(value)
-    return len(data).to_bytes(4, "big") + data
+    return len(data).to_bytes(LENGTH_PREFIX_BYTES, "big") + data
 
 
-def test_a_value_of_a_later_version_raises_an_error() -> None:
-    slices = list(encode_snapshot(busy_world().state.freeze()))
-    head = msgspec.msgpack.decode(slices[1][4:])
+def test_unknown_enum_value_is_rejected() -> None:
+    slices = list(encode_snapshot(make_busy_world().state.freeze()))
+    head = msgspec.msgpack.decode(slices[1][LENGTH_PREFIX_BYTES:])
     members = head[0][6]
-    members[0][3] = 9
+    members[0][3] = 9  # the first member's status
     with pytest.raises(StorageError, match="Invalid enum value 9"):
-        decode_snapshot([slices[0], frame(head), *slices[2:]])
+        decode_snapshot([slices[0], encode_frame(head), *slices[2:]])
 
 
 @given(st.integers(1, 400))
-def test_the_parts_can_be_cut_at_any_byte(size: int) -> None:
-    world = busy_world()
-    whole = b"".join(encode_snapshot(world.state.freeze()))
-    parts = [whole[start : start + size] for start in range(0, len(whole), size)]
+def test_decoding_is_independent_of_chunk_boundaries(size: int) -> None:
+    world = make_busy_world()
+    snapshot = b"".join(encode_snapshot(world.state.freeze()))
+    parts = [snapshot[start : start + size] for start in range(0, len(snapshot), size)]
     assert invariants.state_hash(decode_snapshot(parts)) == invariants.state_hash(world.state)
 
 
@@ -123,6 +124,7 @@ def test_equal_states_have_equal_bytes() -> None:
     for slot, task_id in enumerate(task_ids):
         world.occupy(task_id, "n1", slot)
     world.apply(*[SetPriority(3, task_id) for task_id in task_ids])  # now both have the same spec object
+
     restored = SchedulerWorld()
     restored.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
     for replica in (world, restored):
@@ -141,7 +143,7 @@ def test_shared_specs_are_stored_once() -> None:
     assert len({id(state.tasks[task_id].spec) for task_id in job.task_ids}) == 1
 
 
-def test_the_size_of_slices_is_limited() -> None:
+def test_slice_size_is_limited() -> None:
     world = SchedulerWorld(["n1"])
     for part in range(3):
         world.accept(submission(f"job-{part}", TaskSpec("noop"), ArrayRange(0, 999)))
@@ -150,32 +152,33 @@ def test_the_size_of_slices_is_limited() -> None:
     # Tasks with many attempts, long reasons and large inline results.
     for task in list(world.state.tasks.values())[:1_000]:
         world.state.tasks.put(task.id, replace(task, attempts=(CRASHED,) * 20, result=bytes(4_096)))
-    tasks = 0
+
+    task_count = 0
     _, *slices = encode_snapshot(world.state.freeze())
-    for piece in slices:
-        assert len(piece) < 600_000
-        tasks += len(msgspec.msgpack.decode(piece[4:])[4])
-    assert tasks == 3_020
+    for data in slices:
+        assert len(data) < 600_000
+        task_count += len(msgspec.msgpack.decode(data[LENGTH_PREFIX_BYTES:])[4])  # Slice.tasks
+    assert task_count == 3_020
 
 
-def whole_snapshot() -> bytes:
-    return b"".join(encode_snapshot(busy_world().state.freeze()))
+def make_snapshot() -> bytes:
+    return b"".join(encode_snapshot(make_busy_world().state.freeze()))
 
 
 @pytest.mark.parametrize("missing", [1, 3, 20, 100])
-def test_an_incomplete_snapshot_is_detected(missing: int) -> None:
+def test_truncated_snapshot_is_rejected(missing: int) -> None:
     with pytest.raises(StorageError):
-        decode_snapshot([whole_snapshot()[:-missing]])
+        decode_snapshot([make_snapshot()[:-missing]])
 
 
-def test_a_missing_or_additional_slice_is_detected() -> None:
-    slices = list(encode_snapshot(busy_world().state.freeze()))
-    for kept in (slices[1:], slices[:-1], [slices[0], *slices[2:]], slices * 2, []):
+def test_missing_or_extra_slice_is_rejected() -> None:
+    slices = list(encode_snapshot(make_busy_world().state.freeze()))
+    for corrupt in (slices[1:], slices[:-1], [slices[0], *slices[2:]], slices * 2, []):
         with pytest.raises(StorageError):
-            decode_snapshot(kept)
+            decode_snapshot(corrupt)
 
 
-def test_invalid_data_is_a_damaged_snapshot() -> None:
+def test_garbage_is_rejected() -> None:
     for data in (b"\x00\x00\x00\x02\xff\xff", b"\xff\xff\xff\xff\x00", b"\x00"):
         with pytest.raises(StorageError):
             decode_snapshot([data])
@@ -189,14 +192,14 @@ def test_duplicate_task_ids_are_rejected() -> None:
         decode_snapshot(encode_snapshot(frozen))
 
 
-def test_a_later_snapshot_format_raises_an_error() -> None:
+def test_newer_snapshot_format_is_rejected() -> None:
     with pytest.raises(IncompatibleVersion, match=r"a snapshot has format \d+ of raftd 12\.3\.4; raftd \d"):
-        decode_snapshot([frame((FORMAT + 1, "12.3.4")), frame("something else")])
+        decode_snapshot([encode_frame((FORMAT + 1, "12.3.4")), encode_frame("something else")])
 
 
 @pytest.mark.parametrize("number", range(BASE_FORMAT, FORMAT + 1))
 def test_snapshots_of_older_builds_are_readable(number: int) -> None:
-    expected = busy_world().state
+    expected = make_busy_world().state
     expected.format = number
     state = decode_snapshot([golden(f"snapshot-{number}", b"".join(encode_snapshot(expected.freeze())))])
     invariants.check(state)
