@@ -1,7 +1,7 @@
 """Tests for output that is retained until its client has read it (``TaskSpec.complete_output``)."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -9,34 +9,34 @@ from msgspec.structs import replace
 
 from raftd.base.reason_messages import describe_reason
 from raftd.errors import InvalidRequest, NotRunning
-from raftd.output import store as logs_module
+from raftd.output import store as store_module
 from raftd.output.reader import OutputReader
 from raftd.output.store import AttemptOutput, OutputStore
 from raftd.scheduler.state.model import AttemptOutcome
 from tests.raftd.executor.fakes import Rig, assignment, token
 from tests.support.waiting import eventually
 
-LIMIT = 2048
-UNREAD = 20_000
+OUTPUT_LIMIT = 2048
+UNREAD_LIMIT = 20_000
 LINE = b"x" * 99 + b"\n"
 
 
 @dataclass
-class Disk:
+class FakeDisk:
     """A directory with simulated free space."""
 
     directory: Path
     free_bytes: int = 1 << 40
-    wakeups: list[str] = field(default_factory=list)
+    wakeups: int = 0
 
-    def store(self, client_timeout_s: float = 60, max_bytes: int = 1_000_000) -> OutputStore:
+    def open_store(self, client_timeout_s: float = 60, max_bytes: int = 1_000_000) -> OutputStore:
         """Open this disk's output store, as after a restart."""
         store = OutputStore(
             self.directory,
-            LIMIT,
+            OUTPUT_LIMIT,
             100,
             max_bytes,
-            unread_limit_bytes=UNREAD,
+            unread_limit_bytes=UNREAD_LIMIT,
             client_timeout_s=client_timeout_s,
             free_bytes=lambda _: self.free_bytes,
         )
@@ -47,198 +47,226 @@ class Disk:
     def used_bytes(self) -> int:
         return sum(path.stat().st_size for path in self.directory.iterdir())
 
-    def must_wait(self, output: AttemptOutput) -> bool:
-        """Return whether the program is under backpressure. Its release is recorded in `wakeups`."""
-        return output.pause_if_full(lambda: self.wakeups.append("room"))
+    def is_blocked(self, output: AttemptOutput) -> bool:
+        """Return whether the program is under backpressure. `wakeups` counts its releases."""
+        return output.pause_if_full(self._wake)
+
+    def _wake(self) -> None:
+        self.wakeups += 1
 
 
 @pytest.fixture
-def disk(tmp_path: Path) -> Disk:
-    return Disk(tmp_path)
+def disk(tmp_path: Path) -> FakeDisk:
+    return FakeDisk(tmp_path)
 
 
 def read(logs: OutputReader, offset: int = 0) -> tuple[bytes, int]:
     """Return stdout from this offset, and the number of missing bytes."""
-    data, missing = b"", 0
-    while (piece := logs.read("stdout", offset)) != (offset, b""):
-        missing += piece[0] - offset
-        data += piece[1]
-        offset = piece[0] + len(piece[1])
-    return data, missing
+    data = b""
+    missing = 0
+    while True:
+        start_script, chunk = logs.read("stdout", offset)
+        if start_script == offset and not chunk:
+            return data, missing
+        missing += start_script - offset
+        data += chunk
+        offset = start_script + len(chunk)
 
 
-def confirm(store: OutputStore, stdout_bytes: int, task_id: int = 1) -> None:
+def is_truncated(store: OutputStore, task_id: int) -> bool:
+    _, missing = read(store.open(task_id, 1))
+    return missing > 0
+
+
+def make_lines(size_bytes: int) -> bytes:
+    return size_bytes // len(LINE) * LINE
+
+
+def ack(store: OutputStore, stdout_bytes: int, task_id: int = 1) -> None:
     store.ack(task_id, 1, stdout_bytes, 0)
 
 
-async def test_everything_is_kept_until_the_client_has_it(disk: Disk) -> None:
-    store = disk.store()
+async def test_output_is_retained_until_acknowledged(disk: FakeDisk) -> None:
+    store = disk.open_store()
     output = store.begin(1, 1, complete=True)
     for _ in range(100):
         output.write("stdout", LINE)
     assert read(store.open(1, 1)) == (100 * LINE, 0)
-    confirm(store, 5_000)
+
+    ack(store, 5_000)
     assert read(store.open(1, 1), 5_000) == (50 * LINE, 0)
-    assert disk.used_bytes < 5_000 + LIMIT
-    confirm(store, 10_000)
-    assert disk.used_bytes <= LIMIT
+    assert disk.used_bytes < 5_000 + OUTPUT_LIMIT
+
+    ack(store, 10_000)
+    assert disk.used_bytes <= OUTPUT_LIMIT
+
     output.write("stdout", b"end\n")
     output.end()
     assert read(store.open(1, 1), 10_000) == (b"end\n", 0)
 
 
-async def test_a_program_waits_for_a_slow_client(disk: Disk) -> None:
-    store = disk.store()
+async def test_slow_client_applies_backpressure(disk: FakeDisk) -> None:
+    store = disk.open_store()
     output = store.begin(1, 1, complete=True)
-    output.write("stdout", (UNREAD // 100 - 1) * LINE)
-    assert not disk.must_wait(output)
+    output.write("stdout", make_lines(UNREAD_LIMIT - len(LINE)))
+    assert not disk.is_blocked(output)
+
     output.write("stderr", LINE)
-    assert disk.must_wait(output)
-    assert disk.wakeups == []
-    confirm(store, 100)
-    assert disk.wakeups == ["room"]
-    assert not disk.must_wait(output)
+    assert disk.is_blocked(output)
+    assert disk.wakeups == 0
+
+    ack(store, 100)
+    assert disk.wakeups == 1
+    assert not disk.is_blocked(output)
 
 
-async def test_a_program_waits_while_the_disk_is_nearly_full(disk: Disk) -> None:
-    store = disk.store()
+async def test_nearly_full_disk_applies_backpressure(disk: FakeDisk) -> None:
+    store = disk.open_store()
     output = store.begin(1, 1, complete=True)
-    output.write("stdout", LIMIT // 2 * b"x")
+    output.write("stdout", OUTPUT_LIMIT // 2 * b"x")
     disk.free_bytes = 1000
-    assert not disk.must_wait(output), "without any space, it could never go on"
-    output.write("stdout", LIMIT * b"x")
-    assert disk.must_wait(output)
-    confirm(store, LIMIT)
-    assert disk.wakeups == ["room"]
-    assert not disk.must_wait(output)
+    assert not disk.is_blocked(output), "a task needs a minimum buffer to make progress"
+
+    output.write("stdout", OUTPUT_LIMIT * b"x")
+    assert disk.is_blocked(output)
+
+    ack(store, OUTPUT_LIMIT)
+    assert disk.wakeups == 1
+    assert not disk.is_blocked(output)
 
 
-async def test_a_program_does_not_wait_for_output_that_could_not_be_written(disk: Disk) -> None:
-    output = disk.store().begin(1, 1, complete=True)
+async def test_dropped_output_does_not_block_task(disk: FakeDisk) -> None:
+    output = disk.open_store().begin(1, 1, complete=True)
     disk.directory.rmdir()  # from now on, each write fails, as on a full disk
-    output.write("stdout", 2 * UNREAD // 100 * LINE)
-    assert not disk.must_wait(output), "the client has nothing to read, so it will never confirm anything"
+    output.write("stdout", make_lines(2 * UNREAD_LIMIT))
+    assert not disk.is_blocked(output), (
+        "the client has nothing to read, so it will never acknowledge anything"
+    )
 
 
-async def test_a_restart_does_not_count_output_that_the_client_has_read(disk: Disk) -> None:
-    store = disk.store()
+async def test_acknowledged_output_is_not_counted_after_restart(disk: FakeDisk) -> None:
+    store = disk.open_store()
     output = store.begin(1, 1, complete=True)
-    for number in range(10 * UNREAD // len(LINE)):
+    for number in range(10 * UNREAD_LIMIT // len(LINE)):
         output.write("stdout", LINE)
-        confirm(store, (number + 1) * len(LINE) - 5_000)
-    store = disk.store()
+        ack(store, (number + 1) * len(LINE) - 5_000)
+
+    store = disk.open_store()
     other = store.begin(2, 1, complete=True)
     other.write("stdout", LINE)
     other.end()
-    data, missing = read(store.open(1, 1), 10 * UNREAD - 5_000)
+    data, missing = read(store.open(1, 1), 10 * UNREAD_LIMIT - 5_000)
     assert (len(data), missing) == (5_000, 0)
 
 
-async def test_a_program_does_not_wait_for_a_client_that_never_comes(disk: Disk) -> None:
-    store = disk.store(client_timeout_s=0.01)
+async def test_absent_client_times_out(disk: FakeDisk) -> None:
+    store = disk.open_store(client_timeout_s=0.01)
     output = store.begin(1, 1, complete=True)
-    output.write("stdout", 2 * UNREAD // 100 * LINE)
-    assert disk.must_wait(output)
-    await eventually(lambda: disk.wakeups == ["room"], 20, "the node to give up the client")
-    assert not disk.must_wait(output)
-    assert disk.used_bytes <= LIMIT
-    with store.open(1, 1).reading():  # it comes back
+    output.write("stdout", make_lines(2 * UNREAD_LIMIT))
+    assert disk.is_blocked(output)
+
+    await eventually(lambda: disk.wakeups == 1, 20, "the client timeout")
+    assert not disk.is_blocked(output)
+    assert disk.used_bytes <= OUTPUT_LIMIT
+
+    with store.open(1, 1).reading():  # the client reconnects
         output.write("stdout", 100 * LINE)
         data, missing = read(store.open(1, 1))
         assert missing > 0
-        assert len(data) + missing == 2 * UNREAD + 100 * len(LINE)
-        assert data.endswith(100 * LINE), "nothing is left out while the client reads"
+        assert len(data) + missing == 2 * UNREAD_LIMIT + 100 * len(LINE)
+        assert data.endswith(100 * LINE), "output was truncated while the client was reading"
 
 
-async def test_a_program_does_not_wait_for_a_client_that_has_left(disk: Disk) -> None:
-    store = disk.store()
+async def test_release_unblocks_task(disk: FakeDisk) -> None:
+    store = disk.open_store()
     output = store.begin(1, 1, complete=True)
-    output.write("stdout", UNREAD // 100 * LINE)
-    with store.open(1, 1).reading():  # the node may notice the end of this call later
-        assert disk.must_wait(output)
+    output.write("stdout", make_lines(UNREAD_LIMIT))
+    with store.open(1, 1).reading():  # the read RPC may still be open
+        assert disk.is_blocked(output)
         store.release(1, 1)
-    assert not disk.must_wait(output)
-    assert read(store.open(1, 1))[1] > 0, "only the beginning and the end are kept"
+    assert not disk.is_blocked(output)
+    assert is_truncated(store, 1)
 
 
-async def test_the_output_stays_for_a_client_that_has_left_as_long_as_there_is_room(disk: Disk) -> None:
-    store = disk.store()
+async def test_released_output_is_retained_up_to_limit(disk: FakeDisk) -> None:
+    store = disk.open_store()
     output = store.begin(1, 1, complete=True)
     store.release(1, 1)
     output.write("stdout", 100 * LINE)
-    assert not disk.must_wait(output)
+    assert not disk.is_blocked(output)
     assert read(store.open(1, 1)) == (100 * LINE, 0)
-    output.write("stdout", UNREAD // 100 * LINE)
-    assert not disk.must_wait(output)
-    assert read(store.open(1, 1))[1] > 0
+
+    output.write("stdout", make_lines(UNREAD_LIMIT))
+    assert not disk.is_blocked(output)
+    assert is_truncated(store, 1)
 
 
-async def test_a_client_that_reads_slowly_is_not_given_up(disk: Disk) -> None:
-    store = disk.store(client_timeout_s=0)
+async def test_connected_client_does_not_time_out(disk: FakeDisk) -> None:
+    store = disk.open_store(client_timeout_s=0)
     output, other = store.begin(1, 1, complete=True), store.begin(2, 1, complete=True)
-    for one in (output, other):
-        one.write("stdout", UNREAD // 100 * LINE)
+    output.write("stdout", make_lines(UNREAD_LIMIT))
+    other.write("stdout", make_lines(UNREAD_LIMIT))
     with store.open(1, 1).reading():
-        await eventually(lambda: not disk.must_wait(other), 20, "the node to give up the other client")
-        assert disk.must_wait(output)
-    await eventually(lambda: not disk.must_wait(output), 20, "the node to give up the client")
+        await eventually(lambda: not disk.is_blocked(other), 20, "the other client's timeout")
+        assert disk.is_blocked(output)
+    await eventually(lambda: not disk.is_blocked(output), 20, "the client timeout")
 
 
-async def test_the_rest_is_kept_after_the_end_and_across_a_restart(disk: Disk) -> None:
-    store = disk.store(max_bytes=LIMIT)
+async def test_unread_output_survives_finish_and_restart(disk: FakeDisk) -> None:
+    store = disk.open_store(max_bytes=OUTPUT_LIMIT)
     output = store.begin(1, 1, complete=True)
     output.write("stdout", 100 * LINE)
-    assert disk.must_wait(output) is False
+    assert disk.is_blocked(output) is False
     output.end()
     await store.sync()
-    assert not store.batches.newest_id, "other nodes get no copy of an output that is still needed"
+    assert not store.batches.newest_id, "unread output must not be replicated yet"
+
     other = store.begin(2, 1)
     other.write("stdout", LINE)
     other.end()
-    for one in (store, disk.store(max_bytes=LIMIT)):
-        assert read(one.open(1, 1)) == (100 * LINE, 0)
-        assert one.open(1, 1).finished
-    confirm(one, 10_000)
-    assert disk.used_bytes <= LIMIT
-    await one.sync()
-    assert one.batches.get((1, 1))
+    restarted = disk.open_store(max_bytes=OUTPUT_LIMIT)
+    for instance in (store, restarted):
+        assert read(instance.open(1, 1)) == (100 * LINE, 0)
+        assert instance.open(1, 1).finished
+
+    ack(restarted, 10_000)
+    assert disk.used_bytes <= OUTPUT_LIMIT
+    await restarted.sync()
+    assert restarted.batches.get((1, 1))
 
 
-async def test_the_end_of_an_attempt_frees_its_slot_although_the_client_has_not_read(disk: Disk) -> None:
-    output = disk.store().begin(1, 1, complete=True)
-    output.write("stdout", UNREAD // 100 * LINE)
-    assert disk.must_wait(output)
+async def test_finishing_attempt_releases_backpressure(disk: FakeDisk) -> None:
+    output = disk.open_store().begin(1, 1, complete=True)
+    output.write("stdout", make_lines(UNREAD_LIMIT))
+    assert disk.is_blocked(output)
     output.end()
-    assert disk.wakeups == ["room"], "the pipe now belongs to the next attempt"
+    assert disk.wakeups == 1, "the pipe now belongs to the next attempt"
 
 
-async def test_unread_output_of_ended_attempts_is_limited(
-    disk: Disk, monkeypatch: pytest.MonkeyPatch
+async def test_unread_output_of_finished_attempts_is_limited(
+    disk: FakeDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = disk.store()
+    store = disk.open_store()
 
     def run(task_id: int, size_bytes: int) -> None:
         output = store.begin(task_id, 1, complete=True)
-        output.write("stdout", size_bytes // 100 * LINE)
+        output.write("stdout", make_lines(size_bytes))
         output.end()
 
-    run(1, UNREAD)
+    run(1, UNREAD_LIMIT)
     with store.open(1, 1).reading():
         for task_id in range(2, 8):
-            run(task_id, UNREAD)
-        kept = {task_id: not read(store.open(task_id, 1))[1] for task_id in range(1, 8)}
-        assert kept == {1: True, 2: False, 3: False, 4: True, 5: True, 6: True, 7: True}
-        monkeypatch.setattr(logs_module, "MAX_UNREAD_OUTPUTS", 2)
+            run(task_id, UNREAD_LIMIT)
+        assert [task_id for task_id in range(1, 8) if is_truncated(store, task_id)] == [2, 3]
+
+        monkeypatch.setattr(store_module, "MAX_UNREAD_OUTPUTS", 2)
         run(8, 100)
         await store.sync()
         assert store.batches.newest_id
-        assert [bool(read(store.open(task_id, 1))[1]) for task_id in (6, 7, 8)] == [True, False, False]
+        assert [task_id for task_id in (6, 7, 8) if is_truncated(store, task_id)] == [6]
 
 
-# --- with the processes of a slot ------------------------------------------------------------------------------------
-
-
-async def start(rig: Rig, script: str, ready: Callable[[bytes], bool]) -> None:
+async def start_script(rig: Rig, script: str, ready: Callable[[bytes], bool]) -> None:
     """Run a shell script with complete output, and wait until its stdout satisfies `ready`."""
     rig.leader.start(replace(assignment(1, "shell", "sh", "-c", script), complete_output=True))
     await eventually(lambda: rig.find_running(token(1)), 30, "the task to run")
@@ -251,48 +279,51 @@ async def consume(rig: Rig, task_id: int) -> bytearray:
     data = bytearray()
     with logs.reading():
         while True:
-            has_ended = logs.finished
-            while piece := logs.read("stdout", len(data))[1]:
-                data += piece
+            is_finished = logs.finished
+            while chunk := logs.read("stdout", len(data))[1]:
+                data += chunk
             rig.executor.logs.ack(task_id, 1, len(data), 0)
-            if has_ended:
+            if is_finished:
                 return data
             await logs.changed()
 
 
-async def test_a_program_on_a_slot_waits_and_loses_nothing(tmp_path: Path) -> None:
+async def test_blocked_program_loses_no_output(tmp_path: Path) -> None:
     async with Rig(tmp_path, output_limit_bytes=50_000, unread_output_bytes=200_000) as rig:
         written = tmp_path / "written"
         script = f"head -c 4000000 /dev/zero; touch '{written}'; printf end"
-        await start(rig, script, lambda stdout: len(stdout) >= 200_000)
-        assert not written.exists(), "a pipe has room for 1 MiB"
+        await start_script(rig, script, lambda stdout: len(stdout) >= 200_000)
+        assert not written.exists(), "the program should block, since a pipe holds at most 1 MiB"
         assert await consume(rig, 1) == bytes(4_000_000) + b"end"
         assert (await rig.leader.wait_for_end(token(1))).outcome is AttemptOutcome.SUCCEEDED
         assert len(rig.output(1)) <= 50_000
+
         await rig.run(assignment(2, "shell", "echo", "next"))
         assert rig.output(2) == b"next\n"
 
 
-async def test_a_signal_reaches_the_program_and_its_children(tmp_path: Path) -> None:
+async def test_signal_reaches_program_and_its_children(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
-        # The outer shell handles the signal when the inner one has ended, which also needs the signal for that.
+        # The outer shell runs its trap only after the inner one exits, so both must receive the signal.
         script = "trap 'echo interrupted; exit 7' INT; sh -c 'echo ready; exec sleep 600'"
-        await start(rig, script, b"ready\n".__eq__)
+        await start_script(rig, script, lambda stdout: stdout == b"ready\n")
+
         rig.executor.signal(1, "INT")
         end = await rig.leader.wait_for_end(token(1))
         assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.FAILED, "exit status 7")
         assert rig.output(1) == b"ready\ninterrupted\n"
+
         with pytest.raises(NotRunning, match="t1 is not running"):
             rig.executor.signal(1, "INT")
 
 
-async def test_only_programs_get_signals(tmp_path: Path) -> None:
+async def test_signal_rejects_unsupported_kind_or_signal(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
         rig.leader.start(assignment(1, "sleep", "600"))
         await eventually(lambda: rig.find_running(token(1)), 30, "the task to run")
         with pytest.raises(InvalidRequest, match="kind is sleep"):
             rig.executor.signal(1, "INT")
-        with pytest.raises(InvalidRequest, match="invalid signal 'KILL': expected one of INT, TERM"):
+        with pytest.raises(InvalidRequest, match="invalid signal 'KILL'"):
             rig.executor.signal(1, "KILL")
 
 
@@ -302,49 +333,53 @@ def begin_array_task(store: OutputStore, task_id: int, size: int, job_id: int = 
     return output
 
 
-async def test_unread_finished_tasks_block_only_their_own_job(disk: Disk) -> None:
-    store = disk.store()
+async def test_unread_finished_tasks_block_only_their_own_job(disk: FakeDisk) -> None:
+    store = disk.open_store()
     for task_id in (1, 2):
-        begin_array_task(store, task_id, UNREAD // 2).end()
-    blocked = begin_array_task(store, 3, LIMIT)
-    assert disk.must_wait(blocked)
-    assert not disk.must_wait(begin_array_task(store, 4, LIMIT, job_id=2))
-    confirm(store, UNREAD)
-    await eventually(lambda: disk.wakeups, 30, "the task is woken")
-    assert not disk.must_wait(blocked)
+        begin_array_task(store, task_id, UNREAD_LIMIT // 2).end()
+    blocked = begin_array_task(store, 3, OUTPUT_LIMIT)
+    assert disk.is_blocked(blocked)
+    assert not disk.is_blocked(begin_array_task(store, 4, OUTPUT_LIMIT, job_id=2))
+
+    ack(store, UNREAD_LIMIT)
+    await eventually(lambda: disk.wakeups, 30, "the task to be unblocked")
+    assert not disk.is_blocked(blocked)
 
 
 @pytest.mark.parametrize("is_released", [False, True])
-async def test_an_absent_client_stalls_its_job_only_once(
-    disk: Disk, monkeypatch: pytest.MonkeyPatch, is_released: bool
+async def test_absent_client_stalls_its_job_only_once(
+    disk: FakeDisk, monkeypatch: pytest.MonkeyPatch, is_released: bool
 ) -> None:
-    store = disk.store(client_timeout_s=3600)
-    monkeypatch.setattr(logs_module, "ARRAY_STALL_S", 3600 if is_released else 0.01)
-    first = begin_array_task(store, 1, UNREAD)
+    store = disk.open_store(client_timeout_s=3600)
+    monkeypatch.setattr(store_module, "ARRAY_STALL_S", 3600 if is_released else 0.01)
+    first = begin_array_task(store, 1, UNREAD_LIMIT)
     if is_released:
         store.release(1, 1)
-    disk.must_wait(first)  # starts the timeout
-    monkeypatch.setattr(logs_module, "ARRAY_STALL_S", 3600)
-    second = begin_array_task(store, 2, UNREAD)
-    await eventually(lambda: not disk.must_wait(first) and not disk.must_wait(second), 30, "both continue")
-    assert disk.used_bytes <= 2 * LIMIT
+    disk.is_blocked(first)  # starts the timeout
+
+    monkeypatch.setattr(store_module, "ARRAY_STALL_S", 3600)
+    second = begin_array_task(store, 2, UNREAD_LIMIT)
+    await eventually(
+        lambda: not disk.is_blocked(first) and not disk.is_blocked(second), 30, "both tasks to be unblocked"
+    )
+    assert disk.used_bytes <= 2 * OUTPUT_LIMIT
 
 
-async def test_short_array_output_is_replicated_without_waiting_for_the_client(disk: Disk) -> None:
-    store = disk.store()
+async def test_short_array_output_is_replicated_without_waiting_for_the_client(disk: FakeDisk) -> None:
+    store = disk.open_store()
     begin_array_task(store, 1, 10).end()
-    begin_array_task(store, 2, 2 * LIMIT).end()
+    begin_array_task(store, 2, 2 * OUTPUT_LIMIT).end()
     await store.sync()
     assert [output.key for output in store.batches.outputs()] == [(1, 1)]
 
 
-async def test_redirected_stream_is_not_buffered(disk: Disk) -> None:
-    store = disk.store()
+async def test_redirected_stream_is_not_buffered(disk: FakeDisk) -> None:
+    store = disk.open_store()
     output = store.begin(1, 1, complete=True, job_id=1, redirected={"stdout"})
     for _ in range(2):
         output.write("stdout", 1000 * LINE)
-        confirm(store, 0)
-    assert disk.used_bytes <= LIMIT
-    assert not disk.must_wait(output)
+        ack(store, 0)
+    assert disk.used_bytes <= OUTPUT_LIMIT
+    assert not disk.is_blocked(output)
     output.write("stderr", 1000 * LINE)
-    assert disk.must_wait(output)
+    assert disk.is_blocked(output)

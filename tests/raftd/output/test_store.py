@@ -17,58 +17,64 @@ from tests.support.logs_rpc import logs_request
 LIMIT = 2048
 
 
-def log_store(directory: Path, limit: int = LIMIT, count: int = 100, size: int = 1_000_000) -> OutputStore:
-    store = OutputStore(directory, limit, count, size)
+def open_store(
+    directory: Path, limit: int = LIMIT, max_attempts: int = 100, max_bytes: int = 1_000_000
+) -> OutputStore:
+    store = OutputStore(directory, limit, max_attempts, max_bytes)
     store.load()
     return store
 
 
-def read_chunks(logs: OutputReader, stream: str = "stdout", at_once: int = 100) -> dict[int, bytes]:
+def read_chunks(reader: OutputReader, stream: str = "stdout", read_size: int = 100) -> dict[int, bytes]:
     """Return a stream's stored chunks by offset."""
-    found: dict[int, bytes] = {}
-    begin = offset = 0
-    while (piece := logs.read(stream, offset, at_once)) != (offset, b""):
-        if piece[0] > offset or not found:
-            begin = piece[0]
-            found[begin] = b""
-        found[begin] += piece[1]
-        offset = piece[0] + len(piece[1])
-    return found
+    chunks: dict[int, bytes] = {}
+    chunk_start = offset = 0
+    while True:
+        start, data = reader.read(stream, offset, read_size)
+        if start == offset and not data:
+            return chunks
+        if start > offset or not chunks:
+            chunk_start = start
+            chunks[chunk_start] = b""
+        chunks[chunk_start] += data
+        offset = start + len(data)
 
 
 def file_sizes(directory: Path) -> dict[str, int]:
     return {path.name: path.stat().st_size for path in directory.iterdir()}
 
 
-def test_short_output_is_kept_completely(tmp_path: Path) -> None:
-    output = log_store(tmp_path).begin(1, 1)
+def test_short_output_is_stored_in_full(tmp_path: Path) -> None:
+    output = open_store(tmp_path).begin(1, 1)
     for part in (b"one\n", b"tw", b"o"):
         output.write("stdout", part)
     output.end()
-    logs = log_store(tmp_path).open(1, 1)
-    assert logs.read("stdout", 0) == (0, b"one\ntwo")
-    assert logs.read("stdout", 4, 2) == (4, b"tw")
-    assert logs.read("stdout", 7) == (7, b"")
-    assert logs.read("stderr", 0) == (0, b"")
+
+    reader = open_store(tmp_path).open(1, 1)
+    assert reader.read("stdout", 0) == (0, b"one\ntwo")
+    assert reader.read("stdout", 4, 2) == (4, b"tw")
+    assert reader.read("stdout", 7) == (7, b"")
+    assert reader.read("stderr", 0) == (0, b"")
     assert file_sizes(tmp_path) == {"t1.1.stdout": 7}
 
 
-def test_long_output_keeps_its_first_and_last_lines(tmp_path: Path) -> None:
-    store = log_store(tmp_path)
+def test_long_output_keeps_head_and_tail(tmp_path: Path) -> None:
+    store = open_store(tmp_path)
     output = store.begin(1, 1)
     text = b"".join(b"line %d\n" % number for number in range(5000)) + b"FATAL: no column price\n"
     for start in range(0, len(text), 777):
         output.write("stderr", text[start : start + 777])
     output.end()
-    after_restart = log_store(tmp_path)
-    for logs in (store.open(1, 1), after_restart.open(1, 1)):
-        (first, beginning), (later, end) = read_chunks(logs, "stderr").items()
-        assert first == 0
-        assert beginning == text[: len(beginning)]
-        assert end == text[later:]
-        assert beginning.endswith(b"\n")
-        assert text[later - 1 : later] == b"\n", "whole lines are left out"
-        assert min(len(beginning), len(end)) > LIMIT // 5
+
+    after_restart = open_store(tmp_path)
+    for reader in (store.open(1, 1), after_restart.open(1, 1)):
+        (head_offset, head), (tail_offset, tail) = read_chunks(reader, "stderr").items()
+        assert head_offset == 0
+        assert head == text[: len(head)]
+        assert tail == text[tail_offset:]
+        assert head.endswith(b"\n")
+        assert text[tail_offset - 1 : tail_offset] == b"\n", "truncation must happen at a line boundary"
+        assert min(len(head), len(tail)) > LIMIT // 5
     assert sum(file_sizes(tmp_path).values()) <= LIMIT
 
 
@@ -78,62 +84,66 @@ def test_long_output_keeps_its_first_and_last_lines(tmp_path: Path) -> None:
     ),
     st.data(),
 )
-def test_reads_return_what_was_written_at_that_position(parts: list[bytes], data: st.DataObject) -> None:
+def test_reads_match_written_data_at_every_offset(parts: list[bytes], data: st.DataObject) -> None:
     with tempfile.TemporaryDirectory() as directory:
-        output = log_store(Path(directory)).begin(1, 1)
-        logs = output._store.open(1, 1)
-        text, offset = b"", 0
+        output = open_store(Path(directory)).begin(1, 1)
+        reader = output._store.open(1, 1)
+        text = b""
+        offset = 0
         for part in parts:
             output.write("stdout", part)
             text += part
             if data.draw(st.booleans()):  # a reader follows the output
-                start, piece = logs.read("stdout", offset, data.draw(st.integers(1, 1000)))
+                start, chunk = reader.read("stdout", offset, data.draw(st.integers(1, 1000)))
                 assert start >= offset
-                assert piece == text[start : start + len(piece)]
-                offset = start + len(piece)
+                assert chunk == text[start : start + len(chunk)]
+                offset = start + len(chunk)
         output.end()
-        kept = read_chunks(logs)
-        assert all(text[start : start + len(piece)] == piece for start, piece in kept.items())
-        assert sum(file_sizes(Path(directory)).values()) == sum(map(len, kept.values())) <= LIMIT
+
+        chunks = read_chunks(reader)
+        assert all(text[start : start + len(chunk)] == chunk for start, chunk in chunks.items())
+        assert sum(file_sizes(Path(directory)).values()) == sum(map(len, chunks.values())) <= LIMIT
         if text:
-            assert text.startswith(kept[0])
-            assert text.endswith(kept[max(kept)])
-        assert len(kept) <= 2
+            assert text.startswith(chunks[0])
+            assert text.endswith(chunks[max(chunks)])
+        assert len(chunks) <= 2
         if len(text) <= LIMIT * 3 // 4:
-            assert kept == ({0: text} if text else {})
+            assert chunks == ({0: text} if text else {})
 
 
-async def test_reader_without_follow_ends_while_the_task_writes(tmp_path: Path) -> None:
+async def test_read_without_follow_terminates_while_task_writes(tmp_path: Path) -> None:
     async def read() -> bytes:
-        seen = b""
+        received = b""
         async for response in read_local(store.open, logs_request("t1", 1)):
-            seen += b"".join(chunk.data for update in response.updates for chunk in update.chunks)
+            received += b"".join(chunk.data for update in response.updates for chunk in update.chunks)
             output.write("stdout", b"more\n")
             output.write("stderr", b"more\n")
-        return seen
+        return received
 
-    store = log_store(tmp_path)
+    store = open_store(tmp_path)
     output = store.begin(1, 1)
     output.write("stdout", b"one\n")
     assert await read() == b"one\n"
     output.end()
 
 
-def test_oldest_output_is_removed_first_but_never_that_of_a_running_attempt(tmp_path: Path) -> None:
-    store = log_store(tmp_path, count=2)
+def test_eviction_removes_oldest_finished_output(tmp_path: Path) -> None:
+    store = open_store(tmp_path, max_attempts=2)
     running = store.begin(9, 1)
     running.write("stdout", b"still")
-    for task in (1, 2, 3):
-        output = store.begin(task, 1)
+    for task_id in (1, 2, 3):
+        output = store.begin(task_id, 1)
         output.write("stdout", b"x" * 5000)
         output.end()
     reader = store.open(2, 1)
     with pytest.raises(OutputLost):
         store.open(1, 1)
     assert {name.split(".")[0] for name in file_sizes(tmp_path)} == {"t9", "t2", "t3"}
-    for silent in (4, 5, 6):  # attempts without output need no space, so no older output is removed
-        store.begin(silent, 1).end()
+
+    for task_id in (4, 5, 6):  # attempts without output need no space, so no older output is removed
+        store.begin(task_id, 1).end()
     assert reader.read("stdout", 0, 1) == (0, b"x")
+
     output = store.begin(7, 1)
     output.write("stdout", b"x")
     output.end()
@@ -142,25 +152,23 @@ def test_oldest_output_is_removed_first_but_never_that_of_a_running_attempt(tmp_
 
 
 def test_total_output_is_limited_in_bytes(tmp_path: Path) -> None:
-    store = log_store(tmp_path, size=25)
-    for task in (1, 2, 3):
-        output = store.begin(task, 1)
+    store = open_store(tmp_path, max_bytes=25)
+    for task_id in (1, 2, 3):
+        output = store.begin(task_id, 1)
         output.write("stdout", b"x" * 10)
         output.end()
     assert sorted(file_sizes(tmp_path)) == ["t2.1.stdout", "t3.1.stdout"]
 
 
-def test_other_files_are_not_removed(tmp_path: Path) -> None:
+def test_unrelated_files_are_not_removed(tmp_path: Path) -> None:
     (tmp_path / "foreign").touch()
     with pytest.raises(OutputLost):
-        log_store(tmp_path, count=0).open(7, 1)
+        open_store(tmp_path, max_attempts=0).open(7, 1)
     assert file_sizes(tmp_path) == {"foreign": 0}
 
 
-def test_output_on_a_full_disk_is_dropped_and_the_task_goes_on(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    store = log_store(tmp_path)
+def test_output_is_dropped_when_disk_is_full(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    store = open_store(tmp_path)
     output = store.begin(1, 1)
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (5, limits[1]))  # simulates a full disk
@@ -169,6 +177,7 @@ def test_output_on_a_full_disk_is_dropped_and_the_task_goes_on(
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     output.write("stdout", b"abc")  # the disk has space again
+
     resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
     try:
         for _ in range(3):
@@ -176,8 +185,9 @@ def test_output_on_a_full_disk_is_dropped_and_the_task_goes_on(
         output.end()
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-    for logs in (store.open(1, 1), log_store(tmp_path).open(1, 1)):
-        assert read_chunks(logs) == {0: b"01234", 10: b"abc"}
+
+    for reader in (store.open(1, 1), open_store(tmp_path).open(1, 1)):
+        assert read_chunks(reader) == {0: b"01234", 10: b"abc"}
     assert output.length("stdout") == 25
     assert len(caplog.records) == 1, "one warning for all dropped output"
 

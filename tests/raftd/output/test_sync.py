@@ -35,7 +35,7 @@ def read(store: OutputStore, task_id: int) -> bytes:
     return store.open(task_id, 1).read("stdout", 0)[1]
 
 
-def cut_power(syncs: SyncRecorder) -> None:
+def simulate_power_failure(syncs: SyncRecorder) -> None:
     """Empty every unsynced file."""
     for path in syncs.unsynced():
         if path.is_file():
@@ -47,15 +47,17 @@ async def test_one_sync_makes_many_outputs_durable(tmp_path: Path, syncs: SyncRe
     for task_id in range(100):
         finish(store, task_id)
     assert not syncs.calls
+
     await asyncio.gather(store.sync(), store.sync())
     assert len(syncs.calls) == 2, "the batch and its directory"
     assert len(list(tmp_path.iterdir())) == 1
-    cut_power(syncs)
+
+    simulate_power_failure(syncs)
     store = open_store(tmp_path)
     assert {read(store, task_id) for task_id in range(100)} == {b"text"}
 
 
-async def test_silent_attempts_cause_no_disk_writes(tmp_path: Path, syncs: SyncRecorder) -> None:
+async def test_attempts_without_output_cause_no_disk_writes(tmp_path: Path, syncs: SyncRecorder) -> None:
     store = open_store(tmp_path)
     store.begin(1, 1).end()
     await store.sync(final=True)
@@ -63,14 +65,14 @@ async def test_silent_attempts_cause_no_disk_writes(tmp_path: Path, syncs: SyncR
     assert not list(tmp_path.iterdir())
 
 
-def test_file_emptied_by_power_failure_is_not_a_copy(tmp_path: Path, syncs: SyncRecorder) -> None:
+def test_file_emptied_by_power_failure_is_reported_lost(tmp_path: Path, syncs: SyncRecorder) -> None:
     finish(open_store(tmp_path), 1)
-    cut_power(syncs)
+    simulate_power_failure(syncs)
     with pytest.raises(OutputLost):
         read(open_store(tmp_path), 1)
 
 
-async def test_zeros_are_distrusted_only_in_unsynced_files_after_a_reboot(tmp_path: Path) -> None:
+async def test_reboot_trims_unsynced_files_at_zero_bytes(tmp_path: Path) -> None:
     def restart(boot_id: str) -> OutputStore:
         trim_after_reboot(tmp_path, boot_id)
         return open_store(tmp_path)
@@ -83,6 +85,7 @@ async def test_zeros_are_distrusted_only_in_unsynced_files_after_a_reboot(tmp_pa
     finish(store, 3, data)
     finish(store, 4, b"text")
     assert read(restart("first"), 3) == data
+
     for _ in range(2):
         store = restart("second")
         assert [read(store, task_id) for task_id in (1, 2, 3, 4)] == [data, data, b"te", b"text"]
@@ -130,9 +133,10 @@ async def test_failed_sync_keeps_output_and_is_retried(
         await store.sync()
     assert (read(store, 1), len(store.unsynced), store.batches.newest_id) == (b"text", 1, 0)
     assert len(caplog.records) == 1
+
     syncs.errno = 0
     await store.sync()
-    cut_power(syncs)
+    simulate_power_failure(syncs)
     assert read(open_store(tmp_path), 1) == b"text"
 
 
@@ -145,6 +149,7 @@ async def test_unread_output_is_synced_once(tmp_path: Path, syncs: SyncRecorder,
         assert not syncs.calls, "the client usually reads it before the next sync"
     await store.sync(final=is_shutdown)
     assert not syncs.unsynced()
+
     syncs.calls.clear()
     await store.sync()
     assert not syncs.calls

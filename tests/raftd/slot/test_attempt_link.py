@@ -11,9 +11,11 @@ from raftd.slot.frames import AttemptReport, Channel
 
 
 @pytest.mark.parametrize(
-    ("number", "is_disk_error"), [(errno.EIO, True), (errno.ESTALE, True), (errno.EACCES, False)]
+    ("error_code", "is_disk_error"), [(errno.EIO, True), (errno.ESTALE, True), (errno.EACCES, False)]
 )
-def test_errno_decides_whether_the_disk_is_blamed(tmp_path: Path, number: int, is_disk_error: bool) -> None:
+def test_errno_decides_whether_the_disk_is_blamed(
+    tmp_path: Path, error_code: int, is_disk_error: bool
+) -> None:
     link = AttemptLink(cast("Channel", None), tmp_path)  # the diagnosis sends nothing
-    report = link.diagnose(AttemptReport("1.1", "failed"), OSError(number, "failed"))
+    report = link.diagnose(AttemptReport("1.1", "failed"), OSError(error_code, "failed"))
     assert report.disk_error is is_disk_error

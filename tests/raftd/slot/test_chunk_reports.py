@@ -1,4 +1,4 @@
-"""Tests for what a ``map`` chunk tells the leader about its calls."""
+"""Tests for the reason code that a ``map`` chunk reports."""
 
 import pickle
 from functools import partial
@@ -12,12 +12,14 @@ from raftd.tasks.chunks import run_chunk
 from tests.raftd.executor.fakes import Rig, assignment
 
 
-async def test_a_chunk_reports_whether_all_its_calls_failed(tmp_path: Path) -> None:
+async def test_chunk_reports_whether_some_or_all_calls_failed(tmp_path: Path) -> None:
     async with Rig(tmp_path, kinds=("python",)) as rig:
-        ok = "from raftd.tasks import chunks; chunks.SLOW_CALL_S = chunks.LIMIT_S = 100"  # never end early
+        # Each input is passed to exec(). `ok` also keeps the chunk from returning early on a slow machine.
+        ok = "from raftd.tasks import chunks; chunks.SLOW_CALL_S = chunks.LIMIT_S = 100"
+        bad = "undefined_name"
         cases = (
-            (("x", "y"), ReasonCode.ALL_CALLS_FAILED),
-            ((ok, "y"), ReasonCode.SOME_CALLS_FAILED),
+            ((bad, bad), ReasonCode.ALL_CALLS_FAILED),
+            ((ok, bad), ReasonCode.SOME_CALLS_FAILED),
             ((ok, ok), ""),
         )
         for number, (inputs, reason) in enumerate(cases, 1):

@@ -85,11 +85,12 @@ async def is_cache_hit(node: Rig, program: str = "program", **options: Any) -> b
 
 
 @pytest.mark.ci
-async def test_only_the_active_interpreter_without_a_memory_limit_caches(tmp_path: Path) -> None:
+async def test_only_active_interpreter_without_memory_limit_caches(tmp_path: Path) -> None:
     async with rig(tmp_path) as node:
         hits = 0
         while hits < 2 and has_spare_memory():  # on a busy machine, the interpreter may go idle between calls
-            hits += await is_cache_hit(node)
+            if await is_cache_hit(node):
+                hits += 1
         assert not await is_cache_hit(node, "other")
         assert not await is_cache_hit(node)
         for _ in range(3):

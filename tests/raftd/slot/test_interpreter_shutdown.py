@@ -12,25 +12,28 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.ci
 
-OPEN = """
+WRITE_CHILD_PID_AT_EXIT = """
 import atexit, os, subprocess, sys, time
-sys.kept = open({path!r}, "w")
-atexit.register(print, subprocess.Popen(["sleep", "600"], start_new_session=True).pid, file=sys.kept)
+sys.pid_file = open({path!r}, "w")
+atexit.register(print, subprocess.Popen(["sleep", "600"], start_new_session=True).pid, file=sys.pid_file)
 """
-HANG = "import atexit, time; atexit.register(time.sleep, 600)"
+HANG_AT_EXIT = "import atexit, time; atexit.register(time.sleep, 600)"
 
 
 @pytest.mark.parametrize("hangs", [False, True])
-@pytest.mark.parametrize("cause", ["shutdown", "gpu", "count"])
-async def test_an_idle_interpreter_exits(tmp_path: Path, cause: str, hangs: bool) -> None:
+@pytest.mark.parametrize("cause", ["shutdown", "gpu", "idle limit"])
+async def test_idle_interpreter_is_terminated(tmp_path: Path, cause: str, hangs: bool) -> None:
     path = tmp_path / "written"
     gpus = ("0",) if cause == "gpu" else ()
     async with Node(tmp_path, stop_grace_ms=50 if hangs else 600_000) as node:
         await node.result(
-            function(HANG if hangs else OPEN.format(path=str(path))), submitter_id="a", gpus=gpus
+            function(HANG_AT_EXIT if hangs else WRITE_CHILD_PID_AT_EXIT.format(path=str(path))),
+            submitter_id="a",
+            gpus=gpus,
         )
         process = process_id(await node.result(PID, submitter_id="a", gpus=gpus))
         assert not node.executor.stop_interpreters("other")
+
         if cause == "shutdown":
             assert node.executor.stop_interpreters("a")
         elif cause == "gpu":
@@ -39,27 +42,32 @@ async def test_an_idle_interpreter_exits(tmp_path: Path, cause: str, hangs: bool
         else:
             for number in range(MAX_IDLE + 1):
                 await node.result(PID, submitter_id=f"p{number}")
-        await eventually(lambda: not is_running(process), WAIT_S, "the interpreter to end")
+
+        await eventually(lambda: not is_running(process), WAIT_S, "the interpreter to exit")
         assert not node.executor.stop_interpreters("a")
         if not hangs:
             assert not is_running(process_id(int(path.read_text())))
 
 
-async def test_the_slot_goes_on_while_an_interpreter_exits(tmp_path: Path) -> None:
-    began = tmp_path / "began"
+async def test_exiting_interpreter_does_not_block_slot(tmp_path: Path) -> None:
+    exit_started = tmp_path / "began"
     async with Node(tmp_path, stop_grace_ms=600_000) as node:
-        await node.result(function(f"{HANG}; atexit.register(open, {str(began)!r}, 'w')"), submitter_id="a")
+        await node.result(
+            function(f"{HANG_AT_EXIT}; atexit.register(open, {str(exit_started)!r}, 'w')"), submitter_id="a"
+        )
         node.executor.stop_interpreters("a")
-        await eventually(began.exists, WAIT_S, "the first exit handler")
+        await eventually(exit_started.exists, WAIT_S, "the first exit handler")
         await node.result(PID, submitter_id="b")
         assert node.executor.stop_interpreters("a")
 
 
 async def test_exiting_interpreter_gets_no_new_attempt(tmp_path: Path) -> None:
-    began = tmp_path / "began"
+    exit_started = tmp_path / "began"
     async with Node(tmp_path, stop_grace_ms=1_000) as node:
-        await node.result(function(f"{HANG}; atexit.register(open, {str(began)!r}, 'w')"), submitter_id="a")
-        exiting = await node.result(PID, submitter_id="a")
+        await node.result(
+            function(f"{HANG_AT_EXIT}; atexit.register(open, {str(exit_started)!r}, 'w')"), submitter_id="a"
+        )
+        exiting_pid = await node.result(PID, submitter_id="a")
         node.executor.stop_interpreters("a")
-        await eventually(began.exists, WAIT_S, "the first exit handler")
-        assert await node.result(PID, submitter_id="a") != exiting
+        await eventually(exit_started.exists, WAIT_S, "the first exit handler")
+        assert await node.result(PID, submitter_id="a") != exiting_pid
