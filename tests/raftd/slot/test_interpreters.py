@@ -17,8 +17,7 @@ from msgspec.structs import replace
 
 from raftd.base import capacity
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot import interpreter_pool as kept
-from raftd.slot import syscalls
+from raftd.slot import interpreter_pool, syscalls
 from raftd.slot.frames import RunRequest
 from raftd.slot.launch import Launch, ThreadBudget
 from raftd.tasks.context import TaskContext
@@ -64,7 +63,7 @@ def inspect_process() -> dict[str, Any]:
     }
 
 
-async def test_a_program_sees_nothing_of_another_one(tmp_path: Path) -> None:
+async def test_process_state_is_isolated_between_submitters(tmp_path: Path) -> None:
     async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
         before = await result(one, call(1, inspect_process), "first")
         await result(one, call(2, pollute_process), "second")
@@ -72,6 +71,8 @@ async def test_a_program_sees_nothing_of_another_one(tmp_path: Path) -> None:
         assert before.pop("random") != after.pop("random")
         assert before == after
         assert (after["status"], after["interrupt"], after["json"]) == (1, True, "1")
+
+        # Shell tasks are isolated too.
         await result(one, call(4, pollute_process), "second")
         end = await one.run(assignment(5, "shell", "sh", "-c", "umask; ulimit -n; false; echo $?"))
         assert isinstance(end.result, bytes)
@@ -79,28 +80,28 @@ async def test_a_program_sees_nothing_of_another_one(tmp_path: Path) -> None:
         assert (int(umask, 8), int(files), status) == (before["umask"], before["files"][0], b"1")
 
 
-async def test_programs_that_run_at_the_same_time_keep_their_interpreters(tmp_path: Path) -> None:
+async def test_interleaved_submitters_keep_their_interpreters(tmp_path: Path) -> None:
     async with rig(tmp_path) as one:
         pids = [await result(one, call(counter, os.getpid), f"{counter % 2}") for counter in range(1, 7)]
         assert len(set(pids)) == 2
         assert pids[::2] == [pids[0]] * 3
 
 
-async def test_functions_of_one_program_see_what_earlier_ones_have_left(tmp_path: Path) -> None:
-    def counts() -> int:
+async def test_calls_from_same_submitter_share_module_state(tmp_path: Path) -> None:
+    def count_calls() -> int:
         import json
 
-        found: Any = json
-        found.call_count = getattr(found, "call_count", 0) + 1
-        return int(found.call_count)
+        module: Any = json
+        module.call_count = getattr(module, "call_count", 0) + 1
+        return int(module.call_count)
 
     async with rig(tmp_path) as one:
-        assert [await result(one, call(counter, counts)) for counter in (1, 2)] == [1, 2]
-        assert await result(one, call(3, counts), "another") == 1
+        assert [await result(one, call(counter, count_calls)) for counter in (1, 2)] == [1, 2]
+        assert await result(one, call(3, count_calls), "another") == 1
 
 
-async def test_functions_import_the_packages_of_their_program(tmp_path: Path) -> None:
-    """The program's environment has another version of a package that raftd also needs."""
+async def test_function_imports_submitter_packages(tmp_path: Path) -> None:
+    """The submitter has a different version of a package that raftd also uses."""
 
     def version() -> Any:
         import msgspec
@@ -109,21 +110,23 @@ async def test_functions_import_the_packages_of_their_program(tmp_path: Path) ->
 
     packages = tmp_path / "packages"
     packages.joinpath("msgspec").mkdir(parents=True)
-    packages.joinpath("msgspec", "__init__.py").write_text("__version__ = 'of the program'")
-    found = RuntimeEnv(env=dict(os.environb), path=(str(packages), *sys.path))
+    packages.joinpath("msgspec", "__init__.py").write_text("__version__ = 'from submitter'")
+    runtime_env = RuntimeEnv(env=dict(os.environb), path=(str(packages), *sys.path))
+
     async with rig(tmp_path) as one:
         results = [
-            await result(one, with_runtime_env(one, call(counter, version), found)) for counter in (1, 2)
+            await result(one, with_runtime_env(one, call(counter, version), runtime_env))
+            for counter in (1, 2)
         ]
-        assert results == [("of the program", results[0][1])] * 2
+        assert results == [("from submitter", results[0][1])] * 2
 
 
-async def test_tasks_without_a_program_see_nothing_of_each_other(tmp_path: Path) -> None:
+async def test_tasks_without_submitter_do_not_share_interpreter(tmp_path: Path) -> None:
     async with rig(tmp_path) as one:
         assert await result(one, call(1, os.getpid), "") != await result(one, call(2, os.getpid), "")
 
 
-async def test_interpreter_ends_soon_after_its_program(
+async def test_interpreter_exits_after_its_submitter(
     tmp_path: Path, program: subprocess.Popen[bytes]
 ) -> None:
     async with rig(tmp_path) as one:
@@ -131,23 +134,25 @@ async def test_interpreter_ends_soon_after_its_program(
         pid = await result(one, task, f"name.{program.pid}")
         assert interpreters(one) == {pid}
         program.kill()
-        await eventually(lambda: not interpreters(one), WAIT_S, "the interpreter to end")
+        await eventually(lambda: not interpreters(one), WAIT_S, "the interpreter to exit")
 
 
-async def test_a_slot_keeps_only_some_idle_interpreters(tmp_path: Path) -> None:
+async def test_idle_interpreter_count_is_limited(tmp_path: Path) -> None:
     async with rig(tmp_path) as one:
-        count = kept.MAX_IDLE + 2
+        count = interpreter_pool.MAX_IDLE + 2
         pids = [await result(one, call(number, os.getpid), f"{number}") for number in range(1, count + 1)]
-        await eventually(lambda: len(interpreters(one)) <= kept.MAX_IDLE, WAIT_S, "the oldest to end")
+        await eventually(
+            lambda: len(interpreters(one)) <= interpreter_pool.MAX_IDLE, WAIT_S, "the oldest to exit"
+        )
         assert interpreters(one) <= set(pids[1:])
 
 
 def program_flags(seed: str, options: tuple[str, ...]) -> str:
     """Return the leading values of ``interpreter_flags``, as printed by a program with these options."""
     code = "import sys; print((hash('ant'), __debug__, tuple(sys.warnoptions)))"
-    own = [one for one in options if one != "-I"]  # with this option, Python ignores the hash seed
+    effective_options = [option for option in options if option != "-I"]  # -I ignores the hash seed
     env = {**os.environ, "PYTHONHASHSEED": seed or "0"}
-    command = [sys.executable, *own, "-c", code]
+    command = [sys.executable, *effective_options, "-c", code]
     return subprocess.run(command, env=env, capture_output=True, text=True, check=True).stdout.strip()
 
 
@@ -159,7 +164,7 @@ def interpreter_flags() -> tuple[int, bool, tuple[str, ...], str | None]:
 @pytest.mark.parametrize(
     ("seed", "options"), [("", ()), ("0", ()), ("7", ()), ("", ("-O", "-Werror")), ("", ("-I",))]
 )
-async def test_functions_see_the_hash_seed_and_the_options_of_their_program(
+async def test_function_inherits_hash_seed_and_interpreter_options(
     tmp_path: Path, seed: str, options: tuple[str, ...]
 ) -> None:
     env = {name: value for name, value in os.environb.items() if name != b"PYTHONHASHSEED"}
@@ -175,20 +180,20 @@ async def test_functions_see_the_hash_seed_and_the_options_of_their_program(
     assert first[3] == (seed or None)
 
 
-async def test_functions_start_programs_with_the_interpreter_of_their_program(tmp_path: Path) -> None:
+async def test_function_inherits_sys_executable(tmp_path: Path) -> None:
     def inspect_process() -> tuple[str, bool]:
         return sys.executable, sys.dont_write_bytecode
 
-    own = tmp_path / "python"
-    own.symlink_to(sys.executable)
+    executable = tmp_path / "python"
+    executable.symlink_to(sys.executable)
     async with rig(tmp_path) as one:
-        main = MainProgram(executable=str(own), options=("-B",))
+        main = MainProgram(executable=str(executable), options=("-B",))
         task = with_runtime_env(one, call(1, inspect_process), RuntimeEnv(env=dict(os.environb), main=main))
-        assert await result(one, task) == (str(own), True)
+        assert await result(one, task) == (str(executable), True)
 
 
-async def test_functions_run_in_the_python_of_their_program(tmp_path: Path) -> None:
-    """Its environment has another raftd, a package with a name of the standard library, and no pytest."""
+async def test_function_runs_in_submitter_virtualenv(tmp_path: Path) -> None:
+    """The virtualenv has a different raftd, a module that shadows the standard library, and no pytest."""
 
     def inspect_process() -> tuple[str, list[str], bool, bool, str]:
         import colorsys
@@ -202,18 +207,19 @@ async def test_functions_run_in_the_python_of_their_program(tmp_path: Path) -> N
     [packages] = prefix.glob("lib/*/site-packages")
     (packages / "raftd.py").write_text("raise ImportError('another version')")
     (packages / "colorsys.py").touch()
-    (packages / "start.pth").write_text("import os, sys; sys.started_with = os.environ.get('WORD')")
+    (packages / "start.pth").write_text("import os, sys; sys.started_with = os.environ.get('MARKER')")
     python = str(prefix / "bin" / "python")
     command = (python, "-Pc", "import sys; print(*sys.path, sep='\\n')")
     path = await asyncio.to_thread(lambda: subprocess.check_output(command, env={}, text=True))
-    found = RuntimeEnv(
-        env={b"WORD": b"of the program"},
+    runtime_env = RuntimeEnv(
+        env={b"MARKER": b"from submitter"},
         path=(str(tmp_path), *path.splitlines()),
         main=MainProgram(executable=python),
     )
+
     async with rig(tmp_path) as one:
-        seen = await result(one, with_runtime_env(one, call(1, inspect_process), found))
-    assert seen == (str(prefix), list(found.path), False, True, "of the program")
+        actual = await result(one, with_runtime_env(one, call(1, inspect_process), runtime_env))
+    assert actual == (str(prefix), list(runtime_env.path), False, True, "from submitter")
 
 
 @pytest.mark.parametrize("start", ["fork", "spawn", "other environment"])
@@ -231,43 +237,44 @@ async def test_interpreter_loads_raftd_and_raftctl_from_the_node(tmp_path: Path,
         "spawn": MainProgram(options=("-O",)),
         "other environment": MainProgram(executable=str(tmp_path / "env/bin/python")),
     }[start]
-    found = RuntimeEnv(env={b"PYTHONPATH": bytes(packages)}, path=(str(packages),), main=main)
+    runtime_env = RuntimeEnv(env={b"PYTHONPATH": bytes(packages)}, path=(str(packages),), main=main)
+
     async with rig(tmp_path) as node:
-        assert await result(node, with_runtime_env(node, call(1, locate), found)) == locate()
+        assert await result(node, with_runtime_env(node, call(1, locate), runtime_env)) == locate()
 
 
 @pytest.mark.parametrize("kind", ["python", "shell"])
-async def test_task_gets_the_umask_and_the_resource_limits_of_its_submitter(
-    tmp_path: Path, kind: str
-) -> None:
+async def test_task_inherits_umask_and_rlimits(tmp_path: Path, kind: str) -> None:
     def inspect_process() -> str:
         return f"{os.umask(0):04o} {resource.getrlimit(resource.RLIMIT_NOFILE)[0]}"
 
     limits = {"RLIMIT_NOFILE": (321, resource.getrlimit(resource.RLIMIT_NOFILE)[1]), "RLIMIT_UNKNOWN": (1, 1)}
-    found = RuntimeEnv(env=dict(os.environb), umask=0o027, limits=limits)
+    runtime_env = RuntimeEnv(env=dict(os.environb), umask=0o027, limits=limits)
+
     async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
         if kind == "python":
-            assert await result(one, with_runtime_env(one, call(1, inspect_process), found)) == "0027 321"
-            usual = RuntimeEnv(env=dict(os.environb), umask=0o022)
-            assert (await result(one, with_runtime_env(one, call(2, inspect_process), usual))).startswith(
-                "0022"
+            assert (
+                await result(one, with_runtime_env(one, call(1, inspect_process), runtime_env)) == "0027 321"
             )
+            default_env = RuntimeEnv(env=dict(os.environb), umask=0o022)
+            output = await result(one, with_runtime_env(one, call(2, inspect_process), default_env))
+            assert output.startswith("0022")
         else:
             program = assignment(1, "shell", "sh", "-c", "echo $(umask) $(ulimit -n)")
-            end = await one.run(with_runtime_env(one, program, found))
+            end = await one.run(with_runtime_env(one, program, runtime_env))
             assert end.result == b"0027 321\n", end.reason
 
 
 @pytest.mark.parametrize(
-    ("cores", "slots_on_machine", "slots_of_task", "threads"),
+    ("cores", "slots_on_machine", "task_slots", "threads"),
     [(2, 6, 1, 1), (2, 6, 6, 2), (12, 6, 1, 2), (12, 6, 3, 6), (8, 5, 1, 1), (8, 5, 2, 3), (4, 0, 1, 4)],
 )
-def test_the_cores_are_divided_among_the_slots_of_all_nodes(
-    monkeypatch: pytest.MonkeyPatch, cores: int, slots_on_machine: int, slots_of_task: int, threads: int
+def test_thread_budget_divides_cores_among_slots(
+    monkeypatch: pytest.MonkeyPatch, cores: int, slots_on_machine: int, task_slots: int, threads: int
 ) -> None:
     monkeypatch.setattr(capacity, "cores", lambda: cores)
     monkeypatch.setattr(syscalls, "count_slots", lambda: slots_on_machine)
-    assert ThreadBudget().threads_for(slots_of_task) == threads
+    assert ThreadBudget().threads_for(task_slots) == threads
 
 
 @pytest.mark.parametrize(
@@ -293,13 +300,13 @@ def process_name(pid: int) -> str:
 
 
 async def test_slots_of_all_nodes_are_counted(tmp_path: Path) -> None:
-    async with Rig(tmp_path / "one", slots=2) as one, Rig(tmp_path / "two") as two:
-        for pid in (slot_pid(one, 0), slot_pid(one, 1), slot_pid(two)):
+    async with Rig(tmp_path / "one", slots=2) as first, Rig(tmp_path / "two") as second:
+        for pid in (slot_pid(first, 0), slot_pid(first, 1), slot_pid(second)):
             assert process_name(pid) == syscalls.SLOT_NAME
         assert syscalls.count_slots() >= 3
 
 
-REAPED = """import os, signal, sys
+REAP_CHILD = """import os, signal, sys
 from raftd.slot.children import ChildReaper
 children = ChildReaper(os.getppid())
 if sys.argv[1] == "ignored":
@@ -312,18 +319,17 @@ while not children.has_exited(pid):
 print(children.pop_status(pid))"""
 
 
-@pytest.mark.parametrize(("how", "status"), [("normal", "768"), ("reaped", "None"), ("ignored", "None")])
-def test_a_child_that_something_else_has_reaped_counts_as_ended(how: str, status: str) -> None:
-    command = [sys.executable, "-c", REAPED, how]
+# 768 is the wait status for exit code 3.
+@pytest.mark.parametrize(("mode", "status"), [("normal", "768"), ("reaped", "None"), ("ignored", "None")])
+def test_child_reaped_elsewhere_counts_as_exited(mode: str, status: str) -> None:
+    command = [sys.executable, "-c", REAP_CHILD, mode]
     assert subprocess.check_output(command, text=True, timeout=WAIT_S).strip() == status
 
 
-async def test_all_processes_of_a_node_use_the_same_clock(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_interpreters_inherit_clock_choice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(syscalls._Clock, "clock_id", syscalls._Clock.clock_id)
     syscalls.exclude_suspend()
-    for options in ((), ("-O",)):  # with an option, the interpreter is started anew
+    for options in ((), ("-O",)):  # an option forces a spawn instead of a fork
         async with rig(tmp_path / str(len(options))) as one:
             main = MainProgram(options=options)
             task = with_runtime_env(
@@ -333,18 +339,20 @@ async def test_all_processes_of_a_node_use_the_same_clock(
 
 
 @pytest.mark.ci
-async def test_libraries_with_threads_work_in_two_programs_at_the_same_time(tmp_path: Path) -> None:
-    def multiplies() -> tuple[float, int]:
+async def test_threaded_library_works_for_concurrent_submitters(tmp_path: Path) -> None:
+    def multiply() -> tuple[float, int]:
         import numpy
 
         matrix = numpy.full((500, 500), 2.0)
         return float((matrix @ matrix).sum()), len(os.listdir("/proc/self/task"))
 
-    found = RuntimeEnv(env=dict(os.environb) | {b"OMP_NUM_THREADS": b"2", b"OPENBLAS_NUM_THREADS": b"2"})
+    runtime_env = RuntimeEnv(
+        env=dict(os.environb) | {b"OMP_NUM_THREADS": b"2", b"OPENBLAS_NUM_THREADS": b"2"}
+    )
     async with rig(tmp_path, slots=2) as one:
         results: list[Any] = []
         for start in (1, 3, 5):
-            calls = [with_runtime_env(one, call(start + slot, multiplies), found) for slot in (0, 1)]
+            calls = [with_runtime_env(one, call(start + slot, multiply), runtime_env) for slot in (0, 1)]
             calls = [replace(task, slot=slot) for slot, task in enumerate(calls)]
             results += await asyncio.gather(
                 result(one, calls[0], "first"), result(one, calls[1], f"second {start}")
@@ -352,19 +360,19 @@ async def test_libraries_with_threads_work_in_two_programs_at_the_same_time(tmp_
         assert results == [(500_000_000.0, 2)] * 6
 
 
-async def test_functions_have_the_time_zone_of_their_program(tmp_path: Path) -> None:
+async def test_function_inherits_timezone(tmp_path: Path) -> None:
     def hour() -> int:
         import time
 
         return time.localtime(0).tm_hour
 
     async with rig(tmp_path) as one:
-        for counter, (zone, wanted) in enumerate(((b"ABC-5", 5), (b"DEF-7", 7)), 1):
-            found = RuntimeEnv(env=dict(os.environb) | {b"TZ": zone})
-            assert await result(one, with_runtime_env(one, call(counter, hour), found)) == wanted
+        for counter, (zone, expected) in enumerate(((b"ABC-5", 5), (b"DEF-7", 7)), 1):
+            runtime_env = RuntimeEnv(env=dict(os.environb) | {b"TZ": zone})
+            assert await result(one, with_runtime_env(one, call(counter, hour), runtime_env)) == expected
 
 
-async def test_a_program_that_leaves_its_output_unblocking_does_not_shorten_that_of_the_next(
+async def test_nonblocking_stdout_does_not_truncate_next_task_output(
     tmp_path: Path,
 ) -> None:
     code = "import os; os.set_blocking(1, False)"
@@ -374,9 +382,9 @@ async def test_a_program_that_leaves_its_output_unblocking_does_not_shorten_that
         assert (end.outcome, len(one.output(2))) == (AttemptOutcome.SUCCEEDED, 3_000_001)
 
 
-async def test_a_slot_keeps_one_idle_interpreter_if_memory_is_scarce(tmp_path: Path) -> None:
-    env = {**os.environ, "PYTHONPATH": str(Path(__file__).parent / "scarce")}
+async def test_low_memory_keeps_only_one_idle_interpreter(tmp_path: Path) -> None:
+    env = {**os.environ, "PYTHONPATH": str(Path(__file__).parent / "low_memory")}
     async with Rig(tmp_path, kinds=("python",), task_env=env) as one:
         for counter in (1, 2, 3):
             await result(one, call(counter, os.getpid), f"{counter}")
-        await eventually(lambda: len(interpreters(one)) == 1, WAIT_S, "the others to end")
+        await eventually(lambda: len(interpreters(one)) == 1, WAIT_S, "the other interpreters to exit")

@@ -15,13 +15,12 @@ from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.syscalls import process_table
 from raftd.spec.file_names import SHELL_VARIABLE
-from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.runtime_env import RuntimeEnv
 from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
-from tests.raftd.slot.assignments import with_runtime_env
+from tests.raftd.slot.assignments import call, with_runtime_env
 from tests.support.waiting import eventually
 
-FOR_EVER_MS = 600_000
+FOREVER_MS = 600_000
 
 
 def orphaning_program(counter: int, script: str, status: int = 0) -> Assignment:
@@ -30,13 +29,9 @@ def orphaning_program(counter: int, script: str, status: int = 0) -> Assignment:
     return assignment(counter, "shell", "sh", "-c", line)
 
 
-def function(counter: int, called: Callable[[], object]) -> Assignment:
-    return assignment(counter, "python", PYTHON_VERSION, payload=cloudpickle.dumps((called, (), {})))
-
-
-async def test_output_and_files_are_collected_when_all_processes_have_ended(tmp_path: Path) -> None:
+async def test_output_is_collected_after_all_processes_exit(tmp_path: Path) -> None:
     script = "sleep 0.1; echo late | tee file"
-    async with Rig(tmp_path, leftover_wait_ms=FOR_EVER_MS) as rig:
+    async with Rig(tmp_path, leftover_wait_ms=FOREVER_MS) as rig:
         await rig.run(assignment(1))  # its interpreter stays, and the slot must not wait for it
         end = await rig.run(replace(orphaning_program(2, script), outputs=("file",)))
         assert (end.outcome, describe_reason(end.reason), end.result) == (
@@ -45,18 +40,19 @@ async def test_output_and_files_are_collected_when_all_processes_have_ended(tmp_
             b"late\n",
         )
         assert rig.store.blobs[dict(end.output_files)["file"].digest] == b"late\n"
+
         end = await rig.run(orphaning_program(3, script, status=3))
         assert (describe_reason(end.reason), rig.output(3)) == ("exit status 3", b"late\n")
 
 
-async def test_an_attempt_does_not_succeed_if_the_wait_for_its_processes_is_cut_short(tmp_path: Path) -> None:
-    async with Rig(tmp_path, leftover_wait_ms=FOR_EVER_MS, task_memory_bytes=50 << 20) as rig:
+async def test_interrupted_wait_for_orphans_does_not_succeed(tmp_path: Path) -> None:
+    async with Rig(tmp_path, leftover_wait_ms=FOREVER_MS, task_memory_bytes=50 << 20) as rig:
 
-        async def outcome_after(counter: int, cut: Callable[[], object]) -> AttemptOutcome:
+        async def outcome_after(counter: int, interrupt: Callable[[], object]) -> AttemptOutcome:
             rig.leader.start(orphaning_program(counter, "exec sh -c 'echo $$; exec sleep 600'"))
             await eventually(lambda: rig.find_running(token(counter)), WAIT_S, "the attempt")
-            pid = int(await eventually(lambda: rig.output(counter), WAIT_S, "the end of the program"))
-            cut()
+            pid = int(await eventually(lambda: rig.output(counter), WAIT_S, "the orphan's pid"))
+            interrupt()
             end = await rig.leader.wait_for_end(token(counter))
             assert pid not in process_table()
             assert f"(pid {pid})" in describe_reason(end.reason)
@@ -68,69 +64,71 @@ async def test_an_attempt_does_not_succeed_if_the_wait_for_its_processes_is_cut_
         assert outcome is AttemptOutcome.TIMED_OUT
         outcome = await outcome_after(3, lambda: rig.executor.slots.signal(token(3), signal.SIGINT))
         assert outcome is AttemptOutcome.FAILED
+
         end = await rig.run(orphaning_program(4, "(head -c 100000000 /dev/zero; sleep 600) | tail -n 1"))
-        assert (end.outcome, "task_memory_bytes" in describe_reason(end.reason)) == (
-            AttemptOutcome.FAILED,
-            True,
-        )
+        assert end.outcome is AttemptOutcome.FAILED
+        assert "task_memory_bytes" in describe_reason(end.reason)
 
 
-async def test_an_interrupted_program_does_not_wait_for_processes_that_ignore_it(tmp_path: Path) -> None:
-    async with Rig(tmp_path, leftover_wait_ms=FOR_EVER_MS) as rig:
+async def test_interrupted_program_does_not_wait_for_orphans(tmp_path: Path) -> None:
+    async with Rig(tmp_path, leftover_wait_ms=FOREVER_MS) as rig:
         end = await rig.run(assignment(1, "shell", "sh", "-c", "sleep 600 & kill -INT $$"))
-        assert (end.stats.exit_status, "(pid " in describe_reason(end.reason)) == (
-            128 + signal.SIGINT,
-            True,
-        )
+        assert end.stats.exit_status == 128 + signal.SIGINT
+        assert "(pid " in describe_reason(end.reason)
 
 
-async def test_pwd_names_the_directory_of_programs_and_functions(tmp_path: Path) -> None:
+async def test_pwd_matches_working_directory(tmp_path: Path) -> None:
     real, link = tmp_path / "real", tmp_path / "link"
     real.mkdir()
     link.symlink_to(real)
-    own = tmp_path / "node" / "work"
+    work_root = tmp_path / "node" / "work"
     cases: list[tuple[RuntimeEnv, Path]] = [
         (RuntimeEnv(cwd=str(real), env={b"PWD": bytes(link)}), link),
         (RuntimeEnv(cwd=f"{link}/../real", env={b"PWD": bytes(tmp_path)}), real),
         (RuntimeEnv(cwd=str(real), env={b"PWD": b"/nowhere"}), real),
-        (RuntimeEnv(env={b"PWD": bytes(real)}), own),
-        (RuntimeEnv(with_node_env=True), own),
+        (RuntimeEnv(env={b"PWD": bytes(real)}), work_root),
+        (RuntimeEnv(with_node_env=True), work_root),
     ]
+
     async with Rig(tmp_path / "node", kinds=("shell", "python")) as rig:
-        for number, (found, expected) in enumerate(cases, 1):
+        for number, (runtime_env, expected) in enumerate(cases, 1):
             end = await rig.run(
-                with_runtime_env(rig, assignment(2 * number, "shell", "printenv", "PWD"), found)
+                with_runtime_env(rig, assignment(2 * number, "shell", "printenv", "PWD"), runtime_env)
             )
             assert isinstance(end.result, bytes)
-            of_program = Path(end.result.decode().strip())
+            program_pwd = Path(end.result.decode().strip())
+
             end = await rig.run(
-                with_runtime_env(rig, function(2 * number + 1, lambda: os.environ["PWD"]), found)
+                with_runtime_env(rig, call(2 * number + 1, lambda: os.environ["PWD"]), runtime_env)
             )
-            for path in (of_program, Path(cloudpickle.loads(end.result))):
-                assert path.is_relative_to(own) if expected == own else path == expected
+            for path in (program_pwd, Path(cloudpickle.loads(end.result))):
+                if expected == work_root:
+                    assert path.is_relative_to(work_root)
+                else:
+                    assert path == expected
 
 
-async def test_variables_of_other_processes_are_left_out_unless_the_user_sets_them(tmp_path: Path) -> None:
-    node = {**os.environ, "NOTIFY_SOCKET": "/run/notify", "OLDPWD": "/"}
-    submitted = {b"_": b"/bin/raftctl", b"MAKEFLAGS": b"k -j4 --jobserver-auth=3,4 -- A=1"}
-    async with Rig(tmp_path, task_env=node, slots=2) as rig:
+async def test_process_specific_variables_are_dropped_unless_explicit(tmp_path: Path) -> None:
+    node_env = {**os.environ, "NOTIFY_SOCKET": "/run/notify", "OLDPWD": "/"}
+    submitter_env = {b"_": b"/bin/raftctl", b"MAKEFLAGS": b"k -j4 --jobserver-auth=3,4 -- A=1"}
+    async with Rig(tmp_path, task_env=node_env, slots=2) as rig:
         task = assignment(1, "shell", "env", slot=1)
-        await rig.run(with_runtime_env(rig, task, RuntimeEnv(env=submitted, with_node_env=True)))
-        env = dict(line.partition("=")[::2] for line in rig.output(1).decode().splitlines())
+        await rig.run(with_runtime_env(rig, task, RuntimeEnv(env=submitter_env, with_node_env=True)))
+        env = dict(line.split("=", 1) for line in rig.output(1).decode().splitlines() if "=" in line)
         assert env.keys().isdisjoint(("NOTIFY_SOCKET", "OLDPWD", "_"))
         assert env["MAKEFLAGS"].split() == ["k", "--", "A=1"]
         assert (env["RAFTD_NODE"], env["RAFTD_SLOT"]) == ("n1", "1")
 
-        chosen = {"PWD": "/a", "OLDPWD": "/b", "PYTHONUNBUFFERED": ""}
-        task = assignment(2, "shell", "printenv", *chosen)
+        explicit = {"PWD": "/a", "OLDPWD": "/b", "PYTHONUNBUFFERED": ""}
+        task = assignment(2, "shell", "printenv", *explicit)
         task = with_runtime_env(
-            rig, task, RuntimeEnv(env={k.encode(): v.encode() for k, v in chosen.items()})
+            rig, task, RuntimeEnv(env={name.encode(): value.encode() for name, value in explicit.items()})
         )
-        end = await rig.run(replace(task, env={**task.env, **dict.fromkeys(chosen, "")}))
+        end = await rig.run(replace(task, env={**task.env, **dict.fromkeys(explicit, "")}))
         assert end.result == b"/a\n/b\n\n"
 
 
-async def test_what_a_python_program_prints_can_be_read_while_it_runs(tmp_path: Path) -> None:
+async def test_python_program_output_is_unbuffered(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
         code = "import signal; print('first'); signal.pause()"
         rig.leader.start(assignment(1, "shell", sys.executable, "-S", "-c", code))
@@ -138,24 +136,23 @@ async def test_what_a_python_program_prints_can_be_read_while_it_runs(tmp_path: 
         await eventually(lambda: rig.output(1) == b"first\n", WAIT_S, "the first line")
 
 
-async def test_a_command_line_runs_in_the_shell_of_the_user_if_the_node_has_it(tmp_path: Path) -> None:
+async def test_command_line_uses_user_shell_if_available(tmp_path: Path) -> None:
     programs = tmp_path / "bin"
     programs.mkdir()
     for name in ("sh", "bash", "env"):
         (programs / name).symlink_to(str(shutil.which(name)))
     (programs / "fish").symlink_to("bash")
     (tmp_path / ".bashrc").write_text("echo from .bashrc")
+
+    cases = [
+        ("/elsewhere/bash", (), "bash"),
+        (f"{programs}/bash", ("env", "SSH_CLIENT=far"), "bash"),
+        ("/elsewhere/zsh", (), "sh"),
+        (f"{programs}/fish", (), "sh"),
+        ("", (), "sh"),
+    ]
     async with Rig(tmp_path / "node") as rig:
-        for number, (shell, prefix, expected) in enumerate(
-            (
-                ("/elsewhere/bash", (), "bash"),
-                (f"{programs}/bash", ("env", "SSH_CLIENT=far"), "bash"),
-                ("/elsewhere/zsh", (), "sh"),
-                (f"{programs}/fish", (), "sh"),
-                ("", (), "sh"),
-            ),
-            1,
-        ):
+        for number, (shell, prefix, expected) in enumerate(cases, 1):
             env = {SHELL_VARIABLE: shell, "PATH": str(programs), "HOME": str(tmp_path)}
             end = await rig.run(assignment(number, "shell", *prefix, "sh", "-c", "echo ${0##*/}", env=env))
             assert end.result == f"{expected}\n".encode()

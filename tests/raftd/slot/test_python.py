@@ -23,7 +23,7 @@ from raftd.tasks.call_output import Decoder, Diagnostic
 from raftd.tasks.context import current_context
 from tests.raftd.executor.fakes import WAIT_S, assignment, token
 from tests.raftd.executor.slot_processes import keeps_first_interpreter
-from tests.raftd.slot.assignments import call, rig
+from tests.raftd.slot.assignments import call, result, rig
 from tests.support.waiting import eventually
 
 
@@ -35,19 +35,17 @@ def decode_error(end: AttemptFinished) -> tuple[BaseException, str]:
     return error, text
 
 
-async def test_a_function_gets_its_arguments_and_returns_its_value(tmp_path: Path) -> None:
+async def test_function_receives_arguments_and_returns_value(tmp_path: Path) -> None:
     factor = 3
 
     def scale(value: int, *, by: int = factor) -> dict[str, int]:
         return {"scaled": value * by * factor}
 
     async with rig(tmp_path) as one:
-        end = await one.run(call(1, scale, 5))
-        assert isinstance(end.result, bytes)
-        assert cloudpickle.loads(end.result) == {"scaled": 45}
-        end = await one.run(call(2, scale, 5, by=1))
-        assert isinstance(end.result, bytes)
-        assert cloudpickle.loads(end.result) == {"scaled": 15}
+        assert await result(one, call(1, scale, 5)) == {"scaled": 45}
+        assert await result(one, call(2, scale, 5, by=1)) == {"scaled": 15}
+
+        # A large result is stored as a blob.
         end = await one.run(call(3, bytes, 100_000))
         assert isinstance(end.result, BlobRef)
         assert cloudpickle.loads(one.store.blobs[end.result.digest]) == bytes(100_000)
@@ -62,16 +60,18 @@ async def test_large_call_is_passed_as_a_blob(tmp_path: Path) -> None:
         assert cloudpickle.loads(end.result) == 1_000_000
 
 
-async def test_call_without_its_input_is_not_started(tmp_path: Path) -> None:
+async def test_input_fetch_errors_are_retried_requeued_or_raised(tmp_path: Path) -> None:
     async with rig(tmp_path, fetch_timeout_ms=2_000) as one:
         ref = await one.store.put(cloudpickle.dumps((len, ("xyz",), {})))
-        one.store.pending_errors = [PeerUnreachable("n2 is down"), NoLeader("nobody leads")]
+        one.store.pending_errors = [PeerUnreachable("n2 is down"), NoLeader("no leader")]
         end = await one.run(replace(assignment(1, "python", VERSION), files={STDIN: ref.digest}))
         assert end.outcome is AttemptOutcome.SUCCEEDED, "the fetch is retried"
+
         one.store.pending_errors = [PeerUnreachable("n2 is down")] * 100
         end = await one.run(replace(assignment(2, "python", VERSION), files={STDIN: ref.digest}))
-        assert end.outcome is AttemptOutcome.NOT_STARTED, "so the task is queued again and keeps its retries"
+        assert end.outcome is AttemptOutcome.NOT_STARTED, "the task should be requeued without using a retry"
         assert describe_reason(end.reason) == f"cannot fetch the input: blob {ref.digest}: n2 is down"
+
         one.store.pending_errors = [BlobNotFound("there is no such blob")]
         error, _ = decode_error(
             await one.run(replace(assignment(3, "python", VERSION), files={STDIN: ref.digest}))
@@ -80,27 +80,27 @@ async def test_call_without_its_input_is_not_started(tmp_path: Path) -> None:
         assert "there is no such blob" in str(error)
 
 
-class Odd(Exception):
+class TwoArgumentError(Exception):
     """Can be pickled, but not unpickled."""
 
-    def __init__(self, one: int, two: int) -> None:
-        super().__init__(f"{one} and {two}")
+    def __init__(self, first: int, second: int) -> None:
+        super().__init__(f"{first} and {second}")
 
 
 async def test_exception_is_returned_with_its_traceback(tmp_path: Path) -> None:
     def divide(value: int) -> float:
         return 1 / value
 
-    def odd() -> None:
-        raise Odd(1, 2)
+    def raise_unloadable() -> None:
+        raise TwoArgumentError(1, 2)
 
-    def exits() -> None:
+    def raise_system_exit() -> None:
         raise SystemExit(4)
 
-    def unpicklable() -> object:
+    def return_unpicklable() -> object:
         return (number for number in range(3))
 
-    def holds_a_lock() -> None:
+    def raise_unpicklable() -> None:
         import threading
 
         raise ValueError("with a lock", threading.Lock())
@@ -113,16 +113,20 @@ async def test_exception_is_returned_with_its_traceback(tmp_path: Path) -> None:
         assert "return 1 / value" in text or "in divide" in text
         assert "pickled.py" not in text
         assert Decoder().feed(one.output(1, "stderr")) == [Diagnostic(text)]
-        error, _ = decode_error(await one.run(call(2, exits)))
+
+        error, _ = decode_error(await one.run(call(2, raise_system_exit)))
         assert isinstance(error, SystemExit)
-        error, text = decode_error(await one.run(call(3, odd)))
+
+        error, text = decode_error(await one.run(call(3, raise_unloadable)))
         assert isinstance(error, RemoteError)
-        assert error.name.endswith("Odd")
-        assert str(error).endswith("Odd: 1 and 2")
+        assert error.name.endswith("TwoArgumentError")
+        assert str(error).endswith("TwoArgumentError: 1 and 2")
         assert "1 and 2" in text
-        error, _ = decode_error(await one.run(call(4, unpicklable)))
+
+        error, _ = decode_error(await one.run(call(4, return_unpicklable)))
         assert "pickle" in str(error)
-        error, _ = decode_error(await one.run(call(5, holds_a_lock)))
+
+        error, _ = decode_error(await one.run(call(5, raise_unpicklable)))
         assert isinstance(error, RemoteError)
         assert "ValueError: ('with a lock'" in str(error)
 
@@ -131,6 +135,7 @@ async def test_call_that_cannot_be_unpickled_fails(tmp_path: Path) -> None:
     async with rig(tmp_path) as one:
         error, _ = decode_error(await one.run(assignment(1, "python", VERSION, payload=b"no pickle")))
         assert isinstance(error, Exception)
+
         end = await one.run(assignment(2, "python", "2.7", payload=b""))
         assert describe_reason(end.reason).startswith(
             "InvalidArguments: the function was pickled by Python 2.7"
@@ -145,7 +150,7 @@ async def test_call_that_needs_a_newer_sdk_is_requeued(tmp_path: Path, payload: 
     assert end.outcome is AttemptOutcome.NOT_STARTED
 
 
-async def test_function_can_check_for_a_stop_and_report_progress(tmp_path: Path) -> None:
+async def test_function_can_poll_cancellation_and_report_progress(tmp_path: Path) -> None:
     def wait() -> None:
         from time import sleep
 
@@ -162,20 +167,22 @@ async def test_function_can_check_for_a_stop_and_report_progress(tmp_path: Path)
     async with rig(tmp_path, progress_ms=10) as one:
         one.leader.start(call(1, wait))
         await eventually(
-            lambda: [p.message for beat in one.leader.heartbeats for p in beat.progress],
+            lambda: [progress.message for beat in one.leader.heartbeats for progress in beat.progress],
             WAIT_S,
-            "its progress",
+            "a progress report",
         )
+
         one.leader.stop(token(1))
         assert (await one.leader.wait_for_end(token(1))).outcome is AttemptOutcome.CANCELLED
         assert one.output(1, "stderr").startswith(b"up\n")
+
     with pytest.raises(RuntimeError, match="no task is running"):
         current_context()
 
 
-async def test_exception_of_a_function_names_the_limit(tmp_path: Path) -> None:
+async def test_memory_limit_failure_mentions_setting(tmp_path: Path) -> None:
     def grow() -> None:
-        _kept = b"x" * (210 * 1024 * 1024)
+        _data = b"x" * (210 * 1024 * 1024)
         signal.pause()
 
     async with rig(tmp_path, task_memory_bytes=200 * 1024 * 1024) as one:

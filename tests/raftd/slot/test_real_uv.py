@@ -25,18 +25,19 @@ WORKSPACE = """uv init --package; uv init --lib libs/common; uv add --no-sync co
 uv add --no-sync --package common humanize==4.9.0"""
 
 
-def shell(script: str, directory: Path) -> None:
+def run_shell(script: str, directory: Path) -> None:
     directory.mkdir(exist_ok=True)
     subprocess.run(["sh", "-ec", script], cwd=directory, env=ENV, check=True)
 
 
 @pytest.mark.parametrize("requirements", ["", "-e .", "./libs/common"])
-async def test_the_next_task_sees_an_edit_in_a_local_package(tmp_path: Path, requirements: str) -> None:
+async def test_next_task_sees_edit_in_local_package(tmp_path: Path, requirements: str) -> None:
     project = tmp_path / "app"
-    shell(WORKSPACE, project)
+    run_shell(WORKSPACE, project)
     if requirements:
-        shell(f"rm uv.lock; printf %s '{requirements}' >requirements.txt", project)
+        run_shell(f"rm uv.lock; printf %s '{requirements}' >requirements.txt", project)
     write_files(project, {"src/app/__init__.py": "from common import main"})
+
     async with Rig(tmp_path / "a node", task_env=ENV) as rig:
         for number in (1, 2):
             code = f"import humanize\ndef main(): print({number}, humanize.__version__)"
@@ -47,22 +48,22 @@ async def test_the_next_task_sees_an_edit_in_a_local_package(tmp_path: Path, req
     assert installed.name.startswith("humanize")
 
 
-async def test_a_project_gets_the_sdk_of_the_node_but_no_other_missing_wheel(tmp_path: Path) -> None:
-    shell(f"uv build -q --wheel --out-dir dist '{ROOT}'", tmp_path)
+async def test_sdk_requirement_is_satisfied_by_node(tmp_path: Path) -> None:
+    run_shell(f"uv build -q --wheel --out-dir dist '{ROOT}'", tmp_path)
     [wheel] = tmp_path.glob("dist/*.whl")
-    shell(f"uv init; uv add --no-sync {wheel}", tmp_path / "p1")
+    run_shell(f"uv init; uv add --no-sync {wheel}", tmp_path / "p1")
     shutil.rmtree(wheel.parent)
     lines = wheel, f"raft-scheduler @ {wheel.as_uri()}", "raft_scheduler==0.3.0", "/a-1-py3-none-any.whl"
     for number, line in enumerate(lines, 2):
         write_files(tmp_path, {f"p{number}/requirements.txt": str(line)})
+
     async with Rig(tmp_path / "a node", task_env=ENV) as rig:
         reasons = []
         for number in range(1, 6):
             task = assignment(number, "shell", "python", "-c", "from raftctl import RaftExecutor")
-            reasons.append(
-                describe_reason(
-                    (await rig.run(await with_project(rig, tmp_path / f"p{number}", task))).reason
-                )
-            )
+            end = await rig.run(await with_project(rig, tmp_path / f"p{number}", task))
+            reasons.append(describe_reason(end.reason))
+
+    # Only the last project, which requires an unrelated missing wheel, fails.
     assert "Distribution not found" in reasons.pop()
     assert not any(reasons), "\n".join(reasons)

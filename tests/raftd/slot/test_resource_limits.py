@@ -16,11 +16,11 @@ from tests.raftd.executor.slot_processes import (
 
 KINDS = ("noop", "shell", "sleep", "python", "test-greedy", "test-greedy-isolated")
 MIB = 1024 * 1024
-GROW = """import signal
-kept = bytearray(300_000_000)
-for at in range(0, len(kept), 4096): kept[at] = 1
+ALLOCATE_300_MB = """import signal
+data = bytearray(300_000_000)
+for offset in range(0, len(data), 4096): data[offset] = 1
 signal.pause()"""
-PARENT = """import subprocess, sys
+RUN_IN_CHILD = """import subprocess, sys
 subprocess.Popen([sys.executable, "-S", "-c", sys.argv[1]], start_new_session=True).wait()"""
 
 
@@ -38,7 +38,7 @@ async def test_python_kind_over_the_limit_fails(tmp_path: Path, kind: str) -> No
         assert (await node.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
 
 
-async def test_limit_applies_to_one_attempt_and_not_to_its_interpreter(tmp_path: Path) -> None:
+async def test_limit_applies_per_attempt(tmp_path: Path) -> None:
     async with rig(tmp_path, 200) as node:
         for counter in range(1, 4):
             end = await node.run(assignment(counter, "test-greedy", "memory", str(100 * MIB)))
@@ -50,7 +50,7 @@ async def test_limit_applies_to_one_attempt_and_not_to_its_interpreter(tmp_path:
 async def test_limit_applies_to_the_whole_process_tree(tmp_path: Path) -> None:
     async with rig(tmp_path, 100) as node:
         pid = slot_pid(node)
-        for attempt in (shell(1, GROW), shell(2, PARENT, GROW)):
+        for attempt in (shell(1, ALLOCATE_300_MB), shell(2, RUN_IN_CHILD, ALLOCATE_300_MB)):
             end = await node.run(attempt)
             assert end.outcome is AttemptOutcome.FAILED
             assert "task_memory_bytes" in describe_reason(end.reason)
