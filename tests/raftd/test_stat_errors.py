@@ -41,12 +41,10 @@ async def test_unreadable_identity_fails_the_probe_without_stopping_the_node(
     config = bootstrap_config(tmp_path, 1)
     monkeypatch.setattr("raftd.executor.health.PROBE_INTERVAL_S", 0.05)
     async with running(config) as (server, _):
-        with monkeypatch.context() as health_error:
-            fail_stat(health_error, IDENTITY_FILE)
-            await eventually(
-                lambda: EIO in server.executor.slots.health_error, 30, "the node reports the error"
-            )
-        await eventually(lambda: not server.executor.slots.health_error, 30, "the node recovers")
+        with monkeypatch.context() as patch:
+            fail_stat(patch, IDENTITY_FILE)
+            await eventually(lambda: EIO in server.executor.slots.health_error, 30, "the health error")
+        await eventually(lambda: not server.executor.slots.health_error, 30, "the node to recover")
 
 
 @pytest.mark.parametrize(
@@ -78,16 +76,16 @@ def test_pattern_does_not_skip_a_directory_that_cannot_be_listed(
             raise io_error()
         return scandir(path)
 
-    with monkeypatch.context() as health_error:
-        health_error.setattr(os, "scandir", failing_scandir)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", failing_scandir)
         with pytest.raises(OSError, match=EIO):
             expand_pattern("*/*.csv", tree)
 
 
 def test_tree_removal_skips_an_unreadable_directory(tree: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as health_error:
-        fail_stat(health_error, "bad")
-        health_error.setattr(os, "rmdir", raise_io_error)
+    with monkeypatch.context() as patch:
+        fail_stat(patch, "bad")
+        patch.setattr(os, "rmdir", raise_io_error)
         remove_tree(tree)
     assert not os.listdir(tree / "good")
 
@@ -100,8 +98,8 @@ def test_disk_error_during_compaction_is_not_fatal(
     with closing(PackStore(RealFileSystem(), str(tmp_path))) as packs:
         packs.put(live | garbage, headroom_bytes=0)
         packs.delete_unchanged(item for item in packs.entries() if item[0] in garbage)
-        with monkeypatch.context() as health_error:
-            health_error.setattr(os, function, raise_io_error)
+        with monkeypatch.context() as patch:
+            patch.setattr(os, function, raise_io_error)
             with suppress(StorageError):  # the garbage collector retries, whereas OSError stops the node
                 packs.compact()
         packs.compact()

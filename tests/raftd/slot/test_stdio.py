@@ -22,44 +22,44 @@ from tests.raftd.slot.assignments import call, rig
 from tests.support.waiting import eventually
 
 
-def closes_stdio() -> str:
+def close_stdio() -> str:
     """Close descriptors 0 to 2, so that files opened later reuse them."""
     os.closerange(0, 3)
     return "done"
 
 
-def closes_low_ones() -> str:
+def close_low_descriptors() -> str:
     """Close descriptors 3 to 255, as daemonization libraries do by default."""
     os.closerange(3, 256)
     return "done"
 
 
-def closes_all() -> str:
+def close_all() -> str:
     """Close all descriptors, as some daemonization libraries do."""
     os.closerange(0, 1 << 20)
     return "done"
 
 
-def writes_to_all() -> str:
+def write_to_all() -> str:
     """Write to all open descriptors."""
-    for number in range(3, 2_000):
+    for fd in range(3, 2_000):
         try:
-            os.write(number, b"garbage")
+            os.write(fd, b"garbage")
         except OSError:
             continue
     return "done"
 
 
-def replaces_all() -> str:
+def replace_all() -> str:
     """Redirect all descriptors to /dev/null, including the slot's high-numbered ones."""
     null = os.open(os.devnull, os.O_RDWR)
-    for number in range(2_000):
-        if number != null:
-            os.dup2(null, number)
+    for fd in range(2_000):
+        if fd != null:
+            os.dup2(null, fd)
     return "done"
 
 
-def child_closes_all() -> str:
+def close_all_in_child() -> str:
     """Fork a child that closes all descriptors. Then both processes return from the function."""
     pid = os.fork()
     if pid == 0:
@@ -69,7 +69,7 @@ def child_closes_all() -> str:
     return "done"
 
 
-def program_leaves_its_output_unblocking() -> str:
+def make_stdout_nonblocking() -> str:
     """Make stdout non-blocking, as Node.js does, which could truncate the next task's output."""
     subprocess.run([sys.executable, "-c", "import os; os.set_blocking(1, False)"], check=True)
     return "done"
@@ -77,22 +77,22 @@ def program_leaves_its_output_unblocking() -> str:
 
 @pytest.mark.ci
 @pytest.mark.parametrize(
-    ("task", "is_kept"),
+    ("task", "keeps_interpreter"),
     [
-        (closes_stdio, True),
-        (closes_low_ones, False),
-        (closes_all, False),
-        (writes_to_all, True),
-        (replaces_all, False),
-        (child_closes_all, True),
-        (program_leaves_its_output_unblocking, True),
+        (close_stdio, True),
+        (close_low_descriptors, False),
+        (close_all, False),
+        (write_to_all, True),
+        (replace_all, False),
+        (close_all_in_child, True),
+        (make_stdout_nonblocking, True),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-async def test_task_that_changes_descriptors_succeeds_and_so_does_the_next(
-    tmp_path: Path, task: Callable[[], str], is_kept: bool
+async def test_descriptor_changes_do_not_affect_next_task(
+    tmp_path: Path, task: Callable[[], str], keeps_interpreter: bool
 ) -> None:
-    def prints() -> None:
+    def print_large_output() -> None:
         print("x" * 3_000_000, end="")
 
     async with rig(tmp_path, output_limit_bytes=4_000_000) as one:
@@ -100,8 +100,9 @@ async def test_task_that_changes_descriptors_succeeds_and_so_does_the_next(
         assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.SUCCEEDED, "")
         assert isinstance(end.result, bytes)
         assert cloudpickle.loads(end.result) == "done"
-        assert bool(interpreters(one)) is is_kept
-        assert (await one.run(call(2, prints))).outcome is AttemptOutcome.SUCCEEDED
+        assert bool(interpreters(one)) is keeps_interpreter
+
+        assert (await one.run(call(2, print_large_output))).outcome is AttemptOutcome.SUCCEEDED
         assert one.output(2) == b"x" * 3_000_000
 
 
@@ -112,15 +113,15 @@ async def test_isolated_task_can_close_all_descriptors(tmp_path: Path) -> None:
             assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.SUCCEEDED, "")
 
 
-async def test_task_without_a_socket_gets_a_clear_error_and_can_be_stopped(
+async def test_task_that_closed_its_socket_fails_cleanly_and_can_be_stopped(
     tmp_path: Path,
 ) -> None:
-    def fails() -> None:
+    def close_and_put_blob() -> None:
         os.closerange(0, 1 << 20)
         current_context().progress(0.5)
         current_context().blobs.put(b"x")
 
-    def waits() -> None:
+    def close_and_wait() -> None:
         import threading
 
         os.closerange(0, 1 << 20)
@@ -129,53 +130,52 @@ async def test_task_without_a_socket_gets_a_clear_error_and_can_be_stopped(
             threading.Event().wait(0.05)
 
     async with rig(tmp_path, stop_grace_ms=60_000) as one:
-        end = await one.run(call(1, fails))
+        end = await one.run(call(1, close_and_put_blob))
         assert end.outcome is AttemptOutcome.FAILED
         assert "closed" in describe_reason(end.reason)
-        one.leader.start(call(2, waits))
+
+        one.leader.start(call(2, close_and_wait))
         await wait_until_started(one, 2)
         await eventually(
             lambda: list((tmp_path / "work").glob("*/*/closed")), WAIT_S, "the descriptors to be closed"
         )
         one.leader.stop(token(2), StopReason.CANCELLED)
         end = await one.leader.wait_for_end(token(2))
-        assert (end.outcome, "was stopped" in describe_reason(end.reason)) == (
-            AttemptOutcome.CANCELLED,
-            True,
-        )
+        assert end.outcome is AttemptOutcome.CANCELLED
+        assert "was stopped" in describe_reason(end.reason)
 
 
-async def test_task_that_becomes_a_daemon_fails_with_that_reason(tmp_path: Path) -> None:
-    """Some libraries continue in a forked child and end the parent process, which is the interpreter here."""
+async def test_daemonizing_task_fails_with_specific_reason(tmp_path: Path) -> None:
+    """Some libraries continue in a forked child and exit the parent process, which is the interpreter here."""
 
-    def detaches() -> None:
+    def daemonize() -> None:
         if os.fork():
             os._exit(0)
 
     async with rig(tmp_path) as one:
-        end = await one.run(call(1, detaches))
+        end = await one.run(call(1, daemonize))
         assert end.outcome is AttemptOutcome.FAILED
         assert describe_reason(end.reason).startswith(DAEMONIZED_REASON.text)
         assert (await one.run(call(2, abs, -1))).outcome is AttemptOutcome.SUCCEEDED
 
 
-@pytest.mark.parametrize("other", ["mine", "node/work/../../mine", "node/work/.."])
-async def test_raftd_removes_only_directories_of_slots(tmp_path: Path, other: str) -> None:
-    """A task can write to the socket of its slot, and so name another directory."""
+@pytest.mark.parametrize("forged_path", ["mine", "node/work/../../mine", "node/work/.."])
+async def test_forged_slot_directory_is_not_removed(tmp_path: Path, forged_path: str) -> None:
+    """A task can write to its slot's socket, so it can claim any directory as the slot's."""
     files = tmp_path / "mine" / "files"
     files.mkdir(parents=True)
-    frame = encode(SlotReady(bytes(tmp_path / other)))
+    frame = encode(SlotReady(bytes(tmp_path / forged_path)))
 
-    def names_another_directory() -> None:
-        for number in map(int, os.listdir("/proc/self/fd")):
+    def forge_ready_frame() -> None:
+        for fd in map(int, os.listdir("/proc/self/fd")):
             with suppress(OSError):
-                os.write(number, frame)
+                os.write(fd, frame)
 
     async with rig(tmp_path / "node") as one:
         (run_dir,) = (tmp_path / "node" / "work").iterdir()
-        await one.run(call(1, names_another_directory))
+        await one.run(call(1, forge_ready_frame))
         os.kill(slot_pid(one), signal.SIGKILL)
-        await eventually(lambda: not run_dir.exists(), WAIT_S, "the directory of the dead slot to be removed")
+        await eventually(lambda: not run_dir.exists(), WAIT_S, "the dead slot's directory to be removed")
         assert (tmp_path / "node" / "attempts").exists()
     assert files.exists()
 
@@ -185,6 +185,6 @@ def test_decoder_skips_bytes_between_frames() -> None:
     frames = StopRequest("1.1"), FetchBlob("1.1/1", "f00")
     first, second = map(encode, frames)
     stream = b"garbage" + first + b"\x00" * 40 + second[:3] + second
-    pieces = [stream[start : start + 5] for start in range(0, len(stream), 5)]
-    heard = [frame for piece in pieces for frame in decoder.feed(piece)]
-    assert heard == list(frames)
+    chunks = [stream[start : start + 5] for start in range(0, len(stream), 5)]
+    decoded = [frame for chunk in chunks for frame in decoder.feed(chunk)]
+    assert decoded == list(frames)

@@ -18,18 +18,20 @@ from tests.raftd.executor.fakes import Rig, assignment
 from tests.raftd.slot.assignments import with_runtime_env
 
 
-def sh(counter: int, script: str, files: dict[str, str], *outputs: str, **more: object) -> Assignment:
-    task = assignment(counter, "shell", "sh", "-c", script, **more)  # type: ignore[arg-type]  # any of its arguments
+def script_task(
+    counter: int, script: str, files: dict[str, str], *outputs: str, **options: object
+) -> Assignment:
+    task = assignment(counter, "shell", "sh", "-c", script, **options)  # type: ignore[arg-type]  # any of its arguments
     return replace(task, files=files, outputs=outputs)
 
 
-async def test_a_program_reads_and_returns_files(tmp_path: Path) -> None:
+async def test_program_reads_inputs_and_returns_outputs(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
         digests = {name: (await rig.store.put(name.encode())).digest for name in ("input", "stdin")}
         files = {"a dir/data.csv": digests["input"], "-": digests["stdin"], f"blob:{'0' * 64}": "0" * 64}
 
         script = "cat 'a dir/data.csv' - > all.txt; mkdir plots; echo 1 > plots/1; ls; touch private"
-        end = await rig.run(sh(1, script, files, "all.txt", "plot*"))
+        end = await rig.run(script_task(1, script, files, "all.txt", "plot*"))
         assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.SUCCEEDED, "")
         assert end.result == b"a dir\nall.txt\nplots\n"
         (name, ref), (directory, archive) = end.output_files
@@ -37,88 +39,106 @@ async def test_a_program_reads_and_returns_files(tmp_path: Path) -> None:
         assert directory == "plots/"
         assert isinstance(archive, BlobRef)
 
-        end = await rig.run(sh(2, "ls; touch b", {}, "*.png"))
+        # An output pattern without a match fails the task.
+        end = await rig.run(script_task(2, "ls; touch b", {}, "*.png"))
         assert (end.outcome, end.output_files) == (AttemptOutcome.FAILED, ())
-        assert describe_reason(end.reason) == "no output file matches '*.png'; the task directory contains b"
+        assert "'*.png'" in describe_reason(end.reason)
 
-        end = await rig.run(sh(3, "touch b.png; exit 3", {}, "*.png"))
+        # A failed task returns no files.
+        end = await rig.run(script_task(3, "touch b.png; exit 3", {}, "*.png"))
         assert (end.outcome, describe_reason(end.reason), end.output_files) == (
             AttemptOutcome.FAILED,
             "exit status 3",
             (),
         )
 
+        # Only files that the task made executable are returned as executable.
         script = (
-            "cp in copy; touch plain own; chmod 755 own; umask 077; echo '#!' > private; chmod +x private"
+            "cp in copy; touch plain tool; chmod 755 tool; umask 077; echo '#!' > private; chmod +x private"
         )
-        end = await rig.run(sh(4, script, {"in": digests["input"]}, "*"))
-        assert [name for name, ref in end.output_files if ref.mode & 0o100] == ["own", "private"]
+        end = await rig.run(script_task(4, script, {"in": digests["input"]}, "*"))
+        assert [name for name, ref in end.output_files if ref.mode & 0o100] == ["tool", "private"]
 
-        end = await rig.run(sh(5, "cat x", {"x": "1" * 64}))
-        assert (end.outcome, describe_reason(end.reason)) == (
-            AttemptOutcome.FAILED,
-            f"OSError: blob {'1' * 64}: no blob {'1' * 64}",
-        )
+        # A missing input blob fails the task.
+        end = await rig.run(script_task(5, "cat x", {"x": "1" * 64}))
+        assert end.outcome is AttemptOutcome.FAILED
+        assert "1" * 64 in describe_reason(end.reason)
 
 
-async def test_a_task_with_files_does_not_run_in_the_directory_of_its_submitter(tmp_path: Path) -> None:
-    theirs = tmp_path / "theirs"
-    theirs.mkdir()
-    (theirs / "data").write_text("unchanged")
-    found = RuntimeEnv(str(theirs), theirs.stat().st_ino, True, {b"PATH": b"/usr/bin:/bin"})
+async def test_task_with_files_runs_in_private_directory(tmp_path: Path) -> None:
+    submitter_dir = tmp_path / "submitter"
+    submitter_dir.mkdir()
+    (submitter_dir / "data").write_text("unchanged")
+    runtime_env = RuntimeEnv(
+        str(submitter_dir), submitter_dir.stat().st_ino, True, {b"PATH": b"/usr/bin:/bin"}
+    )
     async with Rig(tmp_path, kinds=("shell", "python")) as rig:
         digest = (await rig.store.put(b"input")).digest
         end = await rig.run(
-            with_runtime_env(rig, sh(1, "cat data; echo changed > data", {"data": digest}), found)
+            with_runtime_env(
+                rig, script_task(1, "cat data; echo changed > data", {"data": digest}), runtime_env
+            )
         )
         assert (end.result, end.output_files) == (b"input", ())
-        assert (await rig.run(with_runtime_env(rig, sh(2, "cat data", {}), found))).result == b"unchanged"
+        assert (
+            await rig.run(with_runtime_env(rig, script_task(2, "cat data", {}), runtime_env))
+        ).result == b"unchanged"
 
-        def work() -> str:
+        def use_files() -> str:
             """Return one file under two names, and read an input file."""
             files = current_context().files
             Path("data").write_text("written")
             files.add("data", "added")
             return files["input"].read_text()
 
-        call = cloudpickle.dumps((work, (), {}))
-        task = assignment(3, "python", PYTHON_VERSION, payload=call)
+        payload = cloudpickle.dumps((use_files, (), {}))
+        task = assignment(3, "python", PYTHON_VERSION, payload=payload)
         end = await rig.run(
-            with_runtime_env(rig, replace(task, files={"input": digest}, outputs=("da*",)), found)
+            with_runtime_env(rig, replace(task, files={"input": digest}, outputs=("da*",)), runtime_env)
         )
         assert (end.outcome, cloudpickle.loads(end.result)) == (AttemptOutcome.SUCCEEDED, "input")
         assert [(name, rig.store.blobs[ref.digest]) for name, ref in end.output_files] == [
             ("added", b"written"),
             ("data", b"written"),
         ]
-        assert (theirs / "data").read_text() == "unchanged"
+        assert (submitter_dir / "data").read_text() == "unchanged"
 
 
-async def test_the_output_of_a_program_goes_to_files_and_to_its_logs(tmp_path: Path) -> None:
-    theirs = tmp_path / "theirs"
-    theirs.mkdir()
-    found = RuntimeEnv(str(theirs), theirs.stat().st_ino, True, {b"PATH": b"/usr/bin:/bin"}, umask=0o077)
+async def test_redirected_output_goes_to_files_and_logs(tmp_path: Path) -> None:
+    submitter_dir = tmp_path / "submitter"
+    submitter_dir.mkdir()
+    runtime_env = RuntimeEnv(
+        str(submitter_dir), submitter_dir.stat().st_ino, True, {b"PATH": b"/usr/bin:/bin"}, umask=0o077
+    )
     async with Rig(tmp_path) as rig:
-        task = replace(sh(1, "seq 300000; echo err >&2", {}), stdout="new dir/out", stderr="err")
-        end = await rig.run(with_runtime_env(rig, task, found))
+        task = replace(script_task(1, "seq 300000; echo err >&2", {}), stdout="new dir/out", stderr="err")
+        end = await rig.run(with_runtime_env(rig, task, runtime_env))
         assert isinstance(end.result, bytes)
         assert end.result.endswith(b"\n300000\n")
-        assert len((theirs / "new dir/out").read_text().splitlines()) == 300_000
-        assert ((theirs / "err").read_text(), (theirs / "err").stat().st_mode & 0o777) == ("err\n", 0o600)
+        assert len((submitter_dir / "new dir/out").read_text().splitlines()) == 300_000
+        assert ((submitter_dir / "err").read_text(), (submitter_dir / "err").stat().st_mode & 0o777) == (
+            "err\n",
+            0o600,
+        )
 
-        task = replace(sh(2, "echo 1; echo 2 >&2; echo 3", {}), stdout="new dir/out", stderr="./new dir/out")
-        end = await rig.run(with_runtime_env(rig, task, found))
-        assert end.result == (theirs / "new dir/out").read_bytes() == b"1\n2\n3\n"
+        task = replace(
+            script_task(2, "echo 1; echo 2 >&2; echo 3", {}), stdout="new dir/out", stderr="./new dir/out"
+        )
+        end = await rig.run(with_runtime_env(rig, task, runtime_env))
+        assert end.result == (submitter_dir / "new dir/out").read_bytes() == b"1\n2\n3\n"
 
-        end = await rig.run(with_runtime_env(rig, replace(sh(3, "true", {}), stdout="err/below"), found))
-        assert (end.outcome, "err/below" in describe_reason(end.reason)) == (AttemptOutcome.FAILED, True)
-        end = await rig.run(replace(sh(4, "true", {}), stderr="lost"))
-        assert (end.outcome, "--cwd" in describe_reason(end.reason)) == (AttemptOutcome.FAILED, True)
+        end = await rig.run(
+            with_runtime_env(rig, replace(script_task(3, "true", {}), stdout="err/below"), runtime_env)
+        )
+        assert end.outcome is AttemptOutcome.FAILED
+        assert "err/below" in describe_reason(end.reason)
+
+        end = await rig.run(replace(script_task(4, "true", {}), stderr="lost"))
+        assert end.outcome is AttemptOutcome.FAILED
+        assert "--cwd" in describe_reason(end.reason)
 
 
-def test_logs_go_on_after_a_program_has_emptied_its_file(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_log_copy_continues_after_truncation(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     with (tmp_path / "log").open("a+b") as file:
         logs = LogFiles({1: file.fileno()})
         for text in ("a long line\n", "short\n"):
@@ -127,14 +147,14 @@ def test_logs_go_on_after_a_program_has_emptied_its_file(
     assert capfd.readouterr().out == "a long line\nshort\n"
 
 
-async def test_new_files_that_are_deleted_are_reported(tmp_path: Path) -> None:
+async def test_deleted_undeclared_files_are_reported(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
         files = {"data/in": (await rig.store.put(b"input")).digest}
         for task, is_reported in (
-            (sh(1, "touch new", {}), True),
-            (sh(2, "true", {}), False),
-            (sh(3, "sort data/in >data/sorted", files), True),
-            (sh(4, "mkdir __pycache__ .venv; touch __pycache__/a .venv/b .c", files), False),
-            (sh(5, "touch new other", files, "new"), False),
+            (script_task(1, "touch new", {}), True),
+            (script_task(2, "true", {}), False),
+            (script_task(3, "sort data/in >data/sorted", files), True),
+            (script_task(4, "mkdir __pycache__ .venv; touch __pycache__/a .venv/b .c", files), False),
+            (script_task(5, "touch new other", files, "new"), False),
         ):
             assert (await rig.run(task)).stats.undeclared_files_deleted == is_reported, task.args

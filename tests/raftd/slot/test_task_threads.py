@@ -21,8 +21,8 @@ def test_two_threads_get_the_same_working_directory(tmp_path: Path) -> None:
         assert race.run(use, use) == (tmp_path / f"1.{number}",) * 2
 
 
-def test_a_rejected_put_from_another_thread_leaves_the_main_threads_blob_intact(tmp_path: Path) -> None:
-    node, slot = (Channel(end.detach()) for end in socket.socketpair())
+def test_rejected_put_from_other_thread_keeps_main_blob_intact(tmp_path: Path) -> None:
+    node, slot = (Channel(sock.detach()) for sock in socket.socketpair())
     link = AttemptLink(slot, tmp_path)
 
     def put_then_serve() -> bytes:
@@ -37,6 +37,6 @@ def test_a_rejected_put_from_another_thread_leaves_the_main_threads_blob_intact(
             node.send(BlobResponse(request.request_id))
 
     with closing(node), closing(slot), ThreadPoolExecutor(1) as pool:
-        stored = pool.submit(put_then_serve)
+        future = pool.submit(put_then_serve)
         link.store_blob(b"main")
-        assert stored.result() == b"main"
+        assert future.result() == b"main"

@@ -36,59 +36,61 @@ def reactions() -> dict[str, Callable[[], object]]:
             select.select([], [], [], 0.005)
         return "partial"
 
-    def handles(handler: Any) -> None:
+    def run_with_handler(handler: Any) -> None:
         signal.signal(signal.SIGTERM, handler)
         work()
 
-    def exits_once(*_: object) -> None:
+    def exit_once(*_: object) -> None:
         # A service manager's SIGTERM arrives twice, because the slot also forwards it. A second SystemExit, raised
         # while the first is being reported, would crash the interpreter.
         signal.signal(signal.SIGTERM, lambda *_: None)
         sys.exit(143)
 
-    def returns() -> str:
+    def return_early() -> str:
         received: list[int] = []
         signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
         return work(lambda: received)
 
-    def restores() -> None:
+    def restore_handler() -> None:
         previous = signal.getsignal(signal.SIGTERM)
-        returns()
+        return_early()
         signal.signal(signal.SIGTERM, previous)
 
-    def closes() -> None:
-        returns()
+    def close_descriptors() -> None:
+        return_early()
         os.closerange(3, 1 << 20)
 
-    def catches() -> None:
+    def catch_exception() -> None:
         with suppress(BaseException):
             work()
 
-    def ignores() -> str:
+    def ignore_signal() -> str:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         return work(signal.sigpending)
 
-    async def awaits() -> None:
+    async def await_signal() -> None:
         received = asyncio.Event()
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, received.set)
         print("up", flush=True)
         await received.wait()
 
     return {
-        "return": returns,
-        "restore the handler": restores,
-        "catch": catches,
-        "ignore": ignores,
-        "asyncio": lambda: asyncio.new_event_loop().run_until_complete(awaits()),
-        "exit 143": partial(handles, exits_once),
-        "exit 0": partial(handles, lambda *_: sys.exit(0)),
-        "_exit": partial(handles, lambda *_: os._exit(0)),
-        "raise": partial(handles, lambda *_: 1 / 0),
-        "default action": partial(handles, signal.SIG_DFL),
-        "close descriptors": closes,
-        "automatic chunk": partial(run_chunk, lambda: (returns, (), {}), [cloudpickle.dumps(())]),
-        "explicit chunk": partial(EachRow(lambda step: step(), "steps"), 0, [(int,), (returns,), (int,)]),
+        "return": return_early,
+        "restore the handler": restore_handler,
+        "catch": catch_exception,
+        "ignore": ignore_signal,
+        "asyncio": lambda: asyncio.new_event_loop().run_until_complete(await_signal()),
+        "exit 143": partial(run_with_handler, exit_once),
+        "exit 0": partial(run_with_handler, lambda *_: sys.exit(0)),
+        "_exit": partial(run_with_handler, lambda *_: os._exit(0)),
+        "raise": partial(run_with_handler, lambda *_: 1 / 0),
+        "default action": partial(run_with_handler, signal.SIG_DFL),
+        "close descriptors": close_descriptors,
+        "automatic chunk": partial(run_chunk, lambda: (return_early, (), {}), [cloudpickle.dumps(())]),
+        "explicit chunk": partial(
+            EachRow(lambda step: step(), "steps"), 0, [(int,), (return_early,), (int,)]
+        ),
     }
 
 
@@ -99,12 +101,12 @@ def make_task(counter: int, reaction: str) -> Assignment:
     return replace(assignment(counter, "python", PYTHON_VERSION, payload=payload), is_last=True)
 
 
-def make_rig(directory: Path) -> Rig:
+def make_harness(directory: Path) -> Rig:
     env = {**os.environ, "PYTHONPATH": str(PLUGIN)}
     return Rig(directory, kinds=("python", "shell", "test-isolated"), task_env=env, stop_grace_ms=60_000)
 
 
-async def start(rig: Rig, task: Assignment) -> None:
+async def start_task(rig: Rig, task: Assignment) -> None:
     rig.leader.start(task)
     await eventually(lambda: rig.find_running(task.token), WAIT_S, "the attempt to arrive")
     await eventually(lambda: rig.output(task.task_id), WAIT_S, "the handler to be installed")
@@ -118,21 +120,23 @@ async def start(rig: Rig, task: Assignment) -> None:
         pytest.param(StopReason.TIMED_OUT, AttemptOutcome.TIMED_OUT, marks=pytest.mark.ci),
     ],
 )
-async def test_stop_decides_the_outcome(tmp_path: Path, reason: StopReason, outcome: AttemptOutcome) -> None:
-    wrong = []
-    async with make_rig(tmp_path) as rig:
+async def test_stop_reason_determines_outcome(
+    tmp_path: Path, reason: StopReason, outcome: AttemptOutcome
+) -> None:
+    mismatches = []
+    async with make_harness(tmp_path) as rig:
         for counter, reaction in enumerate([*reactions(), "isolated exit", "isolated _exit"], 1):
-            await start(rig, make_task(counter, reaction))
+            await start_task(rig, make_task(counter, reaction))
             rig.leader.stop(token(counter), reason)
             end = await rig.leader.wait_for_end(token(counter))
             if (end.outcome, end.result) != (outcome, None):
-                wrong.append(f"{reaction}: {end.outcome.name}")
-    assert not wrong, ", ".join(wrong)
+                mismatches.append(f"{reaction}: {end.outcome.name}")
+    assert not mismatches, ", ".join(mismatches)
 
 
 async def test_node_shutdown_discards_partial_work(tmp_path: Path) -> None:
-    async with make_rig(tmp_path) as rig:
-        await start(rig, make_task(1, "return"))
+    async with make_harness(tmp_path) as rig:
+        await start_task(rig, make_task(1, "return"))
     assert [(end.outcome, end.result) for end in rig.leader.finished] == [(AttemptOutcome.CANCELLED, None)]
 
 
@@ -141,8 +145,8 @@ async def test_sigterm_from_a_service_manager_just_before_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reaction: str
 ) -> None:
     monkeypatch.setattr("raftd.executor.slot_core.SIGTERM_WAIT_MS", 60_000)
-    async with make_rig(tmp_path) as rig:
-        await start(rig, make_task(1, reaction))
+    async with make_harness(tmp_path) as rig:
+        await start_task(rig, make_task(1, reaction))
         slot = rig.executor._pool._links[0].pid
         for pid in (slot, *descendants((slot,), process_table())):
             os.kill(pid, signal.SIGTERM)
@@ -151,8 +155,8 @@ async def test_sigterm_from_a_service_manager_just_before_shutdown(
 
 
 async def test_next_attempt_waits_for_a_delayed_stop_signal(tmp_path: Path) -> None:
-    async with make_rig(tmp_path) as rig:
-        await start(rig, assignment(1, "shell", "sh", "-c", "echo up; exec sleep 600"))
+    async with make_harness(tmp_path) as rig:
+        await start_task(rig, assignment(1, "shell", "sh", "-c", "echo up; exec sleep 600"))
         rig.leader.start(make_task(2, "return"))
         supervisor = rig.executor.supervisor.pid
         os.kill(supervisor, signal.SIGSTOP)  # it relays the signal, whereas the stop request goes directly
@@ -167,7 +171,7 @@ async def test_next_attempt_waits_for_a_delayed_stop_signal(tmp_path: Path) -> N
 
 @pytest.mark.ci
 async def test_late_stop_retires_only_the_signalled_interpreter(tmp_path: Path) -> None:
-    async with make_rig(tmp_path) as rig:
+    async with make_harness(tmp_path) as rig:
         bystander = await result(rig, call(1, os.getpid), "other")
         signalled = await result(rig, call(2, os.getpid))
         rig.executor.slots.assign(replace(call(3, int), submitter_id="program"))

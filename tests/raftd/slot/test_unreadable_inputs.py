@@ -63,25 +63,28 @@ def test_read_error_after_verification_requeues(
 
 
 def test_chunk_keeps_the_calls_that_finished_before_a_read_error(context: TaskContext) -> None:
-    def function(reads: bool) -> bytes:
-        return context.payload if reads else b""
+    def function(reads_input: bool) -> bytes:
+        return context.payload if reads_input else b""
 
-    outcomes, _ = run_chunk(lambda: (function, (), {}), [pickle.dumps((reads,)) for reads in (False, True)])
+    outcomes, _ = run_chunk(
+        lambda: (function, (), {}), [pickle.dumps((reads_input,)) for reads_input in (False, True)]
+    )
     assert [succeeded for succeeded, _ in outcomes] == [True]
 
 
-async def test_unreadable_input_frees_the_slot_and_uses_no_free_attempt(tmp_path: Path) -> None:
-    late = MAX_FREE_ATTEMPTS + 1
+async def test_unreadable_input_does_not_consume_free_attempts(tmp_path: Path) -> None:
+    attempt = MAX_FREE_ATTEMPTS + 1
     async with Rig(tmp_path) as rig:
         for task_id, name in enumerate(("file", "directory/", STDIN), 1):
             rig.store.pending_errors = [BlobUnreadable("read error")]
             end = await rig.run(
-                replace(assignment(task_id, "shell", "true"), attempt=late, files={name: DIGEST})
+                replace(assignment(task_id, "shell", "true"), attempt=attempt, files={name: DIGEST})
             )
             assert end.outcome is AttemptOutcome.NOT_STARTED
             assert code_of(end.reason) == ReasonCode.INPUT_UNREADABLE
+
         rig.store.pending_errors = [StorageError("no space")]
-        start = replace(
-            assignment(4, "shell", "true"), attempt=late, input_waits=late - 1, files={"file": DIGEST}
+        task = replace(
+            assignment(4, "shell", "true"), attempt=attempt, input_waits=attempt - 1, files={"file": DIGEST}
         )
-        assert (await rig.run(start)).outcome is AttemptOutcome.NOT_STARTED
+        assert (await rig.run(task)).outcome is AttemptOutcome.NOT_STARTED

@@ -48,14 +48,17 @@ def test_usage_includes_children_and_counts_shared_pages_once(slot: subprocess.P
 
     slot.stdout.readline()
     assert measure(0) is None
+
     slot.stdin.write(b"\n")
     slot.stdout.readline()
     busy, idle = measure(100), measure(1_100)
     assert busy is not None
     assert idle is not None
-    assert busy[0] >= 700
-    assert idle[0] < 70
-    assert 50 * MIB < busy[1] < 100 * MIB
+    busy_millicores, memory_bytes = busy
+    idle_millicores, _ = idle
+    assert busy_millicores >= 700
+    assert idle_millicores < 70
+    assert 50 * MIB < memory_bytes < 100 * MIB
 
 
 def test_idle_interpreters_and_their_children_are_excluded(slot: subprocess.Popen[bytes]) -> None:

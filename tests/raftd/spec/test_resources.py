@@ -14,19 +14,21 @@ from tests.raftd.scheduler.world import SchedulerWorld, submission
 @pytest.mark.parametrize(
     ("text", "mib"), [("500M", 500), ("1.5g", 1536), ("8GiB", 8192), ("2 TB", 2 << 20), ("1K", 1)]
 )
-def test_sizes(text: str, mib: int) -> None:
+def test_parse_memory_size(text: str, mib: int) -> None:
     assert parse_memory_mib(text) == mib
 
 
 @example(1281)
 @given(st.integers(1, MAX_MEMORY_MIB))
-def test_a_size_is_rounded_up_by_at_most_an_eighth_and_only_once(mib: int) -> None:
+def test_rounding_adds_at_most_one_eighth_and_is_idempotent(mib: int) -> None:
     rounded = rounded_up(mib)
     assert mib <= rounded <= mib * 9 / 8
-    assert rounded_up(parse_memory_mib(format_memory(rounded))) == rounded, "people can type what they see"
+    assert rounded_up(parse_memory_mib(format_memory(rounded))) == rounded, (
+        "the displayed size must round-trip"
+    )
 
 
-def test_rounding_leaves_few_sizes() -> None:
+def test_rounding_yields_few_distinct_sizes() -> None:
     assert len({rounded_up(mib) for mib in range(1024, 65_536)}) < 50
 
 
@@ -38,15 +40,14 @@ def test_rounding_leaves_few_sizes() -> None:
         Resources(limits=(("db", 1), ("db", 2))),
     ],
 )  # fmt: skip
-def test_the_state_machine_refuses_wrong_needs(resources: Resources) -> None:
-    assert isinstance(
-        SchedulerWorld(["n1"]).do(submission("r", TaskSpec("noop", resources=resources))), Rejection
-    )
+def test_invalid_resource_request_is_rejected(resources: Resources) -> None:
+    world = SchedulerWorld(["n1"])
+    assert isinstance(world.do(submission("r", TaskSpec("noop", resources=resources))), Rejection)
 
 
 @pytest.mark.parametrize(
     "label", [("mem", "lots"), ("mem", "8"), ("gpus", "yes"), ("gpus", "0,0"), ("gpus", "0,")]
 )
-def test_the_state_machine_refuses_wrong_labels(label: tuple[str, str]) -> None:
+def test_invalid_resource_label_is_rejected(label: tuple[str, str]) -> None:
     world = SchedulerWorld(["n1"])
     assert isinstance(world.do(SetLabels("n1", (label,))), Rejection)

@@ -22,6 +22,6 @@ class FakeLink:
         return "0" * 64
 
     def make_workdir(self) -> Path:
-        made = self.directory / "made"
-        made.mkdir()
-        return made
+        workdir = self.directory / "workdir"
+        workdir.mkdir()
+        return workdir

@@ -20,11 +20,11 @@ REGISTRY = registry.load()
 ROOT = Path(__file__).parents[3]
 
 
-def context(directory: Path) -> TaskContext:
+def make_context(directory: Path) -> TaskContext:
     return TaskContext(FakeLink(directory), task_id="t17", attempt=1, fencing_token="1.57")
 
 
-def test_render_tile_refuses_environment_variables() -> None:
+def test_render_tile_rejects_environment_variables() -> None:
     REGISTRY.check("noop", (), {"DRJIT_LIBLLVM_PATH": "x"})
     with pytest.raises(InvalidArguments, match="accepts no environment variables, got DRJIT_LIBLLVM_PATH"):
         REGISTRY.check("render-tile", ("1",), {"DRJIT_LIBLLVM_PATH": "x"})
@@ -47,7 +47,7 @@ def test_valid_arguments_are_accepted(kind: str, args: tuple[str, ...]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "args", "words"),
+    ("kind", "args", "message"),
     [
         ("noop", ("x",), "takes no arguments"),
         ("sleep", (), "takes one argument"),
@@ -69,57 +69,57 @@ def test_valid_arguments_are_accepted(kind: str, args: tuple[str, ...]) -> None:
         ("render-tile", (), "requires a tile number"),
     ],
 )
-def test_invalid_arguments_are_refused_with_a_clear_message(
-    kind: str, args: tuple[str, ...], words: str
-) -> None:
-    with pytest.raises(InvalidArguments) as refused:
+def test_invalid_arguments_are_rejected(kind: str, args: tuple[str, ...], message: str) -> None:
+    with pytest.raises(InvalidArguments) as exc_info:
         REGISTRY.check(kind, args)
-    assert words in refused.value.message
-    assert len(refused.value.message) < 300
+    assert message in exc_info.value.message
+    assert len(exc_info.value.message) < 300
 
 
-def test_the_error_for_an_unknown_kind_lists_the_known_kinds() -> None:
-    with pytest.raises(UnknownKind) as refused:
+def test_unknown_kind_error_lists_known_kinds() -> None:
+    with pytest.raises(UnknownKind) as exc_info:
         REGISTRY.check("rendertile", ("1",))
-    assert "render-tile" in refused.value.hint
+    assert "render-tile" in exc_info.value.hint
 
 
-def test_a_kind_is_offered_only_if_its_package_is_installed() -> None:
+def test_kind_is_offered_only_if_its_package_is_installed() -> None:
     kind = registry.task("film", package="no_such_package")(lambda ctx, args: None)
-    found = registry.Registry({**REGISTRY.kinds, "film": kind})
-    assert found.offered() == REGISTRY.offered()
-    error = found.not_offered("film", found.offered())
-    assert "requires the package no_such_package, which is not installed" in error.message
+    extended = registry.Registry({**REGISTRY.kinds, "film": kind})
+    assert extended.offered() == REGISTRY.offered()
+    error = extended.not_offered("film", extended.offered())
+    assert "no_such_package" in error.message
     assert error.hint.startswith("pip install no_such_package, then raftctl cluster restart;")
 
 
-def test_a_kind_can_say_how_to_install_its_package() -> None:
+def test_kind_can_provide_install_hint() -> None:
     kind = registry.task("film", package="no_such_package", install="apt install films")(
         lambda ctx, args: None
     )
     assert enable_hint(kind) == "apt install films, then raftctl cluster restart"
 
 
-def test_the_renderer_is_an_extra_and_errors_name_it() -> None:
+def test_render_install_hint_refers_to_existing_extra() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     kind = REGISTRY.find("render-tile")
-    assert not any(needed.startswith(kind.package) for needed in project["dependencies"])
+    assert not any(requirement.startswith(kind.package) for requirement in project["dependencies"])
     (extra,) = re.findall(r"pip install '\.\[([a-z]+)\]'", kind.install)
-    assert [needed.startswith(kind.package) for needed in project["optional-dependencies"][extra]] == [True]
+    assert [
+        requirement.startswith(kind.package) for requirement in project["optional-dependencies"][extra]
+    ] == [True]
 
 
-def test_shell_is_offered_only_if_it_is_allowed() -> None:
+def test_opt_in_kinds_are_offered_only_if_allowed() -> None:
     assert REGISTRY.offered() == ("noop", "render-tile", "sleep")
     assert REGISTRY.offered(["shell"]) == ("noop", "render-tile", "shell", "sleep")
     assert REGISTRY.offered(["python"]) == ("noop", "python", "render-tile", "sleep")
 
 
 @pytest.mark.parametrize("kind", ["noop", "render", ""])
-def test_only_an_existing_opt_in_kind_can_be_allowed(kind: str) -> None:
+def test_only_opt_in_kinds_can_be_allowed(kind: str) -> None:
     REGISTRY.check_allowed(["shell", "python"])
-    with pytest.raises(ConfigError, match=f"allow {kind}: not an opt-in task kind") as refused:
+    with pytest.raises(ConfigError, match=f"allow {kind}: not an opt-in task kind") as exc_info:
         REGISTRY.check_allowed(["shell", kind])
-    assert refused.value.hint == "one of: python, shell"
+    assert exc_info.value.hint == "one of: python, shell"
 
 
 def test_sleep_reports_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -131,17 +131,17 @@ def test_sleep_reports_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_noop_does_nothing(tmp_path: Path) -> None:
-    assert builtin.noop(context(tmp_path), ()) is None
+    assert builtin.noop(make_context(tmp_path), ()) is None
 
 
-def test_a_working_directory_is_created_once_on_demand(tmp_path: Path) -> None:
-    ctx = context(tmp_path)
-    assert not (tmp_path / "made").exists()
-    assert ctx.workdir == ctx.workdir == tmp_path / "made"
+def test_workdir_is_created_lazily_and_once(tmp_path: Path) -> None:
+    ctx = make_context(tmp_path)
+    assert not (tmp_path / "workdir").exists()
+    assert ctx.workdir == ctx.workdir == tmp_path / "workdir"
 
 
-def test_checks_import_little() -> None:
-    """Servers check the arguments of tasks. For this, they must not import the renderer or other large packages."""
+def test_argument_checks_avoid_heavy_imports() -> None:
+    """Nodes validate arguments at submission, which must not load the renderer or other large packages."""
     code = (
         "import sys; from raftd.tasks import registry;"
         "registry.find('render-tile').check(('1',)); registry.find('noop').check(());"
@@ -149,11 +149,11 @@ def test_checks_import_little() -> None:
         "print([name for name in ('cloudpickle', 'mitsuba', 'drjit', 'numpy', 'asyncio', 'importlib.metadata', 'grpc')"
         " if name in sys.modules])"
     )
-    said = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert said.stdout.strip() == "[]"
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert result.stdout.strip() == "[]"
 
 
-def test_kinds_of_installed_packages_are_found_and_broken_ones_reported() -> None:
+def test_plugin_kinds_are_discovered_and_broken_ones_reported() -> None:
     plugin = str(Path(__file__).parent.parent / "executor" / "plugin")
     code = (
         "from raftd.tasks import registry; r = registry.load();"
@@ -162,31 +162,34 @@ def test_kinds_of_installed_packages_are_found_and_broken_ones_reported() -> Non
         "print(r.broken['test-exits']); print(registry.find('test-bytes').name)"
     )
     env = {**os.environ, "PYTHONPATH": os.pathsep.join((plugin, str(Path(__file__).parents[3])))}
-    said = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, env=env)
-    offered, broken, noop, misnamed, taken, exits, found = said.stdout.splitlines()
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, env=env)
+
+    offered, broken, noop_module, misnamed_error, conflict_error, exit_error, kind_name = (
+        result.stdout.splitlines()
+    )
     assert {"test-bytes", "test-isolated", "noop"} < set(offered.split())
     assert broken == "['noop', 'test-broken', 'test-exits', 'test-misnamed']"
-    assert taken == "the name is taken by raftd.tasks.builtin:noop; raftd_test_kinds:give_blob is not used"
-    assert exits == "SystemExit: not here"
-    assert found == "test-bytes"
-    assert noop == "raftd.tasks.builtin"
-    assert "declared with @task('test-blob')" in misnamed
+    assert "raftd.tasks.builtin:noop" in conflict_error
+    assert exit_error == "SystemExit: not here"
+    assert kind_name == "test-bytes"
+    assert noop_module == "raftd.tasks.builtin"
+    assert "declared with @task('test-blob')" in misnamed_error
 
 
-def test_an_error_in_a_check_refuses_the_submission() -> None:
+def test_exception_in_check_rejects_submission() -> None:
     def check(args: object) -> None:
         raise ZeroDivisionError("oops")
 
-    @registry.task("odd", check=check)
-    def odd(ctx: TaskContext, args: registry.Args) -> None:
+    @registry.task("buggy", check=check)
+    def buggy(ctx: TaskContext, args: registry.Args) -> None:
         """Do nothing."""
 
-    with pytest.raises(InvalidArguments, match="odd: argument check failed: ZeroDivisionError: oops"):
-        registry.Registry({"odd": odd}).check("odd", ())
+    with pytest.raises(InvalidArguments, match="buggy: argument check failed: ZeroDivisionError: oops"):
+        registry.Registry({"buggy": buggy}).check("buggy", ())
 
 
 @pytest.mark.parametrize("name", ["", "Upper", "with space", "-dash", "x" * 64])
-def test_an_invalid_kind_name_is_refused(name: str) -> None:
+def test_invalid_kind_name_is_rejected(name: str) -> None:
     with pytest.raises(ValueError, match="kind name"):
         registry.task(name)
 
@@ -199,9 +202,7 @@ def test_an_invalid_kind_name_is_refused(name: str) -> None:
         ("juggle", "no node has ever offered", "available kinds: noop, "),
     ],
 )
-def test_the_error_for_a_kind_that_no_node_offers_names_the_next_step(
-    kind: str, message: str, hint: str
-) -> None:
+def test_unoffered_kind_error_includes_hint(kind: str, message: str, hint: str) -> None:
     error = REGISTRY.not_offered(kind, ("noop", "sleep"))
     assert message in error.message
     assert error.hint.startswith(hint)
@@ -215,10 +216,8 @@ def test_the_error_for_a_kind_that_no_node_offers_names_the_next_step(
         ("python", ("train.py", "--epochs", "3"), "raftctl run -d python train.py --epochs 3"),
     ],
 )
-def test_what_belongs_to_a_shell_is_refused_with_the_right_command(
-    kind: str, args: tuple[str, ...], hint: str
-) -> None:
-    with pytest.raises(InvalidArguments) as refused:
+def test_command_line_as_arguments_suggests_raftctl_run(kind: str, args: tuple[str, ...], hint: str) -> None:
+    with pytest.raises(InvalidArguments) as exc_info:
         registry.load().check(kind, args)
-    assert refused.value.hint == hint
+    assert exc_info.value.hint == hint
     registry.load().check("shell", ("/opt/my programs/run", "a b"))

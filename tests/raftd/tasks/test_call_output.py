@@ -17,7 +17,8 @@ LOOKALIKES = [b"\x1e", MARK + b"x", MARK + b"1 1/1 [oops\x1f\n", b'\x1e{"a": 1}\
 
 
 def decode(data: bytes, chunk_bytes: int = 1 << 20) -> list[bytes | Message]:
-    decoder, items = Decoder(), []
+    decoder = Decoder()
+    items = []
     for start in range(0, len(data), chunk_bytes):
         items += decoder.feed(data[start : start + chunk_bytes])
     return items + decoder.flush()
@@ -34,8 +35,8 @@ def test_decoding_is_independent_of_chunk_boundaries(items: list[bytes | Message
 
 def test_concurrent_writers_can_interleave_lines() -> None:
     other = Diagnostic(LONG.text.upper())
-    with ThreadPoolExecutor() as thread:
-        pairs = zip(encode(LONG), thread.submit(encode, other).result(), strict=True)
+    with ThreadPoolExecutor() as pool:
+        pairs = zip(encode(LONG), pool.submit(encode, other).result(), strict=True)
     lines = [line for pair in pairs for line in pair]
     assert max(map(len, lines)) <= select.PIPE_BUF
     assert decode(b"".join(lines)) == [LONG, other]
@@ -43,7 +44,8 @@ def test_concurrent_writers_can_interleave_lines() -> None:
 
 @pytest.mark.parametrize(("start", "end"), [(0, 3), (100, 200), (5_000, 6_000), (50, -10)])
 def test_message_torn_by_a_gap_is_dropped(start: int, end: int) -> None:
-    data, decoder = b"".join(encode(LONG)), Decoder()
+    data = b"".join(encode(LONG))
+    decoder = Decoder()
     items = decoder.feed(b"before\n" + data[:start]) + decoder.flush() + decoder.feed(data[end:] + data)
     assert items == [b"before\n", LONG]
 
@@ -62,6 +64,7 @@ def test_log_record_keeps_its_attributes() -> None:
     )
     vars(record).update(loss=float("inf"), kind=int)
     text = logging.Formatter(logging.BASIC_FORMAT).format(record)
+
     (message,) = decode(b"".join(encode(encode_record(record))))
     assert isinstance(message, Record)
     assert message.text == text + "\n"

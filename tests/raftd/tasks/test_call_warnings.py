@@ -16,13 +16,13 @@ def with_warnings(value: object, count: int) -> bytes:
         return call_warnings.add_to(pickle.dumps(value))
 
 
-def test_a_result_with_warnings_is_still_a_pickle() -> None:
+def test_result_with_warnings_is_valid_pickle() -> None:
     assert load_plain(with_warnings([[1]] * 2, 1)) == [[1], [1]]
     error = load_error("t1", with_warnings((KeyError(), "traceback"), 1))
     assert isinstance(error, KeyError)
 
 
-def test_a_call_sends_a_limited_number_and_each_block_of_the_caller_sees_them_once() -> None:
+def test_warnings_are_capped_and_issued_once_per_catch_block() -> None:
     result = with_warnings(None, call_warnings.MAX_WARNINGS + 1)
     for _ in range(2):
         with warnings.catch_warnings(record=True, action="ignore") as caught:

@@ -24,7 +24,7 @@ def walk(root: Path, limit: int = 5000) -> set[str]:
     return {name for name, _ in islice(files.iter_files(root), limit)}
 
 
-def test_a_cycle_is_followed_until_it_closes(tmp_path: Path) -> None:
+def test_symlink_cycle_is_followed_once(tmp_path: Path) -> None:
     link_mutually(tmp_path, "abc")
     (tmp_path / "a/up").symlink_to("../..")
     expected = {"file", "b/file", "c/file", "b/c/file", "c/b/file"}
@@ -33,13 +33,13 @@ def test_a_cycle_is_followed_until_it_closes(tmp_path: Path) -> None:
     assert files.list_special_files(tmp_path / "a").keys() >= {"up", "b/a", "b/c/b"}
 
 
-def test_a_factorial_number_of_paths_is_an_error(tmp_path: Path) -> None:
+def test_factorial_path_explosion_raises(tmp_path: Path) -> None:
     link_mutually(tmp_path, "abcdefghij")
     with pytest.raises(OSError, match="symlinks"):
         walk(tmp_path)
 
 
-def test_an_exponential_number_of_paths_without_a_cycle_is_an_error(tmp_path: Path) -> None:
+def test_acyclic_exponential_path_explosion_raises(tmp_path: Path) -> None:
     for level in range(16):
         (tmp_path / str(level)).mkdir()
         for name in "ab":
@@ -55,7 +55,7 @@ def test_many_links_to_one_directory_are_all_followed(tmp_path: Path) -> None:
     assert len(walk(tmp_path)) == 201
 
 
-def test_an_unreadable_directory_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_directory_raises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     link_mutually(tmp_path, "a")
     scandir = os.scandir
 

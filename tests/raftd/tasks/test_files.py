@@ -24,7 +24,7 @@ from raftd.tasks.registry import Args, task
 from raftd.tasks.testing import LocalSlot
 
 
-def fill(directory: Path, *names: str) -> Path:
+def create_files(directory: Path, *names: str) -> Path:
     """Create files that contain their own names."""
     for name in names:
         path = directory / name
@@ -56,19 +56,19 @@ def test_relative_names_are_accepted(name: str) -> None:
         "a\0b",
     ],
 )
-def test_other_names_are_refused(name: str) -> None:
+def test_invalid_names_are_rejected(name: str) -> None:
     with pytest.raises(InvalidArguments):
         check_name(name)
 
 
 @pytest.mark.parametrize("pattern", ["", "/tmp/*.png", "../*", "a/../b"])
-def test_patterns_stay_in_the_directory_of_the_task(pattern: str) -> None:
+def test_patterns_outside_task_directory_are_rejected(pattern: str) -> None:
     with pytest.raises(InvalidArguments):
         check_pattern(pattern)
 
 
-def test_a_directory_survives_being_packed_and_unpacked(tmp_path: Path) -> None:
-    source = fill(tmp_path / "source", "a b.txt", "deep/er/ü", "run.sh", ".hidden")
+def test_directory_round_trip(tmp_path: Path) -> None:
+    source = create_files(tmp_path / "source", "a b.txt", "deep/er/ü", "run.sh", ".hidden")
     (source / "run.sh").chmod(0o755)
     (source / "empty").mkdir()
     (source / "link").symlink_to("a b.txt")
@@ -76,7 +76,7 @@ def test_a_directory_survives_being_packed_and_unpacked(tmp_path: Path) -> None:
     (source / "lost").symlink_to("nothing")
     os.mkfifo(source / "pipe")
     for path in list_files(source).values():
-        os.utime(path, (1_000_000, 1_000_000))  # otherwise a lost time is only noticed if a new second begins
+        os.utime(path, (1_000_000, 1_000_000))  # an old mtime reveals whether it is preserved
 
     pack(list_files(source), tmp_path / "archive")
     target = tmp_path / "target"
@@ -94,17 +94,17 @@ def test_a_directory_survives_being_packed_and_unpacked(tmp_path: Path) -> None:
     assert (tmp_path / "again").read_bytes() == (tmp_path / "archive").read_bytes()
 
 
-def test_unpacking_does_not_change_the_time_of_an_existing_directory(tmp_path: Path) -> None:
+def test_unpack_preserves_mtime_of_existing_directory(tmp_path: Path) -> None:
     (tmp_path / "source/empty").mkdir(parents=True)
     pack(list_files(tmp_path / "source"), tmp_path / "archive")
-    existing = fill(tmp_path / "target/empty", "mine")
+    existing = create_files(tmp_path / "target/empty", "mine")
     os.utime(existing, (1_000_000, 1_000_000))
     unpack(tmp_path / "archive", tmp_path / "target")
     assert existing.stat().st_mtime == 1_000_000
 
 
 def test_unpacking_replaces_files_and_does_not_follow_links(tmp_path: Path) -> None:
-    source = fill(tmp_path / "source", "a")
+    source = create_files(tmp_path / "source", "a")
     pack(list_files(source), tmp_path / "archive")
     outside = tmp_path / "outside"
     outside.write_text("unchanged")
@@ -115,8 +115,8 @@ def test_unpacking_replaces_files_and_does_not_follow_links(tmp_path: Path) -> N
     assert outside.read_text() == "unchanged"
 
 
-def test_an_archive_cannot_write_outside_of_its_directory(tmp_path: Path) -> None:
-    source = fill(tmp_path / "source", "a")
+def test_unpack_rejects_path_traversal_and_garbage(tmp_path: Path) -> None:
+    source = create_files(tmp_path / "source", "a")
     pack({"../a": source / "a"}, tmp_path / "archive")
     with pytest.raises(OSError, match="forbidden entry"):
         unpack(tmp_path / "archive", tmp_path / "target")
@@ -138,7 +138,7 @@ def test_an_archive_cannot_write_outside_of_its_directory(tmp_path: Path) -> Non
         {"a": "f", "l": "a"},
     ],
 )
-def test_unpacking_refuses_a_link_that_packing_would_follow(tmp_path: Path, links: dict[str, str]) -> None:
+def test_unpack_rejects_unsafe_symlinks(tmp_path: Path, links: dict[str, str]) -> None:
     with tarfile.open(tmp_path / "archive", "w") as tar:
         for name, text in links.items():
             link = tarfile.TarInfo(name)
@@ -146,21 +146,23 @@ def test_unpacking_refuses_a_link_that_packing_would_follow(tmp_path: Path, link
             tar.addfile(link)
         tar.addfile(tarfile.TarInfo("f"))
         tar.addfile(tarfile.TarInfo("d/f"))
+
     with pytest.raises(OSError, match="forbidden entry"):
-        unpack(tmp_path / "archive", fill(tmp_path / "target", "mine"))
-    assert not (tmp_path / "target" / [*links][-1]).is_symlink()
+        unpack(tmp_path / "archive", create_files(tmp_path / "target", "mine"))
+    unsafe_link = list(links)[-1]
+    assert not (tmp_path / "target" / unsafe_link).is_symlink()
 
 
-def test_a_link_is_left_out_with_its_target(tmp_path: Path) -> None:
-    (fill(tmp_path / "source", "secret") / "link").symlink_to("secret")
+def test_symlink_is_skipped_if_its_target_is_skipped(tmp_path: Path) -> None:
+    (create_files(tmp_path / "source", "secret") / "link").symlink_to("secret")
     pack(list_files(tmp_path / "source"), tmp_path / "archive")
     with (tmp_path / "archive").open("rb") as file:
         unpack_to(file, {"link": tmp_path / "link"}.get, "archive")
     assert not (tmp_path / "link").is_symlink()
 
 
-def test_an_input_file_is_not_written_through_a_link_of_an_input_directory(tmp_path: Path) -> None:
-    source = fill(tmp_path / "source", "a", "b")
+def test_input_file_is_not_written_through_symlink(tmp_path: Path) -> None:
+    source = create_files(tmp_path / "source", "a", "b")
     (source / "link").symlink_to("a")
     pack(list_files(source), tmp_path / "archive")
     inputs = {"./": tmp_path / "archive", "link": source / "b"}
@@ -168,8 +170,8 @@ def test_an_input_file_is_not_written_through_a_link_of_an_input_directory(tmp_p
     assert [(tmp_path / "task" / name).read_text() for name in ("a", "link")] == ["a", "b"]
 
 
-def test_the_times_of_input_directories_do_not_change_the_archive(tmp_path: Path) -> None:
-    source = fill(tmp_path / "source", "deep/a")
+def test_archive_is_independent_of_directory_mtimes(tmp_path: Path) -> None:
+    source = create_files(tmp_path / "source", "deep/a")
     for time_s in (1, 2):
         for directory in (source, source / "deep"):
             os.utime(directory, (time_s, time_s))
@@ -183,19 +185,20 @@ def make_task_files(slot: LocalSlot, files: dict[str, Path]) -> TaskFiles:
     return TaskContext(slot._link, task_id="t1", attempt=1, fencing_token="1.1", files=digests).files
 
 
-def test_inputs_are_copies_that_can_be_executed(tmp_path: Path) -> None:
-    source = fill(tmp_path / "source", "one", "two")
+def test_inputs_are_executable_copies(tmp_path: Path) -> None:
+    source = create_files(tmp_path / "source", "one", "two")
     pack(list_files(source), tmp_path / "archive")
-    archive, one = tmp_path / "archive", source / "one"
+    archive, file = tmp_path / "archive", source / "one"
     files = make_task_files(
         LocalSlot(tmp_path / "slot"),
-        {"a dir/run.sh": one, "data/": archive, "./": archive, "-": one, "blob:12": one},
+        {"a dir/run.sh": file, "data/": archive, "./": archive, "-": file, "blob:12": file},
     )
-    task = tmp_path / "task"
-    files._write_to(task)
-    assert sorted(list_files(task)) == ["a dir/run.sh", "data/one", "data/two", "one", "two"]
-    assert os.access(task / "a dir/run.sh", os.X_OK)
-    (task / "a dir/run.sh").write_text("changed")
+
+    task_dir = tmp_path / "task"
+    files._write_to(task_dir)
+    assert sorted(list_files(task_dir)) == ["a dir/run.sh", "data/one", "data/two", "one", "two"]
+    assert os.access(task_dir / "a dir/run.sh", os.X_OK)
+    (task_dir / "a dir/run.sh").write_text("changed")
     assert files["a dir/run.sh"].read_text() == "one"
 
 
@@ -205,17 +208,18 @@ def test_python_tasks_read_inputs_and_return_outputs(tmp_path: Path) -> None:
         """Count the lines of all input files."""
         Path("counts").mkdir()
         for name, path in ctx.files.items():
-            lines = sum(len(one.read_text().splitlines()) for one in list_files(path).values() or [path])
+            lines = sum(len(file.read_text().splitlines()) for file in list_files(path).values() or [path])
             Path("counts", name).write_text(str(lines))
         ctx.files.add("counts")
         ctx.files.add(Path("counts", "a.csv").absolute(), "sums/a.txt")
         return " ".join(ctx.files)
 
-    source = fill(tmp_path / "source", "one", "two")
+    source = create_files(tmp_path / "source", "one", "two")
     (source / "three").write_text("1\n2\n")
     pack(list_files(source), tmp_path / "archive")
     slot = LocalSlot(tmp_path / "slot")
     files = {"a.csv": source / "three", "data/": tmp_path / "archive"}
+
     assert slot.run(count_lines, files=files) == "a.csv data"
     assert sorted(slot.output_files) == ["counts/", "sums/a.txt"]
     assert slot.blob(slot.output_files["sums/a.txt"]) == b"2"
@@ -223,59 +227,59 @@ def test_python_tasks_read_inputs_and_return_outputs(tmp_path: Path) -> None:
     assert (tmp_path / "counts/data").read_text() == "4"
 
 
-def test_a_task_cannot_return_a_pipe(tmp_path: Path) -> None:
+def test_named_pipe_is_rejected_as_output(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(InvalidArguments, match="pipe is a named pipe"):
         make_task_files(LocalSlot(tmp_path / "slot"), {}).add(tmp_path / "pipe")
 
 
-def test_many_outputs_are_one_archive(tmp_path: Path) -> None:
+def test_many_outputs_are_packed_into_one_archive(tmp_path: Path) -> None:
     names = [f"frame_{number:03}" for number in range(101)]
-    task = fill(tmp_path / "task", *names, "parts/a")
-    files = make_task_files(slot := LocalSlot(tmp_path / "slot"), {})
-    (task / "empty").mkdir()
-    files._add_matching(["frame_*", "parts", "empty"], task)
+    task_dir = create_files(tmp_path / "task", *names, "parts/a")
+    slot = LocalSlot(tmp_path / "slot")
+    files = make_task_files(slot, {})
+    (task_dir / "empty").mkdir()
+    files._add_matching(["frame_*", "parts", "empty"], task_dir)
+
     [(name, (digest, size_bytes, *_))] = files._outputs.items()
     assert (name, size_bytes) == ("./", slot._link.fetch_blob(digest).stat().st_size)
     unpack(slot._link.fetch_blob(digest), tmp_path / "copy")
     assert sorted(list_files(tmp_path / "copy")) == ["empty", *names, "parts/a"]
 
 
-def test_only_files_that_the_task_has_written_or_changed_are_returned(tmp_path: Path) -> None:
+def test_only_created_or_modified_files_are_returned(tmp_path: Path) -> None:
     names = ("results/old.csv", "results/same.csv", "results/changed.csv", "old/a", "model", "unchanged")
-    source = fill(tmp_path / "source", *names)
+    source = create_files(tmp_path / "source", *names)
     (source / "empty").mkdir()
     for name in names:
         os.utime(source / name, (1_000_000, 1_000_000))  # the whole test can run within one clock tick
     pack(list_files(source), tmp_path / "archive")
-    task = tmp_path / "task"
+    task_dir = tmp_path / "task"
 
     def outputs(*patterns: str) -> list[str]:
         files = make_task_files(
             LocalSlot(tmp_path / "slot"), {"./": tmp_path / "archive", "model": source / "model"}
         )
-        shutil.rmtree(task, ignore_errors=True)
-        files._write_to(task)
-        files._record_baseline(patterns, task)
-        fill(
-            task, "results/new.csv", "results/same.csv", "new/b"
-        )  # `fill` writes the name of the file into it
-        (task / "results/changed.csv").write_text("changed")
-        (task / "model").write_text("MODEL")  # as long as before
-        files._add_matching(patterns, task)
+        shutil.rmtree(task_dir, ignore_errors=True)
+        files._write_to(task_dir)
+        files._record_baseline(patterns, task_dir)
+        create_files(task_dir, "results/new.csv", "results/same.csv", "new/b")  # same.csv keeps its content
+        (task_dir / "results/changed.csv").write_text("changed")
+        (task_dir / "model").write_text("MODEL")  # same size as before
+        files._add_matching(patterns, task_dir)
         return sorted(files._outputs)
 
     written = ["results/changed.csv", "results/new.csv", "results/same.csv"]
     assert outputs("results/*.csv") == outputs("results") == outputs("results/**") == written
     assert outputs("*") == ["model", "new/", *written]
     for unchanged in ("old", "old/*", "unchanged", "empty"):
-        with pytest.raises(AttemptFailed, match="did not create or modify") as raised:
+        with pytest.raises(AttemptFailed, match="did not create or modify") as exc_info:
             outputs(unchanged)
-        assert repr(unchanged) in str(raised.value)
+        assert repr(unchanged) in str(exc_info.value)
 
 
 def test_outputs_are_found_by_name_and_pattern(tmp_path: Path) -> None:
-    fill(tmp_path, "frame_1.png", "frame_2.png", "log[1].txt", "out/a.txt", "out/deep/b.txt")
+    create_files(tmp_path, "frame_1.png", "frame_2.png", "log[1].txt", "out/a.txt", "out/deep/b.txt")
 
     def names(*patterns: str) -> list[str]:
         return list(find_outputs(patterns, tmp_path))
@@ -288,9 +292,9 @@ def test_outputs_are_found_by_name_and_pattern(tmp_path: Path) -> None:
     assert names(".") == ["./"]
 
 
-def test_a_pattern_without_a_match_names_what_is_there(tmp_path: Path) -> None:
+def test_unmatched_pattern_error_lists_directory_contents(tmp_path: Path) -> None:
     with pytest.raises(AttemptFailed, match=r"no output file matches '\*.png'; the task directory is empty"):
         find_outputs(["*.png"], tmp_path)
-    fill(tmp_path, *"abcdefg")
+    create_files(tmp_path, *"abcdefg")
     with pytest.raises(AttemptFailed, match="contains a, b, c, d, e and 2 more"):
         find_outputs(["*.png"], tmp_path)

@@ -22,8 +22,8 @@ from msgspec import msgpack
 from raftctl.client.program.main_program import MAIN_TRACKER
 from raftctl.client.pickling import dump_call
 from raftd.tasks.runtime_env import RuntimeEnv
-found = RuntimeEnv(main=MAIN_TRACKER.refresh(), path=tuple(sys.path))
-sys.stdout.buffer.write(msgpack.encode((found, dump_call(function, (), {}))))
+env = RuntimeEnv(main=MAIN_TRACKER.refresh(), path=tuple(sys.path))
+sys.stdout.buffer.write(msgpack.encode((env, dump_call(function, (), {}))))
 """
 
 SLOT = """
@@ -31,35 +31,35 @@ import sys
 from pathlib import Path
 from msgspec import msgpack
 from raftd.tasks import runtime_env
-found, call = msgpack.decode(sys.stdin.buffer.read(), type=tuple[runtime_env.RuntimeEnv, bytes])
-runtime_env.enter(found, Path("modules"), Path)
+env, call = msgpack.decode(sys.stdin.buffer.read(), type=tuple[runtime_env.RuntimeEnv, bytes])
+runtime_env.enter(env, Path("modules"), Path)
 from raftd.tasks.main_program import enter, load
-enter(found.main, None)
-function, args, named = load(call)
-print(repr(function(*args, **named)))
+enter(env.main, None)
+function, args, kwargs = load(call)
+print(repr(function(*args, **kwargs)))
 """
 
 
-def run_function(directory: Path, program: str, *words: str) -> Any:
+def run_function(directory: Path, program: str, *argv: str) -> Any:
     """Run a program with these arguments and return the result of its ``function``."""
     (directory / "program.py").write_text(
         program + "\nif __name__ == '__main__':" + CLIENT.replace("\n", "\n    ")
     )
-    sent = subprocess.run(
-        [sys.executable, directory / "program.py", *words], cwd=directory, stdout=subprocess.PIPE, check=True
+    client = subprocess.run(
+        [sys.executable, directory / "program.py", *argv], cwd=directory, stdout=subprocess.PIPE, check=True
     )
-    finished = subprocess.run(
-        [sys.executable, "-c", SLOT], cwd=directory, input=sent.stdout, stdout=subprocess.PIPE, check=True
+    slot = subprocess.run(
+        [sys.executable, "-c", SLOT], cwd=directory, input=client.stdout, stdout=subprocess.PIPE, check=True
     )
-    return literal_eval(finished.stdout.decode())
+    return literal_eval(slot.stdout.decode())
 
 
 @pytest.fixture(autouse=True)
-def _path(monkeypatch: pytest.MonkeyPatch) -> None:
+def _set_pythonpath(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]))
 
 
-def test_functions_see_the_arguments_and_the_file_of_their_program(tmp_path: Path) -> None:
+def test_function_sees_submitter_argv_and_file(tmp_path: Path) -> None:
     program = """
 import sys
 def function():
@@ -70,7 +70,7 @@ def function():
     assert run_function(tmp_path, program, "--rate", "a b") == (["--rate", "a b"], file, file, "__main__")
 
 
-NAMES = """
+DEFINITIONS_PROGRAM = """
 import pickle, sys
 from dataclasses import dataclass
 from functools import cache
@@ -108,11 +108,11 @@ def function():
 """
 
 
-def test_everything_that_the_program_defines_is_an_attribute_of_main(tmp_path: Path) -> None:
-    assert run_function(tmp_path, NAMES) == (7, ["Point", "helper"])
+def test_definitions_are_attributes_of_main(tmp_path: Path) -> None:
+    assert run_function(tmp_path, DEFINITIONS_PROGRAM) == (7, ["Point", "helper"])
 
 
-def test_definitions_are_loaded_only_when_they_are_needed(tmp_path: Path) -> None:
+def test_definitions_are_loaded_lazily(tmp_path: Path) -> None:
     (tmp_path / "slow.py").write_text("")
     program = """
 import sys
@@ -137,7 +137,7 @@ def function():
     assert run_function(tmp_path, program) == ("meow", "meow", ["meow"])
 
 
-SETTINGS = """
+SETTINGS_PROGRAM = """
 from __future__ import annotations
 import decimal, sys, threading, typing
 from dataclasses import dataclass
@@ -161,8 +161,8 @@ def function():
 """
 
 
-def test_functions_find_the_types_locks_and_settings_of_their_program(tmp_path: Path) -> None:
-    assert run_function(tmp_path, SETTINGS) == (["Path"], 3000, "0.3333")
+def test_function_inherits_type_hints_locks_and_settings(tmp_path: Path) -> None:
+    assert run_function(tmp_path, SETTINGS_PROGRAM) == (["Path"], 3000, "0.3333")
 
 
 @pytest.mark.ci
@@ -182,13 +182,11 @@ def function():
     assert run_function(tmp_path, program) == [0, 1, 4, 9]
 
 
-def test_a_module_that_ends_the_process_fails_the_call(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_sys_exit_during_import_raises_import_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "licensed.py").write_text("import sys; sys.exit('no licence')")
     (tmp_path / "outer.py").write_text("import licensed")
     monkeypatch.syspath_prepend(tmp_path)
     expected = r"licensed called sys.exit\('no licence'\) on import"
-    with pytest.raises(ImportError, match=expected) as raised:
+    with pytest.raises(ImportError, match=expected) as exc_info:
         load(b"couter\nfunction\n.")
-    assert isinstance(raised.value.__cause__, SystemExit)
+    assert isinstance(exc_info.value.__cause__, SystemExit)

@@ -23,24 +23,24 @@ def serialize(array: Any) -> bytes:
         return dump_call(id, (array,), {})
 
 
-def test_each_view_arrives_with_its_values_and_shares_them(tmp_path: Path) -> None:
-    whole: Any = np.memmap(tmp_path / "file", dtype="i2", mode="w+", shape=(4, 6), offset=5000)
+def test_views_share_memory_after_round_trip(tmp_path: Path) -> None:
+    array: Any = np.memmap(tmp_path / "file", dtype="i2", mode="w+", shape=(4, 6), offset=5000)
     for view in (
-        whole.T,
-        whole[::-1, ::-2],
-        whole[1, 2, ...],
-        whole.view("i2,i4")["f1"],
-        np.asarray(whole)[1:],
+        array.T,
+        array[::-1, ::-2],
+        array[1, 2, ...],
+        array.view("i2,i4")["f1"],
+        np.asarray(array)[1:],
     ):
-        whole.flat = range(24)
-        [once] = pickle.loads(serialize(view))[1]
-        [twice] = pickle.loads(serialize(once))[1]
-        assert (type(twice), twice.tolist()) == (type(view), view.tolist())
-        twice.fill(99)
+        array.flat = range(24)
+        [first_hop] = pickle.loads(serialize(view))[1]
+        [second_hop] = pickle.loads(serialize(first_hop))[1]
+        assert (type(second_hop), second_hop.tolist()) == (type(view), view.tolist())
+        second_hop.fill(99)
         assert (view == 99).all()
 
 
-def test_a_file_that_is_deleted_or_replaced_is_refused_but_a_result_is_copied(tmp_path: Path) -> None:
+def test_deleted_file_is_rejected_in_calls_but_copied_in_results(tmp_path: Path) -> None:
     file = tmp_path / "file"
     array = np.memmap(file, mode="w+", shape=2)
     call = serialize(array)
@@ -53,16 +53,16 @@ def test_a_file_that_is_deleted_or_replaced_is_refused_but_a_result_is_copied(tm
         pickle.loads(call)
 
 
-def test_a_call_that_gets_a_copy_of_a_writable_memmap_causes_a_warning(tmp_path: Path) -> None:
+def test_copying_writable_memmap_warns(tmp_path: Path) -> None:
     array = np.memmap(tmp_path / "file", mode="w+", shape=2)
-    # In tests, a warning is an error.
+    # These must not warn; the test suite turns warnings into errors.
     dump_call(id, (array.copy(), np.memmap(tmp_path / "file", mode="r")), {})
-    assert dump_definition(array), "no call may ever use this variable"
+    assert dump_definition(array)  # a global that calls might never use
     with pytest.warns(RuntimeWarning, match="mode='r'"):
         dump_call(lambda: array.fill(1), (), {})
 
 
-def test_a_writable_view_of_shared_memory_causes_a_warning(tmp_path: Path) -> None:
+def test_writable_shared_memory_view_warns(tmp_path: Path) -> None:
     views: list[Any] = [
         np.asarray(np.memmap(tmp_path / "file", mode="w+", shape=8)),
         np.ndarray(1, buffer=memoryview(mmap.mmap(-1, 8))),  # like SharedMemory.buf
@@ -88,7 +88,7 @@ class FakeTensor:
         return self.shared
 
 
-def test_a_shared_tensor_causes_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shared_tensor_warns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(Tensor=FakeTensor))
     dump_call(id, (FakeTensor(shared=False), FakeTensor(shared=True, is_cpu=False)), {})
     with pytest.warns(RuntimeWarning, match="tensor"):

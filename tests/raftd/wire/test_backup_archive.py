@@ -21,19 +21,19 @@ from tests.support.read_errors import fail_stat
 from tests.support.sample_archive import BLOB, MANIFEST, VALID_ARCHIVE, build_archive
 
 
-def test_it_is_an_archive_that_other_programs_can_list(tmp_path: Path) -> None:
+def test_backup_is_standard_tar_archive(tmp_path: Path) -> None:
     path = tmp_path / "a.backup"
     path.write_bytes(VALID_ARCHIVE)
-    found = check_backup(path)
-    assert found.manifest == MANIFEST
-    assert (found.size_bytes, found.blob_count, found.missing_count) == (len(VALID_ARCHIVE), 1, 2)
+    summary = check_backup(path)
+    assert summary.manifest == MANIFEST
+    assert (summary.size_bytes, summary.blob_count, summary.missing_count) == (len(VALID_ARCHIVE), 1, 2)
     with tarfile.open(path) as archive:
         assert archive.getnames() == [
             "manifest.json", "state/00000000", BLOB, "missing", "sha256"
         ]  # fmt: skip
 
 
-def test_a_file_that_was_cut_off_anywhere_is_refused(tmp_path: Path) -> None:
+def test_truncated_backup_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "a.backup"
     for length in (*range(0, len(VALID_ARCHIVE), 100), len(VALID_ARCHIVE) - 1):
         path.write_bytes(VALID_ARCHIVE[:length])
@@ -41,12 +41,12 @@ def test_a_file_that_was_cut_off_anywhere_is_refused(tmp_path: Path) -> None:
             check_backup(path)
 
 
-def test_a_changed_byte_is_found_anywhere(tmp_path: Path) -> None:
+def test_corrupt_backup_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "a.backup"
-    for place in (*range(0, len(VALID_ARCHIVE), 37), len(VALID_ARCHIVE) - 1):
-        damaged = bytearray(VALID_ARCHIVE)
-        damaged[place] ^= 1
-        path.write_bytes(damaged)
+    for offset in (*range(0, len(VALID_ARCHIVE), 37), len(VALID_ARCHIVE) - 1):
+        corrupt = bytearray(VALID_ARCHIVE)
+        corrupt[offset] ^= 1
+        path.write_bytes(corrupt)
         with pytest.raises((StorageError, IncompatibleVersion)):
             check_backup(path)
     path.write_bytes(VALID_ARCHIVE + b"more")
@@ -56,7 +56,7 @@ def test_a_changed_byte_is_found_anywhere(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("number", [BASE_FORMAT - 1, FORMAT + 1])
 @pytest.mark.parametrize("name", ["about.json", "manifest.json"])
-def test_a_backup_of_another_format_names_both_versions(number: int, name: str, tmp_path: Path) -> None:
+def test_incompatible_format_error_reports_both_versions(number: int, name: str, tmp_path: Path) -> None:
     path = tmp_path / "a.backup"
     manifest = {"format": number, "version": "0.5.0", "something": "new"}
     path.write_bytes(build_archive(encode_member(name, json.dumps(manifest).encode())))
@@ -64,15 +64,13 @@ def test_a_backup_of_another_format_names_both_versions(number: int, name: str, 
         check_backup(path)
 
 
-def test_a_directory_is_refused_before_anything_is_written(tmp_path: Path) -> None:
+def test_directory_target_is_rejected_before_writing(tmp_path: Path) -> None:
     for path in (tmp_path, Path(".")):
         with pytest.raises(IsADirectoryError), create_backup(path):
-            raise AssertionError("the backup has begun")
+            raise AssertionError("the backup should not have started")
 
 
-def test_a_read_error_does_not_make_a_file_replaceable(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_check_replaceable_propagates_read_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "thesis").write_text("not a backup")
     fail_stat(monkeypatch, "thesis")
     with pytest.raises(OSError, match="Input/output error"):

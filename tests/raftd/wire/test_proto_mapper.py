@@ -22,7 +22,7 @@ def test_all_records_and_messages_have_the_same_fields() -> None:
     assert validate_mappers() > 100
 
 
-def test_a_field_that_one_side_lacks_is_named() -> None:
+def test_field_mismatch_error_includes_field_name() -> None:
     class Quorum(Struct):
         voters: int
         up: int
@@ -33,7 +33,7 @@ def test_a_field_that_one_side_lacks_is_named() -> None:
         ProtoMapper(Quorum, pb.ReadOptions, names={"voters": "stale"}).to_message(Quorum(3, 3))
 
 
-def test_an_inner_record_is_compared_at_its_first_use_and_by_compare_all(
+def test_nested_record_is_validated_lazily(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class Quorum(Struct):
@@ -43,15 +43,15 @@ def test_an_inner_record_is_compared_at_its_first_use_and_by_compare_all(
         quorum: Quorum | None = None
 
     monkeypatch.setattr("raftd.wire.proto_mapper._MAPPERS", {})
-    mirror = ProtoMapper(Status, pb.StatusResponse, only_message=None)
-    assert mirror.from_message(pb.StatusResponse()) == Status()
+    mapper = ProtoMapper(Status, pb.StatusResponse, only_message=None)
+    assert mapper.from_message(pb.StatusResponse()) == Status()
     with pytest.raises(TypeError, match="Quorum lacks"):
         validate_mappers()
     with pytest.raises(TypeError, match="Quorum lacks"):
-        mirror.from_message(pb.StatusResponse(quorum=pb.Quorum(voters=3)))
+        mapper.from_message(pb.StatusResponse(quorum=pb.Quorum(voters=3)))
 
 
-def test_compare_all_includes_the_fields_of_inner_records(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_validate_mappers_counts_nested_fields(monkeypatch: pytest.MonkeyPatch) -> None:
     class Quorum(Struct):
         voters: int
         up: int

@@ -19,14 +19,14 @@ class CancelSwallowingCall:
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
-            none = grpc.aio.Metadata()
-            raise grpc.aio.AioRpcError(grpc.StatusCode.PERMISSION_DENIED, none, none) from None
+            metadata = grpc.aio.Metadata()
+            raise grpc.aio.AioRpcError(grpc.StatusCode.PERMISSION_DENIED, metadata, metadata) from None
 
     write = read
 
 
 @pytest.mark.parametrize("reads", [True, False])
-async def test_a_cancellation_is_not_lost_if_the_call_fails_at_the_same_time(reads: bool) -> None:
+async def test_cancellation_wins_over_concurrent_rpc_failure(reads: bool) -> None:
     call: Any = CancelSwallowingCall()
     stream: Stream[bytes, bytes] = Stream(call)
     task = asyncio.create_task(stream.read() if reads else stream.write(b""))

@@ -78,11 +78,11 @@ def write_scene(directory: Path) -> Path:
         path = directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
-    (directory / "parts/checks.png").write_bytes(checkerboard_png(4))
+    (directory / "parts/checks.png").write_bytes(make_checkerboard_png(4))
     return directory / "scene.xml"
 
 
-def checkerboard_png(side: int) -> bytes:
+def make_checkerboard_png(side: int) -> bytes:
     """Return a checkerboard as an 8-bit RGB PNG."""
 
     def chunk(kind: bytes, data: bytes) -> bytes:
@@ -133,8 +133,8 @@ def write_formats_scene(directory: Path) -> Path:
     directory.mkdir(parents=True, exist_ok=True)
     colours = bytes(range(40, 64))  # 4 x 2 pixels of three bytes
     textures = {
-        "a.png": checkerboard_png(4),
-        "a.exr": exr(4, 2),
+        "a.png": make_checkerboard_png(4),
+        "a.exr": make_exr(4, 2),
         "a.hdr": b"#?RADIANCE\nFORMAT=32-bit_rle_rgbe\n\n-Y 2 +X 4\n" + b"\x50\x60\x70\x80" * 8,
         "a.pfm": b"PF\n4 2\n-1.0\n" + struct.pack("<24f", *(part / 64 for part in colours)),
         "a.ppm": b"P6\n4 2\n255\n" + colours,
@@ -146,8 +146,8 @@ def write_formats_scene(directory: Path) -> Path:
         + b"TRUEVISION-XFILE.\0",
     }
     files = textures | {
-        "sky.exr": exr(8, 4),
-        "quad.serialized": quad_serialized(),
+        "sky.exr": make_exr(8, 4),
+        "quad.serialized": make_serialized_quad(),
         "grey.spd": b"400 0.5\n700 0.6\n",
         "smoke.vol": b"VOL\x03" + struct.pack("<5i6f8f", 1, 2, 2, 2, 1, 0, 0, 0, 1, 1, 1, *range(8)),
     }
@@ -160,7 +160,7 @@ def write_formats_scene(directory: Path) -> Path:
     return directory / "scene.xml"
 
 
-def exr(width: int, height: int) -> bytes:
+def make_exr(width: int, height: int) -> bytes:
     """Return an uncompressed OpenEXR image with three float32 channels."""
 
     def attribute(name: str, kind: str, value: bytes) -> bytes:
@@ -193,7 +193,7 @@ def exr(width: int, height: int) -> bytes:
     return header + offsets + b"".join(rows)
 
 
-def quad_serialized() -> bytes:
+def make_serialized_quad() -> bytes:
     """Return two triangles in Mitsuba's format for serialized meshes, version 4."""
     corners = (-2, -1.5, 0, 2, -1.5, 0, 2, 1.5, 0, -2, 1.5, 0)
     mesh = struct.pack("<I", 0x1000) + b"quad\0" + struct.pack("<2Q12f6I", 4, 2, *corners, 0, 1, 2, 0, 2, 3)

@@ -20,7 +20,7 @@ from raftd.errors import InvalidRequest
 from raftd.tasks.render import bundle
 from tests.raftd.tasks.render.scenes import write_scene
 
-EMPTY = b'<scene version="3.0.0"><sensor type="perspective"/></scene>'
+MINIMAL_SCENE = b'<scene version="3.0.0"><sensor type="perspective"/></scene>'
 
 
 def make_zip(files: Mapping[str, bytes]) -> bytes:
@@ -37,39 +37,41 @@ def unpack_bundle(tmp_path: Path, archive: bytes) -> Path:
     return bundle.unpack(file, tmp_path / "into")
 
 
-def prepared(tmp_path: Path, xml: str, files: Mapping[str, bytes] | None = None) -> Path:
+def prepare_scene(tmp_path: Path, xml: str, files: Mapping[str, bytes] | None = None) -> Path:
     directory = unpack_bundle(tmp_path, make_zip({"scene.xml": xml.encode(), **(files or {})}))
     return bundle.prepare(directory, 64, 36, 16)
 
 
-def test_a_bundle_contains_only_files_that_the_scene_uses(tmp_path: Path) -> None:
-    scene = write_scene(tmp_path / "mine")
-    (scene.parent / "diary.txt").write_text("not yours")
+def test_bundle_contains_only_referenced_files(tmp_path: Path) -> None:
+    scene = write_scene(tmp_path / "scene")
+    (scene.parent / "unrelated.txt").write_text("private")
     with zipfile.ZipFile(io.BytesIO(make_bundle(scene))) as archive:
         names = archive.namelist()
         text = archive.read("scene.xml").decode()
-    endings = sorted(name.partition("-")[2] for name in names)
-    assert endings == ["", "camera.xml", "checks.png", "floor.obj", "triangle.ply"]
+    base_names = sorted(name.partition("-")[2] for name in names)
+    assert base_names == ["", "camera.xml", "checks.png", "floor.obj", "triangle.ply"]
     assert "meshes/triangle.ply" not in text
 
 
-def test_equal_scenes_in_different_directories_make_equal_bundles(tmp_path: Path) -> None:
+def test_bundle_is_independent_of_location_and_mtime(tmp_path: Path) -> None:
     first = make_bundle(write_scene(tmp_path / "one"))
     scene = write_scene(tmp_path / "elsewhere/two")
     scene.touch()
     assert make_bundle(scene) == first
+
     (scene.parent / "parts/camera.xml").write_text(
         (scene.parent / "parts/camera.xml").read_text().replace('"45"', '"46"')
     )
     assert make_bundle(scene) != first
 
 
-def test_a_bundle_includes_files_outside_of_the_scenes_directory(tmp_path: Path) -> None:
-    scene = write_scene(tmp_path / "mine")
+def test_bundle_includes_files_outside_scene_directory(tmp_path: Path) -> None:
+    scene = write_scene(tmp_path / "scene")
     shutil.move(scene.parent / "meshes/triangle.ply", tmp_path / "my triangle.ply")
     shutil.move(scene.parent / "meshes/floor.obj", tmp_path / "floor.obj")
     text = scene.read_text().replace("meshes/triangle.ply", "../my triangle.ply")
     scene.write_text(text.replace("./meshes/../meshes/floor.obj", str(tmp_path / "floor.obj")))
+
     directory = unpack_bundle(tmp_path, make_bundle(scene))
     xml = bundle.prepare(directory, 64, 36, 16)
     assert str(tmp_path / "floor.obj") not in xml.read_text()
@@ -90,55 +92,51 @@ def test_a_bundle_includes_files_outside_of_the_scenes_directory(tmp_path: Path)
         ),
     ],
 )
-def test_the_error_for_a_scene_that_cannot_be_packed_names_the_reason(
-    tmp_path: Path, old: str, new: str, message: str
-) -> None:
-    scene = write_scene(tmp_path / "mine")
+def test_packing_error_reports_scene_and_reason(tmp_path: Path, old: str, new: str, message: str) -> None:
+    scene = write_scene(tmp_path / "scene")
     scene.write_text(scene.read_text().replace(old, new))
-    with pytest.raises(BundleError) as refused:
+    with pytest.raises(BundleError) as exc_info:
         make_bundle(scene)
-    assert message in str(refused.value)
-    assert str(scene) in str(refused.value)
+    assert message in str(exc_info.value)
+    assert str(scene) in str(exc_info.value)
 
 
 @pytest.mark.parametrize(
     "name",
     ["../evil", "a/../../evil", "/evil", "a\\..\\evil", "c:evil", "files/../../x", ".."],
 )
-def test_paths_that_leave_the_directory_are_refused(tmp_path: Path, name: str) -> None:
+def test_path_traversal_is_rejected(tmp_path: Path, name: str) -> None:
     with pytest.raises(InvalidRequest, match="unsafe path"):
-        unpack_bundle(tmp_path, make_zip({"scene.xml": EMPTY, name: b"x"}))
+        unpack_bundle(tmp_path, make_zip({"scene.xml": MINIMAL_SCENE, name: b"x"}))
     assert {path.name for path in tmp_path.iterdir()} == {"bundle.zip", "into"}
     assert list((tmp_path / "into").iterdir()) == []
 
 
 @pytest.mark.parametrize("kind", [stat.S_IFLNK, stat.S_IFIFO, stat.S_IFCHR])
-def test_links_and_devices_are_refused(tmp_path: Path, kind: int) -> None:
+def test_links_and_devices_are_rejected(tmp_path: Path, kind: int) -> None:
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w") as archive:
-        archive.writestr("scene.xml", EMPTY)
+        archive.writestr("scene.xml", MINIMAL_SCENE)
         entry = zipfile.ZipInfo("link")
-        entry.create_system = 3
+        entry.create_system = 3  # Unix
         entry.external_attr = (kind | 0o777) << 16
         archive.writestr(entry, "/etc/passwd")
     with pytest.raises(InvalidRequest, match="special file: 'link'"):
         unpack_bundle(tmp_path, buffer.getvalue())
 
 
-def test_zip_bombs_are_refused_by_their_unpacked_size(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_zip_bomb_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bundle, "MAX_UNPACKED_BYTES", 1 << 20)
     half = bytes(1 << 19)
     fits = tmp_path / "fits"
     fits.mkdir()
     unpack_bundle(fits, make_zip({"scene.xml": b"", "a.vol": half, "b.vol": half}))
     with pytest.raises(InvalidRequest, match="unpacks to more than 1048576 bytes"):
-        unpack_bundle(tmp_path, make_zip({"scene.xml": EMPTY, "a.vol": half, "b.vol": half}))
+        unpack_bundle(tmp_path, make_zip({"scene.xml": MINIMAL_SCENE, "a.vol": half, "b.vol": half}))
 
 
-def test_too_many_files_are_refused(tmp_path: Path) -> None:
-    files = {"scene.xml": EMPTY} | {f"f{number}": b"" for number in range(bundle.MAX_FILES)}
+def test_too_many_files_are_rejected(tmp_path: Path) -> None:
+    files = {"scene.xml": MINIMAL_SCENE} | {f"f{number}": b"" for number in range(bundle.MAX_FILES)}
     with pytest.raises(InvalidRequest, match=r"has 4097 files \(limit: 4096"):
         unpack_bundle(tmp_path, make_zip(files))
 
@@ -146,83 +144,89 @@ def test_too_many_files_are_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("files", "message"),
     [
-        ({"other.xml": EMPTY}, "no scene.xml at its root"),
-        ({"Scene.XML": EMPTY}, "no scene.xml at its root"),
-        ({"deep/scene.xml": EMPTY}, "no scene.xml at its root"),
-        ({"scene.xml": EMPTY, "a.txt": b"1", "A.txt": b"2"}, "duplicate path: 'A.txt'"),
-        ({"scene.xml": EMPTY, "a.txt": b"1", "./a.txt": b"2"}, "duplicate path"),
+        ({"other.xml": MINIMAL_SCENE}, "no scene.xml at its root"),
+        ({"Scene.XML": MINIMAL_SCENE}, "no scene.xml at its root"),
+        ({"deep/scene.xml": MINIMAL_SCENE}, "no scene.xml at its root"),
+        ({"scene.xml": MINIMAL_SCENE, "a.txt": b"1", "A.txt": b"2"}, "duplicate path: 'A.txt'"),
+        ({"scene.xml": MINIMAL_SCENE, "a.txt": b"1", "./a.txt": b"2"}, "duplicate path"),
         (
-            {"scene.xml": EMPTY, "a.txt": b"1", "a.txt/b.txt": b"2"},
+            {"scene.xml": MINIMAL_SCENE, "a.txt": b"1", "a.txt/b.txt": b"2"},
             "'a.txt/b.txt' is both a file and a directory",
         ),
     ],
 )
-def test_unsafe_contents_are_refused(tmp_path: Path, files: dict[str, bytes], message: str) -> None:
-    with pytest.raises(InvalidRequest) as refused:
+def test_invalid_layout_is_rejected(tmp_path: Path, files: dict[str, bytes], message: str) -> None:
+    with pytest.raises(InvalidRequest) as exc_info:
         unpack_bundle(tmp_path, make_zip(files))
-    assert message in str(refused.value)
+    assert message in str(exc_info.value)
 
 
-def test_a_damaged_or_invalid_zip_file_is_refused(tmp_path: Path) -> None:
-    good = make_zip({"scene.xml": EMPTY * 100})
-    flipped = bytearray(good)
+def test_corrupt_zip_file_is_rejected(tmp_path: Path) -> None:
+    valid = make_zip({"scene.xml": MINIMAL_SCENE * 100})
+    flipped = bytearray(valid)
     flipped[45] ^= 0xFF
-    encrypted = bytearray(good)
-    central = good.index(b"PK\x01\x02")
+
+    # The flags and the compression method appear in both the local header and the central directory.
+    encrypted = bytearray(valid)
+    central = valid.index(b"PK\x01\x02")
     for offset in (6, central + 8):
         encrypted[offset] |= 1
-    unknown = bytearray(good)
+    unknown_compression = bytearray(valid)
     for offset in (8, central + 10):
-        struct.pack_into("<H", unknown, offset, 77)
-    name = bytearray(good)
-    name[central + 9] |= 8  # the name is in UTF-8
-    name[central + 46] = 0xFF
-    damaged = (flipped, encrypted, unknown, name)
-    cases = (b"", b"not a zip", good[:-5], good[30:], *map(bytes, damaged))
+        struct.pack_into("<H", unknown_compression, offset, 77)
+    invalid_name = bytearray(valid)
+    invalid_name[central + 9] |= 8  # the name is in UTF-8
+    invalid_name[central + 46] = 0xFF
+
+    corrupt = (flipped, encrypted, unknown_compression, invalid_name)
+    cases = (b"", b"not a zip", valid[:-5], valid[30:], *map(bytes, corrupt))
     for number, data in enumerate(cases):
-        place = tmp_path / str(number)
-        place.mkdir()
+        directory = tmp_path / str(number)
+        directory.mkdir()
         with pytest.raises(InvalidRequest, match="cannot be unpacked"):
-            unpack_bundle(place, data)
+            unpack_bundle(directory, data)
 
 
 @given(st.data())
-def test_any_damage_raises_invalid_request(data: st.DataObject) -> None:
-    archive = bytearray(make_zip({"scene.xml": EMPTY, "files/a.ply": b"ply" * 50}))
+def test_random_corruption_raises_only_invalid_request(data: st.DataObject) -> None:
+    archive = bytearray(make_zip({"scene.xml": MINIMAL_SCENE, "files/a.ply": b"ply" * 50}))
     for _ in range(data.draw(st.integers(1, 4))):
         archive[data.draw(st.integers(0, len(archive) - 1))] = data.draw(st.integers(0, 255))
-    with tempfile.TemporaryDirectory() as place:
+    with tempfile.TemporaryDirectory() as temp_dir:
         try:
-            directory = unpack_bundle(Path(place), bytes(archive))
-            prepared = bundle.prepare(directory, 64, 36, 16)
+            directory = unpack_bundle(Path(temp_dir), bytes(archive))
+            xml = bundle.prepare(directory, 64, 36, 16)
         except InvalidRequest:
             return
-        assert prepared.is_file()
+        assert xml.is_file()
 
 
-def test_names_that_are_too_long_for_a_file_system_are_refused(tmp_path: Path) -> None:
+def test_overlong_file_name_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(InvalidRequest, match="a path of more than 240 bytes"):
-        unpack_bundle(tmp_path, make_zip({"scene.xml": EMPTY, "x" * 300: b""}))
+        unpack_bundle(tmp_path, make_zip({"scene.xml": MINIMAL_SCENE, "x" * 300: b""}))
 
 
-def test_the_frame_determines_film_sampler_and_blocks(tmp_path: Path) -> None:
-    xml = bundle.prepare(unpack_bundle(tmp_path, make_bundle(write_scene(tmp_path / "mine"))), 64, 36, 16)
+def test_prepare_overrides_film_sampler_and_block_size(tmp_path: Path) -> None:
+    xml = bundle.prepare(unpack_bundle(tmp_path, make_bundle(write_scene(tmp_path / "scene"))), 64, 36, 16)
     (camera,) = xml.parent.glob("files/*camera.xml")
     sensor = ET.parse(camera).find("sensor")
     assert sensor is not None
-    (film,), (sampler,) = sensor.findall("film"), sensor.findall("sampler")
+    (film,) = sensor.findall("film")
+    (sampler,) = sensor.findall("sampler")
+
     values = {child.get("name"): child.get("value") for child in film if child.tag != "rfilter"}
     assert values == {"width": "64", "height": "36", "pixel_format": "rgb", "component_format": "float32"}
     assert [child.get("type") for child in film.findall("rfilter")] == ["box"]
     assert sampler.get("type") == "independent"
+
     integrator = ET.parse(xml).find("integrator")
     assert integrator is not None
     settings = {child.get("name"): child.get("value") for child in integrator}
     assert settings == {"max_depth": "5", "block_size": "16"}
 
 
-def test_a_scene_without_an_integrator_gets_a_path_tracer(tmp_path: Path) -> None:
-    integrator = ET.parse(prepared(tmp_path, EMPTY.decode())).find("integrator")
+def test_integrator_defaults_to_path_tracer(tmp_path: Path) -> None:
+    integrator = ET.parse(prepare_scene(tmp_path, MINIMAL_SCENE.decode())).find("integrator")
     assert integrator is not None
     assert integrator.get("type") == "path"
 
@@ -268,15 +272,13 @@ def test_a_scene_without_an_integrator_gets_a_path_tracer(tmp_path: Path) -> Non
         ("<a></b>", "not well-formed XML"),
     ],
 )
-def test_unsafe_xml_and_scenes_that_cannot_be_tiled_are_refused(
-    tmp_path: Path, body: str, message: str
-) -> None:
-    with pytest.raises(InvalidRequest) as refused:
-        prepared(tmp_path, f'<scene version="3.0.0">{body}</scene>', {"notes.txt": b"no markup"})
-    assert message in str(refused.value)
+def test_unsafe_or_untileable_scene_is_rejected(tmp_path: Path, body: str, message: str) -> None:
+    with pytest.raises(InvalidRequest) as exc_info:
+        prepare_scene(tmp_path, f'<scene version="3.0.0">{body}</scene>', {"notes.txt": b"no markup"})
+    assert message in str(exc_info.value)
 
 
-def test_a_document_type_is_detected_in_every_encoding(tmp_path: Path) -> None:
+def test_doctype_is_rejected_in_utf16(tmp_path: Path) -> None:
     text = '<?xml version="1.0" encoding="utf-16"?><!DOCTYPE scene [<!ENTITY a "b">]><scene>&a;</scene>'
     with pytest.raises(InvalidRequest, match="declares a document type"):
         bundle.prepare(unpack_bundle(tmp_path, make_zip({"scene.xml": text.encode("utf-16")})), 64, 36, 16)
@@ -295,15 +297,15 @@ def test_a_document_type_is_detected_in_every_encoding(tmp_path: Path) -> None:
         ".png",
     ],
 )
-def test_files_that_are_not_scene_data_are_refused(tmp_path: Path, name: str) -> None:
+def test_non_scene_files_are_rejected(tmp_path: Path, name: str) -> None:
     with pytest.raises(InvalidRequest, match="not scene data"):
-        unpack_bundle(tmp_path, make_zip({"scene.xml": EMPTY, name: b"x"}))
+        unpack_bundle(tmp_path, make_zip({"scene.xml": MINIMAL_SCENE, name: b"x"}))
 
 
-def test_a_program_with_the_name_of_an_image_is_refused(tmp_path: Path) -> None:
+def test_executable_disguised_as_image_is_rejected(tmp_path: Path) -> None:
     library = Path(sys.executable).read_bytes()[:4096]
     with pytest.raises(InvalidRequest, match=r"an executable: 'sky\.png'"):
-        unpack_bundle(tmp_path, make_zip({"scene.xml": EMPTY, "sky.png": library}))
+        unpack_bundle(tmp_path, make_zip({"scene.xml": MINIMAL_SCENE, "sky.png": library}))
 
 
 @pytest.mark.parametrize(
@@ -321,61 +323,61 @@ def test_a_program_with_the_name_of_an_image_is_refused(tmp_path: Path) -> None:
         '<include filename="part.xml"/>',
     ],
 )
-def test_plugins_that_mitsuba_does_not_ship_are_refused(tmp_path: Path, kind: str, body: str) -> None:
+def test_unknown_plugins_are_rejected(tmp_path: Path, kind: str, body: str) -> None:
     scene = f'<scene version="3.0.0"><sensor type="perspective"/>{body.replace("KIND", kind)}</scene>'
     part = f'<scene version="3.0.0"><emitter type="{kind}"/></scene>'
     with pytest.raises(InvalidRequest, match="the installed Mitsuba has no plugin"):
-        prepared(tmp_path, scene, {"part.xml": part.encode()})
+        prepare_scene(tmp_path, scene, {"part.xml": part.encode()})
 
 
-def test_mitsuba_loads_documents_from_a_directory_with_only_xml(tmp_path: Path) -> None:
+def test_prepared_directory_contains_only_xml(tmp_path: Path) -> None:
     # Mitsuba would load a shared library ``plugins/NAME.so`` from the scene's directory and run its code.
     body = '<sensor type="perspective"/><include filename="data/part.xml"/><string name="filename" value="data/a.spd"/>'
     part = b'<scene version="3.0.0"><shape type="sphere"/></scene>'
-    xml = prepared(
+    xml = prepare_scene(
         tmp_path, f'<scene version="3.0.0">{body}</scene>', {"data/part.xml": part, "data/a.spd": b"400 1"}
     )
     files = sorted(str(path.relative_to(xml.parent)) for path in xml.parent.rglob("*") if path.is_file())
     assert files == ["data/part.xml", "scene.xml"]
 
 
-def test_parameters_are_replaced_by_their_defaults_in_document_order(tmp_path: Path) -> None:
+def test_parameter_defaults_apply_in_document_order(tmp_path: Path) -> None:
     part = b"""<scene version="3.0.0"><default name="spp" value="9"/><default name="kind" value="path"/>
         <integrator type="$kind"><integer name="max_depth" value="$spp$sppm"/></integrator></scene>"""
     body = """<default name="spp" value="4"/><default name="sppm" value="2"/><default name="file" value="part"/>
         <sensor type="perspective"/><include filename="$file.xml"/>"""
-    xml = prepared(tmp_path, f'<scene version="3.0.0">{body}</scene>', {"part.xml": part})
+    xml = prepare_scene(tmp_path, f'<scene version="3.0.0">{body}</scene>', {"part.xml": part})
     integrator = ET.parse(xml.with_name("part.xml")).find("integrator")
     assert integrator is not None
     assert integrator.get("type") == "path"
     assert [child.get("value") for child in integrator] == ["42", "16"]
 
 
-def test_the_size_of_replaced_parameters_is_limited(tmp_path: Path) -> None:
+def test_parameter_expansion_is_limited(tmp_path: Path) -> None:
     body = '<default name="a0" value="0123456789"/>' + "".join(
         f'<default name="a{n}" value="{f"$a{n - 1}" * 10}"/>' for n in range(1, 10)
     )
     with pytest.raises(InvalidRequest, match=r"parameters of scene\.xml are longer than"):
-        prepared(tmp_path, f'<scene version="3.0.0">{body}</scene>')
+        prepare_scene(tmp_path, f'<scene version="3.0.0">{body}</scene>')
 
 
-def test_the_name_of_a_material_cannot_be_a_path(tmp_path: Path) -> None:
+def test_material_name_cannot_be_path(tmp_path: Path) -> None:
     body = '<bsdf type="conductor"><string name="material" value="../../../etc/x"/></bsdf>'
     with pytest.raises(InvalidRequest, match="material name must not be a path"):
-        prepared(tmp_path, f'<scene version="3.0.0"><sensor type="perspective"/>{body}</scene>')
+        prepare_scene(tmp_path, f'<scene version="3.0.0"><sensor type="perspective"/>{body}</scene>')
 
 
-def test_the_size_of_a_frame_is_that_of_the_scene(tmp_path: Path) -> None:
+def test_frame_settings_are_read_from_scene(tmp_path: Path) -> None:
     scene = tmp_path / "scene.xml"
     scene.write_text("""<scene version="3.0.0"><default name="spp" value="16"/><sensor type="perspective">
         <film type="hdrfilm"><integer name="width" value="640"/></film>
         <sampler type="independent"><integer name="sample_count" value="$spp"/></sampler></sensor></scene>""")
     assert read_frame_settings(read_bundle(make_bundle(scene))) == {"width": 640, "samples": 16}
-    included = read_bundle(make_bundle(write_scene(tmp_path / "mine")))
+    included = read_bundle(make_bundle(write_scene(tmp_path / "scene")))
     assert read_frame_settings(included) == {"width": 777, "height": 333, "samples": 1000}
 
 
-def test_parameters_replace_the_defaults_of_the_scene(tmp_path: Path) -> None:
+def test_parameters_override_scene_defaults(tmp_path: Path) -> None:
     scene = tmp_path / "scene.xml"
     scene.write_text("""<scene version="3.0.0"><default name="spp" value="16"/><sensor type="perspective">
         <sampler type="independent"><integer name="sample_count" value="$spp"/></sampler></sensor></scene>""")
@@ -395,8 +397,8 @@ def test_parameter_needs_no_default_in_the_root_document(tmp_path: Path, root: s
     assert read_frame_settings(read_bundle(make_bundle(tmp_path / root, {"spp": "8"}))) == {"samples": 8}
 
 
-def test_raftctl_refuses_files_that_are_not_scene_data(tmp_path: Path) -> None:
-    scene = write_scene(tmp_path / "mine")
+def test_make_bundle_rejects_non_scene_files(tmp_path: Path) -> None:
+    scene = write_scene(tmp_path / "scene")
     (scene.parent / "plugin.so").write_bytes(b"x")
     scene.write_text(scene.read_text().replace("meshes/triangle.ply", "plugin.so"))
     with pytest.raises(BundleError, match=r"plugin\.so is not scene data"):
@@ -411,13 +413,13 @@ def test_raftctl_refuses_files_that_are_not_scene_data(tmp_path: Path) -> None:
         ('<?xml version="1.0" encoding="klingon"?><scene/>', "not well-formed XML"),
     ],
 )
-def test_documents_that_are_not_scenes_are_refused(tmp_path: Path, text: str, message: str) -> None:
-    with pytest.raises(InvalidRequest) as refused:
-        prepared(tmp_path, text)
-    assert message in str(refused.value)
+def test_non_scene_documents_are_rejected(tmp_path: Path, text: str, message: str) -> None:
+    with pytest.raises(InvalidRequest) as exc_info:
+        prepare_scene(tmp_path, text)
+    assert message in str(exc_info.value)
 
 
 def test_circular_includes_are_read_once(tmp_path: Path) -> None:
-    # The check of the scene must end. It does not have to refuse circular includes, because Mitsuba does that later.
-    circle = '<scene version="3.0.0"><include filename="scene.xml"/><sensor type="perspective"/></scene>'
-    assert prepared(tmp_path, circle).is_file()
+    # Validation only has to terminate. Mitsuba itself rejects circular includes later.
+    scene = '<scene version="3.0.0"><include filename="scene.xml"/><sensor type="perspective"/></scene>'
+    assert prepare_scene(tmp_path, scene).is_file()

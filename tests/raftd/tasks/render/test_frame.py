@@ -43,25 +43,25 @@ def test_tiles_cover_every_pixel_exactly_once(frame: FrameSpec) -> None:
 
 
 @given(frames())
-def test_tiles_differ_by_at_most_one_pixel_and_are_numbered_row_by_row(frame: FrameSpec) -> None:
+def test_tiles_are_evenly_sized_and_in_row_major_order(frame: FrameSpec) -> None:
     rects = [frame.tile_rect(tile) for tile in range(frame.tile_count)]
-    assert max(r.width for r in rects) - min(r.width for r in rects) <= 1
-    assert max(r.height for r in rects) - min(r.height for r in rects) <= 1
-    assert [(r.y, r.x) for r in rects] == sorted((r.y, r.x) for r in rects)
+    assert max(rect.width for rect in rects) - min(rect.width for rect in rects) <= 1
+    assert max(rect.height for rect in rects) - min(rect.height for rect in rects) <= 1
+    assert [(rect.y, rect.x) for rect in rects] == sorted((rect.y, rect.x) for rect in rects)
 
 
-def test_the_default_frame_is_400x225_in_8x8_tiles() -> None:
+def test_default_frame_is_400x225_in_8x8_tiles() -> None:
     request = parse_args(["42"])
     assert request == TileRequest(FrameSpec(400, 225, 8, 8), 42)
     assert (request.rect.x, request.rect.y, request.rect.width, request.rect.height) == (100, 140, 50, 28)
 
 
-def test_options_can_be_before_or_after_the_tile_and_use_an_equals_sign() -> None:
+def test_options_are_accepted_in_any_position_and_form() -> None:
     expected = TileRequest(FrameSpec(64, 36, 4, 2, 9, 7, f"blob:{DIGEST}"), 5)
-    words = ["--width", "64", "--height=36", "--samples", "9", "--tiles=4x2", "--seed", "7"]
-    assert parse_args(["5", *words, "--scene", f"blob:{DIGEST}"]) == expected
-    assert parse_args([f"--scene=blob:{DIGEST}", *words, "5"]) == expected
-    assert parse_frame_args([*words, "--scene", f"blob:{DIGEST}"]) == expected.frame
+    argv = ["--width", "64", "--height=36", "--samples", "9", "--tiles=4x2", "--seed", "7"]
+    assert parse_args(["5", *argv, "--scene", f"blob:{DIGEST}"]) == expected
+    assert parse_args([f"--scene=blob:{DIGEST}", *argv, "5"]) == expected
+    assert parse_frame_args([*argv, "--scene", f"blob:{DIGEST}"]) == expected.frame
     assert expected.frame.scene_digest == DIGEST
 
 
@@ -109,11 +109,11 @@ def test_options_can_be_before_or_after_the_tile_and_use_an_equals_sign() -> Non
         (["1", "--"], "render-tile has no option '--'"),
     ],
 )
-def test_the_error_for_an_invalid_argument_names_the_value(args: list[str], message: str) -> None:
-    with pytest.raises(InvalidArguments) as refused:
+def test_invalid_argument_error_includes_value(args: list[str], message: str) -> None:
+    with pytest.raises(InvalidArguments) as exc_info:
         check(args)
-    assert message in str(refused.value)
-    assert len(str(refused.value)) < 400
+    assert message in str(exc_info.value)
+    assert len(str(exc_info.value)) < 400
 
 
 def test_limits_are_inclusive() -> None:
@@ -123,7 +123,7 @@ def test_limits_are_inclusive() -> None:
 
 
 @given(st.lists(st.text(max_size=12), max_size=6))
-def test_any_invalid_arguments_raise_invalid_arguments(args: list[str]) -> None:
+def test_arbitrary_arguments_parse_or_raise_invalid_arguments(args: list[str]) -> None:
     try:
         check(args)
     except InvalidArguments:
@@ -131,7 +131,7 @@ def test_any_invalid_arguments_raise_invalid_arguments(args: list[str]) -> None:
     assert parse_args(args).rect.width > 0
 
 
-def test_a_frame_accepts_no_tile_number() -> None:
+def test_frame_args_reject_tile_number() -> None:
     with pytest.raises(InvalidArguments, match="a frame takes options only, got '7'"):
         parse_frame_args(["7"])
 
@@ -153,15 +153,15 @@ def test_every_field_changes_the_digest_and_the_seed() -> None:
 
 
 def test_seeds_never_change() -> None:
-    # During an upgrade, old and new versions of raftd render tiles of the same picture. All must use the same seeds.
+    # During an upgrade, old and new versions of raftd render tiles of the same image. All must use the same seeds.
     assert FrameSpec().digest().hex() == "3e12f3a22d8041fff2addf1c70baad1ac934146a20c12190775977bb45bf8ce9"
     assert [FrameSpec().tile_seed(tile) for tile in (0, 1, 63)] == [347767039, 1617700992, 994674084]
 
 
-def test_the_check_at_submission_does_not_import_the_renderer() -> None:
+def test_argument_check_does_not_import_renderer() -> None:
     program = (
         "import sys, raftd.tasks.render.frame as f, raftd.tasks.render.tile; f.check(['3'])\n"
         "print(sorted({'mitsuba', 'drjit', 'numpy', 'asyncio', 'grpc'} & set(sys.modules)))"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "[]"
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert result.stdout.strip() == "[]"

@@ -37,13 +37,13 @@ def reference() -> list[bytes]:
     return list(render_frame(FRAME))
 
 
-def test_tiles_in_any_order_have_the_same_bytes(reference: list[bytes]) -> None:
+def test_tile_bytes_are_independent_of_render_order(reference: list[bytes]) -> None:
     renderer = TileRenderer()
     for number in (11, 0, 7, 7, 3, 10, 1, 2, 9, 8, 6, 5, 4, 0):
         assert renderer.render(TileRequest(FRAME, number), no_bundle) == reference[number], number
 
 
-def test_tiles_of_other_frames_do_not_influence_a_tile(reference: list[bytes]) -> None:
+def test_tile_bytes_are_independent_of_earlier_frames(reference: list[bytes]) -> None:
     renderer = TileRenderer()
     others = [
         FrameSpec(60, 33, 2, 2, samples=3, seed=5),
@@ -56,7 +56,7 @@ def test_tiles_of_other_frames_do_not_influence_a_tile(reference: list[bytes]) -
         assert renderer.render(TileRequest(FRAME, number), no_bundle) == reference[number]
 
 
-def test_a_tile_has_the_same_bytes_in_another_process(reference: list[bytes], tmp_path: Path) -> None:
+def test_tile_bytes_are_identical_across_processes(reference: list[bytes], tmp_path: Path) -> None:
     program = (
         "import sys, pathlib\n"
         "from raftd.tasks.render.tile import run\n"
@@ -69,36 +69,37 @@ def test_a_tile_has_the_same_bytes_in_another_process(reference: list[bytes], tm
         command = [sys.executable, "-c", program, str(tmp_path), str(number), *OPTIONS]
         # Use another hash seed, because nothing may depend on the order of a set.
         environment = {**os.environ, "PYTHONHASHSEED": str(number)}
-        done = subprocess.run(command, capture_output=True, check=True, env=environment)
-        assert done.stdout == reference[number]
+        result = subprocess.run(command, capture_output=True, check=True, env=environment)
+        assert result.stdout == reference[number]
 
 
-def test_a_picture_of_separate_tiles_equals_the_reference(reference: list[bytes], tmp_path: Path) -> None:
+def test_shuffled_tiles_assemble_to_reference_image(reference: list[bytes], tmp_path: Path) -> None:
     out = tmp_path / "reference.tiles"
     assert reference_main(["--out", str(out), *OPTIONS]) == 0
     renderer = TileRenderer()
     numbers = sorted(range(FRAME.tile_count), key=lambda number: hashlib.sha256(bytes([number])).digest())
-    separately = [read_tile(renderer.render(TileRequest(FRAME, number), no_bundle)) for number in numbers]
+    tiles = [read_tile(renderer.render(TileRequest(FRAME, number), no_bundle)) for number in numbers]
     assert out.read_bytes() == b"".join(reference)
-    assert assemble(separately) == assemble(read_tiles(out.read_bytes()))
+    assert assemble(tiles) == assemble(read_tiles(out.read_bytes()))
 
 
-def test_raftctl_can_read_the_result_of_a_task(reference: list[bytes]) -> None:
+def test_read_tile_parses_task_result(reference: list[bytes]) -> None:
     for number, data in enumerate(reference):
-        read = read_tile(data)
-        assert (read.frame.width, read.frame.height, read.frame.tile_count) == (83, 47, 12)
+        parsed = read_tile(data)
+        assert (parsed.frame.width, parsed.frame.height, parsed.frame.tile_count) == (83, 47, 12)
         rect = FRAME.tile_rect(number)
-        assert (read.number, read.rect) == (number, rect)
-        assert read.frame.digest == FRAME.digest()
-        assert len(data) == tile.HEADER.size + 12 * rect.width * rect.height
+        assert (parsed.number, parsed.rect) == (number, rect)
+        assert parsed.frame.digest == FRAME.digest()
+        assert len(data) == tile.HEADER.size + 12 * rect.width * rect.height  # RGB, float32
 
 
-def test_the_picture_shows_the_scene(reference: list[bytes]) -> None:
-    picture = assemble(map(read_tile, reference))
-    floats = memoryview(picture.pixels).cast("f")
+def test_image_shows_sky_and_ground(reference: list[bytes]) -> None:
+    image = assemble(map(read_tile, reference))
+    floats = memoryview(image.pixels).cast("f")
     assert all(0.0 <= value < 1e4 for value in floats)
-    upper, lower = floats[: 83 * 3 * 5], floats[-83 * 3 * 5 :]
-    # The sky is brighter than the ground, and the picture has more than one colour.
+    band = 5 * FRAME.width * 3  # five rows of RGB values
+    upper, lower = floats[:band], floats[-band:]
+    # The sky is brighter than the ground, and the image has more than one colour.
     assert sum(upper) > sum(lower) > 0.0
     assert len(set(floats.tolist())) > 1000
 
@@ -117,15 +118,15 @@ def test_noise_differs_between_tiles_and_seeds() -> None:
     assert pixels(1, 0) != pixels(1, 1)
 
 
-def test_a_tile_is_rendered_by_one_thread() -> None:
+def test_rendering_is_single_threaded() -> None:
     renderer = TileRenderer()
     renderer.render(TileRequest(FRAME, 0), no_bundle)
-    whole = FrameSpec(160, 90, 1, 1, samples=4)
-    own_before, all_before = time.thread_time(), time.process_time()
-    renderer.render(TileRequest(whole, 0), no_bundle)
-    own, everything = time.thread_time() - own_before, time.process_time() - all_before
+    frame = FrameSpec(160, 90, 1, 1, samples=4)
+    thread_start_s, process_start_s = time.thread_time(), time.process_time()
+    renderer.render(TileRequest(frame, 0), no_bundle)
+    thread_s, process_s = time.thread_time() - thread_start_s, time.process_time() - process_start_s
     # The difference is the CPU time that other threads of this process used while the caller waited.
-    assert everything - own < 0.1 * everything
+    assert process_s - thread_s < 0.1 * process_s
 
 
 @dataclass
@@ -133,7 +134,7 @@ class FakeBlobs:
     """A directory of blobs that counts the requests for each."""
 
     directory: Path
-    asked: list[str] = field(default_factory=list)
+    requests: list[str] = field(default_factory=list)
 
     def put(self, data: bytes) -> str:
         digest = digest_of(data)
@@ -141,7 +142,7 @@ class FakeBlobs:
         return digest
 
     def get(self, digest: str, /) -> Path:
-        self.asked.append(digest)
+        self.requests.append(digest)
         return self.directory / digest
 
 
@@ -157,7 +158,7 @@ class FakeContext:
 
 
 @pytest.fixture
-def context_for(tmp_path: Path) -> Callable[[str], FakeContext]:
+def make_context(tmp_path: Path) -> Callable[[str], FakeContext]:
     store = tmp_path / "store"
     store.mkdir()
     blobs = FakeBlobs(store)
@@ -170,97 +171,77 @@ def context_for(tmp_path: Path) -> Callable[[str], FakeContext]:
     return make
 
 
-def test_a_users_scene_can_be_rendered_after_the_built_in_one(
-    context_for: Callable[[str], FakeContext], tmp_path: Path
+def test_custom_scene_renders_after_builtin_scene(
+    make_context: Callable[[str], FakeContext], tmp_path: Path
 ) -> None:
     bundle._shipped_plugins.cache_clear()  # as in a slot that has rendered nothing but the built-in scene
-    tile.run(context_for("built-in"), ["0", "--samples", "1"])
-    context = context_for("own")
-    digest = context.blobs.put(make_bundle(write_scene(tmp_path / "mine")))
+    tile.run(make_context("built-in"), ["0", "--samples", "1"])
+    context = make_context("custom")
+    digest = context.blobs.put(make_bundle(write_scene(tmp_path / "scene")))
     assert tile.run(context, ["0", "--samples", "1", "--scene", f"blob:{digest}"])
 
 
-def test_tiles_of_a_users_scene_equal_the_reference(
-    context_for: Callable[[str], FakeContext], tmp_path: Path
+def test_custom_scene_tiles_match_reference(
+    make_context: Callable[[str], FakeContext], tmp_path: Path
 ) -> None:
-    bundle = make_bundle(write_scene(tmp_path / "mine"))
-    first = context_for("attempt-0")
+    bundle = make_bundle(write_scene(tmp_path / "scene"))
+    first = make_context("attempt-0")
     digest = first.blobs.put(bundle)
-    options = [
-        "--width",
-        "40",
-        "--height",
-        "22",
-        "--tiles",
-        "2x2",
-        "--samples",
-        "3",
-        "--scene",
-        f"blob:{digest}",
-    ]
+    frame_options = ["--width", "40", "--height", "22", "--tiles", "2x2", "--samples", "3"]
+    options = [*frame_options, "--scene", f"blob:{digest}"]
     tiles = {
-        number: tile.run(context_for(f"attempt-{number}"), [str(number), *options]) for number in (3, 1, 2)
+        number: tile.run(make_context(f"attempt-{number}"), [str(number), *options]) for number in (3, 1, 2)
     }
     tiles[0] = tile.run(first, ["0", *options])
     # Only the first of these runs has requested the scene from the blob store, which all contexts share.
-    assert first.blobs.asked == [digest]
+    assert first.blobs.requests == [digest]
 
     file = tmp_path / "bundle.zip"
     file.write_bytes(bundle)
     out = tmp_path / "reference.tiles"
-    command = ["--out", str(out), "--bundle", str(file), *options[:-2]]
+    command = ["--out", str(out), "--bundle", str(file), *frame_options]
     assert reference_main(command) == 0
     assert out.read_bytes() == b"".join(tiles[number] for number in range(4))
+
     floats = memoryview(assemble(read_tiles(out.read_bytes())).pixels).cast("f")
-    # The red and cream texture is visible in the middle of the picture.
+    # The red and cream texture is visible in the middle of the image.
     middle = floats[(11 * 40 + 20) * 3 :][:3].tolist()
     assert middle[0] > 1.2 * middle[2]
 
 
 @pytest.mark.ci
-def test_files_of_every_format_load_with_any_number_of_threads(tmp_path: Path) -> None:
+def test_all_asset_formats_load_with_any_thread_count(tmp_path: Path) -> None:
     file = tmp_path / "bundle.zip"
-    file.write_bytes(make_bundle(write_formats_scene(tmp_path / "mine")))
+    file.write_bytes(make_bundle(write_formats_scene(tmp_path / "scene")))
     program = """
 import sys
 from raftd.tasks.render import __main__ as reference, tile
 tile._RENDERING_THREADS, tile._LOADING_THREADS = map(int, sys.argv[1:3])
 sys.exit(reference.main(sys.argv[3:]))
 """
-    pictures = []
+    images = []
     for rendering, loading in ((0, 2), (0, 5), (4, 4)):
         out = tmp_path / f"{rendering}-{loading}.tiles"
         command = [sys.executable, "-c", program, str(rendering), str(loading), "--out", str(out)]
-        options = [
-            "--bundle",
-            str(file),
-            "--width",
-            "70",
-            "--height",
-            "40",
-            "--tiles",
-            "2x1",
-            "--samples",
-            "2",
-        ]
-        # The timeout is for a known error: without a helper thread, Mitsuba's OpenEXR reader waits forever.
+        options = ["--bundle", str(file), "--width=70", "--height=40", "--tiles=2x1", "--samples=2"]
+        # Without a helper thread, Mitsuba's OpenEXR reader hangs; the timeout catches that.
         subprocess.run([*command, *options], check=True, timeout=60)
-        pictures.append(out.read_bytes())
-    assert pictures[0] == pictures[1] == pictures[2]
+        images.append(out.read_bytes())
+    assert images[0] == images[1] == images[2]
 
 
-def test_the_error_for_an_invalid_scene_contains_mitsubas_message(
-    context_for: Callable[[str], FakeContext], tmp_path: Path
+def test_invalid_scene_error_includes_mitsuba_message(
+    make_context: Callable[[str], FakeContext], tmp_path: Path
 ) -> None:
-    scene = write_scene(tmp_path / "mine")
+    scene = write_scene(tmp_path / "scene")
     scene.write_text(scene.read_text().replace('value="0.7, 0.8, 1.0"', 'value="bright"'))
-    context = context_for("attempt")
+    context = make_context("attempt")
     digest = context.blobs.put(make_bundle(scene))
     with pytest.raises(InvalidRequest, match=r'loading scene-fitted/scene\.xml .*"bright"'):
         tile.run(context, ["0", "--samples", "1", "--scene", f"blob:{digest}"])
 
 
-def test_the_reference_program_reports_errors(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_reference_renderer_reports_errors(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert reference_main(["--out", str(tmp_path / "x"), "--samples", "none"]) == 2
     assert "invalid samples 'none': expected an integer" in capfd.readouterr().err
     assert reference_main(["--samples", "1"]) == 2
@@ -272,6 +253,6 @@ def test_the_reference_program_reports_errors(capfd: pytest.CaptureFixture[str],
     assert "requires its bundle" in capfd.readouterr().err
 
 
-def test_a_task_checks_its_arguments_again(context_for: Callable[[str], FakeContext]) -> None:
+def test_task_revalidates_its_arguments(make_context: Callable[[str], FakeContext]) -> None:
     with pytest.raises(InvalidArguments, match="tile 64 is outside the frame"):
-        tile.run(context_for("attempt"), ["64"])
+        tile.run(make_context("attempt"), ["64"])
