@@ -12,15 +12,15 @@ from pathlib import Path
 from tests.raftd.executor.fakes import Rig, assignment, token
 
 
-def emit(what: str, **more: object) -> None:
-    print(json.dumps({"what": what, **more}), flush=True)
+def emit(event: str, **fields: object) -> None:
+    print(json.dumps({"event": event, **fields}), flush=True)
 
 
 async def main() -> None:
     directory, lease_ms, *argv = sys.argv[1:]
     rig = Rig(Path(directory), lease_ms=int(lease_ms))
 
-    async def report_end() -> None:
+    async def report_outcome() -> None:
         emit("finished", outcome=(await rig.leader.wait_for_end(token(1))).outcome.name)
 
     rig.leader.heartbeat_ms = max(20, int(lease_ms) // 3)
@@ -28,7 +28,7 @@ async def main() -> None:
         emit("ready", supervisor=rig.executor.supervisor.pid)
         if argv:
             rig.leader.start(assignment(1, "shell", *argv))
-        reporter = asyncio.create_task(report_end())
+        reporter = asyncio.create_task(report_outcome())
         await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
         reporter.cancel()
 

@@ -52,27 +52,27 @@ class FakeLeaderWatcher:
 
     def __init__(self, leader: tuple[str, str] | None = None) -> None:
         self._leader = leader
-        self._moved = asyncio.Event()
+        self._changed = asyncio.Event()
         self.reports: list[tuple[str, tuple[str, str]]] = []
 
     def set(self, leader: tuple[str, str] | None) -> None:
         self._leader = leader
-        self._moved.set()
-        self._moved = asyncio.Event()
+        self._changed.set()
+        self._changed = asyncio.Event()
 
     def leader(self) -> tuple[str, str] | None:
         return self._leader
 
-    async def changed(self, seen: tuple[str, str] | None, /) -> tuple[str, str] | None:
-        while self._leader == seen:
-            await self._moved.wait()
+    async def changed(self, previous: tuple[str, str] | None, /) -> tuple[str, str] | None:
+        while self._leader == previous:
+            await self._changed.wait()
         return self._leader
 
     def report_failure(self, leader: tuple[str, str], /) -> None:
         self.reports.append(("failed", leader))
 
     def report_success(self, leader: tuple[str, str], /) -> None:
-        self.reports.append(("worked", leader))
+        self.reports.append(("succeeded", leader))
 
 
 class FakeStream:
@@ -89,7 +89,9 @@ class FakeStream:
         self._leader.handle(self, message)
 
     async def receive(self) -> AttachDown:
-        item = await self._down.get() or PeerUnreachable("the leader has closed the stream")
+        item = await self._down.get()
+        if item is None:
+            raise PeerUnreachable("the leader closed the stream")
         if isinstance(item, RaftdError):
             raise item
         return item
@@ -165,12 +167,12 @@ class FakeLeader:
         self.push(AttachDown(stop=(Stop(token, reason),)))
 
     async def wait_for_end(self, token: FencingToken) -> AttemptFinished:
-        """Wait for an attempt's end report and return it."""
+        """Wait for an attempt to finish, and return its report."""
 
         def find_report() -> AttemptFinished | None:
             return next((end for end in self.finished if end.token == token), None)
 
-        end = await eventually(find_report, self.timeout_s, f"the end of {token}")
+        end = await eventually(find_report, self.timeout_s, f"attempt {token} to finish")
         assert end is not None
         return end
 
@@ -248,15 +250,15 @@ class IncarnationCounter:
 
 
 class FakeSlotCore(SlotCore):
-    """A slotless core that records its `calls`. Discarded attempts linger while `are_dying` is set."""
+    """A slotless core that records its `calls`. Discarded attempts linger while `is_killing` is set."""
 
     def __init__(self) -> None:
-        self.present: dict[FencingToken, Assignment] = {}
+        self.assignments: dict[FencingToken, Assignment] = {}
         self.calls: list[tuple[str, object]] = []
         self.deadlines: list[int] = []
         self.leases: dict[FencingToken, int] = {}
         self.newest: FencingToken | None = None
-        self.are_dying = False
+        self.is_killing = False
         self._name = "n1"
         self._attempts = {}
         self._wait_counts = Counter()
@@ -270,10 +272,10 @@ class FakeSlotCore(SlotCore):
 
     @property
     def has_discarded(self) -> bool:
-        return self.are_dying
+        return self.is_killing
 
     def tokens(self) -> frozenset[FencingToken]:
-        return frozenset(self.present)
+        return frozenset(self.assignments)
 
     def is_stale(self, assignment: Assignment) -> bool:
         return self.newest is not None and assignment.token <= self.newest
@@ -284,16 +286,16 @@ class FakeSlotCore(SlotCore):
 
     def assign(self, assignment: Assignment) -> None:
         self.calls.append(("start", assignment.token))
-        self.present[assignment.token] = assignment
+        self.assignments[assignment.token] = assignment
         self.newest = assignment.token
 
     def stop(self, token: FencingToken, reason: StopReason) -> None:
         self.calls.append(("stop", token))
 
     def discard(self, tokens: Iterable[FencingToken]) -> None:
-        for one in tokens:
-            self.calls.append(("discard", one))
-            del self.present[one]
+        for discarded in tokens:
+            self.calls.append(("discard", discarded))
+            del self.assignments[discarded]
 
 
 def token(counter: int) -> FencingToken:
@@ -301,10 +303,18 @@ def token(counter: int) -> FencingToken:
 
 
 def assignment(
-    counter: int, kind: str = "noop", *args: str, slot: int = 0, run_timeout_ms: int = 0, payload: bytes = b"",
-    env: dict[str, str] | None = None, stop: StopReason | None = None, array_index: int | None = None,
+    counter: int,
+    kind: str = "noop",
+    *args: str,
+    slot: int = 0,
+    run_timeout_ms: int = 0,
+    payload: bytes = b"",
+    env: dict[str, str] | None = None,
+    stop: StopReason | None = None,
+    array_index: int | None = None,
     submitter_id: str = "program",
-) -> Assignment:  # fmt: skip
+) -> Assignment:
+    """Return a task's first and last attempt. The task id doubles as the fencing token's counter."""
     return Assignment(
         task_id=counter,
         attempt=1,
@@ -387,7 +397,11 @@ class Rig(AbstractAsyncContextManager["Rig"]):
         if self.executor.logs.get((counter, 1)) is None:
             return b""
         logs = self.executor.logs.open(counter, 1)
-        kept, offset = b"", 0
-        while (piece := logs.read(stream, offset)) != (offset, b""):
-            kept, offset = kept + piece[1], piece[0] + len(piece[1])
-        return kept
+        data = b""
+        offset = 0
+        while True:
+            start, chunk = logs.read(stream, offset)
+            if start == offset and not chunk:
+                return data
+            data += chunk
+            offset = start + len(chunk)

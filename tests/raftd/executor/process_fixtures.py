@@ -22,9 +22,7 @@ class Family:
 
     def read(self) -> list[int]:
         """Wait until ``tree.py`` has started all its processes, and return their ids."""
-        text = wait_until(
-            lambda: self.file.exists() and self.file.read_text(), 30, "the family's process ids"
-        )
+        text = wait_until(lambda: self.file.exists() and self.file.read_text(), 30, "the pid file")
         self.pids = [int(line) for line in str(text).split()]
         return self.pids
 
@@ -59,7 +57,7 @@ def _no_process_is_left(request: pytest.FixtureRequest) -> Iterator[None]:
     if directory is None:
         return
     try:
-        wait_until(lambda: not find_processes(directory), 20, "every process of this test to end")
+        wait_until(lambda: not find_processes(directory), 20, "every process of this test to exit")
     except AssertionError:
         send_signal(find_processes(directory), signal.SIGKILL)
         raise

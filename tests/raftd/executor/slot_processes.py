@@ -13,7 +13,7 @@ from tests.support.waiting import eventually
 PYTHON = sys.executable
 
 TIDY = """import signal, sys
-signal.signal(signal.SIGTERM, lambda *_: (print("tidied", flush=True), sys.exit(0)))
+signal.signal(signal.SIGTERM, lambda *_: (print("cleaned up", flush=True), sys.exit(0)))
 print("up", flush=True)
 signal.pause()"""
 
@@ -26,6 +26,7 @@ def shell(
     env: dict[str, str] | None = None,
     array_index: int | None = None,
 ) -> Assignment:
+    """Return a ``shell`` assignment that runs Python source code as a program."""
     return assignment(
         counter, "shell", PYTHON, "-S", "-c", code, *args, payload=payload, env=env, array_index=array_index
     )
@@ -55,7 +56,7 @@ async def wait_until_started(rig: Rig, counter: int) -> None:
         link = rig.executor._pool._links.get(attempt.assignment.slot)
         return link is not None and not select.select([link.queue._reader], [], [], 0)[0]
 
-    await eventually(has_started, WAIT_S, f"{counter} to be on its slot")
+    await eventually(has_started, WAIT_S, f"attempt {counter} to start")
 
 
 def with_test_kinds() -> dict[str, str]:

@@ -103,12 +103,9 @@ class FakeProcess:
     def tokens(self) -> list[str]:
         """Return the attempts whose end raftd has not handled yet, in start order."""
         finished = [frame.token for frame in self.frames if isinstance(frame, AttemptReport)]
-        begun = self._crashed or self.running
-        return [
-            *finished,
-            *([] if begun is None else [begun.token]),
-            *(request.token for request in self.queue),
-        ]
+        current = self._crashed or self.running
+        started = [] if current is None else [current.token]
+        return finished + started + [request.token for request in self.queue]
 
 
 def check_agreement(core: SlotCore, processes: Mapping[int, FakeProcess], now_ms: int) -> None:
@@ -136,19 +133,20 @@ def check_agreement(core: SlotCore, processes: Mapping[int, FakeProcess], now_ms
             and not core.is_closed
         ):
             assert slot.sent, f"slot {slot.index} is idle, but raftd sends nothing"
+
     off_slot = [one for one in core._attempts.values() if one.phase in (Phase.INTERRUPTED, Phase.STORING)]
     assert {*placed, *off_slot} == set(core._attempts.values())
     for attempt in core._attempts.values():
         if attempt.stop_outcome is not None or attempt.phase is Phase.INTERRUPTED:
             slot = core._slots[attempt.assignment.slot]
-            will_end = (
+            will_finish = (
                 attempt.cancel_timer or slot.process is SlotProcessState.DYING or attempt is not slot.sent[-1]
             )
-            assert will_end, f"nothing ends the stop of {attempt.token_str}"
+            assert will_finish, f"stopping attempt {attempt.token_str} would never finish"
 
 
 class SlotWorld:
-    """A node's slots. Attempts are identified by their fencing token's counter.
+    """A node's slots. Attempts are identified by task id, which equals their fencing token's counter.
 
     Args:
         slots: the number of slots.
@@ -156,7 +154,7 @@ class SlotWorld:
 
     Attributes:
         processes: the slot processes by index.
-        finished: the end reports.
+        finished: the reports of finished attempts.
         deferrable: attempts whose report may be delayed briefly.
         storing: attempts whose result is being stored.
         calls: raftd's requests to the supervisor and the slots, in order.
@@ -186,18 +184,20 @@ class SlotWorld:
 
     def renew(self, lease_ms: int = LEASE_MS, **attempts_ms: int) -> None:
         """Renew the node's lease, and grant per-attempt leases such as ``t3=20_000``."""
-        leases = {token(int(name[1:])): self.now_ms + own_ms for name, own_ms in attempts_ms.items()}
+        leases = {
+            token(int(name[1:])): self.now_ms + duration_ms for name, duration_ms in attempts_ms.items()
+        }
         self.core.set_deadline(self.now_ms + lease_ms, leases)
         self.check()
 
     def assign(self, *counters: int, slot: int = 0, run_timeout_ms: int = 0) -> None:
         """Assign attempts to a slot."""
         for counter in counters:
-            self.start(assignment(counter, slot=slot, run_timeout_ms=run_timeout_ms))
+            self.assign_attempt(assignment(counter, slot=slot, run_timeout_ms=run_timeout_ms))
 
-    def start(self, one: Assignment) -> None:
+    def assign_attempt(self, attempt: Assignment) -> None:
         """Assign an attempt."""
-        self.core.assign(one)
+        self.core.assign(attempt)
         self.check()
 
     def stop(self, counter: int, reason: StopReason = StopReason.CANCELLED) -> None:
@@ -212,12 +212,12 @@ class SlotWorld:
 
     # --- the slots --------------------------------------------------------------------------------------------------
 
-    def begin(self, slot: int = 0) -> int:
-        """Start a slot's next attempt and return its counter, or 0 if there is none."""
+    def start_next(self, slot: int = 0) -> int:
+        """Start a slot's next attempt and return its task id, or 0 if there is none."""
         request = self.processes[slot].take(self.now_ms)
         return 0 if request is None else request.task_id
 
-    def end(self, slot: int = 0, **report: object) -> None:
+    def finish(self, slot: int = 0, **report: object) -> None:
         """Finish a slot's running attempt. raftd does not read the report yet."""
         running = self.processes[slot].running
         assert running is not None
@@ -226,9 +226,9 @@ class SlotWorld:
             "started_at_ms": self.now_ms,
             "finished_at_ms": self.now_ms,
         }
-        self.processes[slot].end(AttemptReport(running.token, **(values | report)))  # type: ignore[arg-type]  # the test chooses them
+        self.processes[slot].end(AttemptReport(running.token, **(values | report)))  # type: ignore[arg-type]  # arbitrary fields
 
-    def read(self, slot: int = 0) -> None:
+    def deliver(self, slot: int = 0) -> None:
         """Deliver a slot's pending frames to raftd."""
         process = self.processes[slot]
         while process.frames:
@@ -244,15 +244,15 @@ class SlotWorld:
     def acknowledge_stop(self, slot: int = 0) -> None:
         """Acknowledge an idle slot's stop signal, and deliver its frames."""
         assert self.processes[slot].acknowledge_stop()
-        self.read(slot)
+        self.deliver(slot)
 
     def run_one(self, slot: int = 0) -> bool:
         """Run one attempt to completion and deliver its report. Return False if there was none."""
-        self.begin(slot)
+        self.start_next(slot)
         is_running = self.processes[slot].running is not None
         if is_running:
-            self.end(slot)
-        self.read(slot)
+            self.finish(slot)
+        self.deliver(slot)
         return is_running
 
     def run(self, slot: int = 0) -> None:
@@ -260,11 +260,11 @@ class SlotWorld:
         while self.run_one(slot):
             continue
 
-    def advance(self, slot: int = 0) -> None:
+    def run_ahead(self, slot: int = 0) -> None:
         """Finish a slot's running attempt and start the next, without raftd noticing yet."""
         if self.processes[slot].running is not None:
-            self.end(slot)
-        self.begin(slot)
+            self.finish(slot)
+        self.start_next(slot)
 
     def crash(self, slot: int = 0) -> None:
         """Crash a slot's interpreter and its running attempt."""
@@ -280,10 +280,10 @@ class SlotWorld:
         self.core.on_slot_ready(slot)
         self.check()
 
-    def exit(self, slot: int = 0, outcome: AttemptOutcome = AttemptOutcome.CRASHED) -> None:
+    def exit_process(self, slot: int = 0, outcome: AttemptOutcome = AttemptOutcome.CRASHED) -> None:
         """Terminate a slot process and notify raftd."""
         self.processes[slot].die()
-        self.read(slot)
+        self.deliver(slot)
         self.core.on_slot_exited(slot, outcome, Reason.of(ReasonCode.PROCESS_DIED))
         del self.processes[slot]
         self.check()
@@ -311,17 +311,18 @@ class SlotWorld:
         """End an attempt's most recent wait."""
         self._open_waits[counter].pop().close()
 
-    def stored(self, counter: int, stored: BlobRef | str) -> None:
+    def finish_storing(self, counter: int, ref_or_error: BlobRef | str) -> None:
         """Finish storing an attempt's result."""
         self.storing.remove(counter)
-        self.core.on_stored(self.core._attempts[token(counter)], stored)
+        self.core.on_stored(self.core._attempts[token(counter)], ref_or_error)
         self.check()
 
-    def wait(self, for_ms: int) -> None:
+    def advance_time(self, for_ms: int) -> None:
         """Advance the clock, firing timers as they come due."""
-        until_ms, timers = self.now_ms + for_ms, self._port.timers
+        until_ms = self.now_ms + for_ms
+        timers = self._port.timers
         while timers and min(timers.values()) <= until_ms:
-            timer = min(timers, key=timers.__getitem__)
+            timer = min(timers, key=lambda callback: timers[callback])
             self.now_ms = timers.pop(timer)
             timer()
             self.check()
@@ -331,9 +332,9 @@ class SlotWorld:
         """Check that raftd and the slots agree."""
         check_agreement(self.core, self.processes, self.now_ms)
 
-    def record_call(self, what: str, number: int) -> None:
+    def record_call(self, action: str, number: int) -> None:
         """Record a request from raftd to the supervisor or a slot."""
-        self.calls.append(f"{what} {number}")
+        self.calls.append(f"{action} {number}")
 
 
 class RecordingPort(SlotPort):
@@ -350,16 +351,20 @@ class RecordingPort(SlotPort):
     def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Callable[[], None]:
         timer = partial(callback)  # a distinct key for each timer
         self.timers[timer] = self.now_ms() + delay_ms
-        return partial(self.timers.__delitem__, timer)
+
+        def cancel() -> None:
+            del self.timers[timer]
+
+        return cancel
 
     def send(self, attempt: AttemptState, deadline_ms: int) -> bool:
-        assert self.now_ms() < deadline_ms, "nothing is sent without a valid lease"
-        one = attempt.assignment
-        queue = self._world.processes[one.slot].queue
+        assert self.now_ms() < deadline_ms, "an attempt was sent without a valid lease"
+        task = attempt.assignment
+        queue = self._world.processes[task.slot].queue
         if len(queue) == self._queue_size:
             return False
         queue.append(
-            RunRequest(one.task_id, 1, attempt.token_str, one.kind, (), b"", {}, None, deadline_ms, 0, 0)
+            RunRequest(task.task_id, 1, attempt.token_str, task.kind, (), b"", {}, None, deadline_ms, 0, 0)
         )
         return True
 
@@ -397,11 +402,12 @@ class RecordingPort(SlotPort):
     def finish_attempt(
         self, attempt: AttemptState, finished: AttemptFinished | None, can_defer: bool
     ) -> None:
-        world, counter = self._world, attempt.assignment.task_id
+        world = self._world
+        counter = attempt.assignment.task_id
         if counter in world.storing:
             world.storing.remove(counter)
         if finished is not None:
-            assert counter not in world.finished, "an attempt ends once"
+            assert counter not in world.finished, "an attempt finished twice"
             world.finished[counter] = finished
             if can_defer:
                 world.deferrable.append(counter)

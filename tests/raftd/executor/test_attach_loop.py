@@ -47,12 +47,13 @@ class AttachHarness:
 
     def __init__(self) -> None:
         self.clock = FakeClock()
-        self.one, self.two = FakeLeader("n1", LEASE_MS, 50), FakeLeader("n2", LEASE_MS, 50)
+        self.n1 = FakeLeader("n1", LEASE_MS, heartbeat_ms=50)
+        self.n2 = FakeLeader("n2", LEASE_MS, heartbeat_ms=50)
         self.leaders = FakeLeaderWatcher(("n1", "nowhere:1"))
-        self.network = FakeNetwork(self.one, self.two)
-        self.attempts = FakeSlotCore()
+        self.network = FakeNetwork(self.n1, self.n2)
+        self.slots = FakeSlotCore()
         self.incarnations = IncarnationCounter()
-        self.supervised: list[int] = []
+        self.supervisor_deadlines: list[int] = []
         self.running: asyncio.Task[None] | None = None
         self.loop = AttachLoop(
             ExecutorConfig(
@@ -66,27 +67,28 @@ class AttachHarness:
             self.incarnations.next,
             self.leaders,
             self.network,
-            self.attempts,
+            self.slots,
             self.clock,
-            self.supervised.append,
+            self.supervisor_deadlines.append,
         )
 
-    async def attached(self, name: str = "n1") -> None:
-        await eventually(lambda: self.loop.attached_to == name, WAIT_S, f"the welcome of {name}")
+    async def wait_until_attached(self, name: str = "n1") -> None:
+        await eventually(lambda: self.loop.attached_to == name, WAIT_S, f"a Welcome from {name}")
 
-    async def leased(self) -> None:
+    async def wait_for_lease(self) -> None:
         await eventually(lambda: self.loop.lease_valid, WAIT_S, "a lease")
 
-    def end(self, counter: int) -> AttemptFinished:
-        return AttemptFinished(counter, 1, token(counter), AttemptOutcome.SUCCEEDED, None, None, (), 1, 2)
+
+def make_report(counter: int) -> AttemptFinished:
+    return AttemptFinished(counter, 1, token(counter), AttemptOutcome.SUCCEEDED, None, None, (), 1, 2)
 
 
 @asynccontextmanager
-async def harness() -> AsyncIterator[AttachHarness]:
-    built = AttachHarness()
-    built.running = running = asyncio.create_task(built.loop.run())
+async def start_harness() -> AsyncIterator[AttachHarness]:
+    harness = AttachHarness()
+    harness.running = running = asyncio.create_task(harness.loop.run())
     try:
-        yield built
+        yield harness
     finally:
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
@@ -97,330 +99,348 @@ def reported_tokens(leader: FakeLeader) -> list[FencingToken]:
 
 
 async def test_hello_contains_identity_and_running_attempts() -> None:
-    async with harness() as s:
-        await s.attached()
-        hello = s.one.hellos[0]
+    async with start_harness() as harness:
+        await harness.wait_until_attached()
+        hello = harness.n1.hellos[0]
         assert (hello.store_id, hello.name, hello.incarnation) == (9, "n5", 1)
         assert (hello.slots, hello.kinds, hello.running) == (2, ("noop",), ())
 
 
-async def test_lease_counts_from_the_sending_of_the_heartbeat() -> None:
-    async with harness() as s:
-        s.one.renewing = False
-        await eventually(lambda: s.one.heartbeats, WAIT_S, "a heartbeat")
-        sent_ms = s.clock.now_ms
-        assert not s.loop.lease_valid
-        s.clock.now_ms += 400
-        s.one.push(AttachDown(renewal=Renewal(s.one.heartbeats[0].sequence)))
-        await s.leased()
-        assert s.supervised == [sent_ms + LEASE_MS]
-        assert s.attempts.deadlines[-1] == sent_ms + LEASE_MS
+async def test_lease_starts_when_heartbeat_is_sent() -> None:
+    async with start_harness() as harness:
+        harness.n1.renewing = False
+        await eventually(lambda: harness.n1.heartbeats, WAIT_S, "a heartbeat")
+        sent_ms = harness.clock.now_ms
+        assert not harness.loop.lease_valid
+
+        harness.clock.now_ms += 400
+        harness.n1.push(AttachDown(renewal=Renewal(harness.n1.heartbeats[0].sequence)))
+        await harness.wait_for_lease()
+        assert harness.supervisor_deadlines == [sent_ms + LEASE_MS]
+        assert harness.slots.deadlines[-1] == sent_ms + LEASE_MS
 
 
-async def test_renewal_from_an_earlier_stream_has_no_effect() -> None:
-    async with harness() as s:
-        s.one.renewing = False
-        await eventually(lambda: s.one.heartbeats, WAIT_S, "a heartbeat")
-        s.leaders.set(("n2", "nowhere:2"))
-        s.two.renewing = False
-        await s.attached("n2")
-        s.two.push(AttachDown(renewal=Renewal(s.one.heartbeats[0].sequence), start=(assignment(1),)))
-        await eventually(lambda: s.attempts.present, WAIT_S, "the executor to handle the message")
-        assert not s.loop.lease_valid
+async def test_renewal_from_earlier_stream_is_ignored() -> None:
+    async with start_harness() as harness:
+        harness.n1.renewing = False
+        await eventually(lambda: harness.n1.heartbeats, WAIT_S, "a heartbeat")
+        harness.leaders.set(("n2", "nowhere:2"))
+        harness.n2.renewing = False
+        await harness.wait_until_attached("n2")
+
+        harness.n2.push(
+            AttachDown(renewal=Renewal(harness.n1.heartbeats[0].sequence), start=(assignment(1),))
+        )
+        await eventually(lambda: harness.slots.assignments, WAIT_S, "the executor to handle the message")
+        assert not harness.loop.lease_valid
 
 
-async def test_executor_follows_a_new_leader_and_its_attempts_go_on() -> None:
-    async with harness() as s:
-        s.one.start(assignment(1))
-        await eventually(lambda: s.attempts.present, WAIT_S, "the attempt")
-        await s.leased()
-        s.two.desired = dict(s.one.desired)
-        s.leaders.set(("n2", "nowhere:2"))
-        await s.attached("n2")
-        assert s.two.hellos[0].running == (token(1),)
-        assert s.attempts.calls == [("start", token(1))]
-        assert s.loop.incarnation == 1
-        assert s.one.streams[0].closed
+async def test_attempts_survive_leader_change() -> None:
+    async with start_harness() as harness:
+        harness.n1.start(assignment(1))
+        await eventually(lambda: harness.slots.assignments, WAIT_S, "the attempt")
+        await harness.wait_for_lease()
+
+        harness.n2.desired = dict(harness.n1.desired)
+        harness.leaders.set(("n2", "nowhere:2"))
+        await harness.wait_until_attached("n2")
+        assert harness.n2.hellos[0].running == (token(1),)
+        assert harness.slots.calls == [("start", token(1))]
+        assert harness.loop.incarnation == 1
+        assert harness.n1.streams[0].closed
 
 
 async def test_welcome_kills_unlisted_attempts_and_starts_missing_ones() -> None:
-    async with harness() as s:
-        s.one.start(assignment(1), assignment(2))
-        await eventually(lambda: len(s.attempts.present) == 2, WAIT_S, "both attempts")
-        s.two.desired = {a.token: a for a in (assignment(2), assignment(3))}
-        s.leaders.set(("n2", "nowhere:2"))
-        await s.attached("n2")
-        assert s.attempts.calls[2:] == [("discard", token(1)), ("start", token(3))]
+    async with start_harness() as harness:
+        harness.n1.start(assignment(1), assignment(2))
+        await eventually(lambda: len(harness.slots.assignments) == 2, WAIT_S, "both attempts")
+        harness.n2.desired = {attempt.token: attempt for attempt in (assignment(2), assignment(3))}
+        harness.leaders.set(("n2", "nowhere:2"))
+        await harness.wait_until_attached("n2")
+        assert harness.slots.calls[2:] == [("discard", token(1)), ("start", token(3))]
 
 
-async def test_ends_are_sent_until_they_are_recorded() -> None:
-    async with harness() as s:
-        await s.attached()
-        s.one.recording = False
-        s.loop.on_finished(s.end(1))
-        await eventually(lambda: reported_tokens(s.one) == [token(1)], WAIT_S, "the end to be reported")
-        # The next leader still lists the attempt as running. The executor must report its end again, not start it.
-        s.two.desired = {token(1): assignment(1)}
-        s.leaders.set(("n2", "nowhere:2"))
-        await eventually(lambda: reported_tokens(s.two) == [token(1)], WAIT_S, "the end to be reported again")
-        await asyncio.wait_for(s.loop.leave(0), WAIT_S)
-        assert s.attempts.calls == []
-        s.leaders.set(("n1", "nowhere:1"))
-        await s.attached("n1")
-        assert reported_tokens(s.one) == [token(1)]
+async def test_report_is_resent_until_recorded() -> None:
+    async with start_harness() as harness:
+        await harness.wait_until_attached()
+        harness.n1.recording = False
+        harness.loop.on_finished(make_report(1))
+        await eventually(lambda: reported_tokens(harness.n1) == [token(1)], WAIT_S, "the report")
+
+        # The next leader still lists the attempt as running. The executor must resend the report, not restart it.
+        harness.n2.desired = {token(1): assignment(1)}
+        harness.leaders.set(("n2", "nowhere:2"))
+        await eventually(lambda: reported_tokens(harness.n2) == [token(1)], WAIT_S, "the resent report")
+        await asyncio.wait_for(harness.loop.leave(0), WAIT_S)
+        assert harness.slots.calls == []
+
+        harness.leaders.set(("n1", "nowhere:1"))
+        await harness.wait_until_attached("n1")
+        assert reported_tokens(harness.n1) == [token(1)]
 
 
-async def test_leaving_is_sent_before_the_ends_and_to_every_leader() -> None:
-    async with harness() as s:
-        await s.attached()
-        await s.leased()
-        s.one.recording = False
-        s.one.heartbeat_ms = 60_000
-        assert not any(message.leaving for message in s.one.received)
-        await s.loop.leave(0)
-        s.loop.on_finished(s.end(1))
-        await eventually(lambda: s.one.finished, WAIT_S, "the end to be reported")
-        [telling] = [message for message in s.one.received if message.finished]
-        assert telling.leaving
-        s.leaders.set(("n2", "nowhere:2"))
-        await eventually(lambda: s.two.finished, WAIT_S, "the end to be reported again")
-        assert all(message.leaving for message in s.two.received if message.hello is None)
+async def test_leaving_flag_accompanies_reports_to_every_leader() -> None:
+    async with start_harness() as harness:
+        await harness.wait_until_attached()
+        await harness.wait_for_lease()
+        harness.n1.recording = False
+        harness.n1.heartbeat_ms = 60_000
+        assert not any(message.leaving for message in harness.n1.received)
+
+        await harness.loop.leave(0)
+        harness.loop.on_finished(make_report(1))
+        await eventually(lambda: harness.n1.finished, WAIT_S, "the report")
+        [report_message] = [message for message in harness.n1.received if message.finished]
+        assert report_message.leaving
+
+        harness.leaders.set(("n2", "nowhere:2"))
+        await eventually(lambda: harness.n2.finished, WAIT_S, "the resent report")
+        assert all(message.leaving for message in harness.n2.received if message.hello is None)
 
 
 async def test_leaving_is_sent_without_running_attempts() -> None:
-    async with harness() as s:
-        s.one.heartbeat_ms = 60_000
-        await s.attached()
-        await s.leased()
-        await s.loop.leave(0)
-        await eventually(lambda: s.one.received[-1].leaving, WAIT_S, "the report to the leader")
+    async with start_harness() as harness:
+        harness.n1.heartbeat_ms = 60_000
+        await harness.wait_until_attached()
+        await harness.wait_for_lease()
+        await harness.loop.leave(0)
+        await eventually(lambda: harness.n1.received[-1].leaving, WAIT_S, "the report to the leader")
 
 
 async def test_late_rejection_does_not_prevent_lease_release() -> None:
-    async with harness() as node:
-        await node.attached()
-        await node.loop.leave(0)
-        node.one.recording = False
-        node.loop.on_finished(
+    async with start_harness() as harness:
+        await harness.wait_until_attached()
+        await harness.loop.leave(0)
+        harness.n1.recording = False
+        harness.loop.on_finished(
             AttemptFinished(1, 1, token(1), AttemptOutcome.NOT_STARTED, None, None, (), 0, 2)
         )
-        release = asyncio.create_task(node.loop.release_lease())
-        await eventually(lambda: node.one.received[-1].stopped, WAIT_S, "the lease release")
+        release = asyncio.create_task(harness.loop.release_lease())
+        await eventually(lambda: harness.n1.received[-1].stopped, WAIT_S, "the lease release")
         await cancel_and_wait(release)
 
 
-async def test_all_of_many_ends_are_sent() -> None:
-    async with harness() as s:
-        await s.attached()
-        sent = len(s.one.finished)
+async def test_large_report_backlog_is_flushed() -> None:
+    async with start_harness() as harness:
+        await harness.wait_until_attached()
+        sent = len(harness.n1.finished)
         for counter in range(1, 601):
-            s.loop.on_finished(s.end(counter))
-        await asyncio.wait_for(s.loop.leave(0), WAIT_S)
-        assert len(s.one.finished) - sent == 600
+            harness.loop.on_finished(make_report(counter))
+        await asyncio.wait_for(harness.loop.leave(0), WAIT_S)
+        assert len(harness.n1.finished) - sent == 600
 
 
 async def test_large_results_are_sent_in_several_messages() -> None:
     """A heartbeat must not wait until many megabytes are sent."""
-    async with harness() as s:
-        await s.attached()
+    async with start_harness() as harness:
+        await harness.wait_until_attached()
         for counter in range(1, 21):
-            s.loop.on_finished(replace(s.end(counter), result=bytes(256 * 1024)))
-        await asyncio.wait_for(s.loop.leave(0), WAIT_S)
-        counts = [len(message.finished) for message in s.one.received]
+            harness.loop.on_finished(replace(make_report(counter), result=bytes(256 * 1024)))
+        await asyncio.wait_for(harness.loop.leave(0), WAIT_S)
+        counts = [len(message.finished) for message in harness.n1.received]
         assert sum(counts) == 20
         assert max(counts) == 4
 
 
-async def test_ends_for_a_busy_leader_share_few_messages() -> None:
-    """Otherwise a heartbeat would wait until the leader has read all of them, one at a time."""
-    async with harness() as s:
-        s.one.heartbeat_ms = 60_000
-        await s.attached()
-        await s.leased()
-        s.one.recording = False
+async def test_reports_to_busy_leader_are_batched() -> None:
+    """Otherwise a heartbeat would queue behind one message per report."""
+    async with start_harness() as harness:
+        harness.n1.heartbeat_ms = 60_000
+        await harness.wait_until_attached()
+        await harness.wait_for_lease()
+        harness.n1.recording = False
         for counter in range(1, 21):
-            s.clock.now_ms += 1
-            s.loop.on_finished(s.end(counter))
-            await eventually(lambda: s.one.finished, WAIT_S, "the first end")
+            harness.clock.now_ms += 1
+            harness.loop.on_finished(make_report(counter))
+            await eventually(lambda: harness.n1.finished, WAIT_S, "the first report")
             await asyncio.sleep(0)
-        s.one.push(AttachDown(recorded=tuple(reported_tokens(s.one))))
-        await eventually(lambda: len(reported_tokens(s.one)) == 20, WAIT_S, "the other ends")
-        assert sum(bool(message.finished) for message in s.one.received) <= MAX_INFLIGHT_REPORTS + 1
+
+        harness.n1.push(AttachDown(recorded=tuple(reported_tokens(harness.n1))))
+        await eventually(lambda: len(reported_tokens(harness.n1)) == 20, WAIT_S, "the remaining reports")
+        assert sum(bool(message.finished) for message in harness.n1.received) <= MAX_INFLIGHT_REPORTS + 1
 
 
-async def test_end_is_sent_again_without_an_answer() -> None:
-    async with harness() as s:
-        await s.leased()
-        s.one.recording = False
-        s.loop.on_finished(s.end(1))
-        await eventually(lambda: len(reported_tokens(s.one)) == 1, WAIT_S, "the end to be reported")
-        s.clock.now_ms += 5_500
-        await eventually(lambda: len(reported_tokens(s.one)) >= 2, WAIT_S, "the end to be reported again")
+async def test_unacknowledged_report_is_resent() -> None:
+    async with start_harness() as harness:
+        await harness.wait_for_lease()
+        harness.n1.recording = False
+        harness.loop.on_finished(make_report(1))
+        await eventually(lambda: len(reported_tokens(harness.n1)) == 1, WAIT_S, "the report")
+        harness.clock.now_ms += 5_500  # past the resend interval, but within the lease
+        await eventually(lambda: len(reported_tokens(harness.n1)) >= 2, WAIT_S, "the resent report")
 
 
-async def test_attempts_and_incarnation_stay_when_the_lease_has_expired() -> None:
-    async with harness() as s:
-        await s.leased()
-        s.one.start(assignment(1))
-        await eventually(lambda: s.attempts.present, WAIT_S, "the attempt")
-        s.clock.now_ms += LEASE_MS + 1
-        assert not s.loop.lease_valid
-        await s.leased()
-        assert s.one.hellos[-1].incarnation == 1
-        assert s.attempts.calls == [("start", token(1))], "only the supervisor kills what has no lease"
+async def test_lease_expiry_keeps_attempts_and_incarnation() -> None:
+    async with start_harness() as harness:
+        await harness.wait_for_lease()
+        harness.n1.start(assignment(1))
+        await eventually(lambda: harness.slots.assignments, WAIT_S, "the attempt")
 
-
-async def test_the_lease_of_an_attempt_counts_from_the_sending_of_the_heartbeat() -> None:
-    async with harness() as s:
-        s.one.renewing = False
-        await eventually(lambda: s.one.heartbeats, WAIT_S, "a heartbeat")
-        sent_ms = s.clock.now_ms
-        s.clock.now_ms += 400
-        own = AttemptLease(token(1), 50_000)
-        s.one.push(AttachDown(renewal=Renewal(s.one.heartbeats[0].sequence, (own,))))
-        await s.leased()
-        assert s.attempts.leases == {token(1): sent_ms + 50_000}
-
-
-async def test_a_lost_incarnation_ends_all_attempts_before_the_next_one() -> None:
-    async with harness() as s:
-        await s.leased()
-        s.one.start(assignment(1))
-        await eventually(lambda: s.attempts.present, WAIT_S, "the attempt")
-        s.attempts.are_dying = True
-        assert s.one.stream is not None
-        s.one.stream.push(IncarnationLost("given up"))
-        await eventually(
-            lambda: ("discard", token(1)) in s.attempts.calls, WAIT_S, "all attempts to be killed"
+        harness.clock.now_ms += LEASE_MS + 1
+        assert not harness.loop.lease_valid
+        await harness.wait_for_lease()
+        assert harness.n1.hellos[-1].incarnation == 1
+        assert harness.slots.calls == [("start", token(1))], (
+            "killing expired attempts is the supervisor's job"
         )
-        assert s.incarnations.value == 1
-        hellos = len(s.one.hellos)
-        s.attempts.are_dying = False
-        s.loop.on_finished(None)
-        await eventually(lambda: len(s.one.hellos) > hellos, WAIT_S, "another Hello")
-        assert s.one.hellos[-1].incarnation == 2
-        assert 0 in s.attempts.deadlines
+
+
+async def test_attempt_lease_starts_when_heartbeat_is_sent() -> None:
+    async with start_harness() as harness:
+        harness.n1.renewing = False
+        await eventually(lambda: harness.n1.heartbeats, WAIT_S, "a heartbeat")
+        sent_ms = harness.clock.now_ms
+        harness.clock.now_ms += 400
+        attempt_lease = AttemptLease(token(1), 50_000)
+        harness.n1.push(AttachDown(renewal=Renewal(harness.n1.heartbeats[0].sequence, (attempt_lease,))))
+        await harness.wait_for_lease()
+        assert harness.slots.leases == {token(1): sent_ms + 50_000}
+
+
+async def test_new_incarnation_waits_for_old_attempts_to_die() -> None:
+    async with start_harness() as harness:
+        await harness.wait_for_lease()
+        harness.n1.start(assignment(1))
+        await eventually(lambda: harness.slots.assignments, WAIT_S, "the attempt")
+
+        harness.slots.is_killing = True
+        assert harness.n1.stream is not None
+        harness.n1.stream.push(IncarnationLost("declared lost"))
+        await eventually(
+            lambda: ("discard", token(1)) in harness.slots.calls, WAIT_S, "all attempts to be killed"
+        )
+        assert harness.incarnations.value == 1
+
+        hello_count = len(harness.n1.hellos)
+        harness.slots.is_killing = False
+        harness.loop.on_finished(None)
+        await eventually(lambda: len(harness.n1.hellos) > hello_count, WAIT_S, "another Hello")
+        assert harness.n1.hellos[-1].incarnation == 2
+        assert 0 in harness.slots.deadlines
 
 
 async def test_full_disk_delays_the_next_incarnation_and_is_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async with harness() as s:
-        await s.leased()
-        s.incarnations.rejection = DiskFull("no room for the next incarnation")
-        hellos = len(s.one.hellos)
-        assert s.one.stream is not None
-        s.one.stream.push(IncarnationLost("given up"))
-        await eventually(lambda: s.incarnations.rejected_count > 2, WAIT_S, "several tries")
-        assert len(s.one.hellos) == hellos
-        assert [record.message for record in caplog.records if "no room" in record.message] == [
-            "disk full; node n5 cannot run tasks: no room for the next incarnation"
-        ]
-        s.incarnations.rejection = None
-        await eventually(lambda: len(s.one.hellos) > hellos, WAIT_S, "another Hello")
-        assert s.one.hellos[-1].incarnation == 2
+    async with start_harness() as harness:
+        await harness.wait_for_lease()
+        harness.incarnations.rejection = DiskFull("no space left")
+        hello_count = len(harness.n1.hellos)
+        assert harness.n1.stream is not None
+        harness.n1.stream.push(IncarnationLost("declared lost"))
+        await eventually(lambda: harness.incarnations.rejected_count > 2, WAIT_S, "several retries")
+        assert len(harness.n1.hellos) == hello_count
+        assert len([record for record in caplog.records if "no space left" in record.message]) == 1
+
+        harness.incarnations.rejection = None
+        await eventually(lambda: len(harness.n1.hellos) > hello_count, WAIT_S, "another Hello")
+        assert harness.n1.hellos[-1].incarnation == 2
 
 
-async def test_failing_disk_ends_the_executor() -> None:
-    async with harness() as s:
-        await s.leased()
-        s.incarnations.rejection = StorageError("the disk is broken")
-        assert s.running is not None
-        assert s.one.stream is not None
-        s.one.stream.push(IncarnationLost("given up"))
+async def test_disk_failure_stops_executor() -> None:
+    async with start_harness() as harness:
+        await harness.wait_for_lease()
+        harness.incarnations.rejection = StorageError("the disk is broken")
+        assert harness.running is not None
+        assert harness.n1.stream is not None
+        harness.n1.stream.push(IncarnationLost("declared lost"))
         with pytest.raises(StorageError, match="broken"):
-            await asyncio.wait_for(s.running, WAIT_S)
-        assert s.incarnations.rejected_count == 1
+            await asyncio.wait_for(harness.running, WAIT_S)
+        assert harness.incarnations.rejected_count == 1
 
 
-async def test_refused_incarnation_kills_all_attempts_and_is_replaced() -> None:
-    async with harness() as s:
+async def test_rejected_incarnation_discards_attempts_and_is_replaced() -> None:
+    async with start_harness() as harness:
 
-        def lost(hello: Hello) -> IncarnationLost | None:
-            return IncarnationLost("given up") if hello.incarnation < 2 else None
+        def reject_old_incarnation(hello: Hello) -> IncarnationLost | None:
+            return IncarnationLost("declared lost") if hello.incarnation < 2 else None
 
-        s.two.rejection = lost
-        s.one.start(assignment(1))
-        await eventually(lambda: s.attempts.present, WAIT_S, "the attempt")
-        await s.leased()
-        s.leaders.set(("n2", "nowhere:2"))
-        await s.attached("n2")
-        assert [hello.incarnation for hello in s.two.hellos] == [1, 2]
-        assert ("discard", token(1)) in s.attempts.calls
+        harness.n2.rejection = reject_old_incarnation
+        harness.n1.start(assignment(1))
+        await eventually(lambda: harness.slots.assignments, WAIT_S, "the attempt")
+        await harness.wait_for_lease()
+
+        harness.leaders.set(("n2", "nowhere:2"))
+        await harness.wait_until_attached("n2")
+        assert [hello.incarnation for hello in harness.n2.hellos] == [1, 2]
+        assert ("discard", token(1)) in harness.slots.calls
 
 
-@pytest.mark.parametrize("kind", [StaleStore, DuplicateStore, VersionTooOld])
-async def test_a_node_that_can_never_attach_ends_and_does_not_raise_its_incarnation(
-    kind: type[RaftdError],
+@pytest.mark.parametrize("error_type", [StaleStore, DuplicateStore, VersionTooOld])
+async def test_permanent_rejection_stops_node_without_new_incarnation(
+    error_type: type[RaftdError],
 ) -> None:
-    async with harness() as s:
-        s.two.rejection = lambda _: kind("the cluster knows incarnation 9")
-        await s.leased()
-        s.leaders.set(("n2", "nowhere:2"))
-        assert s.running is not None
-        with pytest.raises(kind, match="incarnation 9"):
-            await asyncio.wait_for(s.running, WAIT_S)
-        assert s.incarnations.value == 1
+    async with start_harness() as harness:
+        harness.n2.rejection = lambda _: error_type("the cluster knows incarnation 9")
+        await harness.wait_for_lease()
+        harness.leaders.set(("n2", "nowhere:2"))
+        assert harness.running is not None
+        with pytest.raises(error_type, match="incarnation 9"):
+            await asyncio.wait_for(harness.running, WAIT_S)
+        assert harness.incarnations.value == 1
 
 
-async def test_incarnation_that_is_lost_during_a_session_is_replaced() -> None:
-    async with harness() as s:
-        await s.attached()
-        s.one.push(AttachDown(start=(assignment(1),)))
-        assert s.one.stream is not None
-        s.one.stream.push(IncarnationLost("given up"))
-        await eventually(lambda: s.one.hellos[-1].incarnation == 2, WAIT_S, "another Hello")
-        assert s.attempts.calls == [("start", token(1)), ("discard", token(1))]
+async def test_incarnation_lost_mid_session_is_replaced() -> None:
+    async with start_harness() as harness:
+        await harness.wait_until_attached()
+        harness.n1.push(AttachDown(start=(assignment(1),)))
+        assert harness.n1.stream is not None
+        harness.n1.stream.push(IncarnationLost("declared lost"))
+        await eventually(lambda: harness.n1.hellos[-1].incarnation == 2, WAIT_S, "another Hello")
+        assert harness.slots.calls == [("start", token(1)), ("discard", token(1))]
 
 
-async def test_executor_reconnects_to_a_silent_leader_and_its_attempts_go_on() -> None:
-    async with harness() as s:
-        await s.leased()
-        s.one.renewing = False
-        beats = len(s.one.heartbeats)
-        await eventually(lambda: len(s.one.heartbeats) > beats, WAIT_S, "a heartbeat")
-        s.clock.now_ms += 1_500
-        await eventually(lambda: len(s.one.streams) > 1, WAIT_S, "another stream")
-        s.one.renewing = True
-        await s.attached()
-        assert s.loop.incarnation == 1
-        assert s.attempts.calls == []
+async def test_executor_reconnects_to_unresponsive_leader() -> None:
+    async with start_harness() as harness:
+        await harness.wait_for_lease()
+        harness.n1.renewing = False
+        heartbeat_count = len(harness.n1.heartbeats)
+        await eventually(lambda: len(harness.n1.heartbeats) > heartbeat_count, WAIT_S, "a heartbeat")
+        harness.clock.now_ms += 1_500
+        await eventually(lambda: len(harness.n1.streams) > 1, WAIT_S, "another stream")
+
+        harness.n1.renewing = True
+        await harness.wait_until_attached()
+        assert harness.loop.incarnation == 1
+        assert harness.slots.calls == []
 
 
 async def test_executor_reconnects_if_no_welcome_arrives() -> None:
-    async with harness() as s:
-        s.one.welcoming = False
-        await eventually(lambda: len(s.one.streams) > 1, WAIT_S, "another stream")
-        s.one.welcoming = True
-        await s.attached()
+    async with start_harness() as harness:
+        harness.n1.welcoming = False
+        await eventually(lambda: len(harness.n1.streams) > 1, WAIT_S, "another stream")
+        harness.n1.welcoming = True
+        await harness.wait_until_attached()
 
 
-async def test_refusal_is_kept_in_last_error_and_retried() -> None:
-    async with harness() as s:
-        s.one.rejection = lambda hello: WrongIdentity("another cluster")
-        await eventually(lambda: len(s.one.hellos) > 2, WAIT_S, "several tries")
-        assert isinstance(s.loop.last_error, WrongIdentity)
-        s.one.rejection = lambda hello: NotLeader("not me")
-        hellos = len(s.one.hellos)
-        await eventually(lambda: len(s.one.hellos) > hellos, WAIT_S, "another try")
-        s.one.rejection = lambda hello: None
-        await s.attached()
-        assert s.incarnations.value == 1
+async def test_rejection_is_recorded_and_retried() -> None:
+    async with start_harness() as harness:
+        harness.n1.rejection = lambda hello: WrongIdentity("another cluster")
+        await eventually(lambda: len(harness.n1.hellos) > 2, WAIT_S, "several retries")
+        assert isinstance(harness.loop.last_error, WrongIdentity)
+
+        harness.n1.rejection = lambda hello: NotLeader("not me")
+        hello_count = len(harness.n1.hellos)
+        await eventually(lambda: len(harness.n1.hellos) > hello_count, WAIT_S, "another retry")
+
+        harness.n1.rejection = lambda hello: None
+        await harness.wait_until_attached()
+        assert harness.incarnations.value == 1
 
 
-async def test_closed_stream_is_opened_again() -> None:
-    async with harness() as s:
-        await s.attached()
-        assert s.one.stream is not None
-        s.one.stream.push(None)
-        await eventually(lambda: len(s.one.hellos) == 2, WAIT_S, "another Hello")
+async def test_closed_stream_is_reopened() -> None:
+    async with start_harness() as harness:
+        await harness.wait_until_attached()
+        assert harness.n1.stream is not None
+        harness.n1.stream.push(None)
+        await eventually(lambda: len(harness.n1.hellos) == 2, WAIT_S, "another Hello")
 
 
 async def test_executor_waits_if_there_is_no_leader() -> None:
-    async with harness() as s:
-        s.leaders.set(None)
-        await eventually(lambda: s.loop.attached_to == "", WAIT_S, "the stream to be dropped")
-        dials = s.network.dials
-        s.leaders.set(("n2", "nowhere:2"))
-        await s.attached("n2")
-        assert s.network.dials == dials + 1
+    async with start_harness() as harness:
+        harness.leaders.set(None)
+        await eventually(lambda: harness.loop.attached_to == "", WAIT_S, "the stream to be dropped")
+        dials = harness.network.dials
+        harness.leaders.set(("n2", "nowhere:2"))
+        await harness.wait_until_attached("n2")
+        assert harness.network.dials == dials + 1

@@ -2,6 +2,8 @@
 
 import os
 import time
+from dataclasses import dataclass
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -19,51 +21,64 @@ from raftd.slot import syscalls
 from raftd.slot.frames import AttemptReport, BlobResponse, Decoder, RunRequest, encode
 from raftd.slot.resource_limits import status_reason
 from raftd.slot.syscalls import descendants_in_order
+from raftd.spec.records import FencingToken
 from tests.raftd.executor.fakes import FakeClock, assignment, token
 from tests.support.reasons import task_error
 
 
-def never(_: Assignment) -> bool:
-    return False
+@dataclass
+class ReconcileCase:
+    """The arguments of ``reconcile``, and the plan that it should return."""
+
+    name: str
+    desired: tuple[Assignment, ...] = ()  # assigned by the leader
+    running: tuple[FencingToken, ...] = ()
+    unrecorded: tuple[FencingToken, ...] = ()  # finished, but not yet acknowledged
+    is_stale: bool = False
+    kill: tuple[FencingToken, ...] = ()
+    stop: tuple[tuple[FencingToken, StopReason], ...] = ()
+    start: tuple[Assignment, ...] = ()
 
 
-def always(_: Assignment) -> bool:
-    return True
+ACTIVE = assignment(1)
+STOPPING = assignment(1, stop=StopReason.CANCELLED)
+RECONCILE_CASES = [
+    ReconcileCase("empty"),
+    ReconcileCase("in sync", desired=(ACTIVE,), running=(token(1),), is_stale=True),
+    ReconcileCase("missing", desired=(ACTIVE,), start=(ACTIVE,)),
+    ReconcileCase("stale", desired=(ACTIVE,), is_stale=True),
+    ReconcileCase("finished but unrecorded", desired=(ACTIVE,), unrecorded=(token(1),)),
+    ReconcileCase("no longer assigned", running=(token(1),), is_stale=True, kill=(token(1),)),
+    ReconcileCase(
+        "stop requested",
+        desired=(STOPPING,),
+        running=(token(1),),
+        is_stale=True,
+        stop=((token(1), StopReason.CANCELLED),),
+    ),
+    ReconcileCase("stop requested after finish", desired=(STOPPING,), unrecorded=(token(1),)),
+    ReconcileCase("stop requested before start", desired=(STOPPING,), start=(STOPPING,)),
+    ReconcileCase(
+        "starts in token order",
+        desired=(assignment(3), assignment(2)),
+        running=(token(1),),
+        kill=(token(1),),
+        start=(assignment(2), assignment(3)),
+    ),
+]
 
 
-CANCEL = StopReason.CANCELLED
-TABLE = [
-    # The columns are: a name, the attempts in the leader's record, the attempts that run on this node, those that have
-    # ended here but are not recorded as ended, whether an attempt is stale, and the expected plan. A plan contains the
-    # attempts to kill, to stop and to start.
-    ("nothing anywhere", (), (), (), never, ReconcilePlan((), (), ())),
-    ("runs as recorded", (assignment(1),), (1,), (), always, ReconcilePlan((), (), ())),
-    ("is missing", (assignment(1),), (), (), never, ReconcilePlan((), (), (assignment(1),))),
-    ("was running, but does not exist any more", (assignment(1),), (), (), always, ReconcilePlan((), (), ())),
-    ("has ended, but that is not recorded yet", (assignment(1),), (), (1,), never, ReconcilePlan((), (), ())),
-    ("belongs to an older assignment", (), (1,), (), always, ReconcilePlan((token(1),), (), ())),
-    ("shall end", (assignment(1, stop=CANCEL),), (1,), (), always, ReconcilePlan((), ((token(1), CANCEL),), ())),
-    ("must stop, but has already finished", (assignment(1, stop=CANCEL),), (), (1,), never, ReconcilePlan((), (), ())),
-    ("must stop before it starts", (assignment(1, stop=CANCEL),), (), (), never,
-     ReconcilePlan((), (), (assignment(1, stop=CANCEL),))),
-    ("two attempts for one slot", (assignment(3), assignment(2)), (1,), (), never,
-     ReconcilePlan((token(1),), (), (assignment(2), assignment(3)))),
-]  # fmt: skip
+@pytest.mark.parametrize("case", RECONCILE_CASES, ids=lambda case: case.name)
+def test_reconciliation(case: ReconcileCase) -> None:
+    plan = reconcile(case.desired, set(case.running), set(case.unrecorded), lambda _: case.is_stale)
+    assert plan == ReconcilePlan(case.kill, case.stop, case.start)
 
 
-@pytest.mark.parametrize(
-    ("desired", "running", "unrecorded", "stale", "plan"),
-    [row[1:] for row in TABLE],
-    ids=[row[0] for row in TABLE],
-)
-def test_reconciliation(desired, running, unrecorded, stale, plan) -> None:  # type: ignore[no-untyped-def]  # a table
-    assert reconcile(desired, {token(n) for n in running}, {token(n) for n in unrecorded}, stale) == plan
-
-
-def test_a_lease_counts_from_sending_and_never_shrinks() -> None:
+def test_lease_starts_at_send_time_and_never_shrinks() -> None:
     clock = FakeClock()
     lease = Lease(clock, 1_000)
     assert not lease.valid
+
     first = lease.next_heartbeat()
     clock.now_ms += 100
     second = lease.next_heartbeat()
@@ -72,22 +87,23 @@ def test_a_lease_counts_from_sending_and_never_shrinks() -> None:
     assert lease.deadline_ms == clock.now_ms + 900
     assert lease.renew(first) is None
     assert lease.renew(second) is None
+
     clock.now_ms += 900
     assert not lease.valid
 
 
-def test_an_expired_lease_can_be_renewed() -> None:
+def test_expired_lease_can_be_renewed() -> None:
     clock = FakeClock()
     lease = Lease(clock, 1_000)
     assert lease.renew(lease.next_heartbeat())
     late = lease.next_heartbeat()
     clock.now_ms += 1_000
-    assert lease.renew(late) is None, "the new lease would have ended, too"
+    assert lease.renew(late) is None, "the renewed lease would already have expired"
     assert lease.renew(lease.next_heartbeat())
     assert lease.valid
 
 
-def test_a_dropped_lease_is_not_renewed_by_an_earlier_heartbeat() -> None:
+def test_dropped_lease_ignores_earlier_heartbeats() -> None:
     lease = Lease(FakeClock(), 1_000)
     early = lease.next_heartbeat()
     lease.drop()
@@ -108,30 +124,33 @@ def test_renewal_slower_than_the_lease_has_no_effect() -> None:
     st.lists(st.builds(BlobResponse, st.text(), path=st.binary(max_size=300)), max_size=8),
     st.lists(st.integers(1, 50), min_size=1),
 )
-def test_frames_are_decoded_from_any_pieces(frames: list[BlobResponse], blocked_links: list[int]) -> None:
+def test_frame_decoding_is_independent_of_chunk_boundaries(
+    frames: list[BlobResponse], chunk_sizes: list[int]
+) -> None:
     data = b"".join(map(encode, frames))
-    decoder, seen, at, turn = Decoder(), [], 0, 0
-    while at < len(data):
-        size = blocked_links[turn % len(blocked_links)]
-        seen += list(decoder.feed(data[at : at + size]))
-        at, turn = at + size, turn + 1
-    assert seen == frames
+    decoder = Decoder()
+    sizes = cycle(chunk_sizes)
+    decoded = []
+    while data:
+        size = next(sizes)
+        decoded += decoder.feed(data[:size])
+        data = data[size:]
+    assert decoded == frames
 
 
-def test_requests_and_reports_keep_their_fields() -> None:
+def test_request_and_report_round_trip() -> None:
     request = RunRequest(3, 2, "1.9", "noop", ("a",), b"p", {"K": "v"}, None, 5, 6, 7, 8)
     report = AttemptReport("1.9", "failed", task_error("why"), "file", b"", b"/some/where\xff", 1, 2, True)
     assert Decoder().feed(encode(request) + encode(report)) == [request, report]
 
 
-def test_records_keep_their_fields() -> None:
-    record = SupervisorMessage(Op.EXITED, 3, 1 << 31, 4_000_000, -1, ExitCause.EXPIRED)
-    data = record.encode()
+def test_supervisor_message_round_trip() -> None:
+    message = SupervisorMessage(Op.EXITED, 3, 1 << 31, 4_000_000, -1, ExitCause.EXPIRED)
+    data = message.encode()
     assert len(data) == MESSAGE_BYTES
-    again = decode(data)
-    assert [getattr(again, name) for name in record.__slots__] == [
-        getattr(record, n) for n in record.__slots__
-    ]
+    decoded = decode(data)
+    for name in message.__slots__:
+        assert getattr(decoded, name) == getattr(message, name)
 
 
 def test_descendants_and_children() -> None:
@@ -145,16 +164,16 @@ def test_process_tables_of_ps_and_proc_agree() -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "words"),
+    ("status", "expected"),
     [
         (0, ""),
         (3 << 8, "exit status 3"),
         (15, "killed by signal 15 (SIGTERM)"),
-        (11 | 128, "killed by signal 11 (SIGSEGV)"),
+        (11 | 128, "killed by signal 11 (SIGSEGV)"),  # with the core dump flag
     ],
 )
-def test_status_reason(status: int, words: str) -> None:
-    assert describe_reason(status_reason(status)) == words
+def test_status_reason(status: int, expected: str) -> None:
+    assert describe_reason(status_reason(status)) == expected
 
 
 def test_tasks_do_not_inherit_raftd_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -166,7 +185,7 @@ def test_tasks_do_not_inherit_raftd_variables(tmp_path: Path, monkeypatch: pytes
     assert not {"RAFTD_TOKEN", "RAFTCTL_CLUSTER"} & env.keys()
 
 
-def test_a_sleeping_machine_uses_up_leases_only_if_others_may_take_its_tasks(
+def test_lease_clock_includes_suspend_unless_excluded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     awake_ms, asleep_ms = 5_000, 3_600_000

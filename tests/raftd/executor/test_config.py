@@ -9,7 +9,7 @@ from raftd.base.config import NodeConfig
 from raftd.executor.config import ExecutorConfig
 
 
-def test_the_directory_of_raftd_is_first_on_the_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_raftd_directory_is_first_on_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "raftd").symlink_to("/linked/bin/raftd")  # as pipx does
     monkeypatch.setenv("PATH", "/usr/bin:/venv/bin")
     monkeypatch.setattr(sys, "executable", "/venv/bin/python")

@@ -22,27 +22,32 @@ from tests.raftd.executor.slot_world import GRACE_MS, SlotWorld
 from tests.support.waiting import eventually
 
 
-async def test_a_failure_is_a_crash_only_if_the_next_probe_fails(tmp_path: Path) -> None:
+def break_disk_and_fail(directory: Path) -> str:
+    """Return a shell script that breaks the health probe by replacing a directory with a file, and then fails."""
+    return f"cd {directory}; until [ -f attempts ]; do rm -r attempts; touch attempts; done; false"
+
+
+async def test_failure_counts_as_crash_only_if_probe_fails(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
         assert (await rig.run(assignment(1, "shell", "false"))).outcome is AttemptOutcome.FAILED
-        script = f"cd {tmp_path}; until [ -f attempts ]; do rm -r attempts; touch attempts; done; false"
+        script = break_disk_and_fail(tmp_path)
         assert (await rig.run(assignment(2, "shell", "sh", "-c", script))).outcome is AttemptOutcome.CRASHED
         assert (await rig.run(assignment(3, "shell", "true"))).outcome is AttemptOutcome.NOT_STARTED
 
 
-async def test_an_input_that_never_fits_is_not_requeued_forever(tmp_path: Path) -> None:
+async def test_input_that_never_fits_is_not_requeued_forever(tmp_path: Path) -> None:
     async with Rig(tmp_path) as rig:
         for number, outcome in (
             (1, AttemptOutcome.NOT_STARTED),
             (MAX_FREE_ATTEMPTS + 1, AttemptOutcome.CRASHED),
         ):
             rig.store.pending_errors = [StorageError("no space")]
-            start = replace(assignment(number, "shell", "true"), attempt=number, files={"in": "0" * 64})
-            assert (await rig.run(start)).outcome is outcome
+            task = replace(assignment(number, "shell", "true"), attempt=number, files={"in": "0" * 64})
+            assert (await rig.run(task)).outcome is outcome
         assert not rig.executor.slots.health_error
 
 
-def test_an_unhealthy_node_returns_only_attempts_that_have_not_started() -> None:
+def test_unhealthy_node_requeues_only_unstarted_attempts() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
     world.begin()
@@ -51,7 +56,7 @@ def test_an_unhealthy_node_returns_only_attempts_that_have_not_started() -> None
     assert world.outcomes() == dict.fromkeys((2, 3), AttemptOutcome.NOT_STARTED)
 
 
-def test_an_unkillable_attempt_does_not_cost_a_running_one_its_lease() -> None:
+def test_node_is_stuck_only_if_all_attempts_are_unkillable() -> None:
     world = SlotWorld(2)
     for slot in (0, 1):
         world.assign(slot + 1, slot=slot)
@@ -62,10 +67,12 @@ def test_an_unkillable_attempt_does_not_cost_a_running_one_its_lease() -> None:
         assert world.core.is_stuck is is_stuck
 
 
-async def test_a_chunk_with_a_failed_call_is_requeued_if_the_next_probe_fails(tmp_path: Path) -> None:
-    script = f"cd {tmp_path}; until [ -f attempts ]; do rm -r attempts; touch attempts; done; false"
-    keep_going = "from raftd.tasks import chunks; chunks.SLOW_CALL_S = chunks.LIMIT_S = 100"
-    rows = [pickle.dumps((code,)) for code in (keep_going, f"import os; assert not os.system({script!r})")]
+async def test_chunk_with_failed_call_is_requeued_if_probe_fails(tmp_path: Path) -> None:
+    script = break_disk_and_fail(tmp_path)
+    disable_time_limit = "from raftd.tasks import chunks; chunks.SLOW_CALL_S = chunks.LIMIT_S = 100"
+    rows = [
+        pickle.dumps((code,)) for code in (disable_time_limit, f"import os; assert not os.system({script!r})")
+    ]
     payload = dump_call(run_chunk, (partial(tuple, [exec]), rows), {})
     async with Rig(tmp_path, kinds=("python",)) as rig:
         end = await rig.run(assignment(1, "python", PYTHON_VERSION, payload=payload))
@@ -74,13 +81,14 @@ async def test_a_chunk_with_a_failed_call_is_requeued_if_the_next_probe_fails(tm
 
 @pytest.mark.ci
 @pytest.mark.parametrize("victim", ["slot", "supervisor"])
-async def test_a_node_is_unhealthy_while_a_slot_cannot_start(
+async def test_node_is_unhealthy_while_slot_cannot_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, victim: str
 ) -> None:
     venv = tmp_path / "venv"
     venv.symlink_to(sys.prefix)
     monkeypatch.setattr(sys, "executable", str(venv / Path(sys.executable).relative_to(sys.prefix)))
     monkeypatch.setattr("raftd.executor.health.PROBE_INTERVAL_S", 0.1)
+
     async with Rig(tmp_path) as rig:
         monkeypatch.setattr("raftd.executor.slot_pool.START_TIMEOUT_MS", 200)
         venv.unlink()
@@ -90,6 +98,7 @@ async def test_a_node_is_unhealthy_while_a_slot_cannot_start(
             os.kill(rig.executor.supervisor.pid, signal.SIGKILL)
             await eventually(lambda: rig.executor.slots.health_error, 60, "the node to become unhealthy")
         assert (await rig.run(assignment(2, "shell", "true"))).outcome is AttemptOutcome.NOT_STARTED
+
         venv.symlink_to(sys.prefix)
         await eventually(lambda: not rig.executor.slots.health_error, 60, "the node to recover")
         assert (await rig.run(assignment(3, "shell", "true"))).outcome is AttemptOutcome.SUCCEEDED

@@ -12,10 +12,10 @@ from raftd.scheduler.state.model import AttemptOutcome
 from tests.raftd.executor.fakes import FakeClock, Rig, assignment
 from tests.raftd.slot.projects import write_files
 
-OWN_SCORE = int(Path("/proc/self/oom_score_adj").read_text())
+BASE_OOM_SCORE = int(Path("/proc/self/oom_score_adj").read_text())
 
 
-class OomKiller:
+class FakeOomKiller:
     """Fakes the kernel's OOM kill counter."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -24,50 +24,52 @@ class OomKiller:
 
 
 @pytest.fixture
-def oom(monkeypatch: pytest.MonkeyPatch) -> OomKiller:
-    return OomKiller(monkeypatch)
+def oom(monkeypatch: pytest.MonkeyPatch) -> FakeOomKiller:
+    return FakeOomKiller(monkeypatch)
 
 
 async def test_oom_killer_prefers_tasks_to_raftd(tmp_path: Path) -> None:
     async with Rig(tmp_path) as one:
         end = await one.run(assignment(1, "shell", "cat", "/proc/self/oom_score_adj"))
         assert isinstance(end.result, bytes)
-        assert int(end.result) == min(OWN_SCORE + 500, 1_000)
+        assert int(end.result) == min(BASE_OOM_SCORE + 500, 1_000)
 
 
-async def test_reason_names_the_lack_of_memory(tmp_path: Path, oom: OomKiller) -> None:
+async def test_failure_reason_mentions_oom_kill(tmp_path: Path, oom: FakeOomKiller) -> None:
     async with Rig(tmp_path) as one:
-        killed = "kill -9 $$", "sh -c 'kill -9 $$'; exit 137"
-        for counter, body in enumerate(killed, 1):
-            end = await one.run(assignment(counter, "shell", "sh", "-c", body))
-            assert "memory" not in describe_reason(end.reason), "the kernel has killed nothing"
+        sigkill_scripts = "kill -9 $$", "sh -c 'kill -9 $$'; exit 137"
+        for counter, script in enumerate(sigkill_scripts, 1):
+            end = await one.run(assignment(counter, "shell", "sh", "-c", script))
+            assert "memory" not in describe_reason(end.reason), "there was no OOM kill yet"
+
         oom.kills += 3
-        for counter, body in enumerate(killed, 3):
-            end = await one.run(assignment(counter, "shell", "sh", "-c", body))
+        for counter, script in enumerate(sigkill_scripts, 3):
+            end = await one.run(assignment(counter, "shell", "sh", "-c", script))
             assert end.outcome is AttemptOutcome.FAILED
             assert describe_reason(end.reason).startswith("out of memory: ")
-        end = await one.run(assignment(5, "shell", "sh", "-c", "echo a process of the pool died >&2; exit 1"))
-        assert describe_reason(end.reason).startswith(
-            "exit status 1: a process of the pool died (the OOM killer just ran"
-        )
+
+        end = await one.run(assignment(5, "shell", "sh", "-c", "echo worker died >&2; exit 1"))
+        assert describe_reason(end.reason).startswith("exit status 1: worker died")
+        assert "OOM killer" in describe_reason(end.reason)
+
+        # Text on stderr is not mistaken for an exit status.
         end = await one.run(assignment(6, "shell", "sh", "-c", "echo exit status 137 >&2; exit 1"))
-        assert describe_reason(end.reason).startswith("exit status 1: "), (
-            "the words of a program do not count"
-        )
+        assert describe_reason(end.reason).startswith("exit status 1: ")
 
 
-def test_only_recent_oom_kills_count(oom: OomKiller) -> None:
+def test_only_recent_oom_kills_count(oom: FakeOomKiller) -> None:
     clock = FakeClock()
-    memory = OomMonitor(clock)
-    assert not memory.killed_recently()
+    monitor = OomMonitor(clock)
+    assert not monitor.killed_recently()
     oom.kills += 1
-    assert memory.killed_recently()
+    assert monitor.killed_recently()
     clock.now_ms += OOM_WINDOW_MS
-    assert not memory.killed_recently()
+    assert not monitor.killed_recently()
 
 
-def test_one_oom_kill_explains_only_one_sigkill(oom: OomKiller) -> None:
-    monitor, killed = OomMonitor(FakeClock()), Reason.of(ReasonCode.KILLED_BY_SIGNAL, signal=9)
+def test_one_oom_kill_explains_only_one_sigkill(oom: FakeOomKiller) -> None:
+    monitor = OomMonitor(FakeClock())
+    killed = Reason.of(ReasonCode.KILLED_BY_SIGNAL, signal=9)
     oom.kills += 1
     assert monitor.explain(killed, sigkill=True).code == ReasonCode.OUT_OF_MEMORY
     assert monitor.explain(killed, sigkill=True).code == ReasonCode.KILLED_BY_SIGNAL

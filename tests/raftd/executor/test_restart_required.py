@@ -42,11 +42,11 @@ def _without_polling(version_file: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr("raftd.executor.executor._INSTALLATION_POLL_S", 1e9)
 
 
-def call(number: int, code: str) -> Assignment:
-    return assignment(number, "python", PYTHON_VERSION, payload=dump_call(exec, (code, {}), {}))
+def exec_task(task_id: int, code: str) -> Assignment:
+    return assignment(task_id, "python", PYTHON_VERSION, payload=dump_call(exec, (code, {}), {}))
 
 
-def test_only_attempts_that_have_not_started_are_returned() -> None:
+def test_only_unstarted_attempts_are_requeued() -> None:
     world = SlotWorld()
     world.assign(1, 2)
     world.begin()
@@ -87,10 +87,10 @@ async def test_failure_is_charged_and_reinstalling_clears_the_state(
 @pytest.mark.usefixtures("_without_polling")
 async def test_late_import_requeues_the_call(version_file: Path, tmp_path: Path) -> None:
     async with Rig(tmp_path, kinds=("python",)) as rig:
-        assert (await rig.run(call(1, "pass"))).outcome is AttemptOutcome.SUCCEEDED
+        assert (await rig.run(exec_task(1, "pass"))).outcome is AttemptOutcome.SUCCEEDED
         version_file.write_text(OTHER_VERSION)
-        assert (await rig.run(call(2, "import colorsys"))).outcome is AttemptOutcome.SUCCEEDED
-        end = await rig.run(call(3, "try: import raftctl.base\nexcept BaseException: pass"))
+        assert (await rig.run(exec_task(2, "import colorsys"))).outcome is AttemptOutcome.SUCCEEDED
+        end = await rig.run(exec_task(3, "try: import raftctl.base\nexcept BaseException: pass"))
         assert (end.outcome, code_of(end.reason)) == (AttemptOutcome.CANCELLED, ReasonCode.RESTART_REQUIRED)
         assert rig.executor.slots.restart_required
 
@@ -101,19 +101,19 @@ async def test_spawn_that_loses_the_race_requeues_the_call(
     version_file: Path, tmp_path: Path, content: str
 ) -> None:
     async with Rig(tmp_path, kinds=("python",)) as rig:
-        assert (await rig.run(call(1, "pass"))).outcome is AttemptOutcome.SUCCEEDED
+        assert (await rig.run(exec_task(1, "pass"))).outcome is AttemptOutcome.SUCCEEDED
         version_file.write_text(content)
-        end = await rig.run(replace(call(2, "pass"), gpus=("0",)))  # GPU tasks are never forked
+        end = await rig.run(replace(exec_task(2, "pass"), gpus=("0",)))  # GPU tasks are never forked
         assert (end.outcome, code_of(end.reason)) == (AttemptOutcome.CANCELLED, ReasonCode.RESTART_REQUIRED)
 
 
 async def test_task_cannot_forge_a_mismatch(tmp_path: Path) -> None:
     async with Rig(tmp_path, kinds=("python",)) as rig:
-        end = await rig.run(call(1, f"import os; os._exit({installation.MISMATCH_STATUS})"))
+        end = await rig.run(exec_task(1, f"import os; os._exit({installation.MISMATCH_STATUS})"))
         assert end.outcome is AttemptOutcome.CRASHED
 
 
-async def test_dead_supervisor_releases_its_attempts_without_a_health_fault(
+async def test_dead_supervisor_releases_attempts_without_health_error(
     version_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Rig(tmp_path) as rig:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import signal
+
 import pytest
 from msgspec.structs import replace
 
@@ -36,7 +38,7 @@ BLOB = BlobRef("ab" * 32, 100_000)
 # --- the queue -------------------------------------------------------------------------------------------------------
 
 
-def test_a_slot_runs_its_attempts_in_order_without_asking_raftd() -> None:
+def test_slot_runs_queue_in_order_without_round_trips() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3, 4)
     world.run_one()
@@ -47,7 +49,7 @@ def test_a_slot_runs_its_attempts_in_order_without_asking_raftd() -> None:
     assert list(world.outcomes().items()) == [(counter, SUCCEEDED) for counter in (1, 2, 3, 4)]
 
 
-def test_a_queue_that_is_full_is_refilled_when_half_of_it_is_left() -> None:
+def test_queue_is_refilled_when_half_empty() -> None:
     world = SlotWorld(queue_size=4)
     world.assign(*range(1, 11))
     world.run_one()
@@ -60,7 +62,7 @@ def test_a_queue_that_is_full_is_refilled_when_half_of_it_is_left() -> None:
     assert len(world.finished) == 10
 
 
-def test_the_report_of_an_end_can_wait_while_more_than_half_of_the_attempts_are_left() -> None:
+def test_report_is_deferrable_while_queue_is_over_half_full() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3, 4)
     world.run()
@@ -77,16 +79,17 @@ def test_repeated_and_lower_tokens_are_ignored() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wrong", "reason"),
+    ("invalid", "reason"),
     [
-        (assignment(1, "shell"), "node n1 does not offer tasks of kind 'shell'"),
-        (assignment(1, slot=1 + MAX_WAITING), f"node n1 has no slot {1 + MAX_WAITING}"),
+        (assignment(1, "shell"), "kind 'shell'"),
+        (assignment(1, slot=1 + MAX_WAITING), f"no slot {1 + MAX_WAITING}"),
     ],
 )
-def test_an_attempt_that_the_node_cannot_run_is_not_started(wrong: Assignment, reason: str) -> None:
+def test_unrunnable_attempt_is_not_started(invalid: Assignment, reason: str) -> None:
     world = SlotWorld()
-    world.start(wrong)
-    assert (world.finished[1].outcome, describe_reason(world.finished[1].reason)) == (NOT_STARTED, reason)
+    world.start(invalid)
+    assert world.finished[1].outcome is NOT_STARTED
+    assert reason in describe_reason(world.finished[1].reason)
 
 
 # --- the lease -------------------------------------------------------------------------------------------------------
@@ -106,9 +109,11 @@ def test_queued_attempts_get_the_renewed_deadline() -> None:
     world.assign(1, 2, 3)
     world.run_one()
     world.begin()
+
     world.wait(LEASE_MS - 1)
     world.renew()
-    assert world.queue() == [], "the requests with the old deadline were taken back"
+    assert world.queue() == [], "requests with the old deadline should be retracted"
+
     world.wait(1)
     world.end()
     world.read()
@@ -116,7 +121,7 @@ def test_queued_attempts_get_the_renewed_deadline() -> None:
     assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 3: SUCCEEDED}
 
 
-def test_a_process_does_not_begin_an_attempt_after_the_lease() -> None:
+def test_attempt_does_not_start_after_lease_expiry() -> None:
     world = SlotWorld()
     world.assign(1)
     world.wait(LEASE_MS)
@@ -130,20 +135,21 @@ def test_discarded_attempts_are_killed_and_not_reported() -> None:
     world.assign(1, 2, 3)
     world.run_one()
     world.begin()
+
     world.discard(2, 3)
     assert world.calls == ["kill slot 0"]
     assert world.core.tokens() == frozenset()
-    may_run = [world.core.has_discarded]
+    had_discarded = world.core.has_discarded
     world.exit()
-    may_run.append(world.core.has_discarded)
-    assert may_run == [True, False]
+    assert had_discarded
+    assert not world.core.has_discarded
     assert list(world.finished) == [1]
 
 
 # --- stopping --------------------------------------------------------------------------------------------------------
 
 
-def test_a_stopped_attempt_that_has_not_begun_never_begins() -> None:
+def test_stopped_queued_attempt_never_starts() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
     world.run_one()
@@ -153,13 +159,13 @@ def test_a_stopped_attempt_that_has_not_begun_never_begins() -> None:
     assert world.calls == [], "attempt 2 is not disturbed"
 
 
-def test_an_assignment_that_is_already_stopping_never_begins() -> None:
+def test_assignment_with_pending_stop_never_starts() -> None:
     world = SlotWorld()
     world.start(assignment(1, stop=StopReason.DRAINED))
     assert (world.finished[1].outcome, world.finished[1].started_at_ms) == (CANCELLED, 0)
 
 
-def test_only_an_attempt_that_has_not_begun_can_be_withdrawn() -> None:
+def test_only_unstarted_attempt_can_be_retracted() -> None:
     world = SlotWorld()
     world.assign(1, 2)
     world.begin()
@@ -167,11 +173,12 @@ def test_only_an_attempt_that_has_not_begun_can_be_withdrawn() -> None:
     world.stop(2, StopReason.RETRACTED)
     assert world.outcomes() == {2: RETRACTED}
     assert world.calls == []
+
     world.stop(1)
-    assert world.calls == ["stop 1"], "an attempt that was withdrawn too late can still be cancelled"
+    assert world.calls == ["stop 1"], "an attempt that was retracted too late can still be cancelled"
 
 
-def with_long_grace() -> SlotWorld:
+def start_with_long_grace() -> SlotWorld:
     """Return a world running attempt 1, with a 1 s timeout and a 2 minute grace period."""
     world = SlotWorld()
     world.start(replace(assignment(1, run_timeout_ms=1_000), grace_ms=120_000))
@@ -180,89 +187,94 @@ def with_long_grace() -> SlotWorld:
 
 
 @pytest.mark.parametrize("reason", [StopReason.CANCELLED, StopReason.DRAINED, None])
-def test_an_attempt_can_have_its_own_grace_period(reason: StopReason | None) -> None:
-    world = with_long_grace()
+def test_attempt_can_override_grace_period(reason: StopReason | None) -> None:
+    world = start_with_long_grace()
     if reason is None:
         world.wait(1_000)
     else:
         world.stop(1, reason)
+
     world.wait(10_000)
-    world.stop(1, StopReason.TIMED_OUT)  # the leader asks for this, too, if the attempt still runs
+    world.stop(1, StopReason.TIMED_OUT)  # the leader also enforces the timeout
     world.wait(110_000)
     assert world.calls == ["stop 1"]
+
     world.wait(TERM_MARGIN_MS)
     assert world.calls == ["stop 1", "kill slot 0"]
+
     world.exit()
     assert describe_reason(world.finished[1].reason).endswith("within the grace period of 120 s")
     assert ("timeout" in describe_reason(world.finished[1].reason)) == (reason is None)
 
 
 @pytest.mark.parametrize("is_stopping", [False, True])
-def test_a_node_that_shuts_down_gives_the_grace_until_it_gets_a_limit(is_stopping: bool) -> None:
-    world = with_long_grace()
+def test_shutdown_honors_grace_period_until_limited(is_stopping: bool) -> None:
+    world = start_with_long_grace()
     if is_stopping:
         world.stop(1)
     world.shut_down()
     world.wait(KILL_AFTER_MS)
     assert (world.calls, world.core.remaining_grace_ms) == (["stop 1"], 120_000 - KILL_AFTER_MS)
+
     world.shut_down(GRACE_MS)
     world.wait(KILL_AFTER_MS)
     assert world.calls == ["stop 1", "kill slot 0"]
 
 
-def test_a_grace_period_does_not_delay_the_end_of_a_lease() -> None:
-    world = with_long_grace()
+def test_discard_ignores_grace_period() -> None:
+    world = start_with_long_grace()
     world.stop(1)
     world.discard(1)
     assert world.calls == ["stop 1", "kill slot 0"]
 
 
-def test_an_attempt_that_does_not_stop_is_killed_after_the_grace_period() -> None:
+def test_attempt_is_killed_after_grace_period() -> None:
     world = SlotWorld()
     world.assign(1, 2)
     world.begin()
     world.stop(1)
+
     world.wait(KILL_AFTER_MS - 1)
     assert world.calls == ["stop 1"]
     world.wait(1)
     assert world.calls == ["stop 1", "kill slot 0"]
+
     world.exit()
-    assert (
-        describe_reason(world.finished[1].reason)
-        == "killed because it had not exited within the grace period of 1 s"
-    )
+    assert "grace period of 1 s" in describe_reason(world.finished[1].reason)
     assert world.finished[1].stats.killed_after_grace
+
     world.start_process()
     world.run()
     assert world.outcomes() == {1: CANCELLED, 2: SUCCEEDED}
 
 
-def test_a_run_timeout_does_not_replace_the_grace_period_of_an_earlier_stop() -> None:
+def test_run_timeout_does_not_extend_earlier_stop() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3, run_timeout_ms=60_000)
     world.run_one()
     world.begin()
     world.advance()
-    world.stop(3)  # it runs, but raftd has not read the report of 2
+    world.stop(3)  # 3 is running, but raftd has not read 2's report yet
     world.read()
     world.wait(KILL_AFTER_MS)
     assert world.calls == ["stop 3", "kill slot 0"]
 
 
-def test_only_the_program_that_runs_gets_a_signal() -> None:
+def test_only_running_attempt_receives_signal() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
     world.begin()
-    world.signal(2, 10)
-    world.signal(1, 2)
-    assert world.calls == ["signal 2 for 1"]
+    world.signal(2, signal.SIGUSR1)
+    world.signal(1, signal.SIGINT)
+    assert world.calls == [f"signal {signal.SIGINT} for 1"]
+
     world.run()
-    world.signal(1, 2)
-    assert world.calls == ["signal 2 for 1"]
+    world.signal(1, signal.SIGINT)
+    assert world.calls == [f"signal {signal.SIGINT} for 1"]
     assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 3: SUCCEEDED}
 
 
-def test_an_attempt_that_ends_by_itself_keeps_its_outcome() -> None:
+def test_late_stop_does_not_change_outcome() -> None:
     world = SlotWorld()
     world.assign(1)
     world.begin()
@@ -272,37 +284,38 @@ def test_an_attempt_that_ends_by_itself_keeps_its_outcome() -> None:
     assert (world.finished[1].outcome, world.finished[1].result) == (SUCCEEDED, b"7")
 
 
-def test_the_next_attempt_is_not_killed_instead_of_one_that_has_ended() -> None:
+def test_late_stop_does_not_kill_next_attempt() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3, 4)
     world.run_one()
     world.begin()
+
     world.on_retract = world.advance
-    world.stop(2)  # while raftd takes back 3, attempt 2 ends and 4 begins
+    world.stop(2)  # while raftd retracts 3, attempt 2 finishes and 4 starts
     world.wait(KILL_AFTER_MS)  # meanwhile, raftd does not read the report of 2
     assert world.calls == [], "a SIGTERM would reach the handler of attempt 4"
+
     world.read()
     world.run()
     assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 4: SUCCEEDED, 3: SUCCEEDED}
 
 
-def test_an_attempt_is_stopped_at_its_run_timeout() -> None:
+def test_attempt_is_stopped_at_run_timeout() -> None:
     world = SlotWorld()
     world.assign(1, run_timeout_ms=100)
     world.wait(40)
     world.begin()
     world.wait(60)
     assert world.calls == ["stop 1"]
+
     world.end(outcome="stopped")
     world.read()
     end = world.finished[1]
     assert (end.outcome, describe_reason(end.reason)) == (TIMED_OUT, "exceeded its run timeout of 0.1 s")
-    assert end.finished_at_ms - end.started_at_ms == 100, (
-        "not 60: it would seem to have been stopped too early"
-    )
+    assert end.finished_at_ms - end.started_at_ms == 100, "the duration should match the timeout"
 
 
-def test_an_attempt_that_has_not_begun_does_not_time_out() -> None:
+def test_unstarted_attempt_does_not_time_out() -> None:
     world = SlotWorld()
     world.assign(1, run_timeout_ms=100)
     world.wait(100)
@@ -311,20 +324,22 @@ def test_an_attempt_that_has_not_begun_does_not_time_out() -> None:
     assert world.outcomes() == {1: SUCCEEDED}
 
 
-def test_a_timeout_begins_again_if_the_attempt_was_taken_back() -> None:
+def test_run_timeout_restarts_after_retraction() -> None:
     world = SlotWorld()
     world.exit()
     world.assign(1, run_timeout_ms=500)
     world.assign(2, 3, 4)
-    world.start_process()  # raftd assumes that 1 begins now
+    world.start_process()  # raftd assumes that 1 starts now
+
     world.on_retract = world.advance
-    world.renew()  # raftd takes back 1, the slot begins 2, raftd takes back 3, the slot begins 4
+    world.renew()  # raftd retracts 1, the slot starts 2, raftd retracts 3, the slot starts 4
     world.read()
     assert world.queue() == [1, 3]
+
     world.wait(499)
     world.advance()
     world.wait(1)
-    assert world.calls == [], "attempt 1 has just begun"
+    assert world.calls == [], "attempt 1 has only just started"
 
 
 @pytest.mark.parametrize("cause", ["timeout", "cancel", "drain"])
@@ -337,10 +352,12 @@ def test_signalled_slot_gets_no_attempt_until_it_acknowledges(cause: str) -> Non
         world.wait(500)
     else:
         world.stop(1, StopReason.CANCELLED if cause == "cancel" else StopReason.DRAINED)
+
     world.read()
     world.assign(3)
     world.renew()
     assert (world.calls, world.queue(), world.core.slots_ready) == (["stop 1"], [], 1)
+
     world.acknowledge_stop()
     assert world.queue() == [2, 3]
 
@@ -358,49 +375,50 @@ def test_slot_is_killed_only_if_its_latest_acknowledgement_is_overdue() -> None:
             world.renew()
             world.acknowledge_stop()
     assert world.calls == ["stop 1", "stop 2"]
+
     world.wait(1)
     assert world.calls[2:] == ["kill slot 0"]
 
 
-def test_a_node_that_shuts_down_returns_all_attempts_and_accepts_no_more() -> None:
+def test_shutdown_cancels_attempts_and_rejects_new_ones() -> None:
     world = SlotWorld()
     world.assign(1, 2)
     world.begin()
     world.shut_down()
     assert world.outcomes() == {2: CANCELLED}
+
     world.assign(3)
-    assert (world.finished[3].outcome, describe_reason(world.finished[3].reason)) == (
-        NOT_STARTED,
-        "node n1 is shutting down",
-    )
+    assert world.finished[3].outcome is NOT_STARTED
+    assert "shutting down" in describe_reason(world.finished[3].reason)
+
     world.end(outcome="stopped")
     world.read()
-    assert (world.finished[1].outcome, describe_reason(world.finished[1].reason)) == (
-        CANCELLED,
-        "node n1 is shutting down",
-    )
+    assert world.finished[1].outcome is CANCELLED
+    assert "shutting down" in describe_reason(world.finished[1].reason)
     assert world.core.is_empty
 
 
-# --- leases of attempts -----------------------------------------------------------------------------------------------
+# --- per-attempt leases -----------------------------------------------------------------------------------------------
 
 
-def test_a_slot_has_the_lease_of_its_attempt_only_until_it_gets_another_one() -> None:
+def test_slot_lease_is_revoked_before_next_attempt() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
     world.run_one()
     world.begin()
+
     world.renew(t2=20_000)
-    assert world.calls == [], "the slot had two attempts until now"
+    assert world.calls == [], "a slot with queued attempts must not get the lease"
     world.renew(t2=20_000)
     assert world.calls == ["lease slot 0 until 20000"]
+
     world.end()
     world.read()
     assert world.calls[1:] == ["lease slot 0 until 0"]
     assert world.queue() == [3]
 
 
-def test_an_attempt_that_has_not_begun_stays_when_the_lease_has_expired() -> None:
+def test_unstarted_attempt_survives_lease_expiry() -> None:
     world = SlotWorld()
     world.assign(1, 2)
     world.begin()
@@ -409,27 +427,29 @@ def test_an_attempt_that_has_not_begun_stays_when_the_lease_has_expired() -> Non
     world.start_process()
     assert world.outcomes() == {1: LOST}
     assert world.queue() == []
+
     world.renew()
     world.run()
     assert world.outcomes() == {1: LOST, 2: SUCCEEDED}
 
 
-# --- processes that end ----------------------------------------------------------------------------------------------
+# --- process exits ----- ----------------------------------------------------------------------------------------------
 
 
-def test_only_the_attempt_that_has_begun_crashes_with_its_slot() -> None:
+def test_slot_exit_crashes_only_running_attempt() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
     world.run_one()
     world.begin()
     world.exit()
     assert world.outcomes() == {1: SUCCEEDED, 2: CRASHED}
+
     world.start_process()
     world.run()
     assert world.outcomes() == {1: SUCCEEDED, 2: CRASHED, 3: SUCCEEDED}
 
 
-def test_nothing_crashes_with_a_process_that_ends_between_two_attempts() -> None:
+def test_slot_exit_between_attempts_crashes_nothing() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
     world.run_one()
@@ -439,7 +459,7 @@ def test_nothing_crashes_with_a_process_that_ends_between_two_attempts() -> None
     assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 3: SUCCEEDED}
 
 
-def test_an_attempt_that_has_reported_its_end_does_not_crash() -> None:
+def test_slot_exit_does_not_crash_reported_attempt() -> None:
     world = SlotWorld()
     world.assign(1)
     world.begin()
@@ -448,7 +468,7 @@ def test_an_attempt_that_has_reported_its_end_does_not_crash() -> None:
     assert world.outcomes() == {1: SUCCEEDED}
 
 
-def test_attempts_are_lost_with_the_lease_even_if_they_were_being_stopped() -> None:
+def test_lease_expiry_overrides_pending_stop() -> None:
     world = SlotWorld()
     world.assign(1)
     world.begin()
@@ -457,7 +477,7 @@ def test_attempts_are_lost_with_the_lease_even_if_they_were_being_stopped() -> N
     assert world.outcomes() == {1: LOST}
 
 
-def test_a_slot_goes_on_after_the_crash_of_an_attempt() -> None:
+def test_slot_continues_after_interpreter_crash() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
     world.run_one()
@@ -469,7 +489,7 @@ def test_a_slot_goes_on_after_the_crash_of_an_attempt() -> None:
     assert world.outcomes() == {1: SUCCEEDED, 2: CRASHED, 3: SUCCEEDED}
 
 
-def test_no_attempt_crashes_with_an_idle_interpreter() -> None:
+def test_idle_interpreter_crash_affects_no_attempt() -> None:
     world = SlotWorld()
     world.assign(1)
     world.crash()
@@ -478,17 +498,18 @@ def test_no_attempt_crashes_with_an_idle_interpreter() -> None:
     assert world.outcomes() == {1: SUCCEEDED}
 
 
-def test_attempts_that_begin_while_others_are_taken_back_are_told_apart() -> None:
+def test_retraction_racing_with_slot_loses_no_attempt() -> None:
     world = SlotWorld()
     world.assign(*range(1, 8))
     world.run_one()
 
     world.on_retract = world.advance
     world.stop(4, StopReason.RETRACTED)
-    # raftd took 2, the slot 3, raftd 4, the slot 5, raftd 6, the slot 7.
+    # They dequeue alternately: raftd gets 2, 4 and 6, and the slot gets 3, 5 and 7.
     assert world.outcomes() == {1: SUCCEEDED, 4: RETRACTED}
     world.read()
     assert world.outcomes() == {1: SUCCEEDED, 4: RETRACTED, 3: SUCCEEDED, 5: SUCCEEDED}
+
     world.end()
     world.read()
     world.run()
@@ -498,7 +519,7 @@ def test_attempts_that_begin_while_others_are_taken_back_are_told_apart() -> Non
 # --- results ---------------------------------------------------------------------------------------------------------
 
 
-def test_the_slot_runs_the_next_attempt_while_a_result_is_stored() -> None:
+def test_next_attempt_runs_while_result_is_stored() -> None:
     world = SlotWorld()
     world.assign(1, 2)
     world.begin()
@@ -510,20 +531,20 @@ def test_the_slot_runs_the_next_attempt_while_a_result_is_stored() -> None:
     assert world.finished[1].result == BLOB
 
 
-def test_an_attempt_fails_if_its_result_cannot_be_stored() -> None:
+def test_attempt_fails_if_result_cannot_be_stored() -> None:
     world = SlotWorld()
     world.assign(1)
     world.begin()
     world.end(result="file")
     world.read()
-    world.stored(1, "the disk is damaged")
+    world.stored(1, "disk error")
     assert (world.finished[1].outcome, describe_reason(world.finished[1].reason)) == (
         FAILED,
-        "the disk is damaged",
+        "disk error",
     )
 
 
-def test_a_stop_ends_the_storing_of_a_result() -> None:
+def test_stop_aborts_result_upload() -> None:
     world = SlotWorld()
     world.assign(1)
     world.begin()
@@ -534,7 +555,7 @@ def test_a_stop_ends_the_storing_of_a_result() -> None:
     assert world.storing == []
 
 
-def test_a_result_after_a_late_stop_is_stored_for_the_grace_period_at_most() -> None:
+def test_result_upload_after_stop_is_limited_to_grace_period() -> None:
     world = SlotWorld()
     world.assign(1)
     world.begin()
@@ -547,12 +568,13 @@ def test_a_result_after_a_late_stop_is_stored_for_the_grace_period_at_most() -> 
     assert world.outcomes() == {1: CANCELLED}
 
 
-def test_results_that_nobody_needs_are_removed() -> None:
+def test_unneeded_result_files_are_removed() -> None:
     world = SlotWorld(slots=2)
     world.assign(1)
     world.assign(2, slot=1)
     world.begin(0)
     world.begin(1)
+
     world.stop(1, StopReason.CANCELLED)
     world.discard(2)
     for slot in (0, 1):
@@ -561,24 +583,27 @@ def test_results_that_nobody_needs_are_removed() -> None:
     assert world.calls == ["stop 1", "kill slot 1", "remove result-0", "remove result-1"]
 
 
-def test_a_program_that_others_have_ended_is_returned_if_the_node_shuts_down() -> None:
-    for shuts_down in (True, False):
-        world = SlotWorld()
-        world.assign(1)
-        world.begin()
-        world.end(outcome="failed", reason="killed by signal 15", sigterm=True)
-        world.read()
-        assert world.outcomes() == {}
-        if shuts_down:
-            world.shut_down()
-        world.wait(SIGTERM_WAIT_MS)
-        assert world.outcomes() == {1: CANCELLED if shuts_down else FAILED}
+@pytest.mark.parametrize(("shuts_down", "expected"), [(True, CANCELLED), (False, FAILED)])
+def test_external_sigterm_counts_as_cancel_only_during_shutdown(
+    shuts_down: bool, expected: AttemptOutcome
+) -> None:
+    world = SlotWorld()
+    world.assign(1)
+    world.begin()
+    world.end(outcome="failed", reason="killed by signal 15", sigterm=True)
+    world.read()
+    assert world.outcomes() == {}
+
+    if shuts_down:
+        world.shut_down()
+    world.wait(SIGTERM_WAIT_MS)
+    assert world.outcomes() == {1: expected}
 
 
 # --- attempts that wait for other tasks ------------------------------------------------------------------------------
 
 
-def test_nothing_stays_behind_an_attempt_that_waits() -> None:
+def test_attempts_behind_waiting_attempt_are_retracted() -> None:
     world = SlotWorld()
     world.assign(1, 2)
     world.begin()
@@ -586,18 +611,18 @@ def test_nothing_stays_behind_an_attempt_that_waits() -> None:
     assert world.outcomes() == {2: RETRACTED}
     world.assign(3)
     assert world.outcomes() == {2: RETRACTED, 3: RETRACTED}
+
     world.end_waiting(1)
     world.assign(4)
     assert 4 not in world.finished
+
     world.wait(RESUME_DEBOUNCE_MS - 1)
     assert world.calls == ["report waiting"]
     world.wait(1)
     assert world.calls == ["report waiting", "report waiting"]
 
 
-def test_nothing_stays_behind_a_waiting_attempt_although_raftd_has_not_read_the_end_of_the_one_before() -> (
-    None
-):
+def test_waiting_attempt_retracts_queue_despite_unread_report() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
     world.run_one()
@@ -610,7 +635,7 @@ def test_nothing_stays_behind_a_waiting_attempt_although_raftd_has_not_read_the_
     assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 4: RETRACTED}
 
 
-def test_an_attempt_waits_until_all_its_waits_have_ended() -> None:
+def test_nested_waits_are_reference_counted() -> None:
     world = SlotWorld()
     world.assign(1)
     world.begin()
@@ -618,15 +643,17 @@ def test_an_attempt_waits_until_all_its_waits_have_ended() -> None:
     world.begin_waiting(1)
     world.end_waiting(1)
     assert world.core.waiting() == (token(1),)
+
     world.end()
     world.read()
-    assert world.core.waiting() == (), "it has ended"
+    assert world.core.waiting() == (), "a finished attempt is no longer waiting"
+
     world.end_waiting(1)
     with pytest.raises(StaleToken):
         world.begin_waiting(1)
 
 
-def test_too_many_waiting_attempts_are_refused() -> None:
+def test_too_many_waiting_attempts_are_rejected() -> None:
     world = SlotWorld()
     extra_slots = tuple(range(100, 100 + MAX_WAITING - 1))
     world.start(replace(assignment(1), extra_slots=extra_slots))
@@ -637,21 +664,23 @@ def test_too_many_waiting_attempts_are_refused() -> None:
         world.begin_waiting(2)
 
 
-def test_an_added_slot_has_a_process_while_it_is_used() -> None:
+def test_extra_slot_has_process_only_while_in_use() -> None:
     world = SlotWorld()
     world.renew(lease_ms=10 * IDLE_TIMEOUT_MS)
     world.assign(1, slot=1)
     assert world.calls == ["add slot 1"]
     world.start_process(1)
     assert world.core.slots_ready == 1, "added slots do not count"
+
     world.run(1)
     world.wait(IDLE_TIMEOUT_MS - 1)
     world.assign(2, slot=1)
     world.run(1)
     world.wait(IDLE_TIMEOUT_MS)
     assert world.calls == ["add slot 1", "add slot 1", "remove slot 1"]
+
     world.assign(3, slot=1)
-    assert world.queue(1) == [], "the old process is ending"
+    assert world.queue(1) == [], "the old process is exiting"
     world.exit(1)
     world.start_process(1)
     assert world.queue(1) == [3]

@@ -35,54 +35,57 @@ pytestmark = pytest.mark.ci
 def make_chunk(counter: int, bug: str, *, is_tagged: bool = True) -> Assignment:
     """Return a chunk of items 3, 35 and 67, where item 35 has the bug."""
 
-    def buggy(how: str) -> None:
-        if not how:
+    def buggy(behavior: str) -> None:
+        if not behavior:
             from raftd.tasks import chunks
 
             chunks.SLOW_CALL_S = chunks.LIMIT_S = WAIT_S  # a busy machine must not cut the chunk short
             return
-        if how == "reset":
+        if behavior == "reset":
             signal.signal(signal.SIGURG, signal.SIG_DFL)
             signal.signal(signal.SIGWINCH, signal.SIG_DFL)
-        elif how == "threaded":
+        elif behavior == "threaded":
             threading.Thread(target=threading.Event().wait, daemon=True).start()
         print("up", flush=True)
-        if how == "segfault":
+        if behavior == "segfault":
             ctypes.string_at(0)
-        elif how == "gc":
+        elif behavior == "gc":
             gc.callbacks.append(lambda *_: os.abort())
             gc.collect()
-        elif how == "native thread":
+        elif behavior == "native thread":
             threading.Thread(target=threading.Event().wait, daemon=True).start()  # must not be blamed
             libc, thread = ctypes.CDLL(None), ctypes.c_void_p()
             libc.pthread_create(ctypes.byref(thread), None, libc.abort, None)
             libc.pthread_join(thread, None)
-        elif how == "exit":
+        elif behavior == "exit":
             os._exit(3)
-        elif how == "memory":
+        elif behavior == "memory":
             _ballast = b"x" * 300_000_000
-        elif how == "native":
+        elif behavior == "native":
             sum(range(10**15))  # holds the GIL
-        elif how == "breakpoint":
+        elif behavior == "breakpoint":
             breakpoint()  # noqa: T100  # under test
         threading.Event().wait()
 
     items = {3: "", 35: bug, 67: ""}
-    rows = [pickle.dumps((how,)) + encode_item(index) * is_tagged for index, how in items.items()]
+    rows = []
+    for index, behavior in items.items():
+        tag = encode_item(index) if is_tagged else b""
+        rows.append(pickle.dumps((behavior,)) + tag)
     payload = cloudpickle.dumps((partial(run_chunk, lambda: (buggy, (), {}), rows), (), {}))
     return assignment(counter, "python", PYTHON_VERSION, payload=payload)
 
 
-async def start(rig: Rig, task: Assignment) -> None:
+async def start_task(rig: Rig, task: Assignment) -> None:
     rig.leader.start(task)
     await eventually(lambda: rig.find_running(task.token), WAIT_S, "the attempt to arrive")
     await eventually(lambda: rig.output(task.task_id), WAIT_S, "the call to start")
 
 
 @pytest.mark.parametrize("bug", ["deadlock", "native", "threaded"])
-async def test_a_hung_call_is_located_while_running_and_after_a_cancel(tmp_path: Path, bug: str) -> None:
+async def test_hung_call_is_located_while_running_and_after_cancel(tmp_path: Path, bug: str) -> None:
     async with Rig(tmp_path, kinds=("python",), stop_grace_ms=1000) as rig:
-        await start(rig, make_chunk(1, bug))
+        await start_task(rig, make_chunk(1, bug))
         for _ in range(2):
             stacks = await rig.executor.stack(1)
             assert "item 35 " in stacks
@@ -91,11 +94,14 @@ async def test_a_hung_call_is_located_while_running_and_after_a_cancel(tmp_path:
             if bug == "threaded":
                 assert stacks.count("Thread 0x") == 1
         assert not rig.output(1, "stderr")
+
         rig.leader.stop(token(1), StopReason.CANCELLED)
         end = await rig.leader.wait_for_end(token(1))
         assert plain_text(Decoder().feed(rig.output(1, "stderr"))).count(b"in buggy\n") == 1
         with pytest.raises(NotRunning):
             await rig.executor.stack(1)
+
+    # The location also reaches the client's exception.
     assert end.reason is not None
     future = Future[None](None, [3, 35, 67])
     future.set_running_or_notify_cancel()
@@ -112,7 +118,7 @@ async def test_a_hung_call_is_located_while_running_and_after_a_cancel(tmp_path:
         future.result()
 
 
-async def test_a_crash_is_located(tmp_path: Path) -> None:
+async def test_crash_reason_includes_item_and_location(tmp_path: Path) -> None:
     async with Rig(tmp_path, kinds=("python",)) as rig:
         for task in (
             make_chunk(1, "segfault"),
@@ -120,23 +126,24 @@ async def test_a_crash_is_located(tmp_path: Path) -> None:
             replace(make_chunk(3, "memory"), memory_bytes=200_000_000),
         ):
             assert re.search(r"item 35 at \S+:\d+ in buggy", describe_reason((await rig.run(task)).reason))
+
         assert " [at " in describe_reason((await rig.run(make_chunk(4, "exit", is_tagged=False))).reason)
+
         await rig.run(make_chunk(5, "breakpoint"))
         assert b"PYTHONBREAKPOINT" in rig.output(5, "stderr")
 
 
 @pytest.mark.parametrize("bug", ["gc", "native thread"])
-async def test_a_crash_outside_the_call_is_located_in_the_main_thread(tmp_path: Path, bug: str) -> None:
+async def test_crash_outside_call_is_attributed_to_main_thread(tmp_path: Path, bug: str) -> None:
     async with Rig(tmp_path, kinds=("python",)) as rig:
-        assert re.search(
-            r"35 at \S+ in (buggy|<lambda>)", describe_reason((await rig.run(make_chunk(1, bug))).reason)
-        )
+        end = await rig.run(make_chunk(1, bug))
+        assert re.search(r"35 at \S+ in (buggy|<lambda>)", describe_reason(end.reason))
 
 
-async def test_a_task_that_cannot_dump_keeps_running(tmp_path: Path) -> None:
+async def test_task_that_cannot_dump_keeps_running(tmp_path: Path) -> None:
     async with Rig(tmp_path, kinds=("python", "shell")) as rig:
         for task in (make_chunk(1, "reset"), assignment(2, "shell", "sh", "-c", "echo up; sleep 600")):
-            await start(rig, task)
+            await start_task(rig, task)
             with pytest.raises(InvalidRequest):
                 await rig.executor.stack(task.task_id)
             assert rig.find_running(task.token)
@@ -144,16 +151,20 @@ async def test_a_task_that_cannot_dump_keeps_running(tmp_path: Path) -> None:
             await rig.leader.wait_for_end(task.token)
 
 
-async def test_a_crash_names_its_item_with_an_explicit_chunksize(tmp_path: Path) -> None:
+async def test_crash_reason_includes_item_with_explicit_chunksize(tmp_path: Path) -> None:
+    def exit_if_nonzero(code: int) -> None:
+        if code:
+            os._exit(code)
+
     rows = [(0,), (3,), (0,)]
-    payload = cloudpickle.dumps((EachRow(lambda code: code and os._exit(code), "exit"), (300, rows), {}))
+    payload = cloudpickle.dumps((EachRow(exit_if_nonzero, "exit"), (300, rows), {}))
     async with Rig(tmp_path, kinds=("python",)) as rig:
         rig.leader.start(assignment(1, "python", PYTHON_VERSION, payload=payload))
         end = await rig.leader.wait_for_end(token(1))
     assert "[item 301" in describe_reason(end.reason)
 
 
-def make_threaded_call(then: str) -> Assignment:
+def make_threaded_call(mode: str) -> Assignment:
     """Return a call whose threads keep growing and shrinking their stacks."""
 
     def recurse(depth: int) -> int:
@@ -167,9 +178,9 @@ def make_threaded_call(then: str) -> Assignment:
         for _ in range(2):
             threading.Thread(target=spin, daemon=True).start()
         print("up", flush=True)
-        if then == "hold the GIL":
+        if mode == "hold the GIL":
             sum(range(10**15))
-        elif then == "starve the reader":
+        elif mode == "starve the reader":
             sys.setswitchinterval(1000)  # one busy thread keeps the GIL
         ctypes.CDLL(None).read(os.pipe()[0], ctypes.create_string_buffer(1), 1)
 
@@ -177,7 +188,7 @@ def make_threaded_call(then: str) -> Assignment:
 
 
 @pytest.mark.parametrize(
-    ("then", "count"),
+    ("mode", "count"),
     [
         ("hold the GIL", 2),
         ("release the GIL", 20),
@@ -186,22 +197,22 @@ def make_threaded_call(then: str) -> Assignment:
         pytest.param("release the GIL", 1000, marks=[pytest.mark.nightly, pytest.mark.timeout(900)]),
     ],
 )
-async def test_dumps_do_not_disturb_a_call_with_busy_threads(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, then: str, count: int
+async def test_dumps_do_not_disturb_busy_threads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str, count: int
 ) -> None:
-    if then == "starve the reader":
+    if mode == "starve the reader":
         monkeypatch.setattr(stack_dumps, "_READER_TIMEOUT_S", 0)
     async with Rig(tmp_path, kinds=("python",), stop_grace_ms=100) as rig:
-        await start(rig, make_threaded_call(then))
+        await start_task(rig, make_threaded_call(mode))
         for _ in range(count):
             stacks = await rig.executor.stack(1)
             assert "in threaded\n" in stacks
             assert stacks.count("Thread 0x") == 2 or "Main thread only" in stacks
 
 
-async def test_a_fork_after_threads_have_finished_sees_no_extra_thread(tmp_path: Path) -> None:
+async def test_fork_after_threads_exit_sees_single_thread(tmp_path: Path) -> None:
     def fork() -> None:
-        def is_alone() -> bool:
+        def is_single_threaded() -> bool:
             return len(os.listdir("/proc/self/task")) == 1
 
         for _ in range(3):
@@ -211,7 +222,7 @@ async def test_a_fork_after_threads_have_finished_sees_no_extra_thread(tmp_path:
                 os.sched_yield()
             if os.fork() == 0:
                 os._exit(0)
-            print(is_alone())
+            print(is_single_threaded())
 
     async with Rig(tmp_path, kinds=("python",)) as rig:
         await rig.run(assignment(1, "python", PYTHON_VERSION, payload=cloudpickle.dumps((fork, (), {}))))

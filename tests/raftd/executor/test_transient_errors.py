@@ -24,7 +24,8 @@ async def test_slot_that_sends_a_torn_frame_is_replaced(tmp_path: Path) -> None:
 
 
 def test_process_queries_survive_a_descriptor_shortage() -> None:
-    process, oom = process_id(os.getpid()), OomMonitor(boottime_ms)
+    process = process_id(os.getpid())
+    oom = OomMonitor(boottime_ms)
     expected = is_running(process), False
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (0, hard))
@@ -40,6 +41,7 @@ def test_cleanup_survives_a_broken_directory(tmp_path: Path) -> None:
     store.load()
     output = store.begin(1, 1)
     output.write("stdout", b"text")
+
     store.directory.rename(tmp_path / "moved")
     assert store.disk_is_nearly_full()
     store.directory.touch()

@@ -10,7 +10,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-IGNORER = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print(flush=True); signal.pause()"
+IGNORE_SIGTERM = (
+    "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print(flush=True); signal.pause()"
+)
 
 
 def spawn_daemon() -> int:
@@ -31,21 +33,21 @@ def spawn_daemon() -> int:
 
 
 def main() -> None:
-    file, what = sys.argv[1:]
+    file, mode = sys.argv[1:]
     own_session = subprocess.Popen(["sleep", "1000"], start_new_session=True)
     stopped = subprocess.Popen(["sleep", "1000"])
     os.kill(stopped.pid, signal.SIGSTOP)
     ignorer = subprocess.Popen(
-        [sys.executable, "-S", "-c", IGNORER], stdout=subprocess.PIPE, start_new_session=True
+        [sys.executable, "-S", "-c", IGNORE_SIGTERM], stdout=subprocess.PIPE, start_new_session=True
     )
     assert ignorer.stdout is not None
     ignorer.stdout.readline()
     pids = [os.getpid(), own_session.pid, stopped.pid, ignorer.pid, spawn_daemon()]
-    unfinished = Path(file + ".new")
-    unfinished.write_text("".join(f"{pid}\n" for pid in pids))
-    unfinished.rename(file)
-    print("grown", flush=True)
-    if what == "stay":
+    temporary = Path(file + ".new")
+    temporary.write_text("".join(f"{pid}\n" for pid in pids))
+    temporary.rename(file)
+    print("ready", flush=True)
+    if mode == "stay":
         signal.pause()
 
 

@@ -13,19 +13,19 @@ from raftd.tasks.registry import Args, task
 
 
 @task("test-bytes")
-def give_bytes(ctx: TaskContext, args: Args) -> bytes:
+def return_bytes(ctx: TaskContext, args: Args) -> bytes:
     """Return the requested number of bytes."""
     return b"x" * int(args[0])
 
 
 @task("test-blob")
-def give_blob(ctx: TaskContext, args: Args) -> bytes:
+def return_blob(ctx: TaskContext, args: Args) -> bytes:
     """Return a blob's contents."""
     return ctx.blobs.get(args[0]).read_bytes()
 
 
 @task("test-text")
-def give_text(ctx: TaskContext, args: Args) -> str:
+def return_text(ctx: TaskContext, args: Args) -> str:
     """Return a string with a lone surrogate, as Python does for file names that are not UTF-8."""
     return "x\udce9"
 
@@ -34,7 +34,7 @@ def give_text(ctx: TaskContext, args: Args) -> str:
 def isolated(ctx: TaskContext, args: Args) -> str:
     """Perform the action named by the first argument, in a separate process."""
     if args[0] == "raise":
-        raise ValueError("as asked")
+        raise ValueError("boom")
     if args[0] == "thread":
         threading.Thread(target=time.sleep, args=(1000,)).start()
         print("started", end="")
@@ -52,53 +52,53 @@ def isolated(ctx: TaskContext, args: Args) -> str:
             print("up")
             select.select([], [], [])
         except AttemptCancelled:
-            print("tidied")
+            print("cleaned up")
             raise
     return f"{os.getpid()} {ctx.payload.decode()}"
 
 
 @task("test-fails")
-def fails(ctx: TaskContext, args: Args) -> None:
+def fail_with_result(ctx: TaskContext, args: Args) -> None:
     """Fail with a result of the requested size."""
-    raise AttemptFailed("as  asked", b"e" * int(args[0]))
+    raise AttemptFailed("expected  failure", b"e" * int(args[0]))  # the slot collapses whitespace
 
 
 @task("test-puts")
-def puts(ctx: TaskContext, args: Args) -> str:
+def put_blob(ctx: TaskContext, args: Args) -> str:
     """Store a blob, from memory or from a file."""
     if args[0] == "bytes":
-        return ctx.blobs.put(b"eight")
+        return ctx.blobs.put(b"from bytes")
     if args[0] == "file":
-        Path("made").write_bytes(b"nine")
-        return ctx.blobs.put(ctx.workdir / "made")
+        Path("output").write_bytes(b"from file")
+        return ctx.blobs.put(ctx.workdir / "output")
     return ctx.blobs.put(Path(args[0]))
 
 
 @task("test-puts-isolated", isolated=True)
-def puts_isolated(ctx: TaskContext, args: Args) -> str:
-    """Store a blob like ``puts``, but in a separate process."""
-    digest = puts.run(ctx, args)
+def put_blob_isolated(ctx: TaskContext, args: Args) -> str:
+    """Store a blob like ``put_blob``, but in a separate process."""
+    digest = put_blob.run(ctx, args)
     assert isinstance(digest, str)
     return ctx.blobs.get(digest).read_text() + " " + digest
 
 
 @task("test-who")
-def who(ctx: TaskContext, args: Args) -> str:
+def describe_context(ctx: TaskContext, args: Args) -> str:
     """Return the context's fields, and check that ``current_context`` works in another thread."""
-    found: list[object] = []
+    contexts: list[object] = []
 
-    def look() -> None:
-        found.append(current_context())
+    def use_context() -> None:
+        contexts.append(current_context())
         ctx.progress(0.5, "from a thread")
         try:
             ctx.blobs.put(b"x")
         except RuntimeError as error:
             ctx.log(str(error))
 
-    thread = threading.Thread(target=look)
+    thread = threading.Thread(target=use_context)
     thread.start()
     thread.join()
-    assert found == [ctx]
+    assert contexts == [ctx]
     assert ctx.workdir == Path.cwd()
     return (
         f"{ctx.task_id} {ctx.attempt} {ctx.fencing_token} {ctx.array_index} {ctx.payload!r} {ctx.cancelled}"
@@ -107,22 +107,22 @@ def who(ctx: TaskContext, args: Args) -> str:
 
 def allocate(args: Args) -> None:
     """Allocate memory briefly (``memory``) or forever (``held``)."""
-    what, amount = args[0], int(args[1])
-    if what == "memory":
-        kept = bytearray(amount)
-        print(len(kept))
-    elif what == "held":
-        kept = bytearray(b"x") * amount
+    mode, amount = args[0], int(args[1])
+    if mode == "memory":
+        data = bytearray(amount)
+        print(len(data))
+    elif mode == "held":
+        data = bytearray(b"x") * amount
         select.select([], [], [])
 
 
 @task("test-greedy")
-def greedy_here(ctx: TaskContext, args: Args) -> None:
+def allocate_shared(ctx: TaskContext, args: Args) -> None:
     """Call `allocate` in a shared interpreter."""
     allocate(args)
 
 
 @task("test-greedy-isolated", isolated=True)
-def greedy_isolated(ctx: TaskContext, args: Args) -> None:
+def allocate_isolated(ctx: TaskContext, args: Args) -> None:
     """Call `allocate` in a separate process."""
     allocate(args)
