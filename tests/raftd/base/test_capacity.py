@@ -113,9 +113,7 @@ def test_memory_label_excludes_node_overhead() -> None:
     assert capacity.with_resource_labels({}, 500)["mem"] == "0M"
 
 
-def test_oversized_gpu_label_is_truncated_with_warning(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_oversized_gpu_label_is_truncated_with_warning(caplog: pytest.LogCaptureFixture) -> None:
     os.environ[NVIDIA] = ",".join(UUIDS)
     label = capacity.with_resource_labels({})["gpus"]
     assert len(label) <= MAX_TEXT_CHARS

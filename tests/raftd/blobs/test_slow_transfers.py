@@ -151,9 +151,7 @@ async def test_keepalives_are_sent_only_after_progress(cluster: SlowCluster) -> 
 
 
 @simulated
-async def test_progress_on_shared_connection_prevents_stall_timeout(
-    cluster: SlowCluster,
-) -> None:
+async def test_progress_on_shared_connection_prevents_stall_timeout(cluster: SlowCluster) -> None:
     connection = SharedProgress()
 
     async def transfer(*frames_s: float) -> None:

@@ -9,7 +9,7 @@ import json
 import sys
 from pathlib import Path
 
-from tests.raftd.executor.fakes import Rig, assignment, token
+from tests.raftd.executor.fakes import ExecutorHarness, make_assignment, token
 
 
 def emit(event: str, **fields: object) -> None:
@@ -18,16 +18,16 @@ def emit(event: str, **fields: object) -> None:
 
 async def main() -> None:
     directory, lease_ms, *argv = sys.argv[1:]
-    rig = Rig(Path(directory), lease_ms=int(lease_ms))
+    harness = ExecutorHarness(Path(directory), lease_ms=int(lease_ms))
 
     async def report_outcome() -> None:
-        emit("finished", outcome=(await rig.leader.wait_for_end(token(1))).outcome.name)
+        emit("finished", outcome=(await harness.leader.wait_for_report(token(1))).outcome.name)
 
-    rig.leader.heartbeat_ms = max(20, int(lease_ms) // 3)
-    async with rig:
-        emit("ready", supervisor=rig.executor.supervisor.pid)
+    harness.leader.heartbeat_ms = max(20, int(lease_ms) // 3)
+    async with harness:
+        emit("ready", supervisor=harness.executor.supervisor.pid)
         if argv:
-            rig.leader.start(assignment(1, "shell", *argv))
+            harness.leader.start(make_assignment(1, "shell", *argv))
         reporter = asyncio.create_task(report_outcome())
         await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
         reporter.cancel()

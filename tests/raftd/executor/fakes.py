@@ -140,9 +140,9 @@ class FakeLeader:
         if message.finished:
             self.finished.extend(message.finished)
             if self.recording:
-                for end in message.finished:
-                    self.desired.pop(end.token, None)
-                stream.push(AttachDown(recorded=tuple(end.token for end in message.finished)))
+                for report in message.finished:
+                    self.desired.pop(report.token, None)
+                stream.push(AttachDown(recorded=tuple(report.token for report in message.finished)))
 
     def _welcome(self, stream: FakeStream, hello: Hello) -> None:
         self.hellos.append(hello)
@@ -166,15 +166,15 @@ class FakeLeader:
     def stop(self, token: FencingToken, reason: StopReason = StopReason.CANCELLED) -> None:
         self.push(AttachDown(stop=(Stop(token, reason),)))
 
-    async def wait_for_end(self, token: FencingToken) -> AttemptFinished:
+    async def wait_for_report(self, token: FencingToken) -> AttemptFinished:
         """Wait for an attempt to finish, and return its report."""
 
         def find_report() -> AttemptFinished | None:
-            return next((end for end in self.finished if end.token == token), None)
+            return next((report for report in self.finished if report.token == token), None)
 
-        end = await eventually(find_report, self.timeout_s, f"attempt {token} to finish")
-        assert end is not None
-        return end
+        report = await eventually(find_report, self.timeout_s, f"attempt {token} to finish")
+        assert report is not None
+        return report
 
 
 class FakeNetwork:
@@ -302,8 +302,8 @@ def token(counter: int) -> FencingToken:
     return FencingToken(1, counter)
 
 
-def assignment(
-    counter: int,
+def make_assignment(
+    task_id: int,
     kind: str = "noop",
     *args: str,
     slot: int = 0,
@@ -316,9 +316,9 @@ def assignment(
 ) -> Assignment:
     """Return a task's first and last attempt. The task id doubles as the fencing token's counter."""
     return Assignment(
-        task_id=counter,
+        task_id=task_id,
         attempt=1,
-        token=token(counter),
+        token=token(task_id),
         slot=slot,
         kind=kind,
         args=args,
@@ -335,7 +335,7 @@ def assignment(
 KINDS = ("noop", "sleep", "shell", "render-tile")
 
 
-class Rig(AbstractAsyncContextManager["Rig"]):
+class ExecutorHarness(AbstractAsyncContextManager["ExecutorHarness"]):
     """An executor with real processes and a fake leader. Leaving the `async with` block terminates the processes."""
 
     def __init__(self, directory: Path, *, lease_ms: int = 20_000, **settings: Any) -> None:
@@ -366,7 +366,7 @@ class Rig(AbstractAsyncContextManager["Rig"]):
             fatal=self.fatal.append,
         )
 
-    async def slots_ready(self) -> None:
+    async def wait_for_slots(self) -> None:
         """Wait until every slot process is ready."""
         slots = self.executor.slots
         await eventually(lambda: slots.slots_ready == self.config.node.slots, 60, "the slots to be ready")
@@ -379,7 +379,7 @@ class Rig(AbstractAsyncContextManager["Rig"]):
 
     async def __aenter__(self) -> Self:
         await self.executor.start()
-        await self.slots_ready()
+        await self.wait_for_slots()
         return self
 
     async def __aexit__(
@@ -390,13 +390,13 @@ class Rig(AbstractAsyncContextManager["Rig"]):
     async def run(self, assignment: Assignment) -> AttemptFinished:
         """Run an attempt to completion and return the executor's report."""
         self.leader.start(assignment)
-        return await self.leader.wait_for_end(assignment.token)
+        return await self.leader.wait_for_report(assignment.token)
 
-    def output(self, counter: int, stream: str = "stdout") -> bytes:
+    def output(self, task_id: int, stream: str = "stdout") -> bytes:
         """Return an attempt's output so far."""
-        if self.executor.logs.get((counter, 1)) is None:
+        if self.executor.logs.get((task_id, 1)) is None:
             return b""
-        logs = self.executor.logs.open(counter, 1)
+        logs = self.executor.logs.open(task_id, 1)
         data = b""
         offset = 0
         while True:

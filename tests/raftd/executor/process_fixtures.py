@@ -13,14 +13,14 @@ from raftd.slot.syscalls import process_table, send_signal
 from tests.support.waiting import wait_until
 
 
-class Family:
+class ProcessTree:
     """The processes started by ``tree.py``."""
 
     def __init__(self, directory: Path) -> None:
         self.file = directory / "pids"
         self.pids: list[int] = []
 
-    def read(self) -> list[int]:
+    def wait_for_pids(self) -> list[int]:
         """Wait until ``tree.py`` has started all its processes, and return their ids."""
         text = wait_until(lambda: self.file.exists() and self.file.read_text(), 30, "the pid file")
         self.pids = [int(line) for line in str(text).split()]
@@ -31,10 +31,10 @@ class Family:
 
 
 @pytest.fixture
-def family(tmp_path: Path) -> Iterator[Family]:
-    family = Family(tmp_path)
-    yield family
-    send_signal(family.pids, signal.SIGKILL)
+def process_tree(tmp_path: Path) -> Iterator[ProcessTree]:
+    process_tree = ProcessTree(tmp_path)
+    yield process_tree
+    send_signal(process_tree.pids, signal.SIGKILL)
 
 
 def find_processes(directory: Path) -> set[int]:
@@ -48,7 +48,7 @@ def find_processes(directory: Path) -> set[int]:
 
 
 @pytest.fixture(autouse=True)
-def _no_process_is_left(request: pytest.FixtureRequest) -> Iterator[None]:
+def _check_process_leaks(request: pytest.FixtureRequest) -> Iterator[None]:
     """Fail a test that leaks a process with its ``tmp_path`` on the command line."""
     directory: Path | None = (
         request.getfixturevalue("tmp_path") if "tmp_path" in request.fixturenames else None

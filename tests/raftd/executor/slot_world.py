@@ -18,7 +18,7 @@ from raftd.scheduler.state.attach import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.frames import AttemptReport, Frame, ProcessExited, RunRequest, StopAcknowledged
 from raftd.spec.records import BlobRef
-from tests.raftd.executor.fakes import assignment, token
+from tests.raftd.executor.fakes import make_assignment, token
 from tests.support.reasons import task_error
 
 GRACE_MS = 1_000
@@ -101,7 +101,7 @@ class FakeProcess:
         self.is_blocked = False
 
     def tokens(self) -> list[str]:
-        """Return the attempts whose end raftd has not handled yet, in start order."""
+        """Return the attempts whose completion raftd has not handled yet, in start order."""
         finished = [frame.token for frame in self.frames if isinstance(frame, AttemptReport)]
         current = self._crashed or self.running
         started = [] if current is None else [current.token]
@@ -134,7 +134,9 @@ def check_agreement(core: SlotCore, processes: Mapping[int, FakeProcess], now_ms
         ):
             assert slot.sent, f"slot {slot.index} is idle, but raftd sends nothing"
 
-    off_slot = [one for one in core._attempts.values() if one.phase in (Phase.INTERRUPTED, Phase.STORING)]
+    off_slot = [
+        attempt for attempt in core._attempts.values() if attempt.phase in (Phase.INTERRUPTED, Phase.STORING)
+    ]
     assert {*placed, *off_slot} == set(core._attempts.values())
     for attempt in core._attempts.values():
         if attempt.stop_outcome is not None or attempt.phase is Phase.INTERRUPTED:
@@ -178,7 +180,7 @@ class SlotWorld:
 
     def outcomes(self) -> dict[int, AttemptOutcome]:
         """Return each finished attempt's outcome, in report order."""
-        return {counter: end.outcome for counter, end in self.finished.items()}
+        return {task_id: report.outcome for task_id, report in self.finished.items()}
 
     # --- the leader -------------------------------------------------------------------------------------------------
 
@@ -190,24 +192,24 @@ class SlotWorld:
         self.core.set_deadline(self.now_ms + lease_ms, leases)
         self.check()
 
-    def assign(self, *counters: int, slot: int = 0, run_timeout_ms: int = 0) -> None:
+    def assign(self, *task_ids: int, slot: int = 0, run_timeout_ms: int = 0) -> None:
         """Assign attempts to a slot."""
-        for counter in counters:
-            self.assign_attempt(assignment(counter, slot=slot, run_timeout_ms=run_timeout_ms))
+        for task_id in task_ids:
+            self.assign_attempt(make_assignment(task_id, slot=slot, run_timeout_ms=run_timeout_ms))
 
     def assign_attempt(self, attempt: Assignment) -> None:
         """Assign an attempt."""
         self.core.assign(attempt)
         self.check()
 
-    def stop(self, counter: int, reason: StopReason = StopReason.CANCELLED) -> None:
+    def stop(self, task_id: int, reason: StopReason = StopReason.CANCELLED) -> None:
         """Stop an attempt."""
-        self.core.stop(token(counter), reason)
+        self.core.stop(token(task_id), reason)
         self.check()
 
-    def discard(self, *counters: int) -> None:
+    def discard(self, *task_ids: int) -> None:
         """Discard attempts."""
-        self.core.discard([token(counter) for counter in counters])
+        self.core.discard([token(task_id) for task_id in task_ids])
         self.check()
 
     # --- the slots --------------------------------------------------------------------------------------------------
@@ -295,26 +297,26 @@ class SlotWorld:
         self.core.shut_down(limit_ms)
         self.check()
 
-    def signal(self, counter: int, number: int) -> None:
+    def signal(self, task_id: int, number: int) -> None:
         """Signal an attempt's program."""
-        self.core.signal(token(counter), number)
+        self.core.signal(token(task_id), number)
         self.check()
 
-    def begin_waiting(self, counter: int) -> None:
+    def begin_waiting(self, task_id: int) -> None:
         """Declare that an attempt is waiting for other tasks."""
         wait = ExitStack()
-        wait.enter_context(self.core.declare_waiting(token(counter)))
-        self._open_waits[counter].append(wait)
+        wait.enter_context(self.core.declare_waiting(token(task_id)))
+        self._open_waits[task_id].append(wait)
         self.check()
 
-    def end_waiting(self, counter: int) -> None:
+    def end_waiting(self, task_id: int) -> None:
         """End an attempt's most recent wait."""
-        self._open_waits[counter].pop().close()
+        self._open_waits[task_id].pop().close()
 
-    def finish_storing(self, counter: int, ref_or_error: BlobRef | str) -> None:
+    def finish_storing(self, task_id: int, ref_or_error: BlobRef | str) -> None:
         """Finish storing an attempt's result."""
-        self.storing.remove(counter)
-        self.core.on_stored(self.core._attempts[token(counter)], ref_or_error)
+        self.storing.remove(task_id)
+        self.core.on_stored(self.core._attempts[token(task_id)], ref_or_error)
         self.check()
 
     def advance_time(self, for_ms: int) -> None:
@@ -403,14 +405,14 @@ class RecordingPort(SlotPort):
         self, attempt: AttemptState, finished: AttemptFinished | None, can_defer: bool
     ) -> None:
         world = self._world
-        counter = attempt.assignment.task_id
-        if counter in world.storing:
-            world.storing.remove(counter)
+        task_id = attempt.assignment.task_id
+        if task_id in world.storing:
+            world.storing.remove(task_id)
         if finished is not None:
-            assert counter not in world.finished, "an attempt finished twice"
-            world.finished[counter] = finished
+            assert task_id not in world.finished, "an attempt finished twice"
+            world.finished[task_id] = finished
             if can_defer:
-                world.deferrable.append(counter)
+                world.deferrable.append(task_id)
 
     def report_waiting(self) -> None:
         self._world.calls.append("report waiting")

@@ -33,7 +33,7 @@ from tests.raftd.executor.fakes import (
     FakeNetwork,
     FakeSlotCore,
     IncarnationCounter,
-    assignment,
+    make_assignment,
     token,
 )
 from tests.support.waiting import eventually
@@ -79,8 +79,8 @@ class AttachHarness:
         await eventually(lambda: self.loop.lease_valid, WAIT_S, "a lease")
 
 
-def make_report(counter: int) -> AttemptFinished:
-    return AttemptFinished(counter, 1, token(counter), AttemptOutcome.SUCCEEDED, None, None, (), 1, 2)
+def make_report(task_id: int) -> AttemptFinished:
+    return AttemptFinished(task_id, 1, token(task_id), AttemptOutcome.SUCCEEDED, None, None, (), 1, 2)
 
 
 @asynccontextmanager
@@ -95,7 +95,7 @@ async def start_harness() -> AsyncIterator[AttachHarness]:
 
 
 def reported_tokens(leader: FakeLeader) -> list[FencingToken]:
-    return [end.token for end in leader.finished]
+    return [report.token for report in leader.finished]
 
 
 async def test_hello_contains_identity_and_running_attempts() -> None:
@@ -129,7 +129,7 @@ async def test_renewal_from_earlier_stream_is_ignored() -> None:
         await harness.wait_until_attached("n2")
 
         harness.n2.push(
-            AttachDown(renewal=Renewal(harness.n1.heartbeats[0].sequence), start=(assignment(1),))
+            AttachDown(renewal=Renewal(harness.n1.heartbeats[0].sequence), start=(make_assignment(1),))
         )
         await eventually(lambda: harness.slots.assignments, WAIT_S, "the executor to handle the message")
         assert not harness.loop.lease_valid
@@ -137,7 +137,7 @@ async def test_renewal_from_earlier_stream_is_ignored() -> None:
 
 async def test_attempts_survive_leader_change() -> None:
     async with start_harness() as harness:
-        harness.n1.start(assignment(1))
+        harness.n1.start(make_assignment(1))
         await eventually(lambda: harness.slots.assignments, WAIT_S, "the attempt")
         await harness.wait_for_lease()
 
@@ -152,9 +152,9 @@ async def test_attempts_survive_leader_change() -> None:
 
 async def test_welcome_kills_unlisted_attempts_and_starts_missing_ones() -> None:
     async with start_harness() as harness:
-        harness.n1.start(assignment(1), assignment(2))
+        harness.n1.start(make_assignment(1), make_assignment(2))
         await eventually(lambda: len(harness.slots.assignments) == 2, WAIT_S, "both attempts")
-        harness.n2.desired = {attempt.token: attempt for attempt in (assignment(2), assignment(3))}
+        harness.n2.desired = {attempt.token: attempt for attempt in (make_assignment(2), make_assignment(3))}
         harness.leaders.set(("n2", "nowhere:2"))
         await harness.wait_until_attached("n2")
         assert harness.slots.calls[2:] == [("discard", token(1)), ("start", token(3))]
@@ -168,7 +168,7 @@ async def test_report_is_resent_until_recorded() -> None:
         await eventually(lambda: reported_tokens(harness.n1) == [token(1)], WAIT_S, "the report")
 
         # The next leader still lists the attempt as running. The executor must resend the report, not restart it.
-        harness.n2.desired = {token(1): assignment(1)}
+        harness.n2.desired = {token(1): make_assignment(1)}
         harness.leaders.set(("n2", "nowhere:2"))
         await eventually(lambda: reported_tokens(harness.n2) == [token(1)], WAIT_S, "the resent report")
         await asyncio.wait_for(harness.loop.leave(0), WAIT_S)
@@ -224,8 +224,8 @@ async def test_large_report_backlog_is_flushed() -> None:
     async with start_harness() as harness:
         await harness.wait_until_attached()
         sent = len(harness.n1.finished)
-        for counter in range(1, 601):
-            harness.loop.on_finished(make_report(counter))
+        for task_id in range(1, 601):
+            harness.loop.on_finished(make_report(task_id))
         await asyncio.wait_for(harness.loop.leave(0), WAIT_S)
         assert len(harness.n1.finished) - sent == 600
 
@@ -234,8 +234,8 @@ async def test_large_results_are_sent_in_several_messages() -> None:
     """A heartbeat must not wait until many megabytes are sent."""
     async with start_harness() as harness:
         await harness.wait_until_attached()
-        for counter in range(1, 21):
-            harness.loop.on_finished(replace(make_report(counter), result=bytes(256 * 1024)))
+        for task_id in range(1, 21):
+            harness.loop.on_finished(replace(make_report(task_id), result=bytes(256 * 1024)))
         await asyncio.wait_for(harness.loop.leave(0), WAIT_S)
         counts = [len(message.finished) for message in harness.n1.received]
         assert sum(counts) == 20
@@ -249,9 +249,9 @@ async def test_reports_to_busy_leader_are_batched() -> None:
         await harness.wait_until_attached()
         await harness.wait_for_lease()
         harness.n1.recording = False
-        for counter in range(1, 21):
+        for task_id in range(1, 21):
             harness.clock.now_ms += 1
-            harness.loop.on_finished(make_report(counter))
+            harness.loop.on_finished(make_report(task_id))
             await eventually(lambda: harness.n1.finished, WAIT_S, "the first report")
             await asyncio.sleep(0)
 
@@ -273,7 +273,7 @@ async def test_unacknowledged_report_is_resent() -> None:
 async def test_lease_expiry_keeps_attempts_and_incarnation() -> None:
     async with start_harness() as harness:
         await harness.wait_for_lease()
-        harness.n1.start(assignment(1))
+        harness.n1.start(make_assignment(1))
         await eventually(lambda: harness.slots.assignments, WAIT_S, "the attempt")
 
         harness.clock.now_ms += LEASE_MS + 1
@@ -300,7 +300,7 @@ async def test_attempt_lease_starts_when_heartbeat_is_sent() -> None:
 async def test_new_incarnation_waits_for_old_attempts_to_die() -> None:
     async with start_harness() as harness:
         await harness.wait_for_lease()
-        harness.n1.start(assignment(1))
+        harness.n1.start(make_assignment(1))
         await eventually(lambda: harness.slots.assignments, WAIT_S, "the attempt")
 
         harness.slots.is_killing = True
@@ -356,7 +356,7 @@ async def test_rejected_incarnation_discards_attempts_and_is_replaced() -> None:
             return IncarnationLost("declared lost") if hello.incarnation < 2 else None
 
         harness.n2.rejection = reject_old_incarnation
-        harness.n1.start(assignment(1))
+        harness.n1.start(make_assignment(1))
         await eventually(lambda: harness.slots.assignments, WAIT_S, "the attempt")
         await harness.wait_for_lease()
 
@@ -367,9 +367,7 @@ async def test_rejected_incarnation_discards_attempts_and_is_replaced() -> None:
 
 
 @pytest.mark.parametrize("error_type", [StaleStore, DuplicateStore, VersionTooOld])
-async def test_permanent_rejection_stops_node_without_new_incarnation(
-    error_type: type[RaftdError],
-) -> None:
+async def test_permanent_rejection_stops_node_without_new_incarnation(error_type: type[RaftdError]) -> None:
     async with start_harness() as harness:
         harness.n2.rejection = lambda _: error_type("the cluster knows incarnation 9")
         await harness.wait_for_lease()
@@ -383,7 +381,7 @@ async def test_permanent_rejection_stops_node_without_new_incarnation(
 async def test_incarnation_lost_mid_session_is_replaced() -> None:
     async with start_harness() as harness:
         await harness.wait_until_attached()
-        harness.n1.push(AttachDown(start=(assignment(1),)))
+        harness.n1.push(AttachDown(start=(make_assignment(1),)))
         assert harness.n1.stream is not None
         harness.n1.stream.push(IncarnationLost("declared lost"))
         await eventually(lambda: harness.n1.hellos[-1].incarnation == 2, WAIT_S, "another Hello")

@@ -22,7 +22,7 @@ from raftd.slot.frames import AttemptReport, BlobResponse, Decoder, RunRequest, 
 from raftd.slot.resource_limits import status_reason
 from raftd.slot.syscalls import descendants_in_order
 from raftd.spec.records import FencingToken
-from tests.raftd.executor.fakes import FakeClock, assignment, token
+from tests.raftd.executor.fakes import FakeClock, make_assignment, token
 from tests.support.reasons import task_error
 
 
@@ -40,8 +40,8 @@ class ReconcileCase:
     start: tuple[Assignment, ...] = ()
 
 
-ACTIVE = assignment(1)
-STOPPING = assignment(1, stop=StopReason.CANCELLED)
+ACTIVE = make_assignment(1)
+STOPPING = make_assignment(1, stop=StopReason.CANCELLED)
 RECONCILE_CASES = [
     ReconcileCase("empty"),
     ReconcileCase("in sync", desired=(ACTIVE,), running=(token(1),), is_stale=True),
@@ -60,10 +60,10 @@ RECONCILE_CASES = [
     ReconcileCase("stop requested before start", desired=(STOPPING,), start=(STOPPING,)),
     ReconcileCase(
         "starts in token order",
-        desired=(assignment(3), assignment(2)),
+        desired=(make_assignment(3), make_assignment(2)),
         running=(token(1),),
         kill=(token(1),),
-        start=(assignment(2), assignment(3)),
+        start=(make_assignment(2), make_assignment(3)),
     ),
 ]
 
@@ -185,9 +185,7 @@ def test_tasks_do_not_inherit_raftd_variables(tmp_path: Path, monkeypatch: pytes
     assert not {"RAFTD_TOKEN", "RAFTCTL_CLUSTER"} & env.keys()
 
 
-def test_lease_clock_includes_suspend_unless_excluded(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_lease_clock_includes_suspend_unless_excluded(monkeypatch: pytest.MonkeyPatch) -> None:
     awake_ms, asleep_ms = 5_000, 3_600_000
     clocks = {time.CLOCK_MONOTONIC: awake_ms, time.CLOCK_BOOTTIME: awake_ms + asleep_ms}
     monkeypatch.setattr(time, "clock_gettime_ns", lambda number: clocks[number] * 1_000_000)

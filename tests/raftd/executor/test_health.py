@@ -17,7 +17,7 @@ from raftd.executor.slot_core import KILL_TIMEOUT_MS
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.chunks import run_chunk
-from tests.raftd.executor.fakes import Rig, assignment
+from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.executor.slot_world import GRACE_MS, SlotWorld
 from tests.support.waiting import eventually
 
@@ -28,29 +28,30 @@ def break_disk_and_fail(directory: Path) -> str:
 
 
 async def test_failure_counts_as_crash_only_if_probe_fails(tmp_path: Path) -> None:
-    async with Rig(tmp_path) as rig:
-        assert (await rig.run(assignment(1, "shell", "false"))).outcome is AttemptOutcome.FAILED
+    async with ExecutorHarness(tmp_path) as harness:
+        assert (await harness.run(make_assignment(1, "shell", "false"))).outcome is AttemptOutcome.FAILED
         script = break_disk_and_fail(tmp_path)
-        assert (await rig.run(assignment(2, "shell", "sh", "-c", script))).outcome is AttemptOutcome.CRASHED
-        assert (await rig.run(assignment(3, "shell", "true"))).outcome is AttemptOutcome.NOT_STARTED
+        report = await harness.run(make_assignment(2, "shell", "sh", "-c", script))
+        assert report.outcome is AttemptOutcome.CRASHED
+        assert (await harness.run(make_assignment(3, "shell", "true"))).outcome is AttemptOutcome.NOT_STARTED
 
 
 async def test_input_that_never_fits_is_not_requeued_forever(tmp_path: Path) -> None:
-    async with Rig(tmp_path) as rig:
-        for number, outcome in (
+    async with ExecutorHarness(tmp_path) as harness:
+        for task_id, outcome in (
             (1, AttemptOutcome.NOT_STARTED),
             (MAX_FREE_ATTEMPTS + 1, AttemptOutcome.CRASHED),
         ):
-            rig.store.pending_errors = [StorageError("no space")]
-            task = replace(assignment(number, "shell", "true"), attempt=number, files={"in": "0" * 64})
-            assert (await rig.run(task)).outcome is outcome
-        assert not rig.executor.slots.health_error
+            harness.store.pending_errors = [StorageError("no space")]
+            task = replace(make_assignment(task_id, "shell", "true"), attempt=task_id, files={"in": "0" * 64})
+            assert (await harness.run(task)).outcome is outcome
+        assert not harness.executor.slots.health_error
 
 
 def test_unhealthy_node_requeues_only_unstarted_attempts() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
-    world.begin()
+    world.start_next()
     world.core.set_health_error("full")
     world.check()
     assert world.outcomes() == dict.fromkeys((2, 3), AttemptOutcome.NOT_STARTED)
@@ -60,10 +61,10 @@ def test_node_is_stuck_only_if_all_attempts_are_unkillable() -> None:
     world = SlotWorld(2)
     for slot in (0, 1):
         world.assign(slot + 1, slot=slot)
-        world.begin(slot)
-    for counter, is_stuck in ((1, False), (2, True)):
-        world.stop(counter, StopReason.DRAINED)
-        world.wait(2 * GRACE_MS + KILL_TIMEOUT_MS)
+        world.start_next(slot)
+    for task_id, is_stuck in ((1, False), (2, True)):
+        world.stop(task_id, StopReason.DRAINED)
+        world.advance_time(2 * GRACE_MS + KILL_TIMEOUT_MS)
         assert world.core.is_stuck is is_stuck
 
 
@@ -74,9 +75,9 @@ async def test_chunk_with_failed_call_is_requeued_if_probe_fails(tmp_path: Path)
         pickle.dumps((code,)) for code in (disable_time_limit, f"import os; assert not os.system({script!r})")
     ]
     payload = dump_call(run_chunk, (partial(tuple, [exec]), rows), {})
-    async with Rig(tmp_path, kinds=("python",)) as rig:
-        end = await rig.run(assignment(1, "python", PYTHON_VERSION, payload=payload))
-        assert (end.outcome, end.result) == (AttemptOutcome.CRASHED, None)
+    async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
+        report = await harness.run(make_assignment(1, "python", PYTHON_VERSION, payload=payload))
+        assert (report.outcome, report.result) == (AttemptOutcome.CRASHED, None)
 
 
 @pytest.mark.ci
@@ -89,16 +90,16 @@ async def test_node_is_unhealthy_while_slot_cannot_start(
     monkeypatch.setattr(sys, "executable", str(venv / Path(sys.executable).relative_to(sys.prefix)))
     monkeypatch.setattr("raftd.executor.health.PROBE_INTERVAL_S", 0.1)
 
-    async with Rig(tmp_path) as rig:
+    async with ExecutorHarness(tmp_path) as harness:
         monkeypatch.setattr("raftd.executor.slot_pool.START_TIMEOUT_MS", 200)
         venv.unlink()
         if victim == "slot":
-            await rig.run(assignment(1, "shell", "sh", "-c", "kill -9 $PPID"))
+            await harness.run(make_assignment(1, "shell", "sh", "-c", "kill -9 $PPID"))
         else:
-            os.kill(rig.executor.supervisor.pid, signal.SIGKILL)
-            await eventually(lambda: rig.executor.slots.health_error, 60, "the node to become unhealthy")
-        assert (await rig.run(assignment(2, "shell", "true"))).outcome is AttemptOutcome.NOT_STARTED
+            os.kill(harness.executor.supervisor.pid, signal.SIGKILL)
+            await eventually(lambda: harness.executor.slots.health_error, 60, "the node to become unhealthy")
+        assert (await harness.run(make_assignment(2, "shell", "true"))).outcome is AttemptOutcome.NOT_STARTED
 
         venv.symlink_to(sys.prefix)
-        await eventually(lambda: not rig.executor.slots.health_error, 60, "the node to recover")
-        assert (await rig.run(assignment(3, "shell", "true"))).outcome is AttemptOutcome.SUCCEEDED
+        await eventually(lambda: not harness.executor.slots.health_error, 60, "the node to recover")
+        assert (await harness.run(make_assignment(3, "shell", "true"))).outcome is AttemptOutcome.SUCCEEDED

@@ -10,51 +10,51 @@ from raftd.errors import StaleToken
 from raftd.executor import slot_core
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.syscalls import process_table
-from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
+from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.executor.slot_processes import slot_pid, wait_until_started
 from tests.support.waiting import eventually
 
 
-def waiting_reports(rig: Rig) -> list[list[int]]:
+def waiting_reports(harness: ExecutorHarness) -> list[list[int]]:
     """Return the task ids in each ``Waiting`` message that the leader received."""
-    reports = [message.waiting for message in rig.leader.received if message.waiting is not None]
+    reports = [message.waiting for message in harness.leader.received if message.waiting is not None]
     return [[attempt.counter for attempt in report.attempts] for report in reports]
 
 
 async def test_extra_slot_runs_attempts_during_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slot_core, "IDLE_TIMEOUT_MS", 100)
-    async with Rig(tmp_path) as rig:
-        rig.leader.start(assignment(1, "sleep", "1000"), assignment(2))
-        await wait_until_started(rig, 1)
+    async with ExecutorHarness(tmp_path) as harness:
+        harness.leader.start(make_assignment(1, "sleep", "1000"), make_assignment(2))
+        await wait_until_started(harness, 1)
 
-        with rig.executor.slots.declare_waiting(token(1)):
+        with harness.executor.slots.declare_waiting(token(1)):
             # Nothing may be queued behind the waiting attempt.
-            assert (await rig.leader.wait_for_end(token(2))).outcome is AttemptOutcome.RETRACTED
-            await eventually(lambda: waiting_reports(rig)[-1] == [1], WAIT_S, "the wait to be reported")
-            assert (await rig.run(assignment(3))).outcome is AttemptOutcome.RETRACTED
+            assert (await harness.leader.wait_for_report(token(2))).outcome is AttemptOutcome.RETRACTED
+            await eventually(lambda: waiting_reports(harness)[-1] == [1], WAIT_S, "the wait to be reported")
+            assert (await harness.run(make_assignment(3))).outcome is AttemptOutcome.RETRACTED
 
-            rig.leader.start(assignment(4, "sleep", "1000", slot=1))
-            await wait_until_started(rig, 4)
-            assert rig.executor.slots.slots_ready == 1, "added slots do not count"
-            pid = slot_pid(rig, 1)
-            rig.leader.stop(token(4))
-            await rig.leader.wait_for_end(token(4))
+            harness.leader.start(make_assignment(4, "sleep", "1000", slot=1))
+            await wait_until_started(harness, 4)
+            assert harness.executor.slots.slots_ready == 1, "added slots do not count"
+            pid = slot_pid(harness, 1)
+            harness.leader.stop(token(4))
+            await harness.leader.wait_for_report(token(4))
 
         # The extra slot exits when idle, and restarts on demand.
-        await eventually(lambda: waiting_reports(rig)[-1] == [], WAIT_S, "the wait to be cleared")
+        await eventually(lambda: waiting_reports(harness)[-1] == [], WAIT_S, "the wait to be cleared")
         await eventually(lambda: pid not in process_table(), WAIT_S, "the extra slot to exit")
-        assert (await rig.run(assignment(5, slot=1))).outcome is AttemptOutcome.SUCCEEDED
-        rig.leader.stop(token(1))
+        assert (await harness.run(make_assignment(5, slot=1))).outcome is AttemptOutcome.SUCCEEDED
+        harness.leader.stop(token(1))
 
 
 async def test_wait_is_cleared_when_attempt_finishes(tmp_path: Path) -> None:
-    async with Rig(tmp_path) as rig:
-        rig.leader.start(assignment(1, "sleep", "1000"))
-        await wait_until_started(rig, 1)
-        with rig.executor.slots.declare_waiting(token(1)):
-            await eventually(lambda: waiting_reports(rig)[-1] == [1], WAIT_S, "the wait to be reported")
-            rig.leader.stop(token(1))
-            await rig.leader.wait_for_end(token(1))
-            await eventually(lambda: waiting_reports(rig)[-1] == [], WAIT_S, "the wait to be cleared")
-        with pytest.raises(StaleToken), rig.executor.slots.declare_waiting(token(1)):
+    async with ExecutorHarness(tmp_path) as harness:
+        harness.leader.start(make_assignment(1, "sleep", "1000"))
+        await wait_until_started(harness, 1)
+        with harness.executor.slots.declare_waiting(token(1)):
+            await eventually(lambda: waiting_reports(harness)[-1] == [1], WAIT_S, "the wait to be reported")
+            harness.leader.stop(token(1))
+            await harness.leader.wait_for_report(token(1))
+            await eventually(lambda: waiting_reports(harness)[-1] == [], WAIT_S, "the wait to be cleared")
+        with pytest.raises(StaleToken), harness.executor.slots.declare_waiting(token(1)):
             pass

@@ -9,7 +9,7 @@ from raftd.base.reason_messages import describe_reason
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.executor.oom_monitor import OOM_WINDOW_MS, OomMonitor
 from raftd.scheduler.state.model import AttemptOutcome
-from tests.raftd.executor.fakes import FakeClock, Rig, assignment
+from tests.raftd.executor.fakes import ExecutorHarness, FakeClock, make_assignment
 from tests.raftd.slot.projects import write_files
 
 BASE_OOM_SCORE = int(Path("/proc/self/oom_score_adj").read_text())
@@ -29,32 +29,33 @@ def oom(monkeypatch: pytest.MonkeyPatch) -> FakeOomKiller:
 
 
 async def test_oom_killer_prefers_tasks_to_raftd(tmp_path: Path) -> None:
-    async with Rig(tmp_path) as one:
-        end = await one.run(assignment(1, "shell", "cat", "/proc/self/oom_score_adj"))
-        assert isinstance(end.result, bytes)
-        assert int(end.result) == min(BASE_OOM_SCORE + 500, 1_000)
+    async with ExecutorHarness(tmp_path) as harness:
+        report = await harness.run(make_assignment(1, "shell", "cat", "/proc/self/oom_score_adj"))
+        assert isinstance(report.result, bytes)
+        assert int(report.result) == min(BASE_OOM_SCORE + 500, 1_000)
 
 
 async def test_failure_reason_mentions_oom_kill(tmp_path: Path, oom: FakeOomKiller) -> None:
-    async with Rig(tmp_path) as one:
+    async with ExecutorHarness(tmp_path) as harness:
         sigkill_scripts = "kill -9 $$", "sh -c 'kill -9 $$'; exit 137"
-        for counter, script in enumerate(sigkill_scripts, 1):
-            end = await one.run(assignment(counter, "shell", "sh", "-c", script))
-            assert "memory" not in describe_reason(end.reason), "there was no OOM kill yet"
+        for task_id, script in enumerate(sigkill_scripts, 1):
+            report = await harness.run(make_assignment(task_id, "shell", "sh", "-c", script))
+            assert "memory" not in describe_reason(report.reason), "there was no OOM kill yet"
 
         oom.kills += 3
-        for counter, script in enumerate(sigkill_scripts, 3):
-            end = await one.run(assignment(counter, "shell", "sh", "-c", script))
-            assert end.outcome is AttemptOutcome.FAILED
-            assert describe_reason(end.reason).startswith("out of memory: ")
+        for task_id, script in enumerate(sigkill_scripts, 3):
+            report = await harness.run(make_assignment(task_id, "shell", "sh", "-c", script))
+            assert report.outcome is AttemptOutcome.FAILED
+            assert describe_reason(report.reason).startswith("out of memory: ")
 
-        end = await one.run(assignment(5, "shell", "sh", "-c", "echo worker died >&2; exit 1"))
-        assert describe_reason(end.reason).startswith("exit status 1: worker died")
-        assert "OOM killer" in describe_reason(end.reason)
+        report = await harness.run(make_assignment(5, "shell", "sh", "-c", "echo worker died >&2; exit 1"))
+        assert describe_reason(report.reason).startswith("exit status 1: worker died")
+        assert "OOM killer" in describe_reason(report.reason)
 
         # Text on stderr is not mistaken for an exit status.
-        end = await one.run(assignment(6, "shell", "sh", "-c", "echo exit status 137 >&2; exit 1"))
-        assert describe_reason(end.reason).startswith("exit status 1: ")
+        task = make_assignment(6, "shell", "sh", "-c", "echo exit status 137 >&2; exit 1")
+        report = await harness.run(task)
+        assert describe_reason(report.reason).startswith("exit status 1: ")
 
 
 def test_only_recent_oom_kills_count(oom: FakeOomKiller) -> None:
@@ -102,9 +103,9 @@ def test_kernel_count_can_be_read() -> None:
     ],
 )
 def test_other_cgroups_kills_are_ignored(
-    tmp_path: Path, cgroup: str, counters: dict[str, int], expected: int
+    tmp_path: Path, cgroup: str, task_ids: dict[str, int], expected: int
 ) -> None:
     write_files(tmp_path / "proc", {"self/cgroup": cgroup, "vmstat": "pgfault 1\noom_kill 9\n"})
-    for name, count in counters.items():
+    for name, count in task_ids.items():
         write_files(tmp_path / "sys/fs/cgroup", {name: f"oom_kill_disable 1\noom_kill {count}\n"})
     assert capacity.count_oom_kills(tmp_path) == expected

@@ -10,9 +10,9 @@ from raftd.executor.slot_link import SlotLink
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.frames import Frame, LargeRequest, QueueReader, QueueWriter, RunRequest
-from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
+from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.executor.slot_processes import slot_pid
-from tests.raftd.slot.assignments import call, rig
+from tests.raftd.slot.assignments import make_harness, python_task
 from tests.support.waiting import eventually, wait_until
 
 
@@ -21,14 +21,14 @@ def block_on_pipe(pipe: Path) -> None:
     pipe.read_bytes()
 
 
-def make_harness_without_renewals(directory: Path, **settings: Any) -> Rig:
+def make_harness_without_renewals(directory: Path, **settings: Any) -> ExecutorHarness:
     """Return a harness without lease renewals, each of which would make raftd retract the queued attempts."""
-    one = rig(directory, lease_ms=600_000, **settings)
-    one.leader.heartbeat_ms = 2**40  # heartbeats are sent when the clock reaches a multiple of this
-    return one
+    harness = make_harness(directory, lease_ms=600_000, **settings)
+    harness.leader.heartbeat_ms = 2**40  # heartbeats are sent when the clock reaches a multiple of this
+    return harness
 
 
-async def block_slot(one: Rig, directory: Path, *queued: Assignment) -> Path:
+async def block_slot(harness: ExecutorHarness, directory: Path, *queued: Assignment) -> Path:
     """Start attempts 1 and 2, and wait until the others are queued behind attempt 2.
 
     Returns:
@@ -36,18 +36,18 @@ async def block_slot(one: Rig, directory: Path, *queued: Assignment) -> Path:
     """
     release_pipe = directory / "release"
     os.mkfifo(release_pipe)
-    one.leader.start(assignment(1), call(2, block_on_pipe, release_pipe), *queued)
+    harness.leader.start(make_assignment(1), python_task(2, block_on_pipe, release_pipe), *queued)
     await eventually((directory / "started").exists, WAIT_S, "attempt 2 to start")
-    assert one.executor.slots.sent_count(0) == 1 + len(queued)
+    assert harness.executor.slots.sent_count(0) == 1 + len(queued)
     return release_pipe
 
 
 async def test_slot_drains_queue_autonomously_and_batches_reports(tmp_path: Path) -> None:
-    async with make_harness_without_renewals(tmp_path) as one:
+    async with make_harness_without_renewals(tmp_path) as harness:
         last = tmp_path / "last"
-        queued = [assignment(counter) for counter in range(3, 50)]
-        release_pipe = await block_slot(one, tmp_path, *queued, call(50, last.touch))
-        pool = one.executor._pool
+        queued = [make_assignment(task_id) for task_id in range(3, 50)]
+        release_pipe = await block_slot(harness, tmp_path, *queued, python_task(50, last.touch))
+        pool = harness.executor._pool
         batches: list[int] = []
         handle = pool.on_frames
 
@@ -60,75 +60,82 @@ async def test_slot_drains_queue_autonomously_and_batches_reports(tmp_path: Path
         # This blocks the event loop, so that reports accumulate.
         wait_until(last.exists, WAIT_S, "the last attempt")
 
-        finished = [(await one.leader.wait_for_end(token(counter))).outcome for counter in range(1, 51)]
+        finished = [
+            (await harness.leader.wait_for_report(token(task_id))).outcome for task_id in range(1, 51)
+        ]
         assert finished == [AttemptOutcome.SUCCEEDED] * 50
-        assert [end.token.counter for end in one.leader.finished] == list(range(1, 51))
+        assert [report.token.counter for report in harness.leader.finished] == list(range(1, 51))
         assert len(batches) <= 2
 
 
 async def test_queued_attempt_can_be_stopped_while_the_slot_is_suspended(tmp_path: Path) -> None:
-    async with make_harness_without_renewals(tmp_path) as one:
-        release_pipe = await block_slot(one, tmp_path, *(assignment(counter) for counter in range(3, 7)))
-        os.kill(slot_pid(one), signal.SIGSTOP)
-        one.leader.stop(token(4), StopReason.RETRACTED)
-        one.leader.stop(token(5))
-        for counter, outcome in ((4, AttemptOutcome.RETRACTED), (5, AttemptOutcome.CANCELLED)):
-            end = await one.leader.wait_for_end(token(counter))
-            assert (end.outcome, end.started_at_ms) == (outcome, 0)
+    async with make_harness_without_renewals(tmp_path) as harness:
+        release_pipe = await block_slot(
+            harness, tmp_path, *(make_assignment(task_id) for task_id in range(3, 7))
+        )
+        os.kill(slot_pid(harness), signal.SIGSTOP)
+        harness.leader.stop(token(4), StopReason.RETRACTED)
+        harness.leader.stop(token(5))
+        for task_id, outcome in ((4, AttemptOutcome.RETRACTED), (5, AttemptOutcome.CANCELLED)):
+            report = await harness.leader.wait_for_report(token(task_id))
+            assert (report.outcome, report.started_at_ms) == (outcome, 0)
 
-        os.kill(slot_pid(one), signal.SIGCONT)
+        os.kill(slot_pid(harness), signal.SIGCONT)
         release_pipe.write_bytes(b"x")
-        for counter in (2, 3, 6):
-            assert (await one.leader.wait_for_end(token(counter))).outcome is AttemptOutcome.SUCCEEDED
+        for task_id in (2, 3, 6):
+            assert (await harness.leader.wait_for_report(token(task_id))).outcome is AttemptOutcome.SUCCEEDED
 
 
 async def test_queued_attempts_survive_slot_crash(tmp_path: Path) -> None:
-    async with make_harness_without_renewals(tmp_path) as one:
-        await block_slot(one, tmp_path, assignment(3), assignment(4))
-        original_pid = slot_pid(one)
+    async with make_harness_without_renewals(tmp_path) as harness:
+        await block_slot(harness, tmp_path, make_assignment(3), make_assignment(4))
+        original_pid = slot_pid(harness)
         os.kill(original_pid, signal.SIGKILL)
-        outcomes = [(await one.leader.wait_for_end(token(counter))).outcome for counter in (2, 3, 4)]
+        outcomes = [(await harness.leader.wait_for_report(token(task_id))).outcome for task_id in (2, 3, 4)]
         assert outcomes == [AttemptOutcome.CRASHED, AttemptOutcome.SUCCEEDED, AttemptOutcome.SUCCEEDED]
-        assert slot_pid(one) != original_pid
+        assert slot_pid(harness) != original_pid
 
 
 async def test_queued_attempts_survive_kill_of_running_attempt(tmp_path: Path) -> None:
-    async with make_harness_without_renewals(tmp_path, stop_grace_ms=0) as one:
-        await block_slot(one, tmp_path, assignment(3), assignment(4))
-        os.kill(slot_pid(one), signal.SIGSTOP)
-        one.leader.stop(token(2))  # the suspended process cannot stop attempt 2, so raftd kills the process
-        outcomes = [(await one.leader.wait_for_end(token(counter))).outcome for counter in (2, 3, 4)]
+    async with make_harness_without_renewals(tmp_path, stop_grace_ms=0) as harness:
+        await block_slot(harness, tmp_path, make_assignment(3), make_assignment(4))
+        os.kill(slot_pid(harness), signal.SIGSTOP)
+        harness.leader.stop(
+            token(2)
+        )  # the suspended process cannot stop attempt 2, so raftd kills the process
+        outcomes = [(await harness.leader.wait_for_report(token(task_id))).outcome for task_id in (2, 3, 4)]
         assert outcomes == [AttemptOutcome.CANCELLED, AttemptOutcome.SUCCEEDED, AttemptOutcome.SUCCEEDED]
 
 
 async def test_output_is_attributed_to_correct_attempt(tmp_path: Path) -> None:
-    async with make_harness_without_renewals(tmp_path) as one:
+    async with make_harness_without_renewals(tmp_path) as harness:
         queued = [
-            call(counter, print, counter) if counter % 3 else assignment(counter) for counter in range(3, 60)
+            python_task(task_id, print, task_id) if task_id % 3 else make_assignment(task_id)
+            for task_id in range(3, 60)
         ]
-        release_pipe = await block_slot(one, tmp_path, *queued)
+        release_pipe = await block_slot(harness, tmp_path, *queued)
         release_pipe.write_bytes(b"x")
-        await one.leader.wait_for_end(token(59))
-        for counter in range(3, 60):
-            assert one.output(counter) == (b"%d\n" % counter if counter % 3 else b"")
+        await harness.leader.wait_for_report(token(59))
+        for task_id in range(3, 60):
+            assert harness.output(task_id) == (b"%d\n" % task_id if task_id % 3 else b"")
 
 
 async def test_request_too_large_for_queue_is_delivered(tmp_path: Path) -> None:
-    async with Rig(tmp_path) as one:
-        end = await one.run(assignment(1, "shell", "wc", "-c", payload=bytes(200_000)))
-        assert end.result == b"200000\n"
+    async with ExecutorHarness(tmp_path) as harness:
+        report = await harness.run(make_assignment(1, "shell", "wc", "-c", payload=bytes(200_000)))
+        assert report.result == b"200000\n"
 
 
-def make_request(counter: int, payload: bytes = b"") -> RunRequest:
-    return RunRequest(counter, 1, f"1.{counter}", "noop", (), payload, {}, None, 5, 6, 7)
+def make_request(task_id: int, payload: bytes = b"") -> RunRequest:
+    return RunRequest(task_id, 1, f"1.{task_id}", "noop", (), payload, {}, None, 5, 6, 7)
 
 
 def test_queued_request_is_either_popped_or_drained() -> None:
     writer_end, reader_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     writer = QueueWriter(writer_end, reader_end.dup())
     reader = QueueReader(reader_end.detach())
-    for counter in (1, 2, 3):
-        assert writer.put(make_request(counter))
+    for task_id in (1, 2, 3):
+        assert writer.put(make_request(task_id))
     assert reader.pop() == make_request(1)
     assert writer.drain_queue() == {"1.2", "1.3"}
     assert writer.drain_queue() == set()
@@ -169,8 +176,8 @@ def test_drain_excludes_concurrently_started_requests() -> None:
     drain_end = reader_end.dup()
     writer = QueueWriter(writer_end, drain_end)
     reader = QueueReader(reader_end.detach())
-    for counter in range(1, 7):
-        assert writer.put(make_request(counter))
+    for task_id in range(1, 7):
+        assert writer.put(make_request(task_id))
 
     racing = RacingSocket(drain_end, reader)
     writer._reader = racing  # type: ignore[assignment]  # makes the race certain

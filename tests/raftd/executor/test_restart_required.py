@@ -16,7 +16,7 @@ from raftd.base.reasons import ReasonCode, code_of
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.tasks.builtin import PYTHON_VERSION
-from tests.raftd.executor.fakes import Rig, assignment
+from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.executor.slot_world import SlotWorld
 from tests.support import ROOT
 from tests.support.waiting import eventually
@@ -43,13 +43,13 @@ def _without_polling(version_file: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def exec_task(task_id: int, code: str) -> Assignment:
-    return assignment(task_id, "python", PYTHON_VERSION, payload=dump_call(exec, (code, {}), {}))
+    return make_assignment(task_id, "python", PYTHON_VERSION, payload=dump_call(exec, (code, {}), {}))
 
 
 def test_only_unstarted_attempts_are_requeued() -> None:
     world = SlotWorld()
     world.assign(1, 2)
-    world.begin()
+    world.start_next()
     world.core.set_restart_required(True)
     assert world.outcomes() == {2: AttemptOutcome.NOT_STARTED}
     world.assign(3)
@@ -73,26 +73,27 @@ def test_incomplete_installation_counts_as_replaced(
 async def test_failure_is_charged_and_reinstalling_clears_the_state(
     version_file: Path, tmp_path: Path
 ) -> None:
-    async with Rig(tmp_path) as rig:
+    async with ExecutorHarness(tmp_path) as harness:
         script = f"rm '{version_file}'; until [ -f '{tmp_path}/finish' ]; do sleep 0.02; done; false"
-        running = asyncio.create_task(rig.run(assignment(1, "shell", "sh", "-c", script)))
-        await eventually(lambda: rig.executor.slots.restart_required, 60, "restart required")
+        running = asyncio.create_task(harness.run(make_assignment(1, "shell", "sh", "-c", script)))
+        await eventually(lambda: harness.executor.slots.restart_required, 60, "restart required")
         (tmp_path / "finish").touch()
         assert (await running).outcome is AttemptOutcome.FAILED
 
         version_file.write_text(f'__version__ = "{__version__}"')
-        await eventually(lambda: not rig.executor.slots.restart_required, 60, "the flag to clear")
+        await eventually(lambda: not harness.executor.slots.restart_required, 60, "the flag to clear")
 
 
 @pytest.mark.usefixtures("_without_polling")
 async def test_late_import_requeues_the_call(version_file: Path, tmp_path: Path) -> None:
-    async with Rig(tmp_path, kinds=("python",)) as rig:
-        assert (await rig.run(exec_task(1, "pass"))).outcome is AttemptOutcome.SUCCEEDED
+    async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
+        assert (await harness.run(exec_task(1, "pass"))).outcome is AttemptOutcome.SUCCEEDED
         version_file.write_text(OTHER_VERSION)
-        assert (await rig.run(exec_task(2, "import colorsys"))).outcome is AttemptOutcome.SUCCEEDED
-        end = await rig.run(exec_task(3, "try: import raftctl.base\nexcept BaseException: pass"))
-        assert (end.outcome, code_of(end.reason)) == (AttemptOutcome.CANCELLED, ReasonCode.RESTART_REQUIRED)
-        assert rig.executor.slots.restart_required
+        assert (await harness.run(exec_task(2, "import colorsys"))).outcome is AttemptOutcome.SUCCEEDED
+        report = await harness.run(exec_task(3, "try: import raftctl.base\nexcept BaseException: pass"))
+        assert report.outcome is AttemptOutcome.CANCELLED
+        assert code_of(report.reason) == ReasonCode.RESTART_REQUIRED
+        assert harness.executor.slots.restart_required
 
 
 @pytest.mark.usefixtures("_without_polling")
@@ -100,31 +101,32 @@ async def test_late_import_requeues_the_call(version_file: Path, tmp_path: Path)
 async def test_spawn_that_loses_the_race_requeues_the_call(
     version_file: Path, tmp_path: Path, content: str
 ) -> None:
-    async with Rig(tmp_path, kinds=("python",)) as rig:
-        assert (await rig.run(exec_task(1, "pass"))).outcome is AttemptOutcome.SUCCEEDED
+    async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
+        assert (await harness.run(exec_task(1, "pass"))).outcome is AttemptOutcome.SUCCEEDED
         version_file.write_text(content)
-        end = await rig.run(replace(exec_task(2, "pass"), gpus=("0",)))  # GPU tasks are never forked
-        assert (end.outcome, code_of(end.reason)) == (AttemptOutcome.CANCELLED, ReasonCode.RESTART_REQUIRED)
+        report = await harness.run(replace(exec_task(2, "pass"), gpus=("0",)))  # GPU tasks are never forked
+        assert report.outcome is AttemptOutcome.CANCELLED
+        assert code_of(report.reason) == ReasonCode.RESTART_REQUIRED
 
 
 async def test_task_cannot_forge_a_mismatch(tmp_path: Path) -> None:
-    async with Rig(tmp_path, kinds=("python",)) as rig:
-        end = await rig.run(exec_task(1, f"import os; os._exit({installation.MISMATCH_STATUS})"))
-        assert end.outcome is AttemptOutcome.CRASHED
+    async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
+        report = await harness.run(exec_task(1, f"import os; os._exit({installation.MISMATCH_STATUS})"))
+        assert report.outcome is AttemptOutcome.CRASHED
 
 
 async def test_dead_supervisor_releases_attempts_without_health_error(
     version_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with Rig(tmp_path) as rig:
+    async with ExecutorHarness(tmp_path) as harness:
         running = asyncio.create_task(
-            rig.run(assignment(1, "shell", "sh", "-c", f"rm '{version_file}'; sleep 600"))
+            harness.run(make_assignment(1, "shell", "sh", "-c", f"rm '{version_file}'; sleep 600"))
         )
-        await eventually(lambda: rig.executor.slots.restart_required, 60, "restart required")
-        os.kill(rig.executor.supervisor.pid, signal.SIGKILL)
+        await eventually(lambda: harness.executor.slots.restart_required, 60, "restart required")
+        os.kill(harness.executor.supervisor.pid, signal.SIGKILL)
         assert (await running).outcome is AttemptOutcome.CRASHED
         monkeypatch.setattr("raftd.executor.slot_pool.START_TIMEOUT_MS", -1)
-        assert not rig.executor._pool.startup_health_error()
+        assert not harness.executor._pool.startup_health_error()
 
         version_file.write_text(f'__version__ = "{__version__}"')
-        await eventually(lambda: rig.executor.slots.slots_ready > 0, 60, "a new slot")
+        await eventually(lambda: harness.executor.slots.slots_ready > 0, 60, "a new slot")

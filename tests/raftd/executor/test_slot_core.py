@@ -19,7 +19,7 @@ from raftd.executor.slot_core import (
 from raftd.scheduler.state.attach import MAX_WAITING, Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.spec.records import BlobRef
-from tests.raftd.executor.fakes import assignment, token
+from tests.raftd.executor.fakes import make_assignment, token
 from tests.raftd.executor.slot_world import GRACE_MS, LEASE_MS, SlotWorld
 
 CANCELLED = AttemptOutcome.CANCELLED
@@ -42,11 +42,11 @@ def test_slot_runs_queue_in_order_without_round_trips() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3, 4)
     world.run_one()
-    for counter in (2, 3, 4):
-        assert world.begin() == counter
-        world.end()
-    world.read()
-    assert list(world.outcomes().items()) == [(counter, SUCCEEDED) for counter in (1, 2, 3, 4)]
+    for task_id in (2, 3, 4):
+        assert world.start_next() == task_id
+        world.finish()
+    world.deliver()
+    assert list(world.outcomes().items()) == [(task_id, SUCCEEDED) for task_id in (1, 2, 3, 4)]
 
 
 def test_queue_is_refilled_when_half_empty() -> None:
@@ -74,20 +74,20 @@ def test_repeated_and_lower_tokens_are_ignored() -> None:
     world.assign(5, 5, 4)
     world.run()
     world.assign(5)
-    assert world.core.is_stale(assignment(5))
+    assert world.core.is_stale(make_assignment(5))
     assert list(world.finished) == [5]
 
 
 @pytest.mark.parametrize(
     ("invalid", "reason"),
     [
-        (assignment(1, "shell"), "kind 'shell'"),
-        (assignment(1, slot=1 + MAX_WAITING), f"no slot {1 + MAX_WAITING}"),
+        (make_assignment(1, "shell"), "kind 'shell'"),
+        (make_assignment(1, slot=1 + MAX_WAITING), f"no slot {1 + MAX_WAITING}"),
     ],
 )
 def test_unrunnable_attempt_is_not_started(invalid: Assignment, reason: str) -> None:
     world = SlotWorld()
-    world.start(invalid)
+    world.assign_attempt(invalid)
     assert world.finished[1].outcome is NOT_STARTED
     assert reason in describe_reason(world.finished[1].reason)
 
@@ -97,7 +97,7 @@ def test_unrunnable_attempt_is_not_started(invalid: Assignment, reason: str) -> 
 
 def test_nothing_is_sent_without_a_lease() -> None:
     world = SlotWorld()
-    world.wait(LEASE_MS)
+    world.advance_time(LEASE_MS)
     world.assign(1)
     assert world.queue() == []
     world.renew()
@@ -108,15 +108,15 @@ def test_queued_attempts_get_the_renewed_deadline() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
     world.run_one()
-    world.begin()
+    world.start_next()
 
-    world.wait(LEASE_MS - 1)
+    world.advance_time(LEASE_MS - 1)
     world.renew()
     assert world.queue() == [], "requests with the old deadline should be retracted"
 
-    world.wait(1)
-    world.end()
-    world.read()
+    world.advance_time(1)
+    world.finish()
+    world.deliver()
     world.run()
     assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 3: SUCCEEDED}
 
@@ -124,9 +124,9 @@ def test_queued_attempts_get_the_renewed_deadline() -> None:
 def test_attempt_does_not_start_after_lease_expiry() -> None:
     world = SlotWorld()
     world.assign(1)
-    world.wait(LEASE_MS)
-    assert not world.begin()
-    world.read()
+    world.advance_time(LEASE_MS)
+    assert not world.start_next()
+    world.deliver()
     assert world.outcomes() == {1: NOT_STARTED}
 
 
@@ -134,13 +134,13 @@ def test_discarded_attempts_are_killed_and_not_reported() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
     world.run_one()
-    world.begin()
+    world.start_next()
 
     world.discard(2, 3)
     assert world.calls == ["kill slot 0"]
     assert world.core.tokens() == frozenset()
     had_discarded = world.core.has_discarded
-    world.exit()
+    world.exit_process()
     assert had_discarded
     assert not world.core.has_discarded
     assert list(world.finished) == [1]
@@ -153,7 +153,7 @@ def test_stopped_queued_attempt_never_starts() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
     world.run_one()
-    world.begin()
+    world.start_next()
     world.stop(3)
     assert (world.finished[3].outcome, world.finished[3].started_at_ms) == (CANCELLED, 0)
     assert world.calls == [], "attempt 2 is not disturbed"
@@ -161,14 +161,14 @@ def test_stopped_queued_attempt_never_starts() -> None:
 
 def test_assignment_with_pending_stop_never_starts() -> None:
     world = SlotWorld()
-    world.start(assignment(1, stop=StopReason.DRAINED))
+    world.assign_attempt(make_assignment(1, stop=StopReason.DRAINED))
     assert (world.finished[1].outcome, world.finished[1].started_at_ms) == (CANCELLED, 0)
 
 
 def test_only_unstarted_attempt_can_be_retracted() -> None:
     world = SlotWorld()
     world.assign(1, 2)
-    world.begin()
+    world.start_next()
     world.stop(1, StopReason.RETRACTED)
     world.stop(2, StopReason.RETRACTED)
     assert world.outcomes() == {2: RETRACTED}
@@ -181,8 +181,8 @@ def test_only_unstarted_attempt_can_be_retracted() -> None:
 def start_with_long_grace() -> SlotWorld:
     """Return a world running attempt 1, with a 1 s timeout and a 2 minute grace period."""
     world = SlotWorld()
-    world.start(replace(assignment(1, run_timeout_ms=1_000), grace_ms=120_000))
-    world.begin()
+    world.assign_attempt(replace(make_assignment(1, run_timeout_ms=1_000), grace_ms=120_000))
+    world.start_next()
     return world
 
 
@@ -190,19 +190,19 @@ def start_with_long_grace() -> SlotWorld:
 def test_attempt_can_override_grace_period(reason: StopReason | None) -> None:
     world = start_with_long_grace()
     if reason is None:
-        world.wait(1_000)
+        world.advance_time(1_000)
     else:
         world.stop(1, reason)
 
-    world.wait(10_000)
+    world.advance_time(10_000)
     world.stop(1, StopReason.TIMED_OUT)  # the leader also enforces the timeout
-    world.wait(110_000)
+    world.advance_time(110_000)
     assert world.calls == ["stop 1"]
 
-    world.wait(TERM_MARGIN_MS)
+    world.advance_time(TERM_MARGIN_MS)
     assert world.calls == ["stop 1", "kill slot 0"]
 
-    world.exit()
+    world.exit_process()
     assert describe_reason(world.finished[1].reason).endswith("within the grace period of 120 s")
     assert ("timeout" in describe_reason(world.finished[1].reason)) == (reason is None)
 
@@ -213,11 +213,11 @@ def test_shutdown_honors_grace_period_until_limited(is_stopping: bool) -> None:
     if is_stopping:
         world.stop(1)
     world.shut_down()
-    world.wait(KILL_AFTER_MS)
+    world.advance_time(KILL_AFTER_MS)
     assert (world.calls, world.core.remaining_grace_ms) == (["stop 1"], 120_000 - KILL_AFTER_MS)
 
     world.shut_down(GRACE_MS)
-    world.wait(KILL_AFTER_MS)
+    world.advance_time(KILL_AFTER_MS)
     assert world.calls == ["stop 1", "kill slot 0"]
 
 
@@ -231,15 +231,15 @@ def test_discard_ignores_grace_period() -> None:
 def test_attempt_is_killed_after_grace_period() -> None:
     world = SlotWorld()
     world.assign(1, 2)
-    world.begin()
+    world.start_next()
     world.stop(1)
 
-    world.wait(KILL_AFTER_MS - 1)
+    world.advance_time(KILL_AFTER_MS - 1)
     assert world.calls == ["stop 1"]
-    world.wait(1)
+    world.advance_time(1)
     assert world.calls == ["stop 1", "kill slot 0"]
 
-    world.exit()
+    world.exit_process()
     assert "grace period of 1 s" in describe_reason(world.finished[1].reason)
     assert world.finished[1].stats.killed_after_grace
 
@@ -252,18 +252,18 @@ def test_run_timeout_does_not_extend_earlier_stop() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3, run_timeout_ms=60_000)
     world.run_one()
-    world.begin()
-    world.advance()
+    world.start_next()
+    world.run_ahead()
     world.stop(3)  # 3 is running, but raftd has not read 2's report yet
-    world.read()
-    world.wait(KILL_AFTER_MS)
+    world.deliver()
+    world.advance_time(KILL_AFTER_MS)
     assert world.calls == ["stop 3", "kill slot 0"]
 
 
 def test_only_running_attempt_receives_signal() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
-    world.begin()
+    world.start_next()
     world.signal(2, signal.SIGUSR1)
     world.signal(1, signal.SIGINT)
     assert world.calls == [f"signal {signal.SIGINT} for 1"]
@@ -277,10 +277,10 @@ def test_only_running_attempt_receives_signal() -> None:
 def test_late_stop_does_not_change_outcome() -> None:
     world = SlotWorld()
     world.assign(1)
-    world.begin()
-    world.end(result="inline", data=b"7")
+    world.start_next()
+    world.finish(result="inline", data=b"7")
     world.stop(1)
-    world.read()
+    world.deliver()
     assert (world.finished[1].outcome, world.finished[1].result) == (SUCCEEDED, b"7")
 
 
@@ -288,14 +288,14 @@ def test_late_stop_does_not_kill_next_attempt() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3, 4)
     world.run_one()
-    world.begin()
+    world.start_next()
 
-    world.on_retract = world.advance
+    world.on_retract = world.run_ahead
     world.stop(2)  # while raftd retracts 3, attempt 2 finishes and 4 starts
-    world.wait(KILL_AFTER_MS)  # meanwhile, raftd does not read the report of 2
+    world.advance_time(KILL_AFTER_MS)  # meanwhile, raftd does not read the report of 2
     assert world.calls == [], "a SIGTERM would reach the handler of attempt 4"
 
-    world.read()
+    world.deliver()
     world.run()
     assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 4: SUCCEEDED, 3: SUCCEEDED}
 
@@ -303,22 +303,23 @@ def test_late_stop_does_not_kill_next_attempt() -> None:
 def test_attempt_is_stopped_at_run_timeout() -> None:
     world = SlotWorld()
     world.assign(1, run_timeout_ms=100)
-    world.wait(40)
-    world.begin()
-    world.wait(60)
+    world.advance_time(40)
+    world.start_next()
+    world.advance_time(60)
     assert world.calls == ["stop 1"]
 
-    world.end(outcome="stopped")
-    world.read()
-    end = world.finished[1]
-    assert (end.outcome, describe_reason(end.reason)) == (TIMED_OUT, "exceeded its run timeout of 0.1 s")
-    assert end.finished_at_ms - end.started_at_ms == 100, "the duration should match the timeout"
+    world.finish(outcome="stopped")
+    world.deliver()
+    report = world.finished[1]
+    assert report.outcome == TIMED_OUT
+    assert describe_reason(report.reason) == "exceeded its run timeout of 0.1 s"
+    assert report.finished_at_ms - report.started_at_ms == 100, "the duration should match the timeout"
 
 
 def test_unstarted_attempt_does_not_time_out() -> None:
     world = SlotWorld()
     world.assign(1, run_timeout_ms=100)
-    world.wait(100)
+    world.advance_time(100)
     assert world.calls == []
     world.run()
     assert world.outcomes() == {1: SUCCEEDED}
@@ -326,19 +327,19 @@ def test_unstarted_attempt_does_not_time_out() -> None:
 
 def test_run_timeout_restarts_after_retraction() -> None:
     world = SlotWorld()
-    world.exit()
+    world.exit_process()
     world.assign(1, run_timeout_ms=500)
     world.assign(2, 3, 4)
     world.start_process()  # raftd assumes that 1 starts now
 
-    world.on_retract = world.advance
+    world.on_retract = world.run_ahead
     world.renew()  # raftd retracts 1, the slot starts 2, raftd retracts 3, the slot starts 4
-    world.read()
+    world.deliver()
     assert world.queue() == [1, 3]
 
-    world.wait(499)
-    world.advance()
-    world.wait(1)
+    world.advance_time(499)
+    world.run_ahead()
+    world.advance_time(1)
     assert world.calls == [], "attempt 1 has only just started"
 
 
@@ -346,14 +347,14 @@ def test_run_timeout_restarts_after_retraction() -> None:
 def test_signalled_slot_gets_no_attempt_until_it_acknowledges(cause: str) -> None:
     world = SlotWorld()
     world.assign(1, 2, run_timeout_ms=500)
-    world.begin()
-    world.end()
+    world.start_next()
+    world.finish()
     if cause == "timeout":
-        world.wait(500)
+        world.advance_time(500)
     else:
         world.stop(1, StopReason.CANCELLED if cause == "cancel" else StopReason.DRAINED)
 
-    world.read()
+    world.deliver()
     world.assign(3)
     world.renew()
     assert (world.calls, world.queue(), world.core.slots_ready) == (["stop 1"], [], 1)
@@ -366,24 +367,24 @@ def test_slot_is_killed_only_if_its_latest_acknowledgement_is_overdue() -> None:
     world = SlotWorld()
     world.assign(1, 2)
     for task_id in (1, 2):
-        world.begin()
-        world.end()
+        world.start_next()
+        world.finish()
         world.stop(task_id, StopReason.CANCELLED)
-        world.read()
-        world.wait(GRACE_MS + ACKNOWLEDGE_MARGIN_MS - 1)
+        world.deliver()
+        world.advance_time(GRACE_MS + ACKNOWLEDGE_MARGIN_MS - 1)
         if task_id == 1:
             world.renew()
             world.acknowledge_stop()
     assert world.calls == ["stop 1", "stop 2"]
 
-    world.wait(1)
+    world.advance_time(1)
     assert world.calls[2:] == ["kill slot 0"]
 
 
 def test_shutdown_cancels_attempts_and_rejects_new_ones() -> None:
     world = SlotWorld()
     world.assign(1, 2)
-    world.begin()
+    world.start_next()
     world.shut_down()
     assert world.outcomes() == {2: CANCELLED}
 
@@ -391,8 +392,8 @@ def test_shutdown_cancels_attempts_and_rejects_new_ones() -> None:
     assert world.finished[3].outcome is NOT_STARTED
     assert "shutting down" in describe_reason(world.finished[3].reason)
 
-    world.end(outcome="stopped")
-    world.read()
+    world.finish(outcome="stopped")
+    world.deliver()
     assert world.finished[1].outcome is CANCELLED
     assert "shutting down" in describe_reason(world.finished[1].reason)
     assert world.core.is_empty
@@ -405,15 +406,15 @@ def test_slot_lease_is_revoked_before_next_attempt() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
     world.run_one()
-    world.begin()
+    world.start_next()
 
     world.renew(t2=20_000)
     assert world.calls == [], "a slot with queued attempts must not get the lease"
     world.renew(t2=20_000)
     assert world.calls == ["lease slot 0 until 20000"]
 
-    world.end()
-    world.read()
+    world.finish()
+    world.deliver()
     assert world.calls[1:] == ["lease slot 0 until 0"]
     assert world.queue() == [3]
 
@@ -421,9 +422,9 @@ def test_slot_lease_is_revoked_before_next_attempt() -> None:
 def test_unstarted_attempt_survives_lease_expiry() -> None:
     world = SlotWorld()
     world.assign(1, 2)
-    world.begin()
-    world.wait(LEASE_MS)
-    world.exit(outcome=LOST)
+    world.start_next()
+    world.advance_time(LEASE_MS)
+    world.exit_process(outcome=LOST)
     world.start_process()
     assert world.outcomes() == {1: LOST}
     assert world.queue() == []
@@ -440,8 +441,8 @@ def test_slot_exit_crashes_only_running_attempt() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
     world.run_one()
-    world.begin()
-    world.exit()
+    world.start_next()
+    world.exit_process()
     assert world.outcomes() == {1: SUCCEEDED, 2: CRASHED}
 
     world.start_process()
@@ -453,7 +454,7 @@ def test_slot_exit_between_attempts_crashes_nothing() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
     world.run_one()
-    world.exit()
+    world.exit_process()
     world.start_process()
     world.run()
     assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 3: SUCCEEDED}
@@ -462,18 +463,18 @@ def test_slot_exit_between_attempts_crashes_nothing() -> None:
 def test_slot_exit_does_not_crash_reported_attempt() -> None:
     world = SlotWorld()
     world.assign(1)
-    world.begin()
-    world.end()
-    world.exit()
+    world.start_next()
+    world.finish()
+    world.exit_process()
     assert world.outcomes() == {1: SUCCEEDED}
 
 
 def test_lease_expiry_overrides_pending_stop() -> None:
     world = SlotWorld()
     world.assign(1)
-    world.begin()
+    world.start_next()
     world.stop(1)
-    world.exit(outcome=LOST)
+    world.exit_process(outcome=LOST)
     assert world.outcomes() == {1: LOST}
 
 
@@ -481,10 +482,10 @@ def test_slot_continues_after_interpreter_crash() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
     world.run_one()
-    world.begin()
+    world.start_next()
     world.crash()
-    assert not world.begin(), "the slot waits for raftd"
-    world.read()
+    assert not world.start_next(), "the slot waits for raftd"
+    world.deliver()
     world.run()
     assert world.outcomes() == {1: SUCCEEDED, 2: CRASHED, 3: SUCCEEDED}
 
@@ -493,7 +494,7 @@ def test_idle_interpreter_crash_affects_no_attempt() -> None:
     world = SlotWorld()
     world.assign(1)
     world.crash()
-    world.read()
+    world.deliver()
     world.run()
     assert world.outcomes() == {1: SUCCEEDED}
 
@@ -503,15 +504,15 @@ def test_retraction_racing_with_slot_loses_no_attempt() -> None:
     world.assign(*range(1, 8))
     world.run_one()
 
-    world.on_retract = world.advance
+    world.on_retract = world.run_ahead
     world.stop(4, StopReason.RETRACTED)
     # They dequeue alternately: raftd gets 2, 4 and 6, and the slot gets 3, 5 and 7.
     assert world.outcomes() == {1: SUCCEEDED, 4: RETRACTED}
-    world.read()
+    world.deliver()
     assert world.outcomes() == {1: SUCCEEDED, 4: RETRACTED, 3: SUCCEEDED, 5: SUCCEEDED}
 
-    world.end()
-    world.read()
+    world.finish()
+    world.deliver()
     world.run()
     assert list(world.finished) == [1, 4, 3, 5, 7, 2, 6]
 
@@ -522,34 +523,32 @@ def test_retraction_racing_with_slot_loses_no_attempt() -> None:
 def test_next_attempt_runs_while_result_is_stored() -> None:
     world = SlotWorld()
     world.assign(1, 2)
-    world.begin()
-    world.end(result="file", path=b"1.result")
-    world.read()
+    world.start_next()
+    world.finish(result="file", path=b"1.result")
+    world.deliver()
     world.run()
     assert world.outcomes() == {2: SUCCEEDED}
-    world.stored(1, BLOB)
+    world.finish_storing(1, BLOB)
     assert world.finished[1].result == BLOB
 
 
 def test_attempt_fails_if_result_cannot_be_stored() -> None:
     world = SlotWorld()
     world.assign(1)
-    world.begin()
-    world.end(result="file")
-    world.read()
-    world.stored(1, "disk error")
-    assert (world.finished[1].outcome, describe_reason(world.finished[1].reason)) == (
-        FAILED,
-        "disk error",
-    )
+    world.start_next()
+    world.finish(result="file")
+    world.deliver()
+    world.finish_storing(1, "disk error")
+    assert world.finished[1].outcome == FAILED
+    assert describe_reason(world.finished[1].reason) == "disk error"
 
 
 def test_stop_aborts_result_upload() -> None:
     world = SlotWorld()
     world.assign(1)
-    world.begin()
-    world.end(result="file")
-    world.read()
+    world.start_next()
+    world.finish(result="file")
+    world.deliver()
     world.stop(1)
     assert world.outcomes() == {1: CANCELLED}
     assert world.storing == []
@@ -558,13 +557,13 @@ def test_stop_aborts_result_upload() -> None:
 def test_result_upload_after_stop_is_limited_to_grace_period() -> None:
     world = SlotWorld()
     world.assign(1)
-    world.begin()
+    world.start_next()
     world.stop(1)
-    world.end(result="file")
-    world.read()
-    world.wait(GRACE_MS - 1)
+    world.finish(result="file")
+    world.deliver()
+    world.advance_time(GRACE_MS - 1)
     assert world.storing == [1]
-    world.wait(1)
+    world.advance_time(1)
     assert world.outcomes() == {1: CANCELLED}
 
 
@@ -572,14 +571,14 @@ def test_unneeded_result_files_are_removed() -> None:
     world = SlotWorld(slots=2)
     world.assign(1)
     world.assign(2, slot=1)
-    world.begin(0)
-    world.begin(1)
+    world.start_next(0)
+    world.start_next(1)
 
     world.stop(1, StopReason.CANCELLED)
     world.discard(2)
     for slot in (0, 1):
-        world.end(slot, result="file", path=b"result-%d" % slot, sigterm=slot == 0)
-        world.read(slot)
+        world.finish(slot, result="file", path=b"result-%d" % slot, sigterm=slot == 0)
+        world.deliver(slot)
     assert world.calls == ["stop 1", "kill slot 1", "remove result-0", "remove result-1"]
 
 
@@ -589,14 +588,14 @@ def test_external_sigterm_counts_as_cancel_only_during_shutdown(
 ) -> None:
     world = SlotWorld()
     world.assign(1)
-    world.begin()
-    world.end(outcome="failed", reason="killed by signal 15", sigterm=True)
-    world.read()
+    world.start_next()
+    world.finish(outcome="failed", reason="killed by signal 15", sigterm=True)
+    world.deliver()
     assert world.outcomes() == {}
 
     if shuts_down:
         world.shut_down()
-    world.wait(SIGTERM_WAIT_MS)
+    world.advance_time(SIGTERM_WAIT_MS)
     assert world.outcomes() == {1: expected}
 
 
@@ -606,7 +605,7 @@ def test_external_sigterm_counts_as_cancel_only_during_shutdown(
 def test_attempts_behind_waiting_attempt_are_retracted() -> None:
     world = SlotWorld()
     world.assign(1, 2)
-    world.begin()
+    world.start_next()
     world.begin_waiting(1)
     assert world.outcomes() == {2: RETRACTED}
     world.assign(3)
@@ -616,9 +615,9 @@ def test_attempts_behind_waiting_attempt_are_retracted() -> None:
     world.assign(4)
     assert 4 not in world.finished
 
-    world.wait(RESUME_DEBOUNCE_MS - 1)
+    world.advance_time(RESUME_DEBOUNCE_MS - 1)
     assert world.calls == ["report waiting"]
-    world.wait(1)
+    world.advance_time(1)
     assert world.calls == ["report waiting", "report waiting"]
 
 
@@ -626,26 +625,26 @@ def test_waiting_attempt_retracts_queue_despite_unread_report() -> None:
     world = SlotWorld()
     world.assign(1, 2, 3)
     world.run_one()
-    world.begin()
-    world.end()
-    world.begin()
+    world.start_next()
+    world.finish()
+    world.start_next()
     world.begin_waiting(3)
     world.assign(4)
-    world.read()
+    world.deliver()
     assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 4: RETRACTED}
 
 
 def test_nested_waits_are_reference_counted() -> None:
     world = SlotWorld()
     world.assign(1)
-    world.begin()
+    world.start_next()
     world.begin_waiting(1)
     world.begin_waiting(1)
     world.end_waiting(1)
     assert world.core.waiting() == (token(1),)
 
-    world.end()
-    world.read()
+    world.finish()
+    world.deliver()
     assert world.core.waiting() == (), "a finished attempt is no longer waiting"
 
     world.end_waiting(1)
@@ -656,8 +655,8 @@ def test_nested_waits_are_reference_counted() -> None:
 def test_too_many_waiting_attempts_are_rejected() -> None:
     world = SlotWorld()
     extra_slots = tuple(range(100, 100 + MAX_WAITING - 1))
-    world.start(replace(assignment(1), extra_slots=extra_slots))
-    world.begin()
+    world.assign_attempt(replace(make_assignment(1), extra_slots=extra_slots))
+    world.start_next()
     world.begin_waiting(1)
     world.assign(2, slot=1)
     with pytest.raises(TooManyWaiting, match=f"occupy {MAX_WAITING} slots .*limit: {MAX_WAITING}"):
@@ -673,14 +672,14 @@ def test_extra_slot_has_process_only_while_in_use() -> None:
     assert world.core.slots_ready == 1, "added slots do not count"
 
     world.run(1)
-    world.wait(IDLE_TIMEOUT_MS - 1)
+    world.advance_time(IDLE_TIMEOUT_MS - 1)
     world.assign(2, slot=1)
     world.run(1)
-    world.wait(IDLE_TIMEOUT_MS)
+    world.advance_time(IDLE_TIMEOUT_MS)
     assert world.calls == ["add slot 1", "add slot 1", "remove slot 1"]
 
     world.assign(3, slot=1)
     assert world.queue(1) == [], "the old process is exiting"
-    world.exit(1)
+    world.exit_process(1)
     world.start_process(1)
     assert world.queue(1) == [3]

@@ -33,7 +33,7 @@ class RandomSlots(SlotWorld):
     """
 
     def __init__(self, rng: Random) -> None:
-        self.random = rng
+        self.rng = rng
         self.accepted: list[int] = []
         self.started: list[int] = []
         self.discarded: set[int] = set()
@@ -64,7 +64,7 @@ class RandomSlots(SlotWorld):
 
     def random_event(self) -> None:
         """Trigger a random event."""
-        self.random.choice(self._events)()
+        self.rng.choice(self._events)()
 
     def settle(self) -> None:
         """Run until every attempt has finished."""
@@ -81,24 +81,24 @@ class RandomSlots(SlotWorld):
     # --- the leader -------------------------------------------------------------------------------------------------
 
     def assign_some(self) -> None:
-        slot = self.random.randrange(SLOTS)
-        for _ in range(self.random.choice((1, 2, 6))):
-            counter = len(self.accepted) + 1
-            self.accepted.append(counter)
-            timeout_ms = self.random.choice((0, 1_000))
-            self.allowed_outcomes[counter] = {AttemptOutcome.TIMED_OUT} if timeout_ms else set()
-            self.assign(counter, slot=slot, run_timeout_ms=timeout_ms)
+        slot = self.rng.randrange(SLOTS)
+        for _ in range(self.rng.choice((1, 2, 6))):
+            task_id = len(self.accepted) + 1
+            self.accepted.append(task_id)
+            timeout_ms = self.rng.choice((0, 1_000))
+            self.allowed_outcomes[task_id] = {AttemptOutcome.TIMED_OUT} if timeout_ms else set()
+            self.assign(task_id, slot=slot, run_timeout_ms=timeout_ms)
 
     def stop_some(self) -> None:
-        reason = self.random.choice(list(StopReason))
-        for counter in self._sample_attempts():
-            self.allow_outcome(counter, STOP_OUTCOMES[reason])
-            self.stop(counter, reason)
+        reason = self.rng.choice(list(StopReason))
+        for task_id in self._sample_attempts():
+            self.allow_outcome(task_id, STOP_OUTCOMES[reason])
+            self.stop(task_id, reason)
 
     def discard_some(self) -> None:
-        for counter in self._sample_attempts():
-            self.discarded.add(counter)
-            self.discard(counter)
+        for task_id in self._sample_attempts():
+            self.discarded.add(task_id)
+            self.discard(task_id)
 
     def expire_lease(self) -> None:
         """Expire the lease: the supervisor kills all slots, and raftd discards all attempts."""
@@ -114,7 +114,7 @@ class RandomSlots(SlotWorld):
 
     def race(self, slot: int) -> None:
         """Randomly advance a slot while raftd drains its queue."""
-        if self.random.random() < 0.2:
+        if self.rng.random() < 0.2:
             self.proceed(slot)
 
     def proceed(self, slot: int) -> None:
@@ -125,34 +125,34 @@ class RandomSlots(SlotWorld):
                 self.start_process(slot)
         elif process.running is not None:
             self._finish_attempt(slot, process.running.task_id)
-        elif counter := self.start_next(slot):
-            self.started.append(counter)
+        elif task_id := self.start_next(slot):
+            self.started.append(task_id)
         else:
             process.acknowledge_stop()
 
-    def _finish_attempt(self, slot: int, counter: int) -> None:
-        rng = self.random
+    def _finish_attempt(self, slot: int, task_id: int) -> None:
+        rng = self.rng
         has_output = rng.random() < 0.3
-        if counter in self._stopped and rng.random() < 0.7:
+        if task_id in self._stopped and rng.random() < 0.7:
             self.finish(slot, outcome="stopped", has_output=has_output)
             return
         outcome = rng.choice(("succeeded", "failed"))
         result = rng.choice(("inline", "inline", "file"))
         sigterm = outcome == "failed" and rng.random() < 0.2
-        self.allow_outcome(counter, OUTCOMES[outcome])
+        self.allow_outcome(task_id, OUTCOMES[outcome])
         if result == "inline" and not sigterm:
             # A later stop or crash can no longer change the outcome.
-            self.allowed_outcomes[counter] &= {OUTCOMES[outcome], AttemptOutcome.FAILED}
-            self._completed.add(counter)
+            self.allowed_outcomes[task_id] &= {OUTCOMES[outcome], AttemptOutcome.FAILED}
+            self._completed.add(task_id)
         self.finish(slot, outcome=outcome, result=result, sigterm=sigterm, has_output=has_output)
 
     def deliver_some(self) -> None:
         for slot in self.processes:
-            if self.random.random() < 0.5:
+            if self.rng.random() < 0.5:
                 self.deliver(slot)
 
     def crash_some(self) -> None:
-        slot = self.random.choice(list(self.processes) or [0])
+        slot = self.rng.choice(list(self.processes) or [0])
         if slot in self.processes and not self.processes[slot].is_blocked:
             self._allow_for_running(slot, AttemptOutcome.CRASHED)
             self.crash(slot)
@@ -171,7 +171,7 @@ class RandomSlots(SlotWorld):
     # --- the node ---------------------------------------------------------------------------------------------------
 
     def begin_or_end_wait(self) -> None:
-        if self._waits and self.random.random() < 0.5:
+        if self._waits and self.rng.random() < 0.5:
             self.end_waiting(self._waits.pop())
             return
         for process in self.processes.values():
@@ -182,22 +182,22 @@ class RandomSlots(SlotWorld):
                 return
 
     def store_next_result(self) -> None:
-        for counter in self.storing[:1]:
-            if self.random.random() < 0.2:
-                self.allow_outcome(counter, AttemptOutcome.FAILED)
-                self.finish_storing(counter, "disk error")
+        for task_id in self.storing[:1]:
+            if self.rng.random() < 0.2:
+                self.allow_outcome(task_id, AttemptOutcome.FAILED)
+                self.finish_storing(task_id, "disk error")
             else:
-                self.finish_storing(counter, BLOB)
+                self.finish_storing(task_id, BLOB)
 
     # --- ground truth -----------------------------------------------------------------------------------------------
 
     def _sample_attempts(self) -> list[int]:
         running = sorted(token.counter for token in self.core.tokens())
-        return self.random.sample(running, min(len(running), self.random.choice((1, 1, 3))))
+        return self.rng.sample(running, min(len(running), self.rng.choice((1, 1, 3))))
 
-    def allow_outcome(self, counter: int, outcome: AttemptOutcome) -> None:
-        if counter not in self._completed:
-            self.allowed_outcomes[counter].add(outcome)
+    def allow_outcome(self, task_id: int, outcome: AttemptOutcome) -> None:
+        if task_id not in self._completed:
+            self.allowed_outcomes[task_id].add(outcome)
 
     def record_call(self, action: str, number: int) -> None:
         match action:
@@ -234,12 +234,12 @@ def test_every_attempt_finishes_once_with_justified_outcome(seed: int, length: i
 
     assert slots.finished.keys() == set(slots.accepted) - slots.discarded
     assert len(slots.started) == len(set(slots.started)), "an attempt started twice"
-    for counter, end in slots.finished.items():
-        has_started = counter in slots.started
-        assert has_started == (end.started_at_ms > 0)
-        allowed = slots.allowed_outcomes[counter]
+    for task_id, report in slots.finished.items():
+        has_started = task_id in slots.started
+        assert has_started == (report.started_at_ms > 0)
+        allowed = slots.allowed_outcomes[task_id]
         if not has_started:
             allowed.add(AttemptOutcome.NOT_STARTED)
             if slots.waited:
                 allowed.add(AttemptOutcome.RETRACTED)
-        assert end.outcome in allowed
+        assert report.outcome in allowed

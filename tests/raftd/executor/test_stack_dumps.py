@@ -26,13 +26,13 @@ from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.call_output import Decoder, plain_text
 from raftd.tasks.chunks import EachRow, run_chunk
 from raftd.tasks.locations import encode_item
-from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
+from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.ci
 
 
-def make_chunk(counter: int, bug: str, *, is_tagged: bool = True) -> Assignment:
+def make_chunk(task_id: int, bug: str, *, is_tagged: bool = True) -> Assignment:
     """Return a chunk of items 3, 35 and 67, where item 35 has the bug."""
 
     def buggy(behavior: str) -> None:
@@ -73,44 +73,44 @@ def make_chunk(counter: int, bug: str, *, is_tagged: bool = True) -> Assignment:
         tag = encode_item(index) if is_tagged else b""
         rows.append(pickle.dumps((behavior,)) + tag)
     payload = cloudpickle.dumps((partial(run_chunk, lambda: (buggy, (), {}), rows), (), {}))
-    return assignment(counter, "python", PYTHON_VERSION, payload=payload)
+    return make_assignment(task_id, "python", PYTHON_VERSION, payload=payload)
 
 
-async def start_task(rig: Rig, task: Assignment) -> None:
-    rig.leader.start(task)
-    await eventually(lambda: rig.find_running(task.token), WAIT_S, "the attempt to arrive")
-    await eventually(lambda: rig.output(task.task_id), WAIT_S, "the call to start")
+async def start_task(harness: ExecutorHarness, task: Assignment) -> None:
+    harness.leader.start(task)
+    await eventually(lambda: harness.find_running(task.token), WAIT_S, "the attempt to arrive")
+    await eventually(lambda: harness.output(task.task_id), WAIT_S, "the call to start")
 
 
 @pytest.mark.parametrize("bug", ["deadlock", "native", "threaded"])
 async def test_hung_call_is_located_while_running_and_after_cancel(tmp_path: Path, bug: str) -> None:
-    async with Rig(tmp_path, kinds=("python",), stop_grace_ms=1000) as rig:
-        await start_task(rig, make_chunk(1, bug))
+    async with ExecutorHarness(tmp_path, kinds=("python",), stop_grace_ms=1000) as harness:
+        await start_task(harness, make_chunk(1, bug))
         for _ in range(2):
-            stacks = await rig.executor.stack(1)
+            stacks = await harness.executor.stack(1)
             assert "item 35 " in stacks
             assert stacks.count("in buggy") == 1
             assert "run_chunk" not in stacks
             if bug == "threaded":
                 assert stacks.count("Thread 0x") == 1
-        assert not rig.output(1, "stderr")
+        assert not harness.output(1, "stderr")
 
-        rig.leader.stop(token(1), StopReason.CANCELLED)
-        end = await rig.leader.wait_for_end(token(1))
-        assert plain_text(Decoder().feed(rig.output(1, "stderr"))).count(b"in buggy\n") == 1
+        harness.leader.stop(token(1), StopReason.CANCELLED)
+        report = await harness.leader.wait_for_report(token(1))
+        assert plain_text(Decoder().feed(harness.output(1, "stderr"))).count(b"in buggy\n") == 1
         with pytest.raises(NotRunning):
-            await rig.executor.stack(1)
+            await harness.executor.stack(1)
 
     # The location also reaches the client's exception.
-    assert end.reason is not None
+    assert report.reason is not None
     future = Future[None](None, [3, 35, 67])
     future.set_running_or_notify_cancel()
     set_outcome(
         future,
         pb.TaskFinished(
             state=pb.TASK_STATE_CANCELLED,
-            reason=describe_reason(end.reason),
-            reason_fields=dict(end.reason.fields),
+            reason=describe_reason(report.reason),
+            reason_fields=dict(report.reason.fields),
         ),
         b"",
     )
@@ -119,36 +119,37 @@ async def test_hung_call_is_located_while_running_and_after_cancel(tmp_path: Pat
 
 
 async def test_crash_reason_includes_item_and_location(tmp_path: Path) -> None:
-    async with Rig(tmp_path, kinds=("python",)) as rig:
+    async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
         for task in (
             make_chunk(1, "segfault"),
             make_chunk(2, "exit"),
             replace(make_chunk(3, "memory"), memory_bytes=200_000_000),
         ):
-            assert re.search(r"item 35 at \S+:\d+ in buggy", describe_reason((await rig.run(task)).reason))
+            report = await harness.run(task)
+            assert re.search(r"item 35 at \S+:\d+ in buggy", describe_reason(report.reason))
 
-        assert " [at " in describe_reason((await rig.run(make_chunk(4, "exit", is_tagged=False))).reason)
+        assert " [at " in describe_reason((await harness.run(make_chunk(4, "exit", is_tagged=False))).reason)
 
-        await rig.run(make_chunk(5, "breakpoint"))
-        assert b"PYTHONBREAKPOINT" in rig.output(5, "stderr")
+        await harness.run(make_chunk(5, "breakpoint"))
+        assert b"PYTHONBREAKPOINT" in harness.output(5, "stderr")
 
 
 @pytest.mark.parametrize("bug", ["gc", "native thread"])
 async def test_crash_outside_call_is_attributed_to_main_thread(tmp_path: Path, bug: str) -> None:
-    async with Rig(tmp_path, kinds=("python",)) as rig:
-        end = await rig.run(make_chunk(1, bug))
-        assert re.search(r"35 at \S+ in (buggy|<lambda>)", describe_reason(end.reason))
+    async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
+        report = await harness.run(make_chunk(1, bug))
+        assert re.search(r"35 at \S+ in (buggy|<lambda>)", describe_reason(report.reason))
 
 
 async def test_task_that_cannot_dump_keeps_running(tmp_path: Path) -> None:
-    async with Rig(tmp_path, kinds=("python", "shell")) as rig:
-        for task in (make_chunk(1, "reset"), assignment(2, "shell", "sh", "-c", "echo up; sleep 600")):
-            await start_task(rig, task)
+    async with ExecutorHarness(tmp_path, kinds=("python", "shell")) as harness:
+        for task in (make_chunk(1, "reset"), make_assignment(2, "shell", "sh", "-c", "echo up; sleep 600")):
+            await start_task(harness, task)
             with pytest.raises(InvalidRequest):
-                await rig.executor.stack(task.task_id)
-            assert rig.find_running(task.token)
-            rig.leader.stop(task.token, StopReason.CANCELLED)
-            await rig.leader.wait_for_end(task.token)
+                await harness.executor.stack(task.task_id)
+            assert harness.find_running(task.token)
+            harness.leader.stop(task.token, StopReason.CANCELLED)
+            await harness.leader.wait_for_report(task.token)
 
 
 async def test_crash_reason_includes_item_with_explicit_chunksize(tmp_path: Path) -> None:
@@ -158,10 +159,10 @@ async def test_crash_reason_includes_item_with_explicit_chunksize(tmp_path: Path
 
     rows = [(0,), (3,), (0,)]
     payload = cloudpickle.dumps((EachRow(exit_if_nonzero, "exit"), (300, rows), {}))
-    async with Rig(tmp_path, kinds=("python",)) as rig:
-        rig.leader.start(assignment(1, "python", PYTHON_VERSION, payload=payload))
-        end = await rig.leader.wait_for_end(token(1))
-    assert "[item 301" in describe_reason(end.reason)
+    async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
+        harness.leader.start(make_assignment(1, "python", PYTHON_VERSION, payload=payload))
+        report = await harness.leader.wait_for_report(token(1))
+    assert "[item 301" in describe_reason(report.reason)
 
 
 def make_threaded_call(mode: str) -> Assignment:
@@ -184,7 +185,7 @@ def make_threaded_call(mode: str) -> Assignment:
             sys.setswitchinterval(1000)  # one busy thread keeps the GIL
         ctypes.CDLL(None).read(os.pipe()[0], ctypes.create_string_buffer(1), 1)
 
-    return assignment(1, "python", PYTHON_VERSION, payload=cloudpickle.dumps((threaded, (), {})))
+    return make_assignment(1, "python", PYTHON_VERSION, payload=cloudpickle.dumps((threaded, (), {})))
 
 
 @pytest.mark.parametrize(
@@ -202,10 +203,10 @@ async def test_dumps_do_not_disturb_busy_threads(
 ) -> None:
     if mode == "starve the reader":
         monkeypatch.setattr(stack_dumps, "_READER_TIMEOUT_S", 0)
-    async with Rig(tmp_path, kinds=("python",), stop_grace_ms=100) as rig:
-        await start_task(rig, make_threaded_call(mode))
+    async with ExecutorHarness(tmp_path, kinds=("python",), stop_grace_ms=100) as harness:
+        await start_task(harness, make_threaded_call(mode))
         for _ in range(count):
-            stacks = await rig.executor.stack(1)
+            stacks = await harness.executor.stack(1)
             assert "in threaded\n" in stacks
             assert stacks.count("Thread 0x") == 2 or "Main thread only" in stacks
 
@@ -224,6 +225,7 @@ async def test_fork_after_threads_exit_sees_single_thread(tmp_path: Path) -> Non
                 os._exit(0)
             print(is_single_threaded())
 
-    async with Rig(tmp_path, kinds=("python",)) as rig:
-        await rig.run(assignment(1, "python", PYTHON_VERSION, payload=cloudpickle.dumps((fork, (), {}))))
-        assert rig.output(1).split() == [b"True"] * 3
+    async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
+        task = make_assignment(1, "python", PYTHON_VERSION, payload=cloudpickle.dumps((fork, (), {})))
+        await harness.run(task)
+        assert harness.output(1).split() == [b"True"] * 3

@@ -27,8 +27,8 @@ from raftd.executor.supervisor import FDS_COUNT, MESSAGE_BYTES, ExitCause, Op, S
 from raftd.scheduler.state.attach import AttemptLease
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.syscalls import boottime_ms, children, descendants, process_table, send_signal
-from tests.raftd.executor.fakes import Rig, assignment, token
-from tests.raftd.executor.process_fixtures import Family
+from tests.raftd.executor.fakes import ExecutorHarness, make_assignment, token
+from tests.raftd.executor.process_fixtures import ProcessTree
 from tests.raftd.executor.slot_processes import wait_until_started
 from tests.support.waiting import eventually, wait_until
 
@@ -123,24 +123,24 @@ def have_exited(pids: set[int]) -> bool:
 
 
 def test_all_processes_exit_when_raftd_is_killed(
-    tmp_path: Path, family: Family, drivers: list[Driver]
+    tmp_path: Path, process_tree: ProcessTree, drivers: list[Driver]
 ) -> None:
-    driver = start_driver(drivers, tmp_path, 60_000, sys.executable, TREE, str(family.file), "stay")
-    assert len(family.read()) == 5
+    driver = start_driver(drivers, tmp_path, 60_000, sys.executable, TREE, str(process_tree.file), "stay")
+    assert len(process_tree.wait_for_pids()) == 5
     all_pids = driver.descendants()
-    assert set(family.pids) < all_pids
+    assert set(process_tree.pids) < all_pids
     driver.signal(signal.SIGKILL)
     wait_until(lambda: have_exited(all_pids), WAIT_S, "supervisor, slots and tasks to exit")
     wait_until(lambda: not is_locked(tmp_path), WAIT_S, "the lock to be free")
 
 
 def test_lease_expiry_kills_attempts_of_suspended_raftd(
-    tmp_path: Path, family: Family, drivers: list[Driver]
+    tmp_path: Path, process_tree: ProcessTree, drivers: list[Driver]
 ) -> None:
-    driver = start_driver(drivers, tmp_path, 5_000, sys.executable, TREE, str(family.file), "stay")
-    family.read()
+    driver = start_driver(drivers, tmp_path, 5_000, sys.executable, TREE, str(process_tree.file), "stay")
+    process_tree.wait_for_pids()
     driver.signal(signal.SIGSTOP)
-    wait_until(lambda: not family.alive(), WAIT_S, "the supervisor to kill the task")
+    wait_until(lambda: not process_tree.alive(), WAIT_S, "the supervisor to kill the task")
     assert driver.supervisor in process_table()
     driver.signal(signal.SIGCONT)
     assert driver.wait_for_event("finished")["outcome"] == "LOST"
@@ -148,10 +148,10 @@ def test_lease_expiry_kills_attempts_of_suspended_raftd(
 
 
 def test_killed_supervisor_is_replaced_with_its_slots(
-    tmp_path: Path, family: Family, drivers: list[Driver]
+    tmp_path: Path, process_tree: ProcessTree, drivers: list[Driver]
 ) -> None:
-    driver = start_driver(drivers, tmp_path, 60_000, sys.executable, TREE, str(family.file), "stay")
-    family.read()
+    driver = start_driver(drivers, tmp_path, 60_000, sys.executable, TREE, str(process_tree.file), "stay")
+    process_tree.wait_for_pids()
     old_pids = driver.descendants()
     os.kill(driver.supervisor, signal.SIGKILL)
     wait_until(lambda: have_exited(old_pids), WAIT_S, "everything under the supervisor to exit")
@@ -160,11 +160,11 @@ def test_killed_supervisor_is_replaced_with_its_slots(
 
 
 def test_daemons_exit_when_raftd_and_supervisor_are_killed(
-    tmp_path: Path, family: Family, drivers: list[Driver]
+    tmp_path: Path, process_tree: ProcessTree, drivers: list[Driver]
 ) -> None:
     """When a slot notices that the supervisor is dead, it kills the processes of its task, and then exits."""
-    driver = start_driver(drivers, tmp_path, 60_000, sys.executable, TREE, str(family.file), "stay")
-    family.read()
+    driver = start_driver(drivers, tmp_path, 60_000, sys.executable, TREE, str(process_tree.file), "stay")
+    process_tree.wait_for_pids()
     all_pids = driver.descendants()
     driver.signal(signal.SIGSTOP)  # a suspended raftd cannot start another supervisor
     os.kill(driver.supervisor, signal.SIGKILL)
@@ -190,10 +190,12 @@ def kill_together(*pids: int) -> None:
         send_signal(pids, number)
 
 
-def test_guard_kills_all_task_processes(tmp_path: Path, family: Family, drivers: list[Driver]) -> None:
+def test_guard_kills_all_task_processes(
+    tmp_path: Path, process_tree: ProcessTree, drivers: list[Driver]
+) -> None:
     """The guard survives ``pkill raftd`` because of its different name, and kills even daemonized tasks."""
-    driver = start_driver(drivers, tmp_path, 60_000, sys.executable, TREE, str(family.file), "stay")
-    family.read()
+    driver = start_driver(drivers, tmp_path, 60_000, sys.executable, TREE, str(process_tree.file), "stay")
+    process_tree.wait_for_pids()
     all_pids = driver.descendants()
     (guard,) = children(driver.process.pid, process_table())
     assert b"raftd" not in Path(f"/proc/{guard}/cmdline").read_bytes()
@@ -203,7 +205,7 @@ def test_guard_kills_all_task_processes(tmp_path: Path, family: Family, drivers:
 
 
 def test_restart_kills_survivors_if_guard_was_killed(
-    tmp_path: Path, family: Family, drivers: list[Driver]
+    tmp_path: Path, process_tree: ProcessTree, drivers: list[Driver]
 ) -> None:
     """If raftd, the supervisor and the guard are killed, the kernel kills only the program's process group.
 
@@ -212,17 +214,17 @@ def test_restart_kills_survivors_if_guard_was_killed(
     other_dir = tmp_path / "other"
     other_dir.mkdir()
     other = start_driver(drivers, other_dir, 60_000)
-    driver = start_driver(drivers, tmp_path, 60_000, sys.executable, TREE, str(family.file), "stay")
-    program, own_session, in_group, ignorer, daemon = family.read()
+    driver = start_driver(drivers, tmp_path, 60_000, sys.executable, TREE, str(process_tree.file), "stay")
+    program, own_session, in_group, ignorer, daemon = process_tree.wait_for_pids()
 
-    kill_together(driver.process.pid, *driver.descendants() - set(family.pids))
+    kill_together(driver.process.pid, *driver.descendants() - set(process_tree.pids))
     driver.reap()
     wait_until(lambda: have_exited({program, in_group}), WAIT_S, "the program and its process group to exit")
-    assert family.alive() == {own_session, ignorer, daemon}, "precondition: these processes survive"
+    assert process_tree.alive() == {own_session, ignorer, daemon}, "precondition: these processes survive"
 
     other_pids = other.descendants()
     restarted = start_driver(drivers, tmp_path, 60_000)
-    assert not family.alive()
+    assert not process_tree.alive()
     assert other_pids <= process_table().keys(), "processes of another node are not killed"
     restarted.shut_down()
     other.shut_down()
@@ -238,81 +240,84 @@ def test_suspended_supervisor_does_not_block_the_next_one(tmp_path: Path, driver
 
 
 async def test_expired_lease_kills_idle_slots(tmp_path: Path) -> None:
-    async with Rig(tmp_path, lease_ms=5_000) as rig:
-        await rig.run(assignment(1))
-        old_pids = children(rig.executor.supervisor.pid, process_table())
-        rig.leader.renewing = False
+    async with ExecutorHarness(tmp_path, lease_ms=5_000) as harness:
+        await harness.run(make_assignment(1))
+        old_pids = children(harness.executor.supervisor.pid, process_table())
+        harness.leader.renewing = False
         await eventually(
-            lambda: not old_pids & children(rig.executor.supervisor.pid, process_table()),
+            lambda: not old_pids & children(harness.executor.supervisor.pid, process_table()),
             WAIT_S,
             "the supervisor to kill the slots",
         )
 
-        rig.leader.renewing = True
-        assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
+        harness.leader.renewing = True
+        assert (await harness.run(make_assignment(2))).outcome is AttemptOutcome.SUCCEEDED
 
 
 async def test_disk_failure_during_new_incarnation_stops_node(tmp_path: Path) -> None:
-    async with Rig(tmp_path) as rig:
-        await eventually(lambda: rig.executor.attach.attached_to, WAIT_S, "the welcome")
-        rig.incarnations.rejection = failure = StorageError("the disk is broken")
-        assert rig.leader.stream is not None
-        rig.leader.stream.push(IncarnationLost("declared lost"))
-        await eventually(lambda: rig.fatal == [failure], WAIT_S, "the fatal error")
+    async with ExecutorHarness(tmp_path) as harness:
+        await eventually(lambda: harness.executor.attach.attached_to, WAIT_S, "the welcome")
+        harness.incarnations.rejection = failure = StorageError("the disk is broken")
+        assert harness.leader.stream is not None
+        harness.leader.stream.push(IncarnationLost("declared lost"))
+        await eventually(lambda: harness.fatal == [failure], WAIT_S, "the fatal error")
 
 
 async def test_attempt_with_longer_lease_is_killed_later(tmp_path: Path) -> None:
-    async with Rig(tmp_path, lease_ms=4_000, slots=2) as rig:
-        rig.leader.attempt_leases = (AttemptLease(token(1), 8_000),)
-        rig.leader.start(assignment(1, "sleep", "1000"), assignment(2, "sleep", "1000", slot=1))
-        await eventually(lambda: len(rig.executor.slots.running()) == 2, WAIT_S, "both attempts")
-        heartbeat_count = len(rig.leader.heartbeats)
+    async with ExecutorHarness(tmp_path, lease_ms=4_000, slots=2) as harness:
+        harness.leader.attempt_leases = (AttemptLease(token(1), 8_000),)
+        harness.leader.start(make_assignment(1, "sleep", "1000"), make_assignment(2, "sleep", "1000", slot=1))
+        await eventually(lambda: len(harness.executor.slots.running()) == 2, WAIT_S, "both attempts")
+        heartbeat_count = len(harness.leader.heartbeats)
         await eventually(
-            lambda: len(rig.leader.heartbeats) > heartbeat_count + 1, WAIT_S, "a renewal for both"
+            lambda: len(harness.leader.heartbeats) > heartbeat_count + 1, WAIT_S, "a renewal for both"
         )
 
-        rig.leader.renewing = False
-        assert (await rig.leader.wait_for_end(token(2))).outcome is AttemptOutcome.LOST
-        assert [attempt.assignment.token for attempt in rig.executor.slots.running()] == [token(1)]
-        assert (await rig.leader.wait_for_end(token(1))).outcome is AttemptOutcome.LOST
-        assert rig.executor.attach.incarnation == 1
+        harness.leader.renewing = False
+        assert (await harness.leader.wait_for_report(token(2))).outcome is AttemptOutcome.LOST
+        assert [attempt.assignment.token for attempt in harness.executor.slots.running()] == [token(1)]
+        assert (await harness.leader.wait_for_report(token(1))).outcome is AttemptOutcome.LOST
+        assert harness.executor.attach.incarnation == 1
 
 
 async def test_running_attempts_crash_with_the_supervisor(tmp_path: Path) -> None:
-    async with Rig(tmp_path) as rig:
-        rig.leader.start(assignment(1, "sleep", "1000"))
-        await wait_until_started(rig, 1)  # an attempt that is still in the queue would start on the new slot
-        os.kill(rig.executor.supervisor.pid, signal.SIGKILL)
-        assert (await rig.leader.wait_for_end(token(1))).outcome is AttemptOutcome.CRASHED
-        assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
+    async with ExecutorHarness(tmp_path) as harness:
+        harness.leader.start(make_assignment(1, "sleep", "1000"))
+        await wait_until_started(
+            harness, 1
+        )  # an attempt that is still in the queue would start on the new slot
+        os.kill(harness.executor.supervisor.pid, signal.SIGKILL)
+        assert (await harness.leader.wait_for_report(token(1))).outcome is AttemptOutcome.CRASHED
+        assert (await harness.run(make_assignment(2))).outcome is AttemptOutcome.SUCCEEDED
 
 
-async def test_shutdown_cancels_running_attempts(tmp_path: Path, family: Family) -> None:
-    rig = Rig(tmp_path, stop_grace_ms=100)
-    async with rig:
-        rig.leader.start(
-            assignment(1, "shell", sys.executable, TREE, str(family.file), "stay"),
-            assignment(2, "sleep", "1"),
+async def test_shutdown_cancels_running_attempts(tmp_path: Path, process_tree: ProcessTree) -> None:
+    harness = ExecutorHarness(tmp_path, stop_grace_ms=100)
+    async with harness:
+        harness.leader.start(
+            make_assignment(1, "shell", sys.executable, TREE, str(process_tree.file), "stay"),
+            make_assignment(2, "sleep", "1"),
         )
-        await eventually(family.file.exists, WAIT_S, "the pid file")
-        family.read()
+        await eventually(process_tree.file.exists, WAIT_S, "the pid file")
+        process_tree.wait_for_pids()
 
-    assert {end.token: end.outcome for end in rig.leader.finished} == {
+    assert {report.token: report.outcome for report in harness.leader.finished} == {
         token(1): AttemptOutcome.CANCELLED,
         token(2): AttemptOutcome.CANCELLED,
     }
-    assert "shutting down" in describe_reason(rig.leader.finished[0].reason)
-    assert all(message.leaving for message in rig.leader.received if message.finished), (
+    assert "shutting down" in describe_reason(harness.leader.finished[0].reason)
+    assert all(message.leaving for message in harness.leader.received if message.finished), (
         "every report must carry the leaving flag"
     )
-    assert not family.alive()
+    assert not process_tree.alive()
 
 
 async def test_slots_have_the_configured_priority(tmp_path: Path) -> None:
-    async with Rig(tmp_path, slot_nice=7) as rig:
-        end = await rig.run(assignment(1, "shell", "cat", "/proc/self/stat", "/proc/self/autogroup"))
-        assert isinstance(end.result, bytes)
-        stat, _, autogroup = end.result.decode().partition("\n")
+    async with ExecutorHarness(tmp_path, slot_nice=7) as harness:
+        task = make_assignment(1, "shell", "cat", "/proc/self/stat", "/proc/self/autogroup")
+        report = await harness.run(task)
+        assert isinstance(report.result, bytes)
+        stat, _, autogroup = report.result.decode().partition("\n")
         nice = int(stat.rpartition(")")[2].split()[16])  # field 19 in proc(5)
         assert nice == os.getpriority(os.PRIO_PROCESS, 0) + 7
         assert "nice 7" in autogroup or not autogroup
@@ -323,9 +328,9 @@ async def test_tasks_get_original_open_file_limit(tmp_path: Path) -> None:
     # Change the limit, as a node does. An in-process node of an earlier test may already have raised it.
     resource.setrlimit(resource.RLIMIT_NOFILE, (INHERITED_LIMIT - 1, limits[1]))
     try:
-        async with Rig(tmp_path) as rig:
-            end = await rig.run(assignment(1, "shell", "sh", "-c", "ulimit -Sn"))
-            assert end.result == b"%d\n" % INHERITED_LIMIT
+        async with ExecutorHarness(tmp_path) as harness:
+            report = await harness.run(make_assignment(1, "shell", "sh", "-c", "ulimit -Sn"))
+            assert report.result == b"%d\n" % INHERITED_LIMIT
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
@@ -346,9 +351,9 @@ async def test_slot_without_descriptors_is_replaced(tmp_path: Path, monkeypatch:
 
     monkeypatch.setattr(supervisor_client, "_RESTART_MAX_S", 0.1)
     monkeypatch.setattr(socket, "recv_fds", receive_fewer)
-    async with Rig(tmp_path) as rig:
+    async with ExecutorHarness(tmp_path) as harness:
         assert len(dropped_fds) == FDS_COUNT - 1
-        assert (await rig.run(assignment(1))).outcome is AttemptOutcome.SUCCEEDED
+        assert (await harness.run(make_assignment(1))).outcome is AttemptOutcome.SUCCEEDED
 
 
 class FakeProcessTable:
@@ -473,9 +478,9 @@ def test_group_kill_fallback_spares_healthy_slots(tmp_path: Path, has_group: boo
 
 @pytest.mark.ci
 async def test_unresponsive_supervisor_is_replaced(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async with Rig(tmp_path) as rig:
-        await rig.run(assignment(1))
-        client = rig.executor.supervisor
+    async with ExecutorHarness(tmp_path) as harness:
+        await harness.run(make_assignment(1))
+        client = harness.executor.supervisor
         old_pids = {client.pid, *children(client.pid, process_table())}
         os.kill(client.pid, signal.SIGSTOP)
         while "supervisor is unresponsive" not in caplog.text:
@@ -483,4 +488,4 @@ async def test_unresponsive_supervisor_is_replaced(tmp_path: Path, caplog: pytes
         await eventually(
             lambda: have_exited(old_pids) and client.pid not in {0, *old_pids}, WAIT_S, "another supervisor"
         )
-        assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
+        assert (await harness.run(make_assignment(2))).outcome is AttemptOutcome.SUCCEEDED

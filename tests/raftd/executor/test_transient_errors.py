@@ -13,14 +13,14 @@ from raftd.output.store import OutputStore
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.frames import Continue, encode
 from raftd.slot.syscalls import boottime_ms, is_running, process_id, unread_bytes
-from tests.raftd.executor.fakes import FakeStore, Rig, assignment
+from tests.raftd.executor.fakes import ExecutorHarness, FakeStore, make_assignment
 
 
 async def test_slot_that_sends_a_torn_frame_is_replaced(tmp_path: Path) -> None:
-    async with Rig(tmp_path) as rig:
-        rig.executor._pool._links[0]._decoder.feed(encode(Continue())[:-1])
-        assert (await rig.run(assignment(1, "sleep", "600"))).outcome is AttemptOutcome.CRASHED
-        assert (await rig.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
+    async with ExecutorHarness(tmp_path) as harness:
+        harness.executor._pool._links[0]._decoder.feed(encode(Continue())[:-1])
+        assert (await harness.run(make_assignment(1, "sleep", "600"))).outcome is AttemptOutcome.CRASHED
+        assert (await harness.run(make_assignment(2))).outcome is AttemptOutcome.SUCCEEDED
 
 
 def test_process_queries_survive_a_descriptor_shortage() -> None:
@@ -60,6 +60,6 @@ async def test_task_that_reads_its_own_output_pipe_succeeds(
     monkeypatch.setattr("raftd.slot.syscalls.unread_bytes", count_and_consume)
     errors: list[BaseException] = []
     with halt_on_errors(errors.append):
-        async with Rig(tmp_path) as rig:
-            end = await rig.run(assignment(1, "shell", "sh", "-c", "echo text; sleep 0.1"))
-    assert (end.outcome, errors) == (AttemptOutcome.SUCCEEDED, [])
+        async with ExecutorHarness(tmp_path) as harness:
+            report = await harness.run(make_assignment(1, "shell", "sh", "-c", "echo text; sleep 0.1"))
+    assert (report.outcome, errors) == (AttemptOutcome.SUCCEEDED, [])

@@ -13,7 +13,7 @@ from raftd.output import store as store_module
 from raftd.output.reader import OutputReader
 from raftd.output.store import AttemptOutput, OutputStore
 from raftd.scheduler.state.model import AttemptOutcome
-from tests.raftd.executor.fakes import Rig, assignment, token
+from tests.raftd.executor.fakes import ExecutorHarness, make_assignment, token
 from tests.support.waiting import eventually
 
 OUTPUT_LIMIT = 2048
@@ -266,65 +266,65 @@ async def test_unread_output_of_finished_attempts_is_limited(
         assert [task_id for task_id in (6, 7, 8) if is_truncated(store, task_id)] == [6]
 
 
-async def start_script(rig: Rig, script: str, ready: Callable[[bytes], bool]) -> None:
+async def start_script(harness: ExecutorHarness, script: str, ready: Callable[[bytes], bool]) -> None:
     """Run a shell script with complete output, and wait until its stdout satisfies `ready`."""
-    rig.leader.start(replace(assignment(1, "shell", "sh", "-c", script), complete_output=True))
-    await eventually(lambda: rig.find_running(token(1)), 30, "the task to run")
-    await eventually(lambda: ready(rig.output(1)), 30, "the program to write")
+    harness.leader.start(replace(make_assignment(1, "shell", "sh", "-c", script), complete_output=True))
+    await eventually(lambda: harness.find_running(token(1)), 30, "the task to run")
+    await eventually(lambda: ready(harness.output(1)), 30, "the program to write")
 
 
-async def consume(rig: Rig, task_id: int) -> bytearray:
+async def consume(harness: ExecutorHarness, task_id: int) -> bytearray:
     """Read an attempt's stdout as a client would, until the attempt finishes."""
-    logs = rig.executor.logs.open(task_id, 1)
+    logs = harness.executor.logs.open(task_id, 1)
     data = bytearray()
     with logs.reading():
         while True:
             is_finished = logs.finished
             while chunk := logs.read("stdout", len(data))[1]:
                 data += chunk
-            rig.executor.logs.ack(task_id, 1, len(data), 0)
+            harness.executor.logs.ack(task_id, 1, len(data), 0)
             if is_finished:
                 return data
             await logs.changed()
 
 
 async def test_blocked_program_loses_no_output(tmp_path: Path) -> None:
-    async with Rig(tmp_path, output_limit_bytes=50_000, unread_output_bytes=200_000) as rig:
+    async with ExecutorHarness(tmp_path, output_limit_bytes=50_000, unread_output_bytes=200_000) as harness:
         written = tmp_path / "written"
         script = f"head -c 4000000 /dev/zero; touch '{written}'; printf end"
-        await start_script(rig, script, lambda stdout: len(stdout) >= 200_000)
+        await start_script(harness, script, lambda stdout: len(stdout) >= 200_000)
         assert not written.exists(), "the program should block, since a pipe holds at most 1 MiB"
-        assert await consume(rig, 1) == bytes(4_000_000) + b"end"
-        assert (await rig.leader.wait_for_end(token(1))).outcome is AttemptOutcome.SUCCEEDED
-        assert len(rig.output(1)) <= 50_000
+        assert await consume(harness, 1) == bytes(4_000_000) + b"end"
+        assert (await harness.leader.wait_for_report(token(1))).outcome is AttemptOutcome.SUCCEEDED
+        assert len(harness.output(1)) <= 50_000
 
-        await rig.run(assignment(2, "shell", "echo", "next"))
-        assert rig.output(2) == b"next\n"
+        await harness.run(make_assignment(2, "shell", "echo", "next"))
+        assert harness.output(2) == b"next\n"
 
 
 async def test_signal_reaches_program_and_its_children(tmp_path: Path) -> None:
-    async with Rig(tmp_path) as rig:
+    async with ExecutorHarness(tmp_path) as harness:
         # The outer shell runs its trap only after the inner one exits, so both must receive the signal.
         script = "trap 'echo interrupted; exit 7' INT; sh -c 'echo ready; exec sleep 600'"
-        await start_script(rig, script, lambda stdout: stdout == b"ready\n")
+        await start_script(harness, script, lambda stdout: stdout == b"ready\n")
 
-        rig.executor.signal(1, "INT")
-        end = await rig.leader.wait_for_end(token(1))
-        assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.FAILED, "exit status 7")
-        assert rig.output(1) == b"ready\ninterrupted\n"
+        harness.executor.signal(1, "INT")
+        report = await harness.leader.wait_for_report(token(1))
+        assert (report.outcome, describe_reason(report.reason)) == (AttemptOutcome.FAILED, "exit status 7")
+        assert harness.output(1) == b"ready\ninterrupted\n"
 
         with pytest.raises(NotRunning, match="t1 is not running"):
-            rig.executor.signal(1, "INT")
+            harness.executor.signal(1, "INT")
 
 
 async def test_signal_rejects_unsupported_kind_or_signal(tmp_path: Path) -> None:
-    async with Rig(tmp_path) as rig:
-        rig.leader.start(assignment(1, "sleep", "600"))
-        await eventually(lambda: rig.find_running(token(1)), 30, "the task to run")
+    async with ExecutorHarness(tmp_path) as harness:
+        harness.leader.start(make_assignment(1, "sleep", "600"))
+        await eventually(lambda: harness.find_running(token(1)), 30, "the task to run")
         with pytest.raises(InvalidRequest, match="kind is sleep"):
-            rig.executor.signal(1, "INT")
+            harness.executor.signal(1, "INT")
         with pytest.raises(InvalidRequest, match="invalid signal 'KILL'"):
-            rig.executor.signal(1, "KILL")
+            harness.executor.signal(1, "KILL")
 
 
 def begin_array_task(store: OutputStore, task_id: int, size: int, job_id: int = 1) -> AttemptOutput:

@@ -5,9 +5,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.raftd.executor.process_fixtures import _no_process_is_left, family
+from tests.raftd.executor.process_fixtures import _check_process_leaks, process_tree
 
-__all__ = ["_no_process_is_left", "family"]
+__all__ = ["_check_process_leaks", "process_tree"]
 
 
 @pytest.fixture

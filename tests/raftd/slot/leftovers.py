@@ -8,7 +8,7 @@ import threading
 from multiprocessing.shared_memory import SharedMemory
 from typing import Any
 
-KEPT: list[object] = []  # keeps objects alive in the interpreter
+LIVE_OBJECTS: list[object] = []  # keeps objects alive in the interpreter
 
 
 def leak_thread_and_daemon() -> set[int]:
@@ -18,11 +18,13 @@ def leak_thread_and_daemon() -> set[int]:
     return {os.getpid(), int(daemon)}
 
 
-def uses_shared_memory(prefix: str) -> str:
+def use_shared_memory(prefix: str) -> str:
     """Create and open shared memory in several ways. Return a new semaphore's file name."""
     SharedMemory(f"{prefix}returned", create=True, size=1).close()
-    KEPT.append(SharedMemory(f"{prefix}submitter"))
-    KEPT.extend(SharedMemory(prefix + name, create=True, size=1) for name in ("own", "used", "replaced"))
+    LIVE_OBJECTS.append(SharedMemory(f"{prefix}submitter"))
+    LIVE_OBJECTS.extend(
+        SharedMemory(prefix + name, create=True, size=1) for name in ("own", "used", "replaced")
+    )
     lock: Any = multiprocessing.get_context("spawn").Lock()
-    KEPT.append(lock)
+    LIVE_OBJECTS.append(lock)
     return f"sem.{lock._semlock.name[1:]}"

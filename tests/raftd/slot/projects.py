@@ -7,15 +7,15 @@ from msgspec.structs import replace
 from raftd.scheduler.state.attach import Assignment
 from raftd.spec.file_names import PROJECT
 from raftd.tasks.files import list_files, pack
-from tests.raftd.executor.fakes import Rig
+from tests.raftd.executor.fakes import ExecutorHarness
 
 
-async def with_project(rig: Rig, directory: Path, task: Assignment) -> Assignment:
+async def with_project(harness: ExecutorHarness, directory: Path, task: Assignment) -> Assignment:
     """Store this directory as a Python project, and return the task with the project as an input."""
     archive = directory.with_suffix(".tar")
     archive.unlink(missing_ok=True)
     pack(list_files(directory), archive)
-    digest = (await rig.store.put(archive.read_bytes())).digest
+    digest = (await harness.store.put(archive.read_bytes())).digest
     return replace(task, files={PROJECT: digest})
 
 

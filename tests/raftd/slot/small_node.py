@@ -11,12 +11,12 @@ from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.resources import MIB
-from tests.raftd.executor.fakes import Rig, token
-from tests.raftd.executor.slot_processes import shell
-from tests.raftd.slot.assignments import call
+from tests.raftd.executor.fakes import ExecutorHarness, token
+from tests.raftd.executor.slot_processes import program_task
+from tests.raftd.slot.assignments import python_task
 
 
-class Node(Rig):
+class SmallNode(ExecutorHarness):
     """A node with two slots and 500 MiB."""
 
     def __init__(self, directory: Path, **overrides: Any) -> None:
@@ -25,25 +25,27 @@ class Node(Rig):
         )
         self._count = 0
 
-    def next(self, task: Assignment, mib: int = 0, **overrides: Any) -> Assignment:
+    def prepare(self, task: Assignment, mib: int = 0, **overrides: Any) -> Assignment:
         """Return the assignment with the next fencing token and these overrides."""
         self._count += 1
         memory = {"memory_bytes": mib * MIB, "node_memory_bytes": 500 * MIB}
         return replace(task, task_id=self._count, token=token(self._count), **memory, **overrides)
 
-    async def result(self, task: Assignment, **overrides: Any) -> Any:
-        end = await self.run(self.next(task, **overrides))
-        assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.SUCCEEDED, "")
-        assert isinstance(end.result, bytes)
-        return cloudpickle.loads(end.result) if task.kind == "python" else end.result.decode().split()
+    async def run_task(self, task: Assignment, **overrides: Any) -> Any:
+        report = await self.run(self.prepare(task, **overrides))
+        assert (report.outcome, describe_reason(report.reason)) == (AttemptOutcome.SUCCEEDED, "")
+        assert isinstance(report.result, bytes)
+        return cloudpickle.loads(report.result) if task.kind == "python" else report.result.decode().split()
 
 
-def function(code: str) -> Assignment:
-    return call(0, exec, code, {})
+def as_function(code: str) -> Assignment:
+    """Return a ``python`` assignment that executes this source code."""
+    return python_task(0, exec, code, {})
 
 
-def program(code: str) -> Assignment:
-    return shell(0, code)
+def as_program(code: str) -> Assignment:
+    """Return a ``shell`` assignment that executes this source code."""
+    return program_task(0, code)
 
 
-PID = call(0, os.getpid)
+GETPID_TASK = python_task(0, os.getpid)

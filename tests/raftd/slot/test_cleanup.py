@@ -13,6 +13,7 @@ from pathlib import Path
 
 import cloudpickle
 import pytest
+from msgspec.structs import replace
 
 from raftd.base.reason_messages import describe_reason
 from raftd.errors import Unavailable
@@ -23,18 +24,18 @@ from raftd.slot.work_dirs import WorkDir, remove_tree
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context
 from raftd.tasks.runtime_env import RuntimeEnv
-from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
-from tests.raftd.executor.process_fixtures import Family
+from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
+from tests.raftd.executor.process_fixtures import ProcessTree
 from tests.raftd.executor.slot_processes import (
+    EXIT_ON_SIGTERM,
     PYTHON,
-    TIDY,
-    keeps_first_interpreter,
-    shell,
+    has_first_interpreter,
+    plugin_env,
+    program_task,
     slot_pid,
     wait_until_started,
-    with_test_kinds,
 )
-from tests.raftd.slot.assignments import call, result, rig, with_runtime_env
+from tests.raftd.slot.assignments import make_harness, python_task, run_call, with_runtime_env
 from tests.support.waiting import eventually, wait_until
 
 NOBODY = 65_534  # user and group id
@@ -57,18 +58,18 @@ async def test_progress_is_sanitized_before_sending(tmp_path: Path) -> None:
         current_context().progress(number, "x\udce9\nof many" + 1000 * "!")
         signal.pause()
 
-    async with rig(tmp_path, progress_ms=10) as one:
-        one.leader.start(call(1, report_progress))
+    async with make_harness(tmp_path, progress_ms=10) as harness:
+        harness.leader.start(python_task(1, report_progress))
         (progress,) = await eventually(
-            lambda: next((beat.progress for beat in one.leader.heartbeats if beat.progress), ()),
+            lambda: next((beat.progress for beat in harness.leader.heartbeats if beat.progress), ()),
             WAIT_S,
             "a progress report",
         )
         assert progress.fraction == 0.25
         assert progress.message.encode().startswith(b"x? of many!!")
 
-        one.leader.stop(token(1))
-        assert (await one.leader.wait_for_end(token(1))).outcome is AttemptOutcome.CANCELLED
+        harness.leader.stop(token(1))
+        assert (await harness.leader.wait_for_report(token(1))).outcome is AttemptOutcome.CANCELLED
 
 
 class UnprintableError(Exception):
@@ -78,9 +79,7 @@ class UnprintableError(Exception):
         raise ValueError("none")
 
 
-async def test_setup_and_result_errors_do_not_crash_slot(
-    tmp_path: Path,
-) -> None:
+async def test_setup_and_result_errors_do_not_crash_slot(tmp_path: Path) -> None:
     def exceed_file_limit() -> bytes:
         import resource
 
@@ -91,29 +90,27 @@ async def test_setup_and_result_errors_do_not_crash_slot(
     def occupy_next_workdir() -> None:
         (current_context().workdir.parent.parent / "1.3").mkdir()
 
-    async with Rig(tmp_path, kinds=("python", "shell", "test-text"), task_env=with_test_kinds()) as one:
-        original_pid = slot_pid(one)
-        end = await one.run(call(1, exceed_file_limit))
-        assert (end.outcome, describe_reason(end.reason)) == (
-            AttemptOutcome.FAILED,
-            "OSError: [Errno 27] File too large",
-        )
+    async with ExecutorHarness(
+        tmp_path, kinds=("python", "shell", "test-text"), task_env=plugin_env()
+    ) as harness:
+        original_pid = slot_pid(harness)
+        report = await harness.run(python_task(1, exceed_file_limit))
+        assert report.outcome is AttemptOutcome.FAILED
+        assert describe_reason(report.reason) == "OSError: [Errno 27] File too large"
         assert not list((tmp_path / "work").rglob("*.result"))
 
-        await one.run(call(2, occupy_next_workdir))
-        end = await one.run(assignment(3, "shell", "true"))
-        assert end.outcome is AttemptOutcome.FAILED
-        assert describe_reason(end.reason).startswith("FileExistsError")
+        await harness.run(python_task(2, occupy_next_workdir))
+        report = await harness.run(make_assignment(3, "shell", "true"))
+        assert report.outcome is AttemptOutcome.FAILED
+        assert describe_reason(report.reason).startswith("FileExistsError")
 
-        end = await one.run(assignment(4, "test-text"))
-        assert end.outcome is AttemptOutcome.FAILED
-        assert describe_reason(end.reason).startswith("UnicodeEncodeError")
-        assert slot_pid(one) == original_pid
+        report = await harness.run(make_assignment(4, "test-text"))
+        assert report.outcome is AttemptOutcome.FAILED
+        assert describe_reason(report.reason).startswith("UnicodeEncodeError")
+        assert slot_pid(harness) == original_pid
 
 
-async def test_closed_streams_and_unprintable_errors_do_not_crash_slot(
-    tmp_path: Path,
-) -> None:
+async def test_closed_streams_and_unprintable_errors_do_not_crash_slot(tmp_path: Path) -> None:
     def close_streams() -> None:
         import sys
 
@@ -132,14 +129,15 @@ async def test_closed_streams_and_unprintable_errors_do_not_crash_slot(
     def raise_unprintable() -> None:
         raise UnprintableError
 
-    async with rig(tmp_path) as one:
-        end = await one.run(call(1, close_streams))
-        assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.FAILED, "ValueError: boom")
-        for counter in (2, 3):
-            assert (await one.run(call(counter, replace_stdout))).outcome is AttemptOutcome.SUCCEEDED
-        assert (await one.run(call(4, raise_unprintable))).outcome is AttemptOutcome.FAILED
-        assert [one.output(counter) for counter in (1, 2, 3)] == [b"hello\n", b"done\n", b"done\n"]
-        assert keeps_first_interpreter(one)
+    async with make_harness(tmp_path) as harness:
+        report = await harness.run(python_task(1, close_streams))
+        assert (report.outcome, describe_reason(report.reason)) == (AttemptOutcome.FAILED, "ValueError: boom")
+        for task_id in (2, 3):
+            report = await harness.run(python_task(task_id, replace_stdout))
+            assert report.outcome is AttemptOutcome.SUCCEEDED
+        assert (await harness.run(python_task(4, raise_unprintable))).outcome is AttemptOutcome.FAILED
+        assert [harness.output(task_id) for task_id in (1, 2, 3)] == [b"hello\n", b"done\n", b"done\n"]
+        assert has_first_interpreter(harness)
 
 
 async def test_forked_child_exits_when_function_returns(tmp_path: Path) -> None:
@@ -159,10 +157,10 @@ async def test_forked_child_exits_when_function_returns(tmp_path: Path) -> None:
         Path("still-there").touch()
         return statuses
 
-    async with rig(tmp_path) as one:
-        assert await result(one, call(1, fork_children)) == [0, 1, 3]
-        assert b"ValueError: boom" in one.output(1, "stderr")
-        assert keeps_first_interpreter(one)
+    async with make_harness(tmp_path) as harness:
+        assert await run_call(harness, python_task(1, fork_children)) == [0, 1, 3]
+        assert b"ValueError: boom" in harness.output(1, "stderr")
+        assert has_first_interpreter(harness)
 
 
 async def test_task_can_use_process_pool(tmp_path: Path) -> None:
@@ -172,8 +170,8 @@ async def test_task_can_use_process_pool(tmp_path: Path) -> None:
         with multiprocessing.get_context("fork").Pool(2) as pool:
             return pool.map(abs, [-1, -2])
 
-    async with rig(tmp_path) as one:
-        assert await result(one, call(1, use_pool)) == [1, 2]
+    async with make_harness(tmp_path) as harness:
+        assert await run_call(harness, python_task(1, use_pool)) == [1, 2]
 
 
 async def test_sigterm_terminates_freshly_forked_child(tmp_path: Path) -> None:
@@ -193,23 +191,25 @@ async def test_sigterm_terminates_freshly_forked_child(tmp_path: Path) -> None:
         assert not signal.pthread_sigmask(signal.SIG_BLOCK, ())
         return statuses
 
-    async with rig(tmp_path) as one:
-        assert await result(one, call(1, terminate_children)) == {-signal.SIGTERM}
+    async with make_harness(tmp_path) as harness:
+        assert await run_call(harness, python_task(1, terminate_children)) == {-signal.SIGTERM}
 
 
-async def test_cancel_kills_process_whose_main_thread_exited(tmp_path: Path, family: Family) -> None:
-    async with Rig(tmp_path) as one:
-        original_pid = slot_pid(one)
-        one.leader.start(shell(1, ZOMBIE_MAIN_THREAD, str(family.file)))
-        (pid,) = await asyncio.to_thread(family.read)
-        assert pid in find_marked(process_mark(one.config))
+async def test_cancel_kills_process_whose_main_thread_exited(
+    tmp_path: Path, process_tree: ProcessTree
+) -> None:
+    async with ExecutorHarness(tmp_path) as harness:
+        original_pid = slot_pid(harness)
+        harness.leader.start(program_task(1, ZOMBIE_MAIN_THREAD, str(process_tree.file)))
+        (pid,) = await asyncio.to_thread(process_tree.wait_for_pids)
+        assert pid in find_marked(process_mark(harness.config))
 
-        one.leader.stop(token(1))
-        end = await one.leader.wait_for_end(token(1))
-        assert end.outcome is AttemptOutcome.CANCELLED
-        assert "SIGTERM" in describe_reason(end.reason)
-        assert not family.alive()
-        assert slot_pid(one) == original_pid
+        harness.leader.stop(token(1))
+        report = await harness.leader.wait_for_report(token(1))
+        assert report.outcome is AttemptOutcome.CANCELLED
+        assert "SIGTERM" in describe_reason(report.reason)
+        assert not process_tree.alive()
+        assert slot_pid(harness) == original_pid
 
 
 async def test_workdir_is_removed_after_slot_crash(tmp_path: Path) -> None:
@@ -222,9 +222,9 @@ async def test_workdir_is_removed_after_slot_crash(tmp_path: Path) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
     work = tmp_path / "work"
-    async with rig(tmp_path) as one:
-        assert (await one.run(call(1, write_and_crash))).outcome is AttemptOutcome.CRASHED
-        await one.slots_ready()
+    async with make_harness(tmp_path) as harness:
+        assert (await harness.run(python_task(1, write_and_crash))).outcome is AttemptOutcome.CRASHED
+        await harness.wait_for_slots()
         await eventually(lambda: len(list(work.iterdir())) == 1, WAIT_S, "the old directory to be removed")
         assert not list(work.rglob("large"))
 
@@ -242,7 +242,7 @@ def create_stale_workdirs(work: Path) -> None:
 
 async def test_stale_workdirs_are_removed_despite_pid_reuse(tmp_path: Path) -> None:
     create_stale_workdirs(tmp_path / "work")
-    async with rig(tmp_path):
+    async with make_harness(tmp_path):
         assert not list((tmp_path / "work").rglob("1.1"))
 
 
@@ -281,13 +281,13 @@ async def test_function_inherits_submitter_env_and_cwd(tmp_path: Path) -> None:
         str(directory), directory.stat().st_ino, env={b"BOTH": b"client", b"CLIENT": b"yes", b"OPTION": b"no"}
     )
     env = {**os.environ, "BOTH": "node", "NODE": "yes"}
-    async with Rig(tmp_path / "node", kinds=("python",), task_env=env) as one:
+    async with ExecutorHarness(tmp_path / "node", kinds=("python",), task_env=env) as harness:
         payload = cloudpickle.dumps((inspect_process, (), {}))
-        task = assignment(1, "python", PYTHON_VERSION, payload=payload, env={"OPTION": "--env"})
-        values = await result(one, with_runtime_env(one, task, runtime_env))
+        task = make_assignment(1, "python", PYTHON_VERSION, payload=payload, env={"OPTION": "--env"})
+        values = await run_call(harness, with_runtime_env(harness, task, runtime_env))
         assert values == ["client", None, "yes", "no", "t1", str(directory)]
 
-        values = await result(one, call(2, inspect_process))
+        values = await run_call(harness, python_task(2, inspect_process))
         assert values[:5] == ["node", "yes", None, None, "t2"]
 
 
@@ -348,56 +348,62 @@ async def test_env_and_cwd_do_not_leak_to_next_task(tmp_path: Path) -> None:
         return [os.environ.get(name) for name in names], Path.cwd() == current_context().workdir, os.listdir()
 
     env = {**os.environ, "KEPT": "kept", "GONE": "not gone"}
-    async with Rig(tmp_path, kinds=("python",), task_env=env) as one:
-        await one.run(assignment(1, "python", PYTHON_VERSION, payload=cloudpickle.dumps((pollute_process, (), {})),
-                                 env={"KEPT": "mine"}, array_index=3))  # fmt: skip
-        assert await result(one, call(2, inspect_process)) == ([None, "kept", "not gone", None], True, [])
-        assert keeps_first_interpreter(one)
+    async with ExecutorHarness(tmp_path, kinds=("python",), task_env=env) as harness:
+        await harness.run(replace(python_task(1, pollute_process), env={"KEPT": "mine"}, array_index=3))
+        task = python_task(2, inspect_process)
+        assert await run_call(harness, task) == (
+            [None, "kept", "not gone", None],
+            True,
+            [],
+        )
+        assert has_first_interpreter(harness)
 
 
 async def test_attempt_sent_to_dead_slot_runs_in_replacement(tmp_path: Path) -> None:
-    async with Rig(tmp_path) as one:
-        pid = slot_pid(one)
-        os.kill(one.executor.supervisor.pid, signal.SIGSTOP)  # a suspended supervisor reports nothing
+    async with ExecutorHarness(tmp_path) as harness:
+        pid = slot_pid(harness)
+        os.kill(harness.executor.supervisor.pid, signal.SIGSTOP)  # a suspended supervisor reports nothing
         os.kill(pid, signal.SIGKILL)
         wait_until(lambda: pid not in process_table(), WAIT_S, "the slot to be dead")
-        one.executor.slots.assign(assignment(1))
-        os.kill(one.executor.supervisor.pid, signal.SIGCONT)
-        assert (await one.leader.wait_for_end(token(1))).outcome is AttemptOutcome.SUCCEEDED
+        harness.executor.slots.assign(make_assignment(1))
+        os.kill(harness.executor.supervisor.pid, signal.SIGCONT)
+        assert (await harness.leader.wait_for_report(token(1))).outcome is AttemptOutcome.SUCCEEDED
 
 
 async def test_isolated_kind_finishes_despite_leaked_threads(tmp_path: Path) -> None:
-    async with Rig(tmp_path, kinds=("test-isolated",), task_env=with_test_kinds()) as one:
-        original_pid = slot_pid(one)
-        one.leader.timeout_s = 10
-        for counter in (1, 2):
-            end = await one.run(assignment(counter, "test-isolated", "thread"))
-            assert end.outcome is AttemptOutcome.SUCCEEDED
-            assert one.output(counter) == b"started"
-        assert slot_pid(one) == original_pid
+    async with ExecutorHarness(tmp_path, kinds=("test-isolated",), task_env=plugin_env()) as harness:
+        original_pid = slot_pid(harness)
+        harness.leader.timeout_s = 10
+        for task_id in (1, 2):
+            report = await harness.run(make_assignment(task_id, "test-isolated", "thread"))
+            assert report.outcome is AttemptOutcome.SUCCEEDED
+            assert harness.output(task_id) == b"started"
+        assert slot_pid(harness) == original_pid
 
 
 async def test_program_terminated_by_node_shutdown_is_cancelled(tmp_path: Path) -> None:
-    async with Rig(tmp_path, slots=2) as one:
-        for slot, code in enumerate((TIDY, "import signal; print('up', flush=True); signal.pause()")):
-            one.leader.start(assignment(slot + 1, "shell", PYTHON, "-S", "-c", code, slot=slot))
-            await wait_until_started(one, slot + 1)
-        await eventually(lambda: one.output(1) == one.output(2) == b"up\n", WAIT_S, "the programs to be up")
+    async with ExecutorHarness(tmp_path, slots=2) as harness:
+        for slot, code in enumerate(
+            (EXIT_ON_SIGTERM, "import signal; print('up', flush=True); signal.pause()")
+        ):
+            harness.leader.start(make_assignment(slot + 1, "shell", PYTHON, "-S", "-c", code, slot=slot))
+            await wait_until_started(harness, slot + 1)
+        await eventually(
+            lambda: harness.output(1) == harness.output(2) == b"up\n", WAIT_S, "the programs to be up"
+        )
 
-        slots = {slot_pid(one, 0), slot_pid(one, 1)}
+        slots = {slot_pid(harness, 0), slot_pid(harness, 1)}
         programs = descendants(slots, process_table())
-        send_signal((one.executor.supervisor.pid, *slots, *programs), signal.SIGTERM)
+        send_signal((harness.executor.supervisor.pid, *slots, *programs), signal.SIGTERM)
         await eventually(lambda: not programs & process_table().keys(), WAIT_S, "the programs to exit")
-    assert [end.outcome for end in one.leader.finished] == [AttemptOutcome.CANCELLED] * 2
+    assert [report.outcome for report in harness.leader.finished] == [AttemptOutcome.CANCELLED] * 2
 
 
 async def test_program_terminated_by_unrelated_sigterm_fails(tmp_path: Path) -> None:
-    async with Rig(tmp_path) as one:
-        end = await one.run(assignment(1, "shell", "sh", "-c", "kill $$"))
-        assert (end.outcome, describe_reason(end.reason)) == (
-            AttemptOutcome.FAILED,
-            "killed by signal 15 (SIGTERM)",
-        )
+    async with ExecutorHarness(tmp_path) as harness:
+        report = await harness.run(make_assignment(1, "shell", "sh", "-c", "kill $$"))
+        assert report.outcome is AttemptOutcome.FAILED
+        assert describe_reason(report.reason) == "killed by signal 15 (SIGTERM)"
 
 
 async def test_fork_server_works_in_several_attempts(tmp_path: Path) -> None:
@@ -407,9 +413,9 @@ async def test_fork_server_works_in_several_attempts(tmp_path: Path) -> None:
         with multiprocessing.get_context("forkserver").Pool(1) as pool:
             return pool.map(abs, [-1, -2])
 
-    async with rig(tmp_path) as one:
-        for counter in (1, 2):
-            assert await result(one, call(counter, use_pool)) == [1, 2]
+    async with make_harness(tmp_path) as harness:
+        for task_id in (1, 2):
+            assert await run_call(harness, python_task(task_id, use_pool)) == [1, 2]
 
 
 async def test_progress_over_1_is_rate_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -419,14 +425,14 @@ async def test_progress_over_1_is_rate_limited(tmp_path: Path, monkeypatch: pyte
         for number in range(1, 2_000):
             context.progress(number)
 
-    async with rig(tmp_path) as one:
+    async with make_harness(tmp_path) as harness:
         fractions: list[float] = []
         monkeypatch.setattr(
-            one.executor.attach,
+            harness.executor.attach,
             "on_progress",
-            lambda: fractions.append(one.executor.slots.running()[0].fraction),
+            lambda: fractions.append(harness.executor.slots.running()[0].fraction),
         )
-        await one.run(call(1, flood_progress))
+        await harness.run(python_task(1, flood_progress))
         assert fractions[:2] == [0.5, 1.0]
         assert len(fractions) < 200
 
@@ -452,17 +458,17 @@ async def test_redirections_and_timers_are_reset_after_attempt(tmp_path: Path) -
         print("also here", file=sys.stderr)
         return signal.getitimer(signal.ITIMER_REAL)[0]
 
-    async with rig(tmp_path) as one:
-        await one.run(call(1, print_from_c))
-        await one.run(call(2, redirect_and_set_alarm))
-        assert await result(one, call(3, inspect_process)) == 0
-        assert [one.output(counter) for counter in (1, 2, 3)] == [
+    async with make_harness(tmp_path) as harness:
+        await harness.run(python_task(1, print_from_c))
+        await harness.run(python_task(2, redirect_and_set_alarm))
+        assert await run_call(harness, python_task(3, inspect_process)) == 0
+        assert [harness.output(task_id) for task_id in (1, 2, 3)] == [
             b"native",
             b"here\n",
             b"hello\nfrom a program\n",
         ]
-        assert one.output(3, "stderr") == b"also here\n"
-        assert keeps_first_interpreter(one)
+        assert harness.output(3, "stderr") == b"also here\n"
+        assert has_first_interpreter(harness)
 
 
 async def test_cancel_during_result_upload_affects_only_that_attempt(tmp_path: Path) -> None:
@@ -472,12 +478,12 @@ async def test_cancel_during_result_upload_affects_only_that_attempt(tmp_path: P
         threading.Thread(target=time.sleep, args=(1000,), daemon=True).start()
         return bytes(100_000)
 
-    async with rig(tmp_path, stop_grace_ms=100) as one:
-        one.store.pending_errors = [Unavailable("no majority")] * 1000
-        one.leader.start(call(1, return_large_result))
-        await eventually(lambda: one.store.puts, WAIT_S, "the first upload")
-        assert (await one.run(assignment(2))).outcome is AttemptOutcome.SUCCEEDED
+    async with make_harness(tmp_path, stop_grace_ms=100) as harness:
+        harness.store.pending_errors = [Unavailable("no majority")] * 1000
+        harness.leader.start(python_task(1, return_large_result))
+        await eventually(lambda: harness.store.puts, WAIT_S, "the first upload")
+        assert (await harness.run(make_assignment(2))).outcome is AttemptOutcome.SUCCEEDED
 
-        one.leader.stop(token(1), StopReason.CANCELLED)
-        assert (await one.leader.wait_for_end(token(1))).outcome is AttemptOutcome.CANCELLED
-        assert one.store.pending_errors, "the upload should still have been failing"
+        harness.leader.stop(token(1), StopReason.CANCELLED)
+        assert (await harness.leader.wait_for_report(token(1))).outcome is AttemptOutcome.CANCELLED
+        assert harness.store.pending_errors, "the upload should still have been failing"

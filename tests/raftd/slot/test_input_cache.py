@@ -11,8 +11,8 @@ from raftctl.client.parts import pickle_call
 from raftd.base import capacity
 from raftd.slot import input_cache, syscalls
 from raftd.slot.input_cache import InputCache, has_spare_memory
-from tests.raftd.executor.fakes import Rig
-from tests.raftd.slot.assignments import call, result, rig
+from tests.raftd.executor.fakes import ExecutorHarness
+from tests.raftd.slot.assignments import make_harness, python_task, run_call
 
 TABLE_BYTES = 5_000_000
 
@@ -67,7 +67,7 @@ def test_any_memory_limit_disables_caching(monkeypatch: pytest.MonkeyPatch, limi
     assert has_spare_memory() == (limit is None)
 
 
-async def is_cache_hit(node: Rig, program: str = "program", **options: Any) -> bool:
+async def is_cache_hit(harness: ExecutorHarness, program: str = "program", **options: Any) -> bool:
     """Run a call that modifies a large argument. Return whether it needed no fetch."""
 
     def increment(table: bytearray) -> int:
@@ -75,23 +75,23 @@ async def is_cache_hit(node: Rig, program: str = "program", **options: Any) -> b
         return table[-1]
 
     pickled = pickle_call(increment, (bytearray(TABLE_BYTES),), {})
-    files = {digest: node.store.add(part.data) for digest, part in pickled.parts.items()}
+    files = {digest: harness.store.add(part.data) for digest, part in pickled.parts.items()}
     task = replace(
-        call(len(node.leader.finished) + 1, int), payload=pickled.payload(), files=files, **options
+        python_task(len(harness.leader.finished) + 1, int), payload=pickled.payload(), files=files, **options
     )
-    fetches = node.store.fetches
-    assert await result(node, task, program) == 1
-    return node.store.fetches == fetches
+    fetches = harness.store.fetches
+    assert await run_call(harness, task, program) == 1
+    return harness.store.fetches == fetches
 
 
 @pytest.mark.ci
 async def test_only_active_interpreter_without_memory_limit_caches(tmp_path: Path) -> None:
-    async with rig(tmp_path) as node:
+    async with make_harness(tmp_path) as harness:
         hits = 0
         while hits < 2 and has_spare_memory():  # on a busy machine, the interpreter may go idle between calls
-            if await is_cache_hit(node):
+            if await is_cache_hit(harness):
                 hits += 1
-        assert not await is_cache_hit(node, "other")
-        assert not await is_cache_hit(node)
+        assert not await is_cache_hit(harness, "other")
+        assert not await is_cache_hit(harness)
         for _ in range(3):
-            assert not await is_cache_hit(node, memory_bytes=1 << 30)
+            assert not await is_cache_hit(harness, memory_bytes=1 << 30)

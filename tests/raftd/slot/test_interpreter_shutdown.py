@@ -7,7 +7,7 @@ import pytest
 from raftd.slot.interpreter_pool import MAX_IDLE
 from raftd.slot.syscalls import is_running, process_id
 from tests.raftd.executor.fakes import WAIT_S
-from tests.raftd.slot.small_node import PID, Node, function, program
+from tests.raftd.slot.small_node import GETPID_TASK, SmallNode, as_function, as_program
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.ci
@@ -25,23 +25,23 @@ HANG_AT_EXIT = "import atexit, time; atexit.register(time.sleep, 600)"
 async def test_idle_interpreter_is_terminated(tmp_path: Path, cause: str, hangs: bool) -> None:
     path = tmp_path / "written"
     gpus = ("0",) if cause == "gpu" else ()
-    async with Node(tmp_path, stop_grace_ms=50 if hangs else 600_000) as node:
-        await node.result(
-            function(HANG_AT_EXIT if hangs else WRITE_CHILD_PID_AT_EXIT.format(path=str(path))),
+    async with SmallNode(tmp_path, stop_grace_ms=50 if hangs else 600_000) as node:
+        await node.run_task(
+            as_function(HANG_AT_EXIT if hangs else WRITE_CHILD_PID_AT_EXIT.format(path=str(path))),
             submitter_id="a",
             gpus=gpus,
         )
-        process = process_id(await node.result(PID, submitter_id="a", gpus=gpus))
+        process = process_id(await node.run_task(GETPID_TASK, submitter_id="a", gpus=gpus))
         assert not node.executor.stop_interpreters("other")
 
         if cause == "shutdown":
             assert node.executor.stop_interpreters("a")
         elif cause == "gpu":
-            await node.result(program("print(1)"), gpus=gpus, slot=1)
+            await node.run_task(as_program("print(1)"), gpus=gpus, slot=1)
             assert not is_running(process)
         else:
             for number in range(MAX_IDLE + 1):
-                await node.result(PID, submitter_id=f"p{number}")
+                await node.run_task(GETPID_TASK, submitter_id=f"p{number}")
 
         await eventually(lambda: not is_running(process), WAIT_S, "the interpreter to exit")
         assert not node.executor.stop_interpreters("a")
@@ -51,23 +51,25 @@ async def test_idle_interpreter_is_terminated(tmp_path: Path, cause: str, hangs:
 
 async def test_exiting_interpreter_does_not_block_slot(tmp_path: Path) -> None:
     exit_started = tmp_path / "began"
-    async with Node(tmp_path, stop_grace_ms=600_000) as node:
-        await node.result(
-            function(f"{HANG_AT_EXIT}; atexit.register(open, {str(exit_started)!r}, 'w')"), submitter_id="a"
+    async with SmallNode(tmp_path, stop_grace_ms=600_000) as node:
+        await node.run_task(
+            as_function(f"{HANG_AT_EXIT}; atexit.register(open, {str(exit_started)!r}, 'w')"),
+            submitter_id="a",
         )
         node.executor.stop_interpreters("a")
         await eventually(exit_started.exists, WAIT_S, "the first exit handler")
-        await node.result(PID, submitter_id="b")
+        await node.run_task(GETPID_TASK, submitter_id="b")
         assert node.executor.stop_interpreters("a")
 
 
 async def test_exiting_interpreter_gets_no_new_attempt(tmp_path: Path) -> None:
     exit_started = tmp_path / "began"
-    async with Node(tmp_path, stop_grace_ms=1_000) as node:
-        await node.result(
-            function(f"{HANG_AT_EXIT}; atexit.register(open, {str(exit_started)!r}, 'w')"), submitter_id="a"
+    async with SmallNode(tmp_path, stop_grace_ms=1_000) as node:
+        await node.run_task(
+            as_function(f"{HANG_AT_EXIT}; atexit.register(open, {str(exit_started)!r}, 'w')"),
+            submitter_id="a",
         )
-        exiting_pid = await node.result(PID, submitter_id="a")
+        exiting_pid = await node.run_task(GETPID_TASK, submitter_id="a")
         node.executor.stop_interpreters("a")
         await eventually(exit_started.exists, WAIT_S, "the first exit handler")
-        assert await node.result(PID, submitter_id="a") != exiting_pid
+        assert await node.run_task(GETPID_TASK, submitter_id="a") != exiting_pid

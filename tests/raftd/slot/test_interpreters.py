@@ -22,9 +22,9 @@ from raftd.slot.frames import RunRequest
 from raftd.slot.launch import Launch, ThreadBudget
 from raftd.tasks.context import TaskContext
 from raftd.tasks.runtime_env import MainProgram, RuntimeEnv
-from tests.raftd.executor.fakes import WAIT_S, Rig, assignment
+from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment
 from tests.raftd.executor.slot_processes import interpreters, slot_pid
-from tests.raftd.slot.assignments import call, result, rig, with_runtime_env
+from tests.raftd.slot.assignments import make_harness, python_task, run_call, with_runtime_env
 from tests.support.waiting import eventually
 
 
@@ -64,25 +64,29 @@ def inspect_process() -> dict[str, Any]:
 
 
 async def test_process_state_is_isolated_between_submitters(tmp_path: Path) -> None:
-    async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
-        before = await result(one, call(1, inspect_process), "first")
-        await result(one, call(2, pollute_process), "second")
-        after = await result(one, call(3, inspect_process), "third")
+    async with ExecutorHarness(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as harness:
+        before = await run_call(harness, python_task(1, inspect_process), "first")
+        await run_call(harness, python_task(2, pollute_process), "second")
+        after = await run_call(harness, python_task(3, inspect_process), "third")
         assert before.pop("random") != after.pop("random")
         assert before == after
         assert (after["status"], after["interrupt"], after["json"]) == (1, True, "1")
 
         # Shell tasks are isolated too.
-        await result(one, call(4, pollute_process), "second")
-        end = await one.run(assignment(5, "shell", "sh", "-c", "umask; ulimit -n; false; echo $?"))
-        assert isinstance(end.result, bytes)
-        umask, files, status = end.result.split()
+        await run_call(harness, python_task(4, pollute_process), "second")
+        task = make_assignment(5, "shell", "sh", "-c", "umask; ulimit -n; false; echo $?")
+        report = await harness.run(task)
+        assert isinstance(report.result, bytes)
+        umask, files, status = report.result.split()
         assert (int(umask, 8), int(files), status) == (before["umask"], before["files"][0], b"1")
 
 
 async def test_interleaved_submitters_keep_their_interpreters(tmp_path: Path) -> None:
-    async with rig(tmp_path) as one:
-        pids = [await result(one, call(counter, os.getpid), f"{counter % 2}") for counter in range(1, 7)]
+    async with make_harness(tmp_path) as harness:
+        pids = [
+            await run_call(harness, python_task(task_id, os.getpid), f"{task_id % 2}")
+            for task_id in range(1, 7)
+        ]
         assert len(set(pids)) == 2
         assert pids[::2] == [pids[0]] * 3
 
@@ -95,9 +99,9 @@ async def test_calls_from_same_submitter_share_module_state(tmp_path: Path) -> N
         module.call_count = getattr(module, "call_count", 0) + 1
         return int(module.call_count)
 
-    async with rig(tmp_path) as one:
-        assert [await result(one, call(counter, count_calls)) for counter in (1, 2)] == [1, 2]
-        assert await result(one, call(3, count_calls), "another") == 1
+    async with make_harness(tmp_path) as harness:
+        assert [await run_call(harness, python_task(task_id, count_calls)) for task_id in (1, 2)] == [1, 2]
+        assert await run_call(harness, python_task(3, count_calls), "another") == 1
 
 
 async def test_function_imports_submitter_packages(tmp_path: Path) -> None:
@@ -113,38 +117,43 @@ async def test_function_imports_submitter_packages(tmp_path: Path) -> None:
     packages.joinpath("msgspec", "__init__.py").write_text("__version__ = 'from submitter'")
     runtime_env = RuntimeEnv(env=dict(os.environb), path=(str(packages), *sys.path))
 
-    async with rig(tmp_path) as one:
+    async with make_harness(tmp_path) as harness:
         results = [
-            await result(one, with_runtime_env(one, call(counter, version), runtime_env))
-            for counter in (1, 2)
+            await run_call(harness, with_runtime_env(harness, python_task(task_id, version), runtime_env))
+            for task_id in (1, 2)
         ]
         assert results == [("from submitter", results[0][1])] * 2
 
 
 async def test_tasks_without_submitter_do_not_share_interpreter(tmp_path: Path) -> None:
-    async with rig(tmp_path) as one:
-        assert await result(one, call(1, os.getpid), "") != await result(one, call(2, os.getpid), "")
+    async with make_harness(tmp_path) as harness:
+        assert await run_call(harness, python_task(1, os.getpid), "") != await run_call(
+            harness, python_task(2, os.getpid), ""
+        )
 
 
 async def test_interpreter_exits_after_its_submitter(
     tmp_path: Path, program: subprocess.Popen[bytes]
 ) -> None:
-    async with rig(tmp_path) as one:
-        task = with_runtime_env(one, call(1, os.getpid), RuntimeEnv(env=dict(os.environb)))
-        pid = await result(one, task, f"name.{program.pid}")
-        assert interpreters(one) == {pid}
+    async with make_harness(tmp_path) as harness:
+        task = with_runtime_env(harness, python_task(1, os.getpid), RuntimeEnv(env=dict(os.environb)))
+        pid = await run_call(harness, task, f"name.{program.pid}")
+        assert interpreters(harness) == {pid}
         program.kill()
-        await eventually(lambda: not interpreters(one), WAIT_S, "the interpreter to exit")
+        await eventually(lambda: not interpreters(harness), WAIT_S, "the interpreter to exit")
 
 
 async def test_idle_interpreter_count_is_limited(tmp_path: Path) -> None:
-    async with rig(tmp_path) as one:
+    async with make_harness(tmp_path) as harness:
         count = interpreter_pool.MAX_IDLE + 2
-        pids = [await result(one, call(number, os.getpid), f"{number}") for number in range(1, count + 1)]
+        pids = [
+            await run_call(harness, python_task(task_id, os.getpid), f"{task_id}")
+            for task_id in range(1, count + 1)
+        ]
         await eventually(
-            lambda: len(interpreters(one)) <= interpreter_pool.MAX_IDLE, WAIT_S, "the oldest to exit"
+            lambda: len(interpreters(harness)) <= interpreter_pool.MAX_IDLE, WAIT_S, "the oldest to exit"
         )
-        assert interpreters(one) <= set(pids[1:])
+        assert interpreters(harness) <= set(pids[1:])
 
 
 def program_flags(seed: str, options: tuple[str, ...]) -> str:
@@ -171,10 +180,12 @@ async def test_function_inherits_hash_seed_and_interpreter_options(
     if seed:
         env[b"PYTHONHASHSEED"] = seed.encode()
     main = MainProgram(options=options, hash_seed=seed)
-    async with rig(tmp_path, slots=2) as one:
-        task = with_runtime_env(one, call(1, interpreter_flags), RuntimeEnv(env=env, main=main))
-        first = await result(one, task)
-        second = await result(one, replace(task, task_id=2, token=replace(task.token, counter=2), slot=1))
+    async with make_harness(tmp_path, slots=2) as harness:
+        task = with_runtime_env(harness, python_task(1, interpreter_flags), RuntimeEnv(env=env, main=main))
+        first = await run_call(harness, task)
+        second = await run_call(
+            harness, replace(task, task_id=2, token=replace(task.token, counter=2), slot=1)
+        )
     assert first == second
     assert str(first[:3]) == program_flags(seed, options)
     assert first[3] == (seed or None)
@@ -186,10 +197,12 @@ async def test_function_inherits_sys_executable(tmp_path: Path) -> None:
 
     executable = tmp_path / "python"
     executable.symlink_to(sys.executable)
-    async with rig(tmp_path) as one:
+    async with make_harness(tmp_path) as harness:
         main = MainProgram(executable=str(executable), options=("-B",))
-        task = with_runtime_env(one, call(1, inspect_process), RuntimeEnv(env=dict(os.environb), main=main))
-        assert await result(one, task) == (str(executable), True)
+        task = with_runtime_env(
+            harness, python_task(1, inspect_process), RuntimeEnv(env=dict(os.environb), main=main)
+        )
+        assert await run_call(harness, task) == (str(executable), True)
 
 
 async def test_function_runs_in_submitter_virtualenv(tmp_path: Path) -> None:
@@ -217,8 +230,9 @@ async def test_function_runs_in_submitter_virtualenv(tmp_path: Path) -> None:
         main=MainProgram(executable=python),
     )
 
-    async with rig(tmp_path) as one:
-        actual = await result(one, with_runtime_env(one, call(1, inspect_process), runtime_env))
+    async with make_harness(tmp_path) as harness:
+        task = with_runtime_env(harness, python_task(1, inspect_process), runtime_env)
+        actual = await run_call(harness, task)
     assert actual == (str(prefix), list(runtime_env.path), False, True, "from submitter")
 
 
@@ -239,8 +253,9 @@ async def test_interpreter_loads_raftd_and_raftctl_from_the_node(tmp_path: Path,
     }[start]
     runtime_env = RuntimeEnv(env={b"PYTHONPATH": bytes(packages)}, path=(str(packages),), main=main)
 
-    async with rig(tmp_path) as node:
-        assert await result(node, with_runtime_env(node, call(1, locate), runtime_env)) == locate()
+    async with make_harness(tmp_path) as harness:
+        task = with_runtime_env(harness, python_task(1, locate), runtime_env)
+        assert await run_call(harness, task) == locate()
 
 
 @pytest.mark.parametrize("kind", ["python", "shell"])
@@ -251,18 +266,18 @@ async def test_task_inherits_umask_and_rlimits(tmp_path: Path, kind: str) -> Non
     limits = {"RLIMIT_NOFILE": (321, resource.getrlimit(resource.RLIMIT_NOFILE)[1]), "RLIMIT_UNKNOWN": (1, 1)}
     runtime_env = RuntimeEnv(env=dict(os.environb), umask=0o027, limits=limits)
 
-    async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
+    async with ExecutorHarness(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as harness:
         if kind == "python":
-            assert (
-                await result(one, with_runtime_env(one, call(1, inspect_process), runtime_env)) == "0027 321"
-            )
+            task = with_runtime_env(harness, python_task(1, inspect_process), runtime_env)
+            assert await run_call(harness, task) == "0027 321"
             default_env = RuntimeEnv(env=dict(os.environb), umask=0o022)
-            output = await result(one, with_runtime_env(one, call(2, inspect_process), default_env))
+            task = with_runtime_env(harness, python_task(2, inspect_process), default_env)
+            output = await run_call(harness, task)
             assert output.startswith("0022")
         else:
-            program = assignment(1, "shell", "sh", "-c", "echo $(umask) $(ulimit -n)")
-            end = await one.run(with_runtime_env(one, program, runtime_env))
-            assert end.result == b"0027 321\n", end.reason
+            program = make_assignment(1, "shell", "sh", "-c", "echo $(umask) $(ulimit -n)")
+            report = await harness.run(with_runtime_env(harness, program, runtime_env))
+            assert report.result == b"0027 321\n", report.reason
 
 
 @pytest.mark.parametrize(
@@ -300,7 +315,10 @@ def process_name(pid: int) -> str:
 
 
 async def test_slots_of_all_nodes_are_counted(tmp_path: Path) -> None:
-    async with Rig(tmp_path / "one", slots=2) as first, Rig(tmp_path / "two") as second:
+    async with (
+        ExecutorHarness(tmp_path / "one", slots=2) as first,
+        ExecutorHarness(tmp_path / "two") as second,
+    ):
         for pid in (slot_pid(first, 0), slot_pid(first, 1), slot_pid(second)):
             assert process_name(pid) == syscalls.SLOT_NAME
         assert syscalls.count_slots() >= 3
@@ -330,12 +348,14 @@ async def test_interpreters_inherit_clock_choice(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr(syscalls._Clock, "clock_id", syscalls._Clock.clock_id)
     syscalls.exclude_suspend()
     for options in ((), ("-O",)):  # an option forces a spawn instead of a fork
-        async with rig(tmp_path / str(len(options))) as one:
+        async with make_harness(tmp_path / str(len(options))) as harness:
             main = MainProgram(options=options)
             task = with_runtime_env(
-                one, call(1, syscalls.includes_suspend), RuntimeEnv(env=dict(os.environb), main=main)
+                harness,
+                python_task(1, syscalls.includes_suspend),
+                RuntimeEnv(env=dict(os.environb), main=main),
             )
-            assert await result(one, task) is False
+            assert await run_call(harness, task) is False
 
 
 @pytest.mark.ci
@@ -349,13 +369,15 @@ async def test_threaded_library_works_for_concurrent_submitters(tmp_path: Path) 
     runtime_env = RuntimeEnv(
         env=dict(os.environb) | {b"OMP_NUM_THREADS": b"2", b"OPENBLAS_NUM_THREADS": b"2"}
     )
-    async with rig(tmp_path, slots=2) as one:
+    async with make_harness(tmp_path, slots=2) as harness:
         results: list[Any] = []
         for start in (1, 3, 5):
-            calls = [with_runtime_env(one, call(start + slot, multiply), runtime_env) for slot in (0, 1)]
+            calls = [
+                with_runtime_env(harness, python_task(start + slot, multiply), runtime_env) for slot in (0, 1)
+            ]
             calls = [replace(task, slot=slot) for slot, task in enumerate(calls)]
             results += await asyncio.gather(
-                result(one, calls[0], "first"), result(one, calls[1], f"second {start}")
+                run_call(harness, calls[0], "first"), run_call(harness, calls[1], f"second {start}")
             )
         assert results == [(500_000_000.0, 2)] * 6
 
@@ -366,25 +388,25 @@ async def test_function_inherits_timezone(tmp_path: Path) -> None:
 
         return time.localtime(0).tm_hour
 
-    async with rig(tmp_path) as one:
-        for counter, (zone, expected) in enumerate(((b"ABC-5", 5), (b"DEF-7", 7)), 1):
+    async with make_harness(tmp_path) as harness:
+        for task_id, (zone, expected) in enumerate(((b"ABC-5", 5), (b"DEF-7", 7)), 1):
             runtime_env = RuntimeEnv(env=dict(os.environb) | {b"TZ": zone})
-            assert await result(one, with_runtime_env(one, call(counter, hour), runtime_env)) == expected
+            task = with_runtime_env(harness, python_task(task_id, hour), runtime_env)
+            assert await run_call(harness, task) == expected
 
 
-async def test_nonblocking_stdout_does_not_truncate_next_task_output(
-    tmp_path: Path,
-) -> None:
+async def test_nonblocking_stdout_does_not_truncate_next_task_output(tmp_path: Path) -> None:
     code = "import os; os.set_blocking(1, False)"
-    async with Rig(tmp_path, output_limit_bytes=4_000_000) as one:
-        await one.run(assignment(1, "shell", sys.executable, "-S", "-c", code))
-        end = await one.run(assignment(2, "shell", sys.executable, "-S", "-c", "print('x' * 3_000_000)"))
-        assert (end.outcome, len(one.output(2))) == (AttemptOutcome.SUCCEEDED, 3_000_001)
+    async with ExecutorHarness(tmp_path, output_limit_bytes=4_000_000) as harness:
+        await harness.run(make_assignment(1, "shell", sys.executable, "-S", "-c", code))
+        task = make_assignment(2, "shell", sys.executable, "-S", "-c", "print('x' * 3_000_000)")
+        report = await harness.run(task)
+        assert (report.outcome, len(harness.output(2))) == (AttemptOutcome.SUCCEEDED, 3_000_001)
 
 
 async def test_low_memory_keeps_only_one_idle_interpreter(tmp_path: Path) -> None:
     env = {**os.environ, "PYTHONPATH": str(Path(__file__).parent / "low_memory")}
-    async with Rig(tmp_path, kinds=("python",), task_env=env) as one:
-        for counter in (1, 2, 3):
-            await result(one, call(counter, os.getpid), f"{counter}")
-        await eventually(lambda: len(interpreters(one)) == 1, WAIT_S, "the other interpreters to exit")
+    async with ExecutorHarness(tmp_path, kinds=("python",), task_env=env) as harness:
+        for task_id in (1, 2, 3):
+            await run_call(harness, python_task(task_id, os.getpid), f"{task_id}")
+        await eventually(lambda: len(interpreters(harness)) == 1, WAIT_S, "the other interpreters to exit")

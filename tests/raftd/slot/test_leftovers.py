@@ -18,10 +18,10 @@ from raftd.slot.interpreter import MAX_CHILDREN
 from raftd.slot.syscalls import process_table
 from raftd.tasks.context import current_context
 from raftd.tasks.runtime_env import RuntimeEnv
-from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
+from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.executor.slot_processes import slot_pid, wait_until_started
-from tests.raftd.slot.assignments import call, result, rig, with_runtime_env
-from tests.raftd.slot.leftovers import leak_thread_and_daemon, uses_shared_memory
+from tests.raftd.slot.assignments import make_harness, python_task, run_call, with_runtime_env
+from tests.raftd.slot.leftovers import leak_thread_and_daemon, use_shared_memory
 from tests.support.waiting import eventually, wait_until
 
 SHM = Path("/dev/shm")
@@ -36,60 +36,65 @@ def alive(pids: set[int]) -> set[int]:
 async def test_threads_and_children_live_until_submitter_exits(
     tmp_path: Path, program: subprocess.Popen[bytes], concurrent_task: str
 ) -> None:
-    async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
+    async with ExecutorHarness(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as harness:
         submitter_id = f"name.{program.pid}"
         runtime_env = RuntimeEnv(env=dict(os.environb))
-        pids = await result(
-            one, with_runtime_env(one, call(1, leak_thread_and_daemon), runtime_env), submitter_id
+        task = with_runtime_env(harness, python_task(1, leak_thread_and_daemon), runtime_env)
+        pids = await run_call(
+            harness,
+            task,
+            submitter_id,
         )
 
         # They survive both a failed call and a call from another submitter.
-        failed = await one.run(replace(call(2, int, "no number"), submitter_id=submitter_id))
+        failed = await harness.run(replace(python_task(2, int, "no number"), submitter_id=submitter_id))
         assert failed.outcome is AttemptOutcome.FAILED
-        await result(one, call(3, os.getpid), "another")
-        assert await result(one, call(4, threading.active_count), submitter_id) == 2
+        await run_call(harness, python_task(3, os.getpid), "another")
+        assert await run_call(harness, python_task(4, threading.active_count), submitter_id) == 2
         assert alive(pids) == pids
 
         if concurrent_task != "nothing":
             is_function = concurrent_task == "function"
-            one.leader.start(
-                call(5, time.sleep, 1000) if is_function else assignment(5, "shell", "sleep", "1000")
+            harness.leader.start(
+                python_task(5, time.sleep, 1000)
+                if is_function
+                else make_assignment(5, "shell", "sleep", "1000")
             )
-            await wait_until_started(one, 5)
+            await wait_until_started(harness, 5)
 
         program.kill()
         await eventually(lambda: not alive(pids), WAIT_S, "the interpreter and the daemon to exit")
-        assert bool(one.executor.slots.tokens()) == (concurrent_task != "nothing")
+        assert bool(harness.executor.slots.tokens()) == (concurrent_task != "nothing")
 
 
 @pytest.mark.parametrize("outcome", ["stopped", "retried"])
 async def test_leftovers_are_killed_before_retryable_attempt_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, outcome: str
 ) -> None:
-    async with rig(tmp_path) as one:
-        pids = await result(one, call(1, leak_thread_and_daemon))
-        on_finished = one.executor.attach.on_finished
+    async with make_harness(tmp_path) as harness:
+        pids = await run_call(harness, python_task(1, leak_thread_and_daemon))
+        on_finished = harness.executor.attach.on_finished
         survivors: list[set[int]] = []
 
-        def record_survivors(end: AttemptFinished, can_defer: bool) -> None:
+        def record_survivors(report: AttemptFinished, can_defer: bool) -> None:
             survivors.append(alive(pids))
-            on_finished(end, can_defer)
+            on_finished(report, can_defer)
 
-        monkeypatch.setattr(one.executor.attach, "on_finished", record_survivors)
+        monkeypatch.setattr(harness.executor.attach, "on_finished", record_survivors)
         if outcome == "stopped":
-            one.leader.start(call(2, time.sleep, 1000))
-            await wait_until_started(one, 2)
-            one.leader.stop(token(2))
+            harness.leader.start(python_task(2, time.sleep, 1000))
+            await wait_until_started(harness, 2)
+            harness.leader.stop(token(2))
         else:
-            one.leader.start(replace(call(2, int, "no number"), is_last=False))
-        await one.leader.wait_for_end(token(2))
+            harness.leader.start(replace(python_task(2, int, "no number"), is_last=False))
+        await harness.leader.wait_for_report(token(2))
         assert survivors == [set()]
 
 
 async def test_leftovers_are_killed_on_node_with_memory_limit(tmp_path: Path) -> None:
-    async with rig(tmp_path, task_memory_bytes=1 << 30) as one:
-        pid = await result(one, call(1, os.getpid))
-        pids = await result(one, call(2, leak_thread_and_daemon))
+    async with make_harness(tmp_path, task_memory_bytes=1 << 30) as harness:
+        pid = await run_call(harness, python_task(1, os.getpid))
+        pids = await run_call(harness, python_task(2, leak_thread_and_daemon))
         assert pid in pids
         assert not alive(pids)
 
@@ -101,8 +106,8 @@ async def test_interpreter_with_too_many_zombies_is_replaced(tmp_path: Path) -> 
             os.posix_spawnp("true", ["true"], {})
         return os.getpid()
 
-    async with rig(tmp_path) as one:
-        assert not alive({await result(one, call(1, spawn_children))})
+    async with make_harness(tmp_path) as harness:
+        assert not alive({await run_call(harness, python_task(1, spawn_children))})
 
 
 async def test_leftover_child_output_does_not_affect_other_submitters(tmp_path: Path) -> None:
@@ -117,20 +122,26 @@ async def test_leftover_child_output_does_not_affect_other_submitters(tmp_path: 
         wait_until(done.exists, WAIT_S, "the child to print more than a pipe holds")
         print("hello")
 
-    async with Rig(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as one:
-        await result(one, call(1, spawn_noisy_child))
-        await result(one, call(2, wait_for_child), "another")
-        await one.run(assignment(3, "shell", "echo", "hello"))
-        assert [one.output(2), one.output(3), one.output(2, "stderr")] == [b"hello\n", b"hello\n", b""]
+    async with ExecutorHarness(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as harness:
+        await run_call(harness, python_task(1, spawn_noisy_child))
+        await run_call(harness, python_task(2, wait_for_child), "another")
+        await harness.run(make_assignment(3, "shell", "echo", "hello"))
+        assert [harness.output(2), harness.output(3), harness.output(2, "stderr")] == [
+            b"hello\n",
+            b"hello\n",
+            b"",
+        ]
 
         # With queued calls, the child's parent interpreter dequeues the other submitter's calls too.
         calls = [
-            replace(call(number, print, "hello"), submitter_id="another" if number % 2 else "program")
-            for number in range(4, 12)
+            replace(
+                python_task(task_id, print, "hello"), submitter_id="another" if task_id % 2 else "program"
+            )
+            for task_id in range(4, 12)
         ]
-        one.leader.start(*calls)
-        await one.leader.wait_for_end(token(11))
-        assert {one.output(number) for number in range(5, 12, 2)} == {b"hello\n"}
+        harness.leader.start(*calls)
+        await harness.leader.wait_for_report(token(11))
+        assert {harness.output(task_id) for task_id in range(5, 12, 2)} == {b"hello\n"}
 
 
 async def test_leftover_thread_keeps_cwd_but_cannot_report_progress(
@@ -146,17 +157,17 @@ async def test_leftover_thread_keeps_cwd_but_cannot_report_progress(
 
         threading.Thread(target=run_after_call).start()
 
-    async with rig(tmp_path) as one:
+    async with make_harness(tmp_path) as harness:
         progress_reports: list[bool] = []
-        monkeypatch.setattr(one.executor.attach, "on_progress", lambda: progress_reports.append(True))
-        await result(
-            one,
-            with_runtime_env(one, call(1, start_thread), RuntimeEnv(str(tmp_path), env=dict(os.environb))),
+        monkeypatch.setattr(harness.executor.attach, "on_progress", lambda: progress_reports.append(True))
+        task = with_runtime_env(
+            harness, python_task(1, start_thread), RuntimeEnv(str(tmp_path), env=dict(os.environb))
         )
+        await run_call(harness, task)
 
         (tmp_path / "go").touch()
         await eventually((tmp_path / "done").exists, WAIT_S, "the thread to write its file")
-        await result(one, call(2, os.getpid))
+        await run_call(harness, python_task(2, os.getpid))
         assert not progress_reports
 
 
@@ -176,8 +187,8 @@ async def test_only_orphaned_shared_memory_is_removed(tmp_path: Path, prefix: st
         return {path.name.removeprefix(prefix) for path in SHM.glob(f"{prefix}*")}
 
     (SHM / f"{prefix}submitter").write_bytes(b"1")
-    async with rig(tmp_path) as one:
-        semaphore = SHM / await result(one, call(1, uses_shared_memory, prefix))
+    async with make_harness(tmp_path) as harness:
+        semaphore = SHM / await run_call(harness, python_task(1, use_shared_memory, prefix))
         assert semaphore.exists()
 
         (SHM / f"{prefix}replaced").unlink()
@@ -186,9 +197,9 @@ async def test_only_orphaned_shared_memory_is_removed(tmp_path: Path, prefix: st
             mapping = mmap.mmap(file.fileno(), 1)
 
         if terminated == "interpreter":
-            assert (await one.run(call(2, lambda: os._exit(1)))).outcome is AttemptOutcome.CRASHED
+            assert (await harness.run(python_task(2, lambda: os._exit(1)))).outcome is AttemptOutcome.CRASHED
         elif terminated == "slot":
-            os.kill(slot_pid(one), signal.SIGKILL)
+            os.kill(slot_pid(harness), signal.SIGKILL)
         if terminated != "node":
             await eventually(lambda: "own" not in remaining_segments(), WAIT_S, "the memory to be removed")
 

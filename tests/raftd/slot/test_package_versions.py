@@ -14,7 +14,7 @@ from raftctl.client.program.main_program import MAIN_TRACKER
 from raftd.tasks import call_warnings
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.runtime_env import RuntimeEnv
-from tests.raftd.executor.fakes import Rig, assignment
+from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.assignments import with_runtime_env
 from tests.raftd.slot.projects import write_files
 
@@ -72,19 +72,19 @@ async def test_mismatch_warns_once_per_package_and_version(
     ]
 
     env = {**os.environ, "PYTHONPATH": str(tmp_path / "site-packages")}
-    async with Rig(tmp_path / "node", kinds=("python",), task_env=env) as rig:
-        for number, (submitter_id, packages, is_sent, expected) in enumerate(steps, 1):
-            task = assignment(
-                number, "python", PYTHON_VERSION, payload=dump_call(int, (), {}), submitter_id=submitter_id
+    async with ExecutorHarness(tmp_path / "node", kinds=("python",), task_env=env) as harness:
+        for task_id, (submitter_id, packages, is_sent, expected) in enumerate(steps, 1):
+            task = make_assignment(
+                task_id, "python", PYTHON_VERSION, payload=dump_call(int, (), {}), submitter_id=submitter_id
             )
             runtime_env = RuntimeEnv(with_node_env=True, packages=packages)
-            end = await rig.run(with_runtime_env(rig, task, runtime_env, {"own.py": b""}))
-            assert isinstance(end.result, bytes)
-            assert end.result.startswith(call_warnings.MARK) is is_sent, end.reason
+            report = await harness.run(with_runtime_env(harness, task, runtime_env, {"own.py": b""}))
+            assert isinstance(report.result, bytes)
+            assert report.result.startswith(call_warnings.MARK) is is_sent, report.reason
 
             with warnings.catch_warnings(record=True, action="ignore") as caught:
                 warnings.simplefilter("always", UserWarning)
-                call_warnings.issue(end.result)
+                call_warnings.issue(report.result)
             subjects = [
                 str(warning.message).split(" in this program, but 1 on the node ")[0] for warning in caught
             ]
@@ -96,12 +96,12 @@ async def test_warning_is_repeated_after_requeued_call(tmp_path: Path) -> None:
     runtime_env = RuntimeEnv(with_node_env=True, packages={"old": ("old", "2")})
     env = {**os.environ, "PYTHONPATH": str(tmp_path / "site-packages")}
     needs_module = b"cno_such_module\nfunction\n."
-    async with Rig(tmp_path / "node", kinds=("python",), task_env=env) as rig:
-        for number, payload in enumerate((needs_module, dump_call(int, (), {})), 1):
-            task = assignment(number, "python", PYTHON_VERSION, payload=payload)
-            end = await rig.run(with_runtime_env(rig, replace(task, is_last=True), runtime_env))
-            assert isinstance(end.result, bytes)
-            assert b"old is 2" in end.result
+    async with ExecutorHarness(tmp_path / "node", kinds=("python",), task_env=env) as harness:
+        for task_id, payload in enumerate((needs_module, dump_call(int, (), {})), 1):
+            task = make_assignment(task_id, "python", PYTHON_VERSION, payload=payload)
+            report = await harness.run(with_runtime_env(harness, replace(task, is_last=True), runtime_env))
+            assert isinstance(report.result, bytes)
+            assert b"old is 2" in report.result
 
 
 async def test_import_inside_call_is_reported_once(tmp_path: Path) -> None:
@@ -109,12 +109,14 @@ async def test_import_inside_call_is_reported_once(tmp_path: Path) -> None:
     runtime = RuntimeEnv(with_node_env=True, main=MAIN_TRACKER.refresh())
     env = {**os.environ, "PYTHONPATH": str(tmp_path / "site-packages")}
     payload = dump_call(exec, ("import inner", {}), {})
-    async with Rig(tmp_path / "node", kinds=("python",), task_env=env) as rig:
+    async with ExecutorHarness(tmp_path / "node", kinds=("python",), task_env=env) as harness:
         tasks = [
-            assignment(number, "python", PYTHON_VERSION, payload=payload, submitter_id="a")
-            for number in (1, 2)
+            make_assignment(task_id, "python", PYTHON_VERSION, payload=payload, submitter_id="a")
+            for task_id in (1, 2)
         ]
-        first, second = [(await rig.run(with_runtime_env(rig, task, runtime))).result for task in tasks]
+        first, second = [
+            (await harness.run(with_runtime_env(harness, task, runtime))).result for task in tasks
+        ]
 
     assert isinstance(first, bytes)
     assert isinstance(second, bytes)

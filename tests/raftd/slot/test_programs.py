@@ -16,65 +16,64 @@ from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.syscalls import process_table
 from raftd.spec.file_names import SHELL_VARIABLE
 from raftd.tasks.runtime_env import RuntimeEnv
-from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
-from tests.raftd.slot.assignments import call, with_runtime_env
+from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
+from tests.raftd.slot.assignments import python_task, with_runtime_env
 from tests.support.waiting import eventually
 
 FOREVER_MS = 600_000
 
 
-def orphaning_program(counter: int, script: str, status: int = 0) -> Assignment:
+def orphaning_program(task_id: int, script: str, status: int = 0) -> Assignment:
     """Return a program that exits immediately, leaving an orphan that then runs the script."""
     line = f"(while kill -0 $$ 2>/dev/null; do sleep 0.01; done; {script}) & exit {status}"
-    return assignment(counter, "shell", "sh", "-c", line)
+    return make_assignment(task_id, "shell", "sh", "-c", line)
 
 
 async def test_output_is_collected_after_all_processes_exit(tmp_path: Path) -> None:
     script = "sleep 0.1; echo late | tee file"
-    async with Rig(tmp_path, leftover_wait_ms=FOREVER_MS) as rig:
-        await rig.run(assignment(1))  # its interpreter stays, and the slot must not wait for it
-        end = await rig.run(replace(orphaning_program(2, script), outputs=("file",)))
-        assert (end.outcome, describe_reason(end.reason), end.result) == (
-            AttemptOutcome.SUCCEEDED,
-            "",
-            b"late\n",
-        )
-        assert rig.store.blobs[dict(end.output_files)["file"].digest] == b"late\n"
+    async with ExecutorHarness(tmp_path, leftover_wait_ms=FOREVER_MS) as harness:
+        await harness.run(make_assignment(1))  # its interpreter stays, and the slot must not wait for it
+        report = await harness.run(replace(orphaning_program(2, script), outputs=("file",)))
+        assert report.outcome is AttemptOutcome.SUCCEEDED
+        assert describe_reason(report.reason) == ""
+        assert report.result == b"late\n"
+        assert harness.store.blobs[dict(report.output_files)["file"].digest] == b"late\n"
 
-        end = await rig.run(orphaning_program(3, script, status=3))
-        assert (describe_reason(end.reason), rig.output(3)) == ("exit status 3", b"late\n")
+        report = await harness.run(orphaning_program(3, script, status=3))
+        assert (describe_reason(report.reason), harness.output(3)) == ("exit status 3", b"late\n")
 
 
 async def test_interrupted_wait_for_orphans_does_not_succeed(tmp_path: Path) -> None:
-    async with Rig(tmp_path, leftover_wait_ms=FOREVER_MS, task_memory_bytes=50 << 20) as rig:
+    async with ExecutorHarness(tmp_path, leftover_wait_ms=FOREVER_MS, task_memory_bytes=50 << 20) as harness:
 
-        async def outcome_after(counter: int, interrupt: Callable[[], object]) -> AttemptOutcome:
-            rig.leader.start(orphaning_program(counter, "exec sh -c 'echo $$; exec sleep 600'"))
-            await eventually(lambda: rig.find_running(token(counter)), WAIT_S, "the attempt")
-            pid = int(await eventually(lambda: rig.output(counter), WAIT_S, "the orphan's pid"))
+        async def outcome_after(task_id: int, interrupt: Callable[[], object]) -> AttemptOutcome:
+            harness.leader.start(orphaning_program(task_id, "exec sh -c 'echo $$; exec sleep 600'"))
+            await eventually(lambda: harness.find_running(token(task_id)), WAIT_S, "the attempt")
+            pid = int(await eventually(lambda: harness.output(task_id), WAIT_S, "the orphan's pid"))
             interrupt()
-            end = await rig.leader.wait_for_end(token(counter))
+            report = await harness.leader.wait_for_report(token(task_id))
             assert pid not in process_table()
-            assert f"(pid {pid})" in describe_reason(end.reason)
-            assert f"(pid {pid})" in rig.output(counter, "stderr").decode()
-            return end.outcome
+            assert f"(pid {pid})" in describe_reason(report.reason)
+            assert f"(pid {pid})" in harness.output(task_id, "stderr").decode()
+            return report.outcome
 
-        assert await outcome_after(1, lambda: rig.leader.stop(token(1))) is AttemptOutcome.CANCELLED
-        outcome = await outcome_after(2, lambda: rig.leader.stop(token(2), StopReason.TIMED_OUT))
+        assert await outcome_after(1, lambda: harness.leader.stop(token(1))) is AttemptOutcome.CANCELLED
+        outcome = await outcome_after(2, lambda: harness.leader.stop(token(2), StopReason.TIMED_OUT))
         assert outcome is AttemptOutcome.TIMED_OUT
-        outcome = await outcome_after(3, lambda: rig.executor.slots.signal(token(3), signal.SIGINT))
+        outcome = await outcome_after(3, lambda: harness.executor.slots.signal(token(3), signal.SIGINT))
         assert outcome is AttemptOutcome.FAILED
 
-        end = await rig.run(orphaning_program(4, "(head -c 100000000 /dev/zero; sleep 600) | tail -n 1"))
-        assert end.outcome is AttemptOutcome.FAILED
-        assert "task_memory_bytes" in describe_reason(end.reason)
+        task = orphaning_program(4, "(head -c 100000000 /dev/zero; sleep 600) | tail -n 1")
+        report = await harness.run(task)
+        assert report.outcome is AttemptOutcome.FAILED
+        assert "task_memory_bytes" in describe_reason(report.reason)
 
 
 async def test_interrupted_program_does_not_wait_for_orphans(tmp_path: Path) -> None:
-    async with Rig(tmp_path, leftover_wait_ms=FOREVER_MS) as rig:
-        end = await rig.run(assignment(1, "shell", "sh", "-c", "sleep 600 & kill -INT $$"))
-        assert end.stats.exit_status == 128 + signal.SIGINT
-        assert "(pid " in describe_reason(end.reason)
+    async with ExecutorHarness(tmp_path, leftover_wait_ms=FOREVER_MS) as harness:
+        report = await harness.run(make_assignment(1, "shell", "sh", "-c", "sleep 600 & kill -INT $$"))
+        assert report.stats.exit_status == 128 + signal.SIGINT
+        assert "(pid " in describe_reason(report.reason)
 
 
 async def test_pwd_matches_working_directory(tmp_path: Path) -> None:
@@ -90,18 +89,20 @@ async def test_pwd_matches_working_directory(tmp_path: Path) -> None:
         (RuntimeEnv(with_node_env=True), work_root),
     ]
 
-    async with Rig(tmp_path / "node", kinds=("shell", "python")) as rig:
+    async with ExecutorHarness(tmp_path / "node", kinds=("shell", "python")) as harness:
         for number, (runtime_env, expected) in enumerate(cases, 1):
-            end = await rig.run(
-                with_runtime_env(rig, assignment(2 * number, "shell", "printenv", "PWD"), runtime_env)
+            task = with_runtime_env(
+                harness, make_assignment(2 * number, "shell", "printenv", "PWD"), runtime_env
             )
-            assert isinstance(end.result, bytes)
-            program_pwd = Path(end.result.decode().strip())
+            report = await harness.run(task)
+            assert isinstance(report.result, bytes)
+            program_pwd = Path(report.result.decode().strip())
 
-            end = await rig.run(
-                with_runtime_env(rig, call(2 * number + 1, lambda: os.environ["PWD"]), runtime_env)
+            task = with_runtime_env(
+                harness, python_task(2 * number + 1, lambda: os.environ["PWD"]), runtime_env
             )
-            for path in (program_pwd, Path(cloudpickle.loads(end.result))):
+            report = await harness.run(task)
+            for path in (program_pwd, Path(cloudpickle.loads(report.result))):
                 if expected == work_root:
                     assert path.is_relative_to(work_root)
                 else:
@@ -111,29 +112,29 @@ async def test_pwd_matches_working_directory(tmp_path: Path) -> None:
 async def test_process_specific_variables_are_dropped_unless_explicit(tmp_path: Path) -> None:
     node_env = {**os.environ, "NOTIFY_SOCKET": "/run/notify", "OLDPWD": "/"}
     submitter_env = {b"_": b"/bin/raftctl", b"MAKEFLAGS": b"k -j4 --jobserver-auth=3,4 -- A=1"}
-    async with Rig(tmp_path, task_env=node_env, slots=2) as rig:
-        task = assignment(1, "shell", "env", slot=1)
-        await rig.run(with_runtime_env(rig, task, RuntimeEnv(env=submitter_env, with_node_env=True)))
-        env = dict(line.split("=", 1) for line in rig.output(1).decode().splitlines() if "=" in line)
+    async with ExecutorHarness(tmp_path, task_env=node_env, slots=2) as harness:
+        task = make_assignment(1, "shell", "env", slot=1)
+        await harness.run(with_runtime_env(harness, task, RuntimeEnv(env=submitter_env, with_node_env=True)))
+        env = dict(line.split("=", 1) for line in harness.output(1).decode().splitlines() if "=" in line)
         assert env.keys().isdisjoint(("NOTIFY_SOCKET", "OLDPWD", "_"))
         assert env["MAKEFLAGS"].split() == ["k", "--", "A=1"]
         assert (env["RAFTD_NODE"], env["RAFTD_SLOT"]) == ("n1", "1")
 
         explicit = {"PWD": "/a", "OLDPWD": "/b", "PYTHONUNBUFFERED": ""}
-        task = assignment(2, "shell", "printenv", *explicit)
+        task = make_assignment(2, "shell", "printenv", *explicit)
         task = with_runtime_env(
-            rig, task, RuntimeEnv(env={name.encode(): value.encode() for name, value in explicit.items()})
+            harness, task, RuntimeEnv(env={name.encode(): value.encode() for name, value in explicit.items()})
         )
-        end = await rig.run(replace(task, env={**task.env, **dict.fromkeys(explicit, "")}))
-        assert end.result == b"/a\n/b\n\n"
+        report = await harness.run(replace(task, env={**task.env, **dict.fromkeys(explicit, "")}))
+        assert report.result == b"/a\n/b\n\n"
 
 
 async def test_python_program_output_is_unbuffered(tmp_path: Path) -> None:
-    async with Rig(tmp_path) as rig:
+    async with ExecutorHarness(tmp_path) as harness:
         code = "import signal; print('first'); signal.pause()"
-        rig.leader.start(assignment(1, "shell", sys.executable, "-S", "-c", code))
-        await eventually(lambda: rig.find_running(token(1)), WAIT_S, "the attempt")
-        await eventually(lambda: rig.output(1) == b"first\n", WAIT_S, "the first line")
+        harness.leader.start(make_assignment(1, "shell", sys.executable, "-S", "-c", code))
+        await eventually(lambda: harness.find_running(token(1)), WAIT_S, "the attempt")
+        await eventually(lambda: harness.output(1) == b"first\n", WAIT_S, "the first line")
 
 
 async def test_command_line_uses_user_shell_if_available(tmp_path: Path) -> None:
@@ -151,8 +152,10 @@ async def test_command_line_uses_user_shell_if_available(tmp_path: Path) -> None
         (f"{programs}/fish", (), "sh"),
         ("", (), "sh"),
     ]
-    async with Rig(tmp_path / "node") as rig:
-        for number, (shell, prefix, expected) in enumerate(cases, 1):
+    async with ExecutorHarness(tmp_path / "node") as harness:
+        for task_id, (shell, prefix, expected) in enumerate(cases, 1):
             env = {SHELL_VARIABLE: shell, "PATH": str(programs), "HOME": str(tmp_path)}
-            end = await rig.run(assignment(number, "shell", *prefix, "sh", "-c", "echo ${0##*/}", env=env))
-            assert end.result == f"{expected}\n".encode()
+            report = await harness.run(
+                make_assignment(task_id, "shell", *prefix, "sh", "-c", "echo ${0##*/}", env=env)
+            )
+            assert report.result == f"{expected}\n".encode()

@@ -18,7 +18,7 @@ from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot import projects
 from raftd.tasks.builtin import PYTHON_VERSION
-from tests.raftd.executor.fakes import Rig, assignment
+from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.projects import with_project, write_files
 from tests.support.fake_uv import UV
 
@@ -30,9 +30,7 @@ def install_fake_uv(directory: Path) -> dict[str, str]:
     return {"PATH": f"{directory}/bin:{os.environ['PATH']}"}
 
 
-async def test_project_packages_are_installed_once(
-    tmp_path: Path,
-) -> None:
+async def test_project_packages_are_installed_once(tmp_path: Path) -> None:
     log = tmp_path / "log"
     project = tmp_path / "my project"
     (project / "src").mkdir(parents=True)
@@ -47,27 +45,25 @@ async def test_project_packages_are_installed_once(
         return answer.VALUE, os.listdir()
 
     variables = install_fake_uv(tmp_path)
-    async with Rig(tmp_path / "node", kinds=("shell", "python"), task_env=variables) as rig:
-        program = assignment(1, "shell", "python", "-c", "import answer; print(answer.VALUE)")
-        end = await rig.run(await with_project(rig, project, program))
-        assert (end.outcome, end.result, describe_reason(end.reason)) == (
-            AttemptOutcome.SUCCEEDED,
-            b"42\n",
-            "",
-        )
+    async with ExecutorHarness(tmp_path / "node", kinds=("shell", "python"), task_env=variables) as harness:
+        program = make_assignment(1, "shell", "python", "-c", "import answer; print(answer.VALUE)")
+        report = await harness.run(await with_project(harness, project, program))
+        assert report.outcome is AttemptOutcome.SUCCEEDED
+        assert report.result == b"42\n"
+        assert describe_reason(report.reason) == ""
 
-        function_task = assignment(2, "python", PYTHON_VERSION, payload=dump_call(import_answer, (), {}))
-        end = await rig.run(await with_project(rig, project, function_task))
-        assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
-        assert isinstance(end.result, bytes)
-        value, names = pickle.loads(end.result)
+        function_task = make_assignment(2, "python", PYTHON_VERSION, payload=dump_call(import_answer, (), {}))
+        report = await harness.run(await with_project(harness, project, function_task))
+        assert report.outcome is AttemptOutcome.SUCCEEDED, report.reason
+        assert isinstance(report.result, bytes)
+        value, names = pickle.loads(report.result)
         assert (value, sorted(names)) == (42, ["requirements.txt", "src"])
         assert [line.split()[0] for line in log.read_text().splitlines()] == ["venv", "pip"]
 
         (project / "requirements.txt").write_text("a bad package")
-        end = await rig.run(await with_project(rig, project, assignment(3, "shell", "true")))
-        assert end.outcome is AttemptOutcome.FAILED
-        assert "exit status 1: a bad package" in describe_reason(end.reason)
+        report = await harness.run(await with_project(harness, project, make_assignment(3, "shell", "true")))
+        assert report.outcome is AttemptOutcome.FAILED
+        assert "exit status 1: a bad package" in describe_reason(report.reason)
 
 
 async def test_calls_in_same_project_share_interpreter(tmp_path: Path) -> None:
@@ -84,15 +80,15 @@ async def test_calls_in_same_project_share_interpreter(tmp_path: Path) -> None:
         return os.getpid(), sorted(os.listdir()), os.getenv("ONCE")
 
     variables = install_fake_uv(tmp_path)
-    async with Rig(tmp_path / "node", kinds=("noop", "python"), task_env=variables) as rig:
+    async with ExecutorHarness(tmp_path / "node", kinds=("noop", "python"), task_env=variables) as harness:
 
-        async def run(number: int, *outputs: str, thread: bool = False, **env: str) -> Any:
+        async def run(task_id: int, *outputs: str, thread: bool = False, **env: str) -> Any:
             payload = dump_call(inspect_process, (thread,), {})
-            task = assignment(number, "python", PYTHON_VERSION, payload=payload, env=env)
-            end = await rig.run(replace(await with_project(rig, project, task), outputs=outputs))
-            assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
-            assert isinstance(end.result, bytes)
-            return pickle.loads(end.result)
+            task = make_assignment(task_id, "python", PYTHON_VERSION, payload=payload, env=env)
+            report = await harness.run(replace(await with_project(harness, project, task), outputs=outputs))
+            assert report.outcome is AttemptOutcome.SUCCEEDED, report.reason
+            assert isinstance(report.result, bytes)
+            return pickle.loads(report.result)
 
         first, names, once = await run(1, ONCE="yes")
         assert (names, once) == (["left by t1", "requirements.txt"], "yes")
@@ -108,7 +104,7 @@ async def test_calls_in_same_project_share_interpreter(tmp_path: Path) -> None:
         assert names == ["left by t4", "module.py", "requirements.txt"], "the project has changed"
         fifth, _, _ = await run(5)
         assert fifth == fourth, "the interpreter should survive a leaked thread"
-        await rig.run(assignment(6, "noop"))
+        await harness.run(make_assignment(6, "noop"))
         assert (await run(7))[0] == fifth, "the interpreter should survive other tasks"
 
 
@@ -119,16 +115,16 @@ async def test_unchanged_project_files_are_not_collected_as_outputs(tmp_path: Pa
     (results / "old.csv").write_text("old")
 
     variables = install_fake_uv(tmp_path)
-    async with Rig(tmp_path / "node", kinds=("shell", "python"), task_env=variables) as rig:
+    async with ExecutorHarness(tmp_path / "node", kinds=("shell", "python"), task_env=variables) as harness:
         payload = dump_call(lambda: Path("results/new.csv").touch(), (), {})
         for task in (
-            assignment(1, "shell", "touch", "results/new.csv"),
-            assignment(2, "python", PYTHON_VERSION, payload=payload),
+            make_assignment(1, "shell", "touch", "results/new.csv"),
+            make_assignment(2, "python", PYTHON_VERSION, payload=payload),
         ):
-            end = await rig.run(
-                replace(await with_project(rig, results.parent, task), outputs=("results/*.csv",))
+            report = await harness.run(
+                replace(await with_project(harness, results.parent, task), outputs=("results/*.csv",))
             )
-            assert [name for name, _ in end.output_files] == ["results/new.csv"], end.reason
+            assert [name for name, _ in report.output_files] == ["results/new.csv"], report.reason
 
 
 async def test_project_can_override_raftd_dependencies(tmp_path: Path) -> None:
@@ -146,20 +142,23 @@ async def test_project_can_override_raftd_dependencies(tmp_path: Path) -> None:
 
         return cloudpickle.VERSION, msgspec.VERSION, Client.__name__  # type: ignore[attr-defined]  # see above
 
-    function_task = assignment(1, "python", PYTHON_VERSION, payload=dump_call(versions, (), {}))
+    function_task = make_assignment(1, "python", PYTHON_VERSION, payload=dump_call(versions, (), {}))
     variables = install_fake_uv(tmp_path)
-    async with Rig(tmp_path / "node", kinds=("python",), task_env=variables) as rig:
-        end = await rig.run(await with_project(rig, project, function_task))
-        assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
-        assert isinstance(end.result, bytes)
-        assert pickle.loads(end.result) == ("from project", "from project", "Client")
+    async with ExecutorHarness(tmp_path / "node", kinds=("python",), task_env=variables) as harness:
+        report = await harness.run(await with_project(harness, project, function_task))
+        assert report.outcome is AttemptOutcome.SUCCEEDED, report.reason
+        assert isinstance(report.result, bytes)
+        assert pickle.loads(report.result) == ("from project", "from project", "Client")
 
 
 async def test_missing_uv_error_suggests_installation(tmp_path: Path) -> None:
     (tmp_path / "project").mkdir()
-    async with Rig(tmp_path / "node", task_env={"PATH": "/nowhere", "HOME": "/nowhere"}) as rig:
-        end = await rig.run(await with_project(rig, tmp_path / "project", assignment(1, "shell", "true")))
-        assert "pip install uv" in describe_reason(end.reason)
+    async with ExecutorHarness(
+        tmp_path / "node", task_env={"PATH": "/nowhere", "HOME": "/nowhere"}
+    ) as harness:
+        task = await with_project(harness, tmp_path / "project", make_assignment(1, "shell", "true"))
+        report = await harness.run(task)
+        assert "pip install uv" in describe_reason(report.reason)
 
 
 def test_eviction_keeps_recent_and_in_use_environments(tmp_path: Path) -> None:
@@ -263,17 +262,19 @@ async def test_workspace_packages_and_scripts_are_shipped_with_task(tmp_path: Pa
     }
 
     variables = {"PATH": os.defpath, "HOME": str(tmp_path)}
-    async with Rig(tmp_path / "a node", kinds=("shell", "python"), task_env=variables) as rig:
-        for number in (1, 2):
-            write_files(project, files | {"libs/common/src/common.py": f"VALUE = {number}"})
-            end = await rig.run(await with_project(rig, project, assignment(number, "shell", "app", "a b")))
-            assert end.result == b"%d a b\n" % number, end.reason
+    async with ExecutorHarness(tmp_path / "a node", kinds=("shell", "python"), task_env=variables) as harness:
+        for task_id in (1, 2):
+            write_files(project, files | {"libs/common/src/common.py": f"VALUE = {task_id}"})
+            task = await with_project(harness, project, make_assignment(task_id, "shell", "app", "a b"))
+            report = await harness.run(task)
+            assert report.result == b"%d a b\n" % task_id, report.reason
 
         payload = dump_call(subprocess.check_output, ([sys.executable, "-c", "import common"],), {})
-        end = await rig.run(
-            await with_project(rig, project, assignment(3, "python", PYTHON_VERSION, payload=payload))
+        task = await with_project(
+            harness, project, make_assignment(3, "python", PYTHON_VERSION, payload=payload)
         )
-        assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
+        report = await harness.run(task)
+        assert report.outcome is AttemptOutcome.SUCCEEDED, report.reason
 
     [command] = log.read_text().splitlines()
     assert command.endswith("--no-install-package=raft-scheduler --no-install-package=common")
@@ -286,11 +287,11 @@ async def test_project_packages_precede_node_pythonpath(tmp_path: Path) -> None:
         lambda: sys.path.index(os.path.dirname(os.__file__)) < sys.path.index("/of/node"), (), {}
     )
     variables = {"PATH": f"{tmp_path}/bin:{os.defpath}", "PYTHONPATH": "/of/node"}
-    async with Rig(tmp_path / "node", kinds=("python",), task_env=variables) as rig:
-        function_task = assignment(1, "python", PYTHON_VERSION, payload=payload)
-        end = await rig.run(await with_project(rig, tmp_path / "project", function_task))
-        assert isinstance(end.result, bytes)
-        assert pickle.loads(end.result) is True
+    async with ExecutorHarness(tmp_path / "node", kinds=("python",), task_env=variables) as harness:
+        function_task = make_assignment(1, "python", PYTHON_VERSION, payload=payload)
+        report = await harness.run(await with_project(harness, tmp_path / "project", function_task))
+        assert isinstance(report.result, bytes)
+        assert pickle.loads(report.result) is True
 
 
 @pytest.mark.parametrize(

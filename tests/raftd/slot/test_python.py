@@ -21,16 +21,16 @@ from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.builtin import RemoteError
 from raftd.tasks.call_output import Decoder, Diagnostic
 from raftd.tasks.context import current_context
-from tests.raftd.executor.fakes import WAIT_S, assignment, token
-from tests.raftd.executor.slot_processes import keeps_first_interpreter
-from tests.raftd.slot.assignments import call, result, rig
+from tests.raftd.executor.fakes import WAIT_S, make_assignment, token
+from tests.raftd.executor.slot_processes import has_first_interpreter
+from tests.raftd.slot.assignments import make_harness, python_task, run_call
 from tests.support.waiting import eventually
 
 
-def decode_error(end: AttemptFinished) -> tuple[BaseException, str]:
-    assert end.outcome is AttemptOutcome.FAILED
-    assert isinstance(end.result, bytes)
-    error, text = cloudpickle.loads(end.result)
+def decode_error(report: AttemptFinished) -> tuple[BaseException, str]:
+    assert report.outcome is AttemptOutcome.FAILED
+    assert isinstance(report.result, bytes)
+    error, text = cloudpickle.loads(report.result)
     assert isinstance(error, BaseException)
     return error, text
 
@@ -41,41 +41,42 @@ async def test_function_receives_arguments_and_returns_value(tmp_path: Path) -> 
     def scale(value: int, *, by: int = factor) -> dict[str, int]:
         return {"scaled": value * by * factor}
 
-    async with rig(tmp_path) as one:
-        assert await result(one, call(1, scale, 5)) == {"scaled": 45}
-        assert await result(one, call(2, scale, 5, by=1)) == {"scaled": 15}
+    async with make_harness(tmp_path) as harness:
+        assert await run_call(harness, python_task(1, scale, 5)) == {"scaled": 45}
+        assert await run_call(harness, python_task(2, scale, 5, by=1)) == {"scaled": 15}
 
         # A large result is stored as a blob.
-        end = await one.run(call(3, bytes, 100_000))
-        assert isinstance(end.result, BlobRef)
-        assert cloudpickle.loads(one.store.blobs[end.result.digest]) == bytes(100_000)
-        assert keeps_first_interpreter(one)
+        report = await harness.run(python_task(3, bytes, 100_000))
+        assert isinstance(report.result, BlobRef)
+        assert cloudpickle.loads(harness.store.blobs[report.result.digest]) == bytes(100_000)
+        assert has_first_interpreter(harness)
 
 
 async def test_large_call_is_passed_as_a_blob(tmp_path: Path) -> None:
-    async with rig(tmp_path) as one:
-        ref = await one.store.put(cloudpickle.dumps((len, ("x" * 1_000_000,), {})))
-        end = await one.run(replace(assignment(1, "python", VERSION), files={STDIN: ref.digest}))
-        assert isinstance(end.result, bytes)
-        assert cloudpickle.loads(end.result) == 1_000_000
+    async with make_harness(tmp_path) as harness:
+        ref = await harness.store.put(cloudpickle.dumps((len, ("x" * 1_000_000,), {})))
+        report = await harness.run(replace(make_assignment(1, "python", VERSION), files={STDIN: ref.digest}))
+        assert isinstance(report.result, bytes)
+        assert cloudpickle.loads(report.result) == 1_000_000
 
 
 async def test_input_fetch_errors_are_retried_requeued_or_raised(tmp_path: Path) -> None:
-    async with rig(tmp_path, fetch_timeout_ms=2_000) as one:
-        ref = await one.store.put(cloudpickle.dumps((len, ("xyz",), {})))
-        one.store.pending_errors = [PeerUnreachable("n2 is down"), NoLeader("no leader")]
-        end = await one.run(replace(assignment(1, "python", VERSION), files={STDIN: ref.digest}))
-        assert end.outcome is AttemptOutcome.SUCCEEDED, "the fetch is retried"
+    async with make_harness(tmp_path, fetch_timeout_ms=2_000) as harness:
+        ref = await harness.store.put(cloudpickle.dumps((len, ("xyz",), {})))
+        harness.store.pending_errors = [PeerUnreachable("n2 is down"), NoLeader("no leader")]
+        report = await harness.run(replace(make_assignment(1, "python", VERSION), files={STDIN: ref.digest}))
+        assert report.outcome is AttemptOutcome.SUCCEEDED, "the fetch is retried"
 
-        one.store.pending_errors = [PeerUnreachable("n2 is down")] * 100
-        end = await one.run(replace(assignment(2, "python", VERSION), files={STDIN: ref.digest}))
-        assert end.outcome is AttemptOutcome.NOT_STARTED, "the task should be requeued without using a retry"
-        assert describe_reason(end.reason) == f"cannot fetch the input: blob {ref.digest}: n2 is down"
-
-        one.store.pending_errors = [BlobNotFound("there is no such blob")]
-        error, _ = decode_error(
-            await one.run(replace(assignment(3, "python", VERSION), files={STDIN: ref.digest}))
+        harness.store.pending_errors = [PeerUnreachable("n2 is down")] * 100
+        report = await harness.run(replace(make_assignment(2, "python", VERSION), files={STDIN: ref.digest}))
+        assert report.outcome is AttemptOutcome.NOT_STARTED, (
+            "the task should be requeued without using a retry"
         )
+        assert describe_reason(report.reason) == f"cannot fetch the input: blob {ref.digest}: n2 is down"
+
+        harness.store.pending_errors = [BlobNotFound("there is no such blob")]
+        task = replace(make_assignment(3, "python", VERSION), files={STDIN: ref.digest})
+        error, _ = decode_error(await harness.run(task))
         assert isinstance(error, OSError), "a retry would not help, so the caller gets the error"
         assert "there is no such blob" in str(error)
 
@@ -105,49 +106,50 @@ async def test_exception_is_returned_with_its_traceback(tmp_path: Path) -> None:
 
         raise ValueError("with a lock", threading.Lock())
 
-    async with rig(tmp_path) as one:
-        end = await one.run(call(1, divide, 0))
-        error, text = decode_error(end)
+    async with make_harness(tmp_path) as harness:
+        report = await harness.run(python_task(1, divide, 0))
+        error, text = decode_error(report)
         assert (type(error), str(error)) == (ZeroDivisionError, "division by zero")
-        assert describe_reason(end.reason) == "ZeroDivisionError: division by zero"
+        assert describe_reason(report.reason) == "ZeroDivisionError: division by zero"
         assert "return 1 / value" in text or "in divide" in text
         assert "pickled.py" not in text
-        assert Decoder().feed(one.output(1, "stderr")) == [Diagnostic(text)]
+        assert Decoder().feed(harness.output(1, "stderr")) == [Diagnostic(text)]
 
-        error, _ = decode_error(await one.run(call(2, raise_system_exit)))
+        error, _ = decode_error(await harness.run(python_task(2, raise_system_exit)))
         assert isinstance(error, SystemExit)
 
-        error, text = decode_error(await one.run(call(3, raise_unloadable)))
+        error, text = decode_error(await harness.run(python_task(3, raise_unloadable)))
         assert isinstance(error, RemoteError)
         assert error.name.endswith("TwoArgumentError")
         assert str(error).endswith("TwoArgumentError: 1 and 2")
         assert "1 and 2" in text
 
-        error, _ = decode_error(await one.run(call(4, return_unpicklable)))
+        error, _ = decode_error(await harness.run(python_task(4, return_unpicklable)))
         assert "pickle" in str(error)
 
-        error, _ = decode_error(await one.run(call(5, raise_unpicklable)))
+        error, _ = decode_error(await harness.run(python_task(5, raise_unpicklable)))
         assert isinstance(error, RemoteError)
         assert "ValueError: ('with a lock'" in str(error)
 
 
 async def test_call_that_cannot_be_unpickled_fails(tmp_path: Path) -> None:
-    async with rig(tmp_path) as one:
-        error, _ = decode_error(await one.run(assignment(1, "python", VERSION, payload=b"no pickle")))
+    async with make_harness(tmp_path) as harness:
+        task = make_assignment(1, "python", VERSION, payload=b"no pickle")
+        error, _ = decode_error(await harness.run(task))
         assert isinstance(error, Exception)
 
-        end = await one.run(assignment(2, "python", "2.7", payload=b""))
-        assert describe_reason(end.reason).startswith(
+        report = await harness.run(make_assignment(2, "python", "2.7", payload=b""))
+        assert describe_reason(report.reason).startswith(
             "InvalidArguments: the function was pickled by Python 2.7"
         )
-        assert end.result is None
+        assert report.result is None
 
 
 @pytest.mark.parametrize("payload", [b"craftd.tasks.newer\nfunction\n.", b"craftctl\nNewerClass\n."])
 async def test_call_that_needs_a_newer_sdk_is_requeued(tmp_path: Path, payload: bytes) -> None:
-    async with rig(tmp_path) as node:
-        end = await node.run(assignment(1, "python", VERSION, payload=payload))
-    assert end.outcome is AttemptOutcome.NOT_STARTED
+    async with make_harness(tmp_path) as harness:
+        report = await harness.run(make_assignment(1, "python", VERSION, payload=payload))
+    assert report.outcome is AttemptOutcome.NOT_STARTED
 
 
 async def test_function_can_poll_cancellation_and_report_progress(tmp_path: Path) -> None:
@@ -164,17 +166,17 @@ async def test_function_can_poll_cancellation_and_report_progress(tmp_path: Path
             except Exception:
                 context.log("never")
 
-    async with rig(tmp_path, progress_ms=10) as one:
-        one.leader.start(call(1, wait))
+    async with make_harness(tmp_path, progress_ms=10) as harness:
+        harness.leader.start(python_task(1, wait))
         await eventually(
-            lambda: [progress.message for beat in one.leader.heartbeats for progress in beat.progress],
+            lambda: [progress.message for beat in harness.leader.heartbeats for progress in beat.progress],
             WAIT_S,
             "a progress report",
         )
 
-        one.leader.stop(token(1))
-        assert (await one.leader.wait_for_end(token(1))).outcome is AttemptOutcome.CANCELLED
-        assert one.output(1, "stderr").startswith(b"up\n")
+        harness.leader.stop(token(1))
+        assert (await harness.leader.wait_for_report(token(1))).outcome is AttemptOutcome.CANCELLED
+        assert harness.output(1, "stderr").startswith(b"up\n")
 
     with pytest.raises(RuntimeError, match="no task is running"):
         current_context()
@@ -185,10 +187,10 @@ async def test_memory_limit_failure_mentions_setting(tmp_path: Path) -> None:
         _data = b"x" * (210 * 1024 * 1024)
         signal.pause()
 
-    async with rig(tmp_path, task_memory_bytes=200 * 1024 * 1024) as one:
-        end = await one.run(call(1, grow))
-        assert "bytes of memory (task_memory_bytes)" in describe_reason(end.reason)
-        assert (await one.run(call(3, abs, -1))).outcome is AttemptOutcome.SUCCEEDED
+    async with make_harness(tmp_path, task_memory_bytes=200 * 1024 * 1024) as harness:
+        report = await harness.run(python_task(1, grow))
+        assert "bytes of memory (task_memory_bytes)" in describe_reason(report.reason)
+        assert (await harness.run(python_task(3, abs, -1))).outcome is AttemptOutcome.SUCCEEDED
 
 
 @pytest.mark.parametrize("finish", [int, sys.exit, partial(os._exit, 3)], ids=["return", "raise", "crash"])
@@ -198,7 +200,7 @@ async def test_output_is_not_reported_to_the_leader(tmp_path: Path, finish: Call
         print(secret, file=sys.stderr)
         finish()
 
-    async with rig(tmp_path) as node:
-        end = await node.run(call(1, leak, "hunter2"))
-        assert node.output(1, "stderr").startswith(b"hunter2\n")
-    assert "hunter2" not in repr(end)
+    async with make_harness(tmp_path) as harness:
+        report = await harness.run(python_task(1, leak, "hunter2"))
+        assert harness.output(1, "stderr").startswith(b"hunter2\n")
+    assert "hunter2" not in repr(report)

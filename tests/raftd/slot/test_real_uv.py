@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftd.base.reason_messages import describe_reason
-from tests.raftd.executor.fakes import Rig, assignment
+from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.projects import with_project, write_files
 
 pytestmark = [pytest.mark.check("projects"), pytest.mark.requires("uv")]
@@ -38,12 +38,13 @@ async def test_next_task_sees_edit_in_local_package(tmp_path: Path, requirements
         run_shell(f"rm uv.lock; printf %s '{requirements}' >requirements.txt", project)
     write_files(project, {"src/app/__init__.py": "from common import main"})
 
-    async with Rig(tmp_path / "a node", task_env=ENV) as rig:
-        for number in (1, 2):
-            code = f"import humanize\ndef main(): print({number}, humanize.__version__)"
+    async with ExecutorHarness(tmp_path / "a node", task_env=ENV) as harness:
+        for task_id in (1, 2):
+            code = f"import humanize\ndef main(): print({task_id}, humanize.__version__)"
             write_files(project, {"libs/common/src/common/__init__.py": code})
-            end = await rig.run(await with_project(rig, project, assignment(number, "shell", "app")))
-            assert end.result == b"%d 4.9.0\n" % number, end.reason
+            task = await with_project(harness, project, make_assignment(task_id, "shell", "app"))
+            report = await harness.run(task)
+            assert report.result == b"%d 4.9.0\n" % task_id, report.reason
     [installed] = tmp_path.glob("**/environments/*/lib/*/site-packages/*.dist-info")
     assert installed.name.startswith("humanize")
 
@@ -54,15 +55,15 @@ async def test_sdk_requirement_is_satisfied_by_node(tmp_path: Path) -> None:
     run_shell(f"uv init; uv add --no-sync {wheel}", tmp_path / "p1")
     shutil.rmtree(wheel.parent)
     lines = wheel, f"raft-scheduler @ {wheel.as_uri()}", "raft_scheduler==0.3.0", "/a-1-py3-none-any.whl"
-    for number, line in enumerate(lines, 2):
-        write_files(tmp_path, {f"p{number}/requirements.txt": str(line)})
+    for task_id, line in enumerate(lines, 2):
+        write_files(tmp_path, {f"p{task_id}/requirements.txt": str(line)})
 
-    async with Rig(tmp_path / "a node", task_env=ENV) as rig:
+    async with ExecutorHarness(tmp_path / "a node", task_env=ENV) as harness:
         reasons = []
-        for number in range(1, 6):
-            task = assignment(number, "shell", "python", "-c", "from raftctl import RaftExecutor")
-            end = await rig.run(await with_project(rig, tmp_path / f"p{number}", task))
-            reasons.append(describe_reason(end.reason))
+        for task_id in range(1, 6):
+            task = make_assignment(task_id, "shell", "python", "-c", "from raftctl import RaftExecutor")
+            report = await harness.run(await with_project(harness, tmp_path / f"p{task_id}", task))
+            reasons.append(describe_reason(report.reason))
 
     # Only the last project, which requires an unrelated missing wheel, fails.
     assert "Distribution not found" in reasons.pop()

@@ -12,19 +12,19 @@ from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.syscalls import is_running, process_id, process_table
 from raftd.spec.resources import MIB
-from tests.raftd.executor.fakes import WAIT_S, assignment, token
-from tests.raftd.slot.assignments import call
-from tests.raftd.slot.small_node import PID, Node, function, program
+from tests.raftd.executor.fakes import WAIT_S, make_assignment, token
+from tests.raftd.slot.assignments import python_task
+from tests.raftd.slot.small_node import GETPID_TASK, SmallNode, as_function, as_program
 from tests.support.waiting import eventually
 
 
 async def test_task_sees_only_its_gpus(tmp_path: Path) -> None:
     env = {NVIDIA: "7", "HIP_VISIBLE_DEVICES": "7", "CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
-    print_env = assignment(0, "shell", "env")
-    read_initial_env = call(0, Path("/proc/self/environ").read_text)
-    read_env = call(0, lambda: [f"{name}={value}" for name, value in os.environ.items()])
+    print_env = make_assignment(0, "shell", "env")
+    read_initial_env = python_task(0, Path("/proc/self/environ").read_text)
+    read_env = python_task(0, lambda: [f"{name}={value}" for name, value in os.environ.items()])
 
-    async with Node(
+    async with SmallNode(
         tmp_path, gpu_variable=AMD, inline_result_bytes=1 << 18, reported_result_bytes=1 << 18
     ) as node:
         for gpus, task, expected in (
@@ -33,51 +33,51 @@ async def test_task_sees_only_its_gpus(tmp_path: Path) -> None:
             (("1",), read_env, {f"{AMD}=1"}),
             ((), print_env, {f"{name}={value}" for name, value in env.items()}),
         ):
-            actual = await node.result(task, gpus=gpus, env=env)
+            actual = await node.run_task(task, gpus=gpus, env=env)
             lines = actual.split("\0") if isinstance(actual, str) else actual
             assert {line for line in lines if re.match(r"\w+_DEVICE\w+=", line)} == expected
 
 
 async def test_idle_interpreter_exits_before_its_gpu_is_reassigned(tmp_path: Path) -> None:
-    with_child = call(0, lambda: (os.getpid(), os.spawnlp(os.P_NOWAIT, "sleep", "sleep", "1000")))
-    async with Node(tmp_path) as node:
-        pids = await node.result(with_child, gpus=("0",))
-        other = await node.result(PID, gpus=("1",), slot=1)
-        assert await node.result(PID, gpus=("0",)) == pids[0]
+    with_child = python_task(0, lambda: (os.getpid(), os.spawnlp(os.P_NOWAIT, "sleep", "sleep", "1000")))
+    async with SmallNode(tmp_path) as node:
+        pids = await node.run_task(with_child, gpus=("0",))
+        other = await node.run_task(GETPID_TASK, gpus=("1",), slot=1)
+        assert await node.run_task(GETPID_TASK, gpus=("0",)) == pids[0]
 
-        node.leader.start(node.next(assignment(0, "shell", "sleep", "1000")))  # keeps slot 0 busy
+        node.leader.start(node.prepare(make_assignment(0, "shell", "sleep", "1000")))  # keeps slot 0 busy
         # Prints each process's size, which is 0 once it has exited.
         code = f"""from pathlib import Path
 for pid in {pids}:
     try: print(Path(f"/proc/{{pid}}/statm").read_text().split()[0])
     except OSError: print(0)"""
-        assert await node.result(program(code), gpus=("0",), slot=1) == ["0", "0"]
-        assert await node.result(PID, gpus=("1",), slot=1) == other
+        assert await node.run_task(as_program(code), gpus=("0",), slot=1) == ["0", "0"]
+        assert await node.run_task(GETPID_TASK, gpus=("1",), slot=1) == other
 
 
 async def test_interpreters_share_gpu_until_exclusive_request(tmp_path: Path) -> None:
     shared_gpu: dict[str, Any] = {"gpus": ("0",), "shares_gpu": True}
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo)
-    async with Node(tmp_path) as node:
-        node.leader.start(node.next(call(0, fifo.read_text), **shared_gpu))
-        await node.result(call(0, fifo.write_text, ""), **shared_gpu, slot=1)
-        assert (await node.leader.wait_for_end(token(1))).outcome is AttemptOutcome.SUCCEEDED
+    async with SmallNode(tmp_path) as node:
+        node.leader.start(node.prepare(python_task(0, fifo.read_text), **shared_gpu))
+        await node.run_task(python_task(0, fifo.write_text, ""), **shared_gpu, slot=1)
+        assert (await node.leader.wait_for_report(token(1))).outcome is AttemptOutcome.SUCCEEDED
 
-        pids = [await node.result(PID, **shared_gpu, slot=slot) for slot in (0, 1, 0, 1)]
+        pids = [await node.run_task(GETPID_TASK, **shared_gpu, slot=slot) for slot in (0, 1, 0, 1)]
         assert pids[:2] == pids[2:]
 
-        assert await node.result(PID, gpus=("0",)) == pids[0]
+        assert await node.run_task(GETPID_TASK, gpus=("0",)) == pids[0]
         assert not is_running(process_id(pids[1]))
 
 
 async def test_idle_interpreters_are_evicted_to_free_memory(tmp_path: Path) -> None:
-    async with Node(tmp_path) as node:
-        older, newer = await node.result(PID, mib=200), await node.result(PID, mib=100)
+    async with SmallNode(tmp_path) as node:
+        older, newer = await node.run_task(GETPID_TASK, mib=200), await node.run_task(GETPID_TASK, mib=100)
         for mib, survivors in ((200, {older, newer}), (400, {newer}), (500, set())):
-            await node.result(assignment(0, "shell", "true"), mib=mib, slot=1)
+            await node.run_task(make_assignment(0, "shell", "true"), mib=mib, slot=1)
             assert {older, newer} & process_table().keys() == survivors
-        assert await node.result(PID, mib=200) != older
+        assert await node.run_task(GETPID_TASK, mib=200) != older
 
 
 SHARE_MEMORY = """import mmap, os, threading
@@ -97,56 +97,56 @@ signal.pause()"""
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("make_task", [program, function])
+@pytest.mark.parametrize("make_task", [as_program, as_function])
 async def test_shared_and_untouched_memory_is_not_overcounted(tmp_path: Path, make_task: Any) -> None:
-    async with Node(tmp_path) as node:
-        end = await node.run(node.next(make_task(SHARE_MEMORY), mib=400))
-        assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.SUCCEEDED, "")
-        assert end.stats.usage is not None
-        assert 150 * MIB < end.stats.usage.peak_memory_bytes < 250 * MIB
-        assert end.stats.usage.cpu_ms > 0
+    async with SmallNode(tmp_path) as node:
+        report = await node.run(node.prepare(make_task(SHARE_MEMORY), mib=400))
+        assert (report.outcome, describe_reason(report.reason)) == (AttemptOutcome.SUCCEEDED, "")
+        assert report.stats.usage is not None
+        assert 150 * MIB < report.stats.usage.peak_memory_bytes < 250 * MIB
+        assert report.stats.usage.cpu_ms > 0
 
-        end = await node.run(node.next(make_task("pass"), mib=400))
-        assert end.stats.usage is not None
-        assert end.stats.usage.peak_memory_bytes < 100 * MIB, "each attempt has its own peak"
+        report = await node.run(node.prepare(make_task("pass"), mib=400))
+        assert report.stats.usage is not None
+        assert report.stats.usage.peak_memory_bytes < 100 * MIB, "each attempt has its own peak"
 
-        end = await node.run(node.next(make_task(ALLOCATE_IN_TWO_PROCESSES), mib=56))
-        assert end.outcome is AttemptOutcome.FAILED
+        report = await node.run(node.prepare(make_task(ALLOCATE_IN_TWO_PROCESSES), mib=56))
+        assert report.outcome is AttemptOutcome.FAILED
         assert re.fullmatch(
             r"used (more than )?\d+M, requested 56M, and may need more",
-            describe_reason(end.reason),
+            describe_reason(report.reason),
         )
-        assert end.stats.usage is not None
-        assert end.stats.usage.peak_memory_bytes > 56 * MIB
-        assert end.started_at_ms
+        assert report.stats.usage is not None
+        assert report.stats.usage.peak_memory_bytes > 56 * MIB
+        assert report.started_at_ms
 
 
 async def test_function_that_retains_too_much_memory_fails(tmp_path: Path) -> None:
-    async with Node(tmp_path) as node:
-        end = await node.run(node.next(function("import os; os.data = b'x' * (60 << 20)"), mib=56))
-        assert (end.outcome, end.result) == (AttemptOutcome.FAILED, None)
-        await node.result(PID, mib=56)
+    async with SmallNode(tmp_path) as node:
+        report = await node.run(node.prepare(as_function("import os; os.data = b'x' * (60 << 20)"), mib=56))
+        assert (report.outcome, report.result) == (AttemptOutcome.FAILED, None)
+        await node.run_task(GETPID_TASK, mib=56)
 
 
 async def test_program_usage_is_measured_without_limit(tmp_path: Path) -> None:
-    async with Node(tmp_path) as node:
-        failed = await node.run(node.next(program("b'x' * (60 << 20); raise SystemExit(3)")))
-        small = await node.run(node.next(assignment(0, "shell", "true")))
+    async with SmallNode(tmp_path) as node:
+        failed = await node.run(node.prepare(as_program("b'x' * (60 << 20); raise SystemExit(3)")))
+        small = await node.run(node.prepare(make_assignment(0, "shell", "true")))
         assert failed.stats.usage is not None
         assert 60 * MIB < failed.stats.usage.peak_memory_bytes < 100 * MIB
         assert small.stats.usage is not None
         assert small.stats.usage.peak_memory_bytes == 0, "a peak below the slot's own size cannot be measured"
-        assert (await node.run(node.next(PID))).stats.usage is None
+        assert (await node.run(node.prepare(GETPID_TASK))).stats.usage is None
 
 
 async def test_grace_period_applies_to_shell_children(tmp_path: Path) -> None:
     child = "trap 'sleep 0.9; echo saved; exit' TERM; echo up; while :; do sleep 0.1; done"
-    async with Node(tmp_path, stop_grace_ms=0) as node:
-        task = assignment(0, "shell", "sh", "-c", 'sh -c "$1"; echo never', "sh", child)
-        node.leader.start(node.next(task, grace_ms=60_000))
+    async with SmallNode(tmp_path, stop_grace_ms=0) as node:
+        task = make_assignment(0, "shell", "sh", "-c", 'sh -c "$1"; echo never', "sh", child)
+        node.leader.start(node.prepare(task, grace_ms=60_000))
         await eventually(lambda: node.find_running(token(1)) and node.output(1), WAIT_S, "the child to start")
         node.leader.stop(token(1))
-        assert (await node.leader.wait_for_end(token(1))).outcome is AttemptOutcome.CANCELLED
+        assert (await node.leader.wait_for_report(token(1))).outcome is AttemptOutcome.CANCELLED
         assert node.output(1) == b"up\nsaved\n"
 
 
@@ -158,17 +158,19 @@ async def test_task_env_includes_memory_request_and_gpu_order(
     monkeypatch.setenv(NVIDIA, "1")
     if from_driver:
         monkeypatch.delenv(NVIDIA)
-    read_env = call(0, lambda: (os.getenv("RAFTD_MEMORY_MIB"), os.getenv("CUDA_DEVICE_ORDER")))
-    async with Node(tmp_path) as node:
-        actual = await node.result(read_env, mib=400, gpus=("1",), env={"CUDA_DEVICE_ORDER": "FASTEST_FIRST"})
+    read_env = python_task(0, lambda: (os.getenv("RAFTD_MEMORY_MIB"), os.getenv("CUDA_DEVICE_ORDER")))
+    async with SmallNode(tmp_path) as node:
+        actual = await node.run_task(
+            read_env, mib=400, gpus=("1",), env={"CUDA_DEVICE_ORDER": "FASTEST_FIRST"}
+        )
         assert actual == ("400", "PCI_BUS_ID" if from_driver else None)
-        assert await node.result(read_env) == (None, None)
+        assert await node.run_task(read_env) == (None, None)
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("garbage_mib", [10, 60])
 async def test_call_is_not_charged_for_earlier_garbage(tmp_path: Path, garbage_mib: int) -> None:
-    create_garbage = function(f"cycle = [b'x' * ({garbage_mib} << 20)]; cycle.append(cycle)")
-    async with Node(tmp_path) as node:
+    create_garbage = as_function(f"cycle = [b'x' * ({garbage_mib} << 20)]; cycle.append(cycle)")
+    async with SmallNode(tmp_path) as node:
         for _ in range(240 // garbage_mib):
-            await node.result(create_garbage, mib=garbage_mib + 50)
+            await node.run_task(create_garbage, mib=garbage_mib + 50)

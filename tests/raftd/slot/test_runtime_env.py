@@ -27,8 +27,8 @@ from raftd.tasks.runtime_env import (
     RuntimeEnv,
     own_modules,
 )
-from tests.raftd.executor.fakes import Rig, assignment
-from tests.raftd.executor.slot_processes import with_test_kinds
+from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
+from tests.raftd.executor.slot_processes import plugin_env
 from tests.raftd.slot.assignments import with_runtime_env
 
 
@@ -37,32 +37,35 @@ async def test_program_gets_merged_env_and_submitter_cwd(tmp_path: Path) -> None
     shared.mkdir()
     node_env = {**os.environ, "BOTH": "node", "NODE": "yes"}
     runtime_env = RuntimeEnv(env={b"BOTH": b"client", b"CLIENT": b"yes"}, with_node_env=True)
-    async with Rig(tmp_path / "node", task_env=node_env) as rig:
+    async with ExecutorHarness(tmp_path / "node", task_env=node_env) as harness:
         program = ("sh", "-c", "echo $BOTH $NODE $CLIENT; pwd")
-        end = await rig.run(with_runtime_env(rig, assignment(1, "shell", *program), runtime_env))
-        assert isinstance(end.result, bytes)
-        variables, directory = end.result.decode().splitlines()
+        task = with_runtime_env(harness, make_assignment(1, "shell", *program), runtime_env)
+        report = await harness.run(task)
+        assert isinstance(report.result, bytes)
+        variables, directory = report.result.decode().splitlines()
         assert variables == "client yes yes"
         assert directory.startswith(str(tmp_path / "node"))
 
         # The submitter's directory is used unless its inode differs. Inode 0 skips that check.
-        for number, inode, is_used in ((2, 0, True), (3, shared.stat().st_ino, True), (4, 1, False)):
+        for task_id, inode, is_used in ((2, 0, True), (3, shared.stat().st_ino, True), (4, 1, False)):
             runtime_env = RuntimeEnv(cwd=str(shared), cwd_inode=inode, with_node_env=True)
-            end = await rig.run(with_runtime_env(rig, assignment(number, "shell", "pwd"), runtime_env))
-            assert isinstance(end.result, bytes)
-            assert (end.result.decode() == f"{shared}\n") is is_used
+            task = with_runtime_env(harness, make_assignment(task_id, "shell", "pwd"), runtime_env)
+            report = await harness.run(task)
+            assert isinstance(report.result, bytes)
+            assert (report.result.decode() == f"{shared}\n") is is_used
 
-        for number, inode, reason in (
+        for task_id, inode, reason in (
             (5, 0, "this node cannot use the working directory /nowhere"),
             (7, 1, "the directory /nowhere was deleted or replaced before the task started"),
         ):
             runtime_env = RuntimeEnv(cwd="/nowhere", cwd_inode=inode, cwd_required=True, with_node_env=True)
-            end = await rig.run(with_runtime_env(rig, assignment(number, "shell", "pwd"), runtime_env))
-            assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.FAILED, reason)
-            task = with_runtime_env(rig, assignment(number + 1, "shell", "touch", "a"), runtime_env)
-            end = await rig.run(replace(task, outputs=("a",)))
-            assert end.outcome is AttemptOutcome.SUCCEEDED, (
-                f"a task with outputs should not need that directory: {end.reason}"
+            task = with_runtime_env(harness, make_assignment(task_id, "shell", "pwd"), runtime_env)
+            report = await harness.run(task)
+            assert (report.outcome, describe_reason(report.reason)) == (AttemptOutcome.FAILED, reason)
+            task = with_runtime_env(harness, make_assignment(task_id + 1, "shell", "touch", "a"), runtime_env)
+            report = await harness.run(replace(task, outputs=("a",)))
+            assert report.outcome is AttemptOutcome.SUCCEEDED, (
+                f"a task with outputs should not need that directory: {report.reason}"
             )
 
 
@@ -82,19 +85,19 @@ async def test_function_imports_shipped_modules(tmp_path: Path) -> None:
     payload = cloudpickle.dumps((import_modules, (), {}))
     runtime_env = RuntimeEnv(env={b"BOTH": b"client"}, with_node_env=True)
 
-    async with Rig(tmp_path, kinds=("python",)) as rig:
-        for number, value in ((1, 1), (2, 1), (3, 2)):
+    async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
+        for task_id, value in ((1, 1), (2, 1), (3, 2)):
             edited = modules | {"late.py": f"VALUE = {value}".encode()}
-            task = assignment(
-                number, "python", PYTHON_VERSION, payload=payload, env={RELOADS_VARIABLE: str(value)}
+            task = make_assignment(
+                task_id, "python", PYTHON_VERSION, payload=payload, env={RELOADS_VARIABLE: str(value)}
             )
-            end = await rig.run(with_runtime_env(rig, task, runtime_env, edited))
-            assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
-            assert cloudpickle.loads(end.result) == (value, "data", "client")
+            report = await harness.run(with_runtime_env(harness, task, runtime_env, edited))
+            assert report.outcome is AttemptOutcome.SUCCEEDED, report.reason
+            assert cloudpickle.loads(report.result) == (value, "data", "client")
 
-        task = assignment(4, "python", PYTHON_VERSION, payload=payload, submitter_id="another one")
-        end = await rig.run(with_runtime_env(rig, task, RuntimeEnv(with_node_env=True)))
-        assert describe_reason(end.reason) == "ModuleNotFoundError: No module named 'late'"
+        task = make_assignment(4, "python", PYTHON_VERSION, payload=payload, submitter_id="another one")
+        report = await harness.run(with_runtime_env(harness, task, RuntimeEnv(with_node_env=True)))
+        assert describe_reason(report.reason) == "ModuleNotFoundError: No module named 'late'"
 
 
 async def test_nested_call_ships_imported_module_version(tmp_path: Path) -> None:
@@ -112,63 +115,65 @@ async def test_nested_call_ships_imported_module_version(tmp_path: Path) -> None
     (tmp_path / "version.py").write_text("TEXT = 'new'")
     payload = cloudpickle.dumps((import_modules, (), {}))
 
-    async with Rig(tmp_path / "node", kinds=("python",)) as rig:
-        for number, text in ((1, "old"), (2, "other")):  # two consecutive submitters
+    async with ExecutorHarness(tmp_path / "node", kinds=("python",)) as harness:
+        for task_id, text in ((1, "old"), (2, "other")):  # two consecutive submitters
             sources = {file: f"TEXT = '{text}'".encode()}
             runtime_env = RuntimeEnv(path=(str(tmp_path),), sources=sources)
-            task = assignment(number, "python", PYTHON_VERSION, payload=payload, submitter_id=text)
-            end = await rig.run(with_runtime_env(rig, task, runtime_env))
-            assert end.outcome is AttemptOutcome.SUCCEEDED, end.reason
-            assert cloudpickle.loads(end.result) == (text, sources)
+            task = make_assignment(task_id, "python", PYTHON_VERSION, payload=payload, submitter_id=text)
+            report = await harness.run(with_runtime_env(harness, task, runtime_env))
+            assert report.outcome is AttemptOutcome.SUCCEEDED, report.reason
+            assert cloudpickle.loads(report.result) == (text, sources)
 
 
 async def test_undecodable_task_is_requeued(tmp_path: Path) -> None:
     """A task from a newer client may still be able to run on another node."""
     newer_env = msgpack.encode({"env": 5, "version": "12.3.4"})
-    async with Rig(tmp_path / "node", kinds=("shell", "python")) as rig:
+    async with ExecutorHarness(tmp_path / "node", kinds=("shell", "python")) as harness:
         key, blob = cipher.encrypt(newer_env)
-        task = assignment(1, "shell", "true", env={RUNTIME_ENV_VARIABLE: key})
-        end = await rig.run(replace(task, files={RUNTIME_ENV: rig.store.add(blob)}))
-        assert end.outcome is AttemptOutcome.NOT_STARTED
-        assert __version__ in describe_reason(end.reason)
-        assert "12.3.4" in describe_reason(end.reason)
+        task = make_assignment(1, "shell", "true", env={RUNTIME_ENV_VARIABLE: key})
+        report = await harness.run(replace(task, files={RUNTIME_ENV: harness.store.add(blob)}))
+        assert report.outcome is AttemptOutcome.NOT_STARTED
+        assert __version__ in describe_reason(report.reason)
+        assert "12.3.4" in describe_reason(report.reason)
 
-        task = with_runtime_env(rig, assignment(2, "shell", "true"), RuntimeEnv())
-        end = await rig.run(replace(task, env={RUNTIME_ENV_VARIABLE: "a key in a later format"}))
-        assert end.outcome is AttemptOutcome.NOT_STARTED
-        assert "cannot decrypt" in describe_reason(end.reason)
+        task = with_runtime_env(harness, make_assignment(2, "shell", "true"), RuntimeEnv())
+        report = await harness.run(replace(task, env={RUNTIME_ENV_VARIABLE: "a key in a later format"}))
+        assert report.outcome is AttemptOutcome.NOT_STARTED
+        assert "cannot decrypt" in describe_reason(report.reason)
 
         payload = b"craftd.tasks.pickles\nadded_later\n."
-        end = await rig.run(assignment(3, "python", PYTHON_VERSION, payload=payload))
-        assert end.outcome is AttemptOutcome.NOT_STARTED
-        assert "added_later" in describe_reason(end.reason)
+        report = await harness.run(make_assignment(3, "python", PYTHON_VERSION, payload=payload))
+        assert report.outcome is AttemptOutcome.NOT_STARTED
+        assert "added_later" in describe_reason(report.reason)
 
 
 async def test_render_tile_rejects_runtime_env(tmp_path: Path) -> None:
     """Otherwise, a variable could make Mitsuba load any library."""
     runtime_env = RuntimeEnv(env={b"DRJIT_LIBLLVM_PATH": b"/tmp/library.so"}, with_node_env=True)
-    async with Rig(tmp_path, kinds=("render-tile",)) as rig:
-        task = with_runtime_env(rig, assignment(1, "render-tile", "0"), runtime_env)
-        end = await rig.run(task)
-        assert "accepts no environment variables" in describe_reason(end.reason)
+    async with ExecutorHarness(tmp_path, kinds=("render-tile",)) as harness:
+        task = with_runtime_env(harness, make_assignment(1, "render-tile", "0"), runtime_env)
+        report = await harness.run(task)
+        assert "accepts no environment variables" in describe_reason(report.reason)
 
-        end = await rig.run(replace(task, task_id=3, token=assignment(3).token, env={}))
-        assert "cannot decrypt" in describe_reason(end.reason)
+        report = await harness.run(replace(task, task_id=3, token=make_assignment(3).token, env={}))
+        assert "cannot decrypt" in describe_reason(report.reason)
 
 
 async def test_runtime_env_key_is_required_and_hidden_from_program(tmp_path: Path) -> None:
     runtime_env = RuntimeEnv(env={b"SECRET": b"tiger"}, with_node_env=True)
-    async with Rig(tmp_path / "node") as rig:
-        end = await rig.run(
-            with_runtime_env(rig, assignment(1, "shell", "sh", "-c", "echo $SECRET; env"), runtime_env)
+    async with ExecutorHarness(tmp_path / "node") as harness:
+        task = with_runtime_env(
+            harness, make_assignment(1, "shell", "sh", "-c", "echo $SECRET; env"), runtime_env
         )
-        assert isinstance(end.result, bytes)
-        assert end.result.startswith(b"tiger\n")
-        assert RUNTIME_ENV_VARIABLE.encode() not in end.result, "the decryption key leaked"
+        report = await harness.run(task)
+        assert isinstance(report.result, bytes)
+        assert report.result.startswith(b"tiger\n")
+        assert RUNTIME_ENV_VARIABLE.encode() not in report.result, "the decryption key leaked"
 
-        end = await rig.run(assignment(2, "shell", "true", env={RUNTIME_ENV_VARIABLE: NOT_IN_BACKUP}))
-        assert end.outcome is AttemptOutcome.FAILED
-        assert "the runtime environment is not in the restored backup" in describe_reason(end.reason)
+        task = make_assignment(2, "shell", "true", env={RUNTIME_ENV_VARIABLE: NOT_IN_BACKUP})
+        report = await harness.run(task)
+        assert report.outcome is AttemptOutcome.FAILED
+        assert "the runtime environment is not in the restored backup" in describe_reason(report.reason)
 
 
 def test_submitter_credentials_override_attempt_credentials() -> None:
@@ -198,11 +203,13 @@ async def test_restricted_node_runs_no_user_code_from_runtime_env(tmp_path: Path
     program = MainProgram(decimal_context=f"cos\nmkdir\n(V{marker}\ntR.".encode())
     runtime_env = RuntimeEnv(env={b"LD_PRELOAD": b"/evil.so"}, with_node_env=True, main=program)
     kinds = {"noop": (), "test-bytes": ("1",)}
-    async with Rig(tmp_path / "node", kinds=tuple(kinds), task_env=with_test_kinds()) as rig:
-        for number, (kind, args) in enumerate(kinds.items(), 1):
-            end = await rig.run(with_runtime_env(rig, assignment(number, kind, *args), runtime_env))
+    async with ExecutorHarness(tmp_path / "node", kinds=tuple(kinds), task_env=plugin_env()) as harness:
+        for task_id, (kind, args) in enumerate(kinds.items(), 1):
+            task = with_runtime_env(harness, make_assignment(task_id, kind, *args), runtime_env)
+            report = await harness.run(task)
             assert not marker.exists()
-            assert (end.outcome, rig.output(number, "stderr")) == (AttemptOutcome.SUCCEEDED, b"")
+            assert (report.outcome, harness.output(task_id, "stderr")) == (AttemptOutcome.SUCCEEDED, b"")
 
-        end = await rig.run(replace(assignment(3, "noop"), files={PROJECT: rig.store.add(b"")}))
-        assert "installing a project requires" in describe_reason(end.reason)
+        task = replace(make_assignment(3, "noop"), files={PROJECT: harness.store.add(b"")})
+        report = await harness.run(task)
+        assert "installing a project requires" in describe_reason(report.reason)

@@ -8,7 +8,7 @@ import pytest
 from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.scripts import DOS2UNIX, describe_exec_error, diagnose_script
-from tests.raftd.executor.fakes import Rig, assignment
+from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 
 BOM = b"\xef\xbb\xbf"
 
@@ -30,14 +30,15 @@ async def test_suggested_command_fixes_script(tmp_path: Path, name: str) -> None
     script = tmp_path / name
     script.write_bytes(content)
     script.chmod(mode)
-    async with Rig(tmp_path / "node") as rig:
-        end = await rig.run(assignment(1, "shell", str(script)))
-        assert end.outcome is AttemptOutcome.FAILED
-        assert f"'{script}' {problem}; to " in describe_reason(end.reason)
+    async with ExecutorHarness(tmp_path / "node") as harness:
+        report = await harness.run(make_assignment(1, "shell", str(script)))
+        assert report.outcome is AttemptOutcome.FAILED
+        assert f"'{script}' {problem}; to " in describe_reason(report.reason)
 
-        command = describe_reason(end.reason).partition("; to ")[2].partition(": ")[2]
-        for counter, argv in ((2, ("sh", "-c", command)), (3, (str(script),))):
-            assert (await rig.run(assignment(counter, "shell", *argv))).outcome is AttemptOutcome.SUCCEEDED
+        command = describe_reason(report.reason).partition("; to ")[2].partition(": ")[2]
+        for task_id, argv in ((2, ("sh", "-c", command)), (3, (str(script),))):
+            report = await harness.run(make_assignment(task_id, "shell", *argv))
+            assert report.outcome is AttemptOutcome.SUCCEEDED
 
 
 @pytest.mark.ci
@@ -59,10 +60,10 @@ async def test_failure_reason_diagnoses_script(
     script = tmp_path / name
     script.write_bytes(content)
     script.chmod(0o700)
-    async with Rig(tmp_path / "node", task_env={"PATH": "/bin"}) as rig:
-        end = await rig.run(assignment(1, "shell", str(script)))
-        assert end.outcome is AttemptOutcome.FAILED
-        assert expected.format(script) in describe_reason(end.reason)
+    async with ExecutorHarness(tmp_path / "node", task_env={"PATH": "/bin"}) as harness:
+        report = await harness.run(make_assignment(1, "shell", str(script)))
+        assert report.outcome is AttemptOutcome.FAILED
+        assert expected.format(script) in describe_reason(report.reason)
 
 
 def test_bare_file_name_gets_relative_path_hint(tmp_path: Path) -> None:

@@ -16,9 +16,9 @@ from raftd.executor.slot_pool import DAEMONIZED_REASON
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.frames import Decoder, FetchBlob, SlotReady, StopRequest, encode
 from raftd.tasks.context import current_context
-from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
-from tests.raftd.executor.slot_processes import interpreters, slot_pid, wait_until_started, with_test_kinds
-from tests.raftd.slot.assignments import call, rig
+from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
+from tests.raftd.executor.slot_processes import interpreters, plugin_env, slot_pid, wait_until_started
+from tests.raftd.slot.assignments import make_harness, python_task
 from tests.support.waiting import eventually
 
 
@@ -95,27 +95,25 @@ async def test_descriptor_changes_do_not_affect_next_task(
     def print_large_output() -> None:
         print("x" * 3_000_000, end="")
 
-    async with rig(tmp_path, output_limit_bytes=4_000_000) as one:
-        end = await one.run(call(1, task))
-        assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.SUCCEEDED, "")
-        assert isinstance(end.result, bytes)
-        assert cloudpickle.loads(end.result) == "done"
-        assert bool(interpreters(one)) is keeps_interpreter
+    async with make_harness(tmp_path, output_limit_bytes=4_000_000) as harness:
+        report = await harness.run(python_task(1, task))
+        assert (report.outcome, describe_reason(report.reason)) == (AttemptOutcome.SUCCEEDED, "")
+        assert isinstance(report.result, bytes)
+        assert cloudpickle.loads(report.result) == "done"
+        assert bool(interpreters(harness)) is keeps_interpreter
 
-        assert (await one.run(call(2, print_large_output))).outcome is AttemptOutcome.SUCCEEDED
-        assert one.output(2) == b"x" * 3_000_000
+        assert (await harness.run(python_task(2, print_large_output))).outcome is AttemptOutcome.SUCCEEDED
+        assert harness.output(2) == b"x" * 3_000_000
 
 
 async def test_isolated_task_can_close_all_descriptors(tmp_path: Path) -> None:
-    async with Rig(tmp_path, kinds=("test-isolated",), task_env=with_test_kinds()) as one:
-        for counter in (1, 2):
-            end = await one.run(assignment(counter, "test-isolated", "close"))
-            assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.SUCCEEDED, "")
+    async with ExecutorHarness(tmp_path, kinds=("test-isolated",), task_env=plugin_env()) as harness:
+        for task_id in (1, 2):
+            report = await harness.run(make_assignment(task_id, "test-isolated", "close"))
+            assert (report.outcome, describe_reason(report.reason)) == (AttemptOutcome.SUCCEEDED, "")
 
 
-async def test_task_that_closed_its_socket_fails_cleanly_and_can_be_stopped(
-    tmp_path: Path,
-) -> None:
+async def test_task_that_closed_its_socket_fails_cleanly_and_can_be_stopped(tmp_path: Path) -> None:
     def close_and_put_blob() -> None:
         os.closerange(0, 1 << 20)
         current_context().progress(0.5)
@@ -129,20 +127,20 @@ async def test_task_that_closed_its_socket_fails_cleanly_and_can_be_stopped(
         while True:  # a signal that arrives just before an unbounded wait would not interrupt it
             threading.Event().wait(0.05)
 
-    async with rig(tmp_path, stop_grace_ms=60_000) as one:
-        end = await one.run(call(1, close_and_put_blob))
-        assert end.outcome is AttemptOutcome.FAILED
-        assert "closed" in describe_reason(end.reason)
+    async with make_harness(tmp_path, stop_grace_ms=60_000) as harness:
+        report = await harness.run(python_task(1, close_and_put_blob))
+        assert report.outcome is AttemptOutcome.FAILED
+        assert "closed" in describe_reason(report.reason)
 
-        one.leader.start(call(2, close_and_wait))
-        await wait_until_started(one, 2)
+        harness.leader.start(python_task(2, close_and_wait))
+        await wait_until_started(harness, 2)
         await eventually(
             lambda: list((tmp_path / "work").glob("*/*/closed")), WAIT_S, "the descriptors to be closed"
         )
-        one.leader.stop(token(2), StopReason.CANCELLED)
-        end = await one.leader.wait_for_end(token(2))
-        assert end.outcome is AttemptOutcome.CANCELLED
-        assert "was stopped" in describe_reason(end.reason)
+        harness.leader.stop(token(2), StopReason.CANCELLED)
+        report = await harness.leader.wait_for_report(token(2))
+        assert report.outcome is AttemptOutcome.CANCELLED
+        assert "was stopped" in describe_reason(report.reason)
 
 
 async def test_daemonizing_task_fails_with_specific_reason(tmp_path: Path) -> None:
@@ -152,11 +150,11 @@ async def test_daemonizing_task_fails_with_specific_reason(tmp_path: Path) -> No
         if os.fork():
             os._exit(0)
 
-    async with rig(tmp_path) as one:
-        end = await one.run(call(1, daemonize))
-        assert end.outcome is AttemptOutcome.FAILED
-        assert describe_reason(end.reason).startswith(DAEMONIZED_REASON.text)
-        assert (await one.run(call(2, abs, -1))).outcome is AttemptOutcome.SUCCEEDED
+    async with make_harness(tmp_path) as harness:
+        report = await harness.run(python_task(1, daemonize))
+        assert report.outcome is AttemptOutcome.FAILED
+        assert describe_reason(report.reason).startswith(DAEMONIZED_REASON.text)
+        assert (await harness.run(python_task(2, abs, -1))).outcome is AttemptOutcome.SUCCEEDED
 
 
 @pytest.mark.parametrize("forged_path", ["mine", "node/work/../../mine", "node/work/.."])
@@ -171,10 +169,10 @@ async def test_forged_slot_directory_is_not_removed(tmp_path: Path, forged_path:
             with suppress(OSError):
                 os.write(fd, frame)
 
-    async with rig(tmp_path / "node") as one:
+    async with make_harness(tmp_path / "node") as harness:
         (run_dir,) = (tmp_path / "node" / "work").iterdir()
-        await one.run(call(1, forge_ready_frame))
-        os.kill(slot_pid(one), signal.SIGKILL)
+        await harness.run(python_task(1, forge_ready_frame))
+        os.kill(slot_pid(harness), signal.SIGKILL)
         await eventually(lambda: not run_dir.exists(), WAIT_S, "the dead slot's directory to be removed")
         assert (tmp_path / "node" / "attempts").exists()
     assert files.exists()

@@ -14,55 +14,53 @@ from raftd.spec.records import BlobRef
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context
 from raftd.tasks.runtime_env import RuntimeEnv
-from tests.raftd.executor.fakes import Rig, assignment
+from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.assignments import with_runtime_env
 
 
 def script_task(
-    counter: int, script: str, files: dict[str, str], *outputs: str, **options: object
+    task_id: int, script: str, files: dict[str, str], *outputs: str, **options: object
 ) -> Assignment:
-    task = assignment(counter, "shell", "sh", "-c", script, **options)  # type: ignore[arg-type]  # any of its arguments
+    task = make_assignment(task_id, "shell", "sh", "-c", script, **options)  # type: ignore[arg-type]  # any of its arguments
     return replace(task, files=files, outputs=outputs)
 
 
 async def test_program_reads_inputs_and_returns_outputs(tmp_path: Path) -> None:
-    async with Rig(tmp_path) as rig:
-        digests = {name: (await rig.store.put(name.encode())).digest for name in ("input", "stdin")}
+    async with ExecutorHarness(tmp_path) as harness:
+        digests = {name: (await harness.store.put(name.encode())).digest for name in ("input", "stdin")}
         files = {"a dir/data.csv": digests["input"], "-": digests["stdin"], f"blob:{'0' * 64}": "0" * 64}
 
         script = "cat 'a dir/data.csv' - > all.txt; mkdir plots; echo 1 > plots/1; ls; touch private"
-        end = await rig.run(script_task(1, script, files, "all.txt", "plot*"))
-        assert (end.outcome, describe_reason(end.reason)) == (AttemptOutcome.SUCCEEDED, "")
-        assert end.result == b"a dir\nall.txt\nplots\n"
-        (name, ref), (directory, archive) = end.output_files
-        assert (name, rig.store.blobs[ref.digest], ref.size_bytes) == ("all.txt", b"inputstdin", 10)
+        report = await harness.run(script_task(1, script, files, "all.txt", "plot*"))
+        assert (report.outcome, describe_reason(report.reason)) == (AttemptOutcome.SUCCEEDED, "")
+        assert report.result == b"a dir\nall.txt\nplots\n"
+        (name, ref), (directory, archive) = report.output_files
+        assert (name, harness.store.blobs[ref.digest], ref.size_bytes) == ("all.txt", b"inputstdin", 10)
         assert directory == "plots/"
         assert isinstance(archive, BlobRef)
 
         # An output pattern without a match fails the task.
-        end = await rig.run(script_task(2, "ls; touch b", {}, "*.png"))
-        assert (end.outcome, end.output_files) == (AttemptOutcome.FAILED, ())
-        assert "'*.png'" in describe_reason(end.reason)
+        report = await harness.run(script_task(2, "ls; touch b", {}, "*.png"))
+        assert (report.outcome, report.output_files) == (AttemptOutcome.FAILED, ())
+        assert "'*.png'" in describe_reason(report.reason)
 
         # A failed task returns no files.
-        end = await rig.run(script_task(3, "touch b.png; exit 3", {}, "*.png"))
-        assert (end.outcome, describe_reason(end.reason), end.output_files) == (
-            AttemptOutcome.FAILED,
-            "exit status 3",
-            (),
-        )
+        report = await harness.run(script_task(3, "touch b.png; exit 3", {}, "*.png"))
+        assert report.outcome is AttemptOutcome.FAILED
+        assert describe_reason(report.reason) == "exit status 3"
+        assert report.output_files == ()
 
         # Only files that the task made executable are returned as executable.
         script = (
             "cp in copy; touch plain tool; chmod 755 tool; umask 077; echo '#!' > private; chmod +x private"
         )
-        end = await rig.run(script_task(4, script, {"in": digests["input"]}, "*"))
-        assert [name for name, ref in end.output_files if ref.mode & 0o100] == ["tool", "private"]
+        report = await harness.run(script_task(4, script, {"in": digests["input"]}, "*"))
+        assert [name for name, ref in report.output_files if ref.mode & 0o100] == ["tool", "private"]
 
         # A missing input blob fails the task.
-        end = await rig.run(script_task(5, "cat x", {"x": "1" * 64}))
-        assert end.outcome is AttemptOutcome.FAILED
-        assert "1" * 64 in describe_reason(end.reason)
+        report = await harness.run(script_task(5, "cat x", {"x": "1" * 64}))
+        assert report.outcome is AttemptOutcome.FAILED
+        assert "1" * 64 in describe_reason(report.reason)
 
 
 async def test_task_with_files_runs_in_private_directory(tmp_path: Path) -> None:
@@ -72,17 +70,15 @@ async def test_task_with_files_runs_in_private_directory(tmp_path: Path) -> None
     runtime_env = RuntimeEnv(
         str(submitter_dir), submitter_dir.stat().st_ino, True, {b"PATH": b"/usr/bin:/bin"}
     )
-    async with Rig(tmp_path, kinds=("shell", "python")) as rig:
-        digest = (await rig.store.put(b"input")).digest
-        end = await rig.run(
-            with_runtime_env(
-                rig, script_task(1, "cat data; echo changed > data", {"data": digest}), runtime_env
-            )
+    async with ExecutorHarness(tmp_path, kinds=("shell", "python")) as harness:
+        digest = (await harness.store.put(b"input")).digest
+        task = with_runtime_env(
+            harness, script_task(1, "cat data; echo changed > data", {"data": digest}), runtime_env
         )
-        assert (end.result, end.output_files) == (b"input", ())
-        assert (
-            await rig.run(with_runtime_env(rig, script_task(2, "cat data", {}), runtime_env))
-        ).result == b"unchanged"
+        report = await harness.run(task)
+        assert (report.result, report.output_files) == (b"input", ())
+        report = await harness.run(with_runtime_env(harness, script_task(2, "cat data", {}), runtime_env))
+        assert report.result == b"unchanged"
 
         def use_files() -> str:
             """Return one file under two names, and read an input file."""
@@ -92,12 +88,12 @@ async def test_task_with_files_runs_in_private_directory(tmp_path: Path) -> None
             return files["input"].read_text()
 
         payload = cloudpickle.dumps((use_files, (), {}))
-        task = assignment(3, "python", PYTHON_VERSION, payload=payload)
-        end = await rig.run(
-            with_runtime_env(rig, replace(task, files={"input": digest}, outputs=("da*",)), runtime_env)
+        task = make_assignment(3, "python", PYTHON_VERSION, payload=payload)
+        report = await harness.run(
+            with_runtime_env(harness, replace(task, files={"input": digest}, outputs=("da*",)), runtime_env)
         )
-        assert (end.outcome, cloudpickle.loads(end.result)) == (AttemptOutcome.SUCCEEDED, "input")
-        assert [(name, rig.store.blobs[ref.digest]) for name, ref in end.output_files] == [
+        assert (report.outcome, cloudpickle.loads(report.result)) == (AttemptOutcome.SUCCEEDED, "input")
+        assert [(name, harness.store.blobs[ref.digest]) for name, ref in report.output_files] == [
             ("added", b"written"),
             ("data", b"written"),
         ]
@@ -110,32 +106,29 @@ async def test_redirected_output_goes_to_files_and_logs(tmp_path: Path) -> None:
     runtime_env = RuntimeEnv(
         str(submitter_dir), submitter_dir.stat().st_ino, True, {b"PATH": b"/usr/bin:/bin"}, umask=0o077
     )
-    async with Rig(tmp_path) as rig:
+    async with ExecutorHarness(tmp_path) as harness:
         task = replace(script_task(1, "seq 300000; echo err >&2", {}), stdout="new dir/out", stderr="err")
-        end = await rig.run(with_runtime_env(rig, task, runtime_env))
-        assert isinstance(end.result, bytes)
-        assert end.result.endswith(b"\n300000\n")
+        report = await harness.run(with_runtime_env(harness, task, runtime_env))
+        assert isinstance(report.result, bytes)
+        assert report.result.endswith(b"\n300000\n")
         assert len((submitter_dir / "new dir/out").read_text().splitlines()) == 300_000
-        assert ((submitter_dir / "err").read_text(), (submitter_dir / "err").stat().st_mode & 0o777) == (
-            "err\n",
-            0o600,
-        )
+        assert (submitter_dir / "err").read_text() == "err\n"
+        assert (submitter_dir / "err").stat().st_mode & 0o777 == 0o600
 
         task = replace(
             script_task(2, "echo 1; echo 2 >&2; echo 3", {}), stdout="new dir/out", stderr="./new dir/out"
         )
-        end = await rig.run(with_runtime_env(rig, task, runtime_env))
-        assert end.result == (submitter_dir / "new dir/out").read_bytes() == b"1\n2\n3\n"
+        report = await harness.run(with_runtime_env(harness, task, runtime_env))
+        assert report.result == (submitter_dir / "new dir/out").read_bytes() == b"1\n2\n3\n"
 
-        end = await rig.run(
-            with_runtime_env(rig, replace(script_task(3, "true", {}), stdout="err/below"), runtime_env)
-        )
-        assert end.outcome is AttemptOutcome.FAILED
-        assert "err/below" in describe_reason(end.reason)
+        task = with_runtime_env(harness, replace(script_task(3, "true", {}), stdout="err/below"), runtime_env)
+        report = await harness.run(task)
+        assert report.outcome is AttemptOutcome.FAILED
+        assert "err/below" in describe_reason(report.reason)
 
-        end = await rig.run(replace(script_task(4, "true", {}), stderr="lost"))
-        assert end.outcome is AttemptOutcome.FAILED
-        assert "--cwd" in describe_reason(end.reason)
+        report = await harness.run(replace(script_task(4, "true", {}), stderr="lost"))
+        assert report.outcome is AttemptOutcome.FAILED
+        assert "--cwd" in describe_reason(report.reason)
 
 
 def test_log_copy_continues_after_truncation(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
@@ -148,8 +141,8 @@ def test_log_copy_continues_after_truncation(tmp_path: Path, capfd: pytest.Captu
 
 
 async def test_deleted_undeclared_files_are_reported(tmp_path: Path) -> None:
-    async with Rig(tmp_path) as rig:
-        files = {"data/in": (await rig.store.put(b"input")).digest}
+    async with ExecutorHarness(tmp_path) as harness:
+        files = {"data/in": (await harness.store.put(b"input")).digest}
         for task, is_reported in (
             (script_task(1, "touch new", {}), True),
             (script_task(2, "true", {}), False),
@@ -157,4 +150,4 @@ async def test_deleted_undeclared_files_are_reported(tmp_path: Path) -> None:
             (script_task(4, "mkdir __pycache__ .venv; touch __pycache__/a .venv/b .c", files), False),
             (script_task(5, "touch new other", files, "new"), False),
         ):
-            assert (await rig.run(task)).stats.undeclared_files_deleted == is_reported, task.args
+            assert (await harness.run(task)).stats.undeclared_files_deleted == is_reported, task.args

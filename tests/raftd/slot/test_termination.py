@@ -20,8 +20,8 @@ from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.syscalls import descendants, process_table
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.chunks import EachRow, run_chunk
-from tests.raftd.executor.fakes import WAIT_S, Rig, assignment, token
-from tests.raftd.slot.assignments import call, result
+from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
+from tests.raftd.slot.assignments import python_task, run_call
 from tests.support.waiting import eventually
 
 PLUGIN = Path(__file__).parents[1] / "executor" / "plugin"
@@ -94,22 +94,24 @@ def reactions() -> dict[str, Callable[[], object]]:
     }
 
 
-def make_task(counter: int, reaction: str) -> Assignment:
+def make_task(task_id: int, reaction: str) -> Assignment:
     if reaction.startswith("isolated"):
-        return assignment(counter, "test-isolated", "trap", reaction.split()[1])
+        return make_assignment(task_id, "test-isolated", "trap", reaction.split()[1])
     payload = cloudpickle.dumps((reactions()[reaction], (), {}))
-    return replace(assignment(counter, "python", PYTHON_VERSION, payload=payload), is_last=True)
+    return replace(make_assignment(task_id, "python", PYTHON_VERSION, payload=payload), is_last=True)
 
 
-def make_harness(directory: Path) -> Rig:
+def make_harness(directory: Path) -> ExecutorHarness:
     env = {**os.environ, "PYTHONPATH": str(PLUGIN)}
-    return Rig(directory, kinds=("python", "shell", "test-isolated"), task_env=env, stop_grace_ms=60_000)
+    return ExecutorHarness(
+        directory, kinds=("python", "shell", "test-isolated"), task_env=env, stop_grace_ms=60_000
+    )
 
 
-async def start_task(rig: Rig, task: Assignment) -> None:
-    rig.leader.start(task)
-    await eventually(lambda: rig.find_running(task.token), WAIT_S, "the attempt to arrive")
-    await eventually(lambda: rig.output(task.task_id), WAIT_S, "the handler to be installed")
+async def start_task(harness: ExecutorHarness, task: Assignment) -> None:
+    harness.leader.start(task)
+    await eventually(lambda: harness.find_running(task.token), WAIT_S, "the attempt to arrive")
+    await eventually(lambda: harness.output(task.task_id), WAIT_S, "the handler to be installed")
 
 
 @pytest.mark.parametrize(
@@ -124,20 +126,22 @@ async def test_stop_reason_determines_outcome(
     tmp_path: Path, reason: StopReason, outcome: AttemptOutcome
 ) -> None:
     mismatches = []
-    async with make_harness(tmp_path) as rig:
-        for counter, reaction in enumerate([*reactions(), "isolated exit", "isolated _exit"], 1):
-            await start_task(rig, make_task(counter, reaction))
-            rig.leader.stop(token(counter), reason)
-            end = await rig.leader.wait_for_end(token(counter))
-            if (end.outcome, end.result) != (outcome, None):
-                mismatches.append(f"{reaction}: {end.outcome.name}")
+    async with make_harness(tmp_path) as harness:
+        for task_id, reaction in enumerate([*reactions(), "isolated exit", "isolated _exit"], 1):
+            await start_task(harness, make_task(task_id, reaction))
+            harness.leader.stop(token(task_id), reason)
+            report = await harness.leader.wait_for_report(token(task_id))
+            if (report.outcome, report.result) != (outcome, None):
+                mismatches.append(f"{reaction}: {report.outcome.name}")
     assert not mismatches, ", ".join(mismatches)
 
 
 async def test_node_shutdown_discards_partial_work(tmp_path: Path) -> None:
-    async with make_harness(tmp_path) as rig:
-        await start_task(rig, make_task(1, "return"))
-    assert [(end.outcome, end.result) for end in rig.leader.finished] == [(AttemptOutcome.CANCELLED, None)]
+    async with make_harness(tmp_path) as harness:
+        await start_task(harness, make_task(1, "return"))
+    assert [(report.outcome, report.result) for report in harness.leader.finished] == [
+        (AttemptOutcome.CANCELLED, None)
+    ]
 
 
 @pytest.mark.parametrize("reaction", ["return", "exit 143"])
@@ -145,38 +149,40 @@ async def test_sigterm_from_a_service_manager_just_before_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reaction: str
 ) -> None:
     monkeypatch.setattr("raftd.executor.slot_core.SIGTERM_WAIT_MS", 60_000)
-    async with make_harness(tmp_path) as rig:
-        await start_task(rig, make_task(1, reaction))
-        slot = rig.executor._pool._links[0].pid
+    async with make_harness(tmp_path) as harness:
+        await start_task(harness, make_task(1, reaction))
+        slot = harness.executor._pool._links[0].pid
         for pid in (slot, *descendants((slot,), process_table())):
             os.kill(pid, signal.SIGTERM)
-        await eventually(lambda: not rig.executor.slots.current(0), WAIT_S, "the report")
-    assert [(end.outcome, end.result) for end in rig.leader.finished] == [(AttemptOutcome.CANCELLED, None)]
+        await eventually(lambda: not harness.executor.slots.current(0), WAIT_S, "the report")
+    assert [(report.outcome, report.result) for report in harness.leader.finished] == [
+        (AttemptOutcome.CANCELLED, None)
+    ]
 
 
 async def test_next_attempt_waits_for_a_delayed_stop_signal(tmp_path: Path) -> None:
-    async with make_harness(tmp_path) as rig:
-        await start_task(rig, assignment(1, "shell", "sh", "-c", "echo up; exec sleep 600"))
-        rig.leader.start(make_task(2, "return"))
-        supervisor = rig.executor.supervisor.pid
+    async with make_harness(tmp_path) as harness:
+        await start_task(harness, make_assignment(1, "shell", "sh", "-c", "echo up; exec sleep 600"))
+        harness.leader.start(make_task(2, "return"))
+        supervisor = harness.executor.supervisor.pid
         os.kill(supervisor, signal.SIGSTOP)  # it relays the signal, whereas the stop request goes directly
         try:
-            rig.leader.stop(token(1))
-            await rig.leader.wait_for_end(token(1))
-            assert rig.executor.slots.sent_count(0) == 0
+            harness.leader.stop(token(1))
+            await harness.leader.wait_for_report(token(1))
+            assert harness.executor.slots.sent_count(0) == 0
         finally:
             os.kill(supervisor, signal.SIGCONT)
-        await eventually(lambda: rig.executor.slots.current(0), WAIT_S, "the next attempt to be sent")
+        await eventually(lambda: harness.executor.slots.current(0), WAIT_S, "the next attempt to be sent")
 
 
 @pytest.mark.ci
 async def test_late_stop_retires_only_the_signalled_interpreter(tmp_path: Path) -> None:
-    async with make_harness(tmp_path) as rig:
-        bystander = await result(rig, call(1, os.getpid), "other")
-        signalled = await result(rig, call(2, os.getpid))
-        rig.executor.slots.assign(replace(call(3, int), submitter_id="program"))
+    async with make_harness(tmp_path) as harness:
+        bystander = await run_call(harness, python_task(1, os.getpid), "other")
+        signalled = await run_call(harness, python_task(2, os.getpid))
+        harness.executor.slots.assign(replace(python_task(3, int), submitter_id="program"))
         # Block the event loop, so that the stop is issued while the report is in flight.
-        assert select.select([rig.executor._pool._links[0]._sock], [], [], WAIT_S)[0]
-        rig.executor.slots.stop(token(3), StopReason.TIMED_OUT)
-        assert await result(rig, call(4, os.getpid)) != signalled
-        assert await result(rig, call(5, os.getpid), "other") == bystander
+        assert select.select([harness.executor._pool._links[0]._sock], [], [], WAIT_S)[0]
+        harness.executor.slots.stop(token(3), StopReason.TIMED_OUT)
+        assert await run_call(harness, python_task(4, os.getpid)) != signalled
+        assert await run_call(harness, python_task(5, os.getpid), "other") == bystander

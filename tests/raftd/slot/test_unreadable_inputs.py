@@ -17,7 +17,7 @@ from raftd.tasks.chunks import run_chunk
 from raftd.tasks.context import TaskContext, set_current_context
 from raftd.tasks.failure import NotStarted
 from raftd.tasks.map_input import run_row
-from tests.raftd.executor.fakes import Rig, assignment
+from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 
 pytestmark = pytest.mark.requires(files=["/proc/self/mem"])
 
@@ -74,17 +74,19 @@ def test_chunk_keeps_the_calls_that_finished_before_a_read_error(context: TaskCo
 
 async def test_unreadable_input_does_not_consume_free_attempts(tmp_path: Path) -> None:
     attempt = MAX_FREE_ATTEMPTS + 1
-    async with Rig(tmp_path) as rig:
+    async with ExecutorHarness(tmp_path) as harness:
         for task_id, name in enumerate(("file", "directory/", STDIN), 1):
-            rig.store.pending_errors = [BlobUnreadable("read error")]
-            end = await rig.run(
-                replace(assignment(task_id, "shell", "true"), attempt=attempt, files={name: DIGEST})
-            )
-            assert end.outcome is AttemptOutcome.NOT_STARTED
-            assert code_of(end.reason) == ReasonCode.INPUT_UNREADABLE
+            harness.store.pending_errors = [BlobUnreadable("read error")]
+            task = replace(make_assignment(task_id, "shell", "true"), attempt=attempt, files={name: DIGEST})
+            report = await harness.run(task)
+            assert report.outcome is AttemptOutcome.NOT_STARTED
+            assert code_of(report.reason) == ReasonCode.INPUT_UNREADABLE
 
-        rig.store.pending_errors = [StorageError("no space")]
+        harness.store.pending_errors = [StorageError("no space")]
         task = replace(
-            assignment(4, "shell", "true"), attempt=attempt, input_waits=attempt - 1, files={"file": DIGEST}
+            make_assignment(4, "shell", "true"),
+            attempt=attempt,
+            input_waits=attempt - 1,
+            files={"file": DIGEST},
         )
-        assert (await rig.run(task)).outcome is AttemptOutcome.NOT_STARTED
+        assert (await harness.run(task)).outcome is AttemptOutcome.NOT_STARTED

@@ -33,9 +33,7 @@ def test_field_mismatch_error_includes_field_name() -> None:
         ProtoMapper(Quorum, pb.ReadOptions, names={"voters": "stale"}).to_message(Quorum(3, 3))
 
 
-def test_nested_record_is_validated_lazily(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_nested_record_is_validated_lazily(monkeypatch: pytest.MonkeyPatch) -> None:
     class Quorum(Struct):
         voters: int
 
