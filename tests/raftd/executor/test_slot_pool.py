@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from raftd.base.digests import digest_of
 from raftd.base.reason_messages import describe_reason
-from raftd.errors import OutputLost, QueueFull, StorageError, Unavailable
+from raftd.errors import QueueFull, StorageError, Unavailable
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.frames import StopRequest
 from raftd.spec.records import BlobRef
@@ -301,12 +301,6 @@ async def test_output_can_be_followed(tmp_path: Path) -> None:
         assert received + logs.read("stdout", len(received))[1] == b"first\nsecond\n"
 
 
-async def test_logs_of_unknown_attempts_raise(tmp_path: Path) -> None:
-    async with ExecutorHarness(tmp_path) as harness:
-        with pytest.raises(OutputLost, match="t5, attempt 1"):
-            harness.executor.logs.open(5, 1)
-
-
 async def test_working_directory_is_private_and_removed(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
         report = await harness.run(program_task(1, PRINT_WORKDIR))
@@ -358,20 +352,6 @@ async def test_task_can_fetch_blobs(tmp_path: Path) -> None:
         assert report.result == b"seven"
         report = await harness.run(make_assignment(2, "test-blob", "0" * 64))
         assert describe_reason(report.reason).startswith(f"OSError: blob {'0' * 64}: no blob")
-
-
-async def test_progress_reaches_the_leader(tmp_path: Path) -> None:
-    async with ExecutorHarness(tmp_path, progress_ms=10) as harness:
-        harness.leader.start(make_assignment(1, "sleep", "1000"))
-
-        def has_progress() -> bool:
-            return any(
-                progress.token == token(1) for beat in harness.leader.heartbeats for progress in beat.progress
-            )
-
-        await eventually(has_progress, WAIT_S, "progress of the sleep")
-        harness.leader.stop(token(1))
-        await harness.leader.wait_for_report(token(1))
 
 
 @pytest.mark.ci

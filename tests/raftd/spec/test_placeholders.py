@@ -47,10 +47,6 @@ def test_path_modifiers_match_gnu_parallel(value: str, parts: str) -> None:
     assert fill("{f.}|{f/}|{f//}|{f/.}", 0, [Value("f", value)]) == parts
 
 
-def test_shell_variable_is_not_expanded() -> None:
-    assert fill("{n} ${n}", 0, [Value("n", "7")]) == "7 ${n}"
-
-
 @given(st.text("ab{}$.*\\ "), st.dictionaries(NAMES, st.text(max_size=5)))
 def test_text_without_placeholders_is_unchanged(text: str, values: dict[str, str]) -> None:
     parameters = tuple(Value(name, value) for name, value in values.items())

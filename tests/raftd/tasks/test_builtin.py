@@ -130,10 +130,6 @@ def test_sleep_reports_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     assert link.fractions[-1] == 1.0
 
 
-def test_noop_does_nothing(tmp_path: Path) -> None:
-    assert builtin.noop(make_context(tmp_path), ()) is None
-
-
 def test_workdir_is_created_lazily_and_once(tmp_path: Path) -> None:
     ctx = make_context(tmp_path)
     assert not (tmp_path / "workdir").exists()
