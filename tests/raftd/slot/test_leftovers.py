@@ -40,11 +40,7 @@ async def test_threads_and_children_live_until_submitter_exits(
         submitter_id = f"name.{program.pid}"
         runtime_env = RuntimeEnv(env=dict(os.environb))
         task = with_runtime_env(harness, python_task(1, leak_thread_and_daemon), runtime_env)
-        pids = await run_call(
-            harness,
-            task,
-            submitter_id,
-        )
+        pids = await run_call(harness, task, submitter_id)
 
         # They survive both a failed call and a call from another submitter.
         failed = await harness.run(replace(python_task(2, int, "no number"), submitter_id=submitter_id))
@@ -126,11 +122,8 @@ async def test_leftover_child_output_does_not_affect_other_submitters(tmp_path: 
         await run_call(harness, python_task(1, spawn_noisy_child))
         await run_call(harness, python_task(2, wait_for_child), "another")
         await harness.run(make_assignment(3, "shell", "echo", "hello"))
-        assert [harness.output(2), harness.output(3), harness.output(2, "stderr")] == [
-            b"hello\n",
-            b"hello\n",
-            b"",
-        ]
+        assert harness.output(2) == harness.output(3) == b"hello\n"
+        assert harness.output(2, "stderr") == b""
 
         # With queued calls, the child's parent interpreter dequeues the other submitter's calls too.
         calls = [
