@@ -103,9 +103,9 @@ def test_kernel_count_can_be_read() -> None:
     ],
 )
 def test_other_cgroups_kills_are_ignored(
-    tmp_path: Path, cgroup: str, task_ids: dict[str, int], expected: int
+    tmp_path: Path, cgroup: str, counters: dict[str, int], expected: int
 ) -> None:
     write_files(tmp_path / "proc", {"self/cgroup": cgroup, "vmstat": "pgfault 1\noom_kill 9\n"})
-    for name, count in task_ids.items():
+    for name, count in counters.items():
         write_files(tmp_path / "sys/fs/cgroup", {name: f"oom_kill_disable 1\noom_kill {count}\n"})
     assert capacity.count_oom_kills(tmp_path) == expected
