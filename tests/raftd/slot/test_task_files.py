@@ -55,7 +55,7 @@ async def test_program_reads_inputs_and_returns_outputs(tmp_path: Path) -> None:
             "cp in copy; touch plain tool; chmod 755 tool; umask 077; echo '#!' > private; chmod +x private"
         )
         report = await harness.run(script_task(4, script, {"in": digests["input"]}, "*"))
-        assert [name for name, ref in report.output_files if ref.mode & 0o100] == ["tool", "private"]
+        assert [name for name, ref in report.output_files if ref.mode & 0o100] == ["private", "tool"]
 
         # A missing input blob fails the task.
         report = await harness.run(script_task(5, "cat x", {"x": "1" * 64}))
