@@ -29,9 +29,7 @@ class CoreCluster:
         seed: int | None = None,
         **settings: Any,
     ) -> None:
-        self.initial_configuration = configuration = Configuration(
-            tuple(range(1, voters + 1)), tuple(learners)
-        )
+        self.initial_configuration = Configuration(tuple(range(1, voters + 1)), tuple(learners))
         self.seed = seed
         self.settings = settings
         self.network: list[Message] = []
@@ -46,7 +44,7 @@ class CoreCluster:
         """
         self.peers: dict[NodeId, Peer] = {}
         self.oracle = Oracle(self.peers)
-        for node in configuration.members():
+        for node in self.initial_configuration.members():
             self.add(node, (logs or {}).get(node, ()), (hard_states or {}).get(node))
 
     def add(self, node: NodeId, log: Iterable[Entry] = (), hard_state: HardState | None = None) -> Peer:
@@ -111,11 +109,21 @@ class CoreCluster:
                 for peer in self._up():
                     self.oracle.check_peer(peer)
                 return
-        raise AssertionError(f"the nodes never stop sending messages: {self.network[:10]}")
+        raise AssertionError(f"the cluster did not become quiescent: {self.network[:10]}")
 
     def _work(self) -> None:
         for peer in self._up():
             peer.work()
+
+    def deliver_messages(self) -> None:
+        """Deliver all messages, but leave snapshots in flight."""
+        while self.network:
+            self.deliver(0)
+
+    def take_messages(self) -> list[Message]:
+        """Remove the in-flight messages from the network and return them."""
+        messages, self.network = self.network, []
+        return messages
 
     def deliver(self, position: int) -> None:
         """Deliver one message, unless it is lost."""
@@ -156,7 +164,7 @@ class CoreCluster:
         self.oracle.on_read_requested(self[node], context)
         self.settle()
 
-    def cut(self, sender: NodeId, receiver: NodeId) -> None:
+    def block_link(self, sender: NodeId, receiver: NodeId) -> None:
         """Drop all messages in this direction."""
         self.blocked_links.add((sender, receiver))
 
@@ -164,8 +172,8 @@ class CoreCluster:
         """Partition these nodes from the rest, in both directions."""
         for inside in nodes:
             for outside in self.peers.keys() - set(nodes):
-                self.cut(inside, outside)
-                self.cut(outside, inside)
+                self.block_link(inside, outside)
+                self.block_link(outside, inside)
 
     def heal(self) -> None:
         self.blocked_links.clear()
@@ -198,8 +206,8 @@ class CoreCluster:
         peers = self._up() if nodes is None else [self[node] for node in nodes]
         logs = [peer.raw.state.log for peer in peers]
         # By Log Matching, which the oracle checks, equal last entries imply equal logs.
-        ends = {(log.last_index, log.last_term) for log in logs}
-        return len(ends) == 1 and all(log.commit == log.last_index for log in logs)
+        last_entries = {(log.last_index, log.last_term) for log in logs}
+        return len(last_entries) == 1 and all(log.commit == log.last_index for log in logs)
 
     def __repr__(self) -> str:
         return "; ".join(

@@ -42,12 +42,12 @@ STYLE = """
       .name { font-weight: bold; fill: #1f2d3d }
       .text { fill: #44546a; font-size: 12px }
       .small { fill: #1f2d3d; font-size: 11px }
-      .said { fill: #1f2d3d; font-size: 11px; paint-order: stroke; stroke: #ffffff; stroke-width: 4px }
+      .label { fill: #1f2d3d; font-size: 11px; paint-order: stroke; stroke: #ffffff; stroke-width: 4px }
       .mid { text-anchor: middle }
       .end { text-anchor: end }
     """
 
-HEADS = """
+MARKERS = """
     <marker id="head" viewBox="0 0 10 10" refX="9" refY="5" markerWidth="7" markerHeight="7" orient="auto">
       <path d="M0,0 L10,5 L0,10 z" fill="#44546a"/>
     </marker>
@@ -64,10 +64,10 @@ class Diagram:
         self.height = height
         self._parts: list[str] = []
 
-    def text(self, x: int, y: int, words: str, kind: str = "text", *, middle: bool = False) -> None:
+    def text(self, x: int, y: int, content: str, kind: str = "text", *, middle: bool = False) -> None:
         """Add text with its baseline at ``y``. The CSS class ``kind`` determines how it is anchored at ``x``."""
-        kinds = f"{kind} mid" if middle else kind
-        self._parts.append(f'<text class="{kinds}" x="{x}" y="{y}">{escape(words)}</text>')
+        classes = f"{kind} mid" if middle else kind
+        self._parts.append(f'<text class="{classes}" x="{x}" y="{y}">{escape(content)}</text>')
 
     def box(self, x: int, y: int, width: int, height: int, kind: str = "box") -> None:
         """Add a box with its upper left corner at this position."""
@@ -83,7 +83,7 @@ class Diagram:
         return (
             f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {self.height}" '
             f'font-family="Helvetica, Arial, \'DejaVu Sans\', sans-serif" font-size="14">\n'
-            f"  <title>{escape(self.title)}</title>\n  <defs>{HEADS}\n    <style>{STYLE}</style>\n  </defs>\n"
+            f"  <title>{escape(self.title)}</title>\n  <defs>{MARKERS}\n    <style>{STYLE}</style>\n  </defs>\n"
             f'  <rect width="{WIDTH}" height="{self.height}" fill="#ffffff"/>\n  {body}\n</svg>\n'
         )
 
@@ -97,30 +97,30 @@ BOX_WIDTH, BOX_HEIGHT = 132, 44
 ROW = 18
 
 
-def wrap_labels(words: Sequence[str], width: int) -> list[str]:
-    """Wrap the words into lines of at most ``width`` characters."""
+def wrap_labels(labels: Sequence[str], width: int) -> list[str]:
+    """Wrap the labels into lines of at most ``width`` characters."""
     lines: list[str] = []
-    for word in words:
-        if lines and len(lines[-1]) + len(word) + 3 <= width:
-            lines[-1] += " · " + word
+    for label in labels:
+        if lines and len(lines[-1]) + len(label) + 3 <= width:
+            lines[-1] += " · " + label
         else:
-            lines.append(word)
+            lines.append(label)
     return lines
 
 
-def state_machine(title: str, states: Sequence[str], edges: Edges) -> str:
+def draw_state_machine(title: str, states: Sequence[str], edges: Edges) -> str:
     """Draw states in a row and transitions as arrows. Arrows back to the first state run below the row."""
     diagram = Diagram(title)
     step = (WIDTH - 40 - BOX_WIDTH) // (len(states) - 1)
-    left = [20 + step * number for number in range(len(states))]
-    over = [edge for edge in edges if edge[1] - edge[0] > 1]
+    left = [20 + step * index for index in range(len(states))]
+    skip_edges = [edge for edge in edges if edge[1] - edge[0] > 1]
     loops = max((len(edges[before, after]) for before, after in edges if before == after), default=0)
     above = 40 + 14 * loops
-    top = above + 34 * len(over) + 10
-    for number, state in enumerate(states):
-        diagram.box(left[number], top, BOX_WIDTH, BOX_HEIGHT, "core")
-        diagram.text(left[number] + BOX_WIDTH // 2, top + 27, state, "name", middle=True)
-    back = sorted(edge for edge in edges if edge[1] == 0 and edge[0] > 0)
+    top = above + 34 * len(skip_edges) + 10
+    for index, state in enumerate(states):
+        diagram.box(left[index], top, BOX_WIDTH, BOX_HEIGHT, "core")
+        diagram.text(left[index] + BOX_WIDTH // 2, top + 27, state, "name", middle=True)
+    back_edges = sorted(edge for edge in edges if edge[1] == 0 and edge[0] > 0)
     for (before, after), events in edges.items():
         if before == after:
             _draw_loop(diagram, left[before] + BOX_WIDTH // 2, top, events)
@@ -128,14 +128,14 @@ def state_machine(title: str, states: Sequence[str], edges: Edges) -> str:
             _draw_arrow(diagram, left[before] + BOX_WIDTH, left[after], top + 13, events, above=True)
         elif before - after == 1 and after > 0:
             _draw_arrow(diagram, left[before], left[after] + BOX_WIDTH, top + 32, events, above=False)
-    for number, (before, after) in enumerate(over):
-        y = top - above - 34 * number
-        start, end = left[before] + BOX_WIDTH - 6 - 12 * number, left[after] + 6
+    for index, (before, after) in enumerate(skip_edges):
+        y = top - above - 34 * index
+        start, end = left[before] + BOX_WIDTH - 6 - 12 * index, left[after] + 6
         diagram.path(f"M{start},{top} V{y} H{end} V{top}")
         diagram.text((start + end) // 2, y - 6, " · ".join(edges[before, after]), middle=True)
     y = top + BOX_HEIGHT + 22
-    for number, (before, _) in enumerate(back):
-        start, end = left[before] + BOX_WIDTH // 2, left[0] + 100 - 34 * number
+    for index, (before, _) in enumerate(back_edges):
+        start, end = left[before] + BOX_WIDTH // 2, left[0] + 100 - 34 * index
         span = start - left[0] - 110
         lines = wrap_labels(edges[before, 0], span * 10 // 65)
         y += ROW * len(lines)
@@ -170,7 +170,7 @@ def group_edges(rows: Iterable[tuple[int, int, str]]) -> Edges:
     return edges
 
 
-def roles() -> str:
+def draw_roles() -> str:
     """Draw the role transitions."""
     states = list(Role)
     rows = (
@@ -178,12 +178,10 @@ def roles() -> str:
         for event, change in ROLE_CHANGES.items()
         for before in change.before
     )
-    return state_machine(
-        "The roles of a node, and the events that change them", list(map(str, states)), group_edges(rows)
-    )
+    return draw_state_machine("Role transitions", list(map(str, states)), group_edges(rows))
 
 
-def progress() -> str:
+def draw_progress() -> str:
     """Draw the transitions between a follower's replication states."""
     states = list(ProgressState)
     rows = (
@@ -192,13 +190,13 @@ def progress() -> str:
         for before in change.before
     )
     names = [state.value for state in states]
-    return state_machine("How a leader sends the log to a follower", names, group_edges(rows))
+    return draw_state_machine("Replication state transitions", names, group_edges(rows))
 
 
 # The consumers of a Ready.
 
 LANES: Sequence[tuple[str, str, Sequence[str]]] = (
-    ("network, at once", "the leader sends entries while its own disk writes them", ("messages",)),
+    ("network, immediately", "the leader sends entries while its own disk writes them", ("messages",)),
     (
         "storage thread, one queue",
         "written in this order, synced if required; then persisted(number)",
@@ -206,23 +204,23 @@ LANES: Sequence[tuple[str, str, Sequence[str]]] = (
     ),
     (
         "network, when this and all earlier Readys are durable",
-        "votes, answers to appends, terms that are not on disk yet",
+        "votes, append replies, terms that are not on disk yet",
         ("messages_after_persist",),
     ),
     ("state machine", "committed, and durable on this node; then applied(index)", ("committed_entries",)),
-    ("readers", "answered when the state has reached the index, or failed", ("read_states", "reads_dropped")),
+    ("readers", "served once the read index is applied, or failed", ("read_states", "reads_dropped")),
     ("the rest of the node", "the planner, the executor, the health service", ("soft_state",)),
 )
 """Each consumer's name, its description and the Ready fields that it uses. Every field appears exactly once."""
 
 
-def ready() -> str:
+def draw_ready() -> str:
     """Draw which component consumes each field of a Ready."""
-    placed = sorted(name for _, _, names in LANES for name in names)
+    drawn_fields = sorted(name for _, _, names in LANES for name in names)
     ready_fields = sorted(field.name for field in msgspec.structs.fields(Ready))
-    if placed != ready_fields:
-        raise ValueError(f"a Ready has {ready_fields}, but the picture shows {placed}")
-    diagram = Diagram("The fields of a Ready, and which part of the program uses them")
+    if drawn_fields != ready_fields:
+        raise ValueError(f"Ready has the fields {ready_fields}, but the diagram shows {drawn_fields}")
+    diagram = Diagram("Ready fields and their consumers")
     y = 20
     tops: dict[str, int] = {}
     for consumer, description, names in LANES:
@@ -258,10 +256,10 @@ def scenario_steps(scenario: str, *commands: str) -> list[Step]:
     for line in command_lines(text):
         if line and not line.startswith("#"):
             interpreter.run(line)
-    found = [steps for command, steps in interpreter.steps if command in commands]
-    if len(found) != len(commands):
-        raise ValueError(f"{scenario} does not have just one of each of {commands}")
-    return [step for steps in found for step in steps]
+    matches = [steps for command, steps in interpreter.steps if command in commands]
+    if len(matches) != len(commands):
+        raise ValueError(f"{scenario} must contain each of {commands} exactly once")
+    return [step for steps in matches for step in steps]
 
 
 def step_nodes(step: Step) -> tuple[NodeId, ...]:
@@ -277,7 +275,7 @@ def step_nodes(step: Step) -> tuple[NodeId, ...]:
             return ()
 
 
-def sequence(title: str, steps: Sequence[Step]) -> str:
+def draw_sequence(title: str, steps: Sequence[Step]) -> str:
     """Draw a sequence diagram, with arrows for messages and notes for their effects."""
     nodes = sorted({node for step in steps for node in step_nodes(step)})
     gap = (WIDTH - 280) // (len(nodes) - 1)
@@ -290,21 +288,21 @@ def sequence(title: str, steps: Sequence[Step]) -> str:
                 start, end = columns[message.sender], columns[message.receiver]
                 if lost:
                     end = start + (end - start) * 3 // 4
-                words = f"{message_type(message)} {message.term}"
+                text = f"{message_type(message)} {message.term}"
                 content = format_message(message)
-                label = f"{words}: {content}" if content else words
+                label = f"{text}: {content}" if content else text
                 y += 14
                 side = 1 if end > start else -1
-                diagram.text(start + side * 8, y - 5, label, "said" if side > 0 else "said end")
+                diagram.text(start + side * 8, y - 5, label, "label" if side > 0 else "label end")
                 diagram.path(f"M{start},{y} H{end - side * 2}", "line lost" if lost else "line")
                 y += 14
             case Traced() | Committed() | Wrote():
                 [node] = step_nodes(step)
-                words = format_step(step).removeprefix(f"{node} ")
-                width = 20 + 57 * len(words) // 10
+                text = format_step(step).removeprefix(f"{node} ")
+                width = 20 + 57 * len(text) // 10
                 x = max(4, min(columns[node] - width // 2, WIDTH - width - 4))
                 diagram.box(x, y - 6, width, 18, "note")
-                diagram.text(x + width // 2, y + 7, words, "small", middle=True)
+                diagram.text(x + width // 2, y + 7, text, "small", middle=True)
                 y += 22
             case _:
                 pass
@@ -318,33 +316,33 @@ def sequence(title: str, steps: Sequence[Step]) -> str:
     return diagram.svg()
 
 
-def without(steps: Sequence[Step], *events: Event) -> list[Step]:
+def drop_events(steps: Sequence[Step], *events: Event) -> list[Step]:
     """Return the steps without these trace events."""
     return [step for step in steps if not (isinstance(step, Traced) and step.transition.event in events)]
 
 
 def trim_replies(steps: Sequence[Step]) -> Sequence[Step]:
     """Drop the trailing replies, which have no effect."""
-    last = max(place for place, step in enumerate(steps) if not isinstance(step, Arrived))
+    last = max(index for index, step in enumerate(steps) if not isinstance(step, Arrived))
     return steps[: last + 1]
 
 
 DIAGRAMS: Mapping[str, Callable[[], str]] = {
-    "raft-roles.svg": roles,
-    "raft-progress.svg": progress,
-    "raft-ready.svg": ready,
-    "raft-election.svg": lambda: sequence(
+    "raft-roles.svg": draw_roles,
+    "raft-progress.svg": draw_progress,
+    "raft-ready.svg": draw_ready,
+    "raft-election.svg": lambda: draw_sequence(
         "An election: pre-votes, votes, and the no-op entry",
         trim_replies(scenario_steps("election", "campaign 1")),
     ),
-    "raft-entry.svg": lambda: sequence(
+    "raft-entry.svg": lambda: draw_sequence(
         "How an entry is replicated and committed",
         trim_replies(scenario_steps("election", "propose 1 x", "tick 1")),
     ),
-    "raft-snapshot.svg": lambda: sequence(
+    "raft-snapshot.svg": lambda: draw_sequence(
         "A follower that needs compacted entries", scenario_steps("snapshot", "tick 1")
     ),
-    "raft-joint.svg": lambda: sequence(
+    "raft-joint.svg": lambda: draw_sequence(
         "From {1, 2, 3} to {1, 4, 5}",
         [
             step
@@ -352,14 +350,14 @@ DIAGRAMS: Mapping[str, Callable[[], str]] = {
             if not isinstance(step, Committed)
         ],
     ),
-    "raft-transfer.svg": lambda: sequence(
-        "Handing over",
-        trim_replies(without(scenario_steps("transfer", "transfer 1 2"), Event.HEARD_LEADER)),
+    "raft-transfer.svg": lambda: draw_sequence(
+        "Leadership transfer",
+        trim_replies(drop_events(scenario_steps("transfer", "transfer 1 2"), Event.HEARD_LEADER)),
     ),
 }
 
 
-def stale(images: Path = IMAGES) -> list[str]:
+def find_stale(images: Path = IMAGES) -> list[str]:
     """Return the names of the diagrams that are out of date."""
     return [
         name
@@ -368,14 +366,14 @@ def stale(images: Path = IMAGES) -> list[str]:
     ]
 
 
-def main(words: Sequence[str]) -> int:
+def main(argv: Sequence[str]) -> int:
     """Write the diagrams, or report stale ones."""
-    if list(words) == ["--check"]:
-        names = stale()
+    if list(argv) == ["--check"]:
+        names = find_stale()
         if names:
             print(f"outdated: {', '.join(names)}; update with scripts/draw", file=sys.stderr)
         return 1 if names else 0
-    if words:
+    if argv:
         print("usage: scripts/draw [--check]", file=sys.stderr)
         return 2
     for name, draw in DIAGRAMS.items():

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from raftd.raft.messages import Message
+from raftd.raft.progress import Progress
 from raftd.raft.raw_node import RawNode
 from raftd.raft.types import Config, Configuration, HardState, NodeId, Role
 from tests.raftd.raft import invariants
@@ -63,8 +64,8 @@ class State(NamedTuple):
     """The longest prefix of the log that any node has known to be committed."""
 
 
-def _no_jitter(bound: int) -> int:
-    return 0 * bound
+def _no_jitter(_bound: int) -> int:
+    return 0
 
 
 def _make_core(node: NodeId, hard_state: HardState, log: MemoryLog) -> RawNode:
@@ -86,25 +87,23 @@ class NodeState(NamedTuple):
     progress: tuple[tuple[NodeId, Any], ...]
 
 
-def _facts(raw: RawNode) -> NodeState:
+def _capture_progress(progress: Progress) -> tuple[object, ...]:
+    return (
+        progress.state.value,
+        progress.match_index,
+        progress.next_index,
+        progress.probe_sent,
+        progress.sent_commit,
+        progress.wanted_commit,
+        progress.watched,
+        tuple(progress.inflights._window),
+    )
+
+
+def _capture_state(raw: RawNode) -> NodeState:
     state = raw.state
     entries, _ = state.log.slice(1, state.log.last_index + 1, 10**9)
-    progress = [
-        (
-            node,
-            (
-                p.state.value,
-                p.match_index,
-                p.next_index,
-                p.probe_sent,
-                p.sent_commit,
-                p.wanted_commit,
-                p.watched,
-                tuple(p.inflights._window),
-            ),
-        )
-        for node, p in state.tracker.progress.items()
-    ]
+    progress = [(node, _capture_progress(row)) for node, row in state.tracker.progress.items()]
     return NodeState(
         state.id,
         state.term,
@@ -118,13 +117,13 @@ def _facts(raw: RawNode) -> NodeState:
     )
 
 
-def _renamed(node_state: NodeState, names: dict[NodeId, NodeId]) -> NodeState:
+def _permute_ids(node_state: NodeState, id_map: dict[NodeId, NodeId]) -> NodeState:
     return node_state._replace(
-        id=names[node_state.id],
-        vote=names[node_state.vote],
-        leader=names[node_state.leader],
-        votes=tuple(sorted((names[node], vote) for node, vote in node_state.votes)),
-        progress=tuple(sorted((names[node], progress) for node, progress in node_state.progress)),
+        id=id_map[node_state.id],
+        vote=id_map[node_state.vote],
+        leader=id_map[node_state.leader],
+        votes=tuple(sorted((id_map[node], vote) for node, vote in node_state.votes)),
+        progress=tuple(sorted((id_map[node], progress) for node, progress in node_state.progress)),
     )
 
 
@@ -137,7 +136,7 @@ class Interner:
     def __init__(self, rename: Callable[[Any, dict[NodeId, NodeId]], Any]) -> None:
         self._rename = rename
         self._numbers: dict[Any, int] = {}
-        self._renamed: dict[int, tuple[int, ...]] = {}
+        self._permutations: dict[int, tuple[int, ...]] = {}
         self.values: list[Any] = []
 
     def intern(self, value: Any) -> int:
@@ -149,10 +148,12 @@ class Interner:
 
     def permute(self, number: int) -> tuple[int, ...]:
         """Apply each of the node id `PERMUTATIONS` to an interned value, and return the interned results."""
-        if number not in self._renamed:
+        if number not in self._permutations:
             value = self.values[number]
-            self._renamed[number] = tuple(self.intern(self._rename(value, names)) for names in PERMUTATIONS)
-        return self._renamed[number]
+            self._permutations[number] = tuple(
+                self.intern(self._rename(value, id_map)) for id_map in PERMUTATIONS
+            )
+        return self._permutations[number]
 
 
 Step = tuple[int, tuple[int, ...]]
@@ -164,15 +165,15 @@ class Exploration:
 
     def __init__(self, bound: Bound) -> None:
         self.bound = bound
-        self._facts = Interner(_renamed)
+        self._node_states = Interner(_permute_ids)
         self._messages = Interner(
-            lambda message, names: replace(
-                message, sender=names[message.sender], receiver=names[message.receiver]
+            lambda message, id_map: replace(
+                message, sender=id_map[message.sender], receiver=id_map[message.receiver]
             )
         )
         self._cores: dict[int, bytes] = {}
         self._steps: dict[tuple[int, str, int], Step | None] = {}
-        self.seen: set[int] = set()
+        self.visited: set[int] = set()
         """Hashes of the visited states.
 
         The probability of any collision among a million states is about one in thirty million.
@@ -185,85 +186,86 @@ class Exploration:
     def run(self) -> None:
         """Check every state within `bound`. Raises Violation."""
         start = State(
-            tuple(self._intern_core(_make_core(node, HardState(), MemoryLog())) for node in NODES),
-            (),
-            0,
-            0,
-            0,
-            (),
-            (),
+            nodes=tuple(self._intern_core(_make_core(node, HardState(), MemoryLog())) for node in NODES),
+            network=(),
+            proposals=0,
+            losses=0,
+            crashes=0,
+            leaders=(),
+            committed=(),
         )
-        self.seen.add(self._canonical(start))
+        self.visited.add(self._canonical(start))
         level = [start]
         while level:
             next_level: list[State] = []
             for position, state in enumerate(level):
-                if len(self.seen) >= self.bound.states:
+                if len(self.visited) >= self.bound.states:
                     self.unexplored_count = len(level) - position + len(next_level)
                     return
                 next_level += self._new_successors(state)
             level = next_level
-            self.depth += bool(level)
+            if level:
+                self.depth += 1
 
     def _new_successors(self, state: State) -> list[State]:
-        new = []
+        successors = []
         for successor in self._successors(state):
             self.transitions += 1
             canonical = self._canonical(successor)
-            if canonical not in self.seen:
-                self.seen.add(canonical)
-                new.append(self._check(successor))
-        return new
+            if canonical not in self.visited:
+                self.visited.add(canonical)
+                successors.append(self._check(successor))
+        return successors
 
     def _canonical(self, state: State) -> int:
         """Return a hash that is invariant under permutations of the node ids."""
-        nodes = [self._facts.permute(number) for number in state.nodes]
+        nodes = [self._node_states.permute(number) for number in state.nodes]
         network = [self._messages.permute(number) for number in state.network]
-        least = min(
+        canonical = min(
             (
-                tuple(sorted(each[i] for each in nodes)),
-                tuple(sorted(each[i] for each in network)),
-                tuple((term, names[leader]) for term, leader in state.leaders),
+                tuple(sorted(variants[i] for variants in nodes)),
+                tuple(sorted(variants[i] for variants in network)),
+                tuple((term, id_map[leader]) for term, leader in state.leaders),
                 state.proposals,
                 state.losses,
                 state.crashes,
                 state.committed,
             )
-            for i, names in enumerate(PERMUTATIONS)
+            for i, id_map in enumerate(PERMUTATIONS)
         )
-        return hash(least)
+        return hash(canonical)
 
     # Events.
 
     def _successors(self, state: State) -> Iterator[State]:
         bound = self.bound
         for position, number in enumerate(state.nodes):
-            node_state: NodeState = self._facts.values[number]
+            node_state: NodeState = self._node_states.values[number]
             if node_state.role is not Role.LEADER and node_state.term < bound.terms:
-                yield from self._acts(state, position, "campaign", 0)
+                yield from self._after_event(state, position, "campaign", 0)
             if node_state.role is Role.LEADER and state.proposals < bound.proposals:
-                yield from self._acts(
+                yield from self._after_event(
                     state._replace(proposals=state.proposals + 1), position, "propose", state.proposals
                 )
             if state.crashes < bound.crashes:
-                yield from self._acts(state._replace(crashes=state.crashes + 1), position, "crash", 0)
-        for at, message in enumerate(state.network):
-            if at and state.network[at - 1] == message:
+                yield from self._after_event(state._replace(crashes=state.crashes + 1), position, "crash", 0)
+        for offset, message in enumerate(state.network):
+            if offset and state.network[offset - 1] == message:
                 continue  # a duplicate of the previous message
-            rest = state._replace(network=state.network[:at] + state.network[at + 1 :])
+            rest = state._replace(network=state.network[:offset] + state.network[offset + 1 :])
             if state.losses < bound.losses:
                 yield rest._replace(losses=state.losses + 1)
             position = NODES.index(self._messages.values[message].receiver)
-            yield from self._acts(rest, position, "step", message)
+            yield from self._after_event(rest, position, "step", message)
             if state.crashes < bound.crashes:
-                broken = rest._replace(crashes=state.crashes + 1)
-                yield from self._acts(broken, position, "step and crash", message)
+                crashed = rest._replace(crashes=state.crashes + 1)
+                yield from self._after_event(crashed, position, "step and crash", message)
 
-    def _acts(self, state: State, position: int, kind: str, argument: int) -> Iterator[State]:
+    def _after_event(self, state: State, position: int, kind: str, argument: int) -> Iterator[State]:
         before = state.nodes[position]
         step = (before, kind, argument)
         if step not in self._steps:
-            self._steps[step] = self._act(before, kind, argument)
+            self._steps[step] = self._run_event(before, kind, argument)
         outcome = self._steps[step]
         if outcome is None:
             return
@@ -271,7 +273,7 @@ class Exploration:
         nodes = (*state.nodes[:position], after, *state.nodes[position + 1 :])
         yield state._replace(nodes=nodes, network=tuple(sorted((*state.network, *outbox))))
 
-    def _act(self, node: int, kind: str, argument: int) -> Step | None:
+    def _run_event(self, node: int, kind: str, argument: int) -> Step | None:
         raw = self._core(node)
         outbox: list[Message] = []
         match kind:
@@ -284,12 +286,12 @@ class Exploration:
             case "step":
                 raw.step(self._messages.values[argument])
             case "step and crash":
-                lost = self._core(node)
-                lost.step(self._messages.values[argument])
-                while lost.has_ready():
-                    outbox += lost.ready().messages
+                crashing_core = self._core(node)
+                crashing_core.step(self._messages.values[argument])
+                while crashing_core.has_ready():
+                    outbox += crashing_core.ready().messages
                 return self._intern_core(_restart(raw)), tuple(map(self._messages.intern, outbox))
-        _work(raw, outbox)
+        _process_ready(raw, outbox)
         return self._intern_core(raw), tuple(map(self._messages.intern, outbox))
 
     def _core(self, number: int) -> RawNode:
@@ -298,7 +300,7 @@ class Exploration:
 
     def _intern_core(self, raw: RawNode) -> int:
         invariants.check(raw)
-        number = self._facts.intern(_facts(raw))
+        number = self._node_states.intern(_capture_state(raw))
         self._cores.setdefault(number, pickle.dumps(raw))
         return number
 
@@ -306,7 +308,7 @@ class Exploration:
 
     def _check(self, state: State) -> State:
         """Check the invariants and return the state with ``leaders`` and ``committed`` updated. Raises Violation."""
-        node_states: list[NodeState] = [self._facts.values[number] for number in state.nodes]
+        node_states: list[NodeState] = [self._node_states.values[number] for number in state.nodes]
         leaders, committed = dict(state.leaders), state.committed
         for node_state in node_states:
             prefix = node_state.log[: node_state.commit]
@@ -320,19 +322,19 @@ class Exploration:
                     raise Violation(
                         f"OneLeaderPerTerm: {leaders[node_state.term]} and {node_state.id} in {node_state.term}"
                     )
-                old = tuple(entry for entry in committed if entry[0] < node_state.term)
-                if node_state.log[: len(old)] != old:
-                    raise Violation(f"LeaderComplete: {node_state} lacks some of {old}")
+                earlier_commits = tuple(entry for entry in committed if entry[0] < node_state.term)
+                if node_state.log[: len(earlier_commits)] != earlier_commits:
+                    raise Violation(f"LeaderComplete: {node_state} is missing some of {earlier_commits}")
         for first in node_states:
             for other in node_states:
                 shared = min(len(first.log), len(other.log))
-                same = [i for i in range(shared) if first.log[i][0] == other.log[i][0]]
-                if same and first.log[: same[-1] + 1] != other.log[: same[-1] + 1]:
+                matching = [i for i in range(shared) if first.log[i][0] == other.log[i][0]]
+                if matching and first.log[: matching[-1] + 1] != other.log[: matching[-1] + 1]:
                     raise Violation(f"LogMatching: {first.log} and {other.log}")
         return state._replace(leaders=tuple(sorted(leaders.items())), committed=committed)
 
 
-def _work(raw: RawNode, outbox: list[Message]) -> None:
+def _process_ready(raw: RawNode, outbox: list[Message]) -> None:
     """Persist and apply everything immediately, appending sent messages to ``outbox``."""
     reader = raw.state.log._reader
     assert isinstance(reader, MemoryLog)
@@ -365,14 +367,14 @@ def main() -> None:
     started = time.monotonic()
     exploration.run()
     elapsed_s = time.monotonic() - started
-    end = (
+    status = (
         f"stopped at the limit with {exploration.unexplored_count} states unexplored"
         if exploration.unexplored_count
         else "complete"
     )
     print(
-        f"{exploration.bound}: {len(exploration.seen)} states, {exploration.transitions} transitions, "
-        f"depth {exploration.depth}, {end}; {elapsed_s:.0f} s"
+        f"{exploration.bound}: {len(exploration.visited)} states, {exploration.transitions} transitions, "
+        f"depth {exploration.depth}, {status}; {elapsed_s:.0f} s"
     )
 
 

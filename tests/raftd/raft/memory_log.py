@@ -29,14 +29,14 @@ class MemoryLog:
         assert self.first_index <= low <= high <= self.last_index + 1, (
             f"entries {low}..{high} are not all in {self}"
         )
-        taken: list[Entry] = []
+        entries: list[Entry] = []
         size = 0
         for entry in self.held[low - self.first_index : high - self.first_index]:
             size += entry_bytes(entry)
-            if taken and size > max_bytes:
+            if entries and size > max_bytes:
                 break
-            taken.append(entry)
-        return taken
+            entries.append(entry)
+        return entries
 
     def write(self, entries: Sequence[Entry]) -> None:
         """Append entries, truncating the log at the first one's index."""

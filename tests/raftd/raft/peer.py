@@ -118,10 +118,8 @@ class Peer:
         self.start_count += 1
         self.is_up = True
         self.visible = MemoryLog(self.disk.entries.held)
-        self.visible.base_index, self.visible.base_term = (
-            self.disk.entries.base_index,
-            self.disk.entries.base_term,
-        )
+        self.visible.base_index = self.disk.entries.base_index
+        self.visible.base_term = self.disk.entries.base_term
         snapshot = self.disk.snapshot
         self.raw = RawNode(
             self.config,
@@ -288,7 +286,7 @@ class Peer:
         self.raw.persisted(ready.number)
         invariants.check(self.raw)
         assert not (can_wait and self.raw.has_ready()), (
-            "awaits_disk is wrong: this write has given the node work"
+            "awaits_disk() was false, but the write produced a Ready"
         )
         self.on_moved(self)
         if ready.snapshot is not None:

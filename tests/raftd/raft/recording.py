@@ -98,12 +98,13 @@ class RecordingCluster(CoreCluster):
 
     def add(self, node: NodeId, log: Any = (), hard_state: HardState | None = None) -> Peer:
         peer = super().add(node, log, hard_state)
-        watch, check_peer = peer.on_transition, peer.on_moved
+        check_transition = peer.on_transition
+        check_peer = peer.on_moved
         self._commits[node] = peer.commit
 
         def on_transition(observed: Peer, transition: Transition) -> None:
             self.steps.append(Traced(transition))
-            watch(observed, transition)
+            check_transition(observed, transition)
 
         def on_moved(observed: Peer) -> None:
             check_peer(observed)
@@ -212,25 +213,25 @@ def format_message(message: Message) -> str:
             log = f"log ends at {message.last_log_index}@{message.last_log_term}"
             return log + (", requested by the leader" if message.transfer else "")
         case RequestVoteReply():
-            known = f", {message.commit}@{message.commit_term} is committed" if message.commit else ""
-            return ("granted" if message.granted else "refused") + known
+            commit = f", {message.commit}@{message.commit_term} is committed" if message.commit else ""
+            return ("granted" if message.granted else "denied") + commit
         case AppendEntries():
-            read = f", round {message.round}" if message.round else ""
+            read_round = f", round {message.round}" if message.round else ""
             if message.heartbeat:
-                return f"commit {message.leader_commit}{read}"
+                return f"commit {message.leader_commit}{read_round}"
             entries = ": " + ", ".join(map(format_entry, message.entries)) if message.entries else ""
             after = f"after {message.prev_log_index}@{message.prev_log_term}"
-            return f"{after}{entries}; commit {message.leader_commit}{read}"
+            return f"{after}{entries}; commit {message.leader_commit}{read_round}"
         case AppendEntriesReply():
-            read = f", round {message.round}" if message.round else ""
+            read_round = f", round {message.round}" if message.round else ""
             if message.lost_entries:
-                return f"no {message.reject_index}, entries are lost"
+                return f"rejected {message.reject_index}, entries are lost"
             if not message.success:
                 hint = f"{message.hint_index}@{message.hint_term}"
-                return f"no {message.reject_index}, at most {hint}{read}"
-            return (
-                read.removeprefix(", ") or "ok" if message.heartbeat else f"match {message.match_index}{read}"
-            )
+                return f"rejected {message.reject_index}, hint {hint}{read_round}"
+            if message.heartbeat:
+                return read_round.removeprefix(", ") or "ok"
+            return f"match {message.match_index}{read_round}"
         case InstallSnapshot():
             return f"up to {message.snapshot.index}@{message.snapshot.term}"
         case InstallSnapshotReply():
@@ -282,8 +283,8 @@ def format_step(step: Step) -> str:
             if ready.hard_state is not None:
                 state = ready.hard_state
                 parts.append(f"term {state.term}, vote {state.vote}, commit {state.commit}")
-            return f"{node} has written " + "; ".join(parts or ["nothing new"])
+            return f"{node} persisted " + "; ".join(parts or ["nothing new"])
         case ReadResolved(node, context, index):
-            return f"{node} " + (f"answers {context} at {index}" if index is not None else f"drops {context}")
+            return f"{node} " + (f"serves {context} at {index}" if index is not None else f"drops {context}")
         case Note(text):
             return text

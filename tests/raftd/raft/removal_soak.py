@@ -27,7 +27,7 @@ class RemovalSoak(Soak):
         super().__init__(seed, busy=True)
         self.removed_at: dict[NodeId, int] = {}
         """Index of the entry that removed each node."""
-        self.ended: set[NodeId] = set()
+        self.exited: set[NodeId] = set()
         """Removed nodes that have exited and never restart."""
         self._members = set(self.cluster.initial_configuration.members())
         self._last_change = 0
@@ -35,9 +35,9 @@ class RemovalSoak(Soak):
         """Maps (removed node, start count) to the nodes that know of the removal."""
         self.cluster.knows_removed = self._knows_removed
         for peer in self.cluster.peers.values():
-            peer.on_changed = self._changed
+            peer.on_changed = self._on_changed
 
-    def _changed(self, peer: Peer, entry: Entry) -> None:
+    def _on_changed(self, peer: Peer, entry: Entry) -> None:
         self.cluster.oracle.on_changed(peer, entry)
         if entry.index > self._last_change:  # the first node to apply this membership change
             members = set(peer.configuration.members())
@@ -47,14 +47,14 @@ class RemovalSoak(Soak):
     def _knows_removed(self, peer: Peer, node: NodeId) -> bool:
         return node in self.removed_at and len(peer.applied) >= self.removed_at[node]
 
-    def _changes(self, leader: Peer) -> list[str]:
+    def _choose_changes(self, leader: Peer) -> list[str]:
         remaining = [node for node in sorted(self.cluster.peers) if not self._knows_removed(leader, node)]
-        signs = self.random.choice(CHANGES)
-        nodes = self.random.sample(remaining, min(len(remaining), len(signs)))
+        signs = self.rng.choice(CHANGES)
+        nodes = self.rng.sample(remaining, min(len(remaining), len(signs)))
         return [f"{sign}{node}" for sign, node in zip(signs, nodes, strict=False)]
 
     def _down(self) -> list[NodeId]:
-        return [node for node in super()._down() if node not in self.ended]
+        return [node for node in super()._down() if node not in self.exited]
 
     def _tick(self) -> None:
         super()._tick()
@@ -74,9 +74,9 @@ class RemovalSoak(Soak):
             }
             voters = set(peer.configuration.all_voters()) - {node}
             if known_by and (not voters or len(voters & known_by) > len(voters) // 2):
-                peer.crash(keep_unsynced=self.random.random() < 0.5)
-                self.ended.add(node)
-                self.event_counts["ended"] += 1
+                peer.crash(keep_unsynced=self.rng.random() < 0.5)
+                self.exited.add(node)
+                self.event_counts["exited"] += 1
 
 
 def run_removal_soak(seed: int, steps: int = 1000) -> Counter[str]:

@@ -66,10 +66,10 @@ class Interpreter:
     def run(self, command: str) -> list[str]:
         """Run a command; return the lines of the transcript."""
         quietly = command.startswith("quietly ")
-        name, *words = shlex.split(command.removeprefix("quietly "))
+        name, *args = shlex.split(command.removeprefix("quietly "))
         handler: Callable[..., None] = getattr(self, f"_do_{name.replace('-', '_')}")
         try:
-            handler(*words)
+            handler(*args)
         except RaftdError as error:
             self.cluster.steps.append(Note(f"refused: {error}"))
         steps = self._take_steps()
@@ -89,9 +89,10 @@ class Interpreter:
         self._voters = int(count)
         for setting in settings:
             key, _, value = setting.partition("=")
-            self._settings[key] = {"yes": True, "no": False}.get(
-                value, int(value) if value.isdigit() else value
-            )
+            if value in ("yes", "no"):
+                self._settings[key] = value == "yes"
+            else:
+                self._settings[key] = int(value)
 
     def _do_learners(self, *nodes: str) -> None:
         self._learners = [int(node) for node in nodes]
@@ -112,8 +113,8 @@ class Interpreter:
         """Elect this node. The transcript shows only the result."""
         self.cluster.elect(int(node))
         self.cluster.record_changes()
-        said = self.cluster.steps
-        said[:] = [step for step in said if isinstance(step, Traced) and step.transition.event is Event.WON]
+        steps = self.cluster.steps
+        steps[:] = [step for step in steps if isinstance(step, Traced) and step.transition.event is Event.WON]
 
     def _do_campaign(self, node: str) -> None:
         self.cluster[int(node)].campaign()
@@ -153,18 +154,18 @@ class Interpreter:
     def _do_isolate(self, *nodes: str) -> None:
         self.cluster.isolate(*map(int, nodes))
 
-    def _do_cut(self, sender: str, receiver: str) -> None:
-        self.cluster.cut(int(sender), int(receiver))
+    def _do_block(self, sender: str, receiver: str) -> None:
+        self.cluster.block_link(int(sender), int(receiver))
 
     def _do_sever(self, source: str, other: str) -> None:
         """Partition two nodes in both directions."""
-        self._do_cut(source, other)
-        self._do_cut(other, source)
+        self._do_block(source, other)
+        self._do_block(other, source)
 
     def _do_mend(self, source: str, other: str) -> None:
         self.cluster.blocked_links -= {(int(source), int(other)), (int(other), int(source))}
 
-    def _do_lose(self, sender: str, receiver: str, *kinds: str) -> None:
+    def _do_block_type(self, sender: str, receiver: str, *kinds: str) -> None:
         """Drop messages of these types in this direction. ``any`` matches every node."""
         for source in self._nodes(sender):
             for other in self._nodes(receiver):
@@ -181,9 +182,9 @@ class Interpreter:
             return True
         if not isinstance(message, AppendEntries) or message.receiver not in self._withheld:
             return False
-        brings = message.prev_log_index + len(message.entries) >= self._withheld[message.receiver]
+        reaches_index = message.prev_log_index + len(message.entries) >= self._withheld[message.receiver]
         log = self.cluster[message.receiver].raw.state.log
-        return brings and log.matches(message.prev_log_index, message.prev_log_term)
+        return reaches_index and log.matches(message.prev_log_index, message.prev_log_term)
 
     def _nodes(self, node: str) -> list[NodeId]:
         return list(self.cluster.peers) if node == "any" else [int(node)]
@@ -196,12 +197,12 @@ class Interpreter:
                 peer.raw.report_exited(int(node))
         self.cluster.settle()
 
-    def _do_report_ended(self, node: str, to: str) -> None:
+    def _do_report_exited(self, node: str, peer: str) -> None:
         """Notify a node that a peer's process exited, whether or not it did."""
-        self.cluster[int(node)].raw.report_exited(int(to))
+        self.cluster[int(node)].raw.report_exited(int(peer))
         self.cluster.settle()
 
-    def _do_break_streams(self, count: str) -> None:
+    def _do_fail_snapshots(self, count: str) -> None:
         self.cluster.broken_streams = int(count)
 
     def _do_heal(self) -> None:
@@ -272,14 +273,14 @@ class Interpreter:
 
     def _do_progress(self, node: str) -> None:
         """Print each follower's replication progress."""
-        for other in self.cluster[int(node)].raw.status().progress:
-            if other.node != int(node):
-                words = f"{other.node}: {other.state}, match {other.match_index}, next {other.next_index}"
-                if other.inflight_messages:
-                    words += f", {other.inflight_messages} in flight"
-                if other.state == ProgressState.SNAPSHOT.value:
-                    words += f", snapshot up to {other.pending_snapshot}"
-                self.cluster.steps.append(Note(words))
+        for progress in self.cluster[int(node)].raw.status().progress:
+            if progress.node != int(node):
+                line = f"{progress.node}: {progress.state}, match {progress.match_index}, next {progress.next_index}"
+                if progress.inflight_messages:
+                    line += f", {progress.inflight_messages} in flight"
+                if progress.state == ProgressState.SNAPSHOT.value:
+                    line += f", snapshot up to {progress.pending_snapshot}"
+                self.cluster.steps.append(Note(line))
 
 
 def _format_peer(peer: Peer) -> str:
@@ -288,8 +289,8 @@ def _format_peer(peer: Peer) -> str:
     status = peer.raw.status()
     role = status.role if status.role is not Role.FOLLOWER else f"follower of {status.leader or 'none'}"
     terms = " ".join(map(str, peer.terms)) or "nothing"
-    begins = f" from {status.first_index} on" if status.first_index > 1 else ""
-    return f"{peer.id}: {role} in term {status.term}, commit {status.commit}, terms{begins}: {terms}"
+    start = f" from {status.first_index} on" if status.first_index > 1 else ""
+    return f"{peer.id}: {role} in term {status.term}, commit {status.commit}, terms{start}: {terms}"
 
 
 def command_lines(text: str) -> Iterator[str]:
@@ -304,7 +305,7 @@ def transcript(text: str) -> str:
     for line in command_lines(text):
         lines.append(line)
         if line and not line.startswith("#"):
-            lines += [INDENT + said for said in interpreter.run(line)]
+            lines += [INDENT + effect for effect in interpreter.run(line)]
     return "\n".join(lines) + "\n"
 
 

@@ -20,7 +20,7 @@ FAULTS = (
     "duplicate",
     "replay",
     "crash",
-    "cut",
+    "disconnect",
     "isolate",
     "slow disk",
     "unreachable",
@@ -47,6 +47,23 @@ def _clocks(peer: Peer) -> tuple[int, int, int]:
     return state.ticks, state.election_elapsed, state.heartbeat_elapsed
 
 
+def _tick_and_check(peer: Peer) -> None:
+    """Tick a peer. If the core declared the tick quiet, check that skipping it is equivalent."""
+    is_quiet = peer.raw.quiet_ticks() > 0
+    state_before = _observable_state(peer)
+    clocks_before = _clocks(peer)
+    peer.raw.tick()
+    if not is_quiet:
+        return
+    assert _observable_state(peer) == state_before, "a quiet tick had an effect"
+
+    clocks_after = _clocks(peer)
+    state = peer.raw.state
+    state.ticks, state.election_elapsed, state.heartbeat_elapsed = clocks_before
+    peer.raw.skip_ticks(1)
+    assert _clocks(peer) == clocks_after, "skip_ticks() and tick() advance the clocks differently"
+
+
 class Soak:
     """One run. The seed selects the size, the settings and a subset of the faults (swarm testing).
 
@@ -54,35 +71,35 @@ class Soak:
     """
 
     def __init__(self, seed: int, *, busy: bool = False) -> None:
-        self.random = random = Random(seed)
+        self.rng = rng = Random(seed)
         self.seed = seed
         self.busy = busy
-        voters = random.choice((1, 2, 3) if busy else (1, 2, 3, 3, 3, 4, 5, 5, 5))
-        learners = (voters + 1,) if random.random() < 0.25 else ()
+        voters = rng.choice((1, 2, 3) if busy else (1, 2, 3, 3, 3, 4, 5, 5, 5))
+        learners = (voters + 1,) if rng.random() < 0.25 else ()
         self.cluster = CoreCluster(
             voters,
             learners=learners,
             seed=seed,
-            heartbeat_ticks=random.choice((1, 2, 3)),
-            max_message_bytes=random.choice((1, 60, 200, 100_000)),
-            max_inflight_messages=random.choice((1, 2, 3, 100)),
-            max_inflight_bytes=random.choice((1, 100, 100_000)),
-            max_uncommitted_bytes=random.choice((20, 1000)),
-            max_committed_bytes_per_ready=random.choice((1, 100, 100_000)),
-            pre_vote=random.random() < 0.7,
-            check_quorum=random.random() < 0.8,
+            heartbeat_ticks=rng.choice((1, 2, 3)),
+            max_message_bytes=rng.choice((1, 60, 200, 100_000)),
+            max_inflight_messages=rng.choice((1, 2, 3, 100)),
+            max_inflight_bytes=rng.choice((1, 100, 100_000)),
+            max_uncommitted_bytes=rng.choice((20, 1000)),
+            max_committed_bytes_per_ready=rng.choice((1, 100, 100_000)),
+            pre_vote=rng.random() < 0.7,
+            check_quorum=rng.random() < 0.8,
         )
-        self.spares = random.choice((1, 2, 3) if busy else (0, 0, 1, 2, 3))
+        self.spares = rng.choice((1, 2, 3) if busy else (0, 0, 1, 2, 3))
         """The number of nodes that start as non-members. Membership changes only if there are any."""
         for node in range(self.spares):
             self.cluster.add(voters + len(learners) + 1 + node)
-        self.compacts = random.random() < (0.9 if busy else 0.6)
+        self.compacts = rng.random() < (0.9 if busy else 0.6)
         """Whether snapshots are taken and the log is compacted."""
-        self.faults = {fault for fault in FAULTS if random.random() < 0.5}
+        self.faults = {fault for fault in FAULTS if rng.random() < 0.5}
         self.slow: set[NodeId] = set()
         """Nodes whose disk is currently slow enough for elections to happen during a write."""
-        self.old: list[Message] = []
-        self.counter = 0
+        self.replay_buffer: list[Message] = []
+        self.request_count = 0
         self.event_counts: Counter[str] = Counter()
 
     def run(self, steps: int = 3000) -> None:
@@ -94,20 +111,18 @@ class Soak:
         self._check_recovery()
 
     def _step(self) -> None:
-        kind = self.random.choices(
-            ("tick", "deliver", "work", "persist", "apply", "client", "operator", "fault"),
-            (14, 40, 20, 20, 10, 8, 8 if self.busy else 2, 3 if self.busy else 1.5),
-        )[0]
-        {
-            "tick": self._tick,
-            "deliver": self._deliver,
-            "work": self._work,
-            "persist": self._persist,
-            "apply": self._apply,
-            "client": self._client,
-            "operator": self._operator,
-            "fault": self._fault,
-        }[kind]()
+        weights = {
+            self._tick: 14,
+            self._deliver: 40,
+            self._work: 20,
+            self._persist: 20,
+            self._apply: 10,
+            self._send_request: 8,
+            self._administer: 8 if self.busy else 2,
+            self._inject_fault: 3 if self.busy else 1.5,
+        }
+        [action] = self.rng.choices(list(weights), list(weights.values()))
+        action()
 
     def _up(self) -> list[Peer]:
         return [peer for peer in self.cluster.peers.values() if peer.is_up]
@@ -116,46 +131,33 @@ class Soak:
         """Return the stopped nodes that may restart."""
         return [node for node, peer in self.cluster.peers.items() if not peer.is_up]
 
-    def _some_peer(self) -> Peer | None:
+    def _choose_peer(self) -> Peer | None:
         up = self._up()
-        return self.random.choice(up) if up else None
+        return self.rng.choice(up) if up else None
 
     def _tick(self) -> None:
         for peer in self._up():
-            if self.random.random() < 0.8:
-                quiet, before, clocks = peer.raw.quiet_ticks(), _observable_state(peer), _clocks(peer)
-                peer.raw.tick()
-                if quiet:
-                    assert _observable_state(peer) == before, "a host may sleep during quiet ticks"
-                    ticked = _clocks(peer)
-                    (
-                        peer.raw.state.ticks,
-                        peer.raw.state.election_elapsed,
-                        peer.raw.state.heartbeat_elapsed,
-                    ) = clocks
-                    peer.raw.skip_ticks(1)
-                    assert _clocks(peer) == ticked, "skipped ticks count like others"
+            if self.rng.random() < 0.8:
+                _tick_and_check(peer)
 
     def _deliver(self) -> None:
-        network, random = self.cluster.network, self.random
-        if self.cluster.streams and random.random() < 0.1:
-            position = random.randrange(len(self.cluster.streams))
-            breaks = random.random() < 0.3
+        network, rng = self.cluster.network, self.rng
+        if self.cluster.streams and rng.random() < 0.1:
+            position = rng.randrange(len(self.cluster.streams))
+            breaks = rng.random() < 0.3
             self.event_counts["stream broke"] += breaks
             self.cluster.end_stream(position, breaks=breaks)
-        for _ in range(min(len(network), random.randrange(1, 8))):
-            position = (
-                random.randrange(len(network)) if "reorder" in self.faults and random.random() < 0.3 else 0
-            )
+        for _ in range(min(len(network), rng.randrange(1, 8))):
+            position = rng.randrange(len(network)) if "reorder" in self.faults and rng.random() < 0.3 else 0
             message = network[position]
-            if len(self.old) < REPLAY_COUNT:
-                self.old.append(message)
+            if len(self.replay_buffer) < REPLAY_COUNT:
+                self.replay_buffer.append(message)
             else:
-                self.old[random.randrange(REPLAY_COUNT)] = message
-            if "drop" in self.faults and random.random() < 0.1:
+                self.replay_buffer[rng.randrange(REPLAY_COUNT)] = message
+            if "drop" in self.faults and rng.random() < 0.1:
                 network.pop(position)
                 continue
-            if "duplicate" in self.faults and random.random() < 0.1:
+            if "duplicate" in self.faults and rng.random() < 0.1:
                 network.append(message)
             self._step_message(network.pop(position))
         del network[NETWORK_LIMIT:]
@@ -170,127 +172,128 @@ class Soak:
 
     def _work(self) -> None:
         for peer in self._up():
-            if self.random.random() < 0.5 and peer.raw.has_ready():
+            if self.rng.random() < 0.5 and peer.raw.has_ready():
                 peer.take_ready()
 
     def _persist(self) -> None:
         for peer in self._up():
             probability = 0.02 if peer.id in self.slow else 0.5
-            if peer.pending and self.random.random() < probability:
-                for _ in range(self.random.randrange(1, len(peer.pending) + 1)):
+            if peer.pending and self.rng.random() < probability:
+                for _ in range(self.rng.randrange(1, len(peer.pending) + 1)):
                     peer.persist()
 
-    def _client(self) -> None:
+    def _send_request(self) -> None:
         leaders = self.cluster.leaders()
         if not leaders:
             return
-        peer = self.cluster[self.random.choice(leaders)]
-        self.counter += 1
-        if self.random.random() < 0.3:
-            peer.raw.read_index(self.counter)
-            self.cluster.oracle.on_read_requested(peer, self.counter)
+        peer = self.cluster[self.rng.choice(leaders)]
+        self.request_count += 1
+        if self.rng.random() < 0.3:
+            peer.raw.read_index(self.request_count)
+            self.cluster.oracle.on_read_requested(peer, self.request_count)
             return
         try:
-            peer.raw.propose_batch([b"%d" % self.counter] * self.random.choice((1, 1, 3)))
+            peer.raw.propose_batch([b"%d" % self.request_count] * self.rng.choice((1, 1, 3)))
         except ProposalDropped:
             self.event_counts["quota"] += 1
 
     def _apply(self) -> None:
         for peer in self._up():
-            if not peer.apply_through and self.random.random() < 0.3:
-                peer.apply(self.random.randrange(1, 4))
-            if self.compacts and peer.can_snapshot() and self.random.random() < 0.1:
-                peer.take_snapshot(keep=self.random.randrange(8))
+            if not peer.apply_through and self.rng.random() < 0.3:
+                peer.apply(self.rng.randrange(1, 4))
+            if self.compacts and peer.can_snapshot() and self.rng.random() < 0.1:
+                peer.take_snapshot(keep=self.rng.randrange(8))
                 self.event_counts["compacted"] += 1
 
-    def _operator(self) -> None:
+    def _administer(self) -> None:
         """Attempt a membership change or a leadership transfer."""
         leaders = self.cluster.leaders()
         if not leaders:
             return
-        peer = self.cluster[self.random.choice(leaders)]
-        if self.random.random() < 0.3:
-            peer.raw.transfer_leadership(self.random.choice(peer.configuration.voters))
+        peer = self.cluster[self.rng.choice(leaders)]
+        if self.rng.random() < 0.3:
+            peer.raw.transfer_leadership(self.rng.choice(peer.configuration.voters))
             return
         if not self.spares:
             return
-        changes = self._changes(peer)
+        changes = self._choose_changes(peer)
         with suppress(ProposalDropped):
             proposed = peer.change(*changes)
-            self.event_counts[
-                "change" if peer.raw.state.pending_change == proposed.index else "change refused"
-            ] += 1
+            is_accepted = peer.raw.state.pending_change == proposed.index
+            self.event_counts["change" if is_accepted else "change rejected"] += 1
 
-    def _changes(self, leader: Peer) -> list[str]:
+    def _choose_changes(self, leader: Peer) -> list[str]:
         """Return a random membership change for this leader, in `parse_change` shorthand."""
         all_nodes = sorted(self.cluster.peers)
-        nodes = self.random.sample(all_nodes, min(len(all_nodes), self.random.choice((1, 1, 1, 2, 3))))
-        return [f"{self.random.choice('++~-')}{node}" for node in nodes]
+        nodes = self.rng.sample(all_nodes, min(len(all_nodes), self.rng.choice((1, 1, 1, 2, 3))))
+        return [f"{self.rng.choice('++~-')}{node}" for node in nodes]
 
-    def _fault(self) -> None:
+    def _inject_fault(self) -> None:
         if not self.faults:
             return
-        kind = self.random.choice(sorted(self.faults))
-        peer = self._some_peer()
+        kind = self.rng.choice(sorted(self.faults))
+        peer = self._choose_peer()
         self.event_counts[kind] += 1
         match kind:
             case "crash":
                 self._crash_or_restart()
+            case "slow disk" if peer is not None and peer.id in self.slow:
+                self.slow.remove(peer.id)
             case "slow disk" if peer is not None:
-                self.slow ^= {peer.id}
+                self.slow.add(peer.id)
             case "slow apply" if peer is not None:
-                peer.apply_through ^= True
-            case "cut":
+                peer.apply_through = not peer.apply_through
+            case "disconnect":
                 nodes = sorted(self.cluster.peers)
-                self.cluster.cut(self.random.choice(nodes), self.random.choice(nodes))
+                self.cluster.block_link(self.rng.choice(nodes), self.rng.choice(nodes))
             case "isolate":
                 leaders = self.cluster.leaders()
-                nodes = leaders if leaders and self.random.random() < 0.7 else sorted(self.cluster.peers)
-                self._isolate(self.random.choice(nodes))
-            case "replay" if self.old:
-                for message in self.random.sample(self.old, min(5, len(self.old))):
+                nodes = leaders if leaders and self.rng.random() < 0.7 else sorted(self.cluster.peers)
+                self._isolate(self.rng.choice(nodes))
+            case "replay" if self.replay_buffer:
+                for message in self.rng.sample(self.replay_buffer, min(5, len(self.replay_buffer))):
                     self._step_message(message)
             case "unreachable" if peer is not None:
                 # Include false reports about live nodes: safety must not depend on them.
-                report = self.random.choice((peer.raw.report_unreachable, peer.raw.report_exited))
-                report(self.random.choice(sorted(self.cluster.peers)))
+                report = self.rng.choice((peer.raw.report_unreachable, peer.raw.report_exited))
+                report(self.rng.choice(sorted(self.cluster.peers)))
             case "stall" if peer is not None:
-                count = self.random.randrange(5, 25)
+                count = self.rng.randrange(5, 25)
                 for _ in range(count):
                     peer.raw.tick()
             case "campaign" if peer is not None:
                 peer.raw.campaign()
-        if self.random.random() < HEAL_PROBABILITY:
+        if self.rng.random() < HEAL_PROBABILITY:
             self.cluster.heal()
 
     def _isolate(self, node: NodeId) -> None:
         """Partition a node. If it is the leader, have it append entries that its successor will overwrite."""
         self.cluster.isolate(node)
         peer = self.cluster[node]
-        if "slow disk" in self.faults and self.random.random() < 0.5:
+        if "slow disk" in self.faults and self.rng.random() < 0.5:
             self.slow.add(node)
-        for _ in range(self.random.randrange(1, 4)):
+        for _ in range(self.rng.randrange(1, 4)):
             if peer.is_up and peer.role is Role.LEADER:
                 with suppress(ProposalDropped):
-                    peer.raw.propose_batch([b"lost"] * self.random.randrange(1, 4))
+                    peer.raw.propose_batch([b"lost"] * self.rng.randrange(1, 4))
                 peer.take_ready()
 
     def _crash_or_restart(self) -> None:
         down = self._down()
-        if down and self.random.random() < 0.6:
-            self.cluster.restart(self.random.choice(down))
+        if down and self.rng.random() < 0.6:
+            self.cluster.restart(self.rng.choice(down))
             return
         up = self._up()
-        victims = up if self.random.random() < 0.1 else self.random.sample(up, min(len(up), 1))
+        victims = up if self.rng.random() < 0.1 else self.rng.sample(up, min(len(up), 1))
         for peer in victims:
             # The disk may have written some of the queued data without reporting it.
-            written = self.random.randrange(len(peer.pending) + 1)
+            written = self.rng.randrange(len(peer.pending) + 1)
             for ready in list(peer.pending)[:written]:
                 peer.disk.write(ready, peer.received)
-            if written < len(peer.pending) and self.random.random() < 0.5:
+            if written < len(peer.pending) and self.rng.random() < 0.5:
                 self.event_counts["torn write"] += bool(peer.pending[written].entries)
                 peer.disk.tear(peer.pending[written], peer.received)
-            peer.crash(keep_unsynced=self.random.random() < 0.5)
+            peer.crash(keep_unsynced=self.rng.random() < 0.5)
 
     def _check_recovery(self) -> None:
         """Check RecoversInTime: there is a leader within ten election timeouts, and then all nodes agree."""
@@ -300,22 +303,24 @@ class Soak:
             peer.write_through = peer.apply_through = True
         cluster.restart(*self._down())
         cluster.settle()
-        for _ in range(10 * 10):
+
+        for _ in range(10 * cluster[1].config.election_ticks):
             cluster.tick()
             self._stop_removed()
-            if self._is_healed():
+            if self._has_recovered():
                 break
-        assert self._is_healed(), f"seed {self.seed} does not heal: {cluster}"
+        assert self._has_recovered(), f"RecoversInTime: seed {self.seed} did not recover: {cluster}"
+
         leader: NodeId = cluster.leaders()[0]
         cluster.propose(leader, b"after")
         cluster.read(leader, b"after")
-        cluster.tick(2 * 3)
-        assert self._is_healed(), f"seed {self.seed}: {cluster}"
+        cluster.tick(6)  # at least two heartbeat intervals
+        assert self._has_recovered(), f"seed {self.seed}: {cluster}"
         members = cluster[leader].configuration.members()
         assert all(cluster[node].applied[-1].data == b"after" for node in members)
         assert b"after" in cluster[leader].reads
 
-    def _is_healed(self) -> bool:
+    def _has_recovered(self) -> bool:
         """Return whether there is one leader, all members have its log, and no change or transfer is pending."""
         leaders = self.cluster.leaders()
         if len(leaders) != 1:

@@ -88,7 +88,7 @@ def _shrink_seed(seed: int) -> str:
     plan = generate_plan(seed)
     failure = run(plan).failure
     if failure is None:
-        return f"seed {seed} did not fail when it was run again"
+        return f"seed {seed} did not reproduce its failure"
     smallest = shrink(plan, failure.invariant)
     return format_regression_test(smallest, str(failure))
 

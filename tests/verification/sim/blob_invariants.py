@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from raftd.scheduler.state.indexes import blob_key
@@ -15,10 +16,19 @@ if TYPE_CHECKING:
     from tests.verification.sim.world import SimulatedWorld
 
 
+def _pending_uploads(state: State) -> set[int]:
+    """Return the blob keys of unfinished attempts, which reference a blob before they store it."""
+    keys: set[int] = set()
+    for node in state.nodes.values():
+        for task_id in chain(node.occupants, *node.prefetched):
+            keys.update(blob_key(digest) for digest in state.tasks[task_id].stored)
+    return keys
+
+
 class BlobInvariants:
     """Checks blob replicas when an entry is first applied, and after every blob store change.
 
-    - BlobsKept: every referenced blob has holders, and each holder has its replica unless a fault destroyed it. Read
+    - BlobsKept: every referenced blob has locations, and each location has its replica unless a fault destroyed it. Read
       errors destroy nothing.
     - BlobsHandedOver: when a member stops being a voter, its blobs are intact on a majority of the remaining voters.
       One replica suffices if the member may have been unreachable.
@@ -54,28 +64,21 @@ class BlobInvariants:
             blob_key(record.ref.digest) for record in self.records if record.locations
         }
         lost -= {blob_key(digest) for _, digest in self._destroyed_at_s}
-        for node in state.nodes.values() if lost else ():
-            for task_id in (
-                *node.occupants,
-                *(queued_id for queue in node.prefetched for queued_id in queue),
-            ):
-                # An attempt references a blob before storing it.
-                lost -= {blob_key(digest) for digest in state.tasks[task_id].stored}
         if lost:
-            self._world.checker.fail(
-                "BlobsKept", f"a task refers to blob {min(lost):064x}, and no node has it"
-            )
+            lost -= _pending_uploads(state)
+        if lost:
+            self._world.checker.fail("BlobsKept", f"referenced blob {min(lost):064x} has no replica")
         self.check_locations()
 
     def check_locations(self) -> None:
-        """Check that every holder still has its replica."""
+        """Check that every location still has its replica."""
         for record in self.records:
             digest = record.ref.digest
             for name in record.locations:
                 local = self._world.by_name(name).blob_disk.local
                 is_missing = local.stat(digest) is None and not local.is_unreadable(digest)
                 if is_missing and (name, digest) not in self._destroyed_at_s:
-                    self._world.checker.fail("BlobsKept", f"{name} has deleted its copy of blob {digest}")
+                    self._world.checker.fail("BlobsKept", f"{name} deleted its replica of blob {digest}")
         count = sum(host.blobs.local.usage()[0] for host in self._world.hosts)
         if count < self._replica_count and len(self._world.hosts) == len(self._world.machines):
             self._world.trace.count("blob deleted")
@@ -93,7 +96,8 @@ class BlobInvariants:
             exempt = {name for name in voters if self._destroyed_at_s.get((name, digest), -1) >= requested_s}
             replicas = self._intact_nodes(digest, voters) | exempt
             # A newer blob's write may have started before the change and completed after the last check.
-            if len(replicas) < (len(voters) // 2 + 1 if was_reachable and digest in digests else 1):
+            required = len(voters) // 2 + 1 if was_reachable and digest in digests else 1
+            if len(replicas) < required:
                 world.checker.fail(
                     "BlobsHandedOver",
                     f"{leaving} has left, and of {sorted(voters)}, only {sorted(replicas)} have blob {digest[:12]}",
@@ -101,16 +105,13 @@ class BlobInvariants:
             world.trace.count("blob handed over")
 
     def are_repaired(self) -> bool:
-        """Return whether every blob is intact on a majority of the voters, or has no live replica or holder."""
+        """Return whether every blob is intact on a majority of the voters, or has no live replica or location."""
         live_voters = {name for name in self._voters if not self._world.by_name(name).lost}
         for record in self.records:
-            locations, intact = (
-                live_voters.intersection(record.locations),
-                self._intact_nodes(record.ref.digest, live_voters),
-            )
-            if (locations or intact) and len(intact.intersection(record.replicas.readable)) <= len(
-                self._voters
-            ) // 2:
+            locations = live_voters.intersection(record.locations)
+            intact = self._intact_nodes(record.ref.digest, live_voters)
+            readable = intact.intersection(record.replicas.readable)
+            if (locations or intact) and len(readable) <= len(self._voters) // 2:
                 return False
         return True
 

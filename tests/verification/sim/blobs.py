@@ -93,7 +93,8 @@ class BlobDisk:
 
     def is_intact(self, digest: str) -> bool:
         """Verify the local replica without the node's knowledge."""
-        contents = [path.read_bytes()] if (path := self._find_file(digest)) else []
+        path = self._find_file(digest)
+        contents = [path.read_bytes()] if path else []
         if (entry := self.local.packs.entry(digest)) is not None:
             contents.append(
                 self._packs.read(_pack_path(entry))[entry.offset : entry.offset + entry.size_bytes]
@@ -101,9 +102,11 @@ class BlobDisk:
         return not self.is_lost and digest in map(digest_of, contents)
 
     def _find_file(self, digest: str) -> Path | None:
-        return next(
-            filter(Path.exists, (self._path / folder / digest for folder in ("pinned", "cache"))), None
-        )
+        for directory in ("pinned", "cache"):
+            path = self._path / directory / digest
+            if path.exists():
+                return path
+        return None
 
 
 def _pack_path(entry: PackEntry) -> str:
@@ -113,7 +116,7 @@ def _pack_path(entry: PackEntry) -> str:
 class NodeBlobs:
     """One process's blob components, wired as in ``raftd.app``.
 
-    Simulates the blob RPCs (``PeerBlobs``, ``Enter``) and implements ``BlobStore`` for the slots.
+    Simulates the blob RPCs (``PeerBlobs``) and implements ``BlobStore`` for the slots.
     """
 
     def __init__(self, host: SimulatedNode) -> None:
@@ -161,7 +164,7 @@ class NodeBlobs:
         reply = await self._propose(RecordBlob(ref, tuple(locations), task_id))
         assert isinstance(reply, Recorded), reply
         if locations and not reply.locations:
-            raise Unavailable("the holders have left the cluster")
+            raise Unavailable("all replica locations have left the cluster")
 
     async def _report_replicas(self, report: ReplicaReport) -> None:
         await self._propose(report)
@@ -207,7 +210,7 @@ class NodeBlobs:
             async with asyncio.timeout(timeout_s):
                 await self._call(node, lambda peer: peer.blobs.local.renew(refs))
         except TimeoutError:
-            raise Unavailable("no answer") from None
+            raise Unavailable("timed out") from None
 
     async def _call(self, node: str, handler: Callable[[SimulatedNode], Awaitable[T]]) -> T:
         if node == self._host.name:

@@ -66,14 +66,14 @@ class CampaignSummary:
         rate = self.event_count / self.busy_s if self.busy_s else 0.0
         yield (
             f"{self.seed_count} seeds, {self.simulated_s / 3600:.2f} simulated hours, {self.fault_count} faults, "
-            f"{self.event_count} events, {rate:,.0f} events/s of one processor"
+            f"{self.event_count} events, {rate:,.0f} events/s per CPU"
         )
         for name in sorted(self.counters):
             yield f"  {self.counters[name]:>10}  {name}"
         uncovered = [name for name in EXPECTED_EVENTS if not self.counters[name]]
         if uncovered:
-            yield f"never happened: {', '.join(uncovered)}"
-        yield f"{len(self.failures)} violations" if self.failures else "no violation"
+            yield f"not covered: {', '.join(uncovered)}"
+        yield f"{len(self.failures)} violations" if self.failures else "no violations"
 
 
 def run_batch(seeds: tuple[int, ...]) -> CampaignSummary:

@@ -180,7 +180,8 @@ class Client:
         command = Submit(
             self._new_id(), request_digest(spec, None, ()), 0, spec, schedule=schedule, replaces=True
         )
-        self._record_reply(command, reply := await self._propose(command))
+        reply = await self._propose(command)
+        self._record_reply(command, reply)
         if isinstance(reply, Accepted) and self._random.random() < 0.5:
             await self._pause(SetPaused(True, reply.first_task_id))
         if isinstance(reply, Accepted) and self._random.random() < 0.5:
@@ -314,20 +315,16 @@ class Client:
         if self._random.random() < 0.3:
             reply = await self._propose(self._new_conflicting_request(command))
             if isinstance(reply, Accepted):
-                self._run_check(
-                    lambda: self._raise_violation(
-                        "ReplyStable", f"{command.request_id} was accepted for two different requests"
-                    )
+                self._world.checker.fail(
+                    "ReplyStable", f"{command.request_id} was accepted for two different requests"
                 )
             return
         reply = await self._propose(command)
         if reply is not None:
-            same = isinstance(reply, Accepted) and reply.first_task_id == accepted.first_task_id
-            if not same:
-                self._run_check(
-                    lambda: self._raise_violation(
-                        "ReplyStable", f"{command.request_id} was answered with {accepted}, then with {reply}"
-                    )
+            is_same_task = isinstance(reply, Accepted) and reply.first_task_id == accepted.first_task_id
+            if not is_same_task:
+                self._world.checker.fail(
+                    "ReplyStable", f"{command.request_id} returned {accepted}, then {reply}"
                 )
 
     def _new_conflicting_request(self, command: Submit | SubmitGraph | Retry) -> Submit:
@@ -448,7 +445,7 @@ class Client:
                 await sleep(0.02)
                 continue
             except RaftdError as error:
-                world.trace.log(f"c{self._client_id} got the error {error.code}")
+                world.trace.log(f"c{self._client_id} request failed: {error.code}")
             self._target = self._random.choice(world.store_ids)
             await sleep(0.05 + self._random.random() * backoff_s)
             backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
@@ -465,6 +462,3 @@ class Client:
             check()
         except ModelViolation as error:
             self._world.checker.fail(error.invariant, str(error), error)
-
-    def _raise_violation(self, invariant: str, message: str) -> None:
-        raise ModelViolation(invariant, message)

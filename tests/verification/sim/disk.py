@@ -9,9 +9,11 @@ of a directory's pending operations survives, as in a journaling file system.
 from __future__ import annotations
 
 import errno
+import itertools
+import math
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from zlib import crc32
 
@@ -217,7 +219,7 @@ class SimulatedDisk:
                 survive.
         """
         before = self._used_bytes()
-        self._apply_crash(self.root, choose, names, [0])
+        self._apply_crash(self.root, choose, names, itertools.count())
         if self.free_bytes is not None:
             # The crash may have rolled back file creations or removals.
             self.free_bytes = max(0, self.free_bytes + before - self._used_bytes())
@@ -288,7 +290,7 @@ class SimulatedDisk:
         if len(inode.volatile) < end:
             inode.volatile.extend(bytes(end - len(inode.volatile)))
         inode.volatile[offset:end] = data
-        for sector in range(offset // SECTOR, -(-end // SECTOR)):
+        for sector in range(offset // SECTOR, math.ceil(end / SECTOR)):
             inode.pending[sector] = bytes(inode.volatile[sector * SECTOR : (sector + 1) * SECTOR])
 
     @staticmethod
@@ -297,7 +299,7 @@ class SimulatedDisk:
         _apply(directory.volatile, names)
 
     def _apply_crash(
-        self, directory: Directory, choose: Choose, names: Callable[[int], int], counter: list[int]
+        self, directory: Directory, choose: Choose, names: Callable[[int], int], counter: Iterator[int]
     ) -> None:
         for change in directory.pending[: names(len(directory.pending))]:
             _apply(directory.durable, change)
@@ -308,12 +310,11 @@ class SimulatedDisk:
                 self._apply_crash(node, choose, names, counter)
                 continue
             for sector, content in sorted(node.pending.items()):
-                if choose(counter[0]):
+                if choose(next(counter)):
                     start = sector * SECTOR
                     if len(node.durable) < start:
                         node.durable.extend(bytes(start - len(node.durable)))
                     node.durable[start : start + len(content)] = content
-                counter[0] += 1
             node.pending.clear()
             node.volatile[:] = node.durable
 

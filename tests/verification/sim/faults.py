@@ -116,12 +116,12 @@ class FaultInjector:
     def _degrade_network(self) -> None:
         conditions, faults, random = self._world.network.conditions, self._world.plan.faults, self._random
         # Draw these values even if unused, so that removing a fault from a plan does not shift the random sequence.
-        drop, duplicate, late, lose = (random.choice((10, 100)) for _ in range(4))
+        drop, duplicate, late, drop_responses = (random.choice((10, 100)) for _ in range(4))
         conditions.drop = drop if "drop" in faults else 0
         conditions.duplicate = duplicate if "duplicate" in faults else 0
         conditions.reorder = "reorder" in faults
         conditions.late = late if "late" in faults else 0
-        conditions.drop_responses = 2 * lose if "answers" in faults else 0
+        conditions.drop_responses = 2 * drop_responses if "answers" in faults else 0
         if random.random() < 0.3:
             conditions.max_delay_s = random.choice((0.02, 0.06))
 
@@ -316,7 +316,7 @@ class FaultInjector:
         A majority of the nodes is always left intact.
         """
         world, machine = self._world, self._choose_machine()
-        corrupted_count = sum(peer_id.corrupted for peer_id in world.machines)
+        corrupted_count = sum(peer.corrupted for peer in world.machines)
         if machine.corrupted or corrupted_count >= world.plan.nodes - world.plan.quorum:
             return
         machine.kill(power=True, silently=True)
@@ -351,10 +351,8 @@ class FaultInjector:
         The leader stops before replicating anything, after its first acknowledgements, or at a random time.
         """
         random = self._random
-        trigger, method = (
-            random.choice(("at once", "heard", "later")),
-            random.choice(("kill", "power", "isolate")),
-        )
+        trigger = random.choice(("immediately", "acknowledged", "later"))
+        method = random.choice(("kill", "power", "isolate"))
         downtime_s, outgoing_only = random.choice((0.2, 0.6, 1.5, 3.0)), random.random() < 0.5
 
         def stop_leader() -> None:
@@ -371,12 +369,12 @@ class FaultInjector:
 
         if random.random() < 0.25:
             return
-        if trigger == "at once":
+        if trigger == "immediately":
             # The leader still writes to its disk, but its messages are lost. It may be killed afterwards.
             self._isolate(host.store_id, outgoing_only=True)
             self._world.call_later(downtime_s, lambda: self._world.network.heal_node(host.store_id))
             self._world.call_later(0.03, stop_leader)
-        elif trigger == "heard":
+        elif trigger == "acknowledged":
             self._leader_to_stop = (host, random.choice((1, 1, 2, 3)), stop_leader)
         else:
             self._world.call_later(random.random() ** 2 * 0.06, stop_leader)

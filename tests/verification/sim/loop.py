@@ -243,7 +243,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             heapq.heappop(timers)
             self._cancelled_count -= 1
         if not timers:
-            raise Livelock("no callback is left, but the run has not ended")
+            raise Livelock("deadlock: no callbacks or timers are pending")
         now_s = max(self._now_s, timers[0][0])
         if int(now_s) != int(self._now_s):
             self._events_before_second = self.event_count

@@ -1,6 +1,6 @@
 """Simulated machine: its disk, clocks and supervisor, and the successive node processes that run on it.
 
-The node's real components are wired together as in ``raftd.app``.
+The components are real, but their wiring mirrors ``raftd.app`` instead of using it. See docs/internals/simulation.md.
 """
 
 from __future__ import annotations
@@ -161,7 +161,8 @@ class SnapshotStream:
         self._host = host
 
     async def send(self, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]) -> None:
-        network, receiver = self._host.world.network, announcement.receiver
+        network = self._host.world.network
+        receiver = announcement.receiver
 
         async def begin(server: Host) -> tuple[SimulatedNode, IncomingSnapshot]:
             return cast("SimulatedNode", server), cast("SimulatedNode", server).snapshots.begin(announcement)
@@ -363,11 +364,9 @@ class SimulatedNode:
     async def _probe(self, _sync: bool) -> str:
         """Implement ``raftd.executor.health.Probe``."""
         await sleep(0.001 + self.machine.supervisor.hang_left_s)
-        if (
-            code := errno.ENOSPC
-            if self.machine.disk.free_bytes == 0
-            else self.machine.disk_errno.get("write")
-        ):
+        is_full = self.machine.disk.free_bytes == 0
+        code = errno.ENOSPC if is_full else self.machine.disk_errno.get("write")
+        if code:
             raise OSError(code, errno.errorcode[code])
         return ""
 
@@ -454,7 +453,8 @@ class SimulatedNode:
     # Methods of ``raftd.executor.config.AttachTransport``.
 
     async def connect(self, _leader_name: str, address: str, /) -> AttachPipe:
-        network, server_id = self.world.network, self.world.by_name(address.partition(":")[0]).store_id
+        network = self.world.network
+        server_id = self.world.by_name(address.partition(":")[0]).store_id
         await sleep(network.delay_s())
         if network.is_partitioned(self.store_id, server_id) or network.is_partitioned(
             server_id, self.store_id
@@ -634,7 +634,7 @@ class Machine:
         if self.corrupted:
             self.world.trace.count("lost end refused" if isinstance(error, LostEntries) else "damage refused")
         else:
-            self.world.checker.fail("NoFalseDamage", f"a crash was reported as damage: {error.message}")
+            self.world.checker.fail("NoFalseDamage", f"a crash was reported as corruption: {error.message}")
 
     # Shutdown.
 
@@ -688,11 +688,11 @@ class Machine:
 
     def on_fatal(self, host: SimulatedNode, error: BaseException) -> None:
         """Handle a node that exits with a fatal error."""
-        self.world.trace.log(f"{self.name} ends itself: {type(error).__name__}")
+        self.world.trace.log(f"{self.name} exits with a fatal error: {type(error).__name__}")
         if isinstance(error, UnsyncedWrite):
             self.world.checker.fail("DurableBeforeSend", f"{self.name}: {error}", error)
         elif not isinstance(error, StorageFailed):
-            self.world.checker.fail("NodeKeepsRunning", f"{self.name} ended itself: {error!r}", error)
+            self.world.checker.fail("NodeKeepsRunning", f"{self.name} exited unexpectedly: {error!r}", error)
         self._on_exit(host, silently=False)
         self.disk.kill_process()
         self.supervisor.disconnect(host.pool)

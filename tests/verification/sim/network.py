@@ -10,7 +10,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from random import Random
-from typing import Generic, Protocol, TypeVar, cast
+from typing import Generic, Literal, Protocol, TypeVar, cast
 
 from raftd.errors import OutcomeUnknown, PeerUnreachable, RaftdError, Unavailable
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message, RequestVote, RequestVoteReply
@@ -175,14 +175,14 @@ class Network:
         self.blocked_links.clear()
         for pipe in tuple(self._pipes):
             if pipe.lost_data:
-                pipe.fail(Unavailable("the network to this node was cut"))
+                pipe.fail(Unavailable("network partitioned"))
 
     def heal_node(self, store_id: int) -> None:
         """Heal all partitions that involve this node."""
         self.blocked_links = {link for link in self.blocked_links if store_id not in link}
         for pipe in tuple(self._pipes):
             if pipe.lost_data and store_id in (pipe.client.store_id, pipe.server.store_id):
-                pipe.fail(Unavailable("the network to this node was cut"))
+                pipe.fail(Unavailable("network partitioned"))
 
     def is_partitioned(self, sender: int, receiver: int) -> bool:
         """Return whether this direction is partitioned."""
@@ -243,7 +243,7 @@ class Network:
         await sleep(self.delay_s())
         host = self.hosts.get(store_id)
         if host is None:
-            raise Unavailable("no node listens at this address")
+            raise Unavailable("connection refused")
         call = _Call(self, host, breaks_after_s)
         self.calls[call] = None
         response: asyncio.Future[T] = self.loop.create_future()
@@ -262,7 +262,7 @@ class Network:
             async with asyncio.timeout(timeout_s):
                 return await response
         except TimeoutError:
-            raise OutcomeUnknown("no answer came in time") from None
+            raise OutcomeUnknown("timed out") from None
         finally:
             self.calls.pop(call, None)
 
@@ -302,7 +302,7 @@ class Network:
         """
         server = self.hosts.get(server_id)
         if server is None:
-            raise Unavailable("no node listens at this address")
+            raise Unavailable("connection refused")
         pipe = AttachPipe(self, client, server)
         self._pipes[pipe] = None
         server.process.start(lambda: server.serve_attach(pipe))
@@ -346,24 +346,24 @@ class AttachPipe:
         self._network = network
         self._up = _Inbox[AttachUp]()
         self._down = _Inbox[AttachDown]()
-        self._last_s = {True: 0.0, False: 0.0}
+        self._last_s = {"up": 0.0, "down": 0.0}
 
     # The executor's side of the stream (``raftd.executor.config.AttachStream``).
 
     async def send(self, message: AttachUp) -> None:
         if self._down.stopped:
-            raise Unavailable("the stream has ended")
-        self._transmit(True, lambda: self._up.put(message))
+            raise Unavailable("the stream is closed")
+        self._transmit("up", lambda: self._up.put(message))
 
     async def receive(self) -> AttachDown:
-        message = await self._down.take()
+        message = await self._down.get()
         if message is None:
-            raise PeerUnreachable("the stream has ended")
+            raise PeerUnreachable("the stream is closed")
         return message
 
     async def close(self) -> None:
-        self._down.end(None)
-        self._transmit(True, lambda: self._up.end(None))
+        self._down.close(None)
+        self._transmit("up", lambda: self._up.close(None))
         self._network.remove_pipe(self)
 
     # The leader's side of the stream.
@@ -372,25 +372,25 @@ class AttachPipe:
         return self
 
     async def __anext__(self) -> AttachUp:
-        message = await self._up.take()
+        message = await self._up.get()
         if message is None:
             raise StopAsyncIteration
         return message
 
     async def write(self, message: AttachDown) -> None:
-        self._transmit(False, lambda: self._down.put(message))
+        self._transmit("down", lambda: self._down.put(message))
 
     def abort(self, error: RaftdError) -> None:
         """Abort the stream from the leader's side."""
-        self._transmit(False, lambda: self._down.end(error))
+        self._transmit("down", lambda: self._down.close(error))
 
     # Faults.
 
     def fail(self, error: RaftdError) -> None:
         """Break the connection and notify both ends."""
         self._network.remove_pipe(self)
-        self.client.process.call_soon(self._down.end, error)
-        self.server.process.call_soon(self._up.end, None)
+        self.client.process.call_soon(self._down.close, error)
+        self.server.process.call_soon(self._up.close, None)
 
     def on_endpoint_exited(self, silently: bool) -> None:
         """Close the stream because one end has exited. Unless ``silently``, notify the other end."""
@@ -399,18 +399,18 @@ class AttachPipe:
             return
         after_s = self._network.delay_s()
         error = Unavailable("the connection broke")
-        self.client.process.call_later(after_s, self._down.end, error)
-        self.server.process.call_later(after_s, self._up.end, None)
+        self.client.process.call_later(after_s, self._down.close, error)
+        self.server.process.call_later(after_s, self._up.close, None)
 
-    def _transmit(self, up: bool, deliver: Callable[[], None]) -> None:
-        sender, receiver = (self.client, self.server) if up else (self.server, self.client)
+    def _transmit(self, direction: Literal["up", "down"], deliver: Callable[[], None]) -> None:
+        sender, receiver = (self.client, self.server) if direction == "up" else (self.server, self.client)
         if sender.process.fenced:
             return
         self.lost_data = self.lost_data or self._network.is_partitioned(sender.store_id, receiver.store_id)
         if self.lost_data:
             return
-        when = max(self._network.loop.time() + self._network.delay_s(), self._last_s[up])
-        self._last_s[up] = when
+        when = max(self._network.loop.time() + self._network.delay_s(), self._last_s[direction])
+        self._last_s[direction] = when
         self._network.loop.call_at(when, self._arrive, receiver, deliver, context=NO_PROCESS)
 
     def _arrive(self, receiver: Host, deliver: Callable[[], None]) -> None:
@@ -432,13 +432,13 @@ class _Inbox(Generic[T]):
             self._messages.append(message)
             self._arrived.set()
 
-    def end(self, error: RaftdError | None) -> None:
+    def close(self, error: RaftdError | None) -> None:
         if not self.stopped:
             self.stopped = True
             self._error = error
             self._arrived.set()
 
-    async def take(self) -> T | None:
+    async def get(self) -> T | None:
         while not self._messages:
             if self.stopped:
                 if self._error is not None:
@@ -468,22 +468,22 @@ def format_message(message: Message) -> str:
     link = f"{message.sender}>{message.receiver} t{message.term}"
     match message:
         case AppendEntries():
-            kind = "beat" if message.heartbeat else f"append +{len(message.entries)}"
+            kind = "heartbeat" if message.heartbeat else f"append +{len(message.entries)}"
             return (
                 f"{link} {kind} after {message.prev_log_index}/{message.prev_log_term} commit {message.leader_commit} "
                 f"round {message.round}"
             )
         case AppendEntriesReply():
             if message.heartbeat:
-                return f"{link} answers heartbeat round {message.round}"
+                return f"{link} acknowledges heartbeat round {message.round}"
             if message.success:
                 return f"{link} acknowledges {message.match_index}"
-            return f"{link} refuses {message.reject_index} hint {message.hint_index}/{message.hint_term}"
+            return f"{link} rejects {message.reject_index} hint {message.hint_index}/{message.hint_term}"
         case RequestVote():
             kind = "pre-vote" if message.pre_vote else "vote"
-            return f"{link} asks for a {kind} with {message.last_log_index}/{message.last_log_term}"
+            return f"{link} requests a {kind} with {message.last_log_index}/{message.last_log_term}"
         case RequestVoteReply():
             kind = "pre-vote" if message.pre_vote else "vote"
-            return f"{link} {'grants' if message.granted else 'refuses'} a {kind}"
+            return f"{link} {'grants' if message.granted else 'denies'} a {kind}"
         case _:
             return f"{link} {message}"

@@ -146,7 +146,7 @@ class Operator:
         try:
             await self._world.network.call(self._random.choice(leaders), handler, CHANGE_TIMEOUT_S + 1)
         except RaftdError as error:
-            self._world.trace.log(f"the operator got the error {error.code}: {error.message}")
+            self._world.trace.log(f"operator request failed: {error.code}: {error.message}")
             return False
         return True
 

@@ -49,6 +49,7 @@ FAULTS = (
 )
 """Fault types that a seed can enable. Each run uses a subset, because too many faults mask each other.
 
+Plans sort their faults by name, so a rename that changes the order changes every seed's run.
 "long cut", "cut from leader", "install" and "interrupted retry" occur only in runs that focus on them.
 """
 
@@ -69,6 +70,7 @@ FOCUSES = (
 )
 """Most seeds focus on one scenario and enable few other faults.
 
+An empty string means no focus.
 Some bugs need a long sequence of similar events, which a mix of all fault types almost never produces.
 """
 

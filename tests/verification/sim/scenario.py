@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from typing import cast
 
 from raftd.scheduler.rules.request_ids import request_digest
@@ -30,7 +31,7 @@ class Scenario(SimulatedWorld, ABC):
         for machine in self.machines:
             machine.start()
         await self.leader()
-        await sleep(2)  # by then, all executors are attached
+        await sleep(2)  # let the executors attach
         await self.play()
 
     @abstractmethod
@@ -54,6 +55,16 @@ class Scenario(SimulatedWorld, ABC):
         )
         assert isinstance(reply, Accepted), reply
         return reply.first_task_id
+
+    async def wait_until_finished(self, task_ids: Sequence[int], timeout_s: float) -> list[Task]:
+        """Wait until these tasks reach a terminal state, and return them."""
+        await self._wait_until(
+            lambda: all(self.task(task_id).state.terminal for task_id in task_ids),
+            timeout_s,
+            "NoneStarves",
+            "the tasks to finish",
+        )
+        return [self.task(task_id) for task_id in task_ids]
 
     def task(self, task_id: int) -> Task:
         return max(self.hosts, key=lambda host: host.state.applied_index).state.tasks[task_id]

@@ -130,4 +130,4 @@ class SettingsOperator:
         try:
             await self._world.network.call(self._random.choice(leaders), handler, TIMEOUT_S + 1)
         except RaftdError as error:
-            self._world.trace.log(f"the steward got the error {error.code}")
+            self._world.trace.log(f"settings request failed: {error.code}")

@@ -97,7 +97,7 @@ class SimulatedLink:
         if task_id:
             output = self._pool.current_output(cast(SlotLink, self))
             is_valid = output is not None and output.key[0] == task_id
-            self._pool.require("OutputBelongs", is_valid, f"another attempt gets the output of t{task_id}")
+            self._pool.require("OutputBelongs", is_valid, f"the output of t{task_id} went to another attempt")
 
     def close(self) -> None:
         self.process.on_sent = lambda: None
@@ -125,7 +125,7 @@ class SimulatedResults(BlobTransfers):
     async def store(self, path: bytes, attempt: AttemptState) -> BlobRef | str:
         await sleep(3 * self._random.random() ** 4)
         if self._random.random() < 0.1:
-            return "the disk is damaged"
+            return "injected read error"
         return await self._put(file_content(path), attempt)
 
     def remove_file(self, path: bytes) -> None:
@@ -256,21 +256,21 @@ class SimulatedPool(SlotPool):
 
     def _check_outcome(self, finished: AttemptFinished) -> None:
         self.require(
-            "EndsOnce", finished.token in self._accepted, f"{finished.token} ends again, or was discarded"
+            "EndsOnce",
+            finished.token in self._accepted,
+            f"{finished.token} was already reported or discarded",
         )
         self._accepted.discard(finished.token)
         has_started = finished.token in self._started
         is_valid = has_started == (finished.started_at_ms > 0) and (
             has_started or finished.outcome not in STARTED_OUTCOMES
         )
-        self.require(
-            "EndsAsItWas", is_valid, f"{finished.token} had {'' if has_started else 'not '}begun: {finished}"
-        )
+        self.require("EndsAsItWas", is_valid, f"{finished.token} has {has_started=}, but reported {finished}")
 
     def _check_tracking(self) -> None:
         processes = {index: cast(SimulatedLink, link).process for index, link in self._links.items()}
         try:
-            assert self.core.tokens() == self._accepted, "an attempt is neither here nor reported"
+            assert self.core.tokens() == self._accepted, "an accepted attempt is neither tracked nor reported"
             check_agreement(self.core, processes, self.now_ms())
         except AssertionError as error:
             self.require("NoneForgotten", False, str(error))

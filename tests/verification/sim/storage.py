@@ -72,7 +72,7 @@ class DurableState:
 
     def record_sync(self) -> None:
         """Record that the in-flight write is durable."""
-        assert self.writing is not None, "a write began before the last one was synced"
+        assert self.writing is not None, "no write is in flight"
         base, hard_state, entries = self.writing
         self.writing = None
         if base is not None:
@@ -138,7 +138,7 @@ class DurableState:
             or self.last_index != recovered.last_index
         ):
             return (
-                f"entries of the terms {self.terms} were synced (a snapshot covers {self.snapshot_index}), "
+                f"entries with terms {self.terms} were synced (a snapshot covers {self.snapshot_index}), "
                 f"but {recovered_terms} were recovered after {base}"
             )
         return ""
@@ -300,7 +300,7 @@ class SteppedStorage(StorageThread):
 
     def _next_write(self) -> Callable[[], object]:
         group = self._next_group()
-        assert group is not None, "nothing closes the queue"
+        assert group is not None, "the queue was closed unexpectedly"
         return lambda: self._write_or_requeue(group)
 
     def _retry_write(self) -> object:

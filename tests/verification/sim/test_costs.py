@@ -15,6 +15,8 @@ from tests.verification.sim.loop import Process, sleep
 from tests.verification.sim.plan import Plan
 from tests.verification.sim.world import SimulatedWorld
 
+IDLE_S = 100
+
 
 class BurstWorld(SimulatedWorld):
     """Three nodes that run one large array of ``noop`` tasks.
@@ -33,12 +35,14 @@ class BurstWorld(SimulatedWorld):
         await self._wait_until(lambda: self._stable_leader() is not None, 30, "RecoversInTime", "a leader")
         leader = self._stable_leader()
         assert leader is not None
-        await sleep(5)  # by then, all executors are attached
+        await sleep(5)  # let the executors attach
+
         first_index = leader.raw.state.log.last_index
         spec, array = TaskSpec("noop"), ArrayRange(0, self.task_count - 1, max_running=self.max_running)
         submit = Submit("burst", request_digest(spec, array), 0, spec, array)
         await leader.process.spawn(leader.node.propose([submit], timeout=10))
         await self._wait_until_drained()
+
         assert leader.state.indexes.count(TaskState.SUCCEEDED) == self.task_count
         self.entry_count = leader.raw.state.log.last_index - first_index
 
@@ -47,36 +51,38 @@ class IdleWorld(SimulatedWorld):
     """Three idle nodes with production heartbeat and election timeouts.
 
     Attributes:
-        wakes_per_s: each node's wakeups per second, leader first.
+        wakeups_per_s: each node's wakeups per second, leader first.
     """
 
-    wakes_per_s: tuple[float, ...] = ()
+    wakeups_per_s: tuple[float, ...] = ()
 
     async def _run_phases(self) -> None:
         for machine in self.machines:
             machine.start()
         await self._wait_until(lambda: self._stable_leader() is not None, 30, "RecoversInTime", "a leader")
         await sleep(5)
-        wakes: set[tuple[str, float]] = set()
+
+        wakeups: set[tuple[str, float]] = set()
         check = self.loop.after_event
 
-        def count(process: Process | None) -> None:
+        def record_wakeup(process: Process | None) -> None:
             check(process)
             if process is not None:
-                wakes.add((process.name, self.loop.time()))
+                wakeups.add((process.name, self.loop.time()))
 
-        self.loop.after_event = count
-        await sleep(100)
+        self.loop.after_event = record_wakeup
+        await sleep(IDLE_S)
         self.loop.after_event = check
+
         leader = self._stable_leader()
         assert leader is not None
-        names = sorted({name for name, _ in wakes}, key=lambda name: (name != leader.process.name, name))
-        self.wakes_per_s = tuple(
-            sum(name == process_name for process_name, _ in wakes) / 100 for name in names
+        names = sorted({name for name, _ in wakeups}, key=lambda name: (name != leader.process.name, name))
+        self.wakeups_per_s = tuple(
+            sum(name == process_name for process_name, _ in wakeups) / IDLE_S for name in names
         )
 
 
-def test_an_idle_node_wakes_up_for_little_more_than_heartbeats() -> None:
+def test_idle_nodes_wake_mostly_for_heartbeats() -> None:
     config = NodeConfig(Path("unused"))
     plan = Plan(
         seed=1,
@@ -89,17 +95,18 @@ def test_an_idle_node_wakes_up_for_little_more_than_heartbeats() -> None:
     )
     world = IdleWorld(plan)
     world.run().check()
-    heartbeats = 1000 / (config.heartbeat_ticks * plan.tick_ms)
-    leader, *followers = world.wakes_per_s
-    # A leader sends heartbeats and gets an answer from each follower. The rest is for the leases of the executors,
-    # which are renewed every two seconds, and for periodic checks, which share their wake-ups.
-    assert leader < 3 * heartbeats + 4.5
+
+    heartbeats_per_s = 1000 / (config.heartbeat_ticks * plan.tick_ms)
+    leader, *followers = world.wakeups_per_s
+    # The leader wakes to send each heartbeat and for both replies. The constants allow for lease renewals (every two
+    # seconds) and for the periodic checks, which share their wakeups.
+    assert leader < 3 * heartbeats_per_s + 4.5
     assert len(followers) == 2
-    assert max(followers) < heartbeats + 2
+    assert max(followers) < heartbeats_per_s + 2
 
 
 @pytest.mark.parametrize("max_running", [0, pytest.param(1_000, marks=pytest.mark.ci)])
-def test_the_ends_and_placements_of_many_short_tasks_share_log_entries(max_running: int) -> None:
+def test_short_tasks_are_batched_into_few_log_entries(max_running: int) -> None:
     world = BurstWorld(Plan(seed=1, faults=(), fault_s=0, clients=0))
     world.max_running = max_running
     world.run().check()

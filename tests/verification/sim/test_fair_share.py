@@ -16,14 +16,15 @@ SEEDS = range(min(EFFORT, 5))
 
 pytestmark = pytest.mark.nightly
 
-SMALL = (
+SMALL_REQUESTS = (
     None,
     Resources(2048),
     Resources(0, 500),
     Resources(limits=(("a", 2),)),
     Resources(limits=(("b", 1),)),
 )
-LARGE = (
+# (slots, resources)
+LARGE_REQUESTS = (
     (4, None),
     (1, Resources(8192)),
     (1, Resources(0, 2000)),
@@ -37,21 +38,30 @@ def sleep_spec(ms: int, owner: str, resources: Resources | None = None, slots: i
 
 
 class LargeTasks(Scenario):
+    """Large tasks run despite a backlog of small tasks and a failover."""
+
     async def play(self) -> None:
-        for number, resources in enumerate(SMALL):
+        for number, resources in enumerate(SMALL_REQUESTS):
             await self.submit(sleep_spec(170 + 60 * number, f"owner {number}", resources), 600)
         await sleep(1)
-        large = [await self.submit(sleep_spec(100, "anna", resources, slots)) for slots, resources in LARGE]
+
+        large = [
+            await self.submit(sleep_spec(100, "anna", resources, slots))
+            for slots, resources in LARGE_REQUESTS
+        ]
         leader = await self.leader()
         self.by_name(leader.name).kill(power=False)
         self.by_name(leader.name).start()
+
         for task_id in large:
             await self.wait_for_state(task_id, TaskState.SUCCEEDED, 15)
         queue = (await self.leader()).state.indexes.queue
-        assert len(queue) == len(SMALL), "small tasks of each sort still wait"
+        assert len(queue) == len(SMALL_REQUESTS), "the backlog of small tasks ran out too early"
 
 
 class NestedTasks(Scenario):
+    """The child of a waiting task may use a node that is held for a large task."""
+
     async def play(self) -> None:
         parents = [
             await self.submit(sleep_spec(600_000, "anna", Resources(5120, 1000))) for _ in self.machines
@@ -60,12 +70,10 @@ class NestedTasks(Scenario):
         large = await self.submit(sleep_spec(100, "ben", Resources(8192, 2000)))
         await self.submit(sleep_spec(300, "ben"), 300)
         await sleep(1)
+
         # The planner holds this parent's node for the large task, and only that node can run the child.
-        attempt = next(
-            attempt
-            for attempt in [self.task(parent).attempts[-1] for parent in parents]
-            if attempt.node == "n1"
-        )
+        attempts = [self.task(parent).attempts[-1] for parent in parents]
+        attempt = next(attempt for attempt in attempts if attempt.node == "n1")
         await self.propose(SetLabels("n1", (("home", ""),)))
         host = self.by_name("n1").host
         assert host is not None
@@ -86,20 +94,25 @@ class NestedTasks(Scenario):
 
 
 class LateOwner(Scenario):
+    """An owner who submits later gets half of the throughput."""
+
     async def play(self) -> None:
         await self.submit(sleep_spec(20, "anna"), 2_000)
         await sleep(1)
         await self.submit(sleep_spec(20, "ben"), 1_200)
         await sleep(0.5)
+
         jobs = (await self.leader()).state.jobs
         before = [job.succeeded for job in jobs.values()]
         await sleep(2)
         anna, ben = [job.succeeded - earlier for job, earlier in zip(jobs.values(), before, strict=True)]
-        assert anna + ben > 0.8 * 12 * 2 / 0.020, "no slot is idle"
+
+        capacity = 12 * 2 / 0.020  # 12 slots for 2 s, at 20 ms per task
+        assert anna + ben > 0.8 * capacity, "slots were idle"
         assert 0.4 < ben / (anna + ben) < 0.6
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("world", [LargeTasks, NestedTasks, LateOwner])
-def test_no_task_and_no_owner_starves(world: type[Scenario], seed: int) -> None:
-    world(seed).run().check()
+@pytest.mark.parametrize("scenario", [LargeTasks, NestedTasks, LateOwner])
+def test_tasks_and_owners_do_not_starve(scenario: type[Scenario], seed: int) -> None:
+    scenario(seed).run().check()

@@ -1,4 +1,4 @@
-"""A graceful restart loses no attempt, and never passes a started attempt off as not started."""
+"""A graceful restart loses no attempt, and never reports a started attempt as not started."""
 
 from functools import partial
 
@@ -48,7 +48,7 @@ class RestartWithUnkillableAttempts(Scenario):
 
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", range(3 * EFFORT))
-def test_attempts_placed_on_a_stopping_node_move_uncharged(seed: int) -> None:
+def test_attempts_on_stopping_node_are_requeued_uncharged(seed: int) -> None:
     RestartDuringPlacement(seed, SLOTS).run().check()
 
 

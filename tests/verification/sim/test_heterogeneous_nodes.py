@@ -19,21 +19,26 @@ class HeterogeneousNodes(Scenario):
         await self.propose(SetLabels("n2", (("python", "3.12"),)))
         first = await self.submit(CALL, 60)
         await self.wait_for_state(first + 20, TaskState.SUCCEEDED, 30)
+
         leader = self.by_name((await self.leader()).name)
         leader.kill(power=False)
         leader.start()
+
         calls = range(first, first + 60)
         for task_id in calls:
             await self.wait_for_state(task_id, TaskState.SUCCEEDED, 30)
         nodes = [attempt.node for task_id in calls for attempt in self.task(task_id).attempts]
         assert "n2" not in nodes
         assert 0 < nodes.count("n1") < 30
+
+        # Once no node can run the call, it fails and names the nodes that were tried.
         self.by_name("n3").supervisor.missing_module = "numpy"
-        await self.wait_for_state(last := await self.submit(CALL), TaskState.FAILED, 30)
+        last = await self.submit(CALL)
+        await self.wait_for_state(last, TaskState.FAILED, 30)
         assert "missing on n1, n3" in describe_reason(self.task(last).reason)
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", SEEDS)
-def test_calls_find_the_node_that_can_run_them_under_each_leader(seed: int) -> None:
+def test_calls_avoid_incompatible_nodes_across_failover(seed: int) -> None:
     HeterogeneousNodes(seed).run().check()

@@ -1,4 +1,4 @@
-"""Jobs finish although a node's disk hangs."""
+"""Jobs finish even if a node's disk hangs."""
 
 import pytest
 
@@ -20,18 +20,25 @@ class HungDisk(Scenario):
         victim.supervisor.hung_until_s = self.loop.time() + 100
         await sleep(PROBE_INTERVAL_S + PROBE_TIMEOUT_S + 1)
         assert (await self.leader()).sessions.health_error(victim.name)
-        assert victim.name not in await self.finish(await self.submit(SLEEP, 24), 24)
+        assert victim.name not in await self.run_job()
 
-        assert (await self.leader()).state.nodes[victim.name].task_ids, "its tasks are stuck"
+        # Draining moves the stuck tasks while the disk still hangs.
+        assert (await self.leader()).state.nodes[victim.name].task_ids
         await self.propose(SetEligibility(victim.name, Eligibility.DRAINING, 1))
-        await self.finish(first, 6)
+        await self.wait_for_success(first, 6)
         assert victim.supervisor.hang_left_s
 
+        # After the disk recovers, the node runs tasks again.
         await self.propose(SetEligibility(victim.name, Eligibility.READY))
         await sleep(victim.supervisor.hang_left_s + 10)
-        assert victim.name in await self.finish(await self.submit(SLEEP, 24), 24)
+        assert victim.name in await self.run_job()
 
-    async def finish(self, first: int, count: int) -> set[str]:
+    async def run_job(self, count: int = 24) -> set[str]:
+        """Run enough tasks to fill every slot twice, and return the nodes that were used."""
+        first = await self.submit(SLEEP, count)
+        return await self.wait_for_success(first, count)
+
+    async def wait_for_success(self, first: int, count: int) -> set[str]:
         """Wait until these tasks succeed, and return the nodes of all their attempts."""
         task_ids = range(first, first + count)
         for task_id in task_ids:
@@ -41,5 +48,5 @@ class HungDisk(Scenario):
 
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", range(2 * EFFORT))
-def test_a_hung_node_is_avoided_can_be_drained_and_recovers(seed: int) -> None:
+def test_hung_node_is_avoided_drained_and_recovers(seed: int) -> None:
     HungDisk(seed).run().check()

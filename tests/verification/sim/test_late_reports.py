@@ -25,7 +25,7 @@ class ThreeTaskWorld(SimulatedWorld):
         """Start the nodes and the tasks. Return the nodes, the leader first."""
         for machine in self.machines:
             machine.start()
-        await sleep(5)  # by then, all executors are attached
+        await sleep(5)  # let the executors attach
         leader, first_follower, second_follower = sorted(self.hosts, key=lambda host: not host.node.is_leader)
         spec = TaskSpec("sleep", (str(task_ms),))
         submits = [Submit(name, request_digest(spec, None), 0, spec, None) for name in "abc"]
@@ -34,26 +34,29 @@ class ThreeTaskWorld(SimulatedWorld):
 
 
 class PartitionedFromLeader(ThreeTaskWorld):
+    """A follower finishes its task, but cannot report it until long after the blob GC's grace period."""
+
     async def _run_phases(self) -> None:
-        leader, late, _ = await self.start_tasks(2_000)
+        leader, follower, _ = await self.start_tasks(2_000)
         await sleep(1)
-        self.network.partition(late.store_id, leader.store_id)
-        self.network.partition(leader.store_id, late.store_id)
+
+        self.network.partition(follower.store_id, leader.store_id)
+        self.network.partition(leader.store_id, follower.store_id)
         await sleep(5 * GRACE_S)
         self.network.heal()
         await self._wait_until_drained()
         await sleep(2 * GRACE_S)
-        [task] = [task for task in leader.state.tasks.values() if task.attempts[0].node == late.name]
+
+        [task] = [task for task in leader.state.tasks.values() if task.attempts[0].node == follower.name]
         assert (task.state, len(task.attempts)) == (TaskState.SUCCEEDED, 1)
         assert isinstance(task.result, BlobRef)
         for ref in (task.result, *(ref for _, ref in task.output_files)):
-            assert (
-                await leader.process.spawn(leader.blobs.fetch(ref.digest))
-            ).stat().st_size == ref.size_bytes
+            path = await leader.process.spawn(leader.blobs.fetch(ref.digest))
+            assert path.stat().st_size == ref.size_bytes
         assert task.output_files
 
 
-def test_a_result_and_a_file_are_kept_however_late_the_end_is_reported() -> None:
+def test_result_and_output_files_survive_late_report() -> None:
     settings = Settings(lease_ms=60_000, blob_retention_ms=1_000)
     PartitionedFromLeader(Plan(seed=1, faults=(), fault_s=0, blobs=1.0, settings=settings)).run().check()
 
@@ -67,7 +70,7 @@ class SlowToRecord(ThreeTaskWorld):
             assert sum(host.blobs.local.stat(task.result.digest) is not None for host in self.hosts) >= 2
 
 
-def test_copies_are_kept_however_late_their_holders_are_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replicas_survive_late_location_record(monkeypatch: pytest.MonkeyPatch) -> None:
     record_blob = NodeBlobs._record_blob
 
     async def record_late(blobs: NodeBlobs, ref: BlobRef, locations: Sequence[str], task_id: int) -> None:
@@ -84,8 +87,12 @@ class ElectionsWhileNodeIsDead(ThreeTaskWorld):
         await sleep(60)  # now the attempts have leases of 6 s
         dead.machine.kill(power=True)
         await self._wait_until(
-            lambda: leader.state.nodes[dead.name].health is Health.UNREACHABLE, 3, "Test", "a loss"
+            lambda: leader.state.nodes[dead.name].health is Health.UNREACHABLE,
+            3,
+            "FailureDetected",
+            "the node to become unreachable",
         )
+
         for _ in range(4):
             await sleep(2)
             await leader.process.spawn(leader.membership.transfer(follower.name, timeout=5))
@@ -93,7 +100,6 @@ class ElectionsWhileNodeIsDead(ThreeTaskWorld):
         assert leader.state.nodes[dead.name].health is Health.LOST
 
 
-def test_elections_do_not_start_the_wait_for_an_unreachable_node_again() -> None:
-    ElectionsWhileNodeIsDead(
-        Plan(seed=1, faults=(), fault_s=0, settings=Settings(lease_ms=1_500))
-    ).run().check()
+def test_elections_do_not_reset_unreachable_node_timeout() -> None:
+    plan = Plan(seed=1, faults=(), fault_s=0, settings=Settings(lease_ms=1_500))
+    ElectionsWhileNodeIsDead(plan).run().check()

@@ -1,4 +1,4 @@
-"""Installing another version over a node costs its tasks nothing."""
+"""A node whose installation was replaced takes no new tasks, and no task is charged a failure."""
 
 import pytest
 

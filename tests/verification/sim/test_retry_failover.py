@@ -1,4 +1,4 @@
-"""A retry that spans several log entries completes although its client and the leader are gone."""
+"""A retry that spans several log entries completes even if its client and the leader are gone."""
 
 import pytest
 
@@ -36,5 +36,5 @@ class RetryFailover(Scenario):
 
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", range(2 * EFFORT))
-def test_new_leader_completes_a_pending_retry(seed: int) -> None:
+def test_new_leader_completes_pending_retry(seed: int) -> None:
     RetryFailover(seed, settings=Settings(array_window=1)).run().check()

@@ -22,39 +22,36 @@ pytestmark = pytest.mark.timeout(600)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_no_seed_breaks_an_invariant(seed: int) -> None:
+def test_invariants_hold(seed: int) -> None:
     run(generate_plan(seed)).check()
 
 
 @pytest.mark.ci
-def test_seed_10227() -> None:
-    """A reordering network and a large window of small appends once caused an endless storm of messages."""
+def test_reordered_appends_do_not_cause_message_storm() -> None:
+    """Regression seed: a reordering network with a large window of small appends."""
     run(replace(generate_plan(10227), job_control=False)).check()
 
 
 @pytest.mark.ci
-def test_seed_510325() -> None:
-    """Two commands of one log entry change the same setting.
-
-    The state then contains the value of the second command. The simulator must not compare it with that of the first.
-    """
+def test_setting_changed_twice_in_one_entry() -> None:
+    """Regression seed: the checker must expect the value of the second command."""
     run(replace(generate_plan(510325), job_control=False)).check()
 
 
 @pytest.mark.ci
-def test_seed_124879663() -> None:
-    """A member was replaced although the log was too full to record the new copies of its blobs."""
+def test_member_replacement_waits_for_blob_handoff() -> None:
+    """Regression seed: the log is too full to record the new replicas."""
     run(replace(generate_plan(124879663), job_control=False)).check()
 
 
-def test_a_crashed_rpc_handler_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crashed_rpc_handler_fails_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(RaftNode, "read_barrier")
     with pytest.raises(Violation, match="read_barrier"):
         run(generate_plan(0)).check()
 
 
-def test_a_seed_gives_the_same_trace_in_every_process() -> None:
-    ran = subprocess.run(
+def test_trace_is_deterministic_across_processes() -> None:
+    result = subprocess.run(
         [sys.executable, "-m", "tests.verification.sim", "--seed", "3"],
         capture_output=True,
         text=True,
@@ -62,6 +59,6 @@ def test_a_seed_gives_the_same_trace_in_every_process() -> None:
         cwd=ROOT,
         env={**os.environ, "PYTHONHASHSEED": "1"},
     )
-    here = run(generate_plan(3))
-    here.check()
-    assert ran.stdout.splitlines()[-1] == f"trace hash {here.digest}"
+    outcome = run(generate_plan(3))
+    outcome.check()
+    assert result.stdout.splitlines()[-1] == f"trace hash {outcome.digest}"

@@ -12,32 +12,32 @@ from tests.verification.sim.loop import Process, SimulatedLoop, sleep
 from tests.verification.sim.storage import SteppedStorage
 
 
-class FullNode:
+class StorageHarness:
     """A log on a disk with limited free space."""
 
     def __init__(self, loop: SimulatedLoop, free_bytes: int) -> None:
         self.disk = SimulatedDisk()
         make_log(self.disk)
-        self.done: list[int] = []
-        self.full: list[bool] = []
+        self.completed: list[int] = []
+        self.full_events: list[bool] = []
         self.failures: list[BaseException] = []
         wal, _ = reopen(self.disk)
         self.disk.free_bytes = free_bytes
         self.storage = SteppedStorage(
             wal,
-            self.done.append,
+            self.completed.append,
             self.failures.append,
             process=Process(loop, "n1"),
             latency_s=lambda: 0.001,
-            on_full=self.full.append,
+            on_full=self.full_events.append,
         )
 
-    def last_index(self) -> int:
+    def recover_last_index(self) -> int:
         self.disk.power_off()
         return reopen(self.disk)[1].last_index
 
 
-def run(scenario: Callable[[SimulatedLoop], Coroutine[None, None, None]]) -> None:
+def run_simulated(scenario: Callable[[SimulatedLoop], Coroutine[None, None, None]]) -> None:
     loop = SimulatedLoop()
     try:
         loop.run_until_complete(scenario(loop))
@@ -45,33 +45,37 @@ def run(scenario: Callable[[SimulatedLoop], Coroutine[None, None, None]]) -> Non
         loop.close()
 
 
-def test_submissions_that_fit_on_a_full_disk_are_written_in_order() -> None:
+def test_full_disk_completes_writes_that_fit_in_order() -> None:
     async def scenario(loop: SimulatedLoop) -> None:
-        node = FullNode(loop, 0)
-        node.storage.submit(1, HardState(1, 0, 1), (), True)
+        harness = StorageHarness(loop, free_bytes=0)
+        harness.storage.submit(1, HardState(1, 0, 1), (), must_sync=True)
         for number, size in enumerate((900, 900, 2000, 10), 2):
-            node.storage.submit(number, None, [entry(number, 1, bytes(size))], True)
+            harness.storage.submit(number, None, [entry(number, 1, bytes(size))], must_sync=True)
+
         await sleep(3 * FULL_RETRY_S)
-        assert (node.done, node.full) == ([1, 2, 3], [True])
-        node.storage.close()
-        assert (node.done, node.failures) == ([1, 2, 3], [])
-        assert node.last_index() == 3
+        assert (harness.completed, harness.full_events) == ([1, 2, 3], [True])
 
-    run(scenario)
+        harness.storage.close()
+        assert (harness.completed, harness.failures) == ([1, 2, 3], [])
+        assert harness.recover_last_index() == 3
+
+    run_simulated(scenario)
 
 
-def test_a_compaction_runs_before_a_write_that_waits_for_room() -> None:
+def test_compaction_overtakes_write_blocked_on_full_disk() -> None:
     async def scenario(loop: SimulatedLoop) -> None:
-        node = FullNode(loop, 5 * SEGMENT_BYTES)
+        harness = StorageHarness(loop, 5 * SEGMENT_BYTES)
         for number in range(1, 17):
-            node.storage.submit(number, None, [entry(number + 1, 1, bytes(1400))], True)
-        await sleep(3 * FULL_RETRY_S)
-        assert node.full == [True]
-        assert node.done[-1] < 15
-        node.storage.submit(17, None, [entry(18)], True)
-        node.storage.compact(node.done[-1])
-        await sleep(3 * FULL_RETRY_S)
-        assert (node.done[-1], node.failures) == (17, [])
-        assert node.last_index() == 18
+            harness.storage.submit(number, None, [entry(number + 1, 1, bytes(1400))], must_sync=True)
 
-    run(scenario)
+        await sleep(3 * FULL_RETRY_S)
+        assert harness.full_events == [True]
+        assert harness.completed[-1] < 15
+
+        harness.storage.submit(17, None, [entry(18)], must_sync=True)
+        harness.storage.compact(harness.completed[-1])
+        await sleep(3 * FULL_RETRY_S)
+        assert (harness.completed[-1], harness.failures) == (17, [])
+        assert harness.recover_last_index() == 18
+
+    run_simulated(scenario)

@@ -11,18 +11,20 @@ from tests.verification.sim.scenario import Scenario
 
 SEEDS = range(min(EFFORT, 5))
 
-LARGE = TaskSpec("sleep", ("10",), payload=b"x" * 3_000)
+MULTI_SECTOR_TASK = TaskSpec("sleep", ("10",), payload=b"x" * 3_000)
 
 
 class TornWrites(Scenario):
+    """Cuts a follower's power in mid-write until two WAL records have been torn."""
+
     async def play(self) -> None:
         for _ in range(200):
             leader = await self.leader()
             follower = next(machine for machine in self.machines if machine.name != leader.name)
             follower.on_next_write = partial(follower.kill, power=True)
-            await self.wait_for_state(await self.submit(LARGE), TaskState.SUCCEEDED, 30)
+            await self.wait_for_state(await self.submit(MULTI_SECTOR_TASK), TaskState.SUCCEEDED, 30)
             follower.start()
-            await sleep(2)  # it catches up, so its next write is the next submission
+            await sleep(2)  # let it catch up, so that its next write is the next submission
             if self.trace.counters["torn tail"] >= 2:
                 return
         pytest.fail("too few records were torn")
@@ -30,5 +32,5 @@ class TornWrites(Scenario):
 
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_member_recovers_from_a_torn_record(seed: int) -> None:
+def test_member_recovers_from_torn_record(seed: int) -> None:
     TornWrites(seed).run().check()

@@ -21,18 +21,16 @@ class ReadOutage(Scenario):
 
     async def play(self) -> None:
         [ref], locations = await self.hosts[0].blobs.cluster.store([bytes(6_000)])
-        spec, array = TaskSpec("sleep", ("500",), payload_ref=ref), ArrayRange(1, COUNT)
+        spec = TaskSpec("sleep", ("500",), payload_ref=ref)
+        array = ArrayRange(1, COUNT)
         self._set_unreadable(True)
+
         await self.propose(
             Submit("r1", request_digest(spec, array), 0, spec, array, payload_locations=locations)
         )
-        ids = range(1, COUNT + 1)
         await sleep(OUTAGE_S)
         self._set_unreadable(False)
-        await self._wait_until(
-            lambda: all(self.task(id_).state.terminal for id_ in ids), 30, "NoneStarves", "the job"
-        )
-        self.finished_tasks = [self.task(id_) for id_ in ids]
+        self.finished_tasks = await self.wait_until_finished(range(1, COUNT + 1), timeout_s=30)
 
     def _set_unreadable(self, is_unreadable: bool) -> None:
         for machine in self.machines:
@@ -41,10 +39,11 @@ class ReadOutage(Scenario):
 
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", range(min(EFFORT, 5)))
-def test_tasks_outlast_a_read_outage_with_backoff(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tasks_survive_read_outage_with_backoff(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SlotProcess, "race", lambda _: None)  # it would finish attempts without their input
     outage = ReadOutage(seed, slots=1)
     outage.run().check()
     for task in outage.finished_tasks:
         assert (task.state, task.failures, task.crashes) == (TaskState.SUCCEEDED, 0, 0)
+        # With backoff, a task retries every 4 to 15 s on average.
         assert OUTAGE_S / 15 < task.input_waits < OUTAGE_S / 4

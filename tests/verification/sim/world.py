@@ -20,7 +20,7 @@ from tests.verification.sim.blob_invariants import BlobInvariants
 from tests.verification.sim.clients import Client
 from tests.verification.sim.executor import RunningAttempts
 from tests.verification.sim.faults import FaultInjector
-from tests.verification.sim.loop import NO_PROCESS, Livelock, Process, SimulatedLoop, sleep
+from tests.verification.sim.loop import NO_PROCESS, Livelock, SimulatedLoop, sleep
 from tests.verification.sim.machine import Machine, SimulatedNode
 from tests.verification.sim.network import Network
 from tests.verification.sim.operator import Operator
@@ -155,7 +155,7 @@ class SimulatedWorld:
         faults = FaultInjector(self)
         await faults.run(until_s)
         await sleep(max(0.0, until_s - self.loop.time()))
-        self.trace.log("calm")
+        self.trace.log("fault injection stopped")
         faults.heal()
         self.faults_ended = True
         unblocker = asyncio.ensure_future(self.settings_operator.unblock())
@@ -176,7 +176,7 @@ class SimulatedWorld:
         await self._wait_until(lambda: bool(self._stable_leader()), timeout_s, "RecoversInTime", "a leader")
         # Clients retry while the queue is full, which can take minutes with long tasks.
         await self._wait_with_progress(
-            lambda: all(client.done() for client in clients), CLIENT_TIMEOUT_S, "answers"
+            lambda: all(client.done() for client in clients), CLIENT_TIMEOUT_S, "client responses"
         )
         for client in clients:
             client.result()
@@ -186,9 +186,9 @@ class SimulatedWorld:
                 self.blob_invariants.are_repaired,
                 REPAIR_TIMEOUT_S,
                 "BlobsRepaired",
-                "enough copies of all blobs",
+                "all blobs to be fully replicated",
             )
-        await self._wait_until(self._has_converged, 20, "RecoversInTime", "equal nodes")
+        await self._wait_until(self._has_converged, 20, "RecoversInTime", "the nodes to converge")
         for host in self.hosts:
             self.checker.check_state(host)
             self._check_final_state(host)
@@ -209,7 +209,7 @@ class SimulatedWorld:
     async def _wait_until_drained(self) -> None:
         """Wait until all tasks have finished."""
         await self._wait_with_progress(
-            self._is_drained, STALL_TIMEOUT_S + self.plan.max_task_ms / 1000, "a task to end"
+            self._is_drained, STALL_TIMEOUT_S + self.plan.max_task_ms / 1000, "a task to finish"
         )
 
     async def _wait_with_progress(
@@ -264,7 +264,7 @@ class SimulatedWorld:
 
     def _describe_cluster(self) -> str:
         nodes = [
-            f"{host.name} {host.raw.state.role} t{host.raw.state.term} leads {host.node.is_leader} "
+            f"{host.name} {host.raw.state.role} t{host.raw.state.term} is_leader {host.node.is_leader} "
             f"last {host.raw.state.log.last_index} commit {host.raw.state.log.commit} "
             f"applied {host.applier.last_applied} attached {host.attach.attached_to or '-'}"
             for host in self.hosts
@@ -312,6 +312,3 @@ def run(plan: Plan, sink: Callable[[str], None] | None = None) -> Outcome:
         logging.getLogger("raftd").setLevel(level)
         if gc_was_enabled:
             gc.enable()
-
-
-__all__ = ["Outcome", "Process", "SimulatedWorld", "run"]
