@@ -43,7 +43,7 @@ class CoreCluster:
         Only `removal_soak` removes nodes permanently.
         """
         self.peers: dict[NodeId, Peer] = {}
-        self.oracle = Oracle(self.peers)
+        self.oracle = Oracle()
         for node in self.initial_configuration.members():
             self.add(node, (logs or {}).get(node, ()), (hard_states or {}).get(node))
 
@@ -60,10 +60,10 @@ class CoreCluster:
         peer.on_restored = self.oracle.on_restored
         peer.on_changed = self.oracle.on_changed
         peer.on_moved = self.oracle.check_peer
-        peer.on_transition = self.oracle.on_transition
+        peer.on_transition = self.oracle.safety.on_transition
         peer.on_message = self._send
         self.peers[node] = peer
-        self.oracle.started(peer)
+        self.oracle.on_start(peer)
         return peer
 
     def __getitem__(self, node: NodeId) -> Peer:
@@ -186,7 +186,7 @@ class CoreCluster:
     def restart(self, *nodes: NodeId) -> None:
         for node in nodes:
             self[node].start()
-            self.oracle.started(self[node])
+            self.oracle.on_start(self[node])
 
     # State.
 

@@ -1,4 +1,4 @@
-"""Invariants of a single node's Raft core after every step: cheap checks for tests and the simulator."""
+"""Internal consistency of a single Raft core. ``safety`` has the cluster-wide invariants."""
 
 from __future__ import annotations
 
@@ -50,8 +50,6 @@ def _role_violations(state: RaftState) -> list[str]:
         "a candidate voted for itself": state.role is not Role.CANDIDATE or state.vote == state.id,
         "a campaigning node has no leader": state.role not in (Role.CANDIDATE, Role.PRE_CANDIDATE)
         or state.leader == NO_NODE,
-        "only a voter campaigns or leads": state.role is Role.FOLLOWER
-        or state.configuration.is_voter(state.id),
         "only a leader has reads pending": is_leader or not state.reads,
         "only a leader tracks progress": is_leader or not state.tracker.progress,
         "only a leader transfers its leadership, and only to a voter": state.transfer_target == NO_NODE

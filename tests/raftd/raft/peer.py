@@ -44,6 +44,16 @@ class Disk:
     content: tuple[Entry, ...] = ()
     """The snapshot's state, modelled as the list of applied entries."""
 
+    @property
+    def last_index(self) -> int:
+        return self.entries.last_index
+
+    def has(self, index: int, term: int) -> bool:
+        """Return whether an entry is in the log or was compacted into the snapshot."""
+        if index < self.entries.base_index:
+            return True
+        return index <= self.last_index and self.entries.term(index) == term
+
     def lose_from(self, index: int) -> None:
         """Lose the synced entries from this index onward, and everything written after them."""
         del self.entries.held[index - self.entries.first_index :]

@@ -1,13 +1,18 @@
-"""Enumerates quorums by brute force, as a reference for the quorum arithmetic."""
+"""Reference quorum arithmetic, independent of ``raftd.raft.quorum``."""
 
 from itertools import combinations
 
 from raftd.raft.types import Configuration
 
 
+def is_quorum(configuration: Configuration, nodes: set[int]) -> bool:
+    """Return whether these nodes are a majority of the voters, in both halves of a joint configuration."""
+    halves = [half for half in (configuration.voters, configuration.outgoing) if half]
+    return all(2 * len(nodes.intersection(half)) > len(half) for half in halves)
+
+
 def quorums(configuration: Configuration) -> list[set[int]]:
-    """Return every set of voters that is a majority, in both halves of a joint configuration."""
-    sides = [set(side) for side in (configuration.voters, configuration.outgoing) if side]
+    """Enumerate all quorums by brute force."""
     voters = configuration.all_voters()
-    subsets = [set(c) for size in range(len(voters) + 1) for c in combinations(voters, size)]
-    return [subset for subset in subsets if all(2 * len(subset & side) > len(side) for side in sides)]
+    subsets = [set(nodes) for size in range(len(voters) + 1) for nodes in combinations(voters, size)]
+    return [subset for subset in subsets if is_quorum(configuration, subset)]

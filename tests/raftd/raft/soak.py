@@ -237,10 +237,8 @@ class Soak:
         match kind:
             case "crash":
                 self._crash_or_restart()
-            case "slow disk" if peer is not None and peer.id in self.slow:
-                self.slow.remove(peer.id)
             case "slow disk" if peer is not None:
-                self.slow.add(peer.id)
+                self._toggle_slow_disk(peer.id)
             case "slow apply" if peer is not None:
                 peer.apply_through = not peer.apply_through
             case "disconnect":
@@ -265,6 +263,12 @@ class Soak:
                 peer.raw.campaign()
         if self.rng.random() < HEAL_PROBABILITY:
             self.cluster.heal()
+
+    def _toggle_slow_disk(self, node: NodeId) -> None:
+        if node in self.slow:
+            self.slow.remove(node)
+        else:
+            self.slow.add(node)
 
     def _isolate(self, node: NodeId) -> None:
         """Partition a node. If it is the leader, have it append entries that its successor will overwrite."""

@@ -28,7 +28,7 @@ def _pending_uploads(state: State) -> set[int]:
 class BlobInvariants:
     """Checks blob replicas when an entry is first applied, and after every blob store change.
 
-    - BlobsKept: every referenced blob has locations, and each location has its replica unless a fault destroyed it. Read
+    - BlobsKept: every referenced blob has locations, and each has its replica unless a fault destroyed it. Read
       errors destroy nothing.
     - BlobsHandedOver: when a member stops being a voter, its blobs are intact on a majority of the remaining voters.
       One replica suffices if the member may have been unreachable.

@@ -86,6 +86,8 @@ class CheckedApplier(Applier):
 
     def apply(self, entry: Entry) -> tuple[Reply, ...]:
         self._effects = ()
+        if self._host.is_up:
+            self._host.world.checker.safety.check_commit(self._host)  # before the entry changes the quorum
         replies = super().apply(entry)
         self._host.world.checker.on_applied(self._host, entry, replies, self._effects)
         return replies
@@ -239,13 +241,10 @@ class SimulatedNode:
         self.world = world = machine.world
         self.process = process
         self.directory = directory
-        self.chain: list[bytes] = []
-        """Index -> hash of the log up to that entry. Maintained by the invariant checker."""
+        self.id = machine.store_id
+        self.is_up = True
         self.first_segment = directory.log.segment_sequence
-        self.seen: object = None
-        self.seen_commit = 0
         plan = world.plan
-        self.seen_configuration = Configuration(())
         recovered = directory.recovered
         self.cluster_clock = cluster_clock = ClusterClock(machine.clock)
         initial = load_initial_state(directory)
@@ -700,6 +699,7 @@ class Machine:
 
     def _on_exit(self, host: SimulatedNode, *, silently: bool) -> None:
         self.host = None
+        host.is_up = False
         rolled = host.directory.log.segment_sequence - host.first_segment
         self.world.trace.count("segment rolled", rolled)
         host.process.kill()

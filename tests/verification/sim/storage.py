@@ -40,7 +40,6 @@ class DurableState:
         hard_state: the last synced hard state.
         terms: term of each synced entry, by index; 0 if the entry is known only from a snapshot.
         snapshot_index: last index of the newest snapshot.
-        votes: term -> the candidate voted for.
         writing: the in-flight write, which survives a crash entirely or not at all.
         installing: a snapshot that may be published but not yet recorded in the log.
     """
@@ -49,9 +48,6 @@ class DurableState:
         self.hard_state = recovered.hard_state
         self.terms = [0, *(entry.term for entry in recovered.entries)]
         self.snapshot_index = 0
-        self.votes = (
-            {recovered.hard_state.term: recovered.hard_state.vote} if recovered.hard_state.vote else {}
-        )
         self.writing: tuple[LogPosition | None, HardState | None, Sequence[Entry]] | None = None
         self.installing: LogPosition | None = None
 
@@ -82,8 +78,6 @@ class DurableState:
             self.terms.append(entry.term)
         if hard_state is not None:
             self.hard_state = hard_state
-            if hard_state.vote:
-                self.votes[hard_state.term] = hard_state.vote
 
     def _reset_to_snapshot(self, base: LogPosition) -> None:
         index, term = base
@@ -105,10 +99,10 @@ class DurableState:
         expected_index = self.snapshot_index
         self.snapshot_index = max(expected_index, snapshot_index)
         if self._find_mismatch(recovered) and self.writing is not None:
-            checkpoint = (self.hard_state, list(self.terms), dict(self.votes), self.installing)
+            checkpoint = (self.hard_state, list(self.terms), self.installing)
             self.record_sync()
             if self._find_mismatch(recovered):
-                self.hard_state, self.terms, self.votes, self.installing = checkpoint
+                self.hard_state, self.terms, self.installing = checkpoint
         if (
             self._find_mismatch(recovered)
             and self.installing is not None

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from raftd.node.raft_node import RaftNode
+from tests.raftd.raft.safety import Violation
 from tests.verification.sim.plan import generate_plan
-from tests.verification.sim.raft_invariants import Violation
 from tests.verification.sim.world import run
 
 ROOT = Path(__file__).parents[3]

@@ -15,6 +15,7 @@ from random import Random
 from tempfile import TemporaryDirectory
 
 from raftd.scheduler.state.model import TaskState
+from tests.raftd.raft.safety import Violation
 from tests.raftd.scheduler import invariants as state_invariants
 from tests.verification.sim.blob_invariants import BlobInvariants
 from tests.verification.sim.clients import Client
@@ -25,7 +26,7 @@ from tests.verification.sim.machine import Machine, SimulatedNode
 from tests.verification.sim.network import Network
 from tests.verification.sim.operator import Operator
 from tests.verification.sim.plan import Plan
-from tests.verification.sim.raft_invariants import InvariantChecker, Violation
+from tests.verification.sim.raft_invariants import InvariantChecker
 from tests.verification.sim.reference_scheduler import ModelViolation
 from tests.verification.sim.settings_operator import SettingsOperator
 from tests.verification.sim.trace import Trace
