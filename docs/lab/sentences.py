@@ -52,8 +52,8 @@ ACTIONS = {
     "isolate": "A network partition separates {nodes} from the other servers",
     "sever": "The link between {nodes} fails",
     "mend": "The link between {nodes} is restored",
-    "cut": "The network now drops messages from S{0} to S{1}",
-    "lose": "The network now drops {2} messages from S{0} to S{1}",
+    "block": "The network now drops messages from S{0} to S{1}",
+    "block-type": "The network now drops {2} messages from S{0} to S{1}",
     "withhold": "The network now drops messages that carry entry {0} to {rest}",
     "heal": "The network heals",
 }
@@ -185,7 +185,7 @@ def _describe_commit(observation: Observation, old: Node, new: Node) -> str:
 
 
 def _describe_rejection(observation: Observation, old: Node, new: Node) -> Iterator[str]:
-    if any(isinstance(step, Note) and step.text.startswith("refused") for step in observation.steps):
+    if any(isinstance(step, Note) and step.text.startswith("rejected") for step in observation.steps):
         reason = (
             "the change is invalid for its configuration" if new.role == "leader" else "it is not the leader"
         )

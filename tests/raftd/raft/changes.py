@@ -12,7 +12,7 @@ def parse_change(*changes: str) -> ConfChange:
     return ConfChange(tuple(MemberChange(KINDS[change[0]], int(change[1:])) for change in changes))
 
 
-def encode_event(change: ConfChange) -> bytes:
+def encode_change(change: ConfChange) -> bytes:
     """Encode a change as entry data, which is empty for leaving a joint configuration."""
     return " ".join(f"{SIGNS[step.kind]}{step.node}" for step in change.changes).encode()
 

@@ -36,7 +36,7 @@ class CoreCluster:
         self.streams: list[tuple[InstallSnapshot, tuple[Entry, ...]]] = []
         """Snapshots in flight, each with the applied entries that it covers."""
         self.blocked_links: set[tuple[NodeId, NodeId]] = set()
-        self.is_lost: Callable[[Message], bool] = lambda message: False
+        self.should_drop: Callable[[Message], bool] = lambda message: False
         self.knows_removed: Callable[[Peer, NodeId], bool] = lambda peer, node: False
         """Whether a peer knows that a node was permanently removed, and so rejects its messages.
 
@@ -59,7 +59,7 @@ class CoreCluster:
         peer.on_apply = self.oracle.on_apply
         peer.on_restored = self.oracle.on_restored
         peer.on_changed = self.oracle.on_changed
-        peer.on_moved = self.oracle.check_peer
+        peer.on_step = self.oracle.check_peer
         peer.on_transition = self.oracle.safety.on_transition
         peer.on_message = self._send
         self.peers[node] = peer
@@ -98,22 +98,22 @@ class CoreCluster:
 
     def settle(self) -> None:
         """Deliver messages and complete writes until the cluster is quiescent."""
-        self._work()
+        self._process_ready()
         for _ in range(SETTLE_LIMIT):
             if self.network:
                 self.deliver(0)
             elif self.streams:
-                self.end_stream(0)
-                self._work()
+                self.finish_snapshot(0)
+                self._process_ready()
             else:
                 for peer in self._up():
                     self.oracle.check_peer(peer)
                 return
         raise AssertionError(f"the cluster did not become quiescent: {self.network[:10]}")
 
-    def _work(self) -> None:
+    def _process_ready(self) -> None:
         for peer in self._up():
-            peer.work()
+            peer.process_ready()
 
     def deliver_messages(self) -> None:
         """Deliver all messages, but leave snapshots in flight."""
@@ -131,11 +131,11 @@ class CoreCluster:
         if not self.is_unreachable(message):
             self[message.receiver].step(message)
 
-    def end_stream(self, position: int, *, breaks: bool = False) -> None:
+    def finish_snapshot(self, position: int, *, fails: bool = False) -> None:
         """Deliver a snapshot unless its stream breaks, and report the result to the sender."""
         message, content = self.streams.pop(position)
         sender, receiver = self[message.sender], self[message.receiver]
-        arrives = not (breaks or self.is_unreachable(message) or not sender.is_up)
+        arrives = not (fails or self.is_unreachable(message) or not sender.is_up)
         if arrives:
             receiver.receive(message, content)
         if sender.is_up:
@@ -146,7 +146,7 @@ class CoreCluster:
         peer = self.peers.get(message.receiver)
         if peer is None or not peer.is_up or (message.sender, message.receiver) in self.blocked_links:
             return True
-        return self.is_lost(message) or self.knows_removed(peer, message.sender)
+        return self.should_drop(message) or self.knows_removed(peer, message.sender)
 
     def propose(self, node: NodeId, *payloads: bytes) -> None:
         self[node].propose(*payloads)
@@ -177,7 +177,7 @@ class CoreCluster:
 
     def heal(self) -> None:
         self.blocked_links.clear()
-        self.is_lost = lambda message: False
+        self.should_drop = lambda message: False
 
     def crash(self, *nodes: NodeId) -> None:
         for node in nodes:

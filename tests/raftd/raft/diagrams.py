@@ -18,9 +18,9 @@ from raftd.raft.types import ROLE_CHANGES, Event, NodeId, Role
 from tests.raftd.raft.recording import (
     Arrived,
     Committed,
+    Persisted,
     Step,
     Traced,
-    Wrote,
     format_message,
     format_step,
     message_type,
@@ -269,7 +269,7 @@ def step_nodes(step: Step) -> tuple[NodeId, ...]:
             return (message.sender, message.receiver)
         case Traced(transition):
             return (transition.node,)
-        case Committed(node, _) | Wrote(node, _):
+        case Committed(node, _) | Persisted(node, _):
             return (node,)
         case _:
             return ()
@@ -296,7 +296,7 @@ def draw_sequence(title: str, steps: Sequence[Step]) -> str:
                 diagram.text(start + side * 8, y - 5, label, "label" if side > 0 else "label end")
                 diagram.path(f"M{start},{y} H{end - side * 2}", "line lost" if lost else "line")
                 y += 14
-            case Traced() | Committed() | Wrote():
+            case Traced() | Committed() | Persisted():
                 [node] = step_nodes(step)
                 text = format_step(step).removeprefix(f"{node} ")
                 width = 20 + 57 * len(text) // 10

@@ -65,7 +65,7 @@ class Oracle:
 
     def check_peer(self, peer: Peer) -> None:
         """Check the commit index, and that a node with an intact disk never reports lost entries."""
-        if peer.raw.lost_entries is not None and not peer.disk.has_lost:
+        if peer.raw.lost_entries is not None and not peer.disk.has_lost_entries:
             self.safety.fail("NoFalseLoss", str(peer.raw.lost_entries))
         self.safety.check_commit(peer)
 

@@ -27,7 +27,7 @@ from raftd.raft.types import (
     Snapshot,
 )
 from tests.raftd.raft import invariants
-from tests.raftd.raft.changes import decode_change, encode_event, parse_change
+from tests.raftd.raft.changes import decode_change, encode_change, parse_change
 from tests.raftd.raft.memory_log import MemoryLog
 
 
@@ -39,7 +39,7 @@ class Disk:
     entries: MemoryLog
     unsynced: HardState | None = None
     snapshot: Snapshot | None = None
-    has_lost: bool = False
+    has_lost_entries: bool = False
     """Whether the disk has lost entries that the node had acknowledged."""
     content: tuple[Entry, ...] = ()
     """The snapshot's state, modelled as the list of applied entries."""
@@ -58,7 +58,7 @@ class Disk:
         """Lose the synced entries from this index onward, and everything written after them."""
         del self.entries.held[index - self.entries.first_index :]
         self.hard_state = replace(self.hard_state, commit=min(self.hard_state.commit, index - 1))
-        self.has_lost = True
+        self.has_lost_entries = True
 
     def write(self, ready: Ready, received: Mapping[Snapshot, tuple[Entry, ...]]) -> None:
         self.tear(ready, received)
@@ -100,11 +100,11 @@ class Peer:
         last_term = entries.term(entries.last_index)
         self.disk = Disk(hard_state or HardState(last_term, 0, 0), entries)
         self.sent: list[Message] = []
-        self.write_through = True
-        """Whether `work` also completes the writes, like a fast disk."""
+        self.auto_persist = True
+        """Whether `process_ready` also completes the writes, like a fast disk."""
         self.on_transition: Callable[[Peer, Transition], None] = lambda peer, transition: None
         self.detach()
-        self.apply_through = True
+        self.auto_apply = True
         """Whether committed entries are applied immediately rather than by an explicit `apply`."""
         self.start_count = 0
         self.start()
@@ -119,7 +119,7 @@ class Peer:
         """Called when a CONF_CHANGE has been applied."""
         self.on_restored: Callable[[Peer, Snapshot], None] = lambda peer, snapshot: None
         """Called when a snapshot has replaced the applied state."""
-        self.on_moved: Callable[[Peer], None] = lambda peer: None
+        self.on_step: Callable[[Peer], None] = lambda peer: None
         """Called after each message and each completed write: they can change the commit index and the role."""
         return self
 
@@ -127,16 +127,16 @@ class Peer:
         """Restart from the disk."""
         self.start_count += 1
         self.is_up = True
-        self.visible = MemoryLog(self.disk.entries.held)
-        self.visible.base_index = self.disk.entries.base_index
-        self.visible.base_term = self.disk.entries.base_term
+        self.log_reader = MemoryLog(self.disk.entries.held)
+        self.log_reader.base_index = self.disk.entries.base_index
+        self.log_reader.base_term = self.disk.entries.base_term
         snapshot = self.disk.snapshot
         self.raw = RawNode(
             self.config,
             self.initial_configuration if snapshot is None else snapshot.configuration,
             self.disk.hard_state,
-            self.visible,
-            applied=self.visible.base_index if snapshot is None else snapshot.index,
+            self.log_reader,
+            applied=self.log_reader.base_index if snapshot is None else snapshot.index,
             on_transition=lambda transition: self.on_transition(self, transition),
             snapshot=snapshot,
         )
@@ -183,37 +183,37 @@ class Peer:
         return [log.term(i) or 0 for i in range(log.first_index, log.last_index + 1)]
 
     def step(self, *messages: Message) -> list[Message]:
-        """Pass these messages to the core, call `work`, and return the messages that were sent."""
+        """Pass these messages to the core, call `process_ready`, and return the messages that were sent."""
         for message in messages:
             self.raw.step(message)
-            self.on_moved(self)
-        return self.work()
+            self.on_step(self)
+        return self.process_ready()
 
     def tick(self, count: int = 1) -> list[Message]:
-        """Tick this many times, call `work` after each tick, and return the messages that were sent."""
+        """Tick this many times, call `process_ready` after each tick, and return the messages that were sent."""
         return [message for _ in range(count) for message in self._tick()]
 
     def _tick(self) -> list[Message]:
         self.raw.tick()
-        return self.work()
+        return self.process_ready()
 
     def campaign(self) -> list[Message]:
         self.raw.campaign()
-        return self.work()
+        return self.process_ready()
 
     def propose(self, *payloads: bytes) -> list[Message]:
         self.raw.propose_batch(payloads)
-        return self.work()
+        return self.process_ready()
 
-    def work(self) -> list[Message]:
+    def process_ready(self) -> list[Message]:
         """Process every Ready and return the messages sent. Writes stay pending if the disk is slow."""
         invariants.check(self.raw)
-        if self.apply_through:
+        if self.auto_apply:
             self.apply(len(self.unapplied))
-        while self.raw.has_ready() or (self.write_through and self.pending):
+        while self.raw.has_ready() or (self.auto_persist and self.pending):
             if self.raw.has_ready():
                 self.take_ready()
-            if self.write_through and self.pending:
+            if self.auto_persist and self.pending:
                 self.persist()
         messages, self.sent = self.sent, []
         return messages
@@ -228,7 +228,7 @@ class Peer:
         if ready.entries or ready.hard_state or ready.messages_after_persist or ready.snapshot:
             self.pending.append(ready)
         self.unapplied += ready.committed_entries
-        if self.apply_through:
+        if self.auto_apply:
             self.apply(len(self.unapplied))
         self.reads.update({state.context: state.index for state in ready.read_states})
         self.reads_dropped += ready.reads_dropped
@@ -265,7 +265,7 @@ class Peer:
         snapshot = Snapshot(index, log.term(index), self.configuration, len(self.applied))
         self.disk.snapshot, self.disk.content = snapshot, tuple(self.applied)
         self.raw.snapshot_taken(snapshot)
-        for image in (self.disk.entries, self.visible):
+        for image in (self.disk.entries, self.log_reader):
             if index - keep > image.base_index:
                 image.compact(index - keep)
         return snapshot
@@ -274,20 +274,20 @@ class Peer:
         """Handle a fully received snapshot."""
         self.received[message.snapshot] = content
         self.raw.step(message)
-        self.on_moved(self)
+        self.on_step(self)
 
     def change(self, *changes: str) -> Proposed:
         """Propose a membership change in `parse_change` shorthand."""
         change = parse_change(*changes)
-        return self.raw.propose_conf_change(change, encode_event(change))
+        return self.raw.propose_conf_change(change, encode_change(change))
 
     def persist(self) -> None:
         """Complete the oldest write."""
         ready = self.pending.popleft()
         self.disk.write(ready, self.received)
         if ready.snapshot is not None:
-            self.visible.reset(ready.snapshot.index, ready.snapshot.term)
-        self.visible.write(ready.entries)
+            self.log_reader.reset(ready.snapshot.index, ready.snapshot.term)
+        self.log_reader.write(ready.entries)
         for message in ready.messages_after_persist:
             self.on_message(self, message)
         # A host need not report a commit-only write, so ``awaits_disk`` promises nothing about it.
@@ -298,8 +298,8 @@ class Peer:
         assert not (can_wait and self.raw.has_ready()), (
             "awaits_disk() was false, but the write produced a Ready"
         )
-        self.on_moved(self)
+        self.on_step(self)
         if ready.snapshot is not None:
             self.unapplied.append(ready.snapshot)
-            if self.apply_through:
+            if self.auto_apply:
                 self.apply(len(self.unapplied))

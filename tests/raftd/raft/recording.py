@@ -54,7 +54,7 @@ class Committed:
 
 
 @dataclass(frozen=True)
-class Wrote:
+class Persisted:
     """A slow disk has completed a write."""
 
     node: NodeId
@@ -77,7 +77,7 @@ class Note:
     text: str
 
 
-Step = Arrived | Traced | Committed | Wrote | ReadResolved | Note
+Step = Arrived | Traced | Committed | Persisted | ReadResolved | Note
 
 
 class RecordingCluster(CoreCluster):
@@ -86,7 +86,7 @@ class RecordingCluster(CoreCluster):
     def __init__(self, voters: int, **settings: Any) -> None:
         self.steps: list[Step] = []
         self._commits: dict[NodeId, int] = {}
-        self.broken_streams = 0
+        self.snapshot_failures = 0
         """The number of upcoming snapshot transfers that will fail."""
         self.delivers = True
         """Whether `settle` delivers messages. Otherwise it leaves them in flight and sets `is_unsettled`."""
@@ -99,18 +99,18 @@ class RecordingCluster(CoreCluster):
     def add(self, node: NodeId, log: Any = (), hard_state: HardState | None = None) -> Peer:
         peer = super().add(node, log, hard_state)
         check_transition = peer.on_transition
-        check_peer = peer.on_moved
+        check_peer = peer.on_step
         self._commits[node] = peer.commit
 
         def on_transition(observed: Peer, transition: Transition) -> None:
             self.steps.append(Traced(transition))
             check_transition(observed, transition)
 
-        def on_moved(observed: Peer) -> None:
+        def on_step(observed: Peer) -> None:
             check_peer(observed)
             self._record_peer(observed)
 
-        peer.on_transition, peer.on_moved = on_transition, on_moved
+        peer.on_transition, peer.on_step = on_transition, on_step
         return peer
 
     def _send(self, peer: Peer, message: Message) -> None:
@@ -123,12 +123,12 @@ class RecordingCluster(CoreCluster):
         messages = [*self.network, *(message for message, _ in self.streams)]
         return {self._numbers[id(message)]: message for message in messages}
 
-    def end_flight(self, number: int, *, lost: bool = False) -> None:
+    def resolve_message(self, number: int, *, lost: bool = False) -> None:
         """Deliver or drop the message or snapshot with this sequence number."""
         position = list(self.in_flight()).index(number)
         if position >= len(self.network):
-            self.end_stream(position - len(self.network), breaks=lost)
-            self._work()
+            self.finish_snapshot(position - len(self.network), fails=lost)
+            self._process_ready()
         elif lost:
             self.steps.append(Arrived(self.network.pop(position), lost=True))
         else:
@@ -140,20 +140,20 @@ class RecordingCluster(CoreCluster):
         super().deliver(position)
         self.record_changes()
 
-    def end_stream(self, position: int, *, breaks: bool = False) -> None:
+    def finish_snapshot(self, position: int, *, fails: bool = False) -> None:
         message, _ = self.streams[position]
-        if self.broken_streams:
-            self.broken_streams -= 1
-            breaks = True
-        lost = breaks or self.is_unreachable(message) or not self[message.sender].is_up
+        if self.snapshot_failures:
+            self.snapshot_failures -= 1
+            fails = True
+        lost = fails or self.is_unreachable(message) or not self[message.sender].is_up
         self.steps.append(Arrived(message, lost))
-        super().end_stream(position, breaks=breaks)
+        super().finish_snapshot(position, fails=fails)
 
     def settle(self) -> None:
         if self.delivers:
             super().settle()
         else:
-            self._work()
+            self._process_ready()
         self.is_unsettled = not self.delivers
         self.record_changes()
 
@@ -276,7 +276,7 @@ def format_step(step: Step) -> str:
             return _format_transition(transition)
         case Committed(node, index):
             return f"{node} commits {index}"
-        case Wrote(node, ready):
+        case Persisted(node, ready):
             parts = [format_entry(entry) for entry in ready.entries]
             if ready.snapshot is not None:
                 parts.append(f"the snapshot up to {ready.snapshot.index}")

@@ -23,10 +23,10 @@ from tests.raftd.raft.peer import Peer
 from tests.raftd.raft.recording import (
     Arrived,
     Note,
+    Persisted,
     RecordingCluster,
     Step,
     Traced,
-    Wrote,
     format_step,
     message_type,
 )
@@ -71,7 +71,7 @@ class Interpreter:
         try:
             handler(*args)
         except RaftdError as error:
-            self.cluster.steps.append(Note(f"refused: {error}"))
+            self.cluster.steps.append(Note(f"rejected: {error}"))
         steps = self._take_steps()
         self.steps.append((command, steps))
         return [format_step(step) for step in steps if not (quietly and isinstance(step, Arrived))]
@@ -170,14 +170,14 @@ class Interpreter:
         for source in self._nodes(sender):
             for other in self._nodes(receiver):
                 self._lost.setdefault((source, other), set()).update(kinds)
-        self.cluster.is_lost = self._is_lost
+        self.cluster.should_drop = self._should_drop
 
     def _do_withhold(self, index: str, *nodes: str) -> None:
         """Drop every append that would replicate this entry to these nodes."""
         self._withheld.update(dict.fromkeys(map(int, nodes), int(index)))
-        self.cluster.is_lost = self._is_lost
+        self.cluster.should_drop = self._should_drop
 
-    def _is_lost(self, message: Message) -> bool:
+    def _should_drop(self, message: Message) -> bool:
         if message_type(message) in self._lost.get((message.sender, message.receiver), ()):
             return True
         if not isinstance(message, AppendEntries) or message.receiver not in self._withheld:
@@ -203,7 +203,7 @@ class Interpreter:
         self.cluster.settle()
 
     def _do_fail_snapshots(self, count: str) -> None:
-        self.cluster.broken_streams = int(count)
+        self.cluster.snapshot_failures = int(count)
 
     def _do_heal(self) -> None:
         self._lost.clear()
@@ -222,7 +222,7 @@ class Interpreter:
         """Deliver the oldest message, or tick until a timer fires if there is none."""
         cluster = self.cluster
         if numbers := list(cluster.in_flight()):
-            cluster.end_flight(numbers[0])
+            cluster.resolve_message(numbers[0])
             return
         for _ in range(2 * cluster[1].config.election_ticks):
             cluster.tick()
@@ -231,10 +231,10 @@ class Interpreter:
 
     def _do_arrive(self, number: str) -> None:
         """Deliver one message. Messages are numbered from 1 in send order."""
-        self.cluster.end_flight(int(number))
+        self.cluster.resolve_message(int(number))
 
     def _do_drop(self, number: str) -> None:
-        self.cluster.end_flight(int(number), lost=True)
+        self.cluster.resolve_message(int(number), lost=True)
 
     def _do_settle(self) -> None:
         self.cluster.settle()
@@ -255,12 +255,12 @@ class Interpreter:
     def _do_slow(self, *nodes: str) -> None:
         """Hold these nodes' writes until ``persist``."""
         for node in map(int, nodes):
-            self.cluster[node].write_through = False
+            self.cluster[node].auto_persist = False
 
     def _do_persist(self, node: str) -> None:
         """Complete this node's oldest pending write."""
         peer = self.cluster[int(node)]
-        self.cluster.steps.append(Wrote(peer.id, peer.pending[0]))
+        self.cluster.steps.append(Persisted(peer.id, peer.pending[0]))
         peer.persist()
         self.cluster.settle()
 

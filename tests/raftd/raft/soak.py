@@ -105,7 +105,7 @@ class Soak:
     def run(self, steps: int = 3000) -> None:
         """Run with faults, then without."""
         for peer in self.cluster.peers.values():
-            peer.write_through = False
+            peer.auto_persist = False
         for _ in range(steps):
             self._step()
         self._check_recovery()
@@ -114,7 +114,7 @@ class Soak:
         weights = {
             self._tick: 14,
             self._deliver: 40,
-            self._work: 20,
+            self._process_ready: 20,
             self._persist: 20,
             self._apply: 10,
             self._send_request: 8,
@@ -144,9 +144,9 @@ class Soak:
         network, rng = self.cluster.network, self.rng
         if self.cluster.streams and rng.random() < 0.1:
             position = rng.randrange(len(self.cluster.streams))
-            breaks = rng.random() < 0.3
-            self.event_counts["stream broke"] += breaks
-            self.cluster.end_stream(position, breaks=breaks)
+            fails = rng.random() < 0.3
+            self.event_counts["snapshot failed"] += fails
+            self.cluster.finish_snapshot(position, fails=fails)
         for _ in range(min(len(network), rng.randrange(1, 8))):
             position = rng.randrange(len(network)) if "reorder" in self.faults and rng.random() < 0.3 else 0
             message = network[position]
@@ -170,7 +170,7 @@ class Soak:
             if isinstance(message, AppendEntries) and not message.entries and not message.heartbeat:
                 self.event_counts["empty append"] += 1
 
-    def _work(self) -> None:
+    def _process_ready(self) -> None:
         for peer in self._up():
             if self.rng.random() < 0.5 and peer.raw.has_ready():
                 peer.take_ready()
@@ -199,7 +199,7 @@ class Soak:
 
     def _apply(self) -> None:
         for peer in self._up():
-            if not peer.apply_through and self.rng.random() < 0.3:
+            if not peer.auto_apply and self.rng.random() < 0.3:
                 peer.apply(self.rng.randrange(1, 4))
             if self.compacts and peer.can_snapshot() and self.rng.random() < 0.1:
                 peer.take_snapshot(keep=self.rng.randrange(8))
@@ -240,7 +240,7 @@ class Soak:
             case "slow disk" if peer is not None:
                 self._toggle_slow_disk(peer.id)
             case "slow apply" if peer is not None:
-                peer.apply_through = not peer.apply_through
+                peer.auto_apply = not peer.auto_apply
             case "disconnect":
                 nodes = sorted(self.cluster.peers)
                 self.cluster.block_link(self.rng.choice(nodes), self.rng.choice(nodes))
@@ -304,7 +304,7 @@ class Soak:
         cluster = self.cluster
         cluster.heal()
         for peer in cluster.peers.values():
-            peer.write_through = peer.apply_through = True
+            peer.auto_persist = peer.auto_apply = True
         cluster.restart(*self._down())
         cluster.settle()
 

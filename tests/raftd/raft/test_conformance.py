@@ -4,29 +4,29 @@ import re
 from pathlib import Path
 
 HERE = Path(__file__).parent
-PAGE = (HERE.parents[2] / "docs" / "internals" / "conformance.md").read_text(encoding="utf-8")
+DOCUMENT = (HERE.parents[2] / "docs" / "internals" / "conformance.md").read_text(encoding="utf-8")
 
 
-def test_every_test_that_the_page_names_exists() -> None:
-    named = re.findall(r"`(test_\w+\.py)::(\w+)`", PAGE)
-    assert len(named) > 40
-    gone = [
+def test_referenced_tests_exist() -> None:
+    references = re.findall(r"`(test_\w+\.py)::(\w+)`", DOCUMENT)
+    assert len(references) > 40
+    missing = [
         f"{file}::{test}"
-        for file, test in named
+        for file, test in references
         if not (HERE / file).exists() or f"\ndef {test}(" not in (HERE / file).read_text(encoding="utf-8")
     ]
-    assert not gone
+    assert not missing
 
 
-def test_every_scenario_that_the_page_names_exists() -> None:
-    named = re.findall(r"`(scenarios/\w+\.txt)`", PAGE)
-    assert len(named) > 20
-    assert not [name for name in named if not (HERE / name).exists()]
+def test_referenced_scenarios_exist() -> None:
+    references = re.findall(r"`(scenarios/\w+\.txt)`", DOCUMENT)
+    assert len(references) > 20
+    assert not [name for name in references if not (HERE / name).exists()]
 
 
 def test_every_listed_rule_has_a_test() -> None:
-    scenarios, _, _ = PAGE.partition("## The paper's figures")
-    rows = re.findall(r"^\| (\d+) \|.*\| (.*) \|$", scenarios, re.MULTILINE)
+    rules, _, _ = DOCUMENT.partition("## The paper's figures")
+    rows = re.findall(r"^\| (\d+) \|.*\| (.*) \|$", rules, re.MULTILINE)
     assert [int(number) for number, _ in rows] == list(range(1, len(rows) + 1))
     assert rows
     assert all(tests.startswith("`") for _, tests in rows)

@@ -8,7 +8,7 @@ import pytest
 EXAMPLE = Path(__file__).parents[3] / "docs" / "examples" / "key_value.py"
 
 
-def test_a_write_survives_its_leader_and_the_old_leader_answers_no_read(
+def test_example_survives_failover_without_stale_reads(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     runpy.run_path(str(EXAMPLE), run_name="__main__")

@@ -7,23 +7,25 @@ from tests.raftd.raft.cluster import CoreCluster
 from tests.raftd.raft.peer import Peer
 
 
-def test_the_quota_refuses_the_next_proposal_but_not_an_empty_one() -> None:
+def test_uncommitted_limit_rejects_only_proposals_that_exceed_it() -> None:
     cluster = CoreCluster(3, max_uncommitted_bytes=100).elect(1)
     cluster.isolate(1)
     cluster.propose(1, b"x" * 60)
-    with pytest.raises(UncommittedLimit) as refused:
+    with pytest.raises(UncommittedLimit) as exc_info:
         cluster.propose(1, b"x" * 60)
-    assert (refused.value.uncommitted_bytes, refused.value.limit_bytes) == (60, 100)
+    assert (exc_info.value.uncommitted_bytes, exc_info.value.limit_bytes) == (60, 100)
+
     cluster.propose(1, b"")
     cluster.propose(1, b"x" * 40)
     assert cluster[1].raw.status().uncommitted_bytes == 100
+
     cluster.heal()
     cluster.tick(2)
     assert cluster[1].raw.status().uncommitted_bytes == 0
     cluster.propose(1, b"x" * 60)
 
 
-def test_the_quota_accepts_any_proposal_if_nothing_is_uncommitted() -> None:
+def test_first_uncommitted_proposal_may_exceed_limit() -> None:
     cluster = CoreCluster(3, max_uncommitted_bytes=100).elect(1)
     cluster.isolate(1)
     cluster.propose(1, b"x" * 1000)
@@ -31,7 +33,7 @@ def test_the_quota_accepts_any_proposal_if_nothing_is_uncommitted() -> None:
         cluster.propose(1, b"x")
 
 
-def test_a_new_term_of_leadership_starts_with_an_empty_quota() -> None:
+def test_reelection_resets_uncommitted_bytes() -> None:
     cluster = CoreCluster(3, max_uncommitted_bytes=100).elect(1)
     cluster.isolate(1)
     cluster.propose(1, b"x" * 100)
@@ -43,16 +45,16 @@ def test_a_new_term_of_leadership_starts_with_an_empty_quota() -> None:
     assert cluster[1].raw.status().uncommitted_bytes == 0
 
 
-def test_an_entry_over_the_limit_is_refused_and_nothing_of_its_batch_is_appended() -> None:
+def test_oversized_entry_rejects_whole_batch() -> None:
     cluster = CoreCluster(3, max_entry_bytes=10).elect(1)
-    with pytest.raises(EntryTooLarge) as refused:
+    with pytest.raises(EntryTooLarge) as exc_info:
         cluster.propose(1, b"x", b"y" * 11)
-    assert (refused.value.size_bytes, refused.value.limit_bytes) == (11, 10)
+    assert (exc_info.value.size_bytes, exc_info.value.limit_bytes) == (11, 10)
     assert cluster[1].terms == [1]
     cluster.propose(1, b"y" * 10)
 
 
-def test_a_batch_returns_its_position_in_the_log() -> None:
+def test_propose_batch_returns_log_position() -> None:
     cluster = CoreCluster(3).elect(1)
     proposed = cluster[1].raw.propose_batch([b"a", b"b", b"c"])
     assert (proposed.term, proposed.first_index, proposed.last_index) == (1, 2, 4)
@@ -61,27 +63,28 @@ def test_a_batch_returns_its_position_in_the_log() -> None:
         cluster[1].raw.propose_batch([])
 
 
-def test_only_a_leader_accepts_proposals_and_others_name_it() -> None:
+def test_follower_rejects_proposal_with_leader_hint() -> None:
     cluster = CoreCluster(3).elect(1)
-    with pytest.raises(NotLeader) as refused:
+    with pytest.raises(NotLeader) as exc_info:
         cluster[3].raw.propose(b"x")
-    assert refused.value.leader == 1
-    with pytest.raises(NotLeader) as refused:
+    assert exc_info.value.leader == 1
+    with pytest.raises(NotLeader) as exc_info:
         Peer(1, Configuration((1, 2, 3))).raw.propose(b"x")
-    assert refused.value.leader == 0
+    assert exc_info.value.leader == 0
 
 
-def test_the_entries_to_apply_in_a_ready_are_limited() -> None:
+def test_committed_entries_per_ready_are_limited() -> None:
     cluster = CoreCluster(1, max_committed_bytes_per_ready=100).elect(1)
     peer = cluster[1]
-    peer.write_through = False
+    peer.auto_persist = False
     peer.raw.propose_batch([b"x" * 30] * 5)
-    peer.work()
+    peer.process_ready()
     peer.persist()
-    handed_out = []
+
+    batch_sizes = []
     while peer.raw.has_ready():
-        handed_out.append(len(peer.take_ready().committed_entries))
-    assert handed_out == [1, 1, 1, 1, 1]
+        batch_sizes.append(len(peer.take_ready().committed_entries))
+    assert batch_sizes == [1, 1, 1, 1, 1]
 
 
 @pytest.mark.parametrize(
@@ -94,12 +97,12 @@ def test_the_entries_to_apply_in_a_ready_are_limited() -> None:
         {"disk_stall_ticks": -1},
     ],
 )
-def test_invalid_raft_settings_are_refused(settings: dict[str, int]) -> None:
+def test_invalid_config_is_rejected(settings: dict[str, int]) -> None:
     with pytest.raises(ValueError, match=next(iter(settings))):
         Config(**{"id": 1, "jitter": lambda n: 0, **settings})  # type: ignore[arg-type]  # jitter is not among the settings
 
 
-def test_a_configuration_is_sorted_and_checked() -> None:
+def test_configuration_is_sorted_and_validated() -> None:
     assert Configuration((3, 1, 2, 1)).voters == (1, 2, 3)
     assert Configuration((1, 2, 3), outgoing=(1, 4, 5)).all_voters() == (1, 2, 3, 4, 5)
     with pytest.raises(ValueError, match="both"):

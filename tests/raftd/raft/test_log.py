@@ -69,7 +69,7 @@ class LogAgainstModel(RuleBasedStateMachine):
         assert list(entries) == self.disk[before : before + len(entries)]
 
     @invariant()
-    def the_log_is_the_model(self) -> None:
+    def log_matches_model(self) -> None:
         assert self.log.last_index == len(self.model)
         assert list(self.log.slice(1, len(self.model) + 1, 10**9)[0]) == self.model
         assert [self.log.term(i) for i in range(len(self.model) + 1)] == [
@@ -79,13 +79,13 @@ class LogAgainstModel(RuleBasedStateMachine):
         assert self.log.term(len(self.model) + 1) is None
 
     @invariant()
-    def what_it_calls_durable_is_on_disk_and_stays_there_whatever_is_still_to_be_written(self) -> None:
+    def durable_prefix_is_on_disk_and_has_no_pending_writes(self) -> None:
         durable = self.log.durable_index
         assert self.disk[:durable] == self.model[:durable]
         assert all(entries[0].index > durable for _, entries in self.writes)
 
     @invariant()
-    def when_all_is_written_all_is_durable(self) -> None:
+    def log_is_durable_once_writes_complete(self) -> None:
         if not self.writes and not self.log.unstable.has_untaken():
             assert self.log.durable_index == len(self.model)
 
@@ -94,7 +94,8 @@ TestLogAgainstModel = LogAgainstModel.TestCase
 TestLogAgainstModel.settings = settings(max_examples=100 * EFFORT, stateful_step_count=40)
 
 
-def log_with(terms: list[int], durable: int) -> Log:
+def build_log(terms: list[int], durable: int) -> Log:
+    """Return a log with these entry terms, whose first ``durable`` entries are on disk."""
     entries = make_log(*terms)
     log = Log(MemoryLog(entries[:durable]), 0, 0)
     if entries[durable:]:
@@ -103,14 +104,13 @@ def log_with(terms: list[int], durable: int) -> Log:
 
 
 @given(TERMS, st.data())
-def test_a_slice_is_limited_in_bytes_across_the_end_of_the_durable_log(
-    terms: list[int], data: st.DataObject
-) -> None:
+def test_slice_respects_byte_limit_across_unstable_boundary(terms: list[int], data: st.DataObject) -> None:
     durable = data.draw(st.integers(0, len(terms)), label="durable")
     low = data.draw(st.integers(1, len(terms) + 1), label="low")
     high = data.draw(st.integers(low, len(terms) + 1), label="high")
     limit = data.draw(st.integers(1, 300), label="limit")
-    entries, size = log_with(terms, durable).slice(low, high, limit)
+
+    entries, size = build_log(terms, durable).slice(low, high, limit)
     assert list(entries) == make_log(*terms)[low - 1 : low - 1 + len(entries)]
     assert size == sum(map(entry_bytes, entries))
     assert size <= limit or len(entries) == 1
@@ -121,38 +121,36 @@ def test_a_slice_is_limited_in_bytes_across_the_end_of_the_durable_log(
 
 
 @given(TERMS, st.integers(0, 15), st.integers(0, 6))
-def test_the_hint_is_the_last_entry_that_could_agree(terms: list[int], index: int, term: int) -> None:
+def test_conflict_hint_is_last_possible_match(terms: list[int], index: int, term: int) -> None:
     candidates = [(i, t) for i, t in enumerate([0, *terms]) if i <= index and t <= term]
-    assert log_with(terms, len(terms) // 2).last_at_or_below(index, term) == candidates[-1]
+    assert build_log(terms, len(terms) // 2).last_at_or_below(index, term) == candidates[-1]
 
 
 @given(TERMS, TERMS, st.data())
-def test_the_first_conflict_is_the_first_entry_with_another_term(
-    mine: list[int], others: list[int], data: st.DataObject
+def test_first_conflict_is_first_term_mismatch(
+    local_terms: list[int], leader_terms: list[int], data: st.DataObject
 ) -> None:
-    start = data.draw(st.integers(0, min(len(mine), len(others))), label="start")
-    entries = make_log(*others)[start:]
-    expected = next(
-        (
-            i
-            for i, entry in enumerate(entries)
-            if entry.index > len(mine) or mine[entry.index - 1] != entry.term
-        ),
-        len(entries),
-    )
-    assert log_with(mine, len(mine) // 2).first_conflict(entries) == expected
+    start = data.draw(st.integers(0, min(len(local_terms), len(leader_terms))), label="start")
+    entries = make_log(*leader_terms)[start:]
+    expected = 0
+    for entry in entries:
+        if entry.index > len(local_terms) or local_terms[entry.index - 1] != entry.term:
+            break
+        expected += 1
+    assert build_log(local_terms, len(local_terms) // 2).first_conflict(entries) == expected
 
 
 @given(TERMS, TERMS)
-def test_of_two_logs_at_least_one_is_up_to_date(one: list[int], other: list[int]) -> None:
-    def beats(a: list[int], b: list[int]) -> bool:
-        return log_with(b, 0).is_up_to_date(len(a), a[-1] if a else 0)
+def test_up_to_date_is_total_order(first: list[int], second: list[int]) -> None:
+    def is_up_to_date(candidate: list[int], voter: list[int]) -> bool:
+        return build_log(voter, 0).is_up_to_date(len(candidate), candidate[-1] if candidate else 0)
 
-    assert beats(one, other) or beats(other, one)
-    assert (beats(one, other) and beats(other, one)) == ((one[-1:], len(one)) == (other[-1:], len(other)))
+    assert is_up_to_date(first, second) or is_up_to_date(second, first)
+    same_last_entry = len(first) == len(second) and first[-1:] == second[-1:]
+    assert (is_up_to_date(first, second) and is_up_to_date(second, first)) == same_last_entry
 
 
-def test_a_compacted_log_keeps_the_term_of_its_last_removed_entry() -> None:
+def test_compaction_keeps_term_of_last_removed_entry() -> None:
     reader = MemoryLog(make_log(1, 1, 2, 3))
     reader.compact(3)
     log = Log(reader, commit=4, applied=3)
@@ -160,17 +158,17 @@ def test_a_compacted_log_keeps_the_term_of_its_last_removed_entry() -> None:
     assert log.last_at_or_below(9, 1) == (3, 2)
 
 
-def test_a_gap_is_never_appended() -> None:
+def test_append_with_gap_raises() -> None:
     with pytest.raises(InvariantViolation, match="gap"):
-        log_with([1], 1).append([Entry(1, 3, EntryType.NORMAL, b"")])
+        build_log([1], 1).append([Entry(1, 3, EntryType.NORMAL, b"")])
 
 
 def test_missing_entries_cannot_be_committed() -> None:
     with pytest.raises(InvariantViolation, match="ends at 1"):
-        log_with([1], 1).commit_to(2)
+        build_log([1], 1).commit_to(2)
 
 
-def test_an_applied_index_outside_the_log_is_refused() -> None:
+def test_applied_index_beyond_commit_raises() -> None:
     with pytest.raises(InvariantViolation, match="applied index 2"):
         Log(MemoryLog(make_log(1, 1)), commit=1, applied=2)
 
@@ -180,8 +178,8 @@ def test_an_applied_index_outside_the_log_is_refused() -> None:
         st.one_of(st.integers(1, 50).map(lambda n: ("add", n)), st.integers(0, 60).map(lambda n: ("free", n)))
     )
 )
-def test_the_window_counts_appends_after_the_highest_acknowledgement(steps: list[tuple[str, int]]) -> None:
-    window = Inflights(3, 100)
+def test_inflight_window_matches_model(steps: list[tuple[str, int]]) -> None:
+    window = Inflights(max_count=3, max_bytes=100)
     model: list[tuple[int, int]] = []
     last = 0
     for step, n in steps:
@@ -194,11 +192,12 @@ def test_the_window_counts_appends_after_the_highest_acknowledgement(steps: list
             model = [(index, size) for index, size in model if index > n]
         assert (len(window), window.bytes) == (len(model), sum(size for _, size in model))
         assert window.is_full() == (len(model) >= 3 or sum(size for _, size in model) >= 100)
+
     window.clear()
     assert (len(window), window.bytes) == (0, 0)
 
 
-def test_a_refusal_halves_the_window_and_each_acknowledgement_enlarges_it_by_one() -> None:
+def test_window_halves_on_rejection_and_grows_per_ack() -> None:
     window = Inflights(max_count=8, max_bytes=1000)
     window.rejected()
     assert window.count_limit == 4
@@ -206,11 +205,14 @@ def test_a_refusal_halves_the_window_and_each_acknowledgement_enlarges_it_by_one
         assert not window.is_full()
         window.add(index, 1)
     assert window.is_full()
+
     window.free_to(3)
     assert window.count_limit == 7
+
     for _ in range(10):
         window.rejected()
     assert window.count_limit == 1, "at least one message can always be sent"
+
     window.clear()
     for index in range(5, 30):
         window.add(index, 1)

@@ -13,7 +13,7 @@ from raftd.raft.membership import (
     next_configuration,
 )
 from raftd.raft.types import Configuration
-from tests.raftd.raft.changes import decode_change, encode_event, parse_change
+from tests.raftd.raft.changes import decode_change, encode_change, parse_change
 from tests.raftd.raft.quorums import quorums
 
 NODE = st.integers(1, 6)
@@ -45,14 +45,14 @@ CHANGES = st.dictionaries(NODE, st.sampled_from(ChangeKind), min_size=1, max_siz
         (Configuration((1,)), ("+2", "~3"), Configuration((1, 2), (3,))),
     ],
 )
-def test_changing_one_voter_is_simple_and_changing_more_is_joint(
+def test_change_is_joint_only_for_multiple_voters(
     before: Configuration, changes: tuple[str, ...], after: Configuration
 ) -> None:
     assert next_configuration(before, parse_change(*changes)) == after
 
 
 @pytest.mark.parametrize(
-    ("before", "changes", "why"),
+    ("before", "changes", "message"),
     [
         (Configuration((1, 2, 3)), ("-4",), "not a member"),
         (Configuration((1, 2, 3)), ("+3",), "already have these roles"),
@@ -62,12 +62,12 @@ def test_changing_one_voter_is_simple_and_changing_more_is_joint(
         (Configuration((1, 2, 3)), (), "not joint"),
     ],
 )
-def test_an_invalid_change_is_refused(before: Configuration, changes: tuple[str, ...], why: str) -> None:
-    with pytest.raises(InvalidConfChange, match=why):
+def test_invalid_change_is_rejected(before: Configuration, changes: tuple[str, ...], message: str) -> None:
+    with pytest.raises(InvalidConfChange, match=message):
         next_configuration(before, parse_change(*changes))
 
 
-def test_a_change_contains_each_node_at_most_once() -> None:
+def test_change_rejects_duplicate_and_invalid_node_ids() -> None:
     with pytest.raises(ValueError, match="duplicate node"):
         parse_change("+4", "-4")
     with pytest.raises(ValueError, match="positive"):
@@ -75,24 +75,26 @@ def test_a_change_contains_each_node_at_most_once() -> None:
 
 
 @given(CONFIGURATIONS, CHANGES)
-def test_a_change_has_the_expected_result_and_its_steps_share_quorums(
-    before: Configuration, change: ConfChange
-) -> None:
+def test_change_matches_model_and_quorums_overlap(before: Configuration, change: ConfChange) -> None:
     try:
         after = next_configuration(before, change)
     except InvalidConfChange:
         assume(False)
         raise
     final = next_configuration(after, LEAVE_JOINT) if after.outgoing else after
+
     voters, learners = set(before.voters), set(before.learners)
-    for each in change.changes:
-        voters.discard(each.node)
-        learners.discard(each.node)
-        if each.kind is not ChangeKind.REMOVE:
-            (voters if each.kind is ChangeKind.ADD_VOTER else learners).add(each.node)
+    for step in change.changes:
+        voters.discard(step.node)
+        learners.discard(step.node)
+        if step.kind is ChangeKind.ADD_VOTER:
+            voters.add(step.node)
+        elif step.kind is ChangeKind.ADD_LEARNER:
+            learners.add(step.node)
     assert (set(final.voters), set(final.learners), final.outgoing) == (voters, learners, ())
-    for one, other in ((before, after), (after, final)):
-        assert all(a & b for a in quorums(one) for b in quorums(other)), (
-            f"{one} and {other} have no common voter"
+
+    for old, new in ((before, after), (after, final)):
+        assert all(a & b for a in quorums(old) for b in quorums(new)), (
+            f"{old} and {new} have disjoint quorums"
         )
-    assert decode_change(encode_event(change)) == change
+    assert decode_change(encode_change(change)) == change

@@ -4,7 +4,7 @@ import pytest
 
 from raftd.raft.types import Entry, EntryType
 from tests.raftd.raft.cluster import CoreCluster
-from tests.raftd.raft.oracle import Violation
+from tests.raftd.raft.safety import Violation
 
 
 def overwrite_leader_entry(cluster: CoreCluster) -> None:
@@ -14,13 +14,13 @@ def overwrite_leader_entry(cluster: CoreCluster) -> None:
     cluster.oracle.on_ready(leader, leader.raw.ready())
 
 
-def test_a_violation_names_its_nodes_and_entries() -> None:
-    with pytest.raises(Violation, match="LeaderAppendOnly: 1 replaces") as raised:
+def test_violation_reports_nodes_and_entries() -> None:
+    with pytest.raises(Violation, match="LeaderAppendOnly") as exc_info:
         overwrite_leader_entry(CoreCluster())
-    assert (raised.value.nodes, raised.value.entries) == ((1,), (2,))
+    assert (exc_info.value.nodes, exc_info.value.entries) == ((1,), (2,))
 
 
-def test_the_oracle_can_note_a_violation_and_go_on() -> None:
+def test_keep_going_records_violations_without_raising() -> None:
     cluster = CoreCluster()
     cluster.oracle.keep_going = True
     overwrite_leader_entry(cluster)

@@ -8,39 +8,40 @@ from tests.raftd.raft.cluster import CoreCluster
 from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
 
-FIGURE_7 = {
-    "a: misses one": [1, 1, 1, 4, 4, 5, 5, 6, 6],
-    "b: misses many": [1, 1, 1, 4],
+FIGURE_7_FOLLOWERS = {
+    "a: one missing entry": [1, 1, 1, 4, 4, 5, 5, 6, 6],
+    "b: many missing entries": [1, 1, 1, 4],
     "c: one extra entry": [1, 1, 1, 4, 4, 5, 5, 6, 6, 6, 6],
-    "d: a later term's": [1, 1, 1, 4, 4, 5, 5, 6, 6, 6, 7, 7],
+    "d: extra entries from a later term": [1, 1, 1, 4, 4, 5, 5, 6, 6, 6, 7, 7],
     "e: missing and extra entries": [1, 1, 1, 4, 4, 4, 4],
-    "f: entries of an old leader": [1, 1, 1, 2, 2, 2, 3, 3, 3, 3, 3],
+    "f: entries from a deposed leader": [1, 1, 1, 2, 2, 2, 3, 3, 3, 3, 3],
 }
-LEADER_7 = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6]
+FIGURE_7_LEADER = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6]
 
 
-@pytest.mark.parametrize("terms", FIGURE_7.values(), ids=FIGURE_7.keys())
-def test_figure_7_each_follower_becomes_equal_to_the_leader(terms: list[int]) -> None:
+@pytest.mark.parametrize("terms", FIGURE_7_FOLLOWERS.values(), ids=FIGURE_7_FOLLOWERS.keys())
+def test_figure_7_follower_converges(terms: list[int]) -> None:
     hard_states = {node: HardState(7, 0, 0) for node in (1, 2, 3)}
-    cluster = CoreCluster(3, logs={1: make_log(*LEADER_7), 2: make_log(*terms)}, hard_states=hard_states)
+    cluster = CoreCluster(
+        3, logs={1: make_log(*FIGURE_7_LEADER), 2: make_log(*terms)}, hard_states=hard_states
+    )
     cluster.elect(1)
-    assert cluster[2].terms == [*LEADER_7, 8]
+    assert cluster[2].terms == [*FIGURE_7_LEADER, 8]
     assert cluster.logs_agree()
 
 
-def test_figure_7_all_six_at_once() -> None:
-    logs = {1: make_log(*LEADER_7)} | {
-        n: make_log(*terms) for n, terms in enumerate(FIGURE_7.values(), start=2)
-    }
+def test_figure_7_all_followers_converge() -> None:
+    all_terms = [FIGURE_7_LEADER, *FIGURE_7_FOLLOWERS.values()]
+    logs = {node: make_log(*terms) for node, terms in enumerate(all_terms, start=1)}
     cluster = CoreCluster(7, logs=logs, hard_states={node: HardState(7, 0, 0) for node in range(1, 8)})
     cluster.elect(1)
     assert cluster.logs_agree()
-    assert cluster[5].terms == [*LEADER_7, 8]
+    assert cluster[5].terms == [*FIGURE_7_LEADER, 8]
 
 
 @pytest.mark.parametrize(("acknowledged", "commit"), [(1, 0), (2, 0), (3, 0), (4, 0), (5, 5)])
-def test_only_entries_of_the_own_term_are_committed_by_counting(acknowledged: int, commit: int) -> None:
-    """Two nodes. The leader of term 3 has entries of the terms 1, 2, 2 and 2, and its own no-op as entry 5."""
+def test_only_current_term_entries_commit_by_counting(acknowledged: int, commit: int) -> None:
+    """Entry 5 is the leader's no-op."""
     peer = Peer(1, Configuration((1, 2)), log=make_log(1, 2, 2, 2), pre_vote=False)
     peer.campaign()
     peer.step(RequestVoteReply(2, 1, 3, granted=True))
@@ -50,10 +51,8 @@ def test_only_entries_of_the_own_term_are_committed_by_counting(acknowledged: in
 
 
 @pytest.mark.parametrize(("acknowledged", "commit"), [(1, 0), (2, 0), (3, 3), (4, 4)])
-def test_entries_of_earlier_terms_commit_with_the_first_entry_of_the_own_term(
-    acknowledged: int, commit: int
-) -> None:
-    """Two nodes. The leader of term 3 has entries of the terms 1, 2, 3 and 3. The first one of term 3 is its no-op."""
+def test_earlier_entries_commit_with_first_current_term_entry(acknowledged: int, commit: int) -> None:
+    """Entry 3 is the leader's no-op."""
     peer = Peer(1, Configuration((1, 2)), log=make_log(1, 2), pre_vote=False)
     peer.campaign()
     peer.step(RequestVoteReply(2, 1, 3, granted=True))
@@ -63,56 +62,67 @@ def test_entries_of_earlier_terms_commit_with_the_first_entry_of_the_own_term(
     assert peer.commit == commit
 
 
-def figure_8(*, in_e: bool) -> CoreCluster:
-    """Play figure 8, (a) to (c).
+def set_up_figure_8(*, replicate_no_op: bool) -> CoreCluster:
+    """Reproduce figure 8, (a) to (c).
 
     S1 leads term 2 and reaches only S2. S5 leads term 3 alone. S1 leads term 4 and replicates its entry of term 2 to a
-    majority; with ``in_e`` also its own no-op, as in (e).
+    majority; with ``replicate_no_op`` also its own no-op, as in (e).
     """
     logs = {node: make_log(1) for node in range(1, 6)}
     cluster = CoreCluster(5, logs=logs, check_quorum=False, pre_vote=False, max_message_bytes=1)
-    cluster.is_lost = lambda m: isinstance(m, AppendEntries) and m.receiver != 2
-    cluster.elect(1)  # (a)
+
+    # (a): S1's entry reaches only S2.
+    cluster.should_drop = lambda message: isinstance(message, AppendEntries) and message.receiver != 2
+    cluster.elect(1)
     assert (cluster[1].terms, cluster[2].terms, cluster[3].terms) == ([1, 2], [1, 2], [1])
+
+    # (b): S5's entry reaches nobody.
     cluster.crash(1)
-    cluster.is_lost = lambda m: isinstance(m, AppendEntries)
-    cluster[5].campaign()  # S2 refuses, because its log is longer; S3 and S4 elect S5
+    cluster.should_drop = lambda message: isinstance(message, AppendEntries)
+    cluster[5].campaign()  # S2 denies its vote because its log is longer; S3 and S4 elect S5
     cluster.settle()
-    assert (cluster[5].role, cluster[5].terms) == (Role.LEADER, [1, 3])  # (b)
+    assert (cluster[5].role, cluster[5].terms) == (Role.LEADER, [1, 3])
     cluster.crash(5)
     cluster.restart(1)
+
     # (c): S1 sends its entry of term 2 to S3, but the no-op of its own term only to S2.
-    cluster.is_lost = lambda m: (
-        isinstance(m, AppendEntries)
-        and (m.receiver not in (2, 3) or (m.receiver == 3 and not in_e and cluster[3].terms == [1, 2]))
+    cluster.should_drop = lambda message: (
+        isinstance(message, AppendEntries)
+        and (
+            message.receiver not in (2, 3)
+            or (message.receiver == 3 and not replicate_no_op and cluster[3].terms == [1, 2])
+        )
     )
-    for _ in (3, 4):  # S3 and S4 have already voted in term 3
+    for _ in range(2):  # S3 and S4 have already voted in term 3
         cluster[1].campaign()
         cluster.settle()
     assert (cluster[1].role, cluster[1].term) == (Role.LEADER, 4)
     return cluster
 
 
-def test_figure_8_d_an_entry_of_an_old_term_on_a_majority_may_still_be_replaced() -> None:
-    cluster = figure_8(in_e=False)
+def test_figure_8d_old_term_entry_on_majority_can_be_overwritten() -> None:
+    cluster = set_up_figure_8(replicate_no_op=False)
     progress = cluster[1].raw.state.tracker.progress
     assert [progress[node].match_index for node in (2, 3)] == [3, 2]
     assert cluster[1].commit == 0  # entry 2 is on three of five nodes, but not committed
+
     cluster.crash(1)
     cluster.restart(5)
     cluster.heal()
-    for _ in (4, 5):  # in term 4 the others have already voted for S1
+    for _ in range(2):  # in term 4 the others have already voted for S1
         cluster[5].campaign()
         cluster.settle()
     assert cluster.leaders() == [5]
+
     cluster.restart(1)
     cluster.tick(2)
     assert cluster[1].terms[:2] == cluster[2].terms[:2] == cluster[3].terms[:2] == [1, 3]
 
 
-def test_figure_8_e_an_old_entry_is_committed_with_a_later_one_of_the_own_term() -> None:
-    cluster = figure_8(in_e=True)
+def test_figure_8e_current_term_entry_commits_old_entry() -> None:
+    cluster = set_up_figure_8(replicate_no_op=True)
     assert cluster[1].commit == 3
+
     cluster.heal()
     cluster.crash(1)
     cluster.restart(5)
@@ -120,27 +130,28 @@ def test_figure_8_e_an_old_entry_is_committed_with_a_later_one_of_the_own_term()
         cluster[5].campaign()
         cluster.settle()
         assert cluster[5].role is not Role.LEADER
+
     cluster.tick(40)
     assert len(cluster.leaders()) == 1
     assert cluster[5].terms[:3] == [1, 2, 4]
 
 
-def test_figure_8_with_a_commit_learned_from_a_pre_vote() -> None:
+def test_figure_8_with_commit_learned_from_pre_vote() -> None:
     """S2 misses two elections, learns that its entry 2 is committed, and then hears from the deposed leader."""
     logs = {node: make_log(1, 1) if node <= 2 else make_log(1) for node in range(1, 6)}
     cluster = CoreCluster(5, logs=logs, max_message_bytes=1)
 
     # S5 leads term 2, but its conflicting entry 2 reaches nobody.
     cluster.isolate(2)
-    cluster.is_lost = lambda m: isinstance(m, AppendEntries)
+    cluster.should_drop = lambda message: isinstance(message, AppendEntries)
     cluster.elect(5)
     delayed = AppendEntries(5, 2, 2, 1, 1, tuple(cluster[5].disk.entries.held[1:]), 0)
 
     # S1 leads term 3 and commits entry 2 of term 1. S5 catches up only to that entry.
-    cluster.is_lost = lambda m: 5 in (m.sender, m.receiver)
+    cluster.should_drop = lambda message: 5 in (message.sender, message.receiver)
     cluster.elect(1)
-    cluster.is_lost = lambda m: (
-        isinstance(m, AppendEntries) and bool(m.entries) and cluster[5].terms == [1, 1]
+    cluster.should_drop = lambda message: (
+        isinstance(message, AppendEntries) and bool(message.entries) and cluster[5].terms == [1, 1]
     )
     cluster.tick(3, only=[1])
     assert (cluster[5].commit, cluster[2].commit, cluster[2].term) == (2, 0, 1)

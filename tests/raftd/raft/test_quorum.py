@@ -16,44 +16,48 @@ CONFIGURATIONS = st.builds(
 
 
 @given(CONFIGURATIONS, st.data())
-def test_the_commit_index_is_the_highest_index_that_a_quorum_has(
-    configuration: Configuration, data: st.DataObject
-) -> None:
+def test_commit_index_is_highest_index_on_quorum(configuration: Configuration, data: st.DataObject) -> None:
     match = {
         node: data.draw(st.integers(0, 5), label=f"match of {node}") for node in configuration.all_voters()
     }
     expected = max(min(match[node] for node in quorum) for quorum in quorums(configuration))
-    assert committed_index(configuration, match.__getitem__) == expected
+    assert committed_index(configuration, lambda node: match[node]) == expected
 
 
 @given(CONFIGURATIONS, st.data())
-def test_an_election_is_won_or_lost_when_no_further_vote_can_change_it(
-    configuration: Configuration, data: st.DataObject
-) -> None:
-    votes = {
-        node: vote
-        for node in range(1, 10)
-        if (vote := data.draw(st.none() | st.booleans(), label=f"vote of {node}")) is not None
-    }
+def test_vote_result_matches_reference(configuration: Configuration, data: st.DataObject) -> None:
+    votes = {}
+    for node in range(1, 10):
+        vote = data.draw(st.none() | st.booleans(), label=f"vote of {node}")
+        if vote is not None:
+            votes[node] = vote
+
     all_quorums = quorums(configuration)
     won = any(all(votes.get(node) is True for node in quorum) for quorum in all_quorums)
     lost = all(any(votes.get(node) is False for node in quorum) for quorum in all_quorums)
-    expected = VoteResult.WON if won else VoteResult.LOST if lost else VoteResult.PENDING
+    expected = VoteResult.PENDING
+    if won:
+        expected = VoteResult.WON
+    elif lost:
+        expected = VoteResult.LOST
+
     assert vote_result(configuration, votes) is expected
     granted = [node for node, vote in votes.items() if vote]
     assert has_quorum(configuration, granted) is won
 
 
 @given(CONFIGURATIONS)
-def test_any_two_quorums_have_a_node_in_common(configuration: Configuration) -> None:
+def test_quorums_intersect(configuration: Configuration) -> None:
     voters = set(configuration.all_voters())
-    # If two quorums had no node in common, the voters outside of the first quorum would include the second quorum. So
-    # these voters would be a quorum, too.
+    # If two quorums were disjoint, the complement of one would contain the other, and so be a quorum.
     assert not any(has_quorum(configuration, voters - quorum) for quorum in quorums(configuration))
 
 
-def test_without_voters_nothing_is_decided() -> None:
+def test_empty_configuration_decides_nothing() -> None:
     no_voters = Configuration(())
     assert committed_index(no_voters, lambda node: 9) == 0
     assert vote_result(no_voters, {1: True}) is VoteResult.LOST
+
+
+def test_majority_size() -> None:
     assert [majority(count) for count in range(1, 8)] == [1, 2, 2, 3, 3, 4, 4]

@@ -7,16 +7,16 @@ from raftd.raft.types import NotLeader, ReadContextInUse, Role
 from tests.raftd.raft.cluster import CoreCluster
 
 
-def test_a_read_is_answered_at_the_commit_index_when_a_quorum_has_answered_its_round() -> None:
+def test_read_is_confirmed_at_commit_index() -> None:
     cluster = CoreCluster(3).elect(1)
     cluster.propose(1, b"x")
     cluster.read(1, b"r")
     assert cluster[1].reads == {b"r": 2}
 
 
-def test_a_read_on_a_new_leader_waits_for_its_no_op() -> None:
+def test_read_on_new_leader_waits_for_no_op() -> None:
     cluster = CoreCluster(3)
-    cluster.is_lost = lambda message: isinstance(message, AppendEntries)
+    cluster.should_drop = lambda message: isinstance(message, AppendEntries)
     cluster.elect(1)
     cluster.read(1, 1)
     assert cluster[1].reads == {}
@@ -25,7 +25,7 @@ def test_a_read_on_a_new_leader_waits_for_its_no_op() -> None:
     assert cluster[1].reads == {1: 1}
 
 
-def test_an_isolated_leader_never_confirms_a_read_and_drops_it_when_it_steps_down() -> None:
+def test_isolated_leader_drops_read_on_step_down() -> None:
     cluster = CoreCluster(3).elect(1)
     cluster.isolate(1)
     cluster.read(1, b"stale")
@@ -36,13 +36,14 @@ def test_an_isolated_leader_never_confirms_a_read_and_drops_it_when_it_steps_dow
     assert cluster.leaders() in ([2], [3])
 
 
-def test_a_replaced_leader_confirms_no_reads() -> None:
+def test_deposed_leader_confirms_no_reads() -> None:
     cluster = CoreCluster(3, check_quorum=False).elect(1)
     cluster.isolate(1)
     cluster.tick(30, only=[2, 3])
-    other = cluster.leaders()[-1]
-    cluster.propose(other, b"news")
+    new_leader = cluster.leaders()[-1]
+    cluster.propose(new_leader, b"news")
     assert cluster[1].role is Role.LEADER
+
     cluster.read(1, b"r")
     cluster.heal()
     cluster.tick(3)
@@ -50,30 +51,31 @@ def test_a_replaced_leader_confirms_no_reads() -> None:
     assert cluster[1].reads_dropped == [b"r"]
 
 
-def test_reads_between_two_readys_share_one_round() -> None:
+def test_reads_in_one_ready_share_round() -> None:
     cluster = CoreCluster(3).elect(1)
     for context in range(100):
         cluster[1].raw.read_index(context)
         cluster.oracle.on_read_requested(cluster[1], context)
-    cluster[1].work()
+    cluster[1].process_ready()
     assert len(cluster.network) == 2
     cluster.settle()
     assert cluster[1].reads == dict.fromkeys(range(100), 1)
 
 
-def test_a_read_that_is_not_urgent_needs_no_messages_of_its_own() -> None:
+def test_non_urgent_read_piggybacks_on_heartbeat() -> None:
     cluster = CoreCluster(3, learners=[4]).elect(1)
     cluster[1].raw.read_index(b"r", urgent=False)
     cluster.oracle.on_read_requested(cluster[1], b"r")
-    assert cluster[1].work() == []
+    assert cluster[1].process_ready() == []
     assert cluster.network == []
+
     cluster[1].tick()
     assert [message.receiver for message in cluster.network] == [2, 3, 4]
     cluster.settle()
     assert cluster[1].reads == {b"r": 1}
 
 
-def test_an_urgent_read_takes_those_that_wait_with_it() -> None:
+def test_urgent_read_also_confirms_pending_reads() -> None:
     cluster = CoreCluster(3).elect(1)
     cluster[1].raw.read_index(b"later", urgent=False)
     cluster.oracle.on_read_requested(cluster[1], b"later")
@@ -81,34 +83,36 @@ def test_an_urgent_read_takes_those_that_wait_with_it() -> None:
     assert cluster[1].reads == {b"later": 1, b"now": 1}
 
 
-def test_an_answer_to_an_earlier_round_does_not_confirm_a_read() -> None:
+def test_reply_for_other_round_does_not_confirm_read() -> None:
     cluster = CoreCluster(3).elect(1)
     cluster.read(1, b"before")
     cluster.isolate(1)
     cluster[1].raw.read_index(b"after")
     cluster.oracle.on_read_requested(cluster[1], b"after")
-    cluster[1].work()
-    for echo in (1, 3, 99):
-        cluster[1].step(AppendEntriesReply(2, 1, 1, True, match_index=1, round=echo, heartbeat=True))
+    cluster[1].process_ready()
+
+    for wrong_round in (1, 3, 99):
+        cluster[1].step(AppendEntriesReply(2, 1, 1, True, match_index=1, round=wrong_round, heartbeat=True))
     assert b"after" not in cluster[1].reads
+
     cluster[1].step(AppendEntriesReply(2, 1, 1, True, match_index=1, round=2, heartbeat=True))
     assert b"after" in cluster[1].reads
 
 
-def test_a_late_answer_confirms_its_own_round_and_no_later_one() -> None:
+def test_late_reply_confirms_only_its_own_round() -> None:
     cluster = CoreCluster(3).elect(1)
     cluster.isolate(1)
     for context in (b"before", b"after"):
         cluster[1].raw.read_index(context)
         cluster.oracle.on_read_requested(cluster[1], context)
-        cluster[1].work()
+        cluster[1].process_ready()
     cluster[1].step(AppendEntriesReply(2, 1, 1, True, match_index=1, round=1, heartbeat=True))
     assert cluster[1].reads == {b"before": 1}
 
 
-def test_the_next_heartbeat_repeats_a_lost_round() -> None:
+def test_heartbeat_retries_lost_round() -> None:
     cluster = CoreCluster(3).elect(1)
-    cluster.is_lost = lambda message: True
+    cluster.should_drop = lambda message: True
     cluster.read(1, b"r")
     cluster.heal()
     assert cluster[1].reads == {}
@@ -116,15 +120,15 @@ def test_the_next_heartbeat_repeats_a_lost_round() -> None:
     assert cluster[1].reads == {b"r": 1}
 
 
-def test_a_slow_disk_of_followers_does_not_delay_a_read() -> None:
+def test_slow_follower_disks_do_not_delay_read() -> None:
     cluster = CoreCluster(3).elect(1)
-    cluster[2].write_through = cluster[3].write_through = False
+    cluster[2].auto_persist = cluster[3].auto_persist = False
     cluster.propose(1, b"x")
     cluster.read(1, b"r")
     assert cluster[1].reads == {b"r": 1}
 
 
-def test_a_learner_cannot_confirm_a_read() -> None:
+def test_learner_cannot_confirm_read() -> None:
     cluster = CoreCluster(3, learners=[4]).elect(1)
     cluster.crash(2, 3)
     cluster.read(1, b"r")
@@ -132,20 +136,20 @@ def test_a_learner_cannot_confirm_a_read() -> None:
     assert cluster[1].reads == {}
 
 
-def test_a_single_voter_confirms_at_once() -> None:
+def test_single_voter_confirms_read_immediately() -> None:
     cluster = CoreCluster(1).elect(1)
     cluster.read(1, b"r")
     assert cluster[1].reads == {b"r": 1}
 
 
-def test_only_a_leader_accepts_reads() -> None:
+def test_follower_rejects_read() -> None:
     cluster = CoreCluster(3).elect(1)
-    with pytest.raises(NotLeader) as refused:
+    with pytest.raises(NotLeader) as exc_info:
         cluster[2].raw.read_index(b"r")
-    assert refused.value.leader == 1
+    assert exc_info.value.leader == 1
 
 
-def test_a_context_is_not_used_twice_while_it_is_pending() -> None:
+def test_pending_read_context_cannot_be_reused() -> None:
     cluster = CoreCluster(3).elect(1)
     cluster[1].raw.read_index(b"r")
     with pytest.raises(ReadContextInUse):

@@ -6,7 +6,7 @@ from tests.support import EFFORT
 RUNS = 50 * EFFORT
 
 
-def test_a_removed_node_that_alone_knows_of_its_removal_informs_the_others() -> None:
+def test_removed_node_informs_peers_of_its_removal() -> None:
     """The removed node had a lower term, so the others ignored its rejections and kept requesting its vote.
 
     Seed 775 reproduces this, but may stop doing so when the soak test or the core changes. ``test_reconfiguration``
@@ -15,6 +15,6 @@ def test_a_removed_node_that_alone_knows_of_its_removal_informs_the_others() -> 
     assert run_removal_soak(775)["change"]
 
 
-def test_no_invariant_breaks_and_the_remaining_nodes_elect_a_leader() -> None:
-    ended = sum(run_removal_soak(seed)["ended"] for seed in range(RUNS))
-    assert ended > RUNS / 2, "too few nodes were removed to test anything"
+def test_invariants_hold_with_permanent_removals() -> None:
+    exited = sum(run_removal_soak(seed)["exited"] for seed in range(RUNS))
+    assert exited > RUNS / 2, "too few nodes were removed to test anything"

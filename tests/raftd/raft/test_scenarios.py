@@ -19,28 +19,28 @@ UPDATE = bool(os.environ.get("UPDATE_SCENARIOS"))
 
 
 @pytest.mark.parametrize("file", SCENARIOS, ids=lambda file: file.stem)
-def test_each_scenario_has_the_recorded_effects(file: Path) -> None:
-    written = file.read_text(encoding="utf-8")
-    now = transcript(written)
+def test_scenario_matches_transcript(file: Path) -> None:
+    expected = file.read_text(encoding="utf-8")
+    actual = transcript(expected)
     if UPDATE:
-        file.write_text(now, encoding="utf-8")
+        file.write_text(actual, encoding="utf-8")
     else:
-        assert now.splitlines() == written.splitlines()
+        assert actual.splitlines() == expected.splitlines()
 
 
 @pytest.mark.parametrize("file", SCENARIOS, ids=lambda file: file.stem)
-def test_each_scenario_begins_with_a_description(file: Path) -> None:
+def test_scenario_starts_with_description(file: Path) -> None:
     first = next(command_lines(file.read_text(encoding="utf-8")))
     assert first.startswith("# ")
 
 
-def test_a_transcript_replaces_the_recorded_effects() -> None:
+def test_transcript_replaces_recorded_effects() -> None:
     assert transcript("# x\nvoters 1\nelect 1\n    1 lost\nshow\n") == (
         "# x\nvoters 1\nelect 1\n    1 won the election: leader in term 1\nshow\n"
         "    1: leader in term 1, commit 1, terms: 1\n"
     )
 
 
-def test_an_unknown_command_is_an_error() -> None:
+def test_unknown_command_raises() -> None:
     with pytest.raises(AttributeError, match="_do_elevate"):
         transcript("elevate 1\n")

@@ -14,15 +14,15 @@ SEEDS = range(170, 170 + 30 * EFFORT)
 """The rarest events that ``soak`` counts occur in about one run in 200. The first 30 seeds cover them all."""
 
 
-def test_no_invariant_breaks_and_every_cluster_recovers() -> None:
-    happened: Counter[str] = Counter()
+def test_invariants_hold_and_cluster_recovers() -> None:
+    event_counts: Counter[str] = Counter()
     for seed in SEEDS:
-        happened.update(soak(seed))
-    never = [what for what, count in happened.items() if not count]
-    assert not never, f"these events never happened, so they were not tested: {never}"
+        event_counts.update(soak(seed))
+    uncovered = [event for event, count in event_counts.items() if not count]
+    assert not uncovered, f"events not covered: {uncovered}"
 
 
-TRACE = """
+DIGEST_SCRIPT = """
 import hashlib
 from tests.raftd.raft.soak import Soak
 run = Soak(7)
@@ -31,10 +31,10 @@ print(hashlib.sha256(repr(run.cluster).encode() + repr(sorted(run.event_counts.i
 """
 
 
-def test_a_seed_gives_the_same_run_under_any_hash_seed() -> None:
-    traces = {
+def test_run_is_independent_of_hash_seed() -> None:
+    digests = {
         subprocess.run(
-            [sys.executable, "-c", TRACE],
+            [sys.executable, "-c", DIGEST_SCRIPT],
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             cwd=Path(__file__).parents[3],
             check=True,
@@ -42,5 +42,5 @@ def test_a_seed_gives_the_same_run_under_any_hash_seed() -> None:
         ).stdout
         for hash_seed in ("0", "1", "2")
     }
-    assert len(traces) == 1
-    assert len(traces.pop().strip()) == 2 * hashlib.sha256().digest_size
+    assert len(digests) == 1
+    assert len(digests.pop().strip()) == 2 * hashlib.sha256().digest_size

@@ -59,7 +59,8 @@ class BlobInvariants:
         voters = {member.name for member in state.members if member.status is MemberStatus.VOTER}
         for name in sorted(self._voters - voters):
             self._check_handoff(name, voters)
-        self._voters, self.records = voters, list(state.blobs.values())
+        self._voters = voters
+        self.records = list(state.blobs.values())
         lost = state.indexes.blob_refcounts.keys() - {
             blob_key(record.ref.digest) for record in self.records if record.locations
         }
@@ -102,7 +103,7 @@ class BlobInvariants:
                     "BlobsHandedOver",
                     f"{leaving} has left, and of {sorted(voters)}, only {sorted(replicas)} have blob {digest[:12]}",
                 )
-            world.trace.count("blob handed over")
+            world.trace.count("blob handed off")
 
     def are_repaired(self) -> bool:
         """Return whether every blob is intact on a majority of the voters, or has no live replica or location."""

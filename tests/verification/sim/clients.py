@@ -68,11 +68,11 @@ class Client:
     def __init__(self, world: SimulatedWorld, client_id: int) -> None:
         self._world = world
         self._client_id = client_id
-        self._random = Random(f"{world.plan.seed}/client/{client_id}")
+        self._rng = Random(f"{world.plan.seed}/client/{client_id}")
         self._request_count = 0
         self._created_s: dict[str, float] = {}
         """Request id -> creation time, for ids that are sent with their age."""
-        self._target = self._random.choice(world.store_ids)
+        self._target = self._rng.choice(world.store_ids)
         self._accepted: list[tuple[Submit | SubmitGraph | Retry, Accepted]] = []
         self._last_read_term = 0
 
@@ -80,19 +80,19 @@ class Client:
         """Send requests until the deadline, then wait for those still in flight."""
         in_flight: list[asyncio.Task[None]] = []
         while self._world.loop.time() < until_s:
-            await sleep(self._random.expovariate(4.0))
+            await sleep(self._rng.expovariate(4.0))
             if len(in_flight) >= self._world.plan.outstanding:
                 await asyncio.wait(in_flight, return_when=asyncio.FIRST_COMPLETED)
             in_flight = [task for task in in_flight if not task.done()]
-            for _ in range(self._random.choice((1, 1, 3))):
+            for _ in range(self._rng.choice((1, 1, 3))):
                 in_flight.append(asyncio.create_task(self._send_random_request()))
         await asyncio.gather(*in_flight)
 
     async def _send_random_request(self) -> None:
-        roll = self._random.randrange(10)
-        if self._world.plan.job_control and self._random.random() < 0.35:
+        roll = self._rng.randrange(10)
+        if self._world.plan.job_control and self._rng.random() < 0.35:
             await self._send_job_control()
-        elif self._world.plan.constraints and self._random.random() < 0.3:
+        elif self._world.plan.constraints and self._rng.random() < 0.3:
             await self._send_graph_retry_or_purge()
         elif roll < 1:
             await self._submit_similar()
@@ -107,13 +107,13 @@ class Client:
 
     async def _send_graph_retry_or_purge(self) -> None:
         """Submit a task graph, retry a task or purge finished tasks."""
-        roll = self._random.randrange(10)
+        roll = self._rng.randrange(10)
         if roll < 6:
             await self._submit(self._new_graph())
         elif not self._accepted:
             await self._submit(self._new_submission())
         elif roll < 8:
-            task_id = self._random.choice(self._random.choice(self._accepted)[1].task_ids)
+            task_id = self._rng.choice(self._rng.choice(self._accepted)[1].task_ids)
             request_id = self._new_id()
             retry = Retry(task_id, request_id, retry_digest(task_id), 0)
             await self._submit(retry, retry_rejections=False)
@@ -122,13 +122,13 @@ class Client:
 
     async def _send_job_control(self) -> None:
         """Pause, retry or build on a recent job, or submit a job array or a schedule."""
-        random = self._random
+        rng = self._rng
         jobs = [(accepted.job_id, accepted.task_ids) for _, accepted in self._accepted if accepted.job_id]
-        roll = random.randrange(12)
+        roll = rng.randrange(12)
         if roll < 2 or not jobs:
-            await self._submit_new(self._new_array(3, random.choice((0, 0, 2)), max_running=roll % 3))
+            await self._submit_new(self._new_array(3, rng.choice((0, 0, 2)), max_running=roll % 3))
             return
-        job_id, task_ids = random.choice(jobs[-4:])
+        job_id, task_ids = rng.choice(jobs[-4:])
         if roll < 4:
             await self._pause(SetPaused(True, job_id=job_id))
         elif roll < 5:
@@ -143,7 +143,7 @@ class Client:
                 Dependency(job_id, True, Condition.EACH),
             )
         elif roll < 10:
-            target, is_job = random.choice(((job_id, True), (task_ids[0], False)))
+            target, is_job = rng.choice(((job_id, True), (task_ids[0], False)))
             await self._submit_new(None, Dependency(target, is_job, Condition.FAILED))
         elif roll < 11:
             await self._propose(Cancel(job_id=job_id), retry_rejections=False)
@@ -151,7 +151,7 @@ class Client:
             await self._schedule()
 
     async def _retry_job(self, job_id: int) -> None:
-        memory_mib = 1024 if self._random.random() < 0.1 else 0
+        memory_mib = 1024 if self._rng.random() < 0.1 else 0
         retry = Retry(None, self._new_id(), retry_digest(None, job_id, memory_mib), 0, job_id, memory_mib)
         await self._submit(retry, retry_rejections=False)
 
@@ -168,8 +168,8 @@ class Client:
     async def _pause(self, command: SetPaused) -> None:
         """Pause tasks, and usually resume them soon. ``SettingsOperator`` resumes the rest after the faults stop."""
         await self._propose(command)
-        if self._random.random() < 0.8:
-            await sleep(self._random.choice((0.0, 0.2, 1.5)))
+        if self._rng.random() < 0.8:
+            await sleep(self._rng.choice((0.0, 0.2, 1.5)))
             await self._propose(replace(command, paused=False))
 
     async def _schedule(self) -> None:
@@ -182,9 +182,9 @@ class Client:
         )
         reply = await self._propose(command)
         self._record_reply(command, reply)
-        if isinstance(reply, Accepted) and self._random.random() < 0.5:
+        if isinstance(reply, Accepted) and self._rng.random() < 0.5:
             await self._pause(SetPaused(True, reply.first_task_id))
-        if isinstance(reply, Accepted) and self._random.random() < 0.5:
+        if isinstance(reply, Accepted) and self._rng.random() < 0.5:
             task_id = reply.first_task_id
             await self._submit(
                 Retry(task_id, self._new_id(), retry_digest(task_id), 0), retry_rejections=False
@@ -195,20 +195,16 @@ class Client:
     def _new_id(self) -> str:
         self._request_count += 1
         request_id = f"c{self._client_id}-{self._request_count}"
-        if self._random.random() < 0.5:
+        if self._rng.random() < 0.5:
             self._created_s[request_id] = self._world.loop.time()
         return request_id
 
     def _new_submission(self) -> Submit:
-        random = self._random
+        rng = self._rng
         request_id = self._new_id()
         spec = self._new_spec()
-        array = (
-            self._new_array(random.randrange(2, 7), random.choice((0, 0, 1)))
-            if random.random() < 0.15
-            else None
-        )
-        after = self._new_dependencies() if self._world.plan.constraints and random.random() < 0.3 else ()
+        array = self._new_array(rng.randrange(2, 7), rng.choice((0, 0, 1))) if rng.random() < 0.15 else None
+        after = self._new_dependencies() if self._world.plan.constraints and rng.random() < 0.3 else ()
         digest = request_digest(spec, array, after)
         return Submit(request_id, digest, 0, spec, array, after)
 
@@ -219,65 +215,66 @@ class Client:
         )
 
     def _new_spec(self) -> TaskSpec:
-        random = self._random
-        kind = random.choice(("noop", "noop", "sleep", "sleep", "fail"))
+        rng = self._rng
+        kind = rng.choice(("noop", "noop", "sleep", "sleep", "fail"))
         spec = TaskSpec(
             kind=kind,
-            args=(str(random.choice((20, 200, self._world.plan.max_task_ms))),) if kind == "sleep" else (),
-            payload=bytes(random.choice((0, 0, self._world.plan.payload_bytes))),
-            priority=random.choice((0, 0, 3)),
-            retries=random.choice((0, 1, 3)),
-            backoff=Backoff(random.choice((0, 50, 400)), 800),
-            run_timeout_ms=random.choice((0, 0, 0, 500)),
+            args=(str(rng.choice((20, 200, self._world.plan.max_task_ms))),) if kind == "sleep" else (),
+            payload=bytes(rng.choice((0, 0, self._world.plan.payload_bytes))),
+            priority=rng.choice((0, 0, 3)),
+            retries=rng.choice((0, 1, 3)),
+            backoff=Backoff(rng.choice((0, 50, 400)), 800),
+            run_timeout_ms=rng.choice((0, 0, 0, 500)),
         )
         if self._world.plan.shared_resources:
-            resources = random.choice(RESOURCE_REQUESTS) if random.random() < 0.5 else None
+            resources = rng.choice(RESOURCE_REQUESTS) if rng.random() < 0.5 else None
             spec = replace(spec, resources=resources, owner=f"c{self._client_id}")
-        if not self._world.plan.constraints or random.random() < 0.5:
+        if not self._world.plan.constraints or rng.random() < 0.5:
             return spec
         return replace(
             spec,
-            queue_timeout_ms=random.choice((0, 0, 0, 300, 2_000)),
-            delay_ms=random.choice((0, 0, 100, 1_500)),
-            require=tuple((name, "1") for name in LABELS if random.random() < 0.2),
-            slots=random.randrange(1, self._world.plan.slots + 1),
+            queue_timeout_ms=rng.choice((0, 0, 0, 300, 2_000)),
+            delay_ms=rng.choice((0, 0, 100, 1_500)),
+            require=tuple((name, "1") for name in LABELS if rng.random() < 0.2),
+            slots=rng.randrange(1, self._world.plan.slots + 1),
         )
 
     def _new_dependencies(self) -> tuple[Dependency, ...]:
         """Choose dependencies among recently accepted tasks."""
-        random, candidates = self._random, self._accepted[-6:]
+        rng = self._rng
+        candidates = self._accepted[-6:]
         dependencies: list[Dependency] = []
-        for _, accepted in random.sample(candidates, random.randrange(len(candidates) + 1)):
-            condition = random.choice((Condition.OK, Condition.OK, Condition.ANY))
-            if accepted.job_id is not None and random.random() < 0.5:
+        for _, accepted in rng.sample(candidates, rng.randrange(len(candidates) + 1)):
+            condition = rng.choice((Condition.OK, Condition.OK, Condition.ANY))
+            if accepted.job_id is not None and rng.random() < 0.5:
                 dependencies.append(Dependency(accepted.job_id, True, condition))
             else:
-                dependencies.append(Dependency(random.choice(accepted.task_ids), False, condition))
+                dependencies.append(Dependency(rng.choice(accepted.task_ids), False, condition))
         return tuple(dependencies)
 
     def _new_graph(self) -> SubmitGraph:
-        random = self._random
-        request_id, count = self._new_id(), random.randrange(1, 7)
+        rng = self._rng
+        request_id = self._new_id()
+        count = rng.randrange(1, 7)
         tasks: list[GraphTask] = []
         for position in range(count):
             # Occasionally allow forward edges and self-edges, which may form a cycle.
-            limit = count if random.random() < 0.08 else position
-            parents = random.sample(range(limit), random.randrange(min(limit, 3) + 1))
-            edges = tuple(
-                GraphEdge(parent, random.choice((Condition.OK, Condition.ANY))) for parent in parents
-            )
-            external = self._new_dependencies() if random.random() < 0.2 else ()
+            limit = count if rng.random() < 0.08 else position
+            parents = rng.sample(range(limit), rng.randrange(min(limit, 3) + 1))
+            edges = tuple(GraphEdge(parent, rng.choice((Condition.OK, Condition.ANY))) for parent in parents)
+            external = self._new_dependencies() if rng.random() < 0.2 else ()
             tasks.append(GraphTask(self._new_spec(), edges, external, f"step-{len(tasks)}"))
-        graph, limit = tuple(tasks), random.choice((0, 0, 0, 1))
+        graph = tuple(tasks)
+        limit = rng.choice((0, 0, 0, 1))
         digest = graph_digest("graph", graph, limit)
         return SubmitGraph(request_id, digest, 0, "graph", graph, limit)
 
     def _new_purge(self) -> Purge:
-        random = self._random
-        if random.random() < 0.3:
-            before_ms = START_MS + int(self._world.loop.time() * 1000) - random.choice((0, 1_000, 3_000))
-            return Purge(finished_before_ms=before_ms, states=random.choice(((), (TaskState.FAILED,))))
-        targets = [accepted for _, accepted in random.sample(self._accepted, min(3, len(self._accepted)))]
+        rng = self._rng
+        if rng.random() < 0.3:
+            before_ms = START_MS + int(self._world.loop.time() * 1000) - rng.choice((0, 1_000, 3_000))
+            return Purge(finished_before_ms=before_ms, states=rng.choice(((), (TaskState.FAILED,))))
+        targets = [accepted for _, accepted in rng.sample(self._accepted, min(3, len(self._accepted)))]
         jobs = tuple(sorted({accepted.job_id for accepted in targets[1:] if accepted.job_id is not None}))
         return Purge(tuple(targets[0].task_ids), jobs if targets[0].job_id not in jobs else ())
 
@@ -293,26 +290,24 @@ class Client:
 
     async def _submit_similar(self) -> None:
         """Send submissions that the leader can merge. One may duplicate an earlier submission, merged or not."""
-        random = self._random
+        rng = self._rng
         candidates = [request for request, _ in self._accepted if isinstance(request, Submit)]
-        first = random.choice(candidates) if candidates and random.random() < 0.3 else self._new_submission()
+        first = rng.choice(candidates) if candidates and rng.random() < 0.3 else self._new_submission()
         group = [first]
-        for _ in range(random.randrange(1, 4)):
-            args = (str(random.choice((20, 200))),) if first.spec.args else ()
-            spec = replace(
-                first.spec, args=args, payload=bytes(random.choice((0, 1, len(first.spec.payload))))
-            )
+        for _ in range(rng.randrange(1, 4)):
+            args = (str(rng.choice((20, 200))),) if first.spec.args else ()
+            spec = replace(first.spec, args=args, payload=bytes(rng.choice((0, 1, len(first.spec.payload)))))
             digest = request_digest(spec, first.array, first.after)
             group.append(replace(first, request_id=self._new_id(), digest=digest, spec=spec))
-        random.shuffle(group)
+        rng.shuffle(group)
         replies = await self._call_with_retries(partial(self._propose_on, group))
         for command, reply in zip(group, replies or (), strict=False):
             self._record_reply(command, reply)
 
     async def _resend(self) -> None:
         """Resend a request, expecting the same reply, or reuse its id for a different one, expecting a rejection."""
-        command, accepted = self._random.choice(self._accepted)
-        if self._random.random() < 0.3:
+        command, accepted = self._rng.choice(self._accepted)
+        if self._rng.random() < 0.3:
             reply = await self._propose(self._new_conflicting_request(command))
             if isinstance(reply, Accepted):
                 self._world.checker.fail(
@@ -332,20 +327,21 @@ class Client:
         spec = TaskSpec(kind="noop", name="another")
         after: tuple[Dependency, ...] = ()
         array: ArrayRange | None = None
-        if self._world.plan.constraints and isinstance(command, Submit) and self._random.random() < 0.5:
-            spec, array = command.spec, command.array
+        if self._world.plan.constraints and isinstance(command, Submit) and self._rng.random() < 0.5:
+            spec = command.spec
+            array = command.array
             after = (*command.after, Dependency(self._accepted[0][1].first_task_id, False, Condition.ANY))
-            self._world.trace.count("same id, other dependencies")
+            self._world.trace.count("request id reused with other dependencies")
         digest = request_digest(spec, array, after)
         return Submit(command.request_id, digest, 0, spec, array, after)
 
     async def _cancel(self) -> None:
-        _, accepted = self._random.choice(self._accepted)
-        if accepted.job_id is not None and self._random.random() < 0.5:
+        _, accepted = self._rng.choice(self._accepted)
+        if accepted.job_id is not None and self._rng.random() < 0.5:
             await self._propose(Cancel(job_id=accepted.job_id, reason=Reason("test", text="test")))
         else:
             await self._propose(
-                Cancel(task_id=self._random.choice(accepted.task_ids), reason=Reason("test", text="test"))
+                Cancel(task_id=self._rng.choice(accepted.task_ids), reason=Reason("test", text="test"))
             )
 
     async def _read(self) -> None:
@@ -359,7 +355,7 @@ class Client:
         try:
             # Pick any node. Deposed leaders matter most, because they may still believe that they lead.
             response: tuple[int, int] | None = await self._world.network.call(
-                self._random.choice(self._world.store_ids), handler, RPC_TIMEOUT_S
+                self._rng.choice(self._world.store_ids), handler, RPC_TIMEOUT_S
             )
         except RaftdError:
             response = await self._call_with_retries(handler, max_attempts=3)
@@ -383,7 +379,7 @@ class Client:
             (reply,) = replies
             if not isinstance(reply, Rejection) or not reply.retryable or not retry_rejections:
                 return reply
-            await sleep(0.3 + self._random.random() * backoff_s)
+            await sleep(0.3 + self._rng.random() * backoff_s)
             backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
         return None
 
@@ -431,7 +427,8 @@ class Client:
     ) -> T | None:
         # Back off like the SDK. Otherwise clients could outpace a node with a slow log, and its queue would grow until
         # every request timed out before being written.
-        world, backoff_s = self._world, 0.3
+        world = self._world
+        backoff_s = 0.3
         for _ in range(max_attempts):
             if world.clients_stopped:
                 return None
@@ -439,15 +436,15 @@ class Client:
                 return await world.network.call(self._target, handler, RPC_TIMEOUT_S + 1)
             except (OutcomeUnknown, TooManyUncommitted) as error:
                 unknown = isinstance(error, OutcomeUnknown)
-                world.trace.count("outcome unknown" if unknown else "quota refused")
+                world.trace.count("outcome unknown" if unknown else "uncommitted limit hit")
             except (NoLeader, NotLeader) as error:
                 self._follow_leader(error)
                 await sleep(0.02)
                 continue
             except RaftdError as error:
                 world.trace.log(f"c{self._client_id} request failed: {error.code}")
-            self._target = self._random.choice(world.store_ids)
-            await sleep(0.05 + self._random.random() * backoff_s)
+            self._target = self._rng.choice(world.store_ids)
+            await sleep(0.05 + self._rng.random() * backoff_s)
             backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
         return None
 
@@ -455,7 +452,7 @@ class Client:
         """Switch to the current node's leader, or to a random node if it has none."""
         host = self._world.machines[self._target - 1].host
         leader = 0 if host is None else host.node.leader
-        self._target = leader or self._random.choice(self._world.store_ids)
+        self._target = leader or self._rng.choice(self._world.store_ids)
 
     def _run_check(self, check: Callable[[], object]) -> None:
         try:

@@ -97,12 +97,12 @@ class SlotProcess(FakeProcess):
         self.failpoint: tuple[str, Callable[[], None]] | None = None
         self.output_task_id = 0
         self._supervisor = supervisor
-        self._random = supervisor.random
+        self._rng = supervisor.rng
         self._started_ms = 0
         self._has_stop_signal = False
         self._output_files: dict[str, tuple[str, int, int, int]] = {}
 
-    # --- called by raftd --------------------------------------------------------------------------------------------
+    # Called by raftd.
 
     def put(self, request: RunRequest) -> bool:
         """Append a request to the queue; return False if it is full."""
@@ -134,14 +134,14 @@ class SlotProcess(FakeProcess):
 
     def race(self) -> None:
         """Randomly advance to the next attempt while ``raftd`` is draining the queue."""
-        if self._random.random() < 0.3:
-            self._supervisor.trace.count("slot went on while its queue was taken back")
+        if self._rng.random() < 0.3:
+            self._supervisor.trace.count("slot raced with queue drain")
             if self.running is not None:
                 self._finish(self.running)
             else:
                 self._start_next()
 
-    # --- called by the supervisor -----------------------------------------------------------------------------------
+    # Called by the supervisor.
 
     def start(self) -> None:
         """Report readiness to ``raftd``."""
@@ -154,8 +154,8 @@ class SlotProcess(FakeProcess):
         self._has_stop_signal = True
         if (request := self.running) is None:
             self._start_next()
-        elif self._random.random() < 0.9:
-            self._supervisor.call_later(self._random.random() * 0.3, self._finish, request, "stopped")
+        elif self._rng.random() < 0.9:
+            self._supervisor.call_later(self._rng.random() * 0.3, self._finish, request, "stopped")
 
     def kill(self) -> None:
         """Kill the process and its running attempt."""
@@ -170,10 +170,10 @@ class SlotProcess(FakeProcess):
             self.crash(KILLED)
             self.on_sent()
 
-    # --- attempts ---------------------------------------------------------------------------------------------------
+    # Attempts.
 
     def _wake(self) -> None:
-        self._supervisor.call_later(self._random.choice((0.0, 0.0005)), self._start_next)
+        self._supervisor.call_later(self._rng.choice((0.0, 0.0005)), self._start_next)
 
     def _start_next(self) -> None:
         if self._has_stop_signal and self.acknowledge_stop():
@@ -182,13 +182,14 @@ class SlotProcess(FakeProcess):
         frame_count = len(self.frames)
         request = self.take(self._supervisor.clock.boottime_ms())
         if len(self.frames) > frame_count:
-            self._supervisor.trace.count("lease ended before an attempt began")
+            self._supervisor.trace.count("lease expired before attempt")
             self.on_sent()
         if request is None:
             return
         self._supervisor.running.begin(request.task_id, request.token)
-        self._started_ms, self.output_task_id = self._supervisor.clock.boottime_ms(), request.task_id
-        duration_s = MAX_DURATION_S * self._random.random() ** 3
+        self._started_ms = self._supervisor.clock.boottime_ms()
+        self.output_task_id = request.task_id
+        duration_s = MAX_DURATION_S * self._rng.random() ** 3
         if request.kind == "noop":
             duration_s = 0.0005
         elif self._supervisor.fails(request):
@@ -200,7 +201,7 @@ class SlotProcess(FakeProcess):
         if STDIN in request.files:  # the leader could not read the payload
             self.frames.append(FetchBlob(f"{request.token} payload", request.files[STDIN]))
             self.on_sent()
-        if request.kind != "noop" and self._random.random() < self._supervisor.blobs:
+        if request.kind != "noop" and self._rng.random() < self._supervisor.blobs:
             name = self._file_name(request)
             self.frames.append(StoreBlob(f"{request.token} {name}", name.encode()))
             self.on_sent()
@@ -214,26 +215,29 @@ class SlotProcess(FakeProcess):
         if hang_s := self._supervisor.hang_left_s:
             self._supervisor.call_later(hang_s + 0.001, self._finish, request, outcome)
             return
-        random = self._random
-        if request.kind == "fail" and outcome == "succeeded" and random.random() < 0.7:
+        rng = self._rng
+        if request.kind == "fail" and outcome == "succeeded" and rng.random() < 0.7:
             outcome = "failed"
         if outcome == "succeeded" and self._supervisor.fails(request):
             outcome = "failed"
-        report = AttemptReport(request.token, outcome, has_output=random.random() < 0.1)
-        report.started_at_ms, report.finished_at_ms = self._started_ms, self._supervisor.clock.boottime_ms()
+        report = AttemptReport(request.token, outcome, has_output=rng.random() < 0.1)
+        report.started_at_ms = self._started_ms
+        report.finished_at_ms = self._supervisor.clock.boottime_ms()
         if request.kind == "python" and outcome == "succeeded" and self._supervisor.missing_module:
             report.outcome = "failed"
             report.reason = Reason.of(ReasonCode.TASK_ERROR, module=self._supervisor.missing_module)
         elif outcome == "succeeded":
-            report.result, report.data = "inline", request.token.encode()
+            report.result = "inline"
+            report.data = request.token.encode()
             report.output_files = self._output_files
             if self._output_files:
                 self._supervisor.trace.count("output file returned")
-            if request.kind != "noop" and random.random() < self._supervisor.blobs:
-                if random.random() < 0.3:
+            if request.kind != "noop" and rng.random() < self._supervisor.blobs:
+                if rng.random() < 0.3:
                     report.data += bytes(5_000)  # too large for the log, so the leader stores it
                 else:
-                    report.result, report.path = "file", self._file_name(request).encode()
+                    report.result = "file"
+                    report.path = self._file_name(request).encode()
         if not report.has_output:
             self.output_task_id = 0
         self._record_end()
@@ -244,7 +248,7 @@ class SlotProcess(FakeProcess):
 
     def _file_name(self, request: RunRequest) -> str:
         """Choose a file name for ``file_content``. Names can repeat, which produces duplicate blobs."""
-        return self._random.choice(("small", "small", "large")) + self._random.choice(
+        return self._rng.choice(("small", "small", "large")) + self._rng.choice(
             ("", request.token, request.token)
         )
 
@@ -273,7 +277,7 @@ class Supervisor:
     """
 
     def __init__(
-        self, loop: SimulatedLoop, clock: MachineClock, random: Random, running: RunningAttempts, trace: Trace
+        self, loop: SimulatedLoop, clock: MachineClock, rng: Random, running: RunningAttempts, trace: Trace
     ) -> None:
         self.kill_delay_s = 0.0
         self.blobs = 0.0
@@ -282,7 +286,7 @@ class Supervisor:
         self.fails: Callable[[RunRequest], bool] = lambda _: False
         self.failure_s = 0.001
         self.clock = clock
-        self.random = random
+        self.rng = rng
         self.running = running
         self.trace = trace
         self._loop = loop
@@ -304,7 +308,7 @@ class Supervisor:
         """Call a function after this many simulated seconds, even if ``raftd`` is paused or dead."""
         return self._loop.call_at(self._loop.time() + delay_s, callback, *args, context=NO_PROCESS)
 
-    # --- raftd ------------------------------------------------------------------------------------------------------
+    # Called by raftd.
 
     async def connect(self, pool: SimulatedPool, slot_count: int) -> None:
         """Start slots for a new ``raftd`` process, once its predecessor's slots are dead."""
@@ -341,13 +345,13 @@ class Supervisor:
     def term(self, serial: int) -> None:
         process = self._find(serial)
         if process is not None:
-            self.call_later(self.random.random() * 0.005, process.terminate)
+            self.call_later(self.rng.random() * 0.005, process.terminate)
 
     def kill(self, serial: int) -> None:
         process = self._find(serial)
         if process is not None:
             self.call_later(
-                self.random.random() * 0.03 + self.kill_delay_s, self._kill_slot, process, ExitCause.KILLED
+                self.rng.random() * 0.03 + self.kill_delay_s, self._kill_slot, process, ExitCause.KILLED
             )
 
     def set_added(self, index: int, enabled: bool) -> None:
@@ -370,7 +374,7 @@ class Supervisor:
         matches = [process for process in self._slots.values() if process.serial == serial]
         return matches[0] if matches and self._is_connected() else None
 
-    # --- slots ------------------------------------------------------------------------------------------------------
+    # Slots.
 
     def inject_crash(self) -> None:
         """Kill a slot or only its interpreter, now or at a failpoint that random timing would rarely hit."""
@@ -378,11 +382,11 @@ class Supervisor:
         busy = [process for process in alive if process.running is not None]
         if not alive:
             return
-        process = self.random.choice(busy or alive)
-        inject = self.random.choice(
+        process = self.rng.choice(busy or alive)
+        inject = self.rng.choice(
             (partial(self._kill_slot, process, ExitCause.EXITED), process.kill_interpreter)
         )
-        trigger = self.random.choice(("now", "now", "begin", "end", "queue", "queue"))
+        trigger = self.rng.choice(("now", "now", "begin", "end", "queue", "queue"))
         if trigger == "now":
             inject()
         else:
@@ -393,15 +397,15 @@ class Supervisor:
         self._serial += 1
         process = self._slots[index] = SlotProcess(self, index, self._serial)
         self._pool.process.call_soon(self._pool.on_started, process)
-        self.call_later(0.02 + self.random.random() * 0.05, process.start)
+        self.call_later(0.02 + self.rng.random() * 0.05, process.start)
 
     def _kill_slot(self, process: SlotProcess, cause: ExitCause) -> None:
         if not process.is_dead:
             self.trace.count("busy slot killed" if process.running is not None else "idle slot killed")
             if process.queue:
-                self.trace.count("slot killed with attempts in its queue")
+                self.trace.count("slot killed with queued attempts")
             process.kill()
-            self.call_later(self.random.random() * 0.02 + self.hang_left_s, self._report_exit, process, cause)
+            self.call_later(self.rng.random() * 0.02 + self.hang_left_s, self._report_exit, process, cause)
 
     def _report_exit(self, process: SlotProcess, cause: ExitCause) -> None:
         pool = self._pool
@@ -435,9 +439,9 @@ class Supervisor:
                 process.lease_expired = True
         for process in self._slots_past_node_lease():
             if now_ms < process.lease_ms:
-                self.trace.count("attempt outlived the lease of its node")
+                self.trace.count("attempt outlived node lease")
                 continue
             if process.running is not None:
-                self.trace.count("lease ended during an attempt")
+                self.trace.count("lease expired during attempt")
             self._kill_slot(process, ExitCause.EXPIRED)
         self._start_timer()

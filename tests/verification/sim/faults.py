@@ -31,35 +31,35 @@ class FaultInjector:
 
     def __init__(self, world: SimulatedWorld) -> None:
         self._world = world
-        self._random = Random(f"{world.plan.seed}/faults")
+        self._rng = Random(f"{world.plan.seed}/faults")
         self._tasks: set[asyncio.Task[None]] = set()
         self._leader_to_stop: tuple[SimulatedNode, int, Callable[[], None]] | None = None
         """(Leader, acknowledgements that it may still receive, function that stops it)."""
         self._injectors: dict[str, Callable[[], None]] = {
             "blackout": self._blackout,
             "clock rate": self._skew_clock,
-            "cut": self._partition,
-            "cut from leader": self._partition_from_leader,
-            "damage": self._corrupt_log,
-            "damaged blob": self._corrupt_blob,
+            "connectivity loss": self._partition,
+            "connectivity loss to leader": self._partition_from_leader,
+            "corrupt WAL": self._corrupt_log,
+            "corrupt blob": self._corrupt_blob,
             "disk full": lambda: self._fail_disk_operations({"write": errno.ENOSPC, "create": errno.ENOSPC}),
             "fsync": lambda: self._fail_disk_operations({"sync": errno.EIO, "fsync_dir": errno.EIO}),
             "install": self._replace_installation,
             "isolate leader": self._isolate_leader,
             "kill": lambda: self._kill(power=False),
-            "long cut": self._long_partition,
+            "long partition": self._long_partition,
             "lost disk": self._lose_disk,
             "members": lambda: self._spawn(world.operator.change_members),
-            "no room": self._fill_disk,
-            "no room for blobs": self._fill_blob_disk,
+            "no space": self._fill_disk,
+            "no space for blobs": self._fill_blob_disk,
             "pause": self._pause,
             "power": lambda: self._kill(power=True),
-            "replay": lambda: world.network.replay(self._random.choice((1, 10, 30))),
+            "replay": lambda: world.network.replay(self._rng.choice((1, 10, 30))),
             "short terms": self._stop_current_leader,
             "slot": self._crash_slots,
             "snapshot": world.operator.snapshot,
             "transfer": lambda: self._spawn(world.operator.transfer),
-            "slow disk": lambda: self._slow_down_disk((20, 300), self._random.choice((0.5, 3.0))),
+            "slow disk": lambda: self._slow_down_disk((20, 300), self._rng.choice((0.5, 3.0))),
             "stalled disk": lambda: self._slow_down_disk((2_500, 6_000), 1.0),
             "stop": self._stop,
             "unreadable blobs": self._fail_blob_reads,
@@ -69,7 +69,8 @@ class FaultInjector:
 
     async def run(self, until_s: float) -> None:
         """Inject faults at random times until the deadline."""
-        world, random = self._world, self._random
+        world = self._world
+        rng = self._rng
         self._degrade_network()
         kinds = [kind for kind in world.plan.faults if kind in self._injectors]
         if "short terms" in world.plan.faults:
@@ -78,12 +79,12 @@ class FaultInjector:
         if "interrupted retry" in world.plan.faults:
             self._spawn(self._interrupt_retries)
         while True:
-            await sleep(random.expovariate(1 / world.plan.fault_interval_s))
+            await sleep(rng.expovariate(1 / world.plan.fault_interval_s))
             if world.loop.time() >= until_s:
                 return
             if not kinds:
                 continue
-            kind = random.choice(kinds)
+            kind = rng.choice(kinds)
             world.trace.log(f"fault: {kind}")
             world.fault_count += 1
             self._injectors[kind]()
@@ -114,36 +115,35 @@ class FaultInjector:
             machine.start()
 
     def _degrade_network(self) -> None:
-        conditions, faults, random = self._world.network.conditions, self._world.plan.faults, self._random
+        conditions = self._world.network.conditions
+        faults = self._world.plan.faults
+        rng = self._rng
         # Draw these values even if unused, so that removing a fault from a plan does not shift the random sequence.
-        drop, duplicate, late, drop_responses = (random.choice((10, 100)) for _ in range(4))
+        drop, duplicate, late, drop_responses = (rng.choice((10, 100)) for _ in range(4))
         conditions.drop = drop if "drop" in faults else 0
         conditions.duplicate = duplicate if "duplicate" in faults else 0
         conditions.reorder = "reorder" in faults
         conditions.late = late if "late" in faults else 0
-        conditions.drop_responses = 2 * drop_responses if "answers" in faults else 0
-        if random.random() < 0.3:
-            conditions.max_delay_s = random.choice((0.02, 0.06))
+        conditions.drop_responses = 2 * drop_responses if "ack loss" in faults else 0
+        if rng.random() < 0.3:
+            conditions.max_delay_s = rng.choice((0.02, 0.06))
 
     def _choose_machine(self) -> Machine:
-        return self._random.choice([machine for machine in self._world.machines if not machine.retired])
+        return self._rng.choice([machine for machine in self._world.machines if not machine.retired])
 
     def _choose_victim(self) -> Machine:
         """Choose a machine, favoring the leader, where faults have the most impact."""
         leaders = [machine for machine in self._world.machines if self._is_leader(machine)]
-        return (
-            self._random.choice(leaders)
-            if leaders and self._random.random() < 0.5
-            else self._choose_machine()
-        )
+        return self._rng.choice(leaders) if leaders and self._rng.random() < 0.5 else self._choose_machine()
 
     @staticmethod
     def _is_leader(machine: Machine) -> bool:
         return machine.host is not None and machine.host.raw.state.role is Role.LEADER
 
     def _kill(self, *, power: bool) -> None:
-        machine, silently = self._choose_victim(), self._random.random() < 0.5
-        downtime_s = self._random.choice((0.1, 0.5, 1.5, 4.0))
+        machine = self._choose_victim()
+        silently = self._rng.random() < 0.5
+        downtime_s = self._rng.choice((0.1, 0.5, 1.5, 4.0))
 
         def kill() -> None:
             if self._world.faults_ended:  # a write to a stalled disk can outlast the faults
@@ -153,7 +153,7 @@ class FaultInjector:
             machine.kill(power=power, silently=silently)
             self._world.call_later(downtime_s, machine.start)
 
-        if self._random.random() < 0.6:
+        if self._rng.random() < 0.6:
             machine.on_next_write = kill
         else:
             kill()
@@ -171,13 +171,13 @@ class FaultInjector:
             await sleep(3.0 if victims else 0.02)
 
     def _blackout(self) -> None:
-        self._world.trace.count("power lost everywhere")
+        self._world.trace.count("cluster-wide power loss")
         for machine in self._world.machines:
             machine.kill(power=True, silently=True)
-            self._world.call_later(0.1 + self._random.random() * 1.5, machine.start)
+            self._world.call_later(0.1 + self._rng.random() * 1.5, machine.start)
 
     def _stop(self) -> None:
-        self._choose_victim().stop(self._random.choice((0.3, 2.0)))
+        self._choose_victim().stop(self._rng.choice((0.3, 2.0)))
 
     def _pause(self) -> None:
         host = self._choose_victim().host
@@ -190,20 +190,22 @@ class FaultInjector:
             if host.process.paused:
                 host.process.resume()
 
-        self._world.call_later(self._random.choice((0.05, 0.3, 1.0, 3.0, 8.0)), resume)
+        self._world.call_later(self._rng.choice((0.05, 0.3, 1.0, 3.0, 8.0)), resume)
 
     def _partition(self) -> None:
-        network, random = self._world.network, self._random
+        network = self._world.network
+        rng = self._rng
         voters = self._world.store_ids
-        if random.random() < 0.35:
-            store_id, peer_id = random.choice(voters), random.choice(voters)
+        if rng.random() < 0.35:
+            store_id = rng.choice(voters)
+            peer_id = rng.choice(voters)
             if store_id != peer_id:
-                self._world.trace.count("cut one way")
+                self._world.trace.count("one-way partition")
                 network.partition(store_id, peer_id)
         else:
-            self._world.trace.count("cut both ways")
-            random.shuffle(voters)
-            split = random.randrange(1, len(voters)) if len(voters) > 1 else 1
+            self._world.trace.count("two-way partition")
+            rng.shuffle(voters)
+            split = rng.randrange(1, len(voters)) if len(voters) > 1 else 1
             for store_id in voters[:split]:
                 for peer_id in voters[split:]:
                     network.partition(store_id, peer_id)
@@ -214,23 +216,24 @@ class FaultInjector:
         leaders = [machine.store_id for machine in self._world.machines if self._is_leader(machine)]
         if not leaders:
             return
-        self._isolate(self._random.choice(leaders), outgoing_only=self._random.random() < 0.3)
+        self._isolate(self._rng.choice(leaders), outgoing_only=self._rng.random() < 0.3)
         self._heal_later()
 
     def _partition_from_leader(self) -> None:
         """Partition a node from the leader for up to 16 s. It can still reach its peers and store blobs on them."""
-        network, store_id = self._world.network, self._choose_machine().store_id
+        network = self._world.network
+        store_id = self._choose_machine().store_id
         for leader in [machine.store_id for machine in self._world.machines if self._is_leader(machine)]:
             if leader != store_id:
                 network.partition(store_id, leader)
                 network.partition(leader, store_id)
-        self._world.call_later(self._random.uniform(6, 16), lambda: network.heal_node(store_id))
+        self._world.call_later(self._rng.uniform(6, 16), lambda: network.heal_node(store_id))
 
     def _long_partition(self) -> None:
         """Isolate one node, often the leader, for 1 to 60 s."""
         isolated = self._choose_victim().store_id
-        self._isolate(isolated, outgoing_only=self._random.random() < 0.2)
-        duration_s = 60 ** self._random.random()
+        self._isolate(isolated, outgoing_only=self._rng.random() < 0.2)
+        duration_s = 60 ** self._rng.random()
         self._world.call_later(duration_s, lambda: self._world.network.heal_node(isolated))
 
     def _isolate(self, isolated: int, *, outgoing_only: bool) -> None:
@@ -239,11 +242,11 @@ class FaultInjector:
                 self._world.network.partition(isolated, peer_id)
                 if not outgoing_only:
                     self._world.network.partition(peer_id, isolated)
-        self._world.trace.count("cut one way" if outgoing_only else "cut both ways")
+        self._world.trace.count("one-way partition" if outgoing_only else "two-way partition")
 
     def _heal_later(self) -> None:
-        if self._random.random() < 0.8:
-            self._world.call_later(self._random.choice((0.3, 1.0, 3.0, 6.0)), self._world.network.heal)
+        if self._rng.random() < 0.8:
+            self._world.call_later(self._rng.choice((0.3, 1.0, 3.0, 6.0)), self._world.network.heal)
 
     def _slow_down_disk(self, disk_latency_ms: tuple[int, int], duration_s: float) -> None:
         machine = self._choose_victim()
@@ -257,51 +260,53 @@ class FaultInjector:
     def _fail_disk_operations(self, errno_by_step: dict[str, int]) -> None:
         machine = self._choose_victim()
         machine.set_disk_errno(errno_by_step)
-        self._world.call_later(self._random.choice((0.1, 1.0)), lambda: machine.set_disk_errno({}))
+        self._world.call_later(self._rng.choice((0.1, 1.0)), lambda: machine.set_disk_errno({}))
 
     def _fill_disk(self) -> None:
         """Fill the disk for a while: files cannot grow, but preallocated space can be written."""
         machine = self._choose_victim()
-        machine.disk.free_bytes = self._random.choice((0, 1_000, 6_000))
+        machine.disk.free_bytes = self._rng.choice((0, 1_000, 6_000))
 
         def free_space() -> None:
             machine.disk.free_bytes = None
 
-        self._world.call_later(self._random.choice((0.5, 2.0, 6.0)), free_space)
+        self._world.call_later(self._rng.choice((0.5, 2.0, 6.0)), free_space)
 
     def _fill_blob_disk(self) -> None:
         disk = self._choose_machine().blob_disk
         disk.set_full(True)
-        self._world.call_later(self._random.choice((0.1, 0.3, 2.0)), lambda: disk.set_full(False))
+        self._world.call_later(self._rng.choice((0.1, 0.3, 2.0)), lambda: disk.set_full(False))
 
     def _fail_blob_reads(self) -> None:
         """Make blob reads fail for a while on one machine, or sometimes on all of them."""
-        machines = list(self._world.machines) if self._random.random() < 0.3 else [self._choose_machine()]
+        machines = list(self._world.machines) if self._rng.random() < 0.3 else [self._choose_machine()]
 
         def set_unreadable(is_unreadable: bool) -> None:
             for machine in machines:
                 machine.blob_disk.is_unreadable = is_unreadable
 
         set_unreadable(True)
-        self._world.call_later(self._random.choice((0.1, 0.3, 2.0)), lambda: set_unreadable(False))
+        self._world.call_later(self._rng.choice((0.1, 0.3, 2.0)), lambda: set_unreadable(False))
 
     def _corrupt_blob(self) -> None:
         """Flip a bit in one replica of a blob, or occasionally in all of them."""
-        world, random = self._world, self._random
+        world = self._world
+        rng = self._rng
         if not (records := [record for record in world.blob_invariants.records if record.locations]):
             return
-        record = random.choice(records)
-        for name in record.locations if random.random() < 0.15 else [random.choice(record.locations)]:
+        record = rng.choice(records)
+        for name in record.locations if rng.random() < 0.15 else [rng.choice(record.locations)]:
             disk = world.by_name(name).blob_disk
             if disk.is_intact(record.ref.digest):
                 disk.corrupt(record.ref.digest)
                 world.blob_invariants.record_destroyed(name, record.ref.digest)
-                world.trace.count("blob damaged")
+                world.trace.count("blob corrupted")
 
     def _lose_disk(self) -> None:
         """Permanently destroy a machine, provided that the cluster keeps its quorum."""
-        world, machine = self._world, self._choose_victim()
-        if self._random.random() < 0.7 or not world.operator.can_lose(machine.name):
+        world = self._world
+        machine = self._choose_victim()
+        if self._rng.random() < 0.7 or not world.operator.can_lose(machine.name):
             return
         local = machine.blob_disk.local
         for digest, _ in (*local.disk.list_idle(0), *local.packs.entries()):
@@ -315,21 +320,22 @@ class FaultInjector:
 
         A majority of the nodes is always left intact.
         """
-        world, machine = self._world, self._choose_machine()
+        world = self._world
+        machine = self._choose_machine()
         corrupted_count = sum(peer.corrupted for peer in world.machines)
         if machine.corrupted or corrupted_count >= world.plan.nodes - world.plan.quorum:
             return
         machine.kill(power=True, silently=True)
         machine.corrupted = True
-        if self._random.random() < 0.5 or not self._zero_log_tail(machine.disk):
+        if self._rng.random() < 0.5 or not self._zero_log_tail(machine.disk):
             self._flip_bit(machine.disk)
         world.call_later(0.5, machine.start)
 
     def _flip_bit(self, disk: SimulatedDisk) -> None:
         names = [name for name in disk.listdir(f"{DATA_DIR}/log") if parse_segment_name(name)]
-        path = f"{DATA_DIR}/log/{names[-1] if self._random.random() < 0.7 else names[0]}"
+        path = f"{DATA_DIR}/log/{names[-1] if self._rng.random() < 0.7 else names[0]}"
         used_bytes = len(disk.read(path).rstrip(b"\0"))
-        disk.flip_bit(path, self._random.randrange(used_bytes * 8))
+        disk.flip_bit(path, self._rng.randrange(used_bytes * 8))
 
     def _zero_log_tail(self, disk: SimulatedDisk) -> bool:
         """Zero the log's tail, including acknowledged records.
@@ -341,7 +347,7 @@ class FaultInjector:
         parsed = parse_segment_name(path.rpartition("/")[2])
         if end is None or parsed is None or parsed[0] != end.sequence:
             return False
-        first = self._random.randrange(1, end.offset // SECTOR_BYTES) * SECTOR_BYTES
+        first = self._rng.randrange(1, end.offset // SECTOR_BYTES) * SECTOR_BYTES
         disk.overwrite(path, bytes(len(disk.read(path)) - first), first)
         return True
 
@@ -350,10 +356,11 @@ class FaultInjector:
 
         The leader stops before replicating anything, after its first acknowledgements, or at a random time.
         """
-        random = self._random
-        trigger = random.choice(("immediately", "acknowledged", "later"))
-        method = random.choice(("kill", "power", "isolate"))
-        downtime_s, outgoing_only = random.choice((0.2, 0.6, 1.5, 3.0)), random.random() < 0.5
+        rng = self._rng
+        trigger = rng.choice(("immediately", "acknowledged", "later"))
+        method = rng.choice(("kill", "power", "isolate"))
+        downtime_s = rng.choice((0.2, 0.6, 1.5, 3.0))
+        outgoing_only = rng.random() < 0.5
 
         def stop_leader() -> None:
             if host.machine.host is not host:
@@ -367,7 +374,7 @@ class FaultInjector:
                 host.machine.kill(power=method == "power", silently=True)
                 self._world.call_later(downtime_s, host.machine.start)
 
-        if random.random() < 0.25:
+        if rng.random() < 0.25:
             return
         if trigger == "immediately":
             # The leader still writes to its disk, but its messages are lost. It may be killed afterwards.
@@ -375,9 +382,9 @@ class FaultInjector:
             self._world.call_later(downtime_s, lambda: self._world.network.heal_node(host.store_id))
             self._world.call_later(0.03, stop_leader)
         elif trigger == "acknowledged":
-            self._leader_to_stop = (host, random.choice((1, 1, 2, 3)), stop_leader)
+            self._leader_to_stop = (host, rng.choice((1, 1, 2, 3)), stop_leader)
         else:
-            self._world.call_later(random.random() ** 2 * 0.06, stop_leader)
+            self._world.call_later(rng.random() ** 2 * 0.06, stop_leader)
 
     def _stop_current_leader(self) -> None:
         """Stop the current leader. Otherwise the first undisturbed leader would stay for the rest of the run."""
@@ -395,20 +402,20 @@ class FaultInjector:
 
     def _crash_slots(self) -> None:
         for machine in self._world.machines:
-            machine.supervisor.kill_delay_s = self._random.choice((0.0, 0.0, 0.4))
+            machine.supervisor.kill_delay_s = self._rng.choice((0.0, 0.0, 0.4))
             machine.supervisor.inject_crash()
 
     def _replace_installation(self) -> None:
         """Install another version over a node, and restore its own unless it restarts first."""
         if (host := self._choose_victim().host) is not None:
             host.process.call_soon(host.attach.set_restart_required, True)
-            host.process.call_later(self._random.choice((0.1, 2.0)), host.attach.set_restart_required, False)
+            host.process.call_later(self._rng.choice((0.1, 2.0)), host.attach.set_restart_required, False)
 
     def _skew_clock(self) -> None:
         """Change a clock's rate within the drift that leases allow: 1 % between any two clocks."""
-        self._choose_machine().clock.set_rate(1 + self._random.randrange(-4, 5) / 1000)
+        self._choose_machine().clock.set_rate(1 + self._rng.randrange(-4, 5) / 1000)
 
     def _jump_wall_clock(self) -> None:
         self._world.trace.count("wall clock jumped")
         clock = self._choose_machine().clock
-        clock.wall_offset_ms = self._random.choice((-EPOCH_MS, -7_200_000, -5_000, 0, 700, 60_000, 7_200_000))
+        clock.wall_offset_ms = self._rng.choice((-EPOCH_MS, -7_200_000, -5_000, 0, 700, 60_000, 7_200_000))

@@ -181,7 +181,7 @@ class SnapshotStream:
         def bind_to_peer(work: Callable[[], Awaitable[None]]) -> Callable[[Host], Awaitable[None]]:
             async def step(host: Host) -> None:
                 if host is not peer:
-                    raise Unavailable("that process has ended")
+                    raise Unavailable("the receiver has exited")
                 async with lock:
                     await work()
 
@@ -265,7 +265,7 @@ class SimulatedNode:
         )
         self.storage.host = self
         self.raw = RawNode(
-            plan.raft_config(machine.store_id, machine.random.randrange),
+            plan.raft_config(machine.store_id, machine.rng.randrange),
             initial.configuration,
             recovered.hard_state,
             view,
@@ -283,7 +283,7 @@ class SimulatedNode:
             cluster_clock=cluster_clock,
             tick_ms=plan.tick_ms,
             on_fatal=self._on_fatal,
-            random_u64=lambda: machine.random.getrandbits(64),
+            random_u64=lambda: machine.rng.getrandbits(64),
         )
         self.node: RaftNode = RaftNode(loop, SimulatedMemberClient(self))
         self.blobs = NodeBlobs(self)
@@ -401,7 +401,7 @@ class SimulatedNode:
     async def stop(self) -> None:
         """Stop the node gracefully."""
         await self._stop_executor()
-        if self.machine.random.random() < 0.7:
+        if self.machine.rng.random() < 0.7:
             await self.membership.step_down(2.0)
         await self.snapshots.close()
         await self.node.loop.stop()
@@ -421,7 +421,7 @@ class SimulatedNode:
             async with asyncio.timeout(STOP_S):
                 await self.attach.leave(GRACE_MS)
         except TimeoutError:
-            self.world.trace.count("stopped before all ends were recorded")
+            self.world.trace.count("stopped with unreported attempts")
         await self.attach.release_lease()
         self.machine.supervisor.disconnect(self.pool)
 
@@ -460,21 +460,21 @@ class SimulatedNode:
         ):
             await sleep(30)
         if self.process.fenced:
-            raise Unavailable("this process has ended")
+            raise Unavailable("this process has exited")
         return network.open_pipe(self, server_id)
 
     async def _run_blocking(self, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run a blocking disk operation after a short delay (implements ``raftd.node.snapshots.ThreadRunner``)."""
-        await sleep(self.machine.random.random() * 0.003)
+        await sleep(self.machine.rng.random() * 0.003)
         if self.process.fenced:
-            raise ShuttingDown("this process has ended")
+            raise ShuttingDown("this process has exited")
         return work(*args, **kwargs)
 
     async def _set_peers(self, _members: Sequence[RemoteNode]) -> None:
         """Do nothing: the simulated network needs no connections."""
 
     def _on_full(self, full: bool) -> None:
-        self.world.trace.count("disk has no room" if full else "disk has room again")
+        self.world.trace.count("storage blocked on full disk" if full else "storage unblocked")
         if not self.process.fenced:
             self.node.loop.storage_full(full)
 
@@ -485,8 +485,8 @@ class SimulatedNode:
 
     async def _next_incarnation(self) -> int:
         if self.process.fenced:
-            raise ShuttingDown("this process has ended")
-        self.world.trace.count("incarnation given up")
+            raise ShuttingDown("this process has exited")
+        self.world.trace.count("incarnation advanced")
         return self.directory.next_incarnation()
 
     def _on_durable(self, number: int) -> None:
@@ -509,10 +509,10 @@ class Machine:
         self.world = world
         self.store_id = store_id
         self.name = node_name(store_id)
-        self.random = Random(f"{world.plan.seed}/machine/{store_id}")
+        self.rng = Random(f"{world.plan.seed}/machine/{store_id}")
         self.disk = SimulatedDisk()
         self.clock = MachineClock(
-            world.loop.time, self.random.randrange(1, 10**9), self.random.randrange(-300, 300)
+            world.loop.time, self.rng.randrange(1, 10**9), self.rng.randrange(-300, 300)
         )
         self.blob_disk = BlobDisk(Path(world.files.name, self.name), self.clock.monotonic_ms)
         self.supervisor = Supervisor(
@@ -551,10 +551,10 @@ class Machine:
     def disk_latency_s(self) -> float:
         """Return the latency of the next write."""
         min_ms, max_ms = self.disk_latency_ms
-        duration_s = (min_ms + self.random.random() * (max_ms - min_ms)) / 1000
+        duration_s = (min_ms + self.rng.random() * (max_ms - min_ms)) / 1000
         if self.on_next_write is not None:
             on_next_write, self.on_next_write = self.on_next_write, None
-            self.world.call_later(duration_s * self.random.random(), on_next_write)
+            self.world.call_later(duration_s * self.rng.random(), on_next_write)
         return duration_s + self.supervisor.hang_left_s
 
     def set_disk_errno(self, errno_by_step: dict[str, int]) -> None:
@@ -564,7 +564,7 @@ class Machine:
 
     def _choose_errno(self, operation: str, _path: str) -> int:
         code = self.disk_errno.get(operation, 0)
-        if code and self.random.randrange(3) == 0:
+        if code and self.rng.randrange(3) == 0:
             self.world.trace.count("disk full" if code == errno.ENOSPC else "fsync failed")
             return code
         return 0
@@ -610,7 +610,7 @@ class Machine:
         if recovered.base_index:
             world.trace.count("started from a compacted log")
         if self.corrupted and self.world.checker.failure is None:
-            world.trace.count("damage went unnoticed")
+            world.trace.count("corruption undetected")
         self.host = SimulatedNode(self, process, directory)
         world.checker.on_started(self.host, recovered)
         self.host.start()
@@ -631,7 +631,9 @@ class Machine:
         self.world.trace.log(f"{self.name} refuses to start: {error.message}")
         self.lost = True
         if self.corrupted:
-            self.world.trace.count("lost end refused" if isinstance(error, LostEntries) else "damage refused")
+            self.world.trace.count(
+                "lost log tail detected" if isinstance(error, LostEntries) else "corruption detected"
+            )
         else:
             self.world.checker.fail("NoFalseDamage", f"a crash was reported as corruption: {error.message}")
 
@@ -644,30 +646,30 @@ class Machine:
             return
         self._on_exit(host, silently=silently or power)
         if host.storage.is_writing:
-            self.world.trace.count("write in progress at a crash")
+            self.world.trace.count("crash during write")
         segments = host.segment_count()
-        host.storage.crash(self.disk, self.random)
+        host.storage.crash(self.disk, self.rng)
         if host.segment_count() > max(segments, host.directory.log.segment_sequence):
             self.world.trace.count("interrupted roll")
         if power:
             self._power_off()
         else:
             self.disk.kill_process()
-        self.world.call_later(self.random.random() * 0.02, lambda: self.supervisor.disconnect(host.pool))
+        self.world.call_later(self.rng.random() * 0.02, lambda: self.supervisor.disconnect(host.pool))
 
     def _power_off(self) -> None:
         self.blob_disk.power_off()
-        survival_per_mille = self.random.choice((0, 500, 900, 1000))
+        survival_per_mille = self.rng.choice((0, 500, 900, 1000))
         pending = self.disk.pending_sectors()
         survived = 0
 
         def choose(_: int) -> bool:
             nonlocal survived
-            reached = self.random.randrange(1000) < survival_per_mille
+            reached = self.rng.randrange(1000) < survival_per_mille
             survived += reached
             return reached
 
-        self.disk.power_off(choose, lambda count: self.random.randrange(count + 1))
+        self.disk.power_off(choose, lambda count: self.rng.randrange(count + 1))
         if pending and survived:
             self.world.trace.count("unsynced write survived")
 

@@ -78,7 +78,7 @@ class NetworkConditions:
 class Network:
     """Connects a cluster's nodes and clients."""
 
-    def __init__(self, loop: SimulatedLoop, random: Random, trace: Trace) -> None:
+    def __init__(self, loop: SimulatedLoop, rng: Random, trace: Trace) -> None:
         self.loop = loop
         self.conditions = NetworkConditions()
         self.blocked_links: set[tuple[int, int]] = set()
@@ -86,7 +86,7 @@ class Network:
         self.on_acknowledged: Callable[[Host], None] = lambda _: None
         """Called when a node receives an acknowledgement of its entries."""
         self.calls: dict[_Call, None] = {}
-        self._random = random
+        self._rng = rng
         self._trace = trace
         self._last_s: dict[tuple[int, int], float] = {}
         self._replay_buffer: list[Message] = []
@@ -98,24 +98,25 @@ class Network:
         """Send Raft messages, subject to partitions and network conditions."""
         if sender.process.fenced:
             return
-        conditions, random = self.conditions, self._random
+        conditions = self.conditions
+        rng = self._rng
         for message in messages:
             self._save_for_replay(message)
             if (message.sender, message.receiver) in self.blocked_links:
                 continue
-            if conditions.drop and random.randrange(1000) < conditions.drop:
+            if conditions.drop and rng.randrange(1000) < conditions.drop:
                 self._trace.count("message dropped")
                 continue
             self._transmit(message)
-            if conditions.duplicate and random.randrange(1000) < conditions.duplicate:
+            if conditions.duplicate and rng.randrange(1000) < conditions.duplicate:
                 self._trace.count("duplicate delivered")
                 self._transmit(message)
 
     def replay(self, count: int) -> None:
         """Redeliver old messages."""
-        for message in self._random.sample(self._replay_buffer, min(count, len(self._replay_buffer))):
+        for message in self._rng.sample(self._replay_buffer, min(count, len(self._replay_buffer))):
             self._trace.count("replay delivered")
-            self.loop.call_later(self._random.random() * 0.05, self._deliver, message, context=NO_PROCESS)
+            self.loop.call_later(self._rng.random() * 0.05, self._deliver, message, context=NO_PROCESS)
 
     def clear_replay_buffer(self) -> None:
         self._replay_buffer.clear()
@@ -123,14 +124,14 @@ class Network:
     def _save_for_replay(self, message: Message) -> None:
         if len(self._replay_buffer) < REPLAY_BUFFER_SIZE:
             self._replay_buffer.append(message)
-        elif self._random.randrange(8) == 0:
-            self._replay_buffer[self._random.randrange(REPLAY_BUFFER_SIZE)] = message
+        elif self._rng.randrange(8) == 0:
+            self._replay_buffer[self._rng.randrange(REPLAY_BUFFER_SIZE)] = message
 
     def _transmit(self, message: Message) -> None:
         conditions = self.conditions
         when = self.loop.time() + self.delay_s()
-        if conditions.late and self._random.randrange(1000) < conditions.late:
-            when += self._random.random() * 3
+        if conditions.late and self._rng.randrange(1000) < conditions.late:
+            when += self._rng.random() * 3
             self._trace.count("reordered")
         else:
             link = (message.sender, message.receiver)
@@ -149,7 +150,7 @@ class Network:
         host = self.hosts.get(message.receiver)
         if host is None:
             sender = self.hosts.get(message.sender)
-            if sender is not None and self._random.randrange(4) == 0:
+            if sender is not None and self._rng.randrange(4) == 0:
                 sender.process.call_soon(sender.on_unreachable, message.receiver)
             return
         self._trace.log(format_message(message))
@@ -160,9 +161,7 @@ class Network:
     def delay_s(self) -> float:
         """Return the latency of the next delivery."""
         conditions = self.conditions
-        return conditions.min_delay_s + self._random.random() * (
-            conditions.max_delay_s - conditions.min_delay_s
-        )
+        return conditions.min_delay_s + self._rng.random() * (conditions.max_delay_s - conditions.min_delay_s)
 
     # Partitions.
 
@@ -217,7 +216,7 @@ class Network:
     def _notify_exit(self, host: Host, store_id: int) -> None:
         """Notify a node that a peer's process has exited, unless they are partitioned."""
         if store_id not in self.hosts and not self.is_partitioned(store_id, host.store_id):
-            self._trace.count("end of a process noticed")
+            self._trace.count("peer exit detected")
             host.process.call_soon(host.on_peer_exited, store_id)
 
     # RPCs.
@@ -274,7 +273,7 @@ class Network:
             RaftdError: the node returned an error.
         """
         if sender.process.fenced:
-            raise Unavailable("this process has ended")
+            raise Unavailable("this process has exited")
         if self.is_partitioned(sender.store_id, store_id):
             await sleep(RESET_DELAY_S)
             raise Unavailable("network partitioned")
@@ -287,9 +286,9 @@ class Network:
 
     def should_drop_response(self) -> bool:
         """Decide whether to drop the next RPC response."""
-        lost = self._random.randrange(1000) < self.conditions.drop_responses
+        lost = self._rng.randrange(1000) < self.conditions.drop_responses
         if lost:
-            self._trace.count("answer lost")
+            self._trace.count("response dropped")
         return lost
 
     # Executor streams.

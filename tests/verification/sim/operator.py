@@ -28,7 +28,7 @@ class Operator:
 
     def __init__(self, world: SimulatedWorld) -> None:
         self._world = world
-        self._random = Random(f"{world.plan.seed}/operator")
+        self._rng = Random(f"{world.plan.seed}/operator")
         self._busy = False
         self._joining: list[Machine] = []
         """Machines that are running but have not joined yet."""
@@ -47,7 +47,7 @@ class Operator:
 
     async def transfer(self) -> None:
         """Transfer leadership to a random member."""
-        target = self._random.choice(("", *(member.name for member in self._members())))
+        target = self._rng.choice(("", *(member.name for member in self._members())))
         if await self._call_leader(lambda host: host.membership.transfer(target, timeout=CHANGE_TIMEOUT_S)):
             self._world.trace.count("leadership transferred")
 
@@ -64,7 +64,7 @@ class Operator:
         """Trigger a snapshot on a random node."""
         hosts = self._world.hosts
         if hosts:
-            host = self._random.choice(hosts)
+            host = self._rng.choice(hosts)
             host.process.start(lambda: _take_snapshot(host))
 
     def retire_non_members(self) -> None:
@@ -78,26 +78,27 @@ class Operator:
                 machine.retire()
 
     async def _change(self) -> None:
-        random, members = self._random, self._members()
+        rng = self._rng
+        members = self._members()
         voters = [member for member in members if member.voter]
-        action = random.choice(("add", "add", "replace", "remove", "promote"))
+        action = rng.choice(("add", "add", "replace", "remove", "promote"))
         if action == "remove" and len(voters) > 1:
             # Remove a member with a lost disk first: removing a healthy voter could cost the quorum.
             lost = [member for member in members if self._world.by_name(member.name).lost]
-            await self._remove(random.choice(lost or members))
+            await self._remove(rng.choice(lost or members))
         elif action == "promote":
             learners = [member.name for member in members if not member.voter]
             if learners:
-                name = random.choice(learners)
+                name = rng.choice(learners)
                 await self._call_leader(lambda host: host.membership.promote(name, timeout=CHANGE_TIMEOUT_S))
         elif action == "replace" and voters:
-            await self._add(random.choice(voters).name)
+            await self._add(rng.choice(voters).name)
         elif len(voters) < MAX_VOTERS:
             await self._add("")
         removed_ids = set().union(*(host.state.removed_stores for host in self._remaining_hosts()))
         for machine in self._world.machines:
             if machine.store_id in removed_ids:
-                self._world.call_later(0.5 + random.random() * 3, machine.retire)
+                self._world.call_later(0.5 + rng.random() * 3, machine.retire)
 
     async def _add(self, replaces: str) -> None:
         world = self._world
@@ -108,7 +109,7 @@ class Operator:
         machine = self._joining[0]
         machine.start()
         world.blob_invariants.record_removal_request(replaces)
-        learner = self._random.random() < 0.2
+        learner = self._rng.random() < 0.2
         added = await self._call_leader(
             lambda host: host.membership.add(
                 machine.name,
@@ -144,7 +145,7 @@ class Operator:
             return await request(cast("SimulatedNode", host))
 
         try:
-            await self._world.network.call(self._random.choice(leaders), handler, CHANGE_TIMEOUT_S + 1)
+            await self._world.network.call(self._rng.choice(leaders), handler, CHANGE_TIMEOUT_S + 1)
         except RaftdError as error:
             self._world.trace.log(f"operator request failed: {error.code}: {error.message}")
             return False

@@ -20,11 +20,11 @@ CLUSTER_ID = 0xC1
 DATA_DIR = "/data"
 
 FAULTS = (
-    "answers",
+    "ack loss",
     "blackout",
     "clock rate",
-    "cut",
-    "damage",
+    "connectivity loss",
+    "corrupt WAL",
     "disk full",
     "drop",
     "duplicate",
@@ -33,7 +33,7 @@ FAULTS = (
     "kill",
     "late",
     "members",
-    "no room",
+    "no space",
     "pause",
     "power",
     "reorder",
@@ -50,10 +50,10 @@ FAULTS = (
 """Fault types that a seed can enable. Each run uses a subset, because too many faults mask each other.
 
 Plans sort their faults by name, so a rename that changes the order changes every seed's run.
-"long cut", "cut from leader", "install" and "interrupted retry" occur only in runs that focus on them.
+The other types in ``faults``, such as "long partition", occur only in runs that focus on them.
 """
 
-REPLICA_FAULTS = ("damaged blob", "lost disk", "members", "no room for blobs", "unreadable blobs")
+REPLICA_FAULTS = ("corrupt blob", "lost disk", "members", "no space for blobs", "unreadable blobs")
 """Fault types for the "lost copies" focus."""
 
 FOCUSES = (
@@ -174,8 +174,8 @@ def generate_plan(seed: int, focus: str | None = None) -> Plan:
 
 
 def _apply_focus(plan: Plan, focus: str) -> Plan:
-    random = Random(f"{plan.seed}/lean")
-    extra_faults = tuple(fault for fault in plan.faults if random.random() < 0.1)
+    rng = Random(f"{plan.seed}/lean")
+    extra_faults = tuple(fault for fault in plan.faults if rng.random() < 0.1)
     if focus not in ("short terms", "isolated leaders"):
         # Enable dependencies, labels, multi-slot tasks and so on in most runs, because some bugs in these features take
         # many requests to appear.
@@ -189,7 +189,7 @@ def _apply_focus(plan: Plan, focus: str) -> Plan:
                 fault_s=15.0,
                 fault_interval_s=1.0,
                 nodes=3,
-                clients=random.randrange(2),
+                clients=rng.randrange(2),
                 max_message_bytes=1,
                 max_inflight_messages=1,
             )
@@ -201,7 +201,7 @@ def _apply_focus(plan: Plan, focus: str) -> Plan:
                 fault_s=15.0,
                 fault_interval_s=2.5,
                 nodes=3,
-                check_quorum=random.random() < 0.3,
+                check_quorum=rng.random() < 0.3,
                 max_task_ms=7_000,
                 settings=structs.replace(plan.settings, lease_ms=1_500),
             )
@@ -216,19 +216,19 @@ def _apply_focus(plan: Plan, focus: str) -> Plan:
         case "changing members":
             return replace(
                 plan,
-                faults=tuple(sorted({"members", "transfer", *(set(extra_faults) - {"damage"})})),
+                faults=tuple(sorted({"members", "transfer", *(set(extra_faults) - {"corrupt WAL"})})),
                 fault_s=12.0,
                 fault_interval_s=0.5,
-                snapshot_entries=random.choice((12, 40, 100)),
-                snapshot_catchup_entries=random.choice((0, 3)),
+                snapshot_entries=rng.choice((12, 40, 100)),
+                snapshot_catchup_entries=rng.choice((0, 3)),
             )
         case "long attempts":
             # A long-running attempt has a longer lease than its node, so it can continue during a partition.
             return replace(
                 plan,
-                faults=tuple(sorted({"long cut", "pause", "transfer", *extra_faults})),
+                faults=tuple(sorted({"long partition", "pause", "transfer", *extra_faults})),
                 fault_s=40.0,
-                fault_interval_s=random.choice((4.0, 8.0)),
+                fault_interval_s=rng.choice((4.0, 8.0)),
                 nodes=3,
                 clients=1,
                 max_task_ms=40_000,
@@ -250,7 +250,7 @@ def _with_long_retries(plan: Plan) -> Plan:
 
 def _with_lost_replicas(plan: Plan, extra_faults: tuple[str, ...]) -> Plan:
     """Change membership while blob replicas are being destroyed."""
-    faults = tuple(sorted({*REPLICA_FAULTS, *extra_faults} - {"damage"}))
+    faults = tuple(sorted({*REPLICA_FAULTS, *extra_faults} - {"corrupt WAL"}))
     return replace(
         plan, faults=faults, fault_s=14.0, fault_interval_s=0.25, clients=1, max_task_ms=300, blobs=0.8
     )
@@ -260,7 +260,7 @@ def _with_late_reports(plan: Plan, extra_faults: tuple[str, ...]) -> Plan:
     """Make the lease outlast the retention of unreferenced blobs."""
     return replace(
         plan,
-        faults=tuple(sorted({"cut from leader", *extra_faults})),
+        faults=tuple(sorted({"connectivity loss to leader", *extra_faults})),
         fault_s=25.0,
         fault_interval_s=5.0,
         nodes=3,
@@ -272,52 +272,52 @@ def _with_late_reports(plan: Plan, extra_faults: tuple[str, ...]) -> Plan:
 
 
 def _with_scheduler_features(plan: Plan) -> Plan:
-    random = Random(f"{plan.seed}/orders")
+    rng = Random(f"{plan.seed}/orders")
     return replace(
         plan,
-        constraints=random.random() < 0.8,
-        settings_interval_s=random.choice((0.0, 0.3, 1.0, 3.0)),
-        slots=random.choice((plan.slots, 2, 3)),
-        shared_resources=random.random() < 0.5,
-        job_control=random.random() < 0.6,
+        constraints=rng.random() < 0.8,
+        settings_interval_s=rng.choice((0.0, 0.3, 1.0, 3.0)),
+        slots=rng.choice((plan.slots, 2, 3)),
+        shared_resources=rng.random() < 0.5,
+        job_control=rng.random() < 0.6,
     )
 
 
 def _generate_base_plan(seed: int) -> Plan:
-    random = Random(f"{seed}/plan")
-    probability = random.choice((0.15, 0.35, 0.6))
-    faults = {fault for fault in FAULTS if random.random() < probability}
+    rng = Random(f"{seed}/plan")
+    probability = rng.choice((0.15, 0.35, 0.6))
+    faults = {fault for fault in FAULTS if rng.random() < probability}
     if "members" in faults:
         # With changing membership, the plan cannot know which nodes can be corrupted without losing the quorum.
-        faults.discard("damage")
+        faults.discard("corrupt WAL")
     return Plan(
         seed=seed,
         faults=tuple(sorted(faults)),
-        fault_s=random.choice((6.0, 10.0, 15.0)),
-        fault_interval_s=random.choice((0.4, 1.0, 2.5)),
-        nodes=random.choice((1, 3, 3, 3, 3, 3, 5)),
-        slots=random.choice((1, 1, 2)),
-        clients=random.choice((1, 2, 3)),
-        outstanding=random.choice((1, 2, 5)),
-        payload_bytes=random.choice((0, 1_500, 6_000)),
-        max_task_ms=random.choice((300, 1_000, 3_000, 7_000)),
+        fault_s=rng.choice((6.0, 10.0, 15.0)),
+        fault_interval_s=rng.choice((0.4, 1.0, 2.5)),
+        nodes=rng.choice((1, 3, 3, 3, 3, 3, 5)),
+        slots=rng.choice((1, 1, 2)),
+        clients=rng.choice((1, 2, 3)),
+        outstanding=rng.choice((1, 2, 5)),
+        payload_bytes=rng.choice((0, 1_500, 6_000)),
+        max_task_ms=rng.choice((300, 1_000, 3_000, 7_000)),
         blobs=0.2,
-        election_ticks=random.choice((8, 8, 8, 5)),
-        heartbeat_ticks=random.choice((2, 2, 1)),
-        pre_vote=random.random() < 0.85,
-        check_quorum=random.random() < 0.8,
-        max_message_bytes=random.choice((1, 300, 2_000, 1024 * 1024, 1024 * 1024)),
-        max_inflight_messages=random.choice((1, 2, 256, 256)),
-        max_uncommitted_bytes=random.choice((300, 3_000, 64 * 1024 * 1024, 64 * 1024 * 1024)),
-        max_committed_bytes_per_ready=random.choice((1, 500, 256 * 1024, 256 * 1024)),
-        segment_bytes=random.choice((4 * 1024, 16 * 1024, 64 * 1024)),
-        snapshot_entries=random.choice((8, 40, 100, 1 << 40)),
-        snapshot_catchup_entries=random.choice((0, 0, 3, 20)),
-        chunk_bytes=random.choice((4_000, 20_000, 256 * 1024)),
+        election_ticks=rng.choice((8, 8, 8, 5)),
+        heartbeat_ticks=rng.choice((2, 2, 1)),
+        pre_vote=rng.random() < 0.85,
+        check_quorum=rng.random() < 0.8,
+        max_message_bytes=rng.choice((1, 300, 2_000, 1024 * 1024, 1024 * 1024)),
+        max_inflight_messages=rng.choice((1, 2, 256, 256)),
+        max_uncommitted_bytes=rng.choice((300, 3_000, 64 * 1024 * 1024, 64 * 1024 * 1024)),
+        max_committed_bytes_per_ready=rng.choice((1, 500, 256 * 1024, 256 * 1024)),
+        segment_bytes=rng.choice((4 * 1024, 16 * 1024, 64 * 1024)),
+        snapshot_entries=rng.choice((8, 40, 100, 1 << 40)),
+        snapshot_catchup_entries=rng.choice((0, 0, 3, 20)),
+        chunk_bytes=rng.choice((4_000, 20_000, 256 * 1024)),
         settings=Settings(
-            lease_ms=random.choice((1_500, 3_000, 6_000)),
-            max_queue=random.choice((6, 40, 1_000_000)),
-            crash_limit=random.choice((2, 5, 100)),
+            lease_ms=rng.choice((1_500, 3_000, 6_000)),
+            max_queue=rng.choice((6, 40, 1_000_000)),
+            crash_limit=rng.choice((2, 5, 100)),
             blob_retention_ms=1_000,
         ),
     )

@@ -56,7 +56,7 @@ class InvariantChecker:
         self._states: dict[int, str] = {}
         """Index -> state digest, where one was computed."""
 
-    # --- process lifecycle ------------------------------------------------------------------------------------------
+    # Process lifecycle.
 
     def add_machine(self, machine: Machine) -> None:
         """Start tracking a machine's durable state."""
@@ -82,7 +82,7 @@ class InvariantChecker:
         """Stop tracking a node whose process has exited."""
         self._by_process.pop(host.process, None)
 
-    # --- snapshots --------------------------------------------------------------------------------------------------
+    # Snapshots.
 
     def on_installing(self, host: SimulatedNode, index: int) -> None:
         """Record that a node is about to replace its log with a snapshot."""
@@ -102,7 +102,7 @@ class InvariantChecker:
         except state_invariants.InvariantBroken as error:
             self.fail("StateInvariants", str(error), error)
 
-    # --- logs, messages and roles -----------------------------------------------------------------------------------
+    # Logs, messages and roles.
 
     def on_appended(self, host: SimulatedNode, entries: Sequence[Entry]) -> None:
         """Check entries that a node has appended to its log."""
@@ -134,16 +134,16 @@ class InvariantChecker:
         )
         self.safety.on_transition(host, transition)
         if transition.event is Event.DISK_STALLED:
-            self._trace.count("disk stall unseated a leader")
+            self._trace.count("step-down after disk stall")
         elif transition.event is Event.NO_QUORUM:
-            self._trace.count("no quorum unseated a leader")
+            self._trace.count("step-down without quorum")
         elif transition.event is Event.CONFIGURATION_CHANGED and transition.configuration.outgoing:
             self._trace.count("joint configuration")
         elif transition.event is Event.WON:
             self._trace.count("leader elected")
             self.on_leader(host)
 
-    # --- after every event ------------------------------------------------------------------------------------------
+    # After every event.
 
     def after_event(self, process: Process | None) -> None:
         """Check the node that just ran, and raise the first violation."""
@@ -169,7 +169,7 @@ class InvariantChecker:
         self.safety.check_commit(host)
         self.safety.check_role(host)
 
-    # --- applied entries --------------------------------------------------------------------------------------------
+    # Applied entries.
 
     def on_applied(
         self, host: SimulatedNode, entry: Entry, replies: tuple[Reply, ...], effects: tuple[object, ...]
@@ -186,7 +186,8 @@ class InvariantChecker:
 
     def check_state(self, host: SimulatedNode) -> None:
         """Check that all nodes have the same state at the same index."""
-        index, digest = host.state.applied_index, state_invariants.state_hash(host.state)
+        index = host.state.applied_index
+        digest = state_invariants.state_hash(host.state)
         if self._states.setdefault(index, digest) != digest:
             self.fail("SameApply", f"{host.name} diverged from the other nodes at entry {index}")
 

@@ -31,8 +31,8 @@ TIMEOUT_S = 2.0
 
 def initial_labels(seed: int, store_id: int) -> dict[str, str]:
     """Return the labels from a node's own configuration."""
-    random = Random(f"{seed}/labels/{store_id}")
-    return {name: random.choice("01") for name in LABELS} | CAPACITY_LABELS
+    rng = Random(f"{seed}/labels/{store_id}")
+    return {name: rng.choice("01") for name in LABELS} | CAPACITY_LABELS
 
 
 class SettingsOperator:
@@ -40,12 +40,12 @@ class SettingsOperator:
 
     def __init__(self, world: SimulatedWorld) -> None:
         self._world = world
-        self._random = Random(f"{world.plan.seed}/steward")
+        self._rng = Random(f"{world.plan.seed}/steward")
 
     async def run(self, until_s: float) -> None:
         """Make random changes until the deadline."""
         while self._world.plan.settings_interval_s:
-            await sleep(self._random.expovariate(1 / self._world.plan.settings_interval_s))
+            await sleep(self._rng.expovariate(1 / self._world.plan.settings_interval_s))
             if self._world.loop.time() >= until_s:
                 return
             state = self._latest_state()
@@ -71,33 +71,33 @@ class SettingsOperator:
             await sleep(0.5)
 
     def _random_command(self, state: State) -> Command:
-        random = self._random
-        name = random.choice(sorted(state.nodes))
-        roll = random.randrange(10)
+        rng = self._rng
+        name = rng.choice(sorted(state.nodes))
+        roll = rng.randrange(10)
         if roll < 3:
             return SetEligibility(name, Eligibility.READY)
         if roll < 4:
             return SetEligibility(name, Eligibility.CORDONED)
         if roll < 6:
-            deadline_ms = random.choice((0, 1, state.cluster_time_ms + random.choice((50, 500, 2_000))))
+            deadline_ms = rng.choice((0, 1, state.cluster_time_ms + rng.choice((50, 500, 2_000))))
             return SetEligibility(name, Eligibility.DRAINING, deadline_ms)
         if roll < 8:
-            if self._world.plan.shared_resources and random.random() < 0.5:
+            if self._world.plan.shared_resources and rng.random() < 0.5:
                 return SetLabels(
-                    name, (random.choice((("gpus", "1"), ("mem", "4G"), *CAPACITY_LABELS.items())),)
+                    name, (rng.choice((("gpus", "1"), ("mem", "4G"), *CAPACITY_LABELS.items())),)
                 )
-            label = random.choice(LABELS)
-            if random.random() < 0.3:
+            label = rng.choice(LABELS)
+            if rng.random() < 0.3:
                 return SetLabels(name, (), (label,))
-            return SetLabels(name, ((label, random.choice("01")),))
+            return SetLabels(name, ((label, rng.choice("01")),))
         changes = (
-            ("placement", random.choice((Placement.SPREAD, Placement.BINPACK))),
-            ("ageing_ms", random.choice((0, 1_000, 300_000))),
-            ("prefetch_depth", random.choice((0, 1, 2, 8))),
-            ("max_dependencies", random.choice((3, 1_000))),
+            ("placement", rng.choice((Placement.SPREAD, Placement.BINPACK))),
+            ("ageing_ms", rng.choice((0, 1_000, 300_000))),
+            ("prefetch_depth", rng.choice((0, 1, 2, 8))),
+            ("max_dependencies", rng.choice((3, 1_000))),
         )
-        selection = random.sample(changes, random.choice((1, 2)))
-        if random.random() < 0.25:
+        selection = rng.sample(changes, rng.choice((1, 2)))
+        if rng.random() < 0.25:
             # This setting cannot be raised, which must cause the whole request to be rejected.
             selection.append(("request_retention_ms", SETTING_RANGES["request_retention_ms"].maximum))
         return SetSettings(tuple((setting, int(value)) for setting, value in selection))
@@ -128,6 +128,6 @@ class SettingsOperator:
             return await cast("SimulatedNode", host).node.propose(commands, timeout=TIMEOUT_S)
 
         try:
-            await self._world.network.call(self._random.choice(leaders), handler, TIMEOUT_S + 1)
+            await self._world.network.call(self._rng.choice(leaders), handler, TIMEOUT_S + 1)
         except RaftdError as error:
             self._world.trace.log(f"settings request failed: {error.code}")

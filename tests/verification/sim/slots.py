@@ -118,13 +118,13 @@ class SimulatedLink:
 class SimulatedResults(BlobTransfers):
     """Stores results after a random delay, with occasional read errors."""
 
-    def __init__(self, blobs: NodeBlobs, random: Random) -> None:
+    def __init__(self, blobs: NodeBlobs, rng: Random) -> None:
         super().__init__(blobs, 0)
-        self._random = random
+        self._rng = rng
 
     async def store(self, path: bytes, attempt: AttemptState) -> BlobRef | str:
-        await sleep(3 * self._random.random() ** 4)
-        if self._random.random() < 0.1:
+        await sleep(3 * self._rng.random() ** 4)
+        if self._rng.random() < 0.1:
             return "injected read error"
         return await self._put(file_content(path), attempt)
 
@@ -179,7 +179,7 @@ class SimulatedPool(SlotPool):
         super().__init__(
             config,
             supervisor.clock.boottime_ms,
-            SimulatedResults(blobs, supervisor.random),
+            SimulatedResults(blobs, supervisor.rng),
             OutputStore(config.node.data_dir, 0),
             FakeOomMonitor(),
         )

@@ -273,9 +273,9 @@ class SteppedStorage(StorageThread):
         """Return whether a write is in progress."""
         return self._in_flight is not None
 
-    def crash(self, disk: SimulatedDisk, random: Random) -> None:
+    def crash(self, disk: SimulatedDisk, rng: Random) -> None:
         """Crash the thread in the middle of its current write."""
-        disk.crash_at = disk.step_count + random.choice((0, 1, 1, 2, 3, 4, 6, 8))
+        disk.crash_at = disk.step_count + rng.choice((0, 1, 1, 2, 3, 4, 6, 8))
         operation = self._in_flight or self._log.preallocate_step
         # The crash is intended, and storage errors no longer matter to a dead process.
         with suppress(SimulatedCrash, StorageError):

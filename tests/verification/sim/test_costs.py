@@ -38,7 +38,8 @@ class BurstWorld(SimulatedWorld):
         await sleep(5)  # let the executors attach
 
         first_index = leader.raw.state.log.last_index
-        spec, array = TaskSpec("noop"), ArrayRange(0, self.task_count - 1, max_running=self.max_running)
+        spec = TaskSpec("noop")
+        array = ArrayRange(0, self.task_count - 1, max_running=self.max_running)
         submit = Submit("burst", request_digest(spec, array), 0, spec, array)
         await leader.process.spawn(leader.node.propose([submit], timeout=10))
         await self._wait_until_drained()
