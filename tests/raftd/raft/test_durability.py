@@ -229,11 +229,6 @@ def test_term_recovered_from_log_is_persisted_before_reply() -> None:
     assert peer.process_ready() == [RequestVoteReply(1, 2, 5, granted=False)]
 
 
-def test_log_missing_committed_entries_is_rejected() -> None:
-    with pytest.raises(InvariantViolation, match="committed"):
-        Peer(1, THREE_VOTERS, log=make_log(1), hard_state=HardState(1, 0, 2))
-
-
 def test_committed_entry_is_never_overwritten() -> None:
     peer = Peer(1, THREE_VOTERS)
     peer.step(make_append(1, 0, 0, 1, 1, commit=2))

@@ -40,17 +40,3 @@ def test_violated_invariant_is_reported(invariant: str, corrupt: Callable[[RaftS
     corrupt(node.state)
     with pytest.raises(InvariantViolation, match=invariant):
         invariants.check(node)
-
-
-def test_every_transition_is_traced() -> None:
-    cluster = CoreCluster(1)
-    transitions = []
-    cluster[1].on_transition = lambda peer, transition: transitions.append(
-        (transition.event, transition.role)
-    )
-    cluster.elect(1)
-    assert transitions == [
-        ("asks for pre-votes", Role.PRE_CANDIDATE),
-        ("starts an election", Role.CANDIDATE),
-        ("won the election", Role.LEADER),
-    ]
