@@ -32,6 +32,11 @@ def pluralize(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
+def format_flags(**flags: bool) -> list[str]:
+    """Return the command-line flags that are set: ``keep_data=True`` becomes ``--keep-data``."""
+    return [f"--{name.replace('_', '-')}" for name, is_set in flags.items() if is_set]
+
+
 def format_size(size_bytes: int) -> str:
     """Format a size in binary units: ``812 B``, ``4.1 KiB``, ``63 MiB``."""
     amount, units = float(size_bytes), ["B", "KiB", "MiB", "GiB", "TiB"]

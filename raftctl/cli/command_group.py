@@ -73,7 +73,8 @@ def _make_callback(command: Command) -> Callable[..., None]:
     @wraps(command)
     def callback(ctx: typer.Context, **kwargs: Any) -> None:
         options = resolve_options(ctx, kwargs.get("cluster_name"))
-        run((run_with_client if needs_client else command)(options, **kwargs))
+        handler = run_with_client if needs_client else command
+        run(handler(options, **kwargs))
 
     context = inspect.Parameter("ctx", inspect.Parameter.POSITIONAL_OR_KEYWORD, annotation=typer.Context)
     callback.__dict__["__signature__"] = inspect.Signature([context, *parameters.values()])

@@ -29,7 +29,9 @@ def is_command_line(arg: str) -> bool:
 
 def is_script(kind: str, *args: str) -> bool:
     """Return whether a script is being passed to the ``python`` kind, which only calls functions."""
-    return kind == "python" and any(arg.endswith(".py") for arg in args[args[:1] == ("--",) :][:1])
+    if args[:1] == ("--",):
+        args = args[1:]
+    return kind == "python" and bool(args) and args[0].endswith(".py")
 
 
 def guess_argv(argv: Sequence[str]) -> list[str]:

@@ -204,7 +204,8 @@ def dump_value(value: object, by_name: bool) -> list[bytes]:
 
     writer = _PieceWriter()
     try:
-        (NamePickler if by_name else CallPickler)(writer).dump(value)
+        pickler = NamePickler(writer) if by_name else CallPickler(writer)
+        pickler.dump(value)
     except RuntimeError as error:
         if "through inheritance" not in str(error):  # see `multiprocessing.context.assert_spawning`
             raise

@@ -559,7 +559,8 @@ def _parse_new_host(record: ClusterRecord, host: str, worker: bool) -> NodeRecor
 
     # Ignore nodes that never joined: an interrupted command may have specified the same host.
     joined_nodes = [node for node in record.nodes if node.joined]
-    return parse_hosts([host] * (not worker), [host] * worker, joined_nodes)[0]
+    members, workers = ([], [host]) if worker else ([host], [])
+    return parse_hosts(members, workers, joined_nodes)[0]
 
 
 def _pick_name(directory: ClusterDirectory, record: ClusterRecord, name: str, worker: bool, old: str) -> str:

@@ -326,7 +326,8 @@ async def _poll_decommission(
     if is_done:
         return "", deficit
     poller.restart()  # safe, because the leader aborts if the transfers stall
-    return f"verifying and copying the data of {name}" + f": {count} blobs left" * bool(count), deficit
+    remaining = f": {count} blobs left" if count else ""
+    return f"verifying and copying the data of {name}{remaining}", deficit
 
 
 def check_quorum_without(

@@ -107,7 +107,8 @@ def _top_up(slots: Mapping[str, int], total: int) -> dict[str, int]:
     """Add slots to the smallest nodes until they have `total` together. A restart thus never shrinks a node."""
     counts = dict(slots)
     while counts and sum(counts.values()) < total:
-        counts[min(counts, key=counts.__getitem__)] += 1
+        smallest = min(counts, key=lambda name: counts[name])
+        counts[smallest] += 1
     return counts
 
 

@@ -213,7 +213,8 @@ async def verify(
         if nodes
     ]
     summary = f"{pluralize(len(results), 'blob')} verified, {len(lines)} with corrupt replicas"
-    summary += f"; {len(failed)} not verified" * bool(failed)
+    if failed:
+        summary += f"; {len(failed)} not verified"
     names = [blob for blob in results if corrupt[blob]] + failed
     output.emit(options, {**results, **dict.fromkeys(failed)}, names, lambda: "\n".join([*lines, summary]))
     if names:

@@ -42,7 +42,7 @@ def describe(data: bytes) -> str:
         for opcode, argument, _ in islice(pickletools.genops(data), MAX_OPCODES):
             if opcode.name == "STOP":
                 tokens = list(islice(_iter_tokens(stacks[0][-1], MAX_DEPTH), MAX_TOKENS))
-                return "".join(tokens) + "…" * (len(tokens) == MAX_TOKENS)
+                return "".join(tokens) + ("…" if len(tokens) == MAX_TOKENS else "")
             if opcode.name == "MARK":
                 stacks.append([])
             elif opcode.name == "MEMOIZE" or opcode.name.endswith("PUT"):
@@ -81,7 +81,7 @@ def _evaluate(opcode: pickletools.OpcodeInfo, argument: object, operands: list[_
     if isinstance(argument, bytes | bytearray):
         return _Value(f"<{len(argument):,} bytes>", data=bytes(argument[:8]))
     text = _CONSTANTS.get(opcode.name) or repr(argument)
-    return _Value(text[:MAX_CHARS] + "…" * (len(text) > MAX_CHARS))
+    return _Value(text[:MAX_CHARS] + "…" if len(text) > MAX_CHARS else text)
 
 
 def _decode_numpy_scalar(function: _Value, arguments: _Value) -> _Value | None:

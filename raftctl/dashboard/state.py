@@ -57,7 +57,12 @@ def _is_schedulable(row: NodeRow, codes: Sequence[Code]) -> bool:
 def _dump_free(status: Status, rows: Sequence[NodeRow]) -> list[tuple[str, str]]:
     """Return (label, amount) pairs for free memory and GPUs, if any task requests them."""
     memory, gpus = resources.format_free(rows)
-    return [("memory", memory)] * status.memory_requested + [("GPUs", gpus)] * status.gpus_requested
+    amounts = []
+    if status.memory_requested:
+        amounts.append(("memory", memory))
+    if status.gpus_requested:
+        amounts.append(("GPUs", gpus))
+    return amounts
 
 
 def _dump_node(view: ClusterView, row: NodeRow, codes: Sequence[Code]) -> Data:

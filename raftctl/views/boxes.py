@@ -54,7 +54,8 @@ def draw_panel(
 ) -> list[Text]:
     """Draw a fixed-height panel. Its top border shows `hint`, and the bottom one how many rows are hidden."""
     hidden_count = total - len(body[:rows])
-    content = [fit(line, width - BORDER_COLUMNS) for line in [*body, *[Text()] * rows][:rows]]
+    padding = [Text()] * (rows - len(body))
+    content = [fit(line, width - BORDER_COLUMNS) for line in [*body[:rows], *padding]]
     return [
         draw_border("╭╮", Text.assemble((title, "bold"), (f" {note}".rstrip(), "dim")), width, hint),
         *(Text.assemble(("│ ", "dim"), line, (" │", "dim")) for line in content),

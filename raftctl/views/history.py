@@ -94,8 +94,10 @@ class History:
             vote = (status.term, status.leader)
             voters = {name for name, info in view.infos.items() if (info.term, info.voted_for) == vote}
             peers = sorted(voters - {status.leader})
-            votes = f" with vote{'s' * (len(peers) > 1)} from {join_names(peers, 6)}" if peers else ""
-            rank, self._term = ELECTION if self._term else ROUTINE, status.term
+            noun = "votes" if len(peers) > 1 else "vote"
+            votes = f" with {noun} from {join_names(peers, 6)}" if peers else ""
+            rank = ELECTION if self._term else ROUTINE
+            self._term = status.term
             self._log(now, rank, "", f"term {status.term}", "yellow", f"{status.leader} elected{votes}")
 
     def record_event(self, event: Event, now: int) -> None:
@@ -158,7 +160,8 @@ class History:
         latest_pair = {line.label: line for line in recent}.values()
 
         def get_priority(line: LogLine) -> tuple[int, bool, int]:
-            return line.rank * (now - line.at_ms < PIN_MS), line in latest_pair, line.number
+            rank = line.rank if now - line.at_ms < PIN_MS else 0
+            return rank, line in latest_pair, line.number
 
         lines.sort(key=get_priority, reverse=True)
         return sorted(lines[:rows], reverse=True), self._buckets.get(now // 1000 - 1, _Bucket()).line_count

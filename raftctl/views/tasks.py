@@ -425,7 +425,8 @@ def render_blobs(stats: Sequence[BlobStat]) -> Table:
             stat.blob.digest[:12],
             format_size(stat.blob.size_bytes),
             str(stat.ref_count),
-            " ".join(name + " (unreadable)" * (name in stat.unreadable) for name in stat.locations) or "lost",
+            " ".join(f"{name} (unreadable)" if name in stat.unreadable else name for name in stat.locations)
+            or "lost",
             sanitize(" ".join(stat.names)) or "-",
         )
     return table

@@ -70,7 +70,8 @@ class NodeComponents:
         self.exit_stack = AsyncExitStack()
         self._tasks = BackgroundTasks(fatal)
         self.started_at_ms = time.time_ns() // 1_000_000
-        self.local = (load_worker if identity.worker else load_member)(config, identity, directory.start_id)
+        load_identity = load_worker if identity.worker else load_member
+        self.local = load_identity(config, identity, directory.start_id)
         self.registry = registry.load()
         self._allow = self.registry.opt_in_kinds if ALLOW_ALL in config.allow else config.allow
         self.registry.check_allowed(self._allow)

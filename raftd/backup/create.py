@@ -116,7 +116,8 @@ class BackupCreator:
         absent = list(filter(None, map(self._state().blob, missing)))
         if absent and not allow_missing:
             lost_count = sum(not record.locations for record in absent)
-            raise (BlobNotFound if lost_count else BlobUnreadable)(
+            error_type = BlobNotFound if lost_count else BlobUnreadable
+            raise error_type(
                 f"{len(absent)} inputs or results are unavailable, such as blob {absent[0].ref.digest[:12]}"
                 + (f" ({lost_count} lost)" if lost_count else " (unreadable, or on unreachable nodes)"),
                 hint="allow a backup without them; to recover them: raftctl doctor",

@@ -540,7 +540,8 @@ class ClusterBlobs:
                 raise BlobUnreadable(error.message) from error
             except RaftdError as error:
                 # Convert remote errors, so that the caller fails over to another location.
-                raise (PeerUnreachable if error.retryable else BlobNotFound)(error.message) from error
+                error_type = PeerUnreachable if error.retryable else BlobNotFound
+                raise error_type(error.message) from error
 
         async def receive() -> list[Blob]:
             async with aclosing(pull_chunks()) as chunks:

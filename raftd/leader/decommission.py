@@ -258,9 +258,9 @@ class _Check:
 
     def _unsafe_removal_error(self, digests: Sequence[str], repair: RepairPass) -> InvalidChange:
         name = self._name
-        examples = ", ".join(digest[:12] for digest in digests[:MAX_LISTED_BLOBS]) + ", ..." * (
-            len(digests) > MAX_LISTED_BLOBS
-        )
+        examples = ", ".join(digest[:12] for digest in digests[:MAX_LISTED_BLOBS])
+        if len(digests) > MAX_LISTED_BLOBS:
+            examples += ", ..."
         blobs = f"{len(digests)} of its blobs ({examples})"
         force = f"raftctl node {f'replace {name} {self._successor}' if self._successor else f'remove {name}'} --force"
         if name in repair.unreachable:

@@ -76,7 +76,8 @@ class ReplicaStore(BatchStore):
         for key, size in sizes.items():
             if size <= free_bytes and (free_count or key in self._index):
                 fitting.add(key)
-                free_count -= key not in self._index
+                if key not in self._index:
+                    free_count -= 1
                 free_bytes -= size
         return fitting
 

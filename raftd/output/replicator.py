@@ -51,7 +51,8 @@ def choose_targets(name: str, voters: Sequence[str]) -> list[str]:
         return []
     is_voter = name in voters
     start = bisect(peers, name) if is_voter else zlib.crc32(name.encode()) % len(peers)
-    count = len(voters) // 2 + (not is_voter)
+    majority = len(voters) // 2 + 1
+    count = majority - 1 if is_voter else majority
     return [*peers[start:], *peers[:start]][:count]
 
 

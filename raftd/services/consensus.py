@@ -201,7 +201,8 @@ async def _with_receipts(
     count = 0
     async for batch in batches:
         yield batch
-        count += needs_receipt(batch.messages)
+        if needs_receipt(batch.messages):
+            count += 1
         if count == BATCHES_PER_RECEIPT:
             count = 0
             await respond(context, pb.Receipt())

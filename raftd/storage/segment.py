@@ -136,7 +136,7 @@ def encode_items(
         data = entry.data
         parts.append(pack(1, entry.type, len(data), entry.term, entry.index))
         parts.append(data)
-    return b"".join(parts), len(entries) + (hard_state is not None) + (base is not None)
+    return b"".join(parts), len(entries) + int(hard_state is not None) + int(base is not None)
 
 
 def decode_items(body: bytes, count: int) -> tuple[HardState | None, list[Entry], Base | None]:

@@ -164,7 +164,8 @@ class RaftSender:
                 # directory as a stale copy.
                 header = peer_header(self._local, self._incarnation(), known_start_id)
                 await stream.write(pb.RaftBatch(header=header, messages=messages))
-                unacked_count += needs_receipt(messages)
+                if needs_receipt(messages):
+                    unacked_count += 1
                 if unacked_count > BATCHES_PER_RECEIPT:
                     await stream.read()
                     unacked_count -= BATCHES_PER_RECEIPT

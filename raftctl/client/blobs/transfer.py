@@ -110,7 +110,8 @@ class Transfers:
                     return ""
                 hasher.update(data)
                 self._on_progress()
-                keepalive_count += not data
+                if not data:
+                    keepalive_count += 1
                 failover.progress(file.tell() + keepalive_count)
         return hasher.digest()
 

@@ -453,7 +453,8 @@ class CallCore:
         """Change an operation's stage and update the in-flight totals."""
         if isinstance(op, Call):
             was_in_flight, is_in_flight = op.stage in _IN_FLIGHT, stage in _IN_FLIGHT
-            if delta := is_in_flight - was_in_flight:
+            if is_in_flight != was_in_flight:
+                delta = 1 if is_in_flight else -1
                 if is_in_flight:
                     op.stored_bytes = op.stored_bytes or op.pickled.count_new_bytes()
                 self._in_flight_count += delta

@@ -74,8 +74,10 @@ def _explain_oversize(task: Task, nodes: Sequence[NodeRow]) -> str:
 
     def describe(slots: float, memory_mib: float, gpus: float) -> str:
         parts = [pluralize(int(slots), "slot")] if task.slots > 1 else []
-        parts += [f"{format_memory(memory_mib)} of memory"] if resources.memory_mib else []
-        parts += [f"{gpus:g} GPU{'s' * (gpus != 1)}"] if resources.milli_gpus else []
+        if resources.memory_mib:
+            parts.append(f"{format_memory(memory_mib)} of memory")
+        if resources.milli_gpus:
+            parts.append("1 GPU" if gpus == 1 else f"{gpus:g} GPUs")
         return " and ".join(parts)
 
     if not any(node.slots for node in nodes):

@@ -97,7 +97,9 @@ class Resolution(Record):
     @property
     def ambiguity_warning(self) -> str:
         """The warning to show when only `newest` is used; empty if nothing would be missed."""
-        listing = " ".join(self.conflicts) + " and more" * self.more_conflicts
+        listing = " ".join(self.conflicts)
+        if self.more_conflicts:
+            listing += " and more"
         warning = f"{self.name} selects only {self.newest}; also unfinished with this name: {listing}"
         return warning if self.conflicts else ""
 

@@ -31,7 +31,7 @@ async def list_(options: GlobalOptions) -> None:
         table = views.style.make_table("Local clusters", "NAME", "STATE", ">NODES", ">RUNNING", "CREATED", "")
         for row in rows:
             count = "?" if row["nodes"] is None else str(row["nodes"])
-            notes = ["in use"] * row["in_use"] + ["old version"] * row["old_version"]
+            notes = [note.replace("_", " ") for note in ("in_use", "old_version") if row[note]]
             state = views.style.colorize(row["state"])
             table.add_row(row["name"], state, count, str(row["running"]), row["created_at"], ", ".join(notes))
         return table if rows else "no local clusters; to create one: raftctl cluster up -n 5"

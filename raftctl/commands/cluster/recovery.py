@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from raftctl.base.durations import format_iso
+from raftctl.base.text import format_flags
 from raftctl.cli import interrupts
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, notify
@@ -59,7 +60,7 @@ async def recover(
             )
         directories = _find_surviving_stores(directory, record, [node for node in lost.split(",") if node])
         arguments = ["recover", *directories, "--into", str(into), "-o", "json"]
-        arguments += ["--dry-run"] * dry_run + ["--accept-loss"] * accept_loss + ["--force"] * force
+        arguments += format_flags(dry_run=dry_run, accept_loss=accept_loss, force=force)
         launcher.progress("reading the disks")
         with interrupts.interruptible():
             stdout = run_raftd(*arguments)

@@ -18,6 +18,7 @@ import msgspec
 import typer
 
 from raftctl.base.hints import prog
+from raftctl.base.text import format_flags
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.hint_validation import format_command
@@ -163,7 +164,7 @@ async def remove(
     is_worker = local.worker if local else await membership.is_worker(client, name)
     if not local and not is_worker:
         await membership.check_member(client, members, name)
-    command = f"node remove {name}" + " --force" * force + " --keep-data" * keep_data
+    command = " ".join(["node remove", name, *format_flags(force=force, keep_data=keep_data)])
     with _begin_change(options, command) as (launcher, poller):
         if not is_worker:
             start_hint = locate(options.target).wake
@@ -231,7 +232,7 @@ def _check_new_node(options: GlobalOptions, name: str | None, advertise: str | N
     if name is None and (
         not options.target.is_local or any(node.ssh for node in _read_local_nodes(options).values())
     ):
-        suffix = "; NAME may be the old name" * command.startswith("node replace")
+        suffix = "; NAME may be the old name" if command.startswith("node replace") else ""
         raise UsageError("a remote node requires a name", format_command([*command.split(), "NAME"]) + suffix)
     if advertise is not None and not re.fullmatch(r"\S+:[0-9]+", advertise):
         raise UsageError(f"invalid --advertise '{advertise}'", "--advertise HOST:PORT")
@@ -262,7 +263,7 @@ async def _add_member(
         if not advertise:
             await membership.check_member(client, members, name)
     command = (f"node replace {old or name} {name}" if old or keeps_name else f"node add {name}").strip()
-    command += " --learner" * learner + " --force" * force + " --keep-data" * keep_data
+    command = " ".join([command, *format_flags(learner=learner, force=force, keep_data=keep_data)])
     command += f" --advertise {advertise}" if advertise else ""
     address = advertise or f"{name}:{DEFAULT_PORT}"
     if keeps_name:

@@ -31,8 +31,9 @@ def build_engine_env() -> dict[str, str]:
         r"RAFT(D|CTL)_.*",  # the pool's own token and join file
         r".*_VISIBLE_DEVICES|SLURM_(MEM|GPUS)_.*",  # workers would advertise the pool process's resources
         r"(SQUEUE|SCANCEL)_.*",  # filters that would hide allocations
-        *[r".*_THREADS"] * ("RAFTD_TASK_ID" in os.environ),  # thread limits of the pool's own slot
     ]
+    if "RAFTD_TASK_ID" in os.environ:
+        excluded.append(r".*_THREADS")  # thread limits of the pool's own slot
     return {name: value for name, value in os.environ.items() if not re.fullmatch("|".join(excluded), name)}
 
 

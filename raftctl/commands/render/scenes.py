@@ -94,7 +94,8 @@ def read_bundle(data: bytes) -> list[ET.Element]:
             elements = bundle.read_scene(bundle.unpack(io.BytesIO(data), Path(scratch, "scene")))
             bundle.check_scene(elements)
         except InvalidRequest as error:
-            raise BundleError(error.message + (error.hint and f" ({error.hint})"), elements) from None
+            message = f"{error.message} ({error.hint})" if error.hint else error.message
+            raise BundleError(message, elements) from None
     return elements
 
 

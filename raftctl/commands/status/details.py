@@ -32,7 +32,8 @@ async def read_details(client: AsyncClient, status: Status, previous: Details) -
             return ()
 
     job_ids = [row.job_id for row in status.jobs if not row.running and not row.paused]
-    job_ids += [""] * (count_standalone(status) != 0)
+    if count_standalone(status) != 0:
+        job_ids.append("")
     try:
         async with asyncio.timeout(TIMEOUT_S):
             resources = {}

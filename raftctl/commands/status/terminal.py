@@ -98,7 +98,8 @@ class AlternateScreen:
             self.__exit__()
             self.__enter__()
         size = (self.console.width, self.console.height)
-        lines = [*frame, *[Text()] * size[1]][: size[1]]
+        _, height = size
+        lines = list(frame[:height]) + [Text()] * (height - len(frame))
         previous = self._lines if size == self._size else []
         updates = [
             "" if row < len(previous) and line == previous[row] else f"\x1b[K{self._encode(line)}"

@@ -177,4 +177,7 @@ async def _submit_file(
         ]
         if wait and len(workload) == 1:
             [workload] = workload
-    await (submit_and_wait if wait else submit_detached)(options, client, workload, request_id)
+    if wait:
+        await submit_and_wait(options, client, workload, request_id)
+    else:
+        await submit_detached(options, client, workload, request_id)

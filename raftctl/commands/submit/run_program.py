@@ -134,7 +134,8 @@ class AttachedProgram:
         async with task_group() as requests:
             while True:
                 signum = await signals.get()
-                self._interrupt_count += signum == signal.SIGINT
+                if signum == signal.SIGINT:
+                    self._interrupt_count += 1
                 if signum != signal.SIGINT or self._interrupt_count > 2:
                     raise typer.Exit(self._detach(watch.task.task_id, signum))
                 requests.create_task(self._stop_task(watch, interrupt=self._interrupt_count == 1))

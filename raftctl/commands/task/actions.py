@@ -174,7 +174,8 @@ async def cancel(
       raftctl cancel last
     """
     is_all = ids == [ALL]
-    if mine + all_owners + bool(ids and not (is_all and all_owners)) != 1:
+    has_ids = bool(ids) and not (is_all and all_owners)
+    if [has_ids, mine, all_owners].count(True) != 1:
         raise UsageError("specify exactly one of ID, --mine and --all-owners", f"{prog()} cancel last")
     if mine or all_owners or is_all:
         if options.prefer_jobs:

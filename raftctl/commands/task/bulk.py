@@ -32,7 +32,7 @@ async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners:
             sort_keys[task.task_id] = task.state is TaskState.RUNNING, -parse_id(task.task_id)
     # The leader can start tasks between batches. Cancel running work last, because that frees slots, and newer work
     # first, because it may start when older work finishes.
-    ids = sorted(sort_keys, key=sort_keys.__getitem__)
+    ids = sorted(sort_keys, key=lambda work_id: sort_keys[work_id])
     replies: list[Affected] = []
     for start in range(0, len(ids), _CANCEL_BATCH_SIZE):
         replies += await client.cancel(*ids[start : start + _CANCEL_BATCH_SIZE], missing_ok=True)

@@ -415,7 +415,8 @@ def _plan_placements(
     memo.deferred = frozenset(
         [item for item in (*memo.deferred, *unplaced) if wasted.get(item.owner, 0) > MAX_PROBES]
     )
-    memo.plan_count += not memo.deferred
+    if not memo.deferred:
+        memo.plan_count += 1
     memo.wasted_probes = _PROBES_PER_CLASS * len(queues) + sum(wasted.values())
     if queue.top_owners:
         started = _pending_tasks(state, [*in_flight.nodes, *[command.task_id for command in commands]])

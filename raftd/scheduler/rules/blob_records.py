@@ -229,9 +229,8 @@ def validate_files(state: State, files: Sequence[tuple[str, str]]) -> Rejection 
     """Check that each input file has at least one replica."""
     for name, digest in files:
         if (record := find_blob(state, digest)) is None or not record.locations:
-            return (_lost_error if record else _not_found)(
-                digest, f" for the input file {without_index(name)[:255]!r}"
-            )
+            make_error = _lost_error if record else _not_found
+            return make_error(digest, f" for the input file {without_index(name)[:255]!r}")
     return None
 
 

@@ -533,16 +533,18 @@ def _apply_settlement(
     # A failed attempt's result describes the error. Keep it only for the final attempt.
     task_error = settlement.state is TaskState.FAILED and finished.outcome is AttemptOutcome.FAILED
     charge, delay_ms = settlement.charge, settlement.delay_ms
+    waits_for_input = charge is Charge.REQUEUE and code_of(finished.reason) == ReasonCode.INPUT_UNREADABLE
     return replace(
         task,
         state=settlement.state,
         not_before_ms=min(ctx.now_ms + delay_ms, MAX_TIME_MS) if delay_ms else task.not_before_ms,
         attempts=(*task.attempts[:-1], finished),
-        failures=task.failures + (charge is Charge.FAILURE),
-        crashes=task.crashes + (charge is Charge.CRASH),
-        uncharged_attempts=task.uncharged_attempts + (charge is Charge.REQUEUE),
-        input_waits=task.input_waits
-        + (charge is Charge.REQUEUE and code_of(finished.reason) == ReasonCode.INPUT_UNREADABLE),
+        failures=task.failures + 1 if charge is Charge.FAILURE else task.failures,
+        crashes=task.crashes + 1 if charge is Charge.CRASH else task.crashes,
+        uncharged_attempts=task.uncharged_attempts + 1
+        if charge is Charge.REQUEUE
+        else task.uncharged_attempts,
+        input_waits=task.input_waits + 1 if waits_for_input else task.input_waits,
         result=result if task_error or settlement.state is TaskState.SUCCEEDED else None,
         reason=settlement.reason,
         oom_limits=settlement.oom_limits or task.oom_limits,

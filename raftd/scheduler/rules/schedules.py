@@ -161,9 +161,9 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
     else:
         msg = f"for {when}"
         if command.merged:
-            msg += (
-                f"; missed runs coalesced: {command.merged}{' or more' * (command.merged >= MAX_COALESCED)}"
-            )
+            msg += f"; missed runs coalesced: {command.merged}"
+        if command.merged >= MAX_COALESCED:
+            msg += " or more"
         sched = replace(sched, run_wall_ms=command.wall_ms, last_run_manual=False)
         # Use a separate request id, or evicting the run would also evict the schedule's request record.
         request_id = f"{task.request_id}@{when}"

@@ -149,7 +149,7 @@ def python_mismatch(state: State, version: str, is_suitable: Callable[[Node], bo
     if version in versions:
         return ""
     return " and ".join(
-        f"{python} ({', '.join(sorted(names)[:3])}{', ...' * (len(names) > 3)})"
+        f"{python} ({', '.join(sorted(names)[:3])}{', ...' if len(names) > 3 else ''})"
         for python, names in sorted(versions.items())
     )
 
@@ -207,4 +207,5 @@ def _label_mismatches(node: Node, task_class: TaskClass) -> Iterator[str]:
 
 
 def _format_shortfall(noun: str, count: int, needed: int) -> str:
-    return f"has {count} {noun}{'s' * (count != 1)}, {needed} requested" if count else f"has no {noun}s"
+    unit = noun if count == 1 else f"{noun}s"
+    return f"has {count} {unit}, {needed} requested" if count else f"has no {unit}"

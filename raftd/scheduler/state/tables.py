@@ -38,16 +38,17 @@ class Table(Generic[R]):
             Inserting in ascending order is fastest.
     """
 
-    __slots__ = ("_buckets", "_chunk_index", "_chunks", "_count", "_shared")
+    __slots__ = ("_buckets", "_chunks", "_count", "_shared")
 
     def __init__(self, buckets: int = 0) -> None:
         self._buckets = buckets
-        # A bound int method, because a Python-level method would double the lookup time.
-        self._chunk_index = buckets.__rmod__ if buckets else _CHUNK_BITS.__rrshift__
         self._chunks: dict[int, dict[int, R]] = {}
         # Never iterate over this set: its order may differ between nodes.
         self._shared: set[int] = set()
         self._count = 0
+
+    def _chunk_index(self, key: int) -> int:
+        return key % self._buckets if self._buckets else key >> _CHUNK_BITS
 
     def __len__(self) -> int:
         return self._count
