@@ -25,6 +25,7 @@ from raftctl.client.calls.interpreters import stop_interpreters
 from raftctl.client.calls.progress import CallProgress, iter_with_progress
 from raftctl.client.connection import get_connection
 from raftctl.client.pickling import function_name
+from raftctl.client.process import weak_sets
 from raftctl.client.program.main_program import ExecutorSetup
 from raftctl.client.submission import CallOptions
 from raftctl.client.sync_client import Client
@@ -566,11 +567,11 @@ def wait_at_exit() -> None:
     _exiting.set()
     if not interrupts.is_program_interrupted():
         with contextlib.suppress(KeyboardInterrupt):
-            for pool in list(_pools):
+            for pool in weak_sets.snapshot(_pools):
                 pool.shut_down()
                 pool.wait()
             return
-    for pool in list(_pools):
+    for pool in weak_sets.snapshot(_pools):
         with contextlib.suppress(KeyboardInterrupt):  # a second Ctrl-C skips only this wait
             pool.interrupt()
     interrupts.cancel_all_uncollected()

@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 from raftctl.base.text import pluralize
 from raftctl.client.calls.driver import FLUSH_TIMEOUT_S, CallDriver
 from raftctl.client.calls.futures import Future, interrupted_waits, is_named
+from raftctl.client.process import weak_sets
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.sender import Sender
@@ -150,7 +151,7 @@ class Canceller:
 def cancel_all_uncollected(cluster: str | None = None) -> None:
     """Cancel this program's unnamed calls on one cluster, or on all."""
     with contextlib.ExitStack() as stack:  # a second Ctrl-C must not skip the remaining clients
-        for canceller in list(_cancellers):
+        for canceller in weak_sets.snapshot(_cancellers):
             if cluster in (None, canceller.endpoints.cluster):
                 stack.callback(canceller.cancel_uncollected)
 
@@ -211,7 +212,7 @@ def iter_interruptible(results: Iterator[T], on_interrupt: Callable[[], None]) -
 
 def is_program_interrupted() -> bool:
     """Return whether the interpreter is exiting because of an interrupt."""
-    if not all(future.done() for future in interrupted_waits):
+    if not all(future.done() for future in weak_sets.snapshot(interrupted_waits)):
         return True  # the program caught Ctrl-C, and gave up on the call
     # In an interactive session, which has `sys.ps1`, every uncaught exception sets `sys.last_value`.
     return not hasattr(sys, "ps1") and is_interrupt(getattr(sys, "last_value", None))
