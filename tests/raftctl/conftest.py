@@ -12,9 +12,11 @@ from raftctl.client.routing import timeouts
 from raftctl.commands import kinds
 from raftctl.commands.waiting import messages
 from raftctl.discovery.cluster_files import ClusterDirectory
+from raftd.tasks import runtime_env
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner
 from tests.raftctl.harness.shell import Shell
+from tests.support import ROOT
 
 
 @pytest.fixture
@@ -90,3 +92,10 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ClusterDirecto
     monkeypatch.setenv("XDG_CONFIG_HOME", str(home))
     monkeypatch.setenv("RAFTCTL_CLUSTER", "c")
     return ClusterDirectory("c")
+
+
+@pytest.fixture(autouse=True)
+def _treat_checkout_as_installed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep each client from uploading the whole test suite as local modules, which takes most of a second."""
+    directories = (*runtime_env._install_dirs(), os.path.join(ROOT, ""))
+    monkeypatch.setattr(runtime_env, "_install_dirs", lambda: directories)
