@@ -26,7 +26,7 @@ PAPER_NAMES = {
 }
 # Each property's definition and violation message. {0} and {1} are the first nodes that the oracle reports.
 PROPERTY_TEXTS = {
-    "OneLeaderPerTerm": (
+    "ElectionSafety": (
         "At most one leader can be elected in a given term.",
         "S{0} and S{1} were elected in the same term.",
     ),
@@ -38,15 +38,15 @@ PROPERTY_TEXTS = {
         "If two logs contain an entry with the same index and term, they are identical up to that index.",
         "S{0} and another server stored entry {index} with the same term, but their logs differed.",
     ),
-    "LeaderComplete": (
+    "LeaderCompleteness": (
         "A committed entry is present in the logs of the leaders of all higher terms.",
         "S{0} became leader without committed entry {index}.",
     ),
-    "SameApply": (
+    "StateMachineSafety": (
         "No two servers apply different entries at the same index.",
         "S{0} applied an entry at index {index}, where a different entry had already been applied.",
     ),
-    "ReadFresh": (
+    "LinearizableReads": (
         "A read reflects every entry that was committed before it began.",
         "S{0} served a stale read that missed committed entry {index}.",
     ),

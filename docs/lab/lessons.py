@@ -44,16 +44,24 @@ RULES = {
     rule.name: rule
     for rule in (
         Rule(
-            "compare-logs", "Compare logs before voting", "vote without comparing the logs", "LeaderComplete"
+            "compare-logs",
+            "Compare logs before voting",
+            "vote without comparing the logs",
+            "LeaderCompleteness",
         ),
-        Rule("vote-once", "Vote once per term", "vote twice in a term", "OneLeaderPerTerm"),
+        Rule("vote-once", "Vote once per term", "vote twice in a term", "ElectionSafety"),
         Rule(
             "own-term",
             "Commit only current-term entries",
             "commit entries of earlier terms by counting",
-            "LeaderComplete",
+            "LeaderCompleteness",
         ),
-        Rule("confirm-reads", "Confirm leadership for reads", "confirm reads without a quorum", "ReadFresh"),
+        Rule(
+            "confirm-reads",
+            "Confirm leadership for reads",
+            "confirm reads without a quorum",
+            "LinearizableReads",
+        ),
     )
 }
 

@@ -320,11 +320,11 @@ class Exploration:
             if node_state.role is Role.LEADER:
                 if leaders.setdefault(node_state.term, node_state.id) != node_state.id:
                     raise Violation(
-                        f"OneLeaderPerTerm: {leaders[node_state.term]} and {node_state.id} in {node_state.term}"
+                        f"ElectionSafety: {leaders[node_state.term]} and {node_state.id} in {node_state.term}"
                     )
                 earlier_commits = tuple(entry for entry in committed if entry[0] < node_state.term)
                 if node_state.log[: len(earlier_commits)] != earlier_commits:
-                    raise Violation(f"LeaderComplete: {node_state} is missing some of {earlier_commits}")
+                    raise Violation(f"LeaderCompleteness: {node_state} is missing some of {earlier_commits}")
         for first in node_states:
             for other in node_states:
                 shared = min(len(first.log), len(other.log))

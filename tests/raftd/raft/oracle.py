@@ -13,12 +13,12 @@ from tests.raftd.raft.peer import Peer
 from tests.raftd.raft.safety import SafetyChecker, Violation
 
 PROPERTIES = {
-    "OneLeaderPerTerm": "Election Safety",
+    "ElectionSafety": "Election Safety",
     "LeaderAppendOnly": "Leader Append-Only",
     "LogMatching": "Log Matching",
-    "LeaderComplete": "Leader Completeness",
-    "SameApply": "State Machine Safety",
-    "ReadFresh": "Linearizable Reads",
+    "LeaderCompleteness": "Leader Completeness",
+    "StateMachineSafety": "State Machine Safety",
+    "LinearizableReads": "Linearizable Reads",
 }
 """The invariants that correspond to figure 3 and §8. The others check the rules that guarantee these."""
 
@@ -96,7 +96,7 @@ class Oracle:
             min_index = self._min_read_indexes.pop((peer.id, read.context))
             if read.index < min_index:
                 self.safety.fail(
-                    "ReadFresh", f"{read} misses committed entry {min_index}", [peer.id], [min_index]
+                    "LinearizableReads", f"{read} misses committed entry {min_index}", [peer.id], [min_index]
                 )
             self.event_counts["read confirmed"] += 1
         for context in ready.reads_dropped:

@@ -113,7 +113,7 @@ class SafetyChecker:
         self._extend_log(node, entries)
         term = self.disks[node.id].hard_state.term
         if term < self._sent_terms.get(node.id, 0):
-            self.fail("TermMonotone", f"node {node.id} restarted in term {term} after sending a later term")
+            self.fail("TermMonotonic", f"node {node.id} restarted in term {term} after sending a later term")
 
     def on_snapshot(self, node: Node, index: int) -> None:
         """Replace a node's log with the committed prefix that a snapshot covers."""
@@ -205,7 +205,7 @@ class SafetyChecker:
         voters = {voter for voter in self.disks if self._votes.get((voter, term)) == node.id}
         if not is_quorum(node.raw.state.configuration, voters):
             self.fail(
-                "QuorumsMeet", f"node {node.id} won term {term} with only the votes of {sorted(voters)}"
+                "QuorumRequired", f"node {node.id} won term {term} with only the votes of {sorted(voters)}"
             )
         self._check_leader_completeness(node)
 
@@ -213,7 +213,7 @@ class SafetyChecker:
         leader = self._leaders[term]
         if leader != node.id:
             self.fail(
-                "OneLeaderPerTerm", f"nodes {leader} and {node.id} both lead term {term}", [leader, node.id]
+                "ElectionSafety", f"nodes {leader} and {node.id} both lead term {term}", [leader, node.id]
             )
 
     def _check_vote(self, node: Node, term: int, candidate: NodeId) -> None:
@@ -237,7 +237,7 @@ class SafetyChecker:
         if index >= state.log.first_index - 1 and state.log.term(index) != term:
             nodes = [leader.id, *self._find_logs_with(index, term)]
             self.fail(
-                "LeaderComplete",
+                "LeaderCompleteness",
                 f"leader {leader.id} is missing committed entry {index}@{term}",
                 nodes,
                 [index],
@@ -255,7 +255,7 @@ class SafetyChecker:
         self._commits[node.id] = commit
         if commit < previous:
             self.fail(
-                "CommitMonotone", f"the commit index of node {node.id} fell from {previous} to {commit}"
+                "CommitMonotonic", f"the commit index of node {node.id} fell from {previous} to {commit}"
             )
         shared = min(commit, self.commit_index)
         if state.log.term(shared) not in (None, self._committed[shared]):
@@ -272,7 +272,9 @@ class SafetyChecker:
 
     def _check_quorum(self, node: Node, index: int) -> None:
         if not self.is_on_quorum(node.raw.state.configuration, index, self._committed[index]):
-            self.fail("QuorumsMeet", f"node {node.id} committed entry {index} before a quorum persisted it")
+            self.fail(
+                "QuorumRequired", f"node {node.id} committed entry {index} before a quorum persisted it"
+            )
 
     def _record_commit(self, node: Node) -> None:
         """Record the entries that this node is the first to commit."""
@@ -298,11 +300,13 @@ class SafetyChecker:
         self.check_commit(node)
         index = entry.index
         if index > self._commits[node.id]:
-            self.fail("SameApply", f"node {node.id} applied uncommitted entry {index}", [node.id], [index])
+            self.fail(
+                "StateMachineSafety", f"node {node.id} applied uncommitted entry {index}", [node.id], [index]
+            )
         first, expected = self._applied.setdefault(index, (node.id, (entry, outcome)))
         if (entry, outcome) != expected:
             self.fail(
-                "SameApply",
+                "StateMachineSafety",
                 f"nodes {node.id} and {first} diverged at entry {index}",
                 [node.id, first],
                 [index],

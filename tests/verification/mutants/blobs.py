@@ -92,7 +92,7 @@ MUTANTS = (
         (Edit(CLUSTER, "if not self._has_replica(record):", "if not self.local.stat(record.ref.digest):"),),
         checks=DEFAULT_CHECKS,
         tests=("tests/raftd/blobs/test_read_errors.py",),
-        focus="lost copies",
+        focus="lost replicas",
     ),
     Mutant(
         "delete the first replica during a slow upload",

@@ -171,8 +171,6 @@ def _classify_error(error: Exception) -> Exception:
         return CheckFailed(match[1], error)
     if isinstance(error, InvariantViolation):
         return CheckFailed("CoreInvariants", error)
-    if "does not heal" in str(error):
-        return CheckFailed("RecoversInTime", error)
     if isinstance(error, AssertionError):
         return CheckFailed(f"“{str(error).splitlines()[0][:60] or 'assert'}”", error)
     return CheckFailed(type(error).__name__, error)

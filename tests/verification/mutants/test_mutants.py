@@ -73,12 +73,12 @@ def test_every_mutant_has_runnable_check() -> None:
     ("name", "check", "expected_killer"),
     [
         ("skip an fsync", SIMULATOR, "DurableBeforeSend"),
-        # Without a quorum, a deposed leader can serve reads (ReadFresh) and renew executor leases
+        # Without a quorum, a deposed leader can serve reads (LinearizableReads) and renew executor leases
         # (AtMostOneRuns). Either invariant can break first.
-        ("confirm reads without a quorum", SIMULATOR, ("ReadFresh", "AtMostOneRuns")),
-        ("count a learner towards the quorum", SOAK, "QuorumsMeet"),
-        ("commit with half of the voters", EXPLORATION, "OneLeaderPerTerm"),
-        ("vote without comparing the logs", EXPLORATION, "LeaderComplete"),
+        ("confirm reads without a quorum", SIMULATOR, ("LinearizableReads", "AtMostOneRuns")),
+        ("count a learner towards the quorum", SOAK, "QuorumRequired"),
+        ("commit with half of the voters", EXPLORATION, "ElectionSafety"),
+        ("vote without comparing the logs", EXPLORATION, "LeaderCompleteness"),
         ("do not record removed stores", TESTS, "tests/raftd/scheduler/rules/test_membership.py"),
     ],
 )

@@ -28,9 +28,9 @@ def _pending_uploads(state: State) -> set[int]:
 class BlobInvariants:
     """Checks blob replicas when an entry is first applied, and after every blob store change.
 
-    - BlobsKept: every referenced blob has locations, and each has its replica unless a fault destroyed it. Read
+    - NoBlobLoss: every referenced blob has locations, and each has its replica unless a fault destroyed it. Read
       errors destroy nothing.
-    - BlobsHandedOver: when a member stops being a voter, its blobs are intact on a majority of the remaining voters.
+    - BlobHandoff: when a member stops being a voter, its blobs are intact on a majority of the remaining voters.
       One replica suffices if the member may have been unreachable.
     """
 
@@ -68,7 +68,7 @@ class BlobInvariants:
         if lost:
             lost -= _pending_uploads(state)
         if lost:
-            self._world.checker.fail("BlobsKept", f"referenced blob {min(lost):064x} has no replica")
+            self._world.checker.fail("NoBlobLoss", f"referenced blob {min(lost):064x} has no replica")
         self.check_locations()
 
     def check_locations(self) -> None:
@@ -79,7 +79,7 @@ class BlobInvariants:
                 local = self._world.by_name(name).blob_disk.local
                 is_missing = local.stat(digest) is None and not local.is_unreadable(digest)
                 if is_missing and (name, digest) not in self._destroyed_at_s:
-                    self._world.checker.fail("BlobsKept", f"{name} deleted its replica of blob {digest}")
+                    self._world.checker.fail("NoBlobLoss", f"{name} deleted its replica of blob {digest}")
         count = sum(host.blobs.local.usage()[0] for host in self._world.hosts)
         if count < self._replica_count and len(self._world.hosts) == len(self._world.machines):
             self._world.trace.count("blob deleted")
@@ -100,7 +100,7 @@ class BlobInvariants:
             required = len(voters) // 2 + 1 if was_reachable and digest in digests else 1
             if len(replicas) < required:
                 world.checker.fail(
-                    "BlobsHandedOver",
+                    "BlobHandoff",
                     f"{leaving} has left, and of {sorted(voters)}, only {sorted(replicas)} have blob {digest[:12]}",
                 )
             world.trace.count("blob handed off")

@@ -635,7 +635,9 @@ class Machine:
                 "lost log tail detected" if isinstance(error, LostEntries) else "corruption detected"
             )
         else:
-            self.world.checker.fail("NoFalseDamage", f"a crash was reported as corruption: {error.message}")
+            self.world.checker.fail(
+                "NoFalseCorruption", f"a crash was reported as corruption: {error.message}"
+            )
 
     # Shutdown.
 

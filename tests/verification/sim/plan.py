@@ -54,7 +54,7 @@ The other types in ``faults``, such as "long partition", occur only in runs that
 """
 
 REPLICA_FAULTS = ("corrupt blob", "lost disk", "members", "no space for blobs", "unreadable blobs")
-"""Fault types for the "lost copies" focus."""
+"""Fault types for the "lost replicas" focus."""
 
 FOCUSES = (
     "",
@@ -163,10 +163,10 @@ def generate_plan(seed: int, focus: str | None = None) -> Plan:
     """Derive a plan from a seed.
 
     Args:
-        focus: one of ``FOCUSES``, or "lost copies"; by default derived from the seed.
+        focus: one of ``FOCUSES``, or "lost replicas"; by default derived from the seed.
     """
     # Extending ``FOCUSES`` would change the plans of the seeds used in regression tests.
-    default_focus = "lost copies" if seed % 8 == 1 else Random(f"{seed}/leaning").choice(FOCUSES)
+    default_focus = "lost replicas" if seed % 8 == 1 else Random(f"{seed}/leaning").choice(FOCUSES)
     plan = _apply_focus(_generate_base_plan(seed), default_focus if focus is None else focus)
     if seed % 16 == 12:
         plan = replace(plan, faults=tuple(sorted({"install", *plan.faults})))
@@ -236,7 +236,7 @@ def _apply_focus(plan: Plan, focus: str) -> Plan:
             )
         case "late reports":
             return _with_late_reports(plan, extra_faults)
-        case "lost copies":
+        case "lost replicas":
             return _with_lost_replicas(plan, extra_faults)
         case _:
             return plan

@@ -189,7 +189,7 @@ class InvariantChecker:
         index = host.state.applied_index
         digest = state_invariants.state_hash(host.state)
         if self._states.setdefault(index, digest) != digest:
-            self.fail("SameApply", f"{host.name} diverged from the other nodes at entry {index}")
+            self.fail("StateMachineSafety", f"{host.name} diverged from the other nodes at entry {index}")
 
     def check_snapshot(self, name: str, index: int, body: bytes) -> None:
         """Check that a snapshot matches every node's state at its index."""
@@ -210,7 +210,7 @@ class InvariantChecker:
         elapsed_ms = host.world.loop.time() * 1000 * MAX_CLOCK_RATE
         if host.state.cluster_time_ms > START_MS + elapsed_ms + 1:
             self.fail(
-                "TimeElapses",
+                "ClusterTimeBounded",
                 f"the cluster time advanced by {host.state.cluster_time_ms - START_MS} ms in {elapsed_ms:.0f} ms",
             )
         host.world.blob_invariants.on_applied(host.state)

@@ -249,7 +249,7 @@ class ReferenceScheduler:
         elif stop is StopReason.TIMED_OUT or outcome in (AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT):
             failures += 1
         elif outcome is AttemptOutcome.LOST and was_prefetched:
-            self._trace.count("lost before its turn")
+            self._trace.count("lost while prefetched")
         elif command is not None and self._lowers_oom_limit(task, effect.node, command):
             uncharged_attempts += 1
         elif outcome in (AttemptOutcome.CRASHED, AttemptOutcome.LOST):
@@ -360,7 +360,7 @@ class ReferenceScheduler:
                         changes["placement"] = Placement(changes["placement"])
                     self.settings = structs.replace(self.settings, **changes)
                 self._trace.count(
-                    "settings set" if isinstance(reply, SettingsUpdated) else "settings refused"
+                    "settings set" if isinstance(reply, SettingsUpdated) else "settings rejected"
                 )
             case _:
                 pass
@@ -445,7 +445,7 @@ class ReferenceScheduler:
                     "DependenciesHold", f"t{task_id} depends on {dependency}, which was purged"
                 )
             if self._finished_ms(dependency):
-                self._trace.count("depended on an ended task")
+                self._trace.count("depended on a finished task")
             self._dependents.setdefault((dependency.job, dependency.target), []).append(task)
         if after:
             self._affected[task_id] = task
@@ -497,7 +497,7 @@ class ReferenceScheduler:
                 f"t{task.id} requires {task.spec.require}, but {command.node} has {labels}",
             )
         if task.spec.resources is not None:
-            self._trace.count("needs met")
+            self._trace.count("resources allocated")
         if task.spec.require:
             self._trace.count("required label found")
         if self._now_ms < task.submitted_ms + task.spec.delay_ms:
@@ -531,7 +531,7 @@ class ReferenceScheduler:
                 "TasksConserved", f"{reply.count} tasks were purged, but {len(purged_ids)} are gone"
             )
         self._trace.count("purged", len(purged_ids))
-        self._trace.count("purge refused", len(rejected))
+        self._trace.count("purge rejected", len(rejected))
 
     def _purged_by_age(self, command: Purge, state: State) -> list[int]:
         candidates = [

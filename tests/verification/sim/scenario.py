@@ -61,7 +61,7 @@ class Scenario(SimulatedWorld, ABC):
         await self._wait_until(
             lambda: all(self.task(task_id).state.terminal for task_id in task_ids),
             timeout_s,
-            "NoneStarves",
+            "NoStarvation",
             "the tasks to finish",
         )
         return [self.task(task_id) for task_id in task_ids]
@@ -72,5 +72,5 @@ class Scenario(SimulatedWorld, ABC):
     async def wait_for_state(self, task_id: int, state: TaskState, timeout_s: float) -> None:
         description = f"t{task_id} to be {state.name}"
         await self._wait_until(
-            lambda: self.task(task_id).state is state, timeout_s, "NoneStarves", description
+            lambda: self.task(task_id).state is state, timeout_s, "NoStarvation", description
         )

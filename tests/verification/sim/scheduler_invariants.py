@@ -241,14 +241,14 @@ class SchedulerInvariants:
                 case Vacate():
                     self._check_vacate(command, reply, freed)
                 case OccupyNew() if isinstance(reply, Occupied):
-                    self._trace.count("new task placed at once")
+                    self._trace.count("placed on submission")
                 case _:
                     pass
 
     def _check_vacate(self, command: Vacate, reply: Reply, freed: set[FencingToken]) -> None:
         if isinstance(reply, Rejection):
             if reply.code == "stale_token":
-                self._trace.count("stale token refused")
+                self._trace.count("stale token rejected")
             return
         if not isinstance(reply, Vacated):
             raise ModelViolation("ReplyStable", f"unexpected reply to Vacate: {reply}")
@@ -274,7 +274,7 @@ class SchedulerInvariants:
             if reply.code == "queue_full":
                 self._trace.count("queue full")
             elif reply.code == "request_id_conflict":
-                self._trace.count("same id, other request")
+                self._trace.count("request id reused")
                 if original is None or is_duplicate:
                     raise ModelViolation(
                         "ReplyStable",
@@ -337,7 +337,7 @@ class SchedulerInvariants:
         """
         if applied_index < min_read_index:
             raise ModelViolation(
-                "ReadFresh",
+                "LinearizableReads",
                 f"a read saw the state after entry {applied_index}, "
                 f"but a client knew entry {min_read_index} before it began",
             )

@@ -97,7 +97,9 @@ class SimulatedLink:
         if task_id:
             output = self._pool.current_output(cast(SlotLink, self))
             is_valid = output is not None and output.key[0] == task_id
-            self._pool.require("OutputBelongs", is_valid, f"the output of t{task_id} went to another attempt")
+            self._pool.require(
+                "OutputAttribution", is_valid, f"the output of t{task_id} went to another attempt"
+            )
 
     def close(self) -> None:
         self.process.on_sent = lambda: None
@@ -256,7 +258,7 @@ class SimulatedPool(SlotPool):
 
     def _check_outcome(self, finished: AttemptFinished) -> None:
         self.require(
-            "EndsOnce",
+            "OutcomeReportedOnce",
             finished.token in self._accepted,
             f"{finished.token} was already reported or discarded",
         )
@@ -265,7 +267,9 @@ class SimulatedPool(SlotPool):
         is_valid = has_started == (finished.started_at_ms > 0) and (
             has_started or finished.outcome not in STARTED_OUTCOMES
         )
-        self.require("EndsAsItWas", is_valid, f"{finished.token} has {has_started=}, but reported {finished}")
+        self.require(
+            "OutcomeAccurate", is_valid, f"{finished.token} has {has_started=}, but reported {finished}"
+        )
 
     def _check_tracking(self) -> None:
         processes = {index: cast(SimulatedLink, link).process for index, link in self._links.items()}
@@ -273,4 +277,4 @@ class SimulatedPool(SlotPool):
             assert self.core.tokens() == self._accepted, "an accepted attempt is neither tracked nor reported"
             check_agreement(self.core, processes, self.now_ms())
         except AssertionError as error:
-            self.require("NoneForgotten", False, str(error))
+            self.require("AttemptsTracked", False, str(error))

@@ -131,7 +131,7 @@ class SimulatedWorld:
         except Violation as violation:
             checker.failure = violation
         except Livelock as livelock:
-            checker.fail("TimePasses", str(livelock), livelock)
+            checker.fail("NoLivelock", str(livelock), livelock)
         finally:
             self._tear_down()
         return Outcome(
