@@ -40,14 +40,14 @@ class BackupSource:
         if self.late:  # installing a snapshot would replace the state object
             self.world.machine = StateMachine(State.thaw(self.world.state.freeze()))
         for command in self.late:
-            self.world.do(command)
+            self.world.propose(command)
 
     async def store(self, data: bytes, locations: Iterable[str]) -> str:
         """Store a blob on these nodes, and return its digest."""
         ref = compute_ref(data)
         for name in locations:
             await store_replica(self.network.nodes[name], data)
-        self.world.do(RecordBlob(ref, tuple(locations)))
+        self.world.propose(RecordBlob(ref, tuple(locations)))
         return ref.digest
 
     async def write(self, path: Path, *, allow_missing: bool = False, without_results: bool = False) -> None:

@@ -260,9 +260,9 @@ def test_state_transitions_preserve_immutable_field(record: type[Struct], name: 
     if record is Attempt:
         expected = set_field()
 
-    world.end(blocker_id)  # frees the slot, so the prefetched task starts
+    world.vacate(blocker_id)  # frees the slot, so the prefetched task starts
     world.stop(task_id, StopReason.DRAINED)
-    world.end(task_id, AttemptOutcome.CANCELLED)  # requeues the task
+    world.vacate(task_id, AttemptOutcome.CANCELLED)  # requeues the task
     world.cancel(task_id)
 
     assert get_records()[Task].state is TaskState.CANCELLED

@@ -18,8 +18,8 @@ from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import BlobRef
 from tests.compatibility.log_corpus import History, LogEntry, StateHasher, state_tables
 from tests.raftd.codec.formats import describe
-from tests.raftd.scheduler.histories import Entry, play, reread
-from tests.raftd.scheduler.world import BOOTSTRAP, SchedulerWorld, job_resubmission, resubmission, submission
+from tests.raftd.scheduler.histories import Entry, apply_entry, round_trip_entry
+from tests.raftd.scheduler.world import BOOTSTRAP, SchedulerWorld, job_retry, submission, task_retry
 
 BLOB = BlobRef("ab" * 32, 7)
 
@@ -49,14 +49,14 @@ class Recorder(SchedulerWorld):
         self._logged = set[object]()
 
     def apply(self, *commands: Command, random_u64: int = 0) -> ApplyResult:
-        self.later(1)
+        self.advance(1)
         return self.record(Batch(Header(self.now_ms, random_u64), commands))
 
     def record(self, entry: Entry) -> ApplyResult:
         index = self.state.applied_index + 1
         if isinstance(entry, Batch):
             entry = replace(entry, header=replace(entry.header, format=self.state.format))
-        outcome = play(self.machine, index, reread(entry))
+        outcome = apply_entry(self.machine, index, round_trip_entry(entry))
         if isinstance(entry, Batch):
             collect(entry.commands, self._logged)
             self._entries.append(LogEntry(index, "commands", encode_batch(entry)))
@@ -70,7 +70,7 @@ class Recorder(SchedulerWorld):
 
     def upgrade(self) -> None:
         """Switch to the newest format. Idempotent."""
-        self.do(UseFormat(FORMAT))
+        self.propose(UseFormat(FORMAT))
 
     def restore_without_blobs(self) -> None:
         self.machine.state = decode_snapshot(encode_snapshot(redact_environments(self.state.freeze())))
@@ -94,7 +94,7 @@ class Recorder(SchedulerWorld):
             self._entries[-1].snapshot = self._snapshot()
 
     def configure(self, **settings: int) -> None:
-        self.do(SetSettings(tuple(settings.items())))
+        self.propose(SetSettings(tuple(settings.items())))
         assert replace(self.state.settings, **settings) == self.state.settings
 
     def request(
@@ -107,10 +107,10 @@ class Recorder(SchedulerWorld):
         return self.accept(self.request(array, after, **spec)).first_task_id
 
     def send_retry(self, task_id: int) -> Reply:
-        return self.do(resubmission(self.new_request_id(), task_id))
+        return self.propose(task_retry(self.new_request_id(), task_id))
 
     def send_job_retry(self, job_id: int) -> Reply:
-        return self.do(job_resubmission(self.new_request_id(), job_id))
+        return self.propose(job_retry(self.new_request_id(), job_id))
 
     def finish(
         self,
@@ -124,7 +124,7 @@ class Recorder(SchedulerWorld):
             self.occupy(task_id)
         attempt = self.attempt(task_id)
         outputs = tuple((name, BLOB) for name in files)
-        self.do(Vacate(task_id, attempt.number, attempt.token, outcome, output_files=outputs, **fields))
+        self.propose(Vacate(task_id, attempt.number, attempt.token, outcome, output_files=outputs, **fields))
 
     def fail(self, task_id: int) -> None:
         self.finish(task_id, AttemptOutcome.FAILED)

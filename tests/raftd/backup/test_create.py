@@ -19,7 +19,7 @@ from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
 from raftd.wire import backup_archive
 from raftd.wire.backup_archive import check_backup, read_backup
 from tests.raftd.blobs.fakes import store_replica
-from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, resubmission, submission
+from tests.raftd.scheduler.world import SchedulerWorld, job_retry, submission, task_retry
 from tests.support.backups import BackupSource
 
 SMALL = b"small"
@@ -64,7 +64,7 @@ async def test_blob_locations_are_captured_at_start(tmp_path: Path, path: Path) 
     first_chunk = await anext(chunks)
 
     # The backup has already captured the state.
-    source.world.do(DeleteBlobs(tuple(digests), immediate=True))
+    source.world.propose(DeleteBlobs(tuple(digests), immediate=True))
     assert source.world.state.blob(digests[0]) is None
     path.write_bytes(first_chunk + b"".join([chunk async for chunk in chunks]))
     assert read_blobs(path) == dict(zip(digests, (SMALL, LARGE), strict=True))
@@ -92,7 +92,7 @@ async def test_concurrent_blob_deletion_does_not_fail_backup(tmp_path: Path, pat
     [deleted] = [
         digest for digest in digests if f"{backup_archive.BLOBS}/{digest}".encode() not in first_chunk
     ]
-    source.world.do(DeleteBlobs((deleted,), immediate=True))
+    source.world.propose(DeleteBlobs((deleted,), immediate=True))
     source.network.nodes["n2"].disk.delete(deleted)
 
     path.write_bytes(first_chunk + b"".join([chunk async for chunk in chunks]))
@@ -115,12 +115,12 @@ async def test_without_results_keeps_named_and_referenced_blobs(tmp_path: Path, 
     async def finish_with_output(task_id: int, data: bytes) -> str:
         digest = await source.store(data, ("n1",))
         world.occupy(task_id)
-        world.end(task_id, output_files=(("out", compute_ref(data)),))
+        world.vacate(task_id, output_files=(("out", compute_ref(data)),))
         return digest
 
     unused = await finish_with_output(world.submit(), LARGE)
     named = await finish_with_output(world.submit(), b"named")
-    world.do(NameBlob("a", named))
+    world.propose(NameBlob("a", named))
     used = await finish_with_output(world.submit(), b"used")
     world.accept(submission("later", TaskSpec("noop", files=(("in", used),))))
     # A job's outputs are passed to its dependents only when the whole job has finished.
@@ -156,12 +156,12 @@ async def test_environments_of_finished_tasks_are_redacted(tmp_path: Path, path:
     world.accept(submission("waiting", await make_spec("needed")))
     world.cancel(finished)
     world.cancel(sharing)
-    retries = [resubmission("again", finished)]
+    retries = [task_retry("again", finished)]
     for size in (2, world.state.settings.array_window + 1):
         job = world.accept(submission(f"of {size}", await make_spec("old-array"), ArrayRange(0, size)))
         assert job.job_id is not None
         world.cancel_job(job.job_id)
-        retries.append(job_resubmission(f"again {size}", job.job_id))
+        retries.append(job_retry(f"again {size}", job.job_id))
 
     await source.write(path)
     assert b"old-" not in path.read_bytes()

@@ -38,7 +38,7 @@ def test_listed_task_includes_attempts_but_not_env_values() -> None:
     )
     task_id = job.first_task_id
     world.occupy(task_id, "n1")
-    world.lose("n1")
+    world.lose_node("n1")
     world.occupy(task_id, "n2")
 
     [task], has_more = encode_page([world.state.tasks[task_id]], PAGE_BYTES, WALL_CLOCK)
@@ -80,7 +80,7 @@ def test_prefetched_task_is_encoded_as_pending() -> None:
     task = encode_task(world.state.tasks[task_id], WALL_CLOCK)
     assert (int(task.state), task.attempts[0].prefetched) == (int(TaskState.PENDING), True)
 
-    world.end(head)
+    world.vacate(head)
     task = encode_task(world.state.tasks[task_id], WALL_CLOCK)
     assert (int(task.state), task.attempts[0].prefetched) == (int(TaskState.RUNNING), False)
 

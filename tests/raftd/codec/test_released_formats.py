@@ -19,7 +19,7 @@ from raftd.scheduler.state.commands import Batch, Cancel, Header, SetSettings, U
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import as_task
 from tests.raftd.codec.formats import describe, previous_format
-from tests.raftd.scheduler.histories import SMALL, Historian, lengths, play, seeds
+from tests.raftd.scheduler.histories import SMALL_LIMITS, HistoryGenerator, apply_entry, lengths, seeds
 from tests.raftd.scheduler.world import BOOTSTRAP
 
 OLD_FORMAT = FORMAT - 1
@@ -58,12 +58,12 @@ def test_state_uses_only_features_of_active_format(seed: int, length: int) -> No
     If this test fails, gate the new rule on ``State.format``.
     """
     for number in range(BASE_FORMAT, FORMAT):
-        machine = StateMachine(State(SMALL))
-        historian = Historian(seed)
+        machine = StateMachine(State(SMALL_LIMITS))
+        history_generator = HistoryGenerator(seed)
         machine.apply_bootstrap(1, BOOTSTRAP)
         machine.state.format = number
         for index in range(2, length + 2):
-            entry = historian.entry(machine.state)
+            entry = history_generator.entry(machine.state)
             if isinstance(entry, Batch):
                 supported = tuple(
                     command for command in entry.commands if not any(newer_features(command, number))
@@ -72,7 +72,7 @@ def test_state_uses_only_features_of_active_format(seed: int, length: int) -> No
                     entry.header,
                     tuple(command for command in supported if not isinstance(command, UseFormat)),
                 )
-            play(machine, index, entry)
+            apply_entry(machine, index, entry)
 
         frozen = machine.state.freeze()
         tasks = tuple(as_task(task) for chunk in frozen.tasks for task in chunk.values())

@@ -46,14 +46,14 @@ def make_busy_world() -> SchedulerWorld:
     world.run(job.task_ids[1], AttemptOutcome.FAILED)
     blob_task = world.submit("render-tile", priority=4)
     world.occupy(blob_task, "n2")
-    world.end(blob_task, result=BlobRef("ab" * 32, 9), locations=("n1", "n2"))
+    world.vacate(blob_task, result=BlobRef("ab" * 32, 9), locations=("n1", "n2"))
     inline_task = world.submit(priority=-4)
     world.occupy(inline_task, "n2")
-    world.end(inline_task, result=b"")
+    world.vacate(inline_task, result=b"")
     world.occupy(job.task_ids[2], "n1", 1)
     world.cancel(job.task_ids[2])
     world.submit(run_timeout_ms=5)
-    world.lose("n3")
+    world.lose_node("n3")
     return world
 
 
@@ -129,7 +129,7 @@ def test_equal_states_have_equal_bytes() -> None:
     restored.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
     for replica in (world, restored):
         for task_id in task_ids:
-            replica.end(task_id, result=b"r" * 4_000)
+            replica.vacate(task_id, result=b"r" * 4_000)
     assert list(encode_snapshot(restored.state.freeze())) == list(encode_snapshot(world.state.freeze()))
 
 

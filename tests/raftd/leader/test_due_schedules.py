@@ -29,7 +29,7 @@ from raftd.scheduler.state.replies import Rejection, TaskChanged
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import BlobRef
 from tests.raftd.base.dates import AUTUMN, BERLIN, SPRING, ms
-from tests.raftd.scheduler.world import BOOTSTRAP, SchedulerWorld, graph, resubmission, submission
+from tests.raftd.scheduler.world import BOOTSTRAP, SchedulerWorld, graph, submission, task_retry
 from tests.support import EFFORT
 
 MINUTE = 60_000
@@ -72,7 +72,7 @@ class CronWorld(SchedulerWorld):
                 self.run_times.append(change.task.spec.scheduled_wall_ms)
                 if finish:
                     self.cancel(change.task.id)
-                    self.do(Purge((change.task.id,)))
+                    self.propose(Purge((change.task.id,)))
 
     def tick(self, *times_ms: int, finish: bool = True) -> None:
         """Run a leader's planner at each of these wall-clock times."""
@@ -86,7 +86,7 @@ class CronWorld(SchedulerWorld):
 
 def test_schedule_stays_idle_until_due_then_creates_run() -> None:
     world = CronWorld(make_schedule("30 * * * *", name="backup", queue_timeout_ms=5))
-    world.later(HOUR)
+    world.advance(HOUR)
     assert not world.plan()
     assert queries.count_tasks(world.state).pending == 0
     assert not world.due(NOON + 30 * MINUTE - 1)
@@ -99,10 +99,10 @@ def test_schedule_stays_idle_until_due_then_creates_run() -> None:
 
 def test_paused_schedule_skips_fire_times() -> None:
     world = CronWorld(make_schedule("* * * * *"))
-    world.do(SetPaused(True, 1))
+    world.propose(SetPaused(True, 1))
     world.tick(NOON + MINUTE, NOON + 2 * MINUTE)
     assert "paused" in explain(world.state, world.task(1), world.now_ms).summary
-    world.do(SetPaused(False, 1))
+    world.propose(SetPaused(False, 1))
     world.tick(NOON + 2 * MINUTE + 5, NOON + 3 * MINUTE)
     assert (world.run_times, world.coalesced_count) == ([NOON + 3 * MINUTE], 0)
 
@@ -184,13 +184,13 @@ def test_unknown_timezone_fails_schedule() -> None:
 def test_runs_bypass_queue_limit_and_share_schedule_payload() -> None:
     payload = BlobRef("a1" * 32, 5_000)
     world = CronWorld(make_schedule("* * * * *", payload_ref=payload))
-    world.do(SetSettings((("max_queue", 1),)))
+    world.propose(SetSettings((("max_queue", 1),)))
     world.submit()
     world.tick(NOON + MINUTE, NOON + 2 * MINUTE)
     assert len(world.run_times) == 2
     assert world.state.blob(payload.digest) is not None
     world.cancel(1)
-    world.do(Purge((1,)))
+    world.propose(Purge((1,)))
     assert world.state.blob(payload.digest) is None
 
 
@@ -205,15 +205,15 @@ def test_many_due_schedules_are_fired_in_batches() -> None:
 
 def make_world_with_invitation(duration_ms: int) -> CronWorld:
     world = CronWorld(make_schedule("* * * * *", invitation="07" * 16, owner="anna"))
-    world.do(Invite("anna", "submitter", b"\7" * 32, duration_ms))
+    world.propose(Invite("anna", "submitter", b"\7" * 32, duration_ms))
     return world
 
 
 def test_expired_invitation_cancels_schedule_despite_reinvite() -> None:
     world = make_world_with_invitation(1_000)
     delayed_commands = world.due(NOON + MINUTE)
-    world.later(1_000)
-    world.do(Invite("anna", "submitter", b"\1" * 32))
+    world.advance(1_000)
+    world.propose(Invite("anna", "submitter", b"\1" * 32))
     world.commit(delayed_commands)
     world.tick(NOON)
     assert (world.task(1).state, world.run_times) == (TaskState.CANCELLED, [])
@@ -250,7 +250,7 @@ def test_options_incompatible_with_schedules_are_rejected() -> None:
     for command in commands:
         assert world.expect_rejection(command) == "invalid_request"
     world.cancel(1)
-    world.expect_rejection(resubmission("new", 1))
+    world.expect_rejection(task_retry("new", 1))
 
 
 def test_owner_is_limited_to_quarter_of_max_schedules(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -260,14 +260,14 @@ def test_owner_is_limited_to_quarter_of_max_schedules(monkeypatch: pytest.Monkey
     def make_owned_schedule(owner: str) -> Submit:
         return replace(make_schedule("* * * * *", owner=owner), request_id=world.new_request_id())
 
-    world.do(*world.due(NOON + MINUTE))
+    world.propose(*world.due(NOON + MINUTE))
     assert world.expect_rejection(make_owned_schedule("sam")) == "rejected"
     world.cancel(1)
     ids = {
         owner: world.accept(make_owned_schedule(owner)).first_task_id
         for owner in ("sam", "bob", "ada", "eve")
     }
-    rejection = world.do(make_owned_schedule("anna"))
+    rejection = world.propose(make_owned_schedule("anna"))
     assert isinstance(rejection, Rejection)
     assert f"t{ids['ada']} of ada" in rejection.message
 
@@ -289,17 +289,17 @@ def test_schedule_names_are_unique_per_owner() -> None:
 @pytest.mark.parametrize(("cron", "next_ms"), [("* * * * *", NOON + MINUTE), ("0 * * * *", NOON + HOUR)])
 def test_replacement_inherits_run_pause_and_due_time(cron: str, next_ms: int) -> None:
     world = CronWorld(make_schedule("* * * * *", name="backup"))
-    world.do(SetPaused(True, 1))
-    world.accept(resubmission("now", 1))
+    world.propose(SetPaused(True, 1))
+    world.accept(task_retry("now", 1))
     assert not world.state.tasks[2].spec.paused
 
     for _ in range(2):
         assert world.accept(make_replacement(cron, NOON + MINUTE)).first_task_id == 3
     assert describe_reason(world.state.tasks[1].reason) == "replaced by t3"
-    assert world.expect_rejection(resubmission("again", 3)) == "rejected"
+    assert world.expect_rejection(task_retry("again", 3)) == "rejected"
 
     world.cancel(2)
-    world.do(Purge((2,)))
+    world.propose(Purge((2,)))
     [(task, schedule)] = world.state.schedules()
     assert task.spec.paused
     assert schedule.next_wall_ms == next_ms
@@ -309,7 +309,7 @@ def test_replacement_inherits_run_pause_and_due_time(cron: str, next_ms: int) ->
 def test_manual_run_keeps_next_fire_time() -> None:
     world = CronWorld(make_schedule("* * * * *"))
     for _ in range(2):
-        assert world.accept(resubmission("now", 1)).first_task_id == 2
+        assert world.accept(task_retry("now", 1)).first_task_id == 2
     assert not world.due(NOON + MINUTE)
     world.cancel(2)
     world.tick(NOON + MINUTE)
@@ -318,13 +318,13 @@ def test_manual_run_keeps_next_fire_time() -> None:
 
 def test_manual_run_requires_valid_invitation() -> None:
     world = CronWorld(make_schedule("* * * * *", invitation="gone"))
-    assert world.expect_rejection(resubmission("now", 1)) == "rejected"
+    assert world.expect_rejection(task_retry("now", 1)) == "rejected"
 
 
 def outlive_retention(world: CronWorld) -> list[int]:
     """Let the retention period pass, and return the ids of the remaining tasks."""
-    world.later(world.state.settings.task_retention_ms + 1)
-    world.do(SetSettings(()))
+    world.advance(world.state.settings.task_retention_ms + 1)
+    world.propose(SetSettings(()))
     return [task.id for task in world.state.tasks.values()]
 
 

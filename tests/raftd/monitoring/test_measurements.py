@@ -93,19 +93,19 @@ def test_only_leader_counts_task_starts_and_completions() -> None:
 
     task_id = world.submit(retries=1)
     publish_effects()
-    world.later(2_000)
+    world.advance(2_000)
     world.occupy(task_id)
     publish_effects()
-    world.end(task_id, AttemptOutcome.FAILED)
+    world.vacate(task_id, AttemptOutcome.FAILED)
     publish_effects()
     assert leader.start_delays_s.total == 2
     assert sum(leader.start_delays_s.counts) == 1
     assert leader.finished == {}
 
-    world.later(100_000)
+    world.advance(100_000)
     world.occupy(task_id)
     publish_effects()
-    world.end(task_id)
+    world.vacate(task_id)
     publish_effects()
     assert sum(leader.start_delays_s.counts) == 1, "a retry is not a first start"
     assert leader.finished == {("noop", TaskState.SUCCEEDED): 1}

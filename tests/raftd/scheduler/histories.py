@@ -88,15 +88,15 @@ from tests.raftd.scheduler.world import (
     BOOTSTRAP,
     START_MS,
     graph,
-    job_resubmission,
+    job_retry,
     registration,
-    resubmission,
     store_of,
     submission,
+    task_retry,
 )
 from tests.support.reasons import OOM_KILL, SEGFAULT, task_error
 
-SMALL = Settings(
+SMALL_LIMITS = Settings(
     max_queue=10,
     array_window=3,
     request_retention_ms=20_000,
@@ -182,7 +182,7 @@ class Change:
 Entry: TypeAlias = Batch | Change
 
 
-def play(machine: StateMachine, index: int, entry: Entry) -> ApplyResult:
+def apply_entry(machine: StateMachine, index: int, entry: Entry) -> ApplyResult:
     """Apply an entry."""
     if isinstance(entry, Batch):
         return machine.apply(index, entry)
@@ -196,7 +196,7 @@ def play(machine: StateMachine, index: int, entry: Entry) -> ApplyResult:
     return result
 
 
-def reread(entry: Entry) -> Entry:
+def round_trip_entry(entry: Entry) -> Entry:
     """Round-trip an entry through the codec."""
     if isinstance(entry, Batch):
         return decode_batch(encode_batch(entry))
@@ -205,7 +205,7 @@ def reread(entry: Entry) -> Entry:
     return dataclasses.replace(entry, changes=decode_conf_change(encode_conf_change(entry.changes)))
 
 
-class Historian:
+class HistoryGenerator:
     """Generates the entries of one history. Apply each before generating the next.
 
     Args:
@@ -392,7 +392,7 @@ class Historian:
             return replace(command, payload_locations=("n1",), schedule=first if rng.random() < 0.9 else None)
         task, schedule = rng.choice(schedules)
         if rng.random() < 0.2:
-            return resubmission(f"now{rng.randrange(9)}", task.id)
+            return task_retry(f"now{rng.randrange(9)}", task.id)
         wall_ms = max(0, schedule.last_wall_ms + rng.choice((1, 1, 1, 0, -1, -(10**8))))
         return Fire(
             task.id if rng.random() < 0.9 else self._task_id(state),
@@ -451,11 +451,11 @@ class Historian:
         rng = self._rng
         request_id = f"r{rng.randrange(20)}"
         if rng.random() < 0.6:
-            return resubmission(request_id, self._task_id(state))
+            return task_retry(request_id, self._task_id(state))
         job_id = rng.choice((1, 2, 3, max(state.next_job_id - 1, 0), _U64))
         roll = rng.random()
         memory_mib = 64 if 0.4 < roll < 0.6 else 0
-        return job_resubmission(request_id, job_id, memory_mib=memory_mib)
+        return job_retry(request_id, job_id, memory_mib=memory_mib)
 
     def _purge(self, state: State) -> Command:
         rng = self._rng
@@ -680,7 +680,7 @@ class Historian:
 
 
 def bootstrap_machine() -> StateMachine:
-    machine = StateMachine(State(SMALL))
+    machine = StateMachine(State(SMALL_LIMITS))
     machine.apply_bootstrap(1, BOOTSTRAP)
     return machine
 
@@ -688,7 +688,7 @@ def bootstrap_machine() -> StateMachine:
 def history_digest(seed: int, length: int) -> str:
     """Return the digest of the state after a history."""
     machine = bootstrap_machine()
-    generator = Historian(seed)
+    generator = HistoryGenerator(seed)
     for index in range(2, length + 2):
-        play(machine, index, generator.entry(machine.state))
+        apply_entry(machine, index, generator.entry(machine.state))
     return invariants.state_hash(machine.state)

@@ -45,7 +45,7 @@ def check(state: State) -> None:
     _check_resources(tasks)
     _check_tokens(state, tasks)
     _check_job_counts(state, tasks)
-    jobs_limited(state)
+    _check_max_running(state)
     _check_schedules(tasks)
     _check_requests(state)
     _check_dependencies(state, tasks)
@@ -68,9 +68,9 @@ def check_entry(state: State, effects: Sequence[object], last_token: FencingToke
     Raises:
         InvariantBroken: an invariant does not hold.
     """
-    never_overbooked(state, effects)
-    paused_stay(effects)
-    jobs_limited(state)
+    _check_capacity(state, effects)
+    _check_not_paused(effects)
+    _check_max_running(state)
     _check_requeue_count(state, effects)
     return _check_new_tokens(state, effects, last_token)
 
@@ -217,7 +217,7 @@ def _check_resources(tasks: Tasks) -> None:
     )
 
 
-def never_overbooked(state: State, effects: Sequence[object]) -> None:
+def _check_capacity(state: State, effects: Sequence[object]) -> None:
     """NoOvercommit: when a task starts, its node has capacity for the allocated memory and GPUs.
 
     This need not hold later, because an operator can lower a node's capacity labels.
@@ -238,7 +238,7 @@ def never_overbooked(state: State, effects: Sequence[object]) -> None:
             _require(is_valid, "NoOvercommit", "{} has {}, and runs {}", node.name, labels, requests)
 
 
-def paused_stay(effects: Sequence[object]) -> None:
+def _check_not_paused(effects: Sequence[object]) -> None:
     """PausedNotAssigned: no Occupy is applied to a paused task."""
     for effect in effects:
         if isinstance(effect, Assigned):
@@ -429,7 +429,7 @@ def _check_job_counts(state: State, tasks: Tasks) -> None:
         )
 
 
-def jobs_limited(state: State) -> None:
+def _check_max_running(state: State) -> None:
     """MaxRunningHolds: at most ``max_running`` tasks of a job are running or prefetched."""
     task_ids = [
         task_id

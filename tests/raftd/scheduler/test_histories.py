@@ -22,12 +22,12 @@ from raftd.spec.records import BlobRef, FencingToken
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.histories import (
     Change,
-    Historian,
+    HistoryGenerator,
+    apply_entry,
     bootstrap_machine,
     history_digest,
     lengths,
-    play,
-    reread,
+    round_trip_entry,
     seeds,
 )
 from tests.raftd.scheduler.world import SchedulerWorld
@@ -50,13 +50,13 @@ def short_attempt_history(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def test_invariants_hold_after_every_entry(seed: int, length: int) -> None:
     machine = bootstrap_machine()
-    generator = Historian(seed)
+    generator = HistoryGenerator(seed)
     token = FencingToken(0, 0)
     for index in range(2, length + 2):
         entry = generator.entry(machine.state)
         removed = machine.state.removed_stores
         running = active_tokens(machine.state, removed)
-        result = play(machine, index, entry)
+        result = apply_entry(machine, index, entry)
         assert len(result.replies) == (len(entry.commands) if isinstance(entry, Batch) else 0)
         invariants.check(machine.state)
         token = invariants.check_entry(machine.state, result.effects, token)
@@ -68,7 +68,7 @@ def test_invariants_hold_after_every_entry(seed: int, length: int) -> None:
 @settings(max_examples=40 * EFFORT)
 def test_task_does_not_expire_before_its_job(seed: int, length: int) -> None:
     machine = bootstrap_machine()
-    generator = Historian(seed)
+    generator = HistoryGenerator(seed)
     state = machine.state
     state.format = FORMAT
     for index in range(2, length + 2):
@@ -77,7 +77,7 @@ def test_task_does_not_expire_before_its_job(seed: int, length: int) -> None:
             replace(state.settings, max_finished_tasks=10**6, max_queue_memory_bytes=1 << 30)
         )
         before = {task.id for task in state.tasks.values()}
-        play(machine, index, entry)
+        apply_entry(machine, index, entry)
         if isinstance(entry, Batch) and any(isinstance(c, Purge | SetSettings) for c in entry.commands):
             continue  # these may delete any finished task
 
@@ -102,12 +102,12 @@ def active_tokens(state: State, stores: frozenset[int]) -> set[FencingToken]:
 def test_replica_with_decoded_entries_has_same_state(seed: int, length: int) -> None:
     leader = bootstrap_machine()
     follower = bootstrap_machine()
-    generator = Historian(seed)
+    generator = HistoryGenerator(seed)
     for index in range(2, length + 2):
         entry = generator.entry(leader.state)
-        stored = reread(entry)
+        stored = round_trip_entry(entry)
         assert stored == entry
-        assert play(leader, index, entry) == play(follower, index, stored)
+        assert apply_entry(leader, index, entry) == apply_entry(follower, index, stored)
     assert invariants.state_hash(leader.state) == invariants.state_hash(follower.state)
 
 
@@ -115,9 +115,9 @@ def test_replica_with_decoded_entries_has_same_state(seed: int, length: int) -> 
 @settings(max_examples=50 * EFFORT)
 def test_replica_restored_from_snapshot_has_same_state(seed: int, before: int, after: int) -> None:
     old = bootstrap_machine()
-    generator = Historian(seed)
+    generator = HistoryGenerator(seed)
     for index in range(2, before + 2):
-        play(old, index, generator.entry(old.state))
+        apply_entry(old, index, generator.entry(old.state))
 
     new = StateMachine(decode_snapshot(encode_snapshot(old.state.freeze())))
     assert invariants.state_hash(old.state) == invariants.state_hash(new.state)
@@ -125,7 +125,7 @@ def test_replica_restored_from_snapshot_has_same_state(seed: int, before: int, a
 
     for index in range(before + 2, before + after + 2):
         entry = generator.entry(old.state)
-        assert play(old, index, entry) == play(new, index, entry)
+        assert apply_entry(old, index, entry) == apply_entry(new, index, entry)
     assert invariants.state_hash(old.state) == invariants.state_hash(new.state)
     assert b"".join(encode_snapshot(old.state.freeze())) == b"".join(encode_snapshot(new.state.freeze()))
 
@@ -134,16 +134,16 @@ def test_replica_restored_from_snapshot_has_same_state(seed: int, before: int, a
 @settings(max_examples=30 * EFFORT)
 def test_frozen_state_is_unaffected_by_later_entries(seed: int, length: int) -> None:
     machine = bootstrap_machine()
-    generator = Historian(seed)
+    generator = HistoryGenerator(seed)
     for index in range(2, length + 2):
-        play(machine, index, generator.entry(machine.state))
+        apply_entry(machine, index, generator.entry(machine.state))
     expected = invariants.state_hash(machine.state)
 
     frozen = machine.state.freeze()
     chunks = encode_snapshot(frozen)
     written = [next(chunks)]
     for index in range(length + 2, length + 12):
-        play(machine, index, generator.entry(machine.state))
+        apply_entry(machine, index, generator.entry(machine.state))
         written.append(next(chunks, b""))
     written += chunks
 
@@ -162,9 +162,9 @@ def test_histories_cover_replies_and_effects() -> None:
     replies, changes = set(), set()
     for seed in range(25):
         machine = bootstrap_machine()
-        generator = Historian(seed)
+        generator = HistoryGenerator(seed)
         for index in range(2, 100):
-            result = play(machine, index, generator.entry(machine.state))
+            result = apply_entry(machine, index, generator.entry(machine.state))
             replies |= {getattr(reply, "code", type(reply).__name__) for reply in result.replies}
             changes |= {str(getattr(effect, "change", type(effect).__name__)) for effect in result.effects}
 
@@ -231,12 +231,12 @@ def test_histories_cover_prefetch_transitions() -> None:
     # The listed seeds cover all cases. The range is a fallback for when the generator changes.
     for seed in (1, 37, 49, 118, 122, 136, 265, 803, *range(2_000)):
         machine = bootstrap_machine()
-        generator = Historian(seed)
+        generator = HistoryGenerator(seed)
         state = machine.state
         for index in range(2, 100):
             before = {task.id: task for task in state.tasks.values()}
             entry = generator.entry(state)
-            result = play(machine, index, entry)
+            result = apply_entry(machine, index, entry)
             for task in state.tasks.values():
                 old = before.get(task.id)
                 if old is not None and old.state is TaskState.PREFETCHED and task.state is not old.state:
@@ -256,13 +256,13 @@ def test_histories_cover_membership_changes() -> None:
     cases, rejection_codes = set[str](), set[str]()
     for seed in range(0, 60, 2):
         machine = bootstrap_machine()
-        generator = Historian(seed)
+        generator = HistoryGenerator(seed)
         state = machine.state
         first_stores: dict[str, int] = {}
         for index in range(2, 100):
             nodes = dict(state.nodes)
             entry = generator.entry(state)
-            result = play(machine, index, entry)
+            result = apply_entry(machine, index, entry)
             rejection_codes |= {reply.code for reply in result.replies if isinstance(reply, Rejection)}
             if isinstance(entry, Change):
                 cases |= {f"is {member.status.name.lower()}" for member in state.members}
@@ -311,7 +311,7 @@ def test_out_of_order_entry_raises() -> None:
 def test_checker_detects_decreasing_token() -> None:
     machine = bootstrap_machine()
     state = machine.state
-    play(machine, 2, Historian(1).entry(state))
+    apply_entry(machine, 2, HistoryGenerator(1).entry(state))
     state.token_counter -= 1
     with pytest.raises(invariants.InvariantBroken, match="TokensIncrease"):
         invariants.check_entry(state, (), FencingToken(1, 0))

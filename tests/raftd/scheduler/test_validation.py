@@ -18,7 +18,7 @@ from raftd.scheduler.state.commands import (
 from raftd.scheduler.state.model import Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.validation.commands import VALIDATORS, validate_command
-from tests.raftd.scheduler.world import SchedulerWorld, graph, resubmission, submission
+from tests.raftd.scheduler.world import SchedulerWorld, graph, submission, task_retry
 
 NOOP = TaskSpec("noop")
 
@@ -52,11 +52,11 @@ def test_rules_tolerate_command_that_fails_validation(command: Command) -> None:
 
     # Later entries must neither raise nor violate an invariant.
     world.place()
-    world.end(1)
+    world.vacate(1)
     world.place()
-    world.apply(Cancel(2), resubmission("retry", 2))
+    world.apply(Cancel(2), task_retry("retry", 2))
 
 
 def test_retry_memory_request_is_validated() -> None:
-    assert validate_command(replace(resubmission("a", 1), memory_mib=1024)) is None
-    assert validate_command(replace(resubmission("a", 1), memory_mib=1 << 31)) is not None
+    assert validate_command(replace(task_retry("a", 1), memory_mib=1024)) is None
+    assert validate_command(replace(task_retry("a", 1), memory_mib=1 << 31)) is not None

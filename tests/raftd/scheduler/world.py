@@ -119,11 +119,11 @@ def graph(request_id: str, *tasks: GraphTask, max_failures: int = 0) -> SubmitGr
     return SubmitGraph(request_id, digest, request_time_ms(request_id), "graph", tasks, max_failures)
 
 
-def resubmission(request_id: str, task_id: int) -> Retry:
+def task_retry(request_id: str, task_id: int) -> Retry:
     return Retry(task_id, request_id, request_ids.retry_digest(task_id), request_time_ms(request_id))
 
 
-def job_resubmission(request_id: str, job_id: int, *, memory_mib: int = 0) -> Retry:
+def job_retry(request_id: str, job_id: int, *, memory_mib: int = 0) -> Retry:
     digest = request_ids.retry_digest(None, job_id, memory_mib)
     return Retry(None, request_id, digest, request_time_ms(request_id), job_id, memory_mib)
 
@@ -145,7 +145,7 @@ class SchedulerWorld:
         self.effects: list[Effect] = []
         self._last_token = FencingToken(0, 0)
         self._requests = 0
-        self.last_plan = PlannerState()
+        self.planner_state = PlannerState()
         self.machine.apply_bootstrap(1, BOOTSTRAP)
         for name in nodes:
             self.register(name, slots=slots)
@@ -164,7 +164,7 @@ class SchedulerWorld:
         self.effects = list(result.effects)
         return result
 
-    def do(self, command: Command, *, random_u64: int = 0) -> Reply:
+    def propose(self, command: Command, *, random_u64: int = 0) -> Reply:
         """Validate and apply one command as a leader does, and return the reply."""
         if rejection := validate_command(command):
             self.effects = []
@@ -174,7 +174,7 @@ class SchedulerWorld:
     def expect_rejection(self, command: Command) -> str:
         """Assert that a command is rejected without changing the state, and return the error code."""
         before = self.state.freeze()
-        reply = self.do(command)
+        reply = self.propose(command)
         assert isinstance(reply, Rejection), reply
         after = self.state.freeze()
         position = {"applied_index": after.head.applied_index, "cluster_time_ms": after.head.cluster_time_ms}
@@ -182,7 +182,7 @@ class SchedulerWorld:
         assert not self.effects
         return reply.code
 
-    def later(self, ms: int) -> None:
+    def advance(self, ms: int) -> None:
         self.now_ms += ms
 
     def register(
@@ -193,12 +193,12 @@ class SchedulerWorld:
         kinds: tuple[str, ...] = KINDS,
         labels: tuple[tuple[str, str], ...] = (),
     ) -> Registered:
-        reply = self.do(registration(name, incarnation, slots, kinds, labels))
+        reply = self.propose(registration(name, incarnation, slots, kinds, labels))
         assert isinstance(reply, Registered), reply
         return reply
 
     def accept(self, submit: Submit | SubmitGraph | Retry) -> Accepted:
-        reply = self.do(submit)
+        reply = self.propose(submit)
         assert isinstance(reply, Accepted), reply
         return reply
 
@@ -245,27 +245,27 @@ class SchedulerWorld:
 
     def occupy(self, task_id: int, node: str = "n1", slot: int = 0, *extra_slots: int) -> Occupied:
         incarnation = self.state.nodes[node].incarnation
-        reply = self.do(Occupy(task_id, node, incarnation, slot, extra_slots))
+        reply = self.propose(Occupy(task_id, node, incarnation, slot, extra_slots))
         assert isinstance(reply, Occupied), reply
         return reply
 
     def prefetch(self, task_id: int, node: str = "n1", slot: int = 0) -> Occupied:
         """Prefetch a task to an occupied slot."""
         incarnation = self.state.nodes[node].incarnation
-        reply = self.do(Occupy(task_id, node, incarnation, slot, prefetch=True))
+        reply = self.propose(Occupy(task_id, node, incarnation, slot, prefetch=True))
         assert isinstance(reply, Occupied), reply
         return reply
 
-    def withdraw(self, task_id: int) -> Reply:
+    def retract(self, task_id: int) -> Reply:
         attempt = self.attempt(task_id)
-        return self.do(MarkStopping(task_id, attempt.number, attempt.token, StopReason.RETRACTED))
+        return self.propose(MarkStopping(task_id, attempt.number, attempt.token, StopReason.RETRACTED))
 
     def on_slot(self, node: str = "n1", slot: int = 0) -> list[int]:
         """Return the ids of a slot's running task and the prefetched tasks behind it."""
         head = self.state.nodes[node].executing[slot]
         return [] if head is None else [head, *prefetched_on(self.state.nodes[node], slot)]
 
-    def end(
+    def vacate(
         self,
         task_id: int,
         outcome: AttemptOutcome = AttemptOutcome.SUCCEEDED,
@@ -279,7 +279,7 @@ class SchedulerWorld:
     ) -> Reply:
         """Finish the task's current attempt."""
         attempt = self.attempt(task_id)
-        return self.do(
+        return self.propose(
             Vacate(
                 task_id,
                 attempt.number,
@@ -300,30 +300,30 @@ class SchedulerWorld:
     ) -> TaskState:
         """Run one attempt to completion and return the task's state."""
         self.occupy(task_id, node)
-        self.end(task_id, outcome, reason="boom" if outcome is AttemptOutcome.FAILED else None)
+        self.vacate(task_id, outcome, reason="boom" if outcome is AttemptOutcome.FAILED else None)
         return self.task(task_id).state
 
     def retry(self, task_id: int) -> RetryResult:
-        return self.complete_retry(resubmission(self.new_request_id(), task_id))
+        return self.complete_retry(task_retry(self.new_request_id(), task_id))
 
     def retry_job(self, job_id: int, *, memory_mib: int = 0) -> RetryResult:
-        return self.complete_retry(job_resubmission(self.new_request_id(), job_id, memory_mib=memory_mib))
+        return self.complete_retry(job_retry(self.new_request_id(), job_id, memory_mib=memory_mib))
 
     def complete_retry(self, command: Retry) -> RetryResult:
         """Continue a retry until it is complete, as the leader does, and return its totals."""
         self.accept(command)
         while command.request_id in self.state.retries:
-            self.do(ContinueRetries())
+            self.propose(ContinueRetries())
         record = self.state.requests.get(command.request_id)
         assert record is not None
         assert record.retry is not None
         return record.retry
 
     def cancel(self, task_id: int) -> Reply:
-        return self.do(Cancel(task_id=task_id))
+        return self.propose(Cancel(task_id=task_id))
 
     def cancel_job(self, job_id: int) -> Reply:
-        return self.do(Cancel(job_id=job_id))
+        return self.propose(Cancel(job_id=job_id))
 
     def time_out(self, task_id: int) -> Reply:
         return self.stop(task_id, StopReason.TIMED_OUT)
@@ -331,21 +331,21 @@ class SchedulerWorld:
     def stop(self, task_id: int, reason: StopReason) -> Reply:
         """Mark the task's current attempt as stopping."""
         attempt = self.attempt(task_id)
-        return self.do(MarkStopping(task_id, attempt.number, attempt.token, reason))
+        return self.propose(MarkStopping(task_id, attempt.number, attempt.token, reason))
 
     def set_eligibility(self, node: str, eligibility: Eligibility, deadline_ms: int = 0) -> Reply:
-        return self.do(SetEligibility(node, eligibility, deadline_ms))
+        return self.propose(SetEligibility(node, eligibility, deadline_ms))
 
     def set_labels(self, node: str, *labels: tuple[str, str], remove: tuple[str, ...] = ()) -> Reply:
-        return self.do(SetLabels(node, labels, remove))
+        return self.propose(SetLabels(node, labels, remove))
 
     def wait(self, *task_ids: int, node: str = "n1") -> Reply:
         """Declare exactly these tasks on the node as waiting for other tasks."""
         tokens = tuple(self.attempt(task_id).token for task_id in task_ids)
-        return self.do(SetWaiting(node, self.state.nodes[node].incarnation, tokens))
+        return self.propose(SetWaiting(node, self.state.nodes[node].incarnation, tokens))
 
-    def lose(self, node: str) -> Reply:
-        return self.do(NodeLost(node, self.state.nodes[node].incarnation))
+    def lose_node(self, node: str) -> Reply:
+        return self.propose(NodeLost(node, self.state.nodes[node].incarnation))
 
     def task(self, task_id: int) -> Task:
         task = self.state.tasks.get(task_id)
@@ -370,7 +370,7 @@ class SchedulerWorld:
         return {node.name: node.slots_free for node in queries.free_nodes(self.state)}
 
     def plan(self, in_flight: planner.InFlight | None = None, **kwargs: int) -> tuple[Command, ...]:
-        view = planner.PlanningView(self.state, in_flight or planner.InFlight(), memo=self.last_plan)
+        view = planner.PlanningView(self.state, in_flight or planner.InFlight(), memo=self.planner_state)
         return planner.plan(view, planner.Observations(), self.now_ms, **kwargs)
 
     def place(self) -> None:

@@ -42,7 +42,7 @@ def test_rounding_yields_few_distinct_sizes() -> None:
 )  # fmt: skip
 def test_invalid_resource_request_is_rejected(resources: Resources) -> None:
     world = SchedulerWorld(["n1"])
-    assert isinstance(world.do(submission("r", TaskSpec("noop", resources=resources))), Rejection)
+    assert isinstance(world.propose(submission("r", TaskSpec("noop", resources=resources))), Rejection)
 
 
 @pytest.mark.parametrize(
@@ -50,4 +50,4 @@ def test_invalid_resource_request_is_rejected(resources: Resources) -> None:
 )
 def test_invalid_resource_label_is_rejected(label: tuple[str, str]) -> None:
     world = SchedulerWorld(["n1"])
-    assert isinstance(world.do(SetLabels("n1", (label,))), Rejection)
+    assert isinstance(world.propose(SetLabels("n1", (label,))), Rejection)

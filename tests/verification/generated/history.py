@@ -73,14 +73,20 @@ from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import BlobRef
 from raftd.wire.stream import MAX_MESSAGE_BYTES
 from tests.raftd.scheduler import invariants
-from tests.raftd.scheduler.histories import SMALL, Entry, Historian, play, reread
+from tests.raftd.scheduler.histories import (
+    SMALL_LIMITS,
+    Entry,
+    HistoryGenerator,
+    apply_entry,
+    round_trip_entry,
+)
 from tests.raftd.scheduler.world import (
     BOOTSTRAP,
     INVITE_WORKERS,
     KINDS,
     START_MS,
     graph,
-    job_resubmission,
+    job_retry,
     registration,
     submission,
 )
@@ -124,9 +130,14 @@ PRINCIPALS = (
 
 _FILES = tuple((name, BlobRef(digit * 64, 7)) for name, digit in (("a", "a"), ("b", "b"), ("c/", "c")))
 _LARGE = replace(
-    SMALL, max_queue=40, array_window=6, max_finished_tasks=30, max_graph_tasks=12, max_queue_bytes=1 << 30
+    SMALL_LIMITS,
+    max_queue=40,
+    array_window=6,
+    max_finished_tasks=30,
+    max_graph_tasks=12,
+    max_queue_bytes=1 << 30,
 )
-_SETTINGS = (SMALL, _LARGE, _LARGE, replace(_LARGE, max_queue_memory_bytes=70_000))
+_SETTINGS = (SMALL_LIMITS, _LARGE, _LARGE, replace(_LARGE, max_queue_memory_bytes=70_000))
 
 
 @cache
@@ -201,7 +212,7 @@ class GeneratedHistory:
         self._machine.apply_bootstrap(1, BOOTSTRAP)
         self._state = self._machine.state
         self._replica = self._from_snapshot()
-        self._generator = Historian(seed)
+        self._generator = HistoryGenerator(seed)
         self._values = ValueGenerator(self._rng, self._state)
         self._changes = ChangeFeed()
         self._clock = ClusterClock(_FrozenClock())
@@ -254,7 +265,7 @@ class GeneratedHistory:
             submission("new", spec, array),
             submission("new", spec, array, (Dependency(1, True, Condition.EACH),)),
             graph("new", GraphTask(spec)),
-            job_resubmission("new", 1),
+            job_retry("new", 1),
             registration("n4"),
             Occupy(3, "n2", 1, 0),
             Vacate(2, 1, second, AttemptOutcome.SUCCEEDED, None, None, ("n1",)),
@@ -291,8 +302,10 @@ class GeneratedHistory:
 
     def _append(self, entry: Entry) -> Sequence[Reply]:
         index = self._state.applied_index + 1
-        result = play(self._machine, index, reread(entry))
-        assert play(self._replica, index, reread(entry)) == result, "a replica from a snapshot differs"
+        result = apply_entry(self._machine, index, round_trip_entry(entry))
+        assert apply_entry(self._replica, index, round_trip_entry(entry)) == result, (
+            "a replica from a snapshot differs"
+        )
         self._clock.observe(self._state.cluster_time_ms)
         self._changes.on_effects(index, result.effects)
         for command, reply in zip(getattr(entry, "commands", ()), result.replies, strict=True):
@@ -339,7 +352,7 @@ class GeneratedHistory:
         each = (Dependency(task.job_id or 0, True, Condition.EACH),)
         fan_out = graph(request_id, *[GraphTask(spec)] * 4)
         array = submission(request_id, spec, ArrayRange(0, 1), rng.choice(((), each)))
-        retry = job_resubmission(request_id, task.job_id or 0)
+        retry = job_retry(request_id, task.job_id or 0)
         command: Any = rng.choice((fan_out, fan_out, array, retry))
         self.propose([self._mutate(command) if rng.random() < 0.3 else command])
 
@@ -369,7 +382,7 @@ class GeneratedHistory:
             ):
                 break
         try:
-            reread(Batch(Header(0, 0, max(FORMAT, getattr(mutated, "format", 0))), (mutated,)))
+            round_trip_entry(Batch(Header(0, 0, max(FORMAT, getattr(mutated, "format", 0))), (mutated,)))
         except (ValueError, RaftdError):
             return CheckConsistency()  # these values cannot occur in an entry that this version reads
         return mutated

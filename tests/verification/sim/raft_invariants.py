@@ -217,9 +217,6 @@ class InvariantChecker:
         self._check_released_attempts(host, effects)
         try:
             self.scheduler.on_applied(entry, replies, effects, host.state)
-            state_invariants.never_overbooked(host.state, effects)
-            state_invariants.paused_stay(effects)
-            state_invariants.jobs_limited(host.state)
             if entry.index % STATE_CHECK_INTERVAL == 0:
                 state_invariants.check(host.state)
         except ModelViolation as error:

@@ -133,7 +133,7 @@ async def test_lagging_node_uses_read_barrier_only_for_local_attempts() -> None:
         await verifier.authenticate_attempt(attempt, token[:-KEY_CHARS] + "0" * KEY_CHARS)
     principal = await verifier.authenticate_attempt(attempt, token)
     assert await verifier.authenticate_attempt(attempt, token) == principal
-    world.end(task_id)
+    world.vacate(task_id)
     with pytest.raises(Unauthenticated, match="has expired"):
         await verifier.authenticate_attempt(attempt, token)
     assert barrier_count == 1

@@ -21,7 +21,7 @@ class Leader:
         self.disconnected: frozenset[str] = frozenset()
 
     def plan(self) -> tuple[Command, ...]:
-        view = PlanningView(self.world.state, self.in_flight, self.prefetcher, self.world.last_plan)
+        view = PlanningView(self.world.state, self.in_flight, self.prefetcher, self.world.planner_state)
         commands = plan(view, Observations(disconnected=self.disconnected), self.world.now_ms)
         self.in_flight.add(commands)
         return commands
@@ -46,11 +46,11 @@ class Leader:
             task_id = self.world.submit(kind)
             self.world.occupy(task_id)
             self.learn(self.world.effects)
-            self.world.later(duration_ms)
-            self.end(task_id, duration_ms)
+            self.world.advance(duration_ms)
+            self.vacate(task_id, duration_ms)
 
-    def end(self, task_id: int, run_ms: int = 1) -> None:
-        self.world.end(task_id, started_at_ms=self.world.now_ms - run_ms)
+    def vacate(self, task_id: int, run_ms: int = 1) -> None:
+        self.world.vacate(task_id, started_at_ms=self.world.now_ms - run_ms)
         self.learn(self.world.effects)
 
     def retractions(self) -> list[int]:
@@ -61,7 +61,7 @@ class Leader:
             self.in_flight.stopping,
             self.disconnected,
             self.world.now_ms,
-            self.world.last_plan.exclusions,
+            self.world.planner_state.exclusions,
         )
         commands = list(planned)
         assert all(command.reason is StopReason.RETRACTED for command in commands)
@@ -74,7 +74,7 @@ def make_leader(*names: str, slots: int = 1, prefetch_depth: int = 4) -> tuple[S
 
 
 def place_in_batch(leader: Leader, *batch: Command) -> list[tuple[int, int, str, int]]:
-    view = PlanningView(leader.world.state, leader.in_flight, memo=leader.world.last_plan)
+    view = PlanningView(leader.world.state, leader.in_flight, memo=leader.world.planner_state)
     commands = place_new_tasks(
         view, Observations(disconnected=leader.disconnected), batch, leader.world.now_ms
     )

@@ -35,8 +35,8 @@ class JobWorld(SchedulerWorld):
         task_id = task_id or self.queue()[0]
         occupied = self.occupy(task_id, node)
         report = AttemptFinished(task_id, occupied.attempt, occupied.token, outcome, reason, None, (), 0, 0)
-        self.last_plan.exclusions.observe(self.state, report, self.now_ms)
-        self.end(task_id, outcome, reason=reason)
+        self.planner_state.exclusions.observe(self.state, report, self.now_ms)
+        self.vacate(task_id, outcome, reason=reason)
 
     def exclude_n1(
         self, outcome: AttemptOutcome = AttemptOutcome.FAILED, reason: Reason | None = None
@@ -49,7 +49,7 @@ class JobWorld(SchedulerWorld):
     def is_excluded(self, task_id: int = LAST_TASK_ID, disconnected: tuple[str, ...] = ()) -> bool:
         """Return whether the task is excluded from n1."""
         explanation = explain(
-            self.state, self.task(task_id), self.now_ms, frozenset(disconnected), memo=self.last_plan
+            self.state, self.task(task_id), self.now_ms, frozenset(disconnected), memo=self.planner_state
         )
         return any("excluded" in reason for reason in explanation.nodes[0].reasons)
 
@@ -58,7 +58,7 @@ class JobWorld(SchedulerWorld):
         for seconds in range(100):
             if not self.is_excluded(task_id):
                 return seconds
-            self.later(1_000)
+            self.advance(1_000)
         raise AssertionError("the exclusion never expires")
 
 
@@ -110,7 +110,7 @@ def test_retry_prefers_another_node_after_failover() -> None:
     world = SchedulerWorld(("n1", "n2"))
     task_id = world.submit(retries=1)
     world.run(task_id, AttemptOutcome.FAILED)
-    world.later(1_000)
+    world.advance(1_000)
     world.place()
     assert world.executing() == {("n2", 0): task_id}
 
@@ -143,7 +143,7 @@ def test_exclusion_table_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_task_waits_for_another_node_after_disk_error(outcome: AttemptOutcome) -> None:
     world = JobWorld()
     world.occupy(2, "n2")
-    world.later(100_000)
+    world.advance(100_000)
     world.run_attempt("n1", outcome, Reason.of(ReasonCode.DISK_ERROR))
     assert not world.is_excluded(1, disconnected=("n2",))
     assert world.wait_for_expiry(1) == 60
@@ -154,9 +154,9 @@ def test_unreadable_input_does_not_count_toward_missing_module_limit() -> None:
     for _ in range(exclusions.MAX_UNCHARGED_ATTEMPTS + MAX_ATTEMPT_HISTORY):
         occupied = world.occupy(1, "n1")
         reason = Reason.of(ReasonCode.INPUT_UNREADABLE)
-        world.do(Vacate(1, occupied.attempt, occupied.token, AttemptOutcome.NOT_STARTED, reason=reason))
+        world.propose(Vacate(1, occupied.attempt, occupied.token, AttemptOutcome.NOT_STARTED, reason=reason))
         assert explain(world.state, world.task(1), world.now_ms).unreadable_on == ("n1",)
-        world.later(10_000)
+        world.advance(10_000)
 
     occupied = world.occupy(1, "n1")
     report = AttemptFinished(1, occupied.attempt, occupied.token, AttemptOutcome.FAILED, None, None, (), 0, 0)
@@ -170,9 +170,9 @@ def test_input_unreadable_everywhere_avoids_only_latest_node() -> None:
     for node in ("n2", "n1", "n1"):
         occupied = world.occupy(1, node)
         reason = Reason.of(ReasonCode.INPUT_UNREADABLE)
-        world.do(Vacate(1, occupied.attempt, occupied.token, AttemptOutcome.NOT_STARTED, reason=reason))
-        world.later(10_000)
-    assert world.last_plan.exclusions.last_resorts(world.task(1)) == {"n1"}
+        world.propose(Vacate(1, occupied.attempt, occupied.token, AttemptOutcome.NOT_STARTED, reason=reason))
+        world.advance(10_000)
+    assert world.planner_state.exclusions.last_resorts(world.task(1)) == {"n1"}
 
 
 @pytest.mark.parametrize("code", [ReasonCode.DISK_ERROR, ReasonCode.ALL_CALLS_FAILED])

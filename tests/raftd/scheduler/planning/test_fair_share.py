@@ -35,8 +35,8 @@ def slots_by_owner(world: SchedulerWorld) -> dict[str, int]:
 
 def finish_oldest(leader: Leader) -> None:
     world = leader.world
-    world.later(1_000)
-    leader.end(min(running(world), key=lambda task_id: world.attempt(task_id).token), 1_000)
+    world.advance(1_000)
+    leader.vacate(min(running(world), key=lambda task_id: world.attempt(task_id).token), 1_000)
     leader.place()
 
 
@@ -122,11 +122,11 @@ def test_owner_with_many_slots_still_gets_contended_resource(
 
     ben_tasks = [task_id for task_id in running(world) if world.task(task_id).spec.owner == "ben"]
     for task_id in ben_tasks:
-        leader.end(task_id, 0)
+        leader.vacate(task_id, 0)
         leader.place()
     assert urgent in running(world)
 
-    leader.end(urgent, 0)
+    leader.vacate(urgent, 0)
     leader.place()
     assert "ben" in slots_by_owner(world)
 
@@ -140,7 +140,7 @@ def test_contended_resource_is_split_evenly_despite_free_slots(requested: Resour
     for _ in range(4):
         leader.place()
         assert slots_by_owner(world) == {"anna": 1, "ben": 1}
-        leader.end(max(running(world)), 0)
+        leader.vacate(max(running(world)), 0)
 
 
 def test_resource_request_does_not_increase_slot_share() -> None:
@@ -165,7 +165,7 @@ def test_gpu_fair_share_does_not_starve_older_task() -> None:
     submit(world, "anna", 9, resources=resources(gpus=2))
 
     for _ in range(2):
-        leader.end(max(running(world)), 0)
+        leader.vacate(max(running(world)), 0)
         leader.place()
     assert older in running(world)
 
@@ -185,8 +185,8 @@ def test_slots_held_for_large_task_are_unavailable_to_other_owners() -> None:
     finish_oldest(leader)
     assert large in running(world)
 
-    world.later(1_000)
-    leader.end(large, 1_000)
+    world.advance(1_000)
+    leader.vacate(large, 1_000)
     leader.place()
     assert slots_by_owner(world) == {"anna": 2, "ben": 4}
 
@@ -223,7 +223,7 @@ def test_prefetching_does_not_starve_late_owner(kind: str, requested: Resources 
     shares = []
     for _ in range(28):
         short = [task_id for task_id in running(world) if world.task(task_id).spec.kind == "noop"]
-        leader.end(min(short, key=lambda task_id: world.attempt(task_id).token))
+        leader.vacate(min(short, key=lambda task_id: world.attempt(task_id).token))
         leader.place()
         shares.append(slots_by_owner(world)["ben"])
 

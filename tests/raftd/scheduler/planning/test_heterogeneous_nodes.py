@@ -43,8 +43,8 @@ def fail_on_missing_module(world: SchedulerWorld, task_id: int, node: str, modul
         0,
         0,
     )
-    world.do(vacate_command(world.last_plan.exclusions.observe(world.state, report, world.now_ms)))
-    world.later(REQUEUE_BACKOFF_MAX_MS)
+    world.propose(vacate_command(world.planner_state.exclusions.observe(world.state, report, world.now_ms)))
+    world.advance(REQUEUE_BACKOFF_MAX_MS)
     return world.task(task_id)
 
 
@@ -69,18 +69,18 @@ def test_submitter_avoids_node_with_missing_module_until_backoff_expires() -> No
     assert (first.state, first.failures) == (TaskState.PENDING, 0)
 
     world.place()
-    view = PlanningView(world.state, InFlight(), memo=world.last_plan)
+    view = PlanningView(world.state, InFlight(), memo=world.planner_state)
     assert not place_new_tasks(view, Observations(), [submission("new", CALL)], world.now_ms)
 
     second = submit_call(world)
     other = submit_call(world, replace(CALL, submitter_id="b"))
-    verdict = explain(world.state, world.task(second), world.now_ms, memo=world.last_plan).nodes[0]
+    verdict = explain(world.state, world.task(second), world.now_ms, memo=world.planner_state).nodes[0]
     assert "module was missing" in verdict.reasons[0]
     world.place()
     assert world.executing() == {("n1", 0): other, ("n2", 0): first.id}
 
-    world.end(other)
-    world.later(MAX_BACKOFF_MS)
+    world.vacate(other)
+    world.advance(MAX_BACKOFF_MS)
     world.place()
     assert world.executing()["n1", 0] == second
 
@@ -99,7 +99,7 @@ def test_excluded_node_causes_no_prefetch_or_retraction() -> None:
 
     leader.place()
     assert world.state.nodes["n2"].task_ids == tuple(calls)
-    leader.end(other)
+    leader.vacate(other)
     assert leader.retractions() == []
 
 
@@ -117,7 +117,7 @@ def test_call_fails_if_module_is_missing_on_all_suitable_nodes() -> None:
     world.place()
     assert world.executing() == {("n2", 0): other.id}, "n2 may have this module"
 
-    world.end(other.id, AttemptOutcome.CRASHED)
+    world.vacate(other.id, AttemptOutcome.CRASHED)
     failed = fail_on_missing_module(world, other.id, "n2", "torch")
     assert "missing on n2, and another one on n1" in describe_reason(failed.reason)
 

@@ -115,15 +115,15 @@ def test_slots_are_held_back_for_multi_slot_task() -> None:
     big = world.submit(slots=2)
     small = [world.submit() for _ in range(6)]
 
-    world.end(first[0])
+    world.vacate(first[0])
     assert placements(world.plan()) == []
 
-    world.end(first[1])
+    world.vacate(first[1])
     # n1's free slot is held back for the big task. A small task can still use n2's.
     assert [task_id for task_id, _, _ in placements(world.plan())] == [small[0]]
 
     world.place()
-    world.end(first[2])
+    world.vacate(first[2])
     assert [task_id for task_id, _, _ in placements(world.plan())] == [big]
 
 
@@ -165,7 +165,7 @@ def test_whole_node_task_does_not_starve(nodes: int, slots: int, backlog: int, p
     for _ in range(backlog + total):
         world.submit()
         # Finish the oldest task, so that every running task finishes within ``total`` iterations.
-        world.end(min(world.executing().values()))
+        world.vacate(min(world.executing().values()))
         world.place()
         if big in world.executing().values():
             return
@@ -183,10 +183,10 @@ def test_tasks_on_draining_node_move_at_deadline() -> None:
     world.set_eligibility("n1", Eligibility.DRAINING, deadline_ms)
     assert next_wakeup_ms(world.state, world.now_ms) == deadline_ms
 
-    world.later(4_999)
+    world.advance(4_999)
     assert world.plan() == ()
 
-    world.later(1)
+    world.advance(1)
     in_flight = InFlight()
     commands = world.plan(in_flight)
     token = world.attempt(task_id).token
@@ -198,7 +198,7 @@ def test_tasks_on_draining_node_move_at_deadline() -> None:
     assert world.plan() == ()
     assert next_wakeup_ms(world.state, world.now_ms) is None
 
-    world.end(task_id, AttemptOutcome.CANCELLED)
+    world.vacate(task_id, AttemptOutcome.CANCELLED)
     assert placements(world.plan()) == [(task_id, "n2", (0, 1))]
 
 
@@ -207,7 +207,7 @@ def test_cordon_and_drain_without_deadline_never_stop_tasks() -> None:
     for node, eligibility in (("n1", Eligibility.DRAINING), ("n2", Eligibility.CORDONED)):
         world.occupy(world.submit(), node)
         world.set_eligibility(node, eligibility)
-    world.later(10**9)
+    world.advance(10**9)
     assert world.plan() == ()
     assert next_wakeup_ms(world.state, world.now_ms) is None
 
@@ -219,7 +219,7 @@ def test_drain_does_not_stop_attempt_twice() -> None:
     world.cancel(task_id)
     world.set_eligibility("n1", Eligibility.DRAINING, world.now_ms)
     assert world.plan() == ()
-    world.end(task_id, AttemptOutcome.CANCELLED)
+    world.vacate(task_id, AttemptOutcome.CANCELLED)
     assert world.task(task_id).state is TaskState.CANCELLED
 
 
@@ -228,7 +228,7 @@ def test_drained_node_stays_drained() -> None:
     task_id = world.submit()
     world.occupy(task_id)
     world.set_eligibility("n1", Eligibility.DRAINING, world.now_ms + 5_000)
-    world.end(task_id)
+    world.vacate(task_id)
     assert next_wakeup_ms(world.state, world.now_ms) is None
     world.submit()
     assert world.plan() == ()

@@ -54,7 +54,7 @@ def test_lagging_leader_limits_in_flight_expirations() -> None:
     world.accept(
         submission("a", TaskSpec("noop", slots=2, queue_timeout_ms=1), ArrayRange(1, MAX_COMMANDS + 1))
     )
-    world.later(10)
+    world.advance(10)
     first = leader.plan()
     assert len(first) == MAX_COMMANDS
     assert not leader.plan()
@@ -86,7 +86,7 @@ def test_overdue_slots_are_not_rescanned_per_task() -> None:
         world, leader = make_trained_leader(1, slots=overdue)
         submit_short(world, overdue)
         leader.place()
-        world.later(OVERDUE_MS + 1)
+        world.advance(OVERDUE_MS + 1)
         leader.apply(registration("n2"))
         submit_short(world, 100)
         return count_calls(leader.plan)
@@ -117,7 +117,7 @@ def test_owner_with_many_task_classes_does_not_delay_others(monkeypatch: pytest.
         leader.apply(*commands)
         placed += [command.task_id for command in commands if isinstance(command, Occupy)]
         assert anna_task in placed
-        assert world.last_plan.wasted_probes < 30
+        assert world.planner_state.wasted_probes < 30
     assert eve_task in placed, "every class should eventually be considered"
 
 
@@ -144,5 +144,5 @@ def test_probes_per_plan_are_bounded(specs: list[TaskSpec], monkeypatch: pytest.
         leader.apply(*commands)
         placed += [command.task_id for command in commands if isinstance(command, Occupy)]
         assert anna_task in placed
-        assert world.last_plan.wasted_probes < 300
+        assert world.planner_state.wasted_probes < 300
     assert eve_task in placed, "every class should eventually be considered"

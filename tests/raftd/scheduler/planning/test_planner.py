@@ -85,7 +85,7 @@ def test_unplaceable_task_does_not_block_others() -> None:
     world.register("n1", kinds=("gpu", "noop"))
     world.register("n2", kinds=("noop",))
     blocked = world.submit("gpu", priority=9)
-    world.lose("n1")
+    world.lose_node("n1")
     runnable = world.submit("noop")
     assert placements(world.plan()) == [(runnable, "n2", 0)]
     assert world.queue() == [blocked, runnable]
@@ -134,7 +134,7 @@ def test_task_is_placed_when_backoff_expires() -> None:
     assert world.plan() == ()
     assert next_wakeup_ms(world.state, world.now_ms) == due_ms
 
-    world.later(due_ms - world.now_ms)
+    world.advance(due_ms - world.now_ms)
     assert placements(world.plan()) == [(task_id, "n1", 0)]
     assert next_wakeup_ms(world.state, world.now_ms) is None
     world.place()
@@ -146,7 +146,7 @@ def test_due_retry_precedes_later_submissions() -> None:
     first = world.submit(retries=1)
     world.run(first, AttemptOutcome.FAILED)
     world.submit()
-    world.later(1_000)
+    world.advance(1_000)
     assert [task_id for task_id, _, _ in placements(world.plan())] == [first]
 
 
@@ -217,7 +217,7 @@ def test_tasks_of_expired_client_are_cancelled_once() -> None:
     assert world.task(waiting).state is TaskState.CANCELLED
     assert world.task(unrelated).state is TaskState.PENDING
 
-    world.end(running, AttemptOutcome.CANCELLED)
+    world.vacate(running, AttemptOutcome.CANCELLED)
     assert world.state.indexes.clients.keys() == {"b"}
 
 
@@ -235,10 +235,10 @@ def test_leader_enforces_run_timeout_after_grace_period() -> None:
     token = world.occupy(task_id).token
     assert next_wakeup_ms(world.state, world.now_ms) == world.now_ms + 1_000 + RUN_TIMEOUT_GRACE_MS
 
-    world.later(1_000 + RUN_TIMEOUT_GRACE_MS - 1)
+    world.advance(1_000 + RUN_TIMEOUT_GRACE_MS - 1)
     assert world.plan() == ()
 
-    world.later(1)
+    world.advance(1)
     in_flight = InFlight()
     commands = world.plan(in_flight)
     assert commands == (MarkStopping(task_id, 1, token, StopReason.TIMED_OUT),)
@@ -355,8 +355,8 @@ def test_task_avoids_node_that_failed_to_start_it() -> None:
     world = SchedulerWorld(["n1", "n2"], slots=2)
     task_id = world.submit()
     world.occupy(task_id, "n1")
-    world.end(task_id, AttemptOutcome.NOT_STARTED)
-    world.later(10_000)
+    world.vacate(task_id, AttemptOutcome.NOT_STARTED)
+    world.advance(10_000)
 
     busy = world.submit()
     world.occupy(busy, "n2")
@@ -377,7 +377,7 @@ def test_format_upgrade_is_proposed_once() -> None:
     in_flight.add(expected)
     assert plan(view, Observations(format=BASE_FORMAT + 1), world.now_ms) == (), "it is proposed only once"
 
-    world.do(*expected)
+    world.propose(*expected)
     in_flight.remove(expected)
     assert world.state.format == BASE_FORMAT + 1
     assert plan(view, Observations(format=0), world.now_ms) == ()

@@ -41,7 +41,7 @@ def test_short_tasks_are_prefetched_up_to_prefetch_depth() -> None:
     leader.place()
     assert world.on_slot() == tasks[:4]
     assert world.queue() == tasks[4:]
-    leader.end(tasks[0])
+    leader.vacate(tasks[0])
     leader.place()
     assert world.on_slot() == tasks[1:5]
 
@@ -65,7 +65,7 @@ def test_no_prefetch_of_or_behind_long_tasks() -> None:
     leader.place()
     assert world.on_slot() == [first]
 
-    leader.end(first, 500)
+    leader.vacate(first, 500)
     leader.place()
     world.submit("sleep")
     leader.place()
@@ -79,8 +79,8 @@ def test_run_time_estimate_rises_fast_and_falls_slowly() -> None:
     for run_ms in (1, 1, 1_600, 1, 1, *(1,) * 20):
         task_id = world.submit()
         world.occupy(task_id)
-        world.later(run_ms)
-        world.end(task_id, started_at_ms=world.now_ms - run_ms)
+        world.advance(run_ms)
+        world.vacate(task_id, started_at_ms=world.now_ms - run_ms)
         estimator.observe(world.task(task_id))
         is_short.append(estimator.estimate_us("noop") is not None)
     assert is_short[:5] == [True, True, False, False, False]
@@ -92,9 +92,9 @@ def test_incomplete_attempts_do_not_affect_estimate() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     for outcome in (AttemptOutcome.NOT_STARTED, AttemptOutcome.CRASHED, AttemptOutcome.LOST):
-        world.later(100_000)
+        world.advance(100_000)
         world.occupy(task_id)
-        world.end(task_id, outcome, started_at_ms=world.now_ms - 1)
+        world.vacate(task_id, outcome, started_at_ms=world.now_ms - 1)
         estimator.observe(world.task(task_id))
     assert estimator.estimate_us("noop") is None
 
@@ -121,11 +121,11 @@ def test_no_prefetch_on_unavailable_slot(condition: str) -> None:
         case "disconnected":
             leader.disconnected = frozenset({"n1"})
         case "lost":
-            world.lose("n1")
+            world.lose_node("n1")
         case "stopping":
             world.cancel(head)
         case "overdue":
-            world.later(OVERDUE_MS + 1)
+            world.advance(OVERDUE_MS + 1)
     leader.learn(world.effects)
 
     world.submit()
@@ -171,7 +171,7 @@ def test_prefetching_does_not_starve_task_that_needs_free_slot() -> None:
     leader.place()
     assert world.on_slot() == [first]
 
-    leader.end(first)
+    leader.vacate(first)
     leader.place()
     assert world.on_slot() == [long]
     assert world.queue() == later
@@ -212,7 +212,7 @@ def test_task_behind_straggler_is_retracted_for_idle_slot() -> None:
     world.occupy(head, "n1")
     world.prefetch(second, "n1")
     assert leader.retractions() == []
-    world.later(LATE_MS + 1)
+    world.advance(LATE_MS + 1)
     assert leader.retractions() == [second]
 
 
@@ -228,7 +228,7 @@ def test_task_behind_stalled_attempt_is_retracted_once(condition: str) -> None:
         case "stopping":
             world.cancel(head)
         case "overdue":
-            world.later(OVERDUE_MS + 1)
+            world.advance(OVERDUE_MS + 1)
     assert leader.retractions() == [second]
 
     attempt = world.attempt(second)
@@ -280,7 +280,7 @@ def test_no_prefetch_on_held_back_node() -> None:
     assert world.on_slot() == first[:1]
 
     for task_id in first:
-        leader.end(task_id)
+        leader.vacate(task_id)
         leader.place()
     assert world.executing() == {("n1", 0): wide, ("n1", 1): wide}
     assert world.queue() == later
@@ -341,6 +341,6 @@ def test_all_tasks_finish_with_full_prefetch_queues() -> None:
     while world.executing():
         for (node, _), task_id in world.executing().items():
             assert len(world.on_slot(node)) <= 2
-            leader.end(task_id)
+            leader.vacate(task_id)
         leader.place()
     assert all(world.task(task_id).state is TaskState.SUCCEEDED for task_id in tasks)

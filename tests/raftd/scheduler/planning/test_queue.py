@@ -38,11 +38,13 @@ def test_queue_is_ordered_by_priority_then_submission() -> None:
 def test_set_priority_reorders_queue() -> None:
     world = SchedulerWorld(["n1"])
     first, second, third = (world.submit() for _ in range(3))
-    assert world.do(SetPriority(5, task_id=third)) == Affected(1, TaskState.PENDING)
-    assert world.do(SetPriority(-5, task_id=first)) == Affected(1, TaskState.PENDING)
+    assert world.propose(SetPriority(5, task_id=third)) == Affected(1, TaskState.PENDING)
+    assert world.propose(SetPriority(-5, task_id=first)) == Affected(1, TaskState.PENDING)
     assert world.queue() == [third, second, first]
     assert world.task(third).changed_index < world.task(first).changed_index == world.state.applied_index
-    assert world.do(SetPriority(5, task_id=third)) == Affected(1, TaskState.PENDING), "must be idempotent"
+    assert world.propose(SetPriority(5, task_id=third)) == Affected(1, TaskState.PENDING), (
+        "must be idempotent"
+    )
 
 
 def test_delayed_and_waiting_tasks_keep_their_new_priority() -> None:
@@ -51,13 +53,13 @@ def test_delayed_and_waiting_tasks_keep_their_new_priority() -> None:
     waiting = world.submit_after(Dependency(first)).first_task_id
     delayed = submit_with_timeout(world, delay_ms=1_000)
     for task_id in (waiting, delayed):
-        world.do(SetPriority(9, task_id=task_id))
+        world.propose(SetPriority(9, task_id=task_id))
     later = world.submit(priority=8)
 
     world.run(first)
     assert world.queue() == [waiting, later, delayed]
 
-    world.later(1_000)
+    world.advance(1_000)
     world.apply()
     assert world.queue() == [waiting, delayed, later]
 
@@ -66,9 +68,9 @@ def test_new_priority_of_running_task_applies_after_requeue() -> None:
     world = SchedulerWorld(["n1"])
     running, other = world.submit(), world.submit(priority=1)
     world.occupy(running)
-    assert world.do(SetPriority(2, task_id=running)) == Affected(1, TaskState.RUNNING)
+    assert world.propose(SetPriority(2, task_id=running)) == Affected(1, TaskState.RUNNING)
     assert world.executing() == {("n1", 0): running}
-    world.end(running, AttemptOutcome.CRASHED)
+    world.vacate(running, AttemptOutcome.CRASHED)
     assert world.queue() == [running, other]
 
 
@@ -80,7 +82,7 @@ def test_job_priority_applies_to_unfinished_tasks() -> None:
     world.run(finished)
     world.occupy(running)
 
-    assert world.do(SetPriority(1, job_id=job.job_id)) == Affected(2, None)
+    assert world.propose(SetPriority(1, job_id=job.job_id)) == Affected(2, None)
     assert [world.task(task_id).spec.priority for task_id in job.task_ids] == [0, 1, 1]
     assert world.task(running).spec is world.task(pending).spec, "they share one spec, which saves memory"
     assert world.queue() == [pending, single]
@@ -107,11 +109,11 @@ def test_set_priority_rejects_invalid_requests() -> None:
 def test_one_priority_step_equals_ageing_ms_of_waiting() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(ageing_ms=1_000))
     old = world.submit()
-    world.later(999)
+    world.advance(999)
     younger = world.submit(priority=1)
-    world.later(1)
+    world.advance(1)
     tie = world.submit(priority=1)
-    world.later(1)
+    world.advance(1)
     youngest = world.submit(priority=1)
     assert world.queue() == [younger, old, tie, youngest]
 
@@ -121,12 +123,12 @@ def test_ageing_prevents_starvation() -> None:
     low_priority = world.submit(priority=-5)
     for _ in range(11):
         world.submit(priority=5)
-        world.later(1_000)
+        world.advance(1_000)
         world.place()
         (running,) = world.executing().values()
         if running == low_priority:
             return
-        world.end(running)
+        world.vacate(running)
     assert world.task(low_priority).state is not TaskState.PENDING, (
         "11 s of ageing outweigh 10 priority steps"
     )
@@ -135,7 +137,7 @@ def test_ageing_prevents_starvation() -> None:
 def test_without_ageing_priority_is_strict() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(ageing_ms=0))
     old = world.submit()
-    world.later(10**12)
+    world.advance(10**12)
     assert world.queue() == [old]
     young = world.submit(priority=1)
     assert world.queue() == [young, old]
@@ -144,17 +146,17 @@ def test_without_ageing_priority_is_strict() -> None:
 def test_changing_ageing_reorders_queue() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(ageing_ms=0))
     old = world.submit()
-    world.later(5_000)
+    world.advance(5_000)
     young = world.submit(priority=1)
     other_kind = world.submit("sleep", priority=2)
     assert world.queue() == [other_kind, young, old]
 
-    world.do(SetSettings((("ageing_ms", 1_000),)))
+    world.propose(SetSettings((("ageing_ms", 1_000),)))
     assert world.queue() == [old, other_kind, young]
     later = world.submit(priority=9)
     assert world.queue() == [later, old, other_kind, young]
 
-    world.do(SetSettings((("ageing_ms", 0),)))
+    world.propose(SetSettings((("ageing_ms", 0),)))
     assert world.queue() == [later, other_kind, young, old]
 
 
@@ -175,10 +177,10 @@ def test_delay_starts_at_submission() -> None:
     assert [world.task(task_id).not_before_ms for task_id in job.task_ids] == [world.now_ms + 1_000] * 2
     assert world.plan() == ()
     assert next_wakeup_ms(world.state, world.now_ms) == world.now_ms + 1_000
-    reply = world.do(Occupy(job.first_task_id, "n1", 1, 0))
+    reply = world.propose(Occupy(job.first_task_id, "n1", 1, 0))
     assert isinstance(reply, Rejection)
 
-    world.later(1_000)
+    world.advance(1_000)
     world.place()
     assert world.executing() == {("n1", 0): job.first_task_id}
 
@@ -190,13 +192,13 @@ def test_task_fails_after_queue_timeout() -> None:
     task_id = submit_with_timeout(world)
     assert next_wakeup_ms(world.state, world.now_ms) == world.now_ms + 1_000
 
-    world.later(999)
+    world.advance(999)
     assert world.plan() == ()
     assert world.expect_rejection(Expire(task_id)) == "rejected"
 
-    world.later(1)
+    world.advance(1)
     assert world.plan() == (Expire(task_id),)
-    assert world.do(Expire(task_id)) == Expired(task_id)
+    assert world.propose(Expire(task_id)) == Expired(task_id)
     task = world.task(task_id)
     assert (task.state, task.finished_at_ms) == (TaskState.FAILED, world.now_ms)
     assert task.reason == Reason.of(ReasonCode.QUEUE_TIMEOUT, timeout_ms=1_000)
@@ -208,16 +210,16 @@ def test_task_fails_after_queue_timeout() -> None:
 def test_queue_timeout_starts_after_delay() -> None:
     world = SchedulerWorld(["n1"])
     task_id = submit_with_timeout(world, delay_ms=500)
-    world.later(1_499)
+    world.advance(1_499)
     assert world.expect_rejection(Expire(task_id)) == "rejected"
-    world.later(1)
-    assert world.do(Expire(task_id)) == Expired(task_id)
+    world.advance(1)
+    assert world.propose(Expire(task_id)) == Expired(task_id)
 
 
 def test_task_is_either_placed_or_expired() -> None:
     world = SchedulerWorld(["n1", "n2"])
     late = submit_with_timeout(world)
-    world.later(1_000)
+    world.advance(1_000)
     assert world.plan() == (Expire(late),)
 
     placing = InFlight()
@@ -235,7 +237,7 @@ def test_queue_timeout_does_not_apply_after_first_start() -> None:
     world = SchedulerWorld(["n1"])
     task_id = submit_with_timeout(world, retries=1)
     world.run(task_id, AttemptOutcome.FAILED)
-    world.later(100_000)
+    world.advance(100_000)
     world.apply()
     assert world.queue() == [task_id]
     assert world.expect_rejection(Expire(task_id)) == "rejected"
@@ -248,12 +250,12 @@ def test_attempts_evicted_from_history_count_as_starts() -> None:
     task_id = submit_with_timeout(world, retries=9)
     world.run(task_id, AttemptOutcome.FAILED)
     world.occupy(head)
-    world.later(100_000)
+    world.advance(100_000)
 
     for _ in range(MAX_ATTEMPT_HISTORY):
         world.prefetch(task_id)
         attempt = world.attempt(task_id)
-        world.do(Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.RETRACTED))
+        world.propose(Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.RETRACTED))
     assert [attempt.occupied_at_ms for attempt in world.task(task_id).attempts] == [0] * MAX_ATTEMPT_HISTORY
     assert world.expect_rejection(Expire(task_id)) == "rejected"
 
@@ -263,16 +265,16 @@ def test_retracted_prefetch_does_not_count_as_start() -> None:
     head = world.submit()
     task_id = submit_with_timeout(world)
     world.occupy(head)
-    world.later(900)
+    world.advance(900)
     world.prefetch(task_id)
-    world.later(100)
+    world.advance(100)
     assert world.expect_rejection(Expire(task_id)) == "rejected"
 
     attempt = world.attempt(task_id)
-    world.do(MarkStopping(task_id, attempt.number, attempt.token, StopReason.RETRACTED))
-    world.do(Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.RETRACTED))
+    world.propose(MarkStopping(task_id, attempt.number, attempt.token, StopReason.RETRACTED))
+    world.propose(Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.RETRACTED))
     assert world.task(task_id).state is TaskState.PENDING
-    assert world.do(Expire(task_id)) == Expired(task_id)
+    assert world.propose(Expire(task_id)) == Expired(task_id)
 
 
 def test_prefetch_on_lost_node_does_not_count_as_start() -> None:
@@ -281,17 +283,17 @@ def test_prefetch_on_lost_node_does_not_count_as_start() -> None:
     task_id = submit_with_timeout(world)
     world.occupy(head)
     world.prefetch(task_id)
-    world.later(1_000)
-    world.do(NodeLost("n1", 1))
-    assert world.do(Expire(task_id)) == Expired(task_id)
+    world.advance(1_000)
+    world.propose(NodeLost("n1", 1))
+    assert world.propose(Expire(task_id)) == Expired(task_id)
 
 
 def test_expired_task_counts_as_job_failure() -> None:
     world = SchedulerWorld(["n1"])
     spec = TaskSpec("noop", queue_timeout_ms=1_000)
     job = world.accept(submission("job", spec, ArrayRange(0, 2, max_failures=1)))
-    world.later(1_000)
-    world.do(Expire(job.first_task_id))
+    world.advance(1_000)
+    world.propose(Expire(job.first_task_id))
     states = [world.task(task_id).state for task_id in job.task_ids]
     assert states == [TaskState.FAILED, TaskState.CANCELLED, TaskState.CANCELLED]
     assert (world.state.jobs[1].failed, world.state.jobs[1].cancelled) == (1, 2)
@@ -309,7 +311,7 @@ def test_only_pending_tasks_with_queue_timeout_expire(task_id: int, code: str) -
     submit_with_timeout(world)
     world.occupy(2)
     world.cancel(3)
-    world.later(10_000)
+    world.advance(10_000)
     assert world.expect_rejection(Expire(task_id)) == code
 
 

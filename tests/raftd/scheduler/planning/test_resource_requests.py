@@ -39,8 +39,8 @@ def test_gpu_allocation_is_best_fit() -> None:
     )
     assert [world.attempt(task_id).gpus for task_id in (half, whole, quarter)] == [("0",), ("1",), ("0",)]
 
-    world.end(whole)
-    world.end(quarter)
+    world.vacate(whole)
+    world.vacate(quarter)
     world.place()
     assert world.attempt(second_half).gpus == ("0",)
 
@@ -60,7 +60,7 @@ def test_resources_are_never_allocated_twice(requested: Resources) -> None:
     assert running(world) == [first]
     assert world.expect_rejection(Occupy(second, "n1", 1, 0, prefetch=True)) == "rejected"
 
-    world.end(first)
+    world.vacate(first)
     assert len(world.plan(in_flight)) == 1, "an applied command does not count again"
 
 
@@ -79,7 +79,7 @@ def test_lowering_capacity_affects_only_new_tasks() -> None:
     memory, gpu, limited = submit_and_place(world, resources(mem=1), resources(gpus=1), resources(db=1))
     assert running(world) == [first, limited]
 
-    world.end(first)
+    world.vacate(first)
     world.place()
     assert running(world) == [memory, gpu, limited]
     assert world.attempt(gpu).gpus == ("1",)
@@ -110,7 +110,7 @@ def test_small_tasks_do_not_starve_large_task(
     for _ in range(20):
         oldest = world.task(running(world)[0])
         world.submit(resources=oldest.spec.resources, owner=other_owner)
-        world.end(oldest.id)
+        world.vacate(oldest.id)
         world.place()
         if task_id in running(world):
             return
@@ -125,7 +125,7 @@ def test_one_slot_is_held_back_for_waiting_gpu_tasks() -> None:
     assert world.free() == {"n1": 1}
     assert place_in_batch(Leader(world), submission("new", TaskSpec("sleep"))) == []
 
-    world.end(first)
+    world.vacate(first)
     world.place()
     assert third in running(world)
     assert world.free() == {"n1": 1}
@@ -154,7 +154,7 @@ def test_prefetching_does_not_starve_gpu_task() -> None:
         leader.place()
         if task_id in running(world):
             return
-        leader.end(world.on_slot("n2")[0])
+        leader.vacate(world.on_slot("n2")[0])
     raise AssertionError(explain_task(world, task_id))
 
 
@@ -200,9 +200,9 @@ def test_explanation_names_missing_resources_and_their_users() -> None:
 def test_task_on_unreachable_node_holds_limit_until_lease_expires() -> None:
     world = make_cluster(2)
     first, second = submit_and_place(world, resources(db=1), resources(db=1))
-    world.do(NodeLost("n1", 1, (world.attempt(first).token,)))
+    world.propose(NodeLost("n1", 1, (world.attempt(first).token,)))
     assert world.plan() == ()
-    world.lose("n1")
+    world.lose_node("n1")
     world.place()
     assert (running(world), world.task(second).state) == ([first], TaskState.PENDING)
 
@@ -269,8 +269,8 @@ def test_limit_rejection_names_task_and_owner(monkeypatch: pytest.MonkeyPatch) -
     for owner in ("sam", "bob", "eve", "ada"):
         world.accept(submission(owner, limited(owner, owner)))
 
-    too_many = world.do(submission("r", limited("anna", "new")))
-    conflict = world.do(submission("r", TaskSpec("noop", owner="anna", resources=resources(sam=2))))
+    too_many = world.propose(submission("r", limited("anna", "new")))
+    conflict = world.propose(submission("r", TaskSpec("noop", owner="anna", resources=resources(sam=2))))
     assert isinstance(too_many, Rejection)
     assert isinstance(conflict, Rejection)
     assert "t4 of ada" in too_many.message

@@ -45,12 +45,12 @@ def start_tasks(world: SchedulerWorld) -> list[Task]:
 def finish_oldest(world: SchedulerWorld, task_ids: set[int]) -> None:
     task_id = min(task_ids, key=lambda candidate: world.attempt(candidate).token)
     attempt = world.attempt(task_id)
-    world.later(1_000)
+    world.advance(1_000)
     apply_unchecked(world, Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.SUCCEEDED))
 
 
 def has_spare_slots(world: SchedulerWorld) -> bool:
-    view = PlanningView(world.state, InFlight(), memo=world.last_plan)
+    view = PlanningView(world.state, InFlight(), memo=world.planner_state)
     held_slots = sum(
         hold.task_class.slots for hold in current_holds(view, Observations(), world.now_ms) if hold.node
     )

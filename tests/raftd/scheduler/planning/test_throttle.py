@@ -21,7 +21,7 @@ def make_busy_machine(node_count: int, slots: int, task_count: int) -> Scheduler
     """Start a job on nodes that share memory. Task ids start at 1."""
     world = SchedulerWorld()
     for number in range(1, node_count + 1):
-        world.do(replace(registration(f"n{number}", slots=slots), machine_id="boot/1"))
+        world.propose(replace(registration(f"n{number}", slots=slots), machine_id="boot/1"))
     world.submit_array(task_count)
     world.place()
     return world
@@ -30,14 +30,14 @@ def make_busy_machine(node_count: int, slots: int, task_count: int) -> Scheduler
 def oom_kill(world: SchedulerWorld, *task_ids: int) -> None:
     """OOM-kill tasks, and let their backoff expire."""
     for task_id in task_ids:
-        world.end(task_id, AttemptOutcome.FAILED, reason=OOM_KILL)
-    world.later(REQUEUE_BACKOFF_MAX_MS)
+        world.vacate(task_id, AttemptOutcome.FAILED, reason=OOM_KILL)
+    world.advance(REQUEUE_BACKOFF_MAX_MS)
 
 
 @pytest.mark.parametrize("outcome", [AttemptOutcome.FAILED, AttemptOutcome.CRASHED])
 def test_victim_is_requeued_with_backoff_and_no_charge(outcome: AttemptOutcome) -> None:
     world = make_busy_machine(1, 2, 2)
-    world.end(1, outcome, reason=OOM_KILL)
+    world.vacate(1, outcome, reason=OOM_KILL)
     task = world.task(1)
     assert (task.state, task.failures, task.crashes) == (TaskState.PENDING, 0, 0)
     assert task.not_before_ms > world.now_ms
@@ -57,7 +57,7 @@ def test_burst_of_kills_halves_concurrency_until_victims_finish(node_count: int,
 
     for task_id in (1, 2, 3):
         assert running(world) == [task_id, 4]
-        world.end(task_id)
+        world.vacate(task_id)
         world.place()
     assert running(world) == [4, 5, 6, 7]
 
@@ -88,7 +88,7 @@ def test_victim_in_long_retry_backoff_lifts_limit() -> None:
     world.place()
     oom_kill(world, victim)
     world.place()
-    world.end(victim, AttemptOutcome.FAILED)
+    world.vacate(victim, AttemptOutcome.FAILED)
 
     world.submit_array(2)
     world.place()
@@ -134,7 +134,9 @@ def test_kill_beyond_memory_request_is_ordinary_failure() -> None:
     world.register("n1", labels=(("mem", "1G"),))
     task_id = world.submit(resources=Resources(memory_mib=64))
     world.place()
-    world.end(task_id, AttemptOutcome.FAILED, reason=OOM_KILL, stats=AttemptStats(usage=Usage(65 * MIB, 0)))
+    world.vacate(
+        task_id, AttemptOutcome.FAILED, reason=OOM_KILL, stats=AttemptStats(usage=Usage(65 * MIB, 0))
+    )
     assert world.task(task_id).state is TaskState.FAILED
 
 
@@ -151,11 +153,11 @@ def test_long_running_task_does_not_starve_victim(job_size: int, timeout_ms: int
     world = make_busy_machine(1, 2, job_size)
     world.submit()
     world.place()
-    world.end(1, AttemptOutcome.FAILED, reason=OOM_KILL)
-    world.later(timeout_ms - 1)
+    world.vacate(1, AttemptOutcome.FAILED, reason=OOM_KILL)
+    world.advance(timeout_ms - 1)
     assert not world.plan()
 
-    world.later(1)
+    world.advance(1)
     world.place()
     assert running(world) == [1, 2]
 
@@ -164,7 +166,7 @@ def test_long_running_task_does_not_starve_victim(job_size: int, timeout_ms: int
 def test_cancelling_or_pausing_victim_lifts_limit(command: Command) -> None:
     world = make_busy_machine(1, 2, 3)
     oom_kill(world, 1)
-    world.do(command)
+    world.propose(command)
     world.place()
     assert running(world) == [2, 3]
 
@@ -176,6 +178,6 @@ def test_throttled_machine_keeps_no_prefetched_tasks() -> None:
     world.occupy(victim, "n1", 0)
     world.occupy(survivor, "n1", 1)
     world.prefetch(prefetched, "n1", 1)
-    world.end(victim, AttemptOutcome.CRASHED, reason=OOM_KILL)
+    world.vacate(victim, AttemptOutcome.CRASHED, reason=OOM_KILL)
     assert not leader.plan()
     assert leader.retractions() == [prefetched]

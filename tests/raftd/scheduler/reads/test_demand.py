@@ -86,7 +86,7 @@ def test_only_runnable_tasks_add_demand(world: SchedulerWorld) -> None:
     submit(world, 1, delay_ms=1_000)
     world.submit_after(Dependency(1))
     assert estimate_workers(world) == 0
-    world.later(1_000)  # without a free slot, no entry follows that would move the task into the queue
+    world.advance(1_000)  # without a free slot, no entry follows that would move the task into the queue
     assert estimate_workers(world, WorkerOffer(1)) == 1
 
 

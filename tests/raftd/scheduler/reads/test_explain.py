@@ -25,7 +25,7 @@ def test_explain_task_on_unreachable_node() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
-    world.do(NodeLost("n1", 1, (world.attempt(task_id).token,)))
+    world.propose(NodeLost("n1", 1, (world.attempt(task_id).token,)))
     explanation = explain(world.state, world.task(task_id), world.now_ms, lease_remaining_ms=8_001)
     assert explanation.code == "node_unreachable"
     (wait,) = explanation.waits
@@ -41,7 +41,7 @@ def test_explain_running_and_finished_tasks() -> None:
     assert explain_task(world, task_id).summary == "t1 is running on n1, slots 0, 1, attempt 1"
     world.stop(task_id, StopReason.DRAINED)
     assert explain_task(world, task_id).summary.endswith("is stopping: its node is being drained")
-    world.end(task_id)
+    world.vacate(task_id)
     assert explain_task(world, task_id).summary == "t1 has succeeded"
 
     failed = world.submit()
@@ -94,7 +94,7 @@ def test_all_unmet_requirements_are_listed_per_node() -> None:
     world.register("n5", slots=2, labels=(("gpu", "a100"),))
     world.register("n7", slots=2, labels=(("gpu", "a100"),))
     world.set_eligibility("n3", Eligibility.CORDONED)
-    world.lose("n4")
+    world.lose_node("n4")
     world.set_eligibility("n4", Eligibility.DRAINING)
     world.occupy(world.submit(), "n7")
     task_id = world.submit(require=(("gpu", "a100"),), slots=2)

@@ -24,8 +24,8 @@ def test_remaining_time_follows_completion_rate() -> None:
 
     for task_id in job.task_ids[:5]:
         world.occupy(task_id)
-        world.later(2_000)
-        world.end(task_id)
+        world.advance(2_000)
+        world.vacate(task_id)
     assert remaining_times(world) == [10_000]
 
     world.occupy(job.task_ids[5])

@@ -165,7 +165,7 @@ def test_recently_finished_is_newest_first() -> None:
     world = SchedulerWorld(["n1"])
     tasks = [world.submit() for _ in range(4)]
     for task_id in (tasks[2], tasks[0], tasks[3]):
-        world.later(1)
+        world.advance(1)
         world.run(task_id)
     assert [task.id for task in queries.recently_finished(world.state, 2)] == [tasks[3], tasks[0]]
 
@@ -201,8 +201,8 @@ def test_assignment_flags_last_attempt() -> None:
     for is_last in (False, True):
         world.occupy(task_id)
         assert queries.build_assignment(world.task(task_id)).is_last is is_last
-        world.end(task_id, AttemptOutcome.FAILED)
-        world.later(60_000)
+        world.vacate(task_id, AttemptOutcome.FAILED)
+        world.advance(60_000)
 
 
 def test_braces_are_not_replaced_without_array() -> None:

@@ -50,14 +50,14 @@ class Pipeline(SchedulerWorld):
         for task_id in task_ids:
             self.occupy(task_id)
             ref = BlobRef(f"{task_id:03}".ljust(64, "0"), 1)
-            self.end(task_id, locations=("n1", "n2", "n3"), output_files=(("out", ref),))
+            self.vacate(task_id, locations=("n1", "n2", "n3"), output_files=(("out", ref),))
 
     def fail(self, *task_ids: int) -> None:
         for task_id in task_ids:
             self.run(task_id, AttemptOutcome.FAILED)
 
     def rejection_message(self, command: Command) -> str:
-        reply = self.do(command)
+        reply = self.propose(command)
         assert isinstance(reply, Rejection), reply
         return reply.message
 

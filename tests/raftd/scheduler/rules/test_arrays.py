@@ -65,7 +65,7 @@ def test_max_running_limits_concurrency() -> None:
     assert sorted(world.executing().values()) == [first, second, other]
     assert world.plan() == ()
 
-    world.end(first)
+    world.vacate(first)
     assert world.queue() == [third]
 
     finished = 1
@@ -73,7 +73,7 @@ def test_max_running_limits_concurrency() -> None:
         world.place()
         assert world.state.jobs[1].running <= 2
         running = [task_id for task_id in world.executing().values() if task_id != other]
-        world.end(running[finished % len(running)])
+        world.vacate(running[finished % len(running)])
         finished += 1
 
 

@@ -23,7 +23,7 @@ RETENTION_MS = Settings().blob_retention_ms
 def make_world(*digests: str) -> SchedulerWorld:
     world = SchedulerWorld(["n1"])
     for digest in digests:
-        world.do(RecordBlob(BlobRef(digest, 7), ("n1",)))
+        world.propose(RecordBlob(BlobRef(digest, 7), ("n1",)))
     return world
 
 
@@ -33,7 +33,7 @@ def unused_digests(world: SchedulerWorld) -> list[str]:
 
 
 def submit(world: SchedulerWorld, digest: str, name: str = "scene.xml") -> int:
-    reply = world.do(submission("r", TaskSpec("noop", files=((name, digest),))))
+    reply = world.propose(submission("r", TaskSpec("noop", files=((name, digest),))))
     assert isinstance(reply, Accepted), reply
     return reply.first_task_id
 
@@ -41,11 +41,11 @@ def submit(world: SchedulerWorld, digest: str, name: str = "scene.xml") -> int:
 def test_unreferenced_blob_is_deleted_after_retention() -> None:
     world = make_world(DIGEST, OTHER)
     delete = DeleteBlobs((DIGEST, OTHER))
-    assert world.do(delete) == Affected(0, None)
-    world.later(RETENTION_MS)
+    assert world.propose(delete) == Affected(0, None)
+    world.advance(RETENTION_MS)
     assert sorted(unused_digests(world)) == [DIGEST, OTHER]
-    world.do(RecordBlob(BlobRef(OTHER, 7), ("n1",)))  # a new task has stored the blob again
-    assert world.do(delete) == Affected(1, None)
+    world.propose(RecordBlob(BlobRef(OTHER, 7), ("n1",)))  # a new task has stored the blob again
+    assert world.propose(delete) == Affected(1, None)
     assert world.state.blob(DIGEST) is None
     assert world.state.blob(OTHER) is not None
 
@@ -53,12 +53,12 @@ def test_unreferenced_blob_is_deleted_after_retention() -> None:
 def test_input_file_retention_starts_when_task_finishes() -> None:
     world = make_world(DIGEST)
     task_id = submit(world, DIGEST)
-    world.later(2 * RETENTION_MS)
-    assert world.do(DeleteBlobs((DIGEST,), immediate=True)) == Affected(0, None)
+    world.advance(2 * RETENTION_MS)
+    assert world.propose(DeleteBlobs((DIGEST,), immediate=True)) == Affected(0, None)
     world.run(task_id)
-    assert world.do(DeleteBlobs((DIGEST,))) == Affected(0, None)
-    world.later(RETENTION_MS)
-    assert world.do(DeleteBlobs((DIGEST,))) == Affected(1, None)
+    assert world.propose(DeleteBlobs((DIGEST,))) == Affected(0, None)
+    world.advance(RETENTION_MS)
+    assert world.propose(DeleteBlobs((DIGEST,))) == Affected(1, None)
 
 
 def test_output_files_are_retained_with_task_record() -> None:
@@ -66,28 +66,28 @@ def test_output_files_are_retained_with_task_record() -> None:
     task_id = world.submit()
     world.occupy(task_id)
     files = (("frame.png", BlobRef(DIGEST, 7)),)
-    world.end(task_id, output_files=files)
+    world.vacate(task_id, output_files=files)
     assert world.task(task_id).output_files == files
-    world.later(2 * RETENTION_MS)
+    world.advance(2 * RETENTION_MS)
     assert unused_digests(world) == []
 
-    world.do(Purge((task_id,)))
+    world.propose(Purge((task_id,)))
     assert unused_digests(world) == []
-    world.later(RETENTION_MS)
+    world.advance(RETENTION_MS)
     assert unused_digests(world) == [DIGEST]
 
 
 def test_array_file_can_target_one_index() -> None:
     world = make_world(DIGEST, OTHER)
     files = (("all", DIGEST), (name_for_index(0, "part"), DIGEST), (name_for_index(1, "part"), OTHER))
-    reply = world.do(submission("r", TaskSpec("noop", files=files), ArrayRange(0, 2)))
+    reply = world.propose(submission("r", TaskSpec("noop", files=files), ArrayRange(0, 2)))
     assert isinstance(reply, Accepted)
     for offset, index_files in enumerate(({"part": DIGEST}, {"part": OTHER}, {})):
         world.occupy(reply.first_task_id + offset)
         task = world.task(reply.first_task_id + offset)
         assert build_assignment(task).files == {"all": DIGEST, **index_files}
         assert encode_task(task, world.state.wall_clock).files == {"all": DIGEST, **index_files}
-        world.end(task.id)
+        world.vacate(task.id)
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_invalid_output_files_fail_task(files: tuple[tuple[str, BlobRef], ...], 
     world = make_world(DIGEST)
     task_id = world.submit()
     world.occupy(task_id)
-    world.end(task_id, output_files=files)
+    world.vacate(task_id, output_files=files)
     task = world.task(task_id)
     assert (task.state, code_of(task.reason), task.output_files) == (TaskState.FAILED, reason, ())
 
@@ -116,15 +116,15 @@ def test_task_with_unknown_file_is_rejected() -> None:
 
 def test_name_pins_blob_and_cannot_be_rebound() -> None:
     world = make_world(DIGEST, OTHER)
-    assert world.do(NameBlob("scene", DIGEST)) == Named("scene", BlobRef(DIGEST, 7))
-    world.later(2 * RETENTION_MS)
+    assert world.propose(NameBlob("scene", DIGEST)) == Named("scene", BlobRef(DIGEST, 7))
+    world.advance(2 * RETENTION_MS)
     assert unused_digests(world) == [OTHER]
     assert world.expect_rejection(NameBlob("scene", OTHER)) == "name_taken"
 
-    assert world.do(RemoveBlobName("scene")) == Affected(1, None)
+    assert world.propose(RemoveBlobName("scene")) == Affected(1, None)
     assert world.expect_rejection(RemoveBlobName("scene")) == "blob_not_found"
     assert world.expect_rejection(NameBlob("scene", OTHER)) == "name_taken"
-    assert world.do(DeleteBlobs((DIGEST,), immediate=True)) == Affected(1, None)
+    assert world.propose(DeleteBlobs((DIGEST,), immediate=True)) == Affected(1, None)
 
 
 @pytest.mark.parametrize("name", ["", "x" * 256])
@@ -135,7 +135,7 @@ def test_name_with_invalid_length_is_rejected(name: str) -> None:
 def test_list_blobs_paginates_and_filters() -> None:
     digests = sorted(f"{number:064x}" for number in range(1, 60))
     world = make_world(*digests)
-    world.do(NameBlob("frames/1", digests[3]))
+    world.propose(NameBlob("frames/1", digests[3]))
 
     actual: list[str] = []
     after = ""
@@ -159,15 +159,15 @@ def test_blob_stored_by_attempt_is_pinned_until_it_finishes(outcome: AttemptOutc
     ref = BlobRef(DIGEST, 7)
     task_id = world.submit()
     world.occupy(task_id)
-    world.do(RecordBlob(ref, (), task_id))
+    world.propose(RecordBlob(ref, (), task_id))
     assert world.state.blob(DIGEST) is None, "no node has it yet, so no other task may rely on it"
 
-    world.do(RecordBlob(ref, ("n1",)))
-    world.later(10 * RETENTION_MS)
-    assert world.do(DeleteBlobs((DIGEST,), immediate=True)) == Affected(0, None)
+    world.propose(RecordBlob(ref, ("n1",)))
+    world.advance(10 * RETENTION_MS)
+    assert world.propose(DeleteBlobs((DIGEST,), immediate=True)) == Affected(0, None)
 
-    world.end(task_id, outcome, output_files=(("plot.png", ref),))
-    world.later(RETENTION_MS)
+    world.vacate(task_id, outcome, output_files=(("plot.png", ref),))
+    world.advance(RETENTION_MS)
     assert unused_digests(world) == ([] if outcome is AttemptOutcome.SUCCEEDED else [DIGEST])
 
 
@@ -177,11 +177,11 @@ def test_replica_does_not_retain_payload_after_task_succeeds() -> None:
     submit = submission("r", TaskSpec("noop", payload_ref=ref))
     task_id = world.accept(replace(submit, payload_locations=("n1",))).first_task_id
     assert list(world.state.indexes.inputs.digests) == [DIGEST]
-    world.do(RecordBlob(ref, ("n2",), is_replica=True))
+    world.propose(RecordBlob(ref, ("n2",), is_replica=True))
     assert [record.locations for record in world.state.blobs.values()] == [("n1", "n2")]
 
     world.run(task_id)
-    world.do(RecordBlob(ref, ("n2",), is_replica=True))
+    world.propose(RecordBlob(ref, ("n2",), is_replica=True))
     assert world.state.blob(DIGEST) is None
     assert not world.state.indexes.inputs.digests
 
@@ -189,7 +189,7 @@ def test_replica_does_not_retain_payload_after_task_succeeds() -> None:
 def test_replica_does_not_extend_retention() -> None:
     world = SchedulerWorld(["n1", "n2"])
     ref = BlobRef(DIGEST, 7)
-    world.do(RecordBlob(ref, ("n1",)))
-    world.later(RETENTION_MS)
-    world.do(RecordBlob(ref, ("n2",), is_replica=True))
-    assert world.do(DeleteBlobs((DIGEST,))) == Affected(1, None)
+    world.propose(RecordBlob(ref, ("n1",)))
+    world.advance(RETENTION_MS)
+    world.propose(RecordBlob(ref, ("n2",), is_replica=True))
+    assert world.propose(DeleteBlobs((DIGEST,))) == Affected(1, None)

@@ -33,7 +33,7 @@ def test_delayed_task_is_cancelled_immediately() -> None:
     task_id = world.submit(retries=1)
     world.run(task_id, AttemptOutcome.FAILED)
     assert world.cancel(task_id) == Affected(1, TaskState.CANCELLED)
-    world.later(10**6)
+    world.advance(10**6)
     world.apply()
     assert world.queue() == []
 
@@ -50,7 +50,7 @@ def test_cancelled_task_holds_slot_until_attempt_finishes() -> None:
     assert world.executing() == {("n1", 0): task_id}
     assert world.free() == {}
 
-    world.end(task_id, AttemptOutcome.CANCELLED)
+    world.vacate(task_id, AttemptOutcome.CANCELLED)
     assert world.task(task_id).state is TaskState.CANCELLED
     assert world.free() == {"n1": 1}
 
@@ -69,7 +69,7 @@ def test_success_wins_race_with_cancel() -> None:
     task_id = world.submit()
     world.occupy(task_id)
     world.cancel(task_id)
-    world.end(task_id, result=b"done")
+    world.vacate(task_id, result=b"done")
     assert (world.task(task_id).state, world.task(task_id).result) == (TaskState.SUCCEEDED, b"done")
 
 
@@ -78,7 +78,7 @@ def test_cancelled_task_is_not_requeued_after_node_loss() -> None:
     task_id = world.submit()
     world.occupy(task_id)
     world.cancel(task_id)
-    world.lose("n1")
+    world.lose_node("n1")
     task = world.task(task_id)
     assert (task.state, task.attempts[-1].outcome) == (TaskState.CANCELLED, AttemptOutcome.LOST)
     assert world.queue() == []
@@ -107,7 +107,7 @@ def test_cancel_reason_is_recorded() -> None:
         Cancel(task_id=first, reason=Reason("test", text="wrong scene")),
         Cancel(task_id=second, reason=Reason("test", text="wrong camera")),
     )
-    world.end(second, AttemptOutcome.CANCELLED, reason="terminated")
+    world.vacate(second, AttemptOutcome.CANCELLED, reason="terminated")
     assert describe_reason(world.task(first).reason) == "wrong scene"
     assert describe_reason(world.task(second).reason) == "wrong camera"
 
@@ -120,7 +120,7 @@ def test_run_timeout_stops_attempt_and_consumes_retry() -> None:
     assert world.last_effects(StopRequested)[0].reason is StopReason.TIMED_OUT
     assert world.free() == {}
 
-    world.end(task_id, AttemptOutcome.TIMED_OUT)
+    world.vacate(task_id, AttemptOutcome.TIMED_OUT)
     assert (world.task(task_id).state, world.task(task_id).failures) == (TaskState.PENDING, 1)
     assert world.free() == {"n1": 1}
 
@@ -133,7 +133,7 @@ def test_cancel_takes_precedence_over_timeout() -> None:
     assert world.cancel(task_id) == Affected(1, TaskState.RUNNING)
     assert world.time_out(task_id) == Marked(task_id)
     assert not world.effects
-    world.end(task_id, AttemptOutcome.TIMED_OUT)
+    world.vacate(task_id, AttemptOutcome.TIMED_OUT)
     assert world.task(task_id).state is TaskState.CANCELLED
 
 
@@ -160,7 +160,7 @@ def test_cancelling_job_cancels_pending_tasks_and_stops_running_ones() -> None:
     record = world.state.jobs[job.job_id]
     assert (record.succeeded, record.running, record.cancelled, record.stopping) == (1, 1, 3, True)
 
-    world.end(second, AttemptOutcome.FAILED)
+    world.vacate(second, AttemptOutcome.FAILED)
     record = world.state.jobs[job.job_id]
     assert (record.running, record.cancelled, record.finished_at_ms) == (0, 4, world.now_ms)
     assert [change.change for change in world.last_effects(JobChanged)] == [JobChange.FINISHED]
@@ -182,7 +182,7 @@ def test_job_is_stopped_when_it_reaches_max_failures() -> None:
     assert "limit of 2" in describe_reason(world.task(job.task_ids[2]).reason)
     assert world.attempt(running).stopping is StopReason.CANCELLED
 
-    world.end(running, AttemptOutcome.CANCELLED)
+    world.vacate(running, AttemptOutcome.CANCELLED)
     record = world.state.jobs[job.job_id]
     assert (record.failed, record.cancelled, bool(record.finished_at_ms)) == (2, 4, True)
 
@@ -206,7 +206,7 @@ def test_node_loss_can_trigger_max_failures() -> None:
 
     world.occupy(crashing, slot=0)
     world.occupy(neighbour, slot=1)
-    world.lose("n1")
+    world.lose_node("n1")
     states = [world.task(task_id).state for task_id in (crashing, neighbour, waiting)]
     assert states == [TaskState.FAILED, TaskState.CANCELLED, TaskState.CANCELLED]
     assert job.job_id is not None
@@ -217,7 +217,7 @@ def test_principal_is_recorded_only_for_direct_cancellation() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     second = world.submit_after(Dependency(first)).first_task_id
-    world.do(Cancel(task_id=first, by="anna"))
+    world.propose(Cancel(task_id=first, by="anna"))
     assert {change.task.id: change.by for change in world.last_effects(TaskChanged)} == {
         first: "anna",
         second: "",
@@ -230,10 +230,10 @@ def test_cancel_reason_includes_reported_item(was_killed: bool) -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     token = world.occupy(task_id).token
-    world.do(Cancel(task_id, by="anna"))
+    world.propose(Cancel(task_id, by="anna"))
 
     reported = Reason.of(ReasonCode.STOPPED, "killed", item=7, by="mallory")
-    world.do(
+    world.propose(
         Vacate(
             task_id,
             1,

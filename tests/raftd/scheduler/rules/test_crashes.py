@@ -13,7 +13,7 @@ EXIT = Reason.of(ReasonCode.PROCESS_DIED, status=11)
 
 def crash(world: SchedulerWorld, task_id: int, node: str, reason: Reason = SEGFAULT) -> TaskState:
     world.occupy(task_id, node)
-    world.end(task_id, AttemptOutcome.CRASHED, reason=reason)
+    world.vacate(task_id, AttemptOutcome.CRASHED, reason=reason)
     return world.task(task_id).state
 
 
@@ -62,7 +62,7 @@ def test_rerun_waits_for_another_node_without_blocking_queue() -> None:
     crash(world, crashing, "n1")
     world.place()
     assert world.on_slot("n1") == [queued]
-    world.end(running)
+    world.vacate(running)
     world.place()
     assert world.on_slot("n2") == [crashing]
 
@@ -72,6 +72,6 @@ def test_rerun_uses_same_node_if_others_stay_busy() -> None:
     world.occupy(world.submit(), "n2")
     task_id = world.submit()
     crash(world, task_id, "n1")
-    world.later(MIN_CRASH_WAIT_MS)
+    world.advance(MIN_CRASH_WAIT_MS)
     world.place()
     assert world.on_slot("n1") == [task_id]

@@ -41,7 +41,7 @@ def test_task_is_released_when_its_dependency_succeeds() -> None:
     second = world.submit_after(ok(first)).first_task_id
     assert world.queue() == [first]
     assert world.task(second).after == (ok(first),)
-    reply = world.do(Occupy(second, "n1", 1, 0))
+    reply = world.propose(Occupy(second, "n1", 1, 0))
     assert isinstance(reply, Rejection)
     assert reply.code == "rejected"
 
@@ -219,7 +219,7 @@ def test_node_loss_cascades_to_dependents() -> None:
     first = world.submit()
     second = world.submit_after(ok(first)).first_task_id
     world.occupy(first)
-    world.lose("n1")
+    world.lose_node("n1")
     assert (world.task(first).state, world.task(second).state) == (TaskState.FAILED, TaskState.CANCELLED)
 
 
@@ -303,16 +303,16 @@ def test_queue_timeout_starts_at_release() -> None:
     first = world.submit()
     spec = TaskSpec("noop", delay_ms=1_000, queue_timeout_ms=500)
     late = world.accept(submission("late", spec, None, (ok(first),))).first_task_id
-    world.later(5_000)
+    world.advance(5_000)
     world.apply()
     assert world.expect_rejection(Expire(late)) == "rejected"
 
     world.run(first)
     assert world.queue() == [late]
-    world.later(499)
+    world.advance(499)
     assert world.expect_rejection(Expire(late)) == "rejected"
-    world.later(1)
-    world.do(Expire(late))
+    world.advance(1)
+    world.propose(Expire(late))
     assert world.task(late).state is TaskState.FAILED
 
     # If the dependency is already met, the delay starts at submission.

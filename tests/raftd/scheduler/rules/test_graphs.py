@@ -28,7 +28,7 @@ DIAMOND = (after(), after(0), after(0), after(1, 2))
 
 
 def rejection_message(world: SchedulerWorld, command: SubmitGraph) -> str:
-    reply = world.do(command)
+    reply = world.propose(command)
     assert isinstance(reply, Rejection)
     return reply.message
 

@@ -26,7 +26,7 @@ REF = BlobRef("ab" * 32, 50_000)
 def submit(world: SchedulerWorld, spec: TaskSpec, array: ArrayRange | None = None) -> Accepted | Rejection:
     """Submit a task or an array whose payload may be a blob on n1 and n2."""
     command = submission(world.new_request_id(), spec, array)
-    reply = world.do(replace(command, payload_locations=("n1", "n2")))
+    reply = world.propose(replace(command, payload_locations=("n1", "n2")))
     assert isinstance(reply, Accepted | Rejection)
     return reply
 
@@ -52,10 +52,10 @@ def test_payload_is_retained_until_task_succeeds() -> None:
 
     world.occupy(task_id)
     assert build_assignment(world.task(task_id)).payload_ref == REF
-    world.end(task_id, AttemptOutcome.FAILED)
+    world.vacate(task_id, AttemptOutcome.FAILED)
     assert world.state.blob(REF.digest) is not None
 
-    world.later(60_000)
+    world.advance(60_000)
     world.run(task_id)
     assert world.state.blob(REF.digest) is None
 
@@ -64,7 +64,7 @@ def test_failed_task_retains_payload_for_retry() -> None:
     world = SchedulerWorld(["n1", "n2"])
     first = assert_accepted(submit(world, TaskSpec("noop", payload_ref=REF)))
     world.occupy(first)
-    world.end(first, AttemptOutcome.FAILED)
+    world.vacate(first, AttemptOutcome.FAILED)
     world.retry(first)
     assert world.state.blob(REF.digest) is not None
     world.run(first)
@@ -87,17 +87,17 @@ def test_cancelled_array_retains_payload_for_unmaterialized_tasks() -> None:
     world.machine.state = State.thaw(world.state.freeze())
     world.run(first)
     world.cancel_job(1)
-    world.do(Purge(task_ids=(first + 1,)))
+    world.propose(Purge(task_ids=(first + 1,)))
     assert world.state.blob(REF.digest) is not None
 
-    world.do(Purge(job_ids=(1,)))
+    world.propose(Purge(job_ids=(1,)))
     assert world.state.blob(REF.digest) is None
 
 
 def test_payload_also_stored_by_client_outlives_task() -> None:
     world = SchedulerWorld(["n1", "n2"])
     task_id = assert_accepted(submit(world, TaskSpec("noop", payload_ref=REF)))
-    world.do(RecordBlob(REF, ("n1",)))
+    world.propose(RecordBlob(REF, ("n1",)))
     world.run(task_id)
     assert world.state.blob(REF.digest) is not None
 
@@ -116,7 +116,7 @@ def test_max_queue_bytes_limits_unfinished_inputs() -> None:
     world.occupy(first)
     assert isinstance(submit(world, spec_with_payload(3)), Rejection), "a running task needs its input, too"
 
-    world.end(first, AttemptOutcome.SUCCEEDED)
+    world.vacate(first, AttemptOutcome.SUCCEEDED)
     assert_accepted(submit(world, spec_with_payload(3)))
     world.cancel(second)
     assert_accepted(submit(world, spec_with_payload(4)))
@@ -161,7 +161,7 @@ def test_retry_skips_tasks_over_memory_limit() -> None:
 def test_input_size_returns_to_zero_after_priority_change() -> None:
     world = SchedulerWorld(["n1"])
     first = assert_accepted(submit(world, TaskSpec("noop"), ArrayRange(0, 2)))
-    world.do(SetPriority(1_000_000, first + 2))
+    world.propose(SetPriority(1_000_000, first + 2))
     for task_id in range(first, first + 3):
         world.run(task_id)
     assert world.state.indexes.inputs.memory_bytes == 0
@@ -171,7 +171,7 @@ def test_shared_array_inputs_count_once() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
     spec = TaskSpec("noop", args=("x" * 60_000,))
     first = assert_accepted(submit(world, spec, ArrayRange(0, 9)))
-    world.do(SetPriority(3, job_id=1))
+    world.propose(SetPriority(3, job_id=1))
     assert isinstance(submit(world, spec), Rejection)
     for task_id in range(first, first + 10):
         assert isinstance(submit(world, spec), Rejection)

@@ -29,32 +29,32 @@ def invitation_names(world: SchedulerWorld) -> list[str]:
 
 def test_invitation_is_valid_until_revoked() -> None:
     world = SchedulerWorld()
-    assert world.do(Invite("anna", "operator", DIGEST)) == Affected(1, None)
+    assert world.propose(Invite("anna", "operator", DIGEST)) == Affected(1, None)
     assert world.state.invitations == (Invitation("anna", "operator", DIGEST),)
     assert world.expect_rejection(Invite("anna", "viewer", b"other")) == "name_taken"
     assert world.expect_rejection(Invite("ben", "viewer", DIGEST)) == "name_taken"
 
-    assert world.do(RevokeInvitation("anna")) == InvitationRevoked(())
+    assert world.propose(RevokeInvitation("anna")) == InvitationRevoked(())
     assert invitation_names(world) == []
     assert world.expect_rejection(RevokeInvitation("anna")) == "not_found"
-    world.do(Invite("anna", "viewer", b"other"))
+    world.propose(Invite("anna", "viewer", b"other"))
     assert invitation_names(world) == ["anna"]
 
 
 def test_invitation_expires() -> None:
     world = SchedulerWorld()
-    world.do(Invite("pool", "worker", DIGEST, 5_000))
-    world.do(Invite("ben", "viewer", b"other"))
+    world.propose(Invite("pool", "worker", DIGEST, 5_000))
+    world.propose(Invite("ben", "viewer", b"other"))
     (first, _) = world.state.invitations
     assert len(current_invitations(world.state, first.expires_at_ms - 1)) == 2
     assert len(current_invitations(world.state, first.expires_at_ms)) == 1
 
-    world.later(5_000)
+    world.advance(5_000)
     assert invitation_names(world) == ["ben"]
     assert world.expect_rejection(RevokeInvitation("pool")) == "not_found"
 
     # Reusing the name deletes the expired record.
-    world.do(Invite("pool", "worker", DIGEST))
+    world.propose(Invite("pool", "worker", DIGEST))
     assert [invitation.name for invitation in world.state.invitations] == ["ben", "pool"]
 
 
@@ -87,31 +87,31 @@ def worker(name: str, incarnation: int = 1, digest: bytes = DIGEST) -> RegisterN
 def make_world_with_worker(duration_ms: int = 0) -> SchedulerWorld:
     """Return a cluster in which worker w7, invited as ``pool``, runs task 1."""
     world = SchedulerWorld()
-    world.do(Invite("pool", "worker", DIGEST, duration_ms))
-    world.do(worker("w7"))
+    world.propose(Invite("pool", "worker", DIGEST, duration_ms))
+    world.propose(worker("w7"))
     world.occupy(world.submit(), "w7")
     return world
 
 
 def test_expired_invitation_admits_only_existing_workers() -> None:
     world = make_world_with_worker(5_000)
-    world.later(5_000)
+    world.advance(5_000)
     assert world.expect_rejection(worker("w8")) == "store_removed"
-    world.do(worker("w7", 2))
-    world.do(Invite("anna", "viewer", b"anna"))
+    world.propose(worker("w7", 2))
+    world.propose(Invite("anna", "viewer", b"anna"))
     assert world.state.nodes["w7"].incarnation == 2
     assert invitation_names(world) == ["pool", "anna"]
 
-    world.lose("w7")
-    assert world.do(RevokeInvitation("pool")) == InvitationRevoked((NodeUpdated("w7", 0),))
+    world.lose_node("w7")
+    assert world.propose(RevokeInvitation("pool")) == InvitationRevoked((NodeUpdated("w7", 0),))
     assert "w7" not in world.state.nodes
     assert [invitation.name for invitation in world.state.invitations] == ["anna"]
 
 
 def test_revoked_worker_finishes_its_tasks_but_gets_no_more() -> None:
     world = make_world_with_worker()
-    assert world.do(RevokeInvitation("pool")) == InvitationRevoked((NodeUpdated("w7", 1),))
-    world.do(Invite("pool", "worker", b"new"))
+    assert world.propose(RevokeInvitation("pool")) == InvitationRevoked((NodeUpdated("w7", 1),))
+    world.propose(Invite("pool", "worker", b"new"))
     assert world.expect_rejection(Occupy(world.submit(), "w7", 1, 1))
     for command in (SetEligibility("w7", Eligibility.READY), worker("w8")):
         assert world.expect_rejection(command) == "store_removed"
@@ -119,16 +119,16 @@ def test_revoked_worker_finishes_its_tasks_but_gets_no_more() -> None:
         assert world.expect_rejection(worker("w7", 2, digest)) == "unavailable"
 
     # The worker may reconnect to finish its task.
-    world.do(NodeLost("w7", 1, (world.attempt(1).token,)))
-    world.do(worker("w7"))
+    world.propose(NodeLost("w7", 1, (world.attempt(1).token,)))
+    world.propose(worker("w7"))
     assert not world.state.nodes["w7"].is_ready
-    world.end(1)
+    world.vacate(1)
     assert world.task(1).state is TaskState.SUCCEEDED
 
     # After that, only a new invitation readmits it.
-    world.lose("w7")
+    world.lose_node("w7")
     assert world.expect_rejection(worker("w7", 2)) == "store_removed"
-    world.do(worker("w7", 2, b"new"))
+    world.propose(worker("w7", 2, b"new"))
     assert world.state.nodes["w7"].is_ready
 
 
@@ -145,12 +145,12 @@ def test_tasks_of_locked_out_worker_wait_for_lease_expiry(
 ) -> None:
     world = make_world_with_worker()
     world.apply(*commands)
-    world.do(NodeLost("w7", 1, (world.attempt(1).token,)))
+    world.propose(NodeLost("w7", 1, (world.attempt(1).token,)))
     for command in (worker("w7"), worker("w7", 2), SetEligibility("w7", Eligibility.READY)):
         assert world.expect_rejection(command) == "store_removed"
     assert world.task(1).state is TaskState.RUNNING
 
-    world.lose("w7")
+    world.lose_node("w7")
     assert world.task(1).state is TaskState.PENDING
     assert "w7" not in world.state.nodes
     assert world.state.invitations == ()
@@ -158,8 +158,8 @@ def test_tasks_of_locked_out_worker_wait_for_lease_expiry(
 
 def test_force_deleted_store_cannot_rejoin() -> None:
     world = make_world_with_worker()
-    world.do(DeleteNode("w7", force=True))
-    world.lose("w7")
+    world.propose(DeleteNode("w7", force=True))
+    world.lose_node("w7")
     assert world.expect_rejection(worker("w7", 2)) == "store_removed"
-    world.do(worker("w8"))
+    world.propose(worker("w8"))
     assert world.state.nodes["w8"].is_ready

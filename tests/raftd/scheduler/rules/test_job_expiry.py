@@ -8,7 +8,7 @@ from raftd.scheduler.state.model import AttemptOutcome, Dependency, TaskSpec
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
-from tests.raftd.scheduler.world import SchedulerWorld, graph, job_resubmission, resubmission, submission
+from tests.raftd.scheduler.world import SchedulerWorld, graph, job_retry, submission, task_retry
 
 RETENTION_MS = Settings().task_retention_ms
 NOOP = TaskSpec("noop")
@@ -21,7 +21,7 @@ def world() -> SchedulerWorld:
 
 def tasks_after(world: SchedulerWorld, delay_ms: int) -> list[int]:
     """Advance the clock, apply one entry, and return the tasks that still have records."""
-    world.later(delay_ms)
+    world.advance(delay_ms)
     world.apply()
     return [task.id for task in world.state.tasks.values()]
 
@@ -41,7 +41,7 @@ def test_long_running_job_retains_early_results(shape: str) -> None:
         world.submit_array(2)
 
     world.occupy(1)
-    world.end(1, result=BlobRef("a" * 64, 1), locations=("n1", "n2", "n3"))
+    world.vacate(1, result=BlobRef("a" * 64, 1), locations=("n1", "n2", "n3"))
     assert tasks_after(world, 3 * RETENTION_MS) == [1, 2]
     assert world.state.indexes.blob_refcounts
 
@@ -64,8 +64,8 @@ def test_late_retry_retains_job_and_releases_next_stage(world: SchedulerWorld, a
     world.run(1)
     world.run(2, AttemptOutcome.FAILED)
 
-    world.later(RETENTION_MS - 1)
-    world.accept(job_resubmission("retry", 1) if as_job else resubmission("retry", 2))
+    world.advance(RETENTION_MS - 1)
+    world.accept(job_retry("retry", 1) if as_job else task_retry("retry", 2))
     tasks_after(world, 2 * RETENTION_MS)
     world.run(2)
     assert world.queue() == [3]
@@ -78,7 +78,7 @@ def test_count_limit_evicts_oldest_tasks_even_from_running_job() -> None:
     world.submit_array(4)
     world.submit_array(2)
     for task_id in (1, 2, 3, 5, 6):
-        world.later(1)
+        world.advance(1)
         world.run(task_id)
     assert tasks_after(world, 0) == [3, 4, 5, 6]
 
@@ -102,7 +102,7 @@ def test_stages_cancelled_early_in_long_job_are_requeued(world: SchedulerWorld, 
     assert tasks_after(world, 2 * RETENTION_MS) == [1, 2, 3, 4]
 
     world.run(2)
-    world.accept(resubmission("retry", 1))
+    world.accept(task_retry("retry", 1))
     for task_id in (1, 3, 4):
         assert world.queue() == [task_id]
         world.run(task_id)
@@ -114,7 +114,7 @@ def test_cancelled_stages_expire_with_their_dependency(world: SchedulerWorld) ->
     world.submit_after(Dependency(3))
     world.run(1, AttemptOutcome.FAILED)
     world.run(2, AttemptOutcome.FAILED)
-    world.accept(resubmission("retry", 1))  # not enough to requeue them
+    world.accept(task_retry("retry", 1))  # not enough to requeue them
     tasks_after(world, 2 * RETENTION_MS)
     world.run(1)
     assert_expire_together(world, [1, 2, 3, 4])

@@ -23,7 +23,7 @@ from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.settings import Settings
-from tests.raftd.scheduler.world import SchedulerWorld, job_resubmission, submission
+from tests.raftd.scheduler.world import SchedulerWorld, job_retry, submission
 
 TIMEOUT_MS = 1_000
 NOOP = TaskSpec("noop")
@@ -48,11 +48,11 @@ def place(world: SchedulerWorld) -> list[int]:
 def test_paused_task_does_not_stall_its_job() -> None:
     world = SchedulerWorld(["n1"], slots=4)
     first, second, _ = submit(world, 3, 1)
-    world.do(SetPaused(True, task_id=first))
+    world.propose(SetPaused(True, task_id=first))
     assert place(world) == [second]
-    world.do(SetPaused(False, task_id=first))
+    world.propose(SetPaused(False, task_id=first))
     assert place(world) == [second]
-    world.end(second)
+    world.vacate(second)
     assert place(world) == [first]
 
 
@@ -60,8 +60,8 @@ def test_paused_task_does_not_stall_its_job() -> None:
 def test_highest_priority_starts_first(ageing_ms: int) -> None:
     world = SchedulerWorld(["n1"], slots=4)
     first, *_, last = submit(world, 5, 2)
-    world.do(SetPriority(priority=5, task_id=last))
-    world.do(SetSettings((("ageing_ms", ageing_ms),)))
+    world.propose(SetPriority(priority=5, task_id=last))
+    world.propose(SetSettings((("ageing_ms", ageing_ms),)))
     assert place(world) == [first, last]
 
 
@@ -70,9 +70,9 @@ def test_task_in_backoff_does_not_count() -> None:
     first, second, _ = submit(world, 3, 1, replace(NOOP, retries=1))
     world.run(first, AttemptOutcome.FAILED)
     assert place(world) == [second]
-    world.later(60_000)
+    world.advance(60_000)
     assert place(world) == [second]
-    world.end(second)
+    world.vacate(second)
     assert place(world) == [first]
 
 
@@ -80,7 +80,7 @@ def test_unplaceable_task_does_not_stall_its_job() -> None:
     world = SchedulerWorld(["n1"], slots=4)
     first, second, _ = submit(world, 3, 1)
     world.run(first, AttemptOutcome.FAILED)
-    world.do(job_resubmission("retry", 1, memory_mib=1024))
+    world.propose(job_retry("retry", 1, memory_mib=1024))
     assert world.task(first).state is TaskState.PENDING
     assert place(world) == [second]
 
@@ -90,18 +90,18 @@ def test_limit_applies_to_retried_tasks(settings: Settings) -> None:
     world = SchedulerWorld(["n1"], slots=4, settings=settings)
     task_ids = submit(world, 4, 1, WITH_TIMEOUT)
     world.cancel_job(1)
-    world.later(10 * TIMEOUT_MS)
-    world.do(job_resubmission("retry", 1))
+    world.advance(10 * TIMEOUT_MS)
+    world.propose(job_retry("retry", 1))
     for task_id in task_ids:
         assert place(world) == [task_id]
-        world.end(task_id)
+        world.vacate(task_id)
 
 
 def test_tasks_are_prefetched_up_to_limit() -> None:
     world = SchedulerWorld(["n1"])
     sample, first, second, third, fourth = submit(world, 5, 3)
     world.occupy(sample)
-    world.end(sample, started_at_ms=world.now_ms)
+    world.vacate(sample, started_at_ms=world.now_ms)
     prefetcher = Prefetcher()
     prefetcher.observe(world.effects)
 
@@ -112,7 +112,7 @@ def test_tasks_are_prefetched_up_to_limit() -> None:
     world.expect_rejection(Occupy(fourth, "n2", 1, 0))
     world.expect_rejection(Occupy(fourth, "n1", 1, 0, prefetch=True))
 
-    world.end(third, AttemptOutcome.RETRACTED)
+    world.vacate(third, AttemptOutcome.RETRACTED)
     assert place(world) == [first, third]
 
 
@@ -120,7 +120,7 @@ def test_tasks_are_prefetched_up_to_limit() -> None:
 def test_demand_and_placement_stop_at_limit(delay_ms: int) -> None:
     world = SchedulerWorld(["n1"], slots=4)
     first, second, *_ = submit(world, 9, 2, replace(NOOP, delay_ms=delay_ms))
-    world.later(delay_ms)
+    world.advance(delay_ms)
     assert estimate_demand(world.state, WorkerOffer(1), world.now_ms).workers == 2
     assert place(world) == [first, second]
     assert estimate_demand(world.state, WorkerOffer(1), world.now_ms).workers == 0
@@ -130,7 +130,7 @@ def test_blocked_delayed_tasks_do_not_hide_later_ones() -> None:
     world = SchedulerWorld(["n1"])
     submit(world, 2 * MAX_PLACEMENTS, 1, replace(NOOP, delay_ms=1, slots=2))
     [later] = submit(world, 1, 0, replace(NOOP, delay_ms=2))
-    world.later(2)
+    world.advance(2)
     assert place(world) == [later]
 
 
@@ -152,10 +152,10 @@ def test_waiting_for_limit_does_not_time_out(settings: Settings) -> None:
         world.expect_rejection(Expire(task_id))
         assert place(world) == [task_id]
         assert next_wakeup_ms(world.state, world.now_ms) is None
-        world.later(10 * TIMEOUT_MS)
+        world.advance(10 * TIMEOUT_MS)
         assert world.plan() == ()
         world.expect_rejection(Expire(task_id + 1))
-        world.end(task_id)
+        world.vacate(task_id)
 
 
 @any_array_size
@@ -163,19 +163,19 @@ def test_job_with_fewer_slots_than_its_limit_does_not_time_out(settings: Setting
     world = SchedulerWorld(["n1"], settings=settings)
     for task_id in submit(world, 9, 2, WITH_TIMEOUT):
         assert place(world) == [task_id]
-        world.later(TIMEOUT_MS // 2)
-        world.end(task_id)
+        world.advance(TIMEOUT_MS // 2)
+        world.vacate(task_id)
 
 
 def test_queue_timeout_runs_once_limit_has_headroom() -> None:
     world = SchedulerWorld(["n1"])
     first, second = submit(world, 2, 1, WITH_TIMEOUT)
     world.occupy(first)
-    world.later(10 * TIMEOUT_MS)
-    world.end(first)
+    world.advance(10 * TIMEOUT_MS)
+    world.vacate(first)
     world.occupy(world.submit())
     assert next_wakeup_ms(world.state, world.now_ms) == world.now_ms + TIMEOUT_MS
-    world.later(TIMEOUT_MS)
+    world.advance(TIMEOUT_MS)
     world.place()
     assert world.task(second).state is TaskState.FAILED
 
@@ -184,8 +184,8 @@ def test_limit_that_blocks_nothing_does_not_extend_timeout() -> None:
     world = SchedulerWorld(["n1"])
     first, second = submit(world, 2, 2, WITH_TIMEOUT)
     world.occupy(first)
-    world.later(TIMEOUT_MS)
-    world.end(first)
+    world.advance(TIMEOUT_MS)
+    world.vacate(first)
     assert world.plan() == (Expire(second),)
 
 
@@ -194,7 +194,7 @@ def test_limit_that_blocks_nothing_does_not_extend_timeout() -> None:
 def test_unplaceable_job_times_out(settings: Settings, delay_ms: int) -> None:
     world = SchedulerWorld(["n1"], settings=settings)
     submit(world, 4, 1, replace(WITH_TIMEOUT, slots=2, delay_ms=delay_ms))
-    world.later(delay_ms + TIMEOUT_MS)
+    world.advance(delay_ms + TIMEOUT_MS)
     world.place()
     world.place()
     assert world.state.jobs[1].failed == 4
@@ -207,7 +207,7 @@ def count_planning_calls(job_count: int, size: int, waited_ms: int) -> int:
     result = world.apply(*[submission(f"job-{number}", WITH_TIMEOUT, array) for number in range(job_count)])
     assert all(isinstance(reply, Accepted) for reply in result.replies)
     world.place()
-    world.later(waited_ms)
+    world.advance(waited_ms)
     with cProfile.Profile() as profile:
         assert world.plan() == ()
         next_wakeup_ms(world.state, world.now_ms)

@@ -96,17 +96,17 @@ def test_queue_timeout_starts_when_dependencies_finish() -> None:
     first = world.submit()
     spec = TaskSpec("noop", queue_timeout_ms=1_000)
     array = world.accept(submission("r", spec, ArrayRange(0, 9), (Dependency(first),)))
-    world.later(5_000)
+    world.advance(5_000)
     world.run(first)
 
-    world.later(600)
+    world.advance(600)
     world.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
     world.run(array.task_ids[0])
     created_later = array.task_ids[3]
     assert world.expect_rejection(Expire(created_later)) == "rejected"
 
-    world.later(400)
-    world.do(Expire(created_later))
+    world.advance(400)
+    world.propose(Expire(created_later))
     assert world.task(created_later).state is TaskState.FAILED
 
 
@@ -120,7 +120,7 @@ def test_failed_dependency_cancels_whole_array() -> None:
 
 def test_new_priority_applies_to_unmaterialized_tasks() -> None:
     world = make_world(ArrayRange(0, 9))
-    assert world.do(SetPriority(7, job_id=1)) == Affected(10, None)
+    assert world.propose(SetPriority(7, job_id=1)) == Affected(10, None)
     world.run(1)
     assert world.task(4).spec.priority == 7
 

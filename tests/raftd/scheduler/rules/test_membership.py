@@ -79,7 +79,7 @@ class MembershipWorld:
 
 
 def record_blob(world: SchedulerWorld, names: tuple[str, ...]) -> None:
-    assert isinstance(world.do(RecordBlob(BLOB, names)), Recorded)
+    assert isinstance(world.propose(RecordBlob(BLOB, names)), Recorded)
 
 
 def locations(world: SchedulerWorld) -> tuple[str, ...]:
@@ -148,14 +148,14 @@ def test_attempts_on_removed_node_run_until_lease_expires() -> None:
     assert world.state.nodes["n2"].eligibility is Eligibility.DRAINING
     assert world.expect_rejection(registration("n2", incarnation=2)) == "store_removed"
 
-    assert world.lose("n2") == Lost("n2", 1)
+    assert world.lose_node("n2") == Lost("n2", 1)
     assert world.state.tasks[task_id].attempts[-1].outcome is AttemptOutcome.LOST
     assert "n2" not in world.state.nodes
 
 
 def test_removing_lost_node_deletes_its_record_immediately() -> None:
     cluster = MembershipWorld("n1", "n2")
-    cluster.world.lose("n2")
+    cluster.world.lose_node("n2")
     cluster.change(removal(2), voters=INITIAL_VOTERS - {2})
     assert "n2" not in cluster.world.state.nodes
 
@@ -168,10 +168,10 @@ def test_name_is_reusable_after_node_record_is_deleted() -> None:
     assert rejection is not None
     assert (rejection.code, rejection.retryable) == ("name_taken", True)
 
-    cluster.world.lose("n2")
+    cluster.world.lose_node("n2")
     assert validate_changes(cluster.world.state, (newcomer,)) is None
     cluster.change(newcomer, voters=INITIAL_VOTERS - {2}, learners=frozenset({7}))
-    registered = cluster.world.do(replace(registration("n2"), store_id=7))
+    registered = cluster.world.propose(replace(registration("n2"), store_id=7))
     assert isinstance(registered, Registered)
 
 
@@ -195,12 +195,12 @@ def test_removed_unregistered_member_is_dropped_from_blob_locations() -> None:
 def test_node_role_follows_membership() -> None:
     cluster = MembershipWorld()
     world = cluster.world
-    world.do(replace(registration("n6"), role=NodeRole.VOTER))
+    world.propose(replace(registration("n6"), role=NodeRole.VOTER))
     assert role(world, "n6") is NodeRole.VOTER, "a non-member's role is not checked"
 
     cluster.change(learner(promote=True), learners=frozenset({6}))
     assert role(world, "n6") is NodeRole.LEARNER
-    world.do(replace(registration("n6", incarnation=2), role=NodeRole.VOTER))
+    world.propose(replace(registration("n6", incarnation=2), role=NodeRole.VOTER))
     assert role(world, "n6") is NodeRole.LEARNER
 
     cluster.change(voter(), voters=INITIAL_VOTERS | {6})
@@ -213,27 +213,27 @@ def test_node_of_removed_store_is_drained_under_any_name() -> None:
     """The worker n9 uses the data directory of the member n6. When that member is removed, n9 must be drained."""
     cluster = MembershipWorld()
     world = cluster.world
-    world.do(replace(registration("n9"), store_id=6))
+    world.propose(replace(registration("n9"), store_id=6))
     cluster.change(learner(), learners=frozenset({6}))
     cluster.change(removal(6))
     assert not world.free()
-    world.lose("n9")
+    world.lose_node("n9")
     assert not world.state.nodes
 
 
 def test_member_takes_over_name_once_worker_is_lost() -> None:
     cluster = MembershipWorld()
     world = cluster.world
-    world.do(replace(registration("n6"), store_id=99))
+    world.propose(replace(registration("n6"), store_id=99))
     record_blob(world, ("n6",))
     cluster.change(learner(), learners=frozenset({6}))
 
-    rejection = world.do(registration("n6"))
+    rejection = world.propose(registration("n6"))
     assert isinstance(rejection, Rejection)
     assert (rejection.code, rejection.retryable) == ("name_taken", True)
 
-    world.lose("n6")
-    assert isinstance(world.do(registration("n6")), Registered)
+    world.lose_node("n6")
+    assert isinstance(world.propose(registration("n6")), Registered)
     assert world.state.nodes["n6"].store_id == 6
     assert locations(world) == ()
     assert world.expect_rejection(replace(registration("n6", 2), store_id=99)) == "wrong_identity"
@@ -242,11 +242,11 @@ def test_member_takes_over_name_once_worker_is_lost() -> None:
 def test_store_registers_under_new_name_once_old_node_is_lost() -> None:
     cluster = MembershipWorld()
     world = cluster.world
-    world.do(replace(registration("n9"), store_id=6))
+    world.propose(replace(registration("n9"), store_id=6))
     cluster.change(learner(), learners=frozenset({6}))
     assert world.expect_rejection(registration("n6")) == "wrong_identity"
-    world.lose("n9")
-    assert isinstance(world.do(registration("n6")), Registered)
+    world.lose_node("n9")
+    assert isinstance(world.propose(registration("n6")), Registered)
     assert list(world.state.nodes) == ["n6"]
 
 
@@ -282,7 +282,7 @@ def test_invalid_changes_are_not_proposed(change: MembershipChange, code: str) -
 
 def test_member_owns_configured_and_registered_address() -> None:
     cluster = MembershipWorld()
-    cluster.world.do(replace(registration("n1"), address="10.0.0.1:1"))
+    cluster.world.propose(replace(registration("n1"), address="10.0.0.1:1"))
     for address in ("127.0.0.1:7001", "10.0.0.1:1"):
         assert rejection_code(cluster, learner(address=address)) == "name_taken"
         demotion = MembershipChange(ADD_LEARNER, 1, "n1", address)
@@ -291,10 +291,10 @@ def test_member_owns_configured_and_registered_address() -> None:
 
 def test_store_cannot_be_added_under_different_name() -> None:
     cluster = MembershipWorld()
-    cluster.world.do(replace(registration("n9"), store_id=6))
+    cluster.world.propose(replace(registration("n9"), store_id=6))
     assert rejection_code(cluster, learner()) == "name_taken"
     assert validate_changes(cluster.world.state, (learner(name="n9"),)) is None
-    cluster.world.lose("n9")
+    cluster.world.lose_node("n9")
     assert validate_changes(cluster.world.state, (learner(),)) is None
 
 
@@ -324,7 +324,7 @@ def test_removal_records_principal(is_lost: bool, steps: int) -> None:
     """A replaced member leaves in two steps. Only the first entry contains the principal."""
     cluster = MembershipWorld("n1", "n2", "n3")
     if is_lost:
-        cluster.world.lose("n3")
+        cluster.world.lose_node("n3")
     machine = cluster.world.machine
     remaining = INITIAL_VOTERS - {3}
     changes: tuple[MembershipChange, ...] = (MembershipChange(REMOVE, 3, by="anna"),)

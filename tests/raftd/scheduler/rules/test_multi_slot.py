@@ -24,7 +24,7 @@ def test_vacate_frees_all_slots() -> None:
     world = SchedulerWorld(["n1"], slots=3)
     task_id = world.submit(slots=2)
     world.occupy(task_id, "n1", 1, 2)
-    world.end(task_id)
+    world.vacate(task_id)
     assert world.free() == {"n1": 3}
     assert world.attempt(task_id).slots == (1, 2)
     assert len(world.last_effects(SlotFreed)) == 1
@@ -38,7 +38,7 @@ def test_node_loss_charges_multi_slot_task_once(restarted: bool) -> None:
     if restarted:
         world.register("n1", 2, slots=3)
     else:
-        world.lose("n1")
+        world.lose_node("n1")
     assert world.task(task_id).state is TaskState.PENDING
     assert world.task(task_id).crashes == 1
     assert world.executing() == {}

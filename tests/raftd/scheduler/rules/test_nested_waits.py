@@ -38,7 +38,7 @@ def test_recursion_completes_on_single_slot() -> None:
         world.place()
         world.wait(*chain)
     while chain:
-        world.end(chain.pop())
+        world.vacate(chain.pop())
         world.wait(*chain[:-1])
     node = world.state.nodes["n1"]
     assert (node.executing, node.waiting, node.added_slots) == ((None,), (), 0)
@@ -54,13 +54,13 @@ def test_nothing_starts_while_lent_slot_is_still_in_use() -> None:
 
     world.wait()  # the outer task resumes before the inner one finishes
     assert world.free() == {}
-    world.end(outer)
+    world.vacate(outer)
     assert world.free() == {}, "the inner task still uses the only slot"
     node = world.state.nodes["n1"]
     assert world.expect_rejection(Occupy(later, "n1", node.incarnation, 0)) == "rejected"
     assert world.plan() == ()
 
-    world.end(inner)
+    world.vacate(inner)
     world.place()
     assert world.executing() == {("n1", 0): later}
 
@@ -78,7 +78,7 @@ def test_plan_does_not_use_added_slot_twice() -> None:
     in_flight.add(commands)
     assert world.plan(in_flight) == ()
 
-    world.end(second)
+    world.vacate(second)
     assert world.plan(in_flight) == (Occupy(tasks[1], "n1", 1, 1),)
 
 
@@ -107,7 +107,7 @@ def test_task_prefetched_behind_waiting_task_can_be_retracted() -> None:
     world.occupy(outer)
     world.prefetch(inner)
     world.wait(outer)
-    world.end(inner, AttemptOutcome.RETRACTED)
+    world.vacate(inner, AttemptOutcome.RETRACTED)
     world.place()
     assert world.executing() == {("n1", 0): outer, ("n1", 1): inner}
 
@@ -124,7 +124,7 @@ def test_node_restart_or_loss_removes_added_slots() -> None:
         if is_restart:
             world.register("n1", 2)
         else:
-            world.lose("n1")
+            world.lose_node("n1")
 
         node = world.state.nodes["n1"]
         assert (node.executing, node.waiting, node.added_slots) == ((None,), (), 0)
@@ -136,7 +136,7 @@ def test_finishing_waiting_task_removes_its_added_slot() -> None:
     outer = world.submit()
     world.place()
     world.wait(outer)
-    world.end(outer, AttemptOutcome.CRASHED)
+    world.vacate(outer, AttemptOutcome.CRASHED)
     assert world.state.nodes["n1"].executing == (None,)
 
 
@@ -144,7 +144,7 @@ def test_stale_set_waiting_has_no_effect() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.place()
-    world.do(SetWaiting("n1", 1, (FencingToken(9, 9),)))
+    world.propose(SetWaiting("n1", 1, (FencingToken(9, 9),)))
     assert world.free() == {}
     assert world.expect_rejection(SetWaiting("n1", 2, (world.attempt(task_id).token,))) == "incarnation_lost"
     assert world.expect_rejection(SetWaiting("n9", 1, ())) == "node_not_found"
@@ -180,7 +180,7 @@ def test_attempt_times_never_overlap_on_recreated_slot() -> None:
         inner = world.submit()
         world.place()
         world.now_ms += 100
-        world.end(inner, started_at_ms=start_ms)  # a late message makes the leader compute a wrong start
+        world.vacate(inner, started_at_ms=start_ms)  # a late message makes the leader compute a wrong start
         world.wait()
         attempts.append(world.task(inner).attempts[-1])
     assert attempts[0].finished_at_ms <= attempts[1].started_at_ms

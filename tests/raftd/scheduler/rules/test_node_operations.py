@@ -36,7 +36,7 @@ def test_ineligible_node_keeps_running_tasks_but_gets_no_more(
     assert world.expect_rejection(Occupy(waiting, "n1", 1, 1)) == "rejected"
     assert world.executing() == {("n1", 0): running}
 
-    world.end(running)
+    world.vacate(running)
     world.set_eligibility("n1", READY)
     assert world.free() == {"n1": 2}
 
@@ -74,7 +74,7 @@ def test_eligibility_and_labels_survive_restarts_and_losses() -> None:
     world.set_eligibility("n1", DRAINING, 5_000)
     world.set_labels("n1", ("zone", "a"))
     world.register("n1", 2)
-    world.lose("n1")
+    world.lose_node("n1")
     world.register("n1", 3)
     node = world.state.nodes["n1"]
     assert (node.eligibility, node.drain_deadline_ms) == (DRAINING, 5_000)
@@ -127,25 +127,25 @@ def worker(name: str, store_id: int, incarnation: int = 1) -> RegisterNode:
 
 def test_deleting_lost_worker_frees_its_name_and_blob_locations() -> None:
     world = SchedulerWorld(["n1"])
-    world.do(worker("w7", 77))
-    world.do(RecordBlob(BlobRef("ab" * 32, 7), ("n1", "w7")))
+    world.propose(worker("w7", 77))
+    world.propose(RecordBlob(BlobRef("ab" * 32, 7), ("n1", "w7")))
     assert world.expect_rejection(DeleteNode("w7")) == "rejected"
 
-    world.lose("w7")
-    assert world.do(DeleteNode("w7")) == NodeDeleted("w7")
+    world.lose_node("w7")
+    assert world.propose(DeleteNode("w7")) == NodeDeleted("w7")
     assert "w7" not in world.state.nodes
     record = world.state.blob("ab" * 32)
     assert record is not None
     assert record.locations == ("n1",)
 
     # A node with another data directory can use the name now.
-    world.do(worker("w7", 78))
+    world.propose(worker("w7", 78))
     assert world.state.nodes["w7"].store_id == 78
 
 
 def test_lost_member_cannot_be_deleted() -> None:
     world = SchedulerWorld(["n1"])
-    world.lose("n1")
+    world.lose_node("n1")
     assert world.expect_rejection(DeleteNode("n1")) == "rejected"
 
 
@@ -157,7 +157,7 @@ def test_drained_attempt_is_not_charged(
     task_id = world.submit()
     world.occupy(task_id)
     assert world.stop(task_id, StopReason.DRAINED) == Marked(task_id)
-    world.end(task_id, outcome)
+    world.vacate(task_id, outcome)
 
     task = world.task(task_id)
     if outcome is AttemptOutcome.SUCCEEDED:
@@ -181,5 +181,5 @@ def test_cancel_and_timeout_take_precedence_over_drain() -> None:
         world.stop(task_id, reason)
         world.stop(task_id, StopReason.DRAINED)
         assert world.attempt(task_id).stopping is reason
-        world.end(task_id, AttemptOutcome.CANCELLED)
+        world.vacate(task_id, AttemptOutcome.CANCELLED)
         assert world.task(task_id).state is state

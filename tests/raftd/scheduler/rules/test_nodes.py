@@ -55,7 +55,7 @@ def test_node_loss_requeues_tasks_at_original_position() -> None:
     first, second, third = world.submit(), world.submit(), world.submit()
     token = world.occupy(first).token
 
-    assert world.lose("n1") == Lost("n1", 1)
+    assert world.lose_node("n1") == Lost("n1", 1)
     assert world.queue() == [first, second, third]
     task = world.task(first)
     assert (task.state, task.failures, task.crashes) == (TaskState.PENDING, 0, 1)
@@ -78,7 +78,7 @@ def test_node_lost_for_other_incarnation_is_rejected() -> None:
 
 def test_lost_incarnation_cannot_register_again() -> None:
     world = SchedulerWorld(["n1"])
-    world.lose("n1")
+    world.lose_node("n1")
     assert world.expect_rejection(registration("n1", 1)) == "incarnation_lost"
     assert world.register("n1", 2) == Registered("n1", 2)
     assert world.free() == {"n1": 1}
@@ -105,9 +105,9 @@ def test_lost_attempt_never_finishes_before_it_started() -> None:
     """The leader may start an attempt on a node that is already unresponsive."""
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
-    world.later(1_000)
+    world.advance(1_000)
     world.occupy(task_id)
-    world.do(NodeLost("n1", 1, last_contact_ms=world.now_ms - 900))
+    world.propose(NodeLost("n1", 1, last_contact_ms=world.now_ms - 900))
     attempt = world.task(task_id).attempts[0]
     assert attempt.finished_at_ms == attempt.occupied_at_ms
 
@@ -116,8 +116,8 @@ def test_repeated_node_loss_charges_one_crash() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
-    world.lose("n1")
-    world.lose("n1")
+    world.lose_node("n1")
+    world.lose_node("n1")
     assert world.state.nodes["n1"].health is Health.LOST
     assert world.task(task_id).crashes == 1
 
@@ -128,7 +128,7 @@ def make_partitioned_world() -> tuple[SchedulerWorld, int, int]:
     leased, expired = world.submit(slots=2), world.submit()
     world.occupy(leased, "n1", 0, 1)
     world.occupy(expired, "n1", 2)
-    assert world.do(NodeLost("n1", 1, (world.attempt(leased).token,))) == Lost("n1", 1)
+    assert world.propose(NodeLost("n1", 1, (world.attempt(leased).token,))) == Lost("n1", 1)
     assert [change.change for change in world.last_effects(NodeChanged)] == [NodeChange.UNREACHABLE]
     assert world.state.nodes["n1"].health is Health.UNREACHABLE
     return world, leased, expired
@@ -146,7 +146,7 @@ def test_unreachable_node_reconnects_with_its_attempts() -> None:
     world.register("n1", slots=3)
     assert [change.change for change in world.last_effects(NodeChanged)] == [NodeChange.UP]
     world.occupy(expired, "n1", 2)
-    world.end(leased)
+    world.vacate(leased)
     assert world.task(leased).state is TaskState.SUCCEEDED
     assert len(world.task(leased).attempts) == 1
 
@@ -159,7 +159,7 @@ def test_restart_of_unreachable_node_requeues_its_attempts() -> None:
 
 def test_unreachable_node_without_attempts_is_lost() -> None:
     world, leased, expired = make_partitioned_world()
-    world.lose("n1")
+    world.lose_node("n1")
     assert world.state.nodes["n1"].health is Health.LOST
     assert world.queue() == [leased, expired]
     assert world.expect_rejection(registration("n1", slots=3)) == "incarnation_lost"
@@ -167,10 +167,10 @@ def test_unreachable_node_without_attempts_is_lost() -> None:
 
 def test_only_unreachable_node_can_be_declared_dead() -> None:
     world, leased, expired = make_partitioned_world()
-    assert world.do(DeclareDead("n1")) == NodeUpdated("n1", 0)
+    assert world.propose(DeclareDead("n1")) == NodeUpdated("n1", 0)
     assert world.state.nodes["n1"].health is Health.LOST
     assert world.queue() == [leased, expired]
-    assert world.do(DeclareDead("n1")) == NodeUpdated("n1", 0)
+    assert world.propose(DeclareDead("n1")) == NodeUpdated("n1", 0)
 
     world.register("n2")
     assert world.expect_rejection(DeclareDead("n2")) == "rejected"
@@ -202,7 +202,7 @@ def test_lost_worker_is_replaced_atomically() -> None:
     replies = world.apply(DeleteNode("w77"), new).replies
     assert [reply.code for reply in replies if isinstance(reply, Rejection)] == ["rejected", "name_taken"]
 
-    world.lose("w77")
+    world.lose_node("w77")
     deleted, registered = world.apply(DeleteNode("w77"), new).replies
     assert (deleted, registered) == (NodeDeleted("w77"), Registered("w77", 1))
     assert world.state.nodes["w77"].store_id == 78
@@ -211,7 +211,7 @@ def test_lost_worker_is_replaced_atomically() -> None:
     # The new worker has the incarnation of the old one, but attempts have their own tokens.
     world.occupy(task_id, "w77")
     late = Vacate(task_id, 1, old.token, AttemptOutcome.SUCCEEDED, None, None, ())
-    assert isinstance(world.do(late), Rejection)
+    assert isinstance(world.propose(late), Rejection)
     assert world.task(task_id).state is TaskState.RUNNING
 
 
@@ -261,7 +261,7 @@ def test_restarting_all_nodes_loses_no_task() -> None:
     while world.queue():
         world.place()
         for task_id in list(world.executing().values()):
-            world.end(task_id)
+            world.vacate(task_id)
             finished_count += 1
     assert finished_count == 100
     assert {world.task(task_id).state for task_id in tasks} == {TaskState.SUCCEEDED}
@@ -270,23 +270,23 @@ def test_restarting_all_nodes_loses_no_task() -> None:
 def run_out_of_memory(world: SchedulerWorld, node: str) -> None:
     """Register the node again as the leader does after a heartbeat with ``out_of_memory``."""
     incarnation = world.state.nodes[node].incarnation
-    world.do(replace(registration(node, incarnation), out_of_memory=True))
+    world.propose(replace(registration(node, incarnation), out_of_memory=True))
 
 
 def test_task_fails_after_two_of_its_nodes_run_out_of_memory() -> None:
     world = SchedulerWorld(("n1", "n2", "n3"))
-    world.do(replace(registration("n3"), address="elsewhere:7003"))
+    world.propose(replace(registration("n3"), address="elsewhere:7003"))
     task_id = world.submit()
     world.occupy(task_id, "n1")
 
     # n1 and n2 share a machine. The kernel kills n1, so only n2 can report the OOM.
     run_out_of_memory(world, "n2")
-    world.lose("n1")
+    world.lose_node("n1")
     assert world.task(task_id).state is TaskState.PENDING
     assert world.attempt(task_id).outcome is AttemptOutcome.OUT_OF_MEMORY
 
     world.occupy(task_id, "n3")
-    world.lose("n3")
+    world.lose_node("n3")
     assert world.attempt(task_id).outcome is AttemptOutcome.LOST, "its machine had enough memory"
 
     world.register("n1", 2)
@@ -296,7 +296,7 @@ def test_task_fails_after_two_of_its_nodes_run_out_of_memory() -> None:
     assert world.task(task_id).state is TaskState.PENDING, "the same node is not counted twice"
 
     world.occupy(task_id, "n2")
-    world.lose("n2")
+    world.lose_node("n2")
     task = world.task(task_id)
     assert (task.state, world.queue()) == (TaskState.FAILED, [])
     assert task.reason == Reason.of(ReasonCode.OUT_OF_MEMORY_LIMIT, nodes="n1, n2")
@@ -306,9 +306,9 @@ def test_node_loss_without_recent_oom_does_not_count_as_oom() -> None:
     world = SchedulerWorld(("n1", "n2", "n3"))
     task_id = world.submit()
     run_out_of_memory(world, "n1")
-    world.later(OUT_OF_MEMORY_WINDOW_MS)
+    world.advance(OUT_OF_MEMORY_WINDOW_MS)
     for node in ("n1", "n2", "n3"):
         world.occupy(task_id, node)
-        world.lose(node)
+        world.lose_node(node)
         assert world.task(task_id).state is TaskState.PENDING
         assert world.attempt(task_id).outcome is AttemptOutcome.LOST

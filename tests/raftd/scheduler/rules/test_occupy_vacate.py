@@ -44,9 +44,9 @@ def test_vacate_records_result_and_frees_slot() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     token = world.occupy(task_id).token
-    world.later(250)
+    world.advance(250)
 
-    assert world.end(task_id, result=b"42") == Vacated(task_id, TaskState.SUCCEEDED)
+    assert world.vacate(task_id, result=b"42") == Vacated(task_id, TaskState.SUCCEEDED)
     task = world.task(task_id)
     assert (task.result, task.finished_at_ms) == (b"42", world.now_ms)
     assert task.attempts[0].outcome is AttemptOutcome.SUCCEEDED
@@ -60,9 +60,9 @@ def test_tokens_increase_across_attempts_and_tasks() -> None:
     first, second = world.submit(retries=5), world.submit()
     tokens = []
     for task_id in (first, second, first):
-        world.later(100_000)
+        world.advance(100_000)
         tokens.append(world.occupy(task_id).token)
-        world.end(task_id, AttemptOutcome.FAILED)
+        world.vacate(task_id, AttemptOutcome.FAILED)
     assert tokens == sorted(set(tokens))
     assert [attempt.number for attempt in world.task(first).attempts] == [1, 2]
 
@@ -71,13 +71,13 @@ def test_vacate_of_superseded_attempt_is_rejected() -> None:
     world = SchedulerWorld(["n1", "n2"])
     task_id = world.submit()
     old = world.occupy(task_id, "n1")
-    world.lose("n1")
+    world.lose_node("n1")
     new = world.occupy(task_id, "n2")
     assert new.token > old.token
 
     late = Vacate(task_id, old.attempt, old.token, AttemptOutcome.SUCCEEDED, result=b"old")
     assert world.expect_rejection(late) == "stale_token"
-    world.end(task_id, result=b"new")
+    world.vacate(task_id, result=b"new")
     assert world.task(task_id).result == b"new"
     assert world.expect_rejection(late) == "stale_token"
 
@@ -130,7 +130,7 @@ def test_invalid_occupy_is_rejected(command: Occupy, code: str) -> None:
     pending, running, finished = world.submit(), world.submit(), world.submit()
     world.occupy(running, "n3")
     world.run(finished)
-    world.lose("n2")
+    world.lose_node("n2")
     assert (pending, running, finished) == (1, 2, 3)
     assert world.expect_rejection(command) == code
 
@@ -154,7 +154,7 @@ def test_failed_task_regains_queue_position_after_backoff() -> None:
     assert world.expect_rejection(Occupy(failing, "n1", 1, 0)) == "rejected"
     assert world.queue() == [later, failing]
 
-    world.later(wait_ms)
+    world.advance(wait_ms)
     world.apply()
     assert world.queue() == [failing, later]
     assert world.run(failing, AttemptOutcome.FAILED) is TaskState.FAILED
@@ -166,7 +166,7 @@ def test_retry_jitter_is_determined_by_entry() -> None:
         world = SchedulerWorld(["n1"])
         task_id = world.submit(retries=1)
         token = world.occupy(task_id).token
-        world.do(Vacate(task_id, 1, token, AttemptOutcome.FAILED), random_u64=random_u64)
+        world.propose(Vacate(task_id, 1, token, AttemptOutcome.FAILED), random_u64=random_u64)
         return world.task(task_id).not_before_ms
 
     starts = list(map(next_start_ms, range(20)))
@@ -210,7 +210,7 @@ def test_unstarted_attempt_is_requeued_with_backoff_and_no_charge() -> None:
         task = world.task(task_id)
         assert (task.uncharged_attempts, task.failures, task.crashes) == (uncharged_attempts, 0, 0)
         assert task.not_before_ms - world.now_ms >= REQUEUE_BACKOFF_FIRST_MS // 2
-        world.later(10_000)
+        world.advance(10_000)
     # The number of stored attempts is limited, but their numbers continue.
     assert len(world.task(task_id).attempts) == MAX_ATTEMPT_HISTORY
     assert world.attempt(task_id).number == 29
@@ -221,13 +221,13 @@ def test_blob_result_is_recorded_with_its_locations() -> None:
     task_id = world.submit("render-tile")
     world.occupy(task_id)
     ref = BlobRef(DIGEST, 6_000)
-    world.end(task_id, result=ref, locations=("n3", "n1", "unknown"))
+    world.vacate(task_id, result=ref, locations=("n3", "n1", "unknown"))
     assert world.task(task_id).result == ref
     record = find_blob(world.state, DIGEST)
     assert record is not None
     assert record.locations == ("n1", "n3")
 
-    assert world.do(RecordBlob(ref, ("n2", "n3"))) == Recorded(DIGEST, ("n1", "n2", "n3"))
+    assert world.propose(RecordBlob(ref, ("n2", "n3"))) == Recorded(DIGEST, ("n1", "n2", "n3"))
     assert world.expect_rejection(RecordBlob(BlobRef(DIGEST, 6_001), ("n2",))) == "invalid_request"
 
 
@@ -243,7 +243,7 @@ def test_success_with_invalid_result_counts_as_failure(result: bytes | BlobRef) 
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
-    assert world.end(task_id, result=result) == Vacated(task_id, TaskState.FAILED)
+    assert world.vacate(task_id, result=result) == Vacated(task_id, TaskState.FAILED)
     assert "result" in describe_reason(world.task(task_id).reason)
     assert world.free() == {"n1": 1}
 
@@ -252,13 +252,13 @@ def test_only_final_error_result_is_stored() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1)
     world.occupy(task_id)
-    world.end(task_id, AttemptOutcome.FAILED, result=b"first error")
+    world.vacate(task_id, AttemptOutcome.FAILED, result=b"first error")
     assert (world.task(task_id).state, world.task(task_id).result) == (TaskState.PENDING, None)
 
-    world.later(60_000)
+    world.advance(60_000)
     world.apply()
     world.occupy(task_id)
-    world.end(task_id, AttemptOutcome.FAILED, reason="boom", result=b"last error")
+    world.vacate(task_id, AttemptOutcome.FAILED, reason="boom", result=b"last error")
     task = world.task(task_id)
     assert (task.state, task.result) == (TaskState.FAILED, b"last error")
     assert describe_reason(task.reason) == "boom"
@@ -268,7 +268,7 @@ def test_blob_error_result_is_recorded_with_its_locations() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
-    world.end(task_id, AttemptOutcome.FAILED, result=BlobRef("ab" * 32, 9), locations=("n1",))
+    world.vacate(task_id, AttemptOutcome.FAILED, result=BlobRef("ab" * 32, 9), locations=("n1",))
     assert world.task(task_id).result == BlobRef("ab" * 32, 9)
     record = world.state.blob("ab" * 32)
     assert record is not None
@@ -279,7 +279,7 @@ def test_oversized_error_result_is_dropped() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
-    world.end(task_id, AttemptOutcome.FAILED, reason="boom", result=bytes(5_000))
+    world.vacate(task_id, AttemptOutcome.FAILED, reason="boom", result=bytes(5_000))
     task = world.task(task_id)
     assert (task.state, task.result, describe_reason(task.reason)) == (TaskState.FAILED, None, "boom")
 
@@ -291,7 +291,7 @@ def test_only_successes_and_errors_have_result(outcome: AttemptOutcome) -> None:
     world = SchedulerWorld(["n1"], settings=Settings(crash_limit=1))
     task_id = world.submit()
     world.occupy(task_id)
-    world.end(task_id, outcome, result=b"partial")
+    world.vacate(task_id, outcome, result=b"partial")
     assert world.task(task_id).result is None
 
 
@@ -300,11 +300,11 @@ def test_cluster_time_is_monotonic() -> None:
     task_id = world.submit(retries=1)
     world.run(task_id, AttemptOutcome.FAILED)
     due_ms = world.task(task_id).not_before_ms
-    world.later(due_ms - world.now_ms)
+    world.advance(due_ms - world.now_ms)
     world.apply()
 
     # The clock of the new leader is an hour behind.
-    world.later(-3_600_000)
+    world.advance(-3_600_000)
     world.apply()
     assert world.state.cluster_time_ms == due_ms
     assert world.queue() == [task_id]
@@ -328,7 +328,7 @@ def test_extreme_report_values_are_clamped() -> None:
     world = SchedulerWorld(["n1"], settings=Settings())
     task_id = world.submit()
     token = world.occupy(task_id).token
-    world.do(
+    world.propose(
         Vacate(
             task_id,
             1,
@@ -350,13 +350,13 @@ def test_attempt_times_on_one_slot_never_overlap() -> None:
     world = SchedulerWorld(["n1"])
     first, second = world.submit(), world.submit()
     world.occupy(first)
-    world.later(5_000)
-    world.end(first, started_at_ms=world.now_ms - 4_000)
+    world.advance(5_000)
+    world.vacate(first, started_at_ms=world.now_ms - 4_000)
     freed_ms = world.now_ms
 
     world.occupy(second)
-    world.later(2_000)
-    world.end(second, started_at_ms=freed_ms - 300)
+    world.advance(2_000)
+    world.vacate(second, started_at_ms=freed_ms - 300)
     attempt = world.attempt(second)
     assert (attempt.started_at_ms, attempt.finished_at_ms) == (freed_ms, freed_ms + 2_000)
 
@@ -373,7 +373,7 @@ def test_attempt_times_on_one_slot_never_overlap() -> None:
 def test_invalid_exit_status_or_usage_is_dropped(exit_status: int, usage: Usage, is_valid: bool) -> None:
     world = SchedulerWorld(["n1"])
     occupied = world.occupy(world.submit())
-    world.do(Vacate(1, 1, occupied.token, AttemptOutcome.FAILED, stats=AttemptStats(exit_status, usage)))
+    world.propose(Vacate(1, 1, occupied.token, AttemptOutcome.FAILED, stats=AttemptStats(exit_status, usage)))
     assert world.attempt(1).stats == (AttemptStats(exit_status, usage) if is_valid else AttemptStats())
 
 
@@ -382,6 +382,6 @@ def test_invalid_stream_lengths_are_recorded_as_unknown(length: int, is_valid: b
     world = SchedulerWorld(["n1"])
     occupied = world.occupy(world.submit())
     stats = AttemptStats(stdout_bytes=0, stderr_bytes=length)
-    world.do(Vacate(1, 1, occupied.token, AttemptOutcome.FAILED, stats=stats))
+    world.propose(Vacate(1, 1, occupied.token, AttemptOutcome.FAILED, stats=stats))
     assert world.attempt(1).stats == (stats if is_valid else AttemptStats())
     assert world.attempt(1).stats.may_have_output == (length != 0)

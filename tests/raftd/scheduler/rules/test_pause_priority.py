@@ -18,12 +18,12 @@ def test_paused_job_starts_no_tasks() -> None:
     world.occupy(1)
     world.prefetch(2)
 
-    assert world.do(SetPaused(True, job_id=1)) == Affected(5, None)
+    assert world.propose(SetPaused(True, job_id=1)) == Affected(5, None)
     assert (world.attempt(1).stopping, world.attempt(2).stopping) == (None, StopReason.RETRACTED)
 
-    world.end(1, AttemptOutcome.FAILED)
-    world.end(2)  # t2 started before the retraction arrived; finishing it materializes t4
-    world.later(100_000)
+    world.vacate(1, AttemptOutcome.FAILED)
+    world.vacate(2)  # t2 started before the retraction arrived; finishing it materializes t4
+    world.advance(100_000)
     world.apply()
     assert world.plan() == ()
     for task_id in (1, 3, 4):
@@ -32,7 +32,7 @@ def test_paused_job_starts_no_tasks() -> None:
     [row] = job_progress.list_progress(world.state, world.now_ms, 9)
     assert (row.job.paused, row.remaining_ms) == (True, None)
 
-    world.do(SetPaused(False, job_id=1))
+    world.propose(SetPaused(False, job_id=1))
     assert {world.run(task_id) for task_id in (1, 3, 4, 5)} == {TaskState.SUCCEEDED}
 
 
@@ -43,8 +43,8 @@ def test_no_slots_are_held_back_for_paused_task() -> None:
     world.submit(slots=2)
     world.place()
 
-    world.do(SetPaused(True, wide))
-    world.end(1)
+    world.propose(SetPaused(True, wide))
+    world.vacate(1)
     world.place()
     assert set(world.executing().values()) == {3}
 
@@ -52,15 +52,15 @@ def test_no_slots_are_held_back_for_paused_task() -> None:
 def test_resume_restarts_queue_timeout() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(array_window=1))
     world.accept(submission("a", TaskSpec("noop", queue_timeout_ms=10), ArrayRange(1, 2)))
-    world.do(SetPaused(True, job_id=1))
-    world.later(50)
+    world.propose(SetPaused(True, job_id=1))
+    world.advance(50)
     world.expect_rejection(Expire(1))
 
-    world.do(SetPaused(False, job_id=1))
+    world.propose(SetPaused(False, job_id=1))
     world.expect_rejection(Expire(1))
     world.run(1)
     world.expect_rejection(Expire(2))
 
-    world.later(10)
-    world.do(Expire(2))
+    world.advance(10)
+    world.propose(Expire(2))
     assert world.task(2).state is TaskState.FAILED

@@ -67,8 +67,8 @@ def test_prefetched_task_counts_as_pending() -> None:
 def test_vacate_promotes_next_prefetched_attempt() -> None:
     world, (head, second, third) = make_prefetched_world(3)
     before = world.attempt(second)
-    world.later(40)
-    assert world.end(head) == Vacated(head, TaskState.SUCCEEDED)
+    world.advance(40)
+    assert world.vacate(head) == Vacated(head, TaskState.SUCCEEDED)
     assert changes(world) == [(head, TaskChange.SUCCEEDED), (second, TaskChange.RUNNING)]
     assert not world.last_effects(Assigned)
     after = world.attempt(second)
@@ -79,14 +79,14 @@ def test_vacate_promotes_next_prefetched_attempt() -> None:
 
 def test_prefetched_attempt_can_finish_out_of_order() -> None:
     world, (head, second, third) = make_prefetched_world(3)
-    assert world.end(third, result=b"3") == Vacated(third, TaskState.SUCCEEDED)
+    assert world.vacate(third, result=b"3") == Vacated(third, TaskState.SUCCEEDED)
     assert [freed.task_id for freed in world.last_effects(SlotFreed)] == [third]
     assert world.on_slot() == [head, second]
     assert world.task(third).result == b"3"
 
-    world.end(second, AttemptOutcome.FAILED, reason="boom")
+    world.vacate(second, AttemptOutcome.FAILED, reason="boom")
     assert (world.task(second).state, charges(world, second)) == (TaskState.FAILED, (1, 0, 0))
-    world.end(head)
+    world.vacate(head)
     assert world.free() == {"n1": 1}
 
 
@@ -150,11 +150,11 @@ def test_cancel_requests_stop_of_prefetched_attempt() -> None:
     assert (stop.token, stop.reason) == (world.attempt(second).token, StopReason.CANCELLED)
     assert world.task(second).state is TaskState.PREFETCHED
 
-    world.end(head)
+    world.vacate(head)
     assert world.on_slot() == [second, third]
     assert world.attempt(second).stopping is StopReason.CANCELLED
 
-    world.end(second, AttemptOutcome.CANCELLED)
+    world.vacate(second, AttemptOutcome.CANCELLED)
     assert world.task(second).state is TaskState.CANCELLED
     assert world.on_slot() == [third]
 
@@ -167,7 +167,7 @@ def test_stopping_job_stops_its_prefetched_tasks() -> None:
     world.prefetch(second)
     world.prefetch(third)
 
-    world.end(first, AttemptOutcome.FAILED, reason="boom")
+    world.vacate(first, AttemptOutcome.FAILED, reason="boom")
     assert [world.task(task_id).state for task_id in job.task_ids] == [
         TaskState.FAILED,
         TaskState.RUNNING,
@@ -176,20 +176,20 @@ def test_stopping_job_stops_its_prefetched_tasks() -> None:
     ]
     assert {world.attempt(task_id).stopping for task_id in (second, third)} == {StopReason.CANCELLED}
 
-    world.end(third, AttemptOutcome.CANCELLED)
-    world.end(second, AttemptOutcome.CANCELLED)
+    world.vacate(third, AttemptOutcome.CANCELLED)
+    world.vacate(second, AttemptOutcome.CANCELLED)
     assert world.last_effects(JobChanged)[-1].job.cancelled == 3
 
 
 def test_retracted_task_regains_queue_position() -> None:
     world, (_, second, third) = make_prefetched_world(3)
     later = world.submit()
-    world.withdraw(second)
+    world.retract(second)
     (stop,) = world.last_effects(StopRequested)
     assert (stop.token, stop.reason) == (world.attempt(second).token, StopReason.RETRACTED)
     assert changes(world) == []
 
-    world.end(second, AttemptOutcome.RETRACTED)
+    world.vacate(second, AttemptOutcome.RETRACTED)
     assert changes(world) == []
     assert world.queue() == [second, later]
     assert (world.task(second).state, charges(world, second)) == (TaskState.PENDING, (0, 0, 0))
@@ -201,8 +201,8 @@ def test_retracted_task_regains_queue_position() -> None:
 
 def test_attempt_started_before_retraction_finishes_normally() -> None:
     world, (head, second) = make_prefetched_world(2)
-    world.withdraw(second)
-    world.end(second, result=b"2")
+    world.retract(second)
+    world.vacate(second, result=b"2")
     assert world.task(second).state is TaskState.SUCCEEDED
     assert world.on_slot() == [head]
 
@@ -212,10 +212,10 @@ def test_running_attempt_cannot_be_retracted() -> None:
     head, second = world.submit(), world.submit(run_timeout_ms=500)
     world.occupy(head)
     world.prefetch(second)
-    world.withdraw(second)
-    world.later(10_000)
+    world.retract(second)
+    world.advance(10_000)
 
-    world.end(head)
+    world.vacate(head)
     assert world.attempt(second).stopping is None
     attempt = world.attempt(second)
     retraction = MarkStopping(second, attempt.number, attempt.token, StopReason.RETRACTED)
@@ -223,7 +223,7 @@ def test_running_attempt_cannot_be_retracted() -> None:
     assert [key & 0xFF for key in world.state.indexes.run_deadlines] == [second]  # keys end in the task id
 
     # The executor may have given up the attempt before it learned of the promotion, so this report is accepted.
-    world.end(second, AttemptOutcome.RETRACTED)
+    world.vacate(second, AttemptOutcome.RETRACTED)
     assert (world.queue(), charges(world, second)) == ([second], (0, 0, 0))
 
 
@@ -240,12 +240,12 @@ def test_run_timeout_does_not_apply_while_prefetched() -> None:
 
 def test_cancel_takes_precedence_over_retraction() -> None:
     world, (_, second) = make_prefetched_world(2)
-    world.withdraw(second)
+    world.retract(second)
     world.cancel(second)
     assert world.attempt(second).stopping is StopReason.CANCELLED
-    world.withdraw(second)
+    world.retract(second)
     assert world.attempt(second).stopping is StopReason.CANCELLED
-    world.end(second, AttemptOutcome.RETRACTED)
+    world.vacate(second, AttemptOutcome.RETRACTED)
     assert world.task(second).state is TaskState.CANCELLED
 
 
@@ -254,7 +254,7 @@ def test_node_loss_charges_only_running_task(event: str) -> None:
     world, (head, second, third) = make_prefetched_world(3)
     world.cancel(third)
     if event == "lost":
-        world.lose("n1")
+        world.lose_node("n1")
     else:
         world.register("n1", 2)
 
@@ -299,7 +299,7 @@ def test_occupy_new_places_task_from_same_entry() -> None:
 )
 def test_invalid_occupy_new_is_rejected(command: OccupyNew) -> None:
     world = SchedulerWorld(["n1", "n2"])
-    world.lose("n2")
+    world.lose_node("n2")
     duplicate = submission("known", TaskSpec("noop"))
     world.accept(duplicate)
 
@@ -323,5 +323,5 @@ def test_no_prefetch_of_or_behind_multi_slot_task() -> None:
     world.occupy(wide, "n1", 0, 1)
     for slot in (0, 1):
         assert world.expect_rejection(Occupy(world.submit(), "n1", 1, slot, prefetch=True)) == "rejected"
-    world.end(wide)
+    world.vacate(wide)
     assert world.free() == {"n1": 2}

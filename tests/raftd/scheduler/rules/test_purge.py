@@ -11,7 +11,7 @@ from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 def apply_purge(world: SchedulerWorld, command: Purge) -> tuple[int, dict[str, str]]:
     """Apply a purge. Return the number of deleted records, and the rejection codes by id."""
-    reply = world.do(command)
+    reply = world.propose(command)
     assert isinstance(reply, Purged), reply
     return reply.count, {name: rejection.code for name, rejection in reply.errors}
 
@@ -70,7 +70,7 @@ def test_purge_by_time_deletes_only_requested_states() -> None:
         (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED, TaskState.SUCCEEDED, TaskState.FAILED),
         strict=True,
     ):
-        world.later(10)
+        world.advance(10)
         if state is TaskState.CANCELLED:
             world.cancel(task_id)
         else:
@@ -92,7 +92,7 @@ def test_purge_is_bounded_and_deletes_oldest_first(monkeypatch: pytest.MonkeyPat
     world = SchedulerWorld(["n1"])
     tasks = [world.submit() for _ in range(5)]
     for task_id in reversed(tasks):
-        world.later(1)
+        world.advance(1)
         world.run(task_id, AttemptOutcome.FAILED if task_id % 2 else AttemptOutcome.SUCCEEDED)
 
     command = Purge(finished_before_ms=world.now_ms + 1)

@@ -30,7 +30,7 @@ def test_restore_requeues_active_tasks_without_charging_crash() -> None:
     running, prefetched, pending = world.submit(), world.submit(), world.submit()
     for _ in range(world.state.settings.crash_limit - 1):
         world.occupy(running)
-        world.end(running, AttemptOutcome.CRASHED)
+        world.vacate(running, AttemptOutcome.CRASHED)
     world.occupy(running)
     world.prefetch(prefetched)
 
@@ -70,7 +70,7 @@ def test_restore_starts_new_token_epoch() -> None:
 def test_restore_replaces_members_drops_invitations_and_skips_ids() -> None:
     world = SchedulerWorld(["n1"])
     last = world.submit()
-    world.do(Invite("anna", "operator", b"digest"))
+    world.propose(Invite("anna", "operator", b"digest"))
     assert world.state.invitations
     state = restore(world).state
     assert [(member.name, member.store_id) for member in state.members] == [("n1", 1), ("n2", 2)]
@@ -86,7 +86,7 @@ def test_nodes_start_cordoned_after_restore() -> None:
     assert [node.eligibility for node in world.state.nodes.values()] == [Eligibility.CORDONED] * 2
     assert all(node.health is Health.UP for node in world.state.nodes.values())
 
-    world.do(SetSettings((("cordon_new_nodes", 0),)))
+    world.propose(SetSettings((("cordon_new_nodes", 0),)))
     world.register("n7")
     assert world.state.nodes["n7"].eligibility is Eligibility.READY
 
@@ -95,8 +95,8 @@ def test_blob_missing_from_backup_can_be_uploaded_again() -> None:
     world = SchedulerWorld(["n1"])
     included, omitted = BlobRef("aa" * 32, 5), BlobRef("bb" * 32, 5)
     for ref in (included, omitted):
-        world.do(RecordBlob(ref, ("n1", "n5")))
-        world.do(NameBlob(ref.digest[:2], ref.digest))
+        world.propose(RecordBlob(ref, ("n1", "n5")))
+        world.propose(NameBlob(ref.digest[:2], ref.digest))
 
     restore(world, (included.digest,))
     record = world.state.blob(included.digest)
@@ -106,7 +106,7 @@ def test_blob_missing_from_backup_can_be_uploaded_again() -> None:
 
     # A client sends this command to ask whether it must send the bytes again.
     assert world.expect_rejection(RecordBlob(omitted, ())) == "blob_not_found"
-    world.do(RecordBlob(omitted, ("n1",)))
+    world.propose(RecordBlob(omitted, ("n1",)))
     assert not is_missing_from_backup(world.state, omitted.digest)
 
 
@@ -121,12 +121,12 @@ def test_input_missing_from_backup_is_rejected() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     ref = BlobRef("bb" * 32, 5)
-    world.do(RecordBlob(ref, ("n1",)))
+    world.propose(RecordBlob(ref, ("n1",)))
     world.occupy(task_id)
-    world.end(task_id, output_files=(("model.bin", ref),))
+    world.vacate(task_id, output_files=(("model.bin", ref),))
     dependent = submission("later", TaskSpec("noop", inputs=(f"t{task_id}:model.bin",)))
 
     restore(world)
-    reply = world.do(dependent)
+    reply = world.propose(dependent)
     assert isinstance(reply, Rejection)
     assert "resubmit" in reply.message

@@ -18,7 +18,7 @@ def test_count_limit_evicts_oldest_finished_tasks() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=2))
     tasks = [world.submit() for _ in range(4)]
     for task_id in (tasks[1], tasks[0], tasks[2]):
-        world.later(1)
+        world.advance(1)
         world.run(task_id)
     assert retained_ids(world) == [tasks[0], tasks[2], tasks[3]]
 
@@ -28,11 +28,11 @@ def test_finished_tasks_expire_after_retention() -> None:
     old, running, pending = world.submit(), world.submit(), world.submit()
     world.run(old)
     world.occupy(running)
-    world.later(1_000)
+    world.advance(1_000)
     world.apply()
     assert retained_ids(world) == [old, running, pending]
 
-    world.later(1)
+    world.advance(1)
     world.apply()
     assert retained_ids(world) == [running, pending]
 
@@ -40,8 +40,8 @@ def test_finished_tasks_expire_after_retention() -> None:
 def test_evictions_per_entry_are_bounded() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(task_retention_ms=1_000))
     job = world.accept(submission("job", TaskSpec("noop"), ArrayRange(0, 499)))
-    world.do(Cancel(job_id=job.job_id))
-    world.later(10_000)
+    world.propose(Cancel(job_id=job.job_id))
+    world.advance(10_000)
 
     before = len(world.state.tasks)
     rounds = 0
@@ -57,7 +57,7 @@ def test_eviction_backlog_drains_over_later_entries() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=0))
     for _ in range(10):
         job = world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArrayRange(0, 99)))
-        world.do(Cancel(job_id=job.job_id))
+        world.propose(Cancel(job_id=job.job_id))
     for _ in range(70):
         world.apply()
     assert len(world.state.tasks) == 0
@@ -68,7 +68,7 @@ def test_job_is_deleted_with_its_last_task() -> None:
     job = world.submit_array(3)
     assert job.job_id is not None
     for task_id in job.task_ids:
-        world.later(1)
+        world.advance(1)
         world.run(task_id)
     record = world.state.jobs[job.job_id]
     assert (record.succeeded, record.evicted_count, record.total) == (3, 2, 3)
@@ -81,22 +81,22 @@ def test_request_id_outlives_its_task() -> None:
     settings = Settings(task_retention_ms=1_000, request_retention_ms=5_000)
     world = SchedulerWorld(["n1"], settings=settings)
     world.run(world.submit(request_id="a"))
-    world.later(1_001)
+    world.advance(1_001)
     world.apply()
     assert retained_ids(world) == []
     assert world.state.requests.get("a") is not None
 
-    world.later(4_000)
+    world.advance(4_000)
     world.apply()
     assert world.state.requests.get("a") is None
 
 
 def submit_and_cancel(world: SchedulerWorld, owner: str, count: int = 1, **fields: Any) -> list[int]:
     """Submit an array, cancel it, and return the ids of its tasks."""
-    world.later(1)
+    world.advance(1)
     spec = TaskSpec("noop", owner=owner, **fields)
     job = world.accept(submission(world.new_request_id(), spec, ArrayRange(0, count - 1)))
-    world.do(Cancel(job_id=job.job_id))
+    world.propose(Cancel(job_id=job.job_id))
     return list(job.task_ids)
 
 
@@ -126,7 +126,7 @@ def test_results_count_toward_byte_limit() -> None:
     tasks = world.submit_array(5).task_ids
     for task_id in tasks:
         world.occupy(task_id)
-        world.end(task_id, result=bytes(4_000))
+        world.vacate(task_id, result=bytes(4_000))
     assert retained_ids(world) == list(tasks[-2:])
 
 
@@ -154,12 +154,14 @@ def test_retained_files_of_evicted_tasks_count_toward_byte_limit() -> None:
     first, last = job.task_ids
 
     world.occupy(first)
-    world.end(first, output_files=tuple([(f"{number:0200}", BlobRef("a" * 64, 1)) for number in range(100)]))
+    world.vacate(
+        first, output_files=tuple([(f"{number:0200}", BlobRef("a" * 64, 1)) for number in range(100)])
+    )
     assert first not in retained_ids(world)
     assert world.state.indexes.inputs.memory_bytes > 20_000
 
     world.occupy(last)
-    world.end(last)
+    world.vacate(last)
     assert world.state.indexes.inputs.memory_bytes + world.state.indexes.finished_sizes.size_bytes < 1_000
 
 

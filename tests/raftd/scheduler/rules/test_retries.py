@@ -37,7 +37,7 @@ from raftd.spec.records import BlobRef
 from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.rules.pipeline import SAMPLES, Pipeline, whole_job
-from tests.raftd.scheduler.world import graph, job_resubmission, resubmission
+from tests.raftd.scheduler.world import graph, job_retry, task_retry
 from tests.support import EFFORT
 
 NOOP = TaskSpec("noop")
@@ -70,7 +70,7 @@ def run_all(world: Pipeline) -> list[int]:
 
 def test_task_keeps_its_history_and_gets_fresh_retry_budget(world: Pipeline) -> None:
     world.fail(world.add(retries=1))
-    world.later(DAY_MS)
+    world.advance(DAY_MS)
     world.fail(1)
     assert world.retry(1) == RetryResult(1, task_ids=(1,))
     assert world.run(1, AttemptOutcome.FAILED) is TaskState.PENDING
@@ -88,32 +88,32 @@ def test_report_from_before_retry_is_fenced_off(world: Pipeline) -> None:
 def test_success_is_final(world: Pipeline) -> None:
     world.add(array=SAMPLES)
     run_all(world)
-    assert world.expect_rejection(resubmission("task", 1)) == "rejected"
-    assert world.expect_rejection(job_resubmission("job", 1)) == "rejected"
+    assert world.expect_rejection(task_retry("task", 1)) == "rejected"
+    assert world.expect_rejection(job_retry("job", 1)) == "rejected"
 
 
 def test_leader_rejects_retry_of_work_that_has_not_failed(world: Pipeline) -> None:
     world.add(array=SAMPLES)
-    assert isinstance(validate_request(world.state, resubmission("task", 1)), Rejection)
-    assert isinstance(validate_request(world.state, job_resubmission("job", 1)), Rejection)
+    assert isinstance(validate_request(world.state, task_retry("task", 1)), Rejection)
+    assert isinstance(validate_request(world.state, job_retry("job", 1)), Rejection)
     assert world.retry_job(1) == RetryResult()
 
 
 def test_resent_retry_requeues_once(world: Pipeline) -> None:
     world.fail(world.add())
-    result = world.complete_retry(resubmission("retry", 1))
+    result = world.complete_retry(task_retry("retry", 1))
     world.fail(1)
-    assert world.complete_retry(resubmission("retry", 1)) == result
+    assert world.complete_retry(task_retry("retry", 1)) == result
     assert world.task(1).state is TaskState.FAILED
 
 
 def test_queue_timeout_restarts(world: Pipeline) -> None:
     world.fail(world.add(queue_timeout_ms=1_000))
-    world.later(DAY_MS)
+    world.advance(DAY_MS)
     world.retry(1)
     world.expect_rejection(Expire(1))
-    world.later(1_000)
-    world.do(Expire(1))
+    world.advance(1_000)
+    world.propose(Expire(1))
     assert world.task(1).state is TaskState.FAILED
 
 
@@ -139,14 +139,14 @@ def test_retrying_one_dependent_restarts_no_unmaterialized_sibling(pipeline: Pip
 
 def test_cancelled_job_retains_input_files_for_retry(pipeline: Pipeline) -> None:
     ref = BlobRef("a" * 64, 1)
-    pipeline.do(RecordBlob(ref, ("n1",)))
+    pipeline.propose(RecordBlob(ref, ("n1",)))
     pipeline.add(array=SIX_TASKS, files=(("data", ref.digest),), client="interrupted")
     pipeline.cancel_job(1)
     pipeline.retry(1)
     pipeline.succeed(1)
 
-    pipeline.later(DAY_MS)
-    pipeline.do(DeleteBlobs((ref.digest,)))
+    pipeline.advance(DAY_MS)
+    pipeline.propose(DeleteBlobs((ref.digest,)))
     assert pipeline.retry_job(1) == RetryResult(5, job_ids=(1,))
     assert not pipeline.state.indexes.clients
 
@@ -154,8 +154,8 @@ def test_cancelled_job_retains_input_files_for_retry(pipeline: Pipeline) -> None
 def test_job_cannot_be_retried_until_its_attempts_have_stopped(world: Pipeline) -> None:
     world.occupy(world.add(array=SAMPLES))
     world.cancel_job(1)
-    assert world.expect_rejection(job_resubmission("early", 1)) == "rejected"
-    world.end(1, AttemptOutcome.CANCELLED)
+    assert world.expect_rejection(job_retry("early", 1)) == "rejected"
+    world.vacate(1, AttemptOutcome.CANCELLED)
     assert world.retry_job(1).requeued_count == 3
 
 
@@ -175,7 +175,7 @@ def test_requeued_tasks_follow_their_jobs_priority_pause_and_limit(pipeline: Pip
     assert pipeline.retry_job(1).paused_count == 2
     assert not pipeline.plan()
 
-    pipeline.do(SetPaused(False, job_id=1))
+    pipeline.propose(SetPaused(False, job_id=1))
     pipeline.place()
     assert list(pipeline.executing().values()) == [1]
     assert pipeline.task(1).spec.priority == 7
@@ -193,7 +193,7 @@ def test_evicted_failures_are_counted_and_keep_dependents_cancelled(pipeline: Pi
     pipeline.add(whole_job(1))
     pipeline.succeed(1)
     pipeline.fail(2, 3)
-    pipeline.do(Purge((1, 2)))
+    pipeline.propose(Purge((1, 2)))
     assert pipeline.retry_job(1) == RetryResult(1, evicted_count=1, job_ids=(1,))
     assert run_all(pipeline) == [3]
 
@@ -293,7 +293,7 @@ def test_deliberately_cancelled_and_foreign_dependents_stay_cancelled(pipeline: 
 def test_evicted_dependency_never_counts_as_success(world: Pipeline) -> None:
     dependent = world.add(Dependency(world.add()), Dependency(world.add()))
     world.fail(1, 2)
-    world.do(Purge((2,)))
+    world.propose(Purge((2,)))
     assert world.retry(1).first_skipped_id == dependent
     assert run_all(world) == [1]
 
@@ -301,7 +301,7 @@ def test_evicted_dependency_never_counts_as_success(world: Pipeline) -> None:
 def test_evicted_dependents_are_counted(world: Pipeline) -> None:
     world.add(Dependency(world.add()), array=SAMPLES)
     world.fail(1)
-    world.do(Purge((3,)))
+    world.propose(Purge((3,)))
     assert world.retry(1).evicted_count == 1
 
 
@@ -322,14 +322,14 @@ def mid_retry() -> Pipeline:
     world = Pipeline(Settings(array_window=2))
     world.add(array=SIX_TASKS)
     world.fail(*range(1, 7))
-    world.accept(job_resubmission("retry", 1))
+    world.accept(job_retry("retry", 1))
     assert world.queue() == [1, 2]
     return world
 
 
 def test_retry_continues_after_restart_without_its_client(mid_retry: Pipeline) -> None:
     mid_retry.machine.state = decode_snapshot(encode_snapshot(mid_retry.state.freeze()))
-    mid_retry.later(DAY_MS)
+    mid_retry.advance(DAY_MS)
     assert run_all(mid_retry) == [1, 2, 3, 4, 5, 6]
 
 
@@ -338,7 +338,7 @@ def test_leader_completes_retry_even_if_no_task_can_start() -> None:
     world.add(array=SIX_TASKS, slots=99)
     world.add(whole_job(1), array=SIX_TASKS)
     world.cancel_job(1)
-    world.accept(job_resubmission("abandoned", 1))
+    world.accept(job_retry("abandoned", 1))
 
     in_flight = InFlight()
     while commands := world.plan(in_flight):
@@ -351,7 +351,7 @@ def test_leader_completes_retry_even_if_no_task_can_start() -> None:
 
 def test_task_cancelled_during_retry_is_not_requeued_twice(mid_retry: Pipeline) -> None:
     mid_retry.cancel(1)
-    assert mid_retry.complete_retry(job_resubmission("retry", 1)).requeued_count == 6
+    assert mid_retry.complete_retry(job_retry("retry", 1)).requeued_count == 6
     assert mid_retry.cancelled() == [1]
 
 
@@ -361,15 +361,13 @@ def test_retry_with_nothing_to_requeue_may_wait_behind_another(mid_retry: Pipeli
 
 def test_cancelling_job_stops_its_retry(mid_retry: Pipeline) -> None:
     mid_retry.cancel_job(1)
-    assert mid_retry.complete_retry(job_resubmission("retry", 1)).skipped_count == 4
+    assert mid_retry.complete_retry(job_retry("retry", 1)).skipped_count == 4
     assert not mid_retry.queue()
 
 
 def test_task_evicted_during_retry_is_counted_once(mid_retry: Pipeline) -> None:
-    mid_retry.do(Purge((6,)))
-    assert mid_retry.complete_retry(job_resubmission("retry", 1)) == RetryResult(
-        5, evicted_count=1, job_ids=(1,)
-    )
+    mid_retry.propose(Purge((6,)))
+    assert mid_retry.complete_retry(job_retry("retry", 1)) == RetryResult(5, evicted_count=1, job_ids=(1,))
 
 
 def observe_random_pipeline(seed: int, array_window: int) -> list[object]:

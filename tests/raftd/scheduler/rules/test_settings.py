@@ -20,7 +20,7 @@ def test_defaults_are_within_range() -> None:
 
 def test_multiple_settings_change_in_one_command() -> None:
     world = SchedulerWorld()
-    assert world.do(SetSettings((("max_queue", 3), ("placement", 2)))) == SettingsUpdated()
+    assert world.propose(SetSettings((("max_queue", 3), ("placement", 2)))) == SettingsUpdated()
     settings = world.state.settings
     assert (settings.max_queue, settings.placement) == (3, Placement.BINPACK)
     assert isinstance(settings.placement, Placement)
@@ -37,7 +37,7 @@ def test_out_of_range_value_is_rejected(name: str) -> None:
     world = SchedulerWorld()
     limits = SETTING_RANGES[name]
     for value in (limits.minimum - 1, limits.maximum + 1, 2**64 - 1):
-        reply = world.do(SetSettings(((name, value),)))
+        reply = world.propose(SetSettings(((name, value),)))
         assert isinstance(reply, Rejection)
         assert f"{limits.minimum} to {limits.maximum}" in reply.message
     assert world.state.settings == Settings()
@@ -45,19 +45,19 @@ def test_out_of_range_value_is_rejected(name: str) -> None:
 
 def test_lease_ms_can_only_be_raised() -> None:
     world = SchedulerWorld()
-    assert world.do(SetSettings((("lease_ms", 12_000),))) == SettingsUpdated()
+    assert world.propose(SetSettings((("lease_ms", 12_000),))) == SettingsUpdated()
     assert world.expect_rejection(SetSettings((("lease_ms", 6_000),))) == "rejected"
 
 
 def test_request_retention_ms_can_only_be_lowered() -> None:
     world = SchedulerWorld()
-    assert world.do(SetSettings((("request_retention_ms", 600_000),))) == SettingsUpdated()
+    assert world.propose(SetSettings((("request_retention_ms", 600_000),))) == SettingsUpdated()
     assert world.expect_rejection(SetSettings((("request_retention_ms", 3_600_000),))) == "rejected"
 
 
 def test_lower_queue_limit_keeps_accepted_tasks() -> None:
     world = SchedulerWorld(["n1"])
     tasks = [world.submit() for _ in range(3)]
-    world.do(SetSettings((("max_queue", 2),)))
+    world.propose(SetSettings((("max_queue", 2),)))
     assert world.expect_rejection(submission("more", TaskSpec("noop"))) == "queue_full"
     assert world.queue() == tasks

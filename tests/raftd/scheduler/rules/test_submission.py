@@ -54,7 +54,7 @@ def test_duplicate_is_detected_after_task_eviction() -> None:
     submit = submission("same", TaskSpec("noop"))
     task_id = world.accept(submit).first_task_id
     world.occupy(task_id)
-    world.end(task_id)
+    world.vacate(task_id)
     assert world.state.tasks.get(task_id) is None
     assert world.accept(submit) == Accepted(task_id, 1, duplicate=True)
 
@@ -72,16 +72,16 @@ def test_request_id_older_than_retention_is_rejected() -> None:
     submit = submission(f"{START_MS:012x}-k3", TaskSpec("noop"))
     assert submit.created_ms == START_MS
     world.accept(submit)
-    world.later(1_000)
+    world.advance(1_000)
     assert world.accept(submit).duplicate
 
-    world.later(1)
+    world.advance(1)
     world.apply()
     # If the record has been evicted, the request must be rejected, not accepted as new.
-    reply = world.do(submit)
+    reply = world.propose(submit)
     assert isinstance(reply, Rejection) or reply == Accepted(1, 1, duplicate=True)
 
-    world.later(10_000)
+    world.advance(10_000)
     world.apply()
     assert not len(world.state.requests)
     assert world.expect_rejection(submit) == "request_expired"
@@ -97,9 +97,9 @@ def test_delayed_duplicate_is_never_accepted_as_new(transit_ms: int) -> None:
         # The client states the age of the request id when it sends the request, which arrives ``transit_ms`` later.
         age_ms = max(0, elapsed_ms - transit_ms)
         duplicate = replace(submit, created_ms=created_ms(age_ms, world.now_ms, settings))
-        reply = world.do(duplicate)
+        reply = world.propose(duplicate)
         assert reply == Accepted(1, 1, duplicate=True) or isinstance(reply, Rejection), elapsed_ms
-        world.later(50)
+        world.advance(50)
         world.apply()
 
 
@@ -107,18 +107,18 @@ def test_id_without_timestamp_is_reusable_after_task_eviction() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000, task_retention_ms=5_000))
     submit = submission("nightly", TaskSpec("noop"))
     world.accept(submit)
-    world.later(20_000)
+    world.advance(20_000)
     world.apply()
     assert world.accept(submit) == Accepted(1, 1, duplicate=True)
 
     world.run(1)
-    world.later(4_000)
+    world.advance(4_000)
     world.apply()
     assert (
         world.expect_rejection(submission("nightly", TaskSpec("noop", priority=1))) == "request_id_conflict"
     )
 
-    world.later(1_001)
+    world.advance(1_001)
     world.apply()
     assert world.accept(submit) == Accepted(2, 1)
 
@@ -128,14 +128,14 @@ def test_array_request_id_is_retained_until_job_is_evicted() -> None:
     submit = submission("nightly", TaskSpec("noop"), ArrayRange(0, 1))
     world.accept(submit)
     world.run(1)
-    world.later(5_001)
+    world.advance(5_001)
     world.apply()
-    world.do(Purge(task_ids=(1,)))
+    world.propose(Purge(task_ids=(1,)))
     assert world.state.tasks.get(1) is None
     assert world.accept(submit).duplicate
 
     world.run(2)
-    world.later(5_001)
+    world.advance(5_001)
     world.apply()
     assert world.state.jobs.get(1) is None
     assert not world.accept(submit).duplicate
@@ -147,7 +147,7 @@ def test_snapshot_includes_retained_request_ids() -> None:
     world.accept(submit)
     world.accept(submission("another", TaskSpec("noop")))
     world.run(2)
-    world.later(1_001)
+    world.advance(1_001)
     world.apply()
     world.accept(submission("young", TaskSpec("noop")))
 
@@ -163,7 +163,7 @@ def test_purge_deletes_retained_request_id() -> None:
     submit = submission("nightly", TaskSpec("noop"))
     world.accept(submit)
     world.run(1)
-    world.later(1_001)
+    world.advance(1_001)
     world.apply(Purge((1,)))
     assert len(world.state.requests) == 0
 
@@ -187,7 +187,7 @@ def test_array_can_be_resubmitted_after_queue_full() -> None:
     for _ in range(3):
         world.submit()
     submit = submission("job", TaskSpec("noop"), ArrayRange(0, 2))
-    reply = world.do(submit)
+    reply = world.propose(submit)
     assert isinstance(reply, Rejection)
     assert (reply.code, reply.retryable) == ("queue_full", True)
     assert "5" in reply.message
@@ -272,7 +272,7 @@ def test_rejection_does_not_affect_other_commands_in_entry() -> None:
 
 def test_kind_stays_known_after_its_nodes_are_lost() -> None:
     world = SchedulerWorld(["n1"])
-    world.lose("n1")
+    world.lose_node("n1")
     assert world.submit("render-tile") == 1
 
 
@@ -312,8 +312,8 @@ def test_request_digest_ignores_runtime_environment() -> None:
 def test_empty_digest_is_accepted() -> None:
     world = SchedulerWorld(["n1"])
     command = Submit("a", b"", 0, TaskSpec("noop"))
-    assert world.do(command) == Accepted(1, 1)
-    assert world.do(command) == Accepted(1, 1, duplicate=True)
+    assert world.propose(command) == Accepted(1, 1)
+    assert world.propose(command) == Accepted(1, 1, duplicate=True)
 
 
 def test_equal_specs_have_equal_encodings() -> None:

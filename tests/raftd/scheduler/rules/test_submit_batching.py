@@ -66,7 +66,7 @@ def test_merged_tasks_are_placed_and_cancelled_individually() -> None:
     world = SchedulerWorld(["n1"], slots=4)
     submits = numbered_submissions(3)
     world.accept(submits[1])
-    world.do(Cancel(1))
+    world.propose(Cancel(1))
 
     batch = merge_submits(submits)
     starts = place_new_tasks(PlanningView(world.state, InFlight()), Observations(), batch, world.now_ms)
@@ -74,7 +74,7 @@ def test_merged_tasks_are_placed_and_cancelled_individually() -> None:
     # Offset 1 is a duplicate and offset 3 does not exist, so both placements are rejected.
     assert [getattr(reply, "task_id", None) for reply in replies[1:]] == [2, None, 3, None]
 
-    world.do(Cancel(2))
+    world.propose(Cancel(2))
     assert world.attempt(2).stopping is not None
     assert world.attempt(3).stopping is None
     assert world.state.tasks[3].state is TaskState.RUNNING
@@ -112,9 +112,9 @@ def test_merged_batch_is_equivalent_to_sequential_submits(groups: list[Any], is_
     sequential = SchedulerWorld(["n1"], settings=LOW_LIMITS)
     batched = SchedulerWorld(["n1"], settings=LOW_LIMITS)
     for world in (sequential, batched):
-        world.later(LOW_LIMITS.request_retention_ms)
-        world.do(Cancel(world.submit()))
-        world.do(RecordBlob(FILE, ("n1",)))
+        world.advance(LOW_LIMITS.request_retention_ms)
+        world.propose(Cancel(world.submit()))
+        world.propose(RecordBlob(FILE, ("n1",)))
         if is_busy:
             world.submit(args=("waits",))
 

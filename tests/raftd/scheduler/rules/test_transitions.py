@@ -27,7 +27,7 @@ def make_task_in_state(state: TaskState) -> tuple[SchedulerWorld, int]:
     elif state is not TaskState.PENDING:
         world.occupy(task_id)
         if state is not TaskState.RUNNING:
-            world.end(
+            world.vacate(
                 task_id, AttemptOutcome.SUCCEEDED if state is TaskState.SUCCEEDED else AttemptOutcome.FAILED
             )
     assert world.task(task_id).state is state
@@ -51,7 +51,7 @@ def test_events_follow_transition_table(state: TaskState, event: str) -> None:
     if event == "node_restarted":
         world.register("n1", incarnation=2)
     elif event == "node_lost":
-        world.lose("n1")
+        world.lose_node("n1")
     elif event == "cancel":
         world.cancel(task_id)
     else:
@@ -60,7 +60,7 @@ def test_events_follow_transition_table(state: TaskState, event: str) -> None:
             "vacate": Vacate(task_id, 1, token, AttemptOutcome.FAILED),
             "mark_stopping": MarkStopping(task_id, 1, token, StopReason.TIMED_OUT),
         }
-        reply = world.do(commands[event])
+        reply = world.propose(commands[event])
         valid_states = {
             "occupy": (TaskState.PENDING,),
             "vacate": (TaskState.RUNNING, TaskState.PREFETCHED),
@@ -115,7 +115,7 @@ def test_outcome_determines_state_and_charge(
     elif stopping is StopReason.TIMED_OUT:
         world.time_out(task_id)
 
-    world.end(task_id, outcome)
+    world.vacate(task_id, outcome)
     task = world.task(task_id)
     assert task.state is state
     assert task.failures == (1 if charge is Charge.FAILURE else 0)

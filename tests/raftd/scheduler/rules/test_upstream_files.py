@@ -20,7 +20,7 @@ from raftd.scheduler.state.replies import Accepted, Rejection, Vacated
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
-from tests.raftd.scheduler.world import SchedulerWorld, graph, job_resubmission, resubmission, submission
+from tests.raftd.scheduler.world import SchedulerWorld, graph, job_retry, submission, task_retry
 from tests.support import EFFORT
 
 
@@ -37,9 +37,9 @@ def run_with_outputs(
         for offset in range(len(names))
     ]
     for ref in refs:
-        world.do(RecordBlob(ref, ("n1",)))
+        world.propose(RecordBlob(ref, ("n1",)))
     world.occupy(task_id)
-    reply = world.end(task_id, output_files=tuple(sorted(zip(names, refs, strict=True))))
+    reply = world.vacate(task_id, output_files=tuple(sorted(zip(names, refs, strict=True))))
     assert reply == Vacated(task_id, TaskState.SUCCEEDED)
 
 
@@ -64,7 +64,7 @@ def received_files(world: SchedulerWorld, task_id: int) -> dict[str, int]:
         name: int(file_digest, 16)
         for name, file_digest in build_assignment(world.task(task_id)).files.items()
     }
-    world.end(task_id, AttemptOutcome.RETRACTED)
+    world.vacate(task_id, AttemptOutcome.RETRACTED)
     return numbers
 
 
@@ -236,15 +236,15 @@ def test_received_files_survive_upstream_purge() -> None:
     second = submit(world, f"t{first}:a", after=(Dependency(other),)).first_task_id
     run_with_outputs(world, first, "a")
 
-    world.do(Purge((first,)))
+    world.propose(Purge((first,)))
     reload_state(world)
-    world.do(DeleteBlobs((digest(first),), immediate=True))
+    world.propose(DeleteBlobs((digest(first),), immediate=True))
     assert world.state.blob(digest(first)) is not None
 
     world.run(other)
     assert received_files(world, second) == {"a": first}
     world.run(second)
-    world.do(DeleteBlobs((digest(first),), immediate=True))
+    world.propose(DeleteBlobs((digest(first),), immediate=True))
     assert world.state.blob(digest(first)) is None
 
 
@@ -256,11 +256,11 @@ def test_unfinished_job_retains_files_of_evicted_tasks(eviction: str) -> None:
     for task_id in job.task_ids[:2]:
         run_with_outputs(world, task_id, f"of-t{task_id}")
     if eviction == "purge":
-        world.do(Purge(tuple(job.task_ids[:2])))
+        world.propose(Purge(tuple(job.task_ids[:2])))
     assert [task_id in world.state.tasks for task_id in job.task_ids] == [False, False, True]
 
     reload_state(world)
-    world.do(DeleteBlobs(tuple(map(digest, job.task_ids)), immediate=True))
+    world.propose(DeleteBlobs(tuple(map(digest, job.task_ids)), immediate=True))
     run_with_outputs(world, job.task_ids[2], "last")
     first, second, third = job.task_ids
     assert received_files(world, consumer) == {f"of-t{first}": first, f"of-t{second}": second, "last": third}
@@ -272,12 +272,12 @@ def test_job_releases_files_without_dependents() -> None:
     consumer = submit(world, f"j{job.job_id}:*").first_task_id
     first, second, third = job.task_ids
     run_with_outputs(world, first, "a")
-    world.do(Purge((first,)))
+    world.propose(Purge((first,)))
 
     world.cancel(consumer)
     world.run(second)
     world.run(third)
-    world.do(DeleteBlobs((digest(first),), immediate=True))
+    world.propose(DeleteBlobs((digest(first),), immediate=True))
     assert world.state.blob(digest(first)) is None
 
 
@@ -314,14 +314,14 @@ def test_task_with_inputs_can_be_retried() -> None:
     second = submit(world, f"t{first}:a", retries=1).first_task_id
     run_with_outputs(world, first, "a")
     world.run(second, AttemptOutcome.FAILED)
-    world.later(60_000)
+    world.advance(60_000)
     assert received_files(world, second) == {"a": first}
 
     world.run(second, AttemptOutcome.FAILED)
-    retried = world.accept(resubmission("again", second)).first_task_id
+    retried = world.accept(task_retry("again", second)).first_task_id
     assert received_files(world, retried) == {"a": first}
 
-    world.do(Purge((first,)))
+    world.propose(Purge((first,)))
     world.cancel(second)
     assert world.retry(second).first_skipped_id == second
 
@@ -332,7 +332,7 @@ def test_retried_task_waits_for_unfinished_upstream() -> None:
     array = submit(world, f"t{first}:a", indexes=range(2))
     assert array.job_id is not None
     world.cancel_job(array.job_id)
-    retried = world.accept(job_resubmission("again", array.job_id))
+    retried = world.accept(job_retry("again", array.job_id))
     assert world.queue() == [first]
 
     run_with_outputs(world, first, "a")
@@ -358,7 +358,7 @@ def test_graph_with_impossible_input_is_rejected() -> None:
     world = SchedulerWorld()
     world.register("n1", kinds=("shell",))
     consumer = GraphTask(TaskSpec("shell", inputs=("#0:a",)))
-    reply = world.do(graph("g", GraphTask(TaskSpec("shell")), consumer))
+    reply = world.propose(graph("g", GraphTask(TaskSpec("shell")), consumer))
     assert isinstance(reply, Rejection)
     assert "task 1" in reply.message
     assert "task 0 has no outputs" in reply.message
@@ -387,7 +387,7 @@ def test_inputs_from_unknown_tasks_and_incomplete_jobs_are_rejected() -> None:
     assert world.expect_rejection(submission("r", TaskSpec("noop", inputs=("t7:a",)))) == "task_not_found"
     job = world.submit_array(2)
     run_with_outputs(world, job.task_ids[0], "a")
-    world.do(Purge((job.task_ids[0],)))
+    world.propose(Purge((job.task_ids[0],)))
     reader = submission("r", TaskSpec("noop", inputs=(f"j{job.job_id}:*",)))
     assert world.expect_rejection(reader) == "task_not_found"
 
@@ -462,7 +462,7 @@ def test_received_files_count_toward_memory_limit() -> None:
     first = world.submit()
     consumer = submit(world, f"t{first}:*").first_task_id
     run_with_outputs(world, first, *"abcdefgh")
-    rejection = world.do(submission("r", TaskSpec("noop", ("x",))))
+    rejection = world.propose(submission("r", TaskSpec("noop", ("x",))))
     assert isinstance(rejection, Rejection)
     assert "max_queue_memory_bytes" in rejection.message
     world.cancel(consumer)
@@ -487,8 +487,10 @@ class PipelineFuzzer:
     def step(self) -> None:
         steps = (self.submit, self.submit, self.submit, self.run, self.run, self.run, self.purge, self.reload)
         self.rng.choice(steps)()
-        self.world.later(self.rng.choice((0, 10)))
-        self.world.do(DeleteBlobs(tuple(record.ref.digest for record in self.world.state.blobs.values())))
+        self.world.advance(self.rng.choice((0, 10)))
+        self.world.propose(
+            DeleteBlobs(tuple(record.ref.digest for record in self.world.state.blobs.values()))
+        )
 
     def submit(self) -> None:
         rng = self.rng
@@ -505,7 +507,7 @@ class PipelineFuzzer:
             inputs.append(f"j{job.id}:out")
             producers.update(job.task_ids)
         array = rng.choice((None, ArrayRange(0, 2), ArrayRange(0, 1, max_running=1)))
-        reply = self.world.do(
+        reply = self.world.propose(
             submission(self.world.new_request_id(), TaskSpec("noop", inputs=tuple(inputs)), array)
         )
         if isinstance(reply, Accepted):
@@ -523,15 +525,15 @@ class PipelineFuzzer:
         self.checked_count += len(self.producers[task.id])
         assert all(self.world.state.blob(digest(number)) is not None for number in self.producers[task.id])
         if self.rng.random() < 0.1:
-            self.world.end(task.id, AttemptOutcome.FAILED)
+            self.world.vacate(task.id, AttemptOutcome.FAILED)
         else:
             ref = BlobRef(digest(task.id), 1)
-            self.world.do(RecordBlob(ref, ("n1",)))
-            self.world.end(task.id, output_files=(("out", ref),))
+            self.world.propose(RecordBlob(ref, ("n1",)))
+            self.world.vacate(task.id, output_files=(("out", ref),))
 
     def purge(self) -> None:
         tasks = [task.id for task in self.world.state.tasks.values() if task.state.terminal]
-        self.world.do(Purge(tuple(self.rng.sample(tasks, min(len(tasks), 2)))))
+        self.world.propose(Purge(tuple(self.rng.sample(tasks, min(len(tasks), 2)))))
 
     def reload(self) -> None:
         reload_state(self.world)

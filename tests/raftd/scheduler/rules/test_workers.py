@@ -27,7 +27,7 @@ def worker(incarnation: int = 1, *, temporary: bool = False, remaining_ms: int =
 
 def make_world(command: RegisterNode) -> SchedulerWorld:
     world = SchedulerWorld()
-    world.do(command)
+    world.propose(command)
     return world
 
 
@@ -42,7 +42,7 @@ def test_stopped_temporary_worker_is_deleted_without_charging_tasks() -> None:
     placed, prefetched = world.submit(), world.submit()
     world.occupy(placed, "w7")
     world.prefetch(prefetched, "w7")
-    world.do(NodeLost("w7", 1, stopped=True))
+    world.propose(NodeLost("w7", 1, stopped=True))
     assert not world.state.nodes
     for task in map(world.task, (placed, prefetched)):
         assert (task.state, task.crashes, task.failures) == (TaskState.PENDING, 0, 0)
@@ -52,30 +52,30 @@ def test_persistent_worker_keeps_cordon_and_labels_across_stop() -> None:
     world = make_world(worker())
     world.set_eligibility("w7", Eligibility.CORDONED)
     world.set_labels("w7", ("rack", "a"))
-    world.do(NodeLost("w7", 1, stopped=True))
-    world.later(100 * LOST_WORKER_TTL_MS)
+    world.propose(NodeLost("w7", 1, stopped=True))
+    world.advance(100 * LOST_WORKER_TTL_MS)
     assert (world.state.nodes["w7"].health_status, world.plan()) == ("stopped", ())
 
-    world.do(worker(2))
+    world.propose(worker(2))
     node = world.state.nodes["w7"]
     assert (node.health_status, node.eligibility) == ("up", Eligibility.CORDONED)
     assert node.all_labels == (("rack", "a"),)
 
-    world.lose("w7")
-    world.later(100 * LOST_WORKER_TTL_MS)
+    world.lose_node("w7")
+    world.advance(100 * LOST_WORKER_TTL_MS)
     assert (world.state.nodes["w7"].health_status, world.plan()) == ("lost", ())
 
 
 def test_lost_temporary_worker_is_deleted_after_one_hour() -> None:
     world = make_world(worker(temporary=True))
-    world.lose("w7")
-    world.later(HOUR_MS - 1)
-    world.do(worker(2, temporary=True))
-    world.lose("w7")
-    world.later(HOUR_MS - 1)
+    world.lose_node("w7")
+    world.advance(HOUR_MS - 1)
+    world.propose(worker(2, temporary=True))
+    world.lose_node("w7")
+    world.advance(HOUR_MS - 1)
     assert world.plan() == ()
 
-    world.later(1)
+    world.advance(1)
     assert world.plan() == (DeleteNode("w7"),)
     in_flight = InFlight()
     in_flight.add(world.plan())
@@ -87,13 +87,13 @@ def test_lost_temporary_worker_is_deleted_after_one_hour() -> None:
 
 def test_temporary_worker_is_never_a_blob_location() -> None:
     world = make_world(worker(temporary=True))
-    world.do(RecordBlob(BlobRef("ab" * 32, 7), ("n1", "w7")))
+    world.propose(RecordBlob(BlobRef("ab" * 32, 7), ("n1", "w7")))
     assert [record.locations for _, record in world.state.blobs.items()] == [("n1",)]
 
 
 def test_task_exceeding_time_limit_does_not_block_shorter_tasks() -> None:
     world = make_world(worker(remaining_ms=HOUR_MS))
-    world.later(10 * MINUTE_MS)
+    world.advance(10 * MINUTE_MS)
     long = submit_with_timeout(world, 51 * MINUTE_MS)
     graceful = submit_with_timeout(world, 50 * MINUTE_MS, grace_ms=1)
     fitting = submit_with_timeout(world, 50 * MINUTE_MS)
@@ -102,7 +102,7 @@ def test_task_exceeding_time_limit_does_not_block_shorter_tasks() -> None:
     for expected in (fitting, unlimited):
         world.place()
         assert world.on_slot("w7") == [expected]
-        world.end(expected)
+        world.vacate(expected)
     assert (world.plan(), world.queue()) == ((), [long, graceful])
 
     (verdict,) = explain(world.state, world.task(graceful), world.now_ms).nodes
@@ -112,7 +112,7 @@ def test_task_exceeding_time_limit_does_not_block_shorter_tasks() -> None:
 
 def test_time_limit_applies_to_new_tasks_and_prefetching() -> None:
     world = make_world(worker(remaining_ms=HOUR_MS))
-    world.later(HOUR_MS - MINUTE_MS)
+    world.advance(HOUR_MS - MINUTE_MS)
     new = submission("new", TaskSpec("noop", run_timeout_ms=2 * MINUTE_MS))
     assert not place_new_tasks(PlanningView(world.state, InFlight()), Observations(), [new], world.now_ms)
 
@@ -120,7 +120,7 @@ def test_time_limit_applies_to_new_tasks_and_prefetching() -> None:
     leader = Leader(world)
     sample = world.submit()
     leader.place()
-    leader.end(sample)
+    leader.vacate(sample)
 
     first = world.submit()
     submit_with_timeout(world, 2 * MINUTE_MS)
@@ -133,7 +133,7 @@ def test_worker_updates_time_limit_without_losing_tasks() -> None:
     world = make_world(worker(remaining_ms=HOUR_MS))
     task_id = world.submit()
     world.place()
-    world.do(worker(remaining_ms=MINUTE_MS))
+    world.propose(worker(remaining_ms=MINUTE_MS))
     assert (world.state.nodes["w7"].expires_at_ms, world.on_slot("w7")) == (START_MS + MINUTE_MS, [task_id])
 
 

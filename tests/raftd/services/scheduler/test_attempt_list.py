@@ -24,10 +24,10 @@ async def test_lists_every_started_attempt() -> None:
     start_ms = world.now_ms
     world.occupy(first, "n1")
     world.occupy(second, "n2")
-    world.later(100)
+    world.advance(100)
     last_contact_ms = world.now_ms
-    world.later(6_000)
-    world.do(NodeLost("n2", 1, last_contact_ms=last_contact_ms))
+    world.advance(6_000)
+    world.propose(NodeLost("n2", 1, last_contact_ms=last_contact_ms))
 
     (message,) = await list_responses(world)
     strings = list(message.new_strings)

@@ -74,7 +74,7 @@ class LogCluster:
         output = self.nodes[node].outputs.begin(task_id, 1)
         output.write("stderr", stderr)
         output.end()
-        self.world.end(
+        self.world.vacate(
             task_id, AttemptOutcome.FAILED, stats=AttemptStats(stdout_bytes=0, stderr_bytes=len(stderr))
         )
         return task_id
@@ -240,7 +240,7 @@ async def test_follow_waits_for_attempt_to_start(tmp_path: Path) -> None:
     output = cluster.nodes["n2"].outputs.begin(task_id, 1)
     output.write("stdout", b"late\n")
     output.end()
-    cluster.world.end(task_id)
+    cluster.world.vacate(task_id)
     assert await asyncio.gather(*reading) == [b"late\n", b"late\n"]
 
 
@@ -270,7 +270,7 @@ async def test_replica_for_future_attempt_is_dropped(tmp_path: Path) -> None:
     await cluster.nodes["n3"].replicator.flush()
     assert not cluster.nodes["n1"].has_replica(pending_id)
     cluster.down.add("n3")
-    cluster.world.lose("n3")
+    cluster.world.lose_node("n3")
     assert await cluster.nodes["n1"].read(assigned_id) == b"own\n"
 
 
@@ -302,7 +302,7 @@ async def test_unresponsive_node_is_skipped(tmp_path: Path, monkeypatch: pytest.
     cluster.frozen.add("n2")
     assert await cluster.nodes["n1"].read(task_id) == b"error\n"
 
-    cluster.world.lose("n2")
+    cluster.world.lose_node("n2")
     calls = cluster.calls["n2"]
     assert await cluster.nodes["n1"].read(task_id) == b"error\n"
     assert cluster.calls["n2"] == calls, "a node that is known to be down is asked last"
@@ -344,7 +344,7 @@ async def test_handoff_requires_decommissioning_and_is_incremental(tmp_path: Pat
 
     # Both outputs stay under-replicated: first n2 is not decommissioning, then only n5 is up.
     assert await leaving.hand_off(*voters) == 2
-    cluster.catch_up = lambda: cluster.world.do(SetDecommissioning("n2", True))
+    cluster.catch_up = lambda: cluster.world.propose(SetDecommissioning("n2", True))
     cluster.down |= {"n4", "n3"}
     assert await leaving.hand_off(*voters) == 2
 
@@ -367,7 +367,7 @@ async def test_handoff_of_unfinished_attempts_is_dropped(tmp_path: Path) -> None
         output = cluster.nodes["n2"].outputs.begin(task_id, 1)
         output.write("stderr", b"forged\n")
         output.end()
-    cluster.world.do(SetDecommissioning("n2", True))
+    cluster.world.propose(SetDecommissioning("n2", True))
     await cluster.nodes["n2"].hand_off("n1", "n3")
     assert not list(cluster.nodes["n1"].replicas.outputs())
 
@@ -380,7 +380,7 @@ async def test_handoff_replaces_truncated_replica(tmp_path: Path) -> None:
     cluster = LogCluster(tmp_path, "n1", "n2", "n3")
     task_id = cluster.run_task("n2", b"complete\n")
     await cluster.nodes["n1"].replicas.store(make_stderr_batch(task_id, b"comp"))
-    cluster.world.do(SetDecommissioning("n2", True))
+    cluster.world.propose(SetDecommissioning("n2", True))
     assert await cluster.nodes["n2"].hand_off("n1", "n3") == 0
     assert cluster.nodes["n1"].replicas.open(task_id, 1).read("stderr", 0) == (0, b"complete\n")
 
@@ -389,7 +389,7 @@ async def test_complete_replica_cannot_be_rewritten(tmp_path: Path) -> None:
     cluster = LogCluster(tmp_path, "n1", "n2", "n3")
     task_id = cluster.world.submit()
     token = cluster.world.occupy(task_id, "n2").token
-    cluster.world.do(
+    cluster.world.propose(
         Vacate(task_id, 1, token, AttemptOutcome.FAILED, stats=AttemptStats(stdout_bytes=0, stderr_bytes=4))
     )
     for data in (b"true", b"forged"):
@@ -402,7 +402,7 @@ async def test_complete_replica_cannot_be_rewritten(tmp_path: Path) -> None:
 async def test_handoff_over_capacity_keeps_newest_output(tmp_path: Path) -> None:
     cluster = LogCluster(tmp_path, "n1", "n2", "n3")
     tasks = [cluster.run_task("n2", b"error\n") for _ in range(4)]
-    cluster.world.do(SetDecommissioning("n2", True))
+    cluster.world.propose(SetDecommissioning("n2", True))
     assert await cluster.nodes["n2"].hand_off("n1", "n3") == 1
     assert list(filter(cluster.nodes["n1"].has_replica, tasks)) == tasks[1:]
 
@@ -412,10 +412,10 @@ def test_attempt_finishing_during_handoff_stays_under_replicated() -> None:
     task_id = world.submit()
     world.occupy(task_id, "n1")
     world.apply(SetDecommissioning("n1", True), CountUnderReplicatedOutput("n1", 5, 0))
-    world.end(task_id, started_at_ms=world.now_ms)
-    world.do(CountUnderReplicatedOutput("n1", 0, 5))
+    world.vacate(task_id, started_at_ms=world.now_ms)
+    world.propose(CountUnderReplicatedOutput("n1", 0, 5))
     assert world.state.thaw(world.state.freeze()).under_replicated_output == {"n1": 1}
-    world.do(CountUnderReplicatedOutput("n1", 0, 1))
+    world.propose(CountUnderReplicatedOutput("n1", 0, 1))
     assert world.state.under_replicated_output == {"n1": 0}
     world.apply(SetDecommissioning("n1", False), CountUnderReplicatedOutput("n1", 5, 0))
     assert not world.state.under_replicated_output
@@ -440,7 +440,7 @@ async def test_short_original_does_not_hide_a_replica(tmp_path: Path, replica_no
     output = cluster.nodes["n2"].outputs.begin(task_id, 1)
     output.write("stderr", b"comp")
     output.end()
-    cluster.world.end(task_id, stats=AttemptStats(stdout_bytes=0, stderr_bytes=8))
+    cluster.world.vacate(task_id, stats=AttemptStats(stdout_bytes=0, stderr_bytes=8))
     assert await cluster.nodes["n1"].read_gaps(task_id) == [(4, 4)]
     await cluster.nodes[replica_node].replicas.store(make_stderr_batch(task_id, b"complete"))
     assert [await node.read(task_id) for node in cluster.nodes.values()] == [b"complete"] * 3
@@ -504,7 +504,7 @@ async def test_member_with_a_full_disk_hands_off_its_output(
     cluster = LogCluster(tmp_path, "n1", "n2", "n3")
     fill_disk(cluster.nodes["n2"], monkeypatch)
     task_id = cluster.run_task("n2", b"error\n")
-    cluster.world.do(SetDecommissioning("n2", True))
+    cluster.world.propose(SetDecommissioning("n2", True))
     assert await cluster.nodes["n2"].hand_off("n1", "n3") == 0
     cluster.remove("n2")
     assert await cluster.nodes["n1"].read(task_id) == b"error\n"

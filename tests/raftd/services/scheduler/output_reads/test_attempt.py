@@ -26,7 +26,7 @@ def merge(
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id, "n1")
-    world.end(task_id, result=result, stats=stats)
+    world.vacate(task_id, result=result, stats=stats)
     task = world.state.tasks[task_id]
 
     read = AttemptRead(0, pb.LogCursor(stdout_offset=offset), task, task.attempts[-1], list(replicas))
