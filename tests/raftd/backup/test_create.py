@@ -74,7 +74,7 @@ async def test_blob_locations_are_captured_at_start(tmp_path: Path, path: Path) 
 async def test_unreachable_blob_fails_backup_unless_allowed(tmp_path: Path, path: Path, data: bytes) -> None:
     source = BackupSource(tmp_path)
     await source.store(data, ("n2",))
-    source.network.cut.add("n2")
+    source.network.partitioned.add("n2")
     with pytest.raises(BlobUnreadable, match="1 inputs or results are unavailable"):
         await source.write(path)
 

@@ -16,7 +16,7 @@ from raftd.scheduler.state.model import TaskState
 from raftd.storage.directory import BLOBS_DIRECTORY, DataDirectory
 from raftd.storage.errors import NotInitialised
 from raftd.wire.backup_archive import RestoreSource, read_checksum
-from tests.raftd.blobs.fakes import local_blobs
+from tests.raftd.blobs.fakes import open_local_blobs
 from tests.support.backups import BackupSource
 from tests.support.crash_points import kill_before_each_change, run_in_new_process
 
@@ -63,7 +63,7 @@ def read_blobs(data_dir: Path, initial: InitialState) -> list[bytes]:
     """Read every recorded blob from this member's store."""
 
     async def read() -> list[bytes]:
-        blobs = local_blobs(data_dir / BLOBS_DIRECTORY)
+        blobs = open_local_blobs(data_dir / BLOBS_DIRECTORY)
         refs = await blobs.load(record.ref.digest for record in initial.state.blobs.values())
         return sorted([b"".join([frame async for frame in await blobs.open(blob)]) for blob in refs])
 

@@ -7,7 +7,7 @@ import pytest
 
 from raftd.base.cron import fire_times, format_timestamp, local_timezone
 from raftd.errors import InvalidRequest
-from tests.raftd.base.dates import AUTUMN, BERLIN, SPRING, ms
+from tests.raftd.base.dates import AUTUMN, BERLIN, SPRING, epoch_ms
 
 
 @pytest.mark.parametrize(
@@ -22,11 +22,11 @@ from tests.raftd.base.dates import AUTUMN, BERLIN, SPRING, ms
     ],
 )
 def test_fire_times_are_consistent_across_dst_transitions(date: str, cron: str, utc_times: str) -> None:
-    expected = [ms(f"{date}T{time}Z") for time in utc_times.split()]
-    end_ms = ms(f"{date}T03:00Z")
+    expected = [epoch_ms(f"{date}T{time}Z") for time in utc_times.split()]
+    end_ms = epoch_ms(f"{date}T03:00Z")
 
     # Start from every minute of the night, beginning half an hour before midnight.
-    for now_ms in range(ms(f"{date}T00:00Z") - 30 * 60_000, end_ms, 60_000):
+    for now_ms in range(epoch_ms(f"{date}T00:00Z") - 30 * 60_000, end_ms, 60_000):
         actual = takewhile(lambda wall_ms: wall_ms < end_ms, fire_times(cron, BERLIN, now_ms))
         assert list(actual) == [wall_ms for wall_ms in expected if wall_ms > now_ms]
 
@@ -47,21 +47,23 @@ def test_fire_times_are_consistent_across_dst_transitions(date: str, cron: str, 
 )
 def test_invalid_expression_or_timezone_is_rejected(cron: str, timezone: str) -> None:
     with pytest.raises(InvalidRequest) as exc_info:
-        next(fire_times(cron, timezone, ms("2027-01-01T00:00Z")))
+        next(fire_times(cron, timezone, epoch_ms("2027-01-01T00:00Z")))
     assert exc_info.value.parameter == ("cron" if timezone == "UTC" else "timezone")
 
 
 def test_crontab_aliases() -> None:
-    now_ms = ms("2027-02-02T10:10Z")
+    now_ms = epoch_ms("2027-02-02T10:10Z")
     dates_ms = [
         next(fire_times(f"@{alias}", "UTC", now_ms)) for alias in ("hourly", "daily", "weekly", "monthly")
     ]
-    assert dates_ms == [ms(f"2027-{date}:00Z") for date in ("02-02T11", "02-03T00", "02-07T00", "03-01T00")]
+    assert dates_ms == [
+        epoch_ms(f"2027-{date}:00Z") for date in ("02-02T11", "02-03T00", "02-07T00", "03-01T00")
+    ]
 
 
 def test_format_timestamp_falls_back_to_utc_for_unknown_timezone() -> None:
-    assert format_timestamp(ms("2027-07-01T00:30Z"), BERLIN) == "2027-07-01 02:30 CEST"
-    assert format_timestamp(ms("2027-07-01T00:30:02Z"), "Mars/Olympus") == "2027-07-01 00:30:02 UTC"
+    assert format_timestamp(epoch_ms("2027-07-01T00:30Z"), BERLIN) == "2027-07-01 02:30 CEST"
+    assert format_timestamp(epoch_ms("2027-07-01T00:30:02Z"), "Mars/Olympus") == "2027-07-01 00:30:02 UTC"
 
 
 def test_local_timezone_accepts_name_or_symlink(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

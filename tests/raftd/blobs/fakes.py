@@ -66,7 +66,7 @@ class FaultyFileSystem(RealFileSystem):
         return HEADROOM_BYTES if self._is_full() else super().available_bytes(path)
 
 
-def local_blobs(
+def open_local_blobs(
     path: Path,
     is_full: Callable[[], bool] = lambda: False,
     is_unreadable: Callable[[], bool] = lambda: False,
@@ -97,9 +97,9 @@ class FakeNetwork:
         self.nodes: dict[str, LocalBlobs] = {}
         for name in names:
             self.start(name)
-        self.cut: set[str] = set()
+        self.partitioned: set[str] = set()
         """Partitioned nodes; RPCs to them fail immediately."""
-        self.paused: set[str] = set()
+        self.frozen: set[str] = set()
         """Nodes that hang without closing their connections."""
         self.corrupting: set[str] = set()
         """Nodes that send corrupt data."""
@@ -112,7 +112,7 @@ class FakeNetwork:
 
     def start(self, name: str) -> None:
         """Open a node's blob store, as after a restart."""
-        self.nodes[name] = local_blobs(
+        self.nodes[name] = open_local_blobs(
             self._path / name,
             partial(self._is_full, name),
             lambda: name in self.unreadable,
@@ -136,7 +136,13 @@ class FakeNetwork:
         )
         report = None if is_worker else directory.report
         return ClusterBlobs(
-            name, self.nodes[name], FakePeers(self, directory), directory, directory.enter, report, timeouts
+            name,
+            self.nodes[name],
+            FakePeers(self, directory),
+            directory,
+            directory.record_blob,
+            report,
+            timeouts,
         )
 
     def corrupt(self, name: str, data: bytes) -> None:
@@ -188,9 +194,9 @@ class FakePeers:
             yield chunk
 
     async def _reach(self, node: str) -> None:
-        if node in self._network.cut:
+        if node in self._network.partitioned:
             raise PeerUnreachable(f"{node} cannot be reached")
-        if node in self._network.paused:
+        if node in self._network.frozen:
             await asyncio.Event().wait()
 
 
@@ -207,13 +213,13 @@ class FakeDirectory:
         self.stale_records: dict[str, BlobRecord | None] = {}
         self.down: set[str] = set()
         self.entry_count = 0
-        self.elect(*voters)
+        self.set_voters(*voters)
 
     async def propose(self, commands: Sequence[Command], **_: object) -> tuple[Reply, ...]:
         self.entry_count += 1
         return tuple(self.world.apply(*commands).replies)
 
-    async def enter(self, ref: BlobRef, locations: Sequence[str], task_id: int) -> None:
+    async def record_blob(self, ref: BlobRef, locations: Sequence[str], task_id: int) -> None:
         await self.propose([RecordBlob(ref, tuple(locations), task_id)])
 
     async def report(self, report: ReplicaReport) -> None:
@@ -240,7 +246,7 @@ class FakeDirectory:
     def members(self) -> list[str]:
         return [member.name for member in self.world.state.members]
 
-    def elect(self, *voters: str, **successors: str) -> None:
+    def set_voters(self, *voters: str, **successors: str) -> None:
         """Set the voters, and the learners that will replace them, as in ``n4="n1"``. n4 has store id 4."""
         self.world.state.members = (
             *(MemberRecord(name, int(name[1:]), name, MemberStatus.VOTER) for name in voters),

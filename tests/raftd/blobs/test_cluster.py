@@ -50,14 +50,14 @@ class BlobCluster:
 async def test_blob_survives_loss_of_any_minority(tmp_path: Path, data: bytes) -> None:
     cluster = BlobCluster(tmp_path)
     for failed_nodes in combinations(NAMES, 2):
-        cluster.network.cut = set()
+        cluster.network.partitioned = set()
         blob = data + "".join(failed_nodes).encode()
         locations = await cluster.store(blob, via=failed_nodes[0])
         assert len(locations) == 3
         assert failed_nodes[0] in locations
         assert set(locations) == cluster.network.locations(blob)
 
-        cluster.network.cut = set(failed_nodes)
+        cluster.network.partitioned = set(failed_nodes)
         assert (await cluster.blobs["w1"].fetch(compute_ref(blob).digest)).read_bytes() == blob
 
 
@@ -81,9 +81,9 @@ async def test_small_and_large_blobs_can_be_stored_together(tmp_path: Path) -> N
 @pytest.mark.parametrize(("voter_count", "majority"), [(2, 2), (4, 3)])
 async def test_store_requires_strict_majority(tmp_path: Path, voter_count: int, majority: int) -> None:
     cluster = BlobCluster(tmp_path)
-    cluster.directory.elect(*NAMES[:voter_count])
+    cluster.directory.set_voters(*NAMES[:voter_count])
     assert len(await cluster.store(b"one")) == majority
-    cluster.network.cut = set(NAMES[voter_count // 2 :])
+    cluster.network.partitioned = set(NAMES[voter_count // 2 :])
     with pytest.raises(NotEnoughReplicas):
         await cluster.store(b"two")
 
@@ -111,10 +111,10 @@ async def test_concurrent_small_blobs_share_rpc_and_fsync(
 
 async def test_large_blobs_do_not_delay_small_ones(tmp_path: Path) -> None:
     cluster = BlobCluster(tmp_path)
-    cluster.network.paused = set(NAMES[1:])
+    cluster.network.frozen = set(NAMES[1:])
     large = [asyncio.create_task(cluster.store(bytes(SMALL_BLOB_BYTES + extra))) for extra in (1, 2, 3)]
     await eventually(lambda: len(cluster.network.pushes) == 6, 20, "two pushes per blob")
-    cluster.network.paused = set()
+    cluster.network.frozen = set()
     assert len(await cluster.store(b"small")) == 3
     for task in large:
         task.cancel()
@@ -122,7 +122,7 @@ async def test_large_blobs_do_not_delay_small_ones(tmp_path: Path) -> None:
 
 async def test_blobs_are_batched_while_pushes_are_in_flight(tmp_path: Path) -> None:
     cluster = BlobCluster(tmp_path)
-    cluster.network.paused = set(NAMES[1:])
+    cluster.network.frozen = set(NAMES[1:])
     tasks = []
     for blob in BLOBS:
         tasks.append(asyncio.create_task(cluster.store(blob)))
@@ -144,7 +144,7 @@ async def test_oversized_group_is_split(tmp_path: Path) -> None:
 @pytest.mark.steady_time
 async def test_unresponsive_peer_is_skipped_and_then_avoided(tmp_path: Path, data: bytes) -> None:
     cluster = BlobCluster(tmp_path, hedge_delay_s=0.2, stall_s=0.2)
-    cluster.network.paused = {"n2", "n3"}
+    cluster.network.frozen = {"n2", "n3"}
     for number in range(10):
         assert await cluster.store(data + bytes(number)) == ("n1", "n4", "n5")
     assert cluster.network.pushes.count("n2") + cluster.network.pushes.count("n3") <= 4
@@ -178,7 +178,7 @@ async def test_node_with_full_disk_stores_small_blobs_on_peers(tmp_path: Path) -
 @all_sizes
 async def test_quorum_error_lists_each_failed_node(tmp_path: Path, data: bytes) -> None:
     cluster = BlobCluster(tmp_path)
-    cluster.network.cut = {"n2", "n3", "n4"}
+    cluster.network.partitioned = {"n2", "n3", "n4"}
     with pytest.raises(NotEnoughReplicas, match="n2: n2 cannot be reached") as exc_info:
         await cluster.store(data)
     assert exc_info.value.locations == ("n1", "n5")
@@ -189,7 +189,7 @@ async def test_quorum_error_lists_each_failed_node(tmp_path: Path, data: bytes) 
 @all_sizes
 async def test_timeout_cancels_all_transfers(tmp_path: Path, data: bytes) -> None:
     cluster = BlobCluster(tmp_path, timeout_s=0.1)
-    cluster.network.paused = {"n2", "n3", "n4"}
+    cluster.network.frozen = {"n2", "n3", "n4"}
     with pytest.raises(NotEnoughReplicas, match="no progress for"):
         await cluster.store(data)
     assert len(asyncio.all_tasks()) == 1, "a transfer task leaked"
@@ -198,9 +198,9 @@ async def test_timeout_cancels_all_transfers(tmp_path: Path, data: bytes) -> Non
 @all_sizes
 async def test_store_does_not_require_quorum_of_next_voters(tmp_path: Path, data: bytes) -> None:
     cluster = BlobCluster(tmp_path)
-    cluster.directory.elect("n1", "n2", "n3", n6="n1")
+    cluster.directory.set_voters("n1", "n2", "n3", n6="n1")
     await cluster.directory.propose([SetDecommissioning("n1", True)])
-    cluster.network.cut = {"n3", "n6"}
+    cluster.network.partitioned = {"n3", "n6"}
     assert await cluster.store(data) == ("n1", "n2")
 
 

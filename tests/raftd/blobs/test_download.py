@@ -81,7 +81,7 @@ async def test_transfer_is_cancelled_with_last_request(tmp_path: Path) -> None:
 
 async def test_fetch_fails_over_to_next_replica(tmp_path: Path) -> None:
     network, _, blobs, ref = await store_on_peers(tmp_path)
-    network.cut = {"n2"}
+    network.partitioned = {"n2"}
     network.corrupting = {"n3"}
     (await network.nodes["n4"].path(ref.digest)).write_bytes(b"rot")
     with pytest.raises(PeerUnreachable) as exc_info:
@@ -98,7 +98,7 @@ async def test_fetch_fails_over_to_next_replica(tmp_path: Path) -> None:
 @pytest.mark.steady_time
 async def test_stalled_fetch_fails_over_to_next_replica(tmp_path: Path) -> None:
     network, _, blobs, ref = await store_on_peers(tmp_path, stall_s=0.5)
-    network.paused = {"n2"}
+    network.frozen = {"n2"}
     assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
     assert network.pulls == ["n2", "n3"]
 

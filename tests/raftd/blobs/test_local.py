@@ -17,14 +17,14 @@ from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import PackStore
 from raftd.blobs.ref import FRAME_BYTES, PACKED_BLOB_BYTES, ContentMismatch, compute_ref, split_frames
 from raftd.errors import BlobNotFound
-from tests.raftd.blobs.fakes import FaultyFileSystem, local_blobs, stream
+from tests.raftd.blobs.fakes import FaultyFileSystem, open_local_blobs, stream
 from tests.support.waiting import eventually
 
 LARGE_DATA = bytes(range(256)) * (PACKED_BLOB_BYTES // 200)
 
 
 async def test_large_blob_lifecycle(tmp_path: Path) -> None:
-    local = local_blobs(tmp_path / "blobs")
+    local = open_local_blobs(tmp_path / "blobs")
     blob = await local.receive(
         stream([LARGE_DATA, b"", LARGE_DATA]),
         compute_ref(LARGE_DATA + LARGE_DATA).digest,
@@ -61,7 +61,7 @@ async def test_single_frame_blob_needs_one_thread_handoff(tmp_path: Path) -> Non
 
     executor = CountingExecutor()
     asyncio.get_running_loop().set_default_executor(executor)
-    local = local_blobs(tmp_path / "blobs")
+    local = open_local_blobs(tmp_path / "blobs")
 
     for data in (b"", b"tile", bytes(FRAME_BYTES)):
         ref = compute_ref(data)
@@ -79,7 +79,7 @@ async def test_single_frame_blob_needs_one_thread_handoff(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("size_bytes", [0, PACKED_BLOB_BYTES, PACKED_BLOB_BYTES + 1, len(LARGE_DATA)])
 async def test_receive_accepts_unknown_size(tmp_path: Path, size_bytes: int) -> None:
-    local = local_blobs(tmp_path / "blobs")
+    local = open_local_blobs(tmp_path / "blobs")
     data = LARGE_DATA[:size_bytes]
     blob = await local.receive(stream(split_frames(data)), compute_ref(data).digest, None)
     assert blob == (compute_ref(data), data if size_bytes <= PACKED_BLOB_BYTES else None)
@@ -90,7 +90,7 @@ async def test_broken_or_mismatched_stream_leaves_no_files(tmp_path: Path) -> No
         yield LARGE_DATA
         raise ConnectionResetError
 
-    local = local_blobs(tmp_path / "blobs")
+    local = open_local_blobs(tmp_path / "blobs")
     with pytest.raises(ConnectionResetError):
         await local.receive(broken_stream(), None, None)
     with pytest.raises(ContentMismatch):
@@ -100,7 +100,7 @@ async def test_broken_or_mismatched_stream_leaves_no_files(tmp_path: Path) -> No
 
 
 async def test_cancelled_put_leaves_no_files(tmp_path: Path) -> None:
-    local = local_blobs(tmp_path / "blobs")
+    local = open_local_blobs(tmp_path / "blobs")
     started = asyncio.Event()
 
     async def stalled_stream() -> AsyncIterator[bytes]:

@@ -16,7 +16,7 @@ from raftd.scheduler.reads.blob_replication import blob_health
 from raftd.scheduler.rules.blob_records import is_lost
 from raftd.scheduler.state.commands import DeleteBlobs
 from raftd.scheduler.state.model import BlobRecord
-from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, local_blobs, store_replica
+from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, open_local_blobs, store_replica
 from tests.support.read_errors import fail_stat
 
 NAMES = ("n1", "n2", "n3")
@@ -213,7 +213,9 @@ async def test_unreadable_last_replica_blocks_decommissioning(
 
 def test_full_disk_does_not_evict_unreadable_replica(tmp_path: Path) -> None:
     fails = False
-    disk = local_blobs(tmp_path, is_unreadable=lambda: fails, free_bytes=lambda _: 0 if fails else 2**40).disk
+    disk = open_local_blobs(
+        tmp_path, is_unreadable=lambda: fails, free_bytes=lambda _: 0 if fails else 2**40
+    ).disk
     digest = disk.put(LARGE).digest
 
     with disk.open(digest) as download:
@@ -230,7 +232,7 @@ def test_full_disk_does_not_evict_unreadable_replica(tmp_path: Path) -> None:
 
 @all_sizes
 async def test_open_error_marks_replica_unreadable(tmp_path: Path, data: bytes) -> None:
-    local = local_blobs(tmp_path)
+    local = open_local_blobs(tmp_path)
     digest = (await store_replica(local, data)).digest
     [file] = list_files(tmp_path)
     moved = file.rename(tmp_path / "moved")
@@ -258,7 +260,7 @@ async def test_scrubbing_large_blobs_respects_the_byte_rate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftd.blobs.local.SCRUB_BYTES", len(LARGE))
-    local = local_blobs(tmp_path)
+    local = open_local_blobs(tmp_path)
     for _ in range(10):  # idle rounds must not accumulate credit
         await local.scrub_next()
     for byte in (b"a", b"b", b"c"):

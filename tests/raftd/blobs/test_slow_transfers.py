@@ -114,11 +114,11 @@ async def test_replicas_are_not_collected_while_transfer_is_in_flight(cluster: S
 
 @simulated
 async def test_replica_that_cannot_be_renewed_does_not_count(cluster: SlowCluster) -> None:
-    cluster.network.cut = {"n3"}
+    cluster.network.partitioned = {"n3"}
     cluster.slow = {"n2"}
     upload = asyncio.create_task(cluster.blobs["w1"].store([DATA]))
     await sleep(100)
-    cluster.network.cut.add("n1")
+    cluster.network.partitioned.add("n1")
     with pytest.raises(NotEnoughReplicas) as exc_info:
         await upload
     assert exc_info.value.locations == ("n2",)
@@ -134,7 +134,7 @@ async def test_pinning_times_out_only_when_stalled(cluster: SlowCluster) -> None
     assert (await download).read_bytes() == DATA
     assert (cluster.network.pulls, cluster.network.locations(DATA)) == (["n2"], {"n1", "n2"})
 
-    cluster.network.paused = {"n3"}
+    cluster.network.frozen = {"n3"}
     with pytest.raises(PeerUnreachable):
         await cluster.blobs["n1"].hold_on("n3", [BlobRecord(REF, ("n2",))])
 

@@ -85,9 +85,9 @@ async def running_repair(path: Path, *, lost_after_ms: int = 3_600_000) -> Async
 
 async def test_growing_cluster_adds_replicas(tmp_path: Path) -> None:
     async with running_repair(tmp_path) as cluster:
-        cluster.directory.elect("n1")
+        cluster.directory.set_voters("n1")
         refs = [await cluster.put(b"tile %d" % number, "n1") for number in range(10)]
-        cluster.directory.elect(*NAMES)
+        cluster.directory.set_voters(*NAMES)
         await eventually(
             lambda: all(len(cluster.locations(ref)) == 3 for ref in refs), 20, "three replicas each"
         )
@@ -130,7 +130,7 @@ async def test_small_blob_repairs_are_batched(tmp_path: Path) -> None:
 
 async def test_partial_repair_is_recorded_and_does_not_block_others(tmp_path: Path) -> None:
     async with running_repair(tmp_path) as cluster:
-        cluster.network.cut = {"n3", "n4", "n5"}
+        cluster.network.partitioned = {"n3", "n4", "n5"}
         ref = await cluster.put(b"tile", "n2")
         await eventually(lambda: cluster.locations(ref) == {"n1", "n2"}, 60, "a second replica")
         other = await cluster.put(b"other", "n2", "n3")

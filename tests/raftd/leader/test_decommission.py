@@ -29,7 +29,7 @@ class DecommissionCluster:
     def __init__(self, path: Path) -> None:
         self.network = FakeNetwork(path, NAMES)
         self.directory = FakeDirectory(NAMES[:3])
-        self.directory.elect("n1", "n2", "n3", n4="n3")
+        self.directory.set_voters("n1", "n2", "n3", n4="n3")
         self.member = FakeMember("n1", self.network, self.directory, is_leader=True)
         self.decommissioner = Decommissioner(self.member.as_member(), interval_s=1e-3, idle_timeout_s=0)
 
@@ -70,7 +70,7 @@ async def test_recorded_replicas_are_verified_and_repaired(tmp_path: Path, data:
 async def test_successor_substitutes_for_unreachable_voter(tmp_path: Path, data: bytes) -> None:
     cluster = DecommissionCluster(tmp_path)
     await cluster.put(data, "n2", "n3")
-    cluster.network.cut = {"n2"}
+    cluster.network.partitioned = {"n2"}
     assert await cluster.check() == DONE
     assert await cluster.remaining_replicas(data) >= {"n1", "n4"}
     with pytest.raises(InvalidChange, match="n2 is not responding"):
@@ -81,7 +81,7 @@ async def test_replica_does_not_count_after_its_voter_fails(tmp_path: Path, data
     cluster = DecommissionCluster(tmp_path)
     await cluster.put(data, "n1", "n2", "n3")
     assert await cluster.check() == DONE
-    cluster.network.cut = {"n2"}
+    cluster.network.partitioned = {"n2"}
     assert await cluster.check() == DONE
     assert "n4" in await cluster.remaining_replicas(data)
 
@@ -101,12 +101,12 @@ async def test_unreachable_member_can_leave_with_one_verified_replica(tmp_path: 
     cluster = DecommissionCluster(tmp_path)
     await cluster.put(data, "n2", "n3")
     await cluster.put(data + b"never on n3", "n2")
-    cluster.network.cut = {"n3"}
+    cluster.network.partitioned = {"n3"}
     cluster.network.full = {"n1", "n4"}
     assert await cluster.check() == DONE
 
     # After its removal, the blob is reported until a majority holds it.
-    cluster.directory.elect("n1", "n2", "n4")
+    cluster.directory.set_voters("n1", "n2", "n4")
     remove_location(cluster.member.state, "n3")
     assert await cluster.check() == DecommissionProgress(True, 1)
     cluster.network.full = set()
@@ -118,7 +118,7 @@ async def test_unreachable_member_with_last_intact_replica_cannot_leave(tmp_path
     cluster = DecommissionCluster(tmp_path)
     await cluster.put(data, "n2", "n3")
     cluster.network.corrupt("n2", data)
-    cluster.network.cut = {"n3"}
+    cluster.network.partitioned = {"n3"}
     with pytest.raises(InvalidChange) as exc_info:
         await cluster.check()
     assert exc_info.value.hint.startswith("start n3")
@@ -183,7 +183,7 @@ async def test_blobs_are_rechecked_after_slow_failed_handoff(
     tmp_path: Path, data: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def hand_off(*_: object, **__: object) -> int:
-        cluster.network.cut = {"n2"}
+        cluster.network.partitioned = {"n2"}
         raise PeerUnreachable("n3 is not responding")
 
     cluster = DecommissionCluster(tmp_path)

@@ -28,13 +28,13 @@ from raftd.scheduler.state.model import Dependency, Eligibility, Schedule, TaskS
 from raftd.scheduler.state.replies import Rejection, TaskChanged
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import BlobRef
-from tests.raftd.base.dates import AUTUMN, BERLIN, SPRING, ms
+from tests.raftd.base.dates import AUTUMN, BERLIN, SPRING, epoch_ms
 from tests.raftd.scheduler.world import BOOTSTRAP, SchedulerWorld, graph, submission, task_retry
 from tests.support import EFFORT
 
 MINUTE = 60_000
 HOUR = 60 * MINUTE
-NOON = ms("2027-01-04T12:00Z")
+NOON = epoch_ms("2027-01-04T12:00Z")
 
 
 def make_schedule(cron: str, wall_ms: int = NOON, invitation: str = "", **fields: Any) -> Submit:
@@ -151,10 +151,10 @@ def test_each_fire_time_counts_once_despite_skew_and_delays(seed: int) -> None:
 
 @pytest.mark.parametrize(("night", "utc_time"), [(SPRING, "01:00"), (AUTUMN, "00:30")])
 def test_schedule_fires_once_across_dst_transition(night: str, utc_time: str) -> None:
-    start_ms = ms(f"{night}T00:00Z") - 2 * HOUR
+    start_ms = epoch_ms(f"{night}T00:00Z") - 2 * HOUR
     world = CronWorld(make_schedule("30 2 * * *", start_ms, timezone=BERLIN))
     world.tick(*range(start_ms, start_ms + 8 * HOUR, MINUTE))
-    assert world.run_times == [ms(f"{night}T{utc_time}Z")]
+    assert world.run_times == [epoch_ms(f"{night}T{utc_time}Z")]
 
 
 def test_schedule_resets_after_clock_jump_without_repeating_run() -> None:

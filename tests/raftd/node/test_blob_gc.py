@@ -13,7 +13,7 @@ from raftd.node.blob_gc import IDLE_MS, INTERVAL_S, BlobGarbageCollector, Worker
 from raftd.scheduler.reads.blob_replication import BlobHealth, blob_health
 from raftd.scheduler.state.replicated import State
 from raftd.spec.records import FencingToken
-from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, local_blobs, store_replica
+from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, open_local_blobs, store_replica
 
 NAMES = ("n1", "n2")
 LARGE = b"some bytes" + bytes(PACKED_BLOB_BYTES)
@@ -93,7 +93,7 @@ async def test_unrecorded_replica_is_deleted(tmp_path: Path, data: bytes) -> Non
     cluster = GcCluster(tmp_path)
     await cluster.put(data)
     cluster.directory.set_locations(compute_ref(data), "n2", "n3")
-    cluster.directory.elect("n1", "n2", "n3")
+    cluster.directory.set_voters("n1", "n2", "n3")
     await cluster.run_gc("n1")
     assert cluster.network.locations(data) == {"n2"}
 
@@ -127,7 +127,7 @@ async def test_scrubbing_does_not_reset_idle_time(tmp_path: Path) -> None:
     cluster = GcCluster(tmp_path, idle_ms=IDLE_MS)
     await store_replica(cluster.network.nodes["n2"], LARGE)
     cluster.directory.set_locations(compute_ref(LARGE), "n1", "n3")
-    cluster.directory.elect("n1", "n2", "n3")
+    cluster.directory.set_voters("n1", "n2", "n3")
     for _ in range(IDLE_MS // INTERVAL_MS + 1):
         assert cluster.network.locations(LARGE) == {"n2"}
         await cluster.run_gc("n2", passes=1)
@@ -220,7 +220,7 @@ async def test_unrecoverable_replica_is_unlisted_without_blocking_repairs(
 async def test_worker_evicts_idle_blobs_after_running_attempts_finish(tmp_path: Path) -> None:
     now_ms = 0
     running = frozenset({FencingToken(1, 1)})
-    local = local_blobs(tmp_path, clock_ms=lambda: now_ms)
+    local = open_local_blobs(tmp_path, clock_ms=lambda: now_ms)
     collector = WorkerGarbageCollector(local, lambda: running)
     idle, used = (local.disk.put(data, pinned=False) for data in (LARGE, b"other"))
 

@@ -36,7 +36,7 @@ from raftd.transport.channels import LocalNode, RemoteNode, rpc_metadata
 from raftd.transport.peer_blobs import GrpcPeerBlobs
 from raftd.transport.peer_client import PeerClient
 from raftd.wire.stream import Stream
-from tests.raftd.blobs.fakes import local_blobs, store_replica
+from tests.raftd.blobs.fakes import open_local_blobs, store_replica
 from tests.raftd.services.servers import (
     Host,
     channel_to,
@@ -152,7 +152,7 @@ def make_blob_node(path: Path, number: int, committed: dict[str, BlobRecord]) ->
         service = BlobsService(cast("ServingMember", member))
         member.blobs = ClusterBlobs(
             local.name,
-            local_blobs(store),
+            open_local_blobs(store),
             peers,
             log,
             service.record_locations,
