@@ -16,7 +16,7 @@ from raftd.errors import StorageError
 from raftd.slot.work_dirs import remove_tree
 from raftd.storage.identity import IDENTITY_FILE
 from raftd.tasks.files import archive_entries, expand_pattern, find_outputs, list_files
-from tests.raftd.app.members import bootstrap_config, running
+from tests.raftd.app.members import bootstrap_config, running_member
 from tests.support.read_errors import fail_stat, io_error
 from tests.support.waiting import eventually
 
@@ -40,7 +40,7 @@ async def test_unreadable_identity_fails_the_probe_without_stopping_the_node(
 ) -> None:
     config = bootstrap_config(tmp_path, 1)
     monkeypatch.setattr("raftd.executor.health.PROBE_INTERVAL_S", 0.05)
-    async with running(config) as (server, _):
+    async with running_member(config) as (server, _):
         with monkeypatch.context() as patch:
             fail_stat(patch, IDENTITY_FILE)
             await eventually(lambda: EIO in server.executor.slots.health_error, 30, "the health error")

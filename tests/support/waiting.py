@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import TypeVar, overload
 
 T = TypeVar("T")
 
@@ -25,6 +25,18 @@ def wait_until(predicate: Callable[[], T], timeout_s: float, what: str) -> T:
             return value
         _check_deadline(deadline, timeout_s, what)
         time.sleep(max(POLL_S, 2 * (time.monotonic() - start)))
+
+
+@overload
+async def eventually(
+    predicate: Callable[[], Awaitable[T]], timeout_s: float, what: str, *, poll_s: float = POLL_S
+) -> T: ...
+
+
+@overload
+async def eventually(
+    predicate: Callable[[], T | Awaitable[T]], timeout_s: float, what: str, *, poll_s: float = POLL_S
+) -> T: ...
 
 
 async def eventually(

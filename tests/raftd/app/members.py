@@ -46,7 +46,7 @@ def open_directory(config: NodeConfig) -> DataDirectory:
 
 
 @asynccontextmanager
-async def running(config: NodeConfig) -> AsyncIterator[tuple[MemberServer, SchedulerStub]]:
+async def running_member(config: NodeConfig) -> AsyncIterator[tuple[MemberServer, SchedulerStub]]:
     """Run a member and yield its server and a client stub."""
     server = MemberServer(config, open_directory(config), raise_fatal)
     await server.start()

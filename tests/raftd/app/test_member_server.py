@@ -42,7 +42,13 @@ from raftd.storage.errors import CopiedDirectory, StorageFailed, StoreTombstoned
 from raftd.storage.identity import Identity, read_identity
 from raftd.tasks import registry
 from raftd.transport.channels import RemoteNode, rpc_metadata
-from tests.raftd.app.members import SEGMENT_BYTES, bootstrap_config, open_directory, raise_fatal, running
+from tests.raftd.app.members import (
+    SEGMENT_BYTES,
+    bootstrap_config,
+    open_directory,
+    raise_fatal,
+    running_member,
+)
 from tests.raftd.scheduler.world import INVITE_WORKERS
 from tests.raftd.services.servers import CLUSTER, node_channel, rpc_failure
 from tests.support.certificates import get_signer, issue_tls_config, worker_node, write_join_file
@@ -62,7 +68,7 @@ async def wait_for_leadership(server: MemberServer) -> None:
 
 async def test_single_node_runs_task_and_keeps_it_across_restart(tmp_path: Path) -> None:
     config = bootstrap_config(tmp_path, 1)
-    async with running(config) as (server, stub):
+    async with running_member(config) as (server, stub):
         await wait_for_slots(server)
         response = await stub.Submit(
             pb.SubmitRequest(submissions=[pb.Submission(kind="noop", request_id="a")]), timeout=20
@@ -75,7 +81,7 @@ async def test_single_node_runs_task_and_keeps_it_across_restart(tmp_path: Path)
 
         await eventually(has_succeeded, 30, "the task to succeed")
 
-    async with running(config) as (server, stub):
+    async with running_member(config) as (server, stub):
         await wait_for_leadership(server)
         task = (await stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=20)).task
         assert task.task_id == task_id
@@ -85,7 +91,7 @@ async def test_single_node_runs_task_and_keeps_it_across_restart(tmp_path: Path)
 async def test_member_releases_its_lease_unless_the_cluster_stops(
     tmp_path: Path, hand_off: bool, health: str
 ) -> None:
-    async with running(bootstrap_config(tmp_path, 1)) as (server, _):
+    async with running_member(bootstrap_config(tmp_path, 1)) as (server, _):
         await eventually(lambda: server.executor.attach.lease_valid, 30, "a lease")
         await server.stop(hand_off=hand_off)
         assert server.member.state.nodes["n1"].health_status == health
@@ -94,7 +100,7 @@ async def test_member_releases_its_lease_unless_the_cluster_stops(
 async def test_trace_is_appended_across_restarts(tmp_path: Path) -> None:
     config = bootstrap_config(tmp_path, 1, trace=tmp_path / "trace")
     for _ in range(2):
-        async with running(config) as (server, _):
+        async with running_member(config) as (server, _):
             await wait_for_leadership(server)
 
     lines = [json.loads(line) for line in (tmp_path / "trace").read_text().splitlines()]
@@ -113,7 +119,7 @@ async def test_trace_is_appended_across_restarts(tmp_path: Path) -> None:
 async def test_shutdown_fails_pending_rpcs(tmp_path: Path) -> None:
     """Two of the three nodes are never started, so RPCs that need a leader stay pending."""
     config = bootstrap_config(tmp_path, 3)
-    async with running(config) as (server, stub):
+    async with running_member(config) as (server, stub):
         watch = stub.Watch(pb.WatchRequest())
         assert await watch.read()
         calls: list[Any] = [
@@ -134,7 +140,10 @@ async def test_shutdown_fails_pending_rpcs(tmp_path: Path) -> None:
 async def test_shutdown_closes_open_streams(tmp_path: Path) -> None:
     config = bootstrap_config(tmp_path, 1)
     worker = worker_node(CLUSTER, 9, "w9")
-    async with running(config) as (server, stub), node_channel(worker, config.listen) as worker_channel:
+    async with (
+        running_member(config) as (server, stub),
+        node_channel(worker, config.listen) as worker_channel,
+    ):
         await wait_for_slots(server)
         await server.member.node.propose((INVITE_WORKERS,), timeout=30)
 
@@ -172,7 +181,7 @@ async def test_failed_startup_releases_resources(tmp_path: Path, monkeypatch: py
             await server.start()
 
     # Port, lock and storage can be used again by the same process.
-    async with running(config) as (restarted, _):
+    async with running_member(config) as (restarted, _):
         await wait_for_leadership(restarted)
 
 
@@ -193,14 +202,14 @@ async def test_new_member_takes_over_and_removes_the_first(tmp_path: Path, by_sn
     settings = {"snapshot_entries": 20, "snapshot_catchup_entries": 0} if by_snapshot else {}
     n1_config = bootstrap_config(tmp_path, 1, **settings)
     n2_config = joiner_config(tmp_path, 2, **settings)
-    async with running(n1_config) as (n1, stub):
+    async with running_member(n1_config) as (n1, stub):
         await wait_for_slots(n1)
         for _ in range(30 if by_snapshot else 1):
             await stub.Submit(pb.SubmitRequest(submissions=[pb.Submission(kind="noop")]), timeout=20)
         if by_snapshot:
             await eventually(lambda: n1.member.node.status().first_index > 1, 30, "a compacted log")
 
-        async with running(n2_config) as (n2, _):
+        async with running_member(n2_config) as (n2, _):
             await n1.member.membership.add("n2", 2, n2_config.address, learner=False, replaces="", timeout=20)
             await wait_for_slots(n2)
             await eventually(lambda: n2.member.node.loop.configuration.voters == (1, 2), 30, "promotion")
@@ -217,7 +226,7 @@ async def test_new_member_takes_over_and_removes_the_first(tmp_path: Path, by_sn
     # Start the removed node twice. The second time, it learns of its removal from the snapshot that is taken below.
     # Each time, it exits only when the other node has confirmed the removal.
     for _ in range(2):
-        async with running(n1_config) as (restarted, _):
+        async with running_member(n1_config) as (restarted, _):
             removed = asyncio.ensure_future(restarted.finished())
             await eventually(
                 lambda: restarted.member.node.status().configuration.voters == (2,),
@@ -225,7 +234,7 @@ async def test_new_member_takes_over_and_removes_the_first(tmp_path: Path, by_sn
                 "n1 to apply its removal",
             )
             assert not removed.done()
-            async with running(n2_config):
+            async with running_member(n2_config):
                 with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
                     await asyncio.wait_for(removed, 30)
             await restarted.member.snapshots.take_snapshot()
@@ -235,14 +244,14 @@ async def test_new_member_takes_over_and_removes_the_first(tmp_path: Path, by_sn
 async def test_learner_removed_while_down_exits_on_restart(tmp_path: Path) -> None:
     n1_config = bootstrap_config(tmp_path, 1)
     n2_config = joiner_config(tmp_path, 2)
-    async with running(n1_config) as (n1, _):
+    async with running_member(n1_config) as (n1, _):
         await wait_for_leadership(n1)
-        async with running(n2_config) as (n2, _):
+        async with running_member(n2_config) as (n2, _):
             await n1.member.membership.add("n2", 2, n2_config.address, learner=True, replaces="", timeout=20)
             await eventually(lambda: n2.member.node.loop.configuration.learners == (2,), 30, "n2 to join")
 
         await n1.member.membership.remove("n2", timeout=20)
-        async with running(n2_config) as (restarted, _):
+        async with running_member(n2_config) as (restarted, _):
             with pytest.raises(StoreRemoved, match="n2, store 0000000000000002, was removed"):
                 await asyncio.wait_for(restarted.finished(), 30)
 
@@ -250,7 +259,7 @@ async def test_learner_removed_while_down_exits_on_restart(tmp_path: Path) -> No
 async def test_compacted_entries_are_not_loaded_into_memory(tmp_path: Path) -> None:
     """The log is deleted in whole segments, so the compacted entries of its only segment stay on disk."""
     config = bootstrap_config(tmp_path, 1, snapshot_entries=20, snapshot_catchup_entries=0)
-    async with running(config) as (server, stub):
+    async with running_member(config) as (server, stub):
         await wait_for_slots(server)
         for _ in range(30):
             await stub.Submit(pb.SubmitRequest(submissions=[pb.Submission(kind="noop")]), timeout=20)
@@ -258,7 +267,7 @@ async def test_compacted_entries_are_not_loaded_into_memory(tmp_path: Path) -> N
         await server.member.snapshots.take_snapshot()
 
     assert first_index_on_disk(config) == 1
-    async with running(config) as (server, _):
+    async with running_member(config) as (server, _):
         assert server.member.node.status().first_index > 20
 
 
@@ -271,12 +280,12 @@ def first_index_on_disk(config: NodeConfig) -> int:
 
 async def test_stale_data_directory_is_fatal_and_tombstoned(tmp_path: Path) -> None:
     config = bootstrap_config(tmp_path, 1)
-    async with running(config) as (server, _):
+    async with running_member(config) as (server, _):
         await wait_for_slots(server)  # implies that the incarnation is in the log
     incarnation_file = config.data_dir / "incarnation.json"
     first_incarnation = incarnation_file.read_bytes()
     for _ in range(2):
-        async with running(config) as (server, _):
+        async with running_member(config) as (server, _):
             await wait_for_slots(server)
 
     incarnation_file.write_bytes(first_incarnation)
@@ -313,7 +322,7 @@ async def test_add_member_verifies_reachability_and_identity(tmp_path: Path) -> 
     n1_config = bootstrap_config(tmp_path, 1)
     n2_config = joiner_config(tmp_path, 2)
     foreign_config = joiner_config(tmp_path, 3, cluster_id=0xC2)
-    async with running(n1_config) as (n1, _), running(foreign_config):
+    async with running_member(n1_config) as (n1, _), running_member(foreign_config):
         await wait_for_leadership(n1)
         add = partial(n1.member.membership.add, learner=True, replaces="", timeout=20)
 
@@ -322,7 +331,7 @@ async def test_add_member_verifies_reachability_and_identity(tmp_path: Path) -> 
         with pytest.raises(PeerUnreachable, match="n3 belongs to another cluster"):
             await add("n3", 3, foreign_config.address)
 
-        async with running(n2_config):
+        async with running_member(n2_config):
             with pytest.raises(WrongIdentity, match=r"not n2, store 0+7"):
                 await add("n2", 7, n2_config.address)
             with pytest.raises(WrongIdentity, match="not n9, store"):
@@ -338,13 +347,13 @@ async def test_directory_rolled_back_by_one_restart_is_tombstoned(tmp_path: Path
     """The node was started once after the copy was made. A start from the copy would use the same incarnation again."""
     n1_config = bootstrap_config(tmp_path, 1)
     n2_config = joiner_config(tmp_path, 2)
-    async with running(n1_config) as (n1, _):
+    async with running_member(n1_config) as (n1, _):
         await wait_for_leadership(n1)
-        async with running(n2_config) as (n2, _):
+        async with running_member(n2_config) as (n2, _):
             await n1.member.membership.add("n2", 2, n2_config.address, learner=True, replaces="", timeout=20)
             await wait_for_slots(n2)
         shutil.copytree(n2_config.data_dir, tmp_path / "saved")
-        async with running(n2_config) as (n2, _):
+        async with running_member(n2_config) as (n2, _):
             await wait_for_slots(n2)
 
         roll_back_directory(tmp_path / "saved", n2_config.data_dir)
@@ -361,7 +370,7 @@ async def test_directory_rolled_back_by_one_restart_is_tombstoned(tmp_path: Path
 
 async def test_live_copy_restored_after_shutdown_is_rejected(tmp_path: Path) -> None:
     config = bootstrap_config(tmp_path, 1)
-    async with running(config) as (server, _):
+    async with running_member(config) as (server, _):
         await wait_for_slots(server)
         shutil.copytree(config.data_dir, tmp_path / "early")
     shutil.copy(tmp_path / "early" / "incarnation.json", config.data_dir)
@@ -386,7 +395,7 @@ async def test_kind_load_failure_is_logged_and_reported_on_submit(
         registry.load().kinds, {"count": "ModuleNotFoundError: No module named 'abacus'"}
     )
     monkeypatch.setattr(registry, "load", lambda: broken_registry)
-    async with running(bootstrap_config(tmp_path, 1)) as (server, stub):
+    async with running_member(bootstrap_config(tmp_path, 1)) as (server, stub):
         assert "ignoring the entry point count in raftd.tasks: ModuleNotFoundError" in caplog.text
 
         await wait_for_slots(server)
@@ -446,7 +455,7 @@ async def test_unwritable_blob_directory_makes_slotless_member_unhealthy(
         (tmp_path / link.name).mkdir()
         redirect(link, tmp_path / link.name)
 
-    async with running(config) as (server, _):
+    async with running_member(config) as (server, _):
         for link in links:
             redirect(link, Path("/dev/fd"))  # not even root can create files there
             await eventually(lambda: server.executor.slots.health_error, 20, f"an error in {link.name}")

@@ -32,7 +32,7 @@ from raftd.storage.directory import WorkerDirectory
 from raftd.storage.identity import read_identity
 from raftd.transport.channels import NODE_KEY, RemoteNode
 from raftd.transport.peer_client import RpcFailed
-from tests.raftd.app.members import bootstrap_config, raise_fatal, running
+from tests.raftd.app.members import bootstrap_config, raise_fatal, running_member
 from tests.raftd.services.servers import channel_to, rpc_failure
 from tests.support.certificates import TOKEN, write_join_file
 from tests.support.logs_rpc import logs_request, read_data
@@ -121,7 +121,7 @@ async def read_output(stub: SchedulerStub, task_id: str, attempt: int) -> bytes:
 async def test_worker_runs_tasks_and_is_reachable_through_member(tmp_path: Path) -> None:
     member = bootstrap_config(tmp_path, 1, allow=("shell",), slots=1)
     config = worker_config(tmp_path, member.listen, allow=("shell",))
-    async with running(member) as (server, stub), running_worker(config) as worker:
+    async with running_member(member) as (server, stub), running_worker(config) as worker:
         await eventually(lambda: worker.node.slots_ready, 30, "the worker's slot")
         await eventually(lambda: worker.members.leader_known, 30, "leader discovery")
 
@@ -168,7 +168,7 @@ async def test_idle_worker_exits_only_after_output_is_acked_and_replicated(
     monkeypatch.setattr(worker_server, "POLL_S", 0.01)
     member = bootstrap_config(tmp_path, 1, allow=("shell",), slots=0)
     config = worker_config(tmp_path, member.listen, allow=("shell",), temporary=True, idle_timeout=1)
-    async with running(member) as (server, stub):
+    async with running_member(member) as (server, stub):
         async with running_worker(config) as worker:
             await eventually(lambda: worker.node.slots_ready, 30, "the worker's slot")
             submission = pb.Submission(kind="shell", args=["echo", "hello"], complete_output=True)
@@ -193,7 +193,7 @@ async def test_one_way_partition_detaches_worker_until_healed(tmp_path: Path) ->
     file = tmp_path / "partitions.json"
     member = bootstrap_config(tmp_path, 1, partitions_file=file)
     config = worker_config(tmp_path, member.listen, partitions_file=file)
-    async with running(member) as (_, stub), running_worker(config) as worker:
+    async with running_member(member) as (_, stub), running_worker(config) as worker:
         await wait_for_attach(worker)
         await wait_for_registration(stub)
 
@@ -208,7 +208,7 @@ async def test_worker_fetches_and_stores_blobs_on_members(tmp_path: Path) -> Non
     member = bootstrap_config(tmp_path, 1, slots=1)
     config = worker_config(tmp_path, member.listen, labels={"is": "worker"})
     async with (
-        running(member) as (server, stub),
+        running_member(member) as (server, stub),
         running_worker(config) as worker,
         channel_to(member.listen) as channel,
     ):
@@ -266,7 +266,7 @@ async def test_duplicate_worker_name_is_fatal_for_second_worker(tmp_path: Path) 
         if not fatal_error.done():
             fatal_error.set_result(error)
 
-    async with running(member) as (_, stub), running_worker(first) as worker:
+    async with running_member(member) as (_, stub), running_worker(first) as worker:
         await wait_for_attach(worker)
         await wait_for_registration(stub)
         async with running_worker(second, on_fatal):
@@ -282,7 +282,7 @@ async def test_worker_needs_a_member_only_for_its_first_certificate(tmp_path: Pa
     with pytest.raises(Unavailable, match=f"cannot reach any of {member.listen}"):
         await accept_invitation(path, invitation, wait_ms=0)
 
-    async with running(member):
+    async with running_member(member):
         with pytest.raises(Unauthenticated):
             await accept_invitation(path, replace(invitation, token="wrong"))
         await accept_invitation(path, await invite_worker(config))
