@@ -1,13 +1,13 @@
 """The runbook entries in ``docs/deployment/operations.md`` that no other test covers."""
 
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
-from tests.support.runbook import rows
+from tests.support.runbook import read_runbook
 from tests.support.waiting import wait_until
 
 
 def run_runbook_entry(cluster: ProcessCluster, anchor: str, node: str) -> None:
     """Run a runbook entry's commands against this node."""
-    for command in rows()[anchor].commands:
+    for command in read_runbook()[anchor].commands:
         program, *argv = command.replace("n2", node).split()
         assert program == "raftctl"
         cluster.run(*argv)

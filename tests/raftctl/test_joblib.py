@@ -1,4 +1,4 @@
-"""Where the joblib backend runs calls. ``tests/e2e/originals`` compares its behaviour with loky's."""
+"""Where the joblib backend runs calls. ``tests/e2e/differential`` compares its behaviour with loky's."""
 
 from __future__ import annotations
 

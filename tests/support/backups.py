@@ -21,13 +21,13 @@ class BackupSource:
     """A fake cluster that is backed up through n1.
 
     Attributes:
-        late: commands that n1 has not yet applied when a backup starts.
+        unapplied: commands that n1 has not yet applied when a backup starts.
     """
 
     def __init__(self, path: Path) -> None:
         self.world = SchedulerWorld(NODES)
         self.network = FakeNetwork(path / "source", NODES)
-        self.late: list[RecordBlob] = []
+        self.unapplied: list[RecordBlob] = []
         blobs = self.network.blobs("n1", FakeDirectory(NODES, self.world))
         self.backups = BackupCreator(
             lambda: self.world.state,
@@ -37,9 +37,9 @@ class BackupSource:
         )
 
     async def _refresh(self) -> None:
-        if self.late:  # installing a snapshot would replace the state object
+        if self.unapplied:  # installing a snapshot would replace the state object
             self.world.machine = StateMachine(State.thaw(self.world.state.freeze()))
-        for command in self.late:
+        for command in self.unapplied:
             self.world.propose(command)
 
     async def store(self, data: bytes, locations: Iterable[str]) -> str:

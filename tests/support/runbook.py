@@ -25,7 +25,7 @@ def mask_numbers(message: str) -> str:
     return re.sub(r"\d+(\.\w+)*", "#", message)
 
 
-def rows() -> dict[str, Row]:
+def read_runbook() -> dict[str, Row]:
     """Return the runbook entries by anchor."""
     line = re.compile(r'^\| <a id="([\w-]+)"></a>[^|]*\|([^|]*)\|([^|]*)\|', re.MULTILINE)
     return {

@@ -25,7 +25,7 @@ from raftd.scheduler.state.model import Eligibility
 from raftd.storage.errors import EntryFailed
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.shell import Shell
-from tests.support.runbook import mask_numbers, rows
+from tests.support.runbook import mask_numbers, read_runbook
 from tests.support.waiting import wait_until
 
 HOUR_S = 3_600
@@ -86,7 +86,7 @@ FAULTS: dict[str, Callable[[ThreadedCluster], object]] = {
 def test_findings_match_runbook_messages(shell: Shell, cluster: ThreadedCluster, situation: str) -> None:
     FAULTS[situation](cluster)
     messages = {mask_numbers(finding["message"]) for finding in shell("doctor", "-o", "json").value}
-    assert messages & set(rows()[situation].messages)
+    assert messages & set(read_runbook()[situation].messages)
 
 
 @pytest.mark.usefixtures("_short_timeouts")
@@ -107,7 +107,7 @@ def test_lost_majority_is_reported(
     assert run(["doctor", "-o", "json"]) == ExitCode.ERROR
     findings = json.loads(capsys.readouterr().out)
     [message] = [finding["message"] for finding in findings if finding["code"] == "no_quorum"]
-    assert rows()["two-disks-lost"].messages[0] in mask_numbers(message)
+    assert read_runbook()["two-disks-lost"].messages[0] in mask_numbers(message)
 
 
 @pytest.mark.usefixtures("_short_timeouts")
@@ -136,7 +136,7 @@ def test_entry_that_crashed_majority_is_reported(
 
     [(message, hint)] = [(finding["message"], finding["hint"]) for finding in errors if finding["hint"]]
     assert hint.endswith("--accept-loss")
-    assert rows()["failed-entry"].messages[0] in mask_numbers(message)
+    assert read_runbook()["failed-entry"].messages[0] in mask_numbers(message)
 
 
 @pytest.mark.cluster(3)

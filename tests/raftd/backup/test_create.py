@@ -48,7 +48,7 @@ async def test_backup_has_committed_state_and_no_tokens(tmp_path: Path, path: Pa
     source.world.state.invitations = (Invitation("anna", "operator", b"a secret digest"),)
     late = compute_ref(b"late")
     await store_replica(source.network.nodes["n1"], b"late")
-    source.late.append(RecordBlob(late, ("n1",)))
+    source.unapplied.append(RecordBlob(late, ("n1",)))
 
     await source.write(path)
     state = read_state(path)
