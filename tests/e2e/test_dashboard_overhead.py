@@ -1,7 +1,7 @@
 """Dashboard overhead and its limits. The figures are in docs/performance.md.
 
-``scripts/nightly page`` prints them. All but the initial load are CPU times, which are less sensitive to machine load
-than wall-clock times.
+``scripts/nightly dashboard`` prints them. All but the initial load are CPU times, which are less sensitive to machine
+load than wall-clock times.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.e2e.dashboard import TIMEOUT_S, get_asset_sizes, kill_on_exit
 from tests.support.browser import Page, browser, find_chromium
 from tests.support.process_cluster import ProcessCluster, stable_cluster
 
-pytestmark = [pytest.mark.check("page"), pytest.mark.browser, pytest.mark.nightly]
+pytestmark = [pytest.mark.check("dashboard"), pytest.mark.browser, pytest.mark.nightly]
 
 WINDOW_S = 20.0
 ALL_UP = "/All 5 nodes are up/.test(document.querySelector('#headline')?.textContent)"

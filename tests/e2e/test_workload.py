@@ -30,7 +30,7 @@ def shared_cluster() -> Iterator[ProcessCluster]:
 @pytest.mark.timeout(600)
 def test_client_history_is_consistent_under_faults(cluster: ProcessCluster, tmp_path: Path) -> None:
     """Keep this test first: the audit expects only its own clients' tasks."""
-    report = run(Plan(SEED, for_s=12), cluster, tmp_path / "run")
+    report = run(Plan(SEED, duration_s=12), cluster, tmp_path / "run")
     print(report)
     assert not report.failures, str(report)
 

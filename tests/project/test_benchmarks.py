@@ -12,7 +12,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from scripts.lib.bench import peers, release, report, rounds, systems, work, workload_comparison
+from scripts.lib.bench import peers, release, report, rounds, sized_workloads, systems, workload_comparison
 
 CALLS = {
     "version": "Ray 1",
@@ -27,7 +27,7 @@ COMMITS = {
     "commits_64": 5000.0,
     "commits_256": 9000.0,
     "failover_ms": 1500.0,
-    "cpu_ms": {"commit": {"leader": 0.5, "followers": 0.5, "client": 0.1}},
+    "cpu_ms": {"commit_ms": {"leader": 0.5, "followers": 0.5, "client": 0.1}},
 }
 
 
@@ -63,7 +63,7 @@ def test_ratios_use_baseline_from_same_round() -> None:
         "in_ms": 800.0,
         "array": 90.0,
         "array_sdk": 100.0,
-        "busy": 0.8,
+        "utilization": 0.8,
     }
     figures: dict[str, list[dict[str, Any]]] = {
         report.OURS: [{}, ours],
@@ -78,7 +78,9 @@ def test_ratios_use_baseline_from_same_round() -> None:
 
 @pytest.mark.parametrize("cost_ms", [0.2, 4.0, 11.0])
 def test_min_granularity_equals_per_task_overhead(cost_ms: float) -> None:
-    granularity_ms = work.find_min_granularity_ms(lambda length_ms: length_ms / (length_ms + cost_ms))
+    granularity_ms = sized_workloads.find_min_granularity_ms(
+        lambda length_ms: length_ms / (length_ms + cost_ms)
+    )
     assert granularity_ms == pytest.approx(cost_ms, rel=0.02)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from scripts.lib.bench import running_cluster, timing
-from scripts.lib.bench.running_cluster import MEASUREMENTS, BenchResult, Measurement, Workbench
+from scripts.lib.bench.running_cluster import MEASUREMENTS, BenchClient, BenchResult, Measurement
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner
@@ -37,14 +37,14 @@ async def test_interrupted_benchmark_deletes_in_flight_submissions(cluster: Thre
     async with make_client(cluster) as client:
         interrupted = asyncio.Event()
 
-        async def interrupted_round(bench: Workbench, result: BenchResult) -> None:
+        async def interrupted_round(bench: BenchClient, result: BenchResult) -> None:
             submissions = asyncio.gather(*(bench.submit_delayed() for _ in range(5)))
             await asyncio.sleep(0)
             submissions.cancel()
             interrupted.set()
             await submissions
 
-        measurement = asyncio.create_task(Measurement("", interrupted_round).run(Workbench(client), 0))
+        measurement = asyncio.create_task(Measurement("", interrupted_round).run(BenchClient(client), 0))
         await interrupted.wait()
         with pytest.raises(asyncio.CancelledError):
             await measurement

@@ -110,7 +110,7 @@ CALLS = {
     "call_ms": ("One call at a time", format_duration),
 }
 SHORT_CALLS = {
-    "busy": ("Utilization with a `map` of 3 ms calls", _format_ratio),
+    "utilization": ("Utilization with a `map` of 3 ms calls", _format_ratio),
     "min_granularity_ms": ("Minimum task duration for 50% utilization", format_duration),
 }
 VALUES = {
@@ -149,7 +149,7 @@ BASELINES = {
     **dict.fromkeys(VALUES, "time with a process pool"),
     **dict.fromkeys(FILES, "time with `cp` and `sync`"),
     "array": "throughput via the SDK",
-    "busy": "ideal speed",
+    "utilization": "ideal speed",
 }
 """Baseline descriptions for the metrics that are also reported as ratios."""
 
@@ -200,7 +200,7 @@ def _render_baselines(comparison: Comparison) -> Iterator[str]:
 
 def _divide_by_baseline(comparison: Comparison, system: str, key: str) -> list[float]:
     """Return a metric divided by its baseline, round by round."""
-    if key == "busy":
+    if key == "utilization":
         return comparison.values(system, key)
     if key == "array":
         peer, baseline_key = system, "array_sdk"

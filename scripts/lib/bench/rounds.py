@@ -18,7 +18,7 @@ from functools import partial
 from statistics import median
 from typing import Any
 
-from scripts.lib.bench import processes, timing, work
+from scripts.lib.bench import processes, sized_workloads, timing
 from scripts.lib.bench.functions import square
 from scripts.lib.bench.systems import (
     SYSTEMS,
@@ -53,7 +53,7 @@ METRICS: dict[str, type] = {
     "map": MapSystem,
     "batches": MapSystem,
     "programs": ProgramSystem,
-    "busy": FunctionSystem,
+    "utilization": FunctionSystem,
     "min_granularity_ms": FunctionSystem,
     "array_sdk": RaftScheduler,
     "array": RaftScheduler,
@@ -99,20 +99,20 @@ class Round:
             case "failover_ms" | "frozen_failover_ms":
                 signum = signal.SIGKILL if name == "failover_ms" else signal.SIGSTOP
                 return float(median([await system.fail_leader(signum) for _ in range(KILLS)]))
-            case "busy":
-                return work.measure_utilization(system.map_each, 3 * self._duration_s, 3.0)
+            case "utilization":
+                return sized_workloads.measure_utilization(system.map_each, 3 * self._duration_s, 3.0)
             case "min_granularity_ms":
-                return work.find_min_granularity_ms(
-                    partial(work.measure_utilization, system.call_each, self._duration_s / 2)
+                return sized_workloads.find_min_granularity_ms(
+                    partial(sized_workloads.measure_utilization, system.call_each, self._duration_s / 2)
                 )
             case "array" | "array_sdk":
                 run = system.run_array_with_cli if name == "array" else system.run_array_with_sdk
                 run(10)  # warm up the bytecode cache of a fresh checkout
-                return 1000 * ARRAY_COUNT / work.time_action_ms(partial(run, ARRAY_COUNT))
+                return 1000 * ARRAY_COUNT / sized_workloads.time_action_ms(partial(run, ARRAY_COUNT))
             case "values_ms" | "shared_ms" | "argument_ms" | "result_ms":
-                return work.time_large_values_ms(system, name)
+                return sized_workloads.time_large_values_ms(system, name)
             case "in_ms" | "out_ms":
-                return work.time_file_transfer_ms(
+                return sized_workloads.time_file_transfer_ms(
                     system.send_file if name == "in_ms" else system.fetch_file, self._scale
                 )
         return await self._run_microbenchmark(name)

@@ -1,6 +1,6 @@
 """``scripts/bench cluster``: latency and throughput of a cluster that is already running.
 
-Each measurement runs in rounds of about one second. `Workbench` submits a round's tasks and deletes them afterwards.
+Each measurement runs in rounds of about one second. `BenchClient` submits a round's tasks and deletes them afterwards.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ CLEANUP_BATCH_SIZE = 2_000
 """The maximum number of tasks that the cluster cancels or deletes per request."""
 
 
-class Workbench:
+class BenchClient:
     """Submits benchmark tasks and tracks them for cleanup."""
 
     def __init__(self, client: AsyncClient) -> None:
@@ -137,10 +137,10 @@ class Measurement:
     """
 
     description: str
-    run_round: Callable[[Workbench, BenchResult], Awaitable[None]]
+    run_round: Callable[[BenchClient, BenchResult], Awaitable[None]]
     kind: str = "noop"
 
-    async def run(self, bench: Workbench, duration_s: float) -> BenchResult:
+    async def run(self, bench: BenchClient, duration_s: float) -> BenchResult:
         """Run rounds for about `duration_s`, and at least one. Each round is cleaned up, even on error."""
         result = BenchResult()
         deadline_s = time.monotonic() + duration_s
@@ -159,36 +159,36 @@ class Measurement:
 
 
 async def _latency_round(
-    action: Callable[[Workbench], Awaitable[None]], bench: Workbench, result: BenchResult
+    action: Callable[[BenchClient], Awaitable[None]], bench: BenchClient, result: BenchResult
 ) -> None:
     """Run an operation sequentially for one round, and record its latencies."""
     result.times_ms += await timing.measure_latency(partial(action, bench), ROUND_S)
 
 
 async def _burst_round(
-    action: Callable[[Workbench, int], Awaitable[None]], bench: Workbench, result: BenchResult
+    action: Callable[[BenchClient, int], Awaitable[None]], bench: BenchClient, result: BenchResult
 ) -> None:
     """Run one burst of operations, and record its throughput."""
     result.rates.append(await timing.measure_burst(partial(action, bench), BURST_SIZE))
 
 
-async def _concurrent_round(bench: Workbench, result: BenchResult) -> None:
+async def _concurrent_round(bench: BenchClient, result: BenchResult) -> None:
     result.rates.append(await timing.measure_throughput(bench.submit_delayed, CONCURRENCY, ROUND_S))
 
 
 MEASUREMENTS = {
-    "commit": Measurement("submissions, one at a time", partial(_latency_round, Workbench.submit_delayed)),
+    "commit": Measurement("submissions, one at a time", partial(_latency_round, BenchClient.submit_delayed)),
     "commits": Measurement(f"submissions by {CONCURRENCY} callers", _concurrent_round),
     "bulk": Measurement(
-        f"{BURST_SIZE:,} submissions in one request", partial(_burst_round, Workbench.submit_delayed_batch)
+        f"{BURST_SIZE:,} submissions in one request", partial(_burst_round, BenchClient.submit_delayed_batch)
     ),
-    "task": Measurement("no-op tasks, one at a time", partial(_latency_round, Workbench.run_task)),
+    "task": Measurement("no-op tasks, one at a time", partial(_latency_round, BenchClient.run_task)),
     "array": Measurement(
-        f"an array of {BURST_SIZE:,} no-op tasks", partial(_burst_round, Workbench.run_array)
+        f"an array of {BURST_SIZE:,} no-op tasks", partial(_burst_round, BenchClient.run_array)
     ),
-    "call": Measurement("Python calls, one at a time", partial(_latency_round, Workbench.call), PYTHON),
+    "call": Measurement("Python calls, one at a time", partial(_latency_round, BenchClient.call), PYTHON),
     "calls": Measurement(
-        f"{BURST_SIZE:,} concurrent Python calls", partial(_burst_round, Workbench.call_many), PYTHON
+        f"{BURST_SIZE:,} concurrent Python calls", partial(_burst_round, BenchClient.call_many), PYTHON
     ),
 }
 
@@ -199,7 +199,7 @@ async def measure(client: AsyncClient, names: Sequence[str], duration_s: float) 
     if status.pending or status.running:
         print(f"note: competing with {status.running} running and {status.pending} pending tasks")
     kinds = {kind for node in status.nodes if node.slots for kind in node.kinds}
-    bench = Workbench(client)
+    bench = BenchClient(client)
     for name in names:
         measurement = MEASUREMENTS[name]
         if measurement.kind not in kinds:

@@ -23,7 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from scripts.lib.bench import functions, processes, work
+from scripts.lib.bench import functions, processes, sized_workloads
 from scripts.lib.bench.functions import MB, new_array, square
 from scripts.lib.bench.processes import Meter
 from scripts.lib.bench.report import BEFORE, OURS
@@ -102,7 +102,7 @@ def _search(trial: Trial, estimator: Any, grid: dict[str, Any], samples: Any, la
     backend, n_jobs = {OURS: ("raft", -1), "dask": ("dask", -1), "joblib": ("loky", WORKERS)}[trial.name]
     search = GridSearchCV(estimator, grid, refit=False, error_score="raise")
     with joblib.parallel_config(backend, n_jobs=n_jobs):
-        work.warm_up(call_all)
+        sized_workloads.warm_up(call_all)
         with trial.meter:
             search.fit(samples, labels)
     return list(search.cv_results_["mean_test_score"])
@@ -113,7 +113,7 @@ def _sum_dask_array(trial: Trial, **options: int) -> None:
 
     system = trial.system
     chunk_length = 10_000
-    work.warm_up(
+    sized_workloads.warm_up(
         lambda function, values: system.call_each(
             partial(functions.call_with_imports, ["dask.array"], function), values
         )
@@ -135,7 +135,7 @@ def _submit_short_calls(trial: Trial, max_workers: int | None) -> None:
 
     numbers = range(trial.scaled(400))
     with raftctl.RaftExecutor(max_workers) as executor:
-        work.warm_up(lambda function, values: list(executor.map(function, values, chunksize=1)))
+        sized_workloads.warm_up(lambda function, values: list(executor.map(function, values, chunksize=1)))
         with trial.meter:
             futures = [executor.submit(square, number) for number in numbers]
             results = [future.result() for future in futures]
@@ -144,7 +144,7 @@ def _submit_short_calls(trial: Trial, max_workers: int | None) -> None:
 
 def _call_sequentially(trial: Trial) -> None:
     numbers = range(trial.scaled(100))
-    work.warm_up(trial.system.call_each)
+    sized_workloads.warm_up(trial.system.call_each)
     with trial.meter:
         results = [trial.system.call_each(square, [number])[0] for number in numbers]
     _verify(results, list(map(square, numbers)))
@@ -156,7 +156,7 @@ def _share_array(trial: Trial, function: Callable[[Any], int]) -> None:
     expected = function(array.copy())
     if trial.name == "dask" and function is functions.overwrite:
         function = functions.overwrite_copy  # Dask calls share their arguments and must not modify them
-    work.warm_up(trial.system.call_each)
+    sized_workloads.warm_up(trial.system.call_each)
     with trial.meter:
         results = trial.system.call_each(function, [trial.system.share(array)] * count)
     _verify(results, [expected] * count)
@@ -164,7 +164,7 @@ def _share_array(trial: Trial, function: Callable[[Any], int]) -> None:
 
 def _exchange_values(trial: Trial) -> None:
     arrays = [new_array(MB) for _ in range(trial.scaled(50))]
-    work.warm_up(trial.system.call_each)
+    sized_workloads.warm_up(trial.system.call_each)
     with trial.meter:
         results = trial.system.call_each(functions.invert, arrays)
     for result, array in zip(results, arrays, strict=True):
@@ -196,7 +196,7 @@ def _render(trial: Trial, samples: int) -> list[float]:
         if trial.name == OURS:
             _run_in_terminal("raftctl", "render", "--samples", count, "-o", str(image))
         else:
-            _run_in_terminal("scripts.lib.bench.plain_render", str(work.CORES), count, str(image))
+            _run_in_terminal("scripts.lib.bench.plain_render", str(sized_workloads.CORES), count, str(image))
 
     import mitsuba
     import numpy as np

@@ -38,13 +38,13 @@ class Plan:
     """Run parameters. A plan fixes the random choices, but real timing makes every history different.
 
     Attributes:
-        for_s: duration of fault injection.
+        duration_s: duration of fault injection.
         pause_s: mean time between a client's operations.
         with_map: whether an additional client calls ``RaftExecutor.map``.
     """
 
     seed: int
-    for_s: float
+    duration_s: float
     client_count: int = 8
     pause_s: float = 0.3
     with_map: bool = False
@@ -88,7 +88,7 @@ def format_reproduction(report: Report) -> str:
     plan = report.plan
     return (
         f"seed {plan.seed}; history and ledger: {report.directory}\n"
-        f"rerun with this seed:  scripts/workload --seed {plan.seed} --for-s {plan.for_s:g}\n"
+        f"rerun with this seed:  scripts/workload --seed {plan.seed} --for-s {plan.duration_s:g}\n"
         f"repeat the audit:      scripts/workload --audit {report.directory}"
     )
 
@@ -131,7 +131,7 @@ async def _run(plan: Plan, cluster: ProcessCluster, directory: Path, history: Hi
         nemesis_task = group.create_task(asyncio.to_thread(nemesis.run))
         try:
             await asyncio.wait(
-                {nemesis_task, watch_task}, timeout=plan.for_s, return_when=asyncio.FIRST_COMPLETED
+                {nemesis_task, watch_task}, timeout=plan.duration_s, return_when=asyncio.FIRST_COMPLETED
             )
         finally:
             stopping.set()
