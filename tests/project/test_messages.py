@@ -10,7 +10,7 @@ import pytest
 
 from raftctl.cli.root import COMMANDS
 from raftctl.errors import option_name
-from tests.raftctl.cli.command_tree import every_command
+from tests.raftctl.cli.command_tree import iter_commands
 
 pytestmark = pytest.mark.ci
 
@@ -169,7 +169,7 @@ def test_error_parameters_exist_in_sdk_and_cli() -> None:
     nodes = [node for _, nodes in modules(*sdk) for node in nodes]
     arguments = {node.arg for node in nodes if isinstance(node, ast.arg)}
     fields = {ast.unparse(node.target) for node in nodes if isinstance(node, ast.AnnAssign)}
-    options = {name for _, command in every_command() for param in command.params for name in param.opts}
+    options = {name for _, command in iter_commands() for param in command.params for name in param.opts}
 
     assert "mem" in parameters
     assert parameters - arguments - fields == set()

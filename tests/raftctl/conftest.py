@@ -13,9 +13,9 @@ from raftctl.commands import kinds
 from raftctl.commands.waiting import messages
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftd.tasks import runtime_env
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner
-from tests.raftctl.harness.shell import Shell
 from tests.support import ROOT
 
 
@@ -28,18 +28,18 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[ThreadedCluster]:
 
 
 @pytest.fixture
-def slots(cluster: ThreadedCluster) -> Iterator[FunctionRunner]:
-    """Run the cluster's tasks until the test calls ``cluster.hold()``."""
+def task_runner(cluster: ThreadedCluster) -> Iterator[FunctionRunner]:
+    """Run the cluster's tasks until the test calls ``cluster.pause_scheduling()``."""
     with FunctionRunner(cluster) as runner:
         yield runner
 
 
 @pytest.fixture
-def joined(
+def join_path(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
 ) -> str:
     """Select the cluster through RAFTCTL_JOIN_FILE, which subprocesses inherit. Return the file's path."""
-    path = cluster.write_join_file(tmp_path_factory.mktemp("joined") / "n1.join")
+    path = cluster.write_join_file(tmp_path_factory.mktemp("join") / "n1.join")
     monkeypatch.setenv("RAFTCTL_JOIN_FILE", path)
     return path
 
@@ -78,9 +78,9 @@ def _short_timeouts(monkeypatch: pytest.MonkeyPatch, _default_timeouts: None) ->
 
 
 @pytest.fixture
-def shell(cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str], joined: str) -> Shell:
-    """Return a shell connected to the `cluster` fixture."""
-    return Shell(cluster, capsys)
+def cli(cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str], join_path: str) -> CliRunner:
+    """Return a CLI runner connected to the `cluster` fixture."""
+    return CliRunner(cluster, capsys)
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from raftctl import Client
 from raftd.base.digests import digest_of
 from raftd.errors import ExitCode
 from raftd.tasks.files import list_files, pack
+from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import BackgroundCommand, Shell
 from tests.raftd.slot.projects import write_files
 from tests.support.syncs import SyncRecorder
 
@@ -35,7 +35,7 @@ def syncs(
     cluster.submit(2)
     for task_id in ("t1", "t2"):
         files = {"file": b"data", "tree/": (tmp_path / "archive").read_bytes()}
-        cluster.end(task_id, inline=b"data", files=files)
+        cluster.finish_task(task_id, inline=b"data", files=files)
 
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
@@ -44,26 +44,26 @@ def syncs(
 
 
 @pytest.mark.parametrize("command", EXPECTED_SYNCS)
-def test_command_syncs_its_files(shell: Shell, syncs: SyncRecorder, command: str) -> None:
-    assert shell(*command.split()).code == ExitCode.OK
+def test_command_syncs_its_files(cli: CliRunner, syncs: SyncRecorder, command: str) -> None:
+    assert cli(*command.split()).code == ExitCode.OK
     assert (syncs.unsynced(), syncs.names) == ([], EXPECTED_SYNCS[command])
 
 
 @pytest.mark.parametrize("command", EXPECTED_SYNCS)
-def test_failed_sync_fails_the_command(shell: Shell, syncs: SyncRecorder, command: str) -> None:
+def test_failed_sync_fails_the_command(cli: CliRunner, syncs: SyncRecorder, command: str) -> None:
     syncs.errno = errno.EIO
-    result = shell(*command.split())
+    result = cli(*command.split())
     assert (result.code, result.out) == (ExitCode.ERROR, "")
     assert os.strerror(errno.EIO) in result.err
 
 
 def test_job_array_syncs_once(
-    shell: Shell, cluster: ThreadedCluster, syncs: SyncRecorder, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, syncs: SyncRecorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
-    command = BackgroundCommand(shell, "run", "--array", "1-2", "--out", "a", "--into", "{}", "echo {} >a")
+    command = BackgroundCommand(cli, "run", "--array", "1-2", "--out", "a", "--into", "{}", "echo {} >a")
     for task_id in ("t3", "t4"):
-        cluster.end(task_id, files={"a": b"a"})
+        cluster.finish_task(task_id, files={"a": b"a"})
     assert command.result().code == ExitCode.OK
     assert (syncs.unsynced(), syncs.names) == ([], ["syncfs"])
 
@@ -75,19 +75,19 @@ def test_sdk_download_syncs_once(cluster: ThreadedCluster, syncs: SyncRecorder) 
 
 
 @pytest.mark.parametrize("command", ["result t1 -o", f"blob get {DIGEST} --into"])
-def test_download_writes_into_a_fifo(shell: Shell, syncs: SyncRecorder, command: str) -> None:
+def test_download_writes_into_a_fifo(cli: CliRunner, syncs: SyncRecorder, command: str) -> None:
     os.mkfifo("out.fifo")
     syncs.errno = errno.EIO
     with open(os.open("out.fifo", os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
-        assert shell(*command.split(), "out.fifo").code == ExitCode.OK
+        assert cli(*command.split(), "out.fifo").code == ExitCode.OK
         assert reader.read() == b"data"
 
 
 @pytest.mark.parametrize("command", ["result t1 -o", f"blob get {DIGEST} --into"])
-def test_download_writes_through_a_named_symlink(shell: Shell, syncs: SyncRecorder, command: str) -> None:
+def test_download_writes_through_a_named_symlink(cli: CliRunner, syncs: SyncRecorder, command: str) -> None:
     """``/dev/stdout`` is such a symlink if the output is redirected to a file."""
     Path("file").touch()
     Path("link").symlink_to("file")
-    assert shell(*command.split(), "link").code == ExitCode.OK
+    assert cli(*command.split(), "link").code == ExitCode.OK
     assert Path("file").read_bytes() == b"data"
     assert Path("file").absolute() not in syncs.unsynced()

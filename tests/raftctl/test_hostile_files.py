@@ -24,8 +24,8 @@ from raftd.base.replacing import replacing
 from raftd.errors import BlobCorrupt, ExitCode, InvalidRequest, UnsafePath
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.placeholders import fill
+from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import BackgroundCommand, Shell
 
 
 @pytest.fixture
@@ -61,12 +61,12 @@ def finish_with_files(
     with Client(cluster.endpoints) as client:
         accepted = client.submit(Submission("noop", array=array))
     task_id = accepted.task_id or accepted.task_ids[0]
-    cluster.end(task_id, files=files)
+    cluster.finish_task(task_id, files=files)
     return task_id
 
 
 def test_array_value_cannot_escape_output_directory(
-    shell: Shell, cluster: ThreadedCluster, home: Path
+    cli: CliRunner, cluster: ThreadedCluster, home: Path
 ) -> None:
     Path("out").mkdir()
     Path("out/link").symlink_to(home / "outside")
@@ -87,7 +87,7 @@ def test_array_value_cannot_escape_output_directory(
         ("out/li{}", {"": "nk"}),
     ):
         task_id = finish_with_files(cluster, {"key": b"1"}, values)
-        result = shell("result", task_id, "--into", into)
+        result = cli("result", task_id, "--into", into)
         assert result.code == ExitCode.ERROR, into
         assert task_id in result.err, into
         assert not files_in(home), into
@@ -95,18 +95,20 @@ def test_array_value_cannot_escape_output_directory(
 
 
 def test_literal_path_prefix_is_trusted(
-    shell: Shell, cluster: ThreadedCluster, home: Path, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(home))
     Path("link").symlink_to(home / "outside")
     task_id = finish_with_files(cluster, {"f": b"1"}, {"a": "/data/../x..y.txt", "b": "~"})
     for into in ("link/{a/}", "../outside/run-{a/.}", "~/outside/{}", "{b}", "link"):
-        assert shell("result", task_id, "--into", into).code == ExitCode.OK
+        assert cli("result", task_id, "--into", into).code == ExitCode.OK
     assert files_in(home / "outside") == {"x..y.txt/f", "run-x..y/f", "0/f", "f"}
     assert Path("~/f").exists()
 
 
-def test_unsafe_or_malformed_archive_is_rejected(shell: Shell, cluster: ThreadedCluster, home: Path) -> None:
+def test_unsafe_or_malformed_archive_is_rejected(
+    cli: CliRunner, cluster: ThreadedCluster, home: Path
+) -> None:
     Path("out").mkdir()
     Path("out/link").symlink_to(home / "outside")
     directory = make_archive({"name": "d", "type": tarfile.DIRTYPE})[: tarfile.BLOCKSIZE]
@@ -130,7 +132,7 @@ def test_unsafe_or_malformed_archive_is_rejected(shell: Shell, cluster: Threaded
         {"a/": directory + make_archive("lost")[:100]},
         {"a/": directory},
     ):
-        result = shell("result", finish_with_files(cluster, files), "--into", "out")
+        result = cli("result", finish_with_files(cluster, files), "--into", "out")
         assert result.code == ExitCode.ERROR, result.err
         assert "bug" not in result.err
         assert not files_in(home), result.err
@@ -138,7 +140,7 @@ def test_unsafe_or_malformed_archive_is_rejected(shell: Shell, cluster: Threaded
 
     # An archive can neither set special mode bits nor replace a file that the record lists.
     files = {"./": make_archive({"name": "setuid", "mode": 0o6777}, "#named"), "#named": b"announced"}
-    assert shell("result", finish_with_files(cluster, files), "--into", "out").code == ExitCode.OK
+    assert cli("result", finish_with_files(cluster, files), "--into", "out").code == ExitCode.OK
     assert Path("out/setuid").stat().st_mode & 0o7100 == 0o100
     assert Path("out/#named").read_text() == "announced"
 
@@ -160,37 +162,39 @@ def test_sdk_rejects_unsafe_names_and_wrong_sizes(cluster: ThreadedCluster, home
 
 
 def test_run_fails_on_missing_or_unrequested_outputs(
-    shell: Shell, cluster: ThreadedCluster, home: Path
+    cli: CliRunner, cluster: ThreadedCluster, home: Path
 ) -> None:
-    command = BackgroundCommand(shell, "run", "--array", "1-3", "--out", "r{}", "train")
-    cluster.end("t1", files={"r1": b"", "r2": b""})
-    cluster.end("t2")
-    cluster.end("t3", files={"r3": b"", "other/": make_archive()})
+    command = BackgroundCommand(cli, "run", "--array", "1-3", "--out", "r{}", "train")
+    cluster.finish_task("t1", files={"r1": b"", "r2": b""})
+    cluster.finish_task("t2")
+    cluster.finish_task("t3", files={"r3": b"", "other/": make_archive()})
     result = command.result()
     assert result.code == ExitCode.NOT_RUN, result.err
     assert "files of 3 tasks" in result.err
     assert sorted(os.listdir()) == ["r1", "r3"]
 
 
-def test_run_trusts_only_user_supplied_paths(shell: Shell, cluster: ThreadedCluster, home: Path) -> None:
+def test_run_trusts_only_user_supplied_paths(cli: CliRunner, cluster: ThreadedCluster, home: Path) -> None:
     (home / "scratch").mkdir()
     (home / "outside/data").symlink_to(home / "scratch")
     (home / "scratch/link").symlink_to(home / "project")
     each = ("--each", f"f={home}/outside/a.bam,../outside/b.bam")
-    command = BackgroundCommand(shell, "run", *each, "--into", "{f//}", "--out", "data", "index", "{f}")
-    cluster.end("t1", files={"data/": make_archive("a.bai")})
-    cluster.end("t2", files={"data/": make_archive("b.bai", "link/Makefile")})
+    command = BackgroundCommand(cli, "run", *each, "--into", "{f//}", "--out", "data", "index", "{f}")
+    cluster.finish_task("t1", files={"data/": make_archive("a.bai")})
+    cluster.finish_task("t2", files={"data/": make_archive("b.bai", "link/Makefile")})
     assert "through symlink" in command.result().err
     assert files_in(home) == {"scratch/a.bai", "scratch/b.bai"}
 
 
-def test_path_traversal_is_rejected_on_submission(shell: Shell, cluster: ThreadedCluster, home: Path) -> None:
+def test_path_traversal_is_rejected_on_submission(
+    cli: CliRunner, cluster: ThreadedCluster, home: Path
+) -> None:
     argv = ("--each", "s=a,../../notes", "echo", "{s}")
     for option in (("--cwd", ".", "--stdout"), ("--cwd", ".", "--stderr"), ("--out", "x", "--into")):
         for mode in (["--dry-run"], []):
-            assert "../../notes" in shell("run", *mode, *option, "logs/{s}.log", *argv).err
+            assert "../../notes" in cli("run", *mode, *option, "logs/{s}.log", *argv).err
         for path in ("{s}.log", "logs/{s/}.log", "../logs/{}.log"):
-            assert shell("run", "--dry-run", *option, path, *argv).code == ExitCode.OK
+            assert cli("run", "--dry-run", *option, path, *argv).code == ExitCode.OK
 
     array = ArrayRange.each(["../../notes"])
     with Client(cluster.endpoints) as client:
@@ -200,7 +204,7 @@ def test_path_traversal_is_rejected_on_submission(shell: Shell, cluster: Threade
 
     spec = {"kind": "shell", "args": ["true"], "stdout": "/logs/{}", "each": ["../../notes"]}
     Path("tasks.json").write_text(json.dumps(spec))
-    assert "../../notes" in shell("submit", "--file", "tasks.json").err
+    assert "../../notes" in cli("submit", "--file", "tasks.json").err
     assert not cluster.tasks
 
 
@@ -230,7 +234,7 @@ with replacing(pathlib.Path("a")), replacing(pathlib.Path("d/b")):
 
 
 def test_download_removes_only_abandoned_partial_files(
-    shell: Shell, cluster: ThreadedCluster, home: Path
+    cli: CliRunner, cluster: ThreadedCluster, home: Path
 ) -> None:
     Path("d").mkdir()
     user_files = {"a.part", ".a.part", ".a.20261227.part"}
@@ -241,7 +245,7 @@ def test_download_removes_only_abandoned_partial_files(
 
     task_id = finish_with_files(cluster, {"a": b"", "d/": make_archive("b")})
     with replacing(Path("running")):
-        assert shell("result", task_id, "--into", ".").code == ExitCode.OK
+        assert cli("result", task_id, "--into", ".").code == ExitCode.OK
     assert files_in(Path()) == user_files | {"a", "d/b", "running"}
 
 
@@ -255,40 +259,40 @@ def test_download_removes_only_abandoned_partial_files(
     ids=["directory", "link", "file"],
 )
 def test_symlink_within_the_output_is_followed(
-    shell: Shell, cluster: ThreadedCluster, home: Path, pattern: str, files: dict[str, bytes]
+    cli: CliRunner, cluster: ThreadedCluster, home: Path, pattern: str, files: dict[str, bytes]
 ) -> None:
     Path("e/v1").mkdir(parents=True)
     Path("e/latest").symlink_to("v1")
-    command = BackgroundCommand(shell, "run", "--array", "1-1", "--out", pattern, "train", "{}")
-    cluster.end("t1", files=files)
+    command = BackgroundCommand(cli, "run", "--array", "1-1", "--out", pattern, "train", "{}")
+    cluster.finish_task("t1", files=files)
     assert command.result().code == ExitCode.OK
 
     Path("e/v1/new").unlink()
-    assert shell("result", "t1", "--into", ".").code == ExitCode.OK
+    assert cli("result", "t1", "--into", ".").code == ExitCode.OK
     assert files_in(home) == {"project/e/v1/new"}
     assert Path("e/latest").is_symlink()
 
 
 @pytest.mark.parametrize("target", ["..", "../src", "../../outside", "exit", "latest/../exit", "missing"])
 def test_symlink_that_leaves_the_output_is_rejected(
-    shell: Shell, cluster: ThreadedCluster, home: Path, target: str
+    cli: CliRunner, cluster: ThreadedCluster, home: Path, target: str
 ) -> None:
     Path("e").mkdir()
     Path("src").mkdir()
     Path("e/exit").symlink_to(home / "outside")
     Path("e/latest").symlink_to(target)
-    command = BackgroundCommand(shell, "run", "--array", "1-1", "--out", "e", "train", "{}")
-    cluster.end("t1", files={"e/": make_archive("latest/new")})
+    command = BackgroundCommand(cli, "run", "--array", "1-1", "--out", "e", "train", "{}")
+    cluster.finish_task("t1", files={"e/": make_archive("latest/new")})
     assert "through symlink" in command.result().err
-    assert "through symlink" in shell("result", "t1", "--into", ".").err
+    assert "through symlink" in cli("result", "t1", "--into", ".").err
     assert not files_in(home)
 
 
-def test_symlink_cannot_reach_unrequested_files(shell: Shell, cluster: ThreadedCluster, home: Path) -> None:
+def test_symlink_cannot_reach_unrequested_files(cli: CliRunner, cluster: ThreadedCluster, home: Path) -> None:
     Path("e/v1").mkdir(parents=True)
     Path("e/latest").symlink_to("v1")
-    command = BackgroundCommand(shell, "run", "--array", "1-1", "--out", "e/l*", "train", "{}")
-    cluster.end("t1", files={"e/latest/": make_archive("new")})
+    command = BackgroundCommand(cli, "run", "--array", "1-1", "--out", "e/l*", "train", "{}")
+    cluster.finish_task("t1", files={"e/latest/": make_archive("new")})
     assert command.result().code == ExitCode.NOT_RUN
     assert not files_in(home)
 
@@ -296,11 +300,11 @@ def test_symlink_cannot_reach_unrequested_files(shell: Shell, cluster: ThreadedC
 @pytest.mark.usefixtures("home")
 @pytest.mark.parametrize("entries", [[("latest/a", "v1/a")], [("latest/a",), ("v1/a",)]])
 def test_symlink_cannot_make_outputs_overwrite_each_other(
-    shell: Shell, cluster: ThreadedCluster, entries: list[tuple[str, ...]]
+    cli: CliRunner, cluster: ThreadedCluster, entries: list[tuple[str, ...]]
 ) -> None:
     Path("e/v1").mkdir(parents=True)
     Path("e/latest").symlink_to("v1")
     task_ids = [finish_with_files(cluster, {"e/": make_archive(*names)}) for names in entries]
-    result = shell("result", *task_ids, "--into", ".")
+    result = cli("result", *task_ids, "--into", ".")
     assert result.code != ExitCode.OK
     assert "e/v1/a" in result.err

@@ -43,7 +43,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support.sample_archive import BLOB, MANIFEST, STATE, VALID_ARCHIVE, build_archive
 
-MEMBER = join_file.prepare("farm", ["m1:7411"])[0]
+MEMBER = join_file.prepare("prod", ["m1:7411"])[0]
 JOIN_TEXT = join_file._encode("m1.join", MEMBER).encode()
 BRACKETS = b"[" * 100_000
 JUNK = (
@@ -216,7 +216,7 @@ def make_readers(cluster: ThreadedCluster) -> dict[str, Reader]:
 
 @pytest.fixture
 def readers(
-    cluster: ThreadedCluster, joined: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, join_path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> dict[str, Reader]:
     for name in ("XDG_STATE_HOME", "XDG_CONFIG_HOME"):
         monkeypatch.setenv(name, str(tmp_path))

@@ -156,7 +156,7 @@ def attacker() -> Iterator[HostileWorker]:
         patch.setattr(WorkerService, "Logs", forge_stream)
         cluster.start_worker("a2")
         cluster.submit()
-        cluster.start("t1", on="n2")
+        cluster.start_task("t1", on="n2")
         worker = HostileWorker(cluster)
         worker.restart()
         yield worker

@@ -14,7 +14,7 @@ from tests.support.waiting import wait_until
 CALL = joblib.delayed(os.getpid)()
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 @pytest.mark.cluster(slots=1)
 @pytest.mark.parametrize(("n_jobs", "task_count"), [(None, 1), (-1, 1), (-2, 1), (-100, 1), (1, 0)])
 def test_only_n_jobs_1_runs_locally(cluster: ThreadedCluster, n_jobs: int | None, task_count: int) -> None:
@@ -43,7 +43,7 @@ def test_slots_that_cannot_run_python_do_not_limit_the_backlog(cluster: Threaded
     assert RaftBackend(cluster=cluster.endpoints).effective_n_jobs(-1) > 2
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 def test_executor_options_can_be_passed_to_parallel(cluster: ThreadedCluster) -> None:
     joblib.Parallel(backend="raft", cluster=cluster.endpoints, priority=7, max_nbytes=1)([CALL])
     assert cluster.spec("t1").priority == 7

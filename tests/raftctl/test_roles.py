@@ -118,8 +118,8 @@ async def test_each_role_has_exactly_its_permissions(cluster: ThreadedCluster) -
         "unauthenticated": "",
         **{role: cluster.invite(role, role).token for role in ("viewer", "submitter", "operator")},
         "cluster token": cluster.token,
-        "attempt": cluster.start("t1").credentials["RAFTCTL_TOKEN"],
-        "new worker": cluster.invite("farm", "worker").token,
+        "attempt": cluster.start_task("t1").credentials["RAFTCTL_TOKEN"],
+        "new worker": cluster.invite("prod", "worker").token,
         "worker": cluster.start_worker("w1").serving.local,
         "member": member_node(CLUSTER_ID, 77, "n77"),
     }

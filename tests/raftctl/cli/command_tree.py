@@ -17,6 +17,6 @@ def _iter_leaves(path: str, command: Any) -> Iterator[tuple[str, Any]]:
         yield from _iter_leaves(f"{path} {name}", subcommand)
 
 
-def every_command() -> Iterator[tuple[str, Any]]:
+def iter_commands() -> Iterator[tuple[str, Any]]:
     for name in root.COMMANDS:
         yield from _iter_leaves(name, root.get_root().get_command(None, name))

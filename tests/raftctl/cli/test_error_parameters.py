@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from raftctl import Client, RaftdError, Submission
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ from tests.raftctl.harness.shell import Shell
     ],
 )
 def test_error_names_sdk_parameter_or_cli_option(
-    shell: Shell, cluster: ThreadedCluster, fields: dict[str, Any], args: str, parameter: str, option: str
+    cli: CliRunner, cluster: ThreadedCluster, fields: dict[str, Any], args: str, parameter: str, option: str
 ) -> None:
     with Client(cluster.endpoints) as client:
         client.submit(Submission("noop", limits={"db": 2}, delay=3600))
@@ -28,6 +28,6 @@ def test_error_names_sdk_parameter_or_cli_option(
     assert parameter in str(exc_info.value)
     assert "--" not in "".join(traceback.format_exception_only(exc_info.value))
 
-    stderr = shell("submit", "noop", *args.split()).err
+    stderr = cli("submit", "noop", *args.split()).err
     assert option in stderr
     assert parameter not in stderr

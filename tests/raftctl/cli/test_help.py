@@ -20,8 +20,8 @@ from raftd.tasks import registry
 from raftd.tasks.context import TaskContext
 from raftd.tasks.registry import Args, task
 from raftd.tasks.render import frame
-from tests.raftctl.cli.command_tree import EXAMPLE, every_command
-from tests.raftctl.harness.shell import Shell
+from tests.raftctl.cli.command_tree import EXAMPLE, iter_commands
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.support import repository_files
 
 MAX_HELP_WIDTH = 78  # 80 columns, less the indentation
@@ -34,7 +34,7 @@ def parse_example(line: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("path", "command"), [pytest.param(path, command, id=path) for path, command in every_command()]
+    ("path", "command"), [pytest.param(path, command, id=path) for path, command in iter_commands()]
 )
 def test_every_command_has_a_valid_example(path: str, command: Any) -> None:
     examples = EXAMPLE.findall(command.help or "")
@@ -45,8 +45,8 @@ def test_every_command_has_a_valid_example(path: str, command: Any) -> None:
 
 
 @pytest.mark.parametrize(("command", "first_option"), [("run", "--detach"), ("submit", "--wait")])
-def test_task_options_are_grouped_into_panels(shell: Shell, command: str, first_option: str) -> None:
-    sections = re.findall(r"^(\w[\w ]*):\n((?:  .*\n)+)", shell(command, "--help").out, re.MULTILINE)
+def test_task_options_are_grouped_into_panels(cli: CliRunner, command: str, first_option: str) -> None:
+    sections = re.findall(r"^(\w[\w ]*):\n((?:  .*\n)+)", cli(command, "--help").out, re.MULTILINE)
     groups = {title: re.findall(r"^  (?:-\w, )?([\w-]+)", rows, re.MULTILINE) for title, rows in sections}
     assert list(groups)[:3] == ["Arguments", "Common options", "Job arrays"]
     assert groups["Common options"][0] == first_option
@@ -107,27 +107,27 @@ def test_kind_help_falls_back_to_validation_error() -> None:
     assert "raftctl submit count 3" in text
 
 
-def test_kinds_command_lists_and_describes_kinds(shell: Shell) -> None:
-    kinds_by_name = {row["kind"]: row for row in shell("kinds", "-o", "json").value}
+def test_kinds_command_lists_and_describes_kinds(cli: CliRunner) -> None:
+    kinds_by_name = {row["kind"]: row for row in cli("kinds", "-o", "json").json()}
     assert {"noop", "python", "render-tile", "shell", "sleep"} <= kinds_by_name.keys()
     assert kinds_by_name["shell"]["opt_in"]
-    result = shell("kinds", "sleep")
+    result = cli("kinds", "sleep")
     assert "Arguments: SECONDS" in result.out
-    assert shell("submit", "sleep", "--help").out == result.out
-    assert shell("kinds", "juggle").code == ExitCode.NOT_FOUND
+    assert cli("submit", "sleep", "--help").out == result.out
+    assert cli("kinds", "juggle").code == ExitCode.NOT_FOUND
 
 
 def test_each_command_is_listed_once() -> None:
-    callbacks = [inspect.unwrap(command.callback) for _, command in every_command()]
+    callbacks = [inspect.unwrap(command.callback) for _, command in iter_commands()]
     assert len(callbacks) == len(set(callbacks))
-    assert not any(command.hidden for _, command in every_command())
+    assert not any(command.hidden for _, command in iter_commands())
 
 
 @pytest.mark.parametrize("name", ALIASES)
-def test_alias_shares_help_and_completion_with_its_command(shell: Shell, name: str) -> None:
+def test_alias_shares_help_and_completion_with_its_command(cli: CliRunner, name: str) -> None:
     alias = name.split()
     expansion = ALIASES[name].expansion.split()
-    _usage, description = shell(*expansion, "--help").out.split("\n", 1)
-    assert shell(alias[0], "-v", *alias[1:], "--help").out.endswith(description)
+    _usage, description = cli(*expansion, "--help").out.split("\n", 1)
+    assert cli(alias[0], "-v", *alias[1:], "--help").out.endswith(description)
     assert alias[-1] in complete(alias)
     assert complete([*alias, "--"]) == complete([*expansion, "--"])

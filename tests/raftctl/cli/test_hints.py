@@ -14,12 +14,12 @@ from raftctl.discovery.target import Target
 @pytest.mark.parametrize("name", ["my staging.join", r"a\1\g.join", "anna's, raftctl status.join"])
 def test_hint_includes_quoted_join_file(
     name: str,
-    joined: str,
+    join_path: str,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    path = str(shutil.copy(joined, tmp_path / name))
+    path = str(shutil.copy(join_path, tmp_path / name))
     monkeypatch.delenv("RAFTCTL_JOIN_FILE")
     assert run(["--join-file", path, "task", "info", "last"]) != 0
     _, *argv = shlex.split(capsys.readouterr().err.partition("try: ")[2])
@@ -27,14 +27,16 @@ def test_hint_includes_quoted_join_file(
     assert run(argv) == 0
 
 
-def test_server_hint_mentions_explicit_cluster_flags(joined: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_server_hint_mentions_explicit_cluster_flags(
+    join_path: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run(["task", "info", "t99"]) != 0
     plain_error = capsys.readouterr().err.rstrip()
     assert plain_error.endswith("raftctl task list")
-    assert run(["--join-file", joined, "task", "info", "t99"]) != 0
+    assert run(["--join-file", join_path, "task", "info", "t99"]) != 0
     qualified_error = capsys.readouterr().err
     assert qualified_error.startswith(plain_error)
-    assert f"raftctl --join-file {shlex.quote(joined)}" in qualified_error
+    assert f"raftctl --join-file {shlex.quote(join_path)}" in qualified_error
 
 
 @pytest.mark.parametrize(
@@ -46,15 +48,15 @@ def test_usage_hint_names_the_cluster_once(line: str, capsys: pytest.CaptureFixt
 
 
 def test_tables_and_json_qualify_hints_but_not_user_data(
-    joined: str, capsys: pytest.CaptureFixture[str]
+    join_path: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def invoke(line: str) -> str:
-        assert run(["--join-file", joined, *shlex.split(line)]) == 0
+        assert run(["--join-file", join_path, *shlex.split(line)]) == 0
         return capsys.readouterr().out
 
     invoke("submit noop --array 1-2 --delay 1h --name 'raftctl status'")
     invoke("pause j1")
-    hint = f"`raftctl --join-file {shlex.quote(joined)} resume j1`"
+    hint = f"`raftctl --join-file {shlex.quote(join_path)} resume j1`"
 
     table = invoke("job info j1")
     assert hint in table

@@ -10,27 +10,27 @@ from raftctl.client.reads import selectors
 from raftd.errors import AmbiguousName, ExitCode, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.reads import queries
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 
 
-def submit_named(shell: Shell, *options: str) -> None:
+def submit_named(cli: CliRunner, *options: str) -> None:
     """Submit one task or job named `x` for each string of extra options."""
     for option_string in options:
-        assert shell("submit", "noop", "--name", "x", *option_string.split()).code == 0
+        assert cli("submit", "noop", "--name", "x", *option_string.split()).code == 0
 
 
-def resolve_dependencies(shell: Shell, selector: str) -> dict[str, str]:
-    shell("submit", "noop", "--after", selector)
+def resolve_dependencies(cli: CliRunner, selector: str) -> dict[str, str]:
+    cli("submit", "noop", "--after", selector)
     return {
         dependency["id"]: dependency["condition"]
-        for dependency in shell("task", "info", "last", "-o", "json").value["after"]
+        for dependency in cli("task", "info", "last", "-o", "json").json()["after"]
     }
 
 
-def test_wait_and_after_reject_ambiguous_name(shell: Shell, cluster: ThreadedCluster) -> None:
-    submit_named(shell, "--array 1-2", "", "")
-    cluster.end("t4", inline=b"new")
+def test_wait_and_after_reject_ambiguous_name(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    submit_named(cli, "--array 1-2", "", "")
+    cluster.finish_task("t4", inline=b"new")
     for command in (
         "wait x",
         "job wait x",
@@ -39,35 +39,35 @@ def test_wait_and_after_reject_ambiguous_name(shell: Shell, cluster: ThreadedClu
         "submit noop --array 1-2 --after x:each",
         "run -d --in x:file true",
     ):
-        result = shell(*command.split())
+        result = cli(*command.split())
         assert result.code == ExitCode.REJECTED, command
         assert "j1,t3,t4" in result.err, command
 
-    result = shell("result", "x")
+    result = cli("result", "x")
     assert result.out == "new"
     assert "j1 t3" in result.err
 
-    shell("cancel", "x")
-    assert shell("wait", "x").code == 0
+    cli("cancel", "x")
+    assert cli("wait", "x").code == 0
 
 
-def test_ambiguous_name_hint_lists_all_matches(shell: Shell) -> None:
-    submit_named(shell, *[""] * 7)
-    command = shell("wait", "x").err.rpartition("raftctl ")[2]
-    assert len(shell(*command.split()).out.split()) == 7
+def test_ambiguous_name_hint_lists_all_matches(cli: CliRunner) -> None:
+    submit_named(cli, *[""] * 7)
+    command = cli("wait", "x").err.rpartition("raftctl ")[2]
+    assert len(cli(*command.split()).out.split()) == 7
 
 
 @pytest.mark.parametrize("page_size", [1, 100])
 def test_mutating_commands_apply_to_all_unfinished_matches(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, page_size: int
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, page_size: int
 ) -> None:
     monkeypatch.setattr(queries, "MAX_SCANNED", page_size)
-    submit_named(shell, "--array 1-2", "", "")
-    cluster.end("t4")
+    submit_named(cli, "--array 1-2", "", "")
+    cluster.finish_task("t4")
     for command in ("task priority x 3", "pause x", "resume x", "cancel x"):
-        result = shell(*command.split(), "-q")
+        result = cli(*command.split(), "-q")
         assert (result.code, result.out) == (0, "j1\nt3\n"), command
-    assert shell("cancel", "x", "-q").out == "t4\n"
+    assert cli("cancel", "x", "-q").out == "t4\n"
 
 
 async def test_cancel_sends_dependents_first_and_running_work_last(cluster: ThreadedCluster) -> None:
@@ -80,71 +80,71 @@ async def test_cancel_sends_dependents_first_and_running_work_last(cluster: Thre
     async with AsyncClient(cluster.endpoints) as client:
         for after in ([], [], ["t1:any"]):
             await client.submit(Submission("noop", name="x", after=after))
-        cluster.start("t2")
+        cluster.start_task("t2")
         await selectors.cancel(client, ["x"], send)
     assert sent == ["t3", "t1", "t2"]
     assert cluster.rpc_count("ResolveName") == 1
 
 
 @pytest.mark.parametrize(("options", "older"), [("", "t1"), ("--array 1-2", "j1")])
-def test_retrying_older_submission_makes_name_ambiguous(shell: Shell, options: str, older: str) -> None:
-    submit_named(shell, options, "")
-    shell("cancel", "x")
-    shell("retry", older)
-    assert shell("wait", "x").code == ExitCode.REJECTED
-    assert shell("cancel", "x", "-q").out.split() == [older]
+def test_retrying_older_submission_makes_name_ambiguous(cli: CliRunner, options: str, older: str) -> None:
+    submit_named(cli, options, "")
+    cli("cancel", "x")
+    cli("retry", older)
+    assert cli("wait", "x").code == ExitCode.REJECTED
+    assert cli("cancel", "x", "-q").out.split() == [older]
 
 
-def test_schedule_and_its_run_are_not_ambiguous(shell: Shell) -> None:
-    submit_named(shell, "--cron @yearly")
-    shell("retry", "x")
-    submit_named(shell, "--cron @yearly --replace")
-    assert shell("wait", "x", "--timeout", "10ms").code == ExitCode.WAIT_TIMED_OUT
-    assert shell("cancel", "x", "-q").out == "t2\nt3\n"
-    assert shell("wait", "x", "-o", "name").out == "t2\n"
+def test_schedule_and_its_run_are_not_ambiguous(cli: CliRunner) -> None:
+    submit_named(cli, "--cron @yearly")
+    cli("retry", "x")
+    submit_named(cli, "--cron @yearly --replace")
+    assert cli("wait", "x", "--timeout", "10ms").code == ExitCode.WAIT_TIMED_OUT
+    assert cli("cancel", "x", "-q").out == "t2\nt3\n"
+    assert cli("wait", "x", "-o", "name").out == "t2\n"
 
 
-def test_only_read_commands_resolve_other_owners_names(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_only_read_commands_resolve_other_owners_names(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit(name="x", owner="sam")
-    assert shell("task", "info", "x", "-q").out == "t1\n"
+    assert cli("task", "info", "x", "-q").out == "t1\n"
     for command in ("cancel x", "job cancel x", "retry x", "pause x", "task priority x 1", "task purge x"):
-        result = shell(*command.split())
+        result = cli(*command.split())
         assert result.code == ExitCode.NOT_FOUND, command
         assert "t1 belongs to another owner" in result.err, command
 
 
 def test_resubmitted_name_is_usable_while_the_cancelled_task_stops(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    submit_named(shell, "")
-    cluster.start("t1")
+    submit_named(cli, "")
+    cluster.start_task("t1")
     monkeypatch.setattr(cluster.nodes["n1"].slots, "stop", lambda *_, **__: None)
-    shell("cancel", "x")
-    submit_named(shell, "")
-    assert resolve_dependencies(shell, "x") == {"t2": "ok"}
-    assert shell("task", "list", "--state", "running", "-q").out == "t1\n"
+    cli("cancel", "x")
+    submit_named(cli, "")
+    assert resolve_dependencies(cli, "x") == {"t2": "ok"}
+    assert cli("task", "list", "--state", "running", "-q").out == "t1\n"
 
 
 def test_wait_warns_about_older_failure_and_stale_match(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(selectors, "AGE_WARNING_MS", -60_000)
-    submit_named(shell, "", "")
-    cluster.end("t1", pb.TASK_STATE_FAILED)
-    cluster.end("t2")
-    result = shell("wait", "x")
+    submit_named(cli, "", "")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+    cluster.finish_task("t2")
+    result = cli("wait", "x")
     assert result.code == 0
     assert "ignoring t1" in result.err
     assert "x is t2, which finished" in result.err
 
 
 def make_attempt_client(cluster: ThreadedCluster, task_id: str) -> Client:
-    return Client(replace(cluster.endpoints, token=cluster.start(task_id).credentials["RAFTCTL_TOKEN"]))
+    return Client(replace(cluster.endpoints, token=cluster.start_task(task_id).credentials["RAFTCTL_TOKEN"]))
 
 
 @pytest.mark.parametrize("options", ["", "--array 1-2"])
-def test_task_cannot_wait_for_itself(shell: Shell, cluster: ThreadedCluster, options: str) -> None:
-    submit_named(shell, options)
+def test_task_cannot_wait_for_itself(cli: CliRunner, cluster: ThreadedCluster, options: str) -> None:
+    submit_named(cli, options)
     with make_attempt_client(cluster, "t1") as client:
         for wait in (client.wait, client.wait_job, client.result):
             with pytest.raises(InvalidRequest, match="itself"):
@@ -152,17 +152,17 @@ def test_task_cannot_wait_for_itself(shell: Shell, cluster: ThreadedCluster, opt
         assert client.task(client.submit(Submission("noop", after="x"))).waiting_for
 
 
-def test_task_can_wait_for_a_child_with_its_own_name(shell: Shell, cluster: ThreadedCluster) -> None:
-    submit_named(shell, "")
+def test_task_can_wait_for_a_child_with_its_own_name(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    submit_named(cli, "")
     with make_attempt_client(cluster, "t1") as client:
         client.submit(Submission("noop", name="x"))
-        cluster.end("t2")
+        cluster.finish_task("t2")
         assert [task.task_id for task in client.wait("x")] == ["t2"]
 
 
-def test_sdk_resolves_names_like_the_cli(shell: Shell, cluster: ThreadedCluster) -> None:
-    submit_named(shell, "--array 1-2", "")
-    cluster.end("t3", inline=b"new")
+def test_sdk_resolves_names_like_the_cli(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    submit_named(cli, "--array 1-2", "")
+    cluster.finish_task("t3", inline=b"new")
     with Client(cluster.endpoints) as client:
         with pytest.warns(UserWarning, match="only t3"):
             assert client.result("x") == b"new"

@@ -11,8 +11,8 @@ from raftctl.cli import dispatch
 from raftctl.cli.options import GlobalOptions
 from raftctl.discovery import defaults
 from raftd.errors import ExitCode
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 
 
 @pytest.fixture(autouse=True)
@@ -25,14 +25,16 @@ def write_config(text: str) -> None:
     defaults.config_file().write_text(text)
 
 
-def test_option_overrides_environment_and_config_file(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    shell("submit", "noop")
+def test_option_overrides_environment_and_config_file(
+    cli: CliRunner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cli("submit", "noop")
     write_config('output = "json"\ntimeout = "30s"\ncluster = "test"\n')
-    assert shell("task", "info", "t1").value["task_id"] == "t1"
+    assert cli("task", "info", "t1").json()["task_id"] == "t1"
 
     monkeypatch.setenv("RAFTCTL_OUTPUT", "name")
-    assert shell("task", "info", "t1").out == "t1\n"
-    assert shell("task", "info", "t1", "-o", "json").value["task_id"] == "t1"
+    assert cli("task", "info", "t1").out == "t1\n"
+    assert cli("task", "info", "t1", "-o", "json").json()["task_id"] == "t1"
     assert GlobalOptions().timeout_s() == 30.0
     assert GlobalOptions().timeout_s(60.0) == 60.0
     assert GlobalOptions(explicit_timeout_s=0.5).timeout_s() == 0.5
@@ -59,16 +61,16 @@ def test_write_setting_preserves_other_lines() -> None:
         "[a]\nmem = 1",
     ],
 )
-def test_invalid_config_error_names_the_file(shell: Shell, text: str) -> None:
+def test_invalid_config_error_names_the_file(cli: CliRunner, text: str) -> None:
     write_config(text)
-    result = shell("task", "list")
+    result = cli("task", "list")
     assert result.code == ExitCode.USAGE
     assert "config.toml" in result.err
-    assert shell("--help").code == 0
+    assert cli("--help").code == 0
 
 
 def test_cluster_use_warns_about_overriding_variable(
-    joined: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    join_path: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     (tmp_path / "raftctl" / "test").mkdir(parents=True)
@@ -77,7 +79,9 @@ def test_cluster_use_warns_about_overriding_variable(
     assert "unset RAFTCTL_JOIN_FILE" in capsys.readouterr().err
 
 
-def test_cluster_use_accepts_join_file(shell: Shell, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_cluster_use_accepts_join_file(
+    cli: CliRunner, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     file = Path(os.environ["RAFTCTL_JOIN_FILE"])
     monkeypatch.delenv("RAFTCTL_JOIN_FILE")
     write_config('[other]\ncwd = "."\n')
@@ -95,11 +99,11 @@ def test_cluster_use_accepts_join_file(shell: Shell, monkeypatch: pytest.MonkeyP
 
 
 def test_task_defaults_apply_per_cluster_and_kind(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     def submit(line: str) -> tuple[str, bool]:
         """Return the submitted task's working directory, and whether it inherits RATE."""
-        result = shell("-q", *line.split())
+        result = cli("-q", *line.split())
         assert result.code == 0, result.err
         runtime_env = cluster.runtime_env(result.out.strip())
         return runtime_env.cwd, b"RATE" in runtime_env.env
@@ -115,7 +119,7 @@ def test_task_defaults_apply_per_cluster_and_kind(
     assert submit("submit shell true") == submit("submit --file task.json") == (str(tmp_path), True)
     for option in ("--cwd private", "--in task.json", "--out result"):
         assert submit(f"submit {option} shell true") == ("", True)
-    assert shell("submit", "noop").code == 0
+    assert cli("submit", "noop").code == 0
 
 
 def test_write_setting_follows_symlink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

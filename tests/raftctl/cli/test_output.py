@@ -16,19 +16,19 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.commands.status.terminal import AlternateScreen
 from raftd.errors import ExitCode, TaskNotFound, Unauthenticated
 from raftd.pb import scheduler_pb2 as pb
+from tests.raftctl.harness.cli_runner import CliRunner, CommandResult
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import CommandResult, Shell
 from tests.support.terminal import is_control, on_terminal
 from tests.support.waiting import wait_until
 
 HOSTILE = "\x1b[2J\x9b31m\r\n\t\u202e[red]"
 
 
-def test_task_fields_are_escaped_in_all_output(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "shell", "echo", HOSTILE)
-    shell("submit", "noop", "--name", HOSTILE)
-    shell("submit", "shell", "echo", HOSTILE, "--array", "0-1", "--name", HOSTILE)
-    cluster.end("t1", pb.TASK_STATE_FAILED, reason=HOSTILE)
+def test_task_fields_are_escaped_in_all_output(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "shell", "echo", HOSTILE)
+    cli("submit", "noop", "--name", HOSTILE)
+    cli("submit", "shell", "echo", HOSTILE, "--array", "0-1", "--name", HOSTILE)
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED, reason=HOSTILE)
 
     for argv in (
         ("status",),
@@ -48,23 +48,23 @@ def test_task_fields_are_escaped_in_all_output(shell: Shell, cluster: ThreadedCl
         (HOSTILE,),
         ("status", "--" + HOSTILE),
     ):
-        result = shell(*argv)
+        result = cli(*argv)
         text = result.out + result.err
         assert text
         assert not [character for character in text.replace("\n", "") if is_control(character)], argv
 
-    value = shell("task", "info", "t1", "-o", "json").value
+    value = cli("task", "info", "t1", "-o", "json").json()
     assert (value["args"], value["reason"]) == (["echo", HOSTILE], HOSTILE)
-    assert shell("-o", "json", "task", "list").value[1]["name"] == HOSTILE
+    assert cli("-o", "json", "task", "list").json()[1]["name"] == HOSTILE
 
 
-def test_error_messages_are_escaped(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_messages_are_escaped(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail(*_: object, **__: object) -> None:
         raise TaskNotFound(f"no task {HOSTILE}", f"raftctl task list --state {HOSTILE}")
 
     monkeypatch.setattr(AsyncClient, "task", fail)
     for argv in (("task", "info", "t1"), ("task", "info", "t1", "-v")):
-        err = shell(*argv).err
+        err = cli(*argv).err
         assert r"no task \x1b[2J\x9b31m" in err
         assert not [character for character in err.replace("\n", "") if is_control(character)]
 
@@ -100,7 +100,7 @@ def open_closed_pipe() -> TextIO:
     ],
 )
 def test_stdout_write_error_includes_submitted_id(
-    shell: Shell,
+    cli: CliRunner,
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
     argv: tuple[str, ...],
@@ -113,7 +113,7 @@ def test_stdout_write_error_includes_submitted_id(
     Path("many.json").write_text('[{"kind": "noop"}, {"kind": "noop"}]')
     with monkeypatch.context() as patch, open_stream() as out:
         patch.setattr(sys, "stdout", out)
-        result = shell(*argv)
+        result = cli(*argv)
 
     assert result.code == ExitCode.ERROR
     assert summary in result.err
@@ -121,12 +121,12 @@ def test_stdout_write_error_includes_submitted_id(
     assert "again" not in result.err
 
 
-def test_wait_error_includes_submitted_id(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wait_error_includes_submitted_id(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail(*_: object, **__: object) -> None:
         raise Unauthenticated("a token is needed")
 
     monkeypatch.setattr(AsyncClient, "wait", fail)
-    result = shell("submit", "noop", "--wait")
+    result = cli("submit", "noop", "--wait")
     assert "t1 was submitted" in result.err
     assert "a token is needed" in result.err
     assert "try: raftctl wait t1" in result.err
@@ -134,12 +134,12 @@ def test_wait_error_includes_submitted_id(shell: Shell, monkeypatch: pytest.Monk
 
 @pytest.mark.parametrize("argv", [("status",), ("task", "list"), ("status", "-o", "json"), ("--help",)])
 def test_stdout_write_failure_exits_with_error(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch, argv: tuple[str, ...]
+    cli: CliRunner, monkeypatch: pytest.MonkeyPatch, argv: tuple[str, ...]
 ) -> None:
-    shell("submit", "noop")
+    cli("submit", "noop")
     with monkeypatch.context() as patch, open_full_disk() as out:
         patch.setattr(sys, "stdout", out)
-        result = shell(*argv)
+        result = cli(*argv)
 
     assert (result.code, result.err.splitlines()[0]) == (
         ExitCode.ERROR,
@@ -148,22 +148,22 @@ def test_stdout_write_failure_exits_with_error(
 
     with monkeypatch.context() as patch, open_closed_pipe() as out:
         patch.setattr(sys, "stdout", out)
-        assert shell(*argv) == CommandResult(1, "", ""), "a closed pipe needs no error message"
+        assert cli(*argv) == CommandResult(1, "", ""), "a closed pipe needs no error message"
 
 
-def test_full_stderr_does_not_fail_command(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_stderr_does_not_fail_command(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch, open_full_disk() as err:
         patch.setattr(sys, "stderr", err)
-        assert shell("submit", "juggle").code == ExitCode.USAGE
-        assert shell("submit", "noop", "-v").out == "submitted t1\n"
+        assert cli("submit", "juggle").code == ExitCode.USAGE
+        assert cli("submit", "noop", "-v").out == "submitted t1\n"
 
 
-def test_invalid_terminal_size_is_ignored(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_terminal_size_is_ignored(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
     for columns in ("abc", "-1", "0", "1e3", "99999999999", " "):
         monkeypatch.setenv("COLUMNS", columns)
         monkeypatch.setenv("LINES", columns)
         for argv in (("status",), ("task", "list")):
-            assert shell(*argv).code == 0, columns
+            assert cli(*argv).code == 0, columns
 
 
 async def test_screen_rewrites_only_changed_lines(monkeypatch: pytest.MonkeyPatch) -> None:

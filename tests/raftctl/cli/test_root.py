@@ -257,7 +257,7 @@ def test_only_render_accepts_output_file_before_command(capsys: pytest.CaptureFi
 
 @pytest.mark.parametrize(("module", "code"), [("typer", -signal.SIGINT), ("grpc", ExitCode.INTERRUPTED)])
 def test_interrupt_during_startup_prints_no_traceback(
-    module: str, code: int, tmp_path: Path, joined: str
+    module: str, code: int, tmp_path: Path, join_path: str
 ) -> None:
     """Loading takes long enough for a user to press Ctrl-C."""
     program = f"""

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from raftd.errors import ExitCode
-from tests.raftctl.harness.shell import Shell
+from tests.raftctl.harness.cli_runner import CliRunner
 
 
 class Resolution(NamedTuple):
@@ -33,61 +33,61 @@ JOB_TASKS = {"j1": "t2 t3", "j2": "t5 t6"}
 
 
 @pytest.fixture(autouse=True)
-def _submit_tasks(shell: Shell) -> None:
+def _submit_tasks(cli: CliRunner) -> None:
     """Submit the tasks t1 and t4 and the jobs of `JOB_TASKS`. None of them starts."""
     for options in ("--name solo", "--name map --array 1-2", "--name t1,map:any", "--array 1-2"):
-        assert shell("submit", "noop", "--delay", "1h", *options.split()).code == 0
+        assert cli("submit", "noop", "--delay", "1h", *options.split()).code == 0
 
 
-def get_ids(shell: Shell, line: str) -> str:
+def get_ids(cli: CliRunner, line: str) -> str:
     """Return the ids that a command line prints with ``-o name``."""
-    return " ".join(shell(*line.split(), "-o", "name").out.split())
+    return " ".join(cli(*line.split(), "-o", "name").out.split())
 
 
-def get_json_rows(shell: Shell, line: str) -> list[Any]:
+def get_json_rows(cli: CliRunner, line: str) -> list[Any]:
     """Return the objects that a command line prints with ``-o json``."""
-    value = shell(*line.split(), "-o", "json").value
+    value = cli(*line.split(), "-o", "json").json()
     return value if isinstance(value, list) else [value]
 
 
-def get_event_task_ids(shell: Shell, line: str) -> str:
+def get_event_task_ids(cli: CliRunner, line: str) -> str:
     """Return the tasks whose changes ``events`` prints."""
-    lines = shell(*line.split(), "-o", "json").out.splitlines()
+    lines = cli(*line.split(), "-o", "json").out.splitlines()
     return " ".join(sorted({json.loads(row)["task_id"] for row in lines} - {None}))
 
 
 @pytest.mark.ci
-def test_selectors_resolve_consistently_across_commands(shell: Shell) -> None:
+def test_selectors_resolve_consistently_across_commands(cli: CliRunner) -> None:
     for selector, expected in RESOLUTIONS.items():
-        assert get_ids(shell, f"task priority {selector} 5") == expected.both, selector
+        assert get_ids(cli, f"task priority {selector} 5") == expected.both, selector
 
-    shell("cancel", "all")
+    cli("cancel", "all")
     for selector, expected in RESOLUTIONS.items():
         for command in ("task info", "task list", "wait"):
-            assert get_ids(shell, f"{command} {selector}") == expected.tasks, (command, selector)
-        explanations = get_json_rows(shell, f"task explain {selector}")
+            assert get_ids(cli, f"{command} {selector}") == expected.tasks, (command, selector)
+        explanations = get_json_rows(cli, f"task explain {selector}")
         assert " ".join(row["task_id"] for row in explanations) == expected.tasks, selector
-        assert get_event_task_ids(shell, f"events --task {selector}") == expected.tasks, selector
-        assert get_ids(shell, f"cancel {selector}") == expected.both, selector
-        assert get_ids(shell, f"job info {selector}") == expected.jobs, selector
+        assert get_event_task_ids(cli, f"events --task {selector}") == expected.tasks, selector
+        assert get_ids(cli, f"cancel {selector}") == expected.both, selector
+        assert get_ids(cli, f"job info {selector}") == expected.jobs, selector
         job_task_ids = " ".join(JOB_TASKS.get(ident, ident) for ident in expected.jobs.split())
-        assert get_ids(shell, f"job wait {selector}") == job_task_ids, selector
-        assert get_event_task_ids(shell, f"events --job {selector}") == job_task_ids, selector
+        assert get_ids(cli, f"job wait {selector}") == job_task_ids, selector
+        assert get_event_task_ids(cli, f"events --job {selector}") == job_task_ids, selector
 
 
-def test_logs_result_purge_and_retry_accept_selector_lists(shell: Shell) -> None:
-    shell("cancel", "all")
-    assert [line.split()[0] for line in shell("logs", "solo,t4").err.splitlines()] == ["t1", "t4"]
-    assert shell("result", "map,t4").err.startswith("error: t2 and 2 other tasks have no result")
-    assert get_json_rows(shell, "task purge t4,last")[0]["purged"] >= 3
-    assert get_ids(shell, "task list") == "t1 t2 t3"
-    assert [row["id"] for row in get_json_rows(shell, "retry solo,map")] == ["t1", "j1"]
+def test_logs_result_purge_and_retry_accept_selector_lists(cli: CliRunner) -> None:
+    cli("cancel", "all")
+    assert [line.split()[0] for line in cli("logs", "solo,t4").err.splitlines()] == ["t1", "t4"]
+    assert cli("result", "map,t4").err.startswith("error: t2 and 2 other tasks have no result")
+    assert get_json_rows(cli, "task purge t4,last")[0]["purged"] >= 3
+    assert get_ids(cli, "task list") == "t1 t2 t3"
+    assert [row["id"] for row in get_json_rows(cli, "retry solo,map")] == ["t1", "j1"]
 
 
-def test_job_cancel_does_not_expand_task_to_its_job(shell: Shell) -> None:
-    assert shell("job", "cancel", "t2").out == "t2 cancelled\n"
-    assert get_ids(shell, "job cancel 2,solo") == "j2 t1"
-    assert get_ids(shell, "task list --state pending") == "t3 t4"
+def test_job_cancel_does_not_expand_task_to_its_job(cli: CliRunner) -> None:
+    assert cli("job", "cancel", "t2").out == "t2 cancelled\n"
+    assert get_ids(cli, "job cancel 2,solo") == "j2 t1"
+    assert get_ids(cli, "task list --state pending") == "t3 t4"
 
 
 @pytest.mark.parametrize(
@@ -99,49 +99,49 @@ def test_job_cancel_does_not_expand_task_to_its_job(shell: Shell) -> None:
         ("job cancel last", "j2"),
     ],
 )
-def test_job_aliases_read_bare_numbers_as_jobs(shell: Shell, line: str, jobs: str) -> None:
-    assert shell("-q", *line.split()).out.split() == jobs.split()
-    assert shell(*line.replace("cancel", "wait").split()).code == ExitCode.TASK_FAILED
-    assert get_ids(shell, "task list t1 t4 --state pending") == "t1 t4"
+def test_job_aliases_read_bare_numbers_as_jobs(cli: CliRunner, line: str, jobs: str) -> None:
+    assert cli("-q", *line.split()).out.split() == jobs.split()
+    assert cli(*line.replace("cancel", "wait").split()).code == ExitCode.TASK_FAILED
+    assert get_ids(cli, "task list t1 t4 --state pending") == "t1 t4"
 
 
 @pytest.mark.parametrize("selector", ["all", "--mine", "--all-owners"])
-def test_job_cancel_rejects_selecting_everything(shell: Shell, selector: str) -> None:
-    assert shell("job", "cancel", selector).code == ExitCode.USAGE
-    assert get_ids(shell, "task list --state cancelled") == ""
+def test_job_cancel_rejects_selecting_everything(cli: CliRunner, selector: str) -> None:
+    assert cli("job", "cancel", selector).code == ExitCode.USAGE
+    assert get_ids(cli, "task list --state cancelled") == ""
 
 
-def test_invalid_selector_cancels_nothing(shell: Shell) -> None:
+def test_invalid_selector_cancels_nothing(cli: CliRunner) -> None:
     for selector in ("", "t1,", "t1-j2", "j2-j1"):
-        assert shell("cancel", "t4", selector).code == ExitCode.USAGE, selector
-    assert "'mop' not found" in shell("cancel", "t1,mop").err
-    assert get_ids(shell, "task list --state cancelled") == ""
+        assert cli("cancel", "t4", selector).code == ExitCode.USAGE, selector
+    assert "'mop' not found" in cli("cancel", "t1,mop").err
+    assert get_ids(cli, "task list --state cancelled") == ""
 
 
-def test_list_filters_apply_to_selected_tasks(shell: Shell) -> None:
-    shell("cancel", "t1,t3")
-    assert get_ids(shell, "task list t4,j1,t1,t2 --state pending") == "t2 t4"
-    assert get_ids(shell, "task list t4,j1,t1 --limit 2") == "t3 t4"
-    assert get_ids(shell, "task list t4,j1,t1 --name solo") == "t1"
+def test_list_filters_apply_to_selected_tasks(cli: CliRunner) -> None:
+    cli("cancel", "t1,t3")
+    assert get_ids(cli, "task list t4,j1,t1,t2 --state pending") == "t2 t4"
+    assert get_ids(cli, "task list t4,j1,t1 --limit 2") == "t3 t4"
+    assert get_ids(cli, "task list t4,j1,t1 --name solo") == "t1"
 
 
-def test_wait_prints_one_summary_per_selector(shell: Shell) -> None:
-    shell("cancel", "t1,j1")
-    result = shell("wait", "t1,j1")
+def test_wait_prints_one_summary_per_selector(cli: CliRunner) -> None:
+    cli("cancel", "t1,j1")
+    result = cli("wait", "t1,j1")
     assert result.code == ExitCode.TASK_FAILED
     assert sorted(line.partition(":")[0] for line in result.out.splitlines()) == [
         "j1 finished",
         "t1 cancelled",
     ]
 
-    timed_out = shell("wait", "t4", "j2", "--timeout", "10ms")
+    timed_out = cli("wait", "t4", "j2", "--timeout", "10ms")
     assert timed_out.code == ExitCode.WAIT_TIMED_OUT
     assert "t4 and 1 more are still in the cluster" in timed_out.err
 
 
-def test_wait_warns_about_purged_tasks(shell: Shell) -> None:
-    shell("cancel", "j1")
-    shell("task", "purge", "t2")
-    result = shell("wait", "j1", "-o", "name")
+def test_wait_warns_about_purged_tasks(cli: CliRunner) -> None:
+    cli("cancel", "j1")
+    cli("task", "purge", "t2")
+    result = cli("wait", "j1", "-o", "name")
     assert (result.code, result.out) == (ExitCode.TASK_FAILED, "t3\n")
     assert "only 1 of the 2 tasks of j1" in result.err

@@ -24,7 +24,7 @@ NEW_MEMBER = ("n4", "00000000000000d4", "127.0.0.1:9")
 
 
 async def test_membership_is_read_from_leader(cluster: ThreadedCluster) -> None:
-    cluster.lead("n2")
+    cluster.make_leader("n2")
     async with make_client(cluster) as client:
         membership = await client.admin.members()
         assert (membership.served_by, membership.is_leader, membership.joint) == ("n2", True, False)
@@ -33,7 +33,7 @@ async def test_membership_is_read_from_leader(cluster: ThreadedCluster) -> None:
 
 @pytest.mark.cluster(1)
 async def test_membership_is_readable_without_leader(cluster: ThreadedCluster) -> None:
-    cluster.no_leader()
+    cluster.clear_leader()
     async with make_client(cluster) as client:
         assert (await client.admin.members()).is_leader is False
 
@@ -80,7 +80,7 @@ async def test_change_is_retried_if_it_had_no_effect(cluster: ThreadedCluster) -
 @pytest.mark.cluster(1)
 async def test_change_waits_for_pending_change_until_timeout(cluster: ThreadedCluster) -> None:
     for node in cluster.nodes.values():
-        node.always["AddMember"] = Failure("change_pending", "n9 is being added")
+        node.persistent_failures["AddMember"] = Failure("change_pending", "n9 is being added")
     async with make_client(cluster) as client:
         await client.admin.members()  # connect first, outside the short timeout
         with pytest.raises(errors.ChangePending, match="n9 is being added"):
@@ -95,12 +95,12 @@ async def test_change_waits_for_pending_change_until_timeout(cluster: ThreadedCl
 @pytest.mark.parametrize("code", ["invalid_change", "name_taken", "store_removed", "transfer_failed"])
 @pytest.mark.cluster(2)
 async def test_non_retryable_error_is_raised_immediately(cluster: ThreadedCluster, code: str) -> None:
-    cluster.nodes["n1"].always["TransferLeadership"] = Failure(code, "no")
+    cluster.nodes["n1"].persistent_failures["TransferLeadership"] = Failure(code, "no")
     async with make_client(cluster) as client:
         with pytest.raises(errors.RaftdError, match=r"^no$") as exc_info:
             await client.admin.transfer_leadership()
         assert exc_info.value.code == code
-    assert sum(node.calls["TransferLeadership"] for node in cluster.nodes.values()) == 1
+    assert sum(node.rpc_counts["TransferLeadership"] for node in cluster.nodes.values()) == 1
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ async def test_change_is_not_retried_after_lost_response(cluster: ThreadedCluste
         with pytest.raises(errors.OutcomeUnknown, match="outcome unknown") as exc_info:
             await admin_steps.remove_member(client, "n2")
         assert exc_info.value.hint == "raftctl raft status"
-    assert sum(node.calls["RemoveMember"] for node in cluster.nodes.values()) == 1
+    assert sum(node.rpc_counts["RemoveMember"] for node in cluster.nodes.values()) == 1
 
 
 @pytest.mark.parametrize(
@@ -141,7 +141,7 @@ async def test_read_is_retried_after_lost_response(cluster: ThreadedCluster, rpc
     cluster.nodes["n1"].failures[rpc] = [Failure("", after_applying=True)]
     async with make_client(cluster) as client:
         await getattr(client.admin, method)()
-    assert cluster.nodes["n1"].calls[rpc] == 2
+    assert cluster.nodes["n1"].rpc_counts[rpc] == 2
 
 
 @pytest.mark.usefixtures("_short_timeouts")
@@ -149,12 +149,12 @@ async def test_change_is_not_sent_to_hung_node(cluster: ThreadedCluster) -> None
     cluster.nodes["n1"].hangs.add("NodeInfo")
     async with make_client(cluster) as client:
         await admin_steps.remove_member(client, "n3")
-    assert cluster.nodes["n1"].calls["RemoveMember"] == 0
+    assert cluster.nodes["n1"].rpc_counts["RemoveMember"] == 0
 
 
 async def test_change_without_quorum_raises_no_quorum(cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
-    cluster.no_leader()
+    cluster.clear_leader()
     async with make_client(cluster, timeout_s=0.5) as client:
         with pytest.raises(errors.NoQuorum, match="1 of 3 voters are up"):
             await admin_steps.add_member(client, *NEW_MEMBER)
@@ -181,7 +181,7 @@ async def test_retry_near_deadline_gets_minimum_timeout(
         return await call_node(router, address, rpc, request, 30.0)
 
     monkeypatch.setattr(Router, "call_node", record_timeout)
-    cluster.no_leader()
+    cluster.clear_leader()
     async with make_client(cluster) as client:
         with pytest.raises(errors.NoLeader):
             await client._router.call_once(

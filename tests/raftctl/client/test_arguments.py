@@ -51,7 +51,7 @@ def test_methods_accept_single_items_and_state_names(cluster: ThreadedCluster) -
         client.submit(Submission("noop", array=range(3)))
         client.submit(Graph({"a": Submission("noop", after="t1")}))
         assert client.task("t4").waiting_for == (Dependency("t1"),)
-        cluster.end("t2", pb.TASK_STATE_FAILED)
+        cluster.finish_task("t2", pb.TASK_STATE_FAILED)
 
         for tasks in (client.wait("t2"), client.tasks(states="failed"), client.tasks(ids="t2")):
             assert [task.task_id for task in tasks] == ["t2"]
@@ -135,7 +135,7 @@ def is_clear_rejection(function: Callable[..., Any], name: str, outcome: object)
     return isinstance(outcome, TypeError) and re.search(pattern, str(outcome)) is not None
 
 
-def test_type_error_names_invalid_argument(cluster: ThreadedCluster, joined: str) -> None:
+def test_type_error_names_invalid_argument(cluster: ThreadedCluster, join_path: str) -> None:
     functions: list[Any] = [Client, raftctl.AsyncClient, RaftExecutor, raftctl.LocalCluster]
     functions += [Submission, Dependency, Graph]
     problems = []

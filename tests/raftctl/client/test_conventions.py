@@ -69,7 +69,7 @@ def test_all_selectors_have_the_same_outcome(
     is_job = name == "job"
     accepted = client.submit(Submission("noop", name="x", array=range(1) if is_job else None))
     if method not in ("retry", "purge"):  # these would change what the selectors mean
-        cluster.end("t1")
+        cluster.finish_task("t1")
 
     def outcome(selector: object) -> str:
         try:
@@ -171,7 +171,7 @@ def test_iterable_arguments_may_use_the_client(client: Client) -> None:
 
 def test_blocking_in_a_callback_raises(cluster: ThreadedCluster, client: Client) -> None:
     cluster.submit()
-    cluster.end("t1")
+    cluster.finish_task("t1")
     future = client.call(abs, 1)
     callbacks: list[Any] = [client.result, lambda _: future.result(), lambda _: client.close()]
     for callback in callbacks:
@@ -188,7 +188,7 @@ def make_failing_callback(error: BaseException) -> Callable[[object], None]:
 
 async def test_callback_exceptions_are_unchanged(cluster: ThreadedCluster, client: Client) -> None:
     cluster.submit()
-    cluster.end("t1")
+    cluster.finish_task("t1")
     ordinary_errors = (TimeoutError(), errors.Unavailable("mine"))
     for error in (*ordinary_errors, SystemExit(), StopIteration()):
         with pytest.raises(type(error)) as exc_info:
@@ -202,16 +202,16 @@ async def test_callback_exceptions_are_unchanged(cluster: ThreadedCluster, clien
             assert exc_info.value is error
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 def test_done_callback_can_wait_for_another_call(cluster: ThreadedCluster, client: Client) -> None:
     results = queue.Queue[Fraction]()
-    cluster.hold()
+    cluster.pause_scheduling()
     client.call(Fraction, 1).add_done_callback(lambda _: results.put(client.call(Fraction, 2).result()))
-    cluster.hold(held=False)
+    cluster.resume_scheduling()
     assert results.get(timeout=TIMEOUT_S) == 2
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 @pytest.mark.parametrize(
     ("get_handle", "use"),
     [
@@ -227,12 +227,12 @@ def test_unreferenced_client_closes_after_last_use(
     cluster: ThreadedCluster, get_handle: Any, use: Any
 ) -> None:
     def abandon() -> Any:
-        cluster.hold()
+        cluster.pause_scheduling()
         client = Client(cluster.endpoints)
         loop = client._thread.loop
         handle = get_handle(client)
         del client
-        cluster.hold(held=False)
+        cluster.resume_scheduling()
         use(handle)
         return loop
 

@@ -46,7 +46,7 @@ def client_threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name.startswith("raftctl")]
 
 
-def test_executor_is_drop_in_for_process_pool(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+def test_executor_is_drop_in_for_process_pool(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     with RaftExecutor(4, cluster=cluster.endpoints) as executor:
         futures: dict[concurrent.futures.Future[int], int] = {
             executor.submit(square, n): n for n in range(10)
@@ -58,7 +58,7 @@ def test_executor_is_drop_in_for_process_pool(cluster: ThreadedCluster, slots: F
         executor.submit(square, 2)
 
 
-def test_map_uses_overridden_submit(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+def test_map_uses_overridden_submit(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     class CountingExecutor(RaftExecutor):
         count = 0
 
@@ -73,7 +73,7 @@ def test_map_uses_overridden_submit(cluster: ThreadedCluster, slots: FunctionRun
 
 @pytest.mark.parametrize("chunksize", [1, 3, 10, 50])
 def test_chunksize_does_not_change_map_results(
-    cluster: ThreadedCluster, slots: FunctionRunner, chunksize: int
+    cluster: ThreadedCluster, task_runner: FunctionRunner, chunksize: int
 ) -> None:
     with RaftExecutor(cluster=cluster.endpoints) as executor:
         assert list(executor.map(square, range(20), chunksize=chunksize)) == [n * n for n in range(20)]
@@ -91,26 +91,26 @@ def test_invalid_arguments_are_rejected(cluster: ThreadedCluster) -> None:
         executor.map(square, [1], chunksize=0)
 
 
-def test_repr_shows_state_and_hides_token(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+def test_repr_shows_state_and_hides_token(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     gate.clear()
     with RaftExecutor(cluster=cluster.endpoints) as executor, Client(cluster.endpoints) as client:
         futures = [executor.submit(wait_for_gate, n) for n in range(5)]
         wait_until(lambda: sum(future.running() for future in futures) == 2, TIMEOUT_S, "both slots are busy")
-        assert repr(executor) == "<RaftExecutor 'farm', 1 node: 2 running, 3 pending>"
-        assert repr(client) == "<Client 'farm', 1 node: 0 calls in flight>"
+        assert repr(executor) == "<RaftExecutor 'prod', 1 node: 2 running, 3 pending>"
+        assert repr(client) == "<Client 'prod', 1 node: 0 calls in flight>"
 
         first = next(future for future in futures if future.running())
         gate.set()
         assert first.result(TIMEOUT_S) in range(5)
         assert repr(first) == f"<Future of {first.task_id} state=finished returned int>"
 
-    assert repr(client) == "<Client 'farm', 1 node: closed>"
-    assert repr(executor) == "<RaftExecutor 'farm', 1 node: 0 running, 0 pending, shut down>"
+    assert repr(client) == "<Client 'prod', 1 node: closed>"
+    assert repr(executor) == "<RaftExecutor 'prod', 1 node: 0 running, 0 pending, shut down>"
     assert cluster.token not in repr(client) + repr(executor)
 
 
 def test_progress_is_shown_on_a_terminal(
-    cluster: ThreadedCluster, slots: FunctionRunner, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, task_runner: FunctionRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rich._console", None)  # rich then creates a console for this terminal
     gate.clear()
@@ -137,23 +137,23 @@ def test_dir_lists_only_public_names() -> None:
     assert all(getattr(raftctl, name) for name in dir(raftctl))
 
 
-def test_executor_options_apply_to_tasks(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+def test_executor_options_apply_to_tasks(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     with RaftExecutor(cluster=cluster.endpoints, priority=7, retries=2) as executor:
         executor.submit(square, 3).result(TIMEOUT_S)
     assert (cluster.tasks["t1"].priority, cluster.tasks["t1"].retries) == (7, 2)
 
 
-def test_max_workers_limits_submitted_calls(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
-    cluster.hold()
+def test_max_workers_limits_submitted_calls(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
+    cluster.pause_scheduling()
     with RaftExecutor(cluster=cluster.endpoints, max_workers=2) as executor:
         futures = [executor.submit(square, n) for n in range(6)]
         wait_until(lambda: len(cluster.tasks) == 2, TIMEOUT_S, "two calls are sent")
-        cluster.hold(held=False)
+        cluster.resume_scheduling()
     assert [future.result() for future in futures] == [n * n for n in range(6)]
 
 
-def test_shutdown_cancels_pending_calls(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
-    cluster.hold()
+def test_shutdown_cancels_pending_calls(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
+    cluster.pause_scheduling()
     for node in cluster.nodes.values():
         node.failures["Cancel"] = [Failure("no_leader")]  # only the first RPC fails
     executor = RaftExecutor(cluster=cluster.endpoints, max_workers=2)
@@ -166,7 +166,9 @@ def test_shutdown_cancels_pending_calls(cluster: ThreadedCluster, slots: Functio
     assert not client_threads()
 
 
-def test_shutdown_does_not_cancel_running_calls(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+def test_shutdown_does_not_cancel_running_calls(
+    cluster: ThreadedCluster, task_runner: FunctionRunner
+) -> None:
     gate.clear()
     executor = RaftExecutor(cluster=cluster.endpoints, max_workers=5)
     futures = [executor.submit(wait_for_gate, n) for n in range(50)]
@@ -180,29 +182,33 @@ def test_shutdown_does_not_cancel_running_calls(cluster: ThreadedCluster, slots:
     assert [future.result() for future in futures if not future.cancelled()] == [0, 1]
 
 
-def test_calls_finish_after_non_blocking_shutdown(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
-    cluster.hold()
+def test_calls_finish_after_non_blocking_shutdown(
+    cluster: ThreadedCluster, task_runner: FunctionRunner
+) -> None:
+    cluster.pause_scheduling()
     executor = RaftExecutor(cluster=cluster.endpoints)
     futures = [executor.submit(square, n) for n in range(6)]
     executor.shutdown(wait=False)
-    cluster.hold(held=False)
+    cluster.resume_scheduling()
     assert [future.result(TIMEOUT_S) for future in futures] == [n * n for n in range(6)]
     wait_until(lambda: not client_threads(), TIMEOUT_S, "the client is closed")
 
 
-def test_calls_finish_after_executor_is_collected(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
-    cluster.hold()
+def test_calls_finish_after_executor_is_collected(
+    cluster: ThreadedCluster, task_runner: FunctionRunner
+) -> None:
+    cluster.pause_scheduling()
     executor = RaftExecutor(cluster=cluster.endpoints)
     results = executor.map(square, range(6))
     del executor
     gc.collect()
-    cluster.hold(held=False)
+    cluster.resume_scheduling()
     assert list(results) == [n * n for n in range(6)]
     wait_until(lambda: not client_threads(), TIMEOUT_S, "the client is closed")
 
 
 @pytest.mark.usefixtures("_short_timeouts")
-def test_executor_breaks_when_cluster_is_lost(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+def test_executor_breaks_when_cluster_is_lost(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     with RaftExecutor(cluster=cluster.endpoints) as executor:
         executor.submit(square, 2).result(TIMEOUT_S)
         shorten_timeouts(executor._pool._client, unreachable_timeout_s=0.5)
@@ -216,10 +222,10 @@ def test_executor_breaks_when_cluster_is_lost(cluster: ThreadedCluster, slots: F
 # --- keepalives ------------------------------------------------------------------------------------------------------
 
 
-def test_cancel_on_disconnect_sends_keepalives(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+def test_cancel_on_disconnect_sends_keepalives(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     gate.clear()
     cluster.nodes["n1"].override_response("KeepAlive", timeout_ms=20)
-    rpc_counts = cluster.nodes["n1"].calls
+    rpc_counts = cluster.nodes["n1"].rpc_counts
     executor = RaftExecutor(cluster=cluster.endpoints, cancel_on_disconnect=True)
     futures = [executor.submit(wait_for_gate, n) for n in range(3)]
     wait_until(lambda: sum(future.running() for future in futures) == 2, TIMEOUT_S, "both slots are busy")
@@ -234,7 +240,7 @@ def test_cancel_on_disconnect_sends_keepalives(cluster: ThreadedCluster, slots: 
 
 
 def test_project_blobs_are_renewed_while_executor_is_open(
-    cluster: ThreadedCluster, slots: FunctionRunner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, task_runner: FunctionRunner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_INTERVAL_S", 0.01)
     (tmp_path / "requirements.txt").write_text("")
@@ -284,7 +290,7 @@ for x in (-1, -2):
 @pytest.mark.ci
 @pytest.mark.parametrize("epilogue", ["", "executor.shutdown(wait=False)", "sys.exit(0)"])
 def test_interpreter_exit_waits_for_submitted_calls(
-    cluster: ThreadedCluster, slots: FunctionRunner, epilogue: str
+    cluster: ThreadedCluster, task_runner: FunctionRunner, epilogue: str
 ) -> None:
     result = run_program(cluster, EXITING_PROGRAM.format(epilogue=epilogue), warnings="error")
 
@@ -324,8 +330,8 @@ executor.shutdown()
 """
 
 
-def test_client_is_unusable_after_fork(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+def test_client_is_unusable_after_fork(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     """The child has none of the client's threads, so it must raise errors instead of hanging."""
-    cluster.hold()
+    cluster.pause_scheduling()
     result = run_program(cluster, FORKING_PROGRAM, warnings="ignore")
     assert result.stdout == "rejected\n" * 3 + "exited with 3\n", result.stderr

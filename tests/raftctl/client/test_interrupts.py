@@ -29,7 +29,7 @@ def cancelled_ids(cluster: ThreadedCluster) -> set[str]:
 
 def start_task(cluster: ThreadedCluster, task_id: str) -> None:
     wait_until(lambda: task_id in cluster.tasks, TIMEOUT_S, "the task is accepted")
-    cluster.start(task_id)
+    cluster.start_task(task_id)
 
 
 @pytest.mark.parametrize(("name", "expected"), [("", {"t1"}), ("training", set())])
@@ -108,7 +108,7 @@ def test_interrupted_map_cancels_submitted_calls(cluster: ThreadedCluster) -> No
 
 
 async def test_cancelled_async_block_cancels_only_unnamed_calls(cluster: ThreadedCluster) -> None:
-    cluster.hold()
+    cluster.pause_scheduling()
     client = AsyncClient(cluster.endpoints)
     unnamed = client.call(abs, 1)
     named = [
@@ -141,4 +141,4 @@ def test_unconfirmed_cancellation_is_reported_with_its_command(
     with pytest.raises(KeyboardInterrupt), client:
         raise KeyboardInterrupt
     [message] = caplog.messages
-    assert "raftctl -c farm cancel t1" in message
+    assert "raftctl -c prod cancel t1" in message

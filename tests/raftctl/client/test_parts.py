@@ -64,7 +64,7 @@ def make_closure() -> Callable[[int], object]:
 
 
 @pytest.fixture
-def client(cluster: ThreadedCluster, slots: FunctionRunner) -> Iterator[Client]:
+def client(cluster: ThreadedCluster, task_runner: FunctionRunner) -> Iterator[Client]:
     with Client(cluster.endpoints) as client:
         client.call(len, b"").result(TIMEOUT_S)  # uploads the local modules
         yield client
@@ -212,14 +212,14 @@ def test_large_call_fits_task_limits(argument: list[object]) -> None:
 
 def test_blobs_deleted_during_backoff_are_uploaded_again(cluster: ThreadedCluster, client: Client) -> None:
     node = cluster.nodes["n1"]
-    node.always["Submit"] = Failure("queue_full")
-    submit_count = node.calls["Submit"]
+    node.persistent_failures["Submit"] = Failure("queue_full")
+    submit_count = node.rpc_counts["Submit"]
     future = client.call(lookup, TABLE, 3)
-    wait_until(lambda: node.calls["Submit"] > submit_count, TIMEOUT_S, "the first rejection")
+    wait_until(lambda: node.rpc_counts["Submit"] > submit_count, TIMEOUT_S, "the first rejection")
 
     cluster.propose(DeleteBlobs(tuple(cluster.blobs), immediate=True))
     client._connection.blobs._stored_at_s.clear()  # expire the upload cache
-    del node.always["Submit"]
+    del node.persistent_failures["Submit"]
     assert future.result(TIMEOUT_S) == 3
 
 
@@ -228,7 +228,7 @@ def test_blob_not_found_is_retried_once(cluster: ThreadedCluster, client: Client
     node.failures["Submit"].append(Failure("blob_not_found"))
     assert client.call(lookup, TABLE, 3).result(TIMEOUT_S) == 3
 
-    node.always["Submit"] = Failure("blob_not_found")
+    node.persistent_failures["Submit"] = Failure("blob_not_found")
     assert isinstance(client.call(lookup, TABLE, 4).exception(TIMEOUT_S), BlobNotFound)
 
 

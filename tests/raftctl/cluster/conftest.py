@@ -10,7 +10,7 @@ from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import HOST, ClusterOptions, ClusterRecord, NodeRecord
 from raftctl.discovery.process import find_by_marker
 from raftd.errors import ExitCode
-from tests.raftctl.harness.shell import CommandResult, Raftctl
+from tests.raftctl.harness.cli_runner import CommandResult, Raftctl
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ import pytest
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftd import __version__
 from raftd.errors import ExitCode
-from tests.raftctl.harness.shell import Raftctl
+from tests.raftctl.harness.cli_runner import Raftctl
 from tests.support.ports import free_port
 
 FAKE_SSH = """#!/bin/sh
@@ -68,7 +68,7 @@ def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def node_pids(raftctl: Raftctl) -> list[int | None]:
-    return [node["pid"] for node in raftctl("cluster info -o json").value["nodes"]]
+    return [node["pid"] for node in raftctl("cluster info -o json").json()["nodes"]]
 
 
 def test_remote_node_lifecycle(hosts: Path, raftctl: Raftctl) -> None:
@@ -81,7 +81,7 @@ def test_remote_node_lifecycle(hosts: Path, raftctl: Raftctl) -> None:
     assert "failing: ssh: No route to host" in result.err
 
     assert raftctl("kill leader").out == "killed a\n"
-    assert raftctl("cluster list -o json").value[0]["state"] == "stopped"
+    assert raftctl("cluster list -o json").json()[0]["state"] == "stopped"
 
     # Only the launcher can know that a single member had data.
     shutil.rmtree(join_file.parent / "data")
@@ -141,7 +141,7 @@ def test_up_resumes_and_unreachable_host_has_unknown_state(hosts: Path, raftctl:
         raftctl(line, ExitCode.UNAVAILABLE)
     assert node_pids(raftctl) == [initial_pids[0], None]
     assert "stopped b, but c may still run" in raftctl("cluster down", ExitCode.UNAVAILABLE).err
-    assert raftctl("cluster list -o json").value[0]["state"] == "unknown"
+    assert raftctl("cluster list -o json").json()[0]["state"] == "unknown"
 
     (hosts / "c.error").unlink()
     assert node_pids(raftctl) == [None, initial_pids[1]]
@@ -173,7 +173,7 @@ def test_worker_uses_all_cores_if_members_have_no_slots(
     monkeypatch.setenv("RAFTD_SLOTS", "3")  # instead of the number of cores
     raftctl(f"cluster up --hosts a:{free_port()} --slots 0")
     raftctl("node add anna@W_1.example --worker")
-    assert {row["id"]: row["slots"] for row in raftctl("node list -o json").value} == {"a": 0, "W_1": 3}
+    assert {row["id"]: row["slots"] for row in raftctl("node list -o json").json()} == {"a": 0, "W_1": 3}
 
 
 def test_node_killed_on_ssh_logout_is_diagnosed(hosts: Path, raftctl: Raftctl) -> None:

@@ -23,7 +23,7 @@ from raftctl.discovery.cluster_record import HOST
 from raftctl.discovery.process import find_by_marker, identify, is_alive, send_signal
 from raftd.base import capacity
 from raftd.errors import ExitCode, RaftdError
-from tests.raftctl.harness.shell import Raftctl
+from tests.raftctl.harness.cli_runner import Raftctl
 from tests.support.blocking import run_on
 from tests.support.terminal import on_terminal
 from tests.support.waiting import wait_until
@@ -61,11 +61,11 @@ def test_up_and_start_resume_after_sigkill(raftctl: Raftctl, directory: ClusterD
 
     assert second is not None
     send_signal(second, signal.SIGKILL)  # the process may still exist when the next command begins
-    assert raftctl("cluster start --no-wait -o json").value["started"] == ["n1"]
+    assert raftctl("cluster start --no-wait -o json").json()["started"] == ["n1"]
     third = directory.live_process("n1")
     directory.remove_pid_file("n1")  # this time the node does not have its lock yet, so it is started twice
-    assert raftctl("cluster start -o json").value["leader"] == "n1"
-    assert raftctl("cluster list -o json").value[0]["state"] == "running"
+    assert raftctl("cluster start -o json").json()["leader"] == "n1"
+    assert raftctl("cluster list -o json").json()[0]["state"] == "running"
     assert raftctl("cluster stop").out == "c: stopped n1\n"
     assert third is not None
     assert not is_alive(third)
@@ -101,7 +101,7 @@ def test_start_handles_port_conflicts_and_failed_worker(
     assert result.err.startswith(f"note: port {free_ports[0]} is in use; n1 now uses port ")
     assert "\nlast log lines of w1:\n" in result.err
     assert "\nerror: c is degraded: w1 exited during startup (exit code 3)" in result.err
-    assert raftctl("node info n1 -o json").value["slots"] == 2
+    assert raftctl("node info n1 -o json").json()["slots"] == 2
 
     def raise_disk_full(path: Path, _: str) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
@@ -127,9 +127,9 @@ def test_rolling_restart_does_leader_last_and_stops_on_failure(
 
     raftctl("node freeze w1")  # if it were only resumed, it would keep its old version and options
     before = directory.processes()
-    assert raftctl("cluster restart --rolling -o json").value["started"] == ["w1", "n1"]
+    assert raftctl("cluster restart --rolling -o json").json()["started"] == ["w1", "n1"]
     assert not any(map(is_alive, before.values()))
-    assert [row["labels"]["gpus"] for row in raftctl("node list -o json").value] == ["4,6", "5"]
+    assert [row["labels"]["gpus"] for row in raftctl("node list -o json").json()] == ["4,6", "5"]
 
     leader = directory.live_process("n1")
     (directory.data("w1") / "identity.json").write_text("corrupt")
@@ -148,12 +148,12 @@ async def test_local_cluster_works_inside_running_event_loop(directory: ClusterD
 
 def test_killed_rolling_restart_leaves_no_node_drained(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     def eligibilities() -> list[str]:
-        return [row["eligibility"] for row in raftctl("node list -o json").value]
+        return [row["eligibility"] for row in raftctl("node list -o json").json()]
 
     raftctl("cluster up -n 1 --workers 1")
     raftctl("node cordon n1")
     raftctl("submit sleep 600")
-    wait_until(lambda: raftctl("task info t1 -o json").value["state"] == "running", 60, "t1 to run")
+    wait_until(lambda: raftctl("task info t1 -o json").json()["state"] == "running", 60, "t1 to run")
 
     interrupt("cluster restart --rolling --drain", signal.SIGKILL, lambda: "draining" in eligibilities())
     raftctl("task cancel t1")

@@ -9,7 +9,7 @@ from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.up_options import UpOptions
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftd.errors import ExitCode
-from tests.raftctl.harness.shell import Raftctl
+from tests.raftctl.harness.cli_runner import Raftctl
 from tests.support.syncs import SyncRecorder
 
 
@@ -56,7 +56,7 @@ def test_cluster_starts_after_interrupted_removal(
         raftctl("cluster start --no-wait")
 
     result = raftctl("cluster start -o json")
-    assert (result.value["leader"], result.value["failed"]) == ("n2", [])
+    assert (result.json()["leader"], result.json()["failed"]) == ("n2", [])
     assert f"raftctl {command}" in result.err
 
     raftctl(command)
@@ -71,4 +71,4 @@ def test_failed_learner_does_not_count_against_quorum(raftctl: Raftctl, director
     raftctl("node add --learner")
     raftctl("cluster stop")
     shutil.rmtree(directory.data("n2"))
-    assert raftctl("cluster start -o json", ExitCode.DEGRADED).value["leader"] == "n1"
+    assert raftctl("cluster start -o json", ExitCode.DEGRADED).json()["leader"] == "n1"

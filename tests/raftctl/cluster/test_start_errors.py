@@ -14,10 +14,12 @@ from raftctl.discovery.process import ProcessState
 from raftd.base import last_error
 from raftd.errors import ExitCode, RaftdError
 from raftd.storage.errors import AlreadyInitialised, CopiedDirectory, EntryFailed, NotInitialised
-from tests.raftctl.harness.shell import Raftctl
+from tests.raftctl.harness.cli_runner import Raftctl
 from tests.raftctl.views import samples
 
-LEADER = replace(samples.node_info("n1", "leader"), leader="n1", term=4, last_applied=9, slots_ready=True)
+LEADER = replace(
+    samples.make_node_info("n1", "leader"), leader="n1", term=4, last_applied=9, slots_ready=True
+)
 FOLLOWER = replace(LEADER, name="n2", raft_role="follower")
 EMPTY_DIRECTORY_ERROR = NotInitialised("data", "it is empty")
 

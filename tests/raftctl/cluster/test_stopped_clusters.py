@@ -22,7 +22,7 @@ from raftctl.discovery.locks import lock_cluster, try_lock
 from raftctl.discovery.process import LINUX, ProcessIdentity, identify, is_alive
 from raftd.base.filesystem import RealFileSystem
 from raftd.errors import ExitCode
-from tests.raftctl.harness.shell import Raftctl
+from tests.raftctl.harness.cli_runner import Raftctl
 from tests.support.old_versions import fingerprint_tree
 from tests.support.read_errors import fail_stat
 
@@ -56,7 +56,7 @@ def start_process() -> Iterator[StartProcess]:
 
 
 def cluster_states(raftctl: Raftctl) -> list[str]:
-    return [row["state"] for row in raftctl("cluster list -o json").value]
+    return [row["state"] for row in raftctl("cluster list -o json").json()]
 
 
 def test_invalid_arguments_are_rejected(raftctl: Raftctl, directory: ClusterDirectory) -> None:
@@ -76,7 +76,7 @@ def test_invalid_arguments_are_rejected(raftctl: Raftctl, directory: ClusterDire
 
     output = raftctl("cluster up 5", ExitCode.USAGE).err
     assert "raftctl cluster up -n 5" in output
-    assert raftctl("cluster down --all -o json").value == {"deleted": []}
+    assert raftctl("cluster down --all -o json").json() == {"deleted": []}
     assert not directory.has_files()
 
 
@@ -89,7 +89,7 @@ def test_cluster_is_selected_by_argument_variable_or_use(
     output = raftctl("cluster use c").out
     assert "RAFTCTL_CLUSTER" in output
     monkeypatch.delenv("RAFTCTL_CLUSTER")
-    assert raftctl("cluster info -o json").value["cluster"] == "c"
+    assert raftctl("cluster info -o json").json()["cluster"] == "c"
 
 
 def test_stop_kills_hung_nodes_and_orphans(
@@ -134,7 +134,7 @@ def test_legacy_cluster_supports_only_list_stop_and_down(
         assert "0.5.0" in raftctl(f"cluster {arguments}", ExitCode.ERROR).err
     for arguments in ("status", "node start n2", "node add", "kill n1"):
         assert "0.5.0" in raftctl(arguments, ExitCode.ERROR).err
-    assert [row["old_version"] for row in raftctl("cluster list -o json").value] == [True]
+    assert [row["old_version"] for row in raftctl("cluster list -o json").json()] == [True]
     assert fingerprint_tree(directory.path) == before
     assert is_alive(node)
 

@@ -23,8 +23,8 @@ from raftd.pb.admin_pb2 import PeerProgress
 from raftd.scheduler.state.commands import SetEligibility
 from raftd.scheduler.state.model import Eligibility
 from raftd.storage.errors import EntryFailed
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 from tests.support.runbook import mask_numbers, read_runbook
 from tests.support.waiting import wait_until
 
@@ -38,17 +38,17 @@ def test_renderer_import_timeout_is_reported(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.cluster(3)
-def test_healthy_cluster_passes(shell: Shell) -> None:
-    result = shell("doctor")
+def test_healthy_cluster_passes(cli: CliRunner) -> None:
+    result = cli("doctor")
     assert result.code == 0
     assert {line.split()[0] for line in result.out.splitlines()} == {"ok"}
 
 
 @pytest.mark.cluster(3)
-def test_node_faults_are_errors_with_hints(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_node_faults_are_errors_with_hints(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.nodes["n2"].override_response("NodeInfo", disk_full=True)
     cluster.stop("n3")
-    result = shell("doctor")
+    result = cli("doctor")
     assert result.code == ExitCode.ERROR
     for part in ("n3 is unreachable", "raftctl node replace n3", "n2's disk is full", "try: free"):
         assert part in result.out
@@ -83,9 +83,9 @@ FAULTS: dict[str, Callable[[ThreadedCluster], object]] = {
 @pytest.mark.ci
 @pytest.mark.parametrize("situation", FAULTS)
 @pytest.mark.cluster(3)
-def test_findings_match_runbook_messages(shell: Shell, cluster: ThreadedCluster, situation: str) -> None:
+def test_findings_match_runbook_messages(cli: CliRunner, cluster: ThreadedCluster, situation: str) -> None:
     FAULTS[situation](cluster)
-    messages = {mask_numbers(finding["message"]) for finding in shell("doctor", "-o", "json").value}
+    messages = {mask_numbers(finding["message"]) for finding in cli("doctor", "-o", "json").json()}
     assert messages & set(read_runbook()[situation].messages)
 
 
@@ -101,7 +101,7 @@ def test_lost_majority_is_reported(
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(doctor, "check_machine", lambda: iter(()))
     cluster.register("default")
-    cluster.no_leader()
+    cluster.clear_leader()
     cluster.stop("n2", "n3")
 
     assert run(["doctor", "-o", "json"]) == ExitCode.ERROR
@@ -121,7 +121,7 @@ def test_entry_that_crashed_majority_is_reported(
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(doctor, "check_machine", lambda: iter(()))
     cluster.register("default")
-    cluster.no_leader()
+    cluster.clear_leader()
     cluster.stop("n2", "n3")
     directory = ClusterDirectory("default")
     error = EntryFailed(17, ZeroDivisionError("a bug"))
@@ -140,19 +140,19 @@ def test_entry_that_crashed_majority_is_reported(
 
 
 @pytest.mark.cluster(3)
-def test_diverged_nodes_are_errors(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_diverged_nodes_are_errors(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].override_response("NodeInfo", diverged_members=["n2", "n3"])
     cluster.stop("n3")
-    result = shell("doctor")
+    result = cli("doctor")
     assert result.code == ExitCode.ERROR
     assert "n2 has diverged" in result.out
     assert "n3 exited" in result.out
     assert "start n3" not in result.out
 
 
-def test_client_version_is_compared_with_the_nodes(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_client_version_is_compared_with_the_nodes(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].override_response("NodeInfo", version="0.1.0")
-    assert "version_mismatch" in [finding["code"] for finding in shell("doctor", "-o", "json").value]
+    assert "version_mismatch" in [finding["code"] for finding in cli("doctor", "-o", "json").json()]
 
 
 @pytest.fixture

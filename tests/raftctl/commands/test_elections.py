@@ -8,9 +8,9 @@ import pytest
 
 from raftd.errors import ExitCode
 from raftd.pb import admin_pb2 as pb
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.command_process import spawn_command
-from tests.raftctl.harness.shell import Shell
 from tests.support.waiting import wait_until
 
 ELECTED_US = 1_700_000_000_000_000
@@ -39,8 +39,8 @@ def election(cluster: ThreadedCluster) -> ThreadedCluster:
 
 
 @pytest.mark.cluster(3)
-def test_raft_events_merge_all_nodes_and_report_gaps(shell: Shell, election: ThreadedCluster) -> None:
-    result = shell("events", "--raft")
+def test_raft_events_merge_all_nodes_and_report_gaps(cli: CliRunner, election: ThreadedCluster) -> None:
+    result = cli("events", "--raft")
     assert [line.split(maxsplit=1)[1] for line in result.out.splitlines()] == [
         "n1 requests votes in term 2",
         "n2 votes for n1 in term 2",
@@ -51,7 +51,7 @@ def test_raft_events_merge_all_nodes_and_report_gaps(shell: Shell, election: Thr
     assert unreachable_note == "note: n3 is unreachable"
     assert history_note.startswith("note: n2 has no event history before ")
 
-    event = json.loads(shell("events", "--raft", "-n", "1", "-o", "json").out)
+    event = json.loads(cli("events", "--raft", "-n", "1", "-o", "json").out)
     assert event == {
         "index": None,
         "at": "2023-11-14T22:13:20.002000Z",
@@ -67,45 +67,45 @@ def test_raft_events_merge_all_nodes_and_report_gaps(shell: Shell, election: Thr
 
 
 @pytest.mark.cluster(2)
-def test_elections_and_log_events_are_ordered_by_time(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_elections_and_log_events_are_ordered_by_time(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit()
     index = cluster.index
-    cluster.no_leader()
-    cluster.lead("n2")
-    events = [json.loads(line) for line in shell("events", "-o", "json").out.splitlines()]
+    cluster.clear_leader()
+    cluster.make_leader("n2")
+    events = [json.loads(line) for line in cli("events", "-o", "json").out.splitlines()]
 
     sequence = [
         (event["type"], event["index"]) for event in events if event["type"] in ("became_leader", "submitted")
     ]
     assert sequence == [("became_leader", None), ("submitted", index), ("became_leader", None)]
 
-    stdout = shell("events", "--from-index", "1").out
+    stdout = cli("events", "--from-index", "1").out
     assert "t1     submitted" in stdout
     assert "votes" not in stdout, "--from-index must select only log events"
 
 
 @pytest.mark.cluster(2)
-def test_raft_events_need_no_leader(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_raft_events_need_no_leader(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit()
-    cluster.no_leader()
-    result = shell("events", "--raft", "-o", "json")
+    cluster.clear_leader()
+    result = cli("events", "--raft", "-o", "json")
     assert result.code == 0
     assert {json.loads(line)["index"] for line in result.out.splitlines()} == {None}
-    assert shell("events", "--raft", "--task", "t1").code == ExitCode.USAGE
+    assert cli("events", "--raft", "--task", "t1").code == ExitCode.USAGE
 
 
 @pytest.mark.parametrize("argv", [("events", "--follow"), ("events", "--raft", "--follow")])
-@pytest.mark.usefixtures("joined")
+@pytest.mark.usefixtures("join_path")
 @pytest.mark.cluster(2)
 def test_follow_prints_new_events_until_interrupted(cluster: ThreadedCluster, argv: tuple[str, ...]) -> None:
     with spawn_command(cluster, *argv) as command:
-        command.line("n1 is the leader in term 2")
+        command.wait_for_line("n1 is the leader in term 2")
         if "--raft" not in argv:
             wait_until(cluster.watch_stream_count, 20, "the watch is open")
             cluster.submit()
-            command.line("t1     submitted")
-        cluster.lead("n2")
-        command.line("n2 requests votes in term 3")
+            command.wait_for_line("t1     submitted")
+        cluster.make_leader("n2")
+        command.wait_for_line("n2 requests votes in term 3")
 
         assert command.interrupt() == ExitCode.INTERRUPTED
         assert len([line for line in command.out if "n1 is the leader" in line]) == 1, (
@@ -114,7 +114,7 @@ def test_follow_prints_new_events_until_interrupted(cluster: ThreadedCluster, ar
 
 
 @pytest.mark.cluster(3)
-def test_raft_log_compares_nodes_side_by_side(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_raft_log_compares_nodes_side_by_side(cli: CliRunner, cluster: ThreadedCluster) -> None:
     """n1 has a conflicting entry from a partition, and n3 is missing the last entry."""
     for name, terms, commit_index in (("n1", (1, 2, 2), 2), ("n2", (1, 2, 3, 3), 4), ("n3", (1, 2, 3), 2)):
         cluster.nodes[name].override_response(
@@ -128,9 +128,7 @@ def test_raft_log_compares_nodes_side_by_side(shell: Shell, cluster: ThreadedClu
         )
 
     rows = [
-        line.split()
-        for line in shell("raft", "log", "-n", "3").out.splitlines()
-        if line.strip()[:1].isdigit()
+        line.split() for line in cli("raft", "log", "-n", "3").out.splitlines() if line.strip()[:1].isdigit()
     ]
     assert rows == [
         ["2", "2", "2", "2", "submit"],
@@ -138,11 +136,11 @@ def test_raft_log_compares_nodes_side_by_side(shell: Shell, cluster: ThreadedClu
         ["4", "-", "3", "-", "no-op"],
     ]
 
-    document = shell("raft", "log", "n1", "-o", "json").value
+    document = cli("raft", "log", "n1", "-o", "json").json()
     assert document["unresponsive"] == []
     assert document["logs"][0]["node"] == "n1"
     assert document["logs"][0]["entries"][2] == {"index": 3, "term": 2, "content": "submit"}
     assert document["logs"][0]["commit_index"] == 2
 
     cluster.stop("n1")
-    assert shell("raft", "log").out.endswith("unreachable: n1\n")
+    assert cli("raft", "log").out.endswith("unreachable: n1\n")

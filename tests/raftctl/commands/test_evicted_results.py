@@ -10,29 +10,29 @@ import pytest
 from raftctl import Client, Submission
 from raftd.errors import ExitCode, TaskNotFound
 from raftd.pb import scheduler_pb2 as pb
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 
 DEADLINE_S = 20
 
 
 @pytest.fixture
-def job(shell: Shell, cluster: ThreadedCluster) -> None:
+def job(cli: CliRunner, cluster: ThreadedCluster) -> None:
     """Submit j1 with three tasks and finish two. Finishing t3 evicts t1."""
-    shell("settings", "max_finished_tasks=2")
-    shell("submit", "shell", "--array", "1-3", "--out", "*.txt", "--", "echo", "{}")
+    cli("settings", "max_finished_tasks=2")
+    cli("submit", "shell", "--array", "1-3", "--out", "*.txt", "--", "echo", "{}")
     for task_id in ("t1", "t2"):
-        cluster.end(task_id, files={f"{task_id}.txt": b""})
+        cluster.finish_task(task_id, files={f"{task_id}.txt": b""})
 
 
 @pytest.mark.parametrize(("command", "program"), [("submit noop", ""), ("run -d -q", "echo {}")])
 @pytest.mark.parametrize("count", [2, 3])
 def test_detached_job_above_retention_limit_triggers_warning(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch, command: str, program: str, count: int
+    cli: CliRunner, monkeypatch: pytest.MonkeyPatch, command: str, program: str, count: int
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
-    shell("settings", "max_finished_tasks=2")
-    result = shell(*command.split(), "--array", f"1-{count}", *program.split())
+    cli("settings", "max_finished_tasks=2")
+    result = cli(*command.split(), "--array", f"1-{count}", *program.split())
     assert result.code == 0
     assert ("max_finished_tasks" in result.err) == (count > 2)
 
@@ -50,17 +50,19 @@ def test_detached_job_above_retention_limit_triggers_warning(
         ("result t1", ExitCode.NOT_FOUND),
     ],
 )
-def test_commands_name_the_setting(shell: Shell, cluster: ThreadedCluster, command: str, code: int) -> None:
-    cluster.end("t3")
-    result = shell(*command.split())
+def test_commands_name_the_setting(cli: CliRunner, cluster: ThreadedCluster, command: str, code: int) -> None:
+    cluster.finish_task("t3")
+    result = cli(*command.split())
     assert result.code == code
     assert "max_finished_tasks" in result.out + result.err
 
 
 @pytest.mark.usefixtures("job")
-def test_task_failure_does_not_hide_eviction(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
-    cluster.end("t3", pb.TASK_STATE_FAILED)
-    result = shell("result", "j1", "--into", str(tmp_path / "out"))
+def test_task_failure_does_not_hide_eviction(
+    cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path
+) -> None:
+    cluster.finish_task("t3", pb.TASK_STATE_FAILED)
+    result = cli("result", "j1", "--into", str(tmp_path / "out"))
     assert result.code == ExitCode.TASK_FAILED
     assert "max_finished_tasks" in result.err
     assert [path.name for path in (tmp_path / "out").iterdir()] == ["t2.txt"]
@@ -73,7 +75,7 @@ def test_sdk_errors_name_retention_setting(
         client.with_options(name="vec").map(abs, [1, 2])
         client.admin.set_settings({"max_finished_tasks": 1})
         for task_id in ("t1", "t2"):
-            cluster.end(task_id, inline=pickle.dumps(task_id))
+            cluster.finish_task(task_id, inline=pickle.dumps(task_id))
 
         evicted, retained = client.futures("vec")
         assert retained.result(DEADLINE_S) == "t2"

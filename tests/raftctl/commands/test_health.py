@@ -19,8 +19,8 @@ from raftctl.views.panels import Frame
 from raftctl.views.screen import render_screen
 from raftctl.views.status import Details
 from raftd.errors import ExitCode, NoLeader
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 from tests.raftctl.views import samples
 
 REFERENCE = (Path(__file__).parents[3] / "docs/reference/health.md").read_text(encoding="utf-8")
@@ -30,13 +30,13 @@ CLUSTER_SEVERITIES = dict(ROW.findall(REFERENCE.partition("## Doctor codes")[0])
 ROLES = {"n1": "follower", "n2": "follower", "n3": "leader"}
 HEALTHY = ClusterView(
     replace(
-        samples.view().status,
-        nodes=tuple(map(samples.node_row, ROLES)),
+        samples.make_view().status,
+        nodes=tuple(map(samples.make_node_row, ROLES)),
         quorum=Quorum(3, 3, True),
         jobs=(),
         free_nodes=(),
     ),
-    {name: samples.node_info(name, role, version=__version__) for name, role in ROLES.items()},
+    {name: samples.make_node_info(name, role, version=__version__) for name, role in ROLES.items()},
     (),
     None,
 )
@@ -83,7 +83,7 @@ VIEWS = {
     Code.RESTART_REQUIRED: with_info(restart_required=True),
     Code.PARTITION_INJECTED: replace(HEALTHY, blocked_links=(("n1", "n2"),)),
     Code.ALL_CORDONED: with_status(
-        nodes=tuple(samples.node_row(name, eligibility="cordoned") for name in ROLES)
+        nodes=tuple(samples.make_node_row(name, eligibility="cordoned") for name in ROLES)
     ),
     Code.CORDONED: with_row(eligibility="cordoned"),
     Code.DRAINING: with_row(eligibility="draining"),
@@ -106,7 +106,7 @@ def test_healthy_cluster_has_no_findings() -> None:
 
 @pytest.mark.parametrize("code", list(map(Code, CLUSTER_SEVERITIES)))
 def test_presenters_agree(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, code: Code
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, code: Code
 ) -> None:
     view = VIEWS[code]
     severity = CLUSTER_SEVERITIES[code]
@@ -122,17 +122,17 @@ def test_presenters_agree(
     monkeypatch.setattr(diagnostics, "cluster_view", fetch_view)
     monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", 0.0)
 
-    status = shell("status", "--check", "-o", "json")
-    doctor = shell("doctor", "-o", "json")
+    status = cli("status", "--check", "-o", "json")
+    doctor = cli("doctor", "-o", "json")
     assert (status.code, doctor.code) == ((ExitCode.DEGRADED, ExitCode.ERROR) if is_error else (0, 0))
-    assert status.value["degraded"] == is_error
+    assert status.json()["degraded"] == is_error
 
     expected = [(item.code, item.severity, item.node) for item in diagnose(view)]
-    for rows in (status.value["findings"], doctor.value):
+    for rows in (status.json()["findings"], doctor.json()):
         actual = [(row["code"], row["severity"], row["node"]) for row in rows if row["severity"] != "ok"]
         assert actual == expected
 
-    wait = shell("cluster", "wait", "--timeout", "1ms")
+    wait = cli("cluster", "wait", "--timeout", "1ms")
     if is_error or code is Code.NOT_READY:
         assert wait.code == ExitCode.WAIT_TIMED_OUT
         assert finding.message in wait.err
@@ -141,16 +141,16 @@ def test_presenters_agree(
 
     with Client(cluster.endpoints) as client:
         dashboard = dump_state(view, (), client.whoami())
-    assert (status.value["findings"][0] in dashboard["findings"]) == is_shown
+    assert (status.json()["findings"][0] in dashboard["findings"]) == is_shown
     assert dashboard["headline"].startswith("All 3 nodes are up") != is_error
 
     screen = render_screen(Frame(view, Details(), History(), "", now=0), (200, 24))
-    for text in (shell("status").out, "\n".join(line.plain for line in screen)):
+    for text in (cli("status").out, "\n".join(line.plain for line in screen)):
         assert text.startswith(dashboard["headline"])
         if not code.is_leaderless:
             assert (finding.message in text) == is_shown
     if finding.node:
-        assert (code.label in shell("node", "list").out) == is_shown
+        assert (code.label in cli("node", "list").out) == is_shown
 
 
 @pytest.mark.parametrize(
@@ -173,7 +173,7 @@ async def test_workers_are_queried_through_the_leader(cluster: ThreadedCluster) 
     cluster.start_worker("w1")
     async with AsyncClient(cluster.endpoints) as client:
         await diagnostics.probe_nodes(client)
-        cluster.lead("n2")
-        calls_before = cluster.nodes["n1"].calls["NodeInfo"]
+        cluster.make_leader("n2")
+        calls_before = cluster.nodes["n1"].rpc_counts["NodeInfo"]
         assert "w1" in (await diagnostics.cluster_view(client, leader_timeout=0)).infos
-    assert cluster.nodes["n1"].calls["NodeInfo"] == calls_before + 1
+    assert cluster.nodes["n1"].rpc_counts["NodeInfo"] == calls_before + 1

@@ -21,8 +21,8 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import DropReplicas
 from raftd.scheduler.state.model import BlobRecord
 from raftd.spec.records import BlobRef
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 from tests.support.waiting import eventually, wait_until
 
 DATA = bytes(1_100_000)  # too large for a pack
@@ -53,49 +53,49 @@ def lose_blob(cluster: ThreadedCluster) -> None:
     assert cluster.run(blobs.pin_replicas([record]))
 
 
-def test_lost_input_is_reported_until_uploaded_again(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("blob", "put", "data.bin", "--name", "data")
-    shell("run", "-d", "--in", "data.bin", "false")
-    cluster.end("t1", pb.TASK_STATE_FAILED)
+def test_lost_input_is_reported_until_uploaded_again(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("blob", "put", "data.bin", "--name", "data")
+    cli("run", "-d", "--in", "data.bin", "false")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
     lose_blob(cluster)
-    status = shell("status", "--check")
+    status = cli("status", "--check")
 
-    diagnosis = shell("doctor")
+    diagnosis = cli("doctor")
     assert (status.code, diagnosis.code) == (ExitCode.DEGRADED, ExitCode.ERROR)
     assert "1 blob lost" in status.out
     assert DIGEST[:12] in diagnosis.out
     assert "used by 'data', t1" in diagnosis.out
-    assert shell("status", "-o", "json").value["lost_blobs"] == 1
-    assert "lost" in shell("blob", "list", "data").out
-    assert "raftctl blob put" in shell("retry", "t1").err
-    assert "(1 lost) (see --allow-missing)" in shell("backup", "a.backup").err
-    assert shell("backup", "a.backup", "--allow-missing").code == 0
+    assert cli("status", "-o", "json").json()["lost_blobs"] == 1
+    assert "lost" in cli("blob", "list", "data").out
+    assert "raftctl blob put" in cli("retry", "t1").err
+    assert "(1 lost) (see --allow-missing)" in cli("backup", "a.backup").err
+    assert cli("backup", "a.backup", "--allow-missing").code == 0
 
-    shell("blob", "put", "data.bin")
-    assert (shell("doctor").code, shell("retry", "t1").code) == (0, 0)
+    cli("blob", "put", "data.bin")
+    assert (cli("doctor").code, cli("retry", "t1").code) == (0, 0)
 
 
-def test_unreadable_input_is_not_reported_as_lost(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("blob", "put", "data.bin")
+def test_unreadable_input_is_not_reported_as_lost(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("blob", "put", "data.bin")
     path = cluster.blob_path(DIGEST)
     blobs = cluster.nodes["n1"].member.blobs
-    shell("run", "-d", "--delay", "1h", "--in", "data.bin", "true")
+    cli("run", "-d", "--delay", "1h", "--in", "data.bin", "true")
     backup_path = path.rename("moved")
     path.symlink_to(path)  # opening it fails with ELOOP
 
-    assert "unreadable" in shell("blob", "verify", DIGEST).err
-    status = shell("status", "-o", "json").value
+    assert "unreadable" in cli("blob", "verify", DIGEST).err
+    status = cli("status", "-o", "json").json()
     assert (status["unreadable_blobs"], status["lost_blobs"]) == (1, 0)
-    assert shell("status", "--check").code == ExitCode.DEGRADED
-    assert "unreadable on n1; used by t1" in shell("doctor").out
-    assert shell("task", "explain", "t1", "-o", "json").value["unreadable_on"] == ["n1"]
-    for result in (shell("backup", "a.backup"), shell("blob", "get", DIGEST, "--timeout", "2s")):
+    assert cli("status", "--check").code == ExitCode.DEGRADED
+    assert "unreadable on n1; used by t1" in cli("doctor").out
+    assert cli("task", "explain", "t1", "-o", "json").json()["unreadable_on"] == ["n1"]
+    for result in (cli("backup", "a.backup"), cli("blob", "get", DIGEST, "--timeout", "2s")):
         assert result.code == ExitCode.UNAVAILABLE
         assert "unreadable" in result.err
 
     backup_path.replace(path)
     cluster.run(blobs.reinstate([BlobRecord(BlobRef(DIGEST, len(DATA)), ("n1",))]))
-    assert shell("status", "--check").code == 0
+    assert cli("status", "--check").code == 0
 
 
 async def test_only_operators_see_lost_blob_digests(cluster: ThreadedCluster) -> None:
@@ -110,13 +110,13 @@ async def test_only_operators_see_lost_blob_digests(cluster: ThreadedCluster) ->
 @pytest.mark.usefixtures("_no_repairs")
 @pytest.mark.cluster(3)
 def test_under_replicated_blob_is_an_error(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", 0.0)
     cluster.put_blob(b"fully replicated")
     cluster.propose(DropReplicas("n1", (cluster.put_blob(DATA),)))
-    assert "error    1 under-replicated blob" in shell("doctor").out
-    assert shell("blob", "list", "--under-replicated", "-q").out.split() == [DIGEST]
+    assert "error    1 under-replicated blob" in cli("doctor").out
+    assert cli("blob", "list", "--under-replicated", "-q").out.split() == [DIGEST]
 
 
 @pytest.mark.cluster(3)
@@ -131,33 +131,35 @@ async def test_health_check_waits_for_ongoing_repair(
 
 
 @pytest.mark.parametrize("is_file", [False, True])
-def test_lost_result_is_reported_until_purged(shell: Shell, cluster: ThreadedCluster, is_file: bool) -> None:
-    shell("run", "-d", "--out", "out", "true")
-    cluster.end("t1", blob=None if is_file else DATA, files={"out": DATA if is_file else b"intact"})
+def test_lost_result_is_reported_until_purged(
+    cli: CliRunner, cluster: ThreadedCluster, is_file: bool
+) -> None:
+    cli("run", "-d", "--out", "out", "true")
+    cluster.finish_task("t1", blob=None if is_file else DATA, files={"out": DATA if is_file else b"intact"})
     lose_blob(cluster)
 
-    result = shell("run", "-d", "--in", "t1:out", "true") if is_file else shell("result", "t1")
+    result = cli("run", "-d", "--in", "t1:out", "true") if is_file else cli("result", "t1")
     assert "is lost" in result.err
     assert "resubmit" in result.err
 
-    shell("task", "purge", "t1")
-    shell("blob", "remove", DIGEST)
-    assert shell("doctor").code == 0
+    cli("task", "purge", "t1")
+    cli("blob", "remove", DIGEST)
+    assert cli("doctor").code == 0
 
 
 @pytest.mark.usefixtures("_no_repairs")
-def test_task_with_lost_payload_cannot_be_retried(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_task_with_lost_payload_cannot_be_retried(cli: CliRunner, cluster: ThreadedCluster) -> None:
     Path("input").write_bytes(DATA[:20_000])
-    shell("run", "-d", "--stdin", "input", "false")
-    cluster.end("t1", pb.TASK_STATE_FAILED)
+    cli("run", "-d", "--stdin", "input", "false")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
     cluster.propose(DropReplicas("n1", (digest_of(DATA[:20_000]),)))
-    assert "input is lost" in shell("retry", "t1").err
+    assert "input is lost" in cli("retry", "t1").err
 
 
 @pytest.mark.usefixtures("_no_repairs")
 async def test_lost_runtime_env_is_uploaded_again(cluster: ThreadedCluster) -> None:
-    cluster.register("farm")
-    async with AsyncClient("farm") as client:
+    cluster.register("prod")
+    async with AsyncClient("prod") as client:
         for _ in range(2):
             await client.submit(Submission("shell", ("true",)))
             client.call(len, DATA)
@@ -197,16 +199,16 @@ async def test_stored_blob_is_renewed_during_slow_upload(
 
 
 def test_explain_shows_result_upload_progress(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftd.blobs.cluster.ClusterBlobs.upload_progress", lambda *_: (50, 200))
     cluster.start_worker("w1")
     cluster.submit()
-    cluster.start("t1", on="w1")
+    cluster.start_task("t1", on="w1")
     # Force a heartbeat, because these nodes rarely send one.
     cluster.call(cluster.nodes["w1"].serving.executor.attach.on_progress)
     wait_until(
-        lambda: "storing a result: 25% sent" in shell("task", "explain", "t1").out, DEADLINE_S, "a heartbeat"
+        lambda: "storing a result: 25% sent" in cli("task", "explain", "t1").out, DEADLINE_S, "a heartbeat"
     )
 
 

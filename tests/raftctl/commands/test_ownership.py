@@ -10,63 +10,63 @@ from raftctl import Client
 from raftd.errors import ExitCode, PermissionDenied
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.arrays import ArrayRange
+from tests.raftctl.harness.cli_runner import CliRunner, use_invitation
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell, use_invitation
 
 
 def test_listings_and_selectors_respect_ownership(
-    shell: Shell, cluster: ThreadedCluster, joined: str
+    cli: CliRunner, cluster: ThreadedCluster, join_path: str
 ) -> None:
-    use_invitation(cluster, joined, "bob", "submitter")
+    use_invitation(cluster, join_path, "bob", "submitter")
     cluster.submit(array=ArrayRange(0, 1), owner="bob", name="map")
     list_commands = (("task", "list"), ("job", "list"), ("status",))
-    assert not any("OWNER" in shell(*argv).out for argv in list_commands)
+    assert not any("OWNER" in cli(*argv).out for argv in list_commands)
 
     cluster.submit(array=ArrayRange(0, 0), owner="anna", name="map")
     cluster.submit(owner="anna", name="other")
     for argv in list_commands:
-        stdout = shell(*argv).out
+        stdout = cli(*argv).out
         assert "OWNER" in stdout
         assert "anna" in stdout
 
-    assert shell("task", "list", "--mine", "-q").out == "t1\nt2\n"
-    assert shell("task", "list", "t1", "t4", "--owner", "anna", "-q").out == "t4\n"
-    assert shell("job", "list", "--owner", "anna", "-q").out == "j2\n"
+    assert cli("task", "list", "--mine", "-q").out == "t1\nt2\n"
+    assert cli("task", "list", "t1", "t4", "--owner", "anna", "-q").out == "t4\n"
+    assert cli("job", "list", "--owner", "anna", "-q").out == "j2\n"
     for selector in ("last", "map"):
-        assert shell("job", "info", selector, "-q").out == "j1\n"
-        assert shell("task", "info", selector, "-q").out == "t1\nt2\n"
-    assert shell("task", "info", "other", "-q").out == "t4\n"
+        assert cli("job", "info", selector, "-q").out == "j1\n"
+        assert cli("task", "info", selector, "-q").out == "t1\nt2\n"
+    assert cli("task", "info", "other", "-q").out == "t4\n"
 
-    assert "requires the operator role" in shell("cancel", "--all-owners").err
-    assert shell("cancel", "all").out == "j1: 2 tasks cancelled\n"
+    assert "requires the operator role" in cli("cancel", "--all-owners").err
+    assert cli("cancel", "all").out == "j1: 2 tasks cancelled\n"
 
-    use_invitation(cluster, joined, "olga", "operator")
-    assert "nothing to cancel" in shell("cancel", "all").err
-    assert sorted(shell("cancel", "all", "--all-owners", "-q").out.split()) == ["j2", "t4"]
+    use_invitation(cluster, join_path, "olga", "operator")
+    assert "nothing to cancel" in cli("cancel", "all").err
+    assert sorted(cli("cancel", "all", "--all-owners", "-q").out.split()) == ["j2", "t4"]
 
 
 def test_cli_denies_access_to_other_owners_tasks(
-    shell: Shell, cluster: ThreadedCluster, joined: str, tmp_path: Path
+    cli: CliRunner, cluster: ThreadedCluster, join_path: str, tmp_path: Path
 ) -> None:
-    use_invitation(cluster, joined, "bob", "submitter")
+    use_invitation(cluster, join_path, "bob", "submitter")
     cluster.submit(array=ArrayRange(0, 2), owner="anna")
-    cluster.end("t1", inline=b"secret", files={"file": b"secret"})
-    cluster.end("t2", pb.TASK_STATE_FAILED, reason="secret")
+    cluster.finish_task("t1", inline=b"secret", files={"file": b"secret"})
+    cluster.finish_task("t2", pb.TASK_STATE_FAILED, reason="secret")
 
     for command in (
         "result t1", "result t3", f"result t1 --into {tmp_path}", "logs t1", "logs j1", "logs -f t3",
         "logs j1 --failed", "retry t1", "cancel t3",
     ):  # fmt: skip
-        result = shell(*command.split())
+        result = cli(*command.split())
         assert result.code == ExitCode.ERROR, command
         assert result.out.strip() == "", command
         assert "belongs to anna" in result.err
-    assert [shell("wait", name).code for name in ("t1", "t2")] == [0, ExitCode.TASK_FAILED]
+    assert [cli("wait", name).code for name in ("t1", "t2")] == [0, ExitCode.TASK_FAILED]
 
 
 def test_sdk_denies_access_to_other_owners_results(cluster: ThreadedCluster, tmp_path: Path) -> None:
     cluster.submit(owner="anna")
-    cluster.end("t1", inline=b"secret", files={"file": b"secret"})
+    cluster.finish_task("t1", inline=b"secret", files={"file": b"secret"})
     with Client(cluster.invite("bob", "submitter")) as client:
         with pytest.raises(PermissionDenied, match="belongs to anna"):
             client.result("t1")
@@ -75,7 +75,7 @@ def test_sdk_denies_access_to_other_owners_results(cluster: ThreadedCluster, tmp
 
 
 @pytest.mark.cluster(3)
-def test_stale_read_resolves_names_without_leader(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_stale_read_resolves_names_without_leader(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit(name="map")
-    cluster.no_leader()
-    assert shell("task", "info", "map", "--stale", "-q").out == "t1\n"
+    cluster.clear_leader()
+    assert cli("task", "info", "map", "--stale", "-q").out == "t1\n"

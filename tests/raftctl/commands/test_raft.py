@@ -9,16 +9,16 @@ import pytest
 from raftctl.cli.dispatch import run
 from raftctl.client.routing import timeouts
 from raftd.errors import ExitCode
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
-from tests.raftctl.harness.shell import Shell
 
 pytestmark = pytest.mark.cluster(3)
 
 
-def test_status_json_lists_members_and_removed_stores(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("node", "remove", "n3")
-    report = shell("raft", "status", "-o", "json").value
+def test_status_json_lists_members_and_removed_stores(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("node", "remove", "n3")
+    report = cli("raft", "status", "-o", "json").json()
     assert (report["leader"], report["stale"], report["joint"]) == ("n1", False, False)
     assert [(member["id"], member["role"]) for member in report["members"]] == [
         ("n1", "voter"),
@@ -36,8 +36,8 @@ def test_status_json_lists_members_and_removed_stores(shell: Shell, cluster: Thr
     assert report["removed_stores"] == [cluster.nodes["n3"].store_id]
 
 
-def test_quiet_prints_only_names(shell: Shell) -> None:
-    shell("submit", "noop")
+def test_quiet_prints_only_names(cli: CliRunner) -> None:
+    cli("submit", "noop")
     for command, expected in (
         ("raft status", "n1\nn2\nn3\n"),
         ("raft snapshot", "n1\n"),
@@ -46,71 +46,73 @@ def test_quiet_prints_only_names(shell: Shell) -> None:
         ("node remove n3", "n3\n"),
         ("task list", "t1\n"),
     ):
-        result = shell("-q", *command.split())
+        result = cli("-q", *command.split())
         assert (result.out, result.err) == (expected, "")
 
 
-def test_snapshot_targets_leader_or_named_node(shell: Shell, cluster: ThreadedCluster) -> None:
-    assert shell("raft", "snapshot").out.startswith("n1: snapshot at index ")
-    report = shell("raft", "snapshot", "n3", "-o", "json").value
+def test_snapshot_targets_leader_or_named_node(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    assert cli("raft", "snapshot").out.startswith("n1: snapshot at index ")
+    report = cli("raft", "snapshot", "n3", "-o", "json").json()
     assert report.keys() == {"cluster", "node", "index", "term", "size_bytes", "first_index"}
     assert report["node"] == "n3"
-    assert shell("raft", "snapshot", "n9").code == ExitCode.NOT_FOUND
-    assert cluster.nodes["n3"].calls["TakeSnapshot"] == 1
+    assert cli("raft", "snapshot", "n9").code == ExitCode.NOT_FOUND
+    assert cluster.nodes["n3"].rpc_counts["TakeSnapshot"] == 1
 
 
-def test_leader_selector_resolves_from_one_address(cluster: ThreadedCluster, shell: Shell) -> None:
-    assert shell("--address", cluster.nodes["n3"].address, "raft", "log", "leader", "-q").out == "n1\n"
+def test_leader_selector_resolves_from_one_address(cluster: ThreadedCluster, cli: CliRunner) -> None:
+    assert cli("--address", cluster.nodes["n3"].address, "raft", "log", "leader", "-q").out == "n1\n"
 
 
 @pytest.mark.cluster(1)
-def test_status_is_marked_stale_without_leader(shell: Shell, cluster: ThreadedCluster) -> None:
-    cluster.no_leader()
-    assert shell("raft", "status", "-o", "json").value["stale"]
-    assert "STALE" in shell("raft", "status").out
+def test_status_is_marked_stale_without_leader(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cluster.clear_leader()
+    assert cli("raft", "status", "-o", "json").json()["stale"]
+    assert "STALE" in cli("raft", "status").out
 
 
-def test_transfer_leader_reports_outcome(shell: Shell, cluster: ThreadedCluster) -> None:
-    assert shell("raft", "transfer-leader", "n2").out.startswith("n2 is the leader in term ")
+def test_transfer_leader_reports_outcome(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    assert cli("raft", "transfer-leader", "n2").out.startswith("n2 is the leader in term ")
     cluster.stop("n3")
-    report = shell("raft", "transfer-leader", "n1", "-o", "json").value
+    report = cli("raft", "transfer-leader", "n1", "-o", "json").json()
     assert report.keys() >= {"cluster", "leader", "term", "previous"}
     assert (report["leader"], report["previous"]) == ("n1", "n2")
-    assert shell("raft", "transfer-leader", "leader").out == "n1 is already the leader\n"
-    assert shell("raft", "transfer-leader", "n9").code == ExitCode.NOT_FOUND
+    assert cli("raft", "transfer-leader", "leader").out == "n1 is already the leader\n"
+    assert cli("raft", "transfer-leader", "n9").code == ExitCode.NOT_FOUND
 
-    cluster.nodes["n1"].always["TransferLeadership"] = Failure("transfer_failed", "n2 did not take over")
-    assert shell("raft", "transfer-leader", "n2").code == ExitCode.UNAVAILABLE
+    cluster.nodes["n1"].persistent_failures["TransferLeadership"] = Failure(
+        "transfer_failed", "n2 did not take over"
+    )
+    assert cli("raft", "transfer-leader", "n2").code == ExitCode.UNAVAILABLE
 
 
 def test_leaderless_partitioned_cluster_suggests_heal(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # On a busy machine, a response can take more than a second.
     monkeypatch.setattr(timeouts, "CLUSTER_PROBE_S", 20.0)
     # Keep the client from discovering the other members.
     monkeypatch.setattr(timeouts, "LEADER_WATCH_DELAY_S", 20.0)
-    cluster.no_leader()
+    cluster.clear_leader()
     cluster.nodes["n2"].override_response("NodeInfo", blocked_links=[{"from_node": "n1", "to_node": "n2"}])
 
     for command in ("raft snapshot", "node info leader", "node remove leader", "node promote leader"):
-        result = shell(*command.split())
+        result = cli(*command.split())
         assert result.code == ExitCode.UNAVAILABLE
         assert "try: raftctl heal" in result.err
 
 
-def test_worker_or_unreachable_target_is_rejected(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_worker_or_unreachable_target_is_rejected(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.start_worker("w1")
     for argv in (("raft", "transfer-leader", "w1"), ("raft", "snapshot", "w1"), ("node", "promote", "w1")):
-        result = shell(*argv)
+        result = cli(*argv)
         assert result.code == ExitCode.REJECTED
         assert "w1 is a worker" in result.err
 
     cluster.stop("n3")
-    result = shell("raft", "transfer-leader", "n3")
+    result = cli("raft", "transfer-leader", "n3")
     assert result.code == ExitCode.UNAVAILABLE
     assert "n3 is unreachable" in result.err
-    assert cluster.nodes["n1"].calls["TransferLeadership"] == 0
+    assert cluster.nodes["n1"].rpc_counts["TransferLeadership"] == 0
 
 
 def test_single_address_error_suggests_all_voters(
@@ -124,7 +126,7 @@ def test_single_address_error_suggests_all_voters(
     # Keep the client from discovering the other members.
     monkeypatch.setattr(timeouts, "LEADER_WATCH_DELAY_S", 20.0)
     monkeypatch.setenv("RAFTCTL_JOIN_FILE", cluster.write_join_file(tmp_path / "n1.join"))
-    cluster.no_leader()
+    cluster.clear_leader()
 
     address = cluster.nodes["n2"].address
     assert run(["--address", address, "--timeout", "300ms", "submit", "noop"]) == ExitCode.UNAVAILABLE

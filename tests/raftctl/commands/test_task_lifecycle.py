@@ -22,9 +22,9 @@ from raftd.errors import ExitCode, NoLeader
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import SetLabels
 from raftd.spec.arrays import ArrayRange
+from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner, CommandResult
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.faults import EVERYTHING, Failure
-from tests.raftctl.harness.shell import BackgroundCommand, CommandResult, Shell
+from tests.raftctl.harness.faults import ALL_METHODS, Failure
 from tests.support.reasons import exit_status_reason
 from tests.support.terminal import on_terminal
 from tests.support.waiting import wait_until
@@ -32,22 +32,22 @@ from tests.support.waiting import wait_until
 TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z")
 
 
-def test_submit_prints_the_id(shell: Shell, cluster: ThreadedCluster) -> None:
-    assert shell("submit", "noop").out == "submitted t1\n"
-    assert shell("-q", "submit", "noop").out == "t2\n"
-    assert shell("submit", "noop", "-o", "name").out == "t3\n"
-    assert shell("submit", "noop", "-o", "json").value["task_id"] == "t4"
-    result = shell("submit", "sleep", "{}", "--array", "2-4", "-o", "json")
-    assert (result.value["job_id"], result.value["task_ids"]) == ("j1", ["t5", "t6", "t7"])
+def test_submit_prints_the_id(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    assert cli("submit", "noop").out == "submitted t1\n"
+    assert cli("-q", "submit", "noop").out == "t2\n"
+    assert cli("submit", "noop", "-o", "name").out == "t3\n"
+    assert cli("submit", "noop", "-o", "json").json()["task_id"] == "t4"
+    result = cli("submit", "sleep", "{}", "--array", "2-4", "-o", "json")
+    assert (result.json()["job_id"], result.json()["task_ids"]) == ("j1", ["t5", "t6", "t7"])
     assert [list(cluster.tasks[f"t{n}"].args) for n in (5, 6, 7)] == [["2"], ["3"], ["4"]]
 
 
 def test_submit_accepts_options_between_arguments(
-    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
+    cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
     (tmp_path / "input").write_bytes(b"bytes")
     line = "submit --priority 7 shell --retries 3 1 --name nap --env A=1=2 --run-timeout 5m --env B="
-    result = shell(
+    result = cli(
         *line.split(), "--stdin", str(tmp_path / "input"), "--backoff", "1s..60s", "--", "--not-an-option"
     )
     assert result.code == 0, result.err
@@ -58,22 +58,22 @@ def test_submit_accepts_options_between_arguments(
     assert (task.name, task.priority, task.retries, task.run_timeout_ms) == ("nap", 7, 3, 300_000)
 
 
-def test_request_id_deduplicates_submissions(shell: Shell, cluster: ThreadedCluster) -> None:
-    ids = {shell("-q", "submit", "noop", "--request-id", "once").out for _ in range(3)}
+def test_request_id_deduplicates_submissions(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    ids = {cli("-q", "submit", "noop", "--request-id", "once").out for _ in range(3)}
     assert ids == {"t1\n"}
     assert len(cluster.tasks) == 1
-    assert "duplicate request id" in shell("submit", "noop", "--request-id", "once").out
+    assert "duplicate request id" in cli("submit", "noop", "--request-id", "once").out
 
 
-def test_internal_retry_is_not_reported_as_duplicate(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_internal_retry_is_not_reported_as_duplicate(cli: CliRunner, cluster: ThreadedCluster) -> None:
     lost_response = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
     cluster.nodes["n1"].failures["Submit"] = [lost_response]
-    assert shell("submit", "noop").out == "submitted t1\n"
-    assert cluster.batches == [1, 1], "the request was sent twice"
+    assert cli("submit", "noop").out == "submitted t1\n"
+    assert cluster.batch_sizes == [1, 1], "the request was sent twice"
 
 
-def test_unknown_kind_is_rejected(shell: Shell) -> None:
-    result = shell("submit", "juggle")
+def test_unknown_kind_is_rejected(cli: CliRunner) -> None:
+    result = cli("submit", "juggle")
     assert (result.code, result.out) == (ExitCode.USAGE, "")
     assert "'juggle'" in result.err
 
@@ -89,58 +89,60 @@ def test_unknown_kind_is_rejected(shell: Shell) -> None:
         ("python -- train.py --epochs 3", "run python train.py --epochs 3"),
     ],
 )
-def test_program_as_kind_suggests_equivalent_run_command(line: str, suggestion: str, shell: Shell) -> None:
-    result = shell("submit", *line.split())
+def test_program_as_kind_suggests_equivalent_run_command(line: str, suggestion: str, cli: CliRunner) -> None:
+    result = cli("submit", *line.split())
     assert result.code == ExitCode.USAGE
     assert result.err.endswith(f" {suggestion}\n")
 
 
-def test_full_queue_exits_with_rejected(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_full_queue_exits_with_rejected(cli: CliRunner, cluster: ThreadedCluster) -> None:
     queue_full = Failure("queue_full", "the queue holds 100000 tasks", grpc.StatusCode.RESOURCE_EXHAUSTED)
     cluster.nodes["n1"].failures["Submit"] = [queue_full]
-    assert shell("submit", "noop").code == ExitCode.REJECTED
+    assert cli("submit", "noop").code == ExitCode.REJECTED
 
 
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
-def test_submit_without_quorum_suggests_retry_with_request_id(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_submit_without_quorum_suggests_retry_with_request_id(
+    cli: CliRunner, cluster: ThreadedCluster
+) -> None:
     cluster.stop("n2", "n3")
-    cluster.no_leader()
-    result = shell("submit", "noop", "--timeout", "500ms", "--request-id", "mine")
+    cluster.clear_leader()
+    result = cli("submit", "noop", "--timeout", "500ms", "--request-id", "mine")
     assert (result.code, result.out) == (ExitCode.UNAVAILABLE, "")
     assert "no quorum" in result.err
     assert "--request-id mine" in result.err
 
 
-def test_submit_waits_and_prints_the_outcome(shell: Shell, cluster: ThreadedCluster) -> None:
-    command = BackgroundCommand(shell, "submit", "noop", "--wait")
-    cluster.end("t1")
+def test_submit_waits_and_prints_the_outcome(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    command = BackgroundCommand(cli, "submit", "noop", "--wait")
+    cluster.finish_task("t1")
     result = command.result()
     assert (result.code, result.out) == (0, "submitted t1\nt1 succeeded on n1 in 0ms\n")
 
-    command = BackgroundCommand(shell, "submit", "noop", "--wait", "-o", "json")
-    cluster.end("t2", pb.TASK_STATE_FAILED, reason="boom")
+    command = BackgroundCommand(cli, "submit", "noop", "--wait", "-o", "json")
+    cluster.finish_task("t2", pb.TASK_STATE_FAILED, reason="boom")
     result = command.result()
     assert result.code == ExitCode.TASK_FAILED
-    assert result.value["task_id"] == "t2"
-    assert result.value["state"] == "failed"
-    assert result.value["reason"] == "boom"
+    assert result.json()["task_id"] == "t2"
+    assert result.json()["state"] == "failed"
+    assert result.json()["reason"] == "boom"
 
 
-def test_timed_out_wait_still_prints_id(shell: Shell, cluster: ThreadedCluster) -> None:
-    result = shell("submit", "noop", "--wait", "--timeout", "2s")
+def test_timed_out_wait_still_prints_id(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    result = cli("submit", "noop", "--wait", "--timeout", "2s")
     assert (result.code, result.out) == (ExitCode.WAIT_TIMED_OUT, "submitted t1\n")
     assert "try: raftctl wait t1" in result.err
-    result = shell("submit", "noop", "--wait", "--timeout", "2s", "-o", "json")
-    assert (result.code, result.value["task_id"]) == (ExitCode.WAIT_TIMED_OUT, "t2")
-    result = shell("submit", "noop", "--array", "0-1", "--wait", "--timeout", "2s", "-q")
+    result = cli("submit", "noop", "--wait", "--timeout", "2s", "-o", "json")
+    assert (result.code, result.json()["task_id"]) == (ExitCode.WAIT_TIMED_OUT, "t2")
+    result = cli("submit", "noop", "--array", "0-1", "--wait", "--timeout", "2s", "-q")
     assert (result.code, result.out) == (ExitCode.WAIT_TIMED_OUT, "j1\n")
 
 
-def test_task_info_has_the_documented_keys(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "sleep", "1")
-    cluster.end("t1", inline=b"slept")
-    document = shell("task", "info", "t1", "-o", "json").value
+def test_task_info_has_the_documented_keys(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "sleep", "1")
+    cluster.finish_task("t1", inline=b"slept")
+    document = cli("task", "info", "t1", "-o", "json").json()
     assert document["task_id"] == "t1"
     assert document["kind"] == "sleep"
     assert document["args"] == ["1"]
@@ -152,15 +154,15 @@ def test_task_info_has_the_documented_keys(shell: Shell, cluster: ThreadedCluste
     assert TIMESTAMP.fullmatch(attempt["started_at"])
     assert TIMESTAMP.fullmatch(attempt["finished_at"])
     assert document["result"] == {"text": "slept", "size_bytes": 5}
-    assert "succeeded" in shell("task", "info", "t1").out
+    assert "succeeded" in cli("task", "info", "t1").out
 
-    result = shell("task", "info", "t99")
+    result = cli("task", "info", "t99")
     assert (result.code, result.out) == (ExitCode.NOT_FOUND, "")
     assert result.err.endswith("try: raftctl task list\n")
 
 
-def test_relative_times_use_cluster_clock(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "noop", "--array", "0-1")
+def test_relative_times_use_cluster_clock(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop", "--array", "0-1")
     later_ms = cluster.tasks["t1"].submitted_at_ms + 120_000
 
     def advance_clock(response: Any) -> None:
@@ -169,55 +171,55 @@ def test_relative_times_use_cluster_clock(shell: Shell, cluster: ThreadedCluster
     for method in ("GetTask", "ListTasks"):
         cluster.nodes["n1"].response_hooks[method] = advance_clock
     for argv in (("task", "info", "t1"), ("task", "list")):
-        assert "2m00s ago" in shell(*argv).out
+        assert "2m00s ago" in cli(*argv).out
 
 
-def test_task_list_formats_and_filters(shell: Shell, cluster: ThreadedCluster) -> None:
-    assert shell("task", "list", "-o", "json").value == []
-    assert shell("task", "list").out == ""
+def test_task_list_formats_and_filters(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    assert cli("task", "list", "-o", "json").json() == []
+    assert cli("task", "list").out == ""
 
-    shell("submit", "noop", "--array", "0-4")
-    cluster.end("t2")
-    tasks = shell("task", "list", "-o", "json").value
+    cli("submit", "noop", "--array", "0-4")
+    cluster.finish_task("t2")
+    tasks = cli("task", "list", "-o", "json").json()
     assert [task["task_id"] for task in tasks] == ["t1", "t2", "t3", "t4", "t5"]
-    assert shell("task", "list", "--state", "succeeded", "-o", "name").out == "t2\n"
-    assert len(shell("task", "list", "--limit", "2", "-o", "json").value) == 2
+    assert cli("task", "list", "--state", "succeeded", "-o", "name").out == "t2\n"
+    assert len(cli("task", "list", "--limit", "2", "-o", "json").json()) == 2
 
-    lines = shell("task", "list", "j1").out.splitlines()
+    lines = cli("task", "list", "j1").out.splitlines()
     assert lines[0].split()[:2] == ["ID", "STATE"]
     assert [line.split()[0] for line in lines[1:]] == ["t1", "t2", "t3", "t4", "t5"]
-    assert shell("task", "list", "--state", "asleep").code == ExitCode.USAGE
+    assert cli("task", "list", "--state", "asleep").code == ExitCode.USAGE
 
 
-def test_result_writes_binary_data_to_file(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
-    shell("submit", "noop", "--array", "0-2")
-    cluster.end("t1", blob=b"\x00\xff" * 3000)
+def test_result_writes_binary_data_to_file(cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path) -> None:
+    cli("submit", "noop", "--array", "0-2")
+    cluster.finish_task("t1", blob=b"\x00\xff" * 3000)
     file = tmp_path / "result.bin"
-    assert shell("task", "result", "t1", "-o", str(file)).code == 0
+    assert cli("task", "result", "t1", "-o", str(file)).code == 0
     assert file.read_bytes() == b"\x00\xff" * 3000
-    result = shell("task", "result", "t2")
+    result = cli("task", "result", "t2")
     assert result.code == ExitCode.ERROR
     assert "try: raftctl wait t2" in result.err
 
 
-def test_cancel_continues_after_an_unknown_id(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "noop", "--array", "0-2")
-    result = shell("task", "cancel", "t1", "t77")
+def test_cancel_continues_after_an_unknown_id(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop", "--array", "0-2")
+    result = cli("task", "cancel", "t1", "t77")
     assert result.code == ExitCode.NOT_FOUND
     assert result.out == "t1 cancelled\n"
     assert "t77" in result.err
-    assert shell("job", "cancel", "j1").out == "j1: 2 tasks cancelled\n"
-    assert shell("task", "cancel", "t1").out == "t1 is already cancelled\n"
-    assert shell("job", "info", "j1", "-o", "json").value["cancelled"] == 3
-    assert shell("job", "wait", "j1").code == ExitCode.TASK_FAILED
-    assert shell("task", "wait", "t1", "t2").code == ExitCode.TASK_FAILED
+    assert cli("job", "cancel", "j1").out == "j1: 2 tasks cancelled\n"
+    assert cli("task", "cancel", "t1").out == "t1 is already cancelled\n"
+    assert cli("job", "info", "j1", "-o", "json").json()["cancelled"] == 3
+    assert cli("job", "wait", "j1").code == ExitCode.TASK_FAILED
+    assert cli("task", "wait", "t1", "t2").code == ExitCode.TASK_FAILED
 
 
-def test_priority_applies_to_unfinished_tasks_and_jobs(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "noop")
-    shell("submit", "noop", "--array", "0-2")
-    assert shell("task", "priority", "t1", "j1", "10").code == 0
-    assert shell("task", "priority", "t1", "-10", "-o", "json").value == {
+def test_priority_applies_to_unfinished_tasks_and_jobs(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop")
+    cli("submit", "noop", "--array", "0-2")
+    assert cli("task", "priority", "t1", "j1", "10").code == 0
+    assert cli("task", "priority", "t1", "-10", "-o", "json").json() == {
         "id": "t1",
         "state": "pending",
         "changed_count": 1,
@@ -225,18 +227,18 @@ def test_priority_applies_to_unfinished_tasks_and_jobs(shell: Shell, cluster: Th
     }
     assert [cluster.tasks[f"t{number}"].priority for number in range(1, 5)] == [-10, 10, 10, 10]
 
-    cluster.end("t1")
-    result = shell("task", "priority", "t1", "t2", "3")
+    cluster.finish_task("t1")
+    result = cli("task", "priority", "t1", "t2", "3")
     assert (result.code, result.out) == (ExitCode.REJECTED, "t2 has priority 3\n")
     assert "priority of finished task t1" in result.err
 
 
 @pytest.mark.parametrize("argv", [["t1"], ["5"], ["t1", "high"], ["t1", "--hihg", "5"], ["t1", "3000000000"]])
 def test_invalid_priority_arguments_are_rejected(
-    shell: Shell, cluster: ThreadedCluster, argv: list[str]
+    cli: CliRunner, cluster: ThreadedCluster, argv: list[str]
 ) -> None:
-    shell("submit", "noop")
-    result = shell("task", "priority", *argv)
+    cli("submit", "noop")
+    result = cli("task", "priority", *argv)
     assert result.code == ExitCode.USAGE, result.err
     assert cluster.tasks["t1"].priority == 0
 
@@ -246,33 +248,33 @@ def test_invalid_priority_arguments_are_rejected(
     [(["noop"], "KIND"), (["--in", "x"], "--in cannot"), (["--follow"], "--follow")],
 )
 def test_file_submission_rejects_inapplicable_options(
-    shell: Shell, cluster: ThreadedCluster, tmp_path: Path, argv: list[str], message: str
+    cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path, argv: list[str], message: str
 ) -> None:
     file = tmp_path / "work.json"
     file.write_text('{"kind": "noop"}', encoding="utf-8")
-    result = shell("submit", "--file", str(file), *argv)
+    result = cli("submit", "--file", str(file), *argv)
     assert result.code == ExitCode.USAGE
     assert message in result.err
     assert not cluster.tasks
-    assert shell("submit", "-q", "--file", str(file)).out.strip() == "t1"
+    assert cli("submit", "-q", "--file", str(file)).out.strip() == "t1"
 
 
-def test_logs_keeps_stdout_and_stderr_separate(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_logs_keeps_stdout_and_stderr_separate(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit()
-    cluster.write("t1", b"out\n", b"err\n")
-    cluster.end("t1")
+    cluster.write_output("t1", b"out\n", b"err\n")
+    cluster.finish_task("t1")
     for argv in (("logs", "t1"), ("task", "logs", "t1", "-f")):
-        result = shell(*argv)
+        result = cli(*argv)
         assert (result.code, result.out, result.err) == (0, "out\n", "err\n")
 
 
 @pytest.mark.cluster(output_limit_bytes=1024)
-def test_missing_output_is_reported_on_stderr(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_missing_output_is_reported_on_stderr(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit()
-    cluster.write("t1", b"first\n" + b"x" * 1_258_291 + b"last\n", b"FATAL\n")
-    cluster.end("t1")
+    cluster.write_output("t1", b"first\n" + b"x" * 1_258_291 + b"last\n", b"FATAL\n")
+    cluster.finish_task("t1")
     for argv in (("logs", "t1"), ("logs", "t1", "-f"), ("-q", "logs", "t1")):
-        result = shell(*argv)
+        result = cli(*argv)
         assert result.out.replace("x", "") == "first\nlast\n"
         assert result.err == "FATAL\n... 1.2 MiB of stdout missing here ...\n"
 
@@ -287,39 +289,39 @@ def make_tile(number: int) -> bytes:
 
 @pytest.mark.cluster(3)
 def test_render_survives_worker_loss_and_failover(
-    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
+    cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
     file = tmp_path / "image.exr"
     frame = ("--width", "4", "--height", "2", "--tiles", "2x1")
     argv = ("render", *frame, "-o", str(file), "-o", "json", "--request-id", "frame")
     cluster.start_worker("w1")
 
-    command = BackgroundCommand(shell, *argv)
-    cluster.start("t1", on="w1")
-    cluster.lose("w1")
-    cluster.end("t2", blob=make_tile(1))
-    cluster.lead("n2")
+    command = BackgroundCommand(cli, *argv)
+    cluster.start_task("t1", on="w1")
+    cluster.lose_node("w1")
+    cluster.finish_task("t2", blob=make_tile(1))
+    cluster.make_leader("n2")
     cluster.stop("n1")
-    cluster.end("t1", blob=make_tile(0))
+    cluster.finish_task("t1", blob=make_tile(0))
 
     result = command.result()
     assert result.code == 0, result.err
-    assert (result.value["width"], result.value["height"], result.value["tiles"]) == (4, 2, 2)
-    assert result.value["rendered_again"] == 1, "only the lost worker's tile"
-    assert result.value["retry_reasons"] == {"node_lost": ["w1"]}
-    assert result.value["job_id"] == "j1"
+    assert (result.json()["width"], result.json()["height"], result.json()["tiles"]) == (4, 2, 2)
+    assert result.json()["rendered_again"] == 1, "only the lost worker's tile"
+    assert result.json()["retry_reasons"] == {"node_lost": ["w1"]}
+    assert result.json()["job_id"] == "j1"
     assert file.read_bytes()
 
-    repeat_result = shell(*argv)
-    assert (repeat_result.code, repeat_result.value["sha256"]) == (0, result.value["sha256"])
+    repeat_result = cli(*argv)
+    assert (repeat_result.code, repeat_result.json()["sha256"]) == (0, result.json()["sha256"])
     assert len(cluster.tasks) == 2, "finished tiles must be reused"
 
 
-def test_failed_tile_aborts_render(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
+def test_failed_tile_aborts_render(cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path) -> None:
     file = tmp_path / "image.png"
-    command = BackgroundCommand(shell, "render", "--tiles", "2x1", "-o", str(file))
+    command = BackgroundCommand(cli, "render", "--tiles", "2x1", "-o", str(file))
     wait_until(cluster.watch_stream_count, 10, "the watch is open")
-    cluster.end("t1", pb.TASK_STATE_FAILED, reason="no light")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED, reason="no light")
 
     result = command.result()
     assert result.code == ExitCode.TASK_FAILED
@@ -329,7 +331,7 @@ def test_failed_tile_aborts_render(shell: Shell, cluster: ThreadedCluster, tmp_p
 
 
 def test_accepted_tasks_are_printed_if_the_cluster_is_lost(
-    shell: Shell, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With the printed request id the command can be repeated without submitting a task twice."""
     monkeypatch.setattr(requests, "MAX_BATCH_SIZE", 2)
@@ -345,14 +347,14 @@ def test_accepted_tasks_are_printed_if_the_cluster_is_lost(
 
     with monkeypatch.context() as patch:
         patch.setattr(AsyncClient, "submit_many", fail_second_batch)
-        result = shell("submit", "--file", str(file))
+        result = cli("submit", "--file", str(file))
 
     assert (result.code, result.out) == (ExitCode.UNAVAILABLE, "submitted 2: t1 t2\n")
     assert "3 submissions may or may not have been accepted" in result.err
 
     match = re.search(r"--request-id ([^\s,]+)", result.err)
     assert match
-    assert shell("submit", "--file", str(file), "--request-id", match[1]).code == 0
+    assert cli("submit", "--file", str(file), "--request-id", match[1]).code == 0
     assert len(cluster.tasks) == 5
 
 
@@ -367,74 +369,74 @@ def test_accepted_tasks_are_printed_if_the_cluster_is_lost(
     ],
 )
 def test_invalid_option_values_are_rejected(
-    shell: Shell, cluster: ThreadedCluster, argv: tuple[str, ...]
+    cli: CliRunner, cluster: ThreadedCluster, argv: tuple[str, ...]
 ) -> None:
-    result = shell(*argv)
+    result = cli(*argv)
     assert result.code == ExitCode.USAGE
     assert result.out == ""
     assert len(cluster.tasks) == 0
     assert "bug" not in result.err
 
 
-def test_unauthenticated_watch_prints_reason(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_unauthenticated_watch_prints_reason(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.fail_rpcs(
-        EVERYTHING, Failure("unauthenticated", "a wrong token", grpc.StatusCode.UNAUTHENTICATED)
+        ALL_METHODS, Failure("unauthenticated", "a wrong token", grpc.StatusCode.UNAUTHENTICATED)
     )
-    result = shell("status", "-w", "-o", "json")
+    result = cli("status", "-w", "-o", "json")
     assert "bug" not in result.err
     assert "token" in result.err
 
 
-def test_submit_warns_if_dependency_already_failed(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_submit_warns_if_dependency_already_failed(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit()
-    cluster.end("t1", pb.TASK_STATE_FAILED)
-    result = shell("submit", "noop", "--after", "t1")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+    result = cli("submit", "noop", "--after", "t1")
     assert (result.code, result.out) == (0, "submitted t2\n")
     assert "t2 cancelled" in result.err
     assert "depends on t1" in result.err
-    assert shell("submit", "noop", "--after", "t1", "--wait").err.count("depends on") <= 1, (
+    assert cli("submit", "noop", "--after", "t1", "--wait").err.count("depends on") <= 1, (
         "the reason must not be repeated"
     )
 
 
 def test_unschedulable_task_is_accepted_with_warning(
-    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
+    cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
     submit_gpu_task = ("submit", "noop", "--require", "gpu=yes")
-    result = shell(*submit_gpu_task)
+    result = cli(*submit_gpu_task)
     assert (result.code, result.out) == (0, "submitted t1\n")
     assert "gpu=yes" in result.err
     assert "raftctl task explain t1" in result.err
-    assert "t2 now" in shell(*submit_gpu_task, "--array", "0-3", "-o", "json").err
+    assert "t2 now" in cli(*submit_gpu_task, "--array", "0-3", "-o", "json").err
 
     (tmp_path / "many").write_text(
         '[{"kind": "noop"}, {"kind": "noop", "cpus": 9}, {"kind": "noop", "cpus": 9}]'
     )
-    notes = shell("submit", "--file", str(tmp_path / "many")).err.splitlines()
+    notes = cli("submit", "--file", str(tmp_path / "many")).err.splitlines()
     assert [note.partition(" now ")[0] for note in notes] == ["note: no node can run t7"]
-    assert shell(*submit_gpu_task, "-q").err == ""
+    assert cli(*submit_gpu_task, "-q").err == ""
 
-    injection_result = shell("submit", "noop", "--require", "gpu=\nerror: no")
+    injection_result = cli("submit", "noop", "--require", "gpu=\nerror: no")
     assert len(injection_result.err.splitlines()) == 1, "a value cannot forge a line"
 
-    shell("node", "label", "n1", "gpu=yes")
-    assert shell(*submit_gpu_task).err == ""
+    cli("node", "label", "n1", "gpu=yes")
+    assert cli(*submit_gpu_task).err == ""
 
 
-def test_explain_failure_does_not_fail_submit(shell: Shell, cluster: ThreadedCluster) -> None:
-    cluster.nodes["n1"].always["Explain"] = Failure("internal", "oops", grpc.StatusCode.INTERNAL)
-    assert shell("submit", "noop", "--cpus", "2") == CommandResult(0, "submitted t1\n", "")
+def test_explain_failure_does_not_fail_submit(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cluster.nodes["n1"].persistent_failures["Explain"] = Failure("internal", "oops", grpc.StatusCode.INTERNAL)
+    assert cli("submit", "noop", "--cpus", "2") == CommandResult(0, "submitted t1\n", "")
 
 
 def test_waiting_shows_one_live_line_on_a_terminal(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def capture_screen(*argv: str, expected: str, task_ids: Sequence[str]) -> list[str]:
         with on_terminal(monkeypatch) as terminal:
-            command = BackgroundCommand(shell, *argv)
+            command = BackgroundCommand(cli, *argv)
             wait_until(lambda: expected in terminal.text(), 10, expected)
             for task_id in task_ids:
-                cluster.end(task_id)
+                cluster.finish_task(task_id)
             assert command.result().code == 0
         return terminal.screen()
 
@@ -447,25 +449,25 @@ def test_waiting_shows_one_live_line_on_a_terminal(
     )
     assert screen == ["submitted j1: 2 tasks, t1 to t2", summary, ""], "the progress line is removed"
 
-    shell("submit", "noop", "--array", "0-1")
+    cli("submit", "noop", "--array", "0-1")
     screen = capture_screen(
         "task", "wait", "t3", "t4", expected=f"2 tasks {progress_bar}", task_ids=("t3", "t4")
     )
     assert screen == ["t3 succeeded on n1 in 0ms", "t4 succeeded on n1 in 0ms", ""]
 
-    shell("submit", "noop")
+    cli("submit", "noop")
     screen = capture_screen("task", "wait", "t5", expected="t5 is about to start", task_ids=("t5",))
     assert screen[0].startswith("t5 succeeded")
 
 
-def test_follow_prints_output_of_every_array_task(shell: Shell, cluster: ThreadedCluster) -> None:
-    command = BackgroundCommand(shell, "submit", "noop", "--array", "7-9", "--follow")
+def test_follow_prints_output_of_every_array_task(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    command = BackgroundCommand(cli, "submit", "noop", "--array", "7-9", "--follow")
     wait_until(cluster.watch_stream_count, 10, "the watch is open")
-    cluster.write("t1", b"one\n")
-    cluster.write("t2", stderr=b"no light\n")
-    cluster.end("t2", pb.TASK_STATE_FAILED, reason="exit status 1")
-    cluster.end("t1")
-    cluster.end("t3")
+    cluster.write_output("t1", b"one\n")
+    cluster.write_output("t2", stderr=b"no light\n")
+    cluster.finish_task("t2", pb.TASK_STATE_FAILED, reason="exit status 1")
+    cluster.finish_task("t1")
+    cluster.finish_task("t3")
 
     result = command.result()
     assert result.code == ExitCode.TASK_FAILED
@@ -475,63 +477,63 @@ def test_follow_prints_output_of_every_array_task(shell: Shell, cluster: Threade
     assert "raftctl retry j1" in result.err
 
 
-def test_logs_skips_tasks_without_output(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "noop", "--array", "1-4")
+def test_logs_skips_tasks_without_output(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop", "--array", "1-4")
     for task_id, stdout in {"t1": b"1\n", "t2": b"", "t3": b"3\n", "t4": b"4\n"}.items():
-        cluster.write(task_id, stdout)
-        cluster.end(task_id)
-    assert shell("logs", "j1").out == "1\n3\n4\n"
+        cluster.write_output(task_id, stdout)
+        cluster.finish_task(task_id)
+    assert cli("logs", "j1").out == "1\n3\n4\n"
     requested_ids = {cursor.task_id for request in cluster.requests("Logs") for cursor in request.cursors}
     assert requested_ids == {"t1", "t3", "t4"}
 
 
-def test_follow_omits_initial_unschedulable_warning(shell: Shell, cluster: ThreadedCluster) -> None:
-    command = BackgroundCommand(shell, "submit", "noop", "--require", "gpu=yes", "--follow")
+def test_follow_omits_initial_unschedulable_warning(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    command = BackgroundCommand(cli, "submit", "noop", "--require", "gpu=yes", "--follow")
     wait_until(cluster.watch_stream_count, 10, "the watch is open")
     cluster.propose(SetLabels("n1", (("gpu", "yes"),)))
-    cluster.end("t1")
+    cluster.finish_task("t1")
     assert "note:" not in command.result().err, "--follow prints its own notice later"
 
 
-def test_commands_accept_last_and_ranges(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_commands_accept_last_and_ranges(cli: CliRunner, cluster: ThreadedCluster) -> None:
     def get_ids(*argv: str) -> list[str]:
-        return shell(*argv, "-o", "name").out.split()
+        return cli(*argv, "-o", "name").out.split()
 
-    shell("submit", "noop", "--array", "0-3")
-    shell("submit", "noop")
+    cli("submit", "noop", "--array", "0-3")
+    cli("submit", "noop")
     assert get_ids("task", "info", "last") == ["t5"]
     assert get_ids("task", "info", "t2-t4", "3") == ["t2", "t3", "t4"]
     assert get_ids("task", "info", "1-2", "j1") == ["t1", "t2", "t3", "t4"]
     assert get_ids("job", "info", "last") == ["j1"]
 
-    cluster.write("t5", b"out\n")
-    cluster.end("t5", inline=b"five")
-    cluster.end("t4", inline=b"four")
-    assert shell("logs", "last").out == "out\n"
-    assert shell("task", "result", "t4-5").out == "fourfive"
-    assert shell("task", "explain", "t1", "t2").out.count(" pending ") == 2
-    assert shell("task", "cancel", "t1-t2").out == "t1 cancelled\nt2 cancelled\n"
+    cluster.write_output("t5", b"out\n")
+    cluster.finish_task("t5", inline=b"five")
+    cluster.finish_task("t4", inline=b"four")
+    assert cli("logs", "last").out == "out\n"
+    assert cli("task", "result", "t4-5").out == "fourfive"
+    assert cli("task", "explain", "t1", "t2").out.count(" pending ") == 2
+    assert cli("task", "cancel", "t1-t2").out == "t1 cancelled\nt2 cancelled\n"
 
-    shell("submit", "noop")
-    assert shell("task", "priority", "last", "7").out == "t6 has priority 7\n"
-    assert shell("job", "cancel", "last").out == "j1: 1 task cancelled\n"
+    cli("submit", "noop")
+    assert cli("task", "priority", "last", "7").out == "t6 has priority 7\n"
+    assert cli("job", "cancel", "last").out == "j1: 1 task cancelled\n"
 
-    result = shell("task", "cancel", "t9-t3")
+    result = cli("task", "cancel", "t9-t3")
     assert (result.code, result.err.splitlines()[-1]) == (ExitCode.USAGE, "try: t3-t9")
-    assert shell("task", "result", "t4-t5", "-o", "results.bin").code == ExitCode.USAGE
+    assert cli("task", "result", "t4-t5", "-o", "results.bin").code == ExitCode.USAGE
 
 
 def test_last_ignores_other_owners(
-    shell: Shell, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    result = shell("task", "cancel", "last")
+    result = cli("task", "cancel", "last")
     assert result.code == ExitCode.NOT_FOUND
-    shell("submit", "noop", "--array", "0-1")
+    cli("submit", "noop", "--array", "0-1")
     cluster.submit(array=ArrayRange(0, 1), owner="somebody else")
     # Simulate a new terminal, which has no record of a submission.
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    assert shell("task", "info", "last", "-q").out == "t1\nt2\n"
-    assert shell("job", "info", "last", "-q").out == "j1\n"
+    assert cli("task", "info", "last", "-q").out == "t1\nt2\n"
+    assert cli("job", "info", "last", "-q").out == "j1\n"
 
 
 @pytest.mark.parametrize(
@@ -540,77 +542,77 @@ def test_last_ignores_other_owners(
     ids=["all-owners", "all"],
 )
 def test_cancel_all_respects_owner_scope(
-    shell: Shell, cluster: ThreadedCluster, argv: list[str], expected_pending: set[str]
+    cli: CliRunner, cluster: ThreadedCluster, argv: list[str], expected_pending: set[str]
 ) -> None:
-    shell("submit", "noop")
-    shell("submit", "noop", "--array", "0-1")
+    cli("submit", "noop")
+    cli("submit", "noop", "--array", "0-1")
     cluster.submit(array=ArrayRange(0, 1), owner="somebody else")
     cluster.submit(owner="somebody else")
 
-    result = shell("cancel", *argv)
+    result = cli("cancel", *argv)
     assert result.code == 0, result.err
     assert {"j1: 2 tasks cancelled", "t1 cancelled"} <= set(result.out.splitlines())
 
     pending = {task.task_id for task in cluster.tasks.values() if task.state == pb.TASK_STATE_PENDING}
     assert pending == expected_pending
-    assert shell("cancel", *argv).err.startswith("nothing to cancel")
+    assert cli("cancel", *argv).err.startswith("nothing to cancel")
 
 
 @pytest.mark.parametrize("argv", [[], ["t1", "--mine"]])
-def test_cancel_requires_either_ids_or_mine(shell: Shell, argv: list[str]) -> None:
-    assert shell("task", "cancel", *argv).code == ExitCode.USAGE
+def test_cancel_requires_either_ids_or_mine(cli: CliRunner, argv: list[str]) -> None:
+    assert cli("task", "cancel", *argv).code == ExitCode.USAGE
 
 
-def test_last_selects_whole_array_job(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "noop", "--array", "0-1")
-    shell("submit", "noop", "--after", "last")
+def test_last_selects_whole_array_job(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop", "--array", "0-1")
+    cli("submit", "noop", "--after", "last")
     assert [dependency.id for dependency in cluster.requests("Submit")[-1].submissions[0].after] == ["j1"]
-    shell("submit", "noop", "--array", "0-1")
-    assert shell("task", "cancel", "last").out == "j2: 2 tasks cancelled\n"
+    cli("submit", "noop", "--array", "0-1")
+    assert cli("task", "cancel", "last").out == "j2: 2 tasks cancelled\n"
 
 
-def test_wait_summarizes_array_failures(shell: Shell, cluster: ThreadedCluster) -> None:
-    command = BackgroundCommand(shell, "submit", "noop", "--array", "7-9", "--wait")
+def test_wait_summarizes_array_failures(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    command = BackgroundCommand(cli, "submit", "noop", "--array", "7-9", "--wait")
     wait_until(cluster.watch_stream_count, 20, "the watch is open")
-    cluster.end("t1")
-    cluster.end("t2", pb.TASK_STATE_FAILED, reason=exit_status_reason(1, "no light"))
-    cluster.end("t3", pb.TASK_STATE_FAILED, reason=exit_status_reason(1, "no camera"))
+    cluster.finish_task("t1")
+    cluster.finish_task("t2", pb.TASK_STATE_FAILED, reason=exit_status_reason(1, "no light"))
+    cluster.finish_task("t3", pb.TASK_STATE_FAILED, reason=exit_status_reason(1, "no camera"))
 
     result = command.result()
-    for outcome in (result, shell("wait", "j1"), shell("job", "wait", "j1")):
+    for outcome in (result, cli("wait", "j1"), cli("job", "wait", "j1")):
         assert outcome.code == ExitCode.TASK_FAILED
         assert "1 x no light (8)\n1 x no camera (9)\n" in outcome.out
         assert "raftctl retry j1" in outcome.err
-    assert shell("job", "retry", "j1").err.endswith("try: raftctl retry j1\n")
+    assert cli("job", "retry", "j1").err.endswith("try: raftctl retry j1\n")
 
 
 def test_result_displays_only_plain_pickles_on_terminal(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shell("submit", "noop")
-    shell("submit", "noop")
-    shell("submit", "noop")
-    cluster.end("t1", inline=pickle.dumps({"slope": 1.5}))
-    cluster.end("t2", inline=pickle.dumps(Path("model")))
+    cli("submit", "noop")
+    cli("submit", "noop")
+    cli("submit", "noop")
+    cluster.finish_task("t1", inline=pickle.dumps({"slope": 1.5}))
+    cluster.finish_task("t2", inline=pickle.dumps(Path("model")))
 
     with on_terminal(monkeypatch) as terminal:
-        assert shell("task", "result", "t1").code == 0
-        assert shell("task", "result", "t2").code == ExitCode.ERROR
+        assert cli("task", "result", "t1").code == 0
+        assert cli("task", "result", "t2").code == ExitCode.ERROR
     assert terminal.screen()[0] == "{'slope': 1.5}"
     assert "pickle.loads(raftctl.Client().result('t2'))" in " ".join(terminal.screen())
 
 
-def test_listings_show_newest_entries_in_ascending_order(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "noop", "--array", "1-3")
-    shell("submit", "noop", "--array", "1-3")
-    cluster.end("t6")
+def test_listings_show_newest_entries_in_ascending_order(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop", "--array", "1-3")
+    cli("submit", "noop", "--array", "1-3")
+    cluster.finish_task("t6")
 
-    result = shell("task", "list", "--limit", "2")
+    result = cli("task", "list", "--limit", "2")
     assert [line.split()[0] for line in result.out.splitlines()] == ["ID", "t5", "t6"]
     assert "--limit 20" in result.err
-    assert shell("task", "list", "--limit", "2", "-q").out == "t5\nt6\n"
+    assert cli("task", "list", "--limit", "2", "-q").out == "t5\nt6\n"
 
     for task_id in ("t4", "t5"):
-        cluster.end(task_id)
-    assert shell("job", "list", "-q").out == "j1\nj2\n", "finished jobs are listed too"
-    assert shell("job", "list", "-q", "--unfinished").out == "j1\n"
+        cluster.finish_task(task_id)
+    assert cli("job", "list", "-q").out == "j1\nj2\n", "finished jobs are listed too"
+    assert cli("job", "list", "-q", "--unfinished").out == "j1\n"

@@ -92,4 +92,4 @@ async def open_browser(cluster: ThreadedCluster, url: str = "") -> AsyncIterator
         killed.append(name)
 
     async with make_client(cluster) as client:
-        yield Browser(Dashboard(client, "farm", {"kill": kill}).create_app(PORT, TOKEN, url)), killed
+        yield Browser(Dashboard(client, "prod", {"kill": kill}).create_app(PORT, TOKEN, url)), killed

@@ -103,7 +103,7 @@ def submit(cluster: ThreadedCluster, count: int) -> list[str]:
 async def open_feed(cluster: ThreadedCluster) -> AsyncIterator[tuple[Feed, Callable[[], FakeSubscriber]]]:
     """Yield a feed of the cluster, and a function that adds a subscriber."""
     async with make_client(cluster) as client, AsyncExitStack() as stack:
-        feed = Feed(client, "farm")
+        feed = Feed(client, "prod")
 
         def subscribe() -> FakeSubscriber:
             messages = feed.messages()

@@ -23,7 +23,7 @@ async def test_newer_jobs_do_not_hide_unfinished_job(
 ) -> None:
     monkeypatch.setattr(feed_module, "MAX_JOBS", 1)
     cluster.submit(2, ArrayRange(0, 0))
-    cluster.end("t2")
+    cluster.finish_task("t2")
     async with open_feed(cluster) as (_, subscribe):
         subscriber = subscribe()
         await subscriber.read_until(
@@ -50,7 +50,7 @@ async def test_late_subscribers_see_each_event_exactly_once(cluster: ThreadedClu
 
         subscribers = [first]
         for position, task_id in enumerate(ids):
-            cluster.end(task_id)
+            cluster.finish_task(task_id)
             if position % 10 == 5:
                 # Subscribe while the latest events are still in flight.
                 await first.wait_for_finished(position - 4)
@@ -71,12 +71,12 @@ async def test_subscribers_share_one_watch_on_follower(cluster: ThreadedCluster)
         for subscriber in subscribers:
             await subscriber.wait_for_snapshots(1)
 
-        cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
+        cluster.finish_task(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
         for subscriber in subscribers:
             await subscriber.wait_for_finished(1)
             assert (subscriber.titles, subscriber.failed) == ({1: "noop"}, {1: "exit code 3"})
         await eventually(lambda: cluster.watch_stream_count() == 1, TIMEOUT_S, "a single watch")
-        assert cluster.nodes["n1"].calls["Watch"] == 0, "n1 is the leader"
+        assert cluster.nodes["n1"].rpc_counts["Watch"] == 0, "n1 is the leader"
 
         for subscriber in subscribers:
             await subscriber.close()
@@ -92,12 +92,12 @@ async def test_feed_survives_follower_failure(cluster: ThreadedCluster) -> None:
         ids = submit(cluster, 2)
         subscriber = subscribe()
         await subscriber.wait_for_snapshots(2)
-        cluster.end(ids[0])
+        cluster.finish_task(ids[0])
         await subscriber.wait_for_finished(1)
 
-        [watched] = [node.name for node in cluster.nodes.values() if node.open["Watch"]]
+        [watched] = [node.name for node in cluster.nodes.values() if node.open_rpcs["Watch"]]
         cluster.stop(watched)
-        cluster.end(ids[1])
+        cluster.finish_task(ids[1])
         await subscriber.wait_for_finished(2)
         assert subscriber.finished == {1: 1, 2: 1}
 
@@ -113,7 +113,7 @@ async def test_feed_fails_over_from_partitioned_follower(
         [task_id] = submit(cluster, 1)
         subscriber = subscribe()
         await subscriber.wait_for_snapshots(2)
-        cluster.end(task_id)
+        cluster.finish_task(task_id)
         await subscriber.wait_for_finished(1)
 
 
@@ -134,12 +134,12 @@ async def test_attempts_of_purged_tasks_are_evicted(
         subscriber = subscribe()
         await subscriber.wait_for_snapshots(2)
         for task_id in submit(cluster, 3):
-            cluster.end(task_id)
+            cluster.finish_task(task_id)
         await subscriber.wait_for_finished(3)
 
         cluster.propose(Purge(task_ids=(1, 2, 3)))
         cluster.submit()
-        cluster.end("t4")
+        cluster.finish_task("t4")
         await subscriber.read_until(
             lambda: subscriber.snapshot_count == 3 and list(subscriber.finished) == [4],
             "a history with one task",
@@ -157,7 +157,7 @@ async def test_slow_subscriber_catches_up_from_snapshot(
         await slow.wait_for_snapshots(1)
 
         for count, task_id in enumerate(submit(cluster, 10), 1):
-            cluster.end(task_id)
+            cluster.finish_task(task_id)
             await fast.wait_for_finished(count)
         await slow.wait_for_finished(10)
         assert slow.snapshot_count > 1
@@ -175,7 +175,7 @@ async def test_slow_subscriber_resync_keeps_other_string_tables_intact(
         await fast.wait_for_snapshots(2)
         await slow.wait_for_snapshots(1)
         [task_id] = submit(cluster, 1)
-        cluster.end(task_id)
+        cluster.finish_task(task_id)
 
         def is_named() -> bool:
             """Send one more message to both subscribers, unless the row has arrived."""
@@ -193,7 +193,7 @@ async def test_elections_are_sent_once(cluster: ThreadedCluster) -> None:
     async with open_feed(cluster) as (_, subscribe):
         early = subscribe()
         await early.read_until(lambda: early.leaders == ["n1"], "the first election")
-        cluster.lead("n2")
+        cluster.make_leader("n2")
         await early.read_until(lambda: early.leaders == ["n1", "n2"], "the second election")
 
         late = subscribe()

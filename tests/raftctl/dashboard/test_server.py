@@ -89,8 +89,8 @@ async def test_tasks_are_filtered_and_failures_grouped(cluster: ThreadedCluster)
     cluster.submit(array=ArrayRange.each({"lr": [1, 2, 3, 4]}), owner="anna")
     cluster.submit(name="merge", owner="bob")
     for task_id in ("t2", "t3"):
-        cluster.end(task_id, pb.TASK_STATE_FAILED, reason=f"cannot read {task_id}.csv")
-    cluster.start("t1")
+        cluster.finish_task(task_id, pb.TASK_STATE_FAILED, reason=f"cannot read {task_id}.csv")
+    cluster.start_task("t1")
 
     async with open_browser(cluster) as (browser, _), make_client(cluster) as client:
         for query, expected, has_more in (
@@ -120,7 +120,7 @@ async def test_tasks_are_filtered_and_failures_grouped(cluster: ThreadedCluster)
 async def test_failed_selection_excludes_retried_task(cluster: ThreadedCluster) -> None:
     cluster.submit(array=ArrayRange(1, 2))
     for task_id in ("t1", "t2"):
-        cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
+        cluster.finish_task(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
     async with make_client(cluster) as client:
         await client.retry("t1")
 
@@ -135,7 +135,7 @@ async def test_retry_reports_requeued_and_blocked_tasks(cluster: ThreadedCluster
         for after in ((), (), ("t1",), ("t1", "t2")):
             await client.submit(Submission("noop", after=tuple(map(Dependency, after))))
     for task_id in ("t1", "t2"):
-        cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
+        cluster.finish_task(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
 
     async with open_browser(cluster) as (browser, _):
         [reply] = (await browser.post("/retry", ["t1"])).value
@@ -155,14 +155,14 @@ async def test_selection_counts_unmaterialized_tasks(cluster: ThreadedCluster) -
 
 async def test_function_result_is_described(cluster: ThreadedCluster) -> None:
     cluster.propose(Submit("call", bytes(16), 0, TaskSpec("python", (PYTHON_VERSION,)), None))
-    cluster.end("t1", inline=pickle.dumps({"acc": 0.93}))
+    cluster.finish_task("t1", inline=pickle.dumps({"acc": 0.93}))
     async with open_browser(cluster) as (browser, _):
         assert (await browser.get("/tasks/t1/result")).body == b"{'acc': 0.93}"
 
 
 async def test_cancel_and_retry(cluster: ThreadedCluster) -> None:
     cluster.submit(count=3)
-    cluster.end("t3", pb.TASK_STATE_FAILED, reason="exit code 3")
+    cluster.finish_task("t3", pb.TASK_STATE_FAILED, reason="exit code 3")
     async with open_browser(cluster) as (browser, _):
         response = await browser.post("/cancel", ["t1", "t2"])
         assert response.value == {"count": 2}
@@ -177,7 +177,7 @@ async def test_cancel_and_retry(cluster: ThreadedCluster) -> None:
 async def test_rejected_retry_does_not_block_others(cluster: ThreadedCluster) -> None:
     cluster.submit(count=3)
     for task_id in ("t1", "t3"):
-        cluster.end(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
+        cluster.finish_task(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
     async with open_browser(cluster) as (browser, _):
         response = await browser.post("/retry", ["t1", "t2", "t99", "t3"])
         assert response.status == 400
@@ -187,7 +187,7 @@ async def test_rejected_retry_does_not_block_others(cluster: ThreadedCluster) ->
 
 async def test_output_read_error_is_appended_to_response(cluster: ThreadedCluster) -> None:
     cluster.submit()
-    cluster.write("t1", b"epoch 1")
+    cluster.write_output("t1", b"epoch 1")
     cluster.fail_rpcs(
         "Logs", Failure("not_found", "n2 has lost it", grpc.StatusCode.NOT_FOUND, after_messages=1)
     )

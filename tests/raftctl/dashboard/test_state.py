@@ -10,8 +10,8 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 
 async def test_job_has_no_eta_after_a_retry(cluster: ThreadedCluster) -> None:
     cluster.submit(array=ArrayRange(1, 3))
-    cluster.end("t1")
-    cluster.end("t2", pb.TASK_STATE_FAILED)
+    cluster.finish_task("t1")
+    cluster.finish_task("t2", pb.TASK_STATE_FAILED)
     async with make_client(cluster) as client:
 
         async def has_eta() -> bool:

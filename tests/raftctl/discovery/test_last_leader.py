@@ -7,16 +7,16 @@ from pathlib import Path
 import pytest
 
 from raftctl.discovery import last
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 
 
-def probed_nodes(shell: Shell, cluster: ThreadedCluster, *argv: str) -> set[str]:
+def probed_nodes(cli: CliRunner, cluster: ThreadedCluster, *argv: str) -> set[str]:
     """Run a command that must succeed, and return the nodes it probed."""
-    before = {name: node.calls["NodeInfo"] for name, node in cluster.nodes.items()}
-    result = shell(*argv)
+    before = {name: node.rpc_counts["NodeInfo"] for name, node in cluster.nodes.items()}
+    result = cli(*argv)
     assert (result.code, result.err) == (0, "")
-    return {name for name, node in cluster.nodes.items() if node.calls["NodeInfo"] > before[name]}
+    return {name for name, node in cluster.nodes.items() if node.rpc_counts["NodeInfo"] > before[name]}
 
 
 @pytest.fixture(autouse=True)
@@ -26,58 +26,58 @@ def _disable_leader_watch(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.cluster(3)
-def test_only_first_command_searches_for_leader(shell: Shell, cluster: ThreadedCluster) -> None:
-    cluster.lead("n3")
-    assert probed_nodes(shell, cluster, "submit", "noop") == {"n1", "n3"}
-    assert probed_nodes(shell, cluster, "status") == {"n1", "n2", "n3"}
-    assert probed_nodes(shell, cluster, "submit", "noop") == {"n3"}
-    assert probed_nodes(shell, cluster, "task", "list") == {"n3"}
+def test_only_first_command_searches_for_leader(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cluster.make_leader("n3")
+    assert probed_nodes(cli, cluster, "submit", "noop") == {"n1", "n3"}
+    assert probed_nodes(cli, cluster, "status") == {"n1", "n2", "n3"}
+    assert probed_nodes(cli, cluster, "submit", "noop") == {"n3"}
+    assert probed_nodes(cli, cluster, "task", "list") == {"n3"}
 
 
 @pytest.mark.cluster(3)
-def test_cache_is_updated_after_leader_failure(shell: Shell, cluster: ThreadedCluster) -> None:
-    cluster.lead("n3")
-    shell("submit", "noop")
+def test_cache_is_updated_after_leader_failure(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cluster.make_leader("n3")
+    cli("submit", "noop")
     cluster.stop("n3")
-    cluster.lead("n2")
-    assert "n2" in probed_nodes(shell, cluster, "submit", "noop")
-    assert probed_nodes(shell, cluster, "submit", "noop") == {"n2"}
+    cluster.make_leader("n2")
+    assert "n2" in probed_nodes(cli, cluster, "submit", "noop")
+    assert probed_nodes(cli, cluster, "submit", "noop") == {"n2"}
 
 
 @pytest.mark.cluster(3)
-def test_submit_corrects_stale_cached_leader(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_submit_corrects_stale_cached_leader(cli: CliRunner, cluster: ThreadedCluster) -> None:
     """A follower would forward the submission, and the response does not name the leader."""
-    cluster.lead("n2")
+    cluster.make_leader("n2")
     last.save_leader(cluster.nodes["n3"].address)
-    shell("submit", "-q", "noop")
+    cli("submit", "-q", "noop")
     assert last.load_leader() == cluster.nodes["n2"].address
 
 
 @pytest.mark.cluster(2)
-def test_cached_leader_of_another_cluster_is_not_contacted(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_cached_leader_of_another_cluster_is_not_contacted(cli: CliRunner, cluster: ThreadedCluster) -> None:
     """Contacting the other cluster would leak this cluster's token."""
     with ThreadedCluster() as other:
         last.save_leader(other.nodes["n1"].address)
-        assert probed_nodes(shell, cluster, "submit", "noop") == {"n1"}
-        assert not other.nodes["n1"].calls
+        assert probed_nodes(cli, cluster, "submit", "noop") == {"n1"}
+        assert not other.nodes["n1"].rpc_counts
 
 
 @pytest.mark.cluster(2)
 def test_unwritable_cache_does_not_fail_command(
-    shell: Shell, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     (tmp_path / "raftctl" / "_leader").mkdir(parents=True)
-    assert probed_nodes(shell, cluster, "submit", "noop") == {"n1"}
+    assert probed_nodes(cli, cluster, "submit", "noop") == {"n1"}
     assert [path.name for path in (tmp_path / "raftctl").glob("_leader*")] == ["_leader"]
 
 
 @pytest.mark.cluster(3)
-def test_leaderless_node_is_evicted_from_cache(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_leaderless_node_is_evicted_from_cache(cli: CliRunner, cluster: ThreadedCluster) -> None:
     """A partitioned leader would keep serving increasingly stale reads."""
-    cluster.lead("n3")
-    shell("submit", "noop")
-    cluster.lead("n1")
+    cluster.make_leader("n3")
+    cli("submit", "noop")
+    cluster.make_leader("n1")
     cluster.nodes["n3"].override_response("NodeInfo", leader="", leader_address="")
-    shell("task", "list", "--stale")
-    assert probed_nodes(shell, cluster, "task", "list", "--stale") == {"n1"}
+    cli("task", "list", "--stale")
+    assert probed_nodes(cli, cluster, "task", "list", "--stale") == {"n1"}

@@ -17,7 +17,7 @@ from raftctl.discovery import defaults
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.faults import EVERYTHING, Failure
+from tests.raftctl.harness.faults import ALL_METHODS, Failure
 
 DIGEST = "ab" * 32
 
@@ -85,7 +85,7 @@ def clusters() -> Iterator[tuple[ThreadedCluster, ThreadedCluster]]:
     with ThreadedCluster() as default, ThreadedCluster() as target:
         for cluster in (default, target):  # so that no command changes or waits for anything
             cluster.fail_rpcs(
-                EVERYTHING, Failure("permission_denied", status=grpc.StatusCode.PERMISSION_DENIED)
+                ALL_METHODS, Failure("permission_denied", status=grpc.StatusCode.PERMISSION_DENIED)
             )
         yield default, target
 
@@ -136,15 +136,15 @@ def test_command_uses_only_selected_cluster(
     target_directory = target.register("target")
     before = read_files(default_directory)
     for node in (*default.nodes.values(), *target.nodes.values()):
-        node.calls.clear()
+        node.rpc_counts.clear()
 
     options = select_cluster(method, target, str(target_directory.path / "n1.join"), monkeypatch)
     # No node can start in this test, so commands that start nodes wait until their timeout.
     code = run([*options, "--timeout", "100ms" if command in LOCAL_COMMANDS else "1s", *shlex.split(command)])
 
-    assert not any(node.calls.total() for node in default.nodes.values())
+    assert not any(node.rpc_counts.total() for node in default.nodes.values())
     assert read_files(default_directory) == before
-    rpc_count = sum(node.calls.total() for node in target.nodes.values())
+    rpc_count = sum(node.rpc_counts.total() for node in target.nodes.values())
     if command in LOCAL_COMMANDS and "ADDRESS" in method.upper():
         assert (code, rpc_count) == (ExitCode.USAGE, 0)
     elif command not in LOCAL_COMMANDS:

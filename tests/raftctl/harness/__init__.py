@@ -6,5 +6,5 @@
 - ``slots``: fake slots whose tasks the test controls.
 - ``functions``: runs Python functions in those slots.
 - ``clients``: creates SDK clients.
-- ``shell``, ``command_process``: run commands in-process or in a subprocess.
+- ``cli_runner``, ``command_process``: run commands in-process or in a subprocess.
 """

@@ -39,7 +39,7 @@ from raftd.spec.file_names import RUNTIME_ENV
 from raftd.storage.identity import Identity
 from raftd.tasks import runtime_env
 from raftd.wire.proto_mapper import parse_id
-from tests.raftctl.harness.faults import EVERYTHING, Failure
+from tests.raftctl.harness.faults import ALL_METHODS, Failure
 from tests.raftctl.harness.node import ELECTION_TICKS, Node, ignore_machine_load
 from tests.support.certificates import TOKEN, get_signer, member_file, write_join_file
 from tests.support.ports import free_port
@@ -58,7 +58,7 @@ TIMEOUT_S = 60.0
 class ThreadedCluster:
     """Members n1, n2, ..., led by n1. Use as a context manager.
 
-    Tasks stay pending until the test calls `start` or `end`, or enables scheduling with ``hold(held=False)``.
+    Tasks stay pending until the test calls `start_task`, `finish_task` or `resume_scheduling`.
 
     Args:
         settings: ``NodeConfig`` fields for all nodes. By default, a node has two slots and allows all task kinds.
@@ -73,7 +73,7 @@ class ThreadedCluster:
             f"{name}={name[1:]:0>16}@{address}" for name, address in self._addresses.items()
         ]
         self._settings = {"slots": 2, "allow": (ALLOW_ALL,), **settings}
-        self.is_held = True
+        self.is_scheduling_paused = True
         self._fatal_errors: list[BaseException] = []
         self._loop = asyncio.new_event_loop()
         self._loop.set_exception_handler(_log_unless_harmless)
@@ -121,17 +121,17 @@ class ThreadedCluster:
     @property
     def endpoints(self) -> Endpoints:
         """The initial members' addresses and the cluster token."""
-        return Endpoints(tuple(self._addresses.items()), self.token, CERTIFICATES, "farm")
+        return Endpoints(tuple(self._addresses.items()), self.token, CERTIFICATES, "prod")
 
     def invite(self, name: str, role: str, duration_ms: int = 0) -> Endpoints:
         """Create an invitation and return endpoints that use its token."""
         secret = InvitationToken.make_secret(role, name)
         self.propose(commands.Invite(name, role, hashlib.sha256(secret.encode()).digest(), duration_ms))
-        return Endpoints(tuple(self._addresses.items()), f"{secret}@{self.index}", CERTIFICATES, "farm")
+        return Endpoints(tuple(self._addresses.items()), f"{secret}@{self.index}", CERTIFICATES, "prod")
 
     def write_join_file(self, path: Path) -> str:
         """Write n1's join file and return its path."""
-        return str(write_join_file(path, CLUSTER_ID, "n1", self._initial_members, cluster="farm"))
+        return str(write_join_file(path, CLUSTER_ID, "n1", self._initial_members, cluster="prod"))
 
     def register(self, name: str, size: int | None = None) -> ClusterDirectory:
         """Register the first ``size`` nodes (default: all) as a local cluster."""
@@ -153,17 +153,17 @@ class ThreadedCluster:
         """The running leader's name, or "" if there is none."""
         return next((node.name for node in self._members() if node.member.node.is_leader), "")
 
-    def lead(self, name: str) -> None:
+    def make_leader(self, name: str) -> None:
         """Make a member the leader, by leadership transfer or, if there is no leader, by election."""
-        self.run(self._lead(self.nodes[name]))
+        self.run(self._make_leader(self.nodes[name]))
 
-    def no_leader(self) -> None:
-        """Turn all running members into leaderless followers until `lead` is called."""
+    def clear_leader(self) -> None:
+        """Turn all running members into leaderless followers until `make_leader` is called."""
         self.run(self._clear_leader())
 
-    def pause(self, name: str) -> None:
+    def hang_node(self, name: str) -> None:
         """Make client RPCs to a node hang. It still accepts connections and serves its peers."""
-        self.nodes[name].hangs.add(EVERYTHING)
+        self.nodes[name].hangs.add(ALL_METHODS)
 
     def stop(self, *names: str) -> None:
         """Stop nodes and close their ports. Followers do not notice that a leader has stopped."""
@@ -172,7 +172,7 @@ class ThreadedCluster:
         for name in names:
             self.run(self.nodes[name].stop())
 
-    def lose(self, name: str) -> None:
+    def lose_node(self, name: str) -> None:
         """Stop a non-leader and expire its lease, which requeues its tasks."""
         self.stop(name)
         self.propose(commands.NodeLost(name, self.nodes[name].serving.executor.attach.incarnation))
@@ -240,11 +240,11 @@ class ThreadedCluster:
     async def _start_node(self, node: Node) -> None:
         await node.start(self._fatal_errors.append, self._is_up)
         if not node.is_worker:
-            node.leadership.hold(held=self.is_held)
+            node.leadership.set_scheduling(paused=self.is_scheduling_paused)
         if self.leader:
             await self._settle()
 
-    async def _lead(self, node: Node) -> None:
+    async def _make_leader(self, node: Node) -> None:
         if self.leader:
             await self._leader_node.member.membership.transfer(node.name, timeout=TIMEOUT_S)
             await self._settle()
@@ -257,7 +257,7 @@ class ThreadedCluster:
         if self.leader:
             await self._catch_up()  # so that each member can win the next election
         term = 1 + max(node.member.node.status().term for node in self._members())
-        await asyncio.gather(*(node.forget_leader(term) for node in self._members()))
+        await asyncio.gather(*(node.clear_leader(term) for node in self._members()))
         await _wait_until(lambda: not self.leader, "the leader steps down")
 
     async def _elect(self, node: Node) -> None:
@@ -309,21 +309,21 @@ class ThreadedCluster:
 
     @property
     def _leader_node(self) -> Node:
-        assert self.leader, "there is no leader: call lead() first"
+        assert self.leader, "there is no leader: call make_leader() first"
         return self.nodes[self.leader]
 
     # --- client RPCs ------------------------------------------------------------------------------------------------
 
     def rpc_count(self, method: str) -> int:
         """Return the number of RPCs to a method across all nodes."""
-        return sum(node.calls[method] for node in self.nodes.values())
+        return sum(node.rpc_counts[method] for node in self.nodes.values())
 
     def requests(self, method: str) -> list[Any]:
         """Return a method's requests in node order."""
         return [request for node in self.nodes.values() for request in node.requests[method]]
 
     @property
-    def batches(self) -> list[int]:
+    def batch_sizes(self) -> list[int]:
         """The batch size of each ``Submit`` request."""
         return [len(request.submissions) for request in self.requests("Submit")]
 
@@ -331,17 +331,17 @@ class ThreadedCluster:
         """Make every RPC to a method fail on all nodes. None clears the fault."""
         for node in self.nodes.values():
             if failure is None:
-                node.always.pop(method, None)
+                node.persistent_failures.pop(method, None)
             else:
-                node.always[method] = failure
+                node.persistent_failures[method] = failure
 
     def watch_stream_count(self) -> int:
         """Return the number of open ``Watch`` streams."""
-        return sum(node.open["Watch"] for node in self.nodes.values() if node.is_running)
+        return sum(node.open_rpcs["Watch"] for node in self.nodes.values() if node.is_running)
 
     def run_stream_count(self) -> int:
         """Return the number of open ``Run`` streams."""
-        return sum(node.open["Run"] for node in self.nodes.values() if node.is_running)
+        return sum(node.open_rpcs["Run"] for node in self.nodes.values() if node.is_running)
 
     # --- replicated state -------------------------------------------------------------------------------------------
 
@@ -416,13 +416,20 @@ class ThreadedCluster:
         spec = TaskSpec(fields.pop("kind", "noop"), **fields)
         self.propose(*(commands.Submit(f"{self.index}-{n}", bytes(16), 0, spec, array) for n in range(count)))
 
-    def hold(self, *, held: bool = True) -> None:
-        """Suspend or resume scheduling of pending tasks."""
-        self.is_held = held
-        for node in self._members():
-            self.call(partial(node.leadership.hold, held=held))
+    def pause_scheduling(self) -> None:
+        """Keep tasks pending unless the test starts them. This is the initial state."""
+        self._set_scheduling(paused=True)
 
-    def start(self, task_id: str, on: str = "") -> RunRequest:
+    def resume_scheduling(self) -> None:
+        """Let the leader schedule pending tasks."""
+        self._set_scheduling(paused=False)
+
+    def _set_scheduling(self, *, paused: bool) -> None:
+        self.is_scheduling_paused = paused
+        for node in self._members():
+            self.call(partial(node.leadership.set_scheduling, paused=paused))
+
+    def start_task(self, task_id: str, on: str = "") -> RunRequest:
         """Wait for a task to exist, start it if necessary, and return its run request.
 
         Args:
@@ -451,14 +458,14 @@ class ThreadedCluster:
         await _wait_until(lambda: task_id in node.slots.running, f"t{task_id} starts")
         return node, node.slots.request(task_id)
 
-    def write(self, task_id: str, stdout: bytes = b"", stderr: bytes = b"") -> None:
+    def write_output(self, task_id: str, stdout: bytes = b"", stderr: bytes = b"") -> None:
         """Write task output, starting the task if necessary."""
         node, request = self.run(self._start(parse_id(task_id, "t")))
         for stream, data in (("stdout", stdout), ("stderr", stderr)):
             if data:
                 self.call(partial(node.slots.write, request.task_id, stream, data))
 
-    def end(
+    def finish_task(
         self,
         task_id: str,
         state: pb.TaskState.ValueType = pb.TASK_STATE_SUCCEEDED,
@@ -500,7 +507,7 @@ class ThreadedCluster:
             task = self._state.tasks.get(task_id)
             return task is None or task.current is None or str(task.current.token) != report.token
 
-        node.slots.end(task_id, report)
+        node.slots.finish(task_id, report)
         await _wait_until(is_recorded, f"the outcome of t{task_id} is recorded")
         await self._catch_up()
 

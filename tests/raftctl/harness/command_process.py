@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from itertools import islice
 
+from tests.raftctl.harness.cli_runner import strip_target
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import strip_target
 
 TIMEOUT_S = 20
 CONTROL_SEQUENCE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
@@ -74,7 +74,7 @@ class CommandProcess:
                 if lines is self.out:
                     self._unread.put(lines[-1])
 
-    def line(self, containing: str) -> str:
+    def wait_for_line(self, containing: str) -> str:
         """Return the next line of stdout that contains this text."""
         deadline = time.monotonic() + TIMEOUT_S
         while True:
@@ -85,9 +85,9 @@ class CommandProcess:
     def interrupt(self) -> int:
         """Press Ctrl-C, and return the exit code."""
         self.process.send_signal(signal.SIGINT)
-        return self.end()
+        return self.wait()
 
-    def end(self) -> int:
+    def wait(self) -> int:
         """Wait for the command to exit, and return the exit code."""
         code = self.process.wait(TIMEOUT_S)
         for reader in self._readers:
@@ -110,4 +110,4 @@ def spawn_command(
     finally:
         if command.process.poll() is None:
             command.process.kill()
-        command.end()
+        command.wait()

@@ -26,8 +26,8 @@ from raftd.transport.peer_client import ERROR_KEY, HINT_KEY, LEADER_KEY, RpcFail
 
 T = TypeVar("T")
 
-EVERYTHING = "*"
-"""Wildcard method name for `Faults.hangs` and `Faults.always`."""
+ALL_METHODS = "*"
+"""Wildcard method name for `Faults.hangs` and `Faults.persistent_failures`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,22 +59,22 @@ class Faults:
     """One node's injected faults and recorded RPCs. Every attribute is keyed by method name.
 
     Attributes:
-        calls: number of RPCs received.
+        rpc_counts: number of RPCs received.
         requests: the request messages.
-        open: number of RPCs in flight.
+        open_rpcs: number of RPCs in flight.
         failures: one-shot failures, consumed in order.
-        always: a persistent failure.
+        persistent_failures: the failure of every RPC.
         hangs: methods whose new RPCs never start and whose open ones stop sending.
         response_hooks: mutates each response before it is sent.
         delays_s: latency per stream message, in both directions.
     """
 
     def __init__(self) -> None:
-        self.calls: Counter[str] = Counter()
+        self.rpc_counts: Counter[str] = Counter()
         self.requests: dict[str, list[Any]] = defaultdict(list)
-        self.open: Counter[str] = Counter()
+        self.open_rpcs: Counter[str] = Counter()
         self.failures: dict[str, list[Failure]] = defaultdict(list)
-        self.always: dict[str, Failure] = {}
+        self.persistent_failures: dict[str, Failure] = {}
         self.hangs: set[str] = set()
         self.response_hooks: dict[str, Callable[[Any], object]] = {}
         self.delays_s: dict[str, float] = {}
@@ -91,11 +91,11 @@ class Faults:
 
     async def dispatch(self, method: str, handle: Callable[[FaultyRpc], Awaitable[T]]) -> T:
         """Run an RPC handler subject to the injected faults. Raises ``RpcFailed``."""
-        self.calls[method] += 1
-        always = self.always.get(method, self.always.get(EVERYTHING))
-        failure = self.failures[method].pop(0) if self.failures[method] else always
+        self.rpc_counts[method] += 1
+        persistent_failure = self.persistent_failures.get(method, self.persistent_failures.get(ALL_METHODS))
+        failure = self.failures[method].pop(0) if self.failures[method] else persistent_failure
         rpc = FaultyRpc(self, method, failure)
-        self.open[method] += 1
+        self.open_rpcs[method] += 1
         try:
             await rpc.maybe_hang()
             if failure is not None and not failure.after_applying and not failure.after_messages:
@@ -105,7 +105,7 @@ class Faults:
                 raise failure.error()
             return response
         finally:
-            self.open[method] -= 1
+            self.open_rpcs[method] -= 1
 
 
 class FaultyRpc:
@@ -119,7 +119,7 @@ class FaultyRpc:
 
     async def maybe_hang(self) -> None:
         """Block forever if the method is set to hang."""
-        if self._method in self._faults.hangs or EVERYTHING in self._faults.hangs:
+        if self._method in self._faults.hangs or ALL_METHODS in self._faults.hangs:
             await asyncio.Event().wait()
 
     async def intercept_requests(self, requests: AsyncIterator[Any]) -> AsyncIterator[Any]:

@@ -49,7 +49,7 @@ class _Context(threading.local):
 class FunctionRunner:
     """Runs every task that the leader schedules. Use as a context manager.
 
-    After `ThreadedCluster.hold`, tasks that the test starts stay under its control.
+    After `ThreadedCluster.pause_scheduling`, tasks that the test starts stay under its control.
     """
 
     def __init__(self, cluster: ThreadedCluster) -> None:
@@ -60,19 +60,19 @@ class FunctionRunner:
     def __enter__(self) -> Self:
         set_current_context(cast("TaskContext", _Context(self._cluster)))
         for node in self._cluster.nodes.values():
-            node.slots.on_begin = partial(self._on_start, node)
-        self._cluster.hold(held=False)
+            node.slots.on_start = partial(self._on_start, node)
+        self._cluster.resume_scheduling()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._cluster.hold()
+        self._cluster.pause_scheduling()
         self._threads.shutdown()
         set_current_context(None)
         for run in self._runs:
             run.result()
 
     def _on_start(self, node: Node, request: RunRequest) -> None:
-        if not self._cluster.is_held:
+        if not self._cluster.is_scheduling_paused:
             self._runs.append(self._threads.submit(self._run, node, request))
 
     def _run(self, node: Node, request: RunRequest) -> None:
@@ -88,7 +88,7 @@ class FunctionRunner:
                 add_failure_result(report, failure, request, self._cluster.path)
             else:
                 add_result(report, result, "auto", request, self._cluster.path)
-        self._cluster.call(partial(node.slots.end, request.task_id, report))
+        self._cluster.call(partial(node.slots.finish, request.task_id, report))
 
     def _payload(self, request: RunRequest) -> bytes:
         digest = request.files.get(STDIN)

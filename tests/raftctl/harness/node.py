@@ -81,18 +81,18 @@ def ignore_machine_load(nodes: Mapping[str, Node]) -> Iterator[None]:
 
 
 class PausableLeadership(Leadership):
-    """A leader that schedules no tasks while ``is_held`` is set."""
+    """A leader that schedules no tasks while ``is_scheduling_paused`` is set."""
 
-    is_held = True
+    is_scheduling_paused = True
 
-    def hold(self, *, held: bool) -> None:
+    def set_scheduling(self, *, paused: bool) -> None:
         """Suspend or resume scheduling."""
-        self.is_held = held
+        self.is_scheduling_paused = paused
         self._plan_soon()
         self._member.node.loop.wake()
 
     def _detached_nodes(self) -> frozenset[str]:
-        return frozenset(self._member.state.nodes) if self.is_held else super()._detached_nodes()
+        return frozenset(self._member.state.nodes) if self.is_scheduling_paused else super()._detached_nodes()
 
 
 class Node(Faults):
@@ -194,7 +194,7 @@ class Node(Faults):
             node.loop.raw.campaign()
             node.loop.wake()
 
-    async def forget_leader(self, term: int) -> None:
+    async def clear_leader(self, term: int) -> None:
         """Simulate a failed election in this term."""
         self.member.node.loop.raw.state.become_follower(term, NO_NODE, Event.HIGHER_TERM)
         self.member.node.loop.wake()

@@ -20,14 +20,14 @@ class FakeSlotPool(SlotPool):
     Attributes:
         running: running attempts by task id.
         signals: ``(task id, signal number)`` for every delivered signal.
-        on_begin: called when an attempt starts.
+        on_start: called when an attempt starts.
     """
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.running: dict[int, AttemptState] = {}
         self.signals: list[tuple[int, int]] = []
-        self.on_begin: Callable[[RunRequest], object] = lambda _: None
+        self.on_start: Callable[[RunRequest], object] = lambda _: None
         self._call_soon = asyncio.get_running_loop().call_soon  # the core is not reentrant
 
     def request(self, task_id: int) -> RunRequest:
@@ -38,7 +38,7 @@ class FakeSlotPool(SlotPool):
         """Write to a running task's ``stdout`` or ``stderr``."""
         self._outputs[self.running[task_id]].write(stream, data)
 
-    def end(self, task_id: int, report: AttemptReport) -> None:
+    def finish(self, task_id: int, report: AttemptReport) -> None:
         """Finish a task, unless the reported attempt has already finished."""
         attempt = self.running.get(task_id)
         if attempt is not None and attempt.token_str == report.token:
@@ -53,14 +53,14 @@ class FakeSlotPool(SlotPool):
         if self.core.sent_count(attempt.assignment.slot):
             return False  # no prefetching, so there is never anything to retract
         self.running[attempt.assignment.task_id] = attempt
-        self._call_soon(self.on_begin, self._build_request(attempt, deadline_ms))
+        self._call_soon(self.on_start, self._build_request(attempt, deadline_ms))
         return True
 
     def drain_queue(self, slot: int) -> Collection[str]:
         return ()
 
     def stop(self, attempt: AttemptState) -> None:
-        self._call_soon(self.end, attempt.assignment.task_id, AttemptReport(attempt.token_str, "stopped"))
+        self._call_soon(self.finish, attempt.assignment.task_id, AttemptReport(attempt.token_str, "stopped"))
 
     def signal(self, attempt: AttemptState, number: int) -> None:
         self.signals.append((attempt.assignment.task_id, number))

@@ -21,7 +21,7 @@ def render_text(renderable: RenderableType, width: int = 80) -> str:
     return "\n".join(line.rstrip() for line in out.getvalue().splitlines())
 
 
-def attempt(
+def make_attempt(
     number: int = 1,
     node: str = "n2",
     outcome: m.AttemptOutcome = m.AttemptOutcome.SUCCEEDED,
@@ -42,7 +42,7 @@ def attempt(
     )
 
 
-def task(
+def make_task(
     number: int, state: m.TaskState, *attempts: m.Attempt, args: tuple[str, ...] = ("42",), reason: str = ""
 ) -> m.Task:
     """Return a render-tile task."""
@@ -70,7 +70,7 @@ def task(
     )
 
 
-def node_row(name: str, **changes: object) -> m.NodeRow:
+def make_node_row(name: str, **changes: object) -> m.NodeRow:
     """Return a healthy voter."""
     row = m.NodeRow(
         name=name,
@@ -91,7 +91,7 @@ def node_row(name: str, **changes: object) -> m.NodeRow:
     return replace(row, **changes)
 
 
-def node_info(name: str, role: str = "follower", **changes: object) -> n.NodeInfo:
+def make_node_info(name: str, role: str = "follower", **changes: object) -> n.NodeInfo:
     """Return a node's self-reported state. A leader has two followers."""
     peers = tuple(
         n.PeerProgress(peer, 1200 - 3 * number, 1201, "replicate", number, number == 0)
@@ -124,7 +124,7 @@ def node_info(name: str, role: str = "follower", **changes: object) -> n.NodeInf
     return replace(info, **changes)
 
 
-def view(*, stale: bool = False) -> ClusterView:
+def make_view(*, stale: bool = False) -> ClusterView:
     """Return a cluster of five nodes: n3 leads, n1 and n2 run tasks, n5 is lost."""
     executing = tuple(
         m.ExecutingRow(
@@ -141,7 +141,7 @@ def view(*, stale: bool = False) -> ClusterView:
         )
         for node, number in (("n1", 17), ("n2", 18))
     )
-    failed = task(15, m.TaskState.FAILED, attempt(outcome=m.AttemptOutcome.FAILED), reason="boom")
+    failed = make_task(15, m.TaskState.FAILED, make_attempt(outcome=m.AttemptOutcome.FAILED), reason="boom")
     status = m.Status(
         cluster_id="00000000000000c1",
         leader=None if stale else "n3",
@@ -155,17 +155,17 @@ def view(*, stale: bool = False) -> ClusterView:
             m.FreeNodeRow("n4", "voter", 1, 2, 1_400),
         ),
         nodes=(
-            *(node_row(name) for name in ("n1", "n2", "n3", "n4")),
-            node_row("n5", health="lost", raft_role="unknown", pid=None, reachable=False),
+            *(make_node_row(name) for name in ("n1", "n2", "n3", "n4")),
+            make_node_row("n5", health="lost", raft_role="unknown", pid=None, reachable=False),
         ),
         pending=14,
         running=2,
         succeeded=43,
         failed=1,
         cancelled=0,
-        next_pending=tuple(task(number, m.TaskState.PENDING) for number in (19, 20)),
+        next_pending=tuple(make_task(number, m.TaskState.PENDING) for number in (19, 20)),
         recent=(
-            task(16, m.TaskState.SUCCEEDED, attempt(node="n4")),
+            make_task(16, m.TaskState.SUCCEEDED, make_attempt(node="n4")),
             failed,
         ),
         failures=(failed,),
@@ -176,6 +176,7 @@ def view(*, stale: bool = False) -> ClusterView:
         job_count=7,
     )
     infos = {
-        name: node_info(name, "leader" if name == "n3" else "follower") for name in ("n1", "n2", "n3", "n4")
+        name: make_node_info(name, "leader" if name == "n3" else "follower")
+        for name in ("n1", "n2", "n3", "n4")
     }
     return ClusterView(status, infos, ("n5",), None)

@@ -13,13 +13,18 @@ from raftctl.client import models as m
 from raftctl.client import nodes as n
 from raftctl.views import data
 from raftd.errors import TaskNotFound
-from tests.raftctl.views.samples import NOW, attempt, node_info, task, view
+from tests.raftctl.views.samples import NOW, make_attempt, make_node_info, make_task, make_view
 
 GOLDEN_FILE = Path(__file__).with_name("golden.json")
 """The sample output as of December 2026. Add new keys by hand, and only if programs may rely on them."""
 
 TASK = replace(
-    task(17, m.TaskState.RUNNING, attempt(), attempt(2, outcome=m.AttemptOutcome.RUNNING, reason="again")),
+    make_task(
+        17,
+        m.TaskState.RUNNING,
+        make_attempt(),
+        make_attempt(2, outcome=m.AttemptOutcome.RUNNING, reason="again"),
+    ),
     name="tile",
     title="tile",
     env_names=("A",),
@@ -39,16 +44,19 @@ JOB = m.Job("j3", "", "noop", NOW, None, 3, 1, 1, 1, 0, 0, 0, 8, 99)
 JOINING = n.Member("n4", "00000000000000dd", "127.0.0.1:4004", voter=False, promote=True, replaces="n2")
 VOTER = n.Member("n1", "00000000000000aa", "127.0.0.1:4001", voter=True, leaving=True)
 EVENT = m.Event(12, NOW, "running", TASK, "", "")
-INFOS = {"n3": node_info("n3", "leader", loop_lag_ms=1.25), "n1": node_info("n1", started_at_ms=None)}
+INFOS = {
+    "n3": make_node_info("n3", "leader", loop_lag_ms=1.25),
+    "n1": make_node_info("n1", started_at_ms=None),
+}
 
 
 def make_sample_output() -> dict[str, Any]:
     """Return a sample of every kind of value that commands print."""
     values = {
-        "status": data.dump_status(view(), "default"),
-        "stale status": data.dump_status(view(stale=True), ""),
+        "status": data.dump_status(make_view(), "default"),
+        "stale status": data.dump_status(make_view(stale=True), ""),
         "task": data.dump_task(TASK),
-        "plain task": data.dump_task(task(18, m.TaskState.PENDING)),
+        "plain task": data.dump_task(make_task(18, m.TaskState.PENDING)),
         "blob": data.dump_result(m.TaskResult(None, m.BlobRef("ab" * 32, 5))),
         "binary": data.dump_result(m.TaskResult(b"\xff", None)),
         "job": data.dump_job(JOB),

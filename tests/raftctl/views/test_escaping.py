@@ -17,7 +17,7 @@ from raftctl.client import nodes as n
 from raftctl.client.models import Explanation, NodeVerdict
 from raftctl.views import raft, status, tasks
 from raftctl.views.style import SafeConsole
-from tests.raftctl.views.samples import NOW, attempt, node_info, task, view
+from tests.raftctl.views.samples import NOW, make_attempt, make_node_info, make_task, make_view
 from tests.support.terminal import is_control
 
 HOSTILE = "\x1b[2J\x1b]0;title\x07\x9b31m\r\n\t\u202e\udce9[red][link=file:///]:smile:"
@@ -39,7 +39,7 @@ def taint(value: Any) -> Any:
 
 
 TASK = replace(
-    task(1, m.TaskState.FAILED, attempt(reason="boom"), reason="boom"),
+    make_task(1, m.TaskState.FAILED, make_attempt(reason="boom"), reason="boom"),
     name="nap",
     env_names=("A",),
     require={"gpu": "yes"},
@@ -54,14 +54,14 @@ EXPLANATION = Explanation(
 )
 
 VIEWS: dict[str, Callable[[], RenderableType]] = {
-    "status": lambda: status.render_status(taint(view(stale=True)), taint("default"), NOW),
+    "status": lambda: status.render_status(taint(make_view(stale=True)), taint("default"), NOW),
     "task": lambda: tasks.render_task(taint(TASK), NOW),
     "task line": lambda: tasks.render_row(taint(TASK), NOW, 200),
     "jobs": lambda: tasks.render_jobs([taint(JOB)], NOW),
     "job": lambda: tasks.render_job(taint(JOB), NOW),
     "explain": lambda: tasks.render_explanation(taint(EXPLANATION)),
     "raft": lambda: raft.render_status(
-        {"n1": taint(node_info("n1", "leader"))}, [taint("n2")], "default", wide=True
+        {"n1": taint(make_node_info("n1", "leader"))}, [taint("n2")], "default", wide=True
     ),
     "members": lambda: raft.render_members(taint(MEMBERS)),
     "event": lambda: status.render_event(taint(EVENT)),

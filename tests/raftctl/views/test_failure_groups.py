@@ -7,19 +7,19 @@ from msgspec.structs import replace
 
 from raftctl.client.models import TaskState
 from raftctl.views import failure_groups
-from tests.raftctl.views.samples import task
+from tests.raftctl.views.samples import make_task
 from tests.support.reasons import exit_status_reason
 
 
 def summarize_groups(*texts: str) -> list[tuple[int, str]]:
     """Return the size and the text of each group."""
-    tasks = [task(number, TaskState.FAILED, reason=text) for number, text in enumerate(texts, start=1)]
+    tasks = [make_task(number, TaskState.FAILED, reason=text) for number, text in enumerate(texts, start=1)]
     return [(len(group.tasks), group.reason) for group in failure_groups.group_failures(tasks)]
 
 
 def test_largest_group_comes_first() -> None:
     reasons = ["ValueError: negative price", "KeyError: 'b'", "ValueError: negative price"]
-    tasks = [task(number, TaskState.FAILED, reason=reason) for number, reason in enumerate(reasons, 1)]
+    tasks = [make_task(number, TaskState.FAILED, reason=reason) for number, reason in enumerate(reasons, 1)]
     first, second = failure_groups.group_failures(tasks)
     assert first.reason == "ValueError: negative price"
     assert [member.task_id for member in first.tasks] == ["t1", "t3"]
@@ -67,7 +67,7 @@ def test_tasks_are_grouped_by_exit_status() -> None:
     reasons = [exit_status_reason(status, f"boom at {row}") for row, status in enumerate((1, 1, 2, 3))]
     tasks = [
         replace(
-            task(1, TaskState.FAILED),
+            make_task(1, TaskState.FAILED),
             reason=reason.text,
             reason_code=reason.code,
             reason_fields=dict(reason.fields),

@@ -11,7 +11,7 @@ from raftctl.client import models as m
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views import data, status
 from raftctl.views.occupancy import classify_nodes
-from tests.raftctl.views.samples import NOW, node_info, node_row, render_text, view
+from tests.raftctl.views.samples import NOW, make_node_info, make_node_row, make_view, render_text
 
 PROBLEMS = ("none", "lost", "unresponsive", "down", "partitioned", "cordoned", "disk full", "no slots")
 ACTIVITIES = ("executing", "free", "neither")
@@ -19,8 +19,8 @@ ACTIVITIES = ("executing", "free", "neither")
 
 def make_unhealthy_view(problem: str, activity: str) -> ClusterView:
     """Return a cluster led by n1 in which n2 has this problem."""
-    rows = {name: node_row(name) for name in ("n1", "n2")}
-    infos = {name: node_info(name) for name in ("n1", "n2")}
+    rows = {name: make_node_row(name) for name in ("n1", "n2")}
+    infos = {name: make_node_info(name) for name in ("n1", "n2")}
     process_states = {}
     match problem:
         case "lost":
@@ -33,11 +33,11 @@ def make_unhealthy_view(problem: str, activity: str) -> ClusterView:
         case "cordoned":
             rows["n2"] = replace(rows["n2"], eligibility="cordoned")
         case "disk full":
-            infos["n2"] = node_info("n2", disk_full=True)
+            infos["n2"] = make_node_info("n2", disk_full=True)
         case "no slots":
             rows["n2"] = replace(rows["n2"], slots=0)
     rows["n2"] = replace(rows["n2"], lease_remaining_ms=4_000)
-    cluster = view()
+    cluster = make_view()
     executing = (
         (replace(cluster.status.executing[0], node="n2", task_id="t9"),) if activity == "executing" else ()
     )
@@ -97,7 +97,7 @@ def test_partition_is_shown_in_header(blocked_links: list[tuple[str, str]], expe
     one_way = blocked_links == [("n1", "n2")]
     links = tuple(blocked_links) if one_way else (*blocked_links, *((b, a) for a, b in blocked_links))
     lines = render_text(
-        status.render_status(replace(view(), blocked_links=links), "default", NOW)
+        status.render_status(replace(make_view(), blocked_links=links), "default", NOW)
     ).splitlines()
 
     partitions = [

@@ -9,11 +9,13 @@ from raftctl.views.headline import render_headline
 from raftctl.views.outages import OutageLog
 from raftctl.views.preview import Preview
 from raftd.tasks.render.frame import FrameSpec
-from tests.raftctl.views.samples import attempt, render_text, task, view
+from tests.raftctl.views.samples import make_attempt, make_task, make_view, render_text
 
 
 def view_without(node: str, leader: str | None = "n3") -> ClusterView:
-    return replace(view(), status=replace(view().status, leader=leader), process_states={node: "down"})
+    return replace(
+        make_view(), status=replace(make_view().status, leader=leader), process_states={node: "down"}
+    )
 
 
 @pytest.fixture
@@ -21,7 +23,7 @@ def preview() -> Preview:
     """A render with one running tile each on n1 and n2."""
     preview = Preview("j3", FrameSpec(16, 2, 2, 1), show_image=True)
     for index, node in enumerate(("n1", "n2")):
-        running = task(index + 1, TaskState.RUNNING, attempt(1, node, AttemptOutcome.RUNNING))
+        running = make_task(index + 1, TaskState.RUNNING, make_attempt(1, node, AttemptOutcome.RUNNING))
         preview.record_task(replace(running, array_index=index))
     return preview
 
@@ -30,12 +32,12 @@ def preview() -> Preview:
     "degraded",
     [
         view_without("n1"),
-        replace(view(), blocked_links=tuple(("n1", peer) for peer in ("n2", "n3", "n4", "n5"))),
+        replace(make_view(), blocked_links=tuple(("n1", peer) for peer in ("n2", "n3", "n4", "n5"))),
     ],
     ids=["down", "partitioned"],
 )
 def test_tile_on_failed_node_is_marked_and_not_counted(preview: Preview, degraded: ClusterView) -> None:
-    for cluster, labels, count in ((degraded, ["n1✗", "n2"], 1), (view(), ["n1", "n2"], 2)):
+    for cluster, labels, count in ((degraded, ["n1✗", "n2"], 1), (make_view(), ["n1", "n2"], 2)):
         preview.record_view(cluster, 0)
         *_, headline, progress = render_text(preview.render_live()).splitlines()
         assert [label for label, _ in preview.canvas.labels.values()] == labels
@@ -51,22 +53,22 @@ def test_unreachable_cluster_has_no_running_tiles(preview: Preview) -> None:
 
 
 def test_paused_job_is_reported(preview: Preview) -> None:
-    status = view().status
+    status = make_view().status
     preview.record_view(
-        replace(view(), status=replace(status, jobs=(replace(status.jobs[0], paused=True),))), 0
+        replace(make_view(), status=replace(status, jobs=(replace(status.jobs[0], paused=True),))), 0
     )
     assert "paused" in render_text(preview.render_live())
 
 
 def test_outage_log_keeps_a_failover_and_drops_a_brief_outage() -> None:
     outages = OutageLog()
-    outages.record_view(view(), 0)  # n5 is already lost
+    outages.record_view(make_view(), 0)  # n5 is already lost
     outages.record_view(view_without("n3", leader=None), 9_000)
     outages.record_view(view_without("n3", leader="n1"), 10_000)
     outages.record_view(view_without("n2", leader="n1"), 29_000)
 
     assert len(outages.render(3)) == 2
-    outages.record_view(view(), 30_000)
+    outages.record_view(make_view(), 30_000)
     assert [line.plain for line in outages.render(3)] == [
         "at 9 s: leader n3 down, n1 elected, n3 back after 20 s"
     ]

@@ -22,7 +22,7 @@ from raftctl.views.style import SafeConsole, to_ascii
 from raftctl.views.ui_state import Command, Pane, UiState
 from raftd.base.reasons import ReasonCode
 from raftd.errors import NoLeader
-from tests.raftctl.views.samples import NOW, attempt, node_info, node_row, task, view
+from tests.raftctl.views.samples import NOW, make_attempt, make_node_info, make_node_row, make_task, make_view
 
 DETAILS = Details(user="me")
 
@@ -40,11 +40,13 @@ def render_lines(
 
 
 def view_with(**changes: object) -> ClusterView:
-    return replace(view(), status=replace(view().status, **changes))
+    return replace(make_view(), status=replace(make_view().status, **changes))
 
 
 def make_event(index: int, state: str, reason: str = "") -> m.Event:
-    event_task = task(index, m.TaskState(state), attempt(outcome=m.AttemptOutcome(state), reason=reason))
+    event_task = make_task(
+        index, m.TaskState(state), make_attempt(outcome=m.AttemptOutcome(state), reason=reason)
+    )
     return m.Event(index, NOW, state, event_task, "n2", reason)
 
 
@@ -64,7 +66,7 @@ def test_panels_fill_terminal_and_extra_rows_shrink_log() -> None:
 @pytest.mark.parametrize("size", [(1, 1), (20, 2), (50, 8), (50, 14), (80, 24), (120, 40), (200, 50)])
 def test_every_line_is_as_wide_as_the_terminal(size: tuple[int, int]) -> None:
     hostile_text = "漢字\x1b[2J\n\t" * 20
-    status = view().status
+    status = make_view().status
     history = History()
     history.record_event(make_event(1, "failed", hostile_text), NOW)
     cluster = view_with(
@@ -78,7 +80,7 @@ def test_every_line_is_as_wide_as_the_terminal(size: tuple[int, int]) -> None:
             ),
         ),
         jobs=(replace(status.jobs[0], task=hostile_text, owner=hostile_text),),
-        nodes=(*status.nodes, replace(node_row("w1"), name="w" * 63)),
+        nodes=(*status.nodes, replace(make_node_row("w1"), name="w" * 63)),
         gpus_requested=True,
         memory_requested=True,
     )
@@ -97,12 +99,12 @@ def test_every_line_is_as_wide_as_the_terminal(size: tuple[int, int]) -> None:
 )
 def test_members_and_unhealthy_nodes_come_first(lost_count: int, summary: str) -> None:
     workers = [
-        node_row(f"a{number}", role="worker", health="up" if number < 60 - lost_count else "lost")
+        make_node_row(f"a{number}", role="worker", health="up" if number < 60 - lost_count else "lost")
         for number in range(60)
     ]
-    cluster = view_with(nodes=(*workers, *view().status.nodes))
+    cluster = view_with(nodes=(*workers, *make_view().status.nodes))
     cluster = replace(
-        cluster, infos={**cluster.infos, **{worker.name: node_info(worker.name) for worker in workers}}
+        cluster, infos={**cluster.infos, **{worker.name: make_node_info(worker.name) for worker in workers}}
     )
     lines = render_lines(cluster)
 
@@ -113,16 +115,18 @@ def test_members_and_unhealthy_nodes_come_first(lost_count: int, summary: str) -
 
 
 def test_hidden_rows_and_panels_are_counted() -> None:
-    running = tuple(replace(view().status.executing[0], task_id=f"t{number}") for number in range(17))
+    running = tuple(replace(make_view().status.executing[0], task_id=f"t{number}") for number in range(17))
     text = "".join(render_lines(view_with(executing=running)))
     assert "and 12 more" in text
     assert "and 5 more" in text, "the status has only two of seven jobs"
-    assert "more; Log hidden" in "".join(render_lines(view(), (80, 18)))
-    assert "Jobs and Log hidden" in render_lines(view(), (80, 10))[1]
+    assert "more; Log hidden" in "".join(render_lines(make_view(), (80, 18)))
+    assert "Jobs and Log hidden" in render_lines(make_view(), (80, 10))[1]
 
 
 def test_owner_column_is_sticky_and_hidden_from_sole_owner() -> None:
-    cluster = view_with(executing=(replace(view().status.executing[0], owner="ada"),), gpus_requested=True)
+    cluster = view_with(
+        executing=(replace(make_view().status.executing[0], owner="ada"),), gpus_requested=True
+    )
     history = History()
     lines = render_lines(
         cluster, details=Details("me", resources={"t17": m.Resources(milli_gpus=2_000)}), history=history
@@ -133,12 +137,14 @@ def test_owner_column_is_sticky_and_hidden_from_sole_owner() -> None:
 
 
 def test_headline_describes_outage() -> None:
-    assert render_lines(replace(view(), process_states={"n5": "down"}))[0].startswith("n5 is down.")
+    assert render_lines(replace(make_view(), process_states={"n5": "down"}))[0].startswith("n5 is down.")
     group_of = {"n1": 0, "n2": 0, "n3": 1, "n4": 1, "n5": 2}
     stale = replace(
-        view(stale=True), infos={name: node_info(name) for name in group_of}, problem=NoLeader("none")
+        make_view(stale=True),
+        infos={name: make_node_info(name) for name in group_of},
+        problem=NoLeader("none"),
     )
-    stale = replace(stale, status=replace(stale.status, nodes=tuple(map(node_row, group_of))))
+    stale = replace(stale, status=replace(stale.status, nodes=tuple(map(make_node_row, group_of))))
     assert "Electing" in build_headline(stale)[1]
     assert "cannot elect a leader" in build_headline(stale, leaderless_ms=60_000)[0]
 
@@ -148,15 +154,17 @@ def test_headline_describes_outage() -> None:
     assert "n1+n2, n3+n4 and n5" in render_lines(partitioned)[0]
     assert render_lines(partitioned, (50, 24))[0].endswith("Data is stale.")
 
-    infos = {name: node_info(name) for name in ("n1", "n2", "n3")}
+    infos = {name: make_node_info(name) for name in ("n1", "n2", "n3")}
     one_way = replace(stale, infos=infos, blocked_links=(("n1", "n2"), ("n1", "n3")))
     assert "n1 cannot reach n2 and n3" in build_headline(one_way)[0].plain
 
 
 def test_stale_view_hides_leader_and_time_estimates() -> None:
-    assert " left" in "".join(render_lines(view()))
-    assert " left" not in "".join(render_lines(replace(view(stale=True), problem=NoLeader("none"))))
-    lines = render_screen(Frame(view(), DETAILS, History(), "", NOW, problem="no node responds"), (80, 24))
+    assert " left" in "".join(render_lines(make_view()))
+    assert " left" not in "".join(render_lines(replace(make_view(stale=True), problem=NoLeader("none"))))
+    lines = render_screen(
+        Frame(make_view(), DETAILS, History(), "", NOW, problem="no node responds"), (80, 24)
+    )
     assert [line.plain.split()[2] for line in lines[2:7]] == ["unreachable"] * 4 + ["lost"]
     assert not any(" left" in line or re.search("restarts? in ", line.plain) for line in lines)
 
@@ -164,7 +172,7 @@ def test_stale_view_hides_leader_and_time_estimates() -> None:
 def test_elapsed_time_freezes_while_cluster_is_unreachable() -> None:
     for problem, time in ((None, " 7 s "), ("no node responds", " 4 s ")):
         lines = render_screen(
-            Frame(view(), DETAILS, History(), "", NOW, age_ms=3_000, problem=problem), (80, 24)
+            Frame(make_view(), DETAILS, History(), "", NOW, age_ms=3_000, problem=problem), (80, 24)
         )
         assert time in lines[10]
         assert ("unreachable" if problem else "leader") in lines[4]
@@ -173,18 +181,18 @@ def test_elapsed_time_freezes_while_cluster_is_unreachable() -> None:
 
 def test_sparkline_shows_load_failures_and_outages() -> None:
     history = History()
-    history.record_view(view(), NOW)
+    history.record_view(make_view(), NOW)
     history.record_event(make_event(1, "succeeded"), NOW + 1_000)  # ran between two polls
     history.record_event(make_event(2, "failed"), NOW + 2_000)
-    history.record_view(view_with(nodes=(node_row("n2", slots=2, slots_free=0),)), NOW + 3_000)
-    history.record_view(replace(view(), infos={}), NOW + 4_000)
+    history.record_view(view_with(nodes=(make_node_row("n2", slots=2, slots_free=0),)), NOW + 3_000)
+    history.record_view(replace(make_view(), infos={}), NOW + 4_000)
     assert history.render_sparkline("n2", 2, 10, NOW + 8_000).plain == " ▁▄█▆···· "
 
 
 def test_failures_and_elections_are_pinned_in_log() -> None:
     history = History()
     history.record_view(view_with(term=3), NOW)
-    history.record_view(view(), NOW)
+    history.record_view(make_view(), NOW)
     history.record_event(make_event(1, "failed", "boom"), NOW)
     for index in range(2, 500):
         history.record_event(make_event(index, "succeeded" if index < 490 else "running"), NOW)
@@ -201,10 +209,10 @@ def test_failures_and_elections_are_pinned_in_log() -> None:
 def test_finished_tasks_fill_only_the_spare_job_rows() -> None:
     history = History()
     for number in (101, 102, 103):
-        history.record_work(replace(task(number, m.TaskState.CANCELLED), finished_at_ms=NOW + number))
+        history.record_work(replace(make_task(number, m.TaskState.CANCELLED), finished_at_ms=NOW + number))
 
     def list_finished(job_count: int) -> list[str]:
-        jobs = view().status.jobs[:job_count]
+        jobs = make_view().status.jobs[:job_count]
         cluster = view_with(jobs=jobs, job_count=job_count, pending=0, failures=(), schedules=())
         return re.findall(r"(t10\d) .* cancelled", "\n".join(render_lines(cluster, history=history)))
 
@@ -213,9 +221,9 @@ def test_finished_tasks_fill_only_the_spare_job_rows() -> None:
 
 def test_unhealthy_nodes_share_one_warning() -> None:
     nodes = tuple(
-        replace(node_row(f"w{number}"), health_error=f"disk {number} hangs") for number in range(60)
+        replace(make_node_row(f"w{number}"), health_error=f"disk {number} hangs") for number in range(60)
     )
-    infos = {node.name: node_info(node.name) for node in nodes}
+    infos = {node.name: make_node_info(node.name) for node in nodes}
     [warning] = render_warnings(replace(view_with(nodes=nodes), infos=infos, unresponsive=()))
     assert "w1, w2 and 57 more" in warning
     assert "disk 0 hangs" in warning
@@ -223,16 +231,17 @@ def test_unhealthy_nodes_share_one_warning() -> None:
 
 def test_lost_attempt_is_described_once() -> None:
     lost = replace(
-        attempt(outcome=m.AttemptOutcome.LOST, reason="node n2 was lost"), reason_code=ReasonCode.NODE_LOST
+        make_attempt(outcome=m.AttemptOutcome.LOST, reason="node n2 was lost"),
+        reason_code=ReasonCode.NODE_LOST,
     )
     history = History()
-    history.record_event(m.Event(1, NOW, "retrying", task(1, m.TaskState.PENDING, lost), "n2", ""), NOW)
+    history.record_event(m.Event(1, NOW, "retrying", make_task(1, m.TaskState.PENDING, lost), "n2", ""), NOW)
     [line], _ = history.select_lines(1, NOW)
     assert line.text.count("lost") == 1
 
 
 def test_slot_counts_have_a_heading() -> None:
-    _, border, node, *_ = render_lines(view())
+    _, border, node, *_ = render_lines(make_view())
     assert "/" in node[border.index("BUSY") :][:4]
 
 
@@ -253,14 +262,14 @@ def test_pale_colours_are_not_bold_with_16_colours(name: str, is_bold: bool) -> 
 
 @pytest.mark.parametrize("size", [(80, 24), (120, 40)])
 def test_selected_row_scrolls_into_view(size: tuple[int, int]) -> None:
-    status = view().status
+    status = make_view().status
     crowded = view_with(
         executing=tuple(
             replace(status.executing[0], task_id=f"t{n // 2}", elapsed_ms=n // 2) for n in range(600)
         ),
         jobs=tuple(replace(status.jobs[0], job_id=f"j{n}") for n in range(40)),
         job_count=40,
-        nodes=(*status.nodes, *(node_row(f"w{n}", role="worker") for n in range(40))),
+        nodes=(*status.nodes, *(make_node_row(f"w{n}", role="worker") for n in range(40))),
     )
     frame = Frame(crowded, DETAILS, History(), "", NOW)
 
@@ -285,7 +294,7 @@ def test_panes_and_prompts_fit_and_are_escaped(size: tuple[int, int], pane: Pane
 
     lines = [
         line.plain
-        for line in render_screen(Frame(view(), DETAILS, History(), "", NOW), size, state, pager=pager)
+        for line in render_screen(Frame(make_view(), DETAILS, History(), "", NOW), size, state, pager=pager)
     ]
     assert [cell_len(line) for line in lines] == [size[0]] * size[1]
     assert all(line.isprintable() for line in lines)

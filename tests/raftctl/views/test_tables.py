@@ -12,7 +12,15 @@ from raftctl.client import nodes
 from raftctl.views import failures, raft, status, tasks
 from raftctl.views import nodes as node_views
 from raftd.errors import NoQuorum
-from tests.raftctl.views.samples import NOW, attempt, node_info, node_row, render_text, task, view
+from tests.raftctl.views.samples import (
+    NOW,
+    make_attempt,
+    make_node_info,
+    make_node_row,
+    make_task,
+    make_view,
+    render_text,
+)
 
 FINISHED_AT = format_time(NOW - 58_000)
 EXPECTED_STATUS = f"""\
@@ -65,13 +73,13 @@ t16     n4    1.5s  {FINISHED_AT}  render-tile 42"""
 
 
 def test_status_matches_golden_output() -> None:
-    assert render_text(status.render_status(view(), "default", NOW)) == EXPECTED_STATUS
+    assert render_text(status.render_status(make_view(), "default", NOW)) == EXPECTED_STATUS
 
 
 @pytest.mark.parametrize("width", [60, 80, 120, 200])
 def test_rows_never_wrap(width: int) -> None:
     """Only the task title is truncated; ids, nodes and numbers stay complete."""
-    text = render_text(status.render_status(view(), "default", NOW), width)
+    text = render_text(status.render_status(make_view(), "default", NOW), width)
     lines = text.splitlines()
     assert max(map(len, lines)) <= width
     for word in ("t17", "t18", "Free Nodes", " 4 s", "succeeded", "lost", "52/100", "boom"):
@@ -80,7 +88,7 @@ def test_rows_never_wrap(width: int) -> None:
 
 
 def test_stale_status_shows_reason_and_index() -> None:
-    stale = replace(view(stale=True), problem=NoQuorum("no quorum: 2 of 5 voters are up"))
+    stale = replace(make_view(stale=True), problem=NoQuorum("no quorum: 2 of 5 voters are up"))
     lines = render_text(status.render_status(stale, "default", NOW), 120).splitlines()
     assert "leader none" in lines[1]
     assert lines[2].startswith("STALE: no quorum")
@@ -88,9 +96,9 @@ def test_stale_status_shows_reason_and_index() -> None:
 
 
 def test_pending_table_distinguishes_delay_from_backoff() -> None:
-    delayed = replace(task(19, m.TaskState.PENDING), not_before_ms=NOW + 60_000)
-    failed = replace(delayed, attempts=(attempt(outcome=m.AttemptOutcome.FAILED),))
-    cluster = view()
+    delayed = replace(make_task(19, m.TaskState.PENDING), not_before_ms=NOW + 60_000)
+    failed = replace(delayed, attempts=(make_attempt(outcome=m.AttemptOutcome.FAILED),))
+    cluster = make_view()
 
     text = render_text(
         status.render_status(
@@ -118,7 +126,7 @@ def test_eta_is_rounded(seconds: int, expected: str) -> None:
 
 
 def test_summary_line_fits_terminal_width() -> None:
-    stale = view(stale=True)
+    stale = make_view(stale=True)
     stale = replace(stale, status=replace(stale.status, pending=14_000, commit_index=1_204_877))
     summary = status.render_summary(stale, "default", 80).plain
     assert summary == "default  leader none  term 4  no quorum, up 2/5  queue 14000 pending 2 running"
@@ -127,7 +135,7 @@ def test_summary_line_fits_terminal_width() -> None:
 
 
 def test_free_node_with_full_disk_is_listed_once() -> None:
-    cluster = view()
+    cluster = make_view()
     free = cluster.status.free_nodes[0]
     full = {free.node: replace(cluster.infos[free.node], disk_full=True)}
     text = render_text(
@@ -138,7 +146,7 @@ def test_free_node_with_full_disk_is_listed_once() -> None:
 
 
 def test_empty_cluster_shows_main_tables() -> None:
-    cluster = view()
+    cluster = make_view()
     empty = replace(
         cluster,
         status=replace(cluster.status, executing=(), free_nodes=(), nodes=(), next_pending=(), recent=()),
@@ -150,29 +158,33 @@ def test_empty_cluster_shows_main_tables() -> None:
 
 @pytest.mark.parametrize("wide", [False, True])
 def test_task_internals_need_wide_output(wide: bool) -> None:
-    call = replace(task(17, m.TaskState.SUCCEEDED, attempt(), args=("3.11",)), kind="python")
+    call = replace(make_task(17, m.TaskState.SUCCEEDED, make_attempt(), args=("3.11",)), kind="python")
     text = render_text(tasks.render_task(call, NOW, wide=wide))
     assert {value in text for value in ("request-17", "1.57", "3.11")} == {wide}
 
 
 def test_recent_calls_of_one_function_share_a_row() -> None:
     calls = [
-        replace(task(number, m.TaskState.SUCCEEDED, attempt()), kind="python", name=name, title=name)
+        replace(
+            make_task(number, m.TaskState.SUCCEEDED, make_attempt()), kind="python", name=name, title=name
+        )
         for number, name in ((3, "square"), (2, "load"), (1, "square"))
     ]
-    cluster = replace(view(), status=replace(view().status, recent=tuple(calls)))
+    cluster = replace(make_view(), status=replace(make_view().status, recent=tuple(calls)))
     rows = status.render_recent(cluster, status.Details(), NOW).rows
     assert [(row[0], row[2]) for row in rows] == [("t3", "2+"), ("t2", "1")]
 
 
 def test_node_list_shows_busy_slots() -> None:
-    table = node_views.render_table(node_views.build_rows(view(), None).values(), view(), wide=False)
+    table = node_views.render_table(
+        node_views.build_rows(make_view(), None).values(), make_view(), wide=False
+    )
     assert render_text(table).count(" 0/1 ") == 5
 
 
 def test_task_view_lists_attempts() -> None:
-    lost = attempt(1, "n1", m.AttemptOutcome.LOST, "n1 was lost")
-    running = task(17, m.TaskState.RUNNING, lost, attempt(2, "n2", m.AttemptOutcome.RUNNING))
+    lost = make_attempt(1, "n1", m.AttemptOutcome.LOST, "n1 was lost")
+    running = make_task(17, m.TaskState.RUNNING, lost, make_attempt(2, "n2", m.AttemptOutcome.RUNNING))
     text = render_text(tasks.render_task(running, NOW, wide=True))
     assert "1  n1       0  1.57   lost     1.5s  n1 was lost" in text
     assert "2  n2       0  1.58   running   59s" in text
@@ -183,24 +195,24 @@ def test_task_view_lists_attempts() -> None:
 def test_succeeded_task_lists_all_killed_processes() -> None:
     killed = ", ".join(f"gzip (pid {pid})" for pid in range(1001, 1021))
     assert "1020" in render_text(
-        tasks.render_task(task(17, m.TaskState.SUCCEEDED, attempt(reason=killed)), NOW)
+        tasks.render_task(make_task(17, m.TaskState.SUCCEEDED, make_attempt(reason=killed)), NOW)
     )
 
 
 def test_requeued_task_has_waited_since_its_retry() -> None:
-    requeued = replace(task(17, m.TaskState.PENDING), not_before_ms=NOW - 2_000)
-    cluster = replace(view(), status=replace(view().status, next_pending=(requeued,)))
+    requeued = replace(make_task(17, m.TaskState.PENDING), not_before_ms=NOW - 2_000)
+    cluster = replace(make_view(), status=replace(make_view().status, next_pending=(requeued,)))
     [row] = status.render_pending(cluster, status.Details(), NOW).rows
     assert "2.0s" in row
 
 
 def test_requeue_event_omits_the_previous_attempt() -> None:
-    requeued = task(17, m.TaskState.PENDING, attempt(1, "n2", m.AttemptOutcome.FAILED))
+    requeued = make_task(17, m.TaskState.PENDING, make_attempt(1, "n2", m.AttemptOutcome.FAILED))
     assert "n2" not in status.render_event(m.Event(12, NOW, "requeued", requeued, "", "")).plain
 
 
 def test_event_renders_as_one_line() -> None:
-    running = task(17, m.TaskState.RUNNING, attempt(2, "n2", m.AttemptOutcome.RUNNING))
+    running = make_task(17, m.TaskState.RUNNING, make_attempt(2, "n2", m.AttemptOutcome.RUNNING))
     line = status.render_event(m.Event(12, NOW, "running", running, "", "")).plain
     assert line[8:] == "  t17    running     render-tile 42; on n2, attempt 2, token 1.58"
     job = status.render_event(m.Event(14, NOW, "job_finished", None, "", "j3")).plain
@@ -210,7 +222,7 @@ def test_event_renders_as_one_line() -> None:
 
 
 def test_raft_status_lists_nodes_and_replication() -> None:
-    cluster = view()
+    cluster = make_view()
     text = render_text(raft.render_status(cluster.infos, ["n5"], "default"))
     assert "n3    leader          4  n3        1204     1204  1-1204         -" in text
     assert "n5    unreachable" in text
@@ -227,9 +239,11 @@ def test_degraded_raft_status_fits_80_columns() -> None:
     large_log |= {"snapshot_index": 1195000, "snapshot_bytes": 63 << 20}
     peers = (nodes.PeerProgress("n4", 0, 1, "snapshot", 0, True, learner=True, pending_snapshot=1195000),)
     infos = {
-        "n1": node_info("n1", "pre_candidate", **large_log, disk_full=True),
-        "n3": node_info("n3", "leader", **large_log, membership="leaving", peers=peers, transfer_target="n1"),
-        "n4": node_info("n4", membership="learner", first_index=1, last_index=0, leader=None),
+        "n1": make_node_info("n1", "pre_candidate", **large_log, disk_full=True),
+        "n3": make_node_info(
+            "n3", "leader", **large_log, membership="leaving", peers=peers, transfer_target="n1"
+        ),
+        "n4": make_node_info("n4", membership="learner", first_index=1, last_index=0, leader=None),
     }
 
     text = render_text(raft.render_status(infos, (), "default"))
@@ -247,7 +261,7 @@ def test_full_disk_warning_depends_on_leader_and_majority() -> None:
     def render_with_full_disks(*names: str) -> str:
         roles = {"n1": "leader", "n2": "follower", "n3": "follower"}
         infos = {
-            name: replace(node_info(name, role), membership="voter", disk_full=name in names)
+            name: replace(make_node_info(name, role), membership="voter", disk_full=name in names)
             for name, role in roles.items()
         }
         return render_text(raft.render_status(infos, (), "default"))
@@ -296,24 +310,28 @@ def test_sizes_are_shown_with_units() -> None:
 
 
 def test_unknown_times_are_dashes() -> None:
-    pending = task(19, m.TaskState.PENDING)
+    pending = make_task(19, m.TaskState.PENDING)
     cells = tasks.render_row(pending, NOW, 80).plain.split()
     assert cells == ["t19", "pending", "-", "-", "-", "1m01s", "ago", "render-tile", "42"]
     assert "none yet" in render_text(tasks.render_task(pending, NOW))
 
 
 def test_last_seen_is_shown_only_when_overdue() -> None:
-    rows = [node_row("n1", since_contact_ms=ms) for ms in (None, 100, 10**10)]
-    assert ["last seen" in row[-1] for row in status.render_nodes(view(), rows).rows] == [False, False, True]
+    rows = [make_node_row("n1", since_contact_ms=ms) for ms in (None, 100, 10**10)]
+    assert ["last seen" in row[-1] for row in status.render_nodes(make_view(), rows).rows] == [
+        False,
+        False,
+        True,
+    ]
 
 
 def test_truncated_title_keeps_array_values() -> None:
     array_task = replace(
-        task(7, m.TaskState.FAILED, args=("--script", "very-long")),
+        make_task(7, m.TaskState.FAILED, args=("--script", "very-long")),
         array_index=3,
         values=(m.Value("lr", "0.1"), m.Value("depth", "5")),
     )
     assert failures.truncate_title(array_task, 24) == "render-t… lr=0.1 depth=5"
     assert failures.truncate_title(replace(array_task, values=()), 12) == "render-ti… 3"
     assert failures.truncate_title(array_task, 60) == "render-tile --script very-long"
-    assert failures.truncate_title(task(7, m.TaskState.FAILED), 8) == "render-…"
+    assert failures.truncate_title(make_task(7, m.TaskState.FAILED), 8) == "render-…"

@@ -101,6 +101,6 @@ async def test_backups_snapshots_and_blobs_under_load(tmp_path: Path) -> None:
             cluster.stop(*cluster.nodes)
             for name in cluster.nodes:
                 assert cluster.start_node(name).member.snapshots.newest is not None
-            cluster.lead("n3")
+            cluster.make_leader("n3")
             await assert_replicas_are_equal(cluster)
             await workload.verify_backup(tmp_path / "restarted.backup")

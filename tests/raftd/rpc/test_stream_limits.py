@@ -64,7 +64,7 @@ def cluster() -> Iterator[ThreadedCluster]:
     """Return a cluster with many large changes, in which anna's task t1 is running with a lot of output."""
     with ThreadedCluster(1) as cluster:
         cluster.submit(owner="anna")
-        cluster.write("t1", bytes(LARGE_BYTES))
+        cluster.write_output("t1", bytes(LARGE_BYTES))
         cluster.submit(5, owner="anna", args=("x" * (LARGE_BYTES // 5),))
         yield cluster
 
@@ -107,7 +107,7 @@ async def test_unread_bytes_are_charged_to_owner_until_released(
     allow_one_large_message(monkeypatch)
     anna = cluster.invite("anna", "submitter").token
     olga = cluster.invite("olga", "operator").token
-    attempt = cluster.start("t1").credentials["RAFTCTL_TOKEN"]
+    attempt = cluster.start_task("t1").credentials["RAFTCTL_TOKEN"]
     async with stream_opener(cluster, kind) as open_stream:
         # A stalled stream uses up the budget that anna shares with her task.
         stalled = open_stream(anna)
@@ -130,7 +130,7 @@ async def test_unread_bytes_are_charged_to_owner_until_released(
 async def test_default_limit_allows_200_slow_output_readers(
     cluster: ThreadedCluster, writes: WriteObserver
 ) -> None:
-    cluster.write("t1", bytes(LARGE_BYTES))
+    cluster.write_output("t1", bytes(LARGE_BYTES))
     anna = cluster.invite("anna", "submitter").token
     async with stream_opener(cluster, "output") as open_stream:
         calls = [open_stream(anna) for _ in range(200)]
@@ -158,7 +158,7 @@ async def test_run_stream_over_limit_fails_with_retryable_error(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stream_limits, "MAX_UNREAD_DATA_BYTES", LARGE_BYTES)
-    cluster.end("t1", inline=bytes(LARGE_BYTES))
+    cluster.finish_task("t1", inline=bytes(LARGE_BYTES))
     async with channel_to(cluster.nodes["n1"].address, cluster.endpoints.token, CLUSTER_ID) as channel:
         call = SchedulerStub(channel).Run()
         await call.write(pb.RunRequest(wait_for=["t1"]))

@@ -58,7 +58,7 @@ async def connections_to(cluster: ThreadedCluster) -> AsyncIterator[Connect]:
 
 
 def attempt_token(cluster: ThreadedCluster, task_id: str, on: str = "") -> str:
-    return cluster.start(task_id, on).credentials["RAFTCTL_TOKEN"]
+    return cluster.start_task(task_id, on).credentials["RAFTCTL_TOKEN"]
 
 
 async def submit(stub: Any, **fields: Any) -> pb.SubmitReply:
@@ -159,14 +159,14 @@ async def test_access_to_other_owners_tasks_is_denied(cluster: ThreadedCluster) 
         cluster.submit(array=ArrayRange(0, 0), owner="anna")
         cluster.submit(owner="bob")
         cluster.submit()
-        cluster.write("t1", b"output")
-        cluster.end("t2", files={"model": b"weights"})
+        cluster.write_output("t1", b"output")
+        cluster.finish_task("t2", files={"model": b"weights"})
         before = cluster.tasks
 
         bobs_attempt = attempt_token(cluster, "t3")
         await assert_access_denied(connect("bob"))
         await assert_access_denied(connect(bobs_attempt))
-        cluster.end("t3")
+        cluster.finish_task("t3")
         await assert_access_denied(connect(attempt_token(cluster, "t4")))  # t4 has no owner
         assert [cluster.tasks[name] for name in ("t1", "t2")] == [before["t1"], before["t2"]]
 
@@ -189,8 +189,8 @@ async def test_ownership_check_cannot_be_bypassed_via_worker_or_purge(
         cluster.submit(owner="anna")
         cluster.submit(owner="bob")
         cluster.submit(owner="anna")
-        cluster.start("t1", "w1")
-        cluster.write("t1", b"output")
+        cluster.start_task("t1", "w1")
+        cluster.write_output("t1", b"output")
         monkeypatch.setattr("raftd.services.scheduler.output_reads.handler.FIRST_RESPONSE_S", 30.0)
 
         worker_stub = connect(attempt_token(cluster, "t2", "w1"), "w1")
@@ -204,8 +204,8 @@ async def test_ownership_check_cannot_be_bypassed_via_worker_or_purge(
             assert await rpc_error_code(call) == "not_leader"
         assert await read_data(connect("anna").Logs(logs_request("t1"))) == b"output"
 
-        cluster.write("t3", b"output")
-        cluster.end("t3")
+        cluster.write_output("t3", b"output")
+        cluster.finish_task("t3")
         cluster.propose(commands.Purge((3,)))
         purged_request = logs_request("t3", attempt=1, local_only=True)
         assert await read_error_code(connect("bob", "n1").Logs(purged_request)) == "task_not_found"
@@ -229,7 +229,7 @@ async def test_request_and_client_ids_are_scoped_to_owner(
     async with connections_to(cluster) as connect:
         shared = {"request_id": "x" * 128, "client": "one", "submitter_id": "one.1"}
         streams = [await open_run(connect(name), **shared) for name in ("anna", "bob")]
-        assert cluster.start("t1").submitter_id != cluster.start("t2").submitter_id
+        assert cluster.start_task("t1").submitter_id != cluster.start_task("t2").submitter_id
 
         renewed: list[str] = []
         monkeypatch.setattr(cluster.nodes["n1"].leadership, "renew_client", renewed.append)
@@ -237,7 +237,7 @@ async def test_request_and_client_ids_are_scoped_to_owner(
         assert renewed == [cluster.spec("t2").client] != [cluster.spec("t1").client]
 
         for name, stream in zip(("t1", "t2"), streams, strict=True):
-            cluster.end(name, inline=name.encode())
+            cluster.finish_task(name, inline=name.encode())
             completion = await read_completion(stream)
             assert (completion.request_id, completion.inline) == (shared["request_id"], name.encode())
 
@@ -278,9 +278,9 @@ async def test_other_owners_tasks_are_redacted(cluster: ThreadedCluster) -> None
             client=SECRET,
             backoff=Backoff(1, 2),
         )
-        cluster.end("t1", blob=b"result", files={SECRET: b"file"})
-        cluster.end("t2", pb.TASK_STATE_FAILED, inline=SECRET.encode(), reason=SECRET, exit_status=3)
-        cluster.start("t3")
+        cluster.finish_task("t1", blob=b"result", files={SECRET: b"file"})
+        cluster.finish_task("t2", pb.TASK_STATE_FAILED, inline=SECRET.encode(), reason=SECRET, exit_status=3)
+        cluster.start_task("t3")
         cluster.submit(owner="bob")
         secrets = [SECRET, digest, *(digest_of(data) for data in (b"result", b"file"))]
 

@@ -37,15 +37,15 @@ async def test_backup_comes_from_follower_and_is_private(cluster: ThreadedCluste
     await take_backup(cluster, tmp_path / "a.backup")
     assert is_valid_backup(tmp_path / "a.backup")
     assert (tmp_path / "a.backup").stat().st_mode & 0o777 == 0o600
-    assert [node.name for node in cluster.nodes.values() if node.calls["Backup"]] in (["n2"], ["n3"])
+    assert [node.name for node in cluster.nodes.values() if node.rpc_counts["Backup"]] in (["n2"], ["n3"])
 
 
 @pytest.mark.cluster(2)
 async def test_interrupted_stream_fails_over(cluster: ThreadedCluster, tmp_path: Path) -> None:
-    cluster.nodes["n2"].always["Backup"] = Failure("unavailable", after_messages=1)
+    cluster.nodes["n2"].persistent_failures["Backup"] = Failure("unavailable", after_messages=1)
     await take_backup(cluster, tmp_path / "a.backup")
     assert is_valid_backup(tmp_path / "a.backup")
-    assert [node.calls["Backup"] for node in cluster.nodes.values()] == [1, 1]
+    assert [node.rpc_counts["Backup"] for node in cluster.nodes.values()] == [1, 1]
 
 
 @pytest.mark.cluster(2)
@@ -56,7 +56,7 @@ async def test_node_error_fails_over_with_a_warning(
     if code == "corrupt stream":
         cluster.nodes["n2"].override_response("Backup", data=VALID_ARCHIVE[:-1])
     else:
-        cluster.nodes["n2"].always["Backup"] = Failure(code)
+        cluster.nodes["n2"].persistent_failures["Backup"] = Failure(code)
 
     await take_backup(cluster, tmp_path / "a.backup")
     assert is_valid_backup(tmp_path / "a.backup")
@@ -68,8 +68,8 @@ async def test_node_error_fails_over_with_a_warning(
 async def test_final_error_is_the_most_specific_and_names_each_node(
     cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
-    cluster.nodes["n1"].always["Backup"] = Failure("no_leader")
-    cluster.nodes["n2"].always["Backup"] = Failure("blob_not_found")
+    cluster.nodes["n1"].persistent_failures["Backup"] = Failure("no_leader")
+    cluster.nodes["n2"].persistent_failures["Backup"] = Failure("blob_not_found")
     cluster.stop("n3")
     with pytest.raises(errors.BlobNotFound, match=r"n2.*n1"):
         await take_backup(cluster, tmp_path / "a.backup")

@@ -34,7 +34,7 @@ recorded_calls: list[int] = []
 
 
 @pytest.fixture
-def executor(cluster: ThreadedCluster, slots: FunctionRunner) -> Iterator[RaftExecutor]:
+def executor(cluster: ThreadedCluster, task_runner: FunctionRunner) -> Iterator[RaftExecutor]:
     gate.clear()
     recorded_calls.clear()
     with RaftExecutor(cluster=cluster.endpoints) as executor:
@@ -76,7 +76,7 @@ def misbehave(behavior: Any) -> Any:
     return {"unreadable": FailsToUnpickle(), "lock": threading.Lock(), "fine": 1}[behavior]
 
 
-def test_fast_calls_share_tasks_by_default(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+def test_fast_calls_share_tasks_by_default(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     with RaftExecutor(2, cluster=cluster.endpoints) as executor:
         assert list(executor.map(abs, range(0, -1000, -1))) == list(range(1000))
     assert len(cluster.tasks) < 500
@@ -92,7 +92,7 @@ def test_fast_calls_share_tasks_by_default(cluster: ThreadedCluster, slots: Func
 )  # fmt: skip
 @pytest.mark.usefixtures("_fixed_chunk_size")
 def test_per_call_options_disable_chunking(cluster: ThreadedCluster, options: Any) -> None:
-    cluster.hold()
+    cluster.pause_scheduling()
     executor = RaftExecutor(cluster=cluster.endpoints, **options)
     try:
         executor.map(abs, range(3))
@@ -129,14 +129,14 @@ def test_sys_exit_in_call_is_logged(executor: RaftExecutor, caplog: pytest.LogCa
 
 
 @pytest.mark.parametrize("chunksize", [1, 3])
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 def test_error_identifies_item_task_and_node(cluster: ThreadedCluster, chunksize: int) -> None:
     with RaftExecutor(cluster=cluster.endpoints) as executor, pytest.raises(KeyError) as exc_info:
         list(executor.map(misbehave, [*["fine"] * 4, "missing", "fine"], chunksize=chunksize))
     exc_info.match(rf"item 4 .* t{4 // chunksize + 1} on node \w")
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 def test_explicit_chunk_behaves_as_single_call(cluster: ThreadedCluster) -> None:
     with RaftExecutor(cluster=cluster.endpoints, run_timeout=60) as executor:
         results = executor.map(misbehave, ["fine", "fine", "fine", "missing"], chunksize=2)
@@ -149,7 +149,7 @@ def test_explicit_chunk_behaves_as_single_call(cluster: ThreadedCluster) -> None
             next(executor.map(abs, [executor.submit(int)], chunksize=2))
 
 
-def test_previously_crashed_chunk_runs_no_calls(slots: FunctionRunner) -> None:
+def test_previously_crashed_chunk_runs_no_calls(task_runner: FunctionRunner) -> None:
     current_context().crashes = 1
     assert chunks.run_chunk(lambda: (int, (), {}), dump_arguments((), by_name=False))[0] == []
 
@@ -169,7 +169,7 @@ def test_large_results_are_not_collected_in_one_task(
     assert len(cluster.tasks) == 2
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 @pytest.mark.parametrize("limit", ["LIMIT_S", "SLOW_CALL_S"])
 def test_chunk_stops_at_time_limit(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
     def run() -> list[int]:
@@ -185,7 +185,7 @@ def test_chunk_stops_at_time_limit(monkeypatch: pytest.MonkeyPatch, limit: str) 
     assert run() == [0]
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 @pytest.mark.parametrize("changed", ["directory", "deleted directory", "environment", "stdout"])
 def test_chunk_stops_after_call_changes_runtime_env(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, changed: str
@@ -207,7 +207,7 @@ def test_chunk_stops_after_call_changes_runtime_env(
     assert [has_succeeded for has_succeeded, _ in outcomes] == [True, True]
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 def test_forked_child_does_not_continue_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
     def return_as_child(error: Exception | None) -> None:
         child_pid = os.getpid() + 1
@@ -244,7 +244,7 @@ def test_cancelled_running_chunk_is_not_resubmitted(cluster: ThreadedCluster, ex
 @pytest.mark.parametrize("trigger", ["timeout", "shutdown"])
 @pytest.mark.usefixtures("_fixed_chunk_size")
 def test_unstarted_chunks_are_cancelled(
-    cluster: ThreadedCluster, slots: FunctionRunner, trigger: str, chunksize: int | None
+    cluster: ThreadedCluster, task_runner: FunctionRunner, trigger: str, chunksize: int | None
 ) -> None:
     gate.clear()
     recorded_calls.clear()
@@ -273,7 +273,7 @@ def test_unstarted_chunks_are_cancelled(
 def test_all_calls_are_submitted_even_if_none_finishes(
     cluster: ThreadedCluster, executor: RaftExecutor
 ) -> None:
-    cluster.hold()
+    cluster.pause_scheduling()
     executor.map(abs, range(70))
     wait_until(lambda: len(cluster.tasks) == 70, TIMEOUT_S, "each call is a task")
     executor.shutdown(cancel_futures=True)

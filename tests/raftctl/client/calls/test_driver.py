@@ -73,7 +73,7 @@ def wait_until_accepted(future: Future[Any]) -> None:
 
 
 @pytest.fixture
-def client(cluster: ThreadedCluster, slots: FunctionRunner) -> Iterator[Client]:
+def client(cluster: ThreadedCluster, task_runner: FunctionRunner) -> Iterator[Client]:
     with Client(cluster.endpoints) as client:
         yield client
 
@@ -209,14 +209,14 @@ untyped_sum: Callable[..., int] = sum
 
 
 def test_future_argument_is_replaced_by_its_result(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.hold()
+    cluster.pause_scheduling()
     total = client.call(untyped_add, 1, 2)
     for _ in range(50):
         total = client.call(untyped_add, total, b=total)
     wait_until(lambda: cluster.tasks, TIMEOUT_S, "the first call is submitted")
     assert len(cluster.tasks) == 1, "dependent calls wait in the client"
 
-    cluster.hold(held=False)
+    cluster.resume_scheduling()
     assert total.result(TIMEOUT_S) == 3 * 2**50
 
 
@@ -234,7 +234,7 @@ def test_failure_propagates_to_dependent_calls(client: Client) -> None:
 
 
 def test_cancellation_propagates_to_dependent_call(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.hold()
+    cluster.pause_scheduling()
     argument = client.call(untyped_add, 1, 2)
     dependent = client.call(untyped_add, argument, 1)
     assert argument.cancel()
@@ -277,10 +277,10 @@ def test_rejection_is_raised_by_future(cluster: ThreadedCluster) -> None:
 
 
 def test_task_failure_includes_reason(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.hold()
+    cluster.pause_scheduling()
     future = client.call(add, 1, 2)
     wait_until_accepted(future)
-    cluster.end(str(future.task_id), pb.TASK_STATE_FAILED, None, reason="timed out")
+    cluster.finish_task(str(future.task_id), pb.TASK_STATE_FAILED, None, reason="timed out")
     with pytest.raises(errors.TaskFailed, match="t1 failed: timed out"):
         future.result(TIMEOUT_S)
 
@@ -288,7 +288,7 @@ def test_task_failure_includes_reason(cluster: ThreadedCluster, client: Client) 
 def test_calls_are_batched_on_one_stream(cluster: ThreadedCluster, client: Client) -> None:
     futures = client.map(add, range(100), range(100))
     assert client.gather(futures, timeout=TIMEOUT_S) == [2 * n for n in range(100)]
-    assert len(cluster.batches) < 50, "calls that wait for the connection share a request"
+    assert len(cluster.batch_sizes) < 50, "calls that wait for the connection share a request"
     assert cluster.run_stream_count() == 1
     assert cluster.rpc_count("GetTask") == 0, "nothing is polled"
 
@@ -310,13 +310,13 @@ def test_futures_work_with_stdlib_wait(client: Client) -> None:
 
 
 def test_gather_and_as_completed_time_out(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.hold()
+    cluster.pause_scheduling()
     futures = client.map(add, range(3), range(3))
     with pytest.raises(errors.WaitTimedOut, match="3 of 3 calls"):
         client.gather(futures, timeout=0.05)
     with pytest.raises(errors.WaitTimedOut):
         list(client.as_completed(futures, timeout=0.05))
-    cluster.hold(held=False)
+    cluster.resume_scheduling()
     assert client.gather(futures, timeout=TIMEOUT_S) == [0, 2, 4]
 
 
@@ -336,7 +336,7 @@ def test_base_exception_in_call_does_not_stop_client(client: Client, error_type:
 
 
 async def test_awaited_stop_iteration_becomes_runtime_error(
-    cluster: ThreadedCluster, slots: FunctionRunner
+    cluster: ThreadedCluster, task_runner: FunctionRunner
 ) -> None:
     async with make_client(cluster) as client:
         async with asyncio.timeout(TIMEOUT_S):
@@ -344,8 +344,8 @@ async def test_awaited_stop_iteration_becomes_runtime_error(
                 await client.call(next, iter(()))
 
 
-async def test_cancelling_await_cancels_call(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
-    cluster.hold()
+async def test_cancelling_await_cancels_call(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
+    cluster.pause_scheduling()
     async with make_client(cluster) as client:
         future = client.call(add, 1, 2)
         with pytest.raises(TimeoutError):
@@ -356,7 +356,7 @@ async def test_cancelling_await_cancels_call(cluster: ThreadedCluster, slots: Fu
             await future
 
 
-async def test_future_is_awaitable(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+async def test_future_is_awaitable(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     async with make_client(cluster) as client:
         assert await client.call(add, 1, 2) == 3
         futures = client.map(add, range(5), range(5))
@@ -368,7 +368,7 @@ async def test_future_is_awaitable(cluster: ThreadedCluster, slots: FunctionRunn
 
 
 async def test_blocking_on_client_event_loop_is_rejected(
-    cluster: ThreadedCluster, slots: FunctionRunner
+    cluster: ThreadedCluster, task_runner: FunctionRunner
 ) -> None:
     async with make_client(cluster) as client:
         future = client.call(add, 1, 2)
@@ -404,7 +404,7 @@ def test_system_exit_in_callback_does_not_stop_client(client: Client) -> None:
 
 
 def test_cancelling_pending_call_cancels_its_task(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.hold()
+    cluster.pause_scheduling()
     future = client.call(add, 1, 2)
     wait_until_accepted(future)
 
@@ -418,7 +418,7 @@ def test_cancelling_pending_call_cancels_its_task(cluster: ThreadedCluster, clie
 
 
 def test_in_flight_call_is_cancelled_once_accepted(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.hold()
+    cluster.pause_scheduling()
     cluster.fail_rpcs("Submit", Failure("no_leader"))
     future = client.call(add, 1, 2)
     wait_until(lambda: cluster.rpc_count("Submit"), TIMEOUT_S, "the Submit RPC")
@@ -432,8 +432,10 @@ def test_in_flight_call_is_cancelled_once_accepted(cluster: ThreadedCluster, cli
     )
 
 
-def test_close_waits_for_in_flight_cancellation(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
-    cluster.hold()
+def test_close_waits_for_in_flight_cancellation(
+    cluster: ThreadedCluster, task_runner: FunctionRunner
+) -> None:
+    cluster.pause_scheduling()
     lost_response = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
     cluster.fail_rpcs("Submit", lost_response)
     with Client(cluster.endpoints) as client:
@@ -445,10 +447,10 @@ def test_close_waits_for_in_flight_cancellation(cluster: ThreadedCluster, slots:
 
 
 def test_running_call_requires_client_cancel(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.hold()
+    cluster.pause_scheduling()
     future = client.call(add, 1, 2)
     wait_until_accepted(future)
-    cluster.start("t1")
+    cluster.start_task("t1")
     wait_until(future.running, TIMEOUT_S, "the call runs")
 
     assert not future.cancel()
@@ -459,7 +461,7 @@ def test_running_call_requires_client_cancel(cluster: ThreadedCluster, client: C
 
 
 def test_cancelling_task_cancels_its_future(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.hold()
+    cluster.pause_scheduling()
     future = client.call(add, 1, 2)
     wait_until_accepted(future)
     client.cancel("t1")
@@ -469,7 +471,7 @@ def test_cancelling_task_cancels_its_future(cluster: ThreadedCluster, client: Cl
 
 
 def test_cancel_accepts_futures_and_ids(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.hold()
+    cluster.pause_scheduling()
     cluster.fail_rpcs("Run", Failure("no_leader"))  # so that the next call stays unsent until it is cancelled
     unsent = client.call(add, 1, 2)
     cancelled, missing = client.cancel(unsent, "t9", missing_ok=True)
@@ -484,41 +486,41 @@ def test_cancel_accepts_futures_and_ids(cluster: ThreadedCluster, client: Client
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
 def test_calls_survive_loss_of_connected_node(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.hold()
+    cluster.pause_scheduling()
     futures = client.map(add, range(10), range(10))
     wait_until(
         lambda: len(cluster.tasks) == 10 and cluster.run_stream_count() == 1, TIMEOUT_S, "all calls are sent"
     )
 
-    cluster.lead("n2")
+    cluster.make_leader("n2")
     cluster.stop("n1")
-    cluster.hold(held=False)
+    cluster.resume_scheduling()
     assert client.gather(futures, timeout=TIMEOUT_S) == [2 * n for n in range(10)]
 
 
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
 def test_missed_results_are_fetched_from_new_leader(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.hold()
+    cluster.pause_scheduling()
     futures = client.map(add, range(5), range(5))
     wait_until(lambda: all(future.task_id for future in futures), TIMEOUT_S, "all calls are accepted")
 
     cluster.nodes["n1"].hangs.add("Run")
-    cluster.hold(held=False)
+    cluster.resume_scheduling()
     wait_until(
         lambda: all(task.state == pb.TASK_STATE_SUCCEEDED for task in cluster.tasks.values()),
         TIMEOUT_S,
         "all tasks succeed",
     )
 
-    cluster.lead("n2")
+    cluster.make_leader("n2")
     assert client.gather(futures, timeout=TIMEOUT_S) == [2 * n for n in range(5)]
 
 
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
 def test_resubmission_after_lost_reply_is_deduplicated(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.hold()
+    cluster.pause_scheduling()
     first = client.call(add, 1, 1)
     wait_until_accepted(first)
 
@@ -526,8 +528,8 @@ def test_resubmission_after_lost_reply_is_deduplicated(cluster: ThreadedCluster,
     second = client.call(add, 2, 2)
     wait_until(lambda: len(cluster.tasks) == 2, TIMEOUT_S, "the second call is accepted")
 
-    cluster.hold(held=False)
-    cluster.lead("n2")
+    cluster.resume_scheduling()
+    cluster.make_leader("n2")
     assert client.gather([first, second], timeout=TIMEOUT_S) == [2, 4]
     assert len(cluster.tasks) == 2
 
@@ -549,7 +551,7 @@ def test_call_is_retried_while_queue_is_full(
 
 
 @pytest.mark.usefixtures("_short_timeouts")
-def test_calls_survive_short_outage(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+def test_calls_survive_short_outage(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     with Client(cluster.endpoints) as client:
         assert client.call(add, 1, 1).result(TIMEOUT_S) == 2
 
@@ -569,10 +571,10 @@ def test_calls_survive_short_outage(cluster: ThreadedCluster, slots: FunctionRun
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.parametrize("sent", [True, False])
 def test_futures_fail_after_unreachable_timeout(
-    cluster: ThreadedCluster, slots: FunctionRunner, *, sent: bool
+    cluster: ThreadedCluster, task_runner: FunctionRunner, *, sent: bool
 ) -> None:
     with Client(cluster.endpoints) as client:
-        cluster.hold()
+        cluster.pause_scheduling()
         future = client.call(add, 1, 2)
         wait_until(lambda: future.task_id and cluster.run_stream_count(), TIMEOUT_S, "the call is accepted")
 
@@ -588,10 +590,12 @@ def test_futures_fail_after_unreachable_timeout(
 
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.cluster(3)
-def test_futures_fail_when_nodes_stop_in_sequence(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+def test_futures_fail_when_nodes_stop_in_sequence(
+    cluster: ThreadedCluster, task_runner: FunctionRunner
+) -> None:
     """The failover target also stops before the client can open a stream to it."""
     with Client(cluster.endpoints) as client:
-        cluster.hold()
+        cluster.pause_scheduling()
         future = client.call(add, 1, 2)
         wait_until(lambda: future.task_id and cluster.run_stream_count(), TIMEOUT_S, "the call is accepted")
 
@@ -615,14 +619,14 @@ def test_client_returns_to_leader_after_transient_failure(
     monkeypatch.setattr(run_stream, "PROGRESS_S", 600)  # a heartbeat would clear the failure
     leader = cluster.nodes["n1"]
     leader.failures["Run"] = [Failure("unavailable")]
-    cluster.hold()
+    cluster.pause_scheduling()
     with Client(cluster.endpoints) as client:
         client.call(add, 1, 2)
-        wait_until(lambda: cluster.tasks and leader.open["Run"], TIMEOUT_S, "a stream to the leader")
+        wait_until(lambda: cluster.tasks and leader.open_rpcs["Run"], TIMEOUT_S, "a stream to the leader")
 
 
 def test_download_progress_resets_unreachable_timeout(
-    cluster: ThreadedCluster, slots: FunctionRunner
+    cluster: ThreadedCluster, task_runner: FunctionRunner
 ) -> None:
     """A download that is interrupted and outlasts `unreachable_timeout` still succeeds."""
     node = cluster.nodes["n1"]
@@ -657,7 +661,7 @@ def test_large_call_fails_when_disks_are_full(cluster: ThreadedCluster) -> None:
     assert isinstance(error, errors.DiskFull)
 
 
-def test_concurrent_uploads_are_limited(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+def test_concurrent_uploads_are_limited(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     with Client(cluster.endpoints) as client:
         # The first call also uploads the runtime environment, which must not be counted below.
         client.call(len, b"").result(TIMEOUT_S)
@@ -673,7 +677,7 @@ def test_concurrent_uploads_are_limited(cluster: ThreadedCluster, slots: Functio
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.parametrize("method", ["Run", "Submit"])
 def test_failed_calls_are_not_sent_after_recovery(
-    cluster: ThreadedCluster, slots: FunctionRunner, method: str
+    cluster: ThreadedCluster, task_runner: FunctionRunner, method: str
 ) -> None:
     with Client(cluster.endpoints, timeout=0.2, unreachable_timeout=0.5) as client:
         cluster.fail_rpcs(method, Failure("no_leader"))
@@ -704,8 +708,8 @@ def test_failed_call_is_not_resent_with_next_call(cluster: ThreadedCluster, clie
     assert len(cluster.tasks) == 1
 
 
-def test_close_fails_unfinished_calls(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
-    cluster.hold()
+def test_close_fails_unfinished_calls(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
+    cluster.pause_scheduling()
     with Client(cluster.endpoints) as client:
         future = client.call(add, 1, 2)
         wait_until_accepted(future)
@@ -715,7 +719,7 @@ def test_close_fails_unfinished_calls(cluster: ThreadedCluster, slots: FunctionR
 
 
 def test_close_during_upload_reports_call_may_not_run(
-    cluster: ThreadedCluster, slots: FunctionRunner
+    cluster: ThreadedCluster, task_runner: FunctionRunner
 ) -> None:
     cluster.nodes["n1"].hangs.add("BlobPut")
     with Client(cluster.endpoints) as client:
@@ -727,7 +731,7 @@ def test_close_during_upload_reports_call_may_not_run(
         future.result(TIMEOUT_S)
 
 
-def test_close_during_download_fails_call(cluster: ThreadedCluster, slots: FunctionRunner) -> None:
+def test_close_during_download_fails_call(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     cluster.nodes["n1"].hangs.add("BlobGet")
     with Client(cluster.endpoints) as client:
         future = client.call(bytes, 5 * FRAME_BYTES)
@@ -738,7 +742,7 @@ def test_close_during_download_fails_call(cluster: ThreadedCluster, slots: Funct
 
 @pytest.mark.parametrize("method", ["send", "on_response"])
 async def test_background_exception_fails_pending_calls(
-    cluster: ThreadedCluster, slots: FunctionRunner, monkeypatch: pytest.MonkeyPatch, method: str
+    cluster: ThreadedCluster, task_runner: FunctionRunner, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
     async with make_client(cluster) as client, asyncio.timeout(TIMEOUT_S):
         assert await client.call(add, 1, 2) == 3
@@ -768,7 +772,7 @@ async def test_health_warnings_resume_after_fatal_error(
 
 
 async def test_idle_stream_is_closed(
-    cluster: ThreadedCluster, slots: FunctionRunner, monkeypatch: pytest.MonkeyPatch
+    cluster: ThreadedCluster, task_runner: FunctionRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client_stream, "IDLE_TIMEOUT_S", 0.05)
     async with make_client(cluster) as client:

@@ -24,7 +24,7 @@ def client(cluster: ThreadedCluster) -> Iterator[Client]:
         yield client
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 async def test_results_are_in_input_order(cluster: ThreadedCluster, name: str) -> None:
     async with make_client(cluster) as client:
         futures = client.with_options(name=name).map(pow, range(5), [2] * 5, chunksize=2)
@@ -34,7 +34,7 @@ async def test_results_are_in_input_order(cluster: ThreadedCluster, name: str) -
         assert [future.task_id for future in futures] == ["t1", "t1", "t2", "t2", "t3"]
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 def test_exception_fails_only_its_item(client: Client, name: str) -> None:
     futures = client.with_options(name=name).map(bytes, [0, 1, 2, 3, -1, 300_000], chunksize=3)
     with pytest.raises(ValueError, match=r"item 4 .* t2 "):
@@ -48,8 +48,8 @@ def test_chunk_without_all_results_fails_every_item(
 ) -> None:
     futures = client.with_options(name=name).map(abs, range(4), chunksize=2)
     wait_until(lambda: futures[-1].task_id, TIMEOUT_S, "the chunks are accepted")
-    cluster.end("t1", pb.TASK_STATE_FAILED)
-    cluster.end("t2", inline=pickle.dumps([2]))
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+    cluster.finish_task("t2", inline=pickle.dumps([2]))
     error_types = [type(future.exception(TIMEOUT_S)) for future in futures]
     assert error_types == [errors.TaskFailed] * 2 + [errors.DeserializationError] * 2
 

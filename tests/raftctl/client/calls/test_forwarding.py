@@ -50,11 +50,11 @@ def test_complete_lines_are_forwarded_while_call_runs(
 ) -> None:
     stdout = replace_stdout(monkeypatch)
     (future,) = client.with_options(name=name).map(abs, [7])
-    cluster.write("t1", b"first\ncaf\xc3")
+    cluster.write_output("t1", b"first\ncaf\xc3")
     assert wait_until(stdout.getvalue, TIMEOUT_S, "the first line") == "first\n"
 
-    cluster.write("t1", b"\xa9")
-    cluster.end("t1", inline=RESULT)
+    cluster.write_output("t1", b"\xa9")
+    cluster.finish_task("t1", inline=RESULT)
     assert future.result(TIMEOUT_S) == 7
     assert stdout.getvalue() == "first\ncafé"
 
@@ -64,7 +64,7 @@ def test_progress_bar_shows_its_latest_state(
 ) -> None:
     stdout = replace_stdout(monkeypatch)
     client.call(abs, 7)
-    cluster.write("t1", b"\r0%\r50%")
+    cluster.write_output("t1", b"\r0%\r50%")
     assert wait_until(stdout.getvalue, TIMEOUT_S, "the bar") == "\r0%\r50%"
 
 
@@ -74,8 +74,8 @@ def test_failing_log_handler_does_not_fail_call(
     monkeypatch.setattr(logging.getLogger("app"), "handlers", [logging.Handler()])  # `emit` is abstract
     record = encode_record(logging.LogRecord("app", logging.ERROR, "job.py", 1, "logged", None, None))
     future = client.call(abs, 7)
-    cluster.write("t1", stderr=b"".join(encode(record)))
-    cluster.end("t1", inline=RESULT)
+    cluster.write_output("t1", stderr=b"".join(encode(record)))
+    cluster.finish_task("t1", inline=RESULT)
     assert future.result(TIMEOUT_S) == 7
     assert "NotImplementedError" in capsys.readouterr().err
 
@@ -87,14 +87,14 @@ def test_last_call_does_not_wait_for_a_batch(
     monkeypatch.setattr(output_follower, "BATCH_INTERVAL_S", 600.0)
 
     futures = client.map(abs, [7, 7])
-    cluster.write("t1", b"one\n")
-    cluster.write("t2", b"two\n")
+    cluster.write_output("t1", b"one\n")
+    cluster.write_output("t2", b"two\n")
     wait_until(
         lambda: any(len(request.cursors) == 2 for request in cluster.requests("Logs")), TIMEOUT_S, "a batch"
     )
 
-    cluster.end("t1", inline=RESULT)
-    cluster.end("t2", inline=RESULT)
+    cluster.finish_task("t1", inline=RESULT)
+    cluster.finish_task("t2", inline=RESULT)
     assert client.gather(futures, timeout=TIMEOUT_S) == [7, 7]
 
 
@@ -119,8 +119,8 @@ def test_map_does_not_mistake_slow_output_for_slow_calls(
     with RaftExecutor(cluster=cluster.endpoints) as executor:
         executor.map(abs, range(8 * STRIPE_WIDTH))
         wait_until(lambda: len(cluster.tasks) >= STRIPE_WIDTH, TIMEOUT_S, "the first tasks")
-        cluster.write("t1", b"line\n")
-        cluster.end("t1", inline=pickle.dumps((0, 0.001)))
+        cluster.write_output("t1", b"line\n")
+        cluster.finish_task("t1", inline=pickle.dumps((0, 0.001)))
         wait_until(lambda: len(later_chunks) >= 3, TIMEOUT_S, "the window's timer")
         has_grown = any(later_chunks)
         cluster.fail_rpcs("Logs", None)
@@ -133,8 +133,10 @@ def test_records_reach_handlers_and_other_readers_see_text(
 ) -> None:
     record = encode_record(logging.LogRecord("app", logging.ERROR, "job.py", 1, "logged", None, None))
     future = client.call(abs, 7)
-    cluster.write("t1", stderr=b"".join([b"printed\n", *encode(record), *encode(Diagnostic("traceback\n"))]))
-    cluster.end("t1", blob=RESULT)
+    cluster.write_output(
+        "t1", stderr=b"".join([b"printed\n", *encode(record), *encode(Diagnostic("traceback\n"))])
+    )
+    cluster.finish_task("t1", blob=RESULT)
     future.result(TIMEOUT_S)
     assert capsys.readouterr().err == "printed\n"
     assert caplog.record_tuples.count(("app", logging.ERROR, "logged")) == 1
@@ -145,10 +147,10 @@ def test_retry_is_announced_and_output_restarts(
     cluster: ThreadedCluster, client: Client, capsys: Capture
 ) -> None:
     future = client.with_options(retries=1, backoff=(0.001, 0.001)).call(abs, 7)
-    cluster.write("t1", stderr=b"start\ntorn")
-    cluster.end("t1", pb.TASK_STATE_FAILED)
-    cluster.write("t1", stderr=b"start\n")
-    cluster.end("t1", inline=RESULT)
+    cluster.write_output("t1", stderr=b"start\ntorn")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+    cluster.write_output("t1", stderr=b"start\n")
+    cluster.finish_task("t1", inline=RESULT)
     future.result(TIMEOUT_S)
 
     lines = capsys.readouterr().err.splitlines()
@@ -169,8 +171,8 @@ def test_reattached_map_reads_only_output_that_it_prints(
 ) -> None:
     with Client(cluster.endpoints) as submitter:
         submitter.with_options(name="named", forward_output=forward_output).map(abs, [7])
-    cluster.write("t1", output)
-    cluster.end("t1", inline=RESULT)
+    cluster.write_output("t1", output)
+    cluster.finish_task("t1", inline=RESULT)
 
     assert client.gather(client.futures("named"), timeout=TIMEOUT_S) == [7]
     assert capsys.readouterr().out == expected
@@ -185,8 +187,8 @@ def test_unreadable_output_causes_one_warning(
     with Client(cluster.endpoints) as client:
         futures = client.map(abs, [7] * 3)
         for task_id in "t1", "t2", "t3":
-            cluster.write(task_id, b"lost\n")
-            cluster.end(task_id, inline=RESULT)
+            cluster.write_output(task_id, b"lost\n")
+            cluster.finish_task(task_id, inline=RESULT)
         assert client.gather(futures, timeout=TIMEOUT_S) == [7] * 3
     assert count_warnings(caplog) == 1
 
@@ -196,8 +198,8 @@ def test_close_releases_results_that_wait_for_output(
 ) -> None:
     cluster.fail_rpcs("Logs", Failure(""))
     future = client.call(abs, 7)
-    cluster.write("t1", b"lost\n")
-    cluster.end("t1", inline=RESULT)
+    cluster.write_output("t1", b"lost\n")
+    cluster.finish_task("t1", inline=RESULT)
     wait_until(lambda: future.node, TIMEOUT_S, "the result")
     client.close()
     assert future.result(TIMEOUT_S) == 7
@@ -217,12 +219,12 @@ def test_blocked_stdout_does_not_block_the_event_loop(
 
     monkeypatch.setattr(sys, "stdout", BlockedStream())
     printing = client.call(abs, 7)
-    cluster.write("t1", b"line\n")
-    cluster.end("t1", inline=RESULT)
+    cluster.write_output("t1", b"line\n")
+    cluster.finish_task("t1", inline=RESULT)
     assert is_writing.wait(TIMEOUT_S)
 
     quiet = client.call(abs, 7)
-    cluster.end("t2", inline=RESULT)
+    cluster.finish_task("t2", inline=RESULT)
     assert quiet.result(TIMEOUT_S) == 7
     assert not printing.done()
 

@@ -53,7 +53,7 @@ def test_health_check_does_not_retain_results(
     cluster.nodes["n1"].hangs.add("Explain")
     futures = client.map(id, range(2))
     wait_until(lambda: cluster.rpc_count("Explain"), TIMEOUT_S, "the health check")
-    cluster.end("t1", inline=RESULT)
+    cluster.finish_task("t1", inline=RESULT)
     assert_released(weakref.ref(futures.pop(0).result(TIMEOUT_S)))
 
 
@@ -68,12 +68,12 @@ def test_map_releases_finished_calls(
     for task_id, position in ("t1", 0), ("t3", -1):
         argument = weakref.ref(values.pop(position))
         assert argument() is not None
-        cluster.end(task_id, inline=RESULT, blob=blob)
+        cluster.finish_task(task_id, inline=RESULT, blob=blob)
         assert_released(weakref.ref(futures.pop(position).result(TIMEOUT_S)))
         assert_released(argument)
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 def test_item_does_not_retain_other_results_of_its_chunk(client: Client) -> None:
     futures = client.map(lambda _: Value(), range(2), chunksize=2)
     assert_released(weakref.ref(futures.pop().result(TIMEOUT_S)))
@@ -82,11 +82,11 @@ def test_item_does_not_retain_other_results_of_its_chunk(client: Client) -> None
 def test_reattached_map_releases_results(cluster: ThreadedCluster, client: Client) -> None:
     client.with_options(name="sweep").map(id, range(2))
     futures = client.futures("sweep")
-    cluster.end("t2", inline=RESULT)
+    cluster.finish_task("t2", inline=RESULT)
     assert_released(weakref.ref(futures.pop().result(TIMEOUT_S)))
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 @pytest.mark.parametrize("options", [{}, {"chunksize": 1}, {"chunksize": 2}, {"progress": True}], ids=str)
 def test_executor_map_releases_consumed_results(cluster: ThreadedCluster, options: dict[str, Any]) -> None:
     with RaftExecutor(cluster=cluster.endpoints) as executor:
@@ -95,7 +95,7 @@ def test_executor_map_releases_consumed_results(cluster: ThreadedCluster, option
             assert_released(weakref.ref(next(results)))
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 def test_future_argument_does_not_retain_dependent_results(client: Client) -> None:
     upstream = concurrent.futures.Future[int]()
     futures = [client.call(lambda _: Value(), upstream)]
@@ -104,7 +104,7 @@ def test_future_argument_does_not_retain_dependent_results(client: Client) -> No
     assert_released(weakref.ref(futures.pop().result(TIMEOUT_S)))
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 def test_callback_thread_and_gather_do_not_retain_results(client: Client) -> None:
     futures = [client.call(Value)]
     futures[0].add_done_callback(id)
@@ -114,11 +114,11 @@ def test_callback_thread_and_gather_do_not_retain_results(client: Client) -> Non
 def test_as_completed_releases_consumed_results(cluster: ThreadedCluster, client: Client) -> None:
     completed = client.as_completed(client.map(id, range(3)))
     for task_id in "t1", "t3":
-        cluster.end(task_id, inline=RESULT)
+        cluster.finish_task(task_id, inline=RESULT)
         assert_released(weakref.ref(next(completed).result()))
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 async def test_async_as_completed_releases_consumed_results(cluster: ThreadedCluster) -> None:
     async with (
         make_client(cluster) as client,

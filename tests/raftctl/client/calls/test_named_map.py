@@ -51,7 +51,7 @@ def test_job_outlives_its_client(cluster: ThreadedCluster, client: Client) -> No
     assert gather_results(client) == [errors.TaskNotFound, ValueError, errors.TaskNotFound]
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 async def test_async_client_supports_named_maps(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         assert await client.gather(client.with_options(name="vec").map(abs, [-1, -2])) == [1, 2]
@@ -74,9 +74,9 @@ def test_reattached_futures_reflect_retries(
 ) -> None:
     client.admin.set_settings({"array_window": array_window})
     client.with_options(name="vec").map(abs, range(6))
-    cluster.end("t1", inline=pickle.dumps("first"))
+    cluster.finish_task("t1", inline=pickle.dumps("first"))
     for number in range(2, 7):
-        cluster.end(f"t{number}", pb.TASK_STATE_FAILED)
+        cluster.finish_task(f"t{number}", pb.TASK_STATE_FAILED)
 
     client.retry("t2")
     client.retry("j1")
@@ -85,7 +85,7 @@ def test_reattached_futures_reflect_retries(
         assert client.gather(futures, timeout=TIMEOUT_S) == ["first", 1, 2, 3, 4, 5]
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 def test_map_above_retention_limit_requires_chunks(cluster: ThreadedCluster, client: Client) -> None:
     client.admin.set_settings({"max_finished_tasks": 2})
     with Client(cluster.endpoints, max_in_flight=1) as submitter:
@@ -101,14 +101,14 @@ def test_map_above_retention_limit_requires_chunks(cluster: ThreadedCluster, cli
     assert gather_results(client) == [0, 1, 2]
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 def test_evicted_chunks_keep_their_positions(client: Client) -> None:
     client.gather(client.with_options(name="vec").map(abs, range(5), chunksize=2), timeout=TIMEOUT_S)
     client.purge("t1", "t3")
     assert gather_results(client) == [errors.TaskNotFound, errors.TaskNotFound, 2, 3, errors.TaskNotFound]
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 def test_retry_reruns_only_chunks_with_failed_items(client: Client, tmp_path: Path) -> None:
     present, missing = tmp_path / "present", tmp_path / "missing"
     present.write_text("a")
@@ -121,7 +121,7 @@ def test_retry_reruns_only_chunks_with_failed_items(client: Client, tmp_path: Pa
     assert gather_results(client) == ["b", "c", "a"]
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 @pytest.mark.parametrize("position", range(3))
 def test_future_argument_rejects_the_whole_map(
     cluster: ThreadedCluster, client: Client, position: int
@@ -142,7 +142,7 @@ def test_empty_map_is_rejected_only_if_named(client: Client) -> None:
         client.with_options(name="vec").map(abs, [])
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 def test_executor_name_only_labels_tasks(cluster: ThreadedCluster, client: Client) -> None:
     with RaftExecutor(cluster=cluster.endpoints, name="vec") as executor:
         assert list(executor.map(abs, [-1, -2])) == [1, 2]
@@ -151,7 +151,7 @@ def test_executor_name_only_labels_tasks(cluster: ThreadedCluster, client: Clien
         client.futures("vec")
 
 
-@pytest.mark.usefixtures("slots")
+@pytest.mark.usefixtures("task_runner")
 def test_input_is_packed_into_few_deduplicated_blobs(
     cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -173,7 +173,7 @@ def test_futures_survive_disconnect_but_fail_on_auth_error(
     [future] = client.with_options(name="vec").map(abs, [1])
     wait_until(lambda: "job j1" in caplog.text, TIMEOUT_S, "the warning")
 
-    cluster.end("t1", inline=pickle.dumps(1))
+    cluster.finish_task("t1", inline=pickle.dumps(1))
     cluster.reset_change_feeds()
     cluster.fail_rpcs("Watch", None)
     assert future.result(TIMEOUT_S) == 1
@@ -202,7 +202,7 @@ def test_calls_can_be_cancelled_before_tasks_are_materialized(
     client.admin.set_settings({"array_window": 2})
     futures = client.with_options(name="vec").map(abs, range(6))
     assert all(future.cancel() for future in futures[1:])
-    cluster.end("t1", inline=pickle.dumps(0))
+    cluster.finish_task("t1", inline=pickle.dumps(0))
     assert not concurrent.futures.wait(futures, TIMEOUT_S).not_done
     assert futures[0].result() == 0
     assert client.wait_job("j1", timeout=TIMEOUT_S).cancelled == 5

@@ -33,7 +33,7 @@ def test_stall_is_explained_once(
         wait_for_polls(cluster)
     [message] = caplog.messages
     assert "gpu=yes" in message
-    assert "raftctl -c farm task explain t1" in message
+    assert "raftctl -c prod task explain t1" in message
 
 
 @pytest.mark.usefixtures("fast_polling")
@@ -56,7 +56,7 @@ def test_busy_slots_are_reported_only_to_other_clients(
         cluster.nodes["n1"].override_response("Explain", code="starting")
         slow, _ = client.map(abs, [1, 2])
         wait_until(lambda: slow.task_id, TIMEOUT_S, "the call is accepted")
-        cluster.start("t1")
+        cluster.start_task("t1")
         wait_until(slow.running, TIMEOUT_S, "the call runs")
 
         cluster.nodes["n1"].override_response("Explain", code="resources")
@@ -72,6 +72,6 @@ def test_fast_call_sends_no_explain_rpc(cluster: ThreadedCluster, monkeypatch: p
     with Client(cluster.endpoints) as client:
         future = client.call(abs, 1)
         wait_until(lambda: future.task_id, TIMEOUT_S, "the call is accepted")
-        cluster.end("t1")
+        cluster.finish_task("t1")
         future.exception(TIMEOUT_S)
     assert cluster.rpc_count("Explain") == 0

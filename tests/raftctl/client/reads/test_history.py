@@ -25,10 +25,10 @@ def populated_cluster(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch)
     with Client(cluster.endpoints) as client:
         client.submit(Submission("noop", name="train", array=range(7, 1_031)))
         client.submit(Submission("noop"))
-    cluster.start("t1", on="w1")
-    cluster.lose("w1")
-    cluster.start("t1", on="n2")
-    cluster.start("t1025", on="n2")
+    cluster.start_task("t1", on="w1")
+    cluster.lose_node("w1")
+    cluster.start_task("t1", on="n2")
+    cluster.start_task("t1025", on="n2")
     return cluster
 
 
@@ -46,7 +46,7 @@ async def test_history_is_read_from_follower(populated_cluster: ThreadedCluster)
             "t1025", 1, "n2", 1, standalone.started_at_ms, None, running, None, None, "noop"
         )
         assert history.next_index == populated_cluster.index + 1
-    assert populated_cluster.nodes["n1"].calls["ListAttempts"] == 0, "n1 is the leader"
+    assert populated_cluster.nodes["n1"].rpc_counts["ListAttempts"] == 0, "n1 is the leader"
 
 
 async def test_history_read_fails_over(populated_cluster: ThreadedCluster) -> None:

@@ -56,8 +56,8 @@ async def start_follower(
 def run_tasks(cluster: ThreadedCluster, count: int) -> list[str]:
     cluster.submit(count)
     for task_id in cluster.tasks:
-        cluster.write(task_id, b"x")
-        cluster.end(task_id)
+        cluster.write_output(task_id, b"x")
+        cluster.finish_task(task_id)
     return list(cluster.tasks)
 
 
@@ -97,14 +97,14 @@ async def test_blocked_sink_bounds_reads_and_discard_takes_effect(
 @pytest.mark.usefixtures("_default_timeouts")
 async def test_reads_resume_on_another_member_when_one_freezes(cluster: ThreadedCluster) -> None:
     cluster.submit()
-    cluster.start("t1", on="n2")
-    cluster.write("t1", b"one\n")
+    cluster.start_task("t1", on="n2")
+    cluster.write_output("t1", b"one\n")
     async with start_follower(cluster) as (follower, sink):
         follower.follow("t1")
         await eventually(lambda: sink.data, 30, "the first line arrives")
 
-        cluster.pause(cluster.leader)
-        cluster.write("t1", b"two\n")
+        cluster.hang_node(cluster.leader)
+        cluster.write_output("t1", b"two\n")
         await eventually(lambda: b"two" in sink.data, 30, "the second line arrives")
     assert sink.data == b"one\ntwo\n"
 
@@ -112,10 +112,10 @@ async def test_reads_resume_on_another_member_when_one_freezes(cluster: Threaded
 @pytest.mark.cluster(size=3)
 async def test_dead_node_does_not_block_other_tasks(cluster: ThreadedCluster) -> None:
     cluster.submit(2)
-    cluster.start("t1", on="n3")
-    cluster.start("t2", on="n2")
-    cluster.write("t2", b"x")
-    cluster.end("t2")
+    cluster.start_task("t1", on="n3")
+    cluster.start_task("t2", on="n2")
+    cluster.write_output("t2", b"x")
+    cluster.finish_task("t2")
     cluster.stop("n3")
 
     async with start_follower(cluster) as (follower, sink):

@@ -76,12 +76,12 @@ async def test_events_are_deduplicated_after_reconnect(
         cluster.nodes["n1"].failures["WatchRaft"] = [Failure("unavailable", after_messages=1)]
         watch_task = asyncio.create_task(follow(client))
         await eventually(
-            lambda: cluster.nodes["n1"].calls["WatchRaft"] == 2, 20, "the client reconnects to n1"
+            lambda: cluster.nodes["n1"].rpc_counts["WatchRaft"] == 2, 20, "the client reconnects to n1"
         )
 
         cluster.stop("n2")
         await eventually(lambda: "n2" in unresponsive, 20, "n2 is reported as unresponsive")
-        cluster.lead("n3")
+        cluster.make_leader("n3")
         await eventually(lambda: len(leaders()) == 2, 20, "both elections")
         watch_task.cancel()
 

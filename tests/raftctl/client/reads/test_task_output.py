@@ -36,8 +36,8 @@ def join_data(updates: list[LogUpdate]) -> bytes:
 async def test_poll_resumes_at_cursor_offsets(cluster: ThreadedCluster) -> None:
     cluster.submit(2)
     for task_id in ("t1", "t2"):
-        cluster.start(task_id, on="n2")
-        cluster.write(task_id, b"out", b"err")
+        cluster.start_task(task_id, on="n2")
+        cluster.write_output(task_id, b"out", b"err")
     async with make_client(cluster) as client:
         # The arguments are the task, the attempt (0 for the latest), and the stdout and stderr offsets.
         updates = await poll(cluster, client, LogCursor("t1", 1, 1, 3), LogCursor("t2", 0, 3, 2))
@@ -50,8 +50,8 @@ async def test_cursors_are_authorized_and_fail_independently(cluster: ThreadedCl
     for owner in ("anna", "bob", "anna"):
         cluster.submit(owner=owner)
     for task_id in ("t1", "t2"):
-        cluster.write(task_id, task_id.encode())
-        cluster.end(task_id)
+        cluster.write_output(task_id, task_id.encode())
+        cluster.finish_task(task_id)
 
     async with AsyncClient(cluster.invite("anna", "submitter")) as client:
         updates = await poll(
@@ -76,7 +76,7 @@ async def test_poll_detects_a_frozen_member(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(timeouts, "OUTPUT_IDLE_S", 0.01)
-    cluster.pause("n1")
+    cluster.hang_node("n1")
     async with make_client(cluster) as client:
         with pytest.raises(errors.Unavailable):
             await poll(cluster, client, LogCursor("t1"))
@@ -91,8 +91,8 @@ async def test_followed_stream_fails_over_from_frozen_member(
     monkeypatch.setattr(task_output, "ACK_TIMEOUT_S", 600.0)
     monkeypatch.setattr(timeouts, "OUTPUT_IDLE_S", 0.1)
     cluster.submit()
-    cluster.start("t1", on="n2")
-    cluster.write("t1", b"one")
+    cluster.start_task("t1", on="n2")
+    cluster.write_output("t1", b"one")
 
     async with (
         make_client(cluster) as client,
@@ -100,8 +100,8 @@ async def test_followed_stream_fails_over_from_frozen_member(
     ):
         assert (await anext(chunks)).data == b"one"
 
-        cluster.pause("n1")
-        cluster.write("t1", b"two")
+        cluster.hang_node("n1")
+        cluster.write_output("t1", b"two")
         assert (await asyncio.wait_for(anext(chunks), 30)).data == b"two"
 
 
@@ -109,8 +109,8 @@ async def test_followed_stream_fails_over_from_frozen_member(
 async def test_stderr_is_decoded_only_for_python_tasks(cluster: ThreadedCluster, kind: str) -> None:
     [line] = call_output.encode(call_output.Diagnostic("warning\n"))
     cluster.submit(kind=kind)
-    cluster.write("t1", stderr=line + b"\x1e")
-    cluster.end("t1")
+    cluster.write_output("t1", stderr=line + b"\x1e")
+    cluster.finish_task("t1")
     async with make_client(cluster) as client:
         text = b"".join([chunk.data async for chunk in client.logs("t1")])
     assert text == (b"warning\n" if kind == "python" else line) + b"\x1e"

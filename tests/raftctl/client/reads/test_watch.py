@@ -49,10 +49,10 @@ async def test_watch_resumes_on_another_node(
         await client.submit(NOOP)
         await eventually(lambda: describe_events(received) == ["submitted t1"], 30, "the first event")
 
-        cluster.lead("n2")
+        cluster.make_leader("n2")
         cluster.stop("n1")
         await client.submit(NOOP)
-        cluster.end("t1")
+        cluster.finish_task("t1")
         await eventually(lambda: len(describe_events(received)) >= 4, 30, "the later events")
         watch_task.cancel()
 
@@ -69,12 +69,12 @@ async def test_watch_fails_over_from_unresponsive_node(cluster: ThreadedCluster)
         aclosing(client.watch(from_index=cluster.index + 1)) as batches,
     ):
         first = asyncio.ensure_future(anext(batch async for batch in batches if describe_events([batch])))
-        await eventually(lambda: cluster.nodes["n1"].open["Watch"] == 1, 30, "the watch is open at n1")
+        await eventually(lambda: cluster.nodes["n1"].open_rpcs["Watch"] == 1, 30, "the watch is open at n1")
 
-        cluster.lead("n2")
+        cluster.make_leader("n2")
         await client.submit(NOOP)
         assert describe_events([await first]) == ["submitted t1"]
-        assert cluster.nodes["n2"].open["Watch"] == 1
+        assert cluster.nodes["n2"].open_rpcs["Watch"] == 1
 
 
 async def test_watch_reports_gap(cluster: ThreadedCluster) -> None:
@@ -92,18 +92,18 @@ async def test_watch_reports_gap(cluster: ThreadedCluster) -> None:
 async def test_wait_survives_leader_failure(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         await client.submit_many([NOOP] * 3)
-        cluster.end("t2")
+        cluster.finish_task("t2")
         finished: list[str] = []
         wait_task = asyncio.create_task(
             client.wait(["t1", "t2", "t3"], on_finished=lambda task: finished.append(task.task_id))
         )
         await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
-        cluster.end("t1")
+        cluster.finish_task("t1")
         await eventually(lambda: finished == ["t2", "t1"], 30, "two tasks finish")
 
-        cluster.lead("n3")
+        cluster.make_leader("n3")
         cluster.stop("n1")
-        cluster.end("t3", pb.TASK_STATE_FAILED, reason="boom")
+        cluster.finish_task("t3", pb.TASK_STATE_FAILED, reason="boom")
         tasks = await wait_task
         assert [(task.task_id, str(task.state)) for task in tasks] == [
             ("t1", "succeeded"),
@@ -117,9 +117,11 @@ async def test_wait_rereads_task_after_gap(cluster: ThreadedCluster) -> None:
         await client.submit(NOOP)
         cluster.fail_rpcs("Watch", Failure("unavailable"))
         wait_task = asyncio.create_task(client.wait(["t1"]))
-        await eventually(lambda: cluster.nodes["n1"].calls["Watch"] > 0, 30, "the first stream is rejected")
+        await eventually(
+            lambda: cluster.nodes["n1"].rpc_counts["Watch"] > 0, 30, "the first stream is rejected"
+        )
 
-        cluster.end("t1")
+        cluster.finish_task("t1")
         cluster.reset_change_feeds()
         cluster.fail_rpcs("Watch", None)
         [task] = await wait_task
@@ -175,7 +177,7 @@ async def test_wait_job_returns_finished_job(cluster: ThreadedCluster) -> None:
         await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
 
         for task_id in accepted.task_ids:
-            cluster.end(task_id)
+            cluster.finish_task(task_id)
         job = await wait_task
         assert (job.total, job.succeeded) == (4, 4)
         assert job.task_ids == accepted.task_ids
@@ -190,7 +192,7 @@ async def test_wait_accepts_bare_numeric_ids(cluster: ThreadedCluster) -> None:
         await eventually(lambda: cluster.watch_stream_count() == 3, 30, "all watches are open")
 
         for task_id in ("t1", "t2"):
-            cluster.end(task_id)
+            cluster.finish_task(task_id)
         assert [task.task_id for task in [*await wait_both, *await wait_second]] == ["t1", "t2", "t2"]
         assert (await wait_job).succeeded == 2
 
@@ -200,14 +202,14 @@ async def test_result_returns_inline_data_or_verified_blob(cluster: ThreadedClus
     image = bytes(range(256)) * 20
     async with make_client(cluster) as client:
         await client.submit_many([NOOP] * 3)
-        cluster.end("t1", inline=b"hello")
-        cluster.end("t2", blob=image)
-        cluster.end("t3", pb.TASK_STATE_FAILED, reason="boom")
+        cluster.finish_task("t1", inline=b"hello")
+        cluster.finish_task("t2", blob=image)
+        cluster.finish_task("t3", pb.TASK_STATE_FAILED, reason="boom")
 
         assert await client.result("t1") == b"hello"
         cluster.nodes["n1"].override_response("BlobGet", data=image[:-1] + b"?")
         assert await client.result("t2") == image, "the corrupt download is retried on n2"
-        assert cluster.nodes["n1"].calls["BlobGet"] == 1
+        assert cluster.nodes["n1"].rpc_counts["BlobGet"] == 1
 
         with pytest.raises(errors.TaskFailed, match="boom"):
             await client.result("t3")
@@ -223,8 +225,8 @@ async def test_result_returns_inline_data_or_verified_blob(cluster: ThreadedClus
 async def test_logs_resume_after_reconnect_without_duplicates(cluster: ThreadedCluster) -> None:
     stdout = bytes(range(250)) * 20
     cluster.submit()
-    cluster.write("t1", stdout, b"oops\n")
-    cluster.end("t1")
+    cluster.write_output("t1", stdout, b"oops\n")
+    cluster.finish_task("t1")
     cluster.nodes["n1"].failures["Logs"] = [Failure("unavailable", after_messages=3)]
 
     async with make_client(cluster) as client:
@@ -247,7 +249,7 @@ async def test_output_is_acknowledged_only_after_consumption(
     cluster.nodes["n1"].failures["AckOutput"] = [Failure("unavailable")]
     async with make_client(cluster) as client:
         await client.submit(Submission("shell", ("true",), complete_output=True))
-        cluster.write("t1", b"one\n", b"oops\n")
+        cluster.write_output("t1", b"one\n", b"oops\n")
 
         chunks = client.logs("t1", attempt=1, follow=True, consume=True)
         data = [(await anext(chunks)).data]
@@ -255,8 +257,8 @@ async def test_output_is_acknowledged_only_after_consumption(
 
         await client.signal("t1", "INT")
         assert cluster.nodes["n1"].slots.signals == [(1, signal.SIGINT)]
-        cluster.write("t1", b"ab")
-        cluster.end("t1")
+        cluster.write_output("t1", b"ab")
+        cluster.finish_task("t1")
         data += [chunk.data async for chunk in chunks]
         assert sorted(data) == [b"ab", b"one\n", b"oops\n"], "nothing is lost or repeated after a failure"
 
@@ -269,7 +271,7 @@ async def test_output_is_acknowledged_only_after_consumption(
 async def test_closing_logs_early_releases_consumed_output(cluster: ThreadedCluster, consume: bool) -> None:
     async with make_client(cluster) as client:
         await client.submit(Submission("shell", ("true",), complete_output=True))
-        cluster.write("t1", b"one\n")
+        cluster.write_output("t1", b"one\n")
         chunks = client.logs("t1", follow=True, consume=consume)
         await anext(chunks)
         await chunks.aclose()
@@ -279,8 +281,8 @@ async def test_closing_logs_early_releases_consumed_output(cluster: ThreadedClus
 
 async def test_failed_final_ack_does_not_lose_output(cluster: ThreadedCluster) -> None:
     cluster.submit()
-    cluster.write("t1", b"one\n")
-    cluster.end("t1")
+    cluster.write_output("t1", b"one\n")
+    cluster.finish_task("t1")
     cluster.fail_rpcs("AckOutput", Failure("unavailable"))
     async with make_client(cluster) as client:
         async with asyncio.timeout(20):
@@ -290,7 +292,7 @@ async def test_failed_final_ack_does_not_lose_output(cluster: ThreadedCluster) -
 def test_sync_client_reads_and_watches(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client:
         accepted = client.submit(NOOP)
-        cluster.end(accepted.task_id, inline=b"done")
+        cluster.finish_task(accepted.task_id, inline=b"done")
         assert client.result(accepted.task_id) == b"done"
         assert [task.task_id for task in client.tasks()] == ["t1"]
 
@@ -330,13 +332,13 @@ async def test_logs_fail_over_from_partitioned_node(
     """A partitioned node responds to the client, but cannot reach the node that has the output."""
     monkeypatch.setattr(task_output, "BACKOFF_RANGE_S", (0.0, 0.0))
     cluster.submit()
-    cluster.write("t1", b"one\n")
-    cluster.nodes["n1"].always["Logs"] = Failure("peer_unreachable")
+    cluster.write_output("t1", b"one\n")
+    cluster.nodes["n1"].persistent_failures["Logs"] = Failure("peer_unreachable")
     cluster.stop("n2")
 
     async with make_client(cluster) as client:
         assert [chunk.data async for chunk in client.logs("t1")] == [b"one\n"]
 
-        cluster.nodes["n3"].always["Logs"] = Failure("peer_unreachable")
+        cluster.nodes["n3"].persistent_failures["Logs"] = Failure("peer_unreachable")
         with pytest.raises(errors.PeerUnreachable):
             await anext(client.logs("t1"))

@@ -107,7 +107,7 @@ async def test_mutation_fails_over_if_connection_is_refused(cluster: ThreadedClu
     async with make_client(cluster) as client:
         await client.admin.settings()
         cluster.stop("n1")
-        cluster.lead("n2")
+        cluster.make_leader("n2")
         channel = client._sender.router.stubs(cluster.nodes["n1"].address)._control
         await eventually(
             lambda: channel.get_state() is not ChannelConnectivity.READY, 30, "the channel closes"

@@ -54,10 +54,10 @@ async def test_client_switches_from_frozen_leader_to_new_leader(
         await submit(client)
         await call(client)  # so that a stream for further calls is open
 
-        cluster.pause("n1")
+        cluster.hang_node("n1")
         response = asyncio.ensure_future(operation(client))
         await eventually(lambda: cluster.rpc_count("WatchMembers"), 30, "the leader watch starts")
-        cluster.lead("n2")
+        cluster.make_leader("n2")
         await asyncio.wait_for(response, 30)
 
 
@@ -101,12 +101,14 @@ async def test_idle_waits_send_no_rpcs(cluster: ThreadedCluster, monkeypatch: py
         ]
         await eventually(lambda: cluster.watch_stream_count() == 3, 30, "the watches are open")
         follower = cluster.nodes["n2"]
-        await eventually(lambda: follower.open["WatchMembers"] == 4, 30, "each stream has a leader watch")
+        await eventually(
+            lambda: follower.open_rpcs["WatchMembers"] == 4, 30, "each stream has a leader watch"
+        )
 
-        before = {name: node.calls.copy() for name, node in cluster.nodes.items()}
+        before = {name: node.rpc_counts.copy() for name, node in cluster.nodes.items()}
         idle_count_before = idle_count
         await eventually(lambda: idle_count >= idle_count_before + 100, 30, "many idle timeouts")
-        assert {name: node.calls for name, node in cluster.nodes.items()} == before
+        assert {name: node.rpc_counts for name, node in cluster.nodes.items()} == before
 
         for wait in waits:
             wait.cancel()

@@ -47,7 +47,7 @@ def not_leader(cluster: ThreadedCluster) -> Failure:
 
 
 def rpc_counts(cluster: ThreadedCluster, method: str) -> dict[str, int]:
-    return {name: node.calls[method] for name, node in cluster.nodes.items()}
+    return {name: node.rpc_counts[method] for name, node in cluster.nodes.items()}
 
 
 def single_endpoint(cluster: ThreadedCluster, name: str) -> Endpoints:
@@ -56,9 +56,9 @@ def single_endpoint(cluster: ThreadedCluster, name: str) -> Endpoints:
 
 @pytest.mark.cluster(3)
 async def test_leader_hint_is_followed_and_cached(cluster: ThreadedCluster) -> None:
-    cluster.lead("n3")
+    cluster.make_leader("n3")
     for name in ("n1", "n2"):
-        cluster.nodes[name].always["Cancel"] = not_leader(cluster)
+        cluster.nodes[name].persistent_failures["Cancel"] = not_leader(cluster)
     async with make_client(cluster) as client:
         await send_request(client)
         assert rpc_counts(cluster, "Cancel") == {"n1": 1, "n2": 0, "n3": 1}
@@ -117,7 +117,7 @@ async def test_long_lived_client_discovers_new_members(
         assert cluster.rpc_count("Members") == 1
 
         cluster.stop("n1")
-        cluster.lead("n3")
+        cluster.make_leader("n3")
         await send_request(client)
 
 
@@ -144,11 +144,11 @@ async def test_call_only_client_discovers_new_members(
     async with AsyncClient(single_endpoint(cluster, "n1")) as client:
         first_call = client.call(len, "abc")
         await eventually(lambda: first_call.task_id is not None, 20, "n1 accepts the first call")
-        cluster.end("t1")
+        cluster.finish_task("t1")
         await eventually(lambda: len(client._router.nodes.addresses) == 3, 20, "the members are known")
 
         cluster.stop("n1")
-        cluster.lead("n3")
+        cluster.make_leader("n3")
         second_call = client.call(len, "abcd")
         await eventually(lambda: second_call.task_id is not None, 20, "n3 accepts the second call")
 
@@ -231,12 +231,12 @@ async def test_hung_node_uses_only_part_of_timeout(
 @pytest.mark.cluster(3)
 async def test_frozen_node_is_probed_and_skipped(cluster: ThreadedCluster, was_contacted: bool) -> None:
     """A frozen node accepts connections. It would use up the timeout, and might run the request later."""
-    cluster.lead("n2")
+    cluster.make_leader("n2")
     # A node that has responded before gets one more attempt, because it may only be slow.
     async with make_client(cluster, timeout_s=timeouts.INITIAL_RPC_S * (2 if was_contacted else 1)) as client:
         if was_contacted:
             assert (await diagnostics.node_info(client, "n1")).name == "n1"
-        cluster.pause("n1")
+        cluster.hang_node("n1")
 
         assert not (await diagnostics.cluster_view(client)).stale
         assert (await client.submit(NOOP)).task_id == "t1"
@@ -248,8 +248,8 @@ async def test_frozen_node_is_probed_and_skipped(cluster: ThreadedCluster, was_c
 @pytest.mark.usefixtures("_default_timeouts")
 @pytest.mark.cluster(2)
 async def test_transfers_succeed_while_node_is_frozen(cluster: ThreadedCluster) -> None:
-    cluster.lead("n2")
-    cluster.pause("n1")
+    cluster.make_leader("n2")
+    cluster.hang_node("n1")
 
     async def put(client: AsyncClient) -> None:
         await client.blobs.put(b"x" * 600_000)
@@ -260,7 +260,7 @@ async def test_transfers_succeed_while_node_is_frozen(cluster: ThreadedCluster) 
 
     async def logs(client: AsyncClient) -> None:
         await client.submit(NOOP)
-        cluster.write("t1", b"a line\n")
+        cluster.write_output("t1", b"a line\n")
         assert [chunk.data async for chunk in client.logs("t1")] == [b"a line\n"]
 
     for operation in (put, get, logs):  # each with a new client
@@ -307,12 +307,12 @@ async def test_upload_is_retried_if_half_close_fails(
     # Simulate gRPC's error for a connection that breaks at exactly this point.
     async def fail_once(_: object) -> None:
         monkeypatch.undo()
-        cluster.lead("n3")
+        cluster.make_leader("n3")
         cluster.stop("n2")
         raise grpc.aio.InternalError("Failed grpc_call_start_batch")
 
     monkeypatch.setattr("grpc.aio._call.StreamUnaryCall.done_writing", fail_once)
-    cluster.lead("n2")
+    cluster.make_leader("n2")
     async with make_client(cluster) as client:
         await upload(client)
     assert list(cluster.blobs.values()) == [b"x" * 600_000]
@@ -343,18 +343,18 @@ async def test_invalid_token_does_not_fail_over(cluster: ThreadedCluster) -> Non
     async with AsyncClient(endpoints) as client:
         with pytest.raises(errors.Unauthenticated):
             await client.submit(NOOP)
-    assert sum(node.calls.total() for node in cluster.nodes.values()) == 1
+    assert sum(node.rpc_counts.total() for node in cluster.nodes.values()) == 1
     assert not cluster.tasks
 
 
 @pytest.mark.cluster(2)
 async def test_upload_fails_fast_if_all_disks_are_full(cluster: ThreadedCluster) -> None:
     for node in cluster.nodes.values():
-        node.always["BlobPut"] = Failure("disk_full", "no space", grpc.StatusCode.UNAVAILABLE)
+        node.persistent_failures["BlobPut"] = Failure("disk_full", "no space", grpc.StatusCode.UNAVAILABLE)
     async with make_client(cluster, timeout_s=600) as client:
         with pytest.raises(errors.DiskFull):
             await client.blobs.put(b"data")
-        assert [node.calls["BlobPut"] for node in cluster.nodes.values()] == [1, 1]
+        assert [node.rpc_counts["BlobPut"] for node in cluster.nodes.values()] == [1, 1]
 
 
 @pytest.mark.parametrize(
@@ -368,7 +368,7 @@ async def test_upload_fails_fast_if_all_disks_are_full(cluster: ThreadedCluster)
 async def test_disk_full_is_reported_only_if_it_prevents_quorum(
     cluster: ThreadedCluster, full: tuple[str, ...], message: str
 ) -> None:
-    cluster.no_leader()
+    cluster.clear_leader()
     for name in full:
         cluster.nodes[name].override_response("NodeInfo", disk_full=True)
     async with make_client(cluster, timeout_s=0.5) as client:
@@ -379,7 +379,7 @@ async def test_disk_full_is_reported_only_if_it_prevents_quorum(
 
 
 async def test_partition_error_suggests_heal(cluster: ThreadedCluster) -> None:
-    cluster.no_leader()
+    cluster.clear_leader()
     cluster.nodes["n1"].override_response(
         "NodeInfo", blocked_links=[BlockedLink(from_node="n1", to_node="n2")]
     )
@@ -404,8 +404,8 @@ async def test_concurrent_submissions_are_batched(cluster: ThreadedCluster) -> N
     async with make_client(cluster) as client:
         replies = await asyncio.gather(*(client.submit(NOOP) for _ in range(200)))
         assert len({accepted.task_id for accepted in replies}) == 200
-        assert sum(cluster.batches) == 200
-        assert len(cluster.batches) <= 3
+        assert sum(cluster.batch_sizes) == 200
+        assert len(cluster.batch_sizes) <= 3
 
 
 async def test_closed_loop_submitters_stay_batched(cluster: ThreadedCluster) -> None:
@@ -417,7 +417,7 @@ async def test_closed_loop_submitters_stay_batched(cluster: ThreadedCluster) -> 
 
         await asyncio.gather(*(submit_repeatedly() for _ in range(20)))
     # One response wakes all callers. The first to wake must not send a batch of one.
-    assert cluster.batches == [20] * 5
+    assert cluster.batch_sizes == [20] * 5
 
 
 async def test_rejection_affects_only_its_own_submission(cluster: ThreadedCluster) -> None:
@@ -433,7 +433,7 @@ async def test_rejection_affects_only_its_own_submission(cluster: ThreadedCluste
 async def test_set_priority_reports_outcome_per_task(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         await client.submit_many([NOOP] * 2)
-        cluster.end("t2")
+        cluster.finish_task("t2")
         changed, finished = await client.set_priority("t1", "t2", priority=-4)
         assert (changed.id, changed.state, changed.count, changed.error) == ("t1", "pending", 1, None)
         assert isinstance(finished.error, errors.Rejected)
@@ -518,7 +518,7 @@ async def test_request_age_is_updated_on_each_retry(
 @pytest.mark.cluster(3)
 async def test_no_quorum_hint_skips_nodes_without_data(cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
-    cluster.no_leader()
+    cluster.clear_leader()
 
     async def diagnose_with(**process_states: str) -> errors.RaftdError:
         async with AsyncClient(replace(cluster.endpoints, process_states=lambda: process_states)) as client:
@@ -527,13 +527,13 @@ async def test_no_quorum_hint_skips_nodes_without_data(cluster: ThreadedCluster)
     assert (await diagnose_with(n2=NO_FILES, n3="down")).hint == "raftctl node start n3"
     error = await diagnose_with(n2=NO_FILES, n3=NO_FILES)
     assert "data lost on n2, n3, and a lost majority cannot be replaced" in error.message
-    assert "raftctl cluster recover farm --into FILE" in error.hint
+    assert "raftctl cluster recover prod --into FILE" in error.hint
 
 
 @pytest.mark.cluster(3)
 async def test_unknown_outcome_error_includes_diagnosis(cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
-    cluster.no_leader()
+    cluster.clear_leader()
     async with make_client(cluster) as client:
         error = await diagnosis.explain(client._router, errors.OutcomeUnknown("leadership was lost"))
         assert isinstance(error, errors.OutcomeUnknown)
@@ -547,7 +547,7 @@ async def test_task_on_worker_transfers_blobs_via_member(
     """The task knows only the worker's address, but only members store blobs."""
     worker = cluster.start_worker("w1")
     cluster.submit()
-    for name, value in cluster.start("t1", on="w1").credentials.items():
+    for name, value in cluster.start_task("t1", on="w1").credentials.items():
         monkeypatch.setenv(name, value)
 
     for data in (b"small", b"x" * FRAME_BYTES):
@@ -556,8 +556,8 @@ async def test_task_on_worker_transfers_blobs_via_member(
         async with AsyncClient() as client:
             assert await client.blobs.get(digest) == data
 
-    assert worker.calls["NodeInfo"]
-    assert worker.calls["BlobPut"] == worker.calls["BlobGet"] == 0
+    assert worker.rpc_counts["NodeInfo"]
+    assert worker.rpc_counts["BlobPut"] == worker.rpc_counts["BlobGet"] == 0
 
 
 def test_grpc_logging_is_silenced_without_changing_environ(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,7 @@ async def test_log_stream_reconnects_after_blackhole(cluster: ThreadedCluster) -
     """Takes 13 s: gRPC sends a ping after 10 s, and closes the connection if there is no response for 3 s."""
     node = cluster.nodes["n1"]
     cluster.submit()
-    cluster.write("t1", b"one\n")
+    cluster.write_output("t1", b"one\n")
     proxy = TcpProxy()
     await proxy.start(int(node.address.rpartition(":")[2]))
 
@@ -28,7 +28,7 @@ async def test_log_stream_reconnects_after_blackhole(cluster: ThreadedCluster) -
             assert (await anext(chunks)).data == b"one\n"
 
             proxy.blackhole()
-            cluster.write("t1", b"two\n")
+            cluster.write_output("t1", b"two\n")
             assert (await anext(chunks)).data == b"two\n"
     finally:
         await proxy.stop()

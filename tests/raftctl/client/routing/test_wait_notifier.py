@@ -22,7 +22,7 @@ TIMEOUT_S = 20
 def enter_task(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, priority: int) -> None:
     """Give this process the environment variables of a new task that runs on n1."""
     cluster.submit()
-    for name, value in cluster.start(f"t{len(cluster.tasks)}").credentials.items():
+    for name, value in cluster.start_task(f"t{len(cluster.tasks)}").credentials.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("RAFTD_PRIORITY", str(priority))
 
@@ -47,7 +47,7 @@ def test_parent_is_waiting_while_calls_are_pending(parent_cluster: ThreadedClust
         # A child's priority is its parent's, plus one, plus its own.
         assert parent_cluster.tasks[task_id].priority == 5 + 1 + 2
 
-        parent_cluster.end(task_id, inline=None)
+        parent_cluster.finish_task(task_id, inline=None)
         assert future.exception(TIMEOUT_S) is not None
         wait_until(lambda: waiting_count(parent_cluster) == 0, TIMEOUT_S, "the task resumes")
 
@@ -57,7 +57,7 @@ async def test_parent_is_waiting_during_wait(parent_cluster: ThreadedCluster) ->
         accepted = await client.submit(Submission("noop"))
         waiting = asyncio.create_task(client.wait([accepted.task_id]))
         await eventually(lambda: waiting_count(parent_cluster) == 1, TIMEOUT_S, "the task waits")
-        parent_cluster.end(accepted.task_id)
+        parent_cluster.finish_task(accepted.task_id)
         await waiting
         await eventually(lambda: waiting_count(parent_cluster) == 0, TIMEOUT_S, "the task resumes")
 
@@ -90,9 +90,9 @@ def test_nested_calls_of_python_task_outlive_attempt(
         future = client.call(abs, -1)
         task_id = wait_until(lambda: future.task_id or "", TIMEOUT_S, "the call is accepted")
 
-        parent_cluster.end("t1")
+        parent_cluster.finish_task("t1")
         wait_until(lambda: parent_cluster.rpc_count("Run") > 1, TIMEOUT_S, "the client reconnects")
-        parent_cluster.end(task_id, inline=pickle.dumps(1))
+        parent_cluster.finish_task(task_id, inline=pickle.dumps(1))
         enter_task(parent_cluster, monkeypatch, priority=0)
         assert future.result(TIMEOUT_S) == 1
 
@@ -101,7 +101,7 @@ def test_nested_calls_of_shell_task_fail_after_attempt(parent_cluster: ThreadedC
     with Client() as client:
         future = client.call(abs, -1)
         wait_until(lambda: future.task_id, TIMEOUT_S, "the call is accepted")
-        parent_cluster.end("t1")
+        parent_cluster.finish_task("t1")
         assert isinstance(future.exception(TIMEOUT_S), errors.Unauthenticated)
 
 

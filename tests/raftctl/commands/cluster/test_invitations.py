@@ -19,8 +19,8 @@ from raftd.rpc.authentication.tokens import InvitationToken
 from raftd.scheduler.state.commands import RevokeInvitation
 from raftd.services.member_service import ServingMember
 from raftd.services.revocation import MemberVerifier
+from tests.raftctl.harness.cli_runner import CliRunner, use_invitation
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell, use_invitation
 from tests.raftd.services.servers import channel_to
 from tests.support.waiting import wait_until
 
@@ -32,20 +32,20 @@ def _fast_revalidation(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("role", ["viewer", "submitter"])
 def test_non_operators_can_inspect_but_not_modify_cluster(
-    cluster: ThreadedCluster, shell: Shell, joined: str, role: str
+    cluster: ThreadedCluster, cli: CliRunner, join_path: str, role: str
 ) -> None:
     cluster.start_worker("w1")
-    use_invitation(cluster, joined, "anna", role)
+    use_invitation(cluster, join_path, "anna", role)
     for command in ("status", "events", "raft status", "raft log", "node list", "task list"):
-        result = shell(*command.split())
+        result = cli(*command.split())
         assert result.code == 0, (command, result.err)
-    assert "role" not in shell("doctor").err
-    assert f"requires the role operator, not {role}" in shell("node", "cordon", "n1").err
+    assert "role" not in cli("doctor").err
+    assert f"requires the role operator, not {role}" in cli("node", "cordon", "n1").err
 
 
 def test_viewer_can_read_but_not_consume_output(cluster: ThreadedCluster) -> None:
     cluster.submit()
-    cluster.write("t1", b"hello")
+    cluster.write_output("t1", b"hello")
     with Client(cluster.invite("anna", "viewer")) as client:
         assert [chunk.data for chunk in client.logs("t1")] == [b"hello"]
         with pytest.raises(errors.PermissionDenied, match="requires the role submitter"):
@@ -56,16 +56,16 @@ def test_viewer_can_read_but_not_consume_output(cluster: ThreadedCluster) -> Non
     "command", ["status --watch", "events -f", "events --raft -f", "logs -f t1", "wait t1"]
 )
 def test_revocation_terminates_streaming_command(
-    cluster: ThreadedCluster, shell: Shell, joined: str, command: str
+    cluster: ThreadedCluster, cli: CliRunner, join_path: str, command: str
 ) -> None:
     cluster.submit()
-    cluster.write("t1", b"hello")
-    use_invitation(cluster, joined, "anna", "viewer")
+    cluster.write_output("t1", b"hello")
+    use_invitation(cluster, join_path, "anna", "viewer")
     node = cluster.nodes["n1"]
 
     def revoke() -> None:
         wait_until(
-            lambda: any(node.open[method] for method in ("Watch", "WatchRaft", "Logs")),
+            lambda: any(node.open_rpcs[method] for method in ("Watch", "WatchRaft", "Logs")),
             20,
             "a stream is open",
         )
@@ -73,7 +73,7 @@ def test_revocation_terminates_streaming_command(
 
     with ThreadPoolExecutor() as pool:
         pool.submit(revoke)
-        result = shell(*command.split())
+        result = cli(*command.split())
     assert result.code != 0
     assert "invitation anna expired or was revoked" in result.err
 
@@ -91,7 +91,7 @@ def test_futures_fail_when_the_invitation_expires(
 
 
 @pytest.mark.cluster(2)
-def test_events_record_the_acting_principal(cluster: ThreadedCluster, shell: Shell) -> None:
+def test_events_record_the_acting_principal(cluster: ThreadedCluster, cli: CliRunner) -> None:
     endpoints = cluster.invite("anna", "operator")
     with Client(endpoints) as client:
         client.admin.invite("ben", "viewer")
@@ -103,7 +103,7 @@ def test_events_record_the_acting_principal(cluster: ThreadedCluster, shell: She
             await AdminStub(channel).Backup(BackupRequest()).read()
 
     asyncio.run(back_up())
-    events = [" ".join(line.split()[2:]) for line in shell("events").out.splitlines() if "by anna" in line]
+    events = [" ".join(line.split()[2:]) for line in cli("events").out.splitlines() if "by anna" in line]
     assert events == [
         "invited ben as viewer; by anna",
         "invitation revoked ben; by anna",
@@ -112,11 +112,11 @@ def test_events_record_the_acting_principal(cluster: ThreadedCluster, shell: She
     ]
 
 
-def test_revoking_owner_invalidates_attempt_tokens(cluster: ThreadedCluster, shell: Shell) -> None:
+def test_revoking_owner_invalidates_attempt_tokens(cluster: ThreadedCluster, cli: CliRunner) -> None:
     endpoints = cluster.invite("anna", "submitter")
     cluster.submit(owner="anna")
-    token = cluster.start("t1").credentials["RAFTCTL_TOKEN"]
-    result = shell("cluster", "revoke", "anna")
+    token = cluster.start_task("t1").credentials["RAFTCTL_TOKEN"]
+    result = cli("cluster", "revoke", "anna")
     with Client(replace(endpoints, token=token)) as client:
         with pytest.raises(errors.Unauthenticated, match="invitation of its owner anna was revoked"):
             client.whoami()
@@ -154,5 +154,5 @@ def test_revoked_token_stays_invalid_during_log_replay(
 
     monkeypatch.setattr("raftd.app.member_server.MemberVerifier", make_verifier)
     cluster.start_node("n1")
-    cluster.lead("n1")
+    cluster.make_leader("n1")
     assert not accepted_indexes

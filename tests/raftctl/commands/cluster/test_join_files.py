@@ -12,8 +12,8 @@ from raftctl.cli.dispatch import run
 from raftd.errors import ExitCode
 from raftd.security import join_file
 from raftd.wire.backup_archive import RestoreSource, encode_manifest, encode_member, read_checksum
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 from tests.support.sample_archive import MANIFEST, STATE, VALID_ARCHIVE, build_archive
 
 HOSTS = ("m1:7411", "m2:7411")
@@ -30,26 +30,26 @@ def write_member_file(cluster: ThreadedCluster) -> join_file.JoinFile:
 
 
 def test_prepare_writes_one_join_file_per_host(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["cluster", "prepare", "farm", *HOSTS]) == ExitCode.OK
+    assert run(["cluster", "prepare", "prod", *HOSTS]) == ExitCode.OK
     captured = capsys.readouterr()
     assert [line.split()[0] for line in captured.out.splitlines()] == ["m1.join", "m2.join"]
     assert "raftd run --join-file m1.join" in captured.err
     member_file = join_file.read(Path("m2.join"))
-    assert (member_file.name, member_file.cluster, member_file.allow) == ("m2", "farm", ("all",))
+    assert (member_file.name, member_file.cluster, member_file.allow) == ("m2", "prod", ("all",))
 
 
 @pytest.mark.parametrize(
     ("kinds", "allow"), [(["python", "shell"], ("python", "shell")), (["none"], ()), ([], ("all",))]
 )
 def test_prepare_records_allowed_task_kinds(kinds: list[str], allow: tuple[str, ...]) -> None:
-    assert run(["cluster", "prepare", "farm", *HOSTS, *(f"--allow={kind}" for kind in kinds)]) == 0
+    assert run(["cluster", "prepare", "prod", *HOSTS, *(f"--allow={kind}" for kind in kinds)]) == 0
     assert join_file.read(Path("m1.join")).allow == allow
 
 
 def test_prepare_validates_and_records_backup(capsys: pytest.CaptureFixture[str]) -> None:
     Path("old").mkdir()
     Path("old/monday.backup").write_bytes(VALID_ARCHIVE[:-1])
-    argv = ["cluster", "prepare", "farm", *HOSTS, "--from", "old/monday.backup"]
+    argv = ["cluster", "prepare", "prod", *HOSTS, "--from", "old/monday.backup"]
     assert run(argv) == ExitCode.ERROR
     assert "is not a complete backup" in capsys.readouterr().err
     assert not list(Path().glob("*.join"))
@@ -72,17 +72,17 @@ def test_prepare_warns_about_single_host_backup(
     Path("local.backup").write_bytes(
         build_archive(encode_manifest(MANIFEST), STATE, encode_member("single-host", b""))
     )
-    assert run(["cluster", "prepare", "farm", *HOSTS, "--from", "local.backup"]) == ExitCode.OK
+    assert run(["cluster", "prepare", "prod", *HOSTS, "--from", "local.backup"]) == ExitCode.OK
     assert "warning: tasks from a local cluster depend" in capsys.readouterr().err
 
 
 def test_prepare_replaces_files_only_with_force(capsys: pytest.CaptureFixture[str]) -> None:
     Path("m2.join").write_text("keys")
-    assert run(["cluster", "prepare", "farm", *HOSTS]) == ExitCode.ERROR
+    assert run(["cluster", "prepare", "prod", *HOSTS]) == ExitCode.ERROR
     assert "already exist: m2.join" in capsys.readouterr().err
     assert not Path("m1.join").exists()
     assert Path("m2.join").read_text() == "keys"
-    assert run(["cluster", "prepare", "farm", *HOSTS, "--force"]) == ExitCode.OK
+    assert run(["cluster", "prepare", "prod", *HOSTS, "--force"]) == ExitCode.OK
     assert join_file.read(Path("m2.join")).name == "m2"
 
 
@@ -124,7 +124,7 @@ def test_address_requires_cluster_name_or_join_file(
     address_option = ["--address", cluster.nodes["n2"].address]
     assert run([*address_option, "task", "list"]) == ExitCode.USAGE
     assert "HOST:PORT@FILE" in capsys.readouterr().err
-    assert not any(node.calls.total() for node in cluster.nodes.values())
+    assert not any(node.rpc_counts.total() for node in cluster.nodes.values())
     for argv in (
         [*address_option, "--join-file", "n1.join"],
         ["--join-file", "n1.join", *address_option],
@@ -134,7 +134,7 @@ def test_address_requires_cluster_name_or_join_file(
 
     monkeypatch.setenv("RAFTCTL_CLUSTER", "staging")
     assert run([*address_option, "task", "list"]) == ExitCode.OK
-    assert [node.calls["ListTasks"] for node in cluster.nodes.values()] == [0, 4, 0]
+    assert [node.rpc_counts["ListTasks"] for node in cluster.nodes.values()] == [0, 4, 0]
 
 
 def test_task_prefers_node_address_over_inherited_join_file(
@@ -152,11 +152,11 @@ def test_task_prefers_node_address_over_inherited_join_file(
     assert run(["submit", "noop"]) == ExitCode.USAGE
 
 
-def test_invite_list_and_revoke(shell: Shell, cluster: ThreadedCluster) -> None:
-    result = shell("cluster", "invite", "gpu", "--role", "worker", "--expires", "1d", "--allow", "python")
+def test_invite_list_and_revoke(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    result = cli("cluster", "invite", "gpu", "--role", "worker", "--expires", "1d", "--allow", "python")
     assert "gpu.join" in result.out
     assert "raftd run --join-file gpu.join" in result.err
-    assert shell("-q", "cluster", "invite", "anna", "--role", "viewer").out == "anna.join\n"
+    assert cli("-q", "cluster", "invite", "anna", "--role", "viewer").out == "anna.join\n"
 
     worker, viewer = (join_file.read(Path(f"{name}.join")) for name in ("gpu", "anna"))
     assert (worker.role, worker.allow) == ("worker", ("python",))
@@ -164,12 +164,12 @@ def test_invite_list_and_revoke(shell: Shell, cluster: ThreadedCluster) -> None:
     assert (viewer.role, viewer.signing_key, viewer.allow) == ("viewer", "", ())
     assert [address for _, address in worker.addresses] == [node.address for node in cluster.nodes.values()]
 
-    rows = shell("cluster", "invitations", "-o", "json").value
+    rows = cli("cluster", "invitations", "-o", "json").json()
     remaining_ms = {row["name"]: row["expires_in_ms"] for row in rows}
     assert remaining_ms == {"gpu": pytest.approx(86_400_000, rel=0.01), "anna": None}
-    assert shell("cluster", "revoke", "gpu").code == 0
-    assert shell("cluster", "revoke", "gpu").code == ExitCode.NOT_FOUND
-    assert shell("cluster", "invitations", "-o", "name").out == "anna\n"
+    assert cli("cluster", "revoke", "gpu").code == 0
+    assert cli("cluster", "revoke", "gpu").code == ExitCode.NOT_FOUND
+    assert cli("cluster", "invitations", "-o", "name").out == "anna\n"
 
 
 def test_node_add_requires_signing_key_to_write_join_file(
@@ -203,7 +203,7 @@ def test_invitation_has_certificates_but_no_signing_key(
     existing_file = write_member_file(cluster)
     assert run(["--join-file", "n1.join", "cluster", "invite", "anna", "--role", "viewer"]) == ExitCode.OK
     invitation = join_file.read(Path("anna.join"))
-    assert invitation.cluster == "farm"
+    assert invitation.cluster == "prod"
     assert invitation.signing_certificates == existing_file.signing_certificates
     assert existing_file.signing_key not in Path("anna.join").read_text()
 
@@ -218,9 +218,9 @@ def test_invitation_has_certificates_but_no_signing_key(
     ],
 )
 def test_invalid_invite_options_are_rejected_locally(
-    shell: Shell, cluster: ThreadedCluster, argv: tuple[str, ...], message: str
+    cli: CliRunner, cluster: ThreadedCluster, argv: tuple[str, ...], message: str
 ) -> None:
-    result = shell("cluster", "invite", "anna", *argv)
+    result = cli("cluster", "invite", "anna", *argv)
     assert result.code == ExitCode.USAGE, result
     assert message in result.err, result
     assert not Path("anna.join").exists()

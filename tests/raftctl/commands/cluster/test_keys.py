@@ -36,8 +36,8 @@ from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import PeerClient, RpcFailed
 from raftd.transport.raft_sender import RaftSender
 from raftd.wire.stream import Stream
+from tests.raftctl.harness.cli_runner import CommandResult, Raftctl
 from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, ThreadedCluster
-from tests.raftctl.harness.shell import CommandResult, Raftctl
 from tests.support.blocking import run_on
 from tests.support.certificates import TOKEN, get_signer, issue_tls_config
 from tests.support.waiting import eventually, wait_until
@@ -95,7 +95,7 @@ def get_remote_node(cluster: ThreadedCluster, name: str = "n1") -> RemoteNode:
 def test_rotation_replaces_all_secrets_while_tasks_run(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     cluster.start_worker("w1")
     cluster.submit()
-    cluster.start("t1", on="w1")
+    cluster.start_task("t1", on="w1")
     raftctl("n1", "cluster", "invite", "anna", "--role", "operator")
 
     result = rotate_key(raftctl, "anna")
@@ -114,7 +114,7 @@ def test_rotation_replaces_all_secrets_while_tasks_run(cluster: ThreadedCluster,
     assert token.encode() not in stored_data
     assert signer.key not in stored_data
 
-    cluster.end("t1")
+    cluster.finish_task("t1")
     assert len(cluster.tasks["t1"].attempts) == 1
 
     # The worker can restart although its join file has only the old key.
@@ -211,7 +211,7 @@ def test_old_token_in_member_join_file_is_rejected(cluster: ThreadedCluster, raf
     cluster.stop("n1")
     join_file.write(Path("n1.join"), replace(read_join_file("n1"), token=TOKEN), replace=True)
     cluster.start_node("n1")
-    cluster.lead("n1")
+    cluster.make_leader("n1")
     assert "a wrong token" in raftctl("n1", "status").err
 
 
@@ -286,7 +286,7 @@ def test_rotation_includes_draining_worker_but_not_removed_one(
     draining_worker = cluster.start_worker("w1").serving.local
     cluster.start_worker("w2")
     cluster.submit()
-    cluster.start("t1", on="w1")
+    cluster.start_task("t1", on="w1")
     raftctl("n1", "cluster", "revoke", "for-w1")
     cluster.stop("w2")
 
@@ -294,7 +294,7 @@ def test_rotation_includes_draining_worker_but_not_removed_one(
     raftctl("n1", "node", "remove", "w2", "--force")
     rotate_key(raftctl)
     assert draining_worker.tls.trusted == read_join_file("n1").signer.certificate
-    cluster.end("t1")
+    cluster.finish_task("t1")
 
 
 def test_worker_with_replaced_invitation_receives_new_key(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
@@ -328,7 +328,7 @@ def test_rotation_waits_for_stopped_former_leader(
     for _ in range(steps):
         advance_rotation()
     cluster.stop("n1")
-    cluster.lead("n2")
+    cluster.make_leader("n2")
 
     result = raftctl("n2", "cluster", "rotate-key", "--timeout", "0.3s")
     assert result.code == ExitCode.WAIT_TIMED_OUT
@@ -352,7 +352,7 @@ def test_rotation_restarts_if_key_is_lost_or_member_is_removed(
 
     first_signer = read_join_file("n1").signer
     cluster.start_node("n2")
-    cluster.lead("n2")
+    cluster.make_leader("n2")
     assert not advance_rotation("n2").missing
 
     second_signer = read_join_file("n3").signer
@@ -392,7 +392,7 @@ def test_rotation_reports_member_that_cannot_store_key(cluster: ThreadedCluster,
 def test_clients_and_workers_reload_join_files(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     raftctl("n1", "cluster", "invite", "anna", "--role", "viewer")
     worker = cluster.start_worker("w1")
-    cluster.lose("w1")
+    cluster.lose_node("w1")
     with Client(address="@n1.join") as member_client, Client(address="@anna.join") as viewer_client:
         member_client.status()
         rotate_key(raftctl)

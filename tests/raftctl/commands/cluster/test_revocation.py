@@ -25,8 +25,8 @@ from raftd.transport.channels import LocalNode, RemoteNode
 from raftd.transport.member_client import ISSUE_CERTIFICATE, NODE_INFO, join_cluster
 from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import PeerClient, RpcFailed
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import CERTIFICATES, CLUSTER_ID, ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 from tests.support.blocking import run_on
 from tests.support.certificates import client_tls_config, get_signer
 from tests.support.waiting import wait_until
@@ -81,8 +81,8 @@ def test_worker_cannot_obtain_certificate_for_another_store(cluster: ThreadedClu
     assert "only its own certificate" in call_as_worker(cluster, worker, create_key())
 
 
-def test_expired_invitation_admits_only_registered_workers(cluster: ThreadedCluster, shell: Shell) -> None:
-    token = cluster.invite("farm", "worker").token
+def test_expired_invitation_admits_only_registered_workers(cluster: ThreadedCluster, cli: CliRunner) -> None:
+    token = cluster.invite("prod", "worker").token
     worker = cluster.start_worker("w1", token).serving.local
     spare = make_unregistered_worker(cluster, token, create_key())
     assert call_as_worker(cluster, spare) == ""
@@ -94,56 +94,56 @@ def test_expired_invitation_admits_only_registered_workers(cluster: ThreadedClus
 
     make_unregistered_worker(cluster, token, private_key(worker.tls.identity))
     assert call_as_worker(cluster, worker, worker.tls.identity) == ""
-    assert shell("cluster", "invitations").out.split()[-4:] == ["farm", "worker", "expired", "w1"]
-    assert "locked out: w1" in shell("cluster", "revoke", "farm", "--now").out
+    assert cli("cluster", "invitations").out.split()[-4:] == ["prod", "worker", "expired", "w1"]
+    assert "locked out: w1" in cli("cluster", "revoke", "prod", "--now").out
     assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
 
 
-def test_graceful_revocation_lets_running_task_finish(cluster: ThreadedCluster, shell: Shell) -> None:
+def test_graceful_revocation_lets_running_task_finish(cluster: ThreadedCluster, cli: CliRunner) -> None:
     worker = cluster.start_worker("w1").serving.local
     cluster.submit()
-    cluster.start("t1", on="w1")
+    cluster.start_task("t1", on="w1")
 
-    assert "w1 (1 running)" in shell("cluster", "revoke", "for-w1").out
-    assert "was revoked" in shell("node", "uncordon", "w1").err
-    assert shell("node", "uncordon", "--all").code == 0
+    assert "w1 (1 running)" in cli("cluster", "revoke", "for-w1").out
+    assert "was revoked" in cli("node", "uncordon", "w1").err
+    assert cli("node", "uncordon", "--all").code == 0
     assert call_as_worker(cluster, worker, worker.tls.identity) == ""
 
-    cluster.write("t1", b"final output")
-    cluster.end("t1")
+    cluster.write_output("t1", b"final output")
+    cluster.finish_task("t1")
     member = cluster.nodes["n1"].member
     wait_until(lambda: cluster.call(lambda: member.output_replicas.get((1, 1))), 30, "the output replica")
     cluster.invite("for-w1", "worker")
     cluster.propose(NodeLost("w1", 1))
     assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
     assert "was revoked" in call_as_worker(cluster, worker)
-    assert shell("task", "logs", "t1").out.strip() == "final output"
+    assert cli("task", "logs", "t1").out.strip() == "final output"
 
 
 @pytest.mark.cluster(3)
 @pytest.mark.parametrize("command", ["cluster revoke for-w1 --now", "node remove w1 --force"])
 def test_immediate_revocation_requeues_task_only_after_lease_expiry(
-    cluster: ThreadedCluster, shell: Shell, command: str
+    cluster: ThreadedCluster, cli: CliRunner, command: str
 ) -> None:
     worker = cluster.start_worker("w1").serving.local
     cluster.submit()
-    cluster.start("t1", on="w1")
+    cluster.start_task("t1", on="w1")
     (attempt,) = cluster.nodes["w1"].serving.executor.slots._attempts.values()
     token = attempt.assignment.access_token
 
-    result = shell(*command.split())
+    result = cli(*command.split())
     assert result.code == 0
     if "--force" in command:
         assert "cluster revoke for-w1" in result.err
     assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
 
-    cluster.lead("n2")
+    cluster.make_leader("n2")
     for name in ("n1", "n2", "n3"):
         assert call_as_worker(cluster, worker, target=name)
         assert call_as_worker(cluster, worker, worker.tls.identity, target=name)
 
     with (
-        Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "farm")) as client,
+        Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "prod")) as client,
         pytest.raises(Unauthenticated),
     ):
         client.submit(Submission("noop"))
@@ -178,7 +178,7 @@ def test_certificate_without_invitation_is_rejected(cluster: ThreadedCluster) ->
 def test_worker_name_leader_is_reserved(cluster: ThreadedCluster) -> None:
     # Otherwise ``node remove leader --force`` would remove a member instead of this worker.
     worker = replace(cluster.start_worker("w1").serving.local, name="leader")
-    cluster.lose("w1")
+    cluster.lose_node("w1")
     cluster.propose(DeleteNode("w1"))
     hello = pb.Hello(role="worker", slots=1, address="w:1", format=FORMAT, incarnation=2)
 
@@ -209,20 +209,20 @@ def test_worker_cannot_be_added_as_member(cluster: ThreadedCluster) -> None:
 
 @pytest.mark.parametrize("command", ["node remove w1 --force", "cluster revoke for-w1 --now"])
 def test_revocation_lists_schedules_created_on_worker(
-    shell: Shell, cluster: ThreadedCluster, command: str
+    cli: CliRunner, cluster: ThreadedCluster, command: str
 ) -> None:
     cluster.start_worker("w1")
     cluster.submit(2)
     for task_id, node in (("t1", "n1"), ("t2", "w1")):
-        token = cluster.start(task_id, on=node).credentials["RAFTCTL_TOKEN"]
-        with Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "farm")) as client:
+        token = cluster.start_task(task_id, on=node).credentials["RAFTCTL_TOKEN"]
+        with Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "prod")) as client:
             client.submit(Submission("noop", cron="0 0 29 2 *"))
-        cluster.end(task_id)
+        cluster.finish_task(task_id)
 
-    assert shell("task", "purge", "t2").code == 0
-    assert "by t2 on w1" in shell("events", "--task", "t4").out
+    assert cli("task", "purge", "t2").code == 0
+    assert "by t2 on w1" in cli("events", "--task", "t4").out
 
-    result = shell(*command.split())
+    result = cli(*command.split())
     assert result.code == 0
     assert "raftctl cancel t4\n" in result.err
     assert "t3" not in result.err

@@ -8,29 +8,29 @@ import pytest
 
 from raftctl.commands.dashboard import http_server
 from raftd.errors import ExitCode
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 
 
-def test_missing_packages_print_install_hint(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_packages_print_install_hint(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "PACKAGES", ("starlette", "not-installed"))
-    result = shell("dashboard")
+    result = cli("dashboard")
     assert result.code == ExitCode.ERROR
     assert "pip install '.[web]'" in result.err
 
 
-def test_port_in_use_is_reported(shell: Shell) -> None:
+def test_port_in_use_is_reported(cli: CliRunner) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-        result = shell("dashboard", "--port", str(port))
+        result = cli("dashboard", "--port", str(port))
     assert result.code == ExitCode.ERROR
     assert f"cannot listen on port {port}: Address already in use" in result.err
     assert result.out == ""
 
 
-def test_unreachable_cluster_fails_startup(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_unreachable_cluster_fails_startup(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.stop("n1")
-    result = shell("dashboard", "--port", "0", "--timeout", "100ms")
+    result = cli("dashboard", "--port", "0", "--timeout", "100ms")
     assert result.code == ExitCode.UNAVAILABLE
     assert result.out == ""
 
@@ -47,6 +47,6 @@ def test_unreachable_cluster_fails_startup(shell: Shell, cluster: ThreadedCluste
         "http://hub/jobs",
     ],
 )
-def test_invalid_url_is_rejected(shell: Shell, url: str) -> None:
-    result = shell("dashboard", "--url", url)
+def test_invalid_url_is_rejected(cli: CliRunner, url: str) -> None:
+    result = cli("dashboard", "--url", url)
     assert (result.code, result.out) == (ExitCode.USAGE, "")

@@ -18,8 +18,8 @@ from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterOptions
 from raftctl.discovery.process import identify
 from raftd.errors import ExitCode
+from tests.raftctl.harness.cli_runner import CommandResult, Raftctl
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import CommandResult, Raftctl
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.cluster(3)
@@ -55,18 +55,18 @@ def test_freeze_thaw_and_kill(raftctl: Raftctl) -> None:
     assert raftctl("node", "thaw", "n2").out == "n2: not frozen\n"
     assert raftctl("kill", "leader").out == "killed n1\n"
     assert raftctl("node", "kill", "n1", "n2") == CommandResult(0, "killed n2\n", "n1: already down\n")
-    rows = raftctl("node", "list", "-o", "json").value
+    rows = raftctl("node", "list", "-o", "json").json()
     assert [row["process"] for row in rows] == ["down", "down", "running"]
 
 
 def test_kill_leader_does_not_wait_for_an_election(raftctl: Raftctl, cluster: ThreadedCluster) -> None:
-    cluster.no_leader()
+    cluster.clear_leader()
     assert raftctl("kill", "leader", "n2").code == ExitCode.UNAVAILABLE
     assert raftctl("kill", "n2").out == "killed n2\n"
 
 
 def test_kill_leader_ignores_stale_leader(raftctl: Raftctl, cluster: ThreadedCluster) -> None:
-    cluster.lead("n2")
+    cluster.make_leader("n2")
     cluster.nodes["n1"].override_response("NodeInfo", raft_role="leader", term=1)
     assert raftctl("kill", "leader").out == "killed n2\n"
 
@@ -79,7 +79,7 @@ def test_undoing_fault_on_former_leader_requires_its_name(
 ) -> None:
     """After the fault, `leader` means the new leader, and there is nothing to undo for that node."""
     raftctl(*inject.split(), "leader")
-    cluster.lead("n2")
+    cluster.make_leader("n2")
     result = raftctl(*undo.split(), "leader")
     assert result.code == ExitCode.USAGE
     assert f"try: raftctl {undo} n1\n" in result.err
@@ -88,8 +88,8 @@ def test_undoing_fault_on_former_leader_requires_its_name(
 def test_partition_and_heal(raftctl: Raftctl) -> None:
     assert raftctl("partition", "n1", "n2,n3") == CommandResult(0, "partitioned: n1 | n2 n3\n", "")
     result = raftctl("partition", "--add", "n2", "-o", "json")
-    assert result.value["groups"] == [["n1"], ["n2"], ["n3"]]
-    assert len(result.value["blocked_links"]) == 6
+    assert result.json()["groups"] == [["n1"], ["n2"], ["n3"]]
+    assert len(result.json()["blocked_links"]) == 6
     assert "no group has a majority" in result.err
     assert raftctl("heal", "n2").out == "healed; cut: n1 <-> n3\n"
     assert raftctl("partition", "n3").out == "partitioned: n1 n2 | n3\n"

@@ -12,7 +12,7 @@ from raftctl.client import admin_steps, diagnostics
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftd import errors
 from raftd.errors import ExitCode
-from tests.raftctl.harness.shell import CommandResult
+from tests.raftctl.harness.cli_runner import CommandResult
 
 pytestmark = pytest.mark.e2e
 
@@ -94,7 +94,7 @@ def test_replace_and_remove_resume_after_lost_response(raftctl: Raftctl) -> None
     assert result.err.endswith("to continue: raftctl node remove n3 --keep-data\n")
     assert list_nodes() == ["n2", "n3"]
 
-    data_dir = raftctl("node remove n3 --keep-data -o json").value["data_dir"]
+    data_dir = raftctl("node remove n3 --keep-data -o json").json()["data_dir"]
     assert (Path(data_dir) / "data").exists()
     for line, code in (
         ("add n2", ExitCode.REJECTED),

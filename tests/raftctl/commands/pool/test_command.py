@@ -15,9 +15,9 @@ from raftctl.client.models import NodeRow
 from raftctl.commands.pool import engines
 from raftctl.commands.pool.core import Plan, Pool
 from raftd.errors import ExitCode
+from tests.raftctl.harness.cli_runner import CliRunner, CommandResult
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
-from tests.raftctl.harness.shell import CommandResult, Shell
 
 # Allocation states in the engine's listing.
 PENDING = True
@@ -132,8 +132,8 @@ class FakeEngine:
         'n=$(($(ls | grep -c script-) + 1)); cat >script-$n; env >env; echo "$n PENDING" >>queue; echo $n'
     )
 
-    def __init__(self, shell: Shell, cluster: ThreadedCluster) -> None:
-        self._shell = shell
+    def __init__(self, cli: CliRunner, cluster: ThreadedCluster) -> None:
+        self._cli = cli
         self._cluster = cluster
         Path("queue").touch()
 
@@ -152,7 +152,7 @@ class FakeEngine:
 
         node.response_hooks["GetDemand"] = stop_after_last_round
         commands = ("--submit", submit, "--list", list_command, "--cancel", "echo >>cancelled {id}; : >queue")
-        return self._shell("pool", "slurm", "cpu", "--max", "9", "--interval", "1ms", *commands, *argv)
+        return self._cli("pool", "slurm", "cpu", "--max", "9", "--interval", "1ms", *commands, *argv)
 
     @property
     def submit_count(self) -> int:
@@ -161,21 +161,21 @@ class FakeEngine:
 
 @pytest.fixture
 def engine(
-    shell: Shell, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> FakeEngine:
     (tmp_path / "a b").mkdir()
     monkeypatch.chdir(tmp_path / "a b")
-    return FakeEngine(shell, cluster)
+    return FakeEngine(cli, cluster)
 
 
 def test_restarted_pool_adopts_allocations_and_cancels_surplus(
-    engine: FakeEngine, cluster: ThreadedCluster, shell: Shell
+    engine: FakeEngine, cluster: ThreadedCluster, cli: CliRunner
 ) -> None:
     cluster.submit(5)
     for _ in range(2):
         assert "stopped by test" in engine.run("--slots", "4").err
         assert engine.submit_count == 2
-    shell("cancel", *cluster.tasks)
+    cli("cancel", *cluster.tasks)
     engine.run("--slots", "4")
     assert Path("cancelled").read_text().split() == ["1", "2"]
 
@@ -314,7 +314,7 @@ def test_missing_worker_output_suggests_shared_directory(
 
 @pytest.mark.usefixtures("engine")
 def test_engine_validates_options_before_submitting(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.submit(2)
     Path("kubectl").write_text(
@@ -324,11 +324,11 @@ def test_engine_validates_options_before_submitting(
     monkeypatch.setenv("PATH", f"{Path.cwd()}:{os.environ['PATH']}")
     argv = ("pool", "kubernetes", "cpu", "--max", "5", "--image", "raft")
 
-    plan = shell(*argv, "--dry-run", "-o", "json", "--", "-n", "a").value
+    plan = cli(*argv, "--dry-run", "-o", "json", "--", "-n", "a").json()
     assert plan["submit"] == 2
     assert json.loads(plan["input"])["spec"]["template"]["spec"]["securityContext"]["runAsNonRoot"]
 
-    result = shell(*argv, "--", "-n", "b")
+    result = cli(*argv, "--", "-n", "b")
     assert result.code == ExitCode.USAGE
     assert "no namespace" in result.err
 
@@ -348,8 +348,8 @@ def test_engine_validates_options_before_submitting(
         "pbs cpu --max 1",
     ],
 )
-def test_invalid_options_are_rejected(shell: Shell, line: str) -> None:
-    result = shell("pool", *line.split())
+def test_invalid_options_are_rejected(cli: CliRunner, line: str) -> None:
+    result = cli("pool", *line.split())
     assert result.code in (ExitCode.ERROR, ExitCode.USAGE)
     assert "try:" in result.err
 

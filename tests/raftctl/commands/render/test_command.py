@@ -10,8 +10,8 @@ from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.render.frame import FrameSpec
 from tests.raftctl.commands.render.tiles import tile_bytes
+from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import BackgroundCommand, Shell
 from tests.support.terminal import on_terminal
 from tests.support.waiting import wait_until
 
@@ -31,74 +31,74 @@ def _environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 def finish_tiles(cluster: ThreadedCluster, *numbers: int) -> None:
     for number in numbers:
-        cluster.end(f"t{number + 1}", blob=tile_bytes(FRAME, number))
+        cluster.finish_task(f"t{number + 1}", blob=tile_bytes(FRAME, number))
 
 
-def test_detach_hint_writes_the_same_image_as_render(shell: Shell, cluster: ThreadedCluster) -> None:
-    hint = shell(*RENDER, "-d", "-o", "it's a.png").err
+def test_detach_hint_writes_the_same_image_as_render(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    hint = cli(*RENDER, "-d", "-o", "it's a.png").err
     finish_tiles(cluster, 1, 0)
     for command in hint[hint.index("raftctl wait") :].split("&&"):
-        assert shell(*shlex.split(command)[1:]).code == 0
-    assert shell(*RENDER).code == 0
+        assert cli(*shlex.split(command)[1:]).code == 0
+    assert cli(*RENDER).code == 0
     assert Path("it's a.png").read_bytes() == Path("render.png").read_bytes()
 
 
-def test_result_writes_nothing_while_tiles_are_missing(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_result_writes_nothing_while_tiles_are_missing(cli: CliRunner, cluster: ThreadedCluster) -> None:
     def assert_missing(code: ExitCode, text: str) -> None:
-        result = shell("result", "j1", "-o", "a.png")
+        result = cli("result", "j1", "-o", "a.png")
         assert result.code == code
         assert not Path("a.png").exists()
         assert "1 of 2 tiles" in result.err
         assert text in result.err
 
-    shell(*RENDER, "-d")
+    cli(*RENDER, "-d")
     finish_tiles(cluster, 0)
     assert_missing(ExitCode.ERROR, "raftctl wait j1")
-    cluster.end("t2", pb.TASK_STATE_FAILED, reason="no light")
+    cluster.finish_task("t2", pb.TASK_STATE_FAILED, reason="no light")
     assert_missing(ExitCode.TASK_FAILED, "raftctl retry j1")
-    shell("retry", "j1")
-    cluster.end("t2", blob=tile_bytes(FRAME, 1))
+    cli("retry", "j1")
+    cluster.finish_task("t2", blob=tile_bytes(FRAME, 1))
 
-    assert shell("result", "j1", "-o", "b.png").code == 0
-    assert shell("task", "purge", "t1").code == 0
+    assert cli("result", "j1", "-o", "b.png").code == 0
+    assert cli("task", "purge", "t1").code == 0
     assert_missing(ExitCode.ERROR, "deleted")
 
 
-def test_tile_result_rejects_unsupported_image_suffix(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell(*RENDER, "-d")
+def test_tile_result_rejects_unsupported_image_suffix(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli(*RENDER, "-d")
     finish_tiles(cluster, 0)
-    assert shell("result", "t1", "-o", "a.JPG").code == ExitCode.USAGE
+    assert cli("result", "t1", "-o", "a.JPG").code == ExitCode.USAGE
     assert not Path("a.JPG").exists()
-    shell("result", "t1", "-o", "a.bin")
+    cli("result", "t1", "-o", "a.bin")
     assert Path("a.bin").read_bytes() == tile_bytes(FRAME, 0)
 
 
 @pytest.mark.parametrize("flags", [(), ("-o", "json")])
 def test_tile_result_is_written_as_image(
-    shell: Shell, cluster: ThreadedCluster, flags: tuple[str, ...]
+    cli: CliRunner, cluster: ThreadedCluster, flags: tuple[str, ...]
 ) -> None:
-    shell(*RENDER, "-d")
+    cli(*RENDER, "-d")
     finish_tiles(cluster, 0)
-    assert shell("result", "t1", "-o", "a.PNG", *flags).code == 0
+    assert cli("result", "t1", "-o", "a.PNG", *flags).code == 0
     assert Path("a.PNG").read_bytes().startswith(b"\x89PNG")
 
 
 def test_other_results_are_not_mistaken_for_tiles(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shell("submit", "noop")
-    cluster.end("t1", blob=b"RAFTTILE is the magic")
-    assert shell("result", "t1", "-o", "a.jpg").code == 0
+    cli("submit", "noop")
+    cluster.finish_task("t1", blob=b"RAFTTILE is the magic")
+    assert cli("result", "t1", "-o", "a.jpg").code == 0
     assert Path("a.jpg").read_bytes() == b"RAFTTILE is the magic"
     with on_terminal(monkeypatch) as terminal:
-        assert shell("result", "t1").code == 0
+        assert cli("result", "t1").code == 0
     assert "is the magic" in terminal.text()
 
 
-def test_partial_frame_is_not_written(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "--array", "0-0", "render-tile", "--", "{}", *ARGS)
+def test_partial_frame_is_not_written(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "--array", "0-0", "render-tile", "--", "{}", *ARGS)
     finish_tiles(cluster, 0)
-    assert "1 of 2 tiles" in shell("result", "last", "-o", "a.png").err
+    assert "1 of 2 tiles" in cli("result", "last", "-o", "a.png").err
     assert not Path("a.png").exists()
 
 
@@ -107,12 +107,12 @@ def test_partial_frame_is_not_written(shell: Shell, cluster: ThreadedCluster) ->
     [(("a.xml", "--tiles", "8"), "8x8"), (("-o", "dir.png"), "directory"), (("B.XML",), "gone.xml")],
 )
 def test_invalid_arguments_are_rejected_before_submission(
-    shell: Shell, cluster: ThreadedCluster, args: tuple[str, ...], text: str
+    cli: CliRunner, cluster: ThreadedCluster, args: tuple[str, ...], text: str
 ) -> None:
     Path("a.xml").write_text(SCENE)
     Path("B.XML").write_text('<scene><include filename="gone.xml"/></scene>')
     Path("dir.png").mkdir()
-    assert text in shell("render", "-d", *args).err
+    assert text in cli("render", "-d", *args).err
     assert not cluster.tasks
 
 
@@ -120,33 +120,33 @@ def test_invalid_arguments_are_rejected_before_submission(
     ("file", "name"),
     [("a,b c.xml", "a,b c.xml"), ("last", "scene-last"), ("{}", "()"), ("a\n.xml", r"a\n.xml")],
 )
-def test_job_is_named_after_the_scene(shell: Shell, tmp_path: Path, file: str, name: str) -> None:
+def test_job_is_named_after_the_scene(cli: CliRunner, tmp_path: Path, file: str, name: str) -> None:
     Path(file).write_text(SCENE)
-    shell("render", str(tmp_path / file), *ARGS, "-d")
-    shell("render", file, *ARGS, "-d", "--name", "other")
-    assert shell("job", "info", name, "-o", "json").value["job_id"] == "j1"
-    assert shell("job", "info", "other", "-o", "json").value["job_id"] == "j2"
+    cli("render", str(tmp_path / file), *ARGS, "-d")
+    cli("render", file, *ARGS, "-d", "--name", "other")
+    assert cli("job", "info", name, "-o", "json").json()["job_id"] == "j1"
+    assert cli("job", "info", "other", "-o", "json").json()["job_id"] == "j2"
 
 
-def test_detached_job_references_scene_blob(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_detached_job_references_scene_blob(cli: CliRunner, cluster: ThreadedCluster) -> None:
     Path("a.xml").write_text(SCENE)
-    shell(*RENDER, "a.xml", "-d")
+    cli(*RENDER, "a.xml", "-d")
     assert len(cluster.blobs) == 1
-    assert shell("blob", "list", "--unused", "-o", "json").value == []
+    assert cli("blob", "list", "--unused", "-o", "json").json() == []
 
 
 def test_preview_labels_show_task_failover(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def wait_for_label(label: str) -> None:
         wait_until(lambda: f"▀{label}▀" in Text.from_ansi(terminal.text().replace("\r", "")), 20, label)
 
     cluster.start_worker("w1")
     with on_terminal(monkeypatch) as terminal:
-        command = BackgroundCommand(shell, *RENDER)
-        cluster.start("t1", on="w1")
+        command = BackgroundCommand(cli, *RENDER)
+        cluster.start_task("t1", on="w1")
         wait_for_label("w1")
-        cluster.lose("w1")
+        cluster.lose_node("w1")
         wait_for_label("w1→?")
         finish_tiles(cluster, 0, 1)
         assert command.result().code == 0
@@ -155,17 +155,17 @@ def test_preview_labels_show_task_failover(
 
 @pytest.mark.parametrize("args", [RENDER, ("result", "t1"), ("result", "j1")])
 def test_images_need_colour_and_unicode(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, args: tuple[str, ...]
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, args: tuple[str, ...]
 ) -> None:
     def draws(*flags: str, encoding: str = "UTF-8", **variables: str) -> bool:
         with monkeypatch.context() as patch, on_terminal(patch) as terminal:
             patch.setattr("locale.getencoding", lambda: encoding)
             for name, value in variables.items():
                 patch.setenv(name, value)
-            shell(*args, *flags)
+            cli(*args, *flags)
         return "▀" in terminal.text()
 
-    shell(*RENDER, "-d")
+    cli(*RENDER, "-d")
     finish_tiles(cluster, 0, 1)
     assert draws()
     assert not draws(NO_COLOR="1")
@@ -175,19 +175,19 @@ def test_images_need_colour_and_unicode(
 
 
 def test_single_tile_has_a_caption(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shell(*RENDER, "-d")
+    cli(*RENDER, "-d")
     finish_tiles(cluster, 0, 1)
     with on_terminal(monkeypatch) as terminal:
-        shell("result", "t2")
+        cli("result", "t2")
     assert "tile 1 of 2" in terminal.text()
     assert "result j1" in terminal.text()
 
 
-def test_status_shows_a_finished_job_as_one_row(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell(*RENDER, "-d")
-    cluster.end("t1", pb.TASK_STATE_FAILED, reason="no light")
+def test_status_shows_a_finished_job_as_one_row(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli(*RENDER, "-d")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED, reason="no light")
     finish_tiles(cluster, 1)
-    [row] = shell("status").out.partition("Recent")[2].splitlines()[3:]
+    [row] = cli("status").out.partition("Recent")[2].splitlines()[3:]
     assert row.split()[:3] == ["j1", "failed", "2"]

@@ -11,8 +11,8 @@ from raftctl.commands.render.scenes import make_bundle, read_bundle
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.render.bundle import MAX_UNPACKED_BYTES
+from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import BackgroundCommand, Shell
 from tests.support.waiting import wait_until
 
 SCENE = """<scene version="3.0.0"><default name="material" value="diffuse"/>
@@ -68,13 +68,13 @@ def test_included_paths_resolve_relative_to_main_scene(tmp_path: Path) -> None:
 
 
 def test_render_prints_differences_and_mitsuba_command(
-    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
+    cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
     scene = write_scene(tmp_path, '<integer name="height" value="8"/>', "")
     options = ("-D", "material=polarizer", "--tiles", "2x1", "-o", str(tmp_path / "a.png"))
-    command = BackgroundCommand(shell, "render", str(scene), *options)
+    command = BackgroundCommand(cli, "render", str(scene), *options)
     wait_until(cluster.watch_stream_count, 10, "the watch is open")
-    cluster.end("t1", pb.TASK_STATE_FAILED, reason="not implemented")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED, reason="not implemented")
     notes, _, error = command.result().err.partition("error:")
 
     mitsuba_args = f" -m scalar_spectral_polarized -Dmaterial=polarizer '{scene}'"
@@ -95,11 +95,11 @@ def test_render_prints_differences_and_mitsuba_command(
     ],
 )
 def test_unsupported_scene_is_rejected_with_mitsuba_hint(
-    shell: Shell, cluster: ThreadedCluster, tmp_path: Path, old: str, new: str, expected: str
+    cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path, old: str, new: str, expected: str
 ) -> None:
     with (tmp_path / "big.ply").open("wb") as sparse:
         sparse.truncate(MAX_UNPACKED_BYTES + 1)
-    result = shell("render", str(write_scene(tmp_path, old, new)), "-o", str(tmp_path / "a.png"))
+    result = cli("render", str(write_scene(tmp_path, old, new)), "-o", str(tmp_path / "a.png"))
     assert result.code == ExitCode.USAGE
     assert expected in result.err
     assert " -m scalar_" in result.err
@@ -132,8 +132,8 @@ def test_suggested_command_renders_scene(
     ],
 )
 def test_mitsuba_is_suggested_only_if_the_image_may_look_wrong(
-    shell: Shell, tmp_path: Path, old: str, new: str, suggests_mitsuba: bool
+    cli: CliRunner, tmp_path: Path, old: str, new: str, suggests_mitsuba: bool
 ) -> None:
-    result = shell("render", "-d", str(write_scene(tmp_path, old, new)))
+    result = cli("render", "-d", str(write_scene(tmp_path, old, new)))
     assert result.code == 0
     assert (" -m scalar_" in result.err) == suggests_mitsuba

@@ -27,7 +27,7 @@ from raftctl.commands.render.image import (
 from raftctl.errors import UsageError
 from raftd.tasks.render.frame import FrameSpec
 from tests.raftctl.commands.render.tiles import pixel, tile_bytes
-from tests.raftctl.harness.shell import Shell
+from tests.raftctl.harness.cli_runner import CliRunner
 
 
 def make_tiles(frame: FrameSpec) -> list[Tile]:
@@ -177,10 +177,10 @@ def test_image_is_written_atomically(tmp_path: Path) -> None:
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["OUT.EXR", "out.png"]
 
 
-def test_assemble_option_converts_tile_file_to_image(shell: Shell, tmp_path: Path) -> None:
+def test_assemble_option_converts_tile_file_to_image(cli: CliRunner, tmp_path: Path) -> None:
     tiles = tmp_path / "reference.tiles"
     tiles.write_bytes(b"".join(tile_bytes(FRAME, number) for number in (5, 0, 3, 1, 2, 4)))
-    shell("render", "--assemble", str(tiles), "-o", str(tmp_path / "out.png"))
+    cli("render", "--assemble", str(tiles), "-o", str(tmp_path / "out.png"))
     assert (tmp_path / "out.png").read_bytes() == encode_png(assemble(make_tiles(FRAME)))
 
 

@@ -15,17 +15,17 @@ from raftctl.views.status import Details
 from raftctl.views.ui_state import Pane
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.views.samples import NOW, view
+from tests.raftctl.views.samples import NOW, make_view
 
 
 @pytest.mark.ci
 async def test_command_reports_errors_from_the_watched_cluster(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster.register("farm")
-    frame = Frame(view(), Details(), History(), "farm", NOW)  # shows t17, which does not exist
+    cluster.register("prod")
+    frame = Frame(make_view(), Details(), History(), "prod", NOW)  # shows t17, which does not exist
     async with AsyncClient(cluster.endpoints) as client, asyncio.TaskGroup() as group:
-        monkeypatch.setenv("RAFTCTL_CLUSTER", "farm")
+        monkeypatch.setenv("RAFTCTL_CLUSTER", "prod")
         interaction = Interaction(client, Target(), group, lambda: None)
         monkeypatch.setenv("RAFTCTL_CLUSTER", "other")
         for key in ("Down", "c", "y"):
@@ -38,11 +38,11 @@ async def test_command_reports_errors_from_the_watched_cluster(
 
 
 async def test_command_does_not_reach_a_new_cluster_with_the_same_name(cluster: ThreadedCluster) -> None:
-    cluster.register("farm")
-    directory = ClusterDirectory("farm")
-    frame = Frame(view(), Details(), History(), "farm", NOW)
+    cluster.register("prod")
+    directory = ClusterDirectory("prod")
+    frame = Frame(make_view(), Details(), History(), "prod", NOW)
     async with AsyncClient(cluster.endpoints) as client, asyncio.TaskGroup() as group:
-        interaction = Interaction(client, Target("farm"), group, lambda: None)
+        interaction = Interaction(client, Target("prod"), group, lambda: None)
         for key in ("Down", "c"):
             interaction.press(key, frame)
         directory.write(replace(directory.require(), cluster_id="0123456789abcde0"))

@@ -16,22 +16,22 @@ from tests.raftctl.harness.command_process import spawn_command
 from tests.raftctl.harness.faults import Failure
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("joined")
+pytestmark = pytest.mark.usefixtures("join_path")
 
 
 @pytest.mark.cluster(3)
 def test_piped_watch_prints_events_across_failover(cluster: ThreadedCluster) -> None:
     with spawn_command(cluster, "status", "--watch") as command:
-        command.line("leader n1")
+        command.wait_for_line("leader n1")
         wait_until(cluster.watch_stream_count, 60, "the watch is open")
         cluster.submit()
 
-        assert "t1     submitted" in command.line("t1 ")
-        cluster.lead("n2")
+        assert "t1     submitted" in command.wait_for_line("t1 ")
+        cluster.make_leader("n2")
         cluster.stop("n1")
-        command.line("n2 is the leader in term 3")
-        cluster.end("t1")
-        assert "t1     succeeded" in command.line("succeeded")
+        command.wait_for_line("n2 is the leader in term 3")
+        cluster.finish_task("t1")
+        assert "t1     succeeded" in command.wait_for_line("succeeded")
         assert command.interrupt() == ExitCode.INTERRUPTED
         assert not any("Traceback" in line for line in command.err)
 
@@ -40,11 +40,11 @@ def test_piped_watch_prints_events_across_failover(cluster: ThreadedCluster) -> 
 def test_small_terminal_shows_leader_despite_long_queue(cluster: ThreadedCluster) -> None:
     cluster.submit(count=40)
     with spawn_command(cluster, "status", "--watch", terminal=(24, 80)) as command:
-        command.line("n1 is the leader")
-        cluster.lead("n2")
-        command.line("n2 is the leader")
+        command.wait_for_line("n1 is the leader")
+        cluster.make_leader("n2")
+        command.wait_for_line("n2 is the leader")
         cluster.stop("n1")
-        command.line("n1 is ")
+        command.wait_for_line("n1 is ")
         assert command.interrupt() == ExitCode.INTERRUPTED
 
 
@@ -65,7 +65,7 @@ def test_terminal_is_restored_on_suspend_and_exit(
         open(slave_fd, "rb"),
         spawn_command(cluster, "status", "--watch", terminal=(24, 80), stdin=slave_fd) as command,
     ):
-        command.line("Free Nodes")
+        command.wait_for_line("Free Nodes")
         assert termios.tcgetattr(slave_fd) != original_mode
 
         command.process.send_signal(signal.SIGTSTP)
@@ -78,19 +78,19 @@ def test_terminal_is_restored_on_suspend_and_exit(
             keys.write(b"q")
         else:
             command.process.send_signal(signal.Signals[trigger])
-        assert command.end() == code
+        assert command.wait() == code
         assert termios.tcgetattr(slave_fd) == original_mode
 
 
 @pytest.mark.cluster(2)
 def test_piped_watch_starts_without_a_leader(cluster: ThreadedCluster) -> None:
-    cluster.no_leader()
+    cluster.clear_leader()
     with spawn_command(cluster, "status", "--watch", "-o", "json") as command:
-        assert json.loads(command.line("{"))["leader"] is None
-        cluster.lead("n2")
-        assert json.loads(command.line("became_leader"))["node"] == "n2"
+        assert json.loads(command.wait_for_line("{"))["leader"] is None
+        cluster.make_leader("n2")
+        assert json.loads(command.wait_for_line("became_leader"))["node"] == "n2"
         cluster.submit()
-        assert json.loads(command.line('"submitted"'))["task_id"] == "t1"
+        assert json.loads(command.wait_for_line('"submitted"'))["task_id"] == "t1"
         assert command.interrupt() == ExitCode.INTERRUPTED
 
 
@@ -98,10 +98,10 @@ def test_events_resume_from_initial_status_index(cluster: ThreadedCluster) -> No
     cluster.submit()
     cluster.fail_rpcs("Watch", Failure("unavailable"))
     with spawn_command(cluster, "status", "--watch", "-o", "json") as command:
-        assert json.loads(command.line("{"))["pending"] == 1
+        assert json.loads(command.wait_for_line("{"))["pending"] == 1
         cluster.submit()
         cluster.fail_rpcs("Watch", None)
-        command.line('"t2"')
+        command.wait_for_line('"t2"')
         command.interrupt()
         events = [json.loads(line) for line in command.out[1:]]
         assert [(event["type"], event["task_id"]) for event in events] == [("submitted", "t2")]
@@ -117,7 +117,7 @@ def test_interrupted_wait_leaves_task_running(cluster: ThreadedCluster, argv: tu
         assert command.out == (["submitted t1\n"] if argv[0] == "submit" else [])
         [hint] = command.err
         assert "raftctl cancel t1" in hint
-    assert cluster.nodes["n1"].calls["Cancel"] == 0
+    assert cluster.nodes["n1"].rpc_counts["Cancel"] == 0
 
 
 def test_interrupted_run_cancels_its_tasks(cluster: ThreadedCluster) -> None:
@@ -141,23 +141,23 @@ def test_interrupted_run_cancels_its_tasks(cluster: ThreadedCluster) -> None:
 def test_streaming_command_exits_when_pipe_closes(cluster: ThreadedCluster, argv: tuple[str, ...]) -> None:
     """As in ``raftctl status --watch | head -1``. Nothing changes, so no later write would fail."""
     cluster.submit()
-    cluster.write("t1", b"first line\n")
+    cluster.write_output("t1", b"first line\n")
     with spawn_command(cluster, *argv, reads=1) as command:
-        assert command.end() == ExitCode.ERROR
+        assert command.wait() == ExitCode.ERROR
         assert len(command.out) == 1
         assert command.err == []
 
 
 def test_finished_tasks_are_listed_after_change_feed_reset(cluster: ThreadedCluster) -> None:
     cluster.submit(name="earlier")
-    cluster.end("t1")
+    cluster.finish_task("t1")
     cluster.reset_change_feeds()
 
     with spawn_command(cluster, "status", "--watch", terminal=(40, 120)) as command:
-        assert "succeeded" in command.line("earlier")
+        assert "succeeded" in command.wait_for_line("earlier")
         cluster.submit()
-        cluster.end("t2")
-        assert "t2 on n1" in command.line("Vacate")
+        cluster.finish_task("t2")
+        assert "t2 on n1" in command.wait_for_line("Vacate")
         assert not any("Gap" in line for line in command.out)
 
 
@@ -167,5 +167,5 @@ def test_submit_suggests_watching_only_in_a_terminal(
     cluster: ThreadedCluster, terminal: tuple[int, int] | None
 ) -> None:
     with spawn_command(cluster, "submit", "noop", terminal=terminal) as command:
-        assert command.end() == 0
+        assert command.wait() == 0
         assert ("status --watch" in "".join(command.out + command.err)) == bool(terminal)

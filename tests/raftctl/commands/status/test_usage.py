@@ -6,9 +6,9 @@ from raftctl import Client
 from raftd.executor.slot_states import USAGE_TTL_MS
 from raftd.scheduler.state.attach import UsageSample
 from raftd.spec.resources import MIB
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.node import LONG_MS
-from tests.raftctl.harness.shell import Shell
 from tests.support.waiting import wait_until
 
 USAGE = (1.5, 120 * MIB)
@@ -33,21 +33,21 @@ def read_usage(client: Client) -> tuple[float | None, int | None]:
 @pytest.fixture(autouse=True)
 def _sampled_task(cluster: ThreadedCluster) -> None:
     cluster.submit(owner="anna")
-    cluster.start("t1")
+    cluster.start_task("t1")
     with Client(cluster.endpoints) as client:
         assert read_usage(client) == UNKNOWN
         report_usage(cluster)
         wait_until(lambda: read_usage(client) == USAGE, WAIT_S, "the sample")
 
 
-def test_commands_show_usage_while_task_runs(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_commands_show_usage_while_task_runs(cli: CliRunner, cluster: ThreadedCluster) -> None:
     for command in (("status",), ("task", "info", "t1")):
-        assert {"150%", "120M"} <= set(shell(*command).out.split())
-    [row] = shell("status", "-o", "json").value["executing"]
-    for document in (row, shell("task", "info", "t1", "-o", "json").value):
+        assert {"150%", "120M"} <= set(cli(*command).out.split())
+    [row] = cli("status", "-o", "json").json()["executing"]
+    for document in (row, cli("task", "info", "t1", "-o", "json").json()):
         assert (document["cpu_cores"], document["memory_bytes"]) == USAGE
-    cluster.end("t1")
-    assert shell("task", "info", "t1", "-o", "json").value["cpu_cores"] is None
+    cluster.finish_task("t1")
+    assert cli("task", "info", "t1", "-o", "json").json()["cpu_cores"] is None
 
 
 def test_usage_is_hidden_from_other_submitters(cluster: ThreadedCluster) -> None:

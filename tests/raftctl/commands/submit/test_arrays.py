@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from raftctl.commands.submit.arrays import parse_each, split_lines
 from raftd.errors import ExitCode, InvalidRequest
 from raftd.spec.file_names import from_utf8, to_utf8
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 
 
 @pytest.mark.parametrize(
@@ -57,12 +57,14 @@ def test_non_utf8_names_round_trip(name: str) -> None:
     assert from_utf8(to_utf8(name).encode().decode()) == name
 
 
-def test_each_line_creates_one_task_per_line(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
+def test_each_line_creates_one_task_per_line(
+    cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path
+) -> None:
     names = tmp_path / "names"
     names.write_bytes(b"a b.png\n\n{}.png\ncaf\xe9\n")
     options = ("--each-line", str(names), "--max-running", "2")
 
-    result = shell("submit", *options, "shell", "echo", "{}", "small/{}", "{print $1}")
+    result = cli("submit", *options, "shell", "echo", "{}", "small/{}", "{print $1}")
     assert result.code == 0
     assert "skipped 1 empty line" in result.err
     assert [task.args[1:] for task in cluster.tasks.values()] == [
@@ -73,17 +75,17 @@ def test_each_line_creates_one_task_per_line(shell: Shell, cluster: ThreadedClus
 
 
 def test_placeholder_with_modifier_counts_as_used(
-    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
+    cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
     (tmp_path / "names").write_text("in/a.txt\n")
     options = ("--each-line", str(tmp_path / "names"), "--each", "text={1}")
-    assert shell("submit", *options, "shell", "{/.}.old", "{text}").code == 0
+    assert cli("submit", *options, "shell", "{/.}.old", "{text}").code == 0
     assert list(cluster.tasks["t1"].args) == ["a.old", "{1}"]
 
 
-def test_each_creates_one_task_per_combination(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_each_creates_one_task_per_combination(cli: CliRunner, cluster: ThreadedCluster) -> None:
     options = ("--each", "lr=0.1,0.2", "--each", "depth=3,5", "--max-failures", "1")
-    result = shell("submit", *options, "shell", "--", "x", "--lr={lr}", "{depth}", "{}")
+    result = cli("submit", *options, "shell", "--", "x", "--lr={lr}", "{depth}", "{}")
     assert result.code == 0
     assert [" ".join(task.args) for task in cluster.tasks.values()] == [
         "x --lr=0.1 3 0",
@@ -116,44 +118,44 @@ def test_each_creates_one_task_per_combination(shell: Shell, cluster: ThreadedCl
     ],
 )
 def test_invalid_array_options_are_rejected(
-    shell: Shell, cluster: ThreadedCluster, line: str, message: str
+    cli: CliRunner, cluster: ThreadedCluster, line: str, message: str
 ) -> None:
-    result = shell("submit", *line.split())
+    result = cli("submit", *line.split())
     assert result.code == ExitCode.USAGE
     assert message in result.err
     assert not cluster.tasks
 
 
-def test_single_index_array_suggests_range(shell: Shell, cluster: ThreadedCluster) -> None:
-    result = shell("submit", "--array", "3", "noop")
+def test_single_index_array_suggests_range(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    result = cli("submit", "--array", "3", "noop")
     assert [task.array_index for task in cluster.tasks.values()] == [3]
     assert "for 3 tasks: --array 0-2" in result.err
 
 
 def test_literal_braces_keep_known_placeholders(
-    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
+    cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
     (tmp_path / "rows").write_text("f\na\n")
     command = ("--each-row", str(tmp_path / "rows"), "echo", "{f}", "{g}", "--array", "--array")
-    assert shell("run", "-d", "--stdin=/dev/null", "--dry-run", *command).code == ExitCode.USAGE
-    assert shell("run", "-d", "--stdin=/dev/null", "--literal-braces", *command).code == 0
+    assert cli("run", "-d", "--stdin=/dev/null", "--dry-run", *command).code == ExitCode.USAGE
+    assert cli("run", "-d", "--stdin=/dev/null", "--literal-braces", *command).code == 0
     assert list(cluster.tasks["t1"].args) == ["echo", "a", "{g}", "--array", "--array"]
 
 
 @pytest.mark.parametrize("command", [["run", "--dry-run"], ["submit", "shell"]], ids=" ".join)
-def test_csv_column_is_not_a_shell_variable(shell: Shell, tmp_path: Path, command: list[str]) -> None:
+def test_csv_column_is_not_a_shell_variable(cli: CliRunner, tmp_path: Path, command: list[str]) -> None:
     table = tmp_path / "wide.csv"  # tasks do not store the unused columns of a wide table
     table.write_text(2 * (",".join(f"c{number}" for number in range(20)) + "\n"))
     args = "--each-row", str(table), "--", "sh", "-c", "mv {c0} $c19"
-    result = shell(*command, *args)
+    result = cli(*command, *args)
     assert result.code != 0
     assert "{c19}" in result.err
-    assert shell(*command, "--env", "c19=x", *args).code == 0
-    assert shell(*command, "--literal-braces", *args).code == 0
+    assert cli(*command, "--env", "c19=x", *args).code == 0
+    assert cli(*command, "--literal-braces", *args).code == 0
 
 
-def test_listings_show_the_command_line_as_written(shell: Shell) -> None:
-    assert shell("run", "--dry-run", "--array", "1", "echo {}").out == "echo 1\n"
-    shell("run", "-d", "--stdin", "/dev/null", "--array", "1-2", "echo {}")
-    assert "sh -c echo 1" in shell("task", "list").out
-    assert "sh -c echo {}" in shell("job", "list").out
+def test_listings_show_the_command_line_as_written(cli: CliRunner) -> None:
+    assert cli("run", "--dry-run", "--array", "1", "echo {}").out == "echo 1\n"
+    cli("run", "-d", "--stdin", "/dev/null", "--array", "1-2", "echo {}")
+    assert "sh -c echo 1" in cli("task", "list").out
+    assert "sh -c echo {}" in cli("job", "list").out

@@ -13,13 +13,13 @@ from raftctl.commands.submit.common_mistakes import warn_interactive
 from raftctl.discovery.target import validate_cluster_name
 from raftd.errors import InvalidRequest
 from raftd.tasks.builtin import KINDS
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 
 
-def test_raftctl_option_after_program_triggers_warning(shell: Shell, cluster: ThreadedCluster) -> None:
-    assert "--wait" in shell("submit", "shell", "--", "ls", "--wait").err
-    assert shell("submit", "shell", "--", "ls", "--all").err == ""
+def test_raftctl_option_after_program_triggers_warning(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    assert "--wait" in cli("submit", "shell", "--", "ls", "--wait").err
+    assert cli("submit", "shell", "--", "ls", "--all").err == ""
 
 
 @pytest.mark.parametrize(
@@ -31,9 +31,9 @@ def test_raftctl_option_after_program_triggers_warning(shell: Shell, cluster: Th
     ],
 )
 def test_placeholder_without_array_suggests_each_line(
-    program: str, suggestion: str, shell: Shell, cluster: ThreadedCluster
+    program: str, suggestion: str, cli: CliRunner, cluster: ThreadedCluster
 ) -> None:
-    stderr = shell("submit", "shell", "--", *program.split()).err
+    stderr = cli("submit", "shell", "--", *program.split()).err
     if suggestion:
         assert stderr.endswith(f"raftctl {suggestion}\n")
     else:
@@ -49,7 +49,7 @@ def test_interactive_program_triggers_warning(capsys: pytest.CaptureFixture[str]
 
 
 def test_redirected_submit_suggests_logs_command(
-    cluster: ThreadedCluster, joined: str, tmp_path: Path
+    cluster: ThreadedCluster, join_path: str, tmp_path: Path
 ) -> None:
     address = cluster.nodes["n1"].address
     command = (sys.executable, "-m", "raftctl", "--address", address, "submit", "shell", "--", "ls")
@@ -60,7 +60,7 @@ def test_redirected_submit_suggests_logs_command(
             stderr=subprocess.PIPE,
             text=True,
             check=True,
-            env={"RAFTCTL_JOIN_FILE": joined, "XDG_STATE_HOME": str(tmp_path)},
+            env={"RAFTCTL_JOIN_FILE": join_path, "XDG_STATE_HOME": str(tmp_path)},
         )
     assert result.stderr.endswith(" logs -f t1\n")
 

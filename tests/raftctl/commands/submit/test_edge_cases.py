@@ -12,8 +12,8 @@ from raftctl.client.option_parsers import parse_backoff
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 from raftd.spec.file_names import STDOUT_RESULT_BYTES
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 
 
 @pytest.fixture(autouse=True)
@@ -38,9 +38,9 @@ def _isolate(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     ],
 )
 def test_misleading_options_are_rejected(
-    shell: Shell, cluster: ThreadedCluster, line: str, expected: str
+    cli: CliRunner, cluster: ThreadedCluster, line: str, expected: str
 ) -> None:
-    result = shell(*line.split())
+    result = cli(*line.split())
     assert result.code == ExitCode.USAGE
     assert len(cluster.tasks) == 0
     assert expected in result.err
@@ -61,11 +61,11 @@ def test_misleading_options_are_rejected(
     ],
 )
 def test_suspicious_file_content_triggers_warning(
-    shell: Shell, tmp_path: Path, content: str, args: str, expected: str
+    cli: CliRunner, tmp_path: Path, content: str, args: str, expected: str
 ) -> None:
     file = tmp_path / "input"
     file.write_text(content)
-    result = shell("run", "--dry-run", *(arg.replace("{file}", str(file)) for arg in args.split()))
+    result = cli("run", "--dry-run", *(arg.replace("{file}", str(file)) for arg in args.split()))
     assert result.code == 0
     assert bool(result.err) == bool(expected)
     assert expected in result.err
@@ -80,39 +80,39 @@ def test_backoff_accepts_fractions() -> None:
     ("size", "is_complete"), [(STDOUT_RESULT_BYTES, True), (9_000, True), (90_000, False)]
 )
 def test_result_is_complete_or_fails(
-    shell: Shell, cluster: ThreadedCluster, size: int, is_complete: bool
+    cli: CliRunner, cluster: ThreadedCluster, size: int, is_complete: bool
 ) -> None:
-    shell("run", "-d", "cat")
-    cluster.write("t1", b"x" * size, b"stderr")
-    cluster.end("t1", inline=b"x" * STDOUT_RESULT_BYTES, exit_status=0)
+    cli("run", "-d", "cat")
+    cluster.write_output("t1", b"x" * size, b"stderr")
+    cluster.finish_task("t1", inline=b"x" * STDOUT_RESULT_BYTES, exit_status=0)
 
-    result = shell("result", "t1")
+    result = cli("result", "t1")
     if is_complete:
         assert (result.code, result.out) == (0, "x" * size)
     else:
         assert (result.code, result.out) == (ExitCode.NOT_FOUND, "")
 
-    stored_result = shell("task", "info", "t1", "-o", "json").value["result"]
+    stored_result = cli("task", "info", "t1", "-o", "json").json()["result"]
     assert ("tail" in stored_result) == (size > STDOUT_RESULT_BYTES)
 
 
 @pytest.mark.parametrize(("login", "expected"), [("/bin/bash", "bash --norc"), ("/bin/fish", "sh")])
 def test_info_shows_the_shell(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch, login: str, expected: str
+    cli: CliRunner, monkeypatch: pytest.MonkeyPatch, login: str, expected: str
 ) -> None:
     monkeypatch.setenv("SHELL", login)
     line = "cat <(date)"
-    shell("run", "-d", "--array", "1-1", line)
+    cli("run", "-d", "--array", "1-1", line)
     for noun, ident in (("task", "t1"), ("job", "j1")):
-        assert f" {expected} -c {shlex.quote('set -u; ' + line)}\n" in shell(noun, "info", ident).out
+        assert f" {expected} -c {shlex.quote('set -u; ' + line)}\n" in cli(noun, "info", ident).out
 
 
 def test_login_shell_does_not_affect_deduplication(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for login in ("/bin/sh", "/bin/bash", "/bin/zsh"):
         monkeypatch.setenv("SHELL", login)
-        assert shell("run", "-d", "--request-id", "once", "date | cat").code == 0
+        assert cli("run", "-d", "--request-id", "once", "date | cat").code == 0
     assert list(cluster.tasks) == ["t1"]
 
 
@@ -120,7 +120,7 @@ def test_login_shell_does_not_affect_deduplication(
     ("error", "cancel_count"), [(TimeoutError(), 0), (CliError("disk full"), 0), (BrokenPipeError(), 1)]
 )
 def test_only_broken_pipe_cancels_job(
-    shell: Shell,
+    cli: CliRunner,
     cluster: ThreadedCluster,
     monkeypatch: pytest.MonkeyPatch,
     error: Exception,
@@ -130,6 +130,6 @@ def test_only_broken_pipe_cancels_job(
         raise error
 
     monkeypatch.setattr("raftctl.commands.waiting.array_printer.ArrayPrinter.run", fail)
-    assert shell("run", "--timeout=60s", "--array", "1-2", "echo", "{}").code != 0
+    assert cli("run", "--timeout=60s", "--array", "1-2", "echo", "{}").code != 0
     assert "t2" in cluster.tasks
     assert cluster.rpc_count("Cancel") == cancel_count

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from raftctl.client.models import AttemptOutcome, Task, TaskState
 from raftctl.commands.submit.run_program import exit_status
-from tests.raftctl.views.samples import attempt, task
+from tests.raftctl.views.samples import make_attempt, make_task
 
 SUCCEEDED = TaskState.SUCCEEDED
 FAILED = TaskState.FAILED
@@ -17,7 +17,7 @@ CANCELLED = TaskState.CANCELLED
 def make_finished_task(
     state: TaskState, status: int | None, outcome: AttemptOutcome = AttemptOutcome.FAILED
 ) -> Task:
-    return task(1, state, replace(attempt(outcome=outcome), exit_status=status))
+    return make_task(1, state, replace(make_attempt(outcome=outcome), exit_status=status))
 
 
 @pytest.mark.parametrize(
@@ -41,8 +41,8 @@ def make_finished_task(
         (make_finished_task(CANCELLED, 143, AttemptOutcome.CANCELLED), 2, 130, False),
         # Another user cancelled the task.
         (make_finished_task(CANCELLED, 143, AttemptOutcome.CANCELLED), 0, 143, True),
-        (task(1, CANCELLED), 1, 130, False),  # still queued
-        (task(1, CANCELLED), 0, 125, True),
+        (make_task(1, CANCELLED), 1, 130, False),  # still queued
+        (make_task(1, CANCELLED), 0, 125, True),
     ],
 )
 def test_exit_status_reflects_program_outcome(

@@ -16,8 +16,8 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import RUNTIME_ENV
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from raftd.tasks.files import list_files, pack, unpack
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 
 
 @pytest.fixture(autouse=True)
@@ -44,12 +44,12 @@ def read_payload(cluster: ThreadedCluster, task_id: str) -> bytes:
 
 
 def test_input_files_keep_their_relative_names(
-    shell: Shell, cluster: ThreadedCluster, workdir: Path, tmp_path: Path
+    cli: CliRunner, cluster: ThreadedCluster, workdir: Path, tmp_path: Path
 ) -> None:
     (tmp_path / "other").write_text("other")
     inputs = ("./train.py", "*.csv", "data", "../other", str(workdir / "b.csv"))
     options = [f"--in={name}" for name in inputs]
-    assert shell("submit", *options, "--out", "*.png", "noop").out == "submitted t1\n"
+    assert cli("submit", *options, "--out", "*.png", "noop").out == "submitted t1\n"
 
     files = read_inputs(cluster, "t1")
     archive = files.pop("data/")
@@ -61,36 +61,38 @@ def test_input_files_keep_their_relative_names(
     assert list(cluster.tasks["t1"].outputs) == ["*.png"]
 
 
-def test_inputs_can_reference_upstream_outputs(shell: Shell, cluster: ThreadedCluster, workdir: Path) -> None:
+def test_inputs_can_reference_upstream_outputs(
+    cli: CliRunner, cluster: ThreadedCluster, workdir: Path
+) -> None:
     (workdir / "t1:local").write_text("local")
     cluster.submit(outputs=("*",))
-    shell("submit", "--array", "1-1", "--out", "*", "noop")
-    shell("submit", "--out", "*", "noop")
+    cli("submit", "--array", "1-1", "--out", "*", "noop")
+    cli("submit", "--out", "*", "noop")
     inputs = ("t1:b-*.csv", "j1", "last:c", "t1-t2:d", "t1:local", "b.csv")
 
-    result = shell("submit", *[f"--in={name}" for name in inputs], "noop")
+    result = cli("submit", *[f"--in={name}" for name in inputs], "noop")
     assert result.out == "submitted t4\n", result.err
     assert list(cluster.tasks["t4"].inputs) == ["t1:b-*.csv", "j1", "t3:c", "t1:d", "t2:d"]
     assert read_inputs(cluster, "t4") == {"t1:local": b"local", "b.csv": b"b.csv"}
 
 
-def test_upstream_output_is_not_reported_as_missing(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_upstream_output_is_not_reported_as_missing(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit(outputs=("*.csv",))
-    result = shell("submit", "--in", "t1:*.csv", "shell", "--", "wc", "b.csv", "train.py")
+    result = cli("submit", "--in", "t1:*.csv", "shell", "--", "wc", "b.csv", "train.py")
     assert "--in train.py" in result.err
     assert "b.csv" not in result.err
 
 
 def test_input_placeholder_selects_one_file_per_task(
-    shell: Shell, cluster: ThreadedCluster, workdir: Path
+    cli: CliRunner, cluster: ThreadedCluster, workdir: Path
 ) -> None:
     for index in (4, 8):
         (workdir / f"part {index}").write_text(f"{index}")
-    result = shell("submit", "--in", "b.csv", "--in", "part {}", "--array", "4,8", "noop")
+    result = cli("submit", "--in", "b.csv", "--in", "part {}", "--array", "4,8", "noop")
     assert result.code == 0, result.err
     for task_id, index in (("t1", 4), ("t2", 8)):
         assert read_inputs(cluster, task_id) == {"b.csv": b"b.csv", f"part {index}": f"{index}".encode()}
-    result = shell("submit", "--in", "part {}", "--array", "4,5", "noop")
+    result = cli("submit", "--in", "part {}", "--array", "4,5", "noop")
     assert result.err.startswith("error: part 5: No such file or directory")
 
 
@@ -110,32 +112,32 @@ def test_input_placeholder_selects_one_file_per_task(
     ],
 )
 def test_invalid_file_options_are_rejected_before_submission(
-    shell: Shell, cluster: ThreadedCluster, tmp_path: Path, argv: tuple[str, ...], expected: str
+    cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path, argv: tuple[str, ...], expected: str
 ) -> None:
     (tmp_path / "x").mkdir()
     (tmp_path / "x" / "train.py").write_text("another")
-    result = shell("submit", *argv)
+    result = cli("submit", *argv)
     assert result.code in (ExitCode.ERROR, ExitCode.USAGE)
     assert expected in result.err
     assert not cluster.tasks
 
 
-def test_special_files_are_rejected(shell: Shell, cluster: ThreadedCluster, workdir: Path) -> None:
+def test_special_files_are_rejected(cli: CliRunner, cluster: ThreadedCluster, workdir: Path) -> None:
     """The pipe has no writer, so reading it would block forever."""
     os.mkfifo("data/pipe")
     for argv in (("submit", "--in", "data/pipe", "noop"), ("blob", "put", "data/pipe")):
-        result = shell(*argv)
+        result = cli(*argv)
         assert "error: data/pipe is a named pipe" in result.err
-    assert shell("submit", "--in", "/dev/zero", "noop").err.startswith("error: /dev/zero is a device")
+    assert cli("submit", "--in", "/dev/zero", "noop").err.startswith("error: /dev/zero is a device")
     assert not cluster.tasks
 
 
-def test_special_files_in_directory_are_skipped(shell: Shell, workdir: Path) -> None:
+def test_special_files_in_directory_are_skipped(cli: CliRunner, workdir: Path) -> None:
     os.mkfifo("data/pipe")
     (workdir / "data" / "link").symlink_to("gone")
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind("data/deep/socket")
-        result = shell("submit", "--in", "data", "noop")
+        result = cli("submit", "--in", "data", "noop")
 
     assert result.code == 0
     skipped_paths = re.findall(r"(\S+) was skipped", result.err)
@@ -143,30 +145,30 @@ def test_special_files_in_directory_are_skipped(shell: Shell, workdir: Path) -> 
 
     for number in range(4):
         os.mkfifo(f"data/pipe {number}")
-    assert "2 more" in shell("submit", "--in", "data", "noop").err
+    assert "2 more" in cli("submit", "--in", "data", "noop").err
 
 
-def test_local_file_argument_suggests_in_option(shell: Shell, cluster: ThreadedCluster) -> None:
-    result = shell("submit", "shell", "--", "python", "train.py")
+def test_local_file_argument_suggests_in_option(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    result = cli("submit", "shell", "--", "python", "train.py")
     assert "--in train.py" in result.err
-    assert shell("submit", "--in", "b.csv", "shell", "--", "python", "train.py", "b.csv").err == result.err
-    assert shell("submit", "shell", "--", "sh", "-c", "python train.py | wc").err == result.err
-    result = shell("submit", "shell", "--", "./train.py")
+    assert cli("submit", "--in", "b.csv", "shell", "--", "python", "train.py", "b.csv").err == result.err
+    assert cli("submit", "shell", "--", "sh", "-c", "python train.py | wc").err == result.err
+    result = cli("submit", "shell", "--", "./train.py")
     assert result.code != 0
     assert "try: --in train.py" in result.err
-    assert shell("submit", "--cwd", ".", "shell", "--", "./train.py").err == ""
+    assert cli("submit", "--cwd", ".", "shell", "--", "./train.py").err == ""
 
 
 def test_large_stdin_is_uploaded_as_blob(
-    shell: Shell, cluster: ThreadedCluster, workdir: Path, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, workdir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (workdir / "small").write_bytes(b"s" * MAX_PAYLOAD_BYTES)
     (workdir / "large").write_bytes(b"l" * (MAX_PAYLOAD_BYTES + 1))
-    shell("submit", "noop", "--stdin", "small")
-    shell("submit", "noop", "--stdin", "large")
+    cli("submit", "noop", "--stdin", "small")
+    cli("submit", "noop", "--stdin", "large")
     with (workdir / "large").open("rb") as stdin:
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(stdin))
-        shell("submit", "noop", "--stdin", "-")
+        cli("submit", "noop", "--stdin", "-")
 
     assert len(read_payload(cluster, "t1")) == MAX_PAYLOAD_BYTES
     assert read_inputs(cluster, "t1") == {}
@@ -176,25 +178,23 @@ def test_large_stdin_is_uploaded_as_blob(
 
 
 def test_small_stdin_needs_no_temporary_space(
-    shell: Shell, cluster: ThreadedCluster, workdir: Path, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, workdir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Many containers have less temporary space than a large input must leave free."""
     monkeypatch.setattr("raftctl.commands.submit.files.MIN_FREE_BYTES", 2**63)
     (workdir / "small").write_bytes(b"s" * MAX_PAYLOAD_BYTES)
     with (workdir / "small").open("rb") as stdin:
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(stdin))
-        assert shell("submit", "noop", "--stdin", "-").err == ""
+        assert cli("submit", "noop", "--stdin", "-").err == ""
     assert read_payload(cluster, "t1") == b"s" * MAX_PAYLOAD_BYTES
 
 
 def test_environment_is_sent_but_not_displayed(
-    shell: Shell, cluster: ThreadedCluster, workdir: Path, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, workdir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SECRET", "tiger")
     for argv in (("--in", "b.csv"), ("--cwd", ".")):
-        result = shell(
-            "submit", "-v", *argv, "--inherit-env", "SECRET", "--env", "A=1", "shell", "--", "true"
-        )
+        result = cli("submit", "-v", *argv, "--inherit-env", "SECRET", "--env", "A=1", "shell", "--", "true")
         assert result.code == 0, result.err
 
     for task_id, directory, names in (("t1", "", {"b.csv"}), ("t2", str(workdir), set())):
@@ -204,36 +204,36 @@ def test_environment_is_sent_but_not_displayed(
         assert runtime_env.cwd == directory
         assert cluster.tasks[task_id].files.keys() == {RUNTIME_ENV, *names}
         assert list(cluster.tasks[task_id].env_names) == ["A"]
-        info = shell("task", "info", task_id).out + shell("task", "info", task_id, "-o", "json").out
+        info = cli("task", "info", task_id).out + cli("task", "info", task_id, "-o", "json").out
         assert "tiger" not in info
 
 
-def test_invalid_inherit_env_is_rejected(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_inherit_env_is_rejected(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SECRET", "tiger")
-    result = shell("submit", "--inherit-env", "SECRETS", "shell", "--", "true")
+    result = cli("submit", "--inherit-env", "SECRETS", "shell", "--", "true")
     assert result.code != 0
     assert "SECRETS" in result.err
-    result = shell("submit", "--inherit-env", "SECRET", "noop")
+    result = cli("submit", "--inherit-env", "SECRET", "noop")
     assert "noop" in result.err
     assert result.code == ExitCode.USAGE
 
 
 def test_output_files_are_written_to_a_directory(
-    shell: Shell, cluster: ThreadedCluster, workdir: Path, tmp_path: Path
+    cli: CliRunner, cluster: ThreadedCluster, workdir: Path, tmp_path: Path
 ) -> None:
-    shell("submit", "noop", "--array", "3-4")
-    assert shell("task", "result", "j1", "--into", "out").code == ExitCode.ERROR
+    cli("submit", "noop", "--array", "3-4")
+    assert cli("task", "result", "j1", "--into", "out").code == ExitCode.ERROR
 
     pack(list_files(workdir / "data"), tmp_path / "archive")
     archive = (tmp_path / "archive").read_bytes()
-    cluster.end("t1", files={"a b/frame_3": b"3", "log": b"one", "plots/": archive})
-    cluster.end("t2", files={"frame_4": b"4", "log": b"two"})
+    cluster.finish_task("t1", files={"a b/frame_3": b"3", "log": b"one", "plots/": archive})
+    cluster.finish_task("t2", files={"frame_4": b"4", "log": b"two"})
 
-    result = shell("task", "result", "j1", "--into", "out")
+    result = cli("task", "result", "j1", "--into", "out")
     assert "try: raftctl result j1 --into 'out/{}'" in result.err
     assert not (workdir / "out").exists()
 
-    result = shell("task", "result", "j1", "--into", "out/{}")
+    result = cli("task", "result", "j1", "--into", "out/{}")
     assert "5 files" in result.out
 
     contents = {name: path.read_text() for name, path in list_files(workdir / "out").items()}
@@ -241,38 +241,38 @@ def test_output_files_are_written_to_a_directory(
         "3/a b/frame_3": "3", "3/log": "one", "3/plots/deep/x": "data/deep/x", "4/frame_4": "4", "4/log": "two",
     }  # fmt: skip
 
-    result = shell("task", "result", "t2", "--into", "here", "-o", "json")
-    assert result.value == {"task_id": "t2", "files": ["here/frame_4", "here/log"]}
-    assert "output files  frame_4  1 B" in shell("task", "info", "t2").out
+    result = cli("task", "result", "t2", "--into", "here", "-o", "json")
+    assert result.json() == {"task_id": "t2", "files": ["here/frame_4", "here/log"]}
+    assert "output files  frame_4  1 B" in cli("task", "info", "t2").out
 
-    shell("submit", "noop")
-    cluster.end("t3")
-    assert "t3 has no output files" in shell("task", "result", "t3", "--into", "out").err
+    cli("submit", "noop")
+    cluster.finish_task("t3")
+    assert "t3 has no output files" in cli("task", "result", "t3", "--into", "out").err
 
 
 def test_job_outputs_are_downloaded_despite_failed_task(
-    shell: Shell, cluster: ThreadedCluster, workdir: Path
+    cli: CliRunner, cluster: ThreadedCluster, workdir: Path
 ) -> None:
-    shell("submit", "noop", "--array", "1-3")
-    cluster.end("t1", pb.TASK_STATE_FAILED)
-    cluster.end("t2", files={"frame_2": b"2"})
-    cluster.end("t3", files={"frame_3": b"3"})
+    cli("submit", "noop", "--array", "1-3")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+    cluster.finish_task("t2", files={"frame_2": b"2"})
+    cluster.finish_task("t3", files={"frame_3": b"3"})
 
-    result = shell("task", "result", "j1", "--into", "out")
+    result = cli("task", "result", "j1", "--into", "out")
     assert result.code == ExitCode.TASK_FAILED
     assert result.err.startswith("error: t1 has no output files")
     assert {name: path.read_text() for name, path in list_files(workdir / "out").items()} == {
         "frame_2": "2", "frame_3": "3",
     }  # fmt: skip
-    assert shell("task", "result", "t1", "--into", "out").code == ExitCode.TASK_FAILED
+    assert cli("task", "result", "t1", "--into", "out").code == ExitCode.TASK_FAILED
 
 
 @pytest.mark.requires("git")
 def test_project_upload_respects_gitignore(
-    shell: Shell, cluster: ThreadedCluster, workdir: Path, tmp_path: Path
+    cli: CliRunner, cluster: ThreadedCluster, workdir: Path, tmp_path: Path
 ) -> None:
     argv = ("submit", "--project", ".", "shell", "--", "python", "train.py")
-    assert shell(*argv).err.startswith("error: project . has neither uv.lock nor requirements.txt")
+    assert cli(*argv).err.startswith("error: project . has neither uv.lock nor requirements.txt")
 
     for name in ("requirements.txt", ".venv/lib/x.py", "build/x"):
         (workdir / name).parent.mkdir(parents=True, exist_ok=True)
@@ -285,22 +285,22 @@ def test_project_upload_respects_gitignore(
         return set(list_files(tmp_path / f"{task_id} files"))
 
     files = {"a 1.csv", "b.csv", "data/deep/x", "requirements.txt", "train.py"}
-    assert shell(*argv).out == "submitted t1\n"
+    assert cli(*argv).out == "submitted t1\n"
     assert list_uploaded_files("t1") == files | {"build/x"}
 
     subprocess.run(["git", "init", "-q"], check=True)
     (workdir / ".gitignore").write_text("build\n.venv\n")
-    assert shell(*argv).out == "submitted t2\n"
+    assert cli(*argv).out == "submitted t2\n"
     assert list_uploaded_files("t2") == files | {".gitignore"}
-    assert shell("submit", "--project", ".", "noop").err.startswith("error: --project cannot be used with")
+    assert cli("submit", "--project", ".", "noop").err.startswith("error: --project cannot be used with")
 
 
 @pytest.mark.parametrize("argv", [("--in", "."), ("--in", "*.join"), ("--project", ".")])
 def test_join_files_are_never_uploaded(
-    shell: Shell, cluster: ThreadedCluster, workdir: Path, argv: tuple[str, str]
+    cli: CliRunner, cluster: ThreadedCluster, workdir: Path, argv: tuple[str, str]
 ) -> None:
     (workdir / "requirements.txt").touch()
-    assert shell("cluster", "invite", "olga", "--role", "operator").code == 0
-    result = shell("submit", *argv, "shell", "--", "true")
+    assert cli("cluster", "invite", "olga", "--role", "operator").code == 0
+    result = cli("submit", *argv, "shell", "--", "true")
     assert "olga.join is a join file" in result.err
     assert not cluster.blobs

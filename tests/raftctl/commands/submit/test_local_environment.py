@@ -7,21 +7,21 @@ from pathlib import Path
 import pytest
 
 from raftctl.client.blobs import files
-from tests.raftctl.harness.shell import Shell
+from tests.raftctl.harness.cli_runner import CliRunner
 
 
 @pytest.mark.parametrize(
     ("code", "is_full"), [(errno.ENOSPC, True), (errno.EDQUOT, True), (errno.EACCES, False)]
 )
 def test_full_temporary_directory_suggests_tmpdir(
-    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, is_full: bool
+    cli: CliRunner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, is_full: bool
 ) -> None:
     def fail(*_: object) -> None:
         raise OSError(code, os.strerror(code))
 
     monkeypatch.setattr(files, "pack", fail)
     (tmp_path / "data").mkdir()
-    result = shell("submit", "noop", "--in", str(tmp_path / "data"))
+    result = cli("submit", "noop", "--in", str(tmp_path / "data"))
     assert os.strerror(code) in result.err
     assert ("TMPDIR" in result.err) == is_full
     assert "standard output" not in result.err
@@ -37,7 +37,7 @@ def test_full_temporary_directory_suggests_tmpdir(
         ("echo conda activate x", ""),
     ],
 )
-def test_conda_activate_without_shell_setup_triggers_warning(shell: Shell, line: str, hint: str) -> None:
-    stderr = shell("run", "--dry-run", line).err
+def test_conda_activate_without_shell_setup_triggers_warning(cli: CliRunner, line: str, hint: str) -> None:
+    stderr = cli("run", "--dry-run", line).err
     assert hint in stderr
     assert bool(stderr) == bool(hint)

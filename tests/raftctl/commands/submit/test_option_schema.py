@@ -29,8 +29,8 @@ from raftctl.errors import option_name
 from raftd.base.digests import digest_of
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 
 
 class Example(NamedTuple):
@@ -93,9 +93,9 @@ KEYWORDS = [name for name in OPTIONS if name not in ("kind", "args")]
 class FrontEnds:
     """Submits the same program through each front end."""
 
-    def __init__(self, cluster: ThreadedCluster, shell: Shell, client: Client) -> None:
+    def __init__(self, cluster: ThreadedCluster, cli: CliRunner, client: Client) -> None:
         self._cluster = cluster
-        self._shell = shell
+        self._cli = cli
         self._client = client
 
     def assert_same_request(self, *names: str) -> pb.Submission | None:
@@ -107,11 +107,11 @@ class FrontEnds:
                 name: getattr(EXAMPLES[name], spelling) for name in names
             }
             Path("task.json").write_text(json.dumps(fields))
-            requests.append(self._capture(self._shell, "submit", "-q", "--file", "task.json"))
+            requests.append(self._capture(self._cli, "submit", "-q", "--file", "task.json"))
             requests.append(self._capture(self._submit, fields))
         if all(map(has_flag, names)):
             flags = [arg for name in names for arg in to_flags(name)]
-            requests.append(self._capture(self._shell, "submit", "-q", *flags, "shell", *args))
+            requests.append(self._capture(self._cli, "submit", "-q", *flags, "shell", *args))
         assert requests == [requests[0]] * len(requests), names
         return requests[0]
 
@@ -162,11 +162,11 @@ def client(cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 @pytest.fixture
-def front_ends(cluster: ThreadedCluster, shell: Shell, client: Client) -> FrontEnds:
+def front_ends(cluster: ThreadedCluster, cli: CliRunner, client: Client) -> FrontEnds:
     Path("data.txt").write_text("data")
     client.upload_files("data.txt")
     client.submit(Submission("shell", ["true"], name="train:v2", outputs="model.bin"))
-    return FrontEnds(cluster, shell, client)
+    return FrontEnds(cluster, cli, client)
 
 
 def test_every_option_has_an_example() -> None:
@@ -211,11 +211,11 @@ def _small_cluster(request: pytest.FixtureRequest, cluster: ThreadedCluster, fro
     """Enable scheduling with zero slots or one. The examples' upstream task must not occupy that slot."""
     assert cluster.nodes["n1"].config.slots == request.param
     if request.param > 0:
-        cluster.end("t1", files={"model.bin": b""})
-    cluster.hold(held=False)
+        cluster.finish_task("t1", files={"model.bin": b""})
+    cluster.resume_scheduling()
 
 
-def check_lifecycle(shell: Shell, client: Client, *names: str) -> bool:
+def check_lifecycle(cli: CliRunner, client: Client, *names: str) -> bool:
     """Submit, display and cancel a task with these options. Return False if they are rejected as invalid."""
     options = {name: EXAMPLES[name].text for name in names}
     if "request_id" in options:
@@ -227,7 +227,7 @@ def check_lifecycle(shell: Shell, client: Client, *names: str) -> bool:
 
     selector = accepted.job_id or accepted.task_id
     for command in ("status", f"task info {selector}", f"task list {selector}", f"cancel {selector}"):
-        result = shell(*command.split())
+        result = cli(*command.split())
         assert result.code == 0, (names, command, result.err)
     assert {task.state for task in client.wait(selector)} == {TaskState.CANCELLED}, names
     return True
@@ -235,8 +235,8 @@ def check_lifecycle(shell: Shell, client: Client, *names: str) -> bool:
 
 @pytest.mark.ci
 @pytest.mark.usefixtures("_small_cluster")
-def test_each_option_is_rejected_or_usable_on_small_cluster(shell: Shell, client: Client) -> None:
-    rejected = {name for name in KEYWORDS if not check_lifecycle(shell, client, name)}
+def test_each_option_is_rejected_or_usable_on_small_cluster(cli: CliRunner, client: Client) -> None:
+    rejected = {name for name in KEYWORDS if not check_lifecycle(cli, client, name)}
     assert rejected == {"max_running", "max_failures", "timezone", "replace"}  # each requires another option
 
 
@@ -244,13 +244,13 @@ def test_each_option_is_rejected_or_usable_on_small_cluster(shell: Shell, client
 @pytest.mark.usefixtures("_small_cluster")
 @pytest.mark.parametrize("first", KEYWORDS[:-1])
 def test_option_pairs_are_rejected_or_usable_on_small_cluster(
-    shell: Shell, client: Client, first: str
+    cli: CliRunner, client: Client, first: str
 ) -> None:
     for second in KEYWORDS[KEYWORDS.index(first) + 1 :]:
-        check_lifecycle(shell, client, first, second)
+        check_lifecycle(cli, client, first, second)
 
 
-def test_invalid_values_name_the_option_as_typed(shell: Shell, client: Client) -> None:
+def test_invalid_values_name_the_option_as_typed(cli: CliRunner, client: Client) -> None:
     for name, example in EXAMPLES.items():
         for text in example.invalid:
             fields: dict[str, Any] = {"kind": "shell", "args": ["true"], name: text}
@@ -258,8 +258,8 @@ def test_invalid_values_name_the_option_as_typed(shell: Shell, client: Client) -
                 client.submit(Submission(**fields))
             Path("task.json").write_text(json.dumps(fields))
             for label, result in (
-                (f"key {name}", shell("submit", "--file", "task.json")),
-                (option_name(name), shell("submit", option_name(name), text, "shell", "true")),
+                (f"key {name}", cli("submit", "--file", "task.json")),
+                (option_name(name), cli("submit", option_name(name), text, "shell", "true")),
             ):
                 assert result.code == ExitCode.USAGE, result
                 assert label in result.err, result
@@ -302,11 +302,11 @@ def test_executor_options_match_the_schema(client: Client) -> None:
     ],
 )
 def test_unknown_name_suggests_the_option(
-    shell: Shell, client: Client, cluster: ThreadedCluster, guess: str, name: str
+    cli: CliRunner, client: Client, cluster: ThreadedCluster, guess: str, name: str
 ) -> None:
     options: dict[str, Any] = {guess: 1}
     Path("task.json").write_text(json.dumps({"kind": "noop", **options}))
-    assert repr(name) in shell("submit", "--file", "task.json").err
+    assert repr(name) in cli("submit", "--file", "task.json").err
     with pytest.raises(TypeError, match=repr(name)):
         client.with_options(**options)
     with pytest.raises(TypeError, match=repr(name)):
@@ -360,16 +360,16 @@ def test_graph_task_name_does_not_select_earlier_work(client: Client, options: d
 
 @pytest.mark.parametrize("options", [{"args": [None]}, {"env": {"TOKEN": None}}])
 def test_missing_value_is_rejected_in_json_and_python(
-    shell: Shell, client: Client, options: dict[str, Any]
+    cli: CliRunner, client: Client, options: dict[str, Any]
 ) -> None:
     with pytest.raises(InvalidRequest):
         Submission("noop", **options)
     Path("task.json").write_text(json.dumps({"kind": "shell", "args": ["true"], **options}))
-    assert shell("submit", "--file", "task.json").code == ExitCode.USAGE
+    assert cli("submit", "--file", "task.json").code == ExitCode.USAGE
 
 
-def test_parallel_syntax_is_reported_before_keep_order(shell: Shell) -> None:
-    assert ":::" in shell("run", "-k", "echo", "{1}", ":::", "a", "b").err
+def test_parallel_syntax_is_reported_before_keep_order(cli: CliRunner) -> None:
+    assert ":::" in cli("run", "-k", "echo", "{1}", ":::", "a", "b").err
 
 
 def test_schema_does_not_load_typer() -> None:

@@ -17,8 +17,8 @@ from raftctl.commands.waiting.downloads import Downloader
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.files import is_output, pack
+from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import BackgroundCommand, Shell
 from tests.support.waiting import wait_until
 
 
@@ -29,16 +29,16 @@ def _isolate(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
 
 
-def test_outputs_are_downloaded_as_tasks_finish(shell: Shell, cluster: ThreadedCluster) -> None:
-    command = BackgroundCommand(shell, "run", "--array", "1-4", "--out", "*.o", "--into", "built", "cc")
-    cluster.end("t1", files={"a.o": b"first"})
+def test_outputs_are_downloaded_as_tasks_finish(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    command = BackgroundCommand(cli, "run", "--array", "1-4", "--out", "*.o", "--into", "built", "cc")
+    cluster.finish_task("t1", files={"a.o": b"first"})
     wait_until(Path("built/a.o").exists, 30, "the first file is downloaded")
 
     Path("inner").write_text("second")
     pack({"b.o": Path("inner"), "a.o": Path("inner")}, Path("archive"))
-    cluster.end("t2", files={"./": Path("archive").read_bytes()})
-    cluster.end("t3", files={".profile": b"from a hostile node"})
-    cluster.end("t4", files={"c.o": b"last"})
+    cluster.finish_task("t2", files={"./": Path("archive").read_bytes()})
+    cluster.finish_task("t3", files={".profile": b"from a hostile node"})
+    cluster.finish_task("t4", files={"c.o": b"last"})
 
     result = command.result()
     assert result.code == ExitCode.NOT_RUN
@@ -49,11 +49,11 @@ def test_outputs_are_downloaded_as_tasks_finish(shell: Shell, cluster: ThreadedC
     }
 
 
-def test_downloaded_files_get_correct_modes(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_downloaded_files_get_correct_modes(cli: CliRunner, cluster: ThreadedCluster) -> None:
     Path("main.o").touch(0o600)
     with ThreadPoolExecutor(1) as pool:  # a single program needs the main thread, for signals
-        pool.submit(cluster.end, "t1", files={"main.o": b"code", "a.out": b"#!"})
-        assert shell("run", "--out", "*.o*", "cc").code == 0
+        pool.submit(cluster.finish_task, "t1", files={"main.o": b"code", "a.out": b"#!"})
+        assert cli("run", "--out", "*.o*", "cc").code == 0
         assert Path("main.o").read_text() == "code"
     assert Path("main.o").stat().st_mode & 0o777 == 0o600, "an existing file must keep its mode"
     assert Path("a.out").stat().st_mode & 0o100
@@ -73,75 +73,75 @@ def test_output_pattern_matching(pattern: str, matching: list[str], non_matching
     assert [name for name in matching + non_matching if is_output(name, [pattern])] == matching
 
 
-def test_each_row_creates_tasks_with_quoted_values(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_each_row_creates_tasks_with_quoted_values(cli: CliRunner, cluster: ThreadedCluster) -> None:
     Path("s.csv").write_text('\ufeffsample,r1,state\r\na,a.fq,\r\n\r\n"b, $(id)",b.fq,old\r\n')
     argv = ("--each-row", "s.csv", "--each", "k=1,2", "bwa -k {k} {r1} > {sample}.sam")
-    assert shell("run", "--dry-run", *argv).out.splitlines() == [
+    assert cli("run", "--dry-run", *argv).out.splitlines() == [
         "bwa -k 1 a.fq > a.sam",
         "bwa -k 2 a.fq > a.sam",
         "bwa -k 1 b.fq > 'b, $(id)'.sam",
         "bwa -k 2 b.fq > 'b, $(id)'.sam",
     ]
     assert not cluster.tasks
-    assert shell("run", "-d", *argv).code == 0
+    assert cli("run", "-d", *argv).code == 0
     assert "$(id)" not in cluster.tasks["t4"].args[-1]
 
-    cluster.end("t1", pb.TASK_STATE_FAILED, reason="no, never", exit_status=3)
-    rows = list(csv.DictReader(io.StringIO(shell("task", "list", "-o", "csv").out)))
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED, reason="no, never", exit_status=3)
+    rows = list(csv.DictReader(io.StringIO(cli("task", "list", "-o", "csv").out)))
     assert [(row["state"], row["exit_status"], row["sample"], row["{state}"], row["k"]) for row in rows] == [
         ("failed", "3", "a", "", "1"),
         ("pending", "", "a", "", "2"),
         ("pending", "", "b, $(id)", "old", "1"),
         ("pending", "", "b, $(id)", "old", "2"),
     ]
-    assert shell("job", "list", "-o", "csv").code == ExitCode.USAGE
+    assert cli("job", "list", "-o", "csv").code == ExitCode.USAGE
 
 
-def test_tsv_rows_and_globs_are_expanded(shell: Shell) -> None:
+def test_tsv_rows_and_globs_are_expanded(cli: CliRunner) -> None:
     Path("s.csv").touch()
     Path("s.tsv").write_text("x\ty\n1,2\t3\n")
-    assert shell("run", "--dry-run", "--each-row", "s.tsv", "echo", "{x}", "{y}").out == "echo 1,2 3\n"
-    result = shell("run", "--dry-run", "--each", 'f=s.*,"*",a?b', "wc", "{f}")
+    assert cli("run", "--dry-run", "--each-row", "s.tsv", "echo", "{x}", "{y}").out == "echo 1,2 3\n"
+    result = cli("run", "--dry-run", "--each", 'f=s.*,"*",a?b', "wc", "{f}")
     assert result.out.splitlines() == ["wc s.csv", "wc s.tsv", "wc '*'", "wc 'a?b'"]
     Path("-rf").touch()
-    assert shell("run", "--dry-run", "--each", "f=*rf", "rm", "{f}").out == "rm ./-rf\n"
+    assert cli("run", "--dry-run", "--each", "f=*rf", "rm", "{f}").out == "rm ./-rf\n"
 
 
 @pytest.mark.parametrize("unused_count", [0, 20])
-def test_first_column_becomes_task_title(shell: Shell, cluster: ThreadedCluster, unused_count: int) -> None:
+def test_first_column_becomes_task_title(cli: CliRunner, cluster: ThreadedCluster, unused_count: int) -> None:
     unused = "".join(f",c{number}" for number in range(unused_count))
     Path("s.csv").write_text(f"Sample ID,reads{unused}\nliver,l7.fq{unused}\n")
     argv = ("--each-row", "s.csv", "echo", "{reads}")
-    shell("run", "-d", "--name", "map", *argv)
-    shell("run", "-d", "--name", "map", "--each", "k=3", *argv, "{k}")
-    shell("run", "-d", *argv)
+    cli("run", "-d", "--name", "map", *argv)
+    cli("run", "-d", "--name", "map", "--each", "k=3", *argv, "{k}")
+    cli("run", "-d", *argv)
 
-    titles = [task["title"] for task in shell("task", "list", "-o", "json").value]
+    titles = [task["title"] for task in cli("task", "list", "-o", "json").json()]
     assert titles == ["map liver", "map liver k=3", "liver: echo l7.fq"]
 
-    cluster.end("t1", pb.TASK_STATE_FAILED, reason="no l7.fq")
-    assert "1 x no l7.fq (liver)" in shell("job", "info", "j1").out
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED, reason="no l7.fq")
+    assert "1 x no l7.fq (liver)" in cli("job", "info", "j1").out
 
-    Path("rest.csv").write_text(shell("task", "list", "j1", "-o", "csv").out)
-    shell("run", "-d", "--name", "rest", "--each-row", "rest.csv", "cat", "{reads}")
-    assert shell("task", "list", "j4", "-o", "json").value[0]["title"] == "rest liver"
+    Path("rest.csv").write_text(cli("task", "list", "j1", "-o", "csv").out)
+    cli("run", "-d", "--name", "rest", "--each-row", "rest.csv", "cat", "{reads}")
+    assert cli("task", "list", "j4", "-o", "json").json()[0]["title"] == "rest liver"
 
 
-def test_spreadsheet_values_are_escaped_in_csv_output(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_spreadsheet_values_are_escaped_in_csv_output(cli: CliRunner, cluster: ThreadedCluster) -> None:
     Path("s.csv").write_bytes(b'x;gr\xf6\xdfe;%s\n"1\n\t2\x1b";3;4\n\xe9;5;6\n' % (b"long" * 20))
-    assert shell("run", "-d", "--each-row", "s.csv", "--stdout", "~/{}.log", "echo", "{x}").code == 0
-    assert cluster.start("t1").stdout == str(Path.home() / "0.log")
-    rows = csv.DictReader(io.StringIO(shell("task", "list", "-o", "csv").out))
+    assert cli("run", "-d", "--each-row", "s.csv", "--stdout", "~/{}.log", "echo", "{x}").code == 0
+    assert cluster.start_task("t1").stdout == str(Path.home() / "0.log")
+    rows = csv.DictReader(io.StringIO(cli("task", "list", "-o", "csv").out))
     assert [row["x"] for row in rows] == ["1\n\t2\\x1b", "\\udce9"]
 
 
-def test_unwritable_output_suggests_result_command(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_unwritable_output_suggests_result_command(cli: CliRunner, cluster: ThreadedCluster) -> None:
     Path("taken").mkdir()
     Path("inner").touch()
     pack({"a": Path("inner"), "b": Path("inner")}, Path("archive"))
-    command = BackgroundCommand(shell, "run", "--array", "1-2", "--out", "*", "cc")
-    cluster.end("t1", files={"taken": b""})
-    cluster.end("t2", files={"./": Path("archive").read_bytes()})
+    command = BackgroundCommand(cli, "run", "--array", "1-2", "--out", "*", "cc")
+    cluster.finish_task("t1", files={"taken": b""})
+    cluster.finish_task("t2", files={"./": Path("archive").read_bytes()})
 
     err = command.result().err
     for text in ("taken: Is a directory", "try: raftctl result j1 --into", "wrote 2 files"):
@@ -149,7 +149,7 @@ def test_unwritable_output_suggests_result_command(shell: Shell, cluster: Thread
 
 
 def test_interrupted_download_suggests_result_command(
-    shell: Shell, cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str]
+    cli: CliRunner, cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def interrupt() -> None:
         async with AsyncClient(cluster.endpoints) as client:
@@ -159,8 +159,8 @@ def test_interrupted_download_suggests_result_command(
             asyncio.get_running_loop().call_soon(download.cancel)
             await asyncio.wait([download])
 
-    shell("run", "-d", "--out", "a", "cc")
-    cluster.end("t1", files={"a": b""})
+    cli("run", "-d", "--out", "a", "cc")
+    cluster.finish_task("t1", files={"a": b""})
     capsys.readouterr()
     asyncio.run(interrupt())
     assert "raftctl result t1 --into" in capsys.readouterr().err
@@ -168,10 +168,10 @@ def test_interrupted_download_suggests_result_command(
 
 
 def test_invalid_input_error_names_line_or_path(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Paths are validated only for a local cluster.
-    assert shell("run", "--dry-run", "--stdout", "/proc/x/log", "true").code == 0
+    assert cli("run", "--dry-run", "--stdout", "/proc/x/log", "true").code == 0
     monkeypatch.setenv("XDG_STATE_HOME", str(Path("state").absolute()))
     cluster.register("default")
     monkeypatch.delenv("RAFTCTL_JOIN_FILE")
@@ -203,18 +203,18 @@ def test_invalid_input_error_names_line_or_path(
     ):
         Path("t.csv").write_text(table)
         for mode in (["--dry-run"], []):
-            result = shell("run", *mode, *argv)
+            result = cli("run", *mode, *argv)
             assert result.code == ExitCode.NOT_RUN, (argv, result.err)
             assert message in result.err, (argv, result.err)
-    assert "--stdout" in shell("submit", "--stdout", "/log", "noop").err
+    assert "--stdout" in cli("submit", "--stdout", "/log", "noop").err
     assert not cluster.tasks
 
 
-def test_redirected_stdout_is_not_printed(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_redirected_stdout_is_not_printed(cli: CliRunner, cluster: ThreadedCluster) -> None:
     def run_task(task_id: str) -> str:
-        file = cluster.start(task_id).stdout
-        cluster.write(task_id, b"out\n", b"err\n")
-        cluster.end(task_id)
+        file = cluster.start_task(task_id).stdout
+        cluster.write_output(task_id, b"out\n", b"err\n")
+        cluster.finish_task(task_id)
         return file
 
     for task_id, array, file in (
@@ -223,13 +223,13 @@ def test_redirected_stdout_is_not_printed(shell: Shell, cluster: ThreadedCluster
     ):
         with ThreadPoolExecutor(1) as pool:
             stdout_path = pool.submit(run_task, task_id)
-            result = shell("run", "-q", "--cwd", ".", "--stdout", "logs/{s.}.log", *array, "true")
+            result = cli("run", "-q", "--cwd", ".", "--stdout", "logs/{s.}.log", *array, "true")
         assert stdout_path.result() == file
         assert (result.code, result.out, result.err) == (0, "", "err\n")
-        assert shell("logs", task_id).out == "out\n"
+        assert cli("logs", task_id).out == "out\n"
 
 
-def test_rows_writing_same_file_trigger_warning(shell: Shell) -> None:
+def test_rows_writing_same_file_trigger_warning(cli: CliRunner) -> None:
     Path("s.csv").write_text("the id,r\na,L1\na,L2\n")
     argv = ("run", "--dry-run", "--each-row", "s.csv", "--cwd")
     for redirection in (
@@ -239,7 +239,7 @@ def test_rows_writing_same_file_trigger_warning(shell: Shell) -> None:
         ">| $HOME/{the id}",
         ">{r//}/x",
     ):
-        assert "several tasks overwrite" in shell(*argv, ".", "cat {r} " + redirection).err, redirection
+        assert "several tasks overwrite" in cli(*argv, ".", "cat {r} " + redirection).err, redirection
     for redirection in (
         ">> {the id}",
         ">{the id}.{r}",
@@ -248,24 +248,24 @@ def test_rows_writing_same_file_trigger_warning(shell: Shell) -> None:
         "; cd {r}; ls >{the id}",
         ">x",
     ):
-        assert shell(*argv, ".", "cat {r} " + redirection).err == "", redirection
-    assert "write a with >" in shell(*argv, ".", "bash", "-ec", "cat {r} >{the id}").err
-    assert shell(*argv, "private", "cat {r} >{the id}").err == ""
+        assert cli(*argv, ".", "cat {r} " + redirection).err == "", redirection
+    assert "write a with >" in cli(*argv, ".", "bash", "-ec", "cat {r} >{the id}").err
+    assert cli(*argv, "private", "cat {r} >{the id}").err == ""
 
 
 @pytest.mark.parametrize("extra_columns", [0, 20])
-def test_misspelled_column_placeholder_is_rejected(shell: Shell, extra_columns: int) -> None:
+def test_misspelled_column_placeholder_is_rejected(cli: CliRunner, extra_columns: int) -> None:
     header = "r,Sample ID,read_group,mass (kg)" + "".join(f",c{number}" for number in range(extra_columns))
     Path("s.csv").write_text(f"{header}\n1,2,3,4{',5' * extra_columns}\n")
     argv = ("run", "--dry-run", "--each-row", "s.csv", "echo", "{r}")
     for text in ("{Sample Id}", "{ Sample ID }", "{sample  id/.}", "{read group}", "{Mass (kg)}"):
-        result = shell(*argv, text)
+        result = cli(*argv, text)
         assert result.code == ExitCode.NOT_RUN, text
         assert "{Sample ID}" in result.err, text
-    assert shell(*argv, "{Sample ID.}", "{print read_group}", "{r++}", '{"r": 1}').code == 0
+    assert cli(*argv, "{Sample ID.}", "{print read_group}", "{r++}", '{"r": 1}').code == 0
 
 
-def test_csv_delimiter_is_detected(shell: Shell) -> None:
+def test_csv_delimiter_is_detected(cli: CliRunner) -> None:
     for table in (
         "\ufeffsep=;\r\na;b\r\n1;2\r\n",
         '"sep=|"\na|b\n1|2\n',
@@ -276,25 +276,25 @@ def test_csv_delimiter_is_detected(shell: Shell) -> None:
         '"c,\nd";a;b\n0;1;2\n',
     ):
         Path("s.csv").write_text(table)
-        assert shell("run", "--dry-run", "--each-row", "s.csv", "echo {a} {b}").out == "echo 1 2\n", table
+        assert cli("run", "--dry-run", "--each-row", "s.csv", "echo {a} {b}").out == "echo 1 2\n", table
 
     Path("s.csv").write_text("sep=;\na;b\n1\n")
-    assert "line 3" in shell("run", "--each-row", "s.csv", "echo {a}").err
+    assert "line 3" in cli("run", "--each-row", "s.csv", "echo {a}").err
 
 
-def test_task_list_csv_is_valid_each_row_input(shell: Shell) -> None:
+def test_task_list_csv_is_valid_each_row_input(cli: CliRunner) -> None:
     Path("lines").write_text("a\n")
     command = ("echo", "{}", "{name}", "{kind/}", "{file}")
     values = ("--each-line", "lines", "--each", "name=b", "--each", "kind=x/c", "--each", "file=d")
-    shell("run", "-d", "--name", "conv", *values, *command)
-    Path("rest.csv").write_text(shell("task", "list", "conv", "-o", "csv").out)
-    assert shell("run", "--dry-run", "--each-row", "rest.csv", *command).out == "echo a b c d\n"
-    assert shell("run", "-d", "--name", "rest", "--each-row", "rest.csv", "echo", "{}").code == 0
-    assert "echo a," in shell("task", "list", "rest", "-o", "csv").out
+    cli("run", "-d", "--name", "conv", *values, *command)
+    Path("rest.csv").write_text(cli("task", "list", "conv", "-o", "csv").out)
+    assert cli("run", "--dry-run", "--each-row", "rest.csv", *command).out == "echo a b c d\n"
+    assert cli("run", "-d", "--name", "rest", "--each-row", "rest.csv", "echo", "{}").code == 0
+    assert "echo a," in cli("task", "list", "rest", "-o", "csv").out
 
 
-def test_oversized_command_suggests_max_args_bytes(shell: Shell) -> None:
+def test_oversized_command_suggests_max_args_bytes(cli: CliRunner) -> None:
     argv = ("run", "-d", "echo", *["x" * 1000] * 229)
-    assert "raftctl settings max_args_bytes=" in shell(*argv).err
-    shell("settings", "max_args_bytes=300000")
-    assert shell(*argv).code == 0
+    assert "raftctl settings max_args_bytes=" in cli(*argv).err
+    cli("settings", "max_args_bytes=300000")
+    assert cli(*argv).code == 0

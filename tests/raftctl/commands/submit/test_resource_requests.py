@@ -13,22 +13,22 @@ from raftctl.client.submission import Graph
 from raftd.errors import ExitCode, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.slot.resource_limits import memory_request_reason
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 
 OPTIONS = ("--cpus", "2", "--mem", "8.1G", "--gpus", "0.5", "--limit", "db=2", "--grace", "2m")
 JSON_TASK = {"kind": "noop", "cpus": 2, "mem": "8.1G", "gpus": 0.5, "limits": {"db": 2}, "grace": "2m"}
 RESOURCES = {"memory_mib": 8295, "milli_gpus": 500, "limits": {"db": 2}}
 
 
-def test_flags_and_json_request_same_resources(shell: Shell, tmp_path: Path) -> None:
+def test_flags_and_json_request_same_resources(cli: CliRunner, tmp_path: Path) -> None:
     (tmp_path / "task").write_text(json.dumps(JSON_TASK))
     (tmp_path / "graph").write_text(json.dumps({"tasks": [JSON_TASK]}))
-    shell("submit", *OPTIONS, "noop")
-    shell("submit", "--file", str(tmp_path / "task"))
-    shell("submit", "--file", str(tmp_path / "graph"))
+    cli("submit", *OPTIONS, "noop")
+    cli("submit", "--file", str(tmp_path / "task"))
+    cli("submit", "--file", str(tmp_path / "graph"))
 
-    tasks = shell("task", "list", "-o", "json").value
+    tasks = cli("task", "list", "-o", "json").json()
     assert [(task["slots"], task["resources"], task["grace_ms"]) for task in tasks] == [
         (2, RESOURCES, 120_000)
     ] * 3
@@ -41,33 +41,33 @@ def test_flags_and_json_request_same_resources(shell: Shell, tmp_path: Path) -> 
         "--limit db", "--limit db=0", "--limit =1", "--limit db=1 --limit db=2", "--grace 11m",
     ],
 )  # fmt: skip
-def test_invalid_resource_request_is_rejected_with_hint(shell: Shell, options: str) -> None:
-    result = shell("submit", *options.split(), "noop")
+def test_invalid_resource_request_is_rejected_with_hint(cli: CliRunner, options: str) -> None:
+    result = cli("submit", *options.split(), "noop")
     assert result.code == ExitCode.USAGE
     assert "\ntry: " in result.err
-    assert shell("task", "list", "-o", "json").value == []
+    assert cli("task", "list", "-o", "json").json() == []
 
 
-def test_info_shows_resource_usage(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "noop", "--array", "1-4")
-    cluster.end("t1", pb.TASK_STATE_FAILED, usage=(3 << 30, 1_500))
-    cluster.end("t2", usage=(500 << 20, 2_000))
-    cluster.end("t3", usage=(0, 0))
-    cluster.end("t4")
+def test_info_shows_resource_usage(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop", "--array", "1-4")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED, usage=(3 << 30, 1_500))
+    cluster.finish_task("t2", usage=(500 << 20, 2_000))
+    cluster.finish_task("t3", usage=(0, 0))
+    cluster.finish_task("t4")
 
-    usages = [task["attempts"][0]["usage"] for task in shell("task", "info", "t1-t4", "-o", "json").value]
+    usages = [task["attempts"][0]["usage"] for task in cli("task", "info", "t1-t4", "-o", "json").json()]
     assert usages == [
         {"peak_memory_bytes": 3 << 30, "cpu_ms": 1_500},
         {"peak_memory_bytes": 500 << 20, "cpu_ms": 2_000},
         {"peak_memory_bytes": 0, "cpu_ms": 0},
         None,
     ]
-    assert shell("job", "info", "j1", "-o", "json").value["usage"] == {
+    assert cli("job", "info", "j1", "-o", "json").json()["usage"] == {
         "peak_memory_bytes": 3 << 30,
         "cpu_ms": 3_500,
     }
-    assert "500M" in shell("task", "info", "t2").out
-    assert "3G" in shell("job", "info", "j1").out
+    assert "500M" in cli("task", "info", "t2").out
+    assert "3G" in cli("job", "info", "j1").out
 
 
 @pytest.fixture
@@ -91,36 +91,38 @@ def test_sdk_rejects_invalid_resource_requests(client: Client, options: dict[str
 
 
 def test_cancel_is_idempotent_during_grace_period(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tests.raftctl.harness.slots.FakeSlotPool.stop", lambda *_: None)
-    shell("submit", "noop", "--grace", "2m")
-    cluster.start("t1")
-    assert shell("cancel", "t1").out == shell("cancel", "t1").out == "t1 is being stopped\n"
+    cli("submit", "noop", "--grace", "2m")
+    cluster.start_task("t1")
+    assert cli("cancel", "t1").out == cli("cancel", "t1").out == "t1 is being stopped\n"
 
 
 @pytest.mark.parametrize("array_window", [2, 10], ids=["large", "small"])
 def test_out_of_memory_hint_retries_with_larger_request(
-    shell: Shell, cluster: ThreadedCluster, array_window: int
+    cli: CliRunner, cluster: ThreadedCluster, array_window: int
 ) -> None:
-    assert shell("settings", f"array_window={array_window}").code == 0
-    shell("submit", "noop", "--array", "1-3", "--limit", "db=3")
+    assert cli("settings", f"array_window={array_window}").code == 0
+    cli("submit", "noop", "--array", "1-3", "--limit", "db=3")
     for task_id, used_mib in (("t1", 121), ("t2", 800), ("t3", 500)):
-        cluster.end(task_id, pb.TASK_STATE_FAILED, reason=memory_request_reason(used_mib << 20, 104 << 20))
-    assert "try: raftctl retry t1 --mem 160M" in shell("wait", "t1").out
+        cluster.finish_task(
+            task_id, pb.TASK_STATE_FAILED, reason=memory_request_reason(used_mib << 20, 104 << 20)
+        )
+    assert "try: raftctl retry t1 --mem 160M" in cli("wait", "t1").out
 
-    hint = shell("wait", "j1").err.rpartition("raftctl ")[2]
+    hint = cli("wait", "j1").err.rpartition("raftctl ")[2]
     assert hint == "retry j1 --mem 1G\n"
-    assert shell(*hint.split()).code == 0
+    assert cli(*hint.split()).code == 0
     assert cluster.tasks["t1"].resources == pb.Resources(memory_mib=1024, limits={"db": 3})
-    assert "and a unit" in shell("retry", "t1", "--mem", "8").err
+    assert "and a unit" in cli("retry", "t1", "--mem", "8").err
 
-    shell("submit", "--name", "yearly", "--cron", "0 0 1 1 *", "noop")
-    assert "replace" in shell("retry", "yearly", "--mem", "1G").err
+    cli("submit", "--name", "yearly", "--cron", "0 0 1 1 *", "noop")
+    assert "replace" in cli("retry", "yearly", "--mem", "1G").err
 
 
-def test_overridden_cuda_variables_trigger_warning(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overridden_cuda_variables_trigger_warning(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_DEVICE_ORDER", "FASTEST_FIRST")
     argv = ("--env", "CUDA_VISIBLE_DEVICES=7", "true")
-    assert shell("run", "--dry-run", *argv).err == ""
-    assert shell("run", "--dry-run", "--gpus", "1", *argv).err.count("note: CUDA_") == 2
+    assert cli("run", "--dry-run", *argv).err == ""
+    assert cli("run", "--dry-run", "--gpus", "1", *argv).err.count("note: CUDA_") == 2

@@ -11,7 +11,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Condition, Dependency
 from raftctl.client.submission import Submission
 from raftd.errors import ExitCode
-from tests.raftctl.harness.shell import CommandResult, Shell
+from tests.raftctl.harness.cli_runner import CliRunner, CommandResult
 
 
 @pytest.fixture(autouse=True)
@@ -31,12 +31,12 @@ def submissions(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Submiss
 
 
 def test_detached_run_prints_id_and_does_not_buffer_output(
-    shell: Shell, submissions: list[Submission]
+    cli: CliRunner, submissions: list[Submission]
 ) -> None:
-    assert shell("run", "-d", "ls", "-d") == CommandResult(0, "submitted t1\n", "")
-    assert shell("run", "-qd", "--", "sort a | uniq") == CommandResult(0, "t2\n", "")
+    assert cli("run", "-d", "ls", "-d") == CommandResult(0, "submitted t1\n", "")
+    assert cli("run", "-qd", "--", "sort a | uniq") == CommandResult(0, "t2\n", "")
 
-    job = shell("run", "--detach", "-o", "json", "--each", "n=1,2", "echo", "{n}").value
+    job = cli("run", "--detach", "-o", "json", "--each", "n=1,2", "echo", "{n}").json()
     assert (job["job_id"], job["task_ids"]) == ("j1", ["t3", "t4"])
     assert [submission.args for submission in submissions] == [
         ("ls", "-d"),
@@ -47,32 +47,32 @@ def test_detached_run_prints_id_and_does_not_buffer_output(
 
 
 def test_detached_run_prints_stdin_and_download_hints(
-    shell: Shell, submissions: list[Submission], monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, submissions: list[Submission], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"b\na\n")))
-    stdin_hint, download_hint = shell("run", "-d", "--out", "sorted", "sort", "-o", "sorted").err.splitlines()
+    stdin_hint, download_hint = cli("run", "-d", "--out", "sorted", "sort", "-o", "sorted").err.splitlines()
     assert "</dev/null" in stdin_hint
     assert "raftctl result t1 --into DIR" in download_hint
     assert submissions[0].stdin == b"b\na\n"
 
 
-def test_usage_error_exit_code_depends_on_detach(shell: Shell, submissions: list[Submission]) -> None:
+def test_usage_error_exit_code_depends_on_detach(cli: CliRunner, submissions: list[Submission]) -> None:
     for argv in ("--cpus 0 true", "--nope true", "-o yaml true"):
-        assert shell("run", "-d", *argv.split()).code == ExitCode.USAGE
-        assert shell("run", *argv.split(), "-d").code == ExitCode.NOT_RUN
-    assert shell("run", "-d", "--wait", "true").code == ExitCode.USAGE
+        assert cli("run", "-d", *argv.split()).code == ExitCode.USAGE
+        assert cli("run", *argv.split(), "-d").code == ExitCode.NOT_RUN
+    assert cli("run", "-d", "--wait", "true").code == ExitCode.USAGE
     assert not submissions
-    assert "-d, --detach" in shell("run", "-h").out
+    assert "-d, --detach" in cli("run", "-h").out
 
 
-def test_after_and_in_accept_all_selectors(shell: Shell, submissions: list[Submission]) -> None:
-    shell("run", "-d", "--name", "map", "--out", "*", "--array", "1-2", "echo", "{}")
-    shell("run", "-d", "--name", "a:b", "--out", "*", "true")
+def test_after_and_in_accept_all_selectors(cli: CliRunner, submissions: list[Submission]) -> None:
+    cli("run", "-d", "--name", "map", "--out", "*", "--array", "1-2", "echo", "{}")
+    cli("run", "-d", "--name", "a:b", "--out", "*", "true")
     after = ("map", "t1,t2:any", "a:b:any,last")
     inputs = ("map:*.csv", "a:b:c", "t1,last")
     options = [f"--after={selector}" for selector in after] + [f"--in={selector}" for selector in inputs]
 
-    result = shell("run", "-d", *options, "true")
+    result = cli("run", "-d", *options, "true")
     assert result.code == 0, result.err
 
     dependencies = [f"{dependency.id}:{dependency.condition}" for dependency in submissions[-1].after]
@@ -80,15 +80,15 @@ def test_after_and_in_accept_all_selectors(shell: Shell, submissions: list[Submi
     assert submissions[-1].inputs == ("j1:*.csv", "t3:c", "t1", "t3")
 
     for option in ("--after=mpa", "--in=mpa:*.csv"):
-        result = shell("run", "-d", option, "true")
+        result = cli("run", "-d", option, "true")
         assert result.code == ExitCode.NOT_FOUND
         assert "'mpa'" in result.err
 
 
-def test_submission_file_accepts_selectors(shell: Shell, submissions: list[Submission]) -> None:
-    shell("run", "-d", "--name", "map", "--out", "*", "true")
+def test_submission_file_accepts_selectors(cli: CliRunner, submissions: list[Submission]) -> None:
+    cli("run", "-d", "--name", "map", "--out", "*", "true")
     Path("one.json").write_text('{"kind": "noop", "after": ["last:any"], "inputs": ["map:out"]}')
-    assert shell("submit", "--file", "one.json").code == 0
+    assert cli("submit", "--file", "one.json").code == 0
     assert submissions[-1].after == (Dependency("t1", Condition.ANY),)
     assert submissions[-1].inputs == ("t1:out",)
 
@@ -97,6 +97,6 @@ def test_submission_file_accepts_selectors(shell: Shell, submissions: list[Submi
         {"id": "second", "kind": "noop", "after": ["frist"]},
     ]
     Path("graph.json").write_text(json.dumps({"tasks": tasks}))
-    stderr = shell("submit", "--file", "graph.json").err
+    stderr = cli("submit", "--file", "graph.json").err
     for part in ("graph.json", "'second'", "'frist'"):
         assert part in stderr

@@ -10,8 +10,8 @@ from raftctl import Client, Submission
 from raftd.errors import ExitCode, InvalidRequest, PermissionDenied
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Fire
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 from tests.support.waiting import wait_until
 
 RARE_CRON = "0 0 */28 2 1#5"
@@ -25,98 +25,98 @@ def fire(cluster: ThreadedCluster, number: int = 1) -> None:
 
 
 def test_schedule_shows_fire_times_and_is_not_pending(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftd.base.cron.local_timezone", lambda: "Asia/Tokyo")
-    stderr = shell("run", "-d", "--cron", RARE_CRON, "--stdin", "/dev/null", "true").err
+    stderr = cli("run", "-d", "--cron", RARE_CRON, "--stdin", "/dev/null", "true").err
     assert "Asia/Tokyo" in stderr
     assert stderr.count("-02-29 00:00 JST") == 3
 
-    status = shell("status", "-o", "json").value
+    status = cli("status", "-o", "json").json()
     assert (status["pending"], status["scheduled"]) == (0, 1)
-    assert shell("task", "list", "--state", "pending", "-q").out == ""
+    assert cli("task", "list", "--state", "pending", "-q").out == ""
 
     fire(cluster)
     for command in ("task list --state scheduled", "task info t1", "status"):
-        stdout = shell(*command.split()).out
+        stdout = cli(*command.split()).out
         assert "2044-02-29 00:00 JST" in stdout
         assert "t2" in stdout
 
-    schedule, run = shell("task", "list", "-o", "json").value
+    schedule, run = cli("task", "list", "-o", "json").json()
     assert (schedule["state"], schedule["schedule"]["next_at"][:16]) == ("scheduled", "2044-02-28T15:00")
     assert (run["schedule_id"], run["scheduled_at"]) == ("t1", schedule["schedule"]["last_run_at"])
-    assert "RAFTD_SCHEDULED_AT" in cluster.start("t2").environment({})
+    assert "RAFTD_SCHEDULED_AT" in cluster.start_task("t2").environment({})
 
 
-def test_name_resolves_to_schedule_or_latest_run(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "noop", "--name", "backup", "--cron", RARE_CRON)
-    assert shell("logs", "backup").code == ExitCode.NOT_FOUND
+def test_name_resolves_to_schedule_or_latest_run(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop", "--name", "backup", "--cron", RARE_CRON)
+    assert cli("logs", "backup").code == ExitCode.NOT_FOUND
 
     for run in ("t2", "t3"):
         fire(cluster)
-        cluster.write(run, f"from {run}\n".encode())
-        cluster.end(run, inline=run.encode())
-    assert shell("logs", "backup").out == shell("logs", "-f", "t1").out == "from t3\n"
+        cluster.write_output(run, f"from {run}\n".encode())
+        cluster.finish_task(run, inline=run.encode())
+    assert cli("logs", "backup").out == cli("logs", "-f", "t1").out == "from t3\n"
 
     for command in ("wait", "result"):
-        assert shell(command, "backup").out.startswith("t3")
-        result = shell(command, "t1")
+        assert cli(command, "backup").out.startswith("t3")
+        result = cli(command, "t1")
         assert result.code == ExitCode.USAGE
         assert "t3" in result.err
 
     fire(cluster)
-    assert "raftctl cancel t1" in shell("cancel", "all").err
-    assert shell("task", "list", "--state", "cancelled", "-q").out == "t4\n"
+    assert "raftctl cancel t1" in cli("cancel", "all").err
+    assert cli("task", "list", "--state", "cancelled", "-q").out == "t4\n"
 
     fire(cluster)
-    assert shell("submit", "noop", "--after", "backup").code == ExitCode.USAGE
-    assert shell("cancel", "backup").out == "t1 cancelled\nt5 cancelled\n"
+    assert cli("submit", "noop", "--after", "backup").code == ExitCode.USAGE
+    assert cli("cancel", "backup").out == "t1 cancelled\nt5 cancelled\n"
 
 
-def test_schedule_can_be_triggered_and_replaced_by_name(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_schedule_can_be_triggered_and_replaced_by_name(cli: CliRunner, cluster: ThreadedCluster) -> None:
     argv = ("submit", "noop", "--name", "backup", "--cron", RARE_CRON)
-    shell(*argv)
-    assert "--replace" in shell(*argv).err
+    cli(*argv)
+    assert "--replace" in cli(*argv).err
 
-    shell("submit", "noop", "--name", "backup")
-    assert shell("retry", "backup", "-q").out == "t3\n"
-    assert shell(*argv, "--replace", "-q").out == "t4\n"
-    assert "t3 has not finished" in shell("retry", "backup").err
+    cli("submit", "noop", "--name", "backup")
+    assert cli("retry", "backup", "-q").out == "t3\n"
+    assert cli(*argv, "--replace", "-q").out == "t4\n"
+    assert "t3 has not finished" in cli("retry", "backup").err
 
-    cluster.end("t2")
-    cluster.end("t3", pb.TASK_STATE_FAILED)
-    assert shell("wait", "backup").code == ExitCode.TASK_FAILED
+    cluster.finish_task("t2")
+    cluster.finish_task("t3", pb.TASK_STATE_FAILED)
+    assert cli("wait", "backup").code == ExitCode.TASK_FAILED
     for command in ("task list --state scheduled", "task info backup", "status"):
-        assert "t3 failed" in shell(*command.split()).out, command
+        assert "t3 failed" in cli(*command.split()).out, command
 
 
-def test_replacement_can_change_limit_once_unused(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_replacement_can_change_limit_once_unused(cli: CliRunner, cluster: ThreadedCluster) -> None:
     argv = ("submit", "noop", "-q", "--name", "backup", "--cron", RARE_CRON, "--replace", "--limit")
-    shell(*argv, "db=1")
-    shell("retry", "backup")
-    assert "=2 conflicts with t2 " in shell(*argv, "db=2").err
-    cluster.end("t2")
-    assert shell(*argv, "db=2").out == "t3\n"
-    assert "has db=2" in shell("submit", "noop", "--limit", "db=1").err
+    cli(*argv, "db=1")
+    cli("retry", "backup")
+    assert "=2 conflicts with t2 " in cli(*argv, "db=2").err
+    cluster.finish_task("t2")
+    assert cli(*argv, "db=2").out == "t3\n"
+    assert "has db=2" in cli("submit", "noop", "--limit", "db=1").err
 
 
-def test_replacing_paused_schedule_suggests_resume(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replacing_paused_schedule_suggests_resume(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftctl.commands.waiting.messages.EXPLAIN_TIMEOUT_S", 30)
     argv = ("submit", "noop", "--name", "backup", "--cron", RARE_CRON, "--replace")
-    shell(*argv)
-    shell("pause", "backup")
-    assert "raftctl resume t2" in shell(*argv).err
+    cli(*argv)
+    cli("pause", "backup")
+    assert "raftctl resume t2" in cli(*argv).err
 
 
 def test_invalid_schedule_is_rejected_with_hint(
-    shell: Shell, cluster: ThreadedCluster, tmp_path: Path
+    cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
     file = tmp_path / "schedules.json"
     file.write_text(
         json.dumps([{"kind": "noop", "cron": RARE_CRON, "timezone": "Europe/Berlin"}, {"kind": "noop"}])
     )
 
-    assert "Europe/Berlin" in shell("submit", "--file", str(file)).err
+    assert "Europe/Berlin" in cli("submit", "--file", str(file)).err
     for argv in (
         ("noop", "--cron", "61 * * * *"),
         ("noop", "--cron", ""),
@@ -127,10 +127,10 @@ def test_invalid_schedule_is_rejected_with_hint(
         ("noop", "--after", "t1"),
         ("--file", str(file), "--wait"),
     ):
-        result = shell("submit", *argv)
+        result = cli("submit", *argv)
         assert result.code == ExitCode.USAGE, argv
         assert "\ntry: " in result.err, argv
-    assert "run -d" in shell("run", "--cron", RARE_CRON, "--stdin", "/dev/null", "true").err
+    assert "run -d" in cli("run", "--cron", RARE_CRON, "--stdin", "/dev/null", "true").err
     assert list(cluster.tasks) == ["t1", "t2"]
 
 
@@ -149,24 +149,24 @@ def test_leader_fires_due_schedule(cluster: ThreadedCluster) -> None:
         assert client.task("t2").schedule_id == "t1"
 
 
-def test_revocation_cancels_direct_and_nested_schedules(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_revocation_cancels_direct_and_nested_schedules(cli: CliRunner, cluster: ThreadedCluster) -> None:
     with Client(cluster.invite("anna", "submitter")) as client:
         client.submit_many([Submission("noop", cron=RARE_CRON), Submission("noop")])
     with Client(
-        replace(cluster.endpoints, token=cluster.start("t2").credentials["RAFTCTL_TOKEN"])
+        replace(cluster.endpoints, token=cluster.start_task("t2").credentials["RAFTCTL_TOKEN"])
     ) as task_client:
         task_client.submit(Submission("noop", cron=RARE_CRON))
 
     state = cluster.nodes["n1"].member.state
     assert [schedule.invitation for _, schedule in state.schedules()] == [state.invitations[0].id] * 2
-    assert "t1 t3" in shell("cluster", "revoke", "anna").err
-    assert shell("task", "list", "--state", "cancelled", "-q").out == "t1\nt3\n"
+    assert "t1 t3" in cli("cluster", "revoke", "anna").err
+    assert cli("task", "list", "--state", "cancelled", "-q").out == "t1\nt3\n"
 
 
 def test_task_cannot_create_schedule_after_invitation_expires(cluster: ThreadedCluster) -> None:
     with Client(cluster.invite("anna", "submitter")) as client:
         client.submit(Submission("noop"))
-    token = cluster.start("t1").credentials["RAFTCTL_TOKEN"]
+    token = cluster.start_task("t1").credentials["RAFTCTL_TOKEN"]
     cluster.call(lambda: setattr(cluster.nodes["n1"].member.state, "invitations", ()))
     with (
         Client(replace(cluster.endpoints, token=token)) as task_client,

@@ -10,8 +10,8 @@ import pytest
 
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 from tests.support.doc_examples import Command, File, recipe
 
 
@@ -21,12 +21,12 @@ def _empty_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
 
 
-def submit_stage(shell: Shell, name: str, *options: str) -> None:
-    result = shell("run", "-d", "--name", name, "--each", "s=a,b,c", "--out", "*", *options, "tool", "{s}")
+def submit_stage(cli: CliRunner, name: str, *options: str) -> None:
+    result = cli("run", "-d", "--name", name, "--each", "s=a,b,c", "--out", "*", *options, "tool", "{s}")
     assert result.code == 0, result.err
 
 
-def test_retry_requeues_failed_sample_in_all_stages(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_retry_requeues_failed_sample_in_all_stages(cli: CliRunner, cluster: ThreadedCluster) -> None:
     csv_file, *commands = recipe("Sample sheet pipeline")
     assert isinstance(csv_file, File)
 
@@ -36,40 +36,40 @@ def test_retry_requeues_failed_sample_in_all_stages(shell: Shell, cluster: Threa
     for command, options in zip(commands, files, strict=False):
         assert isinstance(command, Command)
         argv = shlex.split(command.line.replace("logs/", f"{Path.cwd()}/logs/"))
-        result = shell("run", *options.split(), *argv[2:])
+        result = cli("run", *options.split(), *argv[2:])
         assert result.code == 0, result.err
 
     # Sample b (t2, t5, t8) fails in the first stage, while a and c complete all three.
-    cluster.end("t2", pb.TASK_STATE_FAILED)
+    cluster.finish_task("t2", pb.TASK_STATE_FAILED)
     for number, sample in zip((1, 4, 7, 3, 6, 9), "aaaccc", strict=True):
-        cluster.end(f"t{number}", files={f"{sample}.out": b"x"})
-    cluster.end("t10")
-    assert shell("wait", "count").code == ExitCode.TASK_FAILED
+        cluster.finish_task(f"t{number}", files={f"{sample}.out": b"x"})
+    cluster.finish_task("t10")
+    assert cli("wait", "count").code == ExitCode.TASK_FAILED
 
-    assert shell("retry", "t2", "-q").out.split() == ["j1", "j2", "j3"]
+    assert cli("retry", "t2", "-q").out.split() == ["j1", "j2", "j3"]
     for task_id in ("t2", "t5", "t8"):
-        cluster.end(task_id, files={"b.out": b"x"})
-    assert [task["task_id"] for task in shell("wait", "count", "-o", "json").value] == ["t7", "t8", "t9"]
-    assert shell("wait", "map", "sort", "count").code == 0
+        cluster.finish_task(task_id, files={"b.out": b"x"})
+    assert [task["task_id"] for task in cli("wait", "count", "-o", "json").json()] == ["t7", "t8", "t9"]
+    assert cli("wait", "map", "sort", "count").code == 0
 
-    submit_stage(shell, "later", "--after", "count:each", "--in", "count:{s}.out")
+    submit_stage(cli, "later", "--after", "count:each", "--in", "count:{s}.out")
     assert [list(cluster.tasks[f"t{number}"].inputs) for number in (11, 12)] == [["t7:a.out"], ["t8:b.out"]]
 
 
-def test_file_submission_supports_per_element_dependencies(shell: Shell, cluster: ThreadedCluster) -> None:
-    submit_stage(shell, "map")
+def test_file_submission_supports_per_element_dependencies(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    submit_stage(cli, "map")
     Path("next.json").write_text(
         json.dumps({"kind": "shell", "args": ["echo", "{s}"], "each": {"s": ["a", "b"]}, "after": "map:each"})
     )
 
-    result = shell("submit", "--file", "next.json")
+    result = cli("submit", "--file", "next.json")
     assert result.code == ExitCode.USAGE
     assert len(cluster.tasks) == 3
     assert "j1 has 3 tasks" in result.err
 
     Path("next.json").write_text(json.dumps({"kind": "noop", "array": "0-2", "after": "map:each"}))
-    assert shell("submit", "--file", "next.json").code == 0
+    assert cli("submit", "--file", "next.json").code == 0
 
     for task_id in ("t1", "t2"):
-        cluster.end(task_id, pb.TASK_STATE_FAILED)
-    assert "4 tasks queued (j1 j2)" in shell("retry", "map").out
+        cluster.finish_task(task_id, pb.TASK_STATE_FAILED)
+    assert "4 tasks queued (j1 j2)" in cli("retry", "map").out

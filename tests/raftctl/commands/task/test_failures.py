@@ -10,27 +10,27 @@ from raftctl.client.process.user import current_user
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel, Occupy
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 
 FAILED = pb.TASK_STATE_FAILED
 
 
 @pytest.fixture
-def _failed_job(shell: Shell, cluster: ThreadedCluster) -> None:
+def _failed_job(cli: CliRunner, cluster: ThreadedCluster) -> None:
     """Run an array of four tasks; two of them fail for the same reason, and one for another."""
-    shell("submit", "noop", "--array", "0-3", "--name", "prices")
+    cli("submit", "noop", "--array", "0-3", "--name", "prices")
     for number, reason in ((1, "ValueError: price -1"), (2, "exit status 3"), (4, "ValueError: price -4")):
-        cluster.write(f"t{number}", b"one\ntwo\n", b"Traceback\n%d\n" % number)
-        cluster.end(f"t{number}", FAILED, reason=reason)
-    cluster.write("t3", b"fine\n")
-    cluster.end("t3")
+        cluster.write_output(f"t{number}", b"one\ntwo\n", b"Traceback\n%d\n" % number)
+        cluster.finish_task(f"t{number}", FAILED, reason=reason)
+    cluster.write_output("t3", b"fine\n")
+    cluster.finish_task("t3")
 
 
 @pytest.mark.usefixtures("_failed_job")
-def test_failed_tasks_are_listed_with_their_reasons(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_tasks_are_listed_with_their_reasons(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
-    lines = shell("task", "list", "--state", "failed").out.splitlines()
+    lines = cli("task", "list", "--state", "failed").out.splitlines()
     assert [line.split()[0] for line in lines] == ["ID", "t1", "t2", "t4"]
     assert lines[1].endswith("ValueError: price -1")
     assert all(len(line) <= 80 for line in lines)
@@ -38,12 +38,12 @@ def test_failed_tasks_are_listed_with_their_reasons(shell: Shell, monkeypatch: p
 
 
 @pytest.mark.usefixtures("_failed_job")
-def test_job_info_groups_similar_failures(shell: Shell) -> None:
-    stdout = shell("job", "info", "last").out
+def test_job_info_groups_similar_failures(cli: CliRunner) -> None:
+    stdout = cli("job", "info", "last").out
     assert "2 x e.g. ValueError: price -1 (0, 3)" in stdout
     assert "1 x exit status 3 (1)" in stdout
 
-    largest_group, _ = shell("job", "info", "last", "-o", "json").value["failures"]
+    largest_group, _ = cli("job", "info", "last", "-o", "json").json()["failures"]
     assert largest_group == {
         "reason": "ValueError: price …",
         "reason_code": "task_error",
@@ -54,70 +54,70 @@ def test_job_info_groups_similar_failures(shell: Shell) -> None:
 
 
 @pytest.mark.usefixtures("_failed_job")
-def test_logs_failed_prints_only_failed_tasks(shell: Shell) -> None:
-    result = shell("logs", "j1", "--failed", "--tail", "3")
+def test_logs_failed_prints_only_failed_tasks(cli: CliRunner) -> None:
+    result = cli("logs", "j1", "--failed", "--tail", "3")
     assert result.out == "two\n" * 3
     expected = ["==> t1 prices[0] <==", "Traceback", "1", "t1 failed on n1 in 0ms: ValueError: price -1"]
     assert result.err.splitlines()[:4] == expected
-    assert shell("logs", "t3", "--failed").err == "no failed tasks\n"
-    assert shell("logs", "j1").out == "one\ntwo\n" * 2 + "fine\n" + "one\ntwo\n"
+    assert cli("logs", "t3", "--failed").err == "no failed tasks\n"
+    assert cli("logs", "j1").out == "one\ntwo\n" * 2 + "fine\n" + "one\ntwo\n"
 
 
-def test_logs_summarizes_tasks_that_never_ran(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "noop", "--array", "0-3")
+def test_logs_summarizes_tasks_that_never_ran(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop", "--array", "0-3")
     cluster.propose(Cancel(2, None), Cancel(3, None))
-    example, summary = shell("logs", "j1").err.splitlines()
+    example, summary = cli("logs", "j1").err.splitlines()
     assert example.startswith("t2 cancelled")
     assert summary.startswith("1 more task"), "pending tasks must not be counted"
 
-    shell("submit", "noop", "--array", "0-1", "--queue-timeout", "1ms")
-    shell("wait", "j2")
-    example, summary = shell("logs", "j2", "--failed").err.splitlines()
+    cli("submit", "noop", "--array", "0-1", "--queue-timeout", "1ms")
+    cli("wait", "j2")
+    example, summary = cli("logs", "j2", "--failed").err.splitlines()
     assert example.startswith("t5 failed")
     assert summary.endswith("raftctl task list j2")
 
 
-def test_task_cancelled_before_start_reports_no_lost_output(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "noop", "--array", "0-0")
+def test_task_cancelled_before_start_reports_no_lost_output(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop", "--array", "0-0")
     cluster.call(lambda: cluster.nodes["n1"].slots.set_added(0, False))  # no attempt can begin in this slot
     cluster.propose(Occupy(1, "n1", 1, 0))
-    shell("cancel", "j1")
-    shell("wait", "j1")
-    assert shell("logs", "j1").err == f"t1 cancelled on n1: cancelled by {current_user()}\n"
+    cli("cancel", "j1")
+    cli("wait", "j1")
+    assert cli("logs", "j1").err == f"t1 cancelled on n1: cancelled by {current_user()}\n"
 
 
 @pytest.mark.usefixtures("_failed_job")
-def test_name_selects_newest_task_or_job(shell: Shell, cluster: ThreadedCluster, tmp_path: Path) -> None:
-    assert shell("job", "info", "prices", "-q").out == "j1\n"
-    shell("submit", "noop", "--name", "exp1")
-    shell("submit", "noop", "--name", "exp1")
-    shell("submit", "noop")
-    cluster.end("t5")
-    assert shell("task", "info", "exp1", "-q").out == "t6\n"
-    assert shell("task", "list", "--name", "exp1", "-q").out == "t5\nt6\n"
+def test_name_selects_newest_task_or_job(cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path) -> None:
+    assert cli("job", "info", "prices", "-q").out == "j1\n"
+    cli("submit", "noop", "--name", "exp1")
+    cli("submit", "noop", "--name", "exp1")
+    cli("submit", "noop")
+    cluster.finish_task("t5")
+    assert cli("task", "info", "exp1", "-q").out == "t6\n"
+    assert cli("task", "list", "--name", "exp1", "-q").out == "t5\nt6\n"
 
-    cluster.write("t6", b"six\n")
-    assert shell("logs", "exp1").out == "six\n"
-    assert shell("cancel", "exp1", "-q").out == "t6\n"
+    cluster.write_output("t6", b"six\n")
+    assert cli("logs", "exp1").out == "six\n"
+    assert cli("cancel", "exp1", "-q").out == "t6\n"
 
-    result = shell("logs", "exp2")
+    result = cli("logs", "exp2")
     assert result.code == ExitCode.NOT_FOUND
     assert "'exp2'" in result.err
 
 
-def test_last_prefers_submission_from_same_terminal(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "noop")
+def test_last_prefers_submission_from_same_terminal(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop")
     cluster.submit(owner=current_user())  # from another terminal
-    assert shell("task", "info", "last", "-q").out == "t1\n"
+    assert cli("task", "info", "last", "-q").out == "t1\n"
 
-    shell("submit", "noop", "--array", "0-1")
+    cli("submit", "noop", "--array", "0-1")
     cluster.submit(owner=current_user())
-    assert shell("task", "info", "last", "-q").out == "t3\nt4\n"
-    assert shell("job", "info", "last", "-q").out == "j1\n"
+    assert cli("task", "info", "last", "-q").out == "t3\nt4\n"
+    assert cli("job", "info", "last", "-q").out == "j1\n"
 
     def change_request_id(response: pb.GetTaskResponse) -> None:
         response.task.request_id = "from-another-cluster"
 
     # If the saved id belongs to another cluster, `last` falls back to the user's newest task.
     cluster.nodes["n1"].response_hooks["GetTask"] = change_request_id
-    assert shell("task", "info", "last", "-q").out == "t5\n"
+    assert cli("task", "info", "last", "-q").out == "t5\n"

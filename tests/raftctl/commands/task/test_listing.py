@@ -3,15 +3,15 @@
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.arrays import ArrayRange
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 
 
-def test_list_filters_by_name_text_and_age(cluster: ThreadedCluster, shell: Shell) -> None:
+def test_list_filters_by_name_text_and_age(cluster: ThreadedCluster, cli: CliRunner) -> None:
     for name in ("exp1", "exp[2]", "my-exp"):
         cluster.submit(name=name)
     cluster.submit(array=ArrayRange.each({"lr": [0.1, 0.5]}), args=("--rate", "{lr}"))
-    cluster.end("t3", pb.TASK_STATE_FAILED, reason="OSError: disk /data is full")
+    cluster.finish_task("t3", pb.TASK_STATE_FAILED, reason="OSError: disk /data is full")
 
     for options, expected in (
         (("--name", "exp*"), "t1 t2"),
@@ -26,5 +26,5 @@ def test_list_filters_by_name_text_and_age(cluster: ThreadedCluster, shell: Shel
         (("--since", "1d", "--search", "exp"), "t1 t2 t3"),
         (("--since", "1ms", "--name", "exp1"), ""),  # the commands above took longer than this
     ):
-        assert shell("task", "list", "-q", *options).out.split() == expected.split(), options
-    assert shell("task", "list", "--since", "yesterday").code == ExitCode.USAGE
+        assert cli("task", "list", "-q", *options).out.split() == expected.split(), options
+    assert cli("task", "list", "--since", "yesterday").code == ExitCode.USAGE

@@ -10,27 +10,27 @@ from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel
 from raftd.spec.arrays import ArrayRange
+from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import BackgroundCommand, Shell
 from tests.support.waiting import wait_until
 
 
-def test_commands_apply_to_a_retried_job(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_commands_apply_to_a_retried_job(cli: CliRunner, cluster: ThreadedCluster) -> None:
     count = 3
-    cluster.hold()
+    cluster.pause_scheduling()
     cluster.submit(array=ArrayRange(1, count))
-    cluster.end("t1", pb.TASK_STATE_FAILED, reason="old reason")
-    shell("cancel", "j1")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED, reason="old reason")
+    cli("cancel", "j1")
 
-    assert shell("pause", "j1").out == "j1 has already finished\n"
-    shell("retry", "j1")
-    cluster.end("t1", pb.TASK_STATE_FAILED, reason="new reason")
-    assert shell("pause", "j1", "-o", "json").value["paused_count"] == count - 1
-    assert f"({count - 1} paused)" in shell("status").out
+    assert cli("pause", "j1").out == "j1 has already finished\n"
+    cli("retry", "j1")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED, reason="new reason")
+    assert cli("pause", "j1", "-o", "json").json()["paused_count"] == count - 1
+    assert f"({count - 1} paused)" in cli("status").out
     for line in ("resume j1", "task priority j1 5", "cancel j1"):
-        assert shell(*line.split()).out.startswith(f"j1: {count - 1} tasks"), line
+        assert cli(*line.split()).out.startswith(f"j1: {count - 1} tasks"), line
 
-    result = shell("wait", "j1")
+    result = cli("wait", "j1")
     assert result.code == ExitCode.TASK_FAILED
     assert f"j1 finished: 1 failed, {count - 1} cancelled" in result.out
     assert "new reason" in result.out
@@ -39,26 +39,26 @@ def test_commands_apply_to_a_retried_job(shell: Shell, cluster: ThreadedCluster)
 
 @pytest.mark.parametrize("options", [(), ("--array", "1-2"), ("--cron", "@yearly")])
 def test_paused_state_is_shown_until_resume(
-    shell: Shell, cluster: ThreadedCluster, options: tuple[str, ...]
+    cli: CliRunner, cluster: ThreadedCluster, options: tuple[str, ...]
 ) -> None:
-    cluster.hold()
-    shell("submit", "--name", "conv", *options, "noop")
+    cluster.pause_scheduling()
+    cli("submit", "--name", "conv", *options, "noop")
     for verb in ("pause", "resume"):
-        assert f"{verb}d" in shell(verb, "conv").out
+        assert f"{verb}d" in cli(verb, "conv").out
         for line in ("status", "task list", "task explain t1", "job info conv"):
-            assert ("paused" in shell(*line.split()).out) == (verb == "pause"), line
+            assert ("paused" in cli(*line.split()).out) == (verb == "pause"), line
 
 
 @pytest.mark.parametrize("selector", ["j1", "t1"])
 def test_waiting_for_paused_work_suggests_resume(
-    shell: Shell, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, selector: str
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, selector: str
 ) -> None:
     notices: list[str] = []
     monkeypatch.setattr(output, "notify", lambda _, text: notices.append(text))
-    cluster.hold()
+    cluster.pause_scheduling()
     cluster.submit(array=ArrayRange(1, 1))
-    shell("pause", selector)
-    command = BackgroundCommand(shell, "wait", selector)
+    cli("pause", selector)
+    command = BackgroundCommand(cli, "wait", selector)
     wait_until(lambda: notices, 30, "a notice is printed")
     cluster.propose(Cancel(job_id=1))
     command.result()

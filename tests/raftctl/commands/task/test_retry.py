@@ -15,11 +15,11 @@ from raftd.errors import ExitCode, Rejected
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel, Retry
 from raftd.spec.arrays import ArrayRange
+from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.command_process import spawn_command
 from tests.raftctl.harness.faults import Failure
-from tests.raftctl.harness.shell import BackgroundCommand, Shell
 from tests.support.waiting import eventually, wait_until
 
 DEADLINE_S = 30
@@ -35,50 +35,50 @@ def make_retry(task_id: int) -> Retry:
     return Retry(request_id=f"retry-{task_id}", digest=bytes(16), created_ms=0, task_id=task_id)
 
 
-def run_download_hint(shell: Shell, stderr: str) -> None:
+def run_download_hint(cli: CliRunner, stderr: str) -> None:
     """Run the suggested ``raftctl wait ID && raftctl result ID --into DIR``."""
     [line] = [line for line in stderr.splitlines() if "--into" in line]
     for command in line.split(" && "):
-        assert shell(*shlex.split(command.partition("raftctl ")[2])).code == 0
+        assert cli(*shlex.split(command.partition("raftctl ")[2])).code == 0
 
 
 @pytest.mark.parametrize("targets", ["j1", "t1", "j2 j1", "t1 t3"])
-def test_last_selects_all_requeued_work(shell: Shell, cluster: ThreadedCluster, targets: str) -> None:
-    shell("submit", "noop", "--array", "1-2")
-    shell("submit", "noop", "--array", "1-2", "--after", "j1:each")
-    shell("submit", "noop", "--after", "j2")
-    shell("submit", "noop")
-    cluster.end("t1", pb.TASK_STATE_FAILED)
+def test_last_selects_all_requeued_work(cli: CliRunner, cluster: ThreadedCluster, targets: str) -> None:
+    cli("submit", "noop", "--array", "1-2")
+    cli("submit", "noop", "--array", "1-2", "--after", "j1:each")
+    cli("submit", "noop", "--after", "j2")
+    cli("submit", "noop")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
     for task_id in ("t2", "t4", "t6"):
-        cluster.end(task_id)
+        cluster.finish_task(task_id)
 
-    result = shell("retry", "-q", *targets.split())
+    result = cli("retry", "-q", *targets.split())
     assert (result.code, set(result.out.split()) - {"t3"}) == (0, {"j1", "j2", "t5"})
 
-    cluster.end("t1")
-    cluster.end("t3")
-    cluster.end("t5", pb.TASK_STATE_FAILED)
-    assert shell("wait", "last").code == ExitCode.TASK_FAILED
+    cluster.finish_task("t1")
+    cluster.finish_task("t3")
+    cluster.finish_task("t5", pb.TASK_STATE_FAILED)
+    assert cli("wait", "last").code == ExitCode.TASK_FAILED
 
 
-def test_rejected_target_does_not_stop_the_others(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_rejected_target_does_not_stop_the_others(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit(count=2)
-    cluster.end("t1")
-    cluster.end("t2", pb.TASK_STATE_FAILED)
-    result = shell("retry", "-q", "t1", "t99", "t2")
+    cluster.finish_task("t1")
+    cluster.finish_task("t2", pb.TASK_STATE_FAILED)
+    result = cli("retry", "-q", "t1", "t99", "t2")
     assert (result.code, result.out) == (ExitCode.REJECTED, "t2\n")
 
 
-def test_retry_reports_blocked_and_paused_tasks(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "noop")
-    shell("submit", "noop")
-    shell("submit", "noop", "--after", "t1,t2")
-    shell("submit", "noop", "--after", "t1")
-    shell("pause", "t4")
-    shell("cancel", "t1", "t2")
+def test_retry_reports_blocked_and_paused_tasks(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop")
+    cli("submit", "noop")
+    cli("submit", "noop", "--after", "t1,t2")
+    cli("submit", "noop", "--after", "t1")
+    cli("pause", "t4")
+    cli("cancel", "t1", "t2")
 
-    result = shell("retry", "t1", "-o", "json")
-    assert (result.code, result.value["blocked_count"], result.value["paused_count"]) == (0, 1, 1)
+    result = cli("retry", "t1", "-o", "json")
+    assert (result.code, result.json()["blocked_count"], result.json()["paused_count"]) == (0, 1, 1)
     assert "raftctl resume t1 t4" in result.err
 
 
@@ -104,54 +104,54 @@ async def test_lost_response_returns_the_original_totals(cluster: ThreadedCluste
 @pytest.mark.ci
 @pytest.mark.parametrize(("options", "selector"), [((), "t1"), (("--array", "1-1"), "j1")])
 def test_failed_run_suggests_working_retry_and_download(
-    shell: Shell, cluster: ThreadedCluster, options: tuple[str, ...], selector: str
+    cli: CliRunner, cluster: ThreadedCluster, options: tuple[str, ...], selector: str
 ) -> None:
     with spawn_command(cluster, "run", *options, "--out", "a", "--into", "my dir/{}", "true") as command:
-        cluster.end("t1", pb.TASK_STATE_FAILED, exit_status=1)
-        assert command.end() != 0
+        cluster.finish_task("t1", pb.TASK_STATE_FAILED, exit_status=1)
+        assert command.wait() != 0
 
     stderr = "".join(command.err)
     assert f"raftctl retry {selector}\n" in stderr
 
-    shell("retry", selector)
-    cluster.end("t1", files={"a": b"done"})
-    run_download_hint(shell, stderr)
+    cli("retry", selector)
+    cluster.finish_task("t1", files={"a": b"done"})
+    run_download_hint(cli, stderr)
     assert [path.read_text() for path in Path("my dir").glob("*/a")] == ["done"]
 
 
 @pytest.mark.parametrize(("after", "targets"), [("t1", ["t1"]), ("j1", ["j1"]), ("t2:failed", [])])
 def test_run_suggests_retrying_its_failed_dependency(
-    shell: Shell, cluster: ThreadedCluster, after: str, targets: list[str]
+    cli: CliRunner, cluster: ThreadedCluster, after: str, targets: list[str]
 ) -> None:
     cluster.submit(array=ArrayRange(1, 2))
-    cluster.end("t1", pb.TASK_STATE_FAILED)
-    cluster.end("t2")
-    result = shell("run", "--after", after, "--out", "a", "true")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+    cluster.finish_task("t2")
+    result = cli("run", "--after", after, "--out", "a", "true")
     assert "t3 cancelled" in result.err
     assert re.findall(r"raftctl retry (\w+)", result.err) == targets
 
 
-def test_wait_suggests_no_retry_of_purged_failures(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_wait_suggests_no_retry_of_purged_failures(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit(array=ArrayRange(1, 2))
-    cluster.end("t1", pb.TASK_STATE_FAILED)
-    cluster.end("t2")
-    assert "raftctl retry" in shell("wait", "j1").err
-    shell("task", "purge", "t1")
-    assert "raftctl retry" not in shell("wait", "j1").err
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+    cluster.finish_task("t2")
+    assert "raftctl retry" in cli("wait", "j1").err
+    cli("task", "purge", "t1")
+    assert "raftctl retry" not in cli("wait", "j1").err
 
 
-def test_run_fails_if_it_missed_the_output_of_a_retry(shell: Shell, cluster: ThreadedCluster) -> None:
-    command = BackgroundCommand(shell, "run", "--array", "1-2", "--out", "{}.txt", "true")
+def test_run_fails_if_it_missed_the_output_of_a_retry(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    command = BackgroundCommand(cli, "run", "--array", "1-2", "--out", "{}.txt", "true")
     wait_until(cluster.watch_stream_count, DEADLINE_S, "the watch")
-    cluster.end("t1", pb.TASK_STATE_FAILED)
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
     cluster.propose(make_retry(1))
-    cluster.end("t1", files={"1.txt": b""})
-    cluster.end("t2", files={"2.txt": b""})
+    cluster.finish_task("t1", files={"1.txt": b""})
+    cluster.finish_task("t2", files={"2.txt": b""})
 
     result = command.result()
     assert result.code != 0
 
-    run_download_hint(shell, result.err)
+    run_download_hint(cli, result.err)
     assert Path("1.txt").exists()
 
 
@@ -164,11 +164,11 @@ def test_run_fails_if_it_missed_the_output_of_a_retry(shell: Shell, cluster: Thr
     ],
 )
 def test_task_watch_reports_failure_despite_immediate_retry(
-    shell: Shell, cluster: ThreadedCluster, line: str, code: ExitCode
+    cli: CliRunner, cluster: ThreadedCluster, line: str, code: ExitCode
 ) -> None:
     if "t1" in line:
         cluster.submit()
-    command = BackgroundCommand(shell, *line.split())
+    command = BackgroundCommand(cli, *line.split())
     wait_until(cluster.watch_stream_count, DEADLINE_S, "the watch")
     cluster.propose(Cancel(task_id=1), make_retry(1))
     assert command.result().code == code
@@ -180,12 +180,12 @@ async def test_job_wait_continues_if_the_job_is_reopened(cluster: ThreadedCluste
         cluster.fail_rpcs("Watch", Failure("unavailable"))
         waiter = asyncio.create_task(client.wait("j1"))
         await eventually(lambda: cluster.rpc_count("Watch"), DEADLINE_S, "the first watch")
-        cluster.end("t1", pb.TASK_STATE_FAILED)
+        cluster.finish_task("t1", pb.TASK_STATE_FAILED)
         cluster.propose(make_retry(1))
         read_count = cluster.rpc_count("GetJob")
         cluster.fail_rpcs("Watch", None)
         await eventually(lambda: cluster.rpc_count("GetJob") > read_count, DEADLINE_S, "another read")
-        cluster.end("t1")
+        cluster.finish_task("t1")
         assert [task.state for task in await waiter] == [TaskState.SUCCEEDED]
 
 
@@ -200,11 +200,11 @@ async def test_wait_does_not_omit_a_task_whose_failure_it_missed(cluster: Thread
             )
         )
         await eventually(lambda: cluster.rpc_count("Watch"), DEADLINE_S, "the first watch")
-        cluster.end("t1", pb.TASK_STATE_FAILED)
+        cluster.finish_task("t1", pb.TASK_STATE_FAILED)
         cluster.reset_change_feeds()
-        cluster.end("t2")  # the watch replays the job's completion, but not the failure
+        cluster.finish_task("t2")  # the watch replays the job's completion, but not the failure
         cluster.propose(make_retry(1))
         cluster.fail_rpcs("Watch", None)
         await finished.wait()
-        cluster.end("t1")
+        cluster.finish_task("t1")
         assert [task.task_id for task in await waiter] == ["t1", "t2"]

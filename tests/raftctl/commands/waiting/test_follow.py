@@ -21,7 +21,7 @@ from raftctl.commands.waiting import follow
 from raftctl.commands.waiting.follow import Printer, TaskWatch, follow_task, open_transcript
 from raftctl.commands.waiting.transcript import OutputMismatch, Transcript
 from raftd import errors
-from tests.raftctl.views.samples import attempt, task
+from tests.raftctl.views.samples import make_attempt, make_task
 from tests.support.threads import BLOCKED_S
 
 RUNNING = AttemptOutcome.RUNNING
@@ -81,15 +81,17 @@ def _scripted_reader(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def make_running_task(*earlier_attempts: Attempt) -> Task:
-    return task(1, TaskState.RUNNING, *earlier_attempts, attempt(len(earlier_attempts) + 1, "n3", RUNNING))
+    return make_task(
+        1, TaskState.RUNNING, *earlier_attempts, make_attempt(len(earlier_attempts) + 1, "n3", RUNNING)
+    )
 
 
 def make_finished_task(*earlier_attempts: Attempt) -> Task:
-    return task(
+    return make_task(
         1,
         TaskState.SUCCEEDED,
         *earlier_attempts,
-        replace(attempt(len(earlier_attempts) + 1, "n3"), stdout_bytes=4, stderr_bytes=0),
+        replace(make_attempt(len(earlier_attempts) + 1, "n3"), stdout_bytes=4, stderr_bytes=0),
     )
 
 
@@ -121,7 +123,7 @@ async def test_output_mismatch_is_raised_after_task_finishes(
     capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    lost_attempt = attempt(1, "n2", LOST)
+    lost_attempt = make_attempt(1, "n2", LOST)
     responses = [
         (b"one", make_running_task()),
         (None, make_running_task(lost_attempt)),
@@ -145,7 +147,7 @@ async def test_wait_for_unreachable_node_is_announced_and_times_out(
 async def test_follow_switches_to_next_attempt_after_node_loss(
     capfdbinary: pytest.CaptureFixture[bytes],
 ) -> None:
-    lost_attempt = attempt(1, "n2", LOST)
+    lost_attempt = make_attempt(1, "n2", LOST)
     await follow_output(
         ScriptedClient((None, make_running_task(lost_attempt)), (b"done", make_finished_task(lost_attempt)))
     )
@@ -187,7 +189,7 @@ async def test_late_chunk_is_not_attributed_to_next_attempt(
     capfdbinary: pytest.CaptureFixture[bytes],
 ) -> None:
     loop = asyncio.get_running_loop()
-    lost_attempt = attempt(1, "n2", LOST)
+    lost_attempt = make_attempt(1, "n2", LOST)
     restarted = threading.Event()
     client: Any = ScriptedClient(
         (b"one", make_running_task()), (b"one two", make_finished_task(lost_attempt))
@@ -214,8 +216,8 @@ async def test_lost_output_is_an_error_only_if_attempt_started() -> None:
     error = errors.OutputLost("no node has the output")
     with pytest.raises(OutputMismatch, match=r"t1 succeeded.*no node has the output"):
         await follow_output(ScriptedClient((error, make_finished_task()), (error, make_finished_task())))
-    never_started = replace(attempt(), started_at_ms=None, outcome=AttemptOutcome.NOT_STARTED)
-    retracted = task(1, TaskState.CANCELLED, never_started)
+    never_started = replace(make_attempt(), started_at_ms=None, outcome=AttemptOutcome.NOT_STARTED)
+    retracted = make_task(1, TaskState.CANCELLED, never_started)
     assert await follow_output(ScriptedClient((error, retracted), (error, retracted))) == retracted
 
 
@@ -228,7 +230,7 @@ async def test_read_error_after_the_last_byte_is_harmless() -> None:
 
 
 async def test_unread_stderr_of_a_failed_program_is_an_error() -> None:
-    failed = replace(attempt(), outcome=AttemptOutcome.FAILED, stdout_bytes=0, stderr_bytes=4)
-    error_response = errors.OutputLost("no node has the output"), task(1, TaskState.FAILED, failed)
+    failed = replace(make_attempt(), outcome=AttemptOutcome.FAILED, stdout_bytes=0, stderr_bytes=4)
+    error_response = errors.OutputLost("no node has the output"), make_task(1, TaskState.FAILED, failed)
     with pytest.raises(OutputMismatch, match="stderr"):
         await follow_output(ScriptedClient(error_response, error_response))

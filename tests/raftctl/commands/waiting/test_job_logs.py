@@ -5,8 +5,8 @@ import pytest
 from raftctl.client.reads import output_follower
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks import call_output
+from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import BackgroundCommand, Shell
 from tests.support.waiting import wait_until
 
 
@@ -24,73 +24,73 @@ def wait_until_read(cluster: ThreadedCluster, task_id: str, offset: int) -> None
 
 
 @pytest.mark.parametrize("ids", ["j1", "t1 t2", "j1 t2"])
-def test_follow_interleaves_whole_tagged_lines(shell: Shell, cluster: ThreadedCluster, ids: str) -> None:
-    shell("submit", "noop", "--array", "1-2")
-    command = BackgroundCommand(shell, "logs", "-f", *ids.split())
-    cluster.write("t1", b"par")
+def test_follow_interleaves_whole_tagged_lines(cli: CliRunner, cluster: ThreadedCluster, ids: str) -> None:
+    cli("submit", "noop", "--array", "1-2")
+    command = BackgroundCommand(cli, "logs", "-f", *ids.split())
+    cluster.write_output("t1", b"par")
     wait_until_read(cluster, "t1", 3)
-    cluster.write("t2", b"live\n", b"warning")
+    cluster.write_output("t2", b"live\n", b"warning")
     wait_until_read(cluster, "t2", 5)
-    cluster.write("t1", b"tial\nlast")
-    cluster.end("t1")
-    cluster.end("t2")
+    cluster.write_output("t1", b"tial\nlast")
+    cluster.finish_task("t1")
+    cluster.finish_task("t2")
     result = command.result()
     assert (result.code, result.out, result.err) == (0, "t2\tlive\nt1\tpartial\nt1\tlast\n", "t2\twarning\n")
 
 
-def test_follow_continues_after_the_tail(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "noop", "--array", "1-1")
-    cluster.write("t1", b"1\n2\n3")
-    command = BackgroundCommand(shell, "logs", "-f", "-n", "2", "j1")
+def test_follow_continues_after_the_tail(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop", "--array", "1-1")
+    cluster.write_output("t1", b"1\n2\n3")
+    command = BackgroundCommand(cli, "logs", "-f", "-n", "2", "j1")
     wait_until_read(cluster, "t1", 5)
-    cluster.write("t1", b"0\n")
-    cluster.end("t1")
+    cluster.write_output("t1", b"0\n")
+    cluster.finish_task("t1")
     assert command.result().out == "t1\t2\nt1\t30\n"
 
 
 def test_follow_announces_reruns_unless_one_attempt_is_selected(
-    shell: Shell, cluster: ThreadedCluster
+    cli: CliRunner, cluster: ThreadedCluster
 ) -> None:
-    shell("submit", "noop", "--array", "1-1", "--retries", "1", "--backoff", "1ms..1ms")
-    cluster.write("t1", b"first")
-    cluster.end("t1", pb.TASK_STATE_FAILED)
-    cluster.write("t1", b"second\n")
-    cluster.end("t1")
+    cli("submit", "noop", "--array", "1-1", "--retries", "1", "--backoff", "1ms..1ms")
+    cluster.write_output("t1", b"first")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+    cluster.write_output("t1", b"second\n")
+    cluster.finish_task("t1")
 
-    result = shell("logs", "-f", "j1")
+    result = cli("logs", "-f", "j1")
     assert result.out == "t1\tfirst\nt1\tsecond\n"
     assert result.err.count("restarting") == 1
 
-    result = shell("logs", "-f", "--attempt", "1", "j1")
+    result = cli("logs", "-f", "--attempt", "1", "j1")
     assert (result.out, result.err) == ("t1\tfirst\n", "")
 
 
 @pytest.mark.cluster(output_limit_bytes=1024)
-def test_follow_names_the_task_with_a_gap(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "noop", "--array", "1-1")
-    cluster.write("t1", b"x" * 5000)
-    cluster.end("t1")
-    result = shell("logs", "-qf", "j1")
+def test_follow_names_the_task_with_a_gap(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop", "--array", "1-1")
+    cluster.write_output("t1", b"x" * 5000)
+    cluster.finish_task("t1")
+    result = cli("logs", "-qf", "j1")
     assert result.out.replace("x", "") == "t1\t\nt1\t\n"
     assert result.err.startswith("t1: ")
 
 
-def test_job_is_read_in_one_rpc_and_printed_in_order(shell: Shell, cluster: ThreadedCluster) -> None:
-    shell("submit", "noop", "--array", "1-3")
-    cluster.write("t2", b"finished\n")
-    cluster.end("t2")
-    cluster.write("t1", b"running\n")
-    assert shell("logs", "j1").out == "running\nfinished\n"
+def test_job_is_read_in_one_rpc_and_printed_in_order(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop", "--array", "1-3")
+    cluster.write_output("t2", b"finished\n")
+    cluster.finish_task("t2")
+    cluster.write_output("t1", b"running\n")
+    assert cli("logs", "j1").out == "running\nfinished\n"
     assert cluster.rpc_count("Logs") == 1
 
 
 @pytest.mark.parametrize("flags", ["-q", "-f", "-f -n 1"])
-def test_only_calls_are_decoded(shell: Shell, cluster: ThreadedCluster, flags: str) -> None:
+def test_only_calls_are_decoded(cli: CliRunner, cluster: ThreadedCluster, flags: str) -> None:
     [line] = call_output.encode(call_output.Diagnostic("Traceback\n"))
     for task_id, kind in (("t1", call_output.KIND), ("t2", "noop")):
         cluster.submit(kind=kind)
-        cluster.write(task_id, stderr=line)
-        cluster.end(task_id)
-    stderr = shell("logs", "t1", "t2", *flags.split()).err
+        cluster.write_output(task_id, stderr=line)
+        cluster.finish_task(task_id)
+    stderr = cli("logs", "t1", "t2", *flags.split()).err
     assert stderr.count("Traceback\n") == 1
     assert stderr.count(line.decode()) == 1

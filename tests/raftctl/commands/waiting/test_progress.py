@@ -16,7 +16,7 @@ from tests.support.waiting import eventually
 
 async def test_progress_line_shows_node_and_percentage(cluster: ThreadedCluster) -> None:
     cluster.submit()
-    cluster.start("t1")
+    cluster.start_task("t1")
     async with make_client(cluster, TIMEOUT_S) as client:
         assert str(await progress._poll_task(client, "t1")).startswith("t1 running on n1, ")
 
@@ -50,6 +50,6 @@ async def test_pending_task_is_explained_while_wait_continues(
             watch = follow.TaskWatch(await client.task("t1"))
             waiter = asyncio.create_task(follow._wait_for_attempt(GlobalOptions(), client, watch, 0))
             await eventually(lambda: "task explain t1" in capsys.readouterr().err, TIMEOUT_S, "the reason")
-            cluster.start("t1")
+            cluster.start_task("t1")
             watch.update(await client.task("t1"))
             assert (await waiter).last_attempt is not None

@@ -6,8 +6,8 @@ import pytest
 
 from raftctl.client.models import LogChunk, OutputStream
 from raftctl.commands.waiting.task_output import last_lines
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.shell import Shell
 
 
 @pytest.mark.parametrize(
@@ -29,18 +29,18 @@ def test_last_lines_spans_chunk_boundaries(payloads: list[bytes], count: int | N
 
 @pytest.mark.parametrize("flags", [(), ("-f",)])
 def test_logs_tail_counts_lines_of_both_streams(
-    flags: tuple[str, ...], shell: Shell, cluster: ThreadedCluster
+    flags: tuple[str, ...], cli: CliRunner, cluster: ThreadedCluster
 ) -> None:
     cluster.submit()
-    cluster.write("t1", b"one\ntwo\n", b"three\n")
-    cluster.end("t1")
-    result = shell("logs", *flags, "--tail", "2", "t1")
+    cluster.write_output("t1", b"one\ntwo\n", b"three\n")
+    cluster.finish_task("t1")
+    result = cli("logs", *flags, "--tail", "2", "t1")
     assert (result.code, result.out, result.err) == (0, "two\n", "three\n")
 
 
-def test_events_tail_prints_latest_events(shell: Shell, cluster: ThreadedCluster) -> None:
+def test_events_tail_prints_latest_events(cli: CliRunner, cluster: ThreadedCluster) -> None:
     for _ in range(3):
-        shell("submit", "noop")
-    all_events = shell("events").out.splitlines()
+        cli("submit", "noop")
+    all_events = cli("events").out.splitlines()
     assert len(all_events) >= 3
-    assert shell("events", "--tail", "2").out.splitlines() == all_events[-2:]
+    assert cli("events", "--tail", "2").out.splitlines() == all_events[-2:]

@@ -15,13 +15,13 @@ from hypothesis import strategies as st
 from raftctl.client.models import LogChunk, OutputStream, TaskState
 from raftctl.commands.waiting import transcript as _transcript
 from raftctl.commands.waiting.transcript import OutputMismatch, Transcript
-from tests.raftctl.views.samples import task
+from tests.raftctl.views.samples import make_task
 from tests.support import EFFORT
 
 STDOUT = OutputStream.STDOUT
 STDERR = OutputStream.STDERR
-SUCCEEDED = task(1, TaskState.SUCCEEDED)
-FAILED = task(1, TaskState.FAILED)
+SUCCEEDED = make_task(1, TaskState.SUCCEEDED)
+FAILED = make_task(1, TaskState.FAILED)
 
 OUTPUTS = st.lists(st.sampled_from([b"a", b"b", b"ab", b"aab\n"]), max_size=6)
 """An attempt's output chunks. The small alphabet makes common prefixes between attempts likely."""

@@ -37,7 +37,7 @@ def start_task(cluster: ThreadedCluster, node: str) -> tuple[str, str]:
     """Start a new task on a node. Return its id and its token."""
     cluster.submit()
     task_id = list(cluster.tasks)[-1]
-    return task_id, cluster.start(task_id, on=node).credentials["RAFTCTL_TOKEN"]
+    return task_id, cluster.start_task(task_id, on=node).credentials["RAFTCTL_TOKEN"]
 
 
 def accepting_nodes(cluster: ThreadedCluster, token: str) -> set[str]:
@@ -63,14 +63,14 @@ def test_token_survives_failover_and_expires_with_attempt(cluster: ThreadedClust
     task_id, token = start_task(cluster, node)
     assert accepting_nodes(cluster, token) == {"n1", "n2", "n3", node}
 
-    cluster.lead("n3" if cluster.leader == "n1" else "n1")
+    cluster.make_leader("n3" if cluster.leader == "n1" else "n1")
     assert accepting_nodes(cluster, token) == {"n1", "n2", "n3", node}
     task = cluster.nodes[cluster.leader].member.state.tasks[int(task_id[1:])]
     session = cluster.nodes[cluster.leader].leadership.sessions.session(node)
     assert session is not None
     assert session.assignment(task).access_token == token, "the new leader can send it again"
 
-    cluster.end(task_id)
+    cluster.finish_task(task_id)
     assert not accepting_nodes(cluster, token)
 
 

@@ -26,9 +26,8 @@ class CommandResult:
     out: str
     err: str
 
-    @property
-    def value(self) -> Any:
-        """The command's stdout, parsed as one JSON document."""
+    def json(self) -> Any:
+        """Parse stdout as one JSON document."""
         return json.loads(self.out)
 
 
@@ -38,7 +37,7 @@ def strip_target(text: str, addresses: str) -> str:
     return text.replace(f" (for this cluster, use: {prefix}...)", "").replace(prefix, "raftctl ")
 
 
-class Shell:
+class CliRunner:
     """Runs commands with the cluster's ``--address`` option prepended."""
 
     def __init__(self, cluster: ThreadedCluster, capture: pytest.CaptureFixture[str]) -> None:
@@ -57,19 +56,19 @@ class Shell:
 Raftctl = Callable[..., CommandResult]
 
 
-def use_invitation(cluster: ThreadedCluster, joined: str, name: str, role: str) -> None:
-    """Switch the shell's join file to a new invitation."""
+def use_invitation(cluster: ThreadedCluster, join_path: str, name: str, role: str) -> None:
+    """Switch the CLI's join file to a new invitation."""
     token = cluster.invite(name, role).token
-    content = replace(join_file.read(Path(joined)), name=name, role=role, token=token, signing_key="")
-    join_file.write(Path(joined), content, replace=True)
+    content = replace(join_file.read(Path(join_path)), name=name, role=role, token=token, signing_key="")
+    join_file.write(Path(join_path), content, replace=True)
 
 
 class BackgroundCommand:
     """A command that runs on a thread, concurrently with the test."""
 
-    def __init__(self, shell: Shell, *args: str) -> None:
+    def __init__(self, cli: CliRunner, *args: str) -> None:
         self._results: list[CommandResult] = []
-        self._thread = threading.Thread(target=lambda: self._results.append(shell(*args)), daemon=True)
+        self._thread = threading.Thread(target=lambda: self._results.append(cli(*args)), daemon=True)
         self._thread.start()
 
     def result(self) -> CommandResult:
