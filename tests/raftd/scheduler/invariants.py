@@ -618,18 +618,7 @@ def _check_indexes(state: State, tasks: Tasks) -> None:
         finished_bytes,
     )
 
-    refcounts = Counter(key for task in tasks.values() for key in referenced_blobs(task))
-    refcounts.update(blob_key(named.digest) for named in state.blob_names.values() if not named.removed)
-    refcounts.update(blob_key(file.digest) for job in state.jobs.values() for file in job.retained_files)
-    refcounts.update(_unmaterialized_payloads(state))
-    templates = [template for template in state.arrays.values() if state.jobs[template.job_id].unmaterialized]
-    refcounts.update(blob_key(digest) for template in templates for _, digest in template.spec.files)
-    _require(
-        actual.blob_refcounts == dict(refcounts),
-        "IndexesDerived",
-        "blob refcounts: {}",
-        actual.blob_refcounts,
-    )
+    _check_blob_refcounts(state, tasks)
     _check_replica_index(state)
     _check_name_index(state, tasks.values())
 
@@ -641,6 +630,17 @@ def _check_indexes(state: State, tasks: Tasks) -> None:
     _require(actual.occupied == expected.occupied, "IndexesDerived", "occupied: {}", actual.occupied)
     for task_state in TaskState:
         _require(actual.count(task_state) == expected.count(task_state), "IndexesDerived", task_state.name)
+
+
+def _check_blob_refcounts(state: State, tasks: Tasks) -> None:
+    refcounts = Counter(key for task in tasks.values() for key in referenced_blobs(task))
+    refcounts.update(blob_key(named.digest) for named in state.blob_names.values() if not named.removed)
+    refcounts.update(blob_key(file.digest) for job in state.jobs.values() for file in job.retained_files)
+    refcounts.update(_unmaterialized_payloads(state))
+    templates = [template for template in state.arrays.values() if state.jobs[template.job_id].unmaterialized]
+    refcounts.update(blob_key(digest) for template in templates for _, digest in template.spec.files)
+    actual = state.indexes.blob_refcounts
+    _require(actual == dict(refcounts), "IndexesDerived", "blob refcounts: {}", actual)
 
 
 def _check_name_index(state: State, tasks: Iterable[Task]) -> None:
