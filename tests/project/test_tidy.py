@@ -291,9 +291,7 @@ def test_test_modules_and_conftests_are_not_imported() -> None:
 
 def runs_commands(definition: ast.AST) -> bool:
     """Return whether a test uses a fixture that runs raftctl commands in-process."""
-    return any(
-        isinstance(node, ast.arg) and node.arg in ("shell", "raftctl") for node in ast.walk(definition)
-    )
+    return any(isinstance(node, ast.arg) and node.arg in ("cli", "raftctl") for node in ast.walk(definition))
 
 
 def test_asynchronous_tests_do_not_start_their_own_loop() -> None:

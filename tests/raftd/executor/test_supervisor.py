@@ -193,7 +193,7 @@ def kill_together(*pids: int) -> None:
 def test_guard_kills_all_task_processes(
     tmp_path: Path, process_tree: ProcessTree, drivers: list[Driver]
 ) -> None:
-    """The guard survives ``pkill raftd`` because of its different name, and kills even daemonized tasks."""
+    """The guard survives a kill by process name because it is not called raftd, and kills even daemonized tasks."""
     driver = start_driver(drivers, tmp_path, 60_000, sys.executable, TREE, str(process_tree.file), "stay")
     process_tree.wait_for_pids()
     all_pids = driver.descendants()

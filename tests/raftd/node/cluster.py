@@ -261,7 +261,10 @@ class Member:
         )
         self.node = RaftNode(loop, DirectClient(network, self.store_id))
         self.disk_failover = self.node.loop.disk_failover = StallTolerantFailover(self.raw)
+        self._create_services(snapshot_config)
 
+    def _create_services(self, snapshot_config: NodeConfig) -> None:
+        network = self.network
         self.context = MemberContext(
             config=NodeConfig(Path(self.name), slots=1, tick_ms=1_000),  # so that no peer seems unreachable
             local=simulated_node(CLUSTER_ID, self.store_id, self.name),
@@ -270,8 +273,8 @@ class Member:
             members=ServerDirectory(network, self.machine, self.store_id),
             client=DirectClient(network, self.store_id),
             blobs=network.small_blobs,
-            clock=clock,
-            cluster_clock=cluster_clock,
+            clock=self.clock,
+            cluster_clock=self.cluster_clock,
         )
         self.leadership = Leadership(self.context)
         self.sessions = self.leadership.sessions
@@ -280,7 +283,7 @@ class Member:
         self.applier.on_effects(self._on_effects)
         self.awaited = TaskNotifier(self.applier)
         self.snapshots = SnapshotManager(
-            cast("SnapshotFiles", files),
+            cast("SnapshotFiles", self.files),
             network.snapshot_transport,
             self.applier,
             self.node.loop,

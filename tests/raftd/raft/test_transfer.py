@@ -109,9 +109,9 @@ def test_only_new_target_restarts_transfer() -> None:
 
 def test_transfer_requires_leader_and_voting_target() -> None:
     cluster = CoreCluster(3, learners=[4]).elect(1)
-    for non_voter in (4, 9):
+    for target in (4, 9):
         with pytest.raises(InvalidTransfer):
-            transfer(cluster, non_voter)
+            transfer(cluster, target)
     with pytest.raises(NotLeader):
         transfer(cluster, 1, leader=2)
     transfer(cluster, 1)  # node 1 leads already, so this does nothing, and the next proposal is accepted

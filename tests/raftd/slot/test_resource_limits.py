@@ -16,7 +16,7 @@ from tests.raftd.executor.slot_processes import (
 
 KINDS = ("noop", "shell", "sleep", "python", "test-greedy", "test-greedy-isolated")
 MIB = 1024 * 1024
-ALLOCATE_300_MB = """import signal
+LARGE_ALLOCATION = """import signal
 data = bytearray(300_000_000)
 for offset in range(0, len(data), 4096): data[offset] = 1
 signal.pause()"""
@@ -50,7 +50,7 @@ async def test_limit_applies_per_attempt(tmp_path: Path) -> None:
 async def test_limit_applies_to_the_whole_process_tree(tmp_path: Path) -> None:
     async with make_harness(tmp_path, 100) as harness:
         pid = slot_pid(harness)
-        for attempt in (program_task(1, ALLOCATE_300_MB), program_task(2, RUN_IN_CHILD, ALLOCATE_300_MB)):
+        for attempt in (program_task(1, LARGE_ALLOCATION), program_task(2, RUN_IN_CHILD, LARGE_ALLOCATION)):
             report = await harness.run(attempt)
             assert report.outcome is AttemptOutcome.FAILED
             assert "task_memory_bytes" in describe_reason(report.reason)
