@@ -272,7 +272,11 @@ MemberStarter = Callable[..., "subprocess.Popen[bytes]"]
 
 def wait_for_log(file: Path, text: str) -> None:
     """Wait until a log contains this text."""
-    wait_until(lambda: file.exists() and text in file.read_text(), 30, f"{file.name} contains {text!r}")
+    wait_until(
+        lambda: file.exists() and text in file.read_text(),
+        COMMAND_TIMEOUT_S,
+        f"{file.name} contains {text!r}",
+    )
 
 
 def fencing_token(attempt: dict[str, Any]) -> tuple[int, int]:
