@@ -63,7 +63,7 @@ def test_result_returns_all_available_results(
 
     cli("task", "purge", "t6")
     result = cli("result", "j1")
-    assert result.code == ExitCode.TASK_FAILED if failed_ids else ExitCode.NOT_FOUND
+    assert result.code == (ExitCode.TASK_FAILED if failed_ids else ExitCode.NOT_FOUND)
     assert result.out == "".join(succeeded_ids[:-1])
 
 
