@@ -38,6 +38,11 @@ from tests.support.waiting import wait_until
 TIMEOUT_S = 20
 
 
+@pytest.fixture
+def _treat_checkout_as_installed() -> None:
+    """Disable the conftest's fixture, because this file serves as a local module."""
+
+
 def capture(state_dir: Path) -> PackedEnv:
     """Return the runtime environment that a new client of a local cluster sends with a call."""
     return RuntimeEnvPacker(state_dir, "").pack()
