@@ -33,6 +33,8 @@ from tests.raftd.scheduler.histories import (
 from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support import EFFORT
 
+pytestmark = pytest.mark.timeout(600 * EFFORT)  # checking all invariants after each entry is slow
+
 ROOT = Path(__file__).parents[3]
 
 
