@@ -92,7 +92,7 @@ def test_member_with_only_intact_replica_cannot_be_removed(
     cluster.run("node", "replace", stopped_node, "n4")
     assert len(find_replicas(cluster, digest).keys() - {stopped_node}) >= 2
 
-    # If that replica is lost for good, only --force removes the member.
+    # If that replica is permanently lost, only --force removes the member.
     digest, dead_node = store_with_single_intact_replica()
     shutil.rmtree(cluster.directory / dead_node / "data")
     cluster.run("node", "remove", dead_node, code=ExitCode.REJECTED)

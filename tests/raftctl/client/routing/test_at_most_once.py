@@ -64,7 +64,7 @@ IDEMPOTENT = {
     "RenewReplicas",
     "Decommission",
     "Cancel",  # has no effect on a finished task
-    "StopInterpreters",  # the executor has shut down for good
+    "StopInterpreters",  # the executor has shut down permanently
     "HandOffOutput",  # duplicate output is stored once
     "IssueCertificate",  # a rejoining worker gets the same response
     "RecordBackup",  # at worst, the event is shown twice
