@@ -71,7 +71,7 @@ def strip_colours(frame: list[str]) -> str:
 
 @contextmanager
 def watch_status(
-    cluster: ProcessCluster, columns: int, rows: int, exit_code: int = 0, /, **variables: str
+    cluster: ProcessCluster, columns: int, rows: int, exit_code: int = 0, **variables: str
 ) -> Iterator[LiveScreen]:
     """Run the live screen during the block. Then press ``q`` and assert that the terminal was restored."""
     environment = cluster.environment

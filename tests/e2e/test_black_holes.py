@@ -45,6 +45,7 @@ def cluster() -> Iterator[ProcessCluster]:
         with chdir(home):
             cluster.run("cluster", "invite", "workers", "--role", "worker")
             cluster.run("cluster", "invite", "client", "--role", "submitter")
+
         command = [sys.executable, "-m", "raftd", "run", "--join-file", "workers.join", "--slots", "1"]
         for name, version in (("w1", ""), ("w2", "1"), ("w3", "2")):
             worker = subprocess.Popen(
@@ -52,7 +53,7 @@ def cluster() -> Iterator[ProcessCluster]:
             )
             stack.enter_context(worker)
             stack.callback(worker.terminate)
-        wait_until(lambda: len(cluster.nodes()) == 4, 90, "the workers have joined")
+        wait_until(lambda: len(cluster.nodes()) == 4, timeout_s=90, what="the workers have joined")
         yield cluster
 
 
@@ -68,7 +69,7 @@ def run_client(cluster: ProcessCluster, *, retries: int, version: str) -> tuple[
 def test_node_missing_package_fails_few_calls(cluster: ProcessCluster) -> None:
     errors, stderr = run_client(cluster, retries=0, version="")
     assert set(errors) == {"ModuleNotFoundError"}
-    assert len(errors) <= 6
+    assert len(errors) <= 6  # a tenth of the 60 calls
 
     # The client warns that the other two nodes have different versions.
     [warning] = [line for line in stderr.splitlines() if "abacus is" in line]

@@ -23,10 +23,12 @@ SIZE_BYTES = 1_100_000  # too large for a pack
 
 def find_replicas(cluster: ProcessCluster, digest: str) -> dict[str, Path]:
     """Return a blob's intact pinned replicas by node name."""
-    paths = [
-        path for node in cluster.directory.glob("n[0-9]") for path in node.glob(f"*/blobs/pinned/{digest}")
-    ]
-    return {path.parents[3].name: path for path in paths if digest_of(path.read_bytes()) == digest}
+    replicas = {}
+    for node in cluster.directory.glob("n[0-9]"):
+        for path in node.glob(f"*/blobs/pinned/{digest}"):
+            if digest_of(path.read_bytes()) == digest:
+                replicas[node.name] = path
+    return replicas
 
 
 @contextmanager
@@ -41,10 +43,10 @@ def background_uploads(cluster: ProcessCluster) -> Iterator[list[str]]:
                 with suppress(Unavailable):
                     digests.append(client.blobs.put(os.urandom(SIZE_BYTES)).digest)
 
-    with ThreadPoolExecutor(1) as pool:
+    with ThreadPoolExecutor(max_workers=1) as pool:
         uploader = pool.submit(upload)
         try:
-            wait_until(lambda: len(digests) >= 6 or uploader.done(), 60, "the first blobs")
+            wait_until(lambda: len(digests) >= 6 or uploader.done(), timeout_s=60, what="the first blobs")
             yield digests
         finally:
             stop.set()
@@ -61,9 +63,8 @@ def test_membership_changes_under_load_keep_blobs_replicated(
             digests += uploaded
             membership = cluster.json("node", *command.split())
             assert membership["data_dir"] is None
-            assert all(
-                find_replicas(cluster, digest).keys() == set(membership["voters"]) for digest in digests
-            )
+            for digest in digests:
+                assert find_replicas(cluster, digest).keys() == set(membership["voters"])
         digests += uploaded
     assert all(find_replicas(cluster, digest) for digest in digests)
 
@@ -86,9 +87,10 @@ def test_member_with_only_intact_replica_cannot_be_removed(
 
     # The replacement is rejected until the blob has been repaired.
     digest, stopped_node = store_with_single_intact_replica()
-    assert digest[:12] in cluster.run("node", "replace", stopped_node, "n4", code=ExitCode.REJECTED).stderr
+    result = cluster.run("node", "replace", stopped_node, "n4", code=ExitCode.REJECTED)
+    assert digest[:12] in result.stderr
     cluster.run("node", "start", stopped_node, code=None)  # it may be removed before it is ready
-    wait_until(lambda: len(find_replicas(cluster, digest)) > 1, 60, "a second replica")
+    wait_until(lambda: len(find_replicas(cluster, digest)) > 1, timeout_s=60, what="a second replica")
     cluster.run("node", "replace", stopped_node, "n4")
     assert len(find_replicas(cluster, digest).keys() - {stopped_node}) >= 2
 
@@ -114,19 +116,23 @@ def test_slow_link_carries_each_replica_once(tmp_path: Path, rate: str, size_byt
         w1 = hosts["w1"]
         m1.run(f"{shell_setup}; raftctl cluster invite workers --role worker; scp workers.join m1.join w1:")
         m1.run(f"{shell_setup}; for name in m1 m2 m3; do raftctl node cordon $name; done")
+
         limit = f"tc qdisc add dev eth0 root tbf rate {rate} burst 64kb latency 100ms"
         w1.run(limit)
         w1.start("exec raftd run --join-file workers.join --slots 2")
 
+        # The worker uploads two task outputs and one input file.
         m1.run(
             f"{shell_setup}; raftctl run -d --array 1-2 --out 'o{{}}' 'head -c {size_bytes} /dev/urandom >o{{}}'"
         )
         m1.run(f"{shell_setup}; raftctl wait last", timeout_s=200)
         w1.run(f"{shell_setup}; head -c {size_bytes} /dev/urandom >in; raftctl blob put in", timeout_s=200)
-        sent_bytes = int(w1.run("tc -s qdisc show dev eth0").split("Sent ")[1].split()[0])
+        _, _, counters = w1.run("tc -s qdisc show dev eth0").partition("Sent ")
+        sent_bytes = int(counters.split()[0])
         print(f"sent {sent_bytes / size_bytes:.2f} times the size of a file, for five replicas")
         assert 5 * size_bytes < sent_bytes < 6.5 * size_bytes, "headers and lost packets count, too"
 
+        # Transfers also complete when every link is slow.
         for name in INITIAL_MEMBERS:
             hosts[name].run(limit)
         w1.run(f"{shell_setup}; raftctl run --in in --out copy 'cp in copy' && cmp in copy", timeout_s=200)
@@ -142,6 +148,7 @@ def test_full_disk_reserves_log_space_and_recovers(tmp_path: Path) -> None:
         raftctl = "raftctl --join-file m1.join"
         run(f"{raftctl} cluster wait --for healthy")
 
+        # Upload until the node rejects a blob and suggests removing some.
         put = f"head -c 20000000 /dev/urandom | {raftctl} blob put -"
         assert "blob remove" in run(f"for name in $(seq 15); do {put} --name b$name 2>&1 || break; done")
 
@@ -149,7 +156,9 @@ def test_full_disk_reserves_log_space_and_recovers(tmp_path: Path) -> None:
             return int(run("df -B1 --output=avail disk").split()[-1])
 
         free_before = free_bytes()
-        assert free_before > 60_000_000
+        assert free_before > 60_000_000  # reserved for the log
+
+        # Removing one blob makes space for another.
         run(f"{raftctl} blob remove b1")
-        wait_until(lambda: free_bytes() > free_before + 19_000_000, 100, "free space")
+        wait_until(lambda: free_bytes() > free_before + 19_000_000, timeout_s=100, what="free space")
         run(put)

@@ -17,7 +17,8 @@ DEADLINE_S = 120
 FAULTS = [(signal.SIGKILL, "start"), (signal.SIGSTOP, "thaw")] * 2
 LONG_CALLS = 2
 SHORT_CALLS = 150
-LONG_LINES, SHORT_LINES = 250, 5  # per call and fault
+LONG_LINES = 250  # per call and fault
+SHORT_LINES = 5
 TOTAL_LINES = len(FAULTS) * (LONG_CALLS * LONG_LINES + SHORT_CALLS * SHORT_LINES)
 
 
@@ -53,6 +54,8 @@ def test_each_line_arrives_once_despite_leader_failures(
     with Client(cluster.endpoints()) as client:
         client.admin.set_settings({"lease_ms": 30_000})  # a slow election must not cause reruns
         futures = client.map(long_call, plans)
+
+        # In each round, n1 becomes the leader and fails while both kinds of calls print.
         for index, (fault, repair) in enumerate(FAULTS):
             wait_until(
                 lambda: cluster.run("raft", "transfer-leader", "n1", code=None).code == 0,

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -24,7 +25,7 @@ from tests.support.waiting import wait_until
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[ProcessCluster]:
     """Three nodes with a stable leader."""
-    with stable_cluster(3) as cluster:
+    with stable_cluster(size=3) as cluster:
         yield cluster
 
 
@@ -56,7 +57,7 @@ def read_processes(cluster: ProcessCluster) -> dict[str, ProcessIdentity]:
 def test_up_creates_ready_cluster_and_down_deletes_it(
     make_cluster: ClusterFactory, stable_leader: tuple[str, str]
 ) -> None:
-    cluster = make_cluster(0)
+    cluster = make_cluster(size=0)  # not started yet
     result = cluster.json("cluster", "up", "-n", "3", "--slots", "1", *stable_leader)
     assert result["created"]
     assert result["leader"] in {"n1", "n2", "n3"}
@@ -74,12 +75,15 @@ def test_up_creates_ready_cluster_and_down_deletes_it(
     assert cluster.run("cluster", "down").stdout.startswith("nothing to delete")
 
 
-def test_up_is_idempotent_and_rejects_different_size(cluster: ProcessCluster) -> None:
-    before = read_processes(cluster)
-    result = cluster.run("cluster", "up", "-n", "3")
+def test_up_is_idempotent(shared_cluster: ProcessCluster) -> None:
+    before = read_processes(shared_cluster)
+    result = shared_cluster.run("cluster", "up", "-n", "3")
     assert "already running" in result.stdout
-    assert read_processes(cluster) == before
+    assert read_processes(shared_cluster) == before
 
+
+def test_up_rejects_different_size(cluster: ProcessCluster) -> None:
+    before = read_processes(cluster)
     result = cluster.run("cluster", "up", "-n", "5", code=ExitCode.REJECTED)
     assert "3 nodes, not 5" in result.stderr
     assert "try:" in result.stderr
@@ -97,11 +101,13 @@ def test_tasks_survive_cluster_restart(cluster: ProcessCluster) -> None:
 
     stopped = cluster.run("cluster", "stop")
     assert "n1, n2, n3" in stopped.stdout
-    assert "already stopped" in cluster.run("cluster", "stop").stdout
+    result = cluster.run("cluster", "stop")
+    assert "already stopped" in result.stdout
     assert [row["state"] for row in cluster.json("cluster", "list")] == ["stopped"]
 
     cluster.run("cluster", "start")
-    assert "already running" in cluster.run("cluster", "start").stdout
+    result = cluster.run("cluster", "start")
+    assert "already running" in result.stdout
     assert cluster.json("task", "info", task["task_id"])["state"] == "succeeded"
 
 
@@ -112,11 +118,14 @@ def assert_election_events(cluster: ProcessCluster, victim: str, leader: str, ki
         for line in cluster.run("events", "-o", "json", "--timeout", "20s").stdout.splitlines()
     ]
     events = [event for event in all_events if datetime.fromisoformat(event["at"]) >= killed_after]
+
     detections = [event for event in events if event["type"] in ("peer_exited", "leader_timeout")]
     assert detections[0]["peers"] == [victim]
+
     election = next(event for event in events if event["type"] == "became_leader" and event["node"] == leader)
     votes = [event for event in events if event["type"] == "voted" and event["term"] == election["term"]]
     assert votes[0]["peers"] == [leader]
+
     assert events.index(detections[0]) < events.index(votes[0]) < events.index(election)
     times = [datetime.fromisoformat(event["at"]) for event in (detections[0], votes[0], election)]
     assert times == sorted(times)
@@ -127,8 +136,10 @@ def assert_election_events(cluster: ProcessCluster, victim: str, leader: str, ki
 def test_killed_node_stays_down_until_started(cluster: ProcessCluster) -> None:
     pids = {name: cluster.pid(name) for name in cluster.nodes()}
     before = datetime.now(UTC)
+
     [victim] = cluster.json("kill", "leader")["killed"]
-    assert "already down" in cluster.run("kill", victim).stdout
+    result = cluster.run("kill", victim)
+    assert "already down" in result.stdout
     successor = cluster.leader()
     assert successor != victim
     assert_election_events(cluster, victim, successor, before)
@@ -136,8 +147,13 @@ def test_killed_node_stays_down_until_started(cluster: ProcessCluster) -> None:
 
     cluster.run("node", "start", victim)
     assert cluster.pid(victim) != pids[victim]
-    wait_until(lambda: cluster.nodes()[victim]["raft_role"] == "follower", 20, f"{victim} to follow again")
-    assert "already running" in cluster.run("node", "start", victim).stdout
+    wait_until(
+        lambda: cluster.nodes()[victim]["raft_role"] == "follower",
+        timeout_s=20,
+        what=f"{victim} to follow again",
+    )
+    result = cluster.run("node", "start", victim)
+    assert "already running" in result.stdout
 
 
 def test_slow_mode_delays_elections_without_interrupting_tasks(make_cluster: ClusterFactory) -> None:
@@ -152,12 +168,13 @@ def test_slow_mode_delays_elections_without_interrupting_tasks(make_cluster: Clu
 
     lines = cluster.run("events", "--raft", "-o", "json", "--timeout", "20s").stdout.splitlines()
     events = [json.loads(line) for line in lines]
-    election = [
-        event for event in events if event["type"] == "became_leader" and event["node"] == new_leader
-    ][-1]
-    pre_vote = [
-        event for event in events if event["type"] == "requested_pre_votes" and event["node"] == new_leader
-    ][-1]
+
+    def last_event(kind: str) -> Any:
+        matching = [event for event in events if event["type"] == kind and event["node"] == new_leader]
+        return matching[-1]
+
+    election = last_event("became_leader")
+    pre_vote = last_event("requested_pre_votes")
     duration = datetime.fromisoformat(election["at"]) - datetime.fromisoformat(pre_vote["at"])
     assert duration >= timedelta(seconds=1.6), "four messages are delayed by 0.4 s each"
 
@@ -170,12 +187,17 @@ def test_frozen_leader_is_replaced_and_rejoins_as_follower(cluster: ProcessClust
     old_leader = "n1"  # the node that a client contacts first
     cluster.run("raft", "transfer-leader", old_leader)
     cluster.run("node", "freeze", "leader")
-    assert "already frozen" in cluster.run("node", "freeze", old_leader).stdout
-    wait_until(lambda: cluster.leader() != old_leader, 20, "another leader")
+    result = cluster.run("node", "freeze", old_leader)
+    assert "already frozen" in result.stdout
+    wait_until(lambda: cluster.leader() != old_leader, timeout_s=20, what="another leader")
     assert cluster.nodes()[old_leader]["process"] == "frozen"
 
     cluster.run("node", "thaw", old_leader)
-    wait_until(lambda: cluster.nodes()[old_leader]["raft_role"] == "follower", 20, f"{old_leader} to follow")
+    wait_until(
+        lambda: cluster.nodes()[old_leader]["raft_role"] == "follower",
+        timeout_s=20,
+        what=f"{old_leader} to follow",
+    )
 
 
 def test_stopped_node_cannot_be_frozen(cluster: ProcessCluster) -> None:
@@ -186,11 +208,12 @@ def test_stopped_node_cannot_be_frozen(cluster: ProcessCluster) -> None:
 
 def test_start_tolerates_occupied_ports_and_corrupt_store(make_cluster: ClusterFactory) -> None:
     """After a reboot, other programs may hold the nodes' ports, and files may be corrupt."""
-    cluster = make_cluster(3)
+    cluster = make_cluster(size=3)
     task = cluster.json("submit", "noop", "--wait")
     ports = [int(cluster.nodes()[name]["address"].rpartition(":")[2]) for name in ("n1", "n2")]
     cluster.run("kill", "n1", "n2", "n3")
 
+    # Corrupt n3's log, and occupy the ports of n1 and n2.
     segment = min((cluster.directory / "n3" / "data" / "log").iterdir())
     with segment.open("r+b") as log:
         log.seek(600)
@@ -227,17 +250,21 @@ def test_empty_or_foreign_data_directory_is_rejected(cluster: ProcessCluster) ->
 
 
 def test_recycled_pid_is_never_signalled(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(1)
+    cluster = make_cluster(size=1)
     cluster.run("node", "stop", "n1")
     with subprocess.Popen([sys.executable, "-S", "-c", "import signal; signal.pause()"]) as bystander:
         identity = identify(bystander.pid)
         assert identity is not None
+
+        # Record the bystander's pid with a different start time, as if the pid had been reused.
         earlier = dataclasses.replace(identity, started=identity.started + "0")
         record = {**dataclasses.asdict(earlier), "started_at": "2026-01-01T00:00:00.000000Z"}
         (cluster.directory / "n1" / "pid.json").write_text(json.dumps(record))
 
-        assert "already down" in cluster.run("kill", "n1").stdout
-        assert "already down" in cluster.run("node", "stop", "n1").stdout
+        result = cluster.run("kill", "n1")
+        assert "already down" in result.stdout
+        result = cluster.run("node", "stop", "n1")
+        assert "already down" in result.stdout
         cluster.run("cluster", "down")
         assert bystander.poll() is None
         bystander.kill()
@@ -261,7 +288,7 @@ def test_heal_applies_to_node_that_was_down(cluster: ProcessCluster) -> None:
 
 
 def test_failed_up_reports_reason_and_leaves_no_files(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(0)
+    cluster = make_cluster(size=0)  # not started yet
     config = cluster.home / "bad.toml"
     config.write_text("no_such_setting = 1\n")
     result = cluster.run("cluster", "up", "-n", "2", "--config", str(config), code=ExitCode.ERROR)
@@ -289,7 +316,7 @@ def test_node_logs_can_be_followed(cluster: ProcessCluster) -> None:
         assert process.stdout is not None
         assert process.stdout.readline()
         process.send_signal(signal.SIGINT)
-        assert process.wait(10) == ExitCode.INTERRUPTED
+        assert process.wait(timeout=10) == ExitCode.INTERRUPTED
 
 
 def test_node_runs_in_own_session(cluster: ProcessCluster) -> None:

@@ -11,13 +11,21 @@ import asyncio, functools, joblib, raftctl, raftctl.joblib
 async def double(x, padding=b""):
     await asyncio.sleep(0)
     return 2 * x
+
 class Doubler:
-    async def __call__(self, x): return await double(x)
-async def fail(error): raise error
+    async def __call__(self, x):
+        return await double(x)
+
+async def fail(error):
+    raise error
+
 async def connect():
     global LOOP
     LOOP = asyncio.get_running_loop()
-async def shares_loop(): return LOOP is asyncio.get_running_loop()
+
+async def shares_loop():
+    return LOOP is asyncio.get_running_loop()
+
 async def use_async_client():
     async with raftctl.AsyncClient() as client:
         return await client.call(double, 1)
@@ -57,7 +65,8 @@ async def hang():
     await asyncio.sleep(0)
     try:
         Path("started").touch()
-        while True: {wait}
+        while True:
+            {wait}
     except asyncio.CancelledError:
         await asyncio.sleep(0)
         Path("cancelled").touch()
@@ -75,16 +84,26 @@ with raftctl.Client() as client:
 ISOLATION = """
 import asyncio, raftctl, signal
 
-async def leave(): sys.exit(3)
-async def exit_in_a_subtask(): await asyncio.gather(leave())
+async def leave():
+    sys.exit(3)
+
+async def exit_in_a_subtask():
+    await asyncio.gather(leave())
+
 async def alarm():
     signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
     signal.setitimer(signal.ITIMER_REAL, 0.1)
     await asyncio.Event().wait()
-async def keep_loop(): sys.loop = asyncio.get_running_loop()
-def close_loop(): sys.loop.close()
+
+async def keep_loop():
+    sys.loop = asyncio.get_running_loop()
+
+def close_loop():
+    sys.loop.close()
+
 async def count_tasks():
-    for _ in range(10): await asyncio.sleep(0)  # leftovers of earlier calls would resume here
+    for _ in range(10):
+        await asyncio.sleep(0)  # leftovers of earlier calls would resume here
     return len(asyncio.all_tasks())
 
 with raftctl.Client() as client:
@@ -96,7 +115,8 @@ with raftctl.Client() as client:
 
 def test_every_entry_point_runs_coroutines(shared_small_cluster: ProcessCluster) -> None:
     result = POOL.run_on_cluster(shared_small_cluster, ENTRY_POINTS)
-    assert (result.exit_code, result.warnings) == (0, []), result.stderr
+    assert result.exit_code == 0, result.stderr
+    assert result.warnings == [], result.stderr
 
 
 @pytest.mark.parametrize(

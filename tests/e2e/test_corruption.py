@@ -37,19 +37,25 @@ def tear_last_large_record(segment: Path) -> None:
     offset = SECTOR_BYTES
     number = 1
     final_sectors = []
-    while isinstance(record := scan_record(data, offset, number=number, chain=chain), WalRecord):
+    while True:
+        record = scan_record(data, offset, number=number, chain=chain)
+        if not isinstance(record, WalRecord):
+            break
         if record.end - offset > SECTOR_BYTES:
             final_sectors.append(record.end - SECTOR_BYTES)
-        offset, number, chain = record.end, number + 1, record.chain
+        offset = record.end
+        number += 1
+        chain = record.chain
     segment.write_bytes(data[: final_sectors[-1]].ljust(len(data), b"\0"))
 
 
 def test_flipped_bit_stops_only_affected_node(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(3)
+    cluster = make_cluster(size=3)
     cluster.run("submit", "noop", "--array", "0-49", "--wait")
     victim = next(name for name in ("n1", "n2", "n3") if name != cluster.leader())
     cluster.run("node", "stop", victim)
 
+    # Flip one bit in the middle of the log.
     segment = list_segments(cluster, victim)[0]
     with segment.open("r+b") as file:
         offset = used_bytes(segment) // 2
@@ -87,7 +93,7 @@ def test_torn_final_record_is_truncated_on_start(
         nodes = cluster.json("raft", "status")["nodes"]
         return len({(node["commit_index"], node["last_index"]) for node in nodes}) == 1
 
-    wait_until(is_caught_up, 30, "the node has caught up")
+    wait_until(is_caught_up, timeout_s=30, what="the node has caught up")
 
     cluster.run("submit", "noop", "--wait")
     request_ids = {task["request_id"] for task in cluster.tasks()}
@@ -99,7 +105,7 @@ def test_node_that_lost_acknowledged_entries_is_rejected(
     make_cluster: ClusterFactory,
 ) -> None:
     """The loss is detected even under a new leader, which does not know what the node acknowledged."""
-    cluster = make_cluster(3)
+    cluster = make_cluster(size=3)
     cluster.run("submit", "noop", "--array", "0-11", "--wait")
     leader = cluster.leader()
     victim, successor = (name for name in ("n1", "n2", "n3") if name != leader)
@@ -121,7 +127,11 @@ def test_node_that_lost_acknowledged_entries_is_rejected(
     assert victim in status.stdout
 
     cluster.run("node", "replace", victim)
-    wait_until(lambda: cluster.run("status", "--check", code=None).code == 0, 30, "the cluster is healthy")
+    wait_until(
+        lambda: cluster.run("status", "--check", code=None).code == 0,
+        timeout_s=30,
+        what="the cluster is healthy",
+    )
 
 
 def corrupt_snapshot_state(cluster: ProcessCluster, node: str) -> None:
@@ -133,6 +143,7 @@ def corrupt_snapshot_state(cluster: ProcessCluster, node: str) -> None:
     reader = files.open(snapshot)
     state = decode_snapshot(iter(lambda: reader.read(1 << 20), b""))
     reader.close()
+
     state.kinds["changed by hand"] = None
     writer = files.begin(snapshot.index, snapshot.term, snapshot.configuration, received=False)
     for part in encode_snapshot(state.freeze()):
@@ -152,10 +163,16 @@ def test_diverged_node_exits_and_can_be_replaced(make_cluster: ClusterFactory, t
 
     cluster.run("node", "start", victim, code=None)  # the node may exit before it is ready
     finding = f"{victim} exited because its state diverged from the majority"
-    wait_until(lambda: finding in cluster.run("doctor", code=None).stdout, 60, "the node has exited")
+    wait_until(
+        lambda: finding in cluster.run("doctor", code=None).stdout, timeout_s=60, what="the node has exited"
+    )
     result = cluster.run("node", "start", victim, code=ExitCode.ERROR)
     assert "state diverges from the majority" in result.stderr
     assert f"try: raftctl node replace {victim}" in result.stderr
 
     cluster.run("node", "replace", victim)
-    wait_until(lambda: cluster.run("status", "--check", code=None).code == 0, 30, "the cluster is healthy")
+    wait_until(
+        lambda: cluster.run("status", "--check", code=None).code == 0,
+        timeout_s=30,
+        what="the cluster is healthy",
+    )

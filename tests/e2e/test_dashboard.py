@@ -6,6 +6,7 @@ import json
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -120,6 +121,7 @@ def test_job_progress_and_controls_survive_leader_failure(
     )
     page.wait("document.querySelector('#job-rows').textContent.includes('of 60')", TIMEOUT_S)
 
+    # The job finishes although the leader is killed.
     leader = page.press("#faults button").removeprefix("Kill ")
     wait_for_text(page, "#logs", "down")  # the Raft panel expands automatically
     page.wait(
@@ -131,6 +133,7 @@ def test_job_progress_and_controls_survive_leader_failure(
     page.wait("document.querySelector('#job-rows').textContent.includes('60 succeeded in ')", TIMEOUT_S)
     page.wait(f"{TASK_COUNTS} === '0 pending, 0 running, 60 succeeded, 0 failed'", TIMEOUT_S)
 
+    # Pause, resume and cancel a second job.
     cluster.run("submit", "--array", "0-9", "sleep", "100")
     page.wait("document.querySelector('#job-rows tr:nth-child(2)') !== null", TIMEOUT_S)
     assert page.press("#job-rows tr:first-child button + button") == "Pause"
@@ -153,6 +156,11 @@ ENTRIES = """Object.fromEntries([...document.querySelectorAll('#logs tr')].map(r
 """Extracts the entry labels of each log, such as ``Entry 12, term 3, not committed``."""
 
 
+def entry_name(label: str) -> str:
+    """Return the first part of an entry label, such as ``Entry 12``."""
+    return label.partition(", ")[0]
+
+
 def test_log_view_shows_partitioned_leader_entries_being_replaced() -> None:
     with new_home() as home:
         cluster = ProcessCluster("test", home)
@@ -166,12 +174,16 @@ def test_log_view_shows_partitioned_leader_entries_being_replaced() -> None:
                 """Return the committed entries that conflict with an uncommitted entry of the old leader."""
                 logs: dict[str, list[str]] = page.run(ENTRIES)
                 uncommitted = {
-                    text.split(", ")[0]: text
-                    for text in logs.pop(old_leader)
-                    if text.endswith("not committed")
+                    entry_name(label): label
+                    for label in logs.pop(old_leader)
+                    if label.endswith("not committed")
                 }
-                committed = {text for texts in logs.values() for text in texts if "not committed" not in text}
-                return {text for text in committed if text not in uncommitted.get(text.split(", ")[0], text)}
+                conflicts = set()
+                for label in chain.from_iterable(logs.values()):
+                    old_label = uncommitted.get(entry_name(label))
+                    if "not committed" not in label and old_label and label not in old_label:
+                        conflicts.add(label)
+                return conflicts
 
             expected = wait_until(
                 find_conflicting_entries, TIMEOUT_S, "the new leader commits conflicting entries"
@@ -183,6 +195,7 @@ def test_log_view_shows_partitioned_leader_entries_being_replaced() -> None:
                 f"{old_leader} has {expected}",
             )
 
+            # The fault buttons are available again: freeze and thaw a node.
             page.wait("document.querySelector('#faults').children.length === 3", TIMEOUT_S)
             frozen_node = page.press("#faults button:nth-child(2)").removeprefix("Freeze ")
             page.wait(f"document.querySelector('#faults').textContent === 'Thaw {frozen_node}'", TIMEOUT_S)
@@ -212,6 +225,7 @@ def test_retry_reports_requeued_task_count(cluster: ProcessCluster, page: Page) 
     wait_for_text(page, "#details", "cancelled")
     page.run(f"location.hash = '{failing}'")
     wait_for_text(page, "#details", "false")
+
     assert page.press("#details button") == "Retry"
     wait_for_text(page, "#notice", "Requeued 2 tasks")
     page.run("location.hash = ''")
@@ -245,8 +259,10 @@ def test_task_row_updates_while_list_request_hangs(
     cluster: ProcessCluster, page: Page, tmp_path: Path
 ) -> None:
     task = cluster.submit("shell", "--", "sh", "-c", f"until [ -e {tmp_path}/go ]; do sleep 0.1; done")
-    row = f"#task-rows [data-key='{task[1:]}']"
+    row = f"#task-rows [data-key='{task.removeprefix('t')}']"
     wait_for_text(page, row, "running")
+
+    # Hold all new requests until release() is called.
     page.run("""{
         const real = fetch
         const held = new Promise(resolve => { window.release = () => { window.fetch = real; resolve() } })
@@ -264,16 +280,18 @@ def test_task_output_is_scrolled_to_bottom(cluster: ProcessCluster, page: Page) 
     cluster.run("wait", task)
     page.run(f"location.hash = '{task}'")
     wait_for_text(page, "#details pre", "500")
-    assert page.run(
-        "(element => element.getBoundingClientRect().bottom <= innerHeight + 1 && element.scrollTop > 400 * 16)"
-        "(document.querySelector('#details pre'))"
-    )
+
+    output = "document.querySelector('#details pre')"
+    line_height_px = 16
+    assert page.run(f"{output}.getBoundingClientRect().bottom <= innerHeight + 1")
+    assert page.run(f"{output}.scrollTop") > 400 * line_height_px
     page.run("location.hash = ''")
 
 
 def test_earlier_notice_timer_does_not_hide_error(page: Page) -> None:
     notice = page.run("""import('/page/actions.js').then(async ({ runAction }) => {
-        const [real, timers] = [{ setTimeout, clearTimeout }, new Set()]
+        const real = { setTimeout, clearTimeout }
+        const timers = new Set()
         window.setTimeout = action => { timers.add(action); return action }
         window.clearTimeout = timer => timers.delete(timer) || real.clearTimeout.call(window, timer)
         await runAction({}, async () => ['done'])
@@ -287,13 +305,18 @@ def test_earlier_notice_timer_does_not_hide_error(page: Page) -> None:
 
 def test_streams_request_event_stream_content_type(page: Page) -> None:
     """Jupyter's proxy buffers all other responses until they complete, so the dashboard would stay empty."""
-    accepted = page.run(
-        "import('/page/connection.js').then(async ({ streamMessages, streamText }) => {"
-        "const [real, accepted] = [fetch, []];"
-        "window.fetch = async (_, { headers }) => { accepted.push(headers.accept); return new Response('') };"
-        "const requests = [streamMessages().next(), streamText('/tasks/t1/output').next()];"
-        "window.fetch = real; await Promise.all(requests); return accepted })"
-    )
+    accepted = page.run("""import('/page/connection.js').then(async ({ streamMessages, streamText }) => {
+        const realFetch = fetch
+        const accepted = []
+        window.fetch = async (_, { headers }) => {
+            accepted.push(headers.accept)
+            return new Response('')
+        }
+        const requests = [streamMessages().next(), streamText('/tasks/t1/output').next()]
+        window.fetch = realFetch
+        await Promise.all(requests)
+        return accepted
+    })""")
     assert accepted == ["text/event-stream"] * 2
 
 
@@ -319,6 +342,7 @@ def test_failed_task_among_20_000_can_be_found_and_retried(tmp_path: Path) -> No
             wait_for_text(page, "#reason-rows", "2 \N{MULTIPLICATION SIGN}")
             wait_for_text(page, "#reason-rows", "e.g. bad header in sample")  # whichever failed last
 
+            # The search finds the second failed task, which follows the 7,000 noop tasks.
             fill_in(page, "#search", "Checksum")
             assert page.run("document.querySelectorAll('#task-rows tr').length") == 1
             page.press("#task-rows tr")
@@ -416,26 +440,27 @@ KILL_EVENTS = (  # n1 lost its events on restart; only n2 recorded its leadershi
         (
             PARTITION_EVENTS,
             ["n1 elected, term 2", "n1 is partitioned", "n3 elected, term 3", "n1 is back"],
-            [5_000, 6_500],
+            {"start": 5_000, "end": 6_500},
         ),
         (
             KILL_EVENTS,
             ["n1 elected, term 2", "n1 is down", "n3 elected, term 3", "n1 is back"],
-            [5_000, 5_400],
+            {"start": 5_000, "end": 5_400},
         ),
     ],
     ids=["partitioned", "killed"],
 )
 def test_timeline_shows_elections_and_leaderless_gaps(
-    page: Page, events: tuple[dict[str, Any], ...], expected: list[str], gap: list[int]
+    page: Page, events: tuple[dict[str, Any], ...], expected: list[str], gap: dict[str, int]
 ) -> None:
-    timeline = page.run(
-        "import('/page/raft-history.js').then(raft => {"
-        f"const events = {json.dumps(events)};"
-        "const absences = [...raft.findDowntimes(events), ...raft.findPartitions(events, ['n1', 'n2', 'n3'])];"
-        "const leads = raft.findLeaderships(events, absences);"
-        "return { marks: raft.buildMarkers(leads, absences).map(mark => mark.text),"
-        "gaps: raft.findLeaderGaps(leads) } })"
-    )
+    timeline = page.run(f"""import('/page/raft-history.js').then(raft => {{
+        const events = {json.dumps(events)}
+        const absences = [...raft.findDowntimes(events), ...raft.findPartitions(events, ['n1', 'n2', 'n3'])]
+        const leaderships = raft.findLeaderships(events, absences)
+        return {{
+            marks: raft.buildMarkers(leaderships, absences).map(mark => mark.text),
+            gaps: raft.findLeaderGaps(leaderships),
+        }}
+    }})""")
     assert timeline["marks"] == expected
-    assert timeline["gaps"] == [{"start": gap[0], "end": gap[1]}]
+    assert timeline["gaps"] == [gap]

@@ -58,7 +58,7 @@ def dashboard() -> Iterator[OpenDashboard]:
     program = find_chromium()
     assert program is not None
     with (
-        stable_cluster(5) as cluster,
+        stable_cluster(size=5) as cluster,
         cluster.start("dashboard", "--port", "0") as server,
         kill_on_exit(server),
     ):
@@ -68,7 +68,8 @@ def dashboard() -> Iterator[OpenDashboard]:
             address = server.stdout.readline().strip()
             page.open(address)
             page.wait(ALL_UP, TIMEOUT_S)
-            yield OpenDashboard(cluster, address, page, sorted(set(descendants(os.getpid())) - before))
+            browser_pids = sorted(set(descendants(os.getpid())) - before)
+            yield OpenDashboard(cluster, address, page, browser_pids)
 
 
 def assert_within_limit(label: str, value: float, limit: float, unit: str) -> None:
@@ -79,14 +80,17 @@ def assert_within_limit(label: str, value: float, limit: float, unit: str) -> No
 
 def test_initial_load_size(dashboard: OpenDashboard) -> None:
     sizes = get_asset_sizes(dashboard.page)
-    assert_within_limit("first load", sum(sizes) / 1000, 130, "kB")
-    assert_within_limit("first load", len(sizes), 24, "requests")
+    assert_within_limit("first load", sum(sizes) / 1000, limit=130, unit="kB")
+    assert_within_limit("first load", len(sizes), limit=24, unit="requests")
 
 
+# Builds a timeline of 100,000 attempts on five nodes. Start times have some jitter, and every 333rd attempt fails.
 HISTORY = """(async () => {
   const { Cluster } = await import('/page/cluster.js')
   const { Timeline } = await import('/page/timeline.js')
-  const [count, slots, length] = [100_000, 4, 500]
+  const count = 100_000
+  const slots = 4
+  const length = 500
   const rows = Array.from({ length: count }, (_, row) => row)
   const strings = ['n1', 'n2', 'n3', 'n4', 'n5', 'sleep']
   const start = row => 1e12 + Math.floor(row / slots / 5) * length + row * 7919 % 50
@@ -122,7 +126,9 @@ def test_timeline_draw_time_with_100_000_attempts(dashboard: OpenDashboard) -> N
     page.run(HISTORY)
     before_ms = thread_ms()
     page.run(f"for (let frame = 0; frame < {FRAMES}; frame++) window.large.draw()")
-    assert_within_limit("one frame of 100,000 attempts", (thread_ms() - before_ms) / FRAMES, 20, "ms")
+    assert_within_limit(
+        "one frame of 100,000 attempts", (thread_ms() - before_ms) / FRAMES, limit=20, unit="ms"
+    )
 
 
 def test_idle_browser_cpu_usage(dashboard: OpenDashboard) -> None:
@@ -138,7 +144,7 @@ def test_idle_browser_cpu_usage(dashboard: OpenDashboard) -> None:
     wait_idle(page)  # let startup work finish
     usage = measure_cpu_percent(page, pids)
     print(f"\nempty page and idle page: {baseline:.1f} and {usage:.1f} %")
-    assert_within_limit("idle dashboard overhead", usage - baseline, 1, "% of a core")
+    assert_within_limit("idle dashboard overhead", usage - baseline, limit=1, unit="% of a core")
 
 
 def test_leader_cpu_overhead_with_ten_subscribers(dashboard: OpenDashboard) -> None:
@@ -157,12 +163,12 @@ def test_leader_cpu_overhead_with_ten_subscribers(dashboard: OpenDashboard) -> N
             wait_idle(page, ROUND_WINDOW_S / 2)
             return measure_cpu_percent(page, leader, ROUND_WINDOW_S)
 
-    samples = [(measure_leader(0), measure_leader(10)) for _ in range(ROUNDS)]
+    samples = [(measure_leader(subscribers=0), measure_leader(subscribers=10)) for _ in range(ROUNDS)]
     cluster.run("cancel", "j1")
 
     print(f"\nwithout and with ten subscribers: {samples}")
     overhead = median(usage - baseline for baseline, usage in samples)
-    assert_within_limit("leader overhead for ten subscribers", overhead, 2.5, "% of a core")
+    assert_within_limit("leader overhead for ten subscribers", overhead, limit=2.5, unit="% of a core")
 
 
 def wait_idle(page: Page, window_s: float = WINDOW_S) -> None:
@@ -175,4 +181,5 @@ def measure_cpu_percent(page: Page, pids: list[int], window_s: float = WINDOW_S)
     before_ms = cpu_ms(pids)
     start_s = time.monotonic()
     wait_idle(page, window_s)
-    return (cpu_ms(pids) - before_ms) / (time.monotonic() - start_s) / 10
+    elapsed_ms = 1000 * (time.monotonic() - start_s)
+    return 100 * (cpu_ms(pids) - before_ms) / elapsed_ms

@@ -35,7 +35,7 @@ def data_dir(cluster: ProcessCluster, node: str) -> Path:
 def test_removed_node_directory_is_rejected(
     make_cluster: ClusterFactory, start_member: MemberStarter, tmp_path: Path
 ) -> None:
-    cluster = make_cluster(2)
+    cluster = make_cluster(size=2)
     address = cluster.nodes()["n2"]["address"]
     data = Path(cluster.json("node", "remove", "n2", "--keep-data")["data_dir"]) / "data"
 
@@ -51,16 +51,16 @@ def test_removed_node_directory_is_rejected(
 
 
 def test_cluster_moved_to_another_disk_can_be_recovered(make_cluster: ClusterFactory, tmp_path: Path) -> None:
-    original = make_cluster(1)
+    original = make_cluster(size=1)
     original.run("submit", "noop", "--wait")
     original.run("cluster", "stop")
     data = data_dir(original, "n1")
     backup = str(tmp_path / "backup.tar")
+
+    # Replace the directory with a copy, as a move to another disk does.
     shutil.copytree(data.rename(data.with_name("original")), data)
-    assert (
-        "raftctl cluster recover test --into FILE"
-        in original.run("cluster", "start", code=ExitCode.UNAVAILABLE).stderr
-    )
+    rejection = original.run("cluster", "start", code=ExitCode.UNAVAILABLE)
+    assert "raftctl cluster recover test --into FILE" in rejection.stderr
 
     original.run("cluster", "recover", "test", "--into", backup)
     original.run("cluster", "down")
@@ -69,15 +69,18 @@ def test_cluster_moved_to_another_disk_can_be_recovered(make_cluster: ClusterFac
 
 
 def test_stale_data_directory_is_rejected(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(3)
+    cluster = make_cluster(size=3)
     victim = next(name for name in ("n1", "n2", "n3") if name != cluster.leader())
     data = data_dir(cluster, victim)
+
+    # Take a copy, and let the node restart twice afterwards.
     cluster.run("node", "stop", victim)
     shutil.copytree(data, data.with_name("copy"))
     cluster.run("node", "start", victim)
     cluster.run("node", "restart", victim)
     cluster.run("cluster", "wait", "--for", "healthy", "--timeout", "60s")
 
+    # The node exits when it starts from the copy.
     cluster.run("node", "stop", victim)
     shutil.copytree(data, data.with_name("latest"))
     roll_back_directory(data.with_name("copy"), data)
@@ -86,10 +89,11 @@ def test_stale_data_directory_is_rejected(make_cluster: ClusterFactory) -> None:
     def has_exited() -> bool:
         return bool(cluster.nodes()[victim]["process"] != "running")
 
-    wait_until(has_exited, 30, "the rolled-back node stops")
+    wait_until(has_exited, timeout_s=30, what="the rolled-back node stops")
     assert "is a stale copy" in cluster.run("node", "logs", victim).stdout
     cluster.run("submit", "noop", "--wait")
 
+    # It rejoins with its latest directory.
     roll_back_directory(data.with_name("latest"), data)
     cluster.run("node", "start", victim)
     cluster.run("cluster", "wait", "--for", "healthy", "--timeout", "60s")
@@ -103,6 +107,8 @@ def test_stale_data_directory_is_rejected_by_restarted_peer(
     leader = cluster.leader()
     victim, lagging = (name for name in ("n1", "n2", "n3") if name != leader)
     data = data_dir(cluster, victim)
+
+    # Take a copy, and let the peers see several later starts.
     cluster.run("node", "stop", victim)
     shutil.copytree(data, data.with_name("copy"))
     for _ in range(3):
@@ -119,7 +125,11 @@ def test_stale_data_directory_is_rejected_by_restarted_peer(
     roll_back_directory(data.with_name("copy"), data)
     # Accept any exit code: the rolled-back node may exit before the command sees that it is ready.
     cluster.run("node", "start", lagging, victim, code=None)
-    wait_until(lambda: cluster.nodes()[victim]["process"] != "running", 30, "the rolled-back node stops")
+    wait_until(
+        lambda: cluster.nodes()[victim]["process"] != "running",
+        timeout_s=30,
+        what="the rolled-back node stops",
+    )
     assert "stale copy" in cluster.run("node", "logs", victim).stdout
 
     cluster.run("node", "start", leader)
@@ -130,7 +140,7 @@ def test_stale_data_directory_is_rejected_by_restarted_peer(
 def test_member_rejoins_after_address_change(
     make_cluster: ClusterFactory, start_member: MemberStarter, tmp_path: Path
 ) -> None:
-    cluster = make_cluster(3)
+    cluster = make_cluster(size=3)
     moved = next(name for name in ("n1", "n2", "n3") if name != cluster.leader())
     cluster.run("node", "stop", moved)
     address = f"127.0.0.1:{free_port()}"
@@ -140,7 +150,7 @@ def test_member_rejoins_after_address_change(
         members = cluster.json("raft", "status")["members"]
         return bool(next(member for member in members if member["id"] == moved)["address"] == address)
 
-    wait_until(has_new_address, 30, "the membership has the new address")
+    wait_until(has_new_address, timeout_s=30, what="the membership has the new address")
 
     other = next(name for name in ("n1", "n2", "n3") if name not in (moved, cluster.leader()))
     cluster.run("node", "stop", other)
@@ -152,19 +162,19 @@ def test_tasks_run_after_leader_address_change(
     make_cluster: ClusterFactory, start_member: MemberStarter, tmp_path: Path
 ) -> None:
     """The only node restarts at another address. Its executor connects before the cluster has recorded this address."""
-    cluster = make_cluster(1)
+    cluster = make_cluster(size=1)
     cluster.run("node", "stop", "n1")
     address = f"127.0.0.1:{free_port()}"
     start_member(cluster, data_dir(cluster, "n1"), tmp_path / "raftd.log", address)
     wait_for_log(tmp_path / "raftd.log", "serving on")
     with Client(cluster.endpoints(address)) as client:
         client.submit(Submission("noop"))
-        wait_until(lambda: client.status().succeeded == 1, 30, "the task is done")
+        wait_until(lambda: client.status().succeeded == 1, timeout_s=30, what="the task is done")
 
 
 def test_adding_node_of_another_cluster_is_rejected(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(1)
-    foreign = make_cluster(1, name="other").nodes()["n1"]
+    cluster = make_cluster(size=1)
+    foreign = make_cluster(size=1, name="other").nodes()["n1"]
     with (
         Client(cluster.endpoints()) as client,
         pytest.raises(Unavailable, match="belongs to another cluster"),
@@ -173,6 +183,8 @@ def test_adding_node_of_another_cluster_is_rejected(make_cluster: ClusterFactory
             client,
             admin_steps.add_member(client, "foreign", foreign["store_id"], foreign["address"], timeout=2),
         )
+
     cluster.run("submit", "noop", "--wait")
     status = cluster.json("raft", "status")
-    assert ([member["id"] for member in status["members"]], status["removed_stores"]) == (["n1"], [])
+    assert [member["id"] for member in status["members"]] == ["n1"]
+    assert status["removed_stores"] == []

@@ -23,9 +23,8 @@ def test_readme_commands_run_in_fresh_clone(home: Path, tmp_path: Path) -> None:
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, clone)
 
-    checks, *blocks = (
-        text for _, _, text in _BLOCK.findall((ROOT / "README.md").read_text(encoding="utf-8"))
-    )
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    checks, *blocks = (text for _, _, text in _BLOCK.findall(readme))
     assert checks == "scripts/demo\nscripts/test\n"  # scripts/nightly and .ci/run run these two
     assert not any("#" in block for block in blocks), "an interactive zsh has no comments"
 

@@ -17,7 +17,7 @@ FD_LIMIT = 200
 def test_connection_flood_does_not_block_log_writes(
     make_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster = make_cluster(0)
+    cluster = make_cluster(size=0)  # not started yet
     config = tmp_path / "raftd.toml"
     config.write_text("segment_bytes = 65536\n")
     argv = [sys.executable, "-m", "raftctl", "cluster", "up", "-n", "1", "--slots=1", "--config", str(config)]
@@ -31,8 +31,10 @@ def test_connection_flood_does_not_block_log_writes(
     monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
     with Client(cluster=cluster.name) as client, ExitStack() as connections:
         client.wait([client.submit(Submission("noop")).task_id], timeout=60)  # now the client is connected
+
         for _ in range(FD_LIMIT + 50):
-            connections.enter_context(socket.create_connection((host, int(port)), 10))
+            connections.enter_context(socket.create_connection((host, int(port)), timeout=10))
+
         large_task = Submission("noop", stdin=b"x" * 16_000)
         task_ids = [client.submit(large_task).task_id for _ in range(20)]  # enough for several log segments
         assert {task.state for task in client.wait(task_ids, timeout=60)} == {"succeeded"}

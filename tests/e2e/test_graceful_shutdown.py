@@ -14,12 +14,20 @@ from tests.support.waiting import wait_until
 
 def start_saving_task(cluster: ProcessCluster, directory: Path) -> None:
     """Run a task that handles SIGTERM by saving once the file ``go`` exists. Later attempts succeed immediately."""
-    save = "touch terminated; until [ -e go ]; do sleep 0.1; done; touch saved; exit"
-    script = (
-        f"cd {directory}; [ -e runs ] && exit; trap '{save}' TERM; touch runs; while :; do sleep 0.1; done"
-    )
+    script = f"""
+        cd {directory}
+        [ -e runs ] && exit
+        trap '
+            touch terminated
+            until [ -e go ]; do sleep 0.1; done
+            touch saved
+            exit
+        ' TERM
+        touch runs
+        while :; do sleep 0.1; done
+    """
     cluster.submit("--grace", "10m", *shell(script))
-    wait_until((directory / "runs").exists, 60, "the task runs")
+    wait_until((directory / "runs").exists, timeout_s=60, what="the task runs")
 
 
 def test_node_stop_waits_for_task_grace_period(make_cluster: ClusterFactory, tmp_path: Path) -> None:
@@ -30,7 +38,7 @@ def test_node_stop_waits_for_task_grace_period(make_cluster: ClusterFactory, tmp
 
     with cluster.start("node", "stop", "n1") as process:
         assert process.stderr is not None
-        select.select([process.stderr], [], [], 60)
+        select.select([process.stderr], [], [], 60)  # until the command reports that it is waiting
         (tmp_path / "go").touch()
         _, stderr = process.communicate(timeout=60)
 
@@ -49,9 +57,9 @@ def test_second_signal_aborts_grace_period(make_cluster: ClusterFactory, tmp_pat
     assert node is not None
 
     os.kill(node.pid, signal.SIGTERM)
-    wait_until((tmp_path / "terminated").exists, 60, "the task receives SIGTERM")
+    wait_until((tmp_path / "terminated").exists, timeout_s=60, what="the task receives SIGTERM")
     os.kill(node.pid, signum)
-    wait_until(lambda: not is_alive(node), 60, "the node exits")
+    wait_until(lambda: not is_alive(node), timeout_s=60, what="the node exits")
 
     cluster.run("cluster", "start")
     cluster.run("wait", "t1")

@@ -37,25 +37,30 @@ def nodes(small_cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> lis
     return sorted(small_cluster.nodes())
 
 
-@pytest.mark.parametrize("options", [{}, {"name": "named"}])
+@pytest.mark.parametrize("options", [{}, {"name": "named"}], ids=["unnamed", "named"])
 def test_calls_move_to_node_with_required_module(nodes: list[str], options: Any) -> None:
+    without_module, with_module = nodes[:2]
     with RaftExecutor(initializer=int, **options) as executor:  # with an initializer, it is a new program
-        assert set(executor.map(str, [MissingOn(nodes[0])] * 20, timeout=60)) == {nodes[1]}
+        executing_nodes = set(executor.map(str, [MissingOn(without_module)] * 20, timeout=60))
+    assert executing_nodes == {with_module}
 
 
 def test_import_error_lists_nodes_missing_module(nodes: list[str]) -> None:
     message = f"'abacus'; the module is missing on {', '.join(nodes)}; .*project="
     with RaftExecutor() as executor:
         with pytest.raises(ModuleNotFoundError, match=message):
-            executor.submit(str, MissingOn(*nodes)).result(60)
-        with pytest.raises(ModuleNotFoundError, match=r"'abacus'\nin .*task t.* on node"):
-            executor.submit(import_module, "abacus").result(60)
+            executor.submit(str, MissingOn(*nodes)).result(timeout=60)
 
+        # An import inside the call is an ordinary exception.
+        with pytest.raises(ModuleNotFoundError, match=r"'abacus'\nin .*task t.* on node"):
+            executor.submit(import_module, "abacus").result(timeout=60)
+
+    # An import in the initializer breaks the executor.
     with (
         RaftExecutor(initializer=import_module, initargs=("abacus",)) as executor,
         pytest.raises(BrokenExecutor, match=message),
     ):
-        executor.submit(int).result(60)
+        executor.submit(int).result(timeout=60)
 
 
 def test_python_mismatch_rejects_local_call_and_queues_remote_call(
@@ -67,12 +72,12 @@ def test_python_mismatch_rejects_local_call_and_queues_remote_call(
             for node in nodes:
                 local.admin.set_labels(node, labels={"python": "2.7"})
             with pytest.raises(InvalidArguments, match=r"the nodes have Python 2\.7"):
-                local.call(int).result(60)
+                local.call(int).result(timeout=60)
 
             future = remote.submit(abs, -1)
             note = f"is waiting for a node with Python {PYTHON_VERSION}; the nodes have 2.7"
-            wait_until(lambda: note in caplog.text, 60, "the note is printed")
+            wait_until(lambda: note in caplog.text, timeout_s=60, what="the note is printed")
         finally:
             for node in nodes:
                 local.admin.set_labels(node, remove=["python"])
-        assert future.result(60) == 1
+        assert future.result(timeout=60) == 1

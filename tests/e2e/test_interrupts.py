@@ -34,14 +34,19 @@ def wait_for(name):
 
 class CtrlC:
     '''Interrupts the program once a call's output arrives, so that the client knows that the call is running.'''
+
     is_armed = threading.Event()
+
     def write(self, text):
         if "started" in text:
             threading.Thread(target=self.press, daemon=True).start()
+
     def press(self):
         self.is_armed.wait()
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
-    def flush(self): pass
+
+    def flush(self):
+        pass
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
 sys.stdout = CtrlC()
@@ -49,24 +54,37 @@ CtrlC.is_armed.set()
 """
 
 PROGRAMS = {
-    "executor exit": "with RaftExecutor() as executor: executor.submit(work)",
+    "executor exit": """
+        with RaftExecutor() as executor:
+            executor.submit(work)
+    """,
     "exit wait": "RaftExecutor().submit(work)",
     "unclosed client": "Client().call(work).result()",
     "exit from a handler": """
         future = RaftExecutor().submit(work)
-        try: future.result()
-        except KeyboardInterrupt: sys.exit()""",
+        try:
+            future.result()
+        except KeyboardInterrupt:
+            sys.exit()
+    """,
     "return from a handler": """
         def main():
             client = Client()
-            try: client.gather([client.call(work)])
-            except KeyboardInterrupt: return
-        main()""",
+            try:
+                client.gather([client.call(work)])
+            except KeyboardInterrupt:
+                return
+
+        main()
+    """,
     "map in a notebook": """
         executor = RaftExecutor()
         other = executor.submit(wait_for, "saved")
-        try: list(executor.map(work, [True]))
-        except KeyboardInterrupt: other.result()""",
+        try:
+            list(executor.map(work, [True]))
+        except KeyboardInterrupt:
+            other.result()
+    """,
     "map loop body": """
         CtrlC.is_armed.clear()
         executor = RaftExecutor()
@@ -74,27 +92,42 @@ PROGRAMS = {
             for _ in executor.map(work, [False, False, True], chunksize=2, progress=True):
                 CtrlC.is_armed.set()
                 wait_for("released")
-        except KeyboardInterrupt: wait_for("saved")
-        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler""",
+        except KeyboardInterrupt:
+            wait_for("saved")
+        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    """,
     "async block": """
         async def main():
-            async with AsyncClient() as client: await client.call(work)
-        asyncio.run(main())""",
+            async with AsyncClient() as client:
+                await client.call(work)
+
+        asyncio.run(main())
+    """,
     "unclosed async client": """
-        async def main(): await AsyncClient().call(work)
-        asyncio.run(main())""",
+        async def main():
+            await AsyncClient().call(work)
+
+        asyncio.run(main())
+    """,
     "nested call": """
         def outer():
-            with RaftExecutor() as executor: executor.submit(work).result()
-        RaftExecutor().submit(outer).result()""",
+            with RaftExecutor() as executor:
+                executor.submit(work).result()
+
+        RaftExecutor().submit(outer).result()
+    """,
     "nested call without a block": "Client().call(lambda: Client().call(work).result()).result()",
     "joblib": """
         import joblib, raftctl.joblib
         joblib.Parallel(backend="raft")([joblib.delayed(work)()])""",
     "local cluster": """
-        with LocalCluster(1) as cluster, cluster.executor() as executor: executor.submit(work).result()""",
+        with LocalCluster(1) as cluster, cluster.executor() as executor:
+            executor.submit(work).result()
+    """,
     "local cluster without an executor block": """
-        with LocalCluster(1) as cluster: cluster.executor().submit(work).result()""",
+        with LocalCluster(1) as cluster:
+            cluster.executor().submit(work).result()
+    """,
 }
 
 
@@ -109,7 +142,7 @@ def run_program(small_cluster: ProcessCluster, tmp_path: Path, source: str) -> N
         timeout=DEADLINE_S,
         check=False,
     )
-    assert result.returncode <= 0, result.stderr
+    assert result.returncode <= 0, result.stderr  # negative if the program died from the signal
     assert "try:" not in result.stderr
 
 
@@ -126,14 +159,18 @@ def test_calls_submitted_after_ctrl_c_finish(small_cluster: ProcessCluster, tmp_
         def clean_up(name):
             threading.Event().wait(0.5)
             Path(name).touch()
+
         executor = RaftExecutor()
-        try: executor.submit(work).result()
+        try:
+            executor.submit(work).result()
         except KeyboardInterrupt:
             try:
                 with RaftExecutor() as second:
                     second.submit(clean_up, "cleaned")
                     raise ValueError
-            except ValueError: executor.submit(clean_up, "released")"""
+            except ValueError:
+                executor.submit(clean_up, "released")
+    """
     run_program(small_cluster, tmp_path, program)
     assert (tmp_path / "cleaned").exists()
     assert (tmp_path / "released").exists()

@@ -36,7 +36,7 @@ def wait_until_ready(cluster: ProcessCluster, file: str) -> None:
     def is_ready() -> bool:
         return cluster.run("--join-file", file, "status", "--check", code=None).code == 0
 
-    wait_until(is_ready, 60, "all nodes are ready")
+    wait_until(is_ready, timeout_s=60, what="all nodes are ready")
 
 
 @pytest.fixture
@@ -67,13 +67,15 @@ def start_node(cluster: ProcessCluster) -> Iterator[NodeStarter]:
         process.wait(COMMAND_TIMEOUT_S)
 
 
+def find_stores(cluster: ProcessCluster) -> dict[str, Path]:
+    """Return the data directories by node name."""
+    return {path.parent.name: path.parent for path in cluster.home.glob("raftd/test-*/*/identity.json")}
+
+
 def test_members_bootstrap_restart_and_recover_from_disk_loss(
     cluster: ProcessCluster, start_node: NodeStarter
 ) -> None:
-    def stores() -> dict[str, Path]:
-        return {path.parent.name: path.parent for path in cluster.home.glob("raftd/test-*/*/identity.json")}
-
-    prepare(cluster, 3)
+    prepare(cluster, size=3)
     # Two members are a majority, but bootstrap waits for the third, even after a restart.
     start_node("n2")
     blocked_node, log = start_node("n1")
@@ -82,7 +84,7 @@ def test_members_bootstrap_restart_and_recover_from_disk_loss(
     blocked_node.wait(COMMAND_TIMEOUT_S)
     node, log = start_node("n1")
     wait_for_log(log, "blocked until all members are up: n3: ")
-    assert not stores()
+    assert not find_stores(cluster)
     status = ("--join-file", "n1.join", "status")
     wait_until(
         lambda: "; missing: n3\ntry: start n3" in cluster.run(*status, code=ExitCode.UNAVAILABLE).stderr,
@@ -92,8 +94,9 @@ def test_members_bootstrap_restart_and_recover_from_disk_loss(
 
     start_node("n3")
     wait_until_ready(cluster, "n1.join")
-    assert cluster.run(*status).stdout.splitlines()[1].split()[0] == "test"
-    assert stores().keys() == {"n1", "n2", "n3"}
+    summary_line = cluster.run(*status).stdout.splitlines()[1]
+    assert summary_line.split()[0] == "test"
+    assert find_stores(cluster).keys() == {"n1", "n2", "n3"}
     # The members allow all kinds of tasks.
     cluster.run("--join-file", "n1.join", "submit", "shell", "--wait", "--", "true")
 
@@ -107,25 +110,25 @@ def test_members_bootstrap_restart_and_recover_from_disk_loss(
     restarted_node, log = start_node("n1")
     wait_for_log(log, "incarnation 2) serving on")
     cluster.run(*rotate_key)
-    keys = {read(cluster.home / f"{name}.join").signing_key for name in ("n1", "n2", "n3")}
-    assert [key.count("BEGIN PRIVATE KEY") for key in keys] == [1]
+    [shared_key] = {read(cluster.home / f"{name}.join").signing_key for name in ("n1", "n2", "n3")}
+    assert shared_key.count("BEGIN PRIVATE KEY") == 1
 
     # After disk loss, the same command must not create an empty store: the member could vote twice.
     restarted_node.kill()
     restarted_node.wait(COMMAND_TIMEOUT_S)
-    shutil.rmtree(stores()["n1"])
+    shutil.rmtree(find_stores(cluster)["n1"])
     rejected_node, log = start_node("n1")
     assert rejected_node.wait(COMMAND_TIMEOUT_S) == STORAGE_EXIT_CODE
     assert "has seen incarnation " in log.read_text()
     assert "raftctl node replace n1" in log.read_text()
-    assert stores().keys() == {"n2", "n3"}
+    assert find_stores(cluster).keys() == {"n2", "n3"}
 
     # The member rejoins under its old name with a new store. A live member cannot be replaced.
     old_id = read(cluster.home / "n1.join").store_id
     replace = ("--join-file", "n2.join", "node", "replace")
     cluster.run(*replace, "n3", "n3", code=ExitCode.REJECTED)
     cluster.run("--join-file", "n2.join", "cluster", "wait", "--for", "leader")
-    with ThreadPoolExecutor(1) as pool:
+    with ThreadPoolExecutor(max_workers=1) as pool:
         replacement = pool.submit(cluster.json, *replace, "n1", "n1")
         wait_until(lambda: read(cluster.home / "n1.join").address, COMMAND_TIMEOUT_S, "the file is replaced")
         start_node("n1")
@@ -135,7 +138,7 @@ def test_members_bootstrap_restart_and_recover_from_disk_loss(
 
 
 def test_workers_and_users_join_by_invitation(cluster: ProcessCluster, start_node: NodeStarter) -> None:
-    prepare(cluster, 1)
+    prepare(cluster, size=1)
     start_node("n1")
     wait_until_ready(cluster, "n1.join")
     as_member = ("--join-file", "n1.join")
@@ -150,7 +153,9 @@ def test_workers_and_users_join_by_invitation(cluster: ProcessCluster, start_nod
     wait_for_log(log, "incarnation 1) serving on")
     as_user = ("--join-file", "anna.join")
     wait_until(
-        lambda: "w1" in cluster.run(*as_user, "node", "list", "-o", "name").stdout, 60, "w1 has joined"
+        lambda: "w1" in cluster.run(*as_user, "node", "list", "-o", "name").stdout,
+        timeout_s=60,
+        what="w1 has joined",
     )
     # The check includes the worker. Members proxy that request, because users send their tokens only to members.
     wait_until_ready(cluster, "anna.join")
@@ -161,10 +166,16 @@ def test_workers_and_users_join_by_invitation(cluster: ProcessCluster, start_nod
     # A revoked worker finishes its task, then exits with a code that systemd does not restart.
     cluster.run(*as_member, "node", "cordon", "n1")
     cluster.run(*as_member, "submit", "sleep", "5")
-    wait_until(lambda: cluster.json(*as_member, "task", "info", "t1")["state"] == "running", 60, "t1 runs")
+    wait_until(
+        lambda: cluster.json(*as_member, "task", "info", "t1")["state"] == "running",
+        timeout_s=60,
+        what="t1 runs",
+    )
     cluster.run(*as_member, "cluster", "revoke", "gpu")
     cluster.run(*as_member, "wait", "t1")
     assert worker.wait(COMMAND_TIMEOUT_S) == STORAGE_EXIT_CODE
+
+    # The revoked invitation admits neither the old worker nor a new one.
     for argv in (options, ("--name", "w2", "--listen", f"127.0.0.1:{free_port()}")):
         rejected_node, log = start_node("gpu", *argv)
         assert rejected_node.wait(COMMAND_TIMEOUT_S) == STORAGE_EXIT_CODE
@@ -174,4 +185,8 @@ def test_workers_and_users_join_by_invitation(cluster: ProcessCluster, start_nod
     cluster.run(*as_member, "cluster", "invite", "gpu", "--role", "worker", "--force")
     _, log = start_node("gpu", *options)
     wait_for_log(log, "serving on")
-    wait_until(lambda: "w1" in cluster.run(*as_member, "node", "list", "-o", "name").stdout, 60, "w1 is back")
+    wait_until(
+        lambda: "w1" in cluster.run(*as_member, "node", "list", "-o", "name").stdout,
+        timeout_s=60,
+        what="w1 is back",
+    )

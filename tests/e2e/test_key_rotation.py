@@ -26,9 +26,11 @@ def test_rotation_survives_leader_failure_at_each_step(make_cluster: ClusterFact
     cluster = make_cluster(4, "--workers", "1", "--slots", "2")
     shutil.copy(cluster.directory / "n4.join", cluster.home / "removed.join")
     cluster.run("node", "remove", "n4")
+
+    # A client inside a task keeps polling the cluster throughout the rotations.
     cluster.run("node", "label", "w1", "place=worker")
     program = cluster.start("run", "--require", "place=worker", sys.executable, "-c", POLLING_CLIENT)
-    wait_until(cluster.tasks, 60, "the program is submitted")
+    wait_until(cluster.tasks, timeout_s=60, what="the program is submitted")
     cluster.wait_running("t1")
     jobs: list[str] = []
 
@@ -40,9 +42,10 @@ def test_rotation_survives_leader_failure_at_each_step(make_cluster: ClusterFact
             response = run_on(client, admin_steps.rotate_key(client, before if len(jobs) > 1 else ""))
             return response.certificates != before
 
+        # Kill the leader in each of the three phases. The rotation waits until that member is back.
         for _ in range(3):
             jobs.append(cluster.submit("sleep", "0.2", "--array", "1-30"))
-            wait_until(advance_rotation, 60, "the next step")
+            wait_until(advance_rotation, timeout_s=60, what="the next step")
             leader = cluster.leader()
             cluster.run("kill", leader)
             result = cluster.run("cluster", "rotate-key", "--timeout", "5s", code=ExitCode.WAIT_TIMED_OUT)
@@ -54,16 +57,21 @@ def test_rotation_survives_leader_failure_at_each_step(make_cluster: ClusterFact
     # The next command resumes an interrupted rotation.
     certificates = read(cluster.join_file).signing_certificates
     rotation = cluster.start("cluster", "rotate-key")
-    wait_until(lambda: read(cluster.join_file).signing_certificates != certificates, 60, "a new key")
+    wait_until(
+        lambda: read(cluster.join_file).signing_certificates != certificates, timeout_s=60, what="a new key"
+    )
     rotation.send_signal(signal.SIGKILL)
     rotation.communicate()
     cluster.run("cluster", "rotate-key")
 
+    # The polling client and the jobs were not disturbed.
     (cluster.home / "end").touch()
     assert program.wait(COMMAND_TIMEOUT_S) == 0, program.communicate()
     program.communicate()
     cluster.run("wait", *jobs)
     assert len(cluster.task("t1")["attempts"]) == 1
+
+    # The removed member's join file no longer works.
     stale_client = cluster.run("--join-file", "removed.join", "status", "--timeout", "2s", code=None)
     assert "signing key was rotated" in stale_client.stderr
 

@@ -49,19 +49,28 @@ def test_installed_package_provides_task_kinds(cluster: ProcessCluster, tmp_path
         "primes": 430,
     }
 
+
+def test_installed_kind_validates_arguments(cluster: ProcessCluster) -> None:
     result = cluster.run("submit", "count-primes", "--", "3", "2", code=ExitCode.USAGE)
     assert "the smaller one first" in result.stderr
 
+
+def test_installed_kind_runs_as_job_array(cluster: ProcessCluster) -> None:
     job = cluster.submit("count-primes", "--array", "1-3", "--wait", "--", "{}000", "{}999")
     assert [task["state"] for task in cluster.tasks(job)] == ["succeeded"] * 3
 
+
+def test_blob_stored_by_task_is_replicated(cluster: ProcessCluster, tmp_path: Path) -> None:
     task = cluster.run("submit", "-q", "--wait", "list-primes", "--", "0", "100").stdout.strip()
     listing = json.loads(fetch_result(cluster, task, tmp_path / "list"))
+
     digest = bytes.fromhex(listing["blob"])
     packs = [pack for pack in cluster.directory.glob("*/**/*.pack") if digest in pack.read_bytes()]
     assert len(packs) >= 2, "a blob that a task stores is on a majority of the nodes"
-    assert b"\n89\n97" in packs[0].read_bytes()
+    assert b"\n89\n97" in packs[0].read_bytes()  # the last primes below 100
 
+
+def test_installed_kind_reads_stdin(cluster: ProcessCluster, tmp_path: Path) -> None:
     path = tmp_path / "answer"
     argv = ("--wait", "--stdin", "-", "publish", "--", str(path))
     cluster.run("submit", *argv, stdin="42")
@@ -81,7 +90,12 @@ def test_python_kind_runs_pickled_function(cluster: ProcessCluster, tmp_path: Pa
         task = client.submit(Submission("python", (VERSION,), stdin=call)).task_id
         invalid_task = client.submit(Submission("python", (VERSION,), stdin=b"nonsense")).task_id
 
-    wait_until(lambda: cluster.task(task)["state"] == "succeeded", 60, "the function has returned")
-    assert cloudpickle.loads(fetch_result(cluster, task, tmp_path / "value"))[0] == 42
+    wait_until(
+        lambda: cluster.task(task)["state"] == "succeeded", timeout_s=60, what="the function has returned"
+    )
+    value, _digest = cloudpickle.loads(fetch_result(cluster, task, tmp_path / "value"))
+    assert value == 42
     assert "multiplies" in cluster.run("task", "logs", task).stderr
-    wait_until(lambda: cluster.task(invalid_task)["state"] == "failed", 60, "the invalid task fails")
+    wait_until(
+        lambda: cluster.task(invalid_task)["state"] == "failed", timeout_s=60, what="the invalid task fails"
+    )

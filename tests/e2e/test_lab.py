@@ -92,7 +92,8 @@ def test_lesson_plays_to_completion(lab: LabPage, name: str) -> None:
     lab.set_preferences(motion=name == "election")  # without a graphics card, animations are slow
     if name not in RULES:
         lab.click("#show-lessons")
-    lab.click(f"{'#rules' if name in RULES else '#lessons'} a[href='#lesson={name}']")
+    menu = "#rules" if name in RULES else "#lessons"
+    lab.click(f"{menu} a[href='#lesson={name}']")
     lab.page.wait("document.querySelector('#question').textContent", TIMEOUT_S)
     assert lab.text("#question") == lesson.question
 
@@ -115,6 +116,7 @@ def test_solution_violates_property_only_with_rule_disabled(lab: LabPage, name: 
     assert re.search(r"S\d", lab.text("#violation"))
     assert lab.text(".node.evidence")
 
+    # With the rule enabled again, all six properties hold.
     if not lab.text("#rules"):
         lab.click("#rules-title")
     lab.click(f"#rules input[value={name}]")
@@ -158,6 +160,7 @@ def test_link_restores_state_after_diverging(lab: LabPage, start: str) -> None:
         lab.click(selector)
     # The page changes its fragment after a delay.
     lab.page.wait(f"location.hash.endsWith('crash_4,step*4&at={read_slider(lab)}')", TIMEOUT_S)
+
     before = read_state(lab), lab.text("#count, #rules-title")
     lab.load(lab.page.run("location.hash.slice(1)"))
     assert (read_state(lab), lab.text("#count, #rules-title")) == before
@@ -167,6 +170,8 @@ def test_lesson_can_be_resumed_and_advanced(lab: LabPage) -> None:
     lab.open("lesson=election&at=20")
     before = read_state(lab), lab.text("#count")
     sentence = lab.text("#sentence")
+
+    # Diverge from the lesson, then resume it.
     lab.click("#read")
     assert lab.text("#history li:first-child") == sentence
     lab.click("#back")
@@ -191,7 +196,7 @@ def test_figure_7_terms_have_distinct_colours(lab: LabPage, dark: bool) -> None:
     lab.set_preferences(dark=dark)
     lab.open("lesson=figure-7&at=13")
     colours = "[...document.querySelectorAll('#logs .entry')].map(box => getComputedStyle(box).borderColor)"
-    assert len(set(lab.page.run(colours))) == 8
+    assert len(set(lab.page.run(colours))) == 8  # one per term
 
 
 def test_node_actions_update_display(lab: LabPage) -> None:
@@ -223,7 +228,10 @@ def test_link_failures_and_partitions(lab: LabPage) -> None:
     for buttons, blocked_links in [
         (["#cuts button"], 1),
         (["#cuts button"], 0),
-        (["#show-group", "#group input[value='2']", "#isolate"], 6),
+        (
+            ["#show-group", "#group input[value='2']", "#isolate"],
+            2 * 3,
+        ),  # between two nodes and the other three
         (["#heal"], 0),
     ]:
         for button in buttons:
@@ -237,6 +245,7 @@ def test_message_shows_fields_and_handler_source(lab: LabPage) -> None:
     lab.click(".message[title$=S2]")
     assert {"term", "prevLogIndex", "prevLogTerm", "leaderCommit"} <= set(lab.text("#fields dt").split())
 
+    # Drop the entry for S2, and deliver the one for S4.
     lab.click("#drop")
     lab.click(".message[title$=S4]")
     lab.click("#arrive")
@@ -244,6 +253,7 @@ def test_message_shows_fields_and_handler_source(lab: LabPage) -> None:
     assert "Occupy" not in lab.text("#logs tr:nth-child(3)")
     assert "Occupy" in lab.text("#logs tr:nth-child(5)")
 
+    # The code view shows the real handler, and highlights lines of its body.
     lab.click("#show-code")
     source = (ROOT / lab.text("#code-name").partition(",")[0]).read_text(encoding="utf-8")
     assert "def " in lab.text("#source")
@@ -317,6 +327,7 @@ def test_loading_shows_progress(lab: LabPage) -> None:
     added = lab.page.send("Page.addScriptToEvaluateOnNewDocument", source=watch)
     lab.load()
     lab.page.send("Page.removeScriptToEvaluateOnNewDocument", **added)
+
     percents = [int(number) for number in re.findall(r"(\d+) ?%", lab.page.run("[...texts].join()"))]
     assert percents == sorted(percents)
     assert percents[0] < percents[-1] == 100

@@ -24,18 +24,20 @@ def pid_writing_task(directory: Path) -> tuple[str, ...]:
 def is_pid_alive(pid: int) -> bool:
     """Return whether the process exists and is not a zombie."""
     try:
-        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+        _, _, after_command_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")
     except (FileNotFoundError, ProcessLookupError):
         return False
+    state = after_command_name.split()[0]
     return state != "Z"
 
 
 def attempt_pid(directory: Path, attempt: int) -> int:
     """Wait until the attempt has written its pid, and return it."""
     file = directory / str(attempt)
-    return int(
-        wait_until(lambda: file.exists() and file.read_text().strip(), 60, f"attempt {attempt} runs") or 0
+    wait_until(
+        lambda: file.exists() and file.read_text().strip(), timeout_s=60, what=f"attempt {attempt} runs"
     )
+    return int(file.read_text())
 
 
 def find_slot_processes(cluster: ProcessCluster, node: str) -> tuple[ProcessIdentity, ...]:
@@ -54,33 +56,40 @@ def test_frozen_node_attempt_is_killed_before_rerun(cluster: ProcessCluster, tmp
     The first task runs in a subprocess, and its second attempt checks that this process is dead. The other task
     runs inside a slot, and must die with the slot.
     """
-    probe = f"kill -0 $(cat {tmp_path}/1) 2>/dev/null && echo alive || echo dead"
-    body = (
-        f"[ $RAFTD_ATTEMPT = 1 ] && echo $$ > {tmp_path}/1 && exec sleep 60; ({probe}) > {tmp_path}/verdict"
-    )
+    body = f"""
+        if [ $RAFTD_ATTEMPT = 1 ]; then
+            echo $$ > {tmp_path}/1
+            exec sleep 60
+        fi
+        (kill -0 $(cat {tmp_path}/1) 2>/dev/null && echo alive || echo dead) > {tmp_path}/verdict
+    """
     shell_task = cluster.submit(*shell(body))
     slot_task = cluster.submit("sleep", "60")
     nodes = {task: cluster.wait_running(task)["node"] for task in (shell_task, slot_task)}
-    first_pid = attempt_pid(tmp_path, 1)
+    first_pid = attempt_pid(tmp_path, attempt=1)
     slots = find_slot_processes(cluster, nodes[slot_task])
     assert slots
+
     cluster.run("node", "freeze", *nodes.values())
 
     def attempts_after_rerun() -> list[dict[str, Any]]:
         attempts: list[dict[str, Any]] = cluster.task(slot_task, "--timeout", "20s")["attempts"]
         return attempts if len(attempts) > 1 else []
 
-    attempts = {slot_task: wait_until(attempts_after_rerun, 40, "the other task runs again")}
+    # Both first attempts are dead by the time their tasks run again.
+    attempts = {slot_task: wait_until(attempts_after_rerun, timeout_s=40, what="the other task runs again")}
     assert not any(is_alive(slot) for slot in slots)
     cluster.run("task", "wait", shell_task, "--timeout", "40s")
     assert (tmp_path / "verdict").read_text().strip() == "dead"
     assert not is_pid_alive(first_pid)
     cluster.run("task", "cancel", slot_task)
 
+    # Each rerun is on another node and has a higher fencing token.
     attempts[shell_task] = cluster.task(shell_task)["attempts"]
     for task, outcome in ((shell_task, "succeeded"), (slot_task, "running")):
         lost, rerun = attempts[task]
-        assert (lost["node"], lost["outcome"]) == (nodes[task], "lost")
+        assert lost["node"] == nodes[task]
+        assert lost["outcome"] == "lost"
         assert rerun["node"] not in nodes.values()
         assert rerun["outcome"] == outcome
         assert fencing_token(lost) < fencing_token(rerun)
@@ -94,7 +103,7 @@ def test_running_attempts_survive_leader_change(cluster: ProcessCluster, tmp_pat
     wait_for_gate = f"while [ ! -e {tmp_path}/go ]; do sleep 0.1; done"
     body = f"echo $$ >> {tmp_path}/$RAFTD_ARRAY_INDEX; {wait_for_gate}"
     job = cluster.submit("--array", "0-4", *shell(body))
-    wait_until(lambda: len(list(tmp_path.iterdir())) == 5, 20, "one task runs on each node")
+    wait_until(lambda: len(list(tmp_path.iterdir())) == 5, timeout_s=20, what="one task runs on each node")
     first_attempts = {task["task_id"]: task["attempts"][-1] for task in cluster.tasks(job)}
 
     cluster.run("kill", leader)
@@ -116,21 +125,21 @@ def test_cancel_kills_process_tree_that_ignores_sigterm(cluster: ProcessCluster,
     child_body = f'trap "" TERM; echo $$ > {tmp_path}/1; sleep 60'
     task = cluster.submit(*shell(f"trap '' TERM; sh -c '{child_body}' & wait; sleep 60"))
     cluster.wait_running(task)
-    child = attempt_pid(tmp_path, 1)
+    child = attempt_pid(tmp_path, attempt=1)
 
     cluster.run("task", "cancel", task)
     cluster.run("task", "wait", task, "--timeout", "30s", code=ExitCode.TASK_FAILED)
     assert cluster.task(task)["state"] == "cancelled"
-    wait_until(lambda: not is_pid_alive(child), 30, "its child is gone")
+    wait_until(lambda: not is_pid_alive(child), timeout_s=30, what="its child is gone")
 
 
 def test_killed_node_task_reruns_after_lease_expiry(cluster: ProcessCluster, tmp_path: Path) -> None:
     task = cluster.submit(*pid_writing_task(tmp_path))
     node = cluster.wait_running(task)["node"]
-    first_pid = attempt_pid(tmp_path, 1)
+    first_pid = attempt_pid(tmp_path, attempt=1)
 
     os.kill(cluster.pid(node), signal.SIGKILL)
-    second_pid = attempt_pid(tmp_path, 2)
+    second_pid = attempt_pid(tmp_path, attempt=2)
     assert not is_pid_alive(first_pid), "the attempts overlap"
     assert is_pid_alive(second_pid)
 
@@ -148,19 +157,23 @@ def test_long_attempt_survives_partition_longer_than_node_lease(
     cluster.run("node", "cordon", leader)
     task = cluster.submit(*pid_writing_task(tmp_path))
     node = cluster.wait_running(task)["node"]
-    pid = attempt_pid(tmp_path, 1)
+    pid = attempt_pid(tmp_path, attempt=1)
 
     def run_ms() -> int:
         rows = cluster.status()["executing"]
         return next((row["elapsed_ms"] for row in rows if row["task_id"] == task), 0)
 
-    wait_until(lambda: run_ms() > 240_000, 400, "the task has a lease of 24 s")
+    wait_until(lambda: run_ms() > 240_000, timeout_s=400, what="the task has a lease of 24 s")
     cluster.run("partition", "--add", node)
-    wait_until(lambda: cluster.nodes()[node]["health"] == "unreachable", 60, "the node's lease has expired")
+    wait_until(
+        lambda: cluster.nodes()[node]["health"] == "unreachable",
+        timeout_s=60,
+        what="the node's lease has expired",
+    )
     assert "to reconnect" in str(cluster.run("task", "explain", task))
 
     cluster.run("heal")
-    wait_until(lambda: cluster.nodes()[node]["health"] == "up", 60, "its node is back")
+    wait_until(lambda: cluster.nodes()[node]["health"] == "up", timeout_s=60, what="its node is back")
     assert is_pid_alive(pid)
     assert len(cluster.task(task)["attempts"]) == 1
 

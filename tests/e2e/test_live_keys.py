@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 def press_and_confirm(screen: LiveScreen, key: str, target: str) -> None:
     """Press a destructive key, and confirm the question that names `target`."""
     screen.press(key, rf" {target}\? y/n")
-    screen.press("y", r"\A(?!(?s:.*)y/n)")
+    screen.press("y", r"\A(?!(?s:.*)y/n)")  # until the question has disappeared
 
 
 def test_keys_inspect_and_control_tasks_and_jobs(
@@ -29,8 +29,9 @@ def test_keys_inspect_and_control_tasks_and_jobs(
     cluster = make_cluster(1, "--slots", "2", *stable_leader)
     with (
         Client(cluster.endpoints()) as client,
-        watch_status(cluster, 80, 24, LC_ALL="C", NO_COLOR="1") as screen,
+        watch_status(cluster, columns=80, rows=24, LC_ALL="C", NO_COLOR="1") as screen,
     ):
+        # Select a task, and show its log and its stack.
         client.call(wait_forever)
         screen.expect(r"n1 +t1 ")
         screen.press(DOWN, r">n1 +t1 ")
@@ -38,11 +39,13 @@ def test_keys_inspect_and_control_tasks_and_jobs(
         cluster.submit("sleep", "1000", "--array", "1-3")
         screen.press("s", r"in[ |\n]+wait_forever")
 
+        # Cancel it. A finished task has no stack.
         press_and_confirm(screen, "cy", "t1")  # type-ahead must not answer the question
         assert client.wait("t1")[0].state == "cancelled"
         screen.press("s", "error: ")
         screen.press("?", "raftctl task stack TASK")
 
+        # Select the job, then pause, resume and cancel it.
         screen.press(ESC, r"\| j1 ")
         screen.press(TAB, ">j1 ")
         screen.press("p", ">j1 .*paused")
@@ -50,15 +53,17 @@ def test_keys_inspect_and_control_tasks_and_jobs(
         press_and_confirm(screen, "c", "j1")
         assert client.wait_job("j1").cancelled == 3
 
+    # The task's escape sequence never reached the terminal.
     assert screen.terminal.text().isascii()
     assert "\x1b]" not in screen.terminal.text()
 
 
 def test_keys_kill_restart_partition_and_heal_node(make_cluster: ClusterFactory) -> None:
     cluster = make_cluster(3, "--slots", "1")
-    with watch_status(cluster, 80, 24) as screen:
+    with watch_status(cluster, columns=80, rows=24) as screen:
         leader = screen.expect(r"(n\d) is the leader")[1]
-        screen.press(TAB + DOWN * (int(leader[1]) - 1), f">{leader} ")
+        leader_row = int(leader.removeprefix("n")) - 1
+        screen.press(TAB + DOWN * leader_row, f">{leader} ")
         press_and_confirm(screen, "k", leader)
         screen.expect(rf"{leader} is down\. n\d is the leader")
 
@@ -80,7 +85,7 @@ def test_output_pane_follows_next_attempt(
     )
     cluster.run("run", "-d", "--retries", "1", "sh", "-c", script)
 
-    with watch_status(cluster, 120, 40) as screen:
+    with watch_status(cluster, columns=120, rows=40) as screen:
         screen.expect(r"n1 +t1 ")
         screen.press(DOWN + "\r", "│ first ")
         flag.touch()
@@ -97,15 +102,17 @@ def test_restart_completes_after_quitting(
     cluster.run("run", "-d", "--grace", "5m", "sh", "-c", script)
     old_process = cluster.process("n1")
 
-    with watch_status(cluster, 80, 24, -signal.SIGTERM) as screen:
+    with watch_status(cluster, columns=80, rows=24, exit_code=-signal.SIGTERM) as screen:
         screen.expect(r"n1 +t1 ")
         screen.press(DOWN + "l", "│ ready ")
         screen.press(TAB, ">n1 +leader")
         press_and_confirm(screen, "r", "n1")
         screen.terminal.press("q")
-        wait_until(lambda: "restart n1` is still running" in screen.terminal.text(), 120, "the note")
+        wait_until(
+            lambda: "restart n1` is still running" in screen.terminal.text(), timeout_s=120, what="the note"
+        )
         screen.process.terminate()
 
     flag.touch()
-    wait_until(lambda: cluster.process("n1") not in (None, old_process), 120, "the restart")
-    assert cluster.leader(120) == "n1"
+    wait_until(lambda: cluster.process("n1") not in (None, old_process), timeout_s=120, what="the restart")
+    assert cluster.leader(timeout_s=120) == "n1"

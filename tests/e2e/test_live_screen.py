@@ -33,7 +33,9 @@ def count_nodes(frame: str, states: str) -> int:
     """Count the nodes in these states, whether the frame lists or summarizes them."""
     rows = node_rows(frame)
     counts = re.findall(rf"(\d+) (?:{states})", rows.pop("and", ""))
-    return sum(map(int, counts)) + sum(bool(re.match(states, row)) for row in rows.values())
+    summarized = sum(map(int, counts))
+    listed = [row for row in rows.values() if re.match(states, row)]
+    return summarized + len(listed)
 
 
 def assert_layout(screen: LiveScreen, nodes: int) -> None:
@@ -45,7 +47,8 @@ def assert_layout(screen: LiveScreen, nodes: int) -> None:
         assert max(map(cell_len, lines)) <= screen.columns, frame
         assert lines[-1].startswith("╰"), frame
         assert list(rows)[:5] == MEMBERS, frame
-        assert int(rows.pop("and", "0").split()[0]) + len(rows) == nodes, frame
+        hidden_count = int(rows.pop("and", "0").split()[0])
+        assert hidden_count + len(rows) == nodes, frame
         assert re.search(r"^╭─ Executing .*╭─ Free Nodes ", frame, re.MULTILINE), frame
         assert "╭─ Jobs " in frame, frame
         panel_positions.add(tuple(number for number, line in enumerate(lines) if line.startswith("╭")))
@@ -70,7 +73,10 @@ def wait_for(screens: Sequence[LiveScreen], condition: Condition) -> list[int]:
         return len(frames) if condition(strip_colours(frames[-1])) else 0
 
     try:
-        return [wait_until(partial(frame_count, screen), 120, "the expected frame") - 1 for screen in screens]
+        return [
+            wait_until(partial(frame_count, screen), timeout_s=120, what="the expected frame") - 1
+            for screen in screens
+        ]
     finally:
         for screen in screens:
             print(strip_colours(screen.frames()[-1]))  # for the failure report
@@ -87,14 +93,14 @@ def assert_frames_since(
 
 @pytest.mark.timeout(600)
 def test_readme_fault_injection_steps_are_visible(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(5)
+    cluster = make_cluster(size=5)
     readme = (ROOT / "README.md").read_text(encoding="utf-8").partition("**Fault injection.**")[2]
 
     def step(command: str) -> None:
         assert f"\nraftctl {command}\n" in readme
         cluster.run(*command.split())
 
-    with checked_screens(cluster, 5) as screens:
+    with checked_screens(cluster, nodes=5) as screens:
         step("run -d --array 1-50 sleep 2")
         step("kill leader")
         [dead] = [name for name, node in cluster.nodes().items() if node["process"] != "running"]
@@ -118,7 +124,9 @@ def test_readme_fault_injection_steps_are_visible(make_cluster: ClusterFactory) 
         wait_for(screens, lambda frame: frame.startswith("All 5 nodes are up.") and "50 succeeded" in frame)
         finished = re.compile(r"\d+ +Vacate +t\d+ on n\d")
         wait_until(
-            lambda: finished.search(strip_colours([screens[-1].terminal.text()])), 120, "a Vacate in Log"
+            lambda: finished.search(strip_colours([screens[-1].terminal.text()])),
+            timeout_s=120,
+            what="a Vacate in Log",
         )
 
 
@@ -128,15 +136,16 @@ def test_lost_workers_are_listed_or_summarized(
     make_cluster: ClusterFactory, stable_leader: tuple[str, str]
 ) -> None:
     cluster = make_cluster(5, "--workers", "60", "--timeout", "170s", *stable_leader)
-    with checked_screens(cluster, 65) as screens:
+    with checked_screens(cluster, nodes=65) as screens:
         cluster.submit("sleep", "1000", "--array", "1-50")
         cluster.run("kill", "w60")
         wait_for(screens, lambda frame: re.match(UNHEALTHY, node_rows(frame).get("w60", "")))
 
         cluster.run("kill", "leader", *(f"w{number}" for number in range(30, 50)))
-        since = wait_for(screens, lambda frame: count_nodes(frame, "down") == 22)
+        down_count = 22  # w60, the leader and 20 more workers
+        since = wait_for(screens, lambda frame: count_nodes(frame, "down") == down_count)
         wait_for(screens, lambda frame: "tasks keep running" in frame and " restart" not in frame)
-        assert_frames_since(screens, since, lambda frame: count_nodes(frame, UNHEALTHY) >= 22)
+        assert_frames_since(screens, since, lambda frame: count_nodes(frame, UNHEALTHY) >= down_count)
 
 
 def test_task_finished_before_watch_is_shown(
@@ -152,21 +161,22 @@ def test_task_finished_before_watch_is_shown(
     for size in SIZES[:2]:
         with watch_status(cluster, *size) as screen:
             wait_for([screen], expected.search)
-        assert_layout(screen, 5)
+        assert_layout(screen, nodes=5)
 
 
 def test_live_events_extend_history_and_keep_old_job(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(1)
+    cluster = make_cluster(size=1)
     cluster.submit("noop", "--array", "1-2", "--require", "never=yes")
     with Client(cluster.endpoints()) as client:
         for _ in range(MAX_FINISHED):  # j1 is no longer among the newest jobs
             client.wait_job(client.submit(Submission("noop", array=range(1))).job_id)
 
-    with watch_status(cluster, 120, 50) as screen:
+    with watch_status(cluster, columns=120, rows=50) as screen:
         wait_for([screen], re.compile(r"j11 +noop +1 succeeded").search)
         cluster.run("cancel", "j1")
         cluster.submit("noop")
         wait_for([screen], re.compile(r"(?s)t13 +noop +succeeded.*j1 +noop +2 cancelled.*Vacate +t13").search)
 
+    # The log lists the tasks that ran, t3 to t13, newest first.
     events = re.findall(r"(Occupy|Vacate) +t(\d+) ", strip_colours(screen.frames()[-1]))
     assert events == [(label, str(task)) for task in range(13, 2, -1) for label in ("Vacate", "Occupy")]

@@ -41,7 +41,7 @@ def wait_for_leader(cluster: ProcessCluster) -> tuple[str, int]:
         status = result.json()
         return None if status["stale"] else (status["leader"], status["term"])
 
-    return wait_until(current_leader, 30, "a leader") or ("", 0)
+    return wait_until(current_leader, timeout_s=30, what="a leader") or ("", 0)
 
 
 def read_trace(cluster: ProcessCluster, node: str, in_term: int) -> list[str]:
@@ -59,7 +59,9 @@ def test_cluster_grows_and_shrinks_under_write_load(
     with background_writer(cluster) as writer:
         for number in range(2, size + 1):
             added = cluster.json("node", "add")
-            assert (added["node"], added["role"], len(added["voters"])) == (f"n{number}", "voter", number)
+            assert added["node"] == f"n{number}"
+            assert added["role"] == "voter"
+            assert len(added["voters"]) == number
             writer.wait_for_acks(5)
         assert wait_for_leader(cluster) == (leader, term), "a new member does not cause an election"
 
@@ -79,15 +81,20 @@ def test_cluster_grows_and_shrinks_under_write_load(
                 assert term == old_term + 1, "a removed leader transfers leadership"
                 assert "is told to campaign" in read_trace(cluster, leader, old_term)
             else:
-                assert (leader, term) == (old_leader, old_term)
+                assert leader == old_leader
+                assert term == old_term
 
+    # Only the last leader remains, and it cannot be removed.
     writer.assert_no_lost_writes()
     status = cluster.json("raft", "status")
     assert [member["id"] for member in status["members"]] == [leader]
-    assert (len(set(status["removed_stores"])), status["joint"]) == (size - 1, False)
+    assert len(set(status["removed_stores"])) == size - 1
+    assert status["joint"] is False
     cluster.run("node", "remove", leader, code=ExitCode.REJECTED)
     wait_until(
-        lambda: list(cluster.nodes()) == [leader], 30, "removed nodes disappear when their leases expire"
+        lambda: list(cluster.nodes()) == [leader],
+        timeout_s=30,
+        what="removed nodes disappear when their leases expire",
     )
 
 
@@ -96,7 +103,11 @@ def run_task_on(cluster: ProcessCluster, node: str) -> str:
     cluster.run("node", "label", node, "place=here")
     task = cluster.submit("--require", "place=here", *shell("echo one >&2; echo two >&2"))
     cluster.run("task", "wait", task)
-    wait_until(lambda: list(cluster.directory.glob("*/data/replicas/[0-9]*")), 30, "the output is replicated")
+    wait_until(
+        lambda: list(cluster.directory.glob("*/data/replicas/[0-9]*")),
+        timeout_s=30,
+        what="the output is replicated",
+    )
     return task
 
 
@@ -111,19 +122,24 @@ def test_killed_node_is_replaced_and_old_store_is_rejected(
         identity = cluster.raft_status()[victim]
         task = run_task_on(cluster, victim)
 
+        # The task's output stays readable before and after the replacement.
         cluster.run("kill", victim)
         assert cluster.run("logs", task).stderr == "one\ntwo\n"
         result = cluster.json("node", "replace", victim, "--keep-data")
         assert cluster.run("logs", task).stderr == "one\ntwo\n"
-        assert (result["node"], result["replaced"], result["role"]) == ("n4", victim, "voter")
+        assert result["node"] == "n4"
+        assert result["replaced"] == victim
+        assert result["role"] == "voter"
         assert set(result["voters"]) == {"n1", "n2", "n3", "n4"} - {victim}
         status = cluster.json("raft", "status")
-        assert (status["joint"], status["removed_stores"]) == (False, [identity["store_id"]])
+        assert status["joint"] is False
+        assert status["removed_stores"] == [identity["store_id"]]
 
         cluster.run("kill", other)
         writer.wait_for_acks(5)  # one of the three voters is down, so the new node is needed for a majority
         cluster.run("cluster", "start")
 
+        # The old store cannot rejoin, and does not disturb the leader.
         log = tmp_path / "raftd.log"
         start_member(cluster, Path(result["data_dir"]) / "data", log, identity["address"])
         wait_for_log(
@@ -139,7 +155,7 @@ def test_killed_node_is_replaced_and_old_store_is_rejected(
 
 @pytest.mark.main_path
 def test_files_survive_replacement_of_sole_member(make_cluster: ClusterFactory, tmp_path: Path) -> None:
-    cluster = make_cluster(1)
+    cluster = make_cluster(size=1)
     cluster.run("run", "-d", "--name", "early", "--out", "f", "head -c 300000 /dev/zero > f")
     cluster.run("wait", "early")
     assert cluster.json("node", "replace", "n1")["voters"] == ["n2"]
@@ -153,11 +169,17 @@ def test_leadership_transfers_on_request_and_on_shutdown(make_cluster: ClusterFa
         leader, term = wait_for_leader(cluster)
         target, other = [name for name in ("n1", "n2", "n3") if name != leader]
         transfer = cluster.json("raft", "transfer-leader", target)
-        assert (transfer["leader"], transfer["term"], transfer["previous"]) == (target, term + 1, leader)
+        assert transfer["leader"] == target
+        assert transfer["term"] == term + 1
+        assert transfer["previous"] == leader
         writer.wait_for_acks(1)
-        repeat = cluster.json("raft", "transfer-leader", target)
-        assert (repeat["leader"], repeat["term"]) == (target, term + 1), "it is already the leader"
 
+        # Transferring to the current leader does nothing.
+        repeat = cluster.json("raft", "transfer-leader", target)
+        assert repeat["leader"] == target
+        assert repeat["term"] == term + 1
+
+        # A leader that shuts down transfers its leadership first.
         cluster.run("node", "stop", "leader")
         writer.wait_for_acks(1)
         new_leader, new_term = wait_for_leader(cluster)

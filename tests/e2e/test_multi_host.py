@@ -23,11 +23,11 @@ def add_host(hosts: dict[str, Host], command: str, new_host: str) -> str:
     """Run a command on m1 that adds a host, follow its instructions on that host, and return its output."""
     program = hosts["m1"].start(command)
     instructions = wait_until(
-        lambda: re.findall(r"^  (raftd .*)$", program.text(), re.MULTILINE), 60, "the command"
+        lambda: re.findall(r"^  (raftd .*)$", program.text(), re.MULTILINE), timeout_s=60, what="the command"
     )
     shutil.copy2(hosts["m1"].home / f"{new_host}.join", hosts[new_host].home)
     hosts[new_host].start(f"exec {instructions[0]}")
-    assert program.process.wait(60) == 0, program.text()
+    assert program.process.wait(timeout=60) == 0, program.text()
     return program.text()
 
 
@@ -37,17 +37,25 @@ def test_manual_deployment_adds_members_users_and_workers(tmp_path: Path) -> Non
         shell_setup, output = replay_commands(hosts, documented_commands(PAGE, "Manual deployment"))
         assert re.search(r"^m[123]$", output, re.MULTILINE), output
 
+        # Add a member.
         (add,) = [line for _, line in documented_commands(PAGE, "Adding members") if "node add m4" in line]
         assert "voters: m1, m2, m3, m4" in add_host(hosts, f"{shell_setup}; {add}", "m4")
 
+        # Invite a user, who runs a task from a laptop.
         export = ("m1", "export RAFTCTL_JOIN_FILE=m1.join")
         *invite, (laptop, run) = documented_commands(PAGE, "Invitations")
         replay_commands(hosts, [export, *invite])
         assert re.search(r"^m[1234]$", hosts[laptop].run(run), re.MULTILINE)
 
+        # Add a worker.
         *start, show = documented_commands(PAGE, "Workers")
         replay_commands(hosts, [export, *start])
-        wait_until(lambda: "w1" in replay_commands(hosts, [export, show])[1], 120, "the worker is listed")
+
+        def is_worker_listed() -> bool:
+            _, listing = replay_commands(hosts, [export, show])
+            return "w1" in listing
+
+        wait_until(is_worker_listed, timeout_s=120, what="the worker is listed")
 
 
 @pytest.mark.hosts
@@ -55,12 +63,14 @@ def test_live_cluster_migrates_to_new_hosts(tmp_path: Path) -> None:
     with network(*INITIAL_MEMBERS, "m4", "m5", "m6", directory=tmp_path) as hosts:
         shell_setup, _ = replay_commands(hosts, documented_commands(PAGE, "Manual deployment"))
         task_id = hosts["m1"].run(f"{shell_setup}; raftctl submit -o name shell -- sleep 1").strip()
+
         *replacements, last = (
             line for _, line in documented_commands(OPERATIONS, "Migrating to new machines")
         )
         for line in replacements:
             add_host(hosts, line, line.split()[-1])
         hosts["m1"].run(last)
+
         assert "succeeded" in hosts["m1"].run(f"raftctl --join-file m6.join task wait {task_id}")
 
 
@@ -85,6 +95,8 @@ def test_backup_restores_on_multiple_hosts(tmp_path: Path) -> None:
         for name in ("m1", "m2"):
             node = hosts[name].start(f"exec {start}")
             wait_for_log(node.output, "blocked until all members are up: ")
+
+        # m3 refuses to start from a truncated, corrupt or missing backup.
         backup = hosts["m3"].home / "monday.backup"
         content = backup.read_bytes()
         for bad_content in (content[:-1], b"!" + content[1:], None):
@@ -97,9 +109,9 @@ def test_backup_restores_on_multiple_hosts(tmp_path: Path) -> None:
         hosts["m2"].crash()
         assert not list(tmp_path.rglob("identity.json"))
 
-        _, output = replay_commands(
-            hosts, [("m2", start), ("m3", start), *commands[start_index + len(INITIAL_MEMBERS) :]]
-        )
+        # With the intact backup, the rest of the guide works.
+        remaining_commands = commands[start_index + len(INITIAL_MEMBERS) :]
+        _, output = replay_commands(hosts, [("m2", start), ("m3", start), *remaining_commands])
         assert "new nodes now accept tasks" in output
         shell_setup = "export RAFTCTL_JOIN_FILE=m1.join"
         assert "succeeded" in hosts["m1"].run(f"{shell_setup}; raftctl task wait t{task_id}")

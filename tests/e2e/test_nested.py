@@ -29,6 +29,7 @@ def shared_cluster() -> Iterator[ProcessCluster]:
 
 @pytest.mark.parametrize("node", ["n1", "w1"])
 def test_task_token_is_valid_only_while_task_runs(cluster: ProcessCluster, node: str) -> None:
+    # While the task runs, its token can submit tasks, but cannot change settings.
     script = f"""
         echo $RAFTCTL_TOKEN > token
         {REMOTE_RAFTCTL} submit -q shell -- true && ! {REMOTE_RAFTCTL} settings max_queue=5"""
@@ -37,6 +38,7 @@ def test_task_token_is_valid_only_while_task_runs(cluster: ProcessCluster, node:
     assert output.stdout.startswith("t")
     assert "SetSettings requires the role operator" in output.stderr
 
+    # Afterwards, the token is rejected.
     token = (cluster.home / "token").read_text().strip()
     with (
         Client(replace(cluster.endpoints(cluster.nodes()["n1"]["address"]), token=token)) as client,
@@ -77,7 +79,8 @@ def test_nested_calls_finish_on_single_slot_worker(cluster: ProcessCluster) -> N
         timeout=170,
         check=False,
     )
-    assert (result.stdout, result.returncode) == ("3\n", 0), result.stderr
+    assert result.stdout == "3\n", result.stderr
+    assert result.returncode == 0, result.stderr
 
 
 def test_nested_wait_finishes_on_single_slot_member(cluster: ProcessCluster) -> None:
@@ -89,5 +92,6 @@ def test_nested_wait_finishes_on_single_slot_member(cluster: ProcessCluster) -> 
         *shell(f"{raftctl} --follow shell -- echo deep && {raftctl} --array 0-2 --wait noop"),
     )
     assert "deep" in cluster.run("logs", task_id).stdout
-    free = {row["node"]: (row["slots_free"], row["slots"]) for row in cluster.status()["free_nodes"]}
-    assert free["n1"] == (1, 1), "a temporary slot leaked"
+
+    [member] = [row for row in cluster.status()["free_nodes"] if row["node"] == "n1"]
+    assert member["slots_free"] == member["slots"] == 1, "a temporary slot leaked"

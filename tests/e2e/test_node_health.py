@@ -45,7 +45,7 @@ def run_worker(cluster: ProcessCluster, tmp_dir: Path) -> Iterator["subprocess.P
     env = cluster.environment | {"TMPDIR": str(tmp_dir)}
     with subprocess.Popen(command, cwd=cluster.home, env=env, stderr=subprocess.PIPE, text=True) as process:
         try:
-            wait_until(lambda: "faulty" in cluster.nodes(), 60, "the worker joins")
+            wait_until(lambda: "faulty" in cluster.nodes(), timeout_s=60, what="the worker joins")
             yield process
         finally:
             process.terminate()
@@ -71,14 +71,17 @@ def test_full_worker_disk_fails_no_tasks(make_cluster: ClusterFactory, tmp_path:
         mounted(tmp_path / "disk", "-t", "tmpfs", "-o", "size=16m", "tmpfs") as disk,
         run_worker(cluster, disk),
     ):
-        job = submit_job(cluster, 60)
-        wait_until(lambda: list(disk.glob("*/data/work/*/*/in")), 60, "the worker runs a task")
+        job = submit_job(cluster, count=60)
+        wait_until(lambda: list(disk.glob("*/data/work/*/*/in")), timeout_s=60, what="the worker runs a task")
+
+        # Fill the 16 MiB disk. The job still succeeds, and the worker is reported as unhealthy.
         with pytest.raises(OSError, match=f"Errno {errno.ENOSPC}"):
             (disk / "filler").write_bytes(bytes(17 << 20))
         finish_job(cluster, job)
         assert "faulty is unhealthy" in cluster.run("status", "--check", code=ExitCode.DEGRADED).stdout
         assert "No space left" in cluster.run("doctor", code=None).stdout
 
+        # A task that has no other node waits until there is space again.
         cluster.run("node", "cordon", "n1")
         result = cluster.run("submit", "noop")
         assert "No space left" in result.stderr
@@ -93,7 +96,9 @@ def test_cleaned_worker_directory_fails_no_tasks(make_cluster: ClusterFactory, t
     cluster.run("node", "cordon", "n1")
     with run_worker(cluster, tmp_path) as process, Client(cluster.endpoints()) as client:
         [data] = tmp_path.glob("raftd-*/data")
-        job = submit_job(cluster, 10)
+        job = submit_job(cluster, count=10)
+
+        # systemd-tmpfiles skips the locked data directory.
         (tmp_path / "unprotected").touch()
         subprocess.run(
             ["systemd-tmpfiles", "--clean", "-"], input=f"e {tmp_path} - - - 0".encode(), check=True
@@ -102,14 +107,16 @@ def test_cleaned_worker_directory_fails_no_tasks(make_cluster: ClusterFactory, t
         assert (data / "identity.json").exists()
         finish_job(cluster, job)
 
-        assert len(client.call(bytes, 1_400_000).result(60)) == 1_400_000
+        # The worker recreates deleted subdirectories.
+        assert len(client.call(bytes, 1_400_000).result(timeout=60)) == 1_400_000
         for name in ("work", "attempts", "blobs"):  # other cleaners ignore the lock
             shutil.rmtree(data / name, ignore_errors=True)
-        assert len(client.call(bytes, 1_500_000).result(60)) == 1_500_000
-        finish_job(cluster, submit_job(cluster, 10))
+        assert len(client.call(bytes, 1_500_000).result(timeout=60)) == 1_500_000
+        finish_job(cluster, submit_job(cluster, count=10))
 
+        # It exits if its identity is deleted.
         (data / "identity.json").unlink()
-        assert process.wait(60) != 0
+        assert process.wait(timeout=60) != 0
         assert process.stderr is not None
         assert "lost its identity" in process.stderr.read()
 
@@ -121,6 +128,8 @@ def test_drain_moves_task_off_leader_with_hung_disk(
     make_cluster: ClusterFactory, stable_leader: tuple[str, str], tmp_path: Path
 ) -> None:
     cluster = make_cluster(3, "--slots", "1", *stable_leader)
+
+    # Move n1 to its own file system, which can be frozen.
     cluster.run("node", "stop", "n1")
     image = tmp_path / "image"
     directory = cluster.directory / "n1"
@@ -133,16 +142,23 @@ def test_drain_moves_task_off_leader_with_hung_disk(
         task = cluster.submit(
             *shell(f"while [ $RAFTD_NODE = n1 ]; do echo > {directory}/file; sleep 0.1; done")
         )
-        wait_until((directory / "file").exists, 60, "the task runs")
+        wait_until((directory / "file").exists, timeout_s=60, what="the task runs")
 
         # Not after the freeze: n1 then steps down, which leaves the outcome of a pending change unknown.
         cluster.run("node", "uncordon", "n2", "n3")
         with frozen(directory):
             cluster.submit("noop", "--timeout", "60s")  # blocks n1's log
-            wait_until(lambda: "n1 is unhealthy" in cluster.run("status").stdout, 90, "the probe times out")
-            assert cluster.run("node", "declare-dead", "n1", code=None).code, "its lease is live"
+            wait_until(
+                lambda: "n1 is unhealthy" in cluster.run("status").stdout,
+                timeout_s=90,
+                what="the probe times out",
+            )
+            rejection = cluster.run("node", "declare-dead", "n1", code=None)
+            assert rejection.code != 0, "a node with a valid lease was declared dead"
             cluster.run("node", "drain", "n1", "--deadline", "1s", "--timeout", "120s")
             cluster.run("wait", task, "--timeout", "60s")
 
-        wait_until(lambda: cluster.run("status", "--check", code=None).code == 0, 60, "n1 recovers")
+        wait_until(
+            lambda: cluster.run("status", "--check", code=None).code == 0, timeout_s=60, what="n1 recovers"
+        )
         cluster.run("cluster", "stop")

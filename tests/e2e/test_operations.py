@@ -27,8 +27,9 @@ def test_slow_node_runbook_lets_running_tasks_finish(
         findings = cluster.json("doctor", code=None)
         return any((finding["code"], finding["node"]) == ("overloaded", slow_node) for finding in findings)
 
-    wait_until(is_reported, 120, "doctor reports the slow node")
+    wait_until(is_reported, timeout_s=120, what="doctor reports the slow node")
 
+    # Make the slow node the leader, with a running task.
     cluster.run("cluster", "wait", "--for", "healthy")
     cluster.run("raft", "transfer-leader", slow_node)
     cluster.run("node", "label", slow_node, "place=here")
@@ -37,6 +38,7 @@ def test_slow_node_runbook_lets_running_tasks_finish(
 
     run_runbook_entry(cluster, "slow-node", slow_node)
     task = cluster.task(task_id)
-    assert (task["state"], len(task["attempts"])) == ("succeeded", 1)
+    assert task["state"] == "succeeded"
+    assert len(task["attempts"]) == 1
     assert cluster.leader() != slow_node
     assert cluster.nodes()[slow_node]["eligibility"] == "ready"

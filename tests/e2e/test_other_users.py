@@ -62,7 +62,7 @@ def impostors(*ports: int, tls: ssl.SSLContext | None = None) -> Iterator[list[I
     with ExitStack() as stack:
         servers = [stack.enter_context(Impostor(port, tls)) for port in ports]
         for server in servers:
-            threading.Thread(target=server.serve_forever, args=(0.05,)).start()
+            threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.05}).start()
             stack.callback(server.shutdown)
         yield servers
 
@@ -96,14 +96,13 @@ def test_token_is_not_sent_to_impostor_on_leader_port(make_cluster: ClusterFacto
             addresses = [node_address for _, node_address in cluster.endpoints().addresses]
             with Client(cluster.endpoints(address, *addresses)) as client:
                 assert client.submit(Submission("noop")).task_id
-            wait_until(lambda: peer_port.received, 30, "the other nodes connect to the port")
+            wait_until(lambda: peer_port.received, timeout_s=30, what="the other nodes connect to the port")
 
         assert client_port.received
         received = b"".join((*client_port.received, *peer_port.received))
         if tls is None:
-            assert not any(
-                secret in received for secret in (cluster.token.encode(), b"authorization", b"raftd-")
-            )
+            for secret in (cluster.token.encode(), b"authorization", b"raftd-"):
+                assert secret not in received
         else:
             assert not received
 
@@ -117,12 +116,15 @@ def test_local_worker_survives_port_change_and_revoked_invitation(
     worker_pid = cluster.pid("w1")
     _, port = split_address(cluster.nodes()["n1"]["address"])
 
+    # The worker follows the member to a new port without restarting.
     cluster.run("node", "stop", "n1")
     with impostors(port):
-        assert "n1 now uses port" in cluster.run("cluster", "start").stderr
+        result = cluster.run("cluster", "start")
+        assert "n1 now uses port" in result.stderr
     cluster.run(*on_worker)
     assert cluster.pid("w1") == worker_pid
 
+    # After its invitation is revoked, a cluster restart lets it rejoin.
     cluster.run("cluster", "revoke", "local-workers", "--now")
     cluster.run("cluster", "restart")
     cluster.run("node", "label", "w1", "at=w1")
@@ -145,14 +147,16 @@ def test_loopback_traffic_is_encrypted(tmp_path: Path) -> None:
         laptop = hosts["laptop"]
         capture = laptop.home / "capture"
         laptop.start(CAPTURE)
-        wait_until(capture.exists, 30, "the capture")
+        wait_until(capture.exists, timeout_s=30, what="the capture")
 
         laptop.run("raftctl cluster up -n 1 --workers 1 --slots 1 && raftctl node cordon n1", timeout_s=120)
         argument = "a-secret-argument"
         assert argument[::-1] in laptop.run(f"raftctl run sh -c 'echo {argument} | rev'")
         laptop.run("echo the-end >/dev/udp/127.0.0.1/9")
         wait_until(
-            lambda: b"the-end" in capture.read_bytes(), 30, "the capture contains the plaintext marker"
+            lambda: b"the-end" in capture.read_bytes(),
+            timeout_s=30,
+            what="the capture contains the plaintext marker",
         )
 
         tokens = [join_file.read(file).token for file in laptop.home.rglob("*.join")]

@@ -74,11 +74,13 @@ def test_only_oversized_tasks_fail_under_memory_pressure(
         cluster = ProcessCluster("test", home)
         start_in_cgroup(cluster, cgroup, node_count, slots)
 
+        # Eight 400 MB tasks do not fit at once. Some are killed, but all eventually succeed.
         task_ids = run_python(cluster, "-c", PROGRAM, kind, *["400"] * 8, after_node_loss=True).split()
         cluster.run("wait", *task_ids)
         attempts = [attempt for task_id in task_ids for attempt in cluster.task(task_id)["attempts"]]
         assert any(attempt["reason_code"] == "out_of_memory" for attempt in attempts)
 
+        # A 2,000 MB task never fits.
         oversized = run_python(cluster, "-c", PROGRAM, kind, "2000", after_node_loss=True).strip()
         cluster.run("wait", oversized, code=ExitCode.TASK_FAILED)
         assert cluster.task(oversized)["reason_fields"]["attempts"] == "3"

@@ -21,7 +21,9 @@ def test_worker_rejoins_after_certificate_expiry(make_cluster: ClusterFactory, t
     cluster.run("node", "cordon", "n1")
     cluster.run("kill", "n1")
     data = str(cluster.directory / "w1" / "data")
-    wait_until(lambda: read_validity(read_certificate(data)).expires < datetime.now(UTC), 30, "expiry")
+    wait_until(
+        lambda: read_validity(read_certificate(data)).expires < datetime.now(UTC), timeout_s=30, what="expiry"
+    )
 
     cluster.run("node", "start", "n1")
     task = cluster.submit("noop")
@@ -45,16 +47,19 @@ def run_member(cluster: ProcessCluster, name: str, *options: str) -> Iterator[Pa
 
 
 def test_members_at_new_addresses_recover_with_suggested_peer_option(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(0)
+    cluster = make_cluster(size=0)  # not started yet
     old1, old2, new1, new2 = (f"127.0.0.1:{port}" for port in free_ports(4))
     run_task = ("--join-file", "n1.join", "submit", "noop", "--wait", "--timeout", "60s")
     wait = ("--join-file", "n1.join", "cluster", "wait", "--for", "healthy", "--timeout", "60s")
+
+    # Bootstrap at the old addresses, then change all of them.
     cluster.run("cluster", "prepare", "test", old1, old2)
     with run_member(cluster, "n1"), run_member(cluster, "n2"):
         cluster.run(*wait)
     for file in cluster.home.glob("*.join"):
         file.write_text(file.read_text().replace(old1, new1).replace(old2, new2))
 
+    # n1 cannot find n2, and logs the option that fixes this.
     with run_member(cluster, "n2"):
         with run_member(cluster, "n1") as log:
             wait_for_log(log, "@HOST:PORT")

@@ -14,16 +14,20 @@ def block_output_files(cluster: ProcessCluster, task_ids: range) -> None:
 
 
 def test_run_fails_when_output_is_incomplete(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(1)
+    cluster = make_cluster(size=1)
     block_output_files(cluster, range(1, 7))
 
     # Short stdout is also stored in the task record, so it needs no file.
     assert cluster.run("run", "echo", "from the record").stdout == "from the record\n"
-    assert "stdout" in cluster.run("run", "seq", "200000", code=ExitCode.NOT_RUN).stderr
+
+    # t2 to t6 lose output, so the command fails whatever their exit status is.
+    result = cluster.run("run", "seq", "200000", code=ExitCode.NOT_RUN)
+    assert "stdout" in result.stderr
     assert cluster.run("run", "sh", "-c", "echo out; echo err >&2", code=ExitCode.NOT_RUN).stdout == "out\n"
     cluster.run("run", "sh", "-c", "echo out; exit 3", code=ExitCode.NOT_RUN)
     cluster.run("run", "--array", "20000-20001", "seq", "{}", code=ExitCode.NOT_RUN)
 
+    # The end of t2's output is readable, but is not returned as its result.
     partial = cluster.run("logs", "t2")
     assert partial.stdout.endswith("\n200000\n")
     assert "missing" in partial.stderr
@@ -32,9 +36,9 @@ def test_run_fails_when_output_is_incomplete(make_cluster: ClusterFactory) -> No
 
 
 def test_logs_warns_that_lost_attempt_may_be_truncated(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(1)
+    cluster = make_cluster(size=1)
     task_id = cluster.submit(*shell("echo $RAFTD_ATTEMPT; test $RAFTD_ATTEMPT != 1 || sleep 600"))
-    wait_until(lambda: cluster.run("logs", task_id, code=None).stdout, 30, "the first line")
+    wait_until(lambda: cluster.run("logs", task_id, code=None).stdout, timeout_s=30, what="the first line")
     cluster.run("node", "kill", "n1")
     cluster.run("node", "start", "n1")
     cluster.run("wait", task_id)

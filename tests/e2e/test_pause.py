@@ -6,7 +6,7 @@ from tests.support.process_cluster import ClusterFactory
 
 
 def test_job_stays_paused_across_failover(make_cluster: ClusterFactory, tmp_path: Path) -> None:
-    cluster = make_cluster(3)
+    cluster = make_cluster(size=3)
     gate = tmp_path / "gate"
     program = f"until [ -e {gate} ]; do sleep 0.1; done"
     cluster.run("run", "-d", "--name", "conv", "--array", "1-6", "--max-running", "1", "sh", "-c", program)
@@ -19,7 +19,10 @@ def test_job_stays_paused_across_failover(make_cluster: ClusterFactory, tmp_path
     cluster.run("kill", cluster.leader())
     cluster.run("run", "true")  # the new leader would have started the older tasks first
     [row] = cluster.status()["jobs"]
-    assert (row["succeeded"], row["pending"], row["paused"], row["remaining_ms"]) == (1, 5, True, None)
+    assert row["succeeded"] == 1
+    assert row["pending"] == 5
+    assert row["paused"] is True
+    assert row["remaining_ms"] is None
 
     cluster.run("resume", "conv")
     cluster.run("wait", "conv")

@@ -85,7 +85,7 @@ def audited_cluster() -> Iterator[ProcessCluster]:
     with new_home() as home:
         (home / "audit").mkdir()
         (home / "audit/sitecustomize.py").write_text(AUDIT_HOOK)
-        cluster = ProcessCluster("test", home, (home / "audit",))
+        cluster = ProcessCluster("test", home, extra_path=(home / "audit",))
         cluster.run("cluster", "up", "-n", "1", "--slots", "1")
         yield cluster
 

@@ -32,7 +32,7 @@ with_both_executors = pytest.mark.parametrize("kind", ["cluster", "pool"])
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ProcessCluster]:
     """A single-node cluster."""
-    with plain_cluster(1) as cluster:
+    with plain_cluster(size=1) as cluster:
         yield cluster
 
 
@@ -71,11 +71,15 @@ MODEL, COUNT, CACHE, LIMIT, TABLE = None, 0, {}, None, None
 ALIAS = CACHE
 os.environ["PROXY"] = "of the program"
 MISSING = object()
-class Default: pass
+
+class Default:
+    pass
+
 DEFAULT = Default()
 
 class Holder:
     loads = 0
+
     def load(self):
         global COUNT
         COUNT += 1
@@ -92,10 +96,12 @@ def setup(number, table):
 
 def record_results(function):
     results = []
+
     @functools.wraps(function)
     def wrapper():
         results.append(function())
         return results
+
     return wrapper
 
 @record_results
@@ -212,8 +218,12 @@ def is_broken(pool):
         return True
 
 CONNECTION = socket.socket()
-def send(): return CONNECTION
-def work(): return send()
+
+def send():
+    return CONNECTION
+
+def work():
+    return send()
 
 for options in ({"mp_context": multiprocessing.get_context("spawn")}, {"initializer": int, "initargs": "x"}):
     with Pool(**options) as pool:
@@ -238,7 +248,10 @@ def test_startup_and_pickling_errors_include_hints(run: ProgramRunner) -> None:
 def test_spawn_without_main_file_warns_and_pickles_by_value(run: ProgramRunner) -> None:
     program = """
 import multiprocessing, pools
-def work(): return 7
+
+def work():
+    return 7
+
 assert pools.Pool(multiprocessing.get_context("spawn")).submit(work).result() == 7
 """
     assert "cannot import the main file" in run("", "-c", program).stderr
@@ -322,5 +335,6 @@ def test_main_module_classes_and_manager_proxies_round_trip(
     run: ProgramRunner, kind: str, cluster: ProcessCluster
 ) -> None:
     key = token_hex(10)
+    # The key is passed reversed, so that the search cannot find it in the program's argv.
     run(CLASSES, "my program.py", key[::-1], kind=kind)
     assert not find_files_containing(key, cluster.directory)

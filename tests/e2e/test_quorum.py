@@ -14,7 +14,7 @@ from tests.support.waiting import wait_until
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[ProcessCluster]:
     """Five nodes whose leader is stable on a busy machine."""
-    with stable_cluster(5) as cluster:
+    with stable_cluster(size=5) as cluster:
         yield cluster
 
 
@@ -29,8 +29,11 @@ def test_quorum_loss_rejects_writes_and_keeps_acknowledged_tasks(cluster: Proces
     job = cluster.submit("sleep", "0.2", "--array", "0-9")
     # A follower learns of a commit slightly later than the leader.
     for name in ("n1", "n2"):
-        wait_until(partial(has_tasks, cluster, name, before + 10), 20, f"{name} to apply the tasks")
+        wait_until(
+            partial(has_tasks, cluster, name, before + 10), timeout_s=20, what=f"{name} to apply the tasks"
+        )
 
+    # Without a quorum, writes and linearizable reads fail.
     for node in ("n3", "n4", "n5"):
         cluster.run("kill", node)
     result = cluster.run(
@@ -41,10 +44,11 @@ def test_quorum_loss_rejects_writes_and_keeps_acknowledged_tasks(cluster: Proces
     assert result.stdout == ""
     cluster.run("task", "list", "--timeout", "2s", code=ExitCode.UNAVAILABLE)
 
+    # Stale reads still work.
     wait_until(
         lambda: cluster.status("--stale")["leader"] is None,
-        20,
-        "the old leader to notice that it has no quorum",
+        timeout_s=20,
+        what="the old leader to notice that it has no quorum",
     )
     stale = cluster.status("--stale")
     assert stale["stale"] is True
@@ -52,6 +56,7 @@ def test_quorum_loss_rejects_writes_and_keeps_acknowledged_tasks(cluster: Proces
     assert stale["pending"] + stale["running"] + stale["succeeded"] == before + 10
     cluster.run("status", "--check", "--timeout", "1s", code=ExitCode.DEGRADED)
 
+    # A third voter restores the quorum.
     cluster.run("node", "start", "n3")
     cluster.leader()
     cluster.run("cluster", "wait", "--for", "idle", "--timeout", "60s")
@@ -62,7 +67,9 @@ def test_quorum_loss_rejects_writes_and_keeps_acknowledged_tasks(cluster: Proces
 def test_tasks_succeed_exactly_once_after_full_cluster_crash(cluster: ProcessCluster) -> None:
     before = cluster.status()["succeeded"]
     job = cluster.submit("sleep", "0.05", "--array", "0-299")
-    wait_until(lambda: cluster.status()["succeeded"] >= before + 20, 30, "the first tasks succeed")
+    wait_until(
+        lambda: cluster.status()["succeeded"] >= before + 20, timeout_s=30, what="the first tasks succeed"
+    )
 
     names = ["n1", "n2", "n3", "n4", "n5"]
     cluster.run("kill", ",".join(names))
@@ -85,11 +92,13 @@ def test_isolated_leader_serves_nothing_and_its_entries_are_overwritten(cluster:
     old_leader = cluster.leader()
     via_old_leader = ("--address", cluster.nodes()[old_leader]["address"], "--timeout", "2s")
     term = cluster.raft_status()[old_leader]["term"]
+
     writes = isolate_during_writes(cluster, old_leader)
     assert not writes.acknowledged & writes.after_isolation
     new_leader = cluster.leader()
     assert new_leader != old_leader
 
+    # The old leader steps down, and serves neither writes nor linearizable reads itself.
     old_status = cluster.raft_status()[old_leader]
     assert old_status["raft_role"] != "leader"
     assert old_status["last_index"] > old_status["commit_index"], (
@@ -115,8 +124,9 @@ def test_isolated_leader_serves_nothing_and_its_entries_are_overwritten(cluster:
             nodes[old_leader][field] == nodes[new_leader][field] for field in fields
         )
 
-    wait_until(caught_up, 20, "the old leader follows, with the same log")
+    wait_until(caught_up, timeout_s=20, what="the old leader follows, with the same log")
 
+    # Every acknowledged write exists exactly once, and the uncommitted ones are gone.
     request_ids = [
         task["request_id"] for task in cluster.tasks() if task["request_id"].startswith("isolation-")
     ]

@@ -1,6 +1,7 @@
 """The recipes in docs/guide/recipes.md, except the sample sheet and Snakemake, which tests/external covers."""
 
 import gzip
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,12 +13,19 @@ from tests.support.process_cluster import ClusterFactory, ProcessCluster
 from tests.support.waiting import wait_until
 
 
+def write_script(path: Path, text: str) -> None:
+    path.write_text(f"#!/bin/sh\n{text}\n")
+    path.chmod(0o755)
+
+
 @pytest.mark.requires("make")
 def test_make_recipe_runs_each_rule_as_task(make_cluster: ClusterFactory, tmp_path: Path) -> None:
-    cluster = make_cluster(1, name="default")
+    cluster = make_cluster(size=1, name="default")
     for sample in "abc":
         (tmp_path / f"{sample}.fq").write_text(sample)
+
     replay_steps(recipe("make"), cluster.home, tmp_path)
+
     contents = [gzip.decompress(path.read_bytes()) for path in sorted(tmp_path.glob("*.gz"))]
     assert contents == [b"a", b"b", b"c"]
     assert [task["state"] for task in cluster.tasks()] == ["succeeded"] * 3
@@ -27,11 +35,17 @@ def test_cron_recipe_prevents_overlap_and_duplicate_manual_runs(
     make_cluster: ClusterFactory, tmp_path: Path
 ) -> None:
     cluster = make_cluster(1, "--slots", "2", name="default")
-    (tmp_path / "backup.sh").write_text(
-        "#!/bin/sh\nmkdir lock || touch overlap\nsleep 1; rmdir lock\n"
-        'if [ -n "$RAFTD_SCHEDULED_AT" ]; then echo the disk is full >&2; exit 1; fi\necho once >> manual_run\n'
-    )
-    (tmp_path / "backup.sh").chmod(0o755)
+    script = """
+        mkdir lock || touch overlap
+        sleep 1
+        rmdir lock
+        if [ -n "$RAFTD_SCHEDULED_AT" ]; then
+            echo the disk is full >&2
+            exit 1
+        fi
+        echo once >> manual_run
+    """
+    write_script(tmp_path / "backup.sh", script)
 
     # Fire every second, and pin the date so that the test can run across midnight.
     schedule, manual_run, runs, logs = (
@@ -42,7 +56,7 @@ def test_cron_recipe_prevents_overlap_and_duplicate_manual_runs(
 
     replay_steps([schedule, manual_run, manual_run], cluster.home, tmp_path)
     failed = wait_until(
-        lambda: cluster.tasks("--name", "backup", "--state", "failed"), 60, "a run has failed"
+        lambda: cluster.tasks("--name", "backup", "--state", "failed"), timeout_s=60, what="a run has failed"
     )
     assert "the disk is full" in failed[0]["reason"]
 
@@ -53,22 +67,17 @@ def test_cron_recipe_prevents_overlap_and_duplicate_manual_runs(
     assert not (tmp_path / "overlap").exists()
 
 
-def write_script(path: Path, text: str) -> None:
-    path.write_text(f"#!/bin/sh\n{text}\n")
-    path.chmod(0o755)
-
-
 def test_email_recipe_reports_failures(
     make_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
-    cluster = make_cluster(1, name="default")
+    cluster = make_cluster(size=1, name="default")
     write_script(tmp_path / "mail", 'cat > "$2.part" && mv "$2.part" "$2.mail"')
     write_script(tmp_path / "backup.sh", "echo the disk is full >&2; exit 1")
 
-    job = Command("raftctl run -dq --name conv --array 1-3 test {} != 2", "j1\n")
+    job = Command("raftctl run -dq --name conv --array 1-3 test {} != 2", output="j1\n")
     replay_steps([job, *recipe("Email notifications")], cluster.home, tmp_path)
-    wait_until(lambda: len(list(tmp_path.glob("*.mail"))) == 2, 120, "both mails")
+    wait_until(lambda: len(list(tmp_path.glob("*.mail"))) == 2, timeout_s=120, what="both mails")
     assert "2 succeeded, 1 failed" in (tmp_path / "conv.mail").read_text()
     assert "the disk is full" in (tmp_path / "backup.mail").read_text()
     assert cluster.tasks("--state", "scheduled")[0]["schedule"]["last_run_state"] == "failed"
@@ -76,34 +85,51 @@ def test_email_recipe_reports_failures(
 
 def test_unfinished_tasks_rerun_with_corrected_command(make_cluster: ClusterFactory, tmp_path: Path) -> None:
     cluster = make_cluster(1, "--slots", "1", name="default")
-    script = "case $1 in b) exit 1;; c) touch hangs; exec sleep 600;; esac"
+    script = """
+        case $1 in
+            b) exit 1;;
+            c) touch hangs; exec sleep 600;;
+        esac
+    """
     write_script(tmp_path / "convert.sh", script)
-    job = Command("raftctl run -dq --name conv --each file=a,b,c,d ./convert.sh {file}", "j1\n")
+    job = Command("raftctl run -dq --name conv --each file=a,b,c,d ./convert.sh {file}", output="j1\n")
     replay_steps([job], cluster.home, tmp_path)
-    wait_until((tmp_path / "hangs").exists, 60, "the third task")
+    wait_until((tmp_path / "hangs").exists, timeout_s=60, what="the third task")
 
     for name in "abcd":
         (tmp_path / name).touch()
     section = parse_steps(ROOT / "docs/guide/programs.md", "Correcting a job")
     replay_steps(
-        [Command(step.line, "...\n") for step in section if isinstance(step, Command)], cluster.home, tmp_path
+        [Command(step.line, output="...\n") for step in section if isinstance(step, Command)],
+        cluster.home,
+        tmp_path,
     )
     assert sorted(path.stem for path in tmp_path.glob("*.sorted")) == ["b", "c", "d"]
+
+
+RECORD_GPU = """
+import os, sys
+with open(sys.argv[2] + ".gpu", "w") as file:
+    print(os.environ["CUDA_VISIBLE_DEVICES"], file=file)
+"""
 
 
 def test_shared_gpu_recipe_assigns_one_gpu_per_task(
     home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5")
-    (tmp_path / "train.py").write_text(
-        "import os, sys\nprint(os.environ['CUDA_VISIBLE_DEVICES'], file=open(sys.argv[2] + '.gpu', 'w'))"
-    )
+    (tmp_path / "train.py").write_text(RECORD_GPU)
     monkeypatch.setenv("HOME", str(tmp_path))
-    text = (ROOT / "docs/guide/recipes.md").read_text(encoding="utf-8").partition("## Shared GPU server")[2]
-    (home / "raftctl").mkdir(mode=0o700, exist_ok=True)
-    (home / "raftctl" / "config.toml").write_text(text.split("```toml")[1].partition("```")[0])
 
-    replay_steps([Command("export RAFTCTL_CLUSTER=", ""), *recipe("Shared GPU server")], home, tmp_path)
+    page = (ROOT / "docs/guide/recipes.md").read_text(encoding="utf-8")
+    _, _, section = page.partition("## Shared GPU server")
+    config = re.findall(r"```toml(.*?)```", section, re.DOTALL)[0]
+    (home / "raftctl").mkdir(mode=0o700, exist_ok=True)
+    (home / "raftctl" / "config.toml").write_text(config)
+
+    replay_steps(
+        [Command("export RAFTCTL_CLUSTER=", output=""), *recipe("Shared GPU server")], home, tmp_path
+    )
     assert (tmp_path / "0.1.gpu").stat().st_mode & 0o777 == 0o664
     assert {(tmp_path / f"{rate}.gpu").read_text() for rate in (0.1, 0.01)} <= {"4\n", "5\n"}
     assert [task["owner"] for task in ProcessCluster("default", home).tasks()] == ["anna", "anna"]

@@ -11,36 +11,48 @@ FRAME = bytes(1_000_000)
 
 
 def test_recover_restores_tasks_after_losing_two_of_three_disks(make_cluster: ClusterFactory) -> None:
-    source = make_cluster(3)
+    source = make_cluster(size=3)
     finished_task = source.submit(
         "--out", "frame", "--wait", *shell(f"head -c {len(FRAME)} /dev/zero > frame")
     )
     source.submit("--array", "0-3", "sleep", "1000")
 
     # Choose a survivor that stores the result, and wait until it has the whole log.
-    survivor = source.json("blob", "list", digest_of(FRAME))[0]["locations"][0]
+    [blob] = source.json("blob", "list", digest_of(FRAME))
+    survivor = blob["locations"][0]
     lost = [name for name in ("n1", "n2", "n3") if name != survivor]
     wait_until(
-        lambda: len({node["last_applied"] for node in source.raft_status().values()}) == 1, 30, "replication"
+        lambda: len({node["last_applied"] for node in source.raft_status().values()}) == 1,
+        timeout_s=30,
+        what="replication",
     )
     expected_args = {task["task_id"]: task["args"] for task in source.tasks()}
 
     # Recovery is rejected while nodes run, while a quorum is intact, or if --lost is incomplete.
     recover = ("cluster", "recover", "--lost", ",".join(lost), "--into", "recovered.backup")
-    assert "nodes still running: n1, n2, n3" in source.run(*recover, code=ExitCode.ERROR).stderr
+    result = source.run(*recover, code=ExitCode.ERROR)
+    assert "nodes still running: n1, n2, n3" in result.stderr
+
     source.run("kill", "n1", "n2", "n3")
     recover_one = ("cluster", "recover", "--lost", lost[0], "--into", "x")
-    assert "are intact and form a quorum" in source.run(*recover_one, code=ExitCode.ERROR).stderr
+    result = source.run(*recover_one, code=ExitCode.ERROR)
+    assert "are intact and form a quorum" in result.stderr
+
     for name in lost:
         shutil.rmtree(source.directory / name / "data")
-    assert f"--lost {','.join(lost)}" in source.run(*recover_one, code=ExitCode.ERROR).stderr
+    result = source.run(*recover_one, code=ExitCode.ERROR)
+    assert f"--lost {','.join(lost)}" in result.stderr
 
+    # A dry run reports the same plan, but writes nothing.
     plan = source.json(*recover, "--dry-run")
     assert not (source.home / "recovered.backup").exists()
     report = source.json(*recover)
     assert report["text"] == plan["text"]
-    assert (report["lost_nodes"], report["tasks_without_files"], report["missing_names"]) == (lost, [], [])
+    assert report["lost_nodes"] == lost
+    assert report["tasks_without_files"] == []
+    assert report["missing_names"] == []
 
+    # A cluster restored from that backup has every task and the result.
     restored = ProcessCluster("new", source.home)
     restored.run("cluster", "up", "--from", "recovered.backup", "-n", "1")
     tasks = restored.tasks()

@@ -17,6 +17,12 @@ from tests.support.waiting import wait_until
 
 FRAME = ("--width", "128", "--height", "96", "--tiles", "6x6", "--samples", "64")
 
+# Sizes as (columns, rows).
+SMALL_TERMINAL = (80, 24)
+SMALL_PREVIEW = (57, 16)
+LARGE_TERMINAL = (120, 40)
+LARGE_PREVIEW = (114, 32)
+
 
 def test_image_is_identical_despite_node_failures(cluster: ProcessCluster, tmp_path: Path) -> None:
     before = cluster.status()["succeeded"]
@@ -27,13 +33,15 @@ def test_image_is_identical_despite_node_failures(cluster: ProcessCluster, tmp_p
 
     process = cluster.start("render", *FRAME, "-o", str(tmp_path / "cluster.png"))
     try:
-        wait_until(lambda: count_tiles() >= 6, 180, "the first tiles are done")
+        wait_until(lambda: count_tiles() >= 6, timeout_s=180, what="the first tiles are done")
         leader = cluster.leader()
         cluster.run("kill", leader)
         isolated = next(name for name in cluster.nodes() if name not in (leader, cluster.leader()))
         cluster.run("partition", "--add", isolated)
         wait_until(
-            lambda: count_tiles() >= 18 or process.poll() is not None, 180, "half of the tiles are done"
+            lambda: count_tiles() >= 18 or process.poll() is not None,
+            timeout_s=180,
+            what="half of the tiles are done",
         )
         cluster.run("heal")
         cluster.run("node", "start", leader)
@@ -53,26 +61,39 @@ def test_image_is_identical_despite_node_failures(cluster: ProcessCluster, tmp_p
 def test_preview_shows_tile_reassigned_from_killed_node(cluster: ProcessCluster) -> None:
     """Both commands attach to one job. Its tiles take minutes, so none finishes before the kill."""
     args = ("--tiles", "2x1", "--samples", "65536", "--request-id", "preview")
-    with start_render(cluster, 80, 24, *args) as small, start_render(cluster, 120, 40, *args) as large:
+    with (
+        start_render(cluster, *SMALL_TERMINAL, *args) as (small_process, small_terminal),
+        start_render(cluster, *LARGE_TERMINAL, *args) as (large_process, large_terminal),
+    ):
 
         def wait_for_label(pattern: str) -> list[str]:
             def find(terminal: Terminal) -> list[str]:
                 return re.findall(f"▀({pattern})▀", strip_colours([terminal.text()]))
 
-            wait_until(lambda: find(small[1]) and find(large[1]), 120, f"the label {pattern}")
-            return find(small[1])
+            wait_until(
+                lambda: find(small_terminal) and find(large_terminal),
+                timeout_s=120,
+                what=f"the label {pattern}",
+            )
+            return find(small_terminal)
 
         victim = wait_for_label(r"n\d")[-1]
         cluster.run("kill", victim)
-        wait_until(lambda: f"{victim} is down" in small[1].text(), 120, "the headline")
+        wait_until(lambda: f"{victim} is down" in small_terminal.text(), timeout_s=120, what="the headline")
         wait_for_label(rf"{victim}→n\d")
-        for process, _ in (small, large):
-            process.send_signal(signal.SIGINT)
-            assert process.wait(60) != 0
 
-    for (_, terminal), size in ((small, (57, 16)), (large, (114, 32))):
-        images = [[line for line in frame if "▀" in line] for frame in parse_frames(terminal)]
-        assert {(image[0].cell_len, len(image)) for image in images} == {size}
+        for process in (small_process, large_process):
+            process.send_signal(signal.SIGINT)
+            assert process.wait(timeout=60) != 0
+
+    for terminal, expected_size in ((small_terminal, SMALL_PREVIEW), (large_terminal, LARGE_PREVIEW)):
+        sizes = set()
+        for frame in parse_frames(terminal):
+            image_rows = [line for line in frame if "▀" in line]
+            sizes.add((image_rows[0].cell_len, len(image_rows)))
+        assert sizes == {expected_size}
+
+        # Ctrl-C replaces the preview with the commands that fetch the image.
         screen = "".join(terminal.screen())
         assert "▀" not in screen
         assert re.search(r"raftctl wait (j\d+) && raftctl result \1 -o render.png", screen)
@@ -93,6 +114,7 @@ TURNING_CUBE = """<scene version="3.0.0"><default name="angle" value="0"/>
 def test_mitsuba_recipes(make_cluster: ClusterFactory, tmp_path: Path) -> None:
     (tmp_path / "scene.xml").write_text(TURNING_CUBE)
     recipes = takewhile(lambda step: isinstance(step, Command), parse_steps(ROOT / "docs/guide/rendering.md"))
-    replay_steps(recipes, make_cluster(1, name="default").home, tmp_path)
+    replay_steps(recipes, make_cluster(size=1, name="default").home, tmp_path)
+
     assert (tmp_path / "frame.png").read_bytes().startswith(b"\x89PNG")
     assert len({(tmp_path / "frames" / f"{angle}.exr").read_bytes() for angle in (0, 20, 40)}) == 3

@@ -15,58 +15,84 @@ from tests.support.waiting import wait_until
 
 RUN = (sys.executable, "-m", "raftctl", "run")
 
-STREAMS = """
+PRELUDE = """
 run() { "$PYTHON" -m raftctl run "$@"; }
 show() { echo " = $1"; }
-
-run printf '%s,' -o -v --timeout --help --; show $?
-head -c 300000 /dev/urandom >bytes
-run cat <bytes 2>/dev/null | cmp - bytes; show ${PIPESTATUS[0]}
-run sh -c 'echo out; echo err >&2; exit 3' 2>err; show "$? $(cat err)"
-run "printf '%s' \\"two  words\\" | tr a-z A-Z"; show $?
-SHELL=/nowhere/bash run 'set -o pipefail; false | cat <(echo quoted)'; show $?
-run diff <(echo a) <(echo b) 2>err; show "$? $(grep -c 'quote the whole' err)"
-run -q no-such-program 2>err; show "$? $(grep -c "program 'no-such-program' not found" err)"
-run --no-such-option true 2>err; show "$? $(head -c 25 err)"
-printf '%s\\0' 'a b' "c'd" $'e\\nf' $'caf\\xe9' | run -q -0 --each-line - -j 1 printf '<%s>' {} >named; show $?
-printf "<a b><c'd><e\\nf><caf\\xe9>" | cmp - named; show $?
-echo piped | run -q -d --name later --out copy 'cat | tee copy' >id; show "$? $(grep -c '^t[0-9]*$' id)"
-run -q --after later --in later:copy cat copy; show $?
-"$PYTHON" -m raftctl logs later; show $?
-run --in bytes 'cp bytes lost' 2>&1 | grep -c 'were deleted'
-run --cwd private --array 1-2 touch lost{} 2>&1 | grep -c 'were deleted'
-run yes | head -2; show "${PIPESTATUS[*]}"
 """
 
-EXPECTED_OUTPUT = """-o,-v,--timeout,--help,--, = 0
- = 0
-out
- = 3 err
-TWO  WORDS = 0
-quoted
- = 1
- = 125 1
- = 127 1
- = 125 error: no such option: --
- = 0
- = 0
- = 0 1
-piped
- = 0
-piped
- = 0
-1
-1
-y
-y
- = 141 0
-"""
+# Pairs of a script and its expected output. They run in order, in one shell.
+STEPS = [
+    # Options after the program name belong to the program.
+    ("run printf '%s,' -o -v --timeout --help --; show $?", "-o,-v,--timeout,--help,--, = 0\n"),
+    # Binary data passes through stdin and stdout unchanged.
+    (
+        """
+        head -c 300000 /dev/urandom >bytes
+        run cat <bytes 2>/dev/null | cmp - bytes
+        show ${PIPESTATUS[0]}
+        """,
+        " = 0\n",
+    ),
+    # stdout, stderr and the exit status are forwarded separately.
+    (
+        """
+        run sh -c 'echo out; echo err >&2; exit 3' 2>err
+        show "$? $(cat err)"
+        """,
+        "out\n = 3 err\n",
+    ),
+    # A single argument is a shell command.
+    (r"""run "printf '%s' \"two  words\" | tr a-z A-Z"; show $?""", "TWO  WORDS = 0\n"),
+    ("SHELL=/nowhere/bash run 'set -o pipefail; false | cat <(echo quoted)'; show $?", "quoted\n = 1\n"),
+    # Unquoted process substitution is rejected with a hint. raftctl's own errors have status 125.
+    (
+        """
+        run diff <(echo a) <(echo b) 2>err
+        show "$? $(grep -c 'quote the whole' err)"
+        """,
+        " = 125 1\n",
+    ),
+    # A missing program has status 127, as in a shell.
+    (
+        """
+        run -q no-such-program 2>err
+        show "$? $(grep -c "program 'no-such-program' not found" err)"
+        """,
+        " = 127 1\n",
+    ),
+    ('run --no-such-option true 2>err; show "$? $(head -c 25 err)"', " = 125 error: no such option: --\n"),
+    # NUL-separated values may contain spaces, quotes, newlines and invalid UTF-8.
+    (
+        r"""
+        printf '%s\0' 'a b' "c'd" $'e\nf' $'caf\xe9' | run -q -0 --each-line - -j 1 printf '<%s>' {} >named
+        show $?
+        printf "<a b><c'd><e\nf><caf\xe9>" | cmp - named
+        show $?
+        """,
+        " = 0\n = 0\n",
+    ),
+    # A detached run prints its task id. Its stdin reaches its output file and its log.
+    (
+        """
+        echo piped | run -q -d --name later --out copy 'cat | tee copy' >id
+        show "$? $(grep -c '^t[0-9]*$' id)"
+        """,
+        " = 0 1\n",
+    ),
+    ("run -q --after later --in later:copy cat copy; show $?", "piped\n = 0\n"),
+    ('"$PYTHON" -m raftctl logs later; show $?', "piped\n = 0\n"),
+    # Files that are left in a private directory cause one warning.
+    ("run --in bytes 'cp bytes lost' 2>&1 | grep -c 'were deleted'", "1\n"),
+    ("run --cwd private --array 1-2 touch lost{} 2>&1 | grep -c 'were deleted'", "1\n"),
+    # A closed pipe terminates the command.
+    ('run yes | head -2; show "${PIPESTATUS[*]}"', f"y\ny\n = {128 + signal.SIGPIPE} 0\n"),
+]
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ProcessCluster]:
     """Three nodes for all tests of this file."""
-    with stable_cluster(3) as cluster:
+    with stable_cluster(size=3) as cluster:
         yield cluster
 
 
@@ -99,16 +125,23 @@ def last_task_state(cluster: ProcessCluster) -> str:
 
 @pytest.mark.main_path
 def test_streams_and_exit_status_match_local_execution(cluster: ProcessCluster) -> None:
+    script = PRELUDE + "\n".join(commands for commands, _ in STEPS)
+    expected_output = "".join(output for _, output in STEPS)
+
     result = subprocess.run(
-        ["bash", "-c", STREAMS],
+        ["bash", "-c", script],
         check=False,
         capture_output=True,
         cwd=cluster.home,
         env={**cluster.environment, "PYTHON": sys.executable},
         timeout=COMMAND_TIMEOUT_S,
     )
-    assert (result.stdout.decode(), result.stderr.decode()) == (EXPECTED_OUTPUT, "")
-    wait_until(lambda: last_task_state(cluster) == "cancelled", 30, "the broken pipe cancels `yes`")
+
+    assert result.stdout.decode() == expected_output
+    assert result.stderr.decode() == ""
+    wait_until(
+        lambda: last_task_state(cluster) == "cancelled", timeout_s=30, what="the broken pipe cancels `yes`"
+    )
 
 
 def test_four_tasks_share_two_gpus(cluster: ProcessCluster) -> None:
@@ -127,12 +160,23 @@ def test_sigint_is_forwarded_to_program(cluster: ProcessCluster) -> None:
         cluster, "sh", "-c", "trap 'echo saved; exit 4' INT; echo ready; while :; do sleep 0.1; done"
     )
     process.send_signal(signal.SIGINT)
-    assert wait_for_exit(process) == (4, b"saved\n", "")
 
+    code, stdout, stderr = wait_for_exit(process)
+    assert code == 4
+    assert stdout == b"saved\n"
+    assert stderr == ""
+
+
+@pytest.mark.main_path
+def test_interrupted_task_is_not_retried(cluster: ProcessCluster) -> None:
     process = start_run(cluster, "--retries", "2", "sh", "-c", "echo ready; sleep 100")
     process.send_signal(signal.SIGINT)
-    assert wait_for_exit(process) == (128 + signal.SIGINT, b"", "")
-    assert last_task_state(cluster) == "cancelled", "an interrupted task must not be retried"
+
+    code, stdout, stderr = wait_for_exit(process)
+    assert code == 128 + signal.SIGINT
+    assert stdout == b""
+    assert stderr == ""
+    assert last_task_state(cluster) == "cancelled"
 
 
 def test_program_survives_client_termination(cluster: ProcessCluster, tmp_path: Path) -> None:
@@ -144,7 +188,8 @@ def test_program_survives_client_termination(cluster: ProcessCluster, tmp_path: 
     task_id = cluster.task("last")["task_id"]
     terminated.send_signal(signal.SIGTERM)
     code, stdout, stderr = wait_for_exit(terminated)
-    assert (code, stdout) == (128 + signal.SIGTERM, b"")
+    assert code == 128 + signal.SIGTERM
+    assert stdout == b""
     assert f"raftctl logs -f {task_id}" in stderr
 
     # Closing the terminal also leaves the task running.
@@ -154,7 +199,8 @@ def test_program_survives_client_termination(cluster: ProcessCluster, tmp_path: 
         os.execve(sys.executable, [*RUN, "sh", "-c", verbose_script], cluster.environment)
     assert os.read(terminal, 100) == b"ready\r\n"
     os.close(terminal)
-    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 128 + signal.SIGHUP
+    _, wait_status = os.waitpid(pid, 0)
+    assert os.waitstatus_to_exitcode(wait_status) == 128 + signal.SIGHUP
 
     (tmp_path / "go").touch()
     # `last` is tracked per terminal, so it does not refer to the second task.
@@ -174,9 +220,12 @@ def test_program_reruns_after_node_failure_without_duplicate_output(
 
     node = cluster.task("last")["attempts"][-1]["node"]
     cluster.run("kill", node)
-    wait_until(lambda: len((tmp_path / "runs").read_text().split()) == 2, 60, "the second attempt")
+    wait_until(
+        lambda: len((tmp_path / "runs").read_text().split()) == 2, timeout_s=60, what="the second attempt"
+    )
     (tmp_path / "go").write_text("go")
 
     code, out, err = wait_for_exit(process)
-    assert (code, out) == (0, b"done\n")
+    assert code == 0
+    assert out == b"done\n"
     assert f"lost the connection to {node}; restarting on " in err

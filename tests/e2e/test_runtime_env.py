@@ -52,6 +52,7 @@ def test_shell_task_inherits_submitter_cwd_and_environment(
     (directory / "job.sh").chmod(0o755)
     (directory / "job.json").write_text('{"kind": "shell", "args": ["./job.sh"]}')
 
+    # Submit with the CLI, from arguments and from a file.
     for argv in (["shell", "--", "./job.sh"], ["--file", "job.json"]):
         result = subprocess.run(
             [sys.executable, "-m", "raftctl", "submit", "--wait", "-o", "json", *argv],
@@ -67,6 +68,7 @@ def test_shell_task_inherits_submitter_cwd_and_environment(
         (directory / "result.txt").unlink()
         assert "tiger" not in result.stdout, "the environment must be redacted"
 
+    # Submit with the SDK.
     monkeypatch.setenv("XDG_STATE_HOME", str(small_cluster.home))
     monkeypatch.setenv("SECRET", "tiger")
     monkeypatch.chdir(directory)
@@ -75,6 +77,7 @@ def test_shell_task_inherits_submitter_cwd_and_environment(
         assert client.result(task) == os.fsencode(directory) + b"\n"
     assert (directory / "result.txt").read_text() == "tiger\n"
 
+    # --cwd overrides the inherited directory.
     argv = ["submit", "--wait", "-o", "json", "--cwd"]
     private = small_cluster.run(*argv, "private", "shell", "--", "pwd").json()
     assert str(tmp_path) not in private["result"]["text"]
@@ -130,7 +133,9 @@ def test_remote_call_imports_uploaded_caller_modules(small_cluster: ProcessClust
 
     assert result.returncode == 0, result.stderr
     text, number, secret, cwd, path = result.stdout.strip().split("|")
-    assert (text, number, secret) == ("some data", "42", "tiger")
+    assert text == "some data"
+    assert number == "42"
+    assert secret == "tiger"
     assert cwd.startswith(str(small_cluster.home)), "the call runs in a private directory"
     assert path != "/nowhere"
     newest = small_cluster.tasks("--limit", "1")[-1]
@@ -186,14 +191,17 @@ if __name__ == "__main__":
 
 OPTIONS = """
 import argparse
+
 parser = argparse.ArgumentParser()
 parser.add_argument("--lr", type=float, default=0.1)
 ARGS = parser.parse_args()
-def train(x): return x * ARGS.lr
+
+def train(x):
+    return x * ARGS.lr
 """
 
 
-@pytest.mark.parametrize("is_local", [True, False])
+@pytest.mark.parametrize("is_local", [True, False], ids=["local", "remote"])
 def test_calls_can_access_main_module_and_argv(
     small_cluster: ProcessCluster, tmp_path: Path, is_local: bool
 ) -> None:
@@ -233,7 +241,7 @@ def submit_through_every_api(client: Client, raftctl: Callable[..., None], direc
         return os.environ["EXPLICIT"] == os.environ["INHERITED"] != ""
 
     call = client.with_options(env={"EXPLICIT": secret}, inherit_env=["INHERITED"]).call(probe)
-    assert call.result(60)
+    assert call.result(timeout=60)
 
     options = ("--env", f"EXPLICIT={secret}", "--inherit-env", "INHERITED")
     raftctl("submit", "--wait", *options, "shell", "--", "sh", "-c", CHECK)
@@ -243,7 +251,7 @@ def submit_through_every_api(client: Client, raftctl: Callable[..., None], direc
     return [single.task_id, *array.task_ids, batched.task_id, *graph.task_ids, other.task_id]
 
 
-@pytest.mark.parametrize("is_local", [True, False])
+@pytest.mark.parametrize("is_local", [True, False], ids=["local", "remote"])
 def test_environment_secrets_are_never_stored_or_returned_in_plaintext(
     small_cluster: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_local: bool
 ) -> None:
@@ -260,6 +268,8 @@ def test_environment_secrets_are_never_stored_or_returned_in_plaintext(
 
     with Client() as client:
         ids = submit_through_every_api(client, raftctl, tmp_path)
+
+        # A retry uses the original secret, even if the variable has changed since.
         script = f"test -e {tmp_path}/fixed || exit 1; {CHECK}"
         failing = Submission(
             "shell", ("sh", "-c", script), env={"EXPLICIT": secret}, inherit_env=("INHERITED",)
@@ -270,6 +280,7 @@ def test_environment_secrets_are_never_stored_or_returned_in_plaintext(
         ids += client.retry(failed)[0].ids
         assert {task.state for task in client.wait(ids, timeout=60)} == {"succeeded"}
 
+        # No response contains the secret.
         for node in small_cluster.nodes():
             run_on(client, diagnostics.take_snapshot(client, node))
         responses: list[Any] = [client.status(), client.task(ids[0]), client.explain(ids[0]), *client.tasks()]
@@ -279,6 +290,7 @@ def test_environment_secrets_are_never_stored_or_returned_in_plaintext(
     assert "EXPLICIT" in response_text
     assert secret not in response_text
 
+    # Neither do the logs and snapshots on disk.
     suffixes = {path.suffix for path in find_files_containing(VISIBLE, small_cluster.directory)}
     assert {".wal", ".snapshot"} <= suffixes, "the search must find unencrypted data"
     assert not find_files_containing(secret, small_cluster.directory)
@@ -293,11 +305,13 @@ def test_project_can_pin_old_cloudpickle(
     uv.parent.mkdir()
     uv.write_text(UV.format(log=tmp_path / "log", python=sys.executable))
     uv.chmod(0o755)
+
     (project / "cloudpickle").mkdir(parents=True)
     (project / "cloudpickle" / "__init__.py").write_text("__version__ = '2.2.1'")
     (project / "requirements.txt").write_text("cloudpickle==2.2.1")
+
     monkeypatch.setenv("PATH", f"{uv.parent}:{os.environ['PATH']}")
-    cluster = make_cluster(1)
+    cluster = make_cluster(size=1)
     monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
 
     def version() -> Any:
@@ -306,4 +320,4 @@ def test_project_can_pin_old_cloudpickle(
         return cloudpickle.__version__
 
     with RaftExecutor(cluster=cluster.name, project=project) as executor:
-        assert executor.submit(version).result(60) == "2.2.1"
+        assert executor.submit(version).result(timeout=60) == "2.2.1"

@@ -19,9 +19,11 @@ def test_limit_and_schedule_hold_across_failovers(make_cluster: ClusterFactory, 
     lock_log = tmp_path / "locks"
     run_log.touch()
     lock_log.touch()
+
     # The kernel releases the lock when a killed node's processes exit.
     lock_script = f"flock -n {tmp_path}/lock sleep 0.3; echo $? >>{lock_log}"
     job = cluster.run("run", "-d", "-q", "--array", "1-1000", "--limit", "db=1", lock_script).stdout.strip()
+
     # The first run takes longer than two periods, because an election may be too short for a time to be missed.
     cron_script = f"test -s {run_log} || sleep 5; echo $RAFTD_SCHEDULED_AT $RAFTD_TASK_ID >>{run_log}"
     cluster.run("run", "-d", "--name", "tick", "--cron", "*/2 * * * * *", cron_script)
@@ -30,8 +32,8 @@ def test_limit_and_schedule_hold_across_failovers(make_cluster: ClusterFactory, 
         before = {file: len(file.read_text().splitlines()) for file in (run_log, lock_log)}
         wait_until(
             lambda: all(len(file.read_text().splitlines()) >= count + 2 for file, count in before.items()),
-            120,
-            "both jobs make progress",
+            timeout_s=120,
+            what="both jobs make progress",
         )
 
     for _ in range(3):
@@ -40,6 +42,7 @@ def test_limit_and_schedule_hold_across_failovers(make_cluster: ClusterFactory, 
         cluster.run("node", "kill", leader)
         wait_for_progress()
         cluster.run("node", "start", leader)
+
     [schedule] = cluster.tasks("--state", "scheduled")
     cluster.run("cancel", schedule["task_id"], job)  # its name would also cancel an open run
     cluster.run("cluster", "wait", "--for", "idle", "--timeout", "120s")
@@ -53,13 +56,15 @@ def test_limit_and_schedule_hold_across_failovers(make_cluster: ClusterFactory, 
     events = [
         json.loads(line) for line in cluster.run("events", "--task", "tick", "-o", "json").stdout.splitlines()
     ]
-    coalesced = {
-        event["message"].split()[0]: sum(map(int, re.findall(r"coalesced: (\d+)", event["message"])))
-        for event in events
-        if event["type"] == "fired"
-    }
+    coalesced = {}
+    for event in events:
+        if event["type"] == "fired":
+            task_id = event["message"].split()[0]
+            coalesced[task_id] = sum(map(int, re.findall(r"coalesced: (\d+)", event["message"])))
     assert list(coalesced) == [task_id for _, task_id in runs]
     assert any(coalesced.values())
+
+    period_s = 2
     for (earlier, _), (later, task_id) in pairwise(runs):
         interval_s = (datetime.fromisoformat(later) - datetime.fromisoformat(earlier)).total_seconds()
-        assert interval_s == 2 * (1 + coalesced[task_id])
+        assert interval_s == period_s * (1 + coalesced[task_id])

@@ -37,7 +37,7 @@ _PROGRAM = re.compile(r"^```python\n(.*?)^```\n\n```output\n(.*?)^```", re.MULTI
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ProcessCluster]:
     """Two nodes for tests that do not change them. With more slots, each program would start more interpreters."""
-    with plain_cluster(2) as cluster:
+    with plain_cluster(size=2) as cluster:
         yield cluster
 
 
@@ -87,18 +87,20 @@ def test_example_prints_expected_output(
 
 
 def test_missing_joblib_suggests_installation(cluster: ProcessCluster) -> None:
-    program = "\n".join(
-        (
-            "import sys",
-            "sys.modules['joblib'] = None",
-            "try: import raftctl.joblib",
-            "except ImportError as error: print(error)",
-        )
-    )
+    program = """
+import sys
+
+sys.modules["joblib"] = None
+try:
+    import raftctl.joblib
+except ImportError as error:
+    print(error)
+"""
     assert "pip install joblib" in run_python(cluster, "-c", program)
 
 
 LOCAL_CLUSTER_PROGRAM = """
+import signal
 from raftctl import LocalCluster
 
 def main():
@@ -112,14 +114,20 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize(
-    ("body", "code"),
+    ("body", "code", "expected_output"),
     [
-        ("with cluster: import signal; signal.raise_signal(signal.SIGINT)", -signal.SIGINT),
-        ("cluster.executor().submit(abs, -1).add_done_callback(lambda future: print(future.result()))", 0),
+        ("with cluster: signal.raise_signal(signal.SIGINT)", -signal.SIGINT, []),
+        (
+            "cluster.executor().submit(abs, -1).add_done_callback(lambda future: print(future.result()))",
+            0,
+            ["1"],
+        ),
     ],
     ids=["Ctrl-C", "not closed"],
 )
-def test_local_cluster_is_cleaned_up_on_exit(home: Path, body: str, code: int) -> None:
+def test_local_cluster_is_cleaned_up_on_exit(
+    home: Path, body: str, code: int, expected_output: list[str]
+) -> None:
     cluster = ProcessCluster("unused", home)
     result = subprocess.run(
         [sys.executable, "-c", LOCAL_CLUSTER_PROGRAM.format(body=body)],
@@ -129,10 +137,11 @@ def test_local_cluster_is_cleaned_up_on_exit(home: Path, body: str, code: int) -
         check=False,
         env=cluster.environment,
     )
+
     assert result.returncode == code, result.stderr
     name, *rest = result.stdout.split()
     assert name.startswith("local-")
-    assert rest == ([] if code else ["1"])
+    assert rest == expected_output
     assert cluster.json("cluster", "list") == []
     assert cluster.processes() == ()
 
@@ -186,14 +195,14 @@ def test_call_that_always_crashes_fails(client: Client) -> None:
 
 
 def test_crashing_call_does_not_fail_rest_of_chunk(client: Client) -> None:
-    with RaftExecutor(1) as executor:
+    with RaftExecutor(max_workers=1) as executor:
         results = executor.map(lambda x: x or os._exit(9), range(-20, 1), timeout=DEADLINE_S)
         assert list(itertools.islice(results, 20)) == list(range(-20, 0))
         with pytest.raises(errors.TaskFailed, match="item 20"):
             next(results)
 
 
-@pytest.mark.parametrize("is_named", [False, True])
+@pytest.mark.parametrize("is_named", [False, True], ids=["executor map", "named map"])
 def test_first_crash_warns_once_with_its_item_and_line(
     client: Client, is_named: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -208,7 +217,7 @@ def test_first_crash_warns_once_with_its_item_and_line(
         futures = client.with_options(name="crashing").map(crash_once, range(20))
         results = [future.result(DEADLINE_S) for future in futures]
     else:
-        with RaftExecutor(1) as executor:
+        with RaftExecutor(max_workers=1) as executor:
             results = list(executor.map(crash_once, range(20), timeout=DEADLINE_S))
     assert results == list(range(20))
     assert len(re.findall(r"item 1[89]\b.*test_sdk.py:\d+", caplog.text)) == 1
@@ -217,7 +226,7 @@ def test_first_crash_warns_once_with_its_item_and_line(
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
 def test_large_map_survives_repeated_failovers(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(3)
+    cluster = make_cluster(size=3)
     count = 100_000
 
     def numbers() -> Iterator[int]:
@@ -308,7 +317,7 @@ def test_slow_reader_receives_all_output_across_failover(
 
 
 def test_sweep_example_survives_failover(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(3)
+    cluster = make_cluster(size=3)
     program = subprocess.Popen(
         [sys.executable, str(EXAMPLES / "sweep.py"), "--size", "6", "--steps", "100000"],
         stdout=subprocess.PIPE,
@@ -321,6 +330,8 @@ def test_sweep_example_survives_failover(make_cluster: ClusterFactory) -> None:
         watchdog.start()
         assert program.stdout is not None
         assert program.stderr is not None
+
+        # Kill the leader after the first four results.
         lines = list(itertools.islice(program.stdout, 4))
         cluster.run("kill", "leader")
         lines += program.stdout
@@ -328,9 +339,15 @@ def test_sweep_example_survives_failover(make_cluster: ClusterFactory) -> None:
         assert without_notes(program.stderr.read()) == ""
 
     assert program.wait() == 0
-    assert [line.strip() for line in lines[:36]] == [f"{n} of 36" for n in range(1, 37)]
+    point_count = 6 * 6
+    progress = [line.strip() for line in lines[:point_count]]
+    assert progress == [f"{done} of {point_count}" for done in range(1, point_count + 1)]
+
+    # The table starts with the same values as a local computation.
+    _header, first_row, *_ = lines[point_count:]
     sweep = import_file(EXAMPLES / "sweep.py")
-    assert lines[37].split()[:3] == ["i=0.20", *(f"{sweep.peak(0.2, r, 100_000):.1%}" for r in (0.05, 0.07))]
+    peaks = [sweep.peak(infection=0.2, recovery=recovery, steps=100_000) for recovery in (0.05, 0.07)]
+    assert first_row.split()[:3] == ["i=0.20", *(f"{peak:.1%}" for peak in peaks)]
 
 
 def import_file(path: Path) -> Any:

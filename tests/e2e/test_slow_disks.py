@@ -25,6 +25,7 @@ def test_leader_steps_down_only_when_its_disk_alone_is_slow(
     (cluster.directory / "fsync-delay").write_text("1.5")
     tasks = [cluster.submit("noop") for _ in range(3)]
     assert "election_ticks" in cluster.run("doctor", code=None).stdout
+
     (cluster.directory / "fsync-delay").unlink()
     (cluster.home / "go").touch()
     cluster.run("task", "wait", running_task, *tasks, "--timeout", "60s")
@@ -34,6 +35,6 @@ def test_leader_steps_down_only_when_its_disk_alone_is_slow(
     # Only the leader's disk hangs.
     (cluster.directory / leader / "fsync-delay").write_text("3600")
     cluster.submit("noop")
-    wait_until(lambda: cluster.leader() != leader, 30, "a new leader")
+    wait_until(lambda: cluster.leader() != leader, timeout_s=30, what="a new leader")
     wait_for_log(cluster.directory / leader / "raftd.log", "the disk is stalled")
     cluster.run("kill", leader)

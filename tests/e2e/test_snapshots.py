@@ -9,8 +9,9 @@ from tests.e2e.writes import background_writer
 from tests.support.process_cluster import STABLE_LEADER_CONFIG, ClusterFactory, ProcessCluster
 from tests.support.waiting import wait_until
 
+SNAPSHOT_ENTRIES = 40
 SETTINGS = f"""
-{STABLE_LEADER_CONFIG}snapshot_entries = 40
+{STABLE_LEADER_CONFIG}snapshot_entries = {SNAPSHOT_ENTRIES}
 snapshot_catchup_entries = 0
 segment_bytes = 65536
 """
@@ -32,7 +33,7 @@ def wait_for_catch_up(cluster: ProcessCluster) -> None:
         nodes = cluster.raft_status().values()
         return len({node["last_applied"] for node in nodes}) == 1 and len(nodes) == len(NAMES)
 
-    wait_until(is_caught_up, 30, "all nodes have applied the same index")
+    wait_until(is_caught_up, timeout_s=30, what="all nodes have applied the same index")
 
 
 def test_lagging_follower_catches_up_from_snapshot(make_cluster: ClusterFactory, settings: str) -> None:
@@ -44,9 +45,11 @@ def test_lagging_follower_catches_up_from_snapshot(make_cluster: ClusterFactory,
         cluster.run("kill", victim)
 
         def compacted() -> bool:
-            return bool(cluster.raft_status()[leader]["first_index"] > before["last_index"] + 40)
+            return bool(
+                cluster.raft_status()[leader]["first_index"] > before["last_index"] + SNAPSHOT_ENTRIES
+            )
 
-        wait_until(compacted, 60, "the entries that the follower is missing are compacted")
+        wait_until(compacted, timeout_s=60, what="the entries that the follower is missing are compacted")
         cluster.run("node", "start", victim)
         writer.wait_for_acks(5)
 
@@ -57,7 +60,7 @@ def test_lagging_follower_catches_up_from_snapshot(make_cluster: ClusterFactory,
                 peer.get("progress") == "replicate"
             )
 
-        wait_until(caught_up, 60, "the follower installs the snapshot")
+        wait_until(caught_up, timeout_s=60, what="the follower installs the snapshot")
         writer.wait_for_acks(5)
         assert cluster.leader() == leader
 
@@ -82,7 +85,7 @@ def test_full_cluster_crash_after_snapshots_loses_nothing(
                     for name, node in cluster.raft_status().items()
                 )
 
-            wait_until(has_new_snapshots, 60, "all nodes have taken a snapshot")
+            wait_until(has_new_snapshots, timeout_s=60, what="all nodes have taken a snapshot")
             cluster.run("kill", *NAMES)
             cluster.run("cluster", "start")
             writer.wait_for_acks(5)
@@ -94,4 +97,5 @@ def test_full_cluster_crash_after_snapshots_loses_nothing(
     # Request ids are still deduplicated after compaction.
     request_id = "write-0-0"
     response = cluster.json("submit", "noop", "--request-id", request_id)
-    assert (response["duplicate"], response["task_id"]) == (True, writer.acknowledged[request_id])
+    assert response["duplicate"] is True
+    assert response["task_id"] == writer.acknowledged[request_id]

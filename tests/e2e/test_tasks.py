@@ -24,15 +24,16 @@ DATA = bytes(range(256)) * 4_500  # too large for a pack
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[ProcessCluster]:
     """Three nodes with one slot each, for all tests of this file."""
-    with plain_cluster(3) as cluster:
+    with plain_cluster(size=3) as cluster:
         yield cluster
 
 
 @pytest.mark.main_path
-def test_submitted_task_produces_output_and_result(cluster: ProcessCluster, tmp_path: Path) -> None:
+def test_submitted_task_produces_output(cluster: ProcessCluster) -> None:
     argv = ("--stdin", "-", "--wait", "--env", "A=1", "-o", "json")
     body = "echo out; echo err >&2; cat; printenv A"
     task_id = cluster.run("submit", *argv, *shell(body), stdin="typed\n").json()["task_id"]
+
     task = cluster.task(task_id)
     assert task["state"] == "succeeded"
     assert task["env_names"] == ["A"]
@@ -42,16 +43,20 @@ def test_submitted_task_produces_output_and_result(cluster: ProcessCluster, tmp_
     logs = cluster.run("task", "logs", task_id)
     assert {"out", "err", "typed", "1"} <= set((logs.stdout + logs.stderr).split())
 
+
+@pytest.mark.main_path
+def test_result_is_saved_to_file(shared_cluster: ProcessCluster, tmp_path: Path) -> None:
     frame = ("--", "3", "--width", "64", "--height", "64", "--samples", "1")
-    tile = cluster.run("submit", "--wait", "-o", "json", "render-tile", *frame).json()["task_id"]
-    cluster.run("task", "result", tile, "-o", str(tmp_path / "tile"))
-    assert (tmp_path / "tile").stat().st_size == cluster.task(tile)["result"]["size_bytes"]
+    tile = shared_cluster.run("submit", "--wait", "-o", "json", "render-tile", *frame).json()["task_id"]
+    shared_cluster.run("task", "result", tile, "-o", str(tmp_path / "tile"))
+    assert (tmp_path / "tile").stat().st_size == shared_cluster.task(tile)["result"]["size_bytes"]
 
 
 @pytest.mark.main_path
 def test_output_files_reach_dependents_after_producer_node_dies(
     cluster: ProcessCluster, tmp_path: Path
 ) -> None:
+    # The gate task holds back the dependents until the producer's node is dead.
     gate = cluster.submit(*shell(f"until [ -e {tmp_path}/open ]; do sleep 0.1; done"))
     gate_node = cluster.wait_running(gate)["node"]
     producer = cluster.submit("--out", "data/", *shell("mkdir data; head -c 1000000 /dev/zero > data/zeros"))
@@ -70,20 +75,24 @@ def test_output_files_reach_dependents_after_producer_node_dies(
 
 
 @pytest.mark.main_path
-def test_failures_are_reported_and_retried(cluster: ProcessCluster, tmp_path: Path) -> None:
-    failure = cluster.run("submit", "--wait", *shell("exit 3"), code=ExitCode.TASK_FAILED)
+def test_failure_reports_exit_status(shared_cluster: ProcessCluster) -> None:
+    failure = shared_cluster.run("submit", "--wait", *shell("exit 3"), code=ExitCode.TASK_FAILED)
     assert "exit status 3" in failure.stdout + failure.stderr
 
+
+@pytest.mark.main_path
+def test_failed_task_is_retried(shared_cluster: ProcessCluster, tmp_path: Path) -> None:
     argv = ("--retries", "2", "--backoff", "10ms..20ms", "--wait", "-o", "json")
     body = f"echo $RAFTD_ATTEMPT >> {tmp_path}/runs; [ $RAFTD_ATTEMPT = 3 ]"
-    task = cluster.run("submit", *argv, *shell(body)).json()["task_id"]
-    assert [attempt["outcome"] for attempt in cluster.task(task)["attempts"]] == [
-        "failed",
-        "failed",
-        "succeeded",
-    ]
+    task = shared_cluster.run("submit", *argv, *shell(body)).json()["task_id"]
+
+    outcomes = [attempt["outcome"] for attempt in shared_cluster.task(task)["attempts"]]
+    assert outcomes == ["failed", "failed", "succeeded"]
     assert (tmp_path / "runs").read_text().split() == ["1", "2", "3"]
 
+
+@pytest.mark.main_path
+def test_run_timeout_fails_task(cluster: ProcessCluster) -> None:
     timeout = cluster.run(
         "submit", "sleep", "60", "--run-timeout", "300ms", "--wait", code=ExitCode.TASK_FAILED
     )
@@ -93,7 +102,7 @@ def test_failures_are_reported_and_retried(cluster: ProcessCluster, tmp_path: Pa
 @pytest.mark.main_path
 def test_pending_and_running_tasks_can_be_cancelled(cluster: ProcessCluster) -> None:
     job = cluster.submit("sleep", "60", "--array", "0-9")
-    wait_until(lambda: cluster.status()["running"] == 3, 20, "every slot is taken")
+    wait_until(lambda: cluster.status()["running"] == 3, timeout_s=20, what="every slot is taken")
     cluster.run("task", "cancel", *[task["task_id"] for task in cluster.tasks(job)])
     cluster.run("cluster", "wait", "--for", "idle", "--timeout", "30s")
     assert {task["state"] for task in cluster.tasks(job)} == {"cancelled"}
@@ -102,8 +111,10 @@ def test_pending_and_running_tasks_can_be_cancelled(cluster: ProcessCluster) -> 
 def test_label_selects_node_and_is_escaped_in_output(cluster: ProcessCluster) -> None:
     stdout = cluster.run("node", "label", "n3", "gpu=yes", "note=new\nline").stdout
     assert stdout == "n3: gpu=yes note=new\\nline\n"
+
     task = cluster.json("submit", "noop", "--require", "gpu=yes", "--wait")
     assert [attempt["node"] for attempt in task["attempts"]] == ["n3"]
+
     assert cluster.run("node", "label", "n3", "gpu-", "note-").stdout == "n3: no labels\n"
     events = map(json.loads, cluster.run("events", "--tail", "20", "-o", "json").stdout.splitlines())
     assert {event["by"] for event in events if event["type"] == "node_updated"} == {current_user()}
@@ -124,7 +135,8 @@ def test_generic_grpc_client_works_through_reflection(cluster: ProcessCluster) -
     leader = cluster.leader()
     follower = next(node for name, node in cluster.nodes().items() if name != leader)
     credentials = [("authorization", f"Bearer {cluster.token}")]
-    with grpc.secure_channel(*cluster.tls_config().channel_args(follower["address"], (), 0)) as channel:
+    channel_args = cluster.tls_config().channel_args(follower["address"], options=(), store_id=0)
+    with grpc.secure_channel(*channel_args) as channel:
         pool = DescriptorPool(ProtoReflectionDescriptorDatabase(channel))
 
         def call(service: str, name: str, request: dict[str, Any], metadata: Any = None) -> dict[str, Any]:
@@ -144,6 +156,8 @@ def test_generic_grpc_client_works_through_reflection(cluster: ProcessCluster) -
         status = call("raftd.v2.Scheduler", "Status", {}, credentials)
         assert status["leader"] in (leader, cluster.leader())
         assert status["quorum"]["ok"] is True
+
+        # The health check needs no token, but the scheduler does.
         health = call("grpc.health.v1.Health", "Check", {"service": "raftd.v2.Scheduler"})
         assert health["status"] == "SERVING"
         with pytest.raises(grpc.RpcError, match="token"):
@@ -154,8 +168,11 @@ def test_superseded_attempt_output_is_kept_and_marked(cluster: ProcessCluster) -
     argv = ("--retries", "1", "--backoff", "10ms..10ms", "--wait", "-o", "json")
     body = "echo attempt $RAFTD_ATTEMPT; test $RAFTD_ATTEMPT = 2"
     task_id = cluster.run("submit", *argv, *shell(body)).json()["task_id"]
+
     last = cluster.run("logs", task_id)
-    assert (last.stdout, last.stderr) == ("attempt 2\n", "")
+    assert last.stdout == "attempt 2\n"
+    assert last.stderr == ""
+
     first = cluster.run("logs", task_id, "--attempt", "1")
     assert first.stdout == "attempt 1\n"
     assert "attempt 1 was superseded" in first.stderr
@@ -171,10 +188,13 @@ def test_named_blob_is_stored_fetched_repaired_and_removed(cluster: ProcessClust
     assert sorted(path.name for path in tmp_path.iterdir()) == ["a scene.bin", "copy.bin"]
 
     (info,) = cluster.json("blob", "list", "scenes/")
-    assert (info["digest"], info["names"], info["ref_count"]) == (digest, ["scenes/city-1"], 1)
+    assert info["digest"] == digest
+    assert info["names"] == ["scenes/city-1"]
+    assert info["ref_count"] == 1
     assert len(info["locations"]) >= 2
     assert digest not in {blob["digest"] for blob in cluster.json("blob", "list", "--unused")}
 
+    # The name cannot be rebound, and protects the blob from removal.
     conflict = cluster.run(
         "blob", "put", "-", "--name", "scenes/city-1", code=ExitCode.REJECTED, stdin="other bytes"
     )
@@ -182,6 +202,7 @@ def test_named_blob_is_stored_fetched_repaired_and_removed(cluster: ProcessClust
     removal = cluster.run("blob", "remove", digest, code=ExitCode.REJECTED)
     assert "remove its names" in removal.stderr
 
+    # Verification repairs a corrupt replica.
     node = info["locations"][0]
     replica = cluster.directory / node / "data" / "blobs" / "pinned" / digest
     replica.write_bytes(DATA[:-1] + b"x")
@@ -190,6 +211,7 @@ def test_named_blob_is_stored_fetched_repaired_and_removed(cluster: ProcessClust
     assert replica.read_bytes() == DATA
     cluster.run("blob", "verify", "--all")
 
+    # Once the name is removed, the blob can be removed too.
     cluster.run("blob", "remove", "scenes/city-1")
     cluster.run("blob", "get", "scenes/city-1", code=ExitCode.NOT_FOUND)
     cluster.run("blob", "remove", digest)

@@ -62,12 +62,16 @@ def run_on_worker(host: Host, client: str, argument: str) -> None:
 def test_network_traffic_is_encrypted(hosts: dict[str, Host]) -> None:
     worker = hosts["w1"]
     worker.start(CAPTURE)
-    wait_until((worker.home / "capture").exists, 30, "the capture")
+    wait_until((worker.home / "capture").exists, timeout_s=30, what="the capture")
     run_on_worker(worker, "raftctl --join-file anna.join", "encrypted-argument")
 
     # Control: the capture does record plaintext.
     worker.run(f"'{sys.executable}' -c '{SEND_PLAIN}'")
-    wait_until(lambda: b"plain-text" in (worker.home / "capture").read_bytes(), 30, "the captured datagram")
+    wait_until(
+        lambda: b"plain-text" in (worker.home / "capture").read_bytes(),
+        timeout_s=30,
+        what="the captured datagram",
+    )
 
     captured = (worker.home / "capture").read_bytes()
     for secret in (read(worker.home / "anna.join").token, "encrypted-argument", "encrypted-argument"[::-1]):
@@ -79,7 +83,11 @@ def test_certificates_are_renewed_while_tasks_run(hosts: dict[str, Host]) -> Non
     start_s = time.monotonic()
     client = "raftctl --join-file anna.join"
     task = hosts["w1"].run(f"{client} submit -q --require at=w1 sleep {CERTIFICATE_TTL_S + 5}").strip()
-    wait_until(lambda: time.monotonic() > start_s + CERTIFICATE_TTL_S, 60, "the first certificates expire")
+    wait_until(
+        lambda: time.monotonic() > start_s + CERTIFICATE_TTL_S,
+        timeout_s=60,
+        what="the first certificates expire",
+    )
 
     for host in hosts.values():
         host.run(RESET_CONNECTIONS)

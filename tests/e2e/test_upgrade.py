@@ -80,6 +80,7 @@ class Installation:
             shutil.copytree(
                 source / name, self._packages / name, ignore=shutil.ignore_patterns("__pycache__")
             )
+
         project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
         metadata = self._packages / f"raft_scheduler-{project['version']}.dist-info"
         metadata.mkdir()
@@ -193,7 +194,7 @@ def assert_versions(cluster: ProcessCluster, *, upgraded: set[str]) -> None:
     nodes = {name: NEXT_VERSION if name in upgraded else __version__ for name in cluster.nodes()}
     expected = FORMAT if __version__ in nodes.values() else NEXT_FORMAT
     assert cluster.json("version", "--timeout", "60s")["nodes"] == nodes
-    wait_until(lambda: cluster.json("version")["format"] == expected, 60, f"format {expected}")
+    wait_until(lambda: cluster.json("version")["format"] == expected, timeout_s=60, what=f"format {expected}")
 
 
 def assert_no_task_failed(cluster: ProcessCluster) -> None:
@@ -212,7 +213,7 @@ def kill_slots(cluster: ProcessCluster, node: str) -> None:
     }
     assert slots
     send_signal(slots, signal.SIGKILL)
-    wait_until(lambda: not cluster.nodes()[node]["slots_ready"], 60, "a dead slot")
+    wait_until(lambda: not cluster.nodes()[node]["slots_ready"], timeout_s=60, what="a dead slot")
 
 
 def install_over(
@@ -224,7 +225,9 @@ def install_over(
     )
     installation.install(source)
     wait_until(
-        lambda: all(node["restart_required"] for node in cluster.nodes().values()), 60, "restart required"
+        lambda: all(node["restart_required"] for node in cluster.nodes().values()),
+        timeout_s=60,
+        what="restart required",
     )
     (cluster.home / "installed").touch()
 
@@ -243,7 +246,7 @@ def test_rolling_upgrade(
     next_version: Path,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
-    cluster = make_cluster(0)
+    cluster = make_cluster(size=0)  # not started yet
     old = Installation(cluster, tmp_path / "old", ROOT)
     new = Installation(cluster, tmp_path / "new", next_version)
     old.start_cluster(members=3)
@@ -252,6 +255,7 @@ def test_rolling_upgrade(
     new.run_steps(*WORKLOAD)
 
     with under_load(cluster, old), under_load(cluster, new):
+        # In a mixed cluster, both clients work with either version as leader or executor.
         new.raftctl("node", "restart", "n1")
         new.raftctl("node", "restart", "n2")
         assert_versions(cluster, upgraded={"n1", "n2"})
@@ -263,31 +267,39 @@ def test_rolling_upgrade(
 
         old.raftctl("node", "restart", "n1")  # a rollback is possible until the last node is upgraded
         assert_versions(cluster, upgraded={"n2"})
+
+        # Upgrade the remaining nodes. The format changes with the last one.
         new.raftctl("node", "restart", "n1")
         new.raftctl("node", "restart", "n3")
         assert_versions(cluster, upgraded={"n1", "n2", "n3"})
         new.raftctl("node", "restart", "w1")
         assert_versions(cluster, upgraded={"n1", "n2", "n3", "w1"})
 
+    # Tasks that were queued before the upgrade still run.
     cluster.run("node", "label", "w1", "gate=open")
     for client in (old, new):
         client.run_steps("collect", *WORKLOAD)
     assert_no_task_failed(cluster)
+
+    # A rollback is now rejected.
     old.raftctl("node", "restart", "n1", code=ExitCode.ERROR)
     assert f"has format {NEXT_FORMAT}" in capfd.readouterr().err
 
 
 def test_install_over_busy_cluster(make_cluster: ClusterFactory, tmp_path: Path, next_version: Path) -> None:
-    cluster = make_cluster(0)
+    cluster = make_cluster(size=0)  # not started yet
     nodes = Installation(cluster, tmp_path / "nodes", ROOT)
     client = Installation(cluster, tmp_path / "client", ROOT)
     nodes.start_cluster(members=3)
+
     with under_load(cluster, client), client.python(client.client, "parents") as parents:
         install_over(cluster, nodes, next_version, parent_count=3)
         assert cluster.json("task", "explain", cluster.submit("noop"))["code"] == "restart_required"
         assert "restart required" in nodes.raftctl("status", "--check", code=ExitCode.DEGRADED)
         assert "restart required" in nodes.raftctl("doctor", code=ExitCode.ERROR)
-        wait_until(lambda: cluster.nodes()["w1"]["slots_free"], 60, "an idle worker")
+
+        # The rolling restart also copes with a node whose slots have died.
+        wait_until(lambda: cluster.nodes()["w1"]["slots_free"], timeout_s=60, what="an idle worker")
         kill_slots(cluster, "w1")
         nodes.raftctl("cluster", "restart", "--rolling", "--drain")
         finish(parents)
@@ -303,7 +315,7 @@ def test_install_over_busy_cluster(make_cluster: ClusterFactory, tmp_path: Path,
 def test_drain_requeues_parent_with_unschedulable_nested_call(
     make_cluster: ClusterFactory, tmp_path: Path, next_version: Path
 ) -> None:
-    cluster = make_cluster(0)
+    cluster = make_cluster(size=0)  # not started yet
     nodes = Installation(cluster, tmp_path / "nodes", ROOT)
     client = Installation(cluster, tmp_path / "client", ROOT)
     nodes.start_cluster(members=1, workers=0)
@@ -319,7 +331,7 @@ def test_drain_requeues_parent_with_unschedulable_nested_call(
 
 
 def test_restore_old_backup(make_cluster: ClusterFactory, tmp_path: Path, next_version: Path) -> None:
-    cluster = make_cluster(0)
+    cluster = make_cluster(size=0)  # not started yet
     old = Installation(cluster, tmp_path / "old", ROOT)
     new = Installation(cluster, tmp_path / "new", next_version)
     old.start_cluster(members=1)
@@ -340,19 +352,23 @@ def test_restore_old_backup(make_cluster: ClusterFactory, tmp_path: Path, next_v
 def test_legacy_cluster_is_rejected_and_left_untouched(
     make_cluster: ClusterFactory, tmp_path: Path, legacy_version: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    cluster = make_cluster(0)
+    cluster = make_cluster(size=0)  # not started yet
     old = Installation(cluster, tmp_path / "old", legacy_version)
     new = Installation(cluster, tmp_path / "new", ROOT)
     old.start_cluster(members=1)
     output = old.raftctl("run", "--name=finished", "seq", "100")
+
+    # The new version can list and stop the old cluster.
     [row] = json.loads(new.raftctl("cluster", "list", "-o", "json"))
-    assert (row["state"], row["old_version"]) == ("running", True)
+    assert row["state"] == "running"
+    assert row["old_version"] is True
     directory = Path(row["directory"])
     old.raftctl("backup", f"{directory}/old.backup")
     new.raftctl("cluster", "stop")
     new.raftctl("cluster", "prepare", "next", "127.0.0.1:7411")
     [new_join_file] = set(cluster.home.rglob("n1.join")) - {directory / "n1.join"}
 
+    # Every command that would use its files fails and names the old version.
     before = fingerprint_tree(directory)
     for command in (
         ("raftctl", "cluster", "up"),
@@ -368,6 +384,7 @@ def test_legacy_cluster_is_rejected_and_left_untouched(
         assert LEGACY_VERSION in capfd.readouterr().err, command
     assert fingerprint_tree(directory) == before
 
+    # The old version can still run it.
     old.raftctl("cluster", "start")
     assert old.raftctl("result", "finished") == output
     new.raftctl("cluster", "down")
@@ -383,14 +400,16 @@ def test_legacy_and_current_versions_reject_each_others_rpcs(
     is_node_legacy: bool,
 ) -> None:
     """A client inside a task needs no join file, so nothing stops it before it reaches the node."""
-    cluster = make_cluster(0)
+    cluster = make_cluster(size=0)  # not started yet
     node_source, client_source = (legacy_version, ROOT) if is_node_legacy else (ROOT, legacy_version)
     node = Installation(cluster, tmp_path / "node", node_source)
     Installation(cluster, tmp_path / "client", client_source)
     node.start_cluster(members=1)
+
     node.raftctl(
         "run", f"{tmp_path}/client/bin/python", "-m", "raftctl", "submit", "noop", code=ExitCode.ERROR
     )
+
     error = capfd.readouterr().err
     assert LEGACY_VERSION in error
     assert __version__ in error

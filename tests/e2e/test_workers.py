@@ -42,22 +42,26 @@ def gated_task(cluster: ProcessCluster, name: str) -> tuple[str, ...]:
     return shell(f"while [ ! -e '{cluster.home}/{name}' ]; do sleep 0.1; done; echo done")
 
 
-def test_workers_survive_failover_and_restart(cluster: ProcessCluster) -> None:
-    assert cluster.run("cluster", "up", "-n", "3", "--workers", "2").stdout.startswith(
-        "test: already running"
-    )
-    conflict = cluster.run("cluster", "up", "-n", "3", "--workers", "1", code=ExitCode.REJECTED)
+def test_up_compares_worker_count_with_running_cluster(shared_cluster: ProcessCluster) -> None:
+    repeated = shared_cluster.run("cluster", "up", "-n", "3", "--workers", "2")
+    assert repeated.stdout.startswith("test: already running")
+
+    conflict = shared_cluster.run("cluster", "up", "-n", "3", "--workers", "1", code=ExitCode.REJECTED)
     assert "2 workers, not 1" in conflict.stderr
-    roles = {name: row["role"] for name, row in cluster.nodes().items()}
+
+    roles = {name: row["role"] for name, row in shared_cluster.nodes().items()}
     assert roles == {"n1": "voter", "n2": "voter", "n3": "voter", "w1": "worker", "w2": "worker"}
 
+
+def test_workers_survive_failover_and_restart(cluster: ProcessCluster) -> None:
     occupy_members(cluster)
+
     # Kill the leader while workers run tasks: they continue under the next leader, and no task runs again.
     running = [cluster.submit(*gated_task(cluster, "go")) for _ in range(2)]
     attempts = {task: cluster.wait_running(task) for task in running}
     assert {attempt["node"] for attempt in attempts.values()} == {"w1", "w2"}
     cluster.run("kill", "leader")
-    cluster.leader(60)
+    cluster.leader(timeout_s=60)
     (cluster.home / "go").touch()
     cluster.run("task", "wait", *running, "--timeout", "60s")
     for task in running:
@@ -68,9 +72,11 @@ def test_workers_survive_failover_and_restart(cluster: ProcessCluster) -> None:
     lost_task = cluster.submit(*gated_task(cluster, "resume"))
     victim = cluster.wait_running(lost_task)["node"]
     cluster.run("kill", victim)
-    wait_until(lambda: cluster.nodes()[victim]["health"] == "lost", 60, "the worker is declared lost")
+    wait_until(
+        lambda: cluster.nodes()[victim]["health"] == "lost", timeout_s=60, what="the worker is declared lost"
+    )
     cluster.run("node", "start", victim)
-    wait_until(lambda: cluster.nodes()[victim]["health"] == "up", 60, "the worker is back")
+    wait_until(lambda: cluster.nodes()[victim]["health"] == "up", timeout_s=60, what="the worker is back")
     (cluster.home / "resume").touch()
     cluster.run("task", "wait", lost_task, "--timeout", "60s")
     assert [attempt["outcome"] for attempt in cluster.task(lost_task)["attempts"]] == ["lost", "succeeded"]
@@ -95,15 +101,19 @@ def test_ephemeral_workers_exit_when_idle_and_clean_up(
         logs = [worker.communicate(timeout=90)[1] for worker in workers]
 
     assert [worker.returncode for worker in workers] == [0, 0], logs
-    assert "w1." in logs[1]
+    assert "w1." in logs[1]  # the duplicate name got a suffix
     assert not list(temporary.iterdir())
     wait_until(
-        lambda: cluster.nodes().keys() == {"n1", "n2", "n3", "w1", "w2"}, 30, "the workers are removed"
+        lambda: cluster.nodes().keys() == {"n1", "n2", "n3", "w1", "w2"},
+        timeout_s=30,
+        what="the workers are removed",
     )
 
     # A worker with a persistent data directory stays in the node list.
     cluster.run("node", "stop", "w1")
-    wait_until(lambda: cluster.nodes()["w1"]["health"] == "stopped", 30, "w1 is listed as stopped")
+    wait_until(
+        lambda: cluster.nodes()["w1"]["health"] == "stopped", timeout_s=30, what="w1 is listed as stopped"
+    )
     cluster.run("cluster", "wait", "--for", "healthy")
 
 
@@ -113,12 +123,14 @@ def test_worker_finds_leader_after_all_seed_members_are_replaced(
     cluster = make_cluster(1, "--workers", "1")
     cluster.run("node", "add")
     cluster.run("node", "remove", "n1")
-    wait_until(lambda: cluster.nodes()["w1"]["leader"] == "n2", 60, "w1 follows")
+    wait_until(lambda: cluster.nodes()["w1"]["leader"] == "n2", timeout_s=60, what="w1 follows")
 
+    # Both a new worker and a restarted one find n2.
     added = cluster.json("node", "add", "--worker")
-    assert (added["node"], added["role"]) == ("w2", "worker")
+    assert added["node"] == "w2"
+    assert added["role"] == "worker"
     cluster.run("node", "restart", "w1")
-    wait_until(lambda: cluster.nodes()["w1"]["slots_ready"], 60, "w1 is back")
+    wait_until(lambda: cluster.nodes()["w1"]["slots_ready"], timeout_s=60, what="w1 is back")
 
     cluster.run("node", "remove", "w2")
     assert "w2" not in [node["id"] for node in cluster.json("cluster", "info")["nodes"]]
@@ -136,8 +148,8 @@ def test_workers_render_frame_and_recover_from_partition(cluster: ProcessCluster
     assert "w1" in result.stdout
     wait_until(
         lambda: cluster.nodes()["w1"]["health"] == "lost",
-        60,
-        "w1 is declared lost",
+        timeout_s=60,
+        what="w1 is declared lost",
     )
     cluster.run("heal")
-    wait_until(lambda: cluster.nodes()["w1"]["health"] == "up", 60, "w1 reconnects")
+    wait_until(lambda: cluster.nodes()["w1"]["health"] == "up", timeout_s=60, what="w1 reconnects")

@@ -22,7 +22,7 @@ A run gets through as many as its duration allows.
 def shared_cluster() -> Iterator[ProcessCluster]:
     """Five nodes with the workload's task kinds."""
     with new_home() as home:
-        cluster = ProcessCluster("test", home, (PLUGIN,))
+        cluster = ProcessCluster("test", home, extra_path=(PLUGIN,))
         cluster.run("cluster", "up", "-n", "5", "--slots", "2", "--timeout", "80s")
         yield cluster
 

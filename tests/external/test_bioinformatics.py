@@ -24,10 +24,11 @@ def test_retry_completes_sample_with_missing_reads(
     for name, count in READS.items():
         reads = [f"@{index}\n{genome[index * 100 :][:100]}\n+\n{'I' * 100}\n" for index in range(count)]
         (tmp_path / name).write_text("".join(reads))
+
     (tmp_path / "mail").write_text("#!/bin/sh\necho sent >> mails\n")
     (tmp_path / "mail").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    cluster = make_cluster(1, name="default")
+    cluster = make_cluster(size=1, name="default")
 
     *submit, wait, repair, retry, wait_again = recipe("Sample sheet pipeline")
     replay_steps(submit, cluster.home, tmp_path)
@@ -35,10 +36,13 @@ def test_retry_completes_sample_with_missing_reads(
     keep = ("--after=count:each", "--out={s}.txt", "cp", f"{tmp_path}/{{s}}.txt", ".")
     cluster.run("run", "-d", "--name=keep", "--each=s=a,b,c", *keep)
     cluster.run("run", "-d", "--name=merge", "--in=keep:*.txt", "cat a.txt b.txt c.txt")
+
+    # Sample b fails, because its file has the wrong extension.
     replay_steps([wait], cluster.home, tmp_path)
     assert sorted(path.name for path in tmp_path.glob("*.txt")) == ["a.txt", "c.txt"]
     assert "b.fq" in (tmp_path / "logs/b.log").read_text()
 
+    # After the fix, a retry completes every stage.
     replay_steps([repair, retry, wait_again], cluster.home, tmp_path)
     cluster.run("wait", "count", "alarm", "merge")
     assert cluster.run("logs", "merge").stdout.split() == ["10", "20", "30"]

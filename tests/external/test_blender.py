@@ -65,6 +65,7 @@ def hash_frames(directory: Path, name: str) -> list[str]:
 
 @pytest.mark.timeout(600)
 def test_distributed_animation_matches_local_render(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    # Render the reference locally.
     run(tmp_path, "blender", "-b", "--python-exit-code", "1", "--python-expr", MAKE_SCENE)
     run(tmp_path, "blender", "-b", "s.blend", "-o", "//reference/f_####", "-a")
     expected = hash_frames(tmp_path, "reference/f_%04d.png")
@@ -80,19 +81,22 @@ def test_distributed_animation_matches_local_render(make_cluster: ClusterFactory
 
     def all_nodes_wait() -> bool:
         states = [task["state"] for task in cluster.tasks()]
-        return (states.count("succeeded"), states.count("running")) == (1, 3)
+        return states.count("succeeded") == 1 and states.count("running") == 3
 
     # All frames but the first wait for a file, so that the leader is sure to have one when it is killed.
     (tmp_path / script.name).write_text(script.content + GATE.format(tmp_path / "killed"))
-    with ThreadPoolExecutor(1) as pool:
+    with ThreadPoolExecutor(max_workers=1) as pool:
         rendering = pool.submit(render_up_to, 4)
-        wait_until(all_nodes_wait, 120, "the first frame is done, and each node has another one")
+        wait_until(
+            all_nodes_wait, timeout_s=120, what="the first frame is done, and each node has another one"
+        )
         cluster.run("kill", cluster.leader())
         (tmp_path / "killed").touch()
         rendering.result()
     assert any(len(task["attempts"]) > 1 for task in cluster.tasks())
     assert hash_frames(tmp_path, "frames/f_%04d.png") == expected[:4]
 
+    # A second run renders only the new frames, and restores the deleted file.
     (tmp_path / "frames/f_0002.png").unlink()
     render_up_to(FRAMES)
     assert len(cluster.tasks()) == FRAMES
@@ -100,11 +104,13 @@ def test_distributed_animation_matches_local_render(make_cluster: ClusterFactory
     replay_steps([encode], cluster.home, tmp_path)
     assert len(hash_frames(tmp_path, "film.mp4")) == FRAMES
 
+    # A missing texture fails the task.
     (tmp_path / "tex/grid.png").rename(tmp_path / "tex/other.png")
     render_up_to(1)
     [failed] = cluster.tasks("--state", "failed")
     assert "grid.png" in failed["reason"]
 
+    # Save the frames for the documentation.
     (ROOT / "build").mkdir(exist_ok=True)
     sheet = ("-vf", f"tile={FRAMES}x1", "-pix_fmt", "rgb24", str(ROOT / "build" / "blender.png"))
     run(tmp_path, "ffmpeg", "-v", "error", "-y", "-i", "frames/f_%04d.png", *sheet)

@@ -32,8 +32,15 @@ def buildah(tmp_path: Path) -> Iterator[Callable[..., str]]:
 
 @pytest.mark.timeout(1800)
 def test_image_runs_tasks_as_non_root(buildah: Callable[..., str]) -> None:
-    in_container = ("run", "--isolation=chroot", buildah("from", "docker-archive:build/image/raft.tar"), "--")
+    container = buildah("from", "docker-archive:build/image/raft.tar")
+    in_container = ("run", "--isolation=chroot", container, "--")
     assert buildah(*in_container, "uv", "--version").startswith("uv ")
     assert buildah(*in_container, "raftd", "version") == f"raftd {__version__}"
-    script = "trap 'raftctl cluster down --purge >&2' EXIT; raftctl cluster up -n 1 >&2; raftctl run id -u"
-    assert buildah(*in_container, "sh", "-ec", script) == "10001"
+
+    script = """
+        trap 'raftctl cluster down --purge >&2' EXIT
+        raftctl cluster up -n 1 >&2
+        raftctl run id -u
+    """
+    task_uid = buildah(*in_container, "sh", "-ec", script)
+    assert task_uid == "10001"  # the Dockerfile's user

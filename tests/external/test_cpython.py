@@ -86,7 +86,9 @@ def _results_are_freed(self: Any) -> None:
     for result in self.executor.map(cpython("executor").make_dummy_object, range(10)):
         reference = weakref.ref(result)
         del result
-        wait_until(partial(_is_freed, reference), 30, "map does not keep a result that it has yielded")
+        wait_until(
+            partial(_is_freed, reference), timeout_s=30, what="map does not keep a result that it has yielded"
+        )
 
 
 def _is_freed(reference: weakref.ref[Any]) -> bool:
@@ -124,7 +126,9 @@ def create_future(
 ) -> Future[Any]:
     """Return a future in the given state."""
     future: Future[Any] = Future()
-    future._state, future._exception, future._result = state, exception, result
+    future._state = state
+    future._exception = exception
+    future._result = result
     return future
 
 

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.check("jupyter"), pytest.mark.requires(modules=["ipyke
 
 
 def test_new_kernel_collects_results_after_failover(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(3)
+    cluster = make_cluster(size=3)
     with kernel(cluster) as first:
         first.execute(SUBMIT_PROGRAM)
         wait_for_gate(cluster)
@@ -28,12 +28,15 @@ def test_new_kernel_collects_results_after_failover(make_cluster: ClusterFactory
 
 
 def test_output_appears_in_the_submitting_cell(make_cluster: ClusterFactory) -> None:
-    cells = {
-        "a\n": "import raftctl; executor = raftctl.RaftExecutor(); executor.submit(print, 'a').result()",
-        "b\n" * 200: "results = list(executor.map(print, 'b' * 200, progress=True))",
-    }
-    with kernel(make_cluster(1)) as notebook:
-        for expected, cell in cells.items():
+    first_cell = """
+import raftctl
+executor = raftctl.RaftExecutor()
+executor.submit(print, "a").result()
+"""
+    second_cell = "results = list(executor.map(print, 'b' * 200, progress=True))"
+
+    with kernel(make_cluster(size=1)) as notebook:
+        for cell, expected in ((first_cell, "a\n"), (second_cell, "b\n" * 200)):
             messages: list[Any] = []
             notebook.execute_interactive(cell, timeout=DEADLINE_S, output_hook=messages.append)
             assert "".join(message["content"].get("text", "") for message in messages) == expected
@@ -58,12 +61,14 @@ list(executor.map(block, ["map"]))
 
 
 def test_interrupt_cancels_map_but_not_futures(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(2)
+    cluster = make_cluster(size=2)
     with kernel(cluster) as notebook:
         notebook.execute(INTERRUPTED_CELL, stop_on_error=False)
         wait_until(lambda: len(list(cluster.home.glob("*.started"))) == 2, DEADLINE_S, "both calls to start")
+
         notebook.parent.interrupt_kernel()
         wait_until((cluster.home / "map.finished").exists, DEADLINE_S, "the map to be cancelled")
+
         (cluster.home / "released").touch()
         reply = notebook.execute_interactive("assert future.result() == 'call'", timeout=DEADLINE_S)
     assert reply["content"]["status"] == "ok", reply["content"]

@@ -97,7 +97,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Ho
         pod = kubectl_get(node, "pod/raft-0")
         assert not pod["status"]["containerStatuses"][0]["ready"]
         probe = pod["spec"]["containers"][0]["startupProbe"]
-        assert probe["failureThreshold"] * probe["periodSeconds"] > 365 * 86_400
+        assert probe["failureThreshold"] * probe["periodSeconds"] > 365 * 86_400  # over a year
 
         add_volume(node, "data-raft-2")
         outputs = [run(laptop, line) for line in (INSTALL[-1], *ADD_WORKERS)]
@@ -164,7 +164,7 @@ def scale_workers(node: Host, count: int) -> None:
 @contextmanager
 def tasks_with_files(node: Host) -> Iterator[None]:
     """Keep some tasks running and others queued during the block, then verify their files."""
-    scale_workers(node, 2)
+    scale_workers(node, count=2)
     data = bytes(range(256)) * 8192
     (node.home / "input").write_bytes(data)
     (node.home / "task.py").write_text(STORE + COPY)
@@ -174,7 +174,9 @@ def tasks_with_files(node: Host) -> Iterator[None]:
         " python task.py {}"
     )
     retry_until_success(node, with_store("assert store.get('started')"))
+
     yield
+
     run(node, with_store("store.update({'resume': True})"))
     finish(client)
     files = {path.stem: path.read_bytes() for path in (node.home / "results").rglob("*.out")}
@@ -193,13 +195,13 @@ def test_api_server_accepts_chart(tmp_path: Path) -> None:
 
 
 def test_tasks_run_on_workers_as_non_root(node: Host) -> None:
-    scale_workers(node, 2)
-    assert "10001" in run(node, f"{RAFTCTL} run id -u").splitlines()
+    scale_workers(node, count=2)
+    assert "10001" in run(node, f"{RAFTCTL} run id -u").splitlines()  # the image's uid
     assert {name for name, row in list_nodes(node).items() if not row["slots"]} == MEMBERS
 
 
 def test_client_connects_through_follower_port_forward(node: Host, installed: dict[str, Host]) -> None:
-    scale_workers(node, 2)
+    scale_workers(node, count=2)
     if query_cluster(node, "status")["leader"] == "raft-0":
         run(node, f"{RAFTCTL} raft transfer-leader raft-1")
 
@@ -210,6 +212,7 @@ def test_client_connects_through_follower_port_forward(node: Host, installed: di
     forwarding = laptop.start(forward.removesuffix("&"))
     wait_until(lambda: "Forwarding from" in forwarding.text(), DEADLINE_S, "the port is open")
 
+    # Programs, file transfers and projects all work through the forwarded port.
     assert "raft-workers-" in run(laptop, f"{export}; {run_task}")
     run(laptop, f"{export}; seq 300000 >a; raftctl run --in a --out b cp a b && cmp a b")
     run(laptop, "mkdir project; touch project/requirements.txt; echo 'print(6 * 7)' >project/main.py")
@@ -223,6 +226,7 @@ def test_tasks_survive_leader_pod_deletion(node: Host) -> None:
         store = list_nodes(node)[leader]["store_id"]
         address = kubectl_get(node, f"pod/{leader}")["status"]["podIP"]
         run(node, f"kubectl delete pod {leader}")
+
     wait_until_healthy(node)
     assert list_nodes(node)[leader]["store_id"] == store
     assert kubectl_get(node, f"pod/{leader}")["status"]["podIP"] != address
@@ -235,7 +239,7 @@ def test_tasks_survive_rolling_restart(node: Host) -> None:
 
 
 def test_evicted_task_resumes_from_checkpoint(node: Host) -> None:
-    scale_workers(node, 2)
+    scale_workers(node, count=2)
     (node.home / "train.py").write_text(STORE + TRAIN)
     client = node.start("raftctl --join-file tests.join run --grace 2m --in train.py python train.py")
     retry_until_success(node, with_store("assert store.get('pod')"))
@@ -259,7 +263,7 @@ def test_liveness_probe_detects_hung_node(node: Host) -> None:
 
 
 def test_pool_scales_workers_up_and_down(node: Host) -> None:
-    scale_workers(node, 0)
+    scale_workers(node, count=0)
     pool = node.start(
         f"exec {RAFTCTL} pool kubernetes pods --max 2 --image {IMAGE} --idle-timeout 3s --interval 2s"
     )
@@ -294,12 +298,14 @@ def test_member_with_empty_volume_is_rejected_until_replaced(node: Host) -> None
 
 
 def test_nodes_start_after_key_rotation(node: Host) -> None:
-    scale_workers(node, 0)
+    scale_workers(node, count=0)
     run(node, "kubectl exec raft-0 -- raftctl cluster rotate-key")
     copy_join_file(node)
+
+    # A restarted member and a new worker both start with the new key.
     run(node, "kubectl delete pod raft-1")
     wait_until_healthy(node)
     for line in NEW_WORKER_FILE:
         run(node, line)
-    scale_workers(node, 1)
+    scale_workers(node, count=1)
     run(node, f"{RAFTCTL} run true")

@@ -60,4 +60,5 @@ def test_results_match_local_calls(shared_small_cluster: ProcessCluster, program
 
 def test_numba_thread_count_matches_slot_and_can_change(shared_small_cluster: ProcessCluster) -> None:
     result = WITH_LIBRARIES.run_on_cluster(shared_small_cluster, NUMBA)
-    assert (result.exit_code, result.stdout) == (0, "True\n"), result.stderr
+    assert result.exit_code == 0, result.stderr
+    assert result.stdout == "True\n", result.stderr

@@ -105,7 +105,7 @@ ProgramStarter = Callable[..., Program]
 
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[ProcessCluster]:
-    with plain_cluster(3) as cluster:
+    with plain_cluster(size=3) as cluster:
         cluster.run("cluster", "restart", "--slots", "2")
         for node in cluster.nodes():
             cluster.run("node", "label", node, "gpus=0,1", "mem=4G")
@@ -163,7 +163,8 @@ def kill_busy_leader(cluster: ProcessCluster, workdir: Path) -> dict[str, Any]:
 def read_suggested_logs(cluster: ProcessCluster, text: str) -> str:
     """Run the ``raftctl logs`` command that an error in `text` suggests, and return its output."""
     errors = "\n".join(line for line in text.splitlines() if "note: " not in line)
-    with cluster.start("logs", errors.partition("try: raftctl logs ")[2].split()[0]) as command:
+    _, _, suggestion = errors.partition("try: raftctl logs ")
+    with cluster.start("logs", suggestion.split()[0]) as command:
         return "".join(command.communicate())
 
 
@@ -171,18 +172,26 @@ def test_workflow_survives_failover_and_reports_failed_job(
     cluster: ProcessCluster, workdir: Path, start: ProgramStarter
 ) -> None:
     snakemake = start(*SNAKEMAKE, "--keep-going", "all", "broken")
-    wait_started(workdir, 2)
+    wait_started(workdir, count=2)
     assert SECRET not in subprocess.check_output(["ps", "-eww", "-o", "args"], text=True)
     interrupted = kill_busy_leader(cluster, workdir)
-    text = snakemake.wait(1)
+    text = snakemake.wait(code=1)
 
+    # Each part wrote "started", then its thread count, GPU and password.
     lines = (workdir / "sum.txt").read_text().splitlines()
     assert lines[::2] == ["started", "started"]
     assert set(lines[1::2]) <= {f"2 0 {SECRET}", f"2 1 {SECRET}"}
+
+    # The interrupted task ran again, with the resources of its Snakemake rule.
     task = cluster.task(interrupted["task_id"])
-    assert (task["state"], len(task["attempts"])) == ("succeeded", 2)
-    assert (task["slots"], task["run_timeout_ms"], task["resources"]["milli_gpus"]) == (2, 600_000, 1000)
+    assert task["state"] == "succeeded"
+    assert len(task["attempts"]) == 2
+    assert task["slots"] == 2
+    assert task["run_timeout_ms"] == 600_000
+    assert task["resources"]["milli_gpus"] == 1000
     assert task["resources"]["memory_mib"] == 477  # 500 MB
+
+    # The error message leads to the failed job's log.
     assert [task["name"] for task in cluster.tasks("--state", "failed")] == ["broken"]
     cluster.run("cluster", "start")  # the killed node may have the only replica of the output
     assert "the input is corrupt" in read_suggested_logs(cluster, text)
@@ -193,7 +202,9 @@ def test_snakemake_recipe(cluster: ProcessCluster, workdir: Path, monkeypatch: p
     monkeypatch.setenv("XDG_CACHE_HOME", str(cluster.home))
     (workdir / "go").touch()
     replay_steps(
-        [Command(f"export RAFTCTL_CLUSTER={cluster.name}", ""), *recipe("Snakemake")], cluster.home, workdir
+        [Command(f"export RAFTCTL_CLUSTER={cluster.name}", output=""), *recipe("Snakemake")],
+        cluster.home,
+        workdir,
     )
     assert (workdir / "sum.txt").exists()
     assert [task["state"] for task in cluster.tasks()] == ["succeeded"] * 3
@@ -201,10 +212,11 @@ def test_snakemake_recipe(cluster: ProcessCluster, workdir: Path, monkeypatch: p
 
 def test_ctrl_c_cancels_workflow(cluster: ProcessCluster, workdir: Path, start: ProgramStarter) -> None:
     snakemake = start(*SNAKEMAKE, "--", "all", "huge")
-    wait_started(workdir, 2)
+    wait_started(workdir, count=2)
     wait_until(lambda: "No node can run huge" in snakemake.text(), DEADLINE_S, "a warning")
+
     snakemake.process.send_signal(signal.SIGINT)
-    snakemake.wait(1)
+    snakemake.wait(code=1)
     cluster.run("cluster", "wait", "--for", "idle")
     assert [task["state"] for task in cluster.tasks()] == ["cancelled"] * 3
 
@@ -213,10 +225,11 @@ def test_sweep_survives_failover_and_reports_failed_job(
     cluster: ProcessCluster, workdir: Path, start: ProgramStarter
 ) -> None:
     sweep = start(*SWEEP, "+lr=1,-1,2,3")
-    wait_started(workdir, 4)
+    wait_started(workdir, count=4)
     interrupted = kill_busy_leader(cluster, workdir)
-    text = sweep.wait(1)
+    text = sweep.wait(code=1)
 
+    # Only job 1, with the negative rate, fails.
     assert sorted(path.parent.name for path in workdir.glob("runs/*/gpu")) == ["0", "2", "3"]
     assert len(cluster.task(interrupted["task_id"])["attempts"]) == 2
     assert [task["name"] for task in cluster.tasks("--state", "failed")] == ["train#1"]
@@ -227,18 +240,18 @@ def test_sweep_survives_failover_and_reports_failed_job(
 
 def test_sweep_jobs_get_distinct_gpus(cluster: ProcessCluster, workdir: Path, start: ProgramStarter) -> None:
     sweep = start(*SWEEP, "+lr=range(6)", "hydra.launcher.gpus=1", "hydra.launcher.limits={db:6}")
-    wait_started(workdir, 6)
+    wait_started(workdir, count=6)
     (workdir / "go").touch()
-    sweep.wait(0)
+    sweep.wait(code=0)
     gpus = sorted(path.read_text() for path in workdir.glob("runs/*/gpu"))
     assert gpus == [f"{node} {gpu}" for node in sorted(cluster.nodes()) for gpu in (0, 1)]
 
 
 def test_ctrl_c_cancels_sweep(cluster: ProcessCluster, workdir: Path, start: ProgramStarter) -> None:
     sweep = start(*SWEEP, "+lr=1,2,3", "hydra.launcher.limits={db:1}")
-    wait_started(workdir, 1)
+    wait_started(workdir, count=1)
     sweep.process.send_signal(signal.SIGINT)
-    sweep.wait(-signal.SIGINT)
+    sweep.wait(code=-signal.SIGINT)
     cluster.run("cluster", "wait", "--for", "idle")
     assert [task["state"] for task in cluster.tasks()] == ["cancelled"] * 3
 
@@ -249,5 +262,6 @@ def test_ctrl_c_cancels_sweep(cluster: ProcessCluster, workdir: Path, start: Pro
 def test_invalid_sweep_option_submits_nothing(
     cluster: ProcessCluster, start: ProgramStarter, option: str
 ) -> None:
-    assert "Traceback" not in start(*SWEEP, "+lr=1", option).wait(1)
+    output = start(*SWEEP, "+lr=1", option).wait(code=1)
+    assert "Traceback" not in output
     assert cluster.tasks() == []

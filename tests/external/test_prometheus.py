@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlencode
+from urllib.parse import urlencode, urlsplit
 
 import pytest
 
@@ -54,6 +54,7 @@ class Prometheus:
         config = re.sub(r"targets: .*", f"targets: {json.dumps(targets)}", config).replace("15s", "1s")
         (directory / "prometheus.yml").write_text(config)
         (directory / "alerts.yml").write_text(ALERTS.read_text())
+
         (remove_alert_delays,) = re.findall(r"^sed .*", page, re.MULTILINE)
         for command in (
             "promtool check rules alerts.yml",
@@ -61,6 +62,7 @@ class Prometheus:
             "promtool check config prometheus.yml",
         ):
             subprocess.run(["sh", "-c", command], check=True, cwd=directory)
+
         self.address = f"127.0.0.1:{free_port()}"
         with (directory / "prometheus.log").open("w") as log:
             self.process = subprocess.Popen(
@@ -99,11 +101,11 @@ def run_prometheus(cluster: ProcessCluster, directory: Path) -> Iterator[Prometh
     addresses = [re.sub("http://(.*)/metrics", r"\1", url) for url in metrics_urls(cluster).values()]
     prometheus = Prometheus(directory, addresses)
     try:
-        wait_until(prometheus.is_ready, 60, "Prometheus has scraped all nodes")
+        wait_until(prometheus.is_ready, timeout_s=60, what="Prometheus has scraped all nodes")
         yield prometheus
     finally:
         prometheus.process.terminate()
-        prometheus.process.wait(30)
+        prometheus.process.wait(timeout=30)
 
 
 def fill_disk(disk: Path) -> Path:
@@ -123,7 +125,7 @@ def fill_disk(disk: Path) -> Path:
 @pytest.mark.timeout(600)
 def test_alerts_fire_and_resolve(make_cluster: ClusterFactory, home: Path, tmp_path: Path) -> None:
     (tmp_path / "small.toml").write_text(SMALL_SEGMENTS)
-    cluster = make_cluster(0)
+    cluster = make_cluster(size=0)  # not started yet
     with small_disk(cluster.directory / FULL_NODE / "data"):
         try:
             cluster.up(5, "--metrics", "--config", str(tmp_path / "small.toml"))
@@ -146,7 +148,7 @@ def check_dashboard(prometheus: Prometheus) -> None:
 
 def check_alerts(cluster: ProcessCluster, prometheus: Prometheus) -> None:
     """Fill a disk and kill the leader. Both alerts must fire, then resolve after recovery."""
-    addresses = {name: url.split("/")[2] for name, url in metrics_urls(cluster).items()}
+    addresses = {name: urlsplit(url).netloc for name, url in metrics_urls(cluster).items()}
     disk_full = ("RaftdDiskFull", addresses[FULL_NODE])
 
     def is_full() -> bool:
@@ -155,14 +157,16 @@ def check_alerts(cluster: ProcessCluster, prometheus: Prometheus) -> None:
 
     assert disk_full not in prometheus.firing()
     filler = fill_disk(cluster.directory / FULL_NODE / "data")
-    wait_until(is_full, 120, "the alert for the full disk")
+    wait_until(is_full, timeout_s=120, what="the alert for the full disk")
 
     leader = cluster.leader()
     assert leader != FULL_NODE, "a leader whose disk is full transfers its leadership"
     node_down = ("RaftdNodeDown", addresses[leader])
     os.kill(cluster.pid(leader), signal.SIGKILL)
-    wait_until(lambda: {disk_full, node_down} <= prometheus.firing(), 60, "both alerts")
+    wait_until(lambda: {disk_full, node_down} <= prometheus.firing(), timeout_s=60, what="both alerts")
 
     filler.unlink()
     cluster.run("node", "start", leader)
-    wait_until(lambda: not {disk_full, node_down} & prometheus.firing(), 60, "both alerts resolve")
+    wait_until(
+        lambda: not {disk_full, node_down} & prometheus.firing(), timeout_s=60, what="both alerts resolve"
+    )

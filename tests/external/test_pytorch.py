@@ -39,7 +39,11 @@ def test_training_works_when_caller_imports_torch(
     monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
     for _ in range(2):
         with RaftExecutor(cluster=cluster.name) as executor:
-            assert list(executor.map(train, range(4))) == [([1, 10], 1)] * 4
+            results = list(executor.map(train, range(4)))
+        assert len(results) == 4
+        for shape, thread_count in results:
+            assert shape == [1, 10]
+            assert thread_count == 1
     assert torch.get_num_threads() >= 1
 
 
@@ -88,8 +92,9 @@ assert not warns(id, [*private, torch.nn.LazyLinear(1), torch.ones(1).numpy()])
 for value in (TENSOR, TENSOR[1:], TENSOR.numpy(), MODEL, MODEL.weight, {"nested": [MODEL]}):
     assert warns(id, value), value
 assert warns(lambda: MODEL.training)
-with pytest.warns(RuntimeWarning, match="shared memory"), RaftExecutor(1, None, id, (MODEL,)) as executor:
-    executor.submit(int).result()
+with pytest.warns(RuntimeWarning, match="shared memory"):
+    with RaftExecutor(1, initializer=id, initargs=(MODEL,)) as executor:
+        executor.submit(int).result()
 """
 
 

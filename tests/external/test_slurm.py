@@ -56,27 +56,33 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 
 def test_tasks_survive_loss_of_allocation_and_pool_node(site: Site) -> None:
+    # The pool itself runs as task t1, on one of the login nodes.
     for name in ("l1", "l2"):
         worker = "raftd run --join-file ../m1/workers.join --slots 1 --label login=yes"
         site.hosts[name].start(f"{site.shell_setup}; exec {worker}")
     site.run(f"raftctl run -d --require login=yes --cwd . {POOL} --max 3 --slots 4 -- --partition=main")
+
     # No task finishes before both faults have happened.
     program = "'until [ -e go ]; do sleep 1; done; echo $SLURM_JOB_ID'"
     site.run(f"raftctl run -d --require pool=cpu --cwd . --array 1-60 {program}")
-    wait_until(lambda: len(site.busy_allocations()) == 3, 120, "three workers")
+    wait_until(lambda: len(site.busy_allocations()) == 3, timeout_s=120, what="three workers")
     allocations = site.busy_allocations()
 
-    site.hosts[site.run_json("raftctl task info t1")["attempts"][-1]["node"]].crash()
+    # Crash the pool's node, and cancel one allocation.
+    pool_attempt = site.run_json("raftctl task info t1")["attempts"][-1]
+    site.hosts[pool_attempt["node"]].crash()
     site.run(f"scancel {allocations[0]}")
     wait_until(
-        lambda: set(site.busy_allocations()) - set(allocations), 120, "the second attempt starts a worker"
+        lambda: set(site.busy_allocations()) - set(allocations),
+        timeout_s=120,
+        what="the second attempt starts a worker",
     )
     assert len(site.run_json("raftctl task info t1")["attempts"]) == 2
     assert len(site.run("squeue -h -t pending,running").splitlines()) == 3
 
     site.run("touch go && raftctl wait j1")
     assert site.run_json("raftctl job info j1")["succeeded"] == 60
-    wait_until(lambda: not site.run("squeue -h"), 120, "Slurm's queue is empty")
+    wait_until(lambda: not site.run("squeue -h"), timeout_s=120, what="Slurm's queue is empty")
 
 
 def test_pool_exits_on_invalid_options_or_revoked_invitation(site: Site) -> None:
@@ -85,6 +91,7 @@ def test_pool_exits_on_invalid_options_or_revoked_invitation(site: Site) -> None
     assert "would submit 1 allocation" in site.run(f"{POOL} --max 1 --mem 1G --time-limit 1h --dry-run")
     assert not site.run("squeue -h")
 
+    # Workers can no longer join, so the pool gives up after three allocations.
     site.run("raftctl cluster revoke workers")
     output = site.run(f"{POOL} --max 1", code=ExitCode.ERROR)
     assert output.count("submitted") == 3
@@ -94,6 +101,8 @@ def test_pool_exits_on_invalid_options_or_revoked_invitation(site: Site) -> None
 def test_pool_exits_on_short_time_limit_and_spares_other_jobs(site: Site) -> None:
     site.run("sbatch --hold --job-name=cpu --wrap true")
     site.run("raftctl run -d --run-timeout 2h true")
+
+    # The task never fits in the time limit, so the pool gives up after three allocations.
     output = site.run(f"SBATCH_TIMELIMIT=60 {POOL} --max 1", code=ExitCode.ERROR)
     assert output.count("submitted") == 3
     assert "--time-limit" in output

@@ -40,10 +40,12 @@ def ssh_network(directory: Path) -> Iterator[tuple[dict[str, Host], Callable[...
         f"Host m3\n  HostName 10.77.0.13\nHost *\n  Port 2222\n  IdentityFile {directory}/user-key\n"
         f"  StrictHostKeyChecking accept-new\n  UserKnownHostsFile {directory}/known-hosts\n"
     )
+
     ssh = directory / "bin" / "ssh"  # ssh ignores $HOME
     ssh.parent.mkdir()
     ssh.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {directory}/ssh_config "$@"\n')
     ssh.chmod(0o700)
+
     with network(*NAMES, "desk", directory=directory) as hosts:
         for name in NAMES:
             home = directory / f"home of {'m2' if name == 'm3' else name}"
@@ -60,14 +62,16 @@ def ssh_network(directory: Path) -> Iterator[tuple[dict[str, Host], Callable[...
             )
             wait_for_log(server.output, "Server listening")
         shell_setup = f"export PATH={ssh.parent}:$PATH RAFTCTL_CLUSTER=farm"
-        yield (
-            hosts,
-            lambda line, code=0: hosts["desk"].run(f"{shell_setup}; {line}", code=code, timeout_s=180),
-        )
+
+        def run(line: str, code: int = 0) -> str:
+            return hosts["desk"].run(f"{shell_setup}; {line}", code=code, timeout_s=180)
+
+        yield hosts, run
 
 
 def test_cluster_lifecycle_over_ssh(tmp_path: Path) -> None:
     with ssh_network(tmp_path) as (hosts, run):
+        # Each unusable host gets its own hint, and nothing is created.
         output = run(
             "raftctl cluster up farm --hosts m1,w2,stranger@m3,m9 --raftd raft/bin/raftd", code=ExitCode.ERROR
         )
@@ -78,6 +82,7 @@ def test_cluster_lifecycle_over_ssh(tmp_path: Path) -> None:
         ]
         assert not list(tmp_path.glob("*/.local/state/raftd"))
 
+        # The documented commands work, except on the worker without raftd.
         (_, up), *commands = documented_commands(PAGE, "Deploying over SSH")
         assert "\n  w2: raft/bin/raftd not found" in run(up, code=ExitCode.DEGRADED)
         (hosts["desk"].home / "train.py").write_text("print('trained')")
@@ -89,6 +94,7 @@ def test_cluster_lifecycle_over_ssh(tmp_path: Path) -> None:
             run(f"raftctl node label {name} host={name}")
             assert run(f"raftctl run --require host={name} hostname") == f"{name}\n"
 
+        # The cluster survives a killed leader, which is replaced after losing its disk.
         (killed,) = json.loads(run("raftctl kill leader -o json"))["killed"]
         assert run("raftctl run --in train.py python train.py") == "trained\n"
         assert " serving on " in run(f"raftctl node logs {killed}")
@@ -98,6 +104,7 @@ def test_cluster_lifecycle_over_ssh(tmp_path: Path) -> None:
         assert "voters: " in run(f"raftctl node replace {killed} {killed}")
         run("raftctl cluster rotate-key && raftctl run true")
 
+        # The cluster is deleted only once every host is reachable.
         hosts["m1"].unplug()
         assert "m1 may still run" in run("raftctl cluster down", code=ExitCode.UNAVAILABLE)
         assert "unknown" in run("raftctl cluster list")

@@ -18,7 +18,8 @@ CALLER = ReferenceTool(
 )
 
 NON_ASCII_PROGRAM = r"""
-os.mkdir("\xf6"); os.chdir("\xf6")
+os.mkdir("\xf6")
+os.chdir("\xf6")
 os.environ["WORD"] = "\xfc"
 file = pathlib.Path("\xe4")
 file.write_text("\xdf")

@@ -13,7 +13,10 @@ MATCHING_CASES = {
         write("lib", "def f(): return 1")
         import lib
         from lib import f
-        def g(): return f()
+
+        def g():
+            return f()
+
         print(call(g), call(g))
         write("lib", "def f(): return 2")
         print(call(g), call(g))
@@ -21,23 +24,35 @@ MATCHING_CASES = {
         print(call(g), call(g))
     """,
     "import from reloaded module": """
-        write("lib", "N = 1"); write("user", "from lib import N\\ndef f(): return N")
+        write("lib", "N = 1")
+        write("user", "from lib import N\\ndef f(): return N")
         import lib, user
+
         print(call(user.f), call(user.f))
         write("lib", "N = 2")
-        importlib.reload(lib); importlib.reload(user)
+        importlib.reload(lib)
+        importlib.reload(user)
         print(call(user.f), call(user.f))
     """,
     "module removed and reimported": """
         for number in range(4):
             write("lib", f"def f(): return {number}")
             import lib
+
             print(call(lib.f), call(lib.f))
             del sys.modules["lib"]
-            if number == 2: call(abs, 1)
+            if number == 2:
+                call(abs, 1)
     """,
     "slotted class created by module": """
-        write("lib", "def make():\\n class P: __slots__ = 'x',\\n p = P(); p.x = 1; return p")
+        write("lib", '''
+        def make():
+            class P:
+                __slots__ = ("x",)
+            point = P()
+            point.x = 1
+            return point
+        ''')
         import lib
         point = call(lib.make)
         print(point.x, type(point).__qualname__, hasattr(point, "__dict__"), call(lambda p: p, lib.make()).x)
@@ -50,14 +65,19 @@ MATCHING_CASES = {
         class Planet(enum.Enum):
             EARTH = 6, 7
             HOME = 6, 7
-            def __init__(self, mass, radius): self.mass = mass
+
+            def __init__(self, mass, radius):
+                self.mass = mass
+
         class Side(int, enum.Enum):
             LEFT = 1, "l"
             RIGHT = 2, "r"
+
             def __new__(cls, value, label):
                 new = int.__new__(cls, value)
                 new._value_, new.label = value, label
                 return new
+
         Side.LEFT.other = Side.RIGHT
         print(call(lambda: (Planet.HOME.mass, Side(1).other.label, Side.LEFT + 1)))
         print(call(lambda side: side.other, Side.LEFT) is Side.RIGHT)
@@ -68,8 +88,12 @@ MATCHING_CASES = {
                 READ = 1
                 WRITE = 2
                 BOTH = 3
-                def __init__(self, value): self.twice = 2 * value
+
+                def __init__(self, value):
+                    self.twice = 2 * value
+
             return Permission.WRITE
+
         print(call(make).twice, type(call(make)).BOTH.twice)
     """,
 }
@@ -82,31 +106,51 @@ def test_remote_call_matches_local_call(cluster: ProcessCluster, name: str) -> N
 
 SUBCLASS = """
 class Base:
-    def __init_subclass__(cls): cls.title = cls.name.title()
+    def __init_subclass__(cls):
+        cls.title = cls.name.title()
+
 class Csv(Base):
     name = "csv"
+
 print(call(lambda: (Base, Csv.title)[1]))
 """
 PLUGIN = """
-write("lib", "class Base:\\n def __init_subclass__(cls, name): cls.name = name")
+write(
+    "lib",
+    '''
+class Base:
+    def __init_subclass__(cls, name):
+        cls.name = name
+''',
+)
 import lib
-class Csv(lib.Base, name="csv"): pass
+
+class Csv(lib.Base, name="csv"):
+    pass
+
 print(call(lambda: Csv.name))
 """
 SETTING = """
-write("settings", "ready = False"); write("models", "import settings\\nassert settings.ready\\ndef f(): pass")
+write("settings", "ready = False")
+write("models", "import settings\\nassert settings.ready\\ndef f(): pass")
 import settings
+
 settings.ready = True
 import models
+
 call(models.f)
 """
-UNPICKLABLE = "numbers = (n for n in [1]); call(lambda: next(numbers))"
+UNPICKLABLE = """
+numbers = (n for n in [1])
+call(lambda: next(numbers))
+"""
 
 
 @pytest.mark.parametrize("program", [SUBCLASS, PLUGIN, SETTING], ids=["subclass", "plugin", "setting"])
 def test_definition_error_suggests_spawn(cluster: ProcessCluster, program: str) -> None:
     reference, actual = CALLER.run_both(cluster, program)
-    assert (reference.exit_code, actual.exit_code) == (0, 1)
+    assert reference.exit_code == 0
+    assert actual.exit_code == 1
     *_, hint, location = actual.stderr.splitlines()
     assert '"spawn"' in hint
     assert location.startswith("in task ")
@@ -119,13 +163,19 @@ def test_error_suggests_initializer_without_main_file(cluster: ProcessCluster, p
     assert "spawn" not in actual.stderr
 
 
-def test_known_differences(cluster: ProcessCluster) -> None:
+def test_remote_call_sees_edited_module_but_not_unreferenced_subclass(cluster: ProcessCluster) -> None:
     program = """
         write("lib", "def f(): return 1")
         import lib
+
         write("lib", "def f(): return 2")
-        class Base: pass
-        class Child(Base): pass
+
+        class Base:
+            pass
+
+        class Child(Base):
+            pass
+
         print(call(lib.f), call(lambda: len(Base.__subclasses__())))
     """
     reference, actual = CALLER.run_both(cluster, program)
@@ -151,6 +201,7 @@ def test_interpreters_replaced_by_reload_flush_their_files(cluster: ProcessClust
                 write("lib", f"N = '{number}'")
                 importlib.reload(lib)
                 pool.submit(lambda: OUT.write(lib.N)).result()
+        print(*sorted(open("out").read()))
     """
-    _, actual = CALLER.run_both(cluster, program + "    print(*sorted(open('out').read()))")
+    _, actual = CALLER.run_both(cluster, program)
     assert actual.stdout == "0 1 2\n", actual.stderr

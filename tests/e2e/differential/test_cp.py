@@ -94,7 +94,7 @@ REJECTED_CASES = {
 def cluster() -> Iterator[ProcessCluster]:
     old_umask = os.umask(0o022)  # the node's umask applies to input files
     try:
-        with stable_cluster(1) as cluster:
+        with stable_cluster(size=1) as cluster:
             yield cluster
     finally:
         os.umask(old_umask)
@@ -114,9 +114,12 @@ def test_per_task_input_directory_preserves_symlink(cluster: ProcessCluster) -> 
 
 @pytest.mark.parametrize("name", KNOWN_DIFFERENCES)
 def test_known_difference(cluster: ProcessCluster, name: str) -> None:
-    program, *expected = KNOWN_DIFFERENCES[name]
-    for result, output in zip(CP.run_both(cluster, program), expected, strict=True):
-        assert (result.exit_code, result.stdout.split()) == (0, output.split()), result.stderr
+    program, cp_output, cluster_output = KNOWN_DIFFERENCES[name]
+    reference, actual = CP.run_both(cluster, program)
+    assert reference.exit_code == 0, reference.stderr
+    assert reference.stdout.split() == cp_output.split(), reference.stderr
+    assert actual.exit_code == 0, actual.stderr
+    assert actual.stdout.split() == cluster_output.split(), actual.stderr
 
 
 @pytest.mark.parametrize("name", REJECTED_CASES)

@@ -13,17 +13,25 @@ pytestmark = [pytest.mark.check("jupyter"), pytest.mark.requires(modules=["dask"
 PRELUDE = """
 import dask, raftctl, signal, subprocess
 from raftd.tasks.context import current_context
-def run_raftctl(*argv): subprocess.run([sys.executable, "-m", "raftctl", *argv], stdout=sys.stderr, check=True)
-def task_id(number): return current_context().task_id
+
+def run_raftctl(*argv):
+    subprocess.run([sys.executable, "-m", "raftctl", *argv], stdout=sys.stderr, check=True)
+
+def task_id(number):
+    return current_context().task_id
+
 def independent_tasks(function, count):
     return [dask.delayed(function)(n, dask_key_name=("step", n)) for n in range(count)]
+
 def after_short_tasks(function, count):
     short = [dask.delayed(abs)(n, dask_key_name=("step", 0, n)) for n in range(30)]
     step = dask.delayed(lambda number, _: function(number))
     return [step(n, short, dask_key_name=("step", 1, n)) for n in range(count)]
+
 def barrier(number):
     Path(str(number)).touch()
-    for other in range(3): until(str(other))
+    for other in range(3):
+        until(str(other))
     return number
 """
 
@@ -68,13 +76,19 @@ def test_short_tasks_are_batched(cluster: ProcessCluster) -> None:
 def test_chunksize_options_and_subclasses_disable_batching(cluster: ProcessCluster) -> None:
     program = """
         class Subclass(raftctl.RaftExecutor):
-            def submit(self, *args): return super().submit(*args)
+            def submit(self, *args):
+                return super().submit(*args)
+
         def count(executor, **options):
             return len(set(dask.compute(*independent_tasks(task_id, 24), scheduler=executor, **options)))
+
         print(count(Executor(retries=1)), count(Subclass()), count(Executor(), chunksize=12))
-        with dask.config.set(chunksize=1): print(count(Executor()))
+        with dask.config.set(chunksize=1):
+            print(count(Executor()))
     """
-    assert run_program(cluster, program).split() == ["24", "24", "2", "24"]
+    with_retries, with_subclass, chunks_of_12, chunks_of_1 = map(int, run_program(cluster, program).split())
+    assert with_retries == with_subclass == chunks_of_1 == 24
+    assert chunks_of_12 == 2
 
 
 def test_max_workers_limits_concurrent_batches(cluster: ProcessCluster) -> None:
@@ -90,7 +104,10 @@ def test_max_workers_limits_concurrent_batches(cluster: ProcessCluster) -> None:
 
 @pytest.mark.parametrize("graph", ["independent_tasks", "after_short_tasks"])
 def test_long_tasks_use_all_slots(cluster: ProcessCluster, graph: str) -> None:
-    program = f"os.cpu_count = lambda: 1\nprint(dask.compute(*{graph}(barrier, 3), scheduler=Executor()))"
+    program = f"""
+        os.cpu_count = lambda: 1
+        print(dask.compute(*{graph}(barrier, 3), scheduler=Executor()))
+    """
     assert run_program(cluster, program) == "(0, 1, 2)"
 
 
@@ -100,18 +117,25 @@ def test_adjacent_long_tasks_among_short_ones_use_all_slots(cluster: ProcessClus
         with Executor() as executor:
             for _ in range(3):  # Dask orders these tasks randomly
                 print(sum(dask.compute(*map(step, range(-60, 3)), scheduler=executor)))
-                for name in "012": os.remove(name)
+                for name in "012":
+                    os.remove(name)
     """
     assert run_program(cluster, program).split() == ["3", "3", "3"]
 
 
 def test_exception_in_batch_keeps_type_and_traceback(cluster: ProcessCluster) -> None:
     program = """
-        class BadRow(Exception): pass
+        class BadRow(Exception):
+            pass
+
         def parse_row(number):
-            if number == 20: raise BadRow(number)
-        try: dask.compute(*after_short_tasks(parse_row, 40), scheduler=Executor())
-        except BadRow as error: print(error.args, "in parse_row" in str(error.__cause__))
+            if number == 20:
+                raise BadRow(number)
+
+        try:
+            dask.compute(*after_short_tasks(parse_row, 40), scheduler=Executor())
+        except BadRow as error:
+            print(error.args, "in parse_row" in str(error.__cause__))
     """
     assert run_program(cluster, program) == "(20,) True"
 
@@ -121,7 +145,7 @@ def test_exception_in_batch_keeps_type_and_traceback(cluster: ProcessCluster) ->
     [
         ("return threading.Lock()", "TypeError"),
         ("os._exit(3)", "TaskFailed"),
-        ("if not os.path.exists('crashed'): os.mkdir('crashed'); os._exit(3)", "780"),
+        ("if not os.path.exists('crashed'): os.mkdir('crashed'); os._exit(3)", str(sum(range(40)))),
         ("raftctl.Client().cancel(task_id(0)); until('never')", "TaskCancelled"),
     ],
     ids=["unpicklable result", "crash", "transient crash", "cancellation"],
@@ -151,13 +175,18 @@ def test_aborted_graph_cancels_only_its_own_running_calls(
     program = f"""
         signal.signal(signal.SIGINT, signal.default_int_handler)
         PID = os.getpid()
+
         def step(number):
             Path(f"task-{{number}}").write_text(task_id(number))
-            if barrier(number) == 0: {action}
+            if barrier(number) == 0:
+                {action}
             until("released")
+
         with Executor() as executor, raftctl.Client() as client:
             unrelated = executor.submit(step, 2)
-            print(try_call(dask.compute, *independent_tasks(step, 2), scheduler=executor, chunksize={chunksize}))
+            print(
+                try_call(dask.compute, *independent_tasks(step, 2), scheduler=executor, chunksize={chunksize})
+            )
             until(Path("task-1").read_text(), lambda task: client.task(task).state == "cancelled")
             Path("released").touch()
             unrelated.result()
@@ -179,10 +208,17 @@ def test_shutdown_fails_current_and_later_graphs(cluster: ProcessCluster) -> Non
 def test_lost_cluster_fails_the_graph() -> None:
     program = """
         from dask.callbacks import Callback
+
         def stop_cluster(key, result, graph, state, worker):
-            if len(state["finished"]) == 1: run_raftctl("cluster", "down")
+            if len(state["finished"]) == 1:
+                run_raftctl("cluster", "down")
+
         with Callback(posttask=stop_cluster):
-            print(try_call(dask.compute, *independent_tasks(abs, 100), scheduler=Executor(unreachable_timeout=3)))
+            print(
+                try_call(
+                    dask.compute, *independent_tasks(abs, 100), scheduler=Executor(unreachable_timeout=3)
+                )
+            )
     """
     with new_home() as home:
         cluster = ProcessCluster("test", home)
@@ -222,12 +258,18 @@ def test_client_holds_few_large_results(cluster: ProcessCluster) -> None:
     program = """
         import weakref
         from dask.callbacks import Callback
+
         class Block:
-            def __init__(self, number): self.data = bytes(1_100_000)
+            def __init__(self, number):
+                self.data = bytes(1_100_000)
+
         blocks, counts = weakref.WeakSet(), []
+
         def record(key, result, *_):
-            if isinstance(result, Block): blocks.add(result)
+            if isinstance(result, Block):
+                blocks.add(result)
             counts.append(len(blocks))
+
         with Callback(posttask=record):
             dask.compute(*map(dask.delayed(bool), independent_tasks(Block, 60)), scheduler=Executor())
         print(max(counts))
@@ -245,13 +287,18 @@ def test_diagnostics_report_each_task_once(cluster: ProcessCluster) -> None:
             dask.compute(*independent_tasks(abs, 100), scheduler=Executor())
         print("100%" in bar.getvalue(), len(profiler.results), events.count("start"), events.index("end"))
     """
-    assert run_program(cluster, program) == "True 100 100 3"
+    bar_completed, profiled, started, started_before_first_end = run_program(cluster, program).split()
+    assert bar_completed == "True"
+    assert profiled == started == "100"
+    assert started_before_first_end == "3"  # one per slot
 
 
 def test_threads_compute_graphs_with_the_same_keys(cluster: ProcessCluster) -> None:
     program = """
-        def total(factor): return sum(dask.compute(*independent_tasks(factor.__mul__, 100), scheduler=executor))
+        def total(factor):
+            return sum(dask.compute(*independent_tasks(factor.__mul__, 100), scheduler=executor))
+
         with Executor() as executor, ThreadPoolExecutor(3) as threads:
             print(list(threads.map(total, [1, 2, 3])))
     """
-    assert run_program(cluster, program) == "[4950, 9900, 14850]"
+    assert run_program(cluster, program) == str([factor * sum(range(100)) for factor in (1, 2, 3)])

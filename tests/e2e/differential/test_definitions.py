@@ -30,7 +30,8 @@ def test_definitions_match_process_pool(
     )
 
     expected, actual = pool.run_both(cluster, build_program(cases))
-    assert (expected.exit_code, actual.exit_code) == (0, 0), expected.stderr + actual.stderr
+    assert expected.exit_code == 0, expected.stderr + actual.stderr
+    assert actual.exit_code == 0, expected.stderr + actual.stderr
     assert "Error(" not in expected.stdout
 
     pairs = zip(expected.stdout.splitlines(), actual.stdout.splitlines(), strict=True)

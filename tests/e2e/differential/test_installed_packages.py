@@ -58,7 +58,11 @@ def test_autoreload(cluster: ProcessCluster, name: str) -> None:
             cell,
         )
         run_cells(client, expect(1), edit(2), expect(2))
+
+        # With autoreload off, an edit takes effect only after an explicit reload.
         run_cells(client, "%autoreload 0", edit(3), expect(2), f"%autoreload\n{expect(3)}")
+
+        # A syntax error keeps the previous version.
         run_cells(client, "%autoreload 2", edit(4, "def ("), expect(3), edit(5), expect(5))
 
 
@@ -72,11 +76,12 @@ def test_editable_install_after_node_start_is_importable(cluster: ProcessCluster
     hook = Path(sysconfig.get_path("purelib"), "late.pth")
     hook.write_text(f"import sys, types; sys.meta_path.append({finder})\n")
 
+    module_path = file.removesuffix(".py")
     program = f"""
-        write({file[:-3]!r}, "def f(): return 1")
+        write({module_path!r}, "def f(): return 1")
         import late
         call(abs, 1)
-        write({file[:-3]!r}, "def f(): return 2")
+        write({module_path!r}, "def f(): return 2")
         print(call(late.f))
     """
     try:
@@ -89,12 +94,19 @@ def test_editable_install_after_node_start_is_importable(cluster: ProcessCluster
 def test_django_setup_error_suggests_spawn(cluster: ProcessCluster, value: str) -> None:
     program = f"""
         import django.conf, multiprocessing, raftctl
+
         django.conf.settings.configure(INSTALLED_APPS=["django.contrib.contenttypes"])
         django.setup()
         from django.contrib.contenttypes.models import ContentType
-        def f(): return {value}
+
+        def f():
+            return {value}
+
         if __name__ == "__main__":
-            print(raftctl.RaftExecutor(mp_context=multiprocessing.get_context("spawn")).submit(f).result() == f())
+            print(
+                raftctl.RaftExecutor(mp_context=multiprocessing.get_context("spawn")).submit(f).result()
+                == f()
+            )
             call(f)
     """
     _, actual = CALLER.run_both(cluster, program)
@@ -127,4 +139,11 @@ def test_function_call_in_latin1_locale(cluster: ProcessCluster, latin1_prefix: 
 def test_program_in_latin1_locale(cluster: ProcessCluster, latin1_prefix: tuple[str, ...]) -> None:
     cluster_prelude = f'run() {{ "{sys.executable}" -m raftctl run --stdout "$a.out" "$@" >/dev/null; }}'
     shell = ReferenceTool((*latin1_prefix, *SHELL), 'run() { "$@" > "$a.out"; }', cluster_prelude)
-    shell.assert_same(cluster, r"a=$(printf '\344'); mkdir $a; cd $a; echo text > $a; run cat $a")
+    program = r"""
+        a=$(printf '\344')
+        mkdir $a
+        cd $a
+        echo text > $a
+        run cat $a
+    """
+    shell.assert_same(cluster, program)

@@ -11,15 +11,22 @@ _COMMON = """
 import os, signal, sys, time, warnings
 import joblib, numpy as np
 from joblib import Parallel, delayed, parallel_config
+
 def parallel_map(function, values, **options):
     return Parallel(n_jobs=2, **options)(delayed(function)(value) for value in values)
+
 def make_memmap(shape=4, dtype=int, **options):
     return np.memmap("out.bin", dtype=dtype, mode="w+", shape=shape, **options)
+
 def catch(function, *args, **options):
-    try: function(*args, **options)
-    except BaseException as error: return error
+    try:
+        function(*args, **options)
+    except BaseException as error:
+        return error
+
 def until(condition):
     from tests.support.waiting import wait_until
+
     wait_until(condition, 50, "the other process")
 """
 LOKY = ReferenceTool(
@@ -30,13 +37,15 @@ LOKY = ReferenceTool(
 _AS_IF_REMOTE = """
 import msgspec
 from raftctl.discovery.find import find_endpoints
-parallel_config(BACKEND, cluster=msgspec.structs.replace(find_endpoints(None, None, None), state=None))
+parallel_config(BACKEND, cluster=msgspec.structs.replace(find_endpoints(), state=None))
 """
 REMOTE = replace(LOKY, cluster_prelude=LOKY.cluster_prelude + _AS_IF_REMOTE)
 
 MATCHING_CASES = {
     "memmap": """
-        def fill(out, i): out[i] = i + 1
+        def fill(out, i):
+            out[i] = i + 1
+
         out = make_memmap()
         Parallel(2)(delayed(fill)(out, i) for i in range(4))
         print(out)
@@ -56,7 +65,9 @@ MATCHING_CASES = {
         main(make_memmap())
     """,
     "global memmap with recreated file": """
-        def fill(i): out[i] = i + 1
+        def fill(i):
+            out[i] = i + 1
+
         for _ in range(3):
             out = make_memmap()
             parallel_map(fill, range(4))
@@ -87,7 +98,9 @@ MATCHING_CASES = {
         print(parallel_map(lambda array: array.fill(1) or array.tolist(), copies), copies, out)
     """,
     "warnings": """
-        class ConvergenceWarning(UserWarning): pass
+        class ConvergenceWarning(UserWarning):
+            pass
+
         parallel_map(lambda i: warnings.warn(f"not converged {i % 2}", ConvergenceWarning), range(4))
     """,
     "warning before an exception": "print(catch(parallel_map, lambda x: int(np.float64(1) / x), [0]))",
@@ -103,10 +116,15 @@ MATCHING_CASES = {
     "warning that cannot be pickled": """
         def work(i):
             class Unpicklable(FutureWarning):
-                def __init__(self, a, b): self.parts = a, b, (n for n in ())
-                def __str__(self): return self.parts[0]
+                def __init__(self, a, b):
+                    self.parts = a, b, (n for n in ())
+
+                def __str__(self):
+                    return self.parts[0]
+
             warnings.warn(Unpicklable("odd", 2))
             warnings.warn("old", DeprecationWarning)
+
         parallel_map(work, [1])
     """,
     "generators": """
@@ -149,7 +167,9 @@ MATCHING_CASES = {
     "print": "parallel_map(lambda text: print(text, flush=True), ['text'])",
     "batches": "print(parallel_map(abs, range(20), batch_size=3, pre_dispatch='1.5*n_jobs'))",
     "nested loops": """
-        def runs_inline(n): return parallel_map(lambda _: os.getpid(), range(n)) == [os.getpid()] * n
+        def runs_inline(n):
+            return parallel_map(lambda _: os.getpid(), range(n)) == [os.getpid()] * n
+
         print(parallel_map(runs_inline, [2, 3]))
     """,
     "initializer": """
@@ -173,18 +193,31 @@ KNOWN_DIFFERENCES = {
         "[True]",
     ),
     "changed memmap with mode c": (
-        "make_memmap(); data = np.memmap('out.bin', mode='c'); data[0] = 1; print(*parallel_map(sum, [data]))",
+        """
+        make_memmap()
+        data = np.memmap("out.bin", mode="c")
+        data[0] = 1
+        print(*parallel_map(sum, [data]))
+        """,
         "0",
         "1",
     ),
     "transposed memmap": (
-        "data = make_memmap((2, 2)); data[0] = 1; print(*parallel_map(np.ndarray.tolist, [data.T]))",
+        """
+        data = make_memmap((2, 2))
+        data[0] = 1
+        print(*parallel_map(np.ndarray.tolist, [data.T]))
+        """,
         "[[1, 1], [0, 0]]",
         "[[1, 0], [1, 0]]",
     ),
     "no n_jobs": ("print(Parallel()([delayed(os.getpid)()]) == [os.getpid()])", "True", "False"),
     "prefer threads": (
-        "items = []; parallel_map(items.append, [1], prefer='threads'); print(items)",
+        """
+        items = []
+        parallel_map(items.append, [1], prefer="threads")
+        print(items)
+        """,
         "[1]",
         "[]",
     ),
@@ -199,12 +232,18 @@ KNOWN_DIFFERENCES = {
         "TypeError",
     ),
     "changed global variable": (
-        "items = []; print(max(parallel_map(lambda n: items.append(n) or len(items), range(200), batch_size=1)) > 1)",
+        """
+        items = []
+        print(max(parallel_map(lambda n: items.append(n) or len(items), range(200), batch_size=1)) > 1)
+        """,
         "False",
         "True",
     ),
     "filters": (
-        "warnings.simplefilter('error'); print(catch(parallel_map, warnings.warn, ['bad']))",
+        """
+        warnings.simplefilter("error")
+        print(catch(parallel_map, warnings.warn, ["bad"]))
+        """,
         "None",
         "bad",
     ),
@@ -226,8 +265,10 @@ def test_backend_matches_loky(cluster: ProcessCluster, name: str) -> None:
 def test_known_difference(cluster: ProcessCluster, name: str) -> None:
     program, loky_output, cluster_output = KNOWN_DIFFERENCES[name]
     reference, actual = LOKY.run_both(cluster, program)
-    assert (reference.exit_code, reference.stdout.strip()) == (0, loky_output), reference.stderr
-    assert (actual.exit_code, actual.stdout.strip()) == (0, cluster_output), actual.stderr
+    assert reference.exit_code == 0, reference.stderr
+    assert reference.stdout.strip() == loky_output, reference.stderr
+    assert actual.exit_code == 0, actual.stderr
+    assert actual.stdout.strip() == cluster_output, actual.stderr
 
 
 @pytest.mark.nightly
@@ -240,7 +281,9 @@ def test_remote_cluster_accepts_read_only_memmap(cluster: ProcessCluster) -> Non
 )
 def test_remote_cluster_rejects_writable_memmap(cluster: ProcessCluster, name: str) -> None:
     reference, actual = REMOTE.run_both(cluster, MATCHING_CASES[name])
-    assert (reference.exit_code, actual.exit_code, actual.stdout) == (0, 1, "")
+    assert reference.exit_code == 0
+    assert actual.exit_code == 1
+    assert actual.stdout == ""
     assert "InvalidArguments: calls cannot write to memmap ./out.bin" in actual.exception
     assert "mode='r'" in actual.stderr
     assert "spawn" not in actual.stderr
@@ -250,7 +293,8 @@ def test_remote_cluster_rejects_writable_memmap(cluster: ProcessCluster, name: s
 def test_inner_max_num_threads_is_rejected(cluster: ProcessCluster) -> None:
     """The option has no effect in an interpreter that has already loaded its numeric libraries."""
     reference, actual = LOKY.run_both(cluster, "parallel_config(BACKEND, inner_max_num_threads=3)")
-    assert (reference.exit_code, actual.exit_code) == (0, 1)
+    assert reference.exit_code == 0
+    assert actual.exit_code == 1
     assert "does not accept setting the inner_max_num_threads" in actual.exception
 
 
@@ -283,4 +327,8 @@ def test_short_calls_are_batched_without_per_call_options(cluster: ProcessCluste
                 print(count_tasks(), count_tasks(batch_size=6, pre_dispatch="all"))
     """
     result = LOKY.run_on_cluster(cluster, program)
-    assert (result.stdout.splitlines(), result.stderr) == (["True 12", "12 2", "12 2"], "")
+
+    assert result.stderr == ""
+    without_options, with_retries, with_limits = result.stdout.splitlines()
+    assert without_options == "True 12"  # batched, unless there is a timeout
+    assert with_retries == with_limits == "12 2"  # one task per call, unless batch_size is set

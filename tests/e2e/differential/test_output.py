@@ -7,8 +7,12 @@ from tests.support.process_cluster import ProcessCluster
 
 _COMMON = """
 import concurrent.futures, logging, multiprocessing, os, sys
-def pool(*args): return Executor(1, multiprocessing.get_context("fork"), *args)
-def echo(text): print(text, flush=True)
+
+def pool(*args):
+    return Executor(1, multiprocessing.get_context("fork"), *args)
+
+def echo(text):
+    print(text, flush=True)
 """
 FORKED = ReferenceTool(
     PYTHON,
@@ -20,17 +24,22 @@ FORKED = ReferenceTool(
 def test_output_is_forwarded_once_before_result(cluster: ProcessCluster) -> None:
     program = r"""
         def work(size):
-            os.write(1, b"raw \xff\n"); os.system("echo child; echo child >&2")
+            os.write(1, b"raw \xff\n")
+            os.system("echo child; echo child >&2")
             return bytes(size)
+
         def row(i):
             print("row", i, file=sys.stderr)
             return 1 / (299 - i)
+
         with pool() as executor:
             for size in 1, 1_000_000:
                 echo(len(executor.submit(work, size).result()))
             echo("    row" in str(vars(executor.submit(row, 299).exception())))
-            try: list(executor.map(row, range(300)))
-            except ZeroDivisionError: echo("failed")
+            try:
+                list(executor.map(row, range(300)))
+            except ZeroDivisionError:
+                echo("failed")
     """
     expected, actual = FORKED.run_both(cluster, program)
     assert expected.exit_code == 0
@@ -42,11 +51,17 @@ def test_log_records_reach_caller_handlers_once(cluster: ProcessCluster) -> None
     program = """
         def work():
             log = logging.getLogger("app")
-            log.debug("debug", extra={"row": 1}); log.info("%s%%", 5, extra={"row": sys})
+            log.debug("debug", extra={"row": 1})
+            log.info("%s%%", 5, extra={"row": sys})
             log.error("failed", exc_info=KeyError(1), extra={"row": 2})
-        def root(): logging.info("root", extra={"row": 3})
+
+        def root():
+            logging.info("root", extra={"row": 3})
+
         def run(function, *args):
-            with pool(*args) as executor: executor.submit(function).result()
+            with pool(*args) as executor:
+                executor.submit(function).result()
+
         run(work)
         run(work, lambda: logging.basicConfig(level="INFO", format="initializer %(message)s"))
         logging.basicConfig(filename="log", level="INFO", format="%(name)s %(funcName)s %(row)s %(message)s")
@@ -65,11 +80,14 @@ def test_log_records_reach_caller_handlers_once(cluster: ProcessCluster) -> None
 def test_forwarding_respects_options_and_size_limit(cluster: ProcessCluster) -> None:
     program = r"""
         def nested():
-            with Executor() as executor: executor.submit(echo, "nested").result()
+            with Executor() as executor:
+                executor.submit(echo, "nested").result()
+
         with Executor(forward_output=False) as executor:
             executor.submit(lambda: (echo("hidden"), logging.getLogger("app").error("hidden")))
             executor.submit(lambda: echo("hidden") + 1)
         from raftctl import Client
+
         with Client() as client:
             client.gather(client.with_options(name=f"forward-{os.getpid()}").map(echo, ["named"]))
         with Executor() as executor:
@@ -82,6 +100,8 @@ def test_forwarding_respects_options_and_size_limit(cluster: ProcessCluster) -> 
     actual = FORKED.run_on_cluster(cluster, program)
     assert actual.exit_code == 0, actual.stderr
     assert actual.stdout.replace("x", "").split() == ["named", "nested", "None"]
+
+    # The 30 MB line is truncated, and a note points to the task's log.
     assert 500_000 < actual.stdout.count("x") < 30_000_000
     *records, note = actual.stderr.splitlines()
     assert len(records) == actual.stderr.count("many") == 3000
@@ -91,19 +111,25 @@ def test_forwarding_respects_options_and_size_limit(cluster: ProcessCluster) -> 
 def test_records_survive_threads_forks_and_redirection(cluster: ProcessCluster) -> None:
     program = """
         def emit(letter):
-            for _ in range(5): logging.error(letter * 10_000)
+            for _ in range(5):
+                logging.error(letter * 10_000)
+
         def work():
             os.dup2(os.open("redirected", os.O_WRONLY | os.O_CREAT), 2)
             with multiprocessing.get_context("fork").Pool(2) as children:
                 pending = children.map_async(emit, "ab")
-                with concurrent.futures.ThreadPoolExecutor() as threads: threads.map(emit, "cd")
+                with concurrent.futures.ThreadPoolExecutor() as threads:
+                    threads.map(emit, "cd")
                 pending.get()
             return os.fstat(2).st_size
+
         logging.basicConfig(stream=sys.stdout, format="%(message)s")
-        with pool() as executor: assert executor.submit(work).result() == 0
+        with pool() as executor:
+            assert executor.submit(work).result() == 0
     """
     actual = FORKED.run_on_cluster(cluster, program)
-    assert (actual.exit_code, actual.stderr) == (0, "")
+    assert actual.exit_code == 0
+    assert actual.stderr == ""
     assert sorted(actual.stdout.split()) == sorted(letter * 10_000 for letter in "abcd" * 5)
 
 
@@ -111,13 +137,18 @@ def test_crashed_and_cancelled_attempts_show_their_output(cluster: ProcessCluste
     program = """
         import signal, raftctl
         from pathlib import Path
+
         os.mkfifo("waiting")
+
         def work():
             echo("started")
             if not os.path.exists("crashed"):
-                os.mkdir("crashed"); os._exit(3)
+                os.mkdir("crashed")
+                os._exit(3)
             Path("waiting").write_text(os.environ["RAFTD_TASK_ID"])
-            while True: signal.pause()
+            while True:
+                signal.pause()
+
         with raftctl.Client() as client:
             future = client.call(work)
             client.cancel(Path("waiting").read_text())

@@ -22,6 +22,7 @@ PARALLEL = ReferenceTool(
     """,
 )
 
+# The first task waits for the last one, so the tasks finish out of order.
 SLOW_FIRST = """
     seq $n | each -k "case {} in 1) until [ -e last ]; do sleep 0.1; done;; $n) touch last;; esac; echo {}"
 """
@@ -37,7 +38,7 @@ MATCHING_CASES = {
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ProcessCluster]:
-    with stable_cluster(2) as cluster:
+    with stable_cluster(size=2) as cluster:
         yield cluster
 
 
@@ -49,5 +50,10 @@ def test_output_matches_gnu_parallel(cluster: ProcessCluster, name: str) -> None
 @pytest.mark.nightly
 @pytest.mark.timeout(700)  # the tasks share one slot, which takes a minute even on an idle machine
 def test_keep_order_does_not_exhaust_file_descriptors(cluster: ProcessCluster) -> None:
-    seq = ReferenceTool(SHELL, "each() { cat; touch last; }", PARALLEL.cluster_prelude, timeout_s=600)
+    seq = ReferenceTool(
+        SHELL,
+        reference_prelude="each() { cat; touch last; }",
+        cluster_prelude=PARALLEL.cluster_prelude,
+        timeout_s=600,
+    )
     seq.assert_same(cluster, f"ulimit -n 64; n=5001 {SLOW_FIRST}")

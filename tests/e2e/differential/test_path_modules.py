@@ -11,6 +11,7 @@ from tests.support.sdk_programs import remote_environment
 
 HELPERS = '''
 import importlib.machinery, importlib.util
+
 os.makedirs("elsewhere/package")
 SOURCE = """
 VALUE = {}
@@ -20,20 +21,25 @@ class Item:
 def create(): return Item(), VALUE
 def fail(): raise Failure
 """
+
 def load(name, file, source, register=True):
     pathlib.Path(file).write_text(source)
     loader = importlib.machinery.SourceFileLoader(name, os.path.abspath(file))
     module = importlib.util.module_from_spec(importlib.util.spec_from_loader(name, loader))
-    if register: sys.modules[name] = module
+    if register:
+        sys.modules[name] = module
     loader.exec_module(module)
     return module
+
 def check(module):
     method = module.Item.value
     item, value = call(module.create)
     print(value, type(item) is module.Item, module.Item.value is method)
     print(call(lambda item: (isinstance(item, module.Item), module.VALUE), item))
-    try: call(module.fail)
-    except module.Failure: print("caught")
+    try:
+        call(module.fail)
+    except module.Failure:
+        print("caught")
 '''
 
 PROGRAMS = {
@@ -49,20 +55,24 @@ check(load("plugin", "elsewhere/a.py", SOURCE.format(1), register=False))
 check(load("os", "elsewhere/b.py", SOURCE.format(2), register=False))
 """,
     "name of another file": """
-write("plugin", SOURCE.format(0)); write("v1", SOURCE.format(9))
+write("plugin", SOURCE.format(0))
+write("v1", SOURCE.format(9))
 for number in range(1, 3):
     check(load("plugin", f"elsewhere/v{number}.py", SOURCE.format(number)))
 check(importlib.import_module("v1"))
 """,
     "package": """
-write("elsewhere/package/eager", SOURCE.format(1)); write("elsewhere/package/lazy", "VALUE = 2")
+write("elsewhere/package/eager", SOURCE.format(1))
+write("elsewhere/package/lazy", "VALUE = 2")
 check(load("renamed", "elsewhere/package/__init__.py", "from . import eager").eager)
 print(call(lambda: importlib.import_module("renamed.lazy").VALUE))
 """,
     "restored search path": """
-write("elsewhere/plugin", "import sibling" + SOURCE.format("sibling.N")); write("elsewhere/sibling", "N = 1")
+write("elsewhere/plugin", "import sibling" + SOURCE.format("sibling.N"))
+write("elsewhere/sibling", "N = 1")
 sys.path.append("elsewhere")
 import plugin
+
 sys.path.pop()
 check(plugin)
 """,

@@ -12,7 +12,8 @@ from tests.support.waiting import wait_until
 
 WRITE_PARTS = """
         def main():
-            with Executor(2, SPAWN, start) as pool: list(pool.map(work, range(100)))
+            with Executor(2, SPAWN, start) as pool:
+                list(pool.map(work, range(100)))
             print_and_delete_parts()
 """
 
@@ -20,89 +21,147 @@ MATCHING_CASES = {
     "exit handler closes a file": """
         def start():
             global OUT
-            OUT = open(f"part-{os.getpid()}", "w"); atexit.register(OUT.close)
-        def work(i): OUT.write(f"{i}\\n")"""
+            OUT = open(f"part-{os.getpid()}", "w")
+            atexit.register(OUT.close)
+
+        def work(i):
+            OUT.write(f"{i}\\n")
+    """
     + WRITE_PARTS,
     "libc stream is flushed": """
         import ctypes
+
         def start():
             global C, OUT
-            C = ctypes.CDLL(None); C.fopen.restype = ctypes.c_void_p
+            C = ctypes.CDLL(None)
+            C.fopen.restype = ctypes.c_void_p
             OUT = ctypes.c_void_p(C.fopen(b"part-%d" % os.getpid(), b"w"))
-        def work(i): C.fputs(b"%d " % i, OUT)"""
+
+        def work(i):
+            C.fputs(b"%d " % i, OUT)
+    """
     + WRITE_PARTS,
     "buffered log records": """
         import logging.handlers
+
         def start():
             file = logging.FileHandler(f"part-{os.getpid()}")
             logging.root.addHandler(logging.handlers.MemoryHandler(1000, target=file))
-        def work(i): logging.warning(i)"""
+
+        def work(i):
+            logging.warning(i)
+    """
     + WRITE_PARTS,
     "temporary files": """
         import tempfile
+
         def start():
             global RESOURCE
             RESOURCE = tempfile.TemporaryDirectory(dir="."), tempfile.NamedTemporaryFile(dir=".")
+
         def main():
-            with Executor(1, SPAWN, start) as pool: pool.submit(int).result()
-            print(os.listdir())""",
+            with Executor(1, SPAWN, start) as pool:
+                pool.submit(int).result()
+            print(os.listdir())
+    """,
     "multiprocessing finalizer without shutdown": """
         def start():
             from multiprocessing.util import Finalize
+
             Finalize(None, Path("exited").touch, exitpriority=1)
+
         def main():
             global pool
-            pool = Executor(1, initializer=start); pool.submit(int)""",
+            pool = Executor(1, initializer=start)
+            pool.submit(int)
+    """,
     "thread that outlives its call": """
-        def late(): threading.main_thread().join(); Path("late").touch()
-        def work(): threading.Thread(target=late).start()
+        def late():
+            threading.main_thread().join()
+            Path("late").touch()
+
+        def work():
+            threading.Thread(target=late).start()
+
         def main():
-            with Executor(1, SPAWN) as pool: pool.submit(work)
-            print(os.path.exists("late"))""",
+            with Executor(1, SPAWN) as pool:
+                pool.submit(work)
+            print(os.path.exists("late"))
+    """,
     "file lock is released after shutdown": """
         import fcntl
+
         def lock():
             global FILE
-            FILE = os.open("lock", os.O_CREAT); fcntl.flock(FILE, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            FILE = os.open("lock", os.O_CREAT)
+            fcntl.flock(FILE, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
         def main():
-            with Executor(1, initializer=lock) as pool: pool.submit(int)
-            print(try_call(lock))""",
+            with Executor(1, initializer=lock) as pool:
+                pool.submit(int)
+            print(try_call(lock))
+    """,
     "number of workers": """
         def main():
-            with Executor(3) as pool: print(pool._max_workers)""",
+            with Executor(3) as pool:
+                print(pool._max_workers)
+    """,
     "shutdown waits for slow callbacks": """
         RETURNED = threading.Event()
-        def save(_): print(RETURNED.wait(6))
+
+        def save(_):
+            print(RETURNED.wait(6))
+
         def main():
             with Executor(1) as pool:
-                pool.submit(until, "go").add_done_callback(save); Path("go").touch()
-            print("exited"); RETURNED.set()""",
+                pool.submit(until, "go").add_done_callback(save)
+                Path("go").touch()
+            print("exited")
+            RETURNED.set()
+    """,
     "caller's exit handlers see all results": """
         def main():
             global pool
-            pool = Executor(1); future = pool.submit(until, "go")
-            atexit.register(lambda: print(future.done())); Path("go").touch()""",
+            pool = Executor(1)
+            future = pool.submit(until, "go")
+            atexit.register(lambda: print(future.done()))
+            Path("go").touch()
+    """,
     "map after shutdown": """
         def main():
-            with Executor(1) as pool: pass
+            with Executor(1) as pool:
+                pass
             print(try_call(pool.submit, int))
-            print(try_call(pool.map, abs, [1]), try_call(pool.map, abs, [1], chunksize=2))""",
+            print(try_call(pool.map, abs, [1]), try_call(pool.map, abs, [1], chunksize=2))
+    """,
     "keywords that shadow submit parameters": """
         def main():
-            with Executor(1) as pool: print(pool.submit(dict, fn=1, self=2, timeout=3, name=4).result())""",
+            with Executor(1) as pool:
+                print(pool.submit(dict, fn=1, self=2, timeout=3, name=4).result())
+    """,
     "map consumes input eagerly up to the shortest iterable": """
         def main():
             with Executor(2) as pool:
                 for size in (1, 2, 9):
-                    numbers = iter(range(9)); results = pool.map(pow, [1, 2, 3], numbers, chunksize=size)
-                    print(next(numbers), list(results), list(pool.map(abs)), list(pool.map(abs, [])))""",
+                    numbers = iter(range(9))
+                    results = pool.map(pow, [1, 2, 3], numbers, chunksize=size)
+                    print(next(numbers), list(results), list(pool.map(abs)), list(pool.map(abs, [])))
+    """,
     "map whose results are not read": """
         def main():
-            with Executor(2) as pool: pool.map(Path.touch, [Path(str(i)) for i in range(50)])""",
+            with Executor(2) as pool:
+                pool.map(Path.touch, [Path(str(i)) for i in range(50)])
+    """,
     "map input raises": """
-        def names(): yield Path("a"); yield Path("b"); raise KeyError
+        def names():
+            yield Path("a")
+            yield Path("b")
+            raise KeyError
+
         def main():
-            with Executor(2) as pool: print(try_call(pool.map, Path.touch, names()))""",
+            with Executor(2) as pool:
+                print(try_call(pool.map, Path.touch, names()))
+    """,
     "exception in the middle of map": """
         def main():
             with Executor(2) as pool:
@@ -118,35 +177,54 @@ MATCHING_CASES = {
                 print(try_call(next, pool.map(until, ["go"], timeout=0.01)), wait([future], 0).done)
                 Path("go").touch()""",
     "exceptions that are not errors": f"""{MUTE_EXIT_WARNING}
-        def fail(error): raise error
+        def fail(error):
+            raise error
+
         def main():
             with Executor(1) as pool:
-                for error in (SystemExit(3), KeyboardInterrupt(), StopIteration(1), CancelledError(), GeneratorExit()):
-                    print(repr(pool.submit(fail, error).exception()), try_call(list, pool.map(fail, [error])))""",
+                for error in (
+                    SystemExit(3),
+                    KeyboardInterrupt(),
+                    StopIteration(1),
+                    CancelledError(),
+                    GeneratorExit(),
+                ):
+                    print(repr(pool.submit(fail, error).exception()), try_call(list, pool.map(fail, [error])))
+    """,
     "attributes, notes and groups of exceptions": """
         def fail():
-            try: open("missing")
+            try:
+                open("missing")
             except OSError as error:
-                error.add_note("note"); error.custom = 1
+                error.add_note("note")
+                error.custom = 1
                 raise ExceptionGroup("all", [error])
+
         def main():
-            with Executor(1) as pool: group = pool.submit(fail).exception()
+            with Executor(1) as pool:
+                group = pool.submit(fail).exception()
             vars(group).pop("__notes__", None)  # the SDK adds a note that names the task
             print(repr(group), vars(group), vars(group.exceptions[0]), group.exceptions[0].filename)
-            print("in fail" in str(group.__cause__))""",
+            print("in fail" in str(group.__cause__))
+    """,
     "values that cannot be pickled": """
-        def lock(): return threading.Lock()
+        def lock():
+            return threading.Lock()
+
         def main():
             with Executor(1) as pool:
                 futures = [pool.submit(id, lock()), pool.submit(lock), pool.submit(int)]
-                print([try_call(future.result) for future in futures])""",
+                print([try_call(future.result) for future in futures])
+    """,
     "order and failures of callbacks": """
         def main():
             with Executor(1) as pool:
                 future = pool.submit(until, "go")
-                for call in (lambda _: print(1), lambda _: 1 / 0, lambda _: print(2)): future.add_done_callback(call)
+                for call in (lambda _: print(1), lambda _: 1 / 0, lambda _: print(2)):
+                    future.add_done_callback(call)
                 Path("go").touch()
-            future.add_done_callback(lambda _: print(threading.current_thread().name))""",
+            future.add_done_callback(lambda _: print(threading.current_thread().name))
+    """,
     "callback submits": """
         def main():
             nested = Future()
@@ -158,7 +236,9 @@ MATCHING_CASES = {
             with Executor(1) as pool:
                 first, *_, last = [pool.submit(until, "go") for _ in range(6)]
                 until(first, Future.running)
-                print(first.cancel(), last.cancel(), last.cancel(), try_call(last.result)); Path("go").touch()""",
+                print(first.cancel(), last.cancel(), last.cancel(), try_call(last.result))
+                Path("go").touch()
+    """,
     "wait with duplicates and other futures": """
         def main():
             with Executor(1) as pool:
@@ -166,34 +246,55 @@ MATCHING_CASES = {
                 print(wait([future, never, future], return_when=FIRST_EXCEPTION) == ({future}, {never}))
                 print(len(list(as_completed([future, future]))), try_call(future.set_result, 1))""",
     "program waits after shutdown without wait": """
-        def work(): until("go"); Path("done").touch()
+        def work():
+            until("go")
+            Path("done").touch()
+
         def main():
-            pool = Executor(1); pool.submit(work); pool.shutdown(wait=False); Path("go").touch()""",
+            pool = Executor(1)
+            pool.submit(work)
+            pool.shutdown(wait=False)
+            Path("go").touch()
+    """,
     "invalid arguments": """
         def main():
             print(try_call(Executor, 0), try_call(Executor, "2"), try_call(Executor, initializer=1))
             print(try_call(Executor(1).map, abs, [], chunksize=0))""",
     "asyncio": """
         import asyncio
+
         async def calls(pool):
             run = asyncio.get_running_loop().run_in_executor
             print(await asyncio.gather(run(pool, int, "1"), run(pool, int, "x"), return_exceptions=True))
+
         def main():
-            with Executor(2) as pool: asyncio.run(calls(pool))""",
+            with Executor(2) as pool:
+                asyncio.run(calls(pool))
+    """,
     "one worker keeps the order": """
         def work(i):
-            with open("order", "a") as file: print(i, file=file)
+            with open("order", "a") as file:
+                print(i, file=file)
+
         def main():
             with Executor(1) as pool:
-                for i in range(5): pool.submit(work, i)
-                list(pool.map(work, range(5, 200)))""",
+                for i in range(5):
+                    pool.submit(work, i)
+                list(pool.map(work, range(5, 200)))
+    """,
     "alarm and standard input in a call": """
         import signal
+
         def work():
             signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
-            return try_call(lambda: (signal.setitimer(0, 0.01), threading.Event().wait())), try_call(input)
+            return try_call(
+                lambda: (signal.setitimer(signal.ITIMER_REAL, 0.01), threading.Event().wait())
+            ), try_call(input)
+
         def main():
-            with Executor(1) as pool: print(pool.submit(work).result())""",
+            with Executor(1) as pool:
+                print(pool.submit(work).result())
+    """,
 }
 
 # Each has a row in docs/reference/differences.md. Values: program, pool output, cluster output.
@@ -206,7 +307,7 @@ KNOWN_DIFFERENCES = {
     "multiprocessing lock is rejected": (
         """
         def main():
-            with Executor(1, None, id, [multiprocessing.Lock()]) as pool:
+            with Executor(1, initializer=id, initargs=[multiprocessing.Lock()]) as pool:
                 print(try_call(lambda: pool.submit(int).result()))""",
         "0",
         "RuntimeError",
@@ -219,40 +320,62 @@ KNOWN_DIFFERENCES = {
     "crash": (
         """
         def work():
-            if not os.path.exists("crashed"): Path("crashed").touch(); os._exit(1)
-        def main(): print(try_call(Executor(1).submit(work).result))""",
+            if not os.path.exists("crashed"):
+                Path("crashed").touch()
+                os._exit(1)
+
+        def main():
+            print(try_call(Executor(1).submit(work).result))
+        """,
         "BrokenProcessPool",
         "None",
     ),
     "process survives shutdown": (
         """
-        def work(): return os.getpid()
+        def work():
+            return os.getpid()
+
         def main():
-            with Executor(1) as pool: pid = pool.submit(work).result()
-            print(try_call(os.kill, pid, 0))""",
+            with Executor(1) as pool:
+                pid = pool.submit(work).result()
+            print(try_call(os.kill, pid, 0))
+        """,
         "ProcessLookupError",
         "None",
     ),
     "parent process": (
         """
-        def work(): return multiprocessing.parent_process() is None
-        def main(): print(Executor(1).submit(work).result())""",
+        def work():
+            return multiprocessing.parent_process() is None
+
+        def main():
+            print(Executor(1).submit(work).result())
+        """,
         "False",
         "True",
     ),
     "chdir in an earlier call": (
         """
         def main():
-            with Executor(1) as pool: pool.submit(os.chdir, "/").result(); print(pool.submit(os.getcwd).result())""",
+            with Executor(1) as pool:
+                pool.submit(os.chdir, "/").result()
+                print(pool.submit(os.getcwd).result())
+        """,
         "/",
         ".",
     ),
     "exception that cannot be unpickled": (
         """
         class Unpicklable(Exception):
-            def __init__(self, a, b): super().__init__(a)
-        def work(): raise Unpicklable(1, 2)
-        def main(): print(try_call(Executor(1).submit(work).result))""",
+            def __init__(self, a, b):
+                super().__init__(a)
+
+        def work():
+            raise Unpicklable(1, 2)
+
+        def main():
+            print(try_call(Executor(1).submit(work).result))
+        """,
         "BrokenProcessPool",
         "RemoteError",
     ),
@@ -297,30 +420,44 @@ def test_executor_matches_process_pool(cluster: ProcessCluster, name: str) -> No
 def test_known_difference(cluster: ProcessCluster, name: str) -> None:
     program, pool_output, cluster_output = KNOWN_DIFFERENCES[name]
     reference, actual = POOL.run_both(cluster, with_main_guard(program))
-    assert (reference.exit_code, reference.stdout.strip()) == (0, pool_output), reference.stderr
-    assert (actual.exit_code, actual.stdout.strip()) == (0, cluster_output), actual.stderr
+    assert reference.exit_code == 0, reference.stderr
+    assert reference.stdout.strip() == pool_output, reference.stderr
+    assert actual.exit_code == 0, actual.stderr
+    assert actual.stdout.strip() == cluster_output, actual.stderr
 
 
 @pytest.mark.nightly
 def test_initializer_failure_is_raised_but_not_printed(cluster: ProcessCluster) -> None:
     program = """
         def main():
-            with Executor(1, initializer=int, initargs="x") as pool: print(try_call(pool.submit(int).result))
-            print(try_call(pool.submit, int))"""
+            with Executor(1, initializer=int, initargs="x") as pool:
+                print(try_call(pool.submit(int).result))
+            print(try_call(pool.submit, int))
+    """
     reference, actual = POOL.run_both(cluster, with_main_guard(program))
     assert reference.stdout == actual.stdout == 2 * "BrokenProcessPool\n"
-    assert (reference.exception.partition(":")[0], actual.exception) == ("ValueError", "")
+    assert reference.exception.partition(":")[0] == "ValueError"
+    assert actual.exception == ""
 
 
 @pytest.mark.nightly
 def test_just_started_call_may_be_cancelled(cluster: ProcessCluster) -> None:
     program = """
-        def work(): Path("started").touch(); until("go"); return 1
+        def work():
+            Path("started").touch()
+            until("go")
+            return 1
+
         def main():
             with Executor(1) as pool:
-                pool.submit(int).result(); future = pool.submit(work)
-                while not os.path.exists("started"): pass
-                print(future.cancel()); Path("go").touch(); print(try_call(future.result))"""
+                pool.submit(int).result()
+                future = pool.submit(work)
+                while not os.path.exists("started"):
+                    pass
+                print(future.cancel())
+                Path("go").touch()
+                print(try_call(future.result))
+    """
     reference, actual = POOL.run_both(cluster, with_main_guard(program))
     assert reference.stdout == "False\n1\n"
     assert actual.stdout in (reference.stdout, "True\nCancelledError\n")
@@ -332,15 +469,21 @@ def test_default_executor_uses_all_slots_and_runs_destructors(
     exited = cluster.home / "exited"
     program = f"""
         class Resource:
-            def __del__(self, create=os.mkdir): create({str(exited)!r})
+            def __del__(self, create=os.mkdir):
+                create({str(exited)!r})
+
         def work():
             global RESOURCE
             RESOURCE = Resource()
+
         def main():
             if Executor is not ProcessPoolExecutor:
-                with Executor() as pool: print(pool._max_workers, pool.submit(work).result())"""
-    assert POOL.run_both(cluster, with_main_guard(program))[1].stdout == "2 None\n"
-    wait_until(exited.exists, 60, "the destructor of a global variable")
+                with Executor() as pool:
+                    print(pool._max_workers, pool.submit(work).result())
+    """
+    _, actual = POOL.run_both(cluster, with_main_guard(program))
+    assert actual.stdout == "2 None\n"  # the member and the worker have one slot each
+    wait_until(exited.exists, timeout_s=60, what="the destructor of a global variable")
 
 
 @pytest.mark.nightly
@@ -352,8 +495,10 @@ def test_shutdown_does_not_wait_for_unreachable_node(
         def main():
             with Executor(2, initializer=int) as pool:
                 list(pool.map(abs, range(9)))
-                if Executor is not ProcessPoolExecutor: assert not os.system("raftctl node {fault} w1")"""
-    actual = POOL.run_both(cluster, with_main_guard(program))[1]
+                if Executor is not ProcessPoolExecutor:
+                    assert not os.system("raftctl node {fault} w1")
+    """
+    _, actual = POOL.run_both(cluster, with_main_guard(program))
     cluster.run("node", repair, "w1")
     assert actual.exit_code == 0, actual.stderr
     assert "may not have closed" not in actual.stderr

@@ -78,8 +78,12 @@ def record_fire_times(clock: Path, expression: str, start: str, days: int) -> st
 
 @pytest.mark.parametrize(
     ("expression", "start", "times"),
-    [case[:3] for case in (*MATCHING_CASES, *REJECTED_CASES, *DIFFERING_CASES)],
+    [
+        (expression, start, times)
+        for expression, start, times, *_ in (*MATCHING_CASES, *REJECTED_CASES, *DIFFERING_CASES)
+    ],
 )
 def test_recorded_fire_times_match_cron(clock: Path, expression: str, start: str, times: str) -> None:
+    # Cron exits after COUNT runs. An expression that fires less often uses up all days, so it gets fewer.
     days = 1000 if len(times.split(",")) == COUNT else 70
     assert record_fire_times(clock, expression, start, days) == times

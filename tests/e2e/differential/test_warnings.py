@@ -7,11 +7,16 @@ from tests.support.process_cluster import ProcessCluster
 
 _COMMON = """
 import concurrent.futures, multiprocessing, warnings
-class CustomWarning(UserWarning): pass
+
+class CustomWarning(UserWarning):
+    pass
+
 def warn(text):
     warnings.warn(text, CustomWarning)
     return text
-def pool(): return Executor(2, multiprocessing.get_context("fork"))
+
+def pool():
+    return Executor(2, multiprocessing.get_context("fork"))
 """
 FORKED = ReferenceTool(
     PYTHON,
@@ -25,7 +30,8 @@ def test_warning_is_shown_once_and_respects_caller_filters(cluster: ProcessClust
         warnings.filterwarnings("ignore", "hidden", CustomWarning, "__main__")
         with pool() as executor:
             print(list(executor.map(warn, ["repeated", "hidden"] * 100 + ["last"])))
-            with warnings.catch_warnings(): pass
+            with warnings.catch_warnings():
+                pass
             executor.submit(warn, "repeated").result()
         warnings.simplefilter("error", CustomWarning)
         with pool() as executor:
@@ -34,11 +40,9 @@ def test_warning_is_shown_once_and_respects_caller_filters(cluster: ProcessClust
     reference, actual = FORKED.run_both(cluster, program)
     assert reference.exit_code == 0
     assert actual == reference
-    assert [actual.stderr.count(f"CustomWarning: {text}") for text in ("repeated", "last", "hidden")] == [
-        1,
-        1,
-        0,
-    ]
+    assert actual.stderr.count("CustomWarning: repeated") == 1
+    assert actual.stderr.count("CustomWarning: last") == 1
+    assert "CustomWarning: hidden" not in actual.stderr
 
 
 @pytest.mark.nightly
@@ -54,5 +58,6 @@ def test_filters_and_memmaps_are_not_inherited(cluster: ProcessCluster) -> None:
             print(executor.submit(work).exception(), out)
     """
     reference, actual = FORKED.run_both(cluster, program)
-    assert (reference.stdout, actual.stdout) == ("raised [1]\n", "None [0]\n")
+    assert reference.stdout == "raised [1]\n"
+    assert actual.stdout == "None [0]\n"
     assert "a copy of the memmap" in actual.stderr
