@@ -32,7 +32,7 @@ def syncs(
     """Finish two tasks with output files, and record the syncs in an empty working directory."""
     write_files(tmp_path / "tree", {"a": "a", "deep/b": "b"})
     pack(list_files(tmp_path / "tree"), tmp_path / "archive")
-    cluster.submit(2)
+    cluster.submit(count=2)
     for task_id in ("t1", "t2"):
         files = {"file": b"data", "tree/": (tmp_path / "archive").read_bytes()}
         cluster.finish_task(task_id, inline=b"data", files=files)
@@ -46,14 +46,16 @@ def syncs(
 @pytest.mark.parametrize("command", EXPECTED_SYNCS)
 def test_command_syncs_its_files(cli: CliRunner, syncs: SyncRecorder, command: str) -> None:
     assert cli(*command.split()).code == ExitCode.OK
-    assert (syncs.unsynced(), syncs.names) == ([], EXPECTED_SYNCS[command])
+    assert syncs.unsynced() == []
+    assert syncs.names == EXPECTED_SYNCS[command]
 
 
 @pytest.mark.parametrize("command", EXPECTED_SYNCS)
 def test_failed_sync_fails_the_command(cli: CliRunner, syncs: SyncRecorder, command: str) -> None:
     syncs.errno = errno.EIO
     result = cli(*command.split())
-    assert (result.code, result.out) == (ExitCode.ERROR, "")
+    assert result.code == ExitCode.ERROR
+    assert result.out == ""
     assert os.strerror(errno.EIO) in result.err
 
 
@@ -64,14 +66,17 @@ def test_job_array_syncs_once(
     command = BackgroundCommand(cli, "run", "--array", "1-2", "--out", "a", "--into", "{}", "echo {} >a")
     for task_id in ("t3", "t4"):
         cluster.finish_task(task_id, files={"a": b"a"})
+
     assert command.result().code == ExitCode.OK
-    assert (syncs.unsynced(), syncs.names) == ([], ["syncfs"])
+    assert syncs.unsynced() == []
+    assert syncs.names == ["syncfs"]
 
 
 def test_sdk_download_syncs_once(cluster: ThreadedCluster, syncs: SyncRecorder) -> None:
     with Client(cluster.endpoints) as client:
         client.download_files("t1", "new/directory")
-    assert (syncs.unsynced(), syncs.names) == ([], ["syncfs"])
+    assert syncs.unsynced() == []
+    assert syncs.names == ["syncfs"]
 
 
 @pytest.mark.parametrize("command", ["result t1 -o", f"blob get {DIGEST} --into"])

@@ -6,6 +6,7 @@ import io
 import json
 import os
 import signal
+import stat
 import subprocess
 import sys
 import tarfile
@@ -47,10 +48,12 @@ def make_archive(*entries: str | dict[str, Any]) -> bytes:
     headers = []
     for entry in entries:
         member = tarfile.TarInfo()
-        for name, value in ({"name": entry} if isinstance(entry, str) else entry).items():
+        attributes: dict[str, Any] = {"name": entry} if isinstance(entry, str) else entry
+        for name, value in attributes.items():
             setattr(member, name, value)
         headers.append(member.tobuf(tarfile.PAX_FORMAT))
-    return b"".join(headers) + bytes(1024)
+    end_marker = bytes(2 * tarfile.BLOCKSIZE)
+    return b"".join(headers) + end_marker
 
 
 def finish_with_files(
@@ -99,6 +102,7 @@ def test_literal_path_prefix_is_trusted(
 ) -> None:
     monkeypatch.setenv("HOME", str(home))
     Path("link").symlink_to(home / "outside")
+
     task_id = finish_with_files(cluster, {"f": b"1"}, {"a": "/data/../x..y.txt", "b": "~"})
     for into in ("link/{a/}", "../outside/run-{a/.}", "~/outside/{}", "{b}", "link"):
         assert cli("result", task_id, "--into", into).code == ExitCode.OK
@@ -136,12 +140,15 @@ def test_unsafe_or_malformed_archive_is_rejected(
         assert result.code == ExitCode.ERROR, result.err
         assert "bug" not in result.err
         assert not files_in(home), result.err
+
     assert not os.listdir(home / "outside")
 
     # An archive can neither set special mode bits nor replace a file that the record lists.
     files = {"./": make_archive({"name": "setuid", "mode": 0o6777}, "#named"), "#named": b"announced"}
     assert cli("result", finish_with_files(cluster, files), "--into", "out").code == ExitCode.OK
-    assert Path("out/setuid").stat().st_mode & 0o7100 == 0o100
+    mode = Path("out/setuid").stat().st_mode
+    assert mode & stat.S_IXUSR
+    assert not mode & (stat.S_ISUID | stat.S_ISGID | stat.S_ISVTX)
     assert Path("out/#named").read_text() == "announced"
 
 
@@ -168,6 +175,7 @@ def test_run_fails_on_missing_or_unrequested_outputs(
     cluster.finish_task("t1", files={"r1": b"", "r2": b""})
     cluster.finish_task("t2")
     cluster.finish_task("t3", files={"r3": b"", "other/": make_archive()})
+
     result = command.result()
     assert result.code == ExitCode.NOT_RUN, result.err
     assert "files of 3 tasks" in result.err
@@ -182,6 +190,7 @@ def test_run_trusts_only_user_supplied_paths(cli: CliRunner, cluster: ThreadedCl
     command = BackgroundCommand(cli, "run", *each, "--into", "{f//}", "--out", "data", "index", "{f}")
     cluster.finish_task("t1", files={"data/": make_archive("a.bai")})
     cluster.finish_task("t2", files={"data/": make_archive("b.bai", "link/Makefile")})
+
     assert "through symlink" in command.result().err
     assert files_in(home) == {"scratch/a.bai", "scratch/b.bai"}
 
@@ -196,6 +205,7 @@ def test_path_traversal_is_rejected_on_submission(
         for path in ("{s}.log", "logs/{s/}.log", "../logs/{}.log"):
             assert cli("run", "--dry-run", *option, path, *argv).code == ExitCode.OK
 
+    # The SDK and submission files apply the same check.
     array = ArrayRange.each(["../../notes"])
     with Client(cluster.endpoints) as client:
         for submission in (Submission("shell", stdout="/logs/{}"), Submission("shell", stderr="/logs/{}")):
@@ -211,9 +221,13 @@ def test_path_traversal_is_rejected_on_submission(
 VALUES = st.lists(st.text("./x", max_size=4), min_size=1, max_size=3)
 
 
-@example(["{a}", "{b}"], ["x", "x/."], ["./x", "x"])
-@example([".", "{b//}"], ["x"], ["x"])
-@given(st.lists(st.sampled_from(["{a}", "{b}", "{a.}", "{b//}", ".", "/", "x"]), max_size=4), VALUES, VALUES)
+@example(tokens=["{a}", "{b}"], a=["x", "x/."], b=["./x", "x"])
+@example(tokens=[".", "{b//}"], a=["x"], b=["x"])
+@given(
+    tokens=st.lists(st.sampled_from(["{a}", "{b}", "{a.}", "{b//}", ".", "/", "x"]), max_size=4),
+    a=VALUES,
+    b=VALUES,
+)
 def test_accepted_values_never_combine_into_traversal(tokens: list[str], a: list[str], b: list[str]) -> None:
     path = "logs/" + "".join(tokens)
     array = ArrayRange.each({"a": a, "b": b})
@@ -222,14 +236,16 @@ def test_accepted_values_never_combine_into_traversal(tokens: list[str], a: list
     except InvalidRequest:
         return
     for index in array.indexes:
-        assert fill(path, index, array.values_at(index)).split("/").count("..") <= path.split("/").count("..")
+        expanded = fill(path, index, array.values_at(index))
+        assert expanded.split("/").count("..") <= path.split("/").count("..")
 
 
 KILLED_DOWNLOAD = """
-import os, pathlib, sys
+import os, pathlib, signal
 from raftd.base.replacing import replacing
+
 with replacing(pathlib.Path("a")), replacing(pathlib.Path("d/b")):
-    os.kill(os.getpid(), 9)
+    os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
@@ -240,7 +256,9 @@ def test_download_removes_only_abandoned_partial_files(
     user_files = {"a.part", ".a.part", ".a.20261227.part"}
     for name in user_files:
         Path(name).touch()
-    assert subprocess.run([sys.executable, "-c", KILLED_DOWNLOAD], check=False).returncode == -signal.SIGKILL
+
+    killed = subprocess.run([sys.executable, "-c", KILLED_DOWNLOAD], check=False)
+    assert killed.returncode == -signal.SIGKILL
     assert len(files_in(Path()) - user_files) == 2
 
     task_id = finish_with_files(cluster, {"a": b"", "d/": make_archive("b")})
@@ -283,6 +301,7 @@ def test_symlink_that_leaves_the_output_is_rejected(
     Path("e/latest").symlink_to(target)
     command = BackgroundCommand(cli, "run", "--array", "1-1", "--out", "e", "train", "{}")
     cluster.finish_task("t1", files={"e/": make_archive("latest/new")})
+
     assert "through symlink" in command.result().err
     assert "through symlink" in cli("result", "t1", "--into", ".").err
     assert not files_in(home)
@@ -293,18 +312,26 @@ def test_symlink_cannot_reach_unrequested_files(cli: CliRunner, cluster: Threade
     Path("e/latest").symlink_to("v1")
     command = BackgroundCommand(cli, "run", "--array", "1-1", "--out", "e/l*", "train", "{}")
     cluster.finish_task("t1", files={"e/latest/": make_archive("new")})
+
     assert command.result().code == ExitCode.NOT_RUN
     assert not files_in(home)
 
 
 @pytest.mark.usefixtures("home")
-@pytest.mark.parametrize("entries", [[("latest/a", "v1/a")], [("latest/a",), ("v1/a",)]])
+@pytest.mark.parametrize(
+    "entries",
+    [
+        pytest.param([("latest/a", "v1/a")], id="one-task"),
+        pytest.param([("latest/a",), ("v1/a",)], id="two-tasks"),
+    ],
+)
 def test_symlink_cannot_make_outputs_overwrite_each_other(
     cli: CliRunner, cluster: ThreadedCluster, entries: list[tuple[str, ...]]
 ) -> None:
     Path("e/v1").mkdir(parents=True)
     Path("e/latest").symlink_to("v1")
     task_ids = [finish_with_files(cluster, {"e/": make_archive(*names)}) for names in entries]
+
     result = cli("result", *task_ids, "--into", ".")
     assert result.code != ExitCode.OK
     assert "e/v1/a" in result.err

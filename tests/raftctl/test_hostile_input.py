@@ -131,7 +131,7 @@ def data_directory_readers() -> dict[str, Reader]:
         "incarnation": Reader(
             "incarnation.json",
             store,
-            lambda path: identity.read_incarnation(fs, str(path.parent), 1),
+            lambda path: identity.read_incarnation(fs, str(path.parent), store_id=1),
             add_checksum,
             in_node=True,
         ),
@@ -299,13 +299,15 @@ def test_endless_file_is_rejected(
 @pytest.mark.parametrize("name", ["node join file", "client join file"])
 def test_corrupt_key_is_detected(readers: dict[str, Reader], tmp_path: Path, name: str) -> None:
     valid = readers[name].valid
-    for offset in range(valid.index(b"-----BEGIN"), len(valid) - 5, 13):
-        mutated = valid[:offset] + (b"z" if valid[offset] < ord("a") else b"A") + valid[offset + 1 :]
+    stride = 13  # trying every offset would be slow
+    for offset in range(valid.index(b"-----BEGIN"), len(valid) - 5, stride):
+        other_letter = b"z" if valid[offset] < ord("a") else b"A"
+        mutated = valid[:offset] + other_letter + valid[offset + 1 :]
         assert "corrupt" in get_rejection(readers[name], tmp_path, make_writer(mutated)), offset
 
 
 def test_key_must_match_certificate(tmp_path: Path) -> None:
-    other = msgspec.structs.replace(MEMBER, signing_key=create_signer(1).key.decode())
+    other = msgspec.structs.replace(MEMBER, signing_key=create_signer(cluster_id=1).key.decode())
     join_file.write(tmp_path / "m1.join", other)
     with pytest.raises(ConfigError, match="do not match"):
         join_file.read(tmp_path / "m1.join", verify=True)

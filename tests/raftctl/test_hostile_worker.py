@@ -41,6 +41,10 @@ FORGED_RESPONSES: list[Any] = []
 """The worker's next ``NodeInfo`` or ``Logs`` responses: a message, or a status with metadata."""
 
 
+def task_number(task_id: str) -> int:
+    return int(task_id.removeprefix("t"))
+
+
 async def forge_response(self: object, request: object, context: Any) -> Any:
     response = FORGED_RESPONSES[-1] if FORGED_RESPONSES else admin_pb2.NodeInfoResponse()
     return response if isinstance(response, Message) else await context.abort(*response)
@@ -58,7 +62,7 @@ class HostileWorker:
         self.node = cluster.start_worker("w1")
         self.caller = self.node.serving.peer_client
         self.incarnation = self.node.serving.executor.attach.incarnation
-        cluster.run(self.node.serving.executor.stop(0))
+        cluster.run(self.node.serving.executor.stop(grace_ms=0))
         leader = cluster.nodes["n1"]
         self.leader = leader.member
         self.remote = RemoteNode("n1", int(leader.store_id, 16), leader.address)
@@ -67,7 +71,7 @@ class HostileWorker:
         """Send an RPC to the leader, raising on failure."""
         data = request.SerializeToString()
         try:
-            return self.cluster.run(self.caller.unary(self.remote, f"/raftd.v2.{method}", data, 30))
+            return self.cluster.run(self.caller.unary(self.remote, f"/raftd.v2.{method}", data, timeout=30))
         except RpcFailed as failure:
             raise failure.error() from None
 
@@ -78,7 +82,7 @@ class HostileWorker:
         last = pb.AttachUp(heartbeat=pb.Heartbeat(sequence=HEARTBEAT_SEQUENCE))
 
         async def exchange() -> str:
-            channel = await self.caller.connect(self.remote, Purpose.FORWARD, 30)
+            channel = await self.caller.connect(self.remote, Purpose.FORWARD, timeout=30)
             call: Any = channel.stream_stream("/raftd.v2.Scheduler/Attach")(
                 metadata=self.caller.metadata(self.remote)
             )
@@ -90,7 +94,10 @@ class HostileWorker:
                 await call.read()
                 for message in (*messages, last):
                     await call.write(message.SerializeToString())
-                while outstanding > 0 and (data := await call.read()) is not grpc.aio.EOF:
+                while outstanding > 0:
+                    data = await call.read()
+                    if data is grpc.aio.EOF:
+                        break
                     response = pb.AttachDown.FromString(data)
                     outstanding -= len(response.recorded)
                     if response.renewal.sequence == HEARTBEAT_SEQUENCE:
@@ -119,7 +126,7 @@ class HostileWorker:
         self.restart()
         self.cluster.submit()
         number = self.leader.state.next_task_id - 1
-        self.cluster.propose(commands.Occupy(number, "w1", self.incarnation, 0))
+        self.cluster.propose(commands.Occupy(number, "w1", self.incarnation, slot=0))
         token = self.leader.state.tasks[number].attempts[-1].token
         return {
             "task_id": f"t{number}",
@@ -130,7 +137,7 @@ class HostileWorker:
 
     def store(self, data: bytes, task_id: str) -> pb.BlobRef:
         """Store a blob as an honest worker does."""
-        ref = self.cluster.run(self.node.blobs.put(data, int(task_id[1:])))
+        ref = self.cluster.run(self.node.blobs.put(data, task_number(task_id)))
         return pb.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes)
 
     def assert_cluster_healthy(self) -> None:
@@ -140,7 +147,8 @@ class HostileWorker:
             async with AsyncClient(self.cluster.endpoints) as client:
                 view = await diagnostics.cluster_view(client)
                 assert {row.name: row.role for row in view.status.nodes}["w1"] == "worker"
-                assert (view.infos["n1"].raft_role, view.infos["n2"].raft_role) == ("leader", "follower")
+                assert view.infos["n1"].raft_role == "leader"
+                assert view.infos["n2"].raft_role == "follower"
                 await diagnostics.take_snapshot(client, "n1")
                 assert [task async for task in client.tasks()]
             async for _ in self.leader.backups.create():
@@ -151,7 +159,7 @@ class HostileWorker:
 
 @pytest.fixture(scope="module")
 def attacker() -> Iterator[HostileWorker]:
-    with pytest.MonkeyPatch.context() as patch, ThreadedCluster(2) as cluster:
+    with pytest.MonkeyPatch.context() as patch, ThreadedCluster(size=2) as cluster:
         patch.setattr(WorkerService, "NodeInfo", forge_response)
         patch.setattr(WorkerService, "Logs", forge_stream)
         cluster.start_worker("a2")
@@ -183,9 +191,9 @@ def test_invalid_hello_is_rejected(attacker: HostileWorker, hello: dict[str, Any
 
 
 def test_oversized_report_batch_closes_stream(attacker: HostileWorker) -> None:
-    assert "more than 256" in attacker.attach(
-        pb.AttachUp(finished=[pb.AttemptFinished(**attacker.start())] * 257)
-    )
+    report = pb.AttemptFinished(**attacker.start())
+    error = attacker.attach(pb.AttachUp(finished=[report] * 257))
+    assert "more than 256" in error
 
 
 def test_waiting_report_for_foreign_attempts_is_not_logged(attacker: HostileWorker) -> None:
@@ -223,7 +231,7 @@ def test_missing_or_invalid_output_fails_attempt(attacker: HostileWorker) -> Non
         ({"output_files": {str(number): MISSING_BLOB for number in range(501)}}, "501 files"),
     ):
         report_fields = attacker.start()
-        number = int(report_fields["task_id"][1:])
+        number = task_number(report_fields["task_id"])
         attacker.call("Blobs/Record", blobs_pb2.RecordBlobRequest(blob=MISSING_BLOB, task_id=number))
         assert attacker.attach(pb.AttachUp(finished=[pb.AttemptFinished(**report_fields, **fields)])) == ""
         task = attacker.leader.state.tasks[number]
@@ -239,15 +247,17 @@ def test_forged_result_size_and_locations_are_ignored(attacker: HostileWorker) -
     report = pb.AttemptFinished(**report_fields, result=pb.TaskResult(blob=ref), blob_locations=["w1"])
     assert attacker.attach(pb.AttachUp(finished=[report])) == ""
 
-    assert attacker.cluster.tasks[report_fields["task_id"]].result.blob.size_bytes == 6
-    assert [blob.locations for blob in attacker.leader.state.blobs.values() if blob.ref.size_bytes == 6] == [
-        ("n1", "n2")
-    ]
+    true_size = len(b"result")
+    assert attacker.cluster.tasks[report_fields["task_id"]].result.blob.size_bytes == true_size
+    [record] = [blob for blob in attacker.leader.state.blobs.values() if blob.ref.size_bytes == true_size]
+    assert record.locations == ("n1", "n2")
 
 
 def test_forged_replica_record_is_rejected(attacker: HostileWorker) -> None:
-    own_task = int(attacker.start()["task_id"][1:])
-    replica = pb.BlobRef(digest=digest_of(b"copied"), size_bytes=6)
+    own_task = task_number(attacker.start()["task_id"])
+    foreign_task = 1
+    no_task = 0
+    replica = pb.BlobRef(digest=digest_of(b"copied"), size_bytes=len(b"copied"))
     attacker.call(
         "Blobs/PutReplicas", blobs_pb2.Replicas(replicas=[blobs_pb2.Replica(blob=replica, data=b"copied")])
     )
@@ -257,8 +267,8 @@ def test_forged_replica_record_is_rejected(attacker: HostileWorker) -> None:
         (replica, ["n1", "n2"], own_task, "n2 does not have"),
         (replica, ["w1"], own_task, "peer w1 not found"),
         (pb.BlobRef(digest=replica.digest, size_bytes=7), ["n1"], own_task, "n1 does not have"),
-        (replica, [], 1, "is not running"),
-        (replica, ["n1"], 0, "is not running"),
+        (replica, [], foreign_task, "is not running"),
+        (replica, ["n1"], no_task, "is not running"),
     ):
         with pytest.raises(RaftdError, match=reason):
             attacker.call(
@@ -275,9 +285,18 @@ def test_worker_cannot_read_blob_names(attacker: HostileWorker) -> None:
         attacker.call("Blobs/Stat", blobs_pb2.StatBlobRequest(name="model"))
 
 
-@pytest.mark.parametrize("chunk", [("stdin", 0, 1), ("stdout", -1, 1), ("stdout", 1 << 64, 1)])
+@pytest.mark.parametrize(
+    "chunk",
+    [
+        pytest.param(("stdin", 0, 1), id="unknown-stream"),
+        pytest.param(("stdout", -1, 1), id="negative-offset"),
+        pytest.param(("stdout", 1 << 64, 1), id="huge-offset"),
+    ],
+)
 def test_invalid_output_replica_is_rejected(attacker: HostileWorker, chunk: tuple[object, ...]) -> None:
-    batch = json.dumps([[int(attacker.start()["task_id"][1:]), 1, *chunk]]).encode() + b"\n"
+    number = task_number(attacker.start()["task_id"])
+    attempt = 1
+    batch = json.dumps([[number, attempt, *chunk]]).encode() + b"\n"
     with pytest.raises(RaftdError, match="invalid output batch"):
         attacker.call("Scheduler/ReplicateOutput", pb.ReplicateOutputRequest(batch=batch))
 
@@ -292,7 +311,7 @@ def test_forged_worker_errors_are_not_relayed(attacker: HostileWorker) -> None:
             "/raftd.v2.Scheduler/Logs",
             logs_request(task_id).SerializeToString(),
             Purpose.LOGS,
-            30,
+            timeout=30,
         )
         return await read_updates(pb.LogsResponse.FromString(data) async for data in stream)
 
@@ -306,7 +325,9 @@ def test_forged_worker_errors_are_not_relayed(attacker: HostileWorker) -> None:
     for response in ((grpc.StatusCode.UNAUTHENTICATED, "no", metadata), *responses):
         FORGED_RESPONSES.append(response)
         [update] = attacker.cluster.run(read())
-        assert (update.error.code, update.complete, list(update.chunks)) == ("peer_unreachable", False, [])
+        assert update.error.code == "peer_unreachable"
+        assert update.complete is False
+        assert list(update.chunks) == []
         assert "evil" not in str(update)
         attacker.assert_cluster_healthy()
 
@@ -370,7 +391,7 @@ def test_arbitrary_worker_messages_do_not_harm_cluster(
     finished.attempt = 1
     finished.outcome = finished.outcome or valid_report.outcome
     finished.token.CopyFrom(valid_report.token)
-    record.task_id = int(valid_report.task_id[1:])
+    record.task_id = task_number(valid_report.task_id)
 
     with suppress(RaftdError):
         attacker.call("Blobs/Record", record)

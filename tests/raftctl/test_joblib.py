@@ -16,7 +16,16 @@ CALL = joblib.delayed(os.getpid)()
 
 @pytest.mark.usefixtures("task_runner")
 @pytest.mark.cluster(slots=1)
-@pytest.mark.parametrize(("n_jobs", "task_count"), [(None, 1), (-1, 1), (-2, 1), (-100, 1), (1, 0)])
+@pytest.mark.parametrize(
+    ("n_jobs", "task_count"),
+    [
+        pytest.param(None, 1, id="default"),
+        pytest.param(-1, 1, id="all-slots"),
+        pytest.param(-2, 1, id="all-but-one"),
+        pytest.param(-100, 1, id="all-but-99"),
+        pytest.param(1, 0, id="sequential"),
+    ],
+)
 def test_only_n_jobs_1_runs_locally(cluster: ThreadedCluster, n_jobs: int | None, task_count: int) -> None:
     with joblib.parallel_config(RaftBackend(cluster=cluster.endpoints)):
         joblib.Parallel(n_jobs)([CALL])
@@ -33,7 +42,7 @@ def test_cluster_without_slots_gets_a_backlog(cluster: ThreadedCluster, n_jobs: 
     with joblib.parallel_config(RaftBackend(cluster=cluster.endpoints)):
         results = joblib.Parallel(n_jobs, return_as="generator")([CALL] * 20)
         try:
-            wait_until(lambda: len(cluster.tasks) == 20, 30, "all calls are queued")
+            wait_until(lambda: len(cluster.tasks) == 20, timeout_s=30, what="all calls are queued")
         finally:
             results.close()
 

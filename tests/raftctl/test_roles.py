@@ -111,7 +111,7 @@ def test_unlisted_rpc_is_denied(role: permissions.AccessRole) -> None:
         permissions.check_role(role, "/raftd.v2.Admin/Unlisted")
 
 
-@pytest.mark.cluster(2)
+@pytest.mark.cluster(size=2)
 async def test_each_role_has_exactly_its_permissions(cluster: ThreadedCluster) -> None:
     cluster.submit(owner="anna")
     principals: dict[str, str | LocalNode] = {
@@ -121,7 +121,7 @@ async def test_each_role_has_exactly_its_permissions(cluster: ThreadedCluster) -
         "attempt": cluster.start_task("t1").credentials["RAFTCTL_TOKEN"],
         "new worker": cluster.invite("prod", "worker").token,
         "worker": cluster.start_worker("w1").serving.local,
-        "member": member_node(CLUSTER_ID, 77, "n77"),
+        "member": member_node(CLUSTER_ID, store_id=77, name="n77"),
     }
 
     for name in ("n1", "n2"):

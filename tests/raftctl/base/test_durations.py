@@ -7,22 +7,27 @@ import pytest
 from raftctl.base.durations import format_duration, parse_duration_ms
 from raftd.errors import InvalidRequest
 
+SECOND_MS = 1000
+MINUTE_MS = 60 * SECOND_MS
+HOUR_MS = 60 * MINUTE_MS
+DAY_MS = 24 * HOUR_MS
+
 
 @pytest.mark.parametrize(
     ("text", "ms"),
     [
         ("500ms", 500),
-        ("10s", 10_000),
-        ("5m", 300_000),
-        ("1h30m", 5_400_000),
+        ("10s", 10 * SECOND_MS),
+        ("5m", 5 * MINUTE_MS),
+        ("1h30m", HOUR_MS + 30 * MINUTE_MS),
         ("1.5s", 1500),
         ("3", 3000),
         ("0", 0),
-        ("0.0001", 1),
-        ("00:05:00", 300_000),
-        ("48:00:01", 172_801_000),
-        ("1-02:03:04", 93_784_000),
-        ("1-02:03", 93_780_000),
+        pytest.param("0.0001", 1, id="does not round to zero"),
+        ("00:05:00", 5 * MINUTE_MS),
+        ("48:00:01", 48 * HOUR_MS + SECOND_MS),
+        ("1-02:03:04", DAY_MS + 2 * HOUR_MS + 3 * MINUTE_MS + 4 * SECOND_MS),
+        ("1-02:03", DAY_MS + 2 * HOUR_MS + 3 * MINUTE_MS),
     ],
 )
 def test_parse_duration(text: str, ms: int) -> None:
@@ -61,9 +66,9 @@ def test_invalid_duration_is_rejected(text: str) -> None:
         (850, "850ms"),
         (4_250, "4.2s"),
         (59_999, "59s"),
-        (185_000, "3m05s"),
-        (7_800_000, "2h10m"),
-        (442_800_000, "5d3h"),
+        (3 * MINUTE_MS + 5 * SECOND_MS, "3m05s"),
+        (2 * HOUR_MS + 10 * MINUTE_MS, "2h10m"),
+        (5 * DAY_MS + 3 * HOUR_MS, "5d3h"),
     ],
 )
 def test_format_duration(ms: int, text: str) -> None:

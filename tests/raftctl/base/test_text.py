@@ -17,13 +17,13 @@ ANY_TEXT = st.text(st.characters(exclude_categories=()))  # includes lone surrog
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("render-tile 42", "render-tile 42"),
-        ("Prüfung 検査 👩\u200d🚀", "Prüfung 検査 👩\u200d🚀"),
-        ("\x1b[2J\x1b]0;owned\x07", r"\x1b[2J\x1b]0;owned\x07"),
-        ("\x9b31m", r"\x9b31m"),
-        ("a\r\n\tb", r"a\r\n\tb"),
-        ("\u202etxt.exe", r"\u202etxt.exe"),
-        ("\udce9", r"\udce9"),
+        pytest.param("render-tile 42", "render-tile 42", id="ASCII"),
+        pytest.param("Prüfung 検査 👩\u200d🚀", "Prüfung 検査 👩\u200d🚀", id="printable Unicode"),
+        pytest.param("\x1b[2J\x1b]0;owned\x07", r"\x1b[2J\x1b]0;owned\x07", id="escape sequences"),
+        pytest.param("\x9b31m", r"\x9b31m", id="C1 control"),
+        pytest.param("a\r\n\tb", r"a\r\n\tb", id="whitespace"),
+        pytest.param("\u202etxt.exe", r"\u202etxt.exe", id="right-to-left override"),
+        pytest.param("\udce9", r"\udce9", id="lone surrogate"),
     ],
 )
 def test_sanitize_uses_python_escapes(text: str, expected: str) -> None:

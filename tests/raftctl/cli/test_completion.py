@@ -26,7 +26,7 @@ def local_cluster(
     """Create the files of a local cluster `staging` with the node n1."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv("RAFTCTL_CLUSTER", "staging")
-    cluster.register("staging", 1)
+    cluster.register("staging", size=1)
     monkeypatch.setattr(ClusterDirectory, "unavailable_nodes", lambda _: {})
     return cluster
 
@@ -65,6 +65,7 @@ def test_static_candidates_need_no_cluster(line: str, expected: list[str]) -> No
 def test_candidates_include_live_nodes_and_tasks(local_cluster: ThreadedCluster) -> None:
     with Client(local_cluster.endpoints) as client:
         client.submit(Submission("noop", array=range(1, 4)))
+
     assert get_candidates("raftctl cluster down ") == get_candidates("raftctl -c ") == ["staging"]
     assert get_candidates("raftctl node drain ") == ["n1", "leader"]
     assert get_candidates("raftctl logs ") == ["last", "j1", "t3", "t2", "t1"]
@@ -108,10 +109,10 @@ def test_every_completer_matches_a_parameter() -> None:
     assert set(completion._COMPLETERS) <= names
 
 
-def complete(*arguments: str) -> tuple[int, str, str]:
-    """Request completions as a shell does."""
+def complete(shell: str, line: str, word: str = "") -> tuple[int, str, str]:
+    """Request completions as a shell does. Return the exit code, stdout and stderr."""
     result = subprocess.run(
-        [sys.executable, "-m", "raftctl", "__complete", *arguments],
+        [sys.executable, "-m", "raftctl", "__complete", shell, word, line],
         capture_output=True,
         text=True,
         check=False,
@@ -119,11 +120,11 @@ def complete(*arguments: str) -> tuple[int, str, str]:
     return result.returncode, result.stdout, result.stderr
 
 
-def complete_with_retry(*arguments: str) -> tuple[int, str, str]:
+def complete_with_retry(shell: str, line: str, word: str = "") -> tuple[int, str, str]:
     """Retry until there are completions. On a busy machine, the command may time out and print nothing."""
 
     def try_complete() -> tuple[int, str, str] | None:
-        result = complete(*arguments)
+        result = complete(shell, line, word)
         return None if result == (0, "", "") else result
 
     result = wait_until(try_complete, DEADLINE_S, "completions are printed")
@@ -136,15 +137,29 @@ def complete_with_retry(*arguments: str) -> tuple[int, str, str]:
     "line", ["raftctl task info ", "raftctl node start ", "raftctl no such command ", ""]
 )
 def test_missing_cluster_prints_no_error(line: str) -> None:
-    code, _, err = complete("fish", "", line)
-    assert (code, err) == (0, "")
+    code, _, err = complete("fish", line)
+    assert code == 0
+    assert err == ""
 
 
-def test_output_format_matches_each_shell() -> None:
-    assert complete_with_retry("bash", "f", "raftctl task list --state=f") == (0, "failed\n", "")
-    code, out, err = complete_with_retry("fish", "", "raftctl sta")
-    assert (code, out, err) == (0, f"status\t{completion.complete(['sta'])['status']}\n", "")
-    assert complete_with_retry("zsh", "", "raftctl render ")[0] == completion.FILES_EXIT_CODE
+def test_bash_gets_only_the_value_after_equals_sign() -> None:
+    code, out, err = complete_with_retry("bash", "raftctl task list --state=f", word="f")
+    assert code == 0
+    assert out == "failed\n"
+    assert err == ""
+
+
+def test_fish_gets_candidates_with_descriptions() -> None:
+    description = completion.complete(["sta"])["status"]
+    code, out, err = complete_with_retry("fish", "raftctl sta")
+    assert code == 0
+    assert out == f"status\t{description}\n"
+    assert err == ""
+
+
+def test_exit_code_tells_zsh_to_complete_files() -> None:
+    code, _, _ = complete_with_retry("zsh", "raftctl render ")
+    assert code == completion.FILES_EXIT_CODE
 
 
 def test_bash_script_completes_option_value(tmp_path: Path) -> None:

@@ -27,6 +27,25 @@ from tests.support import repository_files
 MAX_HELP_WIDTH = 78  # 80 columns, less the indentation
 
 
+CODE_BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+COMMAND_LINE = re.compile(
+    r"^(?:\$ |\w+=\$\()?"  # a prompt, or `name=$(`
+    r"(raftctl (?!-)(?:'[^'\n]*'|[^'\n])*?)\)?"
+    r"(?: +#.*| {2,}.*| \| .*|; .*)?$",  # a comment, a description or another command
+    re.MULTILINE,
+)
+
+
+def find_command_lines(markdown: str) -> list[str]:
+    """Return the raftctl command lines in a page's console blocks."""
+    lines: list[str] = []
+    for language, text in CODE_BLOCK.findall(markdown):
+        if language in ("", "console"):
+            without_continuations = re.sub(r"\\\n *", "", text)
+            lines += COMMAND_LINE.findall(without_continuations)
+    return lines
+
+
 def parse_example(line: str) -> str:
     """Parse an example command line and return the command name."""
     context = hint_validation.parse(shlex.split(line)[1:])  # raises the error that raftctl would report
@@ -40,6 +59,7 @@ def test_every_command_has_a_valid_example(path: str, command: Any) -> None:
     examples = EXAMPLE.findall(command.help or "")
     assert examples, f"add an example to the docstring of raftctl {path}"
     assert {parse_example(line) for line in examples} == {path}
+
     example_lines = command.help.split("Examples:")[1].splitlines()
     assert max(map(len, example_lines)) <= MAX_HELP_WIDTH
 
@@ -48,6 +68,7 @@ def test_every_command_has_a_valid_example(path: str, command: Any) -> None:
 def test_task_options_are_grouped_into_panels(cli: CliRunner, command: str, first_option: str) -> None:
     sections = re.findall(r"^(\w[\w ]*):\n((?:  .*\n)+)", cli(command, "--help").out, re.MULTILINE)
     groups = {title: re.findall(r"^  (?:-\w, )?([\w-]+)", rows, re.MULTILINE) for title, rows in sections}
+
     assert list(groups)[:3] == ["Arguments", "Common options", "Job arrays"]
     assert groups["Common options"][0] == first_option
     assert groups["Other options"] == ["--help"], "give the new option a panel"
@@ -58,19 +79,11 @@ def test_documented_commands_are_valid(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.chdir(tmp_path)
     for name in ("raftd.toml", "learn.toml", "split.toml"):
         Path(name).touch()  # documented commands read these files
-    code_block = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-    command_line = re.compile(
-        r"^(?:\$ |\w+=\$\()?(raftctl (?!-)(?:'[^'\n]*'|[^'\n])*?)\)?(?: +#.*| {2,}.*| \| .*|; .*)?$",
-        re.MULTILINE,
-    )
 
-    commands = [
-        parse_example(line)
-        for page in repository_files("README.md", "docs/**/*.md")
-        for language, text in code_block.findall(page.read_text(encoding="utf-8"))
-        if language in ("", "console")
-        for line in command_line.findall(re.sub(r"\\\n *", "", text))
-    ]
+    commands: list[str] = []
+    for page in repository_files("README.md", "docs/**/*.md"):
+        commands += map(parse_example, find_command_lines(page.read_text(encoding="utf-8")))
+
     assert len(commands) > 40
     assert ALIASES.keys().isdisjoint(commands), "use the canonical command"
 
@@ -87,8 +100,11 @@ def test_builtin_kinds_have_valid_examples() -> None:
 def test_render_tile_help_lists_option_defaults() -> None:
     text = kinds.describe_kind(registry.find("render-tile"))
     [line] = [line for line in text.splitlines() if "--seed" in line]
-    assert {word.removeprefix("--") for word in line.split()[::2]} == set(frame._OPTIONS)
-    assert frame.parse_args(["0", *line.split()]) == frame.parse_args(["0"])
+    options_and_defaults = line.split()
+    options = options_and_defaults[::2]
+
+    assert {option.removeprefix("--") for option in options} == set(frame._OPTIONS)
+    assert frame.parse_args(["0", *options_and_defaults]) == frame.parse_args(["0"])
 
 
 def _require_number(args: Sequence[str]) -> None:
@@ -107,13 +123,19 @@ def test_kind_help_falls_back_to_validation_error() -> None:
     assert "raftctl submit count 3" in text
 
 
-def test_kinds_command_lists_and_describes_kinds(cli: CliRunner) -> None:
+def test_kinds_command_lists_builtin_kinds(cli: CliRunner) -> None:
     kinds_by_name = {row["kind"]: row for row in cli("kinds", "-o", "json").json()}
     assert {"noop", "python", "render-tile", "shell", "sleep"} <= kinds_by_name.keys()
     assert kinds_by_name["shell"]["opt_in"]
+
+
+def test_kinds_command_and_submit_help_describe_a_kind(cli: CliRunner) -> None:
     result = cli("kinds", "sleep")
     assert "Arguments: SECONDS" in result.out
     assert cli("submit", "sleep", "--help").out == result.out
+
+
+def test_kinds_command_rejects_unknown_kind(cli: CliRunner) -> None:
     assert cli("kinds", "juggle").code == ExitCode.NOT_FOUND
 
 
@@ -128,6 +150,7 @@ def test_alias_shares_help_and_completion_with_its_command(cli: CliRunner, name:
     alias = name.split()
     expansion = ALIASES[name].expansion.split()
     _usage, description = cli(*expansion, "--help").out.split("\n", 1)
+
     assert cli(alias[0], "-v", *alias[1:], "--help").out.endswith(description)
     assert alias[-1] in complete(alias)
     assert complete([*alias, "--"]) == complete([*expansion, "--"])

@@ -45,11 +45,15 @@ def extract_commands(text: str) -> Iterator[list[str]]:
     for start in re.finditer(COMMAND_START, text):
         argv: list[str] = []
         position = start.end()
-        while (match := pattern.match(text, position)) is not None and match[1] not in OPERATORS:
+        while True:
+            match = pattern.match(text, position)
+            if match is None or match[1] in OPERATORS:
+                break
+            argument = match[1]
             position = match.end()
             # In `--project .,` the dot is an argument.
-            argv.append(match[1].rstrip(TERMINATORS) or match[1][:-1])
-            if match[1][-1] in TERMINATORS:
+            argv.append(argument.rstrip(TERMINATORS) or argument[:-1])
+            if argument[-1] in TERMINATORS:
                 break
         yield shlex.split(" ".join(argv))
 
@@ -107,7 +111,8 @@ def iter_hints() -> Iterator[tuple[str, list[str]]]:
 
 def test_every_suggested_command_is_valid() -> None:
     hints = list(iter_hints())
-    assert len(hints) > 150
+    assert len(hints) > 150  # guards against a scan that finds nothing
+
     invalid = [
         f"{location}: raftctl {' '.join(argv)}"
         for location, argv in hints

@@ -21,8 +21,11 @@ def test_hint_includes_quoted_join_file(
 ) -> None:
     path = str(shutil.copy(join_path, tmp_path / name))
     monkeypatch.delenv("RAFTCTL_JOIN_FILE")
+
     assert run(["--join-file", path, "task", "info", "last"]) != 0
-    _, *argv = shlex.split(capsys.readouterr().err.partition("try: ")[2])
+    _, _, hint = capsys.readouterr().err.partition("try: ")
+    _program, *argv = shlex.split(hint)
+
     assert argv == ["--join-file", path, "task", "list"]
     assert run(argv) == 0
 
@@ -33,6 +36,7 @@ def test_server_hint_mentions_explicit_cluster_flags(
     assert run(["task", "info", "t99"]) != 0
     plain_error = capsys.readouterr().err.rstrip()
     assert plain_error.endswith("raftctl task list")
+
     assert run(["--join-file", join_path, "task", "info", "t99"]) != 0
     qualified_error = capsys.readouterr().err
     assert qualified_error.startswith(plain_error)
@@ -44,7 +48,8 @@ def test_server_hint_mentions_explicit_cluster_flags(
 )
 def test_usage_hint_names_the_cluster_once(line: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(line.split()) != 0
-    assert capsys.readouterr().err.partition("try: ")[2].count("-c staging") == 1
+    _, _, hint = capsys.readouterr().err.partition("try: ")
+    assert hint.count("-c staging") == 1
 
 
 def test_tables_and_json_qualify_hints_but_not_user_data(
@@ -64,7 +69,8 @@ def test_tables_and_json_qualify_hints_but_not_user_data(
     assert hint.strip("`") in invoke("task explain t1")
 
     explanation = json.loads(invoke("task explain t1 -o json"))
-    assert (explanation["code"], explanation["paused_id"]) == ("paused", "j1")
+    assert explanation["code"] == "paused"
+    assert explanation["paused_id"] == "j1"
 
 
 @pytest.mark.parametrize("hint", ["cluster restart", "cluster down", "cluster down --purge", "node start n1"])
@@ -74,5 +80,6 @@ def test_tables_and_json_qualify_hints_but_not_user_data(
 def test_local_only_hint_is_rejected_for_remote_cluster(
     hint: str, target: Target, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert run(shlex.split(f"{target.command_prefix} {hint}")[1:]) != 0
+    _program, *argv = shlex.split(f"{target.command_prefix} {hint}")
+    assert run(argv) != 0
     assert "requires a local cluster" in capsys.readouterr().err

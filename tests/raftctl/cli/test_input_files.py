@@ -43,6 +43,6 @@ def test_read_from_open_pipe_times_out() -> None:
         with open(write_fd, "wb", buffering=0) as writer:
             writer.write(b"abc")
             with pytest.raises(CliError, match="timed out"):
-                list(input_files.iter_chunks(stream, 0.01))
+                list(input_files.iter_chunks(stream, timeout_s=0.01))
             writer.write(b"end")
-        assert list(input_files.iter_chunks(stream, 60)) == [b"end"]
+        assert list(input_files.iter_chunks(stream, timeout_s=60)) == [b"end"]

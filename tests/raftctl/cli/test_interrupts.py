@@ -36,7 +36,7 @@ app.main()
 
 def run_command(directory: Path, body: str, prelude: str = "") -> tuple[int, list[str]]:
     """Run a command implemented by `body`. Return its exit code and its output split into words."""
-    program = prelude + PROGRAM.format(body=indent(dedent(body), "    "))
+    program = dedent(prelude) + PROGRAM.format(body=indent(dedent(body), "    "))
     result = subprocess.run(
         [sys.executable, "-c", program],
         cwd=directory,
@@ -51,21 +51,39 @@ def run_command(directory: Path, body: str, prelude: str = "") -> tuple[int, lis
 
 def test_interrupt_is_deferred_until_import_completes(tmp_path: Path) -> None:
     """The protobuf C extension crashes if KeyboardInterrupt is raised while it creates a message class."""
-    (tmp_path / "outer.py").write_text("import inner; print('outer')")
-    (tmp_path / "inner.py").write_text("from __main__ import ctrl_c; ctrl_c(); print('inner')")
-    assert run_command(tmp_path, "import outer; print('unreachable')") == (
-        ExitCode.INTERRUPTED,
-        ["inner", "outer"],
-    )
+    outer = """
+        import inner
+        print("outer")
+    """
+    inner = """
+        from __main__ import ctrl_c
+        ctrl_c()
+        print("inner")
+    """
+    (tmp_path / "outer.py").write_text(dedent(outer))
+    (tmp_path / "inner.py").write_text(dedent(inner))
+    body = """
+        import outer
+        print("unreachable")
+    """
+    assert run_command(tmp_path, body) == (ExitCode.INTERRUPTED, ["inner", "outer"])
 
 
 def test_interrupt_before_dispatch_prints_no_traceback(tmp_path: Path) -> None:
-    prelude = "from raftctl.cli import dispatch; dispatch.GlobalOptions = lambda arguments: ctrl_c()"
+    prelude = """
+        from raftctl.cli import dispatch
+        dispatch.GlobalOptions = lambda arguments: ctrl_c()
+    """
     assert run_command(tmp_path, "print('unreachable')", prelude) == (ExitCode.INTERRUPTED, [])
 
 
 def test_interrupt_survives_failed_import(tmp_path: Path) -> None:
-    (tmp_path / "optional.py").write_text("from __main__ import ctrl_c; ctrl_c(); raise ImportError")
+    module = """
+        from __main__ import ctrl_c
+        ctrl_c()
+        raise ImportError
+    """
+    (tmp_path / "optional.py").write_text(dedent(module))
     body = """
         try:
             import optional
@@ -76,7 +94,13 @@ def test_interrupt_survives_failed_import(tmp_path: Path) -> None:
 
 
 def test_second_interrupt_aborts_hanging_import(tmp_path: Path) -> None:
-    (tmp_path / "slow.py").write_text("from __main__ import ctrl_c; ctrl_c(); ctrl_c(); print('unreachable')")
+    module = """
+        from __main__ import ctrl_c
+        ctrl_c()
+        ctrl_c()
+        print("unreachable")
+    """
+    (tmp_path / "slow.py").write_text(dedent(module))
     body = """
         try:
             import slow
@@ -87,7 +111,11 @@ def test_second_interrupt_aborts_hanging_import(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("after_s", "expected"), [(0.001, ["cancelled", "coroutine", "command"]), (1.0, ["cancelled"])]
+    ("after_s", "expected"),
+    [
+        pytest.param(0.001, ["cancelled", "coroutine", "command"], id="duplicate is ignored"),
+        pytest.param(1.0, ["cancelled"], id="second Ctrl-C aborts"),
+    ],
 )
 def test_repeated_signal_is_debounced_during_cleanup(
     after_s: float, expected: list[str], tmp_path: Path
@@ -152,5 +180,8 @@ def test_ignored_sigint_stays_ignored(tmp_path: Path) -> None:
         run(wait())
         ctrl_c()
     """
-    prelude = "import signal; signal.signal(signal.SIGINT, signal.SIG_IGN)"
+    prelude = """
+        import signal
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+    """
     assert run_command(tmp_path, body, prelude) == (0, [])

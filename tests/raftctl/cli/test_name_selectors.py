@@ -13,6 +13,10 @@ from raftd.scheduler.reads import queries
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 
+# Options for `submit_named`.
+TASK = ""
+JOB = "--array 1-2"
+
 
 def submit_named(cli: CliRunner, *options: str) -> None:
     """Submit one task or job named `x` for each string of extra options."""
@@ -22,15 +26,14 @@ def submit_named(cli: CliRunner, *options: str) -> None:
 
 def resolve_dependencies(cli: CliRunner, selector: str) -> dict[str, str]:
     cli("submit", "noop", "--after", selector)
-    return {
-        dependency["id"]: dependency["condition"]
-        for dependency in cli("task", "info", "last", "-o", "json").json()["after"]
-    }
+    task = cli("task", "info", "last", "-o", "json").json()
+    return {dependency["id"]: dependency["condition"] for dependency in task["after"]}
 
 
 def test_wait_and_after_reject_ambiguous_name(cli: CliRunner, cluster: ThreadedCluster) -> None:
-    submit_named(cli, "--array 1-2", "", "")
+    submit_named(cli, JOB, TASK, TASK)
     cluster.finish_task("t4", inline=b"new")
+
     for command in (
         "wait x",
         "job wait x",
@@ -43,18 +46,25 @@ def test_wait_and_after_reject_ambiguous_name(cli: CliRunner, cluster: ThreadedC
         assert result.code == ExitCode.REJECTED, command
         assert "j1,t3,t4" in result.err, command
 
+    # `result` uses the newest match and mentions the others.
     result = cli("result", "x")
     assert result.out == "new"
     assert "j1 t3" in result.err
 
+    # The name is unambiguous once all matches have finished.
     cli("cancel", "x")
     assert cli("wait", "x").code == 0
 
 
 def test_ambiguous_name_hint_lists_all_matches(cli: CliRunner) -> None:
-    submit_named(cli, *[""] * 7)
-    command = cli("wait", "x").err.rpartition("raftctl ")[2]
-    assert len(cli(*command.split()).out.split()) == 7
+    match_count = 7
+    for _ in range(match_count):
+        submit_named(cli, TASK)
+
+    _, _, suggested_command = cli("wait", "x").err.rpartition("raftctl ")
+    listed_ids = cli(*suggested_command.split()).out.split()
+
+    assert len(listed_ids) == match_count
 
 
 @pytest.mark.parametrize("page_size", [1, 100])
@@ -62,11 +72,15 @@ def test_mutating_commands_apply_to_all_unfinished_matches(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, page_size: int
 ) -> None:
     monkeypatch.setattr(queries, "MAX_SCANNED", page_size)
-    submit_named(cli, "--array 1-2", "", "")
+    submit_named(cli, JOB, TASK, TASK)
     cluster.finish_task("t4")
+
     for command in ("task priority x 3", "pause x", "resume x", "cancel x"):
         result = cli(*command.split(), "-q")
-        assert (result.code, result.out) == (0, "j1\nt3\n"), command
+        assert result.code == 0, command
+        assert result.out == "j1\nt3\n", command
+
+    # With no unfinished match left, the name means the newest task.
     assert cli("cancel", "x", "-q").out == "t4\n"
 
 
@@ -82,13 +96,14 @@ async def test_cancel_sends_dependents_first_and_running_work_last(cluster: Thre
             await client.submit(Submission("noop", name="x", after=after))
         cluster.start_task("t2")
         await selectors.cancel(client, ["x"], send)
+
     assert sent == ["t3", "t1", "t2"]
     assert cluster.rpc_count("ResolveName") == 1
 
 
-@pytest.mark.parametrize(("options", "older"), [("", "t1"), ("--array 1-2", "j1")])
+@pytest.mark.parametrize(("options", "older"), [(TASK, "t1"), (JOB, "j1")])
 def test_retrying_older_submission_makes_name_ambiguous(cli: CliRunner, options: str, older: str) -> None:
-    submit_named(cli, options, "")
+    submit_named(cli, options, TASK)
     cli("cancel", "x")
     cli("retry", older)
     assert cli("wait", "x").code == ExitCode.REJECTED
@@ -99,6 +114,7 @@ def test_schedule_and_its_run_are_not_ambiguous(cli: CliRunner) -> None:
     submit_named(cli, "--cron @yearly")
     cli("retry", "x")
     submit_named(cli, "--cron @yearly --replace")
+
     assert cli("wait", "x", "--timeout", "10ms").code == ExitCode.WAIT_TIMED_OUT
     assert cli("cancel", "x", "-q").out == "t2\nt3\n"
     assert cli("wait", "x", "-o", "name").out == "t2\n"
@@ -116,11 +132,12 @@ def test_only_read_commands_resolve_other_owners_names(cli: CliRunner, cluster: 
 def test_resubmitted_name_is_usable_while_the_cancelled_task_stops(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    submit_named(cli, "")
+    submit_named(cli, TASK)
     cluster.start_task("t1")
     monkeypatch.setattr(cluster.nodes["n1"].slots, "stop", lambda *_, **__: None)
     cli("cancel", "x")
-    submit_named(cli, "")
+    submit_named(cli, TASK)
+
     assert resolve_dependencies(cli, "x") == {"t2": "ok"}
     assert cli("task", "list", "--state", "running", "-q").out == "t1\n"
 
@@ -128,10 +145,11 @@ def test_resubmitted_name_is_usable_while_the_cancelled_task_stops(
 def test_wait_warns_about_older_failure_and_stale_match(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(selectors, "AGE_WARNING_MS", -60_000)
-    submit_named(cli, "", "")
+    monkeypatch.setattr(selectors, "AGE_WARNING_MS", -60_000)  # every match counts as stale
+    submit_named(cli, TASK, TASK)
     cluster.finish_task("t1", pb.TASK_STATE_FAILED)
     cluster.finish_task("t2")
+
     result = cli("wait", "x")
     assert result.code == 0
     assert "ignoring t1" in result.err
@@ -139,21 +157,25 @@ def test_wait_warns_about_older_failure_and_stale_match(
 
 
 def make_attempt_client(cluster: ThreadedCluster, task_id: str) -> Client:
-    return Client(replace(cluster.endpoints, token=cluster.start_task(task_id).credentials["RAFTCTL_TOKEN"]))
+    token = cluster.start_task(task_id).credentials["RAFTCTL_TOKEN"]
+    return Client(replace(cluster.endpoints, token=token))
 
 
-@pytest.mark.parametrize("options", ["", "--array 1-2"])
+@pytest.mark.parametrize("options", [TASK, JOB], ids=["task", "job"])
 def test_task_cannot_wait_for_itself(cli: CliRunner, cluster: ThreadedCluster, options: str) -> None:
     submit_named(cli, options)
     with make_attempt_client(cluster, "t1") as client:
         for wait in (client.wait, client.wait_job, client.result):
             with pytest.raises(InvalidRequest, match="itself"):
                 wait("x")
-        assert client.task(client.submit(Submission("noop", after="x"))).waiting_for
+
+        # It can still submit a task that runs after it.
+        dependent = client.submit(Submission("noop", after="x"))
+        assert client.task(dependent).waiting_for
 
 
 def test_task_can_wait_for_a_child_with_its_own_name(cli: CliRunner, cluster: ThreadedCluster) -> None:
-    submit_named(cli, "")
+    submit_named(cli, TASK)
     with make_attempt_client(cluster, "t1") as client:
         client.submit(Submission("noop", name="x"))
         cluster.finish_task("t2")
@@ -161,18 +183,27 @@ def test_task_can_wait_for_a_child_with_its_own_name(cli: CliRunner, cluster: Th
 
 
 def test_sdk_resolves_names_like_the_cli(cli: CliRunner, cluster: ThreadedCluster) -> None:
-    submit_named(cli, "--array 1-2", "")
+    submit_named(cli, JOB, TASK)
     cluster.finish_task("t3", inline=b"new")
     with Client(cluster.endpoints) as client:
+        # `result` uses the newest match, which must be a task.
         with pytest.warns(UserWarning, match="only t3"):
             assert client.result("x") == b"new"
         with pytest.raises(InvalidRequest, match="is a job"):
             client.result("j1")
+
+        # Waits and dependencies reject the ambiguous name.
         for wait in (client.wait, client.wait_job):
             with pytest.raises(AmbiguousName, match="j1"):
                 wait("x")
         with pytest.raises(AmbiguousName, match="j1"):
             client.submit(Submission("noop", after="x"))
-        assert [(reply.id, reply.count) for reply in client.cancel("x")] == [("j1", 2)]
+
+        # `cancel` applies to the unfinished match.
+        [reply] = client.cancel("x")
+        assert reply.id == "j1"
+        assert reply.count == 2
+
+        # Now that all matches have finished, the name means the newest.
         for selector, ids in {"x": "t3", "j1": "t1 t2", "x,j1,t1": "t3 t1 t2"}.items():
             assert [task.task_id for task in client.wait(selector)] == ids.split()

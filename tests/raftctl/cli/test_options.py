@@ -11,6 +11,7 @@ from raftctl.cli import dispatch
 from raftctl.cli.options import GlobalOptions
 from raftctl.discovery import defaults
 from raftd.errors import ExitCode
+from raftd.tasks.runtime_env import RuntimeEnv
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 
@@ -35,10 +36,13 @@ def test_option_overrides_environment_and_config_file(
     monkeypatch.setenv("RAFTCTL_OUTPUT", "name")
     assert cli("task", "info", "t1").out == "t1\n"
     assert cli("task", "info", "t1", "-o", "json").json()["task_id"] == "t1"
+
+    # A command's own default and --timeout both override the configured timeout.
     assert GlobalOptions().timeout_s() == 30.0
-    assert GlobalOptions().timeout_s(60.0) == 60.0
+    assert GlobalOptions().timeout_s(default_s=60.0) == 60.0
     assert GlobalOptions(explicit_timeout_s=0.5).timeout_s() == 0.5
 
+    # The configured cluster applies once no variable selects another.
     monkeypatch.delenv("RAFTCTL_JOIN_FILE")
     assert GlobalOptions().cluster_name() == "test"
 
@@ -90,10 +94,12 @@ def test_cluster_use_accepts_join_file(
     assert dispatch.run(["cluster", "use", file.name]) == 0
     assert dispatch.run(["cluster", "use", "missing.join"]) != 0
 
+    # The selection works from any directory, but the cluster is not local.
     monkeypatch.chdir(tmp_path)
     assert dispatch.run(["submit", "noop"]) == 0
     assert dispatch.run(["cluster", "down"]) == ExitCode.USAGE
 
+    # The environment overrides the selection.
     monkeypatch.setenv("RAFTCTL_CLUSTER", "other")
     assert GlobalOptions().cluster_name() == "other"
 
@@ -101,24 +107,36 @@ def test_cluster_use_accepts_join_file(
 def test_task_defaults_apply_per_cluster_and_kind(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    def submit(line: str) -> tuple[str, bool]:
-        """Return the submitted task's working directory, and whether it inherits RATE."""
+    def submit(line: str) -> RuntimeEnv:
         result = cli("-q", *line.split())
         assert result.code == 0, result.err
-        runtime_env = cluster.runtime_env(result.out.strip())
-        return runtime_env.cwd, b"RATE" in runtime_env.env
+        return cluster.runtime_env(result.out.strip())
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RATE", "1")
     Path("task.json").write_text('{"kind": "shell", "args": ["true"]}')
     table = 'cwd = "."\ninherit_env = ["NOT_SET", "RATE"]\n'
-    write_config(f'["~/other.join"]\n{table}[default]\n{table}')
 
-    assert submit("submit shell true") == ("", False)
+    # The defaults of other clusters do not apply.
+    write_config(f'["~/other.join"]\n{table}[default]\n{table}')
+    runtime_env = submit("submit shell true")
+    assert runtime_env.cwd == ""
+    assert b"RATE" not in runtime_env.env
+
+    # Those of the selected cluster do.
     defaults.config_file().write_text(f'["{os.environ["RAFTCTL_JOIN_FILE"]}"]\n{table}')
-    assert submit("submit shell true") == submit("submit --file task.json") == (str(tmp_path), True)
+    for line in ("submit shell true", "submit --file task.json"):
+        runtime_env = submit(line)
+        assert runtime_env.cwd == str(tmp_path)
+        assert b"RATE" in runtime_env.env
+
+    # Options that imply a private directory override only `cwd`.
     for option in ("--cwd private", "--in task.json", "--out result"):
-        assert submit(f"submit {option} shell true") == ("", True)
+        runtime_env = submit(f"submit {option} shell true")
+        assert runtime_env.cwd == ""
+        assert b"RATE" in runtime_env.env
+
+    # A kind without a runtime environment ignores the defaults.
     assert cli("submit", "noop").code == 0
 
 
@@ -129,6 +147,8 @@ def test_write_setting_follows_symlink(tmp_path: Path, monkeypatch: pytest.Monke
     dotfile.write_text("# mine\n")
     link.parent.mkdir(exist_ok=True)
     link.symlink_to(dotfile)
+
     defaults.write_setting("cluster", "staging")
+
     assert link.is_symlink()
     assert dotfile.read_text() == '# mine\ncluster = "staging"\n'

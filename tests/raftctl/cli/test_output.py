@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import textwrap
 from collections.abc import Callable
 from pathlib import Path
 from typing import TextIO
@@ -21,7 +22,12 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.terminal import is_control, on_terminal
 from tests.support.waiting import wait_until
 
+TIMEOUT_S = 10
 HOSTILE = "\x1b[2J\x9b31m\r\n\t\u202e[red]"
+
+
+def control_characters(text: str) -> list[str]:
+    return [character for character in text if character != "\n" and is_control(character)]
 
 
 def test_task_fields_are_escaped_in_all_output(cli: CliRunner, cluster: ThreadedCluster) -> None:
@@ -51,10 +57,12 @@ def test_task_fields_are_escaped_in_all_output(cli: CliRunner, cluster: Threaded
         result = cli(*argv)
         text = result.out + result.err
         assert text
-        assert not [character for character in text.replace("\n", "") if is_control(character)], argv
+        assert not control_characters(text), argv
 
+    # JSON preserves the original text.
     value = cli("task", "info", "t1", "-o", "json").json()
-    assert (value["args"], value["reason"]) == (["echo", HOSTILE], HOSTILE)
+    assert value["args"] == ["echo", HOSTILE]
+    assert value["reason"] == HOSTILE
     assert cli("-o", "json", "task", "list").json()[1]["name"] == HOSTILE
 
 
@@ -66,7 +74,7 @@ def test_error_messages_are_escaped(cli: CliRunner, monkeypatch: pytest.MonkeyPa
     for argv in (("task", "info", "t1"), ("task", "info", "t1", "-v")):
         err = cli(*argv).err
         assert r"no task \x1b[2J\x9b31m" in err
-        assert not [character for character in err.replace("\n", "") if is_control(character)]
+        assert not control_characters(err)
 
 
 # --- full disks and closed pipes --------------------------------------------------------------------------------------
@@ -141,14 +149,13 @@ def test_stdout_write_failure_exits_with_error(
         patch.setattr(sys, "stdout", out)
         result = cli(*argv)
 
-    assert (result.code, result.err.splitlines()[0]) == (
-        ExitCode.ERROR,
-        "error: standard output: No space left on device",
-    )
+    assert result.code == ExitCode.ERROR
+    assert result.err.splitlines()[0] == "error: standard output: No space left on device"
 
     with monkeypatch.context() as patch, open_closed_pipe() as out:
         patch.setattr(sys, "stdout", out)
-        assert cli(*argv) == CommandResult(1, "", ""), "a closed pipe needs no error message"
+        # A closed pipe needs no error message.
+        assert cli(*argv) == CommandResult(code=ExitCode.ERROR, out="", err="")
 
 
 def test_full_stderr_does_not_fail_command(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -170,12 +177,13 @@ async def test_screen_rewrites_only_changed_lines(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr("raftctl.commands.status.terminal._has_keyboard", lambda: False)
     with on_terminal(monkeypatch) as terminal, AlternateScreen(on_invalidate=lambda: None) as screen:
         screen.draw([Text("leader n1"), Text("3 pending")])
-        wait_until(lambda: "3 pending" in terminal.text(), 10, "the first frame")
+        wait_until(lambda: "3 pending" in terminal.text(), TIMEOUT_S, "the first frame")
+
         before = len(terminal.text())
         screen.draw([Text("leader n1"), Text("2 pending")])
-        wait_until(lambda: "2 pending" in terminal.text(), 10, "the second frame")
+        wait_until(lambda: "2 pending" in terminal.text(), TIMEOUT_S, "the second frame")
         assert "leader" not in terminal.text()[before:]
-    assert terminal.text().count("2 pending") == 1, "the frame is not printed again on exit"
+    assert terminal.text().count("2 pending") == 1  # the frame is not printed again on exit
 
 
 @pytest.mark.ci
@@ -190,6 +198,9 @@ async def test_screen_rewrites_only_changed_lines(monkeypatch: pytest.MonkeyPatc
     ],
 )
 def test_explicit_c_locale_disables_unicode(variables: dict[str, str], expected: bool) -> None:
-    script = "from raftctl.cli import output; print(output.supports_unicode(output.make_console()))"
+    script = textwrap.dedent("""
+        from raftctl.cli import output
+        print(output.supports_unicode(output.make_console()))
+    """)
     stdout = subprocess.check_output([sys.executable, "-c", script], env=variables, text=True)
     assert stdout.strip() == str(expected)

@@ -40,6 +40,7 @@ def test_help_describes_every_command_with_common_ones_first(
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     _, out, _ = invoke(capsys, "--help")
+
     assert len(out.splitlines()) <= 50
     commands = re.findall(r"^  (\w+)  ", out, re.MULTILINE)
     assert commands[:6] == ["run", "status", "logs", "wait", "cancel", "retry"]
@@ -53,10 +54,12 @@ def test_every_command_has_a_help_text(
     monkeypatch.setenv("COLUMNS", "80")
     for command in root.COMMANDS:
         code, out, err = invoke(capsys, command, "--help")
-        assert (code, err) == (0, ""), command
+        assert code == 0, command
+        assert err == "", command
         assert out.startswith(f"Usage: raftctl {command}")
         assert "raftctl --help" in out, "help must point to the global options"
-        truncated = [line for line in out.partition("Commands:")[2].splitlines() if line.endswith("...")]
+        _, _, summaries = out.partition("Commands:")
+        truncated = [line for line in summaries.splitlines() if line.endswith("...")]
         assert not truncated, "command summaries must fit on one line"
 
 
@@ -80,7 +83,8 @@ def test_global_options_are_accepted_everywhere(
 
 def test_global_options_are_accepted_between_group_and_command(capsys: pytest.CaptureFixture[str]) -> None:
     code, out, _ = invoke(capsys, "cluster", "-o", "json", "list")
-    assert (code, out) == (0, "[]\n")
+    assert code == 0
+    assert out == "[]\n"
 
 
 @pytest.mark.parametrize(
@@ -123,7 +127,8 @@ def test_usage_errors_have_at_most_three_lines(
 
 def test_unknown_cluster_exits_with_not_found(capsys: pytest.CaptureFixture[str]) -> None:
     code, out, err = invoke(capsys, "status", "-c", "nobody")
-    assert (code, out) == (ExitCode.NOT_FOUND, "")
+    assert code == ExitCode.NOT_FOUND
+    assert out == ""
     assert "'nobody'" in err
 
 
@@ -236,6 +241,9 @@ def test_cluster_selection_precedence(monkeypatch: pytest.MonkeyPatch, tmp_path:
     with pytest.raises(UsageError, match="RAFTCTL_ADDRESS selects"):
         global_options.cluster_name()
 
+
+def test_cluster_name_cannot_be_a_path() -> None:
+    global_options = options.GlobalOptions()
     global_options.set_option("cluster", "../etc")
     with pytest.raises(InvalidRequest, match="invalid cluster name"):
         global_options.cluster_name()
@@ -276,26 +284,42 @@ main()
     result = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, env=environment, check=False
     )
-    assert (result.returncode, result.stdout, result.stderr) == (code, "", "")
+    assert result.returncode == code
+    assert result.stdout == ""
+    assert result.stderr == ""
 
 
 @pytest.mark.parametrize(
     ("file", "content", "argv", "message"),
     [
-        (
+        pytest.param(
             "tasks.json",
             b"\xff\xfe",
             ("submit", "--file", "tasks.json"),
             "tasks.json is not UTF-8 text: byte 1 is invalid",
+            id="not UTF-8",
         ),
-        ("tasks.json", b"[" * 100_000, ("submit", "--file", "tasks.json"), "is nested too deeply"),
-        (
+        pytest.param(
+            "tasks.json",
+            b"[" * 100_000,
+            ("submit", "--file", "tasks.json"),
+            "is nested too deeply",
+            id="deep nesting",
+        ),
+        pytest.param(
             "tasks.json",
             b'{"kind": "noop", "request_id": ""}',
             ("submit", "--file", "tasks.json"),
             "key request_id",
+            id="empty request id",
         ),
-        ("raftctl/config.toml", b"\xff\xfe", ("status",), "config.toml is not valid TOML"),
+        pytest.param(
+            "raftctl/config.toml",
+            b"\xff\xfe",
+            ("status",),
+            "config.toml is not valid TOML",
+            id="invalid config",
+        ),
     ],
 )
 def test_malformed_file_is_a_usage_error(
@@ -312,7 +336,8 @@ def test_malformed_file_is_a_usage_error(
     Path(file).parent.mkdir(exist_ok=True)
     Path(file).write_bytes(content)
     code, out, err = invoke(capsys, *argv)
-    assert (code, out) == (ExitCode.USAGE, "")
+    assert code == ExitCode.USAGE
+    assert out == ""
     assert message in err
 
 
@@ -325,7 +350,8 @@ def test_missing_home_directory_suggests_xdg_variable(
     monkeypatch.delenv("XDG_STATE_HOME")
     monkeypatch.setattr(Path, "home", fail)
     code, _, err = invoke(capsys, "status")
-    assert (code, err.splitlines()[1]) == (ExitCode.ERROR, "try: set XDG_STATE_HOME")
+    assert code == ExitCode.ERROR
+    assert err.splitlines()[1] == "try: set XDG_STATE_HOME"
 
 
 @pytest.mark.parametrize(
@@ -344,7 +370,8 @@ def test_missing_home_directory_suggests_xdg_variable(
 def test_empty_option_is_rejected(argv: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
     """An empty option usually comes from a shell variable that is not set. It must not select everything."""
     code, out, err = invoke(capsys, *argv)
-    assert (code, out) == (ExitCode.USAGE, "")
+    assert code == ExitCode.USAGE
+    assert out == ""
     assert " is empty\ntry: omit --" in err
 
 

@@ -18,16 +18,16 @@ class Resolution(NamedTuple):
 
 
 RESOLUTIONS = {
-    "t2": Resolution("t2", "t2", "j1"),
-    "j1": Resolution("t2 t3", "j1", "j1"),
-    "2": Resolution("t2", "t2", "j2"),
-    "t1-t3": Resolution("t1 t2 t3", "t1 t2 t3", "t1 j1"),
-    "j1-2": Resolution("t2 t3 t5 t6", "j1 j2", "j1 j2"),
-    "solo": Resolution("t1", "t1", "t1"),
-    "map": Resolution("t2 t3", "j1", "j1"),
-    "last": Resolution("t5 t6", "j2", "j2"),
-    "t1,map,t4,solo": Resolution("t1 t2 t3 t4", "t1 j1 t4", "t1 j1 t4"),
-    "t1,map:any": Resolution("t4", "t4", "t4"),  # the name of t4
+    "t2": Resolution(tasks="t2", both="t2", jobs="j1"),
+    "j1": Resolution(tasks="t2 t3", both="j1", jobs="j1"),
+    "2": Resolution(tasks="t2", both="t2", jobs="j2"),
+    "t1-t3": Resolution(tasks="t1 t2 t3", both="t1 t2 t3", jobs="t1 j1"),
+    "j1-2": Resolution(tasks="t2 t3 t5 t6", both="j1 j2", jobs="j1 j2"),
+    "solo": Resolution(tasks="t1", both="t1", jobs="t1"),
+    "map": Resolution(tasks="t2 t3", both="j1", jobs="j1"),
+    "last": Resolution(tasks="t5 t6", both="j2", jobs="j2"),
+    "t1,map,t4,solo": Resolution(tasks="t1 t2 t3 t4", both="t1 j1 t4", jobs="t1 j1 t4"),
+    "t1,map:any": Resolution(tasks="t4", both="t4", jobs="t4"),  # the name of t4
 }
 JOB_TASKS = {"j1": "t2 t3", "j2": "t5 t6"}
 
@@ -58,17 +58,21 @@ def get_event_task_ids(cli: CliRunner, line: str) -> str:
 
 @pytest.mark.ci
 def test_selectors_resolve_consistently_across_commands(cli: CliRunner) -> None:
+    # Only pending tasks can change their priority.
     for selector, expected in RESOLUTIONS.items():
         assert get_ids(cli, f"task priority {selector} 5") == expected.both, selector
 
+    # Finish all tasks, so that no command blocks.
     cli("cancel", "all")
     for selector, expected in RESOLUTIONS.items():
         for command in ("task info", "task list", "wait"):
             assert get_ids(cli, f"{command} {selector}") == expected.tasks, (command, selector)
+
         explanations = get_json_rows(cli, f"task explain {selector}")
         assert " ".join(row["task_id"] for row in explanations) == expected.tasks, selector
         assert get_event_task_ids(cli, f"events --task {selector}") == expected.tasks, selector
         assert get_ids(cli, f"cancel {selector}") == expected.both, selector
+
         assert get_ids(cli, f"job info {selector}") == expected.jobs, selector
         job_task_ids = " ".join(JOB_TASKS.get(ident, ident) for ident in expected.jobs.split())
         assert get_ids(cli, f"job wait {selector}") == job_task_ids, selector
@@ -77,11 +81,18 @@ def test_selectors_resolve_consistently_across_commands(cli: CliRunner) -> None:
 
 def test_logs_result_purge_and_retry_accept_selector_lists(cli: CliRunner) -> None:
     cli("cancel", "all")
-    assert [line.split()[0] for line in cli("logs", "solo,t4").err.splitlines()] == ["t1", "t4"]
+
+    notes = cli("logs", "solo,t4").err.splitlines()
+    assert [note.split()[0] for note in notes] == ["t1", "t4"]
+
     assert cli("result", "map,t4").err.startswith("error: t2 and 2 other tasks have no result")
-    assert get_json_rows(cli, "task purge t4,last")[0]["purged"] >= 3
+
+    report = get_json_rows(cli, "task purge t4,last")[0]
+    assert report["purged"] >= 3  # t4 and the two tasks of j2
     assert get_ids(cli, "task list") == "t1 t2 t3"
-    assert [row["id"] for row in get_json_rows(cli, "retry solo,map")] == ["t1", "j1"]
+
+    retried = get_json_rows(cli, "retry solo,map")
+    assert [row["id"] for row in retried] == ["t1", "j1"]
 
 
 def test_job_cancel_does_not_expand_task_to_its_job(cli: CliRunner) -> None:
@@ -143,5 +154,6 @@ def test_wait_warns_about_purged_tasks(cli: CliRunner) -> None:
     cli("cancel", "j1")
     cli("task", "purge", "t2")
     result = cli("wait", "j1", "-o", "name")
-    assert (result.code, result.out) == (ExitCode.TASK_FAILED, "t3\n")
+    assert result.code == ExitCode.TASK_FAILED
+    assert result.out == "t3\n"
     assert "only 1 of the 2 tasks of j1" in result.err

@@ -20,14 +20,16 @@ from tests.raftctl.harness.faults import Failure
 
 pytestmark = pytest.mark.cluster(3)
 
-NEW_MEMBER = ("n4", "00000000000000d4", "127.0.0.1:9")
+NEW_MEMBER = ("n4", "00000000000000d4", "127.0.0.1:9")  # name, store id, address
 
 
 async def test_membership_is_read_from_leader(cluster: ThreadedCluster) -> None:
     cluster.make_leader("n2")
     async with make_client(cluster) as client:
         membership = await client.admin.members()
-        assert (membership.served_by, membership.is_leader, membership.joint) == ("n2", True, False)
+        assert membership.served_by == "n2"
+        assert membership.is_leader
+        assert membership.joint is False
         assert [member.role for member in membership.members] == ["voter"] * 3
 
 
@@ -42,21 +44,24 @@ async def test_leader_is_discovered_from_single_address(cluster: ThreadedCluster
     follower = cluster.nodes["n3"]
     async with AsyncClient(Endpoints((("", follower.address),), cluster.token, CERTIFICATES)) as client:
         membership = await client.admin.members()
-        assert (membership.served_by, membership.is_leader) == ("n1", True)
+        assert membership.served_by == "n1"
+        assert membership.is_leader
 
 
 async def test_node_with_stale_addresses_is_reported_once(cluster: ThreadedCluster) -> None:
     stale = (("n2", "127.0.0.1:1"), ("n2", "127.0.0.1:2"))
 
-    async def find_unresponsive() -> tuple[tuple[str, ...], ...]:
+    async def assert_unresponsive(expected: tuple[str, ...]) -> None:
         endpoints = replace(cluster.endpoints, addresses=(*stale, *cluster.endpoints.addresses))
         async with AsyncClient(endpoints) as client:
             _, failed_probes = await diagnostics.probe_nodes(client)
-            return failed_probes, (await diagnostics.cluster_view(client)).unresponsive
+            view = await diagnostics.cluster_view(client)
+        assert failed_probes == expected
+        assert view.unresponsive == expected
 
-    assert await find_unresponsive() == ((), ())
+    await assert_unresponsive(expected=())
     cluster.stop("n2")
-    assert await find_unresponsive() == (("n2",), ("n2",))
+    await assert_unresponsive(expected=("n2",))
 
 
 @pytest.mark.cluster(1)
@@ -64,7 +69,8 @@ async def test_replaced_member_in_stale_join_file_is_ignored(cluster: ThreadedCl
     endpoints = replace(cluster.endpoints, addresses=(("old", "127.0.0.1:1"), *cluster.endpoints.addresses))
     async with AsyncClient(endpoints) as client:
         view = await diagnostics.cluster_view(client)
-        assert (view.unresponsive, is_degraded(diagnose(view))) == ((), False)
+        assert view.unresponsive == ()
+        assert is_degraded(diagnose(view)) is False
 
 
 async def test_change_is_retried_if_it_had_no_effect(cluster: ThreadedCluster) -> None:
@@ -86,6 +92,7 @@ async def test_change_waits_for_pending_change_until_timeout(cluster: ThreadedCl
         with pytest.raises(errors.ChangePending, match="n9 is being added"):
             await admin_steps.add_member(client, *NEW_MEMBER, timeout=1.0)
 
+        # Once the pending change completes, the retry gets its own response.
         cluster.fail_rpcs("AddMember", None)
         cluster.nodes["n1"].failures["AddMember"] = [Failure("change_pending"), Failure("invalid_change")]
         with pytest.raises(errors.InvalidChange):
@@ -104,7 +111,7 @@ async def test_non_retryable_error_is_raised_immediately(cluster: ThreadedCluste
 
 
 @pytest.mark.parametrize(
-    "failure", [Failure("outcome_unknown", after_applying=True), Failure("", after_applying=True)]
+    "failure", [Failure("outcome_unknown", after_applying=True), Failure(code="", after_applying=True)]
 )
 @pytest.mark.cluster(2)
 async def test_change_is_not_retried_after_lost_response(cluster: ThreadedCluster, failure: Failure) -> None:
@@ -138,7 +145,7 @@ async def test_unknown_outcome_suggests_command_to_verify(
 @pytest.mark.parametrize(("rpc", "method"), [("GetSettings", "settings"), ("ListInvitations", "invitations")])
 @pytest.mark.cluster(1)
 async def test_read_is_retried_after_lost_response(cluster: ThreadedCluster, rpc: str, method: str) -> None:
-    cluster.nodes["n1"].failures[rpc] = [Failure("", after_applying=True)]
+    cluster.nodes["n1"].failures[rpc] = [Failure(code="", after_applying=True)]
     async with make_client(cluster) as client:
         await getattr(client.admin, method)()
     assert cluster.nodes["n1"].rpc_counts[rpc] == 2
@@ -162,7 +169,9 @@ async def test_change_without_quorum_raises_no_quorum(cluster: ThreadedCluster) 
 
 async def test_leadership_transfers_to_named_or_any_voter(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
-        assert (await client.admin.transfer_leadership("n3")).leader == "n3"
+        leadership = await client.admin.transfer_leadership("n3")
+        assert leadership.leader == "n3"
+
         leadership = await client.admin.transfer_leadership()
         assert leadership.leader in ("n1", "n2")
 
@@ -178,13 +187,16 @@ async def test_retry_near_deadline_gets_minimum_timeout(
     async def record_timeout(router: Router, address: str, rpc: Any, request: Any, timeout_s: float) -> Any:
         if isinstance(request, TransferLeadershipRequest):
             timeouts_s.append(timeout_s)
-        return await call_node(router, address, rpc, request, 30.0)
+        return await call_node(router, address, rpc, request, timeout_s=30.0)
 
     monkeypatch.setattr(Router, "call_node", record_timeout)
     cluster.clear_leader()
     async with make_client(cluster) as client:
         with pytest.raises(errors.NoLeader):
             await client._router.call_once(
-                lambda s: s.admin.TransferLeadership, TransferLeadershipRequest(), 0.5, "hint"
+                lambda stubs: stubs.admin.TransferLeadership,
+                TransferLeadershipRequest(),
+                timeout_s=0.5,
+                hint="hint",
             )
     assert all(retry_timeout_s >= 1.0 for retry_timeout_s in timeouts_s[1:])

@@ -4,6 +4,7 @@ import inspect
 import re
 import subprocess
 import sys
+import textwrap
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, assert_type
@@ -23,7 +24,11 @@ def test_misspelled_export_is_rejected() -> None:
 
 
 def test_errors_and_values_do_not_load_grpc() -> None:
-    program = "import sys; from raftctl import RaftdError, Submission, Task; assert 'grpc' not in sys.modules"
+    program = textwrap.dedent("""
+        import sys
+        from raftctl import RaftdError, Submission, Task
+        assert "grpc" not in sys.modules
+    """)
     subprocess.check_call([sys.executable, "-c", program])
 
 
@@ -31,10 +36,17 @@ def test_submission_accepts_plain_values() -> None:
     submission = Submission(
         "shell", ["cat", Path("a")], array=range(3), after=["t1", "j2:any"], outputs="a.png"
     )
-    assert assert_type(submission.array, ArrayRange | None) == ArrayRange(0, 2)
-    assert (submission.args, submission.outputs) == (("cat", "a"), ("a.png",))
+    assert assert_type(submission.array, ArrayRange | None) == ArrayRange(first_index=0, last_index=2)
+    assert submission.args == ("cat", "a")
+    assert submission.outputs == ("a.png",)
     assert submission.after == (Dependency("t1"), Dependency("j2", Condition.ANY))
+
+
+def test_paths_in_an_argument_tuple_become_strings() -> None:
     assert Submission("shell", (Path("a"),)).args == ("a",)
+
+
+def test_array_accepts_range_with_step() -> None:
     assert Submission("noop", array=range(1, 6, 2)).array == ArrayRange.of([1, 3, 5])
 
 
@@ -93,6 +105,11 @@ SCALAR_SAMPLES: list[tuple[object, str]] = [
 ]
 
 
+def pick_valid_value(parameter: inspect.Parameter, valid_values: dict[str, object]) -> object:
+    annotation = str(parameter.annotation)
+    return next(value for pattern, value in valid_values.items() if re.search(pattern, annotation))
+
+
 def invalid_calls(
     function: Callable[..., Any], valid_values: dict[str, object]
 ) -> Iterator[tuple[str, inspect.BoundArguments]]:
@@ -104,9 +121,7 @@ def invalid_calls(
         if parameter.kind is not parameter.VAR_KEYWORD
     ]
     required = {
-        parameter.name: next(
-            value for pattern, value in valid_values.items() if re.search(pattern, str(parameter.annotation))
-        )
+        parameter.name: pick_valid_value(parameter, valid_values)
         for parameter in parameters
         if parameter.default is parameter.empty and parameter.kind is not parameter.VAR_POSITIONAL
     }
@@ -146,9 +161,11 @@ def test_type_error_names_invalid_argument(cluster: ThreadedCluster, join_path: 
             methods = inspect.getmembers(owner, inspect.ismethod)
             functions += [method for name, method in methods if not name.startswith("_")]
 
-        calls = [
-            (function, *case) for function in functions for case in invalid_calls(function, valid_values)
-        ]
+        calls: list[tuple[Any, str, inspect.BoundArguments]] = []
+        for function in functions:
+            calls += [(function, name, bound) for name, bound in invalid_calls(function, valid_values)]
+
+        # `with_options` takes the options of `Submission` as keyword arguments.
         for name, bound in invalid_calls(Submission, valid_values):
             option = inspect.signature(client.with_options).bind(**{name: bound.arguments[name]})
             calls.append((client.with_options, name, option))

@@ -25,12 +25,12 @@ REQUIRED_ARGUMENTS = {"priority": 1, "name": "INT", "directory": "unused", "ids"
 
 def find_parameters(pattern: str) -> list[tuple[str, str]]:
     """Return the public methods and parameters whose ``name: annotation`` matches."""
-    return [
-        (method, name)
-        for method, function in inspect.getmembers(Client, inspect.isfunction)
-        for name, parameter in inspect.signature(function).parameters.items()
-        if not method.startswith("_") and re.search(pattern, str(parameter))
-    ]
+    matches = []
+    for method, function in inspect.getmembers(Client, inspect.isfunction):
+        for name, parameter in inspect.signature(function).parameters.items():
+            if not method.startswith("_") and re.search(pattern, str(parameter)):
+                matches.append((method, name))
+    return matches
 
 
 SELECTORS = find_parameters("Selector")
@@ -73,12 +73,13 @@ def test_all_selectors_have_the_same_outcome(
 
     def outcome(selector: object) -> str:
         try:
-            return re.sub(r"ReadInfo\(.*?\)|time_ms=\d+", "", repr(invoke(client, method, name, selector)))
+            result = invoke(client, method, name, selector)
+            return re.sub(r"ReadInfo\(.*?\)|time_ms=\d+", "", repr(result))  # these vary between reads
         except errors.RaftdError as error:
             return repr(error)
 
     expected = outcome("j1" if is_job else "t1")
-    assert cluster.rpc_count("ResolveName") == 0, "an id needs no lookup"
+    assert cluster.rpc_count("ResolveName") == 0  # an id needs no lookup
     for selector in (accepted, "x", "last", client.job("j1") if is_job else client.task("t1")):
         assert outcome(selector) == expected
 
@@ -129,11 +130,15 @@ def test_discovery_raises_public_errors(name: str, error_type: type[errors.Raftd
 
 
 def test_dependencies_and_futures_are_selectors(client: Client) -> None:
-    assert client.task(client.call(abs, 1)).task_id == "t1"
+    future = client.call(abs, 1)
+    assert client.task(future).task_id == "t1"
+
+    # Every way to submit resolves a name (t2) and a future (t3) in `after`.
     client.submit(Submission("noop", name="x"))
     submission = Submission("noop", after=["x:any", client.call(abs, 1)])
     submitted: list[Any] = [client.submit(submission), *client.submit_many([submission])]
     submitted.append(client.submit(Graph({"a": submission})))
+
     expected = (Dependency("t2", Condition.ANY), Dependency("t3"))
     assert [task.waiting_for for task in client.tasks(ids=submitted)] == [expected] * 3
 
@@ -148,7 +153,8 @@ def test_wait_timeout_is_picklable_timeout_error(client: Client) -> None:
     with pytest.raises(TimeoutError) as exc_info:
         client.wait(client.submit(Submission("noop")), timeout=0)
     copy = pickle.loads(pickle.dumps(exc_info.value))
-    assert (type(copy), vars(copy)) == (errors.WaitTimedOut, vars(exc_info.value))
+    assert type(copy) is errors.WaitTimedOut
+    assert vars(copy) == vars(exc_info.value)
 
 
 @pytest.mark.parametrize(("method", "name"), find_parameters(r"^(?!fn:).*Callable"))
@@ -205,8 +211,12 @@ async def test_callback_exceptions_are_unchanged(cluster: ThreadedCluster, clien
 @pytest.mark.usefixtures("task_runner")
 def test_done_callback_can_wait_for_another_call(cluster: ThreadedCluster, client: Client) -> None:
     results = queue.Queue[Fraction]()
+
+    def wait_for_another_call(_: object) -> None:
+        results.put(client.call(Fraction, 2).result())
+
     cluster.pause_scheduling()
-    client.call(Fraction, 1).add_done_callback(lambda _: results.put(client.call(Fraction, 2).result()))
+    client.call(Fraction, 1).add_done_callback(wait_for_another_call)
     cluster.resume_scheduling()
     assert results.get(timeout=TIMEOUT_S) == 2
 
@@ -215,12 +225,20 @@ def test_done_callback_can_wait_for_another_call(cluster: ThreadedCluster, clien
 @pytest.mark.parametrize(
     ("get_handle", "use"),
     [
-        (lambda client: client.admin, lambda admin: admin.members()),
-        (lambda client: client.blobs, lambda blobs: blobs.list()),
-        (lambda client: client.tasks(), list),
-        (lambda client: client.with_options(retries=1), lambda caller: caller.call(abs, 1).result()),
-        (lambda client: client.call(abs, 1), lambda future: future.result()),
-        (lambda client: client.with_options(name="x").map(abs, [1]), lambda futures: futures[0].result()),
+        pytest.param(lambda client: client.admin, lambda admin: admin.members(), id="admin"),
+        pytest.param(lambda client: client.blobs, lambda blobs: blobs.list(), id="blobs"),
+        pytest.param(lambda client: client.tasks(), list, id="iterator"),
+        pytest.param(
+            lambda client: client.with_options(retries=1),
+            lambda caller: caller.call(abs, 1).result(),
+            id="caller",
+        ),
+        pytest.param(lambda client: client.call(abs, 1), lambda future: future.result(), id="future"),
+        pytest.param(
+            lambda client: client.with_options(name="x").map(abs, [1]),
+            lambda futures: futures[0].result(),
+            id="named map",
+        ),
     ],
 )
 def test_unreferenced_client_closes_after_last_use(
@@ -242,10 +260,10 @@ def test_unreferenced_client_closes_after_last_use(
 
 def test_multiprocessing_lock_error_suggests_manager() -> None:
     with pytest.raises(RuntimeError, match=r"RLock .*Manager"):
-        pickling.dump_call(print, (multiprocessing.get_context("fork").RLock(),), {})
+        pickling.dump_call(print, args=(multiprocessing.get_context("fork").RLock(),), kwargs={})
 
 
 def test_fractional_gpu_requests_round_down() -> None:
     for n in range(1, 1001):
-        assert new_resources("", 1 / n, {}).milli_gpus == 1000 // n
-        assert new_resources("", n / 1000, {}).milli_gpus == n
+        assert new_resources(mem="", gpus=1 / n, limits={}).milli_gpus == 1000 // n
+        assert new_resources(mem="", gpus=n / 1000, limits={}).milli_gpus == n

@@ -18,13 +18,15 @@ from tests.raftctl.harness.cluster import ThreadedCluster
     "cls", [Client, raftctl.AsyncClient, Administration, RaftExecutor, raftctl.Future, raftctl.LocalCluster]
 )
 def test_duration_parameters_have_no_suffix_and_accept_a_timedelta(cls: type) -> None:
-    durations = [
-        (name, parameter)
-        for name, method in inspect.getmembers(cls, inspect.isfunction)
-        if name == "__init__" or not name.startswith("_")
-        for parameter in inspect.signature(method).parameters.values()
-        if re.search(r"_m?s$|timeout|seconds|deadline|duration|max_age|older_than|time_limit", parameter.name)
-    ]
+    duration_name = re.compile(r"_m?s$|timeout|seconds|deadline|duration|max_age|older_than|time_limit")
+    durations: list[tuple[str, inspect.Parameter]] = []
+    for name, method in inspect.getmembers(cls, inspect.isfunction):
+        if name == "__init__" or not name.startswith("_"):
+            parameters = inspect.signature(method).parameters.values()
+            durations += [
+                (name, parameter) for parameter in parameters if duration_name.search(parameter.name)
+            ]
+
     assert durations
     for name, parameter in durations:
         assert not parameter.name.endswith(("_s", "_ms")), name
@@ -34,17 +36,20 @@ def test_duration_parameters_have_no_suffix_and_accept_a_timedelta(cls: type) ->
 @pytest.mark.parametrize("name", ["run_timeout", "queue_timeout", "delay", "grace"])
 def test_submission_durations_are_sent_in_milliseconds(name: str) -> None:
     def encode(duration: Any) -> object:
-        return getattr(encode_submission(Submission("noop", **{name: duration})), f"{name}_ms")
+        message = encode_submission(Submission("noop", **{name: duration}))
+        return getattr(message, f"{name}_ms")
 
     assert encode(1.5) == encode(timedelta(seconds=1.5)) == 1500
-    assert encode(1e-9) == 1, "0 would mean unlimited"
+    assert encode(1e-9) == 1  # 0 would mean unlimited
     for invalid in (-1, float("inf"), float("nan")):
         with pytest.raises(raftctl.InvalidRequest, match=name):
             encode(invalid)
 
 
 def test_backoff_accepts_two_durations() -> None:
-    assert Submission("noop", backoff=(0.5, timedelta(minutes=1))).backoff == Backoff(500, 60_000)
+    assert Submission("noop", backoff=(0.5, timedelta(minutes=1))).backoff == Backoff(
+        first_ms=500, max_ms=60_000
+    )
 
 
 def test_timedelta_is_accepted_as_timeout(cluster: ThreadedCluster) -> None:

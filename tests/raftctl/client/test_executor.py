@@ -47,13 +47,14 @@ def client_threads() -> list[threading.Thread]:
 
 
 def test_executor_is_drop_in_for_process_pool(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
-    with RaftExecutor(4, cluster=cluster.endpoints) as executor:
+    with RaftExecutor(max_workers=4, cluster=cluster.endpoints) as executor:
         futures: dict[concurrent.futures.Future[int], int] = {
             executor.submit(square, n): n for n in range(10)
         }
         for future in concurrent.futures.as_completed(futures):
             assert future.result() == futures[future] ** 2
         assert list(executor.map(pow, [2, 3], [3, 2])) == [8, 9]
+
     with pytest.raises(RuntimeError, match="after shutdown"):
         executor.submit(square, 2)
 
@@ -82,7 +83,7 @@ def test_chunksize_does_not_change_map_results(
 
 def test_invalid_arguments_are_rejected(cluster: ThreadedCluster) -> None:
     with pytest.raises(ValueError, match="max_workers must be greater than 0"):
-        RaftExecutor(0, cluster=cluster.endpoints)
+        RaftExecutor(max_workers=0, cluster=cluster.endpoints)
     with pytest.raises(TypeError, match="colour"):
         RaftExecutor(cluster=cluster.endpoints, colour=None)  # type: ignore[call-arg]  # wrong on purpose
     with pytest.raises(ValueError, match="max_tasks_per_child"):
@@ -129,7 +130,7 @@ def test_progress_is_shown_on_a_terminal(
 
         with Client(cluster.endpoints) as client:
             assert client.gather(client.map(square, range(3)), progress=True) == [0, 1, 4]
-    assert not any(terminal.screen()), "the line is removed at the end"
+    assert not any(terminal.screen())  # the line is removed at the end
 
 
 def test_dir_lists_only_public_names() -> None:
@@ -140,7 +141,8 @@ def test_dir_lists_only_public_names() -> None:
 def test_executor_options_apply_to_tasks(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     with RaftExecutor(cluster=cluster.endpoints, priority=7, retries=2) as executor:
         executor.submit(square, 3).result(TIMEOUT_S)
-    assert (cluster.tasks["t1"].priority, cluster.tasks["t1"].retries) == (7, 2)
+    assert cluster.tasks["t1"].priority == 7
+    assert cluster.tasks["t1"].retries == 2
 
 
 def test_max_workers_limits_submitted_calls(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
@@ -175,7 +177,7 @@ def test_shutdown_does_not_cancel_running_calls(
     wait_until(lambda: sum(future.running() for future in futures) == 2, TIMEOUT_S, "both slots are busy")
 
     executor.shutdown(wait=False, cancel_futures=True)
-    assert sum(future.cancelled() for future in futures) == 48
+    assert sum(future.cancelled() for future in futures) == len(futures) - 2
 
     gate.set()
     executor.shutdown()
@@ -188,8 +190,10 @@ def test_calls_finish_after_non_blocking_shutdown(
     cluster.pause_scheduling()
     executor = RaftExecutor(cluster=cluster.endpoints)
     futures = [executor.submit(square, n) for n in range(6)]
+
     executor.shutdown(wait=False)
     cluster.resume_scheduling()
+
     assert [future.result(TIMEOUT_S) for future in futures] == [n * n for n in range(6)]
     wait_until(lambda: not client_threads(), TIMEOUT_S, "the client is closed")
 
@@ -200,9 +204,11 @@ def test_calls_finish_after_executor_is_collected(
     cluster.pause_scheduling()
     executor = RaftExecutor(cluster=cluster.endpoints)
     results = executor.map(square, range(6))
+
     del executor
     gc.collect()
     cluster.resume_scheduling()
+
     assert list(results) == [n * n for n in range(6)]
     wait_until(lambda: not client_threads(), TIMEOUT_S, "the client is closed")
 
@@ -211,8 +217,10 @@ def test_calls_finish_after_executor_is_collected(
 def test_executor_breaks_when_cluster_is_lost(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     with RaftExecutor(cluster=cluster.endpoints) as executor:
         executor.submit(square, 2).result(TIMEOUT_S)
+
         shorten_timeouts(executor._pool._client, unreachable_timeout_s=0.5)
         cluster.stop(*cluster.nodes)
+
         with pytest.raises(concurrent.futures.BrokenExecutor):
             executor.submit(square, 2).result(60)
         with pytest.raises(ClusterLost):
@@ -226,10 +234,12 @@ def test_cancel_on_disconnect_sends_keepalives(cluster: ThreadedCluster, task_ru
     gate.clear()
     cluster.nodes["n1"].override_response("KeepAlive", timeout_ms=20)
     rpc_counts = cluster.nodes["n1"].rpc_counts
+
     executor = RaftExecutor(cluster=cluster.endpoints, cancel_on_disconnect=True)
     futures = [executor.submit(wait_for_gate, n) for n in range(3)]
     wait_until(lambda: sum(future.running() for future in futures) == 2, TIMEOUT_S, "both slots are busy")
     wait_until(lambda: rpc_counts["KeepAlive"] >= 3, TIMEOUT_S, "several keepalives")
+
     [client] = {task.client for task in cluster.tasks.values()}
     assert client
 
@@ -308,12 +318,14 @@ from raftctl.client.executor import RaftExecutor
 from raftctl.client.sync_client import Client
 
 endpoints = pickle.loads(bytes.fromhex(sys.argv[1]))
-client, executor = Client(endpoints), RaftExecutor(cluster=endpoints)
+client = Client(endpoints)
+executor = RaftExecutor(cluster=endpoints)
 changes = client.watch(from_index=1)
 executor.submit(abs, -1)
 next(changes)
 
-if (child := os.fork()) != 0:
+child = os.fork()
+if child != 0:
     _, status = os.waitpid(child, 0)
     print("exited with", os.waitstatus_to_exitcode(status), flush=True)
     os._exit(0)  # the call is still in flight

@@ -32,7 +32,10 @@ def start_task(cluster: ThreadedCluster, task_id: str) -> None:
     cluster.start_task(task_id)
 
 
-@pytest.mark.parametrize(("name", "expected"), [("", {"t1"}), ("training", set())])
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [pytest.param("", {"t1"}, id="unnamed"), pytest.param("training", set(), id="named")],
+)
 def test_executor_block_cancels_running_calls_unless_named(
     cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture, name: str, expected: set[str]
 ) -> None:

@@ -8,7 +8,22 @@ from pprint import pformat
 from raftctl.client.models import Job, ReadInfo
 from raftctl.client.submission import Graph, Submission
 
-JOB = Job("j1", "nap", "sleep", 1, None, 3, 1, 1, 1, 0, 0, 0, 1, 7)
+JOB = Job(
+    job_id="j1",
+    name="nap",
+    kind="sleep",
+    submitted_at_ms=1,
+    finished_at_ms=None,
+    total=3,
+    pending=1,
+    running=1,
+    succeeded=1,
+    failed=0,
+    cancelled=0,
+    max_failures=0,
+    _first_task_id=1,
+    _changed_index=7,
+)
 
 
 def test_job_equality_ignores_read_info() -> None:
@@ -16,8 +31,11 @@ def test_job_equality_ignores_read_info() -> None:
     later = replace(JOB, read=ReadInfo(stale=True, applied_index=9, served_by="n2", leader="n1", term=2))
     assert earlier == later
     assert len({earlier, later}) == 1
-    assert earlier != replace(earlier, pending=0, running=2)
-    assert earlier != JOB.job_id
+
+
+def test_job_differs_from_changed_job_and_from_its_id() -> None:
+    assert replace(JOB, pending=0, running=2) != JOB
+    assert JOB.job_id != JOB
 
 
 def test_models_support_dataclass_functions() -> None:

@@ -6,6 +6,7 @@ import logging
 import pickle
 import subprocess
 import sys
+import textwrap
 from array import array
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -29,7 +30,7 @@ from tests.support.waiting import wait_until
 TIMEOUT_S = 20
 
 TABLE = array("q", range(250_000))
-TABLE_BYTES = 2_000_000
+TABLE_BYTES = len(TABLE) * TABLE.itemsize
 
 
 class Model:
@@ -134,7 +135,7 @@ def test_mutated_closure_is_uploaded_again(client: Client) -> None:
 
 
 def test_equal_parts_share_memory() -> None:
-    first, second = (pickle_call(lookup, (TABLE, number), {}) for number in range(2))
+    first, second = (pickle_call(lookup, args=(TABLE, number), kwargs={}) for number in range(2))
     shared = first.parts.keys() & second.parts.keys()
     assert sum(len(first.parts[digest].data) for digest in shared) >= TABLE_BYTES
     assert all(first.parts[digest] is second.parts[digest] for digest in shared)
@@ -144,6 +145,11 @@ def unpickle(call: PickledCall) -> Any:
     return pickle.loads(
         b"".join(step if isinstance(step, bytes) else call.parts[step].data for step in call.steps)
     )
+
+
+def unpickle_argument(call: PickledCall) -> Any:
+    _function, [argument], _kwargs = unpickle(call)
+    return argument
 
 
 @pytest.fixture
@@ -162,7 +168,7 @@ def hashed_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 def test_shared_arrays_of_equal_size_are_hashed_once(hashed_sizes: list[int]) -> None:
     arrays = np.arange(600_000), -np.arange(600_000)
-    calls = [pickle_call(len, arrays, {}) for _ in range(3)]
+    calls = [pickle_call(len, args=arrays, kwargs={}) for _ in range(3)]
     stamp(arrays)
     assert hashed_sizes == [values.nbytes for values in arrays]
     assert calls[0].steps == calls[2].steps
@@ -183,13 +189,13 @@ def test_one_megabyte_result_needs_no_download(cluster: ThreadedCluster, client:
 def test_single_byte_change_in_shared_array_is_detected(order: Any, position: tuple[int, int]) -> None:
     table = np.zeros((2000, 1000), np.uint8, order)
     first_stamp = stamp(table)
-    first_call = pickle_call(len, (table,), {})
+    first_call = pickle_call(len, args=(table,), kwargs={})
     assert stamp(table) == first_stamp
 
     table[position] = 1
     assert stamp(table) != first_stamp
-    _, (after,), _ = unpickle(pickle_call(len, (table,), {}))
-    _, (before,), _ = unpickle(first_call)
+    after = unpickle_argument(pickle_call(len, args=(table,), kwargs={}))
+    before = unpickle_argument(first_call)
     assert np.array_equal(after, table)
     assert not before.any()
 
@@ -204,8 +210,8 @@ def test_single_byte_change_in_shared_array_is_detected(order: Any, position: tu
     ids=["arrays", "large-and-small", "words"],
 )
 def test_large_call_fits_task_limits(argument: list[object]) -> None:
-    call = pickle_call(len, (argument,), {})
-    assert len(call.parts) < MAX_FILES // 2 - 20, "future arguments need a second list of parts"
+    call = pickle_call(len, args=(argument,), kwargs={})
+    assert len(call.parts) < MAX_FILES // 2 - 20  # future arguments need a second list of parts
     assert len(call.payload()) <= MAX_PAYLOAD_BYTES
     assert unpickle(call) == (len, (argument,), {})
 
@@ -235,12 +241,17 @@ def test_blob_not_found_is_retried_once(cluster: ThreadedCluster, client: Client
 def test_large_call_warning_names_function(client: Client, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING, "raftctl"):
         client.gather(client.map(lookup, [TABLE] * 3, range(3)), timeout=TIMEOUT_S)
-        client.call(len, bytes(900_000)).result(TIMEOUT_S)
+        client.call(len, bytes(900_000)).result(TIMEOUT_S)  # too small for a warning
     (message,) = caplog.messages
     assert "a call to lookup is 2.0 MB" in message
 
 
 def test_task_side_does_not_require_blake3() -> None:
     """A project's environment may not have it installed."""
-    code = "import sys; sys.modules['blake3'] = None; import raftd.tasks.call_parts, raftd.tasks.pickles"
+    code = textwrap.dedent("""
+        import sys
+        sys.modules["blake3"] = None  # makes its import fail
+        import raftd.tasks.call_parts
+        import raftd.tasks.pickles
+    """)
     subprocess.run((sys.executable, "-c", code), check=True)

@@ -27,6 +27,11 @@ def run_pickled(data: bytes) -> Any:
     return fn(*args, **kwargs)
 
 
+def round_trip(fn: Callable[..., Any], *args: Any) -> Any:
+    """Pickle a call, run it and return its result."""
+    return run_pickled(dump_call(fn, args, kwargs={}))
+
+
 def mark_as_main(fn: Callable[..., Any]) -> Callable[..., Any]:
     """Mark a function as defined in ``__main__``, so that cloudpickle pickles it by value."""
     assert isinstance(fn, FunctionType)
@@ -55,7 +60,7 @@ def pickled(monkeypatch: pytest.MonkeyPatch) -> list[object]:
 
 def test_function_is_pickled_once_for_many_calls(pickled: list[object]) -> None:
     square = mark_as_main(lambda x: math.floor(x * x * factor))
-    assert [run_pickled(dump_call(square, (n,), {})) for n in range(5)] == [2 * n * n for n in range(5)]
+    assert [round_trip(square, n) for n in range(5)] == [2 * n * n for n in range(5)]
     assert pickled == [square]
 
 
@@ -63,9 +68,10 @@ def test_closures_with_same_code_are_not_confused() -> None:
     def times(n: int) -> Callable[[int], int]:
         return lambda x: x * n
 
-    functions = [mark_as_main(lambda x, n=n: x + n) for n in range(3)]
-    functions += [mark_as_main(times(n)) for n in range(3)]
-    assert [run_pickled(dump_call(fn, (10,), {})) for fn in functions] == [10, 11, 12, 0, 10, 20]
+    adders = [mark_as_main(lambda x, n=n: x + n) for n in range(3)]
+    multipliers = [mark_as_main(times(n)) for n in range(3)]
+    assert [round_trip(fn, 10) for fn in adders] == [10, 11, 12]
+    assert [round_trip(fn, 10) for fn in multipliers] == [0, 10, 20]
 
 
 def test_changed_variable_invalidates_cache(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -74,18 +80,18 @@ def test_changed_variable_invalidates_cache(monkeypatch: pytest.MonkeyPatch) -> 
     def calculate(x: int) -> int:
         return x * factor + count + offsets[0]
 
-    def result() -> int:
-        value: int = run_pickled(dump_call(mark_as_main(calculate), (10,), {}))
-        return value
+    mark_as_main(calculate)
+    assert round_trip(calculate, 10) == calculate(10)
 
-    assert result() == 22
-    count = 2
-    assert result() == 23
-    monkeypatch.setitem(globals(), "factor", 3)
-    assert result() == 33
-    offsets[0] += 4
+    count = 2  # a closure variable
+    assert round_trip(calculate, 10) == calculate(10)
+
+    monkeypatch.setitem(globals(), "factor", 3)  # a rebound global
+    assert round_trip(calculate, 10) == calculate(10)
+
+    offsets[0] += 4  # a mutated global
     try:
-        assert result() == 37
+        assert round_trip(calculate, 10) == calculate(10)
     finally:
         offsets[0] -= 4
 
@@ -94,41 +100,47 @@ def test_changed_default_or_attribute_invalidates_cache() -> None:
     def calculate(x: int, y: int = 1, *, z: int = 0) -> int:
         return x + y + z
 
-    assert run_pickled(dump_call(mark_as_main(calculate), (1,), {})) == 2
+    mark_as_main(calculate)
+    assert round_trip(calculate, 1) == 1 + 1 + 0
+
     calculate.__defaults__ = (5,)
-    assert run_pickled(dump_call(calculate, (1,), {})) == 6
+    assert round_trip(calculate, 1) == 1 + 5 + 0
+
     calculate.__kwdefaults__ = {"z": 3}
-    assert run_pickled(dump_call(calculate, (1,), {})) == 9
+    assert round_trip(calculate, 1) == 1 + 5 + 3
+
     calculate.__kwdefaults__["z"] = 4
-    assert run_pickled(dump_call(calculate, (1,), {})) == 10
+    assert round_trip(calculate, 1) == 1 + 5 + 4
+
     calculate.unit = "m"  # type: ignore[attr-defined]  # functions can have attributes
-    assert pickle.loads(dump_call(calculate, (1,), {}))[0].unit == "m"
+    function, _args, _kwargs = pickle.loads(dump_call(calculate, args=(1,), kwargs={}))
+    assert function.unit == "m"
 
 
 def test_newly_defined_global_invalidates_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     read = mark_as_main(eval("lambda: later", globals()))
     with pytest.raises(NameError):
-        run_pickled(dump_call(read, (), {}))
+        round_trip(read)
     monkeypatch.setitem(globals(), "later", 7)
-    assert run_pickled(dump_call(read, (), {})) == 7
+    assert round_trip(read) == 7
 
 
 def test_dynamic_module_is_pickled_by_value() -> None:
     module = ModuleType("dynamic")
     module.value = 1  # type: ignore[attr-defined]  # modules can have attributes
     read = mark_as_main(lambda: module.value)
-    assert run_pickled(dump_call(read, (), {})) == 1
+    assert round_trip(read) == 1
     module.value = 2  # type: ignore[attr-defined]  # as above
-    assert run_pickled(dump_call(read, (), {})) == 2
+    assert round_trip(read) == 2
 
 
 def test_builtin_method_is_pickled_with_current_instance() -> None:
     items = [1]
     method = items.count
     count = mark_as_main(lambda: method(1))
-    assert run_pickled(dump_call(count, (), {})) == 1
+    assert round_trip(count) == 1
     items.append(1)
-    assert run_pickled(dump_call(count, (), {})) == 2
+    assert round_trip(count) == 2
 
 
 class Point:
@@ -155,23 +167,31 @@ def test_arguments_round_trip() -> None:
     ):
         assert run_pickled(dump_call(echo, args, kwargs)) == (args, kwargs)
 
-    (left, right), _ = run_pickled(dump_call(echo, (shared, shared), {}))
+
+def test_aliasing_of_arguments_is_preserved() -> None:
+    echo = mark_as_main(lambda *args: args)
+    shared = ["x"]
+    left, right = round_trip(echo, shared, shared)
     assert left is right
-    (point,), _ = run_pickled(dump_call(echo, (Point(3),), {}))
+
+
+def test_argument_of_user_defined_type_round_trips() -> None:
+    echo = mark_as_main(lambda value: value)
+    point = round_trip(echo, Point(3))
     assert point.x == 3
 
 
 def test_aliasing_of_self_and_argument_is_preserved() -> None:
     point = Point(1)
-    assert run_pickled(dump_call(point.shift, (point,), {}))
+    assert round_trip(point.shift, point)
 
 
 def test_import_invalidates_cache(pickled: list[object]) -> None:
     square = mark_as_main(lambda x: x * x)
-    dump_call(square, (1,), {})
+    dump_call(square, args=(1,), kwargs={})
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(sys.modules, "imported_later", ModuleType("imported_later"))
-        dump_call(square, (1,), {})
+        dump_call(square, args=(1,), kwargs={})
     assert pickled == [square, square]
 
 
@@ -180,11 +200,11 @@ def test_register_pickle_by_value_is_honored(monkeypatch: pytest.MonkeyPatch) ->
     module = ModuleType("unknown_to_the_node")
     exec("def double(x): return 2 * x", vars(module))
     monkeypatch.setitem(sys.modules, module.__name__, module)
-    by_name = dump_call(module.double, (4,), {})
+    by_name = dump_call(module.double, args=(4,), kwargs={})
 
     cloudpickle.register_pickle_by_value(module)
     try:
-        by_value = dump_call(module.double, (4,), {})
+        by_value = dump_call(module.double, args=(4,), kwargs={})
     finally:
         cloudpickle.unregister_pickle_by_value(module)
 
@@ -196,7 +216,7 @@ def test_register_pickle_by_value_is_honored(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_pickle_keeps_filename_for_tracebacks() -> None:
     for argument in (1, ValueError()):  # only calls with plain arguments use the cache
-        function, _, _ = pickle.loads(dump_call(lambda value: value, (argument,), {}))
+        function, _, _ = pickle.loads(dump_call(lambda value: value, args=(argument,), kwargs={}))
         assert function.__code__.co_filename == __file__
 
 

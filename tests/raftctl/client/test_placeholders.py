@@ -14,6 +14,8 @@ from raftd.spec.arrays import ArrayRange
 
 ARRAY = ArrayRange.each({"": ["a.txt"], "f": ["a_R1.fq"], "depth": [3], "lr": [1], "n": [2]})
 
+
+# One case per word: typos, and the placeholder syntax of GNU parallel, bash, Python and Snakemake.
 UNKNOWN_PLACEHOLDERS = r"""
 {#} {%} {##} {0#} {0%} {1} out{1}.txt out{2}.txt out.{2} R{2}.fq x_{2} {f}{2} {f}.{2} {2} {2.} {1/.} {-1} {..} {/..}
 {+/} {+.} {%.txt} {/a/b} {:-x} {:2:3} {#a} {^^a} {,,} {,} {,,a} {/,/_} {/;/_} {=s/a/b/;=} {1=$_++=} {choose_k}
@@ -28,6 +30,8 @@ UNKNOWN_PLACEHOLDERS = r"""
 {f:.fq=.fa} {f=a.txt} {s/a/b/} out/{next}.txt {name:.fq}.fa {split(f)}.fa ${f%.fq}.fastq ${f/a/b} ${f##*/}
 """
 
+
+# One case per line: placeholders that contain spaces or depend on their context.
 COMMANDS_WITH_UNKNOWN_PLACEHOLDERS = r"""
 echo {= s/a{2}/b/ =}
 echo {= $_ = uc; s/a/b/ =}
@@ -59,6 +63,8 @@ python -c 'print(f"{name}")'
 pdflatex '\input{{file}}'
 """.strip().splitlines()
 
+
+# One case per line: the braces are the syntax of the program that the line runs.
 COMMANDS_WITH_OTHER_BRACES = r"""
 awk '{print $1}' '{print}' '{ print }' '{n++}' '{++n}' '/a/{next}' 'NR>9{exit}' '{exit 1}' '{print NF}' '{print x}'
 awk '{s+=$1} END {print s/NR}' 'BEGIN{FS=OFS=","}' '{a[$1]++}' '{$1=""}1' '/x/{f=1}' '{gsub(/a/,"b")}1' '{n=NF}'
@@ -109,7 +115,7 @@ def test_unknown_placeholders_are_rejected_unless_braces_are_literal(command: st
         with pytest.raises(InvalidRequest):
             encode_submission(Submission("shell", args, array=ARRAY))
         assert encode_submission(Submission("shell", args, array=ARRAY, literal_braces=True)).args == args
-        assert encode_submission(Submission("shell", args)).args == args, "only arrays have placeholders"
+        assert encode_submission(Submission("shell", args)).args == args  # only arrays have placeholders
 
 
 @pytest.mark.parametrize("command", COMMANDS_WITH_OTHER_BRACES)
@@ -143,6 +149,9 @@ def test_gnu_parallel_separator_is_rejected_without_parallel(separator: str) -> 
             encode_submission(Submission("shell", args))
         encode_submission(Submission("shell", args, literal_braces=True))
 
+
+@pytest.mark.parametrize("separator", [":::", "::::", ":::+", "::::+"])
+def test_gnu_parallel_separator_is_accepted_with_parallel_or_in_quotes(separator: str) -> None:
     for command in ("parallel gzip %s a", "nice /bin/parallel gzip %s a", "echo 'a %s b'"):
         for args in command_forms(command % separator):
             encode_submission(Submission("shell", args))

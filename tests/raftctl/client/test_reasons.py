@@ -14,12 +14,16 @@ def exceeded_memory(used_mib: str) -> pb.TaskFinished:
 
 
 def test_memory_hint_names_the_sdk_parameter() -> None:
-    error = failure_error("t1 failed", "t1", exceeded_memory("80"))
+    error = failure_error("t1 failed", "t1", exceeded_memory(used_mib="80"))
     assert "mem=" in str(error)
-    assert "104M" in error.hint
+    assert "104M" in error.hint  # 25% headroom, rounded up
 
 
-@pytest.mark.parametrize("used_mib", ["", "-1", "1G; rm -r .", "²", "9" * 300], ids=len)
+@pytest.mark.parametrize(
+    "used_mib",
+    ["", "-1", "1G; rm -r .", "²", "9" * 300],
+    ids=["empty", "negative", "shell code", "non-ASCII digit", "huge"],
+)
 def test_malformed_field_gives_no_hint(used_mib: str) -> None:
     assert not suggest_memory([exceeded_memory(used_mib)])
 

@@ -20,6 +20,8 @@ from tests.support import EFFORT
 
 ARRAY = ArrayRange.each({"f": ["a.fq"], "i": [1], "a": [1]})
 
+
+# Each line reads a variable that nothing sets, named like an array parameter or a Slurm array variable.
 UNSET = r"""
 mv {f} $f.new
 mv {f} "${f}.new"
@@ -60,6 +62,8 @@ echo ${SLURM_ARRAY_TASK_ID:-0} -n $SLURM_ARRAY_TASK_ID
 python -c 'print(os.getenv("SLURM_ARRAY_TASK_ID"))'
 """.strip().splitlines()
 
+
+# Each line sets such a variable, provides a default, or only appears to read one.
 SET_OR_UNRELATED = r"""
 echo $foo ${f_1} $F $1 $$f f$ $(({i} + 1)) ${names[{i}]} $SLURM_JOB_ID SLURM_ARRAY_TASK_ID
 echo \$f "\$f" # it's not $f

@@ -28,11 +28,12 @@ from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
 from tests.support.waiting import eventually, wait_until
 
 TIMEOUT_S = 20
+UNREACHABLE_ENDPOINTS = Endpoints(addresses=(("", "127.0.0.1:1"),), token="", certificates=CERTIFICATES)
 
 
 def test_close_cancels_remaining_loop_tasks() -> None:
     """gRPC can leave tasks on the loop, for which asyncio would print "Task was destroyed"."""
-    client = Client(Endpoints((("", "127.0.0.1:1"),), "", CERTIFICATES))
+    client = Client(UNREACHABLE_ENDPOINTS)
     tasks: list[asyncio.Task[None]] = []
 
     async def wait_forever() -> None:
@@ -186,7 +187,8 @@ def public_methods(cls: type) -> dict[str, Callable[..., Any]]:
     [(Client, AsyncClient), (BlockingAdministration, Administration), (BlockingBlobs, Blobs)],
 )
 def test_sync_api_mirrors_async_signatures_and_docstrings(blocking: type, original: type) -> None:
-    actual, expected = public_methods(blocking), public_methods(original)
+    actual = public_methods(blocking)
+    expected = public_methods(original)
     assert actual.keys() == expected.keys()
     for name in actual.keys() - {"close", "gather"}:  # `Client` has its own versions of these
         assert not inspect.iscoroutinefunction(actual[name]), name
@@ -208,17 +210,20 @@ def test_sync_methods_are_typed(cluster: ThreadedCluster) -> None:
 
 def test_endpoints_cannot_be_combined_with_an_address() -> None:
     with pytest.raises(TypeError, match="omit both"):
-        Client(Endpoints((("", "127.0.0.1:1"),), "", CERTIFICATES), address="127.0.0.1:2")
+        Client(UNREACHABLE_ENDPOINTS, address="127.0.0.1:2")
 
 
 IMPORTS = """
 import sys
+
 import raftctl
-print("grpc" in sys.modules)
+assert "grpc" not in sys.modules
+
 from raftctl import AsyncClient, Client, RaftExecutor
-print("typer" in sys.modules, "rich" in sys.modules)
+assert "typer" not in sys.modules
+assert "rich" not in sys.modules
 """
 
 
 def test_sdk_imports_grpc_lazily_and_no_cli_libraries() -> None:
-    assert subprocess.check_output([sys.executable, "-c", IMPORTS], text=True) == "False\nFalse False\n"
+    assert subprocess.check_output([sys.executable, "-c", IMPORTS], text=True) == ""

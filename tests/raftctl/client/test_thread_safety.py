@@ -12,6 +12,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from types import ModuleType
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -45,7 +46,7 @@ def _treat_checkout_as_installed() -> None:
 
 def capture(state_dir: Path) -> PackedEnv:
     """Return the runtime environment that a new client of a local cluster sends with a call."""
-    return RuntimeEnvPacker(state_dir, "").pack()
+    return RuntimeEnvPacker(state_dir=state_dir, cluster="").pack()
 
 
 def decode(packed: PackedEnv) -> RuntimeEnv:
@@ -89,7 +90,8 @@ def test_concurrent_first_calls_both_send_the_modules(
 
 
 def fork_during_capture(state_dir: Path) -> None:
-    pickling, forked = threading.Event(), threading.Event()
+    pickling = threading.Event()
+    forked = threading.Event()
 
     class SlowToPickle:
         def __reduce__(self) -> tuple[Any, ...]:
@@ -102,6 +104,8 @@ def fork_during_capture(state_dir: Path) -> None:
     with ThreadPoolExecutor(1) as pool:
         capture_future = pool.submit(capture, state_dir)
         assert pickling.wait(TIMEOUT_S)
+
+        # Fork while the other thread is inside `capture`.
         child = multiprocessing.get_context("fork").Process(target=capture, args=(state_dir,), daemon=True)
         child.start()
         forked.set()
@@ -116,9 +120,9 @@ def test_fork_during_capture_does_not_deadlock_child(tmp_path: Path) -> None:
 
 
 def test_concurrent_first_calls_share_submitter_id(monkeypatch: pytest.MonkeyPatch) -> None:
-    for number, race in enumerate(races(identity.new_submitter_id), 1):
+    for number, race in enumerate(races(identity.new_submitter_id), start=1):
         with monkeypatch.context() as patch:
-            patch.setattr(os, "getpid", partial(int, -number))  # simulate a new process
+            patch.setattr(os, "getpid", Mock(return_value=-number))  # simulate a new process
             first, second = race.run(identity.current_submitter_id, identity.current_submitter_id)
         assert first == second
 
@@ -135,6 +139,7 @@ def test_concurrent_call_does_not_cache_stale_environment(
         for race in races(CallSubmitter._get_message):
             caller = client.with_options()
             race.run(partial(call_with, caller, "old"), partial(call_with, caller, "new"))
+
             future = caller.call(int)
             task_id = wait_until(partial(getattr, future, "task_id"), TIMEOUT_S, "the call is accepted")
             assert cluster.runtime_env(task_id).env[b"LANGUAGE"] == b"new"
@@ -155,6 +160,7 @@ async def test_call_during_close_keeps_callbacks_off_event_loop(cluster: Threade
         async with make_client(cluster) as client:
             future = client.call(int)
             future.add_done_callback(lambda _: callback_threads.put(threading.get_ident()))
+
             driver = client._connection.driver
             driver._closed = True  # the first step of `close`, which then fails the futures
             race.run(partial(driver.fail, future, ClientClosed("closed")), partial(client.call, int))

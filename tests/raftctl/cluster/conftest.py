@@ -18,12 +18,14 @@ def stopped_cluster(directory: ClusterDirectory) -> ClusterRecord:
     """Create the files of a stopped cluster with three members and a worker. The data directories are stubs."""
     *member_ports, worker_port = ports.find_free_ports(4)
     directory.path.mkdir(parents=True)
-    files = join_files.prepare(directory.path, "c", [f"{HOST}:{port}" for port in member_ports], None)
+    files = join_files.prepare(directory.path, "c", [f"{HOST}:{port}" for port in member_ports], allow=None)
 
-    record = ClusterRecord("c", "c" * 16, "now", ClusterOptions(), (), complete=True)
+    record = ClusterRecord(
+        name="c", cluster_id="c" * 16, created_at="now", options=ClusterOptions(), nodes=(), complete=True
+    )
     for file, port in zip(files.values(), member_ports, strict=True):
         record = record.with_node(NodeRecord(file.name, f"{file.store_id:016x}", port))
-    record = record.with_node(NodeRecord("w1", "", worker_port, worker=True))
+    record = record.with_node(NodeRecord("w1", store_id="", port=worker_port, worker=True))
 
     directory.create(record)
     for name in record.names:

@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -48,7 +49,7 @@ while sleep 0.2; do :; done
 
 
 def write_script(path: Path, text: str) -> None:
-    path.write_text(text)
+    path.write_text(textwrap.dedent(text))
     path.chmod(0o700)
 
 
@@ -71,17 +72,23 @@ def node_pids(raftctl: Raftctl) -> list[int | None]:
     return [node["pid"] for node in raftctl("cluster info -o json").json()["nodes"]]
 
 
+def cluster_state(raftctl: Raftctl) -> object:
+    [cluster] = raftctl("cluster list -o json").json()
+    return cluster["state"]
+
+
 def test_remote_node_lifecycle(hosts: Path, raftctl: Raftctl) -> None:
     (hosts / "failing.example.error").write_text("ssh: No route to host")
     raftctl(f"cluster up --hosts anna@a:{free_port()} --slots 0")
     assert " serving on " in raftctl("node logs a").out
     (join_file,) = hosts.glob("home/.local/state/raftd/c-*/a/node.join")
 
+    # Adding an unreachable host reports the ssh error.
     result = raftctl("node add anna@failing.example --worker", ExitCode.ERROR)
     assert "failing: ssh: No route to host" in result.err
 
     assert raftctl("kill leader").out == "killed a\n"
-    assert raftctl("cluster list -o json").json()[0]["state"] == "stopped"
+    assert cluster_state(raftctl) == "stopped"
 
     # Only the launcher can know that a single member had data.
     shutil.rmtree(join_file.parent / "data")
@@ -130,19 +137,23 @@ def test_up_resumes_and_unreachable_host_has_unknown_state(hosts: Path, raftctl:
     up_command = f"cluster up --hosts b:{free_port()},c:{free_port()} --raftd ./idle --timeout 100ms"
     raftctl(up_command, ExitCode.WAIT_TIMED_OUT)
     initial_pids = node_pids(raftctl)
+
+    # Repeating the command reuses the nodes; other hosts are rejected.
     raftctl(up_command, ExitCode.WAIT_TIMED_OUT)
     assert node_pids(raftctl) == initial_pids
     assert None not in initial_pids
     assert len(list(hosts.glob("home/.local/state/raftd/*"))) == 1
     raftctl("cluster up --hosts b,d", ExitCode.REJECTED)
 
+    # While c is unreachable, its node is not assumed to have stopped.
     (hosts / "c.error").write_text("ssh: No route to host")
     for line in ("kill b c", "node stop b c", "cluster restart"):
         raftctl(line, ExitCode.UNAVAILABLE)
     assert node_pids(raftctl) == [initial_pids[0], None]
     assert "stopped b, but c may still run" in raftctl("cluster down", ExitCode.UNAVAILABLE).err
-    assert raftctl("cluster list -o json").json()[0]["state"] == "unknown"
+    assert cluster_state(raftctl) == "unknown"
 
+    # Once c is reachable, its node turns out to be still running.
     (hosts / "c.error").unlink()
     assert node_pids(raftctl) == [None, initial_pids[1]]
 
@@ -152,8 +163,18 @@ def test_concurrent_grep_is_not_mistaken_for_node(hosts: Path, raftctl: Raftctl)
     raftctl("kill b")
 
     # Make ps list every earlier grep as if it were still running.
-    for name, line in (("grep", 'echo "99999999 S grep $*" >>"$HOSTS/greps"'), ("ps", 'cat "$HOSTS/greps"')):
-        write_script(hosts / name, f'#!/bin/sh\n{line}\nexec {shutil.which(name)} "$@"')
+    fake_grep = f"""\
+        #!/bin/sh
+        echo "99999999 S grep $*" >>"$HOSTS/greps"
+        exec {shutil.which("grep")} "$@"
+    """
+    fake_ps = f"""\
+        #!/bin/sh
+        cat "$HOSTS/greps"
+        exec {shutil.which("ps")} "$@"
+    """
+    write_script(hosts / "grep", fake_grep)
+    write_script(hosts / "ps", fake_ps)
     (hosts / "greps").touch()
 
     for _ in range(2):
@@ -177,13 +198,24 @@ def test_worker_uses_all_cores_if_members_have_no_slots(
 
 
 def test_node_killed_on_ssh_logout_is_diagnosed(hosts: Path, raftctl: Raftctl) -> None:
-    write_script(hosts / "setsid", '#!/bin/sh\nexec "$@"')  # the node is killed together with ssh
+    fake_setsid = """\
+        #!/bin/sh
+        exec "$@"  # without a new session, the node is killed together with ssh
+    """
+    write_script(hosts / "setsid", fake_setsid)
+
     result = raftctl(f"cluster up --hosts b:{free_port()} --raftd ./idle", ExitCode.ERROR)
     assert "its host may kill processes on ssh logout" in result.err
 
 
 def test_remote_files_are_synced_before_the_node_starts(hosts: Path, raftctl: Raftctl) -> None:
-    write_script(hosts / "sync", '#!/bin/sh\necho "${1##*/}" >>"$HOSTS/starts"')
+    fake_sync = """\
+        #!/bin/sh
+        echo "${1##*/}" >>"$HOSTS/starts"  # records the base name
+    """
+    write_script(hosts / "sync", fake_sync)
+
     raftctl("cluster up --hosts failing --raftd ./idle", ExitCode.ERROR)
+
     new_directories = [".."] * 5  # .local/state/raftd/CLUSTER/NODE
     assert (hosts / "starts").read_text().split() == [*new_directories, "node.join.new", ".", "failing"]

@@ -28,6 +28,7 @@ from tests.support.blocking import run_on
 from tests.support.terminal import on_terminal
 from tests.support.waiting import wait_until
 
+TIMEOUT_S = 60
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 
 
@@ -36,7 +37,7 @@ def interrupt(line: str, signum: int, when: Callable[[], object]) -> str:
     argv = [sys.executable, "-m", "raftctl", *line.split()]
     with subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
         try:
-            wait_until(when, 60, f"the moment to interrupt {line}")
+            wait_until(when, TIMEOUT_S, f"the moment to interrupt {line}")
         finally:
             process.send_signal(signum)
         return process.communicate()[1]
@@ -44,6 +45,7 @@ def interrupt(line: str, signum: int, when: Callable[[], object]) -> str:
 
 @pytest.mark.ci
 def test_up_and_start_resume_after_sigkill(raftctl: Raftctl, directory: ClusterDirectory) -> None:
+    # `up` replaces a cluster whose creation was killed.
     interrupt("cluster up -n 1", signal.SIGKILL, lambda: directory.live_process("n1"))
     first = directory.processes()["n1"]
     raftctl("cluster start", ExitCode.NOT_FOUND)
@@ -52,16 +54,22 @@ def test_up_and_start_resume_after_sigkill(raftctl: Raftctl, directory: ClusterD
     assert result.err.startswith("try: raftctl submit render-tile 42\n")
     assert not is_alive(first)
 
+    # `up` finds a running node that has no pid file.
     second = directory.live_process("n1")
     directory.remove_pid_file("n1")  # as if the command was killed before it had written this file
     assert raftctl("cluster up").out == "c: already running, 1 node, n1 is the leader\n"
     assert directory.live_process("n1") == second
+
+    # `start` resumes a frozen node.
     assert raftctl("node freeze n1").out == "froze n1\n"
     assert raftctl("cluster start").err == "note: resumed n1\n"
 
+    # `start` restarts a killed node.
     assert second is not None
     send_signal(second, signal.SIGKILL)  # the process may still exist when the next command begins
     assert raftctl("cluster start --no-wait -o json").json()["started"] == ["n1"]
+
+    # A duplicate start leaves one node, which `stop` terminates.
     third = directory.live_process("n1")
     directory.remove_pid_file("n1")  # this time the node does not have its lock yet, so it is started twice
     assert raftctl("cluster start -o json").json()["leader"] == "n1"
@@ -86,6 +94,7 @@ def test_interrupted_or_timed_out_up_leaves_no_files(raftctl: Raftctl, directory
 def test_start_handles_port_conflicts_and_failed_worker(
     raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # `up` chooses new ports if one is taken.
     busy_port, *free_ports = ports.find_free_ports(3)
     choices = [(busy_port, free_ports[0]), tuple(free_ports)]
     with socket.create_server((HOST, busy_port)), monkeypatch.context() as patch:
@@ -106,6 +115,7 @@ def test_start_handles_port_conflicts_and_failed_worker(
     def raise_disk_full(path: Path, _: str) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
 
+    # A start that fails on a full disk leaves no process behind.
     monkeypatch.setattr(cluster_files, "replace_file", raise_disk_full)
     stderr = raftctl("node start w1", ExitCode.ERROR).err
     assert stderr.endswith("No space left on device\ntry: free some disk space, then raftctl node start w1\n")
@@ -121,16 +131,19 @@ def test_rolling_restart_does_leader_last_and_stops_on_failure(
     monkeypatch.setattr(capacity, "cores", lambda: 3)
     with on_terminal(monkeypatch) as terminal:
         raftctl("cluster up -n 1 --workers 1")
+    # The progress line is erased.
     assert re.fullmatch(
         r"c: 1 node and 1 worker up in \S+ s with 3 slots, n1 is the leader", terminal.screen()[0]
-    ), "the progress line is erased"
+    )
 
+    # All nodes restart, the leader last, and keep their GPUs.
     raftctl("node freeze w1")  # if it were only resumed, it would keep its old version and options
     before = directory.processes()
     assert raftctl("cluster restart --rolling -o json").json()["started"] == ["w1", "n1"]
     assert not any(map(is_alive, before.values()))
     assert [row["labels"]["gpus"] for row in raftctl("node list -o json").json()] == ["4,6", "5"]
 
+    # If the worker fails to restart, the leader is left running.
     leader = directory.live_process("n1")
     (directory.data("w1") / "identity.json").write_text("corrupt")
     raftctl("cluster restart --rolling", ExitCode.DEGRADED)
@@ -140,6 +153,7 @@ def test_rolling_restart_does_leader_last_and_stops_on_failure(
 async def test_local_cluster_works_inside_running_event_loop(directory: ClusterDirectory) -> None:
     with pytest.raises(RaftdError, match=r"^not ready in time: n1 is not responding$"):
         LocalCluster(1, timeout=0.001)
+
     with LocalCluster(1) as cluster, cluster.client() as client:
         assert client.status().leader == "n1"
     assert cluster_files.cluster_names() == ()
@@ -153,7 +167,7 @@ def test_killed_rolling_restart_leaves_no_node_drained(raftctl: Raftctl, directo
     raftctl("cluster up -n 1 --workers 1")
     raftctl("node cordon n1")
     raftctl("submit sleep 600")
-    wait_until(lambda: raftctl("task info t1 -o json").json()["state"] == "running", 60, "t1 to run")
+    wait_until(lambda: raftctl("task info t1 -o json").json()["state"] == "running", TIMEOUT_S, "t1 to run")
 
     interrupt("cluster restart --rolling --drain", signal.SIGKILL, lambda: "draining" in eligibilities())
     raftctl("task cancel t1")
@@ -165,6 +179,8 @@ def test_start_tolerates_partitioned_hung_and_removed_nodes(
     raftctl: Raftctl, directory: ClusterDirectory
 ) -> None:
     raftctl("cluster up -n 3")
+
+    # A partitioned node causes only a warning.
     raftctl("partition --add n3")
     assert "warning: n3 does not follow" in raftctl("cluster restart").err
     raftctl("heal")
@@ -181,9 +197,10 @@ def test_start_tolerates_partitioned_hung_and_removed_nodes(
         )
         raftctl("node restart n3")
 
+    # For a removed node, `start` suggests completing the removal.
     with Client("c") as client:
         run_on(client, admin_steps.remove_member(client, "n3"))  # as an interrupted `node remove n3` does
-    wait_until(lambda: directory.live_process("n3") is None, 60, "the removed node to exit")
+    wait_until(lambda: directory.live_process("n3") is None, TIMEOUT_S, "the removed node to exit")
     assert "raftctl node remove n3" in raftctl("cluster start").err
     raftctl("node remove n3")
 

@@ -18,7 +18,9 @@ def test_new_cluster_is_durable(
 ) -> None:
     (tmp_path / "config.toml").write_text("slots = 2")
     syncs = SyncRecorder(tmp_path, monkeypatch)
+
     Launcher(directory)._write_cluster(UpOptions(config=tmp_path / "config.toml"))
+
     assert directory.config_file.read_text() == "slots = 2"
     assert [path for path in syncs.unsynced() if ".locks" not in path.parts] == []
 
@@ -29,10 +31,12 @@ def test_deletion_durably_removes_the_record_first(
 ) -> None:
     syncs = SyncRecorder(tmp_path, monkeypatch)
     files = set(directory.path.rglob("*"))
+
     directory.remove()
+
     assert syncs.unsynced() == []
-    files_at_first_sync = set(syncs.calls[0][1])
-    assert files - files_at_first_sync == {directory.path / "cluster.json"}
+    _system_call, files_at_first_sync = syncs.calls[0]
+    assert files - set(files_at_first_sync) == {directory.path / "cluster.json"}
 
 
 @pytest.mark.ci
@@ -55,8 +59,10 @@ def test_cluster_starts_after_interrupted_removal(
         directory.remove("n1")
         raftctl("cluster start --no-wait")
 
+    # The cluster starts and suggests repeating the command, which completes the removal.
     result = raftctl("cluster start -o json")
-    assert (result.json()["leader"], result.json()["failed"]) == ("n2", [])
+    assert result.json()["leader"] == "n2"
+    assert result.json()["failed"] == []
     assert f"raftctl {command}" in result.err
 
     raftctl(command)

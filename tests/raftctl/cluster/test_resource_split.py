@@ -20,34 +20,50 @@ from raftctl.discovery.process import identify
 from raftd.base import capacity
 from raftd.errors import CorruptState, InvalidRequest
 
-MACHINE = Share(9000, ("0", "1", "2", "3"))
+
+def make_node(name: str, *, worker: bool = False, replaces: str = "") -> NodeRecord:
+    return NodeRecord(name, store_id="", port=1, worker=worker, replaces=replaces)
+
+
+def split_for_new_cluster(machine: Share, record: ClusterRecord) -> ResourceSplit:
+    return split_resources(ResourceSplit(machine, nodes={}), record, down=record.names, starting=record.names)
+
+
+MACHINE = Share(memory_mib=9000, gpus=("0", "1", "2", "3"))
 NAMES = ("n1", "n2", "n3")
 RECORD = ClusterRecord(
-    "c", "c", "now", ClusterOptions(), tuple(NodeRecord(name, "", 1) for name in NAMES), True
+    name="c",
+    cluster_id="c",
+    created_at="now",
+    options=ClusterOptions(),
+    nodes=tuple(map(make_node, NAMES)),
+    complete=True,
 )
-INITIAL_SPLIT = split_resources(ResourceSplit(MACHINE, {}), RECORD, NAMES, NAMES)
+INITIAL_SPLIT = split_for_new_cluster(MACHINE, RECORD)
 
 
 def test_nodes_with_slots_get_equal_shares() -> None:
     assert INITIAL_SPLIT.nodes == {
-        "n1": Share(3000, ("0", "3")),
-        "n2": Share(3000, ("1",)),
-        "n3": Share(3000, ("2",)),
+        "n1": Share(memory_mib=3000, gpus=("0", "3")),
+        "n2": Share(memory_mib=3000, gpus=("1",)),
+        "n3": Share(memory_mib=3000, gpus=("2",)),
     }
 
-    record = replace(RECORD, options=ClusterOptions(slots=0)).with_node(NodeRecord("w1", "", 1, worker=True))
-    split = split_resources(ResourceSplit(MACHINE, {}), record, record.names, record.names)
+
+def test_nodes_without_slots_get_no_share() -> None:
+    record = replace(RECORD, options=ClusterOptions(slots=0)).with_node(make_node("w1", worker=True))
+    split = split_for_new_cluster(MACHINE, record)
     assert split.nodes == dict.fromkeys(NAMES, Share()) | {"w1": MACHINE}
 
 
 @pytest.mark.parametrize(
     ("cores", "slots", "expected"),
     [
-        (128, None, [32] * 4),
-        (10, None, [3, 3, 2, 2]),
-        (2, None, [1] * 4),
-        (128, 2, [2] * 4),
-        (128, 0, [0, 0, 0, 1]),
+        pytest.param(128, None, [32] * 4, id="even split"),
+        pytest.param(10, None, [3, 3, 2, 2], id="uneven split"),
+        pytest.param(2, None, [1] * 4, id="at least one slot each"),
+        pytest.param(128, 2, [2] * 4, id="explicit slots"),
+        pytest.param(128, 0, [0, 0, 0, 1], id="only the worker has slots"),
     ],
 )
 def test_members_and_workers_divide_cores_unless_slots_are_given(
@@ -61,52 +77,65 @@ def test_members_and_workers_divide_cores_unless_slots_are_given(
     monkeypatch.setattr(capacity, "cores", lambda: cores)
     monkeypatch.setattr(capacity, "memory_mib", lambda: 8000)
     record = replace(stopped_cluster, options=ClusterOptions(slots))
-    assert [node.slots for node in assign_resources(directory, record, record.names).values()] == expected
+
+    resources = assign_resources(directory, record, record.names)
+
+    assert [node.slots for node in resources.values()] == expected
     assert count_slots(directory, record) == sum(expected)
 
 
 def test_restarts_keep_slots_and_claim_those_of_removed_nodes() -> None:
     record = replace(RECORD, options=ClusterOptions(slots=None))
-    split = split_resources(ResourceSplit(Share(slots=16), {}), record, NAMES, NAMES)
-    record = record.with_node(NodeRecord("n4", "", 1))
+    split = split_for_new_cluster(Share(slots=16), record)
+
+    # The first three nodes hold all 16 slots, whichever nodes restart.
+    record = record.with_node(make_node("n4"))
     for starting in (["n4"], ["n1"], ["n2", "n4"]):
-        split = split_resources(split, record, starting, starting)
+        split = split_resources(split, record, down=starting, starting=starting)
         assert [share.slots for share in split.nodes.values()] == [6, 5, 5, 0]
-    assert split_resources(split, record.without_node("n1"), ["n4"], ["n4"]).nodes["n4"].slots == 6
+
+    # Removing n1 frees its slots.
+    split = split_resources(split, record.without_node("n1"), down=["n4"], starting=["n4"])
+    assert split.nodes["n4"].slots == 6
 
 
 @pytest.mark.parametrize("down", [{"n4"}, {"n1", "n4"}])
 def test_replacement_inherits_slots(down: set[str]) -> None:
     record = replace(RECORD, options=ClusterOptions(slots=None))
-    split = split_resources(ResourceSplit(Share(slots=16), {}), record, NAMES, NAMES)
-    record = record.with_node(NodeRecord("n4", "", 1, replaces="n1"))
-    split = split_resources(split, record, down, ["n4"])
-    split = split_resources(split, record.without_node("n1"), ["n2"], ["n2"])
+    split = split_for_new_cluster(Share(slots=16), record)
+
+    record = record.with_node(make_node("n4", replaces="n1"))
+    split = split_resources(split, record, down=down, starting=["n4"])
+    split = split_resources(split, record.without_node("n1"), down=["n2"], starting=["n2"])
+
     assert {name: share.slots for name, share in split.nodes.items()} == {"n2": 5, "n3": 5, "n4": 6}
 
 
-def test_starting_node_gets_only_unclaimed_resources() -> None:
-    new_node = NodeRecord("n4", "", 1)
-    assert (
-        split_resources(INITIAL_SPLIT, RECORD.with_node(new_node), {"n2", "n4"}, ["n4"]).nodes["n4"]
-        == Share()
-    )
+def test_new_node_does_not_take_share_of_stopped_node() -> None:
+    record = RECORD.with_node(make_node("n4"))
+    split = split_resources(INITIAL_SPLIT, record, down={"n2", "n4"}, starting=["n4"])
+    assert split.nodes["n4"] == Share()
 
-    shrunk = RECORD.without_node("n2")
-    assert split_resources(INITIAL_SPLIT, shrunk, {"n3"}, ["n3"]).nodes["n3"] == Share(6000, ("1", "2"))
 
-    replacing = RECORD.with_node(replace(new_node, replaces="n2"))
-    assert split_resources(INITIAL_SPLIT, replacing, {"n4"}, ["n4"]).nodes["n4"] == Share()
-    assert (
-        split_resources(INITIAL_SPLIT, replacing, {"n2", "n4"}, ["n4"]).nodes["n4"]
-        == INITIAL_SPLIT.nodes["n2"]
-    )
+def test_restarting_node_claims_share_of_removed_node() -> None:
+    split = split_resources(INITIAL_SPLIT, RECORD.without_node("n2"), down={"n3"}, starting=["n3"])
+    assert split.nodes["n3"] == Share(memory_mib=6000, gpus=("1", "2"))
+
+
+def test_replacement_inherits_share_only_if_old_node_is_down() -> None:
+    record = RECORD.with_node(make_node("n4", replaces="n2"))
+
+    while_running = split_resources(INITIAL_SPLIT, record, down={"n4"}, starting=["n4"])
+    assert while_running.nodes["n4"] == Share()
+
+    while_down = split_resources(INITIAL_SPLIT, record, down={"n2", "n4"}, starting=["n4"])
+    assert while_down.nodes["n4"] == INITIAL_SPLIT.nodes["n2"]
 
 
 def test_rolling_restart_without_prior_shares_splits_equally() -> None:
-    split = ResourceSplit(MACHINE, {})
+    split = ResourceSplit(MACHINE, nodes={})
     for name in reversed(NAMES):
-        split = split_resources(split, RECORD, {name}, NAMES)
+        split = split_resources(split, RECORD, down={name}, starting=NAMES)
     assert split == INITIAL_SPLIT
 
 
@@ -122,8 +151,8 @@ def test_shares_are_stable_and_never_overlap(steps: list[tuple[str, int]]) -> No
             record = record.without_node(name) if step == "remove" else record
             continue
         if name not in record.names:
-            record = record.with_node(NodeRecord(name, "", 1, replaces="n1" if step == "replace" else ""))
-        split = split_resources(split, record, {*record.names} - running.keys(), [name])
+            record = record.with_node(make_node(name, replaces="n1" if step == "replace" else ""))
+        split = split_resources(split, record, down={*record.names} - running.keys(), starting=[name])
         running.setdefault(name, split.nodes[name])
 
         assert running.items() <= split.nodes.items()
@@ -144,6 +173,7 @@ def test_resources_are_redetected_only_when_no_node_runs(
     monkeypatch.setattr(capacity, "gpus", lambda: ("0", "1"))
     assert gpus() == ["0", "1", "", ""]
 
+    # While n1 runs, the stored split applies and must be readable.
     monkeypatch.setattr(capacity, "gpus", lambda: ("GPU-a", "GPU-b"))
     process = identify(os.getpid())
     assert process is not None
@@ -154,6 +184,7 @@ def test_resources_are_redetected_only_when_no_node_runs(
     with pytest.raises(CorruptState):
         gpus()
 
+    # Once n1 has stopped, the new GPUs are detected.
     directory.remove_pid_file("n1")
     assert gpus() == ["GPU-a", "GPU-b", "", ""]
 
@@ -165,10 +196,15 @@ def test_config_file_labels_are_copied_or_split(
     record = replace(stopped_cluster, options=ClusterOptions(config="digest"))
     assert assign_resources(directory, record, record.names)["n2"].labels == {
         "zone": "a",
-        "mem": "2048M",
+        "mem": "2048M",  # a quarter of 8G
         "gpus": "6",
     }
 
+
+def test_invalid_label_error_names_config_file(
+    directory: ClusterDirectory, stopped_cluster: ClusterRecord
+) -> None:
+    record = replace(stopped_cluster, options=ClusterOptions(config="digest"))
     directory.config_file.write_text('labels = { mem = "high" }')
     with pytest.raises(InvalidRequest, match=directory.config_file.name):
         assign_resources(directory, record, record.names)

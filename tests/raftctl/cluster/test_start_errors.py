@@ -38,15 +38,15 @@ EMPTY_DIRECTORY_ERROR = NotInitialised("data", "it is empty")
         (replace(FOLLOWER, slots_ready=False), LEADER, "is still starting slots"),
     ],
 )
-def test_explain_unready(info: NodeInfo | None, leader: NodeInfo | None, reason: str) -> None:
-    assert explain_unready(info, leader, 9) == reason
+def test_unready_node_is_explained(info: NodeInfo | None, leader: NodeInfo | None, reason: str) -> None:
+    assert explain_unready(info, leader, index=LEADER.last_applied) == reason
 
 
 def make_start_error(directory: ClusterDirectory, name: str, error: RaftdError) -> StartFailed:
     """Return the startup error of a node that rejected its data directory."""
     directory.stderr(name).write_text(f"error: rejected\ntry: {error.hint}\n")
     last_error.write(directory.error_file(name), error)
-    return early_exit_error(directory, name, 3)
+    return early_exit_error(directory, name, exit_code=3)
 
 
 @pytest.mark.usefixtures("stopped_cluster")
@@ -55,42 +55,49 @@ def test_hint_does_not_depend_on_error_text(directory: ClusterDirectory) -> None
     path = "/unable to apply entry 1/was removed from/node replace/\udcff"
     failure = make_start_error(directory, "n3", AlreadyInitialised(path, "it is not empty"))
     assert failure.hint == "choose an empty or a new directory: raftctl node start n3"
-    assert (directory.unavailable_nodes()["n3"], directory.failed_entries()) == ("down", {})
+    assert directory.unavailable_nodes()["n3"] == "down"
+    assert directory.failed_entries() == {}
 
 
 def test_lost_data_suggests_replace_or_recover_by_quorum(
     directory: ClusterDirectory, stopped_cluster: ClusterRecord
 ) -> None:
+    # A single member can be replaced.
     failure = make_start_error(directory, "n3", EMPTY_DIRECTORY_ERROR)
     assert failure.message == f"n3 exited during startup (exit code 3): {EMPTY_DIRECTORY_ERROR.message}"
-    assert (failure.log_lines, failure.hint) == (("error: rejected",), "raftctl node replace n3")
+    assert failure.log_lines == ("error: rejected",)
+    assert failure.hint == "raftctl node replace n3"
     assert directory.recovery_hint("n3") == "raftctl node replace n3"
     assert directory.recovery_hint("n2") == "raftctl node start n2"
     assert Degraded(stopped_cluster, [failure]).exit_code is ExitCode.DEGRADED
 
-    assert (
-        make_start_error(directory, "w1", EMPTY_DIRECTORY_ERROR).hint
-        == "raftctl node remove w1, then raftctl node add --worker"
-    )
+    # A worker is removed and added again.
+    worker_failure = make_start_error(directory, "w1", EMPTY_DIRECTORY_ERROR)
+    assert worker_failure.hint == "raftctl node remove w1, then raftctl node add --worker"
 
+    # A lost majority requires recovery.
     for name in ("n2", "n3"):
         shutil.rmtree(directory.data(name))
     second = lost_store_error(directory, stopped_cluster, "n2")
     assert second.hint.endswith("raftctl cluster recover c --into FILE")
     without_quorum = Degraded(stopped_cluster, [second, failure])
     assert without_quorum.message.startswith("no quorum: 1 of 3 members running; n2 cannot be started")
-    assert (without_quorum.exit_code, without_quorum.hint) == (ExitCode.UNAVAILABLE, second.hint)
+    assert without_quorum.exit_code == ExitCode.UNAVAILABLE
+    assert without_quorum.hint == second.hint
 
 
 def test_failed_entry_suggests_replace_or_recover_by_quorum(
     directory: ClusterDirectory, stopped_cluster: ClusterRecord, raftctl: Raftctl
 ) -> None:
-    error = EntryFailed(17, ZeroDivisionError("a bug"))
+    error = EntryFailed(index=17, cause=ZeroDivisionError("a bug"))
+
+    # n1 fails while the other members run.
     directory.remote_status |= dict.fromkeys(("n2", "n3"), NodeStatus(ProcessState.RUNNING, "running"))
     first = make_start_error(directory, "n1", error)
     del directory.remote_status["n2"]
     assert first.hint == "raftctl node replace n1"
 
+    # n2 fails on the same entry, which loses the quorum.
     second = make_start_error(directory, "n2", error)
     assert second.hint.endswith("--accept-loss")
     assert Degraded(stopped_cluster, [first, second]).hint == second.hint
@@ -103,9 +110,10 @@ def test_failed_entry_suggests_replace_or_recover_by_quorum(
 def test_copied_directory_suggests_replace_or_recover_by_quorum(
     directory: ClusterDirectory, stopped_cluster: ClusterRecord
 ) -> None:
-    first = make_start_error(directory, "n1", CopiedDirectory("data", "n1", 1))
+    first = make_start_error(directory, "n1", CopiedDirectory(path="data", name="n1", store_id=1))
     assert Degraded(stopped_cluster, [first]).hint == "raftctl node replace n1"
-    second = make_start_error(directory, "n2", CopiedDirectory("data", "n2", 2))
+
+    second = make_start_error(directory, "n2", CopiedDirectory(path="data", name="n2", store_id=2))
     assert "cluster recover" in Degraded(stopped_cluster, [first, second]).hint
 
 
@@ -115,15 +123,16 @@ def test_full_disk_is_diagnosed_without_error_file(
 ) -> None:
     directory.log("n2").write_text("a line of an earlier start\n")
     monkeypatch.setattr("raftctl.cluster.start_errors._MIN_FREE_BYTES", 2**63)
-    failure = early_exit_error(directory, "n2", 1)
+    failure = early_exit_error(directory, "n2", exit_code=1)
     assert failure.message.endswith("No space left on device")
-    assert (failure.log_lines, failure.hint) == ((), "free some disk space, then raftctl node start n2")
+    assert failure.log_lines == ()
+    assert failure.hint == "free some disk space, then raftctl node start n2"
 
 
 @pytest.mark.usefixtures("stopped_cluster")
 def test_not_ready_error_lists_slow_and_exited_nodes(directory: ClusterDirectory) -> None:
     reasons = {"n1": "is not responding", "n2": "is not responding", "w1": "knows no leader"}
-    error = NotReady(directory, reasons, [early_exit_error(directory, "n3", -9)])
+    error = NotReady(directory, reasons, [early_exit_error(directory, "n3", exit_code=-9)])
     for fact in ("n1, n2", "w1 knows no leader", "n3 exited", "signal 9"):
         assert fact in error.message
     assert "--timeout" in error.hint

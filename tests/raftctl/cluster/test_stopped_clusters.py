@@ -69,13 +69,20 @@ def test_invalid_arguments_are_rejected(raftctl: Raftctl, directory: ClusterDire
         "--log-format x",
     ):
         assert raftctl(f"cluster up {arguments}", ExitCode.USAGE).err.startswith("error: ")
+
+    # Invalid options of the other commands.
     for arguments in ("down c --all", "wait --for rain", "restart --drain", "stop --address 127.0.0.1:1"):
         assert raftctl(f"cluster {arguments}", ExitCode.USAGE).err.startswith("error: ")
+
+    # Commands that need an existing cluster.
     for arguments in ("stop", "start", "restart", "info", "wait", "use d"):
         assert "local cluster" in raftctl(f"cluster {arguments}", ExitCode.NOT_FOUND).err
 
+    # A size in place of the name.
     output = raftctl("cluster up 5", ExitCode.USAGE).err
     assert "raftctl cluster up -n 5" in output
+
+    # None of these commands created anything.
     assert raftctl("cluster down --all -o json").json() == {"deleted": []}
     assert not directory.has_files()
 
@@ -86,8 +93,10 @@ def test_cluster_is_selected_by_argument_variable_or_use(
 ) -> None:
     monkeypatch.setenv("RAFTCTL_CLUSTER", "d")
     assert raftctl("cluster info c").out.startswith("c  stopped  leader none")
+
     output = raftctl("cluster use c").out
     assert "RAFTCTL_CLUSTER" in output
+
     monkeypatch.delenv("RAFTCTL_CLUSTER")
     assert raftctl("cluster info -o json").json()["cluster"] == "c"
 
@@ -101,6 +110,7 @@ def test_stop_kills_hung_nodes_and_orphans(
 ) -> None:
     monkeypatch.setattr(backend, "STOP_GRACE_S", 0.1)
     monkeypatch.setattr(backend, "ORPHAN_GRACE_S", 0.1)
+
     hung_node = start_process()
     orphan = start_process(**{MARKER_VARIABLE: directory.marker(stopped_cluster, "n2")})
     bystander = start_process()
@@ -189,7 +199,7 @@ def test_cluster_running_on_another_host_is_read_only(raftctl: Raftctl, director
     def files() -> dict[Path, bytes]:
         return {path: path.read_bytes() for path in directory.path.rglob("*") if path.is_file()}
 
-    write_pid_file(directory, "login1", "another boot")
+    write_pid_file(directory, host="login1", started="another boot")
     before = files()
     assert cluster_states(raftctl) == ["running on login1"]
     assert "running on login1" in raftctl("cluster info").out
@@ -205,7 +215,7 @@ def test_cluster_running_on_another_host_is_read_only(raftctl: Raftctl, director
     assert files() == before
 
     # The hint ends with a shell command that clears the stale state.
-    command = raftctl("cluster start", ExitCode.REJECTED).err.rpartition(": ")[2]
+    _, _, command = raftctl("cluster start", ExitCode.REJECTED).err.rpartition(": ")
     subprocess.run(["sh", "-c", command], check=True)
     assert cluster_states(raftctl) == ["stopped"]
 
@@ -214,10 +224,10 @@ def test_cluster_running_on_another_host_is_read_only(raftctl: Raftctl, director
 def test_local_node_with_released_lock_is_stopped(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     identity = identify(os.getpid())
     assert identity is not None
-    write_pid_file(directory, os.uname().nodename, "before a reboot")
+    write_pid_file(directory, host=os.uname().nodename, started="before a reboot")
     assert cluster_states(raftctl) == ["stopped"]
     if LINUX:
-        write_pid_file(directory, "container", identity.started + "0")
+        write_pid_file(directory, host="container", started=identity.started + "0")
         assert cluster_states(raftctl) == ["stopped"]
 
 
@@ -227,6 +237,7 @@ def test_locked_data_directory_is_not_used_or_deleted(raftctl: Raftctl, director
         before = sorted(directory.path.rglob("*"))
         fcntl.flock(lock, fcntl.LOCK_SH)  # as `raftd recover` does
         assert "n2 cannot be managed" in raftctl("cluster down", ExitCode.REJECTED).err
+
         fcntl.flock(lock, fcntl.LOCK_EX)
         assert "n2 cannot be managed" in raftctl("node start n2", ExitCode.REJECTED).err
         assert sorted(directory.path.rglob("*")) == before
@@ -242,7 +253,7 @@ def test_lock_probe_does_not_fail_starting_node(tmp_path: Path, monkeypatch: pyt
 
 @pytest.mark.usefixtures("stopped_cluster")
 def test_lock_timeout_reports_holder_pid(raftctl: Raftctl) -> None:
-    with lock_cluster("c", 1):
+    with lock_cluster("c", timeout_s=1):
         output = raftctl("cluster stop --timeout 100ms", ExitCode.REJECTED).err
     assert f"cluster 'c' is locked by pid {os.getpid()}" in output
 
@@ -264,24 +275,31 @@ def test_interrupted_deletion_can_be_resumed(
 
     with monkeypatch.context() as patch:
         patch.setattr("raftctl.discovery.cluster_files.remove_tree", remove_partially)
-        assert (
-            raftctl("cluster down", ExitCode.INTERRUPTED).err
-            == "interrupted; to continue: raftctl cluster down\n"
-        )
+        result = raftctl("cluster down", ExitCode.INTERRUPTED)
+    assert result.err == "interrupted; to continue: raftctl cluster down\n"
+
     assert raftctl("cluster down").out == "deleted c\n"
     assert not directory.path.exists()
 
 
-def test_port_allocation_avoids_ephemeral_and_reserved_ports(
+def test_port_allocation_avoids_ephemeral_ports(
+    stopped_cluster: ClusterRecord, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    first_ephemeral = 10_500
+    monkeypatch.setattr(ports, "EPHEMERAL_RANGE_FILE", tmp_path / "range")
+    (tmp_path / "range").write_text(f"{first_ephemeral}\t65535\n")
+
+    assert all(10_000 <= port < first_ephemeral for port in ports.find_free_ports(9))
+
+
+def test_port_allocation_avoids_ports_of_stopped_clusters(
     stopped_cluster: ClusterRecord, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(ports, "EPHEMERAL_RANGE_FILE", tmp_path / "range")
-    (tmp_path / "range").write_text("10500\t65535\n")
-    assert all(10_000 <= port < 10_500 for port in ports.find_free_ports(9))
-
-    (tmp_path / "range").write_text("1\t2\n")
+    (tmp_path / "range").write_text("1\t2\n")  # excludes no candidate
     monkeypatch.setattr(ports, "PORTS", [node.port for node in stopped_cluster.nodes])
-    with ports.reserve_ports(1, 1.0) as (port,):
+
+    with ports.reserve_ports(count=1, timeout_s=1.0) as (port,):
         assert port not in ports.PORTS
 
 
@@ -289,6 +307,7 @@ def test_port_allocation_avoids_ephemeral_and_reserved_ports(
 def test_list_shows_clusters_or_creation_hint(raftctl: Raftctl) -> None:
     rows = [line.split() for line in raftctl("cluster list").out.splitlines()]
     assert ["c", "stopped", "4", "0", "now", "in", "use"] in rows
+
     raftctl("cluster down --purge")
     assert "no local clusters; to create one" in raftctl("cluster list").out
 
@@ -307,11 +326,11 @@ async def test_wiped_member_keeps_only_name_and_address(
 @pytest.mark.parametrize(
     ("old_id", "new_id", "is_shared", "expected"),
     [
-        ("a" * 32, "a" * 32, False, "stopped"),
-        ("a" * 32, "a" * 32, True, "running on old-name"),
-        ("a" * 32, "b" * 32, False, "running on old-name"),
-        ("", "", False, "running on old-name"),
-        ("uninitialized", "uninitialized", False, "running on old-name"),
+        pytest.param("a" * 32, "a" * 32, False, "stopped", id="same machine"),
+        pytest.param("a" * 32, "a" * 32, True, "running on old-name", id="shared file system"),
+        pytest.param("a" * 32, "b" * 32, False, "running on old-name", id="other machine"),
+        pytest.param("", "", False, "running on old-name", id="empty id"),
+        pytest.param("uninitialized", "uninitialized", False, "running on old-name", id="placeholder id"),
     ],
 )
 def test_renamed_host_is_recognized_by_machine_id(
@@ -328,6 +347,7 @@ def test_renamed_host_is_recognized_by_machine_id(
     pid_file = directory.node("n1") / "pid.json"
     monkeypatch.setattr("raftctl.discovery.process._MACHINE_ID_FILE", id_file)
     monkeypatch.setattr("raftctl.discovery.cluster_files.is_network_device", lambda _: is_shared)
+
     id_file.write_text(old_id)
     directory.write_process("n1", ProcessIdentity(os.getpid(), "before a reboot"))
     pid_file.write_text(json.dumps(json.loads(pid_file.read_text()) | {"host": "old-name"}))

@@ -10,23 +10,42 @@ from raftctl.cluster.up_options import UpOptions
 from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, NodeRecord
 from raftd.errors import ExitCode, InvalidRequest, RaftdError
 
-RECORD = ClusterRecord("c", "c" * 16, "now", ClusterOptions(), (NodeRecord("n1", "1" * 16, 4001),), True)
+CONFIG = """
+slots = 2
+allow = "shell"
+tick_ms = 40
+"""
+RECORD = ClusterRecord(
+    name="c",
+    cluster_id="c" * 16,
+    created_at="now",
+    options=ClusterOptions(),
+    nodes=(NodeRecord("n1", store_id="1" * 16, port=4001),),
+    complete=True,
+)
 
 
 def test_python_and_shell_are_allowed_by_default() -> None:
-    assert UpOptions().resolve() == ClusterOptions(None, ("python", "shell"))
+    assert UpOptions().resolve() == ClusterOptions(slots=None, allow=("python", "shell"))
     assert UpOptions(allow=("shell",)).resolve().allow == ("shell",)
     assert UpOptions(allow=("none",)).resolve().allow == ()
 
 
-def test_config_file_provides_defaults_and_must_not_change(tmp_path: Path) -> None:
+def test_config_file_provides_defaults(tmp_path: Path) -> None:
     file = tmp_path / "raftd.toml"
-    file.write_text('slots = 2\nallow = "shell"\ntick_ms = 40\n')
+    file.write_text(CONFIG)
     options = UpOptions(config=file).resolve()
-    assert (options.slots, options.allow) == (2, ("shell",))
+    assert options.slots == 2
+    assert options.allow == ("shell",)
     assert UpOptions(slots=3, allow=("none",), config=file).resolve() == replace(options, slots=3, allow=())
 
+
+def test_up_rejects_changed_config_file(tmp_path: Path) -> None:
+    file = tmp_path / "raftd.toml"
+    file.write_text(CONFIG)
+    options = UpOptions(config=file).resolve()
     UpOptions(config=file).check_matches(replace(RECORD, options=options))
+
     file.write_text("tick_ms = 60\n")
     with pytest.raises(RaftdError, match="different config file"):
         UpOptions(config=file).check_matches(replace(RECORD, options=options))
@@ -40,7 +59,7 @@ def test_invalid_config_file_is_rejected(tmp_path: Path, text: str, problem: str
 
 
 def test_restart_changes_only_specified_options() -> None:
-    before = ClusterOptions(2, ("python",), fault_injection=False, metrics=True)
+    before = ClusterOptions(slots=2, allow=("python",), fault_injection=False, metrics=True)
     assert UpOptions().apply_to(before) == before
     assert UpOptions(allow=("shell",)).apply_to(before) == replace(before, allow=("python", "shell"))
     assert UpOptions(allow=("none",), metrics=False).apply_to(before) == replace(
@@ -63,7 +82,7 @@ def test_up_accepts_matching_cluster() -> None:
         (UpOptions(fault_injection=False), "other options", "raftctl cluster restart"),
         (UpOptions(log_format="json"), "other options", "raftctl cluster restart"),
         (UpOptions(slow=True), "fast elections", "another NAME"),
-        (UpOptions(backup=Backup(Path("a.backup"), "")), "--from", "another NAME"),
+        (UpOptions(backup=Backup(Path("a.backup"), checksum="")), "--from", "another NAME"),
     ],
 )
 def test_up_rejects_mismatched_cluster(options: UpOptions, difference: str, hint: str) -> None:

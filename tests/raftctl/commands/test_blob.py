@@ -13,7 +13,10 @@ def upload(cli: CliRunner, path: Path) -> str:
 
 
 def test_list_selects_by_digest_or_name_prefix(cli: CliRunner, tmp_path: Path) -> None:
-    data, model, _ = (upload(cli, tmp_path / name) for name in ("data", "model", "other"))
+    data = upload(cli, tmp_path / "data")
+    model = upload(cli, tmp_path / "model")
+    upload(cli, tmp_path / "other")
+
     assert cli("blob", "list", "da", data, model, "-q").out.split() == [data, model]
     assert cli("blob", "list", "ab" * 32).code == ExitCode.NOT_FOUND
 

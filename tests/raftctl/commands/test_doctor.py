@@ -30,6 +30,19 @@ from tests.support.waiting import wait_until
 
 HOUR_S = 3_600
 
+SLEEPING_PROGRAM = """
+import signal
+
+print(flush=True)
+signal.pause()
+"""
+FREEZING_PROGRAM = """
+import os, signal
+
+print(flush=True)
+os.kill(os.getpid(), signal.SIGSTOP)
+"""
+
 
 def test_renderer_import_timeout_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "PACKAGE", "json")
@@ -37,14 +50,14 @@ def test_renderer_import_timeout_is_reported(monkeypatch: pytest.MonkeyPatch) ->
     assert "timed out" in doctor._check_renderer().message
 
 
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_healthy_cluster_passes(cli: CliRunner) -> None:
     result = cli("doctor")
     assert result.code == 0
     assert {line.split()[0] for line in result.out.splitlines()} == {"ok"}
 
 
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_node_faults_are_errors_with_hints(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.nodes["n2"].override_response("NodeInfo", disk_full=True)
     cluster.stop("n3")
@@ -82,7 +95,7 @@ FAULTS: dict[str, Callable[[ThreadedCluster], object]] = {
 
 @pytest.mark.ci
 @pytest.mark.parametrize("situation", FAULTS)
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_findings_match_runbook_messages(cli: CliRunner, cluster: ThreadedCluster, situation: str) -> None:
     FAULTS[situation](cluster)
     messages = {mask_numbers(finding["message"]) for finding in cli("doctor", "-o", "json").json()}
@@ -90,7 +103,7 @@ def test_findings_match_runbook_messages(cli: CliRunner, cluster: ThreadedCluste
 
 
 @pytest.mark.usefixtures("_short_timeouts")
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_lost_majority_is_reported(
     cluster: ThreadedCluster,
     capsys: pytest.CaptureFixture[str],
@@ -111,7 +124,7 @@ def test_lost_majority_is_reported(
 
 
 @pytest.mark.usefixtures("_short_timeouts")
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_entry_that_crashed_majority_is_reported(
     cluster: ThreadedCluster,
     capsys: pytest.CaptureFixture[str],
@@ -124,7 +137,7 @@ def test_entry_that_crashed_majority_is_reported(
     cluster.clear_leader()
     cluster.stop("n2", "n3")
     directory = ClusterDirectory("default")
-    error = EntryFailed(17, ZeroDivisionError("a bug"))
+    error = EntryFailed(index=17, cause=ZeroDivisionError("a bug"))
     for name in ("n2", "n3"):
         directory.data(name).mkdir(parents=True, exist_ok=True)
         directory.identity_file(name).write_text("{}")
@@ -134,15 +147,16 @@ def test_entry_that_crashed_majority_is_reported(
     errors = [finding for finding in json.loads(capsys.readouterr().out) if finding["severity"] == "error"]
     assert [finding["node"] for finding in errors if finding["code"] == "entry_failed"] == ["n2", "n3"]
 
-    [(message, hint)] = [(finding["message"], finding["hint"]) for finding in errors if finding["hint"]]
-    assert hint.endswith("--accept-loss")
-    assert read_runbook()["failed-entry"].messages[0] in mask_numbers(message)
+    [with_hint] = [finding for finding in errors if finding["hint"]]
+    assert with_hint["hint"].endswith("--accept-loss")
+    assert read_runbook()["failed-entry"].messages[0] in mask_numbers(with_hint["message"])
 
 
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_diverged_nodes_are_errors(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].override_response("NodeInfo", diverged_members=["n2", "n3"])
     cluster.stop("n3")
+
     result = cli("doctor")
     assert result.code == ExitCode.ERROR
     assert "n2 has diverged" in result.out
@@ -163,7 +177,7 @@ def local_cluster(
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(doctor, "_check_renderer", lambda: doctor._passed("the renderer is here"))
     cluster.stop("n1")
-    return cluster.register("default", 1)
+    return cluster.register("default", size=1)
 
 
 def run_doctor(capsys: pytest.CaptureFixture[str]) -> dict[str, tuple[str, str | None]]:
@@ -180,18 +194,20 @@ def test_world_readable_token_is_an_error(
 ) -> None:
     findings = run_doctor(capsys)
     assert findings.get("only you can read the cluster token") == ("ok", None), findings
+
     file = local_cluster.path / "n1.join"
     file.chmod(0o644)
     [(severity, hint)] = [
         verdict for message, verdict in run_doctor(capsys).items() if "use the token" in message
     ]
-    assert (severity, hint) == ("error", f"chmod go= {file}")
+    assert severity == "error"
+    assert hint == f"chmod go= {file}"
 
 
 def test_orphaned_processes_are_reported(
     local_cluster: ClusterDirectory, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    program = [sys.executable, "-c", "import signal; print(flush=True); signal.pause()"]
+    program = [sys.executable, "-c", SLEEPING_PROGRAM]
     with subprocess.Popen(
         program, env={**os.environ, MARKER_VARIABLE: "deleted/n1/7"}, stdout=subprocess.PIPE
     ) as orphan:
@@ -204,11 +220,7 @@ def test_orphaned_processes_are_reported(
 def test_frozen_node_is_not_reported_as_orphan(
     local_cluster: ClusterDirectory, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    program = [
-        sys.executable,
-        "-c",
-        "import os, signal; print(flush=True); os.kill(os.getpid(), signal.SIGSTOP)",
-    ]
+    program = [sys.executable, "-c", FREEZING_PROGRAM]
     marker = local_cluster.marker(local_cluster.require(), "n1")
     with subprocess.Popen(
         program, env={**os.environ, MARKER_VARIABLE: marker}, stdout=subprocess.PIPE
@@ -217,7 +229,11 @@ def test_frozen_node_is_not_reported_as_orphan(
             identity = identify(node.pid)
             assert identity is not None
             local_cluster.write_process("n1", identity)
-            wait_until(lambda: local_cluster.unavailable_nodes() == {"n1": "frozen"}, 10, "n1 is frozen")
+            wait_until(
+                lambda: local_cluster.unavailable_nodes() == {"n1": "frozen"},
+                timeout_s=10,
+                what="n1 is frozen",
+            )
             findings = run_doctor(capsys)
         finally:
             node.kill()  # a frozen process never exits
@@ -247,6 +263,7 @@ def test_missing_cluster_is_an_error_only_if_selected(
     elif source == "file":
         config_file().parent.mkdir(parents=True)
         config_file().write_text('cluster = "nope"')
+
     exit_code = run([command, "-c", "nope"] if source == "flag" else [command])
     assert (exit_code == ExitCode.OK) == (source == "nothing")
 
@@ -262,9 +279,10 @@ def test_hint_names_the_running_cluster(
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     cluster.stop("n1")
-    cluster.register("default" if default_exists else "archive", 1)
+    cluster.register("default" if default_exists else "archive", size=1)
     identity = identify(os.getpid())
     assert identity is not None
-    cluster.register("staging", 1).write_process("n1", identity)
+
+    cluster.register("staging", size=1).write_process("n1", identity)
     assert run(["status"]) != ExitCode.OK
     assert "raftctl cluster use staging" in capsys.readouterr().err

@@ -38,7 +38,7 @@ def election(cluster: ThreadedCluster) -> ThreadedCluster:
     return cluster
 
 
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_raft_events_merge_all_nodes_and_report_gaps(cli: CliRunner, election: ThreadedCluster) -> None:
     result = cli("events", "--raft")
     assert [line.split(maxsplit=1)[1] for line in result.out.splitlines()] == [
@@ -66,7 +66,7 @@ def test_raft_events_merge_all_nodes_and_report_gaps(cli: CliRunner, election: T
     }
 
 
-@pytest.mark.cluster(2)
+@pytest.mark.cluster(size=2)
 def test_elections_and_log_events_are_ordered_by_time(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit()
     index = cluster.index
@@ -84,10 +84,11 @@ def test_elections_and_log_events_are_ordered_by_time(cli: CliRunner, cluster: T
     assert "votes" not in stdout, "--from-index must select only log events"
 
 
-@pytest.mark.cluster(2)
+@pytest.mark.cluster(size=2)
 def test_raft_events_need_no_leader(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.clear_leader()
+
     result = cli("events", "--raft", "-o", "json")
     assert result.code == 0
     assert {json.loads(line)["index"] for line in result.out.splitlines()} == {None}
@@ -96,40 +97,37 @@ def test_raft_events_need_no_leader(cli: CliRunner, cluster: ThreadedCluster) ->
 
 @pytest.mark.parametrize("argv", [("events", "--follow"), ("events", "--raft", "--follow")])
 @pytest.mark.usefixtures("join_path")
-@pytest.mark.cluster(2)
+@pytest.mark.cluster(size=2)
 def test_follow_prints_new_events_until_interrupted(cluster: ThreadedCluster, argv: tuple[str, ...]) -> None:
     with spawn_command(cluster, *argv) as command:
         command.wait_for_line("n1 is the leader in term 2")
         if "--raft" not in argv:
-            wait_until(cluster.watch_stream_count, 20, "the watch is open")
+            wait_until(cluster.watch_stream_count, timeout_s=20, what="the watch is open")
             cluster.submit()
             command.wait_for_line("t1     submitted")
         cluster.make_leader("n2")
         command.wait_for_line("n2 requests votes in term 3")
 
         assert command.interrupt() == ExitCode.INTERRUPTED
-        assert len([line for line in command.out if "n1 is the leader" in line]) == 1, (
-            "each event is printed once"
-        )
+        election_lines = [line for line in command.out if "n1 is the leader" in line]
+        assert len(election_lines) == 1
 
 
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_raft_log_compares_nodes_side_by_side(cli: CliRunner, cluster: ThreadedCluster) -> None:
     """n1 has a conflicting entry from a partition, and n3 is missing the last entry."""
     for name, terms, commit_index in (("n1", (1, 2, 2), 2), ("n2", (1, 2, 3, 3), 4), ("n3", (1, 2, 3), 2)):
+        entries = [
+            pb.RaftLogEntry(index=index, term=term, content="no-op" if term == 3 else "submit")
+            for index, term in enumerate(terms, start=1)
+        ]
         cluster.nodes[name].override_response(
-            "ReadRaftLog",
-            entries=[
-                pb.RaftLogEntry(index=index, term=term, content="no-op" if term == 3 else "submit")
-                for index, term in enumerate(terms, 1)
-            ][-3:],
-            commit_index=commit_index,
-            last_index=len(terms),
+            "ReadRaftLog", entries=entries[-3:], commit_index=commit_index, last_index=len(terms)
         )
 
-    rows = [
-        line.split() for line in cli("raft", "log", "-n", "3").out.splitlines() if line.strip()[:1].isdigit()
-    ]
+    # A row has the index, the term on each node ("?" if uncommitted) and the content.
+    lines = cli("raft", "log", "-n", "3").out.splitlines()
+    rows = [line.split() for line in lines if line.strip()[:1].isdigit()]
     assert rows == [
         ["2", "2", "2", "2", "submit"],
         ["3", "2?", "3", "3?", "n1:", "submit;", "n2,", "n3:", "no-op"],
@@ -138,9 +136,11 @@ def test_raft_log_compares_nodes_side_by_side(cli: CliRunner, cluster: ThreadedC
 
     document = cli("raft", "log", "n1", "-o", "json").json()
     assert document["unresponsive"] == []
-    assert document["logs"][0]["node"] == "n1"
-    assert document["logs"][0]["entries"][2] == {"index": 3, "term": 2, "content": "submit"}
-    assert document["logs"][0]["commit_index"] == 2
+
+    log = document["logs"][0]
+    assert log["node"] == "n1"
+    assert log["entries"][2] == {"index": 3, "term": 2, "content": "submit"}
+    assert log["commit_index"] == 2
 
     cluster.stop("n1")
     assert cli("raft", "log").out.endswith("unreachable: n1\n")

@@ -84,5 +84,6 @@ def test_sdk_errors_name_retention_setting(
         with pytest.raises(TaskNotFound, match="max_finished_tasks"):
             client.wait("j1")
 
+        # Submitting a job above the limit logs a warning.
         client.submit(Submission("noop", array=range(1, 3)))
         assert "max_finished_tasks" in caplog.text

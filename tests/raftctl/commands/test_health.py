@@ -29,16 +29,16 @@ CLUSTER_SEVERITIES = dict(ROW.findall(REFERENCE.partition("## Doctor codes")[0])
 
 ROLES = {"n1": "follower", "n2": "follower", "n3": "leader"}
 HEALTHY = ClusterView(
-    replace(
+    status=replace(
         samples.make_view().status,
         nodes=tuple(map(samples.make_node_row, ROLES)),
-        quorum=Quorum(3, 3, True),
+        quorum=Quorum(voters=3, up=3, ok=True),
         jobs=(),
         free_nodes=(),
     ),
-    {name: samples.make_node_info(name, role, version=__version__) for name, role in ROLES.items()},
-    (),
-    None,
+    infos={name: samples.make_node_info(name, role, version=__version__) for name, role in ROLES.items()},
+    unresponsive=(),
+    problem=None,
 )
 
 
@@ -61,12 +61,21 @@ def without_response(view: ClusterView = HEALTHY, **changes: object) -> ClusterV
     return replace(view, infos={name: view.infos[name] for name in ("n1", "n3")}, **changes)
 
 
-LEADERLESS = replace(with_status(leader=None, quorum=Quorum(3, 3, False)), problem=NoLeader("no leader"))
+LEADERLESS = replace(
+    with_status(leader=None, quorum=Quorum(voters=3, up=3, ok=False)), problem=NoLeader("no leader")
+)
 VIEWS = {
     Code.NO_QUORUM: replace(LEADERLESS, infos={"n1": HEALTHY.infos["n1"]}),
     Code.NO_LEADER: LEADERLESS,
     Code.STATE_DIVERGED: with_info("n3", diverged_members=("n2",)),
-    Code.DATA_LOST: with_info("n3", peers=(PeerProgress("n2", 0, 1, "lost", 0, True),)),
+    Code.DATA_LOST: with_info(
+        "n3",
+        peers=(
+            PeerProgress(
+                "n2", match_index=0, next_index=1, progress="lost", in_flight=0, recently_active=True
+            ),
+        ),
+    ),
     Code.ENTRY_FAILED: without_response(failed_entries={"n2": "unable to apply entry 17"}),
     Code.DISK_FULL: replace(with_row(reachable=False), infos=with_info(disk_full=True).infos),
     Code.NODE_DOWN: without_response(process_states={"n2": "down"}),
@@ -111,7 +120,8 @@ def test_presenters_agree(
     view = VIEWS[code]
     severity = CLUSTER_SEVERITIES[code]
     finding = diagnose(view)[0]
-    assert (finding.code, finding.severity) == (code, severity)
+    assert finding.code == code
+    assert finding.severity == severity
 
     is_error = severity == "error"
     is_shown = severity != "info"
@@ -122,9 +132,11 @@ def test_presenters_agree(
     monkeypatch.setattr(diagnostics, "cluster_view", fetch_view)
     monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", 0.0)
 
+    # `status` and `doctor` list the same findings, and fail only on errors.
     status = cli("status", "--check", "-o", "json")
     doctor = cli("doctor", "-o", "json")
-    assert (status.code, doctor.code) == ((ExitCode.DEGRADED, ExitCode.ERROR) if is_error else (0, 0))
+    assert status.code == (ExitCode.DEGRADED if is_error else 0)
+    assert doctor.code == (ExitCode.ERROR if is_error else 0)
     assert status.json()["degraded"] == is_error
 
     expected = [(item.code, item.severity, item.node) for item in diagnose(view)]
@@ -132,6 +144,7 @@ def test_presenters_agree(
         actual = [(row["code"], row["severity"], row["node"]) for row in rows if row["severity"] != "ok"]
         assert actual == expected
 
+    # `cluster wait` blocks until the cluster is healthy and ready.
     wait = cli("cluster", "wait", "--timeout", "1ms")
     if is_error or code is Code.NOT_READY:
         assert wait.code == ExitCode.WAIT_TIMED_OUT
@@ -139,12 +152,13 @@ def test_presenters_agree(
     else:
         assert wait.code == 0
 
+    # The dashboard and the text views hide informational findings.
     with Client(cluster.endpoints) as client:
-        dashboard = dump_state(view, (), client.whoami())
+        dashboard = dump_state(view, jobs=(), identity=client.whoami())
     assert (status.json()["findings"][0] in dashboard["findings"]) == is_shown
     assert dashboard["headline"].startswith("All 3 nodes are up") != is_error
 
-    screen = render_screen(Frame(view, Details(), History(), "", now=0), (200, 24))
+    screen = render_screen(Frame(view, Details(), History(), cluster="", now=0), size=(200, 24))
     for text in (cli("status").out, "\n".join(line.plain for line in screen)):
         assert text.startswith(dashboard["headline"])
         if not code.is_leaderless:
@@ -155,7 +169,11 @@ def test_presenters_agree(
 
 @pytest.mark.parametrize(
     ("health", "labels", "expected"),
-    [("lost", {}, True), ("stopped", {}, False), ("lost", {"pool": "cpu", "ticket": "1a"}, False)],
+    [
+        pytest.param("lost", {}, True, id="lost"),
+        pytest.param("stopped", {}, False, id="stopped"),
+        pytest.param("lost", {"pool": "cpu", "ticket": "1a"}, False, id="lost-but-pool-managed"),
+    ],
 )
 def test_only_unexpected_worker_absence_degrades(health: str, labels: dict[str, str], expected: bool) -> None:
     view = without_response(with_row(role="worker", health=health, labels=labels))
@@ -167,7 +185,7 @@ def test_node_without_files_is_replaced_rather_than_started() -> None:
     assert [finding.hint for finding in findings if finding.hint] == ["raftctl node replace n2"]
 
 
-@pytest.mark.cluster(2)
+@pytest.mark.cluster(size=2)
 async def test_workers_are_queried_through_the_leader(cluster: ThreadedCluster) -> None:
     """A former leader may be partitioned, which would make every worker appear unreachable."""
     cluster.start_worker("w1")

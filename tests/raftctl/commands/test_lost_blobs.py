@@ -58,10 +58,12 @@ def test_lost_input_is_reported_until_uploaded_again(cli: CliRunner, cluster: Th
     cli("run", "-d", "--in", "data.bin", "false")
     cluster.finish_task("t1", pb.TASK_STATE_FAILED)
     lose_blob(cluster)
-    status = cli("status", "--check")
 
+    # Commands report the loss.
+    status = cli("status", "--check")
     diagnosis = cli("doctor")
-    assert (status.code, diagnosis.code) == (ExitCode.DEGRADED, ExitCode.ERROR)
+    assert status.code == ExitCode.DEGRADED
+    assert diagnosis.code == ExitCode.ERROR
     assert "1 blob lost" in status.out
     assert DIGEST[:12] in diagnosis.out
     assert "used by 'data', t1" in diagnosis.out
@@ -71,8 +73,10 @@ def test_lost_input_is_reported_until_uploaded_again(cli: CliRunner, cluster: Th
     assert "(1 lost) (see --allow-missing)" in cli("backup", "a.backup").err
     assert cli("backup", "a.backup", "--allow-missing").code == 0
 
+    # Uploading the file again repairs it.
     cli("blob", "put", "data.bin")
-    assert (cli("doctor").code, cli("retry", "t1").code) == (0, 0)
+    assert cli("doctor").code == 0
+    assert cli("retry", "t1").code == 0
 
 
 def test_unreadable_input_is_not_reported_as_lost(cli: CliRunner, cluster: ThreadedCluster) -> None:
@@ -84,8 +88,10 @@ def test_unreadable_input_is_not_reported_as_lost(cli: CliRunner, cluster: Threa
     path.symlink_to(path)  # opening it fails with ELOOP
 
     assert "unreadable" in cli("blob", "verify", DIGEST).err
+
     status = cli("status", "-o", "json").json()
-    assert (status["unreadable_blobs"], status["lost_blobs"]) == (1, 0)
+    assert status["unreadable_blobs"] == 1
+    assert status["lost_blobs"] == 0
     assert cli("status", "--check").code == ExitCode.DEGRADED
     assert "unreadable on n1; used by t1" in cli("doctor").out
     assert cli("task", "explain", "t1", "-o", "json").json()["unreadable_on"] == ["n1"]
@@ -93,6 +99,7 @@ def test_unreadable_input_is_not_reported_as_lost(cli: CliRunner, cluster: Threa
         assert result.code == ExitCode.UNAVAILABLE
         assert "unreadable" in result.err
 
+    # The cluster recovers once the file is readable again.
     backup_path.replace(path)
     cluster.run(blobs.reinstate([BlobRecord(BlobRef(DIGEST, len(DATA)), ("n1",))]))
     assert cli("status", "--check").code == 0
@@ -108,7 +115,7 @@ async def test_only_operators_see_lost_blob_digests(cluster: ThreadedCluster) ->
 
 
 @pytest.mark.usefixtures("_no_repairs")
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_under_replicated_blob_is_an_error(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -119,7 +126,7 @@ def test_under_replicated_blob_is_an_error(
     assert cli("blob", "list", "--under-replicated", "-q").out.split() == [DIGEST]
 
 
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 async def test_health_check_waits_for_ongoing_repair(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -158,14 +165,17 @@ def test_task_with_lost_payload_cannot_be_retried(cli: CliRunner, cluster: Threa
 
 @pytest.mark.usefixtures("_no_repairs")
 async def test_lost_runtime_env_is_uploaded_again(cluster: ThreadedCluster) -> None:
+    async def submit_and_lose_blobs(client: AsyncClient, task_count: int) -> None:
+        await client.submit(Submission("shell", ("true",)))
+        client.call(len, DATA)
+        await eventually(lambda: len(cluster.tasks) == task_count, DEADLINE_S, "the call is accepted")
+        assert cluster.spec("t1").files
+        cluster.propose(DropReplicas("n1", tuple(cluster.blobs)))
+
     cluster.register("prod")
     async with AsyncClient("prod") as client:
-        for _ in range(2):
-            await client.submit(Submission("shell", ("true",)))
-            client.call(len, DATA)
-            await eventually(lambda: len(cluster.tasks) in (2, 4), DEADLINE_S, "the call is accepted")
-            assert cluster.spec("t1").files
-            cluster.propose(DropReplicas("n1", tuple(cluster.blobs)))
+        for task_count in (2, 4):
+            await submit_and_lose_blobs(client, task_count)
 
 
 async def test_uploads_are_renewed_until_they_are_submitted(
@@ -192,6 +202,8 @@ async def test_stored_blob_is_renewed_during_slow_upload(
         uploader = client._connection.blobs
         await uploader.store({DIGEST: DATA})
         cluster.nodes["n1"].requests["BlobRecord"].clear()
+
+        # The next upload blocks until the first blob has been renewed.
         monkeypatch.setattr(
             uploader, "_put_hashed", lambda *_: eventually(is_renewed, DEADLINE_S, "a renewal")
         )
@@ -201,7 +213,8 @@ async def test_stored_blob_is_renewed_during_slow_upload(
 def test_explain_shows_result_upload_progress(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftd.blobs.cluster.ClusterBlobs.upload_progress", lambda *_: (50, 200))
+    sent_and_total_bytes = (50, 200)
+    monkeypatch.setattr("raftd.blobs.cluster.ClusterBlobs.upload_progress", lambda *_: sent_and_total_bytes)
     cluster.start_worker("w1")
     cluster.submit()
     cluster.start_task("t1", on="w1")
@@ -216,7 +229,10 @@ async def test_backup_stream_starts_with_small_frames(cluster: ThreadedCluster) 
     cluster.put_blob(DATA)
     async with AsyncClient(cluster.endpoints) as client:
         responses = client._router.download(
-            cluster.nodes["n1"].address, lambda s: s.backups.Backup, admin_pb2.BackupRequest(), DEADLINE_S
+            cluster.nodes["n1"].address,
+            lambda stubs: stubs.backups.Backup,
+            admin_pb2.BackupRequest(),
+            DEADLINE_S,
         )
         sizes = [len(response.data) async for response in responses if response.data]
     assert sizes[0] == MIN_FRAME_BYTES

@@ -22,6 +22,7 @@ def test_listings_and_selectors_respect_ownership(
     list_commands = (("task", "list"), ("job", "list"), ("status",))
     assert not any("OWNER" in cli(*argv).out for argv in list_commands)
 
+    # The owner column appears once there is a second owner.
     cluster.submit(array=ArrayRange(0, 0), owner="anna", name="map")
     cluster.submit(owner="anna", name="other")
     for argv in list_commands:
@@ -29,6 +30,7 @@ def test_listings_and_selectors_respect_ownership(
         assert "OWNER" in stdout
         assert "anna" in stdout
 
+    # Filters select by owner, and selectors prefer the caller's own work.
     assert cli("task", "list", "--mine", "-q").out == "t1\nt2\n"
     assert cli("task", "list", "t1", "t4", "--owner", "anna", "-q").out == "t4\n"
     assert cli("job", "list", "--owner", "anna", "-q").out == "j2\n"
@@ -37,6 +39,7 @@ def test_listings_and_selectors_respect_ownership(
         assert cli("task", "info", selector, "-q").out == "t1\nt2\n"
     assert cli("task", "info", "other", "-q").out == "t4\n"
 
+    # Only an operator can cancel the tasks of other owners.
     assert "requires the operator role" in cli("cancel", "--all-owners").err
     assert cli("cancel", "all").out == "j1: 2 tasks cancelled\n"
 
@@ -61,7 +64,10 @@ def test_cli_denies_access_to_other_owners_tasks(
         assert result.code == ExitCode.ERROR, command
         assert result.out.strip() == "", command
         assert "belongs to anna" in result.err
-    assert [cli("wait", name).code for name in ("t1", "t2")] == [0, ExitCode.TASK_FAILED]
+
+    # A task's outcome is visible to everyone.
+    assert cli("wait", "t1").code == 0
+    assert cli("wait", "t2").code == ExitCode.TASK_FAILED
 
 
 def test_sdk_denies_access_to_other_owners_results(cluster: ThreadedCluster, tmp_path: Path) -> None:
@@ -74,7 +80,7 @@ def test_sdk_denies_access_to_other_owners_results(cluster: ThreadedCluster, tmp
             client.download_files(client.task("t1"), tmp_path)
 
 
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_stale_read_resolves_names_without_leader(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit(name="map")
     cluster.clear_leader()

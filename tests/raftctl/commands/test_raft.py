@@ -13,13 +13,15 @@ from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 
-pytestmark = pytest.mark.cluster(3)
+pytestmark = pytest.mark.cluster(size=3)
 
 
 def test_status_json_lists_members_and_removed_stores(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("node", "remove", "n3")
     report = cli("raft", "status", "-o", "json").json()
-    assert (report["leader"], report["stale"], report["joint"]) == ("n1", False, False)
+    assert report["leader"] == "n1"
+    assert report["stale"] is False
+    assert report["joint"] is False
     assert [(member["id"], member["role"]) for member in report["members"]] == [
         ("n1", "voter"),
         ("n2", "voter"),
@@ -47,11 +49,13 @@ def test_quiet_prints_only_names(cli: CliRunner) -> None:
         ("task list", "t1\n"),
     ):
         result = cli("-q", *command.split())
-        assert (result.out, result.err) == (expected, "")
+        assert result.out == expected
+        assert result.err == ""
 
 
 def test_snapshot_targets_leader_or_named_node(cli: CliRunner, cluster: ThreadedCluster) -> None:
     assert cli("raft", "snapshot").out.startswith("n1: snapshot at index ")
+
     report = cli("raft", "snapshot", "n3", "-o", "json").json()
     assert report.keys() == {"cluster", "node", "index", "term", "size_bytes", "first_index"}
     assert report["node"] == "n3"
@@ -63,7 +67,7 @@ def test_leader_selector_resolves_from_one_address(cluster: ThreadedCluster, cli
     assert cli("--address", cluster.nodes["n3"].address, "raft", "log", "leader", "-q").out == "n1\n"
 
 
-@pytest.mark.cluster(1)
+@pytest.mark.cluster(size=1)
 def test_status_is_marked_stale_without_leader(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.clear_leader()
     assert cli("raft", "status", "-o", "json").json()["stale"]
@@ -72,10 +76,14 @@ def test_status_is_marked_stale_without_leader(cli: CliRunner, cluster: Threaded
 
 def test_transfer_leader_reports_outcome(cli: CliRunner, cluster: ThreadedCluster) -> None:
     assert cli("raft", "transfer-leader", "n2").out.startswith("n2 is the leader in term ")
+
     cluster.stop("n3")
     report = cli("raft", "transfer-leader", "n1", "-o", "json").json()
     assert report.keys() >= {"cluster", "leader", "term", "previous"}
-    assert (report["leader"], report["previous"]) == ("n1", "n2")
+    assert report["leader"] == "n1"
+    assert report["previous"] == "n2"
+
+    # The target is already the leader, is unknown, or does not take over.
     assert cli("raft", "transfer-leader", "leader").out == "n1 is already the leader\n"
     assert cli("raft", "transfer-leader", "n9").code == ExitCode.NOT_FOUND
 

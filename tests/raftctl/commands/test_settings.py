@@ -7,7 +7,9 @@ from tests.raftctl.harness.cli_runner import CliRunner
 def test_settings_accept_numbers_durations_and_enums(cli: CliRunner) -> None:
     result = cli("settings", "max_queue=77", "task_retention_ms=2m", "placement=binpack", "-o", "json")
     values = {row["name"]: row["value"] for row in result.json()}
-    assert values.items() >= {"max_queue": 77, "task_retention_ms": 120_000, "placement": 2}.items()
+    assert values["max_queue"] == 77
+    assert values["task_retention_ms"] == 120_000
+    assert values["placement"] == 2  # binpack
 
 
 def test_invalid_argument_changes_no_setting(cli: CliRunner) -> None:

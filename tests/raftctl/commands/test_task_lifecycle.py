@@ -21,7 +21,6 @@ from raftctl.commands.render import image
 from raftd.errors import ExitCode, NoLeader
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import SetLabels
-from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner, CommandResult
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import ALL_METHODS, Failure
@@ -37,8 +36,10 @@ def test_submit_prints_the_id(cli: CliRunner, cluster: ThreadedCluster) -> None:
     assert cli("-q", "submit", "noop").out == "t2\n"
     assert cli("submit", "noop", "-o", "name").out == "t3\n"
     assert cli("submit", "noop", "-o", "json").json()["task_id"] == "t4"
+
     result = cli("submit", "sleep", "{}", "--array", "2-4", "-o", "json")
-    assert (result.json()["job_id"], result.json()["task_ids"]) == ("j1", ["t5", "t6", "t7"])
+    assert result.json()["job_id"] == "j1"
+    assert result.json()["task_ids"] == ["t5", "t6", "t7"]
     assert [list(cluster.tasks[f"t{n}"].args) for n in (5, 6, 7)] == [["2"], ["3"], ["4"]]
 
 
@@ -55,7 +56,10 @@ def test_submit_accepts_options_between_arguments(
     task = cluster.tasks["t1"]
     assert list(task.args) == ["1", "--not-an-option"]
     assert cluster.runtime_env("t1").env.items() >= {b"A": b"1=2", b"B": b""}.items()
-    assert (task.name, task.priority, task.retries, task.run_timeout_ms) == ("nap", 7, 3, 300_000)
+    assert task.name == "nap"
+    assert task.priority == 7
+    assert task.retries == 3
+    assert task.run_timeout_ms == 300_000
 
 
 def test_request_id_deduplicates_submissions(cli: CliRunner, cluster: ThreadedCluster) -> None:
@@ -74,7 +78,8 @@ def test_internal_retry_is_not_reported_as_duplicate(cli: CliRunner, cluster: Th
 
 def test_unknown_kind_is_rejected(cli: CliRunner) -> None:
     result = cli("submit", "juggle")
-    assert (result.code, result.out) == (ExitCode.USAGE, "")
+    assert result.code == ExitCode.USAGE
+    assert result.out == ""
     assert "'juggle'" in result.err
 
 
@@ -102,14 +107,16 @@ def test_full_queue_exits_with_rejected(cli: CliRunner, cluster: ThreadedCluster
 
 
 @pytest.mark.usefixtures("_short_timeouts")
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_submit_without_quorum_suggests_retry_with_request_id(
     cli: CliRunner, cluster: ThreadedCluster
 ) -> None:
     cluster.stop("n2", "n3")
     cluster.clear_leader()
+
     result = cli("submit", "noop", "--timeout", "500ms", "--request-id", "mine")
-    assert (result.code, result.out) == (ExitCode.UNAVAILABLE, "")
+    assert result.code == ExitCode.UNAVAILABLE
+    assert result.out == ""
     assert "no quorum" in result.err
     assert "--request-id mine" in result.err
 
@@ -118,10 +125,12 @@ def test_submit_waits_and_prints_the_outcome(cli: CliRunner, cluster: ThreadedCl
     command = BackgroundCommand(cli, "submit", "noop", "--wait")
     cluster.finish_task("t1")
     result = command.result()
-    assert (result.code, result.out) == (0, "submitted t1\nt1 succeeded on n1 in 0ms\n")
+    assert result.code == 0
+    assert result.out == "submitted t1\nt1 succeeded on n1 in 0ms\n"
 
     command = BackgroundCommand(cli, "submit", "noop", "--wait", "-o", "json")
     cluster.finish_task("t2", pb.TASK_STATE_FAILED, reason="boom")
+
     result = command.result()
     assert result.code == ExitCode.TASK_FAILED
     assert result.json()["task_id"] == "t2"
@@ -131,17 +140,23 @@ def test_submit_waits_and_prints_the_outcome(cli: CliRunner, cluster: ThreadedCl
 
 def test_timed_out_wait_still_prints_id(cli: CliRunner, cluster: ThreadedCluster) -> None:
     result = cli("submit", "noop", "--wait", "--timeout", "2s")
-    assert (result.code, result.out) == (ExitCode.WAIT_TIMED_OUT, "submitted t1\n")
+    assert result.code == ExitCode.WAIT_TIMED_OUT
+    assert result.out == "submitted t1\n"
     assert "try: raftctl wait t1" in result.err
+
     result = cli("submit", "noop", "--wait", "--timeout", "2s", "-o", "json")
-    assert (result.code, result.json()["task_id"]) == (ExitCode.WAIT_TIMED_OUT, "t2")
+    assert result.code == ExitCode.WAIT_TIMED_OUT
+    assert result.json()["task_id"] == "t2"
+
     result = cli("submit", "noop", "--array", "0-1", "--wait", "--timeout", "2s", "-q")
-    assert (result.code, result.out) == (ExitCode.WAIT_TIMED_OUT, "j1\n")
+    assert result.code == ExitCode.WAIT_TIMED_OUT
+    assert result.out == "j1\n"
 
 
 def test_task_info_has_the_documented_keys(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("submit", "sleep", "1")
     cluster.finish_task("t1", inline=b"slept")
+
     document = cli("task", "info", "t1", "-o", "json").json()
     assert document["task_id"] == "t1"
     assert document["kind"] == "sleep"
@@ -149,7 +164,9 @@ def test_task_info_has_the_documented_keys(cli: CliRunner, cluster: ThreadedClus
     assert document["state"] == "succeeded"
 
     [attempt] = document["attempts"]
-    assert (attempt["number"], attempt["node"], attempt["outcome"]) == (1, "n1", "succeeded")
+    assert attempt["number"] == 1
+    assert attempt["node"] == "n1"
+    assert attempt["outcome"] == "succeeded"
     assert re.fullmatch(r"1\.\d+", attempt["fencing_token"])
     assert TIMESTAMP.fullmatch(attempt["started_at"])
     assert TIMESTAMP.fullmatch(attempt["finished_at"])
@@ -157,7 +174,8 @@ def test_task_info_has_the_documented_keys(cli: CliRunner, cluster: ThreadedClus
     assert "succeeded" in cli("task", "info", "t1").out
 
     result = cli("task", "info", "t99")
-    assert (result.code, result.out) == (ExitCode.NOT_FOUND, "")
+    assert result.code == ExitCode.NOT_FOUND
+    assert result.out == ""
     assert result.err.endswith("try: raftctl task list\n")
 
 
@@ -180,6 +198,7 @@ def test_task_list_formats_and_filters(cli: CliRunner, cluster: ThreadedCluster)
 
     cli("submit", "noop", "--array", "0-4")
     cluster.finish_task("t2")
+
     tasks = cli("task", "list", "-o", "json").json()
     assert [task["task_id"] for task in tasks] == ["t1", "t2", "t3", "t4", "t5"]
     assert cli("task", "list", "--state", "succeeded", "-o", "name").out == "t2\n"
@@ -197,6 +216,7 @@ def test_result_writes_binary_data_to_file(cli: CliRunner, cluster: ThreadedClus
     file = tmp_path / "result.bin"
     assert cli("task", "result", "t1", "-o", str(file)).code == 0
     assert file.read_bytes() == b"\x00\xff" * 3000
+
     result = cli("task", "result", "t2")
     assert result.code == ExitCode.ERROR
     assert "try: raftctl wait t2" in result.err
@@ -208,6 +228,8 @@ def test_cancel_continues_after_an_unknown_id(cli: CliRunner, cluster: ThreadedC
     assert result.code == ExitCode.NOT_FOUND
     assert result.out == "t1 cancelled\n"
     assert "t77" in result.err
+
+    # Cancelling the job affects only the remaining tasks.
     assert cli("job", "cancel", "j1").out == "j1: 2 tasks cancelled\n"
     assert cli("task", "cancel", "t1").out == "t1 is already cancelled\n"
     assert cli("job", "info", "j1", "-o", "json").json()["cancelled"] == 3
@@ -229,7 +251,8 @@ def test_priority_applies_to_unfinished_tasks_and_jobs(cli: CliRunner, cluster: 
 
     cluster.finish_task("t1")
     result = cli("task", "priority", "t1", "t2", "3")
-    assert (result.code, result.out) == (ExitCode.REJECTED, "t2 has priority 3\n")
+    assert result.code == ExitCode.REJECTED
+    assert result.out == "t2 has priority 3\n"
     assert "priority of finished task t1" in result.err
 
 
@@ -252,6 +275,7 @@ def test_file_submission_rejects_inapplicable_options(
 ) -> None:
     file = tmp_path / "work.json"
     file.write_text('{"kind": "noop"}', encoding="utf-8")
+
     result = cli("submit", "--file", str(file), *argv)
     assert result.code == ExitCode.USAGE
     assert message in result.err
@@ -261,17 +285,19 @@ def test_file_submission_rejects_inapplicable_options(
 
 def test_logs_keeps_stdout_and_stderr_separate(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit()
-    cluster.write_output("t1", b"out\n", b"err\n")
+    cluster.write_output("t1", b"out\n", stderr=b"err\n")
     cluster.finish_task("t1")
     for argv in (("logs", "t1"), ("task", "logs", "t1", "-f")):
         result = cli(*argv)
-        assert (result.code, result.out, result.err) == (0, "out\n", "err\n")
+        assert result.code == 0
+        assert result.out == "out\n"
+        assert result.err == "err\n"
 
 
 @pytest.mark.cluster(output_limit_bytes=1024)
 def test_missing_output_is_reported_on_stderr(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit()
-    cluster.write_output("t1", b"first\n" + b"x" * 1_258_291 + b"last\n", b"FATAL\n")
+    cluster.write_output("t1", b"first\n" + b"x" * 1_258_291 + b"last\n", stderr=b"FATAL\n")
     cluster.finish_task("t1")
     for argv in (("logs", "t1"), ("logs", "t1", "-f"), ("-q", "logs", "t1")):
         result = cli(*argv)
@@ -281,13 +307,15 @@ def test_missing_output_is_reported_on_stderr(cli: CliRunner, cluster: ThreadedC
 
 def make_tile(number: int) -> bytes:
     """Return tile `number` of a frame of 4x2 pixels that has two tiles of 2x2."""
-    header = image.HEADER.pack(
-        image.MAGIC, image.FORMAT_VERSION, 4, 2, 2, number, number * 2, 0, 2, 2, b"\x07" * 32
-    )
-    return header + struct.pack("<12f", *[0.1 * (number + 1)] * 12)
+    frame = (4, 2, 2)  # width, height, tile count
+    rect = (number * 2, 0, 2, 2)  # x, y, width, height
+    digest = b"\x07" * 32
+    header = image.HEADER.pack(image.MAGIC, image.FORMAT_VERSION, *frame, number, *rect, digest)
+    channels = [0.1 * (number + 1)] * 12  # four grey RGB pixels
+    return header + struct.pack("<12f", *channels)
 
 
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_render_survives_worker_loss_and_failover(
     cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
@@ -306,21 +334,24 @@ def test_render_survives_worker_loss_and_failover(
 
     result = command.result()
     assert result.code == 0, result.err
-    assert (result.json()["width"], result.json()["height"], result.json()["tiles"]) == (4, 2, 2)
+    assert result.json()["width"] == 4
+    assert result.json()["height"] == 2
+    assert result.json()["tiles"] == 2
     assert result.json()["rendered_again"] == 1, "only the lost worker's tile"
     assert result.json()["retry_reasons"] == {"node_lost": ["w1"]}
     assert result.json()["job_id"] == "j1"
     assert file.read_bytes()
 
     repeat_result = cli(*argv)
-    assert (repeat_result.code, repeat_result.json()["sha256"]) == (0, result.json()["sha256"])
+    assert repeat_result.code == 0
+    assert repeat_result.json()["sha256"] == result.json()["sha256"]
     assert len(cluster.tasks) == 2, "finished tiles must be reused"
 
 
 def test_failed_tile_aborts_render(cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path) -> None:
     file = tmp_path / "image.png"
     command = BackgroundCommand(cli, "render", "--tiles", "2x1", "-o", str(file))
-    wait_until(cluster.watch_stream_count, 10, "the watch is open")
+    wait_until(cluster.watch_stream_count, timeout_s=10, what="the watch is open")
     cluster.finish_task("t1", pb.TASK_STATE_FAILED, reason="no light")
 
     result = command.result()
@@ -349,7 +380,8 @@ def test_accepted_tasks_are_printed_if_the_cluster_is_lost(
         patch.setattr(AsyncClient, "submit_many", fail_second_batch)
         result = cli("submit", "--file", str(file))
 
-    assert (result.code, result.out) == (ExitCode.UNAVAILABLE, "submitted 2: t1 t2\n")
+    assert result.code == ExitCode.UNAVAILABLE
+    assert result.out == "submitted 2: t1 t2\n"
     assert "3 submissions may or may not have been accepted" in result.err
 
     match = re.search(r"--request-id ([^\s,]+)", result.err)
@@ -390,13 +422,15 @@ def test_unauthenticated_watch_prints_reason(cli: CliRunner, cluster: ThreadedCl
 def test_submit_warns_if_dependency_already_failed(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+
     result = cli("submit", "noop", "--after", "t1")
-    assert (result.code, result.out) == (0, "submitted t2\n")
+    assert result.code == 0
+    assert result.out == "submitted t2\n"
     assert "t2 cancelled" in result.err
     assert "depends on t1" in result.err
-    assert cli("submit", "noop", "--after", "t1", "--wait").err.count("depends on") <= 1, (
-        "the reason must not be repeated"
-    )
+
+    result = cli("submit", "noop", "--after", "t1", "--wait")
+    assert result.err.count("depends on") <= 1, "the reason must not be repeated"
 
 
 def test_unschedulable_task_is_accepted_with_warning(
@@ -404,11 +438,13 @@ def test_unschedulable_task_is_accepted_with_warning(
 ) -> None:
     submit_gpu_task = ("submit", "noop", "--require", "gpu=yes")
     result = cli(*submit_gpu_task)
-    assert (result.code, result.out) == (0, "submitted t1\n")
+    assert result.code == 0
+    assert result.out == "submitted t1\n"
     assert "gpu=yes" in result.err
     assert "raftctl task explain t1" in result.err
     assert "t2 now" in cli(*submit_gpu_task, "--array", "0-3", "-o", "json").err
 
+    # A file gets one warning, for its first unschedulable task.
     (tmp_path / "many").write_text(
         '[{"kind": "noop"}, {"kind": "noop", "cpus": 9}, {"kind": "noop", "cpus": 9}]'
     )
@@ -419,13 +455,14 @@ def test_unschedulable_task_is_accepted_with_warning(
     injection_result = cli("submit", "noop", "--require", "gpu=\nerror: no")
     assert len(injection_result.err.splitlines()) == 1, "a value cannot forge a line"
 
+    # There is no warning once a node matches.
     cli("node", "label", "n1", "gpu=yes")
     assert cli(*submit_gpu_task).err == ""
 
 
 def test_explain_failure_does_not_fail_submit(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].persistent_failures["Explain"] = Failure("internal", "oops", grpc.StatusCode.INTERNAL)
-    assert cli("submit", "noop", "--cpus", "2") == CommandResult(0, "submitted t1\n", "")
+    assert cli("submit", "noop", "--cpus", "2") == CommandResult(code=0, out="submitted t1\n", err="")
 
 
 def test_waiting_shows_one_live_line_on_a_terminal(
@@ -434,7 +471,7 @@ def test_waiting_shows_one_live_line_on_a_terminal(
     def capture_screen(*argv: str, expected: str, task_ids: Sequence[str]) -> list[str]:
         with on_terminal(monkeypatch) as terminal:
             command = BackgroundCommand(cli, *argv)
-            wait_until(lambda: expected in terminal.text(), 10, expected)
+            wait_until(lambda: expected in terminal.text(), timeout_s=10, what=expected)
             for task_id in task_ids:
                 cluster.finish_task(task_id)
             assert command.result().code == 0
@@ -462,7 +499,7 @@ def test_waiting_shows_one_live_line_on_a_terminal(
 
 def test_follow_prints_output_of_every_array_task(cli: CliRunner, cluster: ThreadedCluster) -> None:
     command = BackgroundCommand(cli, "submit", "noop", "--array", "7-9", "--follow")
-    wait_until(cluster.watch_stream_count, 10, "the watch is open")
+    wait_until(cluster.watch_stream_count, timeout_s=10, what="the watch is open")
     cluster.write_output("t1", b"one\n")
     cluster.write_output("t2", stderr=b"no light\n")
     cluster.finish_task("t2", pb.TASK_STATE_FAILED, reason="exit status 1")
@@ -489,91 +526,15 @@ def test_logs_skips_tasks_without_output(cli: CliRunner, cluster: ThreadedCluste
 
 def test_follow_omits_initial_unschedulable_warning(cli: CliRunner, cluster: ThreadedCluster) -> None:
     command = BackgroundCommand(cli, "submit", "noop", "--require", "gpu=yes", "--follow")
-    wait_until(cluster.watch_stream_count, 10, "the watch is open")
+    wait_until(cluster.watch_stream_count, timeout_s=10, what="the watch is open")
     cluster.propose(SetLabels("n1", (("gpu", "yes"),)))
     cluster.finish_task("t1")
     assert "note:" not in command.result().err, "--follow prints its own notice later"
 
 
-def test_commands_accept_last_and_ranges(cli: CliRunner, cluster: ThreadedCluster) -> None:
-    def get_ids(*argv: str) -> list[str]:
-        return cli(*argv, "-o", "name").out.split()
-
-    cli("submit", "noop", "--array", "0-3")
-    cli("submit", "noop")
-    assert get_ids("task", "info", "last") == ["t5"]
-    assert get_ids("task", "info", "t2-t4", "3") == ["t2", "t3", "t4"]
-    assert get_ids("task", "info", "1-2", "j1") == ["t1", "t2", "t3", "t4"]
-    assert get_ids("job", "info", "last") == ["j1"]
-
-    cluster.write_output("t5", b"out\n")
-    cluster.finish_task("t5", inline=b"five")
-    cluster.finish_task("t4", inline=b"four")
-    assert cli("logs", "last").out == "out\n"
-    assert cli("task", "result", "t4-5").out == "fourfive"
-    assert cli("task", "explain", "t1", "t2").out.count(" pending ") == 2
-    assert cli("task", "cancel", "t1-t2").out == "t1 cancelled\nt2 cancelled\n"
-
-    cli("submit", "noop")
-    assert cli("task", "priority", "last", "7").out == "t6 has priority 7\n"
-    assert cli("job", "cancel", "last").out == "j1: 1 task cancelled\n"
-
-    result = cli("task", "cancel", "t9-t3")
-    assert (result.code, result.err.splitlines()[-1]) == (ExitCode.USAGE, "try: t3-t9")
-    assert cli("task", "result", "t4-t5", "-o", "results.bin").code == ExitCode.USAGE
-
-
-def test_last_ignores_other_owners(
-    cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    result = cli("task", "cancel", "last")
-    assert result.code == ExitCode.NOT_FOUND
-    cli("submit", "noop", "--array", "0-1")
-    cluster.submit(array=ArrayRange(0, 1), owner="somebody else")
-    # Simulate a new terminal, which has no record of a submission.
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    assert cli("task", "info", "last", "-q").out == "t1\nt2\n"
-    assert cli("job", "info", "last", "-q").out == "j1\n"
-
-
-@pytest.mark.parametrize(
-    ("argv", "expected_pending"),
-    [(["--all-owners"], set()), (["all"], {"t4", "t5", "t6"})],
-    ids=["all-owners", "all"],
-)
-def test_cancel_all_respects_owner_scope(
-    cli: CliRunner, cluster: ThreadedCluster, argv: list[str], expected_pending: set[str]
-) -> None:
-    cli("submit", "noop")
-    cli("submit", "noop", "--array", "0-1")
-    cluster.submit(array=ArrayRange(0, 1), owner="somebody else")
-    cluster.submit(owner="somebody else")
-
-    result = cli("cancel", *argv)
-    assert result.code == 0, result.err
-    assert {"j1: 2 tasks cancelled", "t1 cancelled"} <= set(result.out.splitlines())
-
-    pending = {task.task_id for task in cluster.tasks.values() if task.state == pb.TASK_STATE_PENDING}
-    assert pending == expected_pending
-    assert cli("cancel", *argv).err.startswith("nothing to cancel")
-
-
-@pytest.mark.parametrize("argv", [[], ["t1", "--mine"]])
-def test_cancel_requires_either_ids_or_mine(cli: CliRunner, argv: list[str]) -> None:
-    assert cli("task", "cancel", *argv).code == ExitCode.USAGE
-
-
-def test_last_selects_whole_array_job(cli: CliRunner, cluster: ThreadedCluster) -> None:
-    cli("submit", "noop", "--array", "0-1")
-    cli("submit", "noop", "--after", "last")
-    assert [dependency.id for dependency in cluster.requests("Submit")[-1].submissions[0].after] == ["j1"]
-    cli("submit", "noop", "--array", "0-1")
-    assert cli("task", "cancel", "last").out == "j2: 2 tasks cancelled\n"
-
-
 def test_wait_summarizes_array_failures(cli: CliRunner, cluster: ThreadedCluster) -> None:
     command = BackgroundCommand(cli, "submit", "noop", "--array", "7-9", "--wait")
-    wait_until(cluster.watch_stream_count, 20, "the watch is open")
+    wait_until(cluster.watch_stream_count, timeout_s=20, what="the watch is open")
     cluster.finish_task("t1")
     cluster.finish_task("t2", pb.TASK_STATE_FAILED, reason=exit_status_reason(1, "no light"))
     cluster.finish_task("t3", pb.TASK_STATE_FAILED, reason=exit_status_reason(1, "no camera"))

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from raftctl.client.nodes import RaftEvent
 from raftctl.dashboard.elections import MAX_STEPS, RULES, find_elections
@@ -108,8 +109,10 @@ def test_election_is_explained_step_by_step(name: str) -> None:
 def test_unfinished_election_is_explained() -> None:
     events = load_events("killed_leader")
     won_at = next(position for position, event in enumerate(events) if event.event == "became_leader")
+
     last = find_elections(events[:won_at])[-1]
-    assert (last.leader, last.term) == (None, 3)
+    assert last.leader is None
+    assert last.term == 3
     assert last.steps[-1].sentence == "n2, n3 and n4 vote for n5."
 
 
@@ -126,15 +129,20 @@ def test_rules_refer_to_known_event_kinds() -> None:
 
 def test_step_count_is_bounded_for_long_election() -> None:
     """The only surviving node restarts repeatedly without reaching a quorum."""
+    template = RaftEvent(
+        node="n2", started_at_ms=1, number=1, at_ms=0, term=5, event="started", peers=(), index=0, message=""
+    )
     events = [
-        RaftEvent("n1", 1, 1, 0, 5, "became_leader", (), 0, ""),
-        RaftEvent("n2", 1, 1, 1, 5, "peer_exited", ("n1",), 0, ""),
+        replace(template, node="n1", event="became_leader"),
+        replace(template, at_ms=1, event="peer_exited", peers=("n1",)),
     ]
     for start in range(2, 3_000):
-        events += [
-            RaftEvent("n2", start, 1, start * 5_000, 5, "started", (), 0, ""),
-            RaftEvent("n2", start, 2, start * 5_000 + 900, 6, "requested_pre_votes", (), 0, ""),
-        ]
+        started = replace(template, started_at_ms=start, at_ms=start * 5_000)
+        pre_vote = replace(started, number=2, at_ms=started.at_ms + 900, term=6, event="requested_pre_votes")
+        events += [started, pre_vote]
+
     last = find_elections(events)[-1]
-    assert (last.leader, len(last.steps)) == (None, MAX_STEPS)
-    assert (last.steps[0].event, last.steps[-1].at_ms) == ("peer_exited", events[-1].at_ms)
+    assert last.leader is None
+    assert len(last.steps) == MAX_STEPS
+    assert last.steps[0].event == "peer_exited"
+    assert last.steps[-1].at_ms == events[-1].at_ms

@@ -22,7 +22,7 @@ async def test_newer_jobs_do_not_hide_unfinished_job(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feed_module, "MAX_JOBS", 1)
-    cluster.submit(2, ArrayRange(0, 0))
+    cluster.submit(count=2, array=ArrayRange(0, 0))
     cluster.finish_task("t2")
     async with open_feed(cluster) as (_, subscribe):
         subscriber = subscribe()
@@ -44,7 +44,7 @@ async def test_idle_feed_sends_keepalives(cluster: ThreadedCluster, monkeypatch:
 
 async def test_late_subscribers_see_each_event_exactly_once(cluster: ThreadedCluster) -> None:
     async with open_feed(cluster) as (_, subscribe):
-        ids = submit(cluster, 40)
+        ids = submit(cluster, count=40)
         first = subscribe()
         await first.wait_for_snapshots(2)
 
@@ -60,24 +60,27 @@ async def test_late_subscribers_see_each_event_exactly_once(cluster: ThreadedClu
         for subscriber in subscribers:
             await subscriber.wait_for_finished(len(ids))
             assert subscriber.finished == {int(task_id.removeprefix("t")): 1 for task_id in ids}
-        assert [subscriber.snapshot_count for subscriber in subscribers] == [2, 1, 1, 1, 1]
+        assert first.snapshot_count == 2
+        assert [late.snapshot_count for late in subscribers[1:]] == [1, 1, 1, 1]
 
 
-@pytest.mark.cluster(2)
+@pytest.mark.cluster(size=2)
 async def test_subscribers_share_one_watch_on_follower(cluster: ThreadedCluster) -> None:
     async with open_feed(cluster) as (_, subscribe):
         subscribers = [subscribe() for _ in range(3)]
-        [task_id] = submit(cluster, 1)
+        [task_id] = submit(cluster, count=1)
         for subscriber in subscribers:
             await subscriber.wait_for_snapshots(1)
 
         cluster.finish_task(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
         for subscriber in subscribers:
             await subscriber.wait_for_finished(1)
-            assert (subscriber.titles, subscriber.failed) == ({1: "noop"}, {1: "exit code 3"})
+            assert subscriber.titles == {1: "noop"}
+            assert subscriber.failed == {1: "exit code 3"}
         await eventually(lambda: cluster.watch_stream_count() == 1, TIMEOUT_S, "a single watch")
         assert cluster.nodes["n1"].rpc_counts["Watch"] == 0, "n1 is the leader"
 
+        # The watch closes with the last subscriber, and restarts for the next.
         for subscriber in subscribers:
             await subscriber.close()
         await eventually(lambda: cluster.watch_stream_count() == 0, TIMEOUT_S, "the watch is closed")
@@ -86,10 +89,10 @@ async def test_subscribers_share_one_watch_on_follower(cluster: ThreadedCluster)
         await newcomer.read_until(lambda: 1 in newcomer.failed, "the watch restarts")
 
 
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 async def test_feed_survives_follower_failure(cluster: ThreadedCluster) -> None:
     async with open_feed(cluster) as (_, subscribe):
-        ids = submit(cluster, 2)
+        ids = submit(cluster, count=2)
         subscriber = subscribe()
         await subscriber.wait_for_snapshots(2)
         cluster.finish_task(ids[0])
@@ -102,7 +105,7 @@ async def test_feed_survives_follower_failure(cluster: ThreadedCluster) -> None:
         assert subscriber.finished == {1: 1, 2: 1}
 
 
-@pytest.mark.cluster(2)
+@pytest.mark.cluster(size=2)
 async def test_feed_fails_over_from_partitioned_follower(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -110,7 +113,7 @@ async def test_feed_fails_over_from_partitioned_follower(
     monkeypatch.setattr(timeouts, "STREAM_IDLE_S", 0.3)
     cluster.nodes["n2"].override_response("Watch", changes=[pb.Event(type="leader")], next_index=0)
     async with open_feed(cluster) as (_, subscribe):
-        [task_id] = submit(cluster, 1)
+        [task_id] = submit(cluster, count=1)
         subscriber = subscribe()
         await subscriber.wait_for_snapshots(2)
         cluster.finish_task(task_id)
@@ -119,7 +122,7 @@ async def test_feed_fails_over_from_partitioned_follower(
 
 async def test_gap_triggers_new_snapshot(cluster: ThreadedCluster) -> None:
     async with open_feed(cluster) as (_, subscribe):
-        submit(cluster, 3)
+        submit(cluster, count=3)
         cluster.nodes["n1"].override_response("ListAttempts", next_index=2)
         cluster.reset_change_feeds()
         subscriber = subscribe()
@@ -133,7 +136,7 @@ async def test_attempts_of_purged_tasks_are_evicted(
     async with open_feed(cluster) as (_, subscribe):
         subscriber = subscribe()
         await subscriber.wait_for_snapshots(2)
-        for task_id in submit(cluster, 3):
+        for task_id in submit(cluster, count=3):
             cluster.finish_task(task_id)
         await subscriber.wait_for_finished(3)
 
@@ -152,11 +155,12 @@ async def test_slow_subscriber_catches_up_from_snapshot(
     monkeypatch.setattr(feed_module, "MAX_BACKLOG", 2)
     monkeypatch.setattr(feed_module, "BATCH_DELAY_S", 0.0)
     async with open_feed(cluster) as (_, subscribe):
-        fast, slow = subscribe(), subscribe()
+        fast = subscribe()
+        slow = subscribe()
         await fast.wait_for_snapshots(2)
         await slow.wait_for_snapshots(1)
 
-        for count, task_id in enumerate(submit(cluster, 10), 1):
+        for count, task_id in enumerate(submit(cluster, count=10), 1):
             cluster.finish_task(task_id)
             await fast.wait_for_finished(count)
         await slow.wait_for_finished(10)
@@ -171,24 +175,25 @@ async def test_slow_subscriber_resync_keeps_other_string_tables_intact(
     # With this delay, only the slow subscriber's resync flushes the row.
     monkeypatch.setattr(feed_module, "BATCH_DELAY_S", 2 * TIMEOUT_S)
     async with open_feed(cluster) as (_, subscribe):
-        fast, slow = subscribe(), subscribe()
+        fast = subscribe()
+        slow = subscribe()
         await fast.wait_for_snapshots(2)
         await slow.wait_for_snapshots(1)
-        [task_id] = submit(cluster, 1)
+        [task_id] = submit(cluster, count=1)
         cluster.finish_task(task_id)
 
         def is_named() -> bool:
             """Send one more message to both subscribers, unless the row has arrived."""
             if not fast.names:
                 member = cluster.nodes["n1"].member
-                cluster.call(lambda: member.raft_events.on_peer_exited(2))
+                cluster.call(lambda: member.raft_events.on_peer_exited(store_id=2))
             return bool(fast.names)
 
         await fast.read_until(is_named, "the row")
         assert fast.names == {1: "noop"}
 
 
-@pytest.mark.cluster(2)
+@pytest.mark.cluster(size=2)
 async def test_elections_are_sent_once(cluster: ThreadedCluster) -> None:
     async with open_feed(cluster) as (_, subscribe):
         early = subscribe()
@@ -199,17 +204,20 @@ async def test_elections_are_sent_once(cluster: ThreadedCluster) -> None:
         late = subscribe()
         await late.wait_for_snapshots(1)
         await early.read_until(lambda: len(early.raft_messages) >= len(late.raft_messages), "all events")
+
         assert len(set(early.raft_messages)) == len(early.raft_messages)
-        assert (sorted(late.raft_messages), late.leaders) == (sorted(early.raft_messages), ["n1", "n2"])
+        assert sorted(late.raft_messages) == sorted(early.raft_messages)
+        assert late.leaders == ["n1", "n2"]
 
 
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 async def test_last_known_log_of_stopped_node_is_retained(cluster: ThreadedCluster) -> None:
     async with open_feed(cluster) as (_, subscribe):
         subscriber = subscribe()
         await subscriber.read_until(lambda: len(subscriber.logs) == 3, "the logs")
         log = subscriber.logs["n3"]
         last_index = cluster.index
+
         terms = [1] + [2] * (last_index - 1)
         assert log == {
             "node": "n3",
@@ -223,9 +231,8 @@ async def test_last_known_log_of_stopped_node_is_retained(cluster: ThreadedClust
         await subscriber.read_until(
             lambda: subscriber.logs["n3"]["last_contact_at_ms"] is not None, "n3 is unreachable"
         )
-        assert subscriber.logs["n3"] == log | {
-            "last_contact_at_ms": subscriber.logs["n3"]["last_contact_at_ms"]
-        }
+        last_contact_at_ms = subscriber.logs["n3"]["last_contact_at_ms"]
+        assert subscriber.logs["n3"] == log | {"last_contact_at_ms": last_contact_at_ms}
         assert subscriber.logs["n1"]["last_contact_at_ms"] is None
 
         late = subscribe()

@@ -28,6 +28,9 @@ def test_objects_are_described_without_being_constructed(tmp_path: Path) -> None
 
     assert "touch(" in describe(pickle.dumps(Attack()))
     assert not list(tmp_path.iterdir())
+
+
+def test_objects_are_shown_as_calls_and_bytes_as_sizes() -> None:
     assert describe(pickle.dumps([Decimal("0.1"), bytes(5)])) == "[decimal.Decimal('0.1'), <5 bytes>]"
 
 
@@ -45,7 +48,7 @@ def test_large_and_recursive_values_are_truncated() -> None:
         assert len(text) < 10_000
 
 
-@given(st.integers(0, 160), st.binary(max_size=3))
+@given(offset=st.integers(0, 160), replacement=st.binary(max_size=3))
 def test_corrupt_pickle_does_not_raise(offset: int, replacement: bytes) -> None:
     data = pickle.dumps({"a": [1, (2.0, Decimal(3)), numpy.int32(4)]})
     assert describe(data[:offset] + replacement + data[offset + 1 :])

@@ -93,6 +93,7 @@ async def test_tasks_are_filtered_and_failures_grouped(cluster: ThreadedCluster)
     cluster.start_task("t1")
 
     async with open_browser(cluster) as (browser, _), make_client(cluster) as client:
+        # Running tasks come first, then the rest from newest to oldest.
         for query, expected, has_more in (
             ("", [1, 5, 4, 3, 2], False),
             ("limit=2", [1, 5], True),
@@ -103,7 +104,8 @@ async def test_tasks_are_filtered_and_failures_grouped(cluster: ThreadedCluster)
             ("search=read+t2", [2], False),
         ):
             body = (await browser.get(f"/tasks?{query}")).value
-            assert ([row["number"] for row in body["tasks"]], body["more"]) == (expected, has_more), query
+            assert [row["number"] for row in body["tasks"]] == expected, query
+            assert body["more"] == has_more, query
 
         assert (await browser.get("/failures")).value["groups"] == [
             {
@@ -139,7 +141,8 @@ async def test_retry_reports_requeued_and_blocked_tasks(cluster: ThreadedCluster
 
     async with open_browser(cluster) as (browser, _):
         [reply] = (await browser.post("/retry", ["t1"])).value
-        assert (reply["task_ids"], reply["blocked_count"]) == (["t1", "t3"], 1)
+        assert reply["task_ids"] == ["t1", "t3"]
+        assert reply["blocked_count"] == 1
 
 
 async def test_selection_counts_unmaterialized_tasks(cluster: ThreadedCluster) -> None:
@@ -154,7 +157,9 @@ async def test_selection_counts_unmaterialized_tasks(cluster: ThreadedCluster) -
 
 
 async def test_function_result_is_described(cluster: ThreadedCluster) -> None:
-    cluster.propose(Submit("call", bytes(16), 0, TaskSpec("python", (PYTHON_VERSION,)), None))
+    cluster.propose(
+        Submit("call", bytes(16), created_ms=0, spec=TaskSpec("python", (PYTHON_VERSION,)), array=None)
+    )
     cluster.finish_task("t1", inline=pickle.dumps({"acc": 0.93}))
     async with open_browser(cluster) as (browser, _):
         assert (await browser.get("/tasks/t1/result")).body == b"{'acc': 0.93}"
@@ -169,7 +174,8 @@ async def test_cancel_and_retry(cluster: ThreadedCluster) -> None:
         assert cluster.tasks["t2"].state == pb.TASK_STATE_CANCELLED
 
         task = (await browser.get("/tasks/t3")).value
-        assert (task["state"], task["reason"]) == ("failed", "exit code 3")
+        assert task["state"] == "failed"
+        assert task["reason"] == "exit code 3"
         assert (await browser.post("/retry", ["t3"])).status == 200
         assert cluster.tasks["t3"].state == pb.TASK_STATE_PENDING
 

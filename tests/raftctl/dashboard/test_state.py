@@ -15,9 +15,9 @@ async def test_job_has_no_eta_after_a_retry(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
 
         async def has_eta() -> bool:
-            state = dump_state(
-                await diagnostics.cluster_view(client), [await client.job("j1")], await client.whoami()
-            )
+            view = await diagnostics.cluster_view(client)
+            job = await client.job("j1")
+            state = dump_state(view, [job], await client.whoami())
             return state["jobs"][0]["eta"] is not None
 
         assert await has_eta()

@@ -58,7 +58,8 @@ def test_record_with_invalid_key_or_value_is_rejected(directory: ClusterDirector
 def bootstrap(directory: ClusterDirectory) -> Sequence[join_file.JoinFile]:
     """Create the files of a cluster, and return the join files of its members."""
     directory.create(COMPLETE)
-    return list(join_files.prepare(directory.path, "c", ["127.0.0.1:4001", "127.0.0.1:4005"], None).values())
+    files = join_files.prepare(directory.path, "c", ["127.0.0.1:4001", "127.0.0.1:4005"], allow=None)
+    return list(files.values())
 
 
 def test_cluster_files_are_private(directory: ClusterDirectory) -> None:
@@ -83,16 +84,18 @@ def test_newest_join_file_provides_signing_certificates(directory: ClusterDirect
 
     # n1 misses a key rotation.
     os.utime(directory.join_file(RECORD.nodes[0]), (1, 1))
-    signer = create_signer(1)
+    signer = create_signer(cluster_id=1)
     rotated = replace(
         second, signing_key=signer.key.decode(), signing_certificates=signer.certificate.decode()
     )
     join_file.write(directory.join_file(RECORD.nodes[1]), rotated, replace=True)
 
     assert cluster_files.load_endpoints("c").certificates == rotated.signing_certificates
+
     join_files.refresh_invitation(directory, RECORD)
     invitation = join_file.read(directory.invitation_file)
-    assert (invitation.token, invitation.signing_key) == ("invited", "")
+    assert invitation.token == "invited"
+    assert invitation.signing_key == ""
     assert invitation.signing_certificates == rotated.signing_certificates
 
 
@@ -105,7 +108,7 @@ def test_file_system_without_locks_is_rejected(
     monkeypatch.setattr(fcntl, "flock", fail_flock)
     with (
         pytest.raises(RaftdError, match=f"{tmp_path}.* file locks are unsupported") as exc_info,
-        locks.lock_cluster("c", 1),
+        locks.lock_cluster("c", timeout_s=1),
     ):
         pass
     assert "XDG_STATE_HOME" in exc_info.value.hint
@@ -134,14 +137,14 @@ def test_unknown_node_error_lists_known_nodes() -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        "",
-        "{",
-        "[]",
-        "{}",
-        "\x00\xff",
-        "[" * 99_999,
-        '{"format": 99}',
-        json.dumps({"format": BASE_FORMAT, "nodes": []}),
+        pytest.param("", id="empty"),
+        pytest.param("{", id="truncated"),
+        pytest.param("[]", id="not-an-object"),
+        pytest.param("{}", id="no-fields"),
+        pytest.param("\x00\xff", id="binary"),
+        pytest.param("[" * 99_999, id="deeply-nested"),
+        pytest.param('{"format": 99}', id="unknown-format"),
+        pytest.param(json.dumps({"format": BASE_FORMAT, "nodes": []}), id="missing-fields"),
     ],
 )
 def test_corrupt_record_error_suggests_purge(directory: ClusterDirectory, text: str) -> None:
@@ -156,10 +159,10 @@ def test_pid_file_write_read_and_remove(directory: ClusterDirectory) -> None:
     directory.create(RECORD)
     assert directory.process("n1") is None
 
-    directory.write_process("n1", ProcessIdentity(77, "then"))
+    directory.write_process("n1", ProcessIdentity(pid=77, started="then"))
     process = directory.process("n1")
     assert process is not None
-    assert process.identity == ProcessIdentity(77, "then")
+    assert process.identity == ProcessIdentity(pid=77, started="then")
     assert directory.processes() == {"n1": process.identity}
 
     directory.remove_pid_file("n1")
@@ -223,9 +226,10 @@ def test_disk_full_error_includes_filename(
 
 
 def test_joining_node_is_endpoint_but_not_member(directory: ClusterDirectory) -> None:
-    joining = NodeRecord("n7", "0000000000000007", 4007, joined=False)
+    joining = NodeRecord("n7", "0000000000000007", port=4007, joined=False)
     grown = COMPLETE.with_node(joining)
-    assert (grown.names, grown.numbers_given) == (("n1", "n2", "n7"), 7)
+    assert grown.names == ("n1", "n2", "n7")
+    assert grown.numbers_given == 7
 
     bootstrap(directory)
     directory.write(grown)
@@ -236,8 +240,10 @@ def test_joining_node_is_endpoint_but_not_member(directory: ClusterDirectory) ->
     joined = grown.with_node(replace(joining, joined=True))
     assert [node.name for node in joined.members] == ["n1", "n2", "n7"]
 
-    replaced = joined.without_node("n7").with_node(NodeRecord("blue", "0000000000000008", 4008))
-    assert (replaced.names, replaced.numbers_given) == (("n1", "n2", "blue"), 7)
+    # The number of a removed node is not reused.
+    replaced = joined.without_node("n7").with_node(NodeRecord("blue", "0000000000000008", port=4008))
+    assert replaced.names == ("n1", "n2", "blue")
+    assert replaced.numbers_given == 7
 
 
 def test_port_search_fails_without_loopback_address(monkeypatch: pytest.MonkeyPatch) -> None:

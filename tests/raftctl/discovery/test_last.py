@@ -23,6 +23,13 @@ for line in sys.stdin:
     print(eval(line), flush=True)
 """
 
+PRINT_LAST_SUBMISSION = """
+from raftctl.discovery import last
+
+print(last.load_submission("default"))
+"""
+NO_SUBMISSION = ("", "")
+
 
 @pytest.fixture(autouse=True)
 def _isolate_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,14 +85,12 @@ def test_last_submission_is_per_terminal_and_cluster() -> None:
         assert second.evaluate("last.load_submission('default')") == "('t2', 'b')"
         assert second.evaluate("last.load_submission('127.0.0.1:4001')") == "('t9', 'c')"
 
-        argv = [
-            sys.executable,
-            "-c",
-            "from raftctl.discovery import last; print(last.load_submission('default'))",
-        ]
-        child = f"subprocess.check_output({argv!r})"
-        assert "t1" in first.evaluate(child), "child processes share the session"
-    assert last.load_submission("default") == ("", ""), "this process has another session"
+        # Child processes share the terminal's session.
+        argv = [sys.executable, "-c", PRINT_LAST_SUBMISSION]
+        assert "t1" in first.evaluate(f"subprocess.check_output({argv!r})")
+
+    # This process has another session.
+    assert last.load_submission("default") == NO_SUBMISSION
 
 
 def test_files_of_closed_terminals_are_removed() -> None:
@@ -101,17 +106,17 @@ def test_unwritable_state_directory_is_ignored(tmp_path: Path, monkeypatch: pyte
     (tmp_path / "file").touch()
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "file"))
     last.save_submission("default", "t1", "a")
-    assert last.load_submission("default") == ("", "")
+    assert last.load_submission("default") == NO_SUBMISSION
 
 
 def test_nothing_is_saved_without_session(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "getsid", lambda _: 0)  # as in a container with an outside session leader
     last.save_submission("default", "t1", "a")
-    assert last.load_submission("default") == ("", "")
+    assert last.load_submission("default") == NO_SUBMISSION
 
 
 def test_nothing_is_saved_inside_task(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTD_PRIORITY", "0")
     last.save_submission("default", "t1", "a")
-    assert last.load_submission("default") == ("", "")
+    assert last.load_submission("default") == NO_SUBMISSION
     assert not (state_home() / "_last").exists()

@@ -12,7 +12,7 @@ NAMES = ("n1", "n2", "n3", "n4", "n5")
 
 def test_partition_blocks_only_links_between_groups() -> None:
     blocked_links = partition([["n1", "n2"], ["n3", "n4", "n5"]], NAMES)
-    assert len(blocked_links) == 2 * 2 * 3
+    assert len(blocked_links) == 2 * (2 * 3)  # both directions of each pair
     assert {("n1", "n3"), ("n3", "n1")} <= blocked_links
     assert ("n1", "n2") not in blocked_links
 
@@ -21,7 +21,14 @@ def test_unlisted_nodes_form_their_own_group() -> None:
     assert partition([["n1"], ["n2", "n3"]], NAMES) == partition([["n1"], ["n2", "n3"], ["n4", "n5"]], NAMES)
 
 
-@pytest.mark.parametrize("groups", [[["n1"], ["n1", "n2"]], [list(NAMES)], []])
+@pytest.mark.parametrize(
+    "groups",
+    [
+        pytest.param([["n1"], ["n1", "n2"]], id="overlapping"),
+        pytest.param([list(NAMES)], id="single-group"),
+        pytest.param([], id="no-groups"),
+    ],
+)
 def test_invalid_partition_is_rejected(groups: list[list[str]]) -> None:
     with pytest.raises(InvalidRequest):
         partition(groups, NAMES)
@@ -34,7 +41,7 @@ def test_isolated_nodes_cannot_reach_each_other() -> None:
 def test_groups_are_found_only_for_exact_partitions() -> None:
     assert find_exact_groups(isolate(["n3"], NAMES), NAMES) == [["n1", "n2", "n4", "n5"], ["n3"]]
     assert find_exact_groups([("n1", "n2")], NAMES) is None
-    assert find_exact_groups([], NAMES) == [list(NAMES)]
+    assert find_exact_groups(blocked_links=[], names=NAMES) == [list(NAMES)]
 
 
 @given(st.lists(st.sampled_from(range(3)), min_size=5, max_size=5).filter(lambda sides: len(set(sides)) > 1))

@@ -40,15 +40,18 @@ def test_state_is_running_then_frozen_then_gone(
 ) -> None:
     assert process.get_state(identity) is ProcessState.RUNNING
     assert process.send_signal(identity, signal.SIGSTOP)
-    wait_until(lambda: process.get_state(identity) is ProcessState.FROZEN, 30, "the child to freeze")
+
+    wait_until(
+        lambda: process.get_state(identity) is ProcessState.FROZEN, timeout_s=30, what="the child to freeze"
+    )
     assert process.send_signal(identity, signal.SIGKILL)
-    assert process.wait_for_exit([identity], 30) == ()
+    assert process.wait_for_exit([identity], timeout_s=30) == ()
     assert process.get_state(identity) is ProcessState.GONE
 
 
 def test_zombie_is_not_alive(child: "subprocess.Popen[bytes]", identity: process.ProcessIdentity) -> None:
     child.kill()
-    wait_until(lambda: not process.is_alive(identity), 30, "the child to become a zombie")
+    wait_until(lambda: not process.is_alive(identity), timeout_s=30, what="the child to become a zombie")
     assert not process.send_signal(identity, signal.SIGTERM)
 
 
@@ -58,16 +61,17 @@ def half_exited_process() -> Iterator[process.ProcessIdentity]:
 
     A killed node is briefly in this state.
     """
-    program = (
-        "import ctypes, threading, time\n"
-        "threading.Thread(target=time.sleep, args=(600,)).start()\n"
-        "ctypes.CDLL(None).pthread_exit(None)\n"
-    )
+    program = """
+import ctypes, threading, time
+
+threading.Thread(target=time.sleep, args=(600,)).start()
+ctypes.CDLL(None).pthread_exit(None)
+"""
     with subprocess.Popen([sys.executable, "-c", program]) as child:
         try:
             if process.LINUX:
                 stat = Path(f"/proc/{child.pid}/stat")
-                wait_until(lambda: ") Z " in stat.read_text(), 20, "the main thread to exit")
+                wait_until(lambda: ") Z " in stat.read_text(), timeout_s=20, what="the main thread to exit")
             identity = process.identify(child.pid)
             assert identity is not None
             yield identity
@@ -81,14 +85,16 @@ def test_process_is_alive_until_last_thread_exits() -> None:
         assert process.is_alive(identity)
         assert process.is_exiting(identity)
         assert process.send_signal(identity, signal.SIGKILL)
-        assert process.wait_for_exit([identity], 10) == ()
+        assert process.wait_for_exit([identity], timeout_s=10) == ()
         assert not process.is_exiting(identity)
 
 
 def test_running_or_frozen_process_is_not_exiting(identity: process.ProcessIdentity) -> None:
     assert not process.is_exiting(identity)
     assert process.send_signal(identity, signal.SIGSTOP)
-    wait_until(lambda: process.get_state(identity) is ProcessState.FROZEN, 20, "the child to freeze")
+    wait_until(
+        lambda: process.get_state(identity) is ProcessState.FROZEN, timeout_s=20, what="the child to freeze"
+    )
     assert not process.is_exiting(identity)
 
 
@@ -116,10 +122,10 @@ def test_ps_fallback_identifies_process(
     ps_identity = process.identify(child.pid)
     assert ps_identity is not None
     assert process.get_state(ps_identity) is ProcessState.RUNNING
-    assert (
-        process.get_state(dataclasses.replace(ps_identity, started="Thu Jan 1 00:00:00 1970"))
-        is ProcessState.GONE
-    )
+
+    stale = dataclasses.replace(ps_identity, started="Thu Jan 1 00:00:00 1970")
+    assert process.get_state(stale) is ProcessState.GONE
+
     child.kill()
     child.wait()
     assert process.identify(child.pid) is None
@@ -127,7 +133,7 @@ def test_ps_fallback_identifies_process(
 
 def test_wait_for_exit_times_out(identity: process.ProcessIdentity) -> None:
     before = time.monotonic()
-    assert process.wait_for_exit([identity], 0.1) == (identity,)
+    assert process.wait_for_exit([identity], timeout_s=0.1) == (identity,)
     assert time.monotonic() - before >= 0.1
 
 
@@ -135,5 +141,7 @@ def test_wait_for_exit_times_out(identity: process.ProcessIdentity) -> None:
 def test_process_is_found_by_environment_marker(identity: process.ProcessIdentity) -> None:
     expected = (identity,) if process.LINUX else ()
     values = [str(os.getpid())]
-    wait_until(lambda: process.find_by_marker(MARKER, values) == expected, 30, "the child to exec")
+    wait_until(
+        lambda: process.find_by_marker(MARKER, values) == expected, timeout_s=30, what="the child to exec"
+    )
     assert process.find_by_marker(MARKER, ["nobody"]) == ()

@@ -140,12 +140,14 @@ def test_command_uses_only_selected_cluster(
 
     options = select_cluster(method, target, str(target_directory.path / "n1.join"), monkeypatch)
     # No node can start in this test, so commands that start nodes wait until their timeout.
-    code = run([*options, "--timeout", "100ms" if command in LOCAL_COMMANDS else "1s", *shlex.split(command)])
+    timeout = "100ms" if command in LOCAL_COMMANDS else "1s"
+    code = run([*options, "--timeout", timeout, *shlex.split(command)])
 
     assert not any(node.rpc_counts.total() for node in default.nodes.values())
     assert read_files(default_directory) == before
     rpc_count = sum(node.rpc_counts.total() for node in target.nodes.values())
     if command in LOCAL_COMMANDS and "ADDRESS" in method.upper():
-        assert (code, rpc_count) == (ExitCode.USAGE, 0)
+        assert code == ExitCode.USAGE
+        assert rpc_count == 0
     elif command not in LOCAL_COMMANDS:
         assert rpc_count

@@ -414,7 +414,11 @@ class ThreadedCluster:
     def submit(self, count: int = 1, array: ArrayRange | None = None, **fields: Any) -> None:
         """Submit tasks (``noop`` by default) with these ``TaskSpec`` fields, bypassing the client."""
         spec = TaskSpec(fields.pop("kind", "noop"), **fields)
-        self.propose(*(commands.Submit(f"{self.index}-{n}", bytes(16), 0, spec, array) for n in range(count)))
+        submits = [
+            commands.Submit(f"{self.index}-{n}", bytes(16), created_ms=0, spec=spec, array=array)
+            for n in range(count)
+        ]
+        self.propose(*submits)
 
     def pause_scheduling(self) -> None:
         """Keep tasks pending unless the test starts them. This is the initial state."""

@@ -32,7 +32,7 @@ def make_attempt(
         number=number,
         node=node,
         slot=0,
-        fencing_token=m.FencingToken(1, 56 + number),
+        fencing_token=m.FencingToken(epoch=1, counter=56 + number),
         outcome=outcome,
         reason=reason,
         occupied_at_ms=NOW - 60_000,
@@ -93,9 +93,13 @@ def make_node_row(name: str, **changes: object) -> m.NodeRow:
 
 def make_node_info(name: str, role: str = "follower", **changes: object) -> n.NodeInfo:
     """Return a node's self-reported state. A leader has two followers."""
-    peers = tuple(
-        n.PeerProgress(peer, 1200 - 3 * number, 1201, "replicate", number, number == 0)
-        for number, peer in enumerate(("n2", "n5"))
+    peers = (
+        n.PeerProgress(
+            "n2", match_index=1200, next_index=1201, progress="replicate", in_flight=0, recently_active=True
+        ),
+        n.PeerProgress(
+            "n5", match_index=1197, next_index=1201, progress="replicate", in_flight=1, recently_active=False
+        ),
     )
     info = n.NodeInfo(
         name=name,
@@ -124,16 +128,15 @@ def make_node_info(name: str, role: str = "follower", **changes: object) -> n.No
     return replace(info, **changes)
 
 
-def make_view(*, stale: bool = False) -> ClusterView:
-    """Return a cluster of five nodes: n3 leads, n1 and n2 run tasks, n5 is lost."""
-    executing = tuple(
+def _make_executing_rows() -> tuple[m.ExecutingRow, ...]:
+    return tuple(
         m.ExecutingRow(
             node=node,
             slot=0,
             task_id=f"t{number}",
             task=f"render-tile {number} --tiles 8x8 --width 400 --height 225 --samples 256",
             attempt=2 if number == 18 else 1,
-            fencing_token=m.FencingToken(1, 40 + number),
+            fencing_token=m.FencingToken(epoch=1, counter=40 + number),
             elapsed_ms=4_200,
             progress=0.62 if number == 17 else None,
             message="",
@@ -141,18 +144,24 @@ def make_view(*, stale: bool = False) -> ClusterView:
         )
         for node, number in (("n1", 17), ("n2", 18))
     )
+
+
+def make_view(*, stale: bool = False) -> ClusterView:
+    """Return a cluster of five nodes: n3 leads, n1 and n2 run tasks, n5 is lost."""
     failed = make_task(15, m.TaskState.FAILED, make_attempt(outcome=m.AttemptOutcome.FAILED), reason="boom")
     status = m.Status(
         cluster_id="00000000000000c1",
         leader=None if stale else "n3",
         term=4,
         commit_index=1204,
-        quorum=m.Quorum(5, 2 if stale else 4, not stale),
-        read=m.ReadInfo(stale, 1204, "n3", None if stale else "n3", 4),
-        executing=executing,
+        quorum=m.Quorum(voters=5, up=2 if stale else 4, ok=not stale),
+        read=m.ReadInfo(
+            stale=stale, applied_index=1204, served_by="n3", leader=None if stale else "n3", term=4
+        ),
+        executing=_make_executing_rows(),
         free_nodes=(
-            m.FreeNodeRow("n3", "voter", 1, 1, 90),
-            m.FreeNodeRow("n4", "voter", 1, 2, 1_400),
+            m.FreeNodeRow("n3", "voter", slots_free=1, slots=1, since_contact_ms=90),
+            m.FreeNodeRow("n4", "voter", slots_free=1, slots=2, since_contact_ms=1_400),
         ),
         nodes=(
             *(make_node_row(name) for name in ("n1", "n2", "n3", "n4")),
@@ -170,8 +179,28 @@ def make_view(*, stale: bool = False) -> ClusterView:
         ),
         failures=(failed,),
         jobs=(
-            m.JobRow("j3", "train", 100, 40, 8, 47, 5, 0, 260_000),
-            m.JobRow("j4", "shell convert {}", 9, 9, 0, 0, 0, 0, None),
+            m.JobRow(
+                job_id="j3",
+                task="train",
+                total=100,
+                pending=40,
+                running=8,
+                succeeded=47,
+                failed=5,
+                cancelled=0,
+                remaining_ms=260_000,
+            ),
+            m.JobRow(
+                job_id="j4",
+                task="shell convert {}",
+                total=9,
+                pending=9,
+                running=0,
+                succeeded=0,
+                failed=0,
+                cancelled=0,
+                remaining_ms=None,
+            ),
         ),
         job_count=7,
     )
@@ -179,4 +208,4 @@ def make_view(*, stale: bool = False) -> ClusterView:
         name: make_node_info(name, "leader" if name == "n3" else "follower")
         for name in ("n1", "n2", "n3", "n4")
     }
-    return ClusterView(status, infos, ("n5",), None)
+    return ClusterView(status=status, infos=infos, unresponsive=("n5",), problem=None)

@@ -43,20 +43,40 @@ TASK = replace(
     name="nap",
     env_names=("A",),
     require={"gpu": "yes"},
-    result=m.TaskResult(b"text " + HOSTILE.encode("utf-8", "surrogateescape"), None),
+    result=m.TaskResult(b"text " + HOSTILE.encode("utf-8", "surrogateescape"), blob=None),
 )
-EVENT = m.Event(7, NOW, "failed", TASK, "n1", "boom")
-JOB = m.Job("j1", "nap", "sleep", NOW, None, 3, 1, 1, 1, 0, 0, 0, 1, 7)
-READ = m.ReadInfo(True, 7, "n1", "n1", 2)
+EVENT = m.Event(index=7, time_ms=NOW, type="failed", task=TASK, node="n1", message="boom")
+JOB = m.Job(
+    job_id="j1",
+    name="nap",
+    kind="sleep",
+    submitted_at_ms=NOW,
+    finished_at_ms=None,
+    total=3,
+    pending=1,
+    running=1,
+    succeeded=1,
+    failed=0,
+    cancelled=0,
+    max_failures=0,
+    _first_task_id=1,
+    _changed_index=7,
+)
+READ = m.ReadInfo(stale=True, applied_index=7, served_by="n1", leader="n1", term=2)
 MEMBERS = n.Membership((n.Member("n1", "aa", "127.0.0.1:4001", voter=True),), removed_stores=("bb",))
 EXPLANATION = Explanation(
-    TASK, "t1 waits", ("a slot",), 2, (NodeVerdict("n1", True, False, ("busy",)),), READ
+    TASK,
+    "t1 waits",
+    ("a slot",),
+    ahead_count=2,
+    nodes=(NodeVerdict("n1", fits=True, available=False, reasons=("busy",)),),
+    read=READ,
 )
 
 VIEWS: dict[str, Callable[[], RenderableType]] = {
     "status": lambda: status.render_status(taint(make_view(stale=True)), taint("default"), NOW),
     "task": lambda: tasks.render_task(taint(TASK), NOW),
-    "task line": lambda: tasks.render_row(taint(TASK), NOW, 200),
+    "task line": lambda: tasks.render_row(taint(TASK), NOW, width=200),
     "jobs": lambda: tasks.render_jobs([taint(JOB)], NOW),
     "job": lambda: tasks.render_job(taint(JOB), NOW),
     "explain": lambda: tasks.render_explanation(taint(EXPLANATION)),

@@ -20,10 +20,12 @@ def summarize_groups(*texts: str) -> list[tuple[int, str]]:
 def test_largest_group_comes_first() -> None:
     reasons = ["ValueError: negative price", "KeyError: 'b'", "ValueError: negative price"]
     tasks = [make_task(number, TaskState.FAILED, reason=reason) for number, reason in enumerate(reasons, 1)]
+
     first, second = failure_groups.group_failures(tasks)
     assert first.reason == "ValueError: negative price"
     assert [member.task_id for member in first.tasks] == ["t1", "t3"]
-    assert (second.reason, [member.task_id for member in second.tasks]) == ("KeyError: 'b'", ["t2"])
+    assert second.reason == "KeyError: 'b'"
+    assert [member.task_id for member in second.tasks] == ["t2"]
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,11 @@ def make_unhealthy_view(problem: str, activity: str) -> ClusterView:
     executing = (
         (replace(cluster.status.executing[0], node="n2", task_id="t9"),) if activity == "executing" else ()
     )
-    free = (m.FreeNodeRow("n2", "voter", 1, 1, 90),) if activity == "free" else ()
+    free = (
+        (m.FreeNodeRow("n2", "voter", slots_free=1, slots=1, since_contact_ms=90),)
+        if activity == "free"
+        else ()
+    )
     cluster_status = replace(
         cluster.status, leader="n1", nodes=tuple(rows.values()), executing=executing, free_nodes=free
     )
@@ -53,13 +57,14 @@ def make_unhealthy_view(problem: str, activity: str) -> ClusterView:
 @pytest.mark.parametrize(("problem", "activity"), list(product(PROBLEMS, ACTIVITIES)))
 def test_unavailable_node_appears_only_in_nodes_table(problem: str, activity: str) -> None:
     cluster = make_unhealthy_view(problem, activity)
-    text = render_text(status.render_status(cluster, "default", NOW), 120)
+    text = render_text(status.render_status(cluster, "default", NOW), width=120)
     occupancy = classify_nodes(cluster)
     unavailable = [row.node.name for row in occupancy.unavailable]
 
     is_absent = problem in ("lost", "unresponsive", "down", "partitioned")
     assert ("n2" in unavailable) == (is_absent or activity == "neither")
 
+    # An available node is also listed under Executing or Free Nodes.
     row_count = sum(line.startswith("n2  ") for line in text.splitlines())
     assert row_count == (1 if "n2" in unavailable else 2), text
 
@@ -71,36 +76,41 @@ def test_unavailable_node_appears_only_in_nodes_table(problem: str, activity: st
 
 def test_unreachable_node_shows_task_restart_countdown() -> None:
     cluster = make_unhealthy_view("partitioned", "executing")
-    text = render_text(status.render_nodes(cluster, cluster.status.nodes, age_ms=1_000), 80)
+    text = render_text(status.render_nodes(cluster, cluster.status.nodes, age_ms=1_000), width=80)
     assert "n2    partitioned     -  t9 restarts in 3 s" in text
+
+
+def test_down_node_is_labelled() -> None:
     assert "down" in render_text(status.render_status(make_unhealthy_view("down", "free"), "default", NOW))
 
 
-def test_cordoned_and_full_disk_nodes_are_annotated() -> None:
-    for problem, activity, width in (("cordoned", "executing", 120), ("disk full", "free", 80)):
-        text = render_text(
-            status.render_status(make_unhealthy_view(problem, activity), "default", NOW), width
-        )
-        assert f"0/1  {problem}" in text
+@pytest.mark.parametrize(
+    ("problem", "activity", "width"), [("cordoned", "executing", 120), ("disk full", "free", 80)]
+)
+def test_cordoned_and_full_disk_nodes_are_annotated(problem: str, activity: str, width: int) -> None:
+    cluster = make_unhealthy_view(problem, activity)
+    text = render_text(status.render_status(cluster, "default", NOW), width)
+    assert f"0/1  {problem}" in text
+
+
+def links_between(left: list[str], right: list[str]) -> list[tuple[str, str]]:
+    return [*product(left, right), *product(right, left)]
 
 
 @pytest.mark.parametrize(
     ("blocked_links", "expected"),
     [
-        ((), None),
-        ([(a, b) for a, b in product(("n1", "n2"), ("n3", "n4", "n5"))], "partition: n1 n2 | n3 n4 n5"),
-        ([("n1", "n2")], "partition: n1 -> n2"),
-        ([("n1", name) for name in ("n2", "n3", "n4", "n5")], "partition: n1 | n2 n3 n4 n5"),
+        ([], []),
+        (links_between(["n1", "n2"], ["n3", "n4", "n5"]), ["partition: n1 n2 | n3 n4 n5"]),
+        ([("n1", "n2")], ["partition: n1 -> n2"]),
+        (links_between(["n1"], ["n2", "n3", "n4", "n5"]), ["partition: n1 | n2 n3 n4 n5"]),
     ],
+    ids=["none", "two-groups", "one-way", "isolated-node"],
 )
-def test_partition_is_shown_in_header(blocked_links: list[tuple[str, str]], expected: str | None) -> None:
-    one_way = blocked_links == [("n1", "n2")]
-    links = tuple(blocked_links) if one_way else (*blocked_links, *((b, a) for a, b in blocked_links))
-    lines = render_text(
-        status.render_status(replace(make_view(), blocked_links=links), "default", NOW)
-    ).splitlines()
+def test_partition_is_shown_in_header(blocked_links: list[tuple[str, str]], expected: list[str]) -> None:
+    cluster = replace(make_view(), blocked_links=tuple(blocked_links))
+    text = render_text(status.render_status(cluster, "default", NOW))
 
-    partitions = [
-        line.partition(";")[0] for line in lines[: lines.index("")] if line.startswith("partition:")
-    ]
-    assert partitions == ([expected] if expected else [])
+    header, _ = text.split("\n\n", maxsplit=1)
+    partition_lines = [line for line in header.splitlines() if line.startswith("partition:")]
+    assert [line.partition(";")[0] for line in partition_lines] == expected

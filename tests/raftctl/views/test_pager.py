@@ -8,12 +8,12 @@ from raftctl.views.pager import MAX_LINE_CHARS, MAX_LINES, Pager
 @pytest.mark.parametrize(
     ("text", "rows"),
     [
-        ("", []),
-        ("a\r\n\nb", ["a", "", "b"]),
-        ("10%\r20%\r", ["20%"]),
-        ("\x1b[31mred\x1b[0m\x1b[2J", ["red\\x1b[2J"]),
-        ("  wraps only at spaces", ["  wraps", "only at", "spaces"]),
-        ("漢" * 6, ["漢" * 5, "漢"]),
+        pytest.param("", [], id="empty"),
+        pytest.param("a\r\n\nb", ["a", "", "b"], id="line-endings"),
+        pytest.param("10%\r20%\r", ["20%"], id="carriage-return-overwrites"),
+        pytest.param("\x1b[31mred\x1b[0m\x1b[2J", ["red\\x1b[2J"], id="escape-sequences"),
+        pytest.param("  wraps only at spaces", ["  wraps", "only at", "spaces"], id="word-wrap"),
+        pytest.param("漢" * 6, ["漢" * 5, "漢"], id="wide-characters"),
     ],
 )
 def test_rows_do_not_depend_on_chunk_boundaries(text: str, rows: list[str]) -> None:
@@ -21,26 +21,31 @@ def test_rows_do_not_depend_on_chunk_boundaries(text: str, rows: list[str]) -> N
         pager = Pager()
         for chunk in chunks:
             pager.write(chunk)
-        assert pager.render(10, 5) == (rows, "")
+        assert pager.render(width=10, height=5) == (rows, "")
+
+
+def visible_rows(pager: Pager) -> list[str]:
+    rows, _ = pager.render(width=2, height=2)
+    return rows
 
 
 def test_scrolling_up_pauses_following() -> None:
     pager = Pager(follow=True)
     pager.write("a\nb c d\n")
-    assert pager.render(2, 2)[0] == ["c", "d"]
+    assert visible_rows(pager) == ["c", "d"]
 
     pager.scroll(-1)
     pager.write("e\n")
-    assert pager.render(2, 2)[0] == ["b", "c"]
+    assert visible_rows(pager) == ["b", "c"]
 
     pager.scroll(2)
     pager.write("f\n")
-    assert pager.render(2, 2)[0] == ["e", "f"]
+    assert visible_rows(pager) == ["e", "f"]
 
 
 @pytest.mark.parametrize("line", ["x\n", "x" * MAX_LINE_CHARS], ids=["lines", "no newline"])
 def test_old_text_is_evicted(line: str) -> None:
     pager = Pager()
     pager.write("first" + line * MAX_LINES)
-    [row], _ = pager.render(80, 1)
+    [row], _ = pager.render(width=80, height=1)
     assert set(row) == {"x"}

@@ -21,9 +21,11 @@ def view_without(node: str, leader: str | None = "n3") -> ClusterView:
 @pytest.fixture
 def preview() -> Preview:
     """A render with one running tile each on n1 and n2."""
-    preview = Preview("j3", FrameSpec(16, 2, 2, 1), show_image=True)
+    preview = Preview("j3", FrameSpec(width=16, height=2, tiles_x=2, tiles_y=1), show_image=True)
     for index, node in enumerate(("n1", "n2")):
-        running = make_task(index + 1, TaskState.RUNNING, make_attempt(1, node, AttemptOutcome.RUNNING))
+        running = make_task(
+            index + 1, TaskState.RUNNING, make_attempt(number=1, node=node, outcome=AttemptOutcome.RUNNING)
+        )
         preview.record_task(replace(running, array_index=index))
     return preview
 
@@ -38,7 +40,7 @@ def preview() -> Preview:
 )
 def test_tile_on_failed_node_is_marked_and_not_counted(preview: Preview, degraded: ClusterView) -> None:
     for cluster, labels, count in ((degraded, ["n1✗", "n2"], 1), (make_view(), ["n1", "n2"], 2)):
-        preview.record_view(cluster, 0)
+        preview.record_view(cluster, elapsed_ms=0)
         *_, headline, progress = render_text(preview.render_live()).splitlines()
         assert [label for label, _ in preview.canvas.labels.values()] == labels
         assert headline == render_headline(cluster).plain
@@ -54,21 +56,21 @@ def test_unreachable_cluster_has_no_running_tiles(preview: Preview) -> None:
 
 def test_paused_job_is_reported(preview: Preview) -> None:
     status = make_view().status
-    preview.record_view(
-        replace(make_view(), status=replace(status, jobs=(replace(status.jobs[0], paused=True),))), 0
-    )
+    paused_job = replace(status.jobs[0], paused=True)
+    cluster = replace(make_view(), status=replace(status, jobs=(paused_job,)))
+    preview.record_view(cluster, elapsed_ms=0)
     assert "paused" in render_text(preview.render_live())
 
 
 def test_outage_log_keeps_a_failover_and_drops_a_brief_outage() -> None:
     outages = OutageLog()
-    outages.record_view(make_view(), 0)  # n5 is already lost
-    outages.record_view(view_without("n3", leader=None), 9_000)
-    outages.record_view(view_without("n3", leader="n1"), 10_000)
-    outages.record_view(view_without("n2", leader="n1"), 29_000)
+    outages.record_view(make_view(), elapsed_ms=0)  # n5 is already lost
+    outages.record_view(view_without("n3", leader=None), elapsed_ms=9_000)
+    outages.record_view(view_without("n3", leader="n1"), elapsed_ms=10_000)
+    outages.record_view(view_without("n2", leader="n1"), elapsed_ms=29_000)
 
-    assert len(outages.render(3)) == 2
-    outages.record_view(make_view(), 30_000)
-    assert [line.plain for line in outages.render(3)] == [
+    assert len(outages.render(limit=3)) == 2
+    outages.record_view(make_view(), elapsed_ms=30_000)
+    assert [line.plain for line in outages.render(limit=3)] == [
         "at 9 s: leader n3 down, n1 elected, n3 back after 20 s"
     ]

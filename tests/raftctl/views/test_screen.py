@@ -26,6 +26,13 @@ from tests.raftctl.views.samples import NOW, make_attempt, make_node_info, make_
 
 DETAILS = Details(user="me")
 
+# Line numbers on an 80x24 screen with five nodes.
+HEADLINE = 0
+NODE_ROWS = slice(2, 7)
+LEADER_ROW = 4
+EXECUTING_HEADING = 9
+FIRST_TASK_ROW = 10
+
 
 def render_lines(
     cluster: ClusterView,
@@ -33,10 +40,8 @@ def render_lines(
     details: Details = DETAILS,
     history: History | None = None,
 ) -> list[str]:
-    return [
-        line.plain
-        for line in render_screen(Frame(cluster, details, history or History(), "default", NOW), size)
-    ]
+    frame = Frame(cluster, details, history or History(), "default", NOW)
+    return [line.plain for line in render_screen(frame, size)]
 
 
 def view_with(**changes: object) -> ClusterView:
@@ -108,19 +113,23 @@ def test_members_and_unhealthy_nodes_come_first(lost_count: int, summary: str) -
     )
     lines = render_lines(cluster)
 
-    names = [line.split()[1] for line in lines[2:9]]
+    *node_rows, summary_row = lines[2:10]
+    names = [row.split()[1] for row in node_rows]
     assert names[:5] == ["n1", "n2", "n3", "n4", "n5"]
     assert f"a{60 - lost_count}" in names
-    assert summary in lines[9]
+    assert summary in summary_row
 
 
-def test_hidden_rows_and_panels_are_counted() -> None:
+def test_hidden_rows_are_counted() -> None:
     running = tuple(replace(make_view().status.executing[0], task_id=f"t{number}") for number in range(17))
     text = "".join(render_lines(view_with(executing=running)))
     assert "and 12 more" in text
     assert "and 5 more" in text, "the status has only two of seven jobs"
-    assert "more; Log hidden" in "".join(render_lines(make_view(), (80, 18)))
-    assert "Jobs and Log hidden" in render_lines(make_view(), (80, 10))[1]
+
+
+def test_hidden_panels_are_named() -> None:
+    assert "more; Log hidden" in "".join(render_lines(make_view(), size=(80, 18)))
+    assert "Jobs and Log hidden" in render_lines(make_view(), size=(80, 10))[1]
 
 
 def test_owner_column_is_sticky_and_hidden_from_sole_owner() -> None:
@@ -131,52 +140,90 @@ def test_owner_column_is_sticky_and_hidden_from_sole_owner() -> None:
     lines = render_lines(
         cluster, details=Details("me", resources={"t17": m.Resources(milli_gpus=2_000)}), history=history
     )
-    assert lines[10].split()[1:7] == ["n1", "t17", "4", "s", "ada", "2"]
-    assert render_lines(view_with(executing=()), history=history)[9] == lines[9]
-    assert "OWNER" not in render_lines(cluster, details=Details("ada"))[9]
+    assert lines[FIRST_TASK_ROW].split()[1:7] == ["n1", "t17", "4", "s", "ada", "2"]
+
+    idle_lines = render_lines(view_with(executing=()), history=history)
+    assert idle_lines[EXECUTING_HEADING] == lines[EXECUTING_HEADING]
+
+    owner_lines = render_lines(cluster, details=Details("ada"))
+    assert "OWNER" not in owner_lines[EXECUTING_HEADING]
 
 
-def test_headline_describes_outage() -> None:
-    assert render_lines(replace(make_view(), process_states={"n5": "down"}))[0].startswith("n5 is down.")
-    group_of = {"n1": 0, "n2": 0, "n3": 1, "n4": 1, "n5": 2}
-    stale = replace(
-        make_view(stale=True),
-        infos={name: make_node_info(name) for name in group_of},
+def make_leaderless_view() -> ClusterView:
+    """Return a cluster in which all five nodes respond, but none is the leader."""
+    names = ("n1", "n2", "n3", "n4", "n5")
+    stale = make_view(stale=True)
+    return replace(
+        stale,
+        status=replace(stale.status, nodes=tuple(map(make_node_row, names))),
+        infos={name: make_node_info(name) for name in names},
         problem=NoLeader("none"),
     )
-    stale = replace(stale, status=replace(stale.status, nodes=tuple(map(make_node_row, group_of))))
-    assert "Electing" in build_headline(stale)[1]
-    assert "cannot elect a leader" in build_headline(stale, leaderless_ms=60_000)[0]
 
-    partitioned = replace(
-        stale, blocked_links=tuple((a, b) for a, b in permutations(group_of, 2) if group_of[a] != group_of[b])
-    )
-    assert "n1+n2, n3+n4 and n5" in render_lines(partitioned)[0]
-    assert render_lines(partitioned, (50, 24))[0].endswith("Data is stale.")
 
+def test_headline_names_down_node() -> None:
+    lines = render_lines(replace(make_view(), process_states={"n5": "down"}))
+    assert lines[HEADLINE].startswith("n5 is down.")
+
+
+def test_headline_reports_ongoing_election() -> None:
+    _, impact = build_headline(make_leaderless_view())
+    assert "Electing" in impact
+
+
+def test_headline_reports_stalled_election() -> None:
+    health, _ = build_headline(make_leaderless_view(), leaderless_ms=60_000)
+    assert "cannot elect a leader" in health
+
+
+def test_headline_lists_partition_groups() -> None:
+    group_of = {"n1": 0, "n2": 0, "n3": 1, "n4": 1, "n5": 2}
+    links = tuple((a, b) for a, b in permutations(group_of, 2) if group_of[a] != group_of[b])
+    partitioned = replace(make_leaderless_view(), blocked_links=links)
+
+    assert "n1+n2, n3+n4 and n5" in render_lines(partitioned)[HEADLINE]
+    assert render_lines(partitioned, size=(50, 24))[HEADLINE].endswith("Data is stale.")
+
+
+def test_headline_describes_one_way_partition() -> None:
     infos = {name: make_node_info(name) for name in ("n1", "n2", "n3")}
-    one_way = replace(stale, infos=infos, blocked_links=(("n1", "n2"), ("n1", "n3")))
-    assert "n1 cannot reach n2 and n3" in build_headline(one_way)[0].plain
+    one_way = replace(make_leaderless_view(), infos=infos, blocked_links=(("n1", "n2"), ("n1", "n3")))
+    health, _ = build_headline(one_way)
+    assert "n1 cannot reach n2 and n3" in health.plain
 
 
-def test_stale_view_hides_leader_and_time_estimates() -> None:
+def test_stale_view_hides_time_estimates() -> None:
     assert " left" in "".join(render_lines(make_view()))
     assert " left" not in "".join(render_lines(replace(make_view(stale=True), problem=NoLeader("none"))))
-    lines = render_screen(
-        Frame(make_view(), DETAILS, History(), "", NOW, problem="no node responds"), (80, 24)
-    )
-    assert [line.plain.split()[2] for line in lines[2:7]] == ["unreachable"] * 4 + ["lost"]
+
+
+def test_unreachable_cluster_hides_leader_and_time_estimates() -> None:
+    frame = Frame(make_view(), DETAILS, History(), cluster="", now=NOW, problem="no node responds")
+    lines = render_screen(frame, size=(80, 24))
+
+    node_states = [line.plain.split()[2] for line in lines[NODE_ROWS]]
+    assert node_states == ["unreachable"] * 4 + ["lost"]
     assert not any(" left" in line or re.search("restarts? in ", line.plain) for line in lines)
 
 
+def test_elapsed_time_advances_between_polls() -> None:
+    frame = Frame(make_view(), DETAILS, History(), cluster="", now=NOW, age_ms=3_000, problem=None)
+    lines = render_screen(frame, size=(80, 24))
+
+    assert " 7 s " in lines[FIRST_TASK_ROW]  # it had run for 4 s at the last poll
+    assert "leader" in lines[LEADER_ROW]
+    assert "unreachable for 3 s" not in lines[HEADLINE]
+
+
 def test_elapsed_time_freezes_while_cluster_is_unreachable() -> None:
-    for problem, time in ((None, " 7 s "), ("no node responds", " 4 s ")):
-        lines = render_screen(
-            Frame(make_view(), DETAILS, History(), "", NOW, age_ms=3_000, problem=problem), (80, 24)
-        )
-        assert time in lines[10]
-        assert ("unreachable" if problem else "leader") in lines[4]
-        assert ("unreachable for 3 s" in lines[0]) == bool(problem)
+    frame = Frame(
+        make_view(), DETAILS, History(), cluster="", now=NOW, age_ms=3_000, problem="no node responds"
+    )
+    lines = render_screen(frame, size=(80, 24))
+
+    assert " 4 s " in lines[FIRST_TASK_ROW]
+    assert "unreachable" in lines[LEADER_ROW]
+    assert "unreachable for 3 s" in lines[HEADLINE]
 
 
 def test_sparkline_shows_load_failures_and_outages() -> None:
@@ -186,7 +233,8 @@ def test_sparkline_shows_load_failures_and_outages() -> None:
     history.record_event(make_event(2, "failed"), NOW + 2_000)
     history.record_view(view_with(nodes=(make_node_row("n2", slots=2, slots_free=0),)), NOW + 3_000)
     history.record_view(replace(make_view(), infos={}), NOW + 4_000)
-    assert history.render_sparkline("n2", 2, 10, NOW + 8_000).plain == " ▁▄█▆···· "
+
+    assert history.render_sparkline("n2", slots=2, seconds=10, now=NOW + 8_000).plain == " ▁▄█▆···· "
 
 
 def test_failures_and_elections_are_pinned_in_log() -> None:
@@ -197,13 +245,16 @@ def test_failures_and_elections_are_pinned_in_log() -> None:
     for index in range(2, 500):
         history.record_event(make_event(index, "succeeded" if index < 490 else "running"), NOW)
 
-    assert [(line.log_index, line.label, line.text) for line in history.select_lines(4, NOW + 1_000)[0]] == [
+    lines, _ = history.select_lines(rows=4, now=NOW + 1_000)
+    assert [(line.log_index, line.label, line.text) for line in lines] == [
         ("499", "Occupy", "t499 on n2"),
         ("489", "Vacate", "t489 on n2: succeeded"),
         ("1", "Vacate", "t1 on n2: failed: boom"),
         ("", "term 4", "n3 elected with votes from n1, n2 and n4"),
     ]
-    assert [line.log_index for line in history.select_lines(2, NOW + PIN_MS)[0]] == ["499", "498"]
+
+    unpinned_lines, _ = history.select_lines(rows=2, now=NOW + PIN_MS)
+    assert [line.log_index for line in unpinned_lines] == ["499", "498"]
 
 
 def test_finished_tasks_fill_only_the_spare_job_rows() -> None:
@@ -216,7 +267,9 @@ def test_finished_tasks_fill_only_the_spare_job_rows() -> None:
         cluster = view_with(jobs=jobs, job_count=job_count, pending=0, failures=(), schedules=())
         return re.findall(r"(t10\d) .* cancelled", "\n".join(render_lines(cluster, history=history)))
 
-    assert [list_finished(count) for count in (0, 1, 7)] == [["t103", "t102"], ["t103"], []]
+    assert list_finished(job_count=0) == ["t103", "t102"]
+    assert list_finished(job_count=1) == ["t103"]
+    assert list_finished(job_count=7) == []
 
 
 def test_unhealthy_nodes_share_one_warning() -> None:
@@ -235,14 +288,25 @@ def test_lost_attempt_is_described_once() -> None:
         reason_code=ReasonCode.NODE_LOST,
     )
     history = History()
-    history.record_event(m.Event(1, NOW, "retrying", make_task(1, m.TaskState.PENDING, lost), "n2", ""), NOW)
-    [line], _ = history.select_lines(1, NOW)
+    history.record_event(
+        m.Event(
+            index=1,
+            time_ms=NOW,
+            type="retrying",
+            task=make_task(1, m.TaskState.PENDING, lost),
+            node="n2",
+            message="",
+        ),
+        NOW,
+    )
+    [line], _ = history.select_lines(rows=1, now=NOW)
     assert line.text.count("lost") == 1
 
 
 def test_slot_counts_have_a_heading() -> None:
     _, border, node, *_ = render_lines(make_view())
-    assert "/" in node[border.index("BUSY") :][:4]
+    column = border.index("BUSY")
+    assert "/" in node[column : column + len("BUSY")]
 
 
 @pytest.mark.parametrize("name", ["yellow", "bold yellow", "green", "cyan"])
@@ -250,9 +314,14 @@ def test_colours_contrast_with_black_and_white(name: str) -> None:
     colour = SafeConsole(color_system="256").get_style(name).color
     assert colour is not None
     assert not colour.is_system_defined
+
+    # Relative luminance and contrast ratios as defined by WCAG.
     red, green, blue = (channel**2.2 for channel in colour.get_truecolor().normalized)
     luminance = 0.2126 * red + 0.7152 * green + 0.0722 * blue
-    assert min(1.05 / (luminance + 0.05), (luminance + 0.05) / 0.05) > 4  # WCAG contrast ratios
+    contrast_with_white = 1.05 / (luminance + 0.05)
+    contrast_with_black = (luminance + 0.05) / 0.05
+    assert contrast_with_white > 4
+    assert contrast_with_black > 4
 
 
 @pytest.mark.parametrize(("name", "is_bold"), [("bold yellow", False), ("bold red", True), ("bold", True)])
@@ -271,12 +340,13 @@ def test_selected_row_scrolls_into_view(size: tuple[int, int]) -> None:
         job_count=40,
         nodes=(*status.nodes, *(make_node_row(f"w{n}", role="worker") for n in range(40))),
     )
-    frame = Frame(crowded, DETAILS, History(), "", NOW)
+    frame = Frame(crowded, DETAILS, History(), cluster="", now=NOW)
 
     tasks = [row for row in frame.rows if row.kind is Kind.TASK]
     assert tasks[0].id == "t299", "the longest-running task comes first"
 
-    for row in (frame.rows[44], tasks[-1], tasks[150], frame.rows[-1]):
+    last_node = frame.rows[len(crowded.status.nodes) - 1]
+    for row in (last_node, tasks[-1], tasks[150], frame.rows[-1]):
         lines = [line.plain for line in render_screen(frame, size, UiState(row))]
         [selected] = [line for line in lines if line.startswith("│>")]
         assert row.id in selected[2:].split()
@@ -292,10 +362,10 @@ def test_panes_and_prompts_fit_and_are_escaped(size: tuple[int, int], pane: Pane
     cancel = next(binding for binding in BINDINGS if binding.is_destructive)
     state = UiState(row, pane=pane, unconfirmed=Command(cancel, row))
 
-    lines = [
-        line.plain
-        for line in render_screen(Frame(make_view(), DETAILS, History(), "", NOW), size, state, pager=pager)
-    ]
-    assert [cell_len(line) for line in lines] == [size[0]] * size[1]
+    frame = Frame(make_view(), DETAILS, History(), cluster="", now=NOW)
+    lines = [line.plain for line in render_screen(frame, size, state, pager=pager)]
+
+    width, height = size
+    assert [cell_len(line) for line in lines] == [width] * height
     assert all(line.isprintable() for line in lines)
     assert "t17? y/n" in lines[-1]

@@ -22,6 +22,7 @@ from tests.raftctl.views.samples import (
     render_text,
 )
 
+TIME_WIDTH = len("12:00:00")
 FINISHED_AT = format_time(NOW - 58_000)
 EXPECTED_STATUS = f"""\
 n5 is lost. n3 is the leader; tasks keep running.
@@ -84,12 +85,12 @@ def test_rows_never_wrap(width: int) -> None:
     assert max(map(len, lines)) <= width
     for word in ("t17", "t18", "Free Nodes", " 4 s", "succeeded", "lost", "52/100", "boom"):
         assert word in text
-    assert sum(line.startswith(("n1 ", "n2 ")) for line in lines) == 4
+    assert sum(line.startswith(("n1 ", "n2 ")) for line in lines) == 4  # under Nodes and Executing
 
 
 def test_stale_status_shows_reason_and_index() -> None:
     stale = replace(make_view(stale=True), problem=NoQuorum("no quorum: 2 of 5 voters are up"))
-    lines = render_text(status.render_status(stale, "default", NOW), 120).splitlines()
+    lines = render_text(status.render_status(stale, "default", NOW), width=120).splitlines()
     assert "leader none" in lines[1]
     assert lines[2].startswith("STALE: no quorum")
     assert "index 1204" in lines[2]
@@ -98,13 +99,9 @@ def test_stale_status_shows_reason_and_index() -> None:
 def test_pending_table_distinguishes_delay_from_backoff() -> None:
     delayed = replace(make_task(19, m.TaskState.PENDING), not_before_ms=NOW + 60_000)
     failed = replace(delayed, attempts=(make_attempt(outcome=m.AttemptOutcome.FAILED),))
-    cluster = make_view()
+    cluster = replace(make_view(), status=replace(make_view().status, next_pending=(delayed, failed)))
 
-    text = render_text(
-        status.render_status(
-            replace(cluster, status=replace(cluster.status, next_pending=(delayed, failed))), "default", NOW
-        )
-    )
+    text = render_text(status.render_status(cluster, "default", NOW))
     assert "starts in 1m00s" in text
     assert "retry in 1m00s" in text
 
@@ -128,10 +125,11 @@ def test_eta_is_rounded(seconds: int, expected: str) -> None:
 def test_summary_line_fits_terminal_width() -> None:
     stale = make_view(stale=True)
     stale = replace(stale, status=replace(stale.status, pending=14_000, commit_index=1_204_877))
-    summary = status.render_summary(stale, "default", 80).plain
+
+    summary = status.render_summary(stale, "default", width=80).plain
     assert summary == "default  leader none  term 4  no quorum, up 2/5  queue 14000 pending 2 running"
-    assert "commit 1204877" in status.render_summary(stale, "default", 100).plain
-    assert len(status.render_summary(stale, "a-cluster-with-a-long-name", 80).plain) == 80
+    assert "commit 1204877" in status.render_summary(stale, "default", width=100).plain
+    assert len(status.render_summary(stale, "a-cluster-with-a-long-name", width=80).plain) == 80
 
 
 def test_free_node_with_full_disk_is_listed_once() -> None:
@@ -141,6 +139,7 @@ def test_free_node_with_full_disk_is_listed_once() -> None:
     text = render_text(
         status.render_status(replace(cluster, infos={**cluster.infos, **full}), "default", NOW)
     )
+
     (line,) = (line for line in text.splitlines() if "disk full" in line)
     assert line.startswith(free.node)
 
@@ -160,7 +159,8 @@ def test_empty_cluster_shows_main_tables() -> None:
 def test_task_internals_need_wide_output(wide: bool) -> None:
     call = replace(make_task(17, m.TaskState.SUCCEEDED, make_attempt(), args=("3.11",)), kind="python")
     text = render_text(tasks.render_task(call, NOW, wide=wide))
-    assert {value in text for value in ("request-17", "1.57", "3.11")} == {wide}
+    for internal in ("request-17", "1.57", "3.11"):  # request id, fencing token, Python version
+        assert (internal in text) == wide
 
 
 def test_recent_calls_of_one_function_share_a_row() -> None:
@@ -172,24 +172,27 @@ def test_recent_calls_of_one_function_share_a_row() -> None:
     ]
     cluster = replace(make_view(), status=replace(make_view().status, recent=tuple(calls)))
     rows = status.render_recent(cluster, status.Details(), NOW).rows
-    assert [(row[0], row[2]) for row in rows] == [("t3", "2+"), ("t2", "1")]
+    assert [(task_id, count) for task_id, _, count, *_ in rows] == [("t3", "2+"), ("t2", "1")]
 
 
 def test_node_list_shows_busy_slots() -> None:
     table = node_views.render_table(
-        node_views.build_rows(make_view(), None).values(), make_view(), wide=False
+        node_views.build_rows(make_view(), directory=None).values(), make_view(), wide=False
     )
     assert render_text(table).count(" 0/1 ") == 5
 
 
 def test_task_view_lists_attempts() -> None:
-    lost = make_attempt(1, "n1", m.AttemptOutcome.LOST, "n1 was lost")
-    running = make_task(17, m.TaskState.RUNNING, lost, make_attempt(2, "n2", m.AttemptOutcome.RUNNING))
+    lost = make_attempt(number=1, node="n1", outcome=m.AttemptOutcome.LOST, reason="n1 was lost")
+    running = make_task(
+        17, m.TaskState.RUNNING, lost, make_attempt(number=2, node="n2", outcome=m.AttemptOutcome.RUNNING)
+    )
+
     text = render_text(tasks.render_task(running, NOW, wide=True))
     assert "1  n1       0  1.57   lost     1.5s  n1 was lost" in text
     assert "2  n2       0  1.58   running   59s" in text
-    assert tasks.render_row(running, NOW, 60).plain.startswith("t17     running   n2      2       59s")
-    assert len(tasks.render_row(running, NOW, 60).plain) <= 60
+    assert tasks.render_row(running, NOW, width=60).plain.startswith("t17     running   n2      2       59s")
+    assert len(tasks.render_row(running, NOW, width=60).plain) <= 60
 
 
 def test_succeeded_task_lists_all_killed_processes() -> None:
@@ -207,18 +210,32 @@ def test_requeued_task_has_waited_since_its_retry() -> None:
 
 
 def test_requeue_event_omits_the_previous_attempt() -> None:
-    requeued = make_task(17, m.TaskState.PENDING, make_attempt(1, "n2", m.AttemptOutcome.FAILED))
-    assert "n2" not in status.render_event(m.Event(12, NOW, "requeued", requeued, "", "")).plain
+    requeued = make_task(
+        17, m.TaskState.PENDING, make_attempt(number=1, node="n2", outcome=m.AttemptOutcome.FAILED)
+    )
+    event = m.Event(index=12, time_ms=NOW, type="requeued", task=requeued, node="", message="")
+    assert "n2" not in status.render_event(event).plain
 
 
-def test_event_renders_as_one_line() -> None:
-    running = make_task(17, m.TaskState.RUNNING, make_attempt(2, "n2", m.AttemptOutcome.RUNNING))
-    line = status.render_event(m.Event(12, NOW, "running", running, "", "")).plain
-    assert line[8:] == "  t17    running     render-tile 42; on n2, attempt 2, token 1.58"
-    job = status.render_event(m.Event(14, NOW, "job_finished", None, "", "j3")).plain
-    assert job.split()[1:] == ["j3", "finished"]
-    leader = status.render_event(m.Event(13, NOW, "leader", None, "n2", "term 5")).plain
-    assert leader[8:] == "  n2     leader      term 5"
+def test_task_event_renders_as_one_line() -> None:
+    running = make_task(
+        17, m.TaskState.RUNNING, make_attempt(number=2, node="n2", outcome=m.AttemptOutcome.RUNNING)
+    )
+    event = m.Event(index=12, time_ms=NOW, type="running", task=running, node="", message="")
+    line = status.render_event(event).plain
+    assert line[TIME_WIDTH:] == "  t17    running     render-tile 42; on n2, attempt 2, token 1.58"
+
+
+def test_job_event_renders_as_one_line() -> None:
+    event = m.Event(index=14, time_ms=NOW, type="job_finished", task=None, node="", message="j3")
+    _time, *words = status.render_event(event).plain.split()
+    assert words == ["j3", "finished"]
+
+
+def test_leader_event_renders_as_one_line() -> None:
+    event = m.Event(index=13, time_ms=NOW, type="leader", task=None, node="n2", message="term 5")
+    line = status.render_event(event).plain
+    assert line[TIME_WIDTH:] == "  n2     leader      term 5"
 
 
 def test_raft_status_lists_nodes_and_replication() -> None:
@@ -235,9 +252,21 @@ def test_degraded_raft_status_fits_80_columns() -> None:
         "last_applied": 1204877,
         "first_index": 1190001,
         "last_index": 1204878,
+        "snapshot_index": 1195000,
+        "snapshot_bytes": 63 << 20,
     }
-    large_log |= {"snapshot_index": 1195000, "snapshot_bytes": 63 << 20}
-    peers = (nodes.PeerProgress("n4", 0, 1, "snapshot", 0, True, learner=True, pending_snapshot=1195000),)
+    peers = (
+        nodes.PeerProgress(
+            "n4",
+            match_index=0,
+            next_index=1,
+            progress="snapshot",
+            in_flight=0,
+            recently_active=True,
+            learner=True,
+            pending_snapshot=1195000,
+        ),
+    )
     infos = {
         "n1": make_node_info("n1", "pre_candidate", **large_log, disk_full=True),
         "n3": make_node_info(
@@ -246,7 +275,7 @@ def test_degraded_raft_status_fits_80_columns() -> None:
         "n4": make_node_info("n4", membership="learner", first_index=1, last_index=0, leader=None),
     }
 
-    text = render_text(raft.render_status(infos, (), "default"))
+    text = render_text(raft.render_status(infos, unreachable=(), cluster="default"))
     assert text.splitlines()[0] == "default  leader n3  term 4  transferring to n1"
     assert "n1    pre_candidate       4  n3      1204877  1204877  1190001-1204878   1195000" in text
     assert "n3    leader, leaving     4  n3" in text
@@ -254,7 +283,9 @@ def test_degraded_raft_status_fits_80_columns() -> None:
     assert "empty" in text
     assert "disk full: n1" in text
     assert "n4 learner      0     1  snapshot to 1195000          0  yes" in text
-    assert "63 MiB" in render_text(raft.render_status(infos, (), "default", wide=True), 140)
+    assert "63 MiB" in render_text(
+        raft.render_status(infos, unreachable=(), cluster="default", wide=True), width=140
+    )
 
 
 def test_full_disk_warning_depends_on_leader_and_majority() -> None:
@@ -264,7 +295,7 @@ def test_full_disk_warning_depends_on_leader_and_majority() -> None:
             name: replace(make_node_info(name, role), membership="voter", disk_full=name in names)
             for name, role in roles.items()
         }
-        return render_text(raft.render_status(infos, (), "default"))
+        return render_text(raft.render_status(infos, unreachable=(), cluster="default"))
 
     assert "still accept" in render_with_full_disks("n3")
     assert "rejected" in render_with_full_disks("n1")
@@ -276,11 +307,11 @@ def test_members_table_shows_roles_and_pending_changes() -> None:
     address = "127.0.0.1:40001"
     membership = nodes.Membership(
         (
-            nodes.Member("n1", store_id, address, True),
-            nodes.Member("n2", store_id, address, True, leaving=True),
-            nodes.Member("n4", store_id, address, False, promote=True),
-            nodes.Member("n5", store_id, address, False, promote=True, replaces="n1"),
-            nodes.Member("n6", store_id, address, False),
+            nodes.Member("n1", store_id, address, voter=True),
+            nodes.Member("n2", store_id, address, voter=True, leaving=True),
+            nodes.Member("n4", store_id, address, voter=False, promote=True),
+            nodes.Member("n5", store_id, address, voter=False, promote=True, replaces="n1"),
+            nodes.Member("n6", store_id, address, voter=False),
         ),
         joint=True,
         removed_stores=("00000000000000b1",),
@@ -302,27 +333,35 @@ def test_members_table_shows_roles_and_pending_changes() -> None:
     assert "STALE: according to n1" in stale
 
 
-def test_sizes_are_shown_with_units() -> None:
-    sizes = (0, 812, 1023, 4200, 63 << 20, 5 << 40, 1 << 60)
-    assert [format_size(count) for count in sizes] == [
-        "0 B", "812 B", "1023 B", "4.1 KiB", "63 MiB", "5.0 TiB", "1048576 TiB",
-    ]  # fmt: skip
+@pytest.mark.parametrize(
+    ("size_bytes", "expected"),
+    [
+        (0, "0 B"),
+        (812, "812 B"),
+        (1023, "1023 B"),
+        (4200, "4.1 KiB"),
+        (63 << 20, "63 MiB"),
+        (5 << 40, "5.0 TiB"),
+        (1 << 60, "1048576 TiB"),
+    ],
+)
+def test_sizes_are_shown_with_units(size_bytes: int, expected: str) -> None:
+    assert format_size(size_bytes) == expected
 
 
 def test_unknown_times_are_dashes() -> None:
     pending = make_task(19, m.TaskState.PENDING)
-    cells = tasks.render_row(pending, NOW, 80).plain.split()
+    cells = tasks.render_row(pending, NOW, width=80).plain.split()
     assert cells == ["t19", "pending", "-", "-", "-", "1m01s", "ago", "render-tile", "42"]
     assert "none yet" in render_text(tasks.render_task(pending, NOW))
 
 
 def test_last_seen_is_shown_only_when_overdue() -> None:
     rows = [make_node_row("n1", since_contact_ms=ms) for ms in (None, 100, 10**10)]
-    assert ["last seen" in row[-1] for row in status.render_nodes(make_view(), rows).rows] == [
-        False,
-        False,
-        True,
-    ]
+    unknown, recent, overdue = (row[-1] for row in status.render_nodes(make_view(), rows).rows)
+    assert "last seen" not in unknown
+    assert "last seen" not in recent
+    assert "last seen" in overdue
 
 
 def test_truncated_title_keeps_array_values() -> None:
@@ -331,7 +370,7 @@ def test_truncated_title_keeps_array_values() -> None:
         array_index=3,
         values=(m.Value("lr", "0.1"), m.Value("depth", "5")),
     )
-    assert failures.truncate_title(array_task, 24) == "render-t… lr=0.1 depth=5"
-    assert failures.truncate_title(replace(array_task, values=()), 12) == "render-ti… 3"
-    assert failures.truncate_title(array_task, 60) == "render-tile --script very-long"
-    assert failures.truncate_title(make_task(7, m.TaskState.FAILED), 8) == "render-…"
+    assert failures.truncate_title(array_task, width=24) == "render-t… lr=0.1 depth=5"
+    assert failures.truncate_title(replace(array_task, values=()), width=12) == "render-ti… 3"
+    assert failures.truncate_title(array_task, width=60) == "render-tile --script very-long"
+    assert failures.truncate_title(make_task(7, m.TaskState.FAILED), width=8) == "render-…"

@@ -37,7 +37,8 @@ async def test_backup_comes_from_follower_and_is_private(cluster: ThreadedCluste
     await take_backup(cluster, tmp_path / "a.backup")
     assert is_valid_backup(tmp_path / "a.backup")
     assert (tmp_path / "a.backup").stat().st_mode & 0o777 == 0o600
-    assert [node.name for node in cluster.nodes.values() if node.rpc_counts["Backup"]] in (["n2"], ["n3"])
+    served_by = [node.name for node in cluster.nodes.values() if node.rpc_counts["Backup"]]
+    assert served_by in (["n2"], ["n3"])
 
 
 @pytest.mark.cluster(2)
@@ -120,6 +121,7 @@ async def test_only_backup_of_same_cluster_is_replaced_without_force(
     await take_backup(cluster, path, force=True)
     assert is_valid_backup(path)
 
+    # An earlier backup of this cluster needs no force.
     path.write_bytes(build_archive(encode_manifest(MANIFEST)))
     await take_backup(cluster, path)
     assert is_valid_backup(path)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import pytest
 from hypothesis import given, settings
@@ -16,6 +17,13 @@ from tests.support import EFFORT
 
 FAST_CALL_S = 0.00001
 TASK_OVERHEAD_S = 0.002
+
+
+class RunningChunk(NamedTuple):
+    finishes_at_s: float
+    elapsed_s: float
+    executed: list[int]
+    remaining: list[int]
 
 
 def make_core(count: int, max_in_flight: int = 10_000) -> ChunkCore[int]:
@@ -43,7 +51,7 @@ def simulate(
     """Simulate calls with these durations. Return the makespan and the calls that each task ran."""
     core = make_core(len(durations_s), max_in_flight=max_in_flight)
     queue: deque[list[int]] = deque()
-    running: list[tuple[float, float, list[int], list[int]]] = []
+    running: list[RunningChunk] = []
     tasks: list[list[int]] = []
     now_s = 0.0
 
@@ -52,11 +60,13 @@ def simulate(
         while queue and len(running) < min(slots, max_in_flight):
             elapsed_s, executed, remaining = run_chunk(queue.popleft(), durations_s)
             tasks.append(executed)
-            heapq.heappush(running, (now_s + TASK_OVERHEAD_S + elapsed_s, elapsed_s, executed, remaining))
+            heapq.heappush(
+                running, RunningChunk(now_s + TASK_OVERHEAD_S + elapsed_s, elapsed_s, executed, remaining)
+            )
 
         if not running:
             return now_s, tasks
-        if core.pending and core.due_s < running[0][0]:
+        if core.pending and core.due_s < running[0].finishes_at_s:
             now_s = core.due_s
         else:
             now_s, elapsed_s, executed, remaining = heapq.heappop(running)
@@ -70,7 +80,8 @@ def test_fast_calls_share_tasks() -> None:
 
 @pytest.mark.parametrize("call_s", [0.001, 0.003, 0.01])
 def test_millisecond_calls_need_few_tasks(call_s: float) -> None:
-    _, tasks = simulate([call_s] * round(10 / call_s), slots=3)
+    total_work_s = 10
+    _, tasks = simulate([call_s] * round(total_work_s / call_s), slots=3)
     assert len(tasks) < 200  # at up to 10 ms per task, under 20% overhead on 10 s of work
 
 
@@ -83,8 +94,13 @@ def test_slow_calls_are_not_chunked() -> None:
 @pytest.mark.parametrize("before", [50, 200, 2000])
 @pytest.mark.parametrize("after", [0, 100])
 def test_slow_calls_among_fast_calls_use_all_slots(slots: int, before: int, after: int) -> None:
-    elapsed_s, _ = simulate([FAST_CALL_S] * before + [0.3] * 18 + [FAST_CALL_S] * after, slots)
-    optimum_s = 18 * 0.3 / slots
+    slow_count = 18
+    slow_call_s = 0.3
+    durations_s = [FAST_CALL_S] * before + [slow_call_s] * slow_count + [FAST_CALL_S] * after
+
+    elapsed_s, _ = simulate(durations_s, slots)
+
+    optimum_s = slow_count * slow_call_s / slots
     assert elapsed_s <= 1.2 * optimum_s
 
 
@@ -95,7 +111,9 @@ def test_slow_calls_among_fast_calls_use_all_slots(slots: int, before: int, afte
 )
 def test_each_call_runs_once(runs: list[tuple[float, int]], max_in_flight: int) -> None:
     durations_s = [call_s for call_s, count in runs for _ in range(count)]
+
     _, tasks = simulate(durations_s, slots=3, max_in_flight=max_in_flight)
+
     executed = [call for task in tasks for call in task]
     assert sorted(executed) == list(range(len(durations_s)))
     if max_in_flight == 1:
@@ -103,9 +121,11 @@ def test_each_call_runs_once(runs: list[tuple[float, int]], max_in_flight: int) 
 
 
 def test_calls_are_sent_individually_until_one_finishes() -> None:
-    core = make_core(1000)
-    sent = core.take_chunks(0.0, may_grow=True)
+    core = make_core(count=1000)
+    sent = core.take_chunks(now_s=0.0, may_grow=True)
     assert len(sent) == STRIPE_WIDTH
+
+    # The window grows only when it is due and allowed to.
     assert not core.take_chunks(0.99 * WINDOW_DOUBLING_S, may_grow=True)
     assert not core.take_chunks(WINDOW_DOUBLING_S, may_grow=False)
 
@@ -115,55 +135,71 @@ def test_calls_are_sent_individually_until_one_finishes() -> None:
 
 
 def test_first_chunks_wait_for_probes_and_include_last_calls() -> None:
-    core = make_core(218)
-    for _ in core.take_chunks(0.0, may_grow=True):
-        assert not core.take_chunks(0.0, may_grow=True)
-        core.on_finished(1, FAST_CALL_S)
-    assert {chunk[-1] for chunk in core.take_chunks(0.0, may_grow=True)[:18]} == set(range(200, 218))
+    last_calls = range(200, 218)
+    core = make_core(last_calls.stop)
+    for _ in core.take_chunks(now_s=0.0, may_grow=True):
+        assert not core.take_chunks(now_s=0.0, may_grow=True)
+        core.on_finished(ran_count=1, elapsed_s=FAST_CALL_S)
+
+    first_chunks = core.take_chunks(now_s=0.0, may_grow=True)[: len(last_calls)]
+    assert {chunk[-1] for chunk in first_chunks} == set(last_calls)
 
 
 def test_fast_calls_stay_chunked_while_cluster_is_unresponsive() -> None:
-    core = make_core(100_000)
-    core.take_chunks(0.0, may_grow=True)
-    core.on_finished(1, FAST_CALL_S)
-    core.on_finished(1, 1.0)  # an outlier caused by machine load
-    sent = [chunk for _ in range(10) for chunk in core.take_chunks(core.due_s, may_grow=True)]
+    core = make_core(count=100_000)
+    core.take_chunks(now_s=0.0, may_grow=True)
+    core.on_finished(ran_count=1, elapsed_s=FAST_CALL_S)
+    core.on_finished(ran_count=1, elapsed_s=1.0)  # an outlier caused by machine load
+
+    sent: list[list[int]] = []
+    for _ in range(10):
+        sent += core.take_chunks(core.due_s, may_grow=True)
     assert min(map(len, sent)) > 1
 
 
 def test_slow_input_is_flushed_after_timeout() -> None:
-    core = ChunkCore[int](10_000)
+    core = ChunkCore[int](max_in_flight=10_000)
     core.pending.append(0)
-    assert core.take_chunks(0.0, may_grow=True) == [[0]]
-    core.on_finished(1, FAST_CALL_S)
+    assert core.take_chunks(now_s=0.0, may_grow=True) == [[0]]
+    core.on_finished(ran_count=1, elapsed_s=FAST_CALL_S)
 
     core.pending.append(1)
-    assert not core.take_chunks(0.01, may_grow=True)
+    assert not core.take_chunks(now_s=0.01, may_grow=True)
     assert core.take_chunks(WINDOW_DOUBLING_S, may_grow=True) == [[1]]
 
 
 def test_crashed_chunk_is_retried_individually() -> None:
-    core = make_core(1000)
-    sent = core.take_chunks(0.0, may_grow=True)
-    core.on_finished(1, FAST_CALL_S)
-    chunk = (sent + core.take_chunks(WINDOW_DOUBLING_S, may_grow=True))[-1]
+    core = make_core(count=1000)
+    sent = core.take_chunks(now_s=0.0, may_grow=True)
+    core.on_finished(ran_count=1, elapsed_s=FAST_CALL_S)
+    sent += core.take_chunks(WINDOW_DOUBLING_S, may_grow=True)
+    chunk = sent[-1]
     assert len(chunk) > 1
 
-    core.on_finished(0, 0.0, chunk)
+    core.on_finished(ran_count=0, elapsed_s=0.0, remaining=chunk)
     assert core.take_chunks(WINDOW_DOUBLING_S, may_grow=True) == [[call] for call in chunk]
 
 
 def test_large_results_cause_bounded_resubmission() -> None:
-    """Calls below 5,000 have large results, and a chunk stops after four of them."""
-    core = make_core(20_000)
+    call_count = 20_000
+    large_count = 5000  # the first calls have large results
+    max_large_per_chunk = 4
+
+    def count_executed(chunk: list[int]) -> int:
+        large_positions = [position for position, call in enumerate(chunk, start=1) if call < large_count]
+        if len(large_positions) < max_large_per_chunk:
+            return len(chunk)
+        return large_positions[max_large_per_chunk - 1]
+
+    core = make_core(call_count)
     sent: list[list[int]] = []
-    while chunks := core.take_chunks(0.0, may_grow=True):
+    while chunks := core.take_chunks(now_s=0.0, may_grow=True):
         for chunk in chunks:
-            large = [position for position, call in enumerate(chunk) if call < 5000]
-            executed_count = large[3] + 1 if len(large) > 3 else len(chunk)
-            core.on_finished(executed_count, FAST_CALL_S, chunk[executed_count:])
+            executed_count = count_executed(chunk)
+            core.on_finished(executed_count, FAST_CALL_S, remaining=chunk[executed_count:])
         sent += chunks
 
     assert not core.pending
-    assert sum(map(len, sent)) < 3 * 20_000
-    assert len(sent) < 2 * 5000 / 4, "the chunk size should recover"
+    assert sum(map(len, sent)) < 3 * call_count
+    # The chunk size recovers after the large results.
+    assert len(sent) < 2 * large_count / max_large_per_chunk

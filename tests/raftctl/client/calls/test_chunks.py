@@ -76,8 +76,15 @@ def misbehave(behavior: Any) -> Any:
     return {"unreadable": FailsToUnpickle(), "lock": threading.Lock(), "fine": 1}[behavior]
 
 
+def run_chunk(function: Any, *calls: tuple[Any, ...]) -> list[Any]:
+    """Run a chunk with one call per argument tuple. Return each executed call's success flag and result."""
+    rows = [dump_arguments(args, by_name=False)[0] for args in calls]
+    outcomes, _elapsed_s = chunks.run_chunk(lambda: (function, (), {}), rows)
+    return list(outcomes)
+
+
 def test_fast_calls_share_tasks_by_default(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
-    with RaftExecutor(2, cluster=cluster.endpoints) as executor:
+    with RaftExecutor(max_workers=2, cluster=cluster.endpoints) as executor:
         assert list(executor.map(abs, range(0, -1000, -1))) == list(range(1000))
     assert len(cluster.tasks) < 500
     assert {task.name for task in cluster.tasks.values()} == {"abs"}
@@ -133,7 +140,9 @@ def test_sys_exit_in_call_is_logged(executor: RaftExecutor, caplog: pytest.LogCa
 def test_error_identifies_item_task_and_node(cluster: ThreadedCluster, chunksize: int) -> None:
     with RaftExecutor(cluster=cluster.endpoints) as executor, pytest.raises(KeyError) as exc_info:
         list(executor.map(misbehave, [*["fine"] * 4, "missing", "fine"], chunksize=chunksize))
-    exc_info.match(rf"item 4 .* t{4 // chunksize + 1} on node \w")
+
+    task_number = 4 // chunksize + 1
+    exc_info.match(rf"item 4 .* t{task_number} on node \w")
 
 
 @pytest.mark.usefixtures("task_runner")
@@ -145,13 +154,14 @@ def test_explicit_chunk_behaves_as_single_call(cluster: ThreadedCluster) -> None
             next(results)
         assert [task.name for task in cluster.tasks.values()] == ["misbehave"] * 2
 
+        # The chunk is one argument, so a future in it counts as nested.
         with pytest.raises(errors.InvalidArguments, match="a future nested"):
             next(executor.map(abs, [executor.submit(int)], chunksize=2))
 
 
 def test_previously_crashed_chunk_runs_no_calls(task_runner: FunctionRunner) -> None:
     current_context().crashes = 1
-    assert chunks.run_chunk(lambda: (int, (), {}), dump_arguments((), by_name=False))[0] == []
+    assert run_chunk(abs, (-1,)) == []
 
 
 @pytest.mark.usefixtures("_fixed_chunk_size")
@@ -173,8 +183,8 @@ def test_large_results_are_not_collected_in_one_task(
 @pytest.mark.parametrize("limit", ["LIMIT_S", "SLOW_CALL_S"])
 def test_chunk_stops_at_time_limit(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
     def run() -> list[int]:
-        rows = dump_arguments((), by_name=False) * 3
-        outcomes, _ = chunks.run_chunk(lambda: (partial(next, itertools.count()), (), {}), rows)
+        no_args = ()
+        outcomes = run_chunk(partial(next, itertools.count()), no_args, no_args, no_args)
         return [load_value("t1", data) for _, data in outcomes]
 
     monkeypatch.setattr(chunks, "LIMIT_S", TIMEOUT_S)
@@ -202,8 +212,9 @@ def test_chunk_stops_after_call_changes_runtime_env(
 
     monkeypatch.setattr(chunks, "LIMIT_S", TIMEOUT_S)
     monkeypatch.setattr(chunks, "SLOW_CALL_S", TIMEOUT_S)
-    rows = [dump_arguments((target,), by_name=False)[0] for target in ("nothing", changed, "nothing")]
-    outcomes, _ = chunks.run_chunk(lambda: (change, (), {}), rows)
+
+    outcomes = run_chunk(change, ("nothing",), (changed,), ("nothing",))
+
     assert [has_succeeded for has_succeeded, _ in outcomes] == [True, True]
 
 
@@ -215,15 +226,14 @@ def test_forked_child_does_not_continue_chunk(monkeypatch: pytest.MonkeyPatch) -
         if error:
             raise error
 
-    def run(error: Exception | None) -> int:
+    def count_executed(error: Exception | None) -> int:
         monkeypatch.setattr(chunks, "os", os)  # a real fork is unsafe with gRPC threads
-        rows = dump_arguments((error,), by_name=False) * 3
-        return len(chunks.run_chunk(lambda: (return_as_child, (), {}), rows)[0])
+        return len(run_chunk(return_as_child, (error,), (error,), (error,)))
 
     monkeypatch.setattr(chunks, "SLOW_CALL_S", TIMEOUT_S)
-    assert run(None) == 1
+    assert count_executed(error=None) == 1
     with pytest.raises(KeyError):
-        run(KeyError())
+        count_executed(KeyError())
 
 
 @pytest.mark.usefixtures("_fixed_chunk_size")
@@ -248,13 +258,12 @@ def test_unstarted_chunks_are_cancelled(
 ) -> None:
     gate.clear()
     recorded_calls.clear()
-    with RaftExecutor(1, cluster=cluster.endpoints) as executor:
+    with RaftExecutor(max_workers=1, cluster=cluster.endpoints) as executor:
         results = executor.map(
             record_call, range(9), chunksize=chunksize, timeout=0 if trigger == "timeout" else None
         )
-        wait_until(
-            lambda: f" {1 if chunksize else 3} running" in repr(executor), TIMEOUT_S, "the first chunk runs"
-        )
+        running_count = 1 if chunksize else 3  # an explicit chunk counts as one call
+        wait_until(lambda: f" {running_count} running" in repr(executor), TIMEOUT_S, "the first chunk runs")
 
         if trigger == "timeout":
             with pytest.raises(TimeoutError):
@@ -293,7 +302,7 @@ def test_all_calls_fail_when_cluster_is_lost(cluster: ThreadedCluster) -> None:
 
     def first_result() -> object:
         # Shutdown waits for all calls, so they must time out together, not sequentially.
-        with RaftExecutor(1, cluster=cluster.endpoints, unreachable_timeout=0.3) as executor:
+        with RaftExecutor(max_workers=1, cluster=cluster.endpoints, unreachable_timeout=0.3) as executor:
             results = executor.map(abs, range(1000))
         return next(results)
 

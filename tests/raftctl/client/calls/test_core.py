@@ -60,14 +60,15 @@ class Harness:
 
     def __init__(self, max_in_flight: int = MAX_IN_FLIGHT) -> None:
         self.uploaded: set[str] = set()
-        self.core = CallCore(max_in_flight, self.uploaded.issuperset, lambda: 1.0)
+        self.core = CallCore(max_in_flight, are_stored=self.uploaded.issuperset, jitter=lambda: 1.0)
         self.now_s = 0.0
         self.request_count = 0
         self.sent: list[pb.RunRequest] = []
         self.actions: list[Action] = []
 
     def call(self, *digests: str, payload: bytes = b"") -> Call:
-        call = Call(Future(), pb.Submission(), PickledCall([payload], {}, 0), dict.fromkeys(digests, b""))
+        pickled = PickledCall(steps=[payload], parts={}, size_bytes=0)
+        call = Call(Future(), pb.Submission(), pickled, blobs=dict.fromkeys(digests, b""))
         self.core.add(call)
         return call
 
@@ -118,10 +119,10 @@ def test_calls_are_sent_in_order_up_to_in_flight_limit() -> None:
     harness.connect()
     first, second = (call.request_id for call in calls[:2])
     assert harness.take_sent() == [[first, second]]
-    assert calls[2].request_id == "", "request ids expire, so they are assigned on send"
+    assert calls[2].request_id == ""  # request ids expire, so they are assigned on send
 
     harness.receive(pb.RunResponse(finished=[task_finished(first), task_finished(first)]))
-    assert [type(action) for action in harness.take_actions()] == [FinishCall], "duplicates are ignored"
+    assert [type(action) for action in harness.take_actions()] == [FinishCall]  # duplicates are ignored
     assert harness.take_sent() == [[calls[2].request_id]]
 
 
@@ -202,7 +203,7 @@ def test_cancel_drops_unsent_call_and_cancels_accepted_task() -> None:
         call.future.cancel()
         harness.apply(harness.core.cancel(call.future))
     assert harness.take_actions() == [CancelTask(f"t-{calls[0].request_id}")]
-    assert harness.core.calls == [calls[1]], "the reply is still outstanding"
+    assert harness.core.calls == [calls[1]]  # the reply is still outstanding
 
     harness.receive(pb.RunResponse(replies=[accepted_reply(calls[1].request_id)]))
     assert harness.take_actions() == [CancelTask(f"t-{calls[1].request_id}")]
@@ -215,7 +216,9 @@ def test_call_fails_if_task_was_purged() -> None:
     harness.connect()
     harness.receive(pb.RunResponse(replies=[accepted_reply(call.request_id)]))
     harness.take_actions()
+
     harness.receive(pb.RunResponse(missing=[f"t-{call.request_id}"]))
+
     [action] = harness.take_actions()
     assert isinstance(action, Resolve)
     assert isinstance(action.outcome, errors.TaskNotFound)
@@ -234,7 +237,7 @@ def make_busy_harness() -> Harness:
     for _ in range(1_000):
         harness.call()
     harness.connect()
-    assert sum(map(len, harness.take_sent())) == 1_000, "full messages do not wait"
+    assert sum(map(len, harness.take_sent())) == 1_000  # full messages do not wait
     return harness
 
 
@@ -286,23 +289,25 @@ def test_requests_are_batched_while_response_is_outstanding() -> None:
     harness.connect()
     harness.request()
     harness.send()
-    second, third = harness.request(), harness.request()
+    second = harness.request()
+    third = harness.request()
     harness.request()
     harness.core.remove(second)
     harness.send()
     assert harness.take_sent() == [["request-1"]]
 
+    # The response releases the next batch.
     response = pb.SubmitResponse(correlation_id=1, replies=[rejected_reply("request-1", "queue_full")])
     harness.receive(pb.RunResponse(responses=[response]))
     [action] = harness.take_actions()
     assert isinstance(action, Resolve)
-    assert isinstance(action.outcome, errors.QueueFull), "the caller decides whether to retry"
+    assert isinstance(action.outcome, errors.QueueFull)  # the caller decides whether to retry
     assert harness.take_sent() == [["request-3", "request-4"]]
 
     harness.core.on_disconnected()
     harness.core.remove(third)
     harness.connect()
-    assert harness.take_sent() == [["request-4"]], "unacknowledged requests are resent"
+    assert harness.take_sent() == [["request-4"]]  # unacknowledged requests are resent
 
 
 def test_overloaded_leader_triggers_backoff() -> None:
@@ -490,7 +495,7 @@ class RandomHarness(Harness):
             self.apply(self.core.on_response(response, self.now_s))
 
 
-@given(st.integers(0, 1 << 32), st.integers(1, 80))
+@given(seed=st.integers(0, 1 << 32), length=st.integers(1, 80))
 @settings(max_examples=150 * EFFORT, deadline=None)
 def test_every_submission_finishes_exactly_once(seed: int, length: int) -> None:
     harness = RandomHarness(Random(seed))

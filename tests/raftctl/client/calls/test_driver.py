@@ -1,4 +1,4 @@
-"""Function calls: their tasks, their futures, and node failures."""
+"""Function calls: their tasks, their futures, and cancellation."""
 
 from __future__ import annotations
 
@@ -17,27 +17,20 @@ import grpc
 import pytest
 
 from raftctl.client import pickling
-from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls import blob_store
-from raftctl.client.calls import core as call_core
-from raftctl.client.calls import run_stream as client_stream
 from raftctl.client.calls.futures import Future
-from raftctl.client.calls.requests import encode_submission
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
 from raftd import errors
-from raftd.blobs.ref import FRAME_BYTES
-from raftd.errors.futures import ClusterLost, TaskCancelled
+from raftd.errors.futures import TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
-from raftd.services.scheduler import run_stream
 from raftd.spec.file_names import RUNTIME_ENV_VARIABLE
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
-from tests.raftctl.harness.clients import make_client, shorten_timeouts
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import FunctionRunner
-from tests.support.waiting import eventually, wait_until
+from tests.support.waiting import wait_until
 
 TIMEOUT_S = 20
 
@@ -99,8 +92,11 @@ def test_map_captures_environment_once(
         client.gather(futures, timeout=TIMEOUT_S)
         return {dict(cluster.spec(future.task_id or "").env)[RUNTIME_ENV_VARIABLE] for future in futures}
 
-    assert len(get_runtime_envs(client.map(abs, iter_changing_lang()))) == 1
-    assert len(get_runtime_envs([client.call(abs, number) for number in iter_changing_lang()])) == 3
+    mapped = client.map(abs, iter_changing_lang())
+    assert len(get_runtime_envs(mapped)) == 1
+
+    called_separately = [client.call(abs, number) for number in iter_changing_lang()]
+    assert len(get_runtime_envs(called_separately)) == 3
 
 
 def test_runtime_env_error_fails_every_future(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -130,9 +126,13 @@ def test_call_options_apply_to_task(cluster: ThreadedCluster, client: Client) ->
     caller = client.with_options(priority=5, retries=2).with_options(name="urgent")
     future = caller.call(add, 1, 1)
     assert future.result(TIMEOUT_S) == 2
+
     assert future.task_id is not None
     task = cluster.tasks[future.task_id]
-    assert (task.kind, task.name, task.priority, task.retries) == ("python", "urgent", 5, 2)
+    assert task.kind == "python"
+    assert task.name == "urgent"
+    assert task.priority == 5
+    assert task.retries == 2
     assert list(task.args) == [f"{sys.version_info.major}.{sys.version_info.minor}"]
 
 
@@ -214,7 +214,7 @@ def test_future_argument_is_replaced_by_its_result(cluster: ThreadedCluster, cli
     for _ in range(50):
         total = client.call(untyped_add, total, b=total)
     wait_until(lambda: cluster.tasks, TIMEOUT_S, "the first call is submitted")
-    assert len(cluster.tasks) == 1, "dependent calls wait in the client"
+    assert len(cluster.tasks) == 1  # dependent calls wait in the client
 
     cluster.resume_scheduling()
     assert total.result(TIMEOUT_S) == 3 * 2**50
@@ -280,7 +280,7 @@ def test_task_failure_includes_reason(cluster: ThreadedCluster, client: Client) 
     cluster.pause_scheduling()
     future = client.call(add, 1, 2)
     wait_until_accepted(future)
-    cluster.finish_task(str(future.task_id), pb.TASK_STATE_FAILED, None, reason="timed out")
+    cluster.finish_task(str(future.task_id), pb.TASK_STATE_FAILED, inline=None, reason="timed out")
     with pytest.raises(errors.TaskFailed, match="t1 failed: timed out"):
         future.result(TIMEOUT_S)
 
@@ -288,9 +288,9 @@ def test_task_failure_includes_reason(cluster: ThreadedCluster, client: Client) 
 def test_calls_are_batched_on_one_stream(cluster: ThreadedCluster, client: Client) -> None:
     futures = client.map(add, range(100), range(100))
     assert client.gather(futures, timeout=TIMEOUT_S) == [2 * n for n in range(100)]
-    assert len(cluster.batch_sizes) < 50, "calls that wait for the connection share a request"
+    assert len(cluster.batch_sizes) < 50  # calls that wait for the connection share a request
     assert cluster.run_stream_count() == 1
-    assert cluster.rpc_count("GetTask") == 0, "nothing is polled"
+    assert cluster.rpc_count("GetTask") == 0  # nothing is polled
 
 
 # --- waiting ---------------------------------------------------------------------------------------------------------
@@ -322,8 +322,12 @@ def test_gather_and_as_completed_time_out(cluster: ThreadedCluster, client: Clie
 
 def test_gather_raises_or_returns_exceptions(client: Client) -> None:
     futures: list[Future[Any]] = [client.call(add, 1, 1), client.call(fail, "a"), client.call(add, 2, 2)]
-    results = client.gather(futures, return_exceptions=True, timeout=TIMEOUT_S)
-    assert [results[0], str(results[1]), results[2]] == [2, "a", 4]
+
+    first, error, last = client.gather(futures, return_exceptions=True, timeout=TIMEOUT_S)
+    assert first == 2
+    assert str(error) == "a"
+    assert last == 4
+
     with pytest.raises(ValueError, match="a"):
         client.gather(futures)
 
@@ -359,10 +363,13 @@ async def test_cancelling_await_cancels_call(cluster: ThreadedCluster, task_runn
 async def test_future_is_awaitable(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     async with make_client(cluster) as client:
         assert await client.call(add, 1, 2) == 3
+
         futures = client.map(add, range(5), range(5))
         assert await client.gather(futures) == [0, 2, 4, 6, 8]
+
         async with aclosing(client.as_completed(client.map(add, range(5), range(5)))) as finished:
             assert sorted([future.result() async for future in finished]) == [0, 2, 4, 6, 8]
+
         with pytest.raises(ValueError, match="no"):
             await client.call(fail, "no")
 
@@ -474,316 +481,11 @@ def test_cancel_accepts_futures_and_ids(cluster: ThreadedCluster, client: Client
     cluster.pause_scheduling()
     cluster.fail_rpcs("Run", Failure("no_leader"))  # so that the next call stays unsent until it is cancelled
     unsent = client.call(add, 1, 2)
+
     cancelled, missing = client.cancel(unsent, "t9", missing_ok=True)
-    assert (cancelled.id, str(cancelled.state), cancelled.count) == ("", "cancelled", 1)
+
+    assert cancelled.id == ""
+    assert str(cancelled.state) == "cancelled"
+    assert cancelled.count == 1
     assert isinstance(missing.error, errors.TaskNotFound)
     assert unsent.cancelled()
-
-
-# --- node failures ---------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.usefixtures("_short_timeouts")
-@pytest.mark.cluster(3)
-def test_calls_survive_loss_of_connected_node(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.pause_scheduling()
-    futures = client.map(add, range(10), range(10))
-    wait_until(
-        lambda: len(cluster.tasks) == 10 and cluster.run_stream_count() == 1, TIMEOUT_S, "all calls are sent"
-    )
-
-    cluster.make_leader("n2")
-    cluster.stop("n1")
-    cluster.resume_scheduling()
-    assert client.gather(futures, timeout=TIMEOUT_S) == [2 * n for n in range(10)]
-
-
-@pytest.mark.usefixtures("_short_timeouts")
-@pytest.mark.cluster(3)
-def test_missed_results_are_fetched_from_new_leader(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.pause_scheduling()
-    futures = client.map(add, range(5), range(5))
-    wait_until(lambda: all(future.task_id for future in futures), TIMEOUT_S, "all calls are accepted")
-
-    cluster.nodes["n1"].hangs.add("Run")
-    cluster.resume_scheduling()
-    wait_until(
-        lambda: all(task.state == pb.TASK_STATE_SUCCEEDED for task in cluster.tasks.values()),
-        TIMEOUT_S,
-        "all tasks succeed",
-    )
-
-    cluster.make_leader("n2")
-    assert client.gather(futures, timeout=TIMEOUT_S) == [2 * n for n in range(5)]
-
-
-@pytest.mark.usefixtures("_short_timeouts")
-@pytest.mark.cluster(3)
-def test_resubmission_after_lost_reply_is_deduplicated(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.pause_scheduling()
-    first = client.call(add, 1, 1)
-    wait_until_accepted(first)
-
-    cluster.nodes["n1"].hangs.add("Run")
-    second = client.call(add, 2, 2)
-    wait_until(lambda: len(cluster.tasks) == 2, TIMEOUT_S, "the second call is accepted")
-
-    cluster.resume_scheduling()
-    cluster.make_leader("n2")
-    assert client.gather([first, second], timeout=TIMEOUT_S) == [2, 4]
-    assert len(cluster.tasks) == 2
-
-
-def test_unknown_outcome_does_not_duplicate_task(cluster: ThreadedCluster, client: Client) -> None:
-    lost_response = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
-    cluster.nodes["n1"].failures["Submit"] = [lost_response]
-    assert client.call(add, 1, 2).result(TIMEOUT_S) == 3
-    assert len(cluster.tasks) == 1
-
-
-def test_call_is_retried_while_queue_is_full(
-    cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(call_core, "INITIAL_BACKOFF_S", 0.01)
-    full = Failure("queue_full", status=grpc.StatusCode.RESOURCE_EXHAUSTED)
-    cluster.nodes["n1"].failures["Submit"] = [full, full]
-    assert client.call(add, 1, 2).result(TIMEOUT_S) == 3
-
-
-@pytest.mark.usefixtures("_short_timeouts")
-def test_calls_survive_short_outage(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
-    with Client(cluster.endpoints) as client:
-        assert client.call(add, 1, 1).result(TIMEOUT_S) == 2
-
-        shorten_timeouts(client, unreachable_timeout_s=60)
-        cluster.fail_rpcs("Submit", Failure("no_leader"))
-        future = client.call(add, 1, 2)
-        wait_until(
-            lambda: cluster.rpc_count("Submit") > 5,
-            TIMEOUT_S,
-            "retries outlast the RPC timeout",
-        )
-
-        cluster.fail_rpcs("Submit", None)
-        assert future.result(TIMEOUT_S) == 3
-
-
-@pytest.mark.usefixtures("_short_timeouts")
-@pytest.mark.parametrize("sent", [True, False])
-def test_futures_fail_after_unreachable_timeout(
-    cluster: ThreadedCluster, task_runner: FunctionRunner, *, sent: bool
-) -> None:
-    with Client(cluster.endpoints) as client:
-        cluster.pause_scheduling()
-        future = client.call(add, 1, 2)
-        wait_until(lambda: future.task_id and cluster.run_stream_count(), TIMEOUT_S, "the call is accepted")
-
-        shorten_timeouts(client, unreachable_timeout_s=0.5)
-        cluster.stop(*cluster.nodes)
-        if not sent:
-            future = client.call(add, 1, 2)
-        with pytest.raises(ClusterLost):
-            future.result(TIMEOUT_S)
-        with pytest.raises(concurrent.futures.BrokenExecutor):
-            client.call(add, 1, 2).result(TIMEOUT_S)
-
-
-@pytest.mark.usefixtures("_short_timeouts")
-@pytest.mark.cluster(3)
-def test_futures_fail_when_nodes_stop_in_sequence(
-    cluster: ThreadedCluster, task_runner: FunctionRunner
-) -> None:
-    """The failover target also stops before the client can open a stream to it."""
-    with Client(cluster.endpoints) as client:
-        cluster.pause_scheduling()
-        future = client.call(add, 1, 2)
-        wait_until(lambda: future.task_id and cluster.run_stream_count(), TIMEOUT_S, "the call is accepted")
-
-        cluster.fail_rpcs("Run", Failure("unavailable"))
-        before = cluster.rpc_count("Run")
-        cluster.stop("n1")
-        wait_until(lambda: cluster.rpc_count("Run") > before, TIMEOUT_S, "the client fails over")
-
-        shorten_timeouts(client, unreachable_timeout_s=0.5)
-        cluster.stop("n2", "n3")
-        with pytest.raises(ClusterLost):
-            future.result(TIMEOUT_S)
-
-
-@pytest.mark.usefixtures("_short_timeouts")
-@pytest.mark.cluster(3)
-def test_client_returns_to_leader_after_transient_failure(
-    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Avoiding the leader after one failure would make the client cycle through the followers."""
-    monkeypatch.setattr(run_stream, "PROGRESS_S", 600)  # a heartbeat would clear the failure
-    leader = cluster.nodes["n1"]
-    leader.failures["Run"] = [Failure("unavailable")]
-    cluster.pause_scheduling()
-    with Client(cluster.endpoints) as client:
-        client.call(add, 1, 2)
-        wait_until(lambda: cluster.tasks and leader.open_rpcs["Run"], TIMEOUT_S, "a stream to the leader")
-
-
-def test_download_progress_resets_unreachable_timeout(
-    cluster: ThreadedCluster, task_runner: FunctionRunner
-) -> None:
-    """A download that is interrupted and outlasts `unreachable_timeout` still succeeds."""
-    node = cluster.nodes["n1"]
-    size = 9 * FRAME_BYTES
-    node.delays_s["BlobGet"] = 0.1
-    node.failures["BlobGet"] = [Failure("unavailable", after_applying=True)]
-    with Client(cluster.endpoints, timeout=0.8, unreachable_timeout=1.5) as client:
-        assert client.call(bytes, size).result(TIMEOUT_S) == bytes(size)
-
-
-async def test_submissions_time_out_independently(cluster: ThreadedCluster) -> None:
-    """The driver uses one timer for all submissions."""
-    async with AsyncClient(cluster.endpoints) as client:
-        cluster.nodes["n1"].hangs.add("Submit")
-        message = encode_submission(Submission("noop"))
-        long, middle, short = (
-            asyncio.create_task(client._connection.driver.submit([message], timeout_s))
-            for timeout_s in (3_600, 0.2, 0.05)
-        )
-
-        for task in (short, middle):
-            with pytest.raises(errors.Unavailable):
-                await asyncio.wait_for(task, TIMEOUT_S)
-        assert not long.done()
-    assert isinstance((await long)[0], errors.ClientClosed)
-
-
-def test_large_call_fails_when_disks_are_full(cluster: ThreadedCluster) -> None:
-    cluster.fail_rpcs("BlobPut", Failure("disk_full", "the disk of n1 is full"))
-    with Client(cluster.endpoints, timeout=10) as client:
-        error = client.call(len, bytes(MAX_PAYLOAD_BYTES + 1)).exception(TIMEOUT_S)
-    assert isinstance(error, errors.DiskFull)
-
-
-def test_concurrent_uploads_are_limited(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
-    with Client(cluster.endpoints) as client:
-        # The first call also uploads the runtime environment, which must not be counted below.
-        client.call(len, b"").result(TIMEOUT_S)
-        expected = cluster.rpc_count("BlobPut") + blob_store.MAX_CONCURRENT_TRANSFERS
-
-        cluster.nodes["n1"].hangs.add("BlobPut")
-        client.map(len, [bytes([n]) * (MAX_PAYLOAD_BYTES + 1) for n in range(20)])
-        wait_until(lambda: cluster.rpc_count("BlobPut") >= expected, TIMEOUT_S, "the uploads start")
-        assert client.status().leader == "n1"  # a round trip lets excess uploads start
-        assert cluster.rpc_count("BlobPut") == expected
-
-
-@pytest.mark.usefixtures("_short_timeouts")
-@pytest.mark.parametrize("method", ["Run", "Submit"])
-def test_failed_calls_are_not_sent_after_recovery(
-    cluster: ThreadedCluster, task_runner: FunctionRunner, method: str
-) -> None:
-    with Client(cluster.endpoints, timeout=0.2, unreachable_timeout=0.5) as client:
-        cluster.fail_rpcs(method, Failure("no_leader"))
-        with pytest.raises(ClusterLost):
-            client.gather(client.map(add, range(3), range(3)), timeout=TIMEOUT_S)
-
-        cluster.fail_rpcs(method, None)
-        driver = client._connection.driver
-        driver._sender.timeout_s = TIMEOUT_S
-        driver._unreachable_timeout_s = TIMEOUT_S
-        assert client.call(add, 1, 2).result(TIMEOUT_S) == 3
-        wait_until(lambda: not driver.pending_count, TIMEOUT_S, "no transfers are in progress")
-        assert len(cluster.tasks) == 1
-
-
-def test_calls_fail_if_stream_is_rejected(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.fail_rpcs("Run", Failure("unauthenticated", status=grpc.StatusCode.UNAUTHENTICATED))
-    with pytest.raises(errors.Unauthenticated):
-        client.call(add, 1, 2).result(TIMEOUT_S)
-
-
-def test_failed_call_is_not_resent_with_next_call(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.nodes["n1"].failures["Run"] = [Failure("error", status=grpc.StatusCode.INTERNAL)]
-    with pytest.raises(errors.RaftdError, match="scripted"):
-        client.call(add, 1, 2).result(TIMEOUT_S)
-    assert client.call(add, 3, 4).result(TIMEOUT_S) == 7
-    wait_until(lambda: not client._connection.driver.pending_count, TIMEOUT_S, "no transfers are in progress")
-    assert len(cluster.tasks) == 1
-
-
-def test_close_fails_unfinished_calls(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
-    cluster.pause_scheduling()
-    with Client(cluster.endpoints) as client:
-        future = client.call(add, 1, 2)
-        wait_until_accepted(future)
-    with pytest.raises(errors.ClientClosed, match="before t1 finished"):
-        future.result(TIMEOUT_S)
-    assert cluster.tasks["t1"].state == pb.TASK_STATE_PENDING
-
-
-def test_close_during_upload_reports_call_may_not_run(
-    cluster: ThreadedCluster, task_runner: FunctionRunner
-) -> None:
-    cluster.nodes["n1"].hangs.add("BlobPut")
-    with Client(cluster.endpoints) as client:
-        future = client.call(len, bytes(2 * FRAME_BYTES))
-        wait_until(lambda: cluster.rpc_count("BlobPut"), TIMEOUT_S, "the upload starts")
-    assert not cluster.tasks
-    assert not future.task_id
-    with pytest.raises(errors.ClientClosed, match="may not run"):
-        future.result(TIMEOUT_S)
-
-
-def test_close_during_download_fails_call(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
-    cluster.nodes["n1"].hangs.add("BlobGet")
-    with Client(cluster.endpoints) as client:
-        future = client.call(bytes, 5 * FRAME_BYTES)
-        wait_until(lambda: cluster.rpc_count("BlobGet"), TIMEOUT_S, "the download starts")
-    with pytest.raises(errors.ClientClosed):
-        future.result(TIMEOUT_S)
-
-
-@pytest.mark.parametrize("method", ["send", "on_response"])
-async def test_background_exception_fails_pending_calls(
-    cluster: ThreadedCluster, task_runner: FunctionRunner, monkeypatch: pytest.MonkeyPatch, method: str
-) -> None:
-    async with make_client(cluster) as client, asyncio.timeout(TIMEOUT_S):
-        assert await client.call(add, 1, 2) == 3
-        with monkeypatch.context() as patch:
-            patch.setattr(call_core.CallCore, method, lambda *_: 1 / 0)
-            with pytest.raises(ZeroDivisionError):
-                await client.call(add, 1, 2)
-        assert await client.call(add, 1, 2) == 3
-
-
-async def test_health_warnings_resume_after_fatal_error(
-    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr("raftctl.client.calls.wait_monitor.STALL_S", 0.01)
-    async with make_client(cluster) as client:
-        first = client.call(add, 1, 2)
-        await eventually(lambda: first.task_id, TIMEOUT_S, "the call is accepted")
-
-        with monkeypatch.context() as patch:
-            patch.setattr(call_core.CallCore, "send", lambda *_: 1 / 0)
-            with pytest.raises(ZeroDivisionError):
-                await client.call(add, 1, 2)
-
-        cluster.nodes["n1"].override_response("Explain", code="input_unreadable", summary="injected outage")
-        client.call(add, 1, 2)
-        await eventually(lambda: "injected outage" in caplog.text, TIMEOUT_S, "the client warns")
-
-
-async def test_idle_stream_is_closed(
-    cluster: ThreadedCluster, task_runner: FunctionRunner, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(client_stream, "IDLE_TIMEOUT_S", 0.05)
-    async with make_client(cluster) as client:
-        assert await client.call(add, 1, 2) == 3
-        await eventually(lambda: cluster.run_stream_count() == 0, TIMEOUT_S, "the stream is closed")
-        assert await client.call(add, 1, 2) == 3
-
-
-async def test_future_threads_start_lazily(cluster: ThreadedCluster) -> None:
-    before = set(threading.enumerate())  # a thread of an earlier test may still be exiting
-    async with make_client(cluster) as client:
-        await client.status()
-        names = {thread.name for thread in set(threading.enumerate()) - before}
-        assert not names & {"raftctl-futures", "raftctl-callbacks"}

@@ -15,7 +15,7 @@ from tests.support.waiting import wait_until
 
 TIMEOUT_S = 20
 
-pytestmark = pytest.mark.parametrize("name", ["", "sweep"])
+pytestmark = pytest.mark.parametrize("name", ["", "sweep"], ids=["unnamed", "named"])
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ async def test_results_are_in_input_order(cluster: ThreadedCluster, name: str) -
     async with make_client(cluster) as client:
         futures = client.with_options(name=name).map(pow, range(5), [2] * 5, chunksize=2)
         with pytest.raises(RuntimeError, match="deadlock"):
-            futures[0].result(0)
+            futures[0].result(timeout=0)
         assert await client.gather(futures, timeout=TIMEOUT_S) == [0, 1, 4, 9, 16]
         assert [future.task_id for future in futures] == ["t1", "t1", "t2", "t2", "t3"]
 
@@ -37,9 +37,12 @@ async def test_results_are_in_input_order(cluster: ThreadedCluster, name: str) -
 @pytest.mark.usefixtures("task_runner")
 def test_exception_fails_only_its_item(client: Client, name: str) -> None:
     futures = client.with_options(name=name).map(bytes, [0, 1, 2, 3, -1, 300_000], chunksize=3)
+    negative_size = futures.pop(4)
+
     with pytest.raises(ValueError, match=r"item 4 .* t2 "):
-        futures.pop(4).result(TIMEOUT_S)
-    assert [len(result) for result in client.gather(futures, timeout=TIMEOUT_S)] == [0, 1, 2, 3, 300_000]
+        negative_size.result(TIMEOUT_S)
+    results = client.gather(futures, timeout=TIMEOUT_S)
+    assert [len(result) for result in results] == [0, 1, 2, 3, 300_000]
     assert client.task("t2").state == "failed"
 
 
@@ -48,8 +51,10 @@ def test_chunk_without_all_results_fails_every_item(
 ) -> None:
     futures = client.with_options(name=name).map(abs, range(4), chunksize=2)
     wait_until(lambda: futures[-1].task_id, TIMEOUT_S, "the chunks are accepted")
+
     cluster.finish_task("t1", pb.TASK_STATE_FAILED)
-    cluster.finish_task("t2", inline=pickle.dumps([2]))
+    cluster.finish_task("t2", inline=pickle.dumps([2]))  # one result for two items
+
     error_types = [type(future.exception(TIMEOUT_S)) for future in futures]
     assert error_types == [errors.TaskFailed] * 2 + [errors.DeserializationError] * 2
 
@@ -57,10 +62,13 @@ def test_chunk_without_all_results_fails_every_item(
 def test_cancelling_an_item_cancels_its_chunk(client: Client, name: str) -> None:
     futures = client.with_options(name=name).map(abs, range(3), chunksize=2)
     wait_until(lambda: futures[0].task_id, TIMEOUT_S, "the chunk is accepted")
+
     assert futures[1].cancel()
+
     assert not concurrent.futures.wait(futures[:2], TIMEOUT_S).not_done
     assert [future.cancelled() for future in futures] == [True, True, False]
-    assert client.wait("t1", timeout=TIMEOUT_S)[0].state == "cancelled"
+    [task] = client.wait("t1", timeout=TIMEOUT_S)
+    assert task.state == "cancelled"
 
 
 def test_chunksize_must_be_positive(client: Client, name: str) -> None:

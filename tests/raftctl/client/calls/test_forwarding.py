@@ -40,6 +40,12 @@ def replace_stdout(monkeypatch: pytest.MonkeyPatch) -> io.StringIO:
     return stdout
 
 
+def make_log_record(message: str) -> logging.LogRecord:
+    return logging.LogRecord(
+        "app", logging.ERROR, pathname="job.py", lineno=1, msg=message, args=None, exc_info=None
+    )
+
+
 def count_warnings(caplog: pytest.LogCaptureFixture) -> int:
     return sum(record.name == forwarding.log.name for record in caplog.records)
 
@@ -50,7 +56,7 @@ def test_complete_lines_are_forwarded_while_call_runs(
 ) -> None:
     stdout = replace_stdout(monkeypatch)
     (future,) = client.with_options(name=name).map(abs, [7])
-    cluster.write_output("t1", b"first\ncaf\xc3")
+    cluster.write_output("t1", b"first\ncaf\xc3")  # stops in the middle of "é"
     assert wait_until(stdout.getvalue, TIMEOUT_S, "the first line") == "first\n"
 
     cluster.write_output("t1", b"\xa9")
@@ -72,10 +78,12 @@ def test_failing_log_handler_does_not_fail_call(
     cluster: ThreadedCluster, client: Client, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(logging.getLogger("app"), "handlers", [logging.Handler()])  # `emit` is abstract
-    record = encode_record(logging.LogRecord("app", logging.ERROR, "job.py", 1, "logged", None, None))
+    record = encode_record(make_log_record("logged"))
+
     future = client.call(abs, 7)
     cluster.write_output("t1", stderr=b"".join(encode(record)))
     cluster.finish_task("t1", inline=RESULT)
+
     assert future.result(TIMEOUT_S) == 7
     assert "NotImplementedError" in capsys.readouterr().err
 
@@ -119,10 +127,14 @@ def test_map_does_not_mistake_slow_output_for_slow_calls(
     with RaftExecutor(cluster=cluster.endpoints) as executor:
         executor.map(abs, range(8 * STRIPE_WIDTH))
         wait_until(lambda: len(cluster.tasks) >= STRIPE_WIDTH, TIMEOUT_S, "the first tasks")
+
+        # One call finishes quickly, but its output cannot be read.
         cluster.write_output("t1", b"line\n")
-        cluster.finish_task("t1", inline=pickle.dumps((0, 0.001)))
+        result, elapsed_s = 0, 0.001
+        cluster.finish_task("t1", inline=pickle.dumps((result, elapsed_s)))
         wait_until(lambda: len(later_chunks) >= 3, TIMEOUT_S, "the window's timer")
         has_grown = any(later_chunks)
+
         cluster.fail_rpcs("Logs", None)
         executor.shutdown(cancel_futures=True)
     assert not has_grown
@@ -131,13 +143,14 @@ def test_map_does_not_mistake_slow_output_for_slow_calls(
 def test_records_reach_handlers_and_other_readers_see_text(
     cluster: ThreadedCluster, client: Client, capsys: Capture, caplog: pytest.LogCaptureFixture
 ) -> None:
-    record = encode_record(logging.LogRecord("app", logging.ERROR, "job.py", 1, "logged", None, None))
+    record = encode_record(make_log_record("logged"))
     future = client.call(abs, 7)
     cluster.write_output(
         "t1", stderr=b"".join([b"printed\n", *encode(record), *encode(Diagnostic("traceback\n"))])
     )
     cluster.finish_task("t1", blob=RESULT)
     future.result(TIMEOUT_S)
+
     assert capsys.readouterr().err == "printed\n"
     assert caplog.record_tuples.count(("app", logging.ERROR, "logged")) == 1
     assert b"".join(chunk.data for chunk in client.logs("t1")) == b"printed\nERROR:app:logged\ntraceback\n"
@@ -153,13 +166,19 @@ def test_retry_is_announced_and_output_restarts(
     cluster.finish_task("t1", inline=RESULT)
     future.result(TIMEOUT_S)
 
-    lines = capsys.readouterr().err.splitlines()
-    assert "t1" in lines.pop(2)
-    assert lines == ["start", "torn", "start"]
+    *first_attempt, announcement, second_attempt = capsys.readouterr().err.splitlines()
+    assert first_attempt == ["start", "torn"]
+    assert "t1" in announcement
+    assert second_attempt == "start"
 
 
 @pytest.mark.parametrize(
-    ("forward_output", "output", "expected"), [(True, b"a\n", "a\n"), (False, b"a\n", ""), (True, b"", "")]
+    ("forward_output", "output", "expected"),
+    [
+        pytest.param(True, b"a\n", "a\n", id="forwarded"),
+        pytest.param(False, b"a\n", "", id="forwarding disabled"),
+        pytest.param(True, b"", "", id="no output"),
+    ],
 )
 def test_reattached_map_reads_only_output_that_it_prints(
     cluster: ThreadedCluster,
@@ -183,7 +202,7 @@ def test_unreadable_output_causes_one_warning(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(forwarding, "READ_TIMEOUT_S", 0.1)
-    cluster.fail_rpcs("Logs", Failure(""))
+    cluster.fail_rpcs("Logs", Failure(code=""))
     with Client(cluster.endpoints) as client:
         futures = client.map(abs, [7] * 3)
         for task_id in "t1", "t2", "t3":
@@ -196,12 +215,14 @@ def test_unreadable_output_causes_one_warning(
 def test_close_releases_results_that_wait_for_output(
     cluster: ThreadedCluster, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
-    cluster.fail_rpcs("Logs", Failure(""))
+    cluster.fail_rpcs("Logs", Failure(code=""))
     future = client.call(abs, 7)
     cluster.write_output("t1", b"lost\n")
     cluster.finish_task("t1", inline=RESULT)
     wait_until(lambda: future.node, TIMEOUT_S, "the result")
+
     client.close()
+
     assert future.result(TIMEOUT_S) == 7
     assert count_warnings(caplog) == 1
 
@@ -209,7 +230,8 @@ def test_close_releases_results_that_wait_for_output(
 def test_blocked_stdout_does_not_block_the_event_loop(
     cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    is_writing, may_continue = threading.Event(), threading.Event()
+    is_writing = threading.Event()
+    may_continue = threading.Event()
 
     class BlockedStream(io.StringIO):
         def write(self, text: str) -> int:

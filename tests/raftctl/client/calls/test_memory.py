@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from raftctl import Client, RaftExecutor
+from raftctl import Client, Future, RaftExecutor
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import eventually, wait_until
@@ -46,6 +46,12 @@ def assert_released(reference: weakref.ref[Any]) -> None:
     wait_until(lambda: reference() is None, TIMEOUT_S, "the value is released")
 
 
+def pop_result(futures: list[Future[Any]], position: int = -1) -> weakref.ref[Any]:
+    """Drop a future and return a weak reference to its result. A local variable would keep either alive."""
+    future = futures.pop(position)
+    return weakref.ref(future.result(TIMEOUT_S))
+
+
 def test_health_check_does_not_retain_results(
     cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -54,10 +60,10 @@ def test_health_check_does_not_retain_results(
     futures = client.map(id, range(2))
     wait_until(lambda: cluster.rpc_count("Explain"), TIMEOUT_S, "the health check")
     cluster.finish_task("t1", inline=RESULT)
-    assert_released(weakref.ref(futures.pop(0).result(TIMEOUT_S)))
+    assert_released(pop_result(futures, position=0))
 
 
-@pytest.mark.parametrize("name", ["", "sweep"])
+@pytest.mark.parametrize("name", ["", "sweep"], ids=["unnamed", "named"])
 @pytest.mark.parametrize("blob", [None, RESULT], ids=["inline", "blob"])
 def test_map_releases_finished_calls(
     cluster: ThreadedCluster, client: Client, name: str, blob: bytes | None
@@ -65,25 +71,27 @@ def test_map_releases_finished_calls(
     importlib.import_module("multiprocessing.managers")  # makes calls hold their arguments
     values = [Value() for _ in range(3)]
     futures = client.with_options(name=name).map(id, values)
+
+    # The first and last calls finish while the middle one is pending.
     for task_id, position in ("t1", 0), ("t3", -1):
         argument = weakref.ref(values.pop(position))
         assert argument() is not None
         cluster.finish_task(task_id, inline=RESULT, blob=blob)
-        assert_released(weakref.ref(futures.pop(position).result(TIMEOUT_S)))
+        assert_released(pop_result(futures, position))
         assert_released(argument)
 
 
 @pytest.mark.usefixtures("task_runner")
 def test_item_does_not_retain_other_results_of_its_chunk(client: Client) -> None:
     futures = client.map(lambda _: Value(), range(2), chunksize=2)
-    assert_released(weakref.ref(futures.pop().result(TIMEOUT_S)))
+    assert_released(pop_result(futures))
 
 
 def test_reattached_map_releases_results(cluster: ThreadedCluster, client: Client) -> None:
     client.with_options(name="sweep").map(id, range(2))
     futures = client.futures("sweep")
     cluster.finish_task("t2", inline=RESULT)
-    assert_released(weakref.ref(futures.pop().result(TIMEOUT_S)))
+    assert_released(pop_result(futures))
 
 
 @pytest.mark.usefixtures("task_runner")
@@ -101,14 +109,15 @@ def test_future_argument_does_not_retain_dependent_results(client: Client) -> No
     futures = [client.call(lambda _: Value(), upstream)]
     client.status()  # the event loop has now seen that the argument is pending
     upstream.set_result(1)
-    assert_released(weakref.ref(futures.pop().result(TIMEOUT_S)))
+    assert_released(pop_result(futures))
 
 
 @pytest.mark.usefixtures("task_runner")
 def test_callback_thread_and_gather_do_not_retain_results(client: Client) -> None:
     futures = [client.call(Value)]
     futures[0].add_done_callback(id)
-    assert_released(weakref.ref(client.gather([futures.pop()])[0]))
+    results = client.gather([futures.pop()])
+    assert_released(weakref.ref(results.pop()))
 
 
 def test_as_completed_releases_consumed_results(cluster: ThreadedCluster, client: Client) -> None:

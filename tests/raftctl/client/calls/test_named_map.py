@@ -39,11 +39,12 @@ def gather_results(client: Client) -> list[object]:
 
 def test_job_outlives_its_client(cluster: ThreadedCluster, client: Client) -> None:
     with Client(cluster.endpoints) as submitter:
-        submitter.with_options(name="vec").map(abs, [7])
+        submitter.with_options(name="vec").map(abs, [7])  # an older map with the same name
         futures = submitter.with_options(name="vec").map(bytes, [1, -1, 300_000])
     assert [future.task_id for future in futures] == ["t2", "t3", "t4"]
     assert isinstance(futures[0].exception(), errors.ClientClosed)
 
+    # Another client reattaches to the newest map.
     with FunctionRunner(cluster):
         assert gather_results(client) == [bytes(1), ValueError, bytes(300_000)]
 
@@ -54,8 +55,11 @@ def test_job_outlives_its_client(cluster: ThreadedCluster, client: Client) -> No
 @pytest.mark.usefixtures("task_runner")
 async def test_async_client_supports_named_maps(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
-        assert await client.gather(client.with_options(name="vec").map(abs, [-1, -2])) == [1, 2]
-        assert await client.gather(await client.futures("vec")) == [1, 2]
+        futures = client.with_options(name="vec").map(abs, [-1, -2])
+        assert await client.gather(futures) == [1, 2]
+
+        reattached = await client.futures("vec")
+        assert await client.gather(reattached) == [1, 2]
 
 
 def test_maps_of_other_users_are_not_found(cluster: ThreadedCluster, client: Client) -> None:
@@ -90,12 +94,15 @@ def test_map_above_retention_limit_requires_chunks(cluster: ThreadedCluster, cli
     client.admin.set_settings({"max_finished_tasks": 2})
     with Client(cluster.endpoints, max_in_flight=1) as submitter:
         caller = submitter.with_options(name="vec")
+
+        # A rejected map submits nothing.
         with pytest.raises(errors.InvalidRequest, match="chunksize"):
             caller.map(abs, range(3))
         with pytest.raises(TypeError, match="pickle"):
             caller.map(id, [1, threading.Lock()])
         assert not cluster.tasks
 
+        # Two chunks fit the limit.
         caller.map(abs, range(3), chunksize=2)
     assert client.job("j1").max_running == 1
     assert gather_results(client) == [0, 1, 2]
@@ -130,6 +137,7 @@ def test_future_argument_rejects_the_whole_map(
     future.set_result(1)
     items: list[object] = [1, 2]
     items.insert(position, future)
+
     for chunksize in 1, 2:
         with pytest.raises(errors.InvalidArguments):
             client.with_options(name="vec").map(pow, range(3), iter(items), chunksize=chunksize)
@@ -158,12 +166,19 @@ def test_input_is_packed_into_few_deduplicated_blobs(
     monkeypatch.setattr(map_input, "PART_BYTES", 1)
     monkeypatch.setattr(map_input, "MAX_BLOBS", 4)
     texts = [str(number) * 20_000 for number in range(10)]
-    client.with_options(name="vec").map(lambda a, b: (a[0], len(b)), texts, itertools.repeat(bytes(100_000)))
-    assert gather_results(client) == [(text[0], 100_000) for text in texts]
+    shared = bytes(100_000)
 
-    sizes = [len(data) for data in cluster.blobs.values() if any(text.encode() in data for text in texts)]
-    assert 1 < len(sizes) <= 4
-    assert sum(sizes) < 310_000  # the texts, plus the shared argument once
+    caller = client.with_options(name="vec")
+    caller.map(lambda text, data: (text[0], len(data)), texts, itertools.repeat(shared))
+    assert gather_results(client) == [(text[0], len(shared)) for text in texts]
+
+    def contains_input(blob: bytes) -> bool:
+        return any(text.encode() in blob for text in texts)
+
+    sizes = [len(blob) for blob in cluster.blobs.values() if contains_input(blob)]
+    assert 1 < len(sizes) <= map_input.MAX_BLOBS
+    max_overhead_bytes = 10_000
+    assert sum(sizes) < sum(map(len, texts)) + len(shared) + max_overhead_bytes
 
 
 def test_futures_survive_disconnect_but_fail_on_auth_error(
@@ -173,11 +188,13 @@ def test_futures_survive_disconnect_but_fail_on_auth_error(
     [future] = client.with_options(name="vec").map(abs, [1])
     wait_until(lambda: "job j1" in caplog.text, TIMEOUT_S, "the warning")
 
+    # The result arrives after a reconnect, although its event was missed.
     cluster.finish_task("t1", inline=pickle.dumps(1))
     cluster.reset_change_feeds()
     cluster.fail_rpcs("Watch", None)
     assert future.result(TIMEOUT_S) == 1
 
+    # An authentication error is final.
     cluster.fail_rpcs("Watch", Failure("unauthenticated", status=grpc.StatusCode.UNAUTHENTICATED))
     [future] = client.with_options(name="vec").map(abs, [1])
     assert isinstance(future.exception(TIMEOUT_S), errors.Unauthenticated)
@@ -189,7 +206,9 @@ def test_interrupted_submission_cancels_the_job(client: Client, monkeypatch: pyt
             super().result(timeout)
             raise KeyboardInterrupt
 
-    named_map = client.with_options(name="vec")._submitter._prepare_named_map(abs, [(1,), (2,)], 1)
+    named_map = client.with_options(name="vec")._submitter._prepare_named_map(
+        abs, rows=[(1,), (2,)], chunksize=1
+    )
     monkeypatch.setattr(named_map, "_accepted", InterruptedWait())
     with pytest.raises(KeyboardInterrupt):
         named_map.submit()
@@ -201,8 +220,11 @@ def test_calls_can_be_cancelled_before_tasks_are_materialized(
 ) -> None:
     client.admin.set_settings({"array_window": 2})
     futures = client.with_options(name="vec").map(abs, range(6))
-    assert all(future.cancel() for future in futures[1:])
+
+    for future in futures[1:]:
+        assert future.cancel()
     cluster.finish_task("t1", inline=pickle.dumps(0))
+
     assert not concurrent.futures.wait(futures, TIMEOUT_S).not_done
     assert futures[0].result() == 0
     assert client.wait_job("j1", timeout=TIMEOUT_S).cancelled == 5

@@ -26,6 +26,8 @@ from raftd.tasks import call_output
 from raftd.tasks.call_logging import encode_record
 from tests.support.waiting import wait_until
 
+TIMEOUT_S = 20
+
 
 class FakeClock:
     def __init__(self, now_s: float = 0.0) -> None:
@@ -40,8 +42,8 @@ def render(progress: TaskProgress) -> str:
 
 
 def test_line_shows_counts_and_estimate() -> None:
-    clock = FakeClock(100.0)
-    progress = TaskProgress("j1", 20, clock)
+    clock = FakeClock(now_s=100.0)
+    progress = TaskProgress("j1", total=20, now_s=clock)
     assert render(progress) == "j1 ──────────────────── 0/20, 0 running, 0 failed"
 
     progress.update(finished=0, running=3, failed=0)
@@ -65,10 +67,12 @@ def test_line_shows_counts_and_estimate() -> None:
 
 def test_estimate_ignores_previously_finished_tasks() -> None:
     clock = FakeClock()
-    progress = TaskProgress("j1", 100, clock)
+    progress = TaskProgress("j1", total=100, now_s=clock)
     progress.update(finished=90, running=1, failed=0)
     clock.now_s = 4.0
     progress.update(finished=92, running=1, failed=0)
+
+    # Eight tasks remain, at 2 s each.
     assert render(progress).endswith("16 s left")
 
 
@@ -76,7 +80,7 @@ def test_estimate_ignores_previously_finished_tasks() -> None:
     ("fraction", "expected"), [(0.0, "────"), (0.13, "╸───"), (0.5, "━━──"), (0.9, "━━━╸"), (2.0, "━━━━")]
 )
 def test_bar_is_readable_without_color(fraction: float, expected: str) -> None:
-    assert render_bar(fraction, 4).plain == expected
+    assert render_bar(fraction, width=4).plain == expected
 
 
 @pytest.mark.parametrize(
@@ -108,7 +112,7 @@ def test_notebook_line_is_updated_in_place(monkeypatch: pytest.MonkeyPatch) -> N
     with show_progress(CallProgress(futures)):
         assert lines[0].endswith("0/2, 0 running, 0 failed")
         futures[0].set_result(1)
-        wait_until(lambda: " 1/2, " in lines[-1], 20, "the line to change while the calls run")
+        wait_until(lambda: " 1/2, " in lines[-1], TIMEOUT_S, "the line to change while the calls run")
         futures[1].set_exception(ValueError())
     assert lines[-1].endswith("2/2, 0 running, 1 failed")
 
@@ -118,12 +122,16 @@ def test_forwarded_output_does_not_share_a_line_with_the_bar(monkeypatch: pytest
     monkeypatch.setattr(sys, "stdout", terminal)
     monkeypatch.setattr(rich, "_console", rich.console.Console(force_terminal=True, _environ={}))
     monkeypatch.setattr(logging.root, "handlers", [logging.StreamHandler(terminal)])
-    record = encode_record(logging.LogRecord("app", logging.ERROR, "job.py", 1, "record", None, None))
+    record = encode_record(
+        logging.LogRecord(
+            "app", logging.ERROR, pathname="job.py", lineno=1, msg="record", args=None, exc_info=None
+        )
+    )
     stderr = b"".join(call_output.encode(record))
     printer = OutputPrinter(contextvars.copy_context())
 
     with show_progress(CallProgress([Future()])):
-        wait_until(lambda: "1 call" in terminal.getvalue(), 20, "the bar")
+        wait_until(lambda: "1 call" in terminal.getvalue(), TIMEOUT_S, "the bar")
         with hide_progress_bars():
             for stream, data in (OutputStream.STDOUT, b"[/markup]"), (OutputStream.STDERR, stderr):
                 printer.write(LogChunk(stream=stream, data=data, node="n1", attempt=1, offset=0))
@@ -131,7 +139,8 @@ def test_forwarded_output_does_not_share_a_line_with_the_bar(monkeypatch: pytest
 
     # Keep what is visible after the last "erase line" sequence.
     first, second, bar, *_ = (line.rpartition("\x1b[2K")[2] for line in terminal.getvalue().split("\n"))
-    assert (first, second) == ("[/markup]", "record")
+    assert first == "[/markup]"
+    assert second == "record"
     assert "1 call" in bar
 
 
@@ -145,12 +154,14 @@ def test_lost_cluster_does_not_count_calls_as_failed() -> None:
 
 def test_straggler_replaces_overdue_estimate() -> None:
     clock = FakeClock()
-    progress = TaskProgress("j1", 3, clock)
+    progress = TaskProgress("j1", total=3, now_s=clock)
     progress.straggler = "t7"
     progress.update(finished=0, running=1, failed=0)
+
     clock.now_s = 20.0
     progress.update(finished=2, running=1, failed=0)
     assert render(progress).endswith("10 s left")
+
     clock.now_s = 40.0
     assert render(progress).endswith("t7")
 
@@ -160,13 +171,17 @@ def test_straggler_hint_fits_in_80_columns(monkeypatch: pytest.MonkeyPatch) -> N
     futures = [Future[None]() for _ in range(5000)]
     futures[0].task_id = "t123456"
     futures[0].set_running_or_notify_cancel()
-    assert "raftctl task stack t123456" in render(CallProgress(futures).refresh())[:80]
+
+    line = render(CallProgress(futures).refresh())
+    assert "raftctl task stack t123456" in line[:80]
 
 
 def test_estimate_restarts_after_a_retry() -> None:
     clock = FakeClock()
-    progress = TaskProgress("j1", 20, clock)
+    progress = TaskProgress("j1", total=20, now_s=clock)
     for finished in (15, 0, 10):
         clock.now_s += 30
         progress.update(finished=finished, running=1, failed=0)
+
+    # Since the retry reset the count, half of the tasks took 30 s.
     assert render(progress).endswith("30 s left")

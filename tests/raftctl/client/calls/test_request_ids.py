@@ -40,7 +40,9 @@ def test_wall_clock_jump_does_not_change_age(monkeypatch: pytest.MonkeyPatch) ->
 def test_id_from_earlier_process_ages_by_wall_clock() -> None:
     earlier = shift_timestamp(new_request_id(), -HOUR_MS)
     for request_id in (earlier, f"{earlier}-17"):
-        assert (request_age_ms(request_id) or 0) >= HOUR_MS
+        age_ms = request_age_ms(request_id)
+        assert age_ms is not None
+        assert age_ms >= HOUR_MS
 
 
 def test_id_with_future_timestamp_has_no_age() -> None:

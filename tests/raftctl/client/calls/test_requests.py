@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import multiprocessing
 from concurrent.futures import ProcessPoolExecutor
 
@@ -10,6 +11,8 @@ import pytest
 from raftctl.client import wire
 from raftctl.client.calls.requests import (
     MAX_BATCH_BYTES,
+    MAX_BATCH_SIZE,
+    MAX_BATCH_TASKS,
     MAX_SUBMISSION_BYTES,
     encode_submissions,
     new_request_id,
@@ -19,7 +22,7 @@ from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftctl.client.submission import Submission
 from raftd.errors import PayloadTooLarge
 
-ARRAY = Submission("noop", array=range(10_000))
+ARRAY = Submission("noop", array=range(MAX_BATCH_TASKS))
 LARGE = "x" * 17_000
 
 
@@ -27,8 +30,8 @@ LARGE = "x" * 17_000
     ("submission", "count"),
     [
         (ARRAY, 3),
-        (Submission("noop", name=LARGE), 500),
-        (Submission("noop", require={"a": LARGE}), 500),
+        (Submission("noop", name=LARGE), MAX_BATCH_SIZE),
+        (Submission("noop", require={"a": LARGE}), MAX_BATCH_SIZE),
     ],
     ids=["array", "name", "require"],
 )
@@ -38,24 +41,31 @@ def test_long_list_is_split_into_bounded_batches(submission: Submission, count: 
     assert sum(map(len, batches)) == count
     for batch in batches:
         messages = [wire.encode_submission(item) for item in batch]
-        assert sum(message.array.last_index + 1 for message in messages) <= 20_000
+        task_count = sum(message.array.last_index + 1 for message in messages)
+        assert task_count <= 2 * MAX_BATCH_TASKS
         assert sum(message.ByteSize() for message in messages) <= MAX_BATCH_BYTES
 
 
 def test_invalid_submissions_keep_their_position_in_a_batch() -> None:
     submissions = [
-        Submission("noop", name="t1"),
-        *[Submission("noop")] * 501,
+        Submission("noop", name="t1"),  # a name must not look like an id
+        *[Submission("noop")] * (MAX_BATCH_SIZE + 1),
         Submission("noop", cron="never"),
     ]
-    assert [submission for batch in split_batches(submissions) for submission in batch] == submissions
+    batches = split_batches(submissions)
+    assert list(itertools.chain.from_iterable(batches)) == submissions
+
+
+def test_empty_list_has_no_batches() -> None:
     assert not list(split_batches([]))
 
 
 def test_oversized_submission_is_rejected_individually() -> None:
     """Sending it would make the node close the stream that other submissions share."""
     large = Submission("noop", stdin=bytes(MAX_SUBMISSION_BYTES))
-    messages, invalid, _ = encode_submissions([Submission("noop"), large], RuntimeEnvPacker(None, ""))
+    messages, invalid, _ = encode_submissions(
+        [Submission("noop"), large], RuntimeEnvPacker(state_dir=None, cluster="")
+    )
     assert [len(message.payload) for message in messages] == [0]
     assert isinstance(invalid[1], PayloadTooLarge)
 
@@ -70,7 +80,7 @@ def test_request_ids_are_unique_across_forks() -> None:
     ids = {new_request_id() for _ in range(100)}
     assert len(ids) == 100
 
-    with ProcessPoolExecutor(2, multiprocessing.get_context("fork")) as pool:
+    with ProcessPoolExecutor(max_workers=2, mp_context=multiprocessing.get_context("fork")) as pool:
         child_suffixes = {_suffix(request_id) for request_id in pool.map(_new_request_id, range(20))}
     assert len(child_suffixes) == 20
 

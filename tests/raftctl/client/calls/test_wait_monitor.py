@@ -24,7 +24,7 @@ def wait_for_polls(cluster: ThreadedCluster) -> None:
 
 
 @pytest.mark.usefixtures("fast_polling")
-@pytest.mark.parametrize("name", ["", "sweep"])
+@pytest.mark.parametrize("name", ["", "sweep"], ids=["unnamed", "named"])
 def test_stall_is_explained_once(
     cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture, name: str
 ) -> None:
@@ -59,6 +59,7 @@ def test_busy_slots_are_reported_only_to_other_clients(
         cluster.start_task("t1")
         wait_until(slow.running, TIMEOUT_S, "the call runs")
 
+        # The client's own call occupies the slot, so it needs no warning.
         cluster.nodes["n1"].override_response("Explain", code="resources")
         wait_for_polls(cluster)
         assert not caplog.messages

@@ -28,7 +28,7 @@ def test_every_submission_carries_submitter_id(
         client.submit_many([Submission("noop"), Submission("shell", ("true",), env={"A": "1"})])
         client.call(abs, -1).result(TIMEOUT_S)
         submitter_ids = [cluster.spec(task_id).submitter_id for task_id in cluster.tasks.keys() - earlier]
-        assert len(submitter_ids) == 6
+        assert len(submitter_ids) == 6  # one task, an array of two, a batch of two and a call
         return set(submitter_ids)
 
     with FunctionRunner(cluster), Client(cluster.endpoints) as client:
@@ -44,7 +44,8 @@ FORK_SCRIPT = """
 import os
 from raftctl.client.process.identity import current_submitter_id
 before = current_submitter_id()
-if child := os.fork():
+child = os.fork()
+if child:
     os.waitpid(child, 0)
 print(os.getpid(), current_submitter_id(), current_submitter_id() == before, flush=True)
 """

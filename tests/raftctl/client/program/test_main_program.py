@@ -28,13 +28,15 @@ def define(main_globals: dict[str, Any], code: str) -> None:
 
 def test_refresh_detects_new_and_redefined_globals(main_globals: dict[str, Any]) -> None:
     tracker = MainTracker()
-    define(main_globals, "RATE = 3\ndef helper(): return RATE")
+    define(main_globals, "RATE = 3")
+    define(main_globals, "def helper(): return RATE")
     first = tracker.refresh()
     assert first.definitions.keys() == {"RATE", "helper"}
     assert first.argv == (b"program.py", b"caf\xe9")
     assert tracker.refresh() is first
 
-    define(main_globals, "def helper(): return 5\n_i2 = ''")  # IPython adds such a name for each cell
+    define(main_globals, "def helper(): return 5")
+    define(main_globals, "_i2 = ''")  # IPython adds such a name for each cell
     second = tracker.refresh()
     assert second.definitions["helper"] != first.definitions["helper"]
     assert second.definitions["RATE"] == first.definitions["RATE"]
@@ -54,7 +56,10 @@ def test_large_unpicklable_and_ipython_globals_are_skipped(main_globals: dict[st
         assert MainTracker().refresh().definitions.keys() == {"RATE"}
 
 
-PRINT_FLAGS = "import sys; print(sys.flags, sys.warnoptions, sys._xoptions.get('custom'))"
+PRINT_FLAGS = """
+import sys
+print(sys.flags, sys.warnoptions, sys._xoptions.get("custom"))
+"""
 PRINT_CAPTURED_OPTIONS = f"""{PRINT_FLAGS}
 from raftctl.client.program.main_program import MAIN_TRACKER
 program = MAIN_TRACKER.refresh()
@@ -65,10 +70,17 @@ print(program.hash_seed)"""
 @pytest.mark.parametrize(
     ("options", "extra_env", "hash_seed"),
     [
-        ("", {"PYTHONHASHSEED": "7"}, "7"),
-        ("-O -b -Xutf8=0 -Xcustom=a=b", {"PYTHONHASHSEED": "random"}, ""),
-        ("-OO -bb -Werror -Wignore::UserWarning -Xdev -Xfaulthandler", {}, ""),
-        ("", {"PYTHONOPTIMIZE": "1", "PYTHONWARNINGS": "ignore", "PYTHONINTMAXSTRDIGITS": "900"}, ""),
+        pytest.param("", {"PYTHONHASHSEED": "7"}, "7", id="fixed hash seed"),
+        pytest.param("-O -b -Xutf8=0 -Xcustom=a=b", {"PYTHONHASHSEED": "random"}, "", id="random hash seed"),
+        pytest.param(
+            "-OO -bb -Werror -Wignore::UserWarning -Xdev -Xfaulthandler", {}, "", id="repeated options"
+        ),
+        pytest.param(
+            "",
+            {"PYTHONOPTIMIZE": "1", "PYTHONWARNINGS": "ignore", "PYTHONINTMAXSTRDIGITS": "900"},
+            "",
+            id="environment variables",
+        ),
     ],
 )
 def test_captured_options_reproduce_interpreter_flags(
@@ -81,5 +93,6 @@ def test_captured_options_reproduce_interpreter_flags(
     flags, captured_options, seed = output.splitlines()
     assert seed == hash_seed
 
+    # The captured options alone give a new interpreter the same flags.
     command = [sys.executable, *filter(None, captured_options.split("\0")), "-c", PRINT_FLAGS]
     assert subprocess.check_output(command, env=env, text=True) == f"{flags}\n"

@@ -21,13 +21,17 @@ def restored_umask() -> Iterator[None]:
     os.umask(umask)
 
 
-def test_umask_and_rlimit_changes_are_detected() -> None:
+def test_umask_change_is_detected() -> None:
     first = process_limits()
     assert first.umask == 0o022
     assert process_limits() == first
 
     os.umask(0o027)
     assert process_limits().umask == 0o027
+
+
+def test_rlimit_change_is_detected() -> None:
+    process_limits()  # a cached result must not hide the change
 
     soft, hard = resource.getrlimit(resource.RLIMIT_CORE)
     resource.setrlimit(resource.RLIMIT_CORE, (0, hard))

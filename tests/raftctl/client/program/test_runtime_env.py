@@ -46,36 +46,57 @@ def attach_env(
 def capture_env(kind: str = "shell", **fields: Any) -> RuntimeEnv | None:
     """Return the runtime environment that a remote task would receive, or None if it is empty."""
     message = pb.Submission()
-    blobs = attach_env(RuntimeEnvPacker(None, ""), message, Submission(kind, **fields))
+    blobs = attach_env(RuntimeEnvPacker(state_dir=None, cluster=""), message, Submission(kind, **fields))
     if not blobs:
         return None
     blob = blobs[message.files[RUNTIME_ENV]]
     return decode_runtime_env(message.env[RUNTIME_ENV_VARIABLE], blob)
 
 
-def test_only_allowlisted_and_requested_variables_are_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def _empty_environ(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in list(os.environ):
         monkeypatch.delenv(name)
-    assert capture_env() is None, "there is nothing to send"
 
+
+@pytest.fixture
+def _sample_environ(_empty_environ: None, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("PATH", "LC_TIME", "OMP_NUM_THREADS", "AWS_KEY", "AWS_ID", "SECRET", "RAFTCTL_TOKEN"):
         monkeypatch.setenv(name, "value")
+
+
+@pytest.mark.usefixtures("_empty_environ")
+def test_empty_environment_is_not_sent() -> None:
+    assert capture_env() is None
+
+
+@pytest.mark.usefixtures("_sample_environ")
+def test_only_allowlisted_variables_are_sent_by_default() -> None:
     runtime_env = capture_env()
     assert runtime_env is not None
     assert runtime_env.with_node_env
     assert runtime_env.env.keys() == {b"LC_TIME", b"OMP_NUM_THREADS"}
 
+
+@pytest.mark.usefixtures("_sample_environ")
+def test_requested_variables_are_sent() -> None:
     runtime_env = capture_env(inherit_env=["AWS_*", "SECRET"], env={"SECRET": "other", "NEW": ""})
     assert runtime_env is not None
     assert runtime_env.env == {
-        **dict.fromkeys((b"LC_TIME", b"OMP_NUM_THREADS", b"AWS_KEY", b"AWS_ID"), b"value"),
+        b"LC_TIME": b"value",
+        b"OMP_NUM_THREADS": b"value",
+        b"AWS_KEY": b"value",
+        b"AWS_ID": b"value",
         b"SECRET": b"other",
         b"NEW": b"",
     }
 
-    for name in ("SECRETS", "RAFTCTL_TOKEN"):
-        with pytest.raises(InvalidRequest, match=f"no environment variable matches {name}"):
-            capture_env(inherit_env=[name])
+
+@pytest.mark.usefixtures("_sample_environ")
+@pytest.mark.parametrize("name", ["SECRETS", "RAFTCTL_TOKEN"], ids=["unset", "reserved"])
+def test_unavailable_variable_cannot_be_inherited(name: str) -> None:
+    with pytest.raises(InvalidRequest, match=f"no environment variable matches {name}"):
+        capture_env(inherit_env=[name])
 
 
 def test_local_tasks_require_submitter_cwd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,13 +108,14 @@ def test_local_tasks_require_submitter_cwd(tmp_path: Path, monkeypatch: pytest.M
     for directory, is_required in ((tmp_path / "project", True), (state / "n1/work/slot-1", False)):
         directory.mkdir(parents=True)
         monkeypatch.chdir(directory)
-        packer = RuntimeEnvPacker(state, "c", options)
+        packer = RuntimeEnvPacker(state_dir=state, cluster="c", options=options)
         packed = packer.pack()
         runtime_env = decode_runtime_env(
             packed.env[RUNTIME_ENV_VARIABLE], packed.blobs[packed.files[RUNTIME_ENV]]
         )
         assert runtime_env.is_local
-        assert (runtime_env.cwd, runtime_env.cwd_inode) == (str(directory), directory.stat().st_ino)
+        assert runtime_env.cwd == str(directory)
+        assert runtime_env.cwd_inode == directory.stat().st_ino
         assert runtime_env.cwd_required is is_required
 
         directory.rmdir()
@@ -103,22 +125,28 @@ def test_local_tasks_require_submitter_cwd(tmp_path: Path, monkeypatch: pytest.M
             packer.pack()
         assert exc_info.value.parameter == "cwd"
 
-    assert RuntimeEnvPacker(None, "").pack().env, "remote clusters do not need the directory"
+    # Remote clusters do not need the directory.
+    assert RuntimeEnvPacker(state_dir=None, cluster="").pack().env
 
 
 @pytest.mark.parametrize("is_local", [True, False])
 def test_other_task_kinds_get_only_explicit_variables(tmp_path: Path, is_local: bool) -> None:
-    packer = RuntimeEnvPacker(tmp_path if is_local else None, "c")
+    packer = RuntimeEnvPacker(state_dir=tmp_path if is_local else None, cluster="c")
     message = pb.Submission()
     for kind in ("noop", "custom"):
         assert not attach_env(packer, message, Submission(kind))
         assert [field.name for field, _ in message.ListFields()] == ["submitter_id"]
 
     blobs = attach_env(packer, message, Submission("custom", env={"SECRET": "tiger"}))
-    assert message.env["SECRET"] == "", "the task record contains only the name"
+    assert message.env["SECRET"] == ""  # the task record contains only the name
     runtime_env = decode_runtime_env(message.env[RUNTIME_ENV_VARIABLE], blobs[message.files[RUNTIME_ENV]])
     assert runtime_env == RuntimeEnv(env={b"SECRET": b"tiger"}, with_node_env=True, version=__version__)
 
+
+@pytest.mark.parametrize("is_local", [True, False])
+def test_other_task_kinds_reject_cwd_and_inherit_env(tmp_path: Path, is_local: bool) -> None:
+    packer = RuntimeEnvPacker(state_dir=tmp_path if is_local else None, cluster="c")
+    message = pb.Submission()
     for option in ({"cwd": "/"}, {"inherit_env": ("HOME",)}):
         with pytest.raises(InvalidRequest, match="custom tasks do not inherit"):
             attach_env(packer, message, Submission("custom", **option))
@@ -133,12 +161,20 @@ def test_invalid_variable_is_rejected_without_leaking_value(env: dict[Any, Any])
     assert "tiger" not in str(exc_info.value)
 
 
-def test_explicit_cwd_is_sent_and_validated(tmp_path: Path) -> None:
+def test_explicit_cwd_is_sent(tmp_path: Path) -> None:
     runtime_env = capture_env(cwd=str(tmp_path))
     assert runtime_env is not None
-    assert (runtime_env.cwd, runtime_env.cwd_inode, runtime_env.cwd_required) == (str(tmp_path), 0, True)
+    assert runtime_env.cwd == str(tmp_path)
+    assert runtime_env.cwd_inode == 0
+    assert runtime_env.cwd_required
+
+
+def test_explicit_cwd_must_exist(tmp_path: Path) -> None:
     with pytest.raises(InvalidRequest, match="nowhere"):
         capture_env(cwd=str(tmp_path / "nowhere"))
+
+
+def test_explicit_cwd_conflicts_with_input_files() -> None:
     with pytest.raises(InvalidRequest, match=r"runs in a private directory, not in /"):
         capture_env(cwd="/", files={"data": "0" * 64})
 
@@ -151,11 +187,19 @@ def test_implicit_cwd_is_sent_only_on_network_file_system(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("TZ", "UTC")  # keeps the runtime environment non-empty
 
-    for network_types, cwd, inode in [((), "", 0), ((fs_type,), str(tmp_path), stat.st_ino)]:
-        monkeypatch.setattr("raftctl.base.mounts._NETWORK_FILE_SYSTEMS", network_types)
-        runtime_env = capture_env()
-        assert runtime_env is not None
-        assert (runtime_env.cwd, runtime_env.cwd_inode, runtime_env.cwd_required) == (cwd, inode, False)
+    monkeypatch.setattr("raftctl.base.mounts._NETWORK_FILE_SYSTEMS", ())
+    on_local_disk = capture_env()
+    assert on_local_disk is not None
+    assert on_local_disk.cwd == ""
+    assert on_local_disk.cwd_inode == 0
+    assert on_local_disk.cwd_required is False
+
+    monkeypatch.setattr("raftctl.base.mounts._NETWORK_FILE_SYSTEMS", (fs_type,))
+    on_network = capture_env()
+    assert on_network is not None
+    assert on_network.cwd == str(tmp_path)
+    assert on_network.cwd_inode == stat.st_ino
+    assert on_network.cwd_required is False
 
 
 def test_file_system_type_parses_mountinfo() -> None:
@@ -245,7 +289,7 @@ def test_main_program_can_come_from_stdin(directory: Path, monkeypatch: pytest.M
 
 def test_oversized_modules_are_rejected(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(program_module, "MAX_MODULES_BYTES", 10)
-    packer = RuntimeEnvPacker(None, "")
+    packer = RuntimeEnvPacker(state_dir=None, cluster="")
     for _ in range(2):
         with pytest.raises(InvalidRequest, match="local modules") as exc_info:
             packer.pack()
@@ -261,16 +305,17 @@ def test_calls_share_runtime_env_blobs(
         client.gather(client.map(abs, range(20)), timeout=TIMEOUT_S)
         [files] = {frozenset(task.files.items()) for task in cluster.tasks.values()}
         assert {digest for _, digest in files} == cluster.blobs.keys()
-        assert len(files) == 2
+        assert len(files) == 2  # the environment and the local modules
         assert cluster.rpc_count("BlobPut") == 2
 
         monkeypatch.setenv("TZ", "CET")
         future = client.with_options(files={PROJECT: cluster.put_blob(b"a project")}).call(abs, 1)
         assert future.result(TIMEOUT_S) == 1
         task = cluster.tasks[future.task_id or ""]
-        assert task.files.keys() == {RUNTIME_ENV, PROJECT}, "the project replaces the local modules"
+        assert task.files.keys() == {RUNTIME_ENV, PROJECT}  # the project replaces the local modules
         runtime_env = cluster.runtime_env(task.task_id)
-        assert (runtime_env.env[b"TZ"], runtime_env.modules) == (b"CET", "")
+        assert runtime_env.env[b"TZ"] == b"CET"
+        assert runtime_env.modules == ""
 
 
 def test_submissions_with_equal_runtime_env_share_one_blob(
@@ -291,9 +336,9 @@ def test_submissions_with_equal_runtime_env_share_one_blob(
         client.submit(submission)
 
     assert len(cluster.blobs) == 3
-    assert [cluster.runtime_env(f"t{n}").env[b"TZ"] for n in (1, 3, 4, 6, 7)] == [
-        b"UTC", b"UTC", b"UTC", b"CET", b"UTC",
-    ]  # fmt: skip
+    for task_id in ("t1", "t3", "t4", "t7"):
+        assert cluster.runtime_env(task_id).env[b"TZ"] == b"UTC"
+    assert cluster.runtime_env("t6").env[b"TZ"] == b"CET"
     assert cluster.runtime_env("t5").env == {b"B": b"lion"}
     for blob in cluster.blobs.values():
         assert b"tiger" not in blob
@@ -302,7 +347,8 @@ def test_submissions_with_equal_runtime_env_share_one_blob(
 
 def test_batch_shares_one_blob_for_different_variables(cluster: ThreadedCluster) -> None:
     submissions = [Submission("shell", ("true",), env={"SEED": str(seed)}) for seed in (1, 2, 3, 2)]
-    submissions += [Submission("noop", cwd="/"), Submission("shell", ("true",)), Submission("noop")]
+    invalid = Submission("noop", cwd="/")
+    submissions += [invalid, Submission("shell", ("true",)), Submission("noop")]
     with Client(cluster.endpoints) as client:
         replies = client.submit_many(submissions)
 
@@ -310,18 +356,20 @@ def test_batch_shares_one_blob_for_different_variables(cluster: ThreadedCluster)
     assert len(cluster.blobs) == 1
     seeds = [cluster.runtime_env(f"t{number}").env.get(b"SEED") for number in range(1, 6)]
     assert seeds == [b"1", b"2", b"3", b"2", None]
-    assert [list(cluster.tasks[task_id].env_names) for task_id in ("t1", "t5", "t6")] == [["SEED"], [], []]
+    assert list(cluster.tasks["t1"].env_names) == ["SEED"]
+    assert not cluster.tasks["t5"].env_names
+    assert not cluster.tasks["t6"].env_names
     assert not cluster.spec("t6").env
 
 
 @pytest.mark.parametrize(
     ("cwd", "pwd", "expected"),
     [
-        ("{}/current", "", "v2"),
-        (".", "current", "v2"),
-        ("", "current", "v1"),
-        (".", "v2", "v1"),
-        (".", "gone", "v1"),
+        pytest.param("{}/current", "", "v2", id="absolute link"),
+        pytest.param(".", "current", "v2", id="PWD is the link"),
+        pytest.param("", "current", "v1", id="implicit cwd"),
+        pytest.param(".", "v2", "v1", id="PWD is elsewhere"),
+        pytest.param(".", "gone", "v1", id="PWD is missing"),
     ],
 )
 def test_explicit_cwd_follows_retargeted_symlink(
@@ -335,7 +383,7 @@ def test_explicit_cwd_follows_retargeted_symlink(
     monkeypatch.setenv("PWD", str(tmp_path / pwd))
 
     options = runtime_env_module._extract_options(Submission("shell", cwd=cwd.format(tmp_path)))
-    spec = RuntimeEnvPacker(tmp_path / "state", "c", options).capture()
+    spec = RuntimeEnvPacker(state_dir=tmp_path / "state", cluster="c", options=options).capture()
 
     link.unlink()
     link.symlink_to("v2")

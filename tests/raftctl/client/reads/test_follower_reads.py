@@ -15,8 +15,8 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 async def test_read_fails_when_only_node_is_down(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         reads = get_connection(client).follower
-        assert await reads.newest_jobs(1) == ()
+        assert await reads.newest_jobs(count=1) == ()
         cluster.stop("n1")
         with pytest.raises(errors.NodeUnreachable, match="unreachable"):
             async with asyncio.timeout(30):
-                await reads.newest_jobs(1)
+                await reads.newest_jobs(count=1)

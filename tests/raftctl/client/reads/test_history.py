@@ -23,7 +23,7 @@ def populated_cluster(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(attempt_list, "ATTEMPTS_PER_MESSAGE", 1)
     cluster.start_worker("w1")
     with Client(cluster.endpoints) as client:
-        client.submit(Submission("noop", name="train", array=range(7, 1_031)))
+        client.submit(Submission("noop", name="train", array=range(7, 7 + 1024)))  # t1 to t1024
         client.submit(Submission("noop"))
     cluster.start_task("t1", on="w1")
     cluster.lose_node("w1")
@@ -37,22 +37,52 @@ async def test_history_is_read_from_follower(populated_cluster: ThreadedCluster)
         history = await diagnostics.attempt_history(client)
         lost, rerun, standalone = (history.row(number) for number in range(len(history)))
         first_attempt = (await client.task("t1")).attempts[0]
-        times = lost.started_at_ms, first_attempt.finished_at_ms
-        running = AttemptOutcome.RUNNING
 
-        assert lost == AttemptRow("t1", 1, "w1", 0, *times, AttemptOutcome.LOST, "j1", 7, "train")
-        assert rerun == AttemptRow("t1", 2, "n2", 0, rerun.started_at_ms, None, running, "j1", 7, "train")
+        assert lost == AttemptRow(
+            task_id="t1",
+            number=1,
+            node="w1",
+            slot=0,
+            started_at_ms=lost.started_at_ms,
+            finished_at_ms=first_attempt.finished_at_ms,
+            outcome=AttemptOutcome.LOST,
+            job_id="j1",
+            array_index=7,
+            name="train",
+        )
+        assert rerun == AttemptRow(
+            task_id="t1",
+            number=2,
+            node="n2",
+            slot=0,
+            started_at_ms=rerun.started_at_ms,
+            finished_at_ms=None,
+            outcome=AttemptOutcome.RUNNING,
+            job_id="j1",
+            array_index=7,
+            name="train",
+        )
         assert standalone == AttemptRow(
-            "t1025", 1, "n2", 1, standalone.started_at_ms, None, running, None, None, "noop"
+            task_id="t1025",
+            number=1,
+            node="n2",
+            slot=1,
+            started_at_ms=standalone.started_at_ms,
+            finished_at_ms=None,
+            outcome=AttemptOutcome.RUNNING,
+            job_id=None,
+            array_index=None,
+            name="noop",
         )
         assert history.next_index == populated_cluster.index + 1
-    assert populated_cluster.nodes["n1"].rpc_counts["ListAttempts"] == 0, "n1 is the leader"
+    assert populated_cluster.nodes["n1"].rpc_counts["ListAttempts"] == 0  # n1 is the leader
 
 
 async def test_history_read_fails_over(populated_cluster: ThreadedCluster) -> None:
     populated_cluster.stop("n2")
     async with make_client(populated_cluster) as client:
         assert len(await diagnostics.attempt_history(client)) == 3
+
         populated_cluster.stop("n1")
         with pytest.raises(errors.NodeUnreachable):
             await diagnostics.attempt_history(client, timeout=0.1)

@@ -13,7 +13,7 @@ FINAL: dict[str, Any] = {"outcome": AttemptOutcome.SUCCEEDED, "complete": True, 
 
 
 def make_finished_reader() -> TaskReader:
-    return TaskReader(LogCursor("t1", 1), TIMEOUT_S, is_finished=True)
+    return TaskReader(LogCursor("t1", attempt=1), TIMEOUT_S, is_finished=True)
 
 
 def poll(reader: TaskReader, now_s: float = 0.0, node: str = "n1", **status: Any) -> list[type]:
@@ -21,7 +21,8 @@ def poll(reader: TaskReader, now_s: float = 0.0, node: str = "n1", **status: Any
     if status.get("outcome") not in (None, AttemptOutcome.LOST):
         status |= {"stdout_bytes": 0, "stderr_bytes": 0}
     update = LogUpdate(reader.begin_poll(), node=node, **status)
-    return [*map(type, reader.on_update(update, now_s)), *map(type, reader.end_poll(update.error, now_s))]
+    events = [*reader.on_update(update, now_s), *reader.end_poll(update.error, now_s)]
+    return [type(event) for event in events]
 
 
 def test_lagging_member_does_not_truncate_output() -> None:
@@ -34,12 +35,12 @@ def test_lagging_member_does_not_truncate_output() -> None:
 
 def test_timeout_counts_from_the_first_failure() -> None:
     reader = make_finished_reader()
-    assert poll(reader, 1000.0, error=UNREACHABLE) == []
-    assert poll(reader, 1000.0 + TIMEOUT_S, error=UNREACHABLE) == [Missing, Done]
+    assert poll(reader, now_s=1000.0, error=UNREACHABLE) == []
+    assert poll(reader, now_s=1000.0 + TIMEOUT_S, error=UNREACHABLE) == [Missing, Done]
 
 
 def test_lost_attempt_is_reported_once_and_not_awaited() -> None:
-    reader = TaskReader(LogCursor("t1", 1), TIMEOUT_S)
+    reader = TaskReader(LogCursor("t1", attempt=1), TIMEOUT_S)
     assert poll(reader, outcome=AttemptOutcome.LOST, error=UNREACHABLE) == [Missing]
     assert poll(reader, outcome=AttemptOutcome.LOST, error=UNREACHABLE, next_attempt=2) == []
     assert poll(reader) == [Rerun]
@@ -48,8 +49,8 @@ def test_lost_attempt_is_reported_once_and_not_awaited() -> None:
 def test_unreachable_attempt_delays_its_rerun_only_briefly() -> None:
     reader = make_finished_reader()
     assert poll(reader, error=UNREACHABLE, next_attempt=2) == []
-    assert poll(reader, SUPERSEDED_TIMEOUT_S, error=UNREACHABLE, next_attempt=2) == [Missing]
-    assert reader.cursor == LogCursor("t1", 2)
+    assert poll(reader, now_s=SUPERSEDED_TIMEOUT_S, error=UNREACHABLE, next_attempt=2) == [Missing]
+    assert reader.cursor == LogCursor("t1", attempt=2)
 
 
 def test_retracted_attempt_is_not_a_rerun() -> None:

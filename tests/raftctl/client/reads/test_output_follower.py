@@ -16,6 +16,8 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.support.waiting import eventually
 
+TIMEOUT_S = 30
+
 
 class Sink:
     """Records events, and blocks while `is_open` is clear."""
@@ -63,10 +65,11 @@ def run_tasks(cluster: ThreadedCluster, count: int) -> list[str]:
 
 async def test_finished_tasks_share_one_rpc(cluster: ThreadedCluster) -> None:
     async with start_follower(cluster) as (follower, sink):
-        for task_id in run_tasks(cluster, 5):
+        for task_id in run_tasks(cluster, count=5):
             follower.finish(task_id)
         await follower.join()
-    assert (sink.data, cluster.rpc_count("Logs")) == (b"xxxxx", 1)
+    assert sink.data == b"xxxxx"
+    assert cluster.rpc_count("Logs") == 1
 
 
 async def test_blocked_sink_bounds_reads_and_discard_takes_effect(
@@ -81,7 +84,7 @@ async def test_blocked_sink_bounds_reads_and_discard_takes_effect(
             follower.finish(task_id)
         await eventually(
             lambda: sink.events and cluster.rpc_count("Logs") >= output_follower.READERS_PER_QUEUE,
-            30,
+            TIMEOUT_S,
             "all readers are blocked",
         )
 
@@ -89,7 +92,8 @@ async def test_blocked_sink_bounds_reads_and_discard_takes_effect(
             follower.discard(task_id)
         sink.is_open.set()
         await follower.join()
-    assert (sink.data, cluster.rpc_count("Logs")) == (b"x", output_follower.READERS_PER_QUEUE)
+    assert sink.data == b"x"
+    assert cluster.rpc_count("Logs") == output_follower.READERS_PER_QUEUE
 
 
 @pytest.mark.ci
@@ -101,17 +105,17 @@ async def test_reads_resume_on_another_member_when_one_freezes(cluster: Threaded
     cluster.write_output("t1", b"one\n")
     async with start_follower(cluster) as (follower, sink):
         follower.follow("t1")
-        await eventually(lambda: sink.data, 30, "the first line arrives")
+        await eventually(lambda: sink.data, TIMEOUT_S, "the first line arrives")
 
         cluster.hang_node(cluster.leader)
         cluster.write_output("t1", b"two\n")
-        await eventually(lambda: b"two" in sink.data, 30, "the second line arrives")
+        await eventually(lambda: b"two" in sink.data, TIMEOUT_S, "the second line arrives")
     assert sink.data == b"one\ntwo\n"
 
 
 @pytest.mark.cluster(size=3)
 async def test_dead_node_does_not_block_other_tasks(cluster: ThreadedCluster) -> None:
-    cluster.submit(2)
+    cluster.submit(count=2)
     cluster.start_task("t1", on="n3")
     cluster.start_task("t2", on="n2")
     cluster.write_output("t2", b"x")
@@ -119,22 +123,26 @@ async def test_dead_node_does_not_block_other_tasks(cluster: ThreadedCluster) ->
     cluster.stop("n3")
 
     async with start_follower(cluster) as (follower, sink):
-        follower.fetch("t1", 1)
+        follower.fetch("t1", attempt=1)
         follower.finish("t2")
-        await eventually(lambda: Done("t2") in sink.events, 30, "t2 is done")
-    assert (sink.types("t1"), sink.types("t2")) == ([], [Output, Done])
+        await eventually(lambda: Done("t2") in sink.events, TIMEOUT_S, "t2 is done")
+    assert sink.types("t1") == []
+    assert sink.types("t2") == [Output, Done]
 
 
 async def test_outage_gives_up_only_on_finished_tasks(cluster: ThreadedCluster) -> None:
-    run_tasks(cluster, 2)
+    run_tasks(cluster, count=2)
     cluster.fail_rpcs("Logs", Failure("unavailable"))
     async with start_follower(cluster, timeout_s=0.0) as (follower, sink):
         follower.finish("t1")
         follower.follow("t2")
-        await eventually(lambda: sink.events and cluster.rpc_count("Logs") > 2, 30, "both reads fail")
+        await eventually(lambda: sink.events and cluster.rpc_count("Logs") > 2, TIMEOUT_S, "both reads fail")
+
         cluster.fail_rpcs("Logs", None)
-        await eventually(lambda: sink.data, 30, "t2 is read")
-    assert (sink.types("t1"), sink.types("t2")) == ([Missing, Done], [Output])
+        await eventually(lambda: sink.data, TIMEOUT_S, "t2 is read")
+
+    assert sink.types("t1") == [Missing, Done]
+    assert sink.types("t2") == [Output]
 
 
 async def test_evicted_task_is_not_retried(cluster: ThreadedCluster) -> None:

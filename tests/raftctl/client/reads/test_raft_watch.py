@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import aclosing
+from unittest.mock import Mock
 
 import pytest
 
@@ -20,6 +21,9 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.support.waiting import eventually
 
+TIMEOUT_S = 20
+SECOND_US = 1_000_000
+
 
 @pytest.mark.parametrize(
     ("node_ms", "correction_ms"),
@@ -27,16 +31,16 @@ from tests.support.waiting import eventually
     ids=["within round trip", "at request", "at response", "slow clock", "fast clock"],
 )
 def test_clock_is_corrected_only_outside_round_trip(node_ms: float, correction_ms: float) -> None:
-    assert clock_correction_ms(100, node_ms, 110) == correction_ms
+    assert clock_correction_ms(sent_ms=100, remote_ms=node_ms, received_ms=110) == correction_ms
 
 
 @pytest.mark.cluster(3)
 async def test_events_are_merged_in_time_order(cluster: ThreadedCluster) -> None:
     """The clock of n2 is an hour ahead. n3 is down."""
     now_us = time.time_ns() // 1000
-    ahead_us = now_us + 3_600_000_000
-    first = pb.RaftEvent(number=1, time_us=now_us - 60_000_000, message="first")
-    second = pb.RaftEvent(number=1, time_us=ahead_us - 30_000_000, message="second")
+    ahead_us = now_us + 3600 * SECOND_US
+    first = pb.RaftEvent(number=1, time_us=now_us - 60 * SECOND_US, message="first")
+    second = pb.RaftEvent(number=1, time_us=ahead_us - 30 * SECOND_US, message="second")
     third = pb.RaftEvent(number=2, time_us=now_us, message="third")
     cluster.nodes["n1"].override_response("WatchRaft", events=[first, third])
     cluster.nodes["n2"].override_response("WatchRaft", events=[second], now_us=ahead_us, since_us=ahead_us)
@@ -51,7 +55,7 @@ async def test_events_are_merged_in_time_order(cluster: ThreadedCluster) -> None
             ("n1", "third"),
         ]
         assert update.unresponsive == {"n3": "n3 is unreachable"}
-        assert update.known_since_ms.keys() == {"n2"}, "only n2 has dropped events"
+        assert update.known_since_ms.keys() == {"n2"}  # only n2 has dropped events
 
 
 @pytest.mark.cluster(3)
@@ -76,13 +80,13 @@ async def test_events_are_deduplicated_after_reconnect(
         cluster.nodes["n1"].failures["WatchRaft"] = [Failure("unavailable", after_messages=1)]
         watch_task = asyncio.create_task(follow(client))
         await eventually(
-            lambda: cluster.nodes["n1"].rpc_counts["WatchRaft"] == 2, 20, "the client reconnects to n1"
+            lambda: cluster.nodes["n1"].rpc_counts["WatchRaft"] == 2, TIMEOUT_S, "the client reconnects to n1"
         )
 
         cluster.stop("n2")
-        await eventually(lambda: "n2" in unresponsive, 20, "n2 is reported as unresponsive")
+        await eventually(lambda: "n2" in unresponsive, TIMEOUT_S, "n2 is reported as unresponsive")
         cluster.make_leader("n3")
-        await eventually(lambda: len(leaders()) == 2, 20, "both elections")
+        await eventually(lambda: len(leaders()) == 2, TIMEOUT_S, "both elections")
         watch_task.cancel()
 
         assert leaders() == ["n1", "n3"]
@@ -106,6 +110,8 @@ async def test_reader_exception_fails_watch(
         aclosing(diagnostics.watch_raft(client, follow=True)) as updates,
     ):
         await anext(updates)
-        monkeypatch.setattr("raftctl.client.routing.probe.clock_correction_ms", lambda *_: 1 / 0)
+        monkeypatch.setattr(
+            "raftctl.client.routing.probe.clock_correction_ms", Mock(side_effect=ZeroDivisionError)
+        )
         with pytest.raises(ZeroDivisionError):
-            await asyncio.wait_for(anext(updates), 20)
+            await asyncio.wait_for(anext(updates), TIMEOUT_S)

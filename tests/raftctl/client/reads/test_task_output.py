@@ -34,15 +34,24 @@ def join_data(updates: list[LogUpdate]) -> bytes:
 
 @pytest.mark.cluster(2)
 async def test_poll_resumes_at_cursor_offsets(cluster: ThreadedCluster) -> None:
-    cluster.submit(2)
+    cluster.submit(count=2)
     for task_id in ("t1", "t2"):
         cluster.start_task(task_id, on="n2")
         cluster.write_output(task_id, b"out", b"err")
     async with make_client(cluster) as client:
-        # The arguments are the task, the attempt (0 for the latest), and the stdout and stderr offsets.
-        updates = await poll(cluster, client, LogCursor("t1", 1, 1, 3), LogCursor("t2", 0, 3, 2))
-    assert join_data(updates) == b"utr"
-    assert {update.cursor for update in updates} == {LogCursor("t1", 1, 3, 3), LogCursor("t2", 1, 3, 3)}
+        # Attempt 0 means the latest.
+        updates = await poll(
+            cluster,
+            client,
+            LogCursor("t1", attempt=1, stdout_offset=1, stderr_offset=3),
+            LogCursor("t2", attempt=0, stdout_offset=3, stderr_offset=2),
+        )
+
+    assert join_data(updates) == b"out"[1:] + b"err"[2:]
+    assert {update.cursor for update in updates} == {
+        LogCursor("t1", attempt=1, stdout_offset=3, stderr_offset=3),
+        LogCursor("t2", attempt=1, stdout_offset=3, stderr_offset=3),
+    }
     assert not any(update.complete or update.error for update in updates)
 
 
@@ -55,7 +64,7 @@ async def test_cursors_are_authorized_and_fail_independently(cluster: ThreadedCl
 
     async with AsyncClient(cluster.invite("anna", "submitter")) as client:
         updates = await poll(
-            cluster, client, LogCursor("t1"), LogCursor("t2"), LogCursor("t3", 9), LogCursor("t4")
+            cluster, client, LogCursor("t1"), LogCursor("t2"), LogCursor("t3", attempt=9), LogCursor("t4")
         )
 
     assert join_data(updates) == b"t1"
@@ -102,15 +111,16 @@ async def test_followed_stream_fails_over_from_frozen_member(
 
         cluster.hang_node("n1")
         cluster.write_output("t1", b"two")
-        assert (await asyncio.wait_for(anext(chunks), 30)).data == b"two"
+        assert (await asyncio.wait_for(anext(chunks), timeout=30)).data == b"two"
 
 
 @pytest.mark.parametrize("kind", ["python", "shell"])
 async def test_stderr_is_decoded_only_for_python_tasks(cluster: ThreadedCluster, kind: str) -> None:
+    incomplete_record = b"\x1e"
     [line] = call_output.encode(call_output.Diagnostic("warning\n"))
     cluster.submit(kind=kind)
-    cluster.write_output("t1", stderr=line + b"\x1e")
+    cluster.write_output("t1", stderr=line + incomplete_record)
     cluster.finish_task("t1")
     async with make_client(cluster) as client:
         text = b"".join([chunk.data async for chunk in client.logs("t1")])
-    assert text == (b"warning\n" if kind == "python" else line) + b"\x1e"
+    assert text == (b"warning\n" if kind == "python" else line) + incomplete_record

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from collections.abc import AsyncIterator
 from contextlib import aclosing
 
 import pytest
@@ -22,11 +23,20 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.support.waiting import eventually, wait_until
 
+TIMEOUT_S = 30
 NOOP = Submission("noop")
 
 
 def describe_events(batches: list[EventBatch]) -> list[str]:
     return [f"{event.type} {event.task.task_id}" for batch in batches for event in batch.events if event.task]
+
+
+async def next_task_events(batches: AsyncIterator[EventBatch]) -> list[str]:
+    """Describe the next batch that has task events."""
+    while True:
+        events = describe_events([await anext(batches)])
+        if events:
+            return events
 
 
 @pytest.mark.usefixtures("_short_timeouts")
@@ -45,15 +55,15 @@ async def test_watch_resumes_on_another_node(
                     received.append(batch)  # noqa: PERF401  # the test reads the list while it grows
 
         watch_task = asyncio.create_task(follow())
-        await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
+        await eventually(lambda: cluster.watch_stream_count() == 1, TIMEOUT_S, "a watch is open")
         await client.submit(NOOP)
-        await eventually(lambda: describe_events(received) == ["submitted t1"], 30, "the first event")
+        await eventually(lambda: describe_events(received) == ["submitted t1"], TIMEOUT_S, "the first event")
 
         cluster.make_leader("n2")
         cluster.stop("n1")
         await client.submit(NOOP)
         cluster.finish_task("t1")
-        await eventually(lambda: len(describe_events(received)) >= 4, 30, "the later events")
+        await eventually(lambda: len(describe_events(received)) >= 4, TIMEOUT_S, "the later events")
         watch_task.cancel()
 
         assert describe_events(received) == ["submitted t1", "submitted t2", "running t1", "succeeded t1"]
@@ -68,12 +78,14 @@ async def test_watch_fails_over_from_unresponsive_node(cluster: ThreadedCluster)
         make_client(cluster) as client,
         aclosing(client.watch(from_index=cluster.index + 1)) as batches,
     ):
-        first = asyncio.ensure_future(anext(batch async for batch in batches if describe_events([batch])))
-        await eventually(lambda: cluster.nodes["n1"].open_rpcs["Watch"] == 1, 30, "the watch is open at n1")
+        first_events = asyncio.create_task(next_task_events(batches))
+        await eventually(
+            lambda: cluster.nodes["n1"].open_rpcs["Watch"] == 1, TIMEOUT_S, "the watch is open at n1"
+        )
 
         cluster.make_leader("n2")
         await client.submit(NOOP)
-        assert describe_events([await first]) == ["submitted t1"]
+        assert await first_events == ["submitted t1"]
         assert cluster.nodes["n2"].open_rpcs["Watch"] == 1
 
 
@@ -97,9 +109,9 @@ async def test_wait_survives_leader_failure(cluster: ThreadedCluster) -> None:
         wait_task = asyncio.create_task(
             client.wait(["t1", "t2", "t3"], on_finished=lambda task: finished.append(task.task_id))
         )
-        await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
+        await eventually(lambda: cluster.watch_stream_count() == 1, TIMEOUT_S, "a watch is open")
         cluster.finish_task("t1")
-        await eventually(lambda: finished == ["t2", "t1"], 30, "two tasks finish")
+        await eventually(lambda: finished == ["t2", "t1"], TIMEOUT_S, "two tasks finish")
 
         cluster.make_leader("n3")
         cluster.stop("n1")
@@ -118,7 +130,7 @@ async def test_wait_rereads_task_after_gap(cluster: ThreadedCluster) -> None:
         cluster.fail_rpcs("Watch", Failure("unavailable"))
         wait_task = asyncio.create_task(client.wait(["t1"]))
         await eventually(
-            lambda: cluster.nodes["n1"].rpc_counts["Watch"] > 0, 30, "the first stream is rejected"
+            lambda: cluster.nodes["n1"].rpc_counts["Watch"] > 0, TIMEOUT_S, "the first stream is rejected"
         )
 
         cluster.finish_task("t1")
@@ -147,15 +159,18 @@ async def test_list_and_watch_resumes_from_each_snapshot(
             assert (await anext(updates)).interruption is not None
             assert (await anext(updates)).snapshot == []
 
+            # A gap in the change feed causes a new snapshot.
             cluster.submit()
             cluster.reset_change_feeds()
             cluster.submit()
-            assert await anext(update.snapshot async for update in updates if update.snapshot) == ["t1", "t2"]
+            snapshots = (update.snapshot async for update in updates if update.snapshot)
+            assert await anext(snapshots) == ["t1", "t2"]
 
+            # The watch continues after that snapshot.
             cluster.submit()
-            assert (
-                await anext(task.task_id async for update in updates for task in update.changed_tasks) == "t3"
-            )
+            changes = (update.changed_tasks async for update in updates)
+            changed_ids = (task.task_id async for tasks in changes for task in tasks)
+            assert await anext(changed_ids) == "t3"
 
 
 async def test_wait_timeout_does_not_cancel_task(cluster: ThreadedCluster) -> None:
@@ -165,6 +180,8 @@ async def test_wait_timeout_does_not_cancel_task(cluster: ThreadedCluster) -> No
             await client.wait(["t1"], timeout=0.2)
         assert exc_info.value.exit_code is ExitCode.WAIT_TIMED_OUT
         assert cluster.tasks["t1"].state == pb.TASK_STATE_PENDING
+
+        # An unknown id fails the wait immediately.
         with pytest.raises(errors.TaskNotFound):
             await client.wait(["t1", "t7"], timeout=30)
 
@@ -174,12 +191,13 @@ async def test_wait_job_returns_finished_job(cluster: ThreadedCluster) -> None:
         accepted = await client.submit(Submission("sleep", args=("{}",), array=range(4)))
         assert accepted.task_ids == ("t1", "t2", "t3", "t4")
         wait_task = asyncio.create_task(client.wait_job(accepted.job_id))
-        await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
+        await eventually(lambda: cluster.watch_stream_count() == 1, TIMEOUT_S, "a watch is open")
 
         for task_id in accepted.task_ids:
             cluster.finish_task(task_id)
         job = await wait_task
-        assert (job.total, job.succeeded) == (4, 4)
+        assert job.total == 4
+        assert job.succeeded == 4
         assert job.task_ids == accepted.task_ids
 
 
@@ -189,11 +207,12 @@ async def test_wait_accepts_bare_numeric_ids(cluster: ThreadedCluster) -> None:
         wait_both = asyncio.create_task(client.wait(["1", "t02"], timeout=30))
         wait_second = asyncio.create_task(client.wait(["2"], timeout=30))
         wait_job = asyncio.create_task(client.wait_job("1", timeout=30))
-        await eventually(lambda: cluster.watch_stream_count() == 3, 30, "all watches are open")
+        await eventually(lambda: cluster.watch_stream_count() == 3, TIMEOUT_S, "all watches are open")
 
         for task_id in ("t1", "t2"):
             cluster.finish_task(task_id)
-        assert [task.task_id for task in [*await wait_both, *await wait_second]] == ["t1", "t2", "t2"]
+        assert [task.task_id for task in await wait_both] == ["t1", "t2"]
+        assert [task.task_id for task in await wait_second] == ["t2"]
         assert (await wait_job).succeeded == 2
 
 
@@ -207,8 +226,9 @@ async def test_result_returns_inline_data_or_verified_blob(cluster: ThreadedClus
         cluster.finish_task("t3", pb.TASK_STATE_FAILED, reason="boom")
 
         assert await client.result("t1") == b"hello"
+
         cluster.nodes["n1"].override_response("BlobGet", data=image[:-1] + b"?")
-        assert await client.result("t2") == image, "the corrupt download is retried on n2"
+        assert await client.result("t2") == image  # the corrupt download is retried on n2
         assert cluster.nodes["n1"].rpc_counts["BlobGet"] == 1
 
         with pytest.raises(errors.TaskFailed, match="boom"):
@@ -216,6 +236,7 @@ async def test_result_returns_inline_data_or_verified_blob(cluster: ThreadedClus
         with pytest.raises(errors.BlobNotFound):
             await client.blobs.get("0" * 64)
 
+        # A large blob also makes the round trip.
         reference = await client.blobs.put(b"x" * 600_000)
         assert reference.size_bytes == 600_000
         assert await client.blobs.get(reference.digest) == b"x" * 600_000
@@ -231,14 +252,15 @@ async def test_logs_resume_after_reconnect_without_duplicates(cluster: ThreadedC
 
     async with make_client(cluster) as client:
         chunks: list[LogChunk] = [chunk async for chunk in client.logs("t1", follow=True)]
-        text = {
-            stream: b"".join(chunk.data for chunk in chunks if chunk.stream is stream)
-            for stream in OutputStream
-        }
 
+        def read_stream(stream: OutputStream) -> bytes:
+            return b"".join(chunk.data for chunk in chunks if chunk.stream is stream)
+
+        # The node dropped the part of stdout that exceeded the output limit.
         [gap] = [chunk for chunk in chunks if chunk.gap_bytes]
         retained = stdout[: gap.offset] + stdout[gap.offset + gap.gap_bytes :]
-        assert text == {OutputStream.STDOUT: retained, OutputStream.STDERR: b"oops\n"}
+        assert read_stream(OutputStream.STDOUT) == retained
+        assert read_stream(OutputStream.STDERR) == b"oops\n"
     assert cluster.rpc_count("Logs") == 2
 
 
@@ -253,18 +275,21 @@ async def test_output_is_acknowledged_only_after_consumption(
 
         chunks = client.logs("t1", attempt=1, follow=True, consume=True)
         data = [(await anext(chunks)).data]
-        assert not cluster.rpc_count("AckOutput"), "the caller may still be processing the first chunk"
+        assert not cluster.rpc_count("AckOutput")  # the caller may still be processing the first chunk
 
+        # The task can be signalled while its output is unacknowledged.
         await client.signal("t1", "INT")
         assert cluster.nodes["n1"].slots.signals == [(1, signal.SIGINT)]
+
         cluster.write_output("t1", b"ab")
         cluster.finish_task("t1")
         data += [chunk.data async for chunk in chunks]
-        assert sorted(data) == [b"ab", b"one\n", b"oops\n"], "nothing is lost or repeated after a failure"
+        assert sorted(data) == [b"ab", b"one\n", b"oops\n"]  # nothing is lost or repeated after a failure
 
-        acks = [(ack.stdout_bytes, ack.stderr_bytes) for ack in cluster.requests("AckOutput")]
-        assert acks[0] != (0, 0)
-        assert acks[-1] == (6, 5)
+        acks = cluster.requests("AckOutput")
+        assert acks[0].stdout_bytes + acks[0].stderr_bytes > 0
+        assert acks[-1].stdout_bytes == len(b"one\nab")
+        assert acks[-1].stderr_bytes == len(b"oops\n")
 
 
 @pytest.mark.parametrize("consume", [True, False])
@@ -275,6 +300,7 @@ async def test_closing_logs_early_releases_consumed_output(cluster: ThreadedClus
         chunks = client.logs("t1", follow=True, consume=consume)
         await anext(chunks)
         await chunks.aclose()
+
     released = {request.attempt for request in cluster.requests("AckOutput") if request.release}
     assert released == ({1} if consume else set())
 
@@ -303,7 +329,7 @@ def test_sync_client_reads_and_watches(cluster: ThreadedCluster) -> None:
 
         with pytest.raises(errors.TaskNotFound):
             client.task("t9")
-    wait_until(lambda: cluster.watch_stream_count() == 0, 30, "the streams are closed")
+    wait_until(lambda: cluster.watch_stream_count() == 0, TIMEOUT_S, "the streams are closed")
     client.close()  # closing twice is allowed
 
 
@@ -320,7 +346,7 @@ async def test_wait_skips_unmaterialized_tasks_of_cancelled_job(
             get_connection(client).watcher.wait_tasks(accepted.task_ids, job_id="j1")
         )
         if not cancel_first:
-            await eventually(lambda: cluster.watch_stream_count() == 1, 30, "a watch is open")
+            await eventually(lambda: cluster.watch_stream_count() == 1, TIMEOUT_S, "a watch is open")
             await client.cancel("j1")
         assert [task.task_id for task in await wait_task] == ["t1", "t2"]
 

@@ -95,7 +95,7 @@ async def test_mutation_is_not_retried_after_lost_response(cluster: ThreadedClus
     async with make_client(cluster) as client:
         for name, send in AT_MOST_ONCE.items():
             method = f"Blob{name}" if name in ("Name", "Remove") else name
-            cluster.fail_rpcs(method, Failure("", "connection reset"))
+            cluster.fail_rpcs(method, Failure(code="", message="connection reset"))
             with pytest.raises(errors.Unavailable):
                 await send(client)
             assert cluster.rpc_count(method) == 1, method
@@ -106,11 +106,15 @@ async def test_mutation_fails_over_if_connection_is_refused(cluster: ThreadedClu
     """The node responded recently, so the client skips the liveness probe."""
     async with make_client(cluster) as client:
         await client.admin.settings()
+
         cluster.stop("n1")
         cluster.make_leader("n2")
         channel = client._sender.router.stubs(cluster.nodes["n1"].address)._control
         await eventually(
-            lambda: channel.get_state() is not ChannelConnectivity.READY, 30, "the channel closes"
+            lambda: channel.get_state() is not ChannelConnectivity.READY,
+            timeout_s=30,
+            what="the channel closes",
         )
+
         await client.admin.set_settings({"max_queue": 7})
         assert cluster.rpc_count("SetSettings") == 1

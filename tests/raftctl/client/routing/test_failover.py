@@ -17,7 +17,8 @@ ADDRESSES = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]
 @pytest.fixture
 def router() -> Router:
     """Return a router with three apparently healthy nodes."""
-    router = Router(Endpoints(tuple(("", address) for address in ADDRESSES), "", CERTIFICATES))
+    unnamed_nodes = tuple(("", address) for address in ADDRESSES)
+    router = Router(Endpoints(unnamed_nodes, token="", certificates=CERTIFICATES))
     for address in ADDRESSES:
         router.nodes.record_success(address)
     return router
@@ -46,9 +47,14 @@ async def fail_attempts(failover: Failover, *failures: errors.RaftdError) -> lis
 
 async def test_backoff_and_timeouts_grow_each_round(router: Router, delays_s: list[float]) -> None:
     failover = Failover(router)
-    assert await fail_attempts(failover, *[errors.NoLeader("no")] * 24) == ADDRESSES * 8
+    rounds = 8
+    failures = [errors.NoLeader("no")] * (rounds * len(ADDRESSES))
+
+    tried = await fail_attempts(failover, *failures)
+
+    assert tried == ADDRESSES * rounds
     assert failover.probe_s == failover.rpc_s == timeouts.MAX_RPC_S
-    assert len(delays_s) == 8
+    assert len(delays_s) == rounds
     assert delays_s[0] <= timeouts.INITIAL_BACKOFF_S
     assert timeouts.MAX_BACKOFF_S / 2 <= delays_s[-1] <= timeouts.MAX_BACKOFF_S
 
@@ -70,6 +76,8 @@ async def test_repeated_data_does_not_count_as_progress(router: Router) -> None:
     for position in (10, 20, 30, 40, 40):
         failover.progress(position)
         await fail_attempts(failover, error)
+
+    # The third failure since position 40 completes the only round.
     failover.progress(35)
     with pytest.raises(errors.NodeUnreachable):
         await fail_attempts(failover, error)
@@ -77,5 +85,9 @@ async def test_repeated_data_does_not_count_as_progress(router: Router) -> None:
 
 async def test_change_pending_is_retried_on_same_node(router: Router, delays_s: list[float]) -> None:
     """The other nodes would return the same error, and a frozen one would delay the change."""
-    assert await fail_attempts(Failover(router), *[errors.ChangePending("wait")] * 2) == [ADDRESSES[0]] * 2
+    error = errors.ChangePending("wait")
+
+    tried = await fail_attempts(Failover(router), error, error)
+
+    assert tried == [ADDRESSES[0], ADDRESSES[0]]
     assert len(delays_s) == 2

@@ -18,6 +18,7 @@ from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import eventually
 
+TIMEOUT_S = 30
 NOOP = Submission("noop")
 
 
@@ -27,7 +28,7 @@ async def submit(client: AsyncClient) -> object:
 
 async def call(client: AsyncClient) -> object:
     future = client.call(len, "abc")
-    await eventually(lambda: future.task_id is not None, 30, "the call is accepted")
+    await eventually(lambda: future.task_id is not None, TIMEOUT_S, "the call is accepted")
     return future
 
 
@@ -56,9 +57,9 @@ async def test_client_switches_from_frozen_leader_to_new_leader(
 
         cluster.hang_node("n1")
         response = asyncio.ensure_future(operation(client))
-        await eventually(lambda: cluster.rpc_count("WatchMembers"), 30, "the leader watch starts")
+        await eventually(lambda: cluster.rpc_count("WatchMembers"), TIMEOUT_S, "the leader watch starts")
         cluster.make_leader("n2")
-        await asyncio.wait_for(response, 30)
+        await asyncio.wait_for(response, TIMEOUT_S)
 
 
 @pytest.mark.cluster(2)
@@ -70,12 +71,16 @@ async def test_request_to_slow_leader_is_not_resent(
     cluster.nodes["n1"].hangs.add("GetTask")
     async with make_client(cluster, timeout_s=60.0) as client:
         read_task = asyncio.ensure_future(read(client))
-        await eventually(lambda: cluster.rpc_count("WatchMembers"), 30, "the leader watch starts")
+        await eventually(lambda: cluster.rpc_count("WatchMembers"), TIMEOUT_S, "the leader watch starts")
 
+        # A membership change wakes the leader watch, but the leader stays the same.
         learner = cluster.start_node("n3")
         await admin_steps.add_member(client, "n3", learner.store_id, learner.address, learner=True)
-        await eventually(lambda: len(client._router.nodes.addresses) == 3, 30, "the client discovers n3")
-        assert (cluster.rpc_count("GetTask"), cluster.rpc_count("WatchMembers")) == (1, 1)
+        await eventually(
+            lambda: len(client._router.nodes.addresses) == 3, TIMEOUT_S, "the client discovers n3"
+        )
+        assert cluster.rpc_count("GetTask") == 1
+        assert cluster.rpc_count("WatchMembers") == 1
         read_task.cancel()
 
 
@@ -99,15 +104,20 @@ async def test_idle_waits_send_no_rpcs(cluster: ThreadedCluster, monkeypatch: py
             asyncio.ensure_future(wait)
             for wait in (client.wait(["t1"]), client.wait(["t1", "t2"]), client.wait_job(job.job_id))
         ]
-        await eventually(lambda: cluster.watch_stream_count() == 3, 30, "the watches are open")
+        await eventually(
+            lambda: cluster.watch_stream_count() == len(waits), TIMEOUT_S, "the watches are open"
+        )
+        stream_count = len(waits) + 1  # the call also has a stream
         follower = cluster.nodes["n2"]
         await eventually(
-            lambda: follower.open_rpcs["WatchMembers"] == 4, 30, "each stream has a leader watch"
+            lambda: follower.open_rpcs["WatchMembers"] == stream_count,
+            TIMEOUT_S,
+            "each stream has a leader watch",
         )
 
         before = {name: node.rpc_counts.copy() for name, node in cluster.nodes.items()}
         idle_count_before = idle_count
-        await eventually(lambda: idle_count >= idle_count_before + 100, 30, "many idle timeouts")
+        await eventually(lambda: idle_count >= idle_count_before + 100, TIMEOUT_S, "many idle timeouts")
         assert {name: node.rpc_counts for name, node in cluster.nodes.items()} == before
 
         for wait in waits:
@@ -118,8 +128,10 @@ async def test_cancellation_during_stream_close_is_propagated(cluster: ThreadedC
     """A swallowed cancellation would leave the leader watch running and make `close` hang."""
     async with make_client(cluster) as client:
         address = cluster.nodes["n1"].address
-        stream = client._router.stream(address, lambda s: s.admin.WatchMembers, WatchMembersRequest(), 0.0)
-        assert await anext(stream) is None, "a read is in progress"
+        stream = client._router.stream(
+            address, lambda stubs: stubs.admin.WatchMembers, WatchMembersRequest(), idle_s=0.0
+        )
+        assert await anext(stream) is None  # a read is in progress
 
         closing = asyncio.ensure_future(stream.aclose())
         await asyncio.sleep(0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import itertools
 import os
 import subprocess
 from dataclasses import replace
@@ -34,7 +35,10 @@ from tests.raftctl.harness.faults import Failure
 from tests.support.ports import free_port
 from tests.support.waiting import eventually
 
+TIMEOUT_S = 20
 NOOP = Submission("noop")
+LARGE_BLOB = b"x" * 600_000
+UNKNOWN_DIGEST = "0" * 64
 
 
 async def send_request(client: AsyncClient) -> None:
@@ -83,11 +87,14 @@ async def test_slow_handshake_succeeds_on_first_attempt(cluster: ThreadedCluster
     async def handle_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         node_reader, node_writer = await asyncio.open_connection(host, int(port))
         await asyncio.gather(
-            forward(reader, node_writer, 0.0), forward(node_reader, writer, 0.3), return_exceptions=True
+            forward(reader, node_writer, delay_s=0.0),
+            forward(node_reader, writer, delay_s=0.3),
+            return_exceptions=True,
         )
 
     async with await asyncio.start_server(handle_connection, "127.0.0.1", 0) as proxy:
-        address = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        _, proxy_port = proxy.sockets[0].getsockname()
+        address = f"127.0.0.1:{proxy_port}"
         async with AsyncClient(Endpoints((("n1", address),), cluster.token, CERTIFICATES)) as client:
             assert (await diagnostics.node_info(client, "n1", timeout=20.0)).name == "n1"
 
@@ -110,12 +117,14 @@ async def test_long_lived_client_discovers_new_members(
         await send_request(client)
         assert cluster.rpc_count("Members") == 0
 
+        # Make exactly one membership refresh due.
         monkeypatch.setattr(timeouts, "REFRESH_INTERVAL_S", 0.0)
         await send_request(client)
         monkeypatch.undo()
         await send_request(client)
         assert cluster.rpc_count("Members") == 1
 
+        # The client survives the loss of the only node that it was given.
         cluster.stop("n1")
         cluster.make_leader("n3")
         await send_request(client)
@@ -143,29 +152,29 @@ async def test_call_only_client_discovers_new_members(
     monkeypatch.setattr(timeouts, "LEADER_WATCH_DELAY_S", 0.0)
     async with AsyncClient(single_endpoint(cluster, "n1")) as client:
         first_call = client.call(len, "abc")
-        await eventually(lambda: first_call.task_id is not None, 20, "n1 accepts the first call")
+        await eventually(lambda: first_call.task_id is not None, TIMEOUT_S, "n1 accepts the first call")
         cluster.finish_task("t1")
-        await eventually(lambda: len(client._router.nodes.addresses) == 3, 20, "the members are known")
+        await eventually(lambda: len(client._router.nodes.addresses) == 3, TIMEOUT_S, "the members are known")
 
         cluster.stop("n1")
         cluster.make_leader("n3")
         second_call = client.call(len, "abcd")
-        await eventually(lambda: second_call.task_id is not None, 20, "n3 accepts the second call")
+        await eventually(lambda: second_call.task_id is not None, TIMEOUT_S, "n3 accepts the second call")
 
 
 @pytest.mark.cluster(3)
 async def test_removed_node_does_not_mask_missing_blob(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         with pytest.raises(errors.BlobNotFound):
-            await client.blobs.get("0" * 64, timeout=30.0)
+            await client.blobs.get(UNKNOWN_DIGEST, timeout=30.0)
 
         cluster.stop("n3")
         with pytest.raises(errors.NodeUnreachable):
-            await client.blobs.get("0" * 64, timeout=0.5)  # n3 may have it, but is down
+            await client.blobs.get(UNKNOWN_DIGEST, timeout=0.5)  # n3 may have it, but is down
 
         cluster.remove("n3")
         with pytest.raises(errors.BlobNotFound):
-            await client.blobs.get("0" * 64, timeout=30.0)
+            await client.blobs.get(UNKNOWN_DIGEST, timeout=30.0)
 
 
 @pytest.mark.cluster(3)
@@ -176,7 +185,7 @@ async def test_removed_node_is_no_longer_probed(
     async with make_client(cluster) as client:
         cluster.stop("n3")
         assert (await diagnostics.cluster_view(client)).unresponsive == ("n3",)
-        assert (await diagnostics.cluster_view(client)).unresponsive == ("n3",), "n3 is still a member"
+        assert (await diagnostics.cluster_view(client)).unresponsive == ("n3",)  # n3 is still a member
 
         cluster.remove("n3")
         await client.status()
@@ -209,7 +218,7 @@ async def test_hung_node_uses_only_part_of_timeout(
         if isinstance(message, CancelRequest):
             assert timeout_s == timeouts.INITIAL_RPC_S
             attempts.append(node.name)
-        return await call_node(router, address, rpc, message, 0.01 if node.hangs else 60.0)
+        return await call_node(router, address, rpc, message, timeout_s=0.01 if node.hangs else 60.0)
 
     monkeypatch.setattr(Router, "call_node", expire_only_if_hung)
     async with make_client(cluster, timeout_s=600.0) as client:
@@ -222,7 +231,7 @@ async def test_hung_node_uses_only_part_of_timeout(
 
         cluster.nodes["n1"].hangs.clear()
         await send_request(client)
-        assert attempts == ["n1", "n1", "n2", "n2"], "an unresponsive node is tried last"
+        assert attempts == ["n1", "n1", "n2", "n2"]  # an unresponsive node is tried last
 
 
 @pytest.mark.ci
@@ -238,9 +247,13 @@ async def test_frozen_node_is_probed_and_skipped(cluster: ThreadedCluster, was_c
             assert (await diagnostics.node_info(client, "n1")).name == "n1"
         cluster.hang_node("n1")
 
-        assert not (await diagnostics.cluster_view(client)).stale
-        assert (await client.submit(NOOP)).task_id == "t1"
-        assert (await client.admin.transfer_leadership("n3")).leader == "n3"
+        view = await diagnostics.cluster_view(client)
+        accepted = await client.submit(NOOP)
+        leadership = await client.admin.transfer_leadership("n3")
+
+        assert not view.stale
+        assert accepted.task_id == "t1"
+        assert leadership.leader == "n3"
         assert rpc_counts(cluster, "Submit")["n1"] == 0
         assert rpc_counts(cluster, "TransferLeadership")["n1"] == 0
 
@@ -252,11 +265,11 @@ async def test_transfers_succeed_while_node_is_frozen(cluster: ThreadedCluster) 
     cluster.hang_node("n1")
 
     async def put(client: AsyncClient) -> None:
-        await client.blobs.put(b"x" * 600_000)
+        await client.blobs.put(LARGE_BLOB)
 
     async def get(client: AsyncClient) -> None:
         (digest,) = cluster.blobs
-        assert await client.blobs.get(digest) == b"x" * 600_000
+        assert await client.blobs.get(digest) == LARGE_BLOB
 
     async def logs(client: AsyncClient) -> None:
         await client.submit(NOOP)
@@ -281,16 +294,16 @@ async def test_progressing_transfer_does_not_time_out(cluster: ThreadedCluster) 
 async def test_transfer_is_retried_after_grpc_internal_error(
     cluster: ThreadedCluster, status: grpc.StatusCode
 ) -> None:
-    failure = Failure("", "Internal error from Core", status)
+    failure = Failure(code="", message="Internal error from Core", status=status)
     for node in cluster.nodes.values():
         node.failures.update(BlobPut=[failure], BlobGet=[failure, replace(failure, after_applying=True)])
     async with make_client(cluster) as client:
-        blob = await client.blobs.put(b"x" * 600_000)
-        assert await client.blobs.get(blob.digest) == b"x" * 600_000
+        blob = await client.blobs.put(LARGE_BLOB)
+        assert await client.blobs.get(blob.digest) == LARGE_BLOB
 
 
 async def upload(client: AsyncClient) -> None:
-    await client.blobs.put(b"x" * 600_000)
+    await client.blobs.put(LARGE_BLOB)
 
 
 async def test_node_internal_error_is_not_retried(cluster: ThreadedCluster) -> None:
@@ -315,7 +328,7 @@ async def test_upload_is_retried_if_half_close_fails(
     cluster.make_leader("n2")
     async with make_client(cluster) as client:
         await upload(client)
-    assert list(cluster.blobs.values()) == [b"x" * 600_000]
+    assert list(cluster.blobs.values()) == [LARGE_BLOB]
 
 
 async def test_submit_is_retried_until_leader_is_elected(cluster: ThreadedCluster) -> None:
@@ -339,7 +352,7 @@ async def test_non_retryable_error_is_raised_immediately(cluster: ThreadedCluste
 
 @pytest.mark.cluster(2)
 async def test_invalid_token_does_not_fail_over(cluster: ThreadedCluster) -> None:
-    endpoints = Endpoints(cluster.endpoints.addresses, "not-the-token", CERTIFICATES)
+    endpoints = Endpoints(cluster.endpoints.addresses, token="not-the-token", certificates=CERTIFICATES)
     async with AsyncClient(endpoints) as client:
         with pytest.raises(errors.Unauthenticated):
             await client.submit(NOOP)
@@ -434,10 +447,16 @@ async def test_set_priority_reports_outcome_per_task(cluster: ThreadedCluster) -
     async with make_client(cluster) as client:
         await client.submit_many([NOOP] * 2)
         cluster.finish_task("t2")
+
         changed, finished = await client.set_priority("t1", "t2", priority=-4)
-        assert (changed.id, changed.state, changed.count, changed.error) == ("t1", "pending", 1, None)
+        assert changed.id == "t1"
+        assert changed.state == "pending"
+        assert changed.count == 1
+        assert changed.error is None
         assert isinstance(finished.error, errors.Rejected)
         assert cluster.tasks["t1"].priority == -4
+
+        # A priority out of range rejects the whole request.
         with pytest.raises(errors.InvalidRequest, match=str(1 << 40)):
             await client.set_priority("t1", priority=1 << 40)
 
@@ -478,7 +497,8 @@ def test_remote_errors_keep_their_exit_codes() -> None:
 
     for error_type in errors._REMOTE_ERRORS.values():
         error = errors.from_code(error_type.code, "message", "hint")
-        assert (error.message, error.hint) == ("message", "hint")
+        assert error.message == "message"
+        assert error.hint == "hint"
         expected = next(
             (exit_codes[parent] for parent in error_type.__mro__ if parent in exit_codes), ExitCode.ERROR
         )
@@ -503,16 +523,18 @@ async def test_request_age_is_updated_on_each_retry(
 ) -> None:
     lost = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
     cluster.nodes["n1"].failures["Submit"] = [lost]
-    elapsed = iter(range(1_000_000, 9_000_000, 60_000))
+    tick_ms = 60_000  # the clock advances whenever it is read
+    elapsed = itertools.count(start=1_000_000, step=tick_ms)
     monkeypatch.setattr(requests, "_elapsed_ms", lambda: next(elapsed))
 
     async with make_client(cluster) as client:
         await client.submit(NOOP)
         await client.submit(Submission("noop", request_id="nightly"))
 
-    sent = [message.submissions[0] for message in cluster.requests("Submit")]
-    assert [submission.request_age_ms for submission in sent[:2]] == [60_000, 120_000]
-    assert [submission.HasField("request_age_ms") for submission in sent[2:]] == [False]
+    first, retry, with_custom_id = (message.submissions[0] for message in cluster.requests("Submit"))
+    assert first.request_age_ms == tick_ms
+    assert retry.request_age_ms == 2 * tick_ms
+    assert not with_custom_id.HasField("request_age_ms")
 
 
 @pytest.mark.cluster(3)
@@ -524,7 +546,9 @@ async def test_no_quorum_hint_skips_nodes_without_data(cluster: ThreadedCluster)
         async with AsyncClient(replace(cluster.endpoints, process_states=lambda: process_states)) as client:
             return await diagnostics.diagnose(client)
 
-    assert (await diagnose_with(n2=NO_FILES, n3="down")).hint == "raftctl node start n3"
+    error = await diagnose_with(n2=NO_FILES, n3="down")
+    assert error.hint == "raftctl node start n3"
+
     error = await diagnose_with(n2=NO_FILES, n3=NO_FILES)
     assert "data lost on n2, n3, and a lost majority cannot be replaced" in error.message
     assert "raftctl cluster recover prod --into FILE" in error.hint
@@ -577,7 +601,7 @@ def test_grpc_logging_is_silenced_without_changing_environ(monkeypatch: pytest.M
 
     monkeypatch.setattr(grpc, "insecure_channel", create_channel)
     tls._silence_handshakes.__wrapped__()
-    assert observed == [("NONE", None)], "another thread may be reading os.environ for a task"
+    assert observed == [("NONE", None)]  # another thread may be reading os.environ for a task
     assert get_verbosity() == ("", None)
 
 

@@ -19,7 +19,8 @@ async def test_log_stream_reconnects_after_blackhole(cluster: ThreadedCluster) -
     cluster.submit()
     cluster.write_output("t1", b"one\n")
     proxy = TcpProxy()
-    await proxy.start(int(node.address.rpartition(":")[2]))
+    _, _, node_port = node.address.rpartition(":")
+    await proxy.start(int(node_port))
 
     try:
         endpoints = Endpoints((("n1", f"127.0.0.1:{proxy.port}"),), cluster.token, CERTIFICATES)

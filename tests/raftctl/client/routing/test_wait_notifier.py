@@ -57,6 +57,7 @@ async def test_parent_is_waiting_during_wait(parent_cluster: ThreadedCluster) ->
         accepted = await client.submit(Submission("noop"))
         waiting = asyncio.create_task(client.wait([accepted.task_id]))
         await eventually(lambda: waiting_count(parent_cluster) == 1, TIMEOUT_S, "the task waits")
+
         parent_cluster.finish_task(accepted.task_id)
         await waiting
         await eventually(lambda: waiting_count(parent_cluster) == 0, TIMEOUT_S, "the task resumes")
@@ -71,7 +72,7 @@ def test_reused_client_acts_for_current_attempt(
 
         enter_task(parent_cluster, monkeypatch, priority=8)
         wait_until(
-            lambda: (parent_cluster.rpc_count("DeclareWaiting"), waiting_count(parent_cluster)) == (2, 1),
+            lambda: parent_cluster.rpc_count("DeclareWaiting") == 2 and waiting_count(parent_cluster) == 1,
             TIMEOUT_S,
             "the second attempt waits",
         )
@@ -79,13 +80,13 @@ def test_reused_client_acts_for_current_attempt(
         future = client.call(abs, -2)
         task_id = wait_until(lambda: future.task_id, TIMEOUT_S, "the call is accepted")
         assert client.task(str(task_id)).priority == 8 + 1
-        assert parent_cluster.rpc_count("Run") == 2, "each attempt opens its own stream"
+        assert parent_cluster.rpc_count("Run") == 2  # each attempt opens its own stream
 
 
 def test_nested_calls_of_python_task_outlive_attempt(
     parent_cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftd.tasks.context._current", [object()])
+    monkeypatch.setattr("raftd.tasks.context._current", [object()])  # as inside a Python task
     with Client() as client:
         future = client.call(abs, -1)
         task_id = wait_until(lambda: future.task_id or "", TIMEOUT_S, "the call is accepted")
@@ -111,6 +112,7 @@ def test_calls_fail_if_too_many_tasks_wait(parent_cluster: ThreadedCluster) -> N
     with Client() as client:
         with pytest.raises(errors.TooManyWaiting, match="64"):
             client.call(abs, -1).result(TIMEOUT_S)
+
         accepted = client.submit(Submission("noop"))
         with pytest.raises(errors.TooManyWaiting, match="64"):
             client.wait([accepted.task_id], timeout=TIMEOUT_S)

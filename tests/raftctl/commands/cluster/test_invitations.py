@@ -24,6 +24,9 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftd.services.servers import channel_to
 from tests.support.waiting import wait_until
 
+TIMEOUT_S = 20
+HOUR_MS = 3_600_000
+
 
 @pytest.fixture(autouse=True)
 def _fast_revalidation(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -36,10 +39,12 @@ def test_non_operators_can_inspect_but_not_modify_cluster(
 ) -> None:
     cluster.start_worker("w1")
     use_invitation(cluster, join_path, "anna", role)
+
     for command in ("status", "events", "raft status", "raft log", "node list", "task list"):
         result = cli(*command.split())
         assert result.code == 0, (command, result.err)
     assert "role" not in cli("doctor").err
+
     assert f"requires the role operator, not {role}" in cli("node", "cordon", "n1").err
 
 
@@ -66,7 +71,7 @@ def test_revocation_terminates_streaming_command(
     def revoke() -> None:
         wait_until(
             lambda: any(node.open_rpcs[method] for method in ("Watch", "WatchRaft", "Logs")),
-            20,
+            TIMEOUT_S,
             "a stream is open",
         )
         cluster.propose(RevokeInvitation("anna"))
@@ -81,13 +86,15 @@ def test_revocation_terminates_streaming_command(
 def test_futures_fail_when_the_invitation_expires(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with Client(cluster.invite("anna", "submitter", duration_ms=3_600_000)) as client:
+    with Client(cluster.invite("anna", "submitter", duration_ms=HOUR_MS)) as client:
         future = client.call(abs, -1)
-        wait_until(lambda: future.task_id, 20, "the call is accepted")
+        wait_until(lambda: future.task_id, TIMEOUT_S, "the call is accepted")
+
         clock = cluster.nodes["n1"].member.cluster_clock
-        later_ms = clock.now_ms() + 3_600_000
+        later_ms = clock.now_ms() + HOUR_MS
         monkeypatch.setattr(clock, "now_ms", lambda: later_ms)
-        assert isinstance(future.exception(20), errors.Unauthenticated)
+
+        assert isinstance(future.exception(TIMEOUT_S), errors.Unauthenticated)
 
 
 @pytest.mark.cluster(2)
@@ -103,7 +110,9 @@ def test_events_record_the_acting_principal(cluster: ThreadedCluster, cli: CliRu
             await AdminStub(channel).Backup(BackupRequest()).read()
 
     asyncio.run(back_up())
-    events = [" ".join(line.split()[2:]) for line in cli("events").out.splitlines() if "by anna" in line]
+
+    rows = [line.split() for line in cli("events").out.splitlines() if "by anna" in line]
+    events = [" ".join(description) for _, _, *description in rows]
     assert events == [
         "invited ben as viewer; by anna",
         "invitation revoked ben; by anna",
@@ -116,6 +125,7 @@ def test_revoking_owner_invalidates_attempt_tokens(cluster: ThreadedCluster, cli
     endpoints = cluster.invite("anna", "submitter")
     cluster.submit(owner="anna")
     token = cluster.start_task("t1").credentials["RAFTCTL_TOKEN"]
+
     result = cli("cluster", "revoke", "anna")
     with Client(replace(endpoints, token=token)) as client:
         with pytest.raises(errors.Unauthenticated, match="invitation of its owner anna was revoked"):

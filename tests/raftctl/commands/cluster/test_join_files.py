@@ -31,11 +31,15 @@ def write_member_file(cluster: ThreadedCluster) -> join_file.JoinFile:
 
 def test_prepare_writes_one_join_file_per_host(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["cluster", "prepare", "prod", *HOSTS]) == ExitCode.OK
+
     captured = capsys.readouterr()
     assert [line.split()[0] for line in captured.out.splitlines()] == ["m1.join", "m2.join"]
     assert "raftd run --join-file m1.join" in captured.err
+
     member_file = join_file.read(Path("m2.join"))
-    assert (member_file.name, member_file.cluster, member_file.allow) == ("m2", "prod", ("all",))
+    assert member_file.name == "m2"
+    assert member_file.cluster == "prod"
+    assert member_file.allow == ("all",)
 
 
 @pytest.mark.parametrize(
@@ -50,10 +54,13 @@ def test_prepare_validates_and_records_backup(capsys: pytest.CaptureFixture[str]
     Path("old").mkdir()
     Path("old/monday.backup").write_bytes(VALID_ARCHIVE[:-1])
     argv = ["cluster", "prepare", "prod", *HOSTS, "--from", "old/monday.backup"]
+
+    # A truncated backup is rejected.
     assert run(argv) == ExitCode.ERROR
     assert "is not a complete backup" in capsys.readouterr().err
     assert not list(Path().glob("*.join"))
 
+    # A complete backup is recorded in every join file.
     Path("old/monday.backup").write_bytes(VALID_ARCHIVE)
     assert run(argv) == ExitCode.OK
     assert "old/monday.backup into the same directory" in capsys.readouterr().err
@@ -82,6 +89,7 @@ def test_prepare_replaces_files_only_with_force(capsys: pytest.CaptureFixture[st
     assert "already exist: m2.join" in capsys.readouterr().err
     assert not Path("m1.join").exists()
     assert Path("m2.join").read_text() == "keys"
+
     assert run(["cluster", "prepare", "prod", *HOSTS, "--force"]) == ExitCode.OK
     assert join_file.read(Path("m2.join")).name == "m2"
 
@@ -103,8 +111,11 @@ def test_join_file_overrides_address_and_token_variables(
     assert run([*argv, "task", "list", "-o", "name"]) == ExitCode.OK
     assert capsys.readouterr().out == "t1\n"
 
+    # Shell completion uses the same cluster.
     monkeypatch.setattr(completion, "RPC_TIMEOUT_S", 10)
     assert completion.complete([*argv, "logs", "t"]) == {"t1": "noop (pending)"}
+
+    # A command for local clusters names the source of the join file.
     assert run([*argv, "cluster", "stop"]) == ExitCode.USAGE
     assert source in capsys.readouterr().err
 
@@ -121,10 +132,13 @@ def test_address_requires_cluster_name_or_join_file(
     write_member_file(cluster)
     cluster.register("staging")
 
+    # An address alone is rejected before any RPC.
     address_option = ["--address", cluster.nodes["n2"].address]
     assert run([*address_option, "task", "list"]) == ExitCode.USAGE
     assert "HOST:PORT@FILE" in capsys.readouterr().err
     assert not any(node.rpc_counts.total() for node in cluster.nodes.values())
+
+    # With a join file or a cluster name, every request goes to that address.
     for argv in (
         [*address_option, "--join-file", "n1.join"],
         ["--join-file", "n1.join", *address_option],
@@ -134,7 +148,8 @@ def test_address_requires_cluster_name_or_join_file(
 
     monkeypatch.setenv("RAFTCTL_CLUSTER", "staging")
     assert run([*address_option, "task", "list"]) == ExitCode.OK
-    assert [node.rpc_counts["ListTasks"] for node in cluster.nodes.values()] == [0, 4, 0]
+    rpc_counts = {name: node.rpc_counts["ListTasks"] for name, node in cluster.nodes.items()}
+    assert rpc_counts == {"n1": 0, "n2": 4, "n3": 0}
 
 
 def test_task_prefers_node_address_over_inherited_join_file(
@@ -158,15 +173,23 @@ def test_invite_list_and_revoke(cli: CliRunner, cluster: ThreadedCluster) -> Non
     assert "raftd run --join-file gpu.join" in result.err
     assert cli("-q", "cluster", "invite", "anna", "--role", "viewer").out == "anna.join\n"
 
+    # Each join file has its own role and token.
     worker, viewer = (join_file.read(Path(f"{name}.join")) for name in ("gpu", "anna"))
-    assert (worker.role, worker.allow) == ("worker", ("python",))
+    assert worker.role == "worker"
+    assert worker.allow == ("python",)
     assert len({cluster.token, worker.token, viewer.token}) == 3
-    assert (viewer.role, viewer.signing_key, viewer.allow) == ("viewer", "", ())
+    assert viewer.role == "viewer"
+    assert viewer.signing_key == ""
+    assert viewer.allow == ()
     assert [address for _, address in worker.addresses] == [node.address for node in cluster.nodes.values()]
 
+    # The list shows when each invitation expires.
     rows = cli("cluster", "invitations", "-o", "json").json()
     remaining_ms = {row["name"]: row["expires_in_ms"] for row in rows}
-    assert remaining_ms == {"gpu": pytest.approx(86_400_000, rel=0.01), "anna": None}
+    day_ms = 24 * 60 * 60 * 1000
+    assert remaining_ms == {"gpu": pytest.approx(day_ms, rel=0.01), "anna": None}
+
+    # A revoked invitation is no longer listed.
     assert cli("cluster", "revoke", "gpu").code == 0
     assert cli("cluster", "revoke", "gpu").code == ExitCode.NOT_FOUND
     assert cli("cluster", "invitations", "-o", "name").out == "anna\n"
@@ -191,6 +214,7 @@ def test_node_add_requires_signing_key_to_write_join_file(
     assert settings["listen"] == "0.0.0.0:7421"
     assert "store_id" not in settings
 
+    # An operator's join file cannot add members.
     operator_file = msgspec.structs.replace(existing_file, role="operator", name="anna", signing_key="")
     join_file.write(Path("n1.join"), operator_file, replace=True)
     assert run(argv) == ExitCode.USAGE

@@ -42,7 +42,9 @@ from tests.support.blocking import run_on
 from tests.support.certificates import TOKEN, get_signer, issue_tls_config
 from tests.support.waiting import eventually, wait_until
 
+TIMEOUT_S = 20
 OLD_SIGNER = get_signer(CLUSTER_ID)
+UNKNOWN_MEMBER = CertificateSubject(store_id=99, cluster_id=CLUSTER_ID)
 
 
 @pytest.fixture
@@ -83,7 +85,12 @@ def make_impostor(subject: CertificateSubject) -> PeerClient:
     """Return a peer client whose certificate is signed by the old key. It trusts all cluster certificates."""
     identity = issue_tls_config(subject, OLD_SIGNER).identity
     tls = TlsConfig(OLD_SIGNER.certificate + read_join_file("n1").signer.certificate, identity)
-    return PeerClient(LocalNode(CLUSTER_ID, subject.store_id, "evil", tls), FaultTable("evil", None))
+    return PeerClient(LocalNode(CLUSTER_ID, subject.store_id, "evil", tls), FaultTable("evil", file=None))
+
+
+def expire_invitations(cluster: ThreadedCluster) -> None:
+    state = cluster.nodes["n1"].member.state
+    state.invitations = tuple(replace(invitation, expires_at_ms=1) for invitation in state.invitations)
 
 
 def get_remote_node(cluster: ThreadedCluster, name: str = "n1") -> RemoteNode:
@@ -103,6 +110,7 @@ def test_rotation_replaces_all_secrets_while_tasks_run(cluster: ThreadedCluster,
     assert "invitation for-w1 (worker)" in result.out
     assert "cluster update-join-file" in result.err
 
+    # All members share one new token and key, which clients and workers trust.
     member_files = [read_join_file(name) for name in ("n1", "n2", "n3")]
     [(token, signer)] = {(file.token, file.signer) for file in member_files}
     assert token != TOKEN
@@ -110,10 +118,12 @@ def test_rotation_replaces_all_secrets_while_tasks_run(cluster: ThreadedCluster,
     assert read_join_file("anna").signing_certificates.encode() == signer.certificate
     assert cluster.nodes["w1"].serving.local.tls.trusted == signer.certificate
 
+    # Neither secret is written to the data directory.
     stored_data = b"".join(path.read_bytes() for path in Path("n1").rglob("*") if path.is_file())
     assert token.encode() not in stored_data
     assert signer.key not in stored_data
 
+    # The task was not interrupted.
     cluster.finish_task("t1")
     assert len(cluster.tasks["t1"].attempts) == 1
 
@@ -127,9 +137,9 @@ def test_key_missing_from_log_is_rejected(cluster: ThreadedCluster, raftctl: Raf
     request = admin_pb2.UpdateKeysRequest(keys=forged_signer.key, certificates=forged_signer.certificate)
 
     async def send_forged_key() -> None:
-        peer = make_impostor(CertificateSubject(99, CLUSTER_ID))
+        peer = make_impostor(UNKNOWN_MEMBER)
         with pytest.raises(RpcFailed, match="not in the log"):
-            await peer.unary(get_remote_node(cluster), UPDATE_KEYS, request.SerializeToString(), 20)
+            await peer.unary(get_remote_node(cluster), UPDATE_KEYS, request.SerializeToString(), TIMEOUT_S)
         await peer.close()
 
     for next_step in (start_rotation, advance_rotation, advance_rotation):
@@ -143,13 +153,13 @@ def test_rotation_rejects_old_credentials_on_open_and_new_connections(
 ) -> None:
     start_rotation()
     n1 = get_remote_node(cluster)
-    peer = make_impostor(CertificateSubject(99, CLUSTER_ID))
+    peer = make_impostor(UNKNOWN_MEMBER)
 
     async def attack() -> None:
         token = (("authorization", f"Bearer {TOKEN}"),)
         async with (
             peer.open(n1) as node_channel,
-            open_channel(n1.address, (), TlsConfig(peer.local.tls.trusted)) as client_channel,
+            open_channel(n1.address, options=(), tls=TlsConfig(peer.local.tls.trusted)) as client_channel,
         ):
             raft = Stream(ConsensusStub(node_channel).Stream(metadata=peer.metadata(n1)))
             await raft.read()
@@ -166,7 +176,7 @@ def test_rotation_rejects_old_credentials_on_open_and_new_connections(
             with pytest.raises(grpc.aio.AioRpcError, match="a wrong token"):
                 await SchedulerStub(client_channel).Status(scheduler_pb2.StatusRequest(), metadata=token)
         with pytest.raises(PeerUnreachable):
-            await peer.unary_on_new_connection(n1, NODE_INFO, b"", 20)
+            await peer.unary_on_new_connection(n1, NODE_INFO, request=b"", timeout=TIMEOUT_S)
 
     cluster.run(attack())
 
@@ -186,13 +196,18 @@ def test_rotation_closes_outgoing_connections_to_old_key(cluster: ThreadedCluste
     async def rotate_while_connected() -> None:
         attacker_node = get_remote_node(cluster, "n2")
         finished = asyncio.Event()
-        await n1.peer_client.unary(attacker_node, NODE_INFO, b"", 20)
+        await n1.peer_client.unary(attacker_node, NODE_INFO, request=b"", timeout=TIMEOUT_S)
         attach = await GrpcAttachTransport(n1.peer_client).connect("n2", attacker.address)
         sender = RaftSender(
-            n1.local, lambda: 1, attacker_node, n1.faults, lambda _: finished.set(), lambda *_: None
+            n1.local,
+            incarnation=lambda: 1,
+            remote=attacker_node,
+            faults=n1.faults,
+            on_unreachable=lambda _: finished.set(),
+            on_rejected=lambda *_: None,
         )
         sender.probe()
-        await eventually(lambda: sender.connected, 30, "the Raft stream is open")
+        await eventually(lambda: sender.connected, timeout_s=30, what="the Raft stream is open")
         await asyncio.to_thread(rotate_key, raftctl)
 
         sender.probe()
@@ -200,7 +215,7 @@ def test_rotation_closes_outgoing_connections_to_old_key(cluster: ThreadedCluste
         with pytest.raises(PeerUnreachable, match="predates a key rotation"):
             await attach.send(cast("AttachUp", None))
         with pytest.raises(PeerUnreachable, match="signing key was rotated"):
-            await n1.peer_client.unary(attacker_node, NODE_INFO, b"", 20)
+            await n1.peer_client.unary(attacker_node, NODE_INFO, request=b"", timeout=TIMEOUT_S)
         await asyncio.gather(sender.close(), attach.close())
 
     cluster.run(rotate_while_connected())
@@ -222,6 +237,8 @@ def test_old_key_cannot_obtain_new_certificate(
     cluster.start_worker("w1")
     start_rotation()
     advance_rotation()
+
+    # The attacker poses as a worker, or as a member that forwards a worker's request.
     public = public_key(create_key())
     worker = cluster.nodes["w1"].serving.local
     invitation = cluster.nodes["n1"].member.state.invitations[0].id
@@ -231,17 +248,19 @@ def test_old_key_cannot_obtain_new_certificate(
         store_id=derive_store_id(public),
         key=worker.tls.keys[0],
     )
-    peer = make_impostor(
-        CertificateSubject(derive_store_id(public), CLUSTER_ID)
-        if forwarded_role
-        else CertificateSubject(derive_store_id(public), None, invitation)
-    )
+    if forwarded_role:
+        subject = CertificateSubject(derive_store_id(public), CLUSTER_ID)
+    else:
+        subject = CertificateSubject(derive_store_id(public), cluster_id=None, invitation=invitation)
+    peer = make_impostor(subject)
     other_token = cluster.invite("other", "worker").token
 
     request = admin_pb2.IssueCertificateRequest(public_key=public, token=other_token).SerializeToString()
     with pytest.raises(RpcFailed, match="requires its invitation token"):
         cluster.run(
-            peer.unary(get_remote_node(cluster), ISSUE_CERTIFICATE, request, 20, caller=principal.to_header())
+            peer.unary(
+                get_remote_node(cluster), ISSUE_CERTIFICATE, request, TIMEOUT_S, caller=principal.to_header()
+            )
         )
     cluster.run(peer.close())
 
@@ -251,10 +270,22 @@ def test_node_registered_with_old_key_cannot_join_as_worker(
 ) -> None:
     # A member certificate can register a node without an invitation, and expired invitations are not listed.
     public = public_key(create_key())
-    register = RegisterNode("evil", derive_store_id(public), 1, NodeRole.WORKER, 1, (), (), "evil:1")
-    cluster.propose(register, NodeLost("evil", 1))
+    register = RegisterNode(
+        "evil",
+        store_id=derive_store_id(public),
+        incarnation=1,
+        role=NodeRole.WORKER,
+        slots=1,
+        labels=(),
+        kinds=(),
+        address="evil:1",
+    )
+    cluster.propose(register, NodeLost("evil", incarnation=1))
     token = cluster.invite("hidden", "worker", duration_ms=1).token
-    assert "hidden" not in rotate_key(raftctl).out
+
+    result = rotate_key(raftctl)
+    assert "hidden" not in result.out
+
     tls = TlsConfig(read_join_file("n1").signer.certificate)
     with pytest.raises(Unauthenticated, match="admits no new workers"):
         cluster.run(join_cluster(cluster.nodes["n1"].address, tls, token, public))
@@ -262,10 +293,12 @@ def test_node_registered_with_old_key_cannot_join_as_worker(
 
 def test_rotation_lists_invitations_with_duplicate_names(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     cluster.start_worker("w1")
-    state = cluster.nodes["n1"].member.state
-    state.invitations = tuple(replace(invitation, expires_at_ms=1) for invitation in state.invitations)
+    expire_invitations(cluster)
     cluster.invite("for-w1", "worker")
-    assert rotate_key(raftctl).out.splitlines()[-2:] == [
+
+    result = rotate_key(raftctl)
+
+    assert result.out.splitlines()[-2:] == [
         "  invitation for-w1 (worker), expired",
         "  invitation for-w1 (worker), valid",
     ]
@@ -273,8 +306,7 @@ def test_rotation_lists_invitations_with_duplicate_names(cluster: ThreadedCluste
 
 def test_worker_with_expired_invitation_receives_new_key(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     cluster.start_worker("w1")
-    state = cluster.nodes["n1"].member.state
-    state.invitations = tuple(replace(invitation, expires_at_ms=1) for invitation in state.invitations)
+    expire_invitations(cluster)
     cluster.invite("later", "viewer")  # deletes expired invitations that have no workers
     rotate_key(raftctl)
     assert cluster.nodes["w1"].serving.local.tls.trusted == read_join_file("n1").signer.certificate
@@ -291,6 +323,7 @@ def test_rotation_includes_draining_worker_but_not_removed_one(
     cluster.stop("w2")
 
     assert start_rotation().missing.keys() == {"w2"}
+
     raftctl("n1", "node", "remove", "w2", "--force")
     rotate_key(raftctl)
     assert draining_worker.tls.trusted == read_join_file("n1").signer.certificate
@@ -312,6 +345,7 @@ def test_worker_with_updated_join_file_receives_new_certificate(
     start_rotation()
     cluster.stop("w1")
     assert advance_rotation().missing.keys() == {"w1"}
+
     raftctl("n1", "cluster", "update-join-file", "w1.join")
     cluster.run(accept_invitation(str(worker.config.data_dir), read_join_file("w1")))
     cluster.start_node("w1")
@@ -350,6 +384,7 @@ def test_rotation_restarts_if_key_is_lost_or_member_is_removed(
     cluster.stop("n2")
     assert start_rotation().missing.keys() == {"n2"}
 
+    # The new leader never received the first key, so it creates a second.
     first_signer = read_join_file("n1").signer
     cluster.start_node("n2")
     cluster.make_leader("n2")
@@ -358,6 +393,7 @@ def test_rotation_restarts_if_key_is_lost_or_member_is_removed(
     second_signer = read_join_file("n3").signer
     assert second_signer != first_signer
 
+    # The removed member knows both keys, so a third is needed.
     cluster.remove("n3")
     rotate_key(raftctl)
     assert read_join_file("n1").signer.keys.keys().isdisjoint({*first_signer.keys, *second_signer.keys})
@@ -369,10 +405,12 @@ def test_rotation_does_not_lock_out_copied_member_file(cluster: ThreadedCluster,
     assert result.code == ExitCode.ERROR
     assert "is a copy of a member's file" in result.err
     assert "key rotation is incomplete" in raftctl("copy", "doctor").out
+
+    # The copy can still invite an operator, who completes the rotation.
     assert raftctl("copy", "cluster", "invite", "me", "--role", "operator").code == ExitCode.OK
-    assert (
-        read_join_file("me").signing_certificates == read_join_file("n1").signing_certificates != CERTIFICATES
-    )
+    certificates = read_join_file("me").signing_certificates
+    assert certificates == read_join_file("n1").signing_certificates
+    assert certificates != CERTIFICATES
 
     rotate_key(raftctl, "me")
     assert raftctl("me", "status").code == ExitCode.OK
@@ -382,9 +420,13 @@ def test_rotation_does_not_lock_out_copied_member_file(cluster: ThreadedCluster,
 def test_rotation_reports_member_that_cannot_store_key(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     original_file = read_join_file("n2")
     join_file.write(Path("n2.join"), read_join_file("n1"), replace=True)
-    assert "it now belongs to member n1" in start_rotation().missing["n2"]
+
+    rotation = start_rotation()
+    assert "it now belongs to member n1" in rotation.missing["n2"]
     assert advance_rotation().missing
     assert read_join_file("n2").signer == OLD_SIGNER
+
+    # The rotation completes once n2 has its own file again.
     join_file.write(Path("n2.join"), original_file, replace=True)
     rotate_key(raftctl)
 
@@ -394,17 +436,21 @@ def test_clients_and_workers_reload_join_files(cluster: ThreadedCluster, raftctl
     worker = cluster.start_worker("w1")
     cluster.lose_node("w1")
     with Client(address="@n1.join") as member_client, Client(address="@anna.join") as viewer_client:
+        # The rotation updates a member's join file, so its client keeps working.
         member_client.status()
         rotate_key(raftctl)
         member_client.admin.set_settings({"max_queue": 7})
 
+        # Invited clients and lost workers are locked out until their files are updated.
         with pytest.raises(errors.Unavailable, match="signing key was rotated"):
             viewer_client.admin.settings(timeout=0.3)
 
-        cluster.run(worker.start(lambda error: pytest.fail(str(error)), lambda _: True))
+        cluster.run(worker.start(fatal=lambda error: pytest.fail(str(error)), is_up=lambda _: True))
         assert raftctl("n1", "cluster", "update-join-file", "anna.join", "w1.join").code == ExitCode.OK
         viewer_client.status()
-    wait_until(lambda: worker.serving.executor.attach.attached_to, 60, "the worker reattaches")
+    wait_until(lambda: worker.serving.executor.attach.attached_to, timeout_s=60, what="the worker reattaches")
+
+    # A member's file cannot be updated by hand.
     assert raftctl("n1", "cluster", "update-join-file", "n1.join").code == ExitCode.USAGE
 
 
@@ -417,6 +463,8 @@ def test_new_member_keeps_key_while_replaying_old_rotations(
     if from_snapshot:
         raftctl("n1", "raft", "snapshot", "n1")
     rotate_key(raftctl)
+
+    # Start n2 with a join file that has only the latest key.
     node = cluster.start_node("n2")
     cluster.stop("n2")
     join_file.write(

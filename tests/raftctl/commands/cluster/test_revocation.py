@@ -39,11 +39,11 @@ def _fast_revalidation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(authorization, "REVALIDATION_INTERVAL_S", 0.02)
 
 
-def call_as_worker(
+def worker_rpc_error(
     cluster: ThreadedCluster, worker: LocalNode, renew_key: bytes = b"", target: str = "n1"
 ) -> str:
     """Send an RPC as a worker (``IssueCertificate`` if it has a key to renew). Return the error, or "" on success."""
-    peer = PeerClient(worker, FaultTable(worker.name, None))
+    peer = PeerClient(worker, FaultTable(worker.name, file=None))
     node = cluster.nodes[target]
     if renew_key:
         method = ISSUE_CERTIFICATE
@@ -52,7 +52,9 @@ def call_as_worker(
         method = NODE_INFO
         request = b""
     try:
-        cluster.run(peer.unary(RemoteNode(target, 0, node.address), method, request, 20))
+        cluster.run(
+            peer.unary(RemoteNode(target, store_id=0, address=node.address), method, request, timeout=20)
+        )
     except RpcFailed as failure:
         return failure.error().message
     finally:
@@ -77,23 +79,27 @@ def expire_invitations(cluster: ThreadedCluster) -> None:
 
 def test_worker_cannot_obtain_certificate_for_another_store(cluster: ThreadedCluster) -> None:
     worker = cluster.start_worker("w1").serving.local
-    assert call_as_worker(cluster, worker, worker.tls.identity) == ""
-    assert "only its own certificate" in call_as_worker(cluster, worker, create_key())
+    assert worker_rpc_error(cluster, worker, renew_key=worker.tls.identity) == ""
+    assert "only its own certificate" in worker_rpc_error(cluster, worker, renew_key=create_key())
 
 
 def test_expired_invitation_admits_only_registered_workers(cluster: ThreadedCluster, cli: CliRunner) -> None:
     token = cluster.invite("prod", "worker").token
     worker = cluster.start_worker("w1", token).serving.local
     spare = make_unregistered_worker(cluster, token, create_key())
-    assert call_as_worker(cluster, spare) == ""
+    assert worker_rpc_error(cluster, spare) == ""
 
+    # Expiry locks out workers that have not registered.
     expire_invitations(cluster)
-    assert "its invitation expired" in call_as_worker(cluster, spare)
+    assert "its invitation expired" in worker_rpc_error(cluster, spare)
     with pytest.raises(Unauthenticated, match="admits no new workers"):
         make_unregistered_worker(cluster, token, create_key())
 
+    # The registered worker can still rejoin and renew its certificate.
     make_unregistered_worker(cluster, token, private_key(worker.tls.identity))
-    assert call_as_worker(cluster, worker, worker.tls.identity) == ""
+    assert worker_rpc_error(cluster, worker, renew_key=worker.tls.identity) == ""
+
+    # The invitation stays listed and can be revoked.
     assert cli("cluster", "invitations").out.split()[-4:] == ["prod", "worker", "expired", "w1"]
     assert "locked out: w1" in cli("cluster", "revoke", "prod", "--now").out
     assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
@@ -104,19 +110,27 @@ def test_graceful_revocation_lets_running_task_finish(cluster: ThreadedCluster, 
     cluster.submit()
     cluster.start_task("t1", on="w1")
 
+    # The worker drains, but keeps its access.
     assert "w1 (1 running)" in cli("cluster", "revoke", "for-w1").out
     assert "was revoked" in cli("node", "uncordon", "w1").err
     assert cli("node", "uncordon", "--all").code == 0
-    assert call_as_worker(cluster, worker, worker.tls.identity) == ""
+    assert worker_rpc_error(cluster, worker, renew_key=worker.tls.identity) == ""
 
     cluster.write_output("t1", b"final output")
     cluster.finish_task("t1")
     member = cluster.nodes["n1"].member
-    wait_until(lambda: cluster.call(lambda: member.output_replicas.get((1, 1))), 30, "the output replica")
+    task_and_attempt = (1, 1)
+
+    def get_replica() -> object:
+        return member.output_replicas.get(task_and_attempt)
+
+    wait_until(lambda: cluster.call(get_replica), timeout_s=30, what="the output replica")
+
+    # Once lost, it is locked out, even if a new invitation has the same name.
     cluster.invite("for-w1", "worker")
-    cluster.propose(NodeLost("w1", 1))
+    cluster.propose(NodeLost("w1", incarnation=1))
     assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
-    assert "was revoked" in call_as_worker(cluster, worker)
+    assert "was revoked" in worker_rpc_error(cluster, worker)
     assert cli("task", "logs", "t1").out.strip() == "final output"
 
 
@@ -137,31 +151,40 @@ def test_immediate_revocation_requeues_task_only_after_lease_expiry(
         assert "cluster revoke for-w1" in result.err
     assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
 
+    # Every member rejects the worker and its task's token, also after a leader change.
     cluster.make_leader("n2")
     for name in ("n1", "n2", "n3"):
-        assert call_as_worker(cluster, worker, target=name)
-        assert call_as_worker(cluster, worker, worker.tls.identity, target=name)
+        assert worker_rpc_error(cluster, worker, target=name)
+        assert worker_rpc_error(cluster, worker, renew_key=worker.tls.identity, target=name)
 
     with (
-        Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "prod")) as client,
+        Client(
+            Endpoints(cluster.endpoints.addresses, token=token, certificates=CERTIFICATES, cluster="prod")
+        ) as client,
         pytest.raises(Unauthenticated),
     ):
         client.submit(Submission("noop"))
     assert cluster.nodes["n2"].member.members.node("w1") is None, "members must stop contacting w1"
     assert cluster.tasks["t1"].state == pb.TASK_STATE_RUNNING
 
-    cluster.propose(NodeLost("w1", 1))
+    # The lease expires.
+    cluster.propose(NodeLost("w1", incarnation=1))
     assert cluster.tasks["t1"].state == pb.TASK_STATE_PENDING
 
 
 @pytest.mark.cluster(3)
 def test_lagging_member_does_not_treat_new_worker_as_revoked(cluster: ThreadedCluster) -> None:
     key = create_key()
-    subject = CertificateSubject(derive_store_id(public_key(key)), None, "a" * 32, cluster.index + 100)
-    identity = key + issue(get_signer(CLUSTER_ID), public_key(key), subject, datetime.now(UTC))
-    assert "does not know" in call_as_worker(
-        cluster, LocalNode(CLUSTER_ID, subject.store_id, "w1", TlsConfig(TRUSTED, identity))
+    subject = CertificateSubject(
+        derive_store_id(public_key(key)),
+        cluster_id=None,
+        invitation="a" * 32,
+        invited_index=cluster.index + 100,
     )
+    identity = key + issue(get_signer(CLUSTER_ID), public_key(key), subject, datetime.now(UTC))
+    worker = LocalNode(CLUSTER_ID, subject.store_id, "w1", TlsConfig(TRUSTED, identity))
+
+    assert "does not know" in worker_rpc_error(cluster, worker)
 
 
 def test_certificate_without_invitation_is_rejected(cluster: ThreadedCluster) -> None:
@@ -172,7 +195,7 @@ def test_certificate_without_invitation_is_rejected(cluster: ThreadedCluster) ->
         get_signer(CLUSTER_ID), public_key(key), CertificateSubject(store_id), datetime.now(UTC)
     )
     worker = LocalNode(CLUSTER_ID, store_id, "w1", TlsConfig(TRUSTED, identity))
-    assert "has no invitation" in call_as_worker(cluster, worker, key)
+    assert "has no invitation" in worker_rpc_error(cluster, worker, renew_key=key)
 
 
 def test_worker_name_leader_is_reserved(cluster: ThreadedCluster) -> None:
@@ -183,8 +206,8 @@ def test_worker_name_leader_is_reserved(cluster: ThreadedCluster) -> None:
     hello = pb.Hello(role="worker", slots=1, address="w:1", format=FORMAT, incarnation=2)
 
     async def attach() -> None:
-        peer = PeerClient(worker, FaultTable("leader", None))
-        leader = RemoteNode("n1", 0, cluster.nodes["n1"].address)
+        peer = PeerClient(worker, FaultTable("leader", file=None))
+        leader = RemoteNode("n1", store_id=0, address=cluster.nodes["n1"].address)
         async with peer.open(leader) as channel:
             messages = iter([pb.AttachUp(hello=hello)])
             await SchedulerStub(channel).Attach(messages, metadata=peer.metadata(leader)).read()
@@ -212,11 +235,13 @@ def test_revocation_lists_schedules_created_on_worker(
     cli: CliRunner, cluster: ThreadedCluster, command: str
 ) -> None:
     cluster.start_worker("w1")
-    cluster.submit(2)
+    cluster.submit(count=2)
     for task_id, node in (("t1", "n1"), ("t2", "w1")):
         token = cluster.start_task(task_id, on=node).credentials["RAFTCTL_TOKEN"]
-        with Client(Endpoints(cluster.endpoints.addresses, token, CERTIFICATES, "prod")) as client:
-            client.submit(Submission("noop", cron="0 0 29 2 *"))
+        with Client(
+            Endpoints(cluster.endpoints.addresses, token=token, certificates=CERTIFICATES, cluster="prod")
+        ) as client:
+            client.submit(Submission("noop", cron="0 0 29 2 *"))  # t3 from n1, t4 from w1
         cluster.finish_task(task_id)
 
     assert cli("task", "purge", "t2").code == 0

@@ -49,4 +49,5 @@ def test_unreachable_cluster_fails_startup(cli: CliRunner, cluster: ThreadedClus
 )
 def test_invalid_url_is_rejected(cli: CliRunner, url: str) -> None:
     result = cli("dashboard", "--url", url)
-    assert (result.code, result.out) == (ExitCode.USAGE, "")
+    assert result.code == ExitCode.USAGE
+    assert result.out == ""

@@ -22,6 +22,7 @@ from tests.raftctl.harness.cli_runner import CommandResult, Raftctl
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import eventually
 
+TIMEOUT_S = 30
 pytestmark = pytest.mark.cluster(3)
 
 
@@ -53,8 +54,12 @@ def test_freeze_thaw_and_kill(raftctl: Raftctl) -> None:
     assert raftctl("node", "freeze", "n2,n3").out == "froze n2, n3\n"
     assert raftctl("node", "thaw", "n2", "n3").out == "thawed n2, n3\n"
     assert raftctl("node", "thaw", "n2").out == "n2: not frozen\n"
+
     assert raftctl("kill", "leader").out == "killed n1\n"
-    assert raftctl("node", "kill", "n1", "n2") == CommandResult(0, "killed n2\n", "n1: already down\n")
+    assert raftctl("node", "kill", "n1", "n2") == CommandResult(
+        code=0, out="killed n2\n", err="n1: already down\n"
+    )
+
     rows = raftctl("node", "list", "-o", "json").json()
     assert [row["process"] for row in rows] == ["down", "down", "running"]
 
@@ -86,16 +91,25 @@ def test_undoing_fault_on_former_leader_requires_its_name(
 
 
 def test_partition_and_heal(raftctl: Raftctl) -> None:
-    assert raftctl("partition", "n1", "n2,n3") == CommandResult(0, "partitioned: n1 | n2 n3\n", "")
+    assert raftctl("partition", "n1", "n2,n3") == CommandResult(
+        code=0, out="partitioned: n1 | n2 n3\n", err=""
+    )
+
+    # --add keeps the existing partition.
     result = raftctl("partition", "--add", "n2", "-o", "json")
     assert result.json()["groups"] == [["n1"], ["n2"], ["n3"]]
-    assert len(result.json()["blocked_links"]) == 6
+    assert len(result.json()["blocked_links"]) == 6  # three pairs, in both directions
     assert "no group has a majority" in result.err
+
+    # Healing one node restores only its links.
     assert raftctl("heal", "n2").out == "healed; cut: n1 <-> n3\n"
+
+    # Without --add, a partition replaces the previous one.
     assert raftctl("partition", "n3").out == "partitioned: n1 n2 | n3\n"
     assert raftctl("heal").out == "healed; no partitions\n"
     assert raftctl("heal").out == "no partitions\n"
 
+    # A one-way cut works while another node is down.
     raftctl("kill", "n2")
     assert raftctl("partition", "--one-way", "leader", "n3").out == "cut: n1 -> n3  (unreachable: n2)\n"
 
@@ -104,6 +118,7 @@ def test_invalid_node_names_have_no_effect(raftctl: Raftctl, directory: ClusterD
     """An empty name usually comes from a shell variable that is not set. It must not select all nodes."""
     raftctl("partition", "--add", "n3")
     before = directory.read_partitions()
+
     for argv in (
         ("heal", ""),
         ("kill", "n1", ""),
@@ -119,6 +134,7 @@ def test_invalid_node_names_have_no_effect(raftctl: Raftctl, directory: ClusterD
     assert raftctl("partition", "n1", "n9").code == ExitCode.NOT_FOUND
     assert "try: one of: n1, n2, n3, leader\n" in raftctl("kill", "n1", "n4").err
     assert "try: raftctl cancel t1, " in raftctl("kill", "t1").err
+
     assert directory.read_partitions() == before
     assert directory.unavailable_nodes() == {}
 
@@ -145,9 +161,11 @@ def test_node_logs_prints_whole_file_or_tail(raftctl: Raftctl, directory: Cluste
 async def test_follow_log_survives_rotation(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "raftd.log"
     path.write_text("one\ntwo\n")
+
     follower = asyncio.create_task(follow_log(path, len("one\n")))
-    assert await eventually(lambda: capsys.readouterr().out, 30, "the rest of the file") == "two\n"
+    assert await eventually(lambda: capsys.readouterr().out, TIMEOUT_S, "the rest of the file") == "two\n"
+
     path.rename(tmp_path / "raftd.log.1")
     path.write_text("three\n")
-    assert await eventually(lambda: capsys.readouterr().out, 30, "the new file") == "three\n"
+    assert await eventually(lambda: capsys.readouterr().out, TIMEOUT_S, "the new file") == "three\n"
     follower.cancel()

@@ -11,8 +11,12 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 def test_cordon_and_uncordon(cli: CliRunner) -> None:
     stdout = cli("node", "cordon", "leader,n2", "n1").out
     assert [line.split()[0] for line in stdout.splitlines()] == ["n1", "n2"]
+
+    # Uncordoning the leader twice suggests the node that is still cordoned.
     assert "n1 accepts new tasks" in cli("node", "uncordon", "leader").out
     assert "try: raftctl node uncordon n2" in cli("node", "uncordon", "leader").err
+
+    # The command requires node names or --all.
     assert "n2 and new nodes" in cli("node", "uncordon", "--all").out
     assert cli("node", "uncordon").code == ExitCode.USAGE
 
@@ -20,6 +24,7 @@ def test_cordon_and_uncordon(cli: CliRunner) -> None:
 def test_drain_waits_for_running_tasks_until_deadline(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.start_task("t1")
+
     assert cli("node", "drain", "n1", "--no-wait").out == "n1 is draining: 1 task left\n"
     assert cli("node", "drain", "n1", "--deadline", "1ms").out == "n1 is drained\n"
 
@@ -27,6 +32,7 @@ def test_drain_waits_for_running_tasks_until_deadline(cli: CliRunner, cluster: T
 def test_drain_continues_after_command_timeout(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.start_task("t1")
+
     result = cli("node", "drain", "leader", "--timeout", "1s")
     assert result.code == ExitCode.WAIT_TIMED_OUT
     assert result.err.count("t1") == 1, "the running task must be listed once"

@@ -61,21 +61,25 @@ def list_nodes() -> list[str]:
 
 @pytest.mark.ci
 def test_failed_add_deletes_node_only_if_outcome_is_known(raftctl: Raftctl) -> None:
+    # A rejected node is deleted.
     with inject_admin_error(admin_steps.add_member, errors.InvalidChange("no"), has_effect=False):
         assert raftctl("node add").code == ExitCode.REJECTED
     assert list_nodes() == ["n1"]
 
+    # A node that may have been added is kept.
     with inject_admin_error(admin_steps.add_member, errors.OutcomeUnknown("n1 was lost"), has_effect=False):
         assert raftctl("node add --learner").err.endswith("try: raftctl node add --learner\n")
     assert list_nodes() == ["n1", "n2"]
 
     with inject_admin_error(admin_steps.add_member, errors.NoLeader("no leader"), has_effect=False):
         assert raftctl("node add n2").code == ExitCode.UNAVAILABLE
-    assert list_nodes() == ["n1", "n2"], "the earlier request may still arrive"
+    assert list_nodes() == ["n1", "n2"]  # the earlier request may still arrive
 
     with inject_admin_error(diagnostics.probe_nodes, errors.PermissionDenied("no"), has_effect=False):
         assert raftctl("node add n3 --learner").code != ExitCode.OK
-    assert list_nodes() == ["n1", "n2", "n3"], "n3 was added before the error"
+    assert list_nodes() == ["n1", "n2", "n3"]  # n3 was added before the error
+
+    # The node that never joined can be removed explicitly.
     assert raftctl("node remove n2").out == "removed n2; voter: n1\n"
     assert list_nodes() == ["n1", "n3"]
 
@@ -86,6 +90,8 @@ def test_replace_and_remove_resume_after_lost_response(raftctl: Raftctl) -> None
         assert raftctl("node replace leader").err.endswith("try: raftctl node replace n1\n")
     assert raftctl("node replace leader").out.startswith("added n2 in place of n1 as a voter in ")
     assert list_nodes() == ["n2"]
+
+    # An interrupted removal keeps the node until the command is repeated.
     assert raftctl("node add n3 --learner").code == ExitCode.OK
 
     with inject_admin_error(admin_steps.remove_member, KeyboardInterrupt(), has_effect=True):
@@ -96,6 +102,8 @@ def test_replace_and_remove_resume_after_lost_response(raftctl: Raftctl) -> None
 
     data_dir = raftctl("node remove n3 --keep-data -o json").json()["data_dir"]
     assert (Path(data_dir) / "data").exists()
+
+    # Names in use, including that of the kept data, and invalid arguments change nothing.
     for line, code in (
         ("add n2", ExitCode.REJECTED),
         ("add n3", ExitCode.REJECTED),

@@ -10,7 +10,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.support.ports import free_port
 
-LOST_RESPONSE = Failure("", after_applying=True)
+LOST_RESPONSE = Failure(code="", after_applying=True)
 
 
 @pytest.fixture(autouse=True)
@@ -28,6 +28,7 @@ def test_add_prints_start_command_and_waits_for_node(cli: CliRunner, cluster: Th
     assert f"try: raftctl node add n4 --advertise {address}" in result.err
     assert cluster.rpc_count("AddMember") == 0
 
+    # A worker gets the shared join file.
     result = cli("node", "add", "w1", "--worker", "--timeout", "1s")
     assert result.code == ExitCode.WAIT_TIMED_OUT
     assert "\n  raftd run --join-file workers.join --name w1\n" in result.err
@@ -38,30 +39,43 @@ def test_add_is_idempotent_after_lost_response(cli: CliRunner, cluster: Threaded
     cluster.nodes["n1"].failures["AddMember"] = [LOST_RESPONSE]
     result = cli("node", "add", "n2", "--advertise", node.address)
     assert result.code == ExitCode.UNAVAILABLE
-    assert "raftd run" not in result.err, "the node is already running"
+    assert "raftd run" not in result.err  # the node is already running
     assert f"try: raftctl node add n2 --advertise {node.address}\n" in result.err
 
+    # The repeated command finds the member and appends no log entry.
     report = cli("node", "add", "n2", "--advertise", node.address, "-o", "json").json()
-    assert (report["store_id"], report["index"], report["voters"]) == (node.store_id, None, ["n1", "n2"])
+    assert report["store_id"] == node.store_id
+    assert report["index"] is None
+    assert report["voters"] == ["n1", "n2"]
     assert cluster.rpc_count("AddMember") == 1
 
 
 def test_add_and_promote_learner(cli: CliRunner, cluster: ThreadedCluster) -> None:
-    stdout = cli("node", "add", "n2", "--learner", "--advertise", cluster.start_node("n2").address).out
+    address = cluster.start_node("n2").address
+
+    stdout = cli("node", "add", "n2", "--learner", "--advertise", address).out
     assert stdout.startswith("added n2 as a learner in ")
     assert stdout.endswith("; voter: n1\n")
+
     result = cli("node", "promote", "n2")
     assert "voters: n1, n2" in result.out
     assert "2 voters survive the loss of 0" in result.err
+
+    # A second promotion has no effect.
     assert cli("node", "promote", "n2").out == "n2 is already a voter\n"
     assert cli("node", "promote", "n2", "-o", "json").json()["promoted"] == []
 
 
 def test_replacing_only_member_is_idempotent(cli: CliRunner, cluster: ThreadedCluster) -> None:
-    argv = ("node", "replace", "leader", "n2", "--advertise", cluster.start_node("n2").address, "-o", "json")
+    address = cluster.start_node("n2").address
+    argv = ("node", "replace", "leader", "n2", "--advertise", address, "-o", "json")
+
     report = cli(*argv).json()
-    assert (report["replaced"], report["voters"]) == ("n1", ["n2"])
-    assert cli(*argv).json()["voters"] == ["n2"]
+    assert report["replaced"] == "n1"
+    assert report["voters"] == ["n2"]
+
+    repeated_report = cli(*argv).json()
+    assert repeated_report["voters"] == ["n2"]
     assert cli("node", "replace", "n1", "n3").code == ExitCode.NOT_FOUND
 
 
@@ -79,6 +93,7 @@ def test_unknown_removal_outcome_suggests_retry_by_name(cli: CliRunner, cluster:
     result = cli("node", "remove", "leader")
     assert result.code == ExitCode.UNAVAILABLE
     assert "try: raftctl node remove n1" in result.err
+
     assert "voters: n2, n3" in cli("node", "remove", "n1").out
 
 
@@ -98,6 +113,7 @@ def test_remove_requires_force_if_quorum_would_be_lost(cli: CliRunner, cluster: 
     assert "quorum" in result.err
     assert "start n3" in result.err
     assert "--force" in result.err
+
     assert cli("node", "remove", "n2", "--force", "-q").out == "n2\n"
 
 
@@ -105,6 +121,7 @@ def test_only_stopped_worker_can_be_removed(cli: CliRunner, cluster: ThreadedClu
     cluster.start_worker("w1")
     assert cli("node", "add", "w1", "--worker").out.startswith("added w1 as a worker in ")
     assert "the worker w1 is running at " in cli("node", "remove", "w1").err
+
     cluster.lose_node("w1")
     assert cli("node", "remove", "w1").out == "removed w1; voter: n1\n"
     assert cli("node", "remove", "w1").code == ExitCode.NOT_FOUND
@@ -136,9 +153,16 @@ def test_output_survives_replacing_all_members(cli: CliRunner, cluster: Threaded
     cluster.write_output("t1", b"printed\n")
     cluster.finish_task("t1")
     address = cluster.start_node("n4").address
-    for argv in (("remove", "n3"), ("replace", "n1", "n4", "--advertise", address), ("remove", "n2")):
-        assert cli("node", *argv, "-o", "json").json()["under_replicated_outputs"] == 0
-        cluster.stop(argv[1])
+
+    for verb, name, *options in (
+        ("remove", "n3"),
+        ("replace", "n1", "n4", "--advertise", address),
+        ("remove", "n2"),
+    ):
+        report = cli("node", verb, name, *options, "-o", "json").json()
+        assert report["under_replicated_outputs"] == 0
+        cluster.stop(name)
+
     assert cli("logs", "t1", "--address", address).out == "printed\n"
 
 
@@ -149,6 +173,7 @@ def test_removing_leader_reports_failed_output_handover(cli: CliRunner, cluster:
     cluster.submit()
     cluster.write_output("t1", b"printed\n")
     cluster.finish_task("t1")
+
     result = cli("node", "remove", "n1")
     assert result.code == 0
     assert "n1 could not hand over the output of up to 1 " in result.err

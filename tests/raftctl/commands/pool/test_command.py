@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import grpc
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 
 from raftctl.client.models import NodeRow
 from raftctl.commands.pool import engines
-from raftctl.commands.pool.core import Plan, Pool
+from raftctl.commands.pool.core import MAX_FAILURES, MAX_PENDING, Plan, Pool
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cli_runner import CliRunner, CommandResult
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -26,33 +27,73 @@ RUNNING = False
 
 def make_worker(ticket: str = "", *, free: int = 0, pool: str = "cpu") -> NodeRow:
     labels = {"pool": pool, "ticket": ticket}
-    return NodeRow("w", "1", "worker", "", "up", "ready", "", None, 1, 4, free, ("shell",), 0, True, labels)
+    return NodeRow(
+        name="w",
+        store_id="1",
+        role="worker",
+        raft_role="",
+        health="up",
+        eligibility="ready",
+        address="",
+        pid=None,
+        incarnation=1,
+        slots=4,
+        slots_free=free,
+        kinds=("shell",),
+        since_contact_ms=0,
+        reachable=True,
+        labels=labels,
+    )
 
 
 def make_pool(*nodes: NodeRow, max_workers: int = 10) -> Pool:
     pool = Pool("cpu", max_workers, poll_interval_s=10)
-    pool.observe_nodes(nodes, 0)
+    pool.observe_nodes(nodes, now_s=0)
     return pool
 
 
 @pytest.mark.parametrize(
     ("allocations", "nodes", "missing", "plan"),
     [
-        ({}, [], 2, Plan(2)),
-        ({"1": PENDING, "2": RUNNING}, [], 2, Plan()),  # their workers have not joined yet
-        ({"1": RUNNING}, [make_worker()], 2, Plan(2)),
-        ({"1": RUNNING}, [make_worker(pool="other")], 2, Plan(1)),
-        ({"1": RUNNING}, [make_worker(free=4)], 1, Plan()),  # an idle worker means that the task does not fit
-        ({"1": RUNNING}, [replace(make_worker(free=4), restart_required=True)], 1, Plan(1)),
-        ({"1": PENDING}, [], 30, Plan(3)),
-        (dict.fromkeys("123456789", RUNNING), [], 30, Plan(1)),
-        ({}, [make_worker()] * 10, 30, Plan()),  # the listing omits running workers
-        ({"1": PENDING, "2": RUNNING}, [], 0, Plan(cancel=("1",))),
-        ({"1": PENDING, "2": RUNNING}, [make_worker()], 0, Plan(cancel=("1",))),
-        ({"1": PENDING}, [make_worker()], 0, Plan()),  # the listing is stale
+        pytest.param({}, [], 2, Plan(submit=2), id="empty pool"),
+        pytest.param({"1": PENDING, "2": RUNNING}, [], 2, Plan(), id="workers have not joined yet"),
+        pytest.param({"1": RUNNING}, [make_worker()], 2, Plan(submit=2), id="busy worker"),
+        pytest.param(
+            {"1": RUNNING}, [make_worker(pool="other")], 2, Plan(submit=1), id="worker of another pool"
+        ),
+        pytest.param({"1": RUNNING}, [make_worker(free=4)], 1, Plan(), id="task does not fit idle worker"),
+        pytest.param(
+            {"1": RUNNING},
+            [replace(make_worker(free=4), restart_required=True)],
+            1,
+            Plan(submit=1),
+            id="idle worker needs restart",
+        ),
+        pytest.param({"1": PENDING}, [], 30, Plan(submit=MAX_PENDING - 1), id="pending limit"),
+        pytest.param(dict.fromkeys("123456789", RUNNING), [], 30, Plan(submit=1), id="pool size limit"),
+        pytest.param({}, [make_worker()] * 10, 30, Plan(), id="listing omits running workers"),
+        pytest.param(
+            {"1": PENDING, "2": RUNNING}, [], 0, Plan(cancel=("1",)), id="no demand before worker joins"
+        ),
+        pytest.param(
+            {"1": PENDING, "2": RUNNING},
+            [make_worker()],
+            0,
+            Plan(cancel=("1",)),
+            id="no demand after worker joins",
+        ),
+        pytest.param({"1": PENDING}, [make_worker()], 0, Plan(), id="stale listing"),
         # A task blocked on a child has released its slot, but still holds the GPU or the memory.
-        ({"1": RUNNING}, [replace(make_worker(free=4), gpus=1)], 1, Plan(1)),
-        ({"1": RUNNING}, [replace(make_worker(free=4), memory_mib=9, memory_free_mib=1)], 1, Plan(1)),
+        pytest.param(
+            {"1": RUNNING}, [replace(make_worker(free=4), gpus=1)], 1, Plan(submit=1), id="GPU in use"
+        ),
+        pytest.param(
+            {"1": RUNNING},
+            [replace(make_worker(free=4), memory_mib=9, memory_free_mib=1)],
+            1,
+            Plan(submit=1),
+            id="memory in use",
+        ),
     ],
 )
 def test_plan_requests_only_missing_capacity(
@@ -63,60 +104,67 @@ def test_plan_requests_only_missing_capacity(
 
 def test_worker_needing_restart_is_not_a_failed_allocation() -> None:
     pool = make_pool()
-    pool.record_submitted("1", "ticket")
-    pool.observe_nodes([replace(make_worker("ticket", free=4), restart_required=True)], 10)
-    pool.plan({}, 1)
+    pool.record_submitted("1", ticket="ticket")
+    pool.observe_nodes([replace(make_worker("ticket", free=4), restart_required=True)], now_s=10)
+    pool.plan(allocations={}, demand=1)
     assert not pool.failed
 
 
 def test_pool_aborts_after_three_consecutive_failed_allocations() -> None:
     pool = make_pool()
-    for allocation in "12345":
+    for allocation in ("1", "2", "3", "4", "5"):
         pool.record_submitted(allocation, f"ticket-{allocation}")
-        if allocation == "3":
-            pool.observe_nodes([replace(make_worker("ticket-3"), health="lost")], 10)
-        assert pool.plan({}, 1) == Plan(1)
+        if allocation == "3":  # its worker joins, which resets the failure count
+            pool.observe_nodes([replace(make_worker("ticket-3"), health="lost")], now_s=10)
+        assert pool.plan(allocations={}, demand=1) == Plan(submit=1)
 
-    pool.record_submitted("6", "ticket-6")
-    assert pool.plan({"7": PENDING}, 5) == Plan(cancel=("7",))
-    assert (pool.should_abort, [*pool.failed]) == (True, ["4", "5", "6"])
+    pool.record_submitted("6", ticket="ticket-6")
+    assert pool.plan(allocations={"7": PENDING}, demand=5) == Plan(cancel=("7",))
+    assert pool.should_abort
+    assert list(pool.failed) == ["4", "5", "6"]
 
 
 @pytest.mark.parametrize(
     ("free", "waiting_later", "should_abort"),
-    [(4, {"t1", "t2"}, True), (3, {"t1"}, False), (4, {"t2"}, False)],
+    [
+        pytest.param(4, {"t1", "t2"}, True, id="idle while the task waits"),
+        pytest.param(3, {"t1"}, False, id="worker is in use"),
+        pytest.param(4, {"t2"}, False, id="another task waits"),
+    ],
 )
 def test_pool_aborts_if_workers_idle_while_task_is_pending(
     free: int, waiting_later: set[str], should_abort: bool
 ) -> None:
     pool = make_pool()
-    for allocation in "123":
-        assert pool.plan({}, 1, {"t1"}) == Plan(1)
+    for allocation in ("1", "2", "3"):
+        assert pool.plan(allocations={}, demand=1, task_ids={"t1"}) == Plan(submit=1)
         pool.record_submitted(allocation, allocation)
-        pool.observe_nodes([make_worker(allocation, free=free)], 0)
-        pool.plan({allocation: RUNNING}, 1, waiting_later)
-        pool.observe_nodes([], 0)
-    pool.plan({}, 1, {"t1"})
+        pool.observe_nodes([make_worker(allocation, free=free)], now_s=0)
+        pool.plan(allocations={allocation: RUNNING}, demand=1, task_ids=waiting_later)
+        pool.observe_nodes([], now_s=0)
+    pool.plan(allocations={}, demand=1, task_ids={"t1"})
     assert pool.should_abort == should_abort
 
 
 def test_cancelled_or_unobserved_allocations_are_not_failures() -> None:
     pool = make_pool()
-    pool.record_submitted("1", "a")
+    pool.record_submitted("1", ticket="a")
     pool.record_cancelled("1")
-    pool.plan({}, 0)
-    pool.record_submitted("2", "b")
-    pool.observe_nodes([], 3600)
-    pool.plan({}, 0)
+    pool.plan(allocations={}, demand=0)
+
+    # After a long gap between polls, a worker may have come and gone unobserved.
+    pool.record_submitted("2", ticket="b")
+    pool.observe_nodes([], now_s=3600)
+    pool.plan(allocations={}, demand=0)
     assert not pool.failed
 
 
 @pytest.mark.parametrize(
     ("options", "minutes"),
     [
-        ("--time=8:00:00", 480),
+        ("--time=8:00:00", 8 * 60),
         ("-p main -t 90", 90),
-        ("--time 1-12", 2160),
+        ("--time 1-12", (24 + 12) * 60),
         ("-t5 --time=2:30", 2.5),
         ("--time-min=5 --time=UNLIMITED", 0),
     ],
@@ -129,7 +177,11 @@ class FakeEngine:
     """A fake batch engine. The file `queue` is its queue, and `script-ID` holds each submitted script."""
 
     SUBMIT = (
-        'n=$(($(ls | grep -c script-) + 1)); cat >script-$n; env >env; echo "$n PENDING" >>queue; echo $n'
+        "n=$(($(ls | grep -c script-) + 1)); "  # the next allocation id
+        "cat >script-$n; "
+        "env >env; "
+        'echo "$n PENDING" >>queue; '
+        "echo $n"
     )
 
     def __init__(self, cli: CliRunner, cluster: ThreadedCluster) -> None:
@@ -171,10 +223,13 @@ def engine(
 def test_restarted_pool_adopts_allocations_and_cancels_surplus(
     engine: FakeEngine, cluster: ThreadedCluster, cli: CliRunner
 ) -> None:
-    cluster.submit(5)
+    cluster.submit(count=5)
+
+    # Five tasks need two workers with four slots. The second run submits no more.
     for _ in range(2):
         assert "stopped by test" in engine.run("--slots", "4").err
         assert engine.submit_count == 2
+
     cli("cancel", *cluster.tasks)
     engine.run("--slots", "4")
     assert Path("cancelled").read_text().split() == ["1", "2"]
@@ -184,7 +239,10 @@ def test_unsatisfiable_tasks_request_no_allocation(engine: FakeEngine, cluster: 
     cluster.submit(require=(("zone", "b"),))
     cluster.submit(slots=2)
     cluster.submit(run_timeout_ms=3_600_000)
-    assert engine.run("--label", "zone=a", "--", "--time=60").err.count("t1") == 1
+
+    result = engine.run("--label", "zone=a", "--", "--time=60")
+
+    assert result.err.count("t1") == 1
     assert engine.submit_count == 0
 
 
@@ -192,6 +250,8 @@ def test_worker_script_has_options_but_no_pool_variables(
     engine: FakeEngine, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.submit()
+
+    # A member's join file must not be given to workers.
     assert engine.run("--worker-file", cluster.write_join_file(Path("n1.join"))).code == ExitCode.USAGE
 
     pool_variables = [
@@ -204,6 +264,7 @@ def test_worker_script_has_options_but_no_pool_variables(
     for name in (*pool_variables, "SLURM_CONF"):
         monkeypatch.setenv(name, "1")
     engine.run("--mem", "2G", "--gpus", "2", "--label", "a=b c", "--time-limit", "1h", rounds=1)
+
     script = Path("script-1").read_text()
     for part in (
         "--job-name=raft-cpu ",  # also if --submit is a wrapper of sbatch
@@ -242,16 +303,20 @@ def test_worker_environment_excludes_secrets(
         monkeypatch.setenv(name, value)
 
     Path("python").symlink_to(sys.executable)  # a shebang path cannot contain spaces
-    Path("raftd").write_text(
-        "#!./python\nimport json, os\nprint(json.dumps([os.getppid(), dict(os.environ)]))"
-    )
+    fake_raftd = """\
+        #!./python
+        import json, os
+        print(json.dumps([os.getppid(), dict(os.environ)]))
+    """
+    Path("raftd").write_text(textwrap.dedent(fake_raftd))
     monkeypatch.setattr(sys, "executable", str(Path("python").absolute()))  # the script finds raftd beside it
 
     cluster.submit()
     engine.run("--inherit-env", "HF_*", rounds=1)
-    assert "AWS_SECRET_ACCESS_KEY=hunter2" in Path("env").read_text(), "the submit command keeps secrets"
+    assert "AWS_SECRET_ACCESS_KEY=hunter2" in Path("env").read_text()  # the submit command keeps secrets
     assert "hunter2" not in Path("script-1").read_text()
 
+    # Run the script as the batch engine would.
     for file in ("raftd", "script-1"):
         Path(file).chmod(0o755)
     stdout = subprocess.check_output([*interpreter, "./script-1"], env=os.environ | job_env, text=True)
@@ -260,7 +325,7 @@ def test_worker_environment_excludes_secrets(
     assert variables.items() >= (allowed_env | job_env | {"HOME": os.environ["HOME"]}).items()
     if not interpreter:
         assert "BASH_FUNC_module%%" in variables
-    assert parent_pid == os.getpid(), "no parent shell may retain the secrets"
+    assert parent_pid == os.getpid()  # no parent shell may retain the secrets
 
 
 def test_sbatch_export_requires_inherit_env(engine: FakeEngine, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -279,16 +344,25 @@ def test_unrelated_jobs_with_pool_name_are_not_cancelled(engine: FakeEngine) -> 
 def test_engine_failures_back_off_exponentially(engine: FakeEngine, cluster: ThreadedCluster) -> None:
     cluster.submit()
     Path("queue").write_text("7 PENDING\n")
-    flaky_list = (
-        "{ echo >>tries; [ $(wc -l <tries) -gt 3 ] || { echo no response >&2; exit 1; }; cat queue; } | cat"
-    )
+    fail_three_times = """
+        echo >>tries
+        if [ $(wc -l <tries) -le 3 ]; then
+            echo no response >&2
+            exit 1
+        fi
+        cat queue
+    """
+    Path("list.sh").write_text(textwrap.dedent(fail_three_times))
+    flaky_list = "sh list.sh | cat"  # the pipeline must not hide the failure
 
     result = engine.run(list_command=flaky_list)
     assert re.findall(r": no response; .* in (\d+)ms", result.err) == ["2", "4", "8"]
     assert engine.submit_count == 0, "a failed listing must not count as empty"
 
+    # Failed submissions back off in the same way.
     Path("queue").write_text("")
-    assert re.findall(r": full; .* in (\d+)ms", engine.run(submit="echo full; false").err) == ["2", "4", "8"]
+    result = engine.run(submit="echo full; false")
+    assert re.findall(r": full; .* in (\d+)ms", result.err) == ["2", "4", "8"]
 
 
 def test_hanging_engine_command_times_out(engine: FakeEngine, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -300,7 +374,8 @@ def test_pool_reports_error_of_workers_that_never_join(engine: FakeEngine, clust
     cluster.submit()
     Path("raft-cpu-3.out").write_text("error: the invitation has expired\n")
     result = engine.run(list_command="true", rounds=9)
-    assert (result.code, engine.submit_count) == (ExitCode.ERROR, 3)
+    assert result.code == ExitCode.ERROR
+    assert engine.submit_count == MAX_FAILURES
     assert "the invitation has expired" in result.err
     assert "cpu-3.out" in result.err
 
@@ -316,17 +391,24 @@ def test_missing_worker_output_suggests_shared_directory(
 def test_engine_validates_options_before_submitting(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster.submit(2)
-    Path("kubectl").write_text(
-        '#!/bin/sh\ncase "$*" in *get*) ;; -n\\ a*--dry-run=server) ;; *) echo no namespace >&2; exit 1;; esac'
-    )
+    cluster.submit(count=2)
+    fake_kubectl = """\
+        #!/bin/sh
+        case "$*" in
+            *get*) ;;
+            "-n a"*--dry-run=server) ;;
+            *) echo no namespace >&2; exit 1 ;;
+        esac
+    """
+    Path("kubectl").write_text(textwrap.dedent(fake_kubectl))
     Path("kubectl").chmod(0o755)
     monkeypatch.setenv("PATH", f"{Path.cwd()}:{os.environ['PATH']}")
     argv = ("pool", "kubernetes", "cpu", "--max", "5", "--image", "raft")
 
     plan = cli(*argv, "--dry-run", "-o", "json", "--", "-n", "a").json()
     assert plan["submit"] == 2
-    assert json.loads(plan["input"])["spec"]["template"]["spec"]["securityContext"]["runAsNonRoot"]
+    pod_spec = json.loads(plan["input"])["spec"]["template"]["spec"]
+    assert pod_spec["securityContext"]["runAsNonRoot"]
 
     result = cli(*argv, "--", "-n", "b")
     assert result.code == ExitCode.USAGE

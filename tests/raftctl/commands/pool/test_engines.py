@@ -18,4 +18,17 @@ from raftctl.commands.pool.engines import SLURM, EngineClient, WorkerSpec
 )
 async def test_allocation_id_is_parsed_despite_site_notices(stdout: str, expected: str) -> None:
     client = EngineClient(replace(SLURM, submit="echo {options}"), "cpu", [stdout])
-    assert await client.submit(WorkerSpec("cpu", "workers.join", 1, 0, 0, {}, 0, 0)) == expected
+    worker = WorkerSpec(
+        pool="cpu",
+        file="workers.join",
+        slots=1,
+        memory_mib=0,
+        gpus=0,
+        labels={},
+        idle_timeout_ms=0,
+        time_limit_ms=0,
+    )
+
+    allocation_id = await client.submit(worker)
+
+    assert allocation_id == expected

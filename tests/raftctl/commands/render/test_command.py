@@ -15,7 +15,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.terminal import on_terminal
 from tests.support.waiting import wait_until
 
-FRAME = FrameSpec(16, 2, 2, 1)
+FRAME = FrameSpec(width=16, height=2, tiles_x=2, tiles_y=1)
 ARGS = ("--tiles", "2x1", "--width", "16", "--height", "2")
 RENDER = ("render", *ARGS, "--request-id", "frame")
 SCENE = '<scene version="3.0.0"><integrator type="path"/><sensor type="perspective"/></scene>'
@@ -29,16 +29,20 @@ def _environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr("locale.getencoding", lambda: "UTF-8")
 
 
-def finish_tiles(cluster: ThreadedCluster, *numbers: int) -> None:
-    for number in numbers:
+def finish_tiles(cluster: ThreadedCluster, tiles: list[int]) -> None:
+    for number in tiles:
         cluster.finish_task(f"t{number + 1}", blob=tile_bytes(FRAME, number))
 
 
 def test_detach_hint_writes_the_same_image_as_render(cli: CliRunner, cluster: ThreadedCluster) -> None:
     hint = cli(*RENDER, "-d", "-o", "it's a.png").err
-    finish_tiles(cluster, 1, 0)
-    for command in hint[hint.index("raftctl wait") :].split("&&"):
-        assert cli(*shlex.split(command)[1:]).code == 0
+    finish_tiles(cluster, tiles=[1, 0])
+
+    suggested_commands = hint[hint.index("raftctl wait") :].split("&&")
+    for command in suggested_commands:
+        _program, *argv = shlex.split(command)
+        assert cli(*argv).code == 0
+
     assert cli(*RENDER).code == 0
     assert Path("it's a.png").read_bytes() == Path("render.png").read_bytes()
 
@@ -51,26 +55,34 @@ def test_result_writes_nothing_while_tiles_are_missing(cli: CliRunner, cluster: 
         assert "1 of 2 tiles" in result.err
         assert text in result.err
 
+    # A tile is pending.
     cli(*RENDER, "-d")
-    finish_tiles(cluster, 0)
+    finish_tiles(cluster, tiles=[0])
     assert_missing(ExitCode.ERROR, "raftctl wait j1")
+
+    # It fails.
     cluster.finish_task("t2", pb.TASK_STATE_FAILED, reason="no light")
     assert_missing(ExitCode.TASK_FAILED, "raftctl retry j1")
-    cli("retry", "j1")
-    cluster.finish_task("t2", blob=tile_bytes(FRAME, 1))
 
+    # A retry completes the frame.
+    cli("retry", "j1")
+    cluster.finish_task("t2", blob=tile_bytes(FRAME, number=1))
     assert cli("result", "j1", "-o", "b.png").code == 0
+
+    # The other tile is purged.
     assert cli("task", "purge", "t1").code == 0
     assert_missing(ExitCode.ERROR, "deleted")
 
 
 def test_tile_result_rejects_unsupported_image_suffix(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli(*RENDER, "-d")
-    finish_tiles(cluster, 0)
+    finish_tiles(cluster, tiles=[0])
     assert cli("result", "t1", "-o", "a.JPG").code == ExitCode.USAGE
     assert not Path("a.JPG").exists()
+
+    # A suffix that is no image format gets the raw tile.
     cli("result", "t1", "-o", "a.bin")
-    assert Path("a.bin").read_bytes() == tile_bytes(FRAME, 0)
+    assert Path("a.bin").read_bytes() == tile_bytes(FRAME, number=0)
 
 
 @pytest.mark.parametrize("flags", [(), ("-o", "json")])
@@ -78,7 +90,7 @@ def test_tile_result_is_written_as_image(
     cli: CliRunner, cluster: ThreadedCluster, flags: tuple[str, ...]
 ) -> None:
     cli(*RENDER, "-d")
-    finish_tiles(cluster, 0)
+    finish_tiles(cluster, tiles=[0])
     assert cli("result", "t1", "-o", "a.PNG", *flags).code == 0
     assert Path("a.PNG").read_bytes().startswith(b"\x89PNG")
 
@@ -90,6 +102,7 @@ def test_other_results_are_not_mistaken_for_tiles(
     cluster.finish_task("t1", blob=b"RAFTTILE is the magic")
     assert cli("result", "t1", "-o", "a.jpg").code == 0
     assert Path("a.jpg").read_bytes() == b"RAFTTILE is the magic"
+
     with on_terminal(monkeypatch) as terminal:
         assert cli("result", "t1").code == 0
     assert "is the magic" in terminal.text()
@@ -97,7 +110,7 @@ def test_other_results_are_not_mistaken_for_tiles(
 
 def test_partial_frame_is_not_written(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("submit", "--array", "0-0", "render-tile", "--", "{}", *ARGS)
-    finish_tiles(cluster, 0)
+    finish_tiles(cluster, tiles=[0])
     assert "1 of 2 tiles" in cli("result", "last", "-o", "a.png").err
     assert not Path("a.png").exists()
 
@@ -139,18 +152,26 @@ def test_preview_labels_show_task_failover(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def wait_for_label(label: str) -> None:
-        wait_until(lambda: f"▀{label}▀" in Text.from_ansi(terminal.text().replace("\r", "")), 20, label)
+        wait_until(
+            lambda: f"▀{label}▀" in Text.from_ansi(terminal.text().replace("\r", "")),
+            timeout_s=20,
+            what=label,
+        )
 
     cluster.start_worker("w1")
     with on_terminal(monkeypatch) as terminal:
         command = BackgroundCommand(cli, *RENDER)
         cluster.start_task("t1", on="w1")
         wait_for_label("w1")
+
         cluster.lose_node("w1")
         wait_for_label("w1→?")
-        finish_tiles(cluster, 0, 1)
+
+        finish_tiles(cluster, tiles=[0, 1])
         assert command.result().code == 0
-    assert [line.strip("▀") for line in terminal.screen() if "▀" in line] == ["", "", "w1→n1", "", ""]
+
+    row_labels = [line.strip("▀") for line in terminal.screen() if "▀" in line]
+    assert row_labels == ["", "", "w1→n1", "", ""]
 
 
 @pytest.mark.parametrize("args", [RENDER, ("result", "t1"), ("result", "j1")])
@@ -166,11 +187,13 @@ def test_images_need_colour_and_unicode(
         return "▀" in terminal.text()
 
     cli(*RENDER, "-d")
-    finish_tiles(cluster, 0, 1)
+    finish_tiles(cluster, tiles=[0, 1])
     assert draws()
     assert not draws(NO_COLOR="1")
     assert not draws(TERM="dumb")
     assert not draws(encoding="ISO-8859-1")
+
+    # -q hides the preview of `render`, but not the output of `result`.
     assert draws("-q") == (args != RENDER)
 
 
@@ -178,7 +201,7 @@ def test_single_tile_has_a_caption(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cli(*RENDER, "-d")
-    finish_tiles(cluster, 0, 1)
+    finish_tiles(cluster, tiles=[0, 1])
     with on_terminal(monkeypatch) as terminal:
         cli("result", "t2")
     assert "tile 1 of 2" in terminal.text()
@@ -188,6 +211,12 @@ def test_single_tile_has_a_caption(
 def test_status_shows_a_finished_job_as_one_row(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli(*RENDER, "-d")
     cluster.finish_task("t1", pb.TASK_STATE_FAILED, reason="no light")
-    finish_tiles(cluster, 1)
-    [row] = cli("status").out.partition("Recent")[2].splitlines()[3:]
-    assert row.split()[:3] == ["j1", "failed", "2"]
+    finish_tiles(cluster, tiles=[1])
+
+    _, _, recent_section = cli("status").out.partition("Recent")
+    header_lines = 3
+    [row] = recent_section.splitlines()[header_lines:]
+    job_id, state, task_count, *_ = row.split()
+    assert job_id == "j1"
+    assert state == "failed"
+    assert task_count == "2"

@@ -28,13 +28,15 @@ SCENE = """<scene version="3.0.0"><default name="material" value="diffuse"/>
 
 
 def write_scene(directory: Path, old: str = "", new: str = "") -> Path:
+    """Write `SCENE` with `old` replaced by `new`."""
     scene = directory / "my scene.xml"
     scene.write_text(SCENE.replace(old, new))
     return scene
 
 
 def test_fully_supported_scene_has_no_differences(tmp_path: Path) -> None:
-    assert find_differences(read_bundle(make_bundle(write_scene(tmp_path)))) == []
+    bundle = make_bundle(write_scene(tmp_path))
+    assert find_differences(read_bundle(bundle)) == []
 
 
 @pytest.mark.parametrize(
@@ -54,7 +56,8 @@ def test_fully_supported_scene_has_no_differences(tmp_path: Path) -> None:
     ],
 )
 def test_unsupported_feature_is_reported(tmp_path: Path, old: str, new: str, expected: str) -> None:
-    [difference] = find_differences(read_bundle(make_bundle(write_scene(tmp_path, old, new))))
+    bundle = make_bundle(write_scene(tmp_path, old, new))
+    [difference] = find_differences(read_bundle(bundle))
     assert expected in difference.message
 
 
@@ -72,8 +75,9 @@ def test_render_prints_differences_and_mitsuba_command(
 ) -> None:
     scene = write_scene(tmp_path, '<integer name="height" value="8"/>', "")
     options = ("-D", "material=polarizer", "--tiles", "2x1", "-o", str(tmp_path / "a.png"))
+
     command = BackgroundCommand(cli, "render", str(scene), *options)
-    wait_until(cluster.watch_stream_count, 10, "the watch is open")
+    wait_until(cluster.watch_stream_count, timeout_s=10, what="the watch is open")
     cluster.finish_task("t1", pb.TASK_STATE_FAILED, reason="not implemented")
     notes, _, error = command.result().err.partition("error:")
 
@@ -99,6 +103,7 @@ def test_unsupported_scene_is_rejected_with_mitsuba_hint(
 ) -> None:
     with (tmp_path / "big.ply").open("wb") as sparse:
         sparse.truncate(MAX_UNPACKED_BYTES + 1)
+
     result = cli("render", str(write_scene(tmp_path, old, new)), "-o", str(tmp_path / "a.png"))
     assert result.code == ExitCode.USAGE
     assert expected in result.err
@@ -115,20 +120,23 @@ def test_suggested_command_renders_scene(
     scene = write_scene(tmp_path, '<integrator type="path"></integrator>', integrator)
     scene.write_text(scene.read_text().replace("diffuse", "must be overridden"))
     parameters = {"material": "plastic"}
+
     hint = suggest_mitsuba(scene, parameters, read_bundle(make_bundle(scene, parameters)))
-    subprocess.run(shlex.split(hint.partition("raftctl run ")[2]), check=True, timeout=120)
+    _, _, command = hint.partition("raftctl run ")
+    subprocess.run(shlex.split(command), check=True, timeout=120)
+
     assert scene.with_suffix(".exr").stat().st_size
 
 
 @pytest.mark.parametrize(
     ("old", "new", "suggests_mitsuba"),
     [
-        ('"box"', '"gaussian"', False),
-        ('"independent"', '"multijitter"', False),
-        ("</sampler>", '<integer name="seed" value="3"/></sampler>', False),
-        ('<integer name="height" value="8"/>', "", False),
-        ('"rgb"', '"rgba"', True),
-        ('"hdrfilm"', '"specfilm"', True),
+        pytest.param('"box"', '"gaussian"', False, id="filter"),
+        pytest.param('"independent"', '"multijitter"', False, id="sampler"),
+        pytest.param("</sampler>", '<integer name="seed" value="3"/></sampler>', False, id="seed"),
+        pytest.param('<integer name="height" value="8"/>', "", False, id="default height"),
+        pytest.param('"rgb"', '"rgba"', True, id="alpha channel"),
+        pytest.param('"hdrfilm"', '"specfilm"', True, id="spectral film"),
     ],
 )
 def test_mitsuba_is_suggested_only_if_the_image_may_look_wrong(

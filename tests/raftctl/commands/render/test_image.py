@@ -36,67 +36,81 @@ def make_tiles(frame: FrameSpec) -> list[Tile]:
 
 @given(st.integers(1, 40), st.integers(1, 40), st.data())
 def test_assemble_places_pixels_for_any_tile_order(width: int, height: int, data: st.DataObject) -> None:
-    frame = FrameSpec(
-        width, height, data.draw(st.integers(1, min(width, 9))), data.draw(st.integers(1, min(height, 9)))
-    )
+    tiles_x = data.draw(st.integers(1, min(width, 9)))
+    tiles_y = data.draw(st.integers(1, min(height, 9)))
+    frame = FrameSpec(width, height, tiles_x, tiles_y)
     tiles = data.draw(st.permutations(make_tiles(frame)))
+
     expected = b"".join(pixel(x, y) for y in range(height) for x in range(width))
     assert assemble(tiles) == Image(width, height, expected)
 
 
-FRAME = FrameSpec(11, 7, 3, 2)
+FRAME = FrameSpec(width=11, height=7, tiles_x=3, tiles_y=2)
+TILE = tile_bytes(FRAME, number=4)
+
+# Field offsets in the tile header.
+VERSION_OFFSET = 8
+X_OFFSET = 28
+SIZE_OFFSET = 36  # width and height, four bytes each
+
+
+def corrupt_tile(offset: int, data: bytes) -> bytes:
+    return TILE[:offset] + data + TILE[offset + len(data) :]
 
 
 def test_read_tiles_parses_concatenated_tiles() -> None:
-    assert list(read_tiles(b"".join(tile_bytes(FRAME, number) for number in range(6)))) == make_tiles(FRAME)
+    data = b"".join(tile_bytes(FRAME, number) for number in range(FRAME.tile_count))
+    assert list(read_tiles(data)) == make_tiles(FRAME)
     assert list(read_tiles(b"")) == []
 
 
-def test_corrupt_tiles_are_rejected() -> None:
-    valid = tile_bytes(FRAME, 4)
-    bad_version = bytearray(valid)
-    bad_version[8] = 2
-    bad_position = bytearray(valid)
-    bad_position[28] = 99
-    bad_size = bytearray(valid)
-
-    bad_size[36:44] = b"\xff" * 8
-    for data, message in (
-        (b"", "incomplete tile header: 0 of"),
-        (valid[:75], "incomplete tile header: 75 of"),
-        (valid[:-1], "tile 4 is incomplete"),
-        (valid + b"x", "1 trailing bytes after tile 4"),
-        (b"X" + valid[1:], "missing RAFTTILE"),
-        (bytes(bad_version), "format version 2: expected 1"),
-        (bytes(bad_position), "tile 4 of 6 is outside its frame"),
-        (bytes(bad_size), "incomplete"),
-    ):
-        with pytest.raises(TileError, match=message):
-            read_tile(data)
+@pytest.mark.parametrize(
+    ("data", "message"),
+    [
+        pytest.param(b"", "incomplete tile header: 0 of", id="empty"),
+        pytest.param(TILE[:75], "incomplete tile header: 75 of", id="truncated header"),
+        pytest.param(TILE[:-1], "tile 4 is incomplete", id="truncated pixels"),
+        pytest.param(TILE + b"x", "1 trailing bytes after tile 4", id="trailing data"),
+        pytest.param(b"X" + TILE[1:], "missing RAFTTILE", id="magic"),
+        pytest.param(corrupt_tile(VERSION_OFFSET, bytes([2])), "format version 2: expected 1", id="version"),
+        pytest.param(corrupt_tile(X_OFFSET, bytes([99])), "tile 4 of 6 is outside its frame", id="position"),
+        pytest.param(corrupt_tile(SIZE_OFFSET, b"\xff" * 8), "incomplete", id="size"),
+    ],
+)
+def test_corrupt_tiles_are_rejected(data: bytes, message: str) -> None:
+    with pytest.raises(TileError, match=message):
+        read_tile(data)
 
 
 def test_inconsistent_tiles_are_rejected() -> None:
     tiles = make_tiles(FRAME)
-    foreign_tile = read_tile(tile_bytes(FrameSpec(11, 7, 3, 2, seed=2), 1))
+    other_frame = FrameSpec(width=11, height=7, tiles_x=3, tiles_y=2, seed=2)
+    foreign_tile = read_tile(tile_bytes(other_frame, number=1))
     misplaced_tile = replace(tiles[1], number=0)
     for invalid_tiles, message in (
         ([], "there are no tiles"),
         (tiles[:3] + tiles[4:], "1 of 6 tiles are missing: 3"),
         ([*tiles, tiles[2]], "tile 2 appears twice"),
         ([tiles[0], foreign_tile, *tiles[2:]], "tiles 0 and 1 are from different frames"),
-        ([replace(misplaced_tile, number=0), *tiles[1:]], "cover"),
+        ([misplaced_tile, *tiles[1:]], "cover"),
     ):
         with pytest.raises(TileError, match=message):
             assemble(invalid_tiles)
 
 
+WIDTH = 9
+HEIGHT = 5
+VALUE_COUNT = WIDTH * HEIGHT * 3  # RGB
+
+
 def make_image() -> Image:
     rng = random.Random(3)
-    values = [1.5 * rng.random() for _ in range(9 * 5 * 3)]  # some exceed 1, to test clipping
-    return Image(9, 5, struct.pack(f"<{len(values)}f", *values))
+    values = [1.5 * rng.random() for _ in range(VALUE_COUNT)]  # some exceed 1, to test clipping
+    return Image(WIDTH, HEIGHT, struct.pack(f"<{len(values)}f", *values))
 
 
 def to_srgb(value: float) -> int:
+    """Apply the sRGB transfer function (IEC 61966-2-1)."""
     value = min(max(value, 0.0), 1.0)
     curve = 12.92 * value if value <= 0.0031308 else 1.055 * value ** (1 / 2.4) - 0.055
     return round(255 * curve)
@@ -104,8 +118,11 @@ def to_srgb(value: float) -> int:
 
 def decode_png(data: bytes) -> tuple[int, int, bytes]:
     """Decode an 8-bit RGB PNG, independently of the code that wrote it."""
-    width, height, depth, colour = struct.unpack(">IIBB", data[16:26])
-    assert (depth, colour) == (8, 2)
+    width, height, depth, colour = struct.unpack(">IIBB", data[16:26])  # the IHDR chunk
+    assert depth == 8
+    assert colour == 2  # RGB
+
+    # After the 8-byte signature, each chunk has a length, a type, data and a checksum.
     packed = b""
     offset = 8
     while offset < len(data):
@@ -113,6 +130,8 @@ def decode_png(data: bytes) -> tuple[int, int, bytes]:
         if kind == b"IDAT":
             packed += data[offset + 8 : offset + 8 + length]
         offset += 12 + length
+
+    # Each row starts with its filter type.
     raw = zlib.decompress(packed)
     stride = 3 * width
     rows: list[bytearray] = [bytearray(stride)]
@@ -131,25 +150,30 @@ def _unfilter(kind: int, line: bytes, above: bytearray) -> bytearray:
         corner = above[index - 3] if index >= 3 else 0
         estimate = left + up - corner
         nearest = min((left, up, corner), key=lambda neighbour: abs(estimate - neighbour))
-        row.append((value + (0, left, up, (left + up) // 2, nearest)[kind]) & 0xFF)
+        predictions = (0, left, up, (left + up) // 2, nearest)
+        row.append((value + predictions[kind]) & 0xFF)
     return row
 
 
 def test_png_is_encoded_as_srgb() -> None:
     image = make_image()
     width, height, pixels = decode_png(encode_png(image))
-    assert (width, height) == (9, 5)
-    expected_pixels = [to_srgb(value) for value in struct.unpack("<135f", image.pixels)]
+    assert width == WIDTH
+    assert height == HEIGHT
+    expected_pixels = [to_srgb(value) for value in struct.unpack(f"<{VALUE_COUNT}f", image.pixels)]
     assert all(abs(actual - expected) <= 1 for actual, expected in zip(pixels, expected_pixels, strict=True))
 
 
 def test_encoding_depends_only_on_pixels() -> None:
     image = make_image()
-    other = Image(9, 5, struct.pack("<f", 0.0) + image.pixels[4:])
+    other = Image(WIDTH, HEIGHT, struct.pack("<f", 0.0) + image.pixels[4:])
     for encode_file in (encode_png, encode_exr):
         assert encode_file(image) == encode_file(make_image())
         assert encode_file(image) != encode_file(other)
-    assert encode_exr(image)[:4] == b"\x76\x2f\x31\x01"  # the OpenEXR magic number
+
+
+def test_exr_starts_with_openexr_magic_number() -> None:
+    assert encode_exr(make_image()).startswith(b"\x76\x2f\x31\x01")
 
 
 def test_exr_encoding_needs_no_helper_threads() -> None:
@@ -158,7 +182,7 @@ def test_exr_encoding_needs_no_helper_threads() -> None:
 import drjit
 from raftctl.commands.render.image import Image, encode_exr
 drjit.set_thread_count(0)
-assert encode_exr(Image(1, 1, bytes(12)))
+assert encode_exr(Image(width=1, height=1, pixels=bytes(12)))
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
@@ -167,7 +191,7 @@ def test_image_is_written_atomically(tmp_path: Path) -> None:
     path = tmp_path / "out.png"
     path.write_bytes(b"older")
     with pytest.raises(TileError, match="cannot have 3 bytes"):
-        write_image(Image(9, 5, b"abc"), path)
+        write_image(Image(WIDTH, HEIGHT, b"abc"), path)
     assert path.read_bytes() == b"older"
 
     write_image(make_image(), path)

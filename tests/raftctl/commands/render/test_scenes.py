@@ -34,20 +34,32 @@ def write_scene(directory: Path, body: str, part: str = "") -> Path:
 @pytest.mark.parametrize(
     ("body", "part", "expected"),
     [
-        (PATH_A + PATH_B + MESH, "", "scene/b"),
-        (PATH_A + MESH + PATH_B, "", "scene/b"),
-        (PATH_A + SPECTRUM + PATH_B, "", "scene/a"),
-        (PATH_A + '<path value="c"/>' + MESH, "", "scene/a/c"),
-        ('<path value="../common"/>' + MESH, "", "common"),
-        ('<path value="common"/>' + MESH, "", "common"),
-        (PATH_A + PART, SPECTRUM, "scene"),
-        (PATH_A + INCLUDE, "", "scene"),
-        (PATH_A + PART, INCLUDE, "scene/parts"),
-        (PART, INCLUDE, "scene/parts"),
-        (PART + PATH_A, MESH, "scene/a"),
-        (PART + MESH, PATH_A, "scene"),
-        (PART + '<path value="$dir"/>' + MESH, '<default name="dir" value="b"/>', "scene/b"),
-        ('<default name="dir" value="b"/>' + MESH.replace("a.obj", "$dir/a.obj"), "", "scene/b"),
+        pytest.param(PATH_A + PATH_B + MESH, "", "scene/b", id="last path wins"),
+        pytest.param(PATH_A + MESH + PATH_B, "", "scene/b", id="mesh uses a later path"),
+        pytest.param(PATH_A + SPECTRUM + PATH_B, "", "scene/a", id="spectrum ignores a later path"),
+        pytest.param(
+            PATH_A + '<path value="c"/>' + MESH, "", "scene/a/c", id="path relative to earlier path"
+        ),
+        pytest.param('<path value="../common"/>' + MESH, "", "common", id="path relative to scene"),
+        pytest.param('<path value="common"/>' + MESH, "", "common", id="path relative to working directory"),
+        pytest.param(PATH_A + PART, SPECTRUM, "scene", id="included spectrum ignores outer path"),
+        pytest.param(PATH_A + INCLUDE, "", "scene", id="include prefers scene directory"),
+        pytest.param(PATH_A + PART, INCLUDE, "scene/parts", id="nested include ignores outer path"),
+        pytest.param(PART, INCLUDE, "scene/parts", id="nested include"),
+        pytest.param(PART + PATH_A, MESH, "scene/a", id="included mesh uses outer path"),
+        pytest.param(PART + MESH, PATH_A, "scene", id="included path does not leak"),
+        pytest.param(
+            PART + '<path value="$dir"/>' + MESH,
+            '<default name="dir" value="b"/>',
+            "scene/b",
+            id="parameter in path",
+        ),
+        pytest.param(
+            '<default name="dir" value="b"/>' + MESH.replace("a.obj", "$dir/a.obj"),
+            "",
+            "scene/b",
+            id="parameter in filename",
+        ),
     ],
 )
 def test_search_path_precedence(
@@ -58,7 +70,9 @@ def test_search_path_precedence(
         Path(directory).mkdir()
         for name in ("a.obj", "a.spd", "a.xml"):
             Path(directory, name).write_text(f"<scene>[{directory}]</scene>")
+
     data = make_bundle(write_scene(tmp_path / "scene", body + SENSOR, part))
+
     assert f"[{expected}]".encode() in data
     assert find_differences(read_bundle(data)) in ([], [Difference("spectra are reduced to RGB")])
 
@@ -66,23 +80,31 @@ def test_search_path_precedence(
 @pytest.mark.parametrize(
     ("body", "part", "notes"),
     [
-        (SENSOR + PART, f'<integrator type="moment">{INTEGRATOR}</integrator>', ["moment"]),
-        (
+        pytest.param(
+            SENSOR + PART,
+            f'<integrator type="moment">{INTEGRATOR}</integrator>',
+            ["moment"],
+            id="wrapped integrator",
+        ),
+        pytest.param(
             SENSOR + '<default name="outer" value="aov"/>' + PART,
             f'<integrator type="$outer"><integrator type="moment">{INTEGRATOR}</integrator></integrator>',
             ["moment", "aov"],
+            id="nested wrappers",
         ),
-        (INTEGRATOR + FILM + PART + SAMPLER, REFERRING_SENSOR, []),
-        (INTEGRATOR + SENSOR + REFERRING_SENSOR, "", ["2 sensors"]),
-        (
+        pytest.param(INTEGRATOR + FILM + PART + SAMPLER, REFERRING_SENSOR, [], id="references from include"),
+        pytest.param(INTEGRATOR + SENSOR + REFERRING_SENSOR, "", ["2 sensors"], id="second sensor"),
+        pytest.param(
             INTEGRATOR + FILM + SAMPLER + '<alias id="s" as="t"/>' + REFERRING_SENSOR.replace('"s"', '"t"'),
             "",
             [],
+            id="alias",
         ),
-        (
+        pytest.param(
             INTEGRATOR + '<rfilter type="tent" id="r"/>' + PART,
             SENSOR.replace('<rfilter type="box"/>', '<ref id="r"/>'),
             ["tent"],
+            id="referenced filter",
         ),
     ],
 )
@@ -90,14 +112,28 @@ def test_wrapped_and_referenced_objects_keep_their_settings(
     tmp_path: Path, body: str, part: str, notes: list[str]
 ) -> None:
     data = make_bundle(write_scene(tmp_path, body + '<emitter type="constant"/>', part))
+
+    # The client reads the settings and reports the differences.
     elements = read_bundle(data)
     assert read_frame_settings(elements) == {"width": 6, "samples": 3}
-    assert all(word in note.message for word, note in zip(notes, find_differences(elements), strict=True))
-    scene = tile.load_xml(bundle.prepare(bundle.unpack(io.BytesIO(data), tmp_path / "node"), 2, 2, 16))
-    assert not any(scene.render(TileRect(0, 0, 2, 2), 1, 0)), "the integrator hides the emitter"
+    for word, difference in zip(notes, find_differences(elements), strict=True):
+        assert word in difference.message
+
+    # A node renders a black image, because the integrator still hides the emitter.
+    directory = bundle.unpack(io.BytesIO(data), tmp_path / "node")
+    scene = tile.load_xml(bundle.prepare(directory, width=2, height=2, block_size=16))
+    pixels = scene.render(TileRect(x=0, y=0, width=2, height=2), samples=1, seed=0)
+    assert not any(pixels)
 
 
-@pytest.mark.parametrize(("kind", "inner"), [("aov", ""), ("moment", INTEGRATOR * 2), ("stokes", INTEGRATOR)])
+@pytest.mark.parametrize(
+    ("kind", "inner"),
+    [
+        pytest.param("aov", "", id="no image"),
+        pytest.param("moment", INTEGRATOR * 2, id="two images"),
+        pytest.param("stokes", INTEGRATOR, id="polarized image"),
+    ],
+)
 def test_wrappers_without_exactly_one_rgb_image_are_rejected(tmp_path: Path, kind: str, inner: str) -> None:
     scene = write_scene(tmp_path, f'{SENSOR}<integrator type="{kind}">{inner}</integrator>')
     with pytest.raises(BundleError, match=kind):

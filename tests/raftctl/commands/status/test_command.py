@@ -38,13 +38,17 @@ DOCUMENTED_KEYS = {
 }
 
 
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_status_has_the_documented_keys(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("submit", "noop", "--array", "0-2")
     cluster.finish_task("t1")
+
     status = cli("status", "-o", "json").json()
     assert status.keys() >= DOCUMENTED_KEYS
-    assert (status["leader"], status["stale"], status["pending"], status["succeeded"]) == ("n1", False, 2, 1)
+    assert status["leader"] == "n1"
+    assert status["stale"] is False
+    assert status["pending"] == 2
+    assert status["succeeded"] == 1
     assert status["quorum"] == {"voters": 3, "up": 3, "ok": True}
     assert [node["id"] for node in status["nodes"]] == ["n1", "n2", "n3"]
     assert [node["raft_role"] for node in status["nodes"]] == ["leader", "follower", "follower"]
@@ -54,7 +58,7 @@ def test_status_has_the_documented_keys(cli: CliRunner, cluster: ThreadedCluster
     assert cli("status", "--check").code == 0
 
 
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_removed_node_does_not_degrade_cluster(
     cli: CliRunner, cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -62,29 +66,32 @@ def test_removed_node_does_not_degrade_cluster(
     cluster.stop("n3")
     assert run(["status", "--check"]) == ExitCode.DEGRADED
     assert "n3" in capsys.readouterr().out
+
     cluster.remove("n3")
     assert run(["status", "--check"]) == 0
     assert "n3" not in capsys.readouterr().out
     assert "removed" in cli("node", "list").out
 
 
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_lost_log_entries_suggest_node_replacement(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].override_response("NodeInfo", peers=[PeerProgress(name="n3", progress="lost")])
     hint = "try: raftctl node replace n3"
+
     result = cli("status", "--check")
     assert result.code == ExitCode.DEGRADED
     assert hint in result.out
     assert hint in cli("raft", "status").out
 
 
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_diverged_member_is_reported_with_hint(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].override_response("NodeInfo", diverged_members=["n3"])
     hint = "n3 has diverged"
     result = cli("status", "--check")
     assert result.code == ExitCode.DEGRADED
     assert hint in result.out
+
     cluster.stop("n3")
     assert "try: raftctl node replace n3" in cli("status").out
 
@@ -102,18 +109,21 @@ def test_piped_output_is_not_truncated(
     assert long_argument in cli("task", "list").out
     assert long_argument in cli("status").out
 
+    # An explicit width applies even to a pipe.
     monkeypatch.setenv("COLUMNS", "80")
     assert max(map(len, cli("status").out.splitlines())) <= 80
 
 
 @pytest.mark.usefixtures("_short_timeouts")
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_status_is_marked_stale_without_quorum(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")
     cluster.clear_leader()
+
     result = cli("status", "-o", "json", "--timeout", "500ms")
     assert result.code == 0
-    assert (result.json()["stale"], result.json()["leader"]) == (True, None)
+    assert result.json()["stale"] is True
+    assert result.json()["leader"] is None
     assert result.json()["quorum"] == {"voters": 3, "up": 1, "ok": False}
     assert [node["pid"] for node in result.json()["nodes"]] == [os.getpid(), None, None]
     assert cli("status", "--check", "--timeout", "500ms").code == ExitCode.DEGRADED
@@ -122,7 +132,7 @@ def test_status_is_marked_stale_without_quorum(cli: CliRunner, cluster: Threaded
 
 
 @pytest.mark.usefixtures("_short_timeouts")
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_stale_status_ignores_isolated_node(cli: CliRunner, cluster: ThreadedCluster) -> None:
     """The majority's view wins although n3 has the highest term and the longest log."""
     cluster.clear_leader()
@@ -132,22 +142,27 @@ def test_stale_status_ignores_isolated_node(cli: CliRunner, cluster: ThreadedClu
     read = ReadInfo(stale=True, served_by="n3", applied_index=10_000, term=9, leader="n3")
     cluster.nodes["n3"].override_response("Status", read=read, leader="n3", term=9)
     cluster.nodes["n3"].override_response("NodeInfo", leader="n3", term=9)
+
     status = cli("status", "--stale", "-o", "json").json()
-    assert (status["served_by"], status["applied_index"], status["term"]) == ("n2", 700, 3)
+    assert status["served_by"] == "n2"
+    assert status["applied_index"] == 700
+    assert status["term"] == 3
 
 
 @pytest.mark.usefixtures("_short_timeouts")
-@pytest.mark.cluster(2)
+@pytest.mark.cluster(size=2)
 def test_stopped_leader_is_not_reported_as_leader(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.stop("n1")
     status = cli("status", "--stale", "-o", "json").json()
-    assert (status["leader"], status["stale"]) == (None, True)
+    assert status["leader"] is None
+    assert status["stale"] is True
 
 
 def test_stopped_cluster_is_unavailable(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.stop(*cluster.nodes)
     result = cli("status", "--timeout", "300ms")
-    assert (result.code, result.out) == (ExitCode.UNAVAILABLE, "")
+    assert result.code == ExitCode.UNAVAILABLE
+    assert result.out == ""
     assert "try:" in result.err
 
 
@@ -164,12 +179,13 @@ def test_status_does_not_wait_for_a_leader(cli: CliRunner, cluster: ThreadedClus
     result = cli("status")
     assert result.code == 0
     assert "STALE: no leader" in result.out
+
     cluster.stop(*cluster.nodes)
     assert cli("status").code == ExitCode.UNAVAILABLE
 
 
 @pytest.mark.usefixtures("_no_timeouts")
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 async def test_status_skips_frozen_node(cluster: ThreadedCluster) -> None:
     """The kernel accepts connections for a frozen process, which never responds."""
     cluster.hang_node("n3")
@@ -178,12 +194,14 @@ async def test_status_skips_frozen_node(cluster: ThreadedCluster) -> None:
     async with AsyncClient(endpoints) as client:
         view = await diagnostics.cluster_view(client)
 
-    assert (view.unresponsive, view.process_states, view.stale) == (("n3",), {"n3": "frozen"}, False)
+    assert view.unresponsive == ("n3",)
+    assert view.process_states == {"n3": "frozen"}
+    assert view.stale is False
     assert view.status.quorum == Quorum(voters=3, up=2, ok=True)
     assert cluster.nodes["n3"].rpc_counts["NodeInfo"] == 0
 
 
-@pytest.mark.cluster(2)
+@pytest.mark.cluster(size=2)
 async def test_status_queries_leader_after_thaw(cluster: ThreadedCluster) -> None:
     states = iter([{"n1": "frozen"}])
     endpoints = replace(cluster.endpoints, process_states=lambda: next(states, {}))
@@ -191,10 +209,12 @@ async def test_status_queries_leader_after_thaw(cluster: ThreadedCluster) -> Non
         assert not (await diagnostics.cluster_view(client, leader_timeout=60)).stale
 
 
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_status_reports_partitions(cli: CliRunner, cluster: ThreadedCluster) -> None:
     blocked_links = [
-        BlockedLink(from_node=a, to_node=b) for a, b in permutations(cluster.nodes, 2) if "n2" in (a, b)
+        BlockedLink(from_node=source, to_node=target)
+        for source, target in permutations(cluster.nodes, 2)
+        if "n2" in (source, target)
     ]
     cluster.nodes["n1"].override_response("NodeInfo", blocked_links=blocked_links[:1])
     cluster.nodes["n2"].override_response("NodeInfo", blocked_links=blocked_links)
@@ -203,16 +223,17 @@ def test_status_reports_partitions(cli: CliRunner, cluster: ThreadedCluster) -> 
     assert "partition: n1 n3 | n2" in result.out
 
     reported_links = cli("status", "-o", "json").json()["blocked_links"]
-    assert len(reported_links) == 4
+    assert len(reported_links) == len(blocked_links)
     assert {"from": "n2", "to": "n3"} in reported_links
 
 
 @pytest.mark.usefixtures("_short_timeouts")
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_raft_status_queries_every_node(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.stop("n3")
     status = cli("raft", "status", "-o", "json").json()
-    assert (status["leader"], status["term"]) == ("n1", 2)
+    assert status["leader"] == "n1"
+    assert status["term"] == 2
     assert [node["id"] for node in status["nodes"]] == ["n1", "n2"]
     assert status["nodes"][0]["peers"][0].keys() >= {"id", "match_index", "next_index", "progress"}
     assert status["unresponsive"] == ["n3"]
@@ -222,7 +243,7 @@ def test_raft_status_queries_every_node(cli: CliRunner, cluster: ThreadedCluster
     assert "unreachable" in text
 
 
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_all_nodes_are_discovered_from_one_address(
     cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str], join_path: str
 ) -> None:
@@ -252,11 +273,12 @@ def test_tasks_in_a_stale_status_are_stale(cli: CliRunner, cluster: ThreadedClus
     cli("submit", "noop")
     cluster.clear_leader()
     status = cli("status", "--stale", "-o", "json").json()
-    assert (status["stale"], status["next_pending"][0]["stale"]) == (True, True)
+    assert status["stale"] is True
+    assert status["next_pending"][0]["stale"] is True
 
 
 @pytest.mark.usefixtures("_short_timeouts")
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_leaderless_node_list_marks_stale_and_unresponsive_nodes(
     cli: CliRunner, cluster: ThreadedCluster
 ) -> None:
@@ -278,15 +300,18 @@ def test_leaderless_node_list_marks_stale_and_unresponsive_nodes(
 
 
 def test_lost_worker_degrades_cluster_unless_pool_managed(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    # The pool and ticket labels mark a worker as pool-managed.
     cluster.start_worker("w1")
     cli("node", "label", "w1", "pool=cpu", "ticket=1a")
     cluster.stop("w1")
 
     assert cli("status", "--check").code == 0
     cluster.lose_node("w1")
-    assert cli("status", "--check").code == cli("cluster", "wait").code == 0
+    assert cli("status", "--check").code == 0
+    assert cli("cluster", "wait").code == 0
     assert cli("doctor").code == 0
 
+    # A pool label alone does not.
     cluster.start_worker("w2")
     cli("node", "label", "w2", "pool=cpu")
     cluster.lose_node("w2")

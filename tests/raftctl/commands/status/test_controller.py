@@ -62,7 +62,10 @@ def test_selection_follows_its_row() -> None:
     assert driver.press("c y Down c y") == ["cancel t2", "cancel t1"]
 
 
-@pytest.mark.parametrize(("before", "after"), [("", "c y"), ("c", "y")])
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [pytest.param("", "c y", id="before-prompt"), pytest.param("c", "y", id="during-prompt")],
+)
 def test_action_targets_selected_row_after_it_disappears(before: str, after: str) -> None:
     driver = Driver()
     driver.press(f"Down Down {before}")
@@ -86,20 +89,35 @@ def test_arrows_scroll_an_open_pane_and_keep_its_task() -> None:
 
 
 @pytest.mark.parametrize(
-    ("access", "expected"),
+    ("access", "node_keys", "task_keys", "job_keys"),
     [
-        (LOCAL, ["krph", "lsc", "crp"]),
-        (Access("operator", "bob", frozenset({"n1"})), ["kr", "lsc", "crp"]),
-        (Access("operator", "bob", frozenset({"n2"}), fault_injection=True), ["", "lsc", "crp"]),
-        (Access("submitter", "ada"), ["", "lsc", "crp"]),
-        (Access("submitter", "bob"), ["", "", ""]),
-        (Access("viewer", "ada"), ["", "l", ""]),
+        pytest.param(LOCAL, "krph", "lsc", "crp", id="local-operator"),
+        pytest.param(
+            Access("operator", "bob", frozenset({"n1"})), "kr", "lsc", "crp", id="no-fault-injection"
+        ),
+        pytest.param(
+            Access("operator", "bob", frozenset({"n2"}), fault_injection=True),
+            "",
+            "lsc",
+            "crp",
+            id="remote-node",
+        ),
+        pytest.param(Access("submitter", "ada"), "", "lsc", "crp", id="owner"),
+        pytest.param(Access("submitter", "bob"), "", "", "", id="other-submitter"),
+        pytest.param(Access("viewer", "ada"), "", "l", "", id="viewer"),
     ],
 )
-def test_keys_depend_on_role_owner_and_cluster(access: Access, expected: list[str]) -> None:
-    # `expected` holds the enabled keys for a node, a task and a job.
-    for row, keys in zip((NODE, TASKS[0], JOB), expected, strict=True):
-        assert [key for key in "lsckrph" if Driver(UiState(row), access).press(f"{key} y")] == list(keys)
+def test_keys_depend_on_role_owner_and_cluster(
+    access: Access, node_keys: str, task_keys: str, job_keys: str
+) -> None:
+    action_keys = "lsckrph"
+
+    def enabled_keys(row: Row) -> str:
+        return "".join(key for key in action_keys if Driver(UiState(row), access).press(f"{key} y"))
+
+    assert enabled_keys(NODE) == node_keys
+    assert enabled_keys(TASKS[0]) == task_keys
+    assert enabled_keys(JOB) == job_keys
 
 
 def test_help_lists_only_permitted_commands() -> None:

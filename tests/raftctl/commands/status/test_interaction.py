@@ -26,14 +26,15 @@ async def test_command_reports_errors_from_the_watched_cluster(
     frame = Frame(make_view(), Details(), History(), "prod", NOW)  # shows t17, which does not exist
     async with AsyncClient(cluster.endpoints) as client, asyncio.TaskGroup() as group:
         monkeypatch.setenv("RAFTCTL_CLUSTER", "prod")
-        interaction = Interaction(client, Target(), group, lambda: None)
+        interaction = Interaction(client, Target(), group, on_change=lambda: None)
         monkeypatch.setenv("RAFTCTL_CLUSTER", "other")
+
         for key in ("Down", "c", "y"):
             interaction.press(key, frame)
         assert await interaction.finish() == ExitCode.ERROR
     assert interaction.state.pane is Pane.COMMANDS
 
-    rows, _ = interaction.pager.render(80, 10)
+    rows, _ = interaction.pager.render(width=80, height=10)
     assert any(row.startswith("error:") and "t17" in row for row in rows)
 
 
@@ -42,10 +43,13 @@ async def test_command_does_not_reach_a_new_cluster_with_the_same_name(cluster: 
     directory = ClusterDirectory("prod")
     frame = Frame(make_view(), Details(), History(), "prod", NOW)
     async with AsyncClient(cluster.endpoints) as client, asyncio.TaskGroup() as group:
-        interaction = Interaction(client, Target("prod"), group, lambda: None)
+        interaction = Interaction(client, Target("prod"), group, on_change=lambda: None)
         for key in ("Down", "c"):
             interaction.press(key, frame)
+
+        # The cluster is recreated while the confirmation prompt is open.
         directory.write(replace(directory.require(), cluster_id="0123456789abcde0"))
         interaction.press("y", frame)
+
         assert "deleted" in interaction.state.notice
         assert await interaction.finish() == ExitCode.OK  # `cancel t17` would have failed

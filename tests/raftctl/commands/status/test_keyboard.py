@@ -8,21 +8,23 @@ from raftctl.commands.status.keyboard import KeyDecoder
 @pytest.mark.parametrize(
     ("data", "keys"),
     [
-        (b"\x1b[A\x1bOB\x1b[6~s", ["Up", "Down", "PgDn", "s"]),
-        (b"\x1b\x1b[B", ["Esc", "Down"]),
-        (b"\x1b[?2004;1$y", []),  # a mode report
-        (b"\x1b[?62;4c", []),  # device attributes
-        (b"\x1b[[A\x1bOy\x1by", []),  # F1, keypad 9, Alt-y
-        (b"\x1b]11;rgb:c/c/c\x07\x1bPy\x1b\\", []),
-        (b"\x1b[200~y\x1b[201~", []),
-        (b"\x1b[200~lucky\n\x1b[B\x1b]\x1b[201~q", ["q"]),
+        pytest.param(b"\x1b[A\x1bOB\x1b[6~s", ["Up", "Down", "PgDn", "s"], id="navigation-keys"),
+        pytest.param(b"\x1b\x1b[B", ["Esc", "Down"], id="escape-then-arrow"),
+        pytest.param(b"\x1b[?2004;1$y", [], id="mode-report"),
+        pytest.param(b"\x1b[?62;4c", [], id="device-attributes"),
+        pytest.param(b"\x1b[[A\x1bOy\x1by", [], id="f1-keypad-9-alt-y"),
+        pytest.param(b"\x1b]11;rgb:c/c/c\x07\x1bPy\x1b\\", [], id="control-strings"),
+        pytest.param(b"\x1b[200~y\x1b[201~", [], id="bracketed-paste"),
+        pytest.param(b"\x1b[200~lucky\n\x1b[B\x1b]\x1b[201~q", ["q"], id="escapes-inside-paste"),
     ],
 )
 def test_keys_do_not_depend_on_read_boundaries(data: bytes, keys: list[str]) -> None:
     for size in range(1, len(data) + 1):
         decoder = KeyDecoder()
-        reads = [data[start : start + size] for start in range(0, len(data), size)]
-        assert [key for read in reads for key in decoder.feed(read)] == keys
+        decoded: list[str] = []
+        for start in range(0, len(data), size):
+            decoded += decoder.feed(data[start : start + size])
+        assert decoded == keys
 
 
 @pytest.mark.parametrize(
@@ -41,11 +43,11 @@ def test_unbracketed_paste_is_ignored(text: bytes) -> None:
 @pytest.mark.parametrize(
     ("before", "after", "keys"),
     [
-        (b"\x1b", b"q", ["Esc", "q"]),
-        (b"\x1b", b"[B", ["Esc", "Down"]),
-        (b"\x1b[1$", b"y", []),
-        (b"\x1b[200~", b"y", []),
-        (b"\x1b]", b"q", ["q"]),  # Alt-] must not swallow all later keys
+        pytest.param(b"\x1b", b"q", ["Esc", "q"], id="escape-then-letter"),
+        pytest.param(b"\x1b", b"[B", ["Esc", "Down"], id="split-arrow"),
+        pytest.param(b"\x1b[1$", b"y", [], id="split-mode-report"),
+        pytest.param(b"\x1b[200~", b"y", [], id="split-paste"),
+        pytest.param(b"\x1b]", b"q", ["q"], id="alt-bracket-does-not-swallow-keys"),
     ],
 )
 def test_escape_sequence_split_by_input_pause(before: bytes, after: bytes, keys: list[str]) -> None:

@@ -18,15 +18,18 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("join_path")
 
+SMALL_TERMINAL = (24, 80)  # rows, columns
 
-@pytest.mark.cluster(3)
+
+@pytest.mark.cluster(size=3)
 def test_piped_watch_prints_events_across_failover(cluster: ThreadedCluster) -> None:
     with spawn_command(cluster, "status", "--watch") as command:
         command.wait_for_line("leader n1")
-        wait_until(cluster.watch_stream_count, 60, "the watch is open")
+        wait_until(cluster.watch_stream_count, timeout_s=60, what="the watch is open")
         cluster.submit()
 
         assert "t1     submitted" in command.wait_for_line("t1 ")
+
         cluster.make_leader("n2")
         cluster.stop("n1")
         command.wait_for_line("n2 is the leader in term 3")
@@ -36,15 +39,16 @@ def test_piped_watch_prints_events_across_failover(cluster: ThreadedCluster) -> 
         assert not any("Traceback" in line for line in command.err)
 
 
-@pytest.mark.cluster(3)
+@pytest.mark.cluster(size=3)
 def test_small_terminal_shows_leader_despite_long_queue(cluster: ThreadedCluster) -> None:
     cluster.submit(count=40)
-    with spawn_command(cluster, "status", "--watch", terminal=(24, 80)) as command:
+    with spawn_command(cluster, "status", "--watch", terminal=SMALL_TERMINAL) as command:
         command.wait_for_line("n1 is the leader")
         cluster.make_leader("n2")
         command.wait_for_line("n2 is the leader")
         cluster.stop("n1")
         command.wait_for_line("n1 is ")
+
         assert command.interrupt() == ExitCode.INTERRUPTED
 
 
@@ -63,17 +67,22 @@ def test_terminal_is_restored_on_suspend_and_exit(
     with (
         open(master_fd, "wb", buffering=0) as keys,
         open(slave_fd, "rb"),
-        spawn_command(cluster, "status", "--watch", terminal=(24, 80), stdin=slave_fd) as command,
+        spawn_command(cluster, "status", "--watch", terminal=SMALL_TERMINAL, stdin=slave_fd) as command,
     ):
         command.wait_for_line("Free Nodes")
         assert termios.tcgetattr(slave_fd) != original_mode
 
+        # Suspending restores the terminal.
         command.process.send_signal(signal.SIGTSTP)
         os.waitpid(command.process.pid, os.WUNTRACED)
         assert termios.tcgetattr(slave_fd) == original_mode
 
         command.process.send_signal(signal.SIGCONT)
-        wait_until(lambda: termios.tcgetattr(slave_fd) != original_mode, 60, "the watch resumes")
+        wait_until(
+            lambda: termios.tcgetattr(slave_fd) != original_mode, timeout_s=60, what="the watch resumes"
+        )
+
+        # So does exiting.
         if trigger == "q":
             keys.write(b"q")
         else:
@@ -82,13 +91,15 @@ def test_terminal_is_restored_on_suspend_and_exit(
         assert termios.tcgetattr(slave_fd) == original_mode
 
 
-@pytest.mark.cluster(2)
+@pytest.mark.cluster(size=2)
 def test_piped_watch_starts_without_a_leader(cluster: ThreadedCluster) -> None:
     cluster.clear_leader()
     with spawn_command(cluster, "status", "--watch", "-o", "json") as command:
         assert json.loads(command.wait_for_line("{"))["leader"] is None
+
         cluster.make_leader("n2")
         assert json.loads(command.wait_for_line("became_leader"))["node"] == "n2"
+
         cluster.submit()
         assert json.loads(command.wait_for_line('"submitted"'))["task_id"] == "t1"
         assert command.interrupt() == ExitCode.INTERRUPTED
@@ -99,6 +110,7 @@ def test_events_resume_from_initial_status_index(cluster: ThreadedCluster) -> No
     cluster.fail_rpcs("Watch", Failure("unavailable"))
     with spawn_command(cluster, "status", "--watch", "-o", "json") as command:
         assert json.loads(command.wait_for_line("{"))["pending"] == 1
+
         cluster.submit()
         cluster.fail_rpcs("Watch", None)
         command.wait_for_line('"t2"')
@@ -112,7 +124,7 @@ def test_interrupted_wait_leaves_task_running(cluster: ThreadedCluster, argv: tu
     if argv[0] == "task":
         cluster.submit()
     with spawn_command(cluster, *argv) as command:
-        wait_until(cluster.watch_stream_count, 60, "the watch is open")
+        wait_until(cluster.watch_stream_count, timeout_s=60, what="the watch is open")
         assert command.interrupt() == ExitCode.INTERRUPTED
         assert command.out == (["submitted t1\n"] if argv[0] == "submit" else [])
         [hint] = command.err
@@ -122,7 +134,7 @@ def test_interrupted_wait_leaves_task_running(cluster: ThreadedCluster, argv: tu
 
 def test_interrupted_run_cancels_its_tasks(cluster: ThreadedCluster) -> None:
     with spawn_command(cluster, "run", "--array", "1-2", "ls") as command:
-        wait_until(cluster.watch_stream_count, 60, "the watch is open")
+        wait_until(cluster.watch_stream_count, timeout_s=60, what="the watch is open")
         assert command.interrupt() == ExitCode.INTERRUPTED
         assert "raftctl retry j1" in command.err[-1]
     assert {task.state for task in cluster.tasks.values()} == {scheduler_pb2.TASK_STATE_CANCELLED}
@@ -162,7 +174,7 @@ def test_finished_tasks_are_listed_after_change_feed_reset(cluster: ThreadedClus
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("terminal", [None, (24, 80)])
+@pytest.mark.parametrize("terminal", [None, SMALL_TERMINAL])
 def test_submit_suggests_watching_only_in_a_terminal(
     cluster: ThreadedCluster, terminal: tuple[int, int] | None
 ) -> None:

@@ -11,7 +11,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.node import LONG_MS
 from tests.support.waiting import wait_until
 
-USAGE = (1.5, 120 * MIB)
+USAGE = (1.5, 120 * MIB)  # CPU cores, memory bytes
 UNKNOWN = (None, None)
 WAIT_S = 30
 
@@ -20,7 +20,7 @@ def report_usage(cluster: ThreadedCluster, age_ms: int = -3_600_000) -> None:
     """Send a heartbeat with a sample for the only attempt. By default, the sample stays fresh for an hour."""
     pool = cluster.nodes["n1"].slots
     [attempt] = cluster.call(pool.core.running)
-    attempt.usage = UsageSample(1500, 120 * MIB)
+    attempt.usage = UsageSample(milli_cores=1500, memory_bytes=120 * MIB)
     attempt.sampled_at_ms = pool.now_ms() - age_ms
     cluster.call(pool.attach.on_progress)
 

@@ -29,9 +29,14 @@ def _isolate(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
 
 
+def heading_ids(stderr: str) -> list[str]:
+    """Return the task ids in headings such as ``==> t1 cat 1 <==``."""
+    return [line.split()[1] for line in stderr.splitlines() if "==>" in line]
+
+
 def start_command(cli: CliRunner, cluster: ThreadedCluster, *argv: str) -> BackgroundCommand:
     command = BackgroundCommand(cli, *argv)
-    wait_until(cluster.watch_stream_count, 30, "the watch is open")
+    wait_until(cluster.watch_stream_count, timeout_s=30, what="the watch is open")
     return command
 
 
@@ -41,7 +46,7 @@ def test_run_fails_if_stdout_or_stderr_is_truncated(cli: CliRunner, cluster: Thr
     args = ("--request-id", "r", "--array", "1-2", "cat", "{}")
     cli("run", "-d", *args)
     command = start_command(cli, cluster, "run", "-q", *args)
-    cluster.write_output("t1", b"one\n", b"x" * 5_000)
+    cluster.write_output("t1", b"one\n", stderr=b"x" * 5_000)
     cluster.write_output("t2", b"begin\n" + b"x" * 5_000 + b"end\n")
     cluster.finish_task("t1")
     cluster.finish_task("t2")
@@ -76,10 +81,12 @@ def test_short_stdout_survives_node_loss(
 @pytest.mark.cluster(output_limit_bytes=1024)
 def test_array_with_redirected_stdout_prints_all_of_stderr(cli: CliRunner, cluster: ThreadedCluster) -> None:
     command = start_command(cli, cluster, "run", "--array", "1-1", "--stdout", "/logs/{}", "cat", "{}")
-    cluster.write_output("t1", b"o" * 5_000, b"e" * 5_000)
+    cluster.write_output("t1", b"o" * 5_000, stderr=b"e" * 5_000)
     cluster.finish_task("t1")
+
     result = command.result()
-    assert (result.code, result.out) == (0, "")
+    assert result.code == 0
+    assert result.out == ""
     assert "e" * 5_000 in result.err
     assert not any(request.stdout_bytes for request in cluster.requests("AckOutput")), "stdout was downloaded"
 
@@ -92,14 +99,15 @@ def test_run_fails_if_no_node_serves_the_output(
     command = start_command(cli, cluster, "run", "--array", "1-1", "cat", "{}")
     cluster.write_output("t1", b"x")
     cluster.finish_task("t1")
+
     assert command.result().code == ExitCode.NOT_RUN
 
 
 def test_tasks_that_never_ran_share_one_line(cli: CliRunner, cluster: ThreadedCluster) -> None:
     command = start_command(cli, cluster, "run", "--array", "1-50", "false", "{}")
-    cluster.propose(Cancel(None, 1))
-    lines = command.result().err.splitlines()
-    assert lines[1:] == ["t1 cancelled: cancelled", "j1 finished: 50 cancelled"]
+    cluster.propose(Cancel(job_id=1))
+    _, *outcome_lines = command.result().err.splitlines()
+    assert outcome_lines == ["t1 cancelled: cancelled", "j1 finished: 50 cancelled"]
 
 
 def test_redirected_stdout_prints_headings_only_for_failures(
@@ -112,7 +120,8 @@ def test_redirected_stdout_prints_headings_only_for_failures(
     cluster.write_output("t2", b"out\n")
     cluster.finish_task("t1")
     cluster.finish_task("t2", pb.TASK_STATE_FAILED, reason="exit status 1")
-    assert [line.split()[1] for line in command.result().err.splitlines() if "==>" in line] == ["t2"]
+
+    assert heading_ids(command.result().err) == ["t2"]
 
 
 def test_submit_file_waits_for_all_tasks(cli: CliRunner, cluster: ThreadedCluster) -> None:
@@ -126,7 +135,7 @@ def test_submit_file_waits_for_all_tasks(cli: CliRunner, cluster: ThreadedCluste
     assert result.out == "submitted 2: t1 t2\nt1 succeeded on n1 in 0ms\nt2 failed on n1 in 0ms: boom\n"
 
     command = BackgroundCommand(cli, "submit", "--file", "tasks.json", "--wait", "-o", "json")
-    wait_until(lambda: "t4" in cluster.tasks, 30, "the tasks are accepted")
+    wait_until(lambda: "t4" in cluster.tasks, timeout_s=30, what="the tasks are accepted")
     cluster.finish_task("t3")
     cluster.finish_task("t4", pb.TASK_STATE_FAILED, reason="boom")
     assert [task["state"] for task in command.result().json()] == ["succeeded", "failed"]
@@ -144,6 +153,7 @@ def test_cancel_all_cancels_pending_and_running_tasks(cli: CliRunner, cluster: T
     cli("submit", "noop")
     cluster.start_task("t2")
     assert cli("cancel", "--all").code == 0
+
     cli("wait", "t2")
     assert {task.state for task in cluster.tasks.values()} == {pb.TASK_STATE_CANCELLED}
 
@@ -196,7 +206,9 @@ def test_output_is_spooled_and_only_final_attempt_printed(
     cluster.write_output("t1", b"discarded\n")
     cluster.write_output("t2", b"line\n" * 2000 + b"par")
     wait_until(
-        lambda: any(request.task_id == "t2" for request in cluster.requests("AckOutput")), 30, "t2 is drained"
+        lambda: any(request.task_id == "t2" for request in cluster.requests("AckOutput")),
+        timeout_s=30,
+        what="t2 is drained",
     )
 
     cluster.write_output("t2", b"tial\n")
@@ -206,7 +218,8 @@ def test_output_is_spooled_and_only_final_attempt_printed(
     cluster.finish_task("t1")
 
     result = command.result()
-    assert (result.code, result.out) == (0, "7\tfinal\n" + "8\tline\n" * 2000 + "8\tpartial\n")
+    assert result.code == 0
+    assert result.out == "7\tfinal\n" + "8\tline\n" * 2000 + "8\tpartial\n"
 
 
 def test_full_spool_reports_incomplete_tasks(
@@ -219,7 +232,8 @@ def test_full_spool_reports_incomplete_tasks(
         cluster.finish_task(task_id, inline=stdout[-STDOUT_RESULT_BYTES:])
 
     result = command.result()
-    assert (result.code, result.out) == (ExitCode.NOT_RUN, "fits\n")
+    assert result.code == ExitCode.NOT_RUN
+    assert result.out == "fits\n"
     assert "TMPDIR" in result.err
     assert "t1, t3 is incomplete" in result.err
 
@@ -230,8 +244,11 @@ def test_spool_file_reuses_freed_blocks(tmp_path: Path) -> None:
         live_block = blocks.put(b"held")
         for size in range(1000):
             data = os.urandom(size)
-            assert blocks.pop(blocks.put(data), size) == data
-        assert blocks.pop(live_block, 4) == b"held"
+            block = blocks.put(data)
+            assert blocks.pop(block, size) == data
+        assert blocks.pop(live_block, len(b"held")) == b"held"
+
+    # Without reuse, the file would grow to about 500 kB.
     assert (tmp_path / "spool").stat().st_size < 4000
 
 
@@ -246,6 +263,8 @@ def test_short_tasks_without_output_need_no_output_rpcs(
 
     assert command.result().code == 0
     assert cluster.rpc_count("Logs") == cluster.rpc_count("AckOutput") == 0
+
+    # A detached run with the same request id is a duplicate, unless its command differs.
     assert cli("run", "-d", "-q", *args).out == "j1\n"
     assert cli("run", "-d", *args, "different").code != 0
 
@@ -270,6 +289,7 @@ def test_files_can_be_fetched_while_the_job_runs(cli: CliRunner, cluster: Thread
     assert os.listdir("out") == ["f2"]
     assert "t3 has not finished yet; t1 has failed" in result.err
 
+    # Once the job has finished, the rest can be fetched.
     cluster.finish_task("t3", files={"f3": b"3"})
     assert "raftctl result j1 --into" in cli("wait", "j1").err
     assert "--into" not in cli("wait", "t1").err
@@ -285,6 +305,7 @@ def test_task_failure_takes_precedence_over_its_lost_output(
     cluster.write_output("t1", b"x" * 5000)
     cluster.finish_task("t1", pb.TASK_STATE_FAILED)
     cluster.finish_task("t2")
+
     result = command.result()
     assert result.code == ExitCode.TASK_FAILED
     assert "TMPDIR" in result.err
@@ -297,4 +318,4 @@ def test_headings_start_with_first_multiline_output(cli: CliRunner, cluster: Thr
         cluster.finish_task(task_id)
     result = command.result()
     assert result.out == "a\nb\nc\nd\ne\n"
-    assert [line.split()[1] for line in result.err.splitlines() if "==>" in line] == ["t3", "t4"]
+    assert heading_ids(result.err) == ["t3", "t4"]

@@ -38,12 +38,14 @@ def test_parse_each_rejects_invalid_syntax(text: str) -> None:
 @pytest.mark.parametrize(
     ("data", "null", "lines", "empty_count"),
     [
-        (b'a b.png\nit\'s,"c".png', False, ["a b.png", 'it\'s,"c".png'], 0),
-        (b"\xef\xbb\xbfa\r\n\r\nb\r\n\n", False, ["a", "b"], 2),
-        (b" a \n\tb", False, [" a ", "\tb"], 0),
-        (b"a\nb\0c\r\0", True, ["a\nb", "c\r"], 0),
-        (b"caf\xe9\n", False, ["caf\udce9"], 0),
-        (b"", False, [], 0),
+        pytest.param(
+            b'a b.png\nit\'s,"c".png', False, ["a b.png", 'it\'s,"c".png'], 0, id="spaces-and-quotes"
+        ),
+        pytest.param(b"\xef\xbb\xbfa\r\n\r\nb\r\n\n", False, ["a", "b"], 2, id="bom-crlf-and-empty-lines"),
+        pytest.param(b" a \n\tb", False, [" a ", "\tb"], 0, id="whitespace-is-kept"),
+        pytest.param(b"a\nb\0c\r\0", True, ["a\nb", "c\r"], 0, id="null-separated"),
+        pytest.param(b"caf\xe9\n", False, ["caf\udce9"], 0, id="invalid-utf8"),
+        pytest.param(b"", False, [], 0, id="empty"),
     ],
 )
 def test_split_lines_handles_separators_and_encodings(
@@ -52,8 +54,9 @@ def test_split_lines_handles_separators_and_encodings(
     assert split_lines(data, null=null) == (lines, empty_count)
 
 
-@given(st.binary().map(lambda data: data.replace(b"\0", b"").decode(errors="surrogateescape")))
-def test_non_utf8_names_round_trip(name: str) -> None:
+@given(st.binary())
+def test_non_utf8_names_round_trip(data: bytes) -> None:
+    name = data.replace(b"\0", b"").decode(errors="surrogateescape")
     assert from_utf8(to_utf8(name).encode().decode()) == name
 
 
@@ -145,8 +148,10 @@ def test_literal_braces_keep_known_placeholders(
 @pytest.mark.parametrize("command", [["run", "--dry-run"], ["submit", "shell"]], ids=" ".join)
 def test_csv_column_is_not_a_shell_variable(cli: CliRunner, tmp_path: Path, command: list[str]) -> None:
     table = tmp_path / "wide.csv"  # tasks do not store the unused columns of a wide table
-    table.write_text(2 * (",".join(f"c{number}" for number in range(20)) + "\n"))
+    row = ",".join(f"c{number}" for number in range(20))
+    table.write_text(f"{row}\n{row}\n")
     args = "--each-row", str(table), "--", "sh", "-c", "mv {c0} $c19"
+
     result = cli(*command, *args)
     assert result.code != 0
     assert "{c19}" in result.err

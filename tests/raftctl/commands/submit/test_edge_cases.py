@@ -49,15 +49,15 @@ def test_misleading_options_are_rejected(
 @pytest.mark.parametrize(
     ("content", "args", "expected"),
     [
-        ("#!/bin/sh\n#SBATCH --array=1-3\n", "{file}", "#SBATCH"),
-        ("#HQ --cpus 2\n", "bash {file}", "#HQ"),
-        ("#SBATCH -n 2\n", "sbatch {file}", ""),
-        ("s,f\na ,a.fq\n", "--each-row {file} echo {s}", "whitespace"),
-        ("s,f\n#b,b.fq\n", "--each-row {file} echo {f}", "comment"),
-        ("s,f\na b,#fff\n", "--each-row {file} echo {s} {f}", ""),
-        ("a\rb\rc\r", "--each-line {file} echo {}", "carriage return"),
-        ("a\r\nb\r\n", "--each-line {file} echo {}", ""),
-        ("", "--literal-braces --stdout {file}%j true", ""),
+        pytest.param("#!/bin/sh\n#SBATCH --array=1-3\n", "{file}", "#SBATCH", id="slurm-directive"),
+        pytest.param("#HQ --cpus 2\n", "bash {file}", "#HQ", id="hyperqueue-directive"),
+        pytest.param("#SBATCH -n 2\n", "sbatch {file}", "", id="directive-passed-to-sbatch"),
+        pytest.param("s,f\na ,a.fq\n", "--each-row {file} echo {s}", "whitespace", id="trailing-space"),
+        pytest.param("s,f\n#b,b.fq\n", "--each-row {file} echo {f}", "comment", id="commented-row"),
+        pytest.param("s,f\na b,#fff\n", "--each-row {file} echo {s} {f}", "", id="harmless-space-and-hash"),
+        pytest.param("a\rb\rc\r", "--each-line {file} echo {}", "carriage return", id="cr-line-endings"),
+        pytest.param("a\r\nb\r\n", "--each-line {file} echo {}", "", id="crlf-line-endings"),
+        pytest.param("", "--literal-braces --stdout {file}%j true", "", id="literal-percent"),
     ],
 )
 def test_suspicious_file_content_triggers_warning(
@@ -65,6 +65,7 @@ def test_suspicious_file_content_triggers_warning(
 ) -> None:
     file = tmp_path / "input"
     file.write_text(content)
+
     result = cli("run", "--dry-run", *(arg.replace("{file}", str(file)) for arg in args.split()))
     assert result.code == 0
     assert bool(result.err) == bool(expected)
@@ -72,25 +73,32 @@ def test_suspicious_file_content_triggers_warning(
 
 
 def test_backoff_accepts_fractions() -> None:
-    assert parse_backoff("0.5s..1.5s") == Backoff(500, 1500)
+    assert parse_backoff("0.5s..1.5s") == Backoff(first_ms=500, max_ms=1500)
 
 
 @pytest.mark.cluster(output_limit_bytes=20_000)
 @pytest.mark.parametrize(
-    ("size", "is_complete"), [(STDOUT_RESULT_BYTES, True), (9_000, True), (90_000, False)]
+    ("size", "is_complete"),
+    [
+        pytest.param(STDOUT_RESULT_BYTES, True, id="fits-in-result"),
+        pytest.param(9_000, True, id="fits-in-output"),
+        pytest.param(90_000, False, id="exceeds-output-limit"),
+    ],
 )
 def test_result_is_complete_or_fails(
     cli: CliRunner, cluster: ThreadedCluster, size: int, is_complete: bool
 ) -> None:
     cli("run", "-d", "cat")
-    cluster.write_output("t1", b"x" * size, b"stderr")
+    cluster.write_output("t1", b"x" * size, stderr=b"stderr")
     cluster.finish_task("t1", inline=b"x" * STDOUT_RESULT_BYTES, exit_status=0)
 
     result = cli("result", "t1")
     if is_complete:
-        assert (result.code, result.out) == (0, "x" * size)
+        assert result.code == 0
+        assert result.out == "x" * size
     else:
-        assert (result.code, result.out) == (ExitCode.NOT_FOUND, "")
+        assert result.code == ExitCode.NOT_FOUND
+        assert result.out == ""
 
     stored_result = cli("task", "info", "t1", "-o", "json").json()["result"]
     assert ("tail" in stored_result) == (size > STDOUT_RESULT_BYTES)

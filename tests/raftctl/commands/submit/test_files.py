@@ -92,6 +92,8 @@ def test_input_placeholder_selects_one_file_per_task(
     assert result.code == 0, result.err
     for task_id, index in (("t1", 4), ("t2", 8)):
         assert read_inputs(cluster, task_id) == {"b.csv": b"b.csv", f"part {index}": f"{index}".encode()}
+
+    # Every task's file must exist.
     result = cli("submit", "--in", "part {}", "--array", "4,5", "noop")
     assert result.err.startswith("error: part 5: No such file or directory")
 
@@ -116,6 +118,7 @@ def test_invalid_file_options_are_rejected_before_submission(
 ) -> None:
     (tmp_path / "x").mkdir()
     (tmp_path / "x" / "train.py").write_text("another")
+
     result = cli("submit", *argv)
     assert result.code in (ExitCode.ERROR, ExitCode.USAGE)
     assert expected in result.err
@@ -143,6 +146,7 @@ def test_special_files_in_directory_are_skipped(cli: CliRunner, workdir: Path) -
     skipped_paths = re.findall(r"(\S+) was skipped", result.err)
     assert sorted(skipped_paths) == ["data/deep/socket", "data/link", "data/pipe"]
 
+    # Only the first five skipped files are listed.
     for number in range(4):
         os.mkfifo(f"data/pipe {number}")
     assert "2 more" in cli("submit", "--in", "data", "noop").err
@@ -153,6 +157,8 @@ def test_local_file_argument_suggests_in_option(cli: CliRunner, cluster: Threade
     assert "--in train.py" in result.err
     assert cli("submit", "--in", "b.csv", "shell", "--", "python", "train.py", "b.csv").err == result.err
     assert cli("submit", "shell", "--", "sh", "-c", "python train.py | wc").err == result.err
+
+    # If the program itself is missing, the warning becomes an error.
     result = cli("submit", "shell", "--", "./train.py")
     assert result.code != 0
     assert "try: --in train.py" in result.err
@@ -213,6 +219,7 @@ def test_invalid_inherit_env_is_rejected(cli: CliRunner, monkeypatch: pytest.Mon
     result = cli("submit", "--inherit-env", "SECRETS", "shell", "--", "true")
     assert result.code != 0
     assert "SECRETS" in result.err
+
     result = cli("submit", "--inherit-env", "SECRET", "noop")
     assert "noop" in result.err
     assert result.code == ExitCode.USAGE
@@ -229,6 +236,7 @@ def test_output_files_are_written_to_a_directory(
     cluster.finish_task("t1", files={"a b/frame_3": b"3", "log": b"one", "plots/": archive})
     cluster.finish_task("t2", files={"frame_4": b"4", "log": b"two"})
 
+    # Both tasks have a file named "log", so they need separate directories.
     result = cli("task", "result", "j1", "--into", "out")
     assert "try: raftctl result j1 --into 'out/{}'" in result.err
     assert not (workdir / "out").exists()
@@ -241,10 +249,12 @@ def test_output_files_are_written_to_a_directory(
         "3/a b/frame_3": "3", "3/log": "one", "3/plots/deep/x": "data/deep/x", "4/frame_4": "4", "4/log": "two",
     }  # fmt: skip
 
+    # A single task needs no placeholder.
     result = cli("task", "result", "t2", "--into", "here", "-o", "json")
     assert result.json() == {"task_id": "t2", "files": ["here/frame_4", "here/log"]}
     assert "output files  frame_4  1 B" in cli("task", "info", "t2").out
 
+    # A task without output files is reported.
     cli("submit", "noop")
     cluster.finish_task("t3")
     assert "t3 has no output files" in cli("task", "result", "t3", "--into", "out").err
@@ -284,14 +294,17 @@ def test_project_upload_respects_gitignore(
         unpack(archive, tmp_path / f"{task_id} files")
         return set(list_files(tmp_path / f"{task_id} files"))
 
+    # Outside a git repository, only the virtual environment is skipped.
     files = {"a 1.csv", "b.csv", "data/deep/x", "requirements.txt", "train.py"}
     assert cli(*argv).out == "submitted t1\n"
     assert list_uploaded_files("t1") == files | {"build/x"}
 
+    # Inside one, .gitignore applies.
     subprocess.run(["git", "init", "-q"], check=True)
     (workdir / ".gitignore").write_text("build\n.venv\n")
     assert cli(*argv).out == "submitted t2\n"
     assert list_uploaded_files("t2") == files | {".gitignore"}
+
     assert cli("submit", "--project", ".", "noop").err.startswith("error: --project cannot be used with")
 
 

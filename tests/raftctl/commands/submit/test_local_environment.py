@@ -21,6 +21,7 @@ def test_full_temporary_directory_suggests_tmpdir(
 
     monkeypatch.setattr(files, "pack", fail)
     (tmp_path / "data").mkdir()
+
     result = cli("submit", "noop", "--in", str(tmp_path / "data"))
     assert os.strerror(code) in result.err
     assert ("TMPDIR" in result.err) == is_full
@@ -30,11 +31,11 @@ def test_full_temporary_directory_suggests_tmpdir(
 @pytest.mark.parametrize(
     ("line", "hint"),
     [
-        ("conda activate x && train", "conda run"),
-        ("cd src; micromamba activate x; train", "micromamba run"),
-        ('eval "$(conda shell.bash hook)"; conda activate x', ""),
-        (". /opt/conda/etc/profile.d/conda.sh && conda activate x", ""),
-        ("echo conda activate x", ""),
+        pytest.param("conda activate x && train", "conda run", id="conda"),
+        pytest.param("cd src; micromamba activate x; train", "micromamba run", id="micromamba"),
+        pytest.param('eval "$(conda shell.bash hook)"; conda activate x', "", id="with-shell-hook"),
+        pytest.param(". /opt/conda/etc/profile.d/conda.sh && conda activate x", "", id="with-profile-script"),
+        pytest.param("echo conda activate x", "", id="not-a-command"),
     ],
 )
 def test_conda_activate_without_shell_setup_triggers_warning(cli: CliRunner, line: str, hint: str) -> None:

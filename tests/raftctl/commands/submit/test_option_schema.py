@@ -55,34 +55,36 @@ EXAMPLES = {
     "name": Example("nightly", "nightly"),
     "request_id": Example("once", "once"),
     "owner": Example("anna", "anna"),
-    "array": Example("1-5:2", [1, 3, 5], ("3-1", "0-9%0")),
-    "each": Example('v=1..2,false,null,0.5,"1..3"', {"v": [1, 2, False, None, 0.5, "1..3"]}, ("v", "v=3..1")),
-    "max_running": Example("2", 2, ("-1", "2")),
-    "max_failures": Example("2", 2, ("0", "2")),
+    "array": Example("1-5:2", [1, 3, 5], invalid=("3-1", "0-9%0")),
+    "each": Example(
+        'v=1..2,false,null,0.5,"1..3"', {"v": [1, 2, False, None, 0.5, "1..3"]}, invalid=("v", "v=3..1")
+    ),
+    "max_running": Example("2", 2, invalid=("-1", "2")),
+    "max_failures": Example("2", 2, invalid=("0", "2")),
     "literal_braces": Example(True, True),
-    "cpus": Example("2", 2, ("0", "1.5")),
-    "mem": Example("8G", "8G", ("8", "0G")),
-    "gpus": Example("0.5", 0.5, ("1.5", "nan", "one")),
-    "require": Example("rack=7", {"rack": 7}, ("rack",)),
-    "limits": Example("db=2", {"db": 2}, ("db", "db=0", "db=x")),
+    "cpus": Example("2", 2, invalid=("0", "1.5")),
+    "mem": Example("8G", "8G", invalid=("8", "0G")),
+    "gpus": Example("0.5", 0.5, invalid=("1.5", "nan", "one")),
+    "require": Example("rack=7", {"rack": 7}, invalid=("rack",)),
+    "limits": Example("db=2", {"db": 2}, invalid=("db", "db=0", "db=x")),
     "files": Example(f"data.txt={DIGEST}", {"data.txt": DIGEST}, argv="--in data.txt"),
     "inputs": Example("train:v2:model.bin", ["t1:model.bin"]),
     "outputs": Example("*.png", ["*.png"]),
     "stdin": Example("data", "data", argv="--stdin data.txt"),
-    "stdout": Example("/dev/null", "/dev/null", ("%j.out",)),
-    "stderr": Example("/dev/null", "/dev/null", ("{}.err",)),
+    "stdout": Example("/dev/null", "/dev/null", invalid=("%j.out",)),
+    "stderr": Example("/dev/null", "/dev/null", invalid=("{}.err",)),
     "complete_output": Example(True, True),
     "cwd": Example("/usr", "/usr"),
-    "env": Example("DEBUG=false", {"DEBUG": False}, ("DEBUG",)),
+    "env": Example("DEBUG=false", {"DEBUG": False}, invalid=("DEBUG",)),
     "inherit_env": Example("SCHEMA_*", ["SCHEMA_*"]),
-    "retries": Example("3", 3, ("-1", "4294967296")),
-    "backoff": Example("1s..1m", [1, 60], ("2s..1s", "1s", "exp:1s..2s")),
-    "run_timeout": Example("00:05:00", 300, ("soon", "-1", "400d")),
-    "queue_timeout": Example("1h", 3600, ("5:00",)),
-    "grace": Example("0", 0, ("-1",)),
-    "after": Example("train:v2:any", ["t1:any"], ("t1:maybe",)),
-    "priority": Example("-5", -5, ("2147483648",)),
-    "delay": Example("1500ms", 1.5, ("nan",)),
+    "retries": Example("3", 3, invalid=("-1", "4294967296")),
+    "backoff": Example("1s..1m", [1, 60], invalid=("2s..1s", "1s", "exp:1s..2s")),
+    "run_timeout": Example("00:05:00", 300, invalid=("soon", "-1", "400d")),
+    "queue_timeout": Example("1h", 3600, invalid=("5:00",)),
+    "grace": Example("0", 0, invalid=("-1",)),
+    "after": Example("train:v2:any", ["t1:any"], invalid=("t1:maybe",)),
+    "priority": Example("-5", -5, invalid=("2147483648",)),
+    "delay": Example("1500ms", 1.5, invalid=("nan",)),
     "cron": Example("30 2 * * *", "30 2 * * *"),
     "timezone": Example("UTC", "UTC"),
     "replace": Example(True, True),
@@ -103,9 +105,8 @@ class FrontEnds:
         args = make_args(names)
         requests = []
         for spelling in ("text", "native"):
-            fields = {"kind": "shell", "args": args} | {
-                name: getattr(EXAMPLES[name], spelling) for name in names
-            }
+            options = {name: getattr(EXAMPLES[name], spelling) for name in names}
+            fields = {"kind": "shell", "args": args} | options
             Path("task.json").write_text(json.dumps(fields))
             requests.append(self._capture(self._cli, "submit", "-q", "--file", "task.json"))
             requests.append(self._capture(self._submit, fields))
@@ -373,5 +374,10 @@ def test_parallel_syntax_is_reported_before_keep_order(cli: CliRunner) -> None:
 
 
 def test_schema_does_not_load_typer() -> None:
-    program = "import sys; from raftctl import Client, Submission; assert 'typer' not in sys.modules"
+    program = """
+import sys
+from raftctl import Client, Submission
+
+assert "typer" not in sys.modules
+"""
     subprocess.check_call([sys.executable, "-c", program])

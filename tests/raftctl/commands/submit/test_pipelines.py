@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import csv
 import io
+import stat
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -32,8 +33,9 @@ def _isolate(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 def test_outputs_are_downloaded_as_tasks_finish(cli: CliRunner, cluster: ThreadedCluster) -> None:
     command = BackgroundCommand(cli, "run", "--array", "1-4", "--out", "*.o", "--into", "built", "cc")
     cluster.finish_task("t1", files={"a.o": b"first"})
-    wait_until(Path("built/a.o").exists, 30, "the first file is downloaded")
+    wait_until(Path("built/a.o").exists, timeout_s=30, what="the first file is downloaded")
 
+    # t2 collides with t1's file, and t3 returns a file that was not requested.
     Path("inner").write_text("second")
     pack({"b.o": Path("inner"), "a.o": Path("inner")}, Path("archive"))
     cluster.finish_task("t2", files={"./": Path("archive").read_bytes()})
@@ -55,8 +57,8 @@ def test_downloaded_files_get_correct_modes(cli: CliRunner, cluster: ThreadedClu
         pool.submit(cluster.finish_task, "t1", files={"main.o": b"code", "a.out": b"#!"})
         assert cli("run", "--out", "*.o*", "cc").code == 0
         assert Path("main.o").read_text() == "code"
-    assert Path("main.o").stat().st_mode & 0o777 == 0o600, "an existing file must keep its mode"
-    assert Path("a.out").stat().st_mode & 0o100
+    assert stat.S_IMODE(Path("main.o").stat().st_mode) == 0o600, "an existing file must keep its mode"
+    assert Path("a.out").stat().st_mode & stat.S_IXUSR
 
 
 @pytest.mark.parametrize(
@@ -83,9 +85,12 @@ def test_each_row_creates_tasks_with_quoted_values(cli: CliRunner, cluster: Thre
         "bwa -k 2 b.fq > 'b, $(id)'.sam",
     ]
     assert not cluster.tasks
+
+    # A value never becomes part of the submitted shell script.
     assert cli("run", "-d", *argv).code == 0
     assert "$(id)" not in cluster.tasks["t4"].args[-1]
 
+    # The listing includes the values. A column that collides with a built-in one gets braces.
     cluster.finish_task("t1", pb.TASK_STATE_FAILED, reason="no, never", exit_status=3)
     rows = list(csv.DictReader(io.StringIO(cli("task", "list", "-o", "csv").out)))
     assert [(row["state"], row["exit_status"], row["sample"], row["{state}"], row["k"]) for row in rows] == [
@@ -103,6 +108,8 @@ def test_tsv_rows_and_globs_are_expanded(cli: CliRunner) -> None:
     assert cli("run", "--dry-run", "--each-row", "s.tsv", "echo", "{x}", "{y}").out == "echo 1,2 3\n"
     result = cli("run", "--dry-run", "--each", 'f=s.*,"*",a?b', "wc", "{f}")
     assert result.out.splitlines() == ["wc s.csv", "wc s.tsv", "wc '*'", "wc 'a?b'"]
+
+    # A matching file name must not look like an option.
     Path("-rf").touch()
     assert cli("run", "--dry-run", "--each", "f=*rf", "rm", "{f}").out == "rm ./-rf\n"
 
@@ -119,18 +126,22 @@ def test_first_column_becomes_task_title(cli: CliRunner, cluster: ThreadedCluste
     titles = [task["title"] for task in cli("task", "list", "-o", "json").json()]
     assert titles == ["map liver", "map liver k=3", "liver: echo l7.fq"]
 
+    # The failure summary also uses the first column.
     cluster.finish_task("t1", pb.TASK_STATE_FAILED, reason="no l7.fq")
     assert "1 x no l7.fq (liver)" in cli("job", "info", "j1").out
 
+    # The title survives a round trip through the CSV listing.
     Path("rest.csv").write_text(cli("task", "list", "j1", "-o", "csv").out)
     cli("run", "-d", "--name", "rest", "--each-row", "rest.csv", "cat", "{reads}")
     assert cli("task", "list", "j4", "-o", "json").json()[0]["title"] == "rest liver"
 
 
 def test_spreadsheet_values_are_escaped_in_csv_output(cli: CliRunner, cluster: ThreadedCluster) -> None:
-    Path("s.csv").write_bytes(b'x;gr\xf6\xdfe;%s\n"1\n\t2\x1b";3;4\n\xe9;5;6\n' % (b"long" * 20))
+    header = "x;größe;" + "long" * 20
+    Path("s.csv").write_text(f'{header}\n"1\n\t2\x1b";3;4\né;5;6\n', encoding="latin-1")
     assert cli("run", "-d", "--each-row", "s.csv", "--stdout", "~/{}.log", "echo", "{x}").code == 0
     assert cluster.start_task("t1").stdout == str(Path.home() / "0.log")
+
     rows = csv.DictReader(io.StringIO(cli("task", "list", "-o", "csv").out))
     assert [row["x"] for row in rows] == ["1\n\t2\\x1b", "\\udce9"]
 
@@ -154,7 +165,7 @@ def test_interrupted_download_suggests_result_command(
     async def interrupt() -> None:
         async with AsyncClient(cluster.endpoints) as client:
             download = asyncio.create_task(
-                Downloader(GlobalOptions(), client, ".", None).fetch(await client.task("t1"))
+                Downloader(GlobalOptions(), client, ".", submission=None).fetch(await client.task("t1"))
             )
             asyncio.get_running_loop().call_soon(download.cancel)
             await asyncio.wait([download])
@@ -163,6 +174,7 @@ def test_interrupted_download_suggests_result_command(
     cluster.finish_task("t1", files={"a": b""})
     capsys.readouterr()
     asyncio.run(interrupt())
+
     assert "raftctl result t1 --into" in capsys.readouterr().err
     assert not list(Path().iterdir())
 
@@ -175,6 +187,7 @@ def test_invalid_input_error_names_line_or_path(
     monkeypatch.setenv("XDG_STATE_HOME", str(Path("state").absolute()))
     cluster.register("default")
     monkeypatch.delenv("RAFTCTL_JOIN_FILE")
+
     rows = ("--each-row", "t.csv", "echo", "{a}", "{b}")
     for table, argv, message in (
         ("1,2\n3,4\n", rows, "line 1"),
@@ -206,6 +219,7 @@ def test_invalid_input_error_names_line_or_path(
             result = cli("run", *mode, *argv)
             assert result.code == ExitCode.NOT_RUN, (argv, result.err)
             assert message in result.err, (argv, result.err)
+
     assert "--stdout" in cli("submit", "--stdout", "/log", "noop").err
     assert not cluster.tasks
 
@@ -213,7 +227,7 @@ def test_invalid_input_error_names_line_or_path(
 def test_redirected_stdout_is_not_printed(cli: CliRunner, cluster: ThreadedCluster) -> None:
     def run_task(task_id: str) -> str:
         file = cluster.start_task(task_id).stdout
-        cluster.write_output(task_id, b"out\n", b"err\n")
+        cluster.write_output(task_id, b"out\n", stderr=b"err\n")
         cluster.finish_task(task_id)
         return file
 
@@ -225,7 +239,9 @@ def test_redirected_stdout_is_not_printed(cli: CliRunner, cluster: ThreadedClust
             stdout_path = pool.submit(run_task, task_id)
             result = cli("run", "-q", "--cwd", ".", "--stdout", "logs/{s.}.log", *array, "true")
         assert stdout_path.result() == file
-        assert (result.code, result.out, result.err) == (0, "", "err\n")
+        assert result.code == 0
+        assert result.out == ""
+        assert result.err == "err\n"
         assert cli("logs", task_id).out == "out\n"
 
 
@@ -240,6 +256,8 @@ def test_rows_writing_same_file_trigger_warning(cli: CliRunner) -> None:
         ">{r//}/x",
     ):
         assert "several tasks overwrite" in cli(*argv, ".", "cat {r} " + redirection).err, redirection
+
+    # These append, write distinct files, or do not redirect to a placeholder.
     for redirection in (
         ">> {the id}",
         ">{the id}.{r}",
@@ -249,6 +267,7 @@ def test_rows_writing_same_file_trigger_warning(cli: CliRunner) -> None:
         ">x",
     ):
         assert cli(*argv, ".", "cat {r} " + redirection).err == "", redirection
+
     assert "write a with >" in cli(*argv, ".", "bash", "-ec", "cat {r} >{the id}").err
     assert cli(*argv, "private", "cat {r} >{the id}").err == ""
 
@@ -288,13 +307,15 @@ def test_task_list_csv_is_valid_each_row_input(cli: CliRunner) -> None:
     values = ("--each-line", "lines", "--each", "name=b", "--each", "kind=x/c", "--each", "file=d")
     cli("run", "-d", "--name", "conv", *values, *command)
     Path("rest.csv").write_text(cli("task", "list", "conv", "-o", "csv").out)
+
     assert cli("run", "--dry-run", "--each-row", "rest.csv", *command).out == "echo a b c d\n"
     assert cli("run", "-d", "--name", "rest", "--each-row", "rest.csv", "echo", "{}").code == 0
     assert "echo a," in cli("task", "list", "rest", "-o", "csv").out
 
 
 def test_oversized_command_suggests_max_args_bytes(cli: CliRunner) -> None:
-    argv = ("run", "-d", "echo", *["x" * 1000] * 229)
+    oversized_args = ["x" * 1000] * 229
+    argv = ("run", "-d", "echo", *oversized_args)
     assert "raftctl settings max_args_bytes=" in cli(*argv).err
     cli("settings", "max_args_bytes=300000")
     assert cli(*argv).code == 0

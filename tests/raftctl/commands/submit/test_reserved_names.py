@@ -47,5 +47,5 @@ def test_function_names_are_exempt_but_explicit_names_are_not(
         with pytest.raises(InvalidRequest):
             client.with_options(name="all")
         future = client.call(all, [])
-        wait_until(lambda: bool(cluster.tasks) or future.done(), 30, "the call is submitted")
+        wait_until(lambda: bool(cluster.tasks) or future.done(), timeout_s=30, what="the call is submitted")
         assert cluster.tasks["t1"].name == "all"

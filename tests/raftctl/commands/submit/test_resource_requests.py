@@ -13,12 +13,14 @@ from raftctl.client.submission import Graph
 from raftd.errors import ExitCode, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.slot.resource_limits import memory_request_reason
+from raftd.spec.resources import MIB
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 
+GIB = 1024 * MIB
 OPTIONS = ("--cpus", "2", "--mem", "8.1G", "--gpus", "0.5", "--limit", "db=2", "--grace", "2m")
 JSON_TASK = {"kind": "noop", "cpus": 2, "mem": "8.1G", "gpus": 0.5, "limits": {"db": 2}, "grace": "2m"}
-RESOURCES = {"memory_mib": 8295, "milli_gpus": 500, "limits": {"db": 2}}
+RESOURCES = {"memory_mib": 8295, "milli_gpus": 500, "limits": {"db": 2}}  # 8.1 GiB is rounded up
 
 
 def test_flags_and_json_request_same_resources(cli: CliRunner, tmp_path: Path) -> None:
@@ -29,9 +31,11 @@ def test_flags_and_json_request_same_resources(cli: CliRunner, tmp_path: Path) -
     cli("submit", "--file", str(tmp_path / "graph"))
 
     tasks = cli("task", "list", "-o", "json").json()
-    assert [(task["slots"], task["resources"], task["grace_ms"]) for task in tasks] == [
-        (2, RESOURCES, 120_000)
-    ] * 3
+    assert len(tasks) == 3
+    for task in tasks:
+        assert task["slots"] == 2
+        assert task["resources"] == RESOURCES
+        assert task["grace_ms"] == 120_000
 
 
 @pytest.mark.parametrize(
@@ -50,20 +54,20 @@ def test_invalid_resource_request_is_rejected_with_hint(cli: CliRunner, options:
 
 def test_info_shows_resource_usage(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("submit", "noop", "--array", "1-4")
-    cluster.finish_task("t1", pb.TASK_STATE_FAILED, usage=(3 << 30, 1_500))
-    cluster.finish_task("t2", usage=(500 << 20, 2_000))
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED, usage=(3 * GIB, 1_500))
+    cluster.finish_task("t2", usage=(500 * MIB, 2_000))
     cluster.finish_task("t3", usage=(0, 0))
     cluster.finish_task("t4")
 
     usages = [task["attempts"][0]["usage"] for task in cli("task", "info", "t1-t4", "-o", "json").json()]
     assert usages == [
-        {"peak_memory_bytes": 3 << 30, "cpu_ms": 1_500},
-        {"peak_memory_bytes": 500 << 20, "cpu_ms": 2_000},
+        {"peak_memory_bytes": 3 * GIB, "cpu_ms": 1_500},
+        {"peak_memory_bytes": 500 * MIB, "cpu_ms": 2_000},
         {"peak_memory_bytes": 0, "cpu_ms": 0},
         None,
     ]
     assert cli("job", "info", "j1", "-o", "json").json()["usage"] == {
-        "peak_memory_bytes": 3 << 30,
+        "peak_memory_bytes": 3 * GIB,
         "cpu_ms": 3_500,
     }
     assert "500M" in cli("task", "info", "t2").out
@@ -81,7 +85,8 @@ def test_sdk_requests_resources_for_tasks_and_graphs(client: Client) -> None:
     single = client.submit(submission)
     graph = client.submit(Graph({"a": submission}))
     for task in map(client.task, (single.task_id, *graph.task_ids)):
-        assert (task.slots, task.resources) == (2, Resources(1024, 2000, {"db": 1}))
+        assert task.slots == 2
+        assert task.resources == Resources(memory_mib=1024, milli_gpus=2000, limits={"db": 1})
 
 
 @pytest.mark.parametrize("options", [{"mem": 8}, {"limits": {"db": 0.5}}, {"cpus": True}])
@@ -107,16 +112,20 @@ def test_out_of_memory_hint_retries_with_larger_request(
     cli("submit", "noop", "--array", "1-3", "--limit", "db=3")
     for task_id, used_mib in (("t1", 121), ("t2", 800), ("t3", 500)):
         cluster.finish_task(
-            task_id, pb.TASK_STATE_FAILED, reason=memory_request_reason(used_mib << 20, 104 << 20)
+            task_id, pb.TASK_STATE_FAILED, reason=memory_request_reason(used_mib * MIB, 104 * MIB)
         )
     assert "try: raftctl retry t1 --mem 160M" in cli("wait", "t1").out
 
-    hint = cli("wait", "j1").err.rpartition("raftctl ")[2]
+    # For a job, the suggested request covers the task that used the most memory.
+    _, _, hint = cli("wait", "j1").err.rpartition("raftctl ")
     assert hint == "retry j1 --mem 1G\n"
     assert cli(*hint.split()).code == 0
     assert cluster.tasks["t1"].resources == pb.Resources(memory_mib=1024, limits={"db": 3})
+
+    # A size without a unit is rejected.
     assert "and a unit" in cli("retry", "t1", "--mem", "8").err
 
+    # A schedule must be replaced to change its request.
     cli("submit", "--name", "yearly", "--cron", "0 0 1 1 *", "noop")
     assert "replace" in cli("retry", "yearly", "--mem", "1G").err
 

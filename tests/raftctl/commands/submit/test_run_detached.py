@@ -33,11 +33,12 @@ def submissions(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Submiss
 def test_detached_run_prints_id_and_does_not_buffer_output(
     cli: CliRunner, submissions: list[Submission]
 ) -> None:
-    assert cli("run", "-d", "ls", "-d") == CommandResult(0, "submitted t1\n", "")
-    assert cli("run", "-qd", "--", "sort a | uniq") == CommandResult(0, "t2\n", "")
+    assert cli("run", "-d", "ls", "-d") == CommandResult(code=0, out="submitted t1\n", err="")
+    assert cli("run", "-qd", "--", "sort a | uniq") == CommandResult(code=0, out="t2\n", err="")
 
     job = cli("run", "--detach", "-o", "json", "--each", "n=1,2", "echo", "{n}").json()
-    assert (job["job_id"], job["task_ids"]) == ("j1", ["t3", "t4"])
+    assert job["job_id"] == "j1"
+    assert job["task_ids"] == ["t3", "t4"]
     assert [submission.args for submission in submissions] == [
         ("ls", "-d"),
         ("sh", "-c", "sort a | uniq"),

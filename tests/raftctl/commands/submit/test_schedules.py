@@ -32,10 +32,13 @@ def test_schedule_shows_fire_times_and_is_not_pending(
     assert "Asia/Tokyo" in stderr
     assert stderr.count("-02-29 00:00 JST") == 3
 
+    # A schedule does not count as pending.
     status = cli("status", "-o", "json").json()
-    assert (status["pending"], status["scheduled"]) == (0, 1)
+    assert status["pending"] == 0
+    assert status["scheduled"] == 1
     assert cli("task", "list", "--state", "pending", "-q").out == ""
 
+    # After it fires, commands show its latest run and next fire time.
     fire(cluster)
     for command in ("task list --state scheduled", "task info t1", "status"):
         stdout = cli(*command.split()).out
@@ -43,8 +46,10 @@ def test_schedule_shows_fire_times_and_is_not_pending(
         assert "t2" in stdout
 
     schedule, run = cli("task", "list", "-o", "json").json()
-    assert (schedule["state"], schedule["schedule"]["next_at"][:16]) == ("scheduled", "2044-02-28T15:00")
-    assert (run["schedule_id"], run["scheduled_at"]) == ("t1", schedule["schedule"]["last_run_at"])
+    assert schedule["state"] == "scheduled"
+    assert schedule["schedule"]["next_at"].startswith("2044-02-28T15:00")  # midnight in Tokyo, as UTC
+    assert run["schedule_id"] == "t1"
+    assert run["scheduled_at"] == schedule["schedule"]["last_run_at"]
     assert "RAFTD_SCHEDULED_AT" in cluster.start_task("t2").environment({})
 
 
@@ -52,6 +57,7 @@ def test_name_resolves_to_schedule_or_latest_run(cli: CliRunner, cluster: Thread
     cli("submit", "noop", "--name", "backup", "--cron", RARE_CRON)
     assert cli("logs", "backup").code == ExitCode.NOT_FOUND
 
+    # Read commands resolve the name to the latest run.
     for run in ("t2", "t3"):
         fire(cluster)
         cluster.write_output(run, f"from {run}\n".encode())
@@ -64,10 +70,12 @@ def test_name_resolves_to_schedule_or_latest_run(cli: CliRunner, cluster: Thread
         assert result.code == ExitCode.USAGE
         assert "t3" in result.err
 
+    # `cancel all` cancels the run but not the schedule.
     fire(cluster)
     assert "raftctl cancel t1" in cli("cancel", "all").err
     assert cli("task", "list", "--state", "cancelled", "-q").out == "t4\n"
 
+    # The name is not a valid dependency. Cancelling it cancels both the schedule and its run.
     fire(cluster)
     assert cli("submit", "noop", "--after", "backup").code == ExitCode.USAGE
     assert cli("cancel", "backup").out == "t1 cancelled\nt5 cancelled\n"
@@ -78,11 +86,13 @@ def test_schedule_can_be_triggered_and_replaced_by_name(cli: CliRunner, cluster:
     cli(*argv)
     assert "--replace" in cli(*argv).err
 
+    # `retry` triggers the schedule, even if a newer task has the same name.
     cli("submit", "noop", "--name", "backup")
     assert cli("retry", "backup", "-q").out == "t3\n"
     assert cli(*argv, "--replace", "-q").out == "t4\n"
     assert "t3 has not finished" in cli("retry", "backup").err
 
+    # The replacement inherits the latest run.
     cluster.finish_task("t2")
     cluster.finish_task("t3", pb.TASK_STATE_FAILED)
     assert cli("wait", "backup").code == ExitCode.TASK_FAILED
@@ -95,6 +105,7 @@ def test_replacement_can_change_limit_once_unused(cli: CliRunner, cluster: Threa
     cli(*argv, "db=1")
     cli("retry", "backup")
     assert "=2 conflicts with t2 " in cli(*argv, "db=2").err
+
     cluster.finish_task("t2")
     assert cli(*argv, "db=2").out == "t3\n"
     assert "has db=2" in cli("submit", "noop", "--limit", "db=1").err
@@ -145,16 +156,15 @@ def test_leader_validates_cron_expression(cluster: ThreadedCluster, monkeypatch:
 def test_leader_fires_due_schedule(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client:
         client.submit(Submission("noop", cron="* * * * * *"))
-        wait_until(lambda: "t2" in cluster.tasks, 60, "the first run")
+        wait_until(lambda: "t2" in cluster.tasks, timeout_s=60, what="the first run")
         assert client.task("t2").schedule_id == "t1"
 
 
 def test_revocation_cancels_direct_and_nested_schedules(cli: CliRunner, cluster: ThreadedCluster) -> None:
     with Client(cluster.invite("anna", "submitter")) as client:
         client.submit_many([Submission("noop", cron=RARE_CRON), Submission("noop")])
-    with Client(
-        replace(cluster.endpoints, token=cluster.start_task("t2").credentials["RAFTCTL_TOKEN"])
-    ) as task_client:
+    token = cluster.start_task("t2").credentials["RAFTCTL_TOKEN"]
+    with Client(replace(cluster.endpoints, token=token)) as task_client:
         task_client.submit(Submission("noop", cron=RARE_CRON))
 
     state = cluster.nodes["n1"].member.state
@@ -167,7 +177,11 @@ def test_task_cannot_create_schedule_after_invitation_expires(cluster: ThreadedC
     with Client(cluster.invite("anna", "submitter")) as client:
         client.submit(Submission("noop"))
     token = cluster.start_task("t1").credentials["RAFTCTL_TOKEN"]
-    cluster.call(lambda: setattr(cluster.nodes["n1"].member.state, "invitations", ()))
+
+    def expire_invitations() -> None:
+        cluster.nodes["n1"].member.state.invitations = ()
+
+    cluster.call(expire_invitations)
     with (
         Client(replace(cluster.endpoints, token=token)) as task_client,
         pytest.raises(PermissionDenied, match="no invitation"),

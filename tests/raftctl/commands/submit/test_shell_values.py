@@ -24,7 +24,7 @@ VALUE = """it's  "$(echo executed)" `echo too` * \\ {}"""
 def run_in_shell(shell: str, line: str, value: str) -> str:
     """Return what a command line prints on a node."""
     argv: Sequence[str] = build_shell_argv(line, ArrayRange.each({"n": [7], "": [value]}))
-    argv = [fill(arg, 0, [Value("n", "7"), Value("", value)]) for arg in argv]
+    argv = [fill(arg, index=0, values=[Value("n", "7"), Value("", value)]) for arg in argv]
     argv = with_shell(argv, shell, os.environ["PATH"])
     return subprocess.run(argv, capture_output=True, text=True, check=True).stdout
 
@@ -33,16 +33,26 @@ def run_in_shell(shell: str, line: str, value: str) -> str:
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("printf '<%s>' {} | cat", f"<{VALUE}>"),
-        ("printf '<%s>' small/{}.png {n}", f"<small/{VALUE}.png><7>"),
-        ("""printf '<%s>' "a {}" 'b {}'""", f"<a {VALUE}><b {VALUE}>"),
-        ("""printf '<%s>' "it's {}" 'a "{}'""", f"<it's {VALUE}><a \"{VALUE}>"),
-        ("""printf '<%s>' "$(printf '(%s)' {}) {}" """, f"<({VALUE}) {VALUE}>"),
-        ("""(printf '<%s>' \\' '\\' {}); printf %s {n}""", f"<'><\\><{VALUE}>7"),
-        ("f() { printf '<%s>' {}; }; set -- x; f", f"<{VALUE}>"),
-        ("printf '<%s>' \\ #'{}'", f"< #{VALUE}>"),
-        ("case a in a) printf '<%s>' {};; esac", f"<{VALUE}>"),
-        ("# don't {}\nprintf '<%s>' a#{} '#' \"#'{}\" '`<<'", f"<a#{VALUE}><#><#'{VALUE}><`<<>"),
+        pytest.param("printf '<%s>' {} | cat", f"<{VALUE}>", id="unquoted"),
+        pytest.param("printf '<%s>' small/{}.png {n}", f"<small/{VALUE}.png><7>", id="inside-word"),
+        pytest.param("""printf '<%s>' "a {}" 'b {}'""", f"<a {VALUE}><b {VALUE}>", id="quoted"),
+        pytest.param(
+            """printf '<%s>' "it's {}" 'a "{}'""", f"<it's {VALUE}><a \"{VALUE}>", id="mixed-quotes"
+        ),
+        pytest.param(
+            """printf '<%s>' "$(printf '(%s)' {}) {}" """, f"<({VALUE}) {VALUE}>", id="command-substitution"
+        ),
+        pytest.param(
+            """(printf '<%s>' \\' '\\' {}); printf %s {n}""", f"<'><\\><{VALUE}>7", id="backslashes"
+        ),
+        pytest.param("f() { printf '<%s>' {}; }; set -- x; f", f"<{VALUE}>", id="function"),
+        pytest.param("printf '<%s>' \\ #'{}'", f"< #{VALUE}>", id="escaped-space-before-hash"),
+        pytest.param("case a in a) printf '<%s>' {};; esac", f"<{VALUE}>", id="case"),
+        pytest.param(
+            "# don't {}\nprintf '<%s>' a#{} '#' \"#'{}\" '`<<'",
+            f"<a#{VALUE}><#><#'{VALUE}><`<<>",
+            id="comment",
+        ),
     ],
 )
 def test_value_is_not_interpreted_by_shell(shell: str, line: str, expected: str) -> None:
@@ -52,7 +62,7 @@ def test_value_is_not_interpreted_by_shell(shell: str, line: str, expected: str)
 @pytest.mark.parametrize("value", ["7", "a b"])
 def test_shell_variable_may_share_placeholder_name(value: str) -> None:
     argv = build_shell_argv("""n={n}; echo "${n}" '${n}'""", ArrayRange.each({"n": [value]}))
-    argv = tuple(fill(arg, 0, [Value("n", value)]) for arg in argv)
+    argv = tuple(fill(arg, index=0, values=[Value("n", value)]) for arg in argv)
     assert subprocess.check_output(argv, text=True) == value + " ${n}\n"
 
 
@@ -115,7 +125,7 @@ def test_injection_is_rejected_or_inert(shell: str, tmp_path: Path) -> None:
     for line, (v, w) in itertools.product(RISKY_LINES, ATTACKS):
         with suppress(UsageError):
             argv = build_shell_argv(line, ArrayRange.each({"v": [v], "w": [w]}))
-            expanded_argv = [fill(arg, 0, [Value("v", v), Value("w", w)]) for arg in argv]
+            expanded_argv = [fill(arg, index=0, values=[Value("v", v), Value("w", w)]) for arg in argv]
             command = with_shell(expanded_argv, shell, os.environ["PATH"])
             subprocess.run(command, cwd=tmp_path, capture_output=True, check=False)
             assert not (tmp_path / "ran").exists(), (line, v, w)
@@ -131,7 +141,8 @@ def test_injection_is_rejected_or_inert(shell: str, tmp_path: Path) -> None:
     ],
 )
 def test_value_is_accepted_unless_line_is_also_risky(line: str, value: str) -> None:
-    assert build_shell_argv(line, ArrayRange.each({"": [value], "unused": ["a[$(id)]"]}))[0] == "env"
+    program, *_ = build_shell_argv(line, ArrayRange.each({"": [value], "unused": ["a[$(id)]"]}))
+    assert program == "env"  # the value is passed in an environment variable
 
 
 def test_rejection_names_value_and_syntax() -> None:
@@ -178,7 +189,7 @@ def test_plain_values_are_substituted_inline() -> None:
 @pytest.mark.parametrize(("value", "expected"), [("$(id) x/a'.b", "<$(id) x><a'>"), (".bashrc", "<.><>")])
 def test_modified_placeholder_expands_to_one_argument(value: str, expected: str) -> None:
     argv = build_shell_argv("printf '<%s>' {//} {/.}", ArrayRange.each([value]))
-    expanded_argv = [fill(arg, 0, [Value("", value)]) for arg in argv]
+    expanded_argv = [fill(arg, index=0, values=[Value("", value)]) for arg in argv]
     assert subprocess.run(expanded_argv, capture_output=True, text=True, check=True).stdout == expected
 
 
@@ -191,4 +202,4 @@ def test_unset_variable_fails_an_array_task(shell: str, value: str) -> None:
 
 
 def test_unset_variable_is_empty_outside_an_array() -> None:
-    assert subprocess.check_output(build_shell_argv("echo $misspelled", None)) == b"\n"
+    assert subprocess.check_output(build_shell_argv("echo $misspelled", array=None)) == b"\n"

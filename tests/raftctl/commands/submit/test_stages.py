@@ -35,25 +35,29 @@ def test_retry_requeues_failed_sample_in_all_stages(cli: CliRunner, cluster: Thr
     files = ("--out *", "--out * --in map:{sample}.out", "--out * --in sort", "")
     for command, options in zip(commands, files, strict=False):
         assert isinstance(command, Command)
-        argv = shlex.split(command.line.replace("logs/", f"{Path.cwd()}/logs/"))
-        result = cli("run", *options.split(), *argv[2:])
+        _raftctl, _run, *args = shlex.split(command.line.replace("logs/", f"{Path.cwd()}/logs/"))
+        result = cli("run", *options.split(), *args)
         assert result.code == 0, result.err
 
     # Sample b (t2, t5, t8) fails in the first stage, while a and c complete all three.
     cluster.finish_task("t2", pb.TASK_STATE_FAILED)
-    for number, sample in zip((1, 4, 7, 3, 6, 9), "aaaccc", strict=True):
-        cluster.finish_task(f"t{number}", files={f"{sample}.out": b"x"})
+    for sample, task_ids in {"a": ("t1", "t4", "t7"), "c": ("t3", "t6", "t9")}.items():
+        for task_id in task_ids:
+            cluster.finish_task(task_id, files={f"{sample}.out": b"x"})
     cluster.finish_task("t10")
     assert cli("wait", "count").code == ExitCode.TASK_FAILED
 
+    # Retrying its first task requeues the sample in all three stages.
     assert cli("retry", "t2", "-q").out.split() == ["j1", "j2", "j3"]
     for task_id in ("t2", "t5", "t8"):
         cluster.finish_task(task_id, files={"b.out": b"x"})
     assert [task["task_id"] for task in cli("wait", "count", "-o", "json").json()] == ["t7", "t8", "t9"]
     assert cli("wait", "map", "sort", "count").code == 0
 
+    # A stage added later reads the outputs of both original and retried tasks.
     submit_stage(cli, "later", "--after", "count:each", "--in", "count:{s}.out")
-    assert [list(cluster.tasks[f"t{number}"].inputs) for number in (11, 12)] == [["t7:a.out"], ["t8:b.out"]]
+    assert list(cluster.tasks["t11"].inputs) == ["t7:a.out"]
+    assert list(cluster.tasks["t12"].inputs) == ["t8:b.out"]
 
 
 def test_file_submission_supports_per_element_dependencies(cli: CliRunner, cluster: ThreadedCluster) -> None:
@@ -62,6 +66,7 @@ def test_file_submission_supports_per_element_dependencies(cli: CliRunner, clust
         json.dumps({"kind": "shell", "args": ["echo", "{s}"], "each": {"s": ["a", "b"]}, "after": "map:each"})
     )
 
+    # Arrays of different sizes cannot be paired.
     result = cli("submit", "--file", "next.json")
     assert result.code == ExitCode.USAGE
     assert len(cluster.tasks) == 3
@@ -70,6 +75,7 @@ def test_file_submission_supports_per_element_dependencies(cli: CliRunner, clust
     Path("next.json").write_text(json.dumps({"kind": "noop", "array": "0-2", "after": "map:each"}))
     assert cli("submit", "--file", "next.json").code == 0
 
+    # Retrying two failed tasks also requeues their two dependents.
     for task_id in ("t1", "t2"):
         cluster.finish_task(task_id, pb.TASK_STATE_FAILED)
     assert "4 tasks queued (j1 j2)" in cli("retry", "map").out

@@ -23,7 +23,7 @@ NO_CLIENT: Any = None
 
 async def load_file(path: str) -> list[Submission] | Graph:
     """Parse a file that refers to earlier work only by id, so that no client is needed."""
-    return await submission_file.load_submissions(path, DependencyResolver(NO_CLIENT), None)
+    return await submission_file.load_submissions(path, DependencyResolver(NO_CLIENT), timeout_s=None)
 
 
 def write_file(path: Path, text: str) -> str:
@@ -64,15 +64,16 @@ async def test_json_array_and_json_lines_are_equivalent(tmp_path: Path, text: st
 )
 async def test_graph_file_equals_the_python_graph(tmp_path: Path, tasks: object) -> None:
     text = json.dumps({"name": "pair", "max_failures": 2, "tasks": tasks})
-    expected = Graph({"a": Submission("noop"), "b": Submission("noop", after="a")}, "pair", 2)
+    expected = Graph({"a": Submission("noop"), "b": Submission("noop", after="a")}, "pair", max_failures=2)
     assert await load_file(write_file(tmp_path, text)) == expected
 
 
 async def test_graph_keys_resolve_to_positions() -> None:
     last = Submission("noop", after=["a,t9:any", "a:v2"], inputs=["a:model.bin", "a:v2:x", "a", "t17:a:b"])
     graph = Graph({"a": Submission("noop"), "a:v2": Submission("noop"), "last": last})
+
     *_, task = await DependencyResolver(NO_CLIENT).link_graph(graph)
-    assert task.after == (Edge(0, Condition.ANY), Edge(1, Condition.OK))
+    assert task.after == (Edge(position=0, condition=Condition.ANY), Edge(position=1, condition=Condition.OK))
     assert task.submission.after == (Dependency("t9", Condition.ANY),)
     assert task.submission.inputs == ("#0:model.bin", "#1:x", "#0", "t17:a:b")
 
@@ -135,16 +136,18 @@ def test_parse_array_rejects_invalid_syntax(text: str) -> None:
 @pytest.mark.parametrize(
     ("each", "expected"),
     [
-        ({"a": [1, 2], "b": "x,y"}, ["1x", "1y", "2x", "2y"]),
-        ([{"a": 1, "b": "x"}, {"b": "y", "a": 2}], ["1x", "2y"]),
-        (["a=1,2", "1..3"], ["a=1,2", "1..3"]),
-        ('v="1..2",1..2,"a,""b"', ["1..2", "1", "2", 'a,"b']),
+        pytest.param({"a": [1, 2], "b": "x,y"}, ["1x", "1y", "2x", "2y"], id="dict"),
+        pytest.param([{"a": 1, "b": "x"}, {"b": "y", "a": 2}], ["1x", "2y"], id="rows"),
+        pytest.param(["a=1,2", "1..3"], ["a=1,2", "1..3"], id="list"),
+        pytest.param('v="1..2",1..2,"a,""b"', ["1..2", "1", "2", 'a,"b'], id="string"),
     ],
 )
 def test_each_accepts_dicts_rows_lists_and_strings(each: Any, expected: list[str]) -> None:
     sweep = Submission("noop", each=each).each
     assert sweep is not None
-    assert ["".join(value.text for value in sweep.values_at(index)) for index in sweep.indexes] == expected
+    rows = [sweep.values_at(index) for index in sweep.indexes]
+    for row, expected_text in zip(rows, expected, strict=True):
+        assert "".join(value.text for value in row) == expected_text
 
 
 @pytest.mark.parametrize("each", ['"a"', "[]", '{"lr": 1}', '[{"a": 1}, {"b": 1}]', '"f=*.bam"'])

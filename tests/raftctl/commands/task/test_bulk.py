@@ -52,7 +52,8 @@ def test_result_returns_all_available_results(
     cli: CliRunner, cluster: ThreadedCluster, failed_ids: list[str], succeeded_ids: list[str], tmp_path: Path
 ) -> None:
     result = cli("result", "j1")
-    assert (result.code, result.out) == (ExitCode.TASK_FAILED if failed_ids else 0, "".join(succeeded_ids))
+    assert result.code == (ExitCode.TASK_FAILED if failed_ids else 0)
+    assert result.out == "".join(succeeded_ids)
     assert ("t1 and 1 other task have no result" in result.err) == bool(failed_ids)
     assert cluster.rpc_count("GetTask") == 0
 
@@ -61,6 +62,7 @@ def test_result_returns_all_available_results(
     assert cli("result", "j1", "--into", str(tmp_path / "out")).code == result.code
     assert sorted(path.stem for path in (tmp_path / "out").iterdir()) == succeeded_ids
 
+    # After a purge, the remaining results are still printed.
     cli("task", "purge", "t6")
     result = cli("result", "j1")
     assert result.code == (ExitCode.TASK_FAILED if failed_ids else ExitCode.NOT_FOUND)
@@ -71,15 +73,18 @@ def test_result_returns_all_available_results(
 @pytest.mark.parametrize("selection", ["j1", "t1-t6", "t6 j1", "--older-than 0s"])
 def test_purge_deletes_all_records(cli: CliRunner, cluster: ThreadedCluster, selection: str) -> None:
     assert PURGE_BATCH_SIZE == MAX_PURGED
+
     result = cli("task", "purge", *selection.split())
-    assert (result.code, result.out, cluster.tasks) == (0, "deleted 6 records\n", {})
+    assert result.code == 0
+    assert result.out == "deleted 6 records\n"
+    assert cluster.tasks == {}
     assert cli("task", "purge", "j1").code == ExitCode.NOT_FOUND
 
 
 def test_explain_groups_tasks_by_reason(cli: CliRunner, failed_ids: list[str]) -> None:
     cli("node", "cordon", "n1")
     pending_line, *other_lines = cli("task", "explain", "j1").out.splitlines()
-    assert pending_line.startswith(f"{6 - len(failed_ids)} tasks ")
+    assert pending_line.startswith(f"{len(TASK_IDS) - len(failed_ids)} tasks ")
     assert "cordoned" in pending_line
     assert other_lines == (
         ["2 tasks (1, 4): for example, t1 has failed: no file t1.png"] if failed_ids else []
@@ -97,17 +102,17 @@ def test_read_commands_cover_whole_job(
     cli: CliRunner, failed_ids: list[str], succeeded_ids: list[str]
 ) -> None:
     for command in ("task info", "task list", "job wait", "task explain", "wait"):
-        assert [row["task_id"] for row in cli(*command.split(), "j1", "-o", "json").json()] == TASK_IDS, (
-            command
-        )
+        rows = cli(*command.split(), "j1", "-o", "json").json()
+        assert [row["task_id"] for row in rows] == TASK_IDS, command
     assert cli("job", "info", "j1", "-o", "json").json()["succeeded"] == len(succeeded_ids)
-    assert (
-        cli("wait", "j1").code == cli("job", "wait", "j1").code == (ExitCode.TASK_FAILED if failed_ids else 0)
-    )
+
+    expected_code = ExitCode.TASK_FAILED if failed_ids else 0
+    assert cli("wait", "j1").code == expected_code
+    assert cli("job", "wait", "j1").code == expected_code
+
     assert cli("logs", "j1").out == "".join(TASK_IDS)
-    assert sorted(cli("logs", "-f", "j1").out.splitlines()) == [
-        f"{task_id}\t{task_id}" for task_id in TASK_IDS
-    ]
+    tagged_lines = cli("logs", "-f", "j1").out.splitlines()
+    assert sorted(tagged_lines) == [f"{task_id}\t{task_id}" for task_id in TASK_IDS]
     assert cli("logs", "j1", "--failed").out == "".join(failed_ids)
     assert " echo 'a {}'\n" in cli("job", "info", "j1").out
 
@@ -117,7 +122,7 @@ def test_mutating_commands_cover_all_unfinished_tasks(
     cli: CliRunner, failed_ids: list[str], cancel: str
 ) -> None:
     for command in ("task priority j1 3", "pause j1", "resume j1", cancel):
-        assert cli(*command.split()).out.startswith(f"j1: {6 - len(failed_ids)} tasks "), command
+        assert cli(*command.split()).out.startswith(f"j1: {len(TASK_IDS) - len(failed_ids)} tasks "), command
 
 
 @pytest.mark.usefixtures("succeeded_ids")
@@ -125,9 +130,8 @@ def test_retry_requeues_only_failed_tasks(
     cli: CliRunner, cluster: ThreadedCluster, failed_ids: list[str]
 ) -> None:
     assert cli("retry", "j1").code == (0 if failed_ids else ExitCode.REJECTED)
-    assert [
-        task.task_id for task in cluster.tasks.values() if task.state == pb.TASK_STATE_PENDING
-    ] == failed_ids
+    pending_ids = [task.task_id for task in cluster.tasks.values() if task.state == pb.TASK_STATE_PENDING]
+    assert pending_ids == failed_ids
 
 
 @pytest.mark.usefixtures("succeeded_ids")
@@ -137,9 +141,11 @@ def test_failures_propagate_to_dependent_job(
 ) -> None:
     result = cli("submit", "shell", "--array", "1-6", option, "echo", "{}")
     pending = [task for task in cluster.tasks.values() if task.state == pb.TASK_STATE_PENDING]
-    assert len(pending) == (6 - len(failed_ids) if option.endswith(":each") or not failed_ids else 0), (
-        result.err
-    )
+    depends_on_whole_job = not option.endswith(":each")
+    if failed_ids and depends_on_whole_job:
+        assert not pending, result.err
+    else:
+        assert len(pending) == len(TASK_IDS) - len(failed_ids), result.err
 
 
 def test_info_prints_shell_quoted_command(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -148,5 +154,6 @@ def test_info_prints_shell_quoted_command(cli: CliRunner, monkeypatch: pytest.Mo
     cli("submit", "shell", "--", "printf", "%s|", *argv)
     [line] = [line for line in cli("task", "info", "t1").out.splitlines() if line.startswith("command ")]
     assert line.isprintable()
+
     stdout = subprocess.check_output(["bash", "-c", line.removeprefix("command")]).decode()
     assert stdout == "|".join(argv) + "|"

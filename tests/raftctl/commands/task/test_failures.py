@@ -21,7 +21,7 @@ def _failed_job(cli: CliRunner, cluster: ThreadedCluster) -> None:
     """Run an array of four tasks; two of them fail for the same reason, and one for another."""
     cli("submit", "noop", "--array", "0-3", "--name", "prices")
     for number, reason in ((1, "ValueError: price -1"), (2, "exit status 3"), (4, "ValueError: price -4")):
-        cluster.write_output(f"t{number}", b"one\ntwo\n", b"Traceback\n%d\n" % number)
+        cluster.write_output(f"t{number}", b"one\ntwo\n", stderr=b"Traceback\n%d\n" % number)
         cluster.finish_task(f"t{number}", FAILED, reason=reason)
     cluster.write_output("t3", b"fine\n")
     cluster.finish_task("t3")
@@ -57,6 +57,7 @@ def test_job_info_groups_similar_failures(cli: CliRunner) -> None:
 def test_logs_failed_prints_only_failed_tasks(cli: CliRunner) -> None:
     result = cli("logs", "j1", "--failed", "--tail", "3")
     assert result.out == "two\n" * 3
+
     expected = ["==> t1 prices[0] <==", "Traceback", "1", "t1 failed on n1 in 0ms: ValueError: price -1"]
     assert result.err.splitlines()[:4] == expected
     assert cli("logs", "t3", "--failed").err == "no failed tasks\n"
@@ -65,11 +66,12 @@ def test_logs_failed_prints_only_failed_tasks(cli: CliRunner) -> None:
 
 def test_logs_summarizes_tasks_that_never_ran(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("submit", "noop", "--array", "0-3")
-    cluster.propose(Cancel(2, None), Cancel(3, None))
+    cluster.propose(Cancel(task_id=2), Cancel(task_id=3))
     example, summary = cli("logs", "j1").err.splitlines()
     assert example.startswith("t2 cancelled")
     assert summary.startswith("1 more task"), "pending tasks must not be counted"
 
+    # Tasks that timed out in the queue are summarized in the same way.
     cli("submit", "noop", "--array", "0-1", "--queue-timeout", "1ms")
     cli("wait", "j2")
     example, summary = cli("logs", "j2", "--failed").err.splitlines()
@@ -79,16 +81,19 @@ def test_logs_summarizes_tasks_that_never_ran(cli: CliRunner, cluster: ThreadedC
 
 def test_task_cancelled_before_start_reports_no_lost_output(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("submit", "noop", "--array", "0-0")
-    cluster.call(lambda: cluster.nodes["n1"].slots.set_added(0, False))  # no attempt can begin in this slot
-    cluster.propose(Occupy(1, "n1", 1, 0))
+    # Disable the slot, so that no attempt can begin in it.
+    cluster.call(lambda: cluster.nodes["n1"].slots.set_added(slot=0, enabled=False))
+    cluster.propose(Occupy(task_id=1, node="n1", incarnation=1, slot=0))
     cli("cancel", "j1")
     cli("wait", "j1")
+
     assert cli("logs", "j1").err == f"t1 cancelled on n1: cancelled by {current_user()}\n"
 
 
 @pytest.mark.usefixtures("_failed_job")
 def test_name_selects_newest_task_or_job(cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path) -> None:
     assert cli("job", "info", "prices", "-q").out == "j1\n"
+
     cli("submit", "noop", "--name", "exp1")
     cli("submit", "noop", "--name", "exp1")
     cli("submit", "noop")

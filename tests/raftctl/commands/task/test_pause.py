@@ -23,6 +23,8 @@ def test_commands_apply_to_a_retried_job(cli: CliRunner, cluster: ThreadedCluste
     cli("cancel", "j1")
 
     assert cli("pause", "j1").out == "j1 has already finished\n"
+
+    # The retry reopens the job, and commands count only its unfinished tasks.
     cli("retry", "j1")
     cluster.finish_task("t1", pb.TASK_STATE_FAILED, reason="new reason")
     assert cli("pause", "j1", "-o", "json").json()["paused_count"] == count - 1
@@ -30,6 +32,7 @@ def test_commands_apply_to_a_retried_job(cli: CliRunner, cluster: ThreadedCluste
     for line in ("resume j1", "task priority j1 5", "cancel j1"):
         assert cli(*line.split()).out.startswith(f"j1: {count - 1} tasks"), line
 
+    # The summary shows only the latest failure.
     result = cli("wait", "j1")
     assert result.code == ExitCode.TASK_FAILED
     assert f"j1 finished: 1 failed, {count - 1} cancelled" in result.out
@@ -59,14 +62,15 @@ def test_waiting_for_paused_work_suggests_resume(
     cluster.submit(array=ArrayRange(1, 1))
     cli("pause", selector)
     command = BackgroundCommand(cli, "wait", selector)
-    wait_until(lambda: notices, 30, "a notice is printed")
+    wait_until(lambda: notices, timeout_s=30, what="a notice is printed")
     cluster.propose(Cancel(job_id=1))
     command.result()
+
     assert notices[0].endswith(f" resume {selector}")
 
 
 def test_paused_progress_bar_omits_eta() -> None:
-    progress = TaskProgress("j1", 9)
+    progress = TaskProgress("j1", total=9)
     progress.update(finished=1, running=1, failed=0)
     progress.update(finished=2, running=0, failed=0, paused=True)
     assert progress.__rich__().plain.endswith("0 failed, paused")

@@ -39,21 +39,23 @@ def run_download_hint(cli: CliRunner, stderr: str) -> None:
     """Run the suggested ``raftctl wait ID && raftctl result ID --into DIR``."""
     [line] = [line for line in stderr.splitlines() if "--into" in line]
     for command in line.split(" && "):
-        assert cli(*shlex.split(command.partition("raftctl ")[2])).code == 0
+        _, _, args = command.partition("raftctl ")
+        assert cli(*shlex.split(args)).code == 0
 
 
 @pytest.mark.parametrize("targets", ["j1", "t1", "j2 j1", "t1 t3"])
 def test_last_selects_all_requeued_work(cli: CliRunner, cluster: ThreadedCluster, targets: str) -> None:
-    cli("submit", "noop", "--array", "1-2")
-    cli("submit", "noop", "--array", "1-2", "--after", "j1:each")
-    cli("submit", "noop", "--after", "j2")
-    cli("submit", "noop")
+    cli("submit", "noop", "--array", "1-2")  # j1: t1, t2
+    cli("submit", "noop", "--array", "1-2", "--after", "j1:each")  # j2: t3, t4
+    cli("submit", "noop", "--after", "j2")  # t5
+    cli("submit", "noop")  # t6
     cluster.finish_task("t1", pb.TASK_STATE_FAILED)
     for task_id in ("t2", "t4", "t6"):
         cluster.finish_task(task_id)
 
     result = cli("retry", "-q", *targets.split())
-    assert (result.code, set(result.out.split()) - {"t3"}) == (0, {"j1", "j2", "t5"})
+    assert result.code == 0
+    assert set(result.out.split()) - {"t3"} == {"j1", "j2", "t5"}
 
     cluster.finish_task("t1")
     cluster.finish_task("t3")
@@ -65,8 +67,10 @@ def test_rejected_target_does_not_stop_the_others(cli: CliRunner, cluster: Threa
     cluster.submit(count=2)
     cluster.finish_task("t1")
     cluster.finish_task("t2", pb.TASK_STATE_FAILED)
+
     result = cli("retry", "-q", "t1", "t99", "t2")
-    assert (result.code, result.out) == (ExitCode.REJECTED, "t2\n")
+    assert result.code == ExitCode.REJECTED
+    assert result.out == "t2\n"
 
 
 def test_retry_reports_blocked_and_paused_tasks(cli: CliRunner, cluster: ThreadedCluster) -> None:
@@ -78,7 +82,9 @@ def test_retry_reports_blocked_and_paused_tasks(cli: CliRunner, cluster: Threade
     cli("cancel", "t1", "t2")
 
     result = cli("retry", "t1", "-o", "json")
-    assert (result.code, result.json()["blocked_count"], result.json()["paused_count"]) == (0, 1, 1)
+    assert result.code == 0
+    assert result.json()["blocked_count"] == 1
+    assert result.json()["paused_count"] == 1
     assert "raftctl resume t1 t4" in result.err
 
 
@@ -97,7 +103,8 @@ async def test_lost_response_returns_the_original_totals(cluster: ThreadedCluste
     cluster.propose(Cancel(job_id=1))
     cluster.nodes["n1"].failures["Retry"].append(Failure("unavailable", after_applying=True))
     async with make_client(cluster) as client:
-        assert (await client.retry("j1"))[0].requeued_count == 2
+        [outcome] = await client.retry("j1")
+        assert outcome.requeued_count == 2
     assert cluster.rpc_count("Retry") >= 2
 
 
@@ -126,6 +133,7 @@ def test_run_suggests_retrying_its_failed_dependency(
     cluster.submit(array=ArrayRange(1, 2))
     cluster.finish_task("t1", pb.TASK_STATE_FAILED)
     cluster.finish_task("t2")
+
     result = cli("run", "--after", after, "--out", "a", "true")
     assert "t3 cancelled" in result.err
     assert re.findall(r"raftctl retry (\w+)", result.err) == targets
@@ -136,6 +144,7 @@ def test_wait_suggests_no_retry_of_purged_failures(cli: CliRunner, cluster: Thre
     cluster.finish_task("t1", pb.TASK_STATE_FAILED)
     cluster.finish_task("t2")
     assert "raftctl retry" in cli("wait", "j1").err
+
     cli("task", "purge", "t1")
     assert "raftctl retry" not in cli("wait", "j1").err
 
@@ -144,7 +153,7 @@ def test_run_fails_if_it_missed_the_output_of_a_retry(cli: CliRunner, cluster: T
     command = BackgroundCommand(cli, "run", "--array", "1-2", "--out", "{}.txt", "true")
     wait_until(cluster.watch_stream_count, DEADLINE_S, "the watch")
     cluster.finish_task("t1", pb.TASK_STATE_FAILED)
-    cluster.propose(make_retry(1))
+    cluster.propose(make_retry(task_id=1))
     cluster.finish_task("t1", files={"1.txt": b""})
     cluster.finish_task("t2", files={"2.txt": b""})
 
@@ -170,7 +179,7 @@ def test_task_watch_reports_failure_despite_immediate_retry(
         cluster.submit()
     command = BackgroundCommand(cli, *line.split())
     wait_until(cluster.watch_stream_count, DEADLINE_S, "the watch")
-    cluster.propose(Cancel(task_id=1), make_retry(1))
+    cluster.propose(Cancel(task_id=1), make_retry(task_id=1))
     assert command.result().code == code
 
 
@@ -180,11 +189,16 @@ async def test_job_wait_continues_if_the_job_is_reopened(cluster: ThreadedCluste
         cluster.fail_rpcs("Watch", Failure("unavailable"))
         waiter = asyncio.create_task(client.wait("j1"))
         await eventually(lambda: cluster.rpc_count("Watch"), DEADLINE_S, "the first watch")
+
+        # The job fails and is reopened while the watch is down.
         cluster.finish_task("t1", pb.TASK_STATE_FAILED)
-        cluster.propose(make_retry(1))
+        cluster.propose(make_retry(task_id=1))
+
+        # The watch recovers and replays the outdated completion.
         read_count = cluster.rpc_count("GetJob")
         cluster.fail_rpcs("Watch", None)
         await eventually(lambda: cluster.rpc_count("GetJob") > read_count, DEADLINE_S, "another read")
+
         cluster.finish_task("t1")
         assert [task.state for task in await waiter] == [TaskState.SUCCEEDED]
 
@@ -200,10 +214,12 @@ async def test_wait_does_not_omit_a_task_whose_failure_it_missed(cluster: Thread
             )
         )
         await eventually(lambda: cluster.rpc_count("Watch"), DEADLINE_S, "the first watch")
+
         cluster.finish_task("t1", pb.TASK_STATE_FAILED)
         cluster.reset_change_feeds()
         cluster.finish_task("t2")  # the watch replays the job's completion, but not the failure
-        cluster.propose(make_retry(1))
+        cluster.propose(make_retry(task_id=1))
+
         cluster.fail_rpcs("Watch", None)
         await finished.wait()
         cluster.finish_task("t1")

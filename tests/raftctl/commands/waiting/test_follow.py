@@ -123,7 +123,7 @@ async def test_output_mismatch_is_raised_after_task_finishes(
     capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    lost_attempt = make_attempt(1, "n2", LOST)
+    lost_attempt = make_attempt(number=1, node="n2", outcome=LOST)
     responses = [
         (b"one", make_running_task()),
         (None, make_running_task(lost_attempt)),
@@ -147,7 +147,7 @@ async def test_wait_for_unreachable_node_is_announced_and_times_out(
 async def test_follow_switches_to_next_attempt_after_node_loss(
     capfdbinary: pytest.CaptureFixture[bytes],
 ) -> None:
-    lost_attempt = make_attempt(1, "n2", LOST)
+    lost_attempt = make_attempt(number=1, node="n2", outcome=LOST)
     await follow_output(
         ScriptedClient((None, make_running_task(lost_attempt)), (b"done", make_finished_task(lost_attempt)))
     )
@@ -170,15 +170,15 @@ async def test_slow_reader_does_not_interleave_attempts(
         written.append(data)
 
     monkeypatch.setattr(output, "write_output", write_output)
-    chunks = [LogChunk(OutputStream.STDOUT, data, "n1", 1, 0) for data in (b"one", b"two")]
-    first, second = (Printer(None).write(chunk) for chunk in chunks)
+    chunks = [LogChunk(OutputStream.STDOUT, data, "n1", attempt=1, offset=0) for data in (b"one", b"two")]
+    first, second = (Printer(transcript=None).write(chunk) for chunk in chunks)
     first_write = asyncio.create_task(first)
-    await asyncio.to_thread(write_started.wait, 20)
+    await asyncio.to_thread(write_started.wait, timeout=20)
     first_write.cancel()
     write_started.clear()
 
     second_write = asyncio.create_task(second)
-    assert not await asyncio.to_thread(write_started.wait, 0.2), "the first write is still blocked"
+    assert not await asyncio.to_thread(write_started.wait, timeout=0.2), "the writes overlap"
 
     reader_ready.set()
     await second_write
@@ -189,7 +189,7 @@ async def test_late_chunk_is_not_attributed_to_next_attempt(
     capfdbinary: pytest.CaptureFixture[bytes],
 ) -> None:
     loop = asyncio.get_running_loop()
-    lost_attempt = make_attempt(1, "n2", LOST)
+    lost_attempt = make_attempt(number=1, node="n2", outcome=LOST)
     restarted = threading.Event()
     client: Any = ScriptedClient(
         (b"one", make_running_task()), (b"one two", make_finished_task(lost_attempt))
@@ -212,10 +212,14 @@ async def test_late_chunk_is_not_attributed_to_next_attempt(
     assert capfdbinary.readouterr().out == b"one two"
 
 
-async def test_lost_output_is_an_error_only_if_attempt_started() -> None:
+async def test_lost_output_of_started_attempt_is_an_error() -> None:
     error = errors.OutputLost("no node has the output")
     with pytest.raises(OutputMismatch, match=r"t1 succeeded.*no node has the output"):
         await follow_output(ScriptedClient((error, make_finished_task()), (error, make_finished_task())))
+
+
+async def test_lost_output_of_unstarted_attempt_is_harmless() -> None:
+    error = errors.OutputLost("no node has the output")
     never_started = replace(make_attempt(), started_at_ms=None, outcome=AttemptOutcome.NOT_STARTED)
     retracted = make_task(1, TaskState.CANCELLED, never_started)
     assert await follow_output(ScriptedClient((error, retracted), (error, retracted))) == retracted
@@ -223,10 +227,8 @@ async def test_lost_output_is_an_error_only_if_attempt_started() -> None:
 
 async def test_read_error_after_the_last_byte_is_harmless() -> None:
     error_response = errors.OutputLost("no node has the output"), make_finished_task()
-    assert (
-        await follow_output(ScriptedClient((b"done", make_running_task()), error_response, error_response))
-        == make_finished_task()
-    )
+    client = ScriptedClient((b"done", make_running_task()), error_response, error_response)
+    assert await follow_output(client) == make_finished_task()
 
 
 async def test_unread_stderr_of_a_failed_program_is_an_error() -> None:

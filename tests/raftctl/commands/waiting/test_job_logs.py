@@ -20,31 +20,36 @@ def wait_until_read(cluster: ThreadedCluster, task_id: str, offset: int) -> None
         requests = cluster.requests("Logs")
         return {(cursor.task_id, cursor.stdout_offset) for request in requests for cursor in request.cursors}
 
-    wait_until(lambda: (task_id, offset) in positions(), 30, f"{task_id} is read")
+    wait_until(lambda: (task_id, offset) in positions(), timeout_s=30, what=f"{task_id} is read")
 
 
 @pytest.mark.parametrize("ids", ["j1", "t1 t2", "j1 t2"])
 def test_follow_interleaves_whole_tagged_lines(cli: CliRunner, cluster: ThreadedCluster, ids: str) -> None:
     cli("submit", "noop", "--array", "1-2")
     command = BackgroundCommand(cli, "logs", "-f", *ids.split())
+
+    # t2 writes a whole line while t1 is in the middle of one.
     cluster.write_output("t1", b"par")
-    wait_until_read(cluster, "t1", 3)
-    cluster.write_output("t2", b"live\n", b"warning")
-    wait_until_read(cluster, "t2", 5)
+    wait_until_read(cluster, "t1", offset=3)
+    cluster.write_output("t2", b"live\n", stderr=b"warning")
+    wait_until_read(cluster, "t2", offset=5)
     cluster.write_output("t1", b"tial\nlast")
     cluster.finish_task("t1")
     cluster.finish_task("t2")
     result = command.result()
-    assert (result.code, result.out, result.err) == (0, "t2\tlive\nt1\tpartial\nt1\tlast\n", "t2\twarning\n")
+    assert result.code == 0
+    assert result.out == "t2\tlive\nt1\tpartial\nt1\tlast\n"
+    assert result.err == "t2\twarning\n"
 
 
 def test_follow_continues_after_the_tail(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("submit", "noop", "--array", "1-1")
     cluster.write_output("t1", b"1\n2\n3")
     command = BackgroundCommand(cli, "logs", "-f", "-n", "2", "j1")
-    wait_until_read(cluster, "t1", 5)
+    wait_until_read(cluster, "t1", offset=5)
     cluster.write_output("t1", b"0\n")
     cluster.finish_task("t1")
+
     assert command.result().out == "t1\t2\nt1\t30\n"
 
 
@@ -62,7 +67,8 @@ def test_follow_announces_reruns_unless_one_attempt_is_selected(
     assert result.err.count("restarting") == 1
 
     result = cli("logs", "-f", "--attempt", "1", "j1")
-    assert (result.out, result.err) == ("t1\tfirst\n", "")
+    assert result.out == "t1\tfirst\n"
+    assert result.err == ""
 
 
 @pytest.mark.cluster(output_limit_bytes=1024)
@@ -70,6 +76,7 @@ def test_follow_names_the_task_with_a_gap(cli: CliRunner, cluster: ThreadedClust
     cli("submit", "noop", "--array", "1-1")
     cluster.write_output("t1", b"x" * 5000)
     cluster.finish_task("t1")
+
     result = cli("logs", "-qf", "j1")
     assert result.out.replace("x", "") == "t1\t\nt1\t\n"
     assert result.err.startswith("t1: ")
@@ -80,6 +87,7 @@ def test_job_is_read_in_one_rpc_and_printed_in_order(cli: CliRunner, cluster: Th
     cluster.write_output("t2", b"finished\n")
     cluster.finish_task("t2")
     cluster.write_output("t1", b"running\n")
+
     assert cli("logs", "j1").out == "running\nfinished\n"
     assert cluster.rpc_count("Logs") == 1
 

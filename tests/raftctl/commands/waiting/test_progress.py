@@ -48,8 +48,11 @@ async def test_pending_task_is_explained_while_wait_continues(
         patch.setattr(follow, "_PENDING_NOTICE_DELAY_S", 0)
         async with make_client(cluster, TIMEOUT_S) as client:
             watch = follow.TaskWatch(await client.task("t1"))
-            waiter = asyncio.create_task(follow._wait_for_attempt(GlobalOptions(), client, watch, 0))
+            waiter = asyncio.create_task(
+                follow._wait_for_attempt(GlobalOptions(), client, watch, last_printed=0)
+            )
             await eventually(lambda: "task explain t1" in capsys.readouterr().err, TIMEOUT_S, "the reason")
             cluster.start_task("t1")
             watch.update(await client.task("t1"))
+
             assert (await waiter).last_attempt is not None

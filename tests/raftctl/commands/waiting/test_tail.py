@@ -13,17 +13,17 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 @pytest.mark.parametrize(
     ("payloads", "count", "expected"),
     [
-        ([b"a\nb\nc\n"], 2, b"b\nc\n"),
-        ([b"a\nb\nc"], 2, b"b\nc"),
-        ([b"a\nbe", b"tter\nc", b"\n"], 2, b"better\nc\n"),
-        ([b"a\n", b"b\n"], 5, b"a\nb\n"),
-        ([b"a\n", b"b\n"], 0, b""),
-        ([b"a\n", b"b\n"], None, b"a\nb\n"),
-        ([], 3, b""),
+        pytest.param([b"a\nb\nc\n"], 2, b"b\nc\n", id="one-chunk"),
+        pytest.param([b"a\nb\nc"], 2, b"b\nc", id="no-final-newline"),
+        pytest.param([b"a\nbe", b"tter\nc", b"\n"], 2, b"better\nc\n", id="line-spans-chunks"),
+        pytest.param([b"a\n", b"b\n"], 5, b"a\nb\n", id="fewer-lines"),
+        pytest.param([b"a\n", b"b\n"], 0, b"", id="zero"),
+        pytest.param([b"a\n", b"b\n"], None, b"a\nb\n", id="unlimited"),
+        pytest.param([], 3, b"", id="no-output"),
     ],
 )
 def test_last_lines_spans_chunk_boundaries(payloads: list[bytes], count: int | None, expected: bytes) -> None:
-    chunks = [LogChunk(OutputStream.STDOUT, data, "n1", 1, 0) for data in payloads]
+    chunks = [LogChunk(OutputStream.STDOUT, data, "n1", attempt=1, offset=0) for data in payloads]
     assert b"".join(chunk.data for chunk in last_lines(chunks, count)) == expected
 
 
@@ -32,10 +32,13 @@ def test_logs_tail_counts_lines_of_both_streams(
     flags: tuple[str, ...], cli: CliRunner, cluster: ThreadedCluster
 ) -> None:
     cluster.submit()
-    cluster.write_output("t1", b"one\ntwo\n", b"three\n")
+    cluster.write_output("t1", b"one\ntwo\n", stderr=b"three\n")
     cluster.finish_task("t1")
+
     result = cli("logs", *flags, "--tail", "2", "t1")
-    assert (result.code, result.out, result.err) == (0, "two\n", "three\n")
+    assert result.code == 0
+    assert result.out == "two\n"
+    assert result.err == "three\n"
 
 
 def test_events_tail_prints_latest_events(cli: CliRunner, cluster: ThreadedCluster) -> None:

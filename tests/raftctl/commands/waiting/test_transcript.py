@@ -28,7 +28,7 @@ OUTPUTS = st.lists(st.sampled_from([b"a", b"b", b"ab", b"aab\n"]), max_size=6)
 
 
 def make_chunk(data: bytes, stream: OutputStream = STDOUT, *, gap_bytes: int = 0) -> LogChunk:
-    return LogChunk(stream, data, "n1", 1, 0, gap_bytes)
+    return LogChunk(stream, data, "n1", attempt=1, offset=0, gap_bytes=gap_bytes)
 
 
 def print_attempts(
@@ -72,12 +72,16 @@ def test_final_stdout_is_printed_or_saved_to_file(attempts: list[list[bytes]]) -
     assert printed.replace(b"|", b"") in outputs, "attempts are never mixed"
     if error:
         assert error.startswith("t1 succeeded")
-        assert Path(error.rpartition(" ")[2]).read_bytes() == outputs[-1]
+        _, _, spill_path = error.rpartition(" ")
+        assert Path(spill_path).read_bytes() == outputs[-1]
     else:
         assert printed.replace(b"|", b"") == outputs[-1]
 
 
-@pytest.mark.parametrize(("stream", "is_terminal"), [(STDERR, False), (STDOUT, True)])
+@pytest.mark.parametrize(
+    ("stream", "is_terminal"),
+    [pytest.param(STDERR, False, id="stderr"), pytest.param(STDOUT, True, id="terminal")],
+)
 def test_diverging_output_restarts_on_terminal_and_stderr(stream: OutputStream, is_terminal: bool) -> None:
     attempts = [[b"at 9:01\n", b"step 1\n"], [b"at", b" 9:02\n"], [b"at 9:02\n", b"done\n"]]
     printed = b"at 9:01\nstep 1\n|at 9:02\ndone\n"
@@ -90,24 +94,28 @@ def test_terminal_output_restarts_after_history_overflow(monkeypatch: pytest.Mon
     assert print_attempts(attempts, is_terminal=True) == (b"abcd|abcef", "")
 
 
-def test_spill_file_is_removed_if_unneeded_or_disk_is_full(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_spill_file_is_removed_if_unneeded(tmp_path: Path) -> None:
+    """The second attempt diverges, but the third extends what was printed."""
     assert print_attempts([[b"ab"], [b"x", b"y"], [b"a", b"bc"]]) == (b"ab|c", "")
+    assert not list(tmp_path.iterdir())
+
+
+def test_spill_file_is_removed_if_disk_is_full(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(_transcript, "MIN_FREE_BYTES", 1 << 62)
-    assert print_attempts([[b"a"], [b"b"]])[1].endswith("different output")
+    _, error = print_attempts([[b"a"], [b"b"]])
+    assert error.endswith("different output")
     assert not list(tmp_path.iterdir())
 
 
 def test_gaps_are_errors_but_only_stdout_gap_stops_printing() -> None:
     transcript = Transcript("t1", print, is_terminal=False)
-    gap = make_chunk(b"", STDERR, gap_bytes=9)
+    gap = make_chunk(data=b"", stream=STDERR, gap_bytes=9)
     assert transcript.feed(gap) == gap
     assert transcript.feed(make_chunk(b"start")) == make_chunk(b"start")
     with pytest.raises(OutputMismatch, match="stderr"):
         transcript.check_complete(SUCCEEDED)
 
-    transcript.feed(make_chunk(b"", gap_bytes=9))
+    transcript.feed(make_chunk(data=b"", gap_bytes=9))
     assert transcript.feed(make_chunk(b"end")) is None
     with pytest.raises(OutputMismatch, match=r"t1 failed.*discarded"):
         transcript.check_complete(FAILED)
@@ -122,4 +130,7 @@ def test_shorter_output_is_an_error_only_on_success() -> None:
         transcript.check_complete(FAILED)
         with pytest.raises(OutputMismatch, match="only a prefix"):
             transcript.check_complete(SUCCEEDED)
+
+
+def test_shorter_output_is_only_noted_on_terminal() -> None:
     assert print_attempts([[b"abc"], [b"a"]], is_terminal=True) == (b"abc|", "")
