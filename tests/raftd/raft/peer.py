@@ -303,3 +303,8 @@ class Peer:
             self.unapplied.append(ready.snapshot)
             if self.auto_apply:
                 self.apply(len(self.unapplied))
+
+
+def assert_role(peer: Peer, role: Role, *, term: int) -> None:
+    assert peer.role is role, f"node {peer.id} is {peer.role}, expected {role}"
+    assert peer.term == term, f"node {peer.id} is in term {peer.term}, expected {term}"

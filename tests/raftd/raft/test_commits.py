@@ -6,9 +6,11 @@ from collections.abc import Callable
 from raftd.raft.messages import Message
 from tests.raftd.raft.cluster import CoreCluster
 
+MESSAGES_PER_COMMIT = 4  # an append to each of two followers, and their replies
+
 
 def count_messages(cluster: CoreCluster, work: Callable[[], None]) -> Counter[str]:
-    """Count the messages delivered during ``process_ready``, by type."""
+    """Count the messages delivered during ``work``, by type."""
     counts: Counter[str] = Counter()
 
     def count(message: Message) -> bool:
@@ -53,6 +55,7 @@ def test_commit_index_piggybacks_on_next_append_or_heartbeat() -> None:
     cluster.propose(1, b"x")
     cluster.propose(1, b"y")
     assert commit_indexes(cluster) == [3, 2, 2]
+
     cluster.tick()
     assert commit_indexes(cluster) == [3, 3, 3]
     assert all(peer.applied[-1].data == b"y" for peer in cluster.peers.values())
@@ -61,21 +64,23 @@ def test_commit_index_piggybacks_on_next_append_or_heartbeat() -> None:
 def test_follower_with_pending_read_is_notified_once() -> None:
     cluster = make_idle_cluster()
     cluster.propose(1, b"x")
-    cluster[1].raw.want_commit(2, 2)
+    cluster[1].raw.want_commit(node=2, index=2)
     cluster.settle()
     assert commit_indexes(cluster) == [2, 2, 1]
+
     messages = count_messages(cluster, lambda: cluster.propose(1, b"y"))
-    assert messages.total() == 4
+    assert messages.total() == MESSAGES_PER_COMMIT
 
 
 def test_slow_follower_with_pending_read_is_notified_after_write() -> None:
     cluster = make_idle_cluster()
     cluster[3].auto_persist = False
     cluster.propose(1, b"x")
-    cluster[1].raw.want_commit(3, 2)
+    cluster[1].raw.want_commit(node=3, index=2)
     cluster.settle()
     cluster[3].auto_persist = True
     cluster.settle()
+
     assert commit_indexes(cluster) == [2, 1, 2]
 
 
@@ -84,21 +89,25 @@ def test_read_round_carries_commit_index() -> None:
     cluster.propose(1, b"x")
     cluster.read(1, b"r")
     assert commit_indexes(cluster) == [2, 2, 2]
-    assert count_messages(cluster, lambda: cluster[1].raw.want_commit(2, 2)).total() == 0
+    messages = count_messages(cluster, lambda: cluster[1].raw.want_commit(node=2, index=2))
+    assert messages.total() == 0
 
 
 def test_watched_follower_is_notified_of_every_commit() -> None:
     cluster = make_idle_cluster()
     cluster.propose(1, b"x")
-    cluster[2].raw.watch(True)
+    cluster[2].raw.watch(watched=True)
     cluster.settle()
     assert commit_indexes(cluster) == [2, 2, 1]
-    assert count_messages(cluster, lambda: cluster.propose(1, b"y")).total() == 6
+
+    messages = count_messages(cluster, lambda: cluster.propose(1, b"y"))
+    assert messages.total() == MESSAGES_PER_COMMIT + 2  # the notification and its reply
     assert commit_indexes(cluster) == [3, 3, 2]
 
-    cluster[2].raw.watch(False)
+    cluster[2].raw.watch(watched=False)
     cluster.tick()
-    assert count_messages(cluster, lambda: cluster.propose(1, b"z")).total() == 4
+    messages = count_messages(cluster, lambda: cluster.propose(1, b"z"))
+    assert messages.total() == MESSAGES_PER_COMMIT
     assert commit_indexes(cluster) == [4, 3, 3]
 
 
@@ -109,12 +118,14 @@ def test_only_uninformative_heartbeat_replies_can_wait() -> None:
     assert len(replies) == 2
     assert all(map(leader.raw.can_wait, replies))
 
+    # A pending read needs the replies.
     leader.raw.read_index(b"r")
     assert not any(map(leader.raw.can_wait, replies))
     cluster.oracle.on_read_requested(leader, b"r")
     cluster.settle()
 
-    cluster[2].raw.watch(True)
+    # Node 2's reply carries news: it is now watched.
+    cluster[2].raw.watch(watched=True)
     can_wait = {
         reply.sender: leader.raw.can_wait(reply) for reply in send_heartbeat(cluster) if reply.receiver == 1
     }
@@ -122,12 +133,13 @@ def test_only_uninformative_heartbeat_replies_can_wait() -> None:
     cluster.settle()
 
     leader.propose(b"x")
-    assert not any(map(leader.raw.can_wait, replies)), "the followers may be missing the entry"
+    # The followers may be missing the entry.
+    assert not any(map(leader.raw.can_wait, replies))
 
 
 def test_acks_of_committed_entry_can_wait() -> None:
     """On five nodes, two of the four replies commit the entry. The leader need not wake up for the other two."""
-    cluster = CoreCluster(5).elect(1)
+    cluster = CoreCluster(voters=5).elect(1)
     cluster.settle()
     leader = cluster[1]
     leader.propose(b"x")
@@ -140,7 +152,8 @@ def test_acks_of_committed_entry_can_wait() -> None:
         if not leader.raw.can_wait(reply):
             urgent_count += 1
         leader.step(reply)
-    assert (len(replies), urgent_count) == (4, 2)
+    assert len(replies) == 4
+    assert urgent_count == 2
 
 
 def test_leader_awaits_disk_only_when_write_unblocks_progress() -> None:
@@ -148,30 +161,35 @@ def test_leader_awaits_disk_only_when_write_unblocks_progress() -> None:
     leader = cluster[1]
     leader.auto_persist = False
     leader.propose(b"x")
-    assert not leader.raw.awaits_disk(), "no follower has the entry yet"
+    # No follower has the entry yet.
+    assert not leader.raw.awaits_disk()
 
     append, *others = cluster.network
     cluster.network = [append]
     cluster.settle()
-    assert leader.raw.awaits_disk(), "the local write would complete the quorum"
+    # The local write would complete the quorum.
+    assert leader.raw.awaits_disk()
 
     cluster.network = others
     cluster.settle()
-    assert (leader.commit, len(leader.applied)) == (2, 1)
-    assert leader.raw.awaits_disk(), "the committed entry must be durable before it is applied"
+    assert leader.commit == 2
+    assert len(leader.applied) == 1
+    # The committed entry must be durable before it is applied.
+    assert leader.raw.awaits_disk()
 
 
 def test_new_leader_learns_watched_followers() -> None:
     cluster = make_idle_cluster()
-    cluster[3].raw.watch(True)
+    cluster[3].raw.watch(watched=True)
     cluster.settle()
     cluster[1].raw.transfer_leadership(2)
     cluster.settle()
     cluster.propose(2, b"x")
+
     assert commit_indexes(cluster) == [2, 3, 3]
 
 
 def test_committed_membership_change_is_broadcast_immediately() -> None:
-    cluster = make_idle_cluster(4)
+    cluster = make_idle_cluster(voters=4)
     cluster.change(1, "-4")
     assert commit_indexes(cluster) == [2, 2, 2, 2]

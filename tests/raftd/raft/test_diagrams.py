@@ -35,10 +35,13 @@ def test_command_exit_codes(capsys: pytest.CaptureFixture[str]) -> None:
     assert "usage" in capsys.readouterr().err
 
 
-def test_state_diagrams_show_every_transition() -> None:
+def test_role_diagram_shows_every_transition() -> None:
     text = extract_text(diagrams.draw_roles())
     assert all(event in text for event in ROLE_CHANGES)
     assert all(role in text for role in Role)
+
+
+def test_progress_diagram_shows_every_transition() -> None:
     text = extract_text(diagrams.draw_progress())
     assert all(event in text for event in ProgressEvent)
 

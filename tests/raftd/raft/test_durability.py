@@ -5,13 +5,15 @@ from typing import Any
 import pytest
 
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, RequestVote, RequestVoteReply, TimeoutNow
-from raftd.raft.types import Configuration, Entry, EntryType, HardState, InvariantViolation, Role
+from raftd.raft.types import NO_NODE, Configuration, HardState, InvariantViolation, Role
+from tests.raftd.raft.appends import make_append
 from tests.raftd.raft.cluster import CoreCluster
 from tests.raftd.raft.memory_log import make_log
-from tests.raftd.raft.peer import Peer
+from tests.raftd.raft.peer import Peer, assert_role
 
 SINGLE_VOTER = Configuration((1,))
 THREE_VOTERS = Configuration((1, 2, 3))
+ELECTION_TICKS = 10  # the default election timeout, which also limits how long a write may stall
 
 
 def make_slow_peer(node: int = 1, configuration: Configuration = THREE_VOTERS, **options: Any) -> Peer:
@@ -21,21 +23,16 @@ def make_slow_peer(node: int = 1, configuration: Configuration = THREE_VOTERS, *
     return peer
 
 
-def make_append(
-    term: int, prev: int, prev_term: int, *terms: int, commit: int = 0, sender: int = 2
-) -> AppendEntries:
-    entries = tuple(Entry(t, prev + i, EntryType.NORMAL, b"%d" % t) for i, t in enumerate(terms, start=1))
-    return AppendEntries(sender, 1, term, prev, prev_term, entries, commit)
-
-
 def test_vote_is_persisted_before_reply() -> None:
     peer = make_slow_peer()
-    assert peer.step(RequestVote(2, 1, 4, 0, 0)) == []
-    assert peer.pending[0].hard_state == HardState(4, 2, 0)
+    sent = peer.step(RequestVote(sender=2, receiver=1, term=4, last_log_index=0, last_log_term=0))
+    assert sent == []
+    assert peer.pending[0].hard_state == HardState(term=4, vote=2)
     assert peer.pending[0].must_sync
+
     peer.persist()
-    assert peer.disk.hard_state == HardState(4, 2, 0)
-    assert peer.sent == [RequestVoteReply(1, 2, 4, granted=True)]
+    assert peer.disk.hard_state == HardState(term=4, vote=2)
+    assert peer.sent == [RequestVoteReply(sender=1, receiver=2, term=4, granted=True)]
 
 
 def test_candidate_persists_own_vote_before_requesting_votes() -> None:
@@ -48,7 +45,10 @@ def test_candidate_persists_own_vote_before_requesting_votes() -> None:
 def test_candidate_counts_own_vote_only_once_durable() -> None:
     peer = make_slow_peer(pre_vote=False)
     peer.campaign()
-    peer.step(RequestVoteReply(2, 1, 1, granted=True), RequestVoteReply(3, 1, 1, granted=True))
+    peer.step(
+        RequestVoteReply(sender=2, receiver=1, term=1, granted=True),
+        RequestVoteReply(sender=3, receiver=1, term=1, granted=True),
+    )
     assert peer.raw.status().role is Role.CANDIDATE
     peer.persist()
     assert peer.role is Role.LEADER
@@ -59,8 +59,10 @@ def test_own_vote_from_earlier_term_does_not_count() -> None:
     peer.campaign()
     peer.campaign()
     assert len(peer.pending) == 2
+
     peer.persist()
     assert peer.raw.status().role is Role.CANDIDATE
+
     while peer.pending:
         peer.persist()
     assert peer.role is Role.LEADER
@@ -71,7 +73,9 @@ def test_single_voter_commits_only_durable_entries() -> None:
     peer.campaign()
     peer.persist()
     peer.propose(b"x")
-    assert (peer.role, peer.commit) == (Role.LEADER, 0)
+    assert peer.role is Role.LEADER
+    assert peer.commit == 0
+
     peer.persist()
     peer.process_ready()
     assert peer.commit == 2
@@ -80,8 +84,10 @@ def test_single_voter_commits_only_durable_entries() -> None:
 
 def test_follower_acks_append_once_durable() -> None:
     peer = make_slow_peer()
-    assert peer.step(make_append(1, 0, 0, 1)) == []
-    assert peer.step(make_append(1, 1, 1, 1)) == []
+    sent = peer.step(make_append(sender=2, term=1, entry_terms=[1]))
+    assert sent == []
+    sent = peer.step(make_append(sender=2, term=1, prev_index=1, prev_term=1, entry_terms=[1]))
+    assert sent == []
     assert len(peer.pending) == 2
 
     peer.persist()
@@ -93,17 +99,19 @@ def test_follower_acks_append_once_durable() -> None:
 
 def test_duplicate_ack_waits_for_earlier_writes() -> None:
     peer = make_slow_peer()
-    peer.step(make_append(1, 0, 0, 1))
-    assert peer.step(make_append(1, 0, 0)) == []
+    peer.step(make_append(sender=2, term=1, entry_terms=[1]))
+    sent = peer.step(make_append(sender=2, term=1))
+    assert sent == []
     assert [len(ready.messages_after_persist) for ready in peer.pending] == [1, 1]
 
 
 def test_leader_replicates_in_parallel_with_own_write() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     leader = cluster[1]
     leader.auto_persist = False
     cluster.crash(3)
     cluster.propose(1, b"x")
+
     assert cluster[2].terms == [1, 1]
     assert leader.commit == 1
 
@@ -113,7 +121,7 @@ def test_leader_replicates_in_parallel_with_own_write() -> None:
 
 
 def test_leader_applies_committed_entry_only_once_durable() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     leader = cluster[1]
     leader.auto_persist = False
     cluster.propose(1, b"x")
@@ -127,41 +135,60 @@ def test_leader_applies_committed_entry_only_once_durable() -> None:
 
 def test_heartbeat_reply_skips_disk_unless_it_acks_pending_entries() -> None:
     peer = make_slow_peer()
-    peer.step(make_append(1, 0, 0, 1))
+    peer.step(make_append(sender=2, term=1, entry_terms=[1]))
     peer.persist()
     peer.process_ready()
-    peer.step(make_append(1, 1, 1, 1))  # this write does not complete yet
+    # This write does not complete yet.
+    peer.step(make_append(sender=2, term=1, prev_index=1, prev_term=1, entry_terms=[1]))
 
-    [reply] = peer.step(AppendEntries(2, 1, 1, 1, 1, (), 1, round=7, heartbeat=True))
-    assert reply == AppendEntriesReply(
-        1, 2, 1, True, match_index=1, hint_index=1, hint_term=1, round=7, heartbeat=True
+    [reply] = peer.step(
+        make_append(sender=2, term=1, prev_index=1, prev_term=1, commit=1, round=7, heartbeat=True)
     )
-    assert peer.step(AppendEntries(2, 1, 1, 2, 1, (), 1, round=8, heartbeat=True)) == []
+    assert reply == AppendEntriesReply(
+        sender=1,
+        receiver=2,
+        term=1,
+        success=True,
+        match_index=1,
+        hint_index=1,
+        hint_term=1,
+        round=7,
+        heartbeat=True,
+    )
+    sent = peer.step(
+        make_append(sender=2, term=1, prev_index=2, prev_term=1, commit=1, round=8, heartbeat=True)
+    )
+    assert sent == []
 
 
 def test_heartbeat_reply_waits_for_durable_term() -> None:
     peer = make_slow_peer()
-    assert peer.step(AppendEntries(2, 1, 3, 0, 0, (), 0, round=1, heartbeat=True)) == []
+    sent = peer.step(make_append(sender=2, term=3, round=1, heartbeat=True))
+    assert sent == []
     peer.persist()
     assert len(peer.process_ready()) == 1
 
 
 def test_commit_only_write_needs_no_sync() -> None:
     peer = make_slow_peer()
-    peer.step(make_append(1, 0, 0, 1))
+    peer.step(make_append(sender=2, term=1, entry_terms=[1]))
     peer.persist()
     peer.process_ready()
-    peer.step(make_append(1, 1, 1, commit=1))
-    assert [(ready.hard_state, ready.must_sync) for ready in peer.pending] == [(HardState(1, 0, 1), False)]
+    peer.step(make_append(sender=2, term=1, prev_index=1, prev_term=1, commit=1))
+
+    [ready] = peer.pending
+    assert ready.hard_state == HardState(term=1, commit=1)
+    assert not ready.must_sync
     assert peer.applied[-1].index == 1
 
 
 def test_stale_write_does_not_mark_overwritten_entries_durable() -> None:
     peer = make_slow_peer()
-    peer.step(make_append(1, 0, 0, 1, 1))
-    peer.step(make_append(2, 1, 1, 2, 2, sender=3))
+    peer.step(make_append(sender=2, term=1, entry_terms=[1, 1]))
+    peer.step(make_append(sender=3, term=2, prev_index=1, prev_term=1, entry_terms=[2, 2]))
     peer.persist()
     assert peer.raw.status().durable_index == 1
+
     peer.persist()
     assert peer.raw.status().durable_index == 3
 
@@ -173,10 +200,11 @@ def test_reappended_entry_needs_its_own_write() -> None:
     term 3 and sends its old entry again. Only then does the first of the three writes complete.
     """
     peer = make_slow_peer()
-    peer.step(make_append(1, 0, 0, 1, sender=2))
-    peer.step(make_append(2, 0, 0, 2, sender=3))
-    peer.step(make_append(3, 0, 0, 1, sender=2))
+    peer.step(make_append(sender=2, term=1, entry_terms=[1]))
+    peer.step(make_append(sender=3, term=2, entry_terms=[2]))
+    peer.step(make_append(sender=2, term=3, entry_terms=[1]))
     assert len(peer.pending) == 3
+
     for durable in (0, 0, 1):
         peer.persist()
         assert peer.raw.status().durable_index == durable
@@ -185,22 +213,26 @@ def test_reappended_entry_needs_its_own_write() -> None:
 
 def test_entries_overwritten_before_write_are_not_acked() -> None:
     peer = make_slow_peer()
-    peer.raw.step(make_append(1, 0, 0, 1, 1))
-    peer.raw.step(make_append(2, 1, 1, 2, sender=3))
+    peer.raw.step(make_append(sender=2, term=1, entry_terms=[1, 1]))
+    peer.raw.step(make_append(sender=3, term=2, prev_index=1, prev_term=1, entry_terms=[2]))
     peer.process_ready()
     peer.persist()
+
     assert peer.disk.entries.terms() == [1, 2]
-    assert peer.sent == [AppendEntriesReply(1, 3, 2, True, match_index=2)]
+    assert peer.sent == [AppendEntriesReply(sender=1, receiver=3, term=2, success=True, match_index=2)]
 
 
 def test_restart_preserves_hard_state_and_log() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.propose(1, b"x", b"y")
     cluster.tick(1)
     cluster.crash(1, 2, 3)
     cluster.restart(1, 2, 3)
+
     peer = cluster[2]
-    assert (peer.term, peer.raw.state.vote, peer.terms) == (1, 1, [1, 1, 1])
+    assert peer.term == 1
+    assert peer.raw.state.vote == 1
+    assert peer.terms == [1, 1, 1]
 
     cluster.tick(20)
     assert len(cluster.leaders()) == 1
@@ -209,44 +241,52 @@ def test_restart_preserves_hard_state_and_log() -> None:
 
 def test_crash_loses_unsynced_state() -> None:
     peer = make_slow_peer()
-    peer.step(make_append(3, 0, 0, 3))
+    peer.step(make_append(sender=2, term=3, entry_terms=[3]))
     peer.crash()
     peer.start()
-    assert (peer.term, peer.terms) == (0, [])
+    assert peer.term == 0
+    assert peer.terms == []
 
 
 def test_node_is_electable_after_torn_hard_state_write() -> None:
-    peer = Peer(1, SINGLE_VOTER, log=make_log(1, 5), hard_state=HardState(1, 1, 0))
-    assert (peer.term, peer.raw.state.vote) == (5, 0)
+    peer = Peer(1, SINGLE_VOTER, log=make_log(1, 5), hard_state=HardState(term=1, vote=1))
+    assert peer.term == 5
+    assert peer.raw.state.vote == NO_NODE
+
     peer.campaign()
-    assert (peer.role, peer.term, peer.disk.hard_state.term) == (Role.LEADER, 6, 6)
+    assert peer.role is Role.LEADER
+    assert peer.term == 6
+    assert peer.disk.hard_state.term == 6
 
 
 def test_term_recovered_from_log_is_persisted_before_reply() -> None:
-    peer = make_slow_peer(log=make_log(1, 5), hard_state=HardState(1, 1, 0))
-    assert peer.step(RequestVote(2, 1, 5, 2, 4)) == []  # the node sends nothing before the term is durable
+    peer = make_slow_peer(log=make_log(1, 5), hard_state=HardState(term=1, vote=1))
+    sent = peer.step(RequestVote(sender=2, receiver=1, term=5, last_log_index=2, last_log_term=4))
+    assert sent == []
     peer.persist()
-    assert peer.process_ready() == [RequestVoteReply(1, 2, 5, granted=False)]
+    assert peer.process_ready() == [RequestVoteReply(sender=1, receiver=2, term=5, granted=False)]
 
 
 def test_committed_entry_is_never_overwritten() -> None:
     peer = Peer(1, THREE_VOTERS)
-    peer.step(make_append(1, 0, 0, 1, 1, commit=2))
+    peer.step(make_append(sender=2, term=1, entry_terms=[1, 1], commit=2))
     with pytest.raises(InvariantViolation, match="committed"):
-        peer.step(make_append(2, 1, 1, 2, sender=3))
+        peer.step(make_append(sender=3, term=2, prev_index=1, prev_term=1, entry_terms=[2]))
     assert peer.terms == [1, 1]
 
 
 def test_leader_with_stalled_disk_steps_down() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster[1].auto_persist = False
     cluster.propose(1, b"x")
     # The other nodes have committed the entry. Only the leader's own unfinished write shows that its disk has failed.
     assert cluster[1].commit == 2
-    cluster.tick(10, only=[1])
+
+    cluster.tick(ELECTION_TICKS, only=[1])
     assert cluster[1].role is Role.LEADER
+
     cluster.tick(1, only=[1])
-    assert (cluster[1].role, cluster[1].term) == (Role.FOLLOWER, 1)
+    assert_role(cluster[1], Role.FOLLOWER, term=1)
 
 
 def test_leader_steps_down_if_persisting_change_commit_stalls() -> None:
@@ -254,16 +294,18 @@ def test_leader_steps_down_if_persisting_change_commit_stalls() -> None:
 
     If the write never completes, another node must become the leader to complete the change.
     """
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     leader = cluster[1]
     leader.auto_persist = False
     leader.change("-1")
     cluster.settle()
     leader.persist()  # now the disk has the entry
     cluster.settle()
-    assert [ready.entries for ready in leader.pending if ready.must_sync] == [()]
 
-    cluster.tick(11)
+    [commit_write] = [ready for ready in leader.pending if ready.must_sync]
+    assert commit_write.entries == ()
+
+    cluster.tick(ELECTION_TICKS + 1)
     assert leader.role is Role.FOLLOWER
     cluster.tick(40, only=[2, 3])
     assert cluster.leaders() == [2]
@@ -271,7 +313,7 @@ def test_leader_steps_down_if_persisting_change_commit_stalls() -> None:
 
 
 def test_disk_stall_check_can_be_disabled() -> None:
-    cluster = CoreCluster(3, disk_stall_ticks=0).elect(1)
+    cluster = CoreCluster(voters=3, disk_stall_ticks=0).elect(1)
     cluster[1].auto_persist = False
     cluster.propose(1, b"x")
     cluster.tick(40)
@@ -293,13 +335,15 @@ def test_applying_undelivered_entry_raises() -> None:
 @pytest.mark.parametrize("configuration", [SINGLE_VOTER, THREE_VOTERS])
 def test_node_with_stalled_disk_does_not_campaign(configuration: Configuration, pre_vote: bool) -> None:
     peer = make_slow_peer(configuration=configuration, pre_vote=pre_vote)
-    peer.step(make_append(1, 0, 0, 1, sender=2))
+    peer.step(make_append(sender=2, term=1, entry_terms=[1]))
     assert peer.tick(200) == []
-    assert (peer.role, peer.term) == (Role.FOLLOWER, 1)
+    assert_role(peer, Role.FOLLOWER, term=1)
 
     # The election timer has expired, so the node campaigns as soon as the write completes.
     peer.persist()
-    assert peer.process_ready() == [AppendEntriesReply(1, 2, 1, True, match_index=1)]
+    assert peer.process_ready() == [
+        AppendEntriesReply(sender=1, receiver=2, term=1, success=True, match_index=1)
+    ]
     peer.raw.tick()
     assert peer.role is not Role.FOLLOWER
 
@@ -307,7 +351,7 @@ def test_node_with_stalled_disk_does_not_campaign(configuration: Configuration, 
 def test_candidate_keeps_term_until_vote_is_durable() -> None:
     single = make_slow_peer(configuration=SINGLE_VOTER)
     single.tick(200)
-    assert (single.role, single.term) == (Role.CANDIDATE, 1)
+    assert_role(single, Role.CANDIDATE, term=1)
     single.persist()
     assert single.role is Role.LEADER
 
@@ -316,8 +360,9 @@ def test_election_timeout_starts_once_vote_is_durable() -> None:
     peer = make_slow_peer(pre_vote=False)
     peer.tick(200)
     peer.persist()
-    requests = peer.process_ready() + peer.tick(9)
+    requests = peer.process_ready() + peer.tick(ELECTION_TICKS - 1)
     assert [(message.receiver, message.term) for message in requests] == [(2, 1), (3, 1)]
+
     peer.tick(1)
     assert peer.term == 2
 
@@ -328,42 +373,42 @@ def test_single_voter_is_reelected_after_disk_stall() -> None:
     peer.persist()
     peer.process_ready()
     peer.tick(200)
-    assert (peer.role, peer.term) == (Role.FOLLOWER, 1)
+    assert_role(peer, Role.FOLLOWER, term=1)
 
     peer.auto_persist = True
     peer.process_ready()
     peer.tick(1)
-    assert (peer.role, peer.term) == (Role.LEADER, 2)
+    assert_role(peer, Role.LEADER, term=2)
 
 
 def test_node_with_slow_disk_accepts_transfer() -> None:
     peer = make_slow_peer(disk_stall_ticks=40)
-    peer.step(make_append(1, 0, 0, 1))
+    peer.step(make_append(sender=2, term=1, entry_terms=[1]))
     peer.tick(39)
-    assert (peer.role, peer.term) == (Role.FOLLOWER, 1)
-    peer.step(TimeoutNow(2, 1, 1))
-    assert (peer.role, peer.term) == (Role.CANDIDATE, 2)
+    assert_role(peer, Role.FOLLOWER, term=1)
+    peer.step(TimeoutNow(sender=2, receiver=1, term=1))
+    assert_role(peer, Role.CANDIDATE, term=2)
 
 
 def test_node_with_stalled_disk_ignores_transfer() -> None:
     peer = make_slow_peer()
-    peer.step(make_append(1, 0, 0, 1))
-    peer.tick(10)
-    peer.step(TimeoutNow(2, 1, 1))
-    assert (peer.role, peer.term) == (Role.FOLLOWER, 1)
+    peer.step(make_append(sender=2, term=1, entry_terms=[1]))
+    peer.tick(ELECTION_TICKS)
+    peer.step(TimeoutNow(sender=2, receiver=1, term=1))
+    assert_role(peer, Role.FOLLOWER, term=1)
 
     # The request is dropped, not deferred until the disk recovers.
     peer.persist()
     peer.process_ready()
-    assert (peer.role, peer.term) == (Role.FOLLOWER, 1)
+    assert_role(peer, Role.FOLLOWER, term=1)
 
-    peer.step(TimeoutNow(2, 1, 1))
-    assert (peer.role, peer.term) == (Role.CANDIDATE, 2)
+    peer.step(TimeoutNow(sender=2, receiver=1, term=1))
+    assert_role(peer, Role.CANDIDATE, term=2)
 
 
 def test_follower_replies_to_heartbeats_while_persisting_snapshot() -> None:
     """The leader needs the follower's replies for a quorum, even while the follower's disk is slow."""
-    cluster = CoreCluster(3, disk_stall_ticks=0).elect(1)
+    cluster = CoreCluster(voters=3, disk_stall_ticks=0).elect(1)
     cluster.isolate(3)
     cluster.propose(1, b"a", b"b")
     cluster[1].take_snapshot()
@@ -379,13 +424,14 @@ def test_follower_replies_to_heartbeats_while_persisting_snapshot() -> None:
 
 
 def test_stalled_follower_does_not_accumulate_replies() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster[3].auto_persist = False
     cluster.propose(1, b"a")
     cluster.propose(1, b"b")
     cluster.tick(3)
     pending_count = len(cluster[3].pending)
     cluster.tick(200)
+
     assert len(cluster[3].pending) == pending_count
 
     # The same holds under a new leader.
@@ -402,7 +448,7 @@ def test_stalled_follower_does_not_accumulate_replies() -> None:
 
 
 def test_retransmissions_to_stalled_follower_are_bounded() -> None:
-    cluster = CoreCluster(3, max_inflight_bytes=300).elect(1)
+    cluster = CoreCluster(voters=3, max_inflight_bytes=300).elect(1)
     cluster[3].auto_persist = False
     cluster.propose(1, b"a" * 200)
     cluster.tick(2)

@@ -6,43 +6,57 @@ from typing import Any
 import pytest
 
 from raftd.raft.election import ELECTION_LASTS_TICKS
-from raftd.raft.messages import AppendEntries, AppendEntriesReply, RequestVote, RequestVoteReply
+from raftd.raft.messages import AppendEntriesReply, RequestVote, RequestVoteReply
 from raftd.raft.types import NO_NODE, Configuration, Entry, EntryType, HardState, Role
+from tests.raftd.raft.appends import make_append
 from tests.raftd.raft.cluster import CoreCluster
 from tests.raftd.raft.memory_log import make_log
-from tests.raftd.raft.peer import Peer
+from tests.raftd.raft.peer import Peer, assert_role
 
 THREE_VOTERS = Configuration((1, 2, 3))
+ELECTION_TICKS = 10  # the default election timeout
 
 
 def make_voter(*terms: int, **settings: Any) -> Peer:
+    """Return node 1 of three voters, with log entries of these terms."""
     return Peer(1, THREE_VOTERS, log=make_log(*terms), **settings)
 
 
 def make_vote_request(
     term: int, last_log_index: int, last_log_term: int, *, sender: int = 2, **flags: bool
 ) -> RequestVote:
-    return RequestVote(sender, 1, term, last_log_index, last_log_term, **flags)
+    return RequestVote(
+        sender=sender,
+        receiver=1,
+        term=term,
+        last_log_index=last_log_index,
+        last_log_term=last_log_term,
+        **flags,
+    )
 
 
 @pytest.mark.parametrize(
     ("log", "last_log_term", "last_log_index", "granted"),
     [
-        ([1], 1, 1, True),
-        ([1], 1, 2, True),
-        ([1], 2, 1, True),
-        ([1, 1], 1, 1, False),
-        ([1, 1], 2, 1, True),
-        ([2], 1, 1, False),
-        ([2], 1, 2, False),
-        ([], 0, 0, True),
+        pytest.param([1], 1, 1, True, id="equal logs"),
+        pytest.param([1], 1, 2, True, id="longer"),
+        pytest.param([1], 2, 1, True, id="later term"),
+        pytest.param([1, 1], 1, 1, False, id="shorter"),
+        pytest.param([1, 1], 2, 1, True, id="shorter with later term"),
+        pytest.param([2], 1, 1, False, id="earlier term"),
+        pytest.param([2], 1, 2, False, id="longer with earlier term"),
+        pytest.param([], 0, 0, True, id="both empty"),
     ],
 )
 @pytest.mark.parametrize("pre_vote", [False, True])
 def test_vote_requires_up_to_date_log(
     log: list[int], last_log_term: int, last_log_index: int, granted: bool, pre_vote: bool
 ) -> None:
-    [reply] = make_voter(*log).step(make_vote_request(3, last_log_index, last_log_term, pre_vote=pre_vote))
+    [reply] = make_voter(*log).step(
+        make_vote_request(
+            term=3, last_log_index=last_log_index, last_log_term=last_log_term, pre_vote=pre_vote
+        )
+    )
     assert isinstance(reply, RequestVoteReply)
     assert reply.granted is granted
     assert reply.pre_vote is pre_vote
@@ -50,22 +64,30 @@ def test_vote_requires_up_to_date_log(
 
 def test_node_votes_once_per_term_across_restart() -> None:
     peer = make_voter(1)
-    assert peer.step(make_vote_request(5, 1, 1, sender=2))[0] == RequestVoteReply(1, 2, 5, granted=True)
-    assert peer.step(make_vote_request(5, 1, 1, sender=3))[0] == RequestVoteReply(1, 3, 5, granted=False)
-    assert peer.step(make_vote_request(5, 1, 1, sender=2))[0] == RequestVoteReply(1, 2, 5, granted=True)
+
+    def assert_vote(*, candidate: int, granted: bool) -> None:
+        replies = peer.step(make_vote_request(term=5, last_log_index=1, last_log_term=1, sender=candidate))
+        assert replies[0] == RequestVoteReply(sender=1, receiver=candidate, term=5, granted=granted)
+
+    assert_vote(candidate=2, granted=True)
+    assert_vote(candidate=3, granted=False)
+    assert_vote(candidate=2, granted=True)
 
     peer.crash()
     peer.start()
-    assert peer.step(make_vote_request(5, 1, 1, sender=3))[0] == RequestVoteReply(1, 3, 5, granted=False)
-    assert peer.step(make_vote_request(5, 1, 1, sender=2))[0] == RequestVoteReply(1, 2, 5, granted=True)
+    assert_vote(candidate=3, granted=False)
+    assert_vote(candidate=2, granted=True)
 
 
 def test_pre_vote_does_not_change_term_or_vote() -> None:
     peer = make_voter(1)
     for sender in (2, 3):
-        replies = peer.step(make_vote_request(2, 1, 1, sender=sender, pre_vote=True))
-        assert replies[0] == RequestVoteReply(1, sender, 2, granted=True, pre_vote=True)
-    assert (peer.term, peer.raw.state.vote) == (1, 0)
+        replies = peer.step(
+            make_vote_request(term=2, last_log_index=1, last_log_term=1, sender=sender, pre_vote=True)
+        )
+        assert replies[0] == RequestVoteReply(sender=1, receiver=sender, term=2, granted=True, pre_vote=True)
+    assert peer.term == 1
+    assert peer.raw.state.vote == NO_NODE
 
 
 def test_randomized_election_timeout_covers_full_range() -> None:
@@ -78,30 +100,33 @@ def test_randomized_election_timeout_covers_full_range() -> None:
             peer.tick()
             ticks += 1
         timeouts.add(ticks)
-    assert timeouts == set(range(10, 20))
+    assert timeouts == set(range(ELECTION_TICKS, 2 * ELECTION_TICKS))
 
 
 @pytest.mark.parametrize("term_offset", [0, 1])
 def test_candidate_follows_leader_of_same_or_higher_term(term_offset: int) -> None:
     peer = make_voter(pre_vote=False)
     peer.campaign()
-    assert (peer.role, peer.term) == (Role.CANDIDATE, 1)
-    peer.step(AppendEntries(2, 1, 1 + term_offset, 0, 0, (), 0))
-    assert (peer.role, peer.leader, peer.term) == (Role.FOLLOWER, 2, 1 + term_offset)
+    assert_role(peer, Role.CANDIDATE, term=1)
+    peer.step(make_append(sender=2, term=1 + term_offset))
+    assert_role(peer, Role.FOLLOWER, term=1 + term_offset)
+    assert peer.leader == 2
 
 
 def test_pre_candidate_clears_leader_and_grants_pre_votes() -> None:
     peer = make_voter(1)
-    peer.step(AppendEntries(3, 1, 1, 1, 1, (), 0))
-    peer.tick(10)
-    assert (peer.role, peer.leader) == (Role.PRE_CANDIDATE, 0)
-    [reply] = peer.step(make_vote_request(2, 1, 1, pre_vote=True))
+    peer.step(make_append(sender=3, term=1, prev_index=1, prev_term=1))
+    peer.tick(ELECTION_TICKS)
+    assert peer.role is Role.PRE_CANDIDATE
+    assert peer.leader == NO_NODE
+
+    [reply] = peer.step(make_vote_request(term=2, last_log_index=1, last_log_term=1, pre_vote=True))
     assert isinstance(reply, RequestVoteReply)
     assert reply.granted
 
 
 def test_isolated_node_rejoins_without_raising_term() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.isolate(3)
     cluster.tick(50)
     assert cluster[3].role is Role.PRE_CANDIDATE
@@ -114,7 +139,7 @@ def test_isolated_node_rejoins_without_raising_term() -> None:
 
 
 def test_pre_candidate_with_short_log_does_not_raise_term() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.isolate(3)
     cluster.propose(1, b"x")
     cluster.crash(1)
@@ -126,13 +151,13 @@ def test_pre_candidate_with_short_log_does_not_raise_term() -> None:
     assert cluster.terms() == {1: 1, 2: 1, 3: 1}
     assert cluster[3].role is Role.PRE_CANDIDATE
 
-    cluster.tick(20, only=[2])
+    cluster.tick(2 * ELECTION_TICKS, only=[2])
     assert cluster.leaders() == [2]
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
 def test_node_with_live_leader_ignores_candidates(pre_vote: bool) -> None:
-    cluster = CoreCluster(3, pre_vote=pre_vote).elect(1)
+    cluster = CoreCluster(voters=3, pre_vote=pre_vote).elect(1)
     cluster[2].campaign()
     requests = [message for message in cluster.take_messages() if isinstance(message, RequestVote)]
     assert {request.receiver for request in requests} == {1, 3}
@@ -140,32 +165,37 @@ def test_node_with_live_leader_ignores_candidates(pre_vote: bool) -> None:
     for request in requests:
         cluster[request.receiver].step(request)
     assert not cluster.network
-    assert (cluster[1].term, cluster[3].term) == (1, 1)
+    assert cluster[1].term == 1
+    assert cluster[3].term == 1
     assert cluster[1].role is Role.LEADER
 
 
 def test_transfer_vote_is_granted_despite_live_leader() -> None:
-    cluster = CoreCluster(3).elect(1)
-    cluster[3].step(RequestVote(2, 3, 2, 1, 1, transfer=True))
-    assert cluster.network == [RequestVoteReply(3, 2, 2, granted=True)]
+    cluster = CoreCluster(voters=3).elect(1)
+    cluster[3].step(
+        RequestVote(sender=2, receiver=3, term=2, last_log_index=1, last_log_term=1, transfer=True)
+    )
+    assert cluster.network == [RequestVoteReply(sender=3, receiver=2, term=2, granted=True)]
 
 
 def test_leader_without_quorum_steps_down() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.isolate(1)
-    cluster.tick(20, only=[1])
-    assert (cluster[1].role, cluster[1].term, cluster[1].leader) == (Role.FOLLOWER, 1, 0)
+    cluster.tick(2 * ELECTION_TICKS, only=[1])
+    assert cluster[1].role is Role.FOLLOWER
+    assert cluster[1].term == 1
+    assert cluster[1].leader == NO_NODE
 
 
 def test_leader_with_bare_quorum_stays_leader() -> None:
-    cluster = CoreCluster(5).elect(1)
+    cluster = CoreCluster(voters=5).elect(1)
     cluster.crash(4, 5)
     cluster.tick(60)
     assert cluster.leaders() == [1]
     assert cluster[1].term == 1
 
 
-@pytest.mark.parametrize("node", [4, 9])
+@pytest.mark.parametrize("node", [pytest.param(4, id="learner"), pytest.param(9, id="unknown node")])
 def test_learners_and_unknown_nodes_never_campaign(node: int) -> None:
     peer = Peer(node, Configuration((1, 2, 3), learners=(4,)))
     assert peer.tick(100) == []
@@ -176,14 +206,16 @@ def test_learners_and_unknown_nodes_never_campaign(node: int) -> None:
 def test_learner_grants_vote() -> None:
     """The candidate may already know that the learner was promoted."""
     peer = Peer(4, Configuration((1, 2, 3), learners=(4,)))
-    assert peer.step(RequestVote(1, 4, 1, 0, 0)) == [RequestVoteReply(4, 1, 1, granted=True)]
+    sent = peer.step(RequestVote(sender=1, receiver=4, term=1, last_log_index=0, last_log_term=0))
+    assert sent == [RequestVoteReply(sender=4, receiver=1, term=1, granted=True)]
 
 
 def test_unapplied_bootstrap_entry_blocks_campaign() -> None:
-    bootstrap = Entry(1, 1, EntryType.CONFIGURATION, b"members")
-    peer = Peer(1, THREE_VOTERS, log=[bootstrap], hard_state=HardState(1, 0, 1))
+    bootstrap = Entry(term=1, index=1, type=EntryType.CONFIGURATION, data=b"members")
+    peer = Peer(1, THREE_VOTERS, log=[bootstrap], hard_state=HardState(term=1, commit=1))
     peer.raw.campaign()
     assert peer.raw.status().role is Role.FOLLOWER
+
     peer.process_ready()  # the node applies the configuration
     peer.campaign()
     assert peer.raw.status().role is Role.PRE_CANDIDATE
@@ -191,11 +223,12 @@ def test_unapplied_bootstrap_entry_blocks_campaign() -> None:
 
 def test_follower_with_higher_term_deposes_leader() -> None:
     """Otherwise the node could never join: the others reject its pre-votes, and it rejects appends of an older term."""
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.crash(3)
-    cluster[3].disk.hard_state = HardState(7, 3, 0)  # it campaigned in term 7 while it was partitioned
+    cluster[3].disk.hard_state = HardState(term=7, vote=3)  # it campaigned in term 7 while it was partitioned
     cluster.restart(3)
     cluster.tick(1)
+
     assert cluster[1].term == 7
     assert cluster[1].role is Role.FOLLOWER
 
@@ -204,59 +237,72 @@ def test_follower_with_higher_term_deposes_leader() -> None:
     assert len(set(cluster.terms().values())) == 1
 
 
-def test_stale_request_is_rejected_with_current_term() -> None:
-    [reply] = make_voter(5).step(make_vote_request(3, 9, 2))
-    assert reply == RequestVoteReply(1, 2, 5, granted=False)
-    [reply] = make_voter(5).step(AppendEntries(2, 1, 3, 0, 0, (), 0))
+def test_stale_vote_request_is_rejected_with_current_term() -> None:
+    [reply] = make_voter(5).step(make_vote_request(term=3, last_log_index=9, last_log_term=2))
+    assert reply == RequestVoteReply(sender=1, receiver=2, term=5, granted=False)
+
+
+def test_stale_append_is_rejected_with_current_term() -> None:
+    [reply] = make_voter(5).step(make_append(sender=2, term=3))
     assert isinstance(reply, AppendEntriesReply)
-    assert (reply.term, reply.success) == (5, False)
+    assert reply.term == 5
+    assert not reply.success
 
 
 def test_defeated_candidate_becomes_follower() -> None:
     peer = make_voter(pre_vote=False)
     peer.campaign()
-    peer.step(RequestVoteReply(2, 1, 1, granted=False))
+    peer.step(RequestVoteReply(sender=2, receiver=1, term=1, granted=False))
     assert peer.role is Role.CANDIDATE
-    peer.step(RequestVoteReply(3, 1, 1, granted=False))
-    assert (peer.role, peer.term) == (Role.FOLLOWER, 1)
+    peer.step(RequestVoteReply(sender=3, receiver=1, term=1, granted=False))
+    assert_role(peer, Role.FOLLOWER, term=1)
 
 
 def test_late_pre_votes_do_not_count_as_votes() -> None:
     peer = Peer(1, Configuration((1, 2, 3, 4, 5)))
     peer.campaign()
-    peer.step(RequestVoteReply(2, 1, 1, True, pre_vote=True), RequestVoteReply(3, 1, 1, True, pre_vote=True))
-    assert (peer.role, peer.term) == (Role.CANDIDATE, 1)
-    peer.step(RequestVoteReply(4, 1, 1, True, pre_vote=True), RequestVoteReply(5, 1, 1, True, pre_vote=True))
+    peer.step(
+        RequestVoteReply(sender=2, receiver=1, term=1, granted=True, pre_vote=True),
+        RequestVoteReply(sender=3, receiver=1, term=1, granted=True, pre_vote=True),
+    )
+    assert_role(peer, Role.CANDIDATE, term=1)
+    peer.step(
+        RequestVoteReply(sender=4, receiver=1, term=1, granted=True, pre_vote=True),
+        RequestVoteReply(sender=5, receiver=1, term=1, granted=True, pre_vote=True),
+    )
     assert peer.role is Role.CANDIDATE
 
 
 def test_one_way_partitioned_follower_does_not_disrupt_cluster() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.block_link(1, 3)
     cluster.tick(100)
     assert cluster.leaders() == [1]
     assert cluster.terms() == {1: 1, 2: 1, 3: 1}
+
     cluster.heal()
     cluster.tick(2)
     assert cluster[3].leader == 1
 
 
 def test_leader_that_cannot_receive_is_replaced() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.block_link(2, 1)
     cluster.block_link(3, 1)
-    cluster.tick(20)
+    cluster.tick(2 * ELECTION_TICKS)
     assert cluster[1].role is not Role.LEADER
+
     cluster.tick(30)
     assert cluster.leaders() in ([2], [3])
 
 
 def test_leader_that_cannot_send_is_replaced() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.block_link(1, 2)
     cluster.block_link(1, 3)
     cluster.tick(40)
     assert cluster.leaders() in ([2], [3])
+
     cluster.heal()
     cluster.tick(3)
     assert len(cluster.leaders()) == 1
@@ -264,10 +310,10 @@ def test_leader_that_cannot_send_is_replaced() -> None:
 
 
 def test_crashed_leader_is_replaced_within_two_timeouts() -> None:
-    cluster = CoreCluster(5).elect(3)
+    cluster = CoreCluster(voters=5).elect(3)
     cluster.propose(3, b"x")
     cluster.crash(3)
-    cluster.tick(20)
+    cluster.tick(2 * ELECTION_TICKS)
     assert len(cluster.leaders()) == 1
     assert all(peer.leader == cluster.leaders()[0] for peer in cluster.peers.values() if peer.is_up)
 
@@ -275,21 +321,22 @@ def test_crashed_leader_is_replaced_within_two_timeouts() -> None:
 def test_pre_candidate_steps_down_only_if_it_grants_vote() -> None:
     peer = make_voter(1)
     peer.campaign()
-    peer.step(make_vote_request(1, 1, 0, sender=2))
+    peer.step(make_vote_request(term=1, last_log_index=1, last_log_term=0, sender=2))
     # Node 1 has not voted for node 2, whose log is older.
-    assert (peer.role, peer.raw.state.vote) == (Role.PRE_CANDIDATE, 0)
+    assert (peer.role, peer.raw.state.vote) == (Role.PRE_CANDIDATE, NO_NODE)
 
-    peer = make_voter(hard_state=HardState(1, 0, 0))
+    # With an equally recent log, node 2 gets the vote.
+    peer = make_voter(hard_state=HardState(term=1))
     peer.campaign()
-    peer.step(make_vote_request(1, 0, 0, sender=2))
+    peer.step(make_vote_request(term=1, last_log_index=0, last_log_term=0, sender=2))
     assert (peer.role, peer.raw.state.vote) == (Role.FOLLOWER, 2)
 
 
 def test_unelectable_candidate_does_not_delay_election() -> None:
     """Only an append from the leader or a granted vote resets the timer (Raft paper §5.2), not a later term."""
     logs = {1: make_log(1, 1), 2: make_log(1, 1), 3: make_log(1)}
-    cluster = CoreCluster(3, logs=logs, pre_vote=False)
-    cluster.tick(9, only=[1])
+    cluster = CoreCluster(voters=3, logs=logs, pre_vote=False)
+    cluster.tick(ELECTION_TICKS - 1, only=[1])
     for _ in range(5):
         cluster[3].campaign()
         cluster.settle()
@@ -301,15 +348,21 @@ def test_unelectable_candidate_does_not_delay_election() -> None:
 @pytest.mark.parametrize(
     ("request_vote", "ticks_left"),
     [
-        pytest.param(make_vote_request(2, 1, 1), 10, id="granted"),
-        pytest.param(make_vote_request(2, 0, 0), 1, id="denied"),
-        pytest.param(make_vote_request(2, 1, 1, pre_vote=True), ELECTION_LASTS_TICKS, id="pre-vote"),
+        pytest.param(
+            make_vote_request(term=2, last_log_index=1, last_log_term=1), ELECTION_TICKS, id="granted"
+        ),
+        pytest.param(make_vote_request(term=2, last_log_index=0, last_log_term=0), 1, id="denied"),
+        pytest.param(
+            make_vote_request(term=2, last_log_index=1, last_log_term=1, pre_vote=True),
+            ELECTION_LASTS_TICKS,
+            id="pre-vote",
+        ),
     ],
 )
 def test_only_granted_vote_resets_election_timer(request_vote: RequestVote, ticks_left: int) -> None:
     """A candidate needs time to win, so its voters must not campaign against it immediately (Raft paper §5.2)."""
     peer = make_voter(1)
-    peer.tick(9)
+    peer.tick(ELECTION_TICKS - 1)
     peer.step(request_vote)
     ticks = 0
     while peer.role is Role.FOLLOWER:
@@ -325,23 +378,25 @@ def test_pre_vote_for_earlier_term_does_not_count() -> None:
     """
     peer = make_voter(1)
     peer.campaign()
-    stale_reply = RequestVoteReply(2, 1, 2, granted=True, pre_vote=True)
-    peer.step(AppendEntries(3, 1, 2, 1, 1, (), 1))  # another node has won that term
-    peer.tick(10)
-    assert (peer.role, peer.term) == (Role.PRE_CANDIDATE, 2)
+    stale_reply = RequestVoteReply(sender=2, receiver=1, term=2, granted=True, pre_vote=True)
+    # Another node has won that term.
+    peer.step(make_append(sender=3, term=2, prev_index=1, prev_term=1, commit=1))
+    peer.tick(ELECTION_TICKS)
+    assert_role(peer, Role.PRE_CANDIDATE, term=2)
 
     peer.step(stale_reply)
-    assert (peer.role, peer.term) == (Role.PRE_CANDIDATE, 2)
-    peer.step(RequestVoteReply(2, 1, 3, granted=True, pre_vote=True))
-    assert (peer.role, peer.term) == (Role.CANDIDATE, 3)
+    assert_role(peer, Role.PRE_CANDIDATE, term=2)
+    peer.step(RequestVoteReply(sender=2, receiver=1, term=3, granted=True, pre_vote=True))
+    assert_role(peer, Role.CANDIDATE, term=3)
 
 
 def test_deferred_pre_vote_is_granted_when_leader_exits() -> None:
-    cluster = CoreCluster(5).elect(1)
+    cluster = CoreCluster(voters=5).elect(1)
     cluster.crash(1)
     cluster[2].raw.report_exited(1)
     cluster.settle()
-    assert cluster.leaders() == [], "the other voters still consider the leader alive"
+    # The other voters still consider the leader alive.
+    assert cluster.leaders() == []
 
     for node in (3, 4):
         cluster[node].raw.report_exited(1)
@@ -350,7 +405,7 @@ def test_deferred_pre_vote_is_granted_when_leader_exits() -> None:
 
 
 def test_late_exit_report_does_not_start_competing_campaign() -> None:
-    cluster = CoreCluster(5).elect(1)
+    cluster = CoreCluster(voters=5).elect(1)
     cluster.crash(1)
     for node in (3, 4):
         cluster[node].raw.report_exited(1)
@@ -364,16 +419,19 @@ def test_late_exit_report_does_not_start_competing_campaign() -> None:
 
 
 def test_learner_stays_follower_when_only_voter_exits() -> None:
-    learner = Peer(2, Configuration((1,), (2,)), log=make_log(1))
-    learner.step(AppendEntries(1, 2, 1, 1, 1, (), 1))
+    learner = Peer(2, Configuration((1,), learners=(2,)), log=make_log(1))
+    learner.step(make_append(sender=1, receiver=2, term=1, prev_index=1, prev_term=1, commit=1))
     learner.raw.report_exited(1)
-    assert (learner.role, learner.leader) == (Role.FOLLOWER, NO_NODE)
+    assert learner.role is Role.FOLLOWER
+    assert learner.leader == NO_NODE
 
 
 def test_heartbeat_discards_deferred_pre_vote() -> None:
     """Node 3 has probably heard from the leader too, so node 2 must campaign instead of granting the stale request."""
-    cluster = CoreCluster(5).elect(1)
-    cluster[2].step(RequestVote(3, 2, 2, 1, 1, pre_vote=True))
+    cluster = CoreCluster(voters=5).elect(1)
+    cluster[2].step(
+        RequestVote(sender=3, receiver=2, term=2, last_log_index=1, last_log_term=1, pre_vote=True)
+    )
     cluster.tick()
     cluster.crash(1)
     cluster[2].raw.report_exited(1)
@@ -382,19 +440,24 @@ def test_heartbeat_discards_deferred_pre_vote() -> None:
 
 def test_granting_pre_vote_postpones_own_campaign() -> None:
     """Otherwise two candidates could split the votes, and the next election would begin after a whole timeout."""
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.crash(1)
     cluster[3].raw.report_exited(1)
     cluster.tick(only=[3])  # node 3 would campaign at the next tick
-    cluster[3].step(RequestVote(2, 3, 2, 1, 1, pre_vote=True))
+    cluster[3].step(
+        RequestVote(sender=2, receiver=3, term=2, last_log_index=1, last_log_term=1, pre_vote=True)
+    )
     cluster.tick(2, only=[3])
+
     assert cluster[3].role is Role.FOLLOWER
+
     cluster.tick(only=[3])
-    assert cluster[3].role is not Role.FOLLOWER, "node 2 did not win in time"
+    # Node 2 did not win in time.
+    assert cluster[3].role is not Role.FOLLOWER
 
 
 def test_next_follower_campaigns_if_first_is_behind() -> None:
-    cluster = CoreCluster(5).elect(1)
+    cluster = CoreCluster(voters=5).elect(1)
     cluster.isolate(2)
     cluster.propose(1, b"x")
     cluster.heal()
@@ -402,11 +465,12 @@ def test_next_follower_campaigns_if_first_is_behind() -> None:
     for node in (2, 3, 4, 5):
         cluster[node].raw.report_exited(1)
     cluster.tick(2)
+
     assert cluster.leaders() == [3]
 
 
 def test_follower_exit_does_not_trigger_election() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     for node in (1, 2):
         cluster[node].raw.report_exited(3)
     cluster.tick()
@@ -415,7 +479,7 @@ def test_follower_exit_does_not_trigger_election() -> None:
 
 
 def test_stalled_leader_sends_heartbeats_on_next_tick() -> None:
-    cluster = CoreCluster(3, heartbeat_ticks=8, election_ticks=20).elect(1)
+    cluster = CoreCluster(voters=3, heartbeat_ticks=8, election_ticks=20).elect(1)
     leader, follower = cluster[1].detach(), cluster[2].detach()
     while not leader.tick():
         continue  # until it has sent heartbeats
@@ -429,23 +493,39 @@ def test_stalled_leader_sends_heartbeats_on_next_tick() -> None:
 
 def test_leader_with_quorum_always_ignores_vote_requests() -> None:
     """The leader checks the quorum only when it sends heartbeats, which can be later than an election timeout."""
-    cluster = CoreCluster(3, heartbeat_ticks=4, election_ticks=10).elect(1)
+    cluster = CoreCluster(voters=3, heartbeat_ticks=4, election_ticks=10).elect(1)
     for _ in range(40):
         cluster.tick(1)
-        cluster[1].step(make_vote_request(cluster[1].term + 1, 9, 1))
+        cluster[1].step(make_vote_request(cluster[1].term + 1, last_log_index=9, last_log_term=1))
         assert cluster.leaders() == [1]
 
 
 def test_commit_learned_from_pre_vote_fences_deposed_leader() -> None:
     """Figure 8: entry 2 is from term 1 but was committed in term 3, so the leader of term 2 may conflict with it."""
     peer = make_voter(1, 1)
-    peer.step(RequestVote(2, 1, 4, 2, 1, pre_vote=True, commit=2, commit_term=1))
-    peer.step(AppendEntries(3, 1, 2, 1, 1, tuple(make_log(1, 2)[1:]), 0))
-    assert (peer.term, peer.commit, peer.terms) == (3, 2, [1, 1])
+    peer.step(
+        RequestVote(
+            sender=2,
+            receiver=1,
+            term=4,
+            last_log_index=2,
+            last_log_term=1,
+            pre_vote=True,
+            commit=2,
+            commit_term=1,
+        )
+    )
+    peer.step(make_append(sender=3, term=2, prev_index=1, prev_term=1, entries=tuple(make_log(1, 2)[1:])))
+    assert peer.term == 3
+    assert peer.commit == 2
+    assert peer.terms == [1, 1]
 
 
 def test_pre_vote_is_denied_if_commit_may_be_from_later_term() -> None:
-    removed = Peer(1, Configuration((2, 3)), log=make_log(1, 1), hard_state=HardState(3, 0, 2))
-    assert removed.step(RequestVote(2, 1, 3, 2, 1, pre_vote=True)) == [
-        RequestVoteReply(1, 2, 3, granted=False, pre_vote=True, commit=2, commit_term=1)
+    removed = Peer(1, Configuration((2, 3)), log=make_log(1, 1), hard_state=HardState(term=3, commit=2))
+    sent = removed.step(
+        RequestVote(sender=2, receiver=1, term=3, last_log_index=2, last_log_term=1, pre_vote=True)
+    )
+    assert sent == [
+        RequestVoteReply(sender=1, receiver=2, term=3, granted=False, pre_vote=True, commit=2, commit_term=1)
     ]

@@ -1,5 +1,7 @@
 """`step` never crashes, and a message that no correct node would send changes nothing."""
 
+from collections.abc import Callable
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -25,6 +27,7 @@ from raftd.raft.types import (
     Role,
 )
 from tests.raftd.raft import invariants
+from tests.raftd.raft.appends import make_append
 from tests.raftd.raft.cluster import CoreCluster
 from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
@@ -34,13 +37,18 @@ OUT_OF_RANGE = (-(2**70), -1, 2**63, 2**64 - 1, 2**70)
 
 
 def make_leader() -> Peer:
-    cluster = CoreCluster(3, learners=[4], logs={n: make_log(1, 1) for n in (1, 2, 3)}).elect(1)
+    cluster = CoreCluster(voters=3, learners=[4], logs={n: make_log(1, 1) for n in (1, 2, 3)}).elect(1)
     return cluster[1].detach()
 
 
 def make_follower() -> Peer:
-    peer = Peer(1, Configuration((1, 2, 3), (4,)), log=make_log(1, 1, 1), hard_state=HardState(2, 0, 1))
-    peer.step(AppendEntries(2, 1, 2, 3, 1, (), 2))
+    peer = Peer(
+        1,
+        Configuration((1, 2, 3), learners=(4,)),
+        log=make_log(1, 1, 1),
+        hard_state=HardState(term=2, commit=1),
+    )
+    peer.step(make_append(sender=2, term=2, prev_index=3, prev_term=1, commit=2))
     return peer
 
 
@@ -49,39 +57,52 @@ def observable_state(peer: Peer) -> tuple[object, ...]:
 
 
 def make_entry(term: int, index: int) -> Entry:
-    return Entry(term, index, EntryType.NORMAL, b"")
+    return Entry(term, index, EntryType.NORMAL, data=b"")
 
 
-INVALID_MESSAGES: list[Message] = [
-    AppendEntries(2, 9, 5, 0, 0, (), 0),  # the receiver is another node
-    AppendEntries(1, 1, 5, 0, 0, (), 0),  # the sender is the receiver
-    AppendEntries(0, 1, 5, 0, 0, (), 0),  # there is no sender
-    AppendEntries(3, 1, 2, 0, 0, (), 0),  # the sender, node 3, is not the leader of term 2
-    AppendEntries(2, 1, 5, 3, 9, (), 0),  # the previous entry has a higher term than the message
-    AppendEntries(2, 1, 5, 0, 3, (), 0),  # there is no entry 0, so it has no term
-    AppendEntries(2, 1, 5, 3, 0, (), 0),  # the previous entry has no term
-    AppendEntries(2, 1, 5, 3, 1, (make_entry(1, 5),), 0),  # entry 4 is missing
-    AppendEntries(
-        2, 1, 5, 3, 1, (make_entry(2, 4), make_entry(1, 5)), 0
-    ),  # the terms of the entries decrease
-    AppendEntries(2, 1, 5, 3, 1, (make_entry(6, 4),), 0),  # the entry has a higher term than the message
-    AppendEntries(2, 1, 5, 3, 1, (make_entry(1, 4),), 0, heartbeat=True),  # a heartbeat has no entries
-    RequestVote(2, 1, 5, 9, 5),  # the candidate already has an entry of the term in which it campaigns
-    RequestVoteReply(9, 1, 8, granted=False),  # the sender is not a member
-    RequestVoteReply(2, 1, 8, granted=True, pre_vote=True),  # nobody asked for this pre-vote
-    AppendEntriesReply(9, 1, 8, True, match_index=3),  # the sender is not a member
-    AppendEntriesReply(2, 1, 8, True, match_index=-3),  # negative index
-    RequestVoteReply(2, 1, 0, granted=True),  # terms start at 1
-    RequestVote(2, 1, 0, 9, 0),  # terms start at 1
-]
+INVALID_MESSAGES: dict[str, Message] = {
+    "wrong receiver": make_append(sender=2, receiver=9, term=5),
+    "sender is the receiver": make_append(sender=1, receiver=1, term=5),
+    "no sender": make_append(sender=0, term=5),
+    "second leader in the term": make_append(sender=3, term=2),
+    "previous entry from a future term": make_append(sender=2, term=5, prev_index=3, prev_term=9),
+    "term for index 0": make_append(sender=2, term=5, prev_index=0, prev_term=3),
+    "previous entry without term": make_append(sender=2, term=5, prev_index=3, prev_term=0),
+    "gap before the entries": make_append(
+        sender=2, term=5, prev_index=3, prev_term=1, entries=(make_entry(term=1, index=5),)
+    ),
+    "decreasing entry terms": make_append(
+        sender=2,
+        term=5,
+        prev_index=3,
+        prev_term=1,
+        entries=(make_entry(term=2, index=4), make_entry(term=1, index=5)),
+    ),
+    "entry from a future term": make_append(
+        sender=2, term=5, prev_index=3, prev_term=1, entries=(make_entry(term=6, index=4),)
+    ),
+    "heartbeat with entries": make_append(
+        sender=2, term=5, prev_index=3, prev_term=1, entries=(make_entry(term=1, index=4),), heartbeat=True
+    ),
+    "candidate with an entry of its own term": RequestVote(
+        sender=2, receiver=1, term=5, last_log_index=9, last_log_term=5
+    ),
+    "vote reply from non-member": RequestVoteReply(sender=9, receiver=1, term=8, granted=False),
+    "unsolicited pre-vote": RequestVoteReply(sender=2, receiver=1, term=8, granted=True, pre_vote=True),
+    "ack from non-member": AppendEntriesReply(sender=9, receiver=1, term=8, success=True, match_index=3),
+    "negative match index": AppendEntriesReply(sender=2, receiver=1, term=8, success=True, match_index=-3),
+    "vote in term 0": RequestVoteReply(sender=2, receiver=1, term=0, granted=True),
+    "vote request in term 0": RequestVote(sender=2, receiver=1, term=0, last_log_index=9, last_log_term=0),
+}
 
 
-@pytest.mark.parametrize("message", INVALID_MESSAGES, ids=str)
+@pytest.mark.parametrize("message", INVALID_MESSAGES.values(), ids=INVALID_MESSAGES.keys())
 @pytest.mark.parametrize("role", [Role.LEADER, Role.FOLLOWER])
 def test_invalid_message_is_ignored(message: Message, role: Role) -> None:
     peer = make_leader() if role is Role.LEADER else make_follower()
     before = observable_state(peer)
-    assert peer.step(message) == []
+    sent = peer.step(message)
+    assert sent == []
     assert observable_state(peer) == before
 
 
@@ -90,8 +111,8 @@ def test_ack_beyond_log_end_is_ignored() -> None:
     commit = peer.commit
     peer.propose(b"x")
     for index in (5, 100, 2**63):
-        peer.step(AppendEntriesReply(2, 1, peer.term, True, match_index=index))
-        peer.step(AppendEntriesReply(3, 1, peer.term, True, match_index=index))
+        peer.step(AppendEntriesReply(sender=2, receiver=1, term=peer.term, success=True, match_index=index))
+        peer.step(AppendEntriesReply(sender=3, receiver=1, term=peer.term, success=True, match_index=index))
     assert peer.commit == commit
 
 
@@ -99,7 +120,11 @@ def test_reply_for_future_round_confirms_no_read() -> None:
     peer = make_leader()
     peer.raw.read_index(b"r")
     for node in (2, 3):
-        peer.step(AppendEntriesReply(node, 1, peer.term, True, round=2**40, heartbeat=True))
+        peer.step(
+            AppendEntriesReply(
+                sender=node, receiver=1, term=peer.term, success=True, round=2**40, heartbeat=True
+            )
+        )
     assert len(peer.raw.state.reads) == 1
 
 
@@ -107,8 +132,8 @@ def test_follower_ignores_replies() -> None:
     peer = make_follower()
     before = observable_state(peer)
     for node in (2, 3):
-        peer.step(AppendEntriesReply(node, 1, 2, True, match_index=3))
-        peer.step(RequestVoteReply(node, 1, 2, granted=True))
+        peer.step(AppendEntriesReply(sender=node, receiver=1, term=2, success=True, match_index=3))
+        peer.step(RequestVoteReply(sender=node, receiver=1, term=2, granted=True))
     assert observable_state(peer) == before
 
 
@@ -116,9 +141,11 @@ def test_out_of_range_term_is_ignored() -> None:
     for term in OUT_OF_RANGE:
         peer = make_follower()
         before = observable_state(peer)
-        peer.step(AppendEntries(2, 1, term, 0, 0, (), 0))
-        peer.step(RequestVote(3, 1, term, 9, 1, transfer=True))
-        peer.step(AppendEntriesReply(3, 1, term, False))
+        peer.step(make_append(sender=2, term=term))
+        peer.step(
+            RequestVote(sender=3, receiver=1, term=term, last_log_index=9, last_log_term=1, transfer=True)
+        )
+        peer.step(AppendEntriesReply(sender=3, receiver=1, term=term, success=False))
         assert observable_state(peer) == before
 
 
@@ -127,45 +154,84 @@ def test_forged_message_cannot_exhaust_terms() -> None:
     peer = make_follower()
     before = observable_state(peer)
     too_high = peer.term + MAX_TERM_RISE + 1
-    peer.step(AppendEntries(2, 1, too_high, 0, 0, (), 0))
-    peer.step(RequestVote(3, 1, too_high, 9, 1, transfer=True))
-    peer.step(AppendEntriesReply(3, 1, too_high, False))
-    peer.step(RequestVoteReply(3, 1, too_high, granted=False))
+    peer.step(make_append(sender=2, term=too_high))
+    peer.step(
+        RequestVote(sender=3, receiver=1, term=too_high, last_log_index=9, last_log_term=1, transfer=True)
+    )
+    peer.step(AppendEntriesReply(sender=3, receiver=1, term=too_high, success=False))
+    peer.step(RequestVoteReply(sender=3, receiver=1, term=too_high, granted=False))
+
     assert observable_state(peer) == before
 
     # A new member accepts the current term of a cluster that has had many elections.
-    peer.step(AppendEntries(2, 1, too_high - 1, 0, 0, (), 0))
+    peer.step(make_append(sender=2, term=too_high - 1))
     assert peer.term == too_high - 1
 
 
 def test_node_at_max_term_does_not_campaign() -> None:
-    peer = Peer(1, Configuration((1, 2, 3)), hard_state=HardState(MAX_TERM - 1, 0, 0))
-    peer.step(AppendEntries(2, 1, MAX_TERM, 0, 0, (), 0))
+    peer = Peer(1, Configuration((1, 2, 3)), hard_state=HardState(term=MAX_TERM - 1))
+    peer.step(make_append(sender=2, term=MAX_TERM))
     assert peer.term == MAX_TERM
     peer.tick(50)
-    assert (peer.role, peer.term) == (Role.FOLLOWER, MAX_TERM)
+    assert peer.role is Role.FOLLOWER
+    assert peer.term == MAX_TERM
 
 
 SMALL_INTS = st.integers(-1, 6)
 INTS = SMALL_INTS | st.sampled_from(OUT_OF_RANGE)
-ENTRIES = st.lists(st.builds(Entry, INTS, INTS, st.sampled_from(EntryType), st.just(b"x")), max_size=3).map(
-    tuple
-)
-NODE = st.integers(-1, 6)
+FLAGS = st.booleans()
+ENTRY = st.builds(Entry, term=INTS, index=INTS, type=st.sampled_from(EntryType), data=st.just(b"x"))
+ENTRIES = st.lists(ENTRY, max_size=3).map(tuple)
+
+
+def random_messages(
+    message_type: Callable[..., Message], **fields: st.SearchStrategy[object]
+) -> st.SearchStrategy[Message]:
+    """Generate messages to node 1 with any sender and term."""
+    return st.builds(message_type, sender=SMALL_INTS, receiver=st.just(1), term=INTS, **fields)
+
+
 MESSAGES = st.one_of(
-    st.builds(RequestVote, NODE, st.just(1), INTS, INTS, INTS, st.booleans(), st.booleans(), INTS, INTS),
-    st.builds(InstallSnapshotReply, NODE, st.just(1), INTS, st.booleans(), INTS),
-    st.builds(TimeoutNow, NODE, st.just(1), INTS),
-    st.builds(RequestVoteReply, NODE, st.just(1), INTS, st.booleans(), st.booleans(), INTS, INTS),
-    st.builds(AppendEntries, NODE, st.just(1), INTS, INTS, INTS, ENTRIES, INTS, INTS, st.booleans()),
-    st.builds(
-        AppendEntriesReply, NODE, st.just(1), INTS, st.booleans(), INTS, INTS, INTS, INTS, INTS, st.booleans()
+    random_messages(
+        RequestVote,
+        last_log_index=INTS,
+        last_log_term=INTS,
+        pre_vote=FLAGS,
+        transfer=FLAGS,
+        commit=INTS,
+        commit_term=INTS,
+    ),
+    random_messages(InstallSnapshotReply, success=FLAGS, match_index=INTS),
+    random_messages(TimeoutNow),
+    random_messages(RequestVoteReply, granted=FLAGS, pre_vote=FLAGS, commit=INTS, commit_term=INTS),
+    random_messages(
+        AppendEntries,
+        prev_log_index=INTS,
+        prev_log_term=INTS,
+        entries=ENTRIES,
+        leader_commit=INTS,
+        round=INTS,
+        heartbeat=FLAGS,
+    ),
+    random_messages(
+        AppendEntriesReply,
+        success=FLAGS,
+        match_index=INTS,
+        reject_index=INTS,
+        hint_index=INTS,
+        hint_term=INTS,
+        round=INTS,
+        heartbeat=FLAGS,
     ),
 )
 
 
 @settings(max_examples=300 * EFFORT)
-@given(st.lists(MESSAGES, max_size=30), st.booleans(), st.sampled_from([Role.LEADER, Role.FOLLOWER]))
+@given(
+    messages=st.lists(MESSAGES, max_size=30),
+    slow_disk=st.booleans(),
+    role=st.sampled_from([Role.LEADER, Role.FOLLOWER]),
+)
 def test_random_messages_preserve_invariants(messages: list[Message], slow_disk: bool, role: Role) -> None:
     peer = make_leader() if role is Role.LEADER else make_follower()
     peer.auto_persist = not slow_disk
@@ -187,7 +253,7 @@ def test_random_messages_preserve_invariants(messages: list[Message], slow_disk:
         invariants.check(peer.raw)
 
 
-@given(st.permutations(range(6)), st.lists(st.integers(0, 5), max_size=6))
+@given(order=st.permutations(range(6)), repeats=st.lists(st.integers(0, 5), max_size=6))
 def test_commit_tolerates_duplicate_and_reordered_replies(order: list[int], repeats: list[int]) -> None:
     peer = make_leader()
     start = peer.raw.status().last_index
@@ -195,7 +261,7 @@ def test_commit_tolerates_duplicate_and_reordered_replies(order: list[int], repe
         peer.propose(b"x")
 
     replies = [
-        AppendEntriesReply(node, 1, peer.term, True, match_index=start + n)
+        AppendEntriesReply(sender=node, receiver=1, term=peer.term, success=True, match_index=start + n)
         for node in (2, 3)
         for n in (1, 2, 3)
     ]

@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 import pytest
 
-from raftd.raft.messages import AppendEntries
 from raftd.raft.raft_state import RaftState
 from raftd.raft.types import InvariantViolation, Role
 from tests.raftd.raft import invariants
+from tests.raftd.raft.appends import make_append
 from tests.raftd.raft.cluster import CoreCluster
 
 
@@ -26,14 +26,14 @@ CORRUPTIONS: dict[str, Callable[[RaftState], None]] = {
     "match <= last_index": lambda state: setattr(state.tracker.progress[2], "match_index", 9),
     "only a leader tracks progress": make_setter("role", Role.FOLLOWER),
     "no message has a term that is not durable": lambda state: state.messages.append(
-        AppendEntries(1, 2, 9, 0, 0, (), 0)
+        make_append(sender=1, receiver=2, term=9)
     ),
 }
 
 
 @pytest.mark.parametrize(("invariant", "corrupt"), CORRUPTIONS.items(), ids=CORRUPTIONS.keys())
 def test_violated_invariant_is_reported(invariant: str, corrupt: Callable[[RaftState], None]) -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.propose(1, b"x")
     node = cluster[1].raw
     invariants.check(node)

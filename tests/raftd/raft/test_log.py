@@ -22,7 +22,7 @@ class LogAgainstModel(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.reader = MemoryLog()
-        self.log = Log(self.reader, 0, 0)
+        self.log = Log(self.reader, commit=0, applied=0)
         self.model: list[Entry] = []
         self.disk: list[Entry] = []
         self.writes: deque[tuple[int, tuple[Entry, ...]]] = deque()
@@ -71,11 +71,11 @@ class LogAgainstModel(RuleBasedStateMachine):
     @invariant()
     def log_matches_model(self) -> None:
         assert self.log.last_index == len(self.model)
-        assert list(self.log.slice(1, len(self.model) + 1, 10**9)[0]) == self.model
-        assert [self.log.term(i) for i in range(len(self.model) + 1)] == [
-            0,
-            *(entry.term for entry in self.model),
-        ]
+        entries, _ = self.log.slice(low=1, high=len(self.model) + 1, max_bytes=10**9)
+        assert list(entries) == self.model
+        assert self.log.term(0) == 0
+        for index, entry in enumerate(self.model, start=1):
+            assert self.log.term(index) == entry.term
         assert self.log.term(len(self.model) + 1) is None
 
     @invariant()
@@ -97,13 +97,13 @@ TestLogAgainstModel.settings = settings(max_examples=100 * EFFORT, stateful_step
 def build_log(terms: list[int], durable: int) -> Log:
     """Return a log with these entry terms, whose first ``durable`` entries are on disk."""
     entries = make_log(*terms)
-    log = Log(MemoryLog(entries[:durable]), 0, 0)
+    log = Log(MemoryLog(entries[:durable]), commit=0, applied=0)
     if entries[durable:]:
         log.append(entries[durable:])
     return log
 
 
-@given(TERMS, st.data())
+@given(terms=TERMS, data=st.data())
 def test_slice_respects_byte_limit_across_unstable_boundary(terms: list[int], data: st.DataObject) -> None:
     durable = data.draw(st.integers(0, len(terms)), label="durable")
     low = data.draw(st.integers(1, len(terms) + 1), label="low")
@@ -120,13 +120,13 @@ def test_slice_respects_byte_limit_across_unstable_boundary(terms: list[int], da
             assert size + entry_bytes(make_log(*terms)[low - 1 + len(entries)]) > limit
 
 
-@given(TERMS, st.integers(0, 15), st.integers(0, 6))
+@given(terms=TERMS, index=st.integers(0, 15), term=st.integers(0, 6))
 def test_conflict_hint_is_last_possible_match(terms: list[int], index: int, term: int) -> None:
     candidates = [(i, t) for i, t in enumerate([0, *terms]) if i <= index and t <= term]
     assert build_log(terms, len(terms) // 2).last_at_or_below(index, term) == candidates[-1]
 
 
-@given(TERMS, TERMS, st.data())
+@given(local_terms=TERMS, leader_terms=TERMS, data=st.data())
 def test_first_conflict_is_first_term_mismatch(
     local_terms: list[int], leader_terms: list[int], data: st.DataObject
 ) -> None:
@@ -140,10 +140,10 @@ def test_first_conflict_is_first_term_mismatch(
     assert build_log(local_terms, len(local_terms) // 2).first_conflict(entries) == expected
 
 
-@given(TERMS, TERMS)
+@given(first=TERMS, second=TERMS)
 def test_up_to_date_is_total_order(first: list[int], second: list[int]) -> None:
     def is_up_to_date(candidate: list[int], voter: list[int]) -> bool:
-        return build_log(voter, 0).is_up_to_date(len(candidate), candidate[-1] if candidate else 0)
+        return build_log(voter, durable=0).is_up_to_date(len(candidate), candidate[-1] if candidate else 0)
 
     assert is_up_to_date(first, second) or is_up_to_date(second, first)
     same_last_entry = len(first) == len(second) and first[-1:] == second[-1:]
@@ -155,17 +155,17 @@ def test_compaction_keeps_term_of_last_removed_entry() -> None:
     reader.compact(3)
     log = Log(reader, commit=4, applied=3)
     assert [log.term(i) for i in range(1, 6)] == [None, None, 2, 3, None]
-    assert log.last_at_or_below(9, 1) == (3, 2)
+    assert log.last_at_or_below(index=9, term=1) == (3, 2)
 
 
 def test_append_with_gap_raises() -> None:
     with pytest.raises(InvariantViolation, match="gap"):
-        build_log([1], 1).append([Entry(1, 3, EntryType.NORMAL, b"")])
+        build_log([1], durable=1).append([Entry(term=1, index=3, type=EntryType.NORMAL, data=b"")])
 
 
 def test_missing_entries_cannot_be_committed() -> None:
     with pytest.raises(InvariantViolation, match="ends at 1"):
-        build_log([1], 1).commit_to(2)
+        build_log([1], durable=1).commit_to(2)
 
 
 def test_applied_index_beyond_commit_raises() -> None:
@@ -173,11 +173,11 @@ def test_applied_index_beyond_commit_raises() -> None:
         Log(MemoryLog(make_log(1, 1)), commit=1, applied=2)
 
 
-@given(
-    st.lists(
-        st.one_of(st.integers(1, 50).map(lambda n: ("add", n)), st.integers(0, 60).map(lambda n: ("free", n)))
-    )
-)
+ADD_STEPS = st.tuples(st.just("add"), st.integers(1, 50))  # send a message of this size
+FREE_STEPS = st.tuples(st.just("free"), st.integers(0, 60))  # acknowledge up to this index
+
+
+@given(st.lists(ADD_STEPS | FREE_STEPS))
 def test_inflight_window_matches_model(steps: list[tuple[str, int]]) -> None:
     window = Inflights(max_count=3, max_bytes=100)
     model: list[tuple[int, int]] = []
@@ -190,31 +190,35 @@ def test_inflight_window_matches_model(steps: list[tuple[str, int]]) -> None:
         elif step == "free":
             window.free_to(n)
             model = [(index, size) for index, size in model if index > n]
-        assert (len(window), window.bytes) == (len(model), sum(size for _, size in model))
+        assert len(window) == len(model)
+        assert window.bytes == sum(size for _, size in model)
         assert window.is_full() == (len(model) >= 3 or sum(size for _, size in model) >= 100)
 
     window.clear()
-    assert (len(window), window.bytes) == (0, 0)
+    assert len(window) == 0
+    assert window.bytes == 0
 
 
 def test_window_halves_on_rejection_and_grows_per_ack() -> None:
+    message_bytes = 1
     window = Inflights(max_count=8, max_bytes=1000)
     window.rejected()
     assert window.count_limit == 4
     for index in range(1, 5):
         assert not window.is_full()
-        window.add(index, 1)
+        window.add(index, message_bytes)
     assert window.is_full()
 
     window.free_to(3)
-    assert window.count_limit == 7
+    assert window.count_limit == 4 + 3  # one more per acknowledged message
 
     for _ in range(10):
         window.rejected()
-    assert window.count_limit == 1, "at least one message can always be sent"
+    # At least one message can always be sent.
+    assert window.count_limit == 1
 
     window.clear()
     for index in range(5, 30):
-        window.add(index, 1)
+        window.add(index, message_bytes)
         window.free_to(index)
     assert window.count_limit == window.max_count

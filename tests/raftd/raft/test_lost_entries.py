@@ -8,7 +8,6 @@ from random import Random
 import pytest
 
 from raftd.raft.messages import (
-    AppendEntries,
     AppendEntriesReply,
     InstallSnapshot,
     Message,
@@ -17,6 +16,7 @@ from raftd.raft.messages import (
 )
 from raftd.raft.progress import ProgressState
 from raftd.raft.types import Configuration, HardState, LostEntries, Role, Snapshot
+from tests.raftd.raft.appends import make_append
 from tests.raftd.raft.cluster import CoreCluster
 from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
@@ -27,7 +27,7 @@ THREE_VOTERS = Configuration((1, 2, 3))
 
 def make_cluster_with_loss(*, compacts: bool = False, new_entries: bool = False) -> CoreCluster:
     """Return a cluster led by 1. While 3 was down, its disk lost entries 3 and 4, which it had acknowledged."""
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.propose(1, b"a", b"b", b"c")
     cluster.crash(3)
     if new_entries:
@@ -48,8 +48,11 @@ def test_follower_detects_loss_on_next_heartbeat(compacts: bool, new_entries: bo
     assert error is not None
     assert "the leader of term 1 expects entry 4, but the log ends at entry 2" in error.message
     assert "raftctl node replace" in error.hint
+
     progress = cluster[1].raw.status().progress[2]
-    assert (progress.node, progress.state, progress.match_index) == (3, ProgressState.LOST.value, 0)
+    assert progress.node == 3
+    assert progress.state == ProgressState.LOST.value
+    assert progress.match_index == 0
 
 
 def test_loss_is_detected_after_random_history() -> None:
@@ -93,7 +96,9 @@ def test_retransmissions_after_loss_are_bounded(is_probing: bool) -> None:
 
 def make_follower_with_loss() -> Peer:
     peer = Peer(1, THREE_VOTERS, log=make_log(1, 1))
-    [rejection] = peer.step(AppendEntries(2, 1, 1, 4, 1, (), 4, heartbeat=True))
+    [rejection] = peer.step(
+        make_append(sender=2, term=1, prev_index=4, prev_term=1, commit=4, heartbeat=True)
+    )
     assert isinstance(rejection, AppendEntriesReply)
     assert rejection.lost_entries
     return peer
@@ -102,41 +107,52 @@ def make_follower_with_loss() -> Peer:
 def test_follower_with_loss_neither_votes_nor_acks() -> None:
     peer = make_follower_with_loss()
     for message in (
-        RequestVote(3, 1, 5, 9, 4),
-        RequestVote(3, 1, 5, 9, 4, transfer=True),
-        RequestVote(3, 1, 5, 9, 4, pre_vote=True),
-        AppendEntries(2, 1, 1, 2, 1, (), 2, round=3),
-        AppendEntries(3, 1, 4, 0, 0, (), 0, heartbeat=True),
-        InstallSnapshot(2, 1, 1, Snapshot(4, 1, THREE_VOTERS)),
-        TimeoutNow(2, 1, 1),
+        RequestVote(sender=3, receiver=1, term=5, last_log_index=9, last_log_term=4),
+        RequestVote(sender=3, receiver=1, term=5, last_log_index=9, last_log_term=4, transfer=True),
+        RequestVote(sender=3, receiver=1, term=5, last_log_index=9, last_log_term=4, pre_vote=True),
+        make_append(sender=2, term=1, prev_index=2, prev_term=1, commit=2, round=3),
+        make_append(sender=3, term=4, heartbeat=True),
+        InstallSnapshot(
+            sender=2, receiver=1, term=1, snapshot=Snapshot(index=4, term=1, configuration=THREE_VOTERS)
+        ),
+        TimeoutNow(sender=2, receiver=1, term=1),
     ):
-        assert peer.step(message) == [], message
+        sent = peer.step(message)
+        assert sent == [], message
     assert peer.tick(50) == []
     assert peer.campaign() == []
-    assert (peer.role, peer.term, peer.terms) == (Role.FOLLOWER, 1, [1, 1])
+    assert peer.role is Role.FOLLOWER
+    assert peer.term == 1
+    assert peer.terms == [1, 1]
 
 
 def test_follower_with_loss_rejects_every_heartbeat() -> None:
-    [rejection] = make_follower_with_loss().step(AppendEntries(2, 1, 1, 4, 1, (), 4, heartbeat=True))
+    [rejection] = make_follower_with_loss().step(
+        make_append(sender=2, term=1, prev_index=4, prev_term=1, commit=4, heartbeat=True)
+    )
     assert isinstance(rejection, AppendEntriesReply)
     assert rejection.lost_entries
 
 
 def make_leader_after_loss() -> Peer:
     """Return node 1, the leader of term 1, after node 3 has reported that it lost the acknowledged entries 1 and 2."""
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.propose(1, b"a")
     leader = cluster[1].detach()
-    leader.step(AppendEntriesReply(3, 1, 1, False, reject_index=2, heartbeat=True, lost_entries=True))
+    leader.step(
+        AppendEntriesReply(
+            sender=3, receiver=1, term=1, success=False, reject_index=2, heartbeat=True, lost_entries=True
+        )
+    )
     return leader
 
 
 def test_follower_with_loss_is_excluded_from_commit_quorum() -> None:
     leader = make_leader_after_loss()
     leader.propose(b"b")
-    leader.step(AppendEntriesReply(3, 1, 1, True, match_index=3))
+    leader.step(AppendEntriesReply(sender=3, receiver=1, term=1, success=True, match_index=3))
     assert leader.commit == 2
-    leader.step(AppendEntriesReply(2, 1, 1, True, match_index=3))
+    leader.step(AppendEntriesReply(sender=2, receiver=1, term=1, success=True, match_index=3))
     assert leader.commit == 3
 
 
@@ -144,51 +160,62 @@ def test_follower_with_loss_is_excluded_from_read_quorum() -> None:
     leader = make_leader_after_loss()
     leader.raw.read_index(b"r")
     leader.process_ready()
-    leader.step(AppendEntriesReply(3, 1, 1, True, round=1, heartbeat=True))
+    leader.step(AppendEntriesReply(sender=3, receiver=1, term=1, success=True, round=1, heartbeat=True))
     assert leader.reads == {}
-    leader.step(AppendEntriesReply(2, 1, 1, True, round=1, heartbeat=True))
+
+    leader.step(AppendEntriesReply(sender=2, receiver=1, term=1, success=True, round=1, heartbeat=True))
     assert leader.reads == {b"r": 2}
 
 
 def test_follower_with_loss_is_excluded_from_check_quorum() -> None:
     leader = make_leader_after_loss()
-    for _ in range(21):
+    for _ in range(2 * leader.config.election_ticks + 1):
         leader.tick()
-        leader.step(AppendEntriesReply(3, 1, 1, True, heartbeat=True))
+        leader.step(AppendEntriesReply(sender=3, receiver=1, term=1, success=True, heartbeat=True))
     assert leader.role is Role.FOLLOWER
 
 
 def test_rejected_stale_heartbeat_is_not_treated_as_loss() -> None:
     """A reelected leader can receive a rejection, carrying its new term, of a heartbeat from its previous term."""
-    leader = CoreCluster(3).elect(1)[1].detach()
-    leader.step(AppendEntriesReply(3, 1, leader.term, False, reject_index=1, heartbeat=True))
+    leader = CoreCluster(voters=3).elect(1)[1].detach()
+    leader.step(
+        AppendEntriesReply(
+            sender=3, receiver=1, term=leader.term, success=False, reject_index=1, heartbeat=True
+        )
+    )
     assert leader.raw.state.tracker.progress[3].state is ProgressState.REPLICATE
 
 
 def test_late_rejection_is_not_treated_as_loss() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.propose(1, b"a", b"b")
     leader = cluster[1].detach()
     for state in (ProgressState.REPLICATE, ProgressState.PROBE):
         progress = leader.raw.state.tracker.progress[3]
         assert progress.state is state
-        leader.step(AppendEntriesReply(3, 1, 1, False, reject_index=3, hint_index=1, hint_term=1))
-        assert (progress.state, progress.match_index) == (state, 3)
+        leader.step(
+            AppendEntriesReply(
+                sender=3, receiver=1, term=1, success=False, reject_index=3, hint_index=1, hint_term=1
+            )
+        )
+        assert progress.state == state
+        assert progress.match_index == 3
         leader.raw.report_unreachable(3)
 
 
 def test_restart_with_intact_log_reports_no_loss() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.propose(1, b"a", b"b")
     cluster.crash(3)
     cluster.propose(1, b"c")
     cluster.restart(3)
     cluster.tick(2)
+
     assert cluster.logs_agree()
     assert cluster[3].raw.lost_entries is None
 
 
 def test_startup_rejects_log_shorter_than_commit_index() -> None:
     with pytest.raises(LostEntries, match="entry 2 is committed, but the log ends at entry 1") as exc_info:
-        Peer(1, THREE_VOTERS, log=make_log(1), hard_state=HardState(1, 0, 2))
+        Peer(1, THREE_VOTERS, log=make_log(1), hard_state=HardState(term=1, commit=2))
     assert "raftctl node replace" in exc_info.value.hint

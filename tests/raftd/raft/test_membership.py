@@ -18,7 +18,7 @@ from tests.raftd.raft.quorums import quorums
 
 NODE = st.integers(1, 6)
 CONFIGURATIONS = st.builds(
-    lambda voters, learners: Configuration(tuple(voters), tuple(set(learners) - set(voters))),
+    lambda voters, learners: Configuration(tuple(voters), learners=tuple(set(learners) - set(voters))),
     st.sets(NODE, min_size=1, max_size=5),
     st.sets(NODE, max_size=3),
 )
@@ -30,19 +30,39 @@ CHANGES = st.dictionaries(NODE, st.sampled_from(ChangeKind), min_size=1, max_siz
 @pytest.mark.parametrize(
     ("before", "changes", "after"),
     [
-        (Configuration((1, 2, 3)), ("+4",), Configuration((1, 2, 3, 4))),
-        (Configuration((1, 2, 3)), ("~4",), Configuration((1, 2, 3), (4,))),
-        (Configuration((1, 2, 3), (4,)), ("+4",), Configuration((1, 2, 3, 4))),
-        (Configuration((1, 2, 3)), ("-3",), Configuration((1, 2))),
-        (Configuration((1, 2, 3)), ("~3",), Configuration((1, 2), (3,))),
-        (Configuration((1, 2, 3), (4, 5)), ("-4", "-5"), Configuration((1, 2, 3))),
-        (
+        pytest.param(Configuration((1, 2, 3)), ("+4",), Configuration((1, 2, 3, 4)), id="add voter"),
+        pytest.param(
+            Configuration((1, 2, 3)), ("~4",), Configuration((1, 2, 3), learners=(4,)), id="add learner"
+        ),
+        pytest.param(
+            Configuration((1, 2, 3), learners=(4,)), ("+4",), Configuration((1, 2, 3, 4)), id="promote"
+        ),
+        pytest.param(Configuration((1, 2, 3)), ("-3",), Configuration((1, 2)), id="remove voter"),
+        pytest.param(Configuration((1, 2, 3)), ("~3",), Configuration((1, 2), learners=(3,)), id="demote"),
+        pytest.param(
+            Configuration((1, 2, 3), learners=(4, 5)),
+            ("-4", "-5"),
+            Configuration((1, 2, 3)),
+            id="remove two learners",
+        ),
+        pytest.param(
             Configuration((1, 2, 3)),
             ("+4", "+5", "-2", "-3"),
             Configuration((1, 4, 5), outgoing=(1, 2, 3)),
+            id="replace two voters",
         ),
-        (Configuration((1, 2)), ("+3", "~2"), Configuration((1, 3), (2,), (1, 2))),
-        (Configuration((1,)), ("+2", "~3"), Configuration((1, 2), (3,))),
+        pytest.param(
+            Configuration((1, 2)),
+            ("+3", "~2"),
+            Configuration((1, 3), learners=(2,), outgoing=(1, 2)),
+            id="add and demote",
+        ),
+        pytest.param(
+            Configuration((1,)),
+            ("+2", "~3"),
+            Configuration((1, 2), learners=(3,)),
+            id="add voter and learner",
+        ),
     ],
 )
 def test_change_is_joint_only_for_multiple_voters(
@@ -54,12 +74,14 @@ def test_change_is_joint_only_for_multiple_voters(
 @pytest.mark.parametrize(
     ("before", "changes", "message"),
     [
-        (Configuration((1, 2, 3)), ("-4",), "not a member"),
-        (Configuration((1, 2, 3)), ("+3",), "already have these roles"),
-        (Configuration((1,)), ("-1",), "no voter would be left"),
-        (Configuration((1,), (2,)), ("~1",), "no voter would be left"),
-        (Configuration((1, 4), outgoing=(1, 2)), ("+5",), "is joint"),
-        (Configuration((1, 2, 3)), (), "not joint"),
+        pytest.param(Configuration((1, 2, 3)), ("-4",), "not a member", id="remove non-member"),
+        pytest.param(Configuration((1, 2, 3)), ("+3",), "already have these roles", id="add existing voter"),
+        pytest.param(Configuration((1,)), ("-1",), "no voter would be left", id="remove last voter"),
+        pytest.param(
+            Configuration((1,), learners=(2,)), ("~1",), "no voter would be left", id="demote last voter"
+        ),
+        pytest.param(Configuration((1, 4), outgoing=(1, 2)), ("+5",), "is joint", id="change while joint"),
+        pytest.param(Configuration((1, 2, 3)), (), "not joint", id="leave while not joint"),
     ],
 )
 def test_invalid_change_is_rejected(before: Configuration, changes: tuple[str, ...], message: str) -> None:
@@ -74,7 +96,7 @@ def test_change_rejects_duplicate_and_invalid_node_ids() -> None:
         parse_change("+0")
 
 
-@given(CONFIGURATIONS, CHANGES)
+@given(before=CONFIGURATIONS, change=CHANGES)
 def test_change_matches_model_and_quorums_overlap(before: Configuration, change: ConfChange) -> None:
     try:
         after = next_configuration(before, change)
@@ -91,10 +113,13 @@ def test_change_matches_model_and_quorums_overlap(before: Configuration, change:
             voters.add(step.node)
         elif step.kind is ChangeKind.ADD_LEARNER:
             learners.add(step.node)
-    assert (set(final.voters), set(final.learners), final.outgoing) == (voters, learners, ())
+    assert set(final.voters) == voters
+    assert set(final.learners) == learners
+    assert final.outgoing == ()
 
     for old, new in ((before, after), (after, final)):
         assert all(a & b for a in quorums(old) for b in quorums(new)), (
             f"{old} and {new} have disjoint quorums"
         )
+
     assert decode_change(encode_change(change)) == change

@@ -10,14 +10,15 @@ from tests.raftd.raft.safety import Violation
 def overwrite_leader_entry(cluster: CoreCluster) -> None:
     leader = cluster.elect(1)[1]
     leader.propose(b"first")
-    leader.raw.state.log.append([Entry(1, 2, EntryType.NORMAL, b"second")])
+    leader.raw.state.log.append([Entry(term=1, index=2, type=EntryType.NORMAL, data=b"second")])
     cluster.oracle.on_ready(leader, leader.raw.ready())
 
 
 def test_violation_reports_nodes_and_entries() -> None:
     with pytest.raises(Violation, match="LeaderAppendOnly") as exc_info:
         overwrite_leader_entry(CoreCluster())
-    assert (exc_info.value.nodes, exc_info.value.entries) == ((1,), (2,))
+    assert exc_info.value.nodes == (1,)
+    assert exc_info.value.entries == (2,)
 
 
 def test_keep_going_records_violations_without_raising() -> None:

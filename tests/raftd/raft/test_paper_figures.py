@@ -2,8 +2,9 @@
 
 import pytest
 
-from raftd.raft.messages import AppendEntries, AppendEntriesReply, RequestVoteReply
+from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message, RequestVoteReply
 from raftd.raft.types import Configuration, HardState, Role
+from tests.raftd.raft.appends import make_append
 from tests.raftd.raft.cluster import CoreCluster
 from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
@@ -21,9 +22,9 @@ FIGURE_7_LEADER = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6]
 
 @pytest.mark.parametrize("terms", FIGURE_7_FOLLOWERS.values(), ids=FIGURE_7_FOLLOWERS.keys())
 def test_figure_7_follower_converges(terms: list[int]) -> None:
-    hard_states = {node: HardState(7, 0, 0) for node in (1, 2, 3)}
+    hard_states = {node: HardState(term=7) for node in (1, 2, 3)}
     cluster = CoreCluster(
-        3, logs={1: make_log(*FIGURE_7_LEADER), 2: make_log(*terms)}, hard_states=hard_states
+        voters=3, logs={1: make_log(*FIGURE_7_LEADER), 2: make_log(*terms)}, hard_states=hard_states
     )
     cluster.elect(1)
     assert cluster[2].terms == [*FIGURE_7_LEADER, 8]
@@ -33,7 +34,7 @@ def test_figure_7_follower_converges(terms: list[int]) -> None:
 def test_figure_7_all_followers_converge() -> None:
     all_terms = [FIGURE_7_LEADER, *FIGURE_7_FOLLOWERS.values()]
     logs = {node: make_log(*terms) for node, terms in enumerate(all_terms, start=1)}
-    cluster = CoreCluster(7, logs=logs, hard_states={node: HardState(7, 0, 0) for node in range(1, 8)})
+    cluster = CoreCluster(voters=7, logs=logs, hard_states={node: HardState(term=7) for node in range(1, 8)})
     cluster.elect(1)
     assert cluster.logs_agree()
     assert cluster[5].terms == [*FIGURE_7_LEADER, 8]
@@ -44,9 +45,11 @@ def test_only_current_term_entries_commit_by_counting(acknowledged: int, commit:
     """Entry 5 is the leader's no-op."""
     peer = Peer(1, Configuration((1, 2)), log=make_log(1, 2, 2, 2), pre_vote=False)
     peer.campaign()
-    peer.step(RequestVoteReply(2, 1, 3, granted=True))
-    assert (peer.role, peer.terms) == (Role.LEADER, [1, 2, 2, 2, 3])
-    peer.step(AppendEntriesReply(2, 1, 3, True, match_index=acknowledged))
+    peer.step(RequestVoteReply(sender=2, receiver=1, term=3, granted=True))
+    assert peer.role is Role.LEADER
+    assert peer.terms == [1, 2, 2, 2, 3]
+
+    peer.step(AppendEntriesReply(sender=2, receiver=1, term=3, success=True, match_index=acknowledged))
     assert peer.commit == commit
 
 
@@ -55,10 +58,12 @@ def test_earlier_entries_commit_with_first_current_term_entry(acknowledged: int,
     """Entry 3 is the leader's no-op."""
     peer = Peer(1, Configuration((1, 2)), log=make_log(1, 2), pre_vote=False)
     peer.campaign()
-    peer.step(RequestVoteReply(2, 1, 3, granted=True))
+    peer.step(RequestVoteReply(sender=2, receiver=1, term=3, granted=True))
     peer.propose(b"x")
-    assert (peer.term, peer.terms) == (3, [1, 2, 3, 3])
-    peer.step(AppendEntriesReply(2, 1, 3, True, match_index=acknowledged))
+    assert peer.term == 3
+    assert peer.terms == [1, 2, 3, 3]
+
+    peer.step(AppendEntriesReply(sender=2, receiver=1, term=3, success=True, match_index=acknowledged))
     assert peer.commit == commit
 
 
@@ -69,34 +74,40 @@ def set_up_figure_8(*, replicate_no_op: bool) -> CoreCluster:
     majority; with ``replicate_no_op`` also its own no-op, as in (e).
     """
     logs = {node: make_log(1) for node in range(1, 6)}
-    cluster = CoreCluster(5, logs=logs, check_quorum=False, pre_vote=False, max_message_bytes=1)
+    cluster = CoreCluster(voters=5, logs=logs, check_quorum=False, pre_vote=False, max_message_bytes=1)
 
     # (a): S1's entry reaches only S2.
     cluster.should_drop = lambda message: isinstance(message, AppendEntries) and message.receiver != 2
     cluster.elect(1)
-    assert (cluster[1].terms, cluster[2].terms, cluster[3].terms) == ([1, 2], [1, 2], [1])
+    assert cluster[1].terms == [1, 2]
+    assert cluster[2].terms == [1, 2]
+    assert cluster[3].terms == [1]
 
     # (b): S5's entry reaches nobody.
     cluster.crash(1)
     cluster.should_drop = lambda message: isinstance(message, AppendEntries)
     cluster[5].campaign()  # S2 denies its vote because its log is longer; S3 and S4 elect S5
     cluster.settle()
-    assert (cluster[5].role, cluster[5].terms) == (Role.LEADER, [1, 3])
+    assert cluster[5].role is Role.LEADER
+    assert cluster[5].terms == [1, 3]
     cluster.crash(5)
     cluster.restart(1)
 
     # (c): S1 sends its entry of term 2 to S3, but the no-op of its own term only to S2.
-    cluster.should_drop = lambda message: (
-        isinstance(message, AppendEntries)
-        and (
-            message.receiver not in (2, 3)
-            or (message.receiver == 3 and not replicate_no_op and cluster[3].terms == [1, 2])
-        )
-    )
+    def is_lost(message: Message) -> bool:
+        if not isinstance(message, AppendEntries):
+            return False
+        if message.receiver == 3:
+            has_old_entry = cluster[3].terms == [1, 2]
+            return has_old_entry and not replicate_no_op
+        return message.receiver != 2
+
+    cluster.should_drop = is_lost
     for _ in range(2):  # S3 and S4 have already voted in term 3
         cluster[1].campaign()
         cluster.settle()
-    assert (cluster[1].role, cluster[1].term) == (Role.LEADER, 4)
+    assert cluster[1].role is Role.LEADER
+    assert cluster[1].term == 4
     return cluster
 
 
@@ -139,13 +150,20 @@ def test_figure_8e_current_term_entry_commits_old_entry() -> None:
 def test_figure_8_with_commit_learned_from_pre_vote() -> None:
     """S2 misses two elections, learns that its entry 2 is committed, and then hears from the deposed leader."""
     logs = {node: make_log(1, 1) if node <= 2 else make_log(1) for node in range(1, 6)}
-    cluster = CoreCluster(5, logs=logs, max_message_bytes=1)
+    cluster = CoreCluster(voters=5, logs=logs, max_message_bytes=1)
 
     # S5 leads term 2, but its conflicting entry 2 reaches nobody.
     cluster.isolate(2)
     cluster.should_drop = lambda message: isinstance(message, AppendEntries)
     cluster.elect(5)
-    delayed = AppendEntries(5, 2, 2, 1, 1, tuple(cluster[5].disk.entries.held[1:]), 0)
+    delayed = make_append(
+        sender=5,
+        receiver=2,
+        term=2,
+        prev_index=1,
+        prev_term=1,
+        entries=tuple(cluster[5].disk.entries.held[1:]),
+    )
 
     # S1 leads term 3 and commits entry 2 of term 1. S5 catches up only to that entry.
     cluster.should_drop = lambda message: 5 in (message.sender, message.receiver)
@@ -154,7 +172,10 @@ def test_figure_8_with_commit_learned_from_pre_vote() -> None:
         isinstance(message, AppendEntries) and bool(message.entries) and cluster[5].terms == [1, 1]
     )
     cluster.tick(3, only=[1])
-    assert (cluster[5].commit, cluster[2].commit, cluster[2].term) == (2, 0, 1)
+
+    assert cluster[5].commit == 2
+    assert cluster[2].commit == 0
+    assert cluster[2].term == 1
 
     # S2 learns the commit index from S5's pre-vote, so it must reject the append from term 2.
     cluster.heal()
@@ -162,7 +183,10 @@ def test_figure_8_with_commit_learned_from_pre_vote() -> None:
     cluster[5].campaign()
     cluster.settle()
     cluster[2].step(delayed)
-    assert (cluster[2].term, cluster[2].commit, cluster[2].terms) == (3, 2, [1, 1])
+
+    assert cluster[2].term == 3
+    assert cluster[2].commit == 2
+    assert cluster[2].terms == [1, 1]
 
     cluster.heal()
     cluster.tick(3)

@@ -15,7 +15,7 @@ CONFIGURATIONS = st.builds(
 )
 
 
-@given(CONFIGURATIONS, st.data())
+@given(configuration=CONFIGURATIONS, data=st.data())
 def test_commit_index_is_highest_index_on_quorum(configuration: Configuration, data: st.DataObject) -> None:
     match = {
         node: data.draw(st.integers(0, 5), label=f"match of {node}") for node in configuration.all_voters()
@@ -24,7 +24,7 @@ def test_commit_index_is_highest_index_on_quorum(configuration: Configuration, d
     assert committed_index(configuration, lambda node: match[node]) == expected
 
 
-@given(CONFIGURATIONS, st.data())
+@given(configuration=CONFIGURATIONS, data=st.data())
 def test_vote_result_matches_reference(configuration: Configuration, data: st.DataObject) -> None:
     votes = {}
     for node in range(1, 10):
@@ -54,7 +54,7 @@ def test_quorums_intersect(configuration: Configuration) -> None:
 
 
 def test_empty_configuration_decides_nothing() -> None:
-    no_voters = Configuration(())
+    no_voters = Configuration(voters=())
     assert committed_index(no_voters, lambda node: 9) == 0
     assert vote_result(no_voters, {1: True}) is VoteResult.LOST
 

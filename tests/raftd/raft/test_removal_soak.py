@@ -12,7 +12,7 @@ def test_removed_node_informs_peers_of_its_removal() -> None:
     Seed 775 reproduces this, but may stop doing so when the soak test or the core changes. ``test_reconfiguration``
     therefore covers the same case with fixed steps.
     """
-    assert run_removal_soak(775)["change"]
+    assert run_removal_soak(seed=775)["change"]
 
 
 def test_invariants_hold_with_permanent_removals() -> None:

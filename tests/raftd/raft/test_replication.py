@@ -1,35 +1,42 @@
 """Replication to followers: consistency check, conflicts, probing, streaming, windows (Raft paper §5.3)."""
 
+from functools import partial
 from typing import Any
 
 import pytest
 
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftd.raft.progress import ProgressState
-from raftd.raft.types import Configuration, Entry, EntryType, HardState
+from raftd.raft.types import Configuration, HardState
+from tests.raftd.raft.appends import make_append
 from tests.raftd.raft.cluster import CoreCluster
 from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
 
 THREE_VOTERS = Configuration((1, 2, 3))
 
+leader_append = partial(make_append, sender=2, term=9)
+
 
 def make_follower(*terms: int, term: int = 2) -> Peer:
-    return Peer(1, THREE_VOTERS, log=make_log(*terms), hard_state=HardState(term, 0, 0))
-
-
-def make_append(
-    prev: tuple[int, int], *terms: int, commit: int = 0, term: int = 9, heartbeat: bool = False
-) -> AppendEntries:
-    """Return an append from node 2. ``prev`` is the (index, term) before entries with these ``terms``."""
-    entries = tuple(Entry(t, prev[0] + i, EntryType.NORMAL, b"%d" % t) for i, t in enumerate(terms, start=1))
-    return AppendEntries(2, 1, term, *prev, entries, commit, heartbeat=heartbeat)
+    """Return node 1 with log entries of these terms."""
+    return Peer(1, THREE_VOTERS, log=make_log(*terms), hard_state=HardState(term=term))
 
 
 def reply_to(peer: Peer, message: AppendEntries) -> AppendEntriesReply:
     [reply] = peer.step(message)
     assert isinstance(reply, AppendEntriesReply)
     return reply
+
+
+def acknowledge(leader: Peer, *, match_index: int) -> list[AppendEntries]:
+    """Deliver an ack from node 2, and return the appends that the leader sends it in response."""
+    ack = AppendEntriesReply(sender=2, receiver=1, term=leader.term, success=True, match_index=match_index)
+    return filter_appends(leader.step(ack), to=2)
+
+
+def entry_indexes(append: AppendEntries) -> list[int]:
+    return [entry.index for entry in append.entries]
 
 
 def filter_appends(messages: list[Message], to: int | None = None) -> list[AppendEntries]:
@@ -41,46 +48,70 @@ def filter_appends(messages: list[Message], to: int | None = None) -> list[Appen
 
 
 @pytest.mark.parametrize(
-    ("prev", "terms", "expected_terms", "match"),
+    ("message", "expected_terms", "match"),
     [
-        ((2, 2), [3], [1, 2, 3], 3),
-        ((1, 1), [3, 4], [1, 3, 4], 3),
-        ((0, 0), [1], [1, 2], 1),
-        ((0, 0), [3], [3], 1),
-        ((1, 1), [2], [1, 2], 2),
-        ((2, 2), [], [1, 2], 2),
-        ((0, 0), [], [1, 2], 0),
+        pytest.param(leader_append(prev_index=2, prev_term=2, entry_terms=[3]), [1, 2, 3], 3, id="new entry"),
+        pytest.param(
+            leader_append(prev_index=1, prev_term=1, entry_terms=[3, 4]), [1, 3, 4], 3, id="conflict at end"
+        ),
+        pytest.param(leader_append(entry_terms=[1]), [1, 2], 1, id="duplicate of first entry"),
+        pytest.param(leader_append(entry_terms=[3]), [3], 1, id="conflict at start"),
+        pytest.param(
+            leader_append(prev_index=1, prev_term=1, entry_terms=[2]), [1, 2], 2, id="duplicate of last entry"
+        ),
+        pytest.param(leader_append(prev_index=2, prev_term=2), [1, 2], 2, id="empty at end"),
+        pytest.param(leader_append(), [1, 2], 0, id="empty at start"),
     ],
 )
 def test_append_overwrites_only_conflicting_entries(
-    prev: tuple[int, int], terms: list[int], expected_terms: list[int], match: int
+    message: AppendEntries, expected_terms: list[int], match: int
 ) -> None:
     peer = make_follower(1, 2)
-    reply = reply_to(peer, make_append(prev, *terms))
+    reply = reply_to(peer, message)
     assert peer.terms == expected_terms
-    assert (reply.success, reply.match_index) == (True, match)
+    assert reply.success
+    assert reply.match_index == match
 
 
 @pytest.mark.parametrize(
-    ("prev", "hint"),
-    [((3, 3), (2, 2)), ((2, 3), (2, 2)), ((2, 1), (1, 1)), ((9, 1), (1, 1)), ((1, 2), (1, 1))],
+    ("prev_index", "prev_term", "hint_index", "hint_term"),
+    [
+        pytest.param(3, 3, 2, 2, id="beyond log end"),
+        pytest.param(2, 3, 2, 2, id="later term"),
+        pytest.param(2, 1, 1, 1, id="earlier term"),
+        pytest.param(9, 1, 1, 1, id="beyond log end with earlier term"),
+        pytest.param(1, 2, 1, 1, id="first entry differs"),
+    ],
 )
-def test_mismatched_append_is_rejected_with_hint(prev: tuple[int, int], hint: tuple[int, int]) -> None:
+def test_mismatched_append_is_rejected_with_hint(
+    prev_index: int, prev_term: int, hint_index: int, hint_term: int
+) -> None:
     peer = make_follower(1, 2)
-    reply = reply_to(peer, make_append(prev, 9))
+    reply = reply_to(peer, leader_append(prev_index=prev_index, prev_term=prev_term, entry_terms=[9]))
     assert peer.terms == [1, 2]
-    assert (reply.success, reply.reject_index, (reply.hint_index, reply.hint_term)) == (False, prev[0], hint)
+    assert not reply.success
+    assert reply.reject_index == prev_index
+    assert reply.hint_index == hint_index
+    assert reply.hint_term == hint_term
 
 
 @pytest.mark.parametrize(
     ("message", "commit"),
     [
-        (make_append((1, 1), commit=2), 1),
-        (make_append((1, 1), 2, commit=9), 2),
-        (make_append((1, 1), 2, 2, commit=2), 2),
-        (make_append((2, 2), commit=1), 1),
-        (make_append((0, 0), commit=2, heartbeat=True), 0),
-        (make_append((3, 3), 3, commit=3), 0),
+        pytest.param(leader_append(prev_index=1, prev_term=1, commit=2), 1, id="empty append"),
+        pytest.param(
+            leader_append(prev_index=1, prev_term=1, entry_terms=[2], commit=9), 2, id="commit beyond entries"
+        ),
+        pytest.param(
+            leader_append(prev_index=1, prev_term=1, entry_terms=[2, 2], commit=2),
+            2,
+            id="commit within entries",
+        ),
+        pytest.param(leader_append(prev_index=2, prev_term=2, commit=1), 1, id="commit before append"),
+        pytest.param(leader_append(commit=2, heartbeat=True), 0, id="heartbeat"),
+        pytest.param(
+            leader_append(prev_index=3, prev_term=3, entry_terms=[3], commit=3), 0, id="rejected append"
+        ),
     ],
 )
 def test_follower_commit_is_capped_at_append_end(message: AppendEntries, commit: int) -> None:
@@ -90,18 +121,21 @@ def test_follower_commit_is_capped_at_append_end(message: AppendEntries, commit:
 
 
 def test_heartbeat_commit_is_capped_at_match_index() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.isolate(3)
     cluster.propose(1, b"x")
     cluster[1].raw.tick()
     cluster[1].process_ready()
+
     heartbeats = {
         message.receiver: message
         for message in cluster.network
         if isinstance(message, AppendEntries) and message.heartbeat
     }
-    assert (heartbeats[2].prev_log_index, heartbeats[2].leader_commit) == (2, 2)
-    assert (heartbeats[3].prev_log_index, heartbeats[3].leader_commit) == (1, 1)
+    assert heartbeats[2].prev_log_index == 2
+    assert heartbeats[2].leader_commit == 2
+    assert heartbeats[3].prev_log_index == 1
+    assert heartbeats[3].leader_commit == 1
 
 
 def make_leader(*terms: int, **settings: Any) -> Peer:
@@ -110,7 +144,7 @@ def make_leader(*terms: int, **settings: Any) -> Peer:
     Args:
         terms: the terms of the entries in its log before its own no-op.
     """
-    cluster = CoreCluster(3, logs={1: make_log(*terms)}, **settings)
+    cluster = CoreCluster(voters=3, logs={1: make_log(*terms)}, **settings)
     cluster.should_drop = lambda message: isinstance(message, AppendEntries)
     cluster.elect(1)
     return cluster[1].detach()
@@ -119,12 +153,17 @@ def make_leader(*terms: int, **settings: Any) -> Peer:
 def make_streaming_leader(**settings: Any) -> Peer:
     """Return node 1, the leader of 1..3, after nodes 2 and 3 have acknowledged its no-op."""
     peer = make_leader(**settings)
-    peer.step(*(AppendEntriesReply(node, 1, peer.term, True, match_index=1) for node in (2, 3)))
+    peer.step(
+        *(
+            AppendEntriesReply(sender=node, receiver=1, term=peer.term, success=True, match_index=1)
+            for node in (2, 3)
+        )
+    )
     return peer
 
 
 def test_term_hints_find_common_entry_in_one_round_trip() -> None:
-    cluster = CoreCluster(3, logs={1: make_log(1, 2, 2, 4, 4, 4, 4), 2: make_log(1, 2, 2, *[3] * 8)})
+    cluster = CoreCluster(voters=3, logs={1: make_log(1, 2, 2, 4, 4, 4, 4), 2: make_log(1, 2, 2, *[3] * 8)})
     cluster[1].campaign()
     probes: list[tuple[int, int]] = []
     hints: list[tuple[int, int]] = []
@@ -138,6 +177,7 @@ def test_term_hints_find_common_entry_in_one_round_trip() -> None:
 
     cluster.should_drop = record
     cluster.settle()
+    # Both lists hold (index, term). The hint lets the leader skip all its entries of term 4.
     assert probes[:2] == [(7, 4), (3, 2)]
     assert hints == [(7, 3)]
     assert cluster[2].terms == [1, 2, 2, 4, 4, 4, 4, 5]
@@ -147,16 +187,18 @@ def test_probe_is_resent_once_per_heartbeat_reply() -> None:
     peer = make_leader()
     sent = [message for _ in range(10) for message in peer.propose(b"x")]
     assert filter_appends(sent, to=2) == []  # the append with the no-op is not acknowledged yet
-    heartbeat_reply = AppendEntriesReply(2, 1, peer.term, True, heartbeat=True)
+    heartbeat_reply = AppendEntriesReply(sender=2, receiver=1, term=peer.term, success=True, heartbeat=True)
     for extra_count in range(3):
         [probe] = filter_appends(peer.step(heartbeat_reply))
-        assert (probe.prev_log_index, len(probe.entries)) == (0, 11 + extra_count)
+        # The probe holds the whole log: the no-op and all proposals so far.
+        assert probe.prev_log_index == 0
+        assert len(probe.entries) == 1 + 10 + extra_count
         assert filter_appends(peer.propose(b"y"), to=2) == []
 
 
 def test_heartbeat_reply_does_not_end_probing() -> None:
     peer = make_leader(1, 1, 1)
-    peer.step(AppendEntriesReply(2, 1, peer.term, True, heartbeat=True))
+    peer.step(AppendEntriesReply(sender=2, receiver=1, term=peer.term, success=True, heartbeat=True))
     assert peer.raw.state.tracker.progress[2].state is ProgressState.PROBE
     assert peer.raw.state.tracker.progress[2].match_index == 0
 
@@ -166,13 +208,13 @@ def test_full_window_delays_appends_until_ack() -> None:
     append_counts = [len(filter_appends(peer.propose(b"x"), to=2)) for _ in range(5)]
     assert append_counts == [1, 1, 1, 0, 0]
 
-    first_batch = filter_appends(peer.step(AppendEntriesReply(2, 1, peer.term, True, match_index=2)), to=2)
+    first_batch = acknowledge(peer, match_index=2)
     # The entries that had to wait are sent together.
-    assert [[entry.index for entry in message.entries] for message in first_batch] == [[5, 6]]
+    assert [entry_indexes(message) for message in first_batch] == [[5, 6]]
 
     assert filter_appends(peer.propose(b"x"), to=2) == []
-    second_batch = filter_appends(peer.step(AppendEntriesReply(2, 1, peer.term, True, match_index=4)), to=2)
-    assert [[entry.index for entry in message.entries] for message in second_batch] == [[7]]
+    second_batch = acknowledge(peer, match_index=4)
+    assert [entry_indexes(message) for message in second_batch] == [[7]]
 
 
 def test_window_is_limited_in_bytes() -> None:
@@ -186,24 +228,26 @@ def test_duplicate_ack_does_not_free_window() -> None:
     peer.propose(b"a")
     peer.propose(b"b")
     peer.propose(b"c")
-    assert len(filter_appends(peer.step(AppendEntriesReply(2, 1, peer.term, True, match_index=2)), to=2)) == 1
+    assert len(acknowledge(peer, match_index=2)) == 1
+
     peer.propose(b"d")
-    assert filter_appends(peer.step(AppendEntriesReply(2, 1, peer.term, True, match_index=2)), to=2) == []
+    assert acknowledge(peer, match_index=2) == []
 
 
 def test_empty_append_recovers_lost_window() -> None:
-    cluster = CoreCluster(3, max_inflight_messages=2).elect(1)
+    cluster = CoreCluster(voters=3, max_inflight_messages=2).elect(1)
     cluster.isolate(3)
     for data in (b"a", b"b", b"c", b"d"):
         cluster.propose(1, data)
     assert cluster[1].raw.state.tracker.progress[3].inflights.is_full()
+
     cluster.heal()
     cluster.tick(2)
     assert cluster.logs_agree()
 
 
 def test_lost_appends_are_resent_without_new_proposals() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.isolate(3)
     cluster.propose(1, b"a")
     cluster.heal()
@@ -212,7 +256,7 @@ def test_lost_appends_are_resent_without_new_proposals() -> None:
 
 
 def test_lost_probe_is_resent() -> None:
-    cluster = CoreCluster(3)
+    cluster = CoreCluster(voters=3)
     cluster.should_drop = lambda message: isinstance(message, AppendEntries) and not message.heartbeat
     cluster.elect(1)
     cluster.heal()
@@ -223,7 +267,7 @@ def test_lost_probe_is_resent() -> None:
 def test_append_size_limit_allows_at_least_one_entry() -> None:
     peer = make_streaming_leader(max_message_bytes=300)
     sent = filter_appends(peer.propose(b"x" * 1000, *[b"y" * 100] * 4), to=2)
-    assert [[entry.index for entry in message.entries] for message in sent] == [[2], [3, 4], [5, 6]]
+    assert [entry_indexes(message) for message in sent] == [[2], [3, 4], [5, 6]]
 
 
 def test_proposals_in_one_ready_are_batched() -> None:
@@ -238,7 +282,9 @@ def test_unreachable_follower_is_probed() -> None:
     peer.propose(b"lost")
     peer.raw.report_unreachable(2)
     [probe] = filter_appends(peer.process_ready(), to=2)
-    assert (probe.prev_log_index, len(probe.entries)) == (1, 1)
+    assert probe.prev_log_index == 1
+    assert len(probe.entries) == 1
+
     peer.raw.report_unreachable(2)
     assert peer.process_ready() == []
 
@@ -246,16 +292,20 @@ def test_unreachable_follower_is_probed() -> None:
 def test_stale_rejection_is_ignored() -> None:
     peer = make_streaming_leader()
     peer.propose(b"x")
-    peer.step(AppendEntriesReply(2, 1, peer.term, True, match_index=2))
-    assert peer.step(AppendEntriesReply(2, 1, peer.term, False, reject_index=2)) == []
-    assert peer.step(AppendEntriesReply(2, 1, peer.term, False, reject_index=1)) == []
+    peer.step(AppendEntriesReply(sender=2, receiver=1, term=peer.term, success=True, match_index=2))
+    sent = peer.step(AppendEntriesReply(sender=2, receiver=1, term=peer.term, success=False, reject_index=2))
+    assert sent == []
+
+    sent = peer.step(AppendEntriesReply(sender=2, receiver=1, term=peer.term, success=False, reject_index=1))
+    assert sent == []
     assert peer.raw.state.tracker.progress[2].next_index == 3
 
 
 def test_learner_replicates_but_does_not_count_toward_commit() -> None:
-    cluster = CoreCluster(3, learners=[4]).elect(1)
+    cluster = CoreCluster(voters=3, learners=[4]).elect(1)
     cluster.propose(1, b"x")
     assert cluster[4].terms == [1, 1]
+
     cluster.crash(2, 3)
     cluster.propose(1, b"y")
     assert cluster[4].terms == [1, 1, 1]
@@ -263,7 +313,9 @@ def test_learner_replicates_but_does_not_count_toward_commit() -> None:
 
 
 def test_follower_behind_compacted_log_receives_no_appends() -> None:
-    cluster = CoreCluster(3, logs={n: make_log(1, 1, 1) for n in (1, 2)}, hard_states={1: HardState(1, 0, 3)})
+    cluster = CoreCluster(
+        voters=3, logs={n: make_log(1, 1, 1) for n in (1, 2)}, hard_states={1: HardState(term=1, commit=3)}
+    )
     for log in (cluster[1].disk.entries, cluster[1].log_reader):
         log.compact(2)
     cluster.crash(1)
@@ -272,6 +324,7 @@ def test_follower_behind_compacted_log_receives_no_appends() -> None:
     cluster[1].campaign()
     cluster.settle()
     cluster.tick(3)
+
     assert cluster[1].commit == 4
     assert cluster[2].terms == [1, 1, 1, 2]
     assert cluster[3].terms == []
@@ -279,8 +332,13 @@ def test_follower_behind_compacted_log_receives_no_appends() -> None:
 
 
 def test_append_starting_below_commit_index_is_accepted() -> None:
-    peer = Peer(1, THREE_VOTERS, log=make_log(1, 1, 1, 1), hard_state=HardState(2, 0, 3))
-    reply = reply_to(peer, make_append((1, 1), 1, commit=2))
-    assert (reply.match_index, peer.terms, peer.commit) == (2, [1, 1, 1, 1], 3)
-    reply = reply_to(peer, make_append((1, 1), 1, 1, 2, 2))
-    assert (reply.match_index, peer.terms, peer.commit) == (5, [1, 1, 1, 2, 2], 3)
+    peer = Peer(1, THREE_VOTERS, log=make_log(1, 1, 1, 1), hard_state=HardState(term=2, commit=3))
+    reply = reply_to(peer, leader_append(prev_index=1, prev_term=1, entry_terms=[1], commit=2))
+    assert reply.match_index == 2
+    assert peer.terms == [1, 1, 1, 1]
+    assert peer.commit == 3
+
+    reply = reply_to(peer, leader_append(prev_index=1, prev_term=1, entry_terms=[1, 1, 2, 2]))
+    assert reply.match_index == 5
+    assert peer.terms == [1, 1, 1, 2, 2]
+    assert peer.commit == 3

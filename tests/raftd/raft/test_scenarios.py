@@ -5,6 +5,7 @@
 
 import os
 from pathlib import Path
+from textwrap import dedent
 
 import pytest
 
@@ -35,10 +36,21 @@ def test_scenario_starts_with_description(file: Path) -> None:
 
 
 def test_transcript_replaces_recorded_effects() -> None:
-    assert transcript("# x\nvoters 1\nelect 1\n    1 lost\nshow\n") == (
-        "# x\nvoters 1\nelect 1\n    1 won the election: leader in term 1\nshow\n"
-        "    1: leader in term 1, commit 1, terms: 1\n"
-    )
+    outdated = dedent("""\
+        # x
+        voters 1
+        elect 1
+            1 lost
+        show
+    """)
+    assert transcript(outdated) == dedent("""\
+        # x
+        voters 1
+        elect 1
+            1 won the election: leader in term 1
+        show
+            1: leader in term 1, commit 1, terms: 1
+    """)
 
 
 def test_unknown_command_raises() -> None:

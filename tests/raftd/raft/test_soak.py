@@ -27,20 +27,22 @@ import hashlib
 from tests.raftd.raft.soak import Soak
 run = Soak(7)
 run.run()
-print(hashlib.sha256(repr(run.cluster).encode() + repr(sorted(run.event_counts.items())).encode()).hexdigest())
+outcome = repr(run.cluster) + repr(sorted(run.event_counts.items()))
+print(hashlib.sha256(outcome.encode()).hexdigest())
 """
 
 
+def digest_of_run(hash_seed: str) -> bytes:
+    return subprocess.run(
+        [sys.executable, "-c", DIGEST_SCRIPT],
+        env={**os.environ, "PYTHONHASHSEED": hash_seed},
+        cwd=Path(__file__).parents[3],
+        check=True,
+        capture_output=True,
+    ).stdout
+
+
 def test_run_is_independent_of_hash_seed() -> None:
-    digests = {
-        subprocess.run(
-            [sys.executable, "-c", DIGEST_SCRIPT],
-            env={**os.environ, "PYTHONHASHSEED": hash_seed},
-            cwd=Path(__file__).parents[3],
-            check=True,
-            capture_output=True,
-        ).stdout
-        for hash_seed in ("0", "1", "2")
-    }
+    digests = {digest_of_run(hash_seed) for hash_seed in ("0", "1", "2")}
     assert len(digests) == 1
     assert len(digests.pop().strip()) == 2 * hashlib.sha256().digest_size

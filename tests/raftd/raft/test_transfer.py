@@ -4,6 +4,7 @@ import pytest
 
 from raftd.raft.messages import AppendEntries, RequestVote, RequestVoteReply, TimeoutNow
 from raftd.raft.types import (
+    NO_NODE,
     Configuration,
     Entry,
     EntryType,
@@ -13,11 +14,13 @@ from raftd.raft.types import (
     Role,
     TransferUnderWay,
 )
+from tests.raftd.raft.appends import make_append
 from tests.raftd.raft.cluster import CoreCluster
 from tests.raftd.raft.memory_log import make_log
-from tests.raftd.raft.peer import Peer
+from tests.raftd.raft.peer import Peer, assert_role
 
 THREE_VOTERS = Configuration((1, 2, 3))
+TRANSFER_TIMEOUT_TICKS = 10
 
 
 def transfer(cluster: CoreCluster, to: int, leader: int = 1) -> None:
@@ -26,17 +29,18 @@ def transfer(cluster: CoreCluster, to: int, leader: int = 1) -> None:
 
 
 def test_up_to_date_target_campaigns_immediately() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster[1].raw.transfer_leadership(2)
     cluster[1].process_ready()
-    assert cluster.network == [TimeoutNow(1, 2, 1)]
+    assert cluster.network == [TimeoutNow(sender=1, receiver=2, term=1)]
 
     cluster.deliver(0)
     requests = [message for message in cluster.network if isinstance(message, RequestVote)]
-    assert [(message.receiver, message.pre_vote, message.transfer, message.term) for message in requests] == [
-        (1, False, True, 2),
-        (3, False, True, 2),
-    ]
+    assert [request.receiver for request in requests] == [1, 3]
+    for request in requests:
+        assert request.transfer
+        assert not request.pre_vote
+        assert request.term == 2
 
     cluster.settle()
     assert cluster.leaders() == [2]
@@ -44,7 +48,7 @@ def test_up_to_date_target_campaigns_immediately() -> None:
 
 
 def test_lagging_target_catches_up_before_campaigning() -> None:
-    cluster = CoreCluster(3, max_message_bytes=1, max_inflight_messages=1).elect(1)
+    cluster = CoreCluster(voters=3, max_message_bytes=1, max_inflight_messages=1).elect(1)
     cluster.isolate(3)
     cluster.propose(1, b"a", b"b", b"c")
     cluster.heal()
@@ -56,16 +60,17 @@ def test_lagging_target_catches_up_before_campaigning() -> None:
         return False
 
     cluster.should_drop = record_log_length
-    transfer(cluster, 3)
+    transfer(cluster, to=3)
     cluster.tick(3)
-    assert lengths == [4]
+    assert lengths == [4]  # the no-op and three proposals
     assert cluster.leaders() == [3]
 
 
 def test_proposals_are_rejected_during_transfer() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.should_drop = lambda message: isinstance(message, TimeoutNow)
-    transfer(cluster, 2)
+    transfer(cluster, to=2)
+
     with pytest.raises(TransferUnderWay) as exc_info:
         cluster.propose(1, b"x")
     assert exc_info.value.target == 2
@@ -73,116 +78,133 @@ def test_proposals_are_rejected_during_transfer() -> None:
         cluster.change(1, "-3")
     assert cluster[1].raw.status().transfer_target == 2
 
-    # The transfer times out after ten ticks.
-    cluster.tick(9)
+    cluster.tick(TRANSFER_TIMEOUT_TICKS - 1)
     with pytest.raises(TransferUnderWay):
         cluster.propose(1, b"x")
+
     cluster.tick(1)
     cluster.propose(1, b"x")
-    assert (cluster.leaders(), cluster[1].term, cluster[1].commit) == ([1], 1, 2)
+    assert cluster.leaders() == [1]
+    assert cluster[1].term == 1
+    assert cluster[1].commit == 2
 
 
 def test_transfer_to_dead_node_times_out() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.crash(2)
     cluster.propose(1, b"x")
-    transfer(cluster, 2)
-    cluster.tick(10)
+    transfer(cluster, to=2)
+    cluster.tick(TRANSFER_TIMEOUT_TICKS)
     cluster.propose(1, b"y")
+
     assert cluster[1].commit == 3
 
 
 def test_only_new_target_restarts_transfer() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.crash(2)
     cluster.propose(1, b"x")
-    transfer(cluster, 2)
-    cluster.tick(9)
-    transfer(cluster, 2)
+    transfer(cluster, to=2)
+    cluster.tick(TRANSFER_TIMEOUT_TICKS - 1)
+    transfer(cluster, to=2)
     cluster.tick(1)
-    assert cluster[1].raw.status().transfer_target == 0
 
-    transfer(cluster, 2)
-    transfer(cluster, 3)
+    assert cluster[1].raw.status().transfer_target == NO_NODE
+
+    transfer(cluster, to=2)
+    transfer(cluster, to=3)
     assert cluster.leaders() == [3]
 
 
 def test_transfer_requires_leader_and_voting_target() -> None:
-    cluster = CoreCluster(3, learners=[4]).elect(1)
-    for target in (4, 9):
+    cluster = CoreCluster(voters=3, learners=[4]).elect(1)
+    for target in (4, 9):  # a learner and an unknown node
         with pytest.raises(InvalidTransfer):
             transfer(cluster, target)
     with pytest.raises(NotLeader):
-        transfer(cluster, 1, leader=2)
-    transfer(cluster, 1)  # node 1 leads already, so this does nothing, and the next proposal is accepted
+        transfer(cluster, to=1, leader=2)
+    transfer(cluster, to=1)  # node 1 leads already, so this does nothing, and the next proposal is accepted
     cluster.propose(1, b"x")
     assert cluster.leaders() == [1]
 
 
 def test_removing_target_cancels_transfer() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster[1].change("-3")
     cluster.should_drop = lambda message: isinstance(message, AppendEntries) and message.receiver == 3
     cluster[1].raw.transfer_leadership(3)
     cluster.settle()
+
     assert cluster[1].configuration == Configuration((1, 2))
     cluster.propose(1, b"x")
 
 
 def test_learner_ignores_timeout_now() -> None:
-    learner = Peer(4, Configuration((1, 2, 3), (4,)))
-    assert learner.step(TimeoutNow(1, 4, 1)) == []
-    assert (learner.role, learner.term) == (Role.FOLLOWER, 1)
+    learner = Peer(4, Configuration((1, 2, 3), learners=(4,)))
+    sent = learner.step(TimeoutNow(sender=1, receiver=4, term=1))
+    assert sent == []
+    assert_role(learner, Role.FOLLOWER, term=1)
 
 
 def test_timeout_now_with_wrong_sender_or_term_is_ignored() -> None:
     peer = Peer(1, THREE_VOTERS)
-    peer.step(AppendEntries(2, 1, 1, 0, 0, (), 0))
-    assert peer.step(TimeoutNow(3, 1, 1)) == []
-    assert peer.step(TimeoutNow(2, 1, 0)) == []
+    peer.step(make_append(sender=2, term=1))
+    sent = peer.step(TimeoutNow(sender=3, receiver=1, term=1))
+    assert sent == []
+
+    sent = peer.step(TimeoutNow(sender=2, receiver=1, term=0))
+    assert sent == []
     assert peer.role is Role.FOLLOWER
 
 
 def test_stale_timeout_now_is_ignored() -> None:
     """The sender transferred its leadership in term 1, but was elected again. It must stay leader."""
     peer = Peer(1, THREE_VOTERS, log=make_log(1))
-    peer.step(AppendEntries(2, 1, 2, 1, 1, (), 0))
-    assert peer.step(TimeoutNow(2, 1, 1)) == []
-    assert (peer.role, peer.term, peer.leader) == (Role.FOLLOWER, 2, 2)
+    peer.step(make_append(sender=2, term=2, prev_index=1, prev_term=1))
+
+    sent = peer.step(TimeoutNow(sender=2, receiver=1, term=1))
+    assert sent == []
+    assert peer.role is Role.FOLLOWER
+    assert peer.term == 2
+    assert peer.leader == 2
 
 
 def test_deferred_timeout_now_expires_with_its_term() -> None:
     """A node applies a membership change before it campaigns. If a new term begins in between, it does not campaign."""
-    change = Entry(1, 2, EntryType.CONF_CHANGE, b"+4")
-    peer = Peer(1, THREE_VOTERS, log=[*make_log(1), change], hard_state=HardState(1, 0, 2))
+    change = Entry(term=1, index=2, type=EntryType.CONF_CHANGE, data=b"+4")
+    peer = Peer(1, THREE_VOTERS, log=[*make_log(1), change], hard_state=HardState(term=1, commit=2))
     peer.auto_apply = False
-    peer.step(TimeoutNow(2, 1, 1))
-    peer.step(AppendEntries(2, 1, 2, 2, 1, (), 2))
+    peer.step(TimeoutNow(sender=2, receiver=1, term=1))
+    peer.step(make_append(sender=2, term=2, prev_index=2, prev_term=1, commit=2))
     peer.apply(2)
+
     assert peer.process_ready() == []
-    assert (peer.role, peer.term) == (Role.FOLLOWER, 2)
+    assert_role(peer, Role.FOLLOWER, term=2)
 
 
 def test_target_applies_pending_change_before_campaigning() -> None:
-    change = Entry(1, 2, EntryType.CONF_CHANGE, b"+4")
-    peer = Peer(1, THREE_VOTERS, log=[*make_log(1), change], hard_state=HardState(1, 0, 2))
+    change = Entry(term=1, index=2, type=EntryType.CONF_CHANGE, data=b"+4")
+    peer = Peer(1, THREE_VOTERS, log=[*make_log(1), change], hard_state=HardState(term=1, commit=2))
     peer.auto_apply = False
-    assert peer.step(TimeoutNow(2, 1, 1)) == []
+    sent = peer.step(TimeoutNow(sender=2, receiver=1, term=1))
+    assert sent == []
     assert peer.role is Role.FOLLOWER
+
     peer.apply(2)
     requests = [message for message in peer.process_ready() if isinstance(message, RequestVote)]
-    assert [(message.receiver, message.transfer) for message in requests] == [(2, True), (3, True), (4, True)]
+    assert [request.receiver for request in requests] == [2, 3, 4]
+    assert all(request.transfer for request in requests)
 
 
 def test_removed_leader_transfers_leadership() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.change(1, "-1")
     assert len(cluster.leaders()) == 1
     assert cluster.leaders()[0] in (2, 3)
 
 
 def test_leader_removed_by_joint_change_transfers_leadership() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.add(4)
     cluster.add(5)
     cluster.change(1, "+4", "+5", "-1", "-3")
@@ -192,25 +214,27 @@ def test_leader_removed_by_joint_change_transfers_leadership() -> None:
 
 def test_deferred_timeout_now_expires_after_election_timeout() -> None:
     """The leader cancels the transfer after an election timeout, and stays leader."""
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.add(4)
     cluster[2].auto_apply = False
     cluster.change(1, "~4")
-    transfer(cluster, 2)
+    transfer(cluster, to=2)
     cluster.tick(20)
+
     assert cluster.leaders() == [1]
 
     cluster[2].auto_apply = True
     cluster.tick(1)
-    assert (cluster.leaders(), cluster.terms()[2]) == ([1], 1)
+    assert cluster.leaders() == [1]
+    assert cluster.terms()[2] == 1
     assert cluster[2].configuration.learners == (4,)
 
 
 def test_transfer_to_self_cancels_pending_transfer() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(voters=3).elect(1)
     cluster.crash(2)
-    transfer(cluster, 2)
-    transfer(cluster, 1)
+    transfer(cluster, to=2)
+    transfer(cluster, to=1)
     cluster.propose(1, b"x")
     assert cluster[1].commit == 2
 
@@ -218,10 +242,10 @@ def test_transfer_to_self_cancels_pending_transfer() -> None:
 def test_timeout_now_discards_collected_pre_votes() -> None:
     peer = Peer(1, Configuration((1, 2, 3, 4, 5)), log=make_log(1))
     peer.campaign()
-    peer.step(RequestVoteReply(3, 1, 2, granted=True, pre_vote=True))
-    assert (peer.role, peer.term) == (Role.PRE_CANDIDATE, 1)
-    peer.step(TimeoutNow(2, 1, 1))
-    peer.step(RequestVoteReply(2, 1, 2, granted=True))
-    assert (peer.role, peer.term) == (Role.CANDIDATE, 2)
-    peer.step(RequestVoteReply(4, 1, 2, granted=True))
-    assert (peer.role, peer.term) == (Role.LEADER, 2)
+    peer.step(RequestVoteReply(sender=3, receiver=1, term=2, granted=True, pre_vote=True))
+    assert_role(peer, Role.PRE_CANDIDATE, term=1)
+    peer.step(TimeoutNow(sender=2, receiver=1, term=1))
+    peer.step(RequestVoteReply(sender=2, receiver=1, term=2, granted=True))
+    assert_role(peer, Role.CANDIDATE, term=2)
+    peer.step(RequestVoteReply(sender=4, receiver=1, term=2, granted=True))
+    assert_role(peer, Role.LEADER, term=2)

@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 
 from raftd.raft.messages import (
-    AppendEntries,
     AppendEntriesReply,
     InstallSnapshot,
     Message,
@@ -27,6 +26,7 @@ from raftd.raft.types import (
     Snapshot,
     role_after,
 )
+from tests.raftd.raft.appends import make_append
 from tests.raftd.raft.changes import parse_change
 from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
@@ -47,13 +47,13 @@ def make_pre_candidate(**settings: Any) -> Peer:
 def make_candidate(*, pre_vote: bool = True, **settings: Any) -> Peer:
     peer = make_follower(pre_vote=pre_vote, **settings)
     peer.campaign()
-    peer.step(RequestVoteReply(2, 1, 2, granted=True, pre_vote=True))
+    peer.step(RequestVoteReply(sender=2, receiver=1, term=2, granted=True, pre_vote=True))
     return peer
 
 
 def make_leader() -> Peer:
     peer = make_candidate()
-    peer.step(RequestVoteReply(2, 1, 2, granted=True))
+    peer.step(RequestVoteReply(sender=2, receiver=1, term=2, granted=True))
     return peer
 
 
@@ -73,25 +73,35 @@ def start_trace(peer: Peer) -> list[Transition]:
 
 
 def make_higher_term_append(peer: Peer) -> Message:
-    return AppendEntries(2, 1, peer.term + 1, 0, 0, (), 0)
+    return make_append(sender=2, term=peer.term + 1)
 
 
 def tick_with_replies(peer: Peer, ticks: int) -> None:
     """Tick the leader, with replies from the other nodes before each tick."""
     for _ in range(ticks):
-        peer.step(*(AppendEntriesReply(node, 1, peer.term, True, heartbeat=True) for node in (2, 3)))
+        peer.step(
+            *(
+                AppendEntriesReply(sender=node, receiver=1, term=peer.term, success=True, heartbeat=True)
+                for node in (2, 3)
+            )
+        )
         peer.tick()
 
 
 def stall_disk(peer: Peer) -> None:
     peer.auto_persist = False
     peer.propose(b"x")
-    tick_with_replies(peer, 11)
+    tick_with_replies(peer, peer.config.election_ticks + 1)
 
 
 def reject_votes(peer: Peer) -> None:
     pre_vote = peer.role is Role.PRE_CANDIDATE
-    peer.step(*(RequestVoteReply(node, 1, peer.term, granted=False, pre_vote=pre_vote) for node in (2, 3)))
+    peer.step(
+        *(
+            RequestVoteReply(sender=node, receiver=1, term=peer.term, granted=False, pre_vote=pre_vote)
+            for node in (2, 3)
+        )
+    )
 
 
 def learn_commit(peer: Peer) -> None:
@@ -99,28 +109,30 @@ def learn_commit(peer: Peer) -> None:
 
     In this implementation, vote replies carry the sender's commit index.
     """
-    peer.step(RequestVoteReply(2, 1, peer.term, granted=False, commit=1, commit_term=1))
+    peer.step(RequestVoteReply(sender=2, receiver=1, term=peer.term, granted=False, commit=1, commit_term=1))
 
 
 def make_peer_with_change(role: Role) -> Peer:
-    log = [Entry(1, 1, EntryType.CONF_CHANGE, b"+4")]
+    log = [Entry(term=1, index=1, type=EntryType.CONF_CHANGE, data=b"+4")]
     peer = Peer(1, THREE_VOTERS, log=log, pre_vote=role is Role.PRE_CANDIDATE)
     peer.campaign()
     return peer
 
 
 def report_leader_exit(peer: Peer) -> None:
-    peer.step(AppendEntries(2, 1, peer.term, 0, 0, (), 0))
+    peer.step(make_append(sender=2, term=peer.term))
     peer.raw.report_exited(2)
 
 
 ROLE_TRIGGERS: dict[Event, Callable[[Peer], object]] = {
     Event.PRE_VOTE_STARTED: lambda peer: peer.tick(30),
-    Event.WON: lambda peer: peer.step(RequestVoteReply(3, 1, peer.term, granted=True)),
+    Event.WON: lambda peer: peer.step(RequestVoteReply(sender=3, receiver=1, term=peer.term, granted=True)),
     Event.LOST: reject_votes,
-    Event.VOTE_GRANTED: lambda peer: peer.step(RequestVote(3, 1, peer.term, 1, 1)),
+    Event.VOTE_GRANTED: lambda peer: peer.step(
+        RequestVote(sender=3, receiver=1, term=peer.term, last_log_index=1, last_log_term=1)
+    ),
     Event.HIGHER_TERM: lambda peer: peer.step(make_higher_term_append(peer)),
-    Event.HEARD_LEADER: lambda peer: peer.step(AppendEntries(2, 1, peer.term, 0, 0, (), 0)),
+    Event.HEARD_LEADER: lambda peer: peer.step(make_append(sender=2, term=peer.term)),
     Event.LEADER_EXITED: report_leader_exit,
     Event.LEARNED_CHANGE: learn_commit,
     Event.NO_QUORUM: lambda peer: peer.tick(20),
@@ -132,11 +144,10 @@ ROLE_TRIGGERS: dict[Event, Callable[[Peer], object]] = {
 def prepare_election(before: Role) -> tuple[Peer, Callable[[Peer], object]]:
     match before:
         case Role.FOLLOWER:
-            return make_follower(), lambda peer: peer.step(TimeoutNow(2, 1, 1))
+            return make_follower(), lambda peer: peer.step(TimeoutNow(sender=2, receiver=1, term=1))
         case Role.PRE_CANDIDATE:
-            return make_pre_candidate(), lambda peer: peer.step(
-                RequestVoteReply(2, 1, 2, True, pre_vote=True)
-            )
+            pre_vote = RequestVoteReply(sender=2, receiver=1, term=2, granted=True, pre_vote=True)
+            return make_pre_candidate(), lambda peer: peer.step(pre_vote)
         case _:
             return make_candidate(pre_vote=False), lambda peer: peer.tick(30)
 
@@ -150,7 +161,7 @@ def prepare_transition(before: Role, event: Event) -> tuple[Peer, Callable[[Peer
     if event is Event.VOTE_GRANTED:
         # This reply tells the node about the new term, in which it has not voted and knows no leader.
         peer = make_follower()
-        peer.step(RequestVoteReply(3, 1, 4, granted=False))
+        peer.step(RequestVoteReply(sender=3, receiver=1, term=4, granted=False))
         if before is Role.PRE_CANDIDATE:
             peer.campaign()
         return peer, ROLE_TRIGGERS[event]
@@ -185,7 +196,7 @@ def test_unlisted_role_transitions_raise() -> None:
 def make_progress(state: ProgressState) -> tuple[Peer, Progress]:
     """Return a leader and its ``Progress`` of node 2, in this state. The leader has a snapshot and a compacted log."""
     peer = make_leader()
-    peer.step(AppendEntriesReply(3, 1, 2, True, match_index=2))
+    peer.step(AppendEntriesReply(sender=3, receiver=1, term=2, success=True, match_index=2))
     peer.take_snapshot()
     progress = peer.raw.state.tracker.progress[2]
     if state is ProgressState.REPLICATE:
@@ -200,22 +211,26 @@ def request_compacted_entry(peer: Peer) -> None:
     """Have node 2 request an entry that the leader has compacted."""
     peer.raw.state.tracker.progress[2].next_index = 1
     peer.raw.state.tracker.progress[2].match_index = 0
-    peer.step(AppendEntriesReply(2, 1, 2, True, heartbeat=True))
+    peer.step(AppendEntriesReply(sender=2, receiver=1, term=2, success=True, heartbeat=True))
 
 
 def reject_append(peer: Peer) -> None:
     """Have node 2 miss the latest entries and reject the next append."""
     peer.propose(b"x")
-    peer.step(AppendEntriesReply(2, 1, 2, False, reject_index=3))
+    peer.step(AppendEntriesReply(sender=2, receiver=1, term=2, success=False, reject_index=3))
 
 
 PROGRESS_TRIGGERS: dict[ProgressEvent, Callable[[Peer], object]] = {
-    ProgressEvent.ACKNOWLEDGED: lambda peer: peer.step(AppendEntriesReply(2, 1, 2, True, match_index=2)),
+    ProgressEvent.ACKNOWLEDGED: lambda peer: peer.step(
+        AppendEntriesReply(sender=2, receiver=1, term=2, success=True, match_index=2)
+    ),
     ProgressEvent.REJECTED: reject_append,
     ProgressEvent.UNREACHABLE: lambda peer: peer.raw.report_unreachable(2),
     ProgressEvent.COMPACTED: request_compacted_entry,
-    ProgressEvent.LOST_ENTRIES: lambda peer: peer.step(AppendEntriesReply(2, 1, 2, False, lost_entries=True)),
-    ProgressEvent.STREAM_ENDED: lambda peer: peer.raw.report_snapshot(2, True),
+    ProgressEvent.LOST_ENTRIES: lambda peer: peer.step(
+        AppendEntriesReply(sender=2, receiver=1, term=2, success=False, lost_entries=True)
+    ),
+    ProgressEvent.STREAM_ENDED: lambda peer: peer.raw.report_snapshot(node=2, ok=True),
 }
 PROGRESS_CASES = [(before, event) for event, change in PROGRESS_CHANGES.items() for before in change.before]
 
@@ -244,17 +259,21 @@ def test_restart_is_traced_with_recovered_state() -> None:
     trace = start_trace(peer)
     peer.crash()
     peer.start()
+
     [started] = trace
-    assert (started.event, started.role) == (Event.STARTED, Role.FOLLOWER)
-    assert (started.term, started.last_index) == (1, 1)
-    assert (started.configuration, started.message) == (THREE_VOTERS, None)
+    assert started.event == Event.STARTED
+    assert started.role is Role.FOLLOWER
+    assert started.term == 1
+    assert started.last_index == 1
+    assert started.configuration == THREE_VOTERS
+    assert started.message is None
 
 
 def test_transfer_timeout_is_traced() -> None:
     peer = make_leader()
     trace = start_trace(peer)
     peer.raw.transfer_leadership(3)
-    tick_with_replies(peer, 10)
+    tick_with_replies(peer, peer.config.election_ticks)
     assert non_role_events(trace) == [Event.TRANSFER_STARTED, Event.TRANSFER_TIMED_OUT]
 
 
@@ -281,17 +300,20 @@ def test_transfer_target_removal_is_traced() -> None:
 def test_timeout_now_is_traced() -> None:
     peer = make_follower()
     trace = start_trace(peer)
-    peer.step(TimeoutNow(2, 1, 1))
+    peer.step(TimeoutNow(sender=2, receiver=1, term=1))
     assert non_role_events(trace) == [Event.TIMEOUT_NOW_RECEIVED]
 
 
 def test_snapshot_install_is_traced() -> None:
     peer = make_follower()
     peer.auto_persist = False
-    snapshot = InstallSnapshot(2, 1, 3, Snapshot(5, 2, Configuration((1, 2))))
+    snapshot = InstallSnapshot(
+        sender=2, receiver=1, term=3, snapshot=Snapshot(index=5, term=2, configuration=Configuration((1, 2)))
+    )
     trace = start_trace(peer)
     peer.receive(snapshot, tuple(make_log(2, 2, 2, 2, 2)))
     peer.process_ready()
+
     assert non_role_events(trace) == [Event.SNAPSHOT_RECEIVED]
 
     trace.clear()

@@ -36,6 +36,13 @@ from tests.support import EFFORT
 pytestmark = pytest.mark.timeout(600 * EFFORT)  # checking all invariants after each entry is slow
 
 ROOT = Path(__file__).parents[3]
+FIRST_INDEX = 2  # entry 1 bootstraps the cluster
+
+PRINT_HISTORY_DIGEST = """
+from tests.raftd.scheduler.histories import history_digest
+
+print(history_digest(seed=2024, length=200))
+"""
 
 
 @pytest.fixture
@@ -53,17 +60,20 @@ def short_attempt_history(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_invariants_hold_after_every_entry(seed: int, length: int) -> None:
     machine = bootstrap_machine()
     generator = HistoryGenerator(seed)
-    token = FencingToken(0, 0)
-    for index in range(2, length + 2):
+    token = FencingToken(epoch=0, counter=0)
+    for index in range(FIRST_INDEX, FIRST_INDEX + length):
         entry = generator.entry(machine.state)
         removed = machine.state.removed_stores
         running = active_tokens(machine.state, removed)
+
         result = apply_entry(machine, index, entry)
+
         assert len(result.replies) == (len(entry.commands) if isinstance(entry, Batch) else 0)
         invariants.check(machine.state)
         token = invariants.check_entry(machine.state, result.effects, token)
         assert removed <= machine.state.removed_stores
-        assert active_tokens(machine.state, removed) <= running, "a removed store gets no new attempts"
+        # A removed store gets no new attempts.
+        assert active_tokens(machine.state, removed) <= running
 
 
 @given(seeds, lengths)
@@ -73,7 +83,7 @@ def test_task_does_not_expire_before_its_job(seed: int, length: int) -> None:
     generator = HistoryGenerator(seed)
     state = machine.state
     state.format = FORMAT
-    for index in range(2, length + 2):
+    for index in range(FIRST_INDEX, FIRST_INDEX + length):
         entry = generator.entry(state)
         state.change_settings(
             replace(state.settings, max_finished_tasks=10**6, max_queue_memory_bytes=1 << 30)
@@ -100,12 +110,12 @@ def active_tokens(state: State, stores: frozenset[int]) -> set[FencingToken]:
 
 @given(seeds, lengths)
 @settings(max_examples=50 * EFFORT)
-@example(623, 53)  # A node with the highest possible incarnation registers again.
+@example(seed=623, length=53)  # A node with the highest possible incarnation registers again.
 def test_replica_with_decoded_entries_has_same_state(seed: int, length: int) -> None:
     leader = bootstrap_machine()
     follower = bootstrap_machine()
     generator = HistoryGenerator(seed)
-    for index in range(2, length + 2):
+    for index in range(FIRST_INDEX, FIRST_INDEX + length):
         entry = generator.entry(leader.state)
         stored = round_trip_entry(entry)
         assert stored == entry
@@ -118,14 +128,14 @@ def test_replica_with_decoded_entries_has_same_state(seed: int, length: int) -> 
 def test_replica_restored_from_snapshot_has_same_state(seed: int, before: int, after: int) -> None:
     old = bootstrap_machine()
     generator = HistoryGenerator(seed)
-    for index in range(2, before + 2):
+    for index in range(FIRST_INDEX, FIRST_INDEX + before):
         apply_entry(old, index, generator.entry(old.state))
 
     new = StateMachine(decode_snapshot(encode_snapshot(old.state.freeze())))
     assert invariants.state_hash(old.state) == invariants.state_hash(new.state)
     invariants.check(new.state)
 
-    for index in range(before + 2, before + after + 2):
+    for index in range(FIRST_INDEX + before, FIRST_INDEX + before + after):
         entry = generator.entry(old.state)
         assert apply_entry(old, index, entry) == apply_entry(new, index, entry)
     assert invariants.state_hash(old.state) == invariants.state_hash(new.state)
@@ -137,14 +147,14 @@ def test_replica_restored_from_snapshot_has_same_state(seed: int, before: int, a
 def test_frozen_state_is_unaffected_by_later_entries(seed: int, length: int) -> None:
     machine = bootstrap_machine()
     generator = HistoryGenerator(seed)
-    for index in range(2, length + 2):
+    for index in range(FIRST_INDEX, FIRST_INDEX + length):
         apply_entry(machine, index, generator.entry(machine.state))
     expected = invariants.state_hash(machine.state)
 
     frozen = machine.state.freeze()
     chunks = encode_snapshot(frozen)
     written = [next(chunks)]
-    for index in range(length + 2, length + 12):
+    for index in range(FIRST_INDEX + length, FIRST_INDEX + length + 10):
         apply_entry(machine, index, generator.entry(machine.state))
         written.append(next(chunks, b""))
     written += chunks
@@ -155,9 +165,8 @@ def test_frozen_state_is_unaffected_by_later_entries(seed: int, length: int) -> 
 @pytest.mark.ci
 def test_state_is_independent_of_hash_seed() -> None:
     environment = {**os.environ, "PYTHONHASHSEED": "77", "PYTHONPATH": str(ROOT)}
-    code = "from tests.raftd.scheduler.histories import history_digest; print(history_digest(2024, 200))"
-    output = subprocess.check_output([sys.executable, "-c", code], env=environment, text=True)
-    assert output.strip() == history_digest(2024, 200)
+    output = subprocess.check_output([sys.executable, "-c", PRINT_HISTORY_DIGEST], env=environment, text=True)
+    assert output.strip() == history_digest(seed=2024, length=200)
 
 
 def test_histories_cover_replies_and_effects() -> None:
@@ -165,7 +174,7 @@ def test_histories_cover_replies_and_effects() -> None:
     for seed in range(25):
         machine = bootstrap_machine()
         generator = HistoryGenerator(seed)
-        for index in range(2, 100):
+        for index in range(FIRST_INDEX, 100):
             result = apply_entry(machine, index, generator.entry(machine.state))
             replies |= {getattr(reply, "code", type(reply).__name__) for reply in result.replies}
             changes |= {str(getattr(effect, "change", type(effect).__name__)) for effect in result.effects}
@@ -220,6 +229,7 @@ def test_histories_cover_replies_and_effects() -> None:
 
 @pytest.mark.ci
 def test_histories_cover_prefetch_transitions() -> None:
+    # A transition out of PREFETCHED is written as "new task state, attempt outcome".
     missing = {
         "placed with its submission",
         "running, -",
@@ -235,17 +245,16 @@ def test_histories_cover_prefetch_transitions() -> None:
         machine = bootstrap_machine()
         generator = HistoryGenerator(seed)
         state = machine.state
-        for index in range(2, 100):
+        for index in range(FIRST_INDEX, 100):
             before = {task.id: task for task in state.tasks.values()}
             entry = generator.entry(state)
             result = apply_entry(machine, index, entry)
             for task in state.tasks.values():
                 old = before.get(task.id)
                 if old is not None and old.state is TaskState.PREFETCHED and task.state is not old.state:
-                    finished = task.attempts[-1].outcome
-                    missing.discard(
-                        f"{task.state.name.lower()}, {'-' if finished is None else finished.name.lower()}"
-                    )
+                    outcome = task.attempts[-1].outcome
+                    outcome_name = "-" if outcome is None else outcome.name.lower()
+                    missing.discard(f"{task.state.name.lower()}, {outcome_name}")
             for command, reply in zip(getattr(entry, "commands", ()), result.replies, strict=True):
                 if isinstance(command, OccupyNew) and not isinstance(reply, Rejection):
                     missing.discard("placed with its submission")
@@ -255,16 +264,18 @@ def test_histories_cover_prefetch_transitions() -> None:
 
 
 def test_histories_cover_membership_changes() -> None:
-    cases, rejection_codes = set[str](), set[str]()
+    cases: set[str] = set()
+    rejection_codes: set[str] = set()
     for seed in range(0, 60, 2):
         machine = bootstrap_machine()
         generator = HistoryGenerator(seed)
         state = machine.state
         first_stores: dict[str, int] = {}
-        for index in range(2, 100):
+        for index in range(FIRST_INDEX, 100):
             nodes = dict(state.nodes)
             entry = generator.entry(state)
             result = apply_entry(machine, index, entry)
+
             rejection_codes |= {reply.code for reply in result.replies if isinstance(reply, Rejection)}
             if isinstance(entry, Change):
                 cases |= {f"is {member.status.name.lower()}" for member in state.members}
@@ -273,12 +284,12 @@ def test_histories_cover_membership_changes() -> None:
                 if isinstance(effect, MembersChanged) and effect.removed:
                     stores = frozenset(member.store_id for member in effect.removed)
                     cases.add("removed busy" if active_tokens(state, stores) else "removed idle")
-            cases |= {"deleted" for name in nodes if name not in state.nodes}
-            if any(
-                first_stores.setdefault(member.name, member.store_id) != member.store_id
-                for member in state.members
-            ):
-                cases.add("name reused")
+            if any(name not in state.nodes for name in nodes):
+                cases.add("deleted")
+            for member in state.members:
+                first_store_id = first_stores.setdefault(member.name, member.store_id)
+                if member.store_id != first_store_id:
+                    cases.add("name reused")
         rejection_codes |= generator.rejection_codes
 
     assert cases == {
@@ -313,10 +324,10 @@ def test_out_of_order_entry_raises() -> None:
 def test_checker_detects_decreasing_token() -> None:
     machine = bootstrap_machine()
     state = machine.state
-    apply_entry(machine, 2, HistoryGenerator(1).entry(state))
+    apply_entry(machine, 2, HistoryGenerator(seed=1).entry(state))
     state.token_counter -= 1
     with pytest.raises(invariants.InvariantBroken, match="TokensIncrease"):
-        invariants.check_entry(state, (), FencingToken(1, 0))
+        invariants.check_entry(state, (), FencingToken(epoch=1, counter=0))
 
 
 def test_checker_detects_reassigned_token() -> None:
@@ -354,7 +365,7 @@ def _prefetch_without_attempt(state: State) -> None:
 
 def _prefetch_without_slot(state: State) -> None:
     task = state.tasks[2]
-    attempt = replace(state.tasks[1].attempts[0], token=FencingToken(1, 2), occupied_at_ms=0)
+    attempt = replace(state.tasks[1].attempts[0], token=FencingToken(epoch=1, counter=2), occupied_at_ms=0)
     state.token_counter = 2
     state.replace_task(task, replace(task, state=TaskState.PREFETCHED, attempts=(attempt,)))
 
@@ -424,7 +435,7 @@ def _duplicate_store(state: State) -> None:
 
 
 def _record_unknown_location(state: State) -> None:
-    state.put_blob(BlobRecord(BlobRef("ab" * 32, 7), ("n77",)))
+    state.put_blob(BlobRecord(BlobRef("ab" * 32, size_bytes=7), ("n77",)))
 
 
 def _depend_on_missing_task(state: State) -> None:

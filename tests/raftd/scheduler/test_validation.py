@@ -30,17 +30,37 @@ def test_every_command_type_declares_its_validation() -> None:
 @pytest.mark.parametrize(
     "command",
     [
-        submission("", NOOP),
-        submission("a", TaskSpec("noop", retries=2_000_000)),
-        submission("a", TaskSpec("noop", inputs=("malformed",))),
-        submission("a", TaskSpec("noop", inputs=("t1",)), after=(Dependency(1, False, Condition.FAILED),)),
-        submission("a", NOOP, after=(Dependency(1, False, Condition.EACH),)),
-        graph("a", GraphTask(NOOP, (GraphEdge(0),))),
-        graph("a", GraphTask(NOOP, (GraphEdge(1),)), GraphTask(NOOP, (GraphEdge(0),))),
-        Purge(finished_before_ms=1 << 60, states=(TaskState.PENDING,)),
-        SetLabels("n1", (("mem", "plenty"), ("gpus", "?"), ("python", "new"))),
-        SetSettings((("max_queue", 5), ("max_queue", 6))),
-        Invite("", "viewer", bytes(32), (1 << 64) - 1),
+        pytest.param(submission("", NOOP), id="empty request id"),
+        pytest.param(submission("a", TaskSpec("noop", retries=2_000_000)), id="too many retries"),
+        pytest.param(submission("a", TaskSpec("noop", inputs=("malformed",))), id="malformed input"),
+        pytest.param(
+            submission(
+                "a",
+                TaskSpec("noop", inputs=("t1",)),
+                after=(Dependency(1, job=False, condition=Condition.FAILED),),
+            ),
+            id="input from task that must fail",
+        ),
+        pytest.param(
+            submission("a", NOOP, after=(Dependency(1, job=False, condition=Condition.EACH),)),
+            id="per-element dependency on a task",
+        ),
+        pytest.param(graph("a", GraphTask(NOOP, (GraphEdge(position=0),))), id="self-dependency"),
+        pytest.param(
+            graph("a", GraphTask(NOOP, (GraphEdge(position=1),)), GraphTask(NOOP, (GraphEdge(position=0),))),
+            id="cycle",
+        ),
+        pytest.param(
+            Purge(finished_before_ms=1 << 60, states=(TaskState.PENDING,)), id="purge of pending tasks"
+        ),
+        pytest.param(
+            SetLabels("n1", (("mem", "plenty"), ("gpus", "?"), ("python", "new"))), id="malformed labels"
+        ),
+        pytest.param(SetSettings((("max_queue", 5), ("max_queue", 6))), id="same setting twice"),
+        pytest.param(
+            Invite(name="", role="viewer", token_digest=bytes(32), duration_ms=(1 << 64) - 1),
+            id="unnamed invitation",
+        ),
     ],
 )
 def test_rules_tolerate_command_that_fails_validation(command: Command) -> None:
@@ -48,15 +68,17 @@ def test_rules_tolerate_command_that_fails_validation(command: Command) -> None:
     assert validate_command(command) is not None
     world = SchedulerWorld(["n1"])
     world.submit()
-    assert not isinstance(world.apply(command).replies[0], Rejection)
+
+    [reply] = world.apply(command).replies
+    assert not isinstance(reply, Rejection)
 
     # Later entries must neither raise nor violate an invariant.
     world.place()
     world.vacate(1)
     world.place()
-    world.apply(Cancel(2), task_retry("retry", 2))
+    world.apply(Cancel(task_id=2), task_retry("retry", task_id=2))
 
 
 def test_retry_memory_request_is_validated() -> None:
-    assert validate_command(replace(task_retry("a", 1), memory_mib=1024)) is None
-    assert validate_command(replace(task_retry("a", 1), memory_mib=1 << 31)) is not None
+    assert validate_command(replace(task_retry("a", task_id=1), memory_mib=1024)) is None
+    assert validate_command(replace(task_retry("a", task_id=1), memory_mib=1 << 31)) is not None

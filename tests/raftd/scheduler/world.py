@@ -143,7 +143,7 @@ class SchedulerWorld:
         self.state.format = format
         self.now_ms = START_MS
         self.effects: list[Effect] = []
-        self._last_token = FencingToken(0, 0)
+        self._last_token = FencingToken(epoch=0, counter=0)
         self._requests = 0
         self.planner_state = PlannerState()
         self.machine.apply_bootstrap(1, BOOTSTRAP)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks, plan
 from raftd.scheduler.planning.prefetch import Prefetcher, plan_retractions
 from raftd.scheduler.state.commands import Command
@@ -9,6 +11,9 @@ from raftd.scheduler.state.model import StopReason
 from raftd.scheduler.state.replies import Effect, Rejection
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld
+
+SHORT_RUN_MS = 1
+"""A run time that makes a kind eligible for prefetching."""
 
 
 class Leader:
@@ -73,10 +78,21 @@ def make_leader(*names: str, slots: int = 1, prefetch_depth: int = 4) -> tuple[S
     return world, Leader(world)
 
 
-def place_in_batch(leader: Leader, *batch: Command) -> list[tuple[int, int, str, int]]:
+class BatchPlacement(NamedTuple):
+    """A new task's slot. ``position`` is its submission's place in the batch, ``offset`` its place in the array."""
+
+    position: int
+    offset: int
+    node: str
+    slot: int
+
+
+def place_in_batch(leader: Leader, *batch: Command) -> list[BatchPlacement]:
     view = PlanningView(leader.world.state, leader.in_flight, memo=leader.world.planner_state)
     commands = place_new_tasks(
         view, Observations(disconnected=leader.disconnected), batch, leader.world.now_ms
     )
     leader.in_flight.add(commands)
-    return [(command.position, command.offset, command.node, command.slot) for command in commands]
+    return [
+        BatchPlacement(command.position, command.offset, command.node, command.slot) for command in commands
+    ]

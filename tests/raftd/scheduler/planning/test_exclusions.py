@@ -34,7 +34,17 @@ class JobWorld(SchedulerWorld):
     ) -> None:
         task_id = task_id or self.queue()[0]
         occupied = self.occupy(task_id, node)
-        report = AttemptFinished(task_id, occupied.attempt, occupied.token, outcome, reason, None, (), 0, 0)
+        report = AttemptFinished(
+            task_id,
+            occupied.attempt,
+            occupied.token,
+            outcome,
+            reason,
+            result=None,
+            blob_locations=(),
+            started_at_ms=0,
+            finished_at_ms=0,
+        )
         self.planner_state.exclusions.observe(self.state, report, self.now_ms)
         self.vacate(task_id, outcome, reason=reason)
 
@@ -71,6 +81,7 @@ def test_backoff_grows_with_successes_elsewhere_and_resets_on_success() -> None:
         if succeeds_elsewhere:
             world.run_attempt("n2", AttemptOutcome.SUCCEEDED)
         world.run_attempt("n1")
+    # The backoff quadruples after each success elsewhere, up to a minute.
     assert backoffs_s == [2, 2, 8, 8, 32, 60]
 
     world.run_attempt("n1", AttemptOutcome.SUCCEEDED)
@@ -80,16 +91,17 @@ def test_backoff_grows_with_successes_elsewhere_and_resets_on_success() -> None:
 @pytest.mark.parametrize(
     ("outcome", "reason"),
     [
-        (AttemptOutcome.CRASHED, None),
-        (AttemptOutcome.TIMED_OUT, None),
-        (AttemptOutcome.SUCCEEDED, Reason.of(ReasonCode.ALL_CALLS_FAILED)),
-        (AttemptOutcome.NOT_STARTED, Reason.of(ReasonCode.DISK_ERROR)),
+        pytest.param(AttemptOutcome.CRASHED, None, id="crash"),
+        pytest.param(AttemptOutcome.TIMED_OUT, None, id="timeout"),
+        pytest.param(AttemptOutcome.SUCCEEDED, Reason.of(ReasonCode.ALL_CALLS_FAILED), id="all calls failed"),
+        pytest.param(AttemptOutcome.NOT_STARTED, Reason.of(ReasonCode.DISK_ERROR), id="disk error"),
     ],
 )
 def test_failures_exclude_node_for_that_job_only(outcome: AttemptOutcome, reason: Reason | None) -> None:
     world = JobWorld()
     world.exclude_n1(outcome, reason)
-    assert not world.is_excluded(world.submit_array(2).first_task_id)
+    other_job = world.submit_array(count=2)
+    assert not world.is_excluded(other_job.first_task_id)
 
 
 @pytest.mark.parametrize("n2_status", ["cordoned", "busy", "failing", "disconnected"])
@@ -119,15 +131,18 @@ def test_retry_waits_only_briefly_for_another_node() -> None:
     world = JobWorld(retries=1)
     world.occupy(2, "n2")
     world.run_attempt("n1")
-    assert world.wait_for_expiry(1) == 3
+    waited_s = world.wait_for_expiry(task_id=1)
+    assert waited_s == 3
 
 
 def test_prefetched_tasks_are_retracted_from_failing_node() -> None:
     world = JobWorld()
     world.exclude_n1()
-    for node, task_id in (("n1", 10), ("n2", 20)):
-        world.occupy(task_id, node)
-        world.prefetch(task_id + 1, node)
+    world.occupy(10, "n1")
+    world.prefetch(11, "n1")
+    world.occupy(20, "n2")
+    world.prefetch(21, "n2")
+
     assert Leader(world).retractions() == [11]
 
 
@@ -145,8 +160,10 @@ def test_task_waits_for_another_node_after_disk_error(outcome: AttemptOutcome) -
     world.occupy(2, "n2")
     world.advance(100_000)
     world.run_attempt("n1", outcome, Reason.of(ReasonCode.DISK_ERROR))
-    assert not world.is_excluded(1, disconnected=("n2",))
-    assert world.wait_for_expiry(1) == 60
+    assert not world.is_excluded(task_id=1, disconnected=("n2",))
+
+    waited_s = world.wait_for_expiry(task_id=1)
+    assert waited_s == 60
 
 
 def test_unreadable_input_does_not_count_toward_missing_module_limit() -> None:
@@ -154,12 +171,30 @@ def test_unreadable_input_does_not_count_toward_missing_module_limit() -> None:
     for _ in range(exclusions.MAX_UNCHARGED_ATTEMPTS + MAX_ATTEMPT_HISTORY):
         occupied = world.occupy(1, "n1")
         reason = Reason.of(ReasonCode.INPUT_UNREADABLE)
-        world.propose(Vacate(1, occupied.attempt, occupied.token, AttemptOutcome.NOT_STARTED, reason=reason))
+        world.propose(
+            Vacate(
+                task_id=1,
+                attempt=occupied.attempt,
+                token=occupied.token,
+                outcome=AttemptOutcome.NOT_STARTED,
+                reason=reason,
+            )
+        )
         assert explain(world.state, world.task(1), world.now_ms).unreadable_on == ("n1",)
         world.advance(10_000)
 
     occupied = world.occupy(1, "n1")
-    report = AttemptFinished(1, occupied.attempt, occupied.token, AttemptOutcome.FAILED, None, None, (), 0, 0)
+    report = AttemptFinished(
+        task_id=1,
+        attempt=occupied.attempt,
+        token=occupied.token,
+        outcome=AttemptOutcome.FAILED,
+        reason=None,
+        result=None,
+        blob_locations=(),
+        started_at_ms=0,
+        finished_at_ms=0,
+    )
     report = replace(report, reason=Reason.of(ReasonCode.TASK_ERROR, module="numpy"))
     report = exclusions._Workload().record_missing_module(world.state, world.task(1), report, world.now_ms)
     assert report.outcome is AttemptOutcome.NOT_STARTED
@@ -170,7 +205,15 @@ def test_input_unreadable_everywhere_avoids_only_latest_node() -> None:
     for node in ("n2", "n1", "n1"):
         occupied = world.occupy(1, node)
         reason = Reason.of(ReasonCode.INPUT_UNREADABLE)
-        world.propose(Vacate(1, occupied.attempt, occupied.token, AttemptOutcome.NOT_STARTED, reason=reason))
+        world.propose(
+            Vacate(
+                task_id=1,
+                attempt=occupied.attempt,
+                token=occupied.token,
+                outcome=AttemptOutcome.NOT_STARTED,
+                reason=reason,
+            )
+        )
         world.advance(10_000)
     assert world.planner_state.exclusions.last_resorts(world.task(1)) == {"n1"}
 

@@ -38,10 +38,10 @@ def fail_on_missing_module(world: SchedulerWorld, task_id: int, node: str, modul
         occupied.token,
         AttemptOutcome.FAILED,
         task_error(f"no {module}").with_fields(module=module),
-        None,
-        (),
-        0,
-        0,
+        result=None,
+        blob_locations=(),
+        started_at_ms=0,
+        finished_at_ms=0,
     )
     world.propose(vacate_command(world.planner_state.exclusions.observe(world.state, report, world.now_ms)))
     world.advance(REQUEUE_BACKOFF_MAX_MS)
@@ -59,19 +59,26 @@ def test_call_runs_only_on_matching_python_version() -> None:
     summary = explain(world.state, world.task(unplaceable), world.now_ms).summary
     for fact in ("Python 3.13", "3.11 (n1, n3)", "3.12 (n2)"):
         assert fact in summary
-    assert estimate_demand(world.state, WorkerOffer(1), world.now_ms).workers == 2
-    assert estimate_demand(world.state, WorkerOffer(1, (("python", "3.13"),)), world.now_ms).workers == 1
+
+    # A worker of unknown version could run both pending calls; a 3.13 worker only one.
+    assert estimate_demand(world.state, WorkerOffer(slots=1), world.now_ms).workers == 2
+    assert (
+        estimate_demand(world.state, WorkerOffer(slots=1, labels=(("python", "3.13"),)), world.now_ms).workers
+        == 1
+    )
 
 
 def test_submitter_avoids_node_with_missing_module_until_backoff_expires() -> None:
     world = make_world("3.11", "3.11")
     first = fail_on_missing_module(world, submit_call(world), "n1")
-    assert (first.state, first.failures) == (TaskState.PENDING, 0)
+    assert first.state is TaskState.PENDING
+    assert first.failures == 0
 
     world.place()
     view = PlanningView(world.state, InFlight(), memo=world.planner_state)
     assert not place_new_tasks(view, Observations(), [submission("new", CALL)], world.now_ms)
 
+    # Only another submitter may use n1.
     second = submit_call(world)
     other = submit_call(world, replace(CALL, submitter_id="b"))
     verdict = explain(world.state, world.task(second), world.now_ms, memo=world.planner_state).nodes[0]
@@ -110,12 +117,16 @@ def test_call_fails_if_module_is_missing_on_all_suitable_nodes() -> None:
     failed = fail_on_missing_module(world, task_id, "n2")
     assert failed.state is TaskState.FAILED
     assert describe_reason(failed.reason) == "module numpy is missing on n1, n2: no numpy"
-    assert fail_on_missing_module(world, submit_call(world), "n1").state is TaskState.FAILED
+
+    # The next call that needs the module fails on its first attempt.
+    next_call = fail_on_missing_module(world, submit_call(world), "n1")
+    assert next_call.state is TaskState.FAILED
 
     other = fail_on_missing_module(world, submit_call(world), "n1", "scipy")
     submit_call(world)
     world.place()
-    assert world.executing() == {("n2", 0): other.id}, "n2 may have this module"
+    # n2 may have this module.
+    assert world.executing() == {("n2", 0): other.id}
 
     world.vacate(other.id, AttemptOutcome.CRASHED)
     failed = fail_on_missing_module(world, other.id, "n2", "torch")
@@ -126,4 +137,4 @@ def test_call_fails_after_max_uncharged_attempts() -> None:
     world = make_world("3.11", "3.11")
     task_id = submit_call(world)
     states = [fail_on_missing_module(world, task_id, "n1").state for _ in range(MAX_UNCHARGED_ATTEMPTS)]
-    assert states == [TaskState.PENDING] * 9 + [TaskState.FAILED]
+    assert states == [TaskState.PENDING] * (MAX_UNCHARGED_ATTEMPTS - 1) + [TaskState.FAILED]

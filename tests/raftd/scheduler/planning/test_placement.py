@@ -16,11 +16,20 @@ BINPACK = Settings(placement=Placement.BINPACK)
 
 
 def placements(commands: tuple[Command, ...]) -> list[tuple[int, str, tuple[int, ...]]]:
+    """Return the (task id, node, slots) of each placement."""
     return [
         (command.task_id, command.node, (command.slot, *command.extra_slots))
         for command in commands
         if isinstance(command, Occupy)
     ]
+
+
+def planned_tasks(commands: tuple[Command, ...]) -> list[int]:
+    return [command.task_id for command in commands if isinstance(command, Occupy)]
+
+
+def planned_nodes(commands: tuple[Command, ...]) -> list[str]:
+    return [command.node for command in commands if isinstance(command, Occupy)]
 
 
 # Labels.
@@ -33,11 +42,12 @@ def test_task_runs_only_on_nodes_with_required_labels() -> None:
     world.register("n3", slots=4, labels=(("gpu", "a100"), ("zone", "b")))
     any_zone = world.submit(require=(("gpu", "a100"),))
     zone_b = world.submit(require=(("gpu", "a100"), ("zone", "b")))
+
     zone_c = world.submit(require=(("gpu", "a100"), ("zone", "c")))
     assert placements(world.plan()) == [(any_zone, "n2", (0,)), (zone_b, "n3", (0,))]
 
     world.set_labels("n1", ("gpu", "a100"), ("zone", "c"))
-    assert (zone_c, "n1") in [place[:2] for place in placements(world.plan())]
+    assert (zone_c, "n1") in [(task_id, node) for task_id, node, _ in placements(world.plan())]
 
 
 def test_tasks_with_unknown_labels_do_not_block_others() -> None:
@@ -45,7 +55,7 @@ def test_tasks_with_unknown_labels_do_not_block_others() -> None:
     world.submit(require=(("gpu", "a100"),), priority=9)
     world.submit(slots=3, priority=8)
     plain = [world.submit(), world.submit()]
-    assert [task_id for task_id, _, _ in placements(world.plan())] == plain
+    assert planned_tasks(world.plan()) == plain
 
 
 def test_tasks_with_required_labels_are_spread_too() -> None:
@@ -55,7 +65,8 @@ def test_tasks_with_required_labels_are_spread_too() -> None:
     world.register("n3", slots=9)
     for _ in range(3):
         world.submit(require=(("zone", "a"),))
-    assert [place[1:] for place in placements(world.plan())] == [("n1", (0,)), ("n2", (0,)), ("n1", (1,))]
+    targets = [(node, slots) for _, node, slots in placements(world.plan())]
+    assert targets == [("n1", (0,)), ("n2", (0,)), ("n1", (1,))]
 
 
 # Policies.
@@ -65,7 +76,7 @@ def test_binpack_fills_one_node_before_next() -> None:
     world = SchedulerWorld(["n1", "n2", "n3"], slots=2, settings=BINPACK)
     for _ in range(5):
         world.submit()
-    nodes = [node for _, node, _ in placements(world.plan())]
+    nodes = planned_nodes(world.plan())
     assert nodes[0] == nodes[1] != nodes[2] == nodes[3] != nodes[4]
 
 
@@ -76,8 +87,9 @@ def test_binpack_includes_commands_in_flight() -> None:
     world.submit("sleep")
     first = world.plan(in_flight, max_commands=1)
     in_flight.add(first)
+
     second = world.plan(in_flight)
-    assert placements(first)[0][1] == placements(second)[0][1]
+    assert planned_nodes(first)[0] == planned_nodes(second)[0]
 
 
 def test_binpack_counts_tasks_of_all_kinds() -> None:
@@ -92,9 +104,9 @@ def test_new_placement_policy_applies_to_next_plan() -> None:
     world = SchedulerWorld(["n1", "n2"], slots=2)
     world.occupy(world.submit(), "n1")
     world.submit()
-    assert placements(world.plan())[0][1] == "n2"
+    assert planned_nodes(world.plan())[0] == "n2"
     world.state.change_settings(replace(world.state.settings, placement=Placement.BINPACK))
-    assert placements(world.plan())[0][1] == "n1"
+    assert planned_nodes(world.plan())[0] == "n1"
 
 
 # Multi-slot tasks.
@@ -103,7 +115,7 @@ def test_new_placement_policy_applies_to_next_plan() -> None:
 def test_multi_slot_task_runs_on_one_node() -> None:
     world = SchedulerWorld(["n1", "n2"], slots=2)
     world.register("n3", slots=4)
-    world.occupy(world.submit(), "n3", 1)
+    world.occupy(world.submit(), "n3", slot=1)
     big = world.submit(slots=3)
     assert placements(world.plan()) == [(big, "n3", (0, 2, 3))]
 
@@ -120,11 +132,11 @@ def test_slots_are_held_back_for_multi_slot_task() -> None:
 
     world.vacate(first[1])
     # n1's free slot is held back for the big task. A small task can still use n2's.
-    assert [task_id for task_id, _, _ in placements(world.plan())] == [small[0]]
+    assert planned_tasks(world.plan()) == [small[0]]
 
     world.place()
     world.vacate(first[2])
-    assert [task_id for task_id, _, _ in placements(world.plan())] == [big]
+    assert planned_tasks(world.plan()) == [big]
 
 
 def test_higher_priority_task_may_use_held_back_slots() -> None:
@@ -133,7 +145,7 @@ def test_higher_priority_task_may_use_held_back_slots() -> None:
     world.occupy(running)
     world.submit(slots=2)
     urgent = world.submit(priority=5)
-    assert [task_id for task_id, _, _ in placements(world.plan())] == [urgent]
+    assert planned_tasks(world.plan()) == [urgent]
 
 
 def test_no_slots_are_held_back_on_unsuitable_node() -> None:
@@ -142,8 +154,9 @@ def test_no_slots_are_held_back_on_unsuitable_node() -> None:
     world.register("n3", slots=4)
     world.set_eligibility("n3", Eligibility.CORDONED)
     world.submit(slots=3)
+
     small = [world.submit(), world.submit()]
-    assert [task_id for task_id, _, _ in placements(world.plan())] == small
+    assert planned_tasks(world.plan()) == small
 
     observations = Observations(disconnected=frozenset({"n1"}))
     world.submit(slots=2)
@@ -152,7 +165,12 @@ def test_no_slots_are_held_back_on_unsuitable_node() -> None:
 
 @pytest.mark.ci
 @settings(max_examples=30 * EFFORT)
-@given(st.integers(1, 4), st.integers(2, 4), st.integers(0, 12), st.sampled_from(Placement))
+@given(
+    nodes=st.integers(1, 4),
+    slots=st.integers(2, 4),
+    backlog=st.integers(0, 12),
+    placement=st.sampled_from(Placement),
+)
 def test_whole_node_task_does_not_starve(nodes: int, slots: int, backlog: int, placement: Placement) -> None:
     names = [f"n{number}" for number in range(1, nodes + 1)]
     world = SchedulerWorld(names, slots=slots, settings=Settings(placement=placement))
@@ -190,7 +208,7 @@ def test_tasks_on_draining_node_move_at_deadline() -> None:
     in_flight = InFlight()
     commands = world.plan(in_flight)
     token = world.attempt(task_id).token
-    assert commands == (MarkStopping(task_id, 1, token, StopReason.DRAINED),)
+    assert commands == (MarkStopping(task_id, attempt=1, token=token, reason=StopReason.DRAINED),)
 
     in_flight.add(commands)
     assert world.plan(in_flight) == ()
@@ -219,6 +237,7 @@ def test_drain_does_not_stop_attempt_twice() -> None:
     world.cancel(task_id)
     world.set_eligibility("n1", Eligibility.DRAINING, world.now_ms)
     assert world.plan() == ()
+
     world.vacate(task_id, AttemptOutcome.CANCELLED)
     assert world.task(task_id).state is TaskState.CANCELLED
 
@@ -230,5 +249,6 @@ def test_drained_node_stays_drained() -> None:
     world.set_eligibility("n1", Eligibility.DRAINING, world.now_ms + 5_000)
     world.vacate(task_id)
     assert next_wakeup_ms(world.state, world.now_ms) is None
+
     world.submit()
     assert world.plan() == ()

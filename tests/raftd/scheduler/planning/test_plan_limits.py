@@ -18,7 +18,7 @@ from raftd.scheduler.planning.prefetch import OVERDUE_MS
 from raftd.scheduler.state.commands import Command, Expire, Occupy
 from raftd.scheduler.state.model import TaskSpec
 from raftd.spec.arrays import ArrayRange
-from tests.raftd.scheduler.planning.leader import Leader, make_leader
+from tests.raftd.scheduler.planning.leader import SHORT_RUN_MS, Leader, make_leader
 from tests.raftd.scheduler.world import SchedulerWorld, registration, submission
 from tests.support.profiling import count_calls
 
@@ -26,13 +26,15 @@ from tests.support.profiling import count_calls
 def make_trained_leader(nodes: int, slots: int = 8) -> tuple[SchedulerWorld, Leader]:
     """Return a cluster whose leader knows that `noop` is short."""
     world, leader = make_leader(slots=slots, prefetch_depth=256)
-    leader.train("noop", 1)
+    leader.train("noop", SHORT_RUN_MS)
     leader.apply(*[registration(f"n{number}", slots=slots) for number in range(2, nodes + 1)])
     return world, leader
 
 
 def submit_short(world: SchedulerWorld, count: int) -> None:
-    world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArrayRange(1, count)))
+    world.accept(
+        submission(world.new_request_id(), TaskSpec("noop"), ArrayRange(first_index=1, last_index=count))
+    )
 
 
 def tasks_by_node(commands: tuple[Command, ...]) -> Counter[str]:
@@ -40,11 +42,12 @@ def tasks_by_node(commands: tuple[Command, ...]) -> Counter[str]:
 
 
 def test_lagging_leader_limits_in_flight_placements() -> None:
-    world, leader = make_trained_leader(100)
-    submit_short(world, 1_000)
+    world, leader = make_trained_leader(nodes=100)
+    submit_short(world, count=1_000)
     first, second = leader.plan(), leader.plan()
     assert len(first) == len(second) == MAX_PLACEMENTS
     assert not leader.plan()
+
     leader.apply(*first)
     assert len(leader.plan()) == MAX_PLACEMENTS
 
@@ -52,51 +55,57 @@ def test_lagging_leader_limits_in_flight_placements() -> None:
 def test_lagging_leader_limits_in_flight_expirations() -> None:
     world, leader = make_leader()
     world.accept(
-        submission("a", TaskSpec("noop", slots=2, queue_timeout_ms=1), ArrayRange(1, MAX_COMMANDS + 1))
+        submission(
+            "a",
+            TaskSpec("noop", slots=2, queue_timeout_ms=1),
+            ArrayRange(first_index=1, last_index=MAX_COMMANDS + 1),
+        )
     )
     world.advance(10)
     first = leader.plan()
     assert len(first) == MAX_COMMANDS
     assert not leader.plan()
+
     leader.apply(*first)
     assert leader.plan() == (Expire(MAX_COMMANDS + 1),)
 
 
 def test_short_tasks_are_batched_per_node_and_eventually_spread() -> None:
-    world, leader = make_trained_leader(100)
-    submit_short(world, 600)
+    world, leader = make_trained_leader(nodes=100)
+    submit_short(world, count=600)
     first = leader.plan()
     assert min(tasks_by_node(first).values()) >= 5
 
     leader.apply(*first)
     leader.place()
     assert not world.queue()
-    assert not world.state.indexes.prefetching, "there are enough free slots"
-    assert max(world.free().values()) <= 4
+    # There are enough free slots.
+    assert not world.state.indexes.prefetching
+    assert max(world.free().values()) <= 4  # every node uses at least half of its 8 slots
 
 
 def test_long_tasks_are_spread_in_one_plan() -> None:
-    world, leader = make_trained_leader(100)
-    world.accept(submission("a", TaskSpec("sleep"), ArrayRange(1, 600)))
+    world, leader = make_trained_leader(nodes=100)
+    world.accept(submission("a", TaskSpec("sleep"), ArrayRange(first_index=1, last_index=600)))
     assert len(tasks_by_node(leader.plan())) == 100
 
 
 def test_overdue_slots_are_not_rescanned_per_task() -> None:
     def count_plan_calls(overdue: int) -> int:
-        world, leader = make_trained_leader(1, slots=overdue)
+        world, leader = make_trained_leader(nodes=1, slots=overdue)
         submit_short(world, overdue)
         leader.place()
         world.advance(OVERDUE_MS + 1)
         leader.apply(registration("n2"))
-        submit_short(world, 100)
+        submit_short(world, count=100)
         return count_calls(leader.plan)
 
-    assert count_plan_calls(100) < 2 * count_plan_calls(1)
+    assert count_plan_calls(overdue=100) < 2 * count_plan_calls(overdue=1)
 
 
 def test_placing_new_tasks_is_cheaper_than_full_plan() -> None:
-    world, leader = make_trained_leader(100)
-    submit_short(world, 1_000)
+    world, leader = make_trained_leader(nodes=100)
+    submit_short(world, count=1_000)
     view = PlanningView(world.state, leader.in_flight)
     batch = [submission("b", TaskSpec("noop"))]
     calls = count_calls(lambda: place_new_tasks(view, Observations(), batch, world.now_ms))
@@ -104,7 +113,8 @@ def test_placing_new_tasks_is_cheaper_than_full_plan() -> None:
 
 
 def test_owner_with_many_task_classes_does_not_delay_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fair_share, "MAX_CLASSES", 10)
+    max_classes = 10
+    monkeypatch.setattr(fair_share, "MAX_CLASSES", max_classes)
     world, leader = make_leader(slots=100)
     specs = [TaskSpec("noop", require=(("rack", str(number)),), owner="eve") for number in range(50)]
     world.apply(*[submission(f"r{number}", spec) for number, spec in enumerate(specs)])
@@ -117,7 +127,7 @@ def test_owner_with_many_task_classes_does_not_delay_others(monkeypatch: pytest.
         leader.apply(*commands)
         placed += [command.task_id for command in commands if isinstance(command, Occupy)]
         assert anna_task in placed
-        assert world.planner_state.wasted_probes < 30
+        assert world.planner_state.wasted_probes < 3 * max_classes
     assert eve_task in placed, "every class should eventually be considered"
 
 
@@ -130,9 +140,10 @@ def test_owner_with_many_task_classes_does_not_delay_others(monkeypatch: pytest.
     ids=["nodes", "prefetch slots"],
 )
 def test_probes_per_plan_are_bounded(specs: list[TaskSpec], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(planner, "MAX_PROBES", 100)
-    world, leader = make_trained_leader(30, slots=1)
-    submit_short(world, 30)
+    max_probes = 100
+    monkeypatch.setattr(planner, "MAX_PROBES", max_probes)
+    world, leader = make_trained_leader(nodes=30, slots=1)
+    submit_short(world, count=30)
     leader.place()
     world.apply(*[submission(f"many{number}", spec) for number, spec in enumerate(specs)])
     eve_task = world.submit(owner="eve")
@@ -144,5 +155,5 @@ def test_probes_per_plan_are_bounded(specs: list[TaskSpec], monkeypatch: pytest.
         leader.apply(*commands)
         placed += [command.task_id for command in commands if isinstance(command, Occupy)]
         assert anna_task in placed
-        assert world.planner_state.wasted_probes < 300
+        assert world.planner_state.wasted_probes < 3 * max_probes
     assert eve_task in placed, "every class should eventually be considered"

@@ -36,6 +36,7 @@ from tests.support.profiling import count_calls
 
 
 def placements(commands: tuple[Command, ...]) -> list[tuple[int, str, int]]:
+    """Return the (task id, node, slot) of each placement."""
     return [
         (command.task_id, command.node, command.slot) for command in commands if isinstance(command, Occupy)
     ]
@@ -86,6 +87,7 @@ def test_unplaceable_task_does_not_block_others() -> None:
     world.register("n2", kinds=("noop",))
     blocked = world.submit("gpu", priority=9)
     world.lose_node("n1")
+
     runnable = world.submit("noop")
     assert placements(world.plan()) == [(runnable, "n2", 0)]
     assert world.queue() == [blocked, runnable]
@@ -103,7 +105,7 @@ def test_task_runs_only_on_nodes_with_its_kind() -> None:
     assert len(placed) == 6
     for task_id, node, _ in placed:
         assert node in (("n1", "n2") if task_id in sleeps else ("n2", "n3"))
-    assert sorted(sleeps + noops)[0] in [task_id for task_id, _, _ in placed]
+    assert min(sleeps + noops) in [task_id for task_id, _, _ in placed]
 
 
 def test_commands_in_flight_are_not_proposed_again() -> None:
@@ -116,9 +118,10 @@ def test_commands_in_flight_are_not_proposed_again() -> None:
     in_flight.add(first)
     second = world.plan(in_flight)
     in_flight.add(second)
+
     assert world.plan(in_flight) == ()
     assert len({task_id for task_id, _, _ in placements(first + second)}) == 4
-    assert len({place[1:] for place in placements(first + second)}) == 4
+    assert len({(node, slot) for _, node, slot in placements(first + second)}) == 4
 
     world.apply(*first, *second)
     in_flight.remove(first + second)
@@ -159,7 +162,7 @@ def test_expired_lease_proposes_node_lost_once() -> None:
     observations = Observations(expired={("n1", 1): frozenset()})
 
     first = plan(view, observations, world.now_ms)
-    assert first == (NodeLost("n1", 1), Occupy(1, "n2", 1, 0))
+    assert first == (NodeLost("n1", incarnation=1), Occupy(task_id=1, node="n2", incarnation=1, slot=0))
     in_flight.add(first)
     assert plan(view, observations, world.now_ms) == ()
 
@@ -172,35 +175,36 @@ def test_expired_lease_proposes_node_lost_once() -> None:
 def test_leased_attempts_survive_until_lease_expires() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     first, second = world.submit(), world.submit()
-    world.occupy(first, "n1", 0)
-    world.occupy(second, "n1", 1)
+    world.occupy(first, "n1", slot=0)
+    world.occupy(second, "n1", slot=1)
     first_token, second_token = world.attempt(first).token, world.attempt(second).token
 
     def plan_losses(*leased: FencingToken) -> tuple[Command, ...]:
         observations = Observations(expired={("n1", 1): frozenset(leased)}, disconnected=frozenset({"n1"}))
         return plan(PlanningView(world.state, InFlight()), observations, world.now_ms)
 
-    assert plan_losses(first_token, second_token) == (NodeLost("n1", 1, (first_token, second_token)),)
+    assert plan_losses(first_token, second_token) == (
+        NodeLost("n1", incarnation=1, kept=(first_token, second_token)),
+    )
     world.apply(*plan_losses(first_token, second_token))
-    assert plan_losses(first_token, second_token) == (), "nothing has changed"
-    assert plan_losses(second_token) == (NodeLost("n1", 1, (second_token,)),)
+    assert plan_losses(first_token, second_token) == ()
+    assert plan_losses(second_token) == (NodeLost("n1", incarnation=1, kept=(second_token,)),)
     world.apply(*plan_losses(second_token))
-    assert plan_losses() == (NodeLost("n1", 1),)
+    assert plan_losses() == (NodeLost("n1", incarnation=1),)
 
 
 def test_expired_lease_of_old_incarnation_is_ignored() -> None:
     world = SchedulerWorld()
-    world.register("n1", 3)
+    world.register("n1", incarnation=3)
     observations = Observations(expired={("n1", 2): frozenset(), ("n9", 1): frozenset()})
     assert plan(PlanningView(world.state, InFlight()), observations, world.now_ms) == ()
 
 
 def test_tasks_of_expired_client_are_cancelled_once() -> None:
     world = SchedulerWorld(["n1"])
-    running, waiting, unrelated = (
-        world.accept(submission(request, TaskSpec("noop", client=client))).first_task_id
-        for request, client in (("r1", "a"), ("r2", "a"), ("r3", "b"))
-    )
+    running = world.accept(submission("r1", TaskSpec("noop", client="a"))).first_task_id
+    waiting = world.accept(submission("r2", TaskSpec("noop", client="a"))).first_task_id
+    unrelated = world.accept(submission("r3", TaskSpec("noop", client="b"))).first_task_id
     world.occupy(running)
 
     in_flight = InFlight()
@@ -208,12 +212,14 @@ def test_tasks_of_expired_client_are_cancelled_once() -> None:
     observations = Observations(expired_clients=("a",))
     commands = plan(view, observations, world.now_ms)
     assert [command.task_id for command in commands if isinstance(command, Cancel)] == [running, waiting]
+
     in_flight.add(commands)
     assert plan(view, observations, world.now_ms) == ()
 
     world.apply(*commands)
     in_flight.remove(commands)
-    assert plan(view, observations, world.now_ms) == (), "the running task is already stopping"
+    # The running task is already stopping.
+    assert plan(view, observations, world.now_ms) == ()
     assert world.task(waiting).state is TaskState.CANCELLED
     assert world.task(unrelated).state is TaskState.PENDING
 
@@ -241,7 +247,7 @@ def test_leader_enforces_run_timeout_after_grace_period() -> None:
     world.advance(1)
     in_flight = InFlight()
     commands = world.plan(in_flight)
-    assert commands == (MarkStopping(task_id, 1, token, StopReason.TIMED_OUT),)
+    assert commands == (MarkStopping(task_id, attempt=1, token=token, reason=StopReason.TIMED_OUT),)
 
     in_flight.add(commands)
     assert world.plan(in_flight) == ()
@@ -252,22 +258,21 @@ def test_leader_enforces_run_timeout_after_grace_period() -> None:
 
 def test_plan_respects_max_commands() -> None:
     world = SchedulerWorld(["n1"], slots=9)
-    world.submit_array(9)
+    world.submit_array(count=9)
     assert len(world.plan(max_commands=4)) == 4
 
 
+KINDS = st.sampled_from("abc")
+NODES = st.tuples(st.integers(0, 4), st.sets(KINDS), st.sampled_from(("", "x", "y")))  # slots, kinds, zone
+TASKS = st.tuples(KINDS, st.integers(-2, 2), st.sampled_from(("", "", "x", "z")))  # kind, priority, zone
+
+
 @given(
-    st.lists(
-        st.tuples(st.integers(0, 4), st.sets(st.sampled_from("abc")), st.sampled_from(("", "x", "y"))),
-        max_size=8,
-    ),
-    st.lists(
-        st.tuples(st.sampled_from("abc"), st.integers(-2, 2), st.sampled_from(("", "", "x", "z"))),
-        max_size=40,
-    ),
-    st.integers(0, 40),
-    st.integers(0, 30),
-    st.sampled_from(Placement),
+    nodes=st.lists(NODES, max_size=8),
+    tasks=st.lists(TASKS, max_size=40),
+    initial_placements=st.integers(0, 40),
+    limit=st.integers(0, 30),
+    placement=st.sampled_from(Placement),
 )
 def test_plans_are_valid_ordered_and_work_conserving(
     nodes: list[tuple[int, set[str], str]],
@@ -289,6 +294,7 @@ def test_plans_are_valid_ordered_and_work_conserving(
     proposed = world.plan(max_commands=3)
     commands = world.plan(in_flight, max_commands=limit)
     queue = world.queue()
+
     replies = world.apply(*proposed, *commands).replies
     assert not any(isinstance(reply, Rejection) for reply in replies)
 
@@ -320,34 +326,39 @@ def make_large_world(pending: int, nodes: int) -> SchedulerWorld:
     world = SchedulerWorld()
     commands: list[Command] = [registration(f"n{number + 10}") for number in range(nodes)]
     commands += [
-        submission(f"bulk-{part}", TaskSpec("noop"), ArrayRange(0, 9_999))
+        submission(f"bulk-{part}", TaskSpec("noop"), ArrayRange(first_index=0, last_index=9_999))
         for part in range(pending // 10_000)
     ]
     remainder = pending % 10_000
     if remainder:
-        commands.append(submission("bulk", TaskSpec("noop"), ArrayRange(0, remainder - 1)))
+        commands.append(
+            submission("bulk", TaskSpec("noop"), ArrayRange(first_index=0, last_index=remainder - 1))
+        )
     apply_unchecked(world, *commands)
     assert queries.count_tasks(world.state).pending == pending
     return world
 
 
 def test_placement_cost_is_independent_of_cluster_and_queue_size() -> None:
-    costs: dict[int, dict[tuple[int, int], int]] = {1: {}, 5: {}}
+    one_task_costs = []
+    five_task_costs = []
     for pending, nodes in ((10, 5), (1_000, 5), (MANY_TASKS, 5), (10, 1_000), (MANY_TASKS, 1_000)):
         world = make_large_world(pending, nodes)
-        for limit, costs_by_size in costs.items():
-            costs_by_size[pending, nodes] = count_calls(partial(world.plan, max_commands=limit))
-    for costs_by_size in costs.values():
-        assert max(costs_by_size.values()) <= 2 * min(costs_by_size.values()), costs
+        one_task_costs.append(count_calls(partial(world.plan, max_commands=1)))
+        five_task_costs.append(count_calls(partial(world.plan, max_commands=5)))
+
+    assert max(one_task_costs) <= 2 * min(one_task_costs)
+    assert max(five_task_costs) <= 2 * min(five_task_costs)
 
 
 def test_unplaceable_tasks_do_not_slow_planning() -> None:
     costs = []
     for pending in (10, MANY_TASKS):
-        world = make_large_world(pending, 1)
-        apply_unchecked(world, NodeLost("n10", 1))
+        world = make_large_world(pending, nodes=1)
+        apply_unchecked(world, NodeLost("n10", incarnation=1))
         costs.append(count_calls(world.plan))
-    assert costs[1] <= costs[0] + 10  # the first task of a long queue must be decoded
+    short_queue_cost, long_queue_cost = costs
+    assert long_queue_cost <= short_queue_cost + 10  # the first task of a long queue must be decoded
 
 
 def test_task_avoids_node_that_failed_to_start_it() -> None:
@@ -360,10 +371,12 @@ def test_task_avoids_node_that_failed_to_start_it() -> None:
 
     busy = world.submit()
     world.occupy(busy, "n2")
-    assert placements(world.plan()) == [(task_id, "n2", 1)], "n2 is preferred although it is busier"
+    # n2 is preferred although it is busier.
+    assert placements(world.plan()) == [(task_id, "n2", 1)]
 
-    world.occupy(world.submit(), "n2", 1)
-    assert placements(world.plan()) == [(task_id, "n1", 0)], "no other node has a free slot"
+    world.occupy(world.submit(), "n2", slot=1)
+    # No other node has a free slot.
+    assert placements(world.plan()) == [(task_id, "n1", 0)]
 
 
 def test_format_upgrade_is_proposed_once() -> None:
@@ -375,7 +388,7 @@ def test_format_upgrade_is_proposed_once() -> None:
     expected = (UseFormat(BASE_FORMAT + 1),)
     assert plan(view, Observations(format=BASE_FORMAT + 1), world.now_ms) == expected
     in_flight.add(expected)
-    assert plan(view, Observations(format=BASE_FORMAT + 1), world.now_ms) == (), "it is proposed only once"
+    assert plan(view, Observations(format=BASE_FORMAT + 1), world.now_ms) == ()
 
     world.propose(*expected)
     in_flight.remove(expected)

@@ -14,7 +14,7 @@ from raftd.scheduler.planning.prefetch import (
 from raftd.scheduler.state.commands import Command, MarkStopping, Occupy, OccupyNew
 from raftd.scheduler.state.model import AttemptOutcome, Eligibility, StopReason, TaskSpec, TaskState
 from raftd.spec.arrays import ArrayRange
-from tests.raftd.scheduler.planning.leader import make_leader, place_in_batch
+from tests.raftd.scheduler.planning.leader import SHORT_RUN_MS, BatchPlacement, make_leader, place_in_batch
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
@@ -36,11 +36,12 @@ def test_no_prefetch_behind_unknown_run_time() -> None:
 
 def test_short_tasks_are_prefetched_up_to_prefetch_depth() -> None:
     world, leader = make_leader(prefetch_depth=3)
-    leader.train("noop", 1)
+    leader.train("noop", SHORT_RUN_MS)
     tasks = [world.submit() for _ in range(6)]
     leader.place()
     assert world.on_slot() == tasks[:4]
     assert world.queue() == tasks[4:]
+
     leader.vacate(tasks[0])
     leader.place()
     assert world.on_slot() == tasks[1:5]
@@ -58,14 +59,14 @@ def test_expected_wait_limits_prefetching() -> None:
 def test_no_prefetch_of_or_behind_long_tasks() -> None:
     world, leader = make_leader()
     leader.train("sleep", 500)
-    leader.train("noop", 1)
+    leader.train("noop", SHORT_RUN_MS)
 
     first = world.submit("sleep")
     world.submit("noop")
     leader.place()
     assert world.on_slot() == [first]
 
-    leader.vacate(first, 500)
+    leader.vacate(first, run_ms=500)
     leader.place()
     world.submit("sleep")
     leader.place()
@@ -75,16 +76,28 @@ def test_no_prefetch_of_or_behind_long_tasks() -> None:
 def test_run_time_estimate_rises_fast_and_falls_slowly() -> None:
     estimator = RunTimeEstimator()
     world = SchedulerWorld(["n1"])
-    is_short = []
-    for run_ms in (1, 1, 1_600, 1, 1, *(1,) * 20):
+
+    def observe(*, run_ms: int) -> None:
         task_id = world.submit()
         world.occupy(task_id)
         world.advance(run_ms)
         world.vacate(task_id, started_at_ms=world.now_ms - run_ms)
         estimator.observe(world.task(task_id))
-        is_short.append(estimator.estimate_us("noop") is not None)
-    assert is_short[:5] == [True, True, False, False, False]
-    assert is_short[-1]
+
+    def is_short() -> bool:
+        return estimator.estimate_us("noop") is not None
+
+    for _ in range(2):
+        observe(run_ms=1)
+        assert is_short()
+
+    for run_ms in (1_600, 1, 1):
+        observe(run_ms=run_ms)
+        assert not is_short()
+
+    for _ in range(20):
+        observe(run_ms=1)
+    assert is_short()
 
 
 def test_incomplete_attempts_do_not_affect_estimate() -> None:
@@ -101,7 +114,7 @@ def test_incomplete_attempts_do_not_affect_estimate() -> None:
 
 def test_placement_prefers_free_slots_then_shortest_wait() -> None:
     world, leader = make_leader("n1", "n2", prefetch_depth=2)
-    leader.train("noop", 1)
+    leader.train("noop", SHORT_RUN_MS)
     tasks = [world.submit() for _ in range(5)]
     leader.place()
     assert world.on_slot("n1") == [tasks[0], tasks[2], tasks[4]]
@@ -111,7 +124,7 @@ def test_placement_prefers_free_slots_then_shortest_wait() -> None:
 @pytest.mark.parametrize("condition", ["cordoned", "disconnected", "lost", "stopping", "overdue"])
 def test_no_prefetch_on_unavailable_slot(condition: str) -> None:
     world, leader = make_leader()
-    leader.train("noop", 1)
+    leader.train("noop", SHORT_RUN_MS)
     head = world.submit()
     leader.place()
 
@@ -134,7 +147,7 @@ def test_no_prefetch_on_unavailable_slot(condition: str) -> None:
 
 def test_in_flight_prefetches_count_toward_depth() -> None:
     world, leader = make_leader(prefetch_depth=2)
-    leader.train("noop", 1)
+    leader.train("noop", SHORT_RUN_MS)
     leader.apply(submission("head", TaskSpec("noop")))
     leader.place()
     tasks = [world.submit() for _ in range(4)]
@@ -149,11 +162,12 @@ def test_in_flight_prefetches_count_toward_depth() -> None:
 
 def test_dropped_prefetch_is_proposed_again() -> None:
     world, leader = make_leader(prefetch_depth=2)
-    leader.train("noop", 1)
+    leader.train("noop", SHORT_RUN_MS)
     tasks = [world.submit() for _ in range(3)]
     first = leader.plan()
     leader.in_flight.remove(first)
     leader.prefetcher.mark_dirty("n1")
+
     assert leader.plan() == first
     assert [task_id for task_id, _, _ in prefetches(first)] == tasks[1:]
 
@@ -161,7 +175,7 @@ def test_dropped_prefetch_is_proposed_again() -> None:
 def test_prefetching_does_not_starve_task_that_needs_free_slot() -> None:
     """A slot with prefetched tasks never becomes free, so prefetching pauses while a task needs a free slot."""
     world, leader = make_leader(prefetch_depth=2)
-    leader.train("noop", 1)
+    leader.train("noop", SHORT_RUN_MS)
     first = world.submit("noop")
     world.occupy(first)
     leader.learn(world.effects)
@@ -179,12 +193,13 @@ def test_prefetching_does_not_starve_task_that_needs_free_slot() -> None:
 
 def test_previously_started_task_is_not_prefetched() -> None:
     world, leader = make_leader()
-    leader.train("noop", 1)
+    leader.train("noop", SHORT_RUN_MS)
     crashed, head = world.submit(retries=3), world.submit()
     world.run(crashed, AttemptOutcome.CRASHED)
     world.occupy(head)
     leader.learn(world.effects)
     leader.place()
+
     assert world.on_slot() == [head]
 
 
@@ -195,6 +210,7 @@ def test_prefetched_task_is_retracted_when_another_slot_is_idle() -> None:
     world.occupy(head, "n1")
     world.prefetch(second, "n1")
     world.prefetch(third, "n1")
+
     assert leader.retractions() == [third]
 
     leader.disconnected = frozenset({"n2"})
@@ -202,16 +218,18 @@ def test_prefetched_task_is_retracted_when_another_slot_is_idle() -> None:
 
     leader.disconnected = frozenset()
     world.submit()
-    assert leader.retractions() == [], "a queued task will take the idle slot"
+    # A queued task will take the idle slot.
+    assert leader.retractions() == []
 
 
 def test_task_behind_straggler_is_retracted_for_idle_slot() -> None:
     world, leader = make_leader("n1", "n2")
-    leader.train("noop", 1)
+    leader.train("noop", SHORT_RUN_MS)
     head, second = world.submit(), world.submit()
     world.occupy(head, "n1")
     world.prefetch(second, "n1")
     assert leader.retractions() == []
+
     world.advance(LATE_MS + 1)
     assert leader.retractions() == [second]
 
@@ -219,7 +237,7 @@ def test_task_behind_straggler_is_retracted_for_idle_slot() -> None:
 @pytest.mark.parametrize("condition", ["stopping", "overdue"])
 def test_task_behind_stalled_attempt_is_retracted_once(condition: str) -> None:
     world, leader = make_leader()
-    leader.train("noop", 1)
+    leader.train("noop", SHORT_RUN_MS)
     head, second = world.submit(), world.submit()
     leader.place()
     assert leader.retractions() == []
@@ -241,7 +259,7 @@ def test_task_behind_stalled_attempt_is_retracted_once(condition: str) -> None:
 
 def test_cordon_retracts_prefetched_tasks() -> None:
     world, leader = make_leader()
-    leader.train("noop", 1)
+    leader.train("noop", SHORT_RUN_MS)
     world.submit()
     second = world.submit()
     leader.place()
@@ -256,7 +274,7 @@ def test_cordon_retracts_prefetched_tasks() -> None:
 
 def test_prefetch_respects_required_labels() -> None:
     world, leader = make_leader("n1", "n2")
-    leader.train("noop", 1)
+    leader.train("noop", SHORT_RUN_MS)
     world.set_labels("n2", ("gpu", "yes"))
     leader.learn(world.effects)
     heads = [world.submit() for _ in range(2)]
@@ -265,12 +283,13 @@ def test_prefetch_respects_required_labels() -> None:
     spec = TaskSpec("noop", require=(("gpu", "yes"),))
     gpu_tasks = [world.accept(submission(f"gpu {n}", spec)).first_task_id for n in range(2)]
     leader.place()
-    assert [world.on_slot("n1"), world.on_slot("n2")] == [heads[:1], [heads[1], *gpu_tasks]]
+    assert world.on_slot("n1") == [heads[0]]
+    assert world.on_slot("n2") == [heads[1], *gpu_tasks]
 
 
 def test_no_prefetch_on_held_back_node() -> None:
     world, leader = make_leader(slots=2)
-    leader.train("noop", 1)
+    leader.train("noop", SHORT_RUN_MS)
     first = [world.submit() for _ in range(2)]
     leader.place()
 
@@ -289,12 +308,12 @@ def test_no_prefetch_on_held_back_node() -> None:
 def test_new_tasks_are_placed_in_their_submission_entry() -> None:
     _, leader = make_leader("n1", "n2", slots=2)
     single = submission("a", TaskSpec("noop"))
-    array = submission("b", TaskSpec("render-tile"), ArrayRange(5, 9))
+    array = submission("b", TaskSpec("render-tile"), ArrayRange(first_index=5, last_index=9))
     assert place_in_batch(leader, single, array) == [
-        (0, 0, "n1", 0),
-        (1, 0, "n2", 0),
-        (1, 1, "n1", 1),
-        (1, 2, "n2", 1),
+        BatchPlacement(position=0, offset=0, node="n1", slot=0),
+        BatchPlacement(position=1, offset=0, node="n2", slot=0),
+        BatchPlacement(position=1, offset=1, node="n1", slot=1),
+        BatchPlacement(position=1, offset=2, node="n2", slot=1),
     ]
     # In-flight commands now claim all slots.
     assert place_in_batch(leader, submission("c", TaskSpec("noop"))) == []
@@ -304,7 +323,7 @@ def test_new_tasks_are_placed_in_priority_order() -> None:
     _, leader = make_leader()
     low = submission("a", TaskSpec("noop"))
     high = submission("b", TaskSpec("noop", priority=1))
-    assert place_in_batch(leader, low, high) == [(1, 0, "n1", 0)]
+    assert place_in_batch(leader, low, high) == [BatchPlacement(position=1, offset=0, node="n1", slot=0)]
 
 
 def test_new_tasks_are_not_placed_before_older_ones() -> None:
@@ -312,12 +331,17 @@ def test_new_tasks_are_not_placed_before_older_ones() -> None:
     older = world.submit()
     batch = (submission("a", TaskSpec("noop")), submission("b", TaskSpec("sleep", ("1",))))
     assert place_in_batch(leader, *batch) == []
-    leader.in_flight.add((Occupy(older, "n1", 1, 0),))
-    assert place_in_batch(leader, *batch) == [(0, 0, "n2", 0)]
+    leader.in_flight.add((Occupy(older, "n1", incarnation=1, slot=0),))
+    assert place_in_batch(leader, *batch) == [BatchPlacement(position=0, offset=0, node="n2", slot=0)]
 
 
 @pytest.mark.parametrize(
-    "spec", [TaskSpec("noop", delay_ms=5), TaskSpec("noop", slots=5), TaskSpec("unheard-of")]
+    "spec",
+    [
+        pytest.param(TaskSpec("noop", delay_ms=5), id="delayed"),
+        pytest.param(TaskSpec("noop", slots=5), id="too many slots"),
+        pytest.param(TaskSpec("unheard-of"), id="unknown kind"),
+    ],
 )
 def test_new_tasks_that_must_wait_are_not_placed(spec: TaskSpec) -> None:
     _, leader = make_leader("n1", slots=4)
@@ -326,7 +350,7 @@ def test_new_tasks_that_must_wait_are_not_placed(spec: TaskSpec) -> None:
 
 def test_removing_in_flight_occupy_new_releases_slot() -> None:
     _, leader = make_leader()
-    command = OccupyNew(0, 0, "n1", 1, 0)
+    command = OccupyNew(position=0, offset=0, node="n1", incarnation=1, slot=0)
     leader.in_flight.add((command,))
     assert leader.in_flight.slots == {"n1": {0}}
     leader.in_flight.remove((command,))
@@ -335,7 +359,7 @@ def test_removing_in_flight_occupy_new_releases_slot() -> None:
 
 def test_all_tasks_finish_with_full_prefetch_queues() -> None:
     world, leader = make_leader("n1", "n2", "n3", prefetch_depth=1)
-    leader.train("noop", 1)
+    leader.train("noop", SHORT_RUN_MS)
     tasks = [world.submit() for _ in range(12)]
     leader.place()
     while world.executing():

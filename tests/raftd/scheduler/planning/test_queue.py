@@ -38,13 +38,17 @@ def test_queue_is_ordered_by_priority_then_submission() -> None:
 def test_set_priority_reorders_queue() -> None:
     world = SchedulerWorld(["n1"])
     first, second, third = (world.submit() for _ in range(3))
-    assert world.propose(SetPriority(5, task_id=third)) == Affected(1, TaskState.PENDING)
-    assert world.propose(SetPriority(-5, task_id=first)) == Affected(1, TaskState.PENDING)
+    reply = world.propose(SetPriority(priority=5, task_id=third))
+    assert reply == Affected(count=1, state=TaskState.PENDING)
+
+    reply = world.propose(SetPriority(priority=-5, task_id=first))
+    assert reply == Affected(count=1, state=TaskState.PENDING)
     assert world.queue() == [third, second, first]
     assert world.task(third).changed_index < world.task(first).changed_index == world.state.applied_index
-    assert world.propose(SetPriority(5, task_id=third)) == Affected(1, TaskState.PENDING), (
-        "must be idempotent"
-    )
+
+    # Repeating the command is harmless.
+    reply = world.propose(SetPriority(priority=5, task_id=third))
+    assert reply == Affected(count=1, state=TaskState.PENDING)
 
 
 def test_delayed_and_waiting_tasks_keep_their_new_priority() -> None:
@@ -53,7 +57,7 @@ def test_delayed_and_waiting_tasks_keep_their_new_priority() -> None:
     waiting = world.submit_after(Dependency(first)).first_task_id
     delayed = submit_with_timeout(world, delay_ms=1_000)
     for task_id in (waiting, delayed):
-        world.propose(SetPriority(9, task_id=task_id))
+        world.propose(SetPriority(priority=9, task_id=task_id))
     later = world.submit(priority=8)
 
     world.run(first)
@@ -68,8 +72,10 @@ def test_new_priority_of_running_task_applies_after_requeue() -> None:
     world = SchedulerWorld(["n1"])
     running, other = world.submit(), world.submit(priority=1)
     world.occupy(running)
-    assert world.propose(SetPriority(2, task_id=running)) == Affected(1, TaskState.RUNNING)
+    reply = world.propose(SetPriority(priority=2, task_id=running))
+    assert reply == Affected(count=1, state=TaskState.RUNNING)
     assert world.executing() == {("n1", 0): running}
+
     world.vacate(running, AttemptOutcome.CRASHED)
     assert world.queue() == [running, other]
 
@@ -77,30 +83,32 @@ def test_new_priority_of_running_task_applies_after_requeue() -> None:
 def test_job_priority_applies_to_unfinished_tasks() -> None:
     world = SchedulerWorld(["n1"])
     single = world.submit()
-    job = world.submit_array(3)
+    job = world.submit_array(count=3)
     finished, running, pending = job.task_ids
     world.run(finished)
     world.occupy(running)
 
-    assert world.propose(SetPriority(1, job_id=job.job_id)) == Affected(2, None)
+    reply = world.propose(SetPriority(priority=1, job_id=job.job_id))
+    assert reply == Affected(count=2, state=None)
     assert [world.task(task_id).spec.priority for task_id in job.task_ids] == [0, 1, 1]
-    assert world.task(running).spec is world.task(pending).spec, "they share one spec, which saves memory"
+    # They share one spec, which saves memory.
+    assert world.task(running).spec is world.task(pending).spec
     assert world.queue() == [pending, single]
 
 
 def test_set_priority_rejects_invalid_requests() -> None:
     world = SchedulerWorld(["n1"])
     finished = world.submit()
-    job = world.submit_array(1)
+    job = world.submit_array(count=1)
     world.run(finished)
     world.cancel_job(1)
     for command, code in (
-        (SetPriority(1, task_id=finished), "rejected"),
-        (SetPriority(1, job_id=job.job_id), "rejected"),
-        (SetPriority(1, task_id=99), "task_not_found"),
-        (SetPriority(1, job_id=99), "job_not_found"),
-        (SetPriority(1), "invalid_request"),
-        (SetPriority(1, finished, job.job_id), "invalid_request"),
+        (SetPriority(priority=1, task_id=finished), "rejected"),
+        (SetPriority(priority=1, job_id=job.job_id), "rejected"),
+        (SetPriority(priority=1, task_id=99), "task_not_found"),
+        (SetPriority(priority=1, job_id=99), "job_not_found"),
+        (SetPriority(priority=1), "invalid_request"),
+        (SetPriority(priority=1, task_id=finished, job_id=job.job_id), "invalid_request"),
         (SetPriority(2**31, task_id=finished), "invalid_request"),
     ):
         assert world.expect_rejection(command) == code
@@ -114,6 +122,7 @@ def test_one_priority_step_equals_ageing_ms_of_waiting() -> None:
     world.advance(1)
     tie = world.submit(priority=1)
     world.advance(1)
+
     youngest = world.submit(priority=1)
     assert world.queue() == [younger, old, tie, youngest]
 
@@ -166,6 +175,7 @@ def test_extreme_priorities_and_times_are_sorted_correctly() -> None:
     low, middle, high = (world.submit(priority=priority) for priority in (-max_priority, 0, max_priority))
     world.now_ms = MAX_TIME_MS
     world.apply()
+
     late = world.submit(priority=max_priority)
     assert world.queue() == [high, late, middle, low]
 
@@ -173,11 +183,12 @@ def test_extreme_priorities_and_times_are_sorted_correctly() -> None:
 def test_delay_starts_at_submission() -> None:
     world = SchedulerWorld(["n1"])
     spec = TaskSpec("noop", delay_ms=1_000)
-    job = world.accept(submission("job", spec, ArrayRange(0, 1)))
+    job = world.accept(submission("job", spec, ArrayRange(first_index=0, last_index=1)))
     assert [world.task(task_id).not_before_ms for task_id in job.task_ids] == [world.now_ms + 1_000] * 2
     assert world.plan() == ()
     assert next_wakeup_ms(world.state, world.now_ms) == world.now_ms + 1_000
-    reply = world.propose(Occupy(job.first_task_id, "n1", 1, 0))
+
+    reply = world.propose(Occupy(job.first_task_id, "n1", incarnation=1, slot=0))
     assert isinstance(reply, Rejection)
 
     world.advance(1_000)
@@ -198,9 +209,13 @@ def test_task_fails_after_queue_timeout() -> None:
 
     world.advance(1)
     assert world.plan() == (Expire(task_id),)
-    assert world.propose(Expire(task_id)) == Expired(task_id)
+
+    reply = world.propose(Expire(task_id))
+    assert reply == Expired(task_id)
+
     task = world.task(task_id)
-    assert (task.state, task.finished_at_ms) == (TaskState.FAILED, world.now_ms)
+    assert task.state is TaskState.FAILED
+    assert task.finished_at_ms == world.now_ms
     assert task.reason == Reason.of(ReasonCode.QUEUE_TIMEOUT, timeout_ms=1_000)
     assert [change.change for change in world.last_effects(TaskChanged)] == [TaskChange.FAILED]
     assert world.plan() == ()
@@ -212,8 +227,10 @@ def test_queue_timeout_starts_after_delay() -> None:
     task_id = submit_with_timeout(world, delay_ms=500)
     world.advance(1_499)
     assert world.expect_rejection(Expire(task_id)) == "rejected"
+
     world.advance(1)
-    assert world.propose(Expire(task_id)) == Expired(task_id)
+    reply = world.propose(Expire(task_id))
+    assert reply == Expired(task_id)
 
 
 def test_task_is_either_placed_or_expired() -> None:
@@ -223,7 +240,7 @@ def test_task_is_either_placed_or_expired() -> None:
     assert world.plan() == (Expire(late),)
 
     placing = InFlight()
-    placing.add([Occupy(late, "n1", 1, 0)])
+    placing.add([Occupy(late, "n1", incarnation=1, slot=0)])
     assert world.plan(placing) == ()
 
     expiring = InFlight()
@@ -239,6 +256,7 @@ def test_queue_timeout_does_not_apply_after_first_start() -> None:
     world.run(task_id, AttemptOutcome.FAILED)
     world.advance(100_000)
     world.apply()
+
     assert world.queue() == [task_id]
     assert world.expect_rejection(Expire(task_id)) == "rejected"
     assert Expire(task_id) not in world.plan()
@@ -268,13 +286,15 @@ def test_retracted_prefetch_does_not_count_as_start() -> None:
     world.advance(900)
     world.prefetch(task_id)
     world.advance(100)
+
     assert world.expect_rejection(Expire(task_id)) == "rejected"
 
     attempt = world.attempt(task_id)
     world.propose(MarkStopping(task_id, attempt.number, attempt.token, StopReason.RETRACTED))
     world.propose(Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.RETRACTED))
     assert world.task(task_id).state is TaskState.PENDING
-    assert world.propose(Expire(task_id)) == Expired(task_id)
+    reply = world.propose(Expire(task_id))
+    assert reply == Expired(task_id)
 
 
 def test_prefetch_on_lost_node_does_not_count_as_start() -> None:
@@ -284,19 +304,23 @@ def test_prefetch_on_lost_node_does_not_count_as_start() -> None:
     world.occupy(head)
     world.prefetch(task_id)
     world.advance(1_000)
-    world.propose(NodeLost("n1", 1))
-    assert world.propose(Expire(task_id)) == Expired(task_id)
+    world.propose(NodeLost("n1", incarnation=1))
+
+    reply = world.propose(Expire(task_id))
+    assert reply == Expired(task_id)
 
 
 def test_expired_task_counts_as_job_failure() -> None:
     world = SchedulerWorld(["n1"])
     spec = TaskSpec("noop", queue_timeout_ms=1_000)
-    job = world.accept(submission("job", spec, ArrayRange(0, 2, max_failures=1)))
+    job = world.accept(submission("job", spec, ArrayRange(first_index=0, last_index=2, max_failures=1)))
     world.advance(1_000)
     world.propose(Expire(job.first_task_id))
+
     states = [world.task(task_id).state for task_id in job.task_ids]
     assert states == [TaskState.FAILED, TaskState.CANCELLED, TaskState.CANCELLED]
-    assert (world.state.jobs[1].failed, world.state.jobs[1].cancelled) == (1, 2)
+    assert world.state.jobs[1].failed == 1
+    assert world.state.jobs[1].cancelled == 2
 
 
 @pytest.mark.parametrize(
@@ -312,15 +336,19 @@ def test_only_pending_tasks_with_queue_timeout_expire(task_id: int, code: str) -
     world.occupy(2)
     world.cancel(3)
     world.advance(10_000)
+
     assert world.expect_rejection(Expire(task_id)) == code
 
 
 def test_prefetched_tasks_count_as_pending() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=3))
-    job = world.submit_array(3)
+    job = world.submit_array(count=3)
     world.occupy(job.task_ids[0])
     world.prefetch(job.task_ids[1])
+
     record = world.state.jobs[1]
-    assert (record.pending, record.running) == (2, 1)
+    assert record.pending == 2
+    assert record.running == 1
+
     world.submit()
     assert world.expect_rejection(submission("more", TaskSpec("noop"))) == "queue_full"

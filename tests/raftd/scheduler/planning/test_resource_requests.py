@@ -13,7 +13,7 @@ from raftd.spec.arrays import ArrayRange
 from raftd.spec.resources import Resources, new_resources
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.planning.costs import apply_unchecked
-from tests.raftd.scheduler.planning.leader import Leader, place_in_batch
+from tests.raftd.scheduler.planning.leader import SHORT_RUN_MS, Leader, place_in_batch
 from tests.raftd.scheduler.planning.resources import LABELS, make_cluster, resources, running
 from tests.raftd.scheduler.reads.explanations import explain_task, reasons
 from tests.raftd.scheduler.world import (
@@ -45,26 +45,42 @@ def test_gpu_allocation_is_best_fit() -> None:
     assert world.attempt(second_half).gpus == ("0",)
 
 
-@pytest.mark.parametrize("requested", [resources(mem=5), resources(gpus=2), resources(db=1)])
+@pytest.mark.parametrize(
+    "requested",
+    [
+        pytest.param(resources(mem=5), id="memory"),
+        pytest.param(resources(gpus=2), id="GPUs"),
+        pytest.param(resources(db=1), id="named limit"),
+    ],
+)
 def test_resources_are_never_allocated_twice(requested: Resources) -> None:
     world = make_cluster()
     in_flight = InFlight()
     first, second = world.submit(resources=requested), world.submit(resources=requested)
     commands = world.plan()
     in_flight.add(commands)
+
     assert len(commands) == 1
     assert world.plan(in_flight) == ()
 
     # The second Occupy is stale: the first task already holds the resources.
-    world.apply(*commands, Occupy(second, "n1", 1, 1))
+    world.apply(*commands, Occupy(second, "n1", incarnation=1, slot=1))
     assert running(world) == [first]
-    assert world.expect_rejection(Occupy(second, "n1", 1, 0, prefetch=True)) == "rejected"
+    assert world.expect_rejection(Occupy(second, "n1", incarnation=1, slot=0, prefetch=True)) == "rejected"
 
     world.vacate(first)
-    assert len(world.plan(in_flight)) == 1, "an applied command does not count again"
+    # An applied command does not count again.
+    assert len(world.plan(in_flight)) == 1
 
 
-@pytest.mark.parametrize("requested", [resources(mem=9), resources(gpus=3), resources(mem=9, db=1)])
+@pytest.mark.parametrize(
+    "requested",
+    [
+        pytest.param(resources(mem=9), id="memory"),
+        pytest.param(resources(gpus=3), id="GPUs"),
+        pytest.param(resources(mem=9, db=1), id="memory with named limit"),
+    ],
+)
 def test_oversized_task_does_not_block_others(requested: Resources) -> None:
     world = make_cluster(slots=2)
     huge, *others = submit_and_place(world, requested, resources(mem=8, gpus=2, db=1), None)
@@ -89,19 +105,26 @@ def test_lowering_capacity_affects_only_new_tasks() -> None:
 @pytest.mark.parametrize(
     ("slots", "large", "small"),
     [
-        (4, None, [None]),
-        (1, resources(mem=8), [resources(mem=2)]),
-        (1, resources(gpus=2), [resources(gpus=0.5)]),
-        (1, resources(gpus=1), [None]),
-        (3, resources(mem=6, gpus=2), [None, resources(mem=3), resources(gpus=1)]),
-        (1, resources(a=1, b=1), [resources(a=1), resources(b=1)]),
-        (1, resources(mem=8, db=3), [resources(mem=2), resources(db=3)]),
+        pytest.param(4, None, [None], id="all slots"),
+        pytest.param(1, resources(mem=8), [resources(mem=2)], id="all memory"),
+        pytest.param(1, resources(gpus=2), [resources(gpus=0.5)], id="all GPUs"),
+        pytest.param(1, resources(gpus=1), [None], id="GPU behind plain tasks"),
+        pytest.param(
+            3,
+            resources(mem=6, gpus=2),
+            [None, resources(mem=3), resources(gpus=1)],
+            id="slots, memory and GPUs",
+        ),
+        pytest.param(1, resources(a=1, b=1), [resources(a=1), resources(b=1)], id="two named limits"),
+        pytest.param(
+            1, resources(mem=8, db=3), [resources(mem=2), resources(db=3)], id="memory and named limit"
+        ),
     ],
 )
 def test_small_tasks_do_not_starve_large_task(
     slots: int, large: Resources | None, small: list[Resources | None], other_owner: str
 ) -> None:
-    world = make_cluster(2)
+    world = make_cluster(nodes=2)
     for requested in small * (8 // len(small)):
         world.submit(resources=requested, owner=other_owner)
     world.place()
@@ -138,9 +161,9 @@ def test_task_blocked_by_named_limit_holds_no_capacity() -> None:
 
 
 def test_prefetching_does_not_starve_gpu_task() -> None:
-    world = make_cluster(2, slots=2, settings=Settings(prefetch_depth=2))
+    world = make_cluster(nodes=2, slots=2, settings=Settings(prefetch_depth=2))
     leader = Leader(world)
-    leader.train("noop", 1)
+    leader.train("noop", SHORT_RUN_MS)
     world.occupy(world.submit("sleep", resources=resources(gpus=2)))
     world.set_labels("n1", ("gpus", "0,1,2"))
     world.submit("sleep", resources=resources(gpus=3))  # GPUs are held only for this task
@@ -161,10 +184,10 @@ def test_prefetching_does_not_starve_gpu_task() -> None:
 @pytest.mark.parametrize(
     ("parent", "large", "child"),
     [
-        (resources(mem=4), resources(mem=6), resources(mem=4)),
-        (resources(gpus=1), resources(gpus=2), resources(gpus=1)),
-        (resources(a=1), resources(a=1, b=1), resources(b=1)),
-        (resources(mem=4), resources(mem=6, b=1), resources(b=1)),
+        pytest.param(resources(mem=4), resources(mem=6), resources(mem=4), id="memory"),
+        pytest.param(resources(gpus=1), resources(gpus=2), resources(gpus=1), id="GPUs"),
+        pytest.param(resources(a=1), resources(a=1, b=1), resources(b=1), id="named limits"),
+        pytest.param(resources(mem=4), resources(mem=6, b=1), resources(b=1), id="memory and named limit"),
     ],
 )
 def test_no_capacity_is_held_for_task_blocked_by_waiting_parent(
@@ -198,13 +221,15 @@ def test_explanation_names_missing_resources_and_their_users() -> None:
 
 
 def test_task_on_unreachable_node_holds_limit_until_lease_expires() -> None:
-    world = make_cluster(2)
+    world = make_cluster(nodes=2)
     first, second = submit_and_place(world, resources(db=1), resources(db=1))
-    world.propose(NodeLost("n1", 1, (world.attempt(first).token,)))
+    world.propose(NodeLost("n1", incarnation=1, kept=(world.attempt(first).token,)))
     assert world.plan() == ()
+
     world.lose_node("n1")
     world.place()
-    assert (running(world), world.task(second).state) == ([first], TaskState.PENDING)
+    assert running(world) == [first]
+    assert world.task(second).state is TaskState.PENDING
 
 
 def test_conflicting_limit_value_is_rejected_while_in_use() -> None:
@@ -213,10 +238,15 @@ def test_conflicting_limit_value_is_rejected_while_in_use() -> None:
     limit_2 = TaskSpec("noop", resources=resources(db=2))
     assert world.expect_rejection(graph("g", GraphTask(limit_1), GraphTask(limit_2))) == "invalid_request"
 
-    for name, array in (("small", ArrayRange(0, 1)), ("large", ArrayRange(0, 4))):
-        world.cancel_job(world.accept(submission(name, limit_1, array)).job_id or 0)
-    world.accept(submission("other", limit_2, ArrayRange(0, 2)))
+    for name, array in (
+        ("small", ArrayRange(first_index=0, last_index=1)),
+        ("large", ArrayRange(first_index=0, last_index=4)),
+    ):
+        job = world.accept(submission(name, limit_1, array))
+        world.cancel_job(job.job_id or 0)
+    world.accept(submission("other", limit_2, ArrayRange(first_index=0, last_index=2)))
 
+    # While tasks with db=2 remain, db=1 can be neither submitted nor retried.
     while world.queue():
         for command in (
             submission("r", limit_1),
@@ -225,12 +255,17 @@ def test_conflicting_limit_value_is_rejected_while_in_use() -> None:
             assert world.expect_rejection(command) == "invalid_request"
         assert [world.retry_job(job_id).skipped_count for job_id in (1, 2)] == [2, 5]
         world.run(world.queue()[0])
-    assert world.retry_job(2).requeued_count == 5
+    retry = world.retry_job(2)
+    assert retry.requeued_count == 5
 
 
 def test_named_limit_lasts_until_array_finishes() -> None:
     world = make_cluster()
-    world.accept(submission("array", TaskSpec("noop", resources=resources(db=1)), ArrayRange(0, 4)))
+    world.accept(
+        submission(
+            "array", TaskSpec("noop", resources=resources(db=1)), ArrayRange(first_index=0, last_index=4)
+        )
+    )
     other = submission("other", TaskSpec("noop", resources=resources(db=2)))
     while world.queue():
         assert world.expect_rejection(other) == "invalid_request"
@@ -239,7 +274,8 @@ def test_named_limit_lasts_until_array_finishes() -> None:
 
 
 def limited(owner: str, *names: str) -> TaskSpec:
-    return TaskSpec("noop", owner=owner, resources=resources(0, 0, **dict.fromkeys(names, 1)))
+    """Return a spec that uses each of these named limits, with the value 1."""
+    return TaskSpec("noop", owner=owner, resources=resources(**dict.fromkeys(names, 1)))
 
 
 def test_owner_may_use_only_quarter_of_limit_names(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -247,8 +283,9 @@ def test_owner_may_use_only_quarter_of_limit_names(monkeypatch: pytest.MonkeyPat
     world = make_cluster()
     assert world.expect_rejection(graph("g", *[GraphTask(limited("sam", name)) for name in "abc"]))
 
-    world.cancel(world.accept(submission("old", limited("sam", "c"))).first_task_id)
-    world.accept(submission("own", limited("sam", "a", "b"), ArrayRange(0, 2)))
+    old = world.accept(submission("old", limited("sam", "c"))).first_task_id
+    world.cancel(old)
+    world.accept(submission("own", limited("sam", "a", "b"), ArrayRange(first_index=0, last_index=2)))
     world.accept(submission("anna", limited("anna", "c", "d")))
 
     for command in (
@@ -256,11 +293,15 @@ def test_owner_may_use_only_quarter_of_limit_names(monkeypatch: pytest.MonkeyPat
         submission("r", limited("sam", "d")),  # joining anna's limit counts toward sam's quota too
     ):
         assert world.expect_rejection(command) == "invalid_request"
-    assert world.retry(1).skipped_count == 1
+    retry = world.retry(old)
+    assert retry.skipped_count == 1
 
-    world.cancel(world.accept(submission("known", limited("sam", "a"))).first_task_id)
+    # A name that sam already uses is accepted. Cancelling his tasks frees the quota.
+    known = world.accept(submission("known", limited("sam", "a"))).first_task_id
+    world.cancel(known)
     world.cancel_job(1)
-    assert world.retry(1).requeued_count == 1
+    retry = world.retry(old)
+    assert retry.requeued_count == 1
 
 
 def test_limit_rejection_names_task_and_owner(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -288,11 +329,17 @@ def test_plan_does_not_scan_all_nodes_per_task_class() -> None:
         specs = [TaskSpec("noop", resources=Resources(9_000 + 99 * n), owner=str(n)) for n in range(300)]
         apply_unchecked(world, *[submission(spec.owner, spec) for spec in specs])
         costs.append(count_calls(world.plan))
-    assert costs[1] < 1.5 * costs[0]
+    one_node_cost, many_nodes_cost = costs
+    assert many_nodes_cost < 1.5 * one_node_cost
 
 
 @pytest.mark.parametrize(
-    ("slots", "gpus", "slot", "expected_gpu"), [(1, 1, 1, "1"), (2, 1, 2, "1"), (1, 0.5, 1, "0")]
+    ("slots", "gpus", "slot", "expected_gpu"),
+    [
+        pytest.param(1, 1, 1, "1", id="second slot"),
+        pytest.param(2, 1, 2, "1", id="second pair of slots"),
+        pytest.param(1, 0.5, 1, "0", id="half GPU shared with first slot"),
+    ],
 )
 def test_slot_prefers_same_gpu_when_all_are_free(
     slots: int, gpus: float, slot: int, expected_gpu: str
@@ -305,12 +352,14 @@ def test_slot_prefers_same_gpu_when_all_are_free(
 
 def test_memory_request_is_stored_exactly_and_reserved_rounded() -> None:
     world = make_cluster()
-    task_ids = [world.submit(resources=new_resources(mem, 0, {})) for mem in ("2600M", "2700M", "2750M")]
-    assert world.task(task_ids[0]).spec.resources == Resources(2600)
+    task_ids = [
+        world.submit(resources=new_resources(mem, gpus=0, limits={})) for mem in ("2600M", "2700M", "2750M")
+    ]
+    assert world.task(task_ids[0]).spec.resources == Resources(memory_mib=2600)
     assert len(world.state.indexes.queue) == 1
 
     world.place()
     assert running(world) == task_ids[:2]
-    assert world.expect_rejection(Occupy(task_ids[2], "n1", 1, 2)) == "rejected"
+    assert world.expect_rejection(Occupy(task_ids[2], "n1", incarnation=1, slot=2)) == "rejected"
     [verdict] = explain_task(world, task_ids[2]).nodes
     assert "2750M requested" in verdict.reasons[0]

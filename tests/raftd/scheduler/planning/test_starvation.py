@@ -19,7 +19,7 @@ MAX_COMPLETIONS = 400
 
 def random_spec(rng: Random, owner: str) -> TaskSpec:
     limits = {name: limit for name, limit in (("a", 1), ("b", 2)) if rng.random() < 0.2}
-    requested = resources(rng.choice((0, 0, 0, 1, 3, 6)), rng.choice((0, 0, 0, 0.5, 1, 2)), **limits)
+    requested = resources(mem=rng.choice((0, 0, 0, 1, 3, 6)), gpus=rng.choice((0, 0, 0, 0.5, 1, 2)), **limits)
     slots = rng.choice((1, 1, 1, 2, 4))
     return TaskSpec(
         "sleep", owner=owner, slots=slots, resources=None if requested == resources() else requested
@@ -64,7 +64,8 @@ def test_task_starves_only_behind_endless_tasks_of_its_owner(seed: int) -> None:
     world = make_cluster(rng.randint(1, 3), slots=8)
     spec = random_spec(rng, "anna")
     # The owner's endless tasks may legitimately block a task of the same size, so use another size.
-    sizes = rng.choice(([], [3] if spec.slots == 1 else [1, 1, 1]))
+    other_sizes = [3] if spec.slots == 1 else [1, 1, 1]
+    sizes = rng.choice(([], other_sizes))
     endless = {submit(world, TaskSpec("sleep", owner="anna", slots=slots)) for slots in sizes}
     world.place()
 
@@ -74,7 +75,7 @@ def test_task_starves_only_behind_endless_tasks_of_its_owner(seed: int) -> None:
         submit(world, other_spec)
     for _ in range(8):
         start_tasks(world)
-        finish_oldest(world, {*running(world)} - endless)
+        finish_oldest(world, set(running(world)) - endless)
 
     task_id = submit(world, spec)
     for completions in range(MAX_COMPLETIONS):
@@ -88,4 +89,4 @@ def test_task_starves_only_behind_endless_tasks_of_its_owner(seed: int) -> None:
                 "later tasks overtook the waiting task"
             )
             assert not has_spare_slots(world)
-        finish_oldest(world, {*running(world)} - endless)
+        finish_oldest(world, set(running(world)) - endless)

@@ -11,7 +11,7 @@ from raftd.scheduler.state.commands import Cancel, Command, SetPaused
 from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
 from raftd.spec.records import Backoff
 from raftd.spec.resources import MIB, Resources
-from tests.raftd.scheduler.planning.leader import Leader, make_leader
+from tests.raftd.scheduler.planning.leader import SHORT_RUN_MS, Leader, make_leader
 from tests.raftd.scheduler.planning.resources import running
 from tests.raftd.scheduler.world import SchedulerWorld, registration, submission
 from tests.support.reasons import OOM_KILL
@@ -36,16 +36,22 @@ def oom_kill(world: SchedulerWorld, *task_ids: int) -> None:
 
 @pytest.mark.parametrize("outcome", [AttemptOutcome.FAILED, AttemptOutcome.CRASHED])
 def test_victim_is_requeued_with_backoff_and_no_charge(outcome: AttemptOutcome) -> None:
-    world = make_busy_machine(1, 2, 2)
+    world = make_busy_machine(node_count=1, slots=2, task_count=2)
     world.vacate(1, outcome, reason=OOM_KILL)
+
     task = world.task(1)
-    assert (task.state, task.failures, task.crashes) == (TaskState.PENDING, 0, 0)
+    assert task.state is TaskState.PENDING
+    assert task.failures == 0
+    assert task.crashes == 0
     assert task.not_before_ms > world.now_ms
 
 
-@pytest.mark.parametrize(("node_count", "slots"), [(1, 4), (4, 1)])
+@pytest.mark.parametrize(
+    ("node_count", "slots"),
+    [pytest.param(1, 4, id="one node"), pytest.param(4, 1, id="four nodes on one machine")],
+)
 def test_burst_of_kills_halves_concurrency_until_victims_finish(node_count: int, slots: int) -> None:
-    world = make_busy_machine(node_count, slots, 8)
+    world = make_busy_machine(node_count, slots, task_count=8)
     oom_kill(world, 1, 2, 3)
 
     leader = Leader(world)
@@ -63,7 +69,7 @@ def test_burst_of_kills_halves_concurrency_until_victims_finish(node_count: int,
 
 
 def test_other_machines_are_not_throttled() -> None:
-    world = make_busy_machine(1, 2, 8)
+    world = make_busy_machine(node_count=1, slots=2, task_count=8)
     oom_kill(world, 1)
     world.register("n2", slots=4)
     world.place()
@@ -71,26 +77,27 @@ def test_other_machines_are_not_throttled() -> None:
 
 
 def test_victim_that_runs_elsewhere_lifts_limit() -> None:
-    world = make_busy_machine(1, 2, 4)
+    world = make_busy_machine(node_count=1, slots=2, task_count=4)
     oom_kill(world, 1)
     world.register("n2", slots=1)
     world.place()
     world.place()
     assert running(world) == [1, 2, 3]
-    world.prefetch(4, "n1", 0)
+
+    world.prefetch(4, "n1", slot=0)
     assert not Leader(world).retractions()
 
 
 def test_victim_in_long_retry_backoff_lifts_limit() -> None:
     world = SchedulerWorld(["n1"], slots=2)
-    spec = TaskSpec("noop", retries=1, backoff=Backoff(600_000, 600_000))
+    spec = TaskSpec("noop", retries=1, backoff=Backoff(first_ms=600_000, max_ms=600_000))
     victim = world.accept(submission("victim", spec)).first_task_id
     world.place()
     oom_kill(world, victim)
     world.place()
     world.vacate(victim, AttemptOutcome.FAILED)
 
-    world.submit_array(2)
+    world.submit_array(count=2)
     world.place()
     assert running(world) == [2, 3]
 
@@ -101,13 +108,14 @@ def test_victim_that_cannot_return_lifts_limit() -> None:
     world.place()
     oom_kill(world, victim)
     world.register("n1", slots=2, incarnation=2)
-    world.submit_array(2)
+    world.submit_array(count=2)
     world.place()
+
     assert running(world) == [2, 3]
 
 
 def test_large_node_reaches_limit_of_one_without_charging_crash() -> None:
-    world = make_busy_machine(1, 64, 64)
+    world = make_busy_machine(node_count=1, slots=64, task_count=64)
     for limit in (32, 16, 8, 4, 2, 1):
         oom_kill(world, *running(world))
         world.place()
@@ -115,7 +123,10 @@ def test_large_node_reaches_limit_of_one_without_charging_crash() -> None:
     assert not any(task.crashes for task in world.state.tasks.values())
 
 
-@pytest.mark.parametrize(("machine_count", "attempt_count"), [(1, 3), (5, 4)])
+@pytest.mark.parametrize(
+    ("machine_count", "attempt_count"),
+    [pytest.param(1, 3, id="one machine"), pytest.param(5, 4, id="several machines")],
+)
 def test_task_that_never_fits_fails(machine_count: int, attempt_count: int) -> None:
     world = SchedulerWorld([f"n{number + 1}" for number in range(machine_count)], slots=4)
     task_id = world.submit()
@@ -135,22 +146,28 @@ def test_kill_beyond_memory_request_is_ordinary_failure() -> None:
     task_id = world.submit(resources=Resources(memory_mib=64))
     world.place()
     world.vacate(
-        task_id, AttemptOutcome.FAILED, reason=OOM_KILL, stats=AttemptStats(usage=Usage(65 * MIB, 0))
+        task_id, AttemptOutcome.FAILED, reason=OOM_KILL, stats=AttemptStats(usage=Usage(65 * MIB, cpu_ms=0))
     )
     assert world.task(task_id).state is TaskState.FAILED
 
 
 def test_blocked_parent_does_not_count() -> None:
-    world = make_busy_machine(1, 2, 2)
+    world = make_busy_machine(node_count=1, slots=2, task_count=2)
     world.wait(1)
     oom_kill(world, 2)
     world.place()
     assert running(world) == [1, 2]
 
 
-@pytest.mark.parametrize(("job_size", "timeout_ms"), [(1, DRAIN_TIMEOUT_MS), (2, SIBLING_DRAIN_TIMEOUT_MS)])
+@pytest.mark.parametrize(
+    ("job_size", "timeout_ms"),
+    [
+        pytest.param(1, DRAIN_TIMEOUT_MS, id="unrelated task"),
+        pytest.param(2, SIBLING_DRAIN_TIMEOUT_MS, id="task of same job"),
+    ],
+)
 def test_long_running_task_does_not_starve_victim(job_size: int, timeout_ms: int) -> None:
-    world = make_busy_machine(1, 2, job_size)
+    world = make_busy_machine(node_count=1, slots=2, task_count=job_size)
     world.submit()
     world.place()
     world.vacate(1, AttemptOutcome.FAILED, reason=OOM_KILL)
@@ -162,9 +179,15 @@ def test_long_running_task_does_not_starve_victim(job_size: int, timeout_ms: int
     assert running(world) == [1, 2]
 
 
-@pytest.mark.parametrize("command", [Cancel(1), SetPaused(True, 1)])
+@pytest.mark.parametrize(
+    "command",
+    [
+        pytest.param(Cancel(task_id=1), id="cancel"),
+        pytest.param(SetPaused(paused=True, task_id=1), id="pause"),
+    ],
+)
 def test_cancelling_or_pausing_victim_lifts_limit(command: Command) -> None:
-    world = make_busy_machine(1, 2, 3)
+    world = make_busy_machine(node_count=1, slots=2, task_count=3)
     oom_kill(world, 1)
     world.propose(command)
     world.place()
@@ -173,11 +196,12 @@ def test_cancelling_or_pausing_victim_lifts_limit(command: Command) -> None:
 
 def test_throttled_machine_keeps_no_prefetched_tasks() -> None:
     world, leader = make_leader(slots=2)
-    leader.train("noop", 1)
+    leader.train("noop", SHORT_RUN_MS)
     victim, survivor, prefetched, _ = [world.submit() for _ in range(4)]
-    world.occupy(victim, "n1", 0)
-    world.occupy(survivor, "n1", 1)
-    world.prefetch(prefetched, "n1", 1)
+    world.occupy(victim, "n1", slot=0)
+    world.occupy(survivor, "n1", slot=1)
+    world.prefetch(prefetched, "n1", slot=1)
     world.vacate(victim, AttemptOutcome.CRASHED, reason=OOM_KILL)
+
     assert not leader.plan()
     assert leader.retractions() == [prefetched]

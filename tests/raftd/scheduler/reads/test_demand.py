@@ -11,13 +11,13 @@ from raftd.spec.arrays import ArrayRange
 from raftd.spec.resources import Resources
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
-OFFER = WorkerOffer(4, (("gpus", "0,1"), ("mem", "8G")), time_limit_ms=3_600_000)
+OFFER = WorkerOffer(slots=4, labels=(("gpus", "0,1"), ("mem", "8G")), time_limit_ms=3_600_000)
 
 
 def submit(
     world: SchedulerWorld, count: int, max_running: int = 0, kind: str = "noop", **fields: Any
 ) -> None:
-    array = ArrayRange(1, count, max_running=max_running)
+    array = ArrayRange(first_index=1, last_index=count, max_running=max_running)
     world.accept(submission(world.new_request_id(), TaskSpec(kind, **fields), array))
 
 
@@ -35,63 +35,73 @@ def world() -> SchedulerWorld:
 @pytest.mark.parametrize(
     ("fields", "expected"),
     [
-        ({}, 3),
-        ({"slots": 3}, 9),
-        ({"resources": Resources(memory_mib=3072)}, 5),
-        ({"resources": Resources(milli_gpus=600)}, 5),
-        ({"resources": Resources(limits=(("db", 5),))}, 2),
-        ({"max_running": 4}, 1),
-        ({"run_timeout_ms": 60_000}, 3),
+        pytest.param({}, 3, id="four tasks per worker"),
+        pytest.param({"slots": 3}, 9, id="slots for one task"),
+        pytest.param({"resources": Resources(memory_mib=3072)}, 5, id="memory for two tasks"),
+        pytest.param({"resources": Resources(milli_gpus=600)}, 5, id="GPUs for two tasks"),
+        pytest.param({"resources": Resources(limits=(("db", 5),))}, 2, id="named limit"),
+        pytest.param({"max_running": 4}, 1, id="max_running"),
+        pytest.param({"run_timeout_ms": 60_000}, 3, id="timeout within time limit"),
     ],
 )
 def test_demand_accounts_for_each_requirement(world: SchedulerWorld, fields: Any, expected: int) -> None:
-    submit(world, 9, **fields)
+    submit(world, count=9, **fields)
     assert estimate_workers(world) == expected
 
 
 @pytest.mark.parametrize(
     "fields",
     [
-        {"slots": 5},
-        {"require": (("zone", "a"),)},
-        {"resources": Resources(memory_mib=16_384)},
-        {"resources": Resources(milli_gpus=3_000)},
-        {"run_timeout_ms": 3_600_000},
-        {"kind": "sleep"},
+        pytest.param({"slots": 5}, id="slots"),
+        pytest.param({"require": (("zone", "a"),)}, id="label"),
+        pytest.param({"resources": Resources(memory_mib=16_384)}, id="memory"),
+        pytest.param({"resources": Resources(milli_gpus=3_000)}, id="GPUs"),
+        pytest.param({"run_timeout_ms": 3_600_000}, id="time limit"),
+        pytest.param({"kind": "sleep"}, id="kind"),
     ],
 )
 def test_unsuitable_tasks_are_reported_but_add_no_demand(world: SchedulerWorld, fields: Any) -> None:
-    submit(world, 9, **fields)
+    submit(world, count=9, **fields)
     demand = estimate_demand(
-        world.state, WorkerOffer(4, OFFER.labels, ("noop",), OFFER.time_limit_ms), world.now_ms
+        world.state,
+        WorkerOffer(slots=4, labels=OFFER.labels, kinds=("noop",), time_limit_ms=OFFER.time_limit_ms),
+        world.now_ms,
     )
     assert demand.workers == 0
-    assert [(row.task_id, row.count, bool(row.reasons)) for row in demand.classes] == [(1, 9, True)]
+
+    [row] = demand.classes
+    assert row.task_id == 1
+    assert row.count == 9
+    assert row.reasons
 
 
 def test_small_tasks_share_workers_with_large_ones(world: SchedulerWorld) -> None:
-    submit(world, 2)
-    submit(world, 2, slots=3)
+    submit(world, count=2)
+    submit(world, count=2, slots=3)
     assert estimate_workers(world) == 2
 
 
 def test_named_limit_caps_demand_across_task_classes(world: SchedulerWorld) -> None:
     for owner in ("anna", "bob"):
-        submit(world, 5, resources=Resources(limits=(("db", 3),)), owner=owner)
+        submit(world, count=5, resources=Resources(limits=(("db", 3),)), owner=owner)
     world.occupy(1)
-    assert estimate_workers(world, WorkerOffer(1)) == 2
+    assert estimate_workers(world, WorkerOffer(slots=1)) == 2  # the running task uses one of the three units
 
 
 def test_only_runnable_tasks_add_demand(world: SchedulerWorld) -> None:
-    submit(world, 1, delay_ms=1_000)
+    submit(world, count=1, delay_ms=1_000)
     world.submit_after(Dependency(1))
     assert estimate_workers(world) == 0
     world.advance(1_000)  # without a free slot, no entry follows that would move the task into the queue
-    assert estimate_workers(world, WorkerOffer(1)) == 1
+    assert estimate_workers(world, WorkerOffer(slots=1)) == 1
 
 
 def test_demand_estimate_is_bounded(world: SchedulerWorld) -> None:
-    submit(world, 100)
-    assert estimate_workers(world, WorkerOffer(1)) == MAX_WORKERS
+    submit(world, count=100)
+    assert estimate_workers(world, WorkerOffer(slots=1)) == MAX_WORKERS
+
+
+def test_oversized_offer_is_rejected(world: SchedulerWorld) -> None:
+    submit(world, count=100)
     with pytest.raises(InvalidRequest):
         estimate_workers(world, WorkerOffer(1 << 31))

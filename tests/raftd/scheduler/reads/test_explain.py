@@ -25,32 +25,41 @@ def test_explain_task_on_unreachable_node() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
-    world.propose(NodeLost("n1", 1, (world.attempt(task_id).token,)))
+    world.propose(NodeLost("n1", incarnation=1, kept=(world.attempt(task_id).token,)))
     explanation = explain(world.state, world.task(task_id), world.now_ms, lease_remaining_ms=8_001)
     assert explanation.code == "node_unreachable"
+
     (wait,) = explanation.waits
     assert "n1" in wait
-    assert "9 s" in wait
+    assert "9 s" in wait  # rounded up
     assert wait in explanation.summary
 
 
-def test_explain_running_and_finished_tasks() -> None:
+def test_explain_follows_task_from_running_to_succeeded() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     task_id = world.submit(slots=2)
     world.occupy(task_id, "n1", 0, 1)
     assert explain_task(world, task_id).summary == "t1 is running on n1, slots 0, 1, attempt 1"
+
     world.stop(task_id, StopReason.DRAINED)
     assert explain_task(world, task_id).summary.endswith("is stopping: its node is being drained")
+
     world.vacate(task_id)
     assert explain_task(world, task_id).summary == "t1 has succeeded"
 
+
+def test_explain_failed_task() -> None:
+    world = SchedulerWorld(["n1"])
     failed = world.submit()
     world.run(failed, AttemptOutcome.FAILED)
-    assert explain_task(world, failed).summary == "t2 has failed: boom"
+    assert explain_task(world, failed).summary == "t1 has failed: boom"
 
+
+def test_explain_cancelled_task() -> None:
+    world = SchedulerWorld(["n1"])
     cancelled = world.submit()
     world.cancel(cancelled)
-    assert explain_task(world, cancelled).summary == "t3 was cancelled: cancelled"
+    assert explain_task(world, cancelled).summary == "t1 was cancelled: cancelled"
 
 
 def test_dependencies_are_listed_with_their_states() -> None:
@@ -60,6 +69,7 @@ def test_dependencies_are_listed_with_their_states() -> None:
     waiting = submit_after(
         world, Dependency(first), Dependency(second, condition=Condition.ANY), delay_ms=2_500
     )
+
     explanation = explain_task(world, waiting)
     assert explanation.waits == (
         "t1 (running) to succeed",
@@ -71,7 +81,7 @@ def test_dependencies_are_listed_with_their_states() -> None:
 
 def test_job_dependency_shows_unfinished_count() -> None:
     world = SchedulerWorld(["n1"])
-    job = world.submit_array(3)
+    job = world.submit_array(count=3)
     waiting = submit_after(world, Dependency(job.job_id or 0, job=True))
     world.run(job.first_task_id)
     assert explain_task(world, waiting).waits == ("all tasks of j1 to succeed (2 unfinished)",)
@@ -129,7 +139,7 @@ def test_queue_position_counts_only_competing_tasks() -> None:
     world.submit()
 
     explanation = explain_task(world, task_id)
-    assert explanation.ahead == 2
+    assert explanation.ahead == 2  # the high-priority task and the sleep task
     assert "2 tasks" in explanation.summary
     assert reasons(explanation)["n1"] == ("all slots are busy",)
 
@@ -187,14 +197,17 @@ def test_code_names_main_reason() -> None:
         "dependency": submit_after(world, Dependency(first), delay_ms=1_000),
         "delay": submit_after(world, delay_ms=1_000),
     }
-    assert {explain_task(world, task_id).code: task_id for task_id in tasks.values()} == tasks
+    for code, task_id in tasks.items():
+        assert explain_task(world, task_id).code == code
 
 
 def test_queue_position_is_not_part_of_cause() -> None:
     world = SchedulerWorld(["n1"], slots=1)
     world.occupy(world.submit())
+
     first, second = (explain_task(world, world.submit()) for _ in range(2))
-    assert (first.ahead, second.ahead) == (0, 1)
+    assert first.ahead == 0
+    assert second.ahead == 1
     assert first.cause == second.cause
     assert second.shortages == ("a slot",)
 

@@ -13,39 +13,42 @@ from tests.raftd.scheduler.world import SchedulerWorld
 def remaining_times(world: SchedulerWorld) -> list[int | None]:
     """Return the estimate for each unfinished job."""
     return [
-        row.remaining_ms for row in job_progress.list_progress(world.state, world.state.cluster_time_ms, 10)
+        row.remaining_ms
+        for row in job_progress.list_progress(world.state, world.state.cluster_time_ms, limit=10)
     ]
 
 
 def test_remaining_time_follows_completion_rate() -> None:
     world = SchedulerWorld(["n1"])
-    job = world.submit_array(10)
-    assert remaining_times(world) == [None], "no task has run"
+    job = world.submit_array(count=10)
+    # No task has run.
+    assert remaining_times(world) == [None]
 
     for task_id in job.task_ids[:5]:
         world.occupy(task_id)
         world.advance(2_000)
         world.vacate(task_id)
-    assert remaining_times(world) == [10_000]
+    assert remaining_times(world) == [5 * 2_000]
 
     world.occupy(job.task_ids[5])
-    assert remaining_times(world) == [round(10_000 * 4.5 / 5.5)], "a running task counts as half done"
+    # A running task counts as half done.
+    assert remaining_times(world) == [round(10_000 * 4.5 / 5.5)]
 
 
 @pytest.mark.parametrize("array_window", [3, 10], ids=["large", "small"])
 def test_title_survives_eviction_of_first_tasks(array_window: int) -> None:
     world = SchedulerWorld(["n1"], settings=Settings(array_window=array_window, max_finished_tasks=1))
-    job = world.submit_array(6)
+    job = world.submit_array(count=6)
     for task_id in job.task_ids[:4]:
         world.run(task_id)
     assert job.first_task_id not in world.state.tasks
-    [row] = job_progress.list_progress(world.state, 0, 10)
+    [row] = job_progress.list_progress(world.state, now_ms=0, limit=10)
     assert job_progress.job_title(row.job, row.spec) == "render-tile {}"
 
 
 def test_title_falls_back_to_kind_after_all_tasks_are_evicted() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=1))
-    first, second = world.submit_array(1), world.submit_array(1)
+    first, second = world.submit_array(count=1), world.submit_array(count=1)
     world.run(first.first_task_id)
     finished = world.state.jobs[first.job_id or 0]
     assert (
@@ -59,8 +62,11 @@ def test_title_falls_back_to_kind_after_all_tasks_are_evicted() -> None:
 
 def test_only_unfinished_jobs_are_listed() -> None:
     world = SchedulerWorld(["n1"])
-    first, second = world.submit_array(1), world.submit_array(2)
+    first, second = world.submit_array(count=1), world.submit_array(count=2)
     world.run(first.task_ids[0])
-    [row] = job_progress.list_progress(world.state, 0, 10)
-    assert (row.job.id, job_progress.job_title(row.job, row.spec)) == (second.job_id, "render-tile {}")
-    assert State.thaw(world.state.freeze()).indexes.unfinished_jobs == world.state.indexes.unfinished_jobs
+    [row] = job_progress.list_progress(world.state, now_ms=0, limit=10)
+    assert row.job.id == second.job_id
+    assert job_progress.job_title(row.job, row.spec) == "render-tile {}"
+
+    restored = State.thaw(world.state.freeze())
+    assert restored.indexes.unfinished_jobs == world.state.indexes.unfinished_jobs

@@ -35,12 +35,19 @@ def ids(items: Iterable[Task | Job]) -> str:
 
 def test_newest_submission_may_be_finished(world: SchedulerWorld) -> None:
     submit(world)
-    submit(world, array=ArrayRange(1, 2))
+    submit(world, array=ArrayRange(first_index=1, last_index=2))
     submit(world)
     submit(world, "y")
     world.run(4)
+
     match = resolve(world, limit=9)
-    assert (ids([match.newest]), ids(match.unfinished), ids(match.conflicts)) == ("t4", "j1 t1", "j1 t1")
+    assert ids([match.newest]) == "t4"
+    assert ids(match.unfinished) == "j1 t1"
+    assert ids(match.conflicts) == "j1 t1"
+
+
+def test_unknown_name_does_not_resolve(world: SchedulerWorld) -> None:
+    submit(world)
     assert resolve_name(world.state, "z", "anna") is None
 
 
@@ -50,7 +57,9 @@ def test_own_submission_shadows_newer_ones_of_other_owners(world: SchedulerWorld
         submit(world, owner=owner)
     for task_id, owner in enumerate(owners, 1):
         match = resolve(world, owner=owner, limit=9)
-        assert (match.owner, ids(match.unfinished), match.conflicts) == (owner, f"t{task_id}", ())
+        assert match.owner == owner
+        assert ids(match.unfinished) == f"t{task_id}"
+        assert match.conflicts == ()
     assert resolve(world, owner="dan").owner == "cleo"
 
 
@@ -68,13 +77,14 @@ def test_stopping_task_conflicts_unless_cancelled(world: SchedulerWorld) -> None
     world.occupy(1)
     world.time_out(1)
     assert ids(resolve(world).conflicts) == "t1"
+
     world.cancel(1)
     assert not resolve(world).conflicts
 
 
 @pytest.mark.parametrize("is_cancelled", [True, False])
 def test_stopping_job_conflicts_unless_cancelled(world: SchedulerWorld, is_cancelled: bool) -> None:
-    submit(world, array=ArrayRange(1, 2, max_failures=1))
+    submit(world, array=ArrayRange(first_index=1, last_index=2, max_failures=1))
     submit(world)
     world.occupy(1, slot=1)
     if is_cancelled:
@@ -94,10 +104,13 @@ def test_omitted_conflicts_are_reported(world: SchedulerWorld) -> None:
 
 
 def test_pagination_is_stable_under_concurrent_changes(world: SchedulerWorld) -> None:
-    for array in (None, None, ArrayRange(1, 2), None):
+    for array in (None, None, ArrayRange(first_index=1, last_index=2), None):
         submit(world, array=array)
     first = resolve(world, limit=2)
     world.cancel_job(1)
     submit(world)
+
     second = resolve(world, limit=2, before=first.next_before)
-    assert (ids(first.unfinished), ids(second.unfinished), second.next_before) == ("t5 j1", "t2 t1", None)
+    assert ids(first.unfinished) == "t5 j1"
+    assert ids(second.unfinished) == "t2 t1"
+    assert second.next_before is None

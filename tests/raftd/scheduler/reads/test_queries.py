@@ -17,9 +17,13 @@ from tests.raftd.scheduler.world import SchedulerWorld, submission
 def test_executing_and_free_nodes_tables() -> None:
     world = SchedulerWorld(["n2", "n1"], slots=2)
     task_id = world.submit()
-    world.occupy(task_id, "n2", 1)
+    world.occupy(task_id, "n2", slot=1)
+
     (row,) = queries.executing_rows(world.state)
-    assert (row.node, row.slot, row.task.id, row.attempt.number) == ("n2", 1, task_id, 1)
+    assert row.node == "n2"
+    assert row.slot == 1
+    assert row.task.id == task_id
+    assert row.attempt.number == 1
     assert [(node.name, node.slots_free) for node in queries.free_nodes(world.state)] == [
         ("n1", 2),
         ("n2", 1),
@@ -35,17 +39,23 @@ def test_tasks_are_counted_by_state() -> None:
     assert queries.count_tasks(world.state) == queries.TaskCounts(
         pending=1, running=0, succeeded=1, failed=1, cancelled=1
     )
+
     world.occupy(pending)
     assert queries.count_tasks(world.state).running == 1
 
 
-@given(st.integers(1, 7), st.sets(st.sampled_from(TaskState)), st.booleans(), st.booleans())
+@given(
+    limit=st.integers(1, 7),
+    states=st.sets(st.sampled_from(TaskState)),
+    filter_by_job=st.booleans(),
+    newest_first=st.booleans(),
+)
 def test_task_pages_concatenate_to_full_list(
     limit: int, states: set[TaskState], filter_by_job: bool, newest_first: bool
 ) -> None:
     world = SchedulerWorld(["n1", "n2"])
     world.submit()
-    job = world.submit_array(9)
+    job = world.submit_array(count=9)
     for _ in range(3):
         world.submit()
     first, second, third = job.task_ids[:3]
@@ -83,10 +93,10 @@ def test_task_pages_concatenate_to_full_list(
     assert page_count <= len(actual) // limit + 1
 
 
-@given(st.integers(1, 4), st.booleans(), st.booleans())
+@given(limit=st.integers(1, 4), unfinished_only=st.booleans(), newest_first=st.booleans())
 def test_job_pages_concatenate_to_full_list(limit: int, unfinished_only: bool, newest_first: bool) -> None:
     world = SchedulerWorld(["n1"])
-    jobs = [world.submit_array(1) for _ in range(5)]
+    jobs = [world.submit_array(count=1) for _ in range(5)]
     world.run(jobs[1].task_ids[0])
 
     actual: list[int] = []
@@ -105,16 +115,21 @@ def test_job_pages_concatenate_to_full_list(limit: int, unfinished_only: bool, n
 def test_page_scans_bounded_number_of_records() -> None:
     world = SchedulerWorld(["n1"])
     for _ in range(2):
-        world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArrayRange(0, 9_999)))
+        world.accept(
+            submission(world.new_request_id(), TaskSpec("noop"), ArrayRange(first_index=0, last_index=9_999))
+        )
     rare = world.accept(submission("rare", TaskSpec("noop", name="rare"))).first_task_id
 
     pages = 1
     after = 0
-    while not (page := queries.list_tasks(world.state, after=after, name="rare")).tasks:
+    page = queries.list_tasks(world.state, after=after, name="rare")
+    while not page.tasks:
         assert page.next_after is not None
         assert page.next_after - after <= queries.MAX_SCANNED
         pages += 1
         after = page.next_after
+        page = queries.list_tasks(world.state, after=after, name="rare")
+
     assert [task.id for task in page.tasks] == [rare]
     assert pages == math.ceil(len(world.state.tasks) / queries.MAX_SCANNED)
 
@@ -129,7 +144,7 @@ def test_page_scans_bounded_number_of_records() -> None:
 )
 def test_expensive_search_examines_fewer_records(spec: TaskSpec, name_pattern: str, text: str) -> None:
     world = SchedulerWorld(["n1"])
-    world.accept(submission(world.new_request_id(), spec, ArrayRange(0, 199)))
+    world.accept(submission(world.new_request_id(), spec, ArrayRange(first_index=0, last_index=199)))
     page = queries.list_tasks(world.state, search=TaskMatcher(name_pattern, text, lambda task: task))
     assert page.tasks == ()
     assert page.next_after in range(1, 199)
@@ -140,6 +155,7 @@ def test_terminal_state_filter_finds_rare_match_in_one_page() -> None:
     last = queries.MAX_SCANNED + 1_000
     world.submit_array(last)
     world.cancel(last)
+
     page = queries.list_tasks(world.state, states=[TaskState.FAILED, TaskState.CANCELLED])
     assert [task.id for task in page.tasks] == [last]
     assert page.next_after is None
@@ -157,7 +173,7 @@ def test_next_pending_is_in_placement_order() -> None:
     world = SchedulerWorld(["n1"], slots=1)
     low = world.submit("sleep", priority=-1)
     first, second = world.submit("noop"), world.submit("sleep")
-    assert [task.id for task in queries.next_pending(world.state, 2)] == [first, second]
+    assert [task.id for task in queries.next_pending(world.state, limit=2)] == [first, second]
     assert world.queue() == [first, second, low]
 
 
@@ -167,32 +183,42 @@ def test_recently_finished_is_newest_first() -> None:
     for task_id in (tasks[2], tasks[0], tasks[3]):
         world.advance(1)
         world.run(task_id)
-    assert [task.id for task in queries.recently_finished(world.state, 2)] == [tasks[3], tasks[0]]
+    assert [task.id for task in queries.recently_finished(world.state, limit=2)] == [tasks[3], tasks[0]]
 
 
 def test_assignment_substitutes_array_index() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     spec = TaskSpec(
-        "render-tile", ("{}", "--seed={}{}", "plain"), b"scene", (("A", "1"),), run_timeout_ms=5_000
+        "render-tile",
+        args=("{}", "--seed={}{}", "plain"),
+        payload=b"scene",
+        env=(("A", "1"),),
+        run_timeout_ms=5_000,
     )
-    job = world.accept(submission("job", spec, ArrayRange(7, 9)))
+    job = world.accept(submission("job", spec, ArrayRange(first_index=7, last_index=9)))
     task_id = job.task_ids[1]
     token = world.occupy(task_id, slot=1).token
 
     (assignment,) = queries.node_assignments(world.state, "n1")
     assert assignment.args == ("8", "--seed=88", "plain")
-    assert (assignment.task_id, assignment.attempt, assignment.token, assignment.slot) == (
-        task_id,
-        1,
-        token,
-        1,
-    )
-    assert (assignment.payload, assignment.env) == (b"scene", {"A": "1"})
-    assert (assignment.array_index, assignment.job_id) == (8, job.job_id)
+    assert assignment.task_id == task_id
+    assert assignment.attempt == 1
+    assert assignment.token == token
+    assert assignment.slot == 1
+    assert assignment.payload == b"scene"
+    assert assignment.env == {"A": "1"}
+    assert assignment.array_index == 8
+    assert assignment.job_id == job.job_id
     assert assignment.stop is None
 
+
+def test_assignment_carries_stop_reason() -> None:
+    world = SchedulerWorld(["n1"])
+    task_id = world.submit()
+    world.occupy(task_id)
     world.cancel(task_id)
-    assert queries.node_assignments(world.state, "n1")[0].stop is StopReason.CANCELLED
+    (assignment,) = queries.node_assignments(world.state, "n1")
+    assert assignment.stop is StopReason.CANCELLED
 
 
 def test_assignment_flags_last_attempt() -> None:

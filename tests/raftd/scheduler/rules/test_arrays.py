@@ -32,7 +32,7 @@ def test_sdk_and_node_reject_oversized_concurrency_limit() -> None:
     with pytest.raises(InvalidRequest, match="max_running"):
         Submission("noop", array=range(2), max_running=2**32)
     with pytest.raises(InvalidRequest, match="max_running"):
-        decode_submission(pb.Submission(kind="noop", array=pb.Array(max_running=2**32)), 0)
+        decode_submission(pb.Submission(kind="noop", array=pb.Array(max_running=2**32)), created_ms=0)
 
 
 def test_array_without_indexes_is_rejected() -> None:
@@ -43,7 +43,11 @@ def test_array_without_indexes_is_rejected() -> None:
 def submit_limited(world: SchedulerWorld, count: int, max_running: int) -> Accepted:
     spec = TaskSpec("render-tile", args=("{}",))
     return world.accept(
-        submission(world.new_request_id(), spec, ArrayRange(0, count - 1, max_running=max_running))
+        submission(
+            world.new_request_id(),
+            spec,
+            ArrayRange(first_index=0, last_index=count - 1, max_running=max_running),
+        )
     )
 
 
@@ -56,7 +60,7 @@ def test_sparse_array_tasks_get_listed_indexes() -> None:
 
 def test_max_running_limits_concurrency() -> None:
     world = SchedulerWorld(["n1", "n2"], slots=4)
-    job = submit_limited(world, 6, 2)
+    job = submit_limited(world, count=6, max_running=2)
     other = world.submit()
     first, second, third, *_ = job.task_ids
     assert world.queue() == [first, second, other]
@@ -68,6 +72,7 @@ def test_max_running_limits_concurrency() -> None:
     world.vacate(first)
     assert world.queue() == [third]
 
+    # The limit holds whichever task finishes next.
     finished = 1
     while world.state.jobs[1].succeeded < 6:
         world.place()
@@ -79,11 +84,13 @@ def test_max_running_limits_concurrency() -> None:
 
 def test_cancelling_blocked_task_admits_no_other() -> None:
     world = SchedulerWorld(["n1"], slots=4)
-    first, second, third, fourth = submit_limited(world, 4, 1).task_ids
+    first, second, third, fourth = submit_limited(world, count=4, max_running=1).task_ids
     world.cancel(second)
     assert world.queue() == [first]
+
     world.cancel(first)
     assert world.queue() == [third]
+
     world.cancel_job(1)
     assert world.task(fourth).state is TaskState.CANCELLED
     assert world.queue() == []
@@ -92,19 +99,21 @@ def test_cancelling_blocked_task_admits_no_other() -> None:
 def test_max_running_applies_after_dependency_is_met() -> None:
     world = SchedulerWorld(["n1"], slots=4)
     upstream = world.submit()
-    array = ArrayRange(0, 2, max_running=1)
+    array = ArrayRange(first_index=0, last_index=2, max_running=1)
     job = world.accept(submission("job", TaskSpec("noop"), array, (Dependency(upstream),)))
     first, second, _ = job.task_ids
     assert world.queue() == [upstream]
+
     world.run(upstream)
     assert world.queue() == [first]
+
     world.run(first)
     assert world.queue() == [second]
 
 
 def test_new_tasks_are_placed_up_to_limit() -> None:
     world = SchedulerWorld(["n1"], slots=4)
-    command = submission("job", TaskSpec("noop"), ArrayRange(0, 3, max_running=2))
+    command = submission("job", TaskSpec("noop"), ArrayRange(first_index=0, last_index=3, max_running=2))
     placed = place_new_tasks(PlanningView(world.state, InFlight()), Observations(), [command], world.now_ms)
     assert [placement.offset for placement in placed] == [0, 1]
     world.apply(command, *placed)

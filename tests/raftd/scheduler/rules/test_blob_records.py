@@ -23,7 +23,7 @@ RETENTION_MS = Settings().blob_retention_ms
 def make_world(*digests: str) -> SchedulerWorld:
     world = SchedulerWorld(["n1"])
     for digest in digests:
-        world.propose(RecordBlob(BlobRef(digest, 7), ("n1",)))
+        world.propose(RecordBlob(BlobRef(digest, size_bytes=7), ("n1",)))
     return world
 
 
@@ -41,11 +41,15 @@ def submit(world: SchedulerWorld, digest: str, name: str = "scene.xml") -> int:
 def test_unreferenced_blob_is_deleted_after_retention() -> None:
     world = make_world(DIGEST, OTHER)
     delete = DeleteBlobs((DIGEST, OTHER))
-    assert world.propose(delete) == Affected(0, None)
+    reply = world.propose(delete)
+    assert reply == Affected(count=0, state=None)
+
     world.advance(RETENTION_MS)
     assert sorted(unused_digests(world)) == [DIGEST, OTHER]
-    world.propose(RecordBlob(BlobRef(OTHER, 7), ("n1",)))  # a new task has stored the blob again
-    assert world.propose(delete) == Affected(1, None)
+
+    world.propose(RecordBlob(BlobRef(OTHER, size_bytes=7), ("n1",)))  # a new task has stored the blob again
+    reply = world.propose(delete)
+    assert reply == Affected(count=1, state=None)
     assert world.state.blob(DIGEST) is None
     assert world.state.blob(OTHER) is not None
 
@@ -54,20 +58,26 @@ def test_input_file_retention_starts_when_task_finishes() -> None:
     world = make_world(DIGEST)
     task_id = submit(world, DIGEST)
     world.advance(2 * RETENTION_MS)
-    assert world.propose(DeleteBlobs((DIGEST,), immediate=True)) == Affected(0, None)
+    reply = world.propose(DeleteBlobs((DIGEST,), immediate=True))
+    assert reply == Affected(count=0, state=None)
+
     world.run(task_id)
-    assert world.propose(DeleteBlobs((DIGEST,))) == Affected(0, None)
+    reply = world.propose(DeleteBlobs((DIGEST,)))
+    assert reply == Affected(count=0, state=None)
+
     world.advance(RETENTION_MS)
-    assert world.propose(DeleteBlobs((DIGEST,))) == Affected(1, None)
+    reply = world.propose(DeleteBlobs((DIGEST,)))
+    assert reply == Affected(count=1, state=None)
 
 
 def test_output_files_are_retained_with_task_record() -> None:
     world = make_world(DIGEST)
     task_id = world.submit()
     world.occupy(task_id)
-    files = (("frame.png", BlobRef(DIGEST, 7)),)
+    files = (("frame.png", BlobRef(DIGEST, size_bytes=7)),)
     world.vacate(task_id, output_files=files)
     assert world.task(task_id).output_files == files
+
     world.advance(2 * RETENTION_MS)
     assert unused_digests(world) == []
 
@@ -80,7 +90,9 @@ def test_output_files_are_retained_with_task_record() -> None:
 def test_array_file_can_target_one_index() -> None:
     world = make_world(DIGEST, OTHER)
     files = (("all", DIGEST), (name_for_index(0, "part"), DIGEST), (name_for_index(1, "part"), OTHER))
-    reply = world.propose(submission("r", TaskSpec("noop", files=files), ArrayRange(0, 2)))
+    reply = world.propose(
+        submission("r", TaskSpec("noop", files=files), ArrayRange(first_index=0, last_index=2))
+    )
     assert isinstance(reply, Accepted)
     for offset, index_files in enumerate(({"part": DIGEST}, {"part": OTHER}, {})):
         world.occupy(reply.first_task_id + offset)
@@ -93,9 +105,11 @@ def test_array_file_can_target_one_index() -> None:
 @pytest.mark.parametrize(
     ("files", "reason"),
     [
-        ((("x", BlobRef("no", 7)),), ReasonCode.INVALID_RESULT),
-        ((("", BlobRef(DIGEST, 7)),), ReasonCode.INVALID_RESULT),
-        ((("x", BlobRef(DIGEST, 7)),) * 501, ReasonCode.TOO_MANY_OUTPUTS),
+        pytest.param((("x", BlobRef("no", size_bytes=7)),), ReasonCode.INVALID_RESULT, id="invalid digest"),
+        pytest.param((("", BlobRef(DIGEST, size_bytes=7)),), ReasonCode.INVALID_RESULT, id="empty name"),
+        pytest.param(
+            (("x", BlobRef(DIGEST, size_bytes=7)),) * 501, ReasonCode.TOO_MANY_OUTPUTS, id="too many files"
+        ),
     ],
 )
 def test_invalid_output_files_fail_task(files: tuple[tuple[str, BlobRef], ...], reason: str) -> None:
@@ -103,8 +117,11 @@ def test_invalid_output_files_fail_task(files: tuple[tuple[str, BlobRef], ...], 
     task_id = world.submit()
     world.occupy(task_id)
     world.vacate(task_id, output_files=files)
+
     task = world.task(task_id)
-    assert (task.state, code_of(task.reason), task.output_files) == (TaskState.FAILED, reason, ())
+    assert task.state is TaskState.FAILED
+    assert code_of(task.reason) == reason
+    assert task.output_files == ()
 
 
 def test_task_with_unknown_file_is_rejected() -> None:
@@ -116,23 +133,26 @@ def test_task_with_unknown_file_is_rejected() -> None:
 
 def test_name_pins_blob_and_cannot_be_rebound() -> None:
     world = make_world(DIGEST, OTHER)
-    assert world.propose(NameBlob("scene", DIGEST)) == Named("scene", BlobRef(DIGEST, 7))
+    reply = world.propose(NameBlob("scene", DIGEST))
+    assert reply == Named("scene", BlobRef(DIGEST, size_bytes=7))
     world.advance(2 * RETENTION_MS)
     assert unused_digests(world) == [OTHER]
     assert world.expect_rejection(NameBlob("scene", OTHER)) == "name_taken"
 
-    assert world.propose(RemoveBlobName("scene")) == Affected(1, None)
+    reply = world.propose(RemoveBlobName("scene"))
+    assert reply == Affected(count=1, state=None)
     assert world.expect_rejection(RemoveBlobName("scene")) == "blob_not_found"
     assert world.expect_rejection(NameBlob("scene", OTHER)) == "name_taken"
-    assert world.propose(DeleteBlobs((DIGEST,), immediate=True)) == Affected(1, None)
+    reply = world.propose(DeleteBlobs((DIGEST,), immediate=True))
+    assert reply == Affected(count=1, state=None)
 
 
-@pytest.mark.parametrize("name", ["", "x" * 256])
+@pytest.mark.parametrize("name", [pytest.param("", id="empty"), pytest.param("x" * 256, id="too long")])
 def test_name_with_invalid_length_is_rejected(name: str) -> None:
     assert make_world(DIGEST).expect_rejection(NameBlob(name, DIGEST)) == "invalid_request"
 
 
-def test_list_blobs_paginates_and_filters() -> None:
+def test_list_blobs_paginates() -> None:
     digests = sorted(f"{number:064x}" for number in range(1, 60))
     world = make_world(*digests)
     world.propose(NameBlob("frames/1", digests[3]))
@@ -147,8 +167,17 @@ def test_list_blobs_paginates_and_filters() -> None:
             break
     assert sorted(actual) == digests
 
+
+def test_list_blobs_filters_by_name_and_use() -> None:
+    digests = sorted(f"{number:064x}" for number in range(1, 60))
+    world = make_world(*digests)
+    world.propose(NameBlob("frames/1", digests[3]))
+
     (named,) = list_blobs(world.state, after="", limit=7, name_prefix="frames/").blobs
-    assert (named.record.ref.digest, named.names, named.ref_count) == (digests[3], ("frames/1",), 1)
+    assert named.record.ref.digest == digests[3]
+    assert named.names == ("frames/1",)
+    assert named.ref_count == 1
+
     only_unused = list_blobs(world.state, after="", limit=100, unused=True).blobs
     assert digests[3] not in [row.record.ref.digest for row in only_unused]
 
@@ -156,15 +185,17 @@ def test_list_blobs_paginates_and_filters() -> None:
 @pytest.mark.parametrize("outcome", [AttemptOutcome.SUCCEEDED, AttemptOutcome.LOST])
 def test_blob_stored_by_attempt_is_pinned_until_it_finishes(outcome: AttemptOutcome) -> None:
     world = SchedulerWorld(["n1"])
-    ref = BlobRef(DIGEST, 7)
+    ref = BlobRef(DIGEST, size_bytes=7)
     task_id = world.submit()
     world.occupy(task_id)
-    world.propose(RecordBlob(ref, (), task_id))
-    assert world.state.blob(DIGEST) is None, "no node has it yet, so no other task may rely on it"
+    world.propose(RecordBlob(ref, locations=(), task_id=task_id))
+    # No node has it yet, so no other task may rely on it.
+    assert world.state.blob(DIGEST) is None
 
     world.propose(RecordBlob(ref, ("n1",)))
     world.advance(10 * RETENTION_MS)
-    assert world.propose(DeleteBlobs((DIGEST,), immediate=True)) == Affected(0, None)
+    reply = world.propose(DeleteBlobs((DIGEST,), immediate=True))
+    assert reply == Affected(count=0, state=None)
 
     world.vacate(task_id, outcome, output_files=(("plot.png", ref),))
     world.advance(RETENTION_MS)
@@ -173,10 +204,11 @@ def test_blob_stored_by_attempt_is_pinned_until_it_finishes(outcome: AttemptOutc
 
 def test_replica_does_not_retain_payload_after_task_succeeds() -> None:
     world = SchedulerWorld(["n1", "n2"])
-    ref = BlobRef(DIGEST, 5_000)
+    ref = BlobRef(DIGEST, size_bytes=5_000)
     submit = submission("r", TaskSpec("noop", payload_ref=ref))
     task_id = world.accept(replace(submit, payload_locations=("n1",))).first_task_id
     assert list(world.state.indexes.inputs.digests) == [DIGEST]
+
     world.propose(RecordBlob(ref, ("n2",), is_replica=True))
     assert [record.locations for record in world.state.blobs.values()] == [("n1", "n2")]
 
@@ -188,8 +220,10 @@ def test_replica_does_not_retain_payload_after_task_succeeds() -> None:
 
 def test_replica_does_not_extend_retention() -> None:
     world = SchedulerWorld(["n1", "n2"])
-    ref = BlobRef(DIGEST, 7)
+    ref = BlobRef(DIGEST, size_bytes=7)
     world.propose(RecordBlob(ref, ("n1",)))
     world.advance(RETENTION_MS)
     world.propose(RecordBlob(ref, ("n2",), is_replica=True))
-    assert world.propose(DeleteBlobs((DIGEST,))) == Affected(1, None)
+
+    reply = world.propose(DeleteBlobs((DIGEST,)))
+    assert reply == Affected(count=1, state=None)

@@ -23,16 +23,19 @@ from tests.raftd.scheduler.world import SchedulerWorld
 def test_pending_task_is_cancelled_immediately() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
-    assert world.cancel(task_id) == Affected(1, TaskState.CANCELLED)
+    reply = world.cancel(task_id)
+    assert reply == Affected(count=1, state=TaskState.CANCELLED)
     assert world.queue() == []
-    assert world.expect_rejection(Occupy(task_id, "n1", 1, 0)) == "rejected"
+    assert world.expect_rejection(Occupy(task_id, "n1", incarnation=1, slot=0)) == "rejected"
 
 
 def test_delayed_task_is_cancelled_immediately() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1)
     world.run(task_id, AttemptOutcome.FAILED)
-    assert world.cancel(task_id) == Affected(1, TaskState.CANCELLED)
+    reply = world.cancel(task_id)
+    assert reply == Affected(count=1, state=TaskState.CANCELLED)
+
     world.advance(10**6)
     world.apply()
     assert world.queue() == []
@@ -43,9 +46,13 @@ def test_cancelled_task_holds_slot_until_attempt_finishes() -> None:
     task_id = world.submit(retries=5)
     token = world.occupy(task_id).token
 
-    assert world.cancel(task_id) == Affected(1, TaskState.RUNNING)
+    reply = world.cancel(task_id)
+    assert reply == Affected(count=1, state=TaskState.RUNNING)
+
     (stop,) = world.last_effects(StopRequested)
-    assert (stop.node, stop.token, stop.reason) == ("n1", token, StopReason.CANCELLED)
+    assert stop.node == "n1"
+    assert stop.token == token
+    assert stop.reason == StopReason.CANCELLED
     assert world.last_effects(TaskChanged)[0].change is TaskChange.STOPPING
     assert world.executing() == {("n1", 0): task_id}
     assert world.free() == {}
@@ -60,7 +67,9 @@ def test_cancel_is_idempotent() -> None:
     task_id = world.submit()
     world.occupy(task_id)
     world.cancel(task_id)
-    assert world.cancel(task_id) == Affected(0, TaskState.RUNNING)
+
+    reply = world.cancel(task_id)
+    assert reply == Affected(count=0, state=TaskState.RUNNING)
     assert not world.effects
 
 
@@ -70,7 +79,9 @@ def test_success_wins_race_with_cancel() -> None:
     world.occupy(task_id)
     world.cancel(task_id)
     world.vacate(task_id, result=b"done")
-    assert (world.task(task_id).state, world.task(task_id).result) == (TaskState.SUCCEEDED, b"done")
+
+    assert world.task(task_id).state is TaskState.SUCCEEDED
+    assert world.task(task_id).result == b"done"
 
 
 def test_cancelled_task_is_not_requeued_after_node_loss() -> None:
@@ -79,8 +90,10 @@ def test_cancelled_task_is_not_requeued_after_node_loss() -> None:
     world.occupy(task_id)
     world.cancel(task_id)
     world.lose_node("n1")
+
     task = world.task(task_id)
-    assert (task.state, task.attempts[-1].outcome) == (TaskState.CANCELLED, AttemptOutcome.LOST)
+    assert task.state is TaskState.CANCELLED
+    assert task.attempts[-1].outcome is AttemptOutcome.LOST
     assert world.queue() == []
 
 
@@ -88,7 +101,8 @@ def test_cancelling_finished_task_is_noop() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.run(task_id)
-    assert world.cancel(task_id) == Affected(0, TaskState.SUCCEEDED)
+    reply = world.cancel(task_id)
+    assert reply == Affected(count=0, state=TaskState.SUCCEEDED)
 
 
 def test_cancel_requires_exactly_one_existing_target() -> None:
@@ -108,6 +122,7 @@ def test_cancel_reason_is_recorded() -> None:
         Cancel(task_id=second, reason=Reason("test", text="wrong camera")),
     )
     world.vacate(second, AttemptOutcome.CANCELLED, reason="terminated")
+
     assert describe_reason(world.task(first).reason) == "wrong scene"
     assert describe_reason(world.task(second).reason) == "wrong camera"
 
@@ -116,12 +131,15 @@ def test_run_timeout_stops_attempt_and_consumes_retry() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1, run_timeout_ms=1_000)
     world.occupy(task_id)
-    assert world.time_out(task_id) == Marked(task_id)
+
+    reply = world.time_out(task_id)
+    assert reply == Marked(task_id)
     assert world.last_effects(StopRequested)[0].reason is StopReason.TIMED_OUT
     assert world.free() == {}
 
     world.vacate(task_id, AttemptOutcome.TIMED_OUT)
-    assert (world.task(task_id).state, world.task(task_id).failures) == (TaskState.PENDING, 1)
+    assert world.task(task_id).state is TaskState.PENDING
+    assert world.task(task_id).failures == 1
     assert world.free() == {"n1": 1}
 
 
@@ -130,9 +148,13 @@ def test_cancel_takes_precedence_over_timeout() -> None:
     task_id = world.submit(retries=9, run_timeout_ms=1_000)
     world.occupy(task_id)
     world.time_out(task_id)
-    assert world.cancel(task_id) == Affected(1, TaskState.RUNNING)
-    assert world.time_out(task_id) == Marked(task_id)
+    reply = world.cancel(task_id)
+    assert reply == Affected(count=1, state=TaskState.RUNNING)
+
+    reply = world.time_out(task_id)
+    assert reply == Marked(task_id)
     assert not world.effects
+
     world.vacate(task_id, AttemptOutcome.TIMED_OUT)
     assert world.task(task_id).state is TaskState.CANCELLED
 
@@ -141,35 +163,49 @@ def test_only_current_attempt_can_be_stopped() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
-    stale = MarkStopping(task_id, 1, FencingToken(1, 9), StopReason.TIMED_OUT)
+    stale = MarkStopping(
+        task_id, attempt=1, token=FencingToken(epoch=1, counter=9), reason=StopReason.TIMED_OUT
+    )
     assert world.expect_rejection(stale) == "stale_token"
-    unknown = MarkStopping(77, 1, FencingToken(1, 1), StopReason.TIMED_OUT)
+
+    unknown = MarkStopping(
+        task_id=77, attempt=1, token=FencingToken(epoch=1, counter=1), reason=StopReason.TIMED_OUT
+    )
     assert world.expect_rejection(unknown) == "task_not_found"
 
 
 def test_cancelling_job_cancels_pending_tasks_and_stops_running_ones() -> None:
     world = SchedulerWorld(["n1", "n2"])
-    job = world.submit_array(5)
+    job = world.submit_array(count=5)
     assert job.job_id is not None
     first, second = job.task_ids[:2]
     world.run(first)
     world.occupy(second, "n2")
 
-    assert world.cancel_job(job.job_id) == Affected(4, None)
+    reply = world.cancel_job(job.job_id)
+    assert reply == Affected(count=4, state=None)
     assert world.queue() == []
+
     record = world.state.jobs[job.job_id]
-    assert (record.succeeded, record.running, record.cancelled, record.stopping) == (1, 1, 3, True)
+    assert record.succeeded == 1
+    assert record.running == 1
+    assert record.cancelled == 3
+    assert record.stopping
 
     world.vacate(second, AttemptOutcome.FAILED)
     record = world.state.jobs[job.job_id]
-    assert (record.running, record.cancelled, record.finished_at_ms) == (0, 4, world.now_ms)
+    assert record.running == 0
+    assert record.cancelled == 4
+    assert record.finished_at_ms == world.now_ms
     assert [change.change for change in world.last_effects(JobChanged)] == [JobChange.FINISHED]
-    assert world.cancel_job(job.job_id) == Affected(0, None)
+
+    reply = world.cancel_job(job.job_id)
+    assert reply == Affected(count=0, state=None)
 
 
 def test_job_is_stopped_when_it_reaches_max_failures() -> None:
     world = SchedulerWorld(["n1", "n2"])
-    job = world.submit_array(6, max_failures=2)
+    job = world.submit_array(count=6, max_failures=2)
     assert job.job_id is not None
     running = job.task_ids[5]
     world.occupy(running, "n2")
@@ -184,12 +220,14 @@ def test_job_is_stopped_when_it_reaches_max_failures() -> None:
 
     world.vacate(running, AttemptOutcome.CANCELLED)
     record = world.state.jobs[job.job_id]
-    assert (record.failed, record.cancelled, bool(record.finished_at_ms)) == (2, 4, True)
+    assert record.failed == 2
+    assert record.cancelled == 4
+    assert record.finished_at_ms
 
 
 def test_retried_attempt_does_not_count_toward_max_failures() -> None:
     world = SchedulerWorld(["n1"])
-    job = world.submit_array(2, max_failures=1, retries=1)
+    job = world.submit_array(count=2, max_failures=1, retries=1)
     world.run(job.task_ids[0], AttemptOutcome.FAILED)
     assert job.job_id is not None
     assert not world.state.jobs[job.job_id].stopping
@@ -197,7 +235,7 @@ def test_retried_attempt_does_not_count_toward_max_failures() -> None:
 
 def test_node_loss_can_trigger_max_failures() -> None:
     world = SchedulerWorld(["n1"], slots=2)
-    job = world.submit_array(3, max_failures=1)
+    job = world.submit_array(count=3, max_failures=1)
     crashing, neighbour, waiting = job.task_ids
     # Four node restarts leave the task one crash short of the crash limit.
     for incarnation in range(2, 6):
@@ -207,6 +245,7 @@ def test_node_loss_can_trigger_max_failures() -> None:
     world.occupy(crashing, slot=0)
     world.occupy(neighbour, slot=1)
     world.lose_node("n1")
+
     states = [world.task(task_id).state for task_id in (crashing, neighbour, waiting)]
     assert states == [TaskState.FAILED, TaskState.CANCELLED, TaskState.CANCELLED]
     assert job.job_id is not None
@@ -236,10 +275,10 @@ def test_cancel_reason_includes_reported_item(was_killed: bool) -> None:
     world.propose(
         Vacate(
             task_id,
-            1,
-            token,
-            AttemptOutcome.CANCELLED,
-            reported,
+            attempt=1,
+            token=token,
+            outcome=AttemptOutcome.CANCELLED,
+            reason=reported,
             stats=AttemptStats(killed_after_grace=was_killed),
         )
     )

@@ -17,7 +17,9 @@ def crash(world: SchedulerWorld, task_id: int, node: str, reason: Reason = SEGFA
     return world.task(task_id).state
 
 
-@pytest.mark.parametrize("reason", [SEGFAULT, EXIT])
+@pytest.mark.parametrize(
+    "reason", [pytest.param(SEGFAULT, id="segfault"), pytest.param(EXIT, id="exit status")]
+)
 def test_same_crash_on_two_nodes_fails_task(reason: Reason) -> None:
     world = SchedulerWorld(["n1", "n2", "n3"])
     task_id = world.submit()
@@ -34,6 +36,7 @@ def test_second_crash_on_only_suitable_node_fails_until_retried() -> None:
     assert crash(world, task_id, "n1") is TaskState.PENDING
     assert crash(world, task_id, "n1", EXIT) is TaskState.PENDING
     assert crash(world, task_id, "n1") is TaskState.FAILED
+
     world.retry(task_id)
     assert crash(world, task_id, "n1") is TaskState.PENDING
 
@@ -41,10 +44,10 @@ def test_second_crash_on_only_suitable_node_fails_until_retried() -> None:
 @pytest.mark.parametrize(
     "reason",
     [
-        SEGFAULT.with_fields(signal=9),
-        SEGFAULT.with_fields(signal=15),
-        SEGFAULT.wrapped(ReasonCode.DISK_ERROR),
-        Reason.of(ReasonCode.PROCESS_DIED, "the executor stopped"),
+        pytest.param(SEGFAULT.with_fields(signal=9), id="SIGKILL"),
+        pytest.param(SEGFAULT.with_fields(signal=15), id="SIGTERM"),
+        pytest.param(SEGFAULT.wrapped(ReasonCode.DISK_ERROR), id="disk error"),
+        pytest.param(Reason.of(ReasonCode.PROCESS_DIED, "the executor stopped"), id="executor stopped"),
     ],
 )
 def test_external_crashes_keep_crash_limit(reason: Reason) -> None:
@@ -62,6 +65,7 @@ def test_rerun_waits_for_another_node_without_blocking_queue() -> None:
     crash(world, crashing, "n1")
     world.place()
     assert world.on_slot("n1") == [queued]
+
     world.vacate(running)
     world.place()
     assert world.on_slot("n2") == [crashing]
@@ -74,4 +78,5 @@ def test_rerun_uses_same_node_if_others_stay_busy() -> None:
     crash(world, task_id, "n1")
     world.advance(MIN_CRASH_WAIT_MS)
     world.place()
+
     assert world.on_slot("n1") == [task_id]

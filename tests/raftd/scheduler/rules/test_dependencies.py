@@ -41,7 +41,8 @@ def test_task_is_released_when_its_dependency_succeeds() -> None:
     second = world.submit_after(ok(first)).first_task_id
     assert world.queue() == [first]
     assert world.task(second).after == (ok(first),)
-    reply = world.propose(Occupy(second, "n1", 1, 0))
+
+    reply = world.propose(Occupy(second, "n1", incarnation=1, slot=0))
     assert isinstance(reply, Rejection)
     assert reply.code == "rejected"
 
@@ -57,9 +58,11 @@ def test_task_is_released_by_its_last_dependency() -> None:
     first, second = world.submit(), world.submit()
     third = world.submit_after(ok(first), finished(second)).first_task_id
     world.run(second, AttemptOutcome.FAILED)
+
     assert changes(world) == [(second, TaskChange.FAILED)]
     assert world.task(third).after == (ok(first),)
     assert world.queue() == [first]
+
     world.run(first)
     assert world.queue() == [third]
 
@@ -85,10 +88,8 @@ def test_task_is_cancelled_if_its_dependency_does_not_succeed(action: str, verb:
         world.cancel(first)
 
     dependent = world.task(after_ok.first_task_id)
-    assert (dependent.state, describe_reason(dependent.reason)) == (
-        TaskState.CANCELLED,
-        f"it depends on t{first}, which {verb}",
-    )
+    assert dependent.state is TaskState.CANCELLED
+    assert describe_reason(dependent.reason) == f"it depends on t{first}, which {verb}"
     assert dependent.after == (ok(first),)
     assert world.task(after_any.first_task_id).state is TaskState.PENDING
     assert world.queue() == [after_any.first_task_id]
@@ -113,8 +114,10 @@ def test_cancelled_waiting_task_is_not_released_later() -> None:
     second = world.submit_after(ok(first)).first_task_id
     third = world.submit_after(finished(second)).first_task_id
     world.cancel(second)
+
     assert world.task(second).state is TaskState.CANCELLED
     assert world.queue() == [first, third]
+
     world.run(first)
     assert changes(world) == [(first, TaskChange.SUCCEEDED)]
 
@@ -138,25 +141,28 @@ def test_array_with_failed_dependency_is_accepted_and_cancelled() -> None:
     world.cancel(unsuccessful)
     job = world.submit_after(ok(unsuccessful), count=3)
     assert job.job_id is not None
+
     record = world.state.jobs[job.job_id]
-    assert (record.cancelled, record.pending) == (3, 0)
+    assert record.cancelled == 3
+    assert record.pending == 0
     assert [effect.change for effect in world.last_effects(JobChanged)] == ["submitted", "finished"]
 
 
 def test_job_dependency_is_met_when_all_tasks_finish() -> None:
     world = SchedulerWorld(["n1"])
-    job = world.submit_array(2)
+    job = world.submit_array(count=2)
     after_ok = world.submit_after(job_ok(job.job_id))
     after_any = world.submit_after(job_finished(job.job_id))
     world.run(job.task_ids[0])
     assert world.queue() == [job.task_ids[1]]
+
     world.run(job.task_ids[1])
     assert world.queue() == [after_ok.first_task_id, after_any.first_task_id]
 
 
 def test_failed_job_cancels_dependent() -> None:
     world = SchedulerWorld(["n1"])
-    job = world.submit_array(2)
+    job = world.submit_array(count=2)
     after_ok = world.submit_after(job_ok(job.job_id))
     after_any = world.submit_after(job_finished(job.job_id))
     world.run(job.task_ids[0], AttemptOutcome.FAILED)
@@ -173,17 +179,17 @@ def test_failed_job_cancels_dependent() -> None:
 
 def test_finished_job_dependency_is_resolved_at_submission() -> None:
     world = SchedulerWorld(["n1"])
-    succeeded, unsuccessful = world.submit_array(1), world.submit_array(1)
+    succeeded, unsuccessful = world.submit_array(count=1), world.submit_array(count=1)
     world.run(succeeded.first_task_id)
     world.cancel_job(unsuccessful.job_id or 0)
-    assert world.task(world.submit_after(job_ok(succeeded.job_id)).first_task_id).state is TaskState.PENDING
-    assert (
-        world.task(world.submit_after(job_ok(unsuccessful.job_id)).first_task_id).state is TaskState.CANCELLED
-    )
-    assert (
-        world.task(world.submit_after(job_finished(unsuccessful.job_id)).first_task_id).state
-        is TaskState.PENDING
-    )
+
+    def initial_state(dependency: Dependency) -> TaskState:
+        task_id = world.submit_after(dependency).first_task_id
+        return world.task(task_id).state
+
+    assert initial_state(job_ok(succeeded.job_id)) is TaskState.PENDING
+    assert initial_state(job_ok(unsuccessful.job_id)) is TaskState.CANCELLED
+    assert initial_state(job_finished(unsuccessful.job_id)) is TaskState.PENDING
 
 
 def test_job_cancelled_by_dependency_releases_its_dependents() -> None:
@@ -192,6 +198,7 @@ def test_job_cancelled_by_dependency_releases_its_dependents() -> None:
     middle = world.submit_after(ok(first), count=3)
     last = world.submit_after(job_finished(middle.job_id)).first_task_id
     world.cancel(first)
+
     assert world.state.jobs[middle.job_id or 0].cancelled == 3
     assert world.queue() == [last]
 
@@ -204,6 +211,10 @@ def test_stopping_job_cancels_its_waiting_tasks() -> None:
     assert {world.task(task_id).state for task_id in job.task_ids} == {TaskState.CANCELLED}
     assert not world.state.indexes.dependents
 
+
+def test_max_failures_applies_to_released_tasks() -> None:
+    world = SchedulerWorld(["n1"])
+    first = world.submit()
     limited = world.submit_after(finished(first), count=3, max_failures=1)
     world.run(first)
     world.run(limited.task_ids[0], AttemptOutcome.FAILED)
@@ -220,32 +231,39 @@ def test_node_loss_cascades_to_dependents() -> None:
     second = world.submit_after(ok(first)).first_task_id
     world.occupy(first)
     world.lose_node("n1")
-    assert (world.task(first).state, world.task(second).state) == (TaskState.FAILED, TaskState.CANCELLED)
+
+    assert world.task(first).state is TaskState.FAILED
+    assert world.task(second).state is TaskState.CANCELLED
 
 
 @pytest.mark.parametrize(
     ("after", "code"),
     [
-        ((ok(77),), "task_not_found"),
-        ((job_ok(77),), "job_not_found"),
+        pytest.param((ok(77),), "task_not_found", id="unknown task"),
+        pytest.param((job_ok(77),), "job_not_found", id="unknown job"),
         # The ids of the new task and its job do not exist yet, so a task cannot depend on itself.
-        ((ok(2),), "task_not_found"),
-        ((job_ok(1),), "job_not_found"),
-        ((ok(1), finished(1), ok(1), ok(1)), "invalid_request"),
+        pytest.param((ok(2),), "task_not_found", id="itself"),
+        pytest.param((job_ok(1),), "job_not_found", id="own job"),
+        pytest.param((ok(1), finished(1), ok(1), ok(1)), "invalid_request", id="too many"),
     ],
 )
 def test_missing_and_too_many_dependencies_are_rejected(after: tuple[Dependency, ...], code: str) -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_dependencies=3))
     world.submit()
-    assert world.expect_rejection(submission("a", TaskSpec("noop"), None, after)) == code
-    assert world.expect_rejection(submission("a", TaskSpec("noop"), ArrayRange(0, 3), after)) == code
+    assert world.expect_rejection(submission("a", TaskSpec("noop"), after=after)) == code
+    assert (
+        world.expect_rejection(
+            submission("a", TaskSpec("noop"), ArrayRange(first_index=0, last_index=3), after)
+        )
+        == code
+    )
 
 
 def test_dependency_on_evicted_task_is_rejected() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=0))
     first = world.submit()
     world.cancel(first)
-    assert world.expect_rejection(submission("a", TaskSpec("noop"), None, (ok(first),))) == "task_not_found"
+    assert world.expect_rejection(submission("a", TaskSpec("noop"), after=(ok(first),))) == "task_not_found"
 
 
 def test_duplicate_dependencies_merge_to_strictest() -> None:
@@ -260,7 +278,9 @@ def test_array_over_edge_limit_is_rejected(monkeypatch: pytest.MonkeyPatch) -> N
     world = SchedulerWorld(["n1"])
     after = (ok(world.submit()), ok(world.submit()))
     assert (
-        world.expect_rejection(submission("a", TaskSpec("noop"), ArrayRange(0, 2), after))
+        world.expect_rejection(
+            submission("a", TaskSpec("noop"), ArrayRange(first_index=0, last_index=2), after)
+        )
         == "invalid_request"
     )
     assert world.submit_after(*after, count=2).count == 2
@@ -271,52 +291,64 @@ def test_waiting_tasks_count_toward_max_queue() -> None:
     after = (ok(world.submit()),)
     for _ in range(3):
         world.submit_after(*after)
-    assert world.expect_rejection(submission("a", TaskSpec("noop"), None, after)) == "queue_full"
+    assert world.expect_rejection(submission("a", TaskSpec("noop"), after=after)) == "queue_full"
 
 
 def test_unmet_dependencies_may_outnumber_max_queue() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=12))
     targets = tuple(ok(world.submit()) for _ in range(10))
     for expected in (10, 20):
-        world.accept(submission(f"r{expected}", TaskSpec("noop"), None, targets))
+        world.accept(submission(f"r{expected}", TaskSpec("noop"), after=targets))
         assert len(world.state.indexes.dependents) == expected
 
 
 def test_unmet_dependencies_are_limited() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=2))
     first = world.submit()
-    many = tuple(Dependency(first) for _ in range(17))
-    assert world.expect_rejection(submission("b", TaskSpec("noop"), None, many)) == "queue_full"
+    many = tuple(
+        Dependency(first) for _ in range(dependencies._UNMET_PER_TASK * world.state.settings.max_queue + 1)
+    )
+    assert world.expect_rejection(submission("b", TaskSpec("noop"), after=many)) == "queue_full"
 
 
 def test_request_digest_includes_dependencies() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
-    world.accept(submission("a", TaskSpec("noop"), None, (ok(first),)))
-    assert world.accept(submission("a", TaskSpec("noop"), None, (ok(first),))).duplicate
+    world.accept(submission("a", TaskSpec("noop"), after=(ok(first),)))
+    assert world.accept(submission("a", TaskSpec("noop"), after=(ok(first),))).duplicate
     for after in ((), (finished(first),), (job_ok(first),)):
-        assert world.expect_rejection(submission("a", TaskSpec("noop"), None, after)) == "request_id_conflict"
+        assert world.expect_rejection(submission("a", TaskSpec("noop"), after=after)) == "request_id_conflict"
 
 
 def test_queue_timeout_starts_at_release() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     spec = TaskSpec("noop", delay_ms=1_000, queue_timeout_ms=500)
-    late = world.accept(submission("late", spec, None, (ok(first),))).first_task_id
+    late = world.accept(submission("late", spec, after=(ok(first),))).first_task_id
     world.advance(5_000)
     world.apply()
+
     assert world.expect_rejection(Expire(late)) == "rejected"
 
     world.run(first)
     assert world.queue() == [late]
+
     world.advance(499)
     assert world.expect_rejection(Expire(late)) == "rejected"
+
     world.advance(1)
     world.propose(Expire(late))
     assert world.task(late).state is TaskState.FAILED
 
-    # If the dependency is already met, the delay starts at submission.
-    soon = world.accept(submission("soon", spec, None, (ok(first),))).first_task_id
+
+def test_delay_starts_at_submission_if_dependency_is_met() -> None:
+    world = SchedulerWorld(["n1"])
+    first = world.submit()
+    world.run(first)
+    world.advance(500)
+
+    spec = TaskSpec("noop", delay_ms=1_000, queue_timeout_ms=500)
+    soon = world.accept(submission("soon", spec, after=(ok(first),))).first_task_id
     assert world.task(soon).not_before_ms == world.now_ms + 1_000
 
 
@@ -333,6 +365,7 @@ def test_array_tasks_share_one_dependency_tuple() -> None:
     first, second = world.submit(), world.submit()
     job = world.submit_after(ok(first), ok(second), count=50)
     assert len({id(world.task(task_id).after) for task_id in job.task_ids}) == 1
+
     world.run(first)
     assert {world.task(task_id).after for task_id in job.task_ids} == {(ok(second),)}
     assert len({id(world.task(task_id).after) for task_id in job.task_ids}) == 1
@@ -344,5 +377,6 @@ def test_cancelling_all_tasks_empties_dependents_index() -> None:
     second = world.submit_after(ok(first)).first_task_id
     third = world.submit_after(finished(first), ok(second)).first_task_id
     world.apply(*(Cancel(task_id=task_id) for task_id in (third, first, second)))
+
     assert {world.task(task_id).state for task_id in (first, second, third)} == {TaskState.CANCELLED}
     assert not world.state.indexes.dependents

@@ -35,22 +35,29 @@ def rejection_message(world: SchedulerWorld, command: SubmitGraph) -> str:
 
 def test_diamond_runs_in_order_as_one_job() -> None:
     world = SchedulerWorld(["n1"])
-    world.submit()
+    unrelated = world.submit()
     reply = world.accept(graph("d", *DIAMOND))
     assert reply == Accepted(first_task_id=2, count=4, job_id=1)
+
     job = world.state.jobs[1]
-    assert (job.name, job.kind, job.total, job.pending) == ("graph", "", 4, 4)
+    assert job.name == "graph"
+    assert job.kind == ""
+    assert job.total == 4
+    assert job.pending == 4
+
     top, left, right, bottom = reply.task_ids
     assert world.task(bottom).after == (Dependency(left), Dependency(right))
     assert {world.task(task_id).job_id for task_id in reply.task_ids} == {1}
     assert {world.task(task_id).array_index for task_id in reply.task_ids} == {None}
 
-    assert world.queue() == [1, top]
+    assert world.queue() == [unrelated, top]
     world.run(top)
-    assert world.queue() == [1, left, right]
+    assert world.queue() == [unrelated, left, right]
+
     world.run(right)
     world.run(left)
-    assert world.queue() == [1, bottom]
+    assert world.queue() == [unrelated, bottom]
+
     world.run(bottom)
     assert [effect.change for effect in world.last_effects(JobChanged)] == ["finished"]
     assert world.state.jobs[1].succeeded == 4
@@ -64,7 +71,13 @@ def test_task_can_depend_on_later_position() -> None:
 
 def test_failure_cancels_only_dependents() -> None:
     world = SchedulerWorld(["n1"])
-    tasks = (after(), after(0), GraphTask(NOOP, (GraphEdge(0, Condition.ANY),)), after(1), after())
+    tasks = (
+        after(),
+        after(0),
+        GraphTask(NOOP, (GraphEdge(position=0, condition=Condition.ANY),)),
+        after(1),
+        after(),
+    )
     ids = world.accept(graph("d", *tasks)).task_ids
     world.run(ids[0], AttemptOutcome.FAILED)
     assert [world.task(task_id).state for task_id in ids] == [
@@ -75,11 +88,14 @@ def test_failure_cancels_only_dependents() -> None:
         TaskState.PENDING,
     ]
     assert world.queue() == [ids[2], ids[4]]
+
     job = world.state.jobs[1]
-    assert (job.failed, job.cancelled, job.pending) == (1, 2, 2)
+    assert job.failed == 1
+    assert job.cancelled == 2
+    assert job.pending == 2
 
 
-def test_graph_is_stopped_by_max_failures_and_by_cancel() -> None:
+def test_graph_is_stopped_by_max_failures() -> None:
     world = SchedulerWorld(["n1"])
     ids = world.accept(graph("d", after(), after(), after(1), max_failures=1)).task_ids
     world.run(ids[0], AttemptOutcome.FAILED)
@@ -89,9 +105,12 @@ def test_graph_is_stopped_by_max_failures_and_by_cancel() -> None:
         TaskState.CANCELLED,
     ]
 
-    other = world.accept(graph("e", *DIAMOND))
-    world.cancel_job(other.job_id or 0)
-    assert {world.task(task_id).state for task_id in other.task_ids} == {TaskState.CANCELLED}
+
+def test_cancelling_graph_cancels_all_its_tasks() -> None:
+    world = SchedulerWorld(["n1"])
+    job = world.accept(graph("e", *DIAMOND))
+    world.cancel_job(job.job_id or 0)
+    assert {world.task(task_id).state for task_id in job.task_ids} == {TaskState.CANCELLED}
     assert not world.state.indexes.dependents
 
 
@@ -120,7 +139,9 @@ def test_graphs_and_other_tasks_can_depend_on_each_other() -> None:
 def test_graph_submission_is_deduplicated_by_request_id() -> None:
     world = SchedulerWorld(["n1"])
     first = world.accept(graph("d", *DIAMOND))
-    assert world.accept(graph("d", *DIAMOND)) == Accepted(first.first_task_id, 4, 1, duplicate=True)
+    assert world.accept(graph("d", *DIAMOND)) == Accepted(
+        first.first_task_id, count=4, job_id=1, duplicate=True
+    )
     assert world.expect_rejection(graph("d", *DIAMOND[:3])) == "request_id_conflict"
     assert world.expect_rejection(graph("d", *DIAMOND[:3], after(1))) == "request_id_conflict"
     assert world.expect_rejection(graph("d", *DIAMOND, max_failures=1)) == "request_id_conflict"
@@ -129,12 +150,13 @@ def test_graph_submission_is_deduplicated_by_request_id() -> None:
 @pytest.mark.parametrize(
     ("tasks", "expected"),
     [
-        ((after(0),), "0, 0"),
-        ((after(1), after(0)), "0, 1, 0"),
-        ((after(), after(0, 3), after(1), after(2)), "1, 3, 2, 1"),
-        (
-            (after(), GraphTask(TaskSpec("noop"), (GraphEdge(2),), key="build"), after(1)),
+        pytest.param((after(0),), "0, 0", id="self-loop"),
+        pytest.param((after(1), after(0)), "0, 1, 0", id="two tasks"),
+        pytest.param((after(), after(0, 3), after(1), after(2)), "1, 3, 2, 1", id="three tasks"),
+        pytest.param(
+            (after(), GraphTask(TaskSpec("noop"), (GraphEdge(position=2),), key="build"), after(1)),
             "'build', 2, 'build'",
+            id="task with key",
         ),
     ],
 )
@@ -150,29 +172,48 @@ def test_long_cycle_is_truncated_in_message() -> None:
     world = SchedulerWorld(["n1"])
     tasks = tuple(after((position + 1) % 500) for position in range(500))
     message = rejection_message(world, graph("d", *tasks))
-    assert "6, 7, 492 more" in message
+    assert "6, 7, 492 more" in message  # positions 0 to 7 are listed
     assert len(message) < 200
 
 
 @pytest.mark.parametrize(
     ("tasks", "code", "expected"),
     [
-        ((), "invalid_request", "1 to 5"),
-        ((after(),) * 6, "invalid_request", "1 to 5"),
-        ((after(), after(2)), "invalid_request", "task 1 of the graph: .* 0 to 1"),
-        ((after(), after(2**32 - 1)), "invalid_request", "task 1"),
-        ((after(), after(spec=TaskSpec("unheard-of"))), "unknown_kind", "task 1"),
-        ((after(), after(spec=TaskSpec("noop", slots=0))), "invalid_request", "task 1"),
-        (
+        pytest.param((), "invalid_request", "1 to 5", id="empty"),
+        pytest.param((after(),) * 6, "invalid_request", "1 to 5", id="too many tasks"),
+        pytest.param(
+            (after(), after(2)),
+            "invalid_request",
+            "task 1 of the graph: .* 0 to 1",
+            id="position out of range",
+        ),
+        pytest.param((after(), after(2**32 - 1)), "invalid_request", "task 1", id="huge position"),
+        pytest.param(
+            (after(), after(spec=TaskSpec("unheard-of"))), "unknown_kind", "task 1", id="unknown kind"
+        ),
+        pytest.param(
+            (after(), after(spec=TaskSpec("noop", slots=0))), "invalid_request", "task 1", id="no slots"
+        ),
+        pytest.param(
             (after(spec=TaskSpec("noop", payload=bytes(MAX_PAYLOAD_BYTES + 1))),),
             "payload_too_large",
             "task 0",
+            id="payload too large",
         ),
-        ((after(), after(0, 0, 0, 0)), "invalid_request", "task 1 .* has 4 dependencies .limit: 3"),
-        ((after(), after(others=(Dependency(77),))), "task_not_found", "task 1"),
+        pytest.param(
+            (after(), after(0, 0, 0, 0)),
+            "invalid_request",
+            "task 1 .* has 4 dependencies .limit: 3",
+            id="too many dependencies",
+        ),
+        pytest.param(
+            (after(), after(others=(Dependency(77),))), "task_not_found", "task 1", id="unknown task"
+        ),
         # The new tasks and their job will get the id 1 and higher ids, but ``others`` may only name existing ones.
-        ((after(), after(others=(Dependency(1),))), "task_not_found", "task 1"),
-        ((after(), after(others=(Dependency(1, job=True),))), "job_not_found", "task 1"),
+        pytest.param((after(), after(others=(Dependency(1),))), "task_not_found", "task 1", id="own task id"),
+        pytest.param(
+            (after(), after(others=(Dependency(1, job=True),))), "job_not_found", "task 1", id="own job id"
+        ),
     ],
 )
 def test_invalid_graph_is_rejected_with_task_position(
@@ -226,13 +267,14 @@ def test_equal_specs_are_stored_once() -> None:
     assert all(spec is specs[0] for spec in specs)
 
 
-@given(
-    st.integers(1, 30).flatmap(
-        lambda count: st.lists(
-            st.lists(st.integers(0, count - 1), max_size=3), min_size=count, max_size=count
-        )
-    )
-)
+@st.composite
+def adjacency_lists(draw: st.DrawFn) -> list[list[int]]:
+    count = draw(st.integers(1, 30))
+    targets = st.lists(st.integers(0, count - 1), max_size=3)
+    return draw(st.lists(targets, min_size=count, max_size=count))
+
+
+@given(adjacency_lists())
 def test_find_cycle_is_sound_and_complete(edges: list[list[int]]) -> None:
     cycle = find_cycle(edges)
     if cycle:
@@ -261,4 +303,4 @@ def test_long_chains_and_wide_fans_are_fast() -> None:
 
     for task_id in fan.task_ids[:3]:
         world.run(task_id)
-    assert len(world.task(fan.task_ids[-1]).after) == 997
+    assert len(world.task(fan.task_ids[-1]).after) == 1_000 - 3

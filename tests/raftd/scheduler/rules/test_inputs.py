@@ -20,7 +20,7 @@ from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 LONG_TEXT = "x" * 60_000
-REF = BlobRef("ab" * 32, 50_000)
+REF = BlobRef("ab" * 32, size_bytes=50_000)
 
 
 def submit(world: SchedulerWorld, spec: TaskSpec, array: ArrayRange | None = None) -> Accepted | Rejection:
@@ -67,14 +67,17 @@ def test_failed_task_retains_payload_for_retry() -> None:
     world.vacate(first, AttemptOutcome.FAILED)
     world.retry(first)
     assert world.state.blob(REF.digest) is not None
+
     world.run(first)
     assert world.state.blob(REF.digest) is None
 
 
-@pytest.mark.parametrize("array_window", [1, 3])
+@pytest.mark.parametrize("array_window", [1, 3], ids=["large", "small"])
 def test_array_shares_its_payload(array_window: int) -> None:
     world = SchedulerWorld(["n1", "n2"], settings=Settings(array_window=array_window))
-    first = assert_accepted(submit(world, TaskSpec("noop", payload_ref=REF), ArrayRange(0, 2)))
+    first = assert_accepted(
+        submit(world, TaskSpec("noop", payload_ref=REF), ArrayRange(first_index=0, last_index=2))
+    )
     for task_id in range(first, first + 3):
         assert world.state.blob(REF.digest) is not None
         world.run(task_id)
@@ -83,11 +86,14 @@ def test_array_shares_its_payload(array_window: int) -> None:
 
 def test_cancelled_array_retains_payload_for_unmaterialized_tasks() -> None:
     world = SchedulerWorld(["n1", "n2"], settings=Settings(array_window=1))
-    first = assert_accepted(submit(world, TaskSpec("noop", payload_ref=REF), ArrayRange(0, 2)))
+    first = assert_accepted(
+        submit(world, TaskSpec("noop", payload_ref=REF), ArrayRange(first_index=0, last_index=2))
+    )
     world.machine.state = State.thaw(world.state.freeze())
     world.run(first)
     world.cancel_job(1)
     world.propose(Purge(task_ids=(first + 1,)))
+
     assert world.state.blob(REF.digest) is not None
 
     world.propose(Purge(job_ids=(1,)))
@@ -107,14 +113,18 @@ def test_payload_also_stored_by_client_outlives_task() -> None:
 
 def test_max_queue_bytes_limits_unfinished_inputs() -> None:
     world = SchedulerWorld(["n1", "n2"], settings=Settings(max_queue_bytes=101_000))
-    first, second = (assert_accepted(submit(world, spec_with_payload(number))) for number in (1, 2))
+    first = assert_accepted(submit(world, spec_with_payload(1)))
+    second = assert_accepted(submit(world, spec_with_payload(2)))
+
     rejection = submit(world, spec_with_payload(3))
     assert isinstance(rejection, Rejection)
-    assert (rejection.code, rejection.retryable) == ("queue_full", True)
+    assert rejection.code == "queue_full"
+    assert rejection.retryable
     assert "101000 (max_queue_bytes)" in rejection.message
 
     world.occupy(first)
-    assert isinstance(submit(world, spec_with_payload(3)), Rejection), "a running task needs its input, too"
+    # A running task needs its input, too.
+    assert isinstance(submit(world, spec_with_payload(3)), Rejection)
 
     world.vacate(first, AttemptOutcome.SUCCEEDED)
     assert_accepted(submit(world, spec_with_payload(3)))
@@ -125,19 +135,23 @@ def test_max_queue_bytes_limits_unfinished_inputs() -> None:
 @pytest.mark.parametrize(
     "large",
     [
-        {"args": (LONG_TEXT,)},
-        {"args": ("",) * 1_000},
-        {"args": ("\U0001f600" * 15_000,)},
-        {"env": (("A", LONG_TEXT),)},
-        *({name: LONG_TEXT} for name in ("stdout", "stderr", "client", "submitter_id", "shell")),
+        pytest.param({"args": (LONG_TEXT,)}, id="long argument"),
+        pytest.param({"args": ("",) * 1_000}, id="many arguments"),
+        pytest.param({"args": ("\U0001f600" * 15_000,)}, id="multi-byte argument"),
+        pytest.param({"env": (("A", LONG_TEXT),)}, id="env"),
+        pytest.param({"stdout": LONG_TEXT}, id="stdout"),
+        pytest.param({"stderr": LONG_TEXT}, id="stderr"),
+        pytest.param({"client": LONG_TEXT}, id="client"),
+        pytest.param({"submitter_id": LONG_TEXT}, id="submitter_id"),
+        pytest.param({"shell": LONG_TEXT}, id="shell"),
     ],
-    ids=lambda large: next(iter(large)),
 )
 def test_inline_inputs_count_toward_memory_limit(large: dict[str, Any]) -> None:
     world = SchedulerWorld(settings=Settings(max_queue_memory_bytes=100_000))
     world.register("n1", kinds=("noop", "shell"))
     assert_accepted(submit(world, TaskSpec("shell", **large)))
-    assert_accepted(submit(world, spec_with_payload(1, 200_000)))
+    assert_accepted(submit(world, spec_with_payload(1, size_bytes=200_000)))
+
     rejection = submit(world, TaskSpec("shell", **large))
     assert isinstance(rejection, Rejection)
     assert "max_queue_memory_bytes" in rejection.message
@@ -147,7 +161,8 @@ def test_oversized_array_is_rejected_permanently() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=1_000_000))
     rejection = submit(world, TaskSpec("noop"), ArrayRange.each({"a": [LONG_TEXT], "b": range(100)}))
     assert isinstance(rejection, Rejection)
-    assert (rejection.code, rejection.retryable) == ("payload_too_large", False)
+    assert rejection.code == "payload_too_large"
+    assert not rejection.retryable
 
 
 def test_retry_skips_tasks_over_memory_limit() -> None:
@@ -160,8 +175,8 @@ def test_retry_skips_tasks_over_memory_limit() -> None:
 
 def test_input_size_returns_to_zero_after_priority_change() -> None:
     world = SchedulerWorld(["n1"])
-    first = assert_accepted(submit(world, TaskSpec("noop"), ArrayRange(0, 2)))
-    world.propose(SetPriority(1_000_000, first + 2))
+    first = assert_accepted(submit(world, TaskSpec("noop"), ArrayRange(first_index=0, last_index=2)))
+    world.propose(SetPriority(priority=1_000_000, task_id=first + 2))
     for task_id in range(first, first + 3):
         world.run(task_id)
     assert world.state.indexes.inputs.memory_bytes == 0
@@ -170,9 +185,10 @@ def test_input_size_returns_to_zero_after_priority_change() -> None:
 def test_shared_array_inputs_count_once() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
     spec = TaskSpec("noop", args=("x" * 60_000,))
-    first = assert_accepted(submit(world, spec, ArrayRange(0, 9)))
-    world.propose(SetPriority(3, job_id=1))
+    first = assert_accepted(submit(world, spec, ArrayRange(first_index=0, last_index=9)))
+    world.propose(SetPriority(priority=3, job_id=1))
     assert isinstance(submit(world, spec), Rejection)
+
     for task_id in range(first, first + 10):
         assert isinstance(submit(world, spec), Rejection)
         world.run(task_id)
@@ -190,6 +206,7 @@ def test_leader_rejects_payload_before_storing_it() -> None:
     assert_accepted(submit(world, spec_with_payload(1)))
     small = TaskSpec("noop", payload=bytes(INLINE_PAYLOAD_BYTES + 1))
     assert validate_request(world.state, submission("a", small)) is None
+
     too_large = TaskSpec("noop", payload=bytes(60_000))
     rejection = validate_request(world.state, submission("b", too_large))
     assert rejection is not None

@@ -29,12 +29,14 @@ def invitation_names(world: SchedulerWorld) -> list[str]:
 
 def test_invitation_is_valid_until_revoked() -> None:
     world = SchedulerWorld()
-    assert world.propose(Invite("anna", "operator", DIGEST)) == Affected(1, None)
+    reply = world.propose(Invite("anna", "operator", DIGEST))
+    assert reply == Affected(count=1, state=None)
     assert world.state.invitations == (Invitation("anna", "operator", DIGEST),)
     assert world.expect_rejection(Invite("anna", "viewer", b"other")) == "name_taken"
     assert world.expect_rejection(Invite("ben", "viewer", DIGEST)) == "name_taken"
 
-    assert world.propose(RevokeInvitation("anna")) == InvitationRevoked(())
+    reply = world.propose(RevokeInvitation("anna"))
+    assert reply == InvitationRevoked(workers=())
     assert invitation_names(world) == []
     assert world.expect_rejection(RevokeInvitation("anna")) == "not_found"
     world.propose(Invite("anna", "viewer", b"other"))
@@ -43,7 +45,7 @@ def test_invitation_is_valid_until_revoked() -> None:
 
 def test_invitation_expires() -> None:
     world = SchedulerWorld()
-    world.propose(Invite("pool", "worker", DIGEST, 5_000))
+    world.propose(Invite("pool", "worker", DIGEST, duration_ms=5_000))
     world.propose(Invite("ben", "viewer", b"other"))
     (first, _) = world.state.invitations
     assert len(current_invitations(world.state, first.expires_at_ms - 1)) == 2
@@ -61,9 +63,12 @@ def test_invitation_expires() -> None:
 @pytest.mark.parametrize(
     "command",
     [
-        Invite("", "viewer", b""),
-        Invite("x" * 65, "viewer", b""),
-        Invite("anna", "viewer", b"", MAX_DURATION_MS + 1),
+        pytest.param(Invite(name="", role="viewer", token_digest=b""), id="empty name"),
+        pytest.param(Invite("x" * 65, "viewer", token_digest=b""), id="name too long"),
+        pytest.param(
+            Invite("anna", "viewer", token_digest=b"", duration_ms=MAX_DURATION_MS + 1),
+            id="duration too long",
+        ),
     ],
 )
 def test_invalid_invitation_is_rejected(command: Invite) -> None:
@@ -80,7 +85,9 @@ def test_number_of_invitations_is_limited() -> None:
 
 def worker(name: str, incarnation: int = 1, digest: bytes = DIGEST) -> RegisterNode:
     return replace(
-        registration(name, incarnation, 2), role=NodeRole.WORKER, invitation=Invitation.derive_id(digest)
+        registration(name, incarnation, slots=2),
+        role=NodeRole.WORKER,
+        invitation=Invitation.derive_id(digest),
     )
 
 
@@ -94,32 +101,37 @@ def make_world_with_worker(duration_ms: int = 0) -> SchedulerWorld:
 
 
 def test_expired_invitation_admits_only_existing_workers() -> None:
-    world = make_world_with_worker(5_000)
+    world = make_world_with_worker(duration_ms=5_000)
     world.advance(5_000)
     assert world.expect_rejection(worker("w8")) == "store_removed"
-    world.propose(worker("w7", 2))
+
+    world.propose(worker("w7", incarnation=2))
     world.propose(Invite("anna", "viewer", b"anna"))
     assert world.state.nodes["w7"].incarnation == 2
     assert invitation_names(world) == ["pool", "anna"]
 
     world.lose_node("w7")
-    assert world.propose(RevokeInvitation("pool")) == InvitationRevoked((NodeUpdated("w7", 0),))
+    reply = world.propose(RevokeInvitation("pool"))
+    assert reply == InvitationRevoked((NodeUpdated("w7", running=0),))
     assert "w7" not in world.state.nodes
     assert [invitation.name for invitation in world.state.invitations] == ["anna"]
 
 
 def test_revoked_worker_finishes_its_tasks_but_gets_no_more() -> None:
     world = make_world_with_worker()
-    assert world.propose(RevokeInvitation("pool")) == InvitationRevoked((NodeUpdated("w7", 1),))
+    reply = world.propose(RevokeInvitation("pool"))
+    assert reply == InvitationRevoked((NodeUpdated("w7", running=1),))
+
     world.propose(Invite("pool", "worker", b"new"))
-    assert world.expect_rejection(Occupy(world.submit(), "w7", 1, 1))
+    assert world.expect_rejection(Occupy(world.submit(), "w7", incarnation=1, slot=1))
+
     for command in (SetEligibility("w7", Eligibility.READY), worker("w8")):
         assert world.expect_rejection(command) == "store_removed"
     for digest in (DIGEST, b"new"):
-        assert world.expect_rejection(worker("w7", 2, digest)) == "unavailable"
+        assert world.expect_rejection(worker("w7", incarnation=2, digest=digest)) == "unavailable"
 
     # The worker may reconnect to finish its task.
-    world.propose(NodeLost("w7", 1, (world.attempt(1).token,)))
+    world.propose(NodeLost("w7", incarnation=1, kept=(world.attempt(1).token,)))
     world.propose(worker("w7"))
     assert not world.state.nodes["w7"].is_ready
     world.vacate(1)
@@ -127,17 +139,19 @@ def test_revoked_worker_finishes_its_tasks_but_gets_no_more() -> None:
 
     # After that, only a new invitation readmits it.
     world.lose_node("w7")
-    assert world.expect_rejection(worker("w7", 2)) == "store_removed"
-    world.propose(worker("w7", 2, b"new"))
+    assert world.expect_rejection(worker("w7", incarnation=2)) == "store_removed"
+    world.propose(worker("w7", incarnation=2, digest=b"new"))
     assert world.state.nodes["w7"].is_ready
 
 
 @pytest.mark.parametrize(
     "commands",
     [
-        [RevokeInvitation("pool", now=True)],
-        [RevokeInvitation("pool"), RevokeInvitation("pool", now=True)],
-        [DeleteNode("w7", force=True), RevokeInvitation("pool")],
+        pytest.param([RevokeInvitation("pool", now=True)], id="revoked immediately"),
+        pytest.param(
+            [RevokeInvitation("pool"), RevokeInvitation("pool", now=True)], id="revoked, then immediately"
+        ),
+        pytest.param([DeleteNode("w7", force=True), RevokeInvitation("pool")], id="force-deleted"),
     ],
 )
 def test_tasks_of_locked_out_worker_wait_for_lease_expiry(
@@ -145,8 +159,8 @@ def test_tasks_of_locked_out_worker_wait_for_lease_expiry(
 ) -> None:
     world = make_world_with_worker()
     world.apply(*commands)
-    world.propose(NodeLost("w7", 1, (world.attempt(1).token,)))
-    for command in (worker("w7"), worker("w7", 2), SetEligibility("w7", Eligibility.READY)):
+    world.propose(NodeLost("w7", incarnation=1, kept=(world.attempt(1).token,)))
+    for command in (worker("w7"), worker("w7", incarnation=2), SetEligibility("w7", Eligibility.READY)):
         assert world.expect_rejection(command) == "store_removed"
     assert world.task(1).state is TaskState.RUNNING
 
@@ -160,6 +174,6 @@ def test_force_deleted_store_cannot_rejoin() -> None:
     world = make_world_with_worker()
     world.propose(DeleteNode("w7", force=True))
     world.lose_node("w7")
-    assert world.expect_rejection(worker("w7", 2)) == "store_removed"
+    assert world.expect_rejection(worker("w7", incarnation=2)) == "store_removed"
     world.propose(worker("w8"))
     assert world.state.nodes["w8"].is_ready

@@ -35,7 +35,7 @@ any_array_size = pytest.mark.parametrize(
 
 
 def submit(world: SchedulerWorld, count: int, limit: int, spec: TaskSpec = NOOP) -> range:
-    array = ArrayRange(1, count, max_running=limit)
+    array = ArrayRange(first_index=1, last_index=count, max_running=limit)
     return world.accept(submission(world.new_request_id(), spec, array)).task_ids
 
 
@@ -47,11 +47,13 @@ def place(world: SchedulerWorld) -> list[int]:
 
 def test_paused_task_does_not_stall_its_job() -> None:
     world = SchedulerWorld(["n1"], slots=4)
-    first, second, _ = submit(world, 3, 1)
-    world.propose(SetPaused(True, task_id=first))
+    first, second, _ = submit(world, count=3, limit=1)
+    world.propose(SetPaused(paused=True, task_id=first))
     assert place(world) == [second]
-    world.propose(SetPaused(False, task_id=first))
+
+    world.propose(SetPaused(paused=False, task_id=first))
     assert place(world) == [second]
+
     world.vacate(second)
     assert place(world) == [first]
 
@@ -59,7 +61,7 @@ def test_paused_task_does_not_stall_its_job() -> None:
 @pytest.mark.parametrize("ageing_ms", [0, 5_000])
 def test_highest_priority_starts_first(ageing_ms: int) -> None:
     world = SchedulerWorld(["n1"], slots=4)
-    first, *_, last = submit(world, 5, 2)
+    first, *_, last = submit(world, count=5, limit=2)
     world.propose(SetPriority(priority=5, task_id=last))
     world.propose(SetSettings((("ageing_ms", ageing_ms),)))
     assert place(world) == [first, last]
@@ -67,20 +69,22 @@ def test_highest_priority_starts_first(ageing_ms: int) -> None:
 
 def test_task_in_backoff_does_not_count() -> None:
     world = SchedulerWorld(["n1"], slots=4)
-    first, second, _ = submit(world, 3, 1, replace(NOOP, retries=1))
+    first, second, _ = submit(world, count=3, limit=1, spec=replace(NOOP, retries=1))
     world.run(first, AttemptOutcome.FAILED)
     assert place(world) == [second]
+
     world.advance(60_000)
     assert place(world) == [second]
+
     world.vacate(second)
     assert place(world) == [first]
 
 
 def test_unplaceable_task_does_not_stall_its_job() -> None:
     world = SchedulerWorld(["n1"], slots=4)
-    first, second, _ = submit(world, 3, 1)
+    first, second, _ = submit(world, count=3, limit=1)
     world.run(first, AttemptOutcome.FAILED)
-    world.propose(job_retry("retry", 1, memory_mib=1024))
+    world.propose(job_retry("retry", job_id=1, memory_mib=1024))
     assert world.task(first).state is TaskState.PENDING
     assert place(world) == [second]
 
@@ -88,10 +92,10 @@ def test_unplaceable_task_does_not_stall_its_job() -> None:
 @any_array_size
 def test_limit_applies_to_retried_tasks(settings: Settings) -> None:
     world = SchedulerWorld(["n1"], slots=4, settings=settings)
-    task_ids = submit(world, 4, 1, WITH_TIMEOUT)
+    task_ids = submit(world, count=4, limit=1, spec=WITH_TIMEOUT)
     world.cancel_job(1)
     world.advance(10 * TIMEOUT_MS)
-    world.propose(job_retry("retry", 1))
+    world.propose(job_retry("retry", job_id=1))
     for task_id in task_ids:
         assert place(world) == [task_id]
         world.vacate(task_id)
@@ -99,7 +103,7 @@ def test_limit_applies_to_retried_tasks(settings: Settings) -> None:
 
 def test_tasks_are_prefetched_up_to_limit() -> None:
     world = SchedulerWorld(["n1"])
-    sample, first, second, third, fourth = submit(world, 5, 3)
+    sample, first, second, third, fourth = submit(world, count=5, limit=3)
     world.occupy(sample)
     world.vacate(sample, started_at_ms=world.now_ms)
     prefetcher = Prefetcher()
@@ -109,8 +113,8 @@ def test_tasks_are_prefetched_up_to_limit() -> None:
     assert world.on_slot() == [first, second, third]
 
     world.register("n2")
-    world.expect_rejection(Occupy(fourth, "n2", 1, 0))
-    world.expect_rejection(Occupy(fourth, "n1", 1, 0, prefetch=True))
+    world.expect_rejection(Occupy(fourth, "n2", incarnation=1, slot=0))
+    world.expect_rejection(Occupy(fourth, "n1", incarnation=1, slot=0, prefetch=True))
 
     world.vacate(third, AttemptOutcome.RETRACTED)
     assert place(world) == [first, third]
@@ -119,36 +123,38 @@ def test_tasks_are_prefetched_up_to_limit() -> None:
 @pytest.mark.parametrize("delay_ms", [0, 500])
 def test_demand_and_placement_stop_at_limit(delay_ms: int) -> None:
     world = SchedulerWorld(["n1"], slots=4)
-    first, second, *_ = submit(world, 9, 2, replace(NOOP, delay_ms=delay_ms))
+    first, second, *_ = submit(world, count=9, limit=2, spec=replace(NOOP, delay_ms=delay_ms))
     world.advance(delay_ms)
-    assert estimate_demand(world.state, WorkerOffer(1), world.now_ms).workers == 2
+    assert estimate_demand(world.state, WorkerOffer(slots=1), world.now_ms).workers == 2
     assert place(world) == [first, second]
-    assert estimate_demand(world.state, WorkerOffer(1), world.now_ms).workers == 0
+    assert estimate_demand(world.state, WorkerOffer(slots=1), world.now_ms).workers == 0
 
 
 def test_blocked_delayed_tasks_do_not_hide_later_ones() -> None:
     world = SchedulerWorld(["n1"])
-    submit(world, 2 * MAX_PLACEMENTS, 1, replace(NOOP, delay_ms=1, slots=2))
-    [later] = submit(world, 1, 0, replace(NOOP, delay_ms=2))
+    submit(world, 2 * MAX_PLACEMENTS, limit=1, spec=replace(NOOP, delay_ms=1, slots=2))
+    [later] = submit(world, count=1, limit=0, spec=replace(NOOP, delay_ms=2))
     world.advance(2)
     assert place(world) == [later]
 
 
 def test_explanation_names_job_and_blocking_task() -> None:
     world = SchedulerWorld(["n1"], slots=4)
-    first, second = submit(world, 2, 1)
+    first, second = submit(world, count=2, limit=1)
     before = explain(world.state, world.task(second), world.now_ms)
     world.occupy(first)
     for report in (before, explain(world.state, world.task(second), world.now_ms)):
         assert "j1" in report.summary
         assert f"t{first}" in report.summary
-        assert [(node.fits, node.available) for node in report.nodes] == [(True, False)]
+        [verdict] = report.nodes
+        assert verdict.fits
+        assert not verdict.available
 
 
 @any_array_size
 def test_waiting_for_limit_does_not_time_out(settings: Settings) -> None:
     world = SchedulerWorld(["n1"], slots=4, settings=settings)
-    for task_id in submit(world, 4, 1, WITH_TIMEOUT):
+    for task_id in submit(world, count=4, limit=1, spec=WITH_TIMEOUT):
         world.expect_rejection(Expire(task_id))
         assert place(world) == [task_id]
         assert next_wakeup_ms(world.state, world.now_ms) is None
@@ -161,7 +167,7 @@ def test_waiting_for_limit_does_not_time_out(settings: Settings) -> None:
 @any_array_size
 def test_job_with_fewer_slots_than_its_limit_does_not_time_out(settings: Settings) -> None:
     world = SchedulerWorld(["n1"], settings=settings)
-    for task_id in submit(world, 9, 2, WITH_TIMEOUT):
+    for task_id in submit(world, count=9, limit=2, spec=WITH_TIMEOUT):
         assert place(world) == [task_id]
         world.advance(TIMEOUT_MS // 2)
         world.vacate(task_id)
@@ -169,12 +175,14 @@ def test_job_with_fewer_slots_than_its_limit_does_not_time_out(settings: Setting
 
 def test_queue_timeout_runs_once_limit_has_headroom() -> None:
     world = SchedulerWorld(["n1"])
-    first, second = submit(world, 2, 1, WITH_TIMEOUT)
+    first, second = submit(world, count=2, limit=1, spec=WITH_TIMEOUT)
     world.occupy(first)
     world.advance(10 * TIMEOUT_MS)
     world.vacate(first)
     world.occupy(world.submit())
+
     assert next_wakeup_ms(world.state, world.now_ms) == world.now_ms + TIMEOUT_MS
+
     world.advance(TIMEOUT_MS)
     world.place()
     assert world.task(second).state is TaskState.FAILED
@@ -182,7 +190,7 @@ def test_queue_timeout_runs_once_limit_has_headroom() -> None:
 
 def test_limit_that_blocks_nothing_does_not_extend_timeout() -> None:
     world = SchedulerWorld(["n1"])
-    first, second = submit(world, 2, 2, WITH_TIMEOUT)
+    first, second = submit(world, count=2, limit=2, spec=WITH_TIMEOUT)
     world.occupy(first)
     world.advance(TIMEOUT_MS)
     world.vacate(first)
@@ -193,7 +201,7 @@ def test_limit_that_blocks_nothing_does_not_extend_timeout() -> None:
 @pytest.mark.parametrize("delay_ms", [0, 500])
 def test_unplaceable_job_times_out(settings: Settings, delay_ms: int) -> None:
     world = SchedulerWorld(["n1"], settings=settings)
-    submit(world, 4, 1, replace(WITH_TIMEOUT, slots=2, delay_ms=delay_ms))
+    submit(world, count=4, limit=1, spec=replace(WITH_TIMEOUT, slots=2, delay_ms=delay_ms))
     world.advance(delay_ms + TIMEOUT_MS)
     world.place()
     world.place()
@@ -203,7 +211,7 @@ def test_unplaceable_job_times_out(settings: Settings, delay_ms: int) -> None:
 def count_planning_calls(job_count: int, size: int, waited_ms: int) -> int:
     """Count the function calls of a planning round on two slots, after the first tasks have started."""
     world = SchedulerWorld(["n1"], slots=2)
-    array = ArrayRange(1, size, max_running=1)
+    array = ArrayRange(first_index=1, last_index=size, max_running=1)
     result = world.apply(*[submission(f"job-{number}", WITH_TIMEOUT, array) for number in range(job_count)])
     assert all(isinstance(reply, Accepted) for reply in result.replies)
     world.place()
@@ -216,8 +224,12 @@ def count_planning_calls(job_count: int, size: int, waited_ms: int) -> int:
 
 @pytest.mark.ci
 def test_planning_cost_is_independent_of_job_count() -> None:
-    assert count_planning_calls(2_000, 2, 0) < 2 * count_planning_calls(3, 2, 0)
+    many_jobs = count_planning_calls(job_count=2_000, size=2, waited_ms=0)
+    few_jobs = count_planning_calls(job_count=3, size=2, waited_ms=0)
+    assert many_jobs < 2 * few_jobs
 
 
 def test_planning_cost_is_independent_of_blocked_task_count() -> None:
-    assert count_planning_calls(1, 2_000, TIMEOUT_MS) < 2 * count_planning_calls(1, 2, TIMEOUT_MS)
+    large_job = count_planning_calls(job_count=1, size=2_000, waited_ms=TIMEOUT_MS)
+    small_job = count_planning_calls(job_count=1, size=2, waited_ms=TIMEOUT_MS)
+    assert large_job < 2 * small_job

@@ -29,9 +29,17 @@ def make_world(
     return world
 
 
-def job_counts(world: SchedulerWorld, job_id: int = 1) -> tuple[int, int, int, int, int]:
+def job_counts(world: SchedulerWorld, job_id: int = 1) -> dict[str, int]:
+    """Return the job's nonzero task counts by state."""
     job = world.state.jobs[job_id]
-    return job.pending, job.running, job.succeeded, job.failed, job.cancelled
+    counts = {
+        "pending": job.pending,
+        "running": job.running,
+        "succeeded": job.succeeded,
+        "failed": job.failed,
+        "cancelled": job.cancelled,
+    }
+    return {state: count for state, count in counts.items() if count}
 
 
 def test_next_task_is_materialized_when_one_finishes() -> None:
@@ -39,13 +47,14 @@ def test_next_task_is_materialized_when_one_finishes() -> None:
     other = world.submit()
     assert other == 8  # the ids of all tasks of the array are reserved
     assert list(world.state.tasks.values()) == [world.task(task_id) for task_id in (1, 2, 3, 8)]
-    assert job_counts(world) == (7, 0, 0, 0, 0)
+    assert job_counts(world) == {"pending": 7}
 
     for task_id in range(1, 8):
         assert task_args(world.task(task_id)) == ("abcdefg"[task_id - 1],)
         world.run(task_id)
-        assert [task.id for task in world.state.tasks.values()] == [*range(1, min(task_id + 4, 8)), 8]
-    assert job_counts(world) == (0, 0, 7, 0, 0)
+        last_materialized = min(task_id + SMALL_WINDOW.array_window, 7)
+        assert [task.id for task in world.state.tasks.values()] == [*range(1, last_materialized + 1), other]
+    assert job_counts(world) == {"succeeded": 7}
     assert world.state.jobs[1].finished_at_ms
 
 
@@ -57,35 +66,38 @@ def test_snapshot_includes_unmaterialized_tasks() -> None:
 
 
 def test_cancel_includes_unmaterialized_tasks() -> None:
-    world = make_world(ArrayRange(0, 9))
+    world = make_world(ArrayRange(first_index=0, last_index=9))
     reply = world.cancel_job(1)
-    assert reply == Affected(10, None)
-    assert job_counts(world) == (0, 0, 0, 0, 10)
-    assert len(world.state.tasks) == 3
+    assert reply == Affected(count=10, state=None)
+    assert job_counts(world) == {"cancelled": 10}
+    assert len(world.state.tasks) == SMALL_WINDOW.array_window
     assert count_tasks(world.state) == TaskCounts(pending=0, running=0, succeeded=0, failed=0, cancelled=10)
 
 
 def test_large_array_respects_max_failures() -> None:
-    world = make_world(ArrayRange(0, 9, max_failures=2))
+    world = make_world(ArrayRange(first_index=0, last_index=9, max_failures=2))
     for task_id in (1, 2):
         world.run(task_id, AttemptOutcome.FAILED)
-    assert job_counts(world) == (0, 0, 0, 2, 8)
+    assert job_counts(world) == {"failed": 2, "cancelled": 8}
 
 
 def test_large_array_respects_max_running() -> None:
-    world = make_world(ArrayRange(0, 9, max_running=2))
+    world = make_world(ArrayRange(first_index=0, last_index=9, max_running=2))
     for task_id in range(1, 11):
-        assert len(world.queue()) == min(2, 11 - task_id)
+        assert len(world.queue()) == (2 if task_id < 10 else 1)
         world.run(task_id)
 
 
 def test_large_array_waits_for_its_dependencies() -> None:
     world = make_world(
-        ArrayRange(0, 9), (Dependency(1), Dependency(2, condition=Condition.ANY)), upstream_count=2
+        ArrayRange(first_index=0, last_index=9),
+        (Dependency(1), Dependency(2, condition=Condition.ANY)),
+        upstream_count=2,
     )
     world.cancel(3)  # the task that takes its place has the same dependencies
     assert {world.task(task_id).after for task_id in (4, 5, 6)} == {world.task(4).after}
     assert world.queue() == [1, 2]
+
     world.run(1)
     world.run(2)
     assert world.queue() == [4, 5, 6]
@@ -95,7 +107,7 @@ def test_queue_timeout_starts_when_dependencies_finish() -> None:
     world = SchedulerWorld(["n1"], settings=SMALL_WINDOW)
     first = world.submit()
     spec = TaskSpec("noop", queue_timeout_ms=1_000)
-    array = world.accept(submission("r", spec, ArrayRange(0, 9), (Dependency(first),)))
+    array = world.accept(submission("r", spec, ArrayRange(first_index=0, last_index=9), (Dependency(first),)))
     world.advance(5_000)
     world.run(first)
 
@@ -111,28 +123,36 @@ def test_queue_timeout_starts_when_dependencies_finish() -> None:
 
 
 def test_failed_dependency_cancels_whole_array() -> None:
-    world = make_world(ArrayRange(0, 9), (Dependency(1),), upstream_count=1)
+    world = make_world(ArrayRange(first_index=0, last_index=9), (Dependency(1),), upstream_count=1)
     world.cancel(1)
-    assert job_counts(world) == (0, 0, 0, 0, 10)
-    world.accept(submission("late", TaskSpec("noop"), ArrayRange(0, 9), (Dependency(1),)))
-    assert job_counts(world, 2) == (0, 0, 0, 0, 10)
+    assert job_counts(world) == {"cancelled": 10}
+    world.accept(
+        submission("late", TaskSpec("noop"), ArrayRange(first_index=0, last_index=9), (Dependency(1),))
+    )
+    assert job_counts(world, job_id=2) == {"cancelled": 10}
 
 
 def test_new_priority_applies_to_unmaterialized_tasks() -> None:
-    world = make_world(ArrayRange(0, 9))
-    assert world.propose(SetPriority(7, job_id=1)) == Affected(10, None)
+    world = make_world(ArrayRange(first_index=0, last_index=9))
+    reply = world.propose(SetPriority(priority=7, job_id=1))
+    assert reply == Affected(count=10, state=None)
     world.run(1)
     assert world.task(4).spec.priority == 7
 
 
 def test_unmaterialized_tasks_count_toward_max_queue() -> None:
-    world = make_world(ArrayRange(0, 44))
-    assert world.expect_rejection(submission("more", TaskSpec("noop"), ArrayRange(0, 5))) == "queue_full"
-    world.accept(submission("fits", TaskSpec("noop"), ArrayRange(0, 4)))
+    world = make_world(ArrayRange(first_index=0, last_index=44))  # leaves capacity for five tasks
+    assert (
+        world.expect_rejection(submission("more", TaskSpec("noop"), ArrayRange(first_index=0, last_index=5)))
+        == "queue_full"
+    )
+    world.accept(submission("fits", TaskSpec("noop"), ArrayRange(first_index=0, last_index=4)))
 
 
 def test_array_record_is_evicted_with_its_last_task() -> None:
-    world = make_world(ArrayRange(0, 9), settings=replace(SMALL_WINDOW, max_finished_tasks=0))
+    world = make_world(
+        ArrayRange(first_index=0, last_index=9), settings=replace(SMALL_WINDOW, max_finished_tasks=0)
+    )
     world.cancel_job(1)
     world.submit()
     assert not world.state.arrays

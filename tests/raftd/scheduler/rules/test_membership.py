@@ -24,7 +24,7 @@ from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.world import BOOTSTRAP, SchedulerWorld, registration
 
 ADD_VOTER, ADD_LEARNER, REMOVE = MembershipChangeKind
-BLOB = BlobRef("ab" * 32, 7)
+BLOB = BlobRef("ab" * 32, size_bytes=7)
 INITIAL_VOTERS = frozenset(member.store_id for member in BOOTSTRAP.members)
 
 
@@ -107,10 +107,15 @@ def test_learner_is_added_and_promoted() -> None:
     cluster = MembershipWorld()
     cluster.change(learner(promote=True), learners=frozenset({6}))
     member = cluster.world.state.members[-1]
-    assert member == MemberRecord("n6", 6, "127.0.0.1:7006", MemberStatus.LEARNER, promote=True)
+    assert member == MemberRecord(
+        "n6", store_id=6, address="127.0.0.1:7006", status=MemberStatus.LEARNER, promote=True
+    )
     assert not member.voter
+
     cluster.change(voter(), voters=INITIAL_VOTERS | {6})
-    assert cluster.world.state.members[-1] == MemberRecord("n6", 6, "127.0.0.1:7006", MemberStatus.VOTER)
+    assert cluster.world.state.members[-1] == MemberRecord(
+        "n6", store_id=6, address="127.0.0.1:7006", status=MemberStatus.VOTER
+    )
 
 
 def test_replaced_voter_is_removed_after_joint_configuration() -> None:
@@ -118,21 +123,26 @@ def test_replaced_voter_is_removed_after_joint_configuration() -> None:
     cluster.change(learner(replaces=2), learners=frozenset({6}))
 
     after = INITIAL_VOTERS - {2} | {6}
-    changed = cluster.change(voter(), removal(2), voters=after, outgoing=INITIAL_VOTERS)
+    changed = cluster.change(voter(), removal(store_id=2), voters=after, outgoing=INITIAL_VOTERS)
     assert not changed.removed
     assert cluster.status["n2"] is MemberStatus.LEAVING
-    assert cluster.world.state.members[1].voter, "it still votes in the previous configuration"
+    # It still votes in the previous configuration.
+    assert cluster.world.state.members[1].voter
 
     changed = cluster.change(voters=after)
     assert [member.name for member in changed.removed] == ["n2"]
     assert "n2" not in cluster.status
     assert cluster.world.state.removed_stores == {2}
-    assert rejection_code(cluster, learner(2, "n2", "127.0.0.1:7002")) == "store_removed"
+    assert (
+        rejection_code(cluster, learner(store_id=2, name="n2", address="127.0.0.1:7002")) == "store_removed"
+    )
 
 
 def test_demoted_voter_becomes_learner() -> None:
     cluster = MembershipWorld()
-    cluster.change(MembershipChange(ADD_LEARNER, 3), voters=INITIAL_VOTERS - {3}, learners=frozenset({3}))
+    cluster.change(
+        MembershipChange(ADD_LEARNER, store_id=3), voters=INITIAL_VOTERS - {3}, learners=frozenset({3})
+    )
     assert cluster.status["n3"] is MemberStatus.LEARNER
     assert not cluster.world.state.removed_stores
 
@@ -143,12 +153,13 @@ def test_attempts_on_removed_node_run_until_lease_expires() -> None:
     task_id = world.submit()
     world.occupy(task_id, "n2")
 
-    cluster.change(removal(2), voters=INITIAL_VOTERS - {2})
+    cluster.change(removal(store_id=2), voters=INITIAL_VOTERS - {2})
     assert world.state.tasks[task_id].state is TaskState.RUNNING
     assert world.state.nodes["n2"].eligibility is Eligibility.DRAINING
     assert world.expect_rejection(registration("n2", incarnation=2)) == "store_removed"
 
-    assert world.lose_node("n2") == Lost("n2", 1)
+    reply = world.lose_node("n2")
+    assert reply == Lost("n2", attempts=1)
     assert world.state.tasks[task_id].attempts[-1].outcome is AttemptOutcome.LOST
     assert "n2" not in world.state.nodes
 
@@ -156,17 +167,19 @@ def test_attempts_on_removed_node_run_until_lease_expires() -> None:
 def test_removing_lost_node_deletes_its_record_immediately() -> None:
     cluster = MembershipWorld("n1", "n2")
     cluster.world.lose_node("n2")
-    cluster.change(removal(2), voters=INITIAL_VOTERS - {2})
+    cluster.change(removal(store_id=2), voters=INITIAL_VOTERS - {2})
     assert "n2" not in cluster.world.state.nodes
 
 
 def test_name_is_reusable_after_node_record_is_deleted() -> None:
     cluster = MembershipWorld("n1", "n2")
-    cluster.change(removal(2), voters=INITIAL_VOTERS - {2})
-    newcomer = learner(7, "n2", "127.0.0.1:7002")
+    cluster.change(removal(store_id=2), voters=INITIAL_VOTERS - {2})
+    newcomer = learner(store_id=7, name="n2", address="127.0.0.1:7002")
+
     rejection = validate_changes(cluster.world.state, (newcomer,))
     assert rejection is not None
-    assert (rejection.code, rejection.retryable) == ("name_taken", True)
+    assert rejection.code == "name_taken"
+    assert rejection.retryable
 
     cluster.world.lose_node("n2")
     assert validate_changes(cluster.world.state, (newcomer,)) is None
@@ -179,8 +192,9 @@ def test_removed_member_is_dropped_from_blob_locations() -> None:
     cluster = MembershipWorld("n1", "n2")
     world = cluster.world
     record_blob(world, ("n1", "n2"))
-    cluster.change(removal(2), voters=INITIAL_VOTERS - {2})
+    cluster.change(removal(store_id=2), voters=INITIAL_VOTERS - {2})
     assert locations(world) == ("n1",)
+
     record_blob(world, ("n1", "n2"))
     assert locations(world) == ("n1",), "a late RecordBlob must not restore the location"
 
@@ -188,7 +202,7 @@ def test_removed_member_is_dropped_from_blob_locations() -> None:
 def test_removed_unregistered_member_is_dropped_from_blob_locations() -> None:
     cluster = MembershipWorld("n1")
     record_blob(cluster.world, ("n1", "n2"))
-    cluster.change(removal(2), voters=INITIAL_VOTERS - {2})
+    cluster.change(removal(store_id=2), voters=INITIAL_VOTERS - {2})
     assert locations(cluster.world) == ("n1",)
 
 
@@ -196,7 +210,8 @@ def test_node_role_follows_membership() -> None:
     cluster = MembershipWorld()
     world = cluster.world
     world.propose(replace(registration("n6"), role=NodeRole.VOTER))
-    assert role(world, "n6") is NodeRole.VOTER, "a non-member's role is not checked"
+    # A non-member's role is not checked.
+    assert role(world, "n6") is NodeRole.VOTER
 
     cluster.change(learner(promote=True), learners=frozenset({6}))
     assert role(world, "n6") is NodeRole.LEARNER
@@ -205,7 +220,7 @@ def test_node_role_follows_membership() -> None:
 
     cluster.change(voter(), voters=INITIAL_VOTERS | {6})
     assert role(world, "n6") is NodeRole.VOTER
-    cluster.change(removal(6))
+    cluster.change(removal(store_id=6))
     assert role(world, "n6") is NodeRole.WORKER
 
 
@@ -215,8 +230,9 @@ def test_node_of_removed_store_is_drained_under_any_name() -> None:
     world = cluster.world
     world.propose(replace(registration("n9"), store_id=6))
     cluster.change(learner(), learners=frozenset({6}))
-    cluster.change(removal(6))
+    cluster.change(removal(store_id=6))
     assert not world.free()
+
     world.lose_node("n9")
     assert not world.state.nodes
 
@@ -230,13 +246,14 @@ def test_member_takes_over_name_once_worker_is_lost() -> None:
 
     rejection = world.propose(registration("n6"))
     assert isinstance(rejection, Rejection)
-    assert (rejection.code, rejection.retryable) == ("name_taken", True)
+    assert rejection.code == "name_taken"
+    assert rejection.retryable
 
     world.lose_node("n6")
     assert isinstance(world.propose(registration("n6")), Registered)
     assert world.state.nodes["n6"].store_id == 6
     assert locations(world) == ()
-    assert world.expect_rejection(replace(registration("n6", 2), store_id=99)) == "wrong_identity"
+    assert world.expect_rejection(replace(registration("n6", incarnation=2), store_id=99)) == "wrong_identity"
 
 
 def test_store_registers_under_new_name_once_old_node_is_lost() -> None:
@@ -245,6 +262,7 @@ def test_store_registers_under_new_name_once_old_node_is_lost() -> None:
     world.propose(replace(registration("n9"), store_id=6))
     cluster.change(learner(), learners=frozenset({6}))
     assert world.expect_rejection(registration("n6")) == "wrong_identity"
+
     world.lose_node("n9")
     assert isinstance(world.propose(registration("n6")), Registered)
     assert list(world.state.nodes) == ["n6"]
@@ -253,27 +271,40 @@ def test_store_registers_under_new_name_once_old_node_is_lost() -> None:
 def test_removing_voter_clears_pending_replacement() -> None:
     cluster = MembershipWorld()
     cluster.change(learner(promote=True, replaces=2), learners=frozenset({6}))
-    cluster.change(removal(2), voters=INITIAL_VOTERS - {2}, learners=frozenset({6}))
+    cluster.change(removal(store_id=2), voters=INITIAL_VOTERS - {2}, learners=frozenset({6}))
     newcomer = cluster.world.state.members[-1]
-    assert (newcomer.promote, newcomer.replaces) == (True, 0)
+    assert newcomer.promote
+    assert newcomer.replaces == 0
 
 
 @pytest.mark.parametrize(
     ("change", "code"),
     [
-        (learner(name="n1"), "name_taken"),
-        (learner(address="127.0.0.1:7001"), "name_taken"),
-        (learner(name=""), "invalid_request"),
-        (learner(name="x" * 65), "invalid_request"),
-        (learner(address=""), "invalid_request"),
-        (learner(replaces=99), "node_not_found"),
-        (removal(99), "node_not_found"),
-        (learner(store_id=0), "invalid_request"),
-        (learner(store_id=1 << 64), "invalid_request"),
-        (learner(replaces=6), "node_not_found"),
-        (learner(2, "n7", "127.0.0.1:7007"), "name_taken"),
-        (learner(2, "n2", "127.0.0.1:7007"), "name_taken"),
-        (learner(2, "n2", "127.0.0.1:7002", replaces=2), "invalid_change"),
+        pytest.param(learner(name="n1"), "name_taken", id="name in use"),
+        pytest.param(learner(address="127.0.0.1:7001"), "name_taken", id="address in use"),
+        pytest.param(learner(name=""), "invalid_request", id="empty name"),
+        pytest.param(learner(name="x" * 65), "invalid_request", id="name too long"),
+        pytest.param(learner(address=""), "invalid_request", id="empty address"),
+        pytest.param(learner(replaces=99), "node_not_found", id="replaces unknown store"),
+        pytest.param(removal(store_id=99), "node_not_found", id="removes unknown store"),
+        pytest.param(learner(store_id=0), "invalid_request", id="store id 0"),
+        pytest.param(learner(store_id=1 << 64), "invalid_request", id="store id too large"),
+        pytest.param(learner(replaces=6), "node_not_found", id="newcomer replaces itself"),
+        pytest.param(
+            learner(store_id=2, name="n7", address="127.0.0.1:7007"),
+            "name_taken",
+            id="member with other name",
+        ),
+        pytest.param(
+            learner(store_id=2, name="n2", address="127.0.0.1:7007"),
+            "name_taken",
+            id="member with other address",
+        ),
+        pytest.param(
+            learner(store_id=2, name="n2", address="127.0.0.1:7002", replaces=2),
+            "invalid_change",
+            id="member replaces itself",
+        ),
     ],
 )
 def test_invalid_changes_are_not_proposed(change: MembershipChange, code: str) -> None:
@@ -285,7 +316,7 @@ def test_member_owns_configured_and_registered_address() -> None:
     cluster.world.propose(replace(registration("n1"), address="10.0.0.1:1"))
     for address in ("127.0.0.1:7001", "10.0.0.1:1"):
         assert rejection_code(cluster, learner(address=address)) == "name_taken"
-        demotion = MembershipChange(ADD_LEARNER, 1, "n1", address)
+        demotion = MembershipChange(ADD_LEARNER, store_id=1, name="n1", address=address)
         assert validate_changes(cluster.world.state, (demotion,)) is None
 
 
@@ -298,14 +329,20 @@ def test_store_cannot_be_added_under_different_name() -> None:
     assert validate_changes(cluster.world.state, (learner(),)) is None
 
 
-def test_conflicting_changes_are_rejected() -> None:
+def test_empty_and_conflicting_changes_are_rejected() -> None:
     cluster = MembershipWorld()
     assert rejection_code(cluster) == "invalid_change"
-    assert rejection_code(cluster, removal(2), removal(2)) == "invalid_change"
-    assert rejection_code(cluster, learner(), learner(7, "n6", "127.0.0.1:7007")) == "name_taken"
-    assert rejection_code(cluster, learner(), learner(7, "n7")) == "name_taken"
+    assert rejection_code(cluster, removal(store_id=2), removal(store_id=2)) == "invalid_change"
+    assert (
+        rejection_code(cluster, learner(), learner(store_id=7, name="n6", address="127.0.0.1:7007"))
+        == "name_taken"
+    )
+    assert rejection_code(cluster, learner(), learner(store_id=7, name="n7")) == "name_taken"
 
-    other = learner(7, "n7", "127.0.0.1:7007", replaces=2)
+
+def test_member_cannot_have_two_replacements() -> None:
+    cluster = MembershipWorld()
+    other = learner(store_id=7, name="n7", address="127.0.0.1:7007", replaces=2)
     assert rejection_code(cluster, learner(replaces=2), other) == "invalid_change"
     cluster.change(learner(replaces=2), learners=frozenset({6}))
     assert rejection_code(cluster, other) == "invalid_change"
@@ -314,8 +351,8 @@ def test_conflicting_changes_are_rejected() -> None:
 def test_last_voter_cannot_be_removed() -> None:
     cluster = MembershipWorld()
     cluster.change(*(removal(store) for store in (2, 3, 4, 5)), voters=frozenset({1}), learners=frozenset())
-    assert rejection_code(cluster, removal(1)) == "invalid_change"
-    assert rejection_code(cluster, MembershipChange(ADD_LEARNER, 1)) == "invalid_change"
+    assert rejection_code(cluster, removal(store_id=1)) == "invalid_change"
+    assert rejection_code(cluster, MembershipChange(ADD_LEARNER, store_id=1)) == "invalid_change"
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
@@ -327,13 +364,14 @@ def test_removal_records_principal(is_lost: bool, steps: int) -> None:
         cluster.world.lose_node("n3")
     machine = cluster.world.machine
     remaining = INITIAL_VOTERS - {3}
-    changes: tuple[MembershipChange, ...] = (MembershipChange(REMOVE, 3, by="anna"),)
+    changes: tuple[MembershipChange, ...] = (MembershipChange(REMOVE, store_id=3, by="anna"),)
     if steps == 2:
         cluster.change(*changes, voters=remaining, outgoing=INITIAL_VOTERS)
         changes = ()
 
-    result = machine.apply_conf_change(
-        machine.applied_index + 1, changes, remaining, frozenset[int](), frozenset[int]()
-    )
+    learners = outgoing = frozenset[int]()
+    result = machine.apply_conf_change(machine.applied_index + 1, changes, remaining, learners, outgoing)
     (removed,) = [effect for effect in result.effects if isinstance(effect, NodeChanged)]
-    assert (removed.node.name, removed.change, removed.by) == ("n3", NodeChange.REMOVED, "anna")
+    assert removed.node.name == "n3"
+    assert removed.change == NodeChange.REMOVED
+    assert removed.by == "anna"

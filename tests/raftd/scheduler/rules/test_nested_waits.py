@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftd.scheduler.planning.planner import InFlight
 from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.state.commands import Occupy, OccupyNew, SetWaiting, Vacate
@@ -40,8 +42,11 @@ def test_recursion_completes_on_single_slot() -> None:
     while chain:
         world.vacate(chain.pop())
         world.wait(*chain[:-1])
+
     node = world.state.nodes["n1"]
-    assert (node.executing, node.waiting, node.added_slots) == ((None,), (), 0)
+    assert node.executing == (None,)
+    assert node.waiting == ()
+    assert node.added_slots == 0
 
 
 def test_nothing_starts_while_lent_slot_is_still_in_use() -> None:
@@ -54,10 +59,13 @@ def test_nothing_starts_while_lent_slot_is_still_in_use() -> None:
 
     world.wait()  # the outer task resumes before the inner one finishes
     assert world.free() == {}
+
     world.vacate(outer)
-    assert world.free() == {}, "the inner task still uses the only slot"
+    # The inner task still uses the only slot.
+    assert world.free() == {}
+
     node = world.state.nodes["n1"]
-    assert world.expect_rejection(Occupy(later, "n1", node.incarnation, 0)) == "rejected"
+    assert world.expect_rejection(Occupy(later, "n1", node.incarnation, slot=0)) == "rejected"
     assert world.plan() == ()
 
     world.vacate(inner)
@@ -74,12 +82,12 @@ def test_plan_does_not_use_added_slot_twice() -> None:
 
     in_flight = InFlight()
     commands = world.plan(in_flight)
-    assert commands == (Occupy(tasks[0], "n1", 1, 2),)
+    assert commands == (Occupy(tasks[0], "n1", incarnation=1, slot=2),)
     in_flight.add(commands)
     assert world.plan(in_flight) == ()
 
     world.vacate(second)
-    assert world.plan(in_flight) == (Occupy(tasks[1], "n1", 1, 1),)
+    assert world.plan(in_flight) == (Occupy(tasks[1], "n1", incarnation=1, slot=1),)
 
 
 def test_multi_slot_task_lends_all_slots() -> None:
@@ -89,6 +97,7 @@ def test_multi_slot_task_lends_all_slots() -> None:
     inner = world.submit(slots=3)
     world.wait(outer)
     world.place()
+
     assert world.executing() == {("n1", slot): outer if slot < 3 else inner for slot in range(6)}
 
 
@@ -98,7 +107,7 @@ def test_prefetch_behind_waiting_task_is_rejected() -> None:
     outer, inner = world.submit(), world.submit()
     world.occupy(outer)
     world.wait(outer)
-    assert world.expect_rejection(Occupy(inner, "n1", 1, 0, prefetch=True)) == "rejected"
+    assert world.expect_rejection(Occupy(inner, "n1", incarnation=1, slot=0, prefetch=True)) == "rejected"
 
 
 def test_task_prefetched_behind_waiting_task_can_be_retracted() -> None:
@@ -109,26 +118,29 @@ def test_task_prefetched_behind_waiting_task_can_be_retracted() -> None:
     world.wait(outer)
     world.vacate(inner, AttemptOutcome.RETRACTED)
     world.place()
+
     assert world.executing() == {("n1", 0): outer, ("n1", 1): inner}
 
 
-def test_node_restart_or_loss_removes_added_slots() -> None:
-    for is_restart in (True, False):
-        world = SchedulerWorld(["n1"])
-        outer = world.submit()
-        world.place()
-        world.wait(outer)
-        inner = world.submit()
-        world.place()
+@pytest.mark.parametrize("is_restart", [True, False], ids=["restart", "loss"])
+def test_node_restart_or_loss_removes_added_slots(is_restart: bool) -> None:
+    world = SchedulerWorld(["n1"])
+    outer = world.submit()
+    world.place()
+    world.wait(outer)
+    inner = world.submit()
+    world.place()
 
-        if is_restart:
-            world.register("n1", 2)
-        else:
-            world.lose_node("n1")
+    if is_restart:
+        world.register("n1", incarnation=2)
+    else:
+        world.lose_node("n1")
 
-        node = world.state.nodes["n1"]
-        assert (node.executing, node.waiting, node.added_slots) == ((None,), (), 0)
-        assert {world.task(task_id).state for task_id in (outer, inner)} == {TaskState.PENDING}
+    node = world.state.nodes["n1"]
+    assert node.executing == (None,)
+    assert node.waiting == ()
+    assert node.added_slots == 0
+    assert {world.task(task_id).state for task_id in (outer, inner)} == {TaskState.PENDING}
 
 
 def test_finishing_waiting_task_removes_its_added_slot() -> None:
@@ -144,10 +156,14 @@ def test_stale_set_waiting_has_no_effect() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.place()
-    world.propose(SetWaiting("n1", 1, (FencingToken(9, 9),)))
+    world.propose(SetWaiting("n1", incarnation=1, attempts=(FencingToken(epoch=9, counter=9),)))
+
     assert world.free() == {}
-    assert world.expect_rejection(SetWaiting("n1", 2, (world.attempt(task_id).token,))) == "incarnation_lost"
-    assert world.expect_rejection(SetWaiting("n9", 1, ())) == "node_not_found"
+    assert (
+        world.expect_rejection(SetWaiting("n1", incarnation=2, attempts=(world.attempt(task_id).token,)))
+        == "incarnation_lost"
+    )
+    assert world.expect_rejection(SetWaiting("n9", incarnation=1, attempts=())) == "node_not_found"
 
 
 def test_occupy_is_rejected_for_slot_removed_in_same_entry() -> None:
@@ -162,10 +178,12 @@ def test_occupy_is_rejected_for_slot_removed_in_same_entry() -> None:
         Vacate(outer, attempt.number, attempt.token, AttemptOutcome.SUCCEEDED),
         submission("a", TaskSpec("noop")),
         submission("b", TaskSpec("noop")),
-        OccupyNew(1, 0, "n1", 1, 0),
-        OccupyNew(2, 0, "n1", 1, 1),
+        OccupyNew(position=1, offset=0, node="n1", incarnation=1, slot=0),
+        OccupyNew(position=2, offset=0, node="n1", incarnation=1, slot=1),
     )
-    assert [isinstance(reply, Rejection) for reply in result.replies] == [False, False, False, False, True]
+    *earlier_replies, added_slot_reply = result.replies
+    assert not any(isinstance(reply, Rejection) for reply in earlier_replies)
+    assert isinstance(added_slot_reply, Rejection)
 
 
 def test_attempt_times_never_overlap_on_recreated_slot() -> None:

@@ -27,7 +27,8 @@ from tests.raftd.scheduler.world import SchedulerWorld, registration
 
 def test_registration_adds_free_slots() -> None:
     world = SchedulerWorld()
-    assert world.register("n1", slots=3) == Registered("n1", 1)
+    registered = world.register("n1", slots=3)
+    assert registered == Registered("n1", incarnation=1)
     assert world.free() == {"n1": 3}
     assert [change.change for change in world.last_effects(NodeChanged)] == [NodeChange.UP]
 
@@ -36,7 +37,9 @@ def test_repeated_registration_keeps_tasks() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
-    assert world.register("n1") == Registered("n1", 1, repeated=True)
+
+    registered = world.register("n1")
+    assert registered == Registered("n1", incarnation=1, repeated=True)
     assert not world.effects
     assert world.executing() == {("n1", 0): task_id}
 
@@ -55,10 +58,14 @@ def test_node_loss_requeues_tasks_at_original_position() -> None:
     first, second, third = world.submit(), world.submit(), world.submit()
     token = world.occupy(first).token
 
-    assert world.lose_node("n1") == Lost("n1", 1)
+    reply = world.lose_node("n1")
+    assert reply == Lost("n1", attempts=1)
     assert world.queue() == [first, second, third]
+
     task = world.task(first)
-    assert (task.state, task.failures, task.crashes) == (TaskState.PENDING, 0, 1)
+    assert task.state is TaskState.PENDING
+    assert task.failures == 0
+    assert task.crashes == 1
     assert task.attempts[0].outcome is AttemptOutcome.LOST
     assert world.free() == {"n2": 1}
     assert world.last_effects(SlotFreed)[0].token == token
@@ -79,22 +86,24 @@ def test_node_lost_for_other_incarnation_is_rejected() -> None:
 def test_lost_incarnation_cannot_register_again() -> None:
     world = SchedulerWorld(["n1"])
     world.lose_node("n1")
-    assert world.expect_rejection(registration("n1", 1)) == "incarnation_lost"
-    assert world.register("n1", 2) == Registered("n1", 2)
+    assert world.expect_rejection(registration("n1", incarnation=1)) == "incarnation_lost"
+    registered = world.register("n1", incarnation=2)
+    assert registered == Registered("n1", incarnation=2)
     assert world.free() == {"n1": 1}
 
 
 def test_older_incarnation_is_rejected() -> None:
     world = SchedulerWorld()
-    world.register("n1", 5)
-    assert world.expect_rejection(registration("n1", 4)) == "incarnation_lost"
+    world.register("n1", incarnation=5)
+    assert world.expect_rejection(registration("n1", incarnation=4)) == "incarnation_lost"
 
 
 def test_restart_requeues_attempts_of_old_incarnation() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
-    world.register("n1", 2, slots=2)
+    world.register("n1", incarnation=2, slots=2)
+
     assert world.executing() == {}
     assert world.free() == {"n1": 2}
     assert world.queue() == [task_id]
@@ -107,7 +116,8 @@ def test_lost_attempt_never_finishes_before_it_started() -> None:
     task_id = world.submit()
     world.advance(1_000)
     world.occupy(task_id)
-    world.propose(NodeLost("n1", 1, last_contact_ms=world.now_ms - 900))
+    world.propose(NodeLost("n1", incarnation=1, last_contact_ms=world.now_ms - 900))
+
     attempt = world.task(task_id).attempts[0]
     assert attempt.finished_at_ms == attempt.occupied_at_ms
 
@@ -118,6 +128,7 @@ def test_repeated_node_loss_charges_one_crash() -> None:
     world.occupy(task_id)
     world.lose_node("n1")
     world.lose_node("n1")
+
     assert world.state.nodes["n1"].health is Health.LOST
     assert world.task(task_id).crashes == 1
 
@@ -127,8 +138,9 @@ def make_partitioned_world() -> tuple[SchedulerWorld, int, int]:
     world = SchedulerWorld(["n1"], slots=3)
     leased, expired = world.submit(slots=2), world.submit()
     world.occupy(leased, "n1", 0, 1)
-    world.occupy(expired, "n1", 2)
-    assert world.propose(NodeLost("n1", 1, (world.attempt(leased).token,))) == Lost("n1", 1)
+    world.occupy(expired, "n1", slot=2)
+    reply = world.propose(NodeLost("n1", incarnation=1, kept=(world.attempt(leased).token,)))
+    assert reply == Lost("n1", attempts=1)
     assert [change.change for change in world.last_effects(NodeChanged)] == [NodeChange.UNREACHABLE]
     assert world.state.nodes["n1"].health is Health.UNREACHABLE
     return world, leased, expired
@@ -137,15 +149,17 @@ def make_partitioned_world() -> tuple[SchedulerWorld, int, int]:
 def test_unreachable_node_keeps_only_leased_attempts() -> None:
     world, leased, expired = make_partitioned_world()
     assert world.executing() == {("n1", 0): leased, ("n1", 1): leased}
-    assert (world.queue(), world.attempt(expired).outcome) == ([expired], AttemptOutcome.LOST)
-    assert world.expect_rejection(Occupy(expired, "n1", 1, 2)) == "rejected"
+    assert world.queue() == [expired]
+    assert world.attempt(expired).outcome is AttemptOutcome.LOST
+    assert world.expect_rejection(Occupy(expired, "n1", incarnation=1, slot=2)) == "rejected"
 
 
 def test_unreachable_node_reconnects_with_its_attempts() -> None:
     world, leased, expired = make_partitioned_world()
     world.register("n1", slots=3)
     assert [change.change for change in world.last_effects(NodeChanged)] == [NodeChange.UP]
-    world.occupy(expired, "n1", 2)
+
+    world.occupy(expired, "n1", slot=2)
     world.vacate(leased)
     assert world.task(leased).state is TaskState.SUCCEEDED
     assert len(world.task(leased).attempts) == 1
@@ -153,7 +167,7 @@ def test_unreachable_node_reconnects_with_its_attempts() -> None:
 
 def test_restart_of_unreachable_node_requeues_its_attempts() -> None:
     world, leased, expired = make_partitioned_world()
-    world.register("n1", 2, slots=3)
+    world.register("n1", incarnation=2, slots=3)
     assert world.queue() == [leased, expired]
 
 
@@ -165,13 +179,19 @@ def test_unreachable_node_without_attempts_is_lost() -> None:
     assert world.expect_rejection(registration("n1", slots=3)) == "incarnation_lost"
 
 
-def test_only_unreachable_node_can_be_declared_dead() -> None:
+def test_unreachable_node_can_be_declared_dead() -> None:
     world, leased, expired = make_partitioned_world()
-    assert world.propose(DeclareDead("n1")) == NodeUpdated("n1", 0)
+    reply = world.propose(DeclareDead("n1"))
+    assert reply == NodeUpdated("n1", running=0)
     assert world.state.nodes["n1"].health is Health.LOST
     assert world.queue() == [leased, expired]
-    assert world.propose(DeclareDead("n1")) == NodeUpdated("n1", 0)
 
+    reply = world.propose(DeclareDead("n1"))
+    assert reply == NodeUpdated("n1", running=0)
+
+
+def test_healthy_or_unknown_node_cannot_be_declared_dead() -> None:
+    world = SchedulerWorld()
     world.register("n2")
     assert world.expect_rejection(DeclareDead("n2")) == "rejected"
     assert world.expect_rejection(DeclareDead("n9")) == "node_not_found"
@@ -180,14 +200,14 @@ def test_only_unreachable_node_can_be_declared_dead() -> None:
 def test_other_store_cannot_register_member_name() -> None:
     world = SchedulerWorld(["n1"])
     for store_id in (77, 2):  # an unknown store, and that of n2
-        impostor = replace(registration("n1", 9, kinds=("noop",)), store_id=store_id, address="")
+        impostor = replace(registration("n1", incarnation=9, kinds=("noop",)), store_id=store_id, address="")
         assert world.expect_rejection(impostor) == "wrong_identity"
 
 
 def test_registration_binds_worker_name_to_store() -> None:
     world = SchedulerWorld()
     world.register("w77", kinds=("sleep",))
-    worker = replace(registration("w77", 2, kinds=("noop",)), role=NodeRole.WORKER, address="")
+    worker = replace(registration("w77", incarnation=2, kinds=("noop",)), role=NodeRole.WORKER, address="")
     assert world.expect_rejection(replace(worker, store_id=78)) == "name_taken"
     assert world.expect_rejection(replace(worker, name="w78")) == "wrong_identity"
 
@@ -199,18 +219,20 @@ def test_lost_worker_is_replaced_atomically() -> None:
     task_id = world.submit()
     old = world.occupy(task_id, "w77")
     new = replace(registration("w77"), store_id=78)
+
     replies = world.apply(DeleteNode("w77"), new).replies
     assert [reply.code for reply in replies if isinstance(reply, Rejection)] == ["rejected", "name_taken"]
 
     world.lose_node("w77")
     deleted, registered = world.apply(DeleteNode("w77"), new).replies
-    assert (deleted, registered) == (NodeDeleted("w77"), Registered("w77", 1))
+    assert deleted == NodeDeleted("w77")
+    assert registered == Registered("w77", incarnation=1)
     assert world.state.nodes["w77"].store_id == 78
-    assert world.expect_rejection(registration("w77", 2)) == "name_taken"
+    assert world.expect_rejection(registration("w77", incarnation=2)) == "name_taken"
 
     # The new worker has the incarnation of the old one, but attempts have their own tokens.
     world.occupy(task_id, "w77")
-    late = Vacate(task_id, 1, old.token, AttemptOutcome.SUCCEEDED, None, None, ())
+    late = Vacate(task_id, attempt=1, token=old.token, outcome=AttemptOutcome.SUCCEEDED)
     assert isinstance(world.propose(late), Rejection)
     assert world.task(task_id).state is TaskState.RUNNING
 
@@ -218,20 +240,20 @@ def test_lost_worker_is_replaced_atomically() -> None:
 @pytest.mark.parametrize(
     "changes",
     [
-        {"name": ""},
-        {"name": "n" * 65},
-        {"store_id": 0},
-        {"store_id": 2**64},
-        {"incarnation": 0},
-        {"incarnation": 2**64},
-        {"slots": -1},
-        {"slots": 1_025},
-        {"kinds": tuple(map(str, range(257)))},
-        {"kinds": ("",)},
-        {"kinds": ("k" * 65,)},
-        {"labels": tuple((str(number), "") for number in range(65))},
-        {"labels": (("zone", "z" * 257),)},
-        {"address": "a" * 257},
+        pytest.param({"name": ""}, id="empty name"),
+        pytest.param({"name": "n" * 65}, id="name too long"),
+        pytest.param({"store_id": 0}, id="store id 0"),
+        pytest.param({"store_id": 2**64}, id="store id too large"),
+        pytest.param({"incarnation": 0}, id="incarnation 0"),
+        pytest.param({"incarnation": 2**64}, id="incarnation too large"),
+        pytest.param({"slots": -1}, id="negative slots"),
+        pytest.param({"slots": 1_025}, id="too many slots"),
+        pytest.param({"kinds": tuple(map(str, range(257)))}, id="too many kinds"),
+        pytest.param({"kinds": ("",)}, id="empty kind"),
+        pytest.param({"kinds": ("k" * 65,)}, id="kind too long"),
+        pytest.param({"labels": tuple((str(number), "") for number in range(65))}, id="too many labels"),
+        pytest.param({"labels": (("zone", "z" * 257),)}, id="label too long"),
+        pytest.param({"address": "a" * 257}, id="address too long"),
     ],
 )
 def test_invalid_registration_is_rejected(changes: dict[str, Any]) -> None:
@@ -287,18 +309,21 @@ def test_task_fails_after_two_of_its_nodes_run_out_of_memory() -> None:
 
     world.occupy(task_id, "n3")
     world.lose_node("n3")
-    assert world.attempt(task_id).outcome is AttemptOutcome.LOST, "its machine had enough memory"
+    # Its machine had enough memory.
+    assert world.attempt(task_id).outcome is AttemptOutcome.LOST
 
-    world.register("n1", 2)
+    world.register("n1", incarnation=2)
     world.occupy(task_id, "n1")
     run_out_of_memory(world, "n1")
-    world.register("n1", 3)
-    assert world.task(task_id).state is TaskState.PENDING, "the same node is not counted twice"
+    world.register("n1", incarnation=3)
+    # The same node is not counted twice.
+    assert world.task(task_id).state is TaskState.PENDING
 
     world.occupy(task_id, "n2")
     world.lose_node("n2")
     task = world.task(task_id)
-    assert (task.state, world.queue()) == (TaskState.FAILED, [])
+    assert task.state is TaskState.FAILED
+    assert world.queue() == []
     assert task.reason == Reason.of(ReasonCode.OUT_OF_MEMORY_LIMIT, nodes="n1, n2")
 
 

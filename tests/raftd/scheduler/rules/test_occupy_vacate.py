@@ -19,7 +19,7 @@ from raftd.scheduler.state.replies import (
     TaskChanged,
     Vacated,
 )
-from raftd.spec.limits import MAX_ATTEMPT_HISTORY
+from raftd.spec.limits import MAX_ATTEMPT_HISTORY, MAX_INLINE_RESULT_BYTES
 from raftd.spec.records import BlobRef, FencingToken
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
@@ -30,13 +30,17 @@ DIGEST = "ab" * 32
 def test_occupy_dequeues_task_and_takes_free_slot() -> None:
     world = SchedulerWorld(["n1", "n2"])
     task_id = world.submit()
+
     reply = world.occupy(task_id, "n2")
-    assert reply == Occupied(task_id, 1, FencingToken(1, 1))
+
+    assert reply == Occupied(task_id, attempt=1, token=FencingToken(epoch=1, counter=1))
     assert world.executing() == {("n2", 0): task_id}
     assert world.free() == {"n1": 1}
     assert world.queue() == []
     (assigned,) = world.last_effects(Assigned)
-    assert (assigned.node, assigned.incarnation, assigned.attempt.token) == ("n2", 1, reply.token)
+    assert assigned.node == "n2"
+    assert assigned.incarnation == 1
+    assert assigned.attempt.token == reply.token
     assert world.last_effects(TaskChanged)[0].change is TaskChange.RUNNING
 
 
@@ -48,11 +52,14 @@ def test_vacate_records_result_and_frees_slot() -> None:
 
     assert world.vacate(task_id, result=b"42") == Vacated(task_id, TaskState.SUCCEEDED)
     task = world.task(task_id)
-    assert (task.result, task.finished_at_ms) == (b"42", world.now_ms)
+    assert task.result == b"42"
+    assert task.finished_at_ms == world.now_ms
     assert task.attempts[0].outcome is AttemptOutcome.SUCCEEDED
     assert world.free() == {"n1": 1}
     (freed,) = world.last_effects(SlotFreed)
-    assert (freed.node, freed.slot, freed.token) == ("n1", 0, token)
+    assert freed.node == "n1"
+    assert freed.slot == 0
+    assert freed.token == token
 
 
 def test_tokens_increase_across_attempts_and_tasks() -> None:
@@ -85,18 +92,18 @@ def test_vacate_of_superseded_attempt_is_rejected() -> None:
 @pytest.mark.parametrize(
     ("attempt", "token"),
     [
-        (1, FencingToken(1, 2)),
-        (1, FencingToken(1, 0)),
-        (1, FencingToken(2, 1)),
-        (1, FencingToken(0, 1)),
-        (2, FencingToken(1, 1)),
-        (0, FencingToken(1, 1)),
+        pytest.param(1, FencingToken(epoch=1, counter=2), id="later counter"),
+        pytest.param(1, FencingToken(epoch=1, counter=0), id="earlier counter"),
+        pytest.param(1, FencingToken(epoch=2, counter=1), id="later epoch"),
+        pytest.param(1, FencingToken(epoch=0, counter=1), id="earlier epoch"),
+        pytest.param(2, FencingToken(epoch=1, counter=1), id="later attempt"),
+        pytest.param(0, FencingToken(epoch=1, counter=1), id="earlier attempt"),
     ],
 )
 def test_vacate_requires_exact_attempt_and_token(attempt: int, token: FencingToken) -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
-    assert world.occupy(task_id).token == FencingToken(1, 1)
+    assert world.occupy(task_id).token == FencingToken(epoch=1, counter=1)
     assert world.expect_rejection(Vacate(task_id, attempt, token, AttemptOutcome.SUCCEEDED)) == "stale_token"
 
 
@@ -104,25 +111,39 @@ def test_duplicate_vacate_is_recorded_once() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=3)
     occupied = world.occupy(task_id)
-    vacate = Vacate(task_id, 1, occupied.token, AttemptOutcome.FAILED, Reason("test", text="boom"))
-    replies = world.apply(vacate, vacate).replies
-    assert isinstance(replies[0], Vacated)
-    assert isinstance(replies[1], Rejection)
+    vacate = Vacate(
+        task_id,
+        attempt=1,
+        token=occupied.token,
+        outcome=AttemptOutcome.FAILED,
+        reason=Reason("test", text="boom"),
+    )
+
+    original, duplicate = world.apply(vacate, vacate).replies
+
+    assert isinstance(original, Vacated)
+    assert isinstance(duplicate, Rejection)
     assert world.task(task_id).failures == 1
 
 
 @pytest.mark.parametrize(
     ("command", "code"),
     [
-        (Occupy(99, "n1", 1, 0), "task_not_found"),
-        (Occupy(1, "n9", 1, 0), "node_not_found"),
-        (Occupy(1, "n1", 2, 0), "rejected"),
-        (Occupy(1, "n1", 0, 0), "rejected"),
-        (Occupy(1, "n1", 1, 1), "rejected"),
-        (Occupy(1, "n1", 1, -1), "rejected"),
-        (Occupy(1, "n2", 1, 0), "rejected"),
-        (Occupy(2, "n1", 1, 0), "rejected"),
-        (Occupy(3, "n1", 1, 0), "rejected"),
+        pytest.param(
+            Occupy(task_id=99, node="n1", incarnation=1, slot=0), "task_not_found", id="unknown task"
+        ),
+        pytest.param(
+            Occupy(task_id=1, node="n9", incarnation=1, slot=0), "node_not_found", id="unknown node"
+        ),
+        pytest.param(Occupy(task_id=1, node="n1", incarnation=2, slot=0), "rejected", id="later incarnation"),
+        pytest.param(
+            Occupy(task_id=1, node="n1", incarnation=0, slot=0), "rejected", id="earlier incarnation"
+        ),
+        pytest.param(Occupy(task_id=1, node="n1", incarnation=1, slot=1), "rejected", id="unknown slot"),
+        pytest.param(Occupy(task_id=1, node="n1", incarnation=1, slot=-1), "rejected", id="negative slot"),
+        pytest.param(Occupy(task_id=1, node="n2", incarnation=1, slot=0), "rejected", id="lost node"),
+        pytest.param(Occupy(task_id=2, node="n1", incarnation=1, slot=0), "rejected", id="running task"),
+        pytest.param(Occupy(task_id=3, node="n1", incarnation=1, slot=0), "rejected", id="finished task"),
     ],
 )
 def test_invalid_occupy_is_rejected(command: Occupy, code: str) -> None:
@@ -138,7 +159,9 @@ def test_invalid_occupy_is_rejected(command: Occupy, code: str) -> None:
 def test_second_occupy_of_same_slot_is_rejected() -> None:
     world = SchedulerWorld(["n1"])
     first, second = world.submit(), world.submit()
-    replies = world.apply(Occupy(first, "n1", 1, 0), Occupy(second, "n1", 1, 0)).replies
+    replies = world.apply(
+        Occupy(first, "n1", incarnation=1, slot=0), Occupy(second, "n1", incarnation=1, slot=0)
+    ).replies
     assert isinstance(replies[0], Occupied)
     assert isinstance(replies[1], Rejection)
     assert world.executing() == {("n1", 0): first}
@@ -150,8 +173,8 @@ def test_failed_task_regains_queue_position_after_backoff() -> None:
     later = world.submit()
     assert world.run(failing, AttemptOutcome.FAILED) is TaskState.PENDING
     wait_ms = world.task(failing).not_before_ms - world.now_ms
-    assert 500 <= wait_ms <= 1_000
-    assert world.expect_rejection(Occupy(failing, "n1", 1, 0)) == "rejected"
+    assert 500 <= wait_ms <= 1_000  # the default first backoff of 1 s, with jitter
+    assert world.expect_rejection(Occupy(failing, "n1", incarnation=1, slot=0)) == "rejected"
     assert world.queue() == [later, failing]
 
     world.advance(wait_ms)
@@ -166,7 +189,9 @@ def test_retry_jitter_is_determined_by_entry() -> None:
         world = SchedulerWorld(["n1"])
         task_id = world.submit(retries=1)
         token = world.occupy(task_id).token
-        world.propose(Vacate(task_id, 1, token, AttemptOutcome.FAILED), random_u64=random_u64)
+        world.propose(
+            Vacate(task_id, attempt=1, token=token, outcome=AttemptOutcome.FAILED), random_u64=random_u64
+        )
         return world.task(task_id).not_before_ms
 
     starts = list(map(next_start_ms, range(20)))
@@ -185,19 +210,23 @@ def test_task_without_retries_fails_with_attempt_reason() -> None:
 def test_crashes_count_toward_crash_limit_not_retries() -> None:
     world = SchedulerWorld(["n1", "n2"])
     poison = world.submit(retries=0)
-    for crash in range(1, 5):
+    crash_limit = world.state.settings.crash_limit
+    for crash in range(1, crash_limit):
         assert world.run(poison, AttemptOutcome.CRASHED) is TaskState.PENDING
-        assert (world.task(poison).crashes, world.task(poison).failures) == (crash, 0)
+        assert world.task(poison).crashes == crash
+        assert world.task(poison).failures == 0
     assert world.run(poison, AttemptOutcome.CRASHED) is TaskState.FAILED
-    assert "5 times" in describe_reason(world.task(poison).reason)
+    assert "5 times" in describe_reason(world.task(poison).reason)  # the default crash limit
 
 
 def test_task_that_kills_its_node_eventually_fails() -> None:
     world = SchedulerWorld(["n1"])
     poison = world.submit(retries=100)
-    for incarnation in range(2, 7):
+
+    for restart in range(1, world.state.settings.crash_limit + 1):
         world.occupy(poison, "n1")
-        world.register("n1", incarnation)
+        world.register("n1", incarnation=1 + restart)
+
     assert world.task(poison).state is TaskState.FAILED
     assert world.free() == {"n1": 1}
 
@@ -205,40 +234,59 @@ def test_task_that_kills_its_node_eventually_fails() -> None:
 def test_unstarted_attempt_is_requeued_with_backoff_and_no_charge() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
-    for uncharged_attempts in range(1, 30):
+    attempt_count = MAX_ATTEMPT_HISTORY + 9
+    for uncharged_attempts in range(1, attempt_count + 1):
         assert world.run(task_id, AttemptOutcome.NOT_STARTED) is TaskState.PENDING
         task = world.task(task_id)
-        assert (task.uncharged_attempts, task.failures, task.crashes) == (uncharged_attempts, 0, 0)
+        assert task.uncharged_attempts == uncharged_attempts
+        assert task.failures == 0
+        assert task.crashes == 0
         assert task.not_before_ms - world.now_ms >= REQUEUE_BACKOFF_FIRST_MS // 2
         world.advance(10_000)
+
     # The number of stored attempts is limited, but their numbers continue.
     assert len(world.task(task_id).attempts) == MAX_ATTEMPT_HISTORY
-    assert world.attempt(task_id).number == 29
+    assert world.attempt(task_id).number == attempt_count
 
 
 def test_blob_result_is_recorded_with_its_locations() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit("render-tile")
     world.occupy(task_id)
-    ref = BlobRef(DIGEST, 6_000)
+    ref = BlobRef(DIGEST, size_bytes=6_000)
+
     world.vacate(task_id, result=ref, locations=("n3", "n1", "unknown"))
     assert world.task(task_id).result == ref
     record = find_blob(world.state, DIGEST)
     assert record is not None
     assert record.locations == ("n1", "n3")
 
-    assert world.propose(RecordBlob(ref, ("n2", "n3"))) == Recorded(DIGEST, ("n1", "n2", "n3"))
-    assert world.expect_rejection(RecordBlob(BlobRef(DIGEST, 6_001), ("n2",))) == "invalid_request"
+    # Recording the blob again adds locations, but cannot change its size.
+    assert world.propose(RecordBlob(ref, locations=("n2", "n3"))) == Recorded(DIGEST, ("n1", "n2", "n3"))
+    assert (
+        world.expect_rejection(RecordBlob(BlobRef(DIGEST, size_bytes=6_001), locations=("n2",)))
+        == "invalid_request"
+    )
 
 
 @pytest.mark.parametrize("digest", ["", "ab", "AB" * 32, "zz" * 32, "ab" * 33, "ab" * 31 + "\n "])
 def test_invalid_digest_is_rejected(digest: str) -> None:
     world = SchedulerWorld(["n1"])
-    assert world.expect_rejection(RecordBlob(BlobRef(digest, 1), ("n1",))) == "invalid_request"
+    assert (
+        world.expect_rejection(RecordBlob(BlobRef(digest, size_bytes=1), locations=("n1",)))
+        == "invalid_request"
+    )
     assert find_blob(world.state, digest) is None
 
 
-@pytest.mark.parametrize("result", [b"x" * 4_097, BlobRef("nonsense", 1), BlobRef(DIGEST, -1)])
+@pytest.mark.parametrize(
+    "result",
+    [
+        pytest.param(b"x" * (MAX_INLINE_RESULT_BYTES + 1), id="oversized"),
+        pytest.param(BlobRef("nonsense", size_bytes=1), id="malformed digest"),
+        pytest.param(BlobRef(DIGEST, size_bytes=-1), id="negative size"),
+    ],
+)
 def test_success_with_invalid_result_counts_as_failure(result: bytes | BlobRef) -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
@@ -253,14 +301,16 @@ def test_only_final_error_result_is_stored() -> None:
     task_id = world.submit(retries=1)
     world.occupy(task_id)
     world.vacate(task_id, AttemptOutcome.FAILED, result=b"first error")
-    assert (world.task(task_id).state, world.task(task_id).result) == (TaskState.PENDING, None)
+    assert world.task(task_id).state is TaskState.PENDING
+    assert world.task(task_id).result is None
 
     world.advance(60_000)
     world.apply()
     world.occupy(task_id)
     world.vacate(task_id, AttemptOutcome.FAILED, reason="boom", result=b"last error")
     task = world.task(task_id)
-    assert (task.state, task.result) == (TaskState.FAILED, b"last error")
+    assert task.state is TaskState.FAILED
+    assert task.result == b"last error"
     assert describe_reason(task.reason) == "boom"
 
 
@@ -268,9 +318,9 @@ def test_blob_error_result_is_recorded_with_its_locations() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
-    world.vacate(task_id, AttemptOutcome.FAILED, result=BlobRef("ab" * 32, 9), locations=("n1",))
-    assert world.task(task_id).result == BlobRef("ab" * 32, 9)
-    record = world.state.blob("ab" * 32)
+    world.vacate(task_id, AttemptOutcome.FAILED, result=BlobRef(DIGEST, size_bytes=9), locations=("n1",))
+    assert world.task(task_id).result == BlobRef(DIGEST, size_bytes=9)
+    record = world.state.blob(DIGEST)
     assert record is not None
     assert record.locations == ("n1",)
 
@@ -279,9 +329,11 @@ def test_oversized_error_result_is_dropped() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
-    world.vacate(task_id, AttemptOutcome.FAILED, reason="boom", result=bytes(5_000))
+    world.vacate(task_id, AttemptOutcome.FAILED, reason="boom", result=bytes(MAX_INLINE_RESULT_BYTES + 1))
     task = world.task(task_id)
-    assert (task.state, task.result, describe_reason(task.reason)) == (TaskState.FAILED, None, "boom")
+    assert task.state is TaskState.FAILED
+    assert task.result is None
+    assert describe_reason(task.reason) == "boom"
 
 
 @pytest.mark.parametrize(
@@ -314,13 +366,15 @@ def test_cluster_time_is_monotonic() -> None:
 
 def test_node_lost_is_rejected_for_unknown_node_or_incarnation() -> None:
     world = SchedulerWorld(["n1"])
-    assert world.expect_rejection(NodeLost("n7", 1)) == "node_not_found"
-    assert world.expect_rejection(NodeLost("n1", 2)) == "incarnation_lost"
+    assert world.expect_rejection(NodeLost("n7", incarnation=1)) == "node_not_found"
+    assert world.expect_rejection(NodeLost("n1", incarnation=2)) == "incarnation_lost"
 
 
 def test_new_tasks_can_start_in_entry_that_creates_them() -> None:
     world = SchedulerWorld(["n1"])
-    replies = world.apply(submission("a", TaskSpec("noop")), Occupy(1, "n1", 1, 0)).replies
+    replies = world.apply(
+        submission("a", TaskSpec("noop")), Occupy(task_id=1, node="n1", incarnation=1, slot=0)
+    ).replies
     assert isinstance(replies[1], Occupied)
 
 
@@ -331,10 +385,10 @@ def test_extreme_report_values_are_clamped() -> None:
     world.propose(
         Vacate(
             task_id,
-            1,
-            token,
-            AttemptOutcome.FAILED,
-            Reason("test", text="r" * 100_000),
+            attempt=1,
+            token=token,
+            outcome=AttemptOutcome.FAILED,
+            reason=Reason("test", text="r" * 100_000),
             started_at_ms=2**64 - 1,
             finished_at_ms=2**64 - 1,
         )
@@ -342,7 +396,8 @@ def test_extreme_report_values_are_clamped() -> None:
 
     attempt = world.attempt(task_id)
     assert len(describe_reason(attempt.reason)) == 1_000
-    assert (attempt.started_at_ms, attempt.finished_at_ms) == (world.now_ms, world.now_ms)
+    assert attempt.started_at_ms == world.now_ms
+    assert attempt.finished_at_ms == world.now_ms
 
 
 def test_attempt_times_on_one_slot_never_overlap() -> None:
@@ -358,30 +413,49 @@ def test_attempt_times_on_one_slot_never_overlap() -> None:
     world.advance(2_000)
     world.vacate(second, started_at_ms=freed_ms - 300)
     attempt = world.attempt(second)
-    assert (attempt.started_at_ms, attempt.finished_at_ms) == (freed_ms, freed_ms + 2_000)
+    assert attempt.started_at_ms == freed_ms
+    assert attempt.finished_at_ms == freed_ms + 2_000
 
 
 @pytest.mark.parametrize(
     ("exit_status", "usage", "is_valid"),
     [
-        (0, Usage(1, 1), True),
-        (255, Usage(), True),
-        (256, Usage(1 << 63, 1), False),
-        (-5, Usage(1, -1), False),
+        pytest.param(0, Usage(peak_memory_bytes=1, cpu_ms=1), True, id="typical"),
+        pytest.param(255, Usage(), True, id="highest exit status"),
+        pytest.param(256, Usage(peak_memory_bytes=1 << 63, cpu_ms=1), False, id="too large"),
+        pytest.param(-5, Usage(peak_memory_bytes=1, cpu_ms=-1), False, id="negative"),
     ],
 )
 def test_invalid_exit_status_or_usage_is_dropped(exit_status: int, usage: Usage, is_valid: bool) -> None:
     world = SchedulerWorld(["n1"])
     occupied = world.occupy(world.submit())
-    world.propose(Vacate(1, 1, occupied.token, AttemptOutcome.FAILED, stats=AttemptStats(exit_status, usage)))
+    world.propose(
+        Vacate(
+            task_id=1,
+            attempt=1,
+            token=occupied.token,
+            outcome=AttemptOutcome.FAILED,
+            stats=AttemptStats(exit_status, usage),
+        )
+    )
     assert world.attempt(1).stats == (AttemptStats(exit_status, usage) if is_valid else AttemptStats())
 
 
-@pytest.mark.parametrize(("length", "is_valid"), [(0, True), (1 << 40, True), (1 << 63, False), (-1, False)])
+@pytest.mark.parametrize(
+    ("length", "is_valid"),
+    [
+        pytest.param(0, True, id="empty"),
+        pytest.param(1 << 40, True, id="large"),
+        pytest.param(1 << 63, False, id="too large"),
+        pytest.param(-1, False, id="negative"),
+    ],
+)
 def test_invalid_stream_lengths_are_recorded_as_unknown(length: int, is_valid: bool) -> None:
     world = SchedulerWorld(["n1"])
     occupied = world.occupy(world.submit())
     stats = AttemptStats(stdout_bytes=0, stderr_bytes=length)
-    world.propose(Vacate(1, 1, occupied.token, AttemptOutcome.FAILED, stats=stats))
+    world.propose(
+        Vacate(task_id=1, attempt=1, token=occupied.token, outcome=AttemptOutcome.FAILED, stats=stats)
+    )
     assert world.attempt(1).stats == (stats if is_valid else AttemptStats())
     assert world.attempt(1).stats.may_have_output == (length != 0)

@@ -1,5 +1,7 @@
 """Tests for prefetching in the state machine: attempts queued on an occupied slot."""
 
+from typing import NamedTuple
+
 import pytest
 
 from raftd.scheduler.reads import queries
@@ -36,27 +38,44 @@ def changes(world: SchedulerWorld) -> list[tuple[int, TaskChange]]:
     return [(effect.task.id, effect.change) for effect in world.last_effects(TaskChanged)]
 
 
-def charges(world: SchedulerWorld, task_id: int) -> tuple[int, int, int]:
+class Charges(NamedTuple):
+    failures: int = 0
+    crashes: int = 0
+    uncharged_attempts: int = 0
+
+
+NO_CHARGES = Charges()
+
+
+def charges(world: SchedulerWorld, task_id: int) -> Charges:
     task = world.task(task_id)
-    return task.failures, task.crashes, task.uncharged_attempts
+    return Charges(task.failures, task.crashes, task.uncharged_attempts)
 
 
 def test_prefetch_assigns_attempt_and_token_immediately() -> None:
-    world, (head, _) = make_prefetched_world(2)
+    world, (head, _) = make_prefetched_world(length=2)
     third = world.submit()
+
     reply = world.prefetch(third)
-    assert reply == Occupied(third, 1, FencingToken(1, 3))
+
+    assert reply == Occupied(third, attempt=1, token=FencingToken(epoch=1, counter=3))
     (assigned,) = world.last_effects(Assigned)
-    assert (assigned.node, assigned.attempt.token, assigned.attempt.slot) == ("n1", reply.token, 0)
+    assert assigned.node == "n1"
+    assert assigned.attempt.token == reply.token
+    assert assigned.attempt.slot == 0
+
+    # The task has not started yet.
     assert changes(world) == []
     attempt = world.attempt(third)
-    assert (world.task(third).state, attempt.occupied_at_ms) == (TaskState.PREFETCHED, 0)
+    assert world.task(third).state is TaskState.PREFETCHED
+    assert attempt.occupied_at_ms == 0
     assert world.executing() == {("n1", 0): head}
 
 
 def test_prefetched_task_counts_as_pending() -> None:
-    world, _ = make_prefetched_world(3)
+    world, _ = make_prefetched_world(length=3)
     assert queries.count_tasks(world.state).pending == 2
+
     job = world.submit_array(2)
     world.prefetch(job.first_task_id)
     assert job.job_id is not None
@@ -65,56 +84,74 @@ def test_prefetched_task_counts_as_pending() -> None:
 
 
 def test_vacate_promotes_next_prefetched_attempt() -> None:
-    world, (head, second, third) = make_prefetched_world(3)
+    world, (head, second, third) = make_prefetched_world(length=3)
     before = world.attempt(second)
     world.advance(40)
+
     assert world.vacate(head) == Vacated(head, TaskState.SUCCEEDED)
     assert changes(world) == [(head, TaskChange.SUCCEEDED), (second, TaskChange.RUNNING)]
     assert not world.last_effects(Assigned)
     after = world.attempt(second)
-    assert (after.number, after.token, after.occupied_at_ms) == (before.number, before.token, world.now_ms)
+    assert after.number == before.number
+    assert after.token == before.token
+    assert after.occupied_at_ms == world.now_ms
     assert world.on_slot() == [second, third]
     assert world.free() == {}
 
 
 def test_prefetched_attempt_can_finish_out_of_order() -> None:
-    world, (head, second, third) = make_prefetched_world(3)
+    world, (head, second, third) = make_prefetched_world(length=3)
     assert world.vacate(third, result=b"3") == Vacated(third, TaskState.SUCCEEDED)
     assert [freed.task_id for freed in world.last_effects(SlotFreed)] == [third]
     assert world.on_slot() == [head, second]
     assert world.task(third).result == b"3"
 
     world.vacate(second, AttemptOutcome.FAILED, reason="boom")
-    assert (world.task(second).state, charges(world, second)) == (TaskState.FAILED, (1, 0, 0))
+    assert world.task(second).state is TaskState.FAILED
+    assert charges(world, second) == Charges(failures=1)
     world.vacate(head)
     assert world.free() == {"n1": 1}
 
 
 def test_prefetched_attempt_rejects_other_tokens() -> None:
-    world, (_, second) = make_prefetched_world(2)
-    for token in (FencingToken(1, 1), FencingToken(1, 3), FencingToken(2, 2)):
-        assert world.expect_rejection(Vacate(second, 1, token, AttemptOutcome.SUCCEEDED)) == "stale_token"
+    world, (_, second) = make_prefetched_world(length=2)
+    for token in (
+        FencingToken(epoch=1, counter=1),
+        FencingToken(epoch=1, counter=3),
+        FencingToken(epoch=2, counter=2),
+    ):
+        assert (
+            world.expect_rejection(Vacate(second, attempt=1, token=token, outcome=AttemptOutcome.SUCCEEDED))
+            == "stale_token"
+        )
 
 
 @pytest.mark.parametrize(
     "command",
     [
-        Occupy(4, "n1", 1, 0),
-        Occupy(4, "n1", 2, 0, prefetch=True),
-        Occupy(4, "n1", 1, 1, prefetch=True),
-        Occupy(1, "n1", 1, 0, prefetch=True),
-        Occupy(2, "n1", 1, 0, prefetch=True),
+        pytest.param(Occupy(task_id=4, node="n1", incarnation=1, slot=0), id="prefetch flag missing"),
+        pytest.param(
+            Occupy(task_id=4, node="n1", incarnation=2, slot=0, prefetch=True), id="wrong incarnation"
+        ),
+        pytest.param(Occupy(task_id=4, node="n1", incarnation=1, slot=1, prefetch=True), id="unknown slot"),
+        pytest.param(Occupy(task_id=1, node="n1", incarnation=1, slot=0, prefetch=True), id="running task"),
+        pytest.param(
+            Occupy(task_id=2, node="n1", incarnation=1, slot=0, prefetch=True), id="already prefetched"
+        ),
     ],
 )
 def test_invalid_prefetch_is_rejected(command: Occupy) -> None:
-    world, _ = make_prefetched_world(3)
+    world, _ = make_prefetched_world(length=3)
     world.submit()
     assert world.expect_rejection(command) == "rejected"
 
 
 def test_prefetch_beyond_depth_is_rejected() -> None:
-    world, _ = make_prefetched_world(3, prefetch_depth=2)
-    assert world.expect_rejection(Occupy(world.submit(), "n1", 1, 0, prefetch=True)) == "rejected"
+    world, _ = make_prefetched_world(length=3, prefetch_depth=2)
+    assert (
+        world.expect_rejection(Occupy(world.submit(), "n1", incarnation=1, slot=0, prefetch=True))
+        == "rejected"
+    )
 
 
 def test_prefetch_on_free_slot_starts_immediately() -> None:
@@ -144,10 +181,11 @@ def test_node_assignments_list_prefetched_tasks_in_order() -> None:
 
 
 def test_cancel_requests_stop_of_prefetched_attempt() -> None:
-    world, (head, second, third) = make_prefetched_world(3)
+    world, (head, second, third) = make_prefetched_world(length=3)
     world.cancel(second)
     (stop,) = world.last_effects(StopRequested)
-    assert (stop.token, stop.reason) == (world.attempt(second).token, StopReason.CANCELLED)
+    assert stop.token == world.attempt(second).token
+    assert stop.reason is StopReason.CANCELLED
     assert world.task(second).state is TaskState.PREFETCHED
 
     world.vacate(head)
@@ -182,17 +220,19 @@ def test_stopping_job_stops_its_prefetched_tasks() -> None:
 
 
 def test_retracted_task_regains_queue_position() -> None:
-    world, (_, second, third) = make_prefetched_world(3)
+    world, (_, second, third) = make_prefetched_world(length=3)
     later = world.submit()
     world.retract(second)
     (stop,) = world.last_effects(StopRequested)
-    assert (stop.token, stop.reason) == (world.attempt(second).token, StopReason.RETRACTED)
+    assert stop.token == world.attempt(second).token
+    assert stop.reason is StopReason.RETRACTED
     assert changes(world) == []
 
     world.vacate(second, AttemptOutcome.RETRACTED)
     assert changes(world) == []
     assert world.queue() == [second, later]
-    assert (world.task(second).state, charges(world, second)) == (TaskState.PENDING, (0, 0, 0))
+    assert world.task(second).state is TaskState.PENDING
+    assert charges(world, second) == NO_CHARGES
     assert third in world.on_slot()
 
     world.prefetch(second)
@@ -200,7 +240,7 @@ def test_retracted_task_regains_queue_position() -> None:
 
 
 def test_attempt_started_before_retraction_finishes_normally() -> None:
-    world, (head, second) = make_prefetched_world(2)
+    world, (head, second) = make_prefetched_world(length=2)
     world.retract(second)
     world.vacate(second, result=b"2")
     assert world.task(second).state is TaskState.SUCCEEDED
@@ -224,7 +264,8 @@ def test_running_attempt_cannot_be_retracted() -> None:
 
     # The executor may have given up the attempt before it learned of the promotion, so this report is accepted.
     world.vacate(second, AttemptOutcome.RETRACTED)
-    assert (world.queue(), charges(world, second)) == ([second], (0, 0, 0))
+    assert world.queue() == [second]
+    assert charges(world, second) == NO_CHARGES
 
 
 def test_run_timeout_does_not_apply_while_prefetched() -> None:
@@ -239,27 +280,30 @@ def test_run_timeout_does_not_apply_while_prefetched() -> None:
 
 
 def test_cancel_takes_precedence_over_retraction() -> None:
-    world, (_, second) = make_prefetched_world(2)
+    world, (_, second) = make_prefetched_world(length=2)
     world.retract(second)
     world.cancel(second)
     assert world.attempt(second).stopping is StopReason.CANCELLED
+
     world.retract(second)
     assert world.attempt(second).stopping is StopReason.CANCELLED
+
     world.vacate(second, AttemptOutcome.RETRACTED)
     assert world.task(second).state is TaskState.CANCELLED
 
 
 @pytest.mark.parametrize("event", ["lost", "restarted"])
 def test_node_loss_charges_only_running_task(event: str) -> None:
-    world, (head, second, third) = make_prefetched_world(3)
+    world, (head, second, third) = make_prefetched_world(length=3)
     world.cancel(third)
     if event == "lost":
         world.lose_node("n1")
     else:
-        world.register("n1", 2)
+        world.register("n1", incarnation=2)
 
-    assert charges(world, head) == (0, 1, 0)
-    assert (world.task(second).state, charges(world, second)) == (TaskState.PENDING, (0, 0, 0))
+    assert charges(world, head) == Charges(crashes=1)
+    assert world.task(second).state is TaskState.PENDING
+    assert charges(world, second) == NO_CHARGES
     assert world.attempt(second).outcome is AttemptOutcome.LOST
     assert world.task(second).not_before_ms <= world.now_ms
     assert world.task(third).state is TaskState.CANCELLED
@@ -271,30 +315,45 @@ def test_occupy_new_places_task_from_same_entry() -> None:
     replies = world.apply(
         submission("a", TaskSpec("noop")),
         submission("b", TaskSpec("render-tile"), ArrayRange(0, 2)),
-        OccupyNew(0, 0, "n1", 1, 0),
-        OccupyNew(1, 2, "n2", 1, 0),
+        OccupyNew(position=0, offset=0, node="n1", incarnation=1, slot=0),
+        OccupyNew(position=1, offset=2, node="n2", incarnation=1, slot=0),
     ).replies
-    assert replies[2] == Occupied(1, 1, FencingToken(1, 1))
-    assert replies[3] == Occupied(4, 1, FencingToken(1, 2))
+    assert replies[2] == Occupied(task_id=1, attempt=1, token=FencingToken(epoch=1, counter=1))
+    assert replies[3] == Occupied(task_id=4, attempt=1, token=FencingToken(epoch=1, counter=2))
     assert world.executing() == {("n1", 0): 1, ("n2", 0): 4}
 
 
 @pytest.mark.parametrize(
     "command",
     [
-        # OccupyNew(position of the submission in the entry, task offset, node, incarnation, slot)
-        pytest.param(OccupyNew(0, 0, "n1", 1, 0), id="duplicate submission"),
-        pytest.param(OccupyNew(1, 0, "n1", 1, 0), id="rejected submission"),
-        pytest.param(OccupyNew(2, 0, "n1", 1, 0), id="not a submission"),
-        pytest.param(OccupyNew(3, 1, "n1", 1, 0), id="offset too large"),
-        pytest.param(OccupyNew(3, -1, "n1", 1, 0), id="negative offset"),
-        pytest.param(OccupyNew(-1, 0, "n1", 1, 0), id="negative position"),
-        pytest.param(OccupyNew(4, 0, "n1", 1, 0), id="own position"),
-        pytest.param(OccupyNew(99, 0, "n1", 1, 0), id="position too large"),
-        pytest.param(OccupyNew(3, 0, "n1", 2, 0), id="wrong incarnation"),
-        pytest.param(OccupyNew(3, 0, "n1", 1, 1), id="unknown slot"),
-        pytest.param(OccupyNew(3, 0, "n2", 1, 0), id="lost node"),
-        pytest.param(OccupyNew(3, 0, "n3", 1, 0), id="unknown node"),
+        pytest.param(
+            OccupyNew(position=0, offset=0, node="n1", incarnation=1, slot=0), id="duplicate submission"
+        ),
+        pytest.param(
+            OccupyNew(position=1, offset=0, node="n1", incarnation=1, slot=0), id="rejected submission"
+        ),
+        pytest.param(
+            OccupyNew(position=2, offset=0, node="n1", incarnation=1, slot=0), id="not a submission"
+        ),
+        pytest.param(
+            OccupyNew(position=3, offset=1, node="n1", incarnation=1, slot=0), id="offset too large"
+        ),
+        pytest.param(
+            OccupyNew(position=3, offset=-1, node="n1", incarnation=1, slot=0), id="negative offset"
+        ),
+        pytest.param(
+            OccupyNew(position=-1, offset=0, node="n1", incarnation=1, slot=0), id="negative position"
+        ),
+        pytest.param(OccupyNew(position=4, offset=0, node="n1", incarnation=1, slot=0), id="own position"),
+        pytest.param(
+            OccupyNew(position=99, offset=0, node="n1", incarnation=1, slot=0), id="position too large"
+        ),
+        pytest.param(
+            OccupyNew(position=3, offset=0, node="n1", incarnation=2, slot=0), id="wrong incarnation"
+        ),
+        pytest.param(OccupyNew(position=3, offset=0, node="n1", incarnation=1, slot=1), id="unknown slot"),
+        pytest.param(OccupyNew(position=3, offset=0, node="n2", incarnation=1, slot=0), id="lost node"),
+        pytest.param(OccupyNew(position=3, offset=0, node="n3", incarnation=1, slot=0), id="unknown node"),
     ],
 )
 def test_invalid_occupy_new_is_rejected(command: OccupyNew) -> None:
@@ -306,7 +365,7 @@ def test_invalid_occupy_new_is_rejected(command: OccupyNew) -> None:
     replies = world.apply(
         duplicate,
         submission("bad", TaskSpec("unheard-of")),
-        Occupy(99, "n1", 1, 0),
+        Occupy(task_id=99, node="n1", incarnation=1, slot=0),
         submission("new", TaskSpec("noop")),
         command,
     ).replies
@@ -318,10 +377,19 @@ def test_invalid_occupy_new_is_rejected(command: OccupyNew) -> None:
 def test_no_prefetch_of_or_behind_multi_slot_task() -> None:
     world = SchedulerWorld(["n1"], slots=3)
     wide, single = world.submit(slots=2), world.submit()
-    world.occupy(single, "n1", 2)
-    assert world.expect_rejection(Occupy(wide, "n1", 1, 1, (2,), prefetch=True)) == "rejected"
+    world.occupy(single, "n1", slot=2)
+    assert (
+        world.expect_rejection(Occupy(wide, "n1", incarnation=1, slot=1, extra_slots=(2,), prefetch=True))
+        == "rejected"
+    )
+
+    # The wide task takes slots 0 and 1.
     world.occupy(wide, "n1", 0, 1)
     for slot in (0, 1):
-        assert world.expect_rejection(Occupy(world.submit(), "n1", 1, slot, prefetch=True)) == "rejected"
+        assert (
+            world.expect_rejection(Occupy(world.submit(), "n1", incarnation=1, slot=slot, prefetch=True))
+            == "rejected"
+        )
+
     world.vacate(wide)
     assert world.free() == {"n1": 2}

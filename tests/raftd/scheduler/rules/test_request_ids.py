@@ -16,7 +16,13 @@ ids = (
 )
 u64 = st.integers(0, 2**64 - 1)
 records = st.builds(
-    RequestRecord, ids, st.binary(max_size=16), u64, u64, st.none() | st.integers(1, 2**64 - 1), u64
+    RequestRecord,
+    request_id=ids,
+    digest=st.binary(max_size=16),
+    first_task_id=u64,
+    count=u64,
+    job_id=st.none() | st.integers(1, 2**64 - 1),
+    expires_at_ms=u64,
 )
 
 
@@ -32,13 +38,14 @@ operation_lists = st.lists(st.sampled_from(("add", "add", "evict", "retain", "ev
 @given(st.lists(records, max_size=20, unique_by=lambda record: record.request_id), operation_lists)
 def test_request_table_matches_dict_model(requests: list[RequestRecord], operations: list[str]) -> None:
     table = RequestTable()
-    remaining = iter(requests)
+    remaining = list(requests)
     unexpired: dict[int, RequestRecord] = {}
     retained: dict[int, RequestRecord] = {}
     snapshots = []
 
     for operation in operations:
-        if operation == "add" and (record := next(remaining, None)) is not None:
+        if operation == "add" and remaining:
+            record = remaining.pop(0)
             unexpired[table.next_number] = replace(record, number=table.next_number)
             table.add(record)
         elif operation == "evict" and unexpired:
@@ -61,10 +68,10 @@ def test_request_table_matches_dict_model(requests: list[RequestRecord], operati
         assert request_records(table) == list(expected.values())
         assert table.oldest == next(iter(unexpired.values()), None)
         assert len(table) == len(expected)
+
         by_id = {request.request_id: request for request in expected.values()}
-        assert [table.get(request.request_id) for request in requests] == [
-            by_id.get(request.request_id) for request in requests
-        ]
+        for request in requests:
+            assert table.get(request.request_id) == by_id.get(request.request_id)
         assert list(unexpired) == list(range(table.oldest_number, table.next_number))
 
     # Later operations did not affect the snapshots.
@@ -86,5 +93,9 @@ def test_similar_request_ids_are_spread_over_many_buckets() -> None:
     for template in ("sweep-{:06}", "{:06}.task", "0190c0ffee00-{:06x}feedfeedfeedbe"):
         table = RequestTable()
         for number in range(20_000):
-            table.add(RequestRecord(template.format(number), b"d", 1, 1, None, 1))
+            table.add(
+                RequestRecord(
+                    template.format(number), b"d", first_task_id=1, count=1, job_id=None, expires_at_ms=1
+                )
+            )
         assert max(map(len, table.freeze())) < 100

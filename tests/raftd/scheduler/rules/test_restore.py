@@ -14,7 +14,11 @@ from raftd.spec.records import BlobRef
 from tests.raftd.codec.formats import previous_format
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
-NEW_CLUSTER = Bootstrap(0xC2, 7, (Member("n1", 1, "h:1"), Member("n2", 2, "h:2")))
+NEW_CLUSTER = Bootstrap(
+    cluster_id=0xC2,
+    epoch=7,
+    members=(Member("n1", store_id=1, address="h:1"), Member("n2", store_id=2, address="h:2")),
+)
 
 
 def restore(world: SchedulerWorld, stored_blobs: tuple[str, ...] = ()) -> SchedulerWorld:
@@ -59,24 +63,37 @@ def test_restore_starts_new_token_epoch() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     old = world.occupy(task_id).token
+
     restore(world)
     world.register("n1")
     world.set_eligibility("n1", Eligibility.READY)
     new = world.occupy(task_id).token
+
     assert new > old
     assert new.epoch == NEW_CLUSTER.epoch
 
 
-def test_restore_replaces_members_drops_invitations_and_skips_ids() -> None:
-    world = SchedulerWorld(["n1"])
-    last = world.submit()
-    world.propose(Invite("anna", "operator", b"digest"))
-    assert world.state.invitations
-    state = restore(world).state
+def test_restore_replaces_members_and_cluster_id() -> None:
+    state = restore(SchedulerWorld(["n1"])).state
     assert [(member.name, member.store_id) for member in state.members] == [("n1", 1), ("n2", 2)]
     assert state.cluster_id == NEW_CLUSTER.cluster_id
+
+
+def test_restore_drops_invitations() -> None:
+    world = SchedulerWorld(["n1"])
+    world.propose(Invite("anna", "operator", b"digest"))
+    assert world.state.invitations
+
+    state = restore(world).state
+
     assert not state.invitations
-    assert world.submit() == last + 1 + SKIPPED_IDS
+
+
+def test_restore_skips_task_ids() -> None:
+    world = SchedulerWorld(["n1"])
+    last_id = world.submit()
+    restore(world)
+    assert world.submit() == last_id + 1 + SKIPPED_IDS
 
 
 def test_nodes_start_cordoned_after_restore() -> None:
@@ -93,20 +110,21 @@ def test_nodes_start_cordoned_after_restore() -> None:
 
 def test_blob_missing_from_backup_can_be_uploaded_again() -> None:
     world = SchedulerWorld(["n1"])
-    included, omitted = BlobRef("aa" * 32, 5), BlobRef("bb" * 32, 5)
+    included, omitted = BlobRef("aa" * 32, size_bytes=5), BlobRef("bb" * 32, size_bytes=5)
     for ref in (included, omitted):
-        world.propose(RecordBlob(ref, ("n1", "n5")))
+        world.propose(RecordBlob(ref, locations=("n1", "n5")))
         world.propose(NameBlob(ref.digest[:2], ref.digest))
 
     restore(world, (included.digest,))
     record = world.state.blob(included.digest)
     assert record is not None
     assert record.locations == ("n1", "n2")
-    assert [is_missing_from_backup(world.state, ref.digest) for ref in (included, omitted)] == [False, True]
+    assert not is_missing_from_backup(world.state, included.digest)
+    assert is_missing_from_backup(world.state, omitted.digest)
 
     # A client sends this command to ask whether it must send the bytes again.
-    assert world.expect_rejection(RecordBlob(omitted, ())) == "blob_not_found"
-    world.propose(RecordBlob(omitted, ("n1",)))
+    assert world.expect_rejection(RecordBlob(omitted, locations=())) == "blob_not_found"
+    world.propose(RecordBlob(omitted, locations=("n1",)))
     assert not is_missing_from_backup(world.state, omitted.digest)
 
 
@@ -114,14 +132,15 @@ def test_blob_missing_from_backup_can_be_uploaded_again() -> None:
 def test_restored_cluster_uses_newest_format() -> None:
     world = SchedulerWorld(["n1"])
     world.state.format = FORMAT - 1
-    assert restore(world).state.format == FORMAT, "an older version would restore a different state"
+    # The format locks out older versions, which would restore a different state.
+    assert restore(world).state.format == FORMAT
 
 
 def test_input_missing_from_backup_is_rejected() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
-    ref = BlobRef("bb" * 32, 5)
-    world.propose(RecordBlob(ref, ("n1",)))
+    ref = BlobRef("bb" * 32, size_bytes=5)
+    world.propose(RecordBlob(ref, locations=("n1",)))
     world.occupy(task_id)
     world.vacate(task_id, output_files=(("model.bin", ref),))
     dependent = submission("later", TaskSpec("noop", inputs=(f"t{task_id}:model.bin",)))

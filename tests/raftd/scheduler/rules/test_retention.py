@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from raftd.scheduler.rules import retention
 from raftd.scheduler.state.commands import Cancel
 from raftd.scheduler.state.model import Dependency, TaskSpec
 from raftd.spec.arrays import ArrayRange
@@ -47,7 +48,7 @@ def test_evictions_per_entry_are_bounded() -> None:
     rounds = 0
     while len(world.state.tasks):
         world.apply()
-        assert before - len(world.state.tasks) <= 16
+        assert before - len(world.state.tasks) <= retention._BASE_BUDGET
         before = len(world.state.tasks)
         rounds += 1
     assert rounds > 20
@@ -58,6 +59,8 @@ def test_eviction_backlog_drains_over_later_entries() -> None:
     for _ in range(10):
         job = world.accept(submission(world.new_request_id(), TaskSpec("noop"), ArrayRange(0, 99)))
         world.propose(Cancel(job_id=job.job_id))
+
+    # Enough entries to evict 1,000 tasks at 16 per entry.
     for _ in range(70):
         world.apply()
     assert len(world.state.tasks) == 0
@@ -71,7 +74,9 @@ def test_job_is_deleted_with_its_last_task() -> None:
         world.advance(1)
         world.run(task_id)
     record = world.state.jobs[job.job_id]
-    assert (record.succeeded, record.evicted_count, record.total) == (3, 2, 3)
+    assert record.succeeded == 3
+    assert record.evicted_count == 2
+    assert record.total == 3
 
     world.run(world.submit())
     assert world.state.jobs.get(job.job_id) is None
@@ -102,8 +107,8 @@ def submit_and_cancel(world: SchedulerWorld, owner: str, count: int = 1, **field
 
 def test_count_limit_applies_per_owner() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=5))
-    anna_tasks = submit_and_cancel(world, "anna", 3)
-    sam_jobs = [submit_and_cancel(world, "sam", 5) for _ in range(3)]
+    anna_tasks = submit_and_cancel(world, "anna", count=3)
+    sam_jobs = [submit_and_cancel(world, "sam", count=5) for _ in range(3)]
     assert retained_ids(world) == anna_tasks + sam_jobs[-1]
 
 
@@ -132,7 +137,7 @@ def test_results_count_toward_byte_limit() -> None:
 
 def test_large_task_evicts_enough_small_tasks_immediately() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=70_000))
-    submit_and_cancel(world, "sam", 500)
+    submit_and_cancel(world, "sam", count=500)
     large = submit_and_cancel(world, "sam", args=("x" * 60_000,))
     assert world.state.indexes.finished_sizes.size_bytes <= 70_000
     assert retained_ids(world)[-1:] == large
@@ -150,13 +155,13 @@ def test_array_parameters_count_toward_byte_limit() -> None:
 def test_retained_files_of_evicted_tasks_count_toward_byte_limit() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=0))
     job = world.submit_array(2)
-    world.submit_after(Dependency(job.job_id or 0, True))
+    world.submit_after(Dependency(job.job_id or 0, job=True))
     first, last = job.task_ids
 
+    # The file names take 100 * 200 bytes.
+    files = tuple((f"{number:0200}", BlobRef("a" * 64, size_bytes=1)) for number in range(100))
     world.occupy(first)
-    world.vacate(
-        first, output_files=tuple([(f"{number:0200}", BlobRef("a" * 64, 1)) for number in range(100)])
-    )
+    world.vacate(first, output_files=files)
     assert first not in retained_ids(world)
     assert world.state.indexes.inputs.memory_bytes > 20_000
 
@@ -170,5 +175,8 @@ def test_per_argument_overhead_counts_toward_byte_limit() -> None:
     args = ("ab",) * 1_000
     first = world.submit(args=args)
     assert world.expect_rejection(submission("second", TaskSpec("noop", args=args))) == "queue_full"
+
+    # The overhead counts for finished tasks too, so the second one evicts the first.
     world.cancel(first)
-    assert submit_and_cancel(world, "", args=args) == retained_ids(world)
+    second_ids = submit_and_cancel(world, owner="", args=args)
+    assert retained_ids(world) == second_ids

@@ -20,16 +20,28 @@ def test_defaults_are_within_range() -> None:
 
 def test_multiple_settings_change_in_one_command() -> None:
     world = SchedulerWorld()
-    assert world.propose(SetSettings((("max_queue", 3), ("placement", 2)))) == SettingsUpdated()
+    assert (
+        world.propose(SetSettings((("max_queue", 3), ("placement", Placement.BINPACK.value))))
+        == SettingsUpdated()
+    )
     settings = world.state.settings
-    assert (settings.max_queue, settings.placement) == (3, Placement.BINPACK)
+    assert settings.max_queue == 3
+    assert settings.placement == Placement.BINPACK
     assert isinstance(settings.placement, Placement)
 
 
-def test_one_invalid_change_rejects_whole_command() -> None:
+@pytest.mark.parametrize(
+    "change",
+    [
+        pytest.param(("no_such_setting", 1), id="unknown setting"),
+        pytest.param(("max_queue", 0), id="below minimum"),
+        pytest.param(("max_queue", 5), id="same setting twice"),
+        pytest.param(("placement", 3), id="unknown placement"),
+    ],
+)
+def test_one_invalid_change_rejects_whole_command(change: tuple[str, int]) -> None:
     world = SchedulerWorld()
-    for bad in (("no_such_setting", 1), ("max_queue", 0), ("max_queue", 5), ("placement", 3)):
-        assert world.expect_rejection(SetSettings((("max_queue", 9), bad))) == "invalid_request"
+    assert world.expect_rejection(SetSettings((("max_queue", 9), change))) == "invalid_request"
 
 
 @pytest.mark.parametrize("name", list(SETTING_RANGES))

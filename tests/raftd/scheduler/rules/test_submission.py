@@ -13,7 +13,7 @@ from raftd.scheduler.state.replies import Accepted, JobChanged, Rejection, TaskC
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.encoding import encode
 from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
-from raftd.spec.limits import MAX_PAYLOAD_BYTES
+from raftd.spec.limits import MAX_KIND_CHARS, MAX_LABELS, MAX_PAYLOAD_BYTES, MAX_SLOTS
 from raftd.spec.records import Backoff
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler import invariants
@@ -24,9 +24,12 @@ from tests.raftd.scheduler.world import START_MS, SchedulerWorld, submission
 def test_submission_creates_one_pending_task() -> None:
     world = SchedulerWorld(["n1"])
     reply = world.accept(submission("a", TaskSpec("noop", args=("x",), priority=3)))
+
     assert reply == Accepted(first_task_id=1, count=1)
     task = world.task(1)
-    assert (task.state, task.request_id, task.submitted_at_ms) == (TaskState.PENDING, "a", START_MS)
+    assert task.state is TaskState.PENDING
+    assert task.request_id == "a"
+    assert task.submitted_at_ms == START_MS
     assert [change.change for change in world.last_effects(TaskChanged)] == [TaskChange.SUBMITTED]
     assert world.last_effects(TaskChanged)[0].task == task
 
@@ -36,7 +39,7 @@ def test_repeated_request_creates_one_task() -> None:
     submit = submission("same", TaskSpec("noop"))
     first = world.accept(submit)
     replies = [world.accept(submit) for _ in range(19)]
-    assert replies == [Accepted(first.first_task_id, 1, None, duplicate=True)] * 19
+    assert replies == [Accepted(first.first_task_id, count=1, duplicate=True)] * 19
     assert world.queue() == [first.first_task_id]
     assert not world.effects
 
@@ -45,8 +48,8 @@ def test_duplicate_within_entry_creates_one_task() -> None:
     world = SchedulerWorld(["n1"])
     submit = submission("same", TaskSpec("noop"))
     first, second = world.apply(submit, submit).replies
-    assert first == Accepted(1, 1)
-    assert second == Accepted(1, 1, duplicate=True)
+    assert first == Accepted(first_task_id=1, count=1)
+    assert second == Accepted(first_task_id=1, count=1, duplicate=True)
 
 
 def test_duplicate_is_detected_after_task_eviction() -> None:
@@ -56,7 +59,7 @@ def test_duplicate_is_detected_after_task_eviction() -> None:
     world.occupy(task_id)
     world.vacate(task_id)
     assert world.state.tasks.get(task_id) is None
-    assert world.accept(submit) == Accepted(task_id, 1, duplicate=True)
+    assert world.accept(submit) == Accepted(task_id, count=1, duplicate=True)
 
 
 def test_different_request_with_same_id_is_rejected() -> None:
@@ -79,7 +82,7 @@ def test_request_id_older_than_retention_is_rejected() -> None:
     world.apply()
     # If the record has been evicted, the request must be rejected, not accepted as new.
     reply = world.propose(submit)
-    assert isinstance(reply, Rejection) or reply == Accepted(1, 1, duplicate=True)
+    assert isinstance(reply, Rejection) or reply == Accepted(first_task_id=1, count=1, duplicate=True)
 
     world.advance(10_000)
     world.apply()
@@ -92,13 +95,15 @@ def test_delayed_duplicate_is_never_accepted_as_new(transit_ms: int) -> None:
     settings = Settings(request_retention_ms=1_000)
     world = SchedulerWorld(["n1"], settings=settings)
     submit = submission("a", TaskSpec("noop"))
-    world.accept(replace(submit, created_ms=created_ms(0, world.now_ms, settings)))
+    world.accept(replace(submit, created_ms=created_ms(age_ms=0, now_ms=world.now_ms, settings=settings)))
     for elapsed_ms in range(0, 3_000, 50):
         # The client states the age of the request id when it sends the request, which arrives ``transit_ms`` later.
         age_ms = max(0, elapsed_ms - transit_ms)
         duplicate = replace(submit, created_ms=created_ms(age_ms, world.now_ms, settings))
         reply = world.propose(duplicate)
-        assert reply == Accepted(1, 1, duplicate=True) or isinstance(reply, Rejection), elapsed_ms
+        assert reply == Accepted(first_task_id=1, count=1, duplicate=True) or isinstance(reply, Rejection), (
+            elapsed_ms
+        )
         world.advance(50)
         world.apply()
 
@@ -109,7 +114,7 @@ def test_id_without_timestamp_is_reusable_after_task_eviction() -> None:
     world.accept(submit)
     world.advance(20_000)
     world.apply()
-    assert world.accept(submit) == Accepted(1, 1, duplicate=True)
+    assert world.accept(submit) == Accepted(first_task_id=1, count=1, duplicate=True)
 
     world.run(1)
     world.advance(4_000)
@@ -120,7 +125,7 @@ def test_id_without_timestamp_is_reusable_after_task_eviction() -> None:
 
     world.advance(1_001)
     world.apply()
-    assert world.accept(submit) == Accepted(2, 1)
+    assert world.accept(submit) == Accepted(first_task_id=2, count=1)
 
 
 def test_array_request_id_is_retained_until_job_is_evicted() -> None:
@@ -164,7 +169,7 @@ def test_purge_deletes_retained_request_id() -> None:
     world.accept(submit)
     world.run(1)
     world.advance(1_001)
-    world.apply(Purge((1,)))
+    world.apply(Purge(task_ids=(1,)))
     assert len(world.state.requests) == 0
 
 
@@ -172,12 +177,16 @@ def test_array_is_one_job_with_contiguous_task_ids() -> None:
     world = SchedulerWorld(["n1"])
     world.submit()
     reply = world.accept(submission("job", TaskSpec("render-tile", args=("{}",)), ArrayRange(10, 13)))
+
     assert reply == Accepted(first_task_id=2, count=4, job_id=1)
     assert [world.task(task_id).array_index for task_id in reply.task_ids] == [10, 11, 12, 13]
     job = world.state.jobs[1]
-    assert (job.total, job.pending, list(job.task_ids)) == (4, 4, [2, 3, 4, 5])
+    assert job.total == 4
+    assert job.pending == 4
+    assert list(job.task_ids) == [2, 3, 4, 5]
     assert world.last_effects(JobChanged)[0].job == job
     assert len(world.last_effects(TaskChanged)) == 4
+
     # All tasks share one spec.
     assert len({id(world.task(task_id).spec) for task_id in reply.task_ids}) == 1
 
@@ -189,7 +198,8 @@ def test_array_can_be_resubmitted_after_queue_full() -> None:
     submit = submission("job", TaskSpec("noop"), ArrayRange(0, 2))
     reply = world.propose(submit)
     assert isinstance(reply, Rejection)
-    assert (reply.code, reply.retryable) == ("queue_full", True)
+    assert reply.code == "queue_full"
+    assert reply.retryable
     assert "5" in reply.message
 
     world.run(1)
@@ -199,31 +209,44 @@ def test_array_can_be_resubmitted_after_queue_full() -> None:
 @pytest.mark.parametrize(
     ("spec", "array", "code"),
     [
-        (TaskSpec("never-heard-of"), None, "unknown_kind"),
-        (TaskSpec(""), None, "invalid_request"),
-        (TaskSpec("n" * 65), None, "invalid_request"),
-        (TaskSpec("noop", payload=bytes(MAX_PAYLOAD_BYTES + 1)), None, "payload_too_large"),
-        (TaskSpec("noop", args=("x" * 100,)), None, "payload_too_large"),
-        (TaskSpec("noop", env=(("K", "x" * 100),)), None, "payload_too_large"),
-        (TaskSpec("noop", name="x" * 100), None, "payload_too_large"),
-        (TaskSpec("noop", require=(("zone", "x" * 100),)), None, "payload_too_large"),
-        (TaskSpec("noop", require=(("", "a"),)), None, "invalid_request"),
-        (TaskSpec("noop", require=(("", ""),)), None, "invalid_request"),
-        (TaskSpec("noop", slots=0), None, "invalid_request"),
-        (TaskSpec("noop", slots=1_025), None, "invalid_request"),
-        (TaskSpec("noop", queue_timeout_ms=2**63), None, "invalid_request"),
-        (TaskSpec("noop", delay_ms=-1), None, "invalid_request"),
-        (TaskSpec("noop", delay_ms=2**63), None, "invalid_request"),
-        (TaskSpec("noop", priority=2**31), None, "invalid_request"),
-        (TaskSpec("noop", retries=-1), None, "invalid_request"),
-        (TaskSpec("noop", retries=10**7), None, "invalid_request"),
-        (TaskSpec("noop", run_timeout_ms=-1), None, "invalid_request"),
-        (TaskSpec("noop", backoff=Backoff(2**63)), None, "invalid_request"),
-        (TaskSpec("noop"), ArrayRange(5, 4), "invalid_request"),
-        (TaskSpec("noop"), ArrayRange(-1, 4), "invalid_request"),
-        (TaskSpec("noop"), ArrayRange(0, 100), "invalid_request"),
-        (TaskSpec("noop"), ArrayRange(0, 2**63), "invalid_request"),
-        (TaskSpec("noop"), ArrayRange(0, 3, max_failures=-1), "invalid_request"),
+        pytest.param(TaskSpec("never-heard-of"), None, "unknown_kind", id="unknown kind"),
+        pytest.param(TaskSpec(kind=""), None, "invalid_request", id="empty kind"),
+        pytest.param(TaskSpec("n" * (MAX_KIND_CHARS + 1)), None, "invalid_request", id="long kind"),
+        pytest.param(
+            TaskSpec("noop", payload=bytes(MAX_PAYLOAD_BYTES + 1)),
+            None,
+            "payload_too_large",
+            id="large payload",
+        ),
+        pytest.param(TaskSpec("noop", args=("x" * 100,)), None, "payload_too_large", id="large args"),
+        pytest.param(TaskSpec("noop", env=(("K", "x" * 100),)), None, "payload_too_large", id="large env"),
+        pytest.param(TaskSpec("noop", name="x" * 100), None, "payload_too_large", id="long name"),
+        pytest.param(
+            TaskSpec("noop", require=(("zone", "x" * 100),)), None, "payload_too_large", id="long label"
+        ),
+        pytest.param(TaskSpec("noop", require=(("", "a"),)), None, "invalid_request", id="empty label key"),
+        pytest.param(TaskSpec("noop", require=(("", ""),)), None, "invalid_request", id="empty label"),
+        pytest.param(TaskSpec("noop", slots=0), None, "invalid_request", id="no slots"),
+        pytest.param(TaskSpec("noop", slots=MAX_SLOTS + 1), None, "invalid_request", id="too many slots"),
+        pytest.param(
+            TaskSpec("noop", queue_timeout_ms=2**63), None, "invalid_request", id="huge queue timeout"
+        ),
+        pytest.param(TaskSpec("noop", delay_ms=-1), None, "invalid_request", id="negative delay"),
+        pytest.param(TaskSpec("noop", delay_ms=2**63), None, "invalid_request", id="huge delay"),
+        pytest.param(TaskSpec("noop", priority=2**31), None, "invalid_request", id="huge priority"),
+        pytest.param(TaskSpec("noop", retries=-1), None, "invalid_request", id="negative retries"),
+        pytest.param(TaskSpec("noop", retries=10**7), None, "invalid_request", id="too many retries"),
+        pytest.param(TaskSpec("noop", run_timeout_ms=-1), None, "invalid_request", id="negative run timeout"),
+        pytest.param(
+            TaskSpec("noop", backoff=Backoff(first_ms=2**63)), None, "invalid_request", id="huge backoff"
+        ),
+        pytest.param(TaskSpec("noop"), ArrayRange(5, 4), "invalid_request", id="reversed range"),
+        pytest.param(TaskSpec("noop"), ArrayRange(-1, 4), "invalid_request", id="negative index"),
+        pytest.param(TaskSpec("noop"), ArrayRange(0, 100), "invalid_request", id="array exceeds queue"),
+        pytest.param(TaskSpec("noop"), ArrayRange(0, 2**63), "invalid_request", id="huge index"),
+        pytest.param(
+            TaskSpec("noop"), ArrayRange(0, 3, max_failures=-1), "invalid_request", id="negative max_failures"
+        ),
     ],
 )
 def test_invalid_submission_is_rejected(spec: TaskSpec, array: ArrayRange | None, code: str) -> None:
@@ -233,9 +256,12 @@ def test_invalid_submission_is_rejected(spec: TaskSpec, array: ArrayRange | None
 
 def test_number_of_required_labels_is_limited() -> None:
     world = SchedulerWorld(["n1"])
-    labels = tuple((f"label-{number:02}", "") for number in range(65))
+    labels = tuple((f"label-{number:02}", "") for number in range(MAX_LABELS + 1))
     assert world.expect_rejection(submission("a", TaskSpec("noop", require=labels))) == "invalid_request"
-    assert world.accept(submission("a", TaskSpec("noop", require=labels[:64], slots=1_024))).count == 1
+    assert (
+        world.accept(submission("a", TaskSpec("noop", require=labels[:MAX_LABELS], slots=MAX_SLOTS))).count
+        == 1
+    )
 
 
 def test_equal_specs_of_one_entry_are_stored_once() -> None:
@@ -291,7 +317,7 @@ def test_similar_requests_have_different_digests() -> None:
         TaskSpec("noop", delay_ms=1),
         TaskSpec("noop", slots=2),
     ]
-    arrays = [None, ArrayRange(0, 1), ArrayRange(0, 1, 1)]
+    arrays = [None, ArrayRange(0, 1), ArrayRange(0, 1, max_failures=1)]
     digests = {request_digest(spec, array) for spec in specs for array in arrays}
     assert len(digests) == len(specs) * len(arrays)
 
@@ -306,14 +332,16 @@ def test_request_digest_ignores_runtime_environment() -> None:
     first, second = make_spec("1"), make_spec("2")
     assert request_digest(first) == request_digest(second)
     assert request_digest(first) != request_digest(TaskSpec("shell"))
-    assert graph_digest("", (GraphTask(first),), 0) == graph_digest("", (GraphTask(second),), 0)
+    assert graph_digest(name="", tasks=(GraphTask(first),), max_failures=0) == graph_digest(
+        name="", tasks=(GraphTask(second),), max_failures=0
+    )
 
 
 def test_empty_digest_is_accepted() -> None:
     world = SchedulerWorld(["n1"])
-    command = Submit("a", b"", 0, TaskSpec("noop"))
-    assert world.propose(command) == Accepted(1, 1)
-    assert world.propose(command) == Accepted(1, 1, duplicate=True)
+    command = Submit("a", digest=b"", created_ms=0, spec=TaskSpec("noop"))
+    assert world.propose(command) == Accepted(first_task_id=1, count=1)
+    assert world.propose(command) == Accepted(first_task_id=1, count=1, duplicate=True)
 
 
 def test_equal_specs_have_equal_encodings() -> None:

@@ -26,15 +26,20 @@ from tests.support import EFFORT
 
 def test_common_spec_is_encoded_once() -> None:
     (command,) = merge_submits(numbered_submissions(100))
-    assert encode_batch(Batch(Header(1, 1), (command,))).count(b"the common part") == 1
+    assert (
+        encode_batch(Batch(Header(cluster_time_ms=1, random_u64=1), (command,))).count(b"the common part")
+        == 1
+    )
 
 
 def test_only_similar_neighbours_are_merged() -> None:
     a, b, c, d = numbered_submissions(4)
     other = submission("other", replace(NOOP, owner="ben"))
     arrays = [submission(name, NOOP, ArrayRange(0, 1)) for name in "xy"]
-    merged = merge_submits([a, b, other, c, Cancel(1), d, *arrays])
-    assert merged[1:] == [other, c, Cancel(1), d, *arrays]
+
+    merged = merge_submits([a, b, other, c, Cancel(task_id=1), d, *arrays])
+
+    assert merged[1:] == [other, c, Cancel(task_id=1), d, *arrays]
     assert isinstance(merged[0], Submit)
     assert unmerge(merged[0]) == [a, b]
 
@@ -49,10 +54,12 @@ def test_full_queue_rejects_only_excess_submissions() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=3))
     submits = numbered_submissions(5)
     world.accept(submits[4])
+
     replies = split_replies(world.apply(*merge_submits(submits)).replies)
-    assert replies[:2] == [Accepted(2, 1), Accepted(3, 1)]
+
+    assert replies[:2] == [Accepted(first_task_id=2, count=1), Accepted(first_task_id=3, count=1)]
     assert [reply.code for reply in replies if isinstance(reply, Rejection)] == ["queue_full"] * 2
-    assert replies[4] == Accepted(1, 1, duplicate=True)
+    assert replies[4] == Accepted(first_task_id=1, count=1, duplicate=True)
 
 
 def test_empty_queue_admits_only_first_oversized_submission() -> None:
@@ -66,21 +73,23 @@ def test_merged_tasks_are_placed_and_cancelled_individually() -> None:
     world = SchedulerWorld(["n1"], slots=4)
     submits = numbered_submissions(3)
     world.accept(submits[1])
-    world.propose(Cancel(1))
+    world.propose(Cancel(task_id=1))
 
     batch = merge_submits(submits)
     starts = place_new_tasks(PlanningView(world.state, InFlight()), Observations(), batch, world.now_ms)
-    replies = world.apply(*batch, *starts, OccupyNew(0, 3, "n1", 1, 3)).replies
+    replies = world.apply(
+        *batch, *starts, OccupyNew(position=0, offset=3, node="n1", incarnation=1, slot=3)
+    ).replies
     # Offset 1 is a duplicate and offset 3 does not exist, so both placements are rejected.
     assert [getattr(reply, "task_id", None) for reply in replies[1:]] == [2, None, 3, None]
 
-    world.propose(Cancel(2))
+    world.propose(Cancel(task_id=2))
     assert world.attempt(2).stopping is not None
     assert world.attempt(3).stopping is None
     assert world.state.tasks[3].state is TaskState.RUNNING
 
 
-FILE = BlobRef("b2" * 32, 9_000)
+FILE = BlobRef("b2" * 32, size_bytes=9_000)
 LOW_LIMITS = Settings(max_queue=8, max_args_bytes=1_024, max_queue_memory_bytes=4_000)
 COMMON_PARTS = st.sampled_from(
     [
@@ -95,11 +104,13 @@ COMMON_PARTS = st.sampled_from(
         (NOOP, (Dependency(3),)),  # t3 may be in the same batch
     ]
 )
+
+# The request id, arguments, payload and payload reference of one submission.
 VARYING_PARTS = st.tuples(
     st.sampled_from(["", "000000000001-expired", *"abcdefghijklmnop"]),
     st.sampled_from([(), ("1",), ("2", "3"), ("x" * 500,), ("x" * 1_000,)]),
     st.sampled_from([b"", b"", b"1", bytes(2_500), bytes(MAX_PAYLOAD_BYTES + 1)]),
-    st.sampled_from([None, None, BlobRef("a1" * 32, 5_000)]),
+    st.sampled_from([None, None, BlobRef("a1" * 32, size_bytes=5_000)]),
 )
 
 
@@ -114,7 +125,7 @@ def test_merged_batch_is_equivalent_to_sequential_submits(groups: list[Any], is_
     for world in (sequential, batched):
         world.advance(LOW_LIMITS.request_retention_ms)
         world.propose(Cancel(world.submit()))
-        world.propose(RecordBlob(FILE, ("n1",)))
+        world.propose(RecordBlob(FILE, locations=("n1",)))
         if is_busy:
             world.submit(args=("waits",))
 
@@ -131,7 +142,9 @@ def test_merged_batch_is_equivalent_to_sequential_submits(groups: list[Any], is_
         must_accept = has_unique_ids and accepts_all(batched.state, command)
         expected = sequential.apply(*submits)
         actual = batched.apply(command)
+
         assert split_replies(actual.replies) == list(expected.replies)
         assert actual.effects == expected.effects
         assert invariants.state_hash(batched.state) == invariants.state_hash(sequential.state)
-        assert not must_accept or all(isinstance(reply, Accepted) for reply in expected.replies)
+        if must_accept:
+            assert all(isinstance(reply, Accepted) for reply in expected.replies)

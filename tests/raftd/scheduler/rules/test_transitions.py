@@ -16,7 +16,10 @@ from tests.raftd.scheduler.world import SchedulerWorld, submission
 def make_task_in_state(state: TaskState) -> tuple[SchedulerWorld, int]:
     world = SchedulerWorld(["n1"])
     if state is TaskState.SCHEDULED:
-        command = replace(submission("r", TaskSpec("noop", cron="* * * * *")), schedule=Schedule(1, 2))
+        command = replace(
+            submission("r", TaskSpec("noop", cron="* * * * *")),
+            schedule=Schedule(last_wall_ms=1, next_wall_ms=2),
+        )
         return world, world.accept(command).first_task_id
     task_id = world.submit()
     if state is TaskState.CANCELLED:
@@ -24,12 +27,12 @@ def make_task_in_state(state: TaskState) -> tuple[SchedulerWorld, int]:
     elif state is TaskState.PREFETCHED:
         world.occupy(world.submit())
         world.prefetch(task_id)
-    elif state is not TaskState.PENDING:
+    elif state is TaskState.RUNNING:
         world.occupy(task_id)
-        if state is not TaskState.RUNNING:
-            world.vacate(
-                task_id, AttemptOutcome.SUCCEEDED if state is TaskState.SUCCEEDED else AttemptOutcome.FAILED
-            )
+    elif state is TaskState.SUCCEEDED:
+        world.run(task_id)
+    elif state is TaskState.FAILED:
+        world.run(task_id, AttemptOutcome.FAILED)
     assert world.task(task_id).state is state
     return world, task_id
 
@@ -46,7 +49,7 @@ def test_only_success_is_final() -> None:
 def test_events_follow_transition_table(state: TaskState, event: str) -> None:
     world, task_id = make_task_in_state(state)
     before = world.task(task_id)
-    token = before.attempts[-1].token if before.attempts else FencingToken(1, 1)
+    token = before.attempts[-1].token if before.attempts else FencingToken(epoch=1, counter=1)
 
     if event == "node_restarted":
         world.register("n1", incarnation=2)
@@ -56,9 +59,9 @@ def test_events_follow_transition_table(state: TaskState, event: str) -> None:
         world.cancel(task_id)
     else:
         commands: dict[str, Command] = {
-            "occupy": Occupy(task_id, "n1", 1, 0),
-            "vacate": Vacate(task_id, 1, token, AttemptOutcome.FAILED),
-            "mark_stopping": MarkStopping(task_id, 1, token, StopReason.TIMED_OUT),
+            "occupy": Occupy(task_id, "n1", incarnation=1, slot=0),
+            "vacate": Vacate(task_id, attempt=1, token=token, outcome=AttemptOutcome.FAILED),
+            "mark_stopping": MarkStopping(task_id, attempt=1, token=token, reason=StopReason.TIMED_OUT),
         }
         reply = world.propose(commands[event])
         valid_states = {
@@ -131,26 +134,29 @@ def test_every_outcome_has_charge() -> None:
 
 
 @given(
-    st.integers(1, 10**9),
-    st.integers(0, 10**12),
-    st.integers(0, 10**12),
-    st.integers(0, 2**64 - 1),
+    attempt=st.integers(1, 10**9),
+    first_ms=st.integers(0, 10**12),
+    max_ms=st.integers(0, 10**12),
+    random_u64=st.integers(0, 2**64 - 1),
 )
 def test_backoff_is_between_half_and_full_step(
     attempt: int, first_ms: int, max_ms: int, random_u64: int
 ) -> None:
     delay_ms = backoff_ms(attempt, first_ms, max_ms, random_u64)
-    step_ms = min(first_ms * 2 ** min(attempt - 1, 40), max(first_ms, max_ms))
+    doublings = min(attempt - 1, 40)  # 2**40 already exceeds every max_ms
+    step_ms = min(first_ms * 2**doublings, max(first_ms, max_ms))
     assert step_ms // 2 <= delay_ms <= step_ms
 
 
 def test_backoff_doubles_up_to_its_limit() -> None:
-    delays_ms = [backoff_ms(attempt, 1_000, 60_000, 500) for attempt in range(1, 9)]
+    delays_ms = [
+        backoff_ms(attempt, first_ms=1_000, max_ms=60_000, random_u64=500) for attempt in range(1, 9)
+    ]
     assert delays_ms[0] == 500 + 500  # half the step, plus jitter
     assert sorted(delays_ms) == delays_ms
     assert all(delay_ms <= 60_000 for delay_ms in delays_ms)
 
 
 def test_jitter_differs_per_task() -> None:
-    assert len({splitmix64(7, task_id) for task_id in range(1_000)}) == 1_000
-    assert all(0 <= splitmix64(2**64 - 1, task_id) < 2**64 for task_id in range(100))
+    assert len({splitmix64(random_u64=7, salt=task_id) for task_id in range(1_000)}) == 1_000
+    assert all(0 <= splitmix64(random_u64=2**64 - 1, salt=task_id) < 2**64 for task_id in range(100))

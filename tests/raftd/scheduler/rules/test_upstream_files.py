@@ -32,12 +32,11 @@ def run_with_outputs(
     world: SchedulerWorld, task_id: int, *names: str, first_digest: int | None = None
 ) -> None:
     """Run a task that outputs files. Their digests count up from ``first_digest``, by default the task id."""
-    refs = [
-        BlobRef(digest((task_id if first_digest is None else first_digest) + offset), 7)
-        for offset in range(len(names))
-    ]
+    if first_digest is None:
+        first_digest = task_id
+    refs = [BlobRef(digest(first_digest + offset), size_bytes=7) for offset in range(len(names))]
     for ref in refs:
-        world.propose(RecordBlob(ref, ("n1",)))
+        world.propose(RecordBlob(ref, locations=("n1",)))
     world.occupy(task_id)
     reply = world.vacate(task_id, output_files=tuple(sorted(zip(names, refs, strict=True))))
     assert reply == Vacated(task_id, TaskState.SUCCEEDED)
@@ -116,6 +115,7 @@ def test_missing_file_fails_task_and_lists_available_files() -> None:
     first = world.submit()
     array = submit(world, f"t{first}:modle.bin", indexes=range(2))
     run_with_outputs(world, first, "model.bin", "log.txt")
+
     task = world.task(array.first_task_id)
     assert task.state is TaskState.FAILED
     assert "'modle.bin'" in describe_reason(task.reason)
@@ -123,6 +123,9 @@ def test_missing_file_fails_task_and_lists_available_files() -> None:
     assert array.job_id is not None
     assert world.state.jobs[array.job_id].failed == 2
 
+
+def test_task_fails_if_upstream_returns_no_files() -> None:
+    world = SchedulerWorld(["n1"])
     no_outputs = world.submit()
     waiting = submit(world, f"t{no_outputs}:x").first_task_id
     world.run(no_outputs)
@@ -131,27 +134,31 @@ def test_missing_file_fails_task_and_lists_available_files() -> None:
 
 def test_input_that_can_never_exist_is_rejected() -> None:
     world = SchedulerWorld(["n1"])
-    world.register("n2", kinds=("noop", "shell"))
     first = world.submit()
     run_with_outputs(world, first, "a-1", "a-2")
     for pattern in (f"t{first}:b", f"t{first}:a-{{}}"):
-        assert (
-            world.expect_rejection(submission("r", TaskSpec("noop", inputs=(pattern,)))) == "blob_not_found"
-        )
+        consumer = submission("r", TaskSpec("noop", inputs=(pattern,)))
+        assert world.expect_rejection(consumer) == "blob_not_found"
 
-    array = submission("r", TaskSpec("noop", inputs=(f"t{first}:a-{{}}",)), ArrayRange(2, 3))
-    states = [world.task(task_id).state for task_id in world.accept(array).task_ids]
-    assert states == [TaskState.PENDING, TaskState.FAILED], (
-        "only the first task of an array is validated at submission"
-    )
 
-    # Shell tasks that declare no outputs never produce files.
+def test_only_first_array_task_is_validated_at_submission() -> None:
+    world = SchedulerWorld(["n1"])
+    first = world.submit()
+    run_with_outputs(world, first, "a-1", "a-2")
+
+    array = world.accept(submission("r", TaskSpec("noop", inputs=(f"t{first}:a-{{}}",)), ArrayRange(2, 3)))
+
+    assert [world.task(task_id).state for task_id in array.task_ids] == [TaskState.PENDING, TaskState.FAILED]
+
+
+def test_input_from_shell_task_without_declared_outputs_is_rejected() -> None:
+    world = SchedulerWorld(["n1"])
+    world.register("n2", kinds=("noop", "shell"))
     shell_task = world.submit("shell")
     shell_job = world.accept(submission("j", TaskSpec("shell"), ArrayRange(0, 1))).job_id
     for source in (f"t{shell_task}", f"j{shell_job}"):
-        assert (
-            world.expect_rejection(submission("s", TaskSpec("noop", inputs=(source,)))) == "invalid_request"
-        )
+        consumer = submission("s", TaskSpec("noop", inputs=(source,)))
+        assert world.expect_rejection(consumer) == "invalid_request"
 
 
 def test_pattern_matches_files_across_job() -> None:
@@ -170,11 +177,14 @@ def test_colliding_file_names_get_directory_prefixes() -> None:
     for task_id in (*job.task_ids, *other.task_ids):
         run_with_outputs(world, task_id, "out.csv")
     first, second, third = (*job.task_ids, *other.task_ids)
+
+    # Files from one job are prefixed with the array index.
     assert received_files(world, submit(world, f"j{job.job_id}:out.csv").first_task_id) == {
         "0/out.csv": first,
         "1/out.csv": second,
     }
 
+    # Files from several sources are prefixed with the task id.
     both = submit(world, f"j{job.job_id}:out.csv", f"t{third}:out.csv").first_task_id
     assert received_files(world, both) == {
         f"t{first}/out.csv": first,
@@ -182,6 +192,7 @@ def test_colliding_file_names_get_directory_prefixes() -> None:
         f"t{third}/out.csv": third,
     }
 
+    # An uploaded file keeps its name.
     with_upload = submit(world, f"t{first}:out.csv", files=(("out.csv", digest(first)),)).first_task_id
     assert received_files(world, with_upload) == {"out.csv": first, "0/out.csv": first}
 
@@ -236,7 +247,7 @@ def test_received_files_survive_upstream_purge() -> None:
     second = submit(world, f"t{first}:a", after=(Dependency(other),)).first_task_id
     run_with_outputs(world, first, "a")
 
-    world.propose(Purge((first,)))
+    world.propose(Purge(task_ids=(first,)))
     reload_state(world)
     world.propose(DeleteBlobs((digest(first),), immediate=True))
     assert world.state.blob(digest(first)) is not None
@@ -272,7 +283,7 @@ def test_job_releases_files_without_dependents() -> None:
     consumer = submit(world, f"j{job.job_id}:*").first_task_id
     first, second, third = job.task_ids
     run_with_outputs(world, first, "a")
-    world.propose(Purge((first,)))
+    world.propose(Purge(task_ids=(first,)))
 
     world.cancel(consumer)
     world.run(second)
@@ -313,15 +324,19 @@ def test_task_with_inputs_can_be_retried() -> None:
     first = world.submit()
     second = submit(world, f"t{first}:a", retries=1).first_task_id
     run_with_outputs(world, first, "a")
+
+    # An automatic retry receives the file again.
     world.run(second, AttemptOutcome.FAILED)
     world.advance(60_000)
     assert received_files(world, second) == {"a": first}
 
+    # So does a manual retry.
     world.run(second, AttemptOutcome.FAILED)
     retried = world.accept(task_retry("again", second)).first_task_id
     assert received_files(world, retried) == {"a": first}
 
-    world.propose(Purge((first,)))
+    # Without the upstream task, the retry is skipped.
+    world.propose(Purge(task_ids=(first,)))
     world.cancel(second)
     assert world.retry(second).first_skipped_id == second
 
@@ -368,7 +383,7 @@ def test_graph_with_impossible_input_is_rejected() -> None:
 def test_graph_with_cyclic_or_dangling_input_is_rejected() -> None:
     world = SchedulerWorld(["n1"])
     first = GraphTask(TaskSpec("noop", inputs=("#1:b",)))
-    second = GraphTask(TaskSpec("noop"), (GraphEdge(0),))
+    second = GraphTask(TaskSpec("noop"), (GraphEdge(position=0),))
     assert world.expect_rejection(graph("g", first, second)) == "invalid_request"
     assert (
         world.expect_rejection(graph("g", GraphTask(TaskSpec("noop", inputs=("#7:b",))))) == "invalid_request"
@@ -382,12 +397,16 @@ def test_malformed_input_is_rejected(text: str) -> None:
     assert world.expect_rejection(submission("r", TaskSpec("noop", inputs=(text,)))) == "invalid_request"
 
 
-def test_inputs_from_unknown_tasks_and_incomplete_jobs_are_rejected() -> None:
+def test_input_from_unknown_task_is_rejected() -> None:
     world = SchedulerWorld(["n1"])
     assert world.expect_rejection(submission("r", TaskSpec("noop", inputs=("t7:a",)))) == "task_not_found"
+
+
+def test_input_from_partly_purged_job_is_rejected() -> None:
+    world = SchedulerWorld(["n1"])
     job = world.submit_array(2)
     run_with_outputs(world, job.task_ids[0], "a")
-    world.propose(Purge((job.task_ids[0],)))
+    world.propose(Purge(task_ids=(job.task_ids[0],)))
     reader = submission("r", TaskSpec("noop", inputs=(f"j{job.job_id}:*",)))
     assert world.expect_rejection(reader) == "task_not_found"
 
@@ -399,10 +418,8 @@ def test_too_many_files_fail_task(monkeypatch: pytest.MonkeyPatch) -> None:
     task_id = submit(world, f"t{first}:*").first_task_id
     run_with_outputs(world, first, "a", "b")
     task = world.task(task_id)
-    assert (task.state, task.reason) == (
-        TaskState.FAILED,
-        Reason.of(ReasonCode.TOO_MANY_INPUTS, count=2, limit=1),
-    )
+    assert task.state is TaskState.FAILED
+    assert task.reason == Reason.of(ReasonCode.TOO_MANY_INPUTS, count=2, limit=1)
 
 
 def test_total_fan_out_is_limited(
@@ -421,7 +438,7 @@ def test_total_fan_out_is_limited(
     assert world.task(consumers[2]).reason == Reason.of(ReasonCode.FAN_OUT_LIMIT, source="t1", limit=3)
 
     # A graph with the same tasks is rejected immediately, because the files exist now.
-    tasks = [GraphTask(TaskSpec("noop", (str(number),), inputs=(f"t{first}:*",))) for number in range(3)]
+    tasks = [GraphTask(TaskSpec("noop", args=(str(number),), inputs=(f"t{first}:*",))) for number in range(3)]
     assert world.expect_rejection(graph("g", *tasks)) == "blob_not_found"
     world.accept(graph("g2", *tasks[:2]))
 
@@ -462,9 +479,11 @@ def test_received_files_count_toward_memory_limit() -> None:
     first = world.submit()
     consumer = submit(world, f"t{first}:*").first_task_id
     run_with_outputs(world, first, *"abcdefgh")
-    rejection = world.propose(submission("r", TaskSpec("noop", ("x",))))
+    rejection = world.propose(submission("r", TaskSpec("noop", args=("x",))))
     assert isinstance(rejection, Rejection)
     assert "max_queue_memory_bytes" in rejection.message
+
+    # Cancelling the consumer frees the memory.
     world.cancel(consumer)
     submit(world)
 
@@ -519,16 +538,17 @@ class PipelineFuzzer:
         if not running:
             return
         task = self.rng.choice(running)
-        assert {
-            int(file_digest, 16) for file_digest in build_assignment(task).files.values()
-        } == self.producers[task.id]
+
+        received = {int(file_digest, 16) for file_digest in build_assignment(task).files.values()}
+        assert received == self.producers[task.id]
         self.checked_count += len(self.producers[task.id])
         assert all(self.world.state.blob(digest(number)) is not None for number in self.producers[task.id])
+
         if self.rng.random() < 0.1:
             self.world.vacate(task.id, AttemptOutcome.FAILED)
         else:
-            ref = BlobRef(digest(task.id), 1)
-            self.world.propose(RecordBlob(ref, ("n1",)))
+            ref = BlobRef(digest(task.id), size_bytes=1)
+            self.world.propose(RecordBlob(ref, locations=("n1",)))
             self.world.vacate(task.id, output_files=(("out", ref),))
 
     def purge(self) -> None:

@@ -42,41 +42,54 @@ def test_stopped_temporary_worker_is_deleted_without_charging_tasks() -> None:
     placed, prefetched = world.submit(), world.submit()
     world.occupy(placed, "w7")
     world.prefetch(prefetched, "w7")
-    world.propose(NodeLost("w7", 1, stopped=True))
+
+    world.propose(NodeLost("w7", incarnation=1, stopped=True))
+
     assert not world.state.nodes
     for task in map(world.task, (placed, prefetched)):
-        assert (task.state, task.crashes, task.failures) == (TaskState.PENDING, 0, 0)
+        assert task.state is TaskState.PENDING
+        assert task.crashes == 0
+        assert task.failures == 0
 
 
 def test_persistent_worker_keeps_cordon_and_labels_across_stop() -> None:
     world = make_world(worker())
     world.set_eligibility("w7", Eligibility.CORDONED)
     world.set_labels("w7", ("rack", "a"))
-    world.propose(NodeLost("w7", 1, stopped=True))
+    world.propose(NodeLost("w7", incarnation=1, stopped=True))
     world.advance(100 * LOST_WORKER_TTL_MS)
-    assert (world.state.nodes["w7"].health_status, world.plan()) == ("stopped", ())
+    stopped = world.state.nodes["w7"]
+    assert stopped.health_status == "stopped"
+    assert world.plan() == ()
 
-    world.propose(worker(2))
+    world.propose(worker(incarnation=2))
     node = world.state.nodes["w7"]
-    assert (node.health_status, node.eligibility) == ("up", Eligibility.CORDONED)
+    assert node.health_status == "up"
+    assert node.eligibility is Eligibility.CORDONED
     assert node.all_labels == (("rack", "a"),)
 
+    # A lost persistent worker is not deleted either.
     world.lose_node("w7")
     world.advance(100 * LOST_WORKER_TTL_MS)
-    assert (world.state.nodes["w7"].health_status, world.plan()) == ("lost", ())
+    assert world.state.nodes["w7"].health_status == "lost"
+    assert world.plan() == ()
 
 
 def test_lost_temporary_worker_is_deleted_after_one_hour() -> None:
     world = make_world(worker(temporary=True))
     world.lose_node("w7")
     world.advance(HOUR_MS - 1)
-    world.propose(worker(2, temporary=True))
+
+    # Registering again restarts the hour.
+    world.propose(worker(incarnation=2, temporary=True))
     world.lose_node("w7")
     world.advance(HOUR_MS - 1)
     assert world.plan() == ()
 
     world.advance(1)
     assert world.plan() == (DeleteNode("w7"),)
+
+    # The deletion is proposed only once.
     in_flight = InFlight()
     in_flight.add(world.plan())
     assert world.plan(in_flight) == ()
@@ -87,7 +100,7 @@ def test_lost_temporary_worker_is_deleted_after_one_hour() -> None:
 
 def test_temporary_worker_is_never_a_blob_location() -> None:
     world = make_world(worker(temporary=True))
-    world.propose(RecordBlob(BlobRef("ab" * 32, 7), ("n1", "w7")))
+    world.propose(RecordBlob(BlobRef("ab" * 32, size_bytes=7), locations=("n1", "w7")))
     assert [record.locations for _, record in world.state.blobs.items()] == [("n1",)]
 
 
@@ -97,13 +110,14 @@ def test_task_exceeding_time_limit_does_not_block_shorter_tasks() -> None:
     long = submit_with_timeout(world, 51 * MINUTE_MS)
     graceful = submit_with_timeout(world, 50 * MINUTE_MS, grace_ms=1)
     fitting = submit_with_timeout(world, 50 * MINUTE_MS)
-    unlimited = submit_with_timeout(world, 0)
+    unlimited = submit_with_timeout(world, run_timeout_ms=0)
 
     for expected in (fitting, unlimited):
         world.place()
         assert world.on_slot("w7") == [expected]
         world.vacate(expected)
-    assert (world.plan(), world.queue()) == ((), [long, graceful])
+    assert world.plan() == ()
+    assert world.queue() == [long, graceful]
 
     (verdict,) = explain(world.state, world.task(graceful), world.now_ms).nodes
     (reason,) = verdict.reasons
@@ -124,7 +138,7 @@ def test_time_limit_applies_to_new_tasks_and_prefetching() -> None:
 
     first = world.submit()
     submit_with_timeout(world, 2 * MINUTE_MS)
-    short = submit_with_timeout(world, 1_000)
+    short = submit_with_timeout(world, run_timeout_ms=1_000)
     leader.place()
     assert world.on_slot("w7") == [first, short]
 
@@ -134,12 +148,15 @@ def test_worker_updates_time_limit_without_losing_tasks() -> None:
     task_id = world.submit()
     world.place()
     world.propose(worker(remaining_ms=MINUTE_MS))
-    assert (world.state.nodes["w7"].expires_at_ms, world.on_slot("w7")) == (START_MS + MINUTE_MS, [task_id])
+    assert world.state.nodes["w7"].expires_at_ms == START_MS + MINUTE_MS
+    assert world.on_slot("w7") == [task_id]
 
 
 def test_timeouts_round_up_into_few_task_classes() -> None:
-    rounded = {
-        ms: classify(TaskSpec("noop", run_timeout_ms=ms)).time_ms for ms in range(1, 24 * HOUR_MS, 9_973)
-    }
-    assert all(ms <= time_ms <= max(ms + 1_000, 1.1 * ms) for ms, time_ms in rounded.items())
-    assert len({*rounded.values()}) < 300
+    distinct_ms = set()
+    for timeout_ms in range(1, 24 * HOUR_MS, 9_973):  # a prime step avoids sampling only round values
+        rounded_ms = classify(TaskSpec("noop", run_timeout_ms=timeout_ms)).time_ms
+        # Rounding adds at most one second or 10%.
+        assert timeout_ms <= rounded_ms <= max(timeout_ms + 1_000, 1.1 * timeout_ms)
+        distinct_ms.add(rounded_ms)
+    assert len(distinct_ms) < 300

@@ -40,7 +40,10 @@ def make_request_id(number: int) -> str:
 @pytest.mark.parametrize(
     ("submissions", "pending_bytes", "finished_bytes"),
     # The tasks of an array share one spec, request id and digest. A single task has its own, so it needs more memory.
-    [(make_array, 300, 350), (make_single_tasks, 600, 580)],
+    [
+        pytest.param(make_array, 300, 350, id="arrays"),
+        pytest.param(make_single_tasks, 600, 580, id="single tasks"),
+    ],
 )
 def test_memory_per_task_is_bounded(
     submissions: Callable[[int], list[Command]],
@@ -55,23 +58,23 @@ def test_memory_per_task_is_bounded(
     def apply(commands: list[Command]) -> tuple[Reply, ...]:
         index = machine.applied_index + 1
         # Decode the entries, as a node does.
-        entry = encode_batch(Batch(Header(START_MS + index, 0), tuple(commands)))
+        entry = encode_batch(Batch(Header(START_MS + index, random_u64=0), tuple(commands)))
         return machine.apply(index, decode_batch(entry)).replies
 
     apply([registration("n1", slots=SLOTS)])
     gc.collect()
-    tracemalloc.start(1)
+    tracemalloc.start()
     try:
         for first in range(0, TASKS, 1_000):
             apply(submissions(first))
         gc.collect()
-        assert tracemalloc.get_traced_memory()[0] / TASKS < pending_bytes
+        assert traced_bytes_per_task() < pending_bytes
 
         for first in range(1, TASKS + 1, SLOTS):
-            occupied = apply([Occupy(first + slot, "n1", 1, slot) for slot in range(SLOTS)])
+            occupied = apply([Occupy(first + slot, "n1", incarnation=1, slot=slot) for slot in range(SLOTS)])
             apply([make_vacate(reply) for reply in occupied])
         gc.collect()
-        assert tracemalloc.get_traced_memory()[0] / TASKS < finished_bytes
+        assert traced_bytes_per_task() < finished_bytes
     finally:
         tracemalloc.stop()
     assert machine.state.indexes.finished_count == TASKS
@@ -79,6 +82,17 @@ def test_memory_per_task_is_bounded(
 
 def make_vacate(occupied: Reply) -> Vacate:
     assert isinstance(occupied, Occupied)
-    outcome = AttemptOutcome.SUCCEEDED
-    times = (START_MS + occupied.task_id, START_MS + occupied.task_id + 9)
-    return Vacate(occupied.task_id, occupied.attempt, occupied.token, outcome, None, b"ok", (), *times)
+    return Vacate(
+        occupied.task_id,
+        occupied.attempt,
+        occupied.token,
+        AttemptOutcome.SUCCEEDED,
+        result=b"ok",
+        started_at_ms=START_MS + occupied.task_id,
+        finished_at_ms=START_MS + occupied.task_id + 9,
+    )
+
+
+def traced_bytes_per_task() -> float:
+    current_bytes, _peak_bytes = tracemalloc.get_traced_memory()
+    return current_bytes / TASKS

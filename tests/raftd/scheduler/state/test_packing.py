@@ -24,35 +24,35 @@ reasons = st.none() | st.builds(Reason, texts, st.tuples(st.tuples(texts, texts)
 
 attempts = st.builds(
     Attempt,
-    numbers,
-    texts,
-    u32,
-    numbers,
-    st.builds(FencingToken, numbers, numbers),
-    times,
-    times,
-    times,
-    st.none() | st.sampled_from(AttemptOutcome),
-    reasons,
-    st.none() | st.sampled_from(StopReason),
-    st.lists(u32, max_size=3).map(tuple),
+    number=numbers,
+    node=texts,
+    slot=u32,
+    incarnation=numbers,
+    token=st.builds(FencingToken, numbers, numbers),
+    occupied_at_ms=times,
+    started_at_ms=times,
+    finished_at_ms=times,
+    outcome=st.none() | st.sampled_from(AttemptOutcome),
+    reason=reasons,
+    stopping=st.none() | st.sampled_from(StopReason),
+    extra_slots=st.lists(u32, max_size=3).map(tuple),
 )
 pairs = st.lists(st.tuples(texts, texts), max_size=2).map(tuple)
 specs = st.just(TaskSpec("noop")) | st.builds(
     TaskSpec,
-    texts,
-    st.lists(texts | st.text(max_size=600), max_size=3).map(tuple),
-    st.binary(max_size=5) | st.binary(min_size=250, max_size=1_100),
-    pairs,
-    texts,
-    st.integers(-(2**31), 2**31),
-    u32,
-    st.builds(Backoff, times, times),
-    times,
-    times,
-    times,
-    pairs,
-    numbers,
+    kind=texts,
+    args=st.lists(texts | st.text(max_size=600), max_size=3).map(tuple),
+    payload=st.binary(max_size=5) | st.binary(min_size=250, max_size=1_100),
+    env=pairs,
+    name=texts,
+    priority=st.integers(-(2**31), 2**31),
+    retries=u32,
+    backoff=st.builds(Backoff, times, times),
+    run_timeout_ms=times,
+    queue_timeout_ms=times,
+    delay_ms=times,
+    require=pairs,
+    slots=numbers,
 )
 request_ids = (
     texts
@@ -62,27 +62,44 @@ request_ids = (
 )
 tasks = st.builds(
     Task,
-    u64,
-    specs,
-    st.sampled_from(TERMINAL_STATES),
-    st.none() | st.integers(1, 2**64 - 1),
-    st.none() | st.integers(0, 2**53),
-    request_ids,
-    times,
-    times,
-    st.lists(attempts, max_size=3).map(tuple),
-    numbers,
-    numbers,
-    numbers,
-    st.none() | st.binary(max_size=9) | st.builds(BlobRef, texts, u64),
-    reasons,
-    times,
-    numbers,
+    id=u64,
+    spec=specs,
+    state=st.sampled_from(TERMINAL_STATES),
+    job_id=st.none() | st.integers(1, 2**64 - 1),
+    array_index=st.none() | st.integers(0, 2**53),
+    request_id=request_ids,
+    submitted_at_ms=times,
+    not_before_ms=times,
+    attempts=st.lists(attempts, max_size=3).map(tuple),
+    failures=numbers,
+    crashes=numbers,
+    uncharged_attempts=numbers,
+    result=st.none() | st.binary(max_size=9) | st.builds(BlobRef, texts, u64),
+    reason=reasons,
+    finished_at_ms=times,
+    changed_index=numbers,
 )
 
 
+tasks_with_small_ids = tasks.map(lambda task: replace(task, id=task.id % 600))
+
 PENDING_TASK = Task(
-    1, TaskSpec("noop"), TaskState.PENDING, None, None, "r", 1, 0, (), 0, 0, 0, None, None, 0, 1
+    id=1,
+    spec=TaskSpec("noop"),
+    state=TaskState.PENDING,
+    job_id=None,
+    array_index=None,
+    request_id="r",
+    submitted_at_ms=1,
+    not_before_ms=0,
+    attempts=(),
+    failures=0,
+    crashes=0,
+    uncharged_attempts=0,
+    result=None,
+    reason=None,
+    finished_at_ms=0,
+    changed_index=1,
 )
 FAILED_TASK = replace(PENDING_TASK, state=TaskState.FAILED, crashes=1, finished_at_ms=2, changed_index=3)
 
@@ -100,7 +117,16 @@ def test_pack_round_trips_finished_task(task: Task) -> None:
 
 def test_pack_round_trips_many_attempts_and_slots() -> None:
     attempt = Attempt(
-        1, "n1", 0, 1, FencingToken(1, 1), 1, 1, 1, AttemptOutcome.LOST, extra_slots=tuple(range(1, 1_024))
+        number=1,
+        node="n1",
+        slot=0,
+        incarnation=1,
+        token=FencingToken(epoch=1, counter=1),
+        occupied_at_ms=1,
+        started_at_ms=1,
+        finished_at_ms=1,
+        outcome=AttemptOutcome.LOST,
+        extra_slots=tuple(range(1, 1_024)),
     )
     attempts = tuple(replace(attempt, number=number) for number in range(1, 1_001))
     task = replace(FAILED_TASK, spec=TaskSpec("noop", slots=1_024), attempts=attempts)
@@ -115,11 +141,7 @@ def test_large_spec_is_shared_not_encoded() -> None:
 
 @pytest.mark.ci
 @settings(max_examples=30 * EFFORT)
-@given(
-    st.lists(
-        tasks.map(lambda task: replace(task, id=task.id % 600)), max_size=9, unique_by=lambda task: task.id
-    )
-)
+@given(st.lists(tasks_with_small_ids, max_size=9, unique_by=lambda task: task.id))
 def test_task_table_returns_packed_and_unpacked_tasks(records: list[Task]) -> None:
     table = TaskTable()
     model: dict[int, Task] = {}
@@ -131,7 +153,9 @@ def test_task_table_returns_packed_and_unpacked_tasks(records: list[Task]) -> No
     assert list(table.values()) == list(model.values())
     assert [table.get(task_id) for task_id in range(600)] == [model.get(task_id) for task_id in range(600)]
     assert [task.id for task in table.values_from(300)] == [task_id for task_id in model if task_id >= 300]
-    frozen = {task_id: as_task(record) for chunk in table.freeze() for task_id, record in chunk.items()}
+    frozen: dict[int, Task] = {}
+    for chunk in table.freeze():
+        frozen |= {task_id: as_task(record) for task_id, record in chunk.items()}
     assert frozen == model
 
     for task_id, expected in model.items():
@@ -150,6 +174,11 @@ def test_only_finished_tasks_are_packed_immediately(state: TaskState) -> None:
     (chunk,) = table.freeze()
     (record,) = chunk.values()
     assert isinstance(record, Task) == (not state.terminal)
+
+
+def test_removing_unknown_task_raises() -> None:
+    table = TaskTable()
+    table.put(1, PENDING_TASK)
     with pytest.raises(KeyError):
         table.remove(2)
 
@@ -165,13 +194,7 @@ def test_oldest_pending_tasks_are_packed_above_limit(monkeypatch: pytest.MonkeyP
         table.put(task_id, replace(PENDING_TASK, id=task_id))
 
     (chunk,) = table.freeze()
-    assert {task_id: isinstance(record, Task) for task_id, record in chunk.items()} == {
-        1: False,
-        2: True,  # running
-        4: False,
-        5: False,
-        6: True,
-        7: True,
-        8: True,
-    }
+    unpacked_ids = {task_id for task_id, record in chunk.items() if isinstance(record, Task)}
+    assert unpacked_ids == {2, 6, 7, 8}  # the running task and the three newest
+    assert set(chunk) - unpacked_ids == {1, 4, 5}
     assert [task.id for task in table.values()] == [1, 2, 4, 5, 6, 7, 8]

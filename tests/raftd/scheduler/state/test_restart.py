@@ -30,9 +30,11 @@ def snapshot_chunks(state: State) -> list[bytes]:
 
 def test_restore_rebuilds_indexes_for_varied_tasks() -> None:
     world = SchedulerWorld(["n1"])
-    parameters = (Parameter("", tuple("x" * size for size in range(300))),)
+    parameters = (Parameter(name="", values=tuple("x" * size for size in range(300))),)
     world.accept(submission("a", TaskSpec("noop", client="c"), ArrayRange(0, 299, parameters=parameters)))
     world.accept(submission("b", TaskSpec("noop", queue_timeout_ms=9), ArrayRange(0, 9, max_running=4)))
+
+    # Single tasks whose size, priority and delay change at different points in the sequence.
     specs = [TaskSpec("noop", args=("x" * n,), priority=n // 3 % 2, delay_ms=n // 9) for n in range(18)]
     world.apply(*[submission(f"r{number}", spec) for number, spec in enumerate(specs)])
     world.occupy(7)
@@ -42,7 +44,7 @@ def test_restore_rebuilds_indexes_for_varied_tasks() -> None:
     restored = decode_snapshot(snapshot_chunks(world.state))
     invariants.check(restored)
     invariants.check_entry(restored, (), last_token=world.attempt(7).token)
-    assert len(restored.tasks) == 328
+    assert len(restored.tasks) == 300 + 10 + len(specs)  # both arrays and the single tasks
     assert snapshot_chunks(restored) == snapshot_chunks(world.state)
 
 
@@ -54,13 +56,18 @@ def test_tasks_packed_by_older_version_are_repacked() -> None:
 
     def without_last_field(packed: object) -> Task | tables.PackedTask:
         assert isinstance(packed, tables.SharedSpecTask)
-        return structs.replace(packed, data=msgspec.msgpack.encode(msgspec.msgpack.decode(packed.data)[:-1]))
+        fields = msgspec.msgpack.decode(packed.data)
+        return structs.replace(packed, data=msgspec.msgpack.encode(fields[:-1]))
 
     frozen = world.state.freeze()
-    old_chunks = tuple(
-        {key: without_last_field(task) for key, task in chunk.items()} for chunk in frozen.tasks
-    )
-    assert snapshot_chunks(State.thaw(replace(frozen, tasks=old_chunks))) == snapshot_chunks(world.state)
+    old_chunks = []
+    for chunk in frozen.tasks:
+        old_chunk = {key: without_last_field(task) for key, task in chunk.items()}
+        old_chunks.append(old_chunk)
+
+    restored = State.thaw(replace(frozen, tasks=tuple(old_chunks)))
+
+    assert snapshot_chunks(restored) == snapshot_chunks(world.state)
 
 
 def test_loading_array_tasks_from_log_or_snapshot_is_cheap() -> None:
@@ -70,8 +77,11 @@ def test_loading_array_tasks_from_log_or_snapshot_is_cheap() -> None:
     def apply_arrays() -> None:
         for number in range(4):
             array = submission(f"r{number}", TaskSpec("noop"), ArrayRange(1, count // 4))
-            world.machine.apply(world.state.applied_index + 1, Batch(Header(world.now_ms, 0), (array,)))
+            world.machine.apply(
+                world.state.applied_index + 1, Batch(Header(world.now_ms, random_u64=0), (array,))
+            )
 
+    # The budgets are function calls per task which, unlike timings, do not depend on the machine.
     assert count_calls(apply_arrays) < 15 * count
     snapshot = snapshot_chunks(world.state)
     assert count_calls(lambda: decode_snapshot(snapshot)) < 22 * count

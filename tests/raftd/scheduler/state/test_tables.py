@@ -42,6 +42,7 @@ def test_table_iterates_in_order_from_any_key(inserted: list[int], removed: set[
         table.put(key, key)
     for key in removed.intersection(inserted):
         table.remove(key)
+
     remaining = sorted(set(inserted) - removed)
     assert [key for key, _ in table.items_from(first)] == [key for key in remaining if key >= first]
     assert [key for key, _ in table.items_down_from(first)] == [
@@ -54,10 +55,13 @@ def test_first_write_after_freeze_copies_one_chunk() -> None:
     for key in range(100_000):
         table.put(key, key)
     before = table.freeze()
-    assert len(before) < 400
+    assert len(before) < 400  # a chunk holds 256 keys
+
     table.put(70_000, -1)
     after = table.freeze()
-    assert sum(old is not new for old, new in zip(before, after, strict=True)) == 1
+
+    copied = [new for old, new in zip(before, after, strict=True) if old is not new]
+    assert len(copied) == 1
 
 
 @given(st.lists(st.tuples(st.booleans(), keys), max_size=400), st.sets(keys))
@@ -85,7 +89,8 @@ def test_key_ranges_can_be_inserted_anywhere() -> None:
     for first, count in ((10_000, 3), (0, 5_000), (20_000, 2_500), (7_000, 3_000), (5_000, 2)):
         ordered.add(first, count)
         model = sorted([*model, *range(first, first + count)])
-        assert (list(ordered), len(ordered)) == (model, len(model))
+        assert list(ordered) == model
+        assert len(ordered) == len(model)
     for key in model:
         ordered.remove(key)
 
@@ -98,5 +103,6 @@ def test_order_survives_block_splits_and_removals() -> None:
         ordered.add(key)
     for key in range(5_000, 15_000):
         ordered.remove(key)
+
     assert list(ordered) == [*range(5_000), *range(15_000, 20_000)]
     assert [ordered.last_below(key) for key in (*ordered, 20_000)] == [None, *ordered]

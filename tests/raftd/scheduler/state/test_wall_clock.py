@@ -23,7 +23,10 @@ def make_clock(*samples: tuple[int, int]) -> WallClock:
 def test_wall_time_is_extrapolated_from_sample() -> None:
     clock = make_clock((1_000, NOON))
     assert [clock.wall_ms(time_ms) for time_ms in (500, 1_000, 2_000)] == [NOON - 500, NOON, NOON + 1_000]
-    assert clock.wall_ms(0) == 0, "0 means unset"
+
+
+def test_unset_time_stays_zero() -> None:
+    assert make_clock((1_000, NOON)).wall_ms(0) == 0
 
 
 def test_wall_time_accounts_for_downtime() -> None:
@@ -35,7 +38,9 @@ def test_wall_time_accounts_for_downtime() -> None:
 def test_skewed_leader_clock_is_corrected_retroactively() -> None:
     for skew_ms in (2 * HOUR, -2 * HOUR, -NOON):
         skewed = make_clock((1_000, NOON), (5_000, NOON + 4_000 + skew_ms))
-        assert skewed.wall_ms(4_000) == NOON + 3_000, "earlier times do not change"
+        # Times before the skewed sample do not change.
+        assert skewed.wall_ms(4_000) == NOON + 3_000
+
         # The next leader's clock is correct. It is 40 s ahead of cluster time, because of 40 s of downtime.
         corrected = skewed.with_sample(9_000, NOON + 8_000 + 40_000)
         assert corrected.wall_ms(6_000) == NOON + 5_000
@@ -46,12 +51,19 @@ def test_unset_clock_is_superseded_by_valid_sample() -> None:
     unset = make_clock((1_000, 60_000))
     assert unset.wall_ms(1_000) == 60_000
     assert unset.with_sample(5_000, NOON + 4_000).wall_ms(1_000) == NOON
+
+
+def test_implausibly_early_sample_is_ignored() -> None:
     assert make_clock((1_000, NOON), (5_000, EARLIEST_WALL_MS - 1)) == make_clock((1_000, NOON))
 
 
-def test_jitter_is_ignored_and_sample_count_is_bounded() -> None:
+def test_jitter_is_ignored() -> None:
     clock = make_clock((1_000, NOON))
     assert clock.with_sample(5_000, NOON + 4_000 + JITTER_MS - 1) is clock
+
+
+def test_sample_count_is_bounded() -> None:
+    clock = make_clock((1_000, NOON))
     for day in range(1, 2 * MAX_READINGS):
         clock = clock.with_sample(1_000 + day, NOON + day * 24 * HOUR)
     assert len(clock.samples) == MAX_READINGS
@@ -59,7 +71,7 @@ def test_jitter_is_ignored_and_sample_count_is_bounded() -> None:
 
 def test_samples_come_from_entry_headers() -> None:
     world = SchedulerWorld(["n1"])
-    header = Header(world.now_ms, 0, wall_ms=NOON)
+    header = Header(world.now_ms, random_u64=0, wall_ms=NOON)
     batch = Batch(header, (submission("a", TaskSpec("noop")),))
     world.machine.apply(world.state.applied_index + 1, batch)
     assert world.state.wall_clock.wall_ms(world.task(1).submitted_at_ms) == NOON
